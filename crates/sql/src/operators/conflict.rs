@@ -63,6 +63,8 @@ pub(crate) struct MaterializerOptions {
     /// A retraction for a key without rows deletes it. The sink can have a row that has expired here, or that was
     /// written before the job began.
     pub(crate) deletes_unknown_keys: bool,
+    /// An unmatched retraction removes the emitted row of its key. A source may send only the key of an old row.
+    pub(crate) falls_back_to_key: bool,
 }
 
 impl ConflictResolver {
@@ -276,6 +278,11 @@ impl KeyedLogic for ConflictState {
                 if !is_equal {
                     self.replace(old, new, &mut changes);
                 }
+            } else if self.options.falls_back_to_key
+                && let Some(emitted) = old.and_then(|slot| self.stored.content_of(slot))
+            {
+                retracted.extend(self.stored.take(key, emitted));
+                self.replace(old, self.emitted_row(key), &mut changes);
             } else {
                 self.stored.unmatched_retractions += 1;
                 if old.is_none() && self.options.deletes_unknown_keys {

@@ -9,8 +9,9 @@
 
 use std::sync::Arc;
 
-use arrow::array::{Int8Array, RecordBatch};
+use arrow::array::{ArrayRef, AsArray, Int8Array, RecordBatch, StringBuilder};
 use arrow::datatypes::SchemaRef;
+use foldhash::HashMap;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::time::{Clock, SystemClock, Timestamp};
@@ -22,7 +23,7 @@ use super::calc::changelog_schema;
 use super::change_buffer::{is_retraction, split_kinds};
 use super::join::row_store::RowStore;
 use super::join::{key_types, no_keys};
-use super::keys::{GroupTable, key_columns};
+use super::keys::{GroupTable, hash_columns, key_columns};
 use crate::batch_size;
 use crate::gather::take_rows;
 
@@ -43,6 +44,8 @@ const MEMORY_DIVISOR: usize = 8;
 pub(crate) enum UpdateHalves {
     /// Only a `-U`, and its `+U` is next, as in a source's changelog. The order of all changes is preserved.
     Adjacent,
+    /// The same after a materializer, which emits the halves as `-D` and `+I`.
+    AdjacentDeleteAndInsert,
     /// Any retraction, as after a join or an aggregation.
     Apart,
 }
@@ -65,6 +68,8 @@ pub(crate) struct ToUpserts {
     rows: RowStore,
     /// By key id.
     waiting: Vec<Option<WaitingDelete>>,
+    /// The exact hashes of retracted keys, by their [`collated_hashes`].
+    spellings: HashMap<u64, u64>,
     next_due: Option<Timestamp>,
 }
 
@@ -80,6 +85,7 @@ impl ToUpserts {
             keys: no_keys(),
             rows: RowStore::new(&to_arrow_schema(columns)),
             waiting: Vec::new(),
+            spellings: HashMap::default(),
             next_due: None,
         }
     }
@@ -88,6 +94,7 @@ impl ToUpserts {
         self.keys = GroupTable::new(&key_types(&self.columns, &self.key))?;
         self.rows = RowStore::new(&to_arrow_schema(&self.columns));
         self.waiting = Vec::new();
+        self.spellings = HashMap::default();
         self.next_due = None;
         Ok(())
     }
@@ -96,7 +103,8 @@ impl ToUpserts {
         if self.next_due.is_none() {
             return 0;
         }
-        self.keys.bytes(0) + self.rows.bytes() + size_of_val(self.waiting.as_slice())
+        let spellings = self.spellings.capacity() * size_of::<(u64, u64)>();
+        spellings + self.keys.bytes(0) + self.rows.bytes() + size_of_val(self.waiting.as_slice())
     }
 
     /// Emits the deletes that are due at `now`. Their keys stay in the table.
@@ -148,44 +156,29 @@ impl ToUpserts {
 
     /// Whether the change at `row` is a retraction that waits.
     fn waits(&self, kinds: &[i8], ids: &[u32], row: usize) -> bool {
+        let may_be_followed = ids.get(row + 1).is_none_or(|next| *next == ids[row]);
         match self.halves {
+            UpdateHalves::Adjacent => kinds[row] == UPDATE_BEFORE && may_be_followed,
+            UpdateHalves::AdjacentDeleteAndInsert => is_retraction(kinds[row]) && may_be_followed,
             UpdateHalves::Apart => is_retraction(kinds[row]),
-            UpdateHalves::Adjacent => {
-                kinds[row] == UPDATE_BEFORE && ids.get(row + 1).is_none_or(|next| *next == ids[row])
-            }
         }
     }
-}
 
-impl SqlOperator for ToUpserts {
-    fn footprint(&self) -> Footprint<'_> {
-        Footprint::Resident(self.bytes())
-    }
-}
-
-impl Operator<RecordBatch, RecordBatch> for ToUpserts {
-    fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
-        self.clock = context.clock.clone();
-        self.max_bytes = MAX_WAITING_BYTES.min(context.memory.limit() / context.parallelism / MEMORY_DIVISOR);
-        self.clear()
-    }
-
-    fn on_batch(
+    /// Emits the changes, except for the retractions that wait.
+    fn process(
         &mut self,
-        _: usize,
-        batch: RecordBatch,
+        rows: &RecordBatch,
+        kinds: &[i8],
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let (rows, kinds) = split_kinds(&batch, "an upsert sink")?;
-        if kinds.is_empty() || (self.next_due.is_none() && !kinds.iter().any(|kind| is_retraction(*kind))) {
-            return out.emit(batch);
+        if kinds.is_empty() {
+            return Ok(());
         }
-
         let mut ids = Vec::new();
-        self.keys.intern(&key_columns(&rows, &self.key)?, kinds.len(), &mut ids)?;
+        self.keys.intern(&key_columns(rows, &self.key)?, kinds.len(), &mut ids)?;
         self.waiting.resize(self.waiting.len().max(self.keys.capacity()), None);
         let mut released = Vec::new();
-        if self.halves == UpdateHalves::Adjacent {
+        if self.halves != UpdateHalves::Apart {
             self.cancel(ids[0]);
             released = self.emit_due(Timestamp::MAX, out)?;
         }
@@ -230,6 +223,74 @@ impl Operator<RecordBatch, RecordBatch> for ToUpserts {
         }
         Ok(())
     }
+}
+
+/// Hashes keys without regard to case and trailing spaces, which the collations of many databases ignore.
+fn collated_hashes(keys: &[ArrayRef], rows: usize) -> OperatorResult<Vec<u64>> {
+    let mut folded = keys.to_vec();
+    let mut buffer = String::new();
+    for column in &mut folded {
+        let Some(texts) = column.as_string_opt::<i32>() else { continue };
+        let mut builder = StringBuilder::new();
+        for text in texts {
+            buffer.clear();
+            buffer.extend(text.unwrap_or_default().trim_end().chars().flat_map(char::to_lowercase));
+            builder.append_value(&buffer);
+        }
+        *column = Arc::new(builder.finish());
+    }
+
+    let mut hashes = Vec::new();
+    hash_columns(&folded, rows, &mut hashes)?;
+    Ok(hashes)
+}
+
+impl SqlOperator for ToUpserts {
+    fn footprint(&self) -> Footprint<'_> {
+        Footprint::Resident(self.bytes())
+    }
+}
+
+impl Operator<RecordBatch, RecordBatch> for ToUpserts {
+    fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        self.clock = context.clock.clone();
+        self.max_bytes = MAX_WAITING_BYTES.min(context.memory.limit() / context.parallelism / MEMORY_DIVISOR);
+        self.clear()
+    }
+
+    fn on_batch(
+        &mut self,
+        _: usize,
+        batch: RecordBatch,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let (rows, kinds) = split_kinds(&batch, "an upsert sink")?;
+        if kinds.is_empty() || (self.next_due.is_none() && !kinds.iter().any(|kind| is_retraction(*kind))) {
+            return out.emit(batch);
+        }
+
+        let keys = key_columns(&rows, &self.key)?;
+        let has_text = keys.iter().any(|column| column.as_string_opt::<i32>().is_some());
+        if self.halves != UpdateHalves::Apart || !has_text {
+            return self.process(&rows, kinds, out);
+        }
+
+        // The delete of `Ann` must not follow the insert of `ann`, which the sink may take for the same key.
+        let mut exact_hashes = Vec::new();
+        hash_columns(&keys, kinds.len(), &mut exact_hashes)?;
+        let mut start = 0;
+        for (row, collated) in collated_hashes(&keys, kinds.len())?.into_iter().enumerate() {
+            if self.spellings.get(&collated).is_some_and(|exact| *exact != exact_hashes[row]) {
+                self.process(&rows.slice(start, row - start), &kinds[start..row], out)?;
+                self.flush(out)?;
+                start = row;
+            }
+            if is_retraction(kinds[row]) {
+                self.spellings.insert(collated, exact_hashes[row]);
+            }
+        }
+        self.process(&rows.slice(start, kinds.len() - start), &kinds[start..], out)
+    }
 
     fn next_processing_time(&self) -> Option<Timestamp> {
         self.next_due
@@ -254,14 +315,14 @@ impl Operator<RecordBatch, RecordBatch> for ToUpserts {
 
 #[cfg(test)]
 mod tests {
-    use streamkeeper_types::schema::TypeKind;
+    use streamkeeper_types::schema::DataType;
 
     use super::*;
     use crate::operators::harness::{Harness, batch};
 
     /// The output while the changes arrive, in batches of `batch_rows`, and the output after the delay.
     fn upserts(halves: UpdateHalves, changes: &[&str], batch_rows: usize) -> [Vec<String>; 2] {
-        let columns = ["id", "n"].map(|name| Field::new(name, TypeKind::Int.into()));
+        let columns = ["id", "n"].map(|name| Field::new(name, DataType::string()));
         let mut operator = Harness::open(ToUpserts::new(&columns, &[0], halves)).unwrap();
         for lines in changes.chunks(batch_rows) {
             operator.push(0, batch(&columns, true, lines).unwrap()).unwrap();
@@ -281,6 +342,19 @@ mod tests {
             let [immediate, delayed] = upserts(UpdateHalves::Adjacent, &changes, batch_rows);
             assert_eq!(immediate, ["+U[1, 1]", "-D[1, 1]", "+U[2, 1]", "-D[2, 1]", "+I[2, 2]"]);
             assert_eq!(delayed, ["-D[3, 0]"]);
+        }
+    }
+
+    #[test]
+    fn a_delete_is_not_overtaken_by_another_spelling_of_its_key() {
+        let changes = ["-D|Ann|0", "+I|ann|0", "-D|ann|0", "+I|ann|1"];
+        for halves in [UpdateHalves::AdjacentDeleteAndInsert, UpdateHalves::Apart] {
+            for batch_rows in 1..=changes.len() {
+                assert_eq!(
+                    upserts(halves, &changes, batch_rows).concat(),
+                    ["-D[Ann, 0]", "+I[ann, 0]", "+U[ann, 1]"]
+                );
+            }
         }
     }
 

@@ -21,7 +21,7 @@ use crate::parser::OnConflict;
 use crate::plan::features::Feature;
 use crate::plan::sink::{ResultDestination, SinkPlan};
 use crate::plan::versions::projected_table;
-use crate::plan::{changelog, fields};
+use crate::plan::{Node, Plan, changelog, fields};
 
 /// The `table.exec.sink.…` keys.
 #[derive(Debug, Clone, Copy)]
@@ -41,6 +41,17 @@ pub(crate) enum UpsertMaterialize {
     /// If the query is updating, and the sink's key includes none of its upsert keys.
     Auto,
     Force,
+}
+
+/// Whether the query only projects and filters external changes that declare no key. The sink's key is then the only
+/// one by which their old rows may be meant.
+fn copies_keyless_changelog(plan: &Plan) -> bool {
+    match &plan.node {
+        Node::Calc { input, .. } | Node::ExactRetractions { input, .. } => copies_keyless_changelog(input),
+        Node::Scan { table, .. } => table.primary_key.is_empty() && !table.is_materialized(),
+        Node::ChangeCodes { .. } => true,
+        _ => false,
+    }
 }
 
 impl Builder<'_> {
@@ -112,6 +123,7 @@ impl Builder<'_> {
         let options = MaterializerOptions {
             identity: delivery.identity.clone(),
             emits_update_before: delivery.kind == SinkKind::KeyedRetract,
+            falls_back_to_key: sink.on_conflict.is_none() && copies_keyless_changelog(&sink.plan),
             deletes_unknown_keys: does == OnConflict::Deduplicate && delivery.kind != SinkKind::Changelog,
         };
         let make = move || -> Box<dyn SqlOperator> {
@@ -124,8 +136,11 @@ impl Builder<'_> {
     /// Appends the operator that merges the halves of each update. The stream keeps its uid, from which the sink's
     /// is derived.
     fn merge_updates(&mut self, sink: &SinkPlan, delivery: &Delivery, stream: Stream) -> Stream {
-        let is_copy = delivery.materializer.is_none() && projected_table(&sink.plan).is_some();
-        let halves = if is_copy { UpdateHalves::Adjacent } else { UpdateHalves::Apart };
+        let halves = match (projected_table(&sink.plan), delivery.materializer) {
+            (Some(_), None) => UpdateHalves::Adjacent,
+            (Some(_), Some(_)) => UpdateHalves::AdjacentDeleteAndInsert,
+            (None, _) => UpdateHalves::Apart,
+        };
         let columns = fields(&sink.plan.schema);
         let key = delivery.key.clone();
         let make = move || -> Box<dyn SqlOperator> { Box::new(ToUpserts::new(&columns, &key, halves)) };
