@@ -178,8 +178,9 @@ impl ToUpserts {
         self.keys.intern(&key_columns(rows, &self.key)?, kinds.len(), &mut ids)?;
         self.waiting.resize(self.waiting.len().max(self.keys.capacity()), None);
         let mut released = Vec::new();
+        let mut follows_retraction = false;
         if self.halves != UpdateHalves::Apart {
-            self.cancel(ids[0]);
+            follows_retraction = self.cancel(ids[0]);
             released = self.emit_due(Timestamp::MAX, out)?;
         }
 
@@ -193,7 +194,6 @@ impl ToUpserts {
         let due = (self.clock.now_ms() + DELAY_MS) / TIMER_RESOLUTION_MS * TIMER_RESOLUTION_MS;
         let mut picked = Vec::with_capacity(kinds.len());
         let mut picked_kinds = Vec::with_capacity(kinds.len());
-        let mut follows_retraction = false;
         for (row, &id) in ids.iter().enumerate() {
             let replaces = self.cancel(id) | std::mem::take(&mut follows_retraction);
             if let Some((_, slot)) = stored.next_if(|(stored, _)| *stored as usize == row) {
