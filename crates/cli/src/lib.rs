@@ -15,7 +15,6 @@ mod flink;
 mod help;
 pub mod output;
 mod program_arguments;
-pub mod resource_usage;
 pub mod rest_client;
 mod shell;
 mod usage_hints;
@@ -24,6 +23,8 @@ pub mod zookeeper_probe;
 
 /// The allocator that the binary must install globally. [`main`] tunes it.
 pub use mimalloc::MiMalloc as Allocator;
+#[doc(inline)]
+pub use streamkeeper_dataflow::resource_usage;
 
 pub use self::app::{ExtraCommands, command_line, main};
 pub use self::failure::Failure;

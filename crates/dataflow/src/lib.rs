@@ -60,6 +60,7 @@ pub mod print;
 pub mod queryable;
 pub mod read_ahead;
 pub mod renumbering;
+pub mod resource_usage;
 pub mod restart;
 pub mod results;
 mod scaling;

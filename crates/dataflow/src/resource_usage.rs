@@ -11,12 +11,12 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// Of this process, up to now.
+    /// Returns the usage of this process so far.
     pub fn now() -> Self {
         Self::at("self").unwrap_or_default()
     }
 
-    /// Of another one; `None`: it is not there.
+    /// Returns the usage of another process, or `None` if it does not exist.
     pub fn of(process: u32) -> Option<Self> {
         Self::at(&process.to_string())
     }
