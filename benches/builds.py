@@ -19,7 +19,7 @@ QUERIES = "q0,q1,q2,q3,q4,q5,q7,q7w,q8,q9,q11,q12,q15,q16,q17,q18,q19,q20,q21,q2
 
 
 def begin(args: argparse.Namespace, engine: str, query: str) -> subprocess.Popen[str]:
-    command = [args.after, "bench", "--engine", engine, "--data", args.data, "--bids", str(args.bids), "--queries", query]
+    command = [args.driver or args.after, "bench", "--engine", engine, "--data", args.data, "--bids", str(args.bids), "--queries", query]
     return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
@@ -36,6 +36,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("before")
     parser.add_argument("after")
+    parser.add_argument("--driver", help="the binary that runs `bench`, if the builds come from `cargo tune`")
     parser.add_argument("--queries", default=QUERIES)
     parser.add_argument("--bids", type=int, default=10_000_000)
     parser.add_argument("--rounds", type=int, default=3, help="of which the median counts")

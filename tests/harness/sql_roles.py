@@ -98,7 +98,7 @@ SAMPLES = {
         "Flink": ([], ['INSERT INTO "nowhere" SELECT 1::int']),
     },
 }
-SOURCES = {"Statement": "sql/src/parser/ast.rs", "ShowKind": "sql/src/parser/ast.rs", "Action": "postgres/src/statement.rs"}
+SOURCES = {"Statement": "sql-parser/src/parser/ast.rs", "ShowKind": "sql-parser/src/parser/ast.rs", "Action": "postgres/src/statement.rs"}
 
 
 def variants(enum):

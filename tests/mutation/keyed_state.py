@@ -16,4 +16,4 @@ MUTATIONS = [
     ("all state is restored before any is spilled", "restore.rs", "if slices.len() <= 1 {", "if slices.len() <= 999 {"),
 ]
 
-main("crates/sql/src/operators/keyed", MUTATIONS, ["-p", "streamkeeper-sql", "--lib", "--test", "it"], ["--", "reassign", "keyed", "ttl", "restore_memory"], timeout_s=300, STREAMKEEPER_SEEDS="0..4")
+main("crates/sql-operators/src/keyed", MUTATIONS, ["-p", "streamkeeper-sql", "-p", "streamkeeper-sql-operators", "--lib", "--test", "it"], ["--", "reassign", "keyed", "ttl", "restore_memory"], timeout_s=300, STREAMKEEPER_SEEDS="0..4")

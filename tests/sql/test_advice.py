@@ -49,7 +49,7 @@ def test_truncation_of_inferred_integers_is_reported_once(sql, query, fix):
 
 
 def test_every_proposed_function_is_valid_and_no_foreign_one_is_built_in(sql):
-    source = (ROOT / "crates/sql/src/expr/equivalents.rs").read_text()
+    source = (ROOT / "crates/sql-expr/src/expr/equivalents.rs").read_text()
     rows = re.findall(r'^    \(&\[(.*?)\], "(.*?)", "', source, re.MULTILINE)
     assert len(rows) > 40
     assert not {name for names, _ in rows for name in re.findall(r"\w+", names)} & set(sql("SHOW FUNCTIONS").stdout.upper().split())

@@ -21,7 +21,6 @@
 //! Data types are in [`streamkeeper_types`] and formats in [`streamkeeper_formats`]. Their modules that a
 //! connector needs are re-exported here.
 
-mod api;
 mod at_least_once;
 mod blackhole;
 pub mod catalog;
@@ -41,7 +40,6 @@ mod full_cache;
 mod iceberg;
 #[cfg(feature = "kafka")]
 pub mod kafka;
-pub mod openai;
 mod print;
 mod rate_limit;
 mod registry;
@@ -59,7 +57,10 @@ pub use db::mysql::cdc::offline::decode_binlog;
 #[cfg(feature = "db")]
 pub use db::postgres::cdc::orphaned_slots as slots;
 pub use filesystem::lines::FileSource;
+use streamkeeper_connector_api as api;
 pub use streamkeeper_formats::{declared, options, warnings};
+#[doc(inline)]
+pub use streamkeeper_openai as openai;
 pub use streamkeeper_types::{ConnectorError, filter, record, schema, zone};
 
 #[doc(hidden)]

@@ -19,7 +19,8 @@ mod source;
 mod stored;
 mod table;
 #[doc(hidden)]
-pub mod wire;
+#[doc(inline)]
+pub use streamkeeper_jvm::wire;
 mod worker;
 
 #[doc(hidden)]

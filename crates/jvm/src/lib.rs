@@ -3,12 +3,14 @@
 //! - [`java_executable`]: the `java` command
 //! - `flink`: the user's Flink installation
 //! - `jars`: Streamkeeper's own JARs, which Maven builds from `java/`
+//! - [`wire`]: the encoding of the columns that JVM workers exchange with the engine
 //!
 //! Invariant: a location that the user names is never skipped in favour of a default. If it is unusable, that
 //! is the error.
 
 mod flink;
 mod jars;
+pub mod wire;
 
 use std::path::PathBuf;
 

@@ -1,23 +1,20 @@
 //! The Flink SQL engine. It parses text into statements ([`parser`]), binds them to plans, and translates
 //! plans into operators on Arrow batches ([`operators`], [`expr`]). [`session::Session`] is the entry point.
-mod batch_size;
-mod binder;
-pub mod catalog;
+//!
+//! This crate holds the session and the translation. The other parts are the `streamkeeper-sql-*` crates.
+
 pub mod config;
-pub mod error;
 mod explain;
-pub mod expr;
-mod gather;
-mod integer_columns;
-mod models;
-pub mod operators;
-mod optimizer;
-pub mod parser;
 mod physical;
-mod plan;
-pub mod planning;
 pub mod session;
-pub mod udf;
+
 #[doc(hidden)]
-pub mod work;
+pub use streamkeeper_sql_expr::work;
+pub use streamkeeper_sql_expr::{expr, udf};
+use streamkeeper_sql_expr::{integer_columns, models};
+#[doc(inline)]
+pub use streamkeeper_sql_operators as operators;
+pub use streamkeeper_sql_parser::{error, parser, planning};
+pub use streamkeeper_sql_planner::catalog;
+use streamkeeper_sql_planner::{binder, optimizer, plan};
 pub use streamkeeper_types::zone;

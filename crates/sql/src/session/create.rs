@@ -26,7 +26,7 @@ pub(super) fn view_fields(
 
 impl Session {
     pub(super) fn create_table(&mut self, create: &CreateTable) -> Result<CreateOutcome> {
-        let table = tables::table_of(&self.catalog, create, &self.context())?;
+        let table = tables::table_of(&self.catalog, create, &self.context(), &self.jar_connectors())?;
         let created = self.catalog.add_table(create, table)?;
         self.tell_of_another(&created);
         Ok(created)

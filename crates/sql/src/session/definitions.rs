@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex};
 
 use sqlparser::ast::Spanned;
 use sqlparser::tokenizer::Span;
+use streamkeeper_flink_connectors::JarConnectors;
 
 use super::tables::CatalogResolver;
 use super::{Result, Session, materialized, tables};
@@ -54,6 +55,7 @@ impl Session {
     pub fn declare<'a>(&mut self, definitions: impl IntoIterator<Item = ((String, String), &'a Definition)>) {
         let by: Arc<dyn DefinitionParser> = Arc::new(DefinitionReader {
             ctx: self.context(),
+            jars: self.jar_connectors(),
             settings: query_settings(&self.config, self.features()),
             base_dir: self.base_dir.clone(),
         });
@@ -133,6 +135,9 @@ impl Session {
         }
         enter(&mut current, here, &mut body);
         let functions = self.context().functions;
+        let connectors = self.jar_connectors();
+        let connector_jars =
+            if connectors.is_used() { Some(connectors.settings().jars.as_slice()) } else { None };
         databases.remove(&first);
         // Whoever keeps a catalog, the job has one in memory of its name, with the tables as they are now.
         let catalogs: BTreeSet<&str> = databases
@@ -147,7 +152,7 @@ impl Session {
         let catalogs = catalogs.into_iter().map(stand_in);
         catalogs
             .chain(databases.iter().map(database))
-            .chain(functions.statements())
+            .chain(functions.statements(connector_jars))
             .chain(self.models.statements())
             .chain(body)
             .collect()
@@ -157,6 +162,7 @@ impl Session {
 /// Parses the definitions in a persisted catalog.
 struct DefinitionReader {
     ctx: EvalContext,
+    jars: Arc<JarConnectors>,
     settings: QuerySettings,
     /// What relative paths are relative to.
     base_dir: PathBuf,
@@ -206,12 +212,17 @@ impl DefinitionReader {
         let ctx = EvalContext { database: definition.database.clone(), ..self.ctx.clone() };
         match &statement {
             Statement::CreateTable(create) => {
-                let table = tables::table_of(catalog, create, &ctx)?;
+                let table = tables::table_of(catalog, create, &ctx, &self.jars)?;
                 Ok(ParsedDefinition { object: CatalogObject::Table(table), unbound: None, uses: Vec::new() })
             }
             Statement::CreateMaterializedTable(create) => {
-                let table =
-                    materialized::table_of(catalog, create, DatabasePath::of_default(&ctx.database), &ctx)?;
+                let table = materialized::table_of(
+                    catalog,
+                    create,
+                    DatabasePath::of_default(&ctx.database),
+                    &ctx,
+                    &self.jars,
+                )?;
                 Ok(ParsedDefinition { object: CatalogObject::Table(table), unbound: None, uses: Vec::new() })
             }
             Statement::CreateView(create) => Ok(self.view(catalog, create, &ctx)),
@@ -224,6 +235,7 @@ impl DefinitionReader {
         let names = CatalogResolver {
             catalog,
             ctx,
+            jars: Arc::clone(&self.jars),
             streams: &[],
             found: &found,
             base_dir: &self.base_dir,

@@ -12,6 +12,7 @@ use arrow::array::AsArray;
 use arrow::datatypes::Int64Type;
 use sqlparser::ast::{Expr, ObjectName, Query, Spanned};
 use streamkeeper_dataflow::config::CHECKPOINT_INTERVAL;
+use streamkeeper_flink_connectors::JarConnectors;
 use streamkeeper_types::schema::TypeKind;
 
 use super::dependents::is_materialized_view;
@@ -105,6 +106,7 @@ pub(super) fn table_of(
     create: &CreateMaterializedTable,
     database: DatabasePath,
     ctx: &EvalContext,
+    jars: &Arc<JarConnectors>,
 ) -> Result<CatalogTable> {
     let span = create.table.name.span();
     let refused = |message: &str| Err(SqlError::validation(message, span));
@@ -128,7 +130,7 @@ pub(super) fn table_of(
     };
     let materialized =
         Some(MaterializedTableDefinition { query, freshness: create.freshness.clone(), database });
-    let table = CatalogTable { materialized, ..tables::table_of(catalog, &create.table, ctx)? };
+    let table = CatalogTable { materialized, ..tables::table_of(catalog, &create.table, ctx, jars)? };
     let kept = table.columns.iter().filter(|column| column.is_persisted()).count();
     match table.option(KEY).filter(|key| key_positions(key, kept).is_none()) {
         Some(key) => refused(&format!(
@@ -370,7 +372,7 @@ impl Session {
         super::postgres::check_column_names(query, &plan)?;
         let mut declared = CreateTable {
             as_query: create.table.as_query.clone(),
-            ..create.table.with_columns_of(&plan, query.span())?
+            ..super::table_as::with_columns_of(&create.table, &plan, query.span())?
         };
         let is_complete = plan
             .schema
@@ -386,9 +388,10 @@ impl Session {
             &CreateMaterializedTable { table: declared, ..create.clone() },
             self.catalog.current().clone(),
             &ctx,
+            &names.jars,
         )?;
         let sink = |table: &CatalogTable| {
-            let resolved = tables::resolve(path, &table.for_readers(), &BTreeMap::new(), &ctx)?;
+            let resolved = tables::resolve(path, &table.for_readers(), &BTreeMap::new(), &ctx, &names.jars)?;
             let mut sink =
                 Binder::new(&names, &ctx).insert_into(Arc::new(resolved), &insert_of(name, query, &plan))?;
             if is_materialized_view(query) {

@@ -175,6 +175,7 @@ pub struct Session {
     modules: modules::Modules,
     /// Those of the statement before: their workers go on while the configuration is the same.
     languages: Mutex<LanguageRuntimes>,
+    jar_connectors: Mutex<Arc<JarConnectors>>,
     /// What relative paths are relative to.
     base_dir: PathBuf,
     /// Where the script is: modules of Python stand beside it.
@@ -226,6 +227,7 @@ impl Session {
             models: Models::default(),
             modules: modules::Modules::default(),
             languages: Mutex::default(),
+            jar_connectors: Mutex::default(),
             base_dir: PathBuf::new(),
             script_dir: None,
             collect: None,
@@ -498,15 +500,23 @@ impl Session {
         }
     }
 
+    /// The connectors in the session's JARs. They are reused until their settings change.
+    fn jar_connectors(&self) -> Arc<JarConnectors> {
+        let java = config::java(&self.config, &self.base_dir);
+        let settings = config::jar_connectors(&self.config, &java, self.functions.jars());
+
+        let mut connectors = self.jar_connectors.lock().unwrap_or_else(PoisonError::into_inner);
+        if *connectors.settings() != settings {
+            *connectors = Arc::new(JarConnectors::new(settings));
+        }
+        Arc::clone(&connectors)
+    }
+
     fn languages(&self) -> LanguageRuntimes {
         let mut python = config::python(&self.config, &self.base_dir);
         python.paths.extend(self.script_dir.clone());
         let java = config::java(&self.config, &self.base_dir);
-        let connectors = config::jar_connectors(&self.config, &java, self.functions.jars());
         let mut languages = self.languages.lock().unwrap_or_else(PoisonError::into_inner);
-        if *languages.connectors.settings() != connectors {
-            languages.connectors = Arc::new(JarConnectors::new(connectors));
-        }
         if languages.python.settings != python {
             languages.python = Arc::new(PythonRuntime::new(python));
         }
@@ -517,6 +527,13 @@ impl Session {
     }
 
     /// Registers a closure as a function that statements can call; a built-in one of that name comes first.
+    ///
+    /// ```
+    /// # use streamkeeper_sql::{config, session::Session};
+    /// let mut session = Session::new(config::new());
+    /// session.create_temporary_function("plus", |a: i64, b: Option<i64>| a + b.unwrap_or(0))?;
+    /// # Ok::<(), streamkeeper_sql::error::SqlError>(())
+    /// ```
     ///
     /// # Errors
     /// When the name is taken.
@@ -532,6 +549,7 @@ impl Session {
         CatalogResolver {
             catalog: &self.catalog,
             ctx,
+            jars: self.jar_connectors(),
             streams: &self.streams,
             found: &self.found,
             base_dir: &self.base_dir,

@@ -21,7 +21,7 @@ impl Session {
     /// A table with the columns of a query, which is inserted into it.
     pub(super) fn create_table_as(&mut self, create: &CreateTable, query: &Query) -> Result<StatementResult> {
         let plan = self.bind_query(query)?;
-        let target = create.with_columns_of(&plan, query.span())?;
+        let target = with_columns_of(create, &plan, query.span())?;
         if create.or_replace {
             // The old rows would be gone before the job has read or written any.
             let path = self.catalog.path(&create.name)?;
@@ -54,9 +54,13 @@ impl Session {
     pub(super) fn bind_table_as(&self, create: &CreateTable, query: &Query) -> Result<SinkPlan> {
         let plan = self.bind_query(query)?;
         let (ctx, path) = (self.context(), self.catalog.path(&create.name)?);
-        let definition =
-            tables::table_of(&self.catalog, &create.with_columns_of(&plan, query.span())?, &ctx)?;
-        let mut table = tables::resolve(&path, &definition, &BTreeMap::new(), &ctx)?;
+        let definition = tables::table_of(
+            &self.catalog,
+            &with_columns_of(create, &plan, query.span())?,
+            &ctx,
+            &self.jar_connectors(),
+        )?;
+        let mut table = tables::resolve(&path, &definition, &BTreeMap::new(), &ctx, &self.jar_connectors())?;
         if self.catalog.is_external(&path.catalog) && !create.temporary {
             // An external catalog chooses the connector and its options when it creates the table.
             table.options = BTreeMap::from([("connector".to_owned(), "blackhole".to_owned())]);
@@ -81,40 +85,37 @@ pub(super) fn insert_of(table: &ObjectName, query: &Query, plan: &Plan) -> Inser
     }
 }
 
-impl CreateTable {
-    /// The same table with the columns of a query, and without the query. What is declared comes first; of a column that the query has too it says the type.
-    pub(super) fn with_columns_of(&self, plan: &Plan, span: Span) -> Result<Self> {
-        let mut target = Self { as_query: None, ..self.clone() };
-        for column in fields(&plan.schema) {
-            let declared = target.columns.iter().position(|known| known.name.value == column.name);
-            let name = Ident::with_span(span, &column.name);
-            let kind = ColumnKind::Physical(TypeName { data_type: column.data_type, span });
-            let declared = declared.map(|at| target.columns.remove(at));
-            target.columns.push(declared.unwrap_or(ColumnDef { name, kind, comment: None }));
-        }
-        target.order_columns()?;
-        Ok(target)
+/// The same table with the columns of a query, and without the query. What is declared comes first; of a column that the query has too it says the type.
+pub(super) fn with_columns_of(table: &CreateTable, plan: &Plan, span: Span) -> Result<CreateTable> {
+    let mut target = CreateTable { as_query: None, ..table.clone() };
+    for column in fields(&plan.schema) {
+        let declared = target.columns.iter().position(|known| known.name.value == column.name);
+        let name = Ident::with_span(span, &column.name);
+        let kind = ColumnKind::Physical(TypeName { data_type: column.data_type, span });
+        let declared = declared.map(|at| target.columns.remove(at));
+        target.columns.push(declared.unwrap_or(ColumnDef { name, kind, comment: None }));
     }
+    order_columns(&mut target)?;
+    Ok(target)
+}
 
-    /// Puts the columns in the order that is asked for.
-    fn order_columns(&mut self) -> Result<()> {
-        let mut ordered = Vec::with_capacity(self.columns.len());
-        for Ident { value: name, span, .. } in std::mem::take(&mut self.order) {
-            let at = self.columns.iter().position(|column| column.name.value == name);
-            let missing = || format!("Column '{name}' is not in the query, or is listed twice");
-            ordered.push(self.columns.remove(at.ok_or_else(|| SqlError::validation(missing(), span))?));
-        }
-        if let Some(left) = self.columns.first().filter(|_| !ordered.is_empty()) {
-            let name = &left.name.value;
-            let message = format!(
-                "Column '{name}' of the query is missing from the column list: list all columns or none"
-            );
-            return Err(SqlError::validation(message, self.name.span()));
-        }
-        ordered.append(&mut self.columns);
-        self.columns = ordered;
-        Ok(())
+/// Puts the columns in the order that is asked for.
+fn order_columns(table: &mut CreateTable) -> Result<()> {
+    let mut ordered = Vec::with_capacity(table.columns.len());
+    for Ident { value: name, span, .. } in std::mem::take(&mut table.order) {
+        let at = table.columns.iter().position(|column| column.name.value == name);
+        let missing = || format!("Column '{name}' is not in the query, or is listed twice");
+        ordered.push(table.columns.remove(at.ok_or_else(|| SqlError::validation(missing(), span))?));
     }
+    if let Some(left) = table.columns.first().filter(|_| !ordered.is_empty()) {
+        let name = &left.name.value;
+        let message =
+            format!("Column '{name}' of the query is missing from the column list: list all columns or none");
+        return Err(SqlError::validation(message, table.name.span()));
+    }
+    ordered.append(&mut table.columns);
+    table.columns = ordered;
+    Ok(())
 }
 
 /// `DROP TABLE IF EXISTS name`.

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use sqlparser::ast::{Ident, ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
 use streamkeeper_connectors::table::{metadata_keys, metadata_type};
-use streamkeeper_flink_connectors::{JarTable, TableDefinition, is_built_in};
+use streamkeeper_flink_connectors::{JarConnectors, JarTable, TableDefinition, is_built_in};
 use streamkeeper_text::nearest;
 use streamkeeper_types::schema::{DataType, Field, MetadataColumn, TypeKind};
 
@@ -30,6 +30,7 @@ use crate::session::{StatementLookups, files};
 pub(super) struct CatalogResolver<'a> {
     pub(super) catalog: &'a Catalog,
     pub(super) ctx: &'a EvalContext,
+    pub(super) jars: Arc<JarConnectors>,
     pub(super) streams: &'a [RegisteredStream],
     /// Takes what is found.
     pub(super) found: &'a Mutex<StatementLookups>,
@@ -75,11 +76,17 @@ impl RelationResolver for CatalogResolver<'_> {
                 if table.materialized.is_some() || table.option("connector") == Some(CONNECTOR) =>
             {
                 let hints = scan_hints(&path, hints, self.follows).map_err(|error| error.at(span))?;
-                Ok(ResolvedRelation::Table(Arc::new(resolve(&path, &table.for_readers(), &hints, self.ctx)?)))
+                Ok(ResolvedRelation::Table(Arc::new(resolve(
+                    &path,
+                    &table.for_readers(),
+                    &hints,
+                    self.ctx,
+                    &self.jars,
+                )?)))
             }
             CatalogObject::Table(_) if self.is_confined => Err(denied(&path.object, span)),
             CatalogObject::Table(table) => {
-                let mut resolved = resolve(&path, table, hints, self.ctx)?;
+                let mut resolved = resolve(&path, table, hints, self.ctx, &self.jars)?;
                 if let Some(stream) = table.stream.and_then(|number| self.streams.get(number)) {
                     resolved.stream = Some(stream.input);
                     // What comes of these rows depends on where they come from.
@@ -116,7 +123,7 @@ impl RelationResolver for CatalogResolver<'_> {
                 if let Some(column) = rowtime {
                     files::make_rowtime(&mut table, column);
                 }
-                let resolved = resolve(&name, &table, hints, self.ctx)?;
+                let resolved = resolve(&name, &table, hints, self.ctx, &self.jars)?;
                 Ok(ResolvedRelation::Table(Arc::new(Table { inferred: true, ..resolved })))
             }
             None => self.find(database, &[path.to_owned()], hints, span),
@@ -182,20 +189,24 @@ pub(super) fn table_of(
     catalog: &Catalog,
     create: &CreateTable,
     ctx: &EvalContext,
+    jars: &Arc<JarConnectors>,
 ) -> Result<CatalogTable, SqlError> {
     let mut table = catalog.resolve_table(create)?;
-    set_computed_types(&mut table, ctx)?;
+    set_computed_types(&mut table, ctx, jars)?;
     table.check_watermark()?;
     Ok(table)
 }
 
 /// Binds the computed columns of a new table, for their types, and its watermark, for its errors.
-fn set_computed_types(table: &mut CatalogTable, ctx: &EvalContext) -> Result<(), SqlError> {
+fn set_computed_types(
+    table: &mut CatalogTable,
+    ctx: &EvalContext,
+    jars: &JarConnectors,
+) -> Result<(), SqlError> {
     let options = table.options.iter().cloned().collect();
     let connector = table.option("connector");
     // Creating a table starts no JVM, and its JAR may be added later.
-    let is_deferred =
-        ctx.functions.jar_connectors().reason(&options).is_some() || connector.is_some_and(needs_jar);
+    let is_deferred = jars.reason(&options).is_some() || connector.is_some_and(needs_jar);
     let metadata =
         metadata(table, if is_deferred { MetadataTypes::Declared } else { MetadataTypes::BuiltIn })?;
     let columns = columns(table, &metadata, ctx)?;
@@ -210,10 +221,11 @@ pub(super) fn resolve(
     table: &CatalogTable,
     hints: &BTreeMap<String, String>,
     ctx: &EvalContext,
+    jars: &Arc<JarConnectors>,
 ) -> Result<Table, SqlError> {
     let mut options: BTreeMap<String, String> = table.options.iter().cloned().collect();
     options.extend(hints.iter().map(|(k, v)| (k.clone(), v.clone())));
-    let jar = jar_table(path, table, &options, ctx)?;
+    let jar = jar_table(path, table, &options, jars)?;
     let types = match &jar {
         Some(jar) => jar.readable_metadata().map_or(MetadataTypes::Declared, MetadataTypes::Jar),
         // Planning reports the missing connector.
@@ -254,9 +266,8 @@ fn jar_table(
     path: &ObjectPath,
     table: &CatalogTable,
     options: &BTreeMap<String, String>,
-    ctx: &EvalContext,
+    connectors: &Arc<JarConnectors>,
 ) -> Result<Option<JarTable>, SqlError> {
-    let connectors = ctx.functions.jar_connectors();
     let is_internal = table.stream.is_some() || table.option("connector") == Some(CONNECTOR);
     if is_internal || connectors.reason(options).is_none() {
         return Ok(None);

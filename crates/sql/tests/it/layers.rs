@@ -1,30 +1,34 @@
-//! Imports run in one direction inside `sql` and `connectors`.
+//! Imports run in one direction inside the SQL crates and `connectors`.
 //!
 //! Each list names all top-level modules of a crate, from the lowest layer up. A module may use the modules of
 //! earlier entries. Modules that share an entry may use each other. Comments and inline unit tests are
-//! not checked.
+//! not checked. A first entry with many names lists the modules that `lib.rs` imports from other crates.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-const SQL: &[&str] = &[
-    "zone",
+const PARSER: &[&str] = &["error", "planning", "parser"];
+
+const EXPR: &[&str] = &[
+    "error parser planning zone",
     "work",
-    "error",
-    "planning",
     "batch_size",
     "gather",
     "integer_columns",
-    "parser",
     "models",
-    "catalog",
     // An expression can call a UDF, and a UDF types and casts its argument expressions.
     "expr udf",
-    "plan",
-    "optimizer",
-    "binder",
-    "operators",
+    "spec",
+    "pattern",
+    "shape",
+];
+
+const PLANNER: &[&str] =
+    &["error expr integer_columns models parser planning udf", "catalog", "plan", "optimizer", "binder"];
+
+const SQL: &[&str] = &[
+    "binder catalog error expr integer_columns models operators optimizer parser plan planning udf zone",
     "physical",
     "explain",
     "config",
@@ -64,6 +68,9 @@ const CONNECTORS: &[&str] = &[
 
 #[test]
 fn sql_has_no_backward_imports() {
+    assert_eq!(violations("sql-parser", PARSER), BTreeSet::new());
+    assert_eq!(violations("sql-expr", EXPR), BTreeSet::new());
+    assert_eq!(violations("sql-planner", PLANNER), BTreeSet::new());
     assert_eq!(violations("sql", SQL), BTreeSet::new());
 }
 

@@ -23,7 +23,7 @@ import org.apache.flink.table.types.logical.utils.LogicalTypeChecks;
 import org.apache.flink.table.types.logical.utils.LogicalTypeUtils;
 
 /**
- * Decodes columns into Flink's internal data structures. The file {@code crates/sql/src/udf/java/wire.rs} defines the
+ * Decodes columns into Flink's internal data structures. The file {@code crates/jvm/src/wire.rs} defines the
  * encoding: a validity bitmap, then offsets, values and child columns, all little endian.
  */
 public final class ColumnReader {

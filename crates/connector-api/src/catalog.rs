@@ -1,0 +1,74 @@
+//! External catalogs, selected by the `'type'` option of `CREATE CATALOG`.
+//!
+//! Invariant: an external table is returned as a connector table with all the options needed to access it. So
+//! a job is planned without the catalog, and identically in every process, even if the table has changed
+//! since.
+
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::schema::Field;
+
+use crate::connector::OptionMap;
+
+/// A table in an external catalog.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct ExternalTable {
+    /// Its columns, each with its comment.
+    pub columns: Vec<(Field, Option<String>)>,
+    /// The columns of its primary key.
+    pub primary_key: Vec<String>,
+    /// `PARTITIONED BY`.
+    pub partition_keys: Vec<String>,
+    /// `COMMENT`.
+    pub comment: Option<String>,
+    /// Its `WITH` clause.
+    pub options: OptionMap,
+}
+
+/// A DDL operation on a database of an external catalog.
+#[derive(Debug, Clone, Copy)]
+#[allow(missing_docs, reason = "the statements of these names")]
+pub enum Change<'a> {
+    CreateDatabase { comment: Option<&'a str>, options: &'a [(String, String)] },
+    DropDatabase,
+    CreateTable { name: &'a str, table: &'a ExternalTable },
+    DropTable { name: &'a str },
+    AlterOptions { name: &'a str, set: &'a [(String, String)], reset: &'a [String] },
+}
+
+/// A catalog outside the session. Each call queries the external system, and fails if that is unreachable or
+/// rejects the request.
+#[allow(clippy::missing_errors_doc, reason = "see above")]
+pub trait ExternalCatalog: Send + Sync {
+    /// The database that `USE CATALOG` leads to.
+    fn default_database(&self) -> &str;
+
+    /// The names of its databases.
+    fn databases(&self) -> Result<Vec<String>, ConnectorError>;
+
+    /// Whether there is such a database.
+    fn has_database(&self, database: &str) -> Result<bool, ConnectorError> {
+        Ok(self.databases()?.iter().any(|known| known == database))
+    }
+
+    /// The names of the tables of a database; of one that is not there, none.
+    fn tables(&self, database: &str) -> Result<Vec<String>, ConnectorError>;
+
+    /// A table as it is now, if there is one.
+    fn table(&self, database: &str, name: &str) -> Result<Option<ExternalTable>, ConnectorError>;
+
+    /// Makes a change, at once.
+    fn change(&self, database: &str, change: Change<'_>) -> Result<(), ConnectorError>;
+}
+
+/// Refuses options but for these, and those that every catalog has.
+#[doc(hidden)]
+pub fn only_options(options: &OptionMap, known: &[&str]) -> Result<(), ConnectorError> {
+    let is_known = |name: &str| matches!(name, "type" | "property-version") || known.contains(&name);
+    match options.keys().find(|name| !is_known(name)) {
+        None => Ok(()),
+        Some(name) => Err(ConnectorError::invalid(format!(
+            "the option '{name}' is not supported; supported are: {}",
+            known.join(", ")
+        ))),
+    }
+}

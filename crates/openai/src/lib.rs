@@ -1,0 +1,326 @@
+//! Flink's `openai` model provider: chat completions and embeddings from any OpenAI-compatible server.
+//!
+//! - this module: a model's options, the request body, and the output columns
+//! - `client`: sends requests, with retries, and interprets the responses
+
+mod client;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use arrow::array::{
+    ArrayRef, Int32Array, ListArray, ListBuilder, MapBuilder, MapFieldNames, StringArray, StringBuilder,
+};
+use arrow::datatypes::Float32Type;
+use serde_json::{Value, json};
+use streamkeeper_formats::declared::{OptionSpec, choice, needless, secret, text};
+use streamkeeper_formats::options::Options;
+use streamkeeper_net::blocking::Uri;
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
+
+pub use self::client::{Failure, ModelClient, PendingPrediction, Prediction, Reply};
+
+#[doc(hidden)]
+pub const OPTIONS: &[&[OptionSpec]] = &[
+    &[
+        text("provider", "required", "`openai`"),
+        text("endpoint", "required", "the full URL, ending in `/chat/completions` or `/embeddings`"),
+        secret("api-key", "required", "sent as `Authorization: Bearer …`"),
+        text("model", "required", "the model's name on the server"),
+        choice(
+            "error-handling-strategy",
+            &["RETRY", "FAILOVER", "IGNORE"],
+            "whether a failed request is retried, fails the task, or drops its row",
+        ),
+        text("retry-num", "100", "maximum retries, within the timeout"),
+        choice(
+            "retry-fallback-strategy",
+            &["FAILOVER", "IGNORE"],
+            "the strategy after the retries are exhausted",
+        ),
+        text("budget.total", "no limit", "total tokens that one ML_PREDICT call may use; not in Flink"),
+        text("budget.per-minute", "no limit", "tokens that it may use per minute; not in Flink"),
+        needless("task"),
+        needless("context-overflow-action"),
+    ],
+    &[
+        text("system-prompt", "`You are a helpful assistant.`", ""),
+        text("temperature", "server default", ""),
+        text("top-p", "server default", ""),
+        text("presence-penalty", "server default", ""),
+        text("max-tokens", "server default", "maximum tokens per response"),
+        text("stop", "none", "comma-separated stop sequences"),
+        text("n", "1", "completions per input row; each produces an output row"),
+        text("seed", "none", ""),
+        text("response-format", "server default", "`text` or `json_object`"),
+        text("dimension", "server default", "dimension of the embeddings"),
+    ],
+];
+/// Legacy option names that Flink still accepts, with their current names.
+const OLDER_NAMES: [(&str, &str); 3] =
+    [("systemPrompt", "system-prompt"), ("topP", "top-p"), ("maxTokens", "max-tokens")];
+
+/// Limits on token usage, as counted by the server.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Budget {
+    /// In all.
+    pub total: Option<u64>,
+    /// In a minute.
+    pub per_minute: Option<u64>,
+}
+
+/// The content of an output column.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ModelOutputColumn {
+    Prediction,
+    Error,
+    Status,
+    Headers,
+}
+
+/// A validated model definition.
+pub struct Model {
+    endpoint: Uri,
+    api_key: String,
+    /// A request without its text.
+    request: Value,
+    /// The server has rejected `max_tokens` in favour of `max_completion_tokens`, which not all servers know.
+    renames_max_tokens: AtomicBool,
+    /// `None`: it gives embeddings.
+    system_prompt: Option<String>,
+    retries: u32,
+    /// A request that has failed for good fails no job.
+    ignores: bool,
+    output: Vec<ModelOutputColumn>,
+    /// How much may be asked.
+    pub budget: Budget,
+}
+
+impl Model {
+    /// The model `name` with these columns; of each of the output it is told whether it is METADATA.
+    ///
+    /// # Errors
+    /// What is wrong with its options or columns.
+    pub fn new(
+        name: &str,
+        given: &BTreeMap<String, String>,
+        input: &[Field],
+        output: &[(Field, bool)],
+    ) -> Result<Self, ConnectorError> {
+        let todays = |key: &String| {
+            let older = OLDER_NAMES.iter().find(|(older, _)| older == key);
+            older.map_or_else(|| key.clone(), |(_, name)| (*name).to_owned())
+        };
+        let given = given.iter().map(|(key, value)| (todays(key), value.clone())).collect();
+        let options = Options::of_model(name, "openai", &given);
+        options.declare("", OPTIONS);
+        let provider = options.required("provider")?;
+        if !provider.eq_ignore_ascii_case("openai") {
+            return Err(options.invalid("provider", provider, "'openai', the only supported provider"));
+        }
+        options.refuse(
+            "max-context-size",
+            "tokens are not counted locally; truncate the input instead, for example with LEFT(text, n)",
+        )?;
+        let url = options.required("endpoint")?;
+        let endpoint =
+            url.parse::<Uri>().ok().filter(|url| matches!(url.scheme_str(), Some("http" | "https")));
+        let is_for =
+            |end| endpoint.as_ref().is_some_and(|url| url.path().trim_end_matches('/').ends_with(end));
+        let (is_chat, embeds) = (is_for("/chat/completions"), is_for("/embeddings"));
+        let endpoint = endpoint.filter(|_| is_chat || embeds).ok_or_else(|| {
+            options.invalid("endpoint", url, "a URL that ends with /chat/completions or /embeddings")
+        })?;
+        let api_key = options.required("api-key")?.trim().to_owned();
+        if !api_key.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err(ConnectorError::invalid(format!(
+                "'api-key' of model `{name}` contains invalid characters"
+            )));
+        }
+        let strategy = one_of(&options, "error-handling-strategy", &["RETRY", "FAILOVER", "IGNORE"])?;
+        let fallback = one_of(&options, "retry-fallback-strategy", &["FAILOVER", "IGNORE"])?;
+        let retries = options.number("retry-num")?.unwrap_or(100);
+        let tokens =
+            |name| Ok::<_, ConnectorError>(options.number::<std::num::NonZeroU64>(name)?.map(u64::from));
+        let prompt = options.get("system-prompt").unwrap_or("You are a helpful assistant.");
+        let model = Self {
+            endpoint,
+            api_key,
+            request: request(&options, is_chat)?,
+            renames_max_tokens: AtomicBool::new(false),
+            system_prompt: is_chat.then(|| prompt.to_owned()),
+            retries: if strategy == Some("FAILOVER") || strategy == Some("IGNORE") { 0 } else { retries },
+            ignores: strategy.filter(|strategy| *strategy != "RETRY").or(fallback) == Some("IGNORE"),
+            output: columns(input, output, is_chat)
+                .map_err(|reason| ConnectorError::invalid(format!("Model `{name}` {reason}")))?,
+            budget: Budget { total: tokens("budget.total")?, per_minute: tokens("budget.per-minute")? },
+        };
+        options.finish()?;
+        Ok(model)
+    }
+
+    /// What is sent for a text.
+    fn body(&self, text: &str) -> String {
+        let mut request = self.request.clone();
+        match &self.system_prompt {
+            Some(prompt) => {
+                request["messages"] =
+                    json!([{"role": "system", "content": prompt}, {"role": "user", "content": text}]);
+            }
+            None => request["input"] = text.into(),
+        }
+        if self.renames_max_tokens.load(Ordering::Relaxed)
+            && let Some(limit) = request.as_object_mut().and_then(|request| request.remove("max_tokens"))
+        {
+            request["max_completion_tokens"] = limit;
+        }
+        request.to_string()
+    }
+
+    /// Whether a row is left out, or given with its error, when its request has failed for good; otherwise the task fails.
+    pub fn ignores_failures(&self) -> bool {
+        self.ignores
+    }
+
+    /// The rows that replies give: of each the place of its reply, and the columns of the output.
+    pub fn rows(&self, replies: &[Reply]) -> (Vec<u32>, Vec<ArrayRef>) {
+        let tells_errors = self.output.len() > 1;
+        let (mut places, mut rows) = (Vec::new(), Vec::new());
+        for (place, reply) in (0..).zip(replies) {
+            match &reply.predictions {
+                Ok(predictions) => rows.extend(predictions.iter().map(Ok)),
+                Err(failure) => rows.extend(tells_errors.then_some(Err(failure))),
+            }
+            places.resize(rows.len(), place);
+        }
+        let (predictions, failures) =
+            (|| rows.iter().map(|row| row.ok()), || rows.iter().map(|row| row.err()));
+        let column = |gives: &ModelOutputColumn| -> ArrayRef {
+            match gives {
+                ModelOutputColumn::Prediction if self.system_prompt.is_some() => {
+                    Arc::new(StringArray::from_iter(predictions().map(|prediction| prediction?.text())))
+                }
+                ModelOutputColumn::Prediction => {
+                    Arc::new(ListArray::from_iter_primitive::<Float32Type, _, _>(
+                        predictions().map(|prediction| Some(prediction?.vector()?.iter().copied().map(Some))),
+                    ))
+                }
+                ModelOutputColumn::Error => {
+                    Arc::new(StringArray::from_iter(failures().map(|failure| Some(&failure?.reason))))
+                }
+                ModelOutputColumn::Status => {
+                    Arc::new(Int32Array::from_iter(failures().map(|failure| failure?.status.map(i32::from))))
+                }
+                ModelOutputColumn::Headers => headers(failures()),
+            }
+        };
+        (places, self.output.iter().map(column).collect())
+    }
+}
+
+fn one_of(
+    options: &Options,
+    name: &str,
+    values: &[&'static str],
+) -> Result<Option<&'static str>, ConnectorError> {
+    let Some(given) = options.get(name) else { return Ok(None) };
+    let known = values.iter().find(|value| value.eq_ignore_ascii_case(given));
+    known
+        .map(|value| Some(*value))
+        .ok_or_else(|| options.invalid(name, given, &format!("one of {}", values.join(", "))))
+}
+
+/// What each request has, by the names of the API.
+fn request(options: &Options, is_chat: bool) -> Result<Value, ConnectorError> {
+    let model = options.required("model")?;
+    let (mut chat, mut embedding) =
+        (json!({"model": model}), json!({"model": model, "encoding_format": "float"}));
+    for name in ["temperature", "top-p", "presence-penalty"] {
+        if let Some(value) = options.number::<f64>(name)? {
+            chat[name.replace('-', "_")] = value.into();
+        }
+    }
+    for name in ["max-tokens", "n", "seed"] {
+        if let Some(value) = options.number::<i64>(name)? {
+            chat[name.replace('-', "_")] = value.into();
+        }
+    }
+    if let Some(stop) = options.get("stop") {
+        chat["stop"] = stop.split(',').collect();
+    }
+    if let Some(format) = one_of(options, "response-format", &["text", "json_object"])? {
+        chat["response_format"] = json!({"type": format});
+    }
+    if let Some(dimension) = options.number::<u32>("dimension")? {
+        embedding["dimensions"] = dimension.into();
+    }
+    Ok(if is_chat { chat } else { embedding })
+}
+
+/// What each column of the output has; or what the model should have instead.
+fn columns(
+    input: &[Field],
+    output: &[(Field, bool)],
+    is_chat: bool,
+) -> Result<Vec<ModelOutputColumn>, String> {
+    let list = |element: DataType| DataType::from(TypeKind::Array(Box::new(element)));
+    if !matches!(input, [field] if field.data_type.kind == DataType::string().kind) {
+        return Err("needs one INPUT column, a STRING".into());
+    }
+    let prediction = if is_chat { DataType::string() } else { list(TypeKind::Float.into()) };
+    let wanted = format!("needs one OUTPUT column that is not METADATA, of the type {prediction}");
+    let headers = TypeKind::Map(Box::new(DataType::string()), Box::new(list(DataType::string())));
+    let metadata = [
+        ("error-string", ModelOutputColumn::Error, DataType::string()),
+        ("http-status-code", ModelOutputColumn::Status, TypeKind::Int.into()),
+        ("http-headers-map", ModelOutputColumn::Headers, headers.into()),
+    ];
+    let gives = |(field, is_metadata): &(Field, bool)| {
+        if !is_metadata {
+            return (field.data_type == prediction)
+                .then_some(ModelOutputColumn::Prediction)
+                .ok_or_else(|| wanted.clone());
+        }
+        let known =
+            metadata.iter().find(|(name, _, data_type)| *name == field.name && *data_type == field.data_type);
+        known.map(|(_, gives, _)| *gives).ok_or_else(|| {
+            let all: Vec<_> =
+                metadata.iter().map(|(name, _, data_type)| format!("`{name}` {data_type}")).collect();
+            format!(
+                "has the unknown METADATA column `{}` {}; available: {}",
+                field.name,
+                field.data_type,
+                all.join(", ")
+            )
+        })
+    };
+    let all: Vec<ModelOutputColumn> = output.iter().map(gives).collect::<Result<_, _>>()?;
+    if all.iter().filter(|gives| **gives == ModelOutputColumn::Prediction).count() == 1 {
+        Ok(all)
+    } else {
+        Err(wanted)
+    }
+}
+
+fn headers<'a>(failures: impl Iterator<Item = Option<&'a Failure>>) -> ArrayRef {
+    let names = MapFieldNames { entry: "entries".into(), key: "key".into(), value: "value".into() };
+    let mut maps = MapBuilder::new(Some(names), StringBuilder::new(), ListBuilder::new(StringBuilder::new()));
+    for failure in failures {
+        let answered = failure.filter(|failure| failure.status.is_some());
+        for (name, values) in answered.iter().flat_map(|failure| &failure.headers) {
+            maps.keys().append_value(name);
+            maps.values().append_value(values.iter().map(Some));
+        }
+        maps.append(answered.is_some()).expect("each key has got a value");
+    }
+    Arc::new(maps.finish())
+}
+
+#[deprecated(note = "renamed to `ModelClient`")]
+#[doc(hidden)]
+pub use self::ModelClient as Asker;
+#[deprecated(note = "renamed to `PendingPrediction`")]
+#[doc(hidden)]
+pub use self::PendingPrediction as Asked;

@@ -1,0 +1,335 @@
+//! The aggregate functions: their names, descriptions and result types.
+//!
+//! To add one, write its variant of [`AggregateFunction`], its row of [`TABLE`], and its accumulator in
+//! `operators::aggregate`.
+
+mod types;
+
+use streamkeeper_types::schema::{DataType, TypeKind};
+
+use self::AggregateFunction as F;
+use self::types::{
+    any, averaged, concatenated, counted, gathered, listed, of_bitmaps, of_numbers, optional, ordered_type,
+    part, ranked, sampled, shares, summed, summed_or_zero,
+};
+
+/// The aggregate functions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum AggregateFunction {
+    /// `COUNT(*)` (no argument) and `COUNT(x)`.
+    Count,
+    /// `SUM`: NULL of no values.
+    Sum,
+    /// `$SUM0`: 0 of no values.
+    Sum0,
+    /// `AVG`: of the argument's type for integers (truncated) and floats, DECIMAL(38, max(6, s)) for decimals.
+    Avg,
+    /// `MIN`.
+    Min,
+    /// `MAX`.
+    Max,
+    /// `FIRST_VALUE`, NULLs ignored.
+    FirstValue,
+    /// `LAST_VALUE`, NULLs ignored.
+    LastValue,
+    /// `LISTAGG(x)`, `LISTAGG(x, separator)`.
+    ListAgg,
+    /// `STDDEV_POP`.
+    StddevPop,
+    /// `STDDEV_SAMP`, `STDDEV`.
+    StddevSamp,
+    /// `VAR_POP`.
+    VarPop,
+    /// `VAR_SAMP`, `VARIANCE`.
+    VarSamp,
+    /// `COLLECT`: a MULTISET.
+    Collect,
+    /// `ARRAY_AGG`.
+    ArrayAgg,
+    /// `JSON_ARRAYAGG`, of texts that are JSON.
+    JsonArrayAgg,
+    /// `JSON_OBJECTAGG`, of texts `"key":value`.
+    JsonObjectAgg,
+    /// `PERCENTILE(x, share)`, `PERCENTILE(x, ARRAY[share, …], frequency)`.
+    Percentile,
+    /// `BITMAP_BUILD_AGG`.
+    BitmapBuild,
+    /// `BITMAP_BUILD_CARDINALITY_AGG`.
+    BitmapBuildCardinality,
+    /// `BITMAP_AND_AGG`.
+    BitmapAnd,
+    /// `BITMAP_AND_CARDINALITY_AGG`.
+    BitmapAndCardinality,
+    /// `BITMAP_OR_AGG`.
+    BitmapOr,
+    /// `BITMAP_OR_CARDINALITY_AGG`.
+    BitmapOrCardinality,
+    /// `BITMAP_XOR_AGG`.
+    BitmapXor,
+    /// `BITMAP_XOR_CARDINALITY_AGG`.
+    BitmapXorCardinality,
+    /// `SINGLE_VALUE`: an error of more than one row.
+    SingleValue,
+    /// `ROW_NUMBER`.
+    RowNumber,
+    /// `RANK`.
+    Rank,
+    /// `DENSE_RANK`.
+    DenseRank,
+    /// `LAG(x, offset, default)`.
+    Lag,
+    /// `LEAD(x, offset, default)`.
+    Lead,
+    /// `NTILE(n)`.
+    Ntile,
+    /// `PERCENT_RANK`.
+    PercentRank,
+    /// `CUME_DIST`.
+    CumeDist,
+}
+
+/// One aggregate function.
+pub struct Aggregate {
+    /// Which.
+    pub function: F,
+    /// Its names in SQL; plans and errors use the first.
+    pub names: &'static [&'static str],
+    /// What it gives, for people.
+    pub about: &'static str,
+    /// The result's type, of the argument's; `None`: it does not take such an argument.
+    pub result: fn(&DataType) -> Option<DataType>,
+    /// It tells where a row stands among others, and so needs OVER.
+    pub needs_over: bool,
+}
+
+const fn row(
+    function: F,
+    names: &'static [&'static str],
+    about: &'static str,
+    result: fn(&DataType) -> Option<DataType>,
+) -> Aggregate {
+    Aggregate { function, names, about, result, needs_over: false }
+}
+
+/// A function that only OVER gives a meaning.
+const fn over(
+    function: F,
+    names: &'static [&'static str],
+    about: &'static str,
+    result: fn(&DataType) -> Option<DataType>,
+) -> Aggregate {
+    Aggregate { function, names, about, result, needs_over: true }
+}
+
+pub const TABLE: &[Aggregate] = &[
+    row(F::Count, &["COUNT"], "the number of rows, or of non-NULL values", counted),
+    row(F::Sum, &["SUM"], "the sum", summed),
+    row(F::Sum0, &["$SUM0"], "the sum; 0 if there are no values", summed_or_zero),
+    row(F::Avg, &["AVG"], "the mean; an integer for integer input", averaged),
+    row(F::Min, &["MIN"], "the least value", ordered_type),
+    row(F::Max, &["MAX"], "the greatest value", ordered_type),
+    row(F::FirstValue, &["FIRST_VALUE"], "the first value that is not NULL", any),
+    row(F::LastValue, &["LAST_VALUE"], "the last value that is not NULL", any),
+    row(F::ListAgg, &["LISTAGG"], "the strings concatenated with a separator", concatenated),
+    row(F::StddevPop, &["STDDEV_POP"], "the population standard deviation", averaged),
+    row(F::StddevSamp, &["STDDEV_SAMP", "STDDEV"], "the sample standard deviation", sampled),
+    row(F::VarPop, &["VAR_POP"], "the population variance", averaged),
+    row(F::VarSamp, &["VAR_SAMP", "VARIANCE"], "the sample variance", sampled),
+    row(F::Collect, &["COLLECT"], "the values as a multiset", gathered),
+    row(F::ArrayAgg, &["ARRAY_AGG"], "the values as an array, including NULLs", listed),
+    row(F::JsonArrayAgg, &["JSON_ARRAYAGG"], "the values as a JSON array", concatenated),
+    row(F::JsonObjectAgg, &["JSON_OBJECTAGG"], "the keys and values as a JSON object", concatenated),
+    row(F::Percentile, &["PERCENTILE"], "the value at the given percentile", ranked),
+    row(F::BitmapBuild, &["BITMAP_BUILD_AGG"], "the numbers as a bitmap", of_numbers),
+    row(
+        F::BitmapBuildCardinality,
+        &["BITMAP_BUILD_CARDINALITY_AGG"],
+        "the number of distinct integers",
+        of_numbers,
+    ),
+    row(F::BitmapAnd, &["BITMAP_AND_AGG"], "the numbers in all bitmaps", of_bitmaps),
+    row(
+        F::BitmapAndCardinality,
+        &["BITMAP_AND_CARDINALITY_AGG"],
+        "the cardinality of the intersection of the bitmaps",
+        of_bitmaps,
+    ),
+    row(F::BitmapOr, &["BITMAP_OR_AGG"], "the numbers in any bitmap", of_bitmaps),
+    row(
+        F::BitmapOrCardinality,
+        &["BITMAP_OR_CARDINALITY_AGG"],
+        "the cardinality of the union of the bitmaps",
+        of_bitmaps,
+    ),
+    row(F::BitmapXor, &["BITMAP_XOR_AGG"], "the numbers that occur in an odd number of bitmaps", of_bitmaps),
+    row(
+        F::BitmapXorCardinality,
+        &["BITMAP_XOR_CARDINALITY_AGG"],
+        "the cardinality of the XOR of the bitmaps",
+        of_bitmaps,
+    ),
+    row(F::SingleValue, &["SINGLE_VALUE"], "the only value; an error if there are several rows", any),
+    over(F::RowNumber, &["ROW_NUMBER"], "the 1-based number of the row", counted),
+    over(F::Rank, &["RANK"], "the rank of the row, with gaps after ties", counted),
+    over(F::DenseRank, &["DENSE_RANK"], "the rank of the row, without gaps", counted),
+    over(F::Lag, &["LAG"], "the value of a preceding row", optional),
+    over(F::Lead, &["LEAD"], "the value of a following row", optional),
+    over(F::Ntile, &["NTILE"], "the row's bucket number among n equal buckets", shares),
+    over(
+        F::PercentRank,
+        &["PERCENT_RANK"],
+        "the relative rank: the fraction of the other rows that precede the row",
+        part,
+    ),
+    over(
+        F::CumeDist,
+        &["CUME_DIST"],
+        "the cumulative distribution: the fraction of rows that precede or tie with the row",
+        part,
+    ),
+];
+
+impl Aggregate {
+    /// The signature, under one of the function's names.
+    pub fn usage(&self, name: &str) -> String {
+        let arguments = match self.function {
+            F::Count => "* | any",
+            F::Sum | F::Sum0 | F::Avg | F::StddevPop | F::StddevSamp | F::VarPop | F::VarSamp => "number",
+            F::ListAgg => "STRING [, separator]",
+            F::JsonArrayAgg => "value [NULL | ABSENT ON NULL]",
+            F::JsonObjectAgg => "[KEY] key VALUE value [NULL | ABSENT ON NULL]",
+            F::Percentile => "number, fraction [, frequency]",
+            F::BitmapBuild | F::BitmapBuildCardinality => "INT",
+            F::BitmapAnd
+            | F::BitmapAndCardinality
+            | F::BitmapOr
+            | F::BitmapOrCardinality
+            | F::BitmapXor
+            | F::BitmapXorCardinality => "BITMAP",
+            F::RowNumber | F::Rank | F::DenseRank | F::PercentRank | F::CumeDist => "",
+            F::Lag | F::Lead => "any [, offset [, default]]",
+            F::Ntile => "buckets",
+            _ => "any",
+        };
+        format!("{name}({arguments}){}", if self.needs_over { " OVER (…)" } else { "" })
+    }
+}
+
+/// The aggregate function of this name, in upper case.
+pub fn aggregate(name: &str) -> Option<&'static Aggregate> {
+    TABLE.iter().find(|aggregate| aggregate.names.contains(&name))
+}
+
+impl F {
+    /// All that is known of it.
+    fn row(self) -> &'static Aggregate {
+        TABLE
+            .iter()
+            .find(|row| row.function == self)
+            .expect("every function has a table entry; a test checks this")
+    }
+
+    /// Its name in SQL.
+    pub fn sql_name(self) -> &'static str {
+        self.row().names[0]
+    }
+
+    /// The function's name in SQL.
+    #[deprecated(note = "renamed to `sql_name`")]
+    #[doc(hidden)]
+    pub fn name(self) -> &'static str {
+        self.sql_name()
+    }
+
+    /// The type of the function's result for arguments of these types, or why it does not take them. A result that is
+    /// NOT NULL here becomes nullable with FILTER and in an aggregation without keys; COUNT never does.
+    ///
+    /// # Errors
+    /// A sentence that names the function and the argument's type.
+    pub fn return_type(self, args: &[DataType], distinct: bool) -> Result<DataType, String> {
+        let name = self.sql_name();
+        let arg = match (self, args) {
+            (Self::Count, []) if distinct => {
+                return Err("COUNT(DISTINCT *) is not valid; name a column".to_owned());
+            }
+            (Self::Count | Self::RowNumber | Self::Rank | Self::DenseRank, []) => {
+                return Ok(DataType::from(TypeKind::BigInt).not_null());
+            }
+            (Self::PercentRank | Self::CumeDist, []) => {
+                return Ok(DataType::from(TypeKind::Double).not_null());
+            }
+            (Self::RowNumber | Self::Rank | Self::DenseRank | Self::PercentRank | Self::CumeDist, _) => {
+                return Err(format!("{name} takes no argument"));
+            }
+            (Self::Lag | Self::Lead, [arg, ..]) if args.len() <= 3 => arg,
+            (Self::Percentile, [arg, shares, ..]) if args.len() <= 3 => {
+                let several = matches!(shares.kind, TypeKind::Array(_));
+                return ranked(arg)
+                    .map(|one| if several { TypeKind::Array(Box::new(one)).into() } else { one })
+                    .ok_or_else(|| format!("{name} does not take an argument of type {}", arg.kind));
+            }
+            (Self::BitmapBuild | Self::BitmapAnd | Self::BitmapOr | Self::BitmapXor, [arg])
+                if (self.row().result)(arg).is_some() =>
+            {
+                return Ok(TypeKind::Bitmap.into());
+            }
+            (_, [arg]) => arg,
+            (Self::ListAgg, [arg, separator]) if concatenated(separator).is_some() => arg,
+            (Self::ListAgg, _) => {
+                return Err("LISTAGG takes a STRING and a STRING literal separator".to_owned());
+            }
+            _ => return Err(format!("{name} takes one argument, not {}", args.len())),
+        };
+        let result = (self.row().result)(arg);
+        result.ok_or_else(|| format!("{name} does not take an argument of type {}", arg.kind))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_function_has_a_row() {
+        // The compiler asks for a new variant here.
+        let next = |function| match function {
+            F::Count => Some(F::Sum),
+            F::Sum => Some(F::Sum0),
+            F::Sum0 => Some(F::Avg),
+            F::Avg => Some(F::Min),
+            F::Min => Some(F::Max),
+            F::Max => Some(F::FirstValue),
+            F::FirstValue => Some(F::LastValue),
+            F::LastValue => Some(F::ListAgg),
+            F::ListAgg => Some(F::StddevPop),
+            F::StddevPop => Some(F::StddevSamp),
+            F::StddevSamp => Some(F::VarPop),
+            F::VarPop => Some(F::VarSamp),
+            F::VarSamp => Some(F::Collect),
+            F::Collect => Some(F::ArrayAgg),
+            F::ArrayAgg => Some(F::JsonArrayAgg),
+            F::JsonArrayAgg => Some(F::JsonObjectAgg),
+            F::JsonObjectAgg => Some(F::Percentile),
+            F::Percentile => Some(F::BitmapBuild),
+            F::BitmapBuild => Some(F::BitmapBuildCardinality),
+            F::BitmapBuildCardinality => Some(F::BitmapAnd),
+            F::BitmapAnd => Some(F::BitmapAndCardinality),
+            F::BitmapAndCardinality => Some(F::BitmapOr),
+            F::BitmapOr => Some(F::BitmapOrCardinality),
+            F::BitmapOrCardinality => Some(F::BitmapXor),
+            F::BitmapXor => Some(F::BitmapXorCardinality),
+            F::BitmapXorCardinality => Some(F::SingleValue),
+            F::SingleValue => Some(F::RowNumber),
+            F::RowNumber => Some(F::Rank),
+            F::Rank => Some(F::DenseRank),
+            F::DenseRank => Some(F::Lag),
+            F::Lag => Some(F::Lead),
+            F::Lead => Some(F::Ntile),
+            F::Ntile => Some(F::PercentRank),
+            F::PercentRank => Some(F::CumeDist),
+            F::CumeDist => None,
+        };
+        let all: Vec<F> = std::iter::successors(Some(F::Count), |function| next(*function)).collect();
+        assert_eq!(all, TABLE.iter().map(|row| row.function).collect::<Vec<_>>());
+    }
+}

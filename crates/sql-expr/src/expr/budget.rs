@@ -1,0 +1,269 @@
+//! The memory budget of expression evaluation.
+//!
+//! Expressions can expand their input without bound: `REPEAT`, a long constant that is copied to every row, a
+//! cast to `CHAR(1000000)`. So every node of an expression opens a [`Frame`], which counts the bytes of the
+//! values that are alive. A call is charged for its arguments before its kernel runs, which covers every
+//! kernel whose result is linear in them. Other kernels ask with [`allow`] or [`push`] before they allocate.
+//!
+//! When a batch exceeds [`SLICE_BYTES`], the [`Slicer`] evaluates it again in smaller slices. An evaluation
+//! that cannot be repeated (one row, or after [`pin`]) may grow to [`MAX_BYTES`], if memory can be reserved.
+//!
+//! Invariant: once a request is denied, the evaluation fails, whatever the kernel returns. A kernel may
+//! therefore give up by returning `None`.
+
+use std::cell::RefCell;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::spill::reservation::Reservation;
+use streamkeeper_dataflow::{OperatorResult, interrupt};
+
+use super::EvalError;
+use crate::batch_size::MAX_BATCH_BYTES;
+use crate::planning;
+
+/// The budget for the values of a slice of several rows.
+const SLICE_BYTES: usize = 2 * MAX_BATCH_BYTES;
+
+/// The budget of an evaluation that cannot be sliced. It equals PostgreSQL's limit on a value.
+const MAX_BYTES: usize = 1 << 30;
+
+/// Memory that is reserved per byte of budget: buffers double as they grow, and results are copied.
+const RESERVATION_FACTOR: usize = 4;
+
+/// Loop iterations that scan fewer bytes are not worth a [`poll`].
+const MIN_POLLED_BYTES: usize = 256;
+
+/// Scanned bytes that count as one step of planning.
+pub(super) const BYTES_PER_STEP: usize = 4096;
+
+/// Why the evaluation has to stop.
+enum StopReason {
+    /// The slice has too many rows.
+    Split,
+    Failed(EvalError),
+}
+
+struct Budget {
+    /// Open frames. Nothing is counted outside of a frame.
+    depth: usize,
+    used: usize,
+    peak: usize,
+    granted: usize,
+    may_split: bool,
+    reservation: Option<Reservation>,
+    stop: Option<StopReason>,
+}
+
+thread_local! {
+    static BUDGET: RefCell<Budget> = const { RefCell::new(Budget::new(0, false)) };
+}
+
+impl Budget {
+    const fn new(depth: usize, may_split: bool) -> Self {
+        Self { depth, used: 0, peak: 0, granted: SLICE_BYTES, may_split, reservation: None, stop: None }
+    }
+
+    fn request(&mut self, bytes: usize) {
+        if self.depth > 0 && self.stop.is_none() {
+            self.peak = self.peak.max(self.used.saturating_add(bytes));
+            if self.peak > self.granted {
+                self.stop = self.grow().err();
+            }
+        }
+    }
+
+    #[cold]
+    fn grow(&mut self) -> Result<(), StopReason> {
+        if self.may_split {
+            return Err(StopReason::Split);
+        }
+        if self.peak > MAX_BYTES {
+            return Err(StopReason::Failed(EvalError(format!(
+                "the expression needs at least {} MiB, which exceeds the limit of {} MiB. Use shorter values",
+                self.peak >> 20,
+                MAX_BYTES >> 20
+            ))));
+        }
+        // With slack, so that a growing value does not read the system's limits at every step.
+        let granted = MAX_BYTES.min(self.peak + self.peak / 4);
+        self.reservation = None;
+        let reservation = Reservation::new(granted.saturating_mul(RESERVATION_FACTOR), "the expression");
+        self.reservation =
+            Some(reservation.map_err(|error| StopReason::Failed(EvalError(error.to_string())))?);
+        self.granted = granted;
+        Ok(())
+    }
+
+    fn check_cancellation(&mut self) {
+        if let Err(error) = interrupt::check()
+            && self.depth > 0
+        {
+            self.stop = Some(StopReason::Failed(EvalError(error.to_string())));
+        }
+    }
+
+    fn status(&self) -> Result<(), EvalError> {
+        match &self.stop {
+            None => Ok(()),
+            Some(StopReason::Split) => Err(EvalError("the batch must be evaluated in smaller slices".into())),
+            Some(StopReason::Failed(error)) => Err(error.clone()),
+        }
+    }
+}
+
+/// The evaluation of one node of an expression. What its operands retain stays charged until the node
+/// replaces it with its own result.
+pub(super) struct Frame {
+    /// The bytes that were in use when the frame was opened.
+    base: usize,
+}
+
+impl Frame {
+    pub(super) fn open() -> Self {
+        BUDGET.with_borrow_mut(|budget| {
+            budget.depth += 1;
+            Self { base: budget.used }
+        })
+    }
+
+    /// Charges `bytes` in place of all that was charged within the frame, and checks for cancellation.
+    pub(super) fn retain(&self, bytes: usize) -> Result<(), EvalError> {
+        BUDGET.with_borrow_mut(|budget| {
+            budget.used = self.base;
+            budget.request(bytes);
+            budget.used = self.base.saturating_add(bytes);
+            budget.check_cancellation();
+            budget.status()
+        })
+    }
+}
+
+impl Drop for Frame {
+    fn drop(&mut self) {
+        BUDGET.with_borrow_mut(|budget| {
+            budget.depth -= 1;
+            if budget.depth == 0 {
+                *budget = Budget::new(0, false);
+            }
+        });
+    }
+}
+
+/// Asks whether the running kernel may hold `bytes` in total, beside its arguments.
+///
+/// # Errors
+/// When this or an earlier request was denied.
+pub(super) fn require(bytes: usize) -> Result<(), EvalError> {
+    BUDGET.with_borrow_mut(|budget| {
+        budget.request(bytes);
+        budget.status()
+    })
+}
+
+/// [`require`] for kernels that give up with `None`.
+pub(super) fn allow(bytes: usize) -> Option<()> {
+    require(bytes).ok()
+}
+
+/// The bytes that the running kernel may hold without asking.
+pub(super) fn available() -> usize {
+    BUDGET.with_borrow(|budget| budget.granted.saturating_sub(budget.used))
+}
+
+/// Appends to a string that may grow without bound. It asks only when the buffer has to grow.
+#[inline]
+pub(super) fn push(out: &mut String, text: &str) -> Option<()> {
+    if text.len() > out.capacity() - out.len() {
+        allow(out.len() + text.len())?;
+    }
+    out.push_str(text);
+    Some(())
+}
+
+/// Called by a kernel with superlinear running time, once per iteration that scans up to `bytes`. `None`: the
+/// task was cancelled. Constant folding cannot be cancelled, so there the iterations count as planning steps.
+#[inline]
+pub(super) fn poll(bytes: usize) -> Option<()> {
+    if bytes < MIN_POLLED_BYTES {
+        return Some(());
+    }
+    planning::spend(bytes.div_ceil(BYTES_PER_STEP));
+    BUDGET.with_borrow_mut(|budget| {
+        budget.check_cancellation();
+        budget.stop.is_none().then_some(())
+    })
+}
+
+/// Forbids repeating the current evaluation, because it has a side effect: a UDF call, or a seeded `RAND`.
+pub(super) fn pin() {
+    BUDGET.with_borrow_mut(|budget| budget.may_split = false);
+}
+
+/// Whether the current evaluation has exceeded its budget or was cancelled.
+pub fn has_stopped() -> bool {
+    BUDGET.with_borrow(|budget| budget.stop.is_some())
+}
+
+/// Evaluates expressions on slices of batches that fit the budget. It remembers the slice length, so that
+/// only the first oversized batch is evaluated twice.
+#[derive(Debug)]
+pub struct Slicer {
+    /// Atomic only to keep the operators that own a slicer `Sync`.
+    max_rows: AtomicUsize,
+}
+
+impl Default for Slicer {
+    fn default() -> Self {
+        Self { max_rows: AtomicUsize::new(usize::MAX) }
+    }
+}
+
+impl Slicer {
+    /// Calls `evaluate` on consecutive slices of `batch`, and `consume` with each slice and its result.
+    /// `evaluate` may be repeated on shorter slices; `consume` sees each row once.
+    pub fn for_each<T>(
+        &self,
+        batch: &RecordBatch,
+        evaluate: impl Fn(&RecordBatch) -> OperatorResult<T>,
+        mut consume: impl FnMut(&RecordBatch, T) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        let mut start = 0;
+        while start < batch.num_rows() {
+            let max_rows = self.max_rows.load(Ordering::Relaxed);
+            let rows = max_rows.min(batch.num_rows() - start);
+            let part = (rows < batch.num_rows()).then(|| batch.slice(start, rows));
+            let slice = part.as_ref().unwrap_or(batch);
+            let outer = BUDGET.replace(Budget::new(1, rows > 1));
+            let result = evaluate(slice);
+            let Budget { peak, stop, .. } = BUDGET.replace(outer);
+            let must_split = matches!(stop, Some(StopReason::Split));
+            let next = if peak > SLICE_BYTES {
+                // After a split, the peak is only a lower bound of what the slice needs.
+                rows / peak.div_ceil(SLICE_BYTES).max(if must_split { 4 } else { 1 })
+            } else if rows == max_rows && peak <= SLICE_BYTES / 2 {
+                rows.saturating_mul(2)
+            } else {
+                max_rows
+            };
+            self.max_rows.store(next.max(1), Ordering::Relaxed);
+            if !must_split {
+                consume(slice, result?)?;
+                start += rows;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Charges the growth of a batch by a projection in place of the values that `project` has computed. Columns
+/// that are selected many times share their buffers only until the next operator copies them.
+pub fn charge_growth<T>(
+    project: impl FnOnce() -> Result<T, EvalError>,
+    growth: impl FnOnce(&T) -> usize,
+) -> Result<T, EvalError> {
+    let frame = Frame::open();
+    let projected = project()?;
+    frame.retain(growth(&projected))?;
+    Ok(projected)
+}

@@ -1,0 +1,57 @@
+//! The clock for CURRENT_TIMESTAMP and related functions. All of them return the same time within a row,
+//! however long the row takes to evaluate.
+
+use std::cell::Cell;
+
+thread_local! {
+    /// What the clock showed when this thread began with a batch, until it is done.
+    static HELD_MS: Cell<Option<i64>> = const { Cell::new(None) };
+}
+
+fn read() -> i64 {
+    chrono::Utc::now().timestamp_millis()
+}
+
+/// Milliseconds since the epoch.
+pub(crate) fn now_ms() -> i64 {
+    HELD_MS.get().unwrap_or_else(read)
+}
+
+/// Freezes this thread's clock until dropped. Has no effect if the clock is already frozen.
+#[must_use]
+pub struct FrozenClock(Option<i64>);
+
+pub fn hold() -> FrozenClock {
+    let before = HELD_MS.get();
+    HELD_MS.set(Some(before.unwrap_or_else(read)));
+    FrozenClock(before)
+}
+
+/// Sets this thread's clock to a given time until dropped.
+pub(crate) fn hold_at(now_ms: i64) -> FrozenClock {
+    FrozenClock(HELD_MS.replace(Some(now_ms)))
+}
+
+impl Drop for FrozenClock {
+    fn drop(&mut self) {
+        HELD_MS.set(self.0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn a_clock_that_is_held_stands_still() {
+        let held = hold();
+        let before = now_ms();
+        std::thread::sleep(Duration::from_millis(5));
+        drop(hold());
+        assert_eq!(now_ms(), before);
+        drop(held);
+        assert!(now_ms() >= before + 5);
+    }
+}

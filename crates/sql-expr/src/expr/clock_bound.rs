@@ -1,0 +1,99 @@
+//! Expressions of the clock alone, such as `NOW() - INTERVAL '1' HOUR`: the moving bounds of temporal filters.
+//!
+//! A bound is treated as an opaque, nondecreasing function. It is inverted by search, so any date arithmetic
+//! or truncation works, in any time zone.
+
+use std::sync::Arc;
+
+use arrow::array::{Array, RecordBatch, RecordBatchOptions};
+use arrow::datatypes::Schema;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::{ExprRef, ScalarExpr, clock, literal_null};
+
+/// The functions that return the current time.
+const CLOCK_FUNCTIONS: [&str; 8] = [
+    "CURRENT_DATE",
+    "CURRENT_ROW_TIMESTAMP",
+    "CURRENT_TIME",
+    "CURRENT_TIMESTAMP",
+    "LOCALTIME",
+    "LOCALTIMESTAMP",
+    "NOW",
+    "UNIX_TIMESTAMP",
+];
+
+/// The search for the time at which a bound reaches a value looks this far ahead.
+const SEARCH_HORIZON_MS: i64 = 3_600_000;
+
+/// A bound is sampled from this time on, at these two steps. The first covers all times of day, and exceeds
+/// the hour by which local time goes back. The second covers several years.
+const SAMPLES_FROM_MS: i64 = 1_700_000_000_000;
+const SAMPLE_STEPS_MS: [i64; 2] = [25_997_123, 3_200_000_000];
+const SAMPLES: i64 = 40;
+
+fn is_clock(expr: &ScalarExpr) -> bool {
+    matches!(expr, ScalarExpr::Call { function, args, .. } if args.is_empty() && CLOCK_FUNCTIONS.contains(function))
+}
+
+impl ScalarExpr {
+    /// Whether it calls a function that returns the current time.
+    #[doc(hidden)]
+    pub fn reads_clock(&self) -> bool {
+        is_clock(self) || self.children().iter().rev().any(Self::reads_clock)
+    }
+
+    /// Whether its value depends on the clock and on nothing else.
+    #[doc(hidden)]
+    pub fn is_of_clock_alone(&self) -> bool {
+        let without_clock =
+            |expr: Self| if is_clock(&expr) { literal_null(expr.data_type().clone()) } else { expr };
+        self.reads_clock() && self.rewrite(&without_clock).is_constant()
+    }
+}
+
+/// The values of an array of timestamps, dates or integers, as numbers in the same order. NULLs are arbitrary.
+pub fn ordinals(array: &dyn Array) -> OperatorResult<Vec<i64>> {
+    let data = array.to_data();
+    match array.data_type().primitive_width() {
+        Some(8) => Ok(data.buffer::<i64>(0)[..data.len()].to_vec()),
+        Some(4) => Ok(data.buffer::<i32>(0)[..data.len()].iter().map(|value| i64::from(*value)).collect()),
+        _ => Err(OperatorError::fatal(format!("a temporal filter cannot compare {}", array.data_type()))),
+    }
+}
+
+/// A compiled bound.
+#[derive(Debug, Clone)]
+pub struct ClockBound(pub ExprRef);
+
+impl ClockBound {
+    /// The [ordinal](ordinals) of its value at a given time.
+    pub fn at(&self, now_ms: i64) -> OperatorResult<i64> {
+        let options = RecordBatchOptions::new().with_row_count(Some(1));
+        let row = RecordBatch::try_new_with_options(Arc::new(Schema::empty()), Vec::new(), &options)?;
+        let _clock = clock::hold_at(now_ms);
+        let value = self.0.eval(&row).and_then(|value| value.into_array(1));
+        let value = value.map_err(|error| OperatorError::fatal(error.to_string()))?;
+        let ordinal = ordinals(&*value)?.pop().filter(|_| value.null_count() == 0);
+        ordinal.ok_or_else(|| OperatorError::fatal("the bound of a temporal filter is NULL"))
+    }
+
+    /// The first time after `now_ms` at which the bound is at least `value`, or else the end of the search.
+    pub fn reaches(&self, value: i64, now_ms: i64) -> OperatorResult<i64> {
+        let (mut before, mut after) = (now_ms, now_ms + SEARCH_HORIZON_MS);
+        while after - before > 1 {
+            let middle = before.midpoint(after);
+            *(if self.at(middle)? >= value { &mut after } else { &mut before }) = middle;
+        }
+        Ok(after)
+    }
+
+    /// Whether the bound never decreases, judged by samples. This rejects cyclic ones, such as the hour of the day.
+    pub fn is_nondecreasing(&self) -> bool {
+        SAMPLE_STEPS_MS.iter().all(|step| {
+            let samples: OperatorResult<Vec<_>> =
+                (0..SAMPLES).map(|n| self.at(SAMPLES_FROM_MS + n * step)).collect();
+            samples.is_ok_and(|samples| samples.is_sorted())
+        })
+    }
+}

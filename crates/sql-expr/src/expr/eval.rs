@@ -1,0 +1,497 @@
+//! Compiles bound expressions into evaluators that run on Arrow batches.
+//!
+//! Invariant: every node that allocates is charged to the [`budget`].
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use arrow::array::{
+    Array, ArrayRef, AsArray, BinaryArray, BooleanArray, PrimitiveArray, RecordBatch, StringArray,
+    UInt32Array,
+};
+use arrow::compute::{concat, take};
+use arrow::datatypes::ArrowPrimitiveType;
+use streamkeeper_types::map_entries::reject_null_keys;
+use streamkeeper_types::schema::{DataType, TypeKind};
+
+use super::budget::{self, Frame};
+use super::cast::OnError;
+use super::conditional::{case, logic, member};
+use super::functions::{Kernel, kernel};
+use super::infer::FunctionError;
+use super::tree::operands;
+use super::{ColumnarValue, EvalError, Expr, ExprRef, ScalarExpr, cast, clock};
+use crate::batch_size::{self, MAX_BATCH_BYTES, array_bytes, is_variable, range_bytes};
+use crate::models::Models;
+use crate::planning::{self, spend_bytes};
+use crate::udf::{UserFunction, UserFunctions};
+use crate::zone::Zone;
+
+/// Session state that expression evaluation needs.
+#[derive(Debug, Clone)]
+pub struct EvalContext {
+    /// `table.local-time-zone`.
+    pub time_zone: Zone,
+    /// When the query started, in milliseconds since the epoch: CURRENT_TIMESTAMP of a batch job.
+    pub query_start_ms: i64,
+    /// A streaming job evaluates CURRENT_TIMESTAMP and its kin per batch instead.
+    pub streaming: bool,
+    /// Where unqualified tables are: CURRENT_DATABASE.
+    pub database: String,
+    /// What statements can call beside the built-in functions.
+    pub functions: UserFunctions,
+    /// What ML_PREDICT can ask.
+    pub models: Models,
+    /// Takes the types of parameters; `None`: there are none.
+    pub parameters: Option<super::parameter::Parameters>,
+}
+
+impl EvalContext {
+    /// A streaming session in the given zone that starts now.
+    pub fn new(time_zone: impl Into<Zone>) -> Self {
+        let time_zone = time_zone.into();
+        let query_start_ms = chrono::Utc::now().timestamp_millis();
+        let (functions, models) = Default::default();
+        Self {
+            time_zone,
+            query_start_ms,
+            streaming: true,
+            database: String::new(),
+            functions,
+            models,
+            parameters: None,
+        }
+    }
+
+    #[doc(hidden)]
+    pub fn now_ms(&self) -> i64 {
+        if self.streaming { clock::now_ms() } else { self.query_start_ms }
+    }
+}
+
+impl Default for EvalContext {
+    fn default() -> Self {
+        Self::new(Zone::UTC)
+    }
+}
+
+impl ColumnarValue {
+    /// The array, of length 1 or of the batch's length.
+    pub fn array(&self) -> &ArrayRef {
+        match self {
+            Self::Array(array) | Self::Scalar(array) => array,
+        }
+    }
+
+    /// One value per row.
+    pub fn into_array(self, rows: usize) -> Result<ArrayRef, EvalError> {
+        match self {
+            Self::Array(array) => Ok(array),
+            Self::Scalar(array) if rows == 1 => Ok(array),
+            Self::Scalar(array) => {
+                Frame::open().retain(array_bytes(&array).saturating_mul(rows))?;
+                Ok(take(&array, &UInt32Array::from_value(0, rows), None)?)
+            }
+        }
+    }
+
+    /// The bytes of the values of `rows`. A scalar counts once per row.
+    fn bytes(&self, rows: Range<usize>) -> usize {
+        match self {
+            Self::Array(array) => range_bytes(array.as_ref(), rows),
+            Self::Scalar(array) => array_bytes(array).saturating_mul(rows.len()),
+        }
+    }
+
+    fn slice(&self, rows: Range<usize>) -> Self {
+        match self {
+            Self::Array(array) => Self::Array(array.slice(rows.start, rows.len())),
+            Self::Scalar(_) => self.clone(),
+        }
+    }
+}
+
+impl From<arrow::error::ArrowError> for EvalError {
+    fn from(error: arrow::error::ArrowError) -> Self {
+        Self(error.to_string())
+    }
+}
+
+/// The evaluated arguments of one call on one batch.
+#[doc(hidden)]
+pub struct Args<'a> {
+    pub values: &'a [ColumnarValue],
+    pub types: &'a [DataType],
+    pub data_type: &'a DataType,
+    pub ctx: &'a EvalContext,
+    pub rows: usize,
+    /// What this call keeps from batch to batch; 0 at first.
+    pub memory: &'a AtomicU64,
+}
+
+/// One argument of a call, array or scalar, with uniform access through `get(row)`.
+#[doc(hidden)]
+pub struct ArgColumn<'a, A> {
+    pub array: &'a A,
+    scalar: bool,
+}
+
+impl<A: Array> ArgColumn<'_, A> {
+    #[inline]
+    pub fn index(&self, row: usize) -> Option<usize> {
+        let index = if self.scalar { 0 } else { row };
+        self.array.is_valid(index).then_some(index)
+    }
+
+    /// All rows have the same value.
+    pub fn is_constant(&self) -> bool {
+        self.scalar
+    }
+}
+
+impl<'a> ArgColumn<'a, StringArray> {
+    #[inline]
+    pub fn get(&self, row: usize) -> Option<&'a str> {
+        self.index(row).map(|i| self.array.value(i))
+    }
+}
+
+impl<'a> ArgColumn<'a, BinaryArray> {
+    #[inline]
+    pub fn get(&self, row: usize) -> Option<&'a [u8]> {
+        self.index(row).map(|i| self.array.value(i))
+    }
+}
+
+impl ArgColumn<'_, BooleanArray> {
+    #[inline]
+    pub fn get(&self, row: usize) -> Option<bool> {
+        self.index(row).map(|i| self.array.value(i))
+    }
+}
+
+impl<T: ArrowPrimitiveType> ArgColumn<'_, PrimitiveArray<T>> {
+    #[inline]
+    pub fn get(&self, row: usize) -> Option<T::Native> {
+        self.index(row).map(|i| self.array.value(i))
+    }
+}
+
+impl<'a> Args<'a> {
+    pub(crate) fn col<'b, A>(&self, i: usize, array: &'b A) -> ArgColumn<'b, A> {
+        ArgColumn { array, scalar: matches!(self.values[i], ColumnarValue::Scalar(_)) }
+    }
+
+    pub fn len(&self) -> usize {
+        self.values.len()
+    }
+
+    pub fn any(&self, i: usize) -> ArgColumn<'a, ArrayRef> {
+        self.col(i, self.values[i].array())
+    }
+
+    pub(crate) fn str(&self, i: usize) -> ArgColumn<'a, StringArray> {
+        self.col(i, self.values[i].array().as_string::<i32>())
+    }
+
+    pub(crate) fn bin(&self, i: usize) -> ArgColumn<'a, BinaryArray> {
+        self.col(i, self.values[i].array().as_binary::<i32>())
+    }
+
+    pub fn bool(&self, i: usize) -> ArgColumn<'a, BooleanArray> {
+        self.col(i, self.values[i].array().as_boolean())
+    }
+
+    pub(crate) fn prim<T: ArrowPrimitiveType>(&self, i: usize) -> ArgColumn<'a, PrimitiveArray<T>> {
+        self.col(i, self.values[i].array().as_primitive::<T>())
+    }
+}
+
+/// Makes `expr` ready to run.
+///
+/// # Errors
+/// When a function has no implementation for these types.
+pub fn compile(expr: &ScalarExpr, ctx: &EvalContext) -> Result<ExprRef, FunctionError> {
+    Ok(match expr {
+        ScalarExpr::Outer { name, .. } => {
+            return Err(FunctionError::Unknown(format!("`{name}`, a column of an outer query")));
+        }
+        ScalarExpr::Column { index, data_type, .. } => {
+            Arc::new(ColumnExpr { index: *index, data_type: data_type.clone() })
+        }
+        ScalarExpr::Literal { value, data_type } => {
+            Arc::new(LiteralExpr { value: Arc::clone(value), data_type: data_type.clone() })
+        }
+        ScalarExpr::Cast { input, data_type, try_cast } => {
+            compile_cast(input, data_type, if *try_cast { OnError::Null } else { OnError::Fail }, ctx)?
+        }
+        ScalarExpr::User { function, args, data_type } => Arc::new(UserExpr {
+            function: Arc::clone(function),
+            args: args.iter().map(|arg| compile(arg, ctx)).collect::<Result<_, _>>()?,
+            data_type: data_type.clone(),
+        }),
+        ScalarExpr::Call { function, args, data_type } => {
+            if matches!(*function, "AND" | "OR") {
+                return logic(function, &operands(function, expr), data_type, ctx);
+            }
+            if *function == "IN" {
+                return member(args, data_type, ctx);
+            }
+            if *function == "CASE" {
+                return case(args, data_type, ctx);
+            }
+            let compiled = compile_arguments(function, args, ctx)?;
+            let Some((kernel, per_row)) = kernel(function) else {
+                return Err(FunctionError::Unknown((*function).to_owned()));
+            };
+            Arc::new(CallExpr {
+                name: function,
+                kernel,
+                per_row,
+                types: args.iter().map(|a| a.data_type().clone()).collect(),
+                args: compiled,
+                has_variable_size: is_variable(&data_type.to_arrow()),
+                data_type: data_type.clone(),
+                ctx: ctx.clone(),
+                memory: AtomicU64::new(0),
+            })
+        }
+    })
+}
+
+fn compile_cast(
+    input: &ScalarExpr,
+    to: &DataType,
+    on_error: OnError,
+    ctx: &EvalContext,
+) -> Result<ExprRef, FunctionError> {
+    let (from, input) = (input.data_type().clone(), compile(input, ctx)?);
+    Ok(Arc::new(CastExpr { input, from, data_type: to.clone(), on_error, ctx: ctx.clone() }))
+}
+
+/// In a comparison, one cast to a nanosecond timestamp saturates, so that it can be compared with a time in
+/// any year. If both operands saturated, different times could be equal. A literal takes precedence.
+fn compile_arguments(
+    function: &str,
+    args: &[ScalarExpr],
+    ctx: &EvalContext,
+) -> Result<Vec<ExprRef>, FunctionError> {
+    let is_comparison = matches!(
+        function,
+        "=" | "<>" | "<" | "<=" | ">" | ">=" | "IS DISTINCT FROM" | "IS NOT DISTINCT FROM"
+    );
+    let can_saturate = |at: &usize| {
+        matches!(&args[*at], ScalarExpr::Cast { data_type, try_cast: false, .. }
+            if is_comparison && matches!(data_type.kind, TypeKind::Timestamp(7..) | TypeKind::TimestampLtz(7..)))
+    };
+    let saturated = (0..args.len()).filter(can_saturate).max_by_key(|at| args[*at].is_constant());
+    let one = |(at, arg): (usize, &ScalarExpr)| match arg {
+        ScalarExpr::Cast { input, data_type, .. } if saturated == Some(at) => {
+            compile_cast(input, data_type, OnError::Saturate, ctx)
+        }
+        _ => compile(arg, ctx),
+    };
+    args.iter().enumerate().map(one).collect()
+}
+
+/// What the values take, without room for more.
+fn bytes(array: &ArrayRef) -> usize {
+    array.to_data().get_slice_memory_size().unwrap_or(usize::MAX)
+}
+
+/// Nothing is evaluated for no rows: not even a call of constants, which could fail.
+fn no_rows(data_type: &DataType) -> ColumnarValue {
+    ColumnarValue::Array(arrow::array::new_empty_array(&data_type.to_arrow()))
+}
+
+#[derive(Debug)]
+struct ColumnExpr {
+    index: usize,
+    data_type: DataType,
+}
+
+impl Expr for ColumnExpr {
+    fn eval(&self, batch: &RecordBatch) -> Result<ColumnarValue, EvalError> {
+        match batch.columns().get(self.index) {
+            Some(column) => Ok(ColumnarValue::Array(Arc::clone(column))),
+            None => Err(EvalError(format!("the batch has no column {}", self.index))),
+        }
+    }
+
+    fn data_type(&self) -> &DataType {
+        &self.data_type
+    }
+}
+
+#[derive(Debug)]
+struct LiteralExpr {
+    value: ArrayRef,
+    data_type: DataType,
+}
+
+impl Expr for LiteralExpr {
+    fn eval(&self, _: &RecordBatch) -> Result<ColumnarValue, EvalError> {
+        Ok(ColumnarValue::Scalar(Arc::clone(&self.value)))
+    }
+
+    fn data_type(&self) -> &DataType {
+        &self.data_type
+    }
+}
+
+#[derive(Debug)]
+struct CastExpr {
+    input: ExprRef,
+    from: DataType,
+    data_type: DataType,
+    on_error: OnError,
+    ctx: EvalContext,
+}
+
+impl Expr for CastExpr {
+    fn eval(&self, batch: &RecordBatch) -> Result<ColumnarValue, EvalError> {
+        if batch.num_rows() == 0 {
+            return Ok(no_rows(&self.data_type));
+        }
+        let frame = Frame::open();
+        let run = |array: &ArrayRef| {
+            let result = cast::cast_array(array, &self.from, &self.data_type, self.on_error, &self.ctx)?;
+            if !Arc::ptr_eq(array, &result) {
+                frame.retain(array_bytes(&result))?;
+            }
+            Ok::<_, EvalError>(result)
+        };
+        Ok(match self.input.eval(batch)? {
+            ColumnarValue::Array(array) => ColumnarValue::Array(run(&array)?),
+            ColumnarValue::Scalar(array) => ColumnarValue::Scalar(run(&array)?),
+        })
+    }
+
+    fn data_type(&self) -> &DataType {
+        &self.data_type
+    }
+}
+
+struct CallExpr {
+    name: &'static str,
+    kernel: Kernel,
+    per_row: bool,
+    /// The result is a string or a collection, so it may be as large as the arguments together.
+    has_variable_size: bool,
+    args: Vec<ExprRef>,
+    types: Vec<DataType>,
+    data_type: DataType,
+    ctx: EvalContext,
+    memory: AtomicU64,
+}
+
+impl std::fmt::Debug for CallExpr {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("CallExpr").field("name", &self.name).field("args", &self.args).finish()
+    }
+}
+
+impl CallExpr {
+    /// The message of a division shows its operator already.
+    fn named(&self, error: EvalError) -> EvalError {
+        if matches!(self.name, "/" | "%") { error } else { EvalError(format!("{}: {}", self.name, error.0)) }
+    }
+
+    /// Runs the kernel on as many rows at a time as have a batch's worth of arguments. For a kernel that is
+    /// linear in its arguments, this bounds both its allocation and the time between cancellation checks.
+    fn apply(&self, values: &[ColumnarValue], rows: usize) -> Result<ArrayRef, EvalError> {
+        let input_bytes = |rows: Range<usize>| {
+            values.iter().map(|value| value.bytes(rows.clone())).fold(0, usize::saturating_add)
+        };
+        let all = input_bytes(0..rows);
+        if rows == 1 || all <= MAX_BATCH_BYTES {
+            return self.run_kernel(values, rows, all);
+        }
+        let (frame, mut parts, mut retained) = (Frame::open(), Vec::new(), 0);
+        for range in batch_size::ranges(rows, usize::MAX, |row| input_bytes(row..row + 1)) {
+            let values: Vec<_> = values.iter().map(|value| value.slice(range.clone())).collect();
+            let part = self.run_kernel(&values, range.len(), input_bytes(range))?;
+            retained += array_bytes(&part);
+            frame.retain(retained)?;
+            parts.push(part);
+        }
+        Ok(concat(&parts.iter().map(AsRef::as_ref).collect::<Vec<_>>())?)
+    }
+
+    fn run_kernel(
+        &self,
+        values: &[ColumnarValue],
+        rows: usize,
+        input_bytes: usize,
+    ) -> Result<ArrayRef, EvalError> {
+        if planning::counts() && matches!(self.name, "REPLACE" | "REGEXP_REPLACE") {
+            // The text can become as long as the product of two.
+            let bytes = |value: Option<&ColumnarValue>| value.map_or(0, |value| bytes(value.array()));
+            spend_bytes(bytes(values.first()).saturating_mul(bytes(values.last())));
+        }
+        if self.has_variable_size {
+            budget::require(input_bytes)?;
+        }
+        let (types, data_type, ctx, memory) = (&self.types, &self.data_type, &self.ctx, &self.memory);
+        let result = (self.kernel)(&Args { values, types, data_type, ctx, rows, memory });
+        if memory.load(Ordering::Relaxed) != 0 {
+            budget::pin();
+        }
+        // A kernel that was denied memory returns anything.
+        let result = budget::require(0).and(result)?;
+        if planning::counts() {
+            spend_bytes(bytes(&result));
+        }
+        Ok(result)
+    }
+}
+
+impl Expr for CallExpr {
+    fn eval(&self, batch: &RecordBatch) -> Result<ColumnarValue, EvalError> {
+        if batch.num_rows() == 0 {
+            return Ok(no_rows(&self.data_type));
+        }
+        let (_clock, frame) = (clock::hold(), Frame::open());
+        let values = self.args.iter().map(|arg| arg.eval(batch)).collect::<Result<Vec<_>, _>>()?;
+        let scalar = !self.per_row && values.iter().all(|v| matches!(v, ColumnarValue::Scalar(_)));
+        let rows = if scalar { 1 } else { batch.num_rows() };
+        let result = self.apply(&values, rows).map_err(|error| self.named(error))?;
+        frame.retain(array_bytes(&result))?;
+        Ok(if scalar { ColumnarValue::Scalar(result) } else { ColumnarValue::Array(result) })
+    }
+
+    fn data_type(&self) -> &DataType {
+        &self.data_type
+    }
+}
+
+#[derive(Debug)]
+struct UserExpr {
+    function: Arc<UserFunction>,
+    args: Vec<ExprRef>,
+    data_type: DataType,
+}
+
+impl Expr for UserExpr {
+    fn eval(&self, batch: &RecordBatch) -> Result<ColumnarValue, EvalError> {
+        let rows = batch.num_rows();
+        if rows == 0 {
+            return Ok(no_rows(&self.data_type));
+        }
+        let frame = Frame::open();
+        let args = self.args.iter().map(|arg| arg.eval(batch)?.into_array(rows));
+        let args: Vec<ArrayRef> = args.collect::<Result<_, _>>()?;
+        budget::pin();
+        let checked = args.iter().try_for_each(|arg| reject_null_keys(arg, "the argument of a UDF"));
+        let evaluate = |()| self.function.evaluation.evaluate(&args, rows, &self.data_type);
+        let result = checked.map_err(EvalError).and_then(evaluate);
+        let result = result.map_err(|e| EvalError(format!("{}: {}", self.function.name, e.0)))?;
+        frame.retain(array_bytes(&result))?;
+        Ok(ColumnarValue::Array(result))
+    }
+
+    fn data_type(&self) -> &DataType {
+        &self.data_type
+    }
+}

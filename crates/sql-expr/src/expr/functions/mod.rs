@@ -1,0 +1,111 @@
+//! The built-in scalar functions, in one table per category. To add a function, write its table entry
+//! ([`signature::Function`]) and its kernel.
+//!
+//! Invariant: a kernel receives arguments of exactly the types that [`call`](super::call) coerced them to.
+
+mod address;
+#[doc(hidden)]
+pub mod bitmap;
+mod collection;
+mod conditional;
+mod group_window;
+mod hash;
+mod hash_code;
+mod java_math;
+mod json;
+mod json_index;
+
+mod json_path;
+mod json_text;
+pub(super) mod lists;
+pub(super) mod maps;
+mod math;
+pub(super) mod pattern;
+mod printf;
+pub(super) mod regexp;
+#[doc(hidden)]
+pub mod signature;
+pub(super) mod string;
+mod structured;
+mod temporal;
+mod variant;
+
+use std::collections::HashMap;
+use std::sync::LazyLock;
+
+use arrow::array::ArrayRef;
+
+use self::signature::{Function, Volatility};
+use super::EvalError;
+use super::eval::Args;
+use super::operators;
+
+/// Evaluates one call on one batch.
+pub(crate) type Kernel = fn(&Args<'_>) -> Result<ArrayRef, EvalError>;
+
+/// All function tables. An entry in one of them is the only registration that a built-in function needs.
+const TABLES: [&[Function]; 17] = [
+    address::TABLE,
+    bitmap::TABLE,
+    printf::TABLE,
+    variant::TABLE,
+    group_window::TABLE,
+    string::TABLE,
+    regexp::TABLE,
+    hash::TABLE,
+    hash_code::TABLE,
+    structured::TABLE,
+    json::TABLE,
+    math::TABLE,
+    temporal::TABLE,
+    collection::TABLE,
+    conditional::TABLE,
+    super::live_config::TABLE,
+    super::watermark::TABLE,
+];
+
+/// The function of that name, in upper case.
+#[doc(hidden)]
+pub fn lookup(name: &str) -> Option<&'static Function> {
+    static BY_NAME: LazyLock<HashMap<&str, &Function>> =
+        LazyLock::new(|| TABLES.into_iter().flatten().map(|function| (function.name, function)).collect());
+    BY_NAME.get(name).copied()
+}
+
+/// All that people call by their names.
+#[doc(hidden)]
+pub fn named() -> impl Iterator<Item = &'static Function> {
+    TABLES.into_iter().flatten().filter(|function| function.is_named())
+}
+
+/// The evaluation of an operator or function, and whether it is called for every row even of constant arguments.
+pub(crate) fn kernel(name: &str) -> Option<(Kernel, bool)> {
+    match operators::kernel(name).or_else(|| super::postgres::kernel(name)) {
+        Some(kernel) => Some((kernel, false)),
+        None => {
+            lookup(name).and_then(|function| Some((function.kernel?, function.varies == Volatility::ByRow)))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_is_of_one_function() {
+        let rows = TABLES.into_iter().flatten().count();
+        let names: std::collections::BTreeSet<_> = TABLES.into_iter().flatten().map(|f| f.name).collect();
+        assert_eq!(names.len(), rows);
+    }
+
+    #[test]
+    fn people_read_how_a_function_is_called() {
+        let usage = |name| lookup(name).map(Function::usage).unwrap_or_default();
+        assert_eq!(usage("SUBSTR"), "SUBSTR(STRING, INT [, INT])");
+        assert_eq!(usage("RAND"), "RAND([INT])");
+        assert_eq!(usage("CONCAT"), "CONCAT(STRING, …)");
+        assert_eq!(usage("PI"), "PI()");
+        assert_eq!(usage("POSITION"), "POSITION(part IN text)");
+    }
+}

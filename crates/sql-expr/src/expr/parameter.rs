@@ -1,0 +1,63 @@
+//! Parameters of a prepared query: placeholders whose types are inferred from their context.
+//!
+//! A query with parameters can only be described. To run it, the
+//! caller substitutes literals for them.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use sqlparser::ast::Expr as Ast;
+use streamkeeper_types::schema::{DataType, TypeKind};
+
+pub use super::bind::postgres::PREFIX as POSTGRES_PREFIX;
+use super::{ScalarExpr, literal_null};
+
+const PREFIX: &str = "$parameter ";
+
+/// What stands for the parameter of this number in a query's text.
+pub fn text(number: usize) -> String {
+    format!("`{PREFIX}{number}`")
+}
+
+/// The inferred types of a query's parameters, by number.
+#[derive(Debug, Clone, Default)]
+pub struct Parameters(Arc<Mutex<BTreeMap<usize, DataType>>>);
+
+impl Parameters {
+    #[doc(hidden)]
+    pub fn types(&self) -> BTreeMap<usize, DataType> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Gives a parameter of the PostgreSQL dialect a type, unless it has one. Returns its type.
+    pub(super) fn infer(&self, index: usize, data_type: &DataType) -> DataType {
+        let mut types = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        types.entry(index).or_insert_with(|| data_type.clone()).clone()
+    }
+
+    /// The number of the parameter that an expression is.
+    #[doc(hidden)]
+    pub fn number(expr: &Ast) -> Option<usize> {
+        match expr {
+            Ast::Identifier(name) => name.value.strip_prefix(PREFIX)?.parse().ok(),
+            Ast::Nested(inner) => Self::number(inner),
+            _ => None,
+        }
+    }
+
+    /// A parameter as an argument of `function`, beside one of this type. Where it first stands decides.
+    pub(super) fn bind(&self, number: usize, function: &str, beside: Option<&DataType>) -> ScalarExpr {
+        use TypeKind as T;
+        let kind = match (function, beside.map(|beside| &beside.kind)) {
+            ("AND" | "OR" | "NOT", _) => T::Boolean,
+            ("EXTRACT" | "DATE_TRUNC", _) => DataType::string().kind,
+            ("+" | "-", Some(T::Timestamp(_) | T::TimestampLtz(_) | T::Time(_))) => T::IntervalDayTime,
+            ("*" | "/", Some(T::IntervalDayTime | T::IntervalYearMonth))
+            | ("ROUND" | "SUBSTRING" | "LEFT" | "RIGHT", _) => T::Int,
+            (_, None | Some(T::Null | T::Char(_) | T::Varchar(_))) | ("||", _) => DataType::string().kind,
+            (_, Some(kind)) => kind.clone(),
+        };
+        let mut types = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        literal_null(types.entry(number).or_insert(kind.into()).clone())
+    }
+}

@@ -1,0 +1,467 @@
+//! Binds the syntax tree of an expression in the PostgreSQL dialect.
+//!
+//! [`Expressions`] intercepts each node before Flink's binder sees it. It leaves names, and the syntax that only
+//! Flink has, to that binder, which hands the operands back.
+
+use sqlparser::ast::{
+    self, AccessExpr, BinaryOperator as Op, CaseWhen, CastKind, CeilFloorKind, DateTimeField, Expr as Ast,
+    FunctionArg, FunctionArgExpr, FunctionArguments, Ident, Spanned, Subscript, TrimWhereField,
+    UnaryOperator, Value,
+};
+use streamkeeper_types::schema::{DataType, TypeKind};
+
+use super::casts::{cast_to, evaluate, folded, narrowed_interval};
+use super::datetime::Unit;
+use super::interval::interval_kind;
+use super::kernel::Output;
+use super::operators::{self, DISTINCT, NOT_DISTINCT, arithmetic, compare, joined, to, typed};
+use super::table::call;
+use super::types::{PARAMETER, PgType, Target, kind_of, literal_text};
+use super::{Bound, flink, functions, input, invalid, rejected};
+use crate::error::{ErrorKind, SqlError};
+use crate::expr::bind::{Scope, bind_expr};
+use crate::expr::functions::lookup;
+use crate::expr::infer::built;
+use crate::expr::{
+    EvalContext, ScalarExpr, fold, literal, literal_bigint, literal_int, literal_null, literal_string,
+};
+use crate::parser;
+
+/// The functions that stand for `value operator ANY (array)` and `ALL`, with these three arguments.
+pub const ANY: &str = "$any";
+pub const ALL: &str = "$all";
+/// The function that returns the rows of `generate_series` as an array.
+pub const SERIES: &str = "$series";
+
+/// The parameters of `make_interval`.
+const INTERVAL_PARTS: [&str; 7] = ["years", "months", "weeks", "days", "hours", "mins", "secs"];
+
+/// Binds expressions over the names of a scope.
+pub struct Expressions<'a> {
+    pub names: &'a dyn Scope,
+    pub ctx: &'a EvalContext,
+}
+
+/// The arguments of a call, if all are plain expressions.
+pub fn arguments(args: &[FunctionArg]) -> Option<Vec<&Ast>> {
+    args.iter()
+        .map(|arg| if let FunctionArg::Unnamed(FunctionArgExpr::Expr(arg)) = arg { Some(arg) } else { None })
+        .collect()
+}
+
+fn unsupported(what: impl std::fmt::Display) -> SqlError {
+    SqlError::new(ErrorKind::Unsupported, format!("{what} is not supported"))
+}
+
+fn negated_if(is_negated: bool, condition: Bound) -> Bound {
+    if is_negated { flink("NOT", vec![condition?]) } else { condition }
+}
+
+impl Scope for Expressions<'_> {
+    fn resolve(&self, parts: &[Ident]) -> Result<(ScalarExpr, usize), SqlError> {
+        self.names.resolve(parts)
+    }
+
+    fn intercept(&self, expr: &Ast) -> Option<Bound> {
+        let bound = self.names.intercept(expr).or_else(|| self.node(expr).transpose())?;
+        Some(bound.map_err(|error| if error.location.is_some() { error } else { error.at(expr.span()) }))
+    }
+}
+
+impl Expressions<'_> {
+    /// Binds a whole expression, and folds its constants. `unknown`: the type of a literal or parameter that
+    /// stands alone.
+    pub fn complete(&self, expr: &Ast, unknown: Option<PgType>) -> Bound {
+        let bound = self.bind(expr)?;
+        let bound = match unknown {
+            Some(pg_type) => typed(bound, pg_type, self.ctx).map_err(|error| error.at(expr.span()))?,
+            None => bound,
+        };
+        let bound = bound.rewrite(&|node| match node {
+            ScalarExpr::Call { function: PARAMETER, data_type, .. } => literal_null(data_type),
+            other => other,
+        });
+        Ok(narrowed_interval(fold(&bound, self.ctx)))
+    }
+
+    /// Binds an expression, which may be of unknown type.
+    pub fn bind(&self, expr: &Ast) -> Bound {
+        bind_expr(expr, self, self.ctx)
+    }
+
+    fn all<'e>(&self, exprs: impl IntoIterator<Item = &'e Ast>) -> Result<Vec<ScalarExpr>, SqlError> {
+        exprs.into_iter().map(|expr| self.bind(expr)).collect()
+    }
+
+    fn named<'e>(&self, name: &str, args: impl IntoIterator<Item = &'e Ast>) -> Bound {
+        self.called(name, self.all(args)?)
+    }
+
+    fn called(&self, name: &str, args: Vec<ScalarExpr>) -> Bound {
+        functions::bind(name, args, self.ctx)
+            .unwrap_or_else(|args| functions::fall_back(name, args, self.ctx))
+    }
+
+    fn condition(&self, expr: &Ast) -> Bound {
+        typed(self.bind(expr)?, PgType::Boolean, self.ctx)
+    }
+
+    /// `None`: Flink's binder takes the node.
+    fn node(&self, expr: &Ast) -> Result<Option<ScalarExpr>, SqlError> {
+        let ctx = self.ctx;
+        let plain = |field: &CeilFloorKind| *field == CeilFloorKind::DateTimeField(DateTimeField::NoDateTime);
+        Ok(Some(match expr {
+            Ast::Value(value) => return self.value(&value.value),
+            Ast::TypedString(typed) => self.cast(&Ast::Value(typed.value.clone()), &typed.data_type)?,
+            Ast::Cast { kind: CastKind::Cast | CastKind::DoubleColon, expr, data_type, format: None } => {
+                self.cast(expr, data_type)?
+            }
+            Ast::Interval(interval) if interval.last_field.is_none() => self.interval(interval)?,
+            Ast::Identifier(name) if name.quote_style.is_none() && name.value == "current_schema" => {
+                return Err(unsupported("current_schema outside of a client's query"));
+            }
+            Ast::CompoundFieldAccess { root, access_chain } => return self.access(root, access_chain),
+            Ast::IsNull(value) => operators::null_test("IS NULL", self.bind(value)?)?,
+            Ast::IsNotNull(value) => operators::null_test("IS NOT NULL", self.bind(value)?)?,
+            Ast::IsDistinctFrom(a, b) => compare(DISTINCT, self.bind(a)?, self.bind(b)?, ctx)?,
+            Ast::IsNotDistinctFrom(a, b) => compare(NOT_DISTINCT, self.bind(a)?, self.bind(b)?, ctx)?,
+            Ast::InList { expr, list, negated } => {
+                negated_if(*negated, operators::is_in(self.bind(expr)?, self.all(list)?, ctx))?
+            }
+            Ast::Between { expr, negated, low, high } => {
+                let value = self.bind(expr)?;
+                let bounds = vec![
+                    compare(">=", value.clone(), self.bind(low)?, ctx)?,
+                    compare("<=", value, self.bind(high)?, ctx)?,
+                ];
+                negated_if(*negated, flink("AND", bounds))?
+            }
+            Ast::Like { negated, any, expr: text, pattern, escape_char }
+            | Ast::ILike { negated, any, expr: text, pattern, escape_char } => {
+                let ignores_case = matches!(expr, Ast::ILike { .. });
+                let (text, pattern) = (self.bind(text)?, self.bind(pattern)?);
+                let patterns = if *any { operators::elements(&pattern) } else { Some(vec![pattern]) };
+                let one = |pattern| {
+                    let pattern = [vec![pattern], self.all(escape_char.as_deref())?].concat();
+                    negated_if(*negated, operators::like(text.clone(), pattern, ignores_case, ctx))
+                };
+                let patterns =
+                    patterns.ok_or_else(|| unsupported("LIKE ANY without an ARRAY[…] constructor"))?;
+                joined("OR", patterns.into_iter().map(one).collect::<Result<_, _>>()?)?
+            }
+            Ast::SimilarTo { negated, expr, pattern, escape_char } => {
+                let pattern = call(
+                    "$similar_pattern",
+                    self.all([&**pattern].into_iter().chain(escape_char.as_deref()))?,
+                    ctx,
+                )?;
+                negated_if(*negated, call("regexp_like", vec![self.bind(expr)?, pattern], ctx))?
+            }
+            Ast::UnaryOp { op, expr } => return self.unary(*op, expr),
+            Ast::BinaryOp { left, op, right } => return self.binary(left, op, right),
+            Ast::Case { operand, conditions, else_result, .. } => {
+                self.case(operand.as_deref(), conditions, else_result.as_deref())?
+            }
+            Ast::AtTimeZone { timestamp, time_zone } => {
+                self.named("timezone", [&**time_zone, &**timestamp])?
+            }
+            Ast::Extract { field, expr, .. } => {
+                let unit = field.to_string().replace(['\'', '"'], "");
+                Unit::named(&unit).map_err(|error| invalid(error.0))?;
+                call("extract", vec![literal_string(&unit), self.bind(expr)?], ctx)?
+            }
+            Ast::Floor { expr, field } if plain(field) => self.named("floor", [&**expr])?,
+            Ast::Ceil { expr, field } if plain(field) => self.named("ceil", [&**expr])?,
+            Ast::Position { expr, r#in } => self.named("strpos", [&**r#in, &**expr])?,
+            Ast::Substring { expr, substring_from, substring_for, shorthand, .. } => {
+                let from =
+                    substring_from.as_ref().map_or_else(|| Ok(literal_int(1)), |from| self.bind(from))?;
+                let args = [vec![self.bind(expr)?, from], self.all(substring_for.as_deref())?].concat();
+                self.called(if *shorthand { "substr" } else { "substring" }, args)?
+            }
+            Ast::Trim { expr, trim_where, trim_what, trim_characters } => {
+                let name = match trim_where {
+                    Some(TrimWhereField::Leading) => "ltrim",
+                    Some(TrimWhereField::Trailing) => "rtrim",
+                    _ => "btrim",
+                };
+                self.named(
+                    name,
+                    [&**expr].into_iter().chain(trim_what.as_deref()).chain(trim_characters.iter().flatten()),
+                )?
+            }
+            Ast::Overlay { expr, overlay_what, overlay_from, overlay_for } => {
+                let mut args = self.all([&**expr, &**overlay_what, &**overlay_from])?;
+                let count = overlay_for
+                    .as_ref()
+                    .map_or_else(|| call("length", vec![args[1].clone()], ctx), |count| self.bind(count))?;
+                args.push(count);
+                self.called("overlay", args)?
+            }
+            Ast::Collate { expr, collation } => {
+                match &*collation.to_string().replace('"', "").replace("pg_catalog.", "") {
+                    "C" | "POSIX" | "default" => self.bind(expr)?,
+                    other => return Err(unsupported(format_args!("the collation \"{other}\""))),
+                }
+            }
+            Ast::Array(array) => functions::array(self.all(&array.elem)?, ctx)?,
+            Ast::Function(function) => return self.function(function),
+            _ => return Ok(None),
+        }))
+    }
+
+    fn value(&self, value: &Value) -> Result<Option<ScalarExpr>, SqlError> {
+        Ok(match value {
+            Value::EscapedStringLiteral(text) => Some(literal_string(text)),
+            Value::DollarQuotedString(quoted) => Some(literal_string(&quoted.value)),
+            Value::Number(digits, _) => self.number(digits)?,
+            Value::Placeholder(name) => {
+                let index =
+                    name.strip_prefix('$').and_then(|number| number.parse::<u16>().ok()?.checked_sub(1));
+                let index = index.filter(|_| self.ctx.parameters.is_some());
+                let index = index.ok_or_else(|| invalid(format!("there is no parameter {name}")))?;
+                Some(built(PARAMETER, vec![literal_int(index.into())], DataType::string()))
+            }
+            _ => None,
+        })
+    }
+
+    /// A number that is not an integer of 64 bits is `numeric`; beyond 38 digits it is a float.
+    fn number(&self, digits: &str) -> Result<Option<ScalarExpr>, SqlError> {
+        if let Ok(value) = digits.parse::<i64>() {
+            return Ok(Some(i32::try_from(value).map_or_else(|_| literal_bigint(value), literal_int)));
+        }
+        let is_tiny = digits.parse::<f64>().is_ok_and(|value| value != 0.0 && value.abs() < 1e-30);
+        let exact = to(literal_string(digits), PgType::Numeric, self.ctx).ok().filter(|_| !is_tiny);
+        exact.map_or_else(|| to(literal_string(digits), PgType::Double, self.ctx), Ok).map(Some)
+    }
+
+    fn cast(&self, value: &Ast, data_type: &ast::DataType) -> Bound {
+        let target = Target::named(data_type)?;
+        let value = match (value, &target) {
+            (Ast::Array(array), Target::Array(_)) if array.elem.is_empty() => literal_string("{}"),
+            (Ast::Array(array), Target::Array(element)) => {
+                let elements =
+                    self.all(&array.elem)?.into_iter().map(|value| cast_to(value, element, self.ctx));
+                return functions::array(elements.collect::<Result<_, _>>()?, self.ctx);
+            }
+            _ => self.bind(value)?,
+        };
+        cast_to(value, &target, self.ctx)
+    }
+
+    /// `INTERVAL 'text'`, or `INTERVAL 'number' unit`, which drops what is smaller than the unit.
+    fn interval(&self, interval: &ast::Interval) -> Bound {
+        let value = self.bind(&interval.value)?;
+        let Some(field) = &interval.leading_field else { return to(value, PgType::Interval, self.ctx) };
+        let text = to(value, PgType::Text, self.ctx)?;
+        let text =
+            literal_text(&text).ok_or_else(|| unsupported("INTERVAL with a unit after an expression"))?;
+        let data_type = DataType::from(interval_kind()).not_null();
+        let (name, parse) = (field.to_string(), |unit| match unit {
+            Unit::Quarter => input::interval(text, Unit::Month)?.scaled(|part| part * 3.0),
+            unit => input::interval(text, unit),
+        });
+        let unit = Unit::named(&name).map_err(|error| invalid(error.0))?;
+        let value = parse(unit).and_then(|value| Output::finish(vec![Some(value)], &data_type));
+        let value = literal(value.map_err(|error| invalid(error.0))?, data_type.clone());
+        if matches!(unit, Unit::Second | Unit::Week) {
+            return Ok(value);
+        }
+        let truncated = call("date_trunc", vec![literal_string(&name), value], self.ctx)?;
+        Ok(literal(evaluate(&truncated, self.ctx)?, data_type))
+    }
+
+    /// A subscript outside of an array yields NULL. An unquoted field name matches in any case.
+    fn access(&self, root: &Ast, chain: &[AccessExpr]) -> Result<Option<ScalarExpr>, SqlError> {
+        let ([step], value) = (chain, self.bind(root)?) else { return Ok(None) };
+        let (name, args) = match (step, kind_of(&value)) {
+            (AccessExpr::Subscript(Subscript::Index { index }), TypeKind::Array(_)) => {
+                ("$element", vec![self.bind(index)?])
+            }
+            (AccessExpr::Subscript(Subscript::Slice { lower_bound, upper_bound, stride: None }), _) => {
+                let bound = |bound: &Option<Ast>, default| {
+                    bound.as_ref().map_or_else(|| Ok(literal_int(default)), |b| self.bind(b))
+                };
+                ("$slice", vec![bound(lower_bound, 1)?, bound(upper_bound, i32::MAX)?])
+            }
+            (AccessExpr::Dot(_), TypeKind::Row(fields)) => {
+                let written = parser::field_name(step).unwrap_or_default();
+                let name = written.trim_matches('"');
+                let similar = || fields.iter().find(|field| field.name.eq_ignore_ascii_case(&written));
+                let field = fields.iter().find(|field| field.name == name).or_else(similar);
+                let name = literal_string(field.map_or(name, |field| &field.name));
+                return flink("FIELD", vec![value, name]).map(Some);
+            }
+            _ => return Ok(None),
+        };
+        call(name, [vec![value], args].concat(), self.ctx).map(Some)
+    }
+
+    fn unary(&self, operator: UnaryOperator, operand: &Ast) -> Result<Option<ScalarExpr>, SqlError> {
+        Ok(Some(match (operator, operand) {
+            (
+                UnaryOperator::Minus,
+                Ast::Value(ast::ValueWithSpan { value: Value::Number(digits, _), .. }),
+            ) => {
+                return self.number(&format!("-{digits}"));
+            }
+            (UnaryOperator::Minus, _) => call("-", vec![self.bind(operand)?], self.ctx)?,
+            (UnaryOperator::Not, _) => flink("NOT", vec![self.condition(operand)?])?,
+            (UnaryOperator::PGAbs, _) => self.named("abs", [operand])?,
+            (UnaryOperator::PGSquareRoot, _) => self.named("sqrt", [operand])?,
+            _ => return Ok(None),
+        }))
+    }
+
+    fn binary(&self, left: &Ast, operator: &Op, right: &Ast) -> Result<Option<ScalarExpr>, SqlError> {
+        let (ctx, symbol) = (self.ctx, operator.to_string());
+        if matches!(operator, Op::And | Op::Or) {
+            return flink(&symbol, vec![self.condition(left)?, self.condition(right)?]).map(Some);
+        }
+        if *operator == Op::Overlaps {
+            return self.overlaps(left, right).map(Some);
+        }
+        let (left, right) = (self.bind(left)?, self.bind(right)?);
+        let (is_negated, ignores_case) = (symbol.starts_with('!'), symbol.ends_with('*'));
+        Ok(Some(match &*symbol {
+            "=" | "<>" | "<" | "<=" | ">" | ">=" => compare(&symbol, left, right, ctx)?,
+            "+" | "-" | "*" | "/" | "%" | "&" | "|" | "#" => arithmetic(&symbol, left, right, ctx)?,
+            "^" => call("power", vec![left, right], ctx)?,
+            "^@" => call("starts_with", vec![left, right], ctx)?,
+            "||" => operators::concatenate(left, right, ctx)?,
+            "~" | "~*" | "!~" | "!~*" => {
+                let flags = literal_string(if ignores_case { "i" } else { "" });
+                negated_if(is_negated, call("regexp_like", vec![left, right, flags], ctx))?
+            }
+            "~~" | "~~*" | "!~~" | "!~~*" => {
+                negated_if(is_negated, operators::like(left, vec![right], ignores_case, ctx))?
+            }
+            _ => return Err(unsupported(format_args!("the operator {symbol}"))),
+        }))
+    }
+
+    /// `(start, end) OVERLAPS (start, end)`. Periods exclude their ends, but periods that start together overlap.
+    fn overlaps(&self, left: &Ast, right: &Ast) -> Bound {
+        let period = |pair: &Ast| {
+            let Ast::Tuple(pair) = pair else { return Err(invalid("OVERLAPS compares pairs: (start, end)")) };
+            let [start, end] = &self.all(pair)?[..] else {
+                return Err(invalid("OVERLAPS compares pairs: (start, end)"));
+            };
+            let is_length = PgType::of_expr(end) == PgType::Interval;
+            let end =
+                if is_length { arithmetic("+", start.clone(), end.clone(), self.ctx)? } else { end.clone() };
+            // With one end NULL, the other is the start.
+            let ends = vec![start.clone(), end.clone()];
+            let last = functions::case(
+                vec![
+                    compare("<=", start.clone(), end.clone(), self.ctx)?,
+                    compare(">", start.clone(), end.clone(), self.ctx)?,
+                ],
+                vec![end, start.clone(), literal_null(TypeKind::Null.into())],
+                self.ctx,
+            );
+            Ok((self.called("least", ends)?, last?))
+        };
+        let ((start, end), (other_start, other_end)) = (period(left)?, period(right)?);
+        let is = |operator, a: &ScalarExpr, b: &ScalarExpr| compare(operator, a.clone(), b.clone(), self.ctx);
+        let are_known = flink("AND", vec![is("=", &end, &end)?, is("=", &other_end, &other_end)?])?;
+        let conditions = vec![
+            is(">", &start, &other_start)?,
+            is("<", &start, &other_start)?,
+            is("=", &start, &other_start)?,
+        ];
+        let unknown = literal_null(TypeKind::Boolean.into());
+        // A period whose end is unknown may still be disjoint from the other.
+        let within = |start, end, own_end| {
+            flink("OR", vec![is("<", start, end)?, flink("NOT", vec![is("=", own_end, own_end)?])?])
+        };
+        let results = vec![
+            within(&start, &other_end, &end)?,
+            within(&other_start, &end, &other_end)?,
+            are_known,
+            unknown,
+        ];
+        functions::case(conditions, results, self.ctx)
+    }
+
+    fn case(&self, operand: Option<&Ast>, branches: &[CaseWhen], otherwise: Option<&Ast>) -> Bound {
+        let operand = operand.map(|operand| self.bind(operand)).transpose()?;
+        let condition = |branch: &CaseWhen| match &operand {
+            Some(operand) => compare("=", operand.clone(), self.bind(&branch.condition)?, self.ctx),
+            None => self.bind(&branch.condition),
+        };
+        let conditions = branches.iter().map(condition).collect::<Result<_, _>>()?;
+        let null = Ast::value(Value::Null);
+        let results =
+            self.all(branches.iter().map(|branch| &branch.result).chain([otherwise.unwrap_or(&null)]))?;
+        functions::case(conditions, results, self.ctx)
+    }
+
+    fn function(&self, function: &ast::Function) -> Result<Option<ScalarExpr>, SqlError> {
+        let name = function.name.to_string().to_lowercase();
+        if let Some(name) = name.strip_prefix("pg_catalog.") {
+            return Err(invalid(format!("the aggregate or window function {name} is not allowed here")));
+        }
+        let list = match &function.args {
+            _ if function.over.is_some()
+                || function.filter.is_some()
+                || !function.within_group.is_empty() =>
+            {
+                return Ok(None);
+            }
+            FunctionArguments::None => return self.called(&name, Vec::new()).map(Some),
+            FunctionArguments::List(list)
+                if list.duplicate_treatment.is_none() && list.clauses.is_empty() =>
+            {
+                list
+            }
+            _ => return Ok(None),
+        };
+        let Some(args) = arguments(&list.args) else {
+            return if name == "make_interval" { self.make_interval(&list.args).map(Some) } else { Ok(None) };
+        };
+        if let Some(udf) = self.ctx.functions.find(&function.name)? {
+            let args = self.all(args)?.into_iter().map(|arg| narrowed_interval(folded(arg, self.ctx)));
+            return udf.call(args.collect()).map(Some).map_err(rejected);
+        }
+        // Flink's binder reads the arguments of these in its own way.
+        let upper = name.to_uppercase();
+        if parser::is_json_function(&upper)
+            || lookup(&upper).is_some() && (upper.starts_with("CONFIG") || upper.starts_with("TIMESTAMP"))
+        {
+            return Ok(None);
+        }
+        Ok(Some(match (&*name, &self.all(args)?[..]) {
+            (ANY | ALL, [value, operator, array]) => {
+                let operator = literal_text(operator).unwrap_or_default();
+                if !matches!(operator, "=" | "<>" | "<" | "<=" | ">" | ">=") {
+                    return Err(unsupported(format_args!("the operator {operator} with ANY or ALL")));
+                }
+                operators::quantified(operator, value.clone(), array.clone(), name == ALL, self.ctx)?
+            }
+            (SERIES, args) => call(SERIES, args.to_vec(), self.ctx).map_err(|error| {
+                invalid(error.message.replace("function series", "function generate_series"))
+            })?,
+            (_, args) => self.called(&name, args.to_vec())?,
+        }))
+    }
+
+    /// `make_interval(days => 7)`.
+    fn make_interval(&self, args: &[FunctionArg]) -> Bound {
+        let mut parts = vec![literal_int(0); INTERVAL_PARTS.len()];
+        for (position, arg) in args.iter().enumerate() {
+            let position_of = |name: String| INTERVAL_PARTS.iter().position(|part| *part == name);
+            let (at, value) = match arg {
+                FunctionArg::Unnamed(value) => (Some(position), value),
+                FunctionArg::Named { name, arg, .. } => (position_of(name.to_string()), arg),
+                FunctionArg::ExprNamed { name, arg, .. } => (position_of(name.to_string()), arg),
+            };
+            match (at.and_then(|at| parts.get_mut(at)), value) {
+                (Some(part), FunctionArgExpr::Expr(value)) => *part = self.bind(value)?,
+                _ => return Err(invalid(format!("function make_interval({arg}) does not exist"))),
+            }
+        }
+        call("make_interval", parts, self.ctx)
+    }
+}

@@ -1,0 +1,348 @@
+//! PostgreSQL's casts, and the common type of the branches of CASE, UNION and the like.
+//!
+//! Invariant: a value that does not fit the target type is an error. A string literal is parsed while it is
+//! bound, and keeps the digits that it is written with.
+
+use std::sync::Arc;
+
+use arrow::array::{Array, ArrayRef, AsArray, RecordBatch, RecordBatchOptions, StringArray};
+use arrow::datatypes::Schema;
+use streamkeeper_types::schema::{DataType, MAX_LENGTH, TypeKind};
+
+use super::datetime::{Unit, instant, local};
+use super::interval::{Interval, is_interval};
+use super::kernel::{
+    Bytes, DAY, Input, Numeric, Output, Result, element_type, fail, list_array, out_of_range,
+};
+use super::table::{FIRST, Overload, overload};
+use super::types::{
+    PARAMETER, PgType, Target, array_of, decimal, digits, kind_of, literal_integer, literal_text,
+};
+use super::{Bound, flink, input, invalid, output, rejected};
+use crate::error::SqlError;
+use crate::expr::cast_text::decimal_text;
+use crate::expr::infer::built;
+use crate::expr::types::{MAX_PRECISION, exact_digits};
+use crate::expr::{EvalContext, ScalarExpr, cast, common_type, compile, fold, literal, literal_null};
+use crate::zone::Zone;
+
+const CAST: &str = "cast";
+
+pub(super) const TABLE: &[Overload] = &[overload(CAST, "A", FIRST, |a| {
+    convert(a.values[0].array(), &a.types[0], a.data_type, a.ctx.time_zone)
+})];
+
+/// The value of a constant expression.
+pub fn evaluate(expr: &ScalarExpr, ctx: &EvalContext) -> std::result::Result<ArrayRef, SqlError> {
+    let options = RecordBatchOptions::new().with_row_count(Some(1));
+    let row = RecordBatch::try_new_with_options(Arc::new(Schema::empty()), vec![], &options);
+    let row = row.map_err(|error| invalid(error.to_string()))?;
+    let value = compile(expr, ctx).map_err(rejected)?.eval(&row).map_err(|error| invalid(error.0))?;
+    Ok(Arc::clone(value.array()))
+}
+
+/// A constant as a literal; any other expression as it is.
+pub(super) fn folded(expr: ScalarExpr, ctx: &EvalContext) -> ScalarExpr {
+    let is_call = matches!(expr, ScalarExpr::Call { function, .. } if function != PARAMETER);
+    if (is_call || matches!(expr, ScalarExpr::Cast { .. })) && expr.is_constant() {
+        fold(&expr, ctx)
+    } else {
+        expr
+    }
+}
+
+/// The engine's type of the result of a cast.
+fn result_kind(expr: &ScalarExpr, target: &Target, zone: Zone) -> Result<TypeKind> {
+    let (from, text) = (kind_of(expr), literal_text(expr));
+    let precision = |to| match (from, text) {
+        (TypeKind::Timestamp(digits) | TypeKind::TimestampLtz(digits), _) => Ok((*digits).max(3)),
+        (TypeKind::Date, _) => Ok(3),
+        (_, Some(text)) => {
+            input::datetime(text, to).map(|at| if at.instant(zone) % 1000 == 0 { 3 } else { 6 })
+        }
+        _ => Ok(6),
+    };
+    Ok(match (target, text) {
+        (Target::Exact(kind), _) => kind.clone(),
+        (Target::Array(element), _) => array_of(match (from, text) {
+            (TypeKind::Array(from), _) => result_kind(&literal_null((**from).clone()), element, zone)?,
+            (_, Some(text)) if **element == Target::Plain(PgType::Numeric) => {
+                numeric_kind(input::array(text)?.iter().flatten().map(String::as_str))?
+            }
+            _ => result_kind(&literal_null(TypeKind::Null.into()), element, zone)?,
+        }),
+        (Target::Plain(PgType::Numeric), Some(text)) => numeric_kind([text].into_iter())?,
+        (Target::Plain(PgType::Numeric), None) => match from {
+            TypeKind::Decimal { .. } => from.clone(),
+            TypeKind::Null => decimal(1, 0),
+            _ => decimal(digits(expr).0, digits(expr).1),
+        },
+        (Target::Plain(to @ PgType::Timestamp), _) if PgType::of(from) != *to => {
+            TypeKind::Timestamp(precision(*to)?)
+        }
+        (Target::Plain(to @ PgType::TimestampTz), _) if PgType::of(from) != *to => {
+            TypeKind::TimestampLtz(precision(*to)?)
+        }
+        (Target::Plain(PgType::Timestamp | PgType::TimestampTz), _) => from.clone(),
+        (Target::Plain(PgType::Text), _) if matches!(from, TypeKind::Varchar(_)) => from.clone(),
+        (Target::Plain(to), _) => to.kind(),
+    })
+}
+
+/// The DECIMAL that holds these numbers as they are written.
+fn numeric_kind<'a>(texts: impl Iterator<Item = &'a str>) -> Result<TypeKind> {
+    let (mut whole, mut scale) = (0, 0);
+    for text in texts {
+        let value = input::numeric(text, MAX_PRECISION.into()).or_else(|_| input::numeric(text, 16))?;
+        let all = value.unscaled.unsigned_abs().checked_ilog10().map_or(0, |digits| digits + 1);
+        (whole, scale) = (all.saturating_sub(value.scale).max(whole), value.scale.max(scale));
+    }
+    Ok(decimal(whole, scale))
+}
+
+/// Whether PostgreSQL has the cast.
+fn can_cast(from: &TypeKind, to: &TypeKind) -> bool {
+    use PgType as P;
+    if let TypeKind::Array(to) = to {
+        let element = if let TypeKind::Array(from) = from { &from.kind } else { from };
+        return matches!(P::of(from), P::Array | P::Text) && can_cast(element, &to.kind);
+    }
+    match (P::of(from), P::of(to)) {
+        (P::Other, _) | (_, P::Other) => false,
+        (P::Unknown | P::Text, _) | (_, P::Text) | (P::Boolean, P::Integer) | (P::Integer, P::Boolean) => {
+            true
+        }
+        (P::Timestamp | P::TimestampTz | P::Interval, P::Time) | (P::Time, P::Interval) => true,
+        (from, to) => {
+            from == to || from.is_number() && to.is_number() || from.is_datetime() && to.is_datetime()
+        }
+    }
+}
+
+/// Whether Flink's cast has the same result and cannot fail, which lets the optimizer move it.
+fn is_lossless(from: &TypeKind, to: &TypeKind) -> bool {
+    match (from, to, exact_digits(from).zip(exact_digits(to))) {
+        (TypeKind::Decimal { .. }, to, _) if PgType::of(to).is_integer() => false,
+        (.., Some(((all, scale), (to_all, to_scale)))) => {
+            scale <= to_scale && all - scale <= to_all - to_scale
+        }
+        (_, TypeKind::Double, _) => PgType::of(from).is_integer() || *from == TypeKind::Float,
+        (TypeKind::Char(_) | TypeKind::Varchar(_), TypeKind::Varchar(_), _) => true,
+        (TypeKind::Date, TypeKind::Timestamp(..=6), _) => true,
+        _ => false,
+    }
+}
+
+/// An explicit or implicit cast. A cast that only Flink has is Flink's.
+pub fn cast_to(expr: ScalarExpr, target: &Target, ctx: &EvalContext) -> Bound {
+    let clock = literal_text(&expr).and_then(|text| match text {
+        "now" => Some("NOW"),
+        "today" => Some("CURRENT_DATE"),
+        _ => None,
+    });
+    if let (Some(clock), Target::Plain(to)) = (clock, target)
+        && to.is_datetime()
+    {
+        return cast_to(flink(clock, vec![])?, target, ctx);
+    }
+    let kind = result_kind(&expr, target, ctx.time_zone).map_err(|error| invalid(error.0))?;
+    let to = DataType { kind, nullable: expr.data_type().nullable };
+    match &expr {
+        ScalarExpr::Call { function: PARAMETER, args, .. } => {
+            let index = literal_integer(&args[0]).unwrap_or_default() as usize;
+            let known = ctx.parameters.as_ref().map(|parameters| parameters.infer(index, &to));
+            cast_to(literal_null(known.unwrap_or(to)), target, ctx)
+        }
+        _ if *kind_of(&expr) == to.kind => Ok(expr),
+        _ if *kind_of(&expr) == TypeKind::Null => Ok(literal_null(to)),
+        _ if !can_cast(kind_of(&expr), &to.kind) => {
+            let (from, name) = (PgType::of_expr(&expr).name(), PgType::of(&to.kind).name());
+            cast(expr, to, false).map_err(|_| invalid(format!("cannot cast type {from} to {name}")))
+        }
+        ScalarExpr::Literal { value, data_type } => match convert(value, data_type, &to, ctx.time_zone) {
+            Ok(value) => Ok(literal(value, to)),
+            Err(error) => Err(invalid(error.0)),
+        },
+        _ if is_lossless(kind_of(&expr), &to.kind) => cast(expr, to, false).map_err(rejected),
+        _ => Ok(built(CAST, vec![expr], to)),
+    }
+}
+
+/// Converts a value for a column of a table. What PostgreSQL would not convert is left to the check of INSERT.
+pub fn assign(expr: ScalarExpr, column: &TypeKind, ctx: &EvalContext) -> Bound {
+    let (from, to) = (PgType::of_expr(&expr), PgType::of(column));
+    let is_same_category = from.is_number() && to.is_number() || from.is_datetime() && to.is_datetime();
+    match to {
+        // The sink enforces the length.
+        PgType::Text if from == PgType::Unknown => cast_to(expr, &Target::Plain(to), ctx),
+        _ if is_same_category || from == PgType::Unknown || from == to && to == PgType::Interval => {
+            cast_to(expr, &Target::Exact(column.clone()), ctx)
+        }
+        _ => Ok(expr),
+    }
+}
+
+/// Converts expressions to their common type. `construct` names them in an error.
+pub fn unify(
+    construct: &str,
+    exprs: Vec<ScalarExpr>,
+    ctx: &EvalContext,
+) -> std::result::Result<Vec<ScalarExpr>, SqlError> {
+    let mismatch = |a: PgType, b: PgType| {
+        invalid(format!("{construct} types {} and {} cannot be matched", a.name(), b.name()))
+    };
+    let widest = exprs.iter().max_by_key(|expr| PgType::of_expr(expr));
+    let Some((common, target)) = widest.map(|expr| (PgType::of_expr(expr), Target::like(kind_of(expr))))
+    else {
+        return Ok(exprs);
+    };
+    if let Some(other) = exprs.iter().map(PgType::of_expr).find(|other| !other.converts_to(common)) {
+        return Err(mismatch(other, common));
+    }
+    let convert = |expr: ScalarExpr| match (PgType::of_expr(&expr), common) {
+        (PgType::Array | PgType::Other, _) => Ok(expr),
+        _ => cast_to(expr, &target, ctx),
+    };
+    let exprs: Vec<_> = exprs.into_iter().map(convert).collect::<std::result::Result<_, _>>()?;
+    let kind = match common {
+        PgType::Numeric => {
+            let (whole, scale) = exprs.iter().map(digits).fold((0, 0), |a, b| (a.0.max(b.0), a.1.max(b.1)));
+            decimal(whole, scale)
+        }
+        _ => {
+            let types: Vec<_> = exprs.iter().map(|expr| expr.data_type().clone()).collect();
+            common_type(&types).ok_or_else(|| mismatch(common, common))?.kind
+        }
+    };
+    exprs.into_iter().map(|expr| cast_to(expr, &Target::Exact(kind.clone()), ctx)).collect()
+}
+
+/// A constant `interval` as one of Flink's interval types, if that loses nothing. Windows need these.
+pub(super) fn narrowed_interval(expr: ScalarExpr) -> ScalarExpr {
+    constant_interval(&expr).and_then(Interval::flink_literal).unwrap_or(expr)
+}
+
+pub(super) fn constant_interval(expr: &ScalarExpr) -> Option<Interval> {
+    match expr {
+        ScalarExpr::Literal { value, data_type } if is_interval(&data_type.kind) => {
+            *Interval::read(value).ok()?.first()?
+        }
+        _ => None,
+    }
+}
+
+fn each<'a, T: Input<'a>, R: Output>(
+    array: &'a ArrayRef,
+    to: &DataType,
+    convert: impl Fn(T) -> Result<R>,
+) -> Result<ArrayRef> {
+    let values = T::read(array)?.into_iter().map(|value| value.map(&convert).transpose());
+    R::finish(values.collect::<Result<_>>()?, to)
+}
+
+/// Evaluates a cast that [`can_cast`] accepts.
+fn convert(array: &ArrayRef, from: &DataType, to: &DataType, zone: Zone) -> Result<ArrayRef> {
+    use PgType as P;
+    match (P::of(&from.kind), P::of(&to.kind)) {
+        (P::Unknown, _) => Ok(arrow::array::new_null_array(&to.to_arrow(), array.len())),
+        (P::Boolean, P::Text) => each(array, to, |value: bool| Ok(truncated(value.to_string(), &to.kind))),
+        (_, P::Text) => {
+            let texts = output::texts(array, from, zone)?.into_iter();
+            String::finish(texts.map(|text| Some(truncated(text?, &to.kind))).collect(), to)
+        }
+        (P::Text, _) => parse(array, to, zone),
+        (P::Array, _) => {
+            let lists = array.as_list::<i32>();
+            let rows = super::arrays::ranges(lists);
+            let elements =
+                super::arrays::take_rows(lists.values(), rows.iter().flatten().cloned().flatten())?;
+            let lengths: Vec<_> = rows.iter().map(|rows| rows.as_ref().map(ExactSizeIterator::len)).collect();
+            list_array(&lengths, convert(&elements, element_type(from)?, element_type(to)?, zone)?, to)
+        }
+        (P::Boolean, P::Integer) => each(array, to, |value: bool| Ok(i64::from(value))),
+        (P::Integer, P::Boolean) => each(array, to, |value: i64| Ok(value != 0)),
+        (P::Interval, P::Time) => each(array, to, |value: Interval| Ok(value.micros.rem_euclid(DAY))),
+        (P::Interval, _) => each(array, to, |value: Interval| Ok(value)),
+        (P::Time, P::Interval) => each(array, to, |micros: i64| Interval::new(0, 0, micros)),
+        (from, _) if from.is_number() => convert_number(array, from, to),
+        (P::Boolean | P::Bytea, _) => Ok(Arc::clone(array)),
+        (from, target) => each(array, to, |value: i64| {
+            let wall = match from {
+                _ if from == target => return Ok(value),
+                P::Date => value.checked_mul(DAY).ok_or_else(|| out_of_range("timestamp"))?,
+                P::TimestampTz => local(zone, value),
+                _ => value,
+            };
+            Ok(match target {
+                P::Date => wall.div_euclid(DAY),
+                P::Time => wall.rem_euclid(DAY),
+                P::TimestampTz => instant(zone, wall),
+                _ => wall,
+            })
+        }),
+    }
+}
+
+fn truncated(mut text: String, kind: &TypeKind) -> String {
+    if let TypeKind::Varchar(length @ ..MAX_LENGTH) = kind
+        && let Some((end, _)) = text.char_indices().nth(*length as usize)
+    {
+        text.truncate(end);
+    }
+    text
+}
+
+fn scale_of(to: &DataType) -> u32 {
+    exact_digits(&to.kind).map_or(0, |(_, scale)| scale)
+}
+
+/// A float as `numeric`, with the significant digits that its type guarantees.
+pub(super) fn float_to_numeric(value: f64, from: PgType, scale: u32) -> Result<Numeric> {
+    if !value.is_finite() {
+        return fail("cannot convert NaN or infinity to numeric");
+    }
+    input::numeric(&format!("{value:.*e}", if from == PgType::Real { 5 } else { 14 }), scale)
+}
+
+fn convert_number(array: &ArrayRef, from: PgType, to: &DataType) -> Result<ArrayRef> {
+    let target = PgType::of(&to.kind);
+    match (from.is_float(), target) {
+        (true, PgType::Real | PgType::Double) => each(array, to, |value: f64| Ok(value)),
+        (true, PgType::Numeric) => each(array, to, |value: f64| float_to_numeric(value, from, scale_of(to))),
+        (true, _) => each(array, to, |value: f64| match value.round_ties_even() {
+            whole if (i64::MIN as f64..i64::MAX as f64).contains(&whole) => Ok(whole as i64),
+            _ => Err(out_of_range(target.name())),
+        }),
+        (false, PgType::Real | PgType::Double) => each(array, to, |value: Numeric| match value {
+            // The quotient of two exact floats is rounded correctly.
+            Numeric { unscaled, scale: ..=22 } if unscaled.abs() < 1 << 53 && target == PgType::Double => {
+                Ok(unscaled as f64 / 10i128.pow(value.scale) as f64)
+            }
+            _ => input::float(&decimal_text(value.unscaled, value.scale), target),
+        }),
+        (false, _) => each(array, to, |value: Numeric| Ok(value)),
+    }
+}
+
+fn parse(array: &ArrayRef, to: &DataType, zone: Zone) -> Result<ArrayRef> {
+    let target = PgType::of(&to.kind);
+    let datetime = |text: &str| input::datetime(text, target);
+    match target {
+        PgType::Boolean => each(array, to, input::boolean),
+        PgType::Numeric => each(array, to, |text: &str| input::numeric(text, scale_of(to))),
+        PgType::Real | PgType::Double => each(array, to, |text: &str| input::float(text, target)),
+        PgType::Bytea => each(array, to, |text: &str| input::bytea(text).map(Bytes)),
+        PgType::Date => each(array, to, |text: &str| Ok(datetime(text)?.days)),
+        PgType::Time => each(array, to, |text: &str| Ok(datetime(text)?.time)),
+        PgType::Timestamp => each(array, to, |text: &str| Ok(datetime(text)?.local())),
+        PgType::TimestampTz => each(array, to, |text: &str| Ok(datetime(text)?.instant(zone))),
+        PgType::Interval => each(array, to, |text: &str| input::interval(text, Unit::Second)),
+        PgType::Array => {
+            let lists = super::kernel::parsed(array, input::array)?;
+            let lengths: Vec<_> = lists.iter().map(|list| list.as_ref().map(Vec::len)).collect();
+            let texts: ArrayRef = Arc::new(lists.into_iter().flatten().flatten().collect::<StringArray>());
+            list_array(&lengths, convert(&texts, &DataType::string(), element_type(to)?, zone)?, to)
+        }
+        _ => each(array, to, |text: &str| input::integer(text, target)),
+    }
+}

@@ -1,0 +1,56 @@
+//! Expressions of the PostgreSQL dialect: its type rules, operators and functions.
+//!
+//! Invariant: an operator or function that PostgreSQL has either returns PostgreSQL's result or is rejected,
+//! apart from the differences in `docs/postgres-dialect.md`. Where Flink's operator has the same result, the
+//! bound expression uses it, so that the optimizer recognizes it. Calls that PostgreSQL would reject resolve
+//! to Flink's functions.
+//!
+//! - `bind`: binds the syntax tree; `operators`, `functions`: resolve calls; `types`, `casts`: the type rules
+//! - `table`: the function table, whose names are in lower case and are part of operator uids; `kernel`:
+//!   evaluation of its functions
+//! - `math`, `strings`, `regexp`, `datetime`, `arrays`: the functions; `interval`: the `interval` type
+//! - `input`, `output`: the text formats of values; `format_datetime`, `format_number`: `to_char` and its inverses
+
+#[macro_use]
+mod kernel;
+
+mod arrays;
+mod bind;
+mod casts;
+mod datetime;
+mod format_datetime;
+mod format_number;
+mod functions;
+mod input;
+mod interval;
+mod math;
+mod operators;
+mod output;
+mod regexp;
+mod strings;
+mod table;
+mod types;
+
+pub use self::bind::{ALL, ANY, Expressions, SERIES, arguments};
+pub use self::casts::{assign, cast_to, evaluate, unify};
+pub use self::interval::{Interval, intervals, is_interval};
+pub(crate) use self::table::kernel;
+pub use self::types::{PgType, Target};
+use crate::error::{ErrorKind, SqlError};
+use crate::expr::{FunctionError, ScalarExpr};
+
+/// A bound expression. The caller adds the source location to an error.
+type Bound = Result<ScalarExpr, SqlError>;
+
+fn invalid(message: impl Into<String>) -> SqlError {
+    SqlError::new(ErrorKind::Validation, message)
+}
+
+fn rejected(error: FunctionError) -> SqlError {
+    invalid(error.to_string())
+}
+
+/// Calls one of Flink's operators or functions.
+fn flink(name: &str, args: Vec<ScalarExpr>) -> Bound {
+    crate::expr::call(name, args).map_err(rejected)
+}

@@ -1,0 +1,300 @@
+//! The filter and the projection of a Calc, compiled together so that they share common subexpressions.
+//!
+//! A view or a subquery that names an expression, and then filters by it, repeats that expression once it is
+//! inlined. Each repeated subexpression is computed once and appended to the batch as a column: before the
+//! filter if the filter needs it, and otherwise on the rows that pass.
+//!
+//! Invariant: a subexpression is shared only if it is deterministic and one of its occurrences is evaluated on
+//! every row anyway. Sharing therefore adds no work, and no error that a CASE, AND or OR would have avoided.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use arrow::array::RecordBatch;
+use streamkeeper_types::schema::{DataType, TypeKind};
+
+use super::infer::FunctionError;
+use super::subset::batch_of;
+use super::tree::operands;
+use super::{EvalContext, EvalError, ExprRef, ScalarExpr, compile};
+
+/// A compiled filter and projection. Each expression reads its batch as extended by the [`SharedColumns`].
+#[derive(Debug, Clone, Default)]
+pub struct FilteredProjection {
+    pub before_filter: SharedColumns,
+    pub filter: Option<ExprRef>,
+    /// The columns that are read after the filter, ascending. `None` if they are unknown.
+    pub read_after_filter: Option<Vec<usize>>,
+    pub after_filter: SharedColumns,
+    /// `None`: all input columns, unchanged.
+    pub outputs: Option<Vec<ExprRef>>,
+}
+
+impl FilteredProjection {
+    /// Uses expressions that are already compiled, and shares nothing.
+    pub fn unshared(filter: Option<ExprRef>, outputs: Option<Vec<ExprRef>>) -> Self {
+        Self { filter, outputs, ..Self::default() }
+    }
+
+    pub fn compile(
+        filter: Option<&ScalarExpr>,
+        outputs: Option<&[ScalarExpr]>,
+        ctx: &EvalContext,
+    ) -> Result<Self, FunctionError> {
+        let mut sharing = Sharing::new(filter.into_iter().chain(outputs.into_iter().flatten()));
+        let before_filter = sharing.share(filter, ctx)?;
+        let filter = filter.map(|filter| compile(&sharing.rewrite(filter), ctx)).transpose()?;
+        let filtered_width = sharing.width;
+        sharing.read.clear();
+        let after_filter = sharing.share(outputs.into_iter().flatten(), ctx)?;
+        let outputs = outputs
+            .map(|outputs| outputs.iter().map(|output| compile(&sharing.rewrite(output), ctx)).collect())
+            .transpose()?;
+        let mut read = sharing.read;
+        read.retain(|column| *column < filtered_width);
+        read.sort_unstable();
+        read.dedup();
+        Ok(Self { before_filter, filter, read_after_filter: Some(read), after_filter, outputs })
+    }
+}
+
+/// Subexpressions whose values are appended to a batch.
+#[derive(Debug, Clone, Default)]
+pub struct SharedColumns {
+    /// The index of the first. The batch's own columns from there on are not read, and are dropped.
+    first: usize,
+    /// An expression reads the input and the columns of earlier layers.
+    layers: Vec<Vec<ExprRef>>,
+}
+
+impl SharedColumns {
+    pub fn append_to(&self, mut batch: RecordBatch) -> Result<RecordBatch, EvalError> {
+        let (rows, mut width) = (batch.num_rows(), self.first);
+        for layer in &self.layers {
+            let mut columns: Vec<_> = batch.columns().iter().take(width).cloned().map(Some).collect();
+            columns.resize(width, None);
+            for expr in layer {
+                columns.push(Some(expr.eval(&batch)?.into_array(rows)?));
+            }
+            width = columns.len();
+            batch = batch_of(columns, rows)?;
+        }
+        Ok(batch)
+    }
+}
+
+/// What a node computes from its operands.
+#[derive(PartialEq, Eq, Hash)]
+enum Operation<'a> {
+    Column(usize),
+    /// By its text and a number that separates different values with the same text.
+    Literal(String, usize),
+    Call(&'a str),
+    /// By the function's address.
+    User(usize),
+    Cast(bool),
+}
+
+/// All occurrences of one subexpression.
+struct Value<'a> {
+    expr: &'a ScalarExpr,
+    operands: Vec<usize>,
+    /// How many distinct values and whole expressions use it.
+    uses: usize,
+    /// The column that holds it, once it is shared.
+    column: Option<usize>,
+}
+
+/// Finds equal subexpressions by value numbering, and replaces those that are shared by their columns.
+#[derive(Default)]
+struct Sharing<'a> {
+    /// Operands come before the values that use them.
+    values: Vec<Value<'a>>,
+    by_content: HashMap<(Operation<'a>, &'a DataType, Vec<usize>), usize>,
+    by_address: HashMap<*const ScalarExpr, usize>,
+    /// The index of the next shared column.
+    width: usize,
+    /// The columns that rewritten expressions read.
+    read: Vec<usize>,
+}
+
+impl<'a> Sharing<'a> {
+    fn new(roots: impl Iterator<Item = &'a ScalarExpr>) -> Self {
+        let mut sharing = Self::default();
+        for root in roots {
+            let id = sharing.number(root);
+            sharing.values[id].uses += 1;
+        }
+        sharing
+    }
+
+    fn number(&mut self, expr: &'a ScalarExpr) -> usize {
+        let children = match expr {
+            ScalarExpr::Call { function: function @ ("AND" | "OR"), .. } => operands(function, expr),
+            _ => expr.children().iter().collect(),
+        };
+        let operands: Vec<usize> = children.into_iter().map(|child| self.number(child)).collect();
+        let operation = match expr {
+            ScalarExpr::Column { index, .. } | ScalarExpr::Outer { index, .. } => {
+                self.width = self.width.max(index + 1);
+                Operation::Column(*index)
+            }
+            ScalarExpr::Literal { .. } => Operation::Literal(expr.to_string(), 0),
+            ScalarExpr::Call { function, .. } => Operation::Call(function),
+            ScalarExpr::User { function, .. } => Operation::User(Arc::as_ptr(function).addr()),
+            ScalarExpr::Cast { try_cast, .. } => Operation::Cast(*try_cast),
+        };
+        let mut content = (operation, expr.data_type(), operands);
+        let id = loop {
+            match (self.by_content.get(&content), &mut content.0) {
+                (Some(id), Operation::Literal(_, variant)) if self.values[*id].expr != expr => *variant += 1,
+                (Some(id), _) => break *id,
+                (None, _) => {
+                    content.2.iter().for_each(|operand| self.values[*operand].uses += 1);
+                    self.values.push(Value { expr, operands: content.2.clone(), uses: 0, column: None });
+                    self.by_content.insert(content, self.values.len() - 1);
+                    break self.values.len() - 1;
+                }
+            }
+        };
+        self.by_address.insert(expr, id);
+        id
+    }
+
+    /// Gives a column to each repeated subexpression that `roots` evaluate on every row.
+    fn share(
+        &mut self,
+        roots: impl IntoIterator<Item = &'a ScalarExpr>,
+        ctx: &EvalContext,
+    ) -> Result<SharedColumns, FunctionError> {
+        let mut is_unconditional = vec![false; self.values.len()];
+        for root in roots {
+            is_unconditional[self.by_address[&std::ptr::from_ref(root)]] = true;
+        }
+        for id in (0..self.values.len()).rev() {
+            if is_unconditional[id] && self.values[id].column.is_none() {
+                self.unconditional_operands(id).for_each(|operand| is_unconditional[operand] = true);
+            }
+        }
+        let mut shared = SharedColumns { first: self.width, layers: Vec::new() };
+        let mut layer_start = 0;
+        for id in (0..self.values.len()).filter(|id| is_unconditional[*id]) {
+            let Value { expr, uses: 2.., column: None, .. } = self.values[id] else { continue };
+            if !can_be_shared(expr) {
+                continue;
+            }
+            let read_before = self.read.len();
+            let compiled = compile(&self.rewrite(expr), ctx)?;
+            match shared.layers.last_mut() {
+                Some(layer) if self.read[read_before..].iter().all(|column| *column < layer_start) => {
+                    layer.push(compiled);
+                }
+                _ => {
+                    layer_start = self.width;
+                    shared.layers.push(vec![compiled]);
+                }
+            }
+            self.values[id].column = Some(self.width);
+            self.width += 1;
+        }
+        Ok(shared)
+    }
+
+    /// The operands that are evaluated on all rows that the value is. This mirrors [`compile`].
+    fn unconditional_operands(&self, id: usize) -> impl Iterator<Item = usize> {
+        let Value { expr, operands, .. } = &self.values[id];
+        let function = if let ScalarExpr::Call { function, .. } = expr { *function } else { "" };
+        let only_first =
+            function == "IN" || (function == "CASE" && expr.children().iter().any(ScalarExpr::can_fail));
+        let is_conditional = move |operand: usize| {
+            only_first || (matches!(function, "AND" | "OR") && self.values[operand].expr.can_fail())
+        };
+        let numbered = operands.iter().copied().enumerate();
+        numbered
+            .filter(move |(at, operand)| *at == 0 || !is_conditional(*operand))
+            .map(|(_, operand)| operand)
+    }
+
+    fn rewrite(&mut self, expr: &ScalarExpr) -> ScalarExpr {
+        let id = self.by_address.get(&std::ptr::from_ref(expr));
+        let data_type = expr.data_type().clone();
+        if let Some(index) = id.and_then(|id| self.values[*id].column) {
+            self.read.push(index);
+            return ScalarExpr::Column { index, name: String::new(), data_type };
+        }
+        let mut rewrite_all = |args: &[ScalarExpr]| args.iter().map(|arg| self.rewrite(arg)).collect();
+        match expr {
+            ScalarExpr::Call { function: function @ ("AND" | "OR"), .. } => {
+                // Flat, so that a long chain needs no deep recursion.
+                let args = operands(function, expr).into_iter().map(|arg| self.rewrite(arg)).collect();
+                ScalarExpr::Call { function, args, data_type }
+            }
+            ScalarExpr::Call { function, args, .. } => {
+                ScalarExpr::Call { function, args: rewrite_all(args), data_type }
+            }
+            ScalarExpr::User { function, args, .. } => {
+                ScalarExpr::User { function: Arc::clone(function), args: rewrite_all(args), data_type }
+            }
+            ScalarExpr::Cast { input, try_cast, .. } => {
+                ScalarExpr::Cast { input: Box::new(self.rewrite(input)), data_type, try_cast: *try_cast }
+            }
+            ScalarExpr::Column { index, .. } => {
+                self.read.push(*index);
+                expr.clone()
+            }
+            ScalarExpr::Literal { .. } | ScalarExpr::Outer { .. } => expr.clone(),
+        }
+    }
+}
+
+fn can_be_shared(expr: &ScalarExpr) -> bool {
+    match expr {
+        ScalarExpr::Column { .. } | ScalarExpr::Outer { .. } | ScalarExpr::Literal { .. } => false,
+        // Whether this cast saturates or fails depends on its parent.
+        ScalarExpr::Cast { data_type, .. }
+            if matches!(data_type.kind, TypeKind::Timestamp(7..) | TypeKind::TimestampLtz(7..)) =>
+        {
+            false
+        }
+        _ => expr.is_deterministic() && !expr.is_constant(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::expr::{call, literal_int};
+
+    fn column(index: usize) -> ScalarExpr {
+        ScalarExpr::Column { index, name: format!("c{index}"), data_type: TypeKind::Int.into() }
+    }
+
+    fn apply<const N: usize>(function: &str, args: [&ScalarExpr; N]) -> ScalarExpr {
+        call(function, args.map(Clone::clone).into()).unwrap()
+    }
+
+    /// How many columns are shared before and after the filter, and which pass it.
+    fn shape(filter: &ScalarExpr, outputs: &[ScalarExpr]) -> (usize, usize, Vec<usize>) {
+        let program =
+            FilteredProjection::compile(Some(filter), Some(outputs), &EvalContext::default()).unwrap();
+        let [before, after] =
+            [program.before_filter, program.after_filter].map(|all| all.layers.concat().len());
+        (before, after, program.read_after_filter.unwrap())
+    }
+
+    #[test]
+    fn repeated_subexpressions_are_computed_once() {
+        let (sum, product) = (apply("+", [&column(0), &column(1)]), apply("*", [&column(2), &column(2)]));
+        let filter = apply(">", [&sum, &literal_int(0)]);
+        assert_eq!(shape(&filter, &[apply("-", [&sum, &product]), product]), (1, 1, vec![2, 3]));
+    }
+
+    #[test]
+    fn random_values_are_not_shared() {
+        let random = apply("RAND_INTEGER", [&column(0)]);
+        assert_eq!(
+            shape(&apply(">", [&random, &literal_int(0)]), &[random.clone(), random]),
+            (0, 0, vec![0])
+        );
+    }
+}

@@ -1,0 +1,74 @@
+//! Evaluates an expression on some rows of a batch, and copies only the columns that it reads.
+
+use std::sync::Arc;
+
+use arrow::array::{ArrayRef, NullArray, RecordBatch, RecordBatchOptions, UInt32Array};
+use arrow::datatypes::{Field, Schema};
+use arrow::error::ArrowError;
+use streamkeeper_types::schema::DataType;
+
+use super::{ColumnarValue, EvalError, Expr, ExprRef};
+use crate::gather::take;
+
+/// An expression whose input is gathered for it, such as a branch of CASE or the condition of a join.
+#[derive(Debug)]
+pub struct ExprWithColumns {
+    pub expr: ExprRef,
+    /// The columns that it reads, ascending.
+    pub columns: Vec<usize>,
+}
+
+impl ExprWithColumns {
+    /// One value for each of `rows`, which are ascending.
+    pub(super) fn eval_rows(&self, batch: &RecordBatch, rows: &[u32]) -> Result<ArrayRef, EvalError> {
+        if rows.len() == batch.num_rows() {
+            return self.expr.eval(batch)?.into_array(rows.len());
+        }
+        let indices = UInt32Array::from(rows.to_vec());
+        let part = select_rows(batch, &self.columns, rows.len(), |column| take(column, &indices))?;
+        self.expr.eval(&part)?.into_array(rows.len())
+    }
+}
+
+impl Expr for ExprWithColumns {
+    fn eval(&self, batch: &RecordBatch) -> Result<ColumnarValue, EvalError> {
+        self.expr.eval(batch)
+    }
+
+    fn data_type(&self) -> &DataType {
+        self.expr.data_type()
+    }
+
+    fn columns(&self) -> Option<&[usize]> {
+        Some(&self.columns)
+    }
+}
+
+/// A batch of `rows` rows, in which each of `columns` (ascending) is `select` of that column of `batch`.
+pub fn select_rows(
+    batch: &RecordBatch,
+    columns: &[usize],
+    rows: usize,
+    select: impl Fn(&ArrayRef) -> Result<ArrayRef, ArrowError>,
+) -> Result<RecordBatch, ArrowError> {
+    let mut selected = Vec::new();
+    for index in columns {
+        selected.resize(*index, None);
+        selected.push(batch.columns().get(*index).map(&select).transpose()?);
+    }
+    batch_of(selected, rows)
+}
+
+/// A batch of unnamed columns. `None` holds the position of a column that no expression reads.
+pub fn batch_of(columns: Vec<Option<ArrayRef>>, rows: usize) -> Result<RecordBatch, ArrowError> {
+    let field = |column: &ArrayRef| Arc::new(Field::new("", column.data_type().clone(), true));
+    let unread: ArrayRef = Arc::new(NullArray::new(rows));
+    let unread_field = field(&unread);
+    let with_field = |column: Option<ArrayRef>| match column {
+        Some(column) => (field(&column), column),
+        None => (Arc::clone(&unread_field), Arc::clone(&unread)),
+    };
+    let (fields, columns): (Vec<_>, Vec<_>) = columns.into_iter().map(with_field).unzip();
+    let options = RecordBatchOptions::new().with_row_count(Some(rows));
+    RecordBatch::try_new_with_options(Arc::new(Schema::new(fields)), columns, &options)
+}

@@ -1,0 +1,343 @@
+//! Traverses and rewrites bound expressions, and prints them for EXPLAIN.
+
+use std::fmt;
+use std::sync::Arc;
+
+use arrow::array::{Array, ArrayRef, AsArray, BooleanArray, RecordBatch, RecordBatchOptions};
+use arrow::datatypes::{Float64Type, Schema};
+use streamkeeper_types::schema::{DataType, TypeKind};
+
+use super::functions::lookup;
+use super::functions::signature::Volatility;
+use super::infer::built;
+use super::membership::{self, MAX_CHAIN};
+use super::{ColumnarValue, EvalContext, ScalarExpr, cast_text, compile, literal_boolean, types};
+use crate::planning::spend;
+
+impl ScalarExpr {
+    #[doc(hidden)]
+    pub fn children(&self) -> &[ScalarExpr] {
+        match self {
+            Self::Column { .. } | Self::Outer { .. } | Self::Literal { .. } => &[],
+            Self::Call { args, .. } | Self::User { args, .. } => args,
+            Self::Cast { input, .. } => std::slice::from_ref(input),
+        }
+    }
+
+    /// The positions of the columns it reads, ascending, each once.
+    pub fn columns(&self) -> Vec<usize> {
+        fn visit(expr: &ScalarExpr, into: &mut Vec<usize>) {
+            if let ScalarExpr::Column { index, .. } = expr {
+                into.push(*index);
+            }
+            for child in expr.children() {
+                visit(child, into);
+            }
+        }
+        let mut columns = Vec::new();
+        visit(self, &mut columns);
+        columns.sort_unstable();
+        columns.dedup();
+        columns
+    }
+
+    /// The same expression with every column position replaced by `map` of it.
+    #[must_use]
+    pub fn remap_columns(&self, map: &dyn Fn(usize) -> usize) -> Self {
+        self.rewrite(&|expr| match expr {
+            Self::Column { index, name, data_type } => Self::Column { index: map(index), name, data_type },
+            other => other,
+        })
+    }
+
+    /// The same expression with every column replaced by the expression of that position.
+    #[must_use]
+    pub fn inline_columns(&self, columns: &[ScalarExpr]) -> Self {
+        self.rewrite(&|expr| match &expr {
+            Self::Column { index, .. } => columns.get(*index).cloned().unwrap_or(expr),
+            _ => expr,
+        })
+    }
+
+    /// Applies `change` to every node, children first.
+    #[must_use]
+    pub fn rewrite(&self, change: &dyn Fn(ScalarExpr) -> ScalarExpr) -> Self {
+        spend(1);
+        change(match self {
+            Self::Column { .. } | Self::Outer { .. } | Self::Literal { .. } => self.clone(),
+            Self::Call { function, args, data_type } => Self::Call {
+                function,
+                args: args.iter().map(|arg| arg.rewrite(change)).collect(),
+                data_type: data_type.clone(),
+            },
+            Self::User { function, args, data_type } => Self::User {
+                function: Arc::clone(function),
+                args: args.iter().map(|arg| arg.rewrite(change)).collect(),
+                data_type: data_type.clone(),
+            },
+            Self::Cast { input, data_type, try_cast } => Self::Cast {
+                input: Box::new(input.rewrite(change)),
+                data_type: data_type.clone(),
+                try_cast: *try_cast,
+            },
+        })
+    }
+
+    /// Whether it gives the same result for the same row every time.
+    pub fn is_deterministic(&self) -> bool {
+        let own = match self {
+            // Without arguments it is the time now.
+            Self::Call { function: "UNIX_TIMESTAMP", args, .. } => !args.is_empty(),
+            Self::Call { function, .. } => {
+                lookup(function).is_none_or(|function| function.varies == Volatility::Never)
+            }
+            Self::User { function, .. } => function.deterministic,
+            _ => true,
+        };
+        own && self.children().iter().all(Self::is_deterministic)
+    }
+
+    /// Whether its value is known before there is a row: it reads no column, is deterministic, and calls no user's function.
+    pub fn is_constant(&self) -> bool {
+        !self.varies_with_rows() && self.is_deterministic()
+    }
+
+    /// A long chain leans to the left: it is told by what is on its right.
+    fn varies_with_rows(&self) -> bool {
+        matches!(self, Self::Column { .. } | Self::Outer { .. } | Self::User { .. })
+            || self.children().iter().rev().any(Self::varies_with_rows)
+    }
+
+    /// Whether it reads a column of a query around its own.
+    #[doc(hidden)]
+    pub fn reads_outer(&self) -> bool {
+        matches!(self, Self::Outer { .. }) || self.children().iter().rev().any(Self::reads_outer)
+    }
+
+    /// How deep its evaluation goes: a chain of AND or OR is evaluated one by one.
+    #[doc(hidden)]
+    pub fn depth(&self) -> usize {
+        match self {
+            Self::Call { function: function @ ("AND" | "OR"), .. } => {
+                1 + operands(function, self).into_iter().map(Self::depth).max().unwrap_or(0)
+            }
+            _ => 1 + self.children().iter().map(Self::depth).max().unwrap_or(0),
+        }
+    }
+
+    /// Whether a row can make its evaluation fail; then it must not be evaluated where the query does not ask for it.
+    #[doc(hidden)]
+    pub fn can_fail(&self) -> bool {
+        self.node_can_fail() || self.children().iter().any(Self::can_fail)
+    }
+
+    /// [`can_fail`](Self::can_fail), but true of every CASE too. The keys of stored join state depend on this.
+    #[doc(hidden)]
+    pub fn is_guarded_as_join_key(&self) -> bool {
+        matches!(self, Self::Call { function: "CASE", .. })
+            || self.node_can_fail()
+            || self.children().iter().any(Self::is_guarded_as_join_key)
+    }
+
+    fn node_can_fail(&self) -> bool {
+        match self {
+            Self::Column { .. } | Self::Outer { .. } | Self::Literal { .. } => false,
+            Self::User { .. } => true,
+            Self::Cast { input, data_type, try_cast } => {
+                !*try_cast
+                    && input.data_type().kind != data_type.kind
+                    && !(types::is_numeric(&input.data_type().kind)
+                        && (types::is_numeric(&data_type.kind) || types::is_string(&data_type.kind)))
+            }
+            Self::Call { function, data_type, args } => match *function {
+                "+" | "-" | "*" | "=" | "<>" | "<" | "<=" | ">" | ">=" | "AND" | "OR" | "NOT" | "IN"
+                | "IS NULL" | "IS NOT NULL" | "||" | "CASE" => false,
+                // A pattern can break the rules of its ESCAPE character.
+                "LIKE" => args.len() > 2,
+                "/" | "%" => {
+                    !types::is_approximate(&data_type.kind)
+                        && !args.get(1).is_some_and(|a| match a {
+                            Self::Literal { value, .. } => !is_zero(value),
+                            _ => false,
+                        })
+                }
+                name => !lookup(name).is_some_and(|function| function.total),
+            },
+        }
+    }
+}
+
+fn is_zero(value: &arrow::array::ArrayRef) -> bool {
+    arrow::compute::cast(value, &arrow::datatypes::DataType::Float64).is_ok_and(|v| {
+        let v = v.as_primitive::<arrow::datatypes::Float64Type>();
+        v.is_valid(0) && v.value(0) == 0.0
+    })
+}
+
+/// The conditions that `expr` joins by AND.
+pub fn conjuncts(expr: &ScalarExpr) -> Vec<ScalarExpr> {
+    operands("AND", expr).into_iter().cloned().collect()
+}
+
+/// What a chain of `function` joins, in order; the expression itself when it is none.
+#[doc(hidden)]
+pub fn operands<'a>(function: &str, expr: &'a ScalarExpr) -> Vec<&'a ScalarExpr> {
+    let (mut open, mut found) = (vec![expr], Vec::new());
+    while let Some(expr) = open.pop() {
+        match expr {
+            ScalarExpr::Call { function: joined, args, .. } if *joined == function => {
+                open.extend(args.iter().rev());
+            }
+            other => found.push(other),
+        }
+    }
+    found
+}
+
+/// All conditions joined by `function`, AND or OR; `None` of none. A chain becomes as deep as it is long, so very many become a tree.
+pub(super) fn joined(function: &'static str, mut conditions: Vec<ScalarExpr>) -> Option<ScalarExpr> {
+    let both = |a: ScalarExpr, b: ScalarExpr| {
+        let nullable = a.data_type().nullable || b.data_type().nullable;
+        built(function, vec![a, b], DataType::from(TypeKind::Boolean).with_nullable(nullable))
+    };
+    if conditions.len() <= MAX_CHAIN {
+        return conditions.into_iter().reduce(both);
+    }
+    while conditions.len() > 1 {
+        let mut rest = conditions.into_iter();
+        let pair = || rest.next().map(|a| (a, rest.next()));
+        let pairs = std::iter::from_fn(pair).map(|(a, b)| match b {
+            Some(b) => both(a, b),
+            None => a,
+        });
+        conditions = pairs.collect();
+    }
+    conditions.pop()
+}
+
+/// All conditions joined by AND; TRUE of none.
+pub fn and_all(conditions: Vec<ScalarExpr>) -> ScalarExpr {
+    joined("AND", conditions).unwrap_or_else(|| literal_boolean(true))
+}
+
+/// Replaces constant parts by their values. A part whose evaluation fails is kept: it fails at run time, on a row.
+#[must_use]
+pub fn fold(expr: &ScalarExpr, ctx: &EvalContext) -> ScalarExpr {
+    expr.rewrite(&|node| {
+        if matches!(node, ScalarExpr::Column { .. } | ScalarExpr::Literal { .. }) || !node.is_constant() {
+            return simplify(node);
+        }
+        match evaluate_constant(&node, ctx) {
+            Some(value) => ScalarExpr::Literal { value, data_type: node.data_type().clone() },
+            None => node,
+        }
+    })
+}
+
+/// `TRUE AND x` and `FALSE OR x` are x; a long list of literals becomes one.
+fn simplify(node: ScalarExpr) -> ScalarExpr {
+    if let ScalarExpr::Call { function: function @ "IN", args, data_type } = node {
+        let args = membership::packed(&args).unwrap_or(args);
+        return ScalarExpr::Call { function, args, data_type };
+    }
+    let ScalarExpr::Call { function: function @ ("AND" | "OR"), args, .. } = &node else { return node };
+    let neutral = *function == "AND";
+    let is_neutral = |arg: &ScalarExpr| match arg {
+        ScalarExpr::Literal { value, .. } => value
+            .as_any()
+            .downcast_ref::<BooleanArray>()
+            .is_some_and(|v| v.is_valid(0) && v.value(0) == neutral),
+        _ => false,
+    };
+    match args.as_slice() {
+        [a, b] if is_neutral(a) => b.clone(),
+        [a, b] if is_neutral(b) => a.clone(),
+        _ => node,
+    }
+}
+
+/// No constant is -0.0, as in Flink.
+fn positive_zero(value: ArrayRef) -> ArrayRef {
+    match value.as_primitive_opt::<Float64Type>() {
+        Some(value) => Arc::new(value.unary::<_, Float64Type>(|v| v + 0.0)),
+        None => value,
+    }
+}
+
+fn evaluate_constant(expr: &ScalarExpr, ctx: &EvalContext) -> Option<arrow::array::ArrayRef> {
+    let compiled = compile(expr, ctx).ok()?;
+    let options = RecordBatchOptions::new().with_row_count(Some(1));
+    let batch = RecordBatch::try_new_with_options(Arc::new(Schema::empty()), vec![], &options).ok()?;
+    match compiled.eval(&batch).ok()? {
+        ColumnarValue::Array(mut value) | ColumnarValue::Scalar(mut value) => {
+            value.shrink_to_fit();
+            (value.len() == 1).then(|| positive_zero(value))
+        }
+    }
+}
+
+/// In the style of Flink's EXPLAIN: `(price > 10:INT)`, `CAST(a AS BIGINT)`.
+impl fmt::Display for ScalarExpr {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Column { name, .. } | Self::Outer { name, .. } => f.write_str(name),
+            Self::Literal { value, data_type } => {
+                if value.is_null(0) {
+                    return write!(f, "null:{}", data_type.kind);
+                }
+                let text = cast_text::display_literal(value, data_type);
+                match data_type.kind {
+                    TypeKind::Char(_) => write!(f, "'{}'", text.replace('\'', "''")),
+                    TypeKind::Varchar(_) => write!(f, "'{}':{}", text.replace('\'', "''"), data_type.kind),
+                    TypeKind::Int | TypeKind::Boolean => f.write_str(&text),
+                    _ => write!(f, "{text}:{}", data_type.kind),
+                }
+            }
+            Self::Cast { input, data_type, try_cast } => {
+                write!(f, "{}({input} AS {})", if *try_cast { "TRY_CAST" } else { "CAST" }, data_type.kind)
+            }
+            Self::User { function, args, .. } => write_call(f, &function.name, args),
+            Self::Call { function, args, .. } => match (*function, args.as_slice()) {
+                (
+                    "+"
+                    | "-"
+                    | "*"
+                    | "/"
+                    | "="
+                    | "<>"
+                    | "<"
+                    | "<="
+                    | ">"
+                    | ">="
+                    | "AND"
+                    | "OR"
+                    | "LIKE"
+                    | "NOT LIKE"
+                    | "SIMILAR TO"
+                    | "||"
+                    | "IS DISTINCT FROM"
+                    | "IS NOT DISTINCT FROM",
+                    [a, b],
+                ) => {
+                    write!(f, "({a} {function} {b})")
+                }
+                ("%", [a, b]) => write!(f, "MOD({a}, {b})"),
+                ("-", [a]) => write!(f, "-({a})"),
+                (postfix, [a]) if postfix.starts_with("IS ") => write!(f, "{a} {postfix}"),
+                ("ITEM", [a, b]) => write!(f, "ITEM({a}, {b})"),
+                ("FIELD", [a, Self::Literal { value, data_type }]) => {
+                    write!(f, "{a}.{}", cast_text::display_literal(value, data_type))
+                }
+                (name, args) => write_call(f, name, args),
+            },
+        }
+    }
+}
+
+fn write_call(f: &mut fmt::Formatter<'_>, name: &str, args: &[ScalarExpr]) -> fmt::Result {
+    write!(f, "{name}(")?;
+    for (i, arg) in args.iter().enumerate() {
+        write!(f, "{}{arg}", if i == 0 { "" } else { ", " })?;
+    }
+    f.write_str(")")
+}

@@ -1,0 +1,70 @@
+//! `CURRENT_WATERMARK(rowtime)`: the current watermark of the operator that evaluates the row.
+//!
+//! It is constant between two watermarks, so, like CONFIG, it has no kernel: the operator substitutes its
+//! value ([`bind_watermark`]) before evaluating the expression. Sources ensure that each watermark is emitted
+//! before the next row.
+
+use std::sync::Arc;
+
+use arrow::array::{ArrayRef, TimestampMillisecondArray};
+use arrow::datatypes::DataType as ArrowType;
+use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_types::schema::TypeKind;
+
+use super::eval::Args;
+use super::functions::signature::{Function, ResultNullability, Volatility, function};
+use super::{EvalError, ScalarExpr};
+
+/// The function's name.
+pub const CURRENT_WATERMARK: &str = "CURRENT_WATERMARK";
+
+/// The function.
+pub const TABLE: &[Function] = &[function(
+    CURRENT_WATERMARK,
+    "the current watermark of the operator that evaluates the row; NULL before the first watermark",
+    "A",
+    moment,
+    ResultNullability::Always,
+    unbound,
+)
+.form("CURRENT_WATERMARK(rowtime)")
+.varies(Volatility::ByBatch)];
+
+fn moment(args: &[ScalarExpr]) -> TypeKind {
+    match args[0].data_type().kind {
+        TypeKind::TimestampLtz(_) => TypeKind::TimestampLtz(3),
+        _ => TypeKind::Timestamp(3),
+    }
+}
+
+fn unbound(_: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    Err(EvalError("CURRENT_WATERMARK cannot be evaluated here: no watermark is available".into()))
+}
+
+/// Whether the value of `expr` depends on the watermark.
+pub fn reads_watermark(expr: &ScalarExpr) -> bool {
+    let mut left = vec![expr];
+    while let Some(expr) = left.pop() {
+        if matches!(expr, ScalarExpr::Call { function: CURRENT_WATERMARK, .. }) {
+            return true;
+        }
+        left.extend(expr.children());
+    }
+    false
+}
+
+/// `expr` with `watermark` in place of the calls; NULL before the first one.
+pub fn bind_watermark(expr: &ScalarExpr, watermark: Timestamp) -> ScalarExpr {
+    expr.rewrite(&|node| match &node {
+        ScalarExpr::Call { function: CURRENT_WATERMARK, data_type, .. } => {
+            let value = Some(watermark).filter(|watermark| *watermark > MIN_WATERMARK);
+            let zone = match data_type.to_arrow() {
+                ArrowType::Timestamp(_, zone) => zone,
+                _ => None,
+            };
+            let value = Arc::new(TimestampMillisecondArray::from(vec![value]).with_timezone_opt(zone));
+            ScalarExpr::Literal { value, data_type: data_type.clone() }
+        }
+        _ => node,
+    })
+}

@@ -1,0 +1,28 @@
+//! SQL expressions, and all else that the planner passes to the operators.
+//!
+//! - [`expr`]: typing and evaluation of scalar expressions, and the built-in functions
+//! - [`udf`], `models`: functions in Rust, Python and Java, and the models of `ML_PREDICT`
+//! - [`spec`], `pattern`, [`shape`]: operator specifications
+//! - `batch_size`, `gather`, `integer_columns`, `work`: helpers for Arrow batches
+//!
+//! Programs use this crate through `streamkeeper-sql`. Hidden items are internal to the SQL crates.
+
+#[doc(hidden)]
+pub mod batch_size;
+pub mod expr;
+#[doc(hidden)]
+pub mod gather;
+#[doc(hidden)]
+pub mod integer_columns;
+#[doc(hidden)]
+pub mod models;
+#[doc(hidden)]
+pub mod pattern;
+pub mod shape;
+pub mod spec;
+pub mod udf;
+#[doc(hidden)]
+pub mod work;
+
+use streamkeeper_sql_parser::{error, parser, planning};
+use streamkeeper_types::zone;

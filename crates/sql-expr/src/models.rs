@@ -1,0 +1,158 @@
+//! Models, which CREATE MODEL defines and ML_PREDICT calls. Like functions, they belong to the session,
+//! regardless of the database in their name.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use sqlparser::ast::{ObjectName, Spanned};
+use streamkeeper_openai as openai;
+use streamkeeper_types::schema::Field;
+
+use crate::error::{ErrorKind, SqlError};
+use crate::parser::{ColumnDef, ColumnKind, CreateModel, Drop};
+
+/// Maximum number of in-flight requests per subtask. Each uses its own connection.
+pub const MAX_CONCURRENCY: usize = 1_000;
+
+/// One model.
+pub struct Model {
+    pub name: String,
+    pub definition: CreateModel,
+    pub input: Vec<Field>,
+    pub output: Vec<Field>,
+    pub provided: Arc<openai::Model>,
+}
+
+/// Without its key.
+impl std::fmt::Debug for Model {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Model").field(&self.name).finish()
+    }
+}
+
+/// Concurrency and timeout of the requests to a model.
+#[derive(Debug, Clone, Copy)]
+pub struct PredictOptions {
+    /// Requests at a time, of each subtask.
+    pub concurrency: usize,
+    /// For one row, with its retries.
+    pub timeout: Duration,
+}
+
+impl Default for PredictOptions {
+    fn default() -> Self {
+        Self { concurrency: 10, timeout: Duration::from_secs(180) }
+    }
+}
+
+/// A call of ML_PREDICT.
+#[derive(Debug, Clone)]
+pub struct Prediction {
+    pub model: Arc<Model>,
+    pub asking: PredictOptions,
+}
+
+/// The models of a session, by name. A copy is cheap.
+#[derive(Debug, Clone, Default)]
+pub struct Models {
+    named: Arc<BTreeMap<String, Arc<Model>>>,
+    /// Those that the current statement has named: no other job gets their keys.
+    used: Arc<Mutex<BTreeSet<String>>>,
+    /// Unless a call says otherwise.
+    #[doc(hidden)]
+    pub asking: PredictOptions,
+}
+
+impl Models {
+    /// The same, asked so.
+    #[doc(hidden)]
+    pub fn asked(&self, asking: PredictOptions) -> Self {
+        Self { asking, ..self.clone() }
+    }
+
+    /// CREATE MODEL.
+    #[doc(hidden)]
+    pub fn create(&mut self, create: &CreateModel) -> Result<(), SqlError> {
+        let (name, span) = (last(&create.name), create.name.span());
+        if self.named.contains_key(&name) {
+            let refused = SqlError::catalog(format!("model `{name}` already exists")).at(span);
+            return if create.if_not_exists { Ok(()) } else { Err(refused) };
+        }
+        let column = |column: &ColumnDef| {
+            let (type_name, is_metadata) = match &column.kind {
+                ColumnKind::Physical(data_type) => (data_type, false),
+                ColumnKind::Metadata { data_type, key: None, .. } => (data_type, true),
+                _ => {
+                    return Err(SqlError::unsupported(
+                        "a computed or metadata column in a model",
+                        column.name.span,
+                    ));
+                }
+            };
+            Ok((Field::new(column.name.value.clone(), type_name.data_type.clone()), is_metadata))
+        };
+        let columns = |columns: &[ColumnDef]| columns.iter().map(column).collect::<Result<Vec<_>, _>>();
+        let fields =
+            |columns: Vec<(Field, bool)>| columns.into_iter().map(|(field, _)| field).collect::<Vec<_>>();
+        let (input, output) = (fields(columns(&create.input)?), columns(&create.output)?);
+        let provided = openai::Model::new(&name, &create.options.iter().cloned().collect(), &input, &output);
+        let provided =
+            provided.map_err(|e| SqlError::new(ErrorKind::Configuration, e.to_string()).at(span))?;
+        let (definition, output) = (create.clone(), fields(output));
+        let model = Model { name: name.clone(), definition, input, output, provided: Arc::new(provided) };
+        Arc::make_mut(&mut self.named).insert(name, Arc::new(model));
+        Ok(())
+    }
+
+    /// DROP MODEL.
+    #[doc(hidden)]
+    pub fn drop(&mut self, drop: &Drop) -> Result<(), SqlError> {
+        match Arc::make_mut(&mut self.named).remove(&last(&drop.name)) {
+            None if !drop.if_exists => Err(missing(&drop.name)),
+            _ => Ok(()),
+        }
+    }
+
+    /// The names, in order.
+    #[doc(hidden)]
+    pub fn names(&self) -> impl Iterator<Item = &String> {
+        self.named.keys()
+    }
+
+    #[doc(hidden)]
+    pub fn find(&self, name: &ObjectName) -> Result<Arc<Model>, SqlError> {
+        let model = self.named.get(&last(name)).ok_or_else(|| missing(name))?;
+        self.used().insert(model.name.clone());
+        Ok(Arc::clone(model))
+    }
+
+    /// Another statement begins.
+    #[doc(hidden)]
+    pub fn forget_used(&self) {
+        self.used().clear();
+    }
+
+    /// The statements that make the models which were found since then.
+    #[doc(hidden)]
+    pub fn statements(&self) -> Vec<String> {
+        let used = self.used();
+        let models = used.iter().filter_map(|name| self.named.get(name));
+        models
+            .map(|model| CreateModel { if_not_exists: true, ..model.definition.clone() }.to_string())
+            .collect()
+    }
+
+    fn used(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.used.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn last(name: &ObjectName) -> String {
+    let ident = name.0.last().and_then(|part| part.as_ident());
+    ident.map_or_else(|| name.to_string(), |ident| ident.value.clone())
+}
+
+fn missing(name: &ObjectName) -> SqlError {
+    SqlError::catalog(format!("model `{name}` does not exist")).at(name.span())
+}

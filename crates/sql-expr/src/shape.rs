@@ -1,0 +1,39 @@
+//! The schema of a materialized table, as its catalog entry, its writer and its readers share it.
+
+use streamkeeper_dataflow::queryable::ExpectedSchema;
+use streamkeeper_types::schema::Field;
+
+/// The columns and the key of a materialized table.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Shape {
+    /// In their order.
+    pub columns: Vec<Field>,
+    /// Positions of those by which a row replaces another; none: rows are told apart by all columns, and equal ones are counted.
+    pub key: Vec<usize>,
+}
+
+impl Shape {
+    /// The key columns of the stored rows.
+    #[doc(hidden)]
+    pub fn kept_by(&self) -> Vec<usize> {
+        if self.key.is_empty() { (0..self.columns.len()).collect() } else { self.key.clone() }
+    }
+
+    /// Whether a table of this shape can serve a reader of these columns of the `old` shape.
+    #[doc(hidden)]
+    pub fn serves(&self, old: &Self, columns: &[usize]) -> bool {
+        let wanted = old.wanted(columns);
+        let own = self.wanted(&Vec::from_iter(0..self.columns.len()));
+        wanted.key == own.key && wanted.columns.iter().all(|column| own.columns.contains(column))
+    }
+
+    /// The schema that a reader of these columns expects.
+    #[doc(hidden)]
+    pub fn wanted(&self, columns: &[usize]) -> ExpectedSchema {
+        let text = |at: &usize| format!("`{}` {}", self.columns[*at].name, self.columns[*at].data_type.kind);
+        ExpectedSchema {
+            columns: columns.iter().map(text).collect(),
+            key: self.kept_by().iter().map(text).collect(),
+        }
+    }
+}

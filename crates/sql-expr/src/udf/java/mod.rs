@@ -1,0 +1,389 @@
+//! Java and Scala UDFs: runs Flink's ScalarFunction, AsyncScalarFunction, TableFunction and
+//! AggregateFunction in JVM [workers](super::worker).
+//!
+//! - `worker/`: the Java source of the worker, which is compiled at startup; `Worker.java` documents the
+//!   frames
+//! - `class_path`: locates Flink's classes
+//!
+//! Flink's own type inference resolves each call.
+//!
+//! Invariant: each request describes its call, so a task can begin on any worker.
+
+mod class_path;
+
+use std::collections::BTreeSet;
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use arrow::array::ArrayRef;
+use arrow::compute::concat;
+use arrow::datatypes::DataType as ArrowType;
+use streamkeeper_dataflow::interrupt;
+use streamkeeper_jvm::wire;
+use streamkeeper_types::schema::{DataType, TypeKind};
+
+use self::class_path::JarSearchPaths;
+use super::worker::{Failure, Language, RequestPurpose, Worker, WorkerPool, length, locked};
+use super::{
+    Accumulate, AccumulatorInput, Evaluate, Finish, Signature, UdfKind, UserFunction, task, type_of,
+};
+use crate::expr::{EvalError, ScalarExpr};
+
+const JAVA: Language = Language { name: "Java", timeout_key: "java.fn-execution.timeout" };
+
+macro_rules! sources {
+    ($($name:literal),*) => { [$(($name, include_str!(concat!("worker/", $name)))),*] };
+}
+const PROGRAM: [(&str, &str); 8] = sources!(
+    "Accumulators.java",
+    "Arguments.java",
+    "AsyncCalls.java",
+    "Bytes.java",
+    "Call.java",
+    "Column.java",
+    "Function.java",
+    "Worker.java"
+);
+/// The Janino class, shipped in Flink's jars, that executes the Java statements passed to it, with its
+/// arguments.
+const SCRIPT_RUNNER_ARGS: [&str; 3] =
+    ["org.codehaus.commons.compiler.samples.ScriptDemo", "-te", "java.lang.Exception"];
+/// Reads the program from the socket, and runs it.
+const LOADER: &str = "java.io.DataInputStream in = new java.io.DataInputStream(new java.io.BufferedInputStream(\
+    new java.io.FileInputStream(java.io.FileDescriptor.in))); java.util.Map files = new java.util.HashMap(); \
+    for (String name = in.readUTF(); !name.isEmpty(); name = in.readUTF()) files.put(name, in.readNBytes(in.readInt())); \
+    new org.codehaus.janino.JavaSourceClassLoader(ClassLoader.getSystemClassLoader(), \
+    new org.codehaus.commons.compiler.util.resource.MapResourceFinder(files), \"UTF-8\")\
+    .loadClass(\"Worker\").getMethod(\"run\", in.getClass()).invoke(null, in);";
+/// Default JVM options, which `java.options` can override. A worker is single-threaded; libraries that work
+/// in Flink may use reflection on these packages.
+const OPTIONS: [&str; 7] = [
+    "-XX:+UseSerialGC",
+    "-Xms32m",
+    "-Xmx512m",
+    "--add-opens=java.base/java.lang=ALL-UNNAMED",
+    "--add-opens=java.base/java.nio=ALL-UNNAMED",
+    "--add-opens=java.base/java.time=ALL-UNNAMED",
+    "--add-opens=java.base/java.util=ALL-UNNAMED",
+];
+
+/// How the JVM is started, and the jars and parameters that all functions receive.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Settings {
+    /// `None`: that of `JAVA_HOME`, or of the path.
+    pub executable: Option<String>,
+    pub options: Vec<String>,
+    pub flink_jars: Option<PathBuf>,
+    /// `pipeline.jars`.
+    pub jars: Vec<String>,
+    /// Keys and values of `pipeline.global-job-parameters`, in turn.
+    pub parameters: Vec<String>,
+    /// How long a function may take for a batch.
+    pub timeout: Duration,
+    pub asynchronous: AsyncOptions,
+}
+
+/// How an AsyncScalarFunction is called.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct AsyncOptions {
+    /// The maximum number of calls in flight.
+    pub concurrency: usize,
+    /// The timeout of one row, including its retries; zero disables it.
+    pub timeout: Duration,
+    pub retries: i64,
+    pub retry_delay: Duration,
+}
+
+impl AsyncOptions {
+    /// Encodes the options for `AsyncCalls.java`.
+    fn write(&self, out: &mut Vec<u8>) {
+        let millis = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX).to_string();
+        let (concurrency, retries) = (self.concurrency.max(1).to_string(), self.retries.to_string());
+        wire::texts(&[concurrency, millis(self.timeout), retries, millis(self.retry_delay)], out);
+    }
+}
+
+/// A request to an asynchronous function has this many rows per concurrent call. Such a function is slow, so
+/// a whole batch could exceed the batch timeout, and would delay cancellation.
+const ASYNC_ROWS_PER_CALL: usize = 16;
+
+/// The worker pool for one JVM configuration.
+#[derive(Debug, Default)]
+pub struct JavaRuntime {
+    pub settings: Settings,
+    workers: WorkerPool,
+    /// Classes that were called for.
+    known: Mutex<BTreeSet<String>>,
+}
+
+impl JavaRuntime {
+    pub fn new(settings: Settings) -> Self {
+        Self { settings, ..Self::default() }
+    }
+
+    /// Whether a function has been called for.
+    pub(super) fn knows(&self, class: &str) -> bool {
+        locked(&self.known).contains(class)
+    }
+
+    /// The function of a class in these jars, to be called as `name`. Its types are known when its arguments are.
+    pub(super) fn function(
+        self: &Arc<Self>,
+        name: &str,
+        class: &str,
+        jars: &[String],
+    ) -> Result<UserFunction, String> {
+        let mut told = Vec::new();
+        wire::texts(&[name, class], &mut told);
+        wire::texts(&[&self.settings.jars, jars].concat(), &mut told);
+        wire::texts(&self.settings.parameters, &mut told);
+        self.settings.asynchronous.write(&mut told);
+        let answer = self.describe(b'K', &told)?;
+        let (kind, deterministic) = answer.split_once('\n').unwrap_or_default();
+        let shape = match kind {
+            "TABLE" => UdfKind::Table,
+            "AGGREGATE" => UdfKind::Aggregate,
+            _ => UdfKind::Scalar,
+        };
+        let max_rows = match kind {
+            "ASYNC_SCALAR" => self.settings.asynchronous.concurrency.max(1) * ASYNC_ROWS_PER_CALL,
+            _ => usize::MAX,
+        };
+        locked(&self.known).insert(class.to_owned());
+        Ok(UserFunction {
+            name: name.to_owned(),
+            identity: format!("java:{class}"),
+            shape,
+            deterministic: deterministic == "true",
+            signature: None,
+            evaluation: Box::new(JavaFunctionClass { java: Arc::clone(self), told, shape, max_rows }),
+        })
+    }
+
+    fn describe(&self, letter: u8, what: &[u8]) -> Result<String, String> {
+        let answer = self.workers.describe(|| self.start(), letter, what);
+        Ok(String::from_utf8_lossy(&answer.map_err(|error| error.0)?).into_owned())
+    }
+
+    fn start(&self) -> Result<Worker, String> {
+        let Settings { executable, options, flink_jars, timeout, .. } = &self.settings;
+        let place =
+            |variable| std::env::var_os(variable).filter(|value| !value.is_empty()).map(PathBuf::from);
+        let of_home = || place("JAVA_HOME").map_or("java".into(), |home| home.join("bin/java"));
+        let executable = executable.as_ref().map_or_else(of_home, PathBuf::from);
+        let places = JarSearchPaths {
+            configured: flink_jars.clone(),
+            flink_home: place("FLINK_HOME"),
+            maven: place("HOME").map(|home| home.join(".m2/repository")),
+        };
+        let class_path = std::env::join_paths(places.class_path()?);
+        let class_path =
+            class_path.map_err(|error| format!("cannot resolve the path of Flink's jars: {error}"))?;
+        let mut command = Command::new(&executable);
+        command.args(OPTIONS).args(options).arg("-cp").arg(class_path).args(SCRIPT_RUNNER_ARGS).arg(LOADER);
+        // Ctrl-C at a terminal is for the query.
+        command.process_group(0);
+        let cannot = |reason: &dyn std::fmt::Display| {
+            format!(
+                "cannot start Java with `{}`: {reason}. Java UDFs need a JRE, 11 or later; set \
+                 JAVA_HOME or 'java.executable' to its location",
+                executable.display()
+            )
+        };
+        let started = program().and_then(|program| Worker::start(&mut command, &[&program], JAVA, *timeout));
+        let mut worker = started.map_err(|error| cannot(&error))?;
+        match worker.ask(RequestPurpose::Planning, b'R', &[]) {
+            Ok(_) => Ok(worker),
+            Err(Failure::Function(why) | Failure::Worker(why)) => {
+                Err(cannot(&format_args!("{why}; see the log for its output")))
+            }
+        }
+    }
+}
+
+/// Appends a column in the encoding that Java workers read.
+pub fn write_java_column(column: &ArrayRef, out: &mut Vec<u8>) {
+    wire::write(column, out);
+}
+
+/// As the [`LOADER`] reads it.
+fn program() -> std::io::Result<Vec<u8>> {
+    let mut program = Vec::new();
+    for (name, text) in PROGRAM {
+        program.extend(
+            [&length(name.len())?[2..], name.as_bytes(), &length(text.len())?, text.as_bytes()].concat(),
+        );
+    }
+    program.extend([0, 0]);
+    Ok(program)
+}
+
+/// A Java UDF whose argument types are not resolved yet.
+struct JavaFunctionClass {
+    java: Arc<JavaRuntime>,
+    /// As `Function.java` reads it.
+    told: Vec<u8>,
+    shape: UdfKind,
+    /// The maximum number of rows in one request.
+    max_rows: usize,
+}
+
+impl Evaluate for JavaFunctionClass {
+    fn evaluate(&self, _: &[ArrayRef], _: usize, _: &DataType) -> Result<ArrayRef, EvalError> {
+        Err(EvalError("the types of its arguments are not known".into()))
+    }
+
+    fn for_arguments(&self, args: &[ScalarExpr]) -> Result<(Signature, Box<dyn Evaluate>), String> {
+        let mut given: Vec<_> = args.iter().map(|arg| (arg.data_type(), Some(arg))).collect();
+        if self.shape == UdfKind::Aggregate {
+            let fields = args.first().and_then(|group| super::fields_of_group(group.data_type()));
+            let fields = fields.ok_or("an aggregate function is not allowed here")?;
+            given = fields.iter().map(|field| (&field.data_type, None)).collect();
+        }
+        let mut told = self.told.clone();
+        wire::texts(&given.iter().map(|(data_type, _)| data_type.to_string()).collect::<Vec<_>>(), &mut told);
+        for (_, arg) in given {
+            told.push(u8::from(matches!(arg, Some(ScalarExpr::Literal { .. }))));
+            if let Some(ScalarExpr::Literal { value, .. }) = arg {
+                wire::write(value, &mut told);
+            }
+        }
+        let answer = self.java.describe(b'L', &told)?;
+        let mut parts = answer.split('\0');
+        let result = type_of(parts.next().unwrap_or_default())?;
+        let accumulators = parts.next().unwrap_or_default().to_owned();
+        let has_finish = parts.next() == Some("finish");
+        let wanted = |text| if text == "NULL" { Ok(TypeKind::Null.into()) } else { type_of(text) };
+        let args = Some(parts.map(wanted).collect::<Result<_, _>>()?);
+        let mut head = task::new_call_site().to_vec();
+        wire::number(told.len(), &mut head);
+        head.extend(told);
+        let call = JavaCall {
+            java: Arc::clone(&self.java),
+            head,
+            result: result.to_arrow(),
+            accumulators,
+            has_finish,
+            max_rows: self.max_rows,
+        };
+        Ok((Signature { args, result }, Box::new(call)))
+    }
+}
+
+/// A Java UDF that is resolved for specific argument types.
+struct JavaCall {
+    java: Arc<JavaRuntime>,
+    /// The start of each request: the call site, and the length-prefixed call as `Call.java` reads it.
+    head: Vec<u8>,
+    result: ArrowType,
+    /// Of an aggregate function: `-` if it can take rows back, or else `+`; and the type of its accumulator.
+    accumulators: String,
+    /// It is a table function that overrides `finish`.
+    has_finish: bool,
+    /// The maximum number of rows in one request.
+    max_rows: usize,
+}
+
+impl JavaCall {
+    fn ask(&self, letter: u8, content: &[u8]) -> Result<Vec<u8>, EvalError> {
+        task::call(&self.java.workers, || self.java.start(), letter, &[&self.head, content])
+    }
+
+    fn evaluate_request(&self, args: &[ArrayRef], rows: usize) -> Result<ArrayRef, EvalError> {
+        let mut content = Vec::new();
+        counted(rows, args, &mut content);
+        Ok(wire::read(&mut self.ask(b'C', &content)?.as_slice(), &self.result, rows)?)
+    }
+}
+
+/// Columns of so many rows, behind that number.
+fn counted(rows: usize, columns: &[ArrayRef], out: &mut Vec<u8>) {
+    wire::number(rows, out);
+    columns.iter().for_each(|column| wire::write(column, out));
+}
+
+impl Evaluate for JavaCall {
+    fn evaluate(&self, args: &[ArrayRef], rows: usize, _: &DataType) -> Result<ArrayRef, EvalError> {
+        if rows <= self.max_rows {
+            return self.evaluate_request(args, rows);
+        }
+        let mut parts = Vec::new();
+        for start in (0..rows).step_by(self.max_rows) {
+            interrupt::check().map_err(|error| EvalError(error.to_string()))?;
+            let length = self.max_rows.min(rows - start);
+            let args: Vec<ArrayRef> = args.iter().map(|arg| arg.slice(start, length)).collect();
+            parts.push(self.evaluate_request(&args, length)?);
+        }
+        Ok(concat(&parts.iter().map(AsRef::as_ref).collect::<Vec<_>>())?)
+    }
+
+    fn accumulation(&self) -> Option<&dyn Accumulate> {
+        (!self.accumulators.is_empty()).then_some(self)
+    }
+
+    fn finisher(&self) -> Option<&dyn Finish> {
+        self.has_finish.then_some(self)
+    }
+}
+
+impl Finish for JavaCall {
+    fn finish(&self) -> Result<ArrayRef, EvalError> {
+        Ok(wire::read(&mut self.ask(b'F', &[])?.as_slice(), &self.result, 1)?)
+    }
+}
+
+impl Accumulate for JavaCall {
+    fn retracts(&self) -> bool {
+        self.accumulators.starts_with('-')
+    }
+
+    fn layout(&self) -> &str {
+        self.accumulators.trim_start_matches(['+', '-'])
+    }
+
+    fn change(&self, accumulators: ArrayRef, rows: AccumulatorInput<'_>) -> Result<[ArrayRef; 2], EvalError> {
+        let (mut content, groups) = (Vec::new(), accumulators.len());
+        counted(groups, &[accumulators], &mut content);
+        content.push(u8::from(rows.gives_values));
+        counted(rows.steps.len(), std::slice::from_ref(rows.args), &mut content);
+        for (accumulator, step) in rows.steps {
+            content.extend(accumulator.to_le_bytes());
+            content.extend(step.to_le_bytes());
+        }
+        let answer = self.ask(b'A', &content)?;
+        let answer = &mut answer.as_slice();
+        let values = if rows.gives_values { rows.steps.len() } else { 0 };
+        Ok([wire::read(answer, &ArrowType::Binary, groups)?, wire::read(answer, &self.result, values)?])
+    }
+
+    fn values(&self, accumulators: ArrayRef) -> Result<ArrayRef, EvalError> {
+        let (mut content, groups) = (Vec::new(), accumulators.len());
+        counted(groups, &[accumulators], &mut content);
+        Ok(wire::read(&mut self.ask(b'V', &content)?.as_slice(), &self.result, groups)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn java_that_is_not_there_or_does_not_start_is_named() {
+        let jars = tempfile::tempdir().unwrap();
+        std::fs::write(jars.path().join("flink-table-runtime-2.3.0.jar"), "").unwrap();
+        for executable in ["/no/java", "false"] {
+            let settings = Settings {
+                executable: Some(executable.into()),
+                flink_jars: Some(jars.path().into()),
+                ..Settings::default()
+            };
+            let error =
+                Arc::new(JavaRuntime::new(settings)).function("f", "com.acme.F", &[]).expect_err("no Java");
+            assert!(error.starts_with(&format!("cannot start Java with `{executable}`")), "{error}");
+            assert!(error.contains("need a JRE"), "{error}");
+        }
+    }
+}

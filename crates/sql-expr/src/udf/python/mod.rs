@@ -1,0 +1,202 @@
+//! Python UDFs, which run in [worker processes](super::worker) that execute `worker.py`.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use arrow::array::{Array, ArrayRef, RecordBatch, new_null_array};
+use arrow::buffer::Buffer;
+use arrow::datatypes::{Field, Schema};
+use streamkeeper_dataflow::arrow_codec::ArrowCodec;
+use streamkeeper_dataflow::batch::BatchCodec;
+use streamkeeper_types::schema::DataType;
+
+use super::worker::{Language, RequestPurpose, Worker, WorkerPool, length, locked};
+use super::{Evaluate, Signature, UdfKind, UserFunction, task, type_of};
+use crate::expr::EvalError;
+
+const PYTHON: Language = Language { name: "Python", timeout_key: "python.fn-execution.timeout" };
+const PROGRAM: &str = include_str!("worker.py");
+/// Reads the program from the socket, and runs it.
+const LOADER: &str = "import os, socket, sys; stream = socket.socket(fileno=os.dup(0)).makefile('rwb'); paths = sys.argv[1:]; \
+                      exec(compile(stream.read(int.from_bytes(stream.read(4), 'big')), '<streamkeeper>', 'exec'))";
+
+/// How Python is started.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Settings {
+    /// `python.executable`.
+    pub executable: String,
+    /// Where modules are looked for first.
+    pub paths: Vec<PathBuf>,
+    /// How long a function may take for a batch.
+    pub timeout: Duration,
+    /// Keys and values of `pipeline.global-job-parameters`, in turn.
+    pub parameters: Vec<String>,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        let (executable, timeout) = ("python3".to_owned(), Duration::from_secs(300));
+        Self { executable, paths: Vec::new(), timeout, parameters: Vec::new() }
+    }
+}
+
+/// The UDFs and the worker pool for one Python interpreter.
+#[derive(Debug, Default)]
+pub struct PythonRuntime {
+    pub settings: Settings,
+    workers: WorkerPool,
+    known: Mutex<BTreeMap<String, PythonUdfMetadata>>,
+}
+
+/// The kind, determinism and types that a Python UDF declares.
+#[derive(Debug, Clone)]
+struct PythonUdfMetadata {
+    shape: UdfKind,
+    deterministic: bool,
+    result: DataType,
+    args: Option<Vec<DataType>>,
+}
+
+impl PythonRuntime {
+    pub fn new(settings: Settings) -> Self {
+        Self { settings, ..Self::default() }
+    }
+
+    /// Whether a function has been called for.
+    pub(super) fn knows(&self, target: &str) -> bool {
+        locked(&self.known).contains_key(target)
+    }
+
+    /// The function `module.name`, to be called as `name`.
+    pub(super) fn function(self: &Arc<Self>, name: &str, target: &str) -> Result<UserFunction, String> {
+        let known = locked(&self.known).get(target).cloned();
+        let description = match known {
+            Some(description) => description,
+            None => {
+                let answer = self
+                    .workers
+                    .describe(|| self.start(), b'L', target.as_bytes())
+                    .map_err(|error| error.0)?;
+                let text = String::from_utf8_lossy(&answer).into_owned();
+                let description = described(&text)?;
+                locked(&self.known).insert(target.to_owned(), description.clone());
+                description
+            }
+        };
+        let PythonUdfMetadata { shape, deterministic, result, args } = description;
+        let schema = Arc::new(Schema::new(vec![result.to_arrow_field("result")]));
+        let none = RecordBatch::try_new(schema, vec![new_null_array(&result.to_arrow(), 0)]);
+        let head = none.map_err(|error| error.to_string()).and_then(|none| encoded(none).map_err(|e| e.0))?;
+        Ok(UserFunction {
+            name: name.to_owned(),
+            identity: format!("python:{target}"),
+            shape,
+            deterministic,
+            signature: Some(Signature { args, result }),
+            evaluation: Box::new(PythonFunction {
+                python: Arc::clone(self),
+                call_site: task::new_call_site(),
+                target: target.to_owned(),
+                result: head.iter().flat_map(|piece| piece.iter().copied()).collect(),
+            }),
+        })
+    }
+
+    fn start(&self) -> Result<Worker, String> {
+        let Settings { executable, paths, timeout, parameters } = &self.settings;
+        let mut command = Command::new(executable);
+        command.args(["-u", "-c", LOADER]).args(paths);
+        let started = length(PROGRAM.len())
+            .and_then(|length| Worker::start(&mut command, &[&length, PROGRAM.as_bytes()], PYTHON, *timeout));
+        let mut worker = started.map_err(|error| {
+            format!(
+                "cannot start Python with `{executable}` (set 'python.executable' to use another \
+             interpreter): {error}"
+            )
+        })?;
+        if !parameters.is_empty() {
+            let sent = worker.ask(RequestPurpose::Planning, b'P', &[parameters.join("\0").as_bytes()]);
+            sent.map_err(|failure| EvalError::from(failure).0)?;
+        }
+        Ok(worker)
+    }
+}
+
+/// The lines of a description: kind, whether it is deterministic, the result's type, `any` or `these`, and the arguments' types.
+fn described(text: &str) -> Result<PythonUdfMetadata, String> {
+    let mut lines = text.lines();
+    let mut next = || lines.next().ok_or_else(|| format!("the UDF worker's response is truncated: {text}"));
+    let shape = match next()? {
+        "table" => UdfKind::Table,
+        "aggregate" => UdfKind::Aggregate,
+        _ => UdfKind::Scalar,
+    };
+    let deterministic = next()? == "true";
+    let result = type_of(next()?)?;
+    let args = (next()? == "these").then(|| lines.map(type_of).collect::<Result<_, _>>()).transpose()?;
+    Ok(PythonUdfMetadata { shape, deterministic, result, args })
+}
+
+/// A batch as a stream of Arrow's IPC, in pieces.
+fn encoded(batch: RecordBatch) -> Result<Vec<Buffer>, EvalError> {
+    let mut pieces = Vec::new();
+    ArrowCodec::default().encode(batch, &mut pieces).map_err(|error| EvalError(error.to_string()))?;
+    Ok(pieces)
+}
+
+struct PythonFunction {
+    python: Arc<PythonRuntime>,
+    call_site: [u8; 8],
+    target: String,
+    /// An empty batch of the result's type.
+    result: Vec<u8>,
+}
+
+impl Evaluate for PythonFunction {
+    fn evaluate(&self, args: &[ArrayRef], rows: usize, result: &DataType) -> Result<ArrayRef, EvalError> {
+        let fields: Vec<Field> = (0..)
+            .zip(args)
+            .map(|(i, arg)| Field::new(format!("a{i}"), arg.data_type().clone(), true))
+            .collect();
+        let options = arrow::array::RecordBatchOptions::new().with_row_count(Some(rows));
+        let batch =
+            RecordBatch::try_new_with_options(Arc::new(Schema::new(fields)), args.to_vec(), &options)?;
+        let pieces = encoded(batch)?;
+        let head: Vec<u8> = [rows, self.target.len(), self.result.len()]
+            .into_iter()
+            .flat_map(|length| u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes())
+            .collect();
+        let mut content: Vec<&[u8]> = vec![&self.call_site, &head, self.target.as_bytes(), &self.result];
+        content.extend(pieces.iter().map(|piece| piece.as_slice()));
+        let answer = task::call(&self.python.workers, || self.python.start(), b'C', &content)?;
+        let answer = ArrowCodec::default().decode(Buffer::from_vec(answer));
+        let answer = answer.map_err(|error| EvalError(error.to_string()))?;
+        match answer.columns() {
+            [column] if column.len() == rows && *column.data_type() == result.to_arrow() => {
+                Ok(Arc::clone(column))
+            }
+            _ => Err(EvalError(format!("the UDF worker did not return {rows} values of type {result}"))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn python_that_is_not_there_is_named() {
+        let python = Arc::new(PythonRuntime::new(Settings {
+            executable: "/no/python".to_owned(),
+            ..Settings::default()
+        }));
+        let error = python.function("f", "module.f").expect_err("no Python");
+        assert!(
+            error.contains("`/no/python` (set 'python.executable' to use another interpreter)"),
+            "{error}"
+        );
+    }
+}

@@ -1,0 +1,174 @@
+//! Ties the instances of Python and Java UDFs to the task that calls them.
+//!
+//! A task leases one worker per language at its first call. The worker creates and opens an instance for each
+//! call site. When the task's last SQL operator is dropped, the worker closes them and returns to its pool.
+//!
+//! Invariant: an instance sees the rows of one call site in one attempt of one subtask, in order. A call
+//! outside of a task, such as in VALUES, has an instance for that call alone.
+
+use std::cell::{Cell, RefCell};
+use std::rc::{Rc, Weak};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::{OperatorError, notice};
+
+use super::worker::{Failure, RequestPurpose, Worker, WorkerPool};
+use crate::expr::EvalError;
+
+thread_local! {
+    static CURRENT: RefCell<Weak<TaskWorkers>> = const { RefCell::new(Weak::new()) };
+    /// The error that is being propagated on this thread began in a worker.
+    static HAS_WORKER_FAILED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// A new identifier for a call site, as requests carry it.
+pub(super) fn new_call_site() -> [u8; 8] {
+    static NEXT: AtomicU64 = AtomicU64::new(0);
+    NEXT.fetch_add(1, Ordering::Relaxed).to_le_bytes()
+}
+
+/// The task failure for a failed evaluation. A Python or Java UDF may depend on the outside world, so the
+/// restart strategy applies to it, as in Flink. Any other expression would fail again on the same row.
+#[doc(hidden)]
+pub fn task_failure(error: impl std::fmt::Display) -> OperatorError {
+    if HAS_WORKER_FAILED.take() { OperatorError::recoverable(error) } else { OperatorError::fatal(error) }
+}
+
+/// What a UDF can learn about its task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Subtask {
+    index: usize,
+    parallelism: usize,
+    max_parallelism: u16,
+    attempt: u32,
+}
+
+/// The workers that a task has leased. Each of its SQL operators holds a reference.
+#[doc(hidden)]
+pub struct TaskWorkers {
+    name: String,
+    subtask: Subtask,
+    leases: RefCell<Vec<Lease>>,
+}
+
+impl TaskWorkers {
+    /// The workers of this thread's task, for an operator that is opened or reassigned.
+    pub fn enter(context: &OperatorContext) -> Rc<Self> {
+        let OperatorContext { subtask: index, parallelism, max_parallelism, attempt, .. } = *context;
+        let subtask = Subtask { index, parallelism, max_parallelism, attempt };
+        let current = CURRENT.with_borrow(Weak::upgrade).filter(|current| current.subtask == subtask);
+        current.unwrap_or_else(|| {
+            let workers = Rc::new(Self { name: context.name.clone(), subtask, leases: RefCell::default() });
+            CURRENT.set(Rc::downgrade(&workers));
+            workers
+        })
+    }
+
+    fn detached() -> Rc<Self> {
+        let subtask = Subtask { index: 0, parallelism: 1, max_parallelism: 1, attempt: 0 };
+        Rc::new(Self { name: "Values".to_owned(), subtask, leases: RefCell::default() })
+    }
+
+    fn call(
+        &self,
+        pool: &WorkerPool,
+        start: impl FnOnce() -> Result<Worker, String>,
+        tag: u8,
+        content: &[&[u8]],
+    ) -> Result<Vec<u8>, Failure> {
+        let mut leases = self.leases.borrow_mut();
+        let at = match leases.iter().position(|lease| lease.pool.is(pool)) {
+            Some(at) => at,
+            None => {
+                leases.push(self.lease(pool, start)?);
+                leases.len() - 1
+            }
+        };
+        leases[at].ask(tag, content)
+    }
+
+    fn lease(
+        &self,
+        pool: &WorkerPool,
+        start: impl FnOnce() -> Result<Worker, String>,
+    ) -> Result<Lease, Failure> {
+        let mut worker = pool.take_idle().map_or_else(start, Ok).map_err(Failure::Worker)?;
+        let Subtask { index, parallelism, max_parallelism, attempt } = self.subtask;
+        let task = format!("{index}\n{parallelism}\n{max_parallelism}\n{attempt}\n{}", self.name);
+        // A new worker may still be starting, which the batch timeout does not cover.
+        worker.ask(RequestPurpose::Planning, b'T', &[task.as_bytes()])?;
+        Ok(Lease { pool: pool.clone(), worker, has_failed: false })
+    }
+}
+
+impl Drop for TaskWorkers {
+    fn drop(&mut self) {
+        self.leases.get_mut().drain(..).for_each(Lease::end);
+    }
+}
+
+/// Sends a request to the worker that this thread's task has leased from `pool`.
+pub(super) fn call(
+    pool: &WorkerPool,
+    start: impl FnOnce() -> Result<Worker, String>,
+    tag: u8,
+    content: &[&[u8]],
+) -> Result<Vec<u8>, EvalError> {
+    let task = CURRENT.with_borrow(Weak::upgrade);
+    let is_in_task = task.is_some();
+    task.unwrap_or_else(TaskWorkers::detached).call(pool, start, tag, content).map_err(|failure| {
+        HAS_WORKER_FAILED.set(is_in_task);
+        failure.into()
+    })
+}
+
+struct Lease {
+    pool: WorkerPool,
+    worker: Worker,
+    /// The next attempt gets a new process, because this one may be out of memory or otherwise unusable.
+    has_failed: bool,
+}
+
+impl Lease {
+    fn ask(&mut self, tag: u8, content: &[&[u8]]) -> Result<Vec<u8>, Failure> {
+        let response = self.worker.ask(RequestPurpose::Rows, tag, content);
+        self.has_failed |= response.is_err();
+        response
+    }
+
+    /// Closes the task's instances. Its rows may be committed by now, so a failure is only a warning.
+    fn end(mut self) {
+        if !self.worker.is_alive() {
+            return;
+        }
+        if let Err(failure) = self.ask(b'X', &[]) {
+            notice::warn(format_args!("a UDF failed in close(): {}", EvalError::from(failure)));
+        }
+        if !self.has_failed {
+            self.pool.put_back(self.worker);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn operators_of_one_attempt_share_their_workers() {
+        let context = OperatorContext::detached("calc", 0, 2);
+        let (first, second) = (TaskWorkers::enter(&context), TaskWorkers::enter(&context));
+        assert!(Rc::ptr_eq(&first, &second));
+        let rescaled = TaskWorkers::enter(&OperatorContext::detached("calc", 0, 3));
+        assert!(!Rc::ptr_eq(&first, &rescaled));
+    }
+
+    #[test]
+    fn only_a_workers_failure_is_recoverable() {
+        let _task = TaskWorkers::enter(&OperatorContext::detached("calc", 0, 1));
+        let error = call(&WorkerPool::default(), || Err("no process".to_owned()), b'C', &[]).unwrap_err();
+        assert!(task_failure(error).is_recoverable());
+        assert!(!task_failure("division by zero").is_recoverable());
+    }
+}

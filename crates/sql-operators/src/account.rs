@@ -1,0 +1,372 @@
+//! Memory accounting, which is mandatory for every SQL operator.
+//!
+//! The planner builds a node only from a [`SqlOperator`], and runs it inside [`AccountedOperator`]. An operator that
+//! buffers rows therefore does not compile until it declares how they are charged.
+//!
+//! Invariant: after each call that can grow an operator, its memory is charged and checked. An operator that
+//! is declared stateless fails if it snapshots state or emits rows outside of `on_batch`.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::live_config::ConfigSnapshot;
+use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::spill::memory::{MemoryShare, StateMemory};
+use streamkeeper_dataflow::state::SnapshotFn;
+use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::deferred_errors::{DeferredErrors, ErrorMonitor, ErrorTimeout};
+use crate::udf::TaskWorkers;
+
+/// What an operator retains between two calls.
+#[derive(Debug, Clone, Copy)]
+pub enum Footprint<'a> {
+    /// Nothing: each batch is processed by itself.
+    Stateless,
+    /// This many bytes, which cannot spill. They are charged on the operator's behalf.
+    Resident(usize),
+    /// The operator charges this account itself, because it spills or grows within a single call.
+    Managed(&'a MemoryShare),
+}
+
+impl<'a> Footprint<'a> {
+    /// The footprint of an operator that has an account once it is open.
+    pub(crate) fn managed(share: Option<&'a MemoryShare>) -> Self {
+        share.map_or(Self::Resident(0), Self::Managed)
+    }
+}
+
+/// What the plan determines about state TTL, besides an operator's own TTL.
+#[derive(Debug, Clone, Copy)]
+pub struct TtlOptions {
+    /// Whether the rows and values of a key expire individually. Older plan versions expire only whole keys.
+    pub expires_entries: bool,
+    /// Whether upstream state expires, so that retractions may not match earlier rows.
+    pub has_upstream_ttl: bool,
+}
+
+/// An operator that the planner can put into a job.
+pub trait SqlOperator: Operator<RecordBatch, RecordBatch> {
+    /// Allows the operator to record the errors of rows in `errors` instead of failing. Called before it is
+    /// opened. An operator that wraps another one forwards it.
+    fn defer_errors(&mut self, errors: DeferredErrors) {
+        let _ = errors;
+    }
+
+    /// What the operator retains now. Called after every batch, so it must be cheap.
+    fn footprint(&self) -> Footprint<'_>;
+
+    /// Called before the operator is opened. An operator that wraps a keyed operator must forward it.
+    fn set_ttl_options(&mut self, options: TtlOptions) {
+        let _ = options;
+    }
+}
+
+/// Runs an operator, charges its [`Footprint`], and monitors its deferred errors.
+pub struct AccountedOperator {
+    inner: Box<dyn SqlOperator>,
+    name: String,
+    memory: Option<Arc<StateMemory>>,
+    /// Opened for the first resident byte: each open account reduces the fair share of the others.
+    resident: Option<MemoryShare>,
+    /// Keeps the task's UDF instances open.
+    udf_workers: Option<Rc<TaskWorkers>>,
+    error_timeout: Option<ErrorTimeout>,
+    error_monitor: Option<ErrorMonitor>,
+}
+
+/// The output of a stateless operator outside of `on_batch`. It has the operator's name.
+struct RejectingOutput<'a>(&'a str);
+
+impl Output<RecordBatch> for RejectingOutput<'_> {
+    fn emit(&mut self, _batch: RecordBatch) -> OperatorResult<()> {
+        Err(not_stateless(self.0))
+    }
+}
+
+fn not_stateless(name: &str) -> OperatorError {
+    OperatorError::fatal(format!(
+        "operator {name} is declared stateless, but retains rows without a memory account; this is a bug, \
+         please report it"
+    ))
+}
+
+impl AccountedOperator {
+    pub fn new(inner: Box<dyn SqlOperator>) -> Self {
+        Self {
+            inner,
+            name: String::new(),
+            memory: None,
+            resident: None,
+            udf_workers: None,
+            error_timeout: None,
+            error_monitor: None,
+        }
+    }
+
+    /// Sets how long the operator may defer an error. With `None`, it fails at once.
+    pub fn with_error_timeout(self, error_timeout: Option<ErrorTimeout>) -> Self {
+        Self { error_timeout, ..self }
+    }
+
+    fn next_error_check(&self) -> Option<Timestamp> {
+        self.error_monitor.as_ref()?.next_check()
+    }
+
+    fn is_stateless(&self) -> bool {
+        matches!(self.inner.footprint(), Footprint::Stateless)
+    }
+
+    fn charge(&mut self) -> OperatorResult<()> {
+        match self.inner.footprint() {
+            Footprint::Stateless => Ok(()),
+            Footprint::Managed(share) => share.check_growth(0),
+            Footprint::Resident(bytes) => {
+                if bytes > 0 && self.resident.is_none() {
+                    self.resident = self.memory.clone().map(MemoryShare::new);
+                }
+                let Some(share) = &mut self.resident else { return Ok(()) };
+                // These bytes cannot spill, but other operators make room for them.
+                share.is_too_large(bytes);
+                share.check_growth(0)
+            }
+        }
+    }
+
+    /// Makes a call in which only an operator that retains rows has any to emit.
+    fn release<T>(
+        &mut self,
+        out: &mut dyn Output<RecordBatch>,
+        call: impl FnOnce(&mut dyn SqlOperator, &mut dyn Output<RecordBatch>) -> OperatorResult<T>,
+    ) -> OperatorResult<T> {
+        if self.is_stateless() {
+            return call(self.inner.as_mut(), &mut RejectingOutput(&self.name));
+        }
+        let result = call(self.inner.as_mut(), out)?;
+        self.charge()?;
+        Ok(result)
+    }
+
+    fn check_snapshot(&self, has_state: bool) -> OperatorResult<()> {
+        if has_state && self.is_stateless() { Err(not_stateless(&self.name)) } else { Ok(()) }
+    }
+}
+
+// A method that is not forwarded would silently fall back to the trait's default.
+#[deny(clippy::missing_trait_methods)]
+impl Operator<RecordBatch, RecordBatch> for AccountedOperator {
+    fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        self.name.clone_from(&context.name);
+        self.memory = Some(Arc::clone(&context.memory));
+        self.udf_workers.replace(TaskWorkers::enter(context));
+        if let Some(timeout) = self.error_timeout {
+            let monitor = self.error_monitor.insert(ErrorMonitor::new(timeout, context));
+            self.inner.defer_errors(monitor.errors().clone());
+        }
+        self.inner.open(context)?;
+        self.charge()
+    }
+
+    fn on_batch(
+        &mut self,
+        input: usize,
+        batch: RecordBatch,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        self.inner.on_batch(input, batch, out)?;
+        if let Some(monitor) = &mut self.error_monitor {
+            monitor.schedule();
+        }
+        self.charge()
+    }
+
+    fn on_input_watermark(&mut self, input: usize, watermark: Timestamp) {
+        self.inner.on_input_watermark(input, watermark);
+    }
+
+    fn on_watermark(
+        &mut self,
+        watermark: Timestamp,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<Timestamp> {
+        self.release(out, |inner, out| inner.on_watermark(watermark, out))
+    }
+
+    fn wants_input(&self) -> bool {
+        self.inner.wants_input()
+    }
+
+    fn is_drained(&self) -> bool {
+        self.inner.is_drained()
+    }
+
+    fn take_watermark(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<Option<Timestamp>> {
+        self.release(out, |inner, out| inner.take_watermark(out))
+    }
+
+    fn on_idle(&mut self, idle: bool) -> Option<bool> {
+        self.inner.on_idle(idle)
+    }
+
+    fn take_idle(&mut self) -> Option<bool> {
+        self.inner.take_idle()
+    }
+
+    fn next_processing_time(&self) -> Option<Timestamp> {
+        self.inner.next_processing_time().into_iter().chain(self.next_error_check()).min()
+    }
+
+    fn on_processing_time(
+        &mut self,
+        now_ms: Timestamp,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        if let Some(monitor) = &mut self.error_monitor {
+            monitor.on_processing_time(now_ms)?;
+            if self.inner.next_processing_time().is_none_or(|due| due > now_ms) {
+                return Ok(());
+            }
+        }
+        self.release(out, |inner, out| inner.on_processing_time(now_ms, out))
+    }
+
+    fn flush(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        self.release(out, |inner, out| inner.flush(out))?;
+        self.error_monitor.as_ref().map_or(Ok(()), ErrorMonitor::on_barrier)
+    }
+
+    fn before_stop(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        self.release(out, |inner, out| inner.before_stop(out))
+    }
+
+    fn builds_on(&mut self, checkpoint: CheckpointId) {
+        self.inner.builds_on(checkpoint);
+    }
+
+    fn declines_checkpoint(&self) -> bool {
+        self.inner.declines_checkpoint()
+            || self.error_monitor.as_ref().is_some_and(|monitor| !monitor.errors().is_empty())
+    }
+
+    fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+        let snapshot = self.inner.snapshot(checkpoint)?;
+        self.check_snapshot(snapshot.is_some())?;
+        Ok(snapshot)
+    }
+
+    fn snapshot_parts(
+        &mut self,
+        uid: &str,
+        checkpoint: CheckpointId,
+        into: &mut Vec<(String, SnapshotFn)>,
+    ) -> OperatorResult<()> {
+        let before = into.len();
+        self.inner.snapshot_parts(uid, checkpoint, into)?;
+        self.check_snapshot(into.len() > before)
+    }
+
+    fn on_config(&mut self, config: &Arc<ConfigSnapshot>) -> OperatorResult<()> {
+        self.inner.on_config(config)
+    }
+
+    fn on_checkpoint_complete(&mut self, checkpoint: CheckpointId) -> OperatorResult<()> {
+        self.inner.on_checkpoint_complete(checkpoint)
+    }
+
+    fn is_reassignable(&self) -> bool {
+        self.inner.is_reassignable()
+    }
+
+    fn reassign(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        self.udf_workers.replace(TaskWorkers::enter(context));
+        self.inner.reassign(context)?;
+        self.charge()
+    }
+
+    fn finish(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        self.release(out, |inner, out| inner.finish(out))?;
+        self.error_monitor.as_ref().map_or(Ok(()), ErrorMonitor::on_end)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use streamkeeper_dataflow::spill::machine::MemoryLimit;
+    use streamkeeper_types::schema::{DataType, Field};
+
+    use super::*;
+    use crate::harness::{Harness, batch};
+
+    const BATCH_BYTES: usize = 3 << 20;
+
+    /// Holds all batches until the input ends.
+    struct Buffer {
+        batches: Vec<RecordBatch>,
+        claims_stateless: bool,
+    }
+
+    impl SqlOperator for Buffer {
+        fn footprint(&self) -> Footprint<'_> {
+            match self.claims_stateless {
+                true => Footprint::Stateless,
+                false => Footprint::Resident(self.batches.len() * BATCH_BYTES),
+            }
+        }
+    }
+
+    impl Operator<RecordBatch, RecordBatch> for Buffer {
+        fn open(&mut self, _: &OperatorContext) -> OperatorResult<()> {
+            Ok(())
+        }
+
+        fn on_batch(
+            &mut self,
+            _: usize,
+            rows: RecordBatch,
+            _: &mut dyn Output<RecordBatch>,
+        ) -> OperatorResult<()> {
+            self.batches.push(rows);
+            Ok(())
+        }
+
+        fn snapshot(&mut self, _: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+            Ok(Some(Box::new(|_| Ok(()))))
+        }
+
+        fn finish(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+            self.batches.drain(..).try_for_each(|rows| out.emit(rows))
+        }
+    }
+
+    fn open(claims_stateless: bool) -> (Arc<StateMemory>, Harness, RecordBatch) {
+        let exhausted = || Some(MemoryLimit { all: 1 << 30, free: 0 });
+        let memory = Arc::new(StateMemory::new(BATCH_BYTES, std::env::temp_dir()).on(exhausted));
+        let buffer = AccountedOperator::new(Box::new(Buffer { batches: Vec::new(), claims_stateless }));
+        let task = Harness::restore_within(memory.clone(), buffer, &[], 0, 1).unwrap();
+        (memory, task, batch(&[Field::new("k", DataType::string())], false, &["a"]).unwrap())
+    }
+
+    #[test]
+    fn resident_bytes_are_charged_and_released_and_fail_the_job_when_memory_is_gone() {
+        let (memory, mut task, rows) = open(false);
+        task.push(0, rows.clone()).unwrap();
+        assert_eq!(memory.used(), BATCH_BYTES);
+        task.finish().unwrap();
+        assert_eq!((memory.used(), task.take().len()), (0, 1));
+        task.push(0, rows.clone()).unwrap();
+        let error = task.push(0, rows).unwrap_err();
+        assert!(error.to_string().contains("out of memory"), "{error}");
+    }
+
+    #[test]
+    fn a_buffer_cannot_claim_to_be_stateless() {
+        let (_, mut task, rows) = open(true);
+        task.push(0, rows).unwrap();
+        for error in [task.snapshot().unwrap_err(), task.finish().unwrap_err()] {
+            assert!(error.to_string().contains("is declared stateless"), "{error}");
+        }
+    }
+}

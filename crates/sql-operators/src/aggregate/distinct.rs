@@ -1,0 +1,402 @@
+//! State for DISTINCT aggregates: the number of occurrences of each value in each group.
+//!
+//! Invariant: a value contributes to its group from its first occurrence until its last occurrence is
+//! retracted. Calls that share the values but have different filters have separate counts. A value of a
+//! [partially spilled](super::wide) group is reloaded before its count changes.
+
+use std::sync::Arc;
+
+use arrow::array::{ArrayRef, AsArray, Int64Array};
+use arrow::datatypes::{DataType as ArrowType, Int64Type};
+use streamkeeper_dataflow::read_ahead::read_ahead;
+use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_dataflow::spill::wide::{WideKeyBudget, WideKeyStore, is_good_part};
+use streamkeeper_dataflow::time::{Clock, Timestamp};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::group_lists::GroupLists;
+use super::rows::{list, list_type, unlist};
+use super::take_all;
+use super::wide::SpilledValueFormat;
+use crate::keys::{GroupTable, hash_columns};
+
+/// Number of (group, value) pairs that are copied at a time when groups are renumbered.
+const RENUMBER_CHUNK_PAIRS: usize = 1 << 16;
+
+/// The distinct values of all groups, shared by one or more calls.
+pub(super) struct DistinctValues {
+    args: Vec<ArrowType>,
+    /// Pairs of a group and the values of the arguments.
+    pairs: GroupTable,
+    /// The occurrence counts, indexed by `pair * calls + call`.
+    counts: Vec<i64>,
+    calls: usize,
+    /// Set if values [expire](super::expiry).
+    clock: Option<Arc<dyn Clock>>,
+    /// The time of each pair's last occurrence. Empty unless values expire.
+    write_times: Vec<Timestamp>,
+    by_group: GroupLists,
+    groups: usize,
+    /// The pair id of each row in the current batch.
+    rows: Vec<u32>,
+    pub(super) wide: WideKeyStore,
+}
+
+/// The distinct values of selected groups, stored group by group.
+pub(super) struct GroupedDistinctValues {
+    /// The end offset of each group's values.
+    pub(super) ends: Vec<usize>,
+    pub(super) args: Vec<ArrayRef>,
+    /// The occurrence counts, indexed by `value * calls + call`.
+    pub(super) counts: Vec<i64>,
+    pub(super) calls: usize,
+    /// When each last occurred, if values expire.
+    pub(super) write_times: Option<Vec<Timestamp>>,
+}
+
+impl DistinctValues {
+    pub(super) fn new(args: &[ArrowType]) -> OperatorResult<Self> {
+        Ok(Self {
+            args: args.to_vec(),
+            pairs: new_pair_table(args)?,
+            counts: Vec::new(),
+            calls: 0,
+            clock: None,
+            write_times: Vec::new(),
+            by_group: GroupLists::default(),
+            groups: 0,
+            rows: Vec::new(),
+            wide: WideKeyStore::default(),
+        })
+    }
+
+    /// Registers a call and returns its index. There must be no values yet.
+    pub(super) fn add_call(&mut self) -> usize {
+        self.calls += 1;
+        self.calls - 1
+    }
+
+    /// Records when each value last occurred. There must be no values yet.
+    pub(super) fn track_write_times(&mut self, clock: &Arc<dyn Clock>) {
+        self.clock = Some(Arc::clone(clock));
+    }
+
+    pub(super) fn grow(&mut self, groups: usize) {
+        self.groups = self.groups.max(groups);
+    }
+
+    /// The memory usage with `groups` groups, assuming one value per new group.
+    pub(super) fn bytes(&self, groups: usize) -> usize {
+        let more = groups.saturating_sub(self.groups);
+        let pairs = self.pairs.capacity_with(more);
+        self.pairs.bytes(more)
+            + vector_bytes(&self.counts, pairs * self.calls)
+            + vector_bytes(&self.write_times, self.write_times.len())
+            + self.by_group.bytes(groups, pairs)
+            + self.wide.bytes()
+    }
+
+    /// Interns the values of a batch, reloading spilled ones. Each call then [counts](Self::count) them, and
+    /// [`Self::forget`] cleans up.
+    pub(super) fn take_in(&mut self, groups: &[u32], args: &[ArrayRef]) -> OperatorResult<()> {
+        let mut rows = std::mem::take(&mut self.rows);
+        self.intern(groups, args, &mut rows)?;
+        self.rows = rows;
+
+        if !self.wide.is_empty() {
+            let mut hashes = Vec::new();
+            hash_columns(args, groups.len(), &mut hashes)?;
+            let is_new = |row: &usize| self.occurrences(self.rows[*row]).iter().all(|count| *count == 0);
+            let wanted: Vec<_> =
+                (0..groups.len()).filter(is_new).map(|row| (groups[row], hashes[row])).collect();
+            self.reload(wanted.into_iter())?;
+        }
+
+        if let Some(clock) = &self.clock {
+            let now = clock.now_ms();
+            self.rows.iter().for_each(|pair| self.write_times[*pair as usize] = now);
+        }
+        Ok(())
+    }
+
+    /// Sets the write times of the current batch.
+    pub(super) fn restore_write_times(&mut self, times: &[Timestamp]) {
+        for (pair, time) in self.rows.iter().zip(times) {
+            self.write_times[*pair as usize] = *time;
+        }
+    }
+
+    /// Reloads spilled values by their groups and hashes, and returns their pairs.
+    fn reload(&mut self, wanted: impl Iterator<Item = (u32, u64)>) -> OperatorResult<Vec<u32>> {
+        let mut pairs = Vec::new();
+        let (owners, entries) = self.wide.take(wanted)?;
+        if owners.is_empty() {
+            return Ok(pairs);
+        }
+
+        let format = self.format()?;
+        let (args, counts) = format.read(&entries)?;
+        self.intern(&owners, &args, &mut pairs)?;
+        for ((&pair, group), counts) in pairs.iter().zip(owners).zip(counts.chunks(self.calls)) {
+            self.counts[pair as usize * self.calls..][..self.calls].copy_from_slice(counts);
+            self.by_group.add(group, pair);
+        }
+        if self.clock.is_some() {
+            for (pair, entry) in pairs.iter().zip(entries.iter()) {
+                self.write_times[*pair as usize] = format.write_time(entry);
+            }
+        }
+        Ok(pairs)
+    }
+
+    /// Drops the values of a group that last occurred before `cutoff`, in memory and spilled.
+    pub(super) fn expire(&mut self, group: u32, cutoff: Timestamp) -> OperatorResult<()> {
+        if self.clock.is_none() {
+            return Ok(());
+        }
+        let expired = self.by_group.of(group).filter(|pair| self.write_times[*pair as usize] < cutoff);
+        self.drop_all(expired.collect());
+
+        if !self.wide.has(group) {
+            return Ok(());
+        }
+        let format = self.format()?;
+        format.read_expired(self.wide.snapshot(&[group]), cutoff, |expired| {
+            let mut hashes = Vec::new();
+            hash_columns(&format.read(expired)?.0, expired.len(), &mut hashes)?;
+            let mut pairs = self.reload(hashes.into_iter().map(|hash| (group, hash)))?;
+            // A hash collision also reloads unexpired values.
+            pairs.retain(|pair| self.write_times[*pair as usize] < cutoff);
+            self.drop_all(pairs);
+            Ok(())
+        })
+    }
+
+    fn intern(&mut self, groups: &[u32], args: &[ArrayRef], pairs: &mut Vec<u32>) -> OperatorResult<()> {
+        let mut keys: Vec<ArrayRef> =
+            vec![Arc::new(groups.iter().map(|group| i64::from(*group)).collect::<Int64Array>())];
+        keys.extend_from_slice(args);
+        self.pairs.intern(&keys, groups.len(), pairs)?;
+        self.counts.resize(self.pairs.capacity() * self.calls, 0);
+        if self.clock.is_some() {
+            self.write_times.resize(self.pairs.capacity(), 0);
+        }
+        read_ahead(&self.counts, pairs.iter().map(|pair| *pair as usize * self.calls));
+        self.by_group.grow(self.groups, self.pairs.capacity());
+        Ok(())
+    }
+
+    /// The encoding of spilled values.
+    pub(super) fn format(&self) -> OperatorResult<SpilledValueFormat> {
+        SpilledValueFormat::new(&self.args, self.calls, self.clock.is_some())
+    }
+
+    /// Spills the values of wide groups if they are a significant share of the state. Spilling loses their
+    /// order.
+    pub(super) fn split(&mut self, budget: &WideKeyBudget<'_>) -> OperatorResult<bool> {
+        let is_wide = |group: &u32| {
+            self.wide.has(*group) || self.by_group.of(*group).nth(budget.least_entries() - 1).is_some()
+        };
+        let groups = (0..self.groups as u32).filter(is_wide);
+        let mut pairs: Vec<u32> = groups.flat_map(|group| self.by_group.of(group)).collect();
+        if !is_good_part(pairs.len(), self.pairs.len() + self.groups) {
+            return Ok(false);
+        }
+
+        pairs.sort_unstable();
+        let mut entries = Vec::with_capacity(pairs.len());
+        let mut hashes = Vec::new();
+        for pairs in pairs.chunks(RENUMBER_CHUNK_PAIRS) {
+            let keys = self.pairs.key_columns(pairs)?;
+            hash_columns(&keys[1..], pairs.len(), &mut hashes)?;
+            let groups = keys[0].as_primitive::<Int64Type>().values().iter();
+            entries.extend(
+                groups.zip(&hashes).zip(pairs).map(|((group, hash), pair)| (*group as u32, *hash, *pair)),
+            );
+        }
+
+        let format = self.format()?;
+        let calls = self.calls;
+        let mut header = Vec::new();
+        self.wide.prepare(budget);
+        self.wide.put(entries, |pairs, out| {
+            let values = format.converter.convert_columns(&self.pairs.key_columns_from(1, pairs)?)?;
+            for (pair, value) in pairs.iter().zip(&values) {
+                let time = self.write_times.get(*pair as usize).copied().unwrap_or_default();
+                format.write_header(&self.counts[*pair as usize * calls..][..calls], time, &mut header);
+                out.push_both(&header, value.data());
+            }
+            Ok(())
+        })?;
+
+        self.drop_all(pairs);
+        Ok(true)
+    }
+
+    /// Updates a call's counts with the `picked` rows of the current batch, or with all rows. Returns a step
+    /// per row: 1 if the value enters its group, -1 if it leaves, and otherwise 0.
+    pub(super) fn count(
+        &mut self,
+        call: usize,
+        groups: &[u32],
+        picked: Option<&[u32]>,
+        times: impl Fn(usize) -> i64,
+    ) -> Vec<i8> {
+        let pair = |row: usize| self.rows[picked.map_or(row, |picked| picked[row] as usize)];
+        let step = |(row, group): (usize, &u32)| {
+            let pair = pair(row);
+            let total = &mut self.counts[pair as usize * self.calls + call];
+            let before = *total;
+            *total += times(row);
+            if before == 0 {
+                self.by_group.add(*group, pair);
+            }
+            i8::from(*total > 0) - i8::from(before > 0)
+        };
+        groups.iter().enumerate().map(step).collect()
+    }
+
+    /// Drops the values of the current batch whose counts are all zero.
+    pub(super) fn forget(&mut self) {
+        let mut rows = std::mem::take(&mut self.rows);
+        self.drop_unused(&mut rows);
+        rows.clear();
+        self.rows = rows;
+    }
+
+    fn drop_unused(&mut self, pairs: &mut Vec<u32>) {
+        pairs.retain(|pair| self.occurrences(*pair).iter().all(|count| *count == 0));
+        pairs.sort_unstable();
+        pairs.dedup();
+        for pair in pairs {
+            self.by_group.remove(*pair);
+            self.pairs.remove(*pair);
+        }
+    }
+
+    fn occurrences(&self, pair: u32) -> &[i64] {
+        &self.counts[pair as usize * self.calls..][..self.calls]
+    }
+
+    pub(super) fn reset(&mut self, group: u32) {
+        self.wide.forget(group);
+        self.drop_all(self.by_group.of(group).collect());
+    }
+
+    fn drop_all(&mut self, mut pairs: Vec<u32>) {
+        for pair in &pairs {
+            self.counts[*pair as usize * self.calls..][..self.calls].fill(0);
+        }
+        self.drop_unused(&mut pairs);
+    }
+
+    pub(super) fn renumber(&mut self, groups: &Renumbering) -> OperatorResult<()> {
+        self.wide.renumber(groups);
+        // The group id is part of a pair's key, so the surviving pairs must be interned again.
+        let mut pairs = new_pair_table(&self.args)?;
+        let mut by_group = GroupLists::default();
+        let mut counts = Vec::new();
+        let mut new = Vec::new();
+        let mut write_times = Vec::new();
+
+        // Iterating group by group preserves the order of each group's values.
+        let ids = (0..self.groups as u32).flat_map(|group| self.by_group.of(group)).collect::<Vec<_>>();
+        for ids in ids.chunks(RENUMBER_CHUNK_PAIRS) {
+            let mut keys = self.pairs.key_columns(ids)?;
+            let owners = keys[0].as_primitive::<Int64Type>().values().iter();
+            let owners = owners.map(|owner| groups.get(*owner as u32)).collect::<Vec<_>>();
+            let retained = (0u32..).zip(&owners).filter(|(_, owner)| owner.is_some()).map(|(row, _)| row);
+            let retained = retained.collect::<Vec<_>>();
+            retained.iter().for_each(|row| counts.extend_from_slice(self.occurrences(ids[*row as usize])));
+            if self.clock.is_some() {
+                write_times.extend(retained.iter().map(|row| self.write_times[ids[*row as usize] as usize]));
+            }
+
+            let owners = owners.into_iter().flatten().collect::<Vec<_>>();
+            let owner_keys: ArrayRef = Arc::new(owners.iter().map(|o| i64::from(*o)).collect::<Int64Array>());
+            let args = take_all(&keys.split_off(1), retained)?;
+            let keys = std::iter::once(owner_keys).chain(args).collect::<Vec<_>>();
+            pairs.intern(&keys, owners.len(), &mut new)?;
+            by_group.grow(groups.len(), pairs.capacity());
+            owners.iter().zip(&new).for_each(|(owner, pair)| by_group.add(*owner, *pair));
+        }
+
+        self.write_times = write_times;
+        (self.pairs, self.counts, self.by_group, self.groups) = (pairs, counts, by_group, groups.len());
+        Ok(())
+    }
+
+    pub(super) fn state_types(&self) -> Vec<ArrowType> {
+        let mut types = self.args.iter().map(list_type).collect::<Vec<_>>();
+        types.push(list_type(&ArrowType::Int64));
+        if self.clock.is_some() {
+            types.push(list_type(&ArrowType::Int64));
+        }
+        types
+    }
+
+    /// Looks up the values of `groups` once, for use in the state of all calls.
+    pub(super) fn grouped_values(&self, groups: &[u32]) -> OperatorResult<GroupedDistinctValues> {
+        let (pairs, ends) = self.by_group.of_all(groups);
+        let mut counts = Vec::with_capacity(pairs.len() * self.calls);
+        pairs.iter().for_each(|pair| counts.extend_from_slice(self.occurrences(*pair)));
+        let write_times = pairs.iter().map(|pair| self.write_times[*pair as usize]);
+        Ok(GroupedDistinctValues {
+            write_times: self.clock.is_some().then(|| write_times.collect()),
+            ends,
+            args: self.pairs.key_columns_from(1, &pairs)?,
+            counts,
+            calls: self.calls,
+        })
+    }
+}
+
+impl GroupedDistinctValues {
+    /// The state columns of a call: the values of each group and their occurrence counts.
+    pub(super) fn state(&self, call: usize) -> OperatorResult<Vec<ArrayRef>> {
+        let count = |row: usize| self.counts[row * self.calls + call];
+        let mut rows = Vec::new();
+        let mut lengths = Vec::with_capacity(self.ends.len());
+        let mut begin = 0;
+        for end in &self.ends {
+            let before = rows.len();
+            rows.extend((begin..*end).filter(|row| count(*row) != 0).map(|row| row as u32));
+            begin = *end;
+            lengths.push(rows.len() - before);
+        }
+
+        let counts = rows.iter().map(|row| count(*row as usize)).collect::<Int64Array>();
+        let write_times: Option<Int64Array> =
+            self.write_times.as_ref().map(|times| rows.iter().map(|row| times[*row as usize]).collect());
+        let args = if rows.len() == begin { self.args.clone() } else { take_all(&self.args, rows)? };
+
+        let mut columns = Vec::with_capacity(args.len() + 1);
+        for values in args {
+            columns.push(list(values, lengths.iter().copied())?);
+        }
+        columns.push(list(Arc::new(counts), lengths.iter().copied())?);
+        if let Some(times) = write_times {
+            columns.push(list(Arc::new(times), lengths.into_iter())?);
+        }
+        Ok(columns)
+    }
+}
+
+fn new_pair_table(args: &[ArrowType]) -> OperatorResult<GroupTable> {
+    let types = std::iter::once(&ArrowType::Int64).chain(args).cloned().collect::<Vec<_>>();
+    GroupTable::new(&types)
+}
+
+/// Decodes the output of [`GroupedDistinctValues::state`] into group ids, values and occurrence counts.
+pub(super) fn read(
+    groups: &[u32],
+    state: &[ArrayRef],
+) -> OperatorResult<(Vec<u32>, Vec<ArrayRef>, Int64Array)> {
+    let Some((counts, args)) = state.split_last() else {
+        return Err(OperatorError::fatal("corrupt DISTINCT state: it has no columns"));
+    };
+    let (counts, owners) = unlist(counts, groups)?;
+    let args = args.iter().map(|arg| Ok(unlist(arg, groups)?.0)).collect::<OperatorResult<Vec<_>>>()?;
+    Ok((owners, args, counts.as_primitive::<Int64Type>().clone()))
+}

@@ -1,0 +1,125 @@
+//! State TTL for the individual values of a group: those of DISTINCT calls, and of MIN and MAX with retraction.
+//!
+//! Invariant: as in Flink, expiry does not change a result. An expired value still counts in `COUNT(DISTINCT)`,
+//! and counts again if it returns. The result can therefore not be recomputed from the values, and the state of
+//! such a call is its values, their counts, their write times, and the state of its accumulator.
+
+use std::sync::Arc;
+
+use arrow::array::{Array, ArrayRef, AsArray, Int64Array};
+use arrow::datatypes::Int64Type;
+use streamkeeper_dataflow::time::{Clock, Timestamp};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::rows::unlist;
+use super::value_counts::{ValueCountAccumulator, ValueCountResult};
+use super::{Aggregates, Call, distinct};
+use crate::spec::{AggregateCall, AggregateFunction as F};
+
+/// Whether a call's accumulator stores every value of its group. `retract`: the input has retractions.
+fn accumulates_values(call: &AggregateCall, retract: bool) -> bool {
+    match call.function {
+        F::ListAgg | F::Collect | F::ArrayAgg | F::JsonArrayAgg | F::JsonObjectAgg | F::Percentile => true,
+        F::Min | F::Max | F::FirstValue | F::LastValue => retract,
+        _ => false,
+    }
+}
+
+/// Whether a call stores values that can expire individually.
+#[doc(hidden)]
+pub fn has_expiring_values(call: &AggregateCall, retract: bool) -> bool {
+    if call.of_user.is_some() {
+        return false;
+    }
+    if call.distinct {
+        !accumulates_values(call, retract)
+    } else {
+        retract && matches!(call.function, F::Min | F::Max)
+    }
+}
+
+/// Whether a call stores values that expire only with their group.
+#[doc(hidden)]
+pub fn retains_all_values(call: &AggregateCall, retract: bool) -> bool {
+    let stores_values = call.distinct || (call.of_user.is_none() && accumulates_values(call, retract));
+    stores_values && !has_expiring_values(call, retract)
+}
+
+/// Reads the write times of `values` values from a state column. It is NULL if they were stored without a TTL.
+pub(super) fn read_write_times(
+    column: &ArrayRef,
+    groups: &[u32],
+    values: usize,
+) -> OperatorResult<Option<Int64Array>> {
+    if column.null_count() > 0 {
+        return Ok(None);
+    }
+    let (times, _) = unlist(column, groups)?;
+    if times.len() != values {
+        return Err(OperatorError::fatal(
+            "corrupt aggregate state: the numbers of values and write times differ; restore another checkpoint",
+        ));
+    }
+    Ok(Some(times.as_primitive::<Int64Type>().clone()))
+}
+
+impl Aggregates {
+    /// Makes empty aggregates record write times. `calls` and `retract` are those that they were created with.
+    pub(crate) fn track_write_times(
+        &mut self,
+        calls: &[AggregateCall],
+        retract: bool,
+        clock: &Arc<dyn Clock>,
+    ) -> OperatorResult<()> {
+        for (built, call) in self.calls.iter_mut().zip(calls) {
+            if !has_expiring_values(call, retract) {
+                continue;
+            }
+            built.expiry_columns = 1;
+            if let Some((values, _)) = built.distinct {
+                self.distinct[values].values.track_write_times(clock);
+                built.expiry_columns += built.accumulator.state_types().len();
+            } else {
+                let result =
+                    if call.function == F::Min { ValueCountResult::Min } else { ValueCountResult::Max };
+                let argument = call.arg_types[0].to_arrow();
+                built.accumulator =
+                    Box::new(ValueCountAccumulator::with_write_times(&argument, result, clock)?);
+            }
+        }
+        Ok(())
+    }
+
+    /// Drops the values of a group that were last written before `cutoff`.
+    pub(crate) fn expire(&mut self, group: u32, cutoff: Timestamp) -> OperatorResult<()> {
+        self.calls.iter_mut().try_for_each(|call| call.accumulator.expire(group, cutoff))?;
+        self.distinct.iter_mut().try_for_each(|distinct| distinct.values.expire(group, cutoff))
+    }
+}
+
+impl Call {
+    /// Merges the state of a DISTINCT call, which is the call `number` of `values`.
+    pub(super) fn merge_distinct(
+        &mut self,
+        values: &mut distinct::DistinctValues,
+        number: usize,
+        groups: &[u32],
+        state: &[ArrayRef],
+    ) -> OperatorResult<()> {
+        let (state, expiry_state) = state.split_at(self.state_columns);
+        let (owners, args, counts) = distinct::read(groups, state)?;
+        values.take_in(&owners, &args)?;
+        let steps = values.count(number, &owners, None, |row| counts.value(row));
+
+        if let Some((times, accumulator)) = expiry_state.split_first()
+            && let Some(times) = read_write_times(times, groups, owners.len())?
+        {
+            values.restore_write_times(times.values());
+            self.accumulator.merge(groups, accumulator)?;
+        } else {
+            self.step(&owners, &args, &steps)?;
+        }
+        values.forget();
+        Ok(())
+    }
+}

@@ -1,0 +1,143 @@
+//! Creates the accumulator of each aggregate function.
+
+use arrow::datatypes::DataType as ArrowType;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::schema::DataType;
+
+use super::exact_float::{EXACT_ORIGIN_PREFIX, ExactFloatAccumulator};
+use super::sliding_min_max::SlidingMinMax;
+use super::{
+    Accumulator, bitmap, lag, min_max, ordered, percentile, sum, value_counts as by_count, variance,
+};
+use crate::spec::{AggregateCall, AggregateFunction as F};
+
+/// The parameters for creating an accumulator.
+struct AccumulatorArgs {
+    function: F,
+    arguments: Vec<ArrowType>,
+    result: ArrowType,
+    /// Whether the input can contain retractions.
+    retract: bool,
+}
+
+impl AccumulatorArgs {
+    fn argument(&self) -> OperatorResult<&ArrowType> {
+        self.arguments
+            .first()
+            .ok_or_else(|| OperatorError::fatal(format!("{:?} needs an argument", self.function)))
+    }
+}
+
+/// Creates the accumulator of a call. The caller deduplicates the input of DISTINCT calls.
+pub(super) fn accumulator(call: &AggregateCall, retract: bool) -> OperatorResult<Box<dyn Accumulator>> {
+    if let Some(function) = &call.of_user {
+        return Ok(Box::new(super::user_defined::UdfAccumulator::new(
+            function.clone(),
+            call.data_type.to_arrow(),
+        )));
+    }
+    if retract && call.origin.starts_with(EXACT_ORIGIN_PREFIX) {
+        return Ok(Box::new(ExactFloatAccumulator::new(call.function, call.data_type.to_arrow())));
+    }
+
+    let arguments = call.arg_types.iter().map(DataType::to_arrow).collect();
+    let args =
+        &AccumulatorArgs { function: call.function, arguments, result: call.data_type.to_arrow(), retract };
+    match args.function {
+        F::Count => Ok(Box::new(sum::Count::default())),
+        F::Sum => sum::sum(args.argument()?, args.result.clone(), false),
+        F::Sum0 => sum::sum(args.argument()?, args.result.clone(), true),
+        F::Avg => sum::avg(args.argument()?, args.result.clone()),
+        F::Min => {
+            if args.retract {
+                by_counts(args, by_count::ValueCountResult::Min)
+            } else {
+                min_max::extreme(args.argument()?, false)
+            }
+        }
+        F::Max => {
+            if args.retract {
+                by_counts(args, by_count::ValueCountResult::Max)
+            } else {
+                min_max::extreme(args.argument()?, true)
+            }
+        }
+        F::FirstValue => first_or_last(args, ordered::OrderedResult::First),
+        F::LastValue => first_or_last(args, ordered::OrderedResult::Last),
+        F::ListAgg => in_order(args, ordered::OrderedResult::Joined),
+        F::StddevPop | F::StddevSamp | F::VarPop | F::VarSamp => variance_accumulator(args),
+        F::Collect => by_counts(args, by_count::ValueCountResult::All(args.result.clone())),
+        F::ArrayAgg => in_order(args, ordered::OrderedResult::All),
+        F::JsonArrayAgg => in_order(args, ordered::OrderedResult::JsonArray),
+        F::JsonObjectAgg => in_order(args, ordered::OrderedResult::JsonObject),
+        F::Percentile => Ok(Box::new(percentile::Percentile::new(&args.result)?)),
+        F::BitmapBuild => Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::Any, false))),
+        F::BitmapBuildCardinality => {
+            Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::Any, true)))
+        }
+        F::BitmapAnd => Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::All, false))),
+        F::BitmapAndCardinality => {
+            Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::All, true)))
+        }
+        F::BitmapOr => Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::Any, false))),
+        F::BitmapOrCardinality => {
+            Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::Any, true)))
+        }
+        F::BitmapXor => Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::Odd, false))),
+        F::BitmapXorCardinality => {
+            Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::Odd, true)))
+        }
+        F::SingleValue => in_order(args, ordered::OrderedResult::Only { can_retract: retract }),
+        F::RowNumber | F::Rank | F::DenseRank => ranking_accumulator(args),
+        F::Lag => Ok(Box::new(lag::LagAccumulator::new(args.argument()?)?)),
+        F::Lead | F::Ntile | F::PercentRank | F::CumeDist => whole_partition(args),
+    }
+}
+
+/// A faster accumulator, if there is one, for rows that are retracted in the order in which they were added.
+pub(super) fn for_frames(call: &AggregateCall) -> Option<Box<dyn Accumulator>> {
+    // DISTINCT retracts a value with its last occurrence.
+    if call.of_user.is_some() || call.distinct || !matches!(call.function, F::Min | F::Max) {
+        return None;
+    }
+    Some(Box::new(SlidingMinMax::new(&call.arg_types.first()?.to_arrow(), call.function == F::Max)?))
+}
+
+/// Ranking functions over rows in arrival order are computed as counts: see [`crate::over`].
+fn ranking_accumulator(_: &AccumulatorArgs) -> OperatorResult<Box<dyn Accumulator>> {
+    Ok(Box::new(sum::Count::default()))
+}
+
+fn whole_partition(args: &AccumulatorArgs) -> OperatorResult<Box<dyn Accumulator>> {
+    Err(OperatorError::fatal(format!(
+        "{} can only be computed over a complete partition",
+        args.function.sql_name()
+    )))
+}
+
+fn by_counts(
+    args: &AccumulatorArgs,
+    result: by_count::ValueCountResult,
+) -> OperatorResult<Box<dyn Accumulator>> {
+    Ok(Box::new(by_count::ValueCountAccumulator::new(args.argument()?, result)?))
+}
+
+fn in_order(args: &AccumulatorArgs, pick: ordered::OrderedResult) -> OperatorResult<Box<dyn Accumulator>> {
+    Ok(Box::new(ordered::OrderedAccumulator::new(args.argument()?, pick)?))
+}
+
+fn first_or_last(
+    args: &AccumulatorArgs,
+    pick: ordered::OrderedResult,
+) -> OperatorResult<Box<dyn Accumulator>> {
+    let argument = args.argument()?;
+    Ok(if args.retract {
+        Box::new(ordered::OrderedAccumulator::new(argument, pick)?)
+    } else {
+        Box::new(ordered::FirstLastAccumulator::new(argument, pick)?)
+    })
+}
+
+fn variance_accumulator(args: &AccumulatorArgs) -> OperatorResult<Box<dyn Accumulator>> {
+    Ok(Box::new(variance::Variance::new(args.function, args.result.clone())))
+}

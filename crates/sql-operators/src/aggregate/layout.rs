@@ -1,0 +1,254 @@
+//! The checkpoint layout of aggregation state: the key columns, followed by the columns of each accumulator.
+//!
+//! Invariant: the description stored with the state identifies each function by its inputs. After functions
+//! are added or removed, an aggregation restores the state of those that remain, and no function receives
+//! another's state.
+//!
+//! The columns that [expiry](super::expiry) appends to a function's state are recognized by their names. The
+//! description does not count them, so a function is also found after a TTL was set or removed.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use arrow::array::{ArrayRef, RecordBatch, UInt32Array, new_null_array};
+use arrow::compute::take;
+use arrow::datatypes::{Schema, SchemaRef};
+use streamkeeper_dataflow::state::{RestoredState, StateKind};
+use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+
+use super::{Aggregates, EXACT_ORIGIN_PREFIX, fingerprint};
+use crate::spec::AggregateCall;
+use crate::write_times::{timed_fingerprint, untimed_fingerprint};
+
+/// Starts the list of the functions' inputs in the description. Older checkpoints lack it, and only an
+/// unchanged operator can restore them.
+const FROM: &str = "; from ";
+
+/// Starts the names of the columns that expiry appends to a function's state.
+const EXPIRY_COLUMN_PREFIX: &str = "$expiry";
+
+/// A lazy iterator over the rows of a checkpoint.
+pub(crate) type Batches<'a> = Box<dyn Iterator<Item = OperatorResult<RecordBatch>> + 'a>;
+
+#[derive(Clone)]
+#[doc(hidden)]
+pub struct Layout {
+    /// The part of the fingerprint that describes the grouping, without the functions.
+    head: String,
+    /// The description that is stored with the state, and checked on restore.
+    pub fingerprint: String,
+    /// The schema of a state row.
+    pub schema: SchemaRef,
+    /// The columns of each call, not counting those of expiry, and its whole state for an empty group.
+    calls: Vec<(Range<usize>, Vec<ArrayRef>)>,
+}
+
+impl Layout {
+    /// Creates a layout with the columns `before`, followed by the state of `calls`.
+    pub fn new(
+        head: String,
+        mut before: Vec<arrow::datatypes::Field>,
+        calls: &[AggregateCall],
+        retract: bool,
+    ) -> OperatorResult<Self> {
+        let mut aggregates = Aggregates::new(calls, retract)?;
+        aggregates.grow(1);
+        let mut at = before.len();
+        let ranges = aggregates.states(&[0])?.into_iter().map(|empty| {
+            let columns = at..at + empty.len();
+            at = columns.end;
+            (columns, empty)
+        });
+        let ranges = ranges.collect::<Vec<_>>();
+        before.extend(aggregates.state_fields());
+
+        let mut text = format!("{head}{}", fingerprint(calls));
+        if calls.iter().all(|call| !call.origin.is_empty()) {
+            let describe = |(call, (columns, _)): (&AggregateCall, &(Range<usize>, _))| {
+                format!("{}:{}", call.origin.trim_start_matches(EXACT_ORIGIN_PREFIX), columns.len())
+            };
+            text.push_str(FROM);
+            text.push_str(&calls.iter().zip(&ranges).map(describe).collect::<Vec<_>>().join(" "));
+        }
+        Ok(Self { head, fingerprint: text, schema: Arc::new(Schema::new(before)), calls: ranges })
+    }
+
+    /// The layout of the same calls if their values expire. `aggregates` are empty, and track write times.
+    pub(crate) fn with_write_times(mut self, mut aggregates: Aggregates) -> OperatorResult<Self> {
+        aggregates.grow(1);
+        let mut fields = self.schema.fields()[..self.before()].to_vec();
+        let mut state_fields = aggregates.state_fields().into_iter();
+        for ((columns, empty), timed_empty) in self.calls.iter_mut().zip(aggregates.states(&[0])?) {
+            fields.extend(state_fields.by_ref().take(columns.len()).map(Arc::new));
+            for field in state_fields.by_ref().take(timed_empty.len() - columns.len()) {
+                fields.push(Arc::new(field.with_name(format!("{EXPIRY_COLUMN_PREFIX}{}", fields.len()))));
+            }
+            *empty = timed_empty;
+        }
+        Ok(Self {
+            fingerprint: timed_fingerprint(&self.fingerprint),
+            schema: Arc::new(Schema::new(fields)),
+            ..self
+        })
+    }
+
+    /// Reads the state `name`, and converts its rows to this layout.
+    pub fn read<'a>(&self, restored: &'a RestoredState, name: &str) -> OperatorResult<Batches<'a>> {
+        let Some(written) = restored.written_as(name, StateKind::Keyed) else {
+            return Ok(Box::new(std::iter::empty()));
+        };
+
+        let layout = self.clone();
+        let ((theirs, their_calls), (ours, our_calls)) =
+            (parse_fingerprint(written), parse_fingerprint(&self.fingerprint));
+        let known = their_calls.is_some() && our_calls.is_some();
+        if theirs == ours && (!known || their_calls == our_calls) {
+            let found: Vec<_> = self.calls.iter().map(|(columns, _)| Some(columns.clone())).collect();
+            return Ok(Box::new(
+                restored.rows(name, written)?.map(move |rows| layout.adapt_stored(&rows?, &found)),
+            ));
+        }
+
+        let same_groups = theirs.starts_with(&without_positions(&self.head));
+        let (Some(their_calls), Some(our_calls), true) = (their_calls, our_calls, same_groups) else {
+            // Reading with the current fingerprint rejects the incompatible state.
+            return Ok(Box::new(restored.rows(name, &self.fingerprint)?));
+        };
+
+        let found: Vec<Option<Range<usize>>> =
+            our_calls.iter().map(|call| find_call_columns(&their_calls, call, self.before())).collect();
+        Ok(Box::new(
+            restored.rows::<RecordBatch>(name, written)?.map(move |rows| layout.adapt_stored(&rows?, &found)),
+        ))
+    }
+
+    /// How many columns come before those of the functions.
+    fn before(&self) -> usize {
+        self.calls.first().map_or(self.schema.fields().len(), |(columns, _)| columns.start)
+    }
+
+    /// As [`Self::adapt`], for positions that do not count the columns of expiry.
+    fn adapt_stored(
+        &self,
+        rows: &RecordBatch,
+        found: &[Option<Range<usize>>],
+    ) -> OperatorResult<RecordBatch> {
+        let is_counted = |at: &usize| !rows.schema_ref().field(*at).name().starts_with(EXPIRY_COLUMN_PREFIX);
+        let positions: Vec<usize> =
+            (0..rows.num_columns()).filter(is_counted).chain([rows.num_columns()]).collect();
+
+        let mut stored = Vec::with_capacity(found.len());
+        for columns in found {
+            if columns.as_ref().is_some_and(|columns| columns.end >= positions.len()) {
+                return Err(OperatorError::fatal("corrupt aggregate state: a row has too few columns"));
+            }
+            stored.push(columns.as_ref().map(|columns| positions[columns.start]..positions[columns.end]));
+        }
+        self.adapt(rows.columns(), &stored)
+    }
+
+    /// Converts rows from another layout. `found` has each call's columns in that layout, or `None` for a new
+    /// call, which starts empty.
+    pub(super) fn adapt(
+        &self,
+        rows: &[ArrayRef],
+        found: &[Option<Range<usize>>],
+    ) -> OperatorResult<RecordBatch> {
+        let mut columns = rows[..self.before().min(rows.len())].to_vec();
+        let first = UInt32Array::from(vec![0; rows.first().map_or(0, |column| column.len())]);
+        for ((own, empty), found) in self.calls.iter().zip(found) {
+            let known = found.clone().and_then(|found| rows.get(found)).unwrap_or_default();
+            // More than the write times is dropped: the accumulator of a DISTINCT call.
+            if known.len() > empty.len() + 1 {
+                notice::warn(
+                    "an aggregation was restored without its state TTL or with an older plan version, so its \
+                     DISTINCT results are recomputed without the values that have expired. To retain the \
+                     results, restore with the same plan version and a very long TTL",
+                );
+            }
+
+            for (at, empty) in empty.iter().enumerate() {
+                columns.push(match known.get(at) {
+                    Some(column) => Arc::clone(column),
+                    // The values were stored without write times.
+                    None if at == own.len() => new_null_array(empty.data_type(), first.len()),
+                    None => take(empty, &first, None)?,
+                });
+            }
+        }
+        Ok(RecordBatch::try_new(self.schema.clone(), columns)?)
+    }
+}
+
+/// Splits a fingerprint into its description without column positions, and its list of calls, if it has one.
+fn parse_fingerprint(fingerprint: &str) -> (String, Option<Vec<&str>>) {
+    let fingerprint = untimed_fingerprint(fingerprint);
+    match fingerprint.rsplit_once(FROM) {
+        Some((text, calls)) => (without_positions(text), Some(calls.split_whitespace().collect())),
+        None => (without_positions(fingerprint), None),
+    }
+}
+
+/// Finds the columns of a call, written as `id:column count`, where `calls` follow `before` other columns.
+/// The count may differ: exact floating-point state has one more column than that of earlier plan versions.
+fn find_call_columns(calls: &[&str], call: &str, before: usize) -> Option<Range<usize>> {
+    let (id, _) = call.rsplit_once(':')?;
+    let mut at = before;
+    for known in calls {
+        let (known_id, columns) = known.rsplit_once(':')?;
+        let columns = columns.parse::<usize>().ok()?;
+        if known_id == id {
+            return Some(at..at + columns);
+        }
+        at += columns;
+    }
+    None
+}
+
+/// Removes the positions of the window columns from a fingerprint. They change when the query reads another
+/// column, and the state does not depend on them.
+fn without_positions(fingerprint: &str) -> String {
+    let mut text = fingerprint.to_owned();
+    for name in ["column: ", "start: ", "end: "] {
+        if let Some(at) = text.find(name).map(|at| at + name.len()) {
+            let digits = text[at..].bytes().take_while(u8::is_ascii_digit).count();
+            text.replace_range(at..at + digits, "");
+        }
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fingerprint_comparison_ignores_column_positions() {
+        let text = |column: usize| {
+            format!("TimeColumn {{ column: {column}, kind: Tumble {{ size_ms: 5 }} }} by [Int64]: Count()")
+        };
+        assert_eq!(without_positions(&text(3)), without_positions(&text(12)));
+        assert_ne!(
+            without_positions(&text(3)),
+            without_positions(&text(3).replace("size_ms: 5", "size_ms: 6"))
+        );
+        let text = |at: usize| format!("Attached {{ start: {at}, end: {} }} by []: Count()", at + 1);
+        assert_eq!(without_positions(&text(3)), without_positions(&text(10)));
+    }
+
+    #[test]
+    fn call_columns_are_located_from_the_fingerprint() {
+        let (text, Some(calls)) =
+            parse_fingerprint("groups by [Int64]: Count() Avg(BIGINT); from a:1 b:2 c:1")
+        else {
+            panic!("functions are named")
+        };
+        assert_eq!(text, "groups by [Int64]: Count() Avg(BIGINT)");
+        assert_eq!(
+            ["a:1", "b:2", "c:1", "d:1"].map(|call| find_call_columns(&calls, call, 3)),
+            [Some(3..4), Some(4..6), Some(6..7), None]
+        );
+        assert_eq!(parse_fingerprint("groups by []: Count()").1, None);
+        assert_eq!(parse_fingerprint("groups by []:; from ").1, Some(vec![]));
+    }
+}

@@ -1,0 +1,640 @@
+//! Vectorized aggregate functions. Each call has one accumulator, which holds the state of all groups and
+//! processes whole batches.
+//!
+//! - [`factory`]: creates the accumulator of a function; names and result types are in
+//!   [`crate::expr::aggregate`]
+//! - [`sum`], [`min_max`], [`ordered`], [`value_counts`], [`variance`], [`percentile`], [`bitmap`]: the
+//!   accumulators; [`user_defined`]: aggregate UDFs
+//! - [`distinct`]: deduplicates the input of DISTINCT calls; [`group_lists`]: lists the values of each group;
+//!   [`wide`]: spills the values of large groups
+//! - [`Aggregates`]: all calls of one operator, with their arguments and filters; [`selection`]: the rows
+//!   that pass a call's FILTER
+//! - [`sliding_min_max`]: MIN and MAX over OVER frames; [`sliding`]: the aggregates of a HOP window
+//! - [`rows`], [`values`], [`counted_values`]: encode and store values of any type
+//! - [`result_size`]: estimates the size of results; [`expiry`]: state TTL for individual values
+//! - [`exact_float`], [`exact_number`]: floating-point aggregates that survive retractions
+//! - [`layout`]: the checkpoint layout, and restoring after the calls have changed
+//!
+//! Invariant: the state of a group is a set of Arrow rows ([`Accumulator::state`]), and merging them into an
+//! empty accumulator reproduces the group. Checkpoints, two-phase aggregation and the merging of window
+//! slices all depend on this.
+
+mod bitmap;
+mod counted_values;
+mod distinct;
+mod exact_float;
+mod exact_number;
+mod expiry;
+mod factory;
+mod group_lists;
+mod lag;
+mod layout;
+mod min_max;
+mod ordered;
+mod percentile;
+mod result_size;
+mod rows;
+#[cfg(test)]
+mod running_tests;
+mod selection;
+mod sliding;
+mod sliding_min_max;
+mod sum;
+mod user_defined;
+mod value_counts;
+mod values;
+mod variance;
+mod wide;
+
+use std::fmt::Write as _;
+
+use arrow::array::{Array, ArrayRef, Int8Array, RecordBatch, UInt32Array, make_comparator};
+use arrow::compute::kernels::cmp::not_distinct;
+use arrow::compute::{SortOptions, concat, take, take_record_batch};
+use arrow::datatypes::{DataType as ArrowType, Field as ArrowField};
+use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::spill::wide::{WideKeyBudget, WideKeyStore};
+use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
+use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
+
+use self::distinct::DistinctValues;
+#[doc(hidden)]
+pub use self::exact_float::{EXACT_ORIGIN_PREFIX, sums_floats};
+#[doc(hidden)]
+pub use self::expiry::{has_expiring_values, retains_all_values};
+pub(crate) use self::layout::{Batches, Layout};
+use self::result_size::{GrowthGuard, ResultSize};
+use self::selection::Selection;
+pub(crate) use self::selection::{ResultIndices, distinct_groups};
+pub(crate) use self::sliding::{SliceState, SlidingAggregates};
+use crate::batch_size::array_bytes;
+use crate::spec::{AggregateCall, AggregateFunction};
+
+/// Approximate heap overhead of a boxed value. The next constant is that of a tree entry, given half-full
+/// nodes.
+const BOX_OVERHEAD_BYTES: usize = 16;
+const TREE_ENTRY_BYTES: usize = 48;
+
+/// The subject of the error when memory for results cannot be reserved.
+const RESULTS: &str = "the result of an aggregate function";
+
+/// The state of one aggregate call for all groups of a [`super::keys::GroupTable`].
+pub(crate) trait Accumulator: Send {
+    /// Makes room for the groups `0..groups`; new ones are empty.
+    fn grow(&mut self, groups: usize);
+
+    /// Accumulates row `i` of `args` into `groups[i]`.
+    fn update(&mut self, groups: &[u32], args: &[ArrayRef]) -> OperatorResult<()>;
+
+    /// Retracts row `i` of `args` from `groups[i]`.
+    fn retract(&mut self, groups: &[u32], args: &[ArrayRef]) -> OperatorResult<()>;
+
+    /// Empties a group.
+    fn reset(&mut self, group: u32);
+
+    /// Drops the values of a group that have a write time before `cutoff`, without changing its result.
+    fn expire(&mut self, group: u32, cutoff: Timestamp) -> OperatorResult<()> {
+        let _ = (group, cutoff);
+        Ok(())
+    }
+
+    /// Moves the surviving groups to their new ids, and drops the others.
+    fn renumber(&mut self, groups: &Renumbering) -> OperatorResult<()>;
+
+    /// The memory usage with `groups` groups, including heap-allocated values.
+    fn bytes(&self, groups: usize) -> usize;
+
+    /// Spills the values of wide groups if they are a significant share of the state. Returns whether it did.
+    fn split(&mut self, budget: &WideKeyBudget<'_>) -> OperatorResult<bool> {
+        let _ = budget;
+        Ok(false)
+    }
+
+    /// The values that [`Accumulator::split`] has spilled, which [`Accumulator::state`] omits.
+    fn wide(&self) -> Option<(&WideKeyStore, wide::SpilledValueFormat)> {
+        None
+    }
+
+    /// Returns one result per group.
+    fn evaluate(&self, groups: &[u32]) -> OperatorResult<ArrayRef>;
+
+    /// Makes a group without a valid result evaluate to a provisional one, since the caller checks
+    /// [`Accumulator::error`]. Returns whether there can be such groups.
+    fn defer_errors(&mut self) -> bool {
+        false
+    }
+
+    /// Why a group has no valid result.
+    fn error(&self, group: u32) -> Option<OperatorError> {
+        let _ = group;
+        None
+    }
+
+    /// How large a result can get.
+    fn result_size(&self) -> ResultSize {
+        ResultSize::Fixed
+    }
+
+    /// Adds the approximate size of the result of `groups[i]` to `bytes[i]`, unless it is fixed.
+    fn add_result_bytes(&self, groups: &[u32], bytes: &mut [usize]) {
+        let _ = (groups, bytes);
+    }
+
+    /// Types of the columns of [`Accumulator::state`].
+    fn state_types(&self) -> Vec<ArrowType>;
+
+    /// Returns one state row per group.
+    fn state(&self, groups: &[u32]) -> OperatorResult<Vec<ArrayRef>>;
+
+    /// Merges row `i` of another accumulator's `state` into `groups[i]`.
+    fn merge(&mut self, groups: &[u32], state: &[ArrayRef]) -> OperatorResult<()>;
+
+    /// Applies the rows in order, and returns the result of `groups[i]` after each row `i`. A step of 1
+    /// accumulates the row, 0 skips it, and -1 retracts it. Without `steps`, all rows are accumulated.
+    fn running(
+        &mut self,
+        groups: &[u32],
+        args: &[ArrayRef],
+        steps: Option<&[i8]>,
+    ) -> OperatorResult<ArrayRef> {
+        row_by_row(self, groups, args, steps)
+    }
+}
+
+/// The slow, generic implementation of [`Accumulator::running`].
+fn row_by_row<A: Accumulator + ?Sized>(
+    accumulator: &mut A,
+    groups: &[u32],
+    args: &[ArrayRef],
+    steps: Option<&[i8]>,
+) -> OperatorResult<ArrayRef> {
+    let mut results = Vec::with_capacity(groups.len());
+    let mut growth = GrowthGuard::default();
+    for row in 0..groups.len() {
+        interrupt::check()?;
+        let group = &groups[row..=row];
+        let one = || args.iter().map(|arg| arg.slice(row, 1)).collect::<Vec<_>>();
+        match steps.map_or(1, |steps| steps[row]) {
+            0 => {}
+            1 => accumulator.update(group, &one())?,
+            _ => accumulator.retract(group, &one())?,
+        }
+        let result = accumulator.evaluate(group)?;
+        growth.add(array_bytes(&result))?;
+        results.push(result);
+    }
+
+    if results.is_empty() {
+        return accumulator.evaluate(&[]);
+    }
+    Ok(concat(&results.iter().map(|r| r.as_ref()).collect::<Vec<_>>())?)
+}
+
+/// The aggregate calls of an operator.
+#[derive(Default)]
+pub(crate) struct Aggregates {
+    calls: Vec<Call>,
+    /// The distinct FILTER columns of the calls. `None` stands for calls without a FILTER.
+    filters: Vec<Option<usize>>,
+    /// The value sets of the DISTINCT calls.
+    distinct: Vec<SharedDistinct>,
+}
+
+struct Call {
+    accumulator: Box<dyn Accumulator>,
+    args: Vec<usize>,
+    /// An index into [`Aggregates::filters`].
+    filter: usize,
+    /// For a DISTINCT call, the index of its value set and its index among the calls that share the set.
+    distinct: Option<(usize, usize)>,
+    state_columns: usize,
+    /// The number of further state columns if its values [expire](expiry).
+    expiry_columns: usize,
+    /// Whether the function is COUNT.
+    counts: bool,
+}
+
+/// The distinct values that one or more calls share.
+struct SharedDistinct {
+    values: DistinctValues,
+    args: Vec<usize>,
+    /// The index of the filter that selects this set's rows. Each call uses all or a subset of them.
+    filter: usize,
+    /// Whether the set belongs to COUNT calls, and so can be shared.
+    is_for_count: bool,
+}
+
+/// The results of all calls before and after each row of a batch.
+pub(crate) struct RunningResults {
+    /// For each call, its results and the index of the entry in `places` that maps rows to them.
+    pub(crate) results: Vec<(ArrayRef, usize)>,
+    pub(crate) places: Vec<ResultIndices>,
+    /// Whether there is an unfiltered `COUNT(*)`, so that every row changes a result.
+    pub(crate) counts_every_row: bool,
+}
+
+impl Aggregates {
+    /// Creates empty accumulators, which support retractions if `retract` is set.
+    pub(crate) fn new(calls: &[AggregateCall], retract: bool) -> OperatorResult<Self> {
+        let mut filters: Vec<Option<usize>> = Vec::new();
+        for call in calls {
+            if !filters.contains(&call.filter) {
+                filters.push(call.filter);
+            }
+        }
+        let mut all = Self { calls: Vec::with_capacity(calls.len()), filters, distinct: Vec::new() };
+
+        // Calls without a filter come first, since others can use their values.
+        let (unfiltered, filtered) =
+            (0..calls.len()).partition::<Vec<_>, _>(|at| calls[*at].filter.is_none());
+        let mut distinct = vec![None; calls.len()];
+        for at in unfiltered.into_iter().chain(filtered).filter(|at| calls[*at].distinct) {
+            distinct[at] = Some(all.register_distinct(&calls[at])?);
+        }
+
+        for (call, distinct) in calls.iter().zip(distinct) {
+            let accumulator = factory::accumulator(call, retract)?;
+            let filter = all.filter_index(call);
+            let state_columns = match distinct {
+                None => accumulator.state_types().len(),
+                Some((values, _)) => all.distinct[values].values.state_types().len(),
+            };
+            let counts = call.function == AggregateFunction::Count;
+            let args = call.args.clone();
+            all.calls.push(Call {
+                accumulator,
+                args,
+                filter,
+                distinct,
+                state_columns,
+                expiry_columns: 0,
+                counts,
+            });
+        }
+        Ok(all)
+    }
+
+    /// Creates accumulators for OVER frames, whose rows are retracted in the order in which they were added.
+    pub(crate) fn of_frames(calls: &[AggregateCall], retract: bool) -> OperatorResult<Self> {
+        let mut all = Self::new(calls, retract)?;
+        for (built, call) in all.calls.iter_mut().zip(calls).filter(|_| retract) {
+            if let Some(accumulator) = factory::for_frames(call) {
+                built.accumulator = accumulator;
+            }
+        }
+        Ok(all)
+    }
+
+    /// The index of a call's filter. The constructor has registered all filters.
+    fn filter_index(&self, call: &AggregateCall) -> usize {
+        self.filters.iter().position(|filter| *filter == call.filter).unwrap_or(0)
+    }
+
+    /// Registers a DISTINCT call with a value set. Only COUNT calls share a set, because they do not depend
+    /// on the order of its values.
+    fn register_distinct(&mut self, call: &AggregateCall) -> OperatorResult<(usize, usize)> {
+        let shared = |known: &SharedDistinct| {
+            let filter = self.filters[known.filter];
+            known.is_for_count && known.args == call.args && (filter.is_none() || filter == call.filter)
+        };
+        let is_for_count = call.function == AggregateFunction::Count;
+        let at = match self.distinct.iter().position(|known| is_for_count && shared(known)) {
+            Some(at) => at,
+            None => {
+                let types = call.arg_types.iter().map(|t| t.to_arrow()).collect::<Vec<_>>();
+                let values = DistinctValues::new(&types)?;
+                let args = call.args.clone();
+                let filter = self.filter_index(call);
+                self.distinct.push(SharedDistinct { values, args, filter, is_for_count });
+                self.distinct.len() - 1
+            }
+        };
+
+        Ok((at, self.distinct[at].values.add_call()))
+    }
+
+    /// Adds each row of `batch` to its group; groups are below `capacity`.
+    pub(crate) fn update(
+        &mut self,
+        capacity: usize,
+        groups: &[u32],
+        batch: &RecordBatch,
+    ) -> OperatorResult<()> {
+        self.apply(capacity, groups, batch, false)
+    }
+
+    /// Applies a changelog batch: first all additions, then all retractions.
+    pub(crate) fn update_changes(
+        &mut self,
+        capacity: usize,
+        groups: &[u32],
+        batch: &RecordBatch,
+        kinds: &Int8Array,
+    ) -> OperatorResult<()> {
+        for retract in [false, true] {
+            let is_selected =
+                |row: &u32| matches!(kinds.value(*row as usize), UPDATE_BEFORE | DELETE) == retract;
+            let rows: Vec<u32> = (0..groups.len() as u32).filter(is_selected).collect();
+            if !rows.is_empty() {
+                let groups: Vec<u32> = rows.iter().map(|row| groups[*row as usize]).collect();
+                self.apply(capacity, &groups, &take_record_batch(batch, &UInt32Array::from(rows))?, retract)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn apply(
+        &mut self,
+        capacity: usize,
+        groups: &[u32],
+        batch: &RecordBatch,
+        retract: bool,
+    ) -> OperatorResult<()> {
+        // Windows and OVER frames can aggregate the same rows many times without emitting.
+        interrupt::check()?;
+        crate::work::count(groups.len());
+
+        self.grow(capacity);
+        let selections = self.select(groups, batch, None);
+        self.take_in(&selections, batch)?;
+
+        for call in &mut self.calls {
+            let selection = &selections[call.filter];
+            let args = call.arguments(selection, batch)?;
+            if let Some((values, number)) = call.distinct {
+                let times = |_| if retract { -1 } else { 1 };
+                let steps = self.distinct[values].count(number, call.filter, selection, times);
+                call.step(&selection.groups, &args, &steps)?;
+            } else if retract {
+                call.accumulator.retract(&selection.groups, &args)?;
+            } else {
+                call.accumulator.update(&selection.groups, &args)?;
+            }
+        }
+
+        self.distinct.iter_mut().for_each(|distinct| distinct.values.forget());
+        Ok(())
+    }
+
+    /// Selects the rows that pass each filter.
+    fn select<'a>(
+        &self,
+        groups: &'a [u32],
+        batch: &RecordBatch,
+        retract: Option<&[bool]>,
+    ) -> Vec<Selection<'a>> {
+        self.filters.iter().map(|filter| Selection::new(*filter, groups, batch, retract)).collect()
+    }
+
+    fn take_in(&mut self, selections: &[Selection<'_>], batch: &RecordBatch) -> OperatorResult<()> {
+        for SharedDistinct { values, args, filter, .. } in &mut self.distinct {
+            let selection = &selections[*filter];
+            values.take_in(&selection.groups, &selection.columns(batch, args)?)?;
+        }
+        Ok(())
+    }
+
+    /// Accumulates or retracts the rows in order, and returns the results before and after each row.
+    pub(crate) fn changes(
+        &mut self,
+        capacity: usize,
+        groups: &[u32],
+        batch: &RecordBatch,
+        retract: Option<&[bool]>,
+    ) -> OperatorResult<RunningResults> {
+        self.grow(capacity);
+        let (touched, positions) = distinct_groups(groups, capacity);
+        let initial = self.evaluate(&touched)?;
+
+        let selections = self.select(groups, batch, retract);
+        let running = self.run(&selections, batch)?;
+
+        let results = initial.iter().zip(&running).zip(&self.calls);
+        let results =
+            results.map(|((initial, running), call)| Ok((concat(&[initial, running])?, call.filter)));
+        let places = |selection| ResultIndices::new(selection, touched.len(), &positions);
+        let every_row =
+            |call: &Call| call.counts && call.args.is_empty() && self.filters[call.filter].is_none();
+        Ok(RunningResults {
+            results: results.collect::<OperatorResult<_>>()?,
+            places: selections.iter().map(places).collect(),
+            counts_every_row: self.calls.iter().any(every_row),
+        })
+    }
+
+    /// Accumulates or retracts the rows in order, and returns the result after each row, in one column per
+    /// call. FILTER is not supported.
+    pub(crate) fn running(
+        &mut self,
+        capacity: usize,
+        groups: &[u32],
+        batch: &RecordBatch,
+        retract: Option<&[bool]>,
+    ) -> OperatorResult<Vec<ArrayRef>> {
+        self.grow(capacity);
+        self.run(&self.select(groups, batch, retract), batch)
+    }
+
+    /// Returns the result after each selected row, in one column per call.
+    fn run(&mut self, selections: &[Selection<'_>], batch: &RecordBatch) -> OperatorResult<Vec<ArrayRef>> {
+        self.take_in(selections, batch)?;
+
+        let mut results = Vec::with_capacity(self.calls.len());
+        for call in &mut self.calls {
+            let selection = &selections[call.filter];
+            let args = call.arguments(selection, batch)?;
+            let steps = selection.steps.as_deref();
+            results.push(match call.distinct {
+                None => call.accumulator.running(&selection.groups, &args, steps)?,
+                Some((values, number)) => {
+                    let times = |row: usize| steps.map_or(1, |steps| i64::from(steps[row]));
+                    let steps = self.distinct[values].count(number, call.filter, selection, times);
+                    call.accumulator.running(&selection.groups, &args, Some(&steps))?
+                }
+            });
+        }
+
+        self.distinct.iter_mut().for_each(|distinct| distinct.values.forget());
+        Ok(results)
+    }
+
+    /// Makes room for groups below `capacity`.
+    pub(crate) fn grow(&mut self, capacity: usize) {
+        self.calls.iter_mut().for_each(|call| call.accumulator.grow(capacity));
+        self.distinct.iter_mut().for_each(|distinct| distinct.values.grow(capacity));
+    }
+
+    /// The memory usage with `groups` groups.
+    pub(crate) fn bytes(&self, groups: usize) -> usize {
+        let of_calls = self.calls.iter().map(|call| call.accumulator.bytes(groups)).sum::<usize>();
+        of_calls + self.distinct.iter().map(|distinct| distinct.values.bytes(groups)).sum::<usize>()
+    }
+
+    /// Empties a group.
+    pub(crate) fn reset(&mut self, group: u32) {
+        self.calls.iter_mut().for_each(|call| call.accumulator.reset(group));
+        self.distinct.iter_mut().for_each(|distinct| distinct.values.reset(group));
+    }
+
+    /// Moves the surviving groups to their new ids, and drops the others.
+    pub(crate) fn renumber(&mut self, groups: &Renumbering) -> OperatorResult<()> {
+        self.calls.iter_mut().try_for_each(|call| call.accumulator.renumber(groups))?;
+        self.distinct.iter_mut().try_for_each(|distinct| distinct.values.renumber(groups))
+    }
+
+    /// Returns the results of `groups`, in one column per call.
+    pub(crate) fn evaluate(&self, groups: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
+        self.calls.iter().map(|call| call.accumulator.evaluate(groups)).collect()
+    }
+
+    /// See [`Accumulator::defer_errors`].
+    pub(crate) fn defer_errors(&mut self) -> bool {
+        let mut can_fail = false;
+        for call in &mut self.calls {
+            can_fail |= call.accumulator.defer_errors();
+        }
+        can_fail
+    }
+
+    /// Why a group has no valid result.
+    pub(crate) fn error(&self, group: u32) -> Option<OperatorError> {
+        self.calls.iter().find_map(|call| call.accumulator.error(group))
+    }
+
+    /// Returns one state row per group.
+    pub(crate) fn state(&self, groups: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
+        Ok(self.states(groups)?.into_iter().flatten().collect())
+    }
+
+    /// Returns the state columns of `groups` separately for each call.
+    fn states(&self, groups: &[u32]) -> OperatorResult<Vec<Vec<ArrayRef>>> {
+        let grouped_values = self.distinct.iter().map(|distinct| distinct.values.grouped_values(groups));
+        let grouped_values = grouped_values.collect::<OperatorResult<Vec<_>>>()?;
+        let state = |call: &Call| match call.distinct {
+            None => call.accumulator.state(groups),
+            Some((at, number)) if call.expiry_columns == 0 => grouped_values[at].state(number),
+            Some((at, number)) => {
+                Ok([grouped_values[at].state(number)?, call.accumulator.state(groups)?].concat())
+            }
+        };
+        self.calls.iter().map(state).collect()
+    }
+
+    /// Merges state rows into groups, whose ids are below `capacity`.
+    pub(crate) fn merge(
+        &mut self,
+        capacity: usize,
+        groups: &[u32],
+        state: &[ArrayRef],
+    ) -> OperatorResult<()> {
+        interrupt::check()?;
+        crate::work::count(groups.len());
+        self.grow(capacity);
+
+        let mut at = 0;
+        for call in &mut self.calls {
+            let columns = state.get(at..at + call.state_columns + call.expiry_columns);
+            let columns = columns
+                .ok_or_else(|| OperatorError::fatal("corrupt aggregate state: a row has too few columns"))?;
+            at += columns.len();
+            match call.distinct {
+                None => call.accumulator.merge(groups, columns)?,
+                Some((values, number)) => {
+                    call.merge_distinct(&mut self.distinct[values].values, number, groups, columns)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Columns of the state.
+    fn state_fields(&self) -> Vec<ArrowField> {
+        let types = self.calls.iter().flat_map(|call| match call.distinct {
+            None => call.accumulator.state_types(),
+            Some((values, _)) if call.expiry_columns == 0 => self.distinct[values].values.state_types(),
+            Some((values, _)) => {
+                [self.distinct[values].values.state_types(), call.accumulator.state_types()].concat()
+            }
+        });
+        types.enumerate().map(|(i, t)| ArrowField::new(format!("$state{i}"), t, true)).collect()
+    }
+}
+
+impl Call {
+    /// The call's arguments for the selected rows. They are omitted for a COUNT without NULLs, which just
+    /// counts rows.
+    fn arguments(&self, selection: &Selection<'_>, batch: &RecordBatch) -> OperatorResult<Vec<ArrayRef>> {
+        let has_no_nulls = |arg: &usize| batch.column(*arg).logical_null_count() == 0;
+        if self.counts && self.args.iter().all(has_no_nulls) {
+            return Ok(Vec::new());
+        }
+        selection.columns(batch, &self.args)
+    }
+
+    /// Accumulates the rows whose step is 1, and retracts those whose step is -1.
+    fn step(&mut self, groups: &[u32], args: &[ArrayRef], steps: &[i8]) -> OperatorResult<()> {
+        for direction in [1, -1] {
+            let rows = (0u32..).zip(steps).filter(|(_, step)| **step == direction);
+            let rows = rows.map(|(row, _)| row).collect::<Vec<_>>();
+            if rows.is_empty() {
+                continue;
+            }
+
+            let groups = rows.iter().map(|row| groups[*row as usize]).collect::<Vec<_>>();
+            let args = take_all(args, rows)?;
+            if direction == 1 {
+                self.accumulator.update(&groups, &args)?;
+            } else {
+                self.accumulator.retract(&groups, &args)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl SharedDistinct {
+    /// Counts the rows that a call with `filter` has selected.
+    fn count(
+        &mut self,
+        call: usize,
+        filter: usize,
+        selection: &Selection<'_>,
+        times: impl Fn(usize) -> i64,
+    ) -> Vec<i8> {
+        let picked = if filter == self.filter { None } else { selection.rows.as_deref() };
+        self.values.count(call, &selection.groups, picked, times)
+    }
+}
+
+/// Clears `same[i]` if the values in row `i` differ. NULLs compare equal.
+pub(crate) fn keep_equal(before: &ArrayRef, after: &ArrayRef, same: &mut [bool]) -> OperatorResult<()> {
+    if before.data_type().is_nested() {
+        let compare = make_comparator(before, after, SortOptions::default())?;
+        for (row, same) in same.iter_mut().enumerate().filter(|(_, same)| **same) {
+            *same = compare(row, row).is_eq();
+        }
+        return Ok(());
+    }
+
+    let equal = not_distinct(before, after)?;
+    same.iter_mut().zip(equal.values()).for_each(|(same, equal)| *same &= equal);
+    Ok(())
+}
+
+fn take_all(columns: &[ArrayRef], rows: Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
+    let rows = UInt32Array::from(rows);
+    columns.iter().map(|column| Ok(take(column, &rows, None)?)).collect()
+}
+
+/// Describes the calls, so that state written for different calls is rejected.
+fn fingerprint(calls: &[AggregateCall]) -> String {
+    let mut text = String::new();
+    for call in calls {
+        let types = call.arg_types.iter().map(|t| t.kind.to_string()).collect::<Vec<_>>().join(",");
+        let distinct = if call.distinct { "DISTINCT " } else { "" };
+        let filter = if call.filter.is_some() { " FILTER" } else { "" };
+        let _ = write!(text, " {:?}({distinct}{types}){filter}", call.function);
+    }
+    text
+}

@@ -1,0 +1,220 @@
+//! The aggregates of a sliding window, maintained from the states of the slices that enter and leave it.
+//!
+//! Invariant: the results are exactly those of merging the window's slices in time order. A function whose
+//! result would change with the order of operations, such as the sum of doubles, is therefore merged anew.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use arrow::array::{Array, ArrayRef, AsArray, ListArray};
+use arrow::datatypes::{
+    ArrowNativeTypeOp, ArrowPrimitiveType, DataType as ArrowType, Decimal128Type, Int8Type, Int16Type,
+    Int32Type, Int64Type,
+};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::Aggregates;
+use crate::spec::{AggregateCall, AggregateFunction as F};
+
+/// Sums of decimals with more digits could overflow between a subtraction and the next addition.
+const MAX_SUBTRACTED_DIGITS: u8 = 28;
+
+/// The state of the groups of one slice.
+pub(crate) struct SliceState {
+    /// The id of each group in the window.
+    pub(crate) groups: Vec<u32>,
+    /// As [`Aggregates::state`] returns them.
+    pub(crate) columns: Vec<ArrayRef>,
+}
+
+/// How a function's state is updated when the window slides.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Strategy {
+    /// The state consists of sums and counts, so a slice leaves by merging its negation.
+    Subtract,
+    /// The state is one value. The values of the slices are the rows of a sliding frame.
+    Frame,
+    /// All slices are merged for each window.
+    Merge,
+}
+
+struct SlidingCall {
+    call: AggregateCall,
+    strategy: Strategy,
+    /// Its columns in [`SliceState::columns`].
+    columns: Range<usize>,
+    /// The accumulators of this call alone.
+    aggregates: Aggregates,
+    /// Whether the accumulators must be rebuilt from the slices.
+    is_stale: bool,
+}
+
+/// All calls of a sliding window.
+pub(crate) struct SlidingAggregates {
+    calls: Vec<SlidingCall>,
+    retract: bool,
+    capacity: usize,
+}
+
+fn strategy(call: &AggregateCall, retract: bool) -> Strategy {
+    let argument = call.arg_types.first().map(|argument| argument.to_arrow());
+    let is_float = argument.as_ref().is_some_and(ArrowType::is_floating);
+    let is_wide =
+        matches!(argument, Some(ArrowType::Decimal128(digits, _)) if digits > MAX_SUBTRACTED_DIGITS);
+    match call.function {
+        _ if call.of_user.is_some() => Strategy::Merge,
+        F::Count => Strategy::Subtract,
+        F::Sum | F::Sum0 | F::Avg if !is_float && !is_wide => Strategy::Subtract,
+        F::Min | F::Max if retract => Strategy::Subtract,
+        _ if retract || call.distinct => Strategy::Merge,
+        // The accumulators for insert-only input treat NaN and -0.0 by their order of arrival.
+        F::Min | F::Max if !is_float => Strategy::Frame,
+        F::FirstValue | F::LastValue => Strategy::Frame,
+        _ => Strategy::Merge,
+    }
+}
+
+impl SlidingAggregates {
+    /// `retract`: the slices aggregate a changelog.
+    pub(crate) fn new(calls: &[AggregateCall], retract: bool) -> OperatorResult<Self> {
+        let mut sliding = Vec::new();
+        let mut start = 0;
+        for call in calls {
+            let end = start + Aggregates::new(std::slice::from_ref(call), retract)?.state_fields().len();
+            let strategy = strategy(call, retract);
+            let aggregates = Aggregates::default();
+            let mut call = SlidingCall {
+                call: call.clone(),
+                strategy,
+                columns: start..end,
+                aggregates,
+                is_stale: false,
+            };
+            call.clear(retract)?;
+            sliding.push(call);
+            start = end;
+        }
+        Ok(Self { calls: sliding, retract, capacity: 0 })
+    }
+
+    /// Makes room for groups below `capacity`.
+    pub(crate) fn grow(&mut self, capacity: usize) {
+        self.capacity = capacity;
+        self.calls.iter_mut().for_each(|call| call.aggregates.grow(capacity));
+    }
+
+    /// Adds a slice. `in_order`: it is later than all others.
+    pub(crate) fn add(&mut self, slice: &SliceState, in_order: bool) -> OperatorResult<()> {
+        for call in &mut self.calls {
+            if call.can_follow(in_order) {
+                call.add(self.capacity, slice)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes a slice. `in_order`: it is earlier than all others.
+    pub(crate) fn remove(&mut self, slice: &SliceState, in_order: bool) -> OperatorResult<()> {
+        for call in &mut self.calls {
+            if call.can_follow(in_order) {
+                call.remove(self.capacity, slice)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Completes the window that consists of `slices`, in time order.
+    pub(crate) fn settle<'a>(
+        &mut self,
+        slices: impl Iterator<Item = &'a SliceState> + Clone,
+    ) -> OperatorResult<()> {
+        for call in self.calls.iter_mut().filter(|call| call.is_stale) {
+            call.clear(self.retract)?;
+            call.aggregates.grow(self.capacity);
+            slices.clone().try_for_each(|slice| call.add(self.capacity, slice))?;
+        }
+        Ok(())
+    }
+
+    /// Empties a group that no slice has any more.
+    pub(crate) fn reset(&mut self, group: u32) {
+        self.calls.iter_mut().for_each(|call| call.aggregates.reset(group));
+    }
+
+    /// The results of some groups, a column per call.
+    pub(crate) fn evaluate(&self, groups: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
+        let results = self.calls.iter().map(|call| call.aggregates.evaluate(groups));
+        Ok(results.collect::<OperatorResult<Vec<_>>>()?.concat())
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.calls.iter().map(|call| call.aggregates.bytes(self.capacity)).sum()
+    }
+}
+
+impl SlidingCall {
+    fn clear(&mut self, retract: bool) -> OperatorResult<()> {
+        let call = std::slice::from_ref(&self.call);
+        self.aggregates = match self.strategy {
+            Strategy::Frame => Aggregates::of_frames(call, true)?,
+            Strategy::Subtract | Strategy::Merge => Aggregates::new(call, retract)?,
+        };
+        self.is_stale = false;
+        Ok(())
+    }
+
+    /// Whether a change can be applied incrementally. Otherwise the call becomes stale.
+    fn can_follow(&mut self, in_order: bool) -> bool {
+        self.is_stale |= self.strategy == Strategy::Merge || (self.strategy == Strategy::Frame && !in_order);
+        !self.is_stale
+    }
+
+    fn add(&mut self, capacity: usize, slice: &SliceState) -> OperatorResult<()> {
+        let state = &slice.columns[self.columns.clone()];
+        match self.strategy {
+            Strategy::Frame => self.aggregates.calls[0].accumulator.update(&slice.groups, state),
+            Strategy::Subtract | Strategy::Merge => self.aggregates.merge(capacity, &slice.groups, state),
+        }
+    }
+
+    fn remove(&mut self, capacity: usize, slice: &SliceState) -> OperatorResult<()> {
+        let mut state = slice.columns[self.columns.clone()].to_vec();
+        if self.strategy == Strategy::Frame {
+            return self.aggregates.calls[0].accumulator.retract(&slice.groups, &state);
+        }
+        // Lists of values are followed by a list of their counts.
+        let first_number = if state[0].as_list_opt::<i32>().is_some() { state.len() - 1 } else { 0 };
+        for column in &mut state[first_number..] {
+            *column = negated(column)?;
+        }
+        self.aggregates.merge(capacity, &slice.groups, &state)
+    }
+}
+
+fn negated(column: &ArrayRef) -> OperatorResult<ArrayRef> {
+    fn each<T: ArrowPrimitiveType>(column: &ArrayRef) -> ArrayRef {
+        let values = column.as_primitive::<T>().unary::<_, T>(ArrowNativeTypeOp::neg_wrapping);
+        Arc::new(values.with_data_type(column.data_type().clone()))
+    }
+    Ok(match column.data_type() {
+        ArrowType::Int8 => each::<Int8Type>(column),
+        ArrowType::Int16 => each::<Int16Type>(column),
+        ArrowType::Int32 => each::<Int32Type>(column),
+        ArrowType::Int64 => each::<Int64Type>(column),
+        ArrowType::Decimal128(..) => each::<Decimal128Type>(column),
+        ArrowType::List(item) => {
+            let lists = column.as_list::<i32>();
+            Arc::new(ListArray::try_new(
+                item.clone(),
+                lists.offsets().clone(),
+                negated(lists.values())?,
+                None,
+            )?)
+        }
+        other => {
+            return Err(OperatorError::fatal(format!(
+                "aggregate state of type {other} cannot be subtracted"
+            )));
+        }
+    })
+}

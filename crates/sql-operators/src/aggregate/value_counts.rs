@@ -1,0 +1,471 @@
+//! Accumulators that count the occurrences of each value in a group: MIN and MAX with retraction, and
+//! COLLECT.
+//!
+//! Invariant: the result of a [partially spilled](super::wide) group is always in memory. A spilled value is
+//! reloaded before its count changes.
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use arrow::array::{Array, ArrayRef, AsArray, Int64Array, MapArray, StructArray, new_empty_array};
+use arrow::buffer::OffsetBuffer;
+use arrow::compute::cast;
+use arrow::datatypes::{DataType as ArrowType, Int64Type};
+use arrow::row::Rows;
+use streamkeeper_dataflow::key_group::hash_bytes;
+use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_dataflow::spill::wide::{WideKeyBudget, WideKeyStore, is_good_part};
+use streamkeeper_dataflow::time::{Clock, Timestamp};
+use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
+
+use super::counted_values::{CountedValues, WriteTime};
+use super::expiry::read_write_times;
+use super::rows::{RowCodec, list, list_type, unlist};
+use super::values::ResultBuffer;
+use super::wide::SpilledValueFormat;
+use super::{Accumulator, BOX_OVERHEAD_BYTES, ResultSize, TREE_ENTRY_BYTES};
+use crate::expr::equality::in_order;
+use crate::keys::EncodedSortKey;
+
+/// The result to compute from the value counts.
+pub(super) enum ValueCountResult {
+    Min,
+    Max,
+    /// All values, as a MULTISET of this Arrow type.
+    All(ArrowType),
+}
+
+/// Finds the minimum or maximum value of a group.
+type FindExtreme<T> = fn(&ValueCountAccumulator<T>, u32) -> Option<&[u8]>;
+
+/// The values of each group, with their counts. A negative count records a retraction that arrived before its
+/// insert.
+pub(super) struct ValueCountAccumulator<T = ()> {
+    codec: RowCodec,
+    groups: Vec<CountedValues<T>>,
+    /// Set if values have write times.
+    clock: Option<Arc<dyn Clock>>,
+    /// The heap memory of the values, in bytes.
+    heap: usize,
+    result_kind: ValueCountResult,
+    wide: WideKeyStore,
+    format: SpilledValueFormat,
+    /// For each partially spilled group, a bound on its spilled values with positive counts: a lower bound
+    /// for MIN, and an upper bound for MAX.
+    bounds: BTreeMap<u32, Box<[u8]>>,
+}
+
+/// The fraction (1/n) of a partially spilled group's values that stays in memory or is reloaded at once:
+/// those closest to the minimum or maximum.
+const RESIDENT_DIVISOR: usize = 8;
+
+fn heap_bytes(value: &[u8]) -> usize {
+    value.len() + BOX_OVERHEAD_BYTES + TREE_ENTRY_BYTES
+}
+
+impl ValueCountAccumulator {
+    pub(super) fn new(argument: &ArrowType, result_kind: ValueCountResult) -> OperatorResult<Self> {
+        Self::empty(argument, result_kind, None)
+    }
+}
+
+impl ValueCountAccumulator<Timestamp> {
+    /// An accumulator whose values can [expire](Accumulator::expire).
+    pub(super) fn with_write_times(
+        argument: &ArrowType,
+        result_kind: ValueCountResult,
+        clock: &Arc<dyn Clock>,
+    ) -> OperatorResult<Self> {
+        Self::empty(argument, result_kind, Some(Arc::clone(clock)))
+    }
+}
+
+impl<T: WriteTime> ValueCountAccumulator<T> {
+    fn empty(
+        argument: &ArrowType,
+        result_kind: ValueCountResult,
+        clock: Option<Arc<dyn Clock>>,
+    ) -> OperatorResult<Self> {
+        Ok(Self {
+            codec: RowCodec::new(argument)?,
+            groups: Vec::new(),
+            heap: 0,
+            result_kind,
+            wide: WideKeyStore::default(),
+            format: SpilledValueFormat::new(std::slice::from_ref(argument), 1, clock.is_some())?,
+            clock,
+            bounds: BTreeMap::new(),
+        })
+    }
+
+    /// The write time of new values.
+    fn now(&self) -> Timestamp {
+        self.clock.as_ref().map_or(0, |clock| clock.now_ms())
+    }
+
+    /// Encodes values, and reloads their counts if they are spilled.
+    fn prepare(&mut self, groups: &[u32], values: &ArrayRef) -> OperatorResult<Rows> {
+        let rows = self.codec.encode(&in_order(values)?)?;
+        if !self.wide.is_empty() {
+            self.reload(groups.iter().zip(&rows).map(|(group, value)| (*group, hash_bytes(value.data()))))?;
+        }
+        Ok(rows)
+    }
+
+    /// Reloads spilled values by group and hash.
+    fn reload(&mut self, wanted: impl Iterator<Item = (u32, u64)>) -> OperatorResult<()> {
+        self.reload_unexpired(wanted, Timestamp::MIN)
+    }
+
+    /// Like [`Self::reload`], but drops the values that were written before `cutoff`.
+    fn reload_unexpired(
+        &mut self,
+        wanted: impl Iterator<Item = (u32, u64)>,
+        cutoff: Timestamp,
+    ) -> OperatorResult<()> {
+        let (owners, entries) = self.wide.take(wanted)?;
+        for (group, entry) in owners.into_iter().zip(entries.iter()) {
+            let (counts, value) = self.format.parts(entry);
+            let time = self.format.write_time(entry);
+            if time >= cutoff {
+                self.step(group, value, counts.sum(), time);
+            }
+        }
+        Ok(())
+    }
+
+    /// The order in which values become the result.
+    fn result_order(&self, one: &[u8], other: &[u8]) -> Ordering {
+        if matches!(self.result_kind, ValueCountResult::Max) { other.cmp(one) } else { one.cmp(other) }
+    }
+
+    /// Reloads the spilled values closest to the minimum or maximum, if the group's result may be among them.
+    fn refill(&mut self, group: u32) -> OperatorResult<()> {
+        let (Some(bound), Some(extreme)) = (self.bounds.get(&group), self.extreme()) else { return Ok(()) };
+        if extreme(self, group).is_some_and(|result| self.result_order(result, bound).is_le()) {
+            return Ok(());
+        }
+
+        let limit =
+            (self.wide.count(group).min(self.wide.room() / heap_bytes(bound)) / RESIDENT_DIVISOR).max(1);
+        let mut candidates: Vec<Box<[u8]>> = Vec::new();
+        let keep_best = |candidates: &mut Vec<Box<[u8]>>| {
+            candidates.sort_unstable_by(|one, other| self.result_order(one, other));
+            candidates.truncate(limit);
+            candidates.last().cloned()
+        };
+
+        let mut last: Option<Box<[u8]>> = None;
+        self.wide.read(group, |entry| {
+            let (counts, value) = self.format.parts(entry);
+            if counts.sum::<i64>() > 0
+                && last.as_ref().is_none_or(|last| self.result_order(value, last).is_lt())
+            {
+                candidates.push(value.into());
+            }
+            if candidates.len() == 2 * limit {
+                last = keep_best(&mut candidates);
+            }
+        })?;
+
+        match keep_best(&mut candidates) {
+            Some(bound) => self.bounds.insert(group, bound),
+            None => self.bounds.remove(&group),
+        };
+        self.reload(candidates.iter().map(|value| (group, hash_bytes(value))))
+    }
+
+    fn add(
+        &mut self,
+        groups: &[u32],
+        values: &ArrayRef,
+        count: impl Fn(usize) -> i64,
+        write_times: Option<&Int64Array>,
+    ) -> OperatorResult<()> {
+        let now = self.now();
+        let rows = self.prepare(groups, values)?;
+        for (row, group) in groups.iter().enumerate() {
+            if values.is_valid(row) {
+                let time = write_times.map_or(now, |times| times.value(row));
+                self.step(*group, rows.row(row).data(), count(row), time);
+            }
+        }
+        if self.bounds.is_empty() { Ok(()) } else { groups.iter().try_for_each(|group| self.refill(*group)) }
+    }
+
+    fn step(&mut self, group: u32, value: &[u8], count: i64, time: Timestamp) {
+        let change = self.groups[group as usize].add(value, count, time);
+        self.heap = self.heap.saturating_add_signed(change * heap_bytes(value) as isize);
+    }
+
+    /// The function that finds the result of MIN or MAX. `None` for COLLECT.
+    fn extreme(&self) -> Option<FindExtreme<T>> {
+        match self.result_kind {
+            ValueCountResult::Min => Some(|this, group| this.present(group).next().map(|entry| entry.0)),
+            ValueCountResult::Max => Some(|this, group| this.present(group).next_back().map(|entry| entry.0)),
+            ValueCountResult::All(_) => None,
+        }
+    }
+
+    fn present(&self, group: u32) -> impl DoubleEndedIterator<Item = (&[u8], i64)> {
+        self.groups[group as usize].iter().filter(|(_, count)| *count > 0)
+    }
+
+    fn write_multiset(&self, group: u32, results: &mut Multisets) -> OperatorResult<()> {
+        interrupt::check()?;
+        let start = results.counts.len();
+        for (value, count) in self.present(group) {
+            results.values.push(Some(value))?;
+            results.counts.push(count);
+        }
+        results.lengths.push(results.counts.len() - start);
+        Ok(())
+    }
+
+    fn finish_multisets(&self, results: Multisets) -> OperatorResult<ArrayRef> {
+        let ValueCountResult::All(ArrowType::Map(entries, sorted)) = &self.result_kind else {
+            return Err(OperatorError::fatal("the result type of COLLECT must be a MULTISET"));
+        };
+        let ArrowType::Struct(fields) = entries.data_type() else {
+            return Err(OperatorError::fatal("a MULTISET must hold entries"));
+        };
+        let keys = self.codec.decode(results.values.iter())?;
+        let counts = cast(&Int64Array::from(results.counts), fields[1].data_type())?;
+        let offsets = OffsetBuffer::from_lengths(results.lengths);
+        let columns = StructArray::try_new(fields.clone(), vec![keys, counts], None)?;
+        Ok(Arc::new(MapArray::try_new(entries.clone(), offsets, columns, None, *sorted)?))
+    }
+}
+
+/// The results of COLLECT for a sequence of groups: all entries, and how many each result has.
+#[derive(Default)]
+struct Multisets {
+    values: ResultBuffer,
+    counts: Vec<i64>,
+    lengths: Vec<usize>,
+}
+
+impl<T: WriteTime> Accumulator for ValueCountAccumulator<T> {
+    fn grow(&mut self, groups: usize) {
+        if groups > self.groups.len() {
+            self.groups.resize_with(groups, CountedValues::default);
+        }
+    }
+
+    fn update(&mut self, groups: &[u32], args: &[ArrayRef]) -> OperatorResult<()> {
+        self.add(groups, &args[0], |_| 1, None)
+    }
+
+    fn retract(&mut self, groups: &[u32], args: &[ArrayRef]) -> OperatorResult<()> {
+        self.add(groups, &args[0], |_| -1, None)
+    }
+
+    fn reset(&mut self, group: u32) {
+        self.wide.forget(group);
+        self.bounds.remove(&group);
+        let removed = std::mem::take(&mut self.groups[group as usize]);
+        self.heap -= removed.iter().map(|(value, _)| heap_bytes(value)).sum::<usize>();
+    }
+
+    fn expire(&mut self, group: u32, cutoff: Timestamp) -> OperatorResult<()> {
+        let (Some(_), Some(extreme)) = (&self.clock, self.extreme()) else { return Ok(()) };
+        let result = extreme(self, group).map(EncodedSortKey::from);
+        self.groups[group as usize].retain(|value, time| {
+            if time.timestamp() >= cutoff {
+                return true;
+            }
+            // The current result expires only with its group.
+            if result.as_deref() == Some(value) {
+                *time = T::from_timestamp(cutoff);
+                return true;
+            }
+            self.heap -= heap_bytes(value);
+            false
+        });
+
+        if !self.wide.has(group) {
+            return Ok(());
+        }
+        let format = self.format.clone();
+        format.read_expired(self.wide.snapshot(&[group]), cutoff, |expired| {
+            self.reload_unexpired(
+                expired.iter().map(|entry| (group, hash_bytes(format.parts(entry).1))),
+                cutoff,
+            )
+        })
+    }
+
+    fn renumber(&mut self, groups: &Renumbering) -> OperatorResult<()> {
+        groups.apply(&mut self.groups);
+        self.wide.renumber(groups);
+        let bounds = std::mem::take(&mut self.bounds).into_iter();
+        self.bounds = bounds.filter_map(|(group, bound)| Some((groups.get(group)?, bound))).collect();
+        self.heap =
+            self.groups.iter().flat_map(CountedValues::iter).map(|(value, _)| heap_bytes(value)).sum();
+        Ok(())
+    }
+
+    fn bytes(&self, groups: usize) -> usize {
+        vector_bytes(&self.groups, groups) + self.heap + self.wide.bytes()
+    }
+
+    fn split(&mut self, budget: &WideKeyBudget<'_>) -> OperatorResult<bool> {
+        if self.extreme().is_none() {
+            return Ok(false);
+        }
+
+        let mut entries = Vec::new();
+        let mut cuts = Vec::new();
+        let mut total_entries = self.groups.len();
+        for (group, group_values) in (0u32..).zip(&self.groups) {
+            total_entries += group_values.len();
+            if group_values.len() < budget.least_entries() {
+                continue;
+            }
+
+            // Find the last value that stays in memory.
+            let present = group_values.iter().filter(|(_, count)| *count > 0);
+            let resident_count = group_values.len().div_ceil(RESIDENT_DIVISOR);
+            let last = match self.result_kind {
+                ValueCountResult::Max => present.rev().take(resident_count).last(),
+                _ => present.take(resident_count).last(),
+            };
+            let Some((last, _)) = last else { continue };
+
+            let to_spill = group_values
+                .iter()
+                .zip(group_values.write_times())
+                .filter(|((value, _), _)| self.result_order(value, last).is_gt());
+            entries.extend(
+                to_spill.map(|((value, count), time)| (group, hash_bytes(value), (value, count, time))),
+            );
+            cuts.push((group, Box::<[u8]>::from(last)));
+        }
+        if !is_good_part(entries.len(), total_entries) {
+            return Ok(false);
+        }
+
+        self.wide.prepare(budget);
+        self.wide.put(entries, |values, out| {
+            let mut header = Vec::new();
+            for (value, count, time) in values {
+                self.format.write_header(&[*count], time.timestamp(), &mut header);
+                out.push_both(&header, value);
+            }
+            Ok(())
+        })?;
+
+        for (group, last) in cuts {
+            let mut group_values = std::mem::take(&mut self.groups[group as usize]);
+            let mut freed = 0;
+            group_values.retain(|value, _| {
+                let is_resident = self.result_order(value, &last).is_le();
+                freed += if is_resident { 0 } else { heap_bytes(value) };
+                is_resident
+            });
+            (self.groups[group as usize], self.heap) = (group_values, self.heap - freed);
+            if self.bounds.get(&group).is_none_or(|bound| self.result_order(&last, bound).is_lt()) {
+                self.bounds.insert(group, last);
+            }
+        }
+        Ok(true)
+    }
+
+    fn wide(&self) -> Option<(&WideKeyStore, SpilledValueFormat)> {
+        Some((&self.wide, self.format.clone()))
+    }
+
+    fn evaluate(&self, groups: &[u32]) -> OperatorResult<ArrayRef> {
+        if let Some(extreme) = self.extreme() {
+            return self.codec.decode(groups.iter().map(|group| extreme(self, *group)));
+        }
+        let mut results = Multisets::default();
+        groups.iter().try_for_each(|group| self.write_multiset(*group, &mut results))?;
+        self.finish_multisets(results)
+    }
+
+    fn result_size(&self) -> ResultSize {
+        if self.extreme().is_some() {
+            ResultSize::one_of(&self.codec.data_type)
+        } else {
+            ResultSize::AllValues
+        }
+    }
+
+    fn add_result_bytes(&self, groups: &[u32], bytes: &mut [usize]) {
+        for (group, bytes) in groups.iter().zip(bytes) {
+            *bytes += match self.extreme() {
+                Some(extreme) => extreme(self, *group).map_or(0, <[u8]>::len),
+                None => self.present(*group).map(|(value, _)| value.len()).sum(),
+            };
+        }
+    }
+
+    fn state_types(&self) -> Vec<ArrowType> {
+        let mut types = vec![list_type(&self.codec.data_type), list_type(&ArrowType::Int64)];
+        if self.clock.is_some() {
+            types.push(list_type(&ArrowType::Int64));
+        }
+        types
+    }
+
+    fn state(&self, groups: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
+        let lengths = || groups.iter().map(|group| self.groups[*group as usize].len());
+        let entries = || groups.iter().flat_map(|group| self.groups[*group as usize].iter());
+        let values = self.codec.decode(entries().map(|entry| Some(entry.0)))?;
+        let counts = Int64Array::from_iter_values(entries().map(|entry| entry.1));
+        let mut columns = vec![list(values, lengths())?, list(Arc::new(counts), lengths())?];
+        if self.clock.is_some() {
+            let times = groups.iter().flat_map(|group| self.groups[*group as usize].write_times());
+            columns.push(list(Arc::new(Int64Array::from_iter_values(times.map(T::timestamp))), lengths())?);
+        }
+        Ok(columns)
+    }
+
+    fn merge(&mut self, groups: &[u32], state: &[ArrayRef]) -> OperatorResult<()> {
+        let (values, owners) = unlist(&state[0], groups)?;
+        let (counts, _) = unlist(&state[1], groups)?;
+        let counts = counts.as_primitive::<Int64Type>().values().clone();
+        if counts.len() != owners.len() {
+            return Err(OperatorError::fatal(
+                "corrupt aggregate state: the numbers of values and counts differ",
+            ));
+        }
+
+        let values = if values.is_empty() { new_empty_array(&self.codec.data_type) } else { values };
+        let times = match state.get(2) {
+            Some(column) => read_write_times(column, groups, owners.len())?,
+            None => None,
+        };
+        self.add(&owners, &values, |row| counts[row], times.as_ref())
+    }
+
+    fn running(
+        &mut self,
+        groups: &[u32],
+        args: &[ArrayRef],
+        steps: Option<&[i8]>,
+    ) -> OperatorResult<ArrayRef> {
+        let values = &args[0];
+        let extreme = self.extreme();
+        let rows = self.prepare(groups, values)?;
+        let now = self.now();
+        let mut results = ResultBuffer::default();
+        let mut multisets = Multisets::default();
+
+        for (row, group) in groups.iter().enumerate() {
+            let step = steps.map_or(1, |steps| steps[row]);
+            if step != 0 && values.is_valid(row) {
+                self.step(*group, rows.row(row).data(), i64::from(step), now);
+                self.refill(*group)?;
+            }
+            match extreme {
+                Some(extreme) => results.push(extreme(self, *group))?,
+                None => self.write_multiset(*group, &mut multisets)?,
+            }
+        }
+        if extreme.is_some() { self.codec.decode(results.iter()) } else { self.finish_multisets(multisets) }
+    }
+}

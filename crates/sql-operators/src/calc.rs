@@ -1,0 +1,269 @@
+//! The Calc operator: a combined projection and filter on whole batches.
+//!
+//! Invariant: rows that pass keep their row kind and their order, and unchanged columns are shared with the
+//! input where possible. The live configuration is constant between barriers, and CURRENT_WATERMARK between
+//! watermarks. A batch whose results would be too large is evaluated and emitted in slices.
+
+mod failed_rows;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use arrow::array::{Array, ArrayRef, BooleanArray, RecordBatch, RecordBatchOptions};
+use arrow::compute::{FilterBuilder, filter_record_batch};
+use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Schema, SchemaRef};
+use streamkeeper_dataflow::live_config::ConfigSnapshot;
+use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_types::schema::{Field, to_arrow_schema};
+
+#[doc(hidden)]
+pub use self::failed_rows::FailedRowMatch;
+use super::ROW_KIND;
+use super::account::{Footprint, SqlOperator};
+use super::deferred_errors::DeferredErrors;
+use crate::batch_size::array_bytes;
+use crate::expr::budget::{Slicer, charge_growth};
+use crate::expr::live_config::{bind_config, missing};
+use crate::expr::projection::FilteredProjection;
+use crate::expr::subset::select_rows;
+use crate::expr::watermark::{bind_watermark, reads_watermark};
+use crate::expr::{ColumnarValue, EvalError, ExprRef, ScalarExpr, clock, fold};
+use crate::spec::CalcSpec;
+use crate::udf::task_failure;
+
+/// Projects and filters.
+#[derive(Debug)]
+pub struct Calc {
+    spec: CalcSpec,
+    program: FilteredProjection,
+    schema: SchemaRef,
+    config: Arc<ConfigSnapshot>,
+    watermark: Timestamp,
+    reads_watermark: bool,
+    slicer: Slicer,
+    failed_row_match: Option<FailedRowMatch>,
+    errors: Option<DeferredErrors>,
+    /// The warnings for the current configuration. Only the first subtask reports them.
+    warnings: Option<BTreeSet<String>>,
+}
+
+impl Calc {
+    /// A projection, a filter, or both.
+    pub fn new(mut spec: CalcSpec) -> Self {
+        let program = FilteredProjection::unshared(spec.filter.take(), spec.projection.take());
+        Self::with_program(spec, program)
+    }
+
+    /// Evaluates `program` instead of the filter and the projection of `spec`.
+    #[doc(hidden)]
+    pub fn with_program(spec: CalcSpec, program: FilteredProjection) -> Self {
+        let schema = changelog_schema(&spec.output, spec.changelog);
+        let live = spec.live.iter();
+        let mut expressions = live.flat_map(|live| live.projection.iter().flatten().chain(&live.filter));
+        let reads_watermark = expressions.any(reads_watermark);
+
+        Self {
+            spec,
+            program,
+            schema,
+            config: Arc::default(),
+            watermark: MIN_WATERMARK,
+            reads_watermark,
+            slicer: Slicer::default(),
+            failed_row_match: None,
+            errors: None,
+            warnings: None,
+        }
+    }
+
+    /// Sets how failed rows are cancelled. With `None`, no error is deferred.
+    #[doc(hidden)]
+    pub fn with_failed_row_match(self, failed_row_match: Option<FailedRowMatch>) -> Self {
+        Self { failed_row_match, ..self }
+    }
+
+    /// The output schema.
+    #[doc(hidden)]
+    pub fn schema(&self) -> SchemaRef {
+        Arc::clone(&self.schema)
+    }
+
+    /// Recompiles the filter and the projection, with the configuration and the watermark as constants.
+    fn bind(&mut self) -> OperatorResult<()> {
+        let Some(live) = &self.spec.live else { return Ok(()) };
+        let bind = |expr: &ScalarExpr| {
+            fold(&bind_watermark(&bind_config(expr, &self.config), self.watermark), &live.context)
+        };
+        let filter = live.filter.as_ref().map(bind);
+        let outputs = live.projection.as_ref().map(|outputs| outputs.iter().map(bind).collect::<Vec<_>>());
+
+        self.program = FilteredProjection::compile(filter.as_ref(), outputs.as_deref(), &live.context)
+            .map_err(OperatorError::fatal)?;
+        Ok(())
+    }
+
+    /// Warns of each document or key that has become missing.
+    fn warn_of_missing_config(&mut self) {
+        let (Some(live), Some(reported)) = (&self.spec.live, &mut self.warnings) else { return };
+        let expressions = live.projection.iter().flatten().chain(&live.filter);
+        let current: BTreeSet<String> = expressions.flat_map(|expr| missing(expr, &self.config)).collect();
+        current.difference(reported).for_each(notice::warn);
+        *reported = current;
+    }
+
+    /// Filters and projects a batch. Returns `None` if no row passes.
+    fn compute(&self, batch: &RecordBatch) -> OperatorResult<Option<RecordBatch>> {
+        // Time functions must return the same time in all columns of a row.
+        let _clock = clock::hold();
+        let FilteredProjection { before_filter, filter, read_after_filter, outputs, .. } = &self.program;
+        let extended = before_filter.append_to(batch.clone()).map_err(failed)?;
+        let mask = match filter.as_ref().map(|filter| select(filter, &extended)).transpose()? {
+            Some(Selection::None) => return Ok(None),
+            Some(Selection::Some(mask)) => Some(mask),
+            Some(Selection::All) | None => None,
+        };
+
+        let Some(outputs) = outputs else {
+            let selected =
+                mask.map_or_else(|| Ok(batch.clone()), |mask| filter_record_batch(batch, &mask))?;
+            return self.output(selected.columns().to_vec(), selected.num_rows()).map(Some);
+        };
+
+        let kinds =
+            self.spec.changelog.then(|| batch.columns().last().ok_or_else(|| missing_row_kind("calc")));
+        let kinds = kinds.transpose()?;
+        let Some(mask) = mask else { return self.project(outputs, extended, kinds.cloned()).map(Some) };
+
+        let predicate = FilterBuilder::new(&mask).optimize().build();
+        let selected = match read_after_filter {
+            Some(columns) => select_rows(&extended, columns, predicate.count(), |c| predicate.filter(c))?,
+            None => filter_record_batch(&extended, &mask)?,
+        };
+        self.project(outputs, selected, kinds.map(|kinds| predicate.filter(kinds)).transpose()?).map(Some)
+    }
+
+    fn project(
+        &self,
+        outputs: &[ExprRef],
+        batch: RecordBatch,
+        kinds: Option<ArrayRef>,
+    ) -> OperatorResult<RecordBatch> {
+        let rows = batch.num_rows();
+        let bytes = |columns: &[ArrayRef]| columns.iter().map(array_bytes).sum::<usize>();
+        let input_bytes = bytes(batch.columns());
+
+        let evaluate = || {
+            let batch = self.program.after_filter.append_to(batch)?;
+            outputs.iter().map(|expr| expr.eval(&batch)?.into_array(rows)).collect::<Result<Vec<_>, _>>()
+        };
+        let growth = |values: &Vec<ArrayRef>| bytes(values).saturating_sub(input_bytes);
+        let mut columns = charge_growth(evaluate, growth).map_err(failed)?;
+
+        columns.extend(kinds);
+        self.output(columns, rows)
+    }
+
+    fn output(&self, columns: Vec<ArrayRef>, rows: usize) -> OperatorResult<RecordBatch> {
+        let options = RecordBatchOptions::new().with_row_count(Some(rows));
+        Ok(RecordBatch::try_new_with_options(Arc::clone(&self.schema), columns, &options)?)
+    }
+}
+
+impl SqlOperator for Calc {
+    fn defer_errors(&mut self, errors: DeferredErrors) {
+        self.errors = Some(errors);
+    }
+
+    fn footprint(&self) -> Footprint<'_> {
+        Footprint::Stateless
+    }
+}
+
+impl Operator<RecordBatch, RecordBatch> for Calc {
+    fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        self.warnings = (context.subtask == 0).then(BTreeSet::new);
+        self.on_config(&context.config)
+    }
+
+    fn on_config(&mut self, config: &Arc<ConfigSnapshot>) -> OperatorResult<()> {
+        self.config = config.clone();
+        self.warn_of_missing_config();
+        self.bind()
+    }
+
+    fn on_watermark(
+        &mut self,
+        watermark: Timestamp,
+        _out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<Timestamp> {
+        if self.reads_watermark && watermark > self.watermark {
+            self.watermark = watermark;
+            self.bind()?;
+        }
+        Ok(watermark)
+    }
+
+    fn on_batch(
+        &mut self,
+        _input: usize,
+        batch: RecordBatch,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        if let (Some(matching), Some(errors)) = (&self.failed_row_match, &self.errors) {
+            return self.process_deferring(&batch, matching, errors, out);
+        }
+
+        let emit = |_: &RecordBatch, rows: Option<RecordBatch>| rows.map_or(Ok(()), |rows| out.emit(rows));
+        self.slicer.for_each(&batch, |slice| self.compute(slice), emit)
+    }
+}
+
+/// The rows of a batch that pass a filter.
+pub(crate) enum Selection {
+    All,
+    None,
+    Some(BooleanArray),
+}
+
+/// The rows for which `condition` is true (neither false nor NULL).
+pub(crate) fn select(condition: &ExprRef, batch: &RecordBatch) -> OperatorResult<Selection> {
+    let value = condition.eval(batch).map_err(failed)?;
+    let (ColumnarValue::Array(array) | ColumnarValue::Scalar(array)) = &value;
+    let mask = array.as_any().downcast_ref::<BooleanArray>().ok_or_else(|| {
+        OperatorError::fatal(format!("a condition must be BOOLEAN, but it is {}", condition.data_type()))
+    })?;
+
+    let selected = mask.true_count();
+    Ok(match value {
+        _ if selected == 0 => Selection::None,
+        ColumnarValue::Scalar(_) => Selection::All,
+        ColumnarValue::Array(_) if selected == batch.num_rows() => Selection::All,
+        ColumnarValue::Array(_) => Selection::Some(mask.clone()),
+    })
+}
+
+/// The Arrow schema of `fields`, followed by the row kind column if `changelog` is set.
+pub(crate) fn changelog_schema(fields: &[Field], changelog: bool) -> SchemaRef {
+    let schema = to_arrow_schema(fields);
+    if !changelog {
+        return schema;
+    }
+
+    let mut fields = schema.fields().to_vec();
+    fields.push(Arc::new(ArrowField::new(ROW_KIND, ArrowType::Int8, true)));
+    Arc::new(Schema::new(fields))
+}
+
+#[doc(hidden)]
+pub fn missing_row_kind(operator: &str) -> OperatorError {
+    OperatorError::fatal(format!("the input of {operator} should have a column `{ROW_KIND}`, but has none"))
+}
+
+pub(crate) fn failed(error: EvalError) -> OperatorError {
+    task_failure(error)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,124 @@
+//! Evaluates a Calc on updating input, where it [withholds](crate::deferred_errors) rows that fail.
+
+use arrow::array::{Array, ArrayRef, RecordBatch, make_array, new_null_array};
+use arrow::compute::concat_batches;
+use streamkeeper_dataflow::operator::Output;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
+use streamkeeper_types::schema::DataType;
+
+use super::{Calc, failed};
+use crate::batch_size::{MAX_BATCH_BYTES, array_bytes};
+use crate::deferred_errors::{DeferredErrors, first_row_kind, isolate};
+use crate::expr::ExprRef;
+use crate::keys::key_columns;
+
+/// How a Calc recognizes the change that cancels a failed row.
+#[derive(Debug, Clone)]
+#[doc(hidden)]
+pub enum FailedRowMatch {
+    /// Its retraction, which has the same values in the columns that the fallible expressions read.
+    Retraction { columns: Vec<usize> },
+    /// The next change of its key, since the input may omit the old rows of updates.
+    Upsert {
+        key: Vec<usize>,
+        /// The projection for a delete that fails. `None` is a computed output that is no part of the key.
+        delete_outputs: Vec<Option<ExprRef>>,
+    },
+}
+
+impl Calc {
+    pub(super) fn process_deferring(
+        &self,
+        batch: &RecordBatch,
+        matching: &FailedRowMatch,
+        errors: &DeferredErrors,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let mut parts = Vec::new();
+        let mut buffered_bytes = 0;
+        isolate(&self.slicer, batch, &|slice| self.compute(slice), &mut |slice, result| {
+            if let FailedRowMatch::Upsert { key, .. } = matching
+                && !errors.is_empty()
+            {
+                errors.replace(&key_columns(slice, key)?, std::iter::repeat_n(None, slice.num_rows()))?;
+            }
+            let rows = result.or_else(|error| self.withhold(slice, error, matching, errors))?;
+            let Some(rows) = rows else { return Ok(()) };
+
+            let bytes: usize = rows.columns().iter().map(array_bytes).sum();
+            if buffered_bytes + bytes > MAX_BATCH_BYTES {
+                self.emit_together(&mut parts, out)?;
+                buffered_bytes = 0;
+            }
+            buffered_bytes += bytes;
+            parts.push(rows);
+            Ok(())
+        })?;
+        self.emit_together(&mut parts, out)
+    }
+
+    /// Emits one batch, so that the halves of an update stay together.
+    fn emit_together(
+        &self,
+        parts: &mut Vec<RecordBatch>,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        if parts.len() > 1 {
+            *parts = vec![concat_batches(&self.schema, parts.iter())?];
+        }
+        parts.pop().map_or(Ok(()), |rows| out.emit(rows))
+    }
+
+    /// Records the error of one row. Returns the row to emit in its place, if any.
+    fn withhold(
+        &self,
+        row: &RecordBatch,
+        error: OperatorError,
+        matching: &FailedRowMatch,
+        errors: &DeferredErrors,
+    ) -> OperatorResult<Option<RecordBatch>> {
+        match (matching, first_row_kind(row)?) {
+            (FailedRowMatch::Retraction { columns }, kind) => {
+                errors.record(&key_columns(row, columns)?, kind, error)?
+            }
+            (FailedRowMatch::Upsert { delete_outputs, .. }, DELETE) => {
+                return self.delete_by_key(row, delete_outputs);
+            }
+            (FailedRowMatch::Upsert { .. }, UPDATE_BEFORE) => {}
+            (FailedRowMatch::Upsert { key, .. }, _) => {
+                errors.replace(&key_columns(row, key)?, std::iter::once(Some(error)))?;
+            }
+        }
+        Ok(None)
+    }
+
+    /// The delete for a row that fails. The consumer may still hold an earlier version under its key.
+    fn delete_by_key(
+        &self,
+        row: &RecordBatch,
+        outputs: &[Option<ExprRef>],
+    ) -> OperatorResult<Option<RecordBatch>> {
+        let mut columns = Vec::new();
+        for (output, field) in outputs.iter().zip(&self.spec.output) {
+            let Some(output) = output else {
+                columns.push(placeholder(&field.data_type));
+                continue;
+            };
+            match output.eval(row).and_then(|value| value.into_array(1)).map_err(failed) {
+                Ok(value) => columns.push(value),
+                Err(error) if error.is_recoverable() => return Err(error),
+                // The key itself fails, so no version was emitted.
+                Err(_) => return Ok(None),
+            }
+        }
+        columns.extend(row.columns().last().cloned());
+        self.output(columns, 1).map(Some)
+    }
+}
+
+/// A zero or empty value, which unlike NULL passes a sink's NOT NULL constraint.
+fn placeholder(data_type: &DataType) -> ArrayRef {
+    let null = new_null_array(&data_type.to_arrow(), 1);
+    null.to_data().into_builder().nulls(None).build().map_or(null, make_array)
+}

@@ -1,0 +1,169 @@
+//! Materializes a bounded changelog, and sorts the resulting rows.
+//!
+//! While the rows fit in memory, changes are applied to a hash index. Beyond that, the changes themselves are
+//! sorted externally by their whole content, so that each retraction is adjacent to the row that it cancels.
+//!
+//! Invariant: both methods yield the same rows. Rows with equal sort keys are ordered by first appearance if
+//! they come from memory, and by content if they come from disk.
+
+use std::sync::Arc;
+
+use arrow::array::{ArrayRef, AsArray, BooleanArray, Int8Array, RecordBatch};
+use arrow::compute::filter_record_batch;
+use arrow::datatypes::{Int8Type, SchemaRef};
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::spill::memory::MemoryShare;
+use streamkeeper_dataflow::store::ChunkReader;
+use streamkeeper_dataflow::time::MAX_WATERMARK;
+use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER};
+use streamkeeper_types::schema::Field;
+
+use super::calc::changelog_schema;
+use super::external_sort::{ExternalSort, encode_keys, grouped_by, rows_per_batch};
+use super::materialized::MaterializedChangelog;
+use super::parts::coalesced;
+use crate::spec::SortKey;
+
+/// Buffers a changelog until it ends.
+pub(super) struct ChangelogSort {
+    order: Vec<SortKey>,
+    limit: Option<u64>,
+    /// The columns, all nullable, and the row kind.
+    schema: SchemaRef,
+    /// The account of `indexed`.
+    share: MemoryShare,
+    /// `None` once the rows have moved to `changes`, or were drained.
+    indexed: Option<MaterializedChangelog>,
+    /// Insertions and deletions by sort key and content, with the deletions first among equal rows.
+    changes: ExternalSort,
+}
+
+impl ChangelogSort {
+    /// Creates a sort of rows with these columns. Only the first `limit` rows by `order` are needed.
+    pub(super) fn new(
+        share: MemoryShare,
+        columns: &[Field],
+        order: &[SortKey],
+        limit: Option<u64>,
+    ) -> OperatorResult<Self> {
+        let nullable =
+            |column: &Field| Field::new(&column.name, column.data_type.clone().with_nullable(true));
+        let others = (0..columns.len()).filter(|column| order.iter().all(|key| key.column != *column));
+        let deletions_first = SortKey { column: columns.len(), descending: true, nulls_first: true };
+        let by_content = [order, &grouped_by(others), &[deletions_first]].concat();
+        Ok(Self {
+            order: order.to_vec(),
+            limit,
+            schema: changelog_schema(&columns.iter().map(nullable).collect::<Vec<_>>(), true),
+            changes: ExternalSort::new(share.beside(), by_content),
+            share,
+            indexed: Some(MaterializedChangelog::new(columns)?),
+        })
+    }
+
+    pub(super) fn share(&self) -> &MemoryShare {
+        &self.share
+    }
+
+    fn width(&self) -> usize {
+        self.schema.fields().len() - 1
+    }
+
+    /// Applies changes. A batch without row kinds has only insertions.
+    pub(super) fn push(&mut self, batch: &RecordBatch) -> OperatorResult<()> {
+        let Some(indexed) = &mut self.indexed else { return self.push_changes(batch) };
+        indexed.apply(batch)?;
+        // The rows are copied when they are sorted or checkpointed.
+        let is_too_large = self.share.is_too_large(2 * indexed.bytes());
+        // The index knows an early retraction only by its hash, so it cannot hand that over.
+        let Some(indexed) = self.indexed.take_if(|indexed| is_too_large && !indexed.has_early_retractions())
+        else {
+            return self.share.check_growth(0);
+        };
+        batches(&indexed, &mut |rows| self.push_changes(&rows))?;
+        self.share.is_too_large(0);
+        Ok(())
+    }
+
+    fn push_changes(&mut self, batch: &RecordBatch) -> OperatorResult<()> {
+        let (columns, kinds) = batch.columns().split_at(self.width());
+        let kinds: Int8Array = match kinds.first().and_then(|kinds| kinds.as_primitive_opt::<Int8Type>()) {
+            Some(kinds) => {
+                kinds.unary(|kind| if matches!(kind, INSERT | UPDATE_AFTER) { INSERT } else { DELETE })
+            }
+            None => Int8Array::from_value(INSERT, batch.num_rows()),
+        };
+        let columns = [columns, &[Arc::new(kinds) as ArrayRef]].concat();
+        self.changes.push(RecordBatch::try_new(self.schema.clone(), columns)?)
+    }
+
+    /// Removes all rows, and passes them to `emit` in sorted order, without row kinds.
+    pub(super) fn drain(
+        &mut self,
+        emit: &mut dyn FnMut(RecordBatch) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        let Some(indexed) = self.indexed.take() else { return self.drain_changes(emit) };
+        if self.order.is_empty() {
+            batches(&indexed, emit)?;
+        } else {
+            // The account has reserved memory for the copy that the sort now charges itself.
+            self.share.is_too_large(indexed.bytes());
+            let mut sort = ExternalSort::new(self.share.beside(), self.order.clone()).with_limit(self.limit);
+            batches(&indexed, &mut |rows| sort.push(rows))?;
+            drop(indexed);
+            sort.drain(MAX_WATERMARK, emit)?;
+        }
+        self.share.is_too_large(0);
+        Ok(())
+    }
+
+    fn drain_changes(
+        &mut self,
+        emit: &mut dyn FnMut(RecordBatch) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        let width = self.width();
+        let columns = Vec::from_iter(0..width);
+        let by_content = grouped_by(0..width);
+        // The content of the last deletion, and how many insertions of it are still to be cancelled.
+        let mut deleted = Vec::new();
+        let mut deletions = 0u64;
+        self.changes.drain(MAX_WATERMARK, &mut |batch| {
+            let contents = encode_keys(std::slice::from_ref(&batch), &by_content)?;
+            let kinds = batch.column(width).as_primitive::<Int8Type>().values();
+            let survives = kinds.iter().enumerate().map(|(row, kind)| {
+                let content = contents.as_ref().map_or(&[][..], |contents| contents.row(row).data());
+                if deletions > 0 && content != deleted.as_slice() {
+                    deletions = 0;
+                }
+                let survives = *kind == INSERT && deletions == 0;
+                if *kind == DELETE {
+                    content.clone_into(&mut deleted);
+                    deletions += 1;
+                } else {
+                    deletions = deletions.saturating_sub(1);
+                }
+                Some(survives)
+            });
+            emit(filter_record_batch(&batch.project(&columns)?, &survives.collect::<BooleanArray>())?)
+        })
+    }
+
+    /// All rows for a checkpoint. They have row kinds if they come from the external sort; [`ChangelogSort::push`]
+    /// takes both forms, as did all earlier releases.
+    pub(super) fn snapshot(&self) -> ChunkReader<RecordBatch> {
+        let Some(indexed) = &self.indexed else { return self.changes.snapshot() };
+        let chunks = indexed.capture();
+        coalesced(vec![Box::new(move |emit| {
+            chunks.into_iter().try_for_each(|chunk| emit(chunk.into_batch()?))
+        })])
+    }
+}
+
+/// Passes all rows to `emit`, in the order of their first appearance.
+fn batches(
+    rows: &MaterializedChangelog,
+    emit: &mut dyn FnMut(RecordBatch) -> OperatorResult<()>,
+) -> OperatorResult<()> {
+    let slots = rows.in_order();
+    slots.chunks(rows_per_batch(rows.bytes(), rows.len())).try_for_each(|slots| emit(rows.gather(slots)?))
+}

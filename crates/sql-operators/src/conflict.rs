@@ -1,0 +1,336 @@
+//! The sink materializer, which implements `ON CONFLICT`: when a query has several rows for one primary key, the sink
+//! receives only one. That also happens briefly when the new row of an update overtakes the old row's retraction:
+//!
+//! ```text
+//! input         stored for key 7    output
+//! +I (7, a)     a                   +I (7, a)
+//! +U (7, b)     a, b                +U (7, b)
+//! -U (7, a)     b
+//! ```
+//!
+//! Invariant: the emitted changelog materializes to exactly one row for each key that has any: the latest or
+//! the earliest.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arrow::array::{ArrayRef, RecordBatch};
+use arrow::datatypes::SchemaRef;
+use streamkeeper_dataflow::operator::Output;
+use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::time::{Clock, Timestamp};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
+use streamkeeper_types::schema::Field;
+
+use super::calc::changelog_schema;
+use super::change_buffer::{ChangeBuffer, RowLocation, is_retraction, split_kinds};
+use super::join::keyed_rows::{KeyedRows, LoadedRows};
+use super::join::row_store::CapturedChunk;
+use super::join::{key_types, no_keys};
+use super::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
+use super::keys::{GroupTable, key_columns};
+use crate::expr::shown;
+use crate::parser::OnConflict;
+use crate::spec::{Multiplicity, RowIdentity};
+use crate::zone::Zone;
+
+const ROWS: &str = "on-conflict";
+
+/// Operator that emits one row per primary key.
+pub type ConflictResolver = KeyedOperator<ConflictState>;
+
+/// State and logic of [`ConflictResolver`]: the rows of each key, in arrival order.
+pub struct ConflictState {
+    schema: SchemaRef,
+    table: GroupTable,
+    stored: KeyedRows,
+    on_conflict: OnConflict,
+    options: MaterializerOptions,
+    /// With `DO ERROR`: the keys that received rows since the last watermark, and must be checked for
+    /// conflicts.
+    unchecked: BTreeSet<u32>,
+}
+
+/// How a [`ConflictResolver`] treats retractions. Its stored state does not depend on this.
+#[derive(Debug, Clone, Default)]
+#[doc(hidden)]
+pub struct MaterializerOptions {
+    /// How retractions are matched. `None`: by whole rows.
+    pub identity: Option<RowIdentity>,
+    /// The sink needs the old row of each update.
+    pub emits_update_before: bool,
+    /// A retraction for a key without rows deletes it. The sink can have a row that has expired here, or that was
+    /// written before the job began.
+    pub deletes_unknown_keys: bool,
+    /// An unmatched retraction removes the emitted row of its key. A source may send only the key of an old row.
+    pub falls_back_to_key: bool,
+}
+
+impl ConflictResolver {
+    /// Creates a materializer for rows with these columns, whose primary key is the columns `keys`.
+    pub fn new(columns: &[Field], keys: &[usize], on_conflict: OnConflict) -> Self {
+        Self::of(ConflictState {
+            schema: changelog_schema(columns, true),
+            table: no_keys(),
+            stored: KeyedRows::new(ROWS, columns, keys, false, true, true),
+            on_conflict,
+            options: MaterializerOptions::default(),
+            unchecked: BTreeSet::new(),
+        })
+    }
+
+    /// Sets the state TTL of primary keys. Zero disables it.
+    #[must_use]
+    pub fn with_ttl(self, ttl: Duration) -> Self {
+        self.with_state_ttls([ttl])
+    }
+
+    #[doc(hidden)]
+    pub fn with_options(mut self, options: MaterializerOptions) -> Self {
+        if let Some(identity) = &options.identity {
+            self.tiers.state.stored.identify_by(&identity.columns);
+        }
+        self.tiers.state.options = options;
+        self
+    }
+}
+
+impl ConflictState {
+    /// The slot of the key's row that was last emitted to the sink.
+    fn emitted_row(&self, key: u32) -> Option<u32> {
+        match self.on_conflict {
+            OnConflict::Nothing => self.stored.of_key(key).next(),
+            OnConflict::Deduplicate | OnConflict::Error => self.stored.last_of_key(key),
+        }
+    }
+
+    /// Buffers the changes that replace the sink's row `old` with `new`.
+    fn replace(&self, old: Option<u32>, new: Option<u32>, changes: &mut ChangeBuffer) {
+        match (old, new) {
+            (None, Some(new)) => changes.push(INSERT, RowLocation::Stored(new)),
+            (Some(old), None) => changes.push(DELETE, RowLocation::Stored(old)),
+            (Some(old), Some(new)) if old != new => {
+                if self.options.emits_update_before {
+                    changes.push(UPDATE_BEFORE, RowLocation::Stored(old));
+                }
+                changes.push(UPDATE_AFTER, RowLocation::Stored(new));
+            }
+            _ => {}
+        }
+    }
+
+    fn intern_keys(&mut self, rows: &RecordBatch) -> OperatorResult<Vec<u32>> {
+        let mut keys = Vec::new();
+        self.table.intern(&key_columns(rows, &self.stored.keys)?, rows.num_rows(), &mut keys)?;
+        self.stored.reserve_keys(self.table.capacity());
+        Ok(keys)
+    }
+}
+
+impl KeyedLogic for ConflictState {
+    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
+        Ok(vec![self.stored.descriptor()])
+    }
+
+    fn clear(&mut self) -> OperatorResult<()> {
+        self.table = GroupTable::new(&key_types(&self.stored.columns, &self.stored.keys))?;
+        self.unchecked.clear();
+        self.stored.clear()
+    }
+
+    fn table(&self) -> &GroupTable {
+        &self.table
+    }
+
+    fn table_mut(&mut self) -> &mut GroupTable {
+        &mut self.table
+    }
+
+    fn key_columns(&self, _input: usize) -> &[usize] {
+        &self.stored.keys
+    }
+
+    fn rows_kept(&self) -> usize {
+        self.stored.rows.len()
+    }
+
+    fn bytes(&self, more: usize) -> usize {
+        self.table.bytes(more) + self.stored.bytes()
+    }
+
+    fn rows(&self, _state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
+        self.stored.rows_of(ids, owners)
+    }
+
+    fn captured(&self, _state: usize) -> Option<Vec<CapturedChunk>> {
+        Some(self.stored.captured(None))
+    }
+
+    fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {
+        let LoadedRows { rows, slots, numbers } = self.stored.load(rows)?;
+        let keys = self.intern_keys(&rows)?;
+        let contents = self.stored.content(&rows)?;
+        self.stored.reserve_slots();
+        for (((slot, key), content), number) in slots.into_iter().zip(&keys).zip(contents).zip(numbers) {
+            self.stored.link_in_order(slot, *key, content, number);
+        }
+
+        if self.on_conflict == OnConflict::Error {
+            self.unchecked.extend(keys.into_iter().filter(|key| self.stored.of_key(*key).nth(1).is_some()));
+        }
+        Ok(())
+    }
+
+    fn forget(&mut self, ids: &[u32]) {
+        for id in ids {
+            self.stored.clear_key(*id);
+            self.unchecked.remove(id);
+        }
+        self.table.remove_all(ids);
+    }
+
+    fn compact(&mut self) -> OperatorResult<()> {
+        self.stored.rows.compact()
+    }
+
+    /// A conflict is reported at the next watermark, however late that comes.
+    fn has_pending_rows(&self, id: u32) -> bool {
+        self.unchecked.contains(&id) && self.stored.of_key(id).nth(1).is_some()
+    }
+
+    fn is_bound(&self, id: u32) -> bool {
+        self.unchecked.contains(&id)
+    }
+
+    fn track_write_times(&mut self, _state: usize, clock: &Arc<dyn Clock>) -> bool {
+        // With `DO ERROR`, expiry must not hide a conflict.
+        if self.on_conflict == OnConflict::Error {
+            return false;
+        }
+        self.stored.track_write_times(clock);
+        true
+    }
+
+    fn expire_entries(
+        &mut self,
+        _state: usize,
+        ids: &[u32],
+        cutoff: Timestamp,
+        _out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        for &key in ids {
+            // The emitted row expires only with its key.
+            if let (Some(emitted), Some(times)) = (self.emitted_row(key), &mut self.stored.rows.write_times) {
+                times.set(emitted, times.get(emitted).max(cutoff));
+            }
+            self.stored.expire(key, cutoff);
+        }
+        Ok(())
+    }
+
+    fn take_unmatched_retractions(&mut self) -> u64 {
+        std::mem::take(&mut self.stored.unmatched_retractions)
+    }
+
+    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
+        self.unchecked = self.unchecked.iter().filter_map(|key| keys.get(*key)).collect();
+        self.stored.renumber(keys)
+    }
+
+    fn on_batch(
+        &mut self,
+        _input: usize,
+        batch: RecordBatch,
+        access: &mut LastAccess,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let inserts = vec![INSERT; batch.num_rows()];
+        let (rows, kinds) = if batch.num_columns() > self.stored.columns.len() {
+            split_kinds(&batch, "a sink materializer")?
+        } else {
+            (batch.clone(), inserts.as_slice())
+        };
+        let mut keys = self.intern_keys(&rows)?;
+        access.touch(0, &keys);
+        let identities = self.stored.content(&rows)?;
+        let slots = self.stored.add_additions(&rows, kinds)?;
+
+        let multiplicity = self.options.identity.as_ref().map(|identity| identity.multiplicity);
+        let mut changes = ChangeBuffer::default();
+        let mut retracted = Vec::new();
+        for (row, (&key, &identity)) in keys.iter().zip(&identities).enumerate() {
+            let old = self.emitted_row(key);
+            if !is_retraction(kinds[row]) {
+                if multiplicity == Some(Multiplicity::One) {
+                    retracted.extend(self.stored.take(key, identity));
+                }
+                let number = self.stored.next_number(key);
+                self.stored.link_in_order(slots[row], key, identity, number);
+                if self.on_conflict == OnConflict::Error {
+                    self.unchecked.insert(key);
+                }
+                self.replace(old, self.emitted_row(key), &mut changes);
+            } else if let Some(slot) = self.stored.take(key, identity) {
+                retracted.push(slot);
+                let new = self.emitted_row(key);
+                let is_equal = multiplicity.is_none()
+                    && new.and_then(|new| self.stored.content_of(new)) == Some(identity);
+                if !is_equal {
+                    self.replace(old, new, &mut changes);
+                }
+            } else if self.options.falls_back_to_key
+                && let Some(emitted) = old.and_then(|slot| self.stored.content_of(slot))
+            {
+                retracted.extend(self.stored.take(key, emitted));
+                self.replace(old, self.emitted_row(key), &mut changes);
+            } else {
+                self.stored.unmatched_retractions += 1;
+                if old.is_none() && self.options.deletes_unknown_keys {
+                    changes.push(DELETE, RowLocation::Input(row));
+                }
+            }
+        }
+        let changes = changes.into_batch(Arc::clone(&self.schema), &rows, &self.stored.rows)?;
+
+        retracted.into_iter().for_each(|slot| self.stored.rows.remove(slot));
+        keys.retain(|key| !self.stored.has_rows(*key));
+        keys.sort_unstable();
+        keys.dedup();
+        self.forget(&keys);
+
+        if changes.num_rows() == 0 { Ok(()) } else { out.emit(changes) }
+    }
+
+    fn on_watermark(
+        &mut self,
+        _watermark: Timestamp,
+        _access: &mut LastAccess,
+        _out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        for key in std::mem::take(&mut self.unchecked) {
+            if self.on_conflict == OnConflict::Error && self.stored.of_key(key).nth(1).is_some() {
+                let columns = self.table.key_columns(&[key])?;
+                let names = self.stored.keys.iter().map(|column| &self.stored.columns[*column]);
+                let values = names.zip(&columns).map(|(field, value)| {
+                    let value = shown(value, &field.data_type, 0, Zone::UTC).unwrap_or_else(|| "NULL".into());
+                    format!("{}={value}", field.name)
+                });
+                return Err(OperatorError::fatal(format!(
+                    "Primary key constraint violation: multiple distinct records with the same primary key detected. Conflicting key: \
+                     [{}]. Use ON CONFLICT DO NOTHING to keep the first record.",
+                    values.collect::<Vec<_>>().join(", ")
+                )));
+            }
+        }
+        Ok(())
+    }
+}
+
+#[deprecated(note = "renamed to `ConflictResolver`")]
+#[doc(hidden)]
+pub use self::ConflictResolver as Conflicts;
+#[deprecated(note = "renamed to `ConflictState`")]
+#[doc(hidden)]
+pub use self::ConflictState as Rivals;

@@ -1,0 +1,201 @@
+//! Stores the rows of a changelog, and replaces each retraction by the row that it retracts.
+//!
+//! The planner adds this operator after columns that differ in a retraction.
+//!
+//! Invariant: each emitted retraction equals an emitted row, unless that row has expired or was never read.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arrow::array::{ArrayRef, RecordBatch};
+use arrow::datatypes::SchemaRef;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::operator::Output;
+use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::time::{Clock, Timestamp};
+use streamkeeper_types::row_kind::{UPDATE_AFTER, UPDATE_BEFORE};
+use streamkeeper_types::schema::Field;
+
+use super::calc::changelog_schema;
+use super::change_buffer::{ChangeBuffer, RowLocation, is_retraction, split_kinds};
+use super::join::keyed_rows::KeyedRows;
+use super::join::row_store::CapturedChunk;
+use super::join::{key_types, no_keys};
+use super::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
+use super::keys::{GroupTable, key_columns};
+use crate::spec::{Multiplicity, RowIdentity};
+
+const ROWS: &str = "retractable-rows";
+
+/// The operator. Its input is partitioned by the columns of the identity.
+pub type ExactRetractions = KeyedOperator<RetractableRows>;
+
+/// State and logic of [`ExactRetractions`].
+pub struct RetractableRows {
+    schema: SchemaRef,
+    table: GroupTable,
+    stored: KeyedRows,
+    multiplicity: Multiplicity,
+}
+
+impl ExactRetractions {
+    /// A `ttl` of zero retains rows until they are retracted.
+    pub fn new(columns: &[Field], identity: &RowIdentity, ttl: Duration) -> Self {
+        let mut stored = KeyedRows::new(ROWS, columns, &identity.columns, false, true, false);
+        stored.identify_by(&identity.columns);
+        Self::of(RetractableRows {
+            schema: changelog_schema(columns, true),
+            table: no_keys(),
+            stored,
+            multiplicity: identity.multiplicity,
+        })
+        .with_state_ttls([ttl])
+    }
+}
+
+impl RetractableRows {
+    fn intern_keys(&mut self, rows: &RecordBatch) -> OperatorResult<Vec<u32>> {
+        let mut keys = Vec::new();
+        self.table.intern(&key_columns(rows, &self.stored.keys)?, rows.num_rows(), &mut keys)?;
+        self.stored.reserve_keys(self.table.capacity());
+        Ok(keys)
+    }
+}
+
+impl KeyedLogic for RetractableRows {
+    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
+        Ok(vec![self.stored.descriptor()])
+    }
+
+    fn clear(&mut self) -> OperatorResult<()> {
+        self.table = GroupTable::new(&key_types(&self.stored.columns, &self.stored.keys))?;
+        self.stored.clear()
+    }
+
+    fn table(&self) -> &GroupTable {
+        &self.table
+    }
+
+    fn table_mut(&mut self) -> &mut GroupTable {
+        &mut self.table
+    }
+
+    fn key_columns(&self, _input: usize) -> &[usize] {
+        &self.stored.keys
+    }
+
+    fn rows_kept(&self) -> usize {
+        self.stored.rows.len()
+    }
+
+    fn bytes(&self, more: usize) -> usize {
+        self.table.bytes(more) + self.stored.bytes()
+    }
+
+    fn rows(&self, _state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
+        self.stored.rows_of(ids, owners)
+    }
+
+    fn captured(&self, _state: usize) -> Option<Vec<CapturedChunk>> {
+        Some(self.stored.captured(None))
+    }
+
+    fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {
+        let keys = self.intern_keys(&rows)?;
+        self.stored.restore(rows, |row| keys[row]).map(drop)
+    }
+
+    fn forget(&mut self, ids: &[u32]) {
+        ids.iter().for_each(|id| self.stored.clear_key(*id));
+        self.table.remove_all(ids);
+    }
+
+    fn compact(&mut self) -> OperatorResult<()> {
+        self.stored.rows.compact()
+    }
+
+    fn is_passive(&self) -> bool {
+        true
+    }
+
+    fn track_write_times(&mut self, _state: usize, clock: &Arc<dyn Clock>) -> bool {
+        // Otherwise the rows of a key are written together, and expire with it.
+        let expires_rows = self.multiplicity == Multiplicity::Many;
+        if expires_rows {
+            self.stored.track_write_times(clock);
+        }
+        expires_rows
+    }
+
+    fn expire_entries(
+        &mut self,
+        _state: usize,
+        ids: &[u32],
+        cutoff: Timestamp,
+        _out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        for &key in ids {
+            self.stored.expire(key, cutoff);
+        }
+        Ok(())
+    }
+
+    fn take_unmatched_retractions(&mut self) -> u64 {
+        std::mem::take(&mut self.stored.unmatched_retractions)
+    }
+
+    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
+        self.stored.renumber(keys)
+    }
+
+    fn on_batch(
+        &mut self,
+        _input: usize,
+        batch: RecordBatch,
+        used: &mut LastAccess,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let (rows, kinds) = split_kinds(&batch, "the matching of retractions")?;
+        let mut keys = self.intern_keys(&rows)?;
+        used.touch(0, &keys);
+        let identities = self.stored.content(&rows)?;
+        let slots = self.stored.add_additions(&rows, kinds)?;
+
+        let mut changes = ChangeBuffer::default();
+        let mut retracted = Vec::new();
+        for (row, &kind) in kinds.iter().enumerate() {
+            let max_retracted = match (self.multiplicity, is_retraction(kind)) {
+                (Multiplicity::Group, true) => usize::MAX,
+                (Multiplicity::One, _) | (Multiplicity::Many, true) => 1,
+                (Multiplicity::Many | Multiplicity::Group, false) => 0,
+            };
+            let mut is_matched = false;
+            for slot in
+                std::iter::from_fn(|| self.stored.take(keys[row], identities[row])).take(max_retracted)
+            {
+                changes
+                    .push(if is_retraction(kind) { kind } else { UPDATE_BEFORE }, RowLocation::Stored(slot));
+                retracted.push(slot);
+                is_matched = true;
+            }
+
+            if !is_retraction(kind) {
+                self.stored.link(slots[row], keys[row], Some(identities[row]), 0);
+                changes.push(if is_matched { UPDATE_AFTER } else { kind }, RowLocation::Input(row));
+            } else if !is_matched && self.multiplicity != Multiplicity::Group {
+                // It may still match in a sink. In a group, all retractions but the first are unmatched by design.
+                self.stored.unmatched_retractions += 1;
+                changes.push(kind, RowLocation::Input(row));
+            }
+        }
+        let changes = changes.into_batch(self.schema.clone(), &rows, &self.stored.rows)?;
+
+        retracted.into_iter().for_each(|slot| self.stored.rows.remove(slot));
+        keys.retain(|key| !self.stored.has_rows(*key));
+        keys.sort_unstable();
+        keys.dedup();
+        self.table.remove_all(&keys);
+
+        if changes.num_rows() == 0 { Ok(()) } else { out.emit(changes) }
+    }
+}

@@ -1,0 +1,237 @@
+//! A stable external merge sort, for `ORDER BY` and for `OVER` in batch mode.
+//!
+//! Rows are buffered as the batches that brought them. When the buffer exceeds its share of the state memory,
+//! it is sorted and spilled as a run. While all rows fit, only their sort keys are ever encoded.
+//!
+//! Invariants: `runs` are in the order of arrival and precede the buffer, and only adjacent runs are merged;
+//! so equal rows keep their order of arrival, also through a checkpoint. Each level has fewer than
+//! [`MERGE_FAN_IN`] runs.
+//!
+//! - [`order`]: sorting in memory; [`record`]: the format of spilled rows; [`run`]: runs and their merge
+
+mod order;
+mod record;
+mod run;
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use arrow::array::{BooleanArray, RecordBatch};
+use arrow::compute::{filter_record_batch, not};
+use streamkeeper_dataflow::batch::Rows;
+use streamkeeper_dataflow::spill::RETRY_INTERVAL;
+use streamkeeper_dataflow::spill::memory::MemoryShare;
+use streamkeeper_dataflow::store::ChunkReader;
+use streamkeeper_dataflow::time::{MAX_WATERMARK, Timestamp};
+use streamkeeper_dataflow::{OperatorResult, notice};
+
+use self::order::{MAX_BATCH_ROWS, SortedBatches};
+pub(crate) use self::order::{encode_keys, grouped_by, rows_per_batch};
+pub(crate) use self::record::event_times;
+use self::record::{BatchWriter, Codec};
+use self::run::{Run, RunSnapshot, merge};
+use super::keyed::warn_about_spilling;
+use super::parts::{coalesced, in_memory};
+use crate::spec::SortKey;
+
+/// This many runs of one level are merged into one of the next.
+const MERGE_FAN_IN: usize = 32;
+
+/// The memory that sorting needs per row for offsets and positions, excluding the key.
+const SORT_BYTES_PER_ROW: usize = 48;
+
+/// The fixed overhead of an Arrow array. It dominates when batches have a single row.
+const ARRAY_OVERHEAD_BYTES: usize = 256;
+
+/// Sorts more rows than fit in memory.
+pub(crate) struct ExternalSort {
+    order: Vec<SortKey>,
+    limit: usize,
+    time_column: Option<usize>,
+    share: MemoryShare,
+    buffer: Buffer,
+    /// The rows that the buffer had after those beyond the limit were last dropped.
+    rows_after_pruning: usize,
+    runs: Vec<Run>,
+    /// Set by the first spill.
+    codec: Option<Arc<Codec>>,
+    retry_at: Option<Instant>,
+}
+
+/// Unsorted rows in memory.
+#[derive(Default)]
+struct Buffer {
+    batches: Vec<RecordBatch>,
+    rows: usize,
+    bytes: usize,
+    /// The memory that sorting them takes.
+    sort_bytes: usize,
+}
+
+impl Buffer {
+    fn push(&mut self, batch: RecordBatch, order: &[SortKey]) -> OperatorResult<()> {
+        if batch.num_rows() > 0 {
+            let keys = batch.project(&order.iter().map(|key| key.column).collect::<Vec<_>>())?;
+            self.rows += batch.num_rows();
+            self.bytes += batch.num_bytes() + batch.num_columns() * ARRAY_OVERHEAD_BYTES;
+            self.sort_bytes += keys.num_bytes() + batch.num_rows() * SORT_BYTES_PER_ROW;
+            self.batches.push(batch);
+        }
+        Ok(())
+    }
+
+    /// The bytes to charge. A running checkpoint may still hold the previous buffer, so rows count twice.
+    fn charge(&self) -> usize {
+        2 * self.bytes + self.sort_bytes
+    }
+}
+
+impl ExternalSort {
+    /// A sort by `order` that charges `share`.
+    pub(crate) fn new(share: MemoryShare, order: Vec<SortKey>) -> Self {
+        Self {
+            order,
+            limit: usize::MAX,
+            time_column: None,
+            share,
+            buffer: Buffer::default(),
+            rows_after_pruning: 0,
+            runs: Vec::new(),
+            codec: None,
+            retry_at: None,
+        }
+    }
+
+    /// Only the first `limit` rows are needed; later ones may be dropped.
+    pub(crate) fn with_limit(self, limit: Option<u64>) -> Self {
+        Self { limit: limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX), ..self }
+    }
+
+    /// The first sort key is an ascending event time, up to which rows can be [drained](Self::drain).
+    pub(crate) fn by_event_time(self) -> Self {
+        Self { time_column: self.order.first().map(|key| key.column), ..self }
+    }
+
+    pub(crate) fn share(&self) -> &MemoryShare {
+        &self.share
+    }
+
+    /// Adds rows, and spills if memory is short.
+    pub(crate) fn push(&mut self, batch: RecordBatch) -> OperatorResult<()> {
+        self.buffer.push(batch, &self.order)?;
+        let rows = self.buffer.rows;
+        if rows > self.limit.saturating_mul(2) && rows > 2 * self.rows_after_pruning + MAX_BATCH_ROWS {
+            let batches = std::mem::take(&mut self.buffer).batches;
+            for batch in SortedBatches::new(batches, &self.order, self.limit)? {
+                self.buffer.push(batch?, &self.order)?;
+            }
+            self.rows_after_pruning = self.buffer.rows;
+        }
+        // The runs take memory too, which tiny further runs would not relieve.
+        let is_worthwhile = self.charge() && self.buffer.charge() > self.share.part() / 4;
+        if is_worthwhile && self.retry_at.is_none_or(|at| at <= Instant::now()) {
+            self.spill()?;
+            self.charge();
+        }
+        self.share.check_growth(self.buffer.sort_bytes)
+    }
+
+    /// Updates the memory account, and returns whether the sort must free memory.
+    fn charge(&mut self) -> bool {
+        self.share.is_too_large(self.buffer.charge() + self.runs.iter().map(Run::bytes).sum::<usize>())
+    }
+
+    fn spill(&mut self) -> OperatorResult<()> {
+        let Some(first) = self.buffer.batches.first() else { return Ok(()) };
+        let codec = match &self.codec {
+            Some(codec) => codec,
+            None => {
+                warn_about_spilling(self.share.memory());
+                self.codec.insert(Arc::new(Codec::new(first.schema(), &self.order, self.time_column)?))
+            }
+        };
+        let directory = self.share.memory().directory();
+        let sorted = SortedBatches::new(self.buffer.batches.clone(), &self.order, self.limit)?;
+        match Run::write(&mut [Run::in_memory(sorted, codec.clone())], self.limit, directory, 0) {
+            Err(error) if error.is_recoverable() => {
+                notice::warn(format_args!("{error}. The state stays in memory until spilling succeeds"));
+                self.retry_at = Some(Instant::now() + RETRY_INTERVAL);
+                return Ok(());
+            }
+            run => self.runs.push(run?),
+        }
+        (self.buffer, self.rows_after_pruning) = (Buffer::default(), 0);
+        while let Some(start) = self.runs.len().checked_sub(MERGE_FAN_IN)
+            && let level = self.runs[start].level
+            && self.runs[start..].iter().all(|run| run.level == level)
+        {
+            // A merge consumes its input, so its failure has to restart the task from a checkpoint.
+            let merged = Run::write(&mut self.runs.split_off(start), self.limit, directory, level + 1)?;
+            self.runs.push(merged);
+        }
+        Ok(())
+    }
+
+    /// Removes the rows up to an event time, and passes them to `emit` in sorted order. Only a sort
+    /// [by event time](Self::by_event_time) retains later rows; any other is drained completely.
+    pub(crate) fn drain(
+        &mut self,
+        until: Timestamp,
+        emit: &mut dyn FnMut(RecordBatch) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        let mut sorted = SortedBatches::new(self.take_due(until)?, &self.order, self.limit)?;
+        match self.codec.as_ref().filter(|_| !self.runs.is_empty()) {
+            None => sorted.try_for_each(|batch| emit(batch?))?,
+            Some(codec) => {
+                self.runs.push(Run::in_memory(sorted, codec.clone()));
+                let mut writer = BatchWriter::new(codec, emit);
+                let mut rows = 0;
+                merge(&mut self.runs, |record| {
+                    rows += 1;
+                    let is_due = rows <= self.limit && record.time <= until;
+                    if is_due { writer.push(record).map(|()| true) } else { Ok(false) }
+                })?;
+                writer.flush()?;
+                let is_partial = self.time_column.is_some();
+                self.runs.retain(|run| is_partial && run.has_spilled_records());
+            }
+        }
+        self.charge();
+        Ok(())
+    }
+
+    /// Removes the buffered rows up to an event time.
+    fn take_due(&mut self, until: Timestamp) -> OperatorResult<Vec<RecordBatch>> {
+        let batches = std::mem::take(&mut self.buffer).batches;
+        let Some(column) = self.time_column.filter(|_| until < MAX_WATERMARK) else { return Ok(batches) };
+        let mut due = Vec::new();
+        for batch in batches {
+            let times = event_times(&batch, column)?.into_iter();
+            let is_due: BooleanArray = times.map(|time| Some(time <= until)).collect();
+            match is_due.true_count() {
+                0 => self.buffer.push(batch, &self.order)?,
+                all if all == batch.num_rows() => due.push(batch),
+                _ => {
+                    self.buffer.push(filter_record_batch(&batch, &not(&is_due)?)?, &self.order)?;
+                    due.push(filter_record_batch(&batch, &is_due)?);
+                }
+            }
+        }
+        Ok(due)
+    }
+
+    /// All rows for a checkpoint. Pushing them again in this order gives the same sorted result.
+    pub(crate) fn snapshot(&self) -> ChunkReader<RecordBatch> {
+        let runs: Vec<RunSnapshot> = self.runs.iter().filter_map(Run::snapshot).collect();
+        let codec = self.codec.clone();
+        let buffered = coalesced(vec![in_memory(self.buffer.batches.clone())]);
+        Box::new(move |emit| {
+            if let Some(codec) = codec {
+                let mut writer = BatchWriter::new(&codec, emit);
+                runs.into_iter().try_for_each(|run| run.read(&mut writer))?;
+                writer.flush()?;
+            }
+            buffered(emit)
+        })
+    }
+}

@@ -1,0 +1,69 @@
+//! Mini-batch aggregation (`table.exec.mini-batch.enabled`): emits one net change per group and input batch.
+//!
+//! The mini-batch is the batch that arrives, so no row is buffered, and the state is the same as without it.
+//!
+//! Invariant: after each batch, the changelog materializes to the same groups as it does row by row.
+
+use arrow::array::RecordBatch;
+use arrow::compute::interleave;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::operator::Output;
+use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
+
+use super::GroupAggregateState;
+use crate::aggregate::{distinct_groups, keep_equal};
+use crate::batch_size::MAX_BATCH_BYTES;
+
+impl GroupAggregateState {
+    /// Applies each row of `batch` to the group in `ids`, and emits the net changes.
+    pub(super) fn process_mini_batch(
+        &mut self,
+        batch: &RecordBatch,
+        ids: &[u32],
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let (groups, _) = distinct_groups(ids, self.table.capacity());
+        // Results such as those of LISTAGG can be large, and an output batch is bounded in bytes.
+        if groups.len() > 1 && self.aggregates.result_bytes(&groups).iter().sum::<usize>() > MAX_BATCH_BYTES {
+            let (first, second) = ids.split_at(ids.len() / 2);
+            self.process_mini_batch(&batch.slice(0, first.len()), first, out)?;
+            return self.process_mini_batch(&batch.slice(first.len(), second.len()), second, out);
+        }
+
+        let existed: Vec<bool> = groups.iter().map(|group| self.has_rows(*group)).collect();
+        let before = self.aggregates.evaluate(&groups)?;
+        self.accumulate(ids, batch)?;
+        let after = self.aggregates.evaluate(&groups)?;
+
+        let mut is_unchanged = vec![!self.emits_unchanged || before.is_empty(); groups.len()];
+        for (before, after) in before.iter().zip(&after) {
+            keep_equal(before, after, &mut is_unchanged)?;
+        }
+
+        let mut kinds = Vec::new();
+        let mut positions = Vec::new();
+        for (position, group) in groups.iter().enumerate() {
+            let changes: &[i8] = match (existed[position], self.has_rows(*group)) {
+                (false, false) => &[],
+                (false, true) => &[INSERT],
+                (true, false) => &[DELETE],
+                (true, true) if is_unchanged[position] => &[],
+                (true, true) if self.spec.emit_update_before => &[UPDATE_BEFORE, UPDATE_AFTER],
+                (true, true) => &[UPDATE_AFTER],
+            };
+            kinds.extend_from_slice(changes);
+            positions.extend(changes.iter().map(|kind| (usize::from(is_new_row(*kind)), position)));
+        }
+
+        let changed: Vec<u32> = positions.iter().map(|(_, position)| groups[*position]).collect();
+        let mut columns = self.table.key_columns(&changed)?;
+        for (before, after) in before.iter().zip(&after) {
+            columns.push(interleave(&[before.as_ref(), after.as_ref()], &positions)?);
+        }
+        self.emit(columns, kinds, out)
+    }
+}
+
+fn is_new_row(kind: i8) -> bool {
+    matches!(kind, INSERT | UPDATE_AFTER)
+}

@@ -1,0 +1,508 @@
+//! Interval join: joins rows with equal keys whose event times are within an interval of each other.
+//!
+//! Invariants: a row is retained as long as an on-time row can still match it, that is until `time + reach <=
+//! watermark`, where `reach` is how much later its matches on the other side can be. A row that arrives after
+//! that is retained until the next watermark, so two late rows match regardless of which is read first. The
+//! output watermark is delayed by the larger reach, so no output row is late by either side's time.
+
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, VecDeque};
+use std::sync::Arc;
+
+use arrow::array::{ArrayRef, Int32Array, RecordBatch, UInt32Array};
+use arrow::compute::take_record_batch;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::operator::Output;
+use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
+use streamkeeper_types::schema::{Field, to_arrow_schema};
+
+use super::output::{
+    JoinOutputBuilder, OUTPUT_ROWS, RowSource, any_null, key_types, no_keys, pair_ranges, take_rows,
+};
+use super::rekey::StoredKeys;
+use super::row_store::{CapturedChunk, NO_ROW, RowStore, split_extra};
+use super::state::{fingerprint, millis};
+use crate::batch_size;
+use crate::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
+use crate::keys::{GroupTable, NO_GROUP, key_columns};
+use crate::spec::{IntervalJoinSpec, JoinKind};
+
+const EVENT_TIME: &str = "the event time of an interval join";
+
+/// Approximate size of a row's entries in the key index and the time index.
+const INDEX_ENTRY_BYTES: usize = 48;
+
+/// Joins two insert-only inputs within an interval of event time.
+pub type IntervalJoin = KeyedOperator<IntervalJoinState>;
+
+/// State and logic of an [`IntervalJoin`].
+pub struct IntervalJoinState {
+    joined: JoinOutputBuilder,
+    keys: GroupTable,
+    /// Left and right.
+    sides: [Side; 2],
+    watermark: Timestamp,
+}
+
+struct Side {
+    name: &'static str,
+    columns: Vec<Field>,
+    key_columns: Vec<usize>,
+    /// Describes the rows and their keys to checkpoints.
+    fingerprint: String,
+    time_column: usize,
+    /// A row can still match while `watermark < time + reach`.
+    reach: i64,
+    /// Rows without a match are emitted with NULLs.
+    outer: bool,
+    rows: RowStore,
+    /// Times and slots of a key's rows, ascending.
+    by_key: Vec<VecDeque<(i64, u32)>>,
+    /// By slot.
+    state: Vec<Row>,
+    /// Times and slots, earliest first. It may contain stale entries for removed rows.
+    by_time: BinaryHeap<Reverse<(i64, u32)>>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Row {
+    /// [`NO_GROUP`] if the slot is vacant.
+    key: u32,
+    time: i64,
+    matched: bool,
+}
+
+const VACANT_ROW: Row = Row { key: NO_GROUP, time: 0, matched: false };
+
+impl IntervalJoin {
+    /// Creates an interval join.
+    pub fn new(spec: IntervalJoinSpec) -> Self {
+        let join = &spec.join;
+        let side = |name, columns: &[Field], keys: &[usize], time_column, reach, outer| Side {
+            name,
+            columns: columns.to_vec(),
+            key_columns: keys.to_vec(),
+            fingerprint: fingerprint(columns, keys),
+            time_column,
+            reach,
+            outer,
+            rows: RowStore::new(&to_arrow_schema(columns)),
+            by_key: Vec::new(),
+            state: Vec::new(),
+            by_time: BinaryHeap::new(),
+        };
+
+        let left_outer = matches!(join.kind, JoinKind::Left | JoinKind::Full);
+        let right_outer = matches!(join.kind, JoinKind::Right | JoinKind::Full);
+        let left_reach = spec.lower_ms.saturating_neg();
+        let left = side("left", &join.left, &join.left_keys, spec.left_time, left_reach, left_outer);
+        let right = side("right", &join.right, &join.right_keys, spec.right_time, spec.upper_ms, right_outer);
+
+        let joined = JoinOutputBuilder::new(join, false);
+        let keys = no_keys();
+        Self::of(IntervalJoinState { joined, keys, sides: [left, right], watermark: MIN_WATERMARK })
+    }
+
+    /// Sets how checkpoints describe the keys, so that rows can be restored from other keys.
+    pub fn with_stored_keys(mut self, keys: &Arc<StoredKeys>) -> Self {
+        for (input, side) in self.tiers.state.sides.iter_mut().enumerate() {
+            side.fingerprint = keys.fingerprint(input);
+        }
+        self.stored_keys = Some(Arc::clone(keys));
+        self
+    }
+}
+
+impl IntervalJoinState {
+    /// The key of each row of a batch without NULL keys.
+    fn keys_of(&mut self, input: usize, batch: &RecordBatch) -> OperatorResult<Vec<u32>> {
+        let columns = key_columns(batch, &self.sides[input].key_columns)?;
+        let mut keys = Vec::new();
+        self.keys.intern(&columns, batch.num_rows(), &mut keys)?;
+        for side in &mut self.sides {
+            side.by_key.resize_with(self.keys.capacity(), VecDeque::new);
+        }
+        Ok(keys)
+    }
+
+    /// Splits off the rows with a NULL key, which match nothing.
+    fn without_null_keys(
+        &self,
+        input: usize,
+        batch: RecordBatch,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<RecordBatch> {
+        let columns = key_columns(&batch, &self.sides[input].key_columns)?;
+        let Some(nulls) = any_null(&columns, batch.num_rows()) else { return Ok(batch) };
+        let rows_where_null_is = |null| {
+            let rows = (0u32..).zip(&nulls).filter(|(_, n)| **n == null);
+            UInt32Array::from_iter_values(rows.map(|(row, _)| row))
+        };
+        if self.sides[input].outer {
+            let unmatched = take_record_batch(&batch, &rows_where_null_is(true))?;
+            self.emit_null_padded(input, unmatched.columns().to_vec(), unmatched.num_rows(), out)?;
+        }
+        Ok(take_record_batch(&batch, &rows_where_null_is(false))?)
+    }
+
+    /// Joins pairs of a row of `batch` (from `input`) and a stored row of the other side.
+    fn join(
+        &mut self,
+        input: usize,
+        batch: &RecordBatch,
+        pairs: &mut (Vec<u32>, Vec<u32>),
+        matched: &mut [bool],
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let (rows, slots) = pairs;
+        if self.joined.has_condition() {
+            let mut accepted = Vec::with_capacity(rows.len());
+            for range in pair_ranges((batch, rows), (&self.sides[1 - input].rows, slots)) {
+                let own = (RowSource::Columns(batch.columns()), &rows[range.clone()]);
+                let others = (RowSource::Store(&self.sides[1 - input].rows), &slots[range]);
+                let mask = self.joined.accepted(if input == 0 { [own, others] } else { [others, own] })?;
+                accepted.extend(mask.iter().map(|a| a == Some(true)));
+            }
+            for indices in [&mut *rows, &mut *slots] {
+                let mut keep = accepted.iter();
+                indices.retain(|_| keep.next() == Some(&true));
+            }
+        }
+
+        for range in pair_ranges((batch, rows), (&self.sides[1 - input].rows, slots)) {
+            let (left, right) =
+                self.gather_pairs(input, batch, &rows[range.clone()], &slots[range.clone()])?;
+            out.emit(self.joined.batch(left, right, range.len(), None)?)?;
+        }
+
+        let other = &mut self.sides[1 - input];
+        for (row, slot) in rows.iter().zip(slots.iter()) {
+            matched[*row as usize] = true;
+            other.state[*slot as usize].matched = true;
+        }
+        rows.clear();
+        slots.clear();
+        Ok(())
+    }
+
+    /// Gathers the left and right columns of these pairs.
+    fn gather_pairs(
+        &self,
+        input: usize,
+        batch: &RecordBatch,
+        rows: &[u32],
+        slots: &[u32],
+    ) -> OperatorResult<(Vec<ArrayRef>, Vec<ArrayRef>)> {
+        let own = take_rows(batch.columns(), rows)?;
+        let others = self.sides[1 - input].rows.gather(slots)?;
+        Ok(if input == 0 { (own, others) } else { (others, own) })
+    }
+
+    /// Emits rows of one side with NULLs for the other.
+    fn emit_null_padded(
+        &self,
+        input: usize,
+        own: Vec<ArrayRef>,
+        rows: usize,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let nulls = self.sides[1 - input].rows.gather(&vec![NO_ROW; rows])?;
+        let (left, right) = if input == 0 { (own, nulls) } else { (nulls, own) };
+        out.emit(self.joined.batch(left, right, rows, None)?)
+    }
+
+    /// Removes the rows that can no longer match. An outer side emits its unmatched ones with NULLs.
+    fn expire(
+        &mut self,
+        input: usize,
+        access: &mut LastAccess,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        loop {
+            let side = &mut self.sides[input];
+            let mut expired = Vec::new();
+            let mut keys = Vec::new();
+            while let Some(Reverse((time, slot))) = side.by_time.peek().copied()
+                && expired.len() < OUTPUT_ROWS
+                && time.saturating_add(side.reach) <= self.watermark
+            {
+                side.by_time.pop();
+                let row = &mut side.state[slot as usize];
+                if row.key != NO_GROUP && row.time == time {
+                    keys.push(std::mem::replace(&mut row.key, NO_GROUP));
+                    expired.push(slot);
+                }
+            }
+            if expired.is_empty() {
+                return Ok(());
+            }
+
+            if side.outer {
+                let unmatched = expired.iter().copied().filter(|slot| !side.state[*slot as usize].matched);
+                let unmatched = unmatched.collect::<Vec<_>>();
+                let store = &self.sides[input].rows;
+                let bytes = |at: usize| store.row_bytes(unmatched[at]);
+                for range in batch_size::ranges(unmatched.len(), store.widest_row(), bytes) {
+                    self.emit_null_padded(input, store.gather(&unmatched[range.clone()])?, range.len(), out)?;
+                }
+            }
+
+            access.touch(input, &keys);
+            for (slot, key) in expired.iter().zip(&keys) {
+                let [left, right] = &mut self.sides;
+                let (side, other) = if input == 0 { (left, right) } else { (right, left) };
+                let rows = &mut side.by_key[*key as usize];
+                while rows.front().is_some_and(|(time, _)| time.saturating_add(side.reach) <= self.watermark)
+                {
+                    rows.pop_front();
+                    if rows.is_empty() && other.by_key[*key as usize].is_empty() {
+                        self.keys.remove(*key);
+                    }
+                }
+                side.rows.remove(*slot);
+            }
+        }
+    }
+}
+
+impl Side {
+    fn descriptor(&self) -> KeyedStateDescriptor {
+        KeyedStateDescriptor {
+            name: self.name,
+            fingerprint: self.fingerprint.clone(),
+            keys: self.key_columns.clone(),
+            schema: RowStore::stored_schema(&to_arrow_schema(&self.columns)),
+            layout: None,
+        }
+    }
+
+    fn clear(&mut self) {
+        self.rows = RowStore::new(&to_arrow_schema(&self.columns));
+        (self.by_key, self.state, self.by_time) = (Vec::new(), Vec::new(), BinaryHeap::new());
+    }
+
+    fn bytes(&self) -> usize {
+        self.rows.bytes()
+            + self.rows.len() * INDEX_ENTRY_BYTES
+            + vector_bytes(&self.by_key, self.by_key.len())
+    }
+
+    fn of_key(&self, key: u32) -> impl Iterator<Item = &(i64, u32)> {
+        self.by_key.get(key as usize).into_iter().flatten()
+    }
+
+    /// The watermark at which the key's earliest row expires.
+    fn due(&self, key: u32) -> Timestamp {
+        self.of_key(key).next().map_or(Timestamp::MAX, |(time, _)| time.saturating_add(self.reach))
+    }
+
+    /// Removes all rows of a key.
+    fn forget(&mut self, key: u32) {
+        for (_, slot) in self.by_key.get_mut(key as usize).map(std::mem::take).into_iter().flatten() {
+            self.state[slot as usize].key = NO_GROUP;
+            self.rows.remove(slot);
+        }
+
+        if self.by_time.len() > 2 * self.rows.len() + OUTPUT_ROWS {
+            let is_live = |Reverse((time, slot)): &Reverse<(i64, u32)>| {
+                let row = &self.state[*slot as usize];
+                row.key != NO_GROUP && row.time == *time
+            };
+            self.by_time.retain(is_live);
+        }
+    }
+
+    /// Moves the rows of the remaining keys to their new ids, and drops the others.
+    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
+        keys.apply(&mut self.by_key);
+        let slots = self.rows.keep(self.by_key.iter_mut().flatten().map(|(_, slot)| slot))?;
+        slots.apply(&mut self.state);
+        for row in &mut self.state {
+            row.key = keys.get(row.key).unwrap_or(NO_GROUP);
+        }
+        let by_time = std::mem::take(&mut self.by_time).into_vec().into_iter();
+        self.by_time =
+            by_time.filter_map(|Reverse((time, slot))| Some(Reverse((time, slots.get(slot)?)))).collect();
+        Ok(())
+    }
+
+    /// Stores all rows of `batch`, and indexes them by key and by time.
+    fn insert_rows(
+        &mut self,
+        batch: RecordBatch,
+        keys: &[u32],
+        times: &[i64],
+        matched: &[bool],
+    ) -> OperatorResult<()> {
+        let slots = self.rows.add(batch)?;
+        self.state.resize(self.rows.capacity(), VACANT_ROW);
+        for (((slot, key), time), matched) in slots.iter().zip(keys).zip(times).zip(matched) {
+            self.state[*slot as usize] = Row { key: *key, time: *time, matched: *matched };
+            self.by_time.push(Reverse((*time, *slot)));
+            let rows = &mut self.by_key[*key as usize];
+            if rows.back().is_none_or(|(last, _)| last <= time) {
+                rows.push_back((*time, *slot));
+            } else {
+                rows.insert(rows.partition_point(|(other, _)| other <= time), (*time, *slot));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl KeyedLogic for IntervalJoinState {
+    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
+        Ok(self.sides.iter().map(Side::descriptor).collect())
+    }
+
+    fn clear(&mut self) -> OperatorResult<()> {
+        self.keys = GroupTable::new(&key_types(&self.sides[0].columns, &self.sides[0].key_columns))?;
+        self.sides.iter_mut().for_each(Side::clear);
+        Ok(())
+    }
+
+    fn table(&self) -> &GroupTable {
+        &self.keys
+    }
+
+    fn table_mut(&mut self) -> &mut GroupTable {
+        &mut self.keys
+    }
+
+    fn key_columns(&self, input: usize) -> &[usize] {
+        &self.sides[input].key_columns
+    }
+
+    fn rows_kept(&self) -> usize {
+        self.sides.iter().map(|side| side.rows.len()).sum()
+    }
+
+    fn bytes(&self, more: usize) -> usize {
+        self.keys.bytes(more) + self.sides.iter().map(Side::bytes).sum::<usize>()
+    }
+
+    fn rows(&self, state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
+        let side = &self.sides[state];
+        let mut slots = Vec::new();
+        for (owner, id) in (0..).zip(ids) {
+            slots.extend(side.of_key(*id).map(|(_, slot)| *slot));
+            owners.resize(slots.len(), owner);
+        }
+        let mut columns = side.rows.gather(&slots)?;
+        let matched = slots.iter().map(|slot| i32::from(side.state[*slot as usize].matched));
+        columns.push(Arc::new(Int32Array::from_iter_values(matched)));
+        Ok(columns)
+    }
+
+    fn captured(&self, state: usize) -> Option<Vec<CapturedChunk>> {
+        let side = &self.sides[state];
+        Some(side.rows.capture(Some(&|slot| i32::from(side.state[slot as usize].matched))))
+    }
+
+    fn add(&mut self, state: usize, rows: RecordBatch) -> OperatorResult<()> {
+        let (rows, matched) = split_extra(&rows)?;
+        let matched: Vec<bool> = matched.into_iter().map(|matched| matched > 0).collect();
+        let times = millis(rows.column(self.sides[state].time_column), EVENT_TIME)?;
+        let keys = self.keys_of(state, &rows)?;
+        self.sides[state].insert_rows(rows, &keys, &times, &matched)
+    }
+
+    fn forget(&mut self, ids: &[u32]) {
+        for id in ids {
+            self.sides.iter_mut().for_each(|side| side.forget(*id));
+        }
+        self.keys.remove_all(ids);
+    }
+
+    fn compact(&mut self) -> OperatorResult<()> {
+        self.sides.iter_mut().try_for_each(|side| side.rows.compact())
+    }
+
+    /// A late row stays in memory until the next watermark.
+    fn is_bound(&self, id: u32) -> bool {
+        self.due(id) <= self.watermark
+    }
+
+    fn due(&self, id: u32) -> Timestamp {
+        self.sides[0].due(id).min(self.sides[1].due(id))
+    }
+
+    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
+        self.sides.iter_mut().try_for_each(|side| side.renumber(keys))
+    }
+
+    fn watermark(&mut self) -> Option<&mut Timestamp> {
+        Some(&mut self.watermark)
+    }
+
+    fn forwards(&self, watermark: Timestamp) -> Timestamp {
+        if watermark == MAX_WATERMARK {
+            return watermark;
+        }
+        watermark.saturating_sub(self.sides[0].reach.max(self.sides[1].reach).max(0))
+    }
+
+    fn on_batch(
+        &mut self,
+        input: usize,
+        batch: RecordBatch,
+        access: &mut LastAccess,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let times = millis(batch.column(self.sides[input].time_column), EVENT_TIME)?;
+        let rows_before = batch.num_rows();
+        let batch = self.without_null_keys(input, batch, out)?;
+        let times = if batch.num_rows() == rows_before {
+            times
+        } else {
+            millis(batch.column(self.sides[input].time_column), EVENT_TIME)?
+        };
+        let keys = self.keys_of(input, &batch)?;
+        access.touch(input, &keys);
+
+        let mut matched = vec![false; batch.num_rows()];
+        let reach = self.sides[input].reach;
+        let other_reach = self.sides[1 - input].reach;
+        let mut pairs = (Vec::new(), Vec::new());
+        for (row, (key, time)) in keys.iter().zip(&times).enumerate() {
+            let first = time.saturating_sub(other_reach);
+            let last = time.saturating_add(reach);
+            let mut next = {
+                let others = &self.sides[1 - input].by_key[*key as usize];
+                others.partition_point(|(other, _)| *other < first)
+            };
+            // `next` stays valid across `join`, which neither adds nor removes rows.
+            while let Some((other, slot)) = self.sides[1 - input].by_key[*key as usize].get(next) {
+                if *other > last {
+                    break;
+                }
+                pairs.0.push(row as u32);
+                pairs.1.push(*slot);
+                next += 1;
+                if pairs.0.len() == OUTPUT_ROWS {
+                    self.join(input, &batch, &mut pairs, &mut matched, out)?;
+                }
+            }
+        }
+
+        self.join(input, &batch, &mut pairs, &mut matched, out)?;
+        self.sides[input].insert_rows(batch, &keys, &times, &matched)
+    }
+
+    fn on_watermark(
+        &mut self,
+        watermark: Timestamp,
+        access: &mut LastAccess,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        self.watermark = self.watermark.max(watermark);
+        self.expire(0, access, out)?;
+        self.expire(1, access, out)
+    }
+}
+
+#[deprecated(note = "renamed to `IntervalJoinState`")]
+#[doc(hidden)]
+pub use self::IntervalJoinState as Intervals;

@@ -1,0 +1,617 @@
+//! The state of one input of a regular join: its rows by key, with an index by content for retractions.
+//!
+//! Invariants: the rows of a key form a list in arrival order. Equal rows form a stack, and the index points
+//! to its top. Rows are identified by a 128-bit hash of all their columns, or of [some](KeyedRows::identify_by);
+//! the seeds are random per process, so input cannot be crafted to collide.
+
+use std::hash::BuildHasher;
+use std::sync::Arc;
+
+use arrow::array::{ArrayRef, Int32Array, RecordBatch};
+use arrow::datatypes::SchemaRef;
+use arrow::row::{RowConverter, SortField};
+use foldhash::quality::RandomState;
+use hashbrown::HashTable;
+use streamkeeper_dataflow::read_ahead::{self, read_ahead};
+use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_dataflow::time::{Clock, Timestamp};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::schema::{Field, to_arrow_schema};
+
+use super::output::{OUTPUT_ROWS, key_types, take_rows};
+use super::row_store::{CapturedChunk, NO_ROW, RowStore, split_extra};
+use super::state::fingerprint;
+use crate::change_buffer::is_retraction;
+use crate::expr::equality::in_order;
+use crate::keyed::KeyedStateDescriptor;
+use crate::write_times::{WriteTimes, stored_write_times, timed_fingerprint, timed_schema};
+
+/// Rows stored by key, such as those of one join input.
+pub(crate) struct KeyedRows {
+    pub(crate) name: &'static str,
+    pub(crate) columns: Vec<Field>,
+    pub(crate) keys: Vec<usize>,
+    /// Describes the rows and their keys to checkpoints.
+    pub(super) fingerprint: String,
+    /// Whether rows without a match are emitted with NULLs.
+    pub(crate) outer: bool,
+    /// The input has a row-kind column.
+    pub(crate) changelog: bool,
+    pub(crate) rows: RowStore,
+    /// The number of retractions that found no row, until the operator reports them.
+    pub(crate) unmatched_retractions: u64,
+    /// First and last row, by key.
+    ends: Vec<(u32, u32)>,
+    /// Previous and next row of the same key, by slot.
+    links: Vec<(u32, u32)>,
+    /// By slot: the row's match count in a join, or its sequence number in other operators. It is empty
+    /// unless `counts` is set.
+    associations: Vec<i32>,
+    pub(super) counts: bool,
+    /// The columns whose hash identifies a row.
+    identity: Vec<usize>,
+    index: Option<ContentIndex>,
+}
+
+/// Rows from a checkpoint or a spill file that were added to the row store.
+pub(crate) struct LoadedRows {
+    pub(crate) rows: RecordBatch,
+    pub(crate) slots: Vec<u32>,
+    /// The number that was stored with each row, or 0.
+    pub(crate) numbers: Vec<i32>,
+}
+
+/// Finds rows by content.
+struct ContentIndex {
+    converter: RowConverter,
+    seeds: [RandomState; 2],
+    tops: HashTable<u32>,
+    /// By slot.
+    hashes: Vec<u128>,
+    /// The row below in the stack of equal rows, by slot.
+    below: Vec<u32>,
+}
+
+impl KeyedRows {
+    /// Creates an empty store. If `counts` is set, a match count or sequence number is stored with each row.
+    pub(crate) fn new(
+        name: &'static str,
+        columns: &[Field],
+        keys: &[usize],
+        outer: bool,
+        changelog: bool,
+        counts: bool,
+    ) -> Self {
+        Self {
+            name,
+            columns: columns.to_vec(),
+            keys: keys.to_vec(),
+            fingerprint: fingerprint(columns, keys),
+            outer,
+            changelog,
+            rows: RowStore::new(&to_arrow_schema(columns)),
+            unmatched_retractions: 0,
+            ends: Vec::new(),
+            links: Vec::new(),
+            associations: Vec::new(),
+            counts,
+            identity: (0..columns.len()).collect(),
+            index: None,
+        }
+    }
+
+    /// Stores a write time with each row. There must be no rows yet.
+    pub(crate) fn track_write_times(&mut self, clock: &Arc<dyn Clock>) {
+        self.rows.write_times = Some(WriteTimes::new(clock));
+    }
+
+    /// Makes rows count as equal if they agree in their keys and in these columns. There must be no rows yet.
+    pub(crate) fn identify_by(&mut self, columns: &[usize]) {
+        self.identity.retain(|column| columns.contains(column) || self.keys.contains(column));
+    }
+
+    /// Creates the content index, if the input has retractions.
+    pub(crate) fn open(&mut self) -> OperatorResult<()> {
+        if self.changelog {
+            let types = key_types(&self.columns, &self.identity);
+            let fields = types.into_iter().map(SortField::new).collect();
+            let converter = RowConverter::new(fields).map_err(|e| {
+                OperatorError::fatal(format!("rows of the {} input cannot be compared: {e}", self.name))
+            })?;
+            self.index = Some(ContentIndex {
+                converter,
+                seeds: [RandomState::default(), RandomState::default()],
+                tops: HashTable::new(),
+                hashes: Vec::new(),
+                below: Vec::new(),
+            });
+        }
+        Ok(())
+    }
+
+    /// Replaces [`KeyedRows::open`] where retractions may never come: it is called before the first one.
+    pub(crate) fn index_linked_rows(&mut self) -> OperatorResult<()> {
+        if self.index.is_some() {
+            return Ok(());
+        }
+
+        self.open()?;
+        let linked: Vec<u32> = (0..self.ends.len() as u32).flat_map(|key| self.of_key(key)).collect();
+        let schema = to_arrow_schema(&self.columns);
+        for slots in linked.chunks(OUTPUT_ROWS) {
+            let content = self.content(&RecordBatch::try_new(schema.clone(), self.rows.gather(slots)?)?)?;
+            let Some(index) = &mut self.index else { break };
+            index.reserve_slots(self.rows.capacity());
+            slots.iter().zip(content).for_each(|(slot, content)| index.insert(*slot, content));
+        }
+        Ok(())
+    }
+
+    /// Describes these rows as a checkpointed state.
+    pub(crate) fn descriptor(&self) -> KeyedStateDescriptor {
+        KeyedStateDescriptor {
+            name: self.name,
+            fingerprint: match self.rows.write_times {
+                Some(_) => timed_fingerprint(&self.fingerprint),
+                None => self.fingerprint.clone(),
+            },
+            keys: self.keys.clone(),
+            schema: self.stored_schema(),
+            layout: None,
+        }
+    }
+
+    /// The schema of checkpointed rows: the input columns, then the number and the write time, if stored.
+    pub(crate) fn stored_schema(&self) -> SchemaRef {
+        let schema = to_arrow_schema(&self.columns);
+        let schema = if self.counts { RowStore::stored_schema(&schema) } else { schema };
+        if self.rows.write_times.is_some() { timed_schema(&schema) } else { schema }
+    }
+
+    /// Appends checkpointed or spilled rows to the lists of their keys, and returns their slots.
+    pub(crate) fn restore(
+        &mut self,
+        stored: RecordBatch,
+        key: impl Fn(usize) -> u32,
+    ) -> OperatorResult<Vec<u32>> {
+        let LoadedRows { rows, slots, numbers: associations } = self.load(stored)?;
+        let content = self.content(&rows)?;
+        self.reserve_slots();
+        for (row, slot) in slots.iter().enumerate() {
+            self.link(*slot, key(row), content.get(row).copied(), associations[row]);
+        }
+        Ok(slots)
+    }
+
+    /// Detaches a key's list, so that other rows can be linked before it. Pass the result to
+    /// [`KeyedRows::attach`].
+    pub(crate) fn detach(&mut self, key: u32) -> (u32, u32) {
+        std::mem::replace(&mut self.ends[key as usize], (NO_ROW, NO_ROW))
+    }
+
+    /// Appends a detached list to the key's current rows, and returns the slots of the appended rows.
+    pub(crate) fn attach(&mut self, key: u32, ends: (u32, u32)) -> Vec<u32> {
+        if ends.0 == NO_ROW {
+            return Vec::new();
+        }
+        let (first, last) = std::mem::replace(&mut self.ends[key as usize], ends);
+        let slots = self.of_key(key).collect();
+        if first != NO_ROW {
+            self.ends[key as usize].0 = first;
+            self.links[last as usize].1 = ends.0;
+            self.links[ends.0 as usize].0 = last;
+        }
+        slots
+    }
+
+    /// Captures all rows for a checkpoint. `numbers`, by slot, overrides the numbers that they were linked
+    /// with.
+    pub(crate) fn captured(&self, numbers: Option<&[i32]>) -> Vec<CapturedChunk> {
+        let numbers = numbers.unwrap_or(&self.associations);
+        let number = |slot: u32| numbers[slot as usize];
+        self.rows.capture(if self.counts { Some(&number) } else { None })
+    }
+
+    /// Exports the rows of these keys in the stored schema. `owners` receives each row's index in `keys`.
+    pub(crate) fn rows_of(&self, keys: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
+        let mut slots = Vec::new();
+        for (owner, key) in (0u32..).zip(keys) {
+            slots.extend(self.of_key(*key));
+            owners.resize(slots.len(), owner);
+        }
+        self.stored_rows(&slots, || slots.iter().map(|slot| self.associations[*slot as usize]).collect())
+    }
+
+    /// Exports the rows in these slots in the stored schema.
+    pub(crate) fn stored_rows(
+        &self,
+        slots: &[u32],
+        numbers: impl FnOnce() -> Vec<i32>,
+    ) -> OperatorResult<Vec<ArrayRef>> {
+        let mut columns = self.rows.gather(slots)?;
+        if self.counts {
+            columns.push(Arc::new(Int32Array::from(numbers())));
+        }
+        if let Some(times) = &self.rows.write_times {
+            columns.push(Arc::new(times.column(slots)));
+        }
+        Ok(columns)
+    }
+
+    /// Adds rows from a checkpoint or a spill file to the row store. To link them, call
+    /// [`KeyedRows::reserve_slots`] first.
+    pub(crate) fn load(&mut self, mut stored: RecordBatch) -> OperatorResult<LoadedRows> {
+        let stored_times = stored_write_times(&stored, self.columns.len()).cloned();
+        if stored_times.is_some() {
+            stored.remove_column(stored.num_columns() - 1);
+        }
+        let row_count = stored.num_rows();
+        let (rows, numbers) = if self.counts { split_extra(&stored)? } else { (stored, vec![0; row_count]) };
+
+        let slots = self.rows.add(rows.clone())?;
+        if let (Some(times), Some(stored_times)) = (&mut self.rows.write_times, stored_times) {
+            slots.iter().zip(stored_times.values()).for_each(|(slot, time)| times.set(*slot, *time));
+        }
+        Ok(LoadedRows { rows, slots, numbers })
+    }
+
+    /// The approximate memory of the rows and their indexes, in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        let index = self.index.as_ref().map_or(0, |index| {
+            vector_bytes(&index.hashes, index.hashes.len())
+                + vector_bytes(&index.below, index.below.len())
+                + index.tops.allocation_size()
+        });
+        let key_bytes = vector_bytes(&self.ends, self.ends.len());
+        let link_bytes = vector_bytes(&self.links, self.links.len())
+            + vector_bytes(&self.associations, self.associations.len());
+        self.rows.bytes() + key_bytes + link_bytes + index
+    }
+
+    /// Removes all rows, and frees their memory.
+    pub(crate) fn clear(&mut self) -> OperatorResult<()> {
+        let write_times = self.rows.write_times.as_ref().map(WriteTimes::cleared);
+        self.rows = RowStore::new(&to_arrow_schema(&self.columns));
+        self.rows.write_times = write_times;
+        (self.ends, self.links, self.associations) = (Vec::new(), Vec::new(), Vec::new());
+        self.open()
+    }
+
+    /// The content hash of each row of `batch`. The result is empty if there is no content index.
+    pub(crate) fn content(&self, batch: &RecordBatch) -> OperatorResult<Vec<u128>> {
+        let Some(index) = &self.index else { return Ok(Vec::new()) };
+        if self.identity.is_empty() {
+            return Ok(vec![0; batch.num_rows()]);
+        }
+        let columns = self.identity.iter().map(|column| in_order(batch.column(*column)));
+        let columns = columns.collect::<Result<Vec<_>, _>>()?;
+        let rows = index.converter.convert_columns(&columns)?;
+        let hash = |bytes: &[u8]| {
+            let [high, low] = index.seeds.each_ref().map(|seed| u128::from(seed.hash_one(bytes)));
+            high << 64 | low
+        };
+        Ok(rows.iter().map(|row| hash(row.data())).collect())
+    }
+
+    /// Makes room for keys below `capacity`.
+    pub(crate) fn reserve_keys(&mut self, capacity: usize) {
+        self.ends.resize(capacity.max(self.ends.len()), (NO_ROW, NO_ROW));
+    }
+
+    /// Prefetches the list tails of these keys.
+    pub(crate) fn read_ahead(&self, keys: &[u32]) {
+        read_ahead(&self.ends, read_ahead::places(keys));
+        let last = |key: usize| self.ends.get(key).map_or(NO_ROW, |ends| ends.1) as usize;
+        read_ahead(&self.links, read_ahead::places(keys).map(last));
+    }
+
+    pub(crate) fn has_rows(&self, key: u32) -> bool {
+        self.ends[key as usize].0 != NO_ROW
+    }
+
+    /// Slots of a key's rows, in their order of arrival.
+    pub(crate) fn of_key(&self, key: u32) -> impl Iterator<Item = u32> + '_ {
+        let first = self.ends[key as usize].0;
+        std::iter::successors((first != NO_ROW).then_some(first), |slot| {
+            crate::work::count(1);
+            let next = self.links[*slot as usize].1;
+            (next != NO_ROW).then_some(next)
+        })
+    }
+
+    /// The slot of a key's last row.
+    pub(crate) fn last_of_key(&self, key: u32) -> Option<u32> {
+        let last = self.ends[key as usize].1;
+        (last != NO_ROW).then_some(last)
+    }
+
+    /// The content hash of a linked row.
+    pub(crate) fn content_of(&self, slot: u32) -> Option<u128> {
+        self.index.as_ref()?.hashes.get(slot as usize).copied()
+    }
+
+    /// Stores the rows of `batch`. Lookups find them only after they are linked.
+    pub(crate) fn add(&mut self, batch: RecordBatch) -> OperatorResult<Vec<u32>> {
+        let slots = self.rows.add(batch)?;
+        self.reserve_slots();
+        Ok(slots)
+    }
+
+    /// [Adds](Self::add) the rows that are not retractions. Returns the slot of each row, or [`NO_ROW`].
+    pub(crate) fn add_additions(&mut self, rows: &RecordBatch, kinds: &[i8]) -> OperatorResult<Vec<u32>> {
+        let additions: Vec<u32> =
+            (0..kinds.len() as u32).filter(|row| !is_retraction(kinds[*row as usize])).collect();
+        let added = self.add(RecordBatch::try_new(rows.schema(), take_rows(rows.columns(), &additions)?)?)?;
+
+        let mut slots = vec![NO_ROW; kinds.len()];
+        for (row, slot) in additions.into_iter().zip(added) {
+            slots[row as usize] = slot;
+        }
+        Ok(slots)
+    }
+
+    /// Makes room to link every row of the row store.
+    pub(crate) fn reserve_slots(&mut self) {
+        let capacity = self.rows.capacity();
+        self.links.resize(capacity, (NO_ROW, NO_ROW));
+        if self.counts {
+            self.associations.resize(capacity, 0);
+        }
+        if let Some(index) = &mut self.index {
+            index.reserve_slots(capacity);
+        }
+    }
+
+    /// Appends a row to its key's list, and adds it to the content index.
+    pub(crate) fn link(&mut self, slot: u32, key: u32, content: Option<u128>, associations: i32) {
+        let (first, last) = &mut self.ends[key as usize];
+        self.links[slot as usize] = (*last, NO_ROW);
+        if *first == NO_ROW {
+            *first = slot;
+        } else {
+            self.links[*last as usize].1 = slot;
+        }
+        *last = slot;
+
+        if self.counts {
+            self.associations[slot as usize] = associations;
+        }
+        if let (Some(index), Some(content)) = (&mut self.index, content) {
+            index.insert(slot, content);
+            index.register_duplicate(slot, &mut self.rows);
+        }
+    }
+
+    /// Like [`KeyedRows::link`], for a list that is sorted by sequence number.
+    pub(crate) fn link_in_order(&mut self, slot: u32, key: u32, content: u128, number: i32) {
+        self.associations[slot as usize] = number;
+        let mut before = self.ends[key as usize].1;
+        while before != NO_ROW && self.associations[before as usize] > number {
+            before = self.links[before as usize].0;
+        }
+
+        let next = match before {
+            NO_ROW => &mut self.ends[key as usize].0,
+            _ => &mut self.links[before as usize].1,
+        };
+        let after = std::mem::replace(next, slot);
+        self.links[slot as usize] = (before, after);
+        match after {
+            NO_ROW => self.ends[key as usize].1 = slot,
+            _ => self.links[after as usize].0 = slot,
+        }
+
+        if let Some(index) = &mut self.index {
+            index.insert(slot, content);
+            index.register_duplicate(slot, &mut self.rows);
+            index.sift_down(slot, content, &self.associations);
+        }
+    }
+
+    /// The sequence number for a new last row of a key. On overflow, the key's rows are renumbered.
+    pub(crate) fn next_number(&mut self, key: u32) -> i32 {
+        let Some(last) = self.last_of_key(key) else { return 0 };
+        if let Some(next) = self.associations[last as usize].checked_add(1) {
+            return next;
+        }
+
+        let slots: Vec<u32> = self.of_key(key).collect();
+        (0i32..).zip(&slots).for_each(|(number, slot)| self.associations[*slot as usize] = number);
+        slots.len() as i32
+    }
+
+    /// The slot of the row that a retraction with this content would remove.
+    pub(super) fn find(&self, content: u128) -> Option<u32> {
+        let index = self.index.as_ref()?;
+        index.tops.find(content as u64, |top| index.hashes[*top as usize] == content).copied()
+    }
+
+    /// The slot of the equal row that would be removed after the one in `slot`.
+    pub(super) fn find_next(&self, slot: u32) -> Option<u32> {
+        let below = self.index.as_ref()?.below[slot as usize];
+        (below != NO_ROW).then_some(below)
+    }
+
+    /// Removes a row of this key and content, and returns the slot that it had. A miss is counted.
+    pub(crate) fn retract(&mut self, key: u32, content: u128) -> Option<u32> {
+        let slot = self.take(key, content);
+        match slot {
+            Some(slot) => self.rows.remove(slot),
+            None => self.unmatched_retractions += 1,
+        }
+        slot
+    }
+
+    /// Unlinks a row of this key and content. It stays in the row store, until the caller removes it.
+    pub(crate) fn take(&mut self, key: u32, content: u128) -> Option<u32> {
+        let slot = self.index.as_mut()?.pop(content)?;
+        if let Some(times) = &mut self.rows.write_times {
+            times.retract(slot);
+        }
+        self.unlink(key, slot);
+        Some(slot)
+    }
+
+    /// Drops the rows of a key that were written before `cutoff`. Returns whether there were any.
+    pub(crate) fn expire(&mut self, key: u32, cutoff: Timestamp) -> bool {
+        let is_expired = |slot: u32| self.rows.is_expired(slot, cutoff);
+        let expired: Vec<u32> = self.of_key(key).filter(|slot| is_expired(*slot)).collect();
+        if let Some(index) = &mut self.index {
+            index.remove_all(&expired, is_expired);
+        }
+        for &slot in &expired {
+            self.unlink(key, slot);
+            self.rows.remove(slot);
+        }
+        !expired.is_empty()
+    }
+
+    /// Removes a row that is no longer indexed from its key's list.
+    fn unlink(&mut self, key: u32, slot: u32) {
+        let (previous, next) = self.links[slot as usize];
+        match previous {
+            NO_ROW => self.ends[key as usize].0 = next,
+            _ => self.links[previous as usize].1 = next,
+        }
+        match next {
+            NO_ROW => self.ends[key as usize].1 = previous,
+            _ => self.links[next as usize].0 = previous,
+        }
+    }
+
+    /// Removes all rows of a key.
+    pub(crate) fn clear_key(&mut self, key: u32) {
+        let slots: Vec<u32> = self.of_key(key).collect();
+        for slot in slots {
+            // Equal rows share a key, so all of them are popped. Detached rows were indexed earlier, and are
+            // lower in the stack.
+            if let Some(index) = &mut self.index {
+                index.pop(index.hashes[slot as usize]);
+            }
+            self.rows.remove(slot);
+        }
+        self.ends[key as usize] = (NO_ROW, NO_ROW);
+    }
+
+    /// Moves the rows of the remaining keys to their new ids, and drops the others.
+    pub(crate) fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
+        let mut is_retained = vec![false; self.rows.capacity()];
+        for key in (0..self.ends.len() as u32).filter(|key| keys.get(*key).is_some()) {
+            self.of_key(key).for_each(|slot| is_retained[slot as usize] = true);
+        }
+        let slots = self.rows.retain(&is_retained)?;
+
+        let renumber = |(first, second): &mut (u32, u32)| {
+            *first = slots.get(*first).unwrap_or(NO_ROW);
+            *second = slots.get(*second).unwrap_or(NO_ROW);
+        };
+        keys.apply(&mut self.ends);
+        self.ends.iter_mut().for_each(renumber);
+        slots.apply(&mut self.links);
+        self.links.iter_mut().for_each(renumber);
+        slots.apply(&mut self.associations);
+        if let Some(index) = &mut self.index {
+            index.renumber(&slots);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn associations(&self, slot: u32) -> i32 {
+        self.associations[slot as usize]
+    }
+
+    pub(crate) fn add_association(&mut self, slot: u32, change: i32) {
+        self.associations[slot as usize] += change;
+    }
+}
+
+impl ContentIndex {
+    fn reserve_slots(&mut self, capacity: usize) {
+        self.hashes.resize(capacity, 0);
+        self.below.resize(capacity, NO_ROW);
+    }
+
+    fn insert(&mut self, slot: u32, content: u128) {
+        self.hashes[slot as usize] = content;
+        self.below[slot as usize] = NO_ROW;
+        let hashes = &self.hashes;
+        let found = self.tops.find_mut(content as u64, |top| hashes[*top as usize] == content);
+        match found {
+            Some(top) => {
+                self.below[slot as usize] = *top;
+                *top = slot;
+            }
+            None => {
+                self.tops.insert_unique(content as u64, slot, |top| hashes[*top as usize] as u64);
+            }
+        }
+    }
+
+    /// Registers a row that was just inserted with the write times of `rows`, if it has a duplicate.
+    fn register_duplicate(&self, slot: u32, rows: &mut RowStore) {
+        let Some(times) = &mut rows.write_times else { return };
+        let below = self.below[slot as usize];
+        if below != NO_ROW {
+            times.index(below, self.hashes[slot as usize]);
+            times.index(slot, self.hashes[slot as usize]);
+        }
+    }
+
+    /// Removes `slots`, which are the rows for which `is_removed` holds. Each stack is rebuilt once.
+    fn remove_all(&mut self, slots: &[u32], is_removed: impl Fn(u32) -> bool) {
+        let mut contents: Vec<u128> = slots.iter().map(|slot| self.hashes[*slot as usize]).collect();
+        contents.sort_unstable();
+        contents.dedup();
+
+        let mut survivors = Vec::new();
+        for content in contents {
+            survivors.extend(std::iter::from_fn(|| self.pop(content)).filter(|slot| !is_removed(*slot)));
+            survivors.drain(..).rev().for_each(|slot| self.insert(slot, content));
+        }
+    }
+
+    /// Moves the row that was just pushed below the equal rows with higher sequence numbers.
+    fn sift_down(&mut self, slot: u32, content: u128, numbers: &[i32]) {
+        let number = |slot: u32| numbers[slot as usize];
+        let top = self.below[slot as usize];
+        if top == NO_ROW || number(top) <= number(slot) {
+            return;
+        }
+
+        let mut above = top;
+        while self.below[above as usize] != NO_ROW && number(self.below[above as usize]) > number(slot) {
+            above = self.below[above as usize];
+        }
+        self.below[slot as usize] = std::mem::replace(&mut self.below[above as usize], slot);
+        let hashes = &self.hashes;
+        if let Some(found) = self.tops.find_mut(content as u64, |top| hashes[*top as usize] == content) {
+            *found = top;
+        }
+    }
+
+    /// Applies new slot numbers. Equal rows share a key, so a stack is retained or dropped as a whole.
+    fn renumber(&mut self, slots: &Renumbering) {
+        slots.apply(&mut self.hashes);
+        slots.apply(&mut self.below);
+        self.below.iter_mut().for_each(|below| *below = slots.get(*below).unwrap_or(NO_ROW));
+        self.tops.retain(|top| slots.get(*top).map(|new| *top = new).is_some());
+        if self.tops.len() < self.tops.capacity() / 2 {
+            let hashes = &self.hashes;
+            self.tops.shrink_to_fit(|top| hashes[*top as usize] as u64);
+        }
+    }
+
+    fn pop(&mut self, content: u128) -> Option<u32> {
+        let hashes = &self.hashes;
+        let mut found = self.tops.find_entry(content as u64, |top| hashes[*top as usize] == content).ok()?;
+        let slot = *found.get();
+        match self.below[slot as usize] {
+            NO_ROW => {
+                found.remove();
+            }
+            below => *found.get_mut() = below,
+        }
+        Some(slot)
+    }
+}

@@ -1,0 +1,108 @@
+//! Matches the retractions in an input batch of a regular join to the rows that they retract.
+//!
+//! The join must retract the results that it has emitted, so it joins the stored row, not the retraction: that may
+//! have other metadata, or only a key.
+//!
+//! Invariant: this only reads the state. The rewritten batch is then processed like any other.
+
+use arrow::array::RecordBatch;
+use foldhash::{HashMap, HashMapExt};
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_types::row_kind::{UPDATE_AFTER, UPDATE_BEFORE};
+
+use super::keyed_rows::KeyedRows;
+use super::netting::Netting;
+use super::output::any_null;
+use crate::change_buffer::{ChangeBuffer, RowLocation, is_retraction};
+use crate::keys::key_columns;
+use crate::spec::{Multiplicity, RowIdentity};
+
+/// How a regular join prepares its input batches. By default it joins them as they are.
+#[derive(Debug, Clone, Default)]
+#[doc(hidden)]
+pub struct ChangeHandling {
+    /// How each input identifies its rows. `None`: by all columns.
+    pub identities: [Option<RowIdentity>; 2],
+    pub netting: Option<Netting>,
+    /// Some state of the job expires.
+    pub has_ttl: bool,
+}
+
+impl ChangeHandling {
+    /// `None` if the retractions of the input can be joined as they are.
+    pub(super) fn matching(&self, input: usize) -> Option<RetractionMatching> {
+        let identity = self.identities[input].as_ref();
+        // Netting needs it too, or an unmatched retraction would cancel a new row.
+        if identity.is_none() && self.netting != Some(Netting::All) {
+            return None;
+        }
+        let is_unique = identity.is_some_and(|identity| identity.multiplicity == Multiplicity::One);
+        Some(RetractionMatching { is_unique, forwards_unmatched: self.has_ttl })
+    }
+}
+
+/// How one input of a join matches its retractions.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RetractionMatching {
+    /// The identity of rows is an upsert key, so a repeated insert replaces its row.
+    pub(super) is_unique: bool,
+    /// With a TTL, a retraction without a stored row is joined as it is, since its results may still exist.
+    /// Otherwise it repeats an earlier one, or its row was never read, and it is dropped.
+    pub(super) forwards_unmatched: bool,
+}
+
+/// A batch whose retractions refer to the rows that they retract.
+pub(super) struct MatchedChanges {
+    pub(super) changes: ChangeBuffer,
+    /// The number of unmatched retractions that were dropped.
+    pub(super) dropped: usize,
+}
+
+impl RetractionMatching {
+    /// `identities` has the [`KeyedRows::content`] of each row. The stored rows with those must be in memory.
+    pub(super) fn apply(
+        self,
+        stored: &KeyedRows,
+        rows: &RecordBatch,
+        kinds: &[i8],
+        identities: &[u128],
+    ) -> OperatorResult<MatchedChanges> {
+        let null_keys = any_null(&key_columns(rows, &stored.keys)?, kinds.len());
+
+        // The rows of an identity form a stack: those of this batch, on top of the stored ones.
+        let mut tops: HashMap<u128, Option<RowLocation>> = HashMap::with_capacity(kinds.len());
+        let mut below: Vec<Option<RowLocation>> = vec![None; kinds.len()];
+        let mut changes = ChangeBuffer::default();
+        let mut dropped = 0;
+        for (row, (&kind, &identity)) in kinds.iter().zip(identities).enumerate() {
+            let input = RowLocation::Input(row);
+            // Rows with a NULL key are never stored.
+            if null_keys.as_ref().is_some_and(|is_null| is_null[row]) {
+                changes.push(kind, input);
+                continue;
+            }
+
+            let top = tops.entry(identity).or_insert_with(|| stored.find(identity).map(RowLocation::Stored));
+            let retracted = if is_retraction(kind) || self.is_unique { *top } else { None };
+            match retracted {
+                Some(RowLocation::Input(row)) => *top = below[row],
+                Some(RowLocation::Stored(slot)) => *top = stored.find_next(slot).map(RowLocation::Stored),
+                None => {}
+            }
+
+            match (is_retraction(kind), retracted) {
+                (true, Some(old)) => changes.push(kind, old),
+                (true, None) if !self.forwards_unmatched => dropped += 1,
+                (false, Some(old)) => {
+                    changes.push(UPDATE_BEFORE, old);
+                    changes.push(UPDATE_AFTER, input);
+                }
+                (_, None) => changes.push(kind, input),
+            }
+            if !is_retraction(kind) {
+                below[row] = top.replace(input);
+            }
+        }
+        Ok(MatchedChanges { changes, dropped })
+    }
+}

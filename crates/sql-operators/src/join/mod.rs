@@ -1,0 +1,51 @@
+//! Join operators: window, interval, temporal, regular and lookup joins.
+//!
+//! - [`interval`]: joins rows with equal keys and nearby event times
+//! - [`window`]: joins rows with equal windows and keys
+//! - [`regular`]: joins two changelogs by key; [`rules`]: the changes that it emits; [`keyed_rows`]: the state of
+//!   one input; [`wide`]: spilling for keys with very many rows
+//! - [`temporal`]: joins each row with the version that was valid at its event time; [`versions`]: the
+//!   versioned table
+//! - [`lookup`]: joins each row with the current contents of a table
+//! - [`row_store`]: row storage for one input; [`output`]: builds output batches
+//! - [`state`]: checkpointing of rows, and event times, including those of windows in local time
+//! - [`match_counts`]: hot keys in semi and anti joins; [`not_in`]: an index for NOT IN on nullable values
+//! - [`matching`]: matches retractions to stored rows; [`netting`]: cancels opposite changes
+//! - [`rekey`]: restores rows that were stored under other keys
+
+mod final_versions;
+pub mod interval;
+pub(crate) mod keyed_rows;
+pub mod lookup;
+mod lookup_cache;
+mod match_counts;
+mod matching;
+mod netting;
+mod not_in;
+mod output;
+pub mod regular;
+mod rekey;
+pub(crate) mod row_store;
+mod rules;
+mod state;
+pub mod temporal;
+mod versions;
+mod wide;
+pub mod window;
+
+#[doc(hidden)]
+pub use final_versions::FinalVersionJoin;
+pub use interval::IntervalJoin;
+pub use lookup::LookupJoin;
+#[doc(hidden)]
+pub use matching::ChangeHandling;
+#[doc(hidden)]
+pub use netting::Netting;
+pub(crate) use output::{key_types, no_keys};
+pub use regular::RegularJoin;
+#[doc(hidden)]
+pub use rekey::StoredKeys;
+#[doc(hidden)]
+pub use state::{EventTime, captured, fingerprint, millis, retain_rows};
+pub use temporal::TemporalJoin;
+pub use window::WindowJoin;

@@ -1,0 +1,147 @@
+//! Cancels opposite changes within an input batch of a join, before the join multiplies them by their matches.
+//!
+//! ```text
+//! -U a, +U b, +I x, -U b, +U c, -U y, +U y    becomes    +I x, -U a, +U c
+//! ```
+//!
+//! Invariants: the result has the same effect as the batch. The first retractions and the last additions of a row
+//! survive, and the changes of a join key stay in order, so every upsert key of the join's output still holds. A `-U`
+//! is directly followed by its `+U`.
+
+use std::sync::Arc;
+
+use arrow::array::{Int8Array, RecordBatch};
+use arrow::row::{RowConverter, SortField};
+use foldhash::{HashMap, HashMapExt};
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
+
+use super::output::any_null;
+use crate::change_buffer::{is_retraction, split_kinds};
+use crate::gather::take_rows;
+use crate::keys::{hash_columns, key_columns};
+
+/// Which changes cancel each other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[doc(hidden)]
+pub enum Netting {
+    /// Only rows that the batch adds and then retracts. An update that changes nothing must still renew a TTL.
+    TransientRows,
+    /// Also rows that it retracts and then adds again.
+    All,
+}
+
+impl Netting {
+    /// The net changes of a batch with exact retractions. `join_keys` are its key columns.
+    pub(super) fn apply(self, batch: RecordBatch, join_keys: &[usize]) -> OperatorResult<RecordBatch> {
+        let (rows, kinds) = split_kinds(&batch, "a join")?;
+        if !kinds.iter().any(|kind| is_retraction(*kind)) {
+            return Ok(batch);
+        }
+
+        let keys = key_columns(&rows, join_keys)?;
+        let null_keys = any_null(&keys, kinds.len());
+        let mut key_hashes = Vec::new();
+        hash_columns(&keys, kinds.len(), &mut key_hashes)?;
+        let survivors = self.survivors(kinds, &first_equal_rows(&rows)?, null_keys.as_deref());
+        let (picked, kinds): (Vec<u32>, Vec<i8>) = survivors.paired(kinds, &key_hashes).into_iter().unzip();
+
+        let mut columns = take_rows(rows.columns(), &picked)?;
+        columns.push(Arc::new(Int8Array::from(kinds)));
+        Ok(RecordBatch::try_new(batch.schema(), columns)?)
+    }
+
+    /// `contents` numbers the distinct rows, below the number of changes.
+    fn survivors(self, kinds: &[i8], contents: &[usize], null_keys: Option<&[bool]>) -> Survivors {
+        let count = kinds.len();
+        let mut survives = vec![true; count];
+        let mut origins = vec![None; count];
+
+        // The surviving additions of each content form a stack.
+        let mut tops: Vec<Option<usize>> = vec![None; count];
+        let mut below = vec![None; count];
+        let mut previous_origin = None;
+        for (row, &content) in contents.iter().enumerate() {
+            if !is_retraction(kinds[row]) {
+                below[row] = tops[content].replace(row);
+                origins[row] = previous_origin.take();
+            } else if let Some(addition) = tops[content] {
+                tops[content] = below[addition];
+                survives[addition] = false;
+                survives[row] = false;
+                previous_origin = origins[addition];
+            } else {
+                previous_origin = Some(row);
+            }
+        }
+
+        if self == Self::All {
+            for (row, &content) in contents.iter().enumerate() {
+                // A row with a NULL key is not stored, so its retraction may carry the new row's metadata.
+                let is_exact = null_keys.is_none_or(|is_null| !is_null[row]);
+                if survives[row]
+                    && is_exact
+                    && is_retraction(kinds[row])
+                    && let Some(addition) = tops[content]
+                {
+                    tops[content] = below[addition];
+                    survives[addition] = false;
+                    survives[row] = false;
+                }
+            }
+        }
+        Survivors { survives, origins }
+    }
+}
+
+/// The changes of a batch that are not cancelled.
+struct Survivors {
+    survives: Vec<bool>,
+    /// By addition: the retraction that began its chain of updates.
+    origins: Vec<Option<usize>>,
+}
+
+impl Survivors {
+    /// The surviving rows with their kinds. The two ends of a chain become one update, unless another change of
+    /// their join key lies between them.
+    fn paired(&self, kinds: &[i8], key_hashes: &[u64]) -> Vec<(u32, i8)> {
+        let surviving = || (0..kinds.len()).filter(|row| self.survives[*row]);
+        let mut latest_of_key = HashMap::with_capacity(kinds.len());
+        let mut is_paired = vec![false; kinds.len()];
+        for row in surviving() {
+            let previous = latest_of_key.insert(key_hashes[row], row);
+            if let Some(origin) = self.origins[row]
+                && previous == Some(origin)
+            {
+                is_paired[origin] = true;
+                is_paired[row] = true;
+            }
+        }
+
+        let mut changes = Vec::with_capacity(kinds.len());
+        for row in surviving() {
+            if !is_paired[row] {
+                changes.push((row as u32, if is_retraction(kinds[row]) { DELETE } else { INSERT }));
+            } else if let Some(origin) = self.origins[row] {
+                changes.extend([(origin as u32, UPDATE_BEFORE), (row as u32, UPDATE_AFTER)]);
+            }
+        }
+        changes
+    }
+}
+
+/// For each row, the index of the first row that equals it.
+fn first_equal_rows(rows: &RecordBatch) -> OperatorResult<Vec<usize>> {
+    if rows.num_columns() == 0 {
+        return Ok(vec![0; rows.num_rows()]);
+    }
+    let fields = rows.columns().iter().map(|column| SortField::new(column.data_type().clone()));
+    let encoded = RowConverter::new(fields.collect())?.convert_columns(rows.columns())?;
+
+    let mut first_rows = HashMap::with_capacity(rows.num_rows());
+    Ok(encoded
+        .iter()
+        .enumerate()
+        .map(|(index, row)| *first_rows.entry(row.data()).or_insert(index))
+        .collect())
+}

@@ -1,0 +1,255 @@
+//! Builds join output: the columns of both inputs side by side, in batches of bounded size.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use arrow::array::{
+    Array, ArrayBuilder, ArrayRef, BooleanArray, BooleanBuilder, Int8Array, RecordBatch, RecordBatchOptions,
+};
+use arrow::datatypes::{DataType as ArrowType, SchemaRef};
+use streamkeeper_dataflow::{OperatorResult, interrupt};
+use streamkeeper_types::schema::Field;
+
+use super::row_store::{NO_ROW, RowStore};
+use crate::batch_size::{self, row_bytes, widest_row};
+use crate::calc::{Selection, changelog_schema, select};
+use crate::deferred_errors::{DeferredErrors, isolate};
+use crate::expr::ExprRef;
+use crate::expr::budget::Slicer;
+use crate::expr::subset::batch_of;
+pub(crate) use crate::gather::take_rows;
+use crate::keys::GroupTable;
+use crate::spec::JoinSpec;
+
+/// Maximum number of rows in an output batch.
+pub(crate) const OUTPUT_ROWS: usize = 8192;
+
+/// Where the rows of one side of a join are.
+#[derive(Clone, Copy)]
+pub(crate) enum RowSource<'a> {
+    /// Addressed by row number.
+    Columns(&'a [ArrayRef]),
+    /// Addressed by slot.
+    Store(&'a RowStore),
+}
+
+impl RowSource<'_> {
+    fn gather(self, columns: &[usize], rows: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
+        match self {
+            Self::Columns(all) => take_rows(&Vec::from_iter(columns.iter().map(|at| all[*at].clone())), rows),
+            Self::Store(store) => store.gather_columns(columns, rows),
+        }
+    }
+}
+
+/// Builds the output batches of a join.
+#[derive(Debug)]
+pub(crate) struct JoinOutputBuilder {
+    schema: SchemaRef,
+    condition: Option<ExprRef>,
+    /// The columns of each side that the condition reads.
+    condition_columns: [Vec<usize>; 2],
+    left_width: usize,
+    slicer: Slicer,
+}
+
+impl JoinOutputBuilder {
+    /// Creates a builder for the output of `spec`, with a row kind column if `changelog` is set.
+    pub(crate) fn new(spec: &JoinSpec, changelog: bool) -> Self {
+        let left_width = spec.left.len();
+        let read = spec.condition.as_ref().and_then(|c| c.columns());
+        let read_of = |first: usize, width: usize| {
+            (0..width)
+                .filter(|at| read.is_none_or(|read| read.binary_search(&(first + at)).is_ok()))
+                .collect()
+        };
+        Self {
+            schema: changelog_schema(&spec.output, changelog),
+            condition: spec.condition.clone(),
+            condition_columns: [read_of(0, left_width), read_of(left_width, spec.right.len())],
+            left_width,
+            slicer: Slicer::default(),
+        }
+    }
+
+    pub(crate) fn has_condition(&self) -> bool {
+        self.condition.is_some()
+    }
+
+    /// Evaluates the condition for pairs of a left and a right row. It also checks for cancellation, because
+    /// a join whose condition rejects all pairs never emits.
+    pub(crate) fn accepted(&self, sides: [(RowSource<'_>, &[u32]); 2]) -> OperatorResult<BooleanArray> {
+        let rows = sides[0].1.len();
+        interrupt::check()?;
+        crate::work::count(rows);
+        let Some(condition) = &self.condition else {
+            return Ok(BooleanArray::from(vec![true; rows]));
+        };
+
+        let mut accepted = BooleanBuilder::with_capacity(rows);
+        let append = |slice: &RecordBatch, selection| {
+            append_selection(&mut accepted, selection, slice.num_rows());
+            Ok(())
+        };
+        self.slicer.for_each(&self.condition_input(sides)?, |slice| select(condition, slice), append)?;
+        Ok(accepted.finish())
+    }
+
+    /// Like [`Self::accepted`], but rejects a pair whose condition fails, and records its error. `kind_of`
+    /// returns the row kind of the change that a pair belongs to.
+    pub(super) fn accepted_deferring(
+        &self,
+        sides: [(RowSource<'_>, &[u32]); 2],
+        errors: &DeferredErrors,
+        kind_of: impl Fn(usize) -> i8,
+    ) -> OperatorResult<BooleanArray> {
+        let Some(condition) = &self.condition else { return self.accepted(sides) };
+        let pairs = self.condition_input(sides)?;
+        interrupt::check()?;
+        crate::work::count(pairs.num_rows());
+
+        let mut accepted = BooleanBuilder::with_capacity(pairs.num_rows());
+        isolate(&self.slicer, &pairs, &|slice| select(condition, slice), &mut |slice, result| {
+            match result {
+                Ok(selection) => append_selection(&mut accepted, selection, slice.num_rows()),
+                Err(error) => {
+                    errors.record(slice.columns(), kind_of(accepted.len()), error)?;
+                    accepted.append_value(false);
+                }
+            }
+            Ok(())
+        })?;
+        Ok(accepted.finish())
+    }
+
+    /// The columns that the condition reads, with a row for each pair.
+    fn condition_input(&self, sides: [(RowSource<'_>, &[u32]); 2]) -> OperatorResult<RecordBatch> {
+        let mut columns = Vec::new();
+        for (side, (source, indices)) in sides.into_iter().enumerate() {
+            let read = &self.condition_columns[side];
+            for (at, column) in read.iter().zip(source.gather(read, indices)?) {
+                columns.resize(side * self.left_width + at, None);
+                columns.push(Some(column));
+            }
+        }
+        Ok(batch_of(columns, sides[0].1.len())?)
+    }
+
+    /// An output batch. `right` is empty for semi and anti joins.
+    pub(crate) fn batch(
+        &self,
+        left: Vec<ArrayRef>,
+        right: Vec<ArrayRef>,
+        rows: usize,
+        kinds: Option<&[i8]>,
+    ) -> OperatorResult<RecordBatch> {
+        let mut columns = left;
+        columns.extend(right);
+        if let Some(kinds) = kinds {
+            columns.push(Arc::new(Int8Array::from(kinds.to_vec())));
+        }
+        let options = RecordBatchOptions::new().with_row_count(Some(rows));
+        Ok(RecordBatch::try_new_with_options(Arc::clone(&self.schema), columns, &options)?)
+    }
+}
+
+fn append_selection(mask: &mut BooleanBuilder, selection: Selection, row_count: usize) {
+    match selection {
+        Selection::All => mask.append_n(row_count, true),
+        Selection::None => mask.append_n(row_count, false),
+        Selection::Some(selected) => mask.append_array(&selected),
+    }
+}
+
+/// Candidate pairs of a left and a right row, grouped by left row. [`NO_ROW`] on the right means that the
+/// left row has no candidate.
+#[derive(Default)]
+pub(crate) struct Candidates {
+    pub(crate) left: Vec<u32>,
+    pub(crate) right: Vec<u32>,
+}
+
+impl Candidates {
+    pub(crate) fn push(&mut self, left: u32, right: u32) {
+        self.left.push(left);
+        self.right.push(right);
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.left.len()
+    }
+
+    /// Retains the pairs that the join condition accepts. If `outer` is set, a left row without a match is
+    /// paired with [`NO_ROW`].
+    pub(crate) fn apply_condition(
+        self,
+        joined: &JoinOutputBuilder,
+        outer: bool,
+        left: RowSource<'_>,
+        right: RowSource<'_>,
+    ) -> OperatorResult<Self> {
+        let accepted = if joined.has_condition() {
+            let real = (0..self.len()).filter(|pair| self.right[*pair] != NO_ROW);
+            let (lefts, rights): (Vec<u32>, Vec<u32>) =
+                real.map(|pair| (self.left[pair], self.right[pair])).unzip();
+            let mask = match lefts.len() {
+                0 => BooleanArray::from(Vec::<bool>::new()),
+                _ => joined.accepted([(left, &lefts), (right, &rights)])?,
+            };
+            Some(mask)
+        } else {
+            None
+        };
+
+        let mut results = accepted.iter().flatten().map(|result| result == Some(true));
+        let mut kept = Self::default();
+        let mut pairs = self.left.iter().zip(&self.right).peekable();
+        let mut has_match = false;
+        while let Some((row, candidate)) = pairs.next() {
+            let matches = *candidate != NO_ROW && (accepted.is_none() || results.next().unwrap_or_default());
+            if matches {
+                kept.push(*row, *candidate);
+            }
+            has_match |= matches;
+            if pairs.peek().is_none_or(|(next, _)| *next != row) {
+                if outer && !has_match {
+                    kept.push(*row, NO_ROW);
+                }
+                has_match = false;
+            }
+        }
+        Ok(kept)
+    }
+}
+
+/// Divides pairs of a row of `batch` and a slot of `store` into the ranges of output batches.
+pub(super) fn pair_ranges(
+    (batch, rows): (&RecordBatch, &[u32]),
+    (store, slots): (&RowStore, &[u32]),
+) -> Vec<Range<usize>> {
+    let widest = widest_row(batch.columns()).saturating_add(store.widest_row());
+    let bytes = |pair: usize| row_bytes(batch.columns(), rows[pair] as usize) + store.row_bytes(slots[pair]);
+    batch_size::ranges(rows.len(), widest, bytes).collect()
+}
+
+/// The types of the columns of `fields` at `keys`.
+pub(crate) fn key_types(fields: &[Field], keys: &[usize]) -> Vec<ArrowType> {
+    keys.iter().map(|key| fields[*key].data_type.to_arrow()).collect()
+}
+
+/// A placeholder for an operator's key table until the operator is opened.
+pub(crate) fn no_keys() -> GroupTable {
+    GroupTable::new(&[]).expect("creating a table without key columns cannot fail")
+}
+
+/// True for each row with a NULL in one of the columns; `None` when there is no such row.
+pub(crate) fn any_null(columns: &[ArrayRef], rows: usize) -> Option<Vec<bool>> {
+    let mut any: Option<Vec<bool>> = None;
+    for nulls in columns.iter().filter_map(|c| c.logical_nulls()).filter(|n| n.null_count() > 0) {
+        let any = any.get_or_insert_with(|| vec![false; rows]);
+        for (row, flag) in any.iter_mut().enumerate() {
+            *flag |= nulls.is_null(row);
+        }
+    }
+    any
+}

@@ -1,0 +1,663 @@
+//! Regular join: stores both inputs indefinitely, and joins each change on one side with the matching rows of
+//! the other.
+//!
+//! An outer side stores a match count with each row, to know when to emit or retract its null-padded result.
+//! For `orders LEFT JOIN payments`, with all rows under one key:
+//!
+//! ```text
+//! input            left state (matches)   right state   output
+//! orders   +I o1   o1 (0)                               +I (o1, NULL)
+//! payments +I p1   o1 (1)                 p1            -D (o1, NULL), +I (o1, p1)
+//! payments +I p2   o1 (2)                 p1, p2        +I (o1, p2)
+//! payments -D p1   o1 (1)                 p2            -D (o1, p1)
+//! payments -D p2   o1 (0)                               -D (o1, p2), +I (o1, NULL)
+//! ```
+//!
+//! Invariant: at any point, the emitted changelog materializes to the join of the stored rows. [`JoinChangelogRules`]
+//! determines the changes to emit.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arrow::array::{ArrayRef, AsArray, Int32Array, RecordBatch, UInt32Array};
+use arrow::compute::{take, take_record_batch};
+use arrow::datatypes::{Int8Type, Int32Type};
+use streamkeeper_dataflow::operator::Output;
+use streamkeeper_dataflow::read_ahead::from_here;
+use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_dataflow::spill::wide::{WideKeyBudget, is_good_part};
+use streamkeeper_dataflow::store::ChunkReader;
+use streamkeeper_dataflow::time::{Clock, Timestamp};
+use streamkeeper_dataflow::{OperatorResult, interrupt};
+use streamkeeper_types::row_kind::INSERT;
+
+use super::keyed_rows::KeyedRows;
+use super::match_counts::MatchCounts;
+use super::matching::ChangeHandling;
+use super::not_in::{NotInIndex, ValueHash, value_hashes};
+use super::output::{OUTPUT_ROWS, any_null, key_types, no_keys};
+use super::rekey::StoredKeys;
+use super::row_store::{CapturedChunk, NO_ROW};
+use super::rules::{InputChanges, JoinChangelogRules, JoinMatches, PendingJoinOutput, UpdateMatches};
+use super::wide::WideRows;
+use crate::calc::{changelog_schema, missing_row_kind};
+use crate::change_buffer::{is_retraction, split_kinds};
+use crate::deferred_errors::DeferredErrors;
+use crate::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
+use crate::keys::{GroupTable, NO_GROUP, key_columns};
+use crate::spec::{JoinKind, RegularJoinSpec};
+
+/// Number of matching rows that are looked up before they are processed.
+const MATCH_CHUNK_ROWS: usize = 1 << 16;
+
+/// Operator that joins two changelogs without a time bound.
+pub type RegularJoin = KeyedOperator<RegularJoinState>;
+
+/// State and logic of a [`RegularJoin`].
+pub struct RegularJoinState {
+    rules: JoinChangelogRules,
+    handling: ChangeHandling,
+    keys: GroupTable,
+    sides: [KeyedRows; 2],
+    wide: [WideRows; 2],
+    /// By key; empty unless the join [only counts matches](JoinChangelogRules::only_counts_matches).
+    counts: Vec<MatchCounts>,
+    /// See [`RegularJoin::with_not_in_columns`].
+    not_in_columns: Option<[usize; 2]>,
+    /// By side. `None` while rows are spilled, and until the next batch after other changes.
+    not_in: Option<[NotInIndex; 2]>,
+}
+
+impl RegularJoin {
+    /// A join of two changelogs.
+    pub fn new(spec: RegularJoinSpec) -> Self {
+        let join = &spec.join;
+        let left_outer = matches!(join.kind, JoinKind::Left | JoinKind::Full);
+        let right_outer = matches!(join.kind, JoinKind::Right | JoinKind::Full);
+        let left_counts = left_outer || matches!(join.kind, JoinKind::Semi | JoinKind::Anti);
+        let left_keys = &join.left_keys;
+        let right_keys = &join.right_keys;
+        Self::of(RegularJoinState {
+            rules: JoinChangelogRules::new(join, spec.output_changelog),
+            handling: ChangeHandling::default(),
+            keys: no_keys(),
+            sides: [
+                KeyedRows::new("left", &join.left, left_keys, left_outer, spec.left_changelog, left_counts),
+                KeyedRows::new(
+                    "right",
+                    &join.right,
+                    right_keys,
+                    right_outer,
+                    spec.right_changelog,
+                    right_outer,
+                ),
+            ],
+            wide: Default::default(),
+            counts: Vec::new(),
+            not_in_columns: None,
+            not_in: None,
+        })
+    }
+
+    /// Sets the state TTL of each side's rows. Zero disables it.
+    #[must_use]
+    pub fn with_ttl(self, ttl: [Duration; 2]) -> Self {
+        self.with_state_ttls(ttl)
+    }
+
+    /// Declares that the join has no keys, and that its condition rejects a pair of rows whose values in
+    /// these columns differ and are not NULL.
+    pub fn with_not_in_columns(mut self, columns: Option<[usize; 2]>) -> Self {
+        self.tiers.state.not_in_columns = columns;
+        self
+    }
+
+    /// Sets how retractions are matched, and whether opposite changes cancel. The stored state is the same.
+    pub fn with_change_handling(mut self, handling: ChangeHandling) -> Self {
+        for (side, identity) in self.tiers.state.sides.iter_mut().zip(&handling.identities) {
+            if let Some(identity) = identity {
+                side.identify_by(&identity.columns);
+            }
+        }
+        self.tiers.state.handling = handling;
+        self
+    }
+
+    /// Sets how checkpoints describe the keys, so that rows can be restored from other keys.
+    pub fn with_stored_keys(mut self, keys: &Arc<StoredKeys>) -> Self {
+        for (input, side) in self.tiers.state.sides.iter_mut().enumerate() {
+            side.fingerprint = keys.fingerprint(input);
+        }
+        self.stored_keys = Some(Arc::clone(keys));
+        self
+    }
+}
+
+impl RegularJoinState {
+    /// Interns the key of each row, and returns the ids. A key that contains NULL gets [`NO_GROUP`].
+    fn keys_of(&mut self, input: usize, rows: &RecordBatch) -> OperatorResult<Vec<u32>> {
+        let columns = key_columns(rows, &self.sides[input].keys)?;
+        let mut keys = Vec::new();
+        match any_null(&columns, rows.num_rows()) {
+            None => self.keys.intern(&columns, rows.num_rows(), &mut keys)?,
+            Some(nulls) => {
+                let non_null_rows = (0u32..).zip(&nulls).filter(|(_, null)| !**null).map(|(row, _)| row);
+                let non_null_rows = UInt32Array::from_iter_values(non_null_rows);
+                let take = |column| Ok(take(column, &non_null_rows, None)?);
+                let columns = columns.iter().map(|c| take(c.as_ref())).collect::<OperatorResult<Vec<_>>>()?;
+                self.keys.intern(&columns, non_null_rows.len(), &mut keys)?;
+                let mut interned = keys.iter();
+                let key_id = |is_null| if is_null { NO_GROUP } else { *interned.next().unwrap_or(&NO_GROUP) };
+                keys = nulls.into_iter().map(key_id).collect();
+            }
+        }
+
+        for side in &mut self.sides {
+            side.reserve_keys(self.keys.capacity());
+        }
+        if self.rules.only_counts_matches() {
+            self.counts.resize(self.keys.capacity().max(self.counts.len()), MatchCounts::default());
+        }
+        Ok(keys)
+    }
+
+    /// Replaces the retractions of a changelog batch by the [rows that they retract](super::matching).
+    fn match_retractions(&mut self, input: usize, batch: RecordBatch) -> OperatorResult<RecordBatch> {
+        let Some(matching) = self.handling.matching(input) else { return Ok(batch) };
+        let (rows, kinds) = split_kinds(&batch, "a join")?;
+        if !matching.is_unique && !kinds.iter().any(|kind| is_retraction(*kind)) {
+            return Ok(batch);
+        }
+
+        let side = &mut self.sides[input];
+        let identities = side.content(&rows)?;
+        if !self.wide[input].spilled.is_empty() {
+            let mut keys = Vec::new();
+            self.keys.lookup(&key_columns(&rows, &side.keys)?, kinds.len(), &mut keys)?;
+            let rows_to_match =
+                (0..kinds.len()).filter(|row| matching.is_unique || is_retraction(kinds[*row]));
+            self.not_in = None;
+            self.wide[input].reload_rows(side, rows_to_match.map(|row| (keys[row], identities[row])))?;
+        }
+
+        let matched = matching.apply(side, &rows, kinds, &identities)?;
+        side.unmatched_retractions += matched.dropped as u64;
+        matched.changes.into_batch(changelog_schema(&side.columns, true), &rows, &side.rows)
+    }
+
+    /// Splits off the row kinds, and adds the inserted rows to the row store without linking them.
+    fn prepare_changes(
+        &mut self,
+        input: usize,
+        batch: RecordBatch,
+        access: &mut LastAccess,
+    ) -> OperatorResult<InputChanges> {
+        let (rows, kinds) = if self.sides[input].changelog {
+            let last = batch.num_columns().saturating_sub(1);
+            let kinds = batch.columns().get(last).and_then(|c| c.as_primitive_opt::<Int8Type>());
+            let kinds = kinds.ok_or_else(|| missing_row_kind("a join"))?.values().to_vec();
+            let inserts_only = kinds.iter().all(|kind| *kind == INSERT);
+            (batch.project(&(0..last).collect::<Vec<_>>())?, (!inserts_only).then_some(kinds))
+        } else {
+            (batch, None)
+        };
+
+        let keys = self.keys_of(input, &rows)?;
+        access.touch(input, &keys);
+        let side = &mut self.sides[input];
+        let content = side.content(&rows)?;
+        if let Some(kinds) = &kinds
+            && !self.wide[input].spilled.is_empty()
+        {
+            let retracted = (0..keys.len()).filter(|row| is_retraction(kinds[*row]));
+            self.not_in = None;
+            self.wide[input].reload_rows(side, retracted.map(|row| (keys[row], content[row])))?;
+        }
+
+        let is_stored = |row: usize| {
+            keys[row] != NO_GROUP && kinds.as_ref().is_none_or(|kinds| !is_retraction(kinds[row]))
+        };
+        let stored_rows =
+            (0..keys.len()).filter(|row| is_stored(*row)).map(|row| row as u32).collect::<Vec<_>>();
+        let mut slots = vec![NO_ROW; keys.len()];
+        if stored_rows.len() == keys.len() {
+            slots = side.add(rows.clone())?;
+        } else if !stored_rows.is_empty() {
+            let added = side.add(take_record_batch(&rows, &UInt32Array::from(stored_rows.clone()))?)?;
+            for (row, slot) in stored_rows.iter().zip(added) {
+                slots[*row as usize] = slot;
+            }
+        }
+        Ok(InputChanges { input, rows, kinds, keys, content, slots })
+    }
+
+    /// Builds the [NOT IN index](super::not_in) if necessary, and returns the value hash of each change. The
+    /// result is empty if the index is not used.
+    fn not_in_values(&mut self, changes: &InputChanges) -> OperatorResult<Vec<ValueHash>> {
+        let (Some(columns), Some(key)) = (self.not_in_columns, changes.keys.first()) else {
+            return Ok(Vec::new());
+        };
+        if self.wide.iter().any(|wide| wide.spilled.has(*key)) {
+            self.not_in = None;
+            return Ok(Vec::new());
+        }
+        if self.not_in.is_none() {
+            let build = |side: usize| NotInIndex::build(&self.sides[side], *key, columns[side]);
+            self.not_in = Some([build(0)?, build(1)?]);
+        }
+        value_hashes(changes.rows.column(columns[changes.input]))
+    }
+
+    /// Finds the matches of the changes from row `first` on. It stops after about [`MATCH_CHUNK_ROWS`]
+    /// matches, or before a row whose matches are spilled.
+    fn find_matches(
+        &self,
+        input: usize,
+        changes: &InputChanges,
+        values: &[ValueHash],
+        first: usize,
+    ) -> OperatorResult<JoinMatches> {
+        let other = &self.sides[1 - input];
+        let wide = &self.wide[1 - input].spilled;
+        let mut matches = JoinMatches::default();
+        for (row, key) in (first..).zip(&changes.keys[first..]).take_while(|(_, key)| !wide.has(**key)) {
+            if let Some(keys) = from_here(&changes.keys, row) {
+                other.read_ahead(keys);
+            }
+            if let (Some(indexes), Some(Some(value))) = (&self.not_in, values.get(row)) {
+                indexes[1 - input].candidates(*value, &mut matches.slots);
+            } else if *key != NO_GROUP {
+                matches.slots.extend(other.of_key(*key));
+            }
+            matches.ends.push(matches.slots.len());
+            if matches.slots.len() >= MATCH_CHUNK_ROWS && !changes.begins_update(row) {
+                break;
+            }
+        }
+        self.rules.apply_condition(changes, other, first, &mut matches)?;
+        Ok(matches)
+    }
+
+    /// Joins a change whose matches are spilled, one page of them at a time.
+    fn join_wide(
+        &mut self,
+        changes: &InputChanges,
+        row: usize,
+        pending: &mut PendingJoinOutput,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let input = changes.input;
+        let change = changes.change(row);
+        let rules = &self.rules;
+        let [own, other] = own_and_other(&mut self.sides, input);
+        // Emit first: paging reuses the other side's slots, which pending output refers to.
+        rules.emit(changes, other, pending, out)?;
+
+        let mut count = 0;
+        self.wide[1 - input].for_each_page(other, change.key, |other, slots| {
+            interrupt::check()?;
+            let mut matches = JoinMatches { ends: vec![slots.len()], slots };
+            rules.apply_condition(changes, other, row, &mut matches)?;
+            count += matches.slots.len();
+            rules.join_matches(&change, own.outer, other, &matches.slots, pending);
+            rules.emit(changes, other, pending, out)
+        })?;
+        rules.finish_change(&change, own, count, pending);
+        Ok(())
+    }
+
+    /// Processes left changes by the [number of right rows](super::match_counts) of their keys.
+    fn count_left(
+        &mut self,
+        changes: &InputChanges,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let ([left, right], mut pending) = (&mut self.sides, PendingJoinOutput::default());
+        for (row, slot) in changes.slots.iter().enumerate() {
+            let change = changes.change(row);
+            let Some(counts) = self.counts.get_mut(change.key as usize) else {
+                self.rules.finish_change(&change, left, 0, &mut pending);
+                continue;
+            };
+            let count = || (right.of_key(change.key).count() + self.wide[1].spilled.count(change.key)) as u32;
+            let matches = *counts.right_rows.get_or_insert_with(count);
+            self.rules.finish_change(&change, left, matches as usize, &mut pending);
+            if *slot != NO_ROW {
+                counts.add_left(left, *slot);
+            }
+        }
+        self.rules.emit(changes, right, &mut pending, out)
+    }
+
+    /// Processes right changes, and visits the left rows only if the output may change.
+    fn count_right(
+        &mut self,
+        changes: &InputChanges,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        // Left rows that were reloaded may be spilled again at any time in this batch.
+        let mut pending = PendingJoinOutput::default();
+        let mut has_reloaded = false;
+        for row in (0..changes.keys.len()).filter(|row| changes.keys[*row] != NO_GROUP) {
+            let change = changes.change(row);
+            let stored = self.sides[1].rows.len();
+            let key = change.key;
+            let retracts = is_retraction(change.kind);
+            if self.wide[0].spilled.has(key) {
+                has_reloaded = true;
+                self.join_wide(changes, row, &mut pending, out)?;
+            } else {
+                let ([left, right], counts) = (&mut self.sides, &mut self.counts[key as usize]);
+                if !counts.defer(retracts) {
+                    interrupt::check()?;
+                    counts.flush(left, key);
+                    let slots: Vec<u32> = left.of_key(key).collect();
+                    self.rules.join_matches(&change, false, left, &slots, &mut pending);
+                    if !has_reloaded {
+                        counts.floor =
+                            slots.iter().map(|slot| left.associations(*slot)).min().unwrap_or(i32::MAX);
+                    }
+                }
+                self.rules.finish_change(&change, right, 0, &mut pending);
+            }
+
+            if let Some(count) = &mut self.counts[key as usize].right_rows {
+                // A retraction may not find its row.
+                *count =
+                    if retracts { *count - u32::from(self.sides[1].rows.len() < stored) } else { *count + 1 };
+            }
+            if pending.len() >= OUTPUT_ROWS {
+                self.rules.emit(changes, &self.sides[0], &mut pending, out)?;
+            }
+        }
+        self.rules.emit(changes, &self.sides[0], &mut pending, out)
+    }
+
+    /// Prepares the counts of some keys for rows that are spilled or restored.
+    fn reset_counts(&mut self, keys: &[u32]) {
+        for key in keys {
+            if let Some(counts) = self.counts.get_mut(*key as usize) {
+                counts.flush(&mut self.sides[0], *key);
+                counts.right_rows = None;
+            }
+        }
+    }
+
+    /// Joins each change with all its matches.
+    fn join_changes(
+        &mut self,
+        changes: &InputChanges,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let input = changes.input;
+        let mut pending = PendingJoinOutput::default();
+        let values = self.not_in_values(changes)?;
+        let mut row = 0;
+        let mut update = UpdateMatches::default();
+        while row < changes.keys.len() {
+            // A semi or anti join can visit many partners without emitting.
+            interrupt::check()?;
+            let matches = self.find_matches(input, changes, &values, row)?;
+            if matches.ends.is_empty() {
+                self.join_wide(changes, row, &mut pending, out)?;
+                row += 1;
+            }
+
+            let [own, other] = own_and_other(&mut self.sides, input);
+            let mut start = 0;
+            let mut ends_update = false;
+            for (index, end) in matches.ends.iter().enumerate() {
+                if let Some(keys) = from_here(&changes.keys, row) {
+                    own.read_ahead(keys);
+                }
+                let change = changes.change(row);
+                let mut row_matches = &matches.slots[start..*end];
+                if std::mem::take(&mut ends_update) {
+                    self.rules.update_matches(&change, &update.both, &mut pending);
+                    row_matches = &update.only_new;
+                } else if self.handling.netting.is_some() && changes.begins_update(row) {
+                    update.divide(row_matches, &matches.slots[*end..matches.ends[index + 1]], other);
+                    row_matches = &update.only_old;
+                    ends_update = true;
+                }
+
+                self.rules.join_matches(&change, own.outer, other, row_matches, &mut pending);
+                let retracted = self.rules.finish_change(&change, own, *end - start, &mut pending);
+                match (&mut self.not_in, retracted, changes.slots[row]) {
+                    (None, ..) | (_, None, NO_ROW) => {}
+                    (Some(indexes), Some(slot), _) => indexes[input].remove(slot),
+                    (Some(indexes), None, slot) => indexes[input].insert(slot, values[row]),
+                }
+                start = *end;
+                row += 1;
+                if pending.len() >= OUTPUT_ROWS {
+                    self.rules.emit(changes, other, &mut pending, out)?;
+                }
+            }
+        }
+        self.rules.emit(changes, &self.sides[1 - input], &mut pending, out)
+    }
+
+    /// Whether any side has rows of a key.
+    fn has_rows(&self, key: u32) -> bool {
+        self.sides.iter().zip(&self.wide).any(|(side, wide)| side.has_rows(key) || wide.spilled.has(key))
+    }
+
+    fn clear_key(&mut self, side: usize, key: u32) {
+        self.not_in = None;
+        self.sides[side].clear_key(key);
+        self.wide[side].spilled.forget(key);
+        self.reset_counts(&[key]);
+    }
+
+    /// Removes the keys whose last row was retracted by these changes.
+    fn remove_empty_keys(&mut self, changes: &InputChanges) {
+        let Some(kinds) = &changes.kinds else { return };
+        let retracted = kinds.iter().zip(&changes.keys).filter(|(kind, _)| is_retraction(**kind));
+        let mut keys = retracted.map(|(_, key)| *key).filter(|key| *key != NO_GROUP).collect::<Vec<_>>();
+        keys.sort_unstable();
+        keys.dedup();
+
+        for key in keys {
+            if !self.has_rows(key) {
+                self.keys.remove(key);
+            }
+        }
+    }
+}
+
+fn own_and_other(sides: &mut [KeyedRows; 2], input: usize) -> [&mut KeyedRows; 2] {
+    let [left, right] = sides;
+    if input == 0 { [left, right] } else { [right, left] }
+}
+
+impl KeyedLogic for RegularJoinState {
+    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
+        Ok(self.sides.iter().map(KeyedRows::descriptor).collect())
+    }
+
+    fn clear(&mut self) -> OperatorResult<()> {
+        self.keys = GroupTable::new(&key_types(&self.sides[0].columns, &self.sides[0].keys))?;
+        (self.wide, self.counts, self.not_in) = Default::default();
+        self.sides.iter_mut().try_for_each(KeyedRows::clear)
+    }
+
+    fn table(&self) -> &GroupTable {
+        &self.keys
+    }
+
+    fn defer_errors(&mut self, errors: DeferredErrors) {
+        self.rules.errors = Some(errors);
+    }
+
+    fn table_mut(&mut self) -> &mut GroupTable {
+        &mut self.keys
+    }
+
+    fn key_columns(&self, input: usize) -> &[usize] {
+        &self.sides[input].keys
+    }
+
+    fn rows_kept(&self) -> usize {
+        self.sides.iter().map(|side| side.rows.len()).sum()
+    }
+
+    fn bytes(&self, more: usize) -> usize {
+        let wide_bytes: usize = self.wide.iter().map(|wide| wide.spilled.bytes()).sum();
+        let counts = vector_bytes(&self.counts, self.counts.len());
+        let indexes: usize = self.not_in.iter().flatten().map(NotInIndex::bytes).sum();
+        self.keys.bytes(more)
+            + counts
+            + indexes
+            + self.sides.iter().map(KeyedRows::bytes).sum::<usize>()
+            + wide_bytes
+    }
+
+    fn rows(&self, state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
+        let mut columns = self.sides[state].rows_of(ids, owners)?;
+        if state == 0 && !self.counts.is_empty() {
+            let stored = &mut columns[self.sides[0].columns.len()];
+            let deferred = owners.iter().map(|owner| self.counts[ids[*owner as usize] as usize].deferred);
+            let counts = stored.as_primitive::<Int32Type>().values().iter().zip(deferred).map(|(a, b)| a + b);
+            *stored = Arc::new(Int32Array::from_iter_values(counts));
+        }
+        Ok(columns)
+    }
+
+    fn captured(&self, state: usize) -> Option<Vec<CapturedChunk>> {
+        let side = &self.sides[state];
+        if state == 1 || self.counts.is_empty() {
+            return Some(side.captured(None));
+        }
+        let mut match_counts = vec![0; side.rows.capacity()];
+        for (key, counts) in (0u32..).zip(&self.counts) {
+            side.of_key(key)
+                .for_each(|slot| match_counts[slot as usize] = side.associations(slot) + counts.deferred);
+        }
+        Some(side.captured(Some(&match_counts)))
+    }
+
+    fn split(&mut self, budget: &WideKeyBudget<'_>) -> OperatorResult<bool> {
+        let budget = WideKeyBudget { bytes: budget.bytes / 2, ..*budget };
+        let candidates =
+            [0, 1].map(|side| self.wide[side].candidates(&self.sides[side], self.keys.capacity(), &budget));
+        if !is_good_part(candidates[0].1 + candidates[1].1, self.rows_kept()) {
+            return Ok(false);
+        }
+
+        self.not_in = None;
+        self.reset_counts(&candidates[0].0);
+        for ((wide, side), (keys, _)) in self.wide.iter_mut().zip(&mut self.sides).zip(candidates) {
+            wide.spilled.prepare(&budget);
+            wide.spill(side, &keys)?;
+        }
+        Ok(true)
+    }
+
+    fn wide_keys(&self) -> Vec<u32> {
+        self.wide.iter().flat_map(|wide| wide.spilled.keys()).collect()
+    }
+
+    fn wide_rows(&self, state: usize, ids: &[u32]) -> OperatorResult<Vec<ChunkReader<RecordBatch>>> {
+        Ok(Vec::from_iter(self.wide[state].captured(&self.sides[state], ids)?))
+    }
+
+    fn add(&mut self, state: usize, rows: RecordBatch) -> OperatorResult<()> {
+        self.not_in = None;
+        let keys = self.keys_of(state, &rows)?;
+        self.reset_counts(&keys);
+        self.sides[state].restore(rows, |row| keys[row]).map(drop)
+    }
+
+    fn forget(&mut self, ids: &[u32]) {
+        for id in ids {
+            (0..2).for_each(|side| self.clear_key(side, *id));
+        }
+        self.keys.remove_all(ids);
+    }
+
+    fn compact(&mut self) -> OperatorResult<()> {
+        self.sides.iter_mut().try_for_each(|side| side.rows.compact())
+    }
+
+    fn expire(&mut self, state: usize, ids: &[u32]) {
+        for id in ids {
+            self.clear_key(state, *id);
+            if !self.has_rows(*id) {
+                self.keys.remove(*id);
+            }
+        }
+    }
+
+    fn is_passive(&self) -> bool {
+        true
+    }
+
+    fn track_write_times(&mut self, state: usize, clock: &Arc<dyn Clock>) -> bool {
+        self.sides[state].track_write_times(clock);
+        true
+    }
+
+    fn expire_entries(
+        &mut self,
+        state: usize,
+        ids: &[u32],
+        cutoff: Timestamp,
+        _out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        for &key in ids {
+            let has_expired = self.sides[state].expire(key, cutoff);
+            let is_wide = self.wide[state].spilled.has(key);
+            if has_expired || is_wide {
+                self.not_in = None;
+                self.reset_counts(&[key]);
+            }
+            if is_wide {
+                self.wide[state].expire(&mut self.sides[state], key, cutoff)?;
+            }
+        }
+        self.wide[state].end_batch();
+        Ok(())
+    }
+
+    fn take_unmatched_retractions(&mut self) -> u64 {
+        self.sides.iter_mut().map(|side| std::mem::take(&mut side.unmatched_retractions)).sum()
+    }
+
+    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
+        self.not_in = None;
+        keys.apply(&mut self.counts);
+        self.wide.iter_mut().for_each(|wide| wide.spilled.renumber(keys));
+        self.sides.iter_mut().try_for_each(|side| side.renumber(keys))
+    }
+
+    fn on_batch(
+        &mut self,
+        input: usize,
+        mut batch: RecordBatch,
+        access: &mut LastAccess,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        if self.sides[input].changelog {
+            batch = self.match_retractions(input, batch)?;
+            if let Some(netting) = self.handling.netting {
+                batch = netting.apply(batch, &self.sides[input].keys)?;
+            }
+        }
+
+        let changes = self.prepare_changes(input, batch, access)?;
+        match (self.rules.only_counts_matches(), input) {
+            (true, 0) => self.count_left(&changes, out)?,
+            (true, _) => self.count_right(&changes, out)?,
+            (false, _) => self.join_changes(&changes, out)?,
+        }
+        self.wide[1 - input].end_batch();
+        self.remove_empty_keys(&changes);
+        Ok(())
+    }
+}
+
+#[deprecated(note = "renamed to `RegularJoinState`")]
+#[doc(hidden)]
+pub use self::RegularJoinState as Sides;

@@ -1,0 +1,610 @@
+//! Row storage for one join input, which keeps rows in the Arrow batches they arrived in.
+//!
+//! Invariant: a slot identifies one live row until that row is removed, even across compaction. Small batches
+//! are merged and batches with mostly dead rows are rewritten; each row is copied at most a constant number
+//! of times.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use arrow::array::{
+    Array, ArrayRef, AsArray, Int32Array, Int64Array, RecordBatch, UInt32Array, new_null_array,
+};
+use arrow::compute::{interleave, interleave_record_batch, take_record_batch};
+use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int32Type, Schema, SchemaRef};
+use streamkeeper_dataflow::batch::Rows;
+use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_dataflow::spill::reservation::Reservation;
+use streamkeeper_dataflow::store::RowSelection;
+use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use crate::batch_size::{self, MAX_BATCH_BYTES, row_bytes, widest_row};
+pub(crate) use crate::gather::NO_ROW;
+use crate::gather::{WIDE_ROWS, retain_branchless, take};
+use crate::write_times::{WriteTimes, timed_schema};
+
+/// Batches below both this row count and the byte limit are merged. Merging temporarily doubles their memory,
+/// so batches of a few wide rows are left alone.
+const SMALL_ROWS: usize = 4096;
+const SMALL_BYTES: usize = 256 << 10;
+/// How many small batches are merged at once.
+const SMALL_BATCHES: usize = 64;
+/// Maximum number of rows in a rewritten batch.
+const MERGED_ROWS: usize = 1 << 16;
+/// Compaction rewrites batches up to this total size, and frees them before it continues.
+const REWRITTEN_BYTES: usize = 4 << 20;
+/// With short pauses, adding a batch rewrites sparse batches of about this many rows, plus four per added row.
+const REWRITE_STEP_ROWS: usize = 1 << 12;
+/// With short pauses, this many small batches are merged at once.
+const MERGE_STEP_BATCHES: usize = 16;
+/// A selection of less than 1/N of a batch is copied before it is written to a checkpoint.
+const SPARSE_SELECTION_DIVISOR: usize = 8;
+/// Name of the extra integer column that a checkpoint stores with each row.
+pub(super) const EXTRA_COLUMN: &str = "$associations";
+
+#[derive(Debug)]
+struct Chunk {
+    batch: RecordBatch,
+    /// Slot of each row; [`NO_ROW`] when it is dead.
+    slots: Vec<u32>,
+    live: usize,
+    bytes: usize,
+}
+
+impl Chunk {
+    fn is_small(&self) -> bool {
+        self.slots.len() < SMALL_ROWS && self.bytes < SMALL_BYTES
+    }
+}
+
+/// Stores rows in Arrow batches, and addresses them by stable slots.
+#[derive(Debug)]
+pub(crate) struct RowStore {
+    /// One NULL per column.
+    nulls: Vec<ArrayRef>,
+    chunks: Vec<Option<Chunk>>,
+    free_chunks: Vec<u32>,
+    small_chunks: Vec<u32>,
+    /// Chunk and row of each slot.
+    positions: Vec<(u32, u32)>,
+    free_slots: Vec<u32>,
+    rows: usize,
+    live: usize,
+    /// The total size of all chunks.
+    bytes: usize,
+    /// An upper bound of the bytes of every row that was ever added.
+    widest: usize,
+    /// Whether sparse batches are rewritten a few at a time.
+    has_short_pauses: bool,
+    /// Set if rows expire individually.
+    pub(crate) write_times: Option<WriteTimes>,
+}
+
+/// The snapshot of a chunk for a checkpoint.
+pub struct CapturedChunk {
+    batch: RecordBatch,
+    /// The live rows; `None`: all.
+    rows: Option<Vec<u32>>,
+    /// The value of [`EXTRA_COLUMN`] for each row of the batch.
+    extra: Option<Vec<i32>>,
+    /// The write time of each row of the batch.
+    write_times: Option<Int64Array>,
+}
+
+impl RowStore {
+    /// An empty store for rows of `schema`.
+    pub(crate) fn new(schema: &Schema) -> Self {
+        let nulls = schema.fields().iter().map(|f| new_null_array(f.data_type(), 1)).collect();
+        Self {
+            nulls,
+            chunks: Vec::new(),
+            free_chunks: Vec::new(),
+            small_chunks: Vec::new(),
+            positions: Vec::new(),
+            free_slots: Vec::new(),
+            rows: 0,
+            live: 0,
+            bytes: 0,
+            widest: 0,
+            has_short_pauses: false,
+            write_times: None,
+        }
+    }
+
+    /// Spreads compaction over the calls of [`RowStore::add`], for a store whose readers wait meanwhile.
+    pub(crate) fn with_short_pauses(self) -> Self {
+        Self { has_short_pauses: true, ..self }
+    }
+
+    /// The approximate memory of the store, in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        let slots = vector_bytes(&self.positions, self.positions.len()) + self.rows * size_of::<u32>();
+        let write_times = self.write_times.as_ref().map_or(0, WriteTimes::bytes);
+        self.bytes + slots + write_times + vector_bytes(&self.free_slots, self.free_slots.len())
+    }
+
+    /// One past the highest allocated slot.
+    pub(crate) fn capacity(&self) -> usize {
+        self.positions.len()
+    }
+
+    /// Number of live rows.
+    pub(crate) fn len(&self) -> usize {
+        self.live
+    }
+
+    /// An upper bound of [`RowStore::row_bytes`].
+    pub(crate) fn widest_row(&self) -> usize {
+        self.widest
+    }
+
+    /// The bytes of a copy of the row in a slot; 0 for [`NO_ROW`].
+    pub(crate) fn row_bytes(&self, slot: u32) -> usize {
+        self.columns_bytes(0..self.nulls.len(), slot)
+    }
+
+    fn columns_bytes(&self, columns: Range<usize>, slot: u32) -> usize {
+        let Some((chunk, row)) = self.positions.get(slot as usize) else { return 0 };
+        let chunk = self.chunks[*chunk as usize].as_ref().expect("a live row's chunk is kept");
+        row_bytes(&chunk.batch.columns()[columns], *row as usize)
+    }
+
+    /// Reserves memory for a copy of some columns of the rows in `slots`, if that can be large.
+    fn reserve(&self, columns: &[usize], slots: &[u32]) -> OperatorResult<Option<Reservation>> {
+        if self.widest.saturating_mul(slots.len()) <= 2 * MAX_BATCH_BYTES {
+            return Ok(None);
+        }
+        let column_bytes =
+            |at: &usize| slots.iter().map(|slot| self.columns_bytes(*at..at + 1, *slot)).sum::<usize>();
+        let bytes = columns.iter().map(column_bytes).sum();
+        batch_size::reserve(bytes, WIDE_ROWS).map(Some)
+    }
+
+    /// Stores all rows of `batch`, and returns their slots.
+    pub(crate) fn add(&mut self, batch: RecordBatch) -> OperatorResult<Vec<u32>> {
+        let rows = batch.num_rows();
+        self.compact_if_needed(if self.has_short_pauses {
+            REWRITE_STEP_ROWS + 4 * rows
+        } else {
+            usize::MAX
+        })?;
+        if self.positions.len() + rows >= NO_ROW as usize {
+            return Err(OperatorError::fatal(
+                "a join holds more than 4 billion rows in one subtask; raise the parallelism",
+            ));
+        }
+
+        let mut slots = Vec::with_capacity(rows);
+        for _ in 0..rows {
+            slots.push(self.free_slots.pop().unwrap_or_else(|| {
+                self.positions.push((0, 0));
+                (self.positions.len() - 1) as u32
+            }));
+        }
+        if let Some(times) = &mut self.write_times {
+            times.stamp(&slots, self.positions.len());
+        }
+
+        self.live += rows;
+        self.widest = self.widest.max(widest_row(batch.columns()));
+        self.insert_chunk(batch, slots.clone());
+        Ok(slots)
+    }
+
+    /// Whether a row has a write time before `cutoff`.
+    pub(crate) fn is_expired(&self, slot: u32, cutoff: Timestamp) -> bool {
+        self.write_times.as_ref().is_some_and(|times| times.get(slot) < cutoff)
+    }
+
+    /// Removes a live row, and frees its slot for reuse.
+    pub(crate) fn remove(&mut self, slot: u32) {
+        let (chunk_id, row) = self.positions[slot as usize];
+        let chunk = self.chunks[chunk_id as usize].as_mut().expect("a live row's chunk is kept");
+        debug_assert_eq!(chunk.slots[row as usize], slot);
+        chunk.slots[row as usize] = NO_ROW;
+        chunk.live -= 1;
+        self.live -= 1;
+        self.free_slots.push(slot);
+        if let Some(times) = &mut self.write_times {
+            times.unindex(slot);
+        }
+        if chunk.live == 0 {
+            self.take_chunk(chunk_id);
+        }
+    }
+
+    fn take_chunk(&mut self, id: u32) -> Option<Chunk> {
+        let chunk = self.chunks[id as usize].take()?;
+        self.rows -= chunk.slots.len();
+        self.bytes -= chunk.bytes;
+        self.free_chunks.push(id);
+        Some(chunk)
+    }
+
+    /// Retains the rows whose slots are set in `is_retained`. Returns the mapping from old to new slots.
+    pub(crate) fn retain(&mut self, is_retained: &[bool]) -> OperatorResult<Renumbering> {
+        let slots = Renumbering::new(is_retained.iter().copied());
+        for id in 0..self.chunks.len() {
+            let Some(chunk) = &mut self.chunks[id] else { continue };
+            for slot in &mut chunk.slots {
+                *slot = slots.get(*slot).unwrap_or(NO_ROW);
+            }
+            chunk.live = chunk.slots.iter().filter(|slot| **slot != NO_ROW).count();
+            if chunk.live == 0 {
+                self.take_chunk(id as u32);
+            }
+        }
+
+        slots.apply(&mut self.positions);
+        if let Some(times) = &mut self.write_times {
+            times.renumber(&slots);
+        }
+        self.free_slots = Vec::new();
+        self.live = slots.len();
+        self.compact_if_needed(usize::MAX)?;
+        Ok(slots)
+    }
+
+    /// Retains only the rows in `slots`, and updates those slots in place. Returns the mapping from old to
+    /// new slots.
+    pub(crate) fn keep<'a>(
+        &mut self,
+        slots: impl Iterator<Item = &'a mut u32>,
+    ) -> OperatorResult<Renumbering> {
+        let slots: Vec<&mut u32> = slots.filter(|slot| **slot != NO_ROW).collect();
+        let mut is_retained = vec![false; self.capacity()];
+        slots.iter().for_each(|slot| is_retained[**slot as usize] = true);
+        let new = self.retain(&is_retained)?;
+        slots.into_iter().for_each(|slot| *slot = new.get(*slot).unwrap_or(NO_ROW));
+        Ok(new)
+    }
+
+    /// Returns the batches that contain these rows, and each row's batch number and offset. The batches are
+    /// numbered from 1: number 0 is the row of NULLs that [`NO_ROW`] stands for.
+    fn locate(&self, slots: &[u32]) -> (Vec<&RecordBatch>, Vec<(usize, usize)>) {
+        crate::work::count(slots.len());
+        let mut source_of = hashbrown::HashMap::<usize, usize, foldhash::fast::RandomState>::default();
+        let mut sources: Vec<&RecordBatch> = Vec::new();
+        // A separate pass without unpredictable branches lets the cache misses overlap.
+        let position =
+            |slot: &u32| if *slot == NO_ROW { (NO_ROW, 0) } else { self.positions[*slot as usize] };
+        let mut positions: Vec<_> =
+            slots.iter().map(position).map(|(chunk, row)| (chunk as usize, row as usize)).collect();
+
+        source_of.insert(NO_ROW as usize, 0);
+        for (source, _) in &mut positions {
+            *source = *source_of.entry(*source).or_insert_with(|| {
+                sources.push(&self.chunks[*source].as_ref().expect("a live row's chunk is kept").batch);
+                sources.len()
+            });
+        }
+        (sources, positions)
+    }
+
+    fn interleave_column(
+        &self,
+        column: usize,
+        sources: &[&RecordBatch],
+        positions: &[(usize, usize)],
+    ) -> OperatorResult<ArrayRef> {
+        let mut arrays: Vec<&dyn Array> = vec![self.nulls[column].as_ref()];
+        arrays.extend(sources.iter().map(|batch| batch.column(column).as_ref()));
+        Ok(interleave(&arrays, positions)?)
+    }
+
+    /// Copies the rows in these slots into columns. [`NO_ROW`] yields NULLs.
+    pub(crate) fn gather(&self, slots: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
+        self.gather_columns(&Vec::from_iter(0..self.nulls.len()), slots)
+    }
+
+    /// Some columns of the rows in these slots.
+    pub(crate) fn gather_columns(&self, columns: &[usize], slots: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
+        let _reservation = self.reserve(columns, slots)?;
+        let (sources, positions) = self.locate(slots);
+        if let [only] = sources.as_slice()
+            && positions.iter().all(|(source, _)| *source == 1)
+        {
+            let rows = UInt32Array::from_iter_values(positions.iter().map(|(_, row)| *row as u32));
+            return columns.iter().map(|column| Ok(take(only.column(*column), &rows)?)).collect();
+        }
+        columns.iter().map(|column| self.interleave_column(*column, &sources, &positions)).collect()
+    }
+
+    /// Sorts `(owner, sequence number, slot)` entries and gathers their rows, with the sequence numbers as
+    /// the last column.
+    pub(crate) fn numbered(
+        &self,
+        mut all: Vec<(u32, i32, u32)>,
+        owners: &mut Vec<u32>,
+    ) -> OperatorResult<Vec<ArrayRef>> {
+        all.sort_unstable();
+        owners.extend(all.iter().map(|(owner, ..)| *owner));
+        let slots: Vec<u32> = all.iter().map(|(.., slot)| *slot).collect();
+        let mut columns = self.gather(&slots)?;
+        columns.push(Arc::new(Int32Array::from_iter_values(all.iter().map(|(_, number, _)| *number))));
+        Ok(columns)
+    }
+
+    /// The array and the position of one value of a live row; `None` for [`NO_ROW`].
+    pub(crate) fn cell(&self, slot: u32, column: usize) -> Option<(&ArrayRef, usize)> {
+        let (chunk, row) = *self.positions.get(slot as usize)?;
+        Some((self.chunks[chunk as usize].as_ref()?.batch.column(column), row as usize))
+    }
+
+    /// One column of the rows in these slots.
+    pub(crate) fn column(&self, column: usize, slots: &[u32]) -> OperatorResult<ArrayRef> {
+        let _reservation = self.reserve(&[column], slots)?;
+        let (sources, positions) = self.locate(slots);
+        self.interleave_column(column, &sources, &positions)
+    }
+
+    /// Captures all live rows. `extra` maps a slot to its value of [`EXTRA_COLUMN`], if there is one.
+    pub(crate) fn capture(&self, extra: Option<&dyn Fn(u32) -> i32>) -> Vec<CapturedChunk> {
+        let chunk = |chunk: &Chunk| {
+            let rows = (chunk.live < chunk.slots.len()).then(|| {
+                let rows = (0u32..).zip(&chunk.slots).filter(|(_, slot)| **slot != NO_ROW);
+                rows.map(|(row, _)| row).collect()
+            });
+            let of_slot = |extra: &dyn Fn(u32) -> i32, slot| if slot == NO_ROW { 0 } else { extra(slot) };
+            let extra = extra.map(|extra| chunk.slots.iter().map(|slot| of_slot(extra, *slot)).collect());
+            let write_times = self.write_times.as_ref().map(|times| times.column(&chunk.slots));
+            CapturedChunk { batch: chunk.batch.clone(), rows, extra, write_times }
+        };
+        self.chunks.iter().flatten().map(chunk).collect()
+    }
+
+    /// Captures the live rows in `slots` without copying them.
+    pub(crate) fn capture_slots(&self, slots: impl Iterator<Item = u32>) -> Vec<CapturedChunk> {
+        // A bitmap fits the CPU's cache, whereas each lookup in `positions` would miss it.
+        let mut selected = vec![0u64; self.capacity() / 64 + 1];
+        slots.for_each(|slot| selected[slot as usize / 64] |= 1 << (slot % 64));
+        let is_selected = |slot: u32| {
+            let slot = self.capacity().min(slot as usize);
+            (selected[slot / 64] >> (slot % 64)) & 1 == 1
+        };
+        let capture = |chunk: &Chunk| {
+            let mut rows: Vec<u32> = (0..chunk.slots.len() as u32).collect();
+            retain_branchless(&mut rows, |row| is_selected(chunk.slots[row as usize]));
+            (!rows.is_empty()).then(|| CapturedChunk {
+                batch: chunk.batch.clone(),
+                rows: Some(rows),
+                extra: None,
+                write_times: None,
+            })
+        };
+        self.chunks.iter().flatten().filter_map(capture).collect()
+    }
+
+    /// Stores a batch whose rows are all live.
+    fn insert_chunk(&mut self, batch: RecordBatch, slots: Vec<u32>) {
+        if slots.is_empty() {
+            return;
+        }
+        let chunk = Chunk { live: slots.len(), bytes: batch.num_bytes(), batch, slots };
+        let id = self.free_chunks.pop().unwrap_or_else(|| {
+            self.chunks.push(None);
+            (self.chunks.len() - 1) as u32
+        });
+        for (row, slot) in (0u32..).zip(&chunk.slots) {
+            self.positions[*slot as usize] = (id, row);
+        }
+        self.rows += chunk.slots.len();
+        self.bytes += chunk.bytes;
+        if chunk.is_small() {
+            self.small_chunks.push(id);
+        }
+        self.chunks[id as usize] = Some(chunk);
+    }
+
+    /// Rewrites the batches in which more than an eighth of the rows are dead, to free their memory.
+    pub(crate) fn compact(&mut self) -> OperatorResult<()> {
+        self.rewrite_all(|chunk| chunk.live * 8 < chunk.slots.len() * 7)
+    }
+
+    fn rewrite_all(&mut self, mut is_sparse: impl FnMut(&Chunk) -> bool) -> OperatorResult<()> {
+        let sparse =
+            (0u32..).zip(&self.chunks).filter(|(_, chunk)| chunk.as_ref().is_some_and(&mut is_sparse));
+        self.rewrite(&sparse.map(|(id, _)| id).collect::<Vec<_>>())
+    }
+
+    /// Merges small batches, and rewrites sparse ones until they add up to `max_rows` live and dead rows.
+    fn compact_if_needed(&mut self, max_rows: usize) -> OperatorResult<()> {
+        if self.rows > 2 * self.live + MERGED_ROWS {
+            let mut rows = 0;
+            self.rewrite_all(|chunk| {
+                let is_chosen = chunk.live * 2 <= chunk.slots.len() && rows < max_rows;
+                rows += if is_chosen { chunk.slots.len() } else { 0 };
+                is_chosen
+            })?;
+        }
+
+        let merge_threshold = if self.has_short_pauses { MERGE_STEP_BATCHES } else { SMALL_BATCHES };
+        if self.small_chunks.len() >= merge_threshold {
+            let mut ids = std::mem::take(&mut self.small_chunks);
+            ids.sort_unstable();
+            ids.dedup();
+            ids.retain(|id| self.chunks[*id as usize].as_ref().is_some_and(Chunk::is_small));
+            self.rewrite(&ids)?;
+        }
+        Ok(())
+    }
+
+    fn rewrite(&mut self, ids: &[u32]) -> OperatorResult<()> {
+        let mut old = Vec::new();
+        let mut bytes = 0;
+        for id in ids {
+            let Some(chunk) = self.take_chunk(*id) else { continue };
+            bytes += chunk.bytes;
+            old.push(chunk);
+            if bytes >= REWRITTEN_BYTES {
+                self.merge(&std::mem::take(&mut old))?;
+                bytes = 0;
+            }
+        }
+        self.merge(&old)
+    }
+
+    /// Copies the live rows of removed chunks into new chunks.
+    fn merge(&mut self, old: &[Chunk]) -> OperatorResult<()> {
+        let mut live = Vec::new();
+        for (source, chunk) in old.iter().enumerate() {
+            let rows = chunk.slots.iter().enumerate().filter(|(_, slot)| **slot != NO_ROW);
+            live.extend(rows.map(|(row, slot)| ((source, row), *slot)));
+        }
+
+        let sources = old.iter().map(|chunk| &chunk.batch).collect::<Vec<_>>();
+        for part in live.chunks(MERGED_ROWS) {
+            let (positions, slots): (Vec<_>, Vec<_>) = part.iter().copied().unzip();
+            let batch = interleave_record_batch(&sources, &positions)?;
+            self.insert_chunk(batch, slots);
+        }
+        Ok(())
+    }
+
+    /// Appends [`EXTRA_COLUMN`] to a schema.
+    pub(crate) fn stored_schema(schema: &Schema) -> SchemaRef {
+        let mut fields = schema.fields().to_vec();
+        fields.push(Arc::new(ArrowField::new(EXTRA_COLUMN, ArrowType::Int32, true)));
+        Arc::new(Schema::new(fields))
+    }
+}
+
+/// The sequence numbers to checkpoint for a key's rows, from each row's sort key and tie-breaker. Restored
+/// rows retain their numbers, because more rows of the same key may still be restored.
+pub(crate) fn numbers<'a, T: 'a>(
+    positions: impl Iterator<Item = &'a (T, i64)> + Clone,
+) -> impl Iterator<Item = i32> {
+    let restored =
+        positions.clone().all(|(_, number)| i32::try_from(*number).is_ok_and(|number| number >= 0));
+    (0i32..).zip(positions).map(move |(at, (_, number))| if restored { *number as i32 } else { at })
+}
+
+/// Splits checkpointed rows into their data columns and the values of [`EXTRA_COLUMN`].
+pub(crate) fn split_extra(stored: &RecordBatch) -> OperatorResult<(RecordBatch, Vec<i32>)> {
+    let last = stored.num_columns().saturating_sub(1);
+    let extra = stored.columns().last().and_then(|column| column.as_primitive_opt::<Int32Type>());
+    let extra = extra.ok_or_else(|| OperatorError::fatal("the rows in the checkpoint are corrupt"))?;
+    Ok((stored.project(&(0..last).collect::<Vec<_>>())?, extra.values().to_vec()))
+}
+
+impl From<RecordBatch> for CapturedChunk {
+    fn from(batch: RecordBatch) -> Self {
+        Self { batch, rows: None, extra: None, write_times: None }
+    }
+}
+
+impl CapturedChunk {
+    /// The same rows with some of their columns.
+    #[doc(hidden)]
+    pub fn project(self, columns: &[usize]) -> OperatorResult<Self> {
+        Ok(Self { batch: self.batch.project(columns)?, ..self })
+    }
+
+    /// The rows, followed by the columns of their numbers and write times, if they have any.
+    pub(crate) fn into_selection(self) -> OperatorResult<RowSelection<RecordBatch>> {
+        let Self { mut batch, rows, extra, write_times } = self;
+        if let Some(extra) = extra {
+            let mut columns = batch.columns().to_vec();
+            columns.push(Arc::new(Int32Array::from(extra)));
+            batch = RecordBatch::try_new(RowStore::stored_schema(&batch.schema()), columns)?;
+        }
+        if let Some(times) = write_times {
+            let mut columns = batch.columns().to_vec();
+            columns.push(Arc::new(times));
+            batch = RecordBatch::try_new(timed_schema(&batch.schema()), columns)?;
+        }
+        Ok(match rows {
+            // The writer hashes the keys of whole batches.
+            Some(rows) if rows.len() * SPARSE_SELECTION_DIVISOR < batch.num_rows() => {
+                take_record_batch(&batch, &UInt32Array::from(rows))?.into()
+            }
+            rows => RowSelection { batch, rows },
+        })
+    }
+
+    /// Like [`Self::into_selection`], but returns a batch of only the live rows.
+    pub(crate) fn into_batch(self) -> OperatorResult<RecordBatch> {
+        match self.into_selection()? {
+            RowSelection { batch, rows: None } => Ok(batch),
+            RowSelection { batch, rows: Some(rows) } => {
+                Ok(take_record_batch(&batch, &UInt32Array::from(rows))?)
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use arrow::array::Int64Array;
+    use arrow::datatypes::Int64Type;
+
+    use super::*;
+
+    #[test]
+    fn rows_keep_their_slots_while_batches_are_merged_and_rewritten() {
+        let schema = Arc::new(Schema::new(vec![ArrowField::new("v", ArrowType::Int64, true)]));
+        let mut store = RowStore::new(&schema);
+        let mut live: Vec<(u32, i64)> = Vec::new();
+        let mut next = 0i64;
+        for round in 0..400 {
+            let rows = if round % 40 == 0 { 20_000 } else { 1 + round % 7 };
+            let values = Int64Array::from_iter_values(next..next + rows);
+            let batch = RecordBatch::try_new(schema.clone(), vec![Arc::new(values)]).unwrap();
+            live.extend(store.add(batch).unwrap().into_iter().zip(next..));
+            next += rows;
+            if round % 3 == 0 {
+                let mut kept = Vec::new();
+                for (index, (slot, value)) in live.into_iter().enumerate() {
+                    if index % 4 == 0 { kept.push((slot, value)) } else { store.remove(slot) }
+                }
+                live = kept;
+            }
+        }
+        assert_eq!(store.len(), live.len());
+        assert!(store.rows <= 2 * store.live + 2 * MERGED_ROWS);
+        assert!(store.chunks.iter().flatten().count() < 2 * SMALL_BATCHES);
+        let slots = live.iter().map(|(slot, _)| *slot).chain([NO_ROW]).collect::<Vec<_>>();
+        let column = store.gather(&slots).unwrap().remove(0);
+        let column = column.as_primitive::<Int64Type>();
+        for (row, (_, value)) in live.iter().enumerate() {
+            assert_eq!(column.value(row), *value);
+        }
+        assert!(column.is_null(live.len()));
+        for step in [1, 3, 50] {
+            let captured = store.capture_slots(live.iter().step_by(step).map(|(slot, _)| *slot));
+            let batches = captured.into_iter().map(|chunk| chunk.into_batch().unwrap());
+            let mut values: Vec<i64> = batches
+                .flat_map(|batch| batch.column(0).as_primitive::<Int64Type>().values().to_vec())
+                .collect();
+            values.sort_unstable();
+            assert!(values.into_iter().eq(live.iter().step_by(step).map(|(_, value)| *value)), "step {step}");
+        }
+    }
+
+    #[test]
+    fn compaction_frees_the_memory_of_removed_rows() {
+        let schema = Arc::new(Schema::new(vec![ArrowField::new("v", ArrowType::Int64, true)]));
+        let mut store = RowStore::new(&schema);
+        let mut slots = Vec::new();
+        let rows = 1 << 16;
+        let batches = 20;
+        for batch in 0..batches {
+            let values = Int64Array::from_iter_values(batch * rows..(batch + 1) * rows);
+            slots.extend(
+                store.add(RecordBatch::try_new(schema.clone(), vec![Arc::new(values)]).unwrap()).unwrap(),
+            );
+        }
+        let before = store.bytes;
+        assert!(before > 2 * REWRITTEN_BYTES);
+        slots.iter().step_by(2).for_each(|slot| store.remove(*slot));
+        store.compact().unwrap();
+        assert!(store.bytes <= before * 9 / 16, "{} of {before} bytes", store.bytes);
+        let remaining: Vec<u32> = slots.into_iter().skip(1).step_by(2).collect();
+        let column = store.column(0, &remaining).unwrap();
+        assert!(
+            column.as_primitive::<Int64Type>().values().iter().copied().eq((1..batches * rows).step_by(2))
+        );
+    }
+}

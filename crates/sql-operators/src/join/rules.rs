@@ -1,0 +1,355 @@
+//! Computes the changelog that a regular join emits for a change on one of its inputs.
+//!
+//! Invariant: the row kinds and their order match Flink's, for each matching row. When an inserted row is the
+//! first match, the other row's null-padded result is deleted before the match is inserted. When a retracted
+//! row was the last match, the match is deleted before the null-padded result is inserted again. Outer sides,
+//! and the left side of semi and anti joins, count the matches of each row to detect the first and the last.
+//! With [netting](super::netting), an update instead stays one update for each row that matches both its halves.
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::operator::Output;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
+
+use super::keyed_rows::KeyedRows;
+use super::output::{JoinOutputBuilder, RowSource, pair_ranges, take_rows};
+use super::row_store::NO_ROW;
+use crate::change_buffer::is_retraction;
+use crate::deferred_errors::DeferredErrors;
+use crate::keys::NO_GROUP;
+use crate::spec::{JoinKind, JoinSpec};
+
+/// Computes the output changelog of a regular join.
+pub(super) struct JoinChangelogRules {
+    kind: JoinKind,
+    joined: JoinOutputBuilder,
+    output_changelog: bool,
+    /// If set, a pair whose condition fails does not match, and is recorded here.
+    pub(super) errors: Option<DeferredErrors>,
+}
+
+/// The changes in an input batch.
+pub(super) struct InputChanges {
+    pub(super) input: usize,
+    pub(super) rows: RecordBatch,
+    /// Row kinds; `None`: all inserts.
+    pub(super) kinds: Option<Vec<i8>>,
+    pub(super) keys: Vec<u32>,
+    pub(super) content: Vec<u128>,
+    /// The slot of each row, or [`NO_ROW`] if it is not stored.
+    pub(super) slots: Vec<u32>,
+}
+
+/// One change in an input batch.
+pub(super) struct InputChange {
+    input: usize,
+    pub(super) kind: i8,
+    row: u32,
+    pub(super) key: u32,
+    /// [`NO_ROW`] if the row is not stored.
+    slot: u32,
+    content: Option<u128>,
+}
+
+/// The matching rows on the other side, for consecutive rows of a batch.
+#[derive(Default)]
+pub(super) struct JoinMatches {
+    pub(super) slots: Vec<u32>,
+    /// For each row, the end offset of its matches in `slots`.
+    pub(super) ends: Vec<usize>,
+}
+
+/// Buffered output changes: the row kind, the row in the input batch, and the slot on the other side.
+#[derive(Default)]
+pub(super) struct PendingJoinOutput {
+    kinds: Vec<i8>,
+    own: Vec<u32>,
+    other: Vec<u32>,
+}
+
+/// The matches of an update that keeps its join key.
+#[derive(Default)]
+pub(super) struct UpdateMatches {
+    pub(super) only_old: Vec<u32>,
+    pub(super) both: Vec<u32>,
+    pub(super) only_new: Vec<u32>,
+    sorted_new: Vec<u32>,
+}
+
+impl UpdateMatches {
+    /// Divides the matches of the old and of the new row, which are slots of `other`.
+    pub(super) fn divide(&mut self, old: &[u32], new: &[u32], other: &KeyedRows) {
+        self.only_old.clear();
+        self.both.clear();
+        self.only_new.clear();
+        // A row that arrived after the old row had expired was never joined with it.
+        let was_joined = |slot: u32| !other.counts || other.associations(slot) > 0;
+        if old == new && old.iter().all(|slot| was_joined(*slot)) {
+            return self.both.extend(old);
+        }
+
+        new.clone_into(&mut self.sorted_new);
+        self.sorted_new.sort_unstable();
+        for &slot in old.iter().filter(|slot| was_joined(**slot)) {
+            let matches_new = self.sorted_new.binary_search(&slot).is_ok();
+            if matches_new { self.both.push(slot) } else { self.only_old.push(slot) }
+        }
+        self.both.sort_unstable();
+        self.only_new.extend(new.iter().filter(|slot| self.both.binary_search(slot).is_err()));
+    }
+}
+
+impl InputChanges {
+    /// Whether `row` and the next row are an update that keeps its join key.
+    #[inline]
+    pub(super) fn begins_update(&self, row: usize) -> bool {
+        self.kinds.as_ref().is_some_and(|kinds| kinds[row..].starts_with(&[UPDATE_BEFORE, UPDATE_AFTER]))
+            && self.keys[row] == self.keys[row + 1]
+    }
+
+    #[inline]
+    pub(super) fn change(&self, row: usize) -> InputChange {
+        InputChange {
+            input: self.input,
+            kind: self.kinds.as_ref().map_or(INSERT, |kinds| kinds[row]),
+            row: row as u32,
+            key: self.keys[row],
+            slot: self.slots[row],
+            content: self.content.get(row).copied(),
+        }
+    }
+}
+
+impl JoinChangelogRules {
+    pub(super) fn new(join: &JoinSpec, output_changelog: bool) -> Self {
+        Self {
+            kind: join.kind,
+            joined: JoinOutputBuilder::new(join, output_changelog),
+            output_changelog,
+            errors: None,
+        }
+    }
+
+    fn is_left_only(&self) -> bool {
+        matches!(self.kind, JoinKind::Semi | JoinKind::Anti)
+    }
+
+    /// Whether this is a semi or anti join in which all rows of a key match each other.
+    pub(super) fn only_counts_matches(&self) -> bool {
+        self.is_left_only() && !self.joined.has_condition()
+    }
+
+    /// Removes the matches that the join condition rejects. `matches` starts at row `first` of the batch.
+    pub(super) fn apply_condition(
+        &self,
+        changes: &InputChanges,
+        other: &KeyedRows,
+        first: usize,
+        matches: &mut JoinMatches,
+    ) -> OperatorResult<()> {
+        if !self.joined.has_condition() {
+            return Ok(());
+        }
+
+        let mut rows = Vec::with_capacity(matches.slots.len());
+        for (row, end) in (first as u32..).zip(&matches.ends) {
+            rows.resize(*end, row);
+        }
+
+        let mut accepted = Vec::with_capacity(rows.len());
+        for range in pair_ranges((&changes.rows, &rows), (&other.rows, &matches.slots)) {
+            let rows = &rows[range.clone()];
+            let slots = &matches.slots[range];
+            let own = (RowSource::Columns(changes.rows.columns()), rows);
+            let others = (RowSource::Store(&other.rows), slots);
+            let sides = if changes.input == 0 { [own, others] } else { [others, own] };
+            let mask = match &self.errors {
+                None => self.joined.accepted(sides)?,
+                Some(errors) => self
+                    .joined
+                    .accepted_deferring(sides, errors, |pair| changes.change(rows[pair] as usize).kind)?,
+            };
+            accepted.extend(mask.iter().map(|a| a == Some(true)));
+        }
+
+        let mut kept = Vec::new();
+        let mut start = 0;
+        for end in &mut matches.ends {
+            kept.extend((start..*end).filter(|i| accepted[*i]).map(|i| matches.slots[i]));
+            start = *end;
+            *end = kept.len();
+        }
+        matches.slots = kept;
+        Ok(())
+    }
+
+    /// Buffers the output for a change and some of its matches, and updates their match counts. `is_outer` is
+    /// set if the change's own side is an outer side.
+    #[inline]
+    pub(super) fn join_matches(
+        &self,
+        change: &InputChange,
+        is_outer: bool,
+        other: &mut KeyedRows,
+        matches: &[u32],
+        pending: &mut PendingJoinOutput,
+    ) {
+        let retracts = is_retraction(change.kind);
+        if self.is_left_only() {
+            if change.input == 1 {
+                self.update_left_matches(change, other, matches, pending);
+            }
+        } else if !other.outer {
+            let kind = match (is_outer, retracts) {
+                (true, true) => DELETE,
+                (true, false) => INSERT,
+                (false, _) => change.kind,
+            };
+            pending.push_pairs(kind, change.row, matches);
+        } else if retracts {
+            let kind = if is_outer { DELETE } else { change.kind };
+            for slot in matches {
+                // A row that arrived after the retracted one had expired was never joined with it.
+                if other.associations(*slot) == 0 {
+                    continue;
+                }
+                pending.push(kind, change.row, *slot);
+                if other.associations(*slot) == 1 {
+                    pending.push(INSERT, NO_ROW, *slot);
+                }
+                other.add_association(*slot, -1);
+            }
+        } else {
+            for slot in matches {
+                if other.associations(*slot) == 0 {
+                    pending.push(DELETE, NO_ROW, *slot);
+                }
+                other.add_association(*slot, 1);
+                pending.push(INSERT, change.row, *slot);
+            }
+        }
+    }
+
+    /// Updates the results of the rows that match both halves of an update, whose second half is `new`. They keep
+    /// their number of matches, so none of them is padded with NULLs in between.
+    pub(super) fn update_matches(&self, new: &InputChange, matches: &[u32], pending: &mut PendingJoinOutput) {
+        if self.is_left_only() {
+            return;
+        }
+        for slot in matches {
+            pending.push(UPDATE_BEFORE, new.row - 1, *slot);
+            pending.push(UPDATE_AFTER, new.row, *slot);
+        }
+    }
+
+    /// [`Self::join_matches`] for a change on the right input of a semi or anti join.
+    fn update_left_matches(
+        &self,
+        change: &InputChange,
+        left: &mut KeyedRows,
+        matches: &[u32],
+        pending: &mut PendingJoinOutput,
+    ) {
+        let retracts = is_retraction(change.kind);
+        let (transition_count, delta) = if retracts { (1, -1) } else { (0, 1) };
+        let kind = match self.kind {
+            JoinKind::Anti if retracts => INSERT,
+            JoinKind::Anti => DELETE,
+            _ => change.kind,
+        };
+        for slot in matches {
+            if left.associations(*slot) == transition_count {
+                pending.push(kind, NO_ROW, *slot);
+            }
+            // The retraction of an expired row must not make a count negative.
+            if !retracts || left.associations(*slot) > 0 {
+                left.add_association(*slot, delta);
+            }
+        }
+    }
+
+    /// Completes a change after all its matches were joined: buffers its null-padded, semi or anti result,
+    /// and applies it to its own side. Returns the slot of the row that it retracted, if any.
+    #[inline]
+    pub(super) fn finish_change(
+        &self,
+        change: &InputChange,
+        own: &mut KeyedRows,
+        match_count: usize,
+        pending: &mut PendingJoinOutput,
+    ) -> Option<u32> {
+        let retracts = is_retraction(change.kind);
+        if self.is_left_only() {
+            if change.input == 0 && (match_count == 0) == (self.kind == JoinKind::Anti) {
+                pending.push(change.kind, change.row, NO_ROW);
+            }
+        } else if match_count == 0 && own.outer {
+            pending.push(if retracts { DELETE } else { INSERT }, change.row, NO_ROW);
+        }
+
+        match change.content {
+            Some(content) if retracts && change.key != NO_GROUP => return own.retract(change.key, content),
+            _ if change.slot != NO_ROW => {
+                own.link(change.slot, change.key, change.content, match_count as i32)
+            }
+            _ => {}
+        }
+        None
+    }
+
+    /// Emits and clears the buffered output.
+    pub(super) fn emit(
+        &self,
+        changes: &InputChanges,
+        other: &KeyedRows,
+        pending: &mut PendingJoinOutput,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        if !self.output_changelog && pending.kinds.iter().any(|kind| *kind != INSERT) {
+            return Err(OperatorError::fatal(
+                "a join planned as insert-only has to retract a row; this is a planner bug",
+            ));
+        }
+
+        let input = changes.input;
+        let left_only = self.is_left_only();
+        for range in pair_ranges((&changes.rows, &pending.own), (&other.rows, &pending.other)) {
+            let kinds = &pending.kinds[range.clone()];
+            let own = &pending.own[range.clone()];
+            let others = &pending.other[range];
+            let mut left = Vec::new();
+            let mut right = Vec::new();
+            let (own_columns, other_columns) =
+                if input == 0 { (&mut left, &mut right) } else { (&mut right, &mut left) };
+            if !left_only || input == 0 {
+                *own_columns = take_rows(changes.rows.columns(), own)?;
+            }
+            if !left_only || input == 1 {
+                *other_columns = other.rows.gather(others)?;
+            }
+            let kinds_column = self.output_changelog.then_some(kinds);
+            out.emit(self.joined.batch(left, right, kinds.len(), kinds_column)?)?;
+        }
+        *pending = PendingJoinOutput::default();
+        Ok(())
+    }
+}
+
+impl PendingJoinOutput {
+    pub(super) fn len(&self) -> usize {
+        self.kinds.len()
+    }
+
+    fn push(&mut self, kind: i8, own: u32, other: u32) {
+        self.kinds.push(kind);
+        self.own.push(own);
+        self.other.push(other);
+    }
+
+    fn push_pairs(&mut self, kind: i8, own: u32, others: &[u32]) {
+        let length = self.kinds.len() + others.len();
+        self.kinds.resize(length, kind);
+        self.own.resize(length, own);
+        self.other.extend_from_slice(others);
+    }
+}

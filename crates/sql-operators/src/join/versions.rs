@@ -1,0 +1,409 @@
+//! The versioned table of a temporal join: the row versions of each key.
+//!
+//! Invariants: for each key and time there is one version, the last to arrive. The latest version at or
+//! before the watermark is retained, with all later ones. Older versions are removed when the key's timer
+//! fires, unless rows that were joined with them can still be retracted.
+//!
+//! A deletion carries the time of the row that it deletes, so it can arrive long after that time. It applies
+//! only to rows later than the right input's watermark at its arrival. Earlier rows still see the version,
+//! regardless of which input is read faster.
+
+use std::sync::Arc;
+
+use arrow::array::{ArrayRef, AsArray, Int32Array, Int64Array, RecordBatch, UInt32Array};
+use arrow::compute::take_record_batch;
+use arrow::datatypes::Int64Type;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
+
+use super::row_store::{CapturedChunk, NO_ROW, RowStore, split_extra};
+use super::state::fingerprint;
+use crate::keyed::KeyedStateDescriptor;
+use crate::keys::NO_GROUP;
+
+const ROWS: &str = "versions";
+/// Name of the state for versions that carry validity metadata in addition to a row and its time.
+const MARKED: &str = "marked-versions";
+/// Flag that a checkpoint stores with a row of [`ROWS`].
+const DELETED: i32 = 1;
+const IS_MARKED: i32 = 2;
+
+/// Determines the left rows for which a version is valid.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct VersionValidity {
+    /// The version applies only to left rows after this time. Versions with equal times are ordered by it.
+    pub(crate) after: Timestamp,
+    /// The time from which a newer version applies. It is set once this version is superseded.
+    until: Timestamp,
+    /// The number of left rows that were joined with the version and not retracted.
+    ref_count: u32,
+}
+
+impl VersionValidity {
+    /// Valid for all left rows after this time.
+    pub(crate) fn after(after: Timestamp) -> Self {
+        Self { after, until: Timestamp::MAX, ref_count: 0 }
+    }
+
+    const NONE: Self = Self { after: MIN_WATERMARK, until: Timestamp::MAX, ref_count: 0 };
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Version {
+    event_time: i64,
+    validity: VersionValidity,
+    slot: u32,
+}
+
+impl Version {
+    /// The first time for which it can be valid.
+    fn start(&self) -> i64 {
+        self.event_time.max(self.validity.after.saturating_add(1))
+    }
+}
+
+/// Versions that were read from a checkpoint.
+pub(crate) struct RestoredVersions {
+    pub(crate) rows: RecordBatch,
+    pub(crate) deleted: Vec<bool>,
+    pub(crate) validity: Vec<VersionValidity>,
+}
+
+/// Versions by key.
+pub(crate) struct Versions {
+    columns: Vec<Field>,
+    keys: Vec<usize>,
+    /// Whether a row that is older than the newest version of its key is discarded.
+    pub(crate) last_rows: bool,
+    pub(crate) rows: RowStore,
+    /// By key: its versions in ascending order of time.
+    by_key: Vec<Vec<Version>>,
+    /// By slot: whether the version is a deletion.
+    deleted: Vec<bool>,
+    /// For the key whose timer is firing: the times of the versions that lost their last reference.
+    unreferenced: Vec<i64>,
+}
+
+impl Versions {
+    pub(crate) fn new(columns: &[Field], keys: &[usize], last_rows: bool) -> Self {
+        Self {
+            columns: columns.to_vec(),
+            keys: keys.to_vec(),
+            last_rows,
+            rows: RowStore::new(&to_arrow_schema(columns)),
+            by_key: Vec::new(),
+            deleted: Vec::new(),
+            unreferenced: Vec::new(),
+        }
+    }
+
+    /// Makes room for keys below `capacity`.
+    pub(crate) fn reserve_keys(&mut self, capacity: usize) {
+        self.by_key.resize_with(capacity.max(self.by_key.len()), Vec::new);
+    }
+
+    /// Adds versions. Each slice has one entry per row. Rows whose key is [`NO_GROUP`] are skipped.
+    pub(crate) fn add(
+        &mut self,
+        rows: RecordBatch,
+        keys: &[u32],
+        times: &[i64],
+        deleted: &[bool],
+        validity: &[VersionValidity],
+    ) -> OperatorResult<()> {
+        let keyed_rows = (0..keys.len()).filter(|row| keys[*row] != NO_GROUP).collect::<Vec<_>>();
+        let rows = if keyed_rows.len() == keys.len() {
+            rows
+        } else {
+            take_record_batch(
+                &rows,
+                &UInt32Array::from_iter_values(keyed_rows.iter().map(|row| *row as u32)),
+            )?
+        };
+
+        let slots = self.rows.add(rows)?;
+        self.deleted.resize(self.rows.capacity(), false);
+        for (row, slot) in keyed_rows.into_iter().zip(slots) {
+            self.deleted[slot as usize] = deleted[row];
+            let version = Version { event_time: times[row], validity: validity[row], slot };
+            if let Some(replaced) = self.insert(keys[row], version) {
+                self.rows.remove(replaced);
+            }
+        }
+        Ok(())
+    }
+
+    /// Inserts a version. Returns the slot of the row that becomes obsolete, which may be the new one.
+    fn insert(&mut self, key: u32, mut version: Version) -> Option<u32> {
+        let versions = &mut self.by_key[key as usize];
+        let at = versions.partition_point(|other| other.event_time <= version.event_time);
+        if self.last_rows && at < versions.len() {
+            return Some(version.slot);
+        }
+        if version.validity.after < version.event_time {
+            version.validity.after = MIN_WATERMARK;
+        }
+        if let Some(last) = versions[..at].last_mut().filter(|last| last.event_time == version.event_time)
+            && last.validity.after >= version.validity.after
+        {
+            return Some(std::mem::replace(&mut last.slot, version.slot));
+        }
+        if versions.get(at).is_some_and(|newer| newer.start() <= version.start()) {
+            return Some(version.slot);
+        }
+        versions.insert(at, version);
+        None
+    }
+
+    /// Returns the row that was valid at `time`, or [`NO_ROW`], and adds `ref_delta` to its reference count.
+    /// A `late` row sees all remaining versions, regardless of when they arrived.
+    pub(crate) fn version_at(&mut self, key: u32, time: i64, late: bool, ref_delta: i32) -> u32 {
+        let versions = &mut self.by_key[key as usize];
+        let end = versions.partition_point(|version| version.event_time <= time);
+        let valid = versions[..end].iter_mut().rfind(|version| late || version.validity.after < time);
+        let Some(version) = valid.filter(|version| time < version.validity.until) else { return NO_ROW };
+
+        version.validity.ref_count = version.validity.ref_count.saturating_add_signed(ref_delta);
+        if ref_delta < 0 && version.validity.ref_count == 0 {
+            self.unreferenced.push(version.event_time);
+        }
+        if self.deleted[version.slot as usize] { NO_ROW } else { version.slot }
+    }
+
+    /// The index of the newest version that applies to all rows after `watermark`.
+    fn newest(versions: &[Version], watermark: Timestamp) -> usize {
+        let end = versions.partition_point(|version| version.event_time <= watermark);
+        versions[..end].iter().rposition(|version| version.validity.after <= watermark).unwrap_or(0)
+    }
+
+    /// Removes the unreferenced versions of a key that no row after `watermark` can match. Their slots are
+    /// appended to `expired`, for the caller to free. Returns the watermark at which the next version
+    /// expires, unless another arrives.
+    pub(crate) fn expire(
+        &mut self,
+        key: u32,
+        watermark: Timestamp,
+        expired: &mut Vec<u32>,
+    ) -> Option<Timestamp> {
+        let versions = &mut self.by_key[key as usize];
+        let newest = Self::newest(versions, watermark);
+        let next = versions.get(newest + 1).map(|version| version.event_time.max(version.validity.after));
+
+        // Skip the versions that were already superseded, and are retained only for their references.
+        let superseded =
+            versions[..newest].iter().rposition(|version| version.validity.until < Timestamp::MAX);
+        let first = superseded.map_or(0, |superseded| superseded + 1);
+        let mut end = versions.get(newest).map_or(watermark, Version::start);
+        for version in versions[first..newest].iter_mut().rev() {
+            version.validity.until = end;
+            end = end.min(version.start());
+        }
+
+        let unreferenced = versions.extract_if(first..newest, |version| version.validity.ref_count == 0);
+        expired.extend(unreferenced.map(|version| version.slot));
+        for event_time in self.unreferenced.drain(..) {
+            let mut at = versions.partition_point(|version| version.event_time < event_time);
+            while let Some(version) = versions.get(at).filter(|version| version.event_time == event_time) {
+                if version.validity.ref_count == 0 && version.validity.until < Timestamp::MAX {
+                    expired.push(versions.remove(at).slot);
+                } else {
+                    at += 1;
+                }
+            }
+        }
+        next
+    }
+
+    /// Moves the versions of the remaining keys to their new ids, and drops the others.
+    pub(crate) fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
+        keys.apply(&mut self.by_key);
+        let slots = self.rows.keep(self.by_key.iter_mut().flatten().map(|version| &mut version.slot))?;
+        slots.apply(&mut self.deleted);
+        Ok(())
+    }
+
+    pub(crate) fn count(&self, key: u32) -> usize {
+        self.by_key[key as usize].len()
+    }
+
+    pub(crate) fn is_empty(&self, key: u32) -> bool {
+        self.by_key[key as usize].is_empty()
+    }
+
+    /// Whether a key has several versions, not counting superseded ones that are retained only for
+    /// retractions.
+    pub(crate) fn has_several_current(&self, key: u32) -> bool {
+        matches!(&self.by_key[key as usize][..], [.., older, _] if older.validity.until == Timestamp::MAX)
+    }
+
+    /// The columns of the [`MARKED`] state: the row, followed by its validity metadata.
+    fn marked_columns(&self) -> Vec<Field> {
+        let more = ["$deleted", "$behind", "$until", "$users"];
+        let more = more.into_iter().map(|name| Field::new(name, TypeKind::BigInt.into()));
+        self.columns.iter().cloned().chain(more).collect()
+    }
+
+    /// Describes the two checkpointed states: all versions, and again those with validity metadata.
+    pub(crate) fn descriptors(&self) -> [KeyedStateDescriptor; 2] {
+        let marked = self.marked_columns();
+        let descriptor = |name, columns: &[Field], schema| KeyedStateDescriptor {
+            name,
+            fingerprint: fingerprint(columns, &self.keys),
+            keys: self.keys.clone(),
+            schema,
+            layout: None,
+        };
+        [
+            descriptor(ROWS, &self.columns, RowStore::stored_schema(&to_arrow_schema(&self.columns))),
+            descriptor(MARKED, &marked, to_arrow_schema(&marked)),
+        ]
+    }
+
+    /// The flag that is stored with a version in the [`ROWS`] state.
+    fn flag(&self, version: &Version) -> i32 {
+        if version.validity == VersionValidity::NONE {
+            i32::from(self.deleted[version.slot as usize]) * DELETED
+        } else {
+            IS_MARKED
+        }
+    }
+
+    /// All [`ROWS`] for a checkpoint.
+    pub(crate) fn captured(&self) -> Vec<CapturedChunk> {
+        let mut flags = vec![0; self.rows.capacity()];
+        for version in self.by_key.iter().flatten() {
+            flags[version.slot as usize] = self.flag(version);
+        }
+        self.rows.capture(Some(&|slot| flags[slot as usize]))
+    }
+
+    /// Exports the versions of these keys for the [`MARKED`] state if `marked` is set, and otherwise for
+    /// [`ROWS`].
+    pub(crate) fn rows_of(
+        &self,
+        marked: bool,
+        keys: &[u32],
+        owners: &mut Vec<u32>,
+    ) -> OperatorResult<Vec<ArrayRef>> {
+        let mut versions: Vec<&Version> = Vec::new();
+        for (owner, key) in (0u32..).zip(keys) {
+            let of_key = self.by_key[*key as usize].iter();
+            versions.extend(of_key.filter(|version| !marked || version.validity != VersionValidity::NONE));
+            owners.resize(versions.len(), owner);
+        }
+
+        let mut columns =
+            self.rows.gather(&versions.iter().map(|version| version.slot).collect::<Vec<_>>())?;
+        if !marked {
+            let flags = versions.iter().map(|version| self.flag(version));
+            columns.push(Arc::new(Int32Array::from_iter_values(flags)));
+            return Ok(columns);
+        }
+
+        let numbers: [&dyn Fn(&Version) -> i64; 4] = [
+            &|version| i64::from(self.deleted[version.slot as usize]),
+            &|version| version.validity.after,
+            &|version| version.validity.until,
+            &|version| i64::from(version.validity.ref_count),
+        ];
+        for number in numbers {
+            let values = versions.iter().map(|version| number(version));
+            columns.push(Arc::new(Int64Array::from_iter_values(values)));
+        }
+        Ok(columns)
+    }
+
+    /// Decodes rows that [`Versions::rows_of`] exported.
+    pub(crate) fn decode(&self, marked: bool, rows: &RecordBatch) -> OperatorResult<RestoredVersions> {
+        if !marked {
+            let (rows, flags) = split_extra(rows)?;
+            let kept: Vec<u32> =
+                (0u32..).zip(&flags).filter(|(_, flag)| **flag != IS_MARKED).map(|(row, _)| row).collect();
+            let deleted = kept.iter().map(|row| flags[*row as usize] == DELETED).collect();
+            let validity = vec![VersionValidity::NONE; kept.len()];
+            return Ok(RestoredVersions {
+                rows: take_record_batch(&rows, &UInt32Array::from(kept))?,
+                deleted,
+                validity,
+            });
+        }
+
+        let width = self.columns.len();
+        let numbers = |at: usize| rows.column(width + at).as_primitive::<Int64Type>().values();
+        let validity = |row: usize| VersionValidity {
+            after: numbers(1)[row],
+            until: numbers(2)[row],
+            ref_count: u32::try_from(numbers(3)[row]).unwrap_or(u32::MAX),
+        };
+        let deleted = numbers(0).iter().map(|deleted| *deleted != 0).collect();
+        let validity = (0..rows.num_rows()).map(validity).collect();
+        Ok(RestoredVersions { rows: rows.project(&(0..width).collect::<Vec<_>>())?, deleted, validity })
+    }
+
+    /// Removes all versions of a key.
+    pub(crate) fn forget(&mut self, key: u32) {
+        let versions = std::mem::take(&mut self.by_key[key as usize]);
+        versions.iter().for_each(|version| self.rows.remove(version.slot));
+    }
+
+    /// Removes all versions, and frees their memory.
+    pub(crate) fn clear(&mut self) {
+        self.rows = RowStore::new(&to_arrow_schema(&self.columns));
+        (self.by_key, self.deleted, self.unreferenced) = (Vec::new(), Vec::new(), Vec::new());
+    }
+
+    /// The approximate memory in bytes, with capacity for this many keys.
+    pub(crate) fn bytes(&self, keys: usize) -> usize {
+        vector_bytes(&self.by_key, keys) + self.rows.bytes() + self.rows.len() * (size_of::<Version>() + 16)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use arrow::array::ArrayRef;
+    use streamkeeper_types::schema::TypeKind;
+
+    use super::*;
+
+    fn versions(last_rows: bool, times: &[i64]) -> Versions {
+        let mut versions = Versions::new(&[Field::new("t", TypeKind::BigInt.into())], &[], last_rows);
+        versions.reserve_keys(1);
+        let column: ArrayRef = Arc::new(Int64Array::from(times.to_vec()));
+        let rows = RecordBatch::try_from_iter([("t", column)]).unwrap();
+        let count = times.len();
+        versions
+            .add(rows, &vec![0; count], times, &vec![false; count], &vec![VersionValidity::NONE; count])
+            .unwrap();
+        versions
+    }
+
+    fn times(versions: &Versions) -> Vec<i64> {
+        versions.by_key[0].iter().map(|version| version.event_time).collect()
+    }
+
+    #[test]
+    fn latest_version_at_or_before_the_watermark_is_retained() {
+        let mut versions = versions(false, &[20, 10, 30, 20]);
+        assert_eq!((times(&versions), versions.rows.len()), (vec![10, 20, 30], 3));
+        for (watermark, left) in
+            [(9, vec![10, 20, 30]), (19, vec![10, 20, 30]), (20, vec![20, 30]), (99, vec![30])]
+        {
+            let mut expired = Vec::new();
+            versions.expire(0, watermark, &mut expired);
+            expired.into_iter().for_each(|slot| versions.rows.remove(slot));
+            assert_eq!(versions.rows.len(), left.len());
+            assert_eq!(times(&versions), left, "at {watermark}");
+        }
+        assert_eq!(versions.version_at(0, 29, false, 0), NO_ROW);
+        assert_ne!(versions.version_at(0, 30, false, 0), NO_ROW);
+    }
+
+    #[test]
+    fn out_of_order_version_is_discarded_when_keeping_last_rows() {
+        let versions = versions(true, &[20, 10, 20, 30, 25]);
+        assert_eq!((times(&versions), versions.rows.len()), (vec![20, 30], 2));
+    }
+}

@@ -1,0 +1,224 @@
+//! Spills the rows of very large ("wide") keys on one side of a regular join.
+//!
+//! If the input has retractions, rows are looked up by content, and matches are returned in no particular
+//! order. Otherwise rows keep their arrival order: spilled rows precede those in memory.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use arrow::array::{BooleanArray, RecordBatch};
+use arrow::compute::filter_record_batch;
+use arrow::datatypes::SchemaRef;
+use arrow::row::{RowConverter, SortField};
+use streamkeeper_dataflow::batch::Rows;
+use streamkeeper_dataflow::spill::machine::{self, MemoryLimit};
+use streamkeeper_dataflow::spill::wide::{WideKeyBudget, WideKeyStore};
+use streamkeeper_dataflow::spill::{RETRY_INTERVAL, RowBytes, is_spill_failure};
+use streamkeeper_dataflow::store::ChunkReader;
+use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt, notice};
+
+use super::keyed_rows::KeyedRows;
+use crate::write_times::stored_write_times;
+
+/// Rows that were reloaded as matches are spilled again when they occupy this fraction (1/n) of the memory.
+const RELOADED_MEMORY_DIVISOR: usize = 8;
+
+/// Fraction (1/n) of the process's memory that must remain free when rows cannot be spilled again.
+const FREE_MEMORY_DIVISOR: u64 = 16;
+
+/// The spilled rows of very large keys on one side of a join.
+#[derive(Default)]
+pub(super) struct WideRows {
+    pub(super) spilled: WideKeyStore,
+    /// The keys whose rows were reloaded as matches during this batch.
+    reloaded_keys: Vec<u32>,
+    reloaded_bytes: usize,
+    /// After a failed spill, when to retry, and the error.
+    retry: Option<(Instant, OperatorError)>,
+}
+
+/// Encodes rows, with their checkpoint schema, in Arrow's row format.
+struct SpilledRowFormat {
+    schema: SchemaRef,
+    converter: RowConverter,
+}
+
+impl SpilledRowFormat {
+    fn of(side: &KeyedRows) -> OperatorResult<Self> {
+        let schema = side.stored_schema();
+        let fields = schema.fields().iter().map(|field| SortField::new(field.data_type().clone()));
+        let converter = RowConverter::new(fields.collect())?;
+        Ok(Self { schema, converter })
+    }
+
+    fn read(&self, rows: &RowBytes) -> OperatorResult<RecordBatch> {
+        let parser = self.converter.parser();
+        let columns = self.converter.convert_rows(rows.iter().map(|row| parser.parse(row)))?;
+        Ok(RecordBatch::try_new(Arc::clone(&self.schema), columns)?)
+    }
+}
+
+impl WideRows {
+    /// Returns the keys that are wide or have enough rows to become wide, and their number of in-memory rows.
+    pub(super) fn candidates(
+        &self,
+        side: &KeyedRows,
+        keys: usize,
+        budget: &WideKeyBudget<'_>,
+    ) -> (Vec<u32>, usize) {
+        let is_wide =
+            |key: &u32| self.spilled.has(*key) || side.of_key(*key).nth(budget.least_entries() - 1).is_some();
+        let wide: Vec<u32> = (0..keys as u32).filter(is_wide).collect();
+        let rows = wide.iter().map(|key| side.of_key(*key).count()).sum();
+        (wide, rows)
+    }
+
+    /// Moves the in-memory rows of these keys to disk.
+    pub(super) fn spill(&mut self, side: &mut KeyedRows, keys: &[u32]) -> OperatorResult<()> {
+        let mut entries = Vec::new();
+        for key in keys {
+            let numbered = (self.spilled.count(*key) as u64..).zip(side.of_key(*key));
+            let hash = |number, slot| side.content_of(slot).map_or(number, |content| content as u64);
+            entries.extend(numbered.map(|(number, slot)| (*key, hash(number, slot), slot)));
+        }
+
+        let format = SpilledRowFormat::of(side)?;
+        self.spilled.put(entries, |slots, out| {
+            let rows =
+                side.stored_rows(slots, || slots.iter().map(|slot| side.associations(*slot)).collect())?;
+            format.converter.convert_columns(&rows)?.iter().for_each(|row| out.push(row.data()));
+            Ok(())
+        })?;
+        keys.iter().for_each(|key| side.clear_key(*key));
+        Ok(())
+    }
+
+    /// Reloads spilled rows by their key and content hash.
+    pub(super) fn reload_rows(
+        &mut self,
+        side: &mut KeyedRows,
+        wanted: impl Iterator<Item = (u32, u128)>,
+    ) -> OperatorResult<()> {
+        let (keys, rows) = self.spilled.take(wanted.map(|(key, content)| (key, content as u64)))?;
+        if !keys.is_empty() {
+            side.restore(SpilledRowFormat::of(side)?.read(&rows)?, |row| keys[row])?;
+        }
+        Ok(())
+    }
+
+    /// Passes the slots of all rows of a key to `each`, page by page. Spilled rows are reloaded for the call,
+    /// and stay in memory afterwards if the budget allows.
+    pub(super) fn for_each_page(
+        &mut self,
+        side: &mut KeyedRows,
+        key: u32,
+        each: impl FnMut(&mut KeyedRows, Vec<u32>) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        self.reload(side, key, Timestamp::MIN, each)
+    }
+
+    /// Drops the spilled rows of a key that were written before `cutoff`.
+    pub(super) fn expire(&mut self, side: &mut KeyedRows, key: u32, cutoff: Timestamp) -> OperatorResult<()> {
+        self.reload(side, key, cutoff, |_, _| interrupt::check())
+    }
+
+    /// As [`Self::for_each_page`], but drops the spilled rows that were written before `cutoff`.
+    fn reload(
+        &mut self,
+        side: &mut KeyedRows,
+        key: u32,
+        cutoff: Timestamp,
+        mut each: impl FnMut(&mut KeyedRows, Vec<u32>) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        let format = SpilledRowFormat::of(side)?;
+        let in_memory = side.detach(key);
+        if let Some(mut rest) = self.spilled.detach(key) {
+            while let Some(page) = self.spilled.next_page(&mut rest)? {
+                let mut rows = format.read(&page)?;
+                if let Some(times) = stored_write_times(&rows, side.columns.len()) {
+                    rows =
+                        filter_record_batch(&rows, &BooleanArray::from_unary(times, |time| time >= cutoff))?;
+                }
+
+                self.reloaded_keys.push(key);
+                self.reloaded_bytes += rows.num_bytes();
+                let slots = side.restore(rows, |_| key)?;
+                each(side, slots)?;
+                if self.reloaded_bytes > self.spilled.room() / RELOADED_MEMORY_DIVISOR {
+                    self.spill_reloaded(side)?;
+                }
+            }
+        }
+
+        let slots = side.attach(key, in_memory);
+        each(side, slots)
+    }
+
+    /// Spills the rows that were reloaded as matches. They stay in memory while the spill directory is full
+    /// or unusable.
+    fn spill_reloaded(&mut self, side: &mut KeyedRows) -> OperatorResult<()> {
+        let mut keys = std::mem::take(&mut self.reloaded_keys);
+        self.reloaded_bytes = 0;
+        if let Some((_, cause)) = self.retry.as_ref().filter(|(at, _)| Instant::now() < *at) {
+            return check_memory(machine::scarcest(), cause);
+        }
+
+        keys.sort_unstable();
+        keys.dedup();
+        match self.spill(side, &keys) {
+            Err(error) if is_spill_failure(&error.to_string()) => {
+                notice::warn(format_args!("{error}. The state stays in memory until spilling succeeds"));
+                self.retry = Some((Instant::now() + RETRY_INTERVAL, error));
+                Ok(())
+            }
+            result => result,
+        }
+    }
+
+    /// Ends a batch. The rows that it reloaded become ordinary in-memory rows.
+    pub(super) fn end_batch(&mut self) {
+        self.reloaded_keys = Vec::new();
+        self.reloaded_bytes = 0;
+    }
+
+    /// Captures the spilled rows of these keys for a checkpoint.
+    pub(super) fn captured(
+        &self,
+        side: &KeyedRows,
+        keys: &[u32],
+    ) -> OperatorResult<Option<ChunkReader<RecordBatch>>> {
+        let Some(snapshot) = self.spilled.snapshot(keys) else { return Ok(None) };
+        let format = SpilledRowFormat::of(side)?;
+        Ok(Some(Box::new(move |each| snapshot.read(|_, rows| each(format.read(rows)?)))))
+    }
+}
+
+/// Fails the job before one key exhausts the process's memory. The operator's own check only runs with the
+/// next batch.
+fn check_memory(limit: Option<MemoryLimit>, cause: &OperatorError) -> OperatorResult<()> {
+    match limit {
+        Some(MemoryLimit { all, free }) if free < all / FREE_MEMORY_DIVISOR => {
+            Err(OperatorError::fatal(format!(
+                "out of memory: only {} of {} MiB are free for the rows of one join key, and {cause}",
+                free >> 20,
+                all >> 20
+            )))
+        }
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unspillable_key_fails_the_job_before_memory_runs_out() {
+        let cause = OperatorError::recoverable("the disk is full");
+        let check = |free: u64| check_memory(Some(MemoryLimit { all: 1600 << 20, free: free << 20 }), &cause);
+        assert_eq!(check(100), Ok(()));
+        let error = check(99).unwrap_err();
+        assert!(!error.is_recoverable() && error.to_string().ends_with("the disk is full"), "{error}");
+    }
+}

@@ -1,0 +1,405 @@
+//! Window join: joins rows with equal windows and keys when the window closes.
+//!
+//! Invariant: a window's rows are buffered while it is [open](crate::open_windows), then joined
+//! once and released. Rows that arrive later are dropped and counted as late.
+
+use std::sync::Arc;
+
+use arrow::array::{ArrayRef, RecordBatch};
+use arrow::compute::concat_batches;
+use arrow::datatypes::SchemaRef;
+use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::key_group::KeptKeyGroups;
+use streamkeeper_dataflow::metrics::TaskMetrics;
+use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
+use streamkeeper_dataflow::store::{CapturedState, KeyedShare, KeyedStore};
+use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::schema::{Field, to_arrow_schema};
+
+use super::output::{JoinOutputBuilder, OUTPUT_ROWS, RowSource, any_null, key_types, take_rows};
+use super::rekey::StoredKeys;
+use super::row_store::NO_ROW;
+use super::state::fingerprint;
+use crate::account::{Footprint, SqlOperator};
+use crate::keys::{GroupTable, NO_GROUP, key_columns};
+use crate::open_windows::OpenWindows;
+use crate::spec::{JoinKind, WindowJoinSpec};
+use crate::window_rows::{Input, WindowRows, WindowSpillContext, not_open, rows_of};
+
+/// Joins two inputs whose rows carry their windows.
+pub struct WindowJoin {
+    kind: JoinKind,
+    joined: JoinOutputBuilder,
+    sides: [Side; 2],
+    time_zone: Option<String>,
+    windows: OpenWindows<WindowRows>,
+    /// Set when the operator is opened.
+    spill_context: Option<WindowSpillContext>,
+    share: KeyedShare,
+    metrics: Arc<TaskMetrics>,
+    stored_keys: Option<Arc<StoredKeys>>,
+}
+
+struct Side {
+    name: &'static str,
+    columns: Vec<Field>,
+    schema: SchemaRef,
+    keys: Vec<usize>,
+    /// Describes the rows and their keys to checkpoints.
+    fingerprint: String,
+    /// `(window_start, window_end)`.
+    window: (usize, usize),
+    /// The watermark of this input alone.
+    watermark: Timestamp,
+}
+
+/// One side of a window that fires.
+struct Rows {
+    columns: Vec<ArrayRef>,
+    /// Key of each row; [`NO_GROUP`] when it is NULL.
+    keys: Vec<u32>,
+    matched: Vec<bool>,
+}
+
+impl WindowJoin {
+    /// Creates a window join.
+    pub fn new(spec: WindowJoinSpec) -> Self {
+        let join = &spec.join;
+        let side = |name, columns: &[Field], keys: &[usize], window| Side {
+            name,
+            columns: columns.to_vec(),
+            schema: to_arrow_schema(columns),
+            keys: keys.to_vec(),
+            fingerprint: fingerprint(columns, &state_keys(keys, window)),
+            window,
+            watermark: MIN_WATERMARK,
+        };
+        Self {
+            kind: join.kind,
+            joined: JoinOutputBuilder::new(join, false),
+            sides: [
+                side("left", &join.left, &join.left_keys, spec.left_window),
+                side("right", &join.right, &join.right_keys, spec.right_window),
+            ],
+            time_zone: None,
+            windows: OpenWindows::default(),
+            spill_context: None,
+            share: KeyedShare::default(),
+            metrics: Arc::default(),
+            stored_keys: None,
+        }
+    }
+
+    /// The IANA time zone of the window columns when they were made from a TIMESTAMP_LTZ column.
+    #[must_use]
+    pub fn with_time_zone(mut self, time_zone: Option<String>) -> Self {
+        self.time_zone = time_zone;
+        self
+    }
+
+    /// Sets how checkpoints describe the keys, so that rows can be restored from other keys.
+    #[doc(hidden)]
+    pub fn with_stored_keys(mut self, keys: &Arc<StoredKeys>) -> Self {
+        for (input, side) in self.sides.iter_mut().enumerate() {
+            side.fingerprint = keys.fingerprint(input);
+        }
+        self.stored_keys = Some(Arc::clone(keys));
+        self
+    }
+
+    /// Adds rows to their windows. Returns the number of late rows.
+    fn add(&mut self, input: usize, batch: RecordBatch) -> OperatorResult<u64> {
+        let side = &self.sides[input];
+        let spill_context = self.spill_context.as_ref().ok_or_else(not_open)?;
+        let end = side.window.1;
+        let watermark = side.watermark;
+        self.windows.add(
+            end,
+            watermark,
+            batch,
+            || spill_context.window(),
+            |window, batch| {
+                window.add(spill_context, input, batch)?;
+                window.make_room(spill_context)
+            },
+        )
+    }
+
+    fn fire(&self, window: &[Vec<RecordBatch>], out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        let [left_rows, right_rows] = [0, 1].map(|input| rows_of(&window[input]));
+        let has_no_output = match self.kind {
+            JoinKind::Inner | JoinKind::Semi => left_rows == 0 || right_rows == 0,
+            JoinKind::Left | JoinKind::Anti => left_rows == 0,
+            JoinKind::Right => right_rows == 0,
+            JoinKind::Full => false,
+        };
+        if has_no_output {
+            return Ok(());
+        }
+
+        let types = key_types(&self.sides[0].columns, &self.sides[0].keys);
+        let mut table = GroupTable::new(&types)?;
+        let mut left = self.rows(0, &window[0], &mut table)?;
+        let mut right = self.rows(1, &window[1], &mut table)?;
+        self.join(&mut left, &mut right, table.capacity(), out)?;
+
+        match self.kind {
+            JoinKind::Inner => Ok(()),
+            JoinKind::Semi => self.emit_left(&left, true, out),
+            JoinKind::Anti => self.emit_left(&left, false, out),
+            JoinKind::Left => self.emit_null_padded(&left, &right, 0, out),
+            JoinKind::Right => self.emit_null_padded(&left, &right, 1, out),
+            JoinKind::Full => {
+                self.emit_null_padded(&left, &right, 0, out)?;
+                self.emit_null_padded(&left, &right, 1, out)
+            }
+        }
+    }
+
+    fn rows(&self, input: usize, batches: &[RecordBatch], table: &mut GroupTable) -> OperatorResult<Rows> {
+        let side = &self.sides[input];
+        let rows = concat_batches(&side.schema, batches)?;
+        if rows.num_rows() >= NO_ROW as usize {
+            return Err(OperatorError::fatal("a window join holds more than 4 billion rows in one window"));
+        }
+
+        let columns = key_columns(&rows, &side.keys)?;
+        let mut keys = Vec::new();
+        table.intern(&columns, rows.num_rows(), &mut keys)?;
+        if let Some(nulls) = any_null(&columns, rows.num_rows()) {
+            for (key, _) in keys.iter_mut().zip(nulls).filter(|(_, null)| *null) {
+                *key = NO_GROUP;
+            }
+        }
+        Ok(Rows { columns: rows.columns().to_vec(), matched: vec![false; keys.len()], keys })
+    }
+
+    /// Marks all matching rows, and emits the pairs unless this is a semi or anti join.
+    fn join(
+        &self,
+        left: &mut Rows,
+        right: &mut Rows,
+        keys: usize,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        // Right rows sorted by key: those of key k are `by_key[starts[k]..starts[k + 1]]`.
+        let mut starts = vec![0u32; keys + 1];
+        for key in right.keys.iter().filter(|key| **key != NO_GROUP) {
+            starts[*key as usize + 1] += 1;
+        }
+        for key in 0..keys {
+            starts[key + 1] += starts[key];
+        }
+
+        let mut next = starts.clone();
+        let mut by_key = vec![0u32; starts[keys] as usize];
+        for (row, key) in (0u32..).zip(&right.keys).filter(|(_, key)| **key != NO_GROUP) {
+            by_key[next[*key as usize] as usize] = row;
+            next[*key as usize] += 1;
+        }
+
+        let only_tests_existence =
+            matches!(self.kind, JoinKind::Semi | JoinKind::Anti) && !self.joined.has_condition();
+        let mut left_rows = Vec::new();
+        let mut right_rows = Vec::new();
+        for row in 0..left.keys.len() {
+            let key = left.keys[row];
+            if key == NO_GROUP {
+                continue;
+            }
+            let mut candidates = &by_key[starts[key as usize] as usize..starts[key as usize + 1] as usize];
+            if only_tests_existence {
+                left.matched[row] = !candidates.is_empty();
+                continue;
+            }
+            while !candidates.is_empty() {
+                let (chunk, rest) = candidates.split_at(candidates.len().min(OUTPUT_ROWS - left_rows.len()));
+                left_rows.extend(std::iter::repeat_n(row as u32, chunk.len()));
+                right_rows.extend_from_slice(chunk);
+                candidates = rest;
+                if left_rows.len() == OUTPUT_ROWS {
+                    self.emit_pairs(left, right, &mut left_rows, &mut right_rows, out)?;
+                }
+            }
+        }
+        self.emit_pairs(left, right, &mut left_rows, &mut right_rows, out)
+    }
+
+    fn emit_pairs(
+        &self,
+        left: &mut Rows,
+        right: &mut Rows,
+        left_rows: &mut Vec<u32>,
+        right_rows: &mut Vec<u32>,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        if self.joined.has_condition() && !left_rows.is_empty() {
+            let lefts = RowSource::Columns(&left.columns);
+            let rights = RowSource::Columns(&right.columns);
+            let accepted = self.joined.accepted([(lefts, left_rows), (rights, right_rows)])?;
+            let mut keep = accepted.iter().map(|a| a == Some(true));
+            left_rows.retain(|_| keep.next() == Some(true));
+            let mut keep = accepted.iter().map(|a| a == Some(true));
+            right_rows.retain(|_| keep.next() == Some(true));
+        }
+
+        for (l, r) in left_rows.iter().zip(right_rows.iter()) {
+            left.matched[*l as usize] = true;
+            right.matched[*r as usize] = true;
+        }
+        if !left_rows.is_empty() && !matches!(self.kind, JoinKind::Semi | JoinKind::Anti) {
+            let columns = (take_rows(&left.columns, left_rows)?, take_rows(&right.columns, right_rows)?);
+            out.emit(self.joined.batch(columns.0, columns.1, left_rows.len(), None)?)?;
+        }
+        left_rows.clear();
+        right_rows.clear();
+        Ok(())
+    }
+
+    /// Emits the left rows that were matched, or those that were not.
+    fn emit_left(&self, left: &Rows, matched: bool, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        for rows in left.rows_where_matched_is(matched).chunks(OUTPUT_ROWS) {
+            let columns = take_rows(&left.columns, rows)?;
+            out.emit(self.joined.batch(columns, Vec::new(), rows.len(), None)?)?;
+        }
+        Ok(())
+    }
+
+    /// Emits unmatched rows of one side with NULLs for the other.
+    fn emit_null_padded(
+        &self,
+        left: &Rows,
+        right: &Rows,
+        input: usize,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let own = if input == 0 { left } else { right };
+        for rows in own.rows_where_matched_is(false).chunks(OUTPUT_ROWS) {
+            let nulls = vec![NO_ROW; rows.len()];
+            let (left_rows, right_rows) = if input == 0 { (rows, &nulls[..]) } else { (&nulls[..], rows) };
+            let columns = (take_rows(&left.columns, left_rows)?, take_rows(&right.columns, right_rows)?);
+            out.emit(self.joined.batch(columns.0, columns.1, rows.len(), None)?)?;
+        }
+        Ok(())
+    }
+}
+
+impl Rows {
+    fn rows_where_matched_is(&self, matched: bool) -> Vec<u32> {
+        let rows = (0u32..).zip(&self.matched).filter(|(_, m)| **m == matched);
+        rows.map(|(row, _)| row).collect()
+    }
+}
+
+/// The columns by which the state is partitioned. A join without keys is spread by window.
+fn state_keys(keys: &[usize], (start, end): (usize, usize)) -> Vec<usize> {
+    if keys.is_empty() { vec![start, end] } else { keys.to_vec() }
+}
+
+impl Side {
+    fn input(&self) -> Input {
+        let keys = state_keys(&self.keys, self.window);
+        let fingerprint = self.fingerprint.clone();
+        Input { state: self.name, fingerprint, schema: self.schema.clone(), keys }
+    }
+}
+
+impl KeyedStore for WindowJoin {
+    fn share(&mut self) -> &mut KeyedShare {
+        &mut self.share
+    }
+
+    fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
+        for input in 0..2 {
+            let side = &mut self.sides[input];
+            side.watermark = MIN_WATERMARK;
+            for batch in restored.rows(side.name, &side.input().fingerprint)? {
+                self.add(input, batch?)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn retain(&mut self, kept: &KeptKeyGroups) -> OperatorResult<()> {
+        let spill_context = self.spill_context.as_ref().ok_or_else(not_open)?;
+        self.windows.retain(|window| window.retain(spill_context, kept))
+    }
+
+    fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
+        let spill_context = self.spill_context.as_ref().ok_or_else(not_open)?;
+        self.windows.make_room(spill_context)?;
+        Ok(spill_context.captured(self.windows.iter()))
+    }
+
+    fn watermark(&mut self) -> Option<&mut Timestamp> {
+        Some(&mut self.windows.watermark)
+    }
+}
+
+impl SqlOperator for WindowJoin {
+    fn footprint(&self) -> Footprint<'_> {
+        Footprint::managed(self.spill_context.as_ref().map(WindowSpillContext::share))
+    }
+}
+
+impl Operator<RecordBatch, RecordBatch> for WindowJoin {
+    fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        self.metrics = Arc::clone(&context.metrics);
+        self.windows = OpenWindows::new(self.time_zone.as_deref())?;
+        let inputs = self.sides.iter().map(Side::input).collect();
+        self.spill_context = Some(WindowSpillContext::new(context, inputs, !self.sides[0].keys.is_empty())?);
+        let Some(keys) = self.stored_keys.clone().filter(|keys| keys.differ_from(context)) else {
+            return KeyedShare::open(self, context);
+        };
+        KeyedShare::open(self, &context.without_state())?;
+        self.windows.watermark = keys.rekey(context, &mut |input, rows| self.add(input, rows).map(drop))?;
+        Ok(())
+    }
+
+    fn is_reassignable(&self) -> bool {
+        true
+    }
+
+    fn reassign(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        self.metrics = Arc::clone(&context.metrics);
+        KeyedShare::reassign(self, context)
+    }
+
+    fn on_batch(
+        &mut self,
+        input: usize,
+        batch: RecordBatch,
+        _out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let late = self.add(input, batch)?;
+        if late > 0 {
+            self.metrics.num_late_records_dropped.add(late);
+        }
+        self.windows.make_room(self.spill_context.as_ref().ok_or_else(not_open)?)
+    }
+
+    /// Lateness is determined by the watermark of a row's own input, regardless of the other input's
+    /// progress.
+    fn on_input_watermark(&mut self, input: usize, watermark: Timestamp) {
+        self.sides[input].watermark = watermark;
+    }
+
+    fn on_watermark(
+        &mut self,
+        watermark: Timestamp,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<Timestamp> {
+        self.windows.advance(watermark);
+        while let Some(window) = self.windows.next_closed() {
+            let spill_context = self.spill_context.as_ref().ok_or_else(not_open)?;
+            window.close(spill_context, |rows| self.fire(rows, out))?;
+        }
+        Ok(watermark)
+    }
+
+    fn snapshot(&mut self, _checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+        KeyedShare::snapshot(self)
+    }
+}

@@ -1,0 +1,196 @@
+//! The access times of keys with a [TTL](super::ttl), as checkpoints store them.
+//!
+//! Each TTL has its own keyed state, so the operator's rows are stored in the same way with and without a
+//! TTL, and a release that does not know access times ignores them. An entry is the key's hash ([`place`])
+//! and its access time, 8 bytes each, big endian. Keys with the same hash all get the latest of their times,
+//! so none expires early. The access time is stored instead of the expiry time, so that a changed TTL also
+//! applies to restored keys.
+//!
+//! Invariant: the access time of a key is in the same delta of an incremental checkpoint as its rows.
+
+use arrow::array::ArrayRef;
+use streamkeeper_dataflow::spill::{key_group_of, place};
+use streamkeeper_dataflow::state::{RestoredState, StateWriter};
+use streamkeeper_dataflow::store::CapturedState;
+use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::cold::keys_per_chunk;
+use super::ttl::Ttls;
+use super::{KeyedLogic, KeyedStateDescriptor, TieredState};
+use crate::keys::hash_columns;
+
+const FINGERPRINT: &str = "(key hash, epoch milliseconds)";
+const ENTRY_BYTES: usize = 16;
+const MAX_FRAME_BYTES: usize = 1 << 20;
+/// Frames are handed to the checkpoint storage once they add up to this size.
+const MAX_BUFFERED_BYTES: usize = 4 << 20;
+
+/// The name of the state that holds the access times for the TTL at `index`.
+fn state_name(states: &[KeyedStateDescriptor], index: usize) -> String {
+    format!("{}-access-times", states[index].name)
+}
+
+/// The [spill key](super::cold) of each row.
+fn spill_keys(keys: &[ArrayRef], rows: usize, max_parallelism: u16) -> OperatorResult<Vec<u64>> {
+    let mut hashes = Vec::new();
+    hash_columns(keys, rows, &mut hashes)?;
+    hashes.iter_mut().for_each(|hash| *hash = place(*hash, max_parallelism));
+    Ok(hashes)
+}
+
+/// Captures the access times of all keys, in memory and spilled, or of those that changed after turn `since`.
+pub(super) fn capture(
+    tiers: &TieredState<impl KeyedLogic>,
+    since: Option<u32>,
+) -> OperatorResult<Option<CapturedState>> {
+    let ttls = &tiers.access.ttls;
+    if !ttls.is_enabled() {
+        return Ok(None);
+    }
+
+    let ids = tiers.ids_since(since);
+    let mut in_memory: Vec<_> =
+        ttls.enabled().map(|(index, _)| (index, Vec::with_capacity(ids.len()))).collect();
+    for ids in ids.chunks(keys_per_chunk(&tiers.state)) {
+        let spill_keys =
+            spill_keys(&tiers.state.table().key_columns(ids)?, ids.len(), tiers.max_parallelism)?;
+        for (index, entries) in &mut in_memory {
+            entries.extend(
+                spill_keys.iter().zip(ids).map(|(spill_key, id)| (*spill_key, ttls.accessed(*index, *id))),
+            );
+        }
+    }
+
+    let mut encoders: Vec<_> = ttls
+        .enabled()
+        .map(|(index, millis)| Encoder::new(state_name(&tiers.states, index), millis))
+        .collect();
+    let encoder_of = |state| in_memory.iter().position(|(index, _)| Some(*index) == ttls.index_of(state));
+    let encoder_of: Vec<_> = (0..tiers.states.len()).map(encoder_of).collect();
+    let spilled = tiers.cold.as_ref().map(|cold| cold.expiries(since));
+
+    Ok(Some(Box::new(move |writer, _| {
+        if !writer.takes_keyed() {
+            return Ok(());
+        }
+        for ((_, mut entries), encoder) in in_memory.into_iter().zip(&mut encoders) {
+            entries.sort_unstable();
+            entries.into_iter().try_for_each(|(spill_key, time)| encoder.push(writer, spill_key, time))?;
+        }
+        if let Some(spilled) = spilled {
+            spilled.read(|spill_key, state, expiry| {
+                let Some(encoder) = encoder_of[state].map(|at| &mut encoders[at]) else { return Ok(()) };
+                encoder.push(writer, spill_key, expiry.saturating_sub(encoder.ttl_millis))
+            })?;
+        }
+        encoders.iter_mut().try_for_each(|encoder| encoder.flush(writer))
+    })))
+}
+
+/// Writes the entries of one TTL as frames, each of one key group.
+struct Encoder {
+    name: String,
+    ttl_millis: i64,
+    frame: Vec<u8>,
+    last: Option<(u64, Timestamp)>,
+    buffered_bytes: usize,
+}
+
+impl Encoder {
+    fn new(name: String, ttl_millis: i64) -> Self {
+        Self { name, ttl_millis, frame: Vec::new(), last: None, buffered_bytes: 0 }
+    }
+
+    fn push(&mut self, writer: &mut StateWriter<'_>, spill_key: u64, time: Timestamp) -> OperatorResult<()> {
+        // Every spilled row of a key repeats its time.
+        if self.last == Some((spill_key, time)) {
+            return Ok(());
+        }
+        let is_other_group = self.last.is_some_and(|(last, _)| key_group_of(last) != key_group_of(spill_key));
+        if is_other_group || self.frame.len() >= MAX_FRAME_BYTES {
+            self.flush(writer)?;
+        }
+        self.frame.extend_from_slice(&spill_key.to_be_bytes());
+        self.frame.extend_from_slice(&time.to_be_bytes());
+        self.last = Some((spill_key, time));
+        Ok(())
+    }
+
+    fn flush(&mut self, writer: &mut StateWriter<'_>) -> OperatorResult<()> {
+        let Some((last, _)) = self.last.take() else { return Ok(()) };
+        self.buffered_bytes += self.frame.len();
+        // Access times are metadata, and do not count as rows of state.
+        writer.keyed_rows(&self.name, FINGERPRINT, key_group_of(last), 0, self.frame.clone());
+        self.frame.clear();
+        if self.buffered_bytes >= MAX_BUFFERED_BYTES {
+            self.buffered_bytes = 0;
+            writer.complete(&self.name)?;
+        }
+        Ok(())
+    }
+}
+
+/// The access times in one slice of a checkpoint.
+pub(super) struct AccessTimes {
+    /// By TTL, then by spill key.
+    times: Vec<hashbrown::HashMap<u64, Timestamp, foldhash::fast::RandomState>>,
+    max_parallelism: u16,
+}
+
+impl AccessTimes {
+    /// Reads the access times for each enabled TTL. A checkpoint has none if it was taken without a TTL, or
+    /// by an older release.
+    pub(super) fn read(
+        tiers: &TieredState<impl KeyedLogic>,
+        restored: &RestoredState,
+    ) -> OperatorResult<Self> {
+        let mut read = Self { times: Vec::new(), max_parallelism: tiers.max_parallelism };
+        for (index, _) in tiers.access.ttls.enabled() {
+            read.times.resize_with(index + 1, Default::default);
+            let name = state_name(&tiers.states, index);
+            for frame in restored.keyed(&name, FINGERPRINT)? {
+                let (_, bytes) = frame?;
+                let (entries, []) = bytes.as_chunks::<ENTRY_BYTES>() else {
+                    return Err(OperatorError::fatal(format!(
+                        "cannot restore state `{name}`: it is corrupt, a frame of {} bytes ends within an entry; \
+                         restore another checkpoint",
+                        bytes.len()
+                    )));
+                };
+                for entry in entries.iter().map(|entry| u128::from_be_bytes(*entry)) {
+                    let spill_key = (entry >> 64) as u64;
+                    let time = entry as Timestamp;
+                    let latest = read.times[index].entry(spill_key).or_insert(time);
+                    *latest = time.max(*latest);
+                }
+            }
+        }
+        Ok(read)
+    }
+
+    /// Sets the access times of the `keys` of restored rows of a state. `ids` are the ids of these keys.
+    pub(super) fn apply(
+        &self,
+        ttls: &mut Ttls,
+        state: usize,
+        keys: &[ArrayRef],
+        ids: &[u32],
+    ) -> OperatorResult<()> {
+        let Some(index) = ttls.index_of(state) else { return Ok(()) };
+        let spill_keys = spill_keys(keys, ids.len(), self.max_parallelism)?;
+        let times = spill_keys.iter().map(|spill_key| self.times[index].get(spill_key).copied());
+        ttls.restore(index, ids.iter().copied().zip(times));
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn spill_keys_are_part_of_the_checkpoint_format() {
+        assert_eq!(place(0x0123_4567_89ab_cdef, 128), 0x0067_4567_89ab_cdef);
+    }
+}

@@ -1,0 +1,24 @@
+//! Memory accounting and planner options for all operators with keyed state.
+
+use super::{KeyedLogic, KeyedOperator};
+use crate::account::{Footprint, SqlOperator, TtlOptions};
+use crate::deferred_errors::DeferredErrors;
+
+impl<S: KeyedLogic> SqlOperator for KeyedOperator<S> {
+    fn defer_errors(&mut self, errors: DeferredErrors) {
+        self.tiers.state.defer_errors(errors);
+    }
+
+    fn footprint(&self) -> Footprint<'_> {
+        match &self.tiers.cold {
+            Some(cold) => Footprint::Managed(cold.share()),
+            // The state has a type that cannot spill, or its final results were emitted.
+            None => Footprint::Resident(self.tiers.state.bytes(0)),
+        }
+    }
+
+    fn set_ttl_options(&mut self, options: TtlOptions) {
+        self.tiers.access.ttls.expires_entries = options.expires_entries;
+        self.unmatched.is_explained_by_ttl |= options.has_upstream_ttl;
+    }
+}

@@ -1,0 +1,179 @@
+//! Panes: keyed state that belongs to a time range, and is dropped as a whole.
+//!
+//! Each pane has its own spill files, so dropping it requires no scan for expired entries.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::checkpoint::increment::IncrementHistory;
+use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::spill::memory::MemoryShare;
+use streamkeeper_dataflow::store::{CapturedState, captured_parts};
+
+use super::incremental::IncrementalTracker;
+use super::{KeyedLogic, KeyedStateDescriptor, TieredState};
+use crate::keys::HashKeys;
+use crate::parts::{SMALL_SPILL_BYTES, coalesced};
+
+/// A pane that takes less than this spills as a whole: halving it again and again would write many tiny runs.
+const SMALL_PANE_BYTES: usize = 1 << 20;
+
+/// The three integers that identify a pane within its operator.
+pub(crate) type PaneId = [i64; 3];
+
+/// The panes of an operator.
+pub(crate) struct Panes<S> {
+    pub(crate) all: BTreeMap<PaneId, TieredState<S>>,
+    /// The context and memory account for spilling. `None`: the panes are short-lived, and stay in memory.
+    spill_context: Option<(OperatorContext, MemoryShare)>,
+    incremental: IncrementalTracker,
+}
+
+impl<S> Default for Panes<S> {
+    fn default() -> Self {
+        Self { all: BTreeMap::new(), spill_context: None, incremental: IncrementalTracker::default() }
+    }
+}
+
+impl<S: KeyedLogic> Panes<S> {
+    /// Called when the subtask starts, and when it is reassigned in a rescale.
+    pub(crate) fn adopt(&mut self, context: &OperatorContext) {
+        match &mut self.spill_context {
+            Some((current, _)) => {
+                *current = context.without_state();
+                // State that moves here from other subtasks is in none of this subtask's checkpoints.
+                self.incremental.end();
+            }
+            none => *none = Some((context.without_state(), MemoryShare::new(context.memory.clone()))),
+        }
+    }
+
+    /// Creates a pane that the caller owns, and that is not registered in [`Panes::all`].
+    pub(crate) fn new_pane(&self, state: S) -> OperatorResult<TieredState<S>> {
+        new_pane(&self.spill_context, &self.incremental, state)
+    }
+
+    /// The memory account that all panes share.
+    pub(crate) fn share(&self) -> Option<&MemoryShare> {
+        self.spill_context.as_ref().map(|(_, share)| share)
+    }
+
+    /// Calls `add` to add rows to a pane, which is created if necessary. The caller must [make
+    /// room](Self::make_room) afterwards.
+    pub(crate) fn update(
+        &mut self,
+        name: PaneId,
+        state: impl FnOnce() -> S,
+        add: impl FnOnce(&mut TieredState<S>) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        let pane = match self.all.entry(name) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(vacant) => {
+                vacant.insert(new_pane(&self.spill_context, &self.incremental, state())?)
+            }
+        };
+        add(pane)?;
+        // A pane charges its size before it adds rows, and these rows may be its last.
+        if let Some(cold) = &mut pane.cold {
+            cold.charge(&pane.state, &pane.access);
+        }
+        Ok(())
+    }
+
+    /// Spills panes if memory is over its limit. A pane that receives no rows would never spill by itself.
+    pub(crate) fn make_room(&mut self) -> OperatorResult<()> {
+        let Some((_, share)) = &self.spill_context else { return Ok(()) };
+        let memory = share.memory();
+        if memory.used() <= memory.limit() {
+            return Ok(());
+        }
+
+        // Spill the oldest panes first, and free more than is needed now, so that active panes can stay in
+        // memory.
+        for TieredState { state, states, access, cold, .. } in self.all.values_mut() {
+            if memory.used() <= memory.limit() / 4 * 3 {
+                break;
+            }
+            if let Some(cold) = cold
+                && (share.part() / 4..SMALL_PANE_BYTES).contains(&state.bytes(0))
+            {
+                cold.spill_all(state, states, access)?;
+            }
+        }
+
+        if memory.used() > memory.limit() {
+            self.all.values_mut().try_for_each(|pane| pane.make_room(0))?;
+        }
+        Ok(())
+    }
+
+    /// Sets the base of the next checkpoint.
+    pub(crate) fn builds_on(&mut self, checkpoint: CheckpointId) {
+        self.incremental.builds_on(checkpoint);
+    }
+
+    /// Starts a checkpoint, which is self-contained unless `is_incremental` is set.
+    pub(crate) fn begin(&mut self, checkpoint: CheckpointId, is_incremental: bool) -> OperatorResult<()> {
+        match self.incremental.begin(checkpoint, is_incremental) {
+            Some(scope) => self.all.values_mut().try_for_each(|pane| pane.begin(scope)),
+            None => Ok(()),
+        }
+    }
+
+    /// The checkpoint in progress contains the changes after this turn. `None`: it is a full checkpoint.
+    pub(crate) fn since(&self) -> Option<u32> {
+        self.incremental.since()
+    }
+
+    /// Captures the spilled rows for the checkpoint in progress. Panes have one state, and no TTL.
+    pub(crate) fn rows_on_disk(&self) -> OperatorResult<Vec<CapturedState>> {
+        let mut all = Vec::new();
+        let mut small = Vec::new();
+        for pane in self.all.values() {
+            let is_small = pane.on_disk().1 < SMALL_SPILL_BYTES && pane.state.wide_keys().is_empty();
+            match &pane.cold {
+                Some(cold) if is_small => {
+                    if !cold.is_empty() {
+                        small.push(cold.rows_since(self.since()));
+                    }
+                }
+                _ => all.extend(pane.rows_on_disk(self.since())?),
+            }
+        }
+
+        if !small.is_empty()
+            && let Some(pane) = self.all.values().next()
+        {
+            let KeyedStateDescriptor { name, fingerprint, keys, .. } = &pane.states[0];
+            let keys = HashKeys::new(keys.clone());
+            all.push(captured_parts::<RecordBatch>(name, fingerprint.clone(), keys, coalesced(small)));
+        }
+        Ok(all)
+    }
+
+    /// Ends the capture of a checkpoint, and starts the next turn. `keys` are the key columns of `state`.
+    pub(crate) fn end(&mut self, state: &'static str, keys: Vec<usize>) -> Option<IncrementHistory> {
+        let history = self.incremental.history(vec![(state, keys)])?;
+        self.all.values_mut().for_each(|pane| pane.start_turn(self.incremental.turn()));
+        Some(history)
+    }
+}
+
+fn new_pane<S: KeyedLogic>(
+    spill_context: &Option<(OperatorContext, MemoryShare)>,
+    incremental: &IncrementalTracker,
+    state: S,
+) -> OperatorResult<TieredState<S>> {
+    let mut pane = TieredState::new(state);
+    match spill_context {
+        Some((context, share)) => pane.open(context, share.beside())?,
+        None => pane.open_in_memory()?,
+    }
+    if incremental.turn() > 0 {
+        pane.start_turn(incremental.turn());
+    }
+    Ok(pane)
+}

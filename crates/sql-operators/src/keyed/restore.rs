@@ -1,0 +1,173 @@
+//! Restores keyed state within the memory budget.
+//!
+//! A checkpoint stores each state of an operator separately, so the rows of one key arrive far apart, and
+//! some operators cannot spill before they have all of them ([`KeyedLogic::is_settled`]). Such state is restored
+//! one slice of key groups at a time. So is state with a TTL, whose access times are looked up in memory.
+//!
+//! Invariant: at the end of a slice every key in it is complete and can be spilled.
+
+use std::ops::{Range, RangeInclusive};
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::state::RestoredState;
+use streamkeeper_dataflow::time::Timestamp;
+
+use super::access_times::AccessTimes;
+use super::{DELETED_KEYS_STATE, KeyedLogic, KeyedStateDescriptor, TieredState, tombstone_fingerprint};
+use crate::join::StoredKeys;
+use crate::keys::key_columns;
+
+/// The checkpoint parts at both ends of a slice are read twice, so slices much smaller than this are slow.
+const EFFICIENT_SLICE_BYTES: usize = 8 << 20;
+const MIN_SLICE_BYTES: usize = 4 << 10;
+
+/// About this many subtasks of a process may restore at once, each with one slice that it cannot spill.
+const CONCURRENT_RESTORES: usize = 64;
+
+impl<S: KeyedLogic> TieredState<S> {
+    /// Adds the state of a checkpoint and its deltas. None of its keys may be present yet. They count as
+    /// unchanged, so the next incremental checkpoint may omit them.
+    pub(super) fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
+        let states = self.state.states()?;
+        if let Some(cold) = &mut self.cold {
+            // A key may be spilled before its pending rows are restored, so nothing expires until the next
+            // sweep.
+            cold.expire(Timestamp::MIN);
+        }
+
+        self.for_each_slice(restored, |tiers, slice| tiers.import_rows(&states, slice))?;
+        for delta in restored.layers() {
+            self.for_each_slice(delta, |tiers, slice| tiers.apply_delta(&states, slice))?;
+        }
+        Ok(())
+    }
+
+    fn for_each_slice(
+        &mut self,
+        restored: &RestoredState,
+        mut each: impl FnMut(&mut Self, &RestoredState) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        if self.state.is_passive() && !self.access.ttls.is_enabled() {
+            return each(self, restored);
+        }
+        let slices = slices(&restored.pieces(), slice_bytes(self.memory()));
+        if slices.len() <= 1 {
+            return each(self, restored);
+        }
+        slices.iter().try_for_each(|slice| each(self, &restored.of(slice)))
+    }
+
+    /// Replaces the state of each key that a delta contains, and drops the keys that it lists as deleted.
+    fn apply_delta(&mut self, states: &[KeyedStateDescriptor], delta: &RestoredState) -> OperatorResult<()> {
+        for keys in delta.rows::<RecordBatch>(DELETED_KEYS_STATE, &tombstone_fingerprint(states))? {
+            self.forget(keys?.columns())?;
+        }
+        for descriptor in states {
+            for rows in descriptor.read(delta)? {
+                self.forget(&key_columns(&rows?, &descriptor.keys)?)?;
+            }
+        }
+        self.import_rows(states, delta)
+    }
+
+    /// Adds the rows of a checkpoint's base, or those of one delta.
+    fn import_rows(
+        &mut self,
+        states: &[KeyedStateDescriptor],
+        restored: &RestoredState,
+    ) -> OperatorResult<()> {
+        let access_times = AccessTimes::read(self, restored)?;
+        for (state_index, descriptor) in states.iter().enumerate() {
+            for rows in descriptor.read(restored)? {
+                self.add_restored(state_index, rows?, &access_times)?;
+            }
+        }
+        self.state.settle()
+    }
+
+    /// Adds the rows of a join that were stored under other keys. The TTL of the new keys starts now.
+    pub(super) fn restore_rekeyed(
+        &mut self,
+        keys: &StoredKeys,
+        context: &OperatorContext,
+    ) -> OperatorResult<()> {
+        let access_times = AccessTimes::read(self, &RestoredState::default())?;
+        let restored = keys
+            .rekey(context, &mut |state_index, rows| self.add_restored(state_index, rows, &access_times))?;
+        if let Some(watermark) = self.state.watermark() {
+            *watermark = restored;
+        }
+        self.state.settle()
+    }
+
+    fn add_restored(
+        &mut self,
+        state_index: usize,
+        rows: RecordBatch,
+        access_times: &AccessTimes,
+    ) -> OperatorResult<()> {
+        let keys = key_columns(&rows, &self.states[state_index].keys)?;
+        let count = rows.num_rows();
+        self.add(state_index, rows)?;
+        if !self.access.has_turns() && !self.access.ttls.is_enabled() {
+            return Ok(());
+        }
+
+        let mut ids = Vec::new();
+        self.state.table().lookup(&keys, count, &mut ids)?;
+        access_times.apply(&mut self.access.ttls, state_index, &keys, &ids)?;
+        if self.access.has_turns() {
+            // These ids may have been reused from keys that changed.
+            self.access.mark_unchanged(&ids);
+        }
+        Ok(())
+    }
+}
+
+/// The size of a slice under a memory budget.
+fn slice_bytes(budget: usize) -> u64 {
+    (budget / CONCURRENT_RESTORES).max((budget / 4).clamp(MIN_SLICE_BYTES, EFFICIENT_SLICE_BYTES)) as u64
+}
+
+/// Splits the key groups of `pieces` into consecutive ranges of at most `max_bytes`, or of one key group
+/// where that is larger. The bytes of a piece are taken to be spread evenly over its key groups.
+fn slices(pieces: &[(RangeInclusive<u16>, u64)], max_bytes: u64) -> Vec<Range<u16>> {
+    let end = pieces.iter().map(|(groups, _)| usize::from(*groups.end()) + 1).max().unwrap_or(0);
+    let mut sizes = vec![None; end];
+    for (groups, bytes) in pieces {
+        let sizes = &mut sizes[usize::from(*groups.start())..=usize::from(*groups.end())];
+        let share = bytes.div_ceil(sizes.len().max(1) as u64);
+        sizes.iter_mut().for_each(|size| *size.get_or_insert(0) += share);
+    }
+
+    let mut slices = Vec::<Range<u16>>::new();
+    let mut filled = 0;
+    for (group, size) in (0u16..).zip(sizes).filter_map(|(group, size)| Some((group, size?))) {
+        match slices.last_mut() {
+            Some(slice) if filled + size <= max_bytes => {
+                slice.end = group + 1;
+                filled += size;
+            }
+            _ => {
+                slices.push(group..group + 1);
+                filled = size;
+            }
+        }
+    }
+    slices
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slices_cover_all_key_groups_within_their_size() {
+        assert_eq!(slices(&[(64..=71, 80), (64..=67, 40)], 40), [64..66, 66..68, 68..72]);
+        assert_eq!(slices(&[(0..=0, 5), (1..=1, 500), (2..=2, 5), (9..=9, 0)], 40), [0..1, 1..2, 2..10]);
+        assert_eq!(slices(&[(0..=32_767, 1 << 20)], 1 << 19), [0..16_384, 16_384..32_768]);
+        assert_eq!(slices(&[], 40), []);
+    }
+}

@@ -1,0 +1,288 @@
+//! State TTL: `table.exec.state.ttl` and the `STATE_TTL` hint.
+//!
+//! As in Flink, the TTL is in processing time, a write renews it, and expiry emits nothing. Expired state is
+//! dropped when the next row of its key arrives, or by a periodic sweep.
+//!
+//! The entries of a key, such as join rows or DISTINCT values, also [expire individually](KeyedLogic::expire_entries).
+//! Their cutoff advances in steps, and a key is scanned before its first row in each step. An entry is thus
+//! visited a constant number of times and needs no timer. Idle and spilled keys are not scanned: they do not grow,
+//! and expire as a whole.
+//!
+//! Invariants: no row sees an expired key, or an entry that was written before the cutoff.
+//! A key with [pending rows](KeyedLogic::has_pending_rows) does not expire.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::operator::Output;
+use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::time::{Clock, SystemClock, Timestamp};
+
+use super::KeyedLogic;
+use crate::keys::{NO_GROUP, key_columns};
+
+const SWEEPS_PER_TTL: i64 = 4;
+
+/// An entry outlives its TTL by at most one of these steps.
+const CUTOFF_STEPS_PER_TTL: i64 = 8;
+
+/// The TTLs of an operator: either one for all its states, or one for each state.
+pub(super) struct Ttls {
+    ttls: Vec<Ttl>,
+    clock: Arc<dyn Clock>,
+    /// Whether the plan lets entries expire individually.
+    pub(super) expires_entries: bool,
+}
+
+/// One TTL, and the access time of each key in memory.
+struct Ttl {
+    /// 0: state never expires.
+    millis: i64,
+    /// By key id.
+    accessed: Vec<Timestamp>,
+    /// The access time of ids that have not been written yet.
+    opened: Timestamp,
+    next_sweep: Timestamp,
+    /// Entries that were written before this time have expired. `None`: entries have no write times.
+    cutoff: Option<Timestamp>,
+    /// By key id: whether the key is known to have no entries from before the cutoff.
+    is_scanned: Vec<bool>,
+}
+
+impl Ttl {
+    fn is_enabled(&self) -> bool {
+        self.millis > 0
+    }
+
+    fn accessed(&self, id: u32) -> Timestamp {
+        self.accessed.get(id as usize).copied().unwrap_or(self.opened)
+    }
+
+    fn expiry(&self, id: u32) -> Timestamp {
+        self.accessed(id).saturating_add(self.millis)
+    }
+
+    fn set(&mut self, id: u32, time: Timestamp) {
+        if let Some(accessed) = self.accessed.get_mut(id as usize) {
+            *accessed = time;
+        } else if id != NO_GROUP {
+            self.accessed.resize(id as usize, self.opened);
+            self.accessed.push(time);
+        }
+    }
+
+    /// Sets the access time of a key that was restored or reloaded, and may have expired entries.
+    fn set_loaded(&mut self, id: u32, time: Timestamp) {
+        self.set(id, time);
+        if let Some(is_scanned) = self.is_scanned.get_mut(id as usize) {
+            *is_scanned = false;
+        }
+    }
+
+    /// Drops the expired entries of those `ids` that were not scanned since the cutoff advanced.
+    fn expire_entries(
+        &mut self,
+        index: usize,
+        state: &mut impl KeyedLogic,
+        ids: &[u32],
+        now: Timestamp,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let step = (self.millis / CUTOFF_STEPS_PER_TTL).max(1);
+        let cutoff = now.saturating_sub(self.millis).div_euclid(step).saturating_mul(step);
+        if self.cutoff.replace(cutoff) != Some(cutoff) {
+            self.is_scanned.clear();
+        }
+        self.is_scanned.resize(state.table().capacity(), false);
+
+        let mut unscanned = Vec::new();
+        for &id in ids {
+            if id != NO_GROUP && !std::mem::replace(&mut self.is_scanned[id as usize], true) {
+                unscanned.push(id);
+            }
+        }
+        if unscanned.is_empty() {
+            return Ok(());
+        }
+        state.expire_entries(index, &unscanned, cutoff, out)
+    }
+
+    /// Drops the expired state of those `ids`. `index` is the position of this TTL. An id may be repeated.
+    fn expire(&mut self, index: usize, state: &mut impl KeyedLogic, ids: &[u32], now: Timestamp) {
+        let mut expired = Vec::new();
+        for &id in ids {
+            if id != NO_GROUP && self.expiry(id) <= now {
+                // A key with pending rows starts a new period, as in Flink. For other keys, this skips
+                // repeated ids.
+                self.set(id, now);
+                if !state.has_pending_rows(id) {
+                    expired.push(id);
+                }
+            }
+        }
+        if !expired.is_empty() {
+            state.expire(index, &expired);
+        }
+    }
+}
+
+impl Ttls {
+    pub(super) fn new(ttls: &[Duration]) -> Self {
+        let ttl = |ttl: &Duration| Ttl {
+            millis: ttl.as_millis().min(i64::MAX as u128 / 2) as i64,
+            accessed: Vec::new(),
+            opened: 0,
+            next_sweep: Timestamp::MAX,
+            cutoff: None,
+            is_scanned: Vec::new(),
+        };
+        Self { ttls: ttls.iter().map(ttl).collect(), clock: Arc::new(SystemClock), expires_entries: true }
+    }
+
+    /// Whether any state expires.
+    pub(super) fn is_enabled(&self) -> bool {
+        self.ttls.iter().any(Ttl::is_enabled)
+    }
+
+    /// The position and the milliseconds of each TTL that is enabled.
+    pub(super) fn enabled(&self) -> impl Iterator<Item = (usize, i64)> {
+        self.ttls
+            .iter()
+            .enumerate()
+            .filter(|(_, ttl)| ttl.is_enabled())
+            .map(|(index, ttl)| (index, ttl.millis))
+    }
+
+    /// The position of the TTL that applies to a state, if that is enabled.
+    pub(super) fn index_of(&self, state: usize) -> Option<usize> {
+        let index = state.min(self.ttls.len().checked_sub(1)?);
+        self.ttls[index].is_enabled().then_some(index)
+    }
+
+    /// Enables the expiry of individual entries in the states that support it.
+    pub(super) fn track_write_times(&mut self, state: &mut impl KeyedLogic, clock: &Arc<dyn Clock>) {
+        for (index, ttl) in self.ttls.iter_mut().enumerate() {
+            if self.expires_entries && ttl.is_enabled() && state.track_write_times(index, clock) {
+                ttl.cutoff = Some(Timestamp::MIN);
+            }
+        }
+    }
+
+    /// The subtask starts or is reassigned. A sweep that is already scheduled is not postponed.
+    pub(super) fn open(&mut self, clock: &Arc<dyn Clock>) {
+        self.clock = Arc::clone(clock);
+        for ttl in self.ttls.iter_mut().filter(|ttl| ttl.is_enabled()) {
+            ttl.opened = clock.now_ms();
+            ttl.next_sweep = ttl.next_sweep.min(ttl.opened.saturating_add(ttl.millis));
+        }
+    }
+
+    /// Renews the TTL of a state that was written for these keys.
+    pub(super) fn renew(&mut self, state: usize, ids: impl Iterator<Item = u32>) {
+        let Some(index) = self.index_of(state) else { return };
+        let ttl = &mut self.ttls[index];
+        let now = self.clock.now_ms();
+        ids.for_each(|id| ttl.set(id, now));
+    }
+
+    /// Sets the access times of restored keys. A key without one counts as written now.
+    pub(super) fn restore(&mut self, index: usize, keys: impl Iterator<Item = (u32, Option<Timestamp>)>) {
+        let ttl = &mut self.ttls[index];
+        let now = self.clock.now_ms();
+        for (id, time) in keys {
+            let time = time.unwrap_or(now);
+            ttl.set_loaded(id, time);
+            ttl.next_sweep = ttl.next_sweep.min(time.saturating_add(ttl.millis));
+        }
+    }
+
+    /// When a key was last written, for the TTL at `index`.
+    pub(super) fn accessed(&self, index: usize, id: u32) -> Timestamp {
+        self.ttls[index].accessed(id)
+    }
+
+    /// When a state of a key expires, unless it is written before.
+    pub(super) fn expiry(&self, state: usize, id: u32) -> Timestamp {
+        self.index_of(state).map_or(Timestamp::MAX, |index| self.ttls[index].expiry(id))
+    }
+
+    /// The expiry that a key is spilled with. One with pending rows has none until they are processed.
+    pub(super) fn spilled_expiry(&self, operator: &impl KeyedLogic, state: usize, id: u32) -> Timestamp {
+        let expiry = self.expiry(state, id);
+        if expiry < Timestamp::MAX && operator.has_pending_rows(id) { Timestamp::MAX } else { expiry }
+    }
+
+    /// The inverse of [`Ttls::expiry`], for keys that return to memory.
+    pub(super) fn set_expiries(&mut self, state: usize, keys: impl Iterator<Item = (u32, Timestamp)>) {
+        let Some(index) = self.index_of(state) else { return };
+        let ttl = &mut self.ttls[index];
+        keys.for_each(|(id, expiry)| ttl.set_loaded(id, expiry.saturating_sub(ttl.millis)));
+    }
+
+    /// Drops the expired state of the keys of a batch, which must be in memory.
+    pub(super) fn expire_keys_of(
+        &mut self,
+        state: &mut impl KeyedLogic,
+        input: usize,
+        batch: &RecordBatch,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        if !self.is_enabled() {
+            return Ok(());
+        }
+
+        let keys = key_columns(batch, state.key_columns(input))?;
+        let now = self.clock.now_ms();
+        let mut ids = Vec::new();
+        let mut key_count_at_lookup = None;
+        for (index, ttl) in self.ttls.iter_mut().enumerate().filter(|(_, ttl)| ttl.is_enabled()) {
+            // The previous TTL may have removed keys, whose ids are then invalid.
+            if key_count_at_lookup.replace(state.table().len()) != Some(state.table().len()) {
+                state.table().lookup(&keys, batch.num_rows(), &mut ids)?;
+            }
+            ttl.expire(index, state, &ids, now);
+        }
+
+        for (index, ttl) in self.ttls.iter_mut().enumerate().filter(|(_, ttl)| ttl.cutoff.is_some()) {
+            if key_count_at_lookup.replace(state.table().len()) != Some(state.table().len()) {
+                state.table().lookup(&keys, batch.num_rows(), &mut ids)?;
+            }
+            ttl.expire_entries(index, state, &ids, now, out)?;
+        }
+        Ok(())
+    }
+
+    /// When the next sweep is due.
+    pub(super) fn next_sweep(&self) -> Option<Timestamp> {
+        self.ttls.iter().filter(|ttl| ttl.is_enabled()).map(|ttl| ttl.next_sweep).min()
+    }
+
+    /// Drops the expired state in memory, for each TTL whose sweep is due.
+    pub(super) fn sweep(&mut self, state: &mut impl KeyedLogic, now: Timestamp) {
+        let is_due = |ttl: &Ttl| ttl.is_enabled() && ttl.next_sweep <= now;
+        for (index, ttl) in self.ttls.iter_mut().enumerate().filter(|(_, ttl)| is_due(ttl)) {
+            ttl.next_sweep = now.saturating_add((ttl.millis / SWEEPS_PER_TTL).max(1));
+            let ids = state.table().ids();
+            ttl.expire(index, state, &ids, now);
+        }
+    }
+
+    /// The memory of the access times, with the copy that a checkpoint makes of them.
+    pub(super) fn bytes(&self) -> usize {
+        let bytes = |ttl: &Ttl| {
+            ttl.accessed.capacity() * size_of::<Timestamp>()
+                + ttl.accessed.len() * size_of::<(u64, Timestamp)>()
+                + ttl.is_scanned.capacity()
+        };
+        self.ttls.iter().map(bytes).sum()
+    }
+
+    pub(super) fn renumber(&mut self, keys: &Renumbering) {
+        for ttl in &mut self.ttls {
+            keys.apply(&mut ttl.accessed);
+            keys.apply(&mut ttl.is_scanned);
+        }
+    }
+}

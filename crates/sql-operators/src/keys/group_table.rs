@@ -1,0 +1,586 @@
+//! [`GroupTable`] assigns dense integer ids to distinct keys.
+//!
+//! Invariant: two rows get the same id exactly when their keys are equal, with NULL equal to NULL. A key
+//! keeps its id until [`GroupTable::remove`].
+
+use std::sync::Arc;
+
+use arrow::array::{Array, ArrayRef, AsArray, BinaryArray, StringArray, new_null_array};
+use arrow::buffer::NullBuffer;
+use arrow::datatypes::DataType as ArrowType;
+use arrow::row::{RowConverter, SortField};
+use foldhash::fast::RandomState;
+use hashbrown::HashMap;
+use streamkeeper_dataflow::key_group::KeptKeyGroups;
+use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::byte_keys::ByteKeys;
+use super::hash_columns;
+use super::interner::{IdAllocator, KeyInterner, KeyStorage};
+use crate::expr::equality::{holds_maps, in_order};
+use crate::integer_columns::{is_integer_like, narrow, widen};
+
+/// The id that [`GroupTable::lookup`] returns for an unknown key.
+pub const NO_GROUP: u32 = u32::MAX;
+
+/// Number of keys that are hashed at a time.
+const HASH_CHUNK_KEYS: usize = 1 << 16;
+
+/// Maps distinct keys to dense ids starting at 0, and ids back to keys.
+#[derive(Debug)]
+pub struct GroupTable {
+    types: Vec<ArrowType>,
+    store: Store,
+    /// The ids of removed keys, which are reused first.
+    free: Vec<u32>,
+    /// One past the highest id that was ever allocated.
+    end: u32,
+    /// Tombstones: the ids of removed keys that can still be decoded. `None` unless removals are tracked.
+    gone: Option<Vec<u32>>,
+    /// The tombstone whose key is NULL.
+    gone_null: Option<u32>,
+}
+
+/// A key of two columns, of which either may be NULL.
+type OptionalPair = (Option<i64>, Option<i64>);
+
+#[derive(Debug)]
+enum Store {
+    /// No key columns: one group.
+    Unit { present: bool },
+    /// One integer-like column.
+    One { numbered: KeyInterner<Vec<i64>>, null: Option<u32> },
+    /// Two integer-like columns. Keys with a NULL are stored in separate maps, so that the others stay small.
+    Two {
+        numbered: KeyInterner<Vec<(i64, i64)>>,
+        nulls: HashMap<OptionalPair, u32, RandomState>,
+        with_null: HashMap<u32, OptionalPair, RandomState>,
+    },
+    /// One text or binary column.
+    Bytes { numbered: KeyInterner<ByteKeys>, null: Option<u32> },
+    /// Any other key, in Arrow's row format. MAP values are compared with their entries sorted, and `given`
+    /// preserves their original order.
+    Rows { converter: RowConverter, numbered: KeyInterner<ByteKeys>, given: Option<ByteKeys> },
+}
+
+impl GroupTable {
+    /// An empty table for keys of these column types.
+    ///
+    /// # Errors
+    /// When a type cannot be compared.
+    pub fn new(types: &[ArrowType]) -> OperatorResult<Self> {
+        let store = match types {
+            [] => Store::Unit { present: false },
+            [one] if is_integer_like(one) => Store::One { numbered: KeyInterner::default(), null: None },
+            [one, two] if is_integer_like(one) && is_integer_like(two) => Store::Two {
+                numbered: KeyInterner::default(),
+                nulls: HashMap::default(),
+                with_null: HashMap::default(),
+            },
+            [ArrowType::Utf8 | ArrowType::Binary] => {
+                Store::Bytes { numbered: KeyInterner::default(), null: None }
+            }
+            many => {
+                let fields = many.iter().map(|t| SortField::new(t.clone())).collect();
+                let given = many.iter().any(holds_maps).then(ByteKeys::default);
+                Store::Rows { converter: RowConverter::new(fields)?, numbered: KeyInterner::default(), given }
+            }
+        };
+        Ok(Self { types: types.to_vec(), store, free: Vec::new(), end: 0, gone: None, gone_null: None })
+    }
+
+    /// One past the highest id allocated so far: the length that per-group vectors need.
+    pub fn capacity(&self) -> usize {
+        self.end as usize
+    }
+
+    /// Number of keys held.
+    pub fn len(&self) -> usize {
+        self.end as usize - self.free.len() - self.gone().len()
+    }
+
+    fn gone(&self) -> &[u32] {
+        self.gone.as_deref().unwrap_or_default()
+    }
+
+    /// Sets whether removed keys leave tombstones for [`GroupTable::take_gone`]. Enabling this again
+    /// preserves existing tombstones, and disabling it frees them.
+    pub(crate) fn remember_gone(&mut self, remember: bool) {
+        if remember {
+            self.gone.get_or_insert_default();
+        } else if let Some(gone) = self.gone.take() {
+            gone.into_iter().for_each(|id| self.release(id));
+        }
+    }
+
+    /// The number of tombstones.
+    pub(crate) fn count_gone(&self) -> usize {
+        self.gone().len()
+    }
+
+    /// Returns the columns of the removed keys, and frees their tombstones.
+    ///
+    /// # Errors
+    /// When a stored key cannot be decoded.
+    pub(crate) fn take_gone(&mut self) -> OperatorResult<Option<Vec<ArrayRef>>> {
+        let gone = self.gone.as_mut().map(std::mem::take).unwrap_or_default();
+        if gone.is_empty() {
+            return Ok(None);
+        }
+
+        let columns = self.key_columns(&gone)?;
+        gone.into_iter().for_each(|id| self.release(id));
+        Ok(Some(columns))
+    }
+
+    /// True when no key is held.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// The capacity after adding `more` keys.
+    pub(crate) fn capacity_with(&self, more: usize) -> usize {
+        self.capacity() + more.saturating_sub(self.free.len())
+    }
+
+    /// The memory usage after adding `more` keys.
+    #[doc(hidden)]
+    pub fn bytes(&self, more: usize) -> usize {
+        let ids = self.capacity_with(more);
+        let store_bytes = match &self.store {
+            Store::Unit { .. } => 0,
+            Store::One { numbered, .. } => numbered.bytes(more, ids),
+            Store::Two { numbered, nulls, with_null } => {
+                numbered.bytes(more, ids) + nulls.allocation_size() + with_null.allocation_size()
+            }
+            Store::Bytes { numbered, .. } => numbered.bytes(more, ids),
+            Store::Rows { numbered, given, .. } => {
+                numbered.bytes(more, ids)
+                    + given.as_ref().map_or(0, |given| given.bytes(self.len(), more, ids))
+            }
+        };
+        store_bytes + self.free.capacity() * size_of::<u32>()
+    }
+
+    /// Ids of all keys held, ascending.
+    pub fn ids(&self) -> Vec<u32> {
+        if self.free.is_empty() && self.gone().is_empty() {
+            return (0..self.end).collect();
+        }
+
+        let mut is_live = vec![true; self.end as usize];
+        for id in self.free.iter().chain(self.gone()) {
+            is_live[*id as usize] = false;
+        }
+        (0..self.end).filter(|id| is_live[*id as usize]).collect()
+    }
+
+    /// Replaces `ids` by the id of each of `rows` rows, numbering keys that are new.
+    ///
+    /// # Errors
+    /// When the columns are not of the table's types, or there are 2^32 keys.
+    pub fn intern(&mut self, keys: &[ArrayRef], rows: usize, ids: &mut Vec<u32>) -> OperatorResult<()> {
+        crate::work::count(rows);
+        self.check_types(keys)?;
+        if self.end as usize + rows >= NO_GROUP as usize {
+            return Err(OperatorError::fatal(
+                "more than 4 billion keys in one subtask; raise the parallelism",
+            ));
+        }
+
+        ids.clear();
+        ids.resize(rows, 0);
+        let next = &mut IdAllocator { free: &mut self.free, end: &mut self.end };
+        match &mut self.store {
+            Store::Unit { present } => {
+                if rows > 0 && !*present {
+                    *present = true;
+                    next.take();
+                }
+            }
+            Store::One { numbered, null } => {
+                let null_key_id = |_, keys: &mut Vec<i64>, next: &mut IdAllocator<'_>| {
+                    *null.get_or_insert_with(|| store_unindexed(keys, 0, next))
+                };
+                numbered.intern(integers(&keys[0]), null_key_id, next, ids);
+            }
+            Store::Two { numbered, nulls, with_null } => {
+                let left = integers(&keys[0]);
+                let right = integers(&keys[1]);
+                let null_key_id = |row, keys: &mut Vec<(i64, i64)>, next: &mut IdAllocator<'_>| {
+                    let key = (left(row), right(row));
+                    *nulls.entry(key).or_insert_with(|| {
+                        let id = store_unindexed(
+                            keys,
+                            (key.0.unwrap_or_default(), key.1.unwrap_or_default()),
+                            next,
+                        );
+                        with_null.insert(id, key);
+                        id
+                    })
+                };
+                numbered.intern(|row| left(row).zip(right(row)), null_key_id, next, ids);
+            }
+            Store::Bytes { numbered, null } => {
+                let column = as_bytes(&keys[0]);
+                let null_key_id = |_, keys: &mut ByteKeys, next: &mut IdAllocator<'_>| {
+                    *null.get_or_insert_with(|| store_unindexed(keys, b"", next))
+                };
+                numbered.intern(
+                    |row| column.is_valid(row).then(|| column.value(row)),
+                    null_key_id,
+                    next,
+                    ids,
+                );
+            }
+            Store::Rows { converter, numbered, given } => {
+                let encoded = converter.convert_columns(&sort_map_entries(keys)?)?;
+                numbered.intern(|row| Some(encoded.row(row).data()), |_, _, _| NO_GROUP, next, ids);
+                if let Some(given) = given {
+                    for (id, key) in ids.iter().zip(&converter.convert_columns(keys)?) {
+                        if !given.has(*id) {
+                            given.set(*id, key.data());
+                        }
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces `ids` by the id of each of `rows` rows, [`NO_GROUP`] where the key is not held.
+    ///
+    /// # Errors
+    /// When the columns are not of the table's types.
+    pub fn lookup(&self, keys: &[ArrayRef], rows: usize, ids: &mut Vec<u32>) -> OperatorResult<()> {
+        self.check_types(keys)?;
+        ids.clear();
+        ids.resize(rows, 0);
+
+        match &self.store {
+            Store::Unit { present } => ids.fill(if *present { 0 } else { NO_GROUP }),
+            Store::One { numbered, null } => numbered.lookup(integers(&keys[0]), |_| *null, ids),
+            Store::Two { numbered, nulls, .. } => {
+                let left = integers(&keys[0]);
+                let right = integers(&keys[1]);
+                let null_key_id = |row| nulls.get(&(left(row), right(row))).copied();
+                numbered.lookup(|row| left(row).zip(right(row)), null_key_id, ids);
+            }
+            Store::Bytes { numbered, null } => {
+                let column = as_bytes(&keys[0]);
+                numbered.lookup(|row| column.is_valid(row).then(|| column.value(row)), |_| *null, ids);
+            }
+            Store::Rows { converter, numbered, .. } => {
+                let encoded = converter.convert_columns(&sort_map_entries(keys)?)?;
+                numbered.lookup(|row| Some(encoded.row(row).data()), |_| None, ids);
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes a key, so that its id can be reused. `id` must be in the table.
+    pub fn remove(&mut self, id: u32) {
+        match &mut self.store {
+            Store::Unit { .. } => {}
+            Store::One { numbered, .. } => numbered.hide(id),
+            Store::Two { numbered, .. } => numbered.hide(id),
+            Store::Bytes { numbered, .. } | Store::Rows { numbered, .. } => numbered.hide(id),
+        }
+        self.remove_hidden(id);
+    }
+
+    /// Removes many keys, faster than repeated calls to [`Self::remove`].
+    pub(crate) fn remove_all(&mut self, ids: &[u32]) {
+        match &mut self.store {
+            Store::Unit { .. } => {}
+            Store::One { numbered, .. } => numbered.hide_all(ids),
+            Store::Two { numbered, .. } => numbered.hide_all(ids),
+            Store::Bytes { numbered, .. } | Store::Rows { numbered, .. } => numbered.hide_all(ids),
+        }
+        ids.iter().for_each(|id| self.remove_hidden(*id));
+    }
+
+    fn remove_hidden(&mut self, id: u32) {
+        let mut is_null = false;
+        match &mut self.store {
+            Store::Unit { present } => *present = false,
+            Store::One { null, .. } | Store::Bytes { null, .. } => {
+                is_null = null.take_if(|null| *null == id).is_some();
+            }
+            Store::Two { nulls, with_null, .. } => {
+                if let Some(key) = with_null.get(&id) {
+                    nulls.remove(key);
+                }
+            }
+            Store::Rows { .. } => {}
+        }
+
+        match &mut self.gone {
+            // One tombstone for the NULL key is enough.
+            Some(gone) if !is_null || self.gone_null.is_none() => {
+                gone.push(id);
+                if is_null {
+                    self.gone_null = Some(id);
+                }
+            }
+            _ => self.release(id),
+        }
+    }
+
+    /// Frees the id and the storage of a key that is no longer indexed.
+    fn release(&mut self, id: u32) {
+        match &mut self.store {
+            Store::Unit { .. } | Store::One { .. } => {}
+            Store::Two { with_null, .. } => {
+                with_null.remove(&id);
+            }
+            Store::Bytes { numbered, .. } => numbered.keys.release(id),
+            Store::Rows { numbered, given, .. } => {
+                numbered.keys.release(id);
+                given.iter_mut().for_each(|given| given.release(id));
+            }
+        }
+
+        self.gone_null.take_if(|null| *null == id);
+        self.free.push(id);
+    }
+
+    /// Reclaims the storage of removed keys.
+    pub(crate) fn compact(&mut self) {
+        if let Store::Bytes { numbered, .. } | Store::Rows { numbered, .. } = &mut self.store {
+            numbered.keys.compact();
+        }
+    }
+
+    /// Retains the keys of the given key groups, and renumbers them in order.
+    ///
+    /// # Errors
+    /// When a stored key cannot be decoded.
+    pub fn retain(&mut self, kept: &KeptKeyGroups) -> OperatorResult<Renumbering> {
+        self.remember_gone(false);
+        let mut is_retained = vec![false; self.capacity()];
+        let mut hashes = Vec::new();
+        for ids in self.ids().chunks(HASH_CHUNK_KEYS) {
+            hash_columns(&self.key_columns(ids)?, ids.len(), &mut hashes)?;
+            for (id, hash) in ids.iter().zip(&hashes) {
+                is_retained[*id as usize] = kept.keeps(*hash);
+            }
+        }
+
+        let ids = Renumbering::new(is_retained);
+        let renumber_null = |null: &mut Option<u32>| *null = null.and_then(|id| ids.get(id));
+        match &mut self.store {
+            Store::Unit { present } => *present = !ids.is_empty(),
+            Store::One { numbered, null } => {
+                numbered.renumber(&ids);
+                renumber_null(null);
+            }
+            Store::Two { numbered, nulls, with_null } => {
+                numbered.renumber(&ids);
+                *nulls = nulls.iter().filter_map(|(key, id)| Some((*key, ids.get(*id)?))).collect();
+                *with_null = nulls.iter().map(|(key, id)| (*id, *key)).collect();
+            }
+            Store::Bytes { numbered, null } => {
+                numbered.renumber(&ids);
+                renumber_null(null);
+            }
+            Store::Rows { numbered, given, .. } => {
+                numbered.renumber(&ids);
+                given.iter_mut().for_each(|given| given.renumber(&ids));
+            }
+        }
+
+        self.free = Vec::new();
+        self.end = ids.len() as u32;
+        Ok(ids)
+    }
+
+    /// The key columns of the groups `ids`, one row each.
+    ///
+    /// # Errors
+    /// When a stored key cannot be decoded.
+    pub fn key_columns(&self, ids: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
+        self.key_columns_from(0, ids)
+    }
+
+    /// Like [`Self::key_columns`], but skips the columns before `first`.
+    ///
+    /// # Errors
+    /// When a stored key cannot be decoded.
+    pub(crate) fn key_columns_from(&self, first: usize, ids: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
+        let mut columns: Vec<ArrayRef> = match &self.store {
+            Store::Unit { .. } => Vec::new(),
+            Store::One { numbered, null } => {
+                let values = ids.iter().map(|id| numbered.keys[*id as usize]).collect();
+                vec![narrow(values, self.nulls(*null, ids), &self.types[0])]
+            }
+            Store::Two { numbered, with_null, .. } => {
+                let column = |at: usize| {
+                    let is_valid = |id: &u32| with_null.get(id).is_none_or(|key| either(at, *key).is_some());
+                    let nulls =
+                        (!with_null.is_empty()).then(|| ids.iter().map(is_valid).collect::<NullBuffer>());
+                    let values = ids.iter().map(|id| either(at, numbered.keys[*id as usize])).collect();
+                    narrow(values, nulls.filter(|nulls| nulls.null_count() > 0), &self.types[at])
+                };
+                return Ok((first..2).map(column).collect());
+            }
+            Store::Bytes { numbered, null } => {
+                let values = numbered.keys.column(ids, self.nulls(*null, ids))?;
+                if self.types[0] == ArrowType::Binary {
+                    vec![Arc::new(values)]
+                } else {
+                    vec![Arc::new(StringArray::try_from_binary(values)?)]
+                }
+            }
+            Store::Rows { converter, .. } if ids.is_empty() => {
+                drop(converter.parser());
+                self.types.iter().map(|t| new_null_array(t, 0)).collect()
+            }
+            Store::Rows { converter, numbered, given } => {
+                let parser = converter.parser();
+                let bytes = given.as_ref().unwrap_or(&numbered.keys);
+                converter.convert_rows(ids.iter().map(|id| parser.parse(bytes.get(*id))))?
+            }
+        };
+        Ok(columns.split_off(first))
+    }
+
+    /// The null buffer of a single-column key, or `None` if none of `ids` is the NULL key.
+    fn nulls(&self, null: Option<u32>, ids: &[u32]) -> Option<NullBuffer> {
+        let is_null = |id: &u32| Some(*id) == null || Some(*id) == self.gone_null;
+        let any = (null.is_some() || self.gone_null.is_some()) && ids.iter().any(is_null);
+        any.then(|| ids.iter().map(|id| !is_null(id)).collect())
+    }
+
+    fn check_types(&self, keys: &[ArrayRef]) -> OperatorResult<()> {
+        let same = keys.len() == self.types.len()
+            && keys.iter().zip(&self.types).all(|(key, expected)| key.data_type() == expected);
+        if same {
+            return Ok(());
+        }
+
+        let found = keys.iter().map(|key| key.data_type().to_string()).collect::<Vec<_>>();
+        Err(OperatorError::fatal(format!(
+            "the key columns have types {found:?}, but the plan expects {:?}",
+            self.types
+        )))
+    }
+}
+
+fn sort_map_entries(keys: &[ArrayRef]) -> OperatorResult<Vec<ArrayRef>> {
+    Ok(keys.iter().map(in_order).collect::<Result<_, _>>()?)
+}
+
+fn either<T>(at: usize, (left, right): (T, T)) -> T {
+    if at == 0 { left } else { right }
+}
+
+/// Allocates an id for a key that bypasses the hash index because it contains a NULL.
+fn store_unindexed<K: KeyStorage>(keys: &mut K, key: K::Key<'_>, next: &mut IdAllocator<'_>) -> u32 {
+    let id = next.take();
+    keys.set(id, key);
+    id
+}
+
+/// The value of each row of an integer-like column.
+fn integers(column: &ArrayRef) -> impl Fn(usize) -> Option<i64> {
+    let values = widen(column).expect("the type was checked");
+    let nulls = column.nulls().filter(|nulls| nulls.null_count() > 0);
+    move |row| nulls.is_none_or(|nulls| nulls.is_valid(row)).then(|| values[row])
+}
+
+fn as_bytes(column: &ArrayRef) -> BinaryArray {
+    match column.as_string_opt::<i32>() {
+        Some(texts) => texts.clone().into(),
+        None => column.as_binary().clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::tables;
+    use super::*;
+
+    #[test]
+    fn equal_keys_share_an_id_and_round_trip() {
+        for keys in tables() {
+            let types = keys.iter().map(|k| k.data_type().clone()).collect::<Vec<_>>();
+            let mut table = GroupTable::new(&types).unwrap();
+            let mut ids = Vec::new();
+            table.intern(&keys, 5, &mut ids).unwrap();
+            assert_eq!((ids[0], ids[1], table.len()), (ids[3], ids[4], 3), "{types:?}");
+            let first = keys.iter().map(|k| k.slice(0, 3)).collect::<Vec<_>>();
+            assert_eq!(table.key_columns(&ids[..3]).unwrap(), first);
+            let mut found = Vec::new();
+            table.lookup(&keys, 5, &mut found).unwrap();
+            assert_eq!(found, ids);
+            for row in 0..3 {
+                table.remove(ids[row]);
+                table.lookup(&keys, 5, &mut found).unwrap();
+                assert_eq!(found[row], NO_GROUP);
+                let before = table.capacity();
+                table.intern(&keys, 5, &mut ids).unwrap();
+                assert_eq!((table.len(), table.capacity()), (3, before));
+                assert_eq!(table.key_columns(&ids[..3]).unwrap(), first);
+            }
+        }
+    }
+
+    #[test]
+    fn new_keys_reuse_the_memory_of_removed_keys() {
+        // Enough keys to fill the hash table.
+        let full = 6 << 10;
+        for data_type in [ArrowType::Int64, ArrowType::Utf8] {
+            let keys = |range: std::ops::Range<i64>| -> [arrow::array::ArrayRef; 1] {
+                let texts =
+                    arrow::array::StringArray::from_iter_values(range.clone().map(|key| key.to_string()));
+                let numbers = arrow::array::Int64Array::from_iter_values(range);
+                if data_type == ArrowType::Utf8 {
+                    [std::sync::Arc::new(texts)]
+                } else {
+                    [std::sync::Arc::new(numbers)]
+                }
+            };
+            let mut table = GroupTable::new(std::slice::from_ref(&data_type)).unwrap();
+            let mut ids = Vec::new();
+            let mut found = Vec::new();
+            let half = full as usize / 2;
+            table.intern(&keys(0..full), 2 * half, &mut ids).unwrap();
+            table.remove_all(&ids[..half]);
+            let before = table.bytes(0);
+            table.compact();
+            assert!(table.bytes(half) < before * 5 / 4, "{data_type}: {} after {before}", table.bytes(half));
+            table.lookup(&keys(0..full), 2 * half, &mut found).unwrap();
+            assert!(found[..half].iter().all(|id| *id == NO_GROUP) && found[half..] == ids[half..]);
+        }
+    }
+
+    #[test]
+    fn retain_drops_the_keys_of_other_key_groups() {
+        for keys in tables() {
+            let types = keys.iter().map(|k| k.data_type().clone()).collect::<Vec<_>>();
+            let mut hashes = Vec::new();
+            hash_columns(&keys, 5, &mut hashes).unwrap();
+            for gone in 0..3 {
+                let mut table = GroupTable::new(&types).unwrap();
+                let mut ids = Vec::new();
+                table.intern(&keys, 5, &mut ids).unwrap();
+                // Leave a gap in the ids, so that only the other two keys are retained.
+                table.remove(ids[gone]);
+                let kept = KeptKeyGroups::new(0..128, 128);
+                assert_eq!(table.retain(&kept).unwrap().len(), 2);
+                table.intern(&keys, 5, &mut ids).unwrap();
+                let group = streamkeeper_dataflow::key_group::key_group(hashes[gone], 128);
+                let renumbering = table.retain(&KeptKeyGroups::new(group..group + 1, 128)).unwrap();
+                assert_eq!((renumbering.len(), renumbering.get(ids[gone])), (1, Some(0)), "{types:?}");
+                let key = keys.iter().map(|k| k.slice(gone, 1)).collect::<Vec<_>>();
+                assert_eq!(table.key_columns(&table.ids()).unwrap(), key);
+                table.lookup(&keys, 5, &mut ids).unwrap();
+                assert_eq!(ids[..3].iter().filter(|id| **id == NO_GROUP).count(), 2);
+                table.intern(&keys, 5, &mut ids).unwrap();
+                assert_eq!((table.len(), table.capacity()), (3, 3));
+            }
+        }
+    }
+}

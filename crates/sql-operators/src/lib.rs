@@ -1,0 +1,72 @@
+//! SQL operators on Arrow batches, and the specifications from which the planner builds them.
+//!
+//! Every operator is built as `X::new(spec)` and is an `Operator<RecordBatch, RecordBatch>`. Keyed operators
+//! receive input that is hash-partitioned by their key columns, and write their state by key group.
+//!
+//! Every operator must declare its memory through [`account`], or the planner cannot use it.
+//!
+//! A changelog carries its row kinds in a last column named [`ROW_KIND`] (`Int8`: 0 `+I`, 1 `-U`, 2 `+U`, 3
+//! `-D`, as in Flink's `RowKind`). An insert-only stream has no such column. Column indices never include it.
+
+#[doc(hidden)]
+pub mod account;
+pub mod aggregate;
+pub mod calc;
+mod change_buffer;
+#[doc(hidden)]
+pub mod changelog_functions;
+mod changelog_sort;
+pub mod conflict;
+#[doc(hidden)]
+pub mod deferred_errors;
+#[doc(hidden)]
+pub mod exact_retractions;
+mod external_sort;
+pub mod first_rows;
+pub mod group_aggregate;
+mod group_rows;
+#[doc(hidden)]
+pub mod harness;
+#[doc(hidden)]
+pub mod inserts;
+pub mod join;
+pub mod keyed;
+pub mod keys;
+pub mod match_recognize;
+pub mod materialized;
+pub mod materialized_table;
+pub mod normalize;
+#[doc(hidden)]
+pub mod one_split;
+mod open_windows;
+pub mod over;
+mod parts;
+#[doc(hidden)]
+pub mod predict;
+#[doc(hidden)]
+pub mod processing_time;
+#[doc(hidden)]
+pub mod project;
+pub mod rank;
+pub mod sink_kinds;
+pub mod sort;
+#[doc(hidden)]
+pub mod temporal_filter;
+mod unmatched;
+pub mod unnest;
+#[doc(hidden)]
+pub mod upserts;
+pub mod window;
+pub mod window_rank;
+mod window_rows;
+#[doc(hidden)]
+pub mod write_ahead;
+mod write_times;
+
+pub use streamkeeper_sql_expr::spec;
+use streamkeeper_sql_expr::{batch_size, expr, gather, integer_columns, pattern, udf, work};
+use streamkeeper_sql_parser::parser;
+use streamkeeper_types::zone;
+
+/// Name of the row-kind column.
+pub const ROW_KIND: &str = streamkeeper_types::row_kind::ROW_KIND_COLUMN;

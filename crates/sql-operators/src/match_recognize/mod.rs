@@ -1,0 +1,626 @@
+//! The MATCH_RECOGNIZE operator: finds patterns in the time-ordered rows of each partition.
+//!
+//! - [`pattern`]: the NFA, without I/O; [`attempts`]: the queue of partial matches
+//! - [`values`]: evaluates conditions and measures on a match; [`row_condition`]: common conditions, faster
+//! - [`stored`]: the checkpoint format
+//!
+//! Invariants: rows are buffered until the watermark reaches them, and are matched in time order. A row that
+//! arrives after the watermark has passed it is late. A row is retained while it can still be part of a
+//! match.
+
+pub mod attempts;
+pub mod pattern;
+#[doc(hidden)]
+pub mod row_condition;
+mod stored;
+pub mod values;
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use arrow::array::{ArrayRef, AsArray, RecordBatch, UInt32Array};
+use arrow::compute::{SortOptions, take_record_batch};
+use arrow::datatypes::SchemaRef;
+use arrow::row::{RowConverter, SortField};
+use streamkeeper_dataflow::metrics::TaskMetrics;
+use streamkeeper_dataflow::operator::{OperatorContext, Output};
+use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_dataflow::time::{Clock, MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::schema::{Field, to_arrow_schema};
+
+use self::pattern::{Nfa, NfaState, PartialMatch};
+use self::row_condition::RowCondition;
+use self::stored::corrupt_state;
+use self::values::{MatchExpr, MatchView};
+use super::join::row_store::{CapturedChunk, NO_ROW, RowStore, split_extra};
+use super::join::{fingerprint, key_types, millis, no_keys};
+use super::keyed::{
+    KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, MAX_SPILLED_PENDING_ROWS, PendingRows,
+};
+use super::keys::{GroupTable, key_columns};
+use crate::pattern::{PatternElement, SkipStrategy};
+use crate::spec::SortKey;
+
+const ROWS: &str = "match-rows";
+const ATTEMPTS: &str = "match-attempts";
+const TIME: &str = "the time attribute of MATCH_RECOGNIZE";
+const OUTPUT_ROWS: usize = 8192;
+/// Approximate size of a partial match.
+const ATTEMPT_BYTES: usize = 96;
+/// Maximum number of partial matches per partition. Each one is evaluated for every row.
+const MAX_ATTEMPTS: usize = 100_000;
+
+/// The DEFINE condition of a pattern variable.
+#[derive(Clone)]
+pub enum Condition {
+    /// Accepts every row.
+    Any,
+    /// Accepts the rows in which this BOOLEAN input column is true.
+    Column(usize),
+    /// Accepts a row if this expression is true with that row as the variable's last.
+    Computed(MatchExpr),
+}
+
+/// Specification of a [`MatchRecognize`] operator. Output: the partition columns, then the measures.
+#[derive(Clone)]
+pub struct MatchSpec {
+    /// Columns of the input.
+    pub input: Vec<Field>,
+    /// The PARTITION BY columns.
+    pub partition: Vec<usize>,
+    /// The event-time column. With `None`, rows are matched in arrival order.
+    pub time: Option<usize>,
+    /// The order of rows of the same time.
+    pub order: Vec<SortKey>,
+    /// The pattern.
+    pub elements: Vec<PatternElement>,
+    /// Which rows each of its variables accepts.
+    pub conditions: Vec<Condition>,
+    /// The AFTER MATCH SKIP strategy.
+    pub skip: SkipStrategy,
+    /// The WITHIN interval: an exclusive upper bound on the duration of a match.
+    pub within_ms: Option<i64>,
+    /// The MEASURES expressions.
+    pub measures: Vec<MatchExpr>,
+    /// Columns of the output.
+    pub output: Vec<Field>,
+}
+
+/// The MATCH_RECOGNIZE operator.
+pub type MatchRecognize = KeyedOperator<MatchRecognizeState>;
+
+/// An input row: its time, its slot, and a bit mask of the variables whose single-row conditions it
+/// satisfies.
+#[derive(Debug, Clone, Copy)]
+struct Event {
+    time: Timestamp,
+    slot: u32,
+    accepted: u64,
+}
+
+/// The rows of a partition that are still needed, indexed by sequence number.
+#[derive(Debug, Default)]
+pub(crate) struct Events {
+    first: u64,
+    rows: VecDeque<Event>,
+}
+
+impl Events {
+    fn get(&self, number: u64) -> Option<&Event> {
+        self.rows.get(usize::try_from(number.checked_sub(self.first)?).ok()?)
+    }
+
+    fn slot(&self, number: u64) -> u32 {
+        self.get(number).map_or(NO_ROW, |event| event.slot)
+    }
+}
+
+struct Partition {
+    events: Events,
+    search: NfaState,
+    /// This partition's contribution to [`MatchRecognizeState::attempts`].
+    counted: usize,
+}
+
+impl Partition {
+    fn new(nfa: &Nfa) -> Self {
+        Self { events: Events::default(), search: NfaState::new(nfa), counted: 0 }
+    }
+}
+
+/// A restored partial match, with its partition and the time of its first row.
+type RestoredPartialMatch = (u32, PartialMatch, Option<Timestamp>);
+
+/// State and logic of a [`MatchRecognize`].
+pub struct MatchRecognizeState {
+    schema: SchemaRef,
+    clock: Option<Arc<dyn Clock>>,
+    metrics: Arc<TaskMetrics>,
+    max_attempts: usize,
+    spec: MatchSpec,
+    /// By variable: a faster form of its [`Condition::Computed`], if there is one.
+    row_conditions: Vec<Option<RowCondition>>,
+    nfa: Nfa,
+    keys: GroupTable,
+    rows: RowStore,
+    converter: Option<RowConverter>,
+    /// The rows that are not due yet.
+    pending: PendingRows<Event>,
+    partitions: Vec<Partition>,
+    /// The number of partial matches in all partitions, as of their last [pruning](Self::prune).
+    attempts: usize,
+    /// When the oldest partial match of each partition times out. The entry remains if the match ends
+    /// earlier.
+    deadlines: BTreeSet<(Timestamp, u32)>,
+    watermark: Timestamp,
+    /// Restored or reloaded rows, with their sequence numbers, and partial matches that await
+    /// [`KeyedLogic::settle`].
+    added: (Vec<(i32, u32, Event)>, Vec<RestoredPartialMatch>),
+    /// Complete matches that await emission, each with its partition and time.
+    found: Vec<(u32, PartialMatch, Timestamp)>,
+}
+
+impl MatchRecognize {
+    /// Creates a MATCH_RECOGNIZE operator.
+    pub fn new(spec: MatchSpec) -> Self {
+        Self::of(MatchRecognizeState {
+            schema: to_arrow_schema(&spec.output),
+            clock: None,
+            metrics: Arc::default(),
+            max_attempts: MAX_ATTEMPTS,
+            row_conditions: Vec::new(),
+            nfa: Nfa::new(&spec.elements),
+            keys: no_keys(),
+            rows: RowStore::new(&to_arrow_schema(&spec.input)),
+            converter: None,
+            pending: PendingRows::new(),
+            partitions: Vec::new(),
+            attempts: 0,
+            deadlines: BTreeSet::new(),
+            watermark: MIN_WATERMARK,
+            added: Default::default(),
+            found: Vec::new(),
+            spec,
+        })
+    }
+
+    /// Sets the maximum number of partial matches per partition. Exceeding it fails the job.
+    #[must_use]
+    pub fn with_most_attempts(mut self, most: usize) -> Self {
+        self.tiers.state.max_attempts = most;
+        self
+    }
+
+    /// Sets the faster forms of the conditions, by variable.
+    pub fn with_row_conditions(mut self, conditions: Vec<Option<RowCondition>>) -> Self {
+        self.tiers.state.row_conditions = conditions;
+        self
+    }
+}
+
+impl MatchRecognizeState {
+    fn now(&self) -> Timestamp {
+        self.clock.as_ref().map_or(0, |clock| clock.now_ms())
+    }
+
+    /// Stores the rows of a batch, and returns the partition and the event of each. `times` has one time per
+    /// row.
+    fn events(&mut self, batch: RecordBatch, times: &[Timestamp]) -> OperatorResult<Vec<(u32, Event)>> {
+        let mut keys = Vec::new();
+        self.keys.intern(&key_columns(&batch, &self.spec.partition)?, batch.num_rows(), &mut keys)?;
+        self.reserve();
+
+        let mut accepted = vec![0u64; batch.num_rows()];
+        for (variable, condition) in self.spec.conditions.iter().enumerate() {
+            let bit = 1 << variable;
+            match condition {
+                Condition::Any => accepted.iter_mut().for_each(|accepted| *accepted |= bit),
+                Condition::Column(column) => {
+                    let values = batch.column(*column).as_boolean_opt();
+                    let values =
+                        values.ok_or_else(|| OperatorError::fatal("a DEFINE condition is not BOOLEAN"))?;
+                    for (accepted, value) in accepted.iter_mut().zip(values) {
+                        *accepted |= if value == Some(true) { bit } else { 0 };
+                    }
+                }
+                Condition::Computed(_) => {}
+            }
+        }
+
+        let slots = self.rows.add(batch)?;
+        let parts = keys.into_iter().zip(times).zip(slots).zip(accepted);
+        Ok(parts
+            .map(|(((key, time), slot), accepted)| (key, Event { time: *time, slot, accepted }))
+            .collect())
+    }
+
+    fn reserve(&mut self) {
+        let partitions = self.keys.capacity().max(self.partitions.len());
+        self.partitions.resize_with(partitions, || Partition::new(&self.nfa));
+        self.pending.reserve_keys(partitions);
+    }
+
+    /// Advances the NFA of a partition by one row.
+    fn search(&mut self, key: u32, event: Event) -> OperatorResult<()> {
+        streamkeeper_dataflow::interrupt::check()?;
+        self.time_out(key, event.time);
+
+        let spec = &self.spec;
+        let rows = &self.rows;
+        let row_conditions = &self.row_conditions;
+        let Partition { events, search, .. } = &mut self.partitions[key as usize];
+        let number = events.first + events.rows.len() as u64;
+        events.rows.push_back(event);
+        let events = &*events;
+
+        let accepts = |attempt: &PartialMatch, variable: usize| match &spec.conditions[variable] {
+            Condition::Computed(condition) => {
+                let found = MatchView { events, rows: attempt, time: event.time };
+                match row_conditions.get(variable) {
+                    Some(Some(condition)) => Ok(condition.is_true(&found, rows)),
+                    _ => condition.is_true(found, rows),
+                }
+            }
+            _ => Ok(event.accepted & (1 << variable) != 0),
+        };
+        let found = search.step(&self.nfa, spec.skip, number, accepts)?;
+
+        if search.size() > self.max_attempts {
+            return Err(OperatorError::fatal(format!(
+                "MATCH_RECOGNIZE has more than {} partial matches in one partition: add a WITHIN \
+                 clause to the pattern, or use more selective conditions",
+                self.max_attempts
+            )));
+        }
+
+        self.check_skip_target(&found)?;
+        self.found.extend(found.into_iter().map(|rows| (key, rows, event.time)));
+        Ok(())
+    }
+
+    /// Fails if the target of AFTER MATCH SKIP TO is missing, or is the match's first row, which would find
+    /// the same match again.
+    fn check_skip_target(&self, found: &[PartialMatch]) -> OperatorResult<()> {
+        let (SkipStrategy::ToFirst(variable) | SkipStrategy::ToLast(variable)) = self.spec.skip else {
+            return Ok(());
+        };
+
+        for found in found {
+            let rows = found.rows_of(Some(variable));
+            let next = if matches!(self.spec.skip, SkipStrategy::ToFirst(_)) {
+                rows.start
+            } else {
+                rows.end.max(1) - 1
+            };
+            if rows.is_empty() || next == found.start {
+                let name = &self.spec.elements[variable].name;
+                return Err(OperatorError::fatal(format!(
+                    "AFTER MATCH SKIP TO {name} failed: the match has no {name} row after its first \
+                     row, so matching cannot advance"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Drops the partial matches of a partition that have exceeded WITHIN at `now`.
+    fn time_out(&mut self, key: u32, now: Timestamp) {
+        let Some(within_ms) = self.spec.within_ms else { return };
+        let Partition { events, search, .. } = &mut self.partitions[key as usize];
+        let is_over =
+            |start: &u64| events.get(*start).is_some_and(|event| now.saturating_sub(event.time) >= within_ms);
+        // Rows are in time order, so the oldest partial match is the first to time out.
+        let Some(first) = search.first_row().filter(is_over) else { return };
+        let last = search.attempts().map(|partial| partial.start).filter(is_over).fold(first, u64::max);
+        let found = search.give_up(self.spec.skip, last + 1);
+        self.found.extend(found.into_iter().map(|rows| (key, rows, now)));
+    }
+
+    /// Drops the rows that no match can contain any more, and the partition itself if it becomes empty.
+    fn prune(&mut self, key: u32) {
+        let Partition { events, search, .. } = &mut self.partitions[key as usize];
+        let first = search.first_row().unwrap_or(u64::MAX);
+        while events.first < first
+            && let Some(event) = events.rows.pop_front()
+        {
+            self.rows.remove(event.slot);
+            events.first += 1;
+        }
+
+        let partition = &mut self.partitions[key as usize];
+        let is_over = partition.events.rows.is_empty() && self.pending.count(key) == 0;
+        let attempts = if is_over { 0 } else { partition.search.size() };
+        self.attempts = self.attempts + attempts - std::mem::replace(&mut partition.counted, attempts);
+        if is_over {
+            self.partitions[key as usize] = Partition::new(&self.nfa);
+            self.keys.remove(key);
+            return;
+        }
+        self.deadlines.extend(self.deadline(key).map(|deadline| (deadline, key)));
+    }
+
+    /// When the oldest partial match of a partition times out.
+    fn deadline(&self, key: u32) -> Option<Timestamp> {
+        let Partition { events, search, .. } = self.partitions.get(key as usize)?;
+        // In processing time, partial matches time out only at the partition's next row, as in Flink.
+        let within_ms = self.spec.within_ms.filter(|_| self.spec.time.is_some())?;
+        Some(events.get(search.first_attempt()?)?.time.saturating_add(within_ms))
+    }
+
+    /// Matches the rows that are due, and returns the partitions that may have changed.
+    fn advance(&mut self, now: Timestamp) -> OperatorResult<Vec<u32>> {
+        let mut touched = Vec::new();
+        let mut events = Vec::new();
+        while self.pending.pop_due(now, &mut events).is_some() {
+            if let Some(converter) = &self.converter
+                && events.len() > 1
+            {
+                let slots: Vec<u32> = events.iter().map(|(_, event)| event.slot).collect();
+                let keys = self.spec.order.iter().map(|key| self.rows.column(key.column, &slots));
+                let order = converter.convert_columns(&keys.collect::<OperatorResult<Vec<_>>>()?)?;
+                let mut indices: Vec<usize> = (0..events.len()).collect();
+                indices.sort_by(|a, b| order.row(*a).cmp(&order.row(*b)));
+                events = indices.into_iter().map(|at| events[at]).collect();
+            }
+
+            for (key, event) in events.drain(..) {
+                self.search(key, event)?;
+                touched.push(key);
+            }
+        }
+
+        while let Some((_, key)) = self.deadlines.first().copied().filter(|(deadline, _)| *deadline <= now) {
+            self.deadlines.pop_first();
+            // The deadline of a partition without rows is stale, and its key id may have been freed.
+            if !self.partitions[key as usize].events.rows.is_empty() {
+                touched.push(key);
+            }
+        }
+
+        touched.sort_unstable();
+        touched.dedup();
+        touched.iter().for_each(|key| self.time_out(*key, now));
+        Ok(touched)
+    }
+
+    /// Evaluates the measures of the complete matches, and emits them.
+    fn emit(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        let found = std::mem::take(&mut self.found);
+        for found in found.chunks(OUTPUT_ROWS) {
+            let matches: Vec<MatchView<'_>> = found
+                .iter()
+                .map(|(key, rows, time)| MatchView {
+                    events: &self.partitions[*key as usize].events,
+                    rows,
+                    time: *time,
+                })
+                .collect();
+
+            let keys: Vec<u32> = found.iter().map(|(key, _, _)| *key).collect();
+            let mut columns = self.keys.key_columns(&keys)?;
+            for measure in &self.spec.measures {
+                columns.push(measure.eval(&matches, &self.rows)?);
+            }
+            out.emit(RecordBatch::try_new(Arc::clone(&self.schema), columns)?)?;
+        }
+        Ok(())
+    }
+}
+
+impl KeyedLogic for MatchRecognizeState {
+    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
+        let MatchSpec { input, partition, .. } = &self.spec;
+        let descriptor = |name, keys, schema| KeyedStateDescriptor {
+            name,
+            fingerprint: fingerprint(input, partition),
+            keys,
+            schema,
+            layout: None,
+        };
+        let rows = RowStore::stored_schema(&to_arrow_schema(input));
+        Ok(vec![
+            descriptor(ATTEMPTS, (0..partition.len()).collect(), self.attempts_schema()),
+            descriptor(ROWS, partition.clone(), rows),
+        ])
+    }
+
+    fn clear(&mut self) -> OperatorResult<()> {
+        let MatchSpec { input, partition, order, .. } = &self.spec;
+        let field = |key: &SortKey| {
+            let options = SortOptions { descending: key.descending, nulls_first: key.nulls_first };
+            SortField::new_with_options(input[key.column].data_type.to_arrow(), options)
+        };
+        let converter = || RowConverter::new(order.iter().map(field).collect());
+        self.converter = (!order.is_empty()).then(converter).transpose()?;
+
+        self.keys = GroupTable::new(&key_types(input, partition))?;
+        self.rows = RowStore::new(&to_arrow_schema(input));
+        self.pending = PendingRows::new();
+        self.deadlines.clear();
+        (self.partitions, self.attempts) = (Vec::new(), 0);
+        Ok(())
+    }
+
+    fn table(&self) -> &GroupTable {
+        &self.keys
+    }
+
+    fn table_mut(&mut self) -> &mut GroupTable {
+        &mut self.keys
+    }
+
+    fn key_columns(&self, _input: usize) -> &[usize] {
+        &self.spec.partition
+    }
+
+    fn rows_kept(&self) -> usize {
+        self.rows.len()
+    }
+
+    fn bytes(&self, more: usize) -> usize {
+        self.keys.bytes(more)
+            + vector_bytes(&self.partitions, self.keys.capacity_with(more))
+            + self.pending.bytes(self.keys.capacity_with(more))
+            + self.rows.bytes()
+            + self.rows.len() * size_of::<Event>()
+            + (self.partitions.len() + self.attempts) * ATTEMPT_BYTES
+    }
+
+    fn rows(&self, state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
+        if state == 0 { self.attempts_of(ids, owners) } else { self.rows_of(ids, owners) }
+    }
+
+    fn captured(&self, state: usize) -> Option<Vec<CapturedChunk>> {
+        (state == 1).then(|| {
+            let numbers = self.numbers();
+            self.rows.capture(Some(&|slot| numbers[slot as usize]))
+        })
+    }
+
+    fn add(&mut self, state: usize, rows: RecordBatch) -> OperatorResult<()> {
+        if state == 0 {
+            return self.add_attempts(&rows);
+        }
+
+        let (rows, numbers) = split_extra(&rows)?;
+        let times = match self.spec.time {
+            Some(time) => millis(rows.column(time), TIME)?,
+            None => vec![self.now(); rows.num_rows()],
+        };
+        let events = self.events(rows, &times)?;
+        self.added
+            .0
+            .extend(numbers.into_iter().zip(events).map(|(number, (key, event))| (number, key, event)));
+        Ok(())
+    }
+
+    fn settle(&mut self) -> OperatorResult<()> {
+        let (mut rows, mut attempts) = std::mem::take(&mut self.added);
+        rows.sort_by_key(|(number, ..)| *number);
+        let mut touched = BTreeSet::new();
+        for (number, key, event) in rows {
+            if number < 0 {
+                self.partitions[key as usize].events.rows.push_back(event);
+                touched.insert(key);
+            } else {
+                self.pending.push(event.time, key, event);
+            }
+        }
+
+        attempts.sort_by_key(|(key, ..)| *key);
+        for attempts in attempts.chunk_by(|one, next| one.0 == next.0) {
+            let Partition { events, search, .. } = &mut self.partitions[attempts[0].0 as usize];
+            *search = NfaState::restored(&self.nfa, attempts.iter().map(|(_, partial, _)| partial.clone()));
+            for (_, partial, time) in attempts {
+                if let Some(time) = time {
+                    events.rows.get_mut(partial.start as usize).ok_or_else(corrupt_state)?.time = *time;
+                }
+            }
+        }
+
+        touched.into_iter().for_each(|key| self.prune(key));
+        Ok(())
+    }
+
+    fn is_settled(&self) -> bool {
+        self.added.0.is_empty() && self.added.1.is_empty()
+    }
+
+    fn forget(&mut self, ids: &[u32]) {
+        self.pending.remove_keys(ids, |event| self.rows.remove(event.slot));
+        for id in ids {
+            let partition = &mut self.partitions[*id as usize];
+            let Partition { events, counted, .. } = std::mem::replace(partition, Partition::new(&self.nfa));
+            events.rows.iter().for_each(|event| self.rows.remove(event.slot));
+            self.attempts -= counted;
+        }
+        self.keys.remove_all(ids);
+    }
+
+    fn compact(&mut self) -> OperatorResult<()> {
+        self.rows.compact()
+    }
+
+    fn is_bound(&self, id: u32) -> bool {
+        self.pending.count(id) > MAX_SPILLED_PENDING_ROWS
+    }
+
+    fn due(&self, id: u32) -> Timestamp {
+        self.deadline(id).unwrap_or(Timestamp::MAX).min(self.pending.first_time_of(id))
+    }
+
+    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
+        keys.apply(&mut self.partitions);
+        self.attempts = self.partitions.iter().map(|partition| partition.counted).sum();
+        self.pending.renumber(keys);
+        let deadlines = std::mem::take(&mut self.deadlines).into_iter();
+        self.deadlines = deadlines.filter_map(|(time, key)| Some((time, keys.get(key)?))).collect();
+        let retained = self.partitions.iter_mut().flat_map(|partition| &mut partition.events.rows);
+        self.rows.keep(retained.chain(self.pending.rows_mut()).map(|event| &mut event.slot)).map(drop)
+    }
+
+    fn watermark(&mut self) -> Option<&mut Timestamp> {
+        Some(&mut self.watermark)
+    }
+
+    fn adopt(&mut self, context: &OperatorContext) {
+        (self.clock, self.metrics) = (Some(Arc::clone(&context.clock)), Arc::clone(&context.metrics));
+    }
+
+    fn on_batch(
+        &mut self,
+        _input: usize,
+        mut batch: RecordBatch,
+        last_access: &mut LastAccess,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let Some(time) = self.spec.time else {
+            let times = vec![self.now(); batch.num_rows()];
+            let events = self.events(batch, &times)?;
+            let keys: BTreeSet<u32> = events.iter().map(|(key, _)| *key).collect();
+            last_access.touch(0, &Vec::from_iter(keys.iter().copied()));
+            for (key, event) in events {
+                self.search(key, event)?;
+            }
+            self.emit(out)?;
+            keys.into_iter().for_each(|key| self.prune(key));
+            return Ok(());
+        };
+
+        let mut times = millis(batch.column(time), TIME)?;
+        let late = times.iter().filter(|time| **time <= self.watermark).count();
+        if late > 0 {
+            self.metrics.num_late_records_dropped.add(late as u64);
+            let on_time = (0u32..).zip(&times).filter(|(_, time)| **time > self.watermark);
+            batch = take_record_batch(&batch, &UInt32Array::from_iter_values(on_time.map(|(row, _)| row)))?;
+            times.retain(|time| *time > self.watermark);
+        }
+
+        let events = self.events(batch, &times)?;
+        last_access.touch(0, &Vec::from_iter(events.iter().map(|(key, _)| *key)));
+        events.into_iter().for_each(|(key, event)| self.pending.push(event.time, key, event));
+        Ok(())
+    }
+
+    fn on_watermark(
+        &mut self,
+        watermark: Timestamp,
+        last_access: &mut LastAccess,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        if self.spec.time.is_some() {
+            let touched = self.advance(watermark)?;
+            self.emit(out)?;
+            last_access.touch(0, &touched);
+            touched.into_iter().for_each(|key| self.prune(key));
+            self.watermark = self.watermark.max(watermark);
+        }
+        Ok(())
+    }
+}
+
+#[deprecated(note = "renamed to `MatchRecognizeState`")]
+#[doc(hidden)]
+pub use self::MatchRecognizeState as Partitions;

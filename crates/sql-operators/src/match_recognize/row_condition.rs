@@ -1,0 +1,291 @@
+//! Evaluates common DEFINE conditions on single values, without building Arrow arrays.
+//!
+//! A condition that refers to earlier rows is evaluated once per row and partial match, so it cannot be
+//! vectorized. This covers comparisons, logic and arithmetic on the first and last rows of variables, and on
+//! their COUNT, SUM, AVG, MIN and MAX.
+//!
+//! Invariant: a condition is compiled only if it cannot fail, and its result is that of the general evaluator.
+
+use std::cmp::Ordering;
+
+use arrow::array::{Array, ArrayRef, AsArray};
+use arrow::datatypes::{
+    DataType as ArrowType, Date32Type, Decimal128Type, Float64Type, Int8Type, Int16Type, Int32Type,
+    Int64Type, TimeUnit, TimestampMillisecondType,
+};
+use streamkeeper_types::schema::TypeKind;
+
+use super::values::{MatchReference, MatchValue, MatchView};
+use crate::expr::types::{exact_digits, is_integer};
+use crate::expr::{ScalarExpr, decimal};
+use crate::join::row_store::RowStore;
+use crate::spec::{AggregateCall, AggregateFunction};
+
+/// Deeper expressions are left to the general evaluator.
+const MAX_DEPTH: usize = 64;
+/// A sum of decimals of up to this precision cannot overflow.
+const MAX_SUMMED_PRECISION: u8 = 18;
+
+/// A compiled DEFINE condition, or a part of one.
+#[derive(Debug, Clone)]
+pub enum RowCondition {
+    Literal(ArrayRef),
+    /// A column of the first or last rows of a variable.
+    Read(usize, MatchReference),
+    /// An aggregate over the rows of a variable, or of the whole match.
+    Aggregate(Option<usize>, Box<AggregateCall>),
+    /// The function, its result if an operand is NaN, and the operands.
+    Compare(fn(Ordering) -> bool, bool, Box<[Self; 2]>),
+    /// AND or OR, by the value of an operand that decides it.
+    Logic(bool, Box<[Self; 2]>),
+    Not(Box<Self>),
+    IsNull(Box<Self>),
+    /// `+`, `-` or `*`, with the scales of the operands and the type of the result.
+    Arithmetic(char, [u32; 2], TypeKind, Box<[Self; 2]>),
+    /// A lossless cast between exact numbers, by the factor between their scales.
+    Widen(i128, Box<Self>),
+    IntegerToDouble(Box<Self>),
+}
+
+/// A value that is not NULL. Operands that meet have the same type.
+#[derive(Debug, Clone, Copy, PartialEq, PartialOrd)]
+enum Value<'a> {
+    Boolean(bool),
+    /// An integer, a time, or an unscaled decimal.
+    Exact(i128),
+    Double(f64),
+    Text(&'a str),
+}
+
+/// Reads a value that is not NULL.
+type Reader = fn(&ArrayRef, usize) -> Value<'_>;
+
+fn reader(data_type: &ArrowType) -> Option<Reader> {
+    Some(match data_type {
+        ArrowType::Boolean => |array, row| Value::Boolean(array.as_boolean().value(row)),
+        ArrowType::Int8 => |array, row| Value::Exact(array.as_primitive::<Int8Type>().value(row).into()),
+        ArrowType::Int16 => |array, row| Value::Exact(array.as_primitive::<Int16Type>().value(row).into()),
+        ArrowType::Int32 => |array, row| Value::Exact(array.as_primitive::<Int32Type>().value(row).into()),
+        ArrowType::Int64 => |array, row| Value::Exact(array.as_primitive::<Int64Type>().value(row).into()),
+        ArrowType::Date32 => |array, row| Value::Exact(array.as_primitive::<Date32Type>().value(row).into()),
+        ArrowType::Timestamp(TimeUnit::Millisecond, _) => {
+            |array, row| Value::Exact(array.as_primitive::<TimestampMillisecondType>().value(row).into())
+        }
+        ArrowType::Decimal128(..) => {
+            |array, row| Value::Exact(array.as_primitive::<Decimal128Type>().value(row))
+        }
+        ArrowType::Float64 => |array, row| Value::Double(array.as_primitive::<Float64Type>().value(row)),
+        ArrowType::Utf8 => |array, row| Value::Text(array.as_string::<i32>().value(row)),
+        _ => return None,
+    })
+}
+
+fn value_at(array: &ArrayRef, row: usize) -> Option<Value<'_>> {
+    if array.is_null(row) { None } else { Some(reader(array.data_type())?(array, row)) }
+}
+
+impl RowCondition {
+    /// The columns of `expr` are `reads`. `None`: it is not supported.
+    pub fn compile(expr: &ScalarExpr, reads: &[MatchReference]) -> Option<Self> {
+        (expr.depth() <= MAX_DEPTH).then(|| Self::of(expr, reads)).flatten()
+    }
+
+    fn of(expr: &ScalarExpr, reads: &[MatchReference]) -> Option<Self> {
+        reader(&expr.data_type().to_arrow())?;
+        let kind = &expr.data_type().kind;
+        match expr {
+            ScalarExpr::Literal { value, .. } => Some(Self::Literal(value.clone())),
+            ScalarExpr::Column { index, .. } => match reads.get(*index)? {
+                read @ MatchReference {
+                    what: MatchValue::First { column, .. } | MatchValue::Last { column, .. },
+                    ..
+                } => Some(Self::Read(*column, read.clone())),
+                MatchReference { variable, what: MatchValue::Aggregate(call) } if is_supported(call) => {
+                    Some(Self::Aggregate(*variable, Box::new(call.clone())))
+                }
+                _ => None,
+            },
+            ScalarExpr::Cast { input, .. } => {
+                Self::cast(Self::of(input, reads)?, &input.data_type().kind, kind)
+            }
+            ScalarExpr::Call { function, args, .. } => match args.as_slice() {
+                [operand] => Self::unary(function, Box::new(Self::of(operand, reads)?)),
+                [a, b] => {
+                    let operands = Box::new([Self::of(a, reads)?, Self::of(b, reads)?]);
+                    Self::binary(function, [&a.data_type().kind, &b.data_type().kind], kind, operands)
+                }
+                _ => None,
+            },
+            ScalarExpr::Outer { .. } | ScalarExpr::User { .. } => None,
+        }
+    }
+
+    fn cast(input: Self, from: &TypeKind, to: &TypeKind) -> Option<Self> {
+        if is_integer(from) && *to == TypeKind::Double {
+            return Some(Self::IntegerToDouble(Box::new(input)));
+        }
+        let ((digits, scale), (new_digits, new_scale)) = (exact_digits(from)?, exact_digits(to)?);
+        let is_lossless = new_scale >= scale
+            && new_digits - new_scale >= digits - scale
+            && (is_integer(from) || !is_integer(to));
+        is_lossless.then(|| Self::Widen(decimal::pow10(new_scale - scale), Box::new(input)))
+    }
+
+    fn unary(function: &str, operand: Box<Self>) -> Option<Self> {
+        match function {
+            "NOT" => Some(Self::Not(operand)),
+            "IS NULL" => Some(Self::IsNull(operand)),
+            "IS NOT NULL" => Some(Self::Not(Box::new(Self::IsNull(operand)))),
+            _ => None,
+        }
+    }
+
+    fn binary(
+        function: &str,
+        types: [&TypeKind; 2],
+        result: &TypeKind,
+        operands: Box<[Self; 2]>,
+    ) -> Option<Self> {
+        Some(match function {
+            "=" => Self::Compare(Ordering::is_eq, false, operands),
+            "<>" => Self::Compare(Ordering::is_ne, true, operands),
+            "<" => Self::Compare(Ordering::is_lt, false, operands),
+            "<=" => Self::Compare(Ordering::is_le, false, operands),
+            ">" => Self::Compare(Ordering::is_gt, false, operands),
+            ">=" => Self::Compare(Ordering::is_ge, false, operands),
+            "AND" => Self::Logic(false, operands),
+            "OR" => Self::Logic(true, operands),
+            "+" | "-" | "*"
+                if matches!(
+                    result,
+                    TypeKind::Int | TypeKind::BigInt | TypeKind::Double | TypeKind::Decimal { .. }
+                ) =>
+            {
+                let scales = types.map(|kind| exact_digits(kind).map_or(0, |(_, scale)| scale));
+                Self::Arithmetic(function.chars().next()?, scales, result.clone(), operands)
+            }
+            _ => return None,
+        })
+    }
+
+    pub(super) fn is_true(&self, found: &MatchView<'_>, store: &RowStore) -> bool {
+        self.eval(found, store) == Some(Value::Boolean(true))
+    }
+
+    /// `None` is NULL.
+    fn eval<'a>(&'a self, found: &MatchView<'_>, store: &'a RowStore) -> Option<Value<'a>> {
+        let eval = |operand: &'a Self| operand.eval(found, store);
+        Some(match self {
+            Self::Literal(value) => value_at(value, 0)?,
+            Self::Read(column, reference) => {
+                let (array, row) = store.cell(found.slot(reference), *column)?;
+                value_at(array, row)?
+            }
+            Self::Aggregate(variable, call) => {
+                let rows = found.rows.rows_of(*variable);
+                let Some(column) = call.args.first() else { return Some(Value::Exact(rows.count() as i128)) };
+                let cells = rows.filter_map(|row| store.cell(found.events.slot(row), *column));
+                aggregate(call, cells.filter_map(|(array, row)| value_at(array, row)))?
+            }
+            Self::Compare(holds, of_nan, operands) => {
+                Value::Boolean(eval(&operands[0])?.partial_cmp(&eval(&operands[1])?).map_or(*of_nan, holds))
+            }
+            Self::Logic(decisive, operands) => {
+                let (decisive, left) = (Value::Boolean(*decisive), eval(&operands[0]));
+                if left == Some(decisive) {
+                    return left;
+                }
+                eval(&operands[1]).filter(|right| *right == decisive || left.is_some())?
+            }
+            Self::Not(operand) => Value::Boolean(eval(operand)? == Value::Boolean(false)),
+            Self::IsNull(operand) => Value::Boolean(eval(operand).is_none()),
+            Self::Arithmetic(op, scales, result, operands) => {
+                arithmetic(*op, eval(&operands[0])?, eval(&operands[1])?, *scales, result)?
+            }
+            Self::Widen(factor, operand) => Value::Exact(exact(eval(operand)?)?.checked_mul(*factor)?),
+            Self::IntegerToDouble(operand) => Value::Double(exact(eval(operand)?)? as i64 as f64),
+        })
+    }
+}
+
+/// Whether [`aggregate`] computes a call, or it is `COUNT(*)`.
+fn is_supported(call: &AggregateCall) -> bool {
+    use AggregateFunction::{Avg, Count, Max, Min, Sum};
+    let is_plain = !call.distinct && call.filter.is_none() && call.of_user.is_none();
+    is_plain
+        && match (call.function, call.arg_types.as_slice()) {
+            (Count, []) => call.args.is_empty(),
+            (Count, [argument]) => reader(&argument.to_arrow()).is_some(),
+            (Min | Max, [argument]) => exact_digits(&argument.kind).is_some(),
+            (Sum | Avg, [argument]) => match argument.kind {
+                TypeKind::Int | TypeKind::BigInt | TypeKind::Double => argument.kind == call.data_type.kind,
+                TypeKind::Decimal { precision, .. } => precision <= MAX_SUMMED_PRECISION,
+                _ => false,
+            },
+            _ => false,
+        }
+}
+
+/// Aggregates values that are not NULL, in their order.
+fn aggregate<'a>(call: &AggregateCall, mut values: impl Iterator<Item = Value<'a>>) -> Option<Value<'a>> {
+    match call.function {
+        AggregateFunction::Count => return Some(Value::Exact(values.count() as i128)),
+        AggregateFunction::Min => return values.filter_map(exact).min().map(Value::Exact),
+        AggregateFunction::Max => return values.filter_map(exact).max().map(Value::Exact),
+        _ => {}
+    }
+    let (mut sum, mut count) = (values.next()?, 1);
+    for value in values {
+        count += 1;
+        sum = match (sum, value) {
+            (Value::Double(sum), Value::Double(value)) => Value::Double(sum + value),
+            _ => Value::Exact(exact(sum)? + exact(value)?),
+        };
+    }
+    let divisor: i64 = if call.function == AggregateFunction::Avg { count } else { 1 };
+    Some(match (sum, &call.data_type.kind) {
+        (Value::Double(sum), _) => Value::Double(sum / divisor as f64),
+        (_, TypeKind::Decimal { scale, .. }) => {
+            let shift = u32::from(*scale).saturating_sub(exact_digits(&call.arg_types.first()?.kind)?.1);
+            Value::Exact(decimal::divide((exact(sum)?, 0), (divisor.into(), 0), shift)?)
+        }
+        // Integers wrap, and are averaged in 64 bits.
+        (_, TypeKind::Int) => Value::Exact(((exact(sum)? as i64 / divisor) as i32).into()),
+        _ => Value::Exact((exact(sum)? as i64 / divisor).into()),
+    })
+}
+
+fn exact(value: Value<'_>) -> Option<i128> {
+    if let Value::Exact(value) = value { Some(value) } else { None }
+}
+
+fn arithmetic<'a>(
+    op: char,
+    x: Value<'_>,
+    y: Value<'_>,
+    scales: [u32; 2],
+    result: &TypeKind,
+) -> Option<Value<'a>> {
+    fn apply<T>(op: char, x: T, y: T) -> T
+    where
+        T: std::ops::Add<Output = T> + std::ops::Sub<Output = T> + std::ops::Mul<Output = T>,
+    {
+        match op {
+            '+' => x + y,
+            '-' => x - y,
+            _ => x * y,
+        }
+    }
+    if let (Value::Double(x), Value::Double(y)) = (x, y) {
+        return Some(Value::Double(apply(op, x, y)));
+    }
+    let (x, y) = (exact(x)?, exact(y)?);
+    Some(Value::Exact(match result {
+        TypeKind::Decimal { precision, scale } => {
+            decimal::apply(op, (x, scales[0]), (y, scales[1]), (*precision, *scale))?
+        }
+        // Integers wrap.
+        TypeKind::Int => (apply(op, x, y) as i32).into(),
+        _ => (apply(op, x, y) as i64).into(),
+    }))
+}

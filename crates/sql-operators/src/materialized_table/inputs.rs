@@ -1,0 +1,56 @@
+//! Records which versions of its input tables each checkpoint of a derived table reflects.
+//!
+//! The job's table sources write the record and its first shard reads it. They are subtask 0 of their vertices,
+//! so they run in the same process. The record is not checkpointed: a restored table reflects unknown versions
+//! until its next checkpoint.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_dataflow::queryable::versions::InputVersions;
+
+/// The materialized tables whose changes a job reads, one entry per source.
+#[derive(Debug, Default)]
+#[doc(hidden)]
+pub struct FollowedTables(Mutex<Vec<FollowedTable>>);
+
+#[derive(Debug)]
+struct FollowedTable {
+    name: TableName,
+    /// The source's latest barrier, and the versions that it had emitted by then.
+    recorded: Option<(CheckpointId, InputVersions)>,
+}
+
+impl FollowedTables {
+    fn lock(&self) -> MutexGuard<'_, Vec<FollowedTable>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds a source while the job is planned, and returns its index.
+    pub fn add(&self, name: TableName) -> usize {
+        let mut sources = self.lock();
+        sources.push(FollowedTable { name, recorded: None });
+        sources.len() - 1
+    }
+
+    /// Records a source's versions at a barrier. `None` means that it is between two versions.
+    pub(super) fn record(&self, source: usize, checkpoint: CheckpointId, versions: Option<InputVersions>) {
+        self.lock()[source].recorded = versions.map(|versions| (checkpoint, versions));
+    }
+
+    /// The versions that a checkpoint reflects, after all sources have passed its barrier.
+    pub(super) fn at(&self, checkpoint: CheckpointId) -> InputVersions {
+        let of = |source: &FollowedTable| match &source.recorded {
+            Some((at, versions)) if *at == checkpoint => versions.clone(),
+            _ => vec![(source.name.clone(), None)],
+        };
+        let mut all = InputVersions::new();
+        for input in self.lock().iter().flat_map(of) {
+            if !all.contains(&input) {
+                all.push(input);
+            }
+        }
+        all
+    }
+}

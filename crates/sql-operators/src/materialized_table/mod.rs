@@ -1,0 +1,44 @@
+//! Materialized tables: the result of a query, stored as queryable keyed state, and the ways to read it.
+//!
+//! - [`rows`]: one row per key, in memory or on disk; [`history`]: the rows as of the latest complete
+//!   checkpoint, which [`replaced_index`] finds by key (no I/O)
+//! - [`shard`]: both under a lock, shared with readers; [`writer`]: the operator that writes them
+//! - [`reader`]: reads all shards as one table, also for lookup joins; [`source`]: the source for jobs;
+//!   [`follow`]: turns its output into a changelog
+//! - consistency across tables: [`alignment`] finds the version boundaries in a changelog, [`inputs`] records
+//!   them per checkpoint, and [`snapshot`] pins the versions of a query that [`agreement`] chooses
+
+mod agreement;
+mod alignment;
+mod follow;
+mod history;
+mod inputs;
+mod reader;
+mod replaced_index;
+mod rows;
+mod shard;
+mod snapshot;
+mod source;
+mod writer;
+
+pub use streamkeeper_sql_expr::shape::Shape;
+
+#[doc(hidden)]
+pub use self::follow::TableChangelogOperator;
+#[doc(hidden)]
+pub use self::inputs::FollowedTables;
+#[doc(hidden)]
+pub use self::reader::MaterializedLookupTable;
+pub use self::reader::Reader;
+#[doc(hidden)]
+pub use self::snapshot::QuerySnapshot;
+#[doc(hidden)]
+pub use self::source::{ReadMode, TableSource};
+#[doc(hidden)]
+pub use self::writer::ShardWriter;
+
+/// Number of rows per batch that is sent to readers.
+const BATCH_ROWS: usize = 8192;
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,360 @@
+//! Reads all shards of a materialized table as one table, wherever they run and while they move.
+//!
+//! Invariants: all rows of a scan come from the same checkpoint. A failure before the first row is retried; a
+//! later one fails the scan.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use arrow::array::{ArrayRef, AsArray, RecordBatch};
+use arrow::datatypes::{Int64Type, SchemaRef};
+use streamkeeper_connector_api::lookup::{Cache, KeyLookupTable, LookupSource, LookupTable};
+use streamkeeper_dataflow::batch::Batch;
+use streamkeeper_dataflow::key_group::{key_group, subtask_of};
+use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::queryable::versions::{Provenance, ShardDetails, TableVersion};
+use streamkeeper_dataflow::queryable::{
+    ExpectedSchema, ShardChunk, ShardError, ShardHeader, ShardQuery, ShardResponse, TableLocation, TableName,
+    directory,
+};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_net::backoff::Backoff;
+use streamkeeper_types::schema::{Field, to_arrow_schema};
+
+use super::snapshot::QuerySnapshot;
+use super::{BATCH_ROWS, Shape};
+use crate::batch_size::{self, row_bytes, widest_row};
+use crate::gather::take_rows;
+use crate::keys::{GroupTable, hash_columns};
+
+/// How long a reader waits for a table whose job is starting, restoring or moving.
+const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The delay between retries. The first retry is immediate.
+const BACKOFF: Backoff = Backoff::from_millis(1, 100);
+
+/// The delay before a schema mismatch is checked again, at a location that is not cached.
+const RELOCATE_DELAY: Duration = Duration::from_millis(25);
+
+/// Reads some columns of a materialized table.
+#[derive(Debug, Clone)]
+pub struct Reader {
+    name: TableName,
+    wanted: ExpectedSchema,
+    keys: SchemaRef,
+    snapshot: Option<Arc<QuerySnapshot>>,
+}
+
+/// The responses, one per shard.
+pub(super) type ShardResponses = Vec<Box<dyn ShardResponse>>;
+
+/// Returns whether the caller still wants the rows.
+pub(super) type ShouldContinue<'a> = &'a (dyn Fn() -> bool + Sync);
+
+fn unfit(error: impl ToString) -> ShardError {
+    ShardError::Unfit(error.to_string())
+}
+
+/// Fails if a shard no longer has the version that was chosen for the query.
+fn check_version(chosen: Option<&TableVersion>, head: &ShardHeader) -> Result<(), ShardError> {
+    if chosen.is_some_and(|chosen| chosen.version != head.version) {
+        let reason =
+            "the version that agrees with the query's other tables is no longer retained; retry the query";
+        return Err(ShardError::Unfit(reason.into()));
+    }
+    Ok(())
+}
+
+impl Reader {
+    /// Creates a reader for the columns at these positions.
+    pub fn new(name: TableName, shape: &Shape, columns: &[usize]) -> Self {
+        let keys: Vec<Field> = shape.kept_by().into_iter().map(|at| shape.columns[at].clone()).collect();
+        Self { name, wanted: shape.wanted(columns), keys: to_arrow_schema(&keys), snapshot: None }
+    }
+
+    /// Makes the readers of one execution of a query read versions that agree.
+    #[doc(hidden)]
+    pub fn share_snapshot(readers: &mut [Self]) {
+        let snapshot = Arc::default();
+        readers.iter_mut().for_each(|reader| reader.join_snapshot(&snapshot));
+    }
+
+    /// Reads the version that `snapshot` chooses for this table.
+    #[doc(hidden)]
+    pub fn join_snapshot(&mut self, snapshot: &Arc<QuerySnapshot>) {
+        snapshot.add(Self { snapshot: None, ..self.clone() });
+        self.snapshot = Some(snapshot.clone());
+    }
+
+    fn chosen_version(&self, goes_on: ShouldContinue<'_>) -> OperatorResult<Option<TableVersion>> {
+        self.snapshot.as_ref().map_or(Ok(None), |snapshot| snapshot.version_of(&self.name, goes_on))
+    }
+
+    /// The versions that all shards can serve. `None` means that a shard is of an earlier release.
+    pub(super) fn versions(&self, goes_on: ShouldContinue<'_>) -> OperatorResult<Option<ShardDetails>> {
+        let listed = self.with_retries(goes_on, |location| {
+            let mut all = Vec::new();
+            for (_, answer) in location.ask_all(&ExpectedSchema::default(), &ShardQuery::Status)? {
+                all.push(answer.details().cloned());
+                answer.read(&mut |_| true)?;
+            }
+            Ok(all)
+        });
+        let listed = listed.map_err(|trouble| self.failure(&trouble))?;
+        // A shard that has missed the latest checkpoint learns of it from the next request.
+        let retain_common = |mut first: ShardDetails, other: ShardDetails| {
+            let oldest = other.versions.last().map(|oldest| oldest.version);
+            first.versions.retain(|of| Some(of.version) >= oldest);
+            first
+        };
+        Ok(listed
+            .into_iter()
+            .collect::<Option<Vec<_>>>()
+            .and_then(|all| all.into_iter().reduce(retain_common)))
+    }
+
+    #[doc(hidden)]
+    pub fn name(&self) -> &TableName {
+        &self.name
+    }
+
+    /// Converts a shard error to an operator error that names the table.
+    pub(super) fn failure(&self, trouble: &ShardError) -> OperatorError {
+        let message = format!("materialized table `{}` cannot be read: {trouble}", self.name);
+        if matches!(trouble, ShardError::Unfit(_)) {
+            OperatorError::fatal(message)
+        } else {
+            OperatorError::recoverable(message)
+        }
+    }
+
+    /// Runs a request against the table, retrying transient errors with backoff.
+    fn with_retries<T>(
+        &self,
+        goes_on: ShouldContinue<'_>,
+        work: impl Fn(&Arc<TableLocation>) -> Result<T, ShardError>,
+    ) -> Result<T, ShardError> {
+        let directory = directory()?;
+        let started_at = Instant::now();
+        let mut pause = Duration::ZERO;
+        let mut backoff = BACKOFF;
+        loop {
+            match directory.find(&self.name, !pause.is_zero()).and_then(|location| work(&location)) {
+                Err(ShardError::Passing(_)) if started_at.elapsed() < UNAVAILABLE_TIMEOUT && goes_on() => {
+                    std::thread::sleep(pause)
+                }
+                // A job that an ALTER has just replaced still serves the old columns.
+                Err(ShardError::Unfit(_)) if pause.is_zero() => std::thread::sleep(RELOCATE_DELAY),
+                done => return done,
+            }
+            pause = backoff.next_delay();
+        }
+    }
+
+    /// Looks up rows by key in the shards that own them. `keys` are the table's key columns. `goes_on` is
+    /// polled for cancellation while the table is unavailable.
+    ///
+    /// # Errors
+    /// When the table is gone, has been altered, or does not answer in time.
+    pub fn look_up(
+        &self,
+        keys: Vec<ArrayRef>,
+        goes_on: &(dyn Fn() -> bool + Sync),
+    ) -> OperatorResult<Vec<RecordBatch>> {
+        let keys = distinct(RecordBatch::try_new(self.keys.clone(), keys)?)?;
+        let version = self.chosen_version(goes_on)?;
+        let found = self.with_retries(goes_on, |location| {
+            let mut asked = Vec::new();
+            for (shard, keys) in by_shard(location, &keys)?.into_iter().enumerate() {
+                asked.extend(
+                    keys.map(|keys| {
+                        location.ask_at(shard, &self.wanted, ShardQuery::Keys(keys), version.as_ref())
+                    })
+                    .transpose()?,
+                );
+            }
+            let mut found = Vec::new();
+            for mut answer in asked {
+                check_version(version.as_ref(), &location.head(&mut *answer)?)?;
+                answer.read(&mut |piece| {
+                    if let ShardChunk::Rows(rows) = piece {
+                        found.push(rows);
+                    }
+                    true
+                })?;
+            }
+            Ok(found)
+        });
+        let mut rows = Vec::new();
+        for counted in found.map_err(|trouble| self.failure(&trouble))? {
+            repeated(&counted, &mut |batch| {
+                rows.push(batch);
+                true
+            })?;
+        }
+        Ok(rows)
+    }
+
+    /// Passes all rows to `each`, on several threads, until it returns `false`.
+    pub(super) fn scan(
+        &self,
+        goes_on: ShouldContinue<'_>,
+        each: &(dyn Fn(RecordBatch) -> bool + Sync),
+    ) -> OperatorResult<()> {
+        let version = self.chosen_version(goes_on)?;
+        let answers = self.with_retries(goes_on, |location| {
+            let answers = location.ask_all_at(&self.wanted, &ShardQuery::All, version.as_ref())?;
+            answers.iter().try_for_each(|(head, _)| check_version(version.as_ref(), head))?;
+            match answers.iter().all(|(head, _)| head.version == answers[0].0.version) {
+                true => Ok(answers.into_iter().map(|(_, answer)| answer).collect()),
+                // Lagging shards learn of the checkpoint from the next request.
+                false => Err(ShardError::Passing("its subtasks are serving different checkpoints".into())),
+            }
+        });
+        let give = |chunk: ReceivedChunk<'_>| match chunk.chunk {
+            ShardChunk::Rows(rows) => repeated(&rows, &mut |rows| each(rows)).map_err(unfit),
+            ShardChunk::Whole => Ok(true),
+        };
+        answers.and_then(|answers| read_all(answers, &give)).map_err(|trouble| self.failure(&trouble))
+    }
+
+    /// Subscribes to the table's changes. Returns its location and the response of each shard.
+    pub(super) fn follow(
+        &self,
+        goes_on: ShouldContinue<'_>,
+    ) -> Result<(Arc<TableLocation>, ShardResponses), ShardError> {
+        self.with_retries(goes_on, |location| {
+            let answers = location.ask_all(&self.wanted, &ShardQuery::Follow)?;
+            Ok((location.clone(), answers.into_iter().map(|(_, answer)| answer).collect()))
+        })
+    }
+}
+
+/// A chunk of one shard's response.
+pub(super) struct ReceivedChunk<'a> {
+    pub(super) shard: usize,
+    pub(super) chunk: ShardChunk,
+    /// The version that the shard's rows so far form.
+    pub(super) reached: Option<&'a Provenance>,
+    /// Returns whether the read of any shard has ended.
+    pub(super) has_ended: &'a dyn Fn() -> bool,
+}
+
+/// Passes the chunks of all responses to `each`, with one thread per response, until it stops the read or an
+/// error occurs.
+pub(super) fn read_all(
+    answers: ShardResponses,
+    each: &(dyn Fn(ReceivedChunk<'_>) -> Result<bool, ShardError> + Sync),
+) -> Result<(), ShardError> {
+    let ended = std::sync::OnceLock::new();
+    let read = |shard: usize, answer: Box<dyn ShardResponse>| {
+        let read = answer.read_versions(&mut |chunk, reached| {
+            match each(ReceivedChunk { shard, chunk, reached, has_ended: &|| ended.get().is_some() }) {
+                Ok(true) => {}
+                other => drop(ended.set(other.map(drop))),
+            }
+            ended.get().is_none()
+        });
+        if read.is_err() {
+            // Only the first outcome is reported.
+            let _ = ended.set(read);
+        }
+    };
+    std::thread::scope(|scope| {
+        let mut answers = answers.into_iter().enumerate();
+        let own = answers.next();
+        for (shard, answer) in answers {
+            let thread = std::thread::Builder::new().name("table-reader".into());
+            if let Err(error) = thread.spawn_scoped(scope, move || read(shard, answer)) {
+                let _ = ended.set(Err(ShardError::Passing(format!("cannot start a thread: {error}"))));
+            }
+        }
+        own.into_iter().for_each(|(shard, answer)| read(shard, answer));
+    });
+    ended.into_inner().unwrap_or(Ok(()))
+}
+
+fn distinct(keys: RecordBatch) -> OperatorResult<RecordBatch> {
+    if keys.num_rows() < 2 {
+        return Ok(keys);
+    }
+    let types: Vec<_> = keys.columns().iter().map(|column| column.data_type().clone()).collect();
+    let mut table = GroupTable::new(&types)?;
+    table.intern(keys.columns(), keys.num_rows(), &mut Vec::new())?;
+    Ok(RecordBatch::try_new(keys.schema(), table.key_columns(&table.ids())?)?)
+}
+
+/// Partitions keys by the shard that owns them.
+fn by_shard(location: &TableLocation, keys: &RecordBatch) -> Result<Vec<Option<RecordBatch>>, ShardError> {
+    let shards = location.shards.len();
+    if shards == 1 {
+        return Ok(vec![Some(keys.clone())]);
+    }
+    let groups = match location.max_parallelism.get() {
+        Some(groups) => *groups,
+        None => {
+            location
+                .head(&mut *location.ask(0, &ExpectedSchema::default(), ShardQuery::Status)?)?
+                .max_parallelism
+        }
+    };
+    let mut hashes = Vec::new();
+    hash_columns(keys.columns(), keys.num_rows(), &mut hashes).map_err(unfit)?;
+    let targets: Vec<u32> =
+        hashes.iter().map(|hash| subtask_of(key_group(*hash, groups), shards, groups) as u32).collect();
+    Ok(keys.clone().partition(&targets, shards))
+}
+
+/// Passes each row to `each` as often as its count specifies, without the count column. Stops when `each`
+/// returns `false`.
+pub(super) fn repeated(
+    counted: &RecordBatch,
+    each: &mut dyn FnMut(RecordBatch) -> bool,
+) -> OperatorResult<bool> {
+    let width = counted.num_columns() - 1;
+    let counts = counted.column(width).as_primitive::<Int64Type>().values();
+    let columns: Vec<usize> = (0..width).collect();
+    if counts.iter().all(|count| *count == 1) {
+        return Ok(each(counted.project(&columns)?));
+    }
+    let mut rows =
+        (0u32..).zip(counts).flat_map(|(row, count)| std::iter::repeat_n(row, *count as usize)).peekable();
+    let widest = widest_row(counted.columns());
+    while rows.peek().is_some() {
+        let rows: Vec<u32> = rows.by_ref().take(BATCH_ROWS).collect();
+        let bytes = |at: usize| row_bytes(counted.columns(), rows[at] as usize);
+        for range in batch_size::ranges(rows.len(), widest, bytes) {
+            // Include the count column, because a batch without columns has no row count.
+            let taken = RecordBatch::try_new(counted.schema(), take_rows(counted.columns(), &rows[range])?)?;
+            if !each(taken.project(&columns)?) {
+                return Ok(false);
+            }
+        }
+    }
+    Ok(true)
+}
+
+/// A materialized table as the right input of a lookup join.
+#[derive(Clone)]
+#[doc(hidden)]
+pub struct MaterializedLookupTable {
+    pub reader: Reader,
+    /// The position of each of the table's key columns among the join's lookup keys.
+    pub key: Vec<usize>,
+}
+
+impl LookupSource for MaterializedLookupTable {
+    fn follow(&self, _context: &OperatorContext) -> OperatorResult<Box<dyn LookupTable>> {
+        Err(OperatorError::fatal("a materialized table can only be looked up by its key"))
+    }
+
+    fn ask(&self, _keys: &[usize]) -> Option<(Box<dyn KeyLookupTable>, Cache)> {
+        Some((Box::new(self.clone()), Cache::default()))
+    }
+}
+
+impl KeyLookupTable for MaterializedLookupTable {
+    fn rows(&mut self, keys: &RecordBatch) -> OperatorResult<Vec<RecordBatch>> {
+        self.reader.look_up(self.key.iter().map(|at| keys.column(*at).clone()).collect(), &|| true)
+    }
+}

@@ -1,0 +1,308 @@
+//! The state of a materialized table: one row per key, with its multiplicity and the epoch in which it was
+//! written. An epoch is the period between two barriers.
+//!
+//! Invariant: restored rows belong to epoch 0, whatever the checkpoint stores, because each execution attempt
+//! numbers its own epochs.
+
+use std::sync::Arc;
+
+use arrow::array::{Array, ArrayRef, AsArray, Int32Array, Int64Array, RecordBatch, UInt32Array};
+use arrow::compute::{take, take_record_batch};
+use arrow::datatypes::{Int32Type, Int64Type, SchemaRef};
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_dataflow::store::ChunkReader;
+use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
+
+use crate::join::row_store::{CapturedChunk, NO_ROW, RowStore};
+use crate::join::{fingerprint, key_types, no_keys};
+use crate::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
+use crate::keys::{GroupTable, NO_GROUP, key_columns};
+
+const ROWS: &str = "table-rows";
+
+/// The number of a period between two barriers, starting at 1.
+pub(super) type Epoch = i32;
+
+/// Appends the count column, which holds each row's multiplicity.
+pub(super) fn counted(columns: &[Field]) -> Vec<Field> {
+    columns.iter().cloned().chain([Field::new("$count", TypeKind::BigInt.into())]).collect()
+}
+
+/// The last two columns of stored rows: their counts and their epochs.
+pub(super) fn marks(rows: &RecordBatch) -> (&Int64Array, &Int32Array) {
+    let epochs = rows.num_columns() - 1;
+    (rows.column(epochs - 1).as_primitive(), rows.column(epochs).as_primitive())
+}
+
+/// The replaced rows and the keys that a batch wrote for the first time in this epoch.
+pub(super) struct EpochChanges {
+    /// The previous rows of the keys, in stored form.
+    pub(super) replaced: RecordBatch,
+    pub(super) keys: RecordBatch,
+}
+
+/// The rows of a table, updated by batches of rows with [counts](counted). A count of 0 means that the row is
+/// absent.
+pub(super) struct TableRows {
+    /// The stored columns, including count and epoch.
+    columns: Vec<Field>,
+    schema: SchemaRef,
+    key: Vec<usize>,
+    /// Whether an incoming count is added to the stored count instead of replacing it.
+    adds: bool,
+    table: GroupTable,
+    store: RowStore,
+    /// The row slot of each key.
+    slots: Vec<u32>,
+    /// 0 while rows are restored.
+    pub(super) epoch: Epoch,
+    /// The sum of all counts.
+    pub(super) total: i64,
+    /// The growth of the negative counts in this epoch: retractions whose rows have not arrived.
+    pub(super) unmatched_retractions: i64,
+    /// The changes that the last batch made.
+    pub(super) changed: Option<EpochChanges>,
+}
+
+/// A point-in-time snapshot of all rows.
+pub(super) struct Snapshot {
+    in_memory: Vec<CapturedChunk>,
+    on_disk: Option<ChunkReader<RecordBatch>>,
+}
+
+impl Snapshot {
+    /// Reads the given columns of all rows.
+    pub(super) fn read(
+        self,
+        columns: &[usize],
+        each: &mut dyn FnMut(RecordBatch) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        self.in_memory.into_iter().try_for_each(|rows| each(rows.project(columns)?.into_batch()?))?;
+        self.on_disk.map_or(Ok(()), |parts| parts(&mut |rows| each(rows.project(columns)?)))
+    }
+}
+
+impl KeyedOperator<TableRows> {
+    /// Opens a subtask's rows, restoring them from its state.
+    pub(super) fn restored(
+        columns: &[Field],
+        key: Vec<usize>,
+        adds: bool,
+        context: &OperatorContext,
+    ) -> OperatorResult<Self> {
+        let mut columns = counted(columns);
+        columns.push(Field::new("$epoch", TypeKind::Int.into()));
+        let schema = to_arrow_schema(&columns);
+        let table = no_keys();
+        let store = RowStore::new(&schema);
+        let slots = Vec::new();
+        let width = columns.len() - 2;
+        let mut rows = Self::of(TableRows {
+            columns,
+            schema,
+            key,
+            adds,
+            table,
+            store,
+            slots,
+            epoch: 0,
+            total: 0,
+            unmatched_retractions: 0,
+            changed: None,
+        });
+        rows.open(context)?;
+        let mut total = (rows.tiers.state.table.len() as u64 + rows.tiers.on_disk().0) as i64;
+        if adds {
+            total = 0;
+            rows.snapshot_rows().read(&[width], &mut |counts| {
+                total += counts.column(0).as_primitive::<Int64Type>().values().iter().sum::<i64>();
+                Ok(())
+            })?;
+        }
+        (rows.tiers.state.epoch, rows.tiers.state.total) = (1, total);
+        Ok(rows)
+    }
+
+    /// Returns the stored row of each key, or NULLs if it has none.
+    pub(super) fn find(&mut self, keys: &[ArrayRef], count: usize) -> OperatorResult<RecordBatch> {
+        self.tiers.load(keys, count)?;
+        let rows = &self.tiers.state;
+        let mut ids = Vec::new();
+        rows.table.lookup(keys, count, &mut ids)?;
+        let slot = |id: u32| if id == NO_GROUP { NO_ROW } else { rows.slots[id as usize] };
+        rows.gather(&ids.into_iter().map(slot).collect::<Vec<_>>())
+    }
+
+    /// Takes a cheap snapshot of all rows.
+    pub(super) fn snapshot_rows(&self) -> Snapshot {
+        Snapshot { in_memory: self.tiers.state.store.capture(None), on_disk: self.tiers.disk_rows() }
+    }
+
+    /// The size of the rows in memory and on disk.
+    pub(super) fn bytes(&self) -> u64 {
+        self.tiers.state.bytes(0) as u64 + self.tiers.on_disk().1
+    }
+}
+
+impl TableRows {
+    fn intern(&mut self, rows: &RecordBatch) -> OperatorResult<Vec<u32>> {
+        let mut ids = Vec::new();
+        self.table.intern(&key_columns(rows, &self.key)?, rows.num_rows(), &mut ids)?;
+        self.slots.resize(self.table.capacity().max(self.slots.len()), NO_ROW);
+        Ok(ids)
+    }
+
+    fn gather(&self, slots: &[u32]) -> OperatorResult<RecordBatch> {
+        Ok(RecordBatch::try_new(self.schema.clone(), self.store.gather(slots)?)?)
+    }
+
+    /// Converts rows with counts to stored form, by appending the current epoch.
+    fn with_epoch(&self, mut columns: Vec<ArrayRef>) -> OperatorResult<RecordBatch> {
+        columns.push(Arc::new(Int32Array::from_value(self.epoch, columns[0].len())));
+        Ok(RecordBatch::try_new(self.schema.clone(), columns)?)
+    }
+
+    /// For each key in a batch: its id, its last row, and its new count or count increment.
+    fn last_rows(&self, ids: &[u32], counts: &[i64]) -> Vec<(u32, u32, i64)> {
+        let mut places =
+            hashbrown::HashMap::with_capacity_and_hasher(ids.len(), foldhash::fast::RandomState::default());
+        let mut keys: Vec<(u32, u32, i64)> = Vec::with_capacity(ids.len());
+        for ((row, id), count) in (0..).zip(ids).zip(counts) {
+            let at = *places.entry(*id).or_insert_with(|| {
+                keys.push((*id, row, 0));
+                keys.len() - 1
+            });
+            keys[at] = (*id, row, if self.adds { keys[at].2 + count } else { *count });
+        }
+        keys
+    }
+}
+
+impl KeyedLogic for TableRows {
+    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
+        let fingerprint = fingerprint(&self.columns, &self.key);
+        let keys = self.key.clone();
+        Ok(vec![KeyedStateDescriptor {
+            name: ROWS,
+            fingerprint,
+            keys,
+            schema: self.schema.clone(),
+            layout: None,
+        }])
+    }
+
+    fn clear(&mut self) -> OperatorResult<()> {
+        self.table = GroupTable::new(&key_types(&self.columns, &self.key))?;
+        (self.store, self.slots) = (RowStore::new(&self.schema).with_short_pauses(), Vec::new());
+        Ok(())
+    }
+
+    fn table(&self) -> &GroupTable {
+        &self.table
+    }
+
+    fn table_mut(&mut self) -> &mut GroupTable {
+        &mut self.table
+    }
+
+    fn key_columns(&self, _input: usize) -> &[usize] {
+        &self.key
+    }
+
+    fn bytes(&self, more: usize) -> usize {
+        self.table.bytes(more)
+            + vector_bytes(&self.slots, self.table.capacity_with(more))
+            + self.store.bytes()
+    }
+
+    fn rows(&self, _state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
+        owners.extend(0..ids.len() as u32);
+        self.store.gather(&ids.iter().map(|id| self.slots[*id as usize]).collect::<Vec<_>>())
+    }
+
+    fn captured(&self, _state: usize) -> Option<Vec<CapturedChunk>> {
+        Some(self.store.capture(None))
+    }
+
+    fn captured_keys(&self, _state: usize, ids: &[u32]) -> Option<Vec<CapturedChunk>> {
+        Some(self.store.capture_slots(ids.iter().map(|id| self.slots[*id as usize])))
+    }
+
+    fn add(&mut self, _state: usize, mut rows: RecordBatch) -> OperatorResult<()> {
+        if self.epoch == 0 {
+            rows = self.with_epoch(rows.columns()[..rows.num_columns() - 1].to_vec())?;
+        }
+        let ids = self.intern(&rows)?;
+        ids.into_iter().zip(self.store.add(rows)?).for_each(|(id, slot)| self.slots[id as usize] = slot);
+        Ok(())
+    }
+
+    fn forget(&mut self, ids: &[u32]) {
+        for id in ids {
+            self.store.remove(std::mem::replace(&mut self.slots[*id as usize], NO_ROW));
+        }
+        self.table.remove_all(ids);
+    }
+
+    fn compact(&mut self) -> OperatorResult<()> {
+        self.store.compact()
+    }
+
+    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
+        keys.apply(&mut self.slots);
+        self.store.keep(self.slots.iter_mut()).map(drop)
+    }
+
+    fn on_batch(
+        &mut self,
+        _input: usize,
+        batch: RecordBatch,
+        last_access: &mut LastAccess,
+        _out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let width = self.columns.len() - 2;
+        let ids = self.intern(&batch)?;
+        last_access.touch(0, &ids);
+        let keys = self.last_rows(&ids, batch.column(width).as_primitive::<Int64Type>().values());
+        let old: Vec<u32> = keys.iter().map(|(id, ..)| self.slots[*id as usize]).collect();
+        let counts = self.store.column(width, &old)?;
+        let epochs = self.store.column(width + 1, &old)?;
+        let counts = counts.as_primitive::<Int64Type>();
+        let epochs = epochs.as_primitive::<Int32Type>();
+        let mut replaced = Vec::new();
+        let mut first = Vec::new();
+        let mut new = Vec::new();
+        for (at, (id, row, count)) in keys.iter().enumerate() {
+            let is_there = old[at] != NO_ROW;
+            let before = if is_there { counts.value(at) } else { 0 };
+            let count = if self.adds { before + count } else { *count };
+            self.total += count - before;
+            self.unmatched_retractions += before.min(0) - count.min(0);
+            if !is_there || epochs.value(at) < self.epoch {
+                first.push(*row);
+                replaced.extend(is_there.then_some(old[at]));
+            }
+            new.extend((count != 0).then_some((*id, *row, count)));
+        }
+        let first = take_record_batch(&batch.project(&self.key)?, &UInt32Array::from(first))?;
+        self.changed = Some(EpochChanges { replaced: self.gather(&replaced)?, keys: first });
+        for ((id, ..), slot) in keys.iter().zip(old).filter(|(_, slot)| *slot != NO_ROW) {
+            self.store.remove(slot);
+            self.slots[*id as usize] = NO_ROW;
+        }
+        // Copy even if all rows are retained: the batch may be a slice of a much larger one.
+        let taken = UInt32Array::from_iter_values(new.iter().map(|(_, row, _)| *row));
+        let columns = batch.columns()[..width].iter().map(|column| take(column, &taken, None));
+        let mut columns = columns.collect::<Result<Vec<_>, _>>()?;
+        columns.push(Arc::new(Int64Array::from_iter_values(new.iter().map(|(.., count)| *count))));
+        let slots = self.store.add(self.with_epoch(columns)?)?;
+        new.iter().zip(slots).for_each(|((id, ..), slot)| self.slots[*id as usize] = slot);
+        keys.iter()
+            .filter(|(id, ..)| self.slots[*id as usize] == NO_ROW)
+            .for_each(|(id, ..)| self.table.remove(*id));
+        Ok(())
+    }
+}

@@ -1,0 +1,445 @@
+//! One subtask's shard of a materialized table, shared between the task and its readers.
+//!
+//! Readers run on their own threads. They hold the lock only to look up keys or to take a snapshot, never
+//! while waiting, so a slow reader cannot block the stream.
+//!
+//! Invariant: if any thread leaves the rows partially updated, they are neither read nor checkpointed, and
+//! the task fails.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use arrow::array::{Array, ArrayRef, BooleanArray, Int64Array, RecordBatch};
+use arrow::compute::{filter_record_batch, interleave};
+use streamkeeper_dataflow::channel::Signal;
+use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::queryable::versions::{JobProgress, Provenance, ShardDetails, TableVersion};
+use streamkeeper_dataflow::queryable::{
+    self, ExpectedSchema, Request, ShardChunk, ShardError, ShardHeader, ShardQuery, Version,
+};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::history::{Barrier, FollowerStep, History};
+use super::rows::{Epoch, Snapshot, TableRows, marks};
+use super::{BATCH_ROWS, Shape};
+use crate::keyed::KeyedOperator;
+
+/// Maximum number of concurrent snapshots. Each pins rows in memory that the table may have replaced since.
+const MAX_SNAPSHOTS: usize = 256;
+
+/// How often a subscriber gets a heartbeat while the table is unchanged.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// For this long after a lookup, the writer expects more of them.
+const LOOKUP_ACTIVITY_PERIOD: Duration = Duration::from_secs(10);
+
+/// The state that the shard's lock protects.
+pub(super) struct ShardState {
+    pub(super) rows: KeyedOperator<TableRows>,
+    pub(super) history: History,
+}
+
+/// One subtask's part of a materialized table.
+pub(super) struct Shard {
+    /// All columns, as readers name them.
+    columns: ExpectedSchema,
+    key: Vec<usize>,
+    lineage: String,
+    attempt: u32,
+    parallelism: usize,
+    max_parallelism: u16,
+    /// A turnstile that a thread holds while it waits for the state lock, so that a busy writer and the
+    /// readers cannot starve each other.
+    turnstile: Mutex<()>,
+    kept: Mutex<OperatorResult<ShardState>>,
+    task: Arc<Signal>,
+    /// The number of published versions, and the condition on which followers wait for the next.
+    shown: (Mutex<u64>, Condvar),
+    snapshots: AtomicUsize,
+    last_lookup: Mutex<Option<Instant>>,
+    /// The progress of the job's tasks in this process, and when they were last idle.
+    progress: Mutex<(JobProgress, Option<Instant>)>,
+}
+
+fn restarts(error: OperatorError) -> ShardError {
+    ShardError::Passing(error.to_string())
+}
+
+impl Shard {
+    pub(super) fn new(shape: &Shape, kept: ShardState, context: &OperatorContext) -> Self {
+        Self {
+            columns: shape.wanted(&(0..shape.columns.len()).collect::<Vec<_>>()),
+            key: shape.kept_by(),
+            lineage: context.lineage.clone(),
+            attempt: context.attempt,
+            parallelism: context.parallelism,
+            max_parallelism: context.max_parallelism,
+            turnstile: Mutex::default(),
+            kept: Mutex::new(Ok(kept)),
+            task: context.waker.clone(),
+            shown: Default::default(),
+            snapshots: AtomicUsize::new(0),
+            last_lookup: Mutex::default(),
+            progress: Mutex::default(),
+        }
+    }
+
+    /// Runs a closure on the locked state. If it fails, the state is discarded.
+    pub(super) fn with<T>(
+        &self,
+        work: impl FnOnce(&mut ShardState) -> OperatorResult<T>,
+    ) -> OperatorResult<T> {
+        let turnstile = self.turnstile.lock();
+        let mut kept =
+            self.kept.lock().map_err(|_| OperatorError::recoverable("a reader of the table has panicked"))?;
+        drop(turnstile);
+        let done = work(kept.as_mut().map_err(|error| error.clone())?);
+        if let Err(error) = &done {
+            *kept = Err(error.clone());
+            self.task.notify();
+        }
+        done
+    }
+
+    /// Whether a reader has looked up keys within [`LOOKUP_ACTIVITY_PERIOD`].
+    pub(super) fn has_recent_lookups(&self) -> bool {
+        let last_lookup = self.last_lookup.lock().unwrap_or_else(PoisonError::into_inner);
+        last_lookup.is_some_and(|at| at.elapsed() < LOOKUP_ACTIVITY_PERIOD)
+    }
+
+    /// Frees the state when the subtask ends, even if readers still hold the shard.
+    pub(super) fn close(&self) {
+        let closed = Err(OperatorError::recoverable("its job is restarting or has terminated"));
+        let rows = std::mem::replace(&mut *self.kept.lock().unwrap_or_else(PoisonError::into_inner), closed);
+        self.notify_followers();
+        drop(rows);
+    }
+
+    /// Wakes the followers after the published version has changed.
+    pub(super) fn notify_followers(&self) {
+        *self.shown.0.lock().unwrap_or_else(PoisonError::into_inner) += 1;
+        self.shown.1.notify_all();
+    }
+
+    /// The positions of the requested columns, followed by those of count and epoch.
+    fn positions(&self, wanted: &ExpectedSchema) -> Result<Vec<usize>, ShardError> {
+        let ExpectedSchema { columns, key } = &self.columns;
+        let other = |what: String| {
+            ShardError::Unfit(format!("it has been altered, and {what}: run the statement again"))
+        };
+        if !wanted.key.is_empty() && wanted.key != *key {
+            return Err(other(format!("its key is no longer ({})", wanted.key.join(", "))));
+        }
+        let position = |name: &String| {
+            columns.iter().position(|own| own == name).ok_or_else(|| other(format!("has no column {name}")))
+        };
+        wanted.columns.iter().map(position).chain([Ok(columns.len()), Ok(columns.len() + 1)]).collect()
+    }
+
+    fn progress(&self) -> (JobProgress, Option<Instant>) {
+        *self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn version(&self, barrier: &Barrier) -> Version {
+        Version { attempt: self.attempt, checkpoint: barrier.checkpoint }
+    }
+
+    /// A suspended table reports no inputs: it does not follow them, so no query should wait for agreement.
+    fn provenance(&self, barrier: &Barrier) -> Provenance {
+        let inputs = if self.progress().0.is_suspended { Vec::new() } else { barrier.inputs.clone() };
+        Provenance { version: self.version(barrier), inputs }
+    }
+
+    fn header(&self, kept: &ShardState, barrier: &Barrier) -> ShardHeader {
+        // While the job is idle, its latest checkpoint is current however old it is.
+        let age = match self.progress() {
+            (JobProgress { is_idle: true, .. }, _) => Duration::ZERO,
+            (_, idle_until) => idle_until.map_or(barrier.at, |until| until.max(barrier.at)).elapsed(),
+        };
+        ShardHeader {
+            version: self.version(barrier),
+            parallelism: self.parallelism,
+            max_parallelism: self.max_parallelism,
+            rows: barrier.rows,
+            bytes: kept.rows.bytes(),
+            age_ms: age.as_millis() as u64,
+            is_final: barrier.is_final,
+        }
+    }
+
+    fn details(&self, history: &History) -> ShardDetails {
+        let caught_up_at = self.progress().0.caught_up_at;
+        ShardDetails {
+            lineage: self.lineage.clone(),
+            is_caught_up: history.shown().zip(caught_up_at).is_some_and(|(shown, at)| shown.checkpoint >= at),
+            versions: history.versions().map(|barrier| self.provenance(barrier)).collect(),
+        }
+    }
+
+    /// The rows that some keys have in a retained epoch, at `columns`.
+    fn look_up(
+        &self,
+        kept: &mut ShardState,
+        shown: Epoch,
+        keys: &RecordBatch,
+        columns: &[usize],
+    ) -> OperatorResult<RecordBatch> {
+        let count = keys.num_rows();
+        let now = kept.rows.find(keys.columns(), count)?;
+        let epochs = marks(&now).1;
+        let is_shown = |row: usize| epochs.is_valid(row) && epochs.value(row) <= shown;
+        let mut sources = vec![&now];
+        let mut places: Vec<(usize, usize)> = (0..count).map(|row| (0, row)).collect();
+        if !(0..count).all(is_shown) {
+            for (row, before) in
+                kept.history.find(shown, &self.key, keys.columns(), count)?.into_iter().enumerate()
+            {
+                let Some((rows, at)) = before else { continue };
+                if !sources.last().is_some_and(|last| std::ptr::eq(*last, rows)) {
+                    sources.push(rows);
+                }
+                places[row] = (sources.len() - 1, at);
+            }
+        }
+        let count_of = |(source, row): &(usize, usize)| match *source > 0 || is_shown(*row) {
+            true => marks(sources[*source]).0.value(*row).max(0),
+            false => 0,
+        };
+        let column = |at: &usize| -> OperatorResult<ArrayRef> {
+            Ok(match self.key.iter().position(|key| key == at) {
+                // Key columns come from the request, so that they are also set for a key without a row.
+                Some(key) => keys.column(key).clone(),
+                None if sources.len() == 1 => now.column(*at).clone(),
+                None => interleave(
+                    &sources.iter().map(|rows| rows.column(*at).as_ref()).collect::<Vec<_>>(),
+                    &places,
+                )?,
+            })
+        };
+        let counted = &columns[..columns.len() - 1];
+        let wanted = &columns[..columns.len() - 2];
+        let mut arrays = wanted.iter().map(column).collect::<OperatorResult<Vec<_>>>()?;
+        arrays.push(Arc::new(Int64Array::from_iter_values(places.iter().map(count_of))));
+        Ok(RecordBatch::try_new(Arc::new(now.schema().project(counted)?), arrays)?)
+    }
+}
+
+/// The readers' handle to a shard.
+pub(super) struct ShardHandle(pub(super) Arc<Shard>);
+
+impl queryable::Shard for ShardHandle {
+    fn ask(&self, request: &Request<'_>) -> Result<Box<dyn queryable::ShardResponse>, ShardError> {
+        self.ask_at(request, None)
+    }
+
+    fn on_progress(&self, progress: JobProgress) {
+        let mut known = self.0.progress.lock().unwrap_or_else(PoisonError::into_inner);
+        *known = (progress, if known.0.is_idle { Some(Instant::now()) } else { known.1 });
+    }
+
+    fn ask_at(
+        &self,
+        request: &Request<'_>,
+        version: Option<&TableVersion>,
+    ) -> Result<Box<dyn queryable::ShardResponse>, ShardError> {
+        let version = version.filter(|version| version.lineage == self.0.lineage).map(|of| of.version);
+        let shard = &self.0;
+        let columns = self.0.positions(request.wanted)?;
+        if matches!(request.question, ShardQuery::All | ShardQuery::Follow)
+            && shard.snapshots.load(Ordering::Relaxed) >= MAX_SNAPSHOTS
+        {
+            return Err(ShardError::Passing(format!(
+                "the limit of {MAX_SNAPSHOTS} concurrent full scans by queries and jobs has been reached"
+            )));
+        }
+        if matches!(request.question, ShardQuery::Keys(_)) {
+            *shard.last_lookup.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        }
+        let answer = shard.with(|kept| {
+            if request
+                .seen
+                .is_some_and(|seen| seen.attempt == shard.attempt && kept.history.complete(seen.checkpoint))
+            {
+                shard.notify_followers();
+            }
+            let requested = kept.history.versions().find(|barrier| Some(shard.version(barrier)) == version);
+            let Some(shown) = requested.or(kept.history.shown()).cloned() else { return Ok(None) };
+            let head = shard.header(kept, &shown);
+            let details = matches!(request.question, ShardQuery::Status | ShardQuery::Follow)
+                .then(|| shard.details(&kept.history));
+            let rest = match &request.question {
+                ShardQuery::Status => {
+                    kept.history.on_listed();
+                    ResponseBody::Rows(None)
+                }
+                ShardQuery::Keys(keys) => {
+                    ResponseBody::Rows(Some(shard.look_up(kept, shown.epoch, keys, &columns)?))
+                }
+                ShardQuery::All | ShardQuery::Follow => {
+                    shard.snapshots.fetch_add(1, Ordering::Relaxed);
+                    let follower =
+                        matches!(request.question, ShardQuery::Follow).then(|| kept.history.follow());
+                    let rows = Some((
+                        kept.rows.snapshot_rows(),
+                        kept.history.replaced(shown.epoch).cloned().collect(),
+                    ));
+                    ResponseBody::Scan(Scan { shard: shard.clone(), columns, barrier: shown, rows, follower })
+                }
+            };
+            Ok(Some(ShardResponse { head, details, rest }))
+        });
+        let first = || ShardError::Passing("its job has not completed a checkpoint yet".into());
+        Ok(Box::new(answer.map_err(restarts)?.ok_or_else(first)?))
+    }
+}
+
+struct ShardResponse {
+    head: ShardHeader,
+    details: Option<ShardDetails>,
+    rest: ResponseBody,
+}
+
+enum ResponseBody {
+    Rows(Option<RecordBatch>),
+    Scan(Scan),
+}
+
+impl queryable::ShardResponse for ShardResponse {
+    fn head(&mut self) -> Result<ShardHeader, ShardError> {
+        Ok(self.head)
+    }
+
+    fn read(self: Box<Self>, each: &mut dyn FnMut(ShardChunk) -> bool) -> Result<(), ShardError> {
+        self.read_versions(&mut |chunk, _| each(chunk))
+    }
+
+    fn details(&self) -> Option<&ShardDetails> {
+        self.details.as_ref()
+    }
+
+    fn read_versions(
+        self: Box<Self>,
+        each: &mut dyn FnMut(ShardChunk, Option<&Provenance>) -> bool,
+    ) -> Result<(), ShardError> {
+        match self.rest {
+            ResponseBody::Rows(rows) => {
+                rows.map(|rows| each(ShardChunk::Rows(rows), None));
+                Ok(())
+            }
+            ResponseBody::Scan(mut scan) => {
+                let mut has_enough = false;
+                let read = scan.read(&mut |piece, reached| {
+                    has_enough = !each(piece, reached);
+                    if has_enough {
+                        Err(OperatorError::fatal("the reader needs no more rows"))
+                    } else {
+                        Ok(())
+                    }
+                });
+                if has_enough { Ok(()) } else { read.map_err(restarts) }
+            }
+        }
+    }
+}
+
+/// A scan of all rows of one epoch.
+struct Scan {
+    shard: Arc<Shard>,
+    columns: Vec<usize>,
+    barrier: Barrier,
+    /// A snapshot of the current rows, and the replaced rows.
+    rows: Option<(Snapshot, Vec<RecordBatch>)>,
+    follower: Option<u64>,
+}
+
+type ChunkConsumer<'a> = &'a mut dyn FnMut(ShardChunk, Option<&Provenance>) -> OperatorResult<()>;
+
+impl Scan {
+    fn read(&mut self, each: ChunkConsumer<'_>) -> OperatorResult<()> {
+        let (epoch, counted): (_, Vec<usize>) = (self.barrier.epoch, (0..self.columns.len() - 1).collect());
+        let mut emit = |all: RecordBatch| {
+            for start in (0..all.num_rows()).step_by(BATCH_ROWS) {
+                let rows = all.slice(start, BATCH_ROWS.min(all.num_rows() - start));
+                let (counts, epochs) = marks(&rows);
+                let shown = BooleanArray::from_iter(
+                    counts
+                        .values()
+                        .iter()
+                        .zip(epochs.values())
+                        .map(|(count, written)| Some(*count > 0 && *written <= epoch)),
+                );
+                if shown.true_count() > 0 {
+                    each(ShardChunk::Rows(filter_record_batch(&rows.project(&counted)?, &shown)?), None)?;
+                }
+            }
+            Ok(())
+        };
+        if let Some((kept, replaced)) = self.rows.take() {
+            kept.read(&self.columns, &mut emit)?;
+            replaced.into_iter().try_for_each(|rows| emit(rows.project(&self.columns)?))?;
+        }
+        self.follower.map_or(Ok(()), |follower| self.follow(follower, each))
+    }
+
+    /// Sends the changes of each later version, and a heartbeat while there are none.
+    fn follow(&self, follower: u64, each: ChunkConsumer<'_>) -> OperatorResult<()> {
+        let (shard, (shown, changed)) = (&self.shard, &self.shard.shown);
+        let mut reached = Some(shard.provenance(&self.barrier));
+        each(ShardChunk::Whole, reached.as_ref())?;
+        loop {
+            let before = *shown.lock().unwrap_or_else(PoisonError::into_inner);
+            match shard.with(|kept| Ok(kept.history.advance(follower)))? {
+                FollowerStep::Changes(barrier, keys) => {
+                    reached = self.send_changes(&barrier, keys, each)?.then(|| shard.provenance(&barrier));
+                }
+                FollowerStep::UpToDate => {
+                    let now = shown.lock().unwrap_or_else(PoisonError::into_inner);
+                    let waited = changed.wait_timeout_while(now, HEARTBEAT_INTERVAL, |now| *now == before);
+                    if !waited.is_ok_and(|(_, wait)| wait.timed_out()) {
+                        continue;
+                    }
+                }
+                FollowerStep::Lost => {
+                    let reason = "the reader has fallen behind the retained change history";
+                    return Err(OperatorError::recoverable(reason));
+                }
+            }
+            each(ShardChunk::Whole, reached.as_ref())?;
+        }
+    }
+
+    /// Sends the rows that the keys have in a version. Returns false if the version was dropped meanwhile, so
+    /// that some rows are from a later one.
+    fn send_changes(
+        &self,
+        barrier: &Barrier,
+        keys: Vec<RecordBatch>,
+        each: ChunkConsumer<'_>,
+    ) -> OperatorResult<bool> {
+        let mut epoch = barrier.epoch;
+        for keys in keys {
+            let rows = self.shard.with(|kept| {
+                if kept.history.versions().all(|retained| retained.epoch != epoch) {
+                    epoch = kept.history.shown().map_or(epoch, |shown| shown.epoch);
+                }
+                self.shard.look_up(kept, epoch, &keys, &self.columns)
+            })?;
+            each(ShardChunk::Rows(rows), None)?;
+        }
+        Ok(epoch == barrier.epoch)
+    }
+}
+
+impl Drop for Scan {
+    fn drop(&mut self) {
+        self.shard.snapshots.fetch_sub(1, Ordering::Relaxed);
+        if let Some(follower) = self.follower {
+            // A closed shard has no followers to unregister.
+            let _ = self.shard.with(|kept| {
+                kept.history.unfollow(follower);
+                Ok(())
+            });
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! The versions at which one query reads its materialized tables.
+//!
+//! Invariant: the versions are chosen once, by the first reader that starts, and all readers use them.
+
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_dataflow::queryable::versions::TableVersion;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::agreement::choose;
+use super::reader::{Reader, ShouldContinue};
+
+/// How long a query waits for versions that agree. There are none until a derived table has caught up with a
+/// restarted or refreshed input.
+const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The delay between two attempts to find versions that agree.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+
+type ChosenVersions = Vec<(TableName, TableVersion)>;
+
+/// The tables that a query reads, and their versions once these are chosen.
+#[derive(Debug, Default)]
+#[doc(hidden)]
+pub struct QuerySnapshot(Mutex<SnapshotState>);
+
+#[derive(Debug, Default)]
+struct SnapshotState {
+    /// One per reference to a table.
+    readers: Vec<Reader>,
+    chosen: Option<ChosenVersions>,
+}
+
+impl QuerySnapshot {
+    pub(super) fn add(&self, reader: Reader) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).readers.push(reader);
+    }
+
+    /// The version at which a table must be read. `None` stands for its latest one.
+    pub(super) fn version_of(
+        &self,
+        table: &TableName,
+        goes_on: ShouldContinue<'_>,
+    ) -> OperatorResult<Option<TableVersion>> {
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if state.chosen.is_none() && state.readers.len() > 1 {
+            state.chosen = Some(await_agreement(&state.readers, goes_on)?);
+        }
+        Ok(state.chosen.iter().flatten().find(|(name, _)| name == table).map(|(_, version)| version.clone()))
+    }
+}
+
+fn await_agreement(readers: &[Reader], goes_on: ShouldContinue<'_>) -> OperatorResult<ChosenVersions> {
+    let began = Instant::now();
+    loop {
+        let mut tables = Vec::new();
+        for (at, reader) in readers.iter().enumerate() {
+            if readers[..at].iter().all(|earlier| earlier.name() != reader.name()) {
+                tables.extend(reader.versions(goes_on)?.map(|details| (reader.name().clone(), details)));
+            }
+        }
+        let names = tables.iter().map(|(name, _)| name.clone());
+        if let Some(versions) = choose(&tables) {
+            return Ok(names.zip(versions).collect());
+        }
+        if began.elapsed() > AGREEMENT_TIMEOUT || !goes_on() {
+            return Err(OperatorError::recoverable(format!(
+                "materialized tables {} cannot be read: a derived table is too far behind its input for any \
+                 versions to agree; retry later, or read each table in a query of its own",
+                names.map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ")
+            )));
+        }
+        std::thread::sleep(RETRY_DELAY);
+    }
+}

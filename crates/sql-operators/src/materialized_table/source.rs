@@ -1,0 +1,314 @@
+//! A source with parallelism 1 that reads a materialized table. Background threads wait for the shards, so
+//! the task never blocks.
+//!
+//! Invariant: the source has no offset to resume from. After any interruption, a changelog reader rereads the
+//! whole table, and [`follow`](super::follow) computes the differences. A snapshot read cannot be repeated.
+//! A changelog reader delays checkpoint barriers until it has emitted a whole version of the table.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use arrow::array::{ArrayRef, RecordBatch};
+use arrow::datatypes::SchemaRef;
+use streamkeeper_dataflow::channel::Signal;
+use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::notice::{self, Notices};
+use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::queryable::versions::{InputVersions, Provenance, TableVersion};
+use streamkeeper_dataflow::queryable::{ShardChunk, ShardError, TableLocation, directory};
+use streamkeeper_dataflow::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
+use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::alignment::{AlignmentEvent, ShardAligner};
+use super::follow::{SNAPSHOT_BEGIN, SNAPSHOT_END, mark};
+use super::inputs::FollowedTables;
+use super::reader::{Reader, ShardResponses, read_all};
+use crate::one_split::one_split;
+
+/// Maximum number of batches that are queued for the task.
+const MAX_QUEUED_BATCHES: usize = 4;
+
+/// Delay before an unavailable table is tried again.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// How often a changelog reader checks that the table is still where it reads it.
+const LOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+
+/// How long a barrier waits for the end of a version. A large initial snapshot must not prevent checkpoints.
+const BOUNDARY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What the source reads: all rows, specific keys, or the changelog.
+#[derive(Debug, Clone)]
+#[doc(hidden)]
+pub enum ReadMode {
+    /// A snapshot of all rows.
+    All,
+    /// The rows of these keys.
+    Keys(Vec<ArrayRef>),
+    /// A snapshot of the rows with their counts, followed by their changes.
+    Changes {
+        schema: SchemaRef,
+        /// The record of the job's input versions, and this source's index in it.
+        followed: (Arc<FollowedTables>, usize),
+    },
+}
+
+/// A source that reads a materialized table.
+#[derive(Debug, Clone)]
+#[doc(hidden)]
+pub struct TableSource {
+    pub reader: Reader,
+    pub reads: ReadMode,
+}
+
+impl Source<RecordBatch> for TableSource {
+    fn enumerator(
+        &self,
+        _parallelism: usize,
+        restored: Option<&[u8]>,
+    ) -> OperatorResult<Box<dyn SplitEnumerator>> {
+        Ok(one_split("table", restored))
+    }
+
+    fn reader(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SourceReader<RecordBatch>>> {
+        Ok(Box::new(TableReader {
+            source: self.clone(),
+            task: context.waker.clone(),
+            reading: None,
+            position: Position::Start,
+        }))
+    }
+
+    fn is_bounded(&self) -> bool {
+        !matches!(self.reads, ReadMode::Changes { .. })
+    }
+}
+
+/// A message from the reader threads to the task.
+enum Message {
+    Rows(RecordBatch),
+    /// The rows so far form these versions of the table and its inputs, if they are known.
+    Boundary(Option<InputVersions>),
+    End(OperatorResult<()>),
+}
+
+/// The reader threads' end of the channel to the task.
+struct BatchSender {
+    to: SyncSender<Message>,
+    task: TaskWaker,
+    is_over: Arc<AtomicBool>,
+}
+
+/// Also wakes the task when it is dropped, so that the task notices a panic of the reader thread.
+struct TaskWaker(Arc<Signal>);
+
+impl Drop for TaskWaker {
+    fn drop(&mut self) {
+        self.0.notify();
+    }
+}
+
+impl BatchSender {
+    fn goes_on(&self) -> bool {
+        !self.is_over.load(Ordering::Relaxed)
+    }
+
+    /// Sends a message to the task. Returns `false` if the task no longer receives.
+    fn send(&self, message: Message) -> bool {
+        let is_taken = self.to.send(message).is_ok();
+        self.task.0.notify();
+        is_taken
+    }
+
+    fn run(&self, TableSource { reader, reads }: TableSource) {
+        let goes_on = || self.goes_on();
+        let send = |rows| self.send(Message::Rows(rows));
+        let ended = match reads {
+            ReadMode::All => reader.scan(&goes_on, &send),
+            ReadMode::Keys(keys) => {
+                reader.look_up(keys, &goes_on).map(|found| _ = found.into_iter().all(send))
+            }
+            ReadMode::Changes { schema, .. } => self.follow(&reader, &schema),
+        };
+        self.send(Message::End(ended));
+    }
+
+    fn follow(&self, reader: &Reader, schema: &SchemaRef) -> OperatorResult<()> {
+        let begin = mark(schema, SNAPSHOT_BEGIN)?;
+        let snapshot_end = mark(schema, SNAPSHOT_END)?;
+        while self.goes_on() {
+            let (location, answers) = match reader.follow(&|| self.goes_on()) {
+                Ok(found) => found,
+                Err(trouble @ ShardError::Unfit(_)) => return Err(reader.failure(&trouble)),
+                Err(trouble) => {
+                    if self.goes_on() {
+                        notice::warn(format_args!(
+                            "{}. The job waits until the table is available",
+                            reader.failure(&trouble)
+                        ));
+                    }
+                    std::thread::sleep(RETRY_DELAY);
+                    continue;
+                }
+            };
+            self.send(Message::Rows(begin.clone()));
+            if let Err(trouble) = self.read_changes(reader, &location, answers, &snapshot_end) {
+                tracing::info!("{}; reading it again", reader.failure(&trouble));
+            }
+        }
+        Ok(())
+    }
+
+    /// Passes on the rows and version boundaries of all shards, until the table moves or the task ends.
+    fn read_changes(
+        &self,
+        reader: &Reader,
+        location: &Arc<TableLocation>,
+        answers: ShardResponses,
+        snapshot_end: &RecordBatch,
+    ) -> Result<(), ShardError> {
+        let lineage =
+            answers.first().and_then(|first| first.details()).map(|details| details.lineage.clone());
+        let with_own = |(Provenance { version, mut inputs }, lineage): (Provenance, String)| {
+            inputs.push((reader.name().clone(), Some(TableVersion { lineage, version })));
+            inputs
+        };
+        let report = |event| {
+            self.send(match event {
+                AlignmentEvent::SnapshotEnd => Message::Rows(snapshot_end.clone()),
+                AlignmentEvent::Boundary(reached) => {
+                    Message::Boundary(reached.zip(lineage.clone()).map(with_own))
+                }
+            });
+        };
+        let aligner = ShardAligner::new(answers.len());
+        let checked_at = Mutex::new(Instant::now());
+        // A TaskManager that is cut off from its leader would go on answering.
+        let has_moved = || -> Result<bool, ShardError> {
+            let mut checked_at = checked_at.lock().unwrap_or_else(PoisonError::into_inner);
+            if checked_at.elapsed() < LOCATION_CHECK_INTERVAL {
+                return Ok(false);
+            }
+            *checked_at = Instant::now();
+            Ok(!Arc::ptr_eq(&directory()?.find(reader.name(), false)?, location))
+        };
+        read_all(answers, &|received| match received.chunk {
+            ShardChunk::Rows(rows) => Ok(self.send(Message::Rows(rows))),
+            ShardChunk::Whole => {
+                let goes_on = || self.goes_on() && !(received.has_ended)();
+                aligner.on_version(received.shard, received.reached, &report, &goes_on);
+                Ok(self.goes_on() && !has_moved()?)
+            }
+        })
+    }
+}
+
+struct ActiveRead {
+    /// The split, whose payload is set once snapshot rows have been emitted.
+    split: Split,
+    from: Receiver<Message>,
+    is_over: Arc<AtomicBool>,
+}
+
+impl Drop for ActiveRead {
+    fn drop(&mut self) {
+        self.is_over.store(true, Ordering::Relaxed);
+    }
+}
+
+struct TableReader {
+    source: TableSource,
+    task: Arc<Signal>,
+    reading: Option<ActiveRead>,
+    position: Position,
+}
+
+/// Where a changelog reader is among the table's versions.
+#[derive(PartialEq)]
+enum Position {
+    Start,
+    /// It has been emitting the rows of a version since then.
+    Within(Instant),
+    Boundary(Option<InputVersions>),
+}
+
+impl SourceReader<RecordBatch> for TableReader {
+    fn add_split(&mut self, split: Split) -> OperatorResult<()> {
+        if !split.payload.is_empty() {
+            return Err(OperatorError::fatal(format!(
+                "cannot resume the snapshot read of materialized table `{}`: the snapshot no longer \
+                 exists; start the job again from scratch",
+                self.source.reader.name()
+            )));
+        }
+        let ((to, from), is_over) = (sync_channel(MAX_QUEUED_BATCHES), Arc::<AtomicBool>::default());
+        let feed = BatchSender { to, task: TaskWaker(self.task.clone()), is_over: is_over.clone() };
+        let source = self.source.clone();
+        let notices = Notices::current();
+        let read = move || {
+            notices.enter();
+            feed.run(source);
+        };
+        let thread = std::thread::Builder::new().name("table-reader".into()).spawn(read);
+        thread.map_err(|error| OperatorError::io("a thread that reads the table", &error))?;
+        self.reading = Some(ActiveRead { split, from, is_over });
+        Ok(())
+    }
+
+    fn poll(&mut self, now_ms: Timestamp) -> OperatorResult<Poll<RecordBatch>> {
+        let Some(reading) = &mut self.reading else { return Ok(Poll::NeedSplit) };
+        let split = reading.split.id.clone();
+        match reading.from.try_recv() {
+            Ok(Message::Rows(batch)) => {
+                reading.split.payload.resize(usize::from(self.source.is_bounded()), 1);
+                if !self.source.is_bounded() && !matches!(self.position, Position::Within(_)) {
+                    self.position = Position::Within(Instant::now());
+                }
+                Ok(Poll::Batch { split, batch })
+            }
+            Ok(Message::Boundary(versions)) => {
+                let before = std::mem::replace(&mut self.position, Position::Boundary(versions));
+                match &self.source.reads {
+                    // Even a version without changes needs a checkpoint that refers to it.
+                    ReadMode::Changes { schema, .. } if before != self.position => {
+                        Ok(Poll::Batch { split, batch: RecordBatch::new_empty(schema.clone()) })
+                    }
+                    _ => Ok(Poll::WaitUntil(now_ms)),
+                }
+            }
+            Ok(Message::End(result)) => {
+                self.reading = None;
+                result.map(|()| Poll::SplitEnd(split))
+            }
+            Err(TryRecvError::Empty) => Ok(Poll::WaitUntil(Timestamp::MAX)),
+            Err(TryRecvError::Disconnected) => {
+                Err(OperatorError::recoverable("the thread that reads the table has panicked"))
+            }
+        }
+    }
+
+    fn has_unread(&self, _split: &str) -> bool {
+        !matches!(self.position, Position::Boundary(_))
+    }
+
+    fn defers_checkpoint(&mut self) -> bool {
+        matches!(self.position, Position::Within(since) if since.elapsed() < BOUNDARY_TIMEOUT)
+    }
+
+    fn on_checkpoint(&mut self, checkpoint: CheckpointId) {
+        if let ReadMode::Changes { followed: (tables, source), .. } = &self.source.reads {
+            let versions = match &self.position {
+                Position::Boundary(versions) => versions.clone(),
+                Position::Start | Position::Within(_) => None,
+            };
+            tables.record(*source, checkpoint, versions);
+        }
+    }
+
+    fn snapshot(&mut self) -> OperatorResult<Vec<Split>> {
+        Ok(self.reading.iter().map(|reading| reading.split.clone()).collect())
+    }
+}

@@ -1,0 +1,222 @@
+//! Randomized tests of changes, checkpoints and restores against a reference model: readers must see exactly
+//! the latest complete checkpoint.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use arrow::array::RecordBatch;
+use proptest::prelude::*;
+use streamkeeper_dataflow::queryable::versions::TableVersion;
+use streamkeeper_dataflow::queryable::{Request, ShardChunk, ShardError, ShardQuery, ShardResponse, served};
+use streamkeeper_dataflow::spill::memory::StateMemory;
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
+
+use super::follow::{SNAPSHOT_BEGIN, SNAPSHOT_END, mark};
+use super::reader::repeated;
+use super::{Shape, ShardWriter, TableChangelogOperator};
+use crate::harness::{Harness, batch, rows};
+
+const KEYS: u16 = 300;
+
+#[derive(Debug, Clone)]
+enum Step {
+    /// Each change has a key, a value, and whether it is an insert.
+    Changes(Vec<(u16, u8, bool)>),
+    Checkpoint,
+    Complete,
+    Restart,
+    /// A scan begins, and is read at the end.
+    SlowReader,
+    /// A follower reads all rows again.
+    Follow,
+}
+
+fn steps() -> impl Strategy<Value = Vec<Step>> {
+    let changes =
+        prop::collection::vec((0..KEYS, 0..3u8, prop::bool::weighted(0.7)), 1..200).prop_map(Step::Changes);
+    let others = [
+        Step::Checkpoint,
+        Step::Checkpoint,
+        Step::Checkpoint,
+        Step::Complete,
+        Step::Complete,
+        Step::Restart,
+        Step::SlowReader,
+        Step::Follow,
+    ];
+    prop::collection::vec(prop_oneof![changes, prop::sample::select(others.to_vec())], 1..60)
+}
+
+/// The multiplicity of each row.
+type Model = BTreeMap<(u16, u8), usize>;
+
+fn lines(model: &Model) -> Vec<String> {
+    let mut all: Vec<_> =
+        model.iter().flat_map(|((key, value), count)| vec![format!("[{key}, v{value}]"); *count]).collect();
+    all.sort();
+    all
+}
+
+fn of_lines(fields: &[Field], changelog: bool, lines: &[String]) -> RecordBatch {
+    batch(fields, changelog, &lines.iter().map(String::as_str).collect::<Vec<_>>()).unwrap()
+}
+
+/// Applies the valid changes to the model, and returns them as input lines.
+fn change(model: &mut Model, changes: &[(u16, u8, bool)], has_key: bool) -> Vec<String> {
+    let mut given = Vec::new();
+    for (key, value, adds) in changes.iter().copied() {
+        if has_key {
+            model.retain(|row, _| row.0 != key);
+        }
+        let count = model.entry((key, value)).or_default();
+        if adds || has_key || *count > 0 {
+            *count = if adds { *count + 1 } else { count.saturating_sub(1) };
+            given.push(format!("{}|{key}|v{value}", if adds { "+I" } else { "-D" }));
+        }
+    }
+    given
+}
+
+fn ask(shape: &Shape, question: ShardQuery) -> Result<Box<dyn ShardResponse>, ShardError> {
+    served(&"0".repeat(32), 0)?.ask(&Request { wanted: &shape.wanted(&[0, 1]), seen: None, question })
+}
+
+fn ask_at(shape: &Shape, question: ShardQuery, version: &TableVersion) -> Box<dyn ShardResponse> {
+    let request = Request { wanted: &shape.wanted(&[0, 1]), seen: None, question };
+    served(&version.lineage, 0).unwrap().ask_at(&request, Some(version)).unwrap()
+}
+
+fn counted(answer: Box<dyn ShardResponse>) -> Vec<RecordBatch> {
+    let mut all = Vec::new();
+    let mut take = |piece| {
+        all.extend(if let ShardChunk::Rows(rows) = piece { Some(rows) } else { None });
+        true
+    };
+    answer.read(&mut take).unwrap();
+    all
+}
+
+fn read(answer: Box<dyn ShardResponse>) -> Vec<String> {
+    let mut all = Vec::new();
+    let mut take = |batch| {
+        all.extend(rows(&[batch]).iter().map(|row| row[2..].to_owned()));
+        true
+    };
+    counted(answer).iter().for_each(|batch| assert!(repeated(batch, &mut take).unwrap()));
+    all.sort();
+    all
+}
+
+fn check(steps: &[Step], has_key: bool, room: usize) {
+    let columns = vec![Field::new("k", TypeKind::Int.into()), Field::new("v", DataType::string())];
+    let shape = Shape { columns: columns.clone(), key: if has_key { vec![0] } else { Vec::new() } };
+    let memory = || Arc::new(StateMemory::new(room, std::env::temp_dir()));
+    let keep = |state: &[_]| {
+        Harness::restore_within(memory(), ShardWriter::new(shape.clone(), Arc::default()), state, 0, 1)
+            .unwrap()
+    };
+    let follow = |state: &[_]| {
+        Harness::restore_within(
+            memory(),
+            TableChangelogOperator::new(columns.clone(), shape.kept_by(), 2),
+            state,
+            0,
+            1,
+        )
+        .unwrap()
+    };
+    let every_key: Vec<String> = (0..KEYS)
+        .flat_map(|key| (0..if has_key { 1 } else { 3 }).map(move |value| format!("{key}|v{value}")))
+        .collect();
+    let every_key = of_lines(&columns, false, &every_key).project(&shape.kept_by()).unwrap();
+    let mut task = keep(&[]);
+    let mut follower = follow(&[]);
+    let mut followed = Vec::<String>::new();
+    let mut now = Model::new();
+    let mut pending = None;
+    let mut shown = None::<(Model, Vec<_>)>;
+    let mut slow = Vec::new();
+    let mut earlier = BTreeMap::new();
+    for step in steps {
+        match (step, &shown) {
+            (Step::Changes(changes), _) => {
+                task.push(0, of_lines(&columns, true, &change(&mut now, changes, has_key))).unwrap()
+            }
+            (Step::Checkpoint, _) => pending = Some((now.clone(), task.checkpoint(false).unwrap())),
+            (Step::Complete, _) if pending.is_some() => {
+                task.complete().unwrap();
+                shown = pending.take();
+            }
+            (Step::Restart, Some((model, state))) => {
+                (task, now, pending) = (keep(state), model.clone(), None);
+                earlier.clear();
+                follower = follow(&follower.checkpoint(true).unwrap());
+                // A subtask that gets no state cannot tell that it was restored, and waits for its next checkpoint.
+                shown.take_if(|(_, state)| state.is_empty());
+            }
+            (Step::SlowReader, Some((model, _))) => {
+                slow.push((ask(&shape, ShardQuery::All).unwrap(), lines(model)))
+            }
+            (Step::Follow, Some((model, _))) => {
+                let [begin, whole] = [SNAPSHOT_BEGIN, SNAPSHOT_END]
+                    .map(|what| mark(&TableChangelogOperator::input(&columns), what).unwrap());
+                let all = [vec![begin], counted(ask(&shape, ShardQuery::All).unwrap()), vec![whole]].concat();
+                all.into_iter().for_each(|rows| follower.push(0, rows).unwrap());
+                for change in follower.take() {
+                    match change.split_at(2) {
+                        ("+I" | "+U", row) => followed.push(row.to_owned()),
+                        (_, row) => drop(followed.swap_remove(
+                            followed.iter().position(|known| known == row).expect("it was given"),
+                        )),
+                    }
+                }
+                followed.sort();
+                assert_eq!(followed, lines(model));
+            }
+            _ => {}
+        }
+        let Some((model, _)) = &shown else {
+            assert!(matches!(ask(&shape, ShardQuery::All), Err(ShardError::Passing(_))));
+            continue;
+        };
+        let expected = lines(model);
+        assert_eq!(ask(&shape, ShardQuery::Status).unwrap().head().unwrap().rows, expected.len() as u64);
+        assert_eq!(read(ask(&shape, ShardQuery::All).unwrap()), expected, "a scan after {step:?}");
+        let details = ask(&shape, ShardQuery::Status).unwrap().details().cloned().unwrap();
+        earlier.insert(details.versions[0].version, expected.clone());
+        for retained in details.versions.iter().skip(1).step_by(3) {
+            let version = TableVersion { lineage: details.lineage.clone(), version: retained.version };
+            let mut questions = vec![ShardQuery::All];
+            questions.extend(matches!(step, Step::Checkpoint).then(|| ShardQuery::Keys(every_key.clone())));
+            for question in questions {
+                assert_eq!(
+                    read(ask_at(&shape, question, &version)),
+                    earlier[&retained.version],
+                    "{version:?}"
+                );
+            }
+        }
+        // Lookups reload spilled rows, and some rows should stay spilled.
+        let some =
+            if matches!(step, Step::Checkpoint) { every_key.num_rows() } else { every_key.num_rows() / 30 };
+        let asked = |row: &&String| some == every_key.num_rows() || row.find(',') == Some(2);
+        let found = read(ask(&shape, ShardQuery::Keys(every_key.slice(0, some))).unwrap());
+        assert_eq!(
+            found.iter().collect::<Vec<_>>(),
+            expected.iter().filter(asked).collect::<Vec<_>>(),
+            "lookups after {step:?}"
+        );
+    }
+    drop(task);
+    assert!(matches!(ask(&shape, ShardQuery::Status), Err(ShardError::Passing(_))));
+    slow.into_iter().for_each(|(answer, expected)| assert_eq!(read(answer), expected, "a slow reader"));
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(40))]
+
+    #[test]
+    fn readers_see_the_latest_complete_checkpoint(steps in steps(), has_key: bool, room in prop::sample::select(vec![usize::MAX, 1])) {
+        check(&steps, has_key, room);
+    }
+}

@@ -1,0 +1,194 @@
+//! The final operator of a materialized table's job: applies the changelog to the table's state, and serves
+//! the rows to readers.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use arrow::array::{AsArray, Int64Array, RecordBatch};
+use arrow::datatypes::{Int8Type, SchemaRef};
+use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::queryable::versions::InputVersions;
+use streamkeeper_dataflow::queryable::{ShardRegistration, serve};
+use streamkeeper_dataflow::spill::memory::MemoryShare;
+use streamkeeper_dataflow::state::SnapshotFn;
+use streamkeeper_dataflow::time::{MAX_WATERMARK, Timestamp};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::row_kind::{INSERT, UPDATE_AFTER};
+use streamkeeper_types::schema::to_arrow_schema;
+
+use super::Shape;
+use super::history::{Barrier, History};
+use super::inputs::FollowedTables;
+use super::rows::counted;
+use super::shard::{Shard, ShardHandle, ShardState};
+use crate::account::{Footprint, SqlOperator, TtlOptions};
+use crate::keyed::KeyedOperator;
+use crate::unmatched::UnmatchedRetractions;
+
+/// The memory that a shard may use for earlier versions: 1/N of the state memory, within these bounds.
+const RETENTION_MEMORY_DIVISOR: usize = 16;
+const RETENTION_BYTES_BOUNDS: (usize, usize) = (8 << 20, 256 << 20);
+
+/// While clients look up keys, the writer releases the shard's lock after this many rows, which take about half
+/// a millisecond.
+const ROWS_PER_LOCK: usize = 512;
+
+/// Operator that maintains and serves one shard of a materialized table.
+#[doc(hidden)]
+pub struct ShardWriter {
+    shape: Shape,
+    /// The schema of rows with their counts.
+    schema: SchemaRef,
+    followed: Arc<FollowedTables>,
+    open: Option<OpenShard>,
+    builds_on: Option<CheckpointId>,
+    has_ended: bool,
+    unmatched: UnmatchedRetractions,
+}
+
+struct OpenShard {
+    shard: Arc<Shard>,
+    /// The memory account of the history, which cannot spill.
+    memory: MemoryShare,
+    _served: ShardRegistration,
+}
+
+impl Drop for OpenShard {
+    fn drop(&mut self) {
+        self.shard.close();
+    }
+}
+
+impl ShardWriter {
+    pub fn new(shape: Shape, followed: Arc<FollowedTables>) -> Self {
+        let schema = to_arrow_schema(&counted(&shape.columns));
+        Self {
+            shape,
+            schema,
+            followed,
+            open: None,
+            builds_on: None,
+            has_ended: false,
+            unmatched: UnmatchedRetractions::default(),
+        }
+    }
+
+    fn with<T>(&mut self, work: impl FnOnce(&mut ShardState) -> OperatorResult<T>) -> OperatorResult<T> {
+        let open = self.open.as_mut().ok_or_else(|| OperatorError::fatal("the table is not open"))?;
+        let (done, bytes) = open.shard.with(|kept| Ok((work(kept)?, kept.history.bytes())))?;
+        // The table's rows spill to make room for the history.
+        open.memory.is_too_large(bytes);
+        open.memory.check_growth(0)?;
+        Ok(done)
+    }
+}
+
+fn end_epoch(
+    kept: &mut ShardState,
+    checkpoint: CheckpointId,
+    is_final: bool,
+    inputs: InputVersions,
+) -> OperatorResult<()> {
+    let rows = &mut kept.rows.tiers.state;
+    let epoch = rows.epoch;
+    let total = u64::try_from(rows.total).unwrap_or(0);
+    rows.epoch += 1;
+    kept.history.on_barrier(Barrier { epoch, checkpoint, at: Instant::now(), rows: total, is_final, inputs })
+}
+
+impl SqlOperator for ShardWriter {
+    fn footprint(&self) -> Footprint<'_> {
+        Footprint::managed(self.open.as_ref().map(|open| &open.memory))
+    }
+
+    fn set_ttl_options(&mut self, options: TtlOptions) {
+        self.unmatched.is_explained_by_ttl = options.has_upstream_ttl;
+    }
+}
+
+impl Operator<RecordBatch, RecordBatch> for ShardWriter {
+    fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        self.unmatched.open(context);
+        let rows = KeyedOperator::restored(
+            &self.shape.columns,
+            self.shape.kept_by(),
+            self.shape.key.is_empty(),
+            context,
+        )?;
+        let (min, max) = RETENTION_BYTES_BOUNDS;
+        let history = History::new((context.memory.limit() / RETENTION_MEMORY_DIVISOR).clamp(min, max));
+        let mut kept = ShardState { rows, history };
+        if !context.restored.is_empty() {
+            end_epoch(&mut kept, 0, false, self.followed.at(0))?;
+            kept.history.complete(0);
+        }
+        let shard = Arc::new(Shard::new(&self.shape, kept, context));
+        let served = serve(&context.lineage, context.subtask, Arc::new(ShardHandle(shard.clone())));
+        self.open =
+            Some(OpenShard { shard, memory: MemoryShare::new(context.memory.clone()), _served: served });
+        Ok(())
+    }
+
+    fn on_batch(
+        &mut self,
+        _input: usize,
+        batch: RecordBatch,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let (columns, kinds) = batch.columns().split_at(self.shape.columns.len());
+        let gone = if self.shape.key.is_empty() { -1 } else { 0 };
+        let counts = match kinds.first().and_then(|kinds| kinds.as_primitive_opt::<Int8Type>()) {
+            Some(kinds) => kinds.unary(|kind| if matches!(kind, INSERT | UPDATE_AFTER) { 1 } else { gone }),
+            None => Int64Array::from_value(1, batch.num_rows()),
+        };
+        let rows = RecordBatch::try_new(self.schema.clone(), [columns, &[Arc::new(counts)]].concat())?;
+        let has_lookups = self.open.as_ref().is_some_and(|open| open.shard.has_recent_lookups());
+        let step = if has_lookups { ROWS_PER_LOCK } else { rows.num_rows().max(1) };
+        for start in (0..rows.num_rows()).step_by(step) {
+            let slice = rows.slice(start, step.min(rows.num_rows() - start));
+            self.with(|kept| {
+                kept.rows.on_batch(0, slice, out)?;
+                let rows = &mut kept.rows.tiers.state;
+                rows.changed.take().map_or(Ok(()), |changed| kept.history.note(rows.epoch, changed))
+            })?;
+        }
+        Ok(())
+    }
+
+    fn on_watermark(
+        &mut self,
+        watermark: Timestamp,
+        _out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<Timestamp> {
+        self.has_ended = watermark == MAX_WATERMARK;
+        Ok(watermark)
+    }
+
+    fn builds_on(&mut self, checkpoint: CheckpointId) {
+        self.builds_on = Some(checkpoint);
+    }
+
+    fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+        // A retraction may overtake its row, but not across a barrier.
+        let unmatched =
+            self.with(|kept| Ok(std::mem::take(&mut kept.rows.tiers.state.unmatched_retractions)))?;
+        self.unmatched.report(u64::try_from(unmatched).unwrap_or(0));
+
+        let builds_on = self.builds_on.take();
+        let has_ended = self.has_ended;
+        let inputs = self.followed.at(checkpoint);
+        self.with(|kept| {
+            builds_on.into_iter().for_each(|latest| kept.rows.builds_on(latest));
+            end_epoch(kept, checkpoint, has_ended, inputs)?;
+            kept.rows.snapshot(checkpoint)
+        })
+    }
+
+    fn on_checkpoint_complete(&mut self, checkpoint: CheckpointId) -> OperatorResult<()> {
+        if self.with(|kept| Ok(kept.history.complete(checkpoint)))? {
+            self.open.iter().for_each(|open| open.shard.notify_followers());
+        }
+        Ok(())
+    }
+}

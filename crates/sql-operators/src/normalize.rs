@@ -1,0 +1,443 @@
+//! Changelog normalization: converts an upsert stream (the latest row of each key, and deleted keys) into a
+//! full changelog.
+//!
+//! Invariant: the emitted changelog materializes to the last row of each key. Every update includes the old
+//! row, and every deletion has all columns.
+//!
+//! It also removes duplicate events from a full changelog (`table.exec.source.cdc-events-duplicate`): the
+//! stored row replaces the old row of each event.
+//!
+//! If a source omits values from an update, it [marks them as unchanged](UNCHANGED_COLUMN), and this operator
+//! fills them in from the previous row.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arrow::array::{Array, ArrayRef, AsArray, BinaryArray, Int8Array, RecordBatch, UInt32Array};
+use arrow::compute::{filter_record_batch, interleave, take, take_record_batch};
+use arrow::datatypes::{Int8Type, SchemaRef};
+use foldhash::HashMap;
+use streamkeeper_connector_api::table::UNCHANGED_COLUMN;
+use streamkeeper_dataflow::operator::Output;
+use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
+use streamkeeper_types::schema::{Field, to_arrow_schema};
+
+use super::aggregate::keep_equal;
+use super::calc::{changelog_schema, missing_row_kind};
+use super::join::row_store::{CapturedChunk, NO_ROW, RowStore};
+use super::join::{fingerprint, key_types, no_keys};
+use super::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
+use super::keys::{GroupTable, key_columns};
+use crate::expr::shown;
+use crate::zone::Zone;
+
+const ROWS: &str = "last-rows";
+
+/// The changelog normalization operator, which stores the last row of each key.
+pub type Normalize = KeyedOperator<NormalizeState>;
+
+/// State and logic of [`Normalize`].
+pub struct NormalizeState {
+    /// The schema of the output changelog.
+    schema: SchemaRef,
+    columns: Vec<Field>,
+    key_indices: Vec<usize>,
+    table: GroupTable,
+    rows: RowStore,
+    /// By key: the slot of its last row, or `NO_ROW`.
+    last: Vec<u32>,
+    /// The input has the old rows of updates.
+    has_update_before: bool,
+    /// An update that changes no value is not emitted.
+    skips_unchanged: bool,
+    /// An insert that is directly followed by the deletion of its key is not emitted.
+    skips_placeholders: bool,
+}
+
+impl Normalize {
+    /// Creates the operator for input with these columns followed by a row kind, whose primary key is the
+    /// columns `keys`. A key expires after `ttl` without a row; zero disables that.
+    pub fn new(columns: Vec<Field>, keys: Vec<usize>, ttl: Duration) -> Self {
+        let rows = RowStore::new(&to_arrow_schema(&columns));
+        let schema = changelog_schema(&columns, true);
+        Self::of(NormalizeState {
+            schema,
+            columns,
+            key_indices: keys,
+            table: no_keys(),
+            rows,
+            last: Vec::new(),
+            has_update_before: false,
+            skips_unchanged: false,
+            skips_placeholders: false,
+        })
+        .with_state_ttls([ttl])
+    }
+
+    /// Configures the operator for a full changelog whose events may be repeated, or whose old rows are
+    /// unreliable. With a state TTL, unchanged rows must not be skipped: they renew the state of downstream
+    /// operators.
+    #[must_use]
+    pub fn deduplicating(mut self, skips_unchanged: bool) -> Self {
+        self.tiers.state.has_update_before = true;
+        self.tiers.state.skips_unchanged = skips_unchanged;
+        self
+    }
+
+    /// Drops the placeholders of a resumed snapshot.
+    #[must_use]
+    pub fn skipping_placeholders(mut self, skips: bool) -> Self {
+        self.tiers.state.skips_placeholders = skips;
+        self
+    }
+}
+
+impl NormalizeState {
+    fn intern_keys(&mut self, rows: &RecordBatch) -> OperatorResult<Vec<u32>> {
+        let mut keys = Vec::new();
+        self.table.intern(&key_columns(rows, &self.key_indices)?, rows.num_rows(), &mut keys)?;
+        self.last.resize(self.table.capacity().max(self.last.len()), NO_ROW);
+        Ok(keys)
+    }
+}
+
+/// The location of a value: the current batch (0) or the stored rows (1), and the row index.
+type ValueLocation = (usize, usize);
+
+impl NormalizeState {
+    /// Fills in the values that are marked as unchanged from the previous row of the same key. `is_new`
+    /// distinguishes upserts from retractions.
+    fn fill_unchanged(
+        &self,
+        rows: &RecordBatch,
+        keys: &[u32],
+        is_new: impl Fn(&u32) -> bool,
+        unchanged: &BinaryArray,
+    ) -> OperatorResult<RecordBatch> {
+        let mut slots = Vec::new();
+        // For each key seen in this batch so far: its latest row, or `None` if it was deleted.
+        let mut newest: HashMap<u32, Option<usize>> = HashMap::default();
+        let mut locations: Vec<Option<Vec<ValueLocation>>> = vec![None; rows.num_columns()];
+        for (row, key) in (0u32..).zip(keys) {
+            let at = row as usize;
+            if unchanged.is_valid(at) {
+                let before = match (newest.get(key), self.last[*key as usize]) {
+                    (Some(Some(before)), _) => (0, *before),
+                    (None, slot) if slot != NO_ROW => {
+                        slots.push(slot);
+                        (1, slots.len() - 1)
+                    }
+                    // With the flag after the bitmap, the values in the row itself are the fallback.
+                    _ if unchanged.value(at).get(rows.num_columns().div_ceil(8)) == Some(&1) => {
+                        newest.insert(*key, is_new(&row).then_some(at));
+                        continue;
+                    }
+                    _ => return Err(self.missing_row_error(rows, at)),
+                };
+
+                let bitmap = unchanged.value(at);
+                let is_marked =
+                    |column: &usize| bitmap.get(column / 8).is_some_and(|byte| byte >> (column % 8) & 1 == 1);
+                for column in (0..rows.num_columns()).filter(is_marked) {
+                    let locations = locations[column]
+                        .get_or_insert_with(|| (0..rows.num_rows()).map(|row| (0, row)).collect());
+                    // The previous row in this batch may have inherited the value too.
+                    locations[at] = if before.0 == 0 { locations[before.1] } else { before };
+                }
+            }
+            newest.insert(*key, is_new(&row).then_some(at));
+        }
+
+        let stored = self.rows.gather(&slots)?;
+        let column = |(at, locations): (usize, Option<Vec<ValueLocation>>)| -> OperatorResult<ArrayRef> {
+            let Some(locations) = locations else { return Ok(rows.column(at).clone()) };
+            Ok(interleave(&[rows.column(at).as_ref(), stored[at].as_ref()], &locations)?)
+        };
+        let columns = locations.into_iter().enumerate().map(column).collect::<OperatorResult<Vec<_>>>()?;
+        Ok(RecordBatch::try_new(rows.schema(), columns)?)
+    }
+
+    /// The error for an update that omits values, when the previous row is not in state.
+    fn missing_row_error(&self, rows: &RecordBatch, row: usize) -> OperatorError {
+        let key = self.key_indices.iter().map(|column| {
+            let Field { name, data_type } = &self.columns[*column];
+            let value = shown(rows.column(*column), data_type, row, Zone::UTC);
+            format!("{name} = {}", value.as_deref().unwrap_or("NULL"))
+        });
+        OperatorError::fatal(format!(
+            "an update omits unchanged large (TOASTed) values, and the previous row with {} is not \
+             in state: the table was not read from the beginning, or the row has expired \
+             (table.exec.state.ttl). Read the whole table ('scan.startup.mode' = 'initial'), or run \
+             ALTER TABLE … REPLICA IDENTITY FULL",
+            key.collect::<Vec<_>>().join(", ")
+        ))
+    }
+}
+
+/// Removes the updates whose old and new rows are equal. Each old row is directly followed by its new row.
+fn without_unchanged(changes: &RecordBatch) -> OperatorResult<RecordBatch> {
+    let width = changes.num_columns() - 1;
+    let kinds = changes.column(width).as_primitive::<Int8Type>().values();
+    let updates = (0u32..).zip(kinds).filter(|(_, kind)| **kind == UPDATE_BEFORE);
+    let before = UInt32Array::from_iter_values(updates.map(|(row, _)| row));
+    let after = UInt32Array::from_iter_values(before.values().iter().map(|row| row + 1));
+    let mut same = vec![true; before.len()];
+    for column in &changes.columns()[..width] {
+        keep_equal(&take(column, &before, None)?, &take(column, &after, None)?, &mut same)?;
+    }
+
+    let mut kept = vec![true; changes.num_rows()];
+    for (row, _) in before.values().iter().zip(same).filter(|(_, same)| *same) {
+        kept[*row as usize..][..2].fill(false);
+    }
+    Ok(filter_record_batch(changes, &kept.into())?)
+}
+
+impl KeyedLogic for NormalizeState {
+    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
+        Ok(vec![KeyedStateDescriptor {
+            name: ROWS,
+            fingerprint: fingerprint(&self.columns, &self.key_indices),
+            keys: self.key_indices.clone(),
+            schema: to_arrow_schema(&self.columns),
+            layout: None,
+        }])
+    }
+
+    fn clear(&mut self) -> OperatorResult<()> {
+        self.table = GroupTable::new(&key_types(&self.columns, &self.key_indices))?;
+        self.rows = RowStore::new(&to_arrow_schema(&self.columns));
+        self.last = Vec::new();
+        Ok(())
+    }
+
+    fn table(&self) -> &GroupTable {
+        &self.table
+    }
+
+    fn table_mut(&mut self) -> &mut GroupTable {
+        &mut self.table
+    }
+
+    fn key_columns(&self, _input: usize) -> &[usize] {
+        &self.key_indices
+    }
+
+    fn bytes(&self, more: usize) -> usize {
+        let keys = self.table.capacity_with(more);
+        self.table.bytes(more) + vector_bytes(&self.last, keys) + self.rows.bytes()
+    }
+
+    fn rows(&self, _state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
+        owners.extend(0..ids.len() as u32);
+        self.rows.gather(&ids.iter().map(|id| self.last[*id as usize]).collect::<Vec<_>>())
+    }
+
+    fn captured(&self, _state: usize) -> Option<Vec<CapturedChunk>> {
+        Some(self.rows.capture(None))
+    }
+
+    fn captured_keys(&self, _state: usize, ids: &[u32]) -> Option<Vec<CapturedChunk>> {
+        Some(self.rows.capture_slots(ids.iter().map(|id| self.last[*id as usize])))
+    }
+
+    fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {
+        let keys = self.intern_keys(&rows)?;
+        let slots = self.rows.add(rows)?;
+        keys.into_iter().zip(slots).for_each(|(key, slot)| self.last[key as usize] = slot);
+        Ok(())
+    }
+
+    fn forget(&mut self, ids: &[u32]) {
+        for id in ids {
+            self.rows.remove(std::mem::replace(&mut self.last[*id as usize], NO_ROW));
+        }
+        self.table.remove_all(ids);
+    }
+
+    fn compact(&mut self) -> OperatorResult<()> {
+        self.rows.compact()
+    }
+
+    fn is_passive(&self) -> bool {
+        true
+    }
+
+    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
+        keys.apply(&mut self.last);
+        self.rows.keep(self.last.iter_mut()).map(drop)
+    }
+
+    fn on_batch(
+        &mut self,
+        _input: usize,
+        batch: RecordBatch,
+        access: &mut LastAccess,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let width = self.columns.len();
+        let kinds = batch.columns().get(width).and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
+        let kinds = kinds.ok_or_else(|| missing_row_kind("changelog normalization"))?.clone();
+        let mut rows = batch.project(&(0..width).collect::<Vec<_>>())?;
+        let keys = self.intern_keys(&rows)?;
+        access.touch(0, &keys);
+
+        let is_new = |row: &u32| matches!(kinds.value(*row as usize), INSERT | UPDATE_AFTER);
+        let unchanged =
+            batch.column_by_name(UNCHANGED_COLUMN).and_then(|bitmap| bitmap.as_binary_opt::<i32>());
+        if let Some(unchanged) = unchanged.filter(|bitmap| bitmap.null_count() < bitmap.len()) {
+            rows = self.fill_unchanged(&rows, &keys, is_new, unchanged)?;
+        }
+
+        let additions = UInt32Array::from_iter_values((0..keys.len() as u32).filter(is_new));
+        let mut new_slots = self.rows.add(take_record_batch(&rows, &additions)?)?.into_iter();
+
+        let mut slots = Vec::new();
+        let mut changes = Vec::new();
+        let mut freed_slots = Vec::new();
+        for (row, key) in (0u32..).zip(&keys) {
+            // An old row is a deletion only if the update changes the key.
+            let at = row as usize;
+            if self.has_update_before
+                && kinds.value(at) == UPDATE_BEFORE
+                && keys.get(at + 1) == Some(key)
+                && kinds.value(at + 1) == UPDATE_AFTER
+            {
+                continue;
+            }
+
+            let last = &mut self.last[*key as usize];
+            let next = if is_new(&row) { new_slots.next().unwrap_or(NO_ROW) } else { NO_ROW };
+            if self.skips_placeholders
+                && kinds.value(at) == INSERT
+                && keys.get(at + 1) == Some(key)
+                && kinds.value(at + 1) == DELETE
+            {
+                freed_slots.push(next);
+                continue;
+            }
+
+            let before = std::mem::replace(last, next);
+            let (old, new) = match (before, next) {
+                (NO_ROW, _) => (DELETE, INSERT),
+                (_, NO_ROW) => (DELETE, INSERT),
+                _ => (UPDATE_BEFORE, UPDATE_AFTER),
+            };
+            for (slot, kind) in [(before, old), (next, new)].into_iter().filter(|(slot, _)| *slot != NO_ROW) {
+                slots.push(slot);
+                changes.push(kind);
+            }
+            if before != NO_ROW {
+                freed_slots.push(before);
+            }
+        }
+
+        if !slots.is_empty() {
+            let mut columns = self.rows.gather(&slots)?;
+            columns.push(Arc::new(Int8Array::from(changes)));
+            let changes = RecordBatch::try_new(Arc::clone(&self.schema), columns)?;
+            let changes = if self.skips_unchanged { without_unchanged(&changes)? } else { changes };
+            if changes.num_rows() > 0 {
+                out.emit(changes)?;
+            }
+        }
+
+        freed_slots.into_iter().for_each(|slot| self.rows.remove(slot));
+        let mut deleted_keys = keys;
+        deleted_keys.retain(|key| self.last[*key as usize] == NO_ROW);
+        deleted_keys.sort_unstable();
+        deleted_keys.dedup();
+        deleted_keys.into_iter().for_each(|key| self.table.remove(key));
+        Ok(())
+    }
+}
+
+#[deprecated(note = "renamed to `NormalizeState`")]
+#[doc(hidden)]
+pub use self::NormalizeState as LastRows;
+
+#[cfg(test)]
+mod tests {
+    use streamkeeper_types::schema::{DataType, TypeKind};
+
+    use super::*;
+    use crate::harness::{Harness, batch};
+
+    /// Builds a batch in which each row has a bitmap of its unchanged columns.
+    fn marked(columns: &[Field], lines: &[(&str, Option<u8>)]) -> RecordBatch {
+        let lines: Vec<_> =
+            lines.iter().map(|(line, bitmap)| (*line, bitmap.map(|bitmap| vec![bitmap]))).collect();
+        marked_by(columns, &lines)
+    }
+
+    fn marked_by(columns: &[Field], lines: &[(&str, Option<Vec<u8>>)]) -> RecordBatch {
+        let rows =
+            batch(columns, true, &lines.iter().map(|(line, _)| *line).collect::<Vec<_>>()).expect("rows");
+        let bitmap: ArrayRef =
+            Arc::new(lines.iter().map(|(_, bitmap)| bitmap.as_deref()).collect::<BinaryArray>());
+        let schema = rows.schema();
+        let named =
+            schema.fields().iter().map(|field| field.name().clone()).zip(rows.columns().iter().cloned());
+        RecordBatch::try_from_iter(named.chain([(UNCHANGED_COLUMN.to_owned(), bitmap)])).expect("a batch")
+    }
+
+    #[test]
+    fn unchanged_values_are_filled_in_from_the_previous_row() {
+        let text = |name| Field::new(name, DataType::string());
+        let columns = [Field::new("id", TypeKind::Int.into()), text("title"), text("body")];
+        let open = || Normalize::new(columns.to_vec(), vec![0], Duration::ZERO);
+        let mut rows = Harness::open(open()).expect("it opens");
+        rows.push(0, marked(&columns, &[("+U|1|a|large", None), ("+U|2|b|other", None)])).expect("rows");
+        assert_eq!(rows.take(), ["+I[1, a, large]", "+I[2, b, other]"]);
+        // The value is inherited twice in one batch, after a new value, and from a row first seen in this
+        // batch.
+        let changes = [
+            ("+U|1|A|null", Some(4)),
+            ("+U|1|AA|null", Some(4)),
+            ("+U|2|b|new", None),
+            ("+U|2|null|null", Some(6)),
+            ("+U|3|c|third", None),
+            ("+U|3|C|null", Some(4)),
+        ];
+        rows.push(0, marked(&columns, &changes)).expect("all are known");
+        assert_eq!(
+            rows.take(),
+            [
+                "-U[1, a, large]",
+                "+U[1, A, large]",
+                "-U[1, A, large]",
+                "+U[1, AA, large]",
+                "-U[2, b, other]",
+                "+U[2, b, new]",
+                "-U[2, b, new]",
+                "+U[2, b, new]",
+                "+I[3, c, third]",
+                "-U[3, c, third]",
+                "+U[3, C, third]",
+            ]
+        );
+
+        // Values that the source has queried are used only if no previous row is stored.
+        let queried = [
+            ("+U|1|AA|later", Some(vec![4, 1])),
+            ("+U|4|d|asked", Some(vec![4, 1])),
+            ("+U|4|D|null", Some(vec![4])),
+        ];
+        rows.push(0, marked_by(&columns, &queried)).expect("all are known");
+        let expected =
+            ["-U[1, AA, large]", "+U[1, AA, large]", "+I[4, d, asked]", "-U[4, d, asked]", "+U[4, D, asked]"];
+        assert_eq!(rows.take(), expected);
+
+        let state = rows.snapshot().expect("it is written");
+        let mut rows = Harness::restore(open(), &state, 0, 1).expect("it is read");
+        rows.push(0, marked(&columns, &[("+U|1|B|null", Some(4))])).expect("it is known");
+        assert_eq!(rows.take(), ["-U[1, AA, large]", "+U[1, B, large]"]);
+
+        let unknown = [("-D|1|null|null", None), ("+U|1|C|null", Some(4))];
+        let message = rows.push(0, marked(&columns, &unknown)).expect_err("it is gone").to_string();
+        assert!(message.contains("the previous row with id = 1 is not in state"), "{message}");
+    }
+}

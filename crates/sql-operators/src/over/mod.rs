@@ -1,0 +1,51 @@
+//! OVER aggregation: appends to each row aggregates over a frame of neighboring rows.
+//!
+//! - [`timed`]: ordered by a time attribute; each row is emitted once, when its time is reached
+//! - [`sorted`]: any other order or frame; results are updated when rows arrive. [`neighborhood`],
+//!   [`stored_peers`] and [`top_ranks`] find the affected rows, and [`changes`] derives the changelog
+//! - [`whole`]: batch mode, on complete partitions
+//! - [`partitions`]: the window functions of a complete partition; [`range_keys`]: their RANGE frames;
+//!   [`frame_tree`]: floating-point aggregates
+//!
+//! Where Flink runs them on a stream, RANK and DENSE_RANK count the rows up to the last peer, as they do there.
+//! Running ranks are therefore counts: over a ROWS frame for ROW_NUMBER, and over a RANGE frame for the others.
+
+mod changes;
+mod frame_tree;
+mod neighborhood;
+mod partitions;
+mod range_keys;
+pub mod sorted;
+mod stored_peers;
+#[cfg(test)]
+mod tests;
+pub mod timed;
+mod top_ranks;
+pub mod whole;
+
+use streamkeeper_types::schema::Field;
+
+use crate::spec::{AggregateCall, Frame, SortKey};
+
+/// Specification of an OVER aggregation. Output: the input columns, then the aggregates.
+#[derive(Debug, Clone)]
+pub struct OverSpec {
+    /// Columns of the input.
+    pub input: Vec<Field>,
+    /// The PARTITION BY columns.
+    pub partition: Vec<usize>,
+    /// The ORDER BY key, or `None` for arrival order.
+    pub order: Option<SortKey>,
+    /// The frame of rows that are aggregated for each row.
+    pub frame: Frame,
+    /// The aggregates.
+    pub aggregates: Vec<AggregateCall>,
+    /// Columns of the output.
+    pub output: Vec<Field>,
+}
+
+/// Whether a change to a partition affects only the results of nearby rows.
+#[doc(hidden)]
+pub fn has_bounded_reach(frame: Frame, calls: &[AggregateCall]) -> bool {
+    neighborhood::Reach::of(frame, calls).is_some()
+}

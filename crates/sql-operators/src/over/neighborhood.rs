@@ -1,0 +1,173 @@
+//! Limits the recomputation of an updating OVER window to the rows near a change.
+//!
+//! If a result depends on `p` preceding and `f` following rows, a change affects the `f` rows before it and the
+//! `p` rows after it. Their results depend on no row that is more than `p + f` rows, the *margin*, from the
+//! change. The operator therefore evaluates the window on those rows only, as if they were the partition, once
+//! without the change and once with it.
+//!
+//! Invariant: a row whose frame is cut off by the selection has no change in its frame. Its two results are
+//! wrong but equal, so they are not emitted.
+
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Unbounded};
+
+use arrow::array::{AsArray, RecordBatch};
+use arrow::datatypes::Int32Type;
+
+use super::frame_tree::is_floating_point;
+use crate::keys::EncodedSortKey;
+use crate::spec::{AggregateCall, AggregateFunction as F, Bound, Frame};
+
+/// Floating-point aggregates must be computed row by row to be repeatable, which wider frames make too slow.
+pub(super) const MAX_FLOATING_POINT_FRAME_ROWS: usize = 1024;
+
+/// A row's position: its sort key, and a sequence number that breaks ties.
+pub(super) type SortPosition = (EncodedSortKey, i64);
+/// The rows of a partition: the slot and the content hash of each.
+pub(super) type Partition = BTreeMap<SortPosition, (u32, u128)>;
+/// A row's partition key, position and slot.
+pub(super) type SortedRow<'a> = (u32, &'a SortPosition, u32);
+
+/// How many rows before and after a row determine its results.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Reach {
+    preceding: usize,
+    following: usize,
+    /// The offset columns of LAG (direction -1) and LEAD (1).
+    offsets: Vec<(usize, i64)>,
+}
+
+impl Reach {
+    /// `None` if a result can depend on any row of the partition.
+    pub(super) fn of(frame: Frame, calls: &[AggregateCall]) -> Option<Self> {
+        let mut reach = Self::default();
+        for call in calls {
+            let direction = if call.function == F::Lead { 1 } else { -1 };
+            match (call.function, frame) {
+                (F::Lag | F::Lead, _) => match call.args.get(1) {
+                    Some(column) => reach.offsets.push((*column, direction)),
+                    None => reach.include(direction),
+                },
+                (_, Frame { rows: true, start: Bound::Offset(start), end: Bound::Offset(end) })
+                    if depends_only_on_frame(call, start.abs_diff(end).saturating_add(1)) =>
+                {
+                    reach.include(start);
+                    reach.include(end);
+                }
+                _ => return None,
+            }
+        }
+        Some(reach)
+    }
+
+    /// Extends the reach to the offsets in `rows`. Every row must pass here before it is stored.
+    pub(super) fn observe(&mut self, rows: &RecordBatch) {
+        for (column, direction) in self.offsets.clone() {
+            let offsets = rows.column(column).as_primitive_opt::<Int32Type>();
+            for offset in offsets.into_iter().flatten() {
+                self.include(i64::from(offset.unwrap_or(1)) * direction);
+            }
+        }
+    }
+
+    fn include(&mut self, offset: i64) {
+        let side = if offset < 0 { &mut self.preceding } else { &mut self.following };
+        *side = (*side).max(usize::try_from(offset.unsigned_abs()).unwrap_or(usize::MAX));
+    }
+
+    pub(super) fn margin(&self) -> usize {
+        self.preceding.saturating_add(self.following)
+    }
+}
+
+/// Whether a result is independent of the rows that have left the frame, including its rounding and its order.
+fn depends_only_on_frame(call: &AggregateCall, frame_rows: u64) -> bool {
+    if is_floating_point(call) {
+        return frame_rows <= MAX_FLOATING_POINT_FRAME_ROWS as u64;
+    }
+    match call.function {
+        F::Count | F::Min | F::Max => true,
+        F::Sum | F::Sum0 | F::Avg | F::FirstValue | F::LastValue | F::ListAgg | F::ArrayAgg => {
+            !call.distinct && call.of_user.is_none()
+        }
+        _ => false,
+    }
+}
+
+/// A row that was inserted into a partition, or removed from it.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Edit {
+    pub(super) key: u32,
+    pub(super) position: SortPosition,
+    pub(super) slot: u32,
+    pub(super) is_insert: bool,
+}
+
+/// The rows near the changes of one batch, in order.
+pub(super) struct Neighborhoods<'a> {
+    margin: usize,
+    /// For running aggregates. Peers share a result, so the margin counts peer groups. The end of a partition
+    /// is included, because the accumulators continue from there.
+    is_running: bool,
+    pub(super) before: Vec<SortedRow<'a>>,
+    pub(super) after: Vec<SortedRow<'a>>,
+}
+
+impl<'a> Neighborhoods<'a> {
+    pub(super) fn new(margin: usize, is_running: bool) -> Self {
+        // One more group holds the peers of the changed row. The first row of yet another ends the last group.
+        let margin = margin.saturating_add(if is_running { 2 } else { 0 });
+        Self { margin, is_running, before: Vec::new(), after: Vec::new() }
+    }
+
+    /// Adds a partition to which `edits` have been applied. They must be sorted.
+    pub(super) fn add(&mut self, partition: &'a Partition, edits: &'a [Edit]) {
+        let Some(key) = edits.first().map(|edit| edit.key) else { return };
+        let mut previous = None;
+        for edits in edits.chunk_by(|a, b| a.position == b.position) {
+            let Edit { position, slot, is_insert, .. } = &edits[0];
+            self.add_gap(key, partition, previous, Some(position));
+            // Two edits are a row that the same batch inserted and removed.
+            if edits.len() == 1 {
+                if *is_insert { &mut self.after } else { &mut self.before }.push((key, position, *slot));
+            }
+            previous = Some(position);
+        }
+        self.add_gap(key, partition, previous, None);
+    }
+
+    /// Adds both ends of the unchanged rows between two edits. `None` is an end of the partition.
+    fn add_gap(
+        &mut self,
+        key: u32,
+        partition: &'a Partition,
+        from: Option<&SortPosition>,
+        to: Option<&SortPosition>,
+    ) {
+        let gap = partition.range((from.map_or(Unbounded, Excluded), to.map_or(Unbounded, Excluded)));
+        let mut rows = gap.map(|(position, (slot, _))| (key, position, *slot));
+        let first = self.after.len();
+        if from.is_some() {
+            self.take_margin(rows.by_ref());
+        }
+        if to.is_some() || self.is_running {
+            let reversed = self.after.len();
+            self.take_margin(rows.rev());
+            self.after[reversed..].reverse();
+        }
+        self.before.extend_from_slice(&self.after[first..]);
+    }
+
+    fn take_margin(&mut self, rows: impl Iterator<Item = SortedRow<'a>>) {
+        let mut taken = 0;
+        let mut previous = None;
+        for row in rows {
+            let order = &row.1.0;
+            taken += usize::from(!self.is_running || previous.replace(order) != Some(order));
+            self.after.push(row);
+            if taken >= self.margin {
+                break;
+            }
+        }
+    }
+}

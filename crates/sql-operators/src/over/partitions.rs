@@ -1,0 +1,298 @@
+//! The window functions, computed over complete, sorted partitions in memory.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use arrow::array::{
+    Array, ArrayRef, AsArray, Float64Array, Int32Array, Int64Array, RecordBatch, RecordBatchOptions,
+};
+use arrow::compute::concat;
+use arrow::datatypes::{Field, Int32Type, Schema};
+use arrow::row::Rows;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::range_keys::RangeKeys;
+use super::{OverSpec, frame_tree};
+use crate::aggregate::Aggregates;
+use crate::external_sort::{encode_keys, grouped_by};
+use crate::gather::{gather_from, take_rows};
+use crate::integer_columns::widen;
+use crate::spec::{AggregateCall, AggregateFunction as F, Bound, SortKey};
+
+/// By default, floating-point aggregates of frames up to this size are rounded as in Flink, row by row.
+const SEQUENTIAL_FRAME_ROWS: usize = 32;
+
+/// Consecutive complete partitions, each sorted.
+pub(super) struct SortedPartitions<'a> {
+    spec: &'a OverSpec,
+    order: &'a [SortKey],
+    frame_scale: u8,
+    batches: &'a [RecordBatch],
+    partitions: Vec<Range<usize>>,
+    /// By row: its peers in the order, itself included.
+    equals: Vec<Range<usize>>,
+    /// See [`frame_tree::aggregate`].
+    pub(super) sequential_rows: usize,
+}
+
+/// Splits a range of rows wherever the key changes.
+fn equal_ranges(keys: Option<&Rows>, rows: Range<usize>) -> impl Iterator<Item = Range<usize>> {
+    let mut start = rows.start;
+    std::iter::from_fn(move || {
+        let differs = |row: &usize| keys.is_some_and(|keys| keys.row(*row) != keys.row(start));
+        let range = start..(start + 1..rows.end).find(differs).unwrap_or(rows.end);
+        start = range.end;
+        (!range.is_empty()).then_some(range)
+    })
+}
+
+impl<'a> SortedPartitions<'a> {
+    pub(super) fn new(
+        spec: &'a OverSpec,
+        order: &'a [SortKey],
+        frame_scale: u8,
+        batches: &'a [RecordBatch],
+    ) -> OperatorResult<Self> {
+        let rows = batches.iter().map(RecordBatch::num_rows).sum();
+        let keys = encode_keys(batches, &grouped_by(spec.partition.iter().copied()))?;
+        let partitions: Vec<_> = equal_ranges(keys.as_ref(), 0..rows).collect();
+        let keys = encode_keys(batches, order)?;
+        let mut equals = Vec::with_capacity(rows);
+        for peers in partitions.iter().flat_map(|partition| equal_ranges(keys.as_ref(), partition.clone())) {
+            equals.resize(peers.end, peers);
+        }
+        Ok(Self {
+            spec,
+            order,
+            frame_scale,
+            batches,
+            partitions,
+            equals,
+            sequential_rows: SEQUENTIAL_FRAME_ROWS,
+        })
+    }
+
+    fn column(&self, column: usize) -> OperatorResult<ArrayRef> {
+        let arrays: Vec<&dyn Array> =
+            self.batches.iter().map(|batch| batch.column(column).as_ref()).collect();
+        Ok(concat(&arrays)?)
+    }
+
+    /// The frame of each row.
+    fn frames(&self) -> OperatorResult<Vec<Range<usize>>> {
+        let frame = self.spec.frame;
+        let keys = self.range_keys()?;
+        let mut frames = Vec::with_capacity(self.equals.len());
+        for partition in &self.partitions {
+            let measurable = keys.as_ref().map_or(0..0, |keys| keys.measurable(partition.clone()));
+            let mut first = measurable.start;
+            let mut last = measurable.start;
+            for row in partition.clone() {
+                let moved = |offset: i64| {
+                    let at = (row as i64).saturating_add(offset);
+                    at.clamp(partition.start as i64, partition.end as i64) as usize
+                };
+                let keys = keys.as_ref().filter(|_| measurable.contains(&row));
+                let start = match (frame.start, keys) {
+                    (Bound::Unbounded, _) => partition.start,
+                    (Bound::Offset(offset), _) if frame.rows => moved(offset),
+                    // As in Flink, a NULL is at distance 0 from other NULLs.
+                    (Bound::Offset(1..), None) => self.equals[row].end,
+                    (Bound::Offset(0), _) | (_, None) => self.equals[row].start,
+                    (Bound::Offset(offset), Some(keys)) => {
+                        while first < measurable.end && keys.compare(row, first, offset).is_lt() {
+                            first += 1;
+                        }
+                        first
+                    }
+                };
+                let end = match (frame.end, keys) {
+                    (Bound::Unbounded, _) => partition.end,
+                    (Bound::Offset(offset), _) if frame.rows => moved(offset.saturating_add(1)),
+                    (Bound::Offset(..0), None) => self.equals[row].start,
+                    (Bound::Offset(0), _) | (_, None) => self.equals[row].end,
+                    (Bound::Offset(offset), Some(keys)) => {
+                        while last < measurable.end && keys.compare(row, last, offset).is_le() {
+                            last += 1;
+                        }
+                        last
+                    }
+                };
+                frames.push(start.min(end)..end);
+            }
+        }
+        Ok(frames)
+    }
+
+    /// The ORDER BY column, if the frame is a RANGE with an offset.
+    fn range_keys(&self) -> OperatorResult<Option<RangeKeys>> {
+        let frame = self.spec.frame;
+        let has_offset = |bound: &Bound| matches!(bound, Bound::Offset(offset) if *offset != 0);
+        if frame.rows || ![frame.start, frame.end].iter().any(has_offset) {
+            return Ok(None);
+        }
+        let [key] = self.order else {
+            return Err(OperatorError::fatal("RANGE with an offset requires exactly one ORDER BY column"));
+        };
+        RangeKeys::new(&self.column(key.column)?, key.descending, self.frame_scale).map(Some)
+    }
+
+    /// The results of a call for all rows.
+    pub(super) fn results(&self, call: &AggregateCall) -> OperatorResult<ArrayRef> {
+        let rows = self.equals.len();
+        let by_partition = |value: &dyn Fn(&Range<usize>, usize) -> i64| {
+            let of = self
+                .partitions
+                .iter()
+                .flat_map(|partition| partition.clone().map(move |row| value(partition, row)));
+            Int64Array::from_iter_values(of)
+        };
+        let part = |value: &dyn Fn(&Range<usize>, usize) -> f64| {
+            let of = self
+                .partitions
+                .iter()
+                .flat_map(|partition| partition.clone().map(move |row| value(partition, row)));
+            Arc::new(Float64Array::from_iter_values(of)) as ArrayRef
+        };
+        Ok(match call.function {
+            F::RowNumber => Arc::new(by_partition(&|partition, row| (row - partition.start + 1) as i64)),
+            F::Rank => Arc::new(by_partition(&|partition, row| {
+                (self.equals[row].start - partition.start + 1) as i64
+            })),
+            F::DenseRank => {
+                let mut ranks = Vec::with_capacity(rows);
+                for partition in &self.partitions {
+                    let mut rank = 0;
+                    for row in partition.clone() {
+                        rank += i64::from(self.equals[row].start == row);
+                        ranks.push(rank);
+                    }
+                }
+                Arc::new(Int64Array::from(ranks))
+            }
+            F::PercentRank => part(&|partition, row| match partition.len() {
+                1 => 0.0,
+                rows => (self.equals[row].start - partition.start) as f64 / (rows - 1) as f64,
+            }),
+            F::CumeDist => part(&|partition, row| {
+                (self.equals[row].end - partition.start) as f64 / partition.len() as f64
+            }),
+            F::Ntile => {
+                let shares = self.column(call.args[0])?;
+                let shares = widen(&shares).and_then(|shares| shares.first().copied()).unwrap_or(0);
+                let shares = usize::try_from(shares).ok().filter(|shares| *shares > 0);
+                let shares = shares
+                    .ok_or_else(|| OperatorError::fatal("NTILE requires a positive number of buckets"))?;
+                let number = by_partition(&|partition, row| {
+                    let least = partition.len() / shares;
+                    let larger = partition.len() % shares;
+                    let at = row - partition.start;
+                    // The first buckets have one more row than the others.
+                    let in_larger = larger * (least + 1);
+                    let share = if at < in_larger {
+                        at / (least + 1)
+                    } else {
+                        larger + (at - in_larger) / least.max(1)
+                    };
+                    share as i64 + 1
+                });
+                Arc::new(Int32Array::from_iter_values(number.values().iter().map(|n| *n as i32)))
+            }
+            F::Lag | F::Lead => self.shifted(call)?,
+            _ => self.aggregated(call)?,
+        })
+    }
+
+    /// LAG and LEAD, by each row's own offset. A NULL offset gives NULL.
+    fn shifted(&self, call: &AggregateCall) -> OperatorResult<ArrayRef> {
+        let values = self.column(call.args[0])?;
+        let offsets = call.args.get(1).map(|column| self.column(*column)).transpose()?;
+        let offsets = offsets.as_ref().map(|offsets| offsets.as_primitive::<Int32Type>());
+        let direction = if call.function == F::Lead { 1 } else { -1 };
+        let defaults = call.args.get(2).map(|column| self.column(*column)).transpose()?;
+        let nulls = arrow::array::new_null_array(values.data_type(), self.equals.len());
+        let mut places = Vec::with_capacity(values.len());
+        for partition in &self.partitions {
+            for row in partition.clone() {
+                let offset =
+                    offsets.map_or(Some(1), |offsets| offsets.is_valid(row).then(|| offsets.value(row)));
+                places.push(match offset.map(|offset| row.checked_add_signed(offset as isize * direction)) {
+                    Some(Some(at)) if partition.contains(&at) => (0, at),
+                    Some(_) => (1, row),
+                    None => (2, row),
+                });
+            }
+        }
+        gather_from(&[&values, defaults.as_ref().unwrap_or(&nulls), &nulls], &places)
+    }
+
+    fn aggregated(&self, call: &AggregateCall) -> OperatorResult<ArrayRef> {
+        let frames = self.frames()?;
+        let args = call.args.iter().map(|column| self.column(*column)).collect::<OperatorResult<Vec<_>>>()?;
+        let call = AggregateCall { args: (0..args.len()).collect(), ..call.clone() };
+        if self.spec.frame.start != Bound::Unbounded
+            && frame_tree::is_floating_point(&call)
+            && !frames.is_empty()
+        {
+            return frame_tree::aggregate(
+                &call,
+                &batch_of(args, frames.len())?,
+                &frames,
+                self.sequential_rows,
+            );
+        }
+        self.slide(call, &args, &frames)
+    }
+
+    /// Adds the rows that enter the frame, and retracts those that leave it, from one row to the next.
+    fn slide(
+        &self,
+        call: AggregateCall,
+        args: &[ArrayRef],
+        frames: &[Range<usize>],
+    ) -> OperatorResult<ArrayRef> {
+        let mut rows = Vec::new();
+        let mut groups = Vec::new();
+        let mut leaves = Vec::new();
+        // The index of each row's result, or `None` for an empty frame.
+        let mut ends: Vec<Option<u32>> = Vec::with_capacity(frames.len());
+        for (group, partition) in (0u32..).zip(&self.partitions) {
+            let mut held = partition.start..partition.start;
+            let mut last = None;
+            for row in partition.clone() {
+                let frame = &frames[row];
+                let mut change = |row: usize, leaves_frame: bool| {
+                    rows.push(row as u32);
+                    groups.push(group);
+                    leaves.push(leaves_frame);
+                    last = Some(rows.len() as u32 - 1);
+                };
+                (held.end..frame.end).for_each(|row| change(row, false));
+                held.end = held.end.max(frame.end);
+                (held.start..frame.start.min(held.end)).for_each(|row| change(row, true));
+                held.start = held.start.max(frame.start.min(held.end));
+                ends.push(last);
+            }
+        }
+        let retract = leaves.contains(&true);
+        let batch = batch_of(take_rows(args, &rows)?, rows.len())?;
+        let mut aggregates = Aggregates::of_frames(&[call], retract)?;
+        let capacity = self.partitions.len() + 1;
+        aggregates.grow(capacity);
+        let empty = aggregates.evaluate(&[capacity as u32 - 1])?;
+        let running = aggregates.running(capacity, &groups, &batch, retract.then_some(leaves.as_slice()))?;
+        let places: Vec<(usize, usize)> =
+            ends.iter().map(|end| end.map_or((0, 0), |end| (1, end as usize))).collect();
+        gather_from(&[&empty[0], &running[0]], &places)
+    }
+}
+
+fn batch_of(columns: Vec<ArrayRef>, rows: usize) -> OperatorResult<RecordBatch> {
+    let fields = columns.iter().map(|column| Field::new("", column.data_type().clone(), true));
+    let schema = Arc::new(Schema::new(fields.collect::<Vec<_>>()));
+    Ok(RecordBatch::try_new_with_options(
+        schema,
+        columns,
+        &RecordBatchOptions::new().with_row_count(Some(rows)),
+    )?)
+}

@@ -1,0 +1,639 @@
+//! OVER aggregation whose results are updated: a new row can sort between others, or belong to their frames.
+//!
+//! Running aggregates continue when rows are appended to a partition. For any other change, LAG, LEAD and
+//! bounded ROWS frames recompute the neighborhood of the change, and a Top-N by `RANK` or `DENSE_RANK` the ranks
+//! of its first peer groups. Other windows recompute the partition.
+//!
+//! Invariant: the emitted changelog materializes to the current rows, each with the aggregates over its
+//! frame. A batch updates each result at most once.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arrow::array::{ArrayRef, AsArray, Int8Array, RecordBatch, UInt32Array};
+use arrow::compute::{SortOptions, interleave, take_record_batch};
+use arrow::datatypes::{Int8Type, SchemaRef};
+use arrow::row::{RowConverter, Rows, SortField};
+use foldhash::HashMap;
+use streamkeeper_dataflow::operator::Output;
+use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_dataflow::time::{Clock, Timestamp};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::row_kind::{INSERT, UPDATE_AFTER};
+
+use super::OverSpec;
+use super::changes::{PendingOverOutput, Results, changes};
+use super::neighborhood::{Edit, MAX_FLOATING_POINT_FRAME_ROWS, Neighborhoods, Partition, Reach, SortedRow};
+use super::partitions::SortedPartitions;
+use super::stored_peers::StoredPeers;
+use super::top_ranks::{RankChanges, TopRanks, evict_after};
+use crate::aggregate::Aggregates;
+use crate::calc::{changelog_schema, missing_row_kind};
+use crate::join::keyed_rows::{KeyedRows, LoadedRows};
+use crate::join::row_store::{CapturedChunk, numbers};
+use crate::join::{key_types, no_keys};
+use crate::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
+use crate::keys::{EncodedSortKey, GroupTable, key_columns};
+use crate::spec::{AggregateCall, AggregateFunction, SortKey};
+
+const ROWS: &str = "over-sorted";
+const OUTPUT_ROWS: usize = 8192;
+/// First sequence number for newly arriving rows. Restored rows are numbered from 0.
+const FIRST_ARRIVAL: i64 = 1 << 32;
+/// Approximate size of a row's tree entry, including its sort key.
+const SORTED_ENTRY_BYTES: usize = 128;
+const CONTENT_ENTRY_BYTES: usize = 56;
+
+/// Operator that keeps the results of an OVER aggregation up to date.
+pub type SortedOver = KeyedOperator<SortedOverState>;
+
+/// State and logic of a [`SortedOver`].
+pub struct SortedOverState {
+    schema: SchemaRef,
+    order: Vec<SortKey>,
+    rows_clause: bool,
+    /// The running aggregates; empty if `recomputed` is set.
+    calls: Vec<AggregateCall>,
+    recomputed: Option<RecomputedWindow>,
+    /// See [`SortedOver::with_last_rank`].
+    top_ranks: Option<TopRanks>,
+    /// `None` if a change can affect any row of its partition.
+    reach: Option<Reach>,
+    changelog: bool,
+    keys: GroupTable,
+    store: KeyedRows,
+    /// The sorted rows of each partition, indexed by key id.
+    sorted: Vec<Partition>,
+    /// The content hash and the sequence number of each row, so that a retraction need not search its peers.
+    /// Empty for insert-only input.
+    by_content: BTreeSet<(u128, i64)>,
+    /// The running aggregates over all rows of each partition.
+    aggregates: Aggregates,
+    converter: Option<RowConverter>,
+    arrivals: i64,
+}
+
+/// A window whose results are computed from whole partitions, as in batch mode.
+struct RecomputedWindow {
+    spec: OverSpec,
+    frame_scale: u8,
+}
+
+/// The encoded sort keys of a batch. Without ORDER BY, all are empty.
+struct SortKeys(Option<Rows>);
+
+impl SortKeys {
+    fn of(&self, row: usize) -> &[u8] {
+        self.0.as_ref().map_or(&[], |keys| keys.row(row).data())
+    }
+}
+
+/// A decoded input batch.
+struct Input {
+    rows: RecordBatch,
+    /// `None` if all rows are inserts.
+    kinds: Option<Int8Array>,
+    keys: Vec<u32>,
+    order: SortKeys,
+    /// The content hashes. Empty for insert-only input.
+    content: Vec<u128>,
+}
+
+impl Input {
+    fn is_insert(&self, row: usize) -> bool {
+        self.kinds.as_ref().is_none_or(|kinds| matches!(kinds.value(row), INSERT | UPDATE_AFTER))
+    }
+}
+
+impl SortedOver {
+    /// Creates the operator for frames from UNBOUNDED PRECEDING to CURRENT ROW. Set `changelog` if the input
+    /// has row kinds.
+    pub fn new(spec: &OverSpec, order: SortKey, changelog: bool) -> Self {
+        Self::running(spec, &[order], changelog)
+    }
+
+    /// Like [`Self::new`], for any number of sort keys.
+    pub fn running(spec: &OverSpec, order: &[SortKey], changelog: bool) -> Self {
+        Self::of(SortedOverState::new(spec, order.to_vec(), changelog))
+    }
+
+    /// The operator for any order, frame and window function. `frame_scale` is the number of decimal places in
+    /// the offsets of a RANGE frame.
+    pub fn recomputing(spec: &OverSpec, order: &[SortKey], frame_scale: u8, changelog: bool) -> Self {
+        Self::of(SortedOverState {
+            calls: Vec::new(),
+            recomputed: Some(RecomputedWindow { spec: spec.clone(), frame_scale }),
+            ..SortedOverState::new(spec, order.to_vec(), changelog)
+        })
+    }
+
+    /// The reference for the recomputation of neighborhoods.
+    #[cfg(test)]
+    pub(super) fn recomputing_whole_partitions(mut self) -> Self {
+        self.tiers.state.reach = None;
+        self
+    }
+
+    /// Sets the state TTL of partitions. Zero disables it.
+    #[must_use]
+    pub fn with_ttl(self, ttl: Duration) -> Self {
+        self.with_state_ttls([ttl])
+    }
+
+    /// Declares that the only call is `RANK` or `DENSE_RANK`, and that the consumer drops the rows beyond
+    /// this rank. They are neither computed nor emitted, and are stored only if the input has retractions.
+    pub fn with_last_rank(mut self, last_rank: Option<u64>) -> Self {
+        let state = &mut self.tiers.state;
+        let mut calls = state.recomputed.iter().flat_map(|window| &window.spec.aggregates);
+        let is_dense = calls.any(|call| call.function == AggregateFunction::DenseRank);
+        state.top_ranks = last_rank.map(|last| TopRanks { last, is_dense });
+        self
+    }
+}
+
+impl SortedOverState {
+    fn new(spec: &OverSpec, order: Vec<SortKey>, changelog: bool) -> Self {
+        Self {
+            schema: changelog_schema(&spec.output, true),
+            order,
+            rows_clause: spec.frame.rows,
+            changelog,
+            keys: no_keys(),
+            store: KeyedRows::new(ROWS, &spec.input, &spec.partition, false, changelog, true),
+            sorted: Vec::new(),
+            by_content: BTreeSet::new(),
+            aggregates: Aggregates::default(),
+            calls: spec.aggregates.clone(),
+            recomputed: None,
+            top_ranks: None,
+            reach: Reach::of(spec.frame, &spec.aggregates),
+            converter: None,
+            arrivals: FIRST_ARRIVAL,
+        }
+    }
+
+    /// Registers the keys and the offsets of rows that are about to be applied, and returns the key of each.
+    fn register(&mut self, rows: &RecordBatch) -> OperatorResult<Vec<u32>> {
+        if let Some(reach) = &mut self.reach {
+            reach.observe(rows);
+        }
+
+        let mut keys = Vec::new();
+        self.keys.intern(&key_columns(rows, &self.store.keys)?, rows.num_rows(), &mut keys)?;
+        self.sorted.resize_with(self.keys.capacity().max(self.sorted.len()), BTreeMap::new);
+        Ok(keys)
+    }
+
+    fn sort_keys(&self, rows: &RecordBatch) -> OperatorResult<SortKeys> {
+        if self.order.is_empty() {
+            return Ok(SortKeys(None));
+        }
+
+        let converter =
+            self.converter.as_ref().ok_or_else(|| OperatorError::fatal("the operator was not opened"))?;
+        let columns: Vec<ArrayRef> =
+            self.order.iter().map(|key| Arc::clone(rows.column(key.column))).collect();
+        Ok(SortKeys(Some(converter.convert_columns(&columns)?)))
+    }
+
+    /// Computes the results of sorted rows, which must not have been added to `aggregates` yet.
+    fn results(&self, aggregates: &mut Aggregates, rows: &[SortedRow<'_>]) -> OperatorResult<Results> {
+        let slots: Vec<u32> = rows.iter().map(|(_, _, slot)| *slot).collect();
+        if slots.is_empty() {
+            return Ok(Results::default());
+        }
+
+        let schema = streamkeeper_types::schema::to_arrow_schema(&self.store.columns);
+        let batch = RecordBatch::try_new(schema, self.store.rows.gather(&slots)?)?;
+        let mut ends: Vec<u32> = (0..slots.len() as u32).collect();
+        if let Some(RecomputedWindow { spec, frame_scale }) = &self.recomputed {
+            let batches = [batch];
+            let mut partitions = SortedPartitions::new(spec, &self.order, *frame_scale, &batches)?;
+            if self.reach.is_some() {
+                partitions.sequential_rows = MAX_FLOATING_POINT_FRAME_ROWS;
+            }
+            let values = spec.aggregates.iter().map(|call| partitions.results(call));
+            return Ok(Results { slots, ends, values: values.collect::<OperatorResult<_>>()? });
+        }
+
+        let keys: Vec<u32> = rows.iter().map(|(key, _, _)| *key).collect();
+        let values = aggregates.running(self.keys.capacity(), &keys, &batch, None)?;
+        if !self.rows_clause {
+            // Peers share a frame.
+            for at in (0..rows.len() - 1).rev() {
+                let ((key, (order, _), _), (next, (next_order, _), _)) = (&rows[at], &rows[at + 1]);
+                if key == next && order == next_order {
+                    ends[at] = ends[at + 1];
+                }
+            }
+        }
+        Ok(Results { slots, ends, values })
+    }
+
+    /// The rows of some partitions, in order.
+    fn rows_of(&self, keys: &[u32]) -> Vec<SortedRow<'_>> {
+        let rows = |key: &u32| {
+            let key = *key;
+            self.sorted[key as usize].iter().map(move |(position, (slot, _))| (key, position, *slot))
+        };
+        keys.iter().flat_map(rows).collect()
+    }
+
+    fn decode(&mut self, batch: &RecordBatch) -> OperatorResult<Input> {
+        let width = self.store.columns.len();
+        let kinds = || batch.columns().get(width).and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
+        let kinds = self.changelog.then(|| kinds().ok_or_else(|| missing_row_kind("an OVER aggregation")));
+        let rows = batch.project(&(0..width).collect::<Vec<_>>())?;
+        let keys = self.register(&rows)?;
+        let order = self.sort_keys(&rows)?;
+        let content = self.store.content(&rows)?;
+        Ok(Input { rows, kinds: kinds.transpose()?.cloned(), keys, order, content })
+    }
+
+    /// Inserts and removes the rows of a batch, except for those in `skipped`. Returns the sorted edits. The slots
+    /// of removed rows remain valid.
+    fn edit(&mut self, input: &Input, skipped: impl Fn(usize) -> bool) -> OperatorResult<Vec<Edit>> {
+        let applied = (0..input.keys.len()).filter(|row| !skipped(*row));
+        let inserted = applied.clone().filter(|row| input.is_insert(*row)).map(|row| row as u32);
+        let inserted = take_record_batch(&input.rows, &UInt32Array::from_iter_values(inserted))?;
+        let mut slots = self.store.rows.add(inserted)?.into_iter();
+        let mut edits = Vec::new();
+
+        for row in applied {
+            let key = input.keys[row];
+            let order = EncodedSortKey::from(input.order.of(row));
+            let content = input.content.get(row).copied().unwrap_or_default();
+            let partition = &mut self.sorted[key as usize];
+            if input.is_insert(row) {
+                let Some(slot) = slots.next() else { break };
+                self.arrivals += 1;
+                let position = (order, self.arrivals);
+                partition.insert(position.clone(), (slot, content));
+                self.by_content.extend(self.changelog.then_some((content, self.arrivals)));
+                edits.push(Edit { key, position, slot, is_insert: true });
+                continue;
+            }
+
+            let oldest = self.by_content.range((content, i64::MIN)..=(content, i64::MAX)).next().copied();
+            if let Some((position, (slot, _))) =
+                oldest.and_then(|(_, arrival)| partition.remove_entry(&(order, arrival)))
+            {
+                self.by_content.remove(&(content, position.1));
+                edits.push(Edit { key, position, slot, is_insert: false });
+            } else {
+                self.store.unmatched_retractions += 1;
+            }
+        }
+
+        edits.sort_unstable();
+        Ok(edits)
+    }
+
+    /// The sorted keys of the partitions in which running aggregates cannot simply continue.
+    fn recomputed_keys(&self, input: &Input) -> Vec<u32> {
+        let is_appended = |row: usize, key: u32| {
+            let last = || self.sorted[key as usize].last_key_value();
+            self.recomputed.is_none()
+                && input.is_insert(row)
+                && last().is_none_or(|((last, _), _)| input.order.of(row) >= &**last)
+        };
+        let keys = input.keys.iter().enumerate().filter(|(row, key)| !is_appended(*row, **key));
+        sorted_distinct(keys.map(|(_, key)| *key).collect())
+    }
+
+    /// Applies a batch. Returns the old and the new results of the rows that it may affect, and appends the slots
+    /// of the removed rows to `removed`.
+    fn apply(&mut self, input: &Input, removed: &mut Vec<u32>) -> OperatorResult<[Results; 2]> {
+        let recomputed = self.recomputed_keys(input);
+        let mut scratch = Aggregates::new(&self.calls, false)?;
+        let whole = if self.reach.is_none() { recomputed.as_slice() } else { &[] };
+        let mut before = self.results(&mut scratch, &self.rows_of(whole))?;
+        let edits = self.edit(input, |_| false)?;
+        removed.extend(edits.iter().filter(|edit| !edit.is_insert).map(|edit| edit.slot));
+        let (changed, appended): (Vec<_>, Vec<_>) = edits
+            .chunk_by(|a, b| a.key == b.key)
+            .partition(|edits| recomputed.binary_search(&edits[0].key).is_ok());
+
+        let mut aggregates = std::mem::take(&mut self.aggregates);
+        aggregates.grow(self.keys.capacity());
+        whole.iter().for_each(|key| aggregates.reset(*key));
+        let mut rows = self.rows_of(whole);
+        if let Some(reach) = &self.reach {
+            let mut neighborhoods = Neighborhoods::new(reach.margin(), self.recomputed.is_none());
+            for edits in changed {
+                aggregates.reset(edits[0].key);
+                neighborhoods.add(&self.sorted[edits[0].key as usize], edits);
+            }
+            (before, rows) = (self.results(&mut scratch, &neighborhoods.before)?, neighborhoods.after);
+        }
+
+        let mut peers = StoredPeers::default();
+        for edits in appended {
+            if !self.rows_clause {
+                peers.add(&self.sorted[edits[0].key as usize], &edits[0], rows.len());
+            }
+            rows.extend(edits.iter().map(|edit| (edit.key, &edit.position, edit.slot)));
+        }
+
+        peers.add_old_results(&aggregates, &mut before)?;
+        let mut after = self.results(&mut aggregates, &rows)?;
+        peers.add_new_results(&mut after);
+        self.aggregates = aggregates;
+        Ok([before, after])
+    }
+
+    /// As [`Self::apply`], for a Top-N.
+    fn apply_to_top_ranks(
+        &mut self,
+        top: TopRanks,
+        input: &Input,
+        removed: &mut Vec<u32>,
+    ) -> OperatorResult<[Results; 2]> {
+        // By key: its groups in `old`, and whether they fill all ranks.
+        let mut old = Vec::new();
+        let mut partitions = HashMap::default();
+        let is_beyond = |(row, key): (usize, &u32)| {
+            let (groups, is_full): &(Range<usize>, bool) = partitions.entry(*key).or_insert_with(|| {
+                let start = old.len();
+                let is_full = top.groups(&self.sorted[*key as usize], &mut old);
+                (start..old.len(), is_full)
+            });
+            *is_full && old[groups.clone()].last().is_none_or(|(last, _)| input.order.of(row) > &**last)
+        };
+        let is_beyond: Vec<bool> = input.keys.iter().enumerate().map(is_beyond).collect();
+
+        // Without retractions, a row beyond the last rank can never move up.
+        let evicts = !self.changelog;
+        let first_arrival = self.arrivals + 1;
+        let edits = self.edit(input, |row| evicts && is_beyond[row])?;
+        removed.extend(edits.iter().filter(|edit| !edit.is_insert).map(|edit| edit.slot));
+
+        let mut changes = RankChanges::default();
+        let mut new = Vec::new();
+        for edits in edits.chunk_by(|a, b| a.key == b.key) {
+            let partition = &mut self.sorted[edits[0].key as usize];
+            new.clear();
+            top.groups(partition, &mut new);
+            changes.add(partition, edits, [&old[partitions[&edits[0].key].0.clone()], &new], first_arrival);
+            if evicts {
+                evict_after(&new, partition, removed);
+            }
+        }
+        Ok(changes.finish())
+    }
+
+    /// Recomputes the running aggregates of some partitions from their rows.
+    fn rebuild_aggregates(&mut self, mut keys: Vec<u32>) -> OperatorResult<()> {
+        if self.recomputed.is_some() {
+            return Ok(());
+        }
+
+        keys.sort_unstable();
+        keys.dedup();
+        let mut aggregates = std::mem::replace(&mut self.aggregates, Aggregates::new(&self.calls, false)?);
+        aggregates.grow(self.keys.capacity());
+        keys.iter().for_each(|key| aggregates.reset(*key));
+        for keys in keys.chunks(OUTPUT_ROWS) {
+            self.results(&mut aggregates, &self.rows_of(keys))?;
+        }
+        self.aggregates = aggregates;
+        Ok(())
+    }
+
+    /// Emits the difference between old and new results.
+    fn emit(
+        &self,
+        before: &Results,
+        after: &Results,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let PendingOverOutput { kinds, slots, results } = changes(before, after)?;
+        for start in (0..kinds.len()).step_by(OUTPUT_ROWS) {
+            let rows = start..kinds.len().min(start + OUTPUT_ROWS);
+            let mut columns = self.store.rows.gather(&slots[rows.clone()])?;
+            for (call, value) in after.values.iter().enumerate() {
+                let old = before.values.get(call).unwrap_or(value);
+                columns.push(interleave(&[old.as_ref(), value.as_ref()], &results[rows.clone()])?);
+            }
+            if after.values.is_empty() {
+                // All rows were deleted.
+                for value in &before.values {
+                    columns.push(interleave(&[value.as_ref()], &results[rows.clone()])?);
+                }
+            }
+            columns.push(Arc::new(Int8Array::from(kinds[rows].to_vec())));
+            out.emit(RecordBatch::try_new(Arc::clone(&self.schema), columns)?)?;
+        }
+        Ok(())
+    }
+
+    /// Drops the rows of a partition that were written before `cutoff`. Returns whether there were any.
+    fn expire_rows(&mut self, key: u32, cutoff: Timestamp) -> bool {
+        let rows_before = self.store.rows.len();
+        self.sorted[key as usize].retain(|(_, arrival), (slot, content)| {
+            let is_expired = self.store.rows.is_expired(*slot, cutoff);
+            if is_expired {
+                self.store.rows.remove(*slot);
+                self.by_content.remove(&(*content, *arrival));
+            }
+            !is_expired
+        });
+        self.store.rows.len() < rows_before
+    }
+
+    fn forget_empty_partitions(&mut self, keys: &[u32]) {
+        let empty = keys.iter().copied().filter(|key| self.sorted[*key as usize].is_empty());
+        self.forget(&sorted_distinct(empty.collect()));
+    }
+}
+
+fn sorted_distinct(mut keys: Vec<u32>) -> Vec<u32> {
+    keys.sort_unstable();
+    keys.dedup();
+    keys
+}
+
+impl KeyedLogic for SortedOverState {
+    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
+        Ok(vec![self.store.descriptor()])
+    }
+
+    fn clear(&mut self) -> OperatorResult<()> {
+        self.keys = GroupTable::new(&key_types(&self.store.columns, &self.store.keys))?;
+        (self.sorted, self.by_content) = Default::default();
+        self.aggregates = Aggregates::new(&self.calls, false)?;
+        if self.converter.is_none() {
+            let fields = self.order.iter().map(|&SortKey { column, descending, nulls_first }| {
+                let data_type = self.store.columns[column].data_type.to_arrow();
+                SortField::new_with_options(data_type, SortOptions { descending, nulls_first })
+            });
+            self.converter = Some(RowConverter::new(fields.collect())?);
+        }
+        self.store.clear()
+    }
+
+    fn table(&self) -> &GroupTable {
+        &self.keys
+    }
+
+    fn table_mut(&mut self) -> &mut GroupTable {
+        &mut self.keys
+    }
+
+    fn key_columns(&self, _input: usize) -> &[usize] {
+        &self.store.keys
+    }
+
+    fn rows_kept(&self) -> usize {
+        self.store.rows.len()
+    }
+
+    fn bytes(&self, more: usize) -> usize {
+        let keys = self.keys.capacity_with(more);
+        self.keys.bytes(more)
+            + vector_bytes(&self.sorted, keys)
+            + self.store.bytes()
+            + self.store.rows.len() * SORTED_ENTRY_BYTES
+            + self.by_content.len() * CONTENT_ENTRY_BYTES
+            + self.aggregates.bytes(keys)
+    }
+
+    fn rows(&self, _state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
+        let mut slots = Vec::new();
+        let mut all = Vec::new();
+        for (owner, id) in (0u32..).zip(ids) {
+            let sorted = &self.sorted[*id as usize];
+            slots.extend(sorted.values().map(|(slot, _)| *slot));
+            all.extend(numbers(sorted.keys()));
+            owners.resize(slots.len(), owner);
+        }
+        self.store.stored_rows(&slots, || all)
+    }
+
+    fn captured(&self, _state: usize) -> Option<Vec<CapturedChunk>> {
+        let mut all = vec![0i32; self.store.rows.capacity()];
+        for sorted in &self.sorted {
+            for ((slot, _), number) in sorted.values().zip(numbers(sorted.keys())) {
+                all[*slot as usize] = number;
+            }
+        }
+        Some(self.store.captured(Some(&all)))
+    }
+
+    fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {
+        let LoadedRows { rows, slots, numbers: sequence_numbers } = self.store.load(rows)?;
+        let keys = self.register(&rows)?;
+        let order = self.sort_keys(&rows)?;
+        let content = self.store.content(&rows)?;
+        for (row, slot) in slots.into_iter().enumerate() {
+            let position = (order.of(row).into(), i64::from(sequence_numbers[row]));
+            let content = content.get(row).copied().unwrap_or_default();
+            self.sorted[keys[row] as usize].insert(position, (slot, content));
+            self.by_content.extend(self.changelog.then_some((content, i64::from(sequence_numbers[row]))));
+        }
+        self.rebuild_aggregates(keys)
+    }
+
+    fn forget(&mut self, ids: &[u32]) {
+        self.aggregates.grow(self.keys.capacity());
+        for id in ids {
+            let rows = std::mem::take(&mut self.sorted[*id as usize]);
+            for ((_, arrival), (slot, content)) in rows {
+                self.store.rows.remove(slot);
+                self.by_content.remove(&(content, arrival));
+            }
+            self.aggregates.reset(*id);
+        }
+        self.keys.remove_all(ids);
+    }
+
+    fn compact(&mut self) -> OperatorResult<()> {
+        self.store.rows.compact()
+    }
+
+    fn is_passive(&self) -> bool {
+        true
+    }
+
+    fn track_write_times(&mut self, _state: usize, clock: &Arc<dyn Clock>) -> bool {
+        // An unbounded frame needs all rows of its partition: a running total must not drop.
+        if self.top_ranks.is_none() && self.reach.is_none() {
+            return false;
+        }
+        self.store.track_write_times(clock);
+        true
+    }
+
+    fn expire_entries(
+        &mut self,
+        _state: usize,
+        ids: &[u32],
+        cutoff: Timestamp,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let Some(top) = self.top_ranks else {
+            let changed = ids.iter().copied().filter(|key| self.expire_rows(*key, cutoff)).collect();
+            return self.rebuild_aggregates(changed);
+        };
+
+        // Expired rows are not retracted, but the rows that move up are emitted.
+        let mut changes = RankChanges::default();
+        let mut old_groups = Vec::new();
+        let mut new_groups = Vec::new();
+        for &key in ids {
+            old_groups.clear();
+            top.groups(&self.sorted[key as usize], &mut old_groups);
+            if self.expire_rows(key, cutoff) {
+                let partition = &self.sorted[key as usize];
+                new_groups.clear();
+                top.groups(partition, &mut new_groups);
+                changes.add(partition, &[], [&old_groups, &new_groups], self.arrivals + 1);
+            }
+        }
+        let [before, after] = changes.finish();
+        self.emit(&before, &after, out)
+    }
+
+    fn take_unmatched_retractions(&mut self) -> u64 {
+        std::mem::take(&mut self.store.unmatched_retractions)
+    }
+
+    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
+        self.aggregates.grow(self.sorted.len());
+        self.aggregates.renumber(keys)?;
+        keys.apply(&mut self.sorted);
+        let rows = self.sorted.iter().filter(|_| self.changelog).flatten();
+        self.by_content = rows.map(|((_, arrival), (_, content))| (*content, *arrival)).collect();
+        let slots = self.sorted.iter_mut().flat_map(BTreeMap::values_mut).map(|(slot, _)| slot);
+        self.store.rows.keep(slots).map(drop)
+    }
+
+    fn on_batch(
+        &mut self,
+        _input: usize,
+        batch: RecordBatch,
+        last_access: &mut LastAccess,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let input = self.decode(&batch)?;
+        let mut removed = Vec::new();
+        last_access.touch(0, &input.keys);
+
+        let [before, after] = match self.top_ranks {
+            Some(top) => self.apply_to_top_ranks(top, &input, &mut removed)?,
+            None => self.apply(&input, &mut removed)?,
+        };
+
+        self.forget_empty_partitions(&input.keys);
+        self.emit(&before, &after, out)?;
+        removed.into_iter().for_each(|slot| self.store.rows.remove(slot));
+        Ok(())
+    }
+}
+
+#[deprecated(note = "renamed to `SortedOverState`")]
+#[doc(hidden)]
+pub use self::SortedOverState as Partitions;

@@ -1,0 +1,623 @@
+//! OVER aggregation ordered by event time, in which rows wait for the watermark, or by processing time
+//! (arrival order).
+//!
+//! Invariants: each row is emitted once, in time order within its partition. Lateness follows Flink's rules:
+//! with an unbounded frame, a row is late if the watermark has passed it; otherwise it is late if it is not
+//! after the last emitted row. A partition whose last row has been outside every frame for some time is
+//! evicted, including its record of emitted rows.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use arrow::array::{ArrayRef, AsArray, Int64Array, RecordBatch, TimestampMillisecondArray, UInt32Array};
+use arrow::compute::{take, take_record_batch};
+use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int64Type, SchemaRef};
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::metrics::TaskMetrics;
+use streamkeeper_dataflow::operator::{OperatorContext, Output};
+use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_dataflow::time::{Clock, MIN_WATERMARK, Timestamp};
+use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
+
+use super::OverSpec;
+use crate::aggregate::{Aggregates, Layout};
+use crate::join::row_store::{CapturedChunk, RowStore, split_extra};
+use crate::join::{fingerprint, key_types, millis, no_keys};
+use crate::keyed::{
+    KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, MAX_SPILLED_PENDING_ROWS, PendingRows,
+};
+use crate::keys::{GroupTable, key_columns};
+use crate::spec::Bound;
+
+const ROWS: &str = "over-rows";
+const RESULTS: &str = "over-accumulators";
+const OUTPUT_ROWS: usize = 8192;
+/// Approximate size of the entry for a row that is buffered or in a frame.
+const ROW_ENTRY_BYTES: usize = 32;
+
+/// Operator that emits each row with aggregates over the preceding rows, in time order.
+pub type TimedOver = KeyedOperator<TimedOverState>;
+
+/// How far back a frame extends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum FrameExtent {
+    /// UNBOUNDED PRECEDING. If `equals` is set, peers (rows with the same time) share a frame.
+    All { equals: bool },
+    /// This many preceding rows.
+    Rows(usize),
+    /// This many preceding milliseconds.
+    Time(i64),
+}
+
+/// State and logic of a [`TimedOver`].
+pub struct TimedOverState {
+    spec: OverSpec,
+    schema: SchemaRef,
+    /// The time column by which rows are buffered. With `None`, rows are processed immediately.
+    time: Option<usize>,
+    /// Whether the operator appends a column with each row's arrival time, and uses it as the time column.
+    appends_arrival_time: bool,
+    clock: Option<Arc<dyn Clock>>,
+    metrics: Arc<TaskMetrics>,
+    extent: FrameExtent,
+    columns: Vec<Field>,
+    keys: GroupTable,
+    aggregates: Aggregates,
+    rows: RowStore,
+    /// The slots of the rows that are not due yet.
+    pending: PendingRows<u32>,
+    /// The frame of each partition. Empty if frames are unbounded.
+    frames: Vec<FrameRows>,
+    /// Cleanup timers: the time at which each partition is evicted.
+    expiring: BTreeSet<(Timestamp, u32)>,
+    /// Restored or reloaded rows that await [`KeyedLogic::settle`]: sequence number, time, partition and
+    /// slot.
+    loaded_rows: Vec<(i32, Timestamp, u32, u32)>,
+    watermark: Timestamp,
+}
+
+/// The rows of one partition that can still be part of a frame.
+#[derive(Debug, Clone)]
+struct FrameRows {
+    rows: VecDeque<(Timestamp, u32)>,
+    last: Timestamp,
+    expires: Timestamp,
+}
+
+impl Default for FrameRows {
+    fn default() -> Self {
+        Self { rows: VecDeque::new(), last: MIN_WATERMARK, expires: MIN_WATERMARK }
+    }
+}
+
+/// The sequence of rows that enter and leave frames, and which of them are emitted.
+#[derive(Default)]
+struct FrameUpdates {
+    slots: Vec<u32>,
+    keys: Vec<u32>,
+    leaves: Vec<bool>,
+    /// For each output row, its position in this sequence and that of the last row in its frame.
+    output_rows: Vec<(u32, u32)>,
+    /// The slots to free after these updates.
+    freed_slots: Vec<u32>,
+    /// A buffer for the position of each partition's last row of one time.
+    last_peers: foldhash::HashMap<u32, u32>,
+}
+
+impl FrameUpdates {
+    fn push(&mut self, key: u32, slot: u32, leaves: bool) -> u32 {
+        self.slots.push(slot);
+        self.keys.push(key);
+        self.leaves.push(leaves);
+        if leaves {
+            self.freed_slots.push(slot);
+        }
+        self.slots.len() as u32 - 1
+    }
+}
+
+impl TimedOver {
+    /// Creates the operator. The frame must end at the current row, and the order must be event time or
+    /// absent.
+    pub fn new(spec: OverSpec) -> Self {
+        let by_distance = !spec.frame.rows && spec.frame.start != Bound::Unbounded;
+        let appends_arrival_time = spec.order.is_none() && by_distance;
+        let extent = match spec.frame.start {
+            // In arrival order, no row has peers.
+            Bound::Unbounded => FrameExtent::All { equals: !spec.frame.rows && spec.order.is_some() },
+            Bound::Offset(offset) if spec.frame.rows => {
+                FrameExtent::Rows(usize::try_from(offset.saturating_neg()).unwrap_or(0))
+            }
+            Bound::Offset(offset) => FrameExtent::Time(offset.saturating_neg()),
+        };
+
+        let mut columns = spec.input.clone();
+        if appends_arrival_time {
+            columns.push(Field::new("$arrival", DataType::from(TypeKind::TimestampLtz(3)).not_null()));
+        }
+        Self::of(TimedOverState {
+            schema: to_arrow_schema(&spec.output),
+            time: spec.order.map(|key| key.column).or(appends_arrival_time.then_some(spec.input.len())),
+            appends_arrival_time,
+            clock: None,
+            metrics: Arc::default(),
+            extent,
+            keys: no_keys(),
+            aggregates: Aggregates::default(),
+            rows: RowStore::new(&to_arrow_schema(&columns)),
+            columns,
+            pending: PendingRows::new(),
+            frames: Vec::new(),
+            expiring: BTreeSet::new(),
+            loaded_rows: Vec::new(),
+            watermark: MIN_WATERMARK,
+            spec,
+        })
+    }
+
+    /// Sets the state TTL of partitions. Zero disables it. As in Flink it does not apply to a frame that is a
+    /// time interval, whose rows are dropped when the interval has passed.
+    #[must_use]
+    pub fn with_ttl(self, ttl: Duration) -> Self {
+        if matches!(self.tiers.state.extent, FrameExtent::Time(_)) {
+            self
+        } else {
+            self.with_state_ttls([ttl])
+        }
+    }
+}
+
+impl TimedOverState {
+    /// Whether frames have a lower bound, so that rows leave them.
+    fn slides(&self) -> bool {
+        !matches!(self.extent, FrameExtent::All { .. })
+    }
+
+    /// Emits the rows that are due at `now`, and evicts expired partitions.
+    fn advance(
+        &mut self,
+        now: Timestamp,
+        last_access: &mut LastAccess,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let mut updates = FrameUpdates::default();
+        let mut rows = Vec::new();
+        while let Some(time) = self.pending.pop_due(now, &mut rows) {
+            self.enter(time, &rows, &mut updates);
+            if updates.slots.len() >= OUTPUT_ROWS {
+                self.emit(&mut updates, last_access, out)?;
+            }
+        }
+
+        self.emit(&mut updates, last_access, out)?;
+        self.drop_past_frames(now);
+        Ok(())
+    }
+
+    /// Buffers rows until they are due. Returns the number of late rows, which are dropped.
+    fn buffer(
+        &mut self,
+        mut batch: RecordBatch,
+        time: usize,
+        last_access: &mut LastAccess,
+    ) -> OperatorResult<u64> {
+        let mut times = millis(batch.column(time), "the time attribute of the OVER window")?;
+        let mut keys = self.intern_keys(&batch)?;
+        last_access.touch(0, &keys);
+
+        let is_late = |(time, key): (&Timestamp, &u32)| match self.extent {
+            FrameExtent::All { .. } => *time <= self.watermark,
+            _ => *time <= self.frames[*key as usize].last,
+        };
+        let late: Vec<bool> = times.iter().zip(&keys).map(is_late).collect();
+        let count = late.iter().filter(|late| **late).count();
+        if count > 0 {
+            let on_time = (0u32..).zip(&late).filter(|(_, late)| !**late).map(|(row, _)| row);
+            batch = take_record_batch(&batch, &UInt32Array::from_iter_values(on_time))?;
+            let mut late_rows = late.iter();
+            times.retain(|_| late_rows.next() == Some(&false));
+            let mut late_rows = late.iter();
+            keys.retain(|_| late_rows.next() == Some(&false));
+        }
+
+        let slots = self.rows.add(batch)?;
+        for ((time, key), slot) in times.into_iter().zip(keys).zip(slots) {
+            self.pending.push(time, key, slot);
+            if let FrameExtent::Time(extent) = self.extent {
+                self.postpone_cleanup(key, time, extent);
+            }
+        }
+        Ok(count as u64)
+    }
+
+    fn intern_keys(&mut self, batch: &RecordBatch) -> OperatorResult<Vec<u32>> {
+        let mut keys = Vec::new();
+        self.keys.intern(&key_columns(batch, &self.spec.partition)?, batch.num_rows(), &mut keys)?;
+        self.reserve();
+        Ok(keys)
+    }
+
+    fn reserve(&mut self) {
+        let keys = self.keys.capacity();
+        self.aggregates.grow(keys);
+        self.pending.reserve_keys(keys);
+        if self.slides() {
+            self.frames.resize(keys.max(self.frames.len()), FrameRows::default());
+        }
+    }
+
+    /// Postpones a partition's cleanup for a row at `time`, by the same rule as Flink.
+    fn postpone_cleanup(&mut self, key: u32, time: Timestamp, extent: i64) {
+        let frame = &mut self.frames[key as usize];
+        let needed = time.saturating_add(extent).saturating_add(1);
+        if frame.expires < needed {
+            self.expiring.remove(&(frame.expires, key));
+            frame.expires = needed.saturating_add(extent / 2);
+            self.expiring.insert((frame.expires, key));
+        }
+    }
+
+    /// Rows of the same time enter the frames of their partitions.
+    fn enter(&mut self, time: Timestamp, rows: &[(u32, u32)], updates: &mut FrameUpdates) {
+        let equals = matches!(self.extent, FrameExtent::All { equals: true } | FrameExtent::Time(_));
+        let first = updates.output_rows.len();
+        for (key, slot) in rows {
+            if let Some(frame) = self.frames.get_mut(*key as usize) {
+                let front_is_outside = |frame: &FrameRows| match self.extent {
+                    FrameExtent::Rows(before) => frame.rows.len() > before,
+                    FrameExtent::Time(extent) => {
+                        frame.rows.front().is_some_and(|(row, _)| time.saturating_sub(*row) > extent)
+                    }
+                    FrameExtent::All { .. } => false,
+                };
+                while front_is_outside(frame)
+                    && let Some((_, left)) = frame.rows.pop_front()
+                {
+                    updates.push(*key, left, true);
+                }
+                frame.rows.push_back((time, *slot));
+                frame.last = time;
+            }
+
+            let at = updates.push(*key, *slot, false);
+            if matches!(self.extent, FrameExtent::All { .. }) {
+                updates.freed_slots.push(*slot);
+            }
+            updates.output_rows.push((at, at));
+        }
+
+        if equals && rows.len() > 1 {
+            for (row, end) in updates.output_rows[first..].iter_mut().rev() {
+                *end = *updates.last_peers.entry(updates.keys[*row as usize]).or_insert(*end);
+            }
+            // Clearing takes time in proportion to the capacity.
+            updates.last_peers.clear();
+            updates.last_peers.shrink_to(4 * rows.len());
+        }
+    }
+
+    fn emit(
+        &mut self,
+        updates: &mut FrameUpdates,
+        last_access: &mut LastAccess,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let updates = std::mem::take(updates);
+        if updates.output_rows.is_empty() {
+            return Ok(());
+        }
+
+        last_access.touch(0, &updates.keys);
+        let schema = &self.schema;
+        let batch = RecordBatch::try_new(to_arrow_schema(&self.columns), self.rows.gather(&updates.slots)?)?;
+        let leaves = updates.leaves.contains(&true).then_some(updates.leaves.as_slice());
+        let results = self.aggregates.running(self.keys.capacity(), &updates.keys, &batch, leaves)?;
+        updates.freed_slots.iter().for_each(|slot| self.rows.remove(*slot));
+
+        let width = schema.fields().len() - results.len();
+        for output_rows in updates.output_rows.chunks(OUTPUT_ROWS) {
+            let (rows, ends): (Vec<u32>, Vec<u32>) = output_rows.iter().copied().unzip();
+            let rows = UInt32Array::from(rows);
+            let ends = UInt32Array::from(ends);
+            let input_columns = batch.columns()[..width].iter().map(|column| take(column, &rows, None));
+            let columns = input_columns.chain(results.iter().map(|result| take(result, &ends, None)));
+            out.emit(RecordBatch::try_new(Arc::clone(schema), columns.collect::<Result<_, _>>()?)?)?;
+        }
+        Ok(())
+    }
+
+    fn drop_past_frames(&mut self, now: Timestamp) {
+        while let Some((_, key)) = self.expiring.first().copied().filter(|(time, _)| *time <= now) {
+            self.expiring.pop_first();
+            let frame = std::mem::take(&mut self.frames[key as usize]);
+            frame.rows.iter().for_each(|(_, slot)| self.rows.remove(*slot));
+            self.aggregates.reset(key);
+            self.keys.remove(key);
+        }
+    }
+
+    /// All rows with sequence numbers that restore their order: negative for rows in frames, and non-negative
+    /// for pending rows.
+    fn numbered(&self) -> impl Iterator<Item = (i32, (u32, u32))> {
+        let frame = (0u32..).zip(&self.frames);
+        let frame = frame.flat_map(|(key, frame)| frame.rows.iter().map(move |(_, slot)| (key, *slot)));
+        (i32::MIN..0).zip(frame).chain((0..).zip(self.pending.iter()))
+    }
+
+    fn add_results(&mut self, rows: &RecordBatch) -> OperatorResult<()> {
+        let width = self.spec.partition.len();
+        let mut keys = Vec::new();
+        self.keys.intern(&rows.columns()[..width], rows.num_rows(), &mut keys)?;
+        self.reserve();
+
+        let number = |at: usize| rows.column(at).as_primitive::<Int64Type>();
+        if self.slides() {
+            for (row, key) in keys.iter().enumerate() {
+                let frame = &mut self.frames[*key as usize];
+                (frame.last, frame.expires) = (number(width).value(row), number(width + 1).value(row));
+                if frame.expires > MIN_WATERMARK {
+                    self.expiring.insert((frame.expires, *key));
+                }
+            }
+        }
+        self.aggregates.merge(self.keys.capacity(), &keys, &rows.columns()[width + 2..])
+    }
+}
+
+impl KeyedLogic for TimedOverState {
+    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
+        let OverSpec { input, partition, aggregates, .. } = &self.spec;
+        let types = key_types(input, partition);
+        let keys = (0..).map(|i| format!("$key{i}")).zip(&types);
+        let mut state: Vec<_> = keys.map(|(name, t)| ArrowField::new(name, t.clone(), true)).collect();
+        state.extend(["$last", "$expires"].map(|name| ArrowField::new(name, ArrowType::Int64, true)));
+        let head = format!("over {:?} by {types:?}:", self.extent);
+        let layout = Layout::new(head, state, aggregates, self.slides())?;
+        let results = KeyedStateDescriptor {
+            name: RESULTS,
+            fingerprint: layout.fingerprint.clone(),
+            keys: (0..partition.len()).collect(),
+            schema: layout.schema.clone(),
+            layout: Some(layout),
+        };
+
+        let rows = KeyedStateDescriptor {
+            name: ROWS,
+            fingerprint: fingerprint(&self.columns, partition),
+            keys: partition.clone(),
+            schema: RowStore::stored_schema(&to_arrow_schema(&self.columns)),
+            layout: None,
+        };
+        Ok(vec![results, rows])
+    }
+
+    fn clear(&mut self) -> OperatorResult<()> {
+        self.keys = GroupTable::new(&key_types(&self.spec.input, &self.spec.partition))?;
+        self.aggregates = Aggregates::of_frames(&self.spec.aggregates, self.slides())?;
+        self.rows = RowStore::new(&to_arrow_schema(&self.columns));
+        self.expiring.clear();
+        (self.pending, self.frames) = (PendingRows::new(), Vec::new());
+        Ok(())
+    }
+
+    fn table(&self) -> &GroupTable {
+        &self.keys
+    }
+
+    fn table_mut(&mut self) -> &mut GroupTable {
+        &mut self.keys
+    }
+
+    fn key_columns(&self, _input: usize) -> &[usize] {
+        &self.spec.partition
+    }
+
+    fn rows_kept(&self) -> usize {
+        self.keys.len() + self.rows.len()
+    }
+
+    fn bytes(&self, more: usize) -> usize {
+        let keys = self.keys.capacity_with(more);
+        self.keys.bytes(more)
+            + self.aggregates.bytes(keys)
+            + self.pending.bytes(keys)
+            + vector_bytes(&self.frames, if self.slides() { keys } else { 0 })
+            + self.rows.bytes()
+            + self.rows.len() * ROW_ENTRY_BYTES
+    }
+
+    fn rows(&self, state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
+        if state == 0 {
+            owners.extend(0..ids.len() as u32);
+            let mut columns = self.keys.key_columns(ids)?;
+            let time_column = |pick: fn(&FrameRows) -> Timestamp| -> ArrayRef {
+                let value = |id: &u32| self.frames.get(*id as usize).map_or(MIN_WATERMARK, pick);
+                Arc::new(Int64Array::from_iter_values(ids.iter().map(value)))
+            };
+            columns.extend([time_column(|frame| frame.last), time_column(|frame| frame.expires)]);
+            columns.extend(self.aggregates.state(ids)?);
+            return Ok(columns);
+        }
+
+        let mut all: Vec<(u32, i32, u32)> = Vec::new();
+        for (owner, id) in (0..).zip(ids) {
+            if let Some(frame) = self.frames.get(*id as usize) {
+                all.extend((i32::MIN..0).zip(&frame.rows).map(|(number, (_, slot))| (owner, number, *slot)));
+            }
+            all.extend(self.pending.of_key(*id).iter().map(|pending| (owner, pending.position, pending.row)));
+        }
+        self.rows.numbered(all, owners)
+    }
+
+    fn captured(&self, state: usize) -> Option<Vec<CapturedChunk>> {
+        let mut numbers = vec![0; if state == 1 { self.rows.capacity() } else { 0 }];
+        self.numbered().for_each(|(number, (_, slot))| {
+            numbers.get_mut(slot as usize).into_iter().for_each(|entry| *entry = number);
+        });
+        (state == 1).then(|| self.rows.capture(Some(&|slot| numbers[slot as usize])))
+    }
+
+    fn add(&mut self, state: usize, rows: RecordBatch) -> OperatorResult<()> {
+        if state == 0 {
+            return self.add_results(&rows);
+        }
+
+        let (rows, numbers) = split_extra(&rows)?;
+        let times = match self.time {
+            Some(time) => millis(rows.column(time), "the time attribute of the OVER window")?,
+            None => vec![0; rows.num_rows()],
+        };
+        let keys = self.intern_keys(&rows)?;
+        let slots = self.rows.add(rows)?;
+        let parts = numbers.iter().zip(times).zip(keys).zip(slots);
+        self.loaded_rows.extend(parts.map(|(((number, time), key), slot)| (*number, time, key, slot)));
+        Ok(())
+    }
+
+    fn settle(&mut self) -> OperatorResult<()> {
+        let mut loaded_rows = std::mem::take(&mut self.loaded_rows);
+        loaded_rows.sort_unstable();
+        for (number, time, key, slot) in loaded_rows {
+            match self.frames.get_mut(key as usize).filter(|_| number < 0) {
+                Some(frame) => frame.rows.push_back((time, slot)),
+                None => self.pending.push(time, key, slot),
+            }
+        }
+        Ok(())
+    }
+
+    fn is_settled(&self) -> bool {
+        self.loaded_rows.is_empty()
+    }
+
+    fn forget(&mut self, ids: &[u32]) {
+        self.aggregates.grow(self.keys.capacity());
+        self.pending.remove_keys(ids, |slot| self.rows.remove(slot));
+        for id in ids {
+            if let Some(frame) = self.frames.get_mut(*id as usize).map(std::mem::take) {
+                self.expiring.remove(&(frame.expires, *id));
+                frame.rows.iter().for_each(|(_, slot)| self.rows.remove(*slot));
+            }
+            self.aggregates.reset(*id);
+        }
+        self.keys.remove_all(ids);
+    }
+
+    fn compact(&mut self) -> OperatorResult<()> {
+        self.rows.compact()
+    }
+
+    fn has_pending_rows(&self, id: u32) -> bool {
+        self.pending.count(id) > 0
+    }
+
+    /// Processing-time partitions stay in memory, because their timers would not reload them for cleanup.
+    fn is_bound(&self, id: u32) -> bool {
+        self.appends_arrival_time || self.pending.count(id) > MAX_SPILLED_PENDING_ROWS
+    }
+
+    fn due(&self, id: u32) -> Timestamp {
+        let expires = self.frames.get(id as usize).map_or(MIN_WATERMARK, |frame| frame.expires);
+        self.pending.first_time_of(id).min(if expires > MIN_WATERMARK { expires } else { Timestamp::MAX })
+    }
+
+    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
+        self.aggregates.grow(self.pending.key_capacity());
+        self.aggregates.renumber(keys)?;
+        self.pending.renumber(keys);
+        keys.apply(&mut self.frames);
+        let expiring = std::mem::take(&mut self.expiring).into_iter();
+        self.expiring = expiring.filter_map(|(time, key)| Some((time, keys.get(key)?))).collect();
+        let frame = self.frames.iter_mut().flat_map(|frame| &mut frame.rows).map(|(_, slot)| slot);
+        self.rows.keep(frame.chain(self.pending.rows_mut())).map(drop)
+    }
+
+    fn watermark(&mut self) -> Option<&mut Timestamp> {
+        Some(&mut self.watermark)
+    }
+
+    fn adopt(&mut self, context: &OperatorContext) {
+        self.clock = Some(Arc::clone(&context.clock));
+        self.metrics = Arc::clone(&context.metrics);
+    }
+
+    fn on_batch(
+        &mut self,
+        _input: usize,
+        mut batch: RecordBatch,
+        last_access: &mut LastAccess,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        if self.appends_arrival_time {
+            let now = self.clock.as_ref().map_or(0, |clock| clock.now_ms());
+            let arrival_times = TimestampMillisecondArray::from(vec![now; batch.num_rows()]);
+            let mut columns = batch.columns().to_vec();
+            let schema = to_arrow_schema(&self.columns);
+            let zone = match schema.field(columns.len()).data_type() {
+                ArrowType::Timestamp(_, zone) => zone.clone(),
+                _ => None,
+            };
+            columns.push(Arc::new(arrival_times.with_timezone_opt(zone)));
+            batch = RecordBatch::try_new(schema, columns)?;
+        }
+
+        if let Some(time) = self.time {
+            let late = self.buffer(batch, time, last_access)?;
+            if late > 0 {
+                self.metrics.num_late_records_dropped.add(late);
+            }
+            return Ok(());
+        }
+
+        let keys = self.intern_keys(&batch)?;
+        let slots = self.rows.add(batch)?;
+        let mut updates = FrameUpdates::default();
+        for row in keys.into_iter().zip(slots) {
+            self.enter(0, &[row], &mut updates);
+        }
+        self.emit(&mut updates, last_access, out)
+    }
+
+    fn on_watermark(
+        &mut self,
+        watermark: Timestamp,
+        last_access: &mut LastAccess,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        if self.spec.order.is_some() {
+            self.advance(watermark, last_access, out)?;
+            self.watermark = self.watermark.max(watermark);
+        }
+        Ok(())
+    }
+
+    fn next_processing_time(&self) -> Option<Timestamp> {
+        // Wait for the millisecond to end, because its rows are peers.
+        let rows = self.pending.first_time().map(|time| time.saturating_add(1));
+        let expiring = self.expiring.first().map(|(time, _)| time.saturating_add(1));
+        [rows, expiring].into_iter().flatten().min().filter(|_| self.appends_arrival_time)
+    }
+
+    fn on_processing_time(
+        &mut self,
+        now: Timestamp,
+        last_access: &mut LastAccess,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        if self.appends_arrival_time { self.advance(now - 1, last_access, out) } else { Ok(()) }
+    }
+
+    fn finish(
+        &mut self,
+        last_access: &mut LastAccess,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        self.advance(Timestamp::MAX, last_access, out)
+    }
+}
+
+#[deprecated(note = "renamed to `TimedOverState`")]
+#[doc(hidden)]
+pub use self::TimedOverState as Frames;

@@ -1,0 +1,238 @@
+//! OVER aggregation in batch mode. Partitions are complete, so frames can extend past the current row, and
+//! any ordering is allowed.
+//!
+//! The input is sorted externally by partition and order, and then evaluated a few partitions at a time. Only
+//! the largest partition has to fit in memory.
+//!
+//! Invariant: rows are emitted at the end of the input, by partition and in sort order.
+
+use arrow::array::RecordBatch;
+use arrow::datatypes::SchemaRef;
+use streamkeeper_dataflow::batch::Rows;
+use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::spill::memory::MemoryShare;
+use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
+use streamkeeper_dataflow::store::{CapturedState, KeyedShare, KeyedStore, captured_parts};
+use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::schema::to_arrow_schema;
+
+use super::OverSpec;
+use super::partitions::SortedPartitions;
+use crate::account::{Footprint, SqlOperator};
+use crate::external_sort::{ExternalSort, encode_keys, grouped_by};
+use crate::join::fingerprint;
+use crate::keys::HashKeys;
+use crate::spec::SortKey;
+use crate::window_rows::not_open;
+
+const ROWS: &str = "over-whole";
+
+/// The memory that evaluation needs per row for peers, frames and positions, excluding copies of values.
+const EVALUATION_BYTES_PER_ROW: usize = 96;
+
+/// The copies that evaluation makes of an argument: concatenated, entering and leaving the frame, and the
+/// running and final results.
+const ARGUMENT_COPIES: usize = 5;
+
+/// The OVER aggregation operator for batch mode.
+pub struct BatchOver {
+    spec: OverSpec,
+    order: Vec<SortKey>,
+    frame_scale: u8,
+    schema: SchemaRef,
+    /// Set when the operator is opened.
+    sort: Option<ExternalSort>,
+    share: KeyedShare,
+}
+
+impl BatchOver {
+    /// Creates the operator, which sorts each partition by `order`.
+    pub fn new(spec: OverSpec, order: Vec<SortKey>) -> Self {
+        let schema = to_arrow_schema(&spec.output);
+        Self { spec, order, frame_scale: 0, schema, sort: None, share: KeyedShare::default() }
+    }
+
+    /// Sets the number of decimal places in the offsets of a RANGE frame.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn with_frame_scale(self, frame_scale: u8) -> Self {
+        Self { frame_scale, ..self }
+    }
+
+    fn sort(&mut self) -> OperatorResult<&mut ExternalSort> {
+        self.sort.as_mut().ok_or_else(not_open)
+    }
+
+    fn emit(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        let sort = self.sort.as_mut().ok_or_else(not_open)?;
+        let mut evaluator = Evaluator {
+            spec: &self.spec,
+            order: &self.order,
+            frame_scale: self.frame_scale,
+            schema: &self.schema,
+            share: sort.share().beside(),
+            pending: PendingPartitions::default(),
+            last_key: Vec::new(),
+        };
+        sort.drain(MAX_WATERMARK, &mut |batch| evaluator.push(batch, out))?;
+        evaluator.flush(out)
+    }
+}
+
+/// Cuts the sorted input into complete partitions, and evaluates them.
+struct Evaluator<'a> {
+    spec: &'a OverSpec,
+    order: &'a [SortKey],
+    frame_scale: u8,
+    schema: &'a SchemaRef,
+    /// The account of `pending`.
+    share: MemoryShare,
+    pending: PendingPartitions,
+    /// The partition key of the last row.
+    last_key: Vec<u8>,
+}
+
+/// Sorted rows whose last partition may be incomplete.
+#[derive(Default)]
+struct PendingPartitions {
+    batches: Vec<RecordBatch>,
+    rows: usize,
+    bytes: usize,
+    /// The further memory that evaluating them takes.
+    evaluation_bytes: usize,
+}
+
+impl Evaluator<'_> {
+    /// Takes the next sorted rows, of which there is at least one.
+    fn push(&mut self, batch: RecordBatch, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        let by_partition = grouped_by(self.spec.partition.iter().copied());
+        let Some(keys) = encode_keys(std::slice::from_ref(&batch), &by_partition)? else {
+            return self.buffer(batch);
+        };
+
+        let rows = batch.num_rows();
+        let last = keys.row(rows - 1);
+        if last.data() == self.last_key {
+            return self.buffer(batch);
+        }
+
+        last.data().clone_into(&mut self.last_key);
+        let complete = (0..rows).rfind(|row| keys.row(*row) != last).map_or(0, |row| row + 1);
+        if complete > 0 {
+            self.buffer(batch.slice(0, complete))?;
+        }
+        self.flush(out)?;
+        self.buffer(batch.slice(complete, rows - complete))
+    }
+
+    fn buffer(&mut self, batch: RecordBatch) -> OperatorResult<()> {
+        let keys = self.spec.partition.iter().copied().chain(self.order.iter().map(|key| key.column));
+        let arguments = self.spec.aggregates.iter().flat_map(|call| call.args.iter().copied());
+        let pending = &mut self.pending;
+        pending.rows += batch.num_rows();
+        pending.bytes += batch.num_bytes();
+        pending.evaluation_bytes += batch.num_rows() * EVALUATION_BYTES_PER_ROW
+            + batch.project(&keys.collect::<Vec<_>>())?.num_bytes()
+            + batch.project(&arguments.collect::<Vec<_>>())?.num_bytes() * ARGUMENT_COPIES;
+        pending.batches.push(batch);
+
+        // A partition cannot spill, but other operators make room for it.
+        self.share.is_too_large(pending.bytes + pending.evaluation_bytes);
+        self.share.check_growth(pending.evaluation_bytes).map_err(|error| {
+            OperatorError::fatal(format!(
+                "OVER in batch mode needs each partition in memory, and one has {} rows or more; add columns to \
+                 PARTITION BY, or select fewer columns: {error}",
+                pending.rows
+            ))
+        })
+    }
+
+    /// Evaluates and emits the pending rows, whose last partition is complete.
+    fn flush(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        let batches = std::mem::take(&mut self.pending).batches;
+        if batches.is_empty() {
+            return Ok(());
+        }
+
+        let partitions = SortedPartitions::new(self.spec, self.order, self.frame_scale, &batches)?;
+        let results = self.spec.aggregates.iter().map(|call| partitions.results(call));
+        let results = results.collect::<OperatorResult<Vec<_>>>()?;
+
+        let mut offset = 0;
+        for batch in batches {
+            let mut columns = batch.columns().to_vec();
+            columns.extend(results.iter().map(|result| result.slice(offset, batch.num_rows())));
+            offset += batch.num_rows();
+            out.emit(RecordBatch::try_new(self.schema.clone(), columns)?)?;
+        }
+        Ok(())
+    }
+}
+
+impl KeyedStore for BatchOver {
+    fn share(&mut self) -> &mut KeyedShare {
+        &mut self.share
+    }
+
+    fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
+        let fingerprint = fingerprint(&self.spec.input, &self.spec.partition);
+        let sort = self.sort()?;
+        restored.rows(ROWS, &fingerprint)?.try_for_each(|batch| sort.push(batch?))
+    }
+
+    fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
+        let rows = self.sort()?.snapshot();
+        let OverSpec { input, partition, .. } = &self.spec;
+        Ok(vec![captured_parts(ROWS, fingerprint(input, partition), HashKeys::new(partition.clone()), rows)])
+    }
+}
+
+impl SqlOperator for BatchOver {
+    fn footprint(&self) -> Footprint<'_> {
+        Footprint::managed(self.sort.as_ref().map(ExternalSort::share))
+    }
+}
+
+impl Operator<RecordBatch, RecordBatch> for BatchOver {
+    fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        let order = [grouped_by(self.spec.partition.iter().copied()), self.order.clone()].concat();
+        self.sort = Some(ExternalSort::new(MemoryShare::new(context.memory.clone()), order));
+        KeyedShare::open(self, context)
+    }
+
+    fn on_batch(
+        &mut self,
+        _input: usize,
+        batch: RecordBatch,
+        _out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        self.sort()?.push(batch)
+    }
+
+    /// Holds the watermark back until the final one, at which all rows are emitted.
+    fn on_watermark(
+        &mut self,
+        watermark: Timestamp,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<Timestamp> {
+        if watermark < MAX_WATERMARK {
+            return Ok(MIN_WATERMARK);
+        }
+        self.emit(out)?;
+        Ok(watermark)
+    }
+
+    fn finish(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        self.emit(out)
+    }
+
+    fn snapshot(&mut self, _checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+        KeyedShare::snapshot(self)
+    }
+}
+
+#[deprecated(note = "renamed to `BatchOver`")]
+#[doc(hidden)]
+pub use self::BatchOver as WholeOver;

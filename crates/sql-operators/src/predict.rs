@@ -1,0 +1,322 @@
+//! The ML_PREDICT operator: appends a model's response to each row, with many requests in flight at once.
+//!
+//! Invariants: rows and watermarks are emitted in arrival order. No request is in flight during a checkpoint,
+//! so the only state is the number of tokens used. The operator must be the first of its task, because the
+//! task asks only that operator whether it is ready for input.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use arrow::array::{Array, AsArray, RecordBatch, UInt32Array};
+use arrow::compute::take_record_batch;
+use arrow::datatypes::SchemaRef;
+use streamkeeper_dataflow::batch::Rows as _;
+use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::state::SnapshotFn;
+use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_openai::{Model, ModelClient, PendingPrediction, Reply};
+
+use super::account::{Footprint, SqlOperator};
+
+/// Name and fingerprint of the state that counts used tokens.
+const USED_TOKENS_STATE: (&str, &str) = ("usedTokens", "u64");
+const MINUTE_MS: i64 = 60_000;
+/// The number of rows that may queue behind a slow request, as a multiple of the concurrency.
+const QUEUE_FACTOR: usize = 8;
+
+/// Specification of a [`Predict`] operator.
+#[derive(Clone)]
+pub struct PredictSpec {
+    /// The model's name, for messages.
+    pub name: String,
+    pub model: Arc<Model>,
+    /// The column with the text.
+    pub text: usize,
+    pub concurrency: usize,
+    pub timeout: Duration,
+    pub output: SchemaRef,
+    /// The number of tokens used. It outlives the task, so that the count survives a restart in this process.
+    pub used: Arc<AtomicU64>,
+}
+
+/// The rows of an input batch that have not been emitted yet, and the watermark that follows them.
+struct PendingBatch {
+    rows: RecordBatch,
+    watermark: Timestamp,
+}
+
+enum Request {
+    InFlight(#[expect(dead_code, reason = "dropping it cancels the request")] PendingPrediction),
+    Done(Reply),
+}
+
+/// Responses that the task has not processed yet, each with its row number.
+#[derive(Default)]
+struct ResponseQueue {
+    replies: Mutex<Vec<(u64, Reply)>>,
+    more: Condvar,
+}
+
+impl ResponseQueue {
+    fn replies(&self) -> MutexGuard<'_, Vec<(u64, Reply)>> {
+        self.replies.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+pub struct Predict {
+    spec: PredictSpec,
+    client: ModelClient,
+    context: Option<OperatorContext>,
+    waiting: VecDeque<PendingBatch>,
+    /// One request per waiting row, in order, except for the last `unsent` rows. The first is for row number
+    /// `first`.
+    requests: VecDeque<Request>,
+    first: u64,
+    unsent: usize,
+    in_flight: usize,
+    arrived: Arc<ResponseQueue>,
+    /// When the current minute ends, and the tokens that count for it.
+    minute: (Timestamp, u64),
+    /// The last emitted watermark.
+    watermark: Timestamp,
+    /// Whether the input is idle. Idleness is forwarded only after the waiting rows have been emitted.
+    holds_idle: bool,
+    /// Rows whose failures were ignored.
+    failed: u64,
+}
+
+impl Predict {
+    pub fn new(spec: PredictSpec) -> Self {
+        Self {
+            client: ModelClient::new(spec.model.clone(), spec.timeout),
+            spec,
+            context: None,
+            waiting: VecDeque::new(),
+            requests: VecDeque::new(),
+            first: 0,
+            unsent: 0,
+            in_flight: 0,
+            arrived: Arc::default(),
+            minute: (Timestamp::MIN, 0),
+            watermark: MIN_WATERMARK,
+            holds_idle: false,
+            failed: 0,
+        }
+    }
+
+    fn has_capacity(&self) -> bool {
+        self.in_flight < self.spec.concurrency && self.requests.len() < QUEUE_FACTOR * self.spec.concurrency
+    }
+
+    fn is_minute_spent(&self) -> bool {
+        self.spec.model.budget.per_minute.is_some_and(|limit| self.minute.1 >= limit)
+    }
+
+    /// Processes responses, emits finished rows and sends new requests, without blocking.
+    fn advance(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        let context = self.context.as_ref().ok_or_else(|| OperatorError::fatal("ML_PREDICT is not open"))?;
+        let now_ms = context.clock.now_ms();
+        let waker = context.waker.clone();
+        if now_ms >= self.minute.0 {
+            // Tokens used beyond one minute's budget count against the next minute.
+            let excess = self.minute.1.saturating_sub(self.spec.model.budget.per_minute.unwrap_or(u64::MAX));
+            self.minute = (now_ms + MINUTE_MS, excess);
+        }
+
+        self.take_replies()?;
+        loop {
+            self.emit(out)?;
+            if self.unsent == 0 || !self.has_capacity() || self.is_minute_spent() || !self.has_budget()? {
+                return Ok(());
+            }
+
+            let Some(PendingBatch { rows, .. }) = self.waiting.back() else { return Ok(()) };
+            let texts = rows.column(self.spec.text).as_string::<i32>();
+            while self.unsent > 0 && self.has_capacity() {
+                let row = texts.len() - self.unsent;
+                let number = self.first + self.requests.len() as u64;
+                self.unsent -= 1;
+                if texts.is_null(row) {
+                    self.requests.push_back(Request::Done(Reply::nothing()));
+                    continue;
+                }
+
+                let arrived = self.arrived.clone();
+                let waker = waker.clone();
+                let pending = self.client.ask(texts.value(row), move |reply| {
+                    arrived.replies().push((number, reply));
+                    arrived.more.notify_one();
+                    waker.notify();
+                });
+                self.requests.push_back(Request::InFlight(pending.map_err(OperatorError::recoverable)?));
+                self.in_flight += 1;
+            }
+        }
+    }
+
+    /// Whether the token budget allows more requests. Responses that were paid for are emitted before the job
+    /// fails.
+    fn has_budget(&self) -> OperatorResult<bool> {
+        let used = self.spec.used.load(Ordering::Relaxed);
+        match self.spec.model.budget.total.filter(|total| used >= *total) {
+            Some(total) if self.in_flight == 0 => Err(OperatorError::fatal(format!(
+                "model `{}` has used {used} tokens, and its 'budget.total' is {total}: raise the \
+                 budget, and resume from a checkpoint",
+                self.spec.name
+            ))),
+            spent => Ok(spent.is_none()),
+        }
+    }
+
+    fn take_replies(&mut self) -> OperatorResult<()> {
+        let replies = std::mem::take(&mut *self.arrived.replies());
+        let tokens = replies.iter().fold(0, |sum: u64, (_, reply)| sum.saturating_add(reply.tokens));
+        let more = |used: u64| Some(used.saturating_add(tokens));
+        let _ = self.spec.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more);
+        self.minute.1 = self.minute.1.saturating_add(tokens);
+
+        for (number, reply) in replies {
+            if let Err(failure) = &reply.predictions {
+                let message = format!("model `{}`: {}", self.spec.name, failure.reason);
+                if !self.spec.model.ignores_failures() {
+                    let is_transient = failure.again.is_some();
+                    return Err(if is_transient {
+                        OperatorError::recoverable(message)
+                    } else {
+                        OperatorError::fatal(message)
+                    });
+                }
+                self.failed += 1;
+                if self.failed.is_power_of_two() {
+                    tracing::warn!("{message}; such failures are ignored ({} so far)", self.failed);
+                }
+            }
+            self.requests[(number - self.first) as usize] = Request::Done(reply);
+            self.in_flight -= 1;
+        }
+        Ok(())
+    }
+
+    /// Emits the rows before the first one that has no response yet.
+    fn emit(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        while let Some(PendingBatch { rows, watermark }) = self.waiting.front_mut() {
+            let is_done = |request: &&Request| matches!(request, Request::Done(_));
+            let done = self.requests.iter().take(rows.num_rows()).take_while(is_done).count();
+            if done == 0 {
+                break;
+            }
+
+            let reply = |request| if let Request::Done(reply) = request { Some(reply) } else { None };
+            let replies: Vec<Reply> = self.requests.drain(..done).filter_map(reply).collect();
+            self.first += done as u64;
+            let (input_rows, predicted) = self.spec.model.rows(&replies);
+            let columns =
+                [take_record_batch(rows, &UInt32Array::from(input_rows))?.columns(), &predicted].concat();
+            out.emit(RecordBatch::try_new(self.spec.output.clone(), columns)?)?;
+
+            *rows = rows.slice(done, rows.num_rows() - done);
+            if rows.num_rows() == 0 {
+                if *watermark > self.watermark {
+                    self.watermark = *watermark;
+                    out.watermark(*watermark)?;
+                }
+                self.waiting.pop_front();
+            }
+        }
+        Ok(())
+    }
+}
+
+impl SqlOperator for Predict {
+    fn footprint(&self) -> Footprint<'_> {
+        Footprint::Resident(self.waiting.iter().map(|waiting| waiting.rows.num_bytes()).sum())
+    }
+}
+
+impl Operator<RecordBatch, RecordBatch> for Predict {
+    fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        for item in context.restored.union(USED_TOKENS_STATE.0, USED_TOKENS_STATE.1)? {
+            let used = item
+                .try_into()
+                .map_err(|_| OperatorError::fatal("the token count in the checkpoint is corrupt"))?;
+            self.spec.used.fetch_max(u64::from_le_bytes(used), Ordering::Relaxed);
+        }
+        self.context = Some(context.without_state());
+        Ok(())
+    }
+
+    fn on_batch(
+        &mut self,
+        _: usize,
+        rows: RecordBatch,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        if rows.num_rows() > 0 {
+            self.unsent = rows.num_rows();
+            self.waiting.push_back(PendingBatch { rows, watermark: MIN_WATERMARK });
+        }
+        self.advance(out)
+    }
+
+    fn on_watermark(
+        &mut self,
+        watermark: Timestamp,
+        _: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<Timestamp> {
+        *self.waiting.back_mut().map_or(&mut self.watermark, |last| &mut last.watermark) = watermark;
+        Ok(self.watermark)
+    }
+
+    fn wants_input(&self) -> bool {
+        self.unsent == 0 && self.has_capacity()
+    }
+
+    fn is_drained(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    fn on_idle(&mut self, idle: bool) -> Option<bool> {
+        self.holds_idle = idle && !self.is_drained();
+        (!self.holds_idle).then_some(idle)
+    }
+
+    fn take_idle(&mut self) -> Option<bool> {
+        (self.is_drained() && std::mem::take(&mut self.holds_idle)).then_some(true)
+    }
+
+    fn next_processing_time(&self) -> Option<Timestamp> {
+        if !self.arrived.replies().is_empty() || (self.holds_idle && self.is_drained()) {
+            return Some(0);
+        }
+        (self.unsent > 0 && self.is_minute_spent()).then_some(self.minute.0)
+    }
+
+    fn on_processing_time(&mut self, _: Timestamp, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        self.advance(out)
+    }
+
+    /// Waits for the requests in flight, which takes at most the request timeout: a barrier is read only
+    /// after all earlier requests have been sent.
+    fn flush(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        while self.in_flight > 0 {
+            drop(self.arrived.more.wait_while(self.arrived.replies(), |replies| replies.is_empty()));
+            self.advance(out)?;
+        }
+        Ok(())
+    }
+
+    fn snapshot(&mut self, _: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+        if self.spec.model.budget.total.is_none() {
+            return Ok(None);
+        }
+        let used = self.spec.used.load(Ordering::Relaxed);
+        Ok(Some(Box::new(move |writer| {
+            writer.union(USED_TOKENS_STATE.0, USED_TOKENS_STATE.1, used.to_le_bytes().to_vec());
+            Ok(())
+        })))
+    }
+}

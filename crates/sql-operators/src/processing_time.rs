@@ -1,0 +1,157 @@
+//! Runs event-time operators in processing time, by substituting the wall clock for both the rows' timestamps
+//! and the watermark.
+//!
+//! Invariant: no row is late, because its timestamp is its arrival time. As in Flink, results that are due
+//! after the end of the input are not emitted.
+
+use std::sync::Arc;
+
+use arrow::array::{ArrayRef, RecordBatch, TimestampMillisecondArray};
+use arrow::compute::cast;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::state::SnapshotFn;
+use streamkeeper_dataflow::time::{Clock, MIN_WATERMARK, SystemClock, Timestamp};
+
+use super::account::{Footprint, SqlOperator};
+
+/// Interval at which the clock is forwarded to an operator that has received rows.
+const TICK_MS: i64 = 50;
+
+type BoxedOperator = Box<dyn SqlOperator>;
+
+/// Drives an event-time operator with the wall clock.
+pub struct ProcessingTimeAdapter {
+    inner: BoxedOperator,
+    /// The time column of each input, if the operator reads one.
+    times: Vec<Option<usize>>,
+    clock: Arc<dyn Clock>,
+    /// The latest time that was passed to the operator.
+    now: Timestamp,
+    next_tick: Option<Timestamp>,
+}
+
+impl ProcessingTimeAdapter {
+    /// Wraps `inner`, which reads the time of each input from the column in `times`.
+    pub fn new(inner: BoxedOperator, times: Vec<Option<usize>>) -> Self {
+        Self { inner, times, clock: Arc::new(SystemClock), now: MIN_WATERMARK, next_tick: None }
+    }
+
+    /// Advances time monotonically: if the clock is set back, time stands still until it has caught up.
+    fn advance_to(&mut self, now: Timestamp) -> Timestamp {
+        self.now = self.now.max(now);
+        self.now
+    }
+}
+
+impl SqlOperator for ProcessingTimeAdapter {
+    fn footprint(&self) -> Footprint<'_> {
+        self.inner.footprint()
+    }
+}
+
+impl Operator<RecordBatch, RecordBatch> for ProcessingTimeAdapter {
+    fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        self.clock = Arc::clone(&context.clock);
+        // Restored state may already be due.
+        self.next_tick = Some(self.clock.now_ms());
+        self.inner.open(context)
+    }
+
+    fn is_reassignable(&self) -> bool {
+        self.inner.is_reassignable()
+    }
+
+    fn reassign(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        self.clock = Arc::clone(&context.clock);
+        self.next_tick = Some(self.clock.now_ms());
+        self.inner.reassign(context)
+    }
+
+    fn on_batch(
+        &mut self,
+        input: usize,
+        batch: RecordBatch,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let now = self.advance_to(self.clock.now_ms());
+        self.next_tick.get_or_insert(now + TICK_MS);
+        let Some(time) = self.times.get(input).copied().flatten() else {
+            return self.inner.on_batch(input, batch, out);
+        };
+
+        let mut columns = batch.columns().to_vec();
+        let times: ArrayRef = Arc::new(TimestampMillisecondArray::from(vec![now; batch.num_rows()]));
+        columns[time] = cast(&times, columns[time].data_type())?;
+        self.inner.on_batch(input, RecordBatch::try_new(batch.schema(), columns)?, out)
+    }
+
+    fn next_processing_time(&self) -> Option<Timestamp> {
+        self.next_tick
+    }
+
+    fn on_processing_time(
+        &mut self,
+        now: Timestamp,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let now = self.advance_to(now);
+        self.next_tick = Some(now + TICK_MS);
+        if self.inner.next_processing_time().is_some_and(|due| due <= now) {
+            self.inner.on_processing_time(now, out)?;
+        }
+
+        // More rows may come in this millisecond.
+        self.inner.on_watermark(now - 1, out).map(drop)
+    }
+
+    fn flush(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        self.inner.flush(out)
+    }
+
+    fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+        self.inner.snapshot(checkpoint)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use streamkeeper_types::schema::{DataType, Field, TypeKind};
+
+    use super::*;
+    use crate::harness::{Harness, batch};
+    use crate::spec::count_call;
+    use crate::spec::{WindowAggregateSpec, WindowInput, WindowKind, WindowProperty};
+    use crate::window::WindowAggregate;
+
+    #[test]
+    fn a_window_ends_by_the_clock_and_not_by_a_watermark() {
+        let time = Field::new("p", TypeKind::Timestamp(3).into());
+        let output = [("n", TypeKind::BigInt), ("e", TypeKind::Timestamp(3))];
+        let spec = WindowAggregateSpec {
+            input: vec![Field::new("k", DataType::string()), time],
+            keys: Vec::new(),
+            aggregates: vec![count_call()],
+            window: WindowInput::TimeColumn {
+                column: 1,
+                time_zone: None,
+                kind: WindowKind::Tumble { size_ms: 1_000, offset_ms: 0 },
+            },
+            changelog: false,
+            properties: vec![WindowProperty::End],
+            output: output.map(|(name, kind)| Field::new(name, kind.into())).to_vec(),
+        };
+        let input = spec.input.clone();
+        let counts = ProcessingTimeAdapter::new(Box::new(WindowAggregate::new(spec)), vec![Some(1)]);
+        let mut counts = Harness::open(counts).expect("it opens");
+        // The rows' own timestamps are ignored.
+        let rows = batch(&input, false, &["a|2030-01-01T00:00:00", "b|2020-01-01T00:00:00"]).expect("rows");
+        counts.push(0, rows).expect("they are taken");
+        counts.watermark(i64::MAX).expect("it goes on");
+        counts.processing_time(999).expect("nothing is due");
+        assert!(counts.take().is_empty());
+        counts.processing_time(1_000).expect("the window is due");
+        assert_eq!(counts.take(), ["+I[2, 1970-01-01T00:00:01]"]);
+    }
+}

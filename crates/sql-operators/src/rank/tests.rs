@@ -1,0 +1,121 @@
+//! Pushing a rank limit into an operator does not change the rows that pass the consumer's filter.
+
+use std::collections::BTreeMap;
+
+use proptest::prelude::*;
+use streamkeeper_dataflow::operator::Operator;
+use streamkeeper_types::schema::TypeKind;
+
+use super::*;
+use crate::harness::{Harness, batch};
+use crate::over::OverSpec;
+use crate::over::sorted::SortedOver;
+use crate::spec::number_call;
+use crate::spec::{AggregateFunction, Bound, Frame};
+
+const ORDER: SortKey = SortKey { column: 1, descending: true, nulls_first: false };
+
+/// A partition, a sort key, a limit, and whether the row retracts an earlier one instead.
+type Change = (u8, u8, Option<i8>, bool);
+
+/// Batches, each with whether a checkpoint is restored after it.
+fn batches() -> impl Strategy<Value = Vec<(Vec<Change>, bool)>> {
+    let change = (0..3u8, 0..12u8, prop::option::weighted(0.9, -1..7i8), prop::bool::weighted(0.3));
+    prop::collection::vec((prop::collection::vec(change, 1..20), prop::bool::weighted(0.2)), 1..10)
+}
+
+fn columns(count: usize) -> Vec<Field> {
+    ["k", "v", "n", "r"][..count].iter().map(|name| Field::new(*name, TypeKind::BigInt.into())).collect()
+}
+
+/// The output for each batch.
+fn run<O: Operator<RecordBatch, RecordBatch> + 'static>(
+    make: impl Fn() -> O,
+    batches: &[(Vec<Change>, bool)],
+    changelog: bool,
+) -> Vec<Vec<String>> {
+    let mut operator = Harness::open(make()).unwrap();
+    let mut live = Vec::new();
+    let mut outputs = Vec::new();
+    for (changes, restores) in batches {
+        let mut lines = Vec::new();
+        for (key, value, limit, retracts) in changes {
+            if changelog && *retracts && !live.is_empty() {
+                lines.push(format!("-D|{}", live.remove(usize::from(*value) % live.len())));
+                continue;
+            }
+            let row = format!("{key}|{value}|{}", limit.map_or("null".into(), |limit| limit.to_string()));
+            // A retraction may remove either of two equal rows, which changes the order of their ties.
+            if changelog && live.contains(&row) {
+                continue;
+            }
+            lines.push(if changelog { format!("+I|{row}") } else { row.clone() });
+            live.push(row);
+        }
+        let lines: Vec<&str> = lines.iter().map(String::as_str).collect();
+        operator.push(0, batch(&columns(3), changelog, &lines).unwrap()).unwrap();
+        outputs.push(operator.take());
+        if *restores {
+            operator = Harness::restore(make(), &operator.snapshot().unwrap(), 0, 1).unwrap();
+        }
+    }
+    outputs
+}
+
+/// A column of an output row such as `+I[1, 2, null, 1]`.
+fn value(row: &str, column: usize) -> Option<i64> {
+    row[3..row.len() - 1].split(", ").nth(column)?.parse().ok()
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(24))]
+
+    #[test]
+    fn a_limit_column_keeps_the_filtered_changelog(batches in batches(), changelog: bool) {
+        let spec = RankSpec {
+            input: columns(3),
+            partition: vec![0],
+            order: vec![ORDER],
+            newest_first: false,
+            rank_start: 1,
+            rank_end: u64::MAX,
+            output_rank: true,
+            input_changelog: changelog,
+            emit_update_before: true,
+            output: columns(4),
+            output_changelog: true,
+        };
+        let [limited, plain] = [Some(2), None].map(|column| {
+            let mut rows = run(|| Rank::new(spec.clone()).with_limit_column(column), &batches, changelog).concat();
+            rows.retain(|row| value(row, 3) <= value(row, 2));
+            rows
+        });
+        prop_assert_eq!(limited, plain);
+    }
+
+    #[test]
+    fn a_last_rank_keeps_the_filtered_table(batches in batches(), changelog: bool, is_dense: bool, last in 0..5u64) {
+        let function = if is_dense { AggregateFunction::DenseRank } else { AggregateFunction::Rank };
+        let spec = OverSpec {
+            input: columns(3),
+            partition: vec![0],
+            order: None,
+            frame: Frame { rows: false, start: Bound::Unbounded, end: Bound::Unbounded },
+            aggregates: vec![number_call(function)],
+            output: columns(4),
+        };
+        let [limited, plain] = [Some(last), None].map(|last_rank| {
+            let make = || SortedOver::recomputing(&spec, &[ORDER], 0, changelog).with_last_rank(last_rank);
+            let mut table = BTreeMap::<String, i64>::new();
+            let apply = |rows: Vec<String>| {
+                for row in rows.iter().filter(|row| value(row, 3) <= Some(last as i64)) {
+                    *table.entry(row[2..].to_owned()).or_default() += if row.starts_with('+') { 1 } else { -1 };
+                }
+                table.retain(|_, count| *count != 0);
+                table.clone()
+            };
+            run(make, &batches, changelog).into_iter().map(apply).collect::<Vec<_>>()
+        });
+        prop_assert_eq!(limited, plain);
+    }
+}

@@ -1,0 +1,358 @@
+//! Enforces a sink's NOT NULL constraints and the lengths of character and binary types, as Flink's
+//! constraint enforcer does.
+//!
+//! Invariant: no row with NULL in a NOT NULL column passes. If lengths are enforced, no value passes whose
+//! length its column type does not allow. Nested values are checked only on request, as in Flink.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use arrow::array::{
+    Array, ArrayRef, AsArray, BinaryBuilder, BooleanArray, RecordBatch, StringBuilder, StructArray,
+};
+use arrow::buffer::{BooleanBuffer, OffsetBuffer};
+use arrow::compute::filter_record_batch;
+use streamkeeper_dataflow::metrics::TaskMetrics;
+use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::map_entries::MapEntries;
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
+
+use super::account::{Footprint, SqlOperator};
+
+/// `table.exec.sink.not-null-enforcer`: how a row with NULL in a NOT NULL column is handled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum NotNullEnforcer {
+    /// The job fails.
+    #[default]
+    Error,
+    /// The row is dropped and counted (`numRecordsInErrors`).
+    Drop,
+}
+
+/// `table.exec.sink.type-length-enforcer`: how a value that does not fit `CHAR(n)`, `VARCHAR(n)`, `BINARY(n)`
+/// or `VARBINARY(n)` is handled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum TypeLengthEnforcer {
+    /// The value is written unchanged.
+    #[default]
+    Ignore,
+    /// A longer value is truncated. A shorter value of a fixed-length type is padded with spaces or zero
+    /// bytes.
+    TrimPad,
+    /// The job fails.
+    Error,
+}
+
+/// `table.exec.sink.nested-constraint-enforcer`: the nested values that are checked as well.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[doc(hidden)]
+pub enum NestedEnforcer {
+    #[default]
+    Ignore,
+    Rows,
+    /// Also the elements of arrays, and the keys and values of maps.
+    RowsAndCollections,
+}
+
+/// Finds the values of an array that violate a constraint of their type, without looking inside them. `None`:
+/// the type has no such constraint.
+type Check = fn(&ArrayRef, &DataType) -> Option<BooleanBuffer>;
+
+/// A part of nested values: its name, its type, and its values.
+type Child<'t> = (&'t str, &'t DataType, ArrayRef);
+
+impl NestedEnforcer {
+    /// Whether any of these columns has a constraint that is enforced.
+    pub fn has_constraints(self, columns: &[Field], type_length: TypeLengthEnforcer) -> bool {
+        columns.iter().any(|column| self.is_constrained(&column.data_type, type_length))
+    }
+
+    fn is_constrained(self, data_type: &DataType, type_length: TypeLengthEnforcer) -> bool {
+        !data_type.nullable
+            || (type_length != TypeLengthEnforcer::Ignore && limit(data_type).is_some())
+            || self.parts(data_type).into_iter().any(|(_, part)| self.is_constrained(part, type_length))
+    }
+
+    /// The names and types of the parts of a type that are checked.
+    fn parts(self, data_type: &DataType) -> Vec<(&str, &DataType)> {
+        match (&data_type.kind, self) {
+            (TypeKind::Row(fields), Self::Rows | Self::RowsAndCollections) => {
+                fields.iter().map(|field| (field.name.as_str(), &field.data_type)).collect()
+            }
+            (TypeKind::Array(element), Self::RowsAndCollections) => vec![("element", &**element)],
+            (TypeKind::Map(key, value), Self::RowsAndCollections) => {
+                vec![("key", &**key), ("value", &**value)]
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// The checked parts of nested values. For collections, also the range of each one's entries in them.
+    fn children<'t>(
+        self,
+        array: &ArrayRef,
+        data_type: &'t DataType,
+    ) -> (Vec<Child<'t>>, Option<OffsetBuffer<i32>>) {
+        let (arrays, offsets) = match data_type.kind {
+            TypeKind::Row(_) => (array.as_struct().columns().to_vec(), None),
+            TypeKind::Array(_) => {
+                let list = array.as_list::<i32>();
+                (vec![Arc::clone(list.values())], Some(list.offsets().clone()))
+            }
+            TypeKind::Map(..) => {
+                let maps = MapEntries::decode(array.as_map()).expect("decoding only removes entries");
+                (vec![maps.keys, maps.values], Some(maps.offsets))
+            }
+            _ => (Vec::new(), None),
+        };
+
+        let parts = self.parts(data_type).into_iter().zip(arrays);
+        (parts.map(|((name, data_type), array)| (name, data_type, array)).collect(), offsets)
+    }
+
+    /// The values that violate a constraint, themselves or in a part. `None`: no value does.
+    fn violations(self, array: &ArrayRef, data_type: &DataType, check: Check) -> Option<BooleanBuffer> {
+        let (children, offsets) = self.children(array, data_type);
+        let inside =
+            children.iter().filter_map(|(_, data_type, child)| self.violations(child, data_type, check));
+        let inside = inside.reduce(|a, b| &a | &b).map(|inside| {
+            // The parts of a NULL are arbitrary.
+            let has_violation =
+                |row| array.is_valid(row) && entries(offsets.as_deref(), row).any(|at| inside.value(at));
+            BooleanBuffer::collect_bool(array.len(), has_violation)
+        });
+
+        let all = check(array, data_type).into_iter().chain(inside).reduce(|a, b| &a | &b);
+        all.filter(|all| all.count_set_bits() > 0)
+    }
+
+    /// The innermost value in row `row` that violates a constraint.
+    fn locate<'t>(self, value: Violation<'t>, check: Check) -> Violation<'t> {
+        let Violation { path, data_type, array, row } = &value;
+        let (children, offsets) = self.children(array, data_type);
+        for (name, child_type, child) in children.into_iter().filter(|_| array.is_valid(*row)) {
+            let Some(violations) = self.violations(&child, child_type, check) else { continue };
+            let mut entries = entries(offsets.as_deref(), *row).enumerate();
+            let Some((index, row)) = entries.find(|(_, at)| violations.value(*at)) else { continue };
+            let path = match data_type.kind {
+                TypeKind::Row(_) => format!("{path}.{name}"),
+                TypeKind::Array(_) => format!("{path}[{index}]"),
+                _ => format!("{path}[{name}]"),
+            };
+            return self.locate(Violation { path, data_type: child_type, array: child, row }, check);
+        }
+        value
+    }
+}
+
+/// A value that violates a constraint.
+struct Violation<'t> {
+    /// Its column, followed by field names and indexes.
+    path: String,
+    data_type: &'t DataType,
+    array: ArrayRef,
+    row: usize,
+}
+
+/// The positions of a nested value's parts in its children.
+fn entries(offsets: Option<&[i32]>, row: usize) -> Range<usize> {
+    offsets.map_or(row..row + 1, |offsets| offsets[row] as usize..offsets[row + 1] as usize)
+}
+
+fn forbidden_nulls(array: &ArrayRef, data_type: &DataType) -> Option<BooleanBuffer> {
+    if data_type.nullable { None } else { array.logical_nulls().map(|nulls| !nulls.inner()) }
+}
+
+fn wrong_lengths(array: &ArrayRef, data_type: &DataType) -> Option<BooleanBuffer> {
+    let limit = limit(data_type)?;
+    let is_wrong = |length: usize| length > limit.length || (limit.fixed && length < limit.length);
+    Some(BooleanBuffer::collect_bool(array.len(), |row| array.is_valid(row) && is_wrong(length(array, row))))
+}
+
+/// The number of characters or bytes of a value.
+fn length(array: &ArrayRef, row: usize) -> usize {
+    match array.as_string_opt::<i32>() {
+        Some(strings) => strings.value(row).chars().count(),
+        None => array.as_binary::<i32>().value(row).len(),
+    }
+}
+
+/// Enforces the sink's constraints.
+#[derive(Debug)]
+pub struct ConstraintEnforcer {
+    columns: Vec<Field>,
+    not_null: NotNullEnforcer,
+    type_length: TypeLengthEnforcer,
+    nested: NestedEnforcer,
+    metrics: Arc<TaskMetrics>,
+}
+
+impl ConstraintEnforcer {
+    /// Creates the enforcer for a sink with these columns.
+    pub fn new(columns: Vec<Field>, not_null: NotNullEnforcer, type_length: TypeLengthEnforcer) -> Self {
+        Self { columns, not_null, type_length, nested: NestedEnforcer::Ignore, metrics: Arc::default() }
+    }
+
+    /// Checks nested values too.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn with_nested(self, nested: NestedEnforcer) -> Self {
+        Self { nested, ..self }
+    }
+
+    /// Whether a sink with these columns has constraints to enforce. The query's types are ignored, because
+    /// source data can violate them.
+    pub fn is_needed(sink: &[Field], type_length: TypeLengthEnforcer) -> bool {
+        NestedEnforcer::Ignore.has_constraints(sink, type_length)
+    }
+
+    /// The first value of a batch that violates a constraint.
+    fn first_violation(&self, batch: &RecordBatch, check: Check) -> Option<Violation<'_>> {
+        self.columns.iter().zip(batch.columns()).find_map(|(Field { name, data_type }, array)| {
+            let row = self.nested.violations(array, data_type, check)?.set_indices().next()?;
+            let column = Violation { path: name.clone(), data_type, array: Arc::clone(array), row };
+            Some(self.nested.locate(column, check))
+        })
+    }
+
+    /// Enforces NOT NULL. Returns the mask of the rows that pass, or `None` if all do.
+    fn enforce_not_null(&self, batch: &RecordBatch) -> OperatorResult<Option<BooleanArray>> {
+        if self.not_null == NotNullEnforcer::Drop {
+            let columns = self.columns.iter().zip(batch.columns());
+            let dropped = columns.filter_map(|(field, array)| {
+                self.nested.violations(array, &field.data_type, forbidden_nulls)
+            });
+            return Ok(dropped.reduce(|a, b| &a | &b).map(|dropped| BooleanArray::new(!&dropped, None)));
+        }
+
+        let Some(Violation { path, .. }) = self.first_violation(batch, forbidden_nulls) else {
+            return Ok(None);
+        };
+        Err(OperatorError::fatal(format!(
+            "Column '{path}' is NOT NULL, however, a null value is being written into it. You can set job \
+             configuration 'table.exec.sink.not-null-enforcer'='DROP' to suppress this exception and drop \
+             such records silently."
+        )))
+    }
+
+    fn enforce_lengths(&self, batch: RecordBatch) -> OperatorResult<RecordBatch> {
+        let Some(Violation { path, data_type, array, row }) = self.first_violation(&batch, wrong_lengths)
+        else {
+            return Ok(batch);
+        };
+
+        if self.type_length == TypeLengthEnforcer::Error {
+            return Err(OperatorError::fatal(format!(
+                "Column '{path}' is {}, however, a string of length {} is being written into it. You can set \
+                 job configuration 'table.exec.sink.type-length-enforcer' to control this behaviour.",
+                data_type.kind,
+                length(&array, row)
+            )));
+        }
+        Ok(RecordBatch::try_new(batch.schema(), self.fitted(&self.columns, batch.columns())?)?)
+    }
+
+    /// Trims and pads the columns of a batch, or the fields of a ROW. Further columns are left as they are.
+    fn fitted(&self, fields: &[Field], columns: &[ArrayRef]) -> OperatorResult<Vec<ArrayRef>> {
+        let mut columns = columns.to_vec();
+        for (field, column) in fields.iter().zip(&mut columns) {
+            if self.nested.violations(column, &field.data_type, wrong_lengths).is_none() {
+                continue;
+            }
+            if let Some(limit) = limit(&field.data_type) {
+                *column = limit.fitted(column);
+            } else if let TypeKind::Row(fields) = &field.data_type.kind {
+                let (names, values, nulls) = column.as_struct().clone().into_parts();
+                *column = Arc::new(StructArray::try_new(names, self.fitted(fields, &values)?, nulls)?);
+            }
+        }
+        Ok(columns)
+    }
+}
+
+/// The length that a type allows.
+struct LengthLimit {
+    length: usize,
+    /// No other length is allowed.
+    fixed: bool,
+    binary: bool,
+}
+
+fn limit(data_type: &DataType) -> Option<LengthLimit> {
+    let (length, fixed, binary) = match data_type.kind {
+        TypeKind::Char(n) => (n, true, false),
+        TypeKind::Varchar(n) => (n, false, false),
+        TypeKind::Binary(n) => (n, true, true),
+        TypeKind::Varbinary(n) => (n, false, true),
+        _ => return None,
+    };
+    let bounded = length != streamkeeper_types::schema::MAX_LENGTH;
+    bounded.then_some(LengthLimit { length: length as usize, fixed, binary })
+}
+
+impl LengthLimit {
+    fn fitted(&self, column: &ArrayRef) -> ArrayRef {
+        if self.binary {
+            let mut fitted = BinaryBuilder::new();
+            for value in column.as_binary::<i32>() {
+                fitted.append_option(value.map(|value| {
+                    let mut value = value[..value.len().min(self.length)].to_vec();
+                    if self.fixed {
+                        value.resize(self.length, 0);
+                    }
+                    value
+                }));
+            }
+            return Arc::new(fitted.finish());
+        }
+
+        let mut fitted = StringBuilder::new();
+        for value in column.as_string::<i32>() {
+            fitted.append_option(value.map(|value| {
+                let mut text = value.chars().take(self.length).collect::<String>();
+                if self.fixed {
+                    text.extend(std::iter::repeat_n(' ', self.length - text.chars().count()));
+                }
+                text
+            }));
+        }
+        Arc::new(fitted.finish())
+    }
+}
+
+impl SqlOperator for ConstraintEnforcer {
+    fn footprint(&self) -> Footprint<'_> {
+        Footprint::Stateless
+    }
+}
+
+impl Operator<RecordBatch, RecordBatch> for ConstraintEnforcer {
+    fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        self.metrics = Arc::clone(&context.metrics);
+        Ok(())
+    }
+
+    fn on_batch(
+        &mut self,
+        _input: usize,
+        batch: RecordBatch,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let batch = match self.enforce_not_null(&batch)? {
+            None => batch,
+            Some(kept) => {
+                self.metrics.num_records_in_errors.add((kept.len() - kept.true_count()) as u64);
+                filter_record_batch(&batch, &kept)?
+            }
+        };
+
+        if batch.num_rows() == 0 {
+            return Ok(());
+        }
+        if self.type_length == TypeLengthEnforcer::Ignore {
+            return out.emit(batch);
+        }
+        out.emit(self.enforce_lengths(batch)?)
+    }
+}

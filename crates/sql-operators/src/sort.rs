@@ -1,0 +1,254 @@
+//! The operator for ORDER BY, OFFSET and FETCH over a whole result.
+//!
+//! Invariants: the output is insert-only, so rows that could still change, or be preceded by later arrivals,
+//! are buffered until the end of the input, and the watermark is held back with them. Buffered rows spill
+//! when memory is short.
+
+use std::sync::Arc;
+
+use arrow::array::{BooleanArray, RecordBatch};
+use arrow::compute::filter_record_batch;
+use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::key_group::key_group;
+use streamkeeper_dataflow::metrics::TaskMetrics;
+use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::spill::memory::MemoryShare;
+use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
+use streamkeeper_dataflow::store::{CapturedState, KeyedShare, KeyedStore, captured_parts};
+use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::schema::Field;
+
+use super::account::{Footprint, SqlOperator};
+use super::changelog_sort::ChangelogSort;
+use super::external_sort::{ExternalSort, event_times};
+use super::join::fingerprint;
+use super::keys::HashKeys;
+use crate::spec::SortKey;
+
+const ROWS: &str = "sort";
+const PASSED: (&str, &str) = ("passed", "BIGINT");
+
+/// Specification of a [`Sort`] operator.
+#[derive(Debug, Clone)]
+pub struct SortSpec {
+    /// Columns of the input and of the output.
+    pub input: Vec<Field>,
+    /// The input has a row-kind column; the output has none.
+    pub changelog: bool,
+    /// The sort keys. Without any, rows stay in arrival order.
+    pub order: Vec<SortKey>,
+    /// The number of leading rows to skip.
+    pub offset: u64,
+    /// The maximum number of rows to emit.
+    pub fetch: Option<u64>,
+    /// Whether the first sort key is the event time. If so, rows are emitted as the watermark reaches them,
+    /// and late rows are dropped.
+    pub by_time: bool,
+}
+
+impl SortSpec {
+    /// The position after the last row that is emitted.
+    fn end(&self) -> Option<u64> {
+        self.fetch.map(|fetch| self.offset.saturating_add(fetch))
+    }
+
+    /// Emits the rows of a batch that OFFSET and FETCH select. `passed` counts the rows before the batch.
+    fn emit_selected(
+        &self,
+        batch: &RecordBatch,
+        passed: &mut u64,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let first = *passed;
+        *passed = first.saturating_add(batch.num_rows() as u64);
+
+        let from = self.offset.clamp(first, *passed);
+        let to = self.end().unwrap_or(u64::MAX).clamp(from, *passed);
+        if from < to {
+            out.emit(batch.slice((from - first) as usize, (to - from) as usize))?;
+        }
+        Ok(())
+    }
+}
+
+/// The sort operator.
+pub struct Sort {
+    spec: SortSpec,
+    /// `None` for an insert-only input without ORDER BY, which needs no buffering.
+    buffer: Option<Buffer>,
+    /// The number of input rows so far. Counted only if there is no buffer.
+    passed: u64,
+    watermark: Timestamp,
+    share: KeyedShare,
+    metrics: Arc<TaskMetrics>,
+}
+
+enum Buffer {
+    Rows(Box<ExternalSort>),
+    Changes(Box<ChangelogSort>),
+}
+
+impl Buffer {
+    fn new(spec: &SortSpec, context: &OperatorContext) -> OperatorResult<Option<Self>> {
+        if spec.order.is_empty() && !spec.changelog {
+            return Ok(None);
+        }
+
+        let share = MemoryShare::new(context.memory.clone());
+        if spec.changelog {
+            let changes = ChangelogSort::new(share, &spec.input, &spec.order, spec.end())?;
+            return Ok(Some(Self::Changes(Box::new(changes))));
+        }
+
+        let sort = ExternalSort::new(share, spec.order.clone());
+        let sort = if spec.by_time { sort.by_event_time() } else { sort.with_limit(spec.end()) };
+        Ok(Some(Self::Rows(Box::new(sort))))
+    }
+
+    fn push(&mut self, batch: RecordBatch) -> OperatorResult<()> {
+        match self {
+            Self::Rows(rows) => rows.push(batch),
+            Self::Changes(changes) => changes.push(&batch),
+        }
+    }
+}
+
+impl Sort {
+    /// Creates a sort operator.
+    pub fn new(spec: SortSpec) -> Self {
+        Self {
+            spec,
+            buffer: None,
+            passed: 0,
+            watermark: MIN_WATERMARK,
+            share: KeyedShare::default(),
+            metrics: Arc::default(),
+        }
+    }
+
+    /// Emits all buffered rows or, when sorting by event time, those up to `watermark`.
+    fn emit(&mut self, watermark: Timestamp, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        let mut passed = 0;
+        let mut emit = |batch: RecordBatch| self.spec.emit_selected(&batch, &mut passed, out);
+        match &mut self.buffer {
+            None => Ok(()),
+            Some(Buffer::Rows(rows)) => rows.drain(watermark, &mut emit),
+            Some(Buffer::Changes(changes)) => changes.drain(&mut emit),
+        }
+    }
+
+    /// Drops and counts the rows at or before the watermark.
+    fn drop_late(&self, batch: RecordBatch) -> OperatorResult<RecordBatch> {
+        let times = event_times(&batch, self.spec.order.first().map_or(0, |key| key.column))?;
+        let is_in_time: BooleanArray = times.into_iter().map(|time| Some(time > self.watermark)).collect();
+        if is_in_time.false_count() == 0 {
+            return Ok(batch);
+        }
+
+        self.metrics.num_late_records_dropped.add(is_in_time.false_count() as u64);
+        Ok(filter_record_batch(&batch, &is_in_time)?)
+    }
+}
+
+impl KeyedStore for Sort {
+    fn share(&mut self) -> &mut KeyedShare {
+        &mut self.share
+    }
+
+    fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
+        let mut batches = restored.rows(ROWS, &fingerprint(&self.spec.input, &[]))?;
+        if let Some(buffer) = &mut self.buffer {
+            batches.try_for_each(|batch| buffer.push(batch?))?;
+        }
+
+        for frame in restored.keyed(PASSED.0, PASSED.1)? {
+            let (_, bytes) = &frame?;
+            let bytes = bytes.as_ref().try_into();
+            self.passed = u64::from_le_bytes(
+                bytes.map_err(|_| OperatorError::fatal("the row count in the checkpoint is corrupt"))?,
+            );
+        }
+        Ok(())
+    }
+
+    fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
+        let fingerprint = fingerprint(&self.spec.input, &[]);
+        let passed = self.passed;
+        let rows = self.buffer.as_ref().map(|buffer| match buffer {
+            Buffer::Rows(rows) => rows.snapshot(),
+            Buffer::Changes(changes) => changes.snapshot(),
+        });
+        let rows = rows.map(|rows| captured_parts(ROWS, fingerprint, HashKeys::new(Vec::new()), rows));
+
+        let count: CapturedState = Box::new(move |writer, max_parallelism| {
+            if passed > 0 {
+                // Rows without a key have this hash.
+                let group = key_group(0, max_parallelism);
+                writer.keyed_rows(PASSED.0, PASSED.1, group, 0, passed.to_le_bytes().to_vec());
+            }
+            Ok(())
+        });
+        Ok(rows.into_iter().chain([count]).collect())
+    }
+
+    fn watermark(&mut self) -> Option<&mut Timestamp> {
+        self.spec.by_time.then_some(&mut self.watermark)
+    }
+}
+
+impl SqlOperator for Sort {
+    fn footprint(&self) -> Footprint<'_> {
+        Footprint::managed(self.buffer.as_ref().map(|buffer| match buffer {
+            Buffer::Rows(rows) => rows.share(),
+            Buffer::Changes(changes) => changes.share(),
+        }))
+    }
+}
+
+impl Operator<RecordBatch, RecordBatch> for Sort {
+    fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        self.metrics = Arc::clone(&context.metrics);
+        self.buffer = Buffer::new(&self.spec, context)?;
+        KeyedShare::open(self, context)
+    }
+
+    fn on_batch(
+        &mut self,
+        _input: usize,
+        batch: RecordBatch,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let batch = if self.spec.by_time { self.drop_late(batch)? } else { batch };
+        match &mut self.buffer {
+            Some(buffer) => buffer.push(batch),
+            None => self.spec.emit_selected(&batch, &mut self.passed, out),
+        }
+    }
+
+    fn on_watermark(
+        &mut self,
+        watermark: Timestamp,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<Timestamp> {
+        let is_limit = self.spec.offset > 0 || self.spec.fetch.is_some();
+        if self.spec.by_time {
+            self.watermark = watermark;
+            self.emit(watermark, out)?;
+        } else if self.buffer.is_some() || !is_limit {
+            if watermark < MAX_WATERMARK {
+                return Ok(MIN_WATERMARK);
+            }
+            self.emit(watermark, out)?;
+        }
+        Ok(watermark)
+    }
+
+    fn finish(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        self.emit(MAX_WATERMARK, out)
+    }
+
+    fn snapshot(&mut self, _checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+        KeyedShare::snapshot(self)
+    }
+}

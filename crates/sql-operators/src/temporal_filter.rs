@@ -1,0 +1,355 @@
+//! The temporal filter: passes rows while their comparison with a moving bound holds, and inserts or retracts
+//! them when the bound passes them.
+//!
+//! The state holds exactly the rows that the bound has not passed yet, with their multiplicities. For `>` and
+//! `>=` these are the emitted rows, which will be retracted. For `<` and `<=` they are the withheld rows, which
+//! will be inserted. The bound acts as the watermark of that state, so spilled rows are reloaded when they are due.
+//!
+//! Invariant: the emitted changelog materializes to the input rows that satisfy the condition at the latest
+//! evaluation of the bound. It stays a valid changelog if the clock goes back.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use arrow::array::{Array, ArrayRef, AsArray, BooleanArray, Int8Array, Int64Array, RecordBatch, UInt32Array};
+use arrow::compute::{filter_record_batch, take};
+use arrow::datatypes::{Int8Type, Int64Type, SchemaRef};
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_dataflow::state::SnapshotFn;
+use streamkeeper_dataflow::time::{Clock, MAX_WATERMARK, MIN_WATERMARK, SystemClock, Timestamp};
+use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER};
+use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
+
+use super::account::{Footprint, SqlOperator};
+use super::calc::changelog_schema;
+use super::join::{fingerprint, key_types, no_keys};
+use super::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
+use super::keys::GroupTable;
+use crate::expr::clock_bound::{ClockBound, ordinals};
+
+const ROWS: &str = "temporal-filter-rows";
+
+/// Maximum number of due rows per output batch.
+const DUE_BATCH_ROWS: usize = 1024;
+
+/// Rows that become due within this time share one timer.
+const MIN_TIMER_DELAY_MS: Timestamp = 20;
+
+/// How often spilled rows are checked, since their earliest due time is on disk.
+const SPILLED_CHECK_INTERVAL_MS: Timestamp = 1_000;
+
+/// The memory of an entry of the due index, with its share of a half-full B-tree node.
+const INDEX_ENTRY_BYTES: usize = 40;
+
+/// The temporal filter operator. It must be the first of its task, because it delays the end of the input.
+pub struct TemporalFilter {
+    rows: KeyedOperator<UnpassedRows>,
+    bound: ClockBound,
+    /// 1 if a row that equals the bound has not been passed yet, else 0.
+    offset: i64,
+    clock: Arc<dyn Clock>,
+    timer: Option<Timestamp>,
+    /// The earliest value for which `timer` was set.
+    timer_value: i64,
+    /// The final watermark waits until no row is due any more.
+    holds_end: bool,
+}
+
+/// The rows that the bound has not passed, keyed by all their columns.
+struct UnpassedRows {
+    /// The input's columns and the count.
+    columns: Vec<Field>,
+    key: Vec<usize>,
+    output: SchemaRef,
+    /// The column that is compared.
+    compared: usize,
+    /// The rows have been emitted, and are retracted when they are due.
+    expires: bool,
+    /// Rows with a value up to this one have been passed.
+    threshold: i64,
+    table: GroupTable,
+    /// The value and the count of each key.
+    entries: Vec<(i64, i64)>,
+    due: BTreeSet<(i64, u32)>,
+}
+
+impl TemporalFilter {
+    /// Filters rows with these columns by `compared operator bound`.
+    pub fn new(input: &[Field], compared: usize, operator: &str, bound: ClockBound) -> Self {
+        let count = Field::new("$count", TypeKind::BigInt.into());
+        let rows = KeyedOperator::of(UnpassedRows {
+            columns: input.iter().cloned().chain([count]).collect(),
+            key: (0..input.len()).collect(),
+            output: changelog_schema(input, true),
+            compared,
+            expires: operator.starts_with('>'),
+            threshold: i64::MIN,
+            table: no_keys(),
+            entries: Vec::new(),
+            due: BTreeSet::new(),
+        });
+        let offset = i64::from(matches!(operator, ">=" | "<"));
+        let clock = Arc::new(SystemClock);
+        Self { rows, bound, offset, clock, timer: None, timer_value: i64::MIN, holds_end: false }
+    }
+
+    /// Moves the bound to the given time, and emits the rows that it passes.
+    fn advance(&mut self, now_ms: Timestamp, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        let threshold = self.bound.at(now_ms)?.saturating_sub(self.offset).min(MAX_WATERMARK - 1);
+        self.rows.on_watermark(threshold.max(self.rows.tiers.state.threshold), out).map(drop)
+    }
+
+    /// Makes sure that the timer fires when the earliest row is due.
+    fn set_timer(&mut self, now_ms: Timestamp) -> OperatorResult<()> {
+        let earliest = self.rows.tiers.state.due.first().map(|(value, _)| *value);
+        let mut due = None;
+        if let Some(value) = earliest.filter(|value| self.timer.is_none() || *value < self.timer_value) {
+            self.timer_value = value;
+            due = Some(self.bound.reaches(value.saturating_add(self.offset), now_ms)?);
+        }
+        let spilled = (!self.rows.tiers.is_in_memory()).then_some(now_ms + SPILLED_CHECK_INTERVAL_MS);
+        let due = due.map(|due| due.max(now_ms + MIN_TIMER_DELAY_MS));
+        self.timer = [self.timer, due, spilled].into_iter().flatten().min();
+        Ok(())
+    }
+}
+
+impl SqlOperator for TemporalFilter {
+    fn footprint(&self) -> Footprint<'_> {
+        self.rows.footprint()
+    }
+}
+
+impl Operator<RecordBatch, RecordBatch> for TemporalFilter {
+    fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        self.clock = context.clock.clone();
+        self.rows.open(context)?;
+        self.timer = (!self.is_drained()).then(|| self.clock.now_ms());
+        Ok(())
+    }
+
+    fn on_batch(
+        &mut self,
+        input: usize,
+        batch: RecordBatch,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let now_ms = self.clock.now_ms();
+        self.advance(now_ms, out)?;
+        self.rows.on_batch(input, batch, out)?;
+        self.set_timer(now_ms)
+    }
+
+    fn on_watermark(
+        &mut self,
+        watermark: Timestamp,
+        _: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<Timestamp> {
+        self.holds_end = watermark == MAX_WATERMARK && !self.is_drained();
+        Ok(if self.holds_end { MIN_WATERMARK } else { watermark })
+    }
+
+    fn take_watermark(&mut self, _: &mut dyn Output<RecordBatch>) -> OperatorResult<Option<Timestamp>> {
+        let has_ended = self.holds_end && self.is_drained();
+        self.holds_end &= !has_ended;
+        Ok(has_ended.then_some(MAX_WATERMARK))
+    }
+
+    fn is_drained(&self) -> bool {
+        self.rows.tiers.state.due.is_empty() && self.rows.tiers.is_in_memory()
+    }
+
+    fn next_processing_time(&self) -> Option<Timestamp> {
+        self.timer
+    }
+
+    fn on_processing_time(
+        &mut self,
+        now_ms: Timestamp,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        self.timer = None;
+        self.advance(now_ms, out)?;
+        self.set_timer(now_ms)
+    }
+
+    fn builds_on(&mut self, checkpoint: CheckpointId) {
+        self.rows.builds_on(checkpoint);
+    }
+
+    fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+        self.rows.snapshot(checkpoint)
+    }
+}
+
+impl UnpassedRows {
+    fn intern(&mut self, rows: &RecordBatch) -> OperatorResult<Vec<u32>> {
+        let mut ids = Vec::new();
+        self.table.intern(&rows.columns()[..self.key.len()], rows.num_rows(), &mut ids)?;
+        self.entries.resize(self.table.capacity().max(self.entries.len()), (0, 0));
+        Ok(ids)
+    }
+
+    fn set(&mut self, id: u32, value: i64, count: i64) {
+        let (old_value, old_count) = std::mem::replace(&mut self.entries[id as usize], (value, count));
+        match (old_count > 0, count > 0) {
+            (false, true) => self.due.insert((value, id)),
+            (true, false) => self.due.remove(&(old_value, id)),
+            _ => return,
+        };
+    }
+
+    /// The columns with a row kind for each row.
+    fn changes(&self, columns: &[ArrayRef], kinds: Int8Array) -> OperatorResult<RecordBatch> {
+        Ok(RecordBatch::try_new(self.output.clone(), [columns, &[Arc::new(kinds)]].concat())?)
+    }
+
+    /// Emits each of these keys as often as it is stored.
+    fn emit_due(&self, ids: &[u32], out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        let keys = self.table.key_columns(ids)?;
+        let kind = if self.expires { DELETE } else { INSERT };
+        let copies = |(row, id): (u32, &u32)| std::iter::repeat_n(row, self.entries[*id as usize].1 as usize);
+        let mut rows = (0..).zip(ids).flat_map(copies).peekable();
+        while rows.peek().is_some() {
+            let rows = UInt32Array::from_iter_values(rows.by_ref().take(DUE_BATCH_ROWS));
+            let columns =
+                keys.iter().map(|column| take(column, &rows, None)).collect::<Result<Vec<_>, _>>()?;
+            out.emit(self.changes(&columns, Int8Array::from_value(kind, rows.len()))?)?;
+        }
+        Ok(())
+    }
+}
+
+impl KeyedLogic for UnpassedRows {
+    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
+        Ok(vec![KeyedStateDescriptor {
+            name: ROWS,
+            fingerprint: fingerprint(&self.columns, &self.key),
+            keys: self.key.clone(),
+            schema: to_arrow_schema(&self.columns),
+            layout: None,
+        }])
+    }
+
+    fn clear(&mut self) -> OperatorResult<()> {
+        self.table = GroupTable::new(&key_types(&self.columns, &self.key))?;
+        (self.entries, self.due) = Default::default();
+        Ok(())
+    }
+
+    fn table(&self) -> &GroupTable {
+        &self.table
+    }
+
+    fn table_mut(&mut self) -> &mut GroupTable {
+        &mut self.table
+    }
+
+    fn key_columns(&self, _input: usize) -> &[usize] {
+        &self.key
+    }
+
+    fn bytes(&self, more: usize) -> usize {
+        self.table.bytes(more)
+            + vector_bytes(&self.entries, self.table.capacity_with(more))
+            + (self.due.len() + more) * INDEX_ENTRY_BYTES
+    }
+
+    fn rows(&self, _state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
+        owners.extend(0..ids.len() as u32);
+        let mut columns = self.table.key_columns(ids)?;
+        columns
+            .push(Arc::new(Int64Array::from_iter_values(ids.iter().map(|id| self.entries[*id as usize].1))));
+        Ok(columns)
+    }
+
+    fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {
+        let ids = self.intern(&rows)?;
+        let values = ordinals(rows.column(self.compared))?;
+        let counts = rows.column(self.key.len()).as_primitive::<Int64Type>().values();
+        for ((id, value), count) in ids.into_iter().zip(values).zip(counts) {
+            self.set(id, value, *count);
+        }
+        Ok(())
+    }
+
+    fn forget(&mut self, ids: &[u32]) {
+        ids.iter().for_each(|id| self.set(*id, 0, 0));
+        self.table.remove_all(ids);
+    }
+
+    fn due(&self, id: u32) -> Timestamp {
+        self.entries[id as usize].0
+    }
+
+    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
+        keys.apply(&mut self.entries);
+        let stored = (0..).zip(&self.entries).filter(|(_, (_, count))| *count > 0);
+        self.due = stored.map(|(id, (value, _))| (*value, id)).collect();
+        Ok(())
+    }
+
+    fn on_batch(
+        &mut self,
+        _input: usize,
+        batch: RecordBatch,
+        used: &mut LastAccess,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let (columns, kinds) = batch.columns().split_at(self.key.len());
+        // The filter may pass only one half of an update, so the halves become a delete and an insert.
+        let kinds = match kinds.first().and_then(|kinds| kinds.as_primitive_opt::<Int8Type>()) {
+            Some(kinds) => {
+                kinds.unary(|kind| if matches!(kind, INSERT | UPDATE_AFTER) { INSERT } else { DELETE })
+            }
+            None => Int8Array::from_value(INSERT, batch.num_rows()),
+        };
+        let changes = self.changes(columns, kinds.clone())?;
+        let compared = &columns[self.compared];
+        let values = ordinals(&columns[self.compared])?;
+        let is_unpassed = |row: &usize| compared.is_valid(*row) && values[*row] > self.threshold;
+        let unpassed: Vec<bool> = (0..values.len()).map(|row| is_unpassed(&row)).collect();
+        let mut ids = self.intern(&filter_record_batch(&changes, &unpassed.clone().into())?)?;
+        used.touch(0, &ids);
+        let mut emitted: Vec<bool> =
+            (0..values.len()).map(|row| compared.is_valid(row) && !self.expires).collect();
+        for (row, id) in (0..values.len()).filter(|row| unpassed[*row]).zip(&ids) {
+            let count = self.entries[*id as usize].1 + if kinds.value(row) == INSERT { 1 } else { -1 };
+            // A retracted row that is not stored was passed before the clock went back.
+            if count >= 0 {
+                self.set(*id, values[row], count);
+                emitted[row] = self.expires;
+            }
+        }
+        ids.retain(|id| self.entries[*id as usize].1 == 0);
+        ids.sort_unstable();
+        ids.dedup();
+        self.table.remove_all(&ids);
+        out.emit(filter_record_batch(&changes, &BooleanArray::from(emitted))?)
+    }
+
+    fn on_watermark(
+        &mut self,
+        threshold: Timestamp,
+        _used: &mut LastAccess,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        self.threshold = threshold;
+        loop {
+            let due = self.due.range(..=(threshold, u32::MAX)).take(DUE_BATCH_ROWS);
+            let ids: Vec<u32> = due.map(|(_, id)| *id).collect();
+            if ids.is_empty() {
+                return Ok(());
+            }
+            self.emit_due(&ids, out)?;
+            self.forget(&ids);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,309 @@
+//! The UNNEST operator: emits one row per element of an array, map or multiset.
+//!
+//! Invariant: the output preserves the order of the input rows and of their elements, and each element
+//! inherits the row kind of its row. A multiset element is repeated according to its multiplicity.
+//!
+//! It also joins table functions. As in Flink, the rows that one emits in `finish` are joined to the subtask's
+//! last input row.
+
+use std::sync::Arc;
+
+use arrow::array::{
+    Array, ArrayRef, AsArray, Int32Array, OffsetSizeTrait, RecordBatch, StructArray, UInt32Array,
+};
+use arrow::buffer::NullBuffer;
+use arrow::compute::{cast, take_record_batch};
+use arrow::datatypes::{DataType as ArrowType, Int32Type, SchemaRef};
+use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::time::{MAX_WATERMARK, Timestamp};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::map_entries::MapEntries;
+use streamkeeper_types::schema::TypeKind;
+
+use super::account::{Footprint, SqlOperator};
+use super::calc::{changelog_schema, failed, missing_row_kind};
+use super::deferred_errors::{DeferredErrors, first_row_kind, isolate};
+use super::keys::key_columns;
+use crate::batch_size::{self, row_bytes, widest_row};
+use crate::expr::budget::Slicer;
+use crate::gather::{NO_ROW, take_rows};
+use crate::spec::UnnestSpec;
+use crate::udf::{UserFunction, task_failure};
+
+const OUTPUT_ROWS: usize = 8192;
+
+/// Turns collections into rows.
+#[derive(Debug)]
+pub struct Unnest {
+    spec: UnnestSpec,
+    schema: SchemaRef,
+    slicer: Slicer,
+    /// See [`Unnest::with_failed_row_columns`].
+    failed_row_columns: Option<Vec<usize>>,
+    errors: Option<DeferredErrors>,
+    /// The table function that computes the collection, if it has a `finish` method.
+    finishing: Option<Arc<UserFunction>>,
+    /// The last input row, until that function has finished.
+    last_row: Option<RecordBatch>,
+}
+
+/// The collections of a batch, one per row.
+struct Collections {
+    /// Elements of row `i` are `offsets[i]..offsets[i + 1]`.
+    offsets: Vec<usize>,
+    nulls: Option<NullBuffer>,
+    /// The elements' columns.
+    columns: Vec<ArrayRef>,
+    /// Elements that are NULL as a whole, though made of several columns.
+    null_elements: Option<NullBuffer>,
+    /// The multiplicity of each multiset element.
+    counts: Option<Int32Array>,
+}
+
+/// Output rows that were not emitted yet.
+#[derive(Default)]
+struct PendingUnnestOutput {
+    /// An upper bound of the bytes of an output row.
+    max_row_bytes: usize,
+    rows: Vec<u32>,
+    /// [`NO_ROW`] for the NULL row of an outer UNNEST.
+    elements: Vec<u32>,
+    positions: Vec<Option<i32>>,
+}
+
+impl Unnest {
+    /// An UNNEST of one expression.
+    pub fn new(spec: UnnestSpec) -> Self {
+        let schema = changelog_schema(&spec.output, spec.changelog);
+        Self {
+            spec,
+            schema,
+            slicer: Slicer::default(),
+            failed_row_columns: None,
+            errors: None,
+            finishing: None,
+            last_row: None,
+        }
+    }
+
+    /// Names the table function that computes the collection, if there is one.
+    #[doc(hidden)]
+    pub fn with_function(self, function: Option<Arc<UserFunction>>) -> Self {
+        Self { finishing: function.filter(|function| function.evaluation.finisher().is_some()), ..self }
+    }
+
+    /// Sets the columns by which a retraction cancels a failed row. With `None`, no error is deferred.
+    #[doc(hidden)]
+    pub fn with_failed_row_columns(self, failed_row_columns: Option<Vec<usize>>) -> Self {
+        Self { failed_row_columns, ..self }
+    }
+
+    fn finish_function(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        let (Some(last_row), Some(function)) = (self.last_row.take(), &self.finishing) else { return Ok(()) };
+        let Some(finisher) = function.evaluation.finisher() else { return Ok(()) };
+        let rows = finisher.finish().map_err(|error| task_failure(format!("{}: {error}", function.name)))?;
+        // An outer join must not pad the last row again.
+        if rows.as_list_opt::<i32>().is_none_or(|rows| rows.values().is_empty()) {
+            return Ok(());
+        }
+        self.expand(&last_row, &self.collections_of(&rows)?, out)
+    }
+
+    fn collections(&self, batch: &RecordBatch) -> OperatorResult<Collections> {
+        let value = self.spec.collection.eval(batch);
+        self.collections_of(&value.and_then(|value| value.into_array(batch.num_rows())).map_err(failed)?)
+    }
+
+    fn collections_of(&self, array: &ArrayRef) -> OperatorResult<Collections> {
+        let collection = &self.spec.collection;
+        let multiset = matches!(collection.data_type().kind, TypeKind::Multiset(_));
+        match array.data_type() {
+            ArrowType::List(_) => {
+                let list = array.as_list::<i32>();
+                Ok(Collections::new(list.value_offsets(), list.nulls(), list.values(), None))
+            }
+            ArrowType::Map(..) => {
+                let MapEntries { offsets, keys, values, nulls } = MapEntries::decode(array.as_map())?;
+                if multiset {
+                    let counts = values.as_primitive::<Int32Type>().clone();
+                    return Ok(Collections::new(&offsets, nulls.as_ref(), &keys, Some(counts)));
+                }
+                let offsets = offsets.iter().map(|o| *o as usize).collect();
+                Ok(Collections {
+                    offsets,
+                    nulls,
+                    columns: vec![keys, values],
+                    null_elements: None,
+                    counts: None,
+                })
+            }
+            other => Err(OperatorError::fatal(format!(
+                "UNNEST takes an ARRAY, MAP or MULTISET, but got {} ({other})",
+                collection.data_type()
+            ))),
+        }
+    }
+
+    fn expand(
+        &self,
+        batch: &RecordBatch,
+        collections: &Collections,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let max_row_bytes = widest_row(batch.columns()).saturating_add(widest_row(&collections.columns));
+        let mut pending = PendingUnnestOutput { max_row_bytes, ..PendingUnnestOutput::default() };
+        for row in 0..batch.num_rows() {
+            let elements = if collections.is_null(row) {
+                0..0
+            } else {
+                collections.offsets[row]..collections.offsets[row + 1]
+            };
+
+            let mut position = 0;
+            for element in elements {
+                // As in Flink, a NULL element of type ROW produces no output.
+                if collections.null_elements.as_ref().is_some_and(|nulls| nulls.is_null(element)) {
+                    continue;
+                }
+                for _ in 0..collections.count(element) {
+                    position += 1;
+                    pending.rows.push(row as u32);
+                    pending.elements.push(element as u32);
+                    pending.positions.push(Some(position));
+                    if pending.rows.len() == OUTPUT_ROWS {
+                        self.emit(batch, collections, &mut pending, out)?;
+                    }
+                }
+            }
+
+            if position == 0 && self.spec.outer {
+                pending.rows.push(row as u32);
+                pending.elements.push(NO_ROW);
+                pending.positions.push(None);
+            }
+        }
+        self.emit(batch, collections, &mut pending, out)
+    }
+
+    fn emit(
+        &self,
+        batch: &RecordBatch,
+        collections: &Collections,
+        pending: &mut PendingUnnestOutput,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let max_row_bytes = pending.max_row_bytes;
+        let PendingUnnestOutput { rows, elements, positions, .. } = std::mem::replace(
+            pending,
+            PendingUnnestOutput { max_row_bytes, ..PendingUnnestOutput::default() },
+        );
+        let (input, kinds) = batch.columns().split_at(self.spec.input.len());
+        let bytes = |at: usize| {
+            row_bytes(input, rows[at] as usize) + row_bytes(&collections.columns, elements[at] as usize)
+        };
+
+        for range in batch_size::ranges(rows.len(), max_row_bytes, bytes) {
+            let mut columns = take_rows(input, &rows[range.clone()])?;
+            columns.extend(take_rows(&collections.columns, &elements[range.clone()])?);
+            if self.spec.with_ordinality {
+                let positions: ArrayRef = Arc::new(Int32Array::from(positions[range.clone()].to_vec()));
+                columns.push(cast(&positions, self.schema.field(columns.len()).data_type())?);
+            }
+            if self.spec.changelog {
+                let kinds = kinds.get(..1).ok_or_else(|| missing_row_kind("UNNEST"))?;
+                columns.extend(take_rows(kinds, &rows[range])?);
+            }
+            out.emit(RecordBatch::try_new(Arc::clone(&self.schema), columns)?)?;
+        }
+        Ok(())
+    }
+}
+
+impl Collections {
+    fn new<O: OffsetSizeTrait>(
+        offsets: &[O],
+        nulls: Option<&NullBuffer>,
+        elements: &ArrayRef,
+        counts: Option<Int32Array>,
+    ) -> Self {
+        let offsets = offsets.iter().map(|offset| offset.as_usize()).collect();
+        let (columns, null_elements) = match elements.as_any().downcast_ref::<StructArray>() {
+            Some(rows) => (rows.columns().to_vec(), rows.nulls().cloned()),
+            None => (vec![Arc::clone(elements)], None),
+        };
+        Self { offsets, nulls: nulls.cloned(), columns, null_elements, counts }
+    }
+
+    fn is_null(&self, row: usize) -> bool {
+        self.nulls.as_ref().is_some_and(|nulls| nulls.is_null(row))
+    }
+
+    fn count(&self, element: usize) -> i32 {
+        self.counts.as_ref().map_or(1, |counts| counts.value(element).max(0))
+    }
+}
+
+impl SqlOperator for Unnest {
+    fn defer_errors(&mut self, errors: DeferredErrors) {
+        self.errors = Some(errors);
+    }
+
+    fn footprint(&self) -> Footprint<'_> {
+        match &self.finishing {
+            None => Footprint::Stateless,
+            Some(_) => {
+                Footprint::Resident(self.last_row.as_ref().map_or(0, RecordBatch::get_array_memory_size))
+            }
+        }
+    }
+}
+
+impl Operator<RecordBatch, RecordBatch> for Unnest {
+    fn open(&mut self, _context: &OperatorContext) -> OperatorResult<()> {
+        Ok(())
+    }
+
+    fn on_batch(
+        &mut self,
+        _input: usize,
+        batch: RecordBatch,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        if let (Some(columns), Some(errors)) = (&self.failed_row_columns, &self.errors) {
+            return isolate(&self.slicer, &batch, &|slice| self.collections(slice), &mut |slice, result| {
+                match result {
+                    Ok(collections) => self.expand(slice, &collections, out),
+                    Err(error) => errors.record(&key_columns(slice, columns)?, first_row_kind(slice)?, error),
+                }
+            });
+        }
+
+        let expand = |slice: &RecordBatch, collections| self.expand(slice, &collections, out);
+        self.slicer.for_each(&batch, |slice| self.collections(slice), expand)?;
+
+        if let (Some(_), Some(last)) = (&self.finishing, batch.num_rows().checked_sub(1)) {
+            self.last_row = Some(match batch.num_columns() {
+                0 => batch.slice(last, 1),
+                // A copy, so that the batch is freed.
+                _ => take_record_batch(&batch, &UInt32Array::from(vec![last as u32]))?,
+            });
+        }
+        Ok(())
+    }
+
+    /// The function finishes before the final watermark, which would make its rows late.
+    fn on_watermark(
+        &mut self,
+        watermark: Timestamp,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<Timestamp> {
+        if watermark == MAX_WATERMARK {
+            self.finish_function(out)?;
+        }
+        Ok(watermark)
+    }
+
+    fn finish(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        self.finish_function(out)
+    }
+}

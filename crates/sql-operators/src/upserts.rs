@@ -1,0 +1,370 @@
+//! Turns a changelog that is in order by a sink's key into upserts, so that an update is written as one upsert.
+//!
+//! A delete followed by an insert is not the same to a sink: it writes a tombstone, fires `ON DELETE` actions and
+//! resets the columns that the job does not write. Yet an update often arrives that way, and its halves can be in
+//! different batches. So a retraction waits briefly, and is dropped if a new row for its key follows.
+//!
+//! Invariants: no `-U` is emitted, and the last change of each key always is. No retraction waits past a barrier, so
+//! the operator has no checkpointed state.
+
+use std::sync::Arc;
+
+use arrow::array::{ArrayRef, AsArray, Int8Array, RecordBatch, StringBuilder};
+use arrow::datatypes::SchemaRef;
+use foldhash::HashMap;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::time::{Clock, SystemClock, Timestamp};
+use streamkeeper_types::row_kind::{DELETE, UPDATE_AFTER, UPDATE_BEFORE};
+use streamkeeper_types::schema::{Field, to_arrow_schema};
+
+use super::account::{Footprint, SqlOperator};
+use super::calc::changelog_schema;
+use super::change_buffer::{is_retraction, split_kinds};
+use super::join::row_store::RowStore;
+use super::join::{key_types, no_keys};
+use super::keys::{GroupTable, hash_columns, key_columns};
+use crate::batch_size;
+use crate::gather::take_rows;
+
+/// How long a retraction waits. The halves of an update can cross several exchanges, each with a buffer timeout.
+const DELAY_MS: Timestamp = 500;
+
+/// Due times are rounded down to a multiple of this, since each release scans the waiting keys.
+const TIMER_RESOLUTION_MS: Timestamp = 100;
+
+/// All waiting retractions are released when they take more memory than this,
+const MAX_WAITING_BYTES: usize = 64 << 20;
+
+/// or more than this fraction (1/n) of the subtask's part of the state memory.
+const MEMORY_DIVISOR: usize = 8;
+
+/// Which retractions may be the first half of an update.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UpdateHalves {
+    /// Only a `-U`, and its `+U` is next, as in a source's changelog. The order of all changes is preserved.
+    Adjacent,
+    /// The same after a materializer, which emits the halves as `-D` and `+I`.
+    AdjacentDeleteAndInsert,
+    /// Any retraction, as after a join or an aggregation.
+    Apart,
+}
+
+#[derive(Clone, Copy)]
+struct WaitingDelete {
+    slot: u32,
+    due: Timestamp,
+}
+
+/// The operator. All changes of a key must reach the same subtask.
+pub struct ToUpserts {
+    columns: Vec<Field>,
+    key: Vec<usize>,
+    halves: UpdateHalves,
+    schema: SchemaRef,
+    clock: Arc<dyn Clock>,
+    max_bytes: usize,
+    keys: GroupTable,
+    rows: RowStore,
+    /// By key id.
+    waiting: Vec<Option<WaitingDelete>>,
+    /// The exact hashes of retracted keys, by their [`collated_hashes`].
+    spellings: HashMap<u64, u64>,
+    next_due: Option<Timestamp>,
+}
+
+impl ToUpserts {
+    pub fn new(columns: &[Field], key: &[usize], halves: UpdateHalves) -> Self {
+        Self {
+            columns: columns.to_vec(),
+            key: key.to_vec(),
+            halves,
+            schema: changelog_schema(columns, true),
+            clock: Arc::new(SystemClock),
+            max_bytes: MAX_WAITING_BYTES,
+            keys: no_keys(),
+            rows: RowStore::new(&to_arrow_schema(columns)),
+            waiting: Vec::new(),
+            spellings: HashMap::default(),
+            next_due: None,
+        }
+    }
+
+    fn clear(&mut self) -> OperatorResult<()> {
+        self.keys = GroupTable::new(&key_types(&self.columns, &self.key))?;
+        self.rows = RowStore::new(&to_arrow_schema(&self.columns));
+        self.waiting = Vec::new();
+        self.spellings = HashMap::default();
+        self.next_due = None;
+        Ok(())
+    }
+
+    fn bytes(&self) -> usize {
+        if self.next_due.is_none() {
+            return 0;
+        }
+        let spellings = self.spellings.capacity() * size_of::<(u64, u64)>();
+        spellings + self.keys.bytes(0) + self.rows.bytes() + size_of_val(self.waiting.as_slice())
+    }
+
+    /// Emits the deletes that are due at `now`. Their keys stay in the table.
+    fn emit_due(&mut self, now: Timestamp, out: &mut dyn Output<RecordBatch>) -> OperatorResult<Vec<u32>> {
+        let mut ids = Vec::new();
+        let mut slots = Vec::new();
+        for (id, waiting) in (0u32..).zip(&mut self.waiting) {
+            if let Some(delete) = waiting.take_if(|delete| delete.due <= now) {
+                ids.push(id);
+                slots.push(delete.slot);
+            }
+        }
+
+        for range in
+            batch_size::ranges(slots.len(), self.rows.widest_row(), |at| self.rows.row_bytes(slots[at]))
+        {
+            let mut columns = self.rows.gather(&slots[range.clone()])?;
+            columns.push(Arc::new(Int8Array::from_value(DELETE, range.len())));
+            out.emit(RecordBatch::try_new(self.schema.clone(), columns)?)?;
+        }
+        slots.into_iter().for_each(|slot| self.rows.remove(slot));
+        Ok(ids)
+    }
+
+    fn release(&mut self, now: Timestamp, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        let released = self.emit_due(now, out)?;
+        self.next_due = self.waiting.iter().flatten().map(|delete| delete.due).min();
+        self.drop_keys(released)
+    }
+
+    /// Drops those of the keys for which no delete waits.
+    fn drop_keys(&mut self, mut ids: Vec<u32>) -> OperatorResult<()> {
+        if self.rows.len() == 0 {
+            return self.clear();
+        }
+        ids.retain(|id| self.waiting[*id as usize].is_none());
+        ids.sort_unstable();
+        ids.dedup();
+        self.keys.remove_all(&ids);
+        Ok(())
+    }
+
+    /// Drops the waiting delete of a key, and returns whether there was one.
+    fn cancel(&mut self, id: u32) -> bool {
+        let Some(delete) = self.waiting[id as usize].take() else { return false };
+        self.rows.remove(delete.slot);
+        true
+    }
+
+    /// Whether the change at `row` is a retraction that waits.
+    fn waits(&self, kinds: &[i8], ids: &[u32], row: usize) -> bool {
+        let may_be_followed = ids.get(row + 1).is_none_or(|next| *next == ids[row]);
+        match self.halves {
+            UpdateHalves::Adjacent => kinds[row] == UPDATE_BEFORE && may_be_followed,
+            UpdateHalves::AdjacentDeleteAndInsert => is_retraction(kinds[row]) && may_be_followed,
+            UpdateHalves::Apart => is_retraction(kinds[row]),
+        }
+    }
+
+    /// Emits the changes, except for the retractions that wait.
+    fn process(
+        &mut self,
+        rows: &RecordBatch,
+        kinds: &[i8],
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        if kinds.is_empty() {
+            return Ok(());
+        }
+        let mut ids = Vec::new();
+        self.keys.intern(&key_columns(rows, &self.key)?, kinds.len(), &mut ids)?;
+        self.waiting.resize(self.waiting.len().max(self.keys.capacity()), None);
+        let mut released = Vec::new();
+        let mut follows_retraction = false;
+        if self.halves != UpdateHalves::Apart {
+            follows_retraction = self.cancel(ids[0]);
+            released = self.emit_due(Timestamp::MAX, out)?;
+        }
+
+        // A retraction that the next change supersedes is not worth storing.
+        let is_stored = |row: usize| self.waits(kinds, &ids, row) && ids.get(row + 1) != Some(&ids[row]);
+        let stored: Vec<u32> = (0..kinds.len() as u32).filter(|row| is_stored(*row as usize)).collect();
+        let slots =
+            self.rows.add(RecordBatch::try_new(rows.schema(), take_rows(rows.columns(), &stored)?)?)?;
+        let mut stored = stored.into_iter().zip(slots).peekable();
+
+        let due = (self.clock.now_ms() + DELAY_MS) / TIMER_RESOLUTION_MS * TIMER_RESOLUTION_MS;
+        let mut picked = Vec::with_capacity(kinds.len());
+        let mut picked_kinds = Vec::with_capacity(kinds.len());
+        for (row, &id) in ids.iter().enumerate() {
+            let replaces = self.cancel(id) | std::mem::take(&mut follows_retraction);
+            if let Some((_, slot)) = stored.next_if(|(stored, _)| *stored as usize == row) {
+                self.waiting[id as usize] = Some(WaitingDelete { slot, due });
+                self.next_due.get_or_insert(due);
+            } else if self.waits(kinds, &ids, row) {
+                follows_retraction = true;
+            } else {
+                picked.push(row as u32);
+                picked_kinds.push(match kinds[row] {
+                    kind if is_retraction(kind) => DELETE,
+                    _ if replaces => UPDATE_AFTER,
+                    kind => kind,
+                });
+            }
+        }
+        ids.extend(released);
+        self.drop_keys(ids)?;
+
+        if !picked.is_empty() {
+            let mut columns = take_rows(rows.columns(), &picked)?;
+            columns.push(Arc::new(Int8Array::from(picked_kinds)));
+            out.emit(RecordBatch::try_new(self.schema.clone(), columns)?)?;
+        }
+        if self.halves == UpdateHalves::Apart && self.bytes() > self.max_bytes {
+            self.flush(out)?;
+        }
+        Ok(())
+    }
+}
+
+/// Hashes keys without regard to case and trailing spaces, which the collations of many databases ignore.
+fn collated_hashes(keys: &[ArrayRef], rows: usize) -> OperatorResult<Vec<u64>> {
+    let mut folded = keys.to_vec();
+    let mut buffer = String::new();
+    for column in &mut folded {
+        let Some(texts) = column.as_string_opt::<i32>() else { continue };
+        let mut builder = StringBuilder::new();
+        for text in texts {
+            buffer.clear();
+            buffer.extend(text.unwrap_or_default().trim_end().chars().flat_map(char::to_lowercase));
+            builder.append_value(&buffer);
+        }
+        *column = Arc::new(builder.finish());
+    }
+
+    let mut hashes = Vec::new();
+    hash_columns(&folded, rows, &mut hashes)?;
+    Ok(hashes)
+}
+
+impl SqlOperator for ToUpserts {
+    fn footprint(&self) -> Footprint<'_> {
+        Footprint::Resident(self.bytes())
+    }
+}
+
+impl Operator<RecordBatch, RecordBatch> for ToUpserts {
+    fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        self.clock = context.clock.clone();
+        self.max_bytes = MAX_WAITING_BYTES.min(context.memory.limit() / context.parallelism / MEMORY_DIVISOR);
+        self.clear()
+    }
+
+    fn on_batch(
+        &mut self,
+        _: usize,
+        batch: RecordBatch,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let (rows, kinds) = split_kinds(&batch, "an upsert sink")?;
+        if kinds.is_empty() || (self.next_due.is_none() && !kinds.iter().any(|kind| is_retraction(*kind))) {
+            return out.emit(batch);
+        }
+
+        let keys = key_columns(&rows, &self.key)?;
+        let has_text = keys.iter().any(|column| column.as_string_opt::<i32>().is_some());
+        if self.halves != UpdateHalves::Apart || !has_text {
+            return self.process(&rows, kinds, out);
+        }
+
+        // The delete of `Ann` must not follow the insert of `ann`, which the sink may take for the same key.
+        let mut exact_hashes = Vec::new();
+        hash_columns(&keys, kinds.len(), &mut exact_hashes)?;
+        let mut start = 0;
+        for (row, collated) in collated_hashes(&keys, kinds.len())?.into_iter().enumerate() {
+            if self.spellings.get(&collated).is_some_and(|exact| *exact != exact_hashes[row]) {
+                self.process(&rows.slice(start, row - start), &kinds[start..row], out)?;
+                self.flush(out)?;
+                start = row;
+            }
+            if is_retraction(kinds[row]) {
+                self.spellings.insert(collated, exact_hashes[row]);
+            }
+        }
+        self.process(&rows.slice(start, kinds.len() - start), &kinds[start..], out)
+    }
+
+    fn next_processing_time(&self) -> Option<Timestamp> {
+        self.next_due
+    }
+
+    fn on_processing_time(
+        &mut self,
+        now: Timestamp,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        self.release(now, out)
+    }
+
+    fn flush(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        self.release(Timestamp::MAX, out)
+    }
+
+    fn finish(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        self.flush(out)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use streamkeeper_types::schema::DataType;
+
+    use super::*;
+    use crate::harness::{Harness, batch};
+
+    /// The output while the changes arrive, in batches of `batch_rows`, and the output after the delay.
+    fn upserts(halves: UpdateHalves, changes: &[&str], batch_rows: usize) -> [Vec<String>; 2] {
+        let columns = ["id", "n"].map(|name| Field::new(name, DataType::string()));
+        let mut operator = Harness::open(ToUpserts::new(&columns, &[0], halves)).unwrap();
+        for lines in changes.chunks(batch_rows) {
+            operator.push(0, batch(&columns, true, lines).unwrap()).unwrap();
+        }
+
+        let immediate = operator.take();
+        while let Some(due) = operator.next_processing_time() {
+            operator.processing_time(due).unwrap();
+        }
+        [immediate, operator.take()]
+    }
+
+    #[test]
+    fn a_copy_keeps_its_order_and_deletes_at_any_batch_size() {
+        let changes = ["-U|1|0", "+U|1|1", "-U|1|1", "+U|2|1", "-D|2|1", "+I|2|2", "-U|3|0"];
+        for batch_rows in 1..=changes.len() {
+            let [immediate, delayed] = upserts(UpdateHalves::Adjacent, &changes, batch_rows);
+            assert_eq!(immediate, ["+U[1, 1]", "-D[1, 1]", "+U[2, 1]", "-D[2, 1]", "+I[2, 2]"]);
+            assert_eq!(delayed, ["-D[3, 0]"]);
+        }
+    }
+
+    #[test]
+    fn a_delete_is_not_overtaken_by_another_spelling_of_its_key() {
+        let changes = ["-D|Ann|0", "+I|ann|0", "-D|ann|0", "+I|ann|1"];
+        for halves in [UpdateHalves::AdjacentDeleteAndInsert, UpdateHalves::Apart] {
+            for batch_rows in 1..=changes.len() {
+                assert_eq!(
+                    upserts(halves, &changes, batch_rows).concat(),
+                    ["-D[Ann, 0]", "+I[ann, 0]", "+U[ann, 1]"]
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn separated_halves_become_one_upsert_at_any_batch_size() {
+        let changes = ["-D|1|0", "-U|2|0", "-D|3|0", "+I|1|1", "+U|2|1", "-D|2|1", "+I|2|2"];
+        for batch_rows in 1..=changes.len() {
+            let [immediate, delayed] = upserts(UpdateHalves::Apart, &changes, batch_rows);
+            assert_eq!(immediate, ["+U[1, 1]", "+U[2, 1]", "+U[2, 2]"]);
+            assert_eq!(delayed, ["-D[3, 0]"]);
+        }
+    }
+}

@@ -1,0 +1,453 @@
+//! Session windows: [`SessionSet`] tracks the open sessions, and [`SessionAggregateState`] aggregates them.
+//!
+//! Invariant: the open sessions of a key neither overlap nor touch. A row that overlaps or touches several
+//! sessions merges them.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use arrow::array::{ArrayRef, AsArray, Int64Array, RecordBatch, UInt32Array};
+use arrow::compute::take_record_batch;
+use arrow::datatypes::Int64Type;
+use streamkeeper_dataflow::metrics::TaskMetrics;
+use streamkeeper_dataflow::operator::{OperatorContext, Output};
+use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::assign::LocalClock;
+use super::pane::{OUTPUT_ROWS, PaneConfig};
+use crate::aggregate::Aggregates;
+use crate::join::no_keys;
+use crate::keyed::{KeyedLogic, KeyedStateDescriptor, LastAccess};
+use crate::keys::{GroupTable, key_columns};
+use crate::spec::WindowAggregateSpec;
+
+const STATE: &str = "session-aggs";
+/// Approximate size of an open session's entries in the key index and the timers.
+const SESSION_BYTES: usize = 64;
+
+/// An open session `[start, end)`, and the slot of its state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Session {
+    pub(super) start: i64,
+    pub(super) end: i64,
+    pub(super) slot: u32,
+    /// When it last changed. Sessions are merged in this order, which functions such as LISTAGG reveal.
+    change: u32,
+}
+
+/// The open sessions of all keys.
+#[derive(Debug, Default)]
+pub(super) struct SessionSet {
+    /// Sorted by start, and so by end.
+    by_key: Vec<VecDeque<Session>>,
+    changes: u32,
+    /// `(timer, key)` of every key with an open session. A timer is at most the end of the key's first session.
+    /// It is moved only once it is due, so a row that extends a session does not touch the tree.
+    timers: BTreeSet<(i64, u32)>,
+    /// Each key's timer, if it has an open session.
+    timer_of: Vec<i64>,
+    len: usize,
+    free: Vec<u32>,
+    slots: u32,
+}
+
+impl SessionSet {
+    /// One past the highest slot.
+    pub(super) fn slots(&self) -> usize {
+        self.slots as usize
+    }
+
+    /// Adds `[start, end)` to the sessions of a key, and returns its slot. Returns `None` if it is late and
+    /// joins no open session. Merged slots are pushed to `merged` as `(from, into)`, and can be reused only
+    /// after [`SessionSet::release`].
+    pub(super) fn assign(
+        &mut self,
+        key: u32,
+        start: i64,
+        end: i64,
+        late: bool,
+        merged: &mut Vec<(u32, u32)>,
+    ) -> Option<u32> {
+        if key as usize >= self.by_key.len() {
+            self.by_key.resize_with(key as usize + 1, VecDeque::new);
+            self.timer_of.resize(key as usize + 1, 0);
+        }
+
+        let sessions = &mut self.by_key[key as usize];
+        if sessions.len() == 1 && sessions[0].start <= start && end <= sessions[0].end {
+            return Some(sessions[0].slot);
+        }
+
+        let first = sessions.partition_point(|session| {
+            crate::work::count(1);
+            session.end < start
+        });
+        let count = sessions.range(first..).take_while(|session| session.start <= end).count();
+        if count == 0 && late {
+            return None;
+        }
+
+        self.changes = self.changes.wrapping_add(1);
+        let mut combined = Session { start, end, slot: 0, change: self.changes };
+        for session in sessions.range(first..first + count) {
+            (combined.start, combined.end) =
+                (combined.start.min(session.start), combined.end.max(session.end));
+        }
+
+        self.len = self.len + 1 - count;
+        if count == 0 {
+            let timer = &mut self.timer_of[key as usize];
+            if sessions.is_empty() || end < *timer {
+                self.timers.remove(&(std::mem::replace(timer, end), key));
+                self.timers.insert((end, key));
+            }
+            combined.slot = self.free.pop().unwrap_or_else(|| {
+                self.slots += 1;
+                self.slots - 1
+            });
+            sessions.insert(first, combined);
+        } else {
+            if count > 1 {
+                let mut touched = Vec::from_iter(sessions.range(first..first + count).copied());
+                touched.sort_by_key(|session| session.change);
+                merged.extend(touched[1..].iter().map(|session| (session.slot, touched[0].slot)));
+                sessions.drain(first + 1..first + count);
+                sessions[first].slot = touched[0].slot;
+            }
+            combined.slot = sessions[first].slot;
+            sessions[first] = combined;
+        }
+        Some(combined.slot)
+    }
+
+    /// Frees a slot for reuse.
+    pub(super) fn release(&mut self, slot: u32) {
+        self.free.push(slot);
+    }
+
+    /// Retains the sessions of the surviving keys, and returns the renumbering of their slots.
+    pub(super) fn renumber(&mut self, keys: &Renumbering) -> Renumbering {
+        keys.apply(&mut self.by_key);
+        keys.apply(&mut self.timer_of);
+
+        let mut is_retained = vec![false; self.slots()];
+        self.by_key.iter().flatten().for_each(|session| is_retained[session.slot as usize] = true);
+        let slots = Renumbering::new(is_retained);
+        for session in self.by_key.iter_mut().flatten() {
+            session.slot = slots.get(session.slot).unwrap_or(session.slot);
+        }
+
+        let timers = std::mem::take(&mut self.timers).into_iter();
+        self.timers = timers.filter_map(|(timer, key)| Some((timer, keys.get(key)?))).collect();
+        self.len = slots.len();
+        self.free = Vec::new();
+        self.slots = slots.len() as u32;
+        slots
+    }
+
+    /// Removes the session that ends first, if it is due. Returns its key, the session, and whether it was
+    /// the key's last one.
+    pub(super) fn pop_due(&mut self, due: impl Fn(i64) -> bool) -> Option<(u32, Session, bool)> {
+        loop {
+            let (timer, key) = *self.timers.first().filter(|first| due(first.0))?;
+            self.timers.pop_first();
+            let sessions = &mut self.by_key[key as usize];
+            let ended = if sessions.front()?.end == timer { sessions.pop_front() } else { None };
+            if let Some(next) = sessions.front() {
+                self.timer_of[key as usize] = next.end;
+                self.timers.insert((next.end, key));
+            }
+            if let Some(session) = ended {
+                self.len -= 1;
+                return Some((key, session, sessions.is_empty()));
+            }
+        }
+    }
+
+    /// The open sessions of a key, in the order in which they must be restored.
+    pub(super) fn of_key(&self, key: u32) -> Vec<Session> {
+        let mut sessions = Vec::from_iter(self.by_key.get(key as usize).into_iter().flatten().copied());
+        sessions.sort_by_key(|session| session.change);
+        sessions
+    }
+
+    /// The end of a key's first session, if it has one.
+    pub(super) fn first_end(&self, key: u32) -> Option<i64> {
+        Some(self.by_key.get(key as usize)?.front()?.end)
+    }
+
+    /// Removes and returns the sessions of a key.
+    pub(super) fn forget(&mut self, key: u32) -> VecDeque<Session> {
+        let sessions = self.by_key.get_mut(key as usize).map(std::mem::take).unwrap_or_default();
+        if !sessions.is_empty() {
+            self.timers.remove(&(self.timer_of[key as usize], key));
+        }
+        self.len -= sessions.len();
+        self.free.extend(sessions.iter().map(|session| session.slot));
+        sessions
+    }
+
+    /// How many sessions are open.
+    pub(super) fn len(&self) -> usize {
+        self.len
+    }
+
+    /// The approximate memory usage of the open sessions.
+    pub(super) fn bytes(&self) -> usize {
+        vector_bytes(&self.by_key, self.by_key.len())
+            + vector_bytes(&self.timer_of, self.timer_of.len())
+            + self.len() * SESSION_BYTES
+    }
+}
+
+/// Replaces each slot with the one that it was finally merged into.
+pub(super) fn resolve(slots: &mut [u32], merged: &[(u32, u32)]) {
+    if merged.is_empty() {
+        return;
+    }
+
+    let mut into =
+        merged.iter().copied().collect::<hashbrown::HashMap<u32, u32, foldhash::fast::RandomState>>();
+    for (from, to) in merged.iter().rev() {
+        let last = into.get(to).copied().unwrap_or(*to);
+        into.insert(*from, last);
+    }
+
+    for slot in slots {
+        if let Some(last) = into.get(slot) {
+            *slot = *last;
+        }
+    }
+}
+
+/// Window aggregation by SESSION.
+pub(super) struct SessionAggregateState {
+    config: PaneConfig,
+    /// Key columns of the input.
+    keys: Vec<usize>,
+    gap_ms: i64,
+    clock: LocalClock,
+    time_name: String,
+    metrics: Arc<TaskMetrics>,
+    table: GroupTable,
+    open: SessionSet,
+    aggregates: Aggregates,
+    watermark: Timestamp,
+}
+
+impl SessionAggregateState {
+    pub(super) fn new(
+        spec: &WindowAggregateSpec,
+        column: usize,
+        time_zone: Option<&str>,
+        gap_ms: i64,
+    ) -> OperatorResult<Self> {
+        if gap_ms <= 0 {
+            return Err(OperatorError::fatal("the gap of a session window must be positive"));
+        }
+        Ok(Self {
+            config: PaneConfig::new(spec, &[column])?,
+            keys: spec.keys.clone(),
+            gap_ms,
+            clock: LocalClock::new(time_zone)?,
+            time_name: spec.input[column].name.clone(),
+            metrics: Arc::default(),
+            table: no_keys(),
+            open: SessionSet::default(),
+            aggregates: Aggregates::default(),
+            watermark: MIN_WATERMARK,
+        })
+    }
+}
+
+impl KeyedLogic for SessionAggregateState {
+    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
+        let layout = &self.config.layout;
+        Ok(vec![KeyedStateDescriptor {
+            name: STATE,
+            fingerprint: layout.fingerprint.clone(),
+            keys: self.config.state_keys.clone(),
+            schema: layout.schema.clone(),
+            layout: Some(layout.clone()),
+        }])
+    }
+
+    fn clear(&mut self) -> OperatorResult<()> {
+        (self.table, self.aggregates) = (self.config.table()?, self.config.aggregates()?);
+        self.open = SessionSet::default();
+        Ok(())
+    }
+
+    fn table(&self) -> &GroupTable {
+        &self.table
+    }
+
+    fn table_mut(&mut self) -> &mut GroupTable {
+        &mut self.table
+    }
+
+    fn key_columns(&self, _input: usize) -> &[usize] {
+        &self.keys
+    }
+
+    fn rows_kept(&self) -> usize {
+        self.open.len()
+    }
+
+    fn bytes(&self, more: usize) -> usize {
+        self.table.bytes(more) + self.open.bytes() + self.aggregates.bytes(self.open.slots() + more)
+    }
+
+    fn rows(&self, _state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
+        let of_key =
+            |(owner, id): (u32, &u32)| self.open.of_key(*id).into_iter().map(move |session| (owner, session));
+        let open: Vec<(u32, Session)> = (0..).zip(ids).flat_map(of_key).collect();
+        owners.extend(open.iter().map(|(owner, _)| *owner));
+        let keys: Vec<u32> = open.iter().map(|(owner, _)| ids[*owner as usize]).collect();
+        let slots: Vec<u32> = open.iter().map(|(_, session)| session.slot).collect();
+
+        let column = |pick: fn(&Session) -> i64| -> ArrayRef {
+            Arc::new(Int64Array::from_iter_values(open.iter().map(|(_, session)| pick(session))))
+        };
+        let mut columns = vec![column(|_| 0), column(|s| s.start), column(|s| s.end)];
+        columns.extend(self.table.key_columns(&keys)?);
+        columns.extend(self.aggregates.state(&slots)?);
+        Ok(columns)
+    }
+
+    fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {
+        let mut ids = Vec::new();
+        self.table.intern(&key_columns(&rows, &self.config.state_keys)?, rows.num_rows(), &mut ids)?;
+
+        let starts = rows.column(1).as_primitive::<Int64Type>().values();
+        let ends = rows.column(2).as_primitive::<Int64Type>().values();
+        let mut slots = Vec::with_capacity(ids.len());
+        for ((key, start), end) in ids.iter().zip(starts).zip(ends) {
+            let slot = self.open.assign(*key, *start, *end, false, &mut Vec::new());
+            slots.push(slot.ok_or_else(|| OperatorError::fatal("a restored session was late"))?);
+        }
+
+        let state = &rows.columns()[self.config.state_columns()];
+        self.aggregates.merge(self.open.slots(), &slots, state)
+    }
+
+    fn forget(&mut self, ids: &[u32]) {
+        for id in ids {
+            self.open.forget(*id).iter().for_each(|session| self.aggregates.reset(session.slot));
+        }
+        self.table.remove_all(ids);
+    }
+
+    fn due(&self, id: u32) -> Timestamp {
+        self.open.first_end(id).map_or(Timestamp::MAX, |end| self.clock.fires_at(end))
+    }
+
+    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
+        self.aggregates.renumber(&self.open.renumber(keys))
+    }
+
+    fn watermark(&mut self) -> Option<&mut Timestamp> {
+        Some(&mut self.watermark)
+    }
+
+    fn adopt(&mut self, context: &OperatorContext) {
+        self.metrics = Arc::clone(&context.metrics);
+    }
+
+    fn on_batch(
+        &mut self,
+        _input: usize,
+        batch: RecordBatch,
+        last_access: &mut LastAccess,
+        _out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let mut batch = batch.project(&self.config.needed)?;
+        let times = self.clock.local_times(batch.column(0), &self.time_name)?;
+        let mut ids = Vec::new();
+        self.table.intern(&key_columns(&batch, &self.config.keys)?, batch.num_rows(), &mut ids)?;
+        last_access.touch(0, &ids);
+
+        let mut merged = Vec::new();
+        let mut slots = Vec::new();
+        let mut accepted = Vec::new();
+        for (row, (key, start)) in ids.iter().zip(&times).enumerate() {
+            let end = start.saturating_add(self.gap_ms);
+            let late = self.clock.fires_at(end) <= self.watermark;
+            if let Some(slot) = self.open.assign(*key, *start, end, late, &mut merged) {
+                slots.push(slot);
+                accepted.push(row as u32);
+            }
+        }
+
+        let late = times.len() - accepted.len();
+        if late > 0 {
+            self.metrics.num_late_records_dropped.add(late as u64);
+            batch = take_record_batch(&batch, &UInt32Array::from(accepted))?;
+            ids.sort_unstable();
+            ids.dedup();
+            for key in ids {
+                if self.open.by_key[key as usize].is_empty() {
+                    self.table.remove(key);
+                }
+            }
+        }
+
+        let capacity = self.open.slots();
+        self.aggregates.grow(capacity);
+        for (from, into) in &merged {
+            let state = self.aggregates.state(&[*from])?;
+            self.aggregates.merge(capacity, &[*into], &state)?;
+            self.aggregates.reset(*from);
+        }
+
+        resolve(&mut slots, &merged);
+        self.config.update(&mut self.aggregates, capacity, &slots, &batch)?;
+        merged.iter().for_each(|(from, _)| self.open.release(*from));
+        Ok(())
+    }
+
+    fn on_watermark(
+        &mut self,
+        watermark: Timestamp,
+        last_access: &mut LastAccess,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        self.watermark = self.watermark.max(watermark);
+        loop {
+            let mut keys = vec![];
+            let mut slots = vec![];
+            let mut starts = vec![];
+            let mut ends = vec![];
+            let mut emptied_keys = vec![];
+            while keys.len() < OUTPUT_ROWS
+                && let Some((key, session, last)) =
+                    self.open.pop_due(|end| self.clock.fires_at(end) <= watermark)
+            {
+                keys.push(key);
+                slots.push(session.slot);
+                starts.push(session.start);
+                ends.push(session.end);
+                if last {
+                    emptied_keys.push(key);
+                }
+            }
+            if keys.is_empty() {
+                return Ok(());
+            }
+
+            let columns = self.table.key_columns(&keys)?;
+            let results = self.aggregates.evaluate(&slots)?;
+            out.emit(self.config.rows(columns, results, &starts, &ends, self.clock)?)?;
+
+            for slot in slots {
+                self.aggregates.reset(slot);
+                self.open.release(slot);
+            }
+            last_access.touch(0, &keys);
+            emptied_keys.into_iter().for_each(|key| self.table.remove(key));
+        }
+    }
+}

@@ -1,0 +1,165 @@
+//! Incremental aggregation for HOP: the groups of the latest window, which become those of the next as one
+//! slice leaves and one enters.
+//!
+//! This is a cache of the operator's panes. It is not checkpointed, and is dropped when memory is scarce.
+//!
+//! Invariant: it has the current state of every slice of the window, except those in `changed`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::operator::Output;
+use streamkeeper_dataflow::spill::memory::{MemoryShare, vector_bytes};
+
+use super::assign::LocalClock;
+use super::pane::{OUTPUT_ROWS, Pane, PaneConfig};
+use crate::aggregate::{SliceState, SlidingAggregates};
+use crate::batch_size::array_bytes;
+use crate::keyed::{KeyedLogic, TieredState};
+use crate::keys::GroupTable;
+
+/// Windows of fewer slices are merged anew, which needs less memory.
+pub(super) const MIN_SLIDING_SLICES: i64 = 8;
+
+/// The state of a larger slice may not fit into one batch.
+const MAX_SLICE_BYTES: usize = 256 << 20;
+
+/// The cache takes up to about this many times the memory of its slices.
+const CACHE_FACTOR: usize = 3;
+
+/// The cache may take this fraction (1/n) of the memory budget even if other state has to spill for it.
+const GUARANTEED_DIVISOR: usize = 32;
+
+/// The approximate size of a cached slice without its groups.
+const SLICE_OVERHEAD_BYTES: usize = 512;
+
+pub(super) struct SlidingWindow {
+    config: Arc<PaneConfig>,
+    table: GroupTable,
+    /// The number of slices that have each group.
+    occurrences: Vec<u32>,
+    aggregates: SlidingAggregates,
+    /// The cached slices, keyed by start time.
+    slices: BTreeMap<i64, SliceState>,
+    slice_bytes: usize,
+    /// The end of the window.
+    end: i64,
+    /// The starts of the window's slices that late rows have changed or created.
+    changed: BTreeSet<i64>,
+    share: MemoryShare,
+    charged: usize,
+}
+
+/// Whether a slice can be cached.
+pub(super) fn is_cacheable(pane: &TieredState<Pane>) -> bool {
+    pane.is_in_memory() && pane.state.wide_keys().is_empty() && pane.state.bytes(0) <= MAX_SLICE_BYTES
+}
+
+/// The memory that a cache may take, of which it has `charged` already.
+fn allowance(share: &MemoryShare, charged: usize) -> usize {
+    let limit = share.memory().limit();
+    let others = share.memory().used().saturating_sub(charged);
+    (limit / 4 * 3).saturating_sub(others).max(limit / GUARANTEED_DIVISOR)
+}
+
+fn bytes_of(slice: &SliceState) -> usize {
+    SLICE_OVERHEAD_BYTES
+        + size_of_val(&slice.groups[..])
+        + slice.columns.iter().map(array_bytes).sum::<usize>()
+}
+
+impl SlidingWindow {
+    /// An empty window, if memory has room for slices of `pane_bytes`. `share` is the operator's account.
+    pub(super) fn new(
+        config: &Arc<PaneConfig>,
+        share: &MemoryShare,
+        pane_bytes: usize,
+    ) -> OperatorResult<Option<Self>> {
+        if pane_bytes.saturating_mul(CACHE_FACTOR) > allowance(share, 0) {
+            return Ok(None);
+        }
+        Ok(Some(Self {
+            config: Arc::clone(config),
+            table: config.table()?,
+            occurrences: Vec::new(),
+            aggregates: config.sliding_aggregates()?,
+            slices: BTreeMap::new(),
+            slice_bytes: 0,
+            end: i64::MIN,
+            changed: BTreeSet::new(),
+            share: share.beside(),
+            charged: 0,
+        }))
+    }
+
+    /// Whether the cache still fits its memory allowance.
+    pub(super) fn fits(&self) -> bool {
+        self.charged <= allowance(&self.share, self.charged)
+    }
+
+    /// Notes that a slice has received rows.
+    pub(super) fn invalidate(&mut self, slice: i64) {
+        if slice < self.end {
+            self.changed.insert(slice);
+        }
+    }
+
+    /// Removes the slices before `start`. Returns the changed slices that must be [put](Self::put) again, and
+    /// the time from which slices are new.
+    pub(super) fn begin(&mut self, start: i64) -> OperatorResult<(Vec<i64>, i64)> {
+        while let Some(first) = self.slices.first_entry().filter(|first| *first.key() < start) {
+            let slice = first.remove();
+            self.remove(&slice, true)?;
+        }
+        let changed = std::mem::take(&mut self.changed).split_off(&start);
+        Ok((changed.into_iter().collect(), self.end.max(start)))
+    }
+
+    /// Adds or replaces a slice.
+    pub(super) fn put(&mut self, start: i64, pane: &Pane) -> OperatorResult<()> {
+        let slice = pane.slice_state(&mut self.table)?;
+        self.occurrences.resize(self.table.capacity(), 0);
+        self.aggregates.grow(self.table.capacity());
+        slice.groups.iter().for_each(|group| self.occurrences[*group as usize] += 1);
+        self.aggregates.add(&slice, self.slices.last_key_value().is_none_or(|(last, _)| *last < start))?;
+        self.slice_bytes += bytes_of(&slice);
+        self.slices.insert(start, slice).map_or(Ok(()), |replaced| self.remove(&replaced, false))
+    }
+
+    fn remove(&mut self, slice: &SliceState, is_first: bool) -> OperatorResult<()> {
+        self.aggregates.remove(slice, is_first)?;
+        self.slice_bytes -= bytes_of(slice);
+        for group in &slice.groups {
+            self.occurrences[*group as usize] -= 1;
+            if self.occurrences[*group as usize] == 0 {
+                self.aggregates.reset(*group);
+                self.table.remove(*group);
+            }
+        }
+        Ok(())
+    }
+
+    /// Emits the window `[start, end)`, all of whose slices have been put.
+    pub(super) fn emit(
+        &mut self,
+        (start, end): (i64, i64),
+        clock: LocalClock,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        self.end = end;
+        self.aggregates.settle(self.slices.values())?;
+        let groups = self.table.bytes(0) + vector_bytes(&self.occurrences, self.occurrences.len());
+        self.charged = groups + self.aggregates.bytes() + self.slice_bytes;
+        self.share.is_too_large(self.charged);
+        for ids in self.table.ids().chunks(OUTPUT_ROWS) {
+            let starts = vec![start; ids.len()];
+            let ends = vec![end; ids.len()];
+            let keys = self.table.key_columns(ids)?;
+            let results = self.aggregates.evaluate(ids)?;
+            out.emit(self.config.rows(keys, results, &starts, &ends, clock)?)?;
+        }
+        Ok(())
+    }
+}

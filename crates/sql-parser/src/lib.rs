@@ -1,0 +1,11 @@
+//! Parses SQL text into statements.
+//!
+//! - [`parser`]: the grammar of both dialects, and the syntax tree
+//! - [`error`]: errors with a source location
+//! - [`planning`]: limits on the stack and the work that one statement may use
+//!
+//! Programs use this crate through `streamkeeper-sql`. Hidden items are internal to the SQL crates.
+
+pub mod error;
+pub mod parser;
+pub mod planning;

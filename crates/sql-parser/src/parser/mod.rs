@@ -1,0 +1,155 @@
+//! The SQL parser: Flink's statement grammar on top of `sqlparser`'s queries and expressions.
+//!
+//! A script passes through these stages:
+//!
+//! - `tokens`: tokenizes, and rewrites Flink-specific syntax to forms that `sqlparser` accepts; `depth`
+//!   limits the nesting depth, and `balance` rebalances long operator chains;
+//! - [`parse_script`] (`script`): splits the script into statements, each with its source location;
+//!   `parameters` first binds the values of placeholders;
+//! - `statement`, `create`, `alter`, using `cursor`: parse Flink's statements into the types of `ast`;
+//! - `dialect`: Flink's lexical rules, and expressions such as `MAP[…]`, `TABLE t PARTITION BY …`,
+//!   `JSON_VALUE(…)`;
+//! - `postgres`: queries in the PostgreSQL dialect, and the statements around them;
+//! - `types`: parses data types into [`DataType`];
+//! - `accessors`: accessors for constructs that are encoded in other nodes of `sqlparser`'s AST:
+//!   [`table_argument`], [`map_elements`], [`clauses`];
+//! - `display`: prints a statement as text that parses to an equal statement; [`to_sql`] prints queries and
+//!   expressions;
+//! - `walk`: traverses the AST.
+//!
+//! AST conventions that the binder relies on:
+//!
+//! - the target type of a cast is `ast::DataType::Custom`, with the whole type as its text: always read it
+//!   with [`data_type`];
+//! - table hints are in `TableFactor::Table::with_hints`, one call each (`OPTIONS('k' = 'v')`);
+//! - `FROM TABLE(TUMBLE(…))` is `TableFactor::TableFunction`, `FROM TUMBLE(…)` a `TableFactor::Table` with
+//!   `args`, `LATERAL TABLE(f(x))` a `TableFactor::Function` named `TABLE`, and UNNEST a
+//!   `TableFactor::UNNEST`;
+//! - an element or field access has one step, and its root is the whole qualified column (`field_access`);
+//! - `TABLE t` is `SELECT * FROM t`, and every row of VALUES has parentheses (`short_queries`);
+//! - all string literals are `Value::SingleQuotedString`, and all binary literals `Value::HexStringLiteral`;
+//! - clauses of other dialects that `sqlparser` accepts (TOP, PIVOT, LIMIT 1, 2, …) never reach the binder:
+//!   `dialect_check` rejects them.
+mod accessors;
+mod alter;
+mod ast;
+mod balance;
+mod create;
+mod cursor;
+mod depth;
+mod dialect;
+mod dialect_check;
+mod display;
+mod field_access;
+mod match_subquery;
+mod parameters;
+mod postgres;
+mod script;
+mod short_queries;
+mod statement;
+mod tokens;
+mod types;
+#[doc(hidden)]
+pub mod walk;
+
+use sqlparser::ast::{DataType as AstType, Expr, Query, Spanned as _};
+use streamkeeper_types::schema::DataType;
+
+use crate::error::{ErrorKind, SqlError};
+use crate::planning::bounded;
+#[doc(hidden)]
+pub use accessors::quote_time_unit;
+pub use accessors::{TableArgument, clauses, map_elements, model_argument, table_argument};
+pub use ast::*;
+#[doc(hidden)]
+pub use dialect::{BETWEEN_SYMMETRIC, NOT_BETWEEN_SYMMETRIC, is_json_function, plain_call, values_of_branch};
+pub use display::{quote, to_sql};
+#[doc(hidden)]
+pub use field_access::{field_access, field_name};
+#[doc(hidden)]
+pub use parameters::ParameterValues;
+#[doc(hidden)]
+pub use postgres::{DIALECT_KEY, Dialect, canonical_query, canonical_statement, postgres_source};
+pub use script::parse_script;
+#[doc(hidden)]
+pub use script::{parse_script_in, parse_script_with, portable_text};
+#[doc(hidden)]
+pub use tokens::{WITHIN, is_word, tokenize};
+
+/// The type that a type in an expression (`CAST(x AS …)`, `TIMESTAMP '…'`) means.
+///
+/// # Errors
+/// When Flink has no such type.
+pub fn data_type(ast: &AstType) -> Result<DataType, SqlError> {
+    let span = match ast {
+        AstType::Custom(name, _) => name.span(),
+        _ => sqlparser::tokenizer::Span::empty(),
+    };
+    let in_place = |mut error: SqlError| {
+        error.location = None;
+        error.at(span)
+    };
+    let tokens = tokens::tokenize(&ast.to_string()).map_err(in_place)?;
+    let (data_type, end) = types::parse_type(&tokens, 0).map_err(in_place)?;
+    if end == tokens.len() {
+        Ok(data_type)
+    } else {
+        Err(SqlError::parse(format!("Flink SQL does not support the data type {ast}"), span))
+    }
+}
+
+/// Parses one statement; a closing `;` may be there.
+///
+/// # Errors
+/// When the text is not exactly one statement.
+pub fn parse_statement(text: &str) -> Result<Spanned<Statement>, SqlError> {
+    let mut statements = parse_script(text)?;
+    match (statements.pop(), statements.len()) {
+        (Some(statement), 0) => Ok(statement),
+        (None, _) => Err(SqlError::new(ErrorKind::Parse, "there is no statement in the text")),
+        (Some(_), more) => {
+            Err(SqlError::new(ErrorKind::Parse, format!("expected one statement, found {}", more + 1)))
+        }
+    }
+}
+
+/// Parses a query, such as the stored text of a view.
+///
+/// # Errors
+/// When the text is not exactly one query.
+pub fn parse_query(text: &str) -> Result<Box<Query>, SqlError> {
+    match parse_statement(text)?.node {
+        Statement::Query(query) => Ok(query),
+        _ => Err(SqlError::new(ErrorKind::Parse, "expected a query (SELECT, WITH or VALUES)")),
+    }
+}
+
+/// Applies the parser's nesting limit to a statement in PostgreSQL's syntax that another parser will read.
+///
+/// # Errors
+/// When the statement is nested too deeply. Syntax errors are left to that parser.
+#[doc(hidden)]
+pub fn check_nesting(text: &str) -> Result<(), SqlError> {
+    use sqlparser::tokenizer::{Token, Tokenizer};
+    let dialect = sqlparser::dialect::PostgreSqlDialect {};
+    let Ok(mut tokens) = Tokenizer::new(&dialect, text).tokenize_with_location() else { return Ok(()) };
+    tokens
+        .retain(|token| !matches!(token.token, Token::Whitespace(_) | Token::Placeholder(_) | Token::Period));
+    depth::check(&tokens)
+}
+
+/// Parses an expression, such as the stored text of a computed column.
+///
+/// # Errors
+/// When the text is not exactly one expression.
+pub fn parse_expression(text: &str) -> Result<Expr, SqlError> {
+    bounded(|| parse_expression_here(text))?
+}
+
+fn parse_expression_here(text: &str) -> Result<Expr, SqlError> {
+    let tokens = tokens::tokenize(text)?;
+    depth::check(&tokens)?;
+    let mut cursor = cursor::Cursor::new(tokens::rewrite(tokens)?);
+    let expr = cursor.expr()?;
+    if cursor.is_end() { Ok(expr) } else { Err(cursor.expected("the end of the expression")) }
+}

@@ -1,0 +1,391 @@
+//! Tokenizes SQL text for `sqlparser`: removes comments, rewrites Flink-specific syntax, and rejects tokens
+//! that Flink does not have.
+//!
+//! The rewrites cover table hints (`t /*+ OPTIONS(…) */ AS x` becomes `t AS x WITH (OPTIONS(…))`), the target
+//! types of casts (one token each, see [`super::data_type`]), `U&'…'`, `E'…'`, `N'…'` and `_UTF16'…'`
+//! (plain strings), `TRIM(LEADING FROM …)` (the trimmed character is made explicit), and `WITHIN` of MATCH_RECOGNIZE
+//! (appended to the pattern as a symbol). Every new token keeps the span of the text that it replaces.
+
+use sqlparser::keywords::Keyword;
+use sqlparser::tokenizer::{Location, Span, Token, TokenWithSpan, Tokenizer, Whitespace, Word};
+
+use super::dialect::{FlinkDialect, is_json_function};
+use super::types::parse_type;
+use super::{match_subquery, short_queries};
+use crate::error::{ErrorKind, SqlError};
+
+/// Prefix of the pattern symbol that encodes the WITHIN clause.
+#[doc(hidden)]
+pub const WITHIN: &str = "WITHIN ";
+
+/// The tokens of the text without white space and comments; hints stay, as comments.
+#[doc(hidden)]
+pub fn tokenize(text: &str) -> Result<Vec<TokenWithSpan>, SqlError> {
+    let tokens = raw_tokens(text)?;
+    let mut out = Vec::with_capacity(tokens.len());
+    for token in tokens {
+        match &token.token {
+            Token::Whitespace(Whitespace::MultiLineComment(text)) if text.starts_with('+') => out.push(token),
+            Token::Whitespace(_) | Token::EOF => {}
+            // Flink has no shift operators: this closes two nested types.
+            Token::ShiftRight => {
+                let mut middle = token.span.start;
+                middle.column += 1;
+                out.push(TokenWithSpan::new(Token::Gt, Span::new(token.span.start, middle)));
+                out.push(TokenWithSpan::new(Token::Gt, Span::new(middle, token.span.end)));
+            }
+            _ => out.push(token),
+        }
+    }
+    Ok(out)
+}
+
+/// All tokens of the text. `sqlparser` stops at the period of `a[1]._f`, which it takes for the start of a
+/// number, so tokenizing resumes after it.
+fn raw_tokens(text: &str) -> Result<Vec<TokenWithSpan>, SqlError> {
+    let (mut tokens, mut rest, mut origin) = (Vec::new(), text, Location::new(1, 1));
+    loop {
+        let moved = |at: Location| match at.line {
+            1 => Location::new(origin.line, origin.column + at.column - 1),
+            line => Location::new(origin.line + line - 1, at.column),
+        };
+        let first = tokens.len();
+        let result = Tokenizer::new(&FlinkDialect, rest).tokenize_with_location_into_buf(&mut tokens);
+        for token in &mut tokens[first..] {
+            token.span = Span::new(moved(token.span.start), moved(token.span.end));
+        }
+        let Err(error) = result else { return Ok(tokens) };
+        let at = moved(error.location);
+        let field = text_from(rest, error.location).and_then(|text| text.strip_prefix('.'));
+        let Some(field) = field.filter(|field| field.starts_with('_')) else {
+            return Err(SqlError::new(ErrorKind::Parse, unfinished(&error.message)).at(Span::new(at, at)));
+        };
+        (rest, origin) = (field, Location::new(at.line, at.column + 1));
+        tokens.push(TokenWithSpan::new(Token::Period, Span::new(at, origin)));
+    }
+}
+
+/// The end of `text` that starts at a location.
+fn text_from(text: &str, at: Location) -> Option<&str> {
+    let line = text.splitn(at.line as usize, '\n').last()?;
+    let (start, _) = line.char_indices().nth((at.column as usize).checked_sub(1)?)?;
+    Some(&line[start..])
+}
+
+fn unfinished(message: &str) -> String {
+    match message {
+        m if m.starts_with("Unterminated string literal") => {
+            "this string has no closing quote (')".to_string()
+        }
+        m if m.starts_with("Unterminated encoded string literal") => {
+            "this E'…' string has an invalid escape sequence, or no closing quote (')".to_string()
+        }
+        m if m.contains("EOF while in a multi-line comment") => "this comment has no closing */".to_string(),
+        m if m.starts_with("Expected close delimiter '`'") => {
+            "this identifier has no closing backtick (`)".to_string()
+        }
+        m => m.to_string(),
+    }
+}
+
+/// Rewrites the tokens of one statement.
+pub(crate) fn rewrite(tokens: Vec<TokenWithSpan>) -> Result<Vec<TokenWithSpan>, SqlError> {
+    let tokens = strings(tokens)?;
+    let tokens = short_queries::expand(types(tokens)?);
+    let tokens = match_subquery::wrap(patterns(tokens));
+    hints(tokens)
+}
+
+#[doc(hidden)]
+pub fn is_word(token: &TokenWithSpan, word: &str) -> bool {
+    matches!(&token.token, Token::Word(Word { value, quote_style: None, .. }) if value.eq_ignore_ascii_case(word))
+}
+
+fn word_at(tokens: &[TokenWithSpan], at: usize, word: &str) -> bool {
+    tokens.get(at).is_some_and(|t| is_word(t, word))
+}
+
+pub(super) fn raw_word(value: String, span: Span) -> TokenWithSpan {
+    TokenWithSpan::new(Token::Word(Word { value, quote_style: None, keyword: Keyword::NoKeyword }), span)
+}
+
+/// Makes plain strings of Flink's string forms, and refuses foreign tokens.
+fn strings(tokens: Vec<TokenWithSpan>) -> Result<Vec<TokenWithSpan>, SqlError> {
+    let mut out: Vec<TokenWithSpan> = Vec::with_capacity(tokens.len());
+    let mut tokens = tokens.into_iter().peekable();
+    while let Some(TokenWithSpan { token, span }) = tokens.next() {
+        let token = match token {
+            Token::NationalStringLiteral(text) | Token::EscapedStringLiteral(text) => {
+                Token::SingleQuotedString(text)
+            }
+            Token::UnicodeStringLiteral(mut text) => {
+                if tokens.peek().is_some_and(|t| is_word(t, "UESCAPE")) {
+                    tokens.next();
+                    let escape = tokens.next();
+                    text = unescape(&text, escape.as_ref()).ok_or_else(|| {
+                        SqlError::parse("UESCAPE takes one character, as in UESCAPE '!'", span)
+                    })?;
+                }
+                Token::SingleQuotedString(text)
+            }
+            Token::Word(Word { value, quote_style: None, .. })
+                if value.starts_with('_')
+                    && tokens.peek().is_some_and(|t| matches!(t.token, Token::SingleQuotedString(_))) =>
+            {
+                let charset = value.to_ascii_uppercase();
+                if !matches!(charset.as_str(), "_UTF8" | "_UTF16" | "_UTF16LE" | "_UTF32") {
+                    return Err(SqlError::parse(format!("unknown character set {value}"), span));
+                }
+                continue;
+            }
+            // It is a name in Flink; before a number it is refused as the clause of other databases.
+            Token::Word(Word { value, keyword: Keyword::TOP, .. })
+                if !tokens.peek().is_some_and(|t| matches!(t.token, Token::Number(..))) =>
+            {
+                raw_word(value, span).token
+            }
+            token => token,
+        };
+        refuse_foreign(&token, span)?;
+        let token = TokenWithSpan::new(token, span);
+        if is_word(&token, "FROM") && ends_with_trim_side(&out) {
+            out.push(TokenWithSpan::new(Token::SingleQuotedString(" ".into()), span));
+        }
+        out.push(token);
+    }
+    Ok(out)
+}
+
+/// `TRIM(LEADING`, `TRIM(TRAILING`, `TRIM(BOTH`.
+fn ends_with_trim_side(tokens: &[TokenWithSpan]) -> bool {
+    let [.., trim, open, side] = tokens else { return false };
+    is_word(trim, "TRIM")
+        && open.token == Token::LParen
+        && ["LEADING", "TRAILING", "BOTH"].iter().any(|word| is_word(side, word))
+}
+
+/// Replaces `\xxxx` and `\+xxxxxx`, with the given character for the backslash.
+fn unescape(text: &str, escape: Option<&TokenWithSpan>) -> Option<String> {
+    let Token::SingleQuotedString(escape) = &escape?.token else { return None };
+    let mut escapes = escape.chars();
+    let (escape, None) = (escapes.next()?, escapes.next()) else { return None };
+    let mut out = String::new();
+    let mut chars = text.chars().peekable();
+    while let Some(c) = chars.next() {
+        if c != escape {
+            out.push(c);
+        } else if chars.next_if_eq(&escape).is_some() {
+            out.push(escape);
+        } else {
+            let digits = if chars.next_if_eq(&'+').is_some() { 6 } else { 4 };
+            let code: String = chars.by_ref().take(digits).collect();
+            out.push(char::from_u32(u32::from_str_radix(&code, 16).ok()?)?);
+        }
+    }
+    Some(out)
+}
+
+/// What to do about a character that no token begins with: word processors and web pages put some in the place of others.
+fn strange(found: char) -> String {
+    let hint = match found {
+        '‘' | '’' | '‚' | '′' | '´' => "enclose strings in straight quotes ('…')",
+        '“' | '”' | '„' | '″' | '«' | '»' => {
+            "enclose strings in straight single quotes ('…') and identifiers in backticks (`…`)"
+        }
+        '‐' | '‑' | '–' | '—' | '−' => {
+            "use an ASCII minus sign (-), or two (--) to start a comment"
+        }
+        '，' | '；' | '（' | '）' | '：' | '＝' => "use the equivalent ASCII character",
+        _ => "remove it",
+    };
+    let is_unseen =
+        found.is_control() || matches!(found, '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}');
+    match is_unseen {
+        true => {
+            format!("Flink SQL does not allow the invisible character U+{:04X}; {hint}", u32::from(found))
+        }
+        false => format!("Flink SQL does not support {found}; {hint}"),
+    }
+}
+
+/// Tokens that `sqlparser` knows from other databases.
+fn refuse_foreign(token: &Token, span: Span) -> Result<(), SqlError> {
+    let hint = match token {
+        Token::DoubleQuotedString(_) => "enclose strings in 'single quotes' and identifiers in `backticks`",
+        Token::Char(found) => return Err(SqlError::parse(strange(*found), span)),
+        Token::DoubleColon => "use CAST(… AS …)",
+        Token::DoubleEq => "use =",
+        Token::Spaceship => "use IS NOT DISTINCT FROM",
+        Token::DuckIntDiv => "/ truncates the quotient of integers",
+        Token::Assignment => "name an argument with =>, or a column with AS",
+        Token::ShiftLeft => "multiply by POWER(2, n)",
+        Token::Overlap => "use AND for conditions, or ARRAY_INTERSECT for arrays",
+        Token::Ampersand => "use AND for conditions; there are no bitwise operators",
+        Token::Sharp | Token::DoubleSharp => "start a comment with --",
+        Token::Tilde => "use REGEXP(s, 'pattern')",
+        Token::TildeAsterisk => "use REGEXP(s, '(?i)pattern')",
+        Token::ExclamationMark => "use NOT",
+        Token::ExclamationMarkTilde => "use NOT REGEXP(s, 'pattern')",
+        Token::ExclamationMarkTildeAsterisk => "use NOT REGEXP(s, '(?i)pattern')",
+        Token::DoubleTilde => "use LIKE",
+        Token::DoubleTildeAsterisk => "use LOWER(…) LIKE …",
+        Token::AtSign | Token::AtAt => {
+            "there are no variables; enclose a name that contains @ in `backticks`"
+        }
+        Token::Arrow | Token::HashArrow => "use JSON_QUERY(s, '$.key') for JSON, or r.field for a ROW",
+        Token::LongArrow | Token::HashLongArrow => "use JSON_VALUE(s, '$.key')",
+        Token::AtArrow | Token::ArrowAt => "use ARRAY_CONTAINS for arrays, or JSON_EXISTS for JSON",
+        Token::VerticalBarRightAngleBracket => "chain queries with WITH",
+        Token::CaretAt => "use STARTSWITH(s, 'prefix')",
+        Token::Backslash => "write a quote in a string as two quotes ('it''s')",
+        Token::CustomBinaryOperator(_) => "SHOW FUNCTIONS lists the functions that may replace it",
+        Token::DollarQuotedString(_) => "enclose strings in 'single quotes'",
+        _ => return Ok(()),
+    };
+    Err(SqlError::parse(format!("Flink SQL does not support {token}; {hint}"), span))
+}
+
+/// Makes one word of each type behind `CAST(… AS` and `RETURNING`.
+fn types(tokens: Vec<TokenWithSpan>) -> Result<Vec<TokenWithSpan>, SqlError> {
+    let mut out: Vec<TokenWithSpan> = Vec::with_capacity(tokens.len());
+    // For every open bracket, the keyword that a type follows.
+    let mut open: Vec<Option<&str>> = Vec::new();
+    let mut at = 0;
+    while let Some(token) = tokens.get(at) {
+        at += 1;
+        out.push(token.clone());
+        match &token.token {
+            Token::LParen => {
+                let function = out.len().checked_sub(2).and_then(|i| out.get(i));
+                open.push(function.and_then(type_keyword));
+            }
+            Token::LBracket => open.push(None),
+            Token::RParen | Token::RBracket => {
+                open.pop();
+            }
+            Token::Word(_) => {
+                if let Some(Some(keyword)) = open.last()
+                    && is_word(token, keyword)
+                {
+                    let (data_type, end) = parse_type(&tokens, at)?;
+                    let span = tokens[at].span.union(&tokens[end - 1].span);
+                    out.push(raw_word(data_type.to_string(), span));
+                    at = end;
+                }
+            }
+            _ => {}
+        }
+    }
+    Ok(out)
+}
+
+fn type_keyword(function: &TokenWithSpan) -> Option<&'static str> {
+    let Token::Word(Word { value, quote_style: None, .. }) = &function.token else { return None };
+    if value.eq_ignore_ascii_case("CAST") || value.eq_ignore_ascii_case("TRY_CAST") {
+        Some("AS")
+    } else {
+        is_json_function(value).then_some("RETURNING")
+    }
+}
+
+/// Moves `WITHIN INTERVAL …` behind `PATTERN (…)` into the pattern.
+fn patterns(tokens: Vec<TokenWithSpan>) -> Vec<TokenWithSpan> {
+    if !tokens.iter().any(|t| is_word(t, "WITHIN")) {
+        return tokens;
+    }
+    let mut out: Vec<TokenWithSpan> = Vec::with_capacity(tokens.len());
+    let mut at = 0;
+    while let Some(token) = tokens.get(at) {
+        let is_clause = is_word(token, "WITHIN") && word_at(&tokens, at + 1, "INTERVAL");
+        if is_clause && matches!(out.last(), Some(t) if t.token == Token::RParen) {
+            let end = (at..tokens.len()).find(|i| word_at(&tokens, *i, "DEFINE")).unwrap_or(tokens.len());
+            let text: Vec<String> = tokens[at + 1..end].iter().map(|t| t.token.to_string()).collect();
+            let word = raw_word(format!("{WITHIN}{}", text.join(" ")), token.span);
+            let close = out.len() - 1;
+            out.insert(close, word);
+            at = end;
+            continue;
+        }
+        out.push(token.clone());
+        at += 1;
+    }
+    out
+}
+
+/// Turns `/*+ … */` behind a table into `WITH (…)` behind its alias. Hints behind SELECT stay comments.
+fn hints(tokens: Vec<TokenWithSpan>) -> Result<Vec<TokenWithSpan>, SqlError> {
+    if !tokens.iter().any(|t| matches!(t.token, Token::Whitespace(_))) {
+        return Ok(tokens);
+    }
+    let mut out: Vec<TokenWithSpan> = Vec::with_capacity(tokens.len());
+    let mut at = 0;
+    while let Some(token) = tokens.get(at) {
+        at += 1;
+        let Token::Whitespace(Whitespace::MultiLineComment(text)) = &token.token else {
+            out.push(token.clone());
+            continue;
+        };
+        if out.last().is_some_and(|t| is_word(t, "SELECT")) {
+            out.push(token.clone());
+            continue;
+        }
+        let end = end_of_alias(&tokens, at);
+        out.extend_from_slice(&tokens[at..end]);
+        at = end;
+        let inner = tokenize(&text[1..]).map_err(|mut e| {
+            e.location = None;
+            e.at(token.span)
+        })?;
+        let with = Word { value: "WITH".to_string(), quote_style: None, keyword: Keyword::WITH };
+        out.push(TokenWithSpan::new(Token::Word(with), token.span));
+        out.push(TokenWithSpan::new(Token::LParen, token.span));
+        out.extend(inner.into_iter().map(|t| TokenWithSpan::new(t.token, token.span)));
+        out.push(TokenWithSpan::new(Token::RParen, token.span));
+    }
+    Ok(out)
+}
+
+/// The position behind `[FOR SYSTEM_TIME AS OF …] [[AS] alias [(columns)]]` at `at`.
+fn end_of_alias(tokens: &[TokenWithSpan], at: usize) -> usize {
+    let mut end = at;
+    if word_at(tokens, end, "FOR") && word_at(tokens, end + 1, "SYSTEM_TIME") {
+        end += 4;
+        // The time is a column or a call.
+        while matches!(tokens.get(end + 1).map(|t| &t.token), Some(Token::Period)) {
+            end += 2;
+        }
+        end = skip_parens(tokens, end + 1);
+    }
+    let has_as = word_at(tokens, end, "AS");
+    let name = if has_as { end + 1 } else { end };
+    let is_alias = match tokens.get(name).map(|t| &t.token) {
+        Some(Token::Word(word)) => has_as || word.quote_style.is_some() || !ends_table(word),
+        _ => false,
+    };
+    // `INSERT INTO t /*+ … */ (columns)`: without an alias the list is none of ours.
+    if is_alias { skip_parens(tokens, name + 1) } else { end.min(tokens.len()) }
+}
+
+fn skip_parens(tokens: &[TokenWithSpan], at: usize) -> usize {
+    let mut end = at.min(tokens.len());
+    let mut depth = 0usize;
+    while let Some(token) = tokens.get(end) {
+        match token.token {
+            Token::LParen => depth += 1,
+            Token::RParen if depth > 0 => depth -= 1,
+            _ if depth == 0 => break,
+            _ => {}
+        }
+        end += 1;
+        if depth == 0 {
+            break;
+        }
+    }
+    end
+}
+
+/// A keyword that may follow a table, and so is no alias of it.
+pub(super) fn ends_table(word: &Word) -> bool {
+    sqlparser::keywords::RESERVED_FOR_TABLE_ALIAS.contains(&word.keyword)
+        || matches!(word.keyword, Keyword::SELECT | Keyword::VALUES | Keyword::PARTITION)
+}

@@ -1,0 +1,412 @@
+//! Binds aggregate function calls, derives their result types, and builds the aggregation node.
+//!
+//! Invariant: grouping by both `window_start` and `window_end` yields a window aggregation; any other
+//! grouping yields an unbounded aggregation.
+
+use sqlparser::ast::{
+    self, DuplicateTreatment, FunctionArg, FunctionArgExpr, FunctionArgumentClause, FunctionArguments,
+    NullTreatment, Spanned,
+};
+use streamkeeper_types::schema::{DataType, TypeKind};
+
+use super::scope::Scope;
+use super::window::property_column;
+use super::{Binder, implicit_cast};
+use crate::error::SqlError;
+use crate::expr::aggregate::{Aggregate, aggregate};
+use crate::expr::bind::is_json;
+use crate::expr::types::is_string;
+use crate::expr::{self, ScalarExpr, literal_string};
+use crate::parser::{self, walk};
+use crate::plan::features::{Feature, PlanFeatures};
+use crate::plan::spec::{AggregateCall, AggregateFunction as F, WindowProperty};
+use crate::plan::{Column, Node, Plan, WindowSource};
+
+/// Name of the approximate distinct count, which is computed as an exact `COUNT(DISTINCT …)`.
+const APPROXIMATE: &str = "APPROX_COUNT_DISTINCT";
+
+/// An aggregate call whose arguments are bound to the columns of its input.
+#[derive(Debug, Clone)]
+pub struct BoundAggregate {
+    function: F,
+    args: Vec<ScalarExpr>,
+    distinct: bool,
+    filter: Option<ScalarExpr>,
+    data_type: DataType,
+}
+
+impl PartialEq for BoundAggregate {
+    fn eq(&self, other: &Self) -> bool {
+        let same = |a: &[ScalarExpr], b: &[ScalarExpr]| {
+            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| crate::plan::same(a, b))
+        };
+        self.function == other.function
+            && self.distinct == other.distinct
+            && same(&self.args, &other.args)
+            && same(self.filter.as_slice(), other.filter.as_slice())
+    }
+}
+
+impl BoundAggregate {
+    /// What it reads.
+    pub(super) fn reads(&self) -> impl Iterator<Item = &ScalarExpr> {
+        self.args.iter().chain(&self.filter)
+    }
+
+    pub(super) fn function(&self) -> F {
+        self.function
+    }
+
+    pub(super) fn data_type(&self) -> &DataType {
+        &self.data_type
+    }
+
+    /// The call over an input in which `position` finds what it reads.
+    pub(super) fn call(&self, name: String, mut position: impl FnMut(&ScalarExpr) -> usize) -> AggregateCall {
+        AggregateCall {
+            function: self.function,
+            args: self.args.iter().map(&mut position).collect(),
+            arg_types: self.args.iter().map(|e| e.data_type().clone()).collect(),
+            distinct: self.distinct,
+            filter: self.filter.as_ref().map(&mut position),
+            data_type: self.data_type.clone(),
+            name,
+            origin: String::new(),
+            of_user: None,
+        }
+    }
+}
+
+/// COUNT of rows, or of values.
+pub(super) fn count(arg: Option<ScalarExpr>) -> BoundAggregate {
+    let data_type = DataType::from(TypeKind::BigInt).not_null();
+    BoundAggregate {
+        function: F::Count,
+        args: arg.into_iter().collect(),
+        distinct: false,
+        filter: None,
+        data_type,
+    }
+}
+
+/// The only value; an error of more.
+pub(super) fn single_value(arg: ScalarExpr) -> BoundAggregate {
+    let data_type = arg.data_type().clone().with_nullable(true);
+    BoundAggregate { function: F::SingleValue, args: vec![arg], distinct: false, filter: None, data_type }
+}
+
+/// Whether the call is of an aggregate function, without OVER.
+pub(crate) fn is_aggregate(function: &ast::Function) -> bool {
+    let name = function.name.to_string().to_ascii_uppercase();
+    function.over.is_none() && (name == APPROXIMATE || aggregate(&name).is_some())
+        || super::postgres::is_aggregate(function)
+}
+
+impl Binder<'_> {
+    /// Binds a call for which [`is_aggregate`] is true; `grouped`: there are keys, so that no group is empty.
+    pub fn aggregate(
+        &self,
+        call: &ast::Function,
+        scope: &Scope,
+        grouped: bool,
+    ) -> Result<BoundAggregate, SqlError> {
+        let span = call.name.span();
+        let name = call.name.to_string().to_ascii_uppercase();
+        // Exact, and so a good approximation; but Flink has it for bounded input only.
+        let is_approximate = name == APPROXIMATE;
+        if is_approximate && self.ctx.streaming {
+            return Err(SqlError::validation(
+                format!("{name} is only supported with execution.runtime-mode = batch"),
+                span,
+            ));
+        }
+        let known = aggregate(if is_approximate { "COUNT" } else { &name });
+        let Some(Aggregate { function, needs_over, .. }) = known else {
+            return Err(super::user_functions::unknown_function(&name, span));
+        };
+        let function = *function;
+        if *needs_over && call.over.is_none() {
+            return Err(SqlError::validation(
+                format!("OVER clause is necessary for window functions: {name}(…) OVER (ORDER BY …)"),
+                span,
+            ));
+        }
+        let FunctionArguments::List(list) = &call.args else {
+            return Err(SqlError::validation(format!("{name} needs an argument"), span));
+        };
+        let mut treatment = call.null_treatment;
+        for clause in &list.clauses {
+            match clause {
+                FunctionArgumentClause::Separator(_) => {}
+                FunctionArgumentClause::IgnoreOrRespectNulls(said) => treatment = Some(*said),
+                clause => return Err(SqlError::unsupported(format!("`{clause}` in {name}"), span)),
+            }
+        }
+        if !call.within_group.is_empty() || (treatment.is_some() && function != F::ArrayAgg) {
+            return Err(SqlError::unsupported(format!("WITHIN GROUP and IGNORE NULLS of {name}"), span));
+        }
+        let mut args = Vec::new();
+        for arg in &list.args {
+            match arg {
+                FunctionArg::Unnamed(FunctionArgExpr::Expr(expr)) if function != F::JsonObjectAgg => {
+                    refuse_nested(expr)?;
+                    args.push(if function == F::JsonArrayAgg {
+                        self.json_value(expr, scope, false)?
+                    } else {
+                        self.scalar(expr, scope)?
+                    });
+                }
+                FunctionArg::ExprNamed { name: key, arg: FunctionArgExpr::Expr(value), .. }
+                    if function == F::JsonObjectAgg =>
+                {
+                    refuse_nested(value)?;
+                    let key = implicit_cast(self.scalar(key, scope)?, &DataType::string(), span)?;
+                    let value = self.json_value(value, scope, true)?;
+                    let entry = [expr::call("JSON_STRING", vec![key]), Ok(literal_string(":")), Ok(value)];
+                    let entry = entry.into_iter().reduce(|a, b| expr::call("||", vec![a?, b?]));
+                    args.extend(entry.transpose().map_err(|e| SqlError::validation(e.to_string(), span))?);
+                }
+                FunctionArg::Unnamed(FunctionArgExpr::Wildcard) if function == F::Count => {}
+                other => {
+                    return Err(SqlError::validation(
+                        format!("{name} does not accept the argument `{other}`"),
+                        span,
+                    ));
+                }
+            }
+        }
+        let star = args.is_empty() && function == F::Count && !list.args.is_empty();
+        let (least, most) = match function {
+            F::ListAgg => (1, 2),
+            F::Lag | F::Lead => (1, 3),
+            F::Percentile => (2, 3),
+            F::RowNumber | F::Rank | F::DenseRank | F::PercentRank | F::CumeDist => (0, 0),
+            _ => (1, 1),
+        };
+        if args.len() > 1 && function == F::Count {
+            return Err(SqlError::unsupported("COUNT with multiple columns", span));
+        }
+        if !star && !(least..=most).contains(&args.len()) {
+            return Err(SqlError::validation(
+                format!("Invalid number of arguments to {name}: {} given", args.len()),
+                span,
+            ));
+        }
+        let mut distinct = list.duplicate_treatment == Some(DuplicateTreatment::Distinct);
+        if matches!(function, F::Min | F::Max) {
+            distinct = false;
+        }
+        distinct |= is_approximate;
+        let mut filter = match &call.filter {
+            None => None,
+            Some(filter) => Some(self.condition(filter, scope, "FILTER (WHERE …)")?),
+        };
+        if treatment == Some(NullTreatment::IgnoreNulls) {
+            let known = expr::call("IS NOT NULL", vec![args[0].clone()]);
+            let known = known.map_err(|e| SqlError::validation(e.to_string(), span))?;
+            filter = Some(expr::and_all(filter.into_iter().chain([known]).collect()));
+        }
+        if function == F::Count && !distinct && args.first().is_some_and(|a| !a.data_type().nullable) {
+            args.clear();
+        }
+        let types: Vec<DataType> = args.iter().map(|a| a.data_type().clone()).collect();
+        let data_type = function.return_type(&types, distinct).map_err(|reason| {
+            let is_text = types.first().is_some_and(|first| is_string(&first.kind));
+            let of_text = match list.args.as_slice() {
+                [arg] if is_text && matches!(function, F::Sum | F::Avg) => {
+                    format!(
+                        ": use CAST({arg} AS DOUBLE) to convert strings to numbers, or TRY_CAST to \
+                         get NULL for invalid values"
+                    )
+                }
+                _ => String::new(),
+            };
+            SqlError::validation(reason + &of_text, span)
+        })?;
+        if function == F::ListAgg {
+            for arg in &mut args {
+                *arg = implicit_cast(arg.clone(), &DataType::string(), span)?;
+            }
+        }
+        if matches!(function, F::Lag | F::Lead) {
+            let of = args[0].data_type().clone().with_nullable(true);
+            let as_types = args.iter_mut().skip(1).zip([DataType::from(TypeKind::Int), of]);
+            as_types.into_iter().try_for_each(|(arg, data_type)| {
+                *arg = implicit_cast(arg.clone(), &data_type, span)?;
+                Ok::<_, SqlError>(())
+            })?;
+        }
+        if function == F::Percentile {
+            let several = matches!(args[1].data_type().kind, TypeKind::Array(_));
+            let double = DataType::from(TypeKind::Double);
+            let shares =
+                if several { TypeKind::Array(Box::new(double.clone())).into() } else { double.clone() };
+            if !args[1].is_constant() {
+                return Err(SqlError::validation(
+                    "the second argument of PERCENTILE must be a constant",
+                    span,
+                ));
+            }
+            for (arg, data_type) in args.iter_mut().zip([double, shares, TypeKind::BigInt.into()]) {
+                *arg = implicit_cast(arg.clone(), &data_type, span)?;
+            }
+        }
+        let nullable = function != F::Count && (!grouped || filter.is_some());
+        let data_type = if nullable { data_type.with_nullable(true) } else { data_type };
+        Ok(BoundAggregate { function, args, distinct, filter, data_type })
+    }
+}
+
+impl Binder<'_> {
+    /// A value with its clause `NULL ON NULL` or `ABSENT ON NULL`, as JSON; NULL where it is absent.
+    fn json_value(&self, value: &ast::Expr, scope: &Scope, keeps_null: bool) -> Result<ScalarExpr, SqlError> {
+        let span = value.span();
+        let (value, clauses) = parser::clauses(value);
+        let mut keeps_null = keeps_null;
+        for (words, operand) in clauses {
+            keeps_null = match (words, operand.to_string().as_str()) {
+                ("NULL ON", "NULL") => true,
+                ("ABSENT ON", "NULL") => false,
+                (words, on) => {
+                    return Err(SqlError::validation(
+                        format!("expected NULL or ABSENT ON NULL, found {words} {on}"),
+                        span,
+                    ));
+                }
+            };
+        }
+        let value = self.scalar(value, scope)?;
+        let failed = |e: expr::FunctionError| SqlError::validation(e.to_string(), span);
+        let json =
+            if is_json(&value) { value } else { expr::call("JSON_STRING", vec![value]).map_err(failed)? };
+        if !keeps_null {
+            return Ok(json);
+        }
+        expr::call("COALESCE", vec![json, literal_string("null")]).map_err(failed)
+    }
+}
+
+fn refuse_nested(expr: &ast::Expr) -> Result<(), SqlError> {
+    let nested = walk::expressions(expr, |e: &ast::Expr| match e {
+        ast::Expr::Function(f) if is_aggregate(f) => std::ops::ControlFlow::Break(f.name.span()),
+        _ => std::ops::ControlFlow::Continue(()),
+    });
+    match nested {
+        std::ops::ControlFlow::Break(span) => {
+            Err(SqlError::validation("Aggregate expressions cannot be nested", span))
+        }
+        std::ops::ControlFlow::Continue(()) => Ok(()),
+    }
+}
+
+/// An aggregation plan, with the output position of each grouping key and each aggregate.
+pub(crate) struct AggregationPlan {
+    pub(crate) plan: Plan,
+    pub(crate) keys: Vec<usize>,
+    pub(crate) aggregates: Vec<usize>,
+}
+
+/// Prepares the input of a grouping. Without [`Feature::GroupByWindowTime`], the time of a processing-time window is
+/// an ordinary key, which is read from the clock.
+pub(super) fn grouping_input(mut input: Plan, features: PlanFeatures) -> Plan {
+    if !features.has(Feature::GroupByWindowTime) {
+        input.schema.iter_mut().filter(|column| column.proctime).for_each(|column| column.window = None);
+    }
+    input
+}
+
+/// Aggregates `input` by `keys`.
+pub(crate) fn aggregate_plan(
+    mut input: Plan,
+    keys: &[ScalarExpr],
+    aggregates: &[BoundAggregate],
+) -> AggregationPlan {
+    // The time of a processing-time window is a property of the window. As a key it must not be read from the
+    // clock again, which would split the window into several groups.
+    for key in keys {
+        if let ScalarExpr::Column { index, .. } = key
+            && input.schema[*index].has_role(WindowProperty::Time)
+        {
+            input.schema[*index].proctime = false;
+        }
+    }
+    let mut exprs: Vec<ScalarExpr> = keys.to_vec();
+    for aggregate in aggregates {
+        exprs.extend(aggregate.reads().cloned());
+    }
+    let mut projection: Vec<ScalarExpr> = Vec::new();
+    let mut position = |expr: &ScalarExpr| {
+        projection.iter().position(|p| crate::plan::same(p, expr)).unwrap_or_else(|| {
+            projection.push(expr.clone());
+            projection.len() - 1
+        })
+    };
+    let key_positions: Vec<usize> = keys.iter().map(&mut position).collect();
+    let calls = aggregates.iter().enumerate();
+    let calls: Vec<AggregateCall> = calls.map(|(i, a)| a.call(format!("EXPR${i}"), &mut position)).collect();
+    let names = projection
+        .iter()
+        .enumerate()
+        .map(|(i, e)| match e {
+            ScalarExpr::Column { name, .. } => name.clone(),
+            _ => format!("$f{i}"),
+        })
+        .collect();
+    let input = input.calc(None, projection, names);
+    let unique: Vec<usize> = key_positions.iter().copied().fold(Vec::new(), |mut seen, k| {
+        if !seen.contains(&k) {
+            seen.push(k);
+        }
+        seen
+    });
+    let role = |key: usize, property: WindowProperty| input.schema[key].has_role(property);
+    let start = unique.iter().copied().find(|k| role(*k, WindowProperty::Start));
+    let window = start.and_then(|s| input.schema[s].window).map(|(_, w)| w);
+    let end = unique
+        .iter()
+        .copied()
+        .find(|k| window.is_some_and(|w| input.schema[*k].window == Some((WindowProperty::End, w))));
+    let (Some(start), Some(end), Some(window)) = (start, end, window) else {
+        return unbounded(input, &unique, &key_positions, calls);
+    };
+
+    let is_property = |k: &usize| input.schema[*k].window.is_some_and(|(_, w)| w == window);
+    let plain: Vec<usize> = unique.iter().copied().filter(|k| !is_property(k)).collect();
+    let mut schema: Vec<Column> = plain.iter().map(|k| input.schema[*k].clone().materialized()).collect();
+    schema.extend(calls.iter().map(|c| Column::new(c.name.clone(), c.data_type.clone())));
+    let mut properties = Vec::new();
+    for property in [WindowProperty::Start, WindowProperty::End, WindowProperty::Time] {
+        if let Some(key) = unique.iter().find(|k| role(**k, property) && is_property(k)) {
+            properties.push(property);
+            let name = input.schema[*key].name.clone();
+            // A window that is emitted several times is not complete for a downstream window operator.
+            let role = window.firing.is_none().then_some((property, window));
+            schema.push(Column { name, window: role, ..property_column(property, window) });
+        }
+    }
+    let keys = key_positions
+        .iter()
+        .map(|k| match input.schema[*k].window {
+            Some((property, w)) if w == window => {
+                let at = properties.iter().position(|p| *p == property).unwrap_or(0);
+                plain.len() + calls.len() + at
+            }
+            _ => plain.iter().position(|p| p == k).unwrap_or(0),
+        })
+        .collect();
+    let aggregates = (plain.len()..plain.len() + calls.len()).collect();
+    let source = WindowSource::Attached { start, end };
+    let node =
+        Node::WindowAggregate { input: Box::new(input), keys: plain, calls, source, window, properties };
+    AggregationPlan { plan: Plan { node, schema }, keys, aggregates }
+}
+
+fn unbounded(input: Plan, unique: &[usize], keys: &[usize], calls: Vec<AggregateCall>) -> AggregationPlan {
+    // A window column outside of a window aggregation is a plain column: rows of one window come one by one.
+    let mut schema: Vec<Column> = unique.iter().map(|k| input.schema[*k].clone().grouped()).collect();
+    schema.extend(calls.iter().map(|c| Column::new(c.name.clone(), c.data_type.clone())));
+    let positions = keys.iter().map(|k| unique.iter().position(|u| u == k).unwrap_or(0)).collect();
+    let aggregates = (unique.len()..unique.len() + calls.len()).collect();
+    let node = Node::Aggregate { input: Box::new(input), keys: unique.to_vec(), calls, ttl: None };
+    AggregationPlan { plan: Plan { node, schema }, keys: positions, aggregates }
+}

@@ -1,0 +1,515 @@
+//! Binds the FROM clause: tables, views, subqueries, joins and UNNEST.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use sqlparser::ast::{self, JoinConstraint, JoinOperator, ObjectName, Spanned, TableFactor};
+use sqlparser::tokenizer::Span;
+use streamkeeper_types::schema::{DataType, TypeKind};
+
+use super::extraction::has_subquery;
+use super::scope::Scope;
+use super::time_travel::{named_table, point_in_time};
+use super::{Binder, ResolvedRelation, column_names, rename};
+use crate::error::SqlError;
+use crate::expr::{ScalarExpr, conjuncts, literal_boolean};
+use crate::parser::walk;
+use crate::plan::correlated::nested;
+use crate::plan::join::is_append_join;
+use crate::plan::spec::JoinKind;
+use crate::plan::{Column, Node, Plan, Schema, Table};
+
+impl Binder<'_> {
+    /// The product of all relations in FROM.
+    pub fn from(&mut self, from: &[ast::TableWithJoins]) -> Result<(Plan, Scope), SqlError> {
+        let mut all: Option<(Plan, Scope)> = None;
+        for table in from {
+            all = Some(match all {
+                None => self.table_with_joins(table)?,
+                Some((plan, scope)) => {
+                    let joined = self.join(plan, scope, &table.relation, JoinKind::Inner, None)?;
+                    table.joins.iter().try_fold(joined, |left, join| self.join_clause(left, join))?
+                }
+            });
+        }
+        match all {
+            Some(all) => Ok(all),
+            None => {
+                // SELECT without FROM: one row without columns.
+                let plan = Plan { node: Node::Values { rows: vec![vec![]] }, schema: Vec::new() };
+                Ok((plan, Scope::default()))
+            }
+        }
+    }
+
+    fn table_with_joins(&mut self, table: &ast::TableWithJoins) -> Result<(Plan, Scope), SqlError> {
+        let first = self.factor(&table.relation)?;
+        table.joins.iter().try_fold(first, |left, join| self.join_clause(left, join))
+    }
+
+    fn join_clause(&mut self, left: (Plan, Scope), join: &ast::Join) -> Result<(Plan, Scope), SqlError> {
+        let span = join.span();
+        let (kind, constraint) = match &join.join_operator {
+            JoinOperator::Join(c) | JoinOperator::Inner(c) => (JoinKind::Inner, c),
+            JoinOperator::Left(c) | JoinOperator::LeftOuter(c) => (JoinKind::Left, c),
+            JoinOperator::Right(c) | JoinOperator::RightOuter(c) => (JoinKind::Right, c),
+            JoinOperator::FullOuter(c) => (JoinKind::Full, c),
+            JoinOperator::CrossJoin(c) => (JoinKind::Inner, c),
+            other => return Err(SqlError::unsupported(format!("{other:?} join"), span)),
+        };
+        let condition = match constraint {
+            JoinConstraint::On(condition) => Some(condition),
+            JoinConstraint::None => None,
+            JoinConstraint::Using(names) => {
+                let name = |name: &ObjectName| match name_parts(name)?.as_slice() {
+                    [only] => Ok(self.using_name(name, &left.1).unwrap_or_else(|| only.clone())),
+                    _ => {
+                        Err(SqlError::validation(format!("USING expects a column name, not '{name}'"), span))
+                    }
+                };
+                let names = names.iter().map(name).collect::<Result<_, _>>()?;
+                return self.join_using(left, &join.relation, kind, Some(names), span);
+            }
+            JoinConstraint::Natural => return self.join_using(left, &join.relation, kind, None, span),
+        };
+        self.join(left.0, left.1, &join.relation, kind, condition)
+    }
+
+    pub(super) fn join(
+        &mut self,
+        left: Plan,
+        scope: Scope,
+        relation: &TableFactor,
+        kind: JoinKind,
+        condition: Option<&ast::Expr>,
+    ) -> Result<(Plan, Scope), SqlError> {
+        if let TableFactor::UNNEST { .. } = relation {
+            return self.unnest(left, &scope, relation, kind, condition);
+        }
+        if let Some(call) = self.user_function(relation)? {
+            return self.table_function((left, &scope), call, kind, condition);
+        }
+        if let TableFactor::Derived { lateral: true, subquery, alias, sample: None } = relation {
+            return self.lateral((left, scope), (subquery, alias.as_ref()), kind, condition);
+        }
+        if let TableFactor::Table { version: Some(version), .. } = relation
+            && point_in_time(version).is_none()
+        {
+            return self.temporal_join(left, &scope, relation, version, kind, condition);
+        }
+        let right = self.factor(relation)?;
+        if let Some(condition) = condition.filter(|condition| has_subquery(condition)) {
+            return self.join_with_subqueries((left, scope), right, kind, condition);
+        }
+        let scope = scope.join(&right.1);
+        let condition = self.join_condition(condition, &scope)?;
+        Ok(joined(left, right.0, scope, kind, condition))
+    }
+
+    /// The conditions of ON.
+    pub(super) fn join_condition(
+        &self,
+        on: Option<&ast::Expr>,
+        scope: &Scope,
+    ) -> Result<Vec<ScalarExpr>, SqlError> {
+        let Some(on) = on else { return Ok(Vec::new()) };
+        refuse_subqueries(on)?;
+        let condition = conjuncts(&self.condition(on, scope, "ON")?);
+        Ok(condition.into_iter().filter(|c| *c != literal_boolean(true)).collect())
+    }
+
+    fn unnest(
+        &mut self,
+        left: Plan,
+        scope: &Scope,
+        relation: &TableFactor,
+        kind: JoinKind,
+        condition: Option<&ast::Expr>,
+    ) -> Result<(Plan, Scope), SqlError> {
+        let TableFactor::UNNEST { alias, array_exprs, with_ordinality, .. } = relation else {
+            return Err(SqlError::unsupported("This kind of table reference", relation.span()));
+        };
+        let [collection] = array_exprs.as_slice() else {
+            return Err(SqlError::unsupported("UNNEST with multiple collections", relation.span()));
+        };
+        let (value, span) = (self.scalar(collection, scope)?, collection.span());
+        let elements = UnnestCall {
+            what: "UNNEST",
+            collection: value,
+            with_ordinality: *with_ordinality,
+            alias: alias.as_ref(),
+            span,
+        };
+        self.elements((left, scope), elements, kind, condition)
+    }
+
+    /// The relation with a row for each element of a collection that each of its rows has.
+    pub(super) fn elements(
+        &self,
+        (left, scope): (Plan, &Scope),
+        UnnestCall { what, collection, with_ordinality, alias, span }: UnnestCall<'_>,
+        kind: JoinKind,
+        condition: Option<&ast::Expr>,
+    ) -> Result<(Plan, Scope), SqlError> {
+        let outer = match kind {
+            JoinKind::Inner => false,
+            JoinKind::Left => true,
+            _ => return Err(SqlError::unsupported(format!("RIGHT or FULL JOIN {what}"), span)),
+        };
+        let mut filter = Vec::new();
+        let mut columns = element_columns(collection.data_type()).ok_or_else(|| {
+            SqlError::validation(
+                format!(
+                    "{what} takes an ARRAY, MAP or MULTISET, but its argument is of type {}",
+                    collection.data_type()
+                ),
+                span,
+            )
+        })?;
+        if with_ordinality {
+            columns.push(Column::new("ORDINALITY", DataType::from(TypeKind::Int).not_null()));
+        }
+        if outer {
+            columns.iter_mut().for_each(|c| c.data_type.nullable = true);
+        }
+        let mut name = vec![format!("${}", what.to_lowercase())];
+        if let Some(alias) = alias {
+            name = vec![alias.name.value.clone()];
+            let names = column_names(&alias.columns);
+            if !names.is_empty() {
+                if names.len() != columns.len() {
+                    return Err(SqlError::validation(
+                        format!(
+                            "{what} returns {} columns, but {} column aliases are specified",
+                            columns.len(),
+                            names.len()
+                        ),
+                        alias.name.span,
+                    ));
+                }
+                columns.iter_mut().zip(names).for_each(|(c, n)| c.name = n);
+            }
+        }
+        let elements = called_as_relation(Scope::of(columns, name), alias, usize::from(with_ordinality));
+        let scope = scope.join(&elements);
+        if let Some(on) = condition {
+            filter = conjuncts(&self.condition(on, &scope, "ON")?);
+            filter.retain(|c| *c != literal_boolean(true));
+            if outer && !filter.is_empty() {
+                return Err(SqlError::unsupported(
+                    format!("LEFT JOIN {what} with a condition other than TRUE"),
+                    on.span(),
+                ));
+            }
+        }
+        let node = Node::Unnest { input: Box::new(left), collection, outer, with_ordinality };
+        Ok((Plan { node, schema: scope.schema.clone() }.filter(filter), scope))
+    }
+
+    pub(super) fn factor(&mut self, factor: &TableFactor) -> Result<(Plan, Scope), SqlError> {
+        if let Some(call) = self.user_function(factor)? {
+            let one = Plan { node: Node::Values { rows: vec![vec![]] }, schema: Vec::new() };
+            return self.table_function((one, &Scope::default()), call, JoinKind::Inner, None);
+        }
+        match factor {
+            TableFactor::Table { name, alias, args: None, with_hints, version, sample, .. } => {
+                let hints = option_hints(with_hints)?;
+                let (plan, path) = match version {
+                    Some(version) => self.as_of(name, hints, version)?,
+                    None => self.named(name, &hints, None)?,
+                };
+                let unexpanded =
+                    named_table(&plan, &path).map(|table| self.names.settings().unexpanded_columns(table));
+                let (plan, scope) = aliased(self.sampled(plan, sample.as_ref())?, alias.as_ref(), path)?;
+                Ok((plan, Scope { unexpanded: unexpanded.unwrap_or_default(), ..scope }))
+            }
+            TableFactor::Table { name, alias, args: Some(args), version: None, sample, .. } => {
+                let plan = self.window_tvf(name, &args.args, factor.span())?;
+                aliased(self.sampled(plan, sample.as_ref())?, alias.as_ref(), Vec::new())
+            }
+            TableFactor::Function { lateral: false, name, args, alias, .. } => {
+                let plan = self.window_tvf(name, args, factor.span())?;
+                aliased(plan, alias.as_ref(), Vec::new())
+            }
+            TableFactor::TableFunction { expr: ast::Expr::Function(function), alias } => {
+                let ast::FunctionArguments::List(list) = &function.args else {
+                    return Err(SqlError::unsupported(format!("TABLE({function})"), factor.span()));
+                };
+                let plan = self.window_tvf(&function.name, &list.args, factor.span())?;
+                aliased(plan, alias.as_ref(), Vec::new())
+            }
+            TableFactor::Derived { subquery, alias, sample, .. } => {
+                let plan = self.query(subquery)?;
+                let (plan, scope) =
+                    aliased(self.sampled(plan, sample.as_ref())?, alias.as_ref(), Vec::new())?;
+                let is_values = matches!(*subquery.body, ast::SetExpr::Values(_));
+                let alias = alias.as_ref().filter(|_| is_values);
+                Ok((plan, called_as_relation(scope, alias, 0)))
+            }
+            TableFactor::NestedJoin { table_with_joins, alias: None } => {
+                self.table_with_joins(table_with_joins)
+            }
+            TableFactor::UNNEST { .. } => {
+                let one = Plan { node: Node::Values { rows: vec![vec![]] }, schema: Vec::new() };
+                self.unnest(one, &Scope::default(), factor, JoinKind::Inner, None)
+            }
+            TableFactor::MatchRecognize { alias, .. } => {
+                let plan = self.match_recognize(factor)?;
+                aliased(plan, alias.as_ref(), Vec::new())
+            }
+            TableFactor::Function { lateral: true, args, .. } => Err(match args.as_slice() {
+                [ast::FunctionArg::Unnamed(ast::FunctionArgExpr::Expr(ast::Expr::Function(function)))] => {
+                    self.no_table_function(&function.name)
+                }
+                _ => SqlError::unsupported("LATERAL TABLE(…)", factor.span()),
+            }),
+            TableFactor::Pivot { .. } | TableFactor::Unpivot { .. } => {
+                Err(SqlError::unsupported("PIVOT", factor.span()))
+            }
+            other => Err(SqlError::unsupported(format!("`{other}` in FROM"), other.span())),
+        }
+    }
+
+    /// The relation of this name: of WITH, a table, or a view; of files with `rowtime` as time attribute.
+    pub fn named(
+        &mut self,
+        name: &ObjectName,
+        hints: &BTreeMap<String, String>,
+        rowtime: Option<&str>,
+    ) -> Result<(Plan, Vec<String>), SqlError> {
+        let span = name.span();
+        let parts = name_parts(name)?;
+        if let [single] = parts.as_slice()
+            && let Some((_, plan, depth)) = self.ctes.iter().rev().find(|(cte, ..)| cte == single)
+        {
+            return Ok((nested(plan.clone(), self.outer.len() - depth), parts));
+        }
+        let found = match quoted(name) {
+            Some(path) => self.names.find_files(self.database.as_ref(), path, hints, rowtime, span)?,
+            None => self.find(&parts, hints, span)?,
+        };
+        match found {
+            ResolvedRelation::Table(table) => {
+                let mut path = table.path.to_vec();
+                if table.inferred {
+                    // `data.csv` is `data` to the other clauses.
+                    path = vec![file_stem(&path[2]).to_owned()];
+                }
+                Ok((scan(&table), path))
+            }
+            ResolvedRelation::View { path, .. } if !hints.is_empty() => Err(SqlError::validation(
+                format!(
+                    "View '{}' cannot be enriched with new options. Hints can only be applied to tables.",
+                    path[2]
+                ),
+                span,
+            )),
+            ResolvedRelation::View { path, query, columns, database } => {
+                // Names in a view's text never mean the WITH of the query that uses the view.
+                let mut inner = Binder {
+                    depth: self.depth,
+                    database: Some(database),
+                    ..Binder::new(self.names, self.ctx)
+                };
+                let plan = inner.query(&query).map_err(|mut e| {
+                    e.message = format!("In view '{}': {}", path[2], e.message);
+                    e.location = None;
+                    e.at(span)
+                })?;
+                Ok((rename(plan, &columns, span)?, path.to_vec()))
+            }
+        }
+    }
+}
+
+/// A collection-valued expression to unnest for each row, with the aliases of the resulting columns.
+pub(super) struct UnnestCall<'a> {
+    /// For errors.
+    pub(super) what: &'a str,
+    pub(super) collection: ScalarExpr,
+    pub(super) with_ordinality: bool,
+    pub(super) alias: Option<&'a ast::TableAlias>,
+    pub(super) span: Span,
+}
+
+/// The join of two relations, of which `scope` has the columns.
+pub(super) fn joined(
+    left: Plan,
+    right: Plan,
+    scope: Scope,
+    kind: JoinKind,
+    condition: Vec<ScalarExpr>,
+) -> (Plan, Scope) {
+    let mut schema = scope.schema.clone();
+    let left_len = left.schema.len();
+    for (i, column) in schema.iter_mut().enumerate() {
+        let outer = match kind {
+            JoinKind::Left => i >= left_len,
+            JoinKind::Right => i < left_len,
+            JoinKind::Full => true,
+            _ => false,
+        };
+        if outer {
+            column.data_type.nullable = true;
+            column.window = None;
+            column.proctime = false;
+        }
+    }
+    let (left, right) = (Box::new(left), Box::new(right));
+    let node = Node::Join { left, right, kind, condition, ttl: [None; 2] };
+    let mut plan = Plan { node, schema };
+    if !is_append_join(&plan) {
+        plan.schema.iter_mut().for_each(|column| column.proctime = false);
+    }
+    let scope = Scope { schema: plan.schema.clone(), ..scope };
+    (plan, scope)
+}
+
+/// The text that stands in single quotes where a name is expected.
+pub fn quoted(name: &ObjectName) -> Option<&str> {
+    match name.0.as_slice() {
+        [part] => {
+            part.as_ident().filter(|part| part.quote_style == Some('\'')).map(|part| part.value.as_str())
+        }
+        _ => None,
+    }
+}
+
+/// The name of a file without directories and extensions.
+pub fn file_stem(path: &str) -> &str {
+    let name = path.trim_end_matches('/').rsplit('/').next().unwrap_or(path);
+    name.split('.').find(|part| !part.is_empty()).unwrap_or(name)
+}
+
+/// All columns of a table, with its event-time attribute.
+pub(crate) fn scan(table: &Arc<Table>) -> Plan {
+    let schema: Schema = table.scanned().map(|f| Column::new(f.name.clone(), f.data_type.clone())).collect();
+    let columns: Vec<usize> = (0..schema.len()).collect();
+    let plan = Plan { node: Node::Scan { table: table.clone(), columns }, schema };
+    let values = table.columns.iter().map(|c| c.value.clone()).collect();
+    let names = table.columns.iter().map(|c| c.field.name.clone()).collect();
+    let mut plan = plan.calc(None, values, names);
+    if let Some(watermark) = &table.watermark {
+        plan.schema[watermark.column].rowtime = true;
+    }
+    plan
+}
+
+fn aliased(
+    plan: Plan,
+    alias: Option<&ast::TableAlias>,
+    path: Vec<String>,
+) -> Result<(Plan, Scope), SqlError> {
+    let (plan, name) = match alias {
+        Some(alias) => {
+            let names = column_names(&alias.columns);
+            (rename(plan, &names, alias.name.span)?, vec![alias.name.value.clone()])
+        }
+        None => (plan, path),
+    };
+    let scope = Scope::of(plan.schema.clone(), name);
+    Ok((plan, scope))
+}
+
+/// The only column of a relation, but for `others` behind it, is called as the relation, if that has an alias without names of columns.
+fn called_as_relation(mut scope: Scope, alias: Option<&ast::TableAlias>, others: usize) -> Scope {
+    if let Some(alias) = alias
+        && alias.columns.is_empty()
+        && scope.schema.len() == 1 + others
+    {
+        let name = std::mem::replace(&mut scope.schema[0].name, alias.name.value.clone());
+        scope.former.push((0, name));
+    }
+    scope
+}
+
+/// The columns of an element: a row's fields, a map's key and value, else one column.
+fn element_columns(collection: &DataType) -> Option<Schema> {
+    let of_element = |element: &DataType| match &element.kind {
+        TypeKind::Row(fields) => fields
+            .iter()
+            .map(|f| {
+                let nullable = f.data_type.nullable || element.nullable;
+                Column::new(f.name.clone(), f.data_type.clone().with_nullable(nullable))
+            })
+            .collect(),
+        _ => vec![Column::new("f0", element.clone())],
+    };
+    match &collection.kind {
+        TypeKind::Array(element) | TypeKind::Multiset(element) => Some(of_element(element)),
+        TypeKind::Map(key, value) => {
+            Some(vec![Column::new("f0", (**key).clone()), Column::new("f1", (**value).clone())])
+        }
+        _ => None,
+    }
+}
+
+/// The parts of a name.
+pub(crate) fn name_parts(name: &ObjectName) -> Result<Vec<String>, SqlError> {
+    name.0
+        .iter()
+        .map(|part| {
+            let ident = part.as_ident().map(|ident| ident.value.clone());
+            ident.ok_or_else(|| {
+                SqlError::validation(format!("'{name}' is not a valid identifier"), name.span())
+            })
+        })
+        .collect()
+}
+
+/// The pairs of `/*+ OPTIONS('key'='value', …) */`. Other hints are advice, and are left alone.
+pub(crate) fn option_hints(hints: &[ast::Expr]) -> Result<BTreeMap<String, String>, SqlError> {
+    let text = |e: &ast::Expr| match e {
+        ast::Expr::Value(v) => v.value.clone().into_string(),
+        _ => None,
+    };
+    let key = |e: &ast::Expr| match e {
+        ast::Expr::Identifier(name) => Some(name.value.clone()),
+        other => text(other),
+    };
+    let mut options = BTreeMap::new();
+    for hint in hints {
+        let ast::Expr::Function(function) = hint else { continue };
+        let ast::FunctionArguments::List(list) = &function.args else { continue };
+        if !function.name.to_string().eq_ignore_ascii_case("OPTIONS") {
+            continue;
+        }
+        for arg in &list.args {
+            let pair = match arg {
+                ast::FunctionArg::Unnamed(ast::FunctionArgExpr::Expr(ast::Expr::BinaryOp {
+                    left,
+                    op: ast::BinaryOperator::Eq,
+                    right,
+                })) => key(left).zip(text(right)),
+                ast::FunctionArg::ExprNamed { name, arg: ast::FunctionArgExpr::Expr(value), .. } => {
+                    text(name).zip(text(value))
+                }
+                _ => None,
+            };
+            let (key, value) = pair.ok_or_else(|| {
+                SqlError::validation("The OPTIONS hint expects 'key' = 'value' pairs", function.span())
+            })?;
+            options.insert(key, value);
+        }
+    }
+    Ok(options)
+}
+
+/// Names the first subquery in a condition.
+pub(crate) fn refuse_subqueries(expr: &ast::Expr) -> Result<(), SqlError> {
+    let found = walk::expressions(expr, |e: &ast::Expr| {
+        let construct = match e {
+            ast::Expr::InSubquery { negated: false, .. } => "IN with a subquery",
+            ast::Expr::InSubquery { negated: true, .. } => "NOT IN with a subquery",
+            ast::Expr::Exists { .. } => "EXISTS",
+            ast::Expr::Subquery(_) => "A scalar subquery",
+            ast::Expr::AnyOp { .. } | ast::Expr::AllOp { .. } => "ANY, SOME and ALL",
+            _ => return std::ops::ControlFlow::Continue(()),
+        };
+        std::ops::ControlFlow::Break(SqlError::unsupported(construct, e.span()))
+    });
+    match found {
+        std::ops::ControlFlow::Break(error) => Err(error),
+        std::ops::ControlFlow::Continue(()) => Ok(()),
+    }
+}

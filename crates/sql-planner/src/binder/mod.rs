@@ -1,0 +1,397 @@
+//! The binder: turns `sqlparser`'s AST into a logical plan, resolving names, types, time attributes and
+//! windows.
+//!
+//! Flink constructs that Streamkeeper does not support are rejected here, with their name and source
+//! location. A bound plan therefore has the same semantics as in Flink.
+//!
+//! - [`scope`]: name resolution
+//! - `from`: tables, joins and window table functions; `using`: USING and NATURAL joins
+//! - `select`: a single SELECT; `aggregate`: its aggregates; `over`: OVER windows; `qualify`: QUALIFY;
+//!   `state_ttl`: the `STATE_TTL` hint; `order`: ORDER BY and LIMIT
+//! - `extraction`, `subquery`, `outer_aggregates`: subqueries in expressions; `lateral`: in FROM and ON; `sample`: TABLESAMPLE
+//! - `postgres`: the PostgreSQL dialect
+//! - `user_functions`: user-defined table and aggregate functions
+//! - `insert`: the schema check against a sink; `record`: the schema check against a Rust record type
+
+mod aggregate;
+mod changelog_functions;
+mod extraction;
+mod from;
+mod group_window;
+mod grouping;
+pub(crate) mod insert;
+mod lateral;
+mod match_recognize;
+mod order;
+mod outer_aggregates;
+mod over;
+pub mod postgres;
+mod predict;
+mod qualify;
+pub mod record;
+mod sample;
+pub mod scope;
+mod select;
+mod select_advice;
+mod sets;
+pub mod settings;
+mod state_ttl;
+mod subquery;
+mod temporal;
+mod time_travel;
+mod user_functions;
+mod using;
+mod window;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use sqlparser::ast::{self, Spanned};
+use sqlparser::tokenizer::Span;
+
+pub use self::from::file_stem;
+pub use self::from::quoted;
+use self::order::OrderAndLimit;
+use self::scope::Scope;
+use crate::catalog::DatabasePath;
+use crate::error::SqlError;
+use crate::expr::watermark::CURRENT_WATERMARK;
+use crate::expr::{EvalContext, ScalarExpr, cast, common_type};
+use crate::plan::{Column, Node, Plan, Table, all_columns};
+use crate::planning::spend;
+
+/// The table or view that a name in FROM resolves to.
+pub enum ResolvedRelation {
+    /// A table.
+    Table(Arc<Table>),
+    /// A view: its query and the names of its columns (empty: those of the query).
+    View { path: [String; 3], query: Box<ast::Query>, columns: Vec<String>, database: DatabasePath },
+}
+
+/// Resolves table and view names for the binder.
+pub trait RelationResolver {
+    /// The table or view of this name, with `hints` merged into its options; an unqualified one is of `database`
+    /// (none: the current one).
+    ///
+    /// # Errors
+    /// When there is none.
+    fn find(
+        &self,
+        database: Option<&DatabasePath>,
+        name: &[String],
+        hints: &BTreeMap<String, String>,
+        span: Span,
+    ) -> Result<ResolvedRelation, SqlError>;
+
+    /// The table of the files that a text in quotes names, unless it is the name of a table. `rowtime`: the column that is to be its
+    /// time attribute, if it can be; the files end, so no row is late.
+    ///
+    /// # Errors
+    /// When there is no such file, or its columns cannot be inferred.
+    fn find_files(
+        &self,
+        database: Option<&DatabasePath>,
+        path: &str,
+        hints: &BTreeMap<String, String>,
+        rowtime: Option<&str>,
+        span: Span,
+    ) -> Result<ResolvedRelation, SqlError>;
+
+    /// Changes the unquoted parts of a name in the PostgreSQL dialect to the case that the catalog has.
+    fn respell(&self, _database: Option<&DatabasePath>, _name: &mut ast::ObjectName) {}
+
+    /// The session's settings.
+    fn settings(&self) -> settings::QuerySettings {
+        settings::QuerySettings::default()
+    }
+}
+
+/// Maximum nesting depth of views and subqueries.
+const MAX_DEPTH: usize = 64;
+
+/// Binds one statement.
+pub struct Binder<'a> {
+    pub names: &'a dyn RelationResolver,
+    pub ctx: &'a EvalContext,
+    /// The queries of WITH, each with the number of queries around its definition.
+    ctes: Vec<(String, Plan, usize)>,
+    /// Where a view's unqualified names are looked up.
+    database: Option<DatabasePath>,
+    depth: usize,
+    /// Nobody has bound a query yet: the order of the first one's rows is seen.
+    keeps_order: bool,
+    /// The names of the queries around the one that is bound.
+    outer: Vec<Scope>,
+    /// The query that is bound is in the PostgreSQL dialect.
+    is_postgres: bool,
+}
+
+impl<'a> Binder<'a> {
+    pub fn new(names: &'a dyn RelationResolver, ctx: &'a EvalContext) -> Self {
+        Self {
+            names,
+            ctx,
+            ctes: Vec::new(),
+            database: None,
+            depth: 0,
+            keeps_order: true,
+            outer: Vec::new(),
+            is_postgres: false,
+        }
+    }
+
+    fn find(
+        &self,
+        name: &[String],
+        hints: &BTreeMap<String, String>,
+        span: Span,
+    ) -> Result<ResolvedRelation, SqlError> {
+        self.names.find(self.database.as_ref(), name, hints, span)
+    }
+
+    /// Binds a query.
+    pub fn query(&mut self, query: &ast::Query) -> Result<Plan, SqlError> {
+        if crate::parser::postgres_source(query).is_some() {
+            return self.postgres_query(query, &[]);
+        }
+        // A relation takes as much as many expressions.
+        spend(100);
+        self.depth += 1;
+        if self.depth > MAX_DEPTH {
+            return Err(SqlError::unsupported(
+                format!("A query nested more than {MAX_DEPTH} levels deep"),
+                query.span(),
+            ));
+        }
+        let ctes = self.ctes.len();
+        let written = self.with_collected_groups(query)?;
+        let plan = self.query_in_scope(written.as_ref().unwrap_or(query));
+        self.ctes.truncate(ctes);
+        self.depth -= 1;
+        plan
+    }
+
+    fn query_in_scope(&mut self, query: &ast::Query) -> Result<Plan, SqlError> {
+        let keeps_order = std::mem::take(&mut self.keeps_order) || self.is_postgres;
+        if let Some(with) = &query.with {
+            if with.recursive {
+                return Err(SqlError::unsupported("WITH RECURSIVE", with.span()));
+            }
+            for cte in &with.cte_tables {
+                let plan = self.query(&cte.query)?;
+                let plan = rename(plan, &column_names(&cte.alias.columns), cte.alias.name.span)?;
+                self.ctes.push((cte.alias.name.value.clone(), plan, self.outer.len()));
+            }
+        }
+        let ordering = OrderAndLimit::of(query, keeps_order)?;
+        if let ast::SetExpr::Select(select) = &*query.body {
+            return self.select(select, &ordering).map_err(|error| select_advice::with_advice(error, select));
+        }
+        let plan = self.set_expr(&query.body)?;
+        self.ordered(plan, &ordering)
+    }
+
+    fn set_expr(&mut self, body: &ast::SetExpr) -> Result<Plan, SqlError> {
+        match body {
+            ast::SetExpr::Select(select) => self
+                .select(select, &OrderAndLimit::default())
+                .map_err(|error| select_advice::with_advice(error, select)),
+            ast::SetExpr::Query(query) => self.query(query),
+            ast::SetExpr::Values(values) if self.is_postgres => self.postgres_values(values, &[]),
+            ast::SetExpr::Values(values) => self.values(values),
+            ast::SetExpr::SetOperation { left, op, set_quantifier, right } => {
+                self.set_operation((left, right), *op, *set_quantifier, body.span())
+            }
+            other => Err(SqlError::unsupported(format!("`{other}` as a query"), other.span())),
+        }
+    }
+
+    fn values(&mut self, values: &ast::Values) -> Result<Plan, SqlError> {
+        let scope = Scope::default();
+        let mut rows: Vec<Vec<ScalarExpr>> = Vec::new();
+        for row in &values.rows {
+            let bound: Result<Vec<_>, _> = row.content.iter().map(|e| self.scalar(e, &scope)).collect();
+            rows.push(bound?);
+        }
+        let width = rows.first().map_or(0, Vec::len);
+        let span = values.rows.first().and_then(|r| r.content.first()).map_or(Span::empty(), Spanned::span);
+        if rows.iter().any(|row| row.len() != width) {
+            return Err(SqlError::validation(
+                "All rows of VALUES must have the same number of columns",
+                span,
+            ));
+        }
+        let mut schema = Vec::new();
+        for i in 0..width {
+            let types: Vec<_> = rows.iter().map(|row| row[i].data_type().clone()).collect();
+            let data_type = common_type(&types).ok_or_else(|| {
+                SqlError::validation(
+                    format!("The rows of VALUES have no common type in column {}", i + 1),
+                    span,
+                )
+            })?;
+            schema.push(Column::new(format!("EXPR${i}"), data_type));
+        }
+        for row in &mut rows {
+            for (expr, column) in row.iter_mut().zip(&schema) {
+                *expr = implicit_cast(expr.clone(), &column.data_type, span)?;
+            }
+        }
+        Ok(Plan { node: Node::Values { rows }, schema })
+    }
+
+    /// Binds a scalar expression.
+    pub fn scalar(&self, expr: &ast::Expr, scope: &Scope) -> Result<ScalarExpr, SqlError> {
+        if self.is_postgres {
+            return self.postgres_scalar(expr, scope, None);
+        }
+        let names = NestedScope { scope, outer: &self.outer };
+        let bound = crate::expr::bind::bind_expr(&self.names.settings().with_casts(expr), &names, self.ctx)?;
+        Ok(crate::expr::fold(&bound, self.ctx))
+    }
+
+    /// Binds a condition.
+    pub(crate) fn condition(
+        &self,
+        expr: &ast::Expr,
+        scope: &Scope,
+        clause: &str,
+    ) -> Result<ScalarExpr, SqlError> {
+        use streamkeeper_types::schema::TypeKind;
+        let bound = match self.is_postgres {
+            true => self.postgres_scalar(expr, scope, Some(crate::expr::postgres::PgType::Boolean))?,
+            false => self.scalar(expr, scope)?,
+        };
+        match bound.data_type().kind {
+            TypeKind::Boolean => Ok(bound),
+            TypeKind::Null => implicit_cast(bound, &TypeKind::Boolean.into(), expr.span()),
+            _ => Err(SqlError::validation(
+                format!("{clause} must be a BOOLEAN condition, but it is of type {}", bound.data_type()),
+                expr.span(),
+            )),
+        }
+    }
+}
+
+/// The scope of a query together with the scopes of its enclosing queries.
+struct NestedScope<'a> {
+    scope: &'a Scope,
+    outer: &'a [Scope],
+}
+
+impl NestedScope<'_> {
+    /// The result of `resolve` in the innermost enclosing query where it has one.
+    fn in_enclosing(
+        &self,
+        resolve: impl Fn(&Scope) -> Option<(ScalarExpr, usize)>,
+    ) -> Option<(ScalarExpr, usize)> {
+        (1..).zip(self.outer.iter().rev()).find_map(|(level, scope)| {
+            let (expr, taken) = resolve(scope)?;
+            let outer = expr.rewrite(&|expr| match expr {
+                ScalarExpr::Column { index, name, data_type } => {
+                    ScalarExpr::Outer { level, index, name, data_type }
+                }
+                other => other,
+            });
+            Some((outer, taken))
+        })
+    }
+}
+
+impl crate::expr::bind::Scope for NestedScope<'_> {
+    fn resolve(&self, parts: &[ast::Ident]) -> Result<(ScalarExpr, usize), SqlError> {
+        let error = match self.scope.resolve(parts) {
+            Ok(found) => return Ok(found),
+            Err(error) => error,
+        };
+        self.in_enclosing(|scope| scope.resolve(parts).ok())
+            .map(Ok)
+            .or_else(|| self.scope.resolve_field(parts))
+            .or_else(|| self.in_enclosing(|scope| scope.resolve_field(parts)?.ok()).map(Ok))
+            .unwrap_or(Err(error))
+    }
+
+    /// Only here it is known which columns a watermark speaks of.
+    fn intercept(&self, expr: &ast::Expr) -> Option<Result<ScalarExpr, SqlError>> {
+        let ast::Expr::Function(function) = expr else { return None };
+        if !function.name.to_string().eq_ignore_ascii_case(CURRENT_WATERMARK) {
+            return None;
+        }
+        let ast::FunctionArguments::List(list) = &function.args else { return None };
+        let [ast::FunctionArg::Unnamed(ast::FunctionArgExpr::Expr(arg))] = list.args.as_slice() else {
+            return None;
+        };
+        let column = match arg {
+            ast::Expr::Identifier(name) => self.scope.resolve(std::slice::from_ref(name)),
+            ast::Expr::CompoundIdentifier(parts) => self.scope.resolve(parts),
+            _ => return Some(Err(no_rowtime(arg))),
+        };
+        match column {
+            Ok((ScalarExpr::Column { index, .. }, _)) if self.scope.schema[index].rowtime => None,
+            Ok(_) => Some(Err(no_rowtime(arg))),
+            Err(error) => Some(Err(error)),
+        }
+    }
+}
+
+fn no_rowtime(arg: &ast::Expr) -> SqlError {
+    SqlError::validation(
+        format!(
+            "The argument of CURRENT_WATERMARK() must be a rowtime attribute, but was `{arg}`; \
+             declare WATERMARK FOR a column of its table, and pass that column"
+        ),
+        arg.span(),
+    )
+}
+
+/// The expression as `data_type`, where they differ.
+pub(crate) fn implicit_cast(
+    expr: ScalarExpr,
+    data_type: &streamkeeper_types::schema::DataType,
+    span: Span,
+) -> Result<ScalarExpr, SqlError> {
+    if expr.data_type().kind == data_type.kind {
+        return Ok(expr);
+    }
+    cast(expr, data_type.clone(), false).map_err(|e| SqlError::validation(e.to_string(), span))
+}
+
+/// The relation with its columns cast to those of `schema`, under its names.
+pub(crate) fn cast_columns(plan: Plan, schema: &[Column], span: Span) -> Result<Plan, SqlError> {
+    let mut changed = false;
+    let mut projection = Vec::new();
+    for (expr, to) in all_columns(&plan.schema).into_iter().zip(schema) {
+        changed |= expr.data_type().kind != to.data_type.kind;
+        projection.push(implicit_cast(expr, &to.data_type, span)?);
+    }
+    if !changed {
+        return Ok(plan);
+    }
+    Ok(plan.calc(None, projection, schema.iter().map(|c| c.name.clone()).collect()))
+}
+
+/// The names in `AS t (a, b)`.
+pub(crate) fn column_names(columns: &[ast::TableAliasColumnDef]) -> Vec<String> {
+    columns.iter().map(|c| c.name.value.clone()).collect()
+}
+
+/// The relation with its columns renamed; no names: as it is.
+pub fn rename(mut plan: Plan, names: &[String], span: Span) -> Result<Plan, SqlError> {
+    if names.is_empty() {
+        return Ok(plan);
+    }
+    if names.len() != plan.schema.len() {
+        return Err(SqlError::validation(
+            format!(
+                "{} column aliases are specified for a relation with {} columns",
+                names.len(),
+                plan.schema.len()
+            ),
+            span,
+        ));
+    }
+    for (column, name) in plan.schema.iter_mut().zip(names) {
+        column.name.clone_from(name);
+    }
+    Ok(plan)
+}

@@ -1,0 +1,97 @@
+//! Finds the constructs of a plan in Flink SQL that return other results in the PostgreSQL dialect.
+
+use std::collections::BTreeSet;
+
+use streamkeeper_types::schema::TypeKind;
+
+use crate::expr::ScalarExpr;
+use crate::expr::postgres::PgType;
+use crate::expr::types::{exact_digits, is_integer};
+use crate::plan::spec::{AggregateCall, AggregateFunction as F};
+use crate::plan::{Node, Plan};
+
+/// What Flink SQL does differently in this plan, as one phrase for each construct.
+pub fn differences(plan: &Plan) -> BTreeSet<&'static str> {
+    let mut found: BTreeSet<_> = plan.node.operands().into_iter().flat_map(differences).collect();
+    match &plan.node {
+        Node::Calc { filter, projection, .. } => {
+            filter.iter().chain(projection).for_each(|expr| of_expr(expr, &mut found))
+        }
+        Node::Join { condition, .. } => condition.iter().for_each(|expr| of_expr(expr, &mut found)),
+        Node::Aggregate { calls, .. } | Node::WindowAggregate { calls, .. } | Node::Over { calls, .. } => {
+            found.extend(calls.iter().filter_map(of_aggregate));
+        }
+        Node::Sort { input, order, .. } | Node::RowNumber { input, order, .. } => {
+            let is_least = order
+                .iter()
+                .any(|key| key.nulls_first != key.descending && input.schema[key.column].data_type.nullable);
+            found.extend(is_least.then_some("ORDER BY puts NULL before all other values"));
+        }
+        _ => {}
+    }
+    found
+}
+
+fn of_aggregate(call: &AggregateCall) -> Option<&'static str> {
+    let is_of_integers = is_integer(&call.arg_types.first()?.kind);
+    match call.function {
+        F::Avg if is_of_integers => Some("AVG of integers drops the fraction"),
+        F::Sum if is_of_integers => Some("SUM of integers wraps around on overflow"),
+        F::StddevPop | F::StddevSamp | F::VarPop | F::VarSamp if is_of_integers => {
+            Some("STDDEV and VARIANCE of integers drop the fraction")
+        }
+        F::FirstValue | F::LastValue => Some("FIRST_VALUE and LAST_VALUE skip NULLs"),
+        _ => None,
+    }
+}
+
+fn of_expr(expr: &ScalarExpr, found: &mut BTreeSet<&'static str>) {
+    expr.children().iter().for_each(|child| of_expr(child, found));
+    let (kind, operand) =
+        (&expr.data_type().kind, expr.children().first().map(|first| &first.data_type().kind));
+    found.extend(match expr {
+        ScalarExpr::Cast { input, try_cast: false, .. } => of_cast(&input.data_type().kind, kind),
+        ScalarExpr::Call { function, args, .. } => match (*function, kind) {
+            ("+" | "-" | "*", TypeKind::TinyInt | TypeKind::SmallInt | TypeKind::Int) => {
+                Some("integer arithmetic wraps around on overflow")
+            }
+            ("/", TypeKind::Decimal { scale: ..16, .. }) => Some("a decimal quotient has fewer digits"),
+            ("+" | "-" | "FLOOR" | "CEIL", TypeKind::TimestampLtz(_)) => {
+                Some("days of a TIMESTAMP_LTZ ignore daylight saving time")
+            }
+            ("CONCAT" | "GREATEST" | "LEAST", _) if args.iter().any(|arg| arg.data_type().nullable) => {
+                Some("CONCAT, GREATEST and LEAST return NULL if any argument is NULL")
+            }
+            ("LOG", _) if args.len() == 1 => Some("LOG is the natural logarithm"),
+            ("ROUND", _) if operand == Some(&TypeKind::Double) => {
+                Some("ROUND of a DOUBLE rounds halves away from zero")
+            }
+            ("LEFT" | "RIGHT" | "SUBSTR" | "SUBSTRING", _) => {
+                Some("LEFT, RIGHT and SUBSTRING differ for positions below 1")
+            }
+            ("INITCAP" | "CHR" | "ASCII", _) => {
+                Some("INITCAP, CHR and ASCII differ for non-ASCII characters")
+            }
+            ("REGEXP_REPLACE", _) => Some("REGEXP_REPLACE replaces all matches"),
+            ("EXTRACT", _)
+                if args
+                    .first()
+                    .is_some_and(|unit| matches!(&*unit.to_string(), "'DOW'" | "'SECOND'" | "'EPOCH'")) =>
+            {
+                Some("EXTRACT counts DOW from 1, and drops the fraction of seconds")
+            }
+            _ => None,
+        },
+        _ => None,
+    });
+}
+
+fn of_cast(from: &TypeKind, to: &TypeKind) -> Option<&'static str> {
+    let (to_digits, to_scale) = exact_digits(to).filter(|_| PgType::of(from).is_number())?;
+    let fits = exact_digits(from).is_some_and(|(digits, scale)| {
+        digits - scale <= to_digits - to_scale && (scale == 0 || !is_integer(to))
+    });
+    (!fits).then_some(
+        "CAST to an integer truncates, and a number that does not fit wraps around or becomes NULL",
+    )
+}

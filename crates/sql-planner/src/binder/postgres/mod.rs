@@ -1,0 +1,188 @@
+//! Binds queries in the PostgreSQL dialect. The shared binder calls into this module wherever the dialects
+//! differ; expressions are bound by [`crate::expr::postgres`].
+//!
+//! - `normalize`: rewrites the syntax that does not depend on names; `select`: GROUP BY, ORDER BY, DISTINCT ON
+//!   and set-returning functions; `aggregates`: aggregate and window functions; `order`: the order of subqueries
+//! - `names`: case-insensitive names; `differences`: where Flink SQL has other results than PostgreSQL
+//!
+//! Invariant: a view is bound in its own dialect, whatever the dialect of the query that reads it.
+
+mod aggregates;
+pub mod differences;
+mod names;
+mod normalize;
+mod order;
+mod select;
+
+use sqlparser::ast::{self, Expr, FunctionArg, FunctionArgExpr, Ident, ObjectName, Spanned};
+use sqlparser::tokenizer::Span;
+use streamkeeper_types::schema::{DataType, TypeKind};
+
+pub(super) use self::aggregates::is_aggregate;
+pub(super) use self::order::unordered;
+use super::scope::Scope;
+use super::{Binder, NestedScope};
+use crate::error::SqlError;
+use crate::expr::postgres::{Expressions, PgType, Target, assign, cast_to, is_interval, unify};
+use crate::expr::{EvalContext, ScalarExpr, fold};
+use crate::parser::plain_call;
+use crate::plan::{Column, Node, Plan, all_columns};
+
+type Result<T> = std::result::Result<T, SqlError>;
+
+impl Binder<'_> {
+    /// Binds the root of a query in the PostgreSQL dialect. `targets`: the column types of the table that it is
+    /// inserted into, if any.
+    pub(super) fn postgres_query(&mut self, query: &ast::Query, targets: &[TypeKind]) -> Result<Plan> {
+        let before = std::mem::replace(&mut self.is_postgres, true);
+        let plan = self.normalized(query).and_then(|query| match &*query.body {
+            ast::SetExpr::Values(values) if !targets.is_empty() && query.limit_clause.is_none() => {
+                self.postgres_values(values, targets)
+            }
+            _ => self.query(&query),
+        });
+        self.is_postgres = before;
+        let plan = if targets.is_empty() { order::ordered_at_top(plan?) } else { unordered(plan?) };
+        let converted = |(at, value): (usize, ScalarExpr)| match (targets.get(at), PgType::of_expr(&value)) {
+            (Some(target), _) => assign(value, target, self.ctx),
+            (None, PgType::Unknown) => cast_to(value, &Target::Plain(PgType::Text), self.ctx),
+            (None, _) => Ok(value),
+        };
+        let values = values_of(&plan).into_iter().enumerate().map(converted).collect::<Result<_>>();
+        Ok(projected(plan, values.map_err(|error| error.at(query.span()))?))
+    }
+
+    fn with_expressions<T>(&self, scope: &Scope, bind: impl FnOnce(&Expressions<'_>) -> T) -> T {
+        let names = names::CaseInsensitive(NestedScope { scope, outer: &self.outer });
+        bind(&Expressions { names: &names, ctx: self.ctx })
+    }
+
+    /// Binds a scalar expression. `unknown`: the type of a literal or parameter that stands alone.
+    pub(super) fn postgres_scalar(
+        &self,
+        expr: &Expr,
+        scope: &Scope,
+        unknown: Option<PgType>,
+    ) -> Result<ScalarExpr> {
+        self.with_expressions(scope, |expressions| expressions.complete(expr, unknown))
+    }
+
+    pub(super) fn postgres_values(&self, values: &ast::Values, targets: &[TypeKind]) -> Result<Plan> {
+        let first = values.rows.first().map_or(&[][..], |row| &row.content[..]);
+        let span = first.first().map_or(Span::empty(), Spanned::span);
+        if values.rows.iter().any(|row| row.content.len() != first.len()) {
+            return Err(SqlError::validation("VALUES lists must all be the same length", span));
+        }
+        let (mut rows, mut schema) = (vec![Vec::new(); values.rows.len()], Vec::new());
+        for at in 0..first.len() {
+            let cell = |expr: &Expr| {
+                let value = self.with_expressions(&Scope::default(), |expressions| expressions.bind(expr))?;
+                match targets.get(at) {
+                    Some(target) => assign(value, target, self.ctx).map_err(|error| error.at(expr.span())),
+                    None => Ok(value),
+                }
+            };
+            let cells = values.rows.iter().map(|row| cell(&row.content[at])).collect::<Result<_>>()?;
+            let cells = unify("VALUES", cells, self.ctx).map_err(|error| error.at(span))?;
+            let nullable = cells.iter().any(|cell| cell.data_type().nullable);
+            let kind = cells.first().map_or(TypeKind::Null, |cell| cell.data_type().kind.clone());
+            schema.push(Column::new(format!("column{}", at + 1), DataType { kind, nullable }));
+            rows.iter_mut().zip(&cells).for_each(|(row, cell)| row.push(fold(cell, self.ctx)));
+        }
+        Ok(Plan { node: Node::Values { rows }, schema })
+    }
+
+    /// Binds the operands of a set operation. In the PostgreSQL dialect they get its common column types.
+    pub(super) fn set_operands(
+        &mut self,
+        left: &ast::SetExpr,
+        right: &ast::SetExpr,
+        span: Span,
+    ) -> Result<[Plan; 2]> {
+        let (left, right) = (self.set_expr(left)?, self.set_expr(right)?);
+        if !self.is_postgres || left.schema.len() != right.schema.len() {
+            return Ok([left, right]);
+        }
+        let mut columns = [Vec::new(), Vec::new()];
+        for (a, b) in values_of(&left).into_iter().zip(values_of(&right)) {
+            let pair = unify("UNION", vec![a, b], self.ctx).map_err(|error| error.at(span))?;
+            columns.iter_mut().zip(pair).for_each(|(side, value)| side.push(value));
+        }
+        let [of_left, of_right] = columns;
+        Ok([projected(left, of_left), projected(right, of_right)])
+    }
+}
+
+/// The plan with PostgreSQL's text in place of each `interval`, for clients that do not know the type.
+pub fn with_interval_texts(plan: Plan, ctx: &EvalContext) -> Result<Plan> {
+    let text = |value: ScalarExpr| match is_interval(&value.data_type().kind) {
+        true => cast_to(value, &Target::Plain(PgType::Text), ctx),
+        false => Ok(value),
+    };
+    let values = all_columns(&plan.schema).into_iter().map(text).collect::<Result<_>>()?;
+    Ok(projected(plan, values))
+}
+
+/// The columns of a plan; one that is a literal of unknown type is that literal.
+fn values_of(plan: &Plan) -> Vec<ScalarExpr> {
+    let mut values = all_columns(&plan.schema);
+    let mut source = plan;
+    while let Node::Sort { input, .. } = &source.node {
+        source = input;
+    }
+    if let Node::Calc { projection, .. } = &source.node {
+        let unknown =
+            values.iter_mut().zip(projection).filter(|(_, expr)| PgType::of_expr(expr) == PgType::Unknown);
+        unknown.for_each(|(value, expr)| value.clone_from(expr));
+    }
+    values
+}
+
+/// The plan with these values in place of its columns.
+fn projected(plan: Plan, values: Vec<ScalarExpr>) -> Plan {
+    if values.iter().all(|value| matches!(value, ScalarExpr::Column { .. })) {
+        return plan;
+    }
+    let names = plan.schema.iter().map(|column| column.name.clone()).collect();
+    plan.calc(None, values, names)
+}
+
+fn unnamed(args: impl IntoIterator<Item = Expr>) -> Vec<FunctionArg> {
+    args.into_iter().map(|arg| FunctionArg::Unnamed(FunctionArgExpr::Expr(arg))).collect()
+}
+
+/// The syntax tree of a call.
+fn call(name: &str, args: impl IntoIterator<Item = Expr>) -> Expr {
+    Expr::Function(plain_call(ObjectName::from(vec![Ident::new(name)]), unnamed(args)))
+}
+
+fn text(value: &str) -> Expr {
+    Expr::value(ast::Value::SingleQuotedString(value.to_owned()))
+}
+
+fn number(value: impl ToString) -> Expr {
+    Expr::value(ast::Value::Number(value.to_string(), false))
+}
+
+fn cast(value: Expr, type_name: &str) -> Expr {
+    let data_type = ast::DataType::Custom(ObjectName::from(vec![Ident::new(type_name)]), Vec::new());
+    Expr::Cast { kind: ast::CastKind::Cast, expr: Box::new(value), data_type, format: None }
+}
+
+fn binary(left: Expr, op: ast::BinaryOperator, right: Expr) -> Expr {
+    Expr::BinaryOp { left: Box::new(left), op, right: Box::new(right) }
+}
+
+fn sort_key(expr: Expr, is_descending: bool, nulls_first: bool) -> ast::OrderByExpr {
+    let sort = is_descending.then_some(ast::OrderBySort::Desc);
+    ast::OrderByExpr {
+        expr,
+        options: ast::OrderByOptions { sort, nulls_first: Some(nulls_first) },
+        with_fill: None,
+    }
+}
+
+/// Takes an expression out of a tree.
+fn take(expr: &mut Expr) -> Expr {
+    std::mem::replace(expr, Expr::value(ast::Value::Null))
+}

@@ -1,0 +1,219 @@
+//! Name resolution: the columns of the relations in FROM, qualified by the relations' aliases.
+//!
+//! Invariant: names are case-sensitive, as in Flink.
+
+use sqlparser::ast::Ident;
+use sqlparser::tokenizer::Span;
+use streamkeeper_types::schema::{DataType, TypeKind};
+
+use crate::error::SqlError;
+use crate::expr::{ScalarExpr, call, literal_string};
+use crate::plan::{Schema, column};
+
+/// A relation in FROM.
+#[derive(Debug, Clone)]
+pub(crate) struct Relation {
+    /// Its alias, or the path of its table.
+    pub(crate) name: Vec<String>,
+    /// Its first column in the scope.
+    pub(crate) start: usize,
+    /// Number of columns.
+    pub(crate) len: usize,
+}
+
+/// The columns that an expression can reference.
+#[derive(Debug, Clone, Default)]
+pub struct Scope {
+    pub schema: Schema,
+    pub(crate) relations: Vec<Relation>,
+    /// Columns that USING has made one with another: only their relation's name leads to them.
+    pub(super) hidden: Vec<usize>,
+    /// The columns that `*` begins with.
+    pub(super) first: Vec<usize>,
+    /// Columns that `*` omits, because of `table.column-expansion-strategy`.
+    pub(super) unexpanded: Vec<usize>,
+    /// Names of columns that are called as their relation: they still lead there.
+    pub(super) former: Vec<(usize, String)>,
+}
+
+impl Scope {
+    /// The columns of one relation.
+    pub fn of(schema: Schema, name: Vec<String>) -> Self {
+        let len = schema.len();
+        Self { schema, relations: vec![Relation { name, start: 0, len }], ..Self::default() }
+    }
+
+    /// The columns of `self`, then those of `other`.
+    pub fn join(&self, other: &Scope) -> Self {
+        let shift = self.schema.len();
+        let mut joined = self.clone();
+        joined.schema.extend(other.schema.iter().cloned());
+        joined.hidden.extend(other.hidden.iter().map(|at| at + shift));
+        joined.first.extend(other.first.iter().map(|at| at + shift));
+        joined.unexpanded.extend(other.unexpanded.iter().map(|at| at + shift));
+        joined.former.extend(other.former.iter().map(|(at, name)| (at + shift, name.clone())));
+        joined
+            .relations
+            .extend(other.relations.iter().map(|r| Relation { start: r.start + shift, ..r.clone() }));
+        joined
+    }
+
+    /// The columns of `*`, in order.
+    pub(super) fn star(&self) -> impl Iterator<Item = usize> + '_ {
+        let others =
+            (0..self.schema.len()).filter(|at| !self.first.contains(at) && !self.hidden.contains(at));
+        self.first.iter().copied().chain(others.filter(|at| !self.unexpanded.contains(at)))
+    }
+
+    /// The only column of this name.
+    pub(super) fn only(&self, name: &str, span: Span) -> Result<usize, SqlError> {
+        match self.resolve(&[Ident::with_span(span, name)])? {
+            (ScalarExpr::Column { index, .. }, _) => Ok(index),
+            _ => Err(SqlError::validation(format!("'{name}' is not a column"), span)),
+        }
+    }
+
+    /// The columns of the relation called `name`, for `name.*`.
+    pub(crate) fn relation(&self, name: &[String], span: Span) -> Result<&Relation, SqlError> {
+        let mut found = self.relations.iter().filter(|r| r.name.ends_with(name));
+        match (found.next(), found.next()) {
+            (Some(relation), None) => Ok(relation),
+            (Some(_), Some(_)) => {
+                Err(SqlError::validation(format!("Table '{}' is ambiguous", name.join(".")), span))
+            }
+            (None, _) => Err(SqlError::validation(format!("Table '{}' not found", name.join(".")), span)),
+        }
+    }
+
+    /// The column that `parts` name, and how many of the parts its name takes; the others are fields of a row.
+    pub fn resolve(&self, parts: &[Ident]) -> Result<(ScalarExpr, usize), SqlError> {
+        let names: Vec<String> = parts.iter().map(|p| p.value.clone()).collect();
+        let span = Span::union_iter(parts.iter().map(|p| p.span));
+        // `a.b`: column b of relation a wins over field b of column a, as in the SQL standard.
+        for qualifier in (0..parts.len().min(4)).rev() {
+            let candidates: Vec<&Relation> = self
+                .relations
+                .iter()
+                .filter(|r| qualifier == 0 || r.name.ends_with(&names[..qualifier]))
+                .collect();
+            let is_named = |i: &usize| {
+                (qualifier > 0 || !self.hidden.contains(i)) && self.schema[*i].name == names[qualifier]
+            };
+            let columns = candidates.iter().flat_map(|r| r.start..r.start + r.len);
+            let mut found = columns.filter(is_named);
+            if let Some(index) = found.next() {
+                if found.next().is_some() {
+                    return Err(SqlError::validation(
+                        format!("Column '{}' is ambiguous; qualify it with a table name", names[qualifier]),
+                        span,
+                    ));
+                }
+                return Ok((column(&self.schema, index), qualifier + 1));
+            }
+            if qualifier > 0 && !candidates.is_empty() && parts.len() == qualifier + 1 {
+                return Err(self.unknown(&names[qualifier], &candidates, Some(&names[..qualifier]), span));
+            }
+        }
+        if parts.len() > 1 && !self.relations.iter().any(|r| r.name.ends_with(&names[..1])) {
+            let table = names[..parts.len() - 1].join(".");
+            return Err(SqlError::validation(format!("Table '{table}' not found"), span));
+        }
+        let all: Vec<&Relation> = self.relations.iter().collect();
+        Err(self.unknown(&names[0], &all, None, span))
+    }
+
+    /// What `parts` name if they name no column: a column by its former name, or a field of a row without the row's name. Of fields the one
+    /// that is least deep counts. `None`: nothing.
+    pub(crate) fn resolve_field(&self, parts: &[Ident]) -> Option<Result<(ScalarExpr, usize), SqlError>> {
+        let names: Vec<&str> = parts.iter().map(|part| part.value.as_str()).collect();
+        for qualifier in (0..parts.len().min(4)).rev() {
+            let (relation, path) = names.split_at(qualifier);
+            let is_meant = |r: &&Relation| {
+                let known = r.name.iter().map(String::as_str).collect::<Vec<_>>();
+                known.ends_with(relation)
+            };
+            let columns = self.relations.iter().filter(is_meant).flat_map(|r| r.start..r.start + r.len);
+            let columns: Vec<usize> =
+                columns.filter(|at| qualifier > 0 || !self.hidden.contains(at)).collect();
+            if columns.iter().any(|at| self.schema[*at].name == path[0]) {
+                return None;
+            }
+            let former = self.former.iter().find(|(at, name)| name == path[0] && columns.contains(at));
+            if let Some((at, _)) = former {
+                return Some(Ok((column(&self.schema, *at), qualifier + 1)));
+            }
+            let mut rows: Vec<(usize, Vec<&str>, &DataType)> =
+                columns.iter().map(|at| (*at, Vec::new(), &self.schema[*at].data_type)).collect();
+            while !rows.is_empty() {
+                let mut found = rows.iter().filter(|(.., data_type)| has_field(data_type, path));
+                match (found.next(), found.next()) {
+                    (None, _) => {}
+                    (Some(_), Some(_)) => {
+                        let span = Span::union_iter(parts.iter().map(|part| part.span));
+                        let message = format!(
+                            "Column '{}' is ambiguous: several ROW columns have a field of that \
+                             name; qualify it with the name of the ROW column",
+                            path[0]
+                        );
+                        return Some(Err(SqlError::validation(message, span)));
+                    }
+                    (Some((at, fields, _)), None) => {
+                        let mut row = column(&self.schema, *at);
+                        for field in fields {
+                            row = call("FIELD", vec![row, literal_string(field)]).ok()?;
+                        }
+                        return Some(Ok((row, qualifier)));
+                    }
+                }
+                rows =
+                    rows.iter().flat_map(|(at, path, data_type)| inner_rows(*at, path, data_type)).collect();
+            }
+        }
+        None
+    }
+
+    fn unknown(&self, name: &str, relations: &[&Relation], table: Option<&[String]>, span: Span) -> SqlError {
+        let names =
+            relations.iter().flat_map(|r| r.start..r.start + r.len).map(|i| self.schema[i].name.as_str());
+        let place = table.map_or("any table".to_owned(), |t| format!("table '{}'", t.join(".")));
+        let hint = suggestion(name, names).map_or(String::new(), |s| format!("; did you mean '{s}'?"));
+        SqlError::validation(format!("Column '{name}' not found in {place}{hint}"), span)
+    }
+}
+
+/// Whether a value of this type has the field that the names lead to.
+fn has_field(data_type: &DataType, path: &[&str]) -> bool {
+    let Some((name, rest)) = path.split_first() else { return true };
+    let TypeKind::Row(fields) = &data_type.kind else { return false };
+    fields.iter().any(|field| field.name == *name && has_field(&field.data_type, rest))
+}
+
+/// The rows in a row, each with the way to it.
+fn inner_rows<'a>(
+    column: usize,
+    path: &[&'a str],
+    data_type: &'a DataType,
+) -> Vec<(usize, Vec<&'a str>, &'a DataType)> {
+    let TypeKind::Row(fields) = &data_type.kind else { return Vec::new() };
+    let rows = fields.iter().filter(|field| matches!(field.data_type.kind, TypeKind::Row(_)));
+    let below = |name: &'a str| path.iter().copied().chain([name]).collect();
+    rows.map(|field| (column, below(&field.name), &field.data_type)).collect()
+}
+
+/// The candidate that is most like `name`, if one is like it at all.
+pub fn suggestion<'a>(name: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+    let limit = (name.chars().count() / 3).max(1);
+    streamkeeper_text::nearest(name, candidates.filter(|c| !c.starts_with('$')), limit)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn near_names_are_suggested_and_far_ones_are_not() {
+        assert_eq!(suggestion("orgin", ["dest", "origin"].into_iter()), Some("origin"));
+        assert_eq!(suggestion("ORIGIN", ["origin"].into_iter()), Some("origin"));
+        assert_eq!(suggestion("x", ["origin"].into_iter()), None);
+    }
+}

@@ -1,0 +1,224 @@
+//! Manages the catalogs of a session and tracks the current one.
+//!
+//! Invariant: `default_catalog` and the current catalog always exist.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use sqlparser::ast::{Ident, ObjectName, Spanned as _};
+use sqlparser::tokenizer::Span;
+use streamkeeper_connectors::catalog::{self, IN_MEMORY};
+
+use super::external::CachedExternalCatalog;
+use super::table::set_options;
+use super::{Catalog, DEFAULT_CATALOG, DEFAULT_DATABASE, Database, ObjectPath, Result, parts, show};
+use crate::error::SqlError;
+use crate::parser::{AlterCatalog, Drop};
+
+/// The full name of a database.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct DatabasePath {
+    /// Its catalog.
+    pub catalog: String,
+    /// Its own name.
+    pub database: String,
+}
+
+impl DatabasePath {
+    /// A database of `default_catalog`.
+    pub fn of_default(database: &str) -> Self {
+        Self { catalog: DEFAULT_CATALOG.to_owned(), database: database.to_owned() }
+    }
+
+    /// The path of a table or view in it.
+    pub fn object(&self, object: impl Into<String>) -> ObjectPath {
+        ObjectPath { catalog: self.catalog.clone(), database: self.database.clone(), object: object.into() }
+    }
+
+    /// With its catalog, in backquotes.
+    #[doc(hidden)]
+    pub fn quoted(&self) -> String {
+        format!("{}.{}", show::name(&self.catalog), show::name(&self.database))
+    }
+}
+
+impl ObjectPath {
+    /// Its database.
+    pub fn parent(&self) -> DatabasePath {
+        DatabasePath { catalog: self.catalog.clone(), database: self.database.clone() }
+    }
+}
+
+/// A registered catalog.
+#[derive(Debug, Clone, PartialEq)]
+#[doc(hidden)]
+pub struct CatalogEntry {
+    pub comment: Option<String>,
+    pub options: Vec<(String, String)>,
+    /// Of one that somebody else keeps there are none here.
+    pub(super) databases: BTreeMap<String, Database>,
+    pub(super) external: Option<CachedExternalCatalog>,
+    default_database: String,
+}
+
+impl CatalogEntry {
+    /// `default_catalog`, empty.
+    pub(super) fn built_in() -> Self {
+        let options = vec![("type".to_owned(), IN_MEMORY.to_owned())];
+        Self::in_memory(None, options, DEFAULT_DATABASE)
+    }
+
+    fn in_memory(comment: Option<String>, options: Vec<(String, String)>, database: &str) -> Self {
+        let databases = BTreeMap::from([(database.to_owned(), Database::default())]);
+        Self { comment, options, databases, external: None, default_database: database.to_owned() }
+    }
+
+    fn open(
+        name: &Ident,
+        comment: Option<String>,
+        options: Vec<(String, String)>,
+        base_dir: &Path,
+    ) -> Result<Self> {
+        let given = options.iter().cloned().collect();
+        let opened = catalog::open(&name.value, &given, base_dir);
+        let opened =
+            opened.map_err(|e| SqlError::catalog(format!("catalog `{}`: {e}", name.value)).at(name.span))?;
+        Ok(match opened {
+            None => Self::in_memory(
+                comment,
+                options,
+                given.get("default-database").map_or("default", String::as_str),
+            ),
+            Some(external) => Self {
+                comment,
+                options,
+                databases: BTreeMap::new(),
+                default_database: external.default_database().to_owned(),
+                external: Some(CachedExternalCatalog::new(&name.value, external)),
+            },
+        })
+    }
+}
+
+impl Catalog {
+    /// The current catalog and database.
+    pub fn current(&self) -> &DatabasePath {
+        &self.current
+    }
+
+    /// The name of the current database, without its catalog.
+    #[deprecated(note = "use `current`")]
+    #[doc(hidden)]
+    pub fn current_database(&self) -> &str {
+        &self.current.database
+    }
+
+    /// The names of all catalogs, sorted.
+    pub fn catalogs(&self) -> Vec<&str> {
+        self.catalogs.keys().map(String::as_str).collect()
+    }
+
+    #[doc(hidden)]
+    pub fn entry(&self, catalog: &str, span: Span) -> Result<&CatalogEntry> {
+        self.catalogs.get(catalog).ok_or_else(|| {
+            let known = self.catalogs().join("`, `");
+            let there = if self.catalogs.len() == 1 { "is only" } else { "are" };
+            SqlError::catalog(format!("catalog `{catalog}` does not exist; there {there} `{known}`")).at(span)
+        })
+    }
+
+    /// The catalog that a name of one part means.
+    pub fn named_catalog(&self, name: &ObjectName) -> Result<(String, &CatalogEntry)> {
+        match parts(name)?.as_slice() {
+            [catalog] => Ok((catalog.clone(), self.entry(catalog, name.span())?)),
+            _ => Err(SqlError::validation(
+                format!("invalid catalog name {name}: a catalog name must be a single identifier"),
+                name.span(),
+            )),
+        }
+    }
+
+    /// `CREATE CATALOG`. Relative paths are relative to `base_dir`.
+    ///
+    /// # Errors
+    /// When it exists and `if_not_exists` is false, its options are wrong, or it cannot be reached.
+    pub fn create_catalog(
+        &mut self,
+        (name, if_not_exists): (&Ident, bool),
+        comment: Option<&String>,
+        options: &[(String, String)],
+        base_dir: &Path,
+    ) -> Result<()> {
+        if !self.catalogs.contains_key(&name.value) {
+            self.catalogs.insert(
+                name.value.clone(),
+                CatalogEntry::open(name, comment.cloned(), options.to_vec(), base_dir)?,
+            );
+        } else if !if_not_exists {
+            let message =
+                format!("catalog `{}` already exists; drop it first, or use IF NOT EXISTS", name.value);
+            return Err(SqlError::catalog(message).at(name.span));
+        }
+        Ok(())
+    }
+
+    /// `ALTER CATALOG`. What a catalog in memory has stays in it.
+    ///
+    /// # Errors
+    /// As [`Self::create_catalog`]; it is then as before.
+    pub fn alter_catalog(&mut self, name: &Ident, operation: &AlterCatalog, base_dir: &Path) -> Result<()> {
+        let old = self.entry(&name.value, name.span)?;
+        let (mut comment, mut options) = (old.comment.clone(), old.options.clone());
+        match operation {
+            AlterCatalog::Set(set) => set_options(&mut options, set),
+            AlterCatalog::Reset(keys) => options.retain(|(key, _)| !keys.contains(key)),
+            AlterCatalog::Comment(text) => comment = Some(text.clone()),
+        }
+        let kind = |options: &[(String, String)]| options.iter().find(|(key, _)| key == "type").cloned();
+        if name.value == DEFAULT_CATALOG || kind(&options) != kind(&old.options) {
+            let message = format!("cannot alter `{DEFAULT_CATALOG}`, or change the 'type' of a catalog");
+            return Err(SqlError::catalog(message).at(name.span));
+        }
+        let mut new = CatalogEntry::open(name, comment, options, base_dir)?;
+        new.databases.extend(old.databases.clone());
+        self.catalogs.insert(name.value.clone(), new);
+        Ok(())
+    }
+
+    /// `USE CATALOG`: another one is entered by its default database.
+    ///
+    /// # Errors
+    /// When there is no such catalog.
+    pub fn use_catalog(&mut self, name: &Ident) -> Result<()> {
+        let database = self.entry(&name.value, name.span)?.default_database.clone();
+        if name.value != self.current.catalog {
+            self.current = DatabasePath { catalog: name.value.clone(), database };
+        }
+        Ok(())
+    }
+
+    /// The session forgets it; what others keep of it stays.
+    pub(super) fn drop_catalog(&mut self, drop: &Drop) -> Result<()> {
+        let name = match self.named_catalog(&drop.name) {
+            Err(_) if drop.if_exists => return Ok(()),
+            found => found?.0,
+        };
+        let refused =
+            |why: &str| Err(SqlError::catalog(format!("catalog `{name}` {why}")).at(drop.name.span()));
+        if name == DEFAULT_CATALOG {
+            return refused("cannot be dropped");
+        }
+        if name == self.current.catalog {
+            return refused("is the current catalog; switch to another with USE CATALOG before dropping it");
+        }
+        self.catalogs.remove(&name);
+        self.temporary.retain(|path, _| path.catalog != name);
+        Ok(())
+    }
+}
+
+/// What makes an empty catalog in memory of this name.
+#[doc(hidden)]
+pub fn stand_in(catalog: &str) -> String {
+    format!("CREATE CATALOG {} WITH ('type' = '{IN_MEMORY}')", show::name(catalog))
+}

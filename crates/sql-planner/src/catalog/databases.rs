@@ -1,0 +1,171 @@
+//! Creates, alters, drops and lists the databases of a catalog.
+
+use std::collections::BTreeMap;
+
+use sqlparser::ast::{ObjectName, Spanned as _};
+use sqlparser::tokenizer::Span;
+use streamkeeper_connectors::catalog::Change;
+
+use super::lazy_entry::LazyEntry;
+use super::{Catalog, DatabasePath, ExternalChanges, Result, parts, table};
+use crate::error::SqlError;
+use crate::parser::Drop;
+
+/// A database.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Database {
+    /// `COMMENT`.
+    pub comment: Option<String>,
+    /// `WITH`.
+    pub options: Vec<(String, String)>,
+    pub(super) objects: BTreeMap<String, LazyEntry>,
+}
+
+impl Catalog {
+    /// One that the session keeps.
+    pub(super) fn database(&self, path: &DatabasePath) -> Option<&Database> {
+        self.catalogs.get(&path.catalog)?.databases.get(&path.database)
+    }
+
+    pub(super) fn database_mut(&mut self, path: &DatabasePath) -> Option<&mut Database> {
+        self.catalogs.get_mut(&path.catalog)?.databases.get_mut(&path.database)
+    }
+
+    /// The names of the databases of the current catalog, sorted, as far as they are known without asking anybody.
+    pub fn databases(&self) -> Vec<&str> {
+        let known =
+            self.catalogs.get(&self.current.catalog).into_iter().flat_map(|entry| entry.databases.keys());
+        known.map(String::as_str).collect()
+    }
+
+    /// The names of all databases of a catalog, sorted.
+    #[doc(hidden)]
+    pub fn all_databases(&self, catalog: &str, span: Span) -> Result<Vec<String>> {
+        let entry = self.entry(catalog, span)?;
+        let mut names = match &entry.external {
+            Some(external) => external.ask(span, |catalog| catalog.databases())?,
+            None => entry.databases.keys().cloned().collect(),
+        };
+        names.sort_unstable();
+        Ok(names)
+    }
+
+    /// `USE [catalog.]database`.
+    ///
+    /// # Errors
+    /// When there is no such database.
+    pub fn use_database(&mut self, name: &ObjectName) -> Result<()> {
+        self.current = self.existing_database(name)?;
+        Ok(())
+    }
+
+    /// `CREATE DATABASE`.
+    ///
+    /// # Errors
+    /// When it exists and `if_not_exists` is false.
+    pub fn create_database(
+        &mut self,
+        name: &ObjectName,
+        if_not_exists: bool,
+        database: Database,
+    ) -> Result<()> {
+        let (path, span) = (self.database_path(name)?, name.span());
+        if self.is_done_before(&path) {
+            return Ok(());
+        }
+        if self.has_database(&path, span)? {
+            let message = format!("database `{}` already exists in `{}`", path.database, path.catalog);
+            return if if_not_exists { Ok(()) } else { Err(SqlError::catalog(message).at(span)) };
+        }
+        if let Some(external) = self.external(&path.catalog) {
+            let change =
+                Change::CreateDatabase { comment: database.comment.as_deref(), options: &database.options };
+            return external.change(self.external_changes, &path.database, change, span);
+        }
+        if let Some(entry) = self.catalogs.get_mut(&path.catalog) {
+            entry.databases.insert(path.database, database);
+        }
+        Ok(())
+    }
+
+    /// `ALTER DATABASE … SET`.
+    ///
+    /// # Errors
+    /// When there is no such database, or somebody else keeps it.
+    pub fn alter_database(&mut self, name: &ObjectName, options: &[(String, String)]) -> Result<()> {
+        let path = self.existing_database(name)?;
+        let unsupported =
+            || SqlError::unsupported(format!("ALTER DATABASE in catalog `{}`", path.catalog), name.span());
+        table::set_options(&mut self.database_mut(&path).ok_or_else(unsupported)?.options, options);
+        Ok(())
+    }
+
+    /// The full name of a database that exists.
+    ///
+    /// # Errors
+    /// When there is no such database or catalog.
+    pub fn existing_database(&self, name: &ObjectName) -> Result<DatabasePath> {
+        let path = self.database_path(name)?;
+        self.check_database(&path, name.span())?;
+        Ok(path)
+    }
+
+    fn is_done_before(&self, path: &DatabasePath) -> bool {
+        self.is_external(&path.catalog) && self.external_changes == ExternalChanges::Skipped
+    }
+
+    fn has_database(&self, path: &DatabasePath, span: Span) -> Result<bool> {
+        match self.external(&path.catalog) {
+            Some(external) => external.ask(span, |catalog| catalog.has_database(&path.database)),
+            None => Ok(self.database(path).is_some()),
+        }
+    }
+
+    pub(super) fn check_database(&self, path: &DatabasePath, span: Span) -> Result<()> {
+        if self.has_database(path, span)? {
+            return Ok(());
+        }
+        let message = format!("database `{}` does not exist in `{}`", path.database, path.catalog);
+        Err(SqlError::catalog(message).at(span))
+    }
+
+    pub(super) fn drop_database(&mut self, drop: &Drop) -> Result<()> {
+        let (path, span) = (self.database_path(&drop.name)?, drop.name.span());
+        if self.is_done_before(&path) || drop.if_exists && !self.has_database(&path, span)? {
+            return Ok(());
+        }
+        self.check_database(&path, span)?;
+        let refused =
+            |why: &str| Err(SqlError::catalog(format!("database `{}` {why}", path.database)).at(span));
+        if path == self.current {
+            return refused("is the current database; switch to another with USE before dropping it");
+        }
+        if let Some(external) = self.external(&path.catalog) {
+            // As in Flink, CASCADE deletes no table's files.
+            if !external.ask(span, |catalog| catalog.tables(&path.database))?.is_empty() {
+                return refused("is not empty; drop its tables first");
+            }
+            return external.change(self.external_changes, &path.database, Change::DropDatabase, span);
+        }
+        if self.database(&path).is_some_and(|database| !database.objects.is_empty()) && !drop.cascade {
+            return refused("is not empty; drop its tables first, or use CASCADE");
+        }
+        if let Some(entry) = self.catalogs.get_mut(&path.catalog) {
+            entry.databases.remove(&path.database);
+        }
+        Ok(())
+    }
+
+    fn database_path(&self, name: &ObjectName) -> Result<DatabasePath> {
+        let (catalog, database) = match parts(name)?.as_slice() {
+            [database] => (self.current.catalog.clone(), database.clone()),
+            [catalog, database] => (catalog.clone(), database.clone()),
+            _ => {
+                let message = format!("invalid name {name}: expected database or catalog.database");
+                return Err(SqlError::validation(message, name.span()));
+            }
+        };
+        self.entry(&catalog, name.span())?;
+        Ok(DatabasePath { catalog, database })
+    }
+}

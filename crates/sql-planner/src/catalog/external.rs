@@ -1,0 +1,231 @@
+//! External catalogs: exposes their tables to a session, and forwards DDL statements to them.
+//!
+//! Invariant: within one statement, each table keeps the definition that it had when it was first read.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use sqlparser::ast::Ident;
+use sqlparser::tokenizer::Span;
+use streamkeeper_connectors::catalog::{Change, ExternalCatalog, ExternalTable};
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::schema::Field;
+
+use super::{
+    Catalog, CatalogObject, CatalogTable, Column, ColumnSource, CreateOutcome, ObjectPath, Result, UniqueKey,
+};
+use crate::error::SqlError;
+use crate::parser::AlterTable;
+
+/// How a session handles DDL statements that modify an external catalog.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum ExternalChanges {
+    /// It is done at once, as in Flink.
+    #[default]
+    Made,
+    /// It is an error: whoever plans has promised to change nothing.
+    Refused,
+    /// Nothing: it was done before, and the statements are repeated for the session's sake.
+    Skipped,
+}
+
+type TableCache = BTreeMap<ObjectPath, Option<CatalogTable>>;
+
+/// An external catalog, with the tables that the current statement has read from it.
+#[derive(Clone)]
+pub(super) struct CachedExternalCatalog {
+    name: String,
+    catalog: Arc<dyn ExternalCatalog>,
+    /// What the statement that is executed has looked at.
+    seen: Arc<Mutex<TableCache>>,
+}
+
+impl fmt::Debug for CachedExternalCatalog {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("External").field(&self.name).finish()
+    }
+}
+
+impl PartialEq for CachedExternalCatalog {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.catalog, &other.catalog)
+    }
+}
+
+impl CachedExternalCatalog {
+    pub(super) fn new(name: &str, catalog: Arc<dyn ExternalCatalog>) -> Self {
+        Self { name: name.to_owned(), catalog, seen: Arc::default() }
+    }
+
+    fn seen(&self) -> MutexGuard<'_, TableCache> {
+        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Asks whoever keeps it.
+    pub(super) fn ask<T>(
+        &self,
+        span: Span,
+        question: impl FnOnce(&dyn ExternalCatalog) -> std::result::Result<T, ConnectorError>,
+    ) -> Result<T> {
+        question(&*self.catalog).map_err(|error| self.wrong(error, span))
+    }
+
+    fn wrong(&self, why: impl fmt::Display, span: Span) -> SqlError {
+        SqlError::catalog(format!("catalog `{}`: {why}", self.name)).at(span)
+    }
+
+    pub(super) fn table(&self, path: &ObjectPath, span: Span) -> Result<Option<CatalogTable>> {
+        if let Some(seen) = self.seen().get(path) {
+            return Ok(seen.clone());
+        }
+        let table = self.ask(span, |catalog| catalog.table(&path.database, &path.object))?.map(of_external);
+        self.seen().insert(path.clone(), table.clone());
+        Ok(table)
+    }
+
+    /// Also of one that cannot be used.
+    fn has_table(&self, path: &ObjectPath, span: Span) -> Result<bool> {
+        self.table(path, span)
+            .map(|table| table.is_some())
+            .or_else(|_| Ok(self.ask(span, |catalog| catalog.tables(&path.database))?.contains(&path.object)))
+    }
+
+    pub(super) fn change(
+        &self,
+        how: ExternalChanges,
+        database: &str,
+        change: Change<'_>,
+        span: Span,
+    ) -> Result<()> {
+        self.seen().clear();
+        match how {
+            ExternalChanges::Made => self.ask(span, |catalog| catalog.change(database, change)),
+            ExternalChanges::Skipped => Ok(()),
+            ExternalChanges::Refused => Err(self.wrong(
+                "this statement would modify the catalog immediately, but the script is only being \
+                 planned: execute the statement with `streamkeeper sql`",
+                span,
+            )),
+        }
+    }
+
+    pub(super) fn add(
+        &self,
+        how: ExternalChanges,
+        (path, if_not_exists): (&ObjectPath, bool),
+        object: &CatalogObject,
+        span: Span,
+    ) -> Result<CreateOutcome> {
+        let CatalogObject::Table(table) = object else {
+            return Err(self.wrong("views are not supported: use CREATE TEMPORARY VIEW", span));
+        };
+        if how != ExternalChanges::Skipped && self.has_table(path, span)? {
+            let message = format!("the table `{path}` already exists; drop it first, or use IF NOT EXISTS");
+            return if if_not_exists {
+                Ok(CreateOutcome::Before)
+            } else {
+                Err(SqlError::catalog(message).at(span))
+            };
+        }
+        let table = to_external(table).ok_or_else(|| {
+            let why = "watermarks, buckets, computed columns and metadata columns cannot be stored: create the \
+             table without them, and add them with CREATE TEMPORARY TABLE … (…) LIKE that table";
+            self.wrong(why, span)
+        })?;
+        self.change(how, &path.database, Change::CreateTable { name: &path.object, table: &table }, span)?;
+        Ok(CreateOutcome::Now)
+    }
+
+    /// False: there is none.
+    pub(super) fn drop_table(&self, how: ExternalChanges, path: &ObjectPath, span: Span) -> Result<bool> {
+        if how != ExternalChanges::Skipped && !self.has_table(path, span)? {
+            return Ok(false);
+        }
+        self.change(how, &path.database, Change::DropTable { name: &path.object }, span).map(|()| true)
+    }
+
+    /// False: there is none.
+    pub(super) fn alter_table(
+        &self,
+        how: ExternalChanges,
+        path: &ObjectPath,
+        operation: &AlterTable,
+        span: Span,
+    ) -> Result<bool> {
+        if how != ExternalChanges::Skipped && !self.has_table(path, span)? {
+            return Ok(false);
+        }
+        let name = &path.object;
+        let change =
+            match operation {
+                AlterTable::Set(set) => Change::AlterOptions { name, set, reset: &[] },
+                AlterTable::Reset(reset) => Change::AlterOptions { name, set: &[], reset },
+                _ => return Err(self.wrong(
+                    "ALTER TABLE supports only SET and RESET of options: use another tool to rename tables \
+             or change columns",
+                    span,
+                )),
+            };
+        self.change(how, &path.database, change, span).map(|()| true)
+    }
+}
+
+impl Catalog {
+    /// Says what becomes of changes to catalogs that others keep, from now on.
+    pub fn set_external_changes(&mut self, changes: ExternalChanges) {
+        self.external_changes = changes;
+    }
+
+    pub(super) fn external(&self, catalog: &str) -> Option<&CachedExternalCatalog> {
+        self.catalogs.get(catalog)?.external.as_ref()
+    }
+
+    /// Whether somebody else keeps this catalog.
+    #[doc(hidden)]
+    pub fn is_external(&self, catalog: &str) -> bool {
+        self.external(catalog).is_some()
+    }
+
+    /// The next statement looks at tables anew.
+    #[doc(hidden)]
+    pub fn forget_seen(&self) {
+        self.catalogs
+            .values()
+            .filter_map(|entry| entry.external.as_ref())
+            .for_each(|external| external.seen().clear());
+    }
+}
+
+fn of_external(table: ExternalTable) -> CatalogTable {
+    let key = table.primary_key;
+    let column = |(Field { name, data_type }, comment): (Field, _)| {
+        let data_type = if key.contains(&name) { data_type.not_null() } else { data_type };
+        Column { name, data_type: Some(data_type), source: ColumnSource::Physical, comment }
+    };
+    CatalogTable {
+        columns: table.columns.into_iter().map(column).collect(),
+        primary_key: (!key.is_empty())
+            .then(|| UniqueKey { name: format!("PK_{}", key.join("_")), columns: key }),
+        partition_keys: table.partition_keys.into_iter().map(Ident::new).collect(),
+        options: table.options.into_iter().collect(),
+        comment: table.comment,
+        ..CatalogTable::default()
+    }
+}
+
+/// `None`: it has what only a session knows.
+fn to_external(table: &CatalogTable) -> Option<ExternalTable> {
+    let column = |column: &Column| {
+        let data_type = column.data_type.clone().filter(|_| column.source == ColumnSource::Physical)?;
+        Some((Field::new(&column.name, data_type), column.comment.clone()))
+    };
+    let external = ExternalTable {
+        columns: table.columns.iter().map(column).collect::<Option<_>>()?,
+        primary_key: table.primary_key.iter().flat_map(|key| key.columns.clone()).collect(),
+        partition_keys: table.partition_keys.iter().map(|key| key.value.clone()).collect(),
+        comment: table.comment.clone(),
+        options: table.options.iter().cloned().collect(),
+    };
+    (table.watermark.is_none() && table.distribution.is_none()).then_some(external)
+}

@@ -1,0 +1,170 @@
+//! Stores materialized tables in the catalog: a table together with its defining query.
+//!
+//! Invariant: a materialized table is always in `default_catalog`. Because it owns a job, only the
+//! MATERIALIZED TABLE statements can alter or drop it.
+
+use std::fmt::Write as _;
+
+use sqlparser::ast::{Expr, ObjectName, Query, Spanned as _};
+pub use streamkeeper_sql_expr::shape::Shape;
+
+use super::lazy_entry::LazyEntry;
+use super::{Catalog, CatalogObject, CatalogTable, DEFAULT_CATALOG, DatabasePath, ObjectPath, Result};
+use crate::error::SqlError;
+use crate::parser::{Drop, to_sql};
+
+/// Name of the connector through which jobs read a materialized table.
+pub const CONNECTOR: &str = "materialized";
+
+/// Option that lists the 1-based positions of the columns that identify a row but are not declared as a
+/// primary key.
+pub const KEY: &str = "key";
+
+/// Option that holds the base directory for relative paths in the query.
+pub const DIRECTORY: &str = "directory";
+
+/// The defining query and the settings of a materialized table.
+#[derive(Debug, Clone, PartialEq)]
+pub struct MaterializedTableDefinition {
+    /// What its rows are.
+    pub query: Box<Query>,
+    /// `FRESHNESS`.
+    pub freshness: Option<Expr>,
+    /// The database in which the query's unqualified names are looked up.
+    pub database: DatabasePath,
+}
+
+impl MaterializedTableDefinition {
+    /// What its statement ends with.
+    pub(super) fn clauses(&self) -> String {
+        let mut out = String::new();
+        if let Some(freshness) = &self.freshness {
+            let _ = writeln!(out, "FRESHNESS = {}", to_sql(freshness));
+        }
+        out + "AS " + &to_sql(&*self.query)
+    }
+}
+
+/// The positions that a value of [`KEY`] names among so many columns; `None`: it is no such value.
+pub fn key_positions(value: &str, columns: usize) -> Option<Vec<usize>> {
+    value
+        .split(',')
+        .map(|at| at.trim().parse::<usize>().ok()?.checked_sub(1).filter(|at| *at < columns))
+        .collect()
+}
+
+impl CatalogTable {
+    /// The same table as other jobs have it: without its query.
+    #[doc(hidden)]
+    pub fn for_readers(&self) -> Self {
+        let mut table = self.clone();
+        if table.materialized.take().is_some() {
+            table.options.retain(|(key, _)| key == KEY);
+            table.options.push(("connector".to_owned(), CONNECTOR.to_owned()));
+        }
+        table
+    }
+
+    /// Of a materialized table the columns that are kept, and its key.
+    pub fn shape(&self) -> Option<Shape> {
+        self.materialized.as_ref()?;
+        let physical = self.columns.iter().filter(|column| column.is_persisted());
+        let field = |column: &super::Column| Some(super::Field::new(&column.name, column.data_type.clone()?));
+        let columns: Vec<_> = physical.map(field).collect::<Option<_>>()?;
+        let key = match (&self.primary_key, self.option(KEY)) {
+            (Some(key), _) => {
+                key.columns.iter().filter_map(|name| columns.iter().position(|of| of.name == *name)).collect()
+            }
+            (None, Some(key)) => key_positions(key, columns.len())?,
+            (None, None) => Vec::new(),
+        };
+        Some(Shape { columns, key })
+    }
+}
+
+impl Catalog {
+    /// Whether a materialized table has this name.
+    pub fn is_materialized(&self, path: &ObjectPath) -> bool {
+        self.kept(path).is_some_and(LazyEntry::is_materialized)
+    }
+
+    /// Whether there is any, or a job has been told of one.
+    #[doc(hidden)]
+    pub fn has_materialized(&self) -> bool {
+        let databases =
+            self.catalogs.get(DEFAULT_CATALOG).into_iter().flat_map(|entry| entry.databases.values());
+        databases
+            .flat_map(|database| database.objects.values())
+            .any(|kept| kept.is_materialized() || kept.is_of_connector(CONNECTOR))
+    }
+
+    /// The materialized table of a name.
+    #[doc(hidden)]
+    pub fn materialized(
+        &self,
+        name: &ObjectName,
+    ) -> Result<(ObjectPath, CatalogTable, MaterializedTableDefinition)> {
+        let (path, object) = self.resolve(name)?;
+        match &*object {
+            CatalogObject::Table(table @ CatalogTable { materialized: Some(how), .. }) => {
+                Ok((path, table.clone(), how.clone()))
+            }
+            other => {
+                Err(SqlError::catalog(format!("`{path}` is a {}, not a materialized table", other.kind()))
+                    .at(name.span()))
+            }
+        }
+    }
+
+    /// Where a new one may be.
+    #[doc(hidden)]
+    pub fn place_for_materialized(&self, name: &ObjectName) -> Result<ObjectPath> {
+        let path = self.path(name)?;
+        if path.catalog != DEFAULT_CATALOG {
+            let message = format!(
+                "a materialized table is maintained by the cluster, so it must be in the catalog \
+                 {DEFAULT_CATALOG}"
+            );
+            return Err(SqlError::validation(message, name.span()));
+        }
+        Ok(path)
+    }
+
+    /// Adds a materialized table, or puts it in the place of the one that is there.
+    #[doc(hidden)]
+    pub fn put_materialized(&mut self, name: &ObjectName, table: CatalogTable) -> Result<()> {
+        let path = self.path(name)?;
+        if self.is_materialized(&path) {
+            self.forget_object(&path);
+        }
+        self.add(name, false, false, CatalogObject::Table(table)).map(drop)
+    }
+
+    pub(super) fn drop_materialized(&mut self, drop: &Drop) -> Result<()> {
+        let path = self.path(&drop.name)?;
+        if self.is_materialized(&path) {
+            self.forget_object(&path);
+        } else if !drop.if_exists {
+            return Err(
+                SqlError::catalog(format!("materialized table `{path}` does not exist")).at(drop.name.span())
+            );
+        }
+        Ok(())
+    }
+
+    /// Refuses `verb` TABLE of a materialized table.
+    pub(super) fn refuse_materialized(&self, verb: &str, name: &ObjectName) -> Result<()> {
+        let path = self.path(name)?;
+        if self.is_materialized(&path) {
+            let message = format!("`{path}` is a materialized table; use {verb} MATERIALIZED TABLE");
+            return Err(SqlError::catalog(message).at(name.span()));
+        }
+        Ok(())
+    }
+
+    /// Makes another database the current one, and gives the one that was.
+    #[doc(hidden)]
+    pub fn enter(&mut self, database: DatabasePath) -> DatabasePath {
+        std::mem::replace(&mut self.current, database)
+    }
+}

@@ -1,0 +1,461 @@
+//! The catalogs of a session, with their databases, tables and views, and the session's temporary objects.
+//!
+//! - `mod`: resolves, creates and drops tables and views;
+//! - `catalogs`, `databases`: catalogs and databases; `external`: external catalogs;
+//! - `table`: table definitions and their validation;
+//! - `like`: `CREATE TABLE … LIKE`; `materialized`: materialized tables;
+//! - `alter`: `ALTER TABLE` and `ALTER VIEW`; `partitions`: the partition statements and `ANALYZE TABLE`;
+//! - `show`: `SHOW CREATE …` and `DESCRIBE`, in Flink's format;
+//! - `permanent`: the part of `default_catalog` that a cluster persists; `lazy_entry`: a lazily parsed table or
+//!   view;
+//! - `temporary`: objects that are registered through the API instead of by statements.
+//!
+//! Invariant: every table in the catalog is valid with respect to its declared types. The types of computed
+//! columns come from the binder: it calls [`Catalog::resolve_table`], sets the types
+//! ([`CatalogTable::set_type`]), calls [`CatalogTable::check_watermark`] and adds the table with
+//! [`Catalog::add_table`].
+mod alter;
+mod catalogs;
+mod databases;
+mod external;
+mod lazy_entry;
+mod like;
+#[doc(hidden)]
+pub mod materialized;
+mod partitions;
+mod permanent;
+mod show;
+mod table;
+mod temporary;
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::fmt;
+
+use sqlparser::ast::{ObjectName, Query, Spanned as _};
+use sqlparser::tokenizer::Span;
+use streamkeeper_types::schema::Field;
+
+use self::catalogs::CatalogEntry;
+pub use self::catalogs::DatabasePath;
+#[doc(hidden)]
+pub use self::catalogs::stand_in;
+pub use self::databases::Database;
+pub use self::external::ExternalChanges;
+pub use self::lazy_entry::Definition;
+use self::lazy_entry::LazyEntry;
+#[doc(hidden)]
+pub use self::lazy_entry::{DefinitionParser, ParsedDefinition};
+pub use self::materialized::MaterializedTableDefinition;
+#[doc(hidden)]
+pub use self::permanent::permanent_path;
+use crate::error::SqlError;
+use crate::parser::{CreateTable, CreateView, Drop, DropKind};
+pub use show::DescribeRow;
+pub use table::{CatalogTable, Column, ColumnSource, UniqueKey};
+
+/// The built-in catalog, which is the current one when a session starts.
+pub const DEFAULT_CATALOG: &str = "default_catalog";
+/// The current database when a session starts.
+pub const DEFAULT_DATABASE: &str = "default_database";
+
+/// Name suffixes that suggest a file rather than a table.
+const FILE_EXTENSIONS: &[&str] =
+    &["csv", "tsv", "txt", "json", "jsonl", "ndjson", "gz", "parquet", "arrow", "xlsx"];
+
+type Result<T> = std::result::Result<T, SqlError>;
+
+/// The full name of a table or view.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ObjectPath {
+    /// Its catalog.
+    pub catalog: String,
+    /// Its database.
+    pub database: String,
+    /// Its own name.
+    pub object: String,
+}
+
+/// Dotted, without quotes.
+impl fmt::Display for ObjectPath {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}.{}", self.catalog, self.database, self.object)
+    }
+}
+
+impl ObjectPath {
+    /// Quoted, as Flink prints it in statements.
+    pub fn quoted(&self) -> String {
+        format!("{}.{}.{}", show::name(&self.catalog), show::name(&self.database), show::name(&self.object))
+    }
+}
+
+/// A view.
+#[derive(Debug, Clone, PartialEq)]
+pub struct CatalogView {
+    /// Its query, as text that parses to `query`.
+    pub text: String,
+    /// Its query.
+    pub query: Box<Query>,
+    /// The names given to its columns; empty: those of the query.
+    pub columns: Vec<String>,
+    /// `COMMENT`.
+    pub comment: Option<String>,
+    /// The database in which its unqualified names are looked up.
+    pub database: DatabasePath,
+    /// It needs another catalog than `default_catalog`, which other sessions do not have: so no cluster keeps it.
+    pub needs_session: bool,
+    /// The resolved columns, once the binder has set them.
+    pub schema: Option<Vec<Field>>,
+}
+
+/// A table or view in a catalog.
+#[derive(Debug, Clone, PartialEq)]
+#[allow(clippy::large_enum_variant, reason = "a catalog has few objects")]
+pub enum CatalogObject {
+    /// A table.
+    Table(CatalogTable),
+    /// A view.
+    View(CatalogView),
+}
+
+/// The outcome of a CREATE statement.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CreateOutcome {
+    /// The object is there now.
+    Now,
+    /// It was there before, and is the same.
+    Before,
+    /// There was one of this name before, with another definition, which stays.
+    BeforeAsAnother(ObjectPath),
+}
+
+impl CatalogObject {
+    /// `table`, `materialized table` or `view`.
+    pub fn kind(&self) -> &'static str {
+        match self {
+            Self::Table(CatalogTable { materialized: Some(_), .. }) => "materialized table",
+            Self::Table(_) => "table",
+            Self::View(_) => "view",
+        }
+    }
+
+    fn is(&self, kind: DropKind) -> bool {
+        matches!((self, kind), (Self::Table(_), DropKind::Table) | (Self::View(_), DropKind::View))
+    }
+}
+
+/// The catalogs as one session sees them.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Catalog {
+    catalogs: BTreeMap<String, CatalogEntry>,
+    temporary: BTreeMap<ObjectPath, CatalogObject>,
+    current: DatabasePath,
+    external_changes: ExternalChanges,
+}
+
+impl Default for Catalog {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl Catalog {
+    /// An empty `default_catalog` with an empty `default_database`.
+    pub fn new() -> Self {
+        Self {
+            catalogs: BTreeMap::from([(DEFAULT_CATALOG.to_owned(), CatalogEntry::built_in())]),
+            temporary: BTreeMap::new(),
+            current: DatabasePath::of_default(DEFAULT_DATABASE),
+            external_changes: ExternalChanges::default(),
+        }
+    }
+
+    /// The full path of a name of one to three parts.
+    ///
+    /// # Errors
+    /// When the name has more parts, or there is no such catalog.
+    pub fn path(&self, name: &ObjectName) -> Result<ObjectPath> {
+        self.path_in(&self.current, name)
+    }
+
+    /// The same where another database is the current one.
+    #[doc(hidden)]
+    pub fn path_in(&self, current: &DatabasePath, name: &ObjectName) -> Result<ObjectPath> {
+        let parts = parts(name)?;
+        let (catalog, database, object) = match &parts[..] {
+            [object] => (&current.catalog, &current.database, object),
+            [database, object] => (&current.catalog, database, object),
+            [catalog, database, object] => (catalog, database, object),
+            _ => {
+                let message = format!(
+                    "invalid name {name}: expected object, database.object or catalog.database.object"
+                );
+                return Err(SqlError::validation(message, name.span()));
+            }
+        };
+        self.entry(catalog, name.span())?;
+        let mut path =
+            ObjectPath { catalog: catalog.clone(), database: database.clone(), object: object.clone() };
+        // PostgreSQL clients know the default database as the schema `public`.
+        if catalog == DEFAULT_CATALOG && database == "public" && self.database(&path.parent()).is_none() {
+            DEFAULT_DATABASE.clone_into(&mut path.database);
+        }
+        Ok(path)
+    }
+
+    /// The table or view of that path, if the session keeps it; temporary ones hide permanent ones.
+    pub fn object(&self, path: &ObjectPath) -> Option<&CatalogObject> {
+        self.temporary.get(path).or_else(|| self.read(path)?.as_ref().ok().map(|defined| &defined.object))
+    }
+
+    fn kept(&self, path: &ObjectPath) -> Option<&LazyEntry> {
+        self.database(&path.parent())?.objects.get(&path.object)
+    }
+
+    /// What a permanent table or view is, or what is wrong with it.
+    #[doc(hidden)]
+    pub fn read(&self, path: &ObjectPath) -> Option<&Result<ParsedDefinition>> {
+        self.kept(path)?.read(self, path)
+    }
+
+    /// The same, to be changed.
+    pub fn object_mut(&mut self, path: &ObjectPath) -> Option<&mut CatalogObject> {
+        if self.temporary.contains_key(path) {
+            return self.temporary.get_mut(path);
+        }
+        self.read(path)?;
+        self.database_mut(&path.parent())?.objects.get_mut(&path.object)?.change()
+    }
+
+    /// True for a temporary table or view.
+    pub fn is_temporary(&self, path: &ObjectPath) -> bool {
+        self.temporary.contains_key(path)
+    }
+
+    /// Looks a name up.
+    ///
+    /// # Errors
+    /// When there is no such table or view, or its catalog cannot be asked.
+    pub fn resolve(&self, name: &ObjectName) -> Result<(ObjectPath, Cow<'_, CatalogObject>)> {
+        let path = self.path(name)?;
+        let object = self.find(&path, name.span())?;
+        Ok((path, object))
+    }
+
+    /// The same of a path.
+    #[doc(hidden)]
+    pub fn find(&self, path: &ObjectPath, span: Span) -> Result<Cow<'_, CatalogObject>> {
+        if let Some(object) = self.object(path) {
+            return Ok(Cow::Borrowed(object));
+        }
+        if let Some(Err(reason)) = self.read(path) {
+            return Err(SqlError::catalog(format!("`{path}` cannot be used: {}", reason.message)).at(span));
+        }
+        let table = self.external(&path.catalog).map(|external| external.table(path, span)).transpose()?;
+        table
+            .flatten()
+            .map(|table| Cow::Owned(CatalogObject::Table(table)))
+            .ok_or_else(|| self.not_found(path, span))
+    }
+
+    fn not_found(&self, path: &ObjectPath, span: Span) -> SqlError {
+        let wanted = path.object.to_lowercase();
+        let similar = self.names(&path.parent()).into_iter().find(|(name, _)| name.to_lowercase() == wanted);
+        let hint = match similar {
+            Some((name, _)) => format!("; names are case-sensitive: did you mean `{name}`?"),
+            None if FILE_EXTENSIONS.contains(&wanted.as_str()) => {
+                format!("; to read a file, quote its path: '{}.{}'", path.database, path.object)
+            }
+            None => String::new(),
+        };
+        SqlError::catalog(format!("table or view `{path}` does not exist{hint}")).at(span)
+    }
+
+    /// The names of the tables and views that the session keeps of a database, sorted, temporary ones included; true for views.
+    pub fn names(&self, database: &DatabasePath) -> Vec<(String, bool)> {
+        let mut names: BTreeMap<String, bool> = BTreeMap::new();
+        let is_view = |object: &CatalogObject| matches!(object, CatalogObject::View(_));
+        if let Some(database) = self.database(database) {
+            names.extend(database.objects.iter().map(|(name, kept)| (name.clone(), kept.is_view())));
+        }
+        for (path, object) in self.temporary.iter().filter(|(path, _)| path.parent() == *database) {
+            names.insert(path.object.clone(), is_view(object));
+        }
+        names.into_iter().collect()
+    }
+
+    /// The same with those that somebody else keeps.
+    #[doc(hidden)]
+    pub fn all_names(&self, database: &DatabasePath, span: Span) -> Result<Vec<(String, bool)>> {
+        let mut names = BTreeMap::new();
+        if let Some(external) = self.external(&database.catalog) {
+            let tables = external.ask(span, |catalog| catalog.tables(&database.database))?;
+            names.extend(tables.into_iter().map(|name| (name, false)));
+        }
+        names.extend(self.names(database));
+        Ok(names.into_iter().collect())
+    }
+
+    /// The table that a `CREATE TABLE` declares, with LIKE applied; the types of computed columns are missing.
+    ///
+    /// # Errors
+    /// When the declaration is not valid.
+    pub fn resolve_table(&self, create: &CreateTable) -> Result<CatalogTable> {
+        let table = match &create.like {
+            None => CatalogTable::new(create)?,
+            Some(like) => {
+                let (_, base) = self.resolve(&like.table)?;
+                let CatalogObject::Table(base) = &*base else {
+                    let message = format!("LIKE needs a table; `{}` is a view", like.table);
+                    return Err(SqlError::validation(message, like.table.span()));
+                };
+                like::merge(base, create, &like.options)?
+            }
+        };
+        table.check()?;
+        Ok(table)
+    }
+
+    /// Adds a table, unless there is one already and `if_not_exists` says that this is fine.
+    ///
+    /// # Errors
+    /// When its name is taken or its database does not exist.
+    pub fn add_table(&mut self, create: &CreateTable, table: CatalogTable) -> Result<CreateOutcome> {
+        self.add(&create.name, create.temporary, create.if_not_exists, CatalogObject::Table(table))
+    }
+
+    /// `CREATE TABLE` in one step, for tables whose computed columns nobody needs.
+    ///
+    /// # Errors
+    /// As [`Self::resolve_table`] and [`Self::add_table`].
+    pub fn create_table(&mut self, create: &CreateTable) -> Result<CreateOutcome> {
+        let table = self.resolve_table(create)?;
+        self.add_table(create, table)
+    }
+
+    /// `CREATE VIEW`; `schema` is the binder's, if it has one.
+    ///
+    /// # Errors
+    /// When its name is taken or its database does not exist.
+    pub fn create_view(&mut self, create: &CreateView, schema: Option<Vec<Field>>) -> Result<CreateOutcome> {
+        self.add_view(create, CatalogView::new(create, &self.current, schema))
+    }
+
+    /// The same of a view that is made.
+    #[doc(hidden)]
+    pub fn add_view(&mut self, create: &CreateView, view: CatalogView) -> Result<CreateOutcome> {
+        if create.or_replace {
+            let path = self.path(&create.name)?;
+            if create.temporary && matches!(self.temporary.get(&path), Some(CatalogObject::View(_))) {
+                self.temporary.remove(&path);
+            } else if !create.temporary && self.kept(&path).is_some_and(LazyEntry::is_view) {
+                self.forget_object(&path);
+            }
+        }
+        self.add(&create.name, create.temporary, create.if_not_exists, CatalogObject::View(view))
+    }
+
+    fn add(
+        &mut self,
+        name: &ObjectName,
+        temporary: bool,
+        if_not_exists: bool,
+        object: CatalogObject,
+    ) -> Result<CreateOutcome> {
+        let path = self.path(name)?;
+        if !temporary {
+            if let Some(external) = self.external(&path.catalog) {
+                return external.add(self.external_changes, (&path, if_not_exists), &object, name.span());
+            }
+            self.check_database(&path.parent(), name.span())?;
+        }
+        let kept = self.kept(&path);
+        let existing = match temporary {
+            true => self.temporary.get(&path).map(CatalogObject::kind),
+            false => kept.map(|kept| if kept.is_view() { "view" } else { "table" }),
+        };
+        if let Some(kind) = existing {
+            // What a cluster keeps of an earlier run of a script is no obstacle to the next run.
+            let is_of_cluster = !temporary && kept.is_some_and(|kept| kept.definition().is_some());
+            if if_not_exists || is_of_cluster {
+                let existing = match temporary {
+                    true => self.temporary.get(&path),
+                    false => self.read(&path).and_then(|read| Some(&read.as_ref().ok()?.object)),
+                };
+                let text = |object: &CatalogObject| object.show_create(&path, temporary);
+                let is_same = existing.is_some_and(|existing| text(existing) == text(&object));
+                match is_same {
+                    true => return Ok(CreateOutcome::Before),
+                    false if if_not_exists => return Ok(CreateOutcome::BeforeAsAnother(path)),
+                    false => {}
+                }
+            }
+            let message = format!("the {kind} `{path}` already exists; drop it first, or use IF NOT EXISTS");
+            return Err(SqlError::catalog(message).at(name.span()));
+        }
+        if temporary {
+            self.temporary.insert(path, object);
+        } else if let Some(database) = self.database_mut(&path.parent()) {
+            database.objects.insert(path.object, LazyEntry::new(object));
+        }
+        Ok(CreateOutcome::Now)
+    }
+
+    /// `DROP TABLE | VIEW | DATABASE | CATALOG`.
+    ///
+    /// # Errors
+    /// When it does not exist (and IF EXISTS is missing), is of another kind, or is in use.
+    pub fn drop(&mut self, drop: &Drop) -> Result<()> {
+        match drop.kind {
+            DropKind::Catalog => self.drop_catalog(drop),
+            DropKind::Database => self.drop_database(drop),
+            DropKind::MaterializedTable => self.drop_materialized(drop),
+            DropKind::Table | DropKind::View => self.drop_object(drop),
+            kind => Err(SqlError::unsupported(format!("DROP {kind:?}").to_uppercase(), drop.name.span())),
+        }
+    }
+
+    fn drop_object(&mut self, drop: &Drop) -> Result<()> {
+        let path = self.path(&drop.name)?;
+        let span = drop.name.span();
+        let kind = if drop.kind == DropKind::Table { "table" } else { "view" };
+        let hidden = self.temporary.get(&path).is_some_and(|object| object.is(drop.kind));
+        if drop.temporary {
+            if hidden {
+                self.temporary.remove(&path);
+                return Ok(());
+            }
+        } else if hidden {
+            let message =
+                format!("`{path}` is a temporary {kind}; use DROP TEMPORARY {}", kind.to_uppercase());
+            return Err(SqlError::catalog(message).at(span));
+        } else if let Some(external) = self.external(&path.catalog) {
+            if drop.kind == DropKind::Table && external.drop_table(self.external_changes, &path, span)? {
+                return Ok(());
+            }
+        } else if self.kept(&path).is_some_and(|kept| kept.is_view() == (drop.kind == DropKind::View)) {
+            self.refuse_materialized("DROP", &drop.name)?;
+            self.forget_object(&path);
+            return Ok(());
+        }
+        if drop.if_exists {
+            return Ok(());
+        }
+        let temporary = if drop.temporary { "temporary " } else { "" };
+        Err(SqlError::catalog(format!("{temporary}{kind} `{path}` does not exist")).at(span))
+    }
+}
+
+fn parts(name: &ObjectName) -> Result<Vec<String>> {
+    let part = |part: &sqlparser::ast::ObjectNamePart| part.as_ident().map(|ident| ident.value.clone());
+    let parts: Option<Vec<String>> = name.0.iter().map(part).collect();
+    parts.ok_or_else(|| SqlError::validation(format!("{name} is not a valid identifier"), name.span()))
+}
+
+#[deprecated(note = "renamed to `CreateOutcome`")]
+#[doc(hidden)]
+pub use self::CreateOutcome as Created;
+#[deprecated(note = "renamed to `MaterializedTableDefinition`")]
+#[doc(hidden)]
+pub use self::MaterializedTableDefinition as Materialized;

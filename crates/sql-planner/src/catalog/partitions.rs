@@ -1,0 +1,154 @@
+//! Executes `ALTER TABLE … ADD | DROP PARTITION` and `SHOW PARTITIONS`, and validates `ANALYZE TABLE`.
+//!
+//! Invariant: as in Flink's in-memory catalog, partitions are only metadata of the session. No statement here
+//! reads, creates or deletes data, and scans do not depend on it.
+
+use sqlparser::ast::{Expr, ObjectName, Spanned as _};
+
+use super::{Catalog, CatalogObject, CatalogTable, ColumnSource, ObjectPath, Result};
+use crate::error::SqlError;
+use crate::parser::{AnalyzeColumns, PartitionValue, to_sql};
+
+/// A partition specification: the partition keys of a table in order, each with its value if one is given.
+struct PartitionSpec {
+    table: ObjectPath,
+    values: Vec<(String, Option<String>)>,
+}
+
+impl PartitionSpec {
+    /// The values of a specification that names exactly one partition.
+    fn complete(&self, name: &ObjectName) -> Result<Vec<String>> {
+        let value = |(key, value): &(String, Option<String>)| {
+            let missing =
+                || format!("the partition of table `{}` needs a value for its key `{key}`", self.table);
+            value.clone().ok_or_else(|| SqlError::validation(missing(), name.span()))
+        };
+        self.values.iter().map(value).collect()
+    }
+
+    fn matches(&self, partition: &[String]) -> bool {
+        let mut pairs = self.values.iter().zip(partition);
+        pairs.all(|((_, wanted), value)| wanted.as_ref().is_none_or(|wanted| wanted == value))
+    }
+
+    /// A partition as `day=mon/hour=7`.
+    fn name_of(&self, partition: &[String]) -> String {
+        let parts = self.values.iter().zip(partition).map(|((key, _), value)| format!("{key}={value}"));
+        parts.collect::<Vec<_>>().join("/")
+    }
+}
+
+impl Catalog {
+    pub(super) fn add_partition(
+        &mut self,
+        name: &ObjectName,
+        given: &[PartitionValue],
+        if_not_exists: bool,
+    ) -> Result<()> {
+        self.set_partition(name, given, true, if_not_exists)
+    }
+
+    pub(super) fn drop_partition(
+        &mut self,
+        name: &ObjectName,
+        given: &[PartitionValue],
+        if_exists: bool,
+    ) -> Result<()> {
+        self.set_partition(name, given, false, if_exists)
+    }
+
+    fn set_partition(
+        &mut self,
+        name: &ObjectName,
+        given: &[PartitionValue],
+        exists: bool,
+        may_be_so: bool,
+    ) -> Result<()> {
+        let spec = self.partition_spec(name, given)?;
+        let partition = spec.complete(name)?;
+        let (table, shown) = (&spec.table, spec.name_of(&partition));
+        let entry =
+            self.database_mut(&table.parent()).and_then(|database| database.objects.get_mut(&table.object));
+        let is_changed = entry.is_some_and(|entry| match exists {
+            true => entry.partitions.insert(partition),
+            false => entry.partitions.remove(&partition),
+        });
+        if is_changed || may_be_so {
+            return Ok(());
+        }
+        let problem =
+            if exists { "already exists; use IF NOT EXISTS" } else { "does not exist; use IF EXISTS" };
+        Err(SqlError::catalog(format!("partition {shown} of table `{table}` {problem}")).at(name.span()))
+    }
+
+    /// The names of a table's partitions that have the given values.
+    #[doc(hidden)]
+    pub fn partitions(&self, name: &ObjectName, given: &[PartitionValue]) -> Result<Vec<String>> {
+        let spec = self.partition_spec(name, given)?;
+        let Some(entry) = self.kept(&spec.table).filter(|_| !self.is_temporary(&spec.table)) else {
+            let construct = "SHOW PARTITIONS of a temporary table, or of a table in an external catalog,";
+            return Err(SqlError::unsupported(construct, name.span()));
+        };
+        let found = entry.partitions.iter().filter(|partition| spec.matches(partition));
+        Ok(found.map(|partition| spec.name_of(partition)).collect())
+    }
+
+    /// Validates `ANALYZE TABLE`. The planner uses no statistics, so none are computed.
+    #[doc(hidden)]
+    pub fn check_analyze(
+        &self,
+        name: &ObjectName,
+        partition: &[PartitionValue],
+        columns: &AnalyzeColumns,
+    ) -> Result<()> {
+        let (path, table) = self.table_for("ANALYZE TABLE", name)?;
+        if !partition.is_empty() {
+            self.partition_spec(name, partition)?;
+        }
+        let AnalyzeColumns::Some(columns) = columns else { return Ok(()) };
+        for column in columns {
+            if table.column(&column.value).is_none_or(|column| column.source != ColumnSource::Physical) {
+                let message = format!("column `{}` is not a physical column of table `{path}`", column.value);
+                return Err(SqlError::validation(message, column.span));
+            }
+        }
+        Ok(())
+    }
+
+    fn table_for(&self, statement: &str, name: &ObjectName) -> Result<(ObjectPath, CatalogTable)> {
+        let (path, object) = self.resolve(name)?;
+        match object.into_owned() {
+            CatalogObject::Table(table) => Ok((path, table)),
+            CatalogObject::View(_) => Err(SqlError::validation(
+                format!("`{path}` is a view; {statement} needs a table"),
+                name.span(),
+            )),
+        }
+    }
+
+    fn partition_spec(&self, name: &ObjectName, given: &[PartitionValue]) -> Result<PartitionSpec> {
+        let (path, table) = self.table_for("a partition statement", name)?;
+        if table.partition_keys.is_empty() {
+            return Err(SqlError::validation(format!("table `{path}` is not partitioned"), name.span()));
+        }
+        let mut values: Vec<_> = table.partition_keys.iter().map(|key| (key.value.clone(), None)).collect();
+        for PartitionValue { column, value } in given {
+            let Some((_, slot)) = values.iter_mut().find(|(key, _)| *key == column.value) else {
+                let message = format!("'{}' is not a partition column of table '{path}'", column.value);
+                return Err(SqlError::validation(message, column.span));
+            };
+            *slot = value.as_ref().map(value_text);
+        }
+        Ok(PartitionSpec { table: path, values })
+    }
+}
+
+/// A literal without its quotes.
+fn value_text(literal: &Expr) -> String {
+    let text = match literal {
+        Expr::Value(value) => value.value.clone().into_string(),
+        Expr::TypedString(typed) => typed.value.value.clone().into_string(),
+        _ => None,
+    };
+    text.unwrap_or_else(|| to_sql(literal))
+}

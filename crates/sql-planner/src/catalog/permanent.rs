@@ -1,0 +1,139 @@
+//! Loads and exports the part of `default_catalog` that a cluster persists: databases, and permanent tables
+//! and views.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use streamkeeper_types::schema::Field;
+
+use super::lazy_entry::{Definition, DefinitionParser, LazyEntry};
+use super::{
+    Catalog, CatalogObject, CatalogView, DEFAULT_CATALOG, DEFAULT_DATABASE, Database, DatabasePath,
+    ObjectPath, show,
+};
+use crate::parser::{CreateView, to_sql};
+
+impl ObjectPath {
+    /// The name of a database in backquotes.
+    #[doc(hidden)]
+    pub fn quoted_database(database: &str) -> String {
+        show::name(database)
+    }
+}
+
+impl CatalogObject {
+    /// The text of `SHOW CREATE TABLE` or `SHOW CREATE VIEW`.
+    pub fn show_create(&self, path: &ObjectPath, temporary: bool) -> String {
+        match self {
+            Self::Table(table) => table.show_create(path, temporary),
+            Self::View(view) => view.show_create(path, temporary),
+        }
+    }
+}
+
+impl CatalogView {
+    /// What a statement makes in a database; `schema` is the binder's, if it has one.
+    #[doc(hidden)]
+    pub fn new(create: &CreateView, database: &DatabasePath, schema: Option<Vec<Field>>) -> Self {
+        Self {
+            text: to_sql(&*create.query),
+            query: create.query.clone(),
+            columns: create.columns.iter().map(|c| c.value.clone()).collect(),
+            comment: create.comment.clone(),
+            database: database.clone(),
+            needs_session: database.catalog != DEFAULT_CATALOG,
+            schema,
+        }
+    }
+}
+
+impl Catalog {
+    fn of_default(&self) -> impl Iterator<Item = (&String, &Database)> {
+        self.catalogs.get(DEFAULT_CATALOG).into_iter().flat_map(|entry| &entry.databases)
+    }
+
+    fn of_default_mut(&mut self) -> &mut BTreeMap<String, Database> {
+        &mut self
+            .catalogs
+            .entry(DEFAULT_CATALOG.to_owned())
+            .or_insert_with(super::CatalogEntry::built_in)
+            .databases
+    }
+
+    /// The databases, without what is in them.
+    pub fn bare_databases(&self) -> impl Iterator<Item = (&str, Database)> {
+        self.of_default().map(|(name, database)| {
+            let (comment, options) = (database.comment.clone(), database.options.clone());
+            (name.as_str(), Database { comment, options, ..Database::default() })
+        })
+    }
+
+    /// Makes a database, or gives it another comment and other options; what is in it stays.
+    pub fn put_database(&mut self, name: &str, database: Database) {
+        let known = self.of_default_mut().entry(name.to_owned()).or_default();
+        known.comment = database.comment;
+        known.options = database.options;
+    }
+
+    /// Forgets the databases, and the permanent tables and views, but for those that only this session can have.
+    #[doc(hidden)]
+    pub fn forget(&mut self) {
+        let databases = self.of_default_mut();
+        databases.values_mut().for_each(|database| database.objects.retain(|_, kept| kept.needs_session()));
+        databases.retain(|_, database| !database.objects.is_empty());
+        databases.entry(DEFAULT_DATABASE.to_owned()).or_default();
+    }
+
+    /// The permanent tables and views, as text; what is not valid is left out.
+    pub fn permanent(&self) -> impl Iterator<Item = (ObjectPath, Definition)> {
+        let of = |database: &String, object: &String, kept: &LazyEntry| {
+            let path = permanent_path(database, object);
+            if let Some(definition) = kept.definition() {
+                return Some((path, definition.clone()));
+            }
+            if kept.needs_session() {
+                return None;
+            }
+            let object = &kept.read(self, &path)?.as_ref().ok()?.object;
+            let (is_view, database) = match object {
+                CatalogObject::Table(table) => (
+                    false,
+                    table.materialized.as_ref().map_or(&path.database, |how| &how.database.database).clone(),
+                ),
+                CatalogObject::View(view) => (true, view.database.database.clone()),
+            };
+            let statement = object.show_create(&path, false);
+            Some((path, Definition { is_view, statement, database }))
+        };
+        self.of_default().flat_map(move |(database, content)| {
+            content.objects.iter().filter_map(move |(object, kept)| of(database, object, kept))
+        })
+    }
+
+    /// Takes a permanent table or view that another catalog keeps: `by` reads it when it is needed. False: there is no such database.
+    #[doc(hidden)]
+    pub fn tell(
+        &mut self,
+        (database, object): (&str, &str),
+        definition: Definition,
+        by: Arc<dyn DefinitionParser>,
+    ) -> bool {
+        let Some(found) = self.of_default_mut().get_mut(database) else { return false };
+        found.objects.insert(object.to_owned(), LazyEntry::told(definition, by));
+        true
+    }
+
+    /// Forgets a permanent table or view.
+    #[doc(hidden)]
+    pub fn forget_object(&mut self, path: &ObjectPath) {
+        if let Some(database) = self.database_mut(&path.parent()) {
+            database.objects.remove(&path.object);
+        }
+    }
+}
+
+/// The full name of a permanent object.
+#[doc(hidden)]
+pub fn permanent_path(database: &str, object: &str) -> ObjectPath {
+    ObjectPath { catalog: DEFAULT_CATALOG.into(), database: database.into(), object: object.into() }
+}

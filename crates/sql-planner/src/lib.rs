@@ -1,0 +1,19 @@
+//! Turns parsed statements into optimized logical plans. It knows no operator, only their specifications.
+//!
+//! - [`catalog`]: catalogs, databases, tables and views
+//! - `plan`: the logical plan, and the properties that are derived from it
+//! - `binder`: resolves names and types
+//! - `optimizer`: rewrites plans
+//!
+//! Programs use this crate through `streamkeeper-sql`. Hidden items are internal to the SQL crates.
+
+#[doc(hidden)]
+pub mod binder;
+pub mod catalog;
+#[doc(hidden)]
+pub mod optimizer;
+#[doc(hidden)]
+pub mod plan;
+
+use streamkeeper_sql_expr::{expr, integer_columns, models, udf};
+use streamkeeper_sql_parser::{error, parser, planning};

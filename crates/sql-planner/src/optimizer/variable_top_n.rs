@@ -1,0 +1,62 @@
+//! Optimizer rule for a streaming Top-N without a constant number of rows.
+//!
+//! - N is a column, as in `WHERE rownum <= quota`. `ROW_NUMBER()` is then an OVER aggregation, which is
+//!   incremental only for one ascending column. For any other order it becomes a rank without an end.
+//! - `RANK()` and `DENSE_RANK()` keep all ties. They become an OVER aggregation of the whole partition.
+//!
+//! Invariant: the filter stays, so the final rows are those of batch mode.
+
+use crate::expr::{ScalarExpr, conjuncts};
+use crate::plan::spec::{AggregateFunction, Bound, Frame};
+use crate::plan::{Node, Plan, number_call};
+
+/// Plans each Top-N that has no constant number of rows.
+pub fn rank_by_variable_bounds(plan: Plan) -> Plan {
+    let mut plan = plan.map_inputs(&mut rank_by_variable_bounds);
+    if let Node::RowNumber { input, function, partition, order } = plan.node {
+        let frame = Frame { rows: false, start: Bound::Unbounded, end: Bound::Unbounded };
+        let calls = vec![number_call(function)];
+        return Plan { node: Node::Over { input, partition, order, frame, frame_scale: 0, calls }, ..plan };
+    }
+    if let Node::Calc { input, filter: Some(filter), .. } = &mut plan.node
+        && let Some(number) = input.schema.len().checked_sub(1)
+        && matches!(input.node, Node::Over { .. })
+        && conjuncts(filter).iter().any(|condition| is_upper_bound(condition, number))
+    {
+        input.replace(into_rank);
+    }
+    plan
+}
+
+/// Whether `condition` limits the column `number` from above, by an expression of other columns.
+fn is_upper_bound(condition: &ScalarExpr, number: usize) -> bool {
+    let ScalarExpr::Call { function, args, .. } = condition else { return false };
+    let bounds = |low: &ScalarExpr, high: &ScalarExpr| {
+        let is_number = matches!(low, ScalarExpr::Column { index, .. } if *index == number);
+        is_number && high.columns().into_iter().all(|column| column != number)
+    };
+    match (*function, args.as_slice()) {
+        ("<" | "<=", [a, b]) => bounds(a, b),
+        (">" | ">=", [a, b]) => bounds(b, a),
+        ("=", [a, b]) => bounds(a, b) || bounds(b, a),
+        _ => false,
+    }
+}
+
+fn into_rank(Plan { node, schema }: Plan) -> Plan {
+    let node = match node {
+        Node::Over { input, partition, mut order, calls, .. }
+            if matches!(calls.as_slice(), [call] if call.function == AggregateFunction::RowNumber)
+                && !matches!(order.as_slice(), [key] if !key.descending) =>
+        {
+            // Processing time is the order of arrival, which leaves no ties for later sort keys.
+            let clock = order.iter().position(|key| input.schema[key.column].proctime);
+            let newest_first = clock.is_some_and(|at| order[at].descending);
+            order.truncate(clock.unwrap_or(order.len()));
+            let (rank_start, rank_end) = (1, u64::MAX);
+            Node::Rank { input, partition, order, newest_first, rank_start, rank_end, output_rank: true }
+        }
+        node => node,
+    };
+    Plan { node, schema }
+}

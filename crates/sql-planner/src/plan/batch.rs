@@ -1,0 +1,97 @@
+//! Adapts a plan to batch mode, in which all input is read before any result is emitted, and only final
+//! results are emitted.
+//!
+//! A streaming plan converges to the same rows. Where a downstream operator needs final rows, a
+//! [`Node::Sort`] without sort keys buffers them.
+
+use std::sync::Arc;
+
+use streamkeeper_connectors::table::snapshot_option;
+
+use super::changelog::is_changelog;
+use super::{Node, Plan};
+use crate::expr::literal_int;
+use crate::plan::spec::{AggregateFunction, Bound, Frame};
+
+/// The plan that gives the final rows alone.
+pub fn finalize(plan: Plan) -> Plan {
+    settled(finalize_inputs(plan))
+}
+
+fn finalize_inputs(plan: Plan) -> Plan {
+    let plan = plan.map_inputs(&mut finalize_inputs);
+    let needs_rows = matches!(
+        plan.node,
+        Node::WindowTvf { .. }
+            | Node::WindowAggregate { .. }
+            | Node::WindowRank { .. }
+            | Node::Match { .. }
+            | Node::Over { .. }
+            | Node::RowNumber { .. }
+            | Node::LookupJoin { .. }
+            | Node::Predict { .. }
+            | Node::Deduplicate { first: true, .. }
+            | Node::Aggregate { .. }
+    );
+    let plan = if needs_rows { plan.map_inputs(&mut settled) } else { plan };
+    let Plan { node, schema } = plan;
+    match node {
+        // A rank with a bound on it, which streams do not have.
+        Node::RowNumber { input, function, partition, order } => {
+            let rows = function == AggregateFunction::RowNumber;
+            let frame = Frame { rows, start: Bound::Unbounded, end: Bound::Offset(0) };
+            let calls = vec![super::number_call(function)];
+            held(Plan { node: Node::Over { input, partition, order, frame, frame_scale: 0, calls }, schema })
+        }
+        node @ (Node::Over { .. } | Node::Aggregate { .. }) => held(Plan { node, schema }),
+        node => Plan { node, schema },
+    }
+}
+
+/// Reads each table that would follow changes once, if its connector can. Lookup joins are not affected.
+pub fn scan_snapshots(plan: Plan) -> Plan {
+    let mut plan = plan.map_inputs(&mut scan_snapshots);
+    if let Node::Scan { table, .. } = &mut plan.node
+        && let Some((option, value)) = snapshot_option(table.connector())
+    {
+        Arc::make_mut(table).options.entry(option.to_owned()).or_insert_with(|| value.to_owned());
+    }
+    plan
+}
+
+/// Gives each ORDER BY without LIMIT and OFFSET this limit (`table.exec.sort.default-limit`).
+pub fn limit_sorts(plan: Plan, limit: u64) -> Plan {
+    let mut plan = plan.map_inputs(&mut |input| limit_sorts(input, limit));
+    if let Node::Sort { order, offset: 0, fetch: fetch @ None, .. } = &mut plan.node
+        && !order.is_empty()
+    {
+        *fetch = Some(limit);
+    }
+    plan
+}
+
+/// The rows that a plan whose input ends has in the end, with totals that are counted but once.
+pub fn final_rows(plan: Plan) -> Plan {
+    settled(whole_totals(plan))
+}
+
+fn whole_totals(plan: Plan) -> Plan {
+    let plan = plan.map_inputs(&mut whole_totals);
+    let is_whole = matches!(&plan.node, Node::Aggregate { input, .. } if !is_changelog(input));
+    if is_whole { settled(plan) } else { plan }
+}
+
+/// The rows that a changelog ends with.
+pub fn settled(plan: Plan) -> Plan {
+    if is_changelog(&plan) { held(plan) } else { plan }
+}
+
+fn held(plan: Plan) -> Plan {
+    if plan.schema.is_empty() {
+        // Rows that are only counted are told apart by nothing; so they are held with a column, which goes again.
+        let row = plan.calc(None, vec![literal_int(1)], vec!["$row".to_owned()]);
+        return held(row).calc(None, Vec::new(), Vec::new());
+    }
+    let schema = plan.schema.clone();
+    Plan { node: Node::Sort { input: Box::new(plan), order: Vec::new(), offset: 0, fetch: None }, schema }
+}

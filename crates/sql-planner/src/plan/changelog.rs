@@ -1,0 +1,110 @@
+//! Changelog mode inference: determines which relations update or delete rows that they have emitted.
+
+use super::{Node, Plan};
+use crate::plan::spec::{Bound, Frame, JoinKind, SortKey};
+
+/// Whether the relation's stream has a row-kind column.
+pub fn is_changelog(plan: &Plan) -> bool {
+    match &plan.node {
+        Node::Scan { table, .. } => table.is_changelog(),
+        Node::Aggregate { input, calls, .. } => !calls.is_empty() || is_changelog(input),
+        Node::Join { left, right, kind, .. } => {
+            let inner = matches!(kind, JoinKind::Inner | JoinKind::Semi);
+            (!inner && !crate::plan::join::is_append_join(plan)) || is_changelog(left) || is_changelog(right)
+        }
+        Node::Deduplicate { first, .. } => !first,
+        Node::Over { input, order, frame, .. } => !is_timed(input, order, *frame),
+        // Nothing comes before the first ones to arrive.
+        Node::Rank { input, order, newest_first, .. } => {
+            !order.is_empty() || *newest_first || is_changelog(input)
+        }
+        Node::WindowAggregate { window, .. } => window.firing.is_some(),
+        Node::Sort { .. } => false,
+        Node::TemporalFilter { .. } => true,
+        Node::ChangeCodes { read, codes, .. } => read.is_some() && codes.iter().any(|(_, kind)| *kind != 0),
+        // Each row of the left is joined once, and goes as it came.
+        Node::TemporalJoin { left, .. } => is_changelog(left),
+        _ => plan.inputs().into_iter().any(is_changelog),
+    }
+}
+
+/// Which changes the relation gives, in Flink's words. `before`: its consumer needs the old rows of updates.
+pub fn mode(plan: &Plan, before: bool) -> String {
+    let (updates, deletes) = updates_and_deletes(plan);
+    let is_told = |kind: &&str| match *kind {
+        "UB" => updates && (before || matches!(plan.node, Node::Scan { .. })),
+        "UA" => updates,
+        "D" => deletes,
+        _ => true,
+    };
+    ["I", "UB", "UA", "D"].into_iter().filter(is_told).collect::<Vec<_>>().join(",")
+}
+
+fn updates_and_deletes(plan: &Plan) -> (bool, bool) {
+    if !is_changelog(plan) {
+        return (false, false);
+    }
+    let inputs = plan.inputs().into_iter().map(updates_and_deletes);
+    let (updates, deletes) =
+        inputs.fold((false, false), |(u, d), (update, delete)| (u || update, d || delete));
+    match &plan.node {
+        Node::Aggregate { calls, .. } => (!calls.is_empty() || updates, deletes),
+        Node::Deduplicate { input, .. } => (true, is_changelog(input)),
+        Node::Over { .. } | Node::WindowAggregate { .. } => (true, deletes),
+        Node::Join { kind: JoinKind::Inner | JoinKind::Semi, .. } | Node::Calc { filter: None, .. } => {
+            (updates, deletes)
+        }
+        Node::Scan { .. } | Node::Rank { .. } | Node::Join { .. } | Node::ChangeCodes { .. } => (true, true),
+        Node::TemporalFilter { .. } => (false, true),
+        // An update is half hidden by a filter.
+        Node::Calc { .. } | Node::LookupJoin { .. } => (updates, true),
+        _ => (updates, deletes),
+    }
+}
+
+/// Whether the inputs of `plan` have to give the old rows of updates; `before`: whether `plan` has to.
+pub fn needs_before(plan: &Plan, before: bool) -> bool {
+    match &plan.node {
+        Node::Calc { filter, .. } => before || filter.is_some(),
+        Node::Union { .. } | Node::Unnest { .. } | Node::TemporalJoin { .. } | Node::WindowTvf { .. } => {
+            before
+        }
+        _ => true,
+    }
+}
+
+/// Whether the results of an OVER window become final as time advances: no later row sorts before a row, and
+/// its frame has an end.
+pub fn is_timed(input: &Plan, order: &[SortKey], frame: Frame) -> bool {
+    let is_time = |key: &SortKey| input.schema[key.column].rowtime || input.schema[key.column].proctime;
+    order.first().is_some_and(|key| is_time(key) && !key.descending) && frame.end != Bound::Unbounded
+}
+
+/// The node that first turns an insert-only stream into a changelog, by its name in Flink's plans.
+pub fn update_producer(plan: &Plan) -> &Plan {
+    match plan.inputs().into_iter().find(|input| is_changelog(input)) {
+        Some(input)
+            if !matches!(
+                plan.node,
+                Node::Aggregate { .. }
+                    | Node::WindowAggregate { .. }
+                    | Node::Join { .. }
+                    | Node::Deduplicate { .. }
+                    | Node::Rank { .. }
+                    | Node::Over { .. }
+                    | Node::ChangeCodes { .. }
+            ) =>
+        {
+            update_producer(input)
+        }
+        _ => plan,
+    }
+}
+
+/// What an [`update_producer`] produces, in Flink's words.
+pub fn changes_of(producer: &Plan) -> &'static str {
+    match producer.node {
+        Node::Join { .. } | Node::Scan { .. } => "update and delete changes",
+        _ => "update changes",
+    }
+}

@@ -1,0 +1,229 @@
+//! Column metadata of plan nodes: which columns a node reads, forwards or can drop, and which input rows each
+//! output row depends on.
+//!
+//! Column pruning, filter pushdown, event-time analysis and partitioning all use this module, so they need no
+//! changes for a new kind of node.
+//!
+//! Invariant: input positions index the concatenated columns of all inputs, as in a join condition.
+
+use super::{Node, Plan, WindowSource};
+use crate::expr::ScalarExpr;
+use crate::plan::spec::{AggregateCall, SortKey, WindowKind};
+
+/// A node's reference to input columns.
+pub(crate) enum ColumnUse<'a> {
+    /// One of the operand with this number, by its position there.
+    Column(usize, &'a mut usize),
+    /// Any of the operands.
+    Expression(&'a mut ScalarExpr),
+    /// All of them, without naming any.
+    All,
+}
+
+/// The input rows that an output row depends on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RowDependency<'a> {
+    /// It is one of them, and all of them are given.
+    Itself,
+    /// One.
+    Row,
+    /// Those that are equal in these columns.
+    Group(&'a [usize]),
+    /// Any, or those that a condition finds.
+    Any,
+}
+
+impl Plan {
+    /// Of each column, the positions of the operands that it is a copy of: none if the node makes it, several behind a union. What is true
+    /// of a time is true of its copy.
+    pub fn origins(&self) -> Vec<Vec<usize>> {
+        let width = self.schema.len();
+        let mut origins: Vec<Vec<usize>> = match &self.node {
+            Node::Scan { .. } | Node::Values { .. } | Node::ChangeCodes { .. } => Vec::new(),
+            Node::Calc { projection, .. } => {
+                let copied = |expr: &ScalarExpr| match expr {
+                    ScalarExpr::Column { index, .. } => vec![*index],
+                    _ => Vec::new(),
+                };
+                projection.iter().map(copied).collect()
+            }
+            Node::Aggregate { keys, .. }
+            | Node::WindowAggregate { keys, .. }
+            | Node::Match { partition: keys, .. } => keys.iter().map(|key| vec![*key]).collect(),
+            Node::Union { inputs } => {
+                (0..width).map(|at| (0..inputs.len()).map(|input| input * width + at).collect()).collect()
+            }
+            // The columns of the operands come first; a semi join has none of the right.
+            Node::WindowTvf { .. }
+            | Node::RowNumber { .. }
+            | Node::Over { .. }
+            | Node::Rank { .. }
+            | Node::WindowRank { .. }
+            | Node::Join { .. }
+            | Node::TemporalJoin { .. }
+            | Node::LookupJoin { .. }
+            | Node::Deduplicate { .. }
+            | Node::TemporalFilter { .. }
+            | Node::Unnest { .. }
+            | Node::Predict { .. }
+            | Node::Shared { .. }
+            | Node::ExactRetractions { .. }
+            | Node::Sort { .. } => {
+                let passed = self.node.operands().iter().map(|operand| operand.schema.len()).sum();
+                (0..passed).map(|at| vec![at]).collect()
+            }
+        };
+        origins.resize(width, Vec::new());
+        origins
+    }
+
+    /// Stops making the columns that are not `needed`, which ascend, as far as the node can. Returns where those that stay have been.
+    pub(crate) fn make_only(&mut self, needed: &[usize]) -> Vec<usize> {
+        let mut stays = vec![true; self.schema.len()];
+        // Of what makes the columns from `first` on.
+        fn retain<T>(makers: &mut Vec<T>, first: usize, needed: &[usize], stays: &mut [bool]) {
+            let mut at = first;
+            makers.retain(|_| {
+                stays[at] = needed.binary_search(&at).is_ok();
+                at += 1;
+                stays[at - 1]
+            });
+        }
+        // A batch needs a column to have rows: an aggregation without keys keeps an aggregate.
+        let or_first = |keys: usize, calls: usize| match needed.first() {
+            Some(first) if keys > 0 || *first < calls => needed,
+            _ => &[0],
+        };
+        match &mut self.node {
+            Node::Scan { columns, .. } => retain(columns, 0, needed, &mut stays),
+            Node::Values { rows } => {
+                stays.iter_mut().enumerate().for_each(|(at, stays)| *stays = needed.contains(&at));
+                rows.iter_mut().for_each(|row| retain(row, 0, needed, &mut stays));
+            }
+            Node::Calc { projection, .. } => retain(projection, 0, needed, &mut stays),
+            Node::Aggregate { keys, calls, .. } => {
+                let needed = or_first(keys.len(), calls.len());
+                retain(calls, keys.len(), needed, &mut stays);
+            }
+            Node::WindowAggregate { keys, calls, properties, .. } => {
+                retain(properties, keys.len() + calls.len(), needed, &mut stays);
+                let needed = or_first(keys.len(), calls.len());
+                retain(calls, keys.len(), needed, &mut stays);
+            }
+            // Which rows there are does not depend on what is told of them.
+            Node::Match { partition, pattern, .. } => {
+                retain(&mut pattern.measures, partition.len(), needed, &mut stays);
+            }
+            Node::Over { input, calls, .. } => retain(calls, input.schema.len(), needed, &mut stays),
+            Node::Rank { input, output_rank, .. } | Node::WindowRank { input, output_rank, .. } => {
+                *output_rank = needed.contains(&input.schema.len());
+                stays[input.schema.len()..].fill(*output_rank);
+            }
+            _ => {}
+        }
+        let stays: Vec<usize> = (0..stays.len()).filter(|at| stays[*at]).collect();
+        self.schema = stays.iter().map(|at| self.schema[*at].clone()).collect();
+        stays
+    }
+}
+
+impl Node {
+    /// All places where it names columns of its operands.
+    pub(crate) fn reads(&mut self) -> Vec<ColumnUse<'_>> {
+        fn sorted(order: &mut [SortKey]) -> impl Iterator<Item = &mut usize> {
+            order.iter_mut().map(|key| &mut key.column)
+        }
+        fn called(calls: &mut [AggregateCall]) -> impl Iterator<Item = &mut usize> {
+            calls.iter_mut().flat_map(|call| call.args.iter_mut().chain(&mut call.filter))
+        }
+        fn columns<'a>(of_input: impl Iterator<Item = &'a mut usize>) -> Vec<ColumnUse<'a>> {
+            of_input.map(|column| ColumnUse::Column(0, column)).collect()
+        }
+        match self {
+            Self::Scan { .. } | Self::Union { .. } => Vec::new(),
+            Self::Values { rows } => rows.iter_mut().flatten().map(ColumnUse::Expression).collect(),
+            Self::Calc { filter, projection, .. } => {
+                projection.iter_mut().chain(filter).map(ColumnUse::Expression).collect()
+            }
+            Self::WindowTvf { time, keys, .. } | Self::Deduplicate { time, keys, .. } => {
+                columns(keys.iter_mut().chain([time]))
+            }
+            Self::Aggregate { keys, calls, .. } => columns(keys.iter_mut().chain(called(calls))),
+            Self::WindowAggregate { keys, calls, source, .. } => {
+                let window = match source {
+                    WindowSource::Attached { start, end } => vec![start, end],
+                    WindowSource::Time { column } => vec![column],
+                };
+                columns(keys.iter_mut().chain(called(calls)).chain(window))
+            }
+            Self::RowNumber { partition, order, .. } | Self::Rank { partition, order, .. } => {
+                columns(partition.iter_mut().chain(sorted(order)))
+            }
+            Self::Over { partition, order, calls, .. } => {
+                columns(partition.iter_mut().chain(sorted(order)).chain(called(calls)))
+            }
+            Self::WindowRank { partition, start, end, order, .. } => {
+                columns(partition.iter_mut().chain(sorted(order)).chain([start, end]))
+            }
+            Self::Match { partition, order, pattern, .. } => {
+                columns(partition.iter_mut().chain(sorted(order)).chain(pattern.columns_mut()))
+            }
+            Self::Join { condition, .. } => condition.iter_mut().map(ColumnUse::Expression).collect(),
+            Self::LookupJoin { condition, stored_by, .. } => {
+                condition.iter_mut().map(ColumnUse::Expression).chain(columns(stored_by.iter_mut())).collect()
+            }
+            Self::TemporalJoin { condition, left_time, right_time, key, .. } => {
+                let of_right = key.iter_mut().chain([right_time]).map(|column| ColumnUse::Column(1, column));
+                let of_both = condition.iter_mut().map(ColumnUse::Expression);
+                of_both.chain([ColumnUse::Column(0, left_time)]).chain(of_right).collect()
+            }
+            Self::TemporalFilter { condition, .. } => vec![ColumnUse::Column(0, &mut condition.column)],
+            Self::Unnest { collection, .. } => vec![ColumnUse::Expression(collection)],
+            Self::Predict { text, .. } => vec![ColumnUse::Column(0, text)],
+            Self::ChangeCodes { .. } | Self::Shared { .. } => vec![ColumnUse::All],
+            Self::ExactRetractions { identity, .. } => columns(identity.columns.iter_mut()),
+            Self::Sort { order, .. } => columns(sorted(order)),
+        }
+    }
+
+    /// Which rows meet in it.
+    pub fn reach(&self) -> RowDependency<'_> {
+        match self {
+            Self::Union { .. } | Self::Sort { offset: 0, fetch: None, .. } => RowDependency::Itself,
+            Self::WindowTvf { window, keys, .. } => match window.kind {
+                WindowKind::Session { .. } => RowDependency::Group(keys),
+                _ => RowDependency::Row,
+            },
+            Self::Scan { .. }
+            | Self::Values { .. }
+            | Self::Calc { .. }
+            | Self::LookupJoin { .. }
+            | Self::TemporalFilter { .. }
+            | Self::Unnest { .. }
+            | Self::Predict { .. }
+            | Self::Shared { .. }
+            | Self::ChangeCodes { .. } => RowDependency::Row,
+            Self::Aggregate { keys, .. }
+            | Self::WindowAggregate { keys, .. }
+            | Self::Deduplicate { keys, .. }
+            | Self::RowNumber { partition: keys, .. }
+            | Self::Over { partition: keys, .. }
+            | Self::Rank { partition: keys, .. }
+            | Self::WindowRank { partition: keys, .. }
+            | Self::Match { partition: keys, .. } => RowDependency::Group(keys),
+            Self::ExactRetractions { identity, .. } => RowDependency::Group(&identity.columns),
+            Self::Join { .. } | Self::TemporalJoin { .. } | Self::Sort { .. } => RowDependency::Any,
+        }
+    }
+
+    /// The column of its first input that has to be an event time still, since watermarks say when its rows are complete.
+    pub fn waits_for(&self) -> Option<usize> {
+        match self {
+            Self::WindowTvf { time, .. }
+            | Self::Deduplicate { time, .. }
+            | Self::WindowAggregate { source: WindowSource::Time { column: time }, .. }
+            | Self::TemporalJoin { left_time: time, .. } => Some(*time),
+            _ => None,
+        }
+    }
+}

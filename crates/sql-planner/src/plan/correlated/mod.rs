@@ -1,0 +1,183 @@
+//! Decorrelates subqueries: turns a dependent join, whose right input is evaluated for each row of its left
+//! input, into a regular join. The method is that of Neumann and Kemper, *Unnesting Arbitrary Queries* (2015).
+//!
+//! The subquery is rewritten bottom-up. Correlated predicates are pulled up as long as an operator permits
+//! it. Where it does not, the rows are joined with the *domain*, the distinct values of the outer columns,
+//! and the operators above compute their result for each value. Most subqueries need no domain.
+//!
+//! - `references`: references to outer columns
+//! - `domain`: builds the domain, and joins rows with it
+//! - `operators`, `joins`: the rule for each operator
+//! - `empty_group`: the row of an aggregate over no rows, which a join would lose (the "COUNT bug")
+//!
+//! Invariants: a rewritten plan has its original columns first. A subquery that needs no domain keeps the
+//! plan that releases have built for it, because operator uids are derived from plans.
+
+mod domain;
+mod empty_group;
+mod joins;
+mod operators;
+mod references;
+
+use sqlparser::tokenizer::Span;
+
+use self::domain::Domain;
+pub(crate) use self::domain::SUBQUERY_COLUMN;
+pub use self::empty_group::{EmptyGroup, is_null_literal, with_empty_group_rows};
+pub(crate) use self::references::{
+    as_correlated, attached, entered, is_correlated, is_correlated_plan, nested,
+};
+use super::{Node, Plan, column};
+use crate::error::SqlError;
+use crate::expr::{EvalContext, FunctionError, ScalarExpr};
+
+/// The prefix of the columns that exist to join a subquery with its outer query.
+pub const OUTER_PREFIX: &str = "$outer";
+
+/// A subquery plan without correlated references, and the conditions that join it to the outer query.
+pub(crate) struct DecorrelatedPlan {
+    pub(crate) plan: Plan,
+    /// The number of the subquery's own columns. Those after them exist for the conditions.
+    pub(crate) width: usize,
+    /// Conditions on the plan's columns and on correlated references.
+    pub(crate) on: Vec<ScalarExpr>,
+}
+
+/// What the consumer of a subquery requires of its plan.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Requirements {
+    /// If the subquery is an [`EmptyGroup`], the plan emits that row.
+    pub(crate) empty_group: bool,
+    /// All conditions are [`equalities`], so that the rows can be grouped per outer row.
+    pub(crate) equalities: bool,
+}
+
+/// Decorrelates a subquery that has been [`entered`] from `left`. The rows of `left` do not change.
+///
+/// # Errors
+/// When an operator cannot be evaluated per outer row.
+pub(crate) fn decorrelate(
+    left: &mut Plan,
+    mut subquery: Plan,
+    requirements: Requirements,
+    ctx: &EvalContext,
+) -> Result<DecorrelatedPlan, SqlError> {
+    let domain = Domain::new(left, references::correlated_columns(&mut subquery));
+    let mut decorrelator = Decorrelator { domain, ctx, keeps_uncorrelated: false };
+    let mut rows = decorrelator.rewrite(subquery, requirements.empty_group)?;
+    if requirements.equalities {
+        rows = decorrelator.groupable(rows)?;
+    }
+    let on = match rows.link {
+        Link::Conditions(on) => on,
+        Link::Domain => vec![decorrelator.domain.matches_outer_row(rows.width)],
+    };
+    Ok(DecorrelatedPlan { plan: rows.plan, width: rows.width, on })
+}
+
+/// Rewrites the operators of one subquery.
+struct Decorrelator<'a> {
+    domain: Domain<'a>,
+    ctx: &'a EvalContext,
+    /// Uncorrelated plans are left as they are, with their time attributes. Near the root, projections,
+    /// aggregations, sorts and inner joins are rebuilt instead, as in the released plans.
+    keeps_uncorrelated: bool,
+}
+
+/// The rows of a part of the subquery, for all outer rows together.
+struct LinkedRows {
+    plan: Plan,
+    /// The number of original columns.
+    width: usize,
+    link: Link,
+}
+
+/// How to find the rows that belong to an outer row.
+enum Link {
+    /// They satisfy these conditions. Without conditions, all rows belong to every outer row.
+    Conditions(Vec<ScalarExpr>),
+    /// The original columns are followed by exactly the domain's columns, which hold the outer row's values.
+    Domain,
+}
+
+impl LinkedRows {
+    fn uncorrelated(plan: Plan) -> Self {
+        Self { width: plan.schema.len(), plan, link: Link::Conditions(Vec::new()) }
+    }
+
+    fn is_uncorrelated(&self) -> bool {
+        matches!(&self.link, Link::Conditions(on) if on.is_empty())
+    }
+
+    fn has_domain(&self) -> bool {
+        matches!(self.link, Link::Domain)
+    }
+
+    /// The columns of `plan` in this order, of which the first `width` are original. `link` refers to the
+    /// positions before reordering.
+    fn reordered(plan: Plan, order: &[usize], width: usize, link: Link) -> Self {
+        if order.iter().copied().eq(0..plan.schema.len()) {
+            return Self { plan, width, link };
+        }
+        let moved = |old: usize| order.iter().position(|at| *at == old).unwrap_or(old);
+        let link = match link {
+            Link::Conditions(on) => Link::Conditions(on.iter().map(|c| c.remap_columns(&moved)).collect()),
+            Link::Domain => Link::Domain,
+        };
+        Self { plan: select(plan, order), width, link }
+    }
+}
+
+fn select(plan: Plan, columns: &[usize]) -> Plan {
+    let projection = columns.iter().map(|at| column(&plan.schema, *at)).collect();
+    let names = columns.iter().map(|at| plan.schema[*at].name.clone()).collect();
+    plan.calc(None, projection, names)
+}
+
+fn unsupported(place: &str) -> SqlError {
+    SqlError::unsupported(
+        format!("A correlated subquery that references an outer column {place}"),
+        Span::empty(),
+    )
+}
+
+fn invalid(error: FunctionError) -> SqlError {
+    SqlError::validation(format!("cannot decorrelate the subquery: {error}"), Span::empty())
+}
+
+/// The inner and the outer operands of conditions that all have the form `inner = outer`.
+pub fn equalities(on: &[ScalarExpr]) -> Option<(Vec<ScalarExpr>, Vec<ScalarExpr>)> {
+    let is_outer = |expr: &ScalarExpr| is_correlated(expr) && expr.columns().is_empty();
+    let sides = on.iter().map(|condition| {
+        let ScalarExpr::Call { function: "=", args, .. } = condition else { return None };
+        match args.as_slice() {
+            [inner, outer] | [outer, inner] if !is_correlated(inner) && is_outer(outer) => {
+                Some((inner.clone(), outer.clone()))
+            }
+            _ => None,
+        }
+    });
+    sides.collect()
+}
+
+/// Whether a plan has at most one row, whatever its input.
+pub(crate) fn has_one_row(plan: &Plan) -> bool {
+    match &plan.node {
+        Node::Calc { input, .. } => has_one_row(input),
+        Node::Aggregate { keys, .. } => keys.is_empty(),
+        Node::Values { rows } => rows.len() <= 1,
+        _ => false,
+    }
+}
+
+/// The values of a query that has exactly one row and reads no table, such as `SELECT o.price * 2`.
+pub(crate) fn computed_row(plan: &Plan) -> Option<Vec<ScalarExpr>> {
+    match &plan.node {
+        Node::Values { rows } if rows.len() == 1 => rows.first().cloned(),
+        Node::Calc { input, filter: None, projection } => {
+            let row = computed_row(input).filter(|row| row.iter().all(ScalarExpr::is_deterministic))?;
+            Some(projection.iter().map(|expr| expr.inline_columns(&row)).collect())
+        }
+        _ => None,
+    }
+}

@@ -1,0 +1,257 @@
+//! Finds equi-join keys that must be computed, as in `a = b + 1`, `a = LOWER(b)` or `INT = BIGINT`.
+//!
+//! The logical plan keeps such conditions as they are written, because operator uids are derived from it. The
+//! physical planner appends the keys to the join's inputs.
+//!
+//! Invariant: two rows satisfy the original conditions exactly if their keys are equal and not NULL, and they
+//! satisfy the residual conditions.
+
+use streamkeeper_types::schema::TypeKind;
+
+use super::join::{JoinStrategy, classify, equalities};
+use super::spec::JoinKind;
+use super::{Node, Plan, same};
+use crate::expr::types::{is_approximate, is_integer};
+use crate::expr::{ScalarExpr, and_all, call, cast, literal_int, literal_null, operands};
+
+const NULL_SAFE_EQUALS: &str = "IS NOT DISTINCT FROM";
+
+/// The keys of a join, and the conditions that they do not cover.
+#[derive(Debug, Clone)]
+pub struct JoinKeys {
+    /// The keys of the left and of the right input, each over its own columns.
+    pub keys: [Vec<ScalarExpr>; 2],
+    /// Over left ++ right.
+    pub residual: Vec<ScalarExpr>,
+}
+
+/// The key of each side for one condition.
+struct KeyPair {
+    /// Over left ++ right.
+    sides: [ScalarExpr; 2],
+    /// Equal keys imply the condition.
+    is_exact: bool,
+}
+
+/// The keys of a regular, interval, window or lookup join, if any of them is computed.
+pub fn computed_keys(plan: &Plan) -> Option<JoinKeys> {
+    match &plan.node {
+        Node::Join { left, right, .. } => {
+            let join = classify(plan)?;
+            let width = left.schema.len();
+            let mut found = extract(join.residual, width, !join.left_keys.is_empty(), Some)?;
+            for (side, (input, columns)) in
+                [(left, join.left_keys), (right, join.right_keys)].iter().enumerate()
+            {
+                found.keys[side].splice(0..0, columns.iter().map(|at| super::column(&input.schema, *at)));
+            }
+            Some(found)
+        }
+        // A table can be queried only by its columns, so further keys would force it to be cached whole.
+        Node::LookupJoin { input, condition, .. } => {
+            let width = input.schema.len();
+            let (equal, residual) = equalities(condition, width);
+            equal.is_empty().then(|| lookup_keys(residual, width)).flatten()
+        }
+        _ => None,
+    }
+}
+
+/// The computed keys of a lookup join. They are columns of the table where possible.
+pub fn lookup_keys(conditions: Vec<ScalarExpr>, width: usize) -> Option<JoinKeys> {
+    let by_column = |pair: KeyPair| match narrowed(&pair.sides) {
+        Some(sides) => Some(KeyPair { sides, is_exact: false }),
+        None => matches!(pair.sides[1], ScalarExpr::Column { .. }).then_some(pair),
+    };
+    extract(conditions.clone(), width, false, by_column).or_else(|| extract(conditions, width, false, Some))
+}
+
+/// For `left = CAST(column AS wider integer)`: the right column, and `CAST(left AS its type) = column`. The
+/// new condition is weaker, because the cast wraps.
+pub(crate) fn narrowed_equality(condition: &ScalarExpr, width: usize) -> Option<(usize, ScalarExpr)> {
+    let ScalarExpr::Call { function: "=", .. } = condition else { return None };
+    let sides = narrowed(&key_pair(condition, width)?.sides)?;
+    let column = *sides[1].columns().first()? - width;
+    Some((column, call("=", sides.into()).ok()?))
+}
+
+/// Whether a join compares each row with all rows of the other input, in one subtask. It is not reported if
+/// one input has few rows by construction.
+pub fn is_nested_loop(plan: &Plan) -> bool {
+    let Node::Join { left, right, kind, condition, .. } = &plan.node else { return false };
+    let Some(join) = classify(plan) else { return false };
+    let only_tests_for_rows = condition.is_empty() && matches!(kind, JoinKind::Semi | JoinKind::Anti);
+    join.left_keys.is_empty()
+        && !matches!(join.strategy, JoinStrategy::Window { .. })
+        && !only_tests_for_rows
+        && !has_few_rows(left)
+        && !has_few_rows(right)
+        && computed_keys(plan).is_none()
+}
+
+/// What to tell the user about a [nested-loop join](is_nested_loop).
+pub fn nested_loop_advice(plan: &Plan) -> Option<String> {
+    let Node::Join { condition, kind, .. } = &plan.node else { return None };
+    if !is_nested_loop(plan) {
+        return None;
+    }
+    let is_not_in =
+        |condition: &ScalarExpr| matches!(condition, ScalarExpr::Call { function: "IS NOT FALSE", .. });
+    let remedy = if *kind == JoinKind::Anti && condition.iter().any(is_not_in) {
+        "NOT IN has to match NULL with every row: use NOT EXISTS, or declare the columns NOT NULL"
+    } else {
+        "add an equality between its inputs if they are large"
+    };
+    let join = match condition.as_slice() {
+        [] => "a cross join".to_owned(),
+        _ => format!("the join on {}", and_all(condition.clone())),
+    };
+    Some(format!("{join} has no equi-join key, so it runs as a nested loop in one subtask; {remedy}"))
+}
+
+fn has_few_rows(plan: &Plan) -> bool {
+    match &plan.node {
+        Node::Values { .. } | Node::Sort { fetch: Some(_), .. } => true,
+        Node::Aggregate { keys, .. } | Node::Rank { partition: keys, .. } if keys.is_empty() => true,
+        Node::Calc { .. } | Node::Aggregate { .. } | Node::Union { .. } | Node::Join { .. } => {
+            plan.inputs().into_iter().all(has_few_rows)
+        }
+        _ => false,
+    }
+}
+
+/// Takes the keys that `choose` accepts out of `conditions`. `None`: there are none.
+///
+/// A key is evaluated on every row, but a condition only on pairs that the keys and the preceding conditions
+/// accept. An expression that can fail therefore becomes a key only if the join has no other.
+fn extract(
+    mut conditions: Vec<ScalarExpr>,
+    width: usize,
+    has_keys: bool,
+    choose: impl Fn(KeyPair) -> Option<KeyPair>,
+) -> Option<JoinKeys> {
+    let candidate = |condition: &ScalarExpr| key_pair(condition, width).and_then(&choose);
+    let total = conditions.iter().enumerate().filter(|(_, condition)| !can_fail(condition));
+    let mut found: Vec<_> = total.filter_map(|(at, condition)| Some((at, candidate(condition)?))).collect();
+    if found.is_empty() && !has_keys {
+        found.extend(first_guarded(&conditions, width, candidate));
+    }
+    for (at, _) in found.iter().rev().filter(|(_, pair)| pair.is_exact) {
+        conditions.remove(*at);
+    }
+    let split = |(_, KeyPair { sides: [left, right], .. })| (left, right.remap_columns(&|at| at - width));
+    let (left, right): (Vec<_>, Vec<_>) = found.into_iter().map(split).unzip();
+    (!left.is_empty()).then_some(JoinKeys { keys: [left, right], residual: conditions })
+}
+
+/// Whether an operand of a comparison can fail.
+fn can_fail(condition: &ScalarExpr) -> bool {
+    condition.children().iter().any(ScalarExpr::is_guarded_as_join_key)
+}
+
+/// The first key, if only conditions on single inputs precede it. It is NULL for rows that those reject.
+fn first_guarded(
+    conditions: &[ScalarExpr],
+    width: usize,
+    candidate: impl Fn(&ScalarExpr) -> Option<KeyPair>,
+) -> Option<(usize, KeyPair)> {
+    let mut guards = [Vec::new(), Vec::new()];
+    for (at, condition) in conditions.iter().enumerate() {
+        let Some(mut pair) = candidate(condition) else {
+            guards[side_of(condition, width)?].push(condition.clone());
+            continue;
+        };
+        for (key, guards) in pair.sides.iter_mut().zip(guards) {
+            if key.is_guarded_as_join_key() && !guards.is_empty() {
+                let null = literal_null(key.data_type().clone().with_nullable(true));
+                *key = call("CASE", vec![and_all(guards), key.clone(), null]).ok()?;
+            }
+        }
+        return Some((at, pair));
+    }
+    None
+}
+
+/// The input that a deterministic expression reads, if it reads exactly one.
+fn side_of(expr: &ScalarExpr, width: usize) -> Option<usize> {
+    let columns = expr.columns();
+    let (first, last) = (*columns.first()? >= width, *columns.last()? >= width);
+    (first == last && expr.is_deterministic()).then_some(usize::from(first))
+}
+
+/// The key of a disjunction whose every branch implies it, as in `(a = b AND x) OR (a = b AND y)` or
+/// `a = b OR (a IS NULL AND b IS NULL)`.
+fn key_of_disjunction(condition: &ScalarExpr, width: usize) -> Option<KeyPair> {
+    let branches: Vec<_> =
+        operands("OR", condition).into_iter().map(|branch| operands("AND", branch)).collect();
+    // A branch that tests for NULL has no equality.
+    let candidates = branches.iter().find(|branch| branch.iter().any(|part| equality(part).is_some()))?;
+    candidates.iter().filter(|candidate| !can_fail(candidate)).find_map(|candidate| {
+        let (_, a, b) = equality(candidate)?;
+        let function_in = |branch: &[&ScalarExpr]| {
+            let mut equalities = branch.iter().filter_map(|part| equality(part));
+            let equal = equalities.find(|(_, x, y)| same(a, x) && same(b, y) || same(a, y) && same(b, x));
+            let is_null = |operand: &ScalarExpr| {
+                branch.iter().any(|part| matches!(part, ScalarExpr::Call { function: "IS NULL", args, .. } if same(&args[0], operand)))
+            };
+            equal.map(|(function, ..)| function).or_else(|| (is_null(a) && is_null(b)).then_some(NULL_SAFE_EQUALS))
+        };
+        let functions = branches.iter().map(|branch| function_in(branch)).collect::<Option<Vec<_>>>()?;
+        let function = if functions.contains(&NULL_SAFE_EQUALS) { NULL_SAFE_EQUALS } else { "=" };
+        // `=` and IS NOT DISTINCT FROM disagree on which floating-point values are equal.
+        if function != "=" && (is_approximate(&a.data_type().kind) || a.data_type().to_arrow().is_nested()) {
+            return None;
+        }
+        let pair = key_pair(&call(function, vec![a.clone(), b.clone()]).ok()?, width)?;
+        Some(KeyPair { is_exact: false, ..pair })
+    })
+}
+
+/// The function and the operands of `a = b` or `a IS NOT DISTINCT FROM b`.
+fn equality(condition: &ScalarExpr) -> Option<(&'static str, &ScalarExpr, &ScalarExpr)> {
+    let ScalarExpr::Call { function: function @ ("=" | NULL_SAFE_EQUALS), args, .. } = condition else {
+        return None;
+    };
+    let [a, b] = args.as_slice() else { return None };
+    Some((function, a, b))
+}
+
+fn key_pair(condition: &ScalarExpr, width: usize) -> Option<KeyPair> {
+    if matches!(condition, ScalarExpr::Call { function: "OR", .. }) {
+        return key_of_disjunction(condition, width);
+    }
+    let (function, a, b) = equality(condition)?;
+    let (left, right) = match (side_of(a, width)?, side_of(b, width)?) {
+        (0, 1) => (a, b),
+        (1, 0) => (b, a),
+        _ => return None,
+    };
+    let data_type = left.data_type();
+    let is_float = is_approximate(&data_type.kind);
+    let key = |expr: &ScalarExpr| match function {
+        // Adding zero turns -0.0 into 0.0. The residual condition rejects NaN.
+        "=" if is_float => {
+            call("+", vec![expr.clone(), cast(literal_int(0), data_type.clone(), false).ok()?]).ok()
+        }
+        "=" => Some(expr.clone()),
+        // An array is not NULL, and NULL elements are equal in keys.
+        _ => call("ARRAY", vec![expr.clone()]).ok(),
+    };
+    let sides = [key(left)?, key(right)?];
+    let is_exact = !is_float && !data_type.to_arrow().is_nested();
+    let is_hashable = data_type.kind != TypeKind::Null
+        && sides[0].data_type().to_arrow() == sides[1].data_type().to_arrow();
+    is_hashable.then_some(KeyPair { sides, is_exact })
+}
+
+/// Moves a cast between integer types from the right column to the left key.
+fn narrowed([left, right]: &[ScalarExpr; 2]) -> Option<[ScalarExpr; 2]> {
+    let ScalarExpr::Cast { input: column, data_type, .. } = right else { return None };
+    let bytes = |data_type: &streamkeeper_types::schema::DataType| {
+        data_type.to_arrow().primitive_width().filter(|_| is_integer(&data_type.kind))
+    };
+    if !matches!(**column, ScalarExpr::Column { .. }) || bytes(column.data_type())? > bytes(data_type)? {
+        return None;
+    }
+    Some([cast(left.clone(), column.data_type().clone(), false).ok()?, (**column).clone()])
+}

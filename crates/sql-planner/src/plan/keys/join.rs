@@ -1,0 +1,127 @@
+//! Derives the keys of joins.
+//!
+//! A result row is identified by a key of each side. The columns of one side that the condition equates with a
+//! value of the other side are implied, and drop out. In a join with a table by its whole key, that leaves the key
+//! of the other side alone.
+
+use super::derive::copied_column;
+use super::{Key, Keys};
+use crate::expr::ScalarExpr;
+use crate::plan::join::{classify, equalities};
+use crate::plan::join_keys::computed_keys;
+use crate::plan::spec::JoinKind;
+use crate::plan::{Node, Plan};
+
+pub(super) fn of_join(plan: &Plan, left: &Keys, right: &Keys) -> Keys {
+    let width = left.representatives.len();
+    match &plan.node {
+        Node::Join { left: left_plan, right: right_plan, kind, condition, .. } => {
+            let [left_partition, right_partition] = partition_columns(plan);
+            let left = left.clone().exchanged(&left_partition);
+            if matches!(kind, JoinKind::Semi | JoinKind::Anti) {
+                return left;
+            }
+
+            let mut keys = paired(&left, &right.clone().exchanged(&right_partition), *kind, condition);
+            if *kind == JoinKind::Full {
+                // Unmatched rows of the two sides would collide if their keys were all NULL.
+                let columns: Vec<_> = left_plan.schema.iter().chain(&right_plan.schema).collect();
+                let has_value = |key: &Key| key.iter().any(|column| !columns[*column].data_type.nullable);
+                keys.unique.retain(has_value);
+                keys.upsert.retain(has_value);
+            }
+            keys
+        }
+        Node::TemporalJoin { condition, left_time, .. } => {
+            // Rows wait for the watermark, so a change can also be overtaken by one with an earlier time.
+            let (equal, _) = equalities(condition, width);
+            let ordered_by: Vec<usize> = equal.iter().map(|(left, _)| *left).chain([*left_time]).collect();
+            with_one_match(plan, left.clone().exchanged(&ordered_by))
+        }
+        Node::LookupJoin { condition, stored_by, .. } if has_one_match(right, condition, width) => {
+            with_one_match(plan, left.clone().exchanged(stored_by))
+        }
+        _ => Keys::none(plan.schema.len()),
+    }
+}
+
+/// The columns of each input that determine the subtask of a row in a [`Node::Join`].
+pub fn partition_columns(plan: &Plan) -> [Vec<usize>; 2] {
+    if let Some(computed) = computed_keys(plan) {
+        return computed.keys.map(|keys| keys.iter().flat_map(ScalarExpr::columns).collect());
+    }
+    classify(plan).map(|join| [join.left_keys, join.right_keys]).unwrap_or_default()
+}
+
+/// Whether a left row, of `left_width` columns, matches at most one row of a table with these keys.
+pub fn has_one_match(table: &Keys, condition: &[ScalarExpr], left_width: usize) -> bool {
+    let implied = implied_columns(condition, left_width);
+    let of_table: Vec<usize> = implied.iter().filter_map(|column| column.checked_sub(left_width)).collect();
+    table.is_unique_by(&of_table)
+}
+
+fn with_one_match(plan: &Plan, mut left: Keys) -> Keys {
+    left.representatives.extend(left.representatives.len()..plan.schema.len());
+    left
+}
+
+fn paired(left: &Keys, right: &Keys, kind: JoinKind, condition: &[ScalarExpr]) -> Keys {
+    let width = left.representatives.len();
+    let mut keys = left.clone();
+    keys.representatives.extend(right.representatives.iter().map(|column| column + width));
+    let implied = keys.canonical(implied_columns(condition, width));
+
+    let combine = |left_keys: &[Key], right_keys: &[Key]| {
+        let mut combined = Vec::new();
+        for right_key in right_keys {
+            let right_key: Key = right_key.iter().map(|column| column + width).collect();
+            for left_key in left_keys {
+                combined.push(left_key | &right_key);
+                // A side that is padded with NULLs implies nothing about the other.
+                if matches!(kind, JoinKind::Inner | JoinKind::Left) {
+                    combined.push(left_key | &(&right_key - &implied));
+                }
+                if matches!(kind, JoinKind::Inner | JoinKind::Right) {
+                    combined.push(&(left_key - &implied) | &right_key);
+                }
+            }
+        }
+        combined
+    };
+    keys.unique = combine(&left.unique, &right.unique);
+    keys.upsert = combine(&left.upsert, &right.upsert);
+
+    if kind == JoinKind::Inner {
+        for [a, b] in condition.iter().filter_map(equated) {
+            if let (Some(a), Some(b)) = (copied_column(a), copied_column(b)) {
+                keys.set_equal(a, b);
+            }
+        }
+    }
+    keys
+}
+
+/// The columns, of both sides, whose value in a matching pair follows from the row of the other side.
+fn implied_columns(condition: &[ScalarExpr], left_width: usize) -> Vec<usize> {
+    let mut implied = Vec::new();
+    for [a, b] in condition.iter().filter_map(equated) {
+        for (copy, value) in [(a, b), (b, a)] {
+            if let Some(column) = copied_column(copy)
+                && value.is_deterministic()
+                && value.columns().iter().all(|read| (*read < left_width) != (column < left_width))
+            {
+                implied.push(column);
+            }
+        }
+    }
+    implied
+}
+
+/// The operands of an equality. With different types, several values of one could equal a value of the other.
+fn equated(condition: &ScalarExpr) -> Option<[&ScalarExpr; 2]> {
+    let ScalarExpr::Call { function: "=" | "IS NOT DISTINCT FROM", args, .. } = condition else {
+        return None;
+    };
+    let [a, b] = args.as_slice() else { return None };
+    (a.data_type().to_arrow() == b.data_type().to_arrow()).then_some([a, b])
+}

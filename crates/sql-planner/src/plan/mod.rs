@@ -1,0 +1,434 @@
+//! The logical plan: a tree of relational operators whose expressions reference input columns by position.
+//!
+//! Invariant: a column that is a copy of an input column keeps its time attribute and its window role; a
+//! computed column loses both. Windows and event time are therefore recognized through any number of renaming
+//! projections.
+//!
+//! Each kind of node is a variant of [`Node`], and declares its inputs here and its columns in [`columns`].
+
+pub mod batch;
+pub mod changelog;
+pub mod columns;
+pub mod correlated;
+pub mod describe;
+pub mod features;
+pub mod join;
+pub mod join_keys;
+pub mod keys;
+pub mod replay;
+pub mod retractions;
+pub mod sink;
+pub mod table;
+pub mod temporal_filter;
+pub mod truncation;
+pub mod versions;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+pub use streamkeeper_sql_expr::spec::{Firing, OpMapping, count_call, number_call};
+pub use streamkeeper_sql_expr::{pattern, spec};
+use streamkeeper_types::schema::{DataType, Field};
+
+use self::pattern::Pattern;
+use self::retractions::RowIdentity;
+pub use self::table::Table;
+use self::temporal_filter::TemporalCondition;
+use crate::error::{ErrorKind, SqlError};
+use crate::expr::{ScalarExpr, and_all, call};
+use crate::models::Prediction;
+use crate::plan::spec::{
+    AggregateCall, AggregateFunction, Frame, JoinKind, SortKey, WindowKind, WindowProperty,
+};
+use crate::planning::spend;
+
+/// A column of a relation.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Column {
+    pub name: String,
+    pub data_type: DataType,
+    /// An event-time attribute: the watermark speaks of it.
+    pub rowtime: bool,
+    /// An event time by which rows were grouped. Windows can be made of it; for all others it is a value as any, since groups are updated.
+    pub grouped_time: bool,
+    /// A processing-time attribute: the time at which its row was projected.
+    pub proctime: bool,
+    /// The bound of a window, or its time.
+    pub window: Option<(WindowProperty, Window)>,
+}
+
+/// The window definition that produced a window column.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Window {
+    pub kind: WindowKind,
+    /// The event time is a TIMESTAMP_LTZ.
+    pub ltz: bool,
+    /// They are of processing time.
+    pub proctime: bool,
+    /// `None`: an aggregation emits each window once, when it closes.
+    pub firing: Option<Firing>,
+}
+
+impl Column {
+    pub fn new(name: impl Into<String>, data_type: DataType) -> Self {
+        Self {
+            name: name.into(),
+            data_type,
+            rowtime: false,
+            grouped_time: false,
+            proctime: false,
+            window: None,
+        }
+    }
+
+    /// The same column as a value that no clock speaks of any more.
+    pub fn materialized(self) -> Self {
+        Self { rowtime: false, grouped_time: false, proctime: false, ..self }
+    }
+
+    /// The same column of groups that it is a key of.
+    pub(crate) fn grouped(self) -> Self {
+        Self { grouped_time: self.is_event_time(), window: None, ..self.materialized() }
+    }
+
+    /// Whether windows of event time can be made of it.
+    pub fn is_event_time(&self) -> bool {
+        self.rowtime || self.grouped_time
+    }
+
+    pub(crate) fn has_role(&self, role: WindowProperty) -> bool {
+        self.window.is_some_and(|(r, _)| r == role)
+    }
+}
+
+/// The columns of a relation, in order.
+pub type Schema = Vec<Column>;
+
+/// Columns as operators know them.
+pub fn fields(schema: &[Column]) -> Vec<Field> {
+    schema.iter().map(|c| Field::new(c.name.clone(), c.data_type.clone())).collect()
+}
+
+/// A reference to column `index` of `schema`.
+pub fn column(schema: &[Column], index: usize) -> ScalarExpr {
+    let c = &schema[index];
+    ScalarExpr::Column { index, name: c.name.clone(), data_type: c.data_type.clone() }
+}
+
+/// References to all columns of `schema`.
+pub fn all_columns(schema: &[Column]) -> Vec<ScalarExpr> {
+    (0..schema.len()).map(|i| column(schema, i)).collect()
+}
+
+/// A relational operator and its inputs.
+#[derive(Debug)]
+pub struct Plan {
+    pub node: Node,
+    pub schema: Schema,
+}
+
+impl Clone for Plan {
+    fn clone(&self) -> Self {
+        spend(1 + self.schema.len());
+        Self { node: self.node.clone(), schema: self.schema.clone() }
+    }
+}
+
+/// Maximum number of operators on a path through the plan. Chained operators call each other on the task's
+/// stack.
+const MAX_HEIGHT: usize = 500;
+
+/// The kinds of relational operator, with their parameters and inputs.
+#[derive(Debug, Clone)]
+pub enum Node {
+    /// Reads the physical columns `columns` of a table.
+    Scan { table: Arc<Table>, columns: Vec<usize> },
+    /// Constant rows.
+    Values { rows: Vec<Vec<ScalarExpr>> },
+    /// Projects rows that pass the filter.
+    Calc { input: Box<Plan>, filter: Option<ScalarExpr>, projection: Vec<ScalarExpr> },
+    /// Appends the windows of each row. `time` is the event-time column.
+    WindowTvf { input: Box<Plan>, time: usize, window: Window, keys: Vec<usize> },
+    /// Unbounded aggregation. Output: keys, aggregates. `ttl`: how long the state of an idle key is kept; `None`: as the configuration says.
+    Aggregate { input: Box<Plan>, keys: Vec<usize>, calls: Vec<AggregateCall>, ttl: Option<Duration> },
+    /// Aggregation by window. Output: keys, aggregates, properties.
+    WindowAggregate {
+        input: Box<Plan>,
+        keys: Vec<usize>,
+        calls: Vec<AggregateCall>,
+        source: WindowSource,
+        window: Window,
+        properties: Vec<WindowProperty>,
+    },
+    /// Appends `function`, one of ROW_NUMBER, RANK and DENSE_RANK. The optimizer makes it a rank if there is a bound on it, else an OVER.
+    RowNumber { input: Box<Plan>, function: AggregateFunction, partition: Vec<usize>, order: Vec<SortKey> },
+    /// Appends aggregates of the rows around each row.
+    Over {
+        input: Box<Plan>,
+        partition: Vec<usize>,
+        order: Vec<SortKey>,
+        frame: Frame,
+        /// The number of decimal places in the offsets of `frame`: `1.5 PRECEDING` is -15 with a scale of 1.
+        frame_scale: u8,
+        calls: Vec<AggregateCall>,
+    },
+    /// Rows by rank among all that have come; `newest_first`: of equal ones.
+    Rank {
+        input: Box<Plan>,
+        partition: Vec<usize>,
+        order: Vec<SortKey>,
+        newest_first: bool,
+        rank_start: u64,
+        rank_end: u64,
+        output_rank: bool,
+    },
+    /// Rows by rank within their window. `partition` has no window columns.
+    WindowRank {
+        input: Box<Plan>,
+        partition: Vec<usize>,
+        start: usize,
+        end: usize,
+        order: Vec<SortKey>,
+        rank_start: u64,
+        rank_end: u64,
+        output_rank: bool,
+    },
+    /// Any join; the physical planner finds out which. `ttl`: as for an aggregation, of each side.
+    Join {
+        left: Box<Plan>,
+        right: Box<Plan>,
+        kind: JoinKind,
+        condition: Vec<ScalarExpr>,
+        ttl: [Option<Duration>; 2],
+    },
+    /// Rows of the left with the version of the right that was the newest at their event time. If `left_time` is a
+    /// processing time, with the final rows of the right.
+    TemporalJoin {
+        left: Box<Plan>,
+        right: Box<Plan>,
+        kind: JoinKind,
+        condition: Vec<ScalarExpr>,
+        /// The time attribute of the left.
+        left_time: usize,
+        /// When a version of the right began.
+        right_time: usize,
+        /// The columns of the right that tell what a row is a version of.
+        key: Vec<usize>,
+    },
+    /// Rows with those of a table as it is at the moment. The table is a scan below projections and filters; it is no input.
+    LookupJoin {
+        input: Box<Plan>,
+        table: Box<Plan>,
+        kind: JoinKind,
+        condition: Vec<ScalarExpr>,
+        /// The input's key, by which results are stored so that they are retracted as they were emitted. Empty:
+        /// a retraction is looked up like any row.
+        stored_by: Vec<usize>,
+    },
+    /// Patterns in the rows of each partition. Output: the partition columns, then the measures.
+    Match { input: Box<Plan>, partition: Vec<usize>, order: Vec<SortKey>, pattern: Box<Pattern> },
+    /// One row of each key: the last by event time, or the `first`, which is given when no earlier one can come.
+    Deduplicate { input: Box<Plan>, keys: Vec<usize>, time: usize, first: bool },
+    /// The rows while they satisfy a comparison with the clock: they are inserted and retracted as time passes.
+    TemporalFilter { input: Box<Plan>, condition: TemporalCondition },
+    /// Appends the elements of a collection.
+    Unnest { input: Box<Plan>, collection: ScalarExpr, outer: bool, with_ordinality: bool },
+    /// Appends what a model makes of the column `text`: a row for each of its results.
+    Predict { input: Box<Plan>, text: usize, how: Prediction },
+    /// Row kinds as texts: taken from the column `read`, which goes, or put into a new first one.
+    ChangeCodes { input: Box<Plan>, read: Option<usize>, codes: OpMapping },
+    /// The rows of the input, which the optimizer does not adapt to their consumer. All copies of the node
+    /// therefore stay identical and are computed once, so they agree even if the input is nondeterministic.
+    Shared { input: Box<Plan> },
+    /// The rows of the input, with each retraction replaced by the stored row that it retracts. It is added after
+    /// optimization, by [`retractions::rewrite`].
+    ExactRetractions { input: Box<Plan>, identity: RowIdentity },
+    /// All rows of all inputs.
+    Union { inputs: Vec<Plan> },
+    /// The final rows, in order; without keys in that in which they come. Without keys and limits only event time waits for their end.
+    Sort { input: Box<Plan>, order: Vec<SortKey>, offset: u64, fetch: Option<u64> },
+}
+
+/// How a window aggregation assigns rows to windows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WindowSource {
+    /// Columns with the bounds.
+    Attached { start: usize, end: usize },
+    /// An event-time column.
+    Time { column: usize },
+}
+
+impl Plan {
+    /// Projection and filter; `names` are those of the output.
+    pub fn calc(self, filter: Option<ScalarExpr>, projection: Vec<ScalarExpr>, names: Vec<String>) -> Self {
+        // A processing-time attribute has no value before somebody looks, so a copy of it looks again.
+        let copy = |expr: ScalarExpr| match &expr {
+            ScalarExpr::Column { index, .. } if self.schema[*index].proctime => {
+                call("PROCTIME", vec![]).unwrap_or(expr)
+            }
+            _ => expr,
+        };
+        // The copy of a `window_time` still names its window, so grouping by it does not split the window.
+        let window = |expr: &ScalarExpr| match expr {
+            ScalarExpr::Column { index, .. } => self.schema[*index].window,
+            _ => None,
+        };
+        let windows: Vec<_> = projection.iter().map(window).collect();
+        let projection: Vec<ScalarExpr> = projection.into_iter().map(copy).collect();
+        let schema = projection
+            .iter()
+            .zip(names)
+            .zip(windows)
+            .map(|((expr, name), window)| match expr {
+                ScalarExpr::Column { index, .. } => Column { name, ..self.schema[*index].clone() },
+                other => Column {
+                    window,
+                    proctime: matches!(other, ScalarExpr::Call { function: "PROCTIME", .. }),
+                    ..Column::new(name, other.data_type().clone())
+                },
+            })
+            .collect();
+        Self { node: Node::Calc { input: Box::new(self), filter, projection }, schema }
+    }
+
+    /// The rows for which all of `conditions` are true.
+    pub fn filter(self, conditions: Vec<ScalarExpr>) -> Self {
+        if conditions.is_empty() {
+            return self;
+        }
+        let projection = all_columns(&self.schema);
+        let schema = self.schema.clone();
+        let node = Node::Calc { input: Box::new(self), filter: Some(and_all(conditions)), projection };
+        Self { node, schema }
+    }
+
+    /// Appends columns; those that exist are found instead. Returns their positions.
+    pub fn with_columns(self, exprs: &[ScalarExpr]) -> (Self, Vec<usize>) {
+        let mut projection = all_columns(&self.schema);
+        let mut positions = Vec::with_capacity(exprs.len());
+        for expr in exprs {
+            let found = projection.iter().position(|p| same(p, expr));
+            positions.push(found.unwrap_or_else(|| {
+                projection.push(expr.clone());
+                projection.len() - 1
+            }));
+        }
+        if projection.len() == self.schema.len() {
+            return (self, positions);
+        }
+        let mut names: Vec<String> = self.schema.iter().map(|c| c.name.clone()).collect();
+        for i in names.len()..projection.len() {
+            names.push(format!("$f{i}"));
+        }
+        (self.calc(None, projection, names), positions)
+    }
+
+    /// Refuses what a task's stack has no room for.
+    pub fn check_height(&self) -> Result<(), SqlError> {
+        fn height(plan: &Plan) -> usize {
+            1 + plan.inputs().into_iter().map(height).max().unwrap_or(0)
+        }
+        if height(self) <= MAX_HEIGHT {
+            return Ok(());
+        }
+        let message = format!(
+            "the query has more than {MAX_HEIGHT} consecutive operators; write an intermediate \
+             result to a table, and read it in another job"
+        );
+        Err(SqlError::new(ErrorKind::Validation, message))
+    }
+
+    /// After how many rows nothing follows, although the input may not have ended.
+    pub fn ends_after(&self) -> Option<u64> {
+        match &self.node {
+            Node::Sort { input, order, fetch, .. } if order.is_empty() && !changelog::is_changelog(input) => {
+                *fetch
+            }
+            Node::Calc { input, filter: None, .. } => input.ends_after(),
+            _ => None,
+        }
+    }
+
+    /// The inputs, in order.
+    pub fn inputs(&self) -> Vec<&Plan> {
+        let mut inputs = self.node.operands();
+        inputs.truncate(self.node.most_inputs());
+        inputs
+    }
+
+    /// The same node over other inputs.
+    #[must_use]
+    pub fn map_inputs(mut self, change: &mut dyn FnMut(Plan) -> Plan) -> Self {
+        let inputs = self.node.most_inputs();
+        self.node.operands_mut().into_iter().take(inputs).for_each(|input| input.replace(&mut *change));
+        self
+    }
+
+    /// Puts what `change` makes of it in its place.
+    pub fn replace(&mut self, change: impl FnOnce(Plan) -> Plan) {
+        let nothing = Self { node: Node::Values { rows: Vec::new() }, schema: Vec::new() };
+        *self = change(std::mem::replace(self, nothing));
+    }
+}
+
+/// The operands of a node, borrowed as the node is.
+macro_rules! operands {
+    ($node:expr) => {
+        match $node {
+            Node::Scan { .. } | Node::Values { .. } => vec![],
+            Node::Calc { input, .. }
+            | Node::WindowTvf { input, .. }
+            | Node::Aggregate { input, .. }
+            | Node::WindowAggregate { input, .. }
+            | Node::RowNumber { input, .. }
+            | Node::Over { input, .. }
+            | Node::Match { input, .. }
+            | Node::Rank { input, .. }
+            | Node::WindowRank { input, .. }
+            | Node::Deduplicate { input, .. }
+            | Node::TemporalFilter { input, .. }
+            | Node::Unnest { input, .. }
+            | Node::Predict { input, .. }
+            | Node::ChangeCodes { input, .. }
+            | Node::Shared { input }
+            | Node::ExactRetractions { input, .. }
+            | Node::Sort { input, .. } => vec![input],
+            Node::Join { left, right, .. }
+            | Node::TemporalJoin { left, right, .. }
+            | Node::LookupJoin { input: left, table: right, .. } => vec![left, right],
+            Node::Union { inputs } => Vec::from_iter(inputs),
+        }
+    };
+}
+
+impl Node {
+    /// The relations whose columns it can read: its inputs, and the table of a lookup join.
+    pub fn operands(&self) -> Vec<&Plan> {
+        operands!(self)
+    }
+
+    pub fn operands_mut(&mut self) -> Vec<&mut Plan> {
+        operands!(self)
+    }
+
+    /// How many of the operands are streams.
+    fn most_inputs(&self) -> usize {
+        if matches!(self, Self::LookupJoin { .. }) { 1 } else { usize::MAX }
+    }
+}
+
+/// Whether two expressions are the same, whatever the columns are called.
+pub(crate) fn same(a: &ScalarExpr, b: &ScalarExpr) -> bool {
+    let nameless = |e: &ScalarExpr| {
+        e.rewrite(&|node| match node {
+            ScalarExpr::Column { index, data_type, .. } => {
+                ScalarExpr::Column { index, name: String::new(), data_type }
+            }
+            other => other,
+        })
+    };
+    match (a, b) {
+        (ScalarExpr::Column { index: a, .. }, ScalarExpr::Column { index: b, .. }) => a == b,
+        _ => nameless(a) == nameless(b),
+    }
+}

@@ -1,0 +1,76 @@
+//! Decides whether a replay from a checkpoint repairs everything that the lost attempt wrote to an upsert sink.
+//!
+//! That holds if the replay emits a change for each key that the lost attempt emitted one for. It fails where changes
+//! cancel within a batch, and where they depend on the order in which the rows of several inputs or subtasks arrive.
+//!
+//! Invariant: a node that is not listed here is unsafe.
+
+use super::changelog::is_changelog;
+use super::spec::{AggregateCall, AggregateFunction, JoinKind};
+use super::versions::unique_key;
+use super::{Node, Plan, Table};
+
+/// Whether a replay without mini-batch emits every value of the columns `key` that the lost attempt emitted.
+pub fn is_replay_safe(plan: &Plan, key: &[usize]) -> bool {
+    if !is_changelog(plan) {
+        return true;
+    }
+
+    let is_key_below = |end: usize| key.iter().all(|column| *column < end);
+    match &plan.node {
+        Node::Scan { table, .. } if table.resumes_without_old_rows() => {
+            unique_key(plan).is_some_and(|primary_key| key.iter().all(|column| primary_key.contains(column)))
+        }
+        Node::Scan { table, .. } => replays_changes(table),
+        Node::Calc { input, filter, projection } => {
+            // The filter's columns decide as much as the key's whether a key is emitted.
+            let deciding: Vec<_> = key.iter().map(|column| &projection[*column]).chain(filter).collect();
+            let input_key: Vec<usize> = deciding.iter().flat_map(|expression| expression.columns()).collect();
+            deciding.iter().all(|expression| expression.is_deterministic())
+                && is_replay_safe(input, &input_key)
+        }
+        Node::Aggregate { input, keys, calls, .. } => {
+            !is_changelog(input) && is_key_below(keys.len()) && changes_in_any_order(calls)
+        }
+        Node::Deduplicate { input, keys, .. } => {
+            !is_changelog(input) && key.iter().all(|column| keys.contains(column))
+        }
+        Node::Rank { input, partition, .. } => {
+            let is_position = |column: &usize| partition.contains(column) || *column == input.schema.len();
+            !is_changelog(input) && key.iter().all(is_position)
+        }
+        Node::LookupJoin { input, kind: JoinKind::Left, .. } => {
+            is_key_below(input.schema.len()) && is_replay_safe(input, key)
+        }
+        Node::ChangeCodes { input, .. } => !is_changelog(input),
+        Node::Shared { input } => is_replay_safe(input, key),
+        Node::Union { inputs } => inputs.iter().all(|input| is_replay_safe(input, key)),
+        _ => false,
+    }
+}
+
+/// Whether a restored source reads each change again. Others compare their state with the current rows, or are a
+/// program's stream, of which nothing is known.
+fn replays_changes(table: &Table) -> bool {
+    let is_zookeeper = table.options.get("connector").is_some_and(|connector| connector == "zookeeper");
+    !is_zookeeper && !table.is_materialized() && table.stream.is_none()
+}
+
+/// Whether inserts that change a group's result in one order do so in every order. An unchanged result is not
+/// emitted, and a rounded average, for example, can leave its value in one order and never leave it in another.
+fn changes_in_any_order(calls: &[AggregateCall]) -> bool {
+    use AggregateFunction::{
+        ArrayAgg, Avg, Collect, Count, FirstValue, LastValue, ListAgg, Max, Min, Sum, Sum0,
+    };
+
+    let counts_rows = |call: &AggregateCall| {
+        call.of_user.is_none() && call.function == Count && call.args.is_empty() && call.filter.is_none()
+    };
+    let is_exact = |call: &AggregateCall| match call.function {
+        _ if call.of_user.is_some() => false,
+        Count | Sum | Sum0 | Min | Max | FirstValue | LastValue | ListAgg | ArrayAgg | Collect => true,
+        Avg => call.data_type.to_arrow().is_floating(),
+        _ => false,
+    };
+    calls.iter().any(counts_rows) || calls.iter().all(is_exact)
+}

@@ -1,0 +1,262 @@
+//! Determines how the retractions of a changelog can differ from the rows that they retract.
+//!
+//! Operators match a retraction to a stored row by its content. That fails if a column is computed anew for the
+//! retraction, as a metadata column, `NOW()` or the result of a lookup is:
+//!
+//! ```text
+//! +I (order 7, loaded 10:00)
+//! -D (order 7, loaded 10:05)    matches nothing, so order 7 would stay forever
+//! ```
+//!
+//! Joins and sinks store the rows anyway, and match by a [`RowIdentity`] instead. For all other consumers, and where
+//! there is no identity, [`rewrite`] stores the rows where the difference arises.
+
+pub(crate) mod rewrite;
+
+use super::changelog::is_changelog;
+use super::join::is_append_join;
+use super::join_keys::computed_keys;
+use super::keys::{Keys, has_one_match, partition_columns};
+use super::spec::JoinKind;
+pub use super::spec::{Multiplicity, RowIdentity};
+use super::versions::projected_table;
+use super::{Node, Plan, Table};
+use crate::expr::live_config::reads_config;
+use crate::expr::{ScalarExpr, literal_null, operands};
+
+/// The last parts of the metadata keys that name where a row lives, which all its changes agree on.
+const STABLE_METADATA: [&str; 7] =
+    ["table_name", "schema_name", "database_name", "table", "database", "topic", "partition"];
+
+/// How a column of a retraction relates to that of the retracted row.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Stability {
+    Stable,
+    /// It can differ, and says nothing about the row, like `NOW()`.
+    Arbitrary,
+    /// It can differ, and may be all that tells two rows apart.
+    Varying,
+}
+
+/// How faithful the retractions of a relation are.
+#[derive(Debug, Clone)]
+pub struct Retractions {
+    columns: Vec<Stability>,
+    /// A filter or a lookup can drop the retraction of a row that it has passed, or the reverse.
+    may_be_missing: bool,
+    /// A difference comes from metadata or a lookup, not only from a function.
+    pub is_external: bool,
+}
+
+impl Retractions {
+    fn exact(width: usize) -> Self {
+        Self { columns: vec![Stability::Stable; width], may_be_missing: false, is_external: false }
+    }
+
+    /// Whether each retraction equals the row that it retracts.
+    pub fn is_exact(&self) -> bool {
+        !self.may_be_missing && self.columns.iter().all(|column| *column == Stability::Stable)
+    }
+
+    /// Whether each retraction arrives, and has its row's values in these columns.
+    pub fn is_exact_in(&self, columns: &[usize]) -> bool {
+        !self.may_be_missing && columns.iter().all(|column| self.columns[*column] == Stability::Stable)
+    }
+
+    /// How a consumer that is partitioned by `partition` matches the retractions of `plan`. `None`: by whole rows,
+    /// which is right only if they are exact.
+    pub fn identity(&self, plan: &Plan, partition: &[usize]) -> Option<RowIdentity> {
+        // A source may also repeat an insert, or send only the key of a deleted row.
+        let is_source =
+            projected_table(plan).is_some_and(|table| table.is_changelog() && !table.gives_upserts());
+        if (self.is_exact() && !is_source) || !self.is_exact_in(partition) {
+            return None;
+        }
+
+        if let Some(key) = Keys::of(plan).upsert().first() {
+            return Some(RowIdentity {
+                columns: key.iter().copied().collect(),
+                multiplicity: Multiplicity::One,
+            });
+        }
+        if self.is_exact() || self.columns.contains(&Stability::Varying) {
+            return None;
+        }
+        let stable = (0..self.columns.len()).filter(|column| self.columns[*column] == Stability::Stable);
+        Some(RowIdentity { columns: stable.collect(), multiplicity: Multiplicity::Many })
+    }
+
+    fn of_expression(&self, expr: &ScalarExpr) -> Stability {
+        let read: Vec<Stability> = expr.columns().into_iter().map(|column| self.columns[column]).collect();
+        if is_repeatable(expr) && read.iter().all(|column| *column == Stability::Stable) {
+            Stability::Stable
+        } else if read.iter().all(|column| *column == Stability::Arbitrary) {
+            Stability::Arbitrary
+        } else {
+            Stability::Varying
+        }
+    }
+}
+
+/// Derives the [`Retractions`] of plans.
+#[derive(Debug, Clone, Copy)]
+pub struct RetractionAnalysis {
+    /// `table.exec.source.cdc-events-duplicate`, with which the retractions of all sources are exact.
+    pub normalizes_sources: bool,
+}
+
+impl RetractionAnalysis {
+    pub fn of(self, plan: &Plan) -> Retractions {
+        let inputs = plan.inputs().into_iter().map(|input| self.of(input)).collect();
+        self.of_node(plan, inputs)
+    }
+
+    fn of_node(self, plan: &Plan, mut inputs: Vec<Retractions>) -> Retractions {
+        let width = plan.schema.len();
+        let mut appended = |stability| {
+            let mut retractions = inputs.swap_remove(0);
+            retractions.columns.resize(width, stability);
+            retractions
+        };
+
+        match &plan.node {
+            Node::Scan { table, columns } if !self.normalizes_sources => of_scan(table, columns),
+            Node::Calc { input, filter, projection } => {
+                let of_input = &inputs[0];
+                let is_unstable = |condition: &ScalarExpr| {
+                    of_input.of_expression(condition) != Stability::Stable
+                        && !reads_row_kind(input, condition)
+                };
+                let mut conditions = filter.iter().flat_map(|filter| operands("AND", filter));
+                let retractions = Retractions {
+                    columns: projection.iter().map(|expr| of_input.of_expression(expr)).collect(),
+                    may_be_missing: of_input.may_be_missing || conditions.any(is_unstable),
+                    is_external: of_input.is_external,
+                };
+                if retractions.is_exact() || !is_changelog(input) {
+                    Retractions::exact(width)
+                } else {
+                    retractions
+                }
+            }
+            Node::LookupJoin { input, table, kind, condition, stored_by }
+                if stored_by.is_empty() && is_changelog(input) =>
+            {
+                let mut retractions = appended(Stability::Varying);
+                retractions.is_external = true;
+                retractions.may_be_missing |= *kind != JoinKind::Left
+                    || !has_one_match(&Keys::of(table), condition, input.schema.len());
+                retractions
+            }
+            Node::Unnest { input, collection, .. } if !is_repeatable(collection) && is_changelog(input) => {
+                Retractions { may_be_missing: true, ..appended(Stability::Varying) }
+            }
+            Node::Unnest { .. } | Node::TemporalJoin { .. } | Node::WindowTvf { .. } => {
+                let retractions = appended(Stability::Stable);
+                if windows_each_change(plan, &retractions) { Retractions::exact(width) } else { retractions }
+            }
+            Node::Join { kind, .. } => of_join(plan, *kind, inputs),
+            Node::Union { .. } => of_union(width, &inputs),
+            // The others retract what they have stored, or nothing.
+            _ => Retractions::exact(width),
+        }
+    }
+}
+
+fn of_scan(table: &Table, columns: &[usize]) -> Retractions {
+    let mut retractions = Retractions::exact(columns.len());
+    if !table.is_changelog() || table.gives_upserts() {
+        return retractions;
+    }
+
+    let key = table.scanned_key().unwrap_or_default();
+    for (stability, column) in retractions.columns.iter_mut().zip(columns) {
+        let Some(metadata) = metadata_key(table, *column) else { continue };
+        let last_part = metadata.rsplit('.').next().unwrap_or(metadata);
+        if !key.contains(column) && !STABLE_METADATA.contains(&last_part) {
+            *stability = Stability::Varying;
+            retractions.is_external = true;
+        }
+    }
+    retractions
+}
+
+/// A join retracts the rows that it has stored. It does not store those with a NULL key, which an outer side emits.
+fn of_join(plan: &Plan, kind: JoinKind, inputs: Vec<Retractions>) -> Retractions {
+    if inputs.iter().all(Retractions::is_exact) || is_append_join(plan) {
+        return Retractions::exact(plan.schema.len());
+    }
+
+    let emits_unmatched = [
+        matches!(kind, JoinKind::Left | JoinKind::Full | JoinKind::Anti),
+        matches!(kind, JoinKind::Right | JoinKind::Full),
+    ];
+    let has_computed_keys = computed_keys(plan).is_some();
+    let partitions = partition_columns(plan);
+
+    let mut joined = Retractions::exact(0);
+    for (side, mut retractions) in inputs.into_iter().enumerate() {
+        let schema = &plan.inputs()[side].schema;
+        let may_be_null =
+            has_computed_keys || partitions[side].iter().any(|key| schema[*key].data_type.nullable);
+        if !(emits_unmatched[side] && may_be_null) {
+            retractions = Retractions::exact(schema.len());
+        }
+        joined.columns.extend(retractions.columns);
+        joined.is_external |= retractions.is_external;
+    }
+
+    // The NULL of a padded row says something about the row.
+    if kind == JoinKind::Full {
+        joined.columns.iter_mut().for_each(distrust);
+    }
+    joined.columns.truncate(plan.schema.len());
+    joined
+}
+
+fn of_union(width: usize, inputs: &[Retractions]) -> Retractions {
+    let mut merged = Retractions::exact(width);
+    for input in inputs {
+        merged.may_be_missing |= input.may_be_missing;
+        merged.is_external |= input.is_external;
+        for (merged, column) in merged.columns.iter_mut().zip(&input.columns) {
+            *merged = (*merged).max(*column);
+        }
+    }
+    // A column that is arbitrary in one input can tell its rows from those of another.
+    merged.columns.iter_mut().for_each(distrust);
+    merged
+}
+
+fn distrust(stability: &mut Stability) {
+    if *stability == Stability::Arbitrary {
+        *stability = Stability::Varying;
+    }
+}
+
+/// Whether the node assigns windows by the time of each change, as the query asks, and not by the time of the row.
+fn windows_each_change(plan: &Plan, input: &Retractions) -> bool {
+    matches!(plan.node, Node::WindowTvf { .. } | Node::WindowAggregate { .. })
+        && plan.node.waits_for().is_some_and(|time| input.columns[time] != Stability::Stable)
+}
+
+/// A filter on the `row_kind` metadata is meant to drop retractions, such as the deletes of an archived table.
+fn reads_row_kind(input: &Plan, condition: &ScalarExpr) -> bool {
+    let Node::Scan { table, columns } = &input.node else { return false };
+    condition.columns().into_iter().any(|column| metadata_key(table, columns[column]) == Some("row_kind"))
+}
+
+fn metadata_key(table: &Table, scanned_column: usize) -> Option<&str> {
+    let position = scanned_column.checked_sub(table.physical.len())?;
+    Some(&table.metadata[position].key)
+}
+
+/// Whether an expression has the same value for a retraction as for its row. `CONFIG` has, since the physical
+/// planner stores its values.
+fn is_repeatable(expr: &ScalarExpr) -> bool {
+    let without_config = |node| match node {
+        ScalarExpr::Call { function, data_type, .. } if reads_config(function) => literal_null(data_type),
+        other => other,
+    };
+    expr.is_deterministic() || expr.rewrite(&without_config).is_deterministic()
+}

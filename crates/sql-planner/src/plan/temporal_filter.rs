@@ -1,0 +1,138 @@
+//! Turns the comparisons of a row with the clock into temporal filters, which insert and retract the row when
+//! the comparison changes its value.
+//!
+//! Invariant: after the rewrite, no result depends on when a row arrived, except for a column that is a function
+//! of the clock alone. Any other use of the clock is rejected.
+
+use sqlparser::tokenizer::Span;
+use streamkeeper_types::schema::TypeKind;
+
+use super::spec::JoinKind;
+use super::{Node, Plan, all_columns};
+use crate::error::SqlError;
+use crate::expr::clock_bound::ClockBound;
+use crate::expr::{EvalContext, ScalarExpr, cast, common_type, compile, conjuncts};
+
+/// The comparison of a column with a bound that grows with the clock.
+#[derive(Debug, Clone)]
+pub struct TemporalCondition {
+    pub column: usize,
+    /// It has the column's type.
+    pub bound: ScalarExpr,
+    /// `<`, `<=`, `>` or `>=`, with the column on the left.
+    pub operator: &'static str,
+}
+
+/// The first expression whose value for a row changes with time, if the plan has one.
+pub fn time_dependent_expression(plan: &Plan) -> Option<ScalarExpr> {
+    own_time_dependent(plan).or_else(|| plan.node.operands().into_iter().find_map(time_dependent_expression))
+}
+
+fn own_time_dependent(plan: &Plan) -> Option<ScalarExpr> {
+    let (conditions, values): (Vec<&ScalarExpr>, &[ScalarExpr]) = match &plan.node {
+        Node::Calc { filter, projection, .. } => (filter.iter().collect(), projection),
+        Node::Join { condition, .. }
+        | Node::TemporalJoin { condition, .. }
+        | Node::LookupJoin { condition, .. } => (condition.iter().collect(), &[]),
+        _ => return None,
+    };
+    let values = values.iter().filter(|value| !value.columns().is_empty()).cloned();
+    conditions.into_iter().flat_map(conjuncts).chain(values).find(ScalarExpr::reads_clock)
+}
+
+/// The plan with a temporal filter for each condition on the clock.
+pub fn with_temporal_filters(plan: Plan, ctx: &EvalContext) -> Result<Plan, SqlError> {
+    let mut failed = None;
+    let Plan { node, schema } = plan.map_inputs(&mut |input| {
+        with_temporal_filters(input, ctx).unwrap_or_else(|error| {
+            failed.get_or_insert(error);
+            Plan { node: Node::Values { rows: Vec::new() }, schema: Vec::new() }
+        })
+    });
+    if let Some(error) = failed {
+        return Err(error);
+    }
+    let plan = match node {
+        Node::Calc { input, filter: Some(filter), projection } if filter.reads_clock() => {
+            let (timed, others) = conjuncts(&filter).into_iter().partition(ScalarExpr::reads_clock);
+            let input = Box::new(filtered(input.filter(others), timed, ctx)?);
+            Plan { node: Node::Calc { input, filter: None, projection }, schema }
+        }
+        Node::Join { left, right, kind: kind @ JoinKind::Inner, condition, ttl }
+            if condition.iter().any(ScalarExpr::reads_clock) =>
+        {
+            let (timed, condition) = condition.iter().flat_map(conjuncts).partition(ScalarExpr::reads_clock);
+            filtered(Plan { node: Node::Join { left, right, kind, condition, ttl }, schema }, timed, ctx)?
+        }
+        node => Plan { node, schema },
+    };
+    if plan.node.waits_for().is_some() && has_temporal_filter(&plan) {
+        let message =
+            "an event-time operation cannot follow a filter on the current time: filter its result instead";
+        return Err(SqlError::validation(message, Span::empty()));
+    }
+    own_time_dependent(&plan).map_or(Ok(plan), |expr| Err(unsupported(&expr)))
+}
+
+fn has_temporal_filter(plan: &Plan) -> bool {
+    matches!(plan.node, Node::TemporalFilter { .. }) || plan.inputs().into_iter().any(has_temporal_filter)
+}
+
+fn unsupported(expr: &ScalarExpr) -> SqlError {
+    let message = format!(
+        "a materialized view cannot keep `{expr}` up to date. The current time is supported in WHERE, HAVING \
+         and the ON of an inner join, in conditions that are joined by AND and compare a timestamp or date of \
+         the row with one that only grows with the clock, such as `ts > now() - interval '1 hour'`"
+    );
+    SqlError::validation(message, Span::empty())
+}
+
+/// The rows of `plan` while all `conditions` hold.
+fn filtered(plan: Plan, conditions: Vec<ScalarExpr>, ctx: &EvalContext) -> Result<Plan, SqlError> {
+    let (projection, schema) = (all_columns(&plan.schema), plan.schema.clone());
+    let mut plan = plan;
+    for condition in &conditions {
+        let (value, operators, bound) = comparison(condition, ctx).ok_or_else(|| unsupported(condition))?;
+        let positions;
+        (plan, positions) = plan.with_columns(&[value]);
+        for &operator in operators {
+            let condition = TemporalCondition { column: positions[0], bound: bound.clone(), operator };
+            plan = Plan {
+                schema: plan.schema.clone(),
+                node: Node::TemporalFilter { input: Box::new(plan), condition },
+            };
+        }
+    }
+    Ok(Plan { node: Node::Calc { input: Box::new(plan), filter: None, projection }, schema })
+}
+
+/// Splits a condition into the row's value, the operators that must all hold, and the bound.
+fn comparison(
+    condition: &ScalarExpr,
+    ctx: &EvalContext,
+) -> Option<(ScalarExpr, &'static [&'static str], ScalarExpr)> {
+    use TypeKind::{BigInt, Date, Int, Timestamp, TimestampLtz};
+    let ScalarExpr::Call { function, args, .. } = condition else { return None };
+    let [left, right] = args.as_slice() else { return None };
+    let is_mirrored = left.reads_clock();
+    let (value, bound) = if is_mirrored { (right, left) } else { (left, right) };
+    let operators: &[&str] = match (*function, is_mirrored) {
+        ("=", _) => &[">=", "<="],
+        (">", false) | ("<", true) => &[">"],
+        (">=", false) | ("<=", true) => &[">="],
+        ("<", false) | (">", true) => &["<"],
+        ("<=", false) | (">=", true) => &["<="],
+        _ => return None,
+    };
+    let common = common_type(&[value.data_type().clone(), bound.data_type().clone()])?;
+    let is_ordered = matches!(common.kind, Timestamp(_) | TimestampLtz(_) | Date | BigInt | Int);
+    if !is_ordered || !value.is_deterministic() || !bound.is_of_clock_alone() {
+        return None;
+    }
+    let of_common_type = |expr: &ScalarExpr| match expr.data_type().kind == common.kind {
+        true => Some(expr.clone()),
+        false => cast(expr.clone(), common.clone(), false).ok(),
+    };
+    let (value, bound) = (of_common_type(value)?, of_common_type(bound)?);
+    ClockBound(compile(&bound, ctx).ok()?).is_nondecreasing().then_some((value, operators, bound))
+}

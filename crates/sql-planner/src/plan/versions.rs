@@ -1,0 +1,120 @@
+//! Derives how the versioned table of a temporal join produces its row versions, and the keys by which operators
+//! store rows.
+//!
+//! Invariant: released state is laid out by these keys, so they never change. [`super::keys`] finds all keys.
+
+use std::sync::Arc;
+
+use super::{Node, Plan, Table, changelog};
+use crate::expr::ScalarExpr;
+use crate::plan::spec::{WindowKind, WindowProperty};
+
+/// The columns by which a row replaces an earlier one: a primary key, or what is deduplicated or grouped by.
+pub(crate) fn unique_key(plan: &Plan) -> Option<Vec<usize>> {
+    match &plan.node {
+        Node::Scan { table, columns } if !table.primary_key.is_empty() => {
+            let scanned = |key: &usize| match &table.columns[*key].value {
+                ScalarExpr::Column { index, .. } => columns.iter().position(|c| c == index),
+                _ => None,
+            };
+            table.primary_key.iter().map(scanned).collect()
+        }
+        Node::Calc { input, projection, .. } => {
+            let copy = |key: usize| projection.iter().position(|p| is_column(p, key));
+            unique_key(input)?.into_iter().map(copy).collect()
+        }
+        Node::Deduplicate { keys, .. } => Some(keys.clone()),
+        Node::Aggregate { keys, .. } if !keys.is_empty() => Some((0..keys.len()).collect()),
+        _ => None,
+    }
+}
+
+/// The columns in which the old and the new row of an update agree, so that a sink with exactly this key needs no old rows.
+pub fn update_key(plan: &Plan) -> Option<Vec<usize>> {
+    match &plan.node {
+        Node::Calc { input, projection, .. } => {
+            let copy = |key: usize| projection.iter().position(|p| is_column(uncast(p), key));
+            update_key(input)?.into_iter().map(copy).collect()
+        }
+        Node::Aggregate { keys, .. } => Some((0..keys.len()).collect()),
+        Node::Rank { partition, rank_end: 1, .. } => Some(partition.clone()),
+        Node::Rank { input, partition, output_rank: true, .. } => {
+            Some(partition.iter().copied().chain([input.schema.len()]).collect())
+        }
+        Node::TemporalJoin { left, .. } => update_key(left),
+        Node::WindowAggregate { window, .. } if window.firing.is_some() => row_key(plan),
+        _ => unique_key(plan),
+    }
+}
+
+/// The columns in which no two rows of a relation are equal at any time. Unlike an [`update_key`] it relies on no cast that may lose something, and on no
+/// promise of a table that only grows.
+pub fn row_key(plan: &Plan) -> Option<Vec<usize>> {
+    match &plan.node {
+        Node::Calc { input, projection, .. } => {
+            let copy = |key: usize| projection.iter().position(|p| is_column(p, key));
+            row_key(input)?.into_iter().map(copy).collect()
+        }
+        Node::WindowAggregate { keys, calls, properties, window, .. } if !window.ltz => {
+            let bound =
+                |bound| Some(keys.len() + calls.len() + properties.iter().position(|of| *of == bound)?);
+            let bounds = match window.kind {
+                WindowKind::Tumble { .. } => {
+                    vec![bound(WindowProperty::Start).or(bound(WindowProperty::End))?]
+                }
+                _ => vec![bound(WindowProperty::Start)?, bound(WindowProperty::End)?],
+            };
+            Some((0..keys.len()).chain(bounds).collect())
+        }
+        Node::Aggregate { .. } | Node::Rank { .. } | Node::Deduplicate { .. } => update_key(plan),
+        Node::ExactRetractions { input, .. } => row_key(input),
+        Node::Scan { table, .. } if table.is_changelog() => unique_key(plan),
+        _ => None,
+    }
+}
+
+/// Whether a filter hides versions from who looks at them, while it shows older ones.
+pub(crate) fn hides_versions(plan: &Plan) -> bool {
+    match &plan.node {
+        Node::Calc { input, filter, .. } => {
+            (filter.is_some() && changelog::is_changelog(input)) || hides_versions(input)
+        }
+        _ => false,
+    }
+}
+
+/// The rows that the versions of `plan` are made from. The join does a keep-last deduplication itself: then
+/// the second value is its time column, and a row that is older than its key's latest version is ignored.
+pub fn rows_of_versions(plan: &Plan) -> (Plan, Option<usize>) {
+    match &plan.node {
+        Node::Deduplicate { input, time, first: false, .. } => ((**input).clone(), Some(*time)),
+        Node::Calc { input, filter, projection } => {
+            let (rows, time) = rows_of_versions(input);
+            let time = time.and_then(|time| projection.iter().position(|p| is_column(p, time)));
+            let (filter, projection) = (filter.clone(), projection.clone());
+            let node = Node::Calc { input: Box::new(rows), filter, projection };
+            (Plan { node, schema: plan.schema.clone() }, time)
+        }
+        _ => (plan.clone(), None),
+    }
+}
+
+/// The table of which `plan` is a projection and selection.
+pub fn projected_table(plan: &Plan) -> Option<&Arc<Table>> {
+    match &plan.node {
+        Node::Scan { table, .. } => Some(table),
+        Node::Calc { input, .. } => projected_table(input),
+        _ => None,
+    }
+}
+
+fn uncast(expr: &ScalarExpr) -> &ScalarExpr {
+    match expr {
+        ScalarExpr::Cast { input, .. } => uncast(input),
+        _ => expr,
+    }
+}
+
+fn is_column(expr: &ScalarExpr, at: usize) -> bool {
+    matches!(expr, ScalarExpr::Column { index, .. } if *index == at)
+}
