@@ -5,6 +5,7 @@ use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::Duration;
 
+use streamkeeper_net::liveness::{ACK_TIMEOUT, set_ack_timeout};
 use streamkeeper_net::stream::{self, Stream};
 
 use super::DatabaseError;
@@ -17,6 +18,32 @@ pub(crate) fn connect(host: &str, port: u16, patience: Duration) -> io::Result<T
     socket.set_read_timeout(Some(patience))?;
     socket.set_write_timeout(Some(patience))?;
     Ok(socket)
+}
+
+/// A request of this size fits into a server's receive buffer.
+const MAX_BUFFERED_REQUEST_BYTES: usize = 48 << 10;
+
+/// Lifts a socket's [`ACK_TIMEOUT`] during large requests. PostgreSQL stops reading while it waits for a lock, and
+/// the timeout cannot distinguish that from a dropped connection.
+#[derive(Default)]
+pub(crate) struct RequestSize(usize);
+
+impl RequestSize {
+    /// Counts bytes that are about to be sent.
+    pub(crate) fn add(&mut self, bytes: usize, socket: &TcpStream) {
+        let was_small = self.0 <= MAX_BUFFERED_REQUEST_BYTES;
+        self.0 = self.0.saturating_add(bytes);
+        if was_small && self.0 > MAX_BUFFERED_REQUEST_BYTES {
+            set_ack_timeout(socket, None);
+        }
+    }
+
+    /// Records that the server has read the request.
+    pub(crate) fn reset(&mut self, socket: &TcpStream) {
+        if std::mem::take(&mut self.0) > MAX_BUFFERED_REQUEST_BYTES {
+            set_ack_timeout(socket, Some(ACK_TIMEOUT));
+        }
+    }
 }
 
 /// Begins TLS on a connection.

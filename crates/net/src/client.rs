@@ -245,6 +245,7 @@ where
                 None => TcpStream::connect((target.host.as_str(), target.port)).await?,
             };
             stream.set_nodelay(true)?;
+            crate::liveness::monitor(&stream)?;
             let stream = IdleTimeoutStream::new(stream, Some(self.settings.idleness));
             if !target.is_secure {
                 return shake_hands(stream).await;

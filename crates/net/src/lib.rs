@@ -6,7 +6,7 @@
 //! - [`response`]: responses, and whether to retry; `backoff`: the delays between retries
 //! - [`form`]: percent-encoding for URLs and forms
 //! - [`proxy`]: HTTP proxies
-//! - [`stream`]: blocking plaintext or TLS connections
+//! - [`stream`]: blocking plaintext or TLS connections; `liveness`: detects silently dropped connections
 //! - [`cross_origin`]: protection against cross-origin requests from browsers
 //! - [`certificates`]: TLS certificate verification and presentation
 //! - `scram`: SCRAM authentication, for clients and servers
@@ -20,6 +20,8 @@ mod connection_limit;
 pub mod cross_origin;
 pub mod form;
 pub mod http;
+#[doc(hidden)]
+pub mod liveness;
 pub mod proxy;
 pub mod response;
 #[doc(hidden)]

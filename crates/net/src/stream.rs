@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
-use socket2::{SockRef, TcpKeepalive};
 
 /// A blocking plaintext or TLS connection.
 #[allow(missing_docs)]
@@ -26,8 +25,7 @@ pub fn connect(place: impl ToSocketAddrs, patience: Duration) -> io::Result<TcpS
         match TcpStream::connect_timeout(&address, patience) {
             Ok(stream) => {
                 stream.set_nodelay(true)?;
-                let alive = TcpKeepalive::new().with_time(Duration::from_secs(60));
-                SockRef::from(&stream).set_tcp_keepalive(&alive)?;
+                crate::liveness::monitor(&stream)?;
                 return Ok(stream);
             }
             Err(error) => last = error,

@@ -58,6 +58,7 @@ pub struct Connection {
     /// What was read and not taken apart.
     received: BytesMut,
     chunk: Box<[u8]>,
+    request_size: socket::RequestSize,
 }
 
 impl Connection {
@@ -105,8 +106,12 @@ impl Connection {
         } else {
             secured(socket, host, address, mode).map_err(|failure| (failure, true))?
         };
-        let mut connection =
-            Self { stream, received: BytesMut::new(), chunk: vec![0; CHUNK_BYTES].into_boxed_slice() };
+        let mut connection = Self {
+            stream,
+            received: BytesMut::new(),
+            chunk: vec![0; CHUNK_BYTES].into_boxed_slice(),
+            request_size: socket::RequestSize::default(),
+        };
         connection.begin(address, more).map_err(|failure| (failure, false))?;
         // A statement may take its time.
         let socket = connection.stream.socket();
@@ -189,6 +194,7 @@ impl Connection {
     fn send(&mut self, write: impl FnOnce(&mut BytesMut) -> io::Result<()>) -> Result<(), DatabaseError> {
         let mut out = BytesMut::new();
         write(&mut out).map_err(|e| DatabaseError::settings(e.to_string()))?;
+        self.request_size.add(out.len(), self.stream.socket());
         self.stream.write_all(&out)?;
         Ok(self.stream.flush()?)
     }
@@ -230,7 +236,11 @@ impl Connection {
 
     /// The message at hand, unless it is news.
     fn take(&mut self) -> Result<Option<Message>, DatabaseError> {
-        match Message::parse(&mut self.received)? {
+        let message = Message::parse(&mut self.received)?;
+        if matches!(message, Some(Message::ReadyForQuery(_) | Message::CopyData(_))) {
+            self.request_size.reset(self.stream.socket());
+        }
+        match message {
             Some(Message::ErrorResponse(body)) => Err(said(body.fields())),
             Some(
                 Message::NoticeResponse(_) | Message::ParameterStatus(_) | Message::NotificationResponse(_),
@@ -343,6 +353,7 @@ impl Connection {
             Ok(())
         };
         for piece in pieces {
+            self.request_size.add(piece.len(), self.stream.socket());
             waiting.extend_from_slice(piece);
             if waiting.len() >= CHUNK_BYTES {
                 write(&mut waiting, &mut self.stream)?;
