@@ -1,12 +1,14 @@
 //! The state machine of an ensemble member, which looks for a leader and then leads, follows or observes.
 
 mod common;
+mod unreachable;
 mod votes;
 
 pub(super) use common::CommonPeerState;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use self::unreachable::LeaderDials;
 use super::election::Election;
 use super::history::History;
 use super::leader::{Leader, Reason};
@@ -66,6 +68,7 @@ pub struct Peer {
     oracle_due_ms: i64,
     /// The leader to follow without an election, once the log is durable.
     designated_leader: Option<ServerId>,
+    dials: LeaderDials,
 }
 
 impl Peer {
@@ -102,6 +105,7 @@ impl Peer {
             last_replies: BTreeMap::new(),
             looking_since_ms: 0,
             designated_leader: None,
+            dials: LeaderDials::default(),
         }
     }
 
@@ -219,7 +223,7 @@ impl Peer {
         match &self.role {
             PeerRole::Looking => self.election.next_tick_ms().min(self.oracle_due_ms),
             PeerRole::Leading(leader) => leader.next_tick_ms(),
-            PeerRole::Learning(learner) => learner.next_tick_ms(),
+            PeerRole::Learning(learner) => learner.next_tick_ms().min(self.dials.deadline_ms()),
             // If the log is not durable yet, `Event::Logged` starts the election instead.
             PeerRole::Flushing if self.common.durable >= self.common.history.last_zxid() => {
                 self.election_not_before_ms
@@ -263,9 +267,12 @@ impl Peer {
         match event {
             Event::Start => self.look_for_leader(),
             Event::Tick => return self.tick(),
+            Event::Notification(notification)
+                if self.dials.ignores(notification.vote.leader, self.common.now_ms) => {}
             Event::Notification(notification) => self.on_notification(&notification),
             Event::Reachable(id, true) => {
                 self.reachable.insert(id);
+                self.dials.on_reachable(id);
                 self.last_replies.remove(&id);
                 if !matches!(self.role, PeerRole::Flushing | PeerRole::DiskFull) {
                     self.notify(id);
@@ -282,6 +289,9 @@ impl Peer {
             }
             Event::Dialled(id, link) => match (&mut self.role, link) {
                 (PeerRole::Learning(learner), link) if learner.is_dialling(id) => {
+                    if link.is_some() {
+                        self.dials.on_connected();
+                    }
                     return learner.dialled(link, &mut self.common);
                 }
                 // The attempt is obsolete: this server has given up, or has another leader.
@@ -346,6 +356,7 @@ impl Peer {
 
     /// Leaves the leader or learner role.
     fn leave(&mut self) {
+        self.dials.give_up(self.common.now_ms);
         match std::mem::replace(&mut self.role, PeerRole::Flushing) {
             PeerRole::Leading(leader) => leader.resign(&mut self.common),
             PeerRole::Learning(learner) => learner.leave(&mut self.common),
@@ -387,6 +398,9 @@ impl Peer {
         if leader != self.common.id {
             self.common.effects.extend(waiting_learners.into_iter().map(|(link, _)| Effect::HangUp(link)));
             self.role = PeerRole::Learning(Learner::new(leader, &mut self.common));
+            if self.state() == State::Following {
+                self.dials.start(leader, self.common.now_ms);
+            }
             return;
         }
 
@@ -456,6 +470,9 @@ impl Peer {
                 Ok(())
             }
             PeerRole::Leading(leader) => leader.tick(&mut self.common),
+            PeerRole::Learning(_) if self.common.now_ms >= self.dials.deadline_ms() => {
+                Err("its quorum port does not respond".to_owned())
+            }
             PeerRole::Learning(learner) => learner.tick(&mut self.common),
             PeerRole::Flushing => {
                 self.start_election();
@@ -490,6 +507,29 @@ mod tests {
         assert_eq!(step(votes(1, 2)), (State::Leading, 2));
         assert_eq!(step(votes(1, 1)), (State::Leading, 2), "a worse one changes nothing");
         assert_eq!(step(votes(3, 3)).0, State::Looking);
+    }
+
+    #[test]
+    fn follower_ignores_a_candidate_whose_quorum_port_is_unreachable() {
+        let lines = [("server.1", "a:1:2"), ("server.2", "b:1:2"), ("server.3", "c:1:2")];
+        let members = Members::from_pairs(lines).unwrap();
+        let mut peer = Peer::new(1, members, Settings::default(), Stored::default());
+        let mut step = |event, now_ms| {
+            peer.step(event, now_ms, &mut Vec::new());
+            (peer.state(), peer.election.vote().leader)
+        };
+        let proposes_itself = |from, round| {
+            let vote = Vote { leader: from, zxid: 0, epoch: 0 };
+            Event::Notification(Notification { from, state: State::Looking, vote, round, config: None })
+        };
+
+        step(Event::Start, 0);
+        step(proposes_itself(3, 1), 0);
+        assert_eq!(step(Event::Tick, 500), (State::Following, 3));
+        assert_eq!(step(Event::Tick, 4500), (State::Looking, 1));
+        assert_eq!(step(proposes_itself(3, 2), 4600), (State::Looking, 1));
+        step(proposes_itself(2, 2), 4700);
+        assert_eq!(step(Event::Tick, 5000), (State::Following, 2));
     }
 
     #[test]

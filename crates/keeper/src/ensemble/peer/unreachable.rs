@@ -1,0 +1,57 @@
+//! Lets the other voters elect a new leader when the elected one's quorum port is unreachable.
+//!
+//! Such a server still votes, and often has the longest log, so it would win every election. A follower that fails
+//! to connect therefore ignores all votes for it for a while. That is safe: it equals the loss of those messages.
+
+use super::super::members::ServerId;
+
+/// How long a follower first tries to connect, in ms. It doubles with each failure, for slow DNS or handshakes.
+const DIAL_TIMEOUT_MS: i64 = 4_000;
+
+/// Maximum number of times that the timeout doubles. `initLimit` also bounds it.
+const MAX_DOUBLINGS: u32 = 8;
+
+/// A follower's attempts to connect to its leader.
+#[derive(Debug, Default)]
+pub(super) struct LeaderDials {
+    /// The leader that is being dialled, and since when.
+    pending: Option<(ServerId, i64)>,
+    /// The candidate whose votes are ignored, and until when.
+    ignored: Option<(ServerId, i64)>,
+    timeouts: u32,
+}
+
+impl LeaderDials {
+    pub(super) fn start(&mut self, leader: ServerId, now_ms: i64) {
+        self.pending = Some((leader, now_ms));
+    }
+
+    pub(super) fn on_connected(&mut self) {
+        *self = Self::default();
+    }
+
+    /// When the follower gives up connecting.
+    pub(super) fn deadline_ms(&self) -> i64 {
+        self.pending.map_or(i64::MAX, |(_, since_ms)| since_ms + (DIAL_TIMEOUT_MS << self.timeouts))
+    }
+
+    /// Ends the attempt, if any. The candidate is ignored for longer than the attempt took, so that the other
+    /// followers give up meanwhile.
+    pub(super) fn give_up(&mut self, now_ms: i64) {
+        if now_ms >= self.deadline_ms() {
+            self.timeouts = MAX_DOUBLINGS.min(self.timeouts + 1);
+        }
+        if let Some((leader, since_ms)) = self.pending.take() {
+            self.ignored = Some((leader, now_ms + (now_ms - since_ms) * 3 / 2));
+        }
+    }
+
+    /// A new election connection shows that the server has restarted, or that the network has changed.
+    pub(super) fn on_reachable(&mut self, server: ServerId) {
+        self.ignored.take_if(|(ignored, _)| *ignored == server);
+    }
+
+    pub(super) fn ignores(&self, candidate: ServerId, now_ms: i64) -> bool {
+        self.ignored.is_some_and(|(ignored, until_ms)| ignored == candidate && now_ms < until_ms)
+    }
+}
