@@ -9,6 +9,7 @@ use std::io::{self, IoSlice};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use arrow::buffer::Buffer;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -17,6 +18,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::Counters;
 use super::frame::{HEADER_BYTES, Header, Kind, ProtocolViolation, decode_grant, decode_open};
+use super::heartbeat::{self, Activity, HEARTBEAT_HANDLE};
 use super::link::Link;
 use super::outbox::OutFrame;
 
@@ -44,6 +46,20 @@ pub(super) enum ConnectionError {
     Violation(#[from] ProtocolViolation),
     #[error("the peer closed the connection")]
     Closed,
+    #[error("nothing was received for {0:?} (heartbeat.timeout); check the network and the firewall")]
+    Silent(Duration),
+}
+
+impl ConnectionError {
+    /// Whether the path to the peer may be broken. Other errors show that packets still arrive.
+    pub(super) fn suggests_broken_path(&self) -> bool {
+        use io::ErrorKind::{HostUnreachable, NetworkUnreachable, TimedOut};
+        match self {
+            Self::Silent(_) => true,
+            Self::Io(error) => matches!(error.kind(), TimedOut | HostUnreachable | NetworkUnreachable),
+            Self::Violation(_) | Self::Closed => false,
+        }
+    }
 }
 
 /// Reads frames until the connection ends.
@@ -52,7 +68,11 @@ pub(super) async fn read(
     mut input: impl AsyncRead + Unpin,
     counters: &Counters,
 ) -> Result<(), ConnectionError> {
-    let mut input = FrameReader { stream: &mut input, scratch: BytesMut::with_capacity(SCRATCH_BYTES) };
+    let mut input = FrameReader {
+        stream: &mut input,
+        scratch: BytesMut::with_capacity(SCRATCH_BYTES),
+        activity: &link.activity,
+    };
     loop {
         let header = Header::decode(input.header().await?)?;
         let (handle, length) = (header.handle, header.length as usize);
@@ -67,6 +87,10 @@ pub(super) async fn read(
             }
             Kind::Grant => {
                 link.on_grant(handle, decode_grant(&input.payload(length).await?)?)?;
+                continue;
+            }
+            Kind::Close if handle == HEARTBEAT_HANDLE => {
+                link.activity.on_heartbeat();
                 continue;
             }
             Kind::Close => {
@@ -96,15 +120,17 @@ pub(super) async fn read(
 struct FrameReader<'a, R> {
     stream: &'a mut R,
     scratch: BytesMut,
+    activity: &'a Activity,
 }
 
 impl<R: AsyncRead + Unpin> FrameReader<'_, R> {
     async fn fill(&mut self) -> Result<(), ConnectionError> {
         self.scratch.reserve(SCRATCH_BYTES);
-        match self.stream.read_buf(&mut (&mut self.scratch).limit(SCRATCH_BYTES)).await? {
-            0 => Err(ConnectionError::Closed),
-            _ => Ok(()),
+        if self.stream.read_buf(&mut (&mut self.scratch).limit(SCRATCH_BYTES)).await? == 0 {
+            return Err(ConnectionError::Closed);
         }
+        self.activity.on_bytes();
+        Ok(())
     }
 
     async fn header(&mut self) -> Result<[u8; HEADER_BYTES], ConnectionError> {
@@ -131,6 +157,7 @@ impl<R: AsyncRead + Unpin> FrameReader<'_, R> {
             if self.stream.read_buf(&mut (&mut payload).limit(missing)).await? == 0 {
                 return Err(ConnectionError::Closed);
             }
+            self.activity.on_bytes();
         }
         Ok(payload.freeze())
     }
@@ -229,23 +256,43 @@ impl WriteBatch {
     }
 }
 
-/// Runs a link's connection until it ends, and fails the link's channels then.
+/// Sends heartbeats until the peer has been silent for `timeout`. `None` disables them.
+async fn monitor(link: &Link, timeout: Option<Duration>) -> Result<(), ConnectionError> {
+    let Some(timeout) = timeout else { return std::future::pending().await };
+    link.send_heartbeat(true);
+    let mut silence = Duration::ZERO;
+    while silence < timeout {
+        tokio::time::sleep(heartbeat::INTERVAL).await;
+        link.send_heartbeat(false);
+        silence = link.activity.tick(silence);
+    }
+    Err(ConnectionError::Silent(timeout))
+}
+
+/// Runs a link's connection until it fails, and then calls `on_error`.
 pub(super) fn run(
     link: &Arc<Link>,
     input: impl AsyncRead + Unpin + Send + 'static,
     output: impl AsyncWrite + Unpin + Send + 'static,
     counters: &Arc<Counters>,
-    at_end: impl Fn() + Clone + Send + Sync + 'static,
+    timeout: Option<Duration>,
+    on_error: impl Fn(&Arc<Link>, &ConnectionError) + Clone + Send + Sync + 'static,
 ) {
-    let ended = move |link: &Link, result: Result<(), ConnectionError>| {
-        if let Err(reason) = result {
-            link.lose(&reason.to_string());
+    let ended = move |link: &Arc<Link>, result: Result<(), ConnectionError>| {
+        if let Err(error) = result {
+            on_error(link, &error);
         }
-        at_end();
     };
     let reader = {
         let (link, counters, ended) = (link.clone(), counters.clone(), ended.clone());
-        tokio::spawn(async move { ended(&link, read(&link, input, &counters).await) })
+        tokio::spawn(async move {
+            // They share a task, so the monitor cannot tick while the reader is starved.
+            let result = tokio::select! {
+                result = read(&link, input, &counters) => result,
+                result = monitor(&link, timeout) => result,
+            };
+            ended(&link, result);
+        })
     };
     let writer = {
         let (link, counters) = (link.clone(), counters.clone());

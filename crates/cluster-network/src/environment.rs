@@ -1,15 +1,17 @@
 //! A process's endpoint of the data exchange: its listening port, and its links to other processes.
 //!
 //! Invariants: there is at most one live link per peer. Of two processes, the one with the smaller address
-//! connects.
+//! connects; the other dials back only if that takes long, because its own port may be blocked. A peer is reported
+//! as unreachable before its channels fail, so that their restart can avoid it.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use streamkeeper_dataflow::channel::Signal;
 use streamkeeper_dataflow::network::{ChannelId, FrameReceiver, FrameSender, Network};
+use streamkeeper_net::liveness::set_ack_timeout;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
@@ -32,6 +34,21 @@ const MAX_HANDSHAKES: usize = 128;
 
 /// Delay between connection attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// How long the process with the larger address waits before each attempt to dial back.
+const DIAL_BACK_DELAY: Duration = Duration::from_secs(2);
+
+/// The interval and the timeout of the probes of an unreachable peer.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// An unreachable peer is dropped after this time, because it has probably left the cluster.
+const UNREACHABLE_TTL: Duration = Duration::from_secs(3600);
+
+/// Maximum number of peers that are reported as unreachable.
+const MAX_UNREACHABLE_PEERS: usize = 1024;
+
+/// The sender in the handshake of a probe. Every release responds to it.
+const PROBE_SENDER: &str = "";
 
 /// A process's data exchange settings.
 #[derive(Debug, Clone)]
@@ -64,6 +81,14 @@ struct ExchangeState {
     runtime: Handle,
     /// Takes the connections of those who read tables.
     readers: OnceLock<TableReaderHandler>,
+    monitor: OnceLock<Monitor>,
+    /// The unreachable peers, each with the task that probes it.
+    unreachable: Mutex<HashMap<Arc<str>, AbortHandle>>,
+}
+
+struct Monitor {
+    heartbeat_timeout: Duration,
+    on_unreachable: Box<dyn Fn(BTreeSet<String>) + Send + Sync>,
 }
 
 type TableReaderHandler = Box<dyn Fn(TableSocket) -> io::Result<()> + Send + Sync>;
@@ -116,6 +141,8 @@ impl NetworkEnvironment {
             tls: settings.tls.as_ref().map(InternalTls::new).transpose()?,
             runtime: Handle::current(),
             readers: OnceLock::new(),
+            monitor: OnceLock::new(),
+            unreachable: Mutex::default(),
         });
         let listener = tokio::spawn(accept(Arc::downgrade(&shared), listener)).abort_handle();
         Ok(Self { shared, listener })
@@ -132,6 +159,19 @@ impl NetworkEnvironment {
         self.shared.readers.get_or_init(|| Box::new(readers));
     }
 
+    /// Enables heartbeats on new connections. The listener gets the addresses of all unreachable peers whenever
+    /// they change. The first call counts.
+    #[doc(hidden)]
+    pub fn monitor(
+        &self,
+        heartbeat_timeout: Duration,
+        on_unreachable: impl Fn(BTreeSet<String>) + Send + Sync + 'static,
+    ) {
+        self.shared
+            .monitor
+            .get_or_init(|| Monitor { heartbeat_timeout, on_unreachable: Box::new(on_unreachable) });
+    }
+
     /// What it has done.
     pub fn stats(&self) -> NetworkStats {
         let links = lock(&self.shared.links);
@@ -146,6 +186,7 @@ impl Drop for NetworkEnvironment {
         let ended = Links { by_peer: HashMap::new(), are_closed: true };
         let links = std::mem::replace(&mut *lock(&self.shared.links), ended);
         links.by_peer.into_values().for_each(|link| link.lose("this process closed it"));
+        lock(&self.shared.unreachable).values().for_each(AbortHandle::abort);
     }
 }
 
@@ -183,7 +224,10 @@ impl ExchangeState {
         drop(links);
         let (shared, new) = (self.clone(), link.clone());
         let connecting = self.runtime.spawn(async move {
-            if let Err(reason) = shared.connect(&new).await {
+            if let Err(reason) = shared.connect(&new).await
+                && !new.is_connected()
+            {
+                shared.mark_unreachable(&new.peer);
                 new.lose(&reason.to_string());
                 shared.forget(&new);
             }
@@ -198,18 +242,18 @@ impl ExchangeState {
             return Err(wrong("the address is this process's own"));
         }
         if self.address > link.peer {
-            sleep(self.connect_timeout).await;
-            return match link.is_connected() {
-                true => Ok(()),
-                false => Err(wrong(format!("the peer did not connect within {:?}", self.connect_timeout))),
+            let dial_back = async {
+                sleep(DIAL_BACK_DELAY).await;
+                while self.dial(link).await.is_err() {
+                    sleep(DIAL_BACK_DELAY).await;
+                }
             };
+            let timed_out = |_| wrong(format!("the peer did not connect within {:?}", self.connect_timeout));
+            return timeout_at(deadline, dial_back).await.map_err(timed_out);
         }
         loop {
-            let last = match timeout_at(deadline, self.dial(&link.peer)).await {
-                Ok(Ok(stream)) => {
-                    self.attach(link, stream);
-                    return Ok(());
-                }
+            let last = match timeout_at(deadline, self.dial(link)).await {
+                Ok(Ok(())) => return Ok(()),
                 // What is not going to change is not tried again.
                 Ok(Err(e)) if e.kind() == io::ErrorKind::InvalidData => return Err(e),
                 Ok(Err(e)) => e,
@@ -222,9 +266,34 @@ impl ExchangeState {
         }
     }
 
-    async fn dial(&self, peer: &str) -> io::Result<Stream> {
-        let stream = TcpStream::connect(peer).await?;
-        stream.set_nodelay(true)?;
+    /// Connects a link, unless the peer does so first.
+    async fn dial(self: &Arc<Self>, link: &Arc<Link>) -> io::Result<()> {
+        if link.is_connected() {
+            return Ok(());
+        }
+        let socket = TcpStream::connect(&*link.peer).await?;
+
+        let _handshake = link.handshake.lock().await;
+        if !link.is_connected() {
+            let stream = self.greet(socket, &self.address, &link.peer).await?;
+            self.attach(link, stream);
+        }
+        Ok(())
+    }
+
+    fn heartbeat_timeout(&self) -> Option<Duration> {
+        self.monitor.get().map(|monitor| monitor.heartbeat_timeout)
+    }
+
+    fn configure(&self, socket: &TcpStream) -> io::Result<()> {
+        // An earlier release sends no heartbeats, but its host acknowledges ours.
+        set_ack_timeout(socket, self.heartbeat_timeout());
+        socket.set_nodelay(true)
+    }
+
+    /// Performs the handshake of the connecting side.
+    async fn greet(&self, stream: TcpStream, sender: &str, peer: &str) -> io::Result<Stream> {
+        self.configure(&stream)?;
         let mut stream = match &self.tls {
             None => Stream::plain(stream),
             Some(tls) => {
@@ -232,7 +301,7 @@ impl ExchangeState {
                 Stream::tls(connected.map_err(explained)?)
             }
         };
-        handshake::say(&mut stream.output, &self.address, peer).await?;
+        handshake::say(&mut stream.output, sender, peer).await?;
         let hello = handshake::hear(&mut stream.input).await?;
         match hello.from == peer {
             true => Ok(stream),
@@ -242,7 +311,7 @@ impl ExchangeState {
 
     /// A process has connected.
     async fn answer(self: &Arc<Self>, mut stream: TcpStream) -> io::Result<()> {
-        stream.set_nodelay(true)?;
+        self.configure(&stream)?;
         let mut first = [0];
         let is_there = stream.peek(&mut first).await? > 0;
         if let Some(side) = tls_mismatch::other_settings(first[0], self.tls.is_some()).filter(|_| is_there) {
@@ -280,12 +349,12 @@ impl ExchangeState {
             )));
         }
         if *hello.from >= *self.address {
-            return Err(wrong(format!(
-                "{} connected, but should have waited for this process to connect",
-                hello.from
-            )));
+            return self.accept_dial_back(&hello.from, stream).await;
         }
         handshake::say(&mut stream.output, &self.address, &hello.from).await?;
+        if hello.from == PROBE_SENDER {
+            return Ok(());
+        }
         let mut links = lock(&self.links);
         if links.are_closed {
             return Ok(());
@@ -302,6 +371,17 @@ impl ExchangeState {
         Ok(())
     }
 
+    /// Accepts the connection of a peer with a larger address, if this process is trying in vain to connect to it.
+    async fn accept_dial_back(self: &Arc<Self>, peer: &str, mut stream: Stream) -> io::Result<()> {
+        let Some(link) = lock(&self.links).by_peer.get(peer).cloned() else { return Ok(()) };
+        let Ok(_handshake) = link.handshake.try_lock() else { return Ok(()) };
+        if !link.is_connected() && !link.is_lost() {
+            handshake::say(&mut stream.output, &self.address, peer).await?;
+            self.attach(&link, stream);
+        }
+        Ok(())
+    }
+
     /// It is a reader of tables.
     fn hand_over(&self, socket: TableSocket) -> io::Result<()> {
         self.readers.get().ok_or_else(|| wrong("this process does not serve materialized tables"))?(socket)
@@ -311,12 +391,66 @@ impl ExchangeState {
         if !link.connect() {
             return;
         }
-        let (shared, ended) = (Arc::downgrade(self), Arc::downgrade(link));
-        connection::run(link, stream.input, stream.output, &self.counters, move || {
-            if let (Some(shared), Some(link)) = (shared.upgrade(), ended.upgrade()) {
-                shared.forget(&link);
+        self.mark_reachable(&link.peer);
+
+        let shared = Arc::downgrade(self);
+        let on_error = move |link: &Arc<Link>, error: &connection::ConnectionError| {
+            // Dropping the environment has failed all links.
+            let Some(shared) = shared.upgrade() else { return };
+            if error.suggests_broken_path() {
+                shared.mark_unreachable(&link.peer);
             }
-        });
+            link.lose(&error.to_string());
+            shared.forget(link);
+        };
+        connection::run(
+            link,
+            stream.input,
+            stream.output,
+            &self.counters,
+            self.heartbeat_timeout(),
+            on_error,
+        );
+    }
+
+    /// Reports a peer as unreachable, until it responds to a probe or a link to it is connected.
+    fn mark_unreachable(self: &Arc<Self>, peer: &Arc<str>) {
+        let mut unreachable = lock(&self.unreachable);
+        if self.monitor.get().is_none()
+            || unreachable.contains_key(peer)
+            || unreachable.len() >= MAX_UNREACHABLE_PEERS
+        {
+            return;
+        }
+        let probing = self.runtime.spawn(self.clone().probe(peer.clone()));
+        unreachable.insert(peer.clone(), probing.abort_handle());
+        self.report(&unreachable);
+    }
+
+    fn mark_reachable(&self, peer: &str) {
+        let mut unreachable = lock(&self.unreachable);
+        if let Some(probing) = unreachable.remove(peer) {
+            probing.abort();
+            self.report(&unreachable);
+        }
+    }
+
+    fn report(&self, unreachable: &HashMap<Arc<str>, AbortHandle>) {
+        if let Some(monitor) = self.monitor.get() {
+            (monitor.on_unreachable)(unreachable.keys().map(ToString::to_string).collect());
+        }
+    }
+
+    async fn probe(self: Arc<Self>, peer: Arc<str>) {
+        let expires_at = Instant::now() + UNREACHABLE_TTL;
+        while Instant::now() < expires_at {
+            let greet = async { self.greet(TcpStream::connect(&*peer).await?, PROBE_SENDER, &peer).await };
+            if matches!(timeout(PROBE_INTERVAL, greet).await, Ok(Ok(_))) {
+                break;
+            }
+            sleep(PROBE_INTERVAL).await;
+        }
+        self.mark_reachable(&peer);
     }
 
     /// A link that is lost makes room for the next one.

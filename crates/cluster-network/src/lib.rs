@@ -13,7 +13,7 @@
 //! and counted.
 //!
 //! A lost connection fails only the tasks that send or receive on it, with a recoverable error. Channels of a
-//! later generation open a new connection.
+//! later generation open a new connection. A connection that falls silent counts as lost (`heartbeat`).
 //!
 //! Readers of materialized tables connect to the same port (`table_socket`). The cluster's RPC shares `tls`,
 //! and `tls_mismatch`, which diagnoses mismatched TLS settings.
@@ -23,6 +23,7 @@ mod credit;
 mod environment;
 mod frame;
 mod handshake;
+mod heartbeat;
 #[doc(hidden)]
 pub mod in_process;
 mod link;

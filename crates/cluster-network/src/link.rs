@@ -17,6 +17,7 @@ use tokio::task::AbortHandle;
 
 use super::credit::ReceiveWindow;
 use super::frame::{MAX_CONTROL_FRAME_BYTES, MAX_DATA_BYTES, ProtocolViolation};
+use super::heartbeat::Activity;
 use super::outbox::{OutFrame, Outbox, SenderKey};
 use streamkeeper_cluster_common::lock::lock;
 
@@ -83,6 +84,9 @@ pub(super) struct Link {
     state: Mutex<LinkState>,
     /// Somebody has something to send.
     pending: Notify,
+    pub(super) activity: Activity,
+    /// Held during a handshake, so that two processes that dial each other agree on one connection.
+    pub(super) handshake: tokio::sync::Mutex<()>,
 }
 
 impl Link {
@@ -95,7 +99,13 @@ impl Link {
             lost: None,
             tasks: Vec::new(),
         };
-        Arc::new(Self { peer, state: Mutex::new(state), pending: Notify::new() })
+        Arc::new(Self {
+            peer,
+            state: Mutex::new(state),
+            pending: Notify::new(),
+            activity: Activity::default(),
+            handshake: tokio::sync::Mutex::default(),
+        })
     }
 
     pub(super) fn sender(
@@ -202,6 +212,11 @@ impl Link {
             }
             self.pending.notified().await;
         }
+    }
+
+    pub(super) fn send_heartbeat(&self, is_first: bool) {
+        lock(&self.state).outbox.heartbeat(is_first);
+        self.pending.notify_one();
     }
 
     /// The receiver with this handle, unless it has left.

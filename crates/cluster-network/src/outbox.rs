@@ -14,6 +14,7 @@ use streamkeeper_dataflow::network::{ChannelId, FrameKind};
 
 use super::credit::{SendWindow, cost};
 use super::frame::{Header, Kind, ProtocolViolation, encode_open};
+use super::heartbeat::HEARTBEAT_HANDLE;
 
 /// Maximum number of receivers that are waiting for their senders.
 const MAX_UNBOUND_RECEIVERS: usize = 1 << 16;
@@ -113,6 +114,14 @@ impl<W: Clone> Outbox<W> {
             ready: VecDeque::new(),
             notices: VecDeque::new(),
             grants: HashMap::new(),
+        }
+    }
+
+    /// Queues a heartbeat, unless a flow control frame is waiting, which serves as one. The first is always
+    /// sent, because it announces that this process sends heartbeats.
+    pub(super) fn heartbeat(&mut self, is_first: bool) {
+        if is_first || self.notices.is_empty() {
+            self.notices.push_back(FlowControlFrame::Close(HEARTBEAT_HANDLE));
         }
     }
 

@@ -16,6 +16,7 @@
 //! - [`console`]: server-side SQL planning; `trends`: recent metric history
 //! - `isolated_planning`: planning that is isolated from the process; `sealed`: encryption of passwords in SQL
 //! - `rpc`: commands, reports and heartbeats; `cluster_key`: mutual authentication of processes
+//! - `leader_report`, `storage_probe`: whether TaskManagers reach the leader, and share its storage
 //! - `peer`: HTTP requests between JobManagers
 //! - [`tables`]: locating and reading materialized tables
 //!
@@ -36,6 +37,7 @@ mod isolated_planning;
 #[doc(hidden)]
 pub mod job_files;
 pub mod jobmanager;
+mod leader_report;
 mod lineage_owner;
 mod peer;
 mod plan_version;
@@ -44,6 +46,7 @@ pub mod rest;
 mod rpc;
 mod sealed;
 mod spec_details;
+mod storage_probe;
 pub mod tables;
 pub mod taskmanager;
 mod trends;

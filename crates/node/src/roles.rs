@@ -529,6 +529,7 @@ fn start_task_manager(
     };
     let task_manager =
         TaskManager::start_with(options, host_options, planner(config, false)).map_err(Error::failed)?;
+    task_manager.monitor(&exchange);
     task_manager.serve_tables(&exchange);
     Ok(Worker { task_manager, slots, exchange, _runtime: runtime })
 }

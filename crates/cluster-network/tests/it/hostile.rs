@@ -138,6 +138,23 @@ fn who_connects_anew_takes_the_place_of_its_old_connection() {
     eventually("the new one is there", || a.stats().connections == 1);
 }
 
+#[test]
+fn peer_that_stops_sending_heartbeats_is_reported_before_its_channels_fail() {
+    let a = exchange();
+    let (reports, reported) = std::sync::mpsc::channel();
+    a.monitor(std::time::Duration::from_secs(1), move |peers| drop(reports.send(peers)));
+    // The host name makes the peer's address the larger one, so `a` connects.
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let peer = format!("localhost:{}", listener.local_addr().expect("bound").port());
+    let mut receiver = receiver(&a, &peer, channel(1, 0), CAPACITY);
+    let (mut stream, _) = listener.accept().expect("connected");
+    stream.write_all(&[hello(&peer, a.address()), frame(5, u64::MAX, b"")].concat()).expect("written");
+
+    let error = receiver.try_receive().expect_err("lost");
+    assert!(error.is_recoverable() && error.to_string().contains("heartbeat.timeout"), "{error}");
+    assert_eq!(reported.try_recv(), Ok([peer].into()));
+}
+
 fn nonsense() -> impl Strategy<Value = Vec<u8>> {
     let payload = || prop::collection::vec(any::<u8>(), 0..80);
     let any_frame =

@@ -115,8 +115,14 @@ impl TaskManagerTracker {
     /// TaskManagers that die again and again where the same job runs.
     fn deaths(&self, view: &ClusterView, settings: &Settings, now: i64) -> Option<AlertCondition> {
         let within = settings.time_ms(&TASKMANAGERS_DIE);
-        let died: Vec<&DepartedTaskManager> =
-            self.gone.iter().filter(|gone| gone.has_died && now - gone.at < within).collect();
+        // A TaskManager that still has its znode may only be cut off from the leader.
+        let is_member =
+            |gone: &DepartedTaskManager| view.task_managers.iter().any(|worker| worker.id == gone.worker);
+        let died: Vec<&DepartedTaskManager> = self
+            .gone
+            .iter()
+            .filter(|gone| gone.has_died && now - gone.at < within && !is_member(gone))
+            .collect();
         if (died.len() as f64) < settings.threshold(&TASKMANAGERS_DIE).max(2.0) {
             return None;
         }
@@ -284,7 +290,9 @@ mod tests {
             (vec![], "a".into())
         );
         look(&[("b", true), ("c", false)], &jobs(&["b"], &["b"]), 10);
-        let (told, lost) = look(&[("b", true), ("c", false)], &jobs(&["b"], &["b"]), 20);
+        let (told, _) = look(&[("b", true), ("c", false)], &jobs(&["b"], &["b"]), 15);
+        assert!(told.is_empty(), "c still has its session");
+        let (told, lost) = look(&[("b", true)], &jobs(&["b"], &["b"]), 20);
         assert_eq!(
             (told, &*lost),
             (vec!["2 TaskManagers have died, each while running job hourly (bad)".to_owned()], "c")

@@ -12,6 +12,7 @@ use streamkeeper_dataflow::executor::order::WorkerId;
 use crate::lock::lock;
 use crate::rpc::connection::Connection;
 use crate::rpc::message::{Command, FromLeader};
+use crate::rpc::version::Message;
 
 /// The TaskManager connections of one leader epoch.
 pub(crate) struct Connections {
@@ -59,9 +60,16 @@ impl Connections {
 
     /// Sends a command, or drops it if the TaskManager has no admitted connection.
     pub(crate) fn send(&self, worker: &WorkerId, command: Command) {
-        if let Some(open) = lock(&self.open).get(worker).filter(|open| open.ready) {
-            open.connection.send(&FromLeader { epoch: self.epoch, command });
-        }
+        self.try_send(worker, command);
+    }
+
+    /// As [`Self::send`]. Returns `false` if the command is dropped, or is too new for the TaskManager.
+    pub(crate) fn try_send(&self, worker: &WorkerId, command: Command) -> bool {
+        let message = FromLeader { epoch: self.epoch, command };
+        let connections = lock(&self.open);
+        let Some(open) = connections.get(worker).filter(|open| open.ready) else { return false };
+        open.connection.send(&message);
+        message.since() <= open.connection.protocol()
     }
 
     /// Breaks all connections, to simulate a network failure.

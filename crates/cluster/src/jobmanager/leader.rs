@@ -21,8 +21,9 @@ use super::slot_manager::RECONNECT_TIMEOUT_MS;
 use crate::job_id::JobId;
 use crate::journal::{JournalEntry, Kind};
 use crate::rpc::connection::{self, Connection};
-use crate::rpc::message::FromTaskManager;
+use crate::rpc::message::{Command, FromTaskManager};
 use crate::rpc::server::refuses;
+use crate::storage_probe::{ProbeResults, StorageProbe};
 use crate::time::{ClockReading, monotonic_ms};
 
 /// The leader of one epoch.
@@ -36,8 +37,11 @@ pub(crate) struct Leader {
 impl Leader {
     pub(crate) fn new(context: LeaderContext, members: Arc<TaskManagers>, stabilization: Duration) -> Self {
         let stabilization_ms = u64::try_from(stabilization.as_millis()).unwrap_or(u64::MAX / 2);
+        let probed_directory =
+            context.services.probes_storage().then(|| context.checkpoint_directory.clone());
+        let dispatcher = Dispatcher::new(context.slots.clone(), members, stabilization_ms);
         Self {
-            dispatcher: Dispatcher::new(context.slots.clone(), members, stabilization_ms),
+            dispatcher: dispatcher.with_health_checks(context.store.epoch(), probed_directory),
             masters: Masters::default(),
             io: context.services.io_executor(),
             context,
@@ -119,6 +123,7 @@ impl Leader {
             Effect::Send(worker, command) => self.context.connections.send(&worker, command),
             Effect::Admit(worker) => self.context.connections.admit(&worker),
             Effect::Probe(worker, address) => self.probe(worker, address),
+            Effect::ProbeStorage(probe) => self.probe_storage(probe),
             Effect::Tell(job, command) => {
                 if let Some(master) = self.masters.get(job) {
                     tell(&self.context, master, command);
@@ -165,6 +170,27 @@ impl Leader {
     fn run(&self, job: JobId, work: impl FnOnce(&LeaderContext) + Send + 'static) {
         let context = self.context.clone();
         self.io.run(job, move || work(&context));
+    }
+
+    /// Runs a storage probe on a separate thread. A probe that fails has no results.
+    fn probe_storage(&self, probe: StorageProbe) {
+        let directory = probe.directory.clone();
+        let context = self.context.clone();
+        let run = move || {
+            let results = probe
+                .run(|worker, file| context.connections.try_send(worker, Command::ProbeStorage(file.into())));
+            if let Err(error) = &results {
+                tracing::debug!(
+                    "cannot probe the checkpoint directory {}: {error}",
+                    probe.directory.display()
+                );
+            }
+            context.tell(Event::StorageProbed(probe.directory, results.unwrap_or_default()));
+        };
+        if let Err(error) = std::thread::Builder::new().name("storage-probe".into()).spawn(run) {
+            tracing::warn!("cannot probe the checkpoint storage: {error}");
+            self.context.tell(Event::StorageProbed(directory, ProbeResults::new()));
+        }
     }
 
     /// Probes on a separate thread whether a TaskManager's process is dead.

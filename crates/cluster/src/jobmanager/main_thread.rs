@@ -20,6 +20,7 @@ use super::overview::Overview;
 use super::services::Services;
 use super::slot_manager::SlotManager;
 use super::standby::Standby;
+use super::takeover::Takeover;
 use super::watches::JobManagerWatches;
 use crate::journal::{Journal, JournalEntry, Kind};
 use crate::lock::lock;
@@ -56,6 +57,9 @@ pub(super) struct MainThread {
     leading: LeaderEpoch,
     following: JobManagerWatches,
     standby: Standby,
+    takeover: Takeover,
+    /// The leaders that this JobManager has deposed as dead, and has not reached since.
+    presumed_dead: Vec<String>,
     /// Leadership that was granted, but is waiting for the first snapshots from ZooKeeper.
     granted: Option<Arc<dyn LeaderStore>>,
     leader: Option<Leader>,
@@ -94,6 +98,8 @@ impl MainThread {
             leading,
             following,
             standby,
+            takeover: Takeover::default(),
+            presumed_dead: Vec::new(),
             granted: None,
             leader: None,
             suspended: false,
@@ -108,7 +114,8 @@ impl MainThread {
 
     pub(super) fn run(mut self, inbox: &Receiver<Event>) {
         loop {
-            let event = match self.leader.as_ref().and_then(Leader::next_tick) {
+            let leader_tick = self.leader.as_ref().and_then(Leader::next_tick);
+            let event = match leader_tick.into_iter().chain(self.takeover.next_tick()).min() {
                 None => inbox.recv().map_err(|_| RecvTimeoutError::Disconnected),
                 Some(due) => inbox.recv_timeout(Duration::from_millis(due.saturating_sub(monotonic_ms()))),
             };
@@ -128,6 +135,9 @@ impl MainThread {
 
     /// Handles an event, or a timer tick for `None`.
     fn turn(&mut self, event: Option<Event>) {
+        if self.takeover.end_cooldown(monotonic_ms()) {
+            self.check_leader();
+        }
         let next = event.map_or(dispatcher::Event::Tick, |event| self.on_event(event));
         if let Some(leader) = &mut self.leader {
             leader.step(next);
@@ -141,6 +151,7 @@ impl MainThread {
             Event::Leader(leader) => self.on_leader(leader),
             Event::TaskManagers(task_managers) => {
                 self.task_managers = Some(task_managers.clone());
+                self.check_leader();
                 self.lead();
                 return dispatcher::Event::TaskManagers(task_managers);
             }
@@ -156,15 +167,14 @@ impl MainThread {
             }
 
             Event::Hello(epoch, hello, stream) => self.on_connected(epoch, hello, stream),
-            Event::Watching(epoch, address, stream) => self.standby.reached(epoch, address, stream),
-            Event::WatchBroken(epoch, address) => self.standby.broken(epoch, address),
-            Event::LeaderDead(epoch) => {
+            Event::Watching(epoch, address, stream) => {
                 if let Some(leader) = self.leader_document.as_ref().filter(|leader| leader.epoch == epoch) {
-                    let reason = format!("its port {} refuses connections; deposing it", leader.rpc_address);
-                    self.record(JournalEntry::new(Kind::LeaderDead).subject(&leader.leader).reason(reason));
-                    self.following.depose(leader.leader.clone());
+                    self.presumed_dead.retain(|id| *id != leader.leader);
                 }
+                self.standby.reached(epoch, address, stream);
             }
+            Event::WatchBroken(epoch, address) => self.standby.broken(epoch, address),
+            Event::LeaderDead(epoch) => self.on_leader_refuses(epoch),
 
             Event::Dispatcher(epoch, event) if self.leads_in(epoch).is_some() => return event,
             Event::Rpc(epoch, worker, number, event) => {
@@ -203,6 +213,43 @@ impl MainThread {
             Event::Dispatcher(..) | Event::Stop => {}
         }
         dispatcher::Event::Tick
+    }
+
+    /// Deposes a leader whose port refuses connections. If that process leads again, it was alive, and a firewall
+    /// rejects the connections. Deposing it again would let two JobManagers alternate forever.
+    fn on_leader_refuses(&mut self, epoch: u64) {
+        let Some(leader) = self.leader_document.as_ref().filter(|leader| leader.epoch == epoch) else {
+            return;
+        };
+        if self.presumed_dead.contains(&leader.leader) {
+            return tracing::warn!(
+                "the leader's port {} refuses connections again; check the firewall",
+                leader.rpc_address
+            );
+        }
+
+        self.presumed_dead.insert(0, leader.leader.clone());
+        self.presumed_dead.truncate(MAX_STANDBYS);
+        self.depose(leader, &format!("its port {} refuses connections", leader.rpc_address));
+    }
+
+    /// Deposes the leader if the TaskManagers' reports show that this standby would serve them better.
+    fn check_leader(&mut self) {
+        let (Some(leader), Some(members)) = (&self.leader_document, &self.task_managers) else { return };
+        if leader.leader == self.setup.id {
+            self.takeover.observe_as_leader(leader.epoch, members);
+        } else if let Some(reason) =
+            self.takeover.decide(&self.setup.id, leader.epoch, members, monotonic_ms())
+        {
+            self.depose(leader, &reason);
+        }
+    }
+
+    fn depose(&self, leader: &LeaderDocument, why: &str) {
+        self.record(
+            JournalEntry::new(Kind::LeaderDead).subject(&leader.leader).reason(format!("{why}; deposing it")),
+        );
+        self.following.depose(leader.leader.clone());
     }
 
     fn leads_in(&mut self, epoch: u64) -> Option<&mut Leader> {
@@ -312,12 +359,11 @@ impl MainThread {
         // the first leader seen, or hosts that all advertise localhost would depose each other in turn.
         let is_first = self.leader_document.is_none();
         if is_first && leader.leader != self.setup.id && leader.rpc_address == self.setup.rpc_address {
-            let reason = "this process now listens on its port; deposing it";
-            self.record(JournalEntry::new(Kind::LeaderDead).subject(&leader.leader).reason(reason));
-            self.following.depose(leader.leader.clone());
+            self.depose(&leader, "this process now listens on its port");
         }
         self.leader_document = Some(leader);
         self.watch_leader();
+        self.check_leader();
     }
 
     fn watch_leader(&mut self) {

@@ -15,7 +15,8 @@
 //!   ended jobs; `files`: the files of a submitted job
 //! - `table_sources`: releases the replication slots of retired refresh jobs
 //! - `handle`: the API for REST and the CLI; `catalog`: the cache of valid tables and views
-//! - `main_thread`: the event loop; `watches`: ZooKeeper watches; `standby`: leader failure detection
+//! - `main_thread`: the event loop; `watches`: ZooKeeper watches; `standby`: leader failure detection;
+//!   `takeover`: when a standby replaces a live leader
 //! - `overview`: builds the cluster view from the main thread's state
 //! - `leader`: the state of a leading JobManager; executes the effects of `dispatcher`
 //! - `job_master`: starts and finalizes job masters on blocking threads, and provides their services
@@ -56,6 +57,7 @@ mod table_sources;
 mod table_status;
 mod table_supervisor;
 mod tables;
+mod takeover;
 pub mod view;
 mod watches;
 

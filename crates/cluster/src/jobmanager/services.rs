@@ -34,6 +34,11 @@ pub(crate) trait Services: Send + Sync {
         owner: &LineageOwner,
     ) -> io::Result<Option<LineageOwner>>;
 
+    /// Whether the leader probes that TaskManagers share its checkpoint directories.
+    fn probes_storage(&self) -> bool {
+        false
+    }
+
     /// Starts a job's master.
     fn start_master(&self, setup: MasterSetup) -> std::result::Result<JobHandle, Error>;
 }
@@ -42,6 +47,10 @@ pub(crate) trait Services: Send + Sync {
 pub(crate) struct SystemServices;
 
 impl Services for SystemServices {
+    fn probes_storage(&self) -> bool {
+        true
+    }
+
     fn io_executor(&self) -> IoExecutor {
         IoExecutor::start()
     }

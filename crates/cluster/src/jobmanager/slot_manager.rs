@@ -9,10 +9,12 @@
 //! a second, larger pool.
 //!
 //! - `eligibility`: the TaskManagers that a job may use; `moves`: better slots for running jobs
+//! - `health`: broken paths between TaskManagers, and to the checkpoint storage
 
 mod eligibility;
 #[cfg(test)]
 mod fleet_simulation;
+mod health;
 mod moves;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,6 +24,8 @@ use streamkeeper_coordination::drains::Drains;
 use streamkeeper_dataflow::executor::order::{Worker, WorkerId};
 
 pub(crate) use self::eligibility::DrainMode;
+use self::health::PathHealth;
+pub(crate) use self::health::describe_unshared;
 pub(crate) use self::moves::{MovableJobs, PlannedMove};
 use crate::job_id::JobId;
 use crate::placement::blocklist::Blocklist;
@@ -74,6 +78,7 @@ pub(crate) struct SlotManager {
     leaving: BTreeSet<WorkerId>,
     pub(crate) options: PlacementOptions,
     pub(crate) blocklist: Blocklist,
+    pub(crate) health: PathHealth,
     pub(crate) loads: Loads,
 }
 
@@ -87,6 +92,7 @@ impl SlotManager {
     pub(crate) fn remove_worker(&mut self, worker: &WorkerId) {
         self.leaving.remove(worker);
         self.blocklist.remove_worker(worker);
+        self.health.remove_worker(worker);
     }
 
     /// The TaskManager of each slot of a job; empty before it is placed.
@@ -183,7 +189,14 @@ impl SlotManager {
     /// Places the slots of a job, and reserves them; `None`: there are not enough, and nothing has changed.
     pub(crate) fn place(&mut self, job: JobId, current: &[Option<WorkerId>]) -> Option<Vec<Worker>> {
         let candidates = self.candidates_for(job, current.len());
-        let placed = place_by_zone(&self.with_successors(job, current), &candidates)?;
+        let current = self.with_successors(job, current);
+        let mut placed = place_by_zone(&current, &candidates)?;
+        if self.has_broken_pair(&placed) {
+            let with_blocked =
+                || self.place_connected(&current, &self.candidates(job, self.is_shared(job, current.len())));
+            placed = self.place_connected(&current, &candidates).or_else(with_blocked).unwrap_or(placed);
+        }
+
         let workers = self.workers(&placed);
         self.reserved.insert(job, placed);
         workers
@@ -226,6 +239,7 @@ impl SlotManager {
         self.tables.remove(&job);
         self.blocklist.remove_job(job);
         self.loads.remove_job(job);
+        self.health.directories.remove(&job);
         self.clear_exclusions(job);
     }
 
@@ -239,6 +253,7 @@ impl SlotManager {
     /// Whether a TaskManager is known to be unable to run a job.
     pub(crate) fn is_excluded(&self, job: JobId, worker: &WorkerId) -> bool {
         self.excluded.get(&job).is_some_and(|excluded| excluded.contains_key(worker))
+            || self.health.lacks_storage_of(job, worker)
     }
 
     /// Why one of the registered TaskManagers cannot run a job.

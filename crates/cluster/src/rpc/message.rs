@@ -96,6 +96,13 @@ pub(crate) enum Command {
     FetchResults(u64, JobId, results::Request),
     /// The TaskManager is drained, and may exit: the response to [`FromTaskManager::Leaving`]. Since version 9.
     Release,
+    /// Look for the leader's probe file in a checkpoint directory. Since version 10.
+    ProbeStorage(PathBuf),
+    /// Whether the TaskManager shares the default checkpoint directory, to be published for the standbys. Since
+    /// version 10.
+    StorageShared(bool),
+    /// Publish which standbys are reachable, because another TaskManager cannot reach the leader. Since version 10.
+    Survey,
 }
 
 /// What a TaskManager needs to plan and run a job.
@@ -140,6 +147,10 @@ pub(crate) enum FromTaskManager {
     Idle(JobId, Option<u64>),
     /// The TaskManager shuts down once its jobs have moved. Since version 9.
     Leaving,
+    /// Whether the probe file exists: the response to [`Command::ProbeStorage`]. Since version 10.
+    StorageProbed(PathBuf, bool),
+    /// All data exchange addresses that the TaskManager cannot reach. Since version 10.
+    Unreachable(BTreeSet<String>),
 }
 
 /// A request to list or read a TaskManager's log files.

@@ -240,22 +240,27 @@ pub(crate) fn connect(address: &str, tls: &RpcTls, hello: &Hello) -> io::Result<
     })
 }
 
-/// As [`connect`], but falls back to [`MIN_PROTOCOL`] if the JobManager rejects the version in `hello`, and records that there.
+/// As [`connect`], but lowers the version in `hello` until the JobManager accepts it, at most to [`MIN_PROTOCOL`].
 ///
 /// # Errors
 /// As [`connect`].
 pub(crate) fn negotiate(address: &str, tls: &RpcTls, hello: &mut Hello) -> io::Result<(Stream, u64)> {
-    match connect(address, tls, hello) {
-        Err(error) if is_protocol_refusal(&error) => {
-            hello.protocol = MIN_PROTOCOL;
-            connect(address, tls, hello).inspect_err(|error| {
-                if is_protocol_refusal(error) {
-                    tls_mismatch::warn(format!("the JobManager at {address}"), &incompatibility(error));
-                }
-            })
+    loop {
+        match connect(address, tls, hello) {
+            Err(error) if is_protocol_refusal(&error) && hello.protocol > MIN_PROTOCOL => hello.protocol -= 1,
+            Err(error) if is_protocol_refusal(&error) => {
+                tls_mismatch::warn(format!("the JobManager at {address}"), &incompatibility(&error));
+                return Err(error);
+            }
+            reached => return reached,
         }
-        reached => reached,
     }
+}
+
+/// Whether a JobManager responds to a handshake. The handshake names no cluster, so even a leader rejects it.
+pub(crate) fn responds(address: &str, tls: &RpcTls) -> bool {
+    let role = PeerRole::Standby { id: "probe".into() };
+    shake_hands(address, tls, &Hello { protocol: MIN_PROTOCOL, cluster: String::new(), role }).is_ok()
 }
 
 /// Whether a JobManager has rejected the protocol version.
@@ -271,14 +276,20 @@ pub(crate) fn incompatibility(refusal: &io::Error) -> String {
     )
 }
 
-fn try_connect(address: &str, tls: &RpcTls, hello: &Hello) -> io::Result<(Stream, u64)> {
+fn shake_hands(address: &str, tls: &RpcTls, hello: &Hello) -> io::Result<(Stream, Welcome)> {
     let socket = dial(address, HANDSHAKE_TIMEOUT)?;
     socket.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
     socket.set_write_timeout(Some(HANDSHAKE_TIMEOUT))?;
     let mut stream = tls.client(socket, address)?;
     stream.configure(HANDSHAKE_TIMEOUT)?;
     stream.write_all(&frame::encode(hello).map_err(io::Error::other)?)?;
-    match frame::read(&mut stream, &mut Vec::new())? {
+    let welcome = frame::read(&mut stream, &mut Vec::new())?;
+    Ok((stream, welcome))
+}
+
+fn try_connect(address: &str, tls: &RpcTls, hello: &Hello) -> io::Result<(Stream, u64)> {
+    let (stream, welcome) = shake_hands(address, tls, hello)?;
+    match welcome {
         Welcome::Accepted { epoch } => Ok((stream, epoch)),
         Welcome::Refused(reason) => Err(io::Error::new(io::ErrorKind::PermissionDenied, reason)),
     }
@@ -350,7 +361,7 @@ mod tests {
             |_: Hello, mut stream: Stream| drop(answer(&mut stream, &Welcome::Accepted { epoch: 3 }));
         let server =
             Server::start("127.0.0.1:0", "/c", RpcTls::default(), Arc::new(welcome)).expect("a port");
-        for (offered, agreed) in [(PROTOCOL, PROTOCOL), (PROTOCOL + 1, MIN_PROTOCOL)] {
+        for (offered, agreed) in [(PROTOCOL, PROTOCOL), (PROTOCOL + 2, PROTOCOL)] {
             let mut hello = hello(offered, "/c");
             negotiate(&server.address().to_string(), &RpcTls::default(), &mut hello).expect("welcome");
             assert_eq!(hello.protocol, agreed);

@@ -11,7 +11,7 @@ use super::message::{Command, FromLeader, FromTaskManager};
 use crate::plan_version::supported_by;
 
 /// The RPC protocol version of this build.
-pub const PROTOCOL: u32 = 9;
+pub const PROTOCOL: u32 = 10;
 
 /// The oldest protocol version that this build supports. A release with that version accepts no other.
 pub(crate) const MIN_PROTOCOL: u32 = 8;
@@ -57,6 +57,7 @@ impl Message for FromLeader {
             | Command::ReadLog(..)
             | Command::FetchResults(..) => 8,
             Command::Release => 9,
+            Command::ProbeStorage(_) | Command::StorageShared(_) | Command::Survey => 10,
         }
     }
 }
@@ -73,6 +74,7 @@ impl Message for FromTaskManager {
             | Self::Log(..)
             | Self::Results(..) => 8,
             Self::Blocked(..) | Self::Idle(..) | Self::Leaving => 9,
+            Self::StorageProbed(..) | Self::Unreachable(_) => 10,
         }
     }
 }

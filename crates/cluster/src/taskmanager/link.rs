@@ -87,6 +87,11 @@ impl LeaderLink {
         self.epoch
     }
 
+    /// The RPC address of the latest known leader.
+    pub(crate) fn address(&self) -> Option<&str> {
+        self.address.as_deref()
+    }
+
     /// The number of the latest connection attempt.
     pub(crate) fn attempt(&self) -> u64 {
         self.attempt

@@ -1,13 +1,15 @@
 //! The TaskManager's main thread: executes the effects of the [`LeaderLink`], and relays commands and reports.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::{Value, json};
+use streamkeeper_coordination::Cluster;
 use streamkeeper_coordination::membership::TaskManagerDocument;
 use streamkeeper_dataflow::executor::cancellation::left_behind;
 use streamkeeper_dataflow::executor::order::{Inventory, Order, Report, Worker};
@@ -23,8 +25,10 @@ use super::link::{self, Effect, LeaderLink};
 use super::local_state::{LocalState, ORPHAN_TIMEOUT};
 use super::pending::PendingJob;
 use super::shutdown::DrainStatus;
+use super::survey::{SurveySchedule, survey};
 use crate::cluster_key::{ClusterKey, prove};
 use crate::job_id::JobId;
+use crate::leader_report::{REACHABILITY_KEY, Reachability, UNSHARED_STORAGE_KEY};
 use crate::logs::LogFiles;
 use crate::planner::{JobPlan, Planner};
 use crate::process::ProcessMeter;
@@ -37,6 +41,7 @@ use crate::rpc::message::{
 use crate::rpc::server::{incompatibility, is_protocol_refusal, negotiate};
 use crate::rpc::stream::{RpcTls, Stream};
 use crate::rpc::version::{Message, PROTOCOL};
+use crate::storage_probe;
 use crate::time::{monotonic_ms, now_ms};
 use crate::tls_mismatch;
 
@@ -51,6 +56,9 @@ const MAX_LISTED_TASKS: usize = 20;
 
 /// How often local state is checked for copies of jobs that no longer run here.
 const SWEEP_INTERVAL_MS: u64 = 600_000;
+
+/// Maximum number of concurrent storage probes. Those of a hung mount never return.
+const MAX_STORAGE_PROBES: usize = 64;
 
 /// An event for the main thread.
 pub(super) enum Event {
@@ -74,6 +82,12 @@ pub(super) enum Event {
     Replanned(u64, Box<(OpenJob, OperatorResult<JobPlan>)>),
     /// The tasks of a job have stopped, or were abandoned.
     Closed(JobId),
+    /// All data exchange addresses that are unreachable.
+    Unreachable(BTreeSet<String>),
+    /// The result of a survey of the JobManagers.
+    Surveyed(Option<Reachability>),
+    /// Whether a probe file exists, after the connection attempt that requested it.
+    StorageProbed(u64, PathBuf, bool),
     /// Begins the drain before a shutdown, or asks for its status.
     Drain(Sender<DrainStatus>),
     /// Shut down.
@@ -83,6 +97,7 @@ pub(super) enum Event {
 /// The settings and services of the main thread.
 pub(super) struct TaskManagerSetup {
     pub(super) cluster: String,
+    pub(super) coordination: Cluster,
     pub(super) worker: Worker,
     pub(super) slots: usize,
     pub(super) network: Option<Arc<dyn Network>>,
@@ -122,6 +137,9 @@ pub(super) struct TaskManagerThread {
     /// The process shuts down once the leader has released it.
     is_leaving: bool,
     is_released: bool,
+    unreachable_peers: BTreeSet<String>,
+    surveys: SurveySchedule,
+    running_storage_probes: usize,
 }
 
 impl TaskManagerThread {
@@ -144,6 +162,9 @@ impl TaskManagerThread {
             process: ProcessMeter::default(),
             is_leaving: false,
             is_released: false,
+            unreachable_peers: BTreeSet::new(),
+            surveys: SurveySchedule::default(),
+            running_storage_probes: 0,
         }
     }
 
@@ -187,6 +208,9 @@ impl TaskManagerThread {
             Event::Reached(attempt, Err(error)) => {
                 tracing::debug!("cannot connect to the leader: {error}");
                 self.publish_rejection(is_protocol_refusal(&error).then(|| incompatibility(&error)));
+                if !self.link.is_connected() {
+                    self.start_survey();
+                }
                 self.step(link::Event::Closed(attempt));
             }
             Event::Rpc(attempt, connection::Event::Message(FromLeader { epoch, command })) => {
@@ -236,6 +260,21 @@ impl TaskManagerThread {
             Event::Opened(job, opened) => self.on_opened(job, *opened),
             Event::Replanned(attempt, planned) => self.on_replanned(attempt, planned.0, planned.1),
             Event::Closed(job) => self.finish_pending(job),
+            Event::Unreachable(peers) => {
+                self.unreachable_peers.clone_from(&peers);
+                self.send(self.link.attempt(), &FromTaskManager::Unreachable(peers));
+            }
+            Event::Surveyed(mut report) => {
+                self.surveys.on_finished(monotonic_ms());
+                if let Some(report) = &mut report {
+                    report.reaches_leader |= self.link.is_connected();
+                }
+                self.publish(REACHABILITY_KEY, json!(report));
+            }
+            Event::StorageProbed(attempt, file, is_shared) => {
+                self.running_storage_probes -= 1;
+                self.send(attempt, &FromTaskManager::StorageProbed(file, is_shared));
+            }
             // The caller may have stopped waiting.
             Event::Drain(reply) => drop(reply.send(self.drain())),
             // Ends the loop.
@@ -299,6 +338,8 @@ impl TaskManagerThread {
     }
 
     fn connect(&mut self, attempt: u64, address: String) {
+        self.surveys.on_connecting(self.link.epoch(), monotonic_ms());
+
         let id = self.setup.worker.id.clone();
         let epoch = self.link.epoch();
         let cluster = self.setup.cluster.clone();
@@ -328,6 +369,40 @@ impl TaskManagerThread {
         }
     }
 
+    /// Surveys the JobManagers on a separate thread, if that is due.
+    fn start_survey(&mut self) {
+        let Some(leader) = self.link.address().map(str::to_owned) else { return };
+        if !self.surveys.try_start(monotonic_ms()) {
+            return;
+        }
+
+        let epoch = self.link.epoch();
+        let cluster = self.setup.coordination.clone();
+        let tls = self.setup.tls.clone();
+        let events = self.events.clone();
+        let run = move || drop(events.send(Event::Surveyed(survey(&cluster, &tls, epoch, &leader))));
+        if let Err(error) = std::thread::Builder::new().name("survey".into()).spawn(run) {
+            tracing::warn!("cannot check which JobManagers are reachable: {error}");
+            self.surveys.on_finished(monotonic_ms());
+        }
+    }
+
+    /// Looks for the leader's probe file on a separate thread, because the storage may be slow.
+    fn probe_storage(&mut self, attempt: u64, file: PathBuf) {
+        if self.running_storage_probes >= MAX_STORAGE_PROBES {
+            return;
+        }
+        let events = self.events.clone();
+        let probe = move || {
+            let is_shared = storage_probe::is_shared(&file);
+            let _ = events.send(Event::StorageProbed(attempt, file, is_shared));
+        };
+        match std::thread::Builder::new().name("storage-probe".into()).spawn(probe) {
+            Ok(_) => self.running_storage_probes += 1,
+            Err(error) => tracing::warn!("cannot probe the checkpoint storage: {error}"),
+        }
+    }
+
     fn disconnect(&mut self) {
         if let Some((_, connection)) = self.connection.take() {
             connection.close();
@@ -351,6 +426,9 @@ impl TaskManagerThread {
         }
         self.epoch.store(self.link.epoch(), Ordering::Relaxed);
         tracing::info!("registered with the leader of epoch {}", self.link.epoch());
+        self.surveys.on_connected();
+        self.publish(REACHABILITY_KEY, Value::Null);
+        self.publish(UNSHARED_STORAGE_KEY, Value::Null);
 
         let registration = Registration {
             worker: self.setup.worker.clone(),
@@ -358,6 +436,7 @@ impl TaskManagerThread {
             jobs: self.jobs.keys().copied().collect(),
         };
         self.send(attempt, &FromTaskManager::Register(registration));
+        self.send(attempt, &FromTaskManager::Unreachable(self.unreachable_peers.clone()));
         if self.is_leaving {
             self.send(attempt, &FromTaskManager::Leaving);
         }
@@ -379,10 +458,15 @@ impl TaskManagerThread {
 
     /// Records in ZooKeeper why the leader rejects this process, so that `doctor` can report it for a leader of any release.
     fn publish_rejection(&self, reason: Option<String>) {
+        self.publish(REJECTED_KEY, reason.into());
+    }
+
+    /// Sets a detail of the TaskManager's document in ZooKeeper.
+    fn publish(&self, key: &str, value: Value) {
         self.setup.document.send_if_modified(|document| {
-            let is_changed = document.details[REJECTED_KEY].as_str() != reason.as_deref();
+            let is_changed = document.details[key] != value;
             if is_changed {
-                document.details[REJECTED_KEY] = reason.into();
+                document.details[key] = value;
             }
             is_changed
         });
@@ -415,6 +499,9 @@ impl TaskManagerThread {
         self.next_progress = now + interval.max(1);
         self.publish_abandoned_tasks();
         self.sweep_local_state(now);
+        if self.surveys.is_report_stale(now) {
+            self.publish(REACHABILITY_KEY, Value::Null);
+        }
 
         let process = self.process.read();
         self.send(attempt, &FromTaskManager::Process(process, now_ms()));
@@ -429,7 +516,13 @@ impl TaskManagerThread {
         let of_job = match &command {
             Command::Open(open) => Some(open.job),
             Command::Order(job, _) | Command::Close(job) | Command::TakeInventory(job, _) => Some(*job),
-            Command::Heartbeat | Command::ReadLog(..) | Command::FetchResults(..) | Command::Release => None,
+            Command::Heartbeat
+            | Command::ReadLog(..)
+            | Command::FetchResults(..)
+            | Command::Release
+            | Command::ProbeStorage(_)
+            | Command::StorageShared(_)
+            | Command::Survey => None,
         };
         let command = match of_job.and_then(|job| self.pending.get_mut(&job)) {
             None => command,
@@ -441,6 +534,10 @@ impl TaskManagerThread {
         match command {
             Command::Heartbeat => {}
             Command::Release => self.is_released = true,
+            Command::ProbeStorage(file) => self.probe_storage(attempt, file),
+            Command::StorageShared(true) => self.publish(UNSHARED_STORAGE_KEY, Value::Null),
+            Command::StorageShared(false) => self.publish(UNSHARED_STORAGE_KEY, self.link.epoch().into()),
+            Command::Survey => self.start_survey(),
             Command::Open(open) => self.open(attempt, *open),
             Command::Order(job, order) => match self.jobs.get_mut(&job) {
                 Some(hosted) => hosted.order(&self.setup.worker, order),

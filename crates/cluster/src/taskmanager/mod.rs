@@ -8,7 +8,7 @@
 //! - `link`: the state machine of the leader connection
 //! - `hosted`: one running job; `pending`: a job that is being planned or stopped
 //! - `main_thread`: the main thread, which executes the effects of `link` and relays commands and reports
-//! - `watches`: ZooKeeper watches
+//! - `watches`: ZooKeeper watches; `survey`: which JobManagers are reachable
 //! - `shutdown`: how long to wait for a drain; `local_state`: the directory for local recovery
 
 mod hosted;
@@ -17,6 +17,7 @@ mod local_state;
 mod main_thread;
 mod pending;
 mod shutdown;
+mod survey;
 mod watches;
 
 use std::path::PathBuf;
@@ -53,6 +54,10 @@ use crate::time::now_ms;
 
 /// How often a TaskManager that shuts down checks whether it is drained.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// A data connection may be silent for this much longer than `heartbeat.timeout`. The leader gives a TaskManager as
+/// long to reconnect, so a pause that it tolerates restarts no task.
+const DATA_HEARTBEAT_GRACE: Duration = Duration::from_secs(3);
 
 /// The options of a TaskManager that concern its host.
 #[doc(hidden)]
@@ -118,6 +123,7 @@ pub struct TaskManager {
     thread: Option<JoinHandle<()>>,
     zookeeper: ZooKeeper,
     key: Arc<ClusterKey>,
+    heartbeat: Heartbeat,
     _directory: Arc<TableDirectory>,
 }
 
@@ -177,6 +183,7 @@ impl TaskManager {
         let setup = main_thread::TaskManagerSetup {
             local_state: host.local_state_root.map(local_state),
             cluster: options.layout.base().to_owned(),
+            coordination: cluster,
             worker,
             slots: options.slots,
             network,
@@ -196,12 +203,28 @@ impl TaskManager {
                 drop(following);
             })
             .map_err(Error::Thread)?;
-        Ok(Self { id, events, thread: Some(thread), zookeeper, key, _directory: directory })
+        Ok(Self {
+            id,
+            events,
+            thread: Some(thread),
+            zookeeper,
+            key,
+            heartbeat: options.heartbeat,
+            _directory: directory,
+        })
     }
 
     /// Serves reads of its materialized tables to other processes, on the data exchange port.
     pub fn serve_tables(&self, exchange: &NetworkEnvironment) {
         exchange.take_readers(serve::readers(self.key.clone()));
+    }
+
+    /// Applies `heartbeat.timeout` to the data exchange, and reports its unreachable peers to the leader.
+    #[doc(hidden)]
+    pub fn monitor(&self, exchange: &NetworkEnvironment) {
+        let events = self.events.clone();
+        let timeout = self.heartbeat.timeout.saturating_add(DATA_HEARTBEAT_GRACE);
+        exchange.monitor(timeout, move |peers| drop(events.send(Event::Unreachable(peers))));
     }
 
     /// The TaskManager's id: its name and incarnation.

@@ -164,7 +164,9 @@ fn table(state: &Value) -> String {
         let cpu = format!("{:.1}/{}", known["used_cores"].as_f64().unwrap_or_default(), known["cores"]);
         let bytes = size(known["state_bytes"].as_u64().unwrap_or_default());
         text += &line([field("id"), field("state"), field("zone"), &slots, &cpu, &bytes]);
-        for (key, label) in [("waits_for", "waiting:"), ("blocked_jobs", "blocked for job")] {
+        for (key, label) in
+            [("waits_for", "waiting:"), ("problems", "problem:"), ("blocked_jobs", "blocked for job")]
+        {
             let notes = items(&known[key]).filter_map(Value::as_str);
             text.extend(notes.map(|note| format!("  {label} {}\n", one_line(note))));
         }

@@ -34,7 +34,8 @@ impl Dispatcher {
         }
         let reason = {
             let mut slots = lock(&self.slots);
-            let has_all_peers = slots.reserved(id).iter().all(|peer| slots.is_connected(peer));
+            let has_all_peers = slots.reserved(id).iter().all(|peer| slots.is_connected(peer))
+                && !slots.has_broken_pair(slots.reserved(id));
             if !has_all_peers || !slots.blocklist.record_failure(id, worker, incident, self.now.ms) {
                 return;
             }

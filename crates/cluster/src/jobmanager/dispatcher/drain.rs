@@ -156,7 +156,11 @@ impl Dispatcher {
             let state = match &known.drain {
                 Some(progress) if progress.is_complete => PlacementState::Drained,
                 Some(_) => PlacementState::Draining,
-                None if slots.blocklist.blocks_all(worker) => PlacementState::Blocked,
+                None if slots.blocklist.blocks_all(worker)
+                    || self.lacks_default_directory(&slots, worker) =>
+                {
+                    PlacementState::Blocked
+                }
                 None => PlacementState::Active,
             };
             let jobs = known.drain.iter().flat_map(|progress| &progress.jobs);
@@ -173,6 +177,7 @@ impl Dispatcher {
                 used_cores: used.load.cores,
                 state_bytes: used.load.state_bytes,
                 waits_for: waits.collect(),
+                problems: slots.path_problems(worker),
                 blocked_jobs: slots.blocklist.blocked_jobs(worker).iter().map(JobId::to_string).collect(),
             }
         });

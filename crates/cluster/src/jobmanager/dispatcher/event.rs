@@ -1,5 +1,6 @@
 //! The inputs (events) and outputs (effects) of the dispatcher's state machine.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
 
@@ -24,6 +25,7 @@ use crate::jobmanager::view::placement::PlacementView;
 use crate::jobmanager::view::scaling::ScalingView;
 use crate::journal::JournalEntry;
 use crate::rpc::message::{Command, FromTaskManager, LogReply, LogRequest};
+use crate::storage_probe::{ProbeResults, StorageProbe};
 
 /// An input of the dispatcher.
 pub(crate) enum Event {
@@ -47,6 +49,8 @@ pub(crate) enum Event {
     Disconnected(WorkerId),
     /// A TaskManager's port refuses connections.
     Dead(WorkerId),
+    /// The results of probing a checkpoint directory.
+    StorageProbed(PathBuf, ProbeResults),
 
     /// The result of reading a job's documents.
     Recovered(JobId, MasterId, Result<Box<RecoveredJob>, StartError>),
@@ -89,6 +93,8 @@ pub(crate) enum Effect {
     Admit(WorkerId),
     /// Probe whether the TaskManager process at this address is dead.
     Probe(WorkerId, String),
+    /// Probe whether TaskManagers share a checkpoint directory.
+    ProbeStorage(StorageProbe),
     /// Send a command to the job's master.
     Tell(JobId, MasterCommand),
 

@@ -13,6 +13,7 @@
 //! - `requests`: user requests, with asynchronous `operations` and `pending_requests` to TaskManagers
 //! - `releases`: TaskManagers of another release that cannot run a job
 //! - `drain`: emptying a TaskManager; `moves`: load balancing; `blocklist`: TaskManagers on which tasks fail
+//! - `health`: broken paths to peers, the leader and the checkpoint storage
 //! - `archive`: ended jobs
 
 mod archive;
@@ -20,6 +21,7 @@ mod blocklist;
 mod drain;
 mod end;
 mod event;
+mod health;
 mod jobs;
 mod moves;
 pub(crate) mod operations;
@@ -46,6 +48,7 @@ use streamkeeper_dataflow::results;
 use self::archive::JobArchive;
 use self::drain::DrainProgress;
 pub(crate) use self::event::{Effect, Event};
+use self::health::HealthChecks;
 use self::moves::Balancer;
 use self::operations::{Operation, Operations};
 use self::pending_requests::PendingRequests;
@@ -93,6 +96,7 @@ pub(crate) struct Dispatcher {
     /// When elastic jobs are evaluated next.
     scale_at: u64,
     balancer: Balancer,
+    health: HealthChecks,
     /// When the drains are checked next; `None`: none is in progress.
     check_drains_at: Option<u64>,
     /// The time of the current step.
@@ -150,6 +154,7 @@ impl Dispatcher {
             has_grown: false,
             scale_at: 0,
             balancer: Balancer::default(),
+            health: HealthChecks::default(),
             check_drains_at: None,
             now: ClockReading::default(),
             effects: Vec::new(),
@@ -171,6 +176,7 @@ impl Dispatcher {
             Event::Dead(worker) => {
                 self.on_dead(&worker, "its port refuses connections: the process is dead");
             }
+            Event::StorageProbed(directory, results) => self.on_storage_probed(&directory, results),
             Event::Recovered(job, master, recovered) => self.on_recovered(job, master, recovered),
             Event::Started(job, master, started) => self.on_started(job, master, started),
             Event::Status(job, master, status) => self.on_status(job, master, status),
@@ -191,6 +197,7 @@ impl Dispatcher {
         }
 
         self.expire_task_managers();
+        self.start_probes();
         self.check_drains();
         self.rebalance();
         self.balance_load();
@@ -207,7 +214,12 @@ impl Dispatcher {
     pub(crate) fn next_tick(&self, now_ms: u64) -> Option<u64> {
         let late = lock(&self.slots).next_tick();
         let jobs = self.jobs.values().filter_map(|job| job.next_due(now_ms)).chain(self.next_scaling()).min();
-        late.into_iter().chain(self.rebalance_at).chain(self.check_drains_at).chain(jobs).min()
+        late.into_iter()
+            .chain(self.rebalance_at)
+            .chain(self.check_drains_at)
+            .chain(self.health.next_tick())
+            .chain(jobs)
+            .min()
     }
 
     /// The jobs that have not ended.

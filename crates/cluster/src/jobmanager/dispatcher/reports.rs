@@ -11,6 +11,7 @@ use crate::jobmanager::job::journal_entries;
 use crate::jobmanager::job::messages::{MasterAction, MasterCommand, MasterId};
 use crate::jobmanager::job::phase::Phase;
 use crate::rpc::message::FromTaskManager;
+use crate::storage_probe::ProbeResponse;
 
 /// Maximum number of reports that are buffered for a job master. Beyond it, the job is recovered again.
 const MAX_UNDELIVERED: usize = 65_536;
@@ -28,6 +29,11 @@ impl Dispatcher {
                     known.process = status;
                     known.ahead_ms = its_time - self.now.unix_ms;
                 }
+                self.request_survey(worker);
+            }
+            FromTaskManager::Unreachable(addresses) => self.on_unreachable(worker, addresses),
+            FromTaskManager::StorageProbed(file, is_shared) => {
+                self.on_probe_response(ProbeResponse { worker: worker.clone(), file, is_shared });
             }
             FromTaskManager::Log(number, reply) => self.logs.answered(worker, number, reply),
             FromTaskManager::Results(number, reply) => self.results.answered(worker, number, reply),
@@ -118,6 +124,9 @@ impl Dispatcher {
     pub(super) fn on_action(&mut self, id: JobId, action: MasterAction) {
         if let MasterAction::CompleteCheckpoint(checkpoint) = action {
             self.count_checkpoint(id, checkpoint);
+        }
+        if matches!(action, MasterAction::Restart(_) | MasterAction::AbortCheckpoint(_)) {
+            self.probe_storage_of(id);
         }
         if let Some(job) = self.jobs.get_mut(&id) {
             self.effects.extend(journal_entries::of_action(id, job, &action).map(Effect::Record));

@@ -71,7 +71,7 @@ impl Dispatcher {
             }
         }
 
-        let known = self.task_managers.entry(id).or_default();
+        let known = self.task_managers.entry(id.clone()).or_default();
         known.pending = pending;
         known.heard_ms = self.now.unix_ms;
         if self.task_managers.len() > self.peak_task_managers {
@@ -82,7 +82,7 @@ impl Dispatcher {
         self.check_drains_at = Some(self.now.ms);
         self.postpone_balancing();
         // Also after a reconnect: no slot was placed on the TaskManager while it was disconnected.
-        self.resources_changed();
+        self.probe_and_offer(&id);
         if !has_reconnected {
             self.rebalance_at = Some(self.now.ms + self.stabilization_ms);
         }
@@ -122,6 +122,7 @@ impl Dispatcher {
             self.task_managers.keys().filter(|worker| members.get(worker).is_none()).cloned().collect();
         lock(&self.slots).set_zones(&members);
         self.members = members;
+        self.read_reachability();
         for worker in gone {
             let is_lost = lock(&self.slots).died(&worker);
             if is_lost {

@@ -97,6 +97,10 @@ fn try_start(
         fence.pass(|| context.connections.send(worker, Command::Close(job)));
     }
 
+    if settings.checkpoint_interval.is_some() {
+        lock(&context.slots).health.directories.insert(job, place.directory.clone());
+    }
+
     let open = OpenJob {
         job,
         spec: serde_json::to_string(&sealed::for_workers(&spec)?).map_err(|e| e.to_string())?,

@@ -137,6 +137,9 @@ impl Workers for JobWorkers {
             if let Some(exclusion) = lock(&self.context.slots).exclusion(self.job) {
                 reason = format!("{reason}; {exclusion}");
             }
+            if let Some(problem) = lock(&self.context.slots).health.storage_problem(self.job) {
+                reason = format!("{reason}; {problem}");
+            }
             if lock(&self.slot_shortage).replace(reason.clone()).is_none() {
                 self.context
                     .record(JournalEntry::new(Kind::JobWaiting).job(self.job).actor("leader").reason(reason));

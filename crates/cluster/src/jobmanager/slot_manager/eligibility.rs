@@ -93,7 +93,12 @@ impl SlotManager {
 
     /// Whether a running job may move to a TaskManager.
     pub(crate) fn is_preferred(&self, job: JobId, worker: &WorkerId) -> bool {
-        self.accepts(job, worker) && !self.blocklist.blocks(job, worker)
+        self.accepts(job, worker) && !self.is_blocked(job, worker)
+    }
+
+    /// Whether a job uses a TaskManager only if no other has slots.
+    fn is_blocked(&self, job: JobId, worker: &WorkerId) -> bool {
+        self.blocklist.blocks(job, worker) || self.health.may_lack_storage_of(job, worker)
     }
 
     /// How many slots a job could have without draining or blocked TaskManagers.
@@ -154,7 +159,7 @@ impl SlotManager {
         };
         let draining =
             self.candidates_where(job, is_shared, may_stay).into_iter().map(|host| (held(&host), host));
-        let is_blocked = |worker: &WorkerId| self.accepts(job, worker) && self.blocklist.blocks(job, worker);
+        let is_blocked = |worker: &WorkerId| self.accepts(job, worker) && self.is_blocked(job, worker);
         let mut blocked = self.candidates_where(job, is_shared, is_blocked);
         // A job that fails everywhere stays where it is.
         blocked.sort_by_key(|host| held(host) == 0);

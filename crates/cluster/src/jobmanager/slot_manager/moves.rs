@@ -49,6 +49,7 @@ impl SlotManager {
         moves
             .into_iter()
             .filter(|(job, slots)| slots.iter().all(|worker| self.is_preferred(*job, worker)))
+            .filter(|(_, slots)| !self.has_broken_pair(slots))
             .collect()
     }
 
@@ -65,7 +66,8 @@ impl SlotManager {
             |(worker, slots): &(&WorkerId, usize)| usage.get(worker).is_some_and(|of| of.slots > *slots);
         let overcommitted: BTreeSet<&WorkerId> = self.healthy().filter(is_over).map(|(id, _)| id).collect();
         let repair = |(job, pause_ms): (&JobId, &f64)| {
-            Some((*job, self.relieve(*job, &overcommitted).or_else(|| self.regroup(*job, *pause_ms))?))
+            let planned = self.relieve(*job, &overcommitted).or_else(|| self.regroup(*job, *pause_ms))?;
+            (!self.has_broken_pair(&planned.slots)).then_some((*job, planned))
         };
         match movable.iter().find_map(repair) {
             Some(repair) => [repair].into(),
@@ -86,7 +88,8 @@ impl SlotManager {
                 + usize::from(is_swap);
             count(slots) <= count(before) || self.is_preferred(job, worker) && used <= capacity
         };
-        let is_valid = slots.len() == before.len() && slots.iter().all(is_available);
+        let is_valid =
+            slots.len() == before.len() && slots.iter().all(is_available) && !self.has_broken_pair(slots);
         if is_valid {
             self.reserve(job, slots.to_vec());
         }
@@ -147,7 +150,10 @@ impl SlotManager {
             Some((*job, BalanceJob { slots, pause_ms: *pause_ms, takes_slots: !self.is_sharing(*job) }))
         };
         let (ids, jobs): (Vec<JobId>, Vec<BalanceJob>) = movable.iter().filter_map(describe).unzip();
-        let allows = |job: usize, host: usize| self.is_preferred(ids[job], workers[host]);
+        let allows = |job: usize, host: usize| {
+            self.is_preferred(ids[job], workers[host])
+                && !self.reserved(ids[job]).iter().any(|peer| self.is_broken_pair(peer, workers[host]))
+        };
         let limit = (workers.len() / HOSTS_PER_TRANSFER).max(MIN_TRANSFERS_PER_ROUND);
         let mut moves: BTreeMap<JobId, PlannedMove> = BTreeMap::new();
         for transfer in balance::plan(hosts, jobs, &allows, limit) {

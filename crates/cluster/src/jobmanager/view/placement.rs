@@ -14,7 +14,7 @@ pub(crate) enum PlacementState {
     Draining,
     /// No job depends on it, so it can be stopped.
     Drained,
-    /// All jobs avoid it, because several have failed there.
+    /// All jobs avoid it, because several have failed there, or it does not share the checkpoint directory.
     Blocked,
 }
 
@@ -35,6 +35,8 @@ pub(crate) struct TaskManagerPlacement {
     pub(crate) state_bytes: u64,
     /// Why its drain is not complete: a sentence for each job.
     pub(crate) waits_for: Vec<String>,
+    /// A sentence for each peer that it cannot reach, and each checkpoint directory that it does not share.
+    pub(crate) problems: Vec<String>,
     /// The ids of the jobs that avoid it after failing there.
     pub(crate) blocked_jobs: Vec<String>,
 }

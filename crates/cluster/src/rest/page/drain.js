@@ -16,9 +16,10 @@ export const placements = async () => {
 
 export const placementState = (one) => one && state(one.state, COLOURS[one.state]);
 
-/** Why a drain is not complete, and which jobs avoid the TaskManager. */
+/** Why a drain is not complete, which paths are broken, and which jobs avoid the TaskManager. */
 export const placementNotes = (one) => [
   ...(one?.waits_for ?? []).map((reason) => el("p", { class: "warn" }, `Draining ${one.id}: ${reason}.`)),
+  ...(one?.problems ?? []).map((problem) => el("p", { class: "warn" }, `${problem}.`)),
   ...(one?.blocked_jobs ?? []).map((job) => el("p", { class: "warn" }, `Job ${job} avoids ${one.id} after repeated failures there.`)),
 ];
 

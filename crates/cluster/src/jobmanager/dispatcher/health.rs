@@ -1,0 +1,216 @@
+//! Tracks the paths from each TaskManager to its peers, to the leader, and to the checkpoint storage.
+//!
+//! A checkpoint directory is probed when a TaskManager registers, when one of its jobs restarts or fails a
+//! checkpoint, and at intervals while a TaskManager does not share it. Invariant: at most one probe of a directory
+//! runs at a time.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, Sender};
+
+use streamkeeper_dataflow::executor::order::WorkerId;
+
+use super::{Dispatcher, Effect};
+use crate::job_id::JobId;
+use crate::jobmanager::slot_manager::{SlotManager, describe_unshared};
+use crate::journal::{JournalEntry, Kind};
+use crate::leader_report::Reachability;
+use crate::lock::lock;
+use crate::rpc::message::Command;
+use crate::storage_probe::{ProbeResponse, ProbeResults, StorageProbe};
+
+/// How often a TaskManager that does not share a directory is probed again.
+const REPROBE_INTERVAL_MS: u64 = 5_000;
+
+/// The longest time that waiting jobs are not offered a new TaskManager, because its probes are running.
+const MAX_OFFER_DELAY_MS: u64 = 2_000;
+
+/// The dispatcher's health checks.
+#[derive(Default)]
+pub(super) struct HealthChecks {
+    epoch: u64,
+    /// The default checkpoint directory; `None` disables storage probes.
+    default_directory: Option<PathBuf>,
+    directories: BTreeMap<PathBuf, DirectoryProbes>,
+    /// When waiting jobs are offered the new TaskManagers at the latest.
+    offer_at: Option<u64>,
+    /// The live TaskManagers that report that they cannot reach the leader.
+    cut_off: BTreeSet<WorkerId>,
+}
+
+#[derive(Default)]
+struct DirectoryProbes {
+    /// The TaskManagers of the next probe.
+    waiting: BTreeSet<WorkerId>,
+    /// Passes responses to the running probe.
+    running: Option<Sender<ProbeResponse>>,
+    reprobe_at: Option<u64>,
+    has_run: bool,
+}
+
+impl HealthChecks {
+    /// The time of the next timer.
+    pub(super) fn next_tick(&self) -> Option<u64> {
+        self.directories.values().filter_map(|probes| probes.reprobe_at).chain(self.offer_at).min()
+    }
+}
+
+impl Dispatcher {
+    /// Sets the leader's epoch, and the default checkpoint directory if storage is to be probed.
+    pub(crate) fn with_health_checks(mut self, epoch: u64, directory: Option<PathBuf>) -> Self {
+        self.health.epoch = epoch;
+        self.health.default_directory = directory;
+        self
+    }
+
+    /// Whether a TaskManager is known not to share the default checkpoint directory.
+    pub(super) fn lacks_default_directory(&self, slots: &SlotManager, worker: &WorkerId) -> bool {
+        self.health.default_directory.as_ref().is_some_and(|directory| slots.health.lacks(worker, directory))
+    }
+
+    /// Takes the data exchange addresses that a TaskManager cannot reach.
+    pub(super) fn on_unreachable(&mut self, worker: &WorkerId, addresses: BTreeSet<String>) {
+        let mut slots = lock(&self.slots);
+        if addresses.is_empty() {
+            slots.health.unreachable.remove(worker);
+            return;
+        }
+
+        let known = slots.path_problems(worker);
+        slots.health.unreachable.insert(worker.clone(), addresses);
+        let new = slots.path_problems(worker).into_iter().filter(|problem| !known.contains(problem));
+        self.effects.extend(new.map(|problem| Effect::Record(entry(Kind::JobWarning, worker, problem))));
+    }
+
+    /// Reads from the TaskManagers' documents which of them cannot reach the leader.
+    pub(super) fn read_reachability(&mut self) {
+        let known = std::mem::take(&mut self.health.cut_off);
+        for (worker, member) in self.members.iter() {
+            let is_cut_off =
+                |report: Reachability| report.epoch == self.health.epoch && !report.reaches_leader;
+            if !Reachability::of(member).is_some_and(is_cut_off) {
+                continue;
+            }
+            if !known.contains(worker) {
+                let reason = "it is alive, but cannot reach the leader: check the network and the firewall between \
+                              them (jobmanager.rpc.port)";
+                self.effects.push(Effect::Record(entry(
+                    Kind::TaskmanagerDisconnected,
+                    worker,
+                    reason.into(),
+                )));
+            }
+            self.health.cut_off.insert(worker.to_owned());
+        }
+    }
+
+    /// While a TaskManager is cut off, asks a connected one which standbys it reaches.
+    pub(super) fn request_survey(&mut self, worker: &WorkerId) {
+        if !self.health.cut_off.is_empty() {
+            self.send(worker, Command::Survey);
+        }
+    }
+
+    /// Probes a registered TaskManager's storage, and then offers its slots to the waiting jobs.
+    pub(super) fn probe_and_offer(&mut self, worker: &WorkerId) {
+        let Some(default) = self.health.default_directory.clone() else { return self.resources_changed() };
+        let slots = lock(&self.slots);
+        for directory in slots.health.directories.values().chain([&default]) {
+            self.health.directories.entry(directory.clone()).or_default().waiting.insert(worker.clone());
+        }
+        self.health.offer_at.get_or_insert(self.now.ms + MAX_OFFER_DELAY_MS);
+    }
+
+    /// Probes a failing job's checkpoint directory on all TaskManagers.
+    pub(super) fn probe_storage_of(&mut self, job: JobId) {
+        if self.health.default_directory.is_none() {
+            return;
+        }
+        let Some(directory) = lock(&self.slots).health.directories.get(&job).cloned() else { return };
+        self.health
+            .directories
+            .entry(directory)
+            .or_default()
+            .waiting
+            .extend(self.task_managers.keys().cloned());
+    }
+
+    /// Starts the storage probes that are due.
+    pub(super) fn start_probes(&mut self) {
+        let now = self.now.ms;
+        for (directory, probes) in &mut self.health.directories {
+            if probes.reprobe_at.take_if(|at| *at <= now).is_some() {
+                probes
+                    .waiting
+                    .extend(lock(&self.slots).health.unshared.get(directory).into_iter().flatten().cloned());
+            }
+            if probes.waiting.is_empty() || probes.running.is_some() {
+                continue;
+            }
+
+            let (sender, responses) = mpsc::channel();
+            self.effects.push(Effect::ProbeStorage(StorageProbe {
+                directory: directory.clone(),
+                creates_directory: !probes.has_run
+                    && self.health.default_directory.as_ref() == Some(directory),
+                workers: std::mem::take(&mut probes.waiting),
+                responses,
+            }));
+            probes.running = Some(sender);
+            probes.has_run = true;
+        }
+
+        let is_idle = self.health.directories.values().all(|probes| probes.running.is_none());
+        if self.health.offer_at.take_if(|at| is_idle || *at <= now).is_some() {
+            self.resources_changed();
+        }
+    }
+
+    pub(super) fn on_probe_response(&self, response: ProbeResponse) {
+        let probes = response.file.parent().and_then(|directory| self.health.directories.get(directory));
+        if let Some(running) = probes.and_then(|probes| probes.running.as_ref()) {
+            // The probe may have timed out.
+            let _ = running.send(response);
+        }
+    }
+
+    /// Blocks the TaskManagers that do not share a directory, and unblocks those that were repaired.
+    pub(super) fn on_storage_probed(&mut self, directory: &Path, mut results: ProbeResults) {
+        results.retain(|worker, _| self.task_managers.contains_key(worker));
+        let is_default = self.health.default_directory.as_deref() == Some(directory);
+        let mut slots = lock(&self.slots);
+        let mut unshared = slots.health.unshared.remove(directory).unwrap_or_default();
+        for (worker, is_shared) in results {
+            if is_shared && unshared.remove(&worker) {
+                let reason =
+                    format!("unblocked: it shares the checkpoint directory {} again", directory.display());
+                self.effects.push(Effect::Record(entry(Kind::AssignmentChanged, &worker, reason)));
+                self.health.offer_at = Some(self.now.ms);
+                self.rebalance_at = Some(self.now.ms + self.stabilization_ms);
+            } else if !is_shared && unshared.insert(worker.clone()) {
+                let reason = format!("blocked: {}", describe_unshared(&worker, directory));
+                self.effects.push(Effect::Record(entry(Kind::JobWarning, &worker, reason)));
+                self.health.offer_at.get_or_insert(self.now.ms);
+            } else if is_shared {
+                continue;
+            }
+            if is_default {
+                self.effects.push(Effect::Send(worker, Command::StorageShared(is_shared)));
+            }
+        }
+
+        let Some(probes) = self.health.directories.get_mut(directory) else { return };
+        probes.running = None;
+        let is_used = is_default || slots.health.directories.values().any(|used| used == directory);
+        if is_used && !unshared.is_empty() {
+            slots.health.unshared.insert(directory.to_owned(), unshared);
+            probes.reprobe_at.get_or_insert(self.now.ms + REPROBE_INTERVAL_MS);
+        } else if !is_default && probes.waiting.is_empty() {
+            self.health.directories.remove(directory);
+        }
+    }
+}
+
+fn entry(kind: Kind, worker: &str, reason: String) -> JournalEntry {
+    JournalEntry::new(kind).actor("leader").subject(worker).reason(reason)
+}

@@ -1,0 +1,189 @@
+//! Keeps jobs off broken paths: pairs of TaskManagers that cannot connect, and TaskManagers that do not share a
+//! checkpoint directory.
+//!
+//! Invariants: a job is placed on a broken pair only if no other placement is found. A job that takes checkpoints
+//! gets no slot on a TaskManager that is known not to share its checkpoint directory.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use streamkeeper_dataflow::executor::order::WorkerId;
+
+use super::SlotManager;
+use crate::job_id::JobId;
+use crate::placement::PlacementCandidate;
+use crate::placement::zones::place_by_zone;
+
+/// The known faults between TaskManagers, and between them and the checkpoint storage.
+#[derive(Debug, Default)]
+pub(crate) struct PathHealth {
+    /// The data exchange addresses that each TaskManager cannot reach.
+    pub(crate) unreachable: BTreeMap<WorkerId, BTreeSet<String>>,
+    /// The TaskManagers that do not share each directory.
+    pub(crate) unshared: BTreeMap<PathBuf, BTreeSet<WorkerId>>,
+    /// The checkpoint directory of each job that takes checkpoints.
+    pub(crate) directories: BTreeMap<JobId, PathBuf>,
+}
+
+impl PathHealth {
+    pub(super) fn remove_worker(&mut self, worker: &WorkerId) {
+        self.unreachable.remove(worker);
+        for workers in self.unshared.values_mut() {
+            workers.remove(worker);
+        }
+    }
+
+    /// Whether a TaskManager is known not to share a directory.
+    pub(crate) fn lacks(&self, worker: &WorkerId, directory: &Path) -> bool {
+        self.unshared.get(directory).is_some_and(|workers| workers.contains(worker))
+    }
+
+    /// Whether a TaskManager is known not to share a job's checkpoint directory.
+    pub(super) fn lacks_storage_of(&self, job: JobId, worker: &WorkerId) -> bool {
+        self.directories.get(&job).is_some_and(|directory| self.lacks(worker, directory))
+    }
+
+    /// Whether a job without periodic checkpoints may fail to write its final one from a TaskManager.
+    pub(super) fn may_lack_storage_of(&self, job: JobId, worker: &WorkerId) -> bool {
+        !self.directories.contains_key(&job) && self.unshared.values().any(|workers| workers.contains(worker))
+    }
+
+    /// Explains that a job cannot use a TaskManager for lack of its checkpoint directory, if so.
+    pub(crate) fn storage_problem(&self, job: JobId) -> Option<String> {
+        let directory = self.directories.get(&job)?;
+        Some(describe_unshared(self.unshared.get(directory)?.first()?, directory))
+    }
+}
+
+/// Describes an unshared directory, with the remedy.
+pub(crate) fn describe_unshared(worker: &WorkerId, directory: &Path) -> String {
+    format!(
+        "TaskManager {worker} does not share the checkpoint directory {} with the leader: mount the same storage \
+         on both hosts",
+        directory.display()
+    )
+}
+
+impl SlotManager {
+    fn cannot_reach(&self, from: &WorkerId, to: &WorkerId) -> bool {
+        let Some(addresses) = self.health.unreachable.get(from) else { return false };
+        from != to
+            && self.members.get(to).is_some_and(|member| addresses.contains(&member.worker.exchange_address))
+    }
+
+    /// Whether either of two TaskManagers cannot reach the other.
+    pub(super) fn is_broken_pair(&self, a: &WorkerId, b: &WorkerId) -> bool {
+        self.cannot_reach(a, b) || self.cannot_reach(b, a)
+    }
+
+    /// Whether a placement includes a broken pair.
+    pub(crate) fn has_broken_pair(&self, slots: &[WorkerId]) -> bool {
+        let mut reporters = self.health.unreachable.keys().filter(|worker| slots.contains(worker));
+        reporters.any(|from| slots.iter().any(|to| self.cannot_reach(from, to)))
+    }
+
+    /// A sentence for each broken path of a TaskManager.
+    pub(crate) fn path_problems(&self, worker: &WorkerId) -> Vec<String> {
+        let peers = self.members.iter().filter(|(peer, _)| self.cannot_reach(worker, peer));
+        let peers = peers.map(|(peer, member)| {
+            format!(
+                "TaskManager {worker} cannot reach TaskManager {peer} at {}: check the network and the firewall \
+                 between them (taskmanager.data.port)",
+                member.worker.exchange_address
+            )
+        });
+        let directories =
+            self.health.unshared.keys().filter(|directory| self.health.lacks(worker, directory));
+        peers.chain(directories.map(|directory| describe_unshared(worker, directory))).collect()
+    }
+
+    /// Places a job on TaskManagers that all reach each other. Returns `None` if they have too few slots.
+    pub(super) fn place_connected(
+        &self,
+        current: &[Option<WorkerId>],
+        candidates: &[PlacementCandidate],
+    ) -> Option<Vec<WorkerId>> {
+        let broken_pairs = |host: &PlacementCandidate, among: &[PlacementCandidate]| {
+            among.iter().filter(|other| self.is_broken_pair(&host.worker, &other.worker)).count()
+        };
+        let mut ranked = candidates.to_vec();
+        ranked.sort_by_cached_key(|host| (broken_pairs(host, candidates), Reverse(host.slots - host.used)));
+
+        // Either end of a broken pair may be at fault, so use as few of them as possible.
+        let unsuspected = ranked.partition_point(|host| broken_pairs(host, candidates) == 0);
+        let suspects = ranked.split_off(unsuspected);
+        if let Some(placed) = place_by_zone(current, &ranked) {
+            return Some(placed);
+        }
+        for first in 0..suspects.len() {
+            let mut chosen = ranked.clone();
+            for suspect in &suspects[first..] {
+                if broken_pairs(suspect, &chosen) > 0 {
+                    continue;
+                }
+                chosen.push(suspect.clone());
+                if let Some(placed) = place_by_zone(current, &chosen) {
+                    return Some(placed);
+                }
+            }
+        }
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use streamkeeper_dataflow::executor::order::Worker;
+
+    use super::*;
+
+    const JOB: JobId = JobId([1; 16]);
+
+    /// TaskManagers with these numbers of slots, named by their index.
+    fn cluster(sizes: &[usize]) -> SlotManager {
+        let mut slots = SlotManager::default();
+        for (n, size) in sizes.iter().enumerate() {
+            slots.registered(Worker { id: n.to_string(), exchange_address: n.to_string() }, *size);
+        }
+        slots
+    }
+
+    #[test]
+    fn job_avoids_broken_pairs_whenever_it_fits_without_them() {
+        let sizes = [1, 3, 2, 1];
+        let pairs = [(0, 1), (0, 2), (3, 0), (1, 2), (3, 1), (2, 3)];
+        for network in 0..1 << pairs.len() {
+            let broken: Vec<_> =
+                (0..pairs.len()).filter(|n| network & (1 << n) != 0).map(|n| pairs[n]).collect();
+            let is_connected =
+                |hosts: &u32| broken.iter().all(|(a, b)| hosts & (1 << a) == 0 || hosts & (1 << b) == 0);
+            let room = |hosts: u32| (0..4).filter(|n| hosts & (1 << n) != 0).map(|n| sizes[n]).sum::<usize>();
+            let max_room = (0..16).filter(is_connected).map(room).max().unwrap();
+
+            for needed in 1..=7 {
+                let mut slots = cluster(&sizes);
+                for (from, to) in &broken {
+                    slots.health.unreachable.entry(from.to_string()).or_default().insert(to.to_string());
+                }
+                assert!(slots.place(JOB, &vec![None; needed]).is_some());
+                assert_eq!(
+                    slots.has_broken_pair(slots.reserved(JOB)),
+                    needed > max_room,
+                    "{broken:?}, {needed}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn unshared_directory_excludes_only_its_jobs() {
+        let mut slots = cluster(&[1, 1]);
+        slots.health.unshared.insert("/a".into(), ["0".into()].into());
+        slots.health.directories.insert(JOB, "/a".into());
+        assert!(slots.place(JOB, &[None, None]).is_none() && slots.health.storage_problem(JOB).is_some());
+
+        slots.health.directories.insert(JOB, "/b".into());
+        assert!(slots.place(JOB, &[None, None]).is_some());
+    }
+}

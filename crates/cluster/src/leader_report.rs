@@ -1,0 +1,30 @@
+//! What a TaskManager publishes in its znode when it cannot work with the leader. Standbys decide from these
+//! reports whether to take over.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use streamkeeper_coordination::membership::TaskManagerDocument;
+
+/// The key of a [`Reachability`] in the details of a TaskManager's document.
+pub(crate) const REACHABILITY_KEY: &str = "reachability";
+
+/// The key of the epoch whose leader's default checkpoint directory the TaskManager does not share.
+pub(crate) const UNSHARED_STORAGE_KEY: &str = "unshared_storage_epoch";
+
+/// The JobManagers whose RPC ports responded to a TaskManager.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Reachability {
+    /// The leader's epoch.
+    pub(crate) epoch: u64,
+    pub(crate) reaches_leader: bool,
+    /// The ids of the reachable standbys.
+    pub(crate) standbys: BTreeSet<String>,
+}
+
+impl Reachability {
+    /// The report in a TaskManager's document, if any.
+    pub(crate) fn of(document: &TaskManagerDocument) -> Option<Self> {
+        Self::deserialize(document.details.get(REACHABILITY_KEY)?).ok()
+    }
+}
