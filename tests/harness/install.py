@@ -302,6 +302,7 @@ COMPONENTS: dict[str, Callable[[], None]] = {
     "mongodb": lambda: conda("mongodb", "mongodb=8.0"),
     "mongodb-jar": lambda: released_connector("mongodb", "org.apache.flink:flink-sql-connector-mongodb:2.0.0-1.20"),
     "mysql": lambda: conda("mysql8", "mysql-server=8.4", "mysql-client=8.4"),
+    "nft": lambda: debian("nft", "nftables"),
     "netns": netns,
     "node-postgres": node_postgres,
     "old-flink": old_flink,
