@@ -6,12 +6,11 @@
 //! - [`time`]: clocks that a simulation can replace; [`lock`]: mutex locking
 
 pub mod error;
-pub mod job_id;
 pub mod journal;
 pub mod lock;
 pub mod logs;
-pub mod process;
 pub mod time;
 
 pub use error::{Error, Result};
 pub use job_id::JobId;
+pub use streamkeeper_dataflow::{job_id, process};

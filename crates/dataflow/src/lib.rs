@@ -40,6 +40,7 @@ pub mod idle_time;
 pub mod in_flight;
 pub mod interrupt;
 pub mod job;
+pub mod job_id;
 pub mod key_group;
 #[doc(hidden)]
 pub mod keyed_state;
@@ -57,6 +58,7 @@ mod output;
 #[doc(hidden)]
 pub mod plan;
 pub mod print;
+pub mod process;
 pub mod queryable;
 pub mod read_ahead;
 pub mod renumbering;

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use streamkeeper_dataflow::executor::order::WorkerId;
 
-use streamkeeper_cluster_common::JobId;
+use streamkeeper_dataflow::job_id::JobId;
 
 /// Number of jobs that must have recovered elsewhere before a TaskManager is blocked for all jobs.
 const MIN_RECOVERED_JOBS: usize = 2;

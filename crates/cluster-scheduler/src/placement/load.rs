@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 
 use streamkeeper_dataflow::executor::order::WorkerId;
 
-use streamkeeper_cluster_common::JobId;
-use streamkeeper_cluster_common::process::ProcessStatus;
+use streamkeeper_dataflow::job_id::JobId;
+use streamkeeper_dataflow::process::ProcessStatus;
 
 /// A slot is charged at most this multiple of its busy time, which allows for its checkpoints and network
 /// traffic. Further CPU use, such as that of a JobManager in the same process, would not move with the slot.

@@ -19,7 +19,7 @@ impl JobId {
     /// An id that no other job has.
     pub fn random() -> Self {
         // As unlikely to come twice as a lineage.
-        streamkeeper_dataflow::job::new_lineage().parse().unwrap_or(Self([0; 16]))
+        crate::job::new_lineage().parse().unwrap_or(Self([0; 16]))
     }
 }
 

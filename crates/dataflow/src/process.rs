@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use crate::spill::machine::{self, MemoryLimit, kib, number};
 use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::spill::machine::{self, MemoryLimit, kib, number};
 
 /// The resource usage of a process, and the capacity of its host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -27,7 +27,7 @@ pub struct ProcessStatus {
 }
 
 /// Clock ticks per second in `/proc`. The value is fixed on Linux.
-const TICKS_PER_SECOND: u64 = 100;
+pub(crate) const TICKS_PER_SECOND: u64 = 100;
 
 impl ProcessStatus {
     fn of_this() -> Self {
@@ -73,11 +73,11 @@ impl ProcessMeter {
 
 /// Eight hexadecimal digits that no other process of a name has.
 pub fn incarnation() -> String {
-    streamkeeper_dataflow::job::new_lineage().split_off(24)
+    crate::job::new_lineage().split_off(24)
 }
 
 /// Fields 14 and 15 of `/proc/self/stat`, which follow the name in brackets: time in user and in system mode.
-fn ticks(stat: &str) -> u64 {
+pub(crate) fn ticks(stat: &str) -> u64 {
     let fields = stat.rsplit(')').next().unwrap_or("").split_whitespace().skip(11).take(2);
     fields.filter_map(|field| field.parse::<u64>().ok()).sum()
 }
