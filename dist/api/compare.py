@@ -174,6 +174,8 @@ class _Comparison:
 
     def _compare_member(self, path: str, before: Member, candidates: list[Member]) -> Iterator[Break]:
         now = next((now for now in candidates if _erased(now.signature) == _erased(before.signature)), None)
+        if now is None and any(before.signature in self._instantiations(member.signature) for member in candidates):
+            return
         if now is None:
             yield Break(path, "signature changed", f"was {_short(before.signature)}\nnow {_short(candidates[0].signature)}")
             return
@@ -186,6 +188,16 @@ class _Comparison:
             yield Break(path, f"now requires `{_short(bound)}`")
         for guarantee in {*map(_erased, before.provides)} - {*map(_erased, now.provides)}:
             yield Break(path, f"no longer `{_short(guarantee)}`")
+
+    def _instantiations(self, signature: str) -> Iterator[str]:
+        """Yields a signature with each implementing type in place of its `impl Trait` argument."""
+        argument = re.search(r"impl (?:\?Sized \+ )?([\w:]+)", signature.partition(" -> ")[0])
+        if argument is None:
+            return
+        prefix = f"impl {argument[1]} for "
+        for text, _ in self._impls(self.new):
+            if text.startswith(prefix):
+                yield signature.replace(argument[0], text.removeprefix(prefix), 1)
 
     def _impls(self, workspace: Workspace) -> Iterator[tuple[str, str]]:
         """Yields each trait impl and each of its associated types, with the crate that has it."""

@@ -149,6 +149,18 @@ pub struct TaskMetrics {
     /// `busyTimeMsPerSecond`, `idleTimeMsPerSecond` and `backPressuredTimeMsPerSecond` are its rates;
     /// `isBackPressured`: it waits for room now.
     pub time: TimeSpent,
+    #[deprecated(since = "0.2.0", note = "use `time`, which includes the current activity")]
+    #[doc(hidden)]
+    pub busy_ns: Counter,
+    #[deprecated(since = "0.2.0", note = "use `time`, which includes the current activity")]
+    #[doc(hidden)]
+    pub idle_ns: Counter,
+    #[deprecated(since = "0.2.0", note = "use `time`, which includes the current activity")]
+    #[doc(hidden)]
+    pub back_pressured_ns: Counter,
+    #[deprecated(since = "0.2.0", note = "use `time`, which includes the current activity")]
+    #[doc(hidden)]
+    pub is_back_pressured: Gauge,
     /// Tracks which operator the task is executing.
     pub calls: CallTracker,
     /// The most frequent keys in the task's input.
@@ -159,6 +171,7 @@ pub struct TaskMetrics {
 }
 
 impl Default for TaskMetrics {
+    #[expect(deprecated, reason = "released programs read these fields")]
     fn default() -> Self {
         Self {
             num_records_in: Counter::default(),
@@ -171,6 +184,10 @@ impl Default for TaskMetrics {
             current_input_watermark: Gauge::new(MIN_WATERMARK),
             current_output_watermark: Gauge::new(MIN_WATERMARK),
             time: TimeSpent::default(),
+            busy_ns: Counter::default(),
+            idle_ns: Counter::default(),
+            back_pressured_ns: Counter::default(),
+            is_back_pressured: Gauge::default(),
             calls: CallTracker::default(),
             keys: HotKeys::default(),
             own: UserMetrics::default(),
@@ -216,6 +233,18 @@ impl TaskMetrics {
             self.calls.pause()
         }
         self.time.turn_to(doing);
+        self.update_deprecated_fields(doing);
+    }
+
+    #[expect(deprecated, reason = "released programs read these fields")]
+    fn update_deprecated_fields(&self, activity: Option<TaskActivity>) {
+        let totals = lock(&self.time.0).total;
+        for (counter, total) in
+            [&self.busy_ns, &self.idle_ns, &self.back_pressured_ns].into_iter().zip(totals)
+        {
+            counter.0.store(u64::try_from(total.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
+        }
+        self.is_back_pressured.set((activity == Some(TaskActivity::BackPressured)).into());
     }
 
     /// The index of an operator in the chain, from 0.
@@ -289,6 +318,19 @@ pub use self::TaskActivity as Doing;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    #[expect(deprecated, reason = "released programs read these fields")]
+    fn deprecated_fields_follow_the_activity() {
+        let metrics = TaskMetrics::default();
+        metrics.turn_to(Some(TaskActivity::Busy));
+        std::thread::sleep(Duration::from_millis(1));
+        metrics.turn_to(Some(TaskActivity::BackPressured));
+
+        assert!(metrics.busy_ns.get() >= 1_000_000);
+        assert_eq!(metrics.idle_ns.get(), 0);
+        assert_eq!(metrics.is_back_pressured.get(), 1);
+    }
 
     #[test]
     fn time_counts_while_it_passes_and_not_after_the_end() {

@@ -4,6 +4,7 @@
 //! Invariant: every stored value is valid for its key, so reading never fails.
 
 mod declared;
+mod deprecated;
 mod duration;
 pub mod file;
 mod memory;
@@ -19,6 +20,9 @@ use streamkeeper_files::path::is_remote;
 use streamkeeper_files::settings;
 
 pub use self::declared::{JOBS, RESTARTS, TASKS, ZOOKEEPER, ZOOKEEPER_CLIENT};
+#[expect(deprecated, reason = "a released path")]
+#[doc(hidden)]
+pub use self::deprecated::Key;
 pub use self::duration::parse_duration;
 pub use self::memory::{SETTINGS as MEMORY, parse_memory_size, state_memory};
 #[doc(hidden)]

@@ -24,6 +24,36 @@ pub struct DatabasePath {
     pub database: String,
 }
 
+/// A database's path, or the name of a database in the default catalog.
+pub trait ToDatabasePath {
+    /// Returns the full path.
+    fn to_database_path(&self) -> DatabasePath;
+}
+
+impl ToDatabasePath for DatabasePath {
+    fn to_database_path(&self) -> DatabasePath {
+        self.clone()
+    }
+}
+
+impl ToDatabasePath for str {
+    fn to_database_path(&self) -> DatabasePath {
+        DatabasePath::of_default(self)
+    }
+}
+
+impl ToDatabasePath for String {
+    fn to_database_path(&self) -> DatabasePath {
+        DatabasePath::of_default(self)
+    }
+}
+
+impl<T: ToDatabasePath + ?Sized> ToDatabasePath for &T {
+    fn to_database_path(&self) -> DatabasePath {
+        T::to_database_path(self)
+    }
+}
+
 impl DatabasePath {
     /// A database of `default_catalog`.
     pub fn of_default(database: &str) -> Self {

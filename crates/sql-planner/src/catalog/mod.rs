@@ -37,9 +37,9 @@ use sqlparser::tokenizer::Span;
 use streamkeeper_types::schema::Field;
 
 use self::catalogs::CatalogEntry;
-pub use self::catalogs::DatabasePath;
 #[doc(hidden)]
 pub use self::catalogs::stand_in;
+pub use self::catalogs::{DatabasePath, ToDatabasePath};
 pub use self::databases::Database;
 pub use self::external::ExternalChanges;
 pub use self::lazy_entry::Definition;
@@ -273,7 +273,8 @@ impl Catalog {
     }
 
     /// The names of the tables and views that the session keeps of a database, sorted, temporary ones included; true for views.
-    pub fn names(&self, database: &DatabasePath) -> Vec<(String, bool)> {
+    pub fn names(&self, database: &(impl ToDatabasePath + ?Sized)) -> Vec<(String, bool)> {
+        let database = &database.to_database_path();
         let mut names: BTreeMap<String, bool> = BTreeMap::new();
         let is_view = |object: &CatalogObject| matches!(object, CatalogObject::View(_));
         if let Some(database) = self.database(database) {

@@ -41,10 +41,23 @@ mod snippets {
     include!("86eee26/programs/snippets.rs");
 }
 
+/// Lists tables and settings with the signatures of fa0267de.
+#[expect(deprecated, reason = "a released program")]
+fn check_listings() {
+    let mut session = streamkeeper::prelude::Session::new(streamkeeper_sql::config::new());
+    let create = streamkeeper_sql::parser::parse_statement("CREATE TABLE t (a INT)").expect("valid SQL");
+    session.execute(&create.node).expect("a new table");
+
+    assert_eq!(session.catalog().names("default_database"), [("t".to_owned(), false)]);
+    assert!(session.config().keys().any(|(name, ..)| *name == "parallelism.default"));
+}
+
 fn main() {
     if let Ok(name) = std::env::var(PROGRAM) {
         std::process::exit(i32::from(!run(&name)));
     }
+    check_listings();
+
     // The others need a ZooKeeper, or Kafka.
     for (program, arguments, line) in [
         ("word_count", &["LICENSE", "--parallelism", "2"][..], "(apache, 1)"),
