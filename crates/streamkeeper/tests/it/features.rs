@@ -24,15 +24,15 @@ fn built(features: &str) -> Vec<String> {
 fn streams_need_neither_sql_nor_connectors_nor_the_keeper() {
     assert_eq!(
         built(""),
-        ["arrow", "dataflow", "datastream", "derive", "files", "flink-savepoint", "node", "text"]
+        ["arrow", "dataflow", "datastream", "derive", "files", "flink-savepoint", "net", "node", "text"]
     );
     let cluster = built("cluster");
     assert!(cluster.iter().any(|name| name == "keeper") && !cluster.iter().any(|name| name == "sql"));
 }
 
 #[test]
-fn every_feature_includes_s3() {
-    for feature in ["s3", "connectors", "sql", "cluster", "cli"] {
+fn every_build_includes_s3() {
+    for feature in ["", "s3", "connectors", "sql", "cluster", "cli"] {
         assert!(built(feature).iter().any(|name| name == "net"), "{feature}");
     }
 }
