@@ -124,3 +124,15 @@ def test_features_keep_their_names_and_what_they_enable() -> None:
     old = Workspace({}, {"a": {"default": ["sql", "cli"], "sql": ["dep:parser"], "cli": [], "tls": []}})
     new = Workspace({}, {"a": {"default": ["full"], "full": ["sql"], "sql": [], "cli": []}})
     assert [found.change for found in compare(old, new)] == ["feature `default` no longer enables `cli`", "feature `tls` removed"]
+
+
+def test_an_argument_may_become_a_trait_that_its_type_implements() -> None:
+    old, new = Crate("a"), Crate("a")
+    row = new.struct("Row")
+    bound = {"trait_bound": {"modifier": "none", "trait": {"id": new.external("trait", "core", "Debug"), "args": None}}}
+    for crate, argument in ((old, named(old.struct("Row"))), (new, {"impl_trait": [bound]})):
+        function = crate.function("size", U32)
+        crate.json["index"][str(function)]["inner"]["function"]["sig"]["inputs"] = [["row", argument]]
+    assert changes(old, new) == ["a::size: signature changed"]
+    new.implement("Debug", row)
+    assert changes(old, new) == []
