@@ -2,15 +2,8 @@
 
 /// Year, month from 0, and day of the month, of a day since 1970.
 fn civil(days: i64) -> (i64, i64, i64) {
-    // The civil calendar in eras of 400 years that begin in March.
-    let day = days + 719_468;
-    let (era, day_of_era) = (day.div_euclid(146_097), day.rem_euclid(146_097));
-    let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month_from_march = (5 * day_of_year + 2) / 153;
-    let day_of_month = day_of_year - (153 * month_from_march + 2) / 5 + 1;
-    let month = (month_from_march + 2) % 12;
-    (year_of_era + era * 400 + i64::from(month < 2), month, day_of_month)
+    let (year, month, day) = streamkeeper_text::calendar::civil_from_days(days);
+    (year, i64::from(month) - 1, i64::from(day))
 }
 
 /// A time in the form of Java's `Date.toString`, in UTC.

@@ -7,10 +7,12 @@
 //! - [`encoding`], [`Utf16Reader`]: streaming detection and conversion
 //! - [`Charset`], [`CharsetReader`]: legacy encodings
 //! - [`base64`]: Base64 encoding and decoding
+//! - [`calendar`]: dates and day numbers
 //! - [`visible`], [`one_line`]: escape text for terminals and logs
 //! - [`NotUtf8`]: the error for invalid UTF-8
 
 pub mod base64;
+pub mod calendar;
 mod charset;
 mod spelling;
 mod utf16;

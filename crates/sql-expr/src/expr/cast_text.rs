@@ -11,7 +11,7 @@ use streamkeeper_types::map_entries::EntryRange;
 use streamkeeper_types::schema::{DataType, TypeKind};
 use streamkeeper_types::text::number::{write_f32, write_f64};
 
-use super::temporal::{civil, days_in_month, timestamp_at};
+use super::temporal::{civil_from_days, days_in_month, timestamp_at};
 use crate::zone::Zone;
 
 /// `Double.toString` of Java.
@@ -153,7 +153,7 @@ fn map_text(array: &ArrayRef, row: usize, key: &DataType, value: &DataType, zone
 
 /// `2024-02-03`.
 pub(crate) fn date_text(days: i32) -> String {
-    let (year, month, day) = civil(i64::from(days));
+    let (year, month, day) = civil_from_days(i64::from(days));
     format!("{}-{month:02}-{day:02}", year_text(year))
 }
 

@@ -13,6 +13,7 @@ use arrow::datatypes::{
     TimestampMillisecondType, TimestampNanosecondType,
 };
 use chrono::{DateTime, NaiveDateTime};
+pub(crate) use streamkeeper_text::calendar::{civil_from_days, days_from_civil};
 use streamkeeper_types::schema::TypeKind;
 
 use super::eval::Args;
@@ -20,28 +21,6 @@ use super::{ColumnarValue, EvalError};
 
 /// Milliseconds of a day.
 pub(crate) const DAY_MS: i64 = 86_400_000;
-
-/// Year, month and day of a number of days since 1970-01-01, in the proleptic Gregorian calendar.
-pub(crate) fn civil(days: i64) -> (i64, u32, u32) {
-    // Years that start in March, in eras of 400 years.
-    let shifted = days + 719_468;
-    let (era, of_era) = (shifted.div_euclid(146_097), shifted.rem_euclid(146_097));
-    let year = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
-    let of_year = of_era - (365 * year + year / 4 - year / 100);
-    let month = (5 * of_year + 2) / 153;
-    let day = of_year - (153 * month + 2) / 5 + 1;
-    let month = if month < 10 { month + 3 } else { month - 9 };
-    (year + era * 400 + i64::from(month <= 2), month as u32, day as u32)
-}
-
-/// Days since 1970-01-01.
-pub(crate) fn days_of(year: i64, month: u32, day: u32) -> i64 {
-    let year = year - i64::from(month <= 2);
-    let (era, of_era) = (year.div_euclid(400), year.rem_euclid(400));
-    let month = i64::from(if month > 2 { month - 3 } else { month + 9 });
-    let of_year = (153 * month + 2) / 5 + i64::from(day) - 1;
-    era * 146_097 + of_era * 365 + of_era / 4 - of_era / 100 + of_year - 719_468
-}
 
 pub(crate) fn days_in_month(year: i64, month: u32) -> u32 {
     match month {
@@ -54,10 +33,10 @@ pub(crate) fn days_in_month(year: i64, month: u32) -> u32 {
 
 /// A date moved by months; a day that the month does not have becomes the month's last.
 pub(crate) fn add_months(days: i64, months: i64) -> i64 {
-    let (year, month, day) = civil(days);
+    let (year, month, day) = civil_from_days(days);
     let total = year * 12 + i64::from(month) - 1 + months;
     let (year, month) = (total.div_euclid(12), total.rem_euclid(12) as u32 + 1);
-    days_of(year, month, day.min(days_in_month(year, month)))
+    days_from_civil(year, month, day.min(days_in_month(year, month)))
 }
 
 /// The timestamp of a row, in UTC for instants; `None` outside of what a calendar holds.

@@ -11,7 +11,7 @@ use super::interval::{Interval, whole};
 use super::kernel::{DAY, HOUR, Input, MINUTE, Numeric, Result, SECOND, fail, granted, out_of_range, parsed};
 use super::table::{INTEGER, INTERVAL, Overload, ResultTypeRule, overload};
 use super::types::{PgType, array_of, decimal, kind_of, literal_text};
-use crate::expr::temporal::{add_months, civil, days_in_month, days_of};
+use crate::expr::temporal::{add_months, civil_from_days, days_from_civil, days_in_month};
 use crate::expr::{EvalError, ScalarExpr, budget};
 use crate::zone::Zone;
 
@@ -344,7 +344,7 @@ fn age(zone: Zone, x: i64, y: i64) -> Result<Interval> {
         return age(zone, y, x)?.negated();
     }
     let [later, earlier] = [x, y].map(|at| local(zone, at));
-    let (end, start) = (civil(later.div_euclid(DAY)), civil(earlier.div_euclid(DAY)));
+    let (end, start) = (civil_from_days(later.div_euclid(DAY)), civil_from_days(earlier.div_euclid(DAY)));
     let time = later.rem_euclid(DAY) - earlier.rem_euclid(DAY);
     let days = i64::from(end.2) - i64::from(start.2) - i64::from(time < 0);
     let months = (end.0 - start.0) * 12 + i64::from(end.1) - i64::from(start.1) - i64::from(days < 0);
@@ -360,8 +360,8 @@ pub(super) fn iso_weekday(days: i64) -> i64 {
 /// The ISO 8601 year and week: those of the week's Thursday.
 pub(super) fn iso_week(days: i64) -> (i64, i64) {
     let thursday = days - iso_weekday(days) + 4;
-    let (year, ..) = civil(thursday);
-    (year, (thursday - days_of(year, 1, 1)) / 7 + 1)
+    let (year, ..) = civil_from_days(thursday);
+    (year, (thursday - days_from_civil(year, 1, 1)) / 7 + 1)
 }
 
 /// Below a day, the result keeps the offset of `at`. From a day on, it is a midnight with its own offset.
@@ -371,7 +371,7 @@ fn truncate(zone: Zone, unit: Unit, at: i64) -> Result<i64> {
         return Ok(at - wall.rem_euclid(micros));
     }
     let days = wall.div_euclid(DAY);
-    let (year, month, _) = civil(days);
+    let (year, month, _) = civil_from_days(days);
     let first = match (unit, unit.months()) {
         (Unit::Day, _) => days,
         (Unit::Week, _) => days - iso_weekday(days) + 1,
@@ -379,7 +379,7 @@ fn truncate(zone: Zone, unit: Unit, at: i64) -> Result<i64> {
             // Centuries and millennia start with the year 1.
             let origin = if unit >= Unit::Century { 12 } else { 0 };
             let months = (year * 12 + i64::from(month) - 1 - origin).div_euclid(length) * length + origin;
-            days_of(months.div_euclid(12), months.rem_euclid(12) as u32 + 1, 1)
+            days_from_civil(months.div_euclid(12), months.rem_euclid(12) as u32 + 1, 1)
         }
         _ => return unit.unsupported("timestamp"),
     };
@@ -419,7 +419,7 @@ fn field_kind(args: &[ScalarExpr]) -> TypeKind {
 }
 
 fn of_date(unit: Unit, days: i64) -> Result<Numeric> {
-    let (year, month, day) = civil(days);
+    let (year, month, day) = civil_from_days(days);
     // There is no year 0.
     let numbered = |count: i64| if count > 0 { count } else { count - 1 };
     let value = match unit {
@@ -433,7 +433,7 @@ fn of_date(unit: Unit, days: i64) -> Result<Numeric> {
         Unit::Millennium => numbered((year + 999).div_euclid(1000)),
         Unit::Dow => iso_weekday(days) % 7,
         Unit::IsoDow => iso_weekday(days),
-        Unit::Doy => days - days_of(year, 1, 1) + 1,
+        Unit::Doy => days - days_from_civil(year, 1, 1) + 1,
         Unit::IsoYear => numbered(iso_week(days).0),
         Unit::Epoch => days * 86_400,
         _ => return unit.unsupported("date"),

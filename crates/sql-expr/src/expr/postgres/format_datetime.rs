@@ -13,7 +13,7 @@ use super::kernel::{DAY, HOUR, Input, MINUTE, Result, SECOND, fail, parsed};
 use super::table::{Overload, ResultTypeRule, TEXT, overload};
 use super::types::PgType;
 use crate::expr::EvalError;
-use crate::expr::temporal::{civil, days_of};
+use crate::expr::temporal::{civil_from_days, days_from_civil};
 
 pub(super) const TABLE: &[Overload] = &[
     overload(
@@ -135,7 +135,7 @@ struct Fields {
 impl Fields {
     fn of(at: i64, offset: Option<i64>) -> Self {
         let wall = at + offset.unwrap_or(0);
-        let (year, month, day) = civil(wall.div_euclid(DAY));
+        let (year, month, day) = civil_from_days(wall.div_euclid(DAY));
         let date = Some(wall.div_euclid(DAY));
         Self { year, month: month.into(), day: day.into(), micros: wall.rem_euclid(DAY), date, offset }
     }
@@ -162,7 +162,7 @@ impl Fields {
             let year = if year <= 0 && self.date.is_some() { 1 - year } else { year };
             (if pattern.len() == 4 { year } else { year % 10i64.pow(pattern.len() as u32) }, pattern.len())
         };
-        let day_of_year = || Ok::<_, EvalError>(self.date()? - days_of(self.year, 1, 1) + 1);
+        let day_of_year = || Ok::<_, EvalError>(self.date()? - days_from_civil(self.year, 1, 1) + 1);
         let (hours, fraction) = (self.micros / HOUR, self.micros % SECOND);
         Ok(Some(match pattern {
             "HH24" => (hours, 2),
@@ -436,7 +436,9 @@ impl Parsed {
         };
         let year = self.year.unwrap_or(0);
         let days = match self.day_of_year {
-            Some(day) => Some(date_of(year, 1, 1)? + day.max(1) - 1).filter(|days| civil(*days).0 == year)?,
+            Some(day) => {
+                Some(date_of(year, 1, 1)? + day.max(1) - 1).filter(|days| civil_from_days(*days).0 == year)?
+            }
             None => date_of(year, self.month.unwrap_or(1).max(1), self.day.unwrap_or(1).max(1))?,
         };
         let is_valid = hour < 24 && self.minute < 60 && self.second < 60 && self.micros < SECOND;

@@ -8,7 +8,7 @@ use super::kernel::{DAY, HOUR, MINUTE, Numeric, Result, SECOND, fail, overflow};
 use super::types::PgType;
 use crate::expr::EvalError;
 use crate::expr::decimal::pow10;
-use crate::expr::temporal::{days_in_month, days_of};
+use crate::expr::temporal::{days_from_civil, days_in_month};
 use crate::zone::Zone;
 
 fn malformed(text: &str, pg_type: PgType) -> EvalError {
@@ -153,7 +153,7 @@ pub(super) fn array(text: &str) -> Result<Vec<Option<String>>> {
 pub(super) fn date_of(year: i64, month: i64, day: i64) -> Option<i64> {
     let month = u32::try_from(month).ok().filter(|month| (1..=12).contains(month))?;
     let day = u32::try_from(day).ok().filter(|day| (1..=days_in_month(year, month)).contains(day))?;
-    (year.unsigned_abs() < 200_000).then(|| days_of(year, month, day))
+    (year.unsigned_abs() < 200_000).then(|| days_from_civil(year, month, day))
 }
 
 /// The hours, minutes and microseconds of `H:M[:S[.F]]`.

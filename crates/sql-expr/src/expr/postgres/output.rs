@@ -10,7 +10,7 @@ use super::interval::Interval;
 use super::kernel::{DAY, Input, Numeric, Result, SECOND};
 use super::types::PgType;
 use crate::expr::cast_text::{decimal_text, value_text};
-use crate::expr::temporal::civil;
+use crate::expr::temporal::civil_from_days;
 use crate::zone::Zone;
 
 /// The text of each value.
@@ -110,7 +110,7 @@ impl Stamp {
 
 impl fmt::Display for Stamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (year, month, day) = civil(self.days);
+        let (year, month, day) = civil_from_days(self.days);
         write!(f, "{:04}-{month:02}-{day:02}", if year > 0 { year } else { 1 - year })?;
         if let Some(time) = self.time {
             f.write_char(' ')?;

@@ -11,7 +11,7 @@ use streamkeeper_types::schema::TypeKind;
 
 use crate::expr::EvalError;
 use crate::expr::eval::Args;
-use crate::expr::temporal::{DAY_MS, add_months, civil, days_of, from_millis, millis};
+use crate::expr::temporal::{DAY_MS, add_months, civil_from_days, days_from_civil, from_millis, millis};
 
 /// A field of a date or time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -100,23 +100,23 @@ impl Field {
     /// Of local milliseconds. Before 1970 Flink rounds up to the next day, and the clock's fields are negative.
     fn get(self, ms: i64) -> i64 {
         let days = ms / DAY_MS;
-        let year = || civil(days).0;
+        let year = || civil_from_days(days).0;
         let of_day = ms % DAY_MS;
         let iso_day = || (days + 3).rem_euclid(7) + 1;
-        let iso_year = || civil(days - iso_day() + 4).0;
+        let iso_year = || civil_from_days(days - iso_day() + 4).0;
         match self {
             Self::Millennium => (year() + 999).div_euclid(1000),
             Self::Century => (year() + 99).div_euclid(100),
             Self::Decade => year().div_euclid(10),
             Self::Year => year(),
             Self::IsoYear => iso_year(),
-            Self::Quarter => (i64::from(civil(days).1) + 2) / 3,
-            Self::Month => i64::from(civil(days).1),
-            Self::Week => (days - iso_day() + 4 - days_of(iso_year(), 1, 1)) / 7 + 1,
-            Self::Day => i64::from(civil(days).2),
+            Self::Quarter => (i64::from(civil_from_days(days).1) + 2) / 3,
+            Self::Month => i64::from(civil_from_days(days).1),
+            Self::Week => (days - iso_day() + 4 - days_from_civil(iso_year(), 1, 1)) / 7 + 1,
+            Self::Day => i64::from(civil_from_days(days).2),
             Self::DayOfWeek => (days + 4).rem_euclid(7) + 1,
             Self::IsoDayOfWeek => iso_day(),
-            Self::DayOfYear => days - days_of(year(), 1, 1) + 1,
+            Self::DayOfYear => days - days_from_civil(year(), 1, 1) + 1,
             Self::Hour => of_day / 3_600_000,
             Self::Minute => of_day % 3_600_000 / 60_000,
             Self::Second => of_day % 60_000 / 1000,
@@ -129,16 +129,16 @@ impl Field {
 
     /// The start of the unit that a day is in, or, for CEIL, of the next one when the day is not a start.
     fn calendar_floor(self, days: i64, ceil: bool) -> i64 {
-        let (year, month, _) = civil(days);
+        let (year, month, _) = civil_from_days(days);
         let years = |length: i64, first: i64| (year - first).div_euclid(length) * length + first;
         let (start, months) = match self {
-            Self::Millennium => (days_of(years(1000, 1), 1, 1), 12_000),
-            Self::Century => (days_of(years(100, 1), 1, 1), 1200),
-            Self::Decade => (days_of(years(10, 0), 1, 1), 120),
-            Self::Year => (days_of(year, 1, 1), 12),
-            Self::Quarter => (days_of(year, (month - 1) / 3 * 3 + 1, 1), 3),
+            Self::Millennium => (days_from_civil(years(1000, 1), 1, 1), 12_000),
+            Self::Century => (days_from_civil(years(100, 1), 1, 1), 1200),
+            Self::Decade => (days_from_civil(years(10, 0), 1, 1), 120),
+            Self::Year => (days_from_civil(year, 1, 1), 12),
+            Self::Quarter => (days_from_civil(year, (month - 1) / 3 * 3 + 1, 1), 3),
             Self::Week => (days - (days + 4).rem_euclid(7), 0),
-            _ => (days_of(year, month, 1), 1),
+            _ => (days_from_civil(year, month, 1), 1),
         };
         match self {
             _ if !ceil => start,
@@ -242,7 +242,7 @@ fn months_between(a: i64, b: i64) -> i64 {
         if a < b {
             return -of_days(b, a);
         }
-        let ((y1, m1, _), (y2, m2, _)) = (civil(a), civil(b));
+        let ((y1, m1, _), (y2, m2, _)) = (civil_from_days(a), civil_from_days(b));
         let months = (y1 - y2) * 12 + i64::from(m1) - i64::from(m2);
         if add_months(b, months) > a { months - 1 } else { months }
     }

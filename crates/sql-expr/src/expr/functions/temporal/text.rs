@@ -18,7 +18,7 @@ use crate::expr::EvalError;
 use crate::expr::cast::{OnError, make_stamps};
 use crate::expr::cast_text::parse_date;
 use crate::expr::eval::{ArgColumn, Args};
-use crate::expr::temporal::{DAY_MS, days_in_month, days_of, from_millis, out_of_range};
+use crate::expr::temporal::{DAY_MS, days_from_civil, days_in_month, from_millis, out_of_range};
 use crate::expr::types::{is_approximate, is_string};
 use crate::zone::Zone;
 
@@ -232,7 +232,7 @@ fn read_timestamp(text: &str) -> Option<MillisAndNanos> {
         return None;
     }
     let day = (day as u32).min(days_in_month(year, month as u32));
-    let days = days_of(year, month as u32, day);
+    let days = days_from_civil(year, month as u32, day);
     if rest.is_empty() {
         return Some((days * DAY_MS, 0));
     }
