@@ -111,7 +111,7 @@ impl ClusterKey {
 
 /// Shows that whoever says this has the key.
 pub(crate) fn prove(key: &hmac::Key, said: &[u8]) -> String {
-    hmac::sign(key, said).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(hmac::sign(key, said))
 }
 
 /// Whether it does.

@@ -11,7 +11,7 @@ pub struct JobId(pub [u8; 16]);
 
 impl fmt::Display for JobId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        f.write_str(&hex::encode(self.0))
     }
 }
 
@@ -27,15 +27,9 @@ impl FromStr for JobId {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let digits = text.as_bytes();
-        if digits.len() != 32 || !digits.iter().all(u8::is_ascii_hexdigit) {
-            return Err(format!("`{text}` is not a job id: expected 32 hexadecimal digits"));
-        }
         let mut id = [0; 16];
-        for (byte, pair) in id.iter_mut().zip(digits.chunks_exact(2)) {
-            let value = |digit: u8| (digit as char).to_digit(16).unwrap_or(0) as u8;
-            *byte = value(pair[0]) << 4 | value(pair[1]);
-        }
+        hex::decode_to_slice(text, &mut id)
+            .map_err(|_| format!("`{text}` is not a job id: expected 32 hexadecimal digits"))?;
         Ok(Self(id))
     }
 }

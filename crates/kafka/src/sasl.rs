@@ -94,7 +94,7 @@ impl Sasl {
         SystemRandom::new()
             .fill(&mut nonce)
             .map_err(|_| Error::Malformed("the system's random number generator failed".into()))?;
-        let nonce: String = nonce.iter().map(|byte| format!("{byte:02x}")).collect();
+        let nonce = hex::encode(nonce);
         let client = scram::Client::new(mechanism, &self.user, nonce);
         let challenge = String::from_utf8(ask(client.first().as_bytes())?).ok();
         let last = challenge

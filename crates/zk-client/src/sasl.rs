@@ -242,9 +242,9 @@ impl Exchange<'_> {
         if let Some(authzid) = self.authzid {
             a1.extend([&b":"[..], authzid]);
         }
-        let (a1, a2) = (hex(&md5(&a1)), hex(&md5(&[method.as_bytes(), b":", self.uri])));
+        let (a1, a2) = (hex::encode(md5(&a1)), hex::encode(md5(&[method.as_bytes(), b":", self.uri])));
         let parts = [a1.as_bytes(), b":", self.nonce, b":00000001:", self.cnonce, b":auth:", a2.as_bytes()];
-        hex(&md5(&parts))
+        hex::encode(md5(&parts))
     }
 }
 
@@ -254,10 +254,6 @@ fn md5(parts: &[&[u8]]) -> [u8; 16] {
         hash.update(part);
     }
     hash.finalize().into()
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// As it is hashed: Latin-1 when all of it is Latin-1, even if it came as UTF-8.

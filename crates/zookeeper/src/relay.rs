@@ -121,7 +121,7 @@ fn token() -> Result<String, String> {
     let random = ring::rand::SystemRandom::new();
     ring::rand::SecureRandom::fill(&random, &mut bytes)
         .map_err(|_| "the system random number generator failed")?;
-    Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+    Ok(hex::encode(bytes))
 }
 
 async fn accept(listener: std::net::TcpListener, way: Arc<Upstream>) {

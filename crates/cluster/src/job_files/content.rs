@@ -5,7 +5,6 @@
 //! destination.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::fs::File;
 use std::io::{self, ErrorKind, Write};
 use std::path::{Component, Path, PathBuf};
@@ -18,12 +17,7 @@ use super::manifest::{FileKind, JobFile};
 pub(super) const MAX_CHUNK_BYTES: usize = 2 << 20;
 
 pub(super) fn digest(chunk: &[u8]) -> String {
-    let digest = ring::digest::digest(&ring::digest::SHA256, chunk);
-    digest.as_ref().iter().fold(String::new(), |mut text, byte| {
-        // Writing to a string cannot fail.
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
+    hex::encode(ring::digest::digest(&ring::digest::SHA256, chunk))
 }
 
 /// A job's file with its content, ready for upload.

@@ -71,7 +71,7 @@ impl Plain {
     /// other purposes.
     pub fn derived(&self, purpose: &str) -> Self {
         let key = hmac::Key::new(hmac::HMAC_SHA256, self.0.as_bytes());
-        Self(to_hex(hmac::sign(&key, purpose.as_bytes()).as_ref()))
+        Self(hex::encode(hmac::sign(&key, purpose.as_bytes()).as_ref()))
     }
 }
 
@@ -183,7 +183,7 @@ impl Key {
             Error::Secret("the key must be 64 hex digits; generate one with `openssl rand -hex 32`".into())
         };
         let parse_key = |digits: &str| {
-            let bytes = from_hex(digits).ok_or_else(fail)?;
+            let bytes = hex::decode(digits).map_err(|_| fail())?;
             let cipher = UnboundKey::new(&AES_256_GCM, &bytes).map(LessSafeKey::new).map_err(|_| fail())?;
             Ok(Self {
                 cipher,
@@ -202,7 +202,7 @@ impl Key {
         self.cipher
             .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(PURPOSE), &mut bytes)
             .map_err(|_| Error::Secret("encryption failed".into()))?;
-        Ok(to_hex(&nonce) + &to_hex(&bytes))
+        Ok(hex::encode(nonce) + &hex::encode(&bytes))
     }
 
     /// Encrypts `plain` deterministically, so that equal documents stay equal. Returns hex digits.
@@ -232,7 +232,7 @@ impl Key {
     fn decrypt(&self, sealed: &str) -> Result<Plain> {
         let fail =
             || Error::Secret("decryption failed: it was sealed with another key, or is corrupt".into());
-        let mut bytes = from_hex(sealed).ok_or_else(fail)?;
+        let mut bytes = hex::decode(sealed).map_err(|_| fail())?;
         let (nonce, sealed) = bytes.split_at_mut_checked(NONCE_LEN).ok_or_else(fail)?;
         let nonce = Nonce::try_assume_unique_for_key(nonce).map_err(|_| fail())?;
         let plain = self.cipher.open_in_place(nonce, Aad::from(PURPOSE), sealed).map_err(|_| fail())?;
@@ -301,7 +301,7 @@ pub(crate) fn check(value: &Value) -> std::result::Result<(), String> {
         Value::Array(items) => items.iter().try_for_each(check),
         Value::Object(_) if is_secret(value) => match serde_json::from_value::<Secret>(value.clone()) {
             Ok(Secret { form: SecretSource::Sealed(text) })
-                if from_hex(&text).is_none_or(|b| b.len() < NONCE_LEN) =>
+                if hex::decode(&text).ok().is_none_or(|b| b.len() < NONCE_LEN) =>
             {
                 Err("a sealed secret is not valid ciphertext; create it with `streamkeeper config seal`"
                     .into())
@@ -335,17 +335,6 @@ fn read_file(path: &std::path::Path) -> Result<String> {
 
 fn too_long() -> Error {
     Error::Secret(format!("it is longer than {MAX_BYTES} bytes"))
-}
-
-fn to_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-fn from_hex(text: &str) -> Option<Vec<u8>> {
-    if !text.len().is_multiple_of(2) || !text.bytes().all(|b| b.is_ascii_hexdigit()) {
-        return None;
-    }
-    (0..text.len()).step_by(2).map(|i| u8::from_str_radix(text.get(i..i + 2)?, 16).ok()).collect()
 }
 
 #[cfg(test)]

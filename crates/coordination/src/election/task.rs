@@ -226,7 +226,7 @@ fn guid() -> Result<String> {
     SystemRandom::new()
         .fill(&mut bytes)
         .map_err(|_| Error::Secret("the system random number generator failed".into()))?;
-    Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+    Ok(hex::encode(bytes))
 }
 
 type PendingAction = Pin<Box<dyn Future<Output = Event> + Send>>;

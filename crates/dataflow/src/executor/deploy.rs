@@ -303,10 +303,7 @@ impl ExecutorLoop {
         let name = graph.vertices[task.vertex].name.clone();
         // Linux shows the first 15 bytes.
         let thread_name = format!("{}/{}", name.replace('\0', " "), task.subtask);
-        let log = LogContext {
-            job: self.setup.job.iter().map(|byte| format!("{byte:02x}")).collect(),
-            epoch: self.setup.epoch.clone(),
-        };
+        let log = LogContext { job: hex::encode(self.setup.job), epoch: self.setup.epoch.clone() };
         let notices = self.notices.clone();
         let run = move || {
             let mut task = task;

@@ -228,7 +228,7 @@ impl Drop for TaskExecutor {
 
 /// The job's label in the log. `None` in a process with a single job.
 fn label(job: [u8; 16]) -> Option<String> {
-    (job != [0; 16]).then(|| job.iter().map(|byte| format!("{byte:02x}")).collect())
+    (job != [0; 16]).then(|| hex::encode(job))
 }
 
 struct ExecutorLoop {

@@ -167,7 +167,7 @@ impl TrustVerifier {
     /// Whether a certificate counts, by what the chain above it has come to.
     fn admit(&self, own: &CertificateDer, above: Result<(), Error>) -> Result<(), Error> {
         if let Some(wanted) = &self.trust.fingerprint {
-            let sum: String = Sha1::digest(own).iter().map(|byte| format!("{byte:02x}")).collect();
+            let sum = hex::encode(Sha1::digest(own));
             if sum != *wanted {
                 return Err(Error::General(format!("the certificate's fingerprint is {sum}, not {wanted}")));
             }

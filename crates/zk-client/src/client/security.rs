@@ -193,7 +193,7 @@ impl<'a> Exchange<'a> {
         SystemRandom::new()
             .fill(&mut random)
             .map_err(|_| io::Error::other("the system random number generator failed"))?;
-        let nonce: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
+        let nonce = hex::encode(random);
         let response = self.client.respond(token, &nonce).map_err(told)?;
         Ok(Some(frame(2, &response)))
     }

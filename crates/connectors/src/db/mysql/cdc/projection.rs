@@ -177,7 +177,7 @@ impl ProjectedColumn {
     }
 
     fn literal(&self, text: &[u8], collation: Option<&str>) -> String {
-        let hex = || text.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+        let hex = || hex::encode(text);
         // Numbers, times and addresses have nothing else.
         let is_plain = |byte: &&u8| byte.is_ascii_hexdigit() || b" +-.:".contains(byte);
         let plain: String = text.iter().filter(is_plain).map(|byte| char::from(*byte)).collect();
