@@ -9,6 +9,10 @@ on:
       command:
         type: string
         required: true
+      cache:
+        description: Jobs with the same value share their compiled dependencies.
+        type: string
+        default: ci
 permissions:
   contents: read
 jobs:
@@ -19,7 +23,14 @@ jobs:
     container:
       image: rust:1.95-bookworm
       options: --privileged --init
+      volumes:
+        - /usr/local/lib/android:/unused/android
+        - /usr/share/dotnet:/unused/dotnet
     steps:
+      # A hosted runner guarantees only 14 GB, which the builds and the test servers exceed.
+      - name: Free disk space
+        if: runner.environment == 'github-hosted'
+        run: rm -rf /unused/android/* /unused/dotnet/*
       - uses: actions/checkout@v4
         with:
           # The nightly run builds the previous release from the history.
@@ -36,8 +47,14 @@ jobs:
         run: |
           micromamba create -y -q -p /opt/python3.10 -c conda-forge python=3.10
           ln -s /opt/python3.10/bin/python3.10 /usr/local/bin/
+      - uses: Swatinem/rust-cache@v2
+        with:
+          shared-key: ${{ inputs.cache || 'ci' }}
+          save-if: ${{ github.ref == 'refs/heads/main' && (!inputs.command || inputs.cache != 'ci') }}
       - name: Run the checks
         env:
+          # Outside `target`, which the cache prunes.
+          FOREIGN_DIR: /opt/foreign
           COMMAND: ${{ inputs.command || '.ci/run' }}
         run: $COMMAND
       - name: Upload logs

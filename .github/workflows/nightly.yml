@@ -10,11 +10,21 @@ jobs:
   rust:
     uses: ./.github/workflows/ci.yml
     with:
-      command: .ci/nightly rust
+      command: .ci/nightly rust --strict
+  # In parts, so that each fits into a hosted runner's six hours, with its two release builds.
   system:
+    strategy:
+      fail-fast: false
+      matrix:
+        part:
+          - tests/cluster
+          - tests/connectors
+          - tests/sql
+          - --ignore=tests/cluster --ignore=tests/connectors --ignore=tests/sql
     uses: ./.github/workflows/ci.yml
     with:
-      command: .ci/nightly system
+      command: .ci/nightly system --strict ${{ matrix.part }}
+      cache: nightly
   api:
     uses: ./.github/workflows/ci.yml
     with:
