@@ -49,8 +49,6 @@ ERRORS = [
     ("SELECT (SELECT SUM(n) FROM u) FROM t", "only columns of an enclosing query"),
     ("SELECT * FROM t FULL JOIN u ON t.k IN (TABLE u)", "ON condition of a FULL JOIN"),
     ("SELECT k FROM t GROUP BY k HAVING n IN (TABLE u)", "'n' is not being grouped"),
-    ("SELECT * FROM t /*+ OPTIONS('path' = 'other') */", "Hints can only be applied to tables"),
-    ("SELECT JSON_QUERY('[]', '$' RETURNING ARRAY<STRING> EMPTY OBJECT ON EMPTY)", "Illegal on empty behavior"),
     ("SELECT CAST(CAST(n AS STRING) AS DECIMAL(2, 1)) FROM t", "is not a DECIMAL(2, 1)"),
 ]
 

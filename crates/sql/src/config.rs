@@ -332,6 +332,25 @@ pub fn new() -> Config {
     Config::with_keys(&[SETTINGS])
 }
 
+/// Whether a release accepted any value for this key, so that an invalid one must not fail a script.
+pub(crate) fn was_unchecked(key: &str) -> bool {
+    const PREFIXES: [&str; 3] = ["job.autoscaler.", "table.exec.async-scalar.", "table.exec.emit."];
+    const KEYS: &[&str] = &[
+        CDC_EVENTS_DUPLICATE,
+        COLUMN_EXPANSION,
+        FORCE_RECOMPILE,
+        LEGACY_CAST,
+        NESTED_ENFORCER,
+        NON_DETERMINISTIC_UPDATES,
+        REQUIRE_ON_CONFLICT,
+        SORT_DEFAULT_LIMIT,
+        TYPE_LENGTH_ENFORCER,
+        UPSERT_MATERIALIZE,
+    ];
+
+    KEYS.contains(&key) || PREFIXES.iter().any(|prefix| key.starts_with(prefix))
+}
+
 fn check_time_zone(value: &str) -> Result<(), String> {
     value.parse::<Zone>().map(|_| ()).map_err(|error| error.to_string())
 }

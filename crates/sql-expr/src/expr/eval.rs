@@ -48,6 +48,12 @@ pub struct EvalContext {
 }
 
 impl EvalContext {
+    /// Adds a warning to the statement that is being planned.
+    #[doc(hidden)]
+    pub fn warn(&self, message: String) {
+        self.functions.warnings.add(message);
+    }
+
     /// A streaming session in the given zone that starts now.
     pub fn new(time_zone: impl Into<Zone>) -> Self {
         let time_zone = time_zone.into();

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use sqlparser::ast::{ObjectName, Spanned};
+use streamkeeper_formats::warnings::Warnings;
 
 use super::UserFunction;
 use super::closure::{self, ScalarFunction};
@@ -33,6 +34,9 @@ pub struct UserFunctions {
     /// The plan version limits the strings that `TO_TIMESTAMP_LTZ` parses to milliseconds.
     #[doc(hidden)]
     pub parses_only_millis: bool,
+    /// The session's warnings. They are here because programs construct `EvalContext`, which cannot gain a field.
+    #[doc(hidden)]
+    pub warnings: Warnings,
 }
 
 #[derive(Debug, Clone)]

@@ -297,14 +297,14 @@ impl Binder<'_> {
                 }
                 Ok((scan(&table), path))
             }
-            ResolvedRelation::View { path, .. } if !hints.is_empty() => Err(SqlError::validation(
-                format!(
-                    "View '{}' cannot be enriched with new options. Hints can only be applied to tables.",
-                    path[2]
-                ),
-                span,
-            )),
             ResolvedRelation::View { path, query, columns, database } => {
+                if !hints.is_empty() {
+                    self.ctx.warn(format!(
+                        "the OPTIONS hint on view `{}` is ignored: hints can only be applied to tables",
+                        path[2]
+                    ));
+                }
+
                 // Names in a view's text never mean the WITH of the query that uses the view.
                 let mut inner = Binder {
                     depth: self.depth,

@@ -58,7 +58,10 @@ impl Binder<'_> {
             WindowKind::Session { .. } => Ok(None),
             _ => self.names.settings().emit.firing(scope.schema[time].proctime),
         };
-        let firing = firing.map_err(|reason| SqlError::validation(reason, window.span))?;
+        let firing = firing.unwrap_or_else(|reason| {
+            self.ctx.warn(format!("each window fires only once, because {reason}"));
+            None
+        });
         let plan = with_window(plan, time, (kind, firing), keys);
         let (known, len) = (scope.schema.len(), 3);
         let start = plan.schema.len() - len;

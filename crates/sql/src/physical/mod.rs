@@ -501,7 +501,7 @@ impl Builder<'_> {
             job.adapt(&mut descriptor.options);
         }
         // Normalization needs the primary key.
-        let upserts = table.gives_upserts() || self.has_duplicate_events(table)?;
+        let upserts = table.gives_upserts() || self.has_duplicate_events(table);
         let mut read = columns.to_vec();
         read.extend(descriptor.primary_key.iter().filter(|key| upserts && !columns.contains(key)));
         // Rows that nobody wants may still say how far event time is.
@@ -606,18 +606,17 @@ impl Builder<'_> {
         Stream { uid: source_uid, ..self.connect(vec![(stream, HashPartitioning(vec![width]))], node) }
     }
 
-    /// Whether the table is a full changelog whose events may be repeated.
-    fn has_duplicate_events(&self, table: &Table) -> Result<bool, SqlError> {
+    /// Whether the table is a full changelog whose repeated events are to be removed.
+    fn has_duplicate_events(&self, table: &Table) -> bool {
         let has_duplicates = self.config.duplicate_cdc_events && table.is_changelog();
         if has_duplicates && table.primary_key.is_empty() {
-            let message = format!(
-                "Configuration 'table.exec.source.cdc-events-duplicate' is enabled which requires the changelog \
-                 sources to define a PRIMARY KEY. However, table '{}' doesn't have a primary key",
-                table.name()
-            );
-            return Err(SqlError::new(ErrorKind::Validation, message));
+            self.config.warnings.add(format!(
+                "the events of `{}` are not deduplicated: 'table.exec.source.cdc-events-duplicate' requires the \
+                 changelog sources to define a PRIMARY KEY",
+table.name()));
+            return false;
         }
-        Ok(has_duplicates)
+        has_duplicates
     }
 
     /// The full changelog of a source of upserts or of duplicate events, with the first `width` of the columns

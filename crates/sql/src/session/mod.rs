@@ -282,8 +282,11 @@ impl Session {
     /// # Errors
     /// When the value is not of the key's type.
     pub fn set(&mut self, key: &str, value: &str) -> Result<Option<String>> {
-        let warning =
-            self.config.set(key, value).map_err(|reason| SqlError::new(ErrorKind::Configuration, reason))?;
+        let warning = match self.config.set(key, value) {
+            Ok(warning) => warning,
+            Err(reason) if config::was_unchecked(key) => Some(format!("{reason}. The setting is ignored")),
+            Err(reason) => return Err(SqlError::new(ErrorKind::Configuration, reason)),
+        };
         if is_setting(key) {
             configure(self.config.entries());
         }
@@ -488,6 +491,7 @@ impl Session {
     fn context(&self) -> EvalContext {
         let streaming = !config::is_batch(&self.config);
         let mut functions = self.functions.running_in(self.languages());
+        functions.warnings = self.of_tables.clone();
         functions.parses_only_millis = !self.features().has(Feature::ParsedTimestampPrecision);
         let database = self.catalog.current().database.clone();
         let models = self.models.asked(config::asking(&self.config));

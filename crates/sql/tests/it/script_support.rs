@@ -84,6 +84,17 @@ impl Scripts {
         counts.into_iter().flat_map(|(row, count)| vec![row; count.unsigned_abs()]).collect()
     }
 
+    /// Like [`Self::changes`], for a script that must cause this warning.
+    #[track_caller]
+    pub(crate) fn warns(&mut self, script: &str, expected: &str) -> Vec<String> {
+        self.session.take_warnings();
+        let changes = self.changes(script);
+
+        let warnings = self.session.take_warnings();
+        assert!(warnings.iter().any(|warning| warning.contains(expected)), "{script}: {warnings:?}");
+        changes
+    }
+
     #[track_caller]
     pub(crate) fn fails(&mut self, script: &str, expected: &str) {
         let error = self.run(script).expect_err(script);

@@ -17,7 +17,24 @@ fn duplicate_change_events_count_once() {
     );
     assert_eq!(scripts.rows("SET 'parallelism.default' = '3'; SELECT COUNT(*), SUM(n) FROM fares"), ["1, 5"]);
     scripts.table("keyless", "id INT, n INT", "debezium-json", &events);
-    scripts.fails("SELECT * FROM keyless", "requires the changelog sources to define a PRIMARY KEY");
+    let changes = scripts.warns("SELECT * FROM keyless", "to define a PRIMARY KEY");
+    assert_eq!(changes[..2], ["+I[1, 3]", "+I[1, 3]"]);
+}
+
+#[test]
+fn scripts_that_flink_rejects_but_a_release_ran_only_warn() {
+    let mut scripts = Scripts::new("CREATE VIEW v AS SELECT 1 AS n");
+    for (script, warning) in [
+        ("SELECT n FROM v /*+ OPTIONS('path' = 'other') */", "can only be applied to tables"),
+        ("SET 'table.exec.emit.early-fire.delay' = 'soon'; SELECT n FROM v", "is ignored"),
+        ("SET 'job.autoscaler.enabled' = 'perhaps'; SELECT n FROM v", "is ignored"),
+        (
+            "SELECT n FROM v WHERE JSON_QUERY('{}', 'lax $.a' RETURNING ARRAY<STRING> EMPTY OBJECT ON EMPTY) IS NULL",
+            "Illegal on empty behavior",
+        ),
+    ] {
+        assert_eq!(scripts.warns(script, warning), ["+I[1]"], "{script}");
+    }
 }
 
 /// Copies JSON rows of type `from` into a column of type `to`, with these `table.exec.sink.…` settings.
@@ -127,5 +144,5 @@ fn a_star_omits_virtual_metadata_on_request() {
         assert_eq!(scripts.rows(&query), [expected]);
     }
     assert_eq!(scripts.rows("SELECT * FROM (SELECT b.*, b.name FROM t AS a, t AS b)"), ["7, t"]);
-    scripts.fails("SET 'table.column-expansion-strategy' = 'NONE'", "but found NONE");
+    scripts.warns("SET 'table.column-expansion-strategy' = 'NONE'", "but found NONE");
 }

@@ -86,10 +86,10 @@ pub(super) fn bind(
             if clauses.returning.is_some()
                 && let Some((on, _)) = behaviours.iter().find(|(_, behaviour)| *behaviour == "EMPTY OBJECT")
             {
-                let message = format!(
-                    "Illegal on {on} behavior 'EMPTY OBJECT' for return type ARRAY<STRING>: use EMPTY ARRAY or NULL"
-                );
-                return Err(SqlError::validation(message, span));
+                binder.ctx.warn(format!(
+                    "Illegal on {on} behavior 'EMPTY OBJECT' for return type ARRAY<STRING>: it returns NULL; \
+                     use EMPTY ARRAY or NULL"
+                ));
             }
             let returning = if clauses.returning.is_some() { "ARRAY" } else { "STRING" };
             let behaviours = [clauses.wrapper, &clauses.on_empty.0, &clauses.on_error.0, returning];

@@ -101,7 +101,7 @@ impl Retractions {
 /// Derives the [`Retractions`] of plans.
 #[derive(Debug, Clone, Copy)]
 pub struct RetractionAnalysis {
-    /// `table.exec.source.cdc-events-duplicate`, with which the retractions of all sources are exact.
+    /// `table.exec.source.cdc-events-duplicate`, with which the retractions of all keyed sources are exact.
     pub normalizes_sources: bool,
 }
 
@@ -120,7 +120,9 @@ impl RetractionAnalysis {
         };
 
         match &plan.node {
-            Node::Scan { table, columns } if !self.normalizes_sources => of_scan(table, columns),
+            Node::Scan { table, columns } if !self.normalizes_sources || table.primary_key.is_empty() => {
+                of_scan(table, columns)
+            }
             Node::Calc { input, filter, projection } => {
                 let of_input = &inputs[0];
                 let is_unstable = |condition: &ScalarExpr| {
