@@ -52,7 +52,11 @@ def measure(name: str, settings: Settings, commit: str) -> Part:
 
     def report(row: Comparison) -> None:
         comparisons.append(row)
-        print(f"{name} {row.query}: CPU s {markdown.cpu(row.ours)} and {markdown.cpu(row.theirs)}, ratio {markdown.ratio(row)} {row.check}", file=sys.stderr)
+        if row.ours.checkpoint_s:
+            figures = f"checkpoint s {row.ours.checkpoint_s} and {row.theirs and row.theirs.checkpoint_s}"
+        else:
+            figures = f"CPU s {markdown.cpu(row.ours)} and {markdown.cpu(row.theirs)}, ratio {markdown.ratio(row)}"
+        print(f"{name} {row.query}: {figures} {row.check}", file=sys.stderr)
 
     observer = Observer(settings.binary, commit)
     other_engine = publish.PARTS[name].measure(settings, report)

@@ -10,11 +10,11 @@ import re
 import statistics
 from pathlib import Path
 
-from . import chart, dbsp, everyday, functions, kafka, markdown, nexmark
+from . import backpressure, chart, dbsp, everyday, functions, kafka, markdown, nexmark
 from .results import Part
 from .settings import HERE, ROOT
 
-PARTS = {"nexmark": nexmark, "kafka": kafka, "functions": functions, "everyday": everyday, "dbsp": dbsp}
+PARTS = {"nexmark": nexmark, "kafka": kafka, "functions": functions, "everyday": everyday, "dbsp": dbsp, "backpressure": backpressure}
 RESULTS = HERE / "results.json"
 PAGE, CHART, README = ROOT / "docs/benchmark.md", ROOT / "docs/images/nexmark.svg", ROOT / "README.md"
 

@@ -25,6 +25,10 @@ class Usage:
     # The query was stopped at the time limit, so `cpu_s` is a lower bound.
     timed_out: bool = False
     error: str = ""
+    # Backpressure only: the median duration of a checkpoint, and the durations of a rescale and a drain.
+    checkpoint_s: float = 0.0
+    rescale_s: float = 0.0
+    drain_s: float = 0.0
 
     def minus(self, baseline: Usage) -> Usage:
         if self.error or baseline.error:

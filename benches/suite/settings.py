@@ -30,7 +30,8 @@ class Settings:
 
 def require(component: str) -> Path:
     """Installs a component as the system tests do, and makes their harness importable. Returns the installation root."""
-    sys.path += [path for path in (str(ROOT / "tests"), str(ROOT / "crates/keeper/tests/foreign")) if path not in sys.path]
+    paths = [str(ROOT / path) for path in ("tests", "crates/keeper/tests/foreign", "crates/streamkeeper/tests/cluster")]
+    sys.path += [path for path in paths if path not in sys.path]
     from harness.install import install
     from harness.paths import FOREIGN
 
