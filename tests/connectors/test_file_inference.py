@@ -239,7 +239,6 @@ def test_avro_types(binary: str, tmp_path: Path) -> None:
     assert result.warnings == ["'a.avro': column `parent` is skipped: it has no SQL type"]
     table = "CREATE TABLE t (kind STRING, other INT) WITH ('connector' = 'filesystem', 'path' = 'a.avro', 'format' = 'avro');"
     assert query(binary, tmp_path, table + "SELECT * FROM t").rows == [{"kind": "B", "other": None}]
-    assert "not written" in (query(binary, tmp_path, table + "INSERT INTO t VALUES ('A', 1)").error or "")
 
 
 def test_formulas_in_output(binary: str, tmp_path: Path) -> None:

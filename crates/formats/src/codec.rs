@@ -211,6 +211,19 @@ pub trait Encoder: Send {
     fn encode(&mut self, batch: &RecordBatch, out: &mut Vec<u8>) -> OperatorResult<()> {
         self.encode_rows(batch, out, &mut Vec::with_capacity(batch.num_rows()))
     }
+
+    /// The memory of rows that [`Encoder::encode`] has not appended yet, in bytes.
+    fn buffered_bytes(&self) -> usize {
+        0
+    }
+
+    /// Appends the rest of the file. The next rows start a new file.
+    ///
+    /// # Errors
+    /// When the buffered rows cannot be compressed.
+    fn end_file(&mut self, _out: &mut Vec<u8>) -> OperatorResult<()> {
+        Ok(())
+    }
 }
 
 /// At most 200 bytes of malformed text, readable: what cannot be seen is written as its code.

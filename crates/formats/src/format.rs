@@ -280,7 +280,7 @@ pub enum FileFormat {
     Records(Format),
     Parquet(ParquetOptions),
     Arrow,
-    /// Avro object container files, which can only be read.
+    /// Avro object container files.
     Avro,
 }
 
@@ -346,10 +346,7 @@ impl FileFormat {
     pub fn check_written(&self) -> Result<(), ConnectorError> {
         match self {
             Self::Records(format) => format.check_written(),
-            Self::Parquet(_) | Self::Arrow => Ok(()),
-            Self::Avro => Err(ConnectorError::invalid(
-                "Avro files can be read but not written: declare a table with format 'parquet' to write to",
-            )),
+            Self::Parquet(_) | Self::Arrow | Self::Avro => Ok(()),
         }
     }
 
@@ -360,8 +357,8 @@ impl FileFormat {
             Self::Parquet(options) => {
                 FileEncoder::Parquet(Box::new(ParquetEncoder::new(options.clone(), columns)))
             }
-            // No sink has the format Avro: see `check_written`.
-            Self::Arrow | Self::Avro => FileEncoder::Arrow(Box::new(IpcEncoder::new(IpcForm::File, columns))),
+            Self::Avro => FileEncoder::Records(avro::AvroCodec::default().file_encoder(columns)),
+            Self::Arrow => FileEncoder::Arrow(Box::new(IpcEncoder::new(IpcForm::File, columns))),
         }
     }
 }
@@ -389,7 +386,8 @@ impl FileEncoder {
     /// The memory of rows that are encoded but not appended to the output yet, in bytes.
     pub fn buffered_bytes(&self) -> usize {
         match self {
-            Self::Records(_) | Self::Arrow(_) => 0,
+            Self::Arrow(_) => 0,
+            Self::Records(encoder) => encoder.buffered_bytes(),
             Self::Parquet(encoder) => encoder.buffered_bytes(),
         }
     }
@@ -400,7 +398,7 @@ impl FileEncoder {
     /// As for [`FileEncoder::encode`].
     pub fn end_file(&mut self, out: &mut Vec<u8>) -> OperatorResult<()> {
         match self {
-            Self::Records(_) => Ok(()),
+            Self::Records(encoder) => encoder.end_file(out),
             Self::Parquet(encoder) => encoder.end_file(out),
             Self::Arrow(encoder) => encoder.end_file(out),
         }

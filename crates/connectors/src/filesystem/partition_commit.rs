@@ -177,6 +177,7 @@ mod tests {
             roll_interval_ms: i64::MAX,
             uid: "sink".to_owned(),
             overwrites: false,
+            avro_codec: None,
         }
     }
 

@@ -264,6 +264,7 @@ mod tests {
             completion: None,
         };
         let options = WriterOptions {
+            avro_codec: None,
             format,
             columns: vec![Field::new("n", TypeKind::BigInt.into())],
             roll_bytes: u64::MAX,
@@ -288,7 +289,7 @@ mod tests {
                 return std::io::read_to_string(file).unwrap().lines().map(|n| n.parse().unwrap()).collect();
             }
             FileFormat::Parquet(_) => ParquetRecordBatchReader::try_new(file, 1024).unwrap().collect(),
-            FileFormat::Avro => panic!("Avro files are not written"),
+            FileFormat::Avro => panic!("these tests write no Avro files"),
             FileFormat::Arrow => arrow::ipc::reader::FileReader::try_new(file, None).unwrap().collect(),
         };
         let values = |batch: &RecordBatch| batch.column(0).as_primitive::<Int64Type>().values().to_vec();

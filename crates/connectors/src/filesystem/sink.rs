@@ -15,6 +15,7 @@ use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::sink::{Committable, Committer, Sink, SinkWriter, restored_state};
 use streamkeeper_dataflow::time::{Clock, Timestamp};
+use streamkeeper_formats::avro::AvroCodec;
 use streamkeeper_formats::format::FileFormat;
 use streamkeeper_types::schema::Field;
 
@@ -29,6 +30,8 @@ use super::writer::{FileWriter, WriterOptions};
 pub(crate) struct FileSink {
     pub(crate) directory: PathBuf,
     pub(crate) format: FileFormat,
+    /// Set if the format is Avro.
+    pub(crate) avro_codec: Option<AvroCodec>,
     /// Those that are in the files.
     pub(crate) columns: Vec<Field>,
     pub(crate) partitions: Option<Partitions>,
@@ -64,6 +67,7 @@ impl Sink<RecordBatch> for FileSink {
         let pending = PendingFiles::new(name, incarnation, self.overwrites);
         let options = Arc::new(WriterOptions {
             format: self.format.clone(),
+            avro_codec: self.avro_codec,
             columns: self.columns.clone(),
             roll_bytes: self.roll_bytes,
             roll_interval_ms: self.roll_interval_ms,

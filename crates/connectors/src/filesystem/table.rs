@@ -8,6 +8,7 @@ use arrow::array::RecordBatch;
 use regex::Regex;
 use streamkeeper_dataflow::sink::Sink;
 use streamkeeper_files::path::{is_azure, is_remote};
+use streamkeeper_formats::avro::{self, AvroCodec};
 use streamkeeper_formats::codec::ReportedWarnings;
 use streamkeeper_formats::declared::{OptionSpec, choice, flag, ignored, needless, text};
 use streamkeeper_formats::file::files;
@@ -64,6 +65,10 @@ fn earlier_output(table: &TableDescriptor) -> Option<String> {
     ))
 }
 
+const AUTO_COMPACTION: &str = "auto-compaction";
+/// Longer than any checkpoint interval.
+const MAX_COMPACTED_FILE_AGE: Duration = Duration::from_secs(365 * 24 * 3600);
+
 const DEAD_LETTERS: &str = "source.dead-letter.path";
 
 const OPTIONS: &[OptionSpec] = &[
@@ -97,6 +102,8 @@ const OPTIONS: &[OptionSpec] = &[
     ),
     text("sink.rolling-policy.file-size", "128 MB", "a file is rolled at this size"),
     text("sink.rolling-policy.rollover-interval", "30 min", "a file is rolled at this age"),
+    flag(AUTO_COMPACTION, "false", "[merges](#file-compaction) the files of each checkpoint and partition"),
+    text("compaction.file-size", "`sink.rolling-policy.file-size`", "the target size of merged files"),
     text("partition.default-name", "`__DEFAULT_PARTITION__`", "the partition name for NULL"),
     ignored("sink.parallelism"),
     needless("sink.rolling-policy.check-interval"),
@@ -142,10 +149,18 @@ const PARTITION_OPTIONS: &[OptionSpec] = &[
     needless("partition.time-extractor.kind"),
 ];
 
-/// What Flink has, and what would change the result if it was passed over.
-fn refuse(options: &Options<'_>) -> Result<(), ConnectorError> {
-    options.refuse("auto-compaction", "file compaction is not implemented")?;
-    options.refuse("compaction.file-size", "file compaction is not implemented")
+/// The size and the age at which a file is closed before its checkpoint.
+///
+/// Flink's `auto-compaction` merges the files that a checkpoint has in each partition. Here they are written
+/// merged: one subtask gets all rows of the partition, and rolls only at the target size.
+fn rolling_policy(options: &Options<'_>) -> Result<(u64, Duration), ConnectorError> {
+    let bytes = options.memory_size("sink.rolling-policy.file-size", 128 << 20)?;
+    let age = options.duration("sink.rolling-policy.rollover-interval", Duration::from_secs(30 * 60))?;
+    let compacted_bytes = options.memory_size("compaction.file-size", bytes)?;
+    if options.bool(AUTO_COMPACTION, false)? {
+        return Ok((compacted_bytes, MAX_COMPACTED_FILE_AGE));
+    }
+    Ok((bytes, age))
 }
 
 /// Where the records go that cannot be read.
@@ -251,13 +266,15 @@ fn completion(options: &Options<'_>) -> Result<Option<PartitionCommitPolicy>, Co
     Ok(tells.then(|| PartitionCommitPolicy { trigger, delay_ms, file: file.to_owned() }))
 }
 
-/// Rows of a partition meet in one subtask where somebody is told that it is complete.
+/// Rows of a partition meet in one subtask for partition commit and for compaction.
 fn meeting_columns(table: &TableDescriptor) -> Option<Vec<usize>> {
     let given = |name: &str| table.options.get(name).map(String::as_str);
-    let meet = given("sink.partition-commit.policy.kind").is_some()
-        || given("sink.shuffle-by-partition.enable").is_some_and(|value| value.eq_ignore_ascii_case("true"));
+    let is_enabled = |name: &str| given(name).is_some_and(|value| value.eq_ignore_ascii_case("true"));
+    let shuffles = given("sink.partition-commit.policy.kind").is_some()
+        || is_enabled("sink.shuffle-by-partition.enable");
+    let meet = is_enabled(AUTO_COMPACTION) || (shuffles && !table.partition_keys.is_empty());
     match by_primary_key(table) {
-        by_key if !meet || table.partition_keys.is_empty() => by_key,
+        by_key if !meet => by_key,
         None => Some(table.partition_keys.clone()),
         // Changes of a row may be in several partitions.
         Some(_) => Some(Vec::new()),
@@ -330,7 +347,6 @@ fn file_source(
     }
     let dead_letters = dead_letters(options, table, &path, &format)?;
     let selection = selection(options, changes_by_format(&table.options))?;
-    refuse(options)?;
     options.finish()?;
     // A path that is not there is better told now than by a failing job.
     match (table.may_be_absent, is_remote(&path) && selection.interval.is_none()) {
@@ -379,6 +395,11 @@ fn file_sink(
     format.check_written()?;
     let columns: Vec<Field> = in_files(table).iter().map(|i| table.columns[*i].clone()).collect();
     format.check(&columns)?;
+    let mut avro_codec = None;
+    if matches!(format, FileFormat::Avro) {
+        avro::check_file_columns(&columns)?;
+        avro_codec = Some(AvroCodec::from_options(options)?);
+    }
     let completion = completion(options)?;
     let partitions = (!table.partition_keys.is_empty()).then(|| Partitions {
         names: table.partition_keys.iter().map(|i| table.columns[*i].name.clone()).collect(),
@@ -386,13 +407,12 @@ fn file_sink(
         default: default_partition(options),
         completion,
     });
-    let roll_bytes = options.memory_size("sink.rolling-policy.file-size", 128 << 20)?;
-    let interval = options.duration("sink.rolling-policy.rollover-interval", Duration::from_secs(30 * 60))?;
-    refuse(options)?;
+    let (roll_bytes, interval) = rolling_policy(options)?;
     let description = format!("filesystem {} ({})", directory.display(), format.name());
     let sink = FileSink {
         directory,
         format,
+        avro_codec,
         columns,
         partitions,
         roll_bytes,

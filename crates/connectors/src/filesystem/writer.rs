@@ -14,6 +14,7 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::time::Clock;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::upload::Upload;
+use streamkeeper_formats::avro::AvroCodec;
 use streamkeeper_formats::format::{FileEncoder, FileFormat};
 use streamkeeper_types::schema::Field;
 
@@ -32,6 +33,8 @@ const UPLOAD_BYTES: u64 = 16 << 20;
 /// What all writers of a subtask share.
 pub(super) struct WriterOptions {
     pub(super) format: FileFormat,
+    /// Set if the format is Avro.
+    pub(super) avro_codec: Option<AvroCodec>,
     pub(super) columns: Vec<Field>,
     pub(super) roll_bytes: u64,
     pub(super) roll_interval_ms: i64,
@@ -73,7 +76,11 @@ impl FileWriter {
             std::fs::create_dir_all(&directory).map_err(|e| failed("create directory", &directory, &e))?;
         }
         let stages = options.is_partitioned && matches!(options.format, FileFormat::Parquet(_));
-        let (staged, encoder) = (stages.then(Vec::new), options.format.encoder(&options.columns));
+        let staged = stages.then(Vec::new);
+        let encoder = match options.avro_codec {
+            Some(codec) => FileEncoder::Records(codec.file_encoder(&options.columns)),
+            None => options.format.encoder(&options.columns),
+        };
         Ok(Self { options, directory, staged, encoder, buffer: Vec::new(), current: None })
     }
 
@@ -112,9 +119,11 @@ impl FileWriter {
         self.staged_bytes() + self.encoder.buffered_bytes() + self.buffer.capacity() + uploading as usize
     }
 
-    /// Frees all buffers. That takes closing the file if it is Parquet or an upload; in that case the result is true.
+    /// Frees all buffers. That takes closing the file if it is Parquet, Avro or an upload; in that case the result is true.
     pub(super) fn release(&mut self, pending: &mut PendingFiles) -> OperatorResult<bool> {
-        if is_remote(&self.directory) || matches!(self.options.format, FileFormat::Parquet(_)) {
+        if is_remote(&self.directory)
+            || matches!(self.options.format, FileFormat::Parquet(_) | FileFormat::Avro)
+        {
             self.close(pending)?;
         } else {
             self.flush(pending)?;

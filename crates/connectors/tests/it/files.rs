@@ -137,8 +137,6 @@ fn bad_input_is_told_with_its_place() {
     assert!(option.starts_with("Unsupported options found for 'filesystem'"), "{option}");
     let format = read_all(&table(dir.path(), &[("format", "xml")])).unwrap_err();
     assert!(format.contains("'xml'") && format.contains("csv, debezium-json, json"), "{format}");
-    let compact = read_all(&table(dir.path(), &[("auto-compaction", "true")])).unwrap_err();
-    assert!(compact.contains("'auto-compaction'"), "{compact}");
 }
 
 #[test]

@@ -12,7 +12,7 @@ pub(super) const SYNC_BYTES: usize = 16;
 /// Maximum uncompressed size of a block.
 pub(super) const MAX_BLOCK_BYTES: usize = 256 << 20;
 /// A block that is written ends at this size.
-const BLOCK_BYTES: usize = 64 << 10;
+pub(super) const BLOCK_BYTES: usize = 64 << 10;
 /// Maximum number of values in one record. The next constant limits their nesting.
 const MAX_VALUES: usize = 4 << 20;
 const MAX_DEPTH: usize = 32;
@@ -175,6 +175,7 @@ pub(super) fn decompressed(codec: &[u8], block: &[u8]) -> Result<Vec<u8>, String
     let reader: Box<dyn Read> = match codec {
         b"bzip2" => Box::new(bzip2::bufread::BzDecoder::new(block)),
         b"null" => Box::new(block),
+        b"xz" => Box::new(lzma_rust2::XzReader::new_mem_limit(block, false, (MAX_BLOCK_BYTES >> 10) as u32)),
         b"deflate" => Box::new(flate2::read::DeflateDecoder::new(block)),
         b"zstandard" => Box::new(zstd::Decoder::with_buffer(block).map_err(|e| damaged(&e))?),
         b"snappy" => {
@@ -189,7 +190,7 @@ pub(super) fn decompressed(codec: &[u8], block: &[u8]) -> Result<Vec<u8>, String
         other => {
             let other = String::from_utf8_lossy(other);
             return Err(format!(
-                "it is compressed with {other}; bzip2, deflate, snappy and zstandard can be read"
+                "it is compressed with {other}; bzip2, deflate, snappy, xz and zstandard can be read"
             ));
         }
     };
@@ -205,16 +206,8 @@ pub fn write<'s>(
     records: impl Iterator<Item = Datum<'s>>,
 ) -> Result<Vec<u8>, String> {
     let written = WriterSchema::parse(schema, Names::default())?;
-    let mut file = MAGIC.to_vec();
-    put_long(metadata.len() as i64 + 2, &mut file);
-    let own = [("avro.schema", schema), ("avro.codec", "deflate")];
-    for (key, value) in metadata.iter().map(|(key, value)| (*key, value.as_str())).chain(own) {
-        put_bytes(key.as_bytes(), &mut file);
-        put_bytes(value.as_bytes(), &mut file);
-    }
-    file.push(0);
-    let sync = xxhash_rust::xxh3::xxh3_128(&file).to_le_bytes();
-    file.extend(sync);
+    let mut file = Vec::new();
+    let sync = put_header(schema, "deflate", metadata, &mut file);
     let (mut records, mut block, mut count) = (records.peekable(), Vec::new(), 0);
     while let Some(record) = records.next() {
         put(&record, (&written, &written.root), &mut block)?;
@@ -231,7 +224,29 @@ pub fn write<'s>(
     Ok(file)
 }
 
-fn put_long(value: i64, out: &mut Vec<u8>) {
+/// Appends the header of a file, and returns its sync marker.
+pub(super) fn put_header(
+    schema: &str,
+    codec: &str,
+    metadata: &[(&str, String)],
+    out: &mut Vec<u8>,
+) -> [u8; SYNC_BYTES] {
+    let start = out.len();
+    out.extend(MAGIC);
+    put_long(metadata.len() as i64 + 2, out);
+    let own = [("avro.schema", schema), ("avro.codec", codec)];
+    for (key, value) in metadata.iter().map(|(key, value)| (*key, value.as_str())).chain(own) {
+        put_bytes(key.as_bytes(), out);
+        put_bytes(value.as_bytes(), out);
+    }
+    out.push(0);
+
+    let sync = xxhash_rust::xxh3::xxh3_128(&out[start..]).to_le_bytes();
+    out.extend(sync);
+    sync
+}
+
+pub(super) fn put_long(value: i64, out: &mut Vec<u8>) {
     let mut value = ((value << 1) ^ (value >> 63)) as u64;
     while value >= 0x80 {
         out.push(value as u8 | 0x80);
@@ -240,7 +255,7 @@ fn put_long(value: i64, out: &mut Vec<u8>) {
     out.push(value as u8);
 }
 
-fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {
+pub(super) fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {
     put_long(bytes.len() as i64, out);
     out.extend_from_slice(bytes);
 }

@@ -3,6 +3,7 @@
 //! - `schema`: parses Avro schemas, and derives them from a table's columns
 //! - `decode`, `encode`: convert records
 //! - `file`: reads the rows of an object container file; `sql_types`: maps its schema to columns
+//! - `file_encoder`: writes rows as such a file
 //! - `container`: object container files value by value, for Iceberg's manifests
 //! - `registry`: fetches schemas by the id at the start of a message
 
@@ -10,6 +11,7 @@ pub mod container;
 mod decode;
 mod encode;
 mod file;
+mod file_encoder;
 mod registry;
 mod schema;
 mod sql_types;
@@ -19,15 +21,23 @@ use streamkeeper_types::schema::Field;
 
 use self::registry::Registry;
 use self::schema::Schema;
-use crate::declared::{OptionSpec, needless, only, secret, text};
+use crate::declared::{OptionSpec, choice, needless, only, secret, text};
 use crate::options::Options;
 pub(crate) use decode::AvroDecoder;
 pub(crate) use encode::AvroEncoder;
 pub use file::AvroRows;
 pub(crate) use file::columns_of;
+pub use file_encoder::{AvroCodec, check_file_columns};
 
-pub(crate) const OPTIONS: &[OptionSpec] =
-    &[text("encoding", "`binary`", "the only supported encoding"), only("timestamp_mapping.legacy", "true")];
+pub(crate) const OPTIONS: &[OptionSpec] = &[
+    choice(
+        "codec",
+        &["snappy", "null", "deflate", "bzip2", "xz", "zstandard"],
+        "compresses the files that a sink writes",
+    ),
+    text("encoding", "`binary`", "the only supported encoding"),
+    only("timestamp_mapping.legacy", "true"),
+];
 pub(crate) const CONFLUENT_OPTIONS: &[OptionSpec] = &[
     text("url", "required", "the schema registry's URL; separate several with `,`"),
     text("schema-registry.url", "none", "legacy name of `url`"),
