@@ -198,6 +198,33 @@ def test_all_types(runner):
     runner.run("objects", "DROP TABLE `o t`.`a+b`; DROP DATABASE `o t`; SHOW DATABASES", ["db"])
 
 
+@pytest.mark.parametrize("catalog", ["files", "rest"])
+def test_alter_and_truncate_table(runner, catalog):
+    name = f"altered_{catalog}"
+    alter = f"ALTER TABLE {name}"
+    runner.run(catalog, f"""
+        CREATE TABLE {name} (id INT, p INT, f FLOAT, d DECIMAL(5, 2), gone STRING, r ROW<a INT>, PRIMARY KEY (id, p) NOT ENFORCED)
+        PARTITIONED BY (p) WITH ('write.upsert.enabled' = 'true');
+        INSERT INTO {name} VALUES (1, 7, 0.5, 1.25, 'old', ROW(1)), (2, 7, 0.5, 1.25, 'old', ROW(2));
+        INSERT INTO {name} VALUES (1, 7, 1.5, 1.25, 'old', ROW(1));
+        {alter} MODIFY (id BIGINT, p BIGINT, f DOUBLE, d DECIMAL(20, 2), r ROW<b STRING, a BIGINT>);
+        {alter} DROP gone; {alter} ADD gone STRING COMMENT 'again' FIRST; {alter} RENAME id TO k; {alter} RENAME p TO q;
+        INSERT INTO {name} VALUES ('new', 2, 7, 2.5, 123456789012.25, ROW('b', 5000000000));
+        INSERT INTO {name} VALUES (3, 7, 3.5, 3.25, ROW('c', 3));
+        SELECT gone, k, f, d, t.r.a, t.r.b FROM {name} t WHERE q = 7 AND k > 0 AND f > 1 AND d > 1""",
+               [",1,1.5,1.25,1,", "new,2,2.5,123456789012.25,5000000000,b", ",3,3.5,3.25,3,c"])
+    runner.same("Java", runner.java.ask(f"read db.{name} gone,k,q,f"), ["null,1,7,1.5", "new,2,7,2.5", "null,3,7,3.5"])
+
+    rejected = {"MODIFY k INT": "only widens", "MODIFY d DECIMAL(21, 3)": "only widens", "MODIFY f DOUBLE NOT NULL": "existing rows",
+                "ADD n INT NOT NULL": "existing rows", "DROP k": "primary key", "RENAME f TO d": "already exists", "ADD p INT": "partition field",
+                "ADD twice AS k * 2": "physical columns"}
+    for change, reason in rejected.items():
+        runner.refused(catalog, f"{alter} {change}", reason)
+
+    runner.run(catalog, f"TRUNCATE TABLE {name}; INSERT INTO {name} (k, q) VALUES (1, 8); SELECT k, q FROM {name}", ["1,8"])
+    runner.same("Java", runner.java.ask(f"read db.{name} k,q"), ["1,8"])
+
+
 def test_schema_evolution_and_snapshots(runner):
     """Columns change, and snapshots have names."""
     inner = pa.struct([("a", pa.string()), ("b", pa.string())])

@@ -35,6 +35,35 @@ pub enum Change<'a> {
     AlterOptions { name: &'a str, set: &'a [(String, String)], reset: &'a [String] },
 }
 
+/// A change to the columns of a table in an external catalog.
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub enum ColumnChange<'a> {
+    /// Adds, drops, moves or modifies columns, which are matched by name.
+    Redefine {
+        /// The definition on which the statement is based.
+        before: &'a ExternalTable,
+        /// The definition after the statement.
+        after: &'a ExternalTable,
+    },
+    /// Renames a column.
+    Rename {
+        /// Its current name.
+        from: &'a str,
+        /// Its new name.
+        to: &'a str,
+    },
+}
+
+/// The option in which a catalog lists the columns that were added to a table, oldest first. An INSERT that was
+/// written before they existed omits them.
+pub const ADDED_COLUMNS: &str = "added-columns";
+
+/// The names in the option [`ADDED_COLUMNS`], which are separated by `;`.
+pub fn added_columns(options: &OptionMap) -> Vec<&str> {
+    options.get(ADDED_COLUMNS).map(|names| names.split(';').collect()).unwrap_or_default()
+}
+
 /// A catalog outside the session. Each call queries the external system, and fails if that is unreachable or
 /// rejects the request.
 #[allow(clippy::missing_errors_doc, reason = "see above")]
@@ -58,6 +87,18 @@ pub trait ExternalCatalog: Send + Sync {
 
     /// Makes a change, at once.
     fn change(&self, database: &str, change: Change<'_>) -> Result<(), ConnectorError>;
+
+    /// Changes the columns of a table.
+    fn alter_columns(
+        &self,
+        database: &str,
+        name: &str,
+        _change: ColumnChange<'_>,
+    ) -> Result<(), ConnectorError> {
+        Err(ConnectorError::invalid(format!(
+            "this catalog cannot alter the columns of `{database}.{name}`: use the database's own client"
+        )))
+    }
 }
 
 /// Refuses options but for these, and those that every catalog has.

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use streamkeeper_types::ConnectorError;
 
 use crate::api::catalog::only_options;
-pub use crate::api::catalog::{Change, ExternalCatalog, ExternalTable};
+pub use crate::api::catalog::{
+    ADDED_COLUMNS, Change, ColumnChange, ExternalCatalog, ExternalTable, added_columns,
+};
 use crate::api::connector::OptionMap;
 
 /// The type of a session's own in-memory catalog.

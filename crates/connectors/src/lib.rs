@@ -29,6 +29,7 @@ pub mod change_logs;
 pub mod collect;
 mod column_types;
 pub mod connector;
+mod contents;
 mod datagen;
 #[cfg(feature = "db")]
 mod db;
@@ -43,6 +44,8 @@ pub mod kafka;
 mod print;
 mod rate_limit;
 mod registry;
+#[doc(hidden)]
+pub mod resnapshot;
 #[cfg(any(feature = "iceberg", feature = "kafka"))]
 mod sigv4;
 mod split_queue;

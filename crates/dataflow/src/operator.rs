@@ -112,9 +112,20 @@ impl OperatorContext {
         }
     }
 
+    /// Whether the task starts without a checkpoint, so that its sources read from the beginning. It is false
+    /// for an operator that merely has no state in the restored checkpoint.
+    #[doc(hidden)]
+    pub fn is_fresh_start(&self) -> bool {
+        self.restored.is_fresh_start
+    }
+
     /// Returns a copy without the restored state, for an operator that stores its context.
     pub fn without_state(&self) -> Self {
-        Self { restored: RestoredState::default(), segments: Arc::default(), ..self.clone() }
+        Self {
+            restored: RestoredState::empty(self.is_fresh_start()),
+            segments: Arc::default(),
+            ..self.clone()
+        }
     }
 
     /// The key groups to retain when an operator that owned `owned` is reassigned. `None` means all of them,
@@ -130,9 +141,10 @@ impl OperatorContext {
     /// When its state is inconsistent.
     pub fn part(&self, uid: &str, name: &str) -> OperatorResult<Self> {
         let segments = self.segments.iter().filter(|segment| segment.uid == uid);
-        let restored = RestoredState::share(segments, self.subtask, self.parallelism, |key_group| {
+        let mut restored = RestoredState::share(segments, self.subtask, self.parallelism, |key_group| {
             self.key_groups.contains(&key_group) && !self.kept.contains(&key_group)
         })?;
+        restored.is_fresh_start = self.is_fresh_start();
         Ok(Self { uid: uid.to_owned(), name: name.to_owned(), restored, ..self.clone() })
     }
 }

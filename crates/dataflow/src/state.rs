@@ -244,6 +244,8 @@ pub struct RestoredState {
     states: BTreeMap<(String, StateKind), RestoredShare>,
     layers: BTreeMap<CheckpointId, RestoredState>,
     read_from: Option<CheckpointParts>,
+    /// The task was deployed without a checkpoint.
+    pub(crate) is_fresh_start: bool,
 }
 
 #[derive(Debug, Default, Clone)]
@@ -324,6 +326,11 @@ fn own_parts_with(
 }
 
 impl RestoredState {
+    /// No state, for a task that was deployed with or without a checkpoint.
+    pub(crate) fn empty(is_fresh_start: bool) -> Self {
+        Self { is_fresh_start, ..Self::default() }
+    }
+
     /// Selects the share of `subtask` from one operator's `segments`. For keyed state, that is the key groups
     /// for which `mine` is true.
     ///
@@ -397,6 +404,7 @@ impl RestoredState {
     pub fn of(&self, key_groups: &Range<u16>) -> Self {
         let keyed = self.states.iter().filter(|((_, kind), _)| *kind == StateKind::Keyed);
         Self {
+            is_fresh_start: self.is_fresh_start,
             states: keyed.map(|(name, share)| (name.clone(), share.of(key_groups))).collect(),
             layers: self
                 .layers

@@ -2,6 +2,7 @@
 //! and no clock.
 //!
 //! - [`schema`]: columns with their field ids and types, and the mapping to SQL types
+//! - [`evolution`]: changes to the schema
 //! - [`literal`]: single values for partitions and column bounds
 //! - [`partition`]: partition specs and transforms
 //! - [`metadata`]: the table metadata JSON (schemas, snapshots, branches), split by [`raw_json`]
@@ -9,6 +10,7 @@
 //! - [`manifest`]: the Avro files that list a snapshot's files
 //! - [`prune`]: skips files that cannot match a filter
 
+pub mod evolution;
 pub mod literal;
 pub mod manifest;
 pub mod metadata;

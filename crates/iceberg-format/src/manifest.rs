@@ -255,7 +255,14 @@ impl Manifest {
             Datum::Record(vec![
                 ("status", Datum::Long(entry.status as i64)),
                 ("snapshot_id", Datum::Long(entry.snapshot)),
-                ("sequence_number", kept(Some(entry.sequence))),
+                (
+                    "sequence_number",
+                    if entry.sequence == snapshot.sequence {
+                        kept(Some(entry.sequence))
+                    } else {
+                        Datum::Long(entry.sequence)
+                    },
+                ),
                 ("file_sequence_number", kept(entry.file_sequence)),
                 ("data_file", entry.file.to_datum(&names, &types)),
             ])

@@ -165,7 +165,7 @@ fn fields(object: &Value) -> Result<Vec<Column>, String> {
 }
 
 /// Fields get their ids before what is in them, as catalogs number them.
-fn numbered(fields: &[Field], last: &mut i32) -> Result<Vec<Column>, String> {
+pub(crate) fn numbered(fields: &[Field], last: &mut i32) -> Result<Vec<Column>, String> {
     let first = *last + 1;
     *last += fields.len() as i32;
     let column = |(id, field): (i32, &Field)| {
@@ -282,7 +282,7 @@ impl Type {
         SIMPLE.into_iter().find(|(known, _)| *known == name).map(|(_, simple)| simple)
     }
 
-    fn of_sql(kind: &TypeKind, last: &mut i32) -> Result<Self, String> {
+    pub(crate) fn of_sql(kind: &TypeKind, last: &mut i32) -> Result<Self, String> {
         let mut map = |key: &DataType, value: DataType| {
             let entry = [Field::new("key", key.clone().not_null()), Field::new("value", value)];
             let entry = numbered(&entry, last)?.try_into().map_err(|_| "a map has no key")?;

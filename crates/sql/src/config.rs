@@ -62,6 +62,8 @@ const EXCLUDE_ALIASED_METADATA: &str = "EXCLUDE_ALIASED_VIRTUAL_METADATA_COLUMNS
 /// The key that selects the version of the planner's rules.
 #[doc(hidden)]
 pub const PLAN_VERSION: &str = "table.plan.version";
+/// The key behind `--resnapshot`.
+pub const RESNAPSHOT: &str = "execution.resnapshot";
 const FORCE_RECOMPILE: &str = "table.plan.force-recompile";
 /// Maximum number of rows that are buffered for the result of an updating query.
 pub const MAX_RESULT_ROWS: &str = "sql-client.execution.max-table-result.rows";
@@ -213,6 +215,12 @@ pub const SETTINGS: &[Setting] = &[
         Kind::Integer(0, LATEST_VERSION as i64),
         "3",
         "the [plan version](upgrading.md#plan-versions) of a job; if not set, a restored job keeps that of its state",
+    ),
+    setting(
+        RESNAPSHOT,
+        Kind::Boolean,
+        "false",
+        "a CDC job that starts without state [replaces the contents of its sinks](resnapshot.md)",
     ),
     setting(FORCE_RECOMPILE, Kind::Boolean, "false", "COMPILE PLAN overwrites an existing file"),
     setting(
@@ -621,6 +629,10 @@ pub fn plan_version(config: &Config) -> i64 {
 /// `table.plan.force-recompile`.
 pub(crate) fn forces_recompile(config: &Config) -> bool {
     is(config, FORCE_RECOMPILE, "true")
+}
+
+pub(crate) fn is_resnapshot(config: &Config) -> bool {
+    is(config, RESNAPSHOT, "true")
 }
 
 #[cfg(test)]

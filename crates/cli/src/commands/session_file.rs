@@ -91,7 +91,7 @@ impl SessionFile {
 
     /// Saves an executed statement for later commands.
     pub(crate) fn add(&self, statement: &Statement, source: &str) -> Result<(), Failure> {
-        if matches!(statement, Statement::BeginStatementSet | Statement::Insert(_)) {
+        if matches!(statement, Statement::BeginStatementSet | Statement::Insert(_) | Statement::Truncate(_)) {
             return Ok(());
         }
         let view = self.view_with_tables(statement, source).map_err(Failure::job)?;

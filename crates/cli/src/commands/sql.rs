@@ -74,7 +74,7 @@ pub(crate) struct SqlArgs {
     pub(crate) parallelism: Option<u16>,
     /// Restore from a savepoint, a `chk-N` directory, or the latest checkpoint in a checkpoint directory. If
     /// the original run is still alive or has a newer checkpoint, this run forks from it.
-    #[arg(long, value_name = "PATH", visible_alias = "from-savepoint")]
+    #[arg(long, value_name = "PATH", visible_alias = "from-savepoint", group = "restore")]
     pub(crate) from_checkpoint: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) recovery: RecoveryArgs,
@@ -114,6 +114,9 @@ pub(crate) struct RecoveryArgs {
     /// Take ownership of the restored savepoint or checkpoint, and delete it once it is no longer needed.
     #[arg(long)]
     claim: bool,
+    /// Take a new snapshot of the CDC sources, and replace the contents of the sinks with it.
+    #[arg(long, conflicts_with = "restore")]
+    resnapshot: bool,
 }
 
 impl RecoveryArgs {
@@ -121,6 +124,9 @@ impl RecoveryArgs {
     pub(crate) fn apply(&self, config: &mut Config) -> Result<(), Failure> {
         if self.allow_non_restored_state {
             set(config, "execution.state-recovery.ignore-unclaimed-state", "true")?;
+        }
+        if self.resnapshot {
+            set(config, streamkeeper_sql::config::RESNAPSHOT, "true")?;
         }
         if self.claim {
             set(config, "execution.state-recovery.claim-mode", "CLAIM")?;

@@ -3,10 +3,12 @@
 //!
 //! - `target`: computes a row's index and document id
 //! - `bulk`: buffers actions into a request; `response`: parses the outcome of each action
+//! - `contents`: deletes all documents of an index
 //! - `errors`: classifies the server's errors
 //! - `sink`: sends requests, and retries until all actions are accepted
 
 mod bulk;
+mod contents;
 mod errors;
 mod response;
 mod sink;
@@ -25,10 +27,12 @@ use streamkeeper_net::blocking::{Client, Server};
 use streamkeeper_net::client::{ClientSettings, Tls};
 use streamkeeper_types::ConnectorError;
 
+use self::contents::IndexContents;
 use self::sink::{RetryPolicy, SearchSink};
 use self::target::DocumentTarget;
 use crate::api::connector::{Connector, SinkConnector};
 use crate::api::table::{ChangelogSupport, SinkRequest, TableDescriptor};
+use crate::contents::ContentsSupport;
 use crate::upsert::merging_updates;
 use streamkeeper_tls::client_settings::{SslMode, TlsClientSettings};
 
@@ -45,9 +49,16 @@ const CONNECTOR: Connector = Connector {
             false => ChangelogSupport::Upsert,
         },
         keys: |table| (!table.primary_key.is_empty()).then(|| table.primary_key.clone()),
-        ..SinkConnector::new(table_sink)
+        ..SinkConnector::new(|table, request, options| table_sink(table, request, options, None))
     }),
     ..Connector::new("")
+};
+
+pub(crate) const CONTENTS: ContentsSupport = ContentsSupport {
+    open: |table, options| Ok(Box::new(index_contents(table, options)?)),
+    replacing_sink: |table, request, options| {
+        table_sink(table, request, options, Some(index_contents(table, options)?))
+    },
 };
 
 /// Maximum request size, regardless of the options: servers reject requests of 100 MB.
@@ -145,6 +156,7 @@ fn table_sink(
     table: &TableDescriptor,
     request: &SinkRequest,
     options: &Options<'_>,
+    replaced: Option<IndexContents>,
 ) -> Result<(Arc<dyn Sink<RecordBatch>>, String), ConnectorError> {
     if let Some(format) = options.get("format").filter(|format| *format != "json") {
         return Err(options.invalid("format", format, "json"));
@@ -157,6 +169,7 @@ fn table_sink(
     let max_actions = options.number::<i64>("sink.bulk-flush.max-actions")?.unwrap_or(1000);
     let max_bytes = options.memory_size("sink.bulk-flush.max-size", 2 << 20)?;
     let sink = SearchSink {
+        replaced,
         servers: servers(&table.name, options)?,
         target: DocumentTarget::new(table, request, options)?,
         columns: table.columns.clone(),
@@ -193,6 +206,19 @@ fn table_sink(
         return Ok((Arc::new(sink), description));
     }
     Ok((merging_updates(Arc::new(sink), &table.primary_key, request), description))
+}
+
+fn index_contents(table: &TableDescriptor, options: &Options<'_>) -> Result<IndexContents, ConnectorError> {
+    let index = options.required("index")?;
+    let is_pattern = index.is_empty() || index.contains(['{', '*', ',', '<']) || index.starts_with('_');
+    if is_pattern || options.get("index.suffix.field.name").is_some() {
+        return Err(ConnectorError::invalid(format!(
+            "cannot delete the documents of `{}`, because it does not name a single index: delete its indexes \
+             yourself, and start the job without --resnapshot",
+            table.name
+        )));
+    }
+    Ok(IndexContents { servers: servers(&table.name, options)?, index: index.to_owned() })
 }
 
 fn backoff(options: &Options<'_>) -> Result<RetryPolicy, ConnectorError> {

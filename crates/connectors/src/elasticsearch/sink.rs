@@ -24,9 +24,11 @@ use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
 use streamkeeper_types::schema::Field;
 
 use super::bulk::{Action, Bulk, BulkActionType};
+use super::contents::IndexContents;
 use super::errors::ErrorClass;
 use super::response::{ActionOutcome, PATH, outcomes, request_error};
 use super::target::DocumentTarget;
+use crate::contents::TableContents;
 
 /// Upper bound on the retry delay, regardless of the options or the server's request.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -52,6 +54,8 @@ pub(super) struct SearchSink {
     pub(super) interval: Duration,
     pub(super) backoff: RetryPolicy,
     pub(super) ignores_failures: bool,
+    /// The index whose documents a resnapshot replaces.
+    pub(super) replaced: Option<IndexContents>,
 }
 
 impl Sink<RecordBatch> for SearchSink {
@@ -67,6 +71,7 @@ impl Sink<RecordBatch> for SearchSink {
             clock: Arc::clone(&context.clock),
             due: None,
             creates: false,
+            to_truncate: self.replaced.clone().filter(|_| context.is_fresh_start()),
         }))
     }
 }
@@ -82,6 +87,8 @@ struct Writer {
     due: Option<Timestamp>,
     /// The sink has met a data stream. `create` is not the default, since servers before 7.5 need an id for it.
     creates: bool,
+    /// Truncated at the first flush, so that a source that cannot start leaves the documents in place.
+    to_truncate: Option<IndexContents>,
 }
 
 /// The part of a bulk request that must be sent again.
@@ -98,6 +105,9 @@ enum BulkRemainder {
 impl Writer {
     fn flush(&mut self) -> OperatorResult<()> {
         self.due = None;
+        if let Some(index) = self.to_truncate.take() {
+            index.truncate()?;
+        }
         let actions = if self.sink.target.has_ids() { self.bulk.merged() } else { self.bulk.actions.clone() };
         self.send(actions)?;
         self.bulk.clear();

@@ -2,7 +2,7 @@
 //!
 //! - [`streamkeeper_iceberg_format`]: the metadata formats (pure); [`definition`]: a new table from SQL
 //! - [`storage`]: file access, configured by [`storage_options`]; [`table`]: a loaded table
-//! - [`catalog`]: REST and Hadoop catalogs, which track a table's current metadata
+//! - [`catalog`]: REST, Hadoop, Glue and Nessie catalogs, which track a table's current metadata
 //! - [`statements`]: exposes such a catalog to SQL
 //! - [`read`], [`mod@write`]: the source and the sink
 //!
@@ -23,6 +23,8 @@ use streamkeeper_formats::declared::{OptionSpec, ignored, needless, text};
 use streamkeeper_iceberg_format as format;
 
 pub(crate) use self::statements::open_catalog;
+pub(crate) use self::write::CONTENTS;
+use crate::api::catalog::ADDED_COLUMNS;
 use crate::api::connector::{Connector, Lookup, SinkConnector};
 use crate::full_cache;
 
@@ -49,10 +51,17 @@ const OPTIONS: &[OptionSpec] = &[
         "the schema in which column names are resolved. A catalog sets it, so that a job survives \
          column renames",
     ),
+    text(ADDED_COLUMNS, "none", "the columns that an older INSERT may omit. A catalog sets it"),
     text("*", "none", "any other option becomes a table property when the table is created"),
     needless("catalog-name"),
     ignored("write-parallelism"),
 ];
+
+/// A random UUID in its hyphenated form.
+fn uuid_text() -> OperatorResult<String> {
+    let digits = format!("{:032x}", uuid()?);
+    Ok([&digits[..8], &digits[8..12], &digits[12..16], &digits[16..20], &digits[20..]].join("-"))
+}
 
 /// A random UUID.
 fn uuid() -> OperatorResult<u128> {

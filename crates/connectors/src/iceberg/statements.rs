@@ -7,16 +7,17 @@ use std::sync::Arc;
 use streamkeeper_dataflow::OperatorError;
 use streamkeeper_types::ConnectorError;
 
-use super::catalog::{self, Catalog, History, is_of_catalog};
+use super::catalog::{self, Catalog, History, MetadataChange, is_of_catalog};
 use super::definition::new_table;
+use super::format::evolution::SchemaUpdate;
 use super::format::partition::Transform;
 use super::format::update::Update;
 use super::read::metadata_tables::MetadataTable;
 use super::write::check_format;
-use crate::api::catalog::{Change, ExternalCatalog, ExternalTable};
+use crate::api::catalog::{ADDED_COLUMNS, Change, ColumnChange, ExternalCatalog, ExternalTable};
 use crate::api::connector::OptionMap;
 
-/// Maximum attempts to change table properties when concurrent commits conflict.
+/// Maximum attempts to alter a table when concurrent commits conflict.
 const MAX_ALTER_ATTEMPTS: usize = 20;
 
 struct IcebergCatalog {
@@ -28,6 +29,12 @@ struct IcebergCatalog {
 
 fn told(error: OperatorError) -> ConnectorError {
     ConnectorError::invalid(error.to_string())
+}
+
+fn conflicted(database: &str, name: &str) -> ConnectorError {
+    ConnectorError::invalid(format!(
+        "cannot alter `{database}.{name}`: the change conflicted with concurrent commits; retry"
+    ))
 }
 
 /// Makes sure that the catalog can be reached.
@@ -106,16 +113,14 @@ impl IcebergCatalog {
             let Some(table) = self.catalog.load(database, name, History::Heads).map_err(told)? else { break };
             if self
                 .catalog
-                .commit(database, name, &table, Update::Properties(set, reset))
+                .commit(database, name, &table, MetadataChange::Update(Update::Properties(set, reset)))
                 .map_err(told)?
                 .is_some()
             {
                 return Ok(());
             }
         }
-        Err(ConnectorError::invalid(format!(
-            "cannot alter `{database}.{name}`: every attempt conflicted with a concurrent commit; retry"
-        )))
+        Err(conflicted(database, name))
     }
 }
 
@@ -159,6 +164,10 @@ impl ExternalCatalog for IcebergCatalog {
         // As in Flink, properties are also options. But `tag` is a common name for a mere label.
         options.retain(|option, value| option != "tag" || metadata.reference(value).is_some());
         options.extend(self.way_to(database, name, schema.id));
+        let added = metadata.added_columns();
+        if !added.is_empty() && added.iter().all(|name| !name.contains(';')) {
+            options.insert(ADDED_COLUMNS.to_owned(), added.join(";"));
+        }
         Ok(Some(ExternalTable {
             columns,
             // A key within a struct is none for SQL.
@@ -172,6 +181,54 @@ impl ExternalCatalog for IcebergCatalog {
             comment,
             options,
         }))
+    }
+
+    fn alter_columns(
+        &self,
+        database: &str,
+        name: &str,
+        change: ColumnChange<'_>,
+    ) -> Result<(), ConnectorError> {
+        let load = || {
+            let table = self.catalog.load(database, name, History::Heads).map_err(told)?;
+            table.ok_or_else(|| {
+                ConnectorError::invalid(format!("`{database}.{name}` is not a table that can be altered"))
+            })
+        };
+        let mut table = load()?;
+        let base_schema = table.metadata.schema.id;
+
+        for _ in 0..MAX_ALTER_ATTEMPTS {
+            let update = match change {
+                ColumnChange::Rename { from, to } => SchemaUpdate::rename(&table.metadata, from, to),
+                // On a newer schema, the definition would drop the columns that were added meanwhile.
+                ColumnChange::Redefine { before, after }
+                    if before.options.get("schema-id") == Some(&base_schema.to_string()) =>
+                {
+                    SchemaUpdate::to_columns(&table.metadata, &after.columns)
+                }
+                _ => break,
+            };
+            let update = update.map_err(|why| told(table.wrong(why)))?;
+            if update.is_applied(&table.metadata)
+                || self
+                    .catalog
+                    .commit(database, name, &table, MetadataChange::Schema(&update))
+                    .map_err(told)?
+                    .is_some()
+            {
+                return Ok(());
+            }
+
+            table = load()?;
+            if update.is_applied(&table.metadata) {
+                return Ok(());
+            }
+            if table.metadata.schema.id != base_schema {
+                break;
+            }
+        }
+        Err(conflicted(database, name))
     }
 
     fn change(&self, database: &str, change: Change<'_>) -> Result<(), ConnectorError> {

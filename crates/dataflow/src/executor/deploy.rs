@@ -170,6 +170,7 @@ impl ExecutorLoop {
                 restored: segments.clone(),
                 config: deployment.config.clone(),
                 restored_finished: finished.contains(&vertex.uid),
+                is_fresh_start: deployment.restore.is_none(),
                 kept: from.as_ref().map(|from| from.kept(&key_groups)).unwrap_or_default(),
             };
 

@@ -124,6 +124,8 @@ pub(crate) struct TaskSetup {
     pub(crate) restored: Arc<Vec<StateSegment>>,
     /// The restored checkpoint was taken after this task had finished.
     pub(crate) restored_finished: bool,
+    /// The task is deployed without a checkpoint.
+    pub(crate) is_fresh_start: bool,
     /// For a reassigned task: the retained key groups, and the uids of the reused operators.
     pub(crate) kept: (Range<u16>, BTreeSet<String>),
 }
@@ -180,7 +182,7 @@ impl TaskSetup {
             memory: StateMemory::of_process(),
             metrics: self.metrics.clone(),
             waker: self.mailbox.signal().clone(),
-            restored: RestoredState::default(),
+            restored: RestoredState::empty(self.is_fresh_start),
             segments: self.restored.clone(),
             side_outputs: side_outputs.clone(),
         }

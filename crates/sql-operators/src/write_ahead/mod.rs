@@ -37,6 +37,8 @@ pub struct WriteAheadBuffer {
     changes: KeyedOperator<BufferedChanges>,
     /// If false, new changes pass through, after those that were restored.
     is_enabled: bool,
+    /// The rows of a resnapshot pass through until the first barrier. A replay replaces them all.
+    is_in_resnapshot: bool,
     /// The last change before the barrier of each pending checkpoint.
     barriers: BTreeMap<CheckpointId, Sequence>,
     /// Committed changes may be waiting, in memory or on disk.
@@ -47,7 +49,13 @@ impl WriteAheadBuffer {
     /// Creates a buffer. It must not be enabled in a job without periodic checkpoints.
     pub fn new(spec: WriteAheadSpec, is_enabled: bool) -> Self {
         let changes = KeyedOperator::of(BufferedChanges::new(spec));
-        Self { changes, is_enabled, barriers: BTreeMap::new(), has_backlog: false }
+        Self { changes, is_enabled, is_in_resnapshot: false, barriers: BTreeMap::new(), has_backlog: false }
+    }
+
+    /// Sets whether the sink replaces its contents at the first barrier of a start without a checkpoint.
+    #[must_use]
+    pub fn with_resnapshot(self, is_in_resnapshot: bool) -> Self {
+        Self { is_in_resnapshot, ..self }
     }
 
     /// Allows the changes up to `sequence` to be emitted.
@@ -90,6 +98,7 @@ impl SqlOperator for WriteAheadBuffer {
 
 impl Operator<RecordBatch, RecordBatch> for WriteAheadBuffer {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        self.is_in_resnapshot &= context.is_fresh_start();
         self.changes.open(&context.without_state())?;
         restore::restore(&mut self.changes.tiers, &context.restored)?;
         self.commit_all();
@@ -102,7 +111,7 @@ impl Operator<RecordBatch, RecordBatch> for WriteAheadBuffer {
         batch: RecordBatch,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        if !self.is_enabled {
+        if !self.is_enabled || self.is_in_resnapshot {
             self.emit_backlog(out)?;
             return out.emit(batch);
         }
@@ -121,6 +130,7 @@ impl Operator<RecordBatch, RecordBatch> for WriteAheadBuffer {
     }
 
     fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+        self.is_in_resnapshot = false;
         let tiers = &mut self.changes.tiers;
         if tiers.state.table().is_empty() && tiers.is_in_memory() {
             return Ok(None);

@@ -9,6 +9,7 @@ use sqlparser::ast::{Ident, Spanned};
 use sqlparser::tokenizer::Span;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
+use super::added_columns::as_written_by;
 use super::from::{name_parts, option_hints, quoted};
 use super::scope::{Scope, suggestion};
 use super::{Binder, ResolvedRelation, implicit_cast};
@@ -68,6 +69,8 @@ impl Binder<'_> {
         // The PostgreSQL dialect needs the types of the target columns.
         let is_flink = crate::parser::postgres_source(&insert.source).is_none();
         let plan = is_flink.then(|| self.query(&insert.source)).transpose()?;
+        let query_width = plan.as_ref().map(|plan| plan.schema.len());
+        let table = as_written_by(table, insert, query_width, self.names.settings().features);
         let fixed = self.partition_values(&table, &insert.partition)?;
         let mut targets = targets(&table, &insert.columns)?;
         if insert.columns.is_empty() {

@@ -13,6 +13,7 @@
 //! - `user_functions`: user-defined table and aggregate functions
 //! - `insert`: the schema check against a sink; `record`: the schema check against a Rust record type
 
+mod added_columns;
 mod aggregate;
 mod changelog_functions;
 mod extraction;

@@ -16,7 +16,7 @@ impl Catalog {
     pub fn alter_table(&mut self, name: &ObjectName, if_exists: bool, operation: &AlterTable) -> Result<()> {
         let path = self.path(name)?;
         if let Some(external) = self.external(&path.catalog).filter(|_| !self.is_temporary(&path))
-            && external.alter_table(self.external_changes, &path, operation, name.span())?
+            && external.alter_table(self.external_changes, &path, operation, name)?
         {
             return Ok(());
         }
@@ -107,7 +107,7 @@ impl Catalog {
     }
 }
 
-fn change(table: &mut CatalogTable, operation: &AlterTable, name: &ObjectName) -> Result<()> {
+pub(super) fn change(table: &mut CatalogTable, operation: &AlterTable, name: &ObjectName) -> Result<()> {
     let span = name.span();
     match operation {
         AlterTable::Set(options) => set_options(&mut table.options, options),

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use sqlparser::ast::Ident;
+use sqlparser::ast::{Ident, ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::catalog::{Change, ExternalCatalog, ExternalTable};
+use streamkeeper_connectors::catalog::{Change, ColumnChange, ExternalCatalog, ExternalTable};
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::Field;
 
@@ -98,9 +98,18 @@ impl CachedExternalCatalog {
         change: Change<'_>,
         span: Span,
     ) -> Result<()> {
+        self.modify(how, span, |catalog| catalog.change(database, change))
+    }
+
+    fn modify(
+        &self,
+        how: ExternalChanges,
+        span: Span,
+        apply: impl FnOnce(&dyn ExternalCatalog) -> std::result::Result<(), ConnectorError>,
+    ) -> Result<()> {
         self.seen().clear();
         match how {
-            ExternalChanges::Made => self.ask(span, |catalog| catalog.change(database, change)),
+            ExternalChanges::Made => self.ask(span, apply),
             ExternalChanges::Skipped => Ok(()),
             ExternalChanges::Refused => Err(self.wrong(
                 "this statement would modify the catalog immediately, but the script is only being \
@@ -151,23 +160,48 @@ impl CachedExternalCatalog {
         how: ExternalChanges,
         path: &ObjectPath,
         operation: &AlterTable,
-        span: Span,
+        written_name: &ObjectName,
     ) -> Result<bool> {
-        if how != ExternalChanges::Skipped && !self.has_table(path, span)? {
+        let span = written_name.span();
+        if how == ExternalChanges::Skipped {
+            return Ok(true);
+        }
+        if !self.has_table(path, span)? {
             return Ok(false);
         }
+
         let name = &path.object;
-        let change =
-            match operation {
-                AlterTable::Set(set) => Change::AlterOptions { name, set, reset: &[] },
-                AlterTable::Reset(reset) => Change::AlterOptions { name, set: &[], reset },
-                _ => return Err(self.wrong(
-                    "ALTER TABLE supports only SET and RESET of options: use another tool to rename tables \
-             or change columns",
-                    span,
-                )),
-            };
-        self.change(how, &path.database, change, span).map(|()| true)
+        let alter_options =
+            |set, reset| self.change(how, &path.database, Change::AlterOptions { name, set, reset }, span);
+        let alter_columns = |change: ColumnChange<'_>| {
+            self.modify(how, span, |catalog| catalog.alter_columns(&path.database, name, change))
+        };
+        let unsupported = || {
+            let why = "ALTER TABLE can change only options and physical columns: use another tool for the \
+                       table's name, key and partitions";
+            self.wrong(why, span)
+        };
+        match operation {
+            AlterTable::Set(set) => alter_options(set, &[])?,
+            AlterTable::Reset(reset) => alter_options(&[], reset)?,
+            AlterTable::RenameColumn { from, to } => {
+                alter_columns(ColumnChange::Rename { from: &from.value, to: &to.value })?
+            }
+            AlterTable::Add(_) | AlterTable::Modify(_) | AlterTable::DropColumns(_) => {
+                let Some(mut table) = self.table(path, span)? else { return Ok(false) };
+                let before = to_external(&table).ok_or_else(unsupported)?;
+                super::alter::change(&mut table, operation, written_name)?;
+
+                let after = to_external(&table).filter(|after| after.primary_key == before.primary_key);
+                let mut after = after.ok_or_else(unsupported)?;
+                for (field, _) in &mut after.columns {
+                    field.data_type.nullable &= !before.primary_key.contains(&field.name);
+                }
+                alter_columns(ColumnChange::Redefine { before: &before, after: &after })?;
+            }
+            _ => return Err(unsupported()),
+        }
+        Ok(true)
     }
 }
 
@@ -175,6 +209,12 @@ impl Catalog {
     /// Says what becomes of changes to catalogs that others keep, from now on.
     pub fn set_external_changes(&mut self, changes: ExternalChanges) {
         self.external_changes = changes;
+    }
+
+    /// How statements that modify external systems are handled.
+    #[doc(hidden)]
+    pub fn external_changes(&self) -> ExternalChanges {
+        self.external_changes
     }
 
     pub(super) fn external(&self, catalog: &str) -> Option<&CachedExternalCatalog> {

@@ -45,6 +45,7 @@ features! {
     TableReadsByKey since 2: "key lookups in batch queries of materialized tables",
     ExclusiveSlots since 2: "fencing of older processes from a materialized table's replication slot",
     OrderedChangeFiles since 3: "reading the files of a CDC table in order at any parallelism",
+    OmittedAddedColumns since 3: "sink state that survives a column added to an Iceberg table",
     EntryTtl since 3: "state TTL for individual rows and DISTINCT values, which bounds busy keys",
     ExactFloatSums since 3: "floating-point sums and variances that stay exact under retractions",
     UpsertKeys since 3: "upsert keys: materializers for keyed sinks, and retraction by key",

@@ -117,7 +117,10 @@ fn ttl_text(ttl: &[Option<Duration>]) -> String {
 
 /// A table and its options: which rows it has.
 pub(super) fn table_text(table: &Table) -> String {
-    let options = table.options.iter().map(|(key, value)| format!("{}={}", quoted(key), quoted(value)));
+    // The catalog derives this option from `schema-id`, and earlier releases lack it.
+    let options =
+        table.options.iter().filter(|(key, _)| *key != streamkeeper_connectors::catalog::ADDED_COLUMNS);
+    let options = options.map(|(key, value)| format!("{}={}", quoted(key), quoted(value)));
     format!("{} {}{}", quoted(&table.name()), list(options), jar_suffix(table))
 }
 

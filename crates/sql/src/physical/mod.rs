@@ -26,6 +26,7 @@ mod over;
 mod predict;
 mod pushdown;
 mod rank_limit;
+mod resnapshot;
 mod restore;
 mod share;
 mod sink;
@@ -48,7 +49,7 @@ use std::time::Duration;
 
 use arrow::array::RecordBatch;
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::table::{ChangelogSupport, ScanRequest, TableDescriptor, create_source};
+use streamkeeper_connectors::table::{ChangelogSupport, ScanRequest, TableDescriptor};
 use streamkeeper_dataflow::graph::{JobGraph, Port, Vertex};
 use streamkeeper_dataflow::plan::{PlanInfo, PlanRecord};
 use streamkeeper_dataflow::source::WatermarkStrategy;
@@ -128,6 +129,8 @@ pub(crate) struct PhysicalConfig {
     pub(crate) warnings: Warnings,
     /// The servers of `zookeeper` tables that name none. They are no part of any uid.
     pub(crate) zookeeper_quorum: Option<String>,
+    /// `execution.resnapshot`.
+    pub(crate) resnapshot: bool,
     /// Set for the refresh job of a materialized table.
     pub(crate) refresh_job: Option<RefreshJobSources>,
 }
@@ -232,6 +235,7 @@ pub(crate) fn plan_sinks(
         builder.sink(sink, delivery)?;
     }
     builder.enable_write_ahead();
+    builder.check_resnapshot(&sinks)?;
     sinks.iter().zip(&deliveries).for_each(|(sink, delivery)| builder.warn_of_hazards(sink, delivery));
     builder.describe_plan(&sinks);
     let (config_documents, merging) = (builder.config_documents, builder.merging);
@@ -521,7 +525,7 @@ impl Builder<'_> {
         let spreads = parallelism < self.config.parallelism && !table.is_changelog();
         let scan = match &table.jar {
             Some(jar) => jar.create_source(&descriptor, &read, self.config.parallelism, spreads),
-            None => create_source(&descriptor, &request),
+            None => self.built_in_source(&descriptor, &request),
         };
         let scan = scan.map_err(|e| SqlError::new(ErrorKind::Configuration, e.to_string()))?;
         self.merging.endless |= !scan.source.is_bounded();

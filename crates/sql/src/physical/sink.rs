@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arrow::array::RecordBatch;
-use streamkeeper_connectors::table::{SinkRequest, create_sink, sink_keys};
+use streamkeeper_connectors::table::{SinkRequest, sink_keys};
 use streamkeeper_dataflow::sink::Sink;
 
 use super::delivery::{Delivery, SinkKind};
@@ -237,7 +237,7 @@ impl Builder<'_> {
                 };
                 let made = match &sink.table.jar {
                     Some(jar) => jar.create_sink(&request, self.config.batch),
-                    None => create_sink(&descriptor, &request),
+                    None => self.built_in_sink(sink, &descriptor, &request),
                 };
                 let made = made.map_err(|e| wrong(&e))?;
                 writers = made.writers;
@@ -264,8 +264,12 @@ impl Builder<'_> {
             }
             None => (node, None),
         };
-        let keys =
+        let mut keys =
             sink.table.jar.as_ref().map_or_else(|| sink_keys(&descriptor), |jar| jar.sink_keys(&descriptor));
+        if committer.is_none() && self.replaces_contents(sink) {
+            // One subtask replaces the contents.
+            keys = Some(Vec::new());
+        }
         let has_committer = committer.is_some() || first.committer.is_some();
         let mut stream = self.connect_writer(sink, stream, first, keys, has_committer);
         if let Some(committer) = committer {

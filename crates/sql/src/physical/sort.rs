@@ -108,7 +108,7 @@ fn is_bounded(table: &Table, base_dir: &std::path::Path) -> Result<bool, SqlErro
     Ok(table.stream.is_none() && scan().map_err(wrong)?.source.is_bounded())
 }
 
-fn tables(plan: &Plan) -> Vec<&Table> {
+pub(super) fn tables(plan: &Plan) -> Vec<&Table> {
     match &plan.node {
         Node::Scan { table, .. } => vec![table],
         _ => plan.inputs().into_iter().flat_map(tables).collect(),

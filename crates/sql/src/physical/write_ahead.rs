@@ -90,14 +90,18 @@ impl Builder<'_> {
         }
     }
 
+    /// Whether the job takes periodic checkpoints. Valid once all sinks are planned.
+    pub(super) fn has_periodic_checkpoints(&self) -> bool {
+        match self.config.write_ahead.checkpoint_interval {
+            Some(interval) => !interval.is_zero(),
+            None => self.graph.needs_checkpoints(),
+        }
+    }
+
     /// Enables the buffers if the job takes periodic checkpoints. Called after all sinks are planned.
     pub(super) fn enable_write_ahead(&mut self) {
         let interval = self.config.write_ahead.checkpoint_interval;
-        let has_checkpoints = match interval {
-            Some(interval) => !interval.is_zero(),
-            None => self.graph.needs_checkpoints(),
-        };
-        if !has_checkpoints {
+        if !self.has_periodic_checkpoints() {
             self.write_ahead.has_early_writes.store(true, Ordering::Relaxed);
             return;
         }
@@ -184,9 +188,10 @@ impl Builder<'_> {
 
         let partitioning = HashPartitioning(spec.primary_key.clone());
         let has_checkpoints = Arc::clone(&self.write_ahead.has_checkpoints);
+        let is_resnapshot = self.replaces_contents(sink);
         let make = move || -> Box<dyn SqlOperator> {
             let is_enabled = is_needed && has_checkpoints.load(Ordering::Relaxed);
-            Box::new(WriteAheadBuffer::new(spec.clone(), is_enabled))
+            Box::new(WriteAheadBuffer::new(spec.clone(), is_enabled).with_resnapshot(is_resnapshot))
         };
         self.connect(vec![(stream, partitioning)], BatchNode::new(uid, "WriteAhead", make))
     }

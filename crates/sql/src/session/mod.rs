@@ -33,6 +33,7 @@ mod show;
 mod streams;
 mod table_as;
 mod tables;
+mod truncate;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -443,6 +444,7 @@ impl Session {
             Statement::Analyze { table, partition, columns } => {
                 self.catalog.check_analyze(table, partition, columns).and_then(|()| done())
             }
+            Statement::Truncate(name) => self.truncate(name).and_then(|()| done()),
             Statement::UseCatalog(name) => self.catalog.use_catalog(name).and_then(|()| done()),
             Statement::Use(name) => self.catalog.use_database(name).and_then(|()| done()),
             Statement::Set(None) => Ok(show::configuration(&self.config)),
@@ -599,6 +601,11 @@ impl Session {
     }
 
     fn inserts(&mut self, inserts: &[Insert]) -> Result<StatementResult> {
+        if config::is_resnapshot(&self.config) && self.config.job().recovery_path.is_some() {
+            self.warnings.push(
+                "--resnapshot has no effect, because 'execution.state-recovery.path' is set".to_owned(),
+            );
+        }
         self.choose_job_plan(|| self.bind(inserts))?;
         let sinks = self.bind(inserts)?;
         let names: Vec<String> = sinks.iter().map(|s| s.table.name()).collect();
@@ -648,7 +655,8 @@ impl Session {
         };
         let mut sinks: Vec<SinkPlan> = sinks.into_iter().map(optimized).collect::<Result<_>>()?;
         let truncation = crate::plan::truncation::warning(sinks.iter_mut().map(|sink| &mut sink.plan));
-        let planned = plan_sinks(sinks, graph, &self.physical(), &self.context())?;
+        let physical = self.physical().for_sinks(&sinks);
+        let planned = plan_sinks(sinks, graph, &physical, &self.context())?;
         if let Some(warning) = truncation {
             self.of_tables.add(warning);
         }
@@ -691,6 +699,7 @@ impl Session {
             plan_record: self.plan_record(),
             warnings: self.of_tables.clone(),
             zookeeper_quorum: self.config.get(ZOOKEEPER_QUORUM).map(str::to_owned),
+            resnapshot: config::is_resnapshot(&self.config),
             refresh_job: self.refresh_job.clone(),
         }
     }
@@ -714,7 +723,6 @@ fn unsupported(statement: &Statement) -> SqlError {
         Statement::Describe { name, .. } => {
             ("DESCRIBE of an object other than a table, catalog, function or model", name.span())
         }
-        Statement::Truncate(table) => ("TRUNCATE TABLE", table.span()),
         Statement::Delete { table, .. } => {
             return with_advice("DELETE", table.span(), "write the remaining rows with INSERT OVERWRITE");
         }

@@ -78,11 +78,11 @@ pub(crate) struct RunArgs {
     job_id: Option<String>,
     /// Restore from this savepoint or checkpoint directory; from one of Flink's, only the Kafka offsets.
     /// Requires a script with one job.
-    #[arg(short = 's', long, value_name = "PATH")]
+    #[arg(short = 's', long, value_name = "PATH", group = "restore")]
     from_savepoint: Option<PathBuf>,
     /// Submit to the Flink SQL Gateway at http://HOST:PORT instead. -m then names Flink's JobManager, which
     /// is queried for failure causes.
-    #[arg(long = "target", value_name = "URL", conflicts_with = "job_id")]
+    #[arg(long = "target", value_name = "URL", conflicts_with_all = ["job_id", "resnapshot"])]
     gateway: Option<String>,
     /// The output format for query results with --target [default: table on a terminal, changelog otherwise].
     #[arg(long, value_name = "FORMAT", requires = "gateway", conflicts_with = "json")]

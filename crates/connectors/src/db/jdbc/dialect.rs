@@ -29,6 +29,12 @@ pub(super) trait Dialect: Send + Sync {
     /// Where the values are that are read as this constant. `None`: the database may think otherwise of them than a query does.
     fn range(&self, column: &str, stored: &DatabaseColumnType<'_>, constant: &Constant) -> Option<SqlBounds>;
 
+    /// The statements that create an empty temporary table with the written columns and the key of `target`.
+    fn create_staging(&self, staging: &str, target: &JdbcWriteTarget) -> Vec<String>;
+
+    /// The statement that copies `columns` from the rows of `source` to those of `target` that `condition` joins.
+    fn update_from(&self, target: &str, source: &str, columns: &[&String], condition: &str) -> String;
+
     /// Rows as [`Session::write`] takes them, a line each.
     fn encoder(&self, columns: &[Field]) -> Box<dyn Encoder>;
 }
@@ -62,6 +68,9 @@ pub(super) trait Session: Send {
     fn see(&mut self, _shared: Option<&str>) -> Result<(), DatabaseError> {
         Ok(())
     }
+
+    /// Runs a statement that returns no rows.
+    fn execute(&mut self, statement: &str) -> Result<(), DatabaseError>;
 
     /// Writes rows in one transaction.
     fn write(&mut self, table: &JdbcWriteTarget, rows: Rows<'_>) -> Result<(), DatabaseError>;

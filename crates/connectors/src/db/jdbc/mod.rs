@@ -4,6 +4,7 @@
 //!
 //! - `catalog`: a server's tables as a catalog
 //! - `condition`: filter pushdown
+//! - `contents`: truncates a table, and replaces its rows
 //! - `database`: a table, and the decoding of its rows
 //! - `dialect`: the differences between databases, implemented by `postgres` and `mysql`
 //! - `postgres_writer`, `mysql_writer`: write rows; `copy_text`: PostgreSQL's `COPY` text format
@@ -14,6 +15,7 @@
 
 mod catalog;
 mod condition;
+mod contents;
 mod copy_text;
 mod database;
 mod dialect;
@@ -47,6 +49,7 @@ use self::sink::JdbcSink;
 use self::source::JdbcSource;
 use crate::api::connector::{Connector, Lookup, SinkConnector};
 use crate::api::table::{ChangelogSupport, ScanRequest, ScanTable, SinkRequest, TableDescriptor};
+use crate::contents::ContentsSupport;
 use crate::upsert::merging_updates;
 
 pub(crate) const CONNECTOR: Connector = Connector {
@@ -59,9 +62,14 @@ pub(crate) const CONNECTOR: Connector = Connector {
             false => ChangelogSupport::Upsert,
         },
         keys: |table| (!table.primary_key.is_empty()).then(|| table.primary_key.clone()),
-        ..SinkConnector::new(table_sink)
+        ..SinkConnector::new(|table, request, options| table_sink(table, request, options, false))
     }),
     ..Connector::new("jdbc")
+};
+
+pub(crate) const CONTENTS: ContentsSupport = ContentsSupport {
+    open: |table, options| Ok(Box::new(JdbcTable::from_options(table, options)?)),
+    replacing_sink: |table, request, options| table_sink(table, request, options, true),
 };
 
 /// Maximum number of partitions in a scan. Each is one query.
@@ -143,12 +151,13 @@ fn table_sink(
     table: &TableDescriptor,
     request: &SinkRequest,
     options: &Options<'_>,
+    is_resnapshot: bool,
 ) -> Result<(Arc<dyn Sink<RecordBatch>>, String), ConnectorError> {
     let database = JdbcTable::from_options(table, options)?;
     let max_rows = options.number::<usize>("sink.buffer-flush.max-rows")?.unwrap_or(5000);
     let interval = options.duration("sink.buffer-flush.interval", Duration::from_secs(1))?;
     let retries = options.number::<u32>("sink.max-retries")?.unwrap_or(3);
     let description = format!("jdbc {} ({})", database.place, database.table);
-    let sink = JdbcSink::new(database, table, request, (max_rows, interval, retries));
+    let sink = JdbcSink::new(database, table, request, (max_rows, interval, retries), is_resnapshot);
     Ok((merging_updates(Arc::new(sink), &table.primary_key, request), description))
 }

@@ -97,6 +97,22 @@ impl Dialect for MySql {
         })
     }
 
+    fn create_staging(&self, staging: &str, target: &JdbcWriteTarget) -> Vec<String> {
+        let JdbcWriteTarget { name, columns, keys } = target;
+        let key =
+            if keys.is_empty() { String::new() } else { format!("(PRIMARY KEY ({}))", keys.join(", ")) };
+        vec![format!(
+            "CREATE TEMPORARY TABLE {staging} {key} AS SELECT {} FROM {name} LIMIT 0",
+            columns.join(", ")
+        )]
+    }
+
+    fn update_from(&self, target: &str, source: &str, columns: &[&String], condition: &str) -> String {
+        let assignments: Vec<String> =
+            columns.iter().map(|column| format!("{target}.{column} = {source}.{column}")).collect();
+        format!("UPDATE {target} JOIN {source} ON {condition} SET {}", assignments.join(", "))
+    }
+
     fn encoder(&self, columns: &[Field]) -> Box<dyn Encoder> {
         Box::new(SqlTupleEncoder(columns.len()))
     }
@@ -146,6 +162,10 @@ impl Session for MySqlSession {
         };
         question(collations, (table, selected), keys)
             .map_err(|error| DatabaseError::settings(error.to_string()))
+    }
+
+    fn execute(&mut self, statement: &str) -> Result<(), DatabaseError> {
+        self.connection.run(statement.as_bytes(), &mut |_| true)
     }
 
     fn write(&mut self, table: &JdbcWriteTarget, rows: Rows<'_>) -> Result<(), DatabaseError> {

@@ -97,6 +97,24 @@ impl Dialect for Address {
         })
     }
 
+    fn create_staging(&self, staging: &str, target: &JdbcWriteTarget) -> Vec<String> {
+        let JdbcWriteTarget { name, columns, keys } = target;
+        let mut statements = vec![format!(
+            "CREATE TEMPORARY TABLE {staging} AS SELECT {} FROM {name} LIMIT 0",
+            columns.join(", ")
+        )];
+        if !keys.is_empty() {
+            statements.push(format!("ALTER TABLE {staging} ADD PRIMARY KEY ({})", keys.join(", ")));
+        }
+        statements
+    }
+
+    fn update_from(&self, target: &str, source: &str, columns: &[&String], condition: &str) -> String {
+        let assignments: Vec<String> =
+            columns.iter().map(|column| format!("{column} = {source}.{column}")).collect();
+        format!("UPDATE {target} SET {} FROM {source} WHERE {condition}", assignments.join(", "))
+    }
+
     fn encoder(&self, columns: &[Field]) -> Box<dyn Encoder> {
         Box::new(CopyTextEncoder::new(columns))
     }
@@ -168,6 +186,10 @@ impl Session for PostgresSession {
             none => none.insert(types(&mut self.connection, table)?),
         };
         question(types, (table, selected), keys)
+    }
+
+    fn execute(&mut self, statement: &str) -> Result<(), DatabaseError> {
+        self.connection.query(statement).map(drop)
     }
 
     fn write(&mut self, table: &JdbcWriteTarget, rows: Rows<'_>) -> Result<(), DatabaseError> {

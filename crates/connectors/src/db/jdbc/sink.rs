@@ -17,6 +17,7 @@ use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_formats::codec::Encoder;
 use streamkeeper_types::schema::Field;
 
+use super::contents::{create_staging, publish_staging};
 use super::database::JdbcTable;
 use super::dialect::{Change, JdbcWriteTarget, Rows, Session};
 use crate::api::table::{SinkRequest, TableDescriptor};
@@ -42,6 +43,7 @@ pub(super) struct JdbcSink {
     interval: Duration,
     retries: u32,
     target: JdbcWriteTarget,
+    is_resnapshot: bool,
 }
 
 impl JdbcSink {
@@ -50,6 +52,7 @@ impl JdbcSink {
         table: &TableDescriptor,
         request: &SinkRequest,
         (max_rows, interval, retries): (usize, Duration, u32),
+        is_resnapshot: bool,
     ) -> Self {
         let changelog = request.changelog.then_some(table.columns.len());
         let written: Vec<usize> =
@@ -63,7 +66,18 @@ impl JdbcSink {
             keys: names(&table.primary_key),
         };
         let (columns, keys) = (table.columns.clone(), table.primary_key.clone());
-        Self { database, columns, keys, written, changelog, max_rows, interval, retries, target }
+        Self {
+            database,
+            columns,
+            keys,
+            written,
+            changelog,
+            max_rows,
+            interval,
+            retries,
+            target,
+            is_resnapshot,
+        }
     }
 
     fn fields(&self, columns: &[usize]) -> Vec<Field> {
@@ -76,9 +90,18 @@ impl Sink<RecordBatch> for JdbcSink {
         if self.keys.is_empty() {
             crate::at_least_once::warn_after_restart(context, "declare a PRIMARY KEY");
         }
-        let session = self.database.connect_to_write();
+        let mut session =
+            self.database.connect_to_write().map_err(|e| self.database.failure("cannot connect", e))?;
+        let mut staging = None;
+        if self.is_resnapshot && context.is_fresh_start() {
+            let created = create_staging(&*self.database.dialect, &mut *session, &self.target);
+            staging = Some(created.map_err(|e| {
+                self.database.failure("cannot create a temporary table for the resnapshot", e)
+            })?);
+        }
         Ok(Box::new(Writer {
-            session: Some(session.map_err(|e| self.database.failure("cannot connect", e))?),
+            session: Some(session),
+            staging,
             rows: self.database.dialect.encoder(&self.fields(&self.written)),
             key: self.database.dialect.encoder(&self.fields(&self.keys)),
             sink: self.clone(),
@@ -97,6 +120,8 @@ struct Writer {
     sink: JdbcSink,
     /// `None`: it was lost.
     session: Option<Box<dyn Session>>,
+    /// Receives the rows of a resnapshot, until the first barrier. It is lost with the session.
+    staging: Option<JdbcWriteTarget>,
     rows: Box<dyn Encoder>,
     key: Box<dyn Encoder>,
     /// Rows without a key.
@@ -121,7 +146,7 @@ impl Writer {
         let mut attempt = 0;
         while let Err(failure) = self.write_all() {
             self.session = None;
-            let may_repeat = failure.is_certain || !self.sink.keys.is_empty();
+            let may_repeat = self.staging.is_none() && (failure.is_certain || !self.sink.keys.is_empty());
             let error = self.sink.database.failure("cannot write", failure);
             if !error.is_recoverable() || !may_repeat || attempt >= self.sink.retries {
                 return Err(error);
@@ -144,8 +169,9 @@ impl Writer {
                 none.insert(session.map_err(|failure| DatabaseError { is_certain: true, ..failure })?)
             }
         };
+        let target = self.staging.as_ref().unwrap_or(&self.sink.target);
         if self.sink.keys.is_empty() {
-            return session.write(&self.sink.target, Rows::Added { lines: &self.added, count: self.count });
+            return session.write(target, Rows::Added { lines: &self.added, count: self.count });
         }
         let mut changes: Vec<(u64, Change<'_>)> = self
             .changed
@@ -154,7 +180,7 @@ impl Writer {
             .collect();
         changes.sort_unstable_by_key(|(number, _)| *number);
         let changes: Vec<Change<'_>> = changes.into_iter().map(|(_, change)| change).collect();
-        session.write(&self.sink.target, Rows::Changed(&changes))
+        session.write(target, Rows::Changed(&changes))
     }
 }
 
@@ -195,6 +221,14 @@ impl SinkWriter<RecordBatch> for Writer {
 
     fn prepare_commit(&mut self, _checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>> {
         self.flush()?;
+        // Closing the session drops the staging table.
+        if self.staging.take().is_some()
+            && let Some(mut session) = self.session.take()
+        {
+            let JdbcSink { database, target, .. } = &self.sink;
+            let published = publish_staging(&*database.dialect, &mut *session, target);
+            published.map_err(|e| database.failure("cannot replace the table's rows", e))?;
+        }
         Ok(Vec::new())
     }
 

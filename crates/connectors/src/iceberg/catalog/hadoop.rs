@@ -12,11 +12,10 @@ use streamkeeper_files::disk::Kind;
 use streamkeeper_files::path::is_remote;
 
 use super::super::format::metadata::{Metadata, NewTable};
-use super::super::format::update::Update;
 use super::super::storage::Storage;
 use super::super::table::Table;
-use super::super::uuid;
-use super::{Catalog, History};
+use super::super::uuid_text;
+use super::{Catalog, History, MetadataChange};
 use crate::api::connector::OptionMap;
 
 /// Suffixes of metadata files. New files use the first.
@@ -37,18 +36,12 @@ fn version_of(file: &str) -> Option<u64> {
 
 impl HadoopCatalog {
     pub(super) fn new(options: &OptionMap, base: &[String], base_dir: &Path) -> Result<Self, String> {
-        let given = options.get("warehouse").filter(|given| !given.is_empty());
-        let given = given.ok_or(
+        let warehouse = super::warehouse(options, base_dir)?.ok_or(
             "the option 'warehouse' is missing: set it to the directory that contains the databases",
         )?;
-        let mut warehouse = given.clone();
-        if !given.contains(":/") {
-            let whole = std::path::absolute(base_dir.join(given)).map_err(|e| format!("{given}: {e}"))?;
-            warehouse = whole.to_string_lossy().into_owned();
-        }
         let storage = Storage::of(options)?;
-        storage.path(&warehouse).map_err(|error| error.to_string())?;
-        let mut catalog = Self { warehouse: warehouse.trim_end_matches('/').to_owned(), storage };
+        storage.path(&format!("{warehouse}/")).map_err(|error| error.to_string())?;
+        let mut catalog = Self { warehouse, storage };
         let base: Vec<&str> = base.iter().map(String::as_str).collect();
         catalog.warehouse = catalog.directory(&base).map_err(|error| error.to_string())?;
         Ok(catalog)
@@ -165,9 +158,7 @@ impl Catalog for HadoopCatalog {
                 "a Hadoop catalog does not support a custom 'location': it must be {directory}"
             )));
         }
-        let id = format!("{:032x}", uuid()?);
-        let id = [&id[..8], &id[8..12], &id[12..16], &id[16..20], &id[20..]].join("-");
-        let document = table.document(&id, &directory, SystemClock.now_ms());
+        let document = table.document(&uuid_text()?, &directory, SystemClock.now_ms());
         let is_made =
             self.newest(&directory)?.is_none() && self.write(&directory, 1, document.to_string().into())?;
         if is_made {
@@ -185,13 +176,13 @@ impl Catalog for HadoopCatalog {
         database: &str,
         name: &str,
         base: &Table,
-        update: Update<'_>,
+        change: MetadataChange<'_>,
     ) -> OperatorResult<Option<usize>> {
         let directory = self.directory(&[database, name])?;
         let version = version_of(&base.file)
             .ok_or_else(|| base.wrong("the name of its metadata file has no version number"))?
             + 1;
-        let (document, mut gone) = update.apply(&base.metadata, &base.file, SystemClock.now_ms());
+        let (document, mut gone) = change.apply(base);
         let bytes = document.len();
         // Where old metadata is deleted, the next number may be free again: but then the base is gone as well.
         if !self.storage.has(&base.file)? || !self.write(&directory, version, document)? {

@@ -3,10 +3,15 @@
 //! - `hadoop`: a catalog in a directory; `rest`: a REST catalog
 //! - `rest_client`: its HTTP requests, authenticated by `oauth` and `signer`
 //! - `vended`: the storage credentials that it returns with a table
+//! - `metastore`: catalogs that store the location of a metadata file: `glue`, with `glue_client`, and `nessie`
 //!
 //! Invariant: of two commits based on the same snapshot of a branch, at most one succeeds.
 
+mod glue;
+mod glue_client;
 mod hadoop;
+mod metastore;
+mod nessie;
 mod oauth;
 mod rest;
 mod rest_client;
@@ -16,25 +21,36 @@ mod vended;
 use std::path::Path;
 use std::sync::Arc;
 
+use streamkeeper_dataflow::time::{Clock, SystemClock};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::declared::{OptionSpec, choice, flag, needless, secret, text};
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 
+use self::glue::Glue;
 use self::hadoop::HadoopCatalog;
+use self::metastore::MetastoreCatalog;
+use self::nessie::Nessie;
 use self::rest::RestCatalog;
+use super::format::evolution::SchemaUpdate;
 use super::format::metadata::NewTable;
 use super::format::update::Update;
 use super::storage_options::ignored_options;
 use super::table::Table;
+use crate::api::catalog::ADDED_COLUMNS;
 use crate::api::connector::OptionMap;
 use crate::api::table::TableDescriptor;
+
+/// Maximum number of pages in a paginated listing.
+const MAX_PAGES: usize = 10_000;
+
+const CATALOG_TYPES: &str = "'rest', 'hadoop', 'glue' or 'nessie'";
 
 pub(super) const OPTIONS: &[OptionSpec] = &[
     text(
         "catalog-type",
         "required",
-        "`rest` or `hadoop`; alternatively set `catalog-impl` to the corresponding class",
+        "`rest`, `hadoop`, `glue` or `nessie`; alternatively set `catalog-impl` to the corresponding class",
     ),
     text(
         "warehouse",
@@ -42,7 +58,11 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
         "the directory that contains the databases: a path or a `file`, `s3`, `gs` or `abfs` URI. For a \
          REST catalog, the name of the warehouse",
     ),
-    text("uri", "required for `rest`", "the REST server's URL, without `/v1`"),
+    text(
+        "uri",
+        "required for `rest` and `nessie`",
+        "the REST server's URL, without `/v1`; Nessie's, with `/api/v2`",
+    ),
     text("default-database", "`default`", "the current database after `USE CATALOG`"),
     text("base-namespace", "none", "the dot-separated parent namespace of the databases"),
     secret("token", "none", "a bearer token for the server"),
@@ -62,6 +82,26 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
     secret("rest.secret-access-key", "none", ""),
     secret("rest.session-token", "none", ""),
     flag("rest.purge-on-drop", "false", "`DROP TABLE` asks the server to delete the table's files"),
+    text("glue.id", "the caller's account", "the id of the Glue catalog"),
+    text(
+        "glue.endpoint",
+        "that of `client.region`",
+        "or the variable `AWS_ENDPOINT_URL_GLUE` or `AWS_ENDPOINT_URL`",
+    ),
+    flag("glue.skip-archive", "true", "Glue does not retain a table version for each commit"),
+    flag("glue.skip-name-validation", "false", "allows names other than lowercase letters, digits and `_`"),
+    text("ref", "the default branch", "the Nessie branch or tag"),
+    text("ref.hash", "none", "reads this Nessie commit"),
+    choice("authentication.type", &["NONE", "BEARER", "OAUTH2"], "for Nessie"),
+    secret("authentication.token", "none", "for `BEARER`"),
+    text(
+        "authentication.oauth2.token-endpoint",
+        "none",
+        "for `OAUTH2` with client credentials, like the next three",
+    ),
+    text("authentication.oauth2.client-id", "none", ""),
+    secret("authentication.oauth2.client-secret", "none", ""),
+    text("authentication.oauth2.client-scopes", "none", ""),
     text("s3.endpoint", "process setting", "this and the following options apply only to this catalog"),
     text("s3.access-key-id", "process setting", ""),
     secret("s3.secret-access-key", "process setting", ""),
@@ -80,10 +120,21 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
 /// Whether an option says how a catalog is reached, or where a table is in it, and is no property of the table.
 pub(super) fn is_of_catalog(name: &str) -> bool {
     OPTIONS.iter().any(|option| option.is(name))
-        || ["catalog-", "s3.", "client.", "rest.", "hadoop", "hive"]
-            .iter()
-            .any(|begin| name.starts_with(begin))
-        || matches!(name, "connector" | "schema-id" | "type")
+        || [
+            "catalog-",
+            "s3.",
+            "client.",
+            "rest.",
+            "glue.",
+            "authentication.",
+            "nessie.auth",
+            "nessie.ref",
+            "hadoop",
+            "hive",
+        ]
+        .iter()
+        .any(|begin| name.starts_with(begin))
+        || matches!(name, "connector" | "schema-id" | "type" | ADDED_COLUMNS)
 }
 
 /// Which snapshots the caller of a load needs.
@@ -92,6 +143,23 @@ pub(super) enum History {
     All,
     /// Only those that branches and tags point to. A REST catalog can omit the others.
     Heads,
+}
+
+/// What a commit changes in a table's metadata.
+#[derive(Clone, Copy)]
+pub(super) enum MetadataChange<'a> {
+    Update(Update<'a>),
+    Schema(&'a SchemaUpdate),
+}
+
+impl MetadataChange<'_> {
+    /// The next metadata document, and the earlier metadata files that it no longer lists.
+    fn apply(self, base: &Table) -> (Vec<u8>, Vec<String>) {
+        match self {
+            Self::Update(update) => update.apply(&base.metadata, &base.file, SystemClock.now_ms()),
+            Self::Schema(update) => update.apply(&base.metadata, &base.file, SystemClock.now_ms()),
+        }
+    }
 }
 
 /// An Iceberg catalog: operations on databases and tables.
@@ -124,8 +192,18 @@ pub(super) trait Catalog: Send + Sync {
         database: &str,
         name: &str,
         base: &Table,
-        update: Update<'_>,
+        change: MetadataChange<'_>,
     ) -> OperatorResult<Option<usize>>;
+}
+
+/// The option `warehouse` as an absolute location, without a trailing slash.
+fn warehouse(options: &OptionMap, base_dir: &Path) -> Result<Option<String>, String> {
+    let Some(given) = options.get("warehouse").filter(|given| !given.is_empty()) else { return Ok(None) };
+    if given.contains(":/") {
+        return Ok(Some(given.trim_end_matches('/').to_owned()));
+    }
+    let absolute = std::path::absolute(base_dir.join(given)).map_err(|error| format!("{given}: {error}"))?;
+    Ok(Some(absolute.to_string_lossy().trim_end_matches('/').to_owned()))
 }
 
 /// The catalog of these options. Nobody is asked anything yet.
@@ -134,10 +212,11 @@ pub(super) fn of(options: &OptionMap, base_dir: &Path) -> Result<Arc<dyn Catalog
     let kind = match get("catalog-impl") {
         Some("org.apache.iceberg.rest.RESTCatalog") => "rest".to_owned(),
         Some("org.apache.iceberg.hadoop.HadoopCatalog") => "hadoop".to_owned(),
+        Some("org.apache.iceberg.aws.glue.GlueCatalog") => "glue".to_owned(),
+        Some("org.apache.iceberg.nessie.NessieCatalog") => "nessie".to_owned(),
         Some(other) => {
             return Err(format!(
-                "'catalog-impl' = '{other}' is not supported: use 'catalog-type' = 'rest', which Nessie, Polaris, Lakekeeper and others \
-                 serve, or 'hadoop'"
+                "'catalog-impl' = '{other}' is not supported: set 'catalog-type' to {CATALOG_TYPES}"
             ));
         }
         None => get("catalog-type").unwrap_or("hive").to_ascii_lowercase(),
@@ -147,13 +226,15 @@ pub(super) fn of(options: &OptionMap, base_dir: &Path) -> Result<Arc<dyn Catalog
     match kind.as_str() {
         "rest" => Ok(Arc::new(RestCatalog::new(options, base)?)),
         "hadoop" => Ok(Arc::new(HadoopCatalog::new(options, &base, base_dir)?)),
+        "glue" => Ok(Arc::new(MetastoreCatalog::new(Glue::new(options)?, options, base_dir)?)),
+        "nessie" => Ok(Arc::new(MetastoreCatalog::new(Nessie::new(options, base)?, options, base_dir)?)),
         "hive" => {
             Err("'catalog-type' = 'hive', which is Flink's default, is not supported: there is no Hive \
              metastore client. Use 'catalog-type' = 'rest', which a metastore serves since Hive 4.1, \
              or 'hadoop'"
                 .to_owned())
         }
-        other => Err(format!("'catalog-type' = '{other}' is not supported; use 'rest' or 'hadoop'")),
+        other => Err(format!("'catalog-type' = '{other}' is not supported; use {CATALOG_TYPES}")),
     }
 }
 
@@ -220,12 +301,17 @@ impl IcebergTableRef {
         })
     }
 
+    /// Loads the table, if it exists.
+    pub(super) fn find(&self) -> OperatorResult<Option<Table>> {
+        self.catalog.load(&self.database, &self.name, History::Heads)
+    }
+
     /// Makes the table and its database, unless they are there.
     pub(super) fn load_or_create(
         &self,
         new: impl FnOnce() -> Result<NewTable, String>,
     ) -> OperatorResult<Table> {
-        if let Some(table) = self.catalog.load(&self.database, &self.name, History::Heads)? {
+        if let Some(table) = self.find()? {
             return Ok(table);
         }
         // A catalog has told of it, so somebody has dropped it since.
@@ -241,6 +327,6 @@ impl IcebergTableRef {
 
     /// As [`Catalog::commit`].
     pub(super) fn commit(&self, base: &Table, update: Update<'_>) -> OperatorResult<Option<usize>> {
-        self.catalog.commit(&self.database, &self.name, base, update)
+        self.catalog.commit(&self.database, &self.name, base, MetadataChange::Update(update))
     }
 }

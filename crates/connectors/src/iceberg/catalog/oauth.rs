@@ -38,7 +38,7 @@ impl OAuthSession {
             ("grant_type", Some("client_credentials")),
             ("client_id", client),
             ("client_secret", Some(secret)),
-            ("scope", get("scope").or(Some("catalog"))),
+            ("scope", get("scope").or(Some("catalog")).filter(|scope| !scope.is_empty())),
             ("audience", get("audience")),
             ("resource", get("resource")),
         ];

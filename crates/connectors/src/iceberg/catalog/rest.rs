@@ -10,15 +10,11 @@ use streamkeeper_net::form::encode_component;
 
 use super::super::format::metadata::{Metadata, NewTable};
 use super::super::format::schema::items;
-use super::super::format::update::Update;
 use super::super::table::Table;
 use super::rest_client::RestClient;
 use super::vended::table_storage;
-use super::{Catalog, History};
+use super::{Catalog, History, MAX_PAGES, MetadataChange};
 use crate::api::connector::OptionMap;
-
-/// Maximum number of pages in a paginated listing.
-const MAX_PAGES: usize = 10_000;
 
 pub(super) struct RestCatalog {
     client: Arc<RestClient>,
@@ -151,8 +147,31 @@ impl Catalog for RestCatalog {
         if let Some(location) = &table.location {
             body["location"] = json!(location);
         }
-        self.post("create the table", &format!("{}/tables", self.namespace(database)), &body, None)
-            .map(|created| created.is_some())
+
+        let path = format!("{}/tables", self.namespace(database));
+        let mut response = self.client.request(&Method::POST, &path, &body, None)?;
+        // AWS Glue assigns no location, whereas other servers reject one that they have not chosen.
+        if response.status == 400
+            && table.location.is_none()
+            && response.text().to_lowercase().contains("location")
+        {
+            let namespace = self.get("load the namespace", &self.namespace(database))?.unwrap_or_default();
+            let properties = &namespace["properties"];
+            let Some(parent) = properties["location"].as_str().or(properties["locationUri"].as_str()) else {
+                return Err(OperatorError::fatal(format!(
+                    "cannot create `{database}.{name}`: {}. Set the option 'location' of the table or of its database",
+                    response.said()
+                )));
+            };
+            body["location"] = json!(format!("{}/{name}", parent.trim_end_matches('/')));
+            response = self.client.request(&Method::POST, &path, &body, None)?;
+        }
+
+        if response.status == 409 {
+            return Ok(false);
+        }
+        self.client.check("create the table", &response)?;
+        Ok(true)
     }
 
     fn drop_table(&self, database: &str, name: &str) -> OperatorResult<()> {
@@ -165,9 +184,12 @@ impl Catalog for RestCatalog {
         database: &str,
         name: &str,
         base: &Table,
-        update: Update<'_>,
+        change: MetadataChange<'_>,
     ) -> OperatorResult<Option<usize>> {
-        let mut body = update.to_request(&base.metadata);
+        let mut body = match change {
+            MetadataChange::Update(update) => update.to_request(&base.metadata),
+            MetadataChange::Schema(update) => update.to_request(&base.metadata),
+        };
         body["identifier"] = json!({"namespace": self.levels(database), "name": name});
         self.post("apply the commit", &self.table(database, name), &body, base.token.as_deref())
     }

@@ -21,9 +21,9 @@ use super::signer::RequestSigner;
 use crate::api::connector::OptionMap;
 use crate::sigv4::Headers;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 /// Delays before the retries of a read-only request.
-const RETRY_DELAYS_MS: [u64; 4] = [100, 300, 1000, 2000];
+pub(super) const RETRY_DELAYS_MS: [u64; 4] = [100, 300, 1000, 2000];
 
 pub(super) struct RestClient {
     http: Client,
@@ -152,7 +152,7 @@ impl RestClient {
 
     fn failure(&self, what: &str, response: &BufferedResponse) -> OperatorError {
         let body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
-        let reason = match body["error"]["message"].as_str() {
+        let reason = match body["error"]["message"].as_str().or(body["message"].as_str()) {
             Some(message) => BufferedResponse { body: message.to_owned().into(), ..response.clone() }.said(),
             None => response.said(),
         };
@@ -167,7 +167,8 @@ impl RestClient {
         }
     }
 
-    fn authenticated(
+    /// Sends a request to an absolute URL.
+    pub(super) fn authenticated(
         &self,
         method: &Method,
         url: &str,

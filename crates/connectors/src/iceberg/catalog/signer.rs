@@ -9,7 +9,7 @@ use crate::api::connector::OptionMap;
 use crate::sigv4::{Headers, Signer, sha256};
 
 pub(super) struct RequestSigner {
-    region: String,
+    pub(super) region: String,
     service: String,
     /// `None`: the process's credentials.
     keys: Option<AwsKeys>,
@@ -23,7 +23,7 @@ impl RequestSigner {
             .or_else(|| get("client.region"))
             .or_else(|| variable("AWS_REGION"))
             .or_else(|| variable("AWS_DEFAULT_REGION"))
-            .ok_or("SigV4 authentication requires a region: set 'rest.signing-region'")?;
+            .ok_or("SigV4 authentication requires a region: set 'client.region' or 'rest.signing-region'")?;
         let keys = match (get("rest.access-key-id"), get("rest.secret-access-key")) {
             (Some(key_id), Some(secret_key)) => {
                 Some(AwsKeys { key_id, secret_key, token: get("rest.session-token"), expires_ms: None })

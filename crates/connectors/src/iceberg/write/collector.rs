@@ -18,12 +18,16 @@ use super::super::uuid;
 use super::IcebergWriteTarget;
 use super::commit::{Commit, undecodable};
 use super::committer::IcebergCommitter;
+use super::contents::replacement;
 use super::writer::WriteRound;
 
 /// Stored in the state in place of write rounds, once the table has been overwritten.
 const OVERWRITTEN: &[u8] = b"";
 
-pub(super) struct IcebergSink(pub(super) Arc<IcebergCommitter>);
+pub(super) struct IcebergSink {
+    pub(super) committer: Arc<IcebergCommitter>,
+    pub(super) is_resnapshot: bool,
+}
 
 struct RoundCollector {
     committer: Arc<IcebergCommitter>,
@@ -33,6 +37,8 @@ struct RoundCollector {
     is_finished: bool,
     /// An overwrite is committed once, with all rows.
     has_overwritten: bool,
+    /// The next commit replaces the table's contents.
+    replaces_contents: bool,
     metrics: Arc<TaskMetrics>,
 }
 
@@ -46,17 +52,18 @@ impl Sink<RecordBatch> for IcebergSink {
         let has_overwritten = rounds.iter().any(|round| round == OVERWRITTEN);
         rounds.retain(|round| round != OVERWRITTEN);
         Ok(Box::new(RoundCollector {
-            committer: self.0.clone(),
+            committer: self.committer.clone(),
             sink_id: format!("{}/{}", context.lineage, context.uid),
             rounds,
             is_finished: false,
             has_overwritten,
+            replaces_contents: self.is_resnapshot && context.is_fresh_start(),
             metrics: context.metrics.clone(),
         }))
     }
 
     fn committer(&self) -> Option<Arc<dyn Committer>> {
-        Some(self.0.clone())
+        Some(self.committer.clone())
     }
 }
 
@@ -98,6 +105,12 @@ impl SinkWriter<RecordBatch> for RoundCollector {
         let rounds = self.rounds.drain(..).map(|round| decode(&round)).collect::<OperatorResult<Vec<_>>>()?;
         let table_uuid = rounds.first().map(|round| round.table.clone()).unwrap_or_default();
         let mut snapshots = snapshots(rounds);
+        if std::mem::take(&mut self.replaces_contents) {
+            let commit = replacement(&self.committer, snapshots)?;
+            return Ok(vec![
+                Commit { sink: self.sink_id.clone(), checkpoint, table_uuid, ..commit }.encode()?,
+            ]);
+        }
         if *overwrites && snapshots.is_empty() {
             snapshots.push(Vec::new());
         }
@@ -112,6 +125,7 @@ impl SinkWriter<RecordBatch> for RoundCollector {
                 table_uuid: table_uuid.clone(),
                 branch: branch.clone(),
                 overwrites: *overwrites,
+                replacement_rounds: None,
                 files,
             };
             commit.encode()

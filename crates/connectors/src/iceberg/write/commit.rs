@@ -38,6 +38,9 @@ pub(super) struct Commit {
     /// in the committable, where earlier releases neither write nor read it.
     #[serde(skip)]
     pub(super) base_sequence: Option<i64>,
+    /// Set if the files replace all others: the index of each file's write round. It follows `base_sequence`.
+    #[serde(skip)]
+    pub(super) replacement_rounds: Option<Vec<u32>>,
 }
 
 /// Whether a commit is in the history of its branch.
@@ -56,13 +59,17 @@ pub(super) fn undecodable(error: postcard::Error) -> OperatorError {
 
 impl Commit {
     pub(super) fn encode(&self) -> OperatorResult<Committable> {
-        postcard::to_allocvec(&(self, self.base_sequence)).map_err(OperatorError::fatal)
+        postcard::to_allocvec(&(self, self.base_sequence, &self.replacement_rounds))
+            .map_err(OperatorError::fatal)
     }
 
     pub(super) fn decode(committable: &[u8]) -> OperatorResult<Self> {
-        let (mut commit, rest) = postcard::take_from_bytes::<Self>(committable).map_err(undecodable)?;
+        let (mut commit, mut rest) = postcard::take_from_bytes::<Self>(committable).map_err(undecodable)?;
         if !rest.is_empty() {
-            commit.base_sequence = postcard::from_bytes(rest).map_err(undecodable)?;
+            (commit.base_sequence, rest) = postcard::take_from_bytes(rest).map_err(undecodable)?;
+        }
+        if !rest.is_empty() {
+            commit.replacement_rounds = postcard::from_bytes(rest).map_err(undecodable)?;
         }
         Ok(commit)
     }

@@ -145,12 +145,12 @@ impl IcebergCommitter {
             .filter_map(|(key, value)| Some((key.strip_prefix("snapshot-property.")?.into(), value.clone())))
             .collect();
         summary.extend(commit.summary());
-        let draft = attempt.insert(PendingSnapshot::write(
-            &table,
-            &commit.branch,
-            (&files, commit.overwrites),
-            summary,
-        )?);
+        let draft = attempt.insert(match &commit.replacement_rounds {
+            Some(rounds) => {
+                PendingSnapshot::write_replacement(&table, &commit.branch, &files, rounds, summary)?
+            }
+            None => PendingSnapshot::write(&table, &commit.branch, (&files, commit.overwrites), summary)?,
+        });
         let Some(metadata_bytes) = place.commit(&table, Update::Snapshot(&commit.branch, &draft.snapshot))?
         else {
             return Ok(false);
@@ -402,6 +402,7 @@ mod tests {
                     table_uuid: String::new(),
                     branch: "main".to_owned(),
                     overwrites: false,
+                    replacement_rounds: None,
                 };
                 committer.commit(&[commit.encode().expect("bytes")]).expect("a commit");
             }

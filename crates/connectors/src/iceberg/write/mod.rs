@@ -6,6 +6,7 @@
 //! - `collector`: groups the files into commits; `commit`: one commit, and whether it is applied
 //! - `committer`: commits snapshots exactly once; `snapshot`: writes their manifests, and `merge` selects those to
 //!   merge
+//! - `contents`: truncates a table, and replaces its rows
 //! - `expire`: expires snapshots and deletes their files
 //!
 //! Invariant: a file is complete and durable before it is reported to the committer, and is not part of the
@@ -14,6 +15,7 @@
 mod collector;
 mod commit;
 mod committer;
+mod contents;
 mod expire;
 mod file;
 mod merge;
@@ -34,6 +36,7 @@ use streamkeeper_types::ConnectorError;
 
 use self::collector::IcebergSink;
 use self::committer::IcebergCommitter;
+pub(crate) use self::contents::CONTENTS;
 use self::expire::ExpiryOptions;
 use self::writer::Writer;
 use super::catalog::{IcebergTableRef, is_of_catalog};
@@ -164,6 +167,13 @@ impl IcebergWriteTarget {
         if is_upsert(&table.options) && !overwrites {
             request.warn_of_emptied(table, options);
         }
+        for name in crate::api::catalog::added_columns(&table.options) {
+            if table.columns.iter().all(|column| column.name != name) {
+                options.warn(format_args!(
+                    "the INSERT omits the added column `{name}`, which is NULL in the rows that it writes"
+                ));
+            }
+        }
         let names = |columns: &[usize]| columns.iter().map(|at| table.columns[*at].name.clone()).collect();
         let declared = ExternalTable {
             columns: table.columns.iter().map(|field| (field.clone(), None)).collect(),
@@ -246,5 +256,8 @@ pub(super) fn table_sink(
 ) -> Result<(Arc<dyn Sink<RecordBatch>>, String), ConnectorError> {
     let target = IcebergWriteTarget::of(table, request, options)?;
     let description = target.place.description();
-    Ok((Arc::new(IcebergSink(Arc::new(IcebergCommitter::new(target)))), description))
+    Ok((
+        Arc::new(IcebergSink { committer: Arc::new(IcebergCommitter::new(target)), is_resnapshot: false }),
+        description,
+    ))
 }

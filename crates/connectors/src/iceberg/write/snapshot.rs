@@ -58,13 +58,8 @@ pub(super) fn check_overwritable(table: &Table, branch: &str, spec: i32) -> Oper
 }
 
 impl PendingSnapshot {
-    /// A snapshot that adds files. One that overwrites takes away all others of their partitions.
-    pub(super) fn write(
-        table: &Table,
-        branch: &str,
-        (files, overwrites): (&[ContentFile], bool),
-        summary: OptionMap,
-    ) -> OperatorResult<Self> {
+    /// A successor of the head of `branch`, without manifests.
+    fn begin(table: &Table, branch: &str, summary: OptionMap) -> OperatorResult<Self> {
         let (metadata, parent, name) = (&table.metadata, table.head(branch)?, uuid()?);
         let directory =
             metadata.property("write.metadata.path").map(|path| path.trim_end_matches('/').to_owned());
@@ -78,8 +73,19 @@ impl PendingSnapshot {
             manifest_list: format!("{directory}/snap-{id}-{name:032x}.avro"),
             summary,
         };
-        let mut draft =
-            Self { snapshot, directory, manifests: Vec::new(), written: Vec::new(), counts: [[0; 6]; 2] };
+        Ok(Self { snapshot, directory, manifests: Vec::new(), written: Vec::new(), counts: [[0; 6]; 2] })
+    }
+
+    /// A snapshot that adds files. One that overwrites takes away all others of their partitions.
+    pub(super) fn write(
+        table: &Table,
+        branch: &str,
+        (files, overwrites): (&[ContentFile], bool),
+        summary: OptionMap,
+    ) -> OperatorResult<Self> {
+        let mut draft = Self::begin(table, branch, summary)?;
+        let parent = table.head(branch)?;
+        let id = draft.snapshot.id;
         let sequence = draft.snapshot.sequence;
         let mut added: BTreeMap<_, Vec<Entry>> = BTreeMap::new();
         for file in files {
@@ -102,6 +108,51 @@ impl PendingSnapshot {
             draft.keep(table, before)?;
         }
         draft.summarise(parent, overwrites);
+        let list = write_list(&draft.snapshot, &draft.manifests).map_err(|why| table.wrong(why))?;
+        table.storage.write(&draft.snapshot.manifest_list, list)?;
+        Ok(draft)
+    }
+
+    /// A snapshot that has only these files. `rounds` orders them: a file's data sequence number grows with its
+    /// round, so that equality deletes apply to the earlier rounds.
+    pub(super) fn write_replacement(
+        table: &Table,
+        branch: &str,
+        files: &[ContentFile],
+        rounds: &[u32],
+        summary: OptionMap,
+    ) -> OperatorResult<Self> {
+        let mut draft = Self::begin(table, branch, summary)?;
+        let last_round = i64::from(rounds.iter().copied().max().unwrap_or(0));
+        draft.snapshot.sequence = draft.snapshot.sequence.max(last_round + 1);
+        let NewSnapshot { id, sequence, .. } = draft.snapshot;
+
+        let mut added: BTreeMap<_, Vec<Entry>> = BTreeMap::new();
+        for (file, round) in files.iter().zip(rounds) {
+            draft.count(file, 0);
+            added.entry((file.content != Content::Data, file.spec)).or_default().push(Entry {
+                status: Status::Added,
+                snapshot: id,
+                sequence: sequence - last_round + i64::from(*round),
+                file_sequence: Some(sequence),
+                file: file.clone(),
+            });
+        }
+        added.values().try_for_each(|entries| draft.add(table, entries))?;
+
+        let parent = table.head(branch)?;
+        for manifest in parent.map(|parent| table.manifests(parent)).transpose()?.unwrap_or_default() {
+            let mut removed = Vec::new();
+            table.live(&manifest, |entry| {
+                draft.count(&entry.file, 1);
+                removed.push(Entry { status: Status::Deleted, snapshot: id, ..entry });
+            })?;
+            draft.add(table, &removed)?;
+        }
+
+        draft.summarise(parent, false);
+        let operation = if files.is_empty() { "delete" } else { "overwrite" };
+        draft.snapshot.summary.insert("operation".to_owned(), operation.to_owned());
         let list = write_list(&draft.snapshot, &draft.manifests).map_err(|why| table.wrong(why))?;
         table.storage.write(&draft.snapshot.manifest_list, list)?;
         Ok(draft)

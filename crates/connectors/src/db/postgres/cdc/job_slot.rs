@@ -17,11 +17,11 @@ pub(super) const SUFFIX: &str = "slot.suffix";
 /// PostgreSQL's limit on the length of a slot name.
 const MAX_NAME_CHARS: usize = 63;
 /// How long to wait for the server, and for the job's replication connection to close.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
-const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+pub(super) const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// The SQLSTATEs of a slot that does not exist, and of one that is in use.
 const NO_SLOT: &str = "42704";
-const IN_USE: &str = "55006";
+pub(super) const IN_USE: &str = "55006";
 
 /// The name of the slot. A long `slot.name` is shortened, and a checksum keeps such names distinct.
 pub(super) fn slot_name(name: &str, suffix: &str) -> String {

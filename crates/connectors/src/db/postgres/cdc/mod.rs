@@ -24,6 +24,7 @@ mod pgoutput;
 mod progress;
 mod publication;
 mod relations;
+pub(crate) mod resnapshot;
 mod rewind;
 mod rows;
 mod setup;

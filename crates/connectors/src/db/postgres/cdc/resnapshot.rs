@@ -1,0 +1,43 @@
+//! Drops the replication slot before a resnapshot. Its WAL may be lost or undecodable, and is no longer needed.
+
+use std::time::Instant;
+
+use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
+use streamkeeper_formats::options::Options;
+
+use super::job_slot::{IN_USE, RELEASE_TIMEOUT, RETRY_INTERVAL};
+use super::orphaned_slots::{Slot, slot_of};
+use super::{CONNECTOR, address};
+use crate::api::connector::OptionMap;
+use crate::db::postgres::client::{Connection, literal};
+
+/// Drops the slot of a `postgres-cdc` table, if it exists. Does nothing for other connectors.
+pub(crate) fn drop_slot(table_options: &OptionMap, is_first_attempt: bool) -> OperatorResult<()> {
+    let Some(Slot { name, place, .. }) = slot_of(table_options) else { return Ok(()) };
+    let options = Options::new("", CONNECTOR.name, table_options);
+    options.declare("", CONNECTOR.options);
+    let address = address("", &options).map_err(OperatorError::fatal)?;
+
+    let statement = format!(
+        "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots \
+         WHERE slot_name = {} AND plugin = 'pgoutput' AND database = current_database()",
+        literal(&name)
+    );
+    let operation = format!("{place}: cannot recreate slot '{name}' for the resnapshot");
+    let mut connection = Connection::open_to_write(&address).map_err(|error| error.during(&operation))?;
+    let started = Instant::now();
+    while started.elapsed() < RELEASE_TIMEOUT {
+        match connection.query(&statement) {
+            Ok(_) => return Ok(()),
+            Err(error) if error.is(IN_USE) => {
+                connection.settle().map_err(|error| error.during(&operation))?
+            }
+            Err(error) => return Err(error.during(&operation)),
+        }
+        interrupt::sleep(RETRY_INTERVAL)?;
+    }
+
+    // After a restart, the client may be this job's own earlier attempt.
+    let message = format!("{operation}: it is in use. Cancel the job that reads it first");
+    Err(if is_first_attempt { OperatorError::fatal(message) } else { OperatorError::recoverable(message) })
+}

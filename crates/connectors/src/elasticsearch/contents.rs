@@ -1,0 +1,73 @@
+//! Counts and deletes the documents of an index. Its mappings, settings and aliases remain.
+
+use serde_json::{Value, json};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_net::blocking::{Method, Server};
+use streamkeeper_net::form::encode_component;
+use streamkeeper_net::response::ResponseClass;
+
+use crate::contents::TableContents;
+
+/// How often a deletion is repeated while it conflicts with other writes.
+const MAX_DELETE_ROUNDS: usize = 5;
+
+#[derive(Clone)]
+pub(super) struct IndexContents {
+    pub(super) servers: Vec<Server>,
+    pub(super) index: String,
+}
+
+impl IndexContents {
+    /// Posts to an endpoint of the index, at the first server that responds. `None`: the index does not exist.
+    fn post(&self, endpoint: &str, body: &str) -> OperatorResult<Option<Value>> {
+        let path = format!("/{}/{endpoint}", encode_component(&self.index));
+        let mut last_failure = String::new();
+        for server in &self.servers {
+            let (reason, is_transient) =
+                match server.ask(Method::POST, &path, "application/json", body.to_owned()) {
+                    Ok(response) => {
+                        let document: Value = serde_json::from_slice(&response.body).unwrap_or_default();
+                        if document["error"]["type"] == "index_not_found_exception" {
+                            return Ok(None);
+                        }
+                        let has_failed_shards = document["_shards"]["failed"].as_u64() > Some(0);
+                        if response.meaning() == ResponseClass::Done && !has_failed_shards {
+                            return Ok(Some(document));
+                        }
+                        (
+                            response.said(),
+                            has_failed_shards || matches!(response.meaning(), ResponseClass::Again(_)),
+                        )
+                    }
+                    Err(error) => (error.reason.to_string(), error.is_transient()),
+                };
+            last_failure = format!("POST {path} failed at {server}: {reason}");
+            if !is_transient {
+                return Err(OperatorError::fatal(last_failure));
+            }
+        }
+        Err(OperatorError::recoverable(last_failure))
+    }
+}
+
+impl TableContents for IndexContents {
+    fn has_rows(&self) -> OperatorResult<bool> {
+        Ok(self.post("_count", "")?.is_some_and(|response| response["count"] != 0))
+    }
+
+    fn truncate(&self) -> OperatorResult<()> {
+        let query = json!({"query": {"match_all": {}}}).to_string();
+        for _ in 0..MAX_DELETE_ROUNDS {
+            // A query sees only the documents that were written before the last refresh.
+            self.post("_refresh", "")?;
+            if !self.has_rows()? {
+                return Ok(());
+            }
+            self.post("_delete_by_query?conflicts=proceed", &query)?;
+        }
+        Err(OperatorError::recoverable(format!(
+            "cannot delete all documents of index '{}': stop the other clients that write to it",
+            self.index
+        )))
+    }
+}

@@ -1,0 +1,234 @@
+//! Iceberg's `GlueCatalog`: a Glue table's parameter `metadata_location` points to the metadata.
+//!
+//! Invariant: every update is conditional on the Glue table's `VersionId`.
+
+use serde_json::{Value, json};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::super::format::metadata::{Metadata, texts};
+use super::super::format::schema::{Column, Type, items};
+use super::MAX_PAGES;
+use super::glue_client::GlueClient;
+use super::metastore::{Metastore, TablePointer};
+use crate::api::connector::OptionMap;
+
+const NOT_FOUND: &str = "EntityNotFoundException";
+const ALREADY_EXISTS: &str = "AlreadyExistsException";
+const CONFLICT: &str = "ConcurrentModificationException";
+
+/// Glue rejects longer column comments.
+const MAX_COMMENT_CHARS: usize = 255;
+
+pub(super) struct Glue {
+    client: GlueClient,
+    skips_archive: bool,
+    validates_names: bool,
+}
+
+impl Glue {
+    pub(super) fn new(options: &OptionMap) -> Result<Self, String> {
+        let is = |name: &str, value: &str| {
+            options.get(name).is_some_and(|given| given.eq_ignore_ascii_case(value))
+        };
+        // Without the role, the same names would refer to the tables of another account.
+        if options.contains_key("client.assume-role.arn") {
+            return Err(
+                "'client.assume-role.arn' is not supported: give the process that role's credentials, or \
+                        select the account with 'glue.id'"
+                    .to_owned(),
+            );
+        }
+        Ok(Self {
+            client: GlueClient::new(options)?,
+            skips_archive: !is("glue.skip-archive", "false"),
+            validates_names: !is("glue.skip-name-validation", "true"),
+        })
+    }
+
+    /// The names of the items of a paginated list that `is_wanted` accepts.
+    fn names(
+        &self,
+        action: &str,
+        mut input: Value,
+        list: &str,
+        is_wanted: fn(&Value) -> bool,
+    ) -> OperatorResult<Vec<String>> {
+        let mut names = Vec::new();
+        for _ in 0..MAX_PAGES {
+            let page = self.client.call(action, input.clone(), NOT_FOUND)?.unwrap_or_default();
+            let wanted = items(&page[list]).iter().filter(|item| is_wanted(item));
+            names.extend(wanted.filter_map(|item| item["Name"].as_str()).map(str::to_owned));
+            match page["NextToken"].as_str() {
+                None | Some("") => return Ok(names),
+                Some(token) => input["NextToken"] = json!(token),
+            }
+        }
+        Err(OperatorError::fatal(format!("{action} of the Glue catalog returns more than {MAX_PAGES} pages")))
+    }
+
+    fn check_name(&self, name: &str) -> OperatorResult<()> {
+        if self.validates_names && !name.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '_')) {
+            return Err(OperatorError::fatal(format!(
+                "`{name}` is not a valid Glue name: use lowercase letters, digits and `_`, or set \
+                 'glue.skip-name-validation' = 'true'"
+            )));
+        }
+        Ok(())
+    }
+}
+
+fn is_iceberg(table: &Value) -> bool {
+    table["Parameters"]["table_type"].as_str().is_some_and(|name| name.eq_ignore_ascii_case("iceberg"))
+}
+
+/// The Hive type that Glue displays. Engines take the schema from the metadata file.
+fn hive_type(data_type: &Type) -> String {
+    match data_type {
+        Type::Long => "bigint".to_owned(),
+        Type::Time | Type::Uuid => "string".to_owned(),
+        Type::Timestamptz => "timestamp".to_owned(),
+        Type::Fixed(_) => "binary".to_owned(),
+        Type::Decimal(precision, scale) => format!("decimal({precision},{scale})"),
+        Type::List(element) => format!("array<{}>", hive_type(&element.data_type)),
+        Type::Map(entry) => {
+            format!("map<{},{}>", hive_type(&entry[0].data_type), hive_type(&entry[1].data_type))
+        }
+        Type::Struct(fields) => {
+            let fields = fields.iter().map(|field| format!("{}:{}", field.name, hive_type(&field.data_type)));
+            format!("struct<{}>", fields.collect::<Vec<_>>().join(","))
+        }
+        same => same.to_string(),
+    }
+}
+
+/// A column of the Glue table. Without a comment of its own, it retains the one that it has in `existing`.
+fn glue_column(column: &Column, existing: &[Value]) -> Value {
+    let mut described = json!({
+        "Name": column.name,
+        "Type": hive_type(&column.data_type),
+        "Parameters": {
+            "iceberg.field.id": column.id.to_string(),
+            "iceberg.field.optional": (!column.required).to_string(),
+            "iceberg.field.current": "true",
+        },
+    });
+    let existing = existing.iter().find(|existing| existing["Name"] == column.name);
+    if let Some(comment) = column.doc.as_deref().or_else(|| existing?["Comment"].as_str()) {
+        let line: String = comment.replace(['\r', '\n'], " ").chars().take(MAX_COMMENT_CHARS).collect();
+        described["Comment"] = json!(line);
+    }
+    described
+}
+
+impl Metastore for Glue {
+    const SHARES_FILES: bool = false;
+
+    fn databases(&self) -> OperatorResult<Vec<String>> {
+        self.names("GetDatabases", json!({}), "DatabaseList", |_| true)
+    }
+
+    fn database(&self, database: &str) -> OperatorResult<Option<OptionMap>> {
+        let output = self.client.call("GetDatabase", json!({"Name": database}), NOT_FOUND)?;
+        Ok(output.map(|output| texts(&json!({"location": output["Database"]["LocationUri"]}))))
+    }
+
+    fn create_database(&self, database: &str, properties: &OptionMap) -> OperatorResult<()> {
+        self.check_name(database)?;
+        let mut input = json!({"Name": database, "Parameters": {}});
+        for (name, value) in properties {
+            match name.as_str() {
+                "comment" => input["Description"] = json!(value),
+                "location" => input["LocationUri"] = json!(value),
+                _ => input["Parameters"][name] = json!(value),
+            }
+        }
+        self.client.call("CreateDatabase", json!({"DatabaseInput": input}), ALREADY_EXISTS).map(drop)
+    }
+
+    fn drop_database(&self, database: &str) -> OperatorResult<()> {
+        // Glue would delete all tables, including those of other formats.
+        let tables = self.names("GetTables", json!({"DatabaseName": database}), "TableList", |_| true)?;
+        if let Some(table) = tables.first() {
+            return Err(OperatorError::fatal(format!(
+                "the Glue database `{database}` is not empty: it contains `{table}`"
+            )));
+        }
+        self.client.call("DeleteDatabase", json!({"Name": database}), NOT_FOUND).map(drop)
+    }
+
+    fn tables(&self, database: &str) -> OperatorResult<Vec<String>> {
+        self.names("GetTables", json!({"DatabaseName": database}), "TableList", is_iceberg)
+    }
+
+    fn database_directory(&self, database: &str) -> String {
+        format!("{database}.db")
+    }
+
+    fn table_directory(&self, name: &str) -> OperatorResult<String> {
+        self.check_name(name)?;
+        Ok(name.to_owned())
+    }
+
+    fn pointer(&self, database: &str, name: &str) -> OperatorResult<TablePointer> {
+        let Some(response) =
+            self.client.call("GetTable", json!({"DatabaseName": database, "Name": name}), NOT_FOUND)?
+        else {
+            return Ok(TablePointer { metadata_file: None, response: Value::Null });
+        };
+        let table = &response["Table"];
+        let Some(file) = table["Parameters"]["metadata_location"].as_str().filter(|_| is_iceberg(table))
+        else {
+            return Err(OperatorError::fatal(format!(
+                "the Glue table `{database}.{name}` is not an Iceberg table: read its files with 'connector' = 'filesystem'"
+            )));
+        };
+        Ok(TablePointer { metadata_file: Some(file.to_owned()), response })
+    }
+
+    fn swap(
+        &self,
+        database: &str,
+        name: &str,
+        expected: &TablePointer,
+        file: &str,
+        metadata: &Metadata,
+    ) -> OperatorResult<bool> {
+        let existing = &expected.response["Table"];
+        let existing_columns = items(&existing["StorageDescriptor"]["Columns"]);
+        let columns: Vec<Value> =
+            metadata.schema.columns.iter().map(|column| glue_column(column, existing_columns)).collect();
+        let mut table = json!({
+            "Name": name,
+            "TableType": "EXTERNAL_TABLE",
+            "Parameters": texts(&existing["Parameters"]),
+            "StorageDescriptor": {"Location": metadata.location, "Columns": columns},
+        });
+        table["Parameters"]["table_type"] = json!("ICEBERG");
+        table["Parameters"]["metadata_location"] = json!(file);
+        if let Some(description) = metadata.property("comment").or(existing["Description"].as_str()) {
+            table["Description"] = json!(description);
+        }
+        if let Some(owner) = existing["Owner"].as_str() {
+            table["Owner"] = json!(owner);
+        }
+
+        let Some(previous_file) = &expected.metadata_file else {
+            let input = json!({"DatabaseName": database, "TableInput": table});
+            return Ok(self.client.call("CreateTable", input, ALREADY_EXISTS)?.is_some());
+        };
+        let Some(version) = existing["VersionId"].as_str() else {
+            return Err(OperatorError::fatal(format!(
+                "cannot commit to `{database}.{name}`: the Glue server returned no VersionId, so concurrent commits could be lost"
+            )));
+        };
+        table["Parameters"]["previous_metadata_location"] = json!(previous_file);
+        let input = json!({
+            "DatabaseName": database, "TableInput": table, "VersionId": version, "SkipArchive": self.skips_archive,
+        });
+        Ok(self.client.call("UpdateTable", input, CONFLICT)?.is_some())
+    }
+
+    fn drop_table(&self, database: &str, name: &str) -> OperatorResult<()> {
+        self.client.call("DeleteTable", json!({"DatabaseName": database, "Name": name}), NOT_FOUND).map(drop)
+    }
+}

@@ -1,0 +1,126 @@
+//! Calls AWS Glue's JSON API, and classifies its errors.
+//!
+//! Invariant: only requests that change nothing are retried here.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
+use streamkeeper_net::blocking::{Body, Client, Method, Request, Server, Uri};
+use streamkeeper_net::client::{ClientSettings, trusting};
+use streamkeeper_net::response::{BufferedResponse, ResponseClass};
+
+use super::super::format::metadata::MAX_DOCUMENT_BYTES;
+use super::rest_client::{RETRY_DELAYS_MS, TIMEOUT};
+use super::signer::RequestSigner;
+use crate::api::connector::OptionMap;
+use crate::sigv4::Headers;
+
+/// Transient errors that Glue reports with status 400.
+const TRANSIENT_ERRORS: [&str; 8] = [
+    "ConcurrentModificationException",
+    "ExpiredTokenException",
+    "FederationSourceRetryableException",
+    "InternalServiceException",
+    "OperationTimeoutException",
+    "RequestExpired",
+    "ResourceNotReadyException",
+    "ThrottlingException",
+];
+
+pub(super) struct GlueClient {
+    http: Client,
+    endpoint: Uri,
+    signer: RequestSigner,
+    catalog_id: Option<String>,
+}
+
+impl GlueClient {
+    pub(super) fn new(options: &OptionMap) -> Result<Self, String> {
+        let mut signing = options.clone();
+        signing.insert("rest.signing-name".to_owned(), "glue".to_owned());
+        let signer = RequestSigner::new(&signing)?;
+
+        let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+        let domain = if signer.region.starts_with("cn-") { "amazonaws.com.cn" } else { "amazonaws.com" };
+        let endpoint = options
+            .get("glue.endpoint")
+            .cloned()
+            .or_else(|| variable("AWS_ENDPOINT_URL_GLUE"))
+            .or_else(|| variable("AWS_ENDPOINT_URL"))
+            .unwrap_or_else(|| format!("https://glue.{}.{domain}", signer.region));
+
+        let http = Client::new(ClientSettings::new(TIMEOUT, trusting(None)), MAX_DOCUMENT_BYTES);
+        let is_valid =
+            Server::new(&endpoint, None, http.clone()).is_some_and(|server| server.url() == endpoint);
+        let endpoint = endpoint.parse().ok().filter(|_| is_valid);
+        let endpoint =
+            endpoint.ok_or("'glue.endpoint' must be http://HOST:PORT or https://…, without credentials")?;
+        Ok(Self { http, endpoint, signer, catalog_id: options.get("glue.id").cloned() })
+    }
+
+    /// Calls an action. Returns `None` if it fails with the error type `expected_error`.
+    pub(super) fn call(
+        &self,
+        action: &str,
+        mut input: Value,
+        expected_error: &str,
+    ) -> OperatorResult<Option<Value>> {
+        if let Some(id) = &self.catalog_id {
+            input["CatalogId"] = json!(id);
+        }
+
+        let mut delays = RETRY_DELAYS_MS.iter().filter(|_| action.starts_with("Get"));
+        loop {
+            let result = self
+                .send(action, input.to_string())
+                .and_then(|response| self.output(action, &response, expected_error));
+            match delays.next() {
+                Some(delay) if result.as_ref().is_err_and(OperatorError::is_recoverable) => {
+                    interrupt::sleep(Duration::from_millis(*delay))?;
+                }
+                _ => return result,
+            }
+        }
+    }
+
+    fn send(&self, action: &str, body: String) -> OperatorResult<BufferedResponse> {
+        let mut headers = Headers::from([
+            ("content-type".to_owned(), "application/x-amz-json-1.1".to_owned()),
+            ("x-amz-target".to_owned(), format!("AWSGlue.{action}")),
+        ]);
+        self.signer.sign(&Method::POST, &self.endpoint, &mut headers, &body)?;
+
+        let request = Request::builder().method(Method::POST).uri(&self.endpoint);
+        let request = headers.iter().fold(request, |request, (name, value)| request.header(name, value));
+        let request = request.body(Body::from(body)).map_err(|error| self.failure(action, error, false))?;
+        self.http.ask(request).map_err(|error| self.failure(action, &error.reason, error.is_transient()))
+    }
+
+    fn output(
+        &self,
+        action: &str,
+        response: &BufferedResponse,
+        expected_error: &str,
+    ) -> OperatorResult<Option<Value>> {
+        let output: Value = serde_json::from_slice(&response.body).unwrap_or_default();
+        if response.meaning() == ResponseClass::Done && (output.is_object() || response.body.is_empty()) {
+            return Ok(Some(output));
+        }
+
+        // The type may have a namespace, as in `com.amazonaws.glue#EntityNotFoundException`.
+        let error_type =
+            output["__type"].as_str().and_then(|name| name.rsplit('#').next()).unwrap_or_default();
+        if error_type == expected_error {
+            return Ok(None);
+        }
+        let is_transient =
+            TRANSIENT_ERRORS.contains(&error_type) || matches!(response.meaning(), ResponseClass::Again(_));
+        Err(self.failure(action, response.said(), is_transient))
+    }
+
+    fn failure(&self, action: &str, reason: impl std::fmt::Display, is_transient: bool) -> OperatorError {
+        let text = format!("{action} failed in the Glue catalog at {}: {reason}", self.endpoint);
+        if is_transient { OperatorError::recoverable(text) } else { OperatorError::fatal(text) }
+    }
+}

@@ -1,0 +1,213 @@
+//! Catalogs whose server stores only a pointer to each table's current metadata file. A commit writes the next
+//! file, and then swaps the pointer.
+//!
+//! Invariant: a metadata file is never deleted after a failed swap, which may have been applied nevertheless.
+
+use std::path::Path;
+
+use serde_json::Value;
+use streamkeeper_dataflow::time::{Clock, SystemClock};
+use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+
+use super::super::format::metadata::{Metadata, NewTable};
+use super::super::storage::Storage;
+use super::super::table::Table;
+use super::super::uuid_text;
+use super::{Catalog, History, MetadataChange};
+use crate::api::connector::OptionMap;
+
+/// A table's entry in a metastore, at one moment.
+pub(super) struct TablePointer {
+    /// `None` if the table does not exist.
+    pub(super) metadata_file: Option<String>,
+    /// The server's response, which has the version that a swap is conditional on.
+    pub(super) response: Value,
+}
+
+/// A server that stores databases and table pointers.
+pub(super) trait Metastore: Send + Sync {
+    /// Whether other branches of the catalog may refer to files that a table no longer needs.
+    const SHARES_FILES: bool;
+
+    fn databases(&self) -> OperatorResult<Vec<String>>;
+
+    /// The properties of a database, if it exists.
+    fn database(&self, database: &str) -> OperatorResult<Option<OptionMap>>;
+
+    /// Succeeds if the database exists already.
+    fn create_database(&self, database: &str, properties: &OptionMap) -> OperatorResult<()>;
+
+    /// Rejects a database that is not empty.
+    fn drop_database(&self, database: &str) -> OperatorResult<()>;
+
+    fn tables(&self, database: &str) -> OperatorResult<Vec<String>>;
+
+    /// The default directory of a database, relative to the warehouse.
+    fn database_directory(&self, database: &str) -> String;
+
+    /// The default directory of a new table, relative to its database. Rejects invalid names.
+    fn table_directory(&self, name: &str) -> OperatorResult<String>;
+
+    fn pointer(&self, database: &str, name: &str) -> OperatorResult<TablePointer>;
+
+    /// Points a new or existing table to `file`. Returns false if its entry is no longer `expected`.
+    fn swap(
+        &self,
+        database: &str,
+        name: &str,
+        expected: &TablePointer,
+        file: &str,
+        metadata: &Metadata,
+    ) -> OperatorResult<bool>;
+
+    /// Leaves the table's files in place.
+    fn drop_table(&self, database: &str, name: &str) -> OperatorResult<()>;
+}
+
+pub(super) struct MetastoreCatalog<M> {
+    metastore: M,
+    storage: Storage,
+    warehouse: Option<String>,
+}
+
+/// The version in a metadata file's name, such as `00007-UUID.metadata.json`.
+fn version_of(file: &str) -> Option<u32> {
+    file.rsplit('/').next()?.split_once('-')?.0.parse().ok()
+}
+
+impl<M: Metastore> MetastoreCatalog<M> {
+    pub(super) fn new(metastore: M, options: &OptionMap, base_dir: &Path) -> Result<Self, String> {
+        Ok(Self {
+            metastore,
+            storage: Storage::of(options)?,
+            warehouse: super::warehouse(options, base_dir)?,
+        })
+    }
+
+    fn database_location(&self, database: &str) -> OperatorResult<String> {
+        let properties = self.metastore.database(database)?.unwrap_or_default();
+        match (properties.get("location").filter(|location| !location.is_empty()), &self.warehouse) {
+            (Some(location), _) => Ok(location.trim_end_matches('/').to_owned()),
+            (None, Some(warehouse)) => {
+                Ok(format!("{warehouse}/{}", self.metastore.database_directory(database)))
+            }
+            (None, None) => Err(OperatorError::fatal(format!(
+                "cannot create a table in `{database}`, which has no location: set the catalog's 'warehouse', \
+                 or the table's 'location'"
+            ))),
+        }
+    }
+
+    /// Makes `document` the table's metadata, unless its current file is not `base_file`.
+    fn publish(
+        &self,
+        database: &str,
+        name: &str,
+        base_file: Option<&str>,
+        document: Vec<u8>,
+    ) -> OperatorResult<bool> {
+        let metadata = Metadata::parse_file(document.clone()).map_err(OperatorError::fatal)?;
+        let directory = match metadata.property("write.metadata.path") {
+            Some(path) => path.trim_end_matches('/').to_owned(),
+            None => format!("{}/metadata", metadata.location),
+        };
+        let version = base_file.and_then(version_of).map_or(0, |version| version.saturating_add(1));
+        let file = format!("{directory}/{version:05}-{}.metadata.json", uuid_text()?);
+        self.storage.write(&file, document)?;
+
+        let pointer = self.metastore.pointer(database, name)?;
+        if pointer.metadata_file.as_deref() != base_file {
+            self.remove_unused(&file);
+            return Ok(false);
+        }
+        self.metastore.swap(database, name, &pointer, &file, &metadata)
+    }
+
+    fn remove_unused(&self, file: &str) {
+        if let Err(error) = self.storage.remove(file) {
+            notice::warn(format_args!("cannot delete an unused metadata file: {error}"));
+        }
+    }
+
+    fn protect_shared_files(properties: &mut OptionMap) {
+        if M::SHARES_FILES {
+            properties.entry("gc.enabled".to_owned()).or_insert_with(|| "false".to_owned());
+        }
+    }
+}
+
+impl<M: Metastore> Catalog for MetastoreCatalog<M> {
+    fn databases(&self) -> OperatorResult<Vec<String>> {
+        self.metastore.databases()
+    }
+
+    fn has_database(&self, database: &str) -> OperatorResult<bool> {
+        Ok(self.metastore.database(database)?.is_some())
+    }
+
+    fn create_database(&self, database: &str, properties: &OptionMap) -> OperatorResult<()> {
+        self.metastore.create_database(database, properties)
+    }
+
+    fn drop_database(&self, database: &str) -> OperatorResult<()> {
+        self.metastore.drop_database(database)
+    }
+
+    fn tables(&self, database: &str) -> OperatorResult<Vec<String>> {
+        self.metastore.tables(database)
+    }
+
+    fn load(&self, database: &str, name: &str, _: History) -> OperatorResult<Option<Table>> {
+        let Some(file) = self.metastore.pointer(database, name)?.metadata_file else { return Ok(None) };
+        let mut metadata = Metadata::parse_file(self.storage.read(&file)?)
+            .map_err(|why| OperatorError::fatal(format!("{file} cannot be read: {why}")))?;
+        Self::protect_shared_files(&mut metadata.properties);
+
+        let name = format!("{database}.{name}");
+        Ok(Some(Table {
+            name,
+            metadata,
+            file,
+            storage: self.storage.clone(),
+            is_partial: false,
+            token: None,
+        }))
+    }
+
+    fn create(&self, database: &str, name: &str, table: &NewTable) -> OperatorResult<bool> {
+        let directory = self.metastore.table_directory(name)?;
+        let location = match &table.location {
+            Some(location) => location.trim_end_matches('/').to_owned(),
+            None => format!("{}/{directory}", self.database_location(database)?),
+        };
+
+        let mut table = table.clone();
+        Self::protect_shared_files(&mut table.properties);
+        let document = table.document(&uuid_text()?, &location, SystemClock.now_ms());
+        self.publish(database, name, None, document.to_string().into())
+    }
+
+    fn drop_table(&self, database: &str, name: &str) -> OperatorResult<()> {
+        self.metastore.drop_table(database, name)
+    }
+
+    fn commit(
+        &self,
+        database: &str,
+        name: &str,
+        base: &Table,
+        change: MetadataChange<'_>,
+    ) -> OperatorResult<Option<usize>> {
+        let (document, unlisted_files) = change.apply(base);
+        let bytes = document.len();
+        if !self.publish(database, name, Some(&base.file), document)? {
+            return Ok(None);
+        }
+
+        let deletes = base.metadata.property("write.metadata.delete-after-commit.enabled");
+        if !M::SHARES_FILES && deletes.is_some_and(|value| value.eq_ignore_ascii_case("true")) {
+            unlisted_files.iter().for_each(|file| self.remove_unused(file));
+        }
+        Ok(Some(bytes))
+    }
+}

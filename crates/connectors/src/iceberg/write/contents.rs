@@ -1,0 +1,80 @@
+//! Truncates an Iceberg table, or replaces all its rows, in one snapshot.
+
+use std::sync::Arc;
+
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::sink::Committer;
+
+use super::super::format::manifest::{Content, ContentFile};
+use super::super::uuid;
+use super::IcebergWriteTarget;
+use super::collector::IcebergSink;
+use super::commit::Commit;
+use super::committer::IcebergCommitter;
+use crate::api::table::SinkRequest;
+use crate::contents::{ContentsSupport, TableContents};
+
+pub(crate) const CONTENTS: ContentsSupport = ContentsSupport {
+    open: |table, options| {
+        let target = IcebergWriteTarget::of(table, &SinkRequest::default(), options)?;
+        Ok(Box::new(IcebergCommitter::new(target)))
+    },
+    replacing_sink: |table, request, options| {
+        let target = IcebergWriteTarget::of(table, request, options)?;
+        let description = target.place.description();
+        let committer = Arc::new(IcebergCommitter::new(target));
+        Ok((Arc::new(IcebergSink { committer, is_resnapshot: true }), description))
+    },
+};
+
+/// Prepares a commit after which the table has only the files of these write rounds.
+pub(super) fn replacement(
+    committer: &IcebergCommitter,
+    rounds: Vec<Vec<ContentFile>>,
+) -> OperatorResult<Commit> {
+    let IcebergWriteTarget { place, branch, .. } = &*committer.target;
+    let files = (0..).zip(rounds).flat_map(|(round, files)| files.into_iter().map(move |file| (round, file)));
+    // The equality deletes of the first round have no earlier rows to apply to.
+    let (unused, files): (Vec<_>, Vec<_>) =
+        files.partition(|(round, file)| *round == 0 && file.content == Content::EqualityDeletes);
+    if !unused.is_empty() {
+        let removed = committer
+            .target
+            .open()
+            .and_then(|table| unused.iter().try_for_each(|(_, file)| table.storage.remove(&file.path)));
+        if let Err(error) = removed {
+            tracing::warn!("cannot delete an unused delete file: {error}");
+        }
+    }
+
+    let (rounds, files) = files.into_iter().unzip();
+    let id = format!("{:032x}", uuid()?);
+    Ok(Commit {
+        base_sequence: Some(committer.prepare(&id)),
+        sink: id.clone(),
+        id,
+        checkpoint: 0,
+        table_name: (place.database.clone(), place.name.clone()),
+        table_uuid: String::new(),
+        branch: branch.clone(),
+        overwrites: false,
+        files,
+        replacement_rounds: Some(rounds),
+    })
+}
+
+impl TableContents for IcebergCommitter {
+    /// Whether the branch has data files, even if deletes cover all their rows.
+    fn has_rows(&self) -> OperatorResult<bool> {
+        let Some(table) = self.target.place.find()? else { return Ok(false) };
+        let Some(head) = table.head(&self.target.branch)? else { return Ok(false) };
+        Ok(table.manifests(head)?.iter().any(|manifest| !manifest.has_deletes && manifest.has_live_files()))
+    }
+
+    fn truncate(&self) -> OperatorResult<()> {
+        if !self.has_rows()? {
+            return Ok(());
+        }
+        self.commit(&[replacement(self, Vec::new())?.encode()?])
+    }
+}

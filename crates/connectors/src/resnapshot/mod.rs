@@ -1,0 +1,121 @@
+//! Resnapshots and `TRUNCATE TABLE`. In a resnapshot, a job reads its CDC tables anew, and replaces the contents
+//! of its sinks.
+//!
+//! - `source`: holds the first barrier back until the snapshot is complete
+//! - `stale_rows`: warns if a job takes a snapshot without replacing anything
+//!
+//! Invariant: the first barrier follows the whole snapshot. So a job either has no checkpoint, and repeats the
+//! resnapshot, or restores one that includes the replacement. No state records its progress.
+
+mod source;
+mod stale_rows;
+
+use std::sync::Arc;
+
+use streamkeeper_types::ConnectorError;
+
+use self::source::ResnapshotSource;
+use self::stale_rows::StaleRowsCheck;
+use crate::api::connector::{Connector, OptionMap, SinkConnector};
+use crate::api::create::options;
+use crate::api::table::{ScanRequest, ScanTable, SinkRequest, SinkTable, TableDescriptor};
+use crate::contents::{ContentsSupport, TableContents};
+use crate::{elasticsearch, registry, table};
+
+const SUPPORTED_CONNECTORS: &str = "iceberg, jdbc, elasticsearch and opensearch";
+
+fn connector_name(options: &OptionMap) -> &str {
+    options.get("connector").map_or("", String::as_str)
+}
+
+fn support(table: &TableDescriptor) -> Option<(&'static Connector, ContentsSupport)> {
+    let connector = registry::find(connector_name(&table.options))?;
+    let support = match connector.name {
+        #[cfg(feature = "iceberg")]
+        "iceberg" => crate::iceberg::CONTENTS,
+        #[cfg(feature = "db")]
+        "jdbc" => crate::db::jdbc::CONTENTS,
+        name if name.starts_with("elasticsearch") || name.starts_with("opensearch") => {
+            elasticsearch::CONTENTS
+        }
+        _ => return None,
+    };
+    Some((connector, support))
+}
+
+fn contents(table: &TableDescriptor) -> Result<Option<Box<dyn TableContents>>, ConnectorError> {
+    let Some((connector, support)) = support(table) else { return Ok(None) };
+    let options = options(table, connector);
+    (support.open)(table, &options).map(Some)
+}
+
+/// Whether this is a CDC table whose source starts with a snapshot.
+pub fn takes_snapshot(options: &OptionMap) -> bool {
+    let mode = options.get("scan.startup.mode").map(|mode| mode.to_ascii_lowercase());
+    matches!(connector_name(options), "postgres-cdc" | "mysql-cdc")
+        && matches!(mode.as_deref(), None | Some("initial" | "snapshot"))
+}
+
+/// Whether a sink's table has contents that a resnapshot must replace.
+pub fn stores_rows(options: &OptionMap) -> bool {
+    !matches!(connector_name(options), "print" | "blackhole")
+}
+
+/// Creates the source of a table that [takes a snapshot](takes_snapshot), for a resnapshot.
+///
+/// # Errors
+/// As for [`table::create_source`].
+pub fn create_source(table: &TableDescriptor, request: &ScanRequest) -> Result<ScanTable, ConnectorError> {
+    let scan = table::create_source(table, request)?;
+    Ok(ScanTable {
+        source: Arc::new(ResnapshotSource { inner: scan.source, options: table.options.clone() }),
+        ..scan
+    })
+}
+
+/// Creates a sink that replaces the table's contents. It must have a single subtask, unlike its `writers`.
+///
+/// # Errors
+/// As for [`table::create_sink`], and when the connector cannot replace rows.
+pub fn create_sink(table: &TableDescriptor, request: &SinkRequest) -> Result<SinkTable, ConnectorError> {
+    let Some((connector, support)) = support(table) else { return Err(cannot_replace(table)) };
+    let sink = SinkConnector { create: support.replacing_sink, ..connector.required_sink(table)? };
+    Connector { sink: Some(sink), ..*connector }.create_sink(table, request)
+}
+
+/// The error for a resnapshot into a sink that does not support it.
+pub fn cannot_replace(table: &TableDescriptor) -> ConnectorError {
+    ConnectorError::invalid(format!(
+        "--resnapshot cannot replace the contents of `{}` (connector '{}'): only the built-in {SUPPORTED_CONNECTORS} \
+         sinks can. Empty the target or choose a new one, drop the replication slot of a PostgreSQL source, and \
+         start the job without --resnapshot and without its state",
+        table.name,
+        connector_name(&table.options)
+    ))
+}
+
+/// Makes the sink of a CDC job warn if its table has rows when the job starts without state.
+pub fn warning_of_stale_rows(table: &TableDescriptor, sink: SinkTable) -> SinkTable {
+    let Ok(Some(contents)) = contents(table) else { return sink };
+    SinkTable {
+        sink: Arc::new(StaleRowsCheck { inner: sink.sink, contents, table: table.name.clone() }),
+        ..sink
+    }
+}
+
+/// Deletes all rows of a table.
+///
+/// # Errors
+/// When the connector cannot do that, or the external system fails.
+pub fn truncate(table: &TableDescriptor) -> Result<(), ConnectorError> {
+    let Some(contents) = contents(table)? else {
+        return Err(ConnectorError::invalid(format!(
+            "TRUNCATE TABLE is not supported for `{}` (connector '{}'): only {SUPPORTED_CONNECTORS} tables can be truncated",
+            table.name,
+            connector_name(&table.options)
+        )));
+    };
+    // A misspelled option must not select other rows than the user means.
+    table::create_sink(table, &SinkRequest::default())?;
+    contents.truncate().map_err(|error| ConnectorError::invalid(error.to_string()))
+}

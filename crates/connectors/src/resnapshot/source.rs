@@ -1,0 +1,103 @@
+//! Wraps a CDC source, so that no barrier passes before its snapshot is complete.
+
+use std::sync::Arc;
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
+use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use crate::api::connector::OptionMap;
+
+pub(super) struct ResnapshotSource {
+    pub(super) inner: Arc<dyn Source<RecordBatch>>,
+    #[cfg_attr(not(feature = "db"), expect(dead_code))]
+    pub(super) options: OptionMap,
+}
+
+impl Source<RecordBatch> for ResnapshotSource {
+    fn enumerator(
+        &self,
+        parallelism: usize,
+        restored: Option<&[u8]>,
+    ) -> OperatorResult<Box<dyn SplitEnumerator>> {
+        self.inner.enumerator(parallelism, restored)
+    }
+
+    fn reader(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SourceReader<RecordBatch>>> {
+        let inner = self.inner.reader(context)?;
+        if !context.is_fresh_start() {
+            return Ok(inner);
+        }
+        // The first subtask receives the only split with its deployment, before any barrier.
+        #[cfg(feature = "db")]
+        if context.subtask == 0 && !self.is_bounded() {
+            crate::db::postgres::cdc::resnapshot::drop_slot(&self.options, context.attempt == 0)?;
+        }
+        Ok(Box::new(ResnapshotReader { inner, snapshot_split: None }))
+    }
+
+    fn is_bounded(&self) -> bool {
+        self.inner.is_bounded()
+    }
+}
+
+struct ResnapshotReader {
+    inner: Box<dyn SourceReader<RecordBatch>>,
+    /// The split's id, until its snapshot has been emitted.
+    snapshot_split: Option<String>,
+}
+
+#[deny(clippy::missing_trait_methods)]
+impl SourceReader<RecordBatch> for ResnapshotReader {
+    fn add_split(&mut self, split: Split) -> OperatorResult<()> {
+        self.snapshot_split = Some(split.id.clone());
+        self.inner.add_split(split)
+    }
+
+    fn found(&mut self) -> Option<Split> {
+        self.inner.found()
+    }
+
+    fn poll(&mut self, now_ms: Timestamp) -> OperatorResult<Poll<RecordBatch>> {
+        let polled = self.inner.poll(now_ms)?;
+        let has_just_completed = self.snapshot_split.take_if(|split| !self.inner.has_unread(split)).is_some();
+        match polled {
+            // The task must not sleep while it holds a barrier back.
+            Poll::WaitUntil(_) if has_just_completed => Ok(Poll::WaitUntil(now_ms)),
+            polled => Ok(polled),
+        }
+    }
+
+    fn has_unread(&self, split: &str) -> bool {
+        self.inner.has_unread(split)
+    }
+
+    fn defers_checkpoint(&mut self) -> bool {
+        self.snapshot_split.is_some() || self.inner.defers_checkpoint()
+    }
+
+    fn pending_records(&self) -> Option<u64> {
+        self.inner.pending_records()
+    }
+
+    fn snapshot(&mut self) -> OperatorResult<Vec<Split>> {
+        // A paused task does not defer barriers.
+        if self.snapshot_split.is_some() {
+            return Err(OperatorError::recoverable(
+                "the source was paused during a resnapshot, which must start again",
+            ));
+        }
+        self.inner.snapshot()
+    }
+
+    fn on_checkpoint(&mut self, checkpoint: CheckpointId) {
+        self.inner.on_checkpoint(checkpoint);
+    }
+
+    fn on_checkpoint_complete(&mut self, checkpoint: CheckpointId) {
+        self.inner.on_checkpoint_complete(checkpoint);
+    }
+}

@@ -1,0 +1,41 @@
+//! Warns when a CDC job writes its initial snapshot into a table that already has rows.
+
+use std::sync::Arc;
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::sink::{Committer, Sink, SinkWriter};
+use streamkeeper_dataflow::{OperatorResult, notice};
+
+use crate::contents::TableContents;
+
+pub(super) struct StaleRowsCheck {
+    pub(super) inner: Arc<dyn Sink<RecordBatch>>,
+    pub(super) contents: Box<dyn TableContents>,
+    pub(super) table: String,
+}
+
+#[deny(clippy::missing_trait_methods)]
+impl Sink<RecordBatch> for StaleRowsCheck {
+    fn writer(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<RecordBatch>>> {
+        // A later attempt would find the rows of the first.
+        if context.is_fresh_start() && context.attempt == 0 && context.subtask == 0 {
+            match self.contents.has_rows() {
+                Ok(true) => notice::warn(format_args!(
+                    "Sink '{}' already has rows, and this job starts without state: rows that were deleted at the \
+                     source remain, and others may be duplicated. To replace its contents, stop the job and run \
+                     the script with --resnapshot",
+                    self.table
+                )),
+                Ok(false) => {}
+                // The job needs no permission to read its sink.
+                Err(error) => tracing::debug!("cannot check whether '{}' is empty: {error}", self.table),
+            }
+        }
+        self.inner.writer(context)
+    }
+
+    fn committer(&self) -> Option<Arc<dyn Committer>> {
+        self.inner.committer()
+    }
+}

@@ -1,0 +1,56 @@
+//! Binds an INSERT to its target as that was before columns were added to it.
+//!
+//! The columns are left out rather than filled with NULL, so the job's plan and state remain the same.
+
+use std::sync::Arc;
+
+use streamkeeper_connectors::catalog::added_columns;
+
+use crate::parser::Insert;
+use crate::plan::Table;
+use crate::plan::features::{Feature, PlanFeatures};
+use crate::plan::table::TableColumn;
+
+/// The table without the added columns that the INSERT has no values for.
+pub(super) fn as_written_by(
+    table: Arc<Table>,
+    insert: &Insert,
+    query_width: Option<usize>,
+    features: PlanFeatures,
+) -> Arc<Table> {
+    let mut omitted = added_columns(&table.options);
+    if omitted.is_empty() || table.columns.len() != table.physical.len() {
+        return table;
+    }
+
+    if insert.columns.is_empty() {
+        let constants = insert.partition.iter().filter(|part| part.value.is_some()).count();
+        let missing = query_width.map_or(0, |width| table.columns.len().saturating_sub(width + constants));
+        let Some(first_omitted) = omitted.len().checked_sub(missing) else { return table };
+        omitted.drain(..first_omitted);
+    } else if features.has(Feature::OmittedAddedColumns) {
+        omitted.retain(|name| insert.columns.iter().all(|column| column.value != *name));
+    } else {
+        return table;
+    }
+
+    let is_retained = |at: &usize| {
+        !omitted.contains(&table.physical[*at].name.as_str())
+            || table.primary_key.contains(at)
+            || table.partition_keys.contains(at)
+    };
+    let retained: Vec<usize> = (0..table.physical.len()).filter(is_retained).collect();
+    let new_position = |old: usize| retained.partition_point(|at| *at < old);
+    let column = |at: &usize| {
+        let column = &table.columns[*at];
+        TableColumn { value: column.value.remap_columns(&new_position), ..column.clone() }
+    };
+    Arc::new(Table {
+        columns: retained.iter().map(column).collect(),
+        physical: retained.iter().map(|at| table.physical[*at].clone()).collect(),
+        primary_key: table.primary_key.iter().copied().map(new_position).collect(),
+        partition_keys: table.partition_keys.iter().copied().map(new_position).collect(),
+        watermark: None,
+        ..Table::clone(&table)
+    })
+}

@@ -1,0 +1,138 @@
+//! Plans a [resnapshot](streamkeeper_connectors::resnapshot), and rejects one that would lose rows.
+//!
+//! Invariant: a resnapshot changes no uid and no state, so its checkpoints restore without it.
+
+use std::collections::HashSet;
+
+use streamkeeper_connectors::resnapshot::{self, stores_rows, takes_snapshot};
+use streamkeeper_connectors::table::{
+    ScanRequest, ScanTable, SinkRequest, SinkTable, TableDescriptor, create_sink, create_source,
+};
+use streamkeeper_types::ConnectorError;
+
+use super::sort::tables;
+use super::{Builder, PhysicalConfig};
+use crate::error::SqlError;
+use crate::plan::Table;
+use crate::plan::sink::SinkPlan;
+
+/// The options that select a sink's rows in the external system. Two SQL tables may have the same ones.
+const TARGET_OPTIONS: [&str; 10] = [
+    "url",
+    "table-name",
+    "hosts",
+    "index",
+    "uri",
+    "warehouse",
+    "catalog-database",
+    "catalog-table",
+    "branch",
+    "ref",
+];
+
+/// Whether a snapshot reproduces all rows of the table. That excludes the history in an append-only changelog.
+fn is_snapshotted(table: &Table) -> bool {
+    table.jar.is_none() && table.is_changelog() && takes_snapshot(&table.options)
+}
+
+fn is_external(sink: &SinkPlan) -> bool {
+    sink.collect.is_none() && !sink.table.is_materialized() && stores_rows(&sink.table.options)
+}
+
+fn is_mirror(sink: &SinkPlan) -> bool {
+    is_external(sink) && tables(&sink.plan).into_iter().any(is_snapshotted)
+}
+
+fn target_of(table: &Table) -> Vec<Option<&String>> {
+    let mut target = TARGET_OPTIONS.map(|name| table.options.get(name)).to_vec();
+    if !["table-name", "index", "catalog-table"].iter().any(|name| table.options.contains_key(*name)) {
+        target.extend(table.path.iter().map(Some));
+    }
+    target
+}
+
+impl PhysicalConfig {
+    /// Switches the resnapshot off for a job without a sink to replace, so that it leaves replication slots alone.
+    pub(crate) fn for_sinks(mut self, sinks: &[SinkPlan]) -> Self {
+        if self.resnapshot {
+            for sink in sinks.iter().filter(|sink| is_external(sink) && !is_mirror(sink)) {
+                self.warnings.add(format!(
+                    "--resnapshot does not replace the contents of '{}': its query reads no changelog from a built-in \
+                     CDC table whose 'scan.startup.mode' is 'initial' or 'snapshot'",
+                    sink.table.name()
+                ));
+            }
+            self.resnapshot = sinks.iter().any(|sink| {
+                sink.collect.is_none()
+                    && !sink.table.is_materialized()
+                    && tables(&sink.plan).into_iter().any(is_snapshotted)
+            });
+        }
+        self
+    }
+}
+
+impl Builder<'_> {
+    pub(super) fn replaces_contents(&self, sink: &SinkPlan) -> bool {
+        self.config.resnapshot && is_mirror(sink)
+    }
+
+    pub(super) fn built_in_source(
+        &self,
+        table: &TableDescriptor,
+        request: &ScanRequest,
+    ) -> Result<ScanTable, ConnectorError> {
+        if self.config.resnapshot && takes_snapshot(&table.options) {
+            return resnapshot::create_source(table, request);
+        }
+        create_source(table, request)
+    }
+
+    pub(super) fn built_in_sink(
+        &self,
+        sink: &SinkPlan,
+        table: &TableDescriptor,
+        request: &SinkRequest,
+    ) -> Result<SinkTable, ConnectorError> {
+        if self.replaces_contents(sink) {
+            return resnapshot::create_sink(table, request);
+        }
+        let created = create_sink(table, request)?;
+        Ok(if is_mirror(sink) { resnapshot::warning_of_stale_rows(table, created) } else { created })
+    }
+
+    /// Called after all sinks are planned.
+    pub(super) fn check_resnapshot(&self, sinks: &[SinkPlan]) -> Result<(), SqlError> {
+        let mut targets = HashSet::new();
+        let all_targets = sinks.iter().map(|sink| target_of(&sink.table));
+        let shared_targets: HashSet<_> =
+            all_targets.filter(|target| !targets.insert(target.clone())).collect();
+
+        for sink in sinks.iter().filter(|sink| self.replaces_contents(sink)) {
+            if sink.table.jar.is_some() {
+                let error = resnapshot::cannot_replace(&self.descriptor(&sink.table));
+                return Err(SqlError::validation(error.to_string(), sink.span));
+            }
+
+            let reason = if let Some(other) =
+                tables(&sink.plan).into_iter().find(|table| !is_snapshotted(table))
+            {
+                format!(
+                    "its query also reads '{}', which has no CDC snapshot. Run TRUNCATE TABLE, drop the replication \
+                     slot of a PostgreSQL source, and start the job without --resnapshot",
+                    other.name()
+                )
+            } else if shared_targets.contains(&target_of(&sink.table)) {
+                "several INSERTs write to it. Combine them with UNION ALL".to_owned()
+            } else if !self.endless.is_empty() && !self.has_periodic_checkpoints() {
+                "that happens at the first checkpoint, and the job takes none. Set 'execution.checkpointing.interval'".to_owned()
+            } else {
+                continue;
+            };
+            let message =
+                format!("--resnapshot cannot replace the contents of '{}': {reason}", sink.table.name());
+            return Err(SqlError::validation(message, sink.span));
+        }
+        Ok(())
+    }
+}

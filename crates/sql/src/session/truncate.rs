@@ -1,0 +1,44 @@
+//! Executes `TRUNCATE TABLE`. As in Flink, it runs in the session's process, without a job.
+
+use std::collections::BTreeMap;
+
+use sqlparser::ast::{ObjectName, Spanned};
+use streamkeeper_connectors::resnapshot::truncate;
+
+use super::{ExternalChanges, Result, Session, tables};
+use crate::catalog::CatalogObject;
+use crate::error::SqlError;
+use crate::physical::descriptor;
+
+impl Session {
+    pub(super) fn truncate(&self, name: &ObjectName) -> Result<()> {
+        let span = name.span();
+        let path = self.catalog.path(name)?;
+        if self.is_confined {
+            return Err(tables::denied(&path.object, span));
+        }
+
+        let object = self.catalog.find(&path, span)?;
+        let table = match &*object {
+            CatalogObject::Table(table) if table.materialized.is_none() => table,
+            other => {
+                return Err(SqlError::validation(
+                    format!("cannot truncate `{path}`: it is a {}", other.kind()),
+                    span,
+                ));
+            }
+        };
+        let table = tables::resolve(&path, table, &BTreeMap::new(), &self.context(), &self.jar_connectors())?;
+
+        match self.catalog.external_changes() {
+            ExternalChanges::Made => truncate(&descriptor(&table, &self.base_dir))
+                .map_err(|error| SqlError::validation(error.to_string(), span)),
+            ExternalChanges::Skipped => Ok(()),
+            ExternalChanges::Refused => Err(SqlError::validation(
+                "TRUNCATE TABLE would delete rows immediately, but the script is only being planned: execute the \
+                 statement with `streamkeeper sql`",
+                span,
+            )),
+        }
+    }
+}

@@ -1,0 +1,246 @@
+"""The life of a CDC mirror: `--resnapshot`, `TRUNCATE TABLE`, and columns that are added to the target."""
+
+import itertools
+import random
+import shutil
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from harness.binlog_server import BinlogServer
+from harness.checks import until
+from harness.iceberg_reader import read_table
+from harness.job import KEYS, Job, wait_for
+from harness.local_sql import sql_error, sql_rows
+from harness.runner import with_clause
+from processes import Cluster
+
+pytestmark = pytest.mark.needs("postgres")
+
+COLUMNS = "id INT, p INT, v INT, PRIMARY KEY (id, p) NOT ENFORCED"
+DEFINITION = "(id int, p int, v int, PRIMARY KEY (id, p))"
+# Several batches, so that a barrier could fall inside the snapshot.
+ROWS = 9000
+NAMES = (f"t{n}" for n in itertools.count())
+
+
+class Source(NamedTuple):
+    ddl: str
+    ask: Callable[[str], list[str]]
+
+    def rows(self):
+        return sorted(self.ask("SELECT id, p, v FROM {t}"))
+
+
+class Target(NamedTuple):
+    ddl: str
+    name: str
+    rows: Callable[[], list[str]]
+    is_atomic: bool = True
+
+
+@pytest.fixture(scope="module")
+def mysql(module_directory):
+    server = BinlogServer("mariadb", f"{module_directory}/mariadb")
+    try:
+        server.start()
+        server.create_users()
+        yield server
+    finally:
+        server.stop()
+
+
+@pytest.fixture
+def from_postgres(postgres):
+    name = next(NAMES)
+    postgres.ask(f"CREATE TABLE {name} {DEFINITION}; ALTER TABLE {name} REPLICA IDENTITY FULL; "
+                 f"INSERT INTO {name} SELECT n, n % 3, 0 FROM generate_series(1, {ROWS}) n")
+    options = {"connector": "postgres-cdc", "hostname": "127.0.0.1", "port": postgres.port, "username": "postgres", "password": "secret",
+               "database-name": "postgres", "schema-name": "public", "table-name": name, "slot.name": name}
+    return Source(f"CREATE TABLE s ({COLUMNS}) {with_clause(options)};", lambda statement: postgres.ask(statement.format(t=name)))
+
+
+@pytest.fixture
+def from_mysql(mysql):
+    name = next(NAMES)
+    mysql.ask(f"CREATE TABLE {name} {DEFINITION}; INSERT INTO {name} SELECT seq, seq % 3, 0 FROM seq_1_to_{ROWS}")
+    ddl = mysql.log(name, COLUMNS, {"scan.incremental.snapshot.chunk.size": "500"}, "s")
+    return Source(ddl, lambda statement: mysql.ask(statement.format(t=name)))
+
+
+@pytest.fixture
+def to_iceberg(binary, directory):
+    ddl = f"""CREATE CATALOG lake WITH ('type' = 'iceberg', 'catalog-type' = 'hadoop', 'warehouse' = '{directory}/lake');
+        CREATE DATABASE IF NOT EXISTS lake.db;
+        CREATE TABLE IF NOT EXISTS lake.db.t ({COLUMNS}) PARTITIONED BY (p) WITH ('write.upsert.enabled' = 'true');"""
+    sql_rows(binary, ddl)
+    return Target(ddl, "lake.db.t", lambda: sorted("{id},{p},{v}".format(**row) for row in read_table(Path(directory, "lake/db/t"))))
+
+
+def jdbc_target(server, schema):
+    name = f"{schema}.{next(NAMES)}"
+    server.ask(f"CREATE TABLE {name} {DEFINITION}")
+    options = {"connector": "jdbc", "url": server.url, "username": server.user, "password": "secret", "table-name": name, "sink.buffer-flush.max-rows": 500}
+    return Target(f"CREATE TABLE t ({COLUMNS}) {with_clause(options)};", "t", lambda: sorted(server.ask(f"SELECT * FROM {name}")))
+
+
+@pytest.fixture
+def to_postgres(postgres):
+    return jdbc_target(postgres, "public")
+
+
+@pytest.fixture
+def to_mysql(mysql):
+    target = jdbc_target(mysql, "copies")
+    return target._replace(ddl=target.ddl + "SET 'table.exec.sink.upsert-write-ahead' = 'FORCE';")
+
+
+@pytest.fixture
+def to_opensearch(opensearch):
+    opensearch.ask("PUT", "/t")
+    ddl = f"CREATE TABLE t ({COLUMNS}) WITH ('connector' = 'opensearch', 'hosts' = '{opensearch.url}', 'index' = 't');"
+    return Target(ddl, "t", lambda: sorted("{id},{p},{v}".format(**row) for row in opensearch.documents("t").values()), is_atomic=False)
+
+
+def mirror(source, target, insert="SELECT * FROM s"):
+    return f"SET 'parallelism.default' = '2'; {source.ddl} {target.ddl} INSERT INTO {target.name} {insert};"
+
+
+def catch_up(source, target, job=None):
+    expected = source.rows()
+    wait_for(lambda: target.rows() == expected, "the target equals the source", job)
+
+
+def change(source):
+    source.ask("UPDATE {t} SET v = v + 1 WHERE id < 10")
+
+
+@pytest.mark.parametrize(("origin", "destination"), [
+    ("postgres", "iceberg"),
+    ("postgres", "postgres"),
+    pytest.param("mysql", "iceberg", marks=[pytest.mark.needs("mariadb"), pytest.mark.nightly]),
+    pytest.param("mysql", "mysql", marks=pytest.mark.needs("mariadb")),
+    pytest.param("postgres", "opensearch", marks=[pytest.mark.needs("opensearch"), pytest.mark.nightly]),
+])
+def test_readers_see_the_old_or_the_new_rows_through_kills(binary, directory, cleanup, request, parameters, origin, destination):
+    settings = parameters(kills=(2, 30))
+    chance = random.Random(settings.seed)
+    source = request.getfixturevalue(f"from_{origin}")
+    target = request.getfixturevalue(f"to_{destination}")
+    job = Job(binary, KEYS.format(directory=directory).replace("150 ms", "20 ms") + mirror(source, target), directory)
+    cleanup.callback(job.kill)
+
+    sql_rows(binary, f"{target.ddl} INSERT INTO {target.name} VALUES (-1, 9, 0)")
+    until("the stale row is visible", target.rows)
+    job.start()
+    wait_for(lambda: len(target.rows()) == ROWS + 1 and job.has_checkpoint(), "the first snapshot", job)
+    assert "already has rows" in Path(job.log).read_text()
+
+    # The key stays set when the job resumes, as in a cluster.
+    job.command += ["--set", "execution.resnapshot=true"]
+    for kill in range(settings.kills):
+        job.kill()
+        shutil.rmtree(job.checkpoints, ignore_errors=True)
+        source.ask(f"DELETE FROM {{t}} WHERE id % 100 = {50 + kill}; UPDATE {{t}} SET v = v + 1")
+        old, new = target.rows(), source.rows()
+
+        def is_replaced(old=old, new=new):
+            rows = target.rows()
+            is_whole = rows in (old, new)
+            assert is_whole or not target.is_atomic, f"{len(rows)} rows, of which {len(set(rows) & set(new))} are new"
+            return rows == new
+
+        job.start()
+        time.sleep(chance.uniform(0.1, 1))
+        job.kill()
+        is_replaced()
+        job.start()
+        wait_for(lambda: is_replaced() and job.has_checkpoint(), "the replacement", job)
+
+    for command in (job.command, job.command[:-2]):
+        job.kill()
+        change(source)
+        job.command = command
+        job.start()
+        catch_up(source, target, job)
+    job.kill()
+    assert Path(job.log).read_text().count("already has rows") == 1
+
+    sql_rows(binary, f"{target.ddl} TRUNCATE TABLE {target.name}")
+    assert target.rows() == []
+
+
+@pytest.mark.parametrize("destination", ["iceberg", "postgres"])
+def test_empty_snapshot_empties_the_target(binary, request, from_postgres, destination):
+    target = request.getfixturevalue(f"to_{destination}")
+    script = mirror(from_postgres, target, "SELECT * FROM s /*+ OPTIONS('scan.startup.mode' = 'snapshot') */")
+    sql_rows(binary, script, "--resnapshot")
+    assert len(target.rows()) == ROWS
+    from_postgres.ask("DELETE FROM {t}")
+    sql_rows(binary, script, "--resnapshot")
+    assert target.rows() == []
+
+
+def test_resnapshot_that_would_lose_rows_is_rejected(binary, directory, from_postgres, to_postgres):
+    tables = f"""{from_postgres.ddl} {to_postgres.ddl} CREATE TABLE same LIKE t; CREATE TABLE g (id INT, p INT, v INT) WITH ('connector' = 'datagen');
+        CREATE TABLE f ({COLUMNS}) WITH ('connector' = 'filesystem', 'path' = '{directory}/f', 'format' = 'debezium-json');"""
+    reasons = {
+        "INSERT INTO f SELECT * FROM s": "connector 'filesystem'",
+        "TRUNCATE TABLE f": "connector 'filesystem'",
+        "INSERT INTO t SELECT * FROM s": "execution.checkpointing.interval",
+        "INSERT INTO t SELECT * FROM s UNION ALL SELECT * FROM g": "has no CDC snapshot",
+        "EXECUTE STATEMENT SET BEGIN INSERT INTO t SELECT * FROM s; INSERT INTO same SELECT * FROM s; END": "several INSERTs",
+    }
+    for statement, reason in reasons.items():
+        assert reason in sql_error(binary, tables + statement, "--resnapshot")
+    assert "cannot be used with" in sql_error(binary, tables, "--resnapshot", "--from-checkpoint", directory)
+
+
+@pytest.mark.parametrize("insert", ["SELECT * FROM s", "(id, p, v) SELECT * FROM s"])
+def test_unchanged_script_resumes_after_columns_are_added_to_the_target(binary, directory, cleanup, from_postgres, to_iceberg, insert):
+    settings = KEYS.format(directory=directory) + "SET 'table.exec.sink.upsert-materialize' = 'FORCE';"
+    job = Job(binary, settings + mirror(from_postgres, to_iceberg, insert), directory)
+    cleanup.callback(job.kill)
+    job.start()
+    catch_up(from_postgres, to_iceberg, job)
+
+    sql_rows(binary, to_iceberg.ddl + "ALTER TABLE lake.db.t ADD note STRING; ALTER TABLE lake.db.t ADD n INT FIRST")
+    change(from_postgres)
+    catch_up(from_postgres, to_iceberg, job)
+    job.kill()
+    from_postgres.ask("DELETE FROM {t} WHERE id = 20")
+    change(from_postgres)
+    job.start()
+    catch_up(from_postgres, to_iceberg, job)
+    assert "omits the added column `note`" in Path(job.log).read_text()
+
+
+@pytest.mark.nightly
+def test_cluster_job_replaces_its_sinks_once(binary, directory, cleanup, from_postgres, to_iceberg, to_postgres):
+    targets = (to_iceberg, to_postgres)
+    tables = from_postgres.ddl + to_iceberg.ddl + to_postgres.ddl
+    sql_rows(binary, tables + "INSERT INTO t VALUES (-1, 9, 0); INSERT INTO lake.db.t VALUES (-1, 9, 0); ALTER TABLE lake.db.t ADD note STRING")
+    script = f"""SET 'execution.checkpointing.interval' = '200 ms'; SET 'parallelism.default' = '2'; {tables}
+        EXECUTE STATEMENT SET BEGIN INSERT INTO t SELECT * FROM s; INSERT INTO lake.db.t SELECT * FROM s; END"""
+    cluster = Cluster(binary, f"keeper:{binary}", f"{directory}/cluster", job_managers=1, task_managers=2)
+    cleanup.callback(cluster.stop_all)
+    cluster.start_all()
+    cluster.leading()
+
+    cluster.wait_running(cluster.submit(script, "--resnapshot"))
+    for _ in range(2):
+        for name in cluster.workers:
+            cluster.kill(name)
+            cluster.start(name)
+        change(from_postgres)
+        for target in targets:
+            catch_up(from_postgres, target)
+
+    second = cluster.submit(script, "--resnapshot")
+    until("a second job leaves the slot alone", lambda: "Cancel the job that reads it" in str(cluster.job(second)))
+    change(from_postgres)
+    for target in targets:
+        catch_up(from_postgres, target)
