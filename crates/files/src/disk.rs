@@ -156,6 +156,54 @@ pub fn remove_file(path: &Path) -> io::Result<()> {
     }
 }
 
+/// Removes files of one file system or bucket, with bulk requests where the store has them. A missing file counts as
+/// removed.
+///
+/// # Errors
+/// The first failure. The other files are still removed.
+pub fn remove_files(paths: &[PathBuf]) -> io::Result<()> {
+    let Some(first) = paths.first().filter(|first| is_remote(first)) else {
+        let errors: Vec<_> = paths.iter().filter_map(|path| std::fs::remove_file(path).err()).collect();
+        return errors.into_iter().find(|error| error.kind() != ErrorKind::NotFound).map_or(Ok(()), Err);
+    };
+
+    let (bucket, _) = store(first)?;
+    let keys = paths.iter().map(|path| Ok(store(path)?.1)).collect::<io::Result<_>>()?;
+    wait(async move { delete_objects(&*bucket, keys).await })
+}
+
+/// Lists all objects below a prefix, at any depth.
+///
+/// # Errors
+/// When the store fails.
+#[doc(hidden)]
+pub async fn list_objects(
+    store: &dyn ObjectStore,
+    prefix: &object_store::path::Path,
+) -> object_store::Result<Vec<ObjectMeta>> {
+    store.list(Some(prefix)).try_collect().await
+}
+
+/// Deletes objects, with bulk requests where the store has them. A missing object counts as deleted.
+///
+/// # Errors
+/// The first failure. The other objects are still deleted.
+#[doc(hidden)]
+pub async fn delete_objects(
+    store: &dyn ObjectStore,
+    keys: Vec<object_store::path::Path>,
+) -> object_store::Result<()> {
+    let mut results = store.delete_stream(Box::pin(futures_util::stream::iter(keys.into_iter().map(Ok))));
+    let mut outcome = Ok(());
+    loop {
+        match results.try_next().await {
+            Ok(None) => return outcome,
+            Ok(Some(_)) | Err(object_store::Error::NotFound { .. }) => {}
+            Err(error) => outcome = outcome.and(Err(error)),
+        }
+    }
+}
+
 /// Removes an empty directory. In S3 it is gone with what was in it.
 ///
 /// # Errors

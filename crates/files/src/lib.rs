@@ -12,6 +12,7 @@
 //! - `upload`: multipart uploads, which any process can complete
 //! - [`private`]: local files and directories that only their owner can access; `own_directory`: such a
 //!   directory as an object store
+//! - `simulated`: an object store with faults, for tests
 //!
 //! All object stores need the `s3` feature, which is on by default. Without it, opening such a path is an error.
 
@@ -36,6 +37,8 @@ pub mod private;
 #[cfg(feature = "s3")]
 mod requests;
 pub mod settings;
+#[doc(hidden)]
+pub mod simulated;
 #[cfg(feature = "s3")]
 pub mod upload;
 #[cfg(feature = "s3")]
