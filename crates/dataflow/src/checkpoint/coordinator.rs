@@ -143,6 +143,10 @@ const IDLE_CHECKPOINT_INTERVAL_MS: i64 = 300_000;
 /// The delay of the first checkpoint after an idle period, so that a burst of rows shares one checkpoint.
 const WAKE_UP_DELAY_MS: i64 = 50;
 
+/// The bounds of the delay between checkpoint attempts while the job has no readable checkpoint.
+const MIN_RESCUE_DELAY_MS: i64 = 1_000;
+const MAX_RESCUE_DELAY_MS: i64 = 10_000;
+
 /// The reason for aborting a checkpoint that a task has declined.
 #[doc(hidden)]
 pub const DECLINED: &str =
@@ -166,6 +170,8 @@ pub struct CheckpointCoordinator {
     rests_from: Option<CheckpointId>,
     /// No task has changed since the latest completed checkpoint.
     is_idle: bool,
+    /// Until a checkpoint completes, the longest delay between a deployment and the next checkpoint.
+    max_first_delay_ms: Option<i64>,
     failures_in_a_row: u32,
     snapshot: Arc<ConfigSnapshot>,
     /// No completed checkpoint holds `snapshot`.
@@ -198,6 +204,7 @@ impl CheckpointCoordinator {
             stays: false,
             rests_from: None,
             is_idle: false,
+            max_first_delay_ms: None,
             failures_in_a_row: 0,
             snapshot,
             changed: false,
@@ -210,6 +217,20 @@ impl CheckpointCoordinator {
     #[must_use]
     pub fn staying(self, stays: bool) -> Self {
         Self { stays, ..self }
+    }
+
+    /// Limits the delay of the first checkpoint after the deployment, whatever the interval.
+    pub(crate) fn with_first_checkpoint_within(self, max_first_delay_ms: Option<i64>) -> Self {
+        Self { max_first_delay_ms, ..self }
+    }
+
+    /// Continues after [`Effect::TooManyFailed`] although the tasks were not restarted.
+    pub(crate) fn resume_without_restart(&mut self, now_ms: Timestamp) {
+        let interval_ms = self.config.interval_ms.unwrap_or(MAX_RESCUE_DELAY_MS);
+        self.suspended = false;
+        self.next_trigger = Some(now_ms + interval_ms.clamp(MIN_RESCUE_DELAY_MS, MAX_RESCUE_DELAY_MS));
+        // The next failure is again one too many.
+        self.failures_in_a_row = self.config.tolerable_failures;
     }
 
     /// When `Tick` is due.
@@ -263,6 +284,7 @@ impl CheckpointCoordinator {
                     self.schedule_next(&pending, now_ms);
                     if !pending.is_savepoint() {
                         self.failures_in_a_row = 0;
+                        self.max_first_delay_ms = None;
                         if self.rests_from.is_some_and(|first| checkpoint >= first) {
                             self.next_trigger = None;
                         }
@@ -293,7 +315,8 @@ impl CheckpointCoordinator {
             Event::Resumed => {
                 self.suspended = false;
                 let latest = if self.stays { MAX_FIRST_CHECKPOINT_DELAY_MS } else { i64::MAX };
-                self.next_trigger = self.config.interval_ms.map(|interval| now_ms + interval.min(latest));
+                let delay = self.config.interval_ms.into_iter().chain(self.max_first_delay_ms).min();
+                self.next_trigger = delay.map(|delay| now_ms + delay.min(latest));
             }
             Event::Restoring => {
                 // A restore that outlasts the timeout would otherwise restart forever.

@@ -4,12 +4,16 @@
 //! nothing is deleted.
 
 use std::collections::BTreeSet;
+use std::sync::Mutex;
 
 use object_store::ObjectStoreExt;
 use object_store::path::Path;
+use streamkeeper_files::disk::delete_objects;
 use streamkeeper_files::explain;
 
-use super::storage::{CheckpointStorage, MANIFEST, OWNER_FILE};
+use super::manifest::Manifest;
+use super::storage::{CheckpointStorage, OWNER_FILE};
+use crate::channel::lock;
 use crate::element::CheckpointId;
 use crate::error::Error;
 
@@ -25,19 +29,10 @@ impl CheckpointStorage {
         if checkpoints.is_empty() {
             return;
         }
-        let mut needed = BTreeSet::new();
-        for other in others {
-            match self.manifest(other) {
-                Ok(manifest) => needed.extend(manifest.states.into_iter().map(|state| state.object)),
-                // The checkpoint was deleted meanwhile, so it references no files.
-                Err(_) if matches!(self.size(&self.object(other, MANIFEST)), Ok(None)) => {}
-                Err(error) => {
-                    tracing::warn!("cannot delete old checkpoints; `gc` will find them: {error}");
-                    return;
-                }
-            }
+        let others: Vec<CheckpointId> = others.collect();
+        if let Err(error) = self.delete_unreferenced(checkpoints, &others, with_claimed) {
+            tracing::warn!("cannot delete old checkpoints; `gc` will find them: {error}");
         }
-        checkpoints.iter().for_each(|checkpoint| self.delete_except(*checkpoint, &needed, with_claimed));
     }
 
     /// Deletes a checkpoint and the savepoint that it has claimed. Files that other checkpoints share remain.
@@ -55,9 +50,9 @@ impl CheckpointStorage {
     }
 
     fn delete_unshared(&self, checkpoint: CheckpointId, with_claimed: bool) {
-        match self.checkpoint_ids() {
-            Ok(all) => {
-                let others = all.into_iter().filter(|other| *other != checkpoint);
+        match self.list() {
+            Ok(listing) => {
+                let others = listing.manifests.into_iter().filter(|other| *other != checkpoint);
                 self.delete_but_for(&[checkpoint], others, with_claimed);
             }
             Err(error) => tracing::warn!(checkpoint, "cannot delete the checkpoint: {error}"),
@@ -74,11 +69,8 @@ impl CheckpointStorage {
 
     /// Deletes a checkpoint of a terminated job, except the files that its other checkpoints reference.
     pub(super) fn delete_one(&self, checkpoint: CheckpointId) -> Result<(), Error> {
-        let mut others = Vec::new();
-        for other in self.checkpoint_ids()?.into_iter().filter(|id| *id != checkpoint) {
-            // A directory without a manifest holds only shared files, and is not a checkpoint.
-            others.extend(self.size(&self.object(other, MANIFEST))?.map(|_| other));
-        }
+        let mut others = self.list()?.manifests;
+        others.remove(&checkpoint);
         self.delete_but_for(&[checkpoint], others.iter().copied(), false);
         if others.is_empty() {
             self.delete_object(&self.path(OWNER_FILE));
@@ -86,34 +78,70 @@ impl CheckpointStorage {
         Ok(())
     }
 
-    fn delete_except(&self, checkpoint: CheckpointId, needed: &BTreeSet<String>, with_claimed: bool) {
-        let mut origin = None;
-        let mut inherited_files = BTreeSet::new();
-        if let Ok(manifest) = self.manifest(checkpoint) {
-            // Files with absolute paths have another owner, and are not deleted here.
-            let own = self.object(checkpoint, "");
-            let objects = manifest.states.into_iter().map(|state| state.object);
-            inherited_files = objects
-                .filter(|name| name.starts_with("chk-") && !name.starts_with(&own) && !needed.contains(name))
-                .collect();
-            origin = manifest.origin;
+    /// Deletes checkpoints with one listing, one read of each manifest, and one bulk deletion.
+    fn delete_unreferenced(
+        &self,
+        checkpoints: &[CheckpointId],
+        others: &[CheckpointId],
+        with_claimed: bool,
+    ) -> Result<(), Error> {
+        let listing = self.list()?;
+        let expired: BTreeSet<CheckpointId> = checkpoints.iter().copied().collect();
+
+        // A missing checkpoint needs no files, unless it is the newest: another master may have replaced that
+        // one with a checkpoint that inherits its files.
+        let newest = others.iter().chain(checkpoints).max();
+        let mut retained = others.to_vec();
+        retained.retain(|other| listing.manifests.contains(other) || Some(other) == newest);
+        let needed = Mutex::new(BTreeSet::new());
+        self.request_all(&retained, |other| {
+            let files = self.own_files(&self.manifest(*other)?);
+            lock(&needed).extend(files);
+            Ok(())
+        })?;
+
+        let inherited = Mutex::new(BTreeSet::new());
+        let with_manifest: Vec<CheckpointId> = expired.intersection(&listing.manifests).copied().collect();
+        let origins = self.request_all(&with_manifest, |checkpoint| {
+            let Ok(manifest) = self.manifest(*checkpoint) else { return Ok(None) };
+            lock(&inherited).extend(self.own_files(&manifest));
+            Ok(manifest.origin)
+        })?;
+        for origin in origins.into_iter().flatten().filter(|origin| with_claimed && origin.claimed) {
+            if let Err(error) = super::import::dispose(&origin) {
+                tracing::warn!("cannot delete {}, which was claimed: {error}", origin.path.display());
+            }
         }
 
-        // Files in the directory of an existing checkpoint are deleted with that checkpoint.
-        inherited_files.retain(|name| {
-            let directory = name.split_once('/').map_or(name.as_str(), |(directory, _)| directory);
-            matches!(self.size(&format!("{directory}/{MANIFEST}")), Ok(None))
-        });
-
-        if let Some(origin) = origin.filter(|origin| with_claimed && origin.claimed)
-            && let Err(error) = super::import::dispose(&origin)
-        {
-            tracing::warn!("cannot delete {}, which was claimed: {error}", origin.path.display());
+        let needed = lock(&needed);
+        let inherited = lock(&inherited);
+        let mut unreferenced = Vec::new();
+        for (path, file) in listing.files {
+            let Some(directory) = file.checkpoint else { continue };
+            // Files in the directory of an existing checkpoint are deleted with that checkpoint.
+            let is_released = inherited.contains(&path) && !listing.manifests.contains(&directory);
+            if (expired.contains(&directory) || is_released) && !needed.contains(&path) {
+                unreferenced.push(path);
+            }
         }
+        self.delete_all(unreferenced);
+        Ok(())
+    }
 
-        let needed: BTreeSet<Path> = needed.iter().map(|name| self.path(name)).collect();
-        self.delete_where(checkpoint, |path| !needed.contains(path));
-        inherited_files.iter().for_each(|name| self.delete_object(&self.path(name)));
+    /// The files in this lineage that a manifest refers to. Files with absolute paths have another owner.
+    fn own_files(&self, manifest: &Manifest) -> Vec<Path> {
+        let names: BTreeSet<&str> = manifest.states.iter().map(|state| state.object.as_str()).collect();
+        names.into_iter().filter(|name| name.starts_with("chk-")).map(|name| self.path(name)).collect()
+    }
+
+    fn delete_all(&self, paths: Vec<Path>) {
+        if let Err(error) = self.runtime.block_on(delete_objects(&*self.store, paths)) {
+            tracing::warn!(
+                "cannot delete files of old checkpoints in {}: {}",
+                self.location,
+                explain(&error)
+            );
+        }
     }
 
     fn delete_where(&self, checkpoint: CheckpointId, is_selected: impl Fn(&Path) -> bool) {

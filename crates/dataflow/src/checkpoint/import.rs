@@ -84,13 +84,15 @@ fn from_checkpoint(
             Some(name) => name.clone(),
             None => {
                 let name = storage.state_object(at.checkpoint, &format!("imported-{}", names.len()));
-                storage.link_or_copy(&state.object, &name)?;
                 names.insert(state.object.clone(), name.clone());
                 name
             }
         };
         state.object = name;
     }
+
+    let files: Vec<_> = names.into_iter().collect();
+    storage.request_all(&files, |(from, name)| storage.link_or_copy(from, name))?;
     write_first_manifest(storage, lineage, manifest, StateOrigin { path: at.path(), claimed })
 }
 

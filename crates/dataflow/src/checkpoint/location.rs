@@ -5,7 +5,7 @@ use streamkeeper_files::path::is_remote;
 
 use super::pointer::POINTER;
 use super::savepoint::is_savepoint;
-use super::storage::{CheckpointStorage, CheckpointStore, MANIFEST};
+use super::storage::{CheckpointStorage, CheckpointStore, MANIFEST, OWNER_FILE};
 use crate::config::without_scheme;
 use crate::element::CheckpointId;
 use crate::error::Error;
@@ -69,8 +69,8 @@ impl CheckpointLocation {
     }
 }
 
-/// Finds the checkpoint that `path` names: a `chk-<n>` directory, its `_metadata`, the directory of a lineage
-/// (its latest), or a checkpoint directory with one lineage in it.
+/// Finds the checkpoint that `path` names: a `chk-<n>` directory, its `_metadata`, the directory of a run or a
+/// job (its latest), or a checkpoint directory with one run in it.
 ///
 /// # Errors
 /// When there is none, or more than one could be meant.
@@ -103,6 +103,14 @@ pub fn locate(path: &std::path::Path) -> Result<CheckpointLocation, Error> {
         path
     } else {
         let entries = disk::list(&path).map_err(|e| fail(e.to_string()))?;
+        if entries.iter().any(|(name, _)| name.starts_with("chk-")) {
+            let directory = parent(&path);
+            let lineage = name(&path);
+            if let Some(checkpoint) = latest_of_job(&CheckpointStorage::directory(&directory, &lineage)?)? {
+                return Ok(CheckpointLocation { directory, lineage, checkpoint });
+            }
+        }
+
         let entries = entries.into_iter().map(|(name, _)| path.join(name));
         let lineages: Vec<_> = entries.filter(|p| disk::is_file(&p.join(POINTER))).collect();
         match lineages.as_slice() {
@@ -126,6 +134,27 @@ pub fn locate(path: &std::path::Path) -> Result<CheckpointLocation, Error> {
         .and_then(|p| p.retained.last().copied())
         .ok_or_else(|| fail("the directory contains no completed checkpoint".into()))?;
     Ok(CheckpointLocation { directory, lineage, checkpoint })
+}
+
+/// The latest completed checkpoint of a cluster's job, whose pointer is not in its directory.
+fn latest_of_job(storage: &CheckpointStorage) -> Result<Option<CheckpointId>, Error> {
+    let listing = storage.list()?;
+    if let Some(marked) = listing.marked.last() {
+        return Ok(Some(*marked));
+    }
+    // A run without a cluster that has written no pointer has completed nothing.
+    if storage.size(OWNER_FILE)?.is_none() && listing.manifests.last() == Some(&1) {
+        return Ok(None);
+    }
+
+    let newest = listing.manifests.last().copied();
+    if let Some(newest) = newest.filter(|_| listing.manifests.len() > 1) {
+        tracing::warn!(
+            "no checkpoint in {} is marked as completed, as with earlier releases; using the newest one, {newest}",
+            storage.location()
+        );
+    }
+    Ok(newest)
 }
 
 #[deprecated(note = "renamed to `CheckpointLocation`")]

@@ -5,14 +5,16 @@
 //!
 //! A lineage (the sequence of a job's checkpoints) has one owner. A run without a cluster holds a `lease`, is
 //! fenced by the `pointer`, and is succeeded through `takeover`. `references` checks the files that a
-//! checkpoint refers to, and `deletion` removes those that none needs. `local_copy` caches a process's state
-//! on its own disk.
+//! checkpoint refers to. `deletion` removes those that none needs, and the `cleaner` runs it in the background.
+//! `local_copy` caches a process's state on its own disk. `concurrent` overlaps requests to an object store.
 //!
 //! A checkpoint becomes durable in this order, each step before the next: state, manifest, pointer, sink
-//! commits. Only checkpoints that the pointer lists are complete; anything else in the directory is garbage
-//! from a failed attempt.
+//! commits. A manifest alone does not make it complete. A cluster's pointer is in ZooKeeper, so the cluster also
+//! writes a completion marker (`listing`) between the pointer and the commits.
 
 mod chunked_upload;
+pub(crate) mod cleaner;
+mod concurrent;
 pub mod coordinator;
 mod deletion;
 #[doc(hidden)]
@@ -21,6 +23,8 @@ pub mod import;
 pub mod increment;
 pub mod inherit;
 mod lease;
+#[doc(hidden)]
+pub mod listing;
 mod local_copy;
 pub mod location;
 pub mod manifest;

@@ -1,12 +1,10 @@
 //! Checks that the files a checkpoint refers to exist and are long enough, and measures them.
 
 use std::collections::BTreeMap;
-use std::path::Path;
-
-use streamkeeper_files::disk;
 
 use super::manifest::StateEntry;
 use super::storage::CheckpointStorage;
+use crate::element::CheckpointId;
 use crate::error::Error;
 
 /// In S3, more files than this are checked with one listing instead of one request each.
@@ -35,6 +33,19 @@ impl ReferenceCheck {
 }
 
 impl CheckpointStorage {
+    /// Checks that a restart could restore a checkpoint. The state in an object store is not read, because the
+    /// store verifies its own checksums.
+    ///
+    /// # Errors
+    /// When the checkpoint is missing, corrupt or unreachable.
+    pub(crate) fn check_readable(&self, checkpoint: CheckpointId) -> Result<(), Error> {
+        let manifest = self.manifest(checkpoint)?;
+        if self.is_remote {
+            return self.references(&manifest.states)?.intact().map(drop);
+        }
+        self.verify(&manifest)
+    }
+
     /// Checks the files that `entries` refer to, without reading them.
     ///
     /// # Errors
@@ -48,18 +59,19 @@ impl CheckpointStorage {
             let end = ends.entry(&entry.object).or_default();
             *end = (*end).max(entry.offset.saturating_add(entry.length));
         }
-        let lineage = Path::new(&self.location);
         let mut listed = BTreeMap::new();
         if self.is_remote && ends.len() > MAX_HEAD_REQUESTS {
-            listed.extend(disk::all_below(lineage).map_err(|error| self.read_error("", error))?);
+            listed = self.list()?.files;
         }
+        // Files of a savepoint are outside the listing.
+        let objects: Vec<&str> = ends.keys().copied().collect();
+        let sizes = self.request_all(&objects, |object| match listed.get(&self.path(object)) {
+            Some(file) => Ok(Some(file.bytes)),
+            None => self.size(object),
+        })?;
+
         let mut bytes = 0;
-        for (object, end) in ends {
-            // Files of a savepoint are outside the listing.
-            let size = match listed.get(&lineage.join(object)) {
-                Some(about) => Some(about.length),
-                None => self.size(object)?,
-            };
+        for ((object, end), size) in ends.into_iter().zip(sizes) {
             let reason = match size {
                 Some(size) if size >= end => {
                     bytes += size;

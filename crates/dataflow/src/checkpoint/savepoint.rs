@@ -117,9 +117,8 @@ fn remove_state(path: &Path) -> std::io::Result<()> {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(()),
         Err(e) => return Err(e),
     };
-    for (name, _) in entries.into_iter().filter(|(name, _)| name.starts_with("state-")) {
-        disk::remove_file(&path.join(name))?;
-    }
+    let names = entries.into_iter().map(|(name, _)| name).filter(|name| name.starts_with("state-"));
+    disk::remove_files(&names.map(|name| path.join(name)).collect::<Vec<_>>())?;
     // The directory remains if it holds unrelated files.
     let _ = disk::remove_directory(path);
     Ok(())

@@ -1,5 +1,5 @@
-//! Checkpoints in an object store: `<lineage>/chk-<id>/{state-<writer>,_metadata}`, and the pointer
-//! `<lineage>/_latest`.
+//! Checkpoints in an object store: `<lineage>/chk-<id>/{state-<writer>,_metadata,_completed}`, and the
+//! pointer `<lineage>/_latest`.
 
 use std::collections::BTreeMap;
 use std::path::{Path as FilePath, PathBuf};
@@ -12,6 +12,7 @@ use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt};
 use streamkeeper_files::path::{is_absolute, is_remote};
+use streamkeeper_files::simulated::SimulatedObjectStore;
 use streamkeeper_files::{disk, explain, own_directory};
 
 use crate::checkpoint::increment::CheckpointParts;
@@ -100,6 +101,16 @@ impl CheckpointStorage {
     /// When the I/O runtime cannot be started.
     pub fn in_memory(lineage: &str) -> Result<Self, Error> {
         Self::new(Arc::new(InMemory::new()), "memory".into(), lineage, false)
+    }
+
+    /// Opens a lineage in a simulated store. Unless it is `durable`, a master treats it as its own memory.
+    ///
+    /// # Errors
+    /// When the I/O runtime cannot be started.
+    #[doc(hidden)]
+    pub fn simulated(store: &SimulatedObjectStore, lineage: &str, durable: bool) -> Result<Self, Error> {
+        let storage = Self::new(Arc::new(store.clone()), "simulated".into(), lineage, durable)?;
+        Ok(Self { is_remote: durable, ..storage })
     }
 
     /// Opens the storage of one savepoint. Its directory is created on the first write.
@@ -310,14 +321,15 @@ impl CheckpointStorage {
             objects.entry(&entry.object).or_default().push(entry);
         }
 
-        let mut segments = Vec::new();
-        for (object, entries) in objects {
+        let objects: Vec<_> = objects.into_iter().collect();
+        let segments = self.request_all(&objects, |(object, entries)| {
+            let mut segments = Vec::new();
             let is_lazy = |entry: &&StateEntry| {
                 lazy_storage.is_some()
                     && entry.kind == StateKind::Keyed
                     && entry.length >= MIN_LAZY_READ_BYTES
             };
-            let (stored, entries): (Vec<_>, Vec<_>) = entries.into_iter().partition(is_lazy);
+            let (stored, entries): (Vec<_>, Vec<_>) = entries.iter().copied().partition(is_lazy);
             let Some(parts) = self.get_parts(object, &entries)? else {
                 return Err(self.read_error(object, "the file is missing, but the manifest refers to it"));
             };
@@ -327,7 +339,7 @@ impl CheckpointStorage {
                 segments.push(StateSegment { read_from: from(vec![entry.clone()]), ..segment });
             }
 
-            let Some(lazy_storage) = lazy_storage else { continue };
+            let Some(lazy_storage) = lazy_storage else { return Ok(segments) };
             for entries in group_reads(&stored) {
                 let part = |entry: &StateEntry| (entry.key_groups.0..=entry.key_groups.1, entry.length);
                 let parts = entries.iter().map(part).collect();
@@ -340,8 +352,9 @@ impl CheckpointStorage {
                 });
                 segments.push(StateSegment { stored, read_from, ..segment });
             }
-        }
-        Ok(RestoredCheckpoint { manifest, segments: Arc::new(segments) })
+            Ok(segments)
+        })?;
+        Ok(RestoredCheckpoint { manifest, segments: Arc::new(segments.into_iter().flatten().collect()) })
     }
 
     /// Iterates over the selected state of a manifest, reading and verifying one part at a time.
@@ -352,12 +365,14 @@ impl CheckpointStorage {
     ) -> impl Iterator<Item = Result<StateSegment, Error>> + use<'a, F> {
         let mut entries: Vec<&StateEntry> = manifest.states.iter().filter(|entry| wanted(entry)).collect();
         entries.sort_by_key(|entry| &entry.object);
-        entries.into_iter().map(|entry| {
-            let bytes = self.get_parts(&entry.object, &[entry])?.and_then(|mut parts| parts.pop());
-            let missing = "the file is missing, but the manifest refers to it";
-            let bytes = bytes.ok_or_else(|| self.read_error(&entry.object, missing))?;
-            self.segment(entry, decode_frames(&self.verify_checksum(entry, bytes)?))
-        })
+        entries.into_iter().map(|entry| self.read_part(entry))
+    }
+
+    fn read_part(&self, entry: &StateEntry) -> Result<StateSegment, Error> {
+        let bytes = self.get_parts(&entry.object, &[entry])?.and_then(|mut parts| parts.pop());
+        let missing = "the file is missing, but the manifest refers to it";
+        let bytes = bytes.ok_or_else(|| self.read_error(&entry.object, missing))?;
+        self.segment(entry, decode_frames(&self.verify_checksum(entry, bytes)?))
     }
 
     /// Verifies the state of a manifest. Up to [`MAX_VERIFIED_BYTES`], every checksum is verified. For larger
@@ -367,7 +382,7 @@ impl CheckpointStorage {
     /// When any part of it is missing or corrupt.
     pub fn verify(&self, manifest: &Manifest) -> Result<(), Error> {
         if manifest.states.iter().map(|entry| entry.length).sum::<u64>() <= MAX_VERIFIED_BYTES {
-            return self.parts(manifest, |_| true).try_for_each(|part| part.map(drop));
+            return self.request_all(&manifest.states, |entry| self.read_part(entry).map(drop)).map(drop);
         }
         self.references(&manifest.states)?.intact().map(drop)
     }

@@ -9,6 +9,8 @@
 
 mod alignment;
 #[doc(hidden)]
+pub mod handover;
+#[doc(hidden)]
 pub mod hooks;
 mod launch;
 mod local;

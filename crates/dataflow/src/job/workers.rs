@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::handover::Handover;
 use crate::element::CheckpointId;
 use crate::executor::order::{Inventory, Order, Worker, WorkerId};
 use crate::graph::VertexId;
@@ -47,6 +48,18 @@ pub trait Workers: Send {
     /// The listener for the master's own notices; tasks send
     /// [reports](crate::executor::order::Report::Notice) instead. With `None`, notices are only logged.
     fn notices(&self) -> Option<NoticeListener> {
+        None
+    }
+
+    /// The state that this master shares with the job's previous and next masters.
+    #[doc(hidden)]
+    fn handover(&self) -> Handover {
+        Handover::default()
+    }
+
+    /// Limits the delay between the deployment and this master's first checkpoint, whatever the interval.
+    #[doc(hidden)]
+    fn max_first_checkpoint_delay_ms(&self) -> Option<i64> {
         None
     }
 

@@ -50,6 +50,22 @@ fn checkpoint(job: &JobHandle) -> Result<CheckpointId, String> {
     replied.recv().expect("each request gets a response")
 }
 
+/// Waits until the background deletion has left only the latest checkpoint, and the files that it refers to.
+fn wait_for_deletion(lineage: &Path) {
+    let (_, manifest) = open(lineage).expect("a checkpoint");
+    let is_settled = |checkpoint: CheckpointId| {
+        let prefix = format!("chk-{checkpoint}/");
+        let is_used = |name: &str| manifest.states.iter().any(|state| state.object.starts_with(name));
+        let names = ["", "_metadata", "state-0", "state-master"].map(|name| format!("{prefix}{name}"));
+        names.iter().all(|name| is_used(name) || !lineage.join(name).exists())
+    };
+    let deadline = std::time::Instant::now() + Duration::from_secs(60);
+    while !(1..manifest.checkpoint).all(is_settled) {
+        assert!(std::time::Instant::now() < deadline, "expired checkpoints remain");
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
 fn cancel(job: JobHandle) {
     job.cancel();
     assert_eq!(job.wait().expect("no failure"), JobStatus::Canceled);
@@ -207,6 +223,7 @@ fn a_full_checkpoint_replaces_one_whose_files_are_lost() {
         let job = run(chain_of(vec![incremental]), &settings(directory.path(), 1), None).expect("valid");
         assert_eq!([1, 2, 3].map(|_| checkpoint(&job)), [Ok(1), Ok(2), Ok(3)]);
         let lineage = job.checkpoints().expect("durable").to_owned();
+        wait_for_deletion(&lineage);
         damage(&lineage).expect("checkpoint 3 refers to it");
         assert_eq!(checkpoint(&job), Ok(5), "checkpoint 4 is aborted, and the request retried");
         assert_restorable(&lineage);
@@ -218,12 +235,37 @@ fn a_full_checkpoint_replaces_one_whose_files_are_lost() {
 }
 
 #[test]
+fn tasks_outlive_their_checkpoint_disk_and_finish_on_its_replacement() {
+    let directory = tempfile::tempdir().expect("temp dir");
+    let disk = directory.path().join("disk");
+    let committed = Committed::default();
+    let job = run(counting(&committed, SLOW / 10), &settings(&disk, 1), None).expect("valid");
+    checkpoint(&job).expect("complete");
+
+    std::fs::rename(&disk, directory.path().join("lost")).expect("writable");
+    std::fs::write(&disk, "").expect("writable");
+    checkpoint(&job).expect_err("the disk is lost");
+    while job.vertices().iter().any(|vertex| vertex.finished < vertex.subtasks.len()) {
+        assert!(!job.is_done());
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    checkpoint(&job).expect_err("the disk is still lost");
+
+    std::fs::remove_file(&disk).expect("writable");
+    // The request shortens the wait for the next attempt. It is rejected if the job is already finishing.
+    let _ = checkpoint(&job);
+    assert_eq!(job.wait().expect("no failure"), JobStatus::Finished);
+    check(&committed);
+}
+
+#[test]
 fn deltas_do_not_pin_the_superseded_state_of_other_operators() {
     let directory = tempfile::tempdir().expect("temp dir");
     let graph = chain_of(vec![incremental, || Ballast { bytes: MIB, ..Ballast::default() }]);
     let job = run(graph, &settings(directory.path(), 1), None).expect("valid");
     for _ in 0..10 {
         checkpoint(&job).expect("complete");
+        wait_for_deletion(job.checkpoints().expect("durable"));
         let size = |file: &PathBuf| file.metadata().expect("there").len();
         let stored: u64 = files(directory.path()).iter().map(size).sum();
         assert!(stored <= 3 * 2 * MIB as u64, "{stored} bytes for 2 MiB of state");

@@ -7,16 +7,18 @@
 //! exists.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use super::lost_commits::min_retained;
 use super::{ENUMERATOR, Master, MasterEvent, PendingCheckpoint, StopReason};
+use crate::checkpoint::cleaner::CheckpointCleaner;
 use crate::checkpoint::coordinator::{Effect, Event};
 use crate::checkpoint::increment::{FILES_LOST, needs_full_checkpoint};
 use crate::checkpoint::manifest::{Manifest, StateEntry, VERSION};
 use crate::checkpoint::plan::manifest_entry;
 use crate::checkpoint::references::ReferenceCheck;
 use crate::checkpoint::savepoint;
-use crate::checkpoint::storage::{CheckpointStorage, CheckpointStore, Pointer};
+use crate::checkpoint::storage::{CheckpointStore, Pointer};
 use crate::element::{Barrier, BarrierKind, CheckpointId};
 use crate::error::Error;
 use crate::executor::order::Order;
@@ -77,11 +79,7 @@ impl Master {
                     }
                 }
                 Effect::Answered(request, answer) => self.answer(request, answer),
-                Effect::TooManyFailed(reason) => {
-                    self.workers.restarts(&reason);
-                    let regions = self.regions.iter().copied().collect();
-                    return self.restart_regions(regions, Error::InvalidJob(reason), true);
-                }
+                Effect::TooManyFailed(reason) => return self.on_too_many_failed(reason),
             }
         }
         stop
@@ -176,6 +174,8 @@ impl Master {
         let num_retained = self.config.num_retained.max(min_retained(&self.graph));
         let storage = self.storage.clone();
         let pointer = self.pointer.clone();
+        let cleaner = self.cleaner.clone();
+        let handover = self.handover.clone();
         let events = self.events.clone();
         let write = move || {
             let write_all = || {
@@ -204,11 +204,14 @@ impl Master {
                     }
                 };
 
-                let retained = publish(&storage, &*pointer, (retained, kept), checkpoint, num_retained)?;
+                let retained = publish(&cleaner, &*pointer, (retained, kept), checkpoint, num_retained)?;
                 let needs_full = needs_full_checkpoint(&manifest, stored_bytes);
                 Ok(WriteOutcome::Checkpoint { bytes, retained, needs_full })
             };
             let written = write_all();
+            if let (Ok(_), Some(path)) = (&written, &savepoint) {
+                handover.record_savepoint(checkpoint, path);
+            }
             // The send fails only if the master has exited.
             let _ = events.send(MasterEvent::Written(checkpoint, written));
         };
@@ -245,7 +248,11 @@ impl Master {
                 Event::Written(checkpoint)
             }
         };
-        self.coordinate(event)
+        let stop = self.coordinate(event);
+        if stop.is_none() && self.latest == Some(checkpoint) {
+            return self.end_rescue();
+        }
+        stop
     }
 
     /// Replaces a checkpoint that refers to a lost file with a full one. The tasks have all state, while a
@@ -269,26 +276,19 @@ impl Master {
 
     /// Updates the checkpoint from which a restart restores.
     pub(super) fn note_written(&mut self, checkpoint: CheckpointId, result: &Result<WriteOutcome, Error>) {
-        match result {
-            Err(_) | Ok(WriteOutcome::FilesLost(_)) => {}
-            Ok(WriteOutcome::Checkpoint { retained, needs_full, .. }) => {
-                (self.needs_full, self.losses) = (*needs_full, 0);
-                self.latest = Some(checkpoint);
-                self.retained.clone_from(retained);
-                self.savepoint = None;
-            }
-            Ok(WriteOutcome::Savepoint { .. }) => {
-                let path = self.pending.as_ref().and_then(|pending| pending.barrier.savepoint.clone());
-                self.savepoint = path.map(|path| (checkpoint, path));
-            }
+        if let Ok(WriteOutcome::Checkpoint { retained, needs_full, .. }) = result {
+            self.needs_full = *needs_full;
+            self.losses = 0;
+            self.latest = Some(checkpoint);
+            self.retained.clone_from(retained);
         }
     }
 }
 
-/// Adds a checkpoint to the pointer, and returns the retained checkpoints. Deletes those beyond the retention
-/// limit, except the `kept` ones and files that are still referenced.
+/// Adds a checkpoint to the pointer, and returns the retained checkpoints. Schedules the deletion of those
+/// beyond the retention limit, except the `kept` ones.
 fn publish(
-    storage: &CheckpointStorage,
+    cleaner: &Arc<CheckpointCleaner>,
     pointer: &dyn CheckpointStore,
     (mut retained, kept): (Vec<CheckpointId>, Vec<CheckpointId>),
     checkpoint: CheckpointId,
@@ -309,7 +309,7 @@ fn publish(
         reason,
     })?;
     let deleted: Vec<CheckpointId> = deleted.into_iter().filter(|old| !kept.contains(old)).collect();
-    storage.delete_but_for(&deleted, retained.iter().chain(&kept).copied(), true);
+    cleaner.expire(deleted, retained.iter().chain(&kept).copied().collect());
     Ok(retained)
 }
 

@@ -22,6 +22,12 @@ use crate::sink::COMMITTABLES;
 /// How long after the cancellation timeout a worker may take to report that it has abandoned tasks.
 const ABANDON_REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How long the end of a job waits for the deletion of its expired checkpoints.
+const FINAL_DELETION_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long a replaced master waits for that deletion, which then continues in the background.
+const HANDOVER_DELETION_TIMEOUT: Duration = Duration::from_millis(200);
+
 impl Master {
     pub(super) fn end(
         mut self,
@@ -29,7 +35,10 @@ impl Master {
         inbox: &mpsc::Receiver<MasterEvent>,
     ) -> Result<JobStatus, Error> {
         let result = match stop {
-            StopReason::Abandoned => Ok(JobStatus::Suspended),
+            StopReason::Abandoned => {
+                self.delete_unfinished_savepoint();
+                Ok(JobStatus::Suspended)
+            }
             StopReason::Finished => {
                 self.broadcast(&Order::Exit);
                 match self.wait_for_exits(inbox, None) {
@@ -64,9 +73,18 @@ impl Master {
             self.publish_kept();
         }
 
+        self.cleaner.wait(if is_replaced { HANDOVER_DELETION_TIMEOUT } else { FINAL_DELETION_TIMEOUT });
         self.answer_all(&result);
         self.set_status(result.as_ref().map_or(JobStatus::Failed, |status| *status));
         result
+    }
+
+    /// Deletes the files of a savepoint that this master has triggered and will not write.
+    fn delete_unfinished_savepoint(&self) {
+        let pending = self.pending.as_ref().filter(|_| self.writing.is_none());
+        if let Some(path) = pending.and_then(|pending| pending.barrier.savepoint.as_ref()) {
+            savepoint::abandon(path);
+        }
     }
 
     fn cancel_tasks(&mut self, inbox: &mpsc::Receiver<MasterEvent>) -> Result<JobStatus, Error> {
@@ -168,9 +186,7 @@ impl Master {
             let delay = match self.is_stopping() {
                 // The loop below receives the pending `Cancel` or `Abandon` event.
                 true => Some(1_000),
-                false => {
-                    error.is_recoverable().then(|| self.restarts.on_failure(self.clock.steady_ms())).flatten()
-                }
+                false => error.is_recoverable().then(|| self.count_failure()).flatten(),
             };
             let Some(delay_ms) = delay else { return Err(error) };
             tracing::warn!("{error}; retrying the commit in {delay_ms} ms");

@@ -67,7 +67,7 @@ impl Master {
         if self.kept.contains(&before) || self.kept.len() >= MAX_RETAINED_FOR_LOST_ROWS {
             return;
         }
-        self.kept.push(before);
+        self.kept = self.handover.pin(&[before]);
         let path = self.storage.path_of(before);
         notice::warn(format_args!(
             "checkpoint {before} is retained so that the lost rows can be recovered: cancel this \

@@ -1,6 +1,6 @@
 //! The job master: one thread that deploys a job's tasks, takes its checkpoints, restarts failed regions, and
 //! terminates the job. It reaches the processes that run tasks through [`Workers`], and is a thin shell
-//! around the pure [`CheckpointCoordinator`] and [`RestartTracker`].
+//! around the pure [`CheckpointCoordinator`] and [`RestartTracker`](crate::restart::RestartTracker).
 //!
 //! Invariants: a task's reports count only if they belong to the current attempt and its region is not
 //! restarting. A region starts only after all its earlier tasks have exited or were on a lost worker, and
@@ -14,6 +14,7 @@ mod external_commit;
 mod idle;
 mod lost_commits;
 mod requests;
+mod rescue;
 mod sink_cleanup;
 mod stalls;
 pub mod stepped;
@@ -26,11 +27,14 @@ use std::time::Duration;
 use self::checkpoints::WriteOutcome;
 pub(super) use self::deploy::{items, states_of};
 use self::requests::PendingRequests;
+use self::rescue::Rescue;
 use super::alignment::{AlignmentGroups, WatermarkLimits};
+use super::handover::Handover;
 use super::trigger::{Reply, Trigger};
 use super::workers::{LeadershipLost, Workers};
 use super::{JobConfig, JobStatus, MasterSetup, ObservedJobState, StartMode};
 use crate::channel::lock;
+use crate::checkpoint::cleaner::CheckpointCleaner;
 use crate::checkpoint::coordinator::{CheckpointCoordinator, Event, Subtask};
 use crate::checkpoint::manifest::StateEntry;
 use crate::checkpoint::storage::{CheckpointStorage, CheckpointStore};
@@ -41,7 +45,6 @@ use crate::graph::{JobGraph, VertexId};
 use crate::live_config::ConfigSnapshot;
 use crate::metrics::JobMetrics;
 use crate::notice::{self, Notices};
-use crate::restart::RestartTracker;
 use crate::source::ENUMERATOR;
 use crate::source::SplitEnumerator;
 use crate::stall::{BlockedTasks, StallDetector};
@@ -112,8 +115,8 @@ pub(super) struct Master {
     retained: Vec<CheckpointId>,
     /// The checkpoints that are exempt from retention because rows were lost after them.
     kept: Vec<CheckpointId>,
-    /// A savepoint that completed after `latest`. Its output is not committed yet.
-    savepoint: Option<(CheckpointId, String)>,
+    cleaner: Arc<CheckpointCleaner>,
+    rescue: Rescue,
     /// The next checkpoint must not build on `latest`: files of it are lost, or hold too much superseded
     /// state.
     needs_full: bool,
@@ -138,7 +141,7 @@ pub(super) struct Master {
     restarting: BTreeMap<VertexId, PendingRestart>,
     /// When pending restarts were last checked. Like all of the master's deadlines, it is monotonic time.
     restarts_checked_at: Timestamp,
-    restarts: RestartTracker,
+    handover: Handover,
     coordinator: CheckpointCoordinator,
     pending: Option<PendingCheckpoint>,
     requests: PendingRequests,
@@ -224,6 +227,8 @@ impl Master {
             None
         });
         let (retained, kept) = lost_commits::known(begin, known);
+        let handover = workers.handover();
+        let kept = handover.pin(&kept);
         // A job that is alone in its process needs no label.
         let listener = workers.notices();
         let notices = Notices::new(listener.is_some().then(|| label(&*workers, &job)), listener);
@@ -237,11 +242,13 @@ impl Master {
         let slots = graph.vertices.iter().map(|vertex| vertex.parallelism).max().unwrap_or(0);
         Ok(Self {
             coordinator: CheckpointCoordinator::new(job.checkpointing.clone(), subtasks, first, now, config)
-                .staying(graph.stays),
-            restarts: RestartTracker::new(job.restart.clone()),
+                .staying(graph.stays)
+                .with_first_checkpoint_within(workers.max_first_checkpoint_delay_ms()),
+            handover,
             retained,
             kept,
-            savepoint: None,
+            cleaner: CheckpointCleaner::new(storage.clone(), has_threads),
+            rescue: Rescue::default(),
             needs_full: false,
             losses: 0,
             restoring: BTreeSet::new(),
@@ -520,7 +527,7 @@ impl Master {
         error: Error,
         is_recoverable: bool,
     ) -> Option<StopReason> {
-        let delay = is_recoverable.then(|| self.restarts.on_failure(self.clock.steady_ms())).flatten();
+        let delay = is_recoverable.then(|| self.count_failure()).flatten();
         let Some(delay_ms) = delay else { return Some(StopReason::Failed(error)) };
 
         let what = if regions.len() == 1 { "its region restarts" } else { "all regions restart" };
@@ -539,6 +546,11 @@ impl Master {
         self.idle_workers.clear();
         self.set_status(JobStatus::Restarting);
         self.coordinate(Event::Suspended)
+    }
+
+    /// Counts a failure. Returns the restart delay, or `None` if the restart strategy fails the job.
+    fn count_failure(&self) -> Option<i64> {
+        self.handover.on_failure(&self.config.restart, self.clock.steady_ms())
     }
 
     fn vertices_of(&self, region: VertexId) -> Vec<VertexId> {

@@ -134,7 +134,7 @@ impl Master {
                 last.manifest.origin.is_none().then_some(last)
             }
         };
-        let since = match &self.savepoint {
+        let since = match &self.handover.savepoint_after(self.latest) {
             None => None,
             Some((checkpoint, path)) => {
                 let savepoint = savepoint::storage(path)?;

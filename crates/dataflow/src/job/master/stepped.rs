@@ -131,6 +131,11 @@ impl SteppedMaster {
         matches!(self.stop, Some(StopReason::Finished))
     }
 
+    /// Whether the master has stopped because it cannot read the latest checkpoint.
+    pub fn cannot_restore(&self) -> bool {
+        matches!(self.stop, Some(StopReason::Failed(Error::CheckpointRead { .. })))
+    }
+
     /// Why it has failed.
     pub fn failure(&self) -> Option<String> {
         match &self.stop {

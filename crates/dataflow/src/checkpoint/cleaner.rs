@@ -1,0 +1,76 @@
+//! Deletes expired checkpoints in the background, so that commits do not wait for the deletion.
+//!
+//! Invariant: one deletion runs at a time. Checkpoints that expire meanwhile are deleted together by the next one.
+
+use std::sync::{Arc, Condvar, Mutex};
+use std::time::Duration;
+
+use super::storage::CheckpointStorage;
+use crate::channel::lock;
+use crate::element::CheckpointId;
+
+/// Maximum number of checkpoints that wait for their deletion. Further ones are left to garbage collection.
+const MAX_QUEUED_CHECKPOINTS: usize = 4096;
+
+/// Deletes the expired checkpoints of one job master.
+pub(crate) struct CheckpointCleaner {
+    storage: Arc<CheckpointStorage>,
+    uses_thread: bool,
+    queue: Mutex<DeletionQueue>,
+    drained: Condvar,
+}
+
+#[derive(Default)]
+struct DeletionQueue {
+    expired: Vec<CheckpointId>,
+    retained: Vec<CheckpointId>,
+    is_draining: bool,
+}
+
+impl CheckpointCleaner {
+    /// Creates a cleaner. Without `has_threads`, and for checkpoints in memory, it deletes on the caller's thread.
+    pub(crate) fn new(storage: Arc<CheckpointStorage>, has_threads: bool) -> Arc<Self> {
+        let uses_thread = has_threads && storage.is_durable();
+        Arc::new(Self { storage, uses_thread, queue: Mutex::default(), drained: Condvar::new() })
+    }
+
+    /// Schedules the deletion of the `expired` checkpoints, except the files that the `retained` ones refer to.
+    pub(crate) fn expire(self: &Arc<Self>, expired: Vec<CheckpointId>, retained: Vec<CheckpointId>) {
+        let mut queue = lock(&self.queue);
+        queue.expired.extend(expired);
+        queue.expired.truncate(MAX_QUEUED_CHECKPOINTS);
+        queue.retained = retained;
+        if queue.expired.is_empty() || queue.is_draining {
+            return;
+        }
+        queue.is_draining = true;
+        drop(queue);
+
+        let cleaner = self.clone();
+        let thread = std::thread::Builder::new().name("checkpoint-cleaner".into());
+        if !self.uses_thread || thread.spawn(move || cleaner.drain()).is_err() {
+            self.drain();
+        }
+    }
+
+    /// Waits until the scheduled deletions are done, for at most `timeout`.
+    pub(crate) fn wait(&self, timeout: Duration) {
+        drop(self.drained.wait_timeout_while(lock(&self.queue), timeout, |queue| queue.is_draining));
+    }
+
+    fn drain(&self) {
+        loop {
+            let mut queue = lock(&self.queue);
+            if queue.expired.is_empty() {
+                queue.is_draining = false;
+                self.drained.notify_all();
+                return;
+            }
+            let expired = std::mem::take(&mut queue.expired);
+            let retained = std::mem::take(&mut queue.retained);
+            drop(queue);
+
+            self.storage.delete_but_for(&expired, retained.into_iter(), true);
+        }
+    }
+}

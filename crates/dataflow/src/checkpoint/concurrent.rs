@@ -1,0 +1,140 @@
+//! Overlaps requests to an object store, so that an operation on many files does not take one round trip for each.
+
+use std::sync::Mutex;
+
+use super::storage::CheckpointStorage;
+use crate::channel::lock;
+use crate::error::Error;
+
+/// Maximum number of requests that one operation has in flight.
+const MAX_CONCURRENT_REQUESTS: usize = 16;
+
+impl CheckpointStorage {
+    /// Calls `request` for each item, concurrently in an object store. Returns the results in the items' order.
+    ///
+    /// # Errors
+    /// The error of the first item that fails. No request starts after a failure.
+    pub(super) fn request_all<T: Sync, R: Send>(
+        &self,
+        items: &[T],
+        request: impl Fn(&T) -> Result<R, Error> + Sync,
+    ) -> Result<Vec<R>, Error> {
+        if !self.is_remote {
+            return items.iter().map(request).collect();
+        }
+
+        let remaining = Mutex::new(0..items.len());
+        let results = Mutex::new(Vec::with_capacity(items.len()));
+        let next_index = || lock(&remaining).next();
+        let work = || {
+            while let Some(index) = next_index() {
+                let result = request(&items[index]);
+                if result.is_err() {
+                    *lock(&remaining) = 0..0;
+                }
+                lock(&results).push((index, result));
+            }
+        };
+        std::thread::scope(|scope| {
+            for _ in 1..items.len().min(MAX_CONCURRENT_REQUESTS) {
+                // If a thread cannot be started, the others do its share.
+                let _ = std::thread::Builder::new().name("checkpoint-io".into()).spawn_scoped(scope, work);
+            }
+            work();
+        });
+
+        let mut results = std::mem::take(&mut *lock(&results));
+        results.sort_by_key(|(index, _)| *index);
+        results.into_iter().map(|(_, result)| result).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use streamkeeper_files::simulated::SimulatedObjectStore;
+
+    use super::*;
+    use crate::checkpoint::cleaner::CheckpointCleaner;
+    use crate::checkpoint::manifest::Manifest;
+    use crate::checkpoint::manifest::tests::manifest;
+    use crate::element::CheckpointId;
+    use crate::state::SnapshotFn;
+
+    const WORKERS: u64 = 4;
+    const CHAIN_LENGTH: u64 = 64;
+
+    /// Writes state for each of the `checkpoints`, and a manifest for the last one that refers to all of it.
+    fn write_chain(
+        storage: &CheckpointStorage,
+        checkpoints: std::ops::RangeInclusive<CheckpointId>,
+    ) -> Manifest {
+        let mut manifest = Manifest { checkpoint: *checkpoints.end(), states: Vec::new(), ..manifest() };
+        for checkpoint in checkpoints {
+            for worker in 0..WORKERS {
+                let write: SnapshotFn = Box::new(|writer| {
+                    writer.keyed("rows", "f", 0, vec![1]);
+                    Ok(())
+                });
+                let written =
+                    storage.write_state(checkpoint, &worker.to_string(), vec![("op".into(), write)]);
+                manifest.states.extend(written.expect("written"));
+            }
+        }
+        storage.write_manifest(&manifest).expect("written");
+        manifest
+    }
+
+    #[test]
+    fn operations_stay_within_their_budget_of_sequential_round_trips() {
+        let store = SimulatedObjectStore::default();
+        let storage = CheckpointStorage::simulated(&store, "l", true).expect("opened");
+        let chain = write_chain(&storage, 1..=CHAIN_LENGTH);
+        let full = write_chain(&storage, CHAIN_LENGTH + 1..=CHAIN_LENGTH + 1);
+        let within = |budget: u64, name: &str, operation: &dyn Fn() -> bool| {
+            let round_trips = store.round_trips(|| assert!(operation(), "{name} fails"));
+            assert!(round_trips <= budget, "{name} takes {round_trips} round trips");
+        };
+
+        within(1, "the reference check", &|| storage.references(&chain.states).is_ok());
+        within(1, "the manifest", &|| storage.write_manifest(&full).is_ok());
+        within(1, "the marker", &|| storage.write_marker(full.checkpoint, Vec::new()).is_ok());
+        within(1, "the search for the latest checkpoint", &|| storage.list().is_ok());
+
+        // A file takes two requests. Threads that are scheduled late overlap less than they could.
+        let read_budget = 4 * 2 * WORKERS * CHAIN_LENGTH / MAX_CONCURRENT_REQUESTS as u64;
+        within(read_budget, "a restore", &|| storage.read(chain.checkpoint).is_ok());
+        within(read_budget, "a verification", &|| storage.verify(&chain).is_ok());
+
+        within(4, "the deletion", &|| {
+            storage.delete_but_for(&[chain.checkpoint], [full.checkpoint].into_iter(), true);
+            true
+        });
+        assert_eq!(storage.checkpoint_ids().expect("listed"), [full.checkpoint].into());
+    }
+
+    #[test]
+    fn checkpoints_expire_without_waiting_for_a_blocked_deletion() {
+        let store = SimulatedObjectStore::default();
+        let storage = std::sync::Arc::new(CheckpointStorage::simulated(&store, "l", true).expect("opened"));
+        let cleaner = CheckpointCleaner::new(storage.clone(), true);
+        store.block_deletions(true);
+        for checkpoint in 1..=20 {
+            write_chain(&storage, checkpoint..=checkpoint);
+            cleaner.expire(vec![checkpoint - 1], vec![checkpoint]);
+        }
+        assert_eq!(storage.checkpoint_ids().expect("listed").len(), 20);
+
+        store.block_deletions(false);
+        cleaner.wait(std::time::Duration::from_secs(60));
+        assert_eq!(storage.checkpoint_ids().expect("listed"), [20].into());
+    }
+
+    #[test]
+    fn late_deletion_by_a_replaced_master_spares_the_files_of_later_checkpoints() {
+        let storage =
+            CheckpointStorage::simulated(&SimulatedObjectStore::default(), "l", true).expect("opened");
+        let latest = write_chain(&storage, 1..=3);
+        storage.delete_but_for(&[1], [2].into_iter(), true);
+        storage.verify(&latest).expect("intact");
+    }
+}

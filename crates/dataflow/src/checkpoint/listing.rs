@@ -1,0 +1,91 @@
+//! Lists the checkpoints of a lineage, and stores their completion markers.
+//!
+//! The marker `chk-N/_completed` records that a pointer outside the lineage has named checkpoint N. Its content
+//! belongs to the cluster. Runs without a cluster write no markers, and neither did earlier releases.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use object_store::ObjectStoreExt;
+use object_store::path::Path;
+use streamkeeper_files::disk::list_objects;
+use streamkeeper_files::explain;
+
+use super::storage::{CheckpointStorage, MANIFEST};
+use crate::element::CheckpointId;
+use crate::error::Error;
+
+const MARKER: &str = "_completed";
+
+/// The contents of a lineage's directory.
+#[derive(Debug, Default)]
+pub struct LineageListing {
+    /// The checkpoints that have a manifest.
+    pub manifests: BTreeSet<CheckpointId>,
+    /// The checkpoints that have a completion marker.
+    pub marked: BTreeSet<CheckpointId>,
+    pub(super) files: BTreeMap<Path, ListedFile>,
+}
+
+/// A file in a lineage's directory.
+#[derive(Debug)]
+pub(super) struct ListedFile {
+    /// The checkpoint whose directory holds the file.
+    pub(super) checkpoint: Option<CheckpointId>,
+    pub(super) bytes: u64,
+}
+
+impl CheckpointStorage {
+    /// Lists all files of the lineage.
+    ///
+    /// # Errors
+    /// When the storage fails. A missing directory is empty.
+    #[doc(hidden)]
+    pub fn list(&self) -> Result<LineageListing, Error> {
+        let lineage = self.path("");
+        let objects = self.runtime.block_on(list_objects(&*self.store, &lineage));
+        let objects = objects.map_err(|error| self.read_error("", explain(&error)))?;
+
+        let mut listing = LineageListing::default();
+        for object in objects {
+            let checkpoint = checkpoint_of(&lineage, &object.location);
+            match object.location.filename() {
+                Some(MANIFEST) => listing.manifests.extend(checkpoint),
+                Some(MARKER) => listing.marked.extend(checkpoint),
+                _ => {}
+            }
+            listing.files.insert(object.location, ListedFile { checkpoint, bytes: object.size });
+        }
+        Ok(listing)
+    }
+
+    /// Marks a checkpoint as completed. The pointer must already name it.
+    ///
+    /// # Errors
+    /// When the storage fails.
+    #[doc(hidden)]
+    pub fn write_marker(&self, checkpoint: CheckpointId, content: Vec<u8>) -> Result<(), Error> {
+        let path = self.path(&self.object(checkpoint, MARKER));
+        let written = self.runtime.block_on(self.store.put(&path, content.into()));
+        written.map(drop).map_err(|error| Error::CheckpointWrite {
+            checkpoint,
+            location: self.location.clone(),
+            reason: explain(&error),
+        })
+    }
+
+    /// Reads a checkpoint's completion marker; `None` if it has none.
+    ///
+    /// # Errors
+    /// When the storage fails.
+    #[doc(hidden)]
+    pub fn read_marker(&self, checkpoint: CheckpointId) -> Result<Option<Vec<u8>>, Error> {
+        self.get(&self.object(checkpoint, MARKER))
+    }
+}
+
+/// The N of a path `<lineage>/chk-N/<file>`.
+fn checkpoint_of(lineage: &Path, file: &Path) -> Option<CheckpointId> {
+    let parts: Vec<_> = file.prefix_match(lineage)?.collect();
+    let [directory, _] = parts.as_slice() else { return None };
+    directory.as_ref().strip_prefix("chk-")?.parse().ok()
+}

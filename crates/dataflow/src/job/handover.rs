@@ -1,0 +1,61 @@
+//! The state of a job that is in no checkpoint, and must outlive its master.
+//!
+//! A move, a rescale or a reconnect replaces the master. The owner of the job passes the same [`Handover`] to each.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+
+use crate::channel::lock;
+use crate::element::CheckpointId;
+use crate::restart::{RestartStrategy, RestartTracker};
+use crate::time::Timestamp;
+
+/// The state that the successive masters of a job share.
+#[derive(Debug, Clone, Default)]
+pub struct Handover(Arc<Mutex<SharedState>>);
+
+#[derive(Debug, Default)]
+struct SharedState {
+    /// The failures that count towards the restart strategy's limit and backoff.
+    restarts: Option<RestartTracker>,
+    /// The id and path of the latest completed savepoint.
+    savepoint: Option<(CheckpointId, String)>,
+    /// The checkpoints that are exempt from retention, which the pointer may not list yet.
+    pinned: BTreeSet<CheckpointId>,
+}
+
+impl Handover {
+    /// Clears the failure history, for a new version of the job.
+    pub fn reset_restarts(&self) {
+        lock(&self.0).restarts = None;
+    }
+
+    /// The id of the savepoint at `path`, if it is the latest completed one.
+    pub fn completed_savepoint(&self, path: &Path) -> Option<CheckpointId> {
+        let (checkpoint, latest) = self.savepoint_after(None)?;
+        (Path::new(&latest) == path).then_some(checkpoint)
+    }
+
+    /// Records that a savepoint is complete.
+    pub fn record_savepoint(&self, checkpoint: CheckpointId, path: &str) {
+        lock(&self.0).savepoint = Some((checkpoint, path.to_owned()));
+    }
+
+    /// A savepoint that completed after the checkpoint `latest`. Its output is not committed yet.
+    pub(super) fn savepoint_after(&self, latest: Option<CheckpointId>) -> Option<(CheckpointId, String)> {
+        lock(&self.0).savepoint.clone().filter(|(savepoint, _)| Some(*savepoint) > latest)
+    }
+
+    /// Records a failure. Returns the restart delay, or `None` to fail the job.
+    pub(super) fn on_failure(&self, strategy: &RestartStrategy, now_ms: Timestamp) -> Option<i64> {
+        lock(&self.0).restarts.get_or_insert_with(|| RestartTracker::new(strategy.clone())).on_failure(now_ms)
+    }
+
+    /// Exempts checkpoints from retention, and returns all that are exempt.
+    pub(super) fn pin(&self, checkpoints: &[CheckpointId]) -> Vec<CheckpointId> {
+        let pinned = &mut lock(&self.0).pinned;
+        pinned.extend(checkpoints);
+        pinned.iter().copied().collect()
+    }
+}

@@ -1,0 +1,78 @@
+//! Decides what follows too many failed checkpoints: a restart, or a rescue of the running tasks' state.
+//!
+//! Invariant: failed checkpoints restart the tasks only if the latest checkpoint is readable. Otherwise the tasks
+//! hold the only copy of the state. They keep running and serve savepoints until a full checkpoint succeeds.
+
+use std::sync::mpsc;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use super::{Master, StopReason};
+use crate::checkpoint::coordinator::Event;
+use crate::checkpoint::increment::FILES_LOST;
+use crate::error::Error;
+
+/// A checkpoint counts as unreadable if its check takes longer than this.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The master's state while the latest checkpoint may be unreadable.
+#[derive(Default)]
+pub(super) struct Rescue {
+    /// A restart was skipped, and no checkpoint has completed since.
+    is_active: bool,
+    /// The latest check. It may hang on a dead mount, so no other starts before it ends.
+    check: Option<JoinHandle<()>>,
+}
+
+impl Master {
+    pub(super) fn on_too_many_failed(&mut self, reason: String) -> Option<StopReason> {
+        // While a region is down, no checkpoint or savepoint can be taken.
+        let checked = if self.restarting.is_empty() { self.check_restore_point() } else { Ok(()) };
+        let Err(cause) = checked else {
+            self.workers.restarts(&reason);
+            let regions = self.regions.iter().copied().collect();
+            return self.restart_regions(regions, Error::InvalidJob(reason), true);
+        };
+
+        if !self.rescue.is_active {
+            tracing::warn!("{reason}; the tasks are not restarted: {cause}");
+        }
+        self.notices.warn(format_args!(
+            "{FILES_LOST} in {}, or it is unreachable, and checkpoints fail. The tasks keep their state, but \
+             commit nothing. Repair the storage, or take a savepoint in another directory",
+            self.storage.location()
+        ));
+        self.rescue.is_active = true;
+        self.needs_full = true;
+        self.coordinator.resume_without_restart(self.clock.steady_ms());
+        self.coordinate(Event::Tick)
+    }
+
+    /// Ends a rescue after a completed checkpoint. A job whose input has ended can now take its final one.
+    pub(super) fn end_rescue(&mut self) -> Option<StopReason> {
+        if std::mem::take(&mut self.rescue.is_active) { self.check_all_finished() } else { None }
+    }
+
+    /// Checks that a restart could restore the latest checkpoint, if there is one.
+    fn check_restore_point(&mut self) -> Result<(), String> {
+        let Some(latest) = self.latest.filter(|_| self.storage.is_durable()) else { return Ok(()) };
+        let storage = self.storage.clone();
+        let check = move || storage.check_readable(latest).map_err(|error| error.to_string());
+        if !self.has_threads {
+            return check();
+        }
+
+        let timed_out = || format!("reading checkpoint {latest} timed out");
+        if self.rescue.check.as_ref().is_some_and(|thread| !thread.is_finished()) {
+            return Err(timed_out());
+        }
+        let (sender, receiver) = mpsc::channel();
+        let thread = std::thread::Builder::new().name("checkpoint-check".into());
+        let thread = thread.spawn(move || drop(sender.send(check())));
+        self.rescue.check = Some(thread.map_err(|error| format!("cannot start a thread: {error}"))?);
+
+        let checked = receiver.recv_timeout(CHECK_TIMEOUT).map_err(|_| timed_out())?;
+        self.rescue.check = None;
+        checked
+    }
+}
