@@ -34,6 +34,14 @@ pub(super) struct LineageClaim {
 }
 
 impl LineageClaim {
+    /// Also keeps those of the `stored` checkpoints that are newer than the pointer, unless the job has ended and
+    /// retains none.
+    pub(super) fn keep_newer(&mut self, stored: impl Iterator<Item = u64>) {
+        if let Some(latest) = self.live_from.or(self.kept.last().copied()) {
+            self.kept.extend(stored.filter(|checkpoint| *checkpoint > latest));
+        }
+    }
+
     /// Learns which files the kept checkpoints are made of; `named_by` has none for one that is gone. `false`: not all of them can be read.
     pub(super) fn keep_files(
         &mut self,

@@ -104,8 +104,7 @@ fn judge(
     if let Some(reason) = reason {
         return Some((GcVerdict::Unclear, reason.clone()));
     }
-    let complete = found.files.iter().any(|file| file.name == "_metadata");
-    let what = if complete { "complete, but unreferenced" } else { "incomplete" };
+    let what = if found.has_manifest() { "complete, but unreferenced" } else { "incomplete" };
     match claim.live_from {
         Some(latest) if found.checkpoint > latest => {
             let newest = found.files.iter().map(|file| file.modified_ms).chain([found.modified_ms]).max();

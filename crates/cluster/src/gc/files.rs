@@ -24,6 +24,12 @@ pub(super) struct CheckpointListing {
     pub(super) modified_ms: i64,
 }
 
+impl CheckpointListing {
+    pub(super) fn has_manifest(&self) -> bool {
+        self.files.iter().any(|file| file.name == "_metadata")
+    }
+}
+
 /// One file of a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct CheckpointFile {

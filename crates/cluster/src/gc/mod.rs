@@ -2,7 +2,8 @@
 //!
 //! The directories are listed before the jobs' documents are read from ZooKeeper, so a checkpoint that
 //! completes in between is known to be needed. Checkpoint pointers only advance, so an unreferenced
-//! checkpoint older than the latest one is never needed again.
+//! checkpoint older than the latest one is never needed again. A newer one is never collected, because the
+//! pointer may come from a backup of ZooKeeper.
 //!
 //! - `files`: lists and deletes files
 //! - `claims`: what the jobs still need, according to their documents
@@ -23,7 +24,7 @@ use std::path::{Path, PathBuf};
 
 use streamkeeper_coordination::Cluster;
 use streamkeeper_coordination::jobs::JobStore;
-use streamkeeper_files::disk::remove_directory;
+use streamkeeper_files::disk::{remove_directory, remove_files};
 use streamkeeper_files::path::is_absolute;
 use streamkeeper_zookeeper::block_on;
 
@@ -90,6 +91,11 @@ pub fn find_by<E: From<Error>>(
         claims = needs()?.into_iter().map(NeededCheckpoints::claim).collect();
         let mut all_read = true;
         for (place, claim) in &mut claims {
+            if claim.live_from.is_some() || !options.lineages.contains(&place.lineage) {
+                let with_manifest =
+                    found.iter().filter(|found| found.place == *place && found.has_manifest());
+                claim.keep_newer(with_manifest.map(|found| found.checkpoint));
+            }
             all_read &= claim.keep_files(|checkpoint| files::named_by(place, checkpoint));
         }
         if all_read {
@@ -106,9 +112,12 @@ pub fn remove(findings: &[GcFinding]) -> BTreeMap<PathBuf, String> {
     let orphans = findings.iter().filter(|finding| finding.verdict == GcVerdict::Orphan);
     let mut failed = BTreeMap::new();
     for orphan in orphans {
-        for file in &orphan.files {
-            if let Err(error) = files::remove(file) {
-                failed.insert(file.clone(), error.to_string());
+        if remove_files(&orphan.files).is_err() {
+            // A bulk deletion does not report which files remain.
+            for file in &orphan.files {
+                if let Err(error) = files::remove(file) {
+                    failed.insert(file.clone(), error.to_string());
+                }
             }
         }
         // What still holds something stays.

@@ -8,6 +8,7 @@ use streamkeeper_dataflow::checkpoint::location::CheckpointLocation;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::job::{JobHandle, MasterSetup, start_master};
+use streamkeeper_files::path::is_remote;
 
 use super::io_executor::IoExecutor;
 use crate::lineage_owner::LineageOwner;
@@ -23,6 +24,12 @@ pub(crate) trait Services: Send + Sync {
 
     /// Whether there is a complete checkpoint.
     fn has(&self, place: &JobCheckpointLocation, checkpoint: CheckpointId) -> bool;
+
+    /// Whether a lineage may exist. Opening the storage of one that does not would create a directory.
+    fn may_exist(&self, place: &JobCheckpointLocation) -> bool;
+
+    /// The owner of a lineage; `None` if its owner file is missing or unreadable.
+    fn owner(&self, place: &JobCheckpointLocation) -> Option<LineageOwner>;
 
     /// As [`LineageOwner::claim_new`].
     fn claim_new(&self, place: &JobCheckpointLocation, owner: &LineageOwner) -> io::Result<bool>;
@@ -62,6 +69,14 @@ impl Services for SystemServices {
     fn has(&self, place: &JobCheckpointLocation, checkpoint: CheckpointId) -> bool {
         let directory = place.directory.clone();
         CheckpointLocation { directory, lineage: place.lineage.clone(), checkpoint }.is_complete()
+    }
+
+    fn may_exist(&self, place: &JobCheckpointLocation) -> bool {
+        is_remote(&place.directory) || place.directory.join(&place.lineage).is_dir()
+    }
+
+    fn owner(&self, place: &JobCheckpointLocation) -> Option<LineageOwner> {
+        LineageOwner::read(place).ok().flatten()
     }
 
     fn claim_new(&self, place: &JobCheckpointLocation, owner: &LineageOwner) -> io::Result<bool> {

@@ -11,6 +11,7 @@
 //! - `task_managers`: registration, disconnection, reconnection and loss; `reports`: messages from
 //!   TaskManagers
 //! - `requests`: user requests, with asynchronous `operations` and `pending_requests` to TaskManagers
+//! - `triggers`: checkpoint, savepoint and stop requests, which outlive a master
 //! - `releases`: TaskManagers of another release that cannot run a job
 //! - `drain`: emptying a TaskManager; `moves`: load balancing; `blocklist`: TaskManagers on which tasks fail
 //! - `health`: broken paths to peers, the leader and the checkpoint storage
@@ -35,6 +36,7 @@ mod scaling;
 mod task_managers;
 #[cfg(test)]
 mod tests;
+mod triggers;
 mod upgrade;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,6 +54,7 @@ use self::health::HealthChecks;
 use self::moves::Balancer;
 use self::operations::{Operation, Operations};
 use self::pending_requests::PendingRequests;
+use self::triggers::PendingTrigger;
 use super::job::ManagedJob;
 use super::job::messages::{MasterCommand, MasterId};
 use super::job::phase::Phase;
@@ -82,6 +85,7 @@ pub(crate) struct Dispatcher {
     ended: BTreeSet<JobId>,
     archive: JobArchive,
     operations: Operations,
+    triggers: Vec<PendingTrigger>,
     logs: PendingRequests<LogReply>,
     results: PendingRequests<results::Reply>,
     latest_master: MasterId,
@@ -145,6 +149,7 @@ impl Dispatcher {
             ended: BTreeSet::new(),
             archive: JobArchive::default(),
             operations: Operations::default(),
+            triggers: Vec::new(),
             logs: PendingRequests::default(),
             results: PendingRequests::default(),
             latest_master: 0,
@@ -203,6 +208,7 @@ impl Dispatcher {
         self.balance_load();
         self.retry();
         self.start_reconciled();
+        self.dispatch_triggers();
         self.scale_jobs();
         self.begin_rescales();
         self.begin_upgrades();

@@ -74,6 +74,13 @@ impl Operations {
         true
     }
 
+    /// Replaces the request of a running operation.
+    pub(crate) fn update(&mut self, id: &str, asked: OperationKind) {
+        if let Some(operation) = self.0.iter_mut().find(|operation| operation.id == id) {
+            operation.asked = asked;
+        }
+    }
+
     /// Records an operation's outcome, unless it already has one.
     pub(crate) fn end(&mut self, id: &str, outcome: Result<CheckpointId, String>) {
         if let Some(operation) = self.0.iter_mut().find(|operation| operation.id == id) {

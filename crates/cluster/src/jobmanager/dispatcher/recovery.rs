@@ -156,6 +156,7 @@ impl Dispatcher {
                 _ => None,
             },
             version,
+            handover: job.handover.clone(),
             status: job.documents.status.clone(),
             slot_shortage: job.phase.master().map(|master| master.slot_shortage.clone()).unwrap_or_default(),
         };

@@ -122,6 +122,9 @@ impl Dispatcher {
 
     /// Records a job master's action in the journal and the execution graph.
     pub(super) fn on_action(&mut self, id: JobId, action: MasterAction) {
+        if let MasterAction::TriggerCheckpoint(_, _, Some(savepoint)) = &action {
+            self.on_savepoint_triggered(savepoint.as_ref());
+        }
         if let MasterAction::CompleteCheckpoint(checkpoint) = action {
             self.count_checkpoint(id, checkpoint);
         }

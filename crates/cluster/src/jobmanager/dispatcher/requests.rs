@@ -12,23 +12,16 @@ use streamkeeper_dataflow::results;
 use super::operations::OperationKind;
 use super::{Dispatcher, Effect};
 use crate::job_id::JobId;
-use crate::jobmanager::job::messages::{MasterCommand, TriggerPurpose};
-use crate::jobmanager::job::phase::Phase;
+use crate::jobmanager::job::messages::TriggerPurpose;
 use crate::rpc::message::{Command, LogReply, LogRequest};
 
 impl Dispatcher {
     /// Starts an asynchronous operation. Returns `false` if it is rejected.
     pub(super) fn ask(&mut self, id: &str, asked: OperationKind) -> bool {
-        let OperationKind::Trigger(job, trigger) = asked.clone() else {
-            return self.operations.begin(id, asked);
-        };
-        let runs = self.jobs.get(&job).is_some_and(|job| matches!(job.phase, Phase::Running(_)));
-        let begins = runs && self.operations.begin(id, asked);
-        if begins {
-            let trigger = MasterCommand::Trigger(trigger, TriggerPurpose::Operation(id.to_owned()));
-            self.effects.push(Effect::Tell(job, trigger));
+        match asked {
+            OperationKind::Trigger(job, trigger) => self.queue_trigger(id, job, trigger),
+            OperationKind::Disposal => self.operations.begin(id, asked),
         }
-        begins
     }
 
     /// Handles the outcome of a requested checkpoint or savepoint.
@@ -40,12 +33,7 @@ impl Dispatcher {
         match purpose {
             TriggerPurpose::Rescale(job, master) => self.on_rescale(job, master, outcome),
             TriggerPurpose::Upgrade(job, master) => self.on_upgrade(job, master, outcome),
-            TriggerPurpose::Operation(id) => {
-                if let (Some(operation), Err(reason)) = (self.operations.get(&id), &outcome) {
-                    self.effects.push(Effect::Record(operation.asked.failed(reason)));
-                }
-                self.operations.end(&id, outcome);
-            }
+            TriggerPurpose::Operation(id) => self.on_operation_result(&id, outcome),
         }
     }
 

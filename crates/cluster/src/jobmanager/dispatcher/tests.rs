@@ -5,12 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use streamkeeper_coordination::Versioned;
 use streamkeeper_coordination::jobs::{Assignment, Job, JobSpec, RegionAssignment};
 use streamkeeper_dataflow::config::Config;
+use streamkeeper_dataflow::element::BarrierKind;
 use streamkeeper_dataflow::executor::order::{Inventory, Report, Worker};
+use streamkeeper_dataflow::job::JobStatus;
+use streamkeeper_dataflow::job::trigger::Trigger;
 use streamkeeper_dataflow::task::TaskId;
 
+use super::operations::OperationKind;
 use super::*;
 use crate::jobmanager::documents::{AssignmentDetails, RecoveredJob};
 use crate::jobmanager::job::known_documents::ActiveSpec;
+use crate::jobmanager::job::messages::{MasterAction, TriggerPurpose};
 use crate::jobmanager::job::start::StartedJob;
 use crate::process::ProcessStatus;
 use crate::rpc::message::{FromTaskManager, Registration};
@@ -197,4 +202,58 @@ fn slots_move_to_more_task_managers_and_back_after_a_loss_only_if_that_pays() {
     steps.register_slots("c", 4, &[]);
     assert!(!moves(&mut steps, 100), "all goes well as it is");
     assert!(moves(&mut steps, 3_000), "the others have much to do");
+}
+
+/// How far a master got with a savepoint before it was replaced.
+#[derive(Debug, Clone, Copy, PartialEq, PartialOrd)]
+enum SavepointProgress {
+    Queued,
+    Triggered,
+    Written,
+}
+
+#[test]
+fn savepoints_and_stops_survive_the_replacement_of_the_master_at_any_point() {
+    use SavepointProgress::{Queued, Triggered, Written};
+    const PATH: &str = "/s/first";
+    let response = |outcome| Event::Answered(TriggerPurpose::Operation("op".into()), outcome);
+    let is_sent = |commands: Vec<String>| commands.iter().any(|command| command.starts_with("Trigger"));
+
+    for trigger in [Trigger::Savepoint(PATH.into()), Trigger::Stop { savepoint: PATH.into(), drain: false }] {
+        for progress in [Queued, Triggered, Written] {
+            let request = OperationKind::Trigger(JOB, trigger.clone());
+            let mut steps = Steps::of_job_on(&["a"]);
+            assert!(steps.0.ask("op", request.clone()), "the job needs no master yet");
+            steps.register("a", &[JOB]);
+            steps.inventory("a", 0);
+            assert!(is_sent(steps.started(1)));
+            if progress >= Triggered {
+                let action = MasterAction::TriggerCheckpoint(7, BarrierKind::Savepoint, Some(PATH.into()));
+                steps.take(Event::Action(JOB, action));
+            }
+            if progress == Written {
+                steps.0.jobs[&JOB].handover.record_savepoint(7, PATH);
+            }
+
+            steps.0.replace_master(JOB, None, "to move");
+            steps.take(response(Err("dropped".into())));
+            let recovered =
+                RecoveredJob { documents: Job::default(), spec: JobSpec::default(), details: None };
+            steps.take(Event::Recovered(JOB, 2, Ok(Box::new(recovered))));
+            assert_eq!(is_sent(steps.started(2)), progress != Written, "{trigger:?}, {progress:?}");
+            if progress != Written {
+                steps.take(response(Ok(7)));
+            }
+            steps.take(Event::Status(JOB, 2, JobStatus::Finished));
+            steps.take(Event::Ended(JOB));
+
+            let operation = steps.0.operation("op").expect("retained");
+            assert_eq!(operation.outcome, Some(Ok(7)), "{trigger:?}, {progress:?}");
+            assert_eq!(
+                operation.asked != request,
+                progress == Triggered,
+                "only a used directory is replaced"
+            );
+        }
+    }
 }

@@ -14,6 +14,7 @@ use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::job::JobStatus;
 use streamkeeper_dataflow::job::trigger::Trigger;
 
+use super::triggers::new_savepoint_path;
 use super::{Dispatcher, Effect};
 use crate::job_id::JobId;
 use crate::jobmanager::documents::desired::{UpgradeState, UpgradeStatus, with_upgraded};
@@ -40,10 +41,7 @@ impl Dispatcher {
                 continue;
             }
 
-            let short = id.to_string();
-            let random = JobId::random().to_string();
-            let name = format!("savepoint-{}-{}", &short[..6], &random[..12]);
-            let savepoint = wanted.savepoint_directory.join(name);
+            let savepoint = new_savepoint_path(&wanted.savepoint_directory, *id);
             tracing::info!("upgrading job {id} ({}): {}", job.name, wanted.id);
             let trigger;
             (trigger, job.upgrade.step) = match wanted.savepoint_directory.as_os_str().is_empty() {

@@ -15,7 +15,9 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use serde::{Deserialize, Serialize};
-use streamkeeper_coordination::jobs::{Assignment, Job, JobSpec, JobState, JobStatus, RegionAssignment};
+use streamkeeper_coordination::jobs::{
+    Assignment, CheckpointPointer, Job, JobSpec, JobState, JobStatus, RegionAssignment,
+};
 use streamkeeper_coordination::layout::JobPart;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::executor::order::{Worker, WorkerId};
@@ -84,6 +86,11 @@ impl AssignmentDetails {
         self.exchange = workers.iter().map(|w| (w.id.clone(), w.exchange_address.clone())).collect();
     }
 
+    /// The highest attempt number of any vertex.
+    pub(crate) fn highest_attempt(&self) -> u32 {
+        self.attempts.values().copied().max().unwrap_or(0)
+    }
+
     /// The slots' TaskManagers.
     pub(crate) fn workers(&self) -> Vec<Worker> {
         let address = |id| self.exchange.get(id).cloned().unwrap_or_default();
@@ -135,6 +142,11 @@ impl RecoveredJob {
             );
         }
         Ok(Self { documents, spec, details })
+    }
+
+    /// The checkpoint pointer, which is empty before the first checkpoint.
+    pub(crate) fn pointer(&self) -> CheckpointPointer {
+        self.documents.checkpoint.as_ref().map(|pointer| pointer.value.clone()).unwrap_or_default()
     }
 
     /// The latest checkpoint that it has completed.

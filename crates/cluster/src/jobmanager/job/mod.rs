@@ -34,6 +34,7 @@ use std::sync::Arc;
 use streamkeeper_coordination::jobs::{Job, JobState};
 use streamkeeper_dataflow::executor::order::{Inventory, WorkerId};
 use streamkeeper_dataflow::job::JobStatus;
+use streamkeeper_dataflow::job::handover::Handover;
 
 use self::backoff::StartRetry;
 use self::execution_graph::ExecutionGraph;
@@ -54,6 +55,8 @@ pub(crate) struct ManagedJob {
     /// The generation of the job's current or upcoming master.
     pub(crate) master: MasterId,
     pub(crate) phase: Phase,
+    /// The state that passes from each master to the next.
+    pub(crate) handover: Handover,
     /// The status that the current or previous master last reported.
     pub(crate) status: JobStatus,
     pub(crate) documents: CachedDocuments,
@@ -86,6 +89,7 @@ impl ManagedJob {
             name,
             master,
             phase: Phase::Recovering(BufferedReports::default()),
+            handover: Handover::default(),
             status: JobStatus::Created,
             documents: CachedDocuments::default(),
             graph: ExecutionGraph::new(now),

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use streamkeeper_dataflow::config::JobSettings;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::executor::order::{Inventory, TaskState, WorkerId};
+use streamkeeper_dataflow::job::handover::Handover;
 use streamkeeper_dataflow::plan::PlanInfo;
 
 use super::known_documents::ActiveSpec;
@@ -29,6 +30,7 @@ pub(crate) struct StartRequest {
     pub(crate) status: SharedStatus,
     /// Set by the master to describe the slots that it is waiting for.
     pub(crate) slot_shortage: Arc<Mutex<Option<String>>>,
+    pub(crate) handover: Handover,
 }
 
 /// What is known about a job once its job master has started.

@@ -74,8 +74,7 @@ pub(super) fn adopt(
     mut inventories: BTreeMap<WorkerId, Inventory>,
     replan: ReplanReason,
 ) -> AdoptionPlan {
-    let pointer = recovered.documents.checkpoint.as_ref().map(|pointer| pointer.value.clone());
-    let pointer = pointer.unwrap_or_default();
+    let pointer = recovered.pointer();
 
     let is_version_change = replan == ReplanReason::Version;
     let is_paused = are_paused(&inventories, pointer.latest());
@@ -88,7 +87,7 @@ pub(super) fn adopt(
         return AdoptionPlan { begin, standing, superfluous, replanned: None };
     };
     let is_new_plan = replan != ReplanReason::No || !standing.is_empty() || !superfluous.is_empty();
-    let replanned = is_new_plan.then(|| assignment.attempts.values().copied().max().unwrap_or(0));
+    let replanned = is_new_plan.then(|| assignment.highest_attempt());
     let attempts = match replanned {
         // The new plan's vertices have no attempt numbers of their own yet.
         Some(latest) => (0..graph.vertices.len()).map(|vertex| (vertex, latest)).collect(),
@@ -158,7 +157,7 @@ fn slots(
 ) -> Vec<Option<Worker>> {
     let before = assignment.workers();
     let slots = graph.vertices.iter().map(|vertex| vertex.parallelism).max().unwrap_or(0);
-    if slots == before.len() {
+    if slots == before.len() || before.is_empty() {
         return before.into_iter().map(Some).collect();
     }
 

@@ -186,7 +186,7 @@ pub(super) fn find(
 }
 
 /// The checkpoint directory for a job that has no checkpoints yet.
-fn directory(context: &LeaderContext, settings: &JobSettings) -> Result<PathBuf, String> {
+pub(super) fn directory(context: &LeaderContext, settings: &JobSettings) -> Result<PathBuf, String> {
     let directory = settings.checkpoint_directory.as_ref().unwrap_or(&context.checkpoint_directory);
     streamkeeper_files::path::absolute(directory).map_err(|e| format!("{}: {e}", directory.display()))
 }

@@ -3,7 +3,7 @@
 //! Invariant: checkpoints are deleted only after a result that does not reference them is known to be stored.
 //! Checkpoints from which lost rows can be recovered are never deleted. Savepoints belong to the user and are
 //! kept; so is one that the job claimed, unless one of the job's own checkpoints has superseded it. Nothing
-//! is deleted in a lineage that another job owns.
+//! is deleted in a lineage that another job owns. Checkpoints that are newer than ZooKeeper's pointer are retained.
 
 use streamkeeper_coordination::Error as Coordination;
 use streamkeeper_coordination::jobs::{CheckpointPointer, Job, JobResult, JobState};
@@ -13,6 +13,7 @@ use streamkeeper_dataflow::config::{JobSettings, Retention};
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::job::{JobHandle, JobStatus};
 
+use super::marker::CompletionMarker;
 use super::{LeaderContext, checkpoints};
 use crate::jobmanager::dispatcher::Event;
 use crate::jobmanager::documents::{AssignmentDetails, SharedStatus, desired, retained_spec};
@@ -83,11 +84,12 @@ fn write_result(
     };
 
     let owner = context.owner(*job, known.spec.as_ref().map_or(0, |spec| spec.value.submitted_ms));
-    let remaining =
+    let mut remaining =
         RemainingCheckpoints::of(&known, owner).found(context).or_claimed(context, settings.as_ref());
     let is_discarded = known.desired.as_ref().is_some_and(|known| desired::discards(&known.value));
-    let retained =
-        !is_discarded && settings.as_ref().is_none_or(|settings| retains(settings.retention, *state));
+    let is_pointer_outdated = remaining.roll_forward(context);
+    let is_configured = settings.as_ref().is_none_or(|settings| retains(settings.retention, *state));
+    let retained = !is_discarded && (is_configured || is_pointer_outdated);
     let spec = known.spec.map(|spec| spec.value).unwrap_or_default();
     let status = lock(status).clone();
     let kind = match state {
@@ -207,6 +209,25 @@ impl RemainingCheckpoints {
             }
         }
         self
+    }
+
+    /// Advances the pointer to the newest marked checkpoint. Returns whether the pointer was outdated.
+    fn roll_forward(&mut self, context: &LeaderContext) -> bool {
+        let CheckpointPointer { directory, lineage, .. } = &self.pointer;
+        let place = JobCheckpointLocation { directory: directory.into(), lineage: lineage.clone() };
+        if lineage.is_empty() || !context.services.may_exist(&place) {
+            return false;
+        }
+
+        // Unreachable storage must not prevent the end of a job.
+        let Ok(storage) = context.services.storage(&place) else { return false };
+        let Ok(listing) = storage.list() else { return false };
+        let newer =
+            CompletionMarker::newer_than(self.pointer.latest(), self.owner.submitted_ms, &storage, &listing);
+        let Ok(Some(marker)) = newer else { return false };
+        self.pointer.retained = marker.retained;
+        self.pointer.kept = marker.kept;
+        true
     }
 
     /// Deletes the checkpoints unless they are retained, and frees the lineage if none stay. What cannot be deleted stays as

@@ -5,13 +5,17 @@
 //!   checkpoints
 //! - `start`: starts a job master; `checkpoints`: locates its checkpoints; `version`: selects its spec;
 //!   `adoption`: adopts running tasks; `elasticity`: finds out how the job can be rescaled
+//! - `marker`: records completed checkpoints in the storage; `roll_forward`: resumes from them after ZooKeeper
+//!   was restored from a backup
 //! - `workers`: the master's access to TaskManagers, slots and the checkpoint pointer
 
 mod adoption;
 mod checkpoints;
 mod elasticity;
 pub(crate) mod end;
+mod marker;
 pub(crate) mod recover;
+mod roll_forward;
 pub(crate) mod start;
 mod version;
 mod workers;

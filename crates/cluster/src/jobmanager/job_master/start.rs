@@ -4,6 +4,7 @@
 //! adopts running tasks (`adoption`). If any of these steps fails, nothing has been started.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
 
 use streamkeeper_dataflow::executor::metrics_of;
 use streamkeeper_dataflow::job::{MasterSetup, job_config};
@@ -11,12 +12,12 @@ use streamkeeper_dataflow::job::{MasterSetup, job_config};
 use super::LeaderContext;
 use super::adoption::{self, AdoptionPlan, ReplanReason};
 use super::checkpoints::{self, ExistingTasks, JobCheckpoints};
-use super::elasticity;
 use super::version::{self, JobVersion};
 use super::workers::{JobWorkers, PointerInZooKeeper};
+use super::{elasticity, roll_forward};
 use crate::job_files;
 use crate::jobmanager::dispatcher;
-use crate::jobmanager::documents::is_suspended;
+use crate::jobmanager::documents::{AssignmentDetails, is_suspended};
 use crate::jobmanager::event::Event;
 use crate::jobmanager::fence::Fence;
 use crate::jobmanager::job::backoff::StartError;
@@ -28,6 +29,10 @@ use crate::lock::lock;
 use crate::planner::JobPlan;
 use crate::rpc::message::{Command, OpenJob};
 use crate::sealed;
+
+/// The longest delay of a first checkpoint that ends an upgrade's trial, or updates an outdated pointer. It leaves
+/// a new version time to fail on its first rows.
+const MAX_AWAITED_CHECKPOINT_DELAY_MS: i64 = 5_000;
 
 /// Plans a job, starts its master, and reports the result to the main thread.
 pub(crate) fn start(context: &LeaderContext, order: StartRequest, fence: Arc<Fence>) {
@@ -61,12 +66,15 @@ fn try_start(
         version,
         status,
         slot_shortage,
+        handover,
     } = order;
     let tasks = match () {
         () if has_live_tasks(&inventories) => ExistingTasks::Running,
         () if inventories.values().any(|inventory| !inventory.tasks.is_empty()) => ExistingTasks::Exited,
         () => ExistingTasks::None,
     };
+    let mut is_pointer_outdated =
+        roll_forward::placed_job(context, job, &mut recovered, tasks).map_err(StartError::Recoverable)?;
     checkpoints::find(context, &mut recovered, tasks != ExistingTasks::None)?;
     let version = version::choose(context, job, &recovered, &status, version, parallelism)?;
     let JobVersion { spec, active_spec, previous, unwritten, parallelism: scaled } = version;
@@ -74,12 +82,19 @@ fn try_start(
     version::follow_state(context, &recovered, &mut spec);
     if unwritten.is_some() {
         lock(&context.slots).clear_exclusions(job);
+        handover.reset_restarts();
     }
 
     let JobPlan { name, graph, settings, config } = context.planner.plan(&spec)?;
     let elasticity =
         elasticity::probe(context, job, &active_spec.spec, scaled, &graph, recovered.details.is_none())?;
     let graph = Arc::new(graph);
+    if recovered.details.is_none() {
+        let directory = checkpoints::directory(context, &settings)?;
+        is_pointer_outdated =
+            roll_forward::unplaced_job(context, job, &mut recovered, &directory, graph.vertices.len())
+                .map_err(StartError::Recoverable)?;
+    }
     let checkpoints = JobCheckpoints::of(context, job, &recovered, &graph, &settings, &config, tasks)?;
     let JobCheckpoints { place, storage, restored } = checkpoints;
 
@@ -109,6 +124,9 @@ fn try_start(
         fingerprint: graph.fingerprint(),
     };
     let trial = previous.as_ref().map(|previous| previous.checkpoint);
+    let awaits_checkpoint = trial.is_some() || is_pointer_outdated;
+    let highest_attempt =
+        Arc::new(AtomicU32::new(recovered.details.as_ref().map_or(0, AssignmentDetails::highest_attempt)));
     let workers = JobWorkers {
         job,
         context: context.clone(),
@@ -124,9 +142,21 @@ fn try_start(
         is_planned,
         status,
         slot_shortage,
+        handover,
+        highest_attempt: highest_attempt.clone(),
+        max_first_checkpoint_delay_ms: awaits_checkpoint.then_some(MAX_AWAITED_CHECKPOINT_DELAY_MS),
     };
 
-    let pointer = PointerInZooKeeper { job, store: context.store.clone(), fence, place: place.clone() };
+    let pointer = PointerInZooKeeper {
+        job,
+        store: context.store.clone(),
+        fence,
+        place: place.clone(),
+        storage: storage.clone(),
+        spec: active_spec.spec.clone(),
+        highest_attempt,
+        initial: recovered.pointer(),
+    };
     let vertices = shapes(&graph);
     let max_parallelism = graph.max_parallelism;
     let is_query = graph.results.is_some();

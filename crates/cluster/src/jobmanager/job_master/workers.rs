@@ -3,18 +3,21 @@
 //! Invariant: a slot assignment is stored in ZooKeeper before any of its tasks is deployed.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 
 use streamkeeper_coordination::jobs::{CheckpointPointer, JobSpec, JobUpdate};
-use streamkeeper_dataflow::checkpoint::storage::{CheckpointStore, Pointer};
+use streamkeeper_dataflow::checkpoint::storage::{CheckpointStorage, CheckpointStore, Pointer};
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::executor::order::{Deployment, Order, Worker, WorkerId};
 use streamkeeper_dataflow::graph::{JobGraph, VertexId};
+use streamkeeper_dataflow::job::handover::Handover;
 use streamkeeper_dataflow::job::workers::{LeadershipLost, Workers};
 use streamkeeper_dataflow::notice::NoticeListener;
 use streamkeeper_dataflow::task::TaskId;
 
 use super::LeaderContext;
+use super::marker::CompletionMarker;
 use crate::job_id::JobId;
 use crate::jobmanager::dispatcher::Event;
 use crate::jobmanager::documents::desired::{UpgradeStatus, with_upgraded};
@@ -53,6 +56,10 @@ pub(super) struct JobWorkers {
     pub(super) status: SharedStatus,
     /// A human-readable description of the slots that the job is waiting for.
     pub(super) slot_shortage: Arc<Mutex<Option<String>>>,
+    pub(super) handover: Handover,
+    /// The highest attempt number in the stored assignment, for the completion markers.
+    pub(super) highest_attempt: Arc<AtomicU32>,
+    pub(super) max_first_checkpoint_delay_ms: Option<i64>,
 }
 
 impl JobWorkers {
@@ -175,6 +182,7 @@ impl Workers for JobWorkers {
             return Ok(None);
         }
         self.unwritten = None;
+        self.highest_attempt.fetch_max(attempts.values().copied().max().unwrap_or(0), Ordering::Relaxed);
 
         if let Some(moves) = journal_entries::moves(&ids, &journal_entries::ids(&slots)) {
             let why = match before.started_ms {
@@ -202,6 +210,14 @@ impl Workers for JobWorkers {
     fn next_try(&mut self, in_ms: i64) {
         self.is_planned = false;
         self.fence.pass(|| self.context.tell(Event::Action(self.job, MasterAction::NextTry(in_ms))));
+    }
+
+    fn handover(&self) -> Handover {
+        self.handover.clone()
+    }
+
+    fn max_first_checkpoint_delay_ms(&self) -> Option<i64> {
+        self.max_first_checkpoint_delay_ms
     }
 
     fn job_id(&self) -> Option<String> {
@@ -235,20 +251,23 @@ impl Workers for JobWorkers {
     }
 }
 
-/// A job's checkpoint pointer in ZooKeeper, updated in one transaction per checkpoint.
+/// A job's checkpoint pointer in ZooKeeper, updated in one transaction per checkpoint, and its copy in the
+/// storage.
 pub(super) struct PointerInZooKeeper {
     pub(super) job: JobId,
     pub(super) store: Arc<dyn LeaderStore>,
     pub(super) fence: Arc<Fence>,
     pub(super) place: JobCheckpointLocation,
+    pub(super) storage: Arc<CheckpointStorage>,
+    pub(super) spec: Arc<JobSpec>,
+    pub(super) highest_attempt: Arc<AtomicU32>,
+    /// The pointer that the master loads when it starts. It may be ahead of the one in ZooKeeper.
+    pub(super) initial: CheckpointPointer,
 }
 
 impl CheckpointStore for PointerInZooKeeper {
     fn load(&self) -> Result<Option<Pointer>, String> {
-        let found = self.store.read(&self.job.to_string()).map_err(|failure| format!("{failure:?}"))?;
-        let found = found.checkpoint.map(|pointer| pointer.value).unwrap_or_default();
-        let retained = found.retained;
-        let kept = found.kept;
+        let CheckpointPointer { retained, kept, .. } = self.initial.clone();
         Ok((!retained.is_empty()).then_some(Pointer { v: 1, retained, kept }))
     }
 
@@ -261,8 +280,12 @@ impl CheckpointStore for PointerInZooKeeper {
             kept: pointer.kept.clone(),
         };
         let job = self.job.to_string();
+        let marker = CompletionMarker::new(&self.spec, self.highest_attempt.load(Ordering::Relaxed), &new);
         match self.store.complete_checkpoint(&job, &new) {
-            Ok(()) => Ok(()),
+            Ok(()) => {
+                marker.write(&self.storage);
+                Ok(())
+            }
             Err(StoreError::Deposed) => {
                 self.fence.wait();
                 Err("another JobManager is the leader".into())

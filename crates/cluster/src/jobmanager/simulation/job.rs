@@ -90,6 +90,8 @@ pub(super) struct SimulatedJob {
     pub(super) parallelism: usize,
     /// The configuration key and value that make the job elastic, if it is.
     pub(super) scheduler: Option<(&'static str, &'static str)>,
+    /// Whether JobManagers find no lineage to compare with ZooKeeper's pointer, to show what that check prevents.
+    pub(super) trusts_pointer: bool,
 }
 
 impl SimulatedJob {

@@ -35,6 +35,7 @@ pub(super) struct SimulatedRuntime {
     now: Arc<AtomicI64>,
     skew: i64,
     storage: Arc<CheckpointStorage>,
+    trusts_pointer: bool,
     pub(super) masters: Mutex<Vec<SteppedMaster>>,
     work: Mutex<VecDeque<Receiver<BlockingWork>>>,
 }
@@ -59,8 +60,16 @@ impl Services for SimulatedServices {
         Ok(self.0.storage.clone())
     }
 
-    fn has(&self, _: &JobCheckpointLocation, _: CheckpointId) -> bool {
-        true
+    fn has(&self, _: &JobCheckpointLocation, checkpoint: CheckpointId) -> bool {
+        self.0.storage.manifest(checkpoint).is_ok()
+    }
+
+    fn may_exist(&self, _: &JobCheckpointLocation) -> bool {
+        !self.0.trusts_pointer
+    }
+
+    fn owner(&self, place: &JobCheckpointLocation) -> Option<LineageOwner> {
+        Some(LineageOwner::new(&place.lineage, 0, String::new()))
     }
 
     fn claim_new(&self, _: &JobCheckpointLocation, _: &LineageOwner) -> std::io::Result<bool> {
@@ -109,6 +118,7 @@ impl JobManager {
             now,
             skew,
             storage,
+            trusts_pointer: job.trusts_pointer,
             masters: Mutex::default(),
             work: Mutex::default(),
         });
@@ -154,7 +164,7 @@ impl JobManager {
         } else if !master.step() && master.next_tick().is_some_and(|due| due <= self.here.now_ms()) {
             master.tick();
         }
-        if let Some(failure) = master.failure() {
+        if let Some(failure) = master.failure().filter(|_| !master.cannot_restore()) {
             panic!("the job has failed: {failure}");
         }
         masters.retain(|master| !master.is_abandoned() || master.has_chore());

@@ -89,13 +89,13 @@ impl Simulation {
         panic!("never: {what}");
     }
 
-    fn restarts(&self) -> u32 {
+    pub(super) fn restarts(&self) -> u32 {
         lock(&self.zookeeper).job.status.as_ref().map_or(0, |status| status.value.restarts)
     }
 }
 
 /// Runs `test` on a fresh simulation for every `stride`th seed. Even seeds have a job of fixed parallelism.
-fn for_each_seed(quick: u64, stride: usize, test: fn(Simulation)) {
+pub(super) fn for_each_seed(quick: u64, stride: usize, test: fn(Simulation)) {
     if let Some(seed) = streamkeeper_test_rounds::single_seed() {
         return test(Simulation::new(seed, true));
     }

@@ -11,11 +11,13 @@
 //! checkpoint pointer only advances, a completed checkpoint has all subtasks of one attempt, only data in a
 //! completed checkpoint is committed, and nothing is committed twice. Once the faults stop, everything is
 //! committed. In half of the seeds the job is elastic (`elastic`), and must also end up using its slots.
-//! `maintenance` mixes in drains, shutdowns, broken hosts and changes of load.
+//! `maintenance` mixes in drains, shutdowns, broken hosts and changes of load. `disasters` adds ZooKeeper
+//! rollbacks, and outages and losses of the checkpoint storage.
 //!
 //! A failing seed is printed; `STREAMKEEPER_SEED=… cargo test -p streamkeeper-cluster --lib simulation` runs
 //! it alone, with a trace. `STREAMKEEPER_SEEDS` sets the number of seeds.
 
+mod disasters;
 mod elastic;
 mod faults;
 mod job;

@@ -361,8 +361,10 @@ impl TaskManager {
         let passed = pending.take().unwrap_or_default();
         let tasks = passed.keys().flat_map(|s| tasks(*s, executor.slots[s].attempt)).collect();
         let states = passed.into_values().flatten().collect();
-        let states = write_model_state(&self.storage, checkpoint, &self.me.id, states).expect("written");
-        self.report(Report::Snapshot { checkpoint, tasks, states });
+        self.report(match write_model_state(&self.storage, checkpoint, &self.me.id, states) {
+            Ok(states) => Report::Snapshot { checkpoint, tasks, states },
+            Err(error) => Report::SnapshotFailed { checkpoint, reason: error.to_string() },
+        });
     }
 }
 

@@ -5,7 +5,9 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
+use streamkeeper_dataflow::job::stepped::SteppedMaster;
 use streamkeeper_dataflow::time::Clock;
+use streamkeeper_files::simulated::SimulatedObjectStore;
 
 use super::elastic::SCHEDULERS;
 use super::job::{CommitLedger, SimulatedJob, TOTAL_NUMBERS};
@@ -28,6 +30,7 @@ pub(super) struct Simulation {
     pub(super) random: Random,
     pub(super) now: Arc<AtomicI64>,
     pub(super) zookeeper: Arc<Mutex<ZooKeeper>>,
+    pub(super) object_store: SimulatedObjectStore,
     pub(super) storage: Arc<CheckpointStorage>,
     pub(super) job: SimulatedJob,
     pub(super) jms: Vec<JobManager>,
@@ -59,13 +62,16 @@ impl Simulation {
             ledger: Arc::new(Mutex::new(CommitLedger { tells: tell, ..CommitLedger::default() })),
             parallelism: 2 + random.below(3),
             scheduler: SCHEDULERS[(seed % 4) as usize],
+            trusts_pointer: false,
         };
         let id = JobId([7; 16]);
-        let storage = CheckpointStorage::in_memory(&id.to_string()).expect("memory");
+        let object_store = SimulatedObjectStore::default();
+        let storage = CheckpointStorage::simulated(&object_store, &id.to_string(), true).expect("memory");
         let mut world = Self {
             random,
             now: Arc::new(AtomicI64::new(1_000_000)),
             zookeeper: Arc::new(Mutex::new(ZooKeeper::new(id, job.spec()))),
+            object_store,
             storage: Arc::new(storage),
             job,
             jms: Vec::new(),
@@ -146,6 +152,12 @@ impl Simulation {
             88..=93 => self.step_link(t),
             94..=97 => self.bury(),
             _ => self.elect(false),
+        }
+
+        // A stepped master cannot report its end, so the next leader retries the restore.
+        if lock(&self.jms[j].here.masters).iter().any(SteppedMaster::cannot_restore) {
+            self.say(|| format!("{} cannot read the latest checkpoint, and is replaced", self.jms[j].id));
+            self.jms[j] = self.job_manager();
         }
     }
 

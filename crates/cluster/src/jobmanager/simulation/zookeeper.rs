@@ -28,6 +28,7 @@ use crate::lock::lock;
 /// Marks a deposed leader's write, which blocks until the process learns of the deposal and aborts the work.
 pub(super) struct DeposedWrite;
 
+#[derive(Clone)]
 pub(super) struct ZooKeeper {
     pub(super) id: JobId,
     pub(super) leader: LeaderDocument,
@@ -39,6 +40,8 @@ pub(super) struct ZooKeeper {
     pub(super) writes: usize,
     /// How often the assignment has changed its parallelism.
     pub(super) rescales: u64,
+    /// The leader that next writes the pointer is deposed before it gets the response.
+    pub(super) loses_pointer_response: bool,
 }
 
 impl ZooKeeper {
@@ -56,6 +59,7 @@ impl ZooKeeper {
             drains: Drains::default(),
             writes: 0,
             rescales: 0,
+            loses_pointer_response: false,
         }
     }
 
@@ -164,6 +168,12 @@ impl LeaderStore for SimulatedStore {
                 for (vertex, attempt) in zookeeper.details().map(|old| old.attempts).unwrap_or_default() {
                     assert!(new.attempts.get(&vertex) >= Some(&attempt), "an attempt is used again");
                 }
+                let ledger = lock(&self.job.ledger);
+                let committed = ledger.done.iter().map(|id| ledger.durable[id].attempt).max();
+                assert!(
+                    Some(new.highest_attempt()) > committed || self.job.trusts_pointer,
+                    "attempt {committed:?} has already committed"
+                );
                 zookeeper.rescales += u64::from(![0, new.slots.len()].contains(&zookeeper.parallelism()));
                 put(&mut zookeeper.job.assignment, assignment);
             }
@@ -187,8 +197,12 @@ impl LeaderStore for SimulatedStore {
             );
             self.take_checkpoint(latest, zookeeper.details().as_ref());
             put(&mut zookeeper.job.checkpoint, pointer.clone());
+            if std::mem::take(&mut zookeeper.loses_pointer_response) {
+                zookeeper.version += 1;
+                zookeeper.leader.leader.clear();
+            }
         });
-        if written.is_err() {
+        if written.is_err() || lock(&self.zookeeper).version != self.version {
             std::panic::resume_unwind(Box::new(DeposedWrite));
         }
         written

@@ -1,0 +1,190 @@
+//! Compares a job's documents with its checkpoint storage, which is ahead after ZooKeeper was restored from a backup.
+//!
+//! Invariant: a job resumes from its newest [marked](super::marker) checkpoint, or waits and reports why. Only the
+//! in-memory documents change here. ZooKeeper catches up with the next placement and checkpoint, and until then each
+//! master derives the same result.
+
+use std::path::Path;
+
+use streamkeeper_coordination::Versioned;
+use streamkeeper_coordination::jobs::CheckpointPointer;
+use streamkeeper_dataflow::checkpoint::listing::LineageListing;
+use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
+
+use super::LeaderContext;
+use super::checkpoints::ExistingTasks;
+use super::marker::CompletionMarker;
+use crate::job_id::JobId;
+use crate::jobmanager::documents::{AssignmentDetails, RecoveredJob};
+use crate::journal::{JournalEntry, Kind};
+use crate::planner::JobCheckpointLocation;
+
+/// How many attempt numbers are skipped, for the unknown restarts after the newest checkpoint. Sinks abort only
+/// the pending output of lower attempts.
+const SKIPPED_ATTEMPTS: u32 = 1_000;
+
+/// Rolls the documents of a job that has an assignment forward. Returns whether they were outdated.
+///
+/// # Errors
+/// If the storage is unreadable, or the job cannot safely resume.
+pub(super) fn placed_job(
+    context: &LeaderContext,
+    job: JobId,
+    recovered: &mut RecoveredJob,
+    tasks: ExistingTasks,
+) -> Result<bool, String> {
+    let Some(mut details) = recovered.details.clone() else { return Ok(false) };
+    if tasks == ExistingTasks::None && has_own_copy(context, job, recovered, &details) {
+        details.directory.clone_from(&context.checkpoint_directory);
+    }
+    roll_forward(context, job, recovered, details, tasks)
+}
+
+/// Like [`placed_job`], for a job without an assignment. It may have been placed after the backup, in `directory`.
+///
+/// # Errors
+/// If the storage is unreadable, or the job cannot safely resume.
+pub(super) fn unplaced_job(
+    context: &LeaderContext,
+    job: JobId,
+    recovered: &mut RecoveredJob,
+    directory: &Path,
+    vertex_count: usize,
+) -> Result<bool, String> {
+    let owner = context.owner(job, recovered.spec.submitted_ms);
+    for lineage in [owner.job.clone(), owner.alternative_lineage()] {
+        let place = JobCheckpointLocation { directory: directory.to_owned(), lineage };
+        if context.services.owner(&place).is_some_and(|found| found.is(&owner.job, owner.submitted_ms)) {
+            let details = AssignmentDetails {
+                attempts: (0..vertex_count).map(|vertex| (vertex, 0)).collect(),
+                directory: place.directory,
+                lineage: place.lineage,
+                ..AssignmentDetails::default()
+            };
+            return roll_forward(context, job, recovered, details, ExistingTasks::None);
+        }
+    }
+    Ok(false)
+}
+
+/// Whether the job's lineage was moved or copied to the cluster's own directory, and is not outdated there.
+fn has_own_copy(
+    context: &LeaderContext,
+    job: JobId,
+    recovered: &RecoveredJob,
+    details: &AssignmentDetails,
+) -> bool {
+    let directory = context.checkpoint_directory.clone();
+    let place = JobCheckpointLocation { directory, lineage: details.lineage.clone() };
+    if place.directory == details.directory || !context.services.may_exist(&place) {
+        return false;
+    }
+
+    let Ok(listing) = context.services.storage(&place).and_then(|storage| storage.list()) else {
+        return false;
+    };
+    let is_of_job = match context.services.owner(&place) {
+        Some(owner) => owner.is(&job.to_string(), recovered.spec.submitted_ms),
+        None => !listing.manifests.is_empty(),
+    };
+    is_of_job && listing.manifests.last().copied() >= recovered.latest()
+}
+
+fn roll_forward(
+    context: &LeaderContext,
+    job: JobId,
+    recovered: &mut RecoveredJob,
+    mut details: AssignmentDetails,
+    tasks: ExistingTasks,
+) -> Result<bool, String> {
+    let place =
+        JobCheckpointLocation { directory: details.directory.clone(), lineage: details.lineage.clone() };
+    let location = place.directory.join(&place.lineage);
+    let submitted_ms = recovered.spec.submitted_ms;
+    // The caller reports a lineage that is missing, or belongs to another job.
+    if !context.services.may_exist(&place) {
+        return Ok(false);
+    }
+    match context.services.owner(&place) {
+        Some(owner) if !owner.is(&job.to_string(), submitted_ms) => return Ok(false),
+        Some(owner) if owner.has_ended => {
+            return Err(format!(
+                "the job ended after ZooKeeper's data was backed up; cancel it. Its checkpoints stay in {}",
+                location.display()
+            ));
+        }
+        _ => {}
+    }
+
+    let storage = context.services.storage(&place).map_err(|error| error.to_string())?;
+    let listing = storage.list().map_err(|error| error.to_string())?;
+    let Some(marker) = CompletionMarker::newer_than(recovered.latest(), submitted_ms, &storage, &listing)?
+    else {
+        confirm_pointer(recovered, &details, &storage, &listing, tasks)?;
+        return Ok(false);
+    };
+    if !marker.is_of_version(&recovered.spec) {
+        return Err(format!(
+            "the job was upgraded after ZooKeeper's data was backed up; cancel it, and submit its current \
+             version with --from-savepoint {}",
+            location.display()
+        ));
+    }
+
+    let known = recovered.latest().map_or_else(|| "no checkpoint".into(), |id| format!("checkpoint {id}"));
+    let warning = JournalEntry::new(Kind::JobWarning).job(job).actor("leader").subject(&recovered.spec.name);
+    context.record(warning.reason(format!(
+        "ZooKeeper names {known}, as after a restore from a backup; the job resumes from the newer {}",
+        storage.path_of(marker.checkpoint())
+    )));
+
+    for attempt in details.attempts.values_mut() {
+        *attempt = (*attempt).max(marker.attempt.saturating_add(SKIPPED_ATTEMPTS));
+    }
+    let pointer = CheckpointPointer {
+        lineage: place.lineage,
+        directory: place.directory.display().to_string(),
+        retained: marker.retained,
+        kept: marker.kept,
+    };
+    recovered.documents.checkpoint = Some(Versioned { value: pointer, version: 0 });
+    recovered.details = Some(details);
+    Ok(true)
+}
+
+/// Marks the pointer's checkpoint before the new master commits it. Its marker is missing if the previous leader
+/// died just after it wrote the pointer, or was of an earlier release.
+///
+/// # Errors
+/// If an earlier release seems to have completed later checkpoints.
+fn confirm_pointer(
+    recovered: &RecoveredJob,
+    details: &AssignmentDetails,
+    storage: &CheckpointStorage,
+    listing: &LineageListing,
+    tasks: ExistingTasks,
+) -> Result<(), String> {
+    let pointer = recovered.pointer();
+    let Some(known) = pointer.latest().filter(|known| !listing.marked.contains(known)) else { return Ok(()) };
+    let exists = listing.manifests.contains(&known);
+
+    // A leader that dies leaves at most one manifest beyond the pointer, and has not deleted the pointer's.
+    let newer: Vec<_> = listing.manifests.iter().copied().filter(|id| *id > known).collect();
+    if let Some(&newest) = newer.last()
+        && tasks != ExistingTasks::Running
+        && (!exists || newer.len() > 1)
+    {
+        let path = storage.path_of(newest);
+        return Err(format!(
+            "ZooKeeper names checkpoint {known}, but there are newer ones without a completion marker. If \
+             ZooKeeper was restored from a backup, cancel the job, and resubmit it with --from-savepoint {path}; \
+             otherwise delete the checkpoints after {known}"
+        ));
+    }
+
+    if exists {
+        let spec = recovered.previous_version().map_or(&recovered.spec, |previous| &previous.spec);
+        CompletionMarker::new(spec, details.highest_attempt(), &pointer).write(storage);
+    }
+    Ok(())
+}

@@ -1,0 +1,160 @@
+//! Disasters in the simulation: ZooKeeper is restored from a backup, and the checkpoint storage is down or lost.
+//!
+//! Rollbacks and outages are mixed with all other faults. A permanent loss is not, because a task or a master that
+//! fails before the next checkpoint has nothing to restore.
+
+use std::sync::Arc;
+
+use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
+
+use super::STEPS;
+use super::maintenance::for_each_seed;
+use super::world::Simulation;
+use super::zookeeper::ZooKeeper;
+use crate::lock::lock;
+
+/// A backup of ZooKeeper, with the client's request that it contains.
+struct Backup {
+    zookeeper: ZooKeeper,
+    upper_bound: Option<usize>,
+}
+
+impl Simulation {
+    fn back_up(&self) -> Backup {
+        self.say(|| "ZooKeeper is backed up".into());
+        Backup { zookeeper: lock(&self.zookeeper).clone(), upper_bound: self.upper_bound }
+    }
+
+    /// Kills all processes, restores ZooKeeper, and starts new ones. Epochs and attempts go back too.
+    fn restore(&mut self, backup: &Backup) {
+        self.say(|| format!("ZooKeeper is rolled back to checkpoint {}", backup.zookeeper.pointer()));
+        self.wires.clear();
+        self.dead.extend(self.tms.iter().map(|tm| tm.me.id.clone()));
+        self.jms = (0..self.jms.len()).map(|_| self.job_manager()).collect();
+        self.tms = (0..self.tms.len()).map(|_| self.task_manager()).collect();
+        *lock(&self.zookeeper) = backup.zookeeper.clone();
+        self.upper_bound = backup.upper_bound;
+    }
+
+    fn set_storage_down(&self, is_down: bool) {
+        self.say(|| format!("the checkpoint storage is down: {is_down}"));
+        self.object_store.set_down(is_down);
+    }
+
+    /// Gives the job the default setting, with which one failed checkpoint restarts it.
+    fn tolerate_no_failed_checkpoint(&mut self) {
+        // With a fast clock, checkpoints would time out.
+        self.pace = self.pace.min(50);
+        self.configure("execution.checkpointing.tolerable-failed-checkpoints", "0");
+    }
+
+    /// Sets a key of the job, before it starts.
+    fn configure(&self, key: &str, value: &str) {
+        let mut zookeeper = lock(&self.zookeeper);
+        let spec = &mut zookeeper.job.spec.as_mut().expect("submitted").value;
+        spec.configuration.insert(key.into(), value.into());
+    }
+
+    /// Runs without faults until another checkpoint is complete.
+    fn complete_checkpoint(&mut self) {
+        let before = lock(&self.zookeeper).pointer();
+        for _ in 0..20 * STEPS {
+            self.step(false);
+            assert_eq!(self.restarts(), 0, "healthy tasks are discarded");
+            if lock(&self.zookeeper).pointer() > before {
+                return;
+            }
+        }
+        panic!("no checkpoint completes after {before}");
+    }
+}
+
+fn simulate_rollbacks(mut world: Simulation) {
+    if world.random.below(2) == 0 {
+        world.tolerate_no_failed_checkpoint();
+    }
+    let mut backup = world.back_up();
+    let mut committed = 0;
+    for _ in 0..3 * STEPS {
+        world.step(true);
+        match world.random.below(STEPS) {
+            0 | 1 => backup = world.back_up(),
+            2 => world.restore(&backup),
+            3..=7 => lock(&world.zookeeper).loses_pointer_response = true,
+            8 | 9 => world.set_storage_down(true),
+            10..=25 => world.set_storage_down(false),
+            _ => {}
+        }
+
+        // A rollback is most dangerous just after a commit.
+        let before = std::mem::replace(&mut committed, lock(&world.job.ledger).numbers.len());
+        if committed > before && world.random.below(10) == 0 {
+            world.restore(&backup);
+        }
+    }
+    world.set_storage_down(false);
+    world.settle();
+}
+
+fn simulate_storage_loss(mut world: Simulation) {
+    world.tolerate_no_failed_checkpoint();
+    // The job needs all slots, so no move replaces its master.
+    world.tms = (0..2).map(|_| world.task_manager()).collect();
+    world.job.parallelism = 4;
+    world.jms = (0..2).map(|_| world.job_manager()).collect();
+    let backup = world.back_up();
+
+    world.complete_checkpoint();
+    for _ in 0..2 {
+        (0..world.random.below(STEPS / 8)).for_each(|_| world.step(false));
+        world.object_store.wipe();
+        world.set_storage_down(true);
+        (0..world.random.below(STEPS / 2)).for_each(|_| world.step(false));
+        world.set_storage_down(false);
+        world.complete_checkpoint();
+    }
+
+    // The checkpoint on the new disk is sufficient by itself.
+    world.restore(&backup);
+    world.settle();
+}
+
+/// Asserts that a scenario fails with the `expected` message for one of the first seeds.
+fn assert_finds(expected: &str, scenario: fn(Simulation)) {
+    let is_found = (0..16).any(|seed| {
+        let failure = std::panic::catch_unwind(|| scenario(Simulation::new(seed, false))).err();
+        failure.is_some_and(|failure| {
+            failure.downcast_ref::<String>().is_some_and(|text| text.contains(expected))
+        })
+    });
+    assert!(is_found, "no seed fails with `{expected}`");
+}
+
+#[test]
+fn rollbacks_and_storage_outages_lose_and_repeat_nothing() {
+    for_each_seed(12, 1, simulate_rollbacks);
+}
+
+#[test]
+fn healthy_tasks_outlive_their_checkpoint_storage() {
+    for_each_seed(12, 2, simulate_storage_loss);
+}
+
+#[test]
+fn rollback_duplicates_rows_if_the_pointer_is_trusted() {
+    assert_finds("is committed twice", |mut world| {
+        world.job.trusts_pointer = true;
+        world.configure("execution.checkpointing.num-retained", "30");
+        simulate_rollbacks(world);
+    });
+}
+
+#[test]
+fn storage_loss_discards_tasks_if_the_restore_point_is_not_checked() {
+    assert_finds("healthy tasks are discarded", |mut world| {
+        let lineage = lock(&world.zookeeper).id.to_string();
+        world.storage =
+            Arc::new(CheckpointStorage::simulated(&world.object_store, &lineage, false).expect("opened"));
+        simulate_storage_loss(world);
+    });
+}
