@@ -41,6 +41,10 @@ const DIAL_BACK_DELAY: Duration = Duration::from_secs(2);
 /// The interval and the timeout of the probes of an unreachable peer.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
+/// The timeout of a requested probe. It is shorter than the default restart delay, so that the restart can use the
+/// result. If the peer was only slow, the next probe corrects it.
+const QUICK_PROBE_TIMEOUT: Duration = Duration::from_millis(400);
+
 /// An unreachable peer is dropped after this time, because it has probably left the cluster.
 const UNREACHABLE_TTL: Duration = Duration::from_secs(3600);
 
@@ -170,6 +174,17 @@ impl NetworkEnvironment {
         self.shared
             .monitor
             .get_or_init(|| Monitor { heartbeat_timeout, on_unreachable: Box::new(on_unreachable) });
+    }
+
+    /// Probes a peer in the background, and reports it as unreachable unless it responds quickly.
+    #[doc(hidden)]
+    pub fn probe(&self, peer: String) {
+        let shared = self.shared.clone();
+        self.shared.runtime.spawn(async move {
+            if !shared.responds(&peer, QUICK_PROBE_TIMEOUT).await {
+                shared.mark_unreachable(&peer.into());
+            }
+        });
     }
 
     /// What it has done.
@@ -422,7 +437,7 @@ impl ExchangeState {
         {
             return;
         }
-        let probing = self.runtime.spawn(self.clone().probe(peer.clone()));
+        let probing = self.runtime.spawn(self.clone().probe_until_reachable(peer.clone()));
         unreachable.insert(peer.clone(), probing.abort_handle());
         self.report(&unreachable);
     }
@@ -441,13 +456,14 @@ impl ExchangeState {
         }
     }
 
-    async fn probe(self: Arc<Self>, peer: Arc<str>) {
+    async fn responds(&self, peer: &str, within: Duration) -> bool {
+        let greet = async { self.greet(TcpStream::connect(peer).await?, PROBE_SENDER, peer).await };
+        matches!(timeout(within, greet).await, Ok(Ok(_)))
+    }
+
+    async fn probe_until_reachable(self: Arc<Self>, peer: Arc<str>) {
         let expires_at = Instant::now() + UNREACHABLE_TTL;
-        while Instant::now() < expires_at {
-            let greet = async { self.greet(TcpStream::connect(&*peer).await?, PROBE_SENDER, &peer).await };
-            if matches!(timeout(PROBE_INTERVAL, greet).await, Ok(Ok(_))) {
-                break;
-            }
+        while Instant::now() < expires_at && !self.responds(&peer, PROBE_INTERVAL).await {
             sleep(PROBE_INTERVAL).await;
         }
         self.mark_reachable(&peer);

@@ -3,7 +3,7 @@
 //! The samples are derived from the types, so they cover every field and variant at any depth. A rename
 //! changes only the text of the snapshot. If the bytes of a line change, or a line is added, the previous
 //! release cannot read that message: append a variant to `Command` or `FromTaskManager` instead. Regenerate
-//! the snapshot only for renames, and when `MIN_PROTOCOL` rises.
+//! the snapshot only for renames, and when `PROTOCOL` rises.
 
 use std::fmt::{Debug, Write};
 
@@ -16,7 +16,7 @@ use serde::de::{
 };
 
 use super::message::{FromLeader, FromTaskManager, Hello, Welcome};
-use super::version::{MIN_PROTOCOL, Message};
+use super::version::{Message, PROTOCOL};
 
 /// A deserializer that invents a value. Numbers count up, so that swapped fields change the snapshot.
 #[derive(Default)]
@@ -194,8 +194,8 @@ fn messages_of_the_previous_release_keep_their_encoding() {
     let all = [
         samples::<Hello>(|_| true),
         samples::<Welcome>(|_| true),
-        samples::<FromLeader>(|message| message.since() <= MIN_PROTOCOL),
-        samples::<FromTaskManager>(|message| message.since() <= MIN_PROTOCOL),
+        samples::<FromLeader>(|message| message.since() < PROTOCOL),
+        samples::<FromTaskManager>(|message| message.since() < PROTOCOL),
     ];
     expect_file!["encodings.txt"].assert_eq(&all.join("\n"));
 }

@@ -103,6 +103,8 @@ pub(crate) enum Command {
     StorageShared(bool),
     /// Publish which standbys are reachable, because another TaskManager cannot reach the leader. Since version 10.
     Survey,
+    /// Probe the TaskManager at this data exchange address, and report it if it is unreachable. Since version 10.
+    ProbePeer(String),
 }
 
 /// What a TaskManager needs to plan and run a job.

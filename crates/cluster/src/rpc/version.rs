@@ -57,7 +57,10 @@ impl Message for FromLeader {
             | Command::ReadLog(..)
             | Command::FetchResults(..) => 8,
             Command::Release => 9,
-            Command::ProbeStorage(_) | Command::StorageShared(_) | Command::Survey => 10,
+            Command::ProbeStorage(_)
+            | Command::StorageShared(_)
+            | Command::Survey
+            | Command::ProbePeer(_) => 10,
         }
     }
 }

@@ -30,6 +30,7 @@ use crate::cluster_key::{ClusterKey, prove};
 use crate::job_id::JobId;
 use crate::leader_report::{REACHABILITY_KEY, Reachability, UNSHARED_STORAGE_KEY};
 use crate::logs::LogFiles;
+use crate::network::NetworkEnvironment;
 use crate::planner::{JobPlan, Planner};
 use crate::process::ProcessMeter;
 use crate::rpc::Heartbeat;
@@ -82,6 +83,8 @@ pub(super) enum Event {
     Replanned(u64, Box<(OpenJob, OperatorResult<JobPlan>)>),
     /// The tasks of a job have stopped, or were abandoned.
     Closed(JobId),
+    /// The data exchange that probes peers.
+    Monitor(Arc<NetworkEnvironment>),
     /// All data exchange addresses that are unreachable.
     Unreachable(BTreeSet<String>),
     /// The result of a survey of the JobManagers.
@@ -137,6 +140,7 @@ pub(super) struct TaskManagerThread {
     /// The process shuts down once the leader has released it.
     is_leaving: bool,
     is_released: bool,
+    exchange: Option<Arc<NetworkEnvironment>>,
     unreachable_peers: BTreeSet<String>,
     surveys: SurveySchedule,
     running_storage_probes: usize,
@@ -162,6 +166,7 @@ impl TaskManagerThread {
             process: ProcessMeter::default(),
             is_leaving: false,
             is_released: false,
+            exchange: None,
             unreachable_peers: BTreeSet::new(),
             surveys: SurveySchedule::default(),
             running_storage_probes: 0,
@@ -260,6 +265,7 @@ impl TaskManagerThread {
             Event::Opened(job, opened) => self.on_opened(job, *opened),
             Event::Replanned(attempt, planned) => self.on_replanned(attempt, planned.0, planned.1),
             Event::Closed(job) => self.finish_pending(job),
+            Event::Monitor(exchange) => self.exchange = Some(exchange),
             Event::Unreachable(peers) => {
                 self.unreachable_peers.clone_from(&peers);
                 self.send(self.link.attempt(), &FromTaskManager::Unreachable(peers));
@@ -522,7 +528,8 @@ impl TaskManagerThread {
             | Command::Release
             | Command::ProbeStorage(_)
             | Command::StorageShared(_)
-            | Command::Survey => None,
+            | Command::Survey
+            | Command::ProbePeer(_) => None,
         };
         let command = match of_job.and_then(|job| self.pending.get_mut(&job)) {
             None => command,
@@ -538,6 +545,11 @@ impl TaskManagerThread {
             Command::StorageShared(true) => self.publish(UNSHARED_STORAGE_KEY, Value::Null),
             Command::StorageShared(false) => self.publish(UNSHARED_STORAGE_KEY, self.link.epoch().into()),
             Command::Survey => self.start_survey(),
+            Command::ProbePeer(address) => {
+                if let Some(exchange) = &self.exchange {
+                    exchange.probe(address);
+                }
+            }
             Command::Open(open) => self.open(attempt, *open),
             Command::Order(job, order) => match self.jobs.get_mut(&job) {
                 Some(hosted) => hosted.order(&self.setup.worker, order),

@@ -221,7 +221,10 @@ impl TaskManager {
 
     /// Applies `heartbeat.timeout` to the data exchange, and reports its unreachable peers to the leader.
     #[doc(hidden)]
-    pub fn monitor(&self, exchange: &NetworkEnvironment) {
+    pub fn monitor(&self, exchange: &Arc<NetworkEnvironment>) {
+        // The main thread may already have exited.
+        let _ = self.events.send(Event::Monitor(exchange.clone()));
+
         let events = self.events.clone();
         let timeout = self.heartbeat.timeout.saturating_add(DATA_HEARTBEAT_GRACE);
         exchange.monitor(timeout, move |peers| drop(events.send(Event::Unreachable(peers))));

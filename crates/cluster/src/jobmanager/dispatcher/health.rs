@@ -25,6 +25,9 @@ const REPROBE_INTERVAL_MS: u64 = 5_000;
 /// The longest time that waiting jobs are not offered a new TaskManager, because its probes are running.
 const MAX_OFFER_DELAY_MS: u64 = 2_000;
 
+/// How many other TaskManagers each end of a broken pair probes.
+const MAX_PROBED_PEERS: usize = 4;
+
 /// The dispatcher's health checks.
 #[derive(Default)]
 pub(super) struct HealthChecks {
@@ -77,9 +80,38 @@ impl Dispatcher {
         }
 
         let known = slots.path_problems(worker);
+        if known.is_empty() {
+            let probes = self.peer_probes(&slots, worker, &addresses);
+            self.effects.extend(probes);
+        }
         slots.health.unreachable.insert(worker.clone(), addresses);
         let new = slots.path_problems(worker).into_iter().filter(|problem| !known.contains(problem));
         self.effects.extend(new.map(|problem| Effect::Record(entry(Kind::JobWarning, worker, problem))));
+    }
+
+    /// Has both ends of a broken pair probe other TaskManagers, which shows whether one end is isolated.
+    fn peer_probes(
+        &self,
+        slots: &SlotManager,
+        reporter: &WorkerId,
+        addresses: &BTreeSet<String>,
+    ) -> Vec<Effect> {
+        let connected = self.task_managers.keys().filter(|id| *id != reporter && slots.is_connected(id));
+        let (unreachable, others): (Vec<_>, Vec<_>) = connected
+            .filter_map(|id| slots.member(id))
+            .partition(|member| addresses.contains(&member.worker.exchange_address));
+        let Some(peer) = unreachable.first() else { return Vec::new() };
+
+        let mut probes = Vec::new();
+        for other in others.iter().take(MAX_PROBED_PEERS) {
+            for end in [reporter, &peer.worker.id] {
+                probes.push(Effect::Send(
+                    end.clone(),
+                    Command::ProbePeer(other.worker.exchange_address.clone()),
+                ));
+            }
+        }
+        probes
     }
 
     /// Reads from the TaskManagers' documents which of them cannot reach the leader.

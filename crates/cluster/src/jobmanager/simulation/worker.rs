@@ -199,7 +199,11 @@ impl TaskManager {
             return;
         }
         match message.command {
-            Command::Heartbeat | Command::ProbeStorage(_) | Command::StorageShared(_) | Command::Survey => {}
+            Command::Heartbeat
+            | Command::ProbeStorage(_)
+            | Command::StorageShared(_)
+            | Command::Survey
+            | Command::ProbePeer(_) => {}
             Command::Release => self.is_released = true,
             Command::Open(open) => match &mut self.executor {
                 Some(executor) if executor.open == *open => {}
