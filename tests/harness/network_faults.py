@@ -51,6 +51,8 @@ class NetworkedCluster(Cluster):  # type: ignore[misc]
         self.net = hosts.Hosts([*self.keepers, *self.rest, *self.workers])
         # The processes that see an empty local directory in place of the checkpoint storage.
         self.unmounted: set[str] = set()
+        # The processes that run another release.
+        self.binaries: dict[str, str] = {}
         self.checkpoints = f"{directory}/checkpoints"
         os.mkdir(self.checkpoints, 0o700)
 
@@ -73,10 +75,14 @@ class NetworkedCluster(Cluster):  # type: ignore[misc]
         return [part for key in keys for part in ("--set", key)]
 
     def start(self, name: str) -> None:
-        if name not in self.keepers:
-            super().start(name)
-            return
+        if name in self.keepers:
+            arguments = ["keeper", "--config", self.write_keeper_config(name)]
+        else:
+            arguments = ["jobmanager" if name in self.rest else "taskmanager", *self.keys_of(name)]
+        with open(f"{self.directory}/logs/{name}.log", "a") as log:
+            self.running[name] = subprocess.Popen([*self.within(name), self.binaries.get(name, self.binary), *arguments], stdout=log, stderr=log)
 
+    def write_keeper_config(self, name: str) -> str:
         data = Path(self.directory, name)
         data.mkdir(exist_ok=True)
         lines = [f"dataDir={data}", f"clientPort={CLIENT_PORT}", f"clientPortAddress={self.host(name)}"]
@@ -86,9 +92,7 @@ class NetworkedCluster(Cluster):  # type: ignore[misc]
             lines += [f"server.{keeper[2:]}={self.host(keeper)}:{QUORUM_PORT}:{ELECTION_PORT}" for keeper in self.keepers]
             (data / "myid").write_text(name[2:])
         (data / "zoo.cfg").write_text("\n".join(lines))
-        with open(f"{self.directory}/logs/{name}.log", "a") as log:
-            command = [*self.within(name), self.binary, "keeper", "--config", str(data / "zoo.cfg")]
-            self.running[name] = subprocess.Popen(command, stdout=log, stderr=log)
+        return str(data / "zoo.cfg")
 
     def start_all(self) -> None:
         """Starts the processes so that `jm0` leads first."""
