@@ -25,6 +25,10 @@ MUTATIONS = [
      "!self.idle && self.watermark < MAX_WATERMARK", "!self.idle"),
     ("a finished task ignores a lost connection", "dataflow/src/task/shared.rs",
      "self.out.check_connections()?;", "drop(self.out.check_connections());"),
+    ("a task does not read ahead to an overdue barrier", "dataflow/src/task/operator.rs",
+     "if self.shared.reads_ahead() &&", "if false && self.shared.reads_ahead() &&"),
+    ("displaced rows are restored without a fence", "dataflow/src/pacing/fence.rs",
+     "displaced.max()", "displaced.max().filter(|_| false)"),
 ]
 
 main("crates", MUTATIONS, ["-p", "streamkeeper-cluster-network", "--test", "it"], ["data_plane"], timeout_s=1800, STREAMKEEPER_SEEDS="5000")

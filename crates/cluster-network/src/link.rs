@@ -290,6 +290,13 @@ impl FrameSender for LinkSender {
         self.end.has_room.load(Ordering::Acquire)
     }
 
+    fn block_until_empty(&mut self) {
+        let mut state = lock(&self.link.state);
+        if state.lost.is_none() {
+            self.end.has_room.store(state.outbox.block_until_empty(self.key), Ordering::Release);
+        }
+    }
+
     fn check_connection(&self) -> OperatorResult<()> {
         match &lock(&self.link.state).lost {
             // A sender of a lost link has no room only if its receiver had left before, and wants no more frames.

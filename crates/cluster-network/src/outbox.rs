@@ -169,6 +169,13 @@ impl<W: Clone> Outbox<W> {
         has_room
     }
 
+    /// Leaves a sender no room until all its credit is returned. Returns whether it has room now.
+    pub(super) fn block_until_empty(&mut self, key: SenderKey) -> bool {
+        let Some(outgoing) = self.senders.get_mut(&key) else { return false };
+        outgoing.in_flight.block_until_empty();
+        outgoing.has_room()
+    }
+
     /// A task's sender was dropped. What it sent is still delivered if the receiver is there; if there never was one, nobody
     /// will ask for it.
     pub(super) fn finish(&mut self, key: SenderKey) {

@@ -6,13 +6,19 @@ use std::sync::Arc;
 use arrow::array::{Array, ArrayRef, AsArray, RecordBatch, RecordBatchOptions, StringArray, UInt32Array};
 use arrow::buffer::OffsetBuffer;
 use arrow::compute::{concat_batches, interleave, take_record_batch};
-use arrow::datatypes::DataType;
+use arrow::datatypes::{DataType, Int8Type};
 use arrow::error::ArrowError;
 use arrow::ipc::{reader::StreamReader, writer::StreamWriter};
 
-use crate::batch::{Batch, Rows};
+use crate::batch::{Batch, Rows, split_by_slicing};
 use crate::error::OperatorError;
 use crate::{arrow_codec, read_ahead};
+
+/// The name of a changelog's last column. Its odd values are retractions.
+const ROW_KIND_COLUMN: &str = "$row_kind";
+
+/// How many rows a slice is extended by at most, to reach the second halves of its updates.
+const MAX_UPDATE_LOOKAHEAD: usize = 512;
 
 impl Rows for RecordBatch {
     fn num_rows(&self) -> usize {
@@ -40,6 +46,13 @@ impl Batch for RecordBatch {
 
     fn slice(&self, offset: usize, length: usize) -> Self {
         RecordBatch::slice(self, offset, length)
+    }
+
+    fn split_front(&mut self, rows: usize) -> Option<Self> {
+        let kinds =
+            self.column_by_name(ROW_KIND_COLUMN).and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
+        let rows = kinds.map_or(rows, |kinds| end_of_updates(kinds.values(), rows));
+        split_by_slicing(self, rows)
     }
 
     fn concat(batches: Vec<Self>) -> Result<Self, OperatorError> {
@@ -95,6 +108,26 @@ impl Batch for RecordBatch {
     }
 }
 
+/// The first offset from `rows` on that does not divide a run of retractions from as many additions after it.
+/// A barrier between the halves of an update would make a sink write a delete.
+fn end_of_updates(kinds: &[i8], rows: usize) -> usize {
+    if rows >= kinds.len() {
+        return rows;
+    }
+    let is_retraction = |kind: &&i8| **kind % 2 == 1;
+    let (front, rest) = kinds.split_at(rows);
+    let added = front.iter().rev().take_while(|kind| !is_retraction(kind)).count();
+    let retracted = front[..rows - added].iter().rev().take_while(is_retraction).count();
+
+    let rest = &rest[..rest.len().min(MAX_UPDATE_LOOKAHEAD)];
+    let further_retractions = if added == 0 { rest.iter().take_while(is_retraction).count() } else { 0 };
+    let missing = (retracted + further_retractions).saturating_sub(added);
+    match rest[further_retractions..].iter().take(missing).take_while(|kind| !is_retraction(kind)).count() {
+        0 => rows,
+        further_additions => rows + further_retractions + further_additions,
+    }
+}
+
 /// Arrow's `get_slice_memory_size`, without its allocations for primitive types.
 fn slice_bytes(array: &ArrayRef) -> usize {
     let nulls = array.nulls().map_or(0, |nulls| nulls.len().div_ceil(8));
@@ -139,4 +172,18 @@ fn part(batch: &RecordBatch, rows: Vec<u32>) -> Option<RecordBatch> {
         return None;
     }
     Some(take_record_batch(batch, &UInt32Array::from(rows)).expect("row numbers come from this batch"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slice_ends_after_both_halves_of_an_update() {
+        let ends =
+            |kinds: &[i8]| (1..kinds.len()).map(|rows| end_of_updates(kinds, rows)).collect::<Vec<_>>();
+        assert_eq!(ends(&[0, 1, 2, 3, 0, 0]), [1, 3, 3, 5, 5]);
+        assert_eq!(ends(&[1, 1, 2, 2, 0]), [4, 4, 4, 4], "an update that a join has multiplied");
+        assert_eq!(ends(&[3, 3, 3]), [1, 2], "deletes have no second half");
+    }
 }

@@ -55,6 +55,21 @@ pub trait Batch: Rows + Clone + Send {
     /// Rows `offset .. offset + length`.
     fn slice(&self, offset: usize, length: usize) -> Self;
 
+    /// Removes and returns the first `rows` rows, and any further ones that must stay with them. Returns
+    /// `None`, and removes nothing, if that would be all rows.
+    #[doc(hidden)]
+    fn split_front(&mut self, rows: usize) -> Option<Self> {
+        split_by_slicing(self, rows)
+    }
+
+    /// Divides a large batch into chunks of `rows` rows, if [`Batch::split_front`] has to move all remaining
+    /// rows.
+    #[doc(hidden)]
+    fn into_chunks(self, rows: usize) -> Vec<Self> {
+        let _ = rows;
+        vec![self]
+    }
+
     /// One batch of all rows of `batches` in order; `batches` is not empty.
     ///
     /// # Errors
@@ -88,6 +103,14 @@ pub trait Batch: Rows + Clone + Send {
     /// # Errors
     /// When `bytes` are corrupt or encode another type.
     fn decode(bytes: &[u8]) -> Result<Self, OperatorError>;
+}
+
+/// Implements [`Batch::split_front`] for exactly `rows` rows.
+pub(crate) fn split_by_slicing<B: Batch>(batch: &mut B, rows: usize) -> Option<B> {
+    let remaining = batch.num_rows().checked_sub(rows).filter(|remaining| *remaining > 0)?;
+    let front = batch.slice(0, rows);
+    *batch = batch.slice(rows, remaining);
+    Some(front)
 }
 
 /// Typed records with their event times (one each).
@@ -156,6 +179,22 @@ where
             values: self.values[offset..offset + length].to_vec(),
             timestamps: self.timestamps[offset..offset + length].to_vec(),
         }
+    }
+
+    fn split_front(&mut self, rows: usize) -> Option<Self> {
+        (rows < self.values.len()).then(|| Self {
+            values: self.values.drain(..rows).collect(),
+            timestamps: self.timestamps.drain(..rows).collect(),
+        })
+    }
+
+    fn into_chunks(self, rows: usize) -> Vec<Self> {
+        let mut values = self.values.into_iter();
+        let chunk = |timestamps: &[Timestamp]| Self {
+            values: values.by_ref().take(timestamps.len()).collect(),
+            timestamps: timestamps.to_vec(),
+        };
+        self.timestamps.chunks(rows).map(chunk).collect()
     }
 
     fn concat(batches: Vec<Self>) -> Result<Self, OperatorError> {

@@ -1,7 +1,9 @@
 //! Operator chains: each operator calls the next directly on the same thread, with no channel between them.
+//! The input of a [paced](crate::pacing) operator goes to its queue instead.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Instant;
 
 use crate::alarm::TimerAlarm;
 use crate::batch::Batch;
@@ -12,7 +14,11 @@ use crate::graph::OperatorNode;
 use crate::interrupt;
 use crate::live_config::ConfigSnapshot;
 use crate::metrics::{ChainedMetrics, TaskMetrics};
+use crate::monotonic;
 use crate::operator::{Operator, OperatorContext, Output};
+use crate::pacing::queue::{InputQueue, QueuedRows, Slice, TaskStatus, Work};
+use crate::pacing::rejoin::{PartialOutput, SliceOutput};
+use crate::pacing::{SliceCost, with_deadline};
 use crate::state::SnapshotFn;
 use crate::time::{Clock, Timestamp};
 
@@ -28,6 +34,13 @@ pub(crate) struct ChainLink<I, O> {
     pub(crate) task: (Arc<TaskMetrics>, u16),
     /// Tracks the operator's next processing-time timer.
     pub(crate) alarm: TimerAlarm,
+    /// The input queue of a paced operator.
+    pub(crate) queue: Option<InputQueue<I>>,
+    pub(crate) partial_output: PartialOutput<O>,
+    /// The operator has yielded with processing-time timers left to fire.
+    pub(crate) has_interrupted_timers: bool,
+    /// The operator's input counts as the input of its task.
+    pub(crate) is_head: bool,
 }
 
 impl<I, O> ChainLink<I, O> {
@@ -44,6 +57,10 @@ impl<I, O> ChainLink<I, O> {
             metrics,
             task: (context.metrics.clone(), context.metrics.place_of(&node.uid)),
             alarm: TimerAlarm::default(),
+            queue: None,
+            partial_output: PartialOutput::default(),
+            has_interrupted_timers: false,
+            is_head: false,
         })
     }
 
@@ -66,16 +83,8 @@ impl<I, O> ChainLink<I, O> {
         self.task.0.calls.back_to(to);
     }
 
-    /// Counts the rows of an input batch, and enters the operator.
-    pub(crate) fn count(&self, rows: usize) -> CallSite {
-        if let Some(metrics) = &self.metrics {
-            metrics.num_records_in.add(rows as u64);
-        }
-        self.enter(CallPurpose::Rows)
-    }
-
     /// Records the input watermark, and enters the operator.
-    pub(crate) fn note_watermark(&self, watermark: Timestamp) -> CallSite {
+    fn note_watermark(&self, watermark: Timestamp) -> CallSite {
         if let Some(metrics) = &self.metrics {
             metrics.current_input_watermark.set(watermark);
         }
@@ -87,19 +96,145 @@ impl<I, O> ChainLink<I, O> {
         self.alarm.left_ms(self.operator.next_processing_time(), clock)
     }
 
-    /// Returns the processing time to pass to the operator, if a timer is due.
-    pub(crate) fn timer_fires(&mut self, clock: &dyn Clock) -> Option<Timestamp> {
-        let fires = self.alarm.fires(self.operator.next_processing_time(), clock)?;
-        self.enter(CallPurpose::Time);
-        Some(fires)
-    }
-
     /// Adds the uids whose state the operator can retain when it is reassigned.
     pub(crate) fn collect_reusable_uids(&self, into: &mut BTreeSet<String>) {
         if self.operator.is_reassignable() {
             into.insert(self.uid.clone());
             into.extend(self.parts.iter().cloned());
         }
+    }
+}
+
+impl<I: QueuedRows, O: Batch> ChainLink<I, O> {
+    pub(crate) fn has_queued_input(&self) -> bool {
+        self.queue.as_ref().is_some_and(|queue| !queue.is_empty())
+    }
+
+    pub(crate) fn has_full_queue(&self) -> bool {
+        self.queue.as_ref().is_some_and(InputQueue::is_full)
+    }
+
+    pub(crate) fn snapshot_queue(&self, task: TaskStatus) -> Option<(String, SnapshotFn)> {
+        self.queue.as_ref()?.snapshot(&self.uid, task)
+    }
+
+    /// Processes or queues a batch.
+    pub(crate) fn on_batch(&mut self, input: usize, batch: I, out: &mut dyn Output<O>) -> OperatorResult<()> {
+        let Some(queue) = &mut self.queue else { return self.process_batch(input, batch, out) };
+        queue.push_batch(input, batch);
+        // The head's queue is bounded by its task, which stops reading.
+        while !self.is_head && self.has_full_queue() {
+            interrupt::check()?;
+            self.serve_queue(out)?;
+        }
+        Ok(())
+    }
+
+    fn process_batch(&mut self, input: usize, batch: I, out: &mut dyn Output<O>) -> OperatorResult<()> {
+        if self.is_head {
+            self.task.0.num_records_in.add(batch.num_rows() as u64);
+            self.task.0.num_bytes_in.add(batch.num_bytes() as u64);
+        }
+        if let Some(metrics) = &self.metrics {
+            metrics.num_records_in.add(batch.num_rows() as u64);
+        }
+
+        let from = self.enter(CallPurpose::Rows);
+        self.operator.on_batch(input, batch, out)?;
+        self.leave(from);
+        Ok(())
+    }
+
+    /// Processes and forwards a watermark, or queues it.
+    pub(crate) fn on_watermark(
+        &mut self,
+        watermark: Timestamp,
+        out: &mut dyn Output<O>,
+    ) -> OperatorResult<()> {
+        if let Some(queue) = &mut self.queue {
+            queue.push_watermark(watermark);
+            return Ok(());
+        }
+        let from = self.note_watermark(watermark);
+        let forward = self.operator.on_watermark(watermark, out)?;
+        out.watermark(forward)?;
+        self.leave(from);
+        Ok(())
+    }
+
+    /// Processes the next slice or watermark of the queue. Returns whether that has ended a batch of output.
+    pub(crate) fn serve_queue(&mut self, out: &mut dyn Output<O>) -> OperatorResult<bool> {
+        let watermark = match self.queue.as_mut().and_then(InputQueue::next_work) {
+            None => return Ok(false),
+            Some(Work::Slice(slice)) => return self.process_slice(slice, out),
+            Some(Work::Watermark(watermark)) => watermark,
+        };
+
+        let from = self.note_watermark(watermark);
+        let (forward, has_yielded) = with_deadline(|| self.operator.on_watermark(watermark, out));
+        let forward = forward?;
+        if !has_yielded && let Some(queue) = &mut self.queue {
+            queue.finish_watermark(watermark);
+            out.watermark(forward)?;
+        }
+        self.leave(from);
+        Ok(false)
+    }
+
+    fn process_slice(&mut self, slice: Slice<I>, out: &mut dyn Output<O>) -> OperatorResult<bool> {
+        let Slice { input, batch, is_first, is_last } = slice;
+        let rows = batch.num_rows();
+        let mut partial_output = std::mem::take(&mut self.partial_output);
+        let partial = if is_first && is_last { None } else { Some(&mut partial_output) };
+        let mut slice_output = SliceOutput { partial, out, rows: 0 };
+
+        let started_at = monotonic::now();
+        self.process_batch(input, batch, &mut slice_output)?;
+        let now = monotonic::now();
+        if let Some(queue) = &mut self.queue {
+            let cost = SliceCost { rows, output_rows: slice_output.rows, elapsed: now - started_at };
+            queue.finish_slice(input, cost, self.is_head && !self.operator.wants_input());
+        }
+
+        let ends_batch = is_last || partial_output.is_overdue(now);
+        if ends_batch {
+            partial_output.release(out)?;
+        }
+        self.partial_output = partial_output;
+        Ok(ends_batch)
+    }
+
+    /// Serves the queue until it is empty, or until the deadline.
+    fn drain_queue(&mut self, deadline: Option<Instant>, out: &mut dyn Output<O>) -> OperatorResult<()> {
+        while self.has_queued_input() && deadline.is_none_or(|deadline| monotonic::now() < deadline) {
+            interrupt::check()?;
+            self.serve_queue(out)?;
+        }
+        Ok(())
+    }
+
+    /// Fires the processing-time timers that are due. Returns whether there were any.
+    pub(crate) fn on_timers(&mut self, clock: &dyn Clock, out: &mut dyn Output<O>) -> OperatorResult<bool> {
+        self.has_interrupted_timers = false;
+        let Some(now_ms) = self.alarm.fires(self.operator.next_processing_time(), clock) else {
+            return Ok(false);
+        };
+        self.enter(CallPurpose::Time);
+        if self.queue.is_none() {
+            return self.operator.on_processing_time(now_ms, out).map(|()| true);
+        }
+
+        self.partial_output.release(out)?;
+        let (result, has_yielded) = with_deadline(|| self.operator.on_processing_time(now_ms, out));
+        self.has_interrupted_timers = has_yielded;
+        result.map(|()| true)
+    }
+
+    /// Emits all buffered output, before a barrier.
+    pub(crate) fn flush(&mut self, out: &mut dyn Output<O>) -> OperatorResult<()> {
+        self.enter(CallPurpose::Checkpoint);
+        self.partial_output.release(out)?;
+        self.operator.flush(out)
     }
 }
 
@@ -117,26 +252,14 @@ impl<O: Batch> Output<O> for ChainOutput<'_, O> {
         }
         match self.rest.split_first_mut() {
             None => self.out.emit(batch),
-            Some((first, rest)) => {
-                let from = first.count(batch.num_rows());
-                first.operator.on_batch(0, batch, &mut ChainOutput { rest, out: self.out })?;
-                first.leave(from);
-                Ok(())
-            }
+            Some((first, rest)) => first.on_batch(0, batch, &mut ChainOutput { rest, out: self.out }),
         }
     }
 
     fn watermark(&mut self, watermark: Timestamp) -> OperatorResult<()> {
         match self.rest.split_first_mut() {
             None => self.out.watermark(watermark),
-            Some((first, rest)) => {
-                let from = first.note_watermark(watermark);
-                let mut tail = ChainOutput { rest, out: self.out };
-                let forward = first.operator.on_watermark(watermark, &mut tail)?;
-                tail.watermark(forward)?;
-                first.leave(from);
-                Ok(())
-            }
+            Some((first, rest)) => first.on_watermark(watermark, &mut ChainOutput { rest, out: self.out }),
         }
     }
 }
@@ -145,15 +268,16 @@ impl<O: Batch> Output<O> for ChainOutput<'_, O> {
 pub(crate) struct Chain<O>(pub(crate) Vec<ChainLink<O, O>>);
 
 impl<O: Batch> Chain<O> {
-    /// Calls `step` on each operator in order, with an output that feeds the rest of the chain.
+    /// Calls `step` on each operator in order, with its number in the task, where the head is 0, and an
+    /// output that feeds the rest of the chain.
     fn each(
         &mut self,
         out: &mut dyn Output<O>,
-        mut step: impl FnMut(&mut ChainLink<O, O>, &mut ChainOutput<'_, O>) -> OperatorResult<()>,
+        mut step: impl FnMut(usize, &mut ChainLink<O, O>, &mut ChainOutput<'_, O>) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
         for i in 0..self.0.len() {
             let (head, rest) = self.0.split_at_mut(i + 1);
-            step(&mut head[i], &mut ChainOutput { rest, out })?;
+            step(i + 1, &mut head[i], &mut ChainOutput { rest, out })?;
         }
         Ok(())
     }
@@ -162,56 +286,52 @@ impl<O: Batch> Chain<O> {
         ChainOutput { rest: &mut self.0, out }
     }
 
-    /// Returns the watermark to forward.
-    pub(crate) fn on_watermark(
+    /// Milliseconds until the next timer of the operators from number `first` on.
+    pub(crate) fn left_ms(&mut self, first: usize, clock: &dyn Clock) -> Option<i64> {
+        self.0.iter_mut().skip(first.saturating_sub(1)).filter_map(|link| link.left_ms(clock)).min()
+    }
+
+    /// Fires the due timers of the operators from number `first` on. Returns whether there were any.
+    pub(crate) fn on_timers(
         &mut self,
-        watermark: Timestamp,
+        first: usize,
+        clock: &dyn Clock,
         out: &mut dyn Output<O>,
-    ) -> OperatorResult<Timestamp> {
-        let mut forward = watermark;
-        self.each(out, |link, tail| {
-            link.note_watermark(forward);
-            forward = link.operator.on_watermark(forward, tail)?;
-            Ok(())
-        })?;
-        Ok(forward)
-    }
-
-    /// Milliseconds until the next timer.
-    pub(crate) fn left_ms(&mut self, clock: &dyn Clock) -> Option<i64> {
-        self.0.iter_mut().filter_map(|link| link.left_ms(clock)).min()
-    }
-
-    /// Fires the timers that are due.
-    /// Returns whether a timer has fired.
-    pub(crate) fn on_timers(&mut self, clock: &dyn Clock, out: &mut dyn Output<O>) -> OperatorResult<bool> {
+    ) -> OperatorResult<bool> {
         let mut has_fired = false;
-        self.each(out, |link, tail| match link.timer_fires(clock) {
-            Some(now_ms) => {
-                has_fired = true;
-                link.operator.on_processing_time(now_ms, tail)
-            }
-            None => Ok(()),
+        self.each(out, |number, link, tail| {
+            has_fired |= number >= first && link.on_timers(clock, tail)?;
+            Ok(())
         })?;
         Ok(has_fired)
     }
 
-    pub(crate) fn flush(&mut self, out: &mut dyn Output<O>) -> OperatorResult<()> {
-        self.each(out, |link, tail| {
-            link.enter(CallPurpose::Checkpoint);
-            link.operator.flush(tail)
+    /// Flushes all operators. Those from number `first_served` on first process their queues, until the deadline.
+    pub(crate) fn flush(
+        &mut self,
+        first_served: usize,
+        deadline: Option<Instant>,
+        out: &mut dyn Output<O>,
+    ) -> OperatorResult<()> {
+        self.each(out, |number, link, tail| {
+            if number >= first_served {
+                link.drain_queue(deadline, tail)?;
+            }
+            link.flush(tail)
         })
     }
 
     pub(crate) fn before_stop(&mut self, out: &mut dyn Output<O>) -> OperatorResult<()> {
-        self.each(out, |link, tail| {
+        self.each(out, |_, link, tail| {
+            link.drain_queue(None, tail)?;
             link.enter(CallPurpose::Checkpoint);
             link.operator.before_stop(tail)
         })
     }
 
     pub(crate) fn finish(&mut self, out: &mut dyn Output<O>) -> OperatorResult<()> {
-        self.each(out, |link, tail| {
+        self.each(out, |_, link, tail| {
+            link.drain_queue(None, tail)?;
             link.enter(CallPurpose::Time);
             link.operator.finish(tail)
         })

@@ -71,6 +71,10 @@ pub trait Sender<B>: Send {
     /// Whether the producer may take another step.
     fn has_room(&self) -> bool;
 
+    /// Leaves no room until the consumer has received everything that was sent.
+    #[doc(hidden)]
+    fn block_until_empty(&mut self) {}
+
     /// For a producer that has nothing more to send: checks that its elements can still arrive.
     ///
     /// # Errors
@@ -145,6 +149,10 @@ impl<B: Rows + Send> Sender<B> for MemorySender<B> {
 
     fn has_room(&self) -> bool {
         lock(&self.0.queue).in_flight.has_room()
+    }
+
+    fn block_until_empty(&mut self) {
+        lock(&self.0.queue).in_flight.block_until_empty();
     }
 }
 

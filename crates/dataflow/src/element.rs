@@ -13,7 +13,8 @@ pub type CheckpointId = u64;
 pub enum BarrierKind {
     /// A periodic checkpoint.
     Checkpoint,
-    /// A checkpoint that applies a new configuration.
+    /// A checkpoint that applies a new configuration. With an unchanged configuration, it prepares for a new
+    /// version of the job, and is always aligned.
     Reconfigure,
     /// The last checkpoint of a job whose input has ended.
     Final,

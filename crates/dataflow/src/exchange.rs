@@ -370,6 +370,13 @@ impl<B: Batch> EdgeOutput<B> {
         self.channels.iter().all(PendingChannel::has_room)
     }
 
+    pub(crate) fn block_until_empty(&mut self) {
+        for channel in &mut self.channels {
+            channel.had_room.set(false);
+            channel.sender.block_until_empty();
+        }
+    }
+
     /// The consumers whose channels have no room.
     pub(crate) fn full_channels(&self) -> impl Iterator<Item = Subtask> {
         self.channels.iter().filter(|channel| !channel.has_room()).map(|channel| channel.consumer)

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-use crate::batch::{Batch, Either, Rows};
+use crate::batch::{Batch, Either};
 use crate::channel::Receiver;
 use crate::checkpoint::flink::KafkaSuccessor;
 use crate::checkpoint::inherit::StateSemantics;
@@ -23,6 +23,9 @@ use crate::key_group::MAX_MAX_PARALLELISM;
 use crate::metrics::TaskMetrics;
 use crate::operator::OperatorFactory;
 use crate::output::{SidePort, side_port};
+use crate::pacing::PacingPlan;
+use crate::pacing::queue::QueuedRows;
+use crate::pacing::replay::InputDecoder;
 use crate::plan::{LAST_UNRECORDED_VERSION, PlanInfo};
 use crate::results::Results;
 pub use crate::scaling::Scaling;
@@ -85,6 +88,9 @@ pub(crate) struct AnyInput<I> {
     pub(crate) index: usize,
     make: MakeEdge,
     pub(crate) take: TakeReceivers<I>,
+    pub(crate) decoder: InputDecoder<I>,
+    /// Its rows cannot be redistributed after a rescale, so no checkpoint may hold them.
+    pub(crate) requires_alignment: bool,
 }
 
 impl<X: Batch> Input<X> {
@@ -99,6 +105,8 @@ impl<X: Batch> Input<X> {
             from: (self.from.vertex, self.from.port),
             exchange: self.exchange.name(),
             index: self.index,
+            decoder: InputDecoder::new(self.index, keys.clone(), convert),
+            requires_alignment: matches!(exchange, Exchange::Broadcast | Exchange::Custom(_)),
             make: Arc::new(move |setup| match &exchange {
                 // After a rescale, the producer and consumer can differ in parallelism.
                 Exchange::Forward if setup.producers.len() != setup.consumers.len() => {
@@ -277,6 +285,8 @@ pub struct Vertex {
     plan_version: u32,
     /// See [`JobGraph::plan_info`]. Only the first vertex has it.
     plan_info: Option<Arc<PlanInfo>>,
+    /// See [`JobGraph::pacing`]. Only the first vertex has it.
+    pacing: Option<Arc<PacingPlan>>,
     /// See [`JobGraph::keep_alive`].
     resources: Vec<Arc<dyn Send + Sync>>,
 }
@@ -305,6 +315,7 @@ impl Vertex {
             shared_state: None,
             plan_version: 1,
             plan_info: None,
+            pacing: None,
             resources: Vec::new(),
             can_idle: false,
         }
@@ -476,7 +487,7 @@ impl JobGraph {
         Port { vertex: of.vertex, port: ports.len() - 1, output: PhantomData }
     }
 
-    fn push_operator<I: Rows, O: Batch>(
+    fn push_operator<I: QueuedRows, O: Batch>(
         &mut self,
         parallelism: usize,
         inputs: Vec<AnyInput<I>>,
@@ -523,6 +534,20 @@ impl JobGraph {
     pub fn set_plan_info(&mut self, info: PlanInfo) {
         if let Some(vertex) = self.vertices.first_mut() {
             vertex.plan_info = Some(Arc::new(info));
+        }
+    }
+
+    /// Describes which operators are [paced](crate::pacing).
+    #[doc(hidden)]
+    pub fn pacing(&self) -> Option<&PacingPlan> {
+        self.vertices.first()?.pacing.as_deref()
+    }
+
+    /// Sets [`Self::pacing`] of a graph that has vertices.
+    #[doc(hidden)]
+    pub fn set_pacing(&mut self, plan: PacingPlan) {
+        if let Some(vertex) = self.vertices.first_mut() {
+            vertex.pacing = Some(Arc::new(plan));
         }
     }
 

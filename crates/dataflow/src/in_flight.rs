@@ -4,7 +4,8 @@
 //! A barrier has to wait for all data in flight before it. A channel therefore holds only as much as its
 //! consumer processes in [`DEBLOAT_TARGET`]: its full capacity while the consumer is fast, and one batch at a
 //! time if it is very slow. The consumer's rate is estimated from each element that it takes: how long the
-//! element was queued, and how much was queued with it.
+//! element was queued, and how much was queued with it. An idle consumer takes an element at once,
+//! however slow it is. So the limit starts low, also after a pause, and at most doubles what was in flight.
 //!
 //! Invariant: an empty channel always accepts data.
 
@@ -15,6 +16,9 @@ use std::time::{Duration, Instant};
 /// waits for the producer to wake up.
 const DEBLOAT_TARGET: Duration = Duration::from_millis(200);
 
+/// The limit starts at 1/N of the capacity.
+const INITIAL_LIMIT_DIVISOR: u64 = 8;
+
 /// Accounts for the bytes in flight on a channel.
 #[derive(Debug)]
 pub struct InFlight {
@@ -22,6 +26,9 @@ pub struct InFlight {
     limit: u64,
     bytes: u64,
     sent: VecDeque<InFlightElement>,
+    last_taken_at: Option<Instant>,
+    /// There is no room until the channel has been empty.
+    is_blocked: bool,
 }
 
 #[derive(Debug)]
@@ -37,12 +44,24 @@ impl InFlight {
     /// Creates an empty tracker that admits at most `capacity` bytes plus one element. The limit starts low,
     /// because the consumer's rate is unknown.
     pub fn new(capacity: u64) -> Self {
-        Self { capacity, limit: capacity / 8, bytes: 0, sent: VecDeque::new() }
+        Self {
+            capacity,
+            limit: capacity / INITIAL_LIMIT_DIVISOR,
+            bytes: 0,
+            sent: VecDeque::new(),
+            last_taken_at: None,
+            is_blocked: false,
+        }
     }
 
     /// Whether the producer may send more.
     pub fn has_room(&self) -> bool {
-        self.bytes < self.limit.max(1)
+        !self.is_blocked && self.bytes < self.limit.max(1)
+    }
+
+    /// Leaves no room until everything in flight is consumed.
+    pub fn block_until_empty(&mut self) {
+        self.is_blocked = !self.is_empty();
     }
 
     /// Whether nothing is in flight.
@@ -52,6 +71,9 @@ impl InFlight {
 
     /// Records that the producer has sent an element.
     pub fn sent(&mut self, bytes: u64, now: Instant) {
+        if self.is_empty() && self.last_taken_at.is_some_and(|at| at + DEBLOAT_TARGET < now) {
+            self.limit = self.limit.min(self.capacity / INITIAL_LIMIT_DIVISOR);
+        }
         self.bytes += bytes;
         self.sent.push_back(InFlightElement { left: bytes, with: self.bytes, at: now });
     }
@@ -60,6 +82,9 @@ impl InFlight {
     pub fn taken(&mut self, bytes: u64, now: Instant) -> bool {
         let had_room = self.has_room();
         self.bytes = self.bytes.saturating_sub(bytes);
+        self.is_blocked &= !self.is_empty();
+        self.last_taken_at = Some(now);
+
         let mut left = bytes;
         while let Some(first) = self.sent.front_mut() {
             if first.left > left {
@@ -69,7 +94,7 @@ impl InFlight {
             left -= first.left;
             let queued_bytes = first.with;
             let latency = now.saturating_duration_since(first.at);
-            self.limit = self.limit_for_rate(queued_bytes, latency);
+            self.limit = self.limit_for_rate(queued_bytes, latency).min(self.limit.max(2 * queued_bytes));
             self.sent.pop_front();
         }
         !had_room && self.has_room()
@@ -114,10 +139,24 @@ mod tests {
     }
 
     #[test]
+    fn burst_after_a_trickle_starts_with_a_low_limit() {
+        let mut channel = InFlight::new(1 << 20);
+        let mut now = Instant::now();
+        let left = settled(&mut channel, 1 << 10, Duration::from_micros(10), &mut now);
+        channel.taken(left, now);
+
+        now += Duration::from_secs(1);
+        channel.sent(100, now);
+        channel.taken(100, now);
+        channel.sent(1 << 17, now);
+        assert!(!channel.has_room());
+    }
+
+    #[test]
     fn consumed_bytes_need_not_match_element_boundaries() {
         let (mut channel, now) = (InFlight::new(100), Instant::now());
-        channel.sent(1, now);
-        channel.taken(1, now);
+        channel.sent(50, now);
+        channel.taken(50, now);
         for _ in 0..4 {
             channel.sent(25, now);
         }

@@ -9,7 +9,8 @@
 //! - [`graph`]: the job graph; [`exchange`]: partitioning; [`in_flight`]: buffer debloating; [`network`]:
 //!   channels to other processes; [`side_output`]: side outputs
 //! - [`job`]: job execution; [`checkpoint`]: checkpointing; [`restart`]: restart strategies
-//! - [`interrupt`]: cancellation in the middle of a long step
+//! - [`interrupt`]: cancellation in the middle of a long step; `pacing`: slow operators and unaligned
+//!   checkpoints
 //! - [`notice`]: non-fatal warnings from a job to its user
 //! - [`print`](mod@print): standard output, and a copy of it
 //! - [`results`]: query results that a client fetches; [`queryable`]: queryable state
@@ -55,6 +56,8 @@ pub mod network;
 pub mod notice;
 pub mod operator;
 mod output;
+#[doc(hidden)]
+pub mod pacing;
 #[doc(hidden)]
 pub mod plan;
 pub mod print;

@@ -10,6 +10,7 @@ use std::time::Instant;
 
 use crate::channel::{Signal, lock};
 use crate::element::{Barrier, CheckpointId};
+use crate::pacing::fence::Position;
 use crate::source::Assignment;
 use crate::stall::Wait;
 use crate::task::Reassignment;
@@ -20,8 +21,10 @@ use crate::time::Timestamp;
 pub(crate) enum Mail {
     /// To a source: snapshot and send this barrier.
     Trigger(Barrier),
-    /// To a task that reads in order: the barriers of this checkpoint are on their way.
-    Announce(CheckpointId),
+    /// To a task that reads channels: this barrier is on its way.
+    Announce(Barrier),
+    /// To a fenced task: the new position of the fence, or `None` if it is lifted.
+    MoveFence(Option<Position>),
     /// To a source: the response to its split request.
     Assign(Assignment),
     /// To a source with watermark alignment: the maximum allowed watermark.

@@ -78,6 +78,10 @@ impl<B: Batch> Edges<B> {
         self.edges.iter().all(EdgeOutput::has_room)
     }
 
+    fn block_until_empty(&mut self) {
+        self.edges.iter_mut().for_each(EdgeOutput::block_until_empty);
+    }
+
     fn full_channels(&self) -> impl Iterator<Item = Subtask> {
         self.edges.iter().flat_map(EdgeOutput::full_channels)
     }
@@ -99,6 +103,7 @@ pub(crate) trait SidePort {
     fn flush(&mut self) -> OperatorResult<()>;
     fn flush_deadline(&self) -> Option<Instant>;
     fn has_room(&self) -> bool;
+    fn block_until_empty(&mut self);
     fn full_channels(&self) -> Vec<Subtask>;
     fn check_connections(&self) -> OperatorResult<()>;
     fn broadcast(&mut self, control: &Control) -> OperatorResult<()>;
@@ -133,6 +138,10 @@ impl<B: Batch> SidePort for TypedSidePort<B> {
 
     fn has_room(&self) -> bool {
         self.edges.has_room()
+    }
+
+    fn block_until_empty(&mut self) {
+        self.edges.block_until_empty();
     }
 
     fn full_channels(&self) -> Vec<Subtask> {
@@ -183,6 +192,12 @@ impl<B: Batch> TaskOutput<B> {
             self.overdraft.set(0);
         }
         has_room
+    }
+
+    /// Leaves no room until the consumers have received everything that was sent.
+    pub(crate) fn block_until_empty(&mut self) {
+        self.edges.block_until_empty();
+        self.sides.iter_mut().for_each(|side| side.block_until_empty());
     }
 
     /// Applies backpressure in the middle of a step. To the consumers this looks like a wait between steps:

@@ -13,6 +13,7 @@ use streamkeeper_dataflow::graph::{JobGraph, SourceNode};
 use streamkeeper_dataflow::job::{JobHandle, JobStatus, launch};
 use streamkeeper_dataflow::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::max_parallelism;
+use streamkeeper_dataflow::pacing::PacedOperator;
 use streamkeeper_dataflow::restart::RestartStrategy;
 use streamkeeper_dataflow::source::Source;
 use streamkeeper_dataflow::spill::memory::StateMemory;
@@ -514,7 +515,22 @@ impl StreamExecutionEnvironment {
                 "No operators defined in streaming topology. Cannot execute.".into(),
             ));
         }
+        self.pace_operators(&mut graph);
         Ok(graph)
+    }
+
+    /// Gives an input queue to every operator that is not from SQL, since any of them may run slow user code.
+    fn pace_operators(&self, graph: &mut JobGraph) {
+        let mut pacing = graph.pacing().cloned().unwrap_or_default();
+        pacing.settings = self.config.borrow().pacing();
+        for uid in graph.vertices.iter().flat_map(|vertex| &vertex.operators) {
+            if pacing.planned.insert(uid.clone()) {
+                pacing.operators.insert(uid.clone(), PacedOperator::default());
+                pacing.may_be_slow = true;
+                pacing.config_readers += 1;
+            }
+        }
+        graph.set_pacing(pacing);
     }
 
     fn open_documents(

@@ -7,12 +7,12 @@ use std::time::Duration;
 use streamkeeper_coordination::membership::TaskManagers;
 use streamkeeper_dataflow::executor::order::WorkerId;
 use streamkeeper_dataflow::job::JobHandle;
-use streamkeeper_dataflow::job::trigger::Reply;
+use streamkeeper_dataflow::job::trigger::{Reply, Trigger};
 use streamkeeper_net::backoff::Backoff;
 
 use super::dispatcher::{Dispatcher, Effect, Event};
 use super::io_executor::IoExecutor;
-use super::job::messages::{MasterCommand, MasterId};
+use super::job::messages::{MasterCommand, MasterId, TriggerPurpose};
 use super::job::phase::Termination;
 use super::job::start::StartedJob;
 use super::job_master::{LeaderContext, end, recover, start};
@@ -227,9 +227,15 @@ fn tell(context: &LeaderContext, master: &JobHandle, command: MasterCommand) {
         MasterCommand::WorkerLost(worker) => master.worker_lost(&worker),
         MasterCommand::ResourcesChanged => master.resources_changed(),
         MasterCommand::Trigger(trigger, purpose) => {
+            let precedes_upgrade =
+                matches!((&trigger, &purpose), (Trigger::Checkpoint, TriggerPurpose::Upgrade(..)));
             let context = context.clone();
             let reply = Reply::new(move |outcome| context.tell(Event::Answered(purpose, outcome)));
-            master.trigger(trigger, reply);
+            if precedes_upgrade {
+                master.trigger_aligned_checkpoint(reply);
+            } else {
+                master.trigger(trigger, reply);
+            }
         }
     }
 }

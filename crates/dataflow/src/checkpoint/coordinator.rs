@@ -27,6 +27,8 @@
 //! - Every barrier carries the newest configuration. A configuration that is in no completed checkpoint yet
 //!   triggers a checkpoint of its own.
 //! - While the job is idle, periodic checkpoints are `IDLE_CHECKPOINT_INTERVAL_MS` apart.
+//! - While tasks replay in-flight rows behind a fence, checkpoints are at most `REPLAY_INTERVAL_MS` apart.
+//!   Savepoints and new configurations wait.
 //! - User requests take priority over periodic checkpoints.
 //! - The success or failure of a savepoint has no bearing on the checkpoints from which the job restarts.
 
@@ -147,6 +149,17 @@ const WAKE_UP_DELAY_MS: i64 = 50;
 const MIN_RESCUE_DELAY_MS: i64 = 1_000;
 const MAX_RESCUE_DELAY_MS: i64 = 10_000;
 
+/// The checkpoint interval while tasks are [fenced](crate::pacing::fence). Only a checkpoint moves a fence.
+const REPLAY_INTERVAL_MS: i64 = 1_000;
+
+/// The replay of in-flight rows by fenced tasks.
+#[derive(Debug)]
+struct Replay {
+    next_trigger: Timestamp,
+    /// The configuration of the tasks, if it is known.
+    config: Option<Arc<ConfigSnapshot>>,
+}
+
 /// The reason for aborting a checkpoint that a task has declined.
 #[doc(hidden)]
 pub const DECLINED: &str =
@@ -179,6 +192,7 @@ pub struct CheckpointCoordinator {
     /// A change causes no checkpoint before this time.
     change_not_before: Timestamp,
     requests: RequestQueue,
+    replay: Option<Replay>,
 }
 
 impl CheckpointCoordinator {
@@ -210,6 +224,7 @@ impl CheckpointCoordinator {
             changed: false,
             change_not_before: now_ms,
             requests: RequestQueue::default(),
+            replay: None,
         }
     }
 
@@ -255,12 +270,28 @@ impl CheckpointCoordinator {
         }
     }
 
+    /// Records that tasks may be fenced.
+    pub(crate) fn start_replay(&mut self, config: Option<Arc<ConfigSnapshot>>, now_ms: Timestamp) {
+        self.replay = Some(Replay { next_trigger: now_ms + REPLAY_INTERVAL_MS, config });
+    }
+
+    /// Records that no task is fenced.
+    pub(crate) fn end_replay(&mut self) {
+        self.replay = None;
+    }
+
+    fn next_request(&mut self) -> Option<Request> {
+        if self.replay.is_some() { self.requests.next_checkpoint() } else { self.requests.next() }
+    }
+
     fn periodic_due(&self) -> Option<Timestamp> {
-        self.next_trigger.map(|due| if self.is_idle { due + IDLE_CHECKPOINT_INTERVAL_MS } else { due })
+        let due =
+            self.next_trigger.map(|due| if self.is_idle { due + IDLE_CHECKPOINT_INTERVAL_MS } else { due });
+        due.into_iter().chain(self.replay.as_ref().map(|replay| replay.next_trigger)).min()
     }
 
     fn change_due(&self) -> Option<Timestamp> {
-        self.changed.then_some(self.change_not_before)
+        (self.changed && self.replay.is_none()).then_some(self.change_not_before)
     }
 
     /// Handles an event, and returns the effects to execute in order. `now_ms` is monotonic time.
@@ -352,7 +383,7 @@ impl CheckpointCoordinator {
         if self.in_flight.is_none() && !self.suspended && !self.done {
             if self.all_finished {
                 effects.push(self.trigger(BarrierKind::Final, None, now_ms));
-            } else if let Some(request) = self.requests.next() {
+            } else if let Some(request) = self.next_request() {
                 effects.push(self.trigger(request.kind, Some(request), now_ms));
             } else if self.periodic_due().is_some_and(|due| due <= now_ms) {
                 effects.push(self.trigger(BarrierKind::Checkpoint, None, now_ms));
@@ -405,7 +436,11 @@ impl CheckpointCoordinator {
     fn trigger(&mut self, kind: BarrierKind, request: Option<Request>, now_ms: Timestamp) -> Effect {
         debug_assert!(self.in_flight.is_none() && !self.suspended && !self.done);
         let (request, savepoint) = request.map(|request| (request.id, request.savepoint)).unzip();
-        let config = self.snapshot.clone();
+        let mut config = self.snapshot.clone();
+        if let Some(replay) = &mut self.replay {
+            replay.next_trigger = now_ms + REPLAY_INTERVAL_MS;
+            config = replay.config.clone().unwrap_or(config);
+        }
         let savepoint = savepoint.flatten();
         let barrier = Barrier { checkpoint: self.next_id, kind, config, savepoint, builds_on: None };
 

@@ -16,6 +16,7 @@ use super::storage::{CheckpointStorage, RestoredCheckpoint};
 use crate::element::CheckpointId;
 use crate::error::Error;
 use crate::graph::JobGraph;
+use crate::pacing::stored::{IN_FLIGHT, owner};
 
 /// Describes the semantics of an operator's state, independently of the job's sources and sinks.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -161,7 +162,7 @@ impl StateCompatibility {
         let graph_uids: BTreeSet<&String> =
             graph.vertices.iter().flat_map(|vertex| &vertex.operators).collect();
         let mut states: BTreeMap<&String, BTreeSet<&str>> = BTreeMap::new();
-        for state in &manifest.states {
+        for state in manifest.states.iter().filter(|state| state.uid != IN_FLIGHT) {
             states.entry(&state.uid).or_default().insert(&state.name);
         }
         // In the order of the query.
@@ -193,6 +194,8 @@ impl StateCompatibility {
             }
         }
 
+        fit.lost.extend(lost_in_flight_rows(graph, manifest));
+
         let known: BTreeSet<&String> = manifest.operators.iter().collect();
         let operators = graph.vertices.iter().flat_map(|vertex| &vertex.operators);
         let is_fresh = |uid: &&String| !taken.contains(*uid) && !known.contains(*uid);
@@ -200,6 +203,18 @@ impl StateCompatibility {
         fit.fresh = fresh.map(|meaning| meaning.what.clone()).collect();
         fit
     }
+}
+
+/// Describes the input queues of an unaligned checkpoint that no operator of `graph` can restore.
+fn lost_in_flight_rows(graph: &JobGraph, manifest: &Manifest) -> BTreeSet<String> {
+    let is_lost = |entry: &&StateEntry| {
+        entry.uid == IN_FLIGHT && graph.pacing().and_then(|plan| owner(plan, manifest, entry)).is_none()
+    };
+    let describe = |entry: &StateEntry| {
+        let task = manifest.names.get(&entry.name).unwrap_or(&entry.name);
+        format!("the in-flight rows of an unaligned checkpoint in `{task}` (a savepoint has none)")
+    };
+    manifest.states.iter().filter(is_lost).map(describe).collect()
 }
 
 impl fmt::Display for StateCompatibility {

@@ -45,6 +45,13 @@ impl RequestQueue {
         self.0.pop_front()
     }
 
+    /// Like [`Self::next`], but leaves the requests for aligned barriers in the queue.
+    pub(super) fn next_checkpoint(&mut self) -> Option<Request> {
+        let may_overtake =
+            |request: &Request| matches!(request.kind, BarrierKind::Checkpoint | BarrierKind::Rescale);
+        self.0.remove(self.0.iter().position(may_overtake)?)
+    }
+
     /// Rejects all queued requests.
     pub(super) fn refuse(&mut self, reason: &str, effects: &mut Vec<Effect>) {
         effects.extend(self.0.drain(..).map(|request| Effect::Answered(request.id, Err(reason.into()))));

@@ -96,6 +96,64 @@ pub const JOBS: &[Setting] = &[
         "whether checkpoints are retained after a cluster job ends \
          ([operations.md](operations.md#retained-checkpoints))",
     ),
+    setting(
+        UNALIGNED,
+        Kind::Boolean,
+        "",
+        "whether a late barrier [overtakes the rows](backpressure.md) that wait for a slow operator",
+    )
+    .or_by(&["execution.checkpointing.unaligned"])
+    .otherwise("`true` for jobs that call user code or a database"),
+    setting(
+        ALIGNED_TIMEOUT,
+        Kind::Duration,
+        "500 ms",
+        "how long a barrier waits before it overtakes rows; at least 100 ms",
+    )
+    .or_by(&["execution.checkpointing.alignment-timeout"]),
+    setting("execution.checkpointing.unaligned.forced", Kind::Text, "", "no effect"),
+    setting(
+        "execution.checkpointing.unaligned.interruptible-timers.enabled",
+        Kind::Text,
+        "",
+        "no effect: always enabled",
+    ),
+    setting(
+        "execution.checkpointing.unaligned.max-subtasks-per-channel-state-file",
+        Kind::Text,
+        "",
+        "no effect",
+    ),
+    setting(
+        "taskmanager.network.memory.buffer-debloat.enabled",
+        Kind::Text,
+        "",
+        "no effect: debloating is automatic",
+    ),
+    setting(
+        "taskmanager.network.memory.buffer-debloat.period",
+        Kind::Text,
+        "",
+        "no effect: debloating is automatic",
+    ),
+    setting(
+        "taskmanager.network.memory.buffer-debloat.samples",
+        Kind::Text,
+        "",
+        "no effect: debloating is automatic",
+    ),
+    setting(
+        "taskmanager.network.memory.buffer-debloat.target",
+        Kind::Text,
+        "",
+        "no effect: debloating is automatic",
+    ),
+    setting(
+        "taskmanager.network.memory.buffer-debloat.threshold-percentages",
+        Kind::Text,
+        "",
+        "no effect: debloating is automatic",
+    ),
     setting("execution.checkpointing.mode", Kind::OneOf(&["EXACTLY_ONCE"]), "EXACTLY_ONCE", ""),
     setting("execution.checkpointing.savepoint-dir", Kind::Directory, "", "default directory for savepoints")
         .or_by(&["state.savepoints.dir"])

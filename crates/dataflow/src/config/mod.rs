@@ -31,12 +31,15 @@ pub use self::setting::{Kind, Setting, ignored, setting};
 use crate::executor::cancellation::CancellationConfig;
 use crate::graph::JobGraph;
 use crate::key_group::DEFAULT_MAX_PARALLELISM;
+use crate::pacing::PacingSettings;
 use crate::restart::RestartStrategy;
 
 /// Java's key for the path of a JAAS file. It is used here for ZooKeeper authentication.
 const JAAS_FILE: &str = "java.security.auth.login.config";
 
 const INCREMENTAL: &str = "execution.checkpointing.incremental";
+const UNALIGNED: &str = "execution.checkpointing.unaligned.enabled";
+const ALIGNED_TIMEOUT: &str = "execution.checkpointing.aligned-checkpoint-timeout";
 const RETENTION: &str = "execution.checkpointing.externalized-checkpoint-retention";
 const NO_EXTERNALIZED: &str = "NO_EXTERNALIZED_CHECKPOINTS";
 const DELETE_ON_CANCELLATION: &str = "DELETE_ON_CANCELLATION";
@@ -217,6 +220,16 @@ impl Config {
         match u16::try_from(self.integer("pipeline.max-parallelism")) {
             Ok(max) if max > 0 => max,
             _ => DEFAULT_MAX_PARALLELISM,
+        }
+    }
+
+    /// The settings for slow operators and unaligned checkpoints.
+    #[doc(hidden)]
+    pub fn pacing(&self) -> PacingSettings {
+        PacingSettings {
+            is_unaligned: self.get(UNALIGNED).map(|value| value.trim().eq_ignore_ascii_case("true")),
+            aligned_timeout: self.duration(ALIGNED_TIMEOUT),
+            has_periodic_checkpoints: !self.duration(CHECKPOINT_INTERVAL).is_zero(),
         }
     }
 

@@ -16,6 +16,7 @@ use super::order::{Deployment, Report};
 use super::reassign::{MatchCandidate, choose};
 use super::{Event, ExecutorLoop};
 use crate::checkpoint::coordinator::Subtask;
+use crate::checkpoint::manifest::Manifest;
 use crate::element::CheckpointId;
 use crate::error::{Error, OperatorError};
 use crate::exchange::{EdgeSetup, Peer};
@@ -24,9 +25,10 @@ use crate::interrupt;
 use crate::key_group::range_of;
 use crate::mailbox::{Mail, Mailbox};
 use crate::network::EdgeId;
+use crate::pacing::stored::IN_FLIGHT;
 use crate::state::{StateKind, StateSegment};
 use crate::task::driver::{Schedule, TaskDriver};
-use crate::task::{Reassignment, TaskEvent, TaskId, TaskSetup};
+use crate::task::{PacingSetup, Reassignment, TaskEvent, TaskId, TaskSetup};
 
 /// The ends of a subtask's channels, types erased.
 #[derive(Default)]
@@ -140,7 +142,7 @@ impl ExecutorLoop {
         kept: &mut HashMap<Subtask, HostedTask>,
     ) -> Result<(), Error> {
         let graph = self.setup.graph.clone();
-        let (segments, finished) = self.restored(deployment, local_tasks, kept)?;
+        let (segments, manifest) = self.restored(deployment, local_tasks, kept)?;
         let segments = Arc::new(segments);
         let mailboxes: HashMap<Subtask, Arc<Mailbox>> =
             local_tasks.iter().map(|task| ((task.vertex, task.subtask), Arc::default())).collect();
@@ -167,15 +169,19 @@ impl ExecutorLoop {
                 inputs: ends.inputs.into_values().collect(),
                 reads_in_order: graph.has_ordered_gate(id.vertex),
                 tracks_activity: graph.stays,
+                pacing: PacingSetup::new(&graph, id.vertex, manifest.as_ref()),
                 restored: segments.clone(),
                 config: deployment.config.clone(),
-                restored_finished: finished.contains(&vertex.uid),
+                restored_finished: manifest
+                    .as_ref()
+                    .is_some_and(|manifest| manifest.finished.contains(&vertex.uid)),
                 is_fresh_start: deployment.restore.is_none(),
                 kept: from.as_ref().map(|from| from.kept(&key_groups)).unwrap_or_default(),
             };
 
             let restored = deployment.restore.unwrap_or(0);
             let mut hosted = HostedTask::new(id, vertex.operators.clone(), key_groups, mailbox, restored);
+            hosted.fence = setup.pacing.fence;
             if (self.paused || graph.is_suspended) && vertex.is_source() {
                 hosted.send(Mail::Pause(true));
             }
@@ -198,17 +204,19 @@ impl ExecutorLoop {
         Ok(())
     }
 
-    /// Opens the state of the local tasks, except what reused tasks retain. Also returns the uids of the
-    /// finished vertices.
+    /// Opens the state of the local tasks, except what reused tasks retain. Also returns the manifest.
     fn restored(
         &self,
         deployment: &Deployment,
         local_tasks: &[TaskId],
         kept: &HashMap<Subtask, HostedTask>,
-    ) -> Result<(Vec<StateSegment>, Vec<String>), Error> {
-        let Some(checkpoint) = deployment.restore else { return Ok((Vec::new(), Vec::new())) };
+    ) -> Result<(Vec<StateSegment>, Option<Manifest>), Error> {
+        let Some(checkpoint) = deployment.restore else { return Ok((Vec::new(), None)) };
         let graph = &self.setup.graph;
         let restored = self.setup.storage.open_for(graph, checkpoint, |entry| {
+            if entry.uid == IN_FLIGHT {
+                return true;
+            }
             let with_state = |task: &&TaskId| graph.vertices[task.vertex].operators.contains(&entry.uid);
             local_tasks.iter().filter(with_state).any(|task| {
                 let vertex = &graph.vertices[task.vertex];
@@ -233,7 +241,7 @@ impl ExecutorLoop {
             let send_event = self.task_events();
             stored.on_frame = Some(Arc::new(move || send_event(TaskEvent::Restoring)));
         }
-        Ok((segments, restored.manifest.finished))
+        Ok((segments, Some(restored.manifest)))
     }
 
     /// Creates the deployment's channels that have at least one local end.

@@ -14,6 +14,7 @@ use super::order::{TaskInventory, TaskState};
 use super::reassign::common;
 use crate::element::{Barrier, CheckpointId};
 use crate::mailbox::{Mail, Mailbox};
+use crate::pacing::fence::Position;
 use crate::source::Assignment;
 use crate::stall::Wait;
 use crate::task::{Reassignment, TaskId};
@@ -41,6 +42,8 @@ pub(super) struct HostedTask {
     pub(super) unchanged_since: Option<CheckpointId>,
     /// At its latest barrier, it had input left to catch up on.
     pub(super) has_backlog: bool,
+    /// The [fence](crate::pacing::fence) of its region.
+    pub(super) fence: Option<Position>,
     mailbox: Arc<Mailbox>,
     thread: Option<JoinHandle<()>>,
     /// The ids of assigned splits, keyed by the latest checkpoint triggered before the assignment.
@@ -77,6 +80,7 @@ impl HostedTask {
             previous_id: None,
             unchanged_since: None,
             has_backlog: true,
+            fence: None,
             state: TaskState::Running,
             wants_split: false,
             progress: None,

@@ -27,6 +27,7 @@
 mod activity;
 pub mod cancellation;
 mod deploy;
+mod fences;
 mod hosted;
 pub mod order;
 mod reassign;
@@ -333,8 +334,8 @@ impl ExecutorLoop {
                     let vertex = &self.setup.graph.vertices[*v];
                     if vertex.is_source() {
                         task.trigger(&barrier);
-                    } else if self.setup.graph.has_ordered_gate(*v) {
-                        task.send(Mail::Announce(barrier.checkpoint));
+                    } else if self.setup.graph.has_ordered_gate(*v) || self.setup.graph.pacing().is_some() {
+                        task.send(Mail::Announce(barrier.clone()));
                     }
                 }
             }
@@ -350,6 +351,7 @@ impl ExecutorLoop {
             }
             Order::Completed(checkpoint) => {
                 self.check_idle(checkpoint);
+                self.move_fences(checkpoint);
                 // A task of an attempt that was replaced unnoticed may not be in this checkpoint. It must not
                 // commit the output that it prepared for an earlier, aborted one.
                 for task in self.tasks.values_mut() {

@@ -180,6 +180,12 @@ impl JobHandle {
         self.send(MasterEvent::Trigger(trigger, reply));
     }
 
+    /// Requests a checkpoint without in-flight rows, which another version of the job can restore.
+    #[doc(hidden)]
+    pub fn trigger_aligned_checkpoint(&self, reply: Reply) {
+        self.send(MasterEvent::AlignedCheckpoint(reply));
+    }
+
     fn send(&self, event: MasterEvent) {
         // The send fails only if the job has ended.
         let _ = self.events.send(event);

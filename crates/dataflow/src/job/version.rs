@@ -14,6 +14,7 @@ use crate::checkpoint::storage::CheckpointStorage;
 use crate::element::CheckpointId;
 use crate::error::Error;
 use crate::graph::JobGraph;
+use crate::pacing::stored::IN_FLIGHT;
 use crate::sink::COMMITTABLES;
 
 /// Checks that a new version of a job can restore a checkpoint in `directory` after [`commit_checkpoint`].
@@ -46,14 +47,14 @@ pub fn fit_next_version(
     Ok(StateCompatibility::of(graph, &without_committables(directory, lineage, checkpoint)?))
 }
 
-/// The manifest as it will be after [`commit_checkpoint`].
+/// The manifest as it will be after the upgrade's aligned checkpoint and [`commit_checkpoint`].
 fn without_committables(
     directory: &Path,
     lineage: &str,
     checkpoint: CheckpointId,
 ) -> Result<Manifest, Error> {
     let mut manifest = CheckpointStorage::directory(directory, lineage)?.manifest(checkpoint)?;
-    manifest.states.retain(|state| state.name != COMMITTABLES.0);
+    manifest.states.retain(|state| state.name != COMMITTABLES.0 && state.uid != IN_FLIGHT);
     Ok(manifest)
 }
 

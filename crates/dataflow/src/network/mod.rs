@@ -102,6 +102,10 @@ pub trait FrameSender: Send {
     /// also if sending would fail.
     fn has_room(&self) -> bool;
 
+    /// Leaves no room until the consumer has received everything that was sent.
+    #[doc(hidden)]
+    fn block_until_empty(&mut self) {}
+
     /// Checks that the frames that were sent can still arrive.
     ///
     /// # Errors

@@ -58,6 +58,10 @@ impl<B: Batch> Sender<B> for RemoteSender<B> {
         self.frames.has_room()
     }
 
+    fn block_until_empty(&mut self) {
+        self.frames.block_until_empty();
+    }
+
     fn check_connection(&self) -> OperatorResult<()> {
         self.frames.check_connection()
     }

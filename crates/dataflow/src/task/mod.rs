@@ -10,6 +10,7 @@ mod backlog;
 mod catch_up;
 pub(crate) mod driver;
 mod operator;
+mod pacing_setup;
 mod shared;
 mod source;
 mod splits;
@@ -23,6 +24,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 pub(crate) use self::operator::operator_body;
+pub(crate) use self::pacing_setup::PacingSetup;
 pub(crate) use self::source::{decode_split, encode_split, source_body};
 use crate::chain::ChainLink;
 use crate::element::CheckpointId;
@@ -33,6 +35,8 @@ use crate::live_config::ConfigSnapshot;
 use crate::mailbox::Mailbox;
 use crate::metrics::TaskMetrics;
 use crate::operator::OperatorContext;
+use crate::pacing::queue::QueuedRows;
+use crate::pacing::replay::InputDecoder;
 use crate::side_output::SideOutputs;
 use crate::spill::memory::StateMemory;
 use crate::state::{RestoredState, SnapshotFn, StateSegment};
@@ -118,6 +122,7 @@ pub(crate) struct TaskSetup {
     pub(crate) reads_in_order: bool,
     /// The task reports changes and backlog, so that its job can skip checkpoints while it is idle.
     pub(crate) tracks_activity: bool,
+    pub(crate) pacing: PacingSetup,
     /// The configuration in force.
     pub(crate) config: Arc<ConfigSnapshot>,
     /// State of the restored checkpoint; empty on a fresh start.
@@ -144,16 +149,29 @@ impl fmt::Debug for Reassignment {
 }
 
 impl TaskSetup {
-    /// Opens a new operator, or reassigns `kept` if it retains key groups.
-    fn open_or_reassign<I, O>(
+    /// Opens an operator with its input queue. A barrier overtakes no rows of the `aligned_inputs`.
+    fn open_link<I: QueuedRows, O>(
         &self,
         node: &OperatorNode<I, O>,
         kept: Option<ChainLink<I, O>>,
         side_outputs: &SideOutputs,
+        decoders: &[InputDecoder<I>],
+        aligned_inputs: Vec<usize>,
     ) -> OperatorResult<ChainLink<I, O>> {
         let context = self.context(&node.uid, &node.name, side_outputs)?;
+        let mut link = Self::open_or_reassign(node, kept, &context)?;
+        link.queue = self.pacing.queue(&context, decoders, aligned_inputs)?;
+        Ok(link)
+    }
+
+    /// Opens a new operator, or reassigns `kept` if it retains key groups.
+    fn open_or_reassign<I, O>(
+        node: &OperatorNode<I, O>,
+        kept: Option<ChainLink<I, O>>,
+        context: &OperatorContext,
+    ) -> OperatorResult<ChainLink<I, O>> {
         if context.kept.is_empty() {
-            return ChainLink::open(node, &context);
+            return ChainLink::open(node, context);
         }
         let Some(kept) = kept.filter(|kept| kept.uid == node.uid) else {
             // The context lacks the retained key groups, so a new operator would lose state.
@@ -162,7 +180,7 @@ impl TaskSetup {
                 node.name
             )));
         };
-        kept.reassign(&context)
+        kept.reassign(context)
     }
 
     /// Builds the context of the operator `uid`.

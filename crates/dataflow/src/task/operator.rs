@@ -2,7 +2,7 @@
 
 use std::any::Any;
 
-use crate::batch::{Batch, Rows};
+use crate::batch::Batch;
 use crate::channel::Receiver;
 use crate::checkpoint::coordinator::Subtask;
 use crate::element::{Barrier, BarrierKind};
@@ -11,9 +11,10 @@ use crate::fault;
 use crate::gate::{Gate, GateEvent};
 use crate::graph::{AnyInput, OperatorNode};
 use crate::mailbox::Mail;
+use crate::pacing::queue::QueuedRows;
 use crate::side_output::SideOutputs;
 use crate::stall::Wait;
-use crate::task::shared::{ReusedOperators, TaskCore, WaitFor};
+use crate::task::shared::{ArrivedBarrier, ReusedOperators, TaskCore, WaitFor};
 use crate::task::{Step, TaskBody, TaskSetup};
 
 struct OperatorTask<I, O> {
@@ -31,7 +32,7 @@ struct OperatorTask<I, O> {
     is_paused_for_rescale: bool,
 }
 
-pub(crate) fn operator_body<I: Rows, O: Batch>(
+pub(crate) fn operator_body<I: QueuedRows, O: Batch>(
     head: &OperatorNode<I, O>,
     rest: &[OperatorNode<O, O>],
     inputs: &[AnyInput<I>],
@@ -53,7 +54,11 @@ pub(crate) fn operator_body<I: Rows, O: Batch>(
     let kept = kept.map_err(|_| {
         OperatorError::recoverable("cannot reuse the task's operators: they belong to a different plan")
     })?;
-    let open = |setup: &TaskSetup, kept| setup.open_or_reassign(head, kept, &side_outputs);
+    let decoders: Vec<_> = inputs.iter().map(|input| input.decoder.clone()).collect();
+    let aligned_inputs =
+        inputs.iter().filter(|input| input.requires_alignment).map(|input| input.index).collect();
+    let open =
+        |setup: &TaskSetup, kept| setup.open_link(head, kept, &side_outputs, &decoders, aligned_inputs);
     let shared = TaskCore::open(&mut setup, &side_outputs, kept.map(|kept| *kept), open, rest)?;
     let gate = Gate::new(receivers, setup.reads_in_order);
     Ok(Box::new(OperatorTask {
@@ -67,7 +72,7 @@ pub(crate) fn operator_body<I: Rows, O: Batch>(
     }))
 }
 
-impl<I: Rows, O: Batch> OperatorTask<I, O> {
+impl<I: QueuedRows, O: Batch> OperatorTask<I, O> {
     fn begin(&mut self) -> OperatorResult<()> {
         if std::mem::replace(&mut self.began, true) { Ok(()) } else { self.shared.begin() }
     }
@@ -86,9 +91,16 @@ impl<I: Rows, O: Batch> OperatorTask<I, O> {
                 Mail::CheckpointComplete(checkpoint) => self.shared.on_checkpoint_complete(checkpoint)?,
                 Mail::Aborted(checkpoint) => {
                     self.gate.abort(checkpoint);
+                    if self.shared.abort_barriers(checkpoint) {
+                        self.is_paused_for_rescale = false;
+                    }
                     self.drain_barrier.take_if(|barrier| barrier.checkpoint <= checkpoint);
                 }
-                Mail::Announce(checkpoint) => self.gate.announce(checkpoint),
+                Mail::Announce(barrier) => {
+                    self.gate.announce(barrier.checkpoint);
+                    self.shared.announce(&barrier);
+                }
+                Mail::MoveFence(fence) => self.shared.move_fence(fence),
                 Mail::Resume => self.is_paused_for_rescale = false,
                 Mail::Reassign(other) => return Ok(Some(Step::Become(other))),
                 Mail::Exit => return Ok(Some(Step::Exit)),
@@ -104,11 +116,17 @@ impl<I: Rows, O: Batch> OperatorTask<I, O> {
         self.is_paused_for_rescale = barrier.kind == BarrierKind::Rescale;
         let reusable_uids =
             if self.is_paused_for_rescale { self.shared.reusable_uids() } else { Default::default() };
-        self.shared.on_barrier(barrier, self.gate.alignment_duration(), Vec::new(), reusable_uids)
+        let alignment_duration = self.gate.alignment_duration();
+        self.shared.on_barrier(ArrivedBarrier {
+            barrier,
+            alignment_duration,
+            state: Vec::new(),
+            reusable_uids,
+        })
     }
 
-    /// Processes the gate's next element.
-    fn read(&mut self) -> OperatorResult<Step> {
+    /// Processes the gate's next element. Returns whether there was one.
+    fn read(&mut self) -> OperatorResult<bool> {
         self.shared.note_reading();
         let event = self.gate.next()?;
         // A first watermark is forwarded before the task begins. Otherwise consumers would read on without
@@ -139,19 +157,14 @@ impl<I: Rows, O: Batch> OperatorTask<I, O> {
                     fault::point("aligning");
                 }
             }
-            GateEvent::Empty => {
-                return self.shared.wait_for_tasks(WaitFor::Input, None, |_| {
-                    let (reason, channels) = self.gate.awaited();
-                    Wait::new(reason, channels.map(|channel| self.producers[channel]))
-                });
-            }
+            GateEvent::Empty => return Ok(false),
         }
         self.shared.waits.on_progress();
-        Ok(Step::Continue)
+        Ok(true)
     }
 }
 
-impl<I: Rows, O: Batch> TaskBody for OperatorTask<I, O> {
+impl<I: QueuedRows, O: Batch> TaskBody for OperatorTask<I, O> {
     fn step(&mut self) -> OperatorResult<Step> {
         self.shared.resume();
         if self.shared.mailbox.is_cancelled() {
@@ -160,11 +173,19 @@ impl<I: Rows, O: Batch> TaskBody for OperatorTask<I, O> {
         if let Some(step) = self.handle_mail()? {
             return Ok(step);
         }
-        if self.is_paused_for_rescale {
+        self.shared.pass_ready_barriers()?;
+        if self.is_paused_for_rescale && !self.shared.holds_barrier() {
             return self.shared.wait(WaitFor::Mail, None);
         }
         if !self.shared.has_room() {
             return self.pause(WaitFor::Room);
+        }
+
+        if self.shared.reads_ahead() && self.drain_barrier.is_none() && self.read()? {
+            return Ok(Step::Continue);
+        }
+        if self.shared.has_queued_work() {
+            return self.shared.serve_queues()?.map_or(Ok(Step::Continue), |reason| self.pause(reason));
         }
 
         self.shared.before_input()?;
@@ -179,7 +200,13 @@ impl<I: Rows, O: Batch> TaskBody for OperatorTask<I, O> {
         if self.drain_barrier.is_some() || !self.shared.wants_input() {
             return self.pause(WaitFor::Answer);
         }
-        self.read()
+        if self.read()? {
+            return Ok(Step::Continue);
+        }
+        self.shared.wait_for_tasks(WaitFor::Input, None, |_| {
+            let (reason, channels) = self.gate.awaited();
+            Wait::new(reason, channels.map(|channel| self.producers[channel]))
+        })
     }
 
     fn into_operators(self: Box<Self>) -> Box<dyn Any> {

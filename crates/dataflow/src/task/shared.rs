@@ -1,14 +1,18 @@
 //! The part that source tasks and operator tasks have in common: their operator chain, their output, and the
 //! single point at which they wait.
 
+mod queues;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::batch::{Batch, Rows};
+pub(super) use self::queues::ArrivedBarrier;
+use self::queues::PendingBarriers;
+use crate::batch::Batch;
 use crate::calls::CallPurpose;
 use crate::chain::{Chain, ChainLink};
-use crate::element::{Barrier, BarrierKind, Control};
+use crate::element::{BarrierKind, Control};
 use crate::error::OperatorResult;
 use crate::graph::OperatorNode;
 use crate::idle_time::MeteredTask;
@@ -18,11 +22,14 @@ use crate::metrics::{TaskActivity, TaskMetrics};
 use crate::monotonic;
 use crate::operator::Output as _;
 use crate::output::TaskOutput;
+use crate::pacing::SLICE_TARGET;
+use crate::pacing::queue::QueuedRows;
+use crate::pacing::replay::InputDecoder;
 use crate::side_output::SideOutputs;
 use crate::stall::{Wait, WaitReason};
-use crate::state::{SnapshotFn, of_last_checkpoint};
+use crate::state::of_last_checkpoint;
 use crate::task::wait_tracker::WaitTracker;
-use crate::task::{BarrierTimings, Step, TaskEvent, TaskEvents, TaskId, TaskSetup};
+use crate::task::{BarrierTimings, PacingSetup, Step, TaskEvent, TaskEvents, TaskId, TaskSetup};
 use crate::time::{Clock, Timestamp};
 
 /// A distant timer is checked again after this time.
@@ -78,7 +85,13 @@ pub(super) struct TaskCore<I, O> {
     is_unchanged: bool,
     /// The status that the consumers last received.
     is_idle: bool,
-    is_waiting: bool,
+    /// The input is idle, which the consumers must not learn before the queued rows.
+    is_idle_deferred: bool,
+    /// The task's first element is due, but should be a queued watermark if there is one.
+    is_begin_deferred: bool,
+    waiting_for: Option<WaitFor>,
+    pacing: PacingSetup,
+    barriers: PendingBarriers,
     events: TaskEvents,
     out: TaskOutput<O>,
     head: ChainLink<I, O>,
@@ -90,7 +103,7 @@ pub(super) struct TaskCore<I, O> {
     config: Arc<ConfigSnapshot>,
 }
 
-impl<I: Rows, O: Batch> TaskCore<I, O> {
+impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
     /// Opens the operators, reusing those in `kept` that retain state. `head` creates the first operator.
     pub(super) fn open(
         setup: &mut TaskSetup,
@@ -109,9 +122,10 @@ impl<I: Rows, O: Batch> TaskCore<I, O> {
         let mut kept_chain = kept_chain.unwrap_or_default();
         let open = |node: &OperatorNode<O, O>| {
             let found = kept_chain.iter().position(|link| link.uid == node.uid);
-            setup.open_or_reassign(node, found.map(|found| kept_chain.remove(found)), side_outputs)
+            let kept = found.map(|found| kept_chain.remove(found));
+            setup.open_link(node, kept, side_outputs, &[InputDecoder::chained()], Vec::new())
         };
-        let head = head(setup, kept_head)?;
+        let head = ChainLink { is_head: true, ..head(setup, kept_head)? };
         let chain = Chain(rest.iter().map(open).collect::<OperatorResult<_>>()?);
         Ok(Self {
             id: setup.id,
@@ -125,7 +139,11 @@ impl<I: Rows, O: Batch> TaskCore<I, O> {
             tracks_activity: setup.tracks_activity,
             is_unchanged: false,
             is_idle: false,
-            is_waiting: false,
+            is_idle_deferred: false,
+            is_begin_deferred: false,
+            waiting_for: None,
+            pacing: std::mem::take(&mut setup.pacing),
+            barriers: PendingBarriers::default(),
             events: setup.events.clone(),
             out,
             head,
@@ -169,12 +187,18 @@ impl<I: Rows, O: Batch> TaskCore<I, O> {
         self.out.has_room()
     }
 
+    /// Whether the head operator takes input. A held one must take barriers, and receives nothing else.
     pub(super) fn wants_input(&self) -> bool {
-        self.head.operator.wants_input()
+        self.head.operator.wants_input() || self.held_count() > 0
     }
 
     pub(super) fn is_drained(&self) -> bool {
-        self.head.operator.is_drained()
+        self.head.operator.is_drained() && self.last_queued().is_none()
+    }
+
+    fn declines_checkpoint(&self) -> bool {
+        self.head.operator.declines_checkpoint()
+            || self.chain.0.iter().any(|link| link.operator.declines_checkpoint())
     }
 
     /// Ends a step with a wait: until the task is notified, `until` by its clock, or the buffer timeout.
@@ -206,6 +230,12 @@ impl<I: Rows, O: Batch> TaskCore<I, O> {
     }
 
     fn sleep(&mut self, reason: WaitFor, until: Option<Timestamp>) -> OperatorResult<Step> {
+        if !matches!(reason, WaitFor::Room | WaitFor::Mail) && self.has_runnable_work() {
+            return Ok(Step::Continue);
+        }
+        if self.is_begin_deferred {
+            self.send_status(self.is_idle)?;
+        }
         if self.finished {
             // No later send would notice, and a consumer that was deployed after the loss waits on a new
             // connection.
@@ -224,7 +254,11 @@ impl<I: Rows, O: Batch> TaskCore<I, O> {
         // Timers emit rows, so they fire only where the task could take input.
         let timers = match reason {
             WaitFor::Input | WaitFor::Alignment | WaitFor::Answer if !self.finished => {
-                [self.head.left_ms(&*self.clock), self.chain.left_ms(&*self.clock)]
+                let first = self.first_with_timers();
+                [
+                    self.head.left_ms(&*self.clock).filter(|_| first == 0),
+                    self.chain.left_ms(first, &*self.clock),
+                ]
             }
             _ => [None, None],
         };
@@ -239,16 +273,18 @@ impl<I: Rows, O: Batch> TaskCore<I, O> {
                 TaskActivity::Busy
             }
         }));
-        self.is_waiting = true;
-        Ok(Step::Wait(timer.into_iter().chain(flush_at).min()))
+        self.waiting_for = Some(reason);
+        Ok(Step::Wait(timer.into_iter().chain(flush_at).chain(self.barriers.wake_at()).min()))
     }
 
     /// Begins a step, and so ends the wait with which the previous one may have ended.
     pub(super) fn resume(&mut self) {
-        if std::mem::take(&mut self.is_waiting) {
+        let waited_for = self.waiting_for.take();
+        if waited_for.is_some() {
             self.metrics.turn_to(Some(TaskActivity::Busy));
             self.waits.on_wake(&self.mailbox);
         }
+        self.check_aligned_timeout(waited_for == Some(WaitFor::Room));
     }
 
     /// Notes that the task reads its input, which is the work of its first operator.
@@ -261,6 +297,7 @@ impl<I: Rows, O: Batch> TaskCore<I, O> {
         if !self.finished {
             self.on_timers()?;
         }
+        self.send_deferred_status()?;
         self.out.drain_sides()?;
         // A task that never waits must also respect the buffer timeout.
         if self.out.flush_deadline().is_some_and(|at| at <= monotonic::now()) {
@@ -270,12 +307,12 @@ impl<I: Rows, O: Batch> TaskCore<I, O> {
     }
 
     fn on_timers(&mut self) -> OperatorResult<()> {
-        if let Some(now) = self.head.timer_fires(&*self.clock) {
+        let first = self.first_with_timers();
+        if first == 0 && self.head.on_timers(&*self.clock, &mut self.chain.tail(&mut self.out))? {
             self.note_change();
-            self.head.operator.on_processing_time(now, &mut self.chain.tail(&mut self.out))?;
             self.take_watermark()?;
         }
-        if self.chain.on_timers(&*self.clock, &mut self.out)? {
+        if self.chain.on_timers(first, &*self.clock, &mut self.out)? {
             self.note_change();
         }
         Ok(())
@@ -283,11 +320,8 @@ impl<I: Rows, O: Batch> TaskCore<I, O> {
 
     pub(super) fn on_batch(&mut self, input: usize, batch: I) -> OperatorResult<()> {
         self.note_change();
-        self.metrics.num_records_in.add(batch.num_rows() as u64);
-        self.metrics.num_bytes_in.add(batch.num_bytes() as u64);
-        self.head.count(batch.num_rows());
-        self.head.operator.on_batch(input, batch, &mut self.chain.tail(&mut self.out))?;
-        self.take_watermark()
+        self.head.on_batch(input, batch, &mut self.chain.tail(&mut self.out))?;
+        if self.head.has_queued_input() { Ok(()) } else { self.take_watermark() }
     }
 
     fn take_watermark(&mut self) -> OperatorResult<()> {
@@ -295,27 +329,22 @@ impl<I: Rows, O: Batch> TaskCore<I, O> {
             self.broadcast_idle(idle)?;
         }
         match self.head.operator.take_watermark(&mut self.chain.tail(&mut self.out))? {
-            Some(watermark) => self.forward_watermark(watermark),
+            Some(watermark) => self.chain.tail(&mut self.out).watermark(watermark),
             None => Ok(()),
         }
     }
 
     pub(super) fn on_input_watermark(&mut self, input: usize, watermark: Timestamp) {
-        self.head.operator.on_input_watermark(input, watermark);
+        // It must not overtake queued rows. A paced operator relies on the combined watermark.
+        if !self.head.has_queued_input() {
+            self.head.operator.on_input_watermark(input, watermark);
+        }
     }
 
     pub(super) fn on_watermark(&mut self, watermark: Timestamp) -> OperatorResult<()> {
         self.note_change();
         self.metrics.current_input_watermark.set(watermark);
-        self.head.note_watermark(watermark);
-        let forward = self.head.operator.on_watermark(watermark, &mut self.chain.tail(&mut self.out))?;
-        self.forward_watermark(forward)
-    }
-
-    /// Forwards the head operator's watermark through the chain.
-    fn forward_watermark(&mut self, watermark: Timestamp) -> OperatorResult<()> {
-        let watermark = self.chain.on_watermark(watermark, &mut self.out)?;
-        self.out.watermark(watermark)
+        self.head.on_watermark(watermark, &mut self.chain.tail(&mut self.out))
     }
 
     pub(super) fn on_idle(&mut self, idle: bool) -> OperatorResult<()> {
@@ -327,36 +356,48 @@ impl<I: Rows, O: Batch> TaskCore<I, O> {
 
     /// Sends every consumer an element, which it waits for before it reads any channel further.
     pub(super) fn begin(&mut self) -> OperatorResult<()> {
-        self.broadcast_idle(self.is_idle)
+        self.is_begin_deferred = true;
+        self.send_deferred_status()
     }
 
     fn broadcast_idle(&mut self, idle: bool) -> OperatorResult<()> {
+        self.is_idle_deferred = idle && self.last_queued().is_some();
+        if self.is_idle_deferred { Ok(()) } else { self.send_status(idle) }
+    }
+
+    fn send_deferred_status(&mut self) -> OperatorResult<()> {
+        if self.is_idle_deferred && self.is_drained() {
+            self.broadcast_idle(true)?;
+        }
+        if self.is_begin_deferred && self.last_queued().is_none() {
+            self.send_status(self.is_idle)?;
+        }
+        Ok(())
+    }
+
+    fn send_status(&mut self, idle: bool) -> OperatorResult<()> {
+        self.is_begin_deferred = false;
         self.is_idle = idle;
         self.out.broadcast(if idle { &Control::Idle } else { &Control::Active })
     }
 
     /// Flushes and snapshots the operators, forwards the barrier, and then applies the barrier's
     /// configuration. A stop with drain finishes the operators first.
-    ///
-    /// `state` is the task's own state, such as its splits. `reusable_uids` is reported only for a rescale
-    /// barrier.
-    pub(super) fn on_barrier(
-        &mut self,
-        barrier: Barrier,
-        alignment_duration: Duration,
-        mut state: Vec<(String, SnapshotFn)>,
-        reusable_uids: BTreeSet<String>,
-    ) -> OperatorResult<()> {
+    fn pass_barrier(&mut self, arrived: ArrivedBarrier) -> OperatorResult<()> {
+        let ArrivedBarrier { barrier, alignment_duration, mut state, reusable_uids } = arrived;
+        let may_overtake = self.may_overtake(&barrier);
+        let first_served = self.last_queued().map_or(0, |last| last + 1).max(self.held_count());
         let started_at = Instant::now();
         self.head.enter(CallPurpose::Checkpoint);
         if barrier.kind == (BarrierKind::Stop { drain: true }) && !self.finished && !self.restored_finished {
             self.head.operator.finish(&mut self.chain.tail(&mut self.out))?;
             self.chain.finish(&mut self.out)?;
         }
-        self.head.operator.flush(&mut self.chain.tail(&mut self.out))?;
-        self.chain.flush(&mut self.out)?;
-        let is_declined = self.head.operator.declines_checkpoint()
-            || self.chain.0.iter().any(|link| link.operator.declines_checkpoint());
+        self.head.flush(&mut self.chain.tail(&mut self.out))?;
+        // Operators that have kept up get time for the flushed rows, so that this checkpoint commits them.
+        let deadline = may_overtake.then(|| monotonic::now() + SLICE_TARGET);
+        self.chain.flush(first_served, deadline, &mut self.out)?;
+        let is_declined = self.declines_checkpoint();
         if matches!(barrier.kind, BarrierKind::Stop { .. }) {
             self.head.operator.before_stop(&mut self.chain.tail(&mut self.out))?;
             self.chain.before_stop(&mut self.out)?;
@@ -369,6 +410,10 @@ impl<I: Rows, O: Batch> TaskCore<I, O> {
         self.head.enter(CallPurpose::Checkpoint);
         self.head.operator.snapshot_parts(&self.head.uid, barrier.checkpoint, &mut state)?;
         self.chain.snapshot(barrier.checkpoint, &mut state)?;
+        debug_assert!(may_overtake || self.last_queued().is_none());
+        if may_overtake {
+            self.snapshot_queues(&mut state);
+        }
         if barrier.kind == BarrierKind::Final {
             state = state.into_iter().map(|(uid, write)| (uid, of_last_checkpoint(write))).collect();
         }
@@ -382,6 +427,11 @@ impl<I: Rows, O: Batch> TaskCore<I, O> {
         let savepoint = barrier.savepoint.clone();
         let stands = (barrier.kind == BarrierKind::Rescale).then_some(reusable_uids);
         self.out.broadcast(&Control::Barrier(barrier))?;
+        if may_overtake && !self.finished {
+            // A consumer that reads ahead stops at the barrier. It takes this element when it needs rows again.
+            self.send_status(self.is_idle)?;
+            self.out.block_until_empty();
+        }
 
         let task = self.id;
         let has_backlog = self.has_backlog;

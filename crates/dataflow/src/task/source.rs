@@ -15,6 +15,7 @@ use crate::mailbox::Mail;
 use crate::monotonic;
 use crate::notice;
 use crate::operator::{Operator, OperatorContext, Output};
+use crate::pacing::replay::InputDecoder;
 use crate::side_output::SideOutputs;
 use crate::source::{
     Assignment, Poll, SourceReader, Split, WatermarkCut, WatermarkGenerator, WatermarkStrategy,
@@ -23,7 +24,7 @@ use crate::state::SnapshotFn;
 use crate::task::aligned::{Progress, SourceAlignment};
 use crate::task::backlog::BacklogGauges;
 use crate::task::catch_up::CatchUpTracker;
-use crate::task::shared::{TaskCore, WaitFor};
+use crate::task::shared::{ArrivedBarrier, TaskCore, WaitFor};
 use crate::task::splits::{QUIET_SPLIT_TIMEOUT, SplitWatermarks};
 use crate::task::{SPLITS, Step, TaskBody, TaskEvent, TaskSetup};
 use crate::time::Timestamp;
@@ -80,8 +81,8 @@ pub(crate) fn source_body<S: Batch, B: Batch>(
     let context = setup.context(&source.uid, &source.name, &side_outputs)?;
     let reader = source.source.reader(&context)?;
     let open = |setup: &TaskSetup, _: Option<ChainLink<S, B>>| match head {
-        Some(head) => ChainLink::open(head, &setup.context(&head.uid, &head.name, &side_outputs)?),
-        None => pass_through(),
+        Some(head) => setup.open_link(head, None, &side_outputs, &[InputDecoder::chained()], Vec::new()),
+        None => pass_through(setup),
     };
     let shared = TaskCore::open(&mut setup, &side_outputs, None, open, rest)?;
 
@@ -131,14 +132,18 @@ impl<B> Operator<B, B> for PassThrough {
     }
 }
 
-fn pass_through<S: Batch, B: Batch>() -> OperatorResult<ChainLink<S, B>> {
+fn pass_through<S: Batch, B: Batch>(setup: &TaskSetup) -> OperatorResult<ChainLink<S, B>> {
     let link = ChainLink {
         uid: String::new(),
         parts: Vec::new(),
         operator: Box::new(PassThrough) as Box<dyn Operator<B, B>>,
         metrics: None,
-        task: Default::default(),
+        task: (setup.metrics.clone(), 0),
         alarm: Default::default(),
+        queue: None,
+        partial_output: Default::default(),
+        has_interrupted_timers: false,
+        is_head: true,
     };
     let link: Box<dyn std::any::Any> = Box::new(link);
     let link = link.downcast::<ChainLink<S, B>>();
@@ -165,6 +170,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
                 }
                 Mail::Trigger(barrier) if !self.began => self.early_barriers.push(barrier),
                 Mail::Trigger(barrier) => {
+                    self.shared.announce(&barrier);
                     self.deferred.push(barrier);
                     self.check_deferred()?;
                 }
@@ -181,6 +187,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
                 Mail::Pause(pause) => self.paused = pause,
                 // A source has no input to order.
                 Mail::Announce(_) => {}
+                Mail::MoveFence(fence) => self.shared.move_fence(fence),
                 Mail::Resume => self.is_paused_for_rescale = false,
                 Mail::Reassign(_) => {
                     return Err(OperatorError::fatal(
@@ -204,7 +211,11 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
     /// Passes on the pending barriers, unless the reader defers them.
     fn check_deferred(&mut self) -> OperatorResult<()> {
         // A paused reader would never reach the end of its transaction.
-        if self.deferred.is_empty() || self.paused || !self.reader.defers_checkpoint() {
+        if self.deferred.is_empty()
+            || self.paused
+            || self.shared.is_barrier_urgent()
+            || !self.reader.defers_checkpoint()
+        {
             return self.pass_deferred();
         }
         let now = monotonic::now();
@@ -226,6 +237,9 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
     fn on_aborted(&mut self, checkpoint: CheckpointId) -> OperatorResult<()> {
         self.early_barriers.retain(|barrier| barrier.checkpoint > checkpoint);
         self.deferred.retain(|barrier| barrier.checkpoint > checkpoint);
+        if self.shared.abort_barriers(checkpoint) {
+            self.is_paused_for_rescale = false;
+        }
         match self.stop_barrier.take_if(|barrier| barrier.checkpoint <= checkpoint) {
             Some(Barrier { kind: BarrierKind::Stop { drain: true }, .. }) if !self.shared.finished => {
                 Err(OperatorError::recoverable(
@@ -259,8 +273,13 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         self.is_paused_for_rescale = barrier.kind == BarrierKind::Rescale;
         let has_backlog = self.catch_up.as_mut().is_none_or(|tracker| tracker.on_barrier(monotonic::now()));
         self.shared.has_backlog = has_backlog && !self.paused && !self.shared.finished;
-        // Nothing is reusable: readers are recreated from their splits.
-        self.shared.on_barrier(barrier, Duration::ZERO, vec![(self.uid.clone(), write)], BTreeSet::new())
+        self.shared.on_barrier(ArrivedBarrier {
+            barrier,
+            alignment_duration: Duration::ZERO,
+            state: vec![(self.uid.clone(), write)],
+            // Readers are recreated from their splits.
+            reusable_uids: BTreeSet::new(),
+        })
     }
 
     fn add_split(&mut self, split: Split) -> OperatorResult<()> {
@@ -416,6 +435,16 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         self.shared.wait(reason, until.map(|at| self.clock_at(at)))
     }
 
+    /// Works on the rows that were already read. That time does not count towards the idle timeout either.
+    fn serve_queues(&mut self) -> OperatorResult<Step> {
+        if !self.early_barriers.is_empty() {
+            return self.begin().map(|()| Step::Continue);
+        }
+        self.paused_at = Some(monotonic::now());
+        self.measure_backlog(true);
+        self.shared.serve_queues()?.map_or(Ok(Step::Continue), |reason| self.pause(reason))
+    }
+
     /// Publishes the reader's backlog if that is due.
     fn measure_backlog(&mut self, may_have_records: bool) {
         if self.backlog.is_due(may_have_records) {
@@ -500,7 +529,8 @@ impl<S: Batch, B: Batch> TaskBody for SourceTask<S, B> {
             return Ok(Step::Exit);
         }
         self.check_deferred()?;
-        if self.is_paused_for_rescale {
+        self.shared.pass_ready_barriers()?;
+        if self.is_paused_for_rescale && !self.shared.holds_barrier() {
             return self.pause(WaitFor::Mail);
         }
         if self.shared.finished {
@@ -513,8 +543,11 @@ impl<S: Batch, B: Batch> TaskBody for SourceTask<S, B> {
         if !self.shared.has_room() {
             return self.pause(WaitFor::Room);
         }
+        if self.shared.has_queued_work() {
+            return self.serve_queues();
+        }
         self.shared.before_input()?;
-        if self.paused || self.stop_barrier.is_some() {
+        if self.paused || self.shared.is_fenced() || self.stop_barrier.is_some() {
             return self.pause(WaitFor::Input);
         }
         // The sources that are behind may be blocked by the checkpoint that this one defers.

@@ -12,6 +12,7 @@ use streamkeeper_dataflow::batch::Records;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::pacing;
 use streamkeeper_dataflow::source::WatermarkCut;
 use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::Timestamp;
@@ -42,6 +43,10 @@ impl<I: 'static, S: Stage<I>, N: Push<S::Out>> Running for Linked<S, N, I> {
 
     fn watermark(&mut self, watermark: Timestamp) -> OperatorResult<Timestamp> {
         let forward = self.logic.watermark(watermark, &mut self.next)?;
+        if pacing::has_yielded() {
+            // The watermark must not overtake the output of the remaining timers.
+            return Ok(Timestamp::MIN);
+        }
         self.next.watermark(forward)
     }
 

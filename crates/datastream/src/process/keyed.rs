@@ -8,6 +8,7 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::pacing;
 use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::Timestamp;
 
@@ -124,7 +125,7 @@ where
         Ok(())
     }
 
-    /// Calls the function for the timers of a clock that are due.
+    /// Calls the function for the timers of a clock that are due, until the task interrupts it.
     fn advance<N: Push<F::Out>>(
         &mut self,
         domain: TimeDomain,
@@ -132,7 +133,9 @@ where
         next: &mut N,
     ) -> OperatorResult<()> {
         let Some(RunningKeyed { backend, state, .. }) = &mut self.running else { return Ok(()) };
-        while let Some((time_ms, key)) = backend.pop_due(domain, now)? {
+        while !pacing::should_yield()
+            && let Some((time_ms, key)) = backend.pop_due(domain, now)?
+        {
             streamkeeper_dataflow::interrupt::check()?;
             let found = backend.find(&key)?;
             let (key, timers) = backend.enter(found)?;

@@ -11,6 +11,7 @@ use foldhash::fast::RandomState;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::codec::Codec;
 use streamkeeper_dataflow::key_group::KeptKeyGroups;
+use streamkeeper_dataflow::pacing;
 use streamkeeper_dataflow::state::{RestoredState, StateKind};
 use streamkeeper_dataflow::store::CapturedState;
 use streamkeeper_dataflow::time::Timestamp;
@@ -258,6 +259,9 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
             if end > before {
                 self.fire(at, over, fold, around, next)?;
             }
+            if pacing::has_yielded() {
+                break;
+            }
             if over {
                 self.panes.drop_first();
             } else {
@@ -267,7 +271,8 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         Ok(())
     }
 
-    /// Fires the keys of a pane: those in memory, then those on disk, a few at a time.
+    /// Fires the keys of a pane: those in memory, then those on disk, a few at a time. The last firing can
+    /// be interrupted, because it removes the contents of the keys that have fired.
     fn fire<T, F, N>(
         &mut self,
         at: usize,
@@ -286,8 +291,18 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         let (mut unfired, mut fired) = (self.panes.panes[at].disk.take(), 0);
         loop {
             for (key, contents) in &mut self.panes.panes[at].entries[fired..] {
+                if contents.is_none() {
+                    continue;
+                }
                 around.fire(fold, key, &window, contents, !is_over)?;
                 around.out.drain(next)?;
+                if is_over {
+                    *contents = None;
+                    if pacing::should_yield() {
+                        self.panes.panes[at].disk = unfired;
+                        return Ok(());
+                    }
+                }
             }
             let Some(disk) = unfired.as_mut().filter(|disk| !disk.is_empty()) else { return Ok(()) };
             if is_over {

@@ -7,6 +7,7 @@
 use std::borrow::Borrow;
 
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::pacing;
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::merging::add_window;
@@ -313,7 +314,7 @@ where
         }
     }
 
-    /// Calls the trigger for all timers of a clock that are due.
+    /// Calls the trigger for the timers of a clock that are due, until the task interrupts it.
     pub(crate) fn advance<F, N>(
         &mut self,
         event_time: bool,
@@ -326,7 +327,9 @@ where
         F: WindowFold<K, A::Window, T, Contents = C>,
         N: Push<F::Out>,
     {
-        while let Some((time, slot, window)) = self.pop_due(event_time, now)? {
+        while !pacing::should_yield()
+            && let Some((time, slot, window)) = self.pop_due(event_time, now)?
+        {
             streamkeeper_dataflow::interrupt::check()?;
             let merging = self.assigner.is_merging();
             let is_cleanup = self.assigner.is_event_time() == event_time

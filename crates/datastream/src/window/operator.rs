@@ -11,6 +11,7 @@ use streamkeeper_dataflow::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::pacing;
 use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
 use streamkeeper_dataflow::store::{CapturedState, KeyedShare, KeyedStore};
 use streamkeeper_dataflow::time::Timestamp;
@@ -406,6 +407,11 @@ where
                     windows.advance(true, watermark, fold, around, next)?
                 }
             }
+            if pacing::has_yielded() {
+                // The task repeats this watermark, also after a restore.
+                around.runtime.watermark = before;
+                return Ok(before);
+            }
             around
                 .states
                 .iter_mut()
@@ -425,6 +431,9 @@ where
         let Some(Running { fold, around, windows, .. }) = &mut self.running else { return Ok(()) };
         let WindowOperator::General(windows, _) = windows else { return Ok(()) };
         windows.advance(false, now_ms, fold, around, next)?;
+        if pacing::has_yielded() {
+            return Ok(());
+        }
         around.states.iter_mut().try_for_each(|states| states.advance(TimeDomain::ProcessingTime, now_ms))
     }
 

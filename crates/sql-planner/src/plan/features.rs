@@ -48,6 +48,7 @@ features! {
     OmittedAddedColumns since 3: "sink state that survives a column added to an Iceberg table",
     EntryTtl since 3: "state TTL for individual rows and DISTINCT values, which bounds busy keys",
     ExactFloatSums since 3: "floating-point sums and variances that stay exact under retractions",
+    UnalignedCheckpoints since 3: "unaligned checkpoints, which do not wait for slow operators",
     UpsertKeys since 3: "upsert keys: materializers for keyed sinks, and retraction by key",
     UpsertWriteAhead since 3: "write-ahead buffers, with which upsert sinks converge after a failure",
 }

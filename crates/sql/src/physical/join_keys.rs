@@ -122,6 +122,7 @@ impl Builder<'_> {
             return Ok(stream);
         };
         let uid = self.uid("JoinKeys", &expressions(&join.computed[side]), &[&stream.uid]);
+        self.pace_join_keys(&uid, input, &join.computed[side]);
         let keys: Vec<String> = join.computed[side].iter().map(ToString::to_string).collect();
         self.graph.descriptions.insert(uid.clone(), format!("Calc(select=[*, {}])", keys.join(", ")));
 

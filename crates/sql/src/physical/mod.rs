@@ -23,6 +23,7 @@ mod named_keys;
 mod node;
 mod operators;
 mod over;
+mod pacing;
 mod predict;
 mod pushdown;
 mod rank_limit;
@@ -51,6 +52,7 @@ use arrow::array::RecordBatch;
 use sqlparser::tokenizer::Span;
 use streamkeeper_connectors::table::{ChangelogSupport, ScanRequest, TableDescriptor};
 use streamkeeper_dataflow::graph::{JobGraph, Port, Vertex};
+use streamkeeper_dataflow::pacing::{PacingPlan, PacingSettings};
 use streamkeeper_dataflow::plan::{PlanInfo, PlanRecord};
 use streamkeeper_dataflow::source::WatermarkStrategy;
 use streamkeeper_formats::warnings::Warnings;
@@ -107,6 +109,7 @@ pub(crate) struct PhysicalConfig {
     pub(crate) watermark_interval: Duration,
     pub(crate) sinks: SinkSettings,
     pub(crate) write_ahead: WriteAheadSettings,
+    pub(crate) pacing: PacingSettings,
     /// `table.exec.source.cdc-events-duplicate`.
     pub(crate) duplicate_cdc_events: bool,
     /// `table.exec.mini-batch.enabled`.
@@ -238,6 +241,7 @@ pub(crate) fn plan_sinks(
     builder.check_resnapshot(&sinks)?;
     sinks.iter().zip(&deliveries).for_each(|(sink, delivery)| builder.warn_of_hazards(sink, delivery));
     builder.describe_plan(&sinks);
+    builder.finish_pacing(sinks.iter().map(|sink| &sink.plan));
     let (config_documents, merging) = (builder.config_documents, builder.merging);
     let changelog = sinks.first().is_some_and(|sink| changelog::is_changelog(&sink.plan));
     let planned = PlannedSinks { config_documents, bounded: builder.endless.is_empty(), changelog };
@@ -320,6 +324,7 @@ pub(crate) fn plan_query(
     let uid = stream.uid.clone();
     let port = builder.close(stream);
     builder.describe_plan(&[]);
+    builder.finish_pacing(std::iter::once(&plan));
     let config_documents = builder.config_documents;
     graph.validate().map_err(|e| SqlError::new(ErrorKind::Validation, e.to_string()))?;
     Ok(PlannedQuery { port, uid, config_documents, changelog: changelog::is_changelog(&plan), lost_times })
@@ -372,6 +377,7 @@ pub(crate) struct Builder<'a> {
     ctx: &'a EvalContext,
     /// Describes the whole graph, including the statements that were added to it before.
     plan_info: PlanInfo,
+    pacing: PacingPlan,
     /// How often each part is used, by its digest.
     uses: BTreeMap<String, usize>,
     /// What is done with the watermarks of each table, by its text.
@@ -423,6 +429,7 @@ impl<'a> Builder<'a> {
         let taken = graph.vertices.iter().flat_map(|v| v.operators.iter().cloned()).collect();
         Self {
             plan_info: restore::initial_plan_info(graph, config),
+            pacing: graph.pacing().cloned().unwrap_or_default(),
             graph,
             config,
             ctx,

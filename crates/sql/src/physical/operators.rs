@@ -233,6 +233,7 @@ impl Builder<'_> {
         let uid = self.uid(kind, &digest(plan), &[]);
         self.merging.note(kind, &uid);
         self.declare_operator(&uid, plan, kind);
+        self.pace_operator(&uid, plan, kind);
         self.graph.descriptions.insert(uid.clone(), meaning::description(plan));
         BatchNode::deferring_errors(
             uid,

@@ -170,6 +170,7 @@ impl Builder<'_> {
             return Ok(stream);
         }
         let uid = self.uid("ConstraintEnforcer", &fields_text(&columns), &[&stream.uid]);
+        self.pacing.order_insensitive.insert(uid.clone());
         let make = move || -> Box<dyn SqlOperator> {
             Box::new(ConstraintEnforcer::new(columns.clone(), not_null, type_length).with_nested(nested))
         };
@@ -264,6 +265,7 @@ impl Builder<'_> {
             }
             None => (node, None),
         };
+        self.pace_sink(&first.uid, sink, changes);
         let mut keys =
             sink.table.jar.as_ref().map_or_else(|| sink_keys(&descriptor), |jar| jar.sink_keys(&descriptor));
         if committer.is_none() && self.replaces_contents(sink) {

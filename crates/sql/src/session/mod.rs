@@ -687,6 +687,7 @@ impl Session {
             checkpoint_interval: config::checkpoint_interval(&self.config),
             watermark_interval: config::watermark_interval(&self.config),
             sinks: config::sink_settings(&self.config),
+            pacing: self.config.pacing(),
             write_ahead: config::write_ahead_settings(&self.config),
             duplicate_cdc_events: config::has_duplicate_cdc_events(&self.config),
             deferred_errors_timeout: config::deferred_errors_timeout(&self.config),

@@ -205,6 +205,12 @@ impl Cluster {
         self.master = Some(SteppedMaster::start(setup, self.clock.clone()).expect("a valid job"));
     }
 
+    /// When a completed checkpoint was triggered, and whether it holds in-flight rows. `None` if it was deleted.
+    pub(crate) fn describe(&self, checkpoint: CheckpointId) -> Option<(i64, bool)> {
+        let manifest = self.storage.manifest(checkpoint).ok()?;
+        Some((manifest.timestamp_ms, manifest.states.iter().any(|entry| entry.uid == "$in-flight")))
+    }
+
     /// Delivers a worker's next order. Returns whether there was one.
     pub(crate) fn deliver_order(&mut self, index: usize) -> bool {
         let Some((order, graph)) = self.control.get().orders[index].pop_front() else { return false };

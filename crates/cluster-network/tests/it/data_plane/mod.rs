@@ -4,9 +4,10 @@
 //! a simulated clock. A seed draws a job and its faults (`scenario`), which the scheduler runs (`world`). Every run checks:
 //!
 //! - **termination**: the job finishes or is cancelled, every task exits, and the stall detector stays silent;
-//! - **consistent barriers**: in each completed checkpoint, every edge has delivered exactly what was emitted;
+//! - **consistent barriers**: in each aligned checkpoint, every edge has delivered exactly what was emitted;
 //! - **exactly-once delivery**: in the last checkpoint, the sources have emitted each row once;
-//! - **watermarks**: they only grow, overtake no row, and reach the end of time only after the last row.
+//! - **watermarks**: they only grow, overtake no row, and reach the end of time only after the last row;
+//! - with a cost per row and a fan-out: **barrier latency** is bounded, and the rows of a key stay **in order**.
 //!
 //! `STREAMKEEPER_SEEDS=100000` or `=500..900` selects the seeds; `STREAMKEEPER_SEED=7` runs one and prints its scenario.
 
@@ -14,6 +15,7 @@ mod cluster;
 mod probe;
 mod random;
 mod scenario;
+mod slow_stage;
 mod source;
 mod world;
 
@@ -59,6 +61,31 @@ fn jobs_terminate_with_each_row_delivered_once() {
         runs.len() < 200 || totals.iter().all(|(_, total)| *total > 0),
         "some kind of event never occurs"
     );
+}
+
+#[test]
+fn slow_operators_delay_no_barrier() {
+    if let Some(seed) = streamkeeper_test_rounds::single_seed() {
+        println!("{:?}", Scenario::draw_slow(seed));
+    }
+    let seeds = streamkeeper_test_rounds::seeds(40, 500);
+    let mut unaligned_checkpoints = 0;
+    let violations = seeds.clone().filter_map(|seed| {
+        let result = World::new(Scenario::draw_slow(seed), seed).run();
+        unaligned_checkpoints += result.as_ref().map_or(0, |summary| summary.unaligned_checkpoints);
+        Some(format!("seed {seed}: {}", result.err()?))
+    });
+    let violations: Vec<String> = violations.take(MAX_VIOLATIONS).collect();
+
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
+    println!("seeds {seeds:?}: {unaligned_checkpoints} unaligned checkpoints");
+    assert!(seeds.count() < 20 || unaligned_checkpoints > 0);
+}
+
+#[test]
+fn without_pacing_slow_operators_delay_barriers() {
+    let run = |seed| World::new(Scenario { is_paced: false, ..Scenario::draw_slow(seed) }, seed).run();
+    assert!((0..20).any(|seed| run(seed).is_err_and(|violation| violation.contains("barrier latency"))));
 }
 
 /// These seeds reach states that fewer than one seed in a thousand does.

@@ -4,12 +4,14 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 use streamkeeper_dataflow::batch::Records;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::graph::{Exchange, Input as Edge, JobGraph, OperatorNode, Port};
 use streamkeeper_dataflow::key_group::{KeySelector, key_group};
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::pacing::{PacedOperator, PacingPlan};
 use streamkeeper_dataflow::source::WatermarkStrategy;
 use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
@@ -17,6 +19,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::random::mix;
 use super::scenario::{Distribution, OperatorSpec, Scenario};
+use super::slow_stage;
 use super::source::{Input, Rows};
 
 /// The failures that the simulation causes contain this word.
@@ -25,10 +28,11 @@ pub(crate) const INJECTED: &str = "injected";
 const KEY_GROUPS: u16 = 128;
 const STATE: (&str, &str) = ("digests", "v1");
 
-/// The wrapping sums of the ids on each of up to three inputs, and last of the emitted ids. The ids are random, so a lost
-/// or duplicated row changes a sum.
-type Digests = [u64; 4];
+/// The wrapping sums of the ids on each of up to three inputs, and of the emitted ids. The ids are random, so a lost
+/// or duplicated row changes a sum. Last is the number of emitted rows.
+type Digests = [u64; 5];
 const EMITTED: usize = 3;
+const EMITTED_COUNT: usize = 4;
 
 fn add(total: &mut Digests, other: &Digests) {
     total.iter_mut().zip(other).for_each(|(total, other)| *total = total.wrapping_add(*other));
@@ -46,6 +50,10 @@ pub(crate) struct Entries {
     pub(crate) progress: u64,
     /// The next batch fails its task.
     pub(crate) fails_next: bool,
+    /// The highest sequence that a slow stage has seen, by vertex and key group.
+    pub(crate) sequences: BTreeMap<(usize, u32), u32>,
+    /// The end of the latest call in which an operator became slow. A barrier has to wait for that call.
+    pub(crate) slowdown_end_ms: i64,
 }
 
 impl Ledger {
@@ -112,14 +120,15 @@ pub(crate) fn graph(scenario: &Scenario, ledger: &Ledger) -> JobGraph {
         };
         OperatorNode::new(format!("probe-{vertex}"), format!("vertex {vertex}"), Arc::new(factory))
     };
+    let stage = |vertex| scenario.costs.get(&vertex).map(|cost| slow_stage::node(vertex, *cost, ledger));
     let mut graph = JobGraph::new(KEY_GROUPS);
     let mut ports: Vec<Port<Rows>> = Vec::new();
     for input in inputs(scenario).map(Arc::new) {
         let (vertex, parallelism) = (input.vertex, input.spec.parallelism);
         let watermarks = input.spec.has_watermarks.then(|| input.clone() as Arc<dyn WatermarkStrategy<Rows>>);
         let (name, uid) = (format!("vertex {vertex}"), format!("source-{vertex}"));
-        let probe = node(vertex, OperatorSpec::default());
-        ports.push(graph.add_source(name, uid, parallelism, input, watermarks, vec![probe]));
+        let chain = std::iter::once(node(vertex, OperatorSpec::default())).chain(stage(vertex)).collect();
+        ports.push(graph.add_source(name, uid, parallelism, input, watermarks, chain));
     }
     for spec in &scenario.operators {
         let vertex = ports.len();
@@ -136,10 +145,30 @@ pub(crate) fn graph(scenario: &Scenario, ledger: &Ledger) -> JobGraph {
             Edge { from: ports[*from], exchange, index }
         });
         let edges = edges.collect();
-        ports.push(graph.add_operator(spec.parallelism, edges, node(vertex, spec.clone()), Vec::new()));
+        ports.push(graph.add_operator(
+            spec.parallelism,
+            edges,
+            node(vertex, spec.clone()),
+            Vec::from_iter(stage(vertex)),
+        ));
         graph.vertices[vertex].reads_in_order = spec.is_ordered;
     }
+    if scenario.is_paced {
+        graph.set_pacing(pacing(scenario));
+    }
     graph
+}
+
+fn pacing(scenario: &Scenario) -> PacingPlan {
+    let probes = (scenario.sources.len()..).zip(&scenario.operators).filter(|(_, spec)| spec.is_paced);
+    let probes = probes.map(|(vertex, _)| format!("probe-{vertex}"));
+    let stages = scenario.costs.keys().map(|vertex| format!("slow-{vertex}"));
+    let operators = probes.chain(stages).map(|uid| (uid, PacedOperator::default())).collect();
+
+    let mut plan = PacingPlan { operators, may_be_slow: true, ..PacingPlan::default() };
+    plan.settings.aligned_timeout = Duration::from_millis(500);
+    plan.settings.has_periodic_checkpoints = true;
+    plan
 }
 
 struct Keys {
@@ -156,7 +185,7 @@ impl Keys {
 impl KeySelector<Rows> for Keys {
     fn hash(&self, batch: &Rows, hashes: &mut Vec<u64>) -> OperatorResult<()> {
         hashes.clear();
-        hashes.extend(batch.values.iter().map(|(id, _)| self.of(*id)));
+        hashes.extend(batch.values.iter().map(|(id, ..)| self.of(*id)));
         Ok(())
     }
 }
@@ -179,7 +208,7 @@ struct Probe {
     busy_until: Option<Timestamp>,
 }
 
-fn ensure(holds: bool, violation: &str) -> OperatorResult<()> {
+pub(crate) fn ensure(holds: bool, violation: &str) -> OperatorResult<()> {
     if holds { Ok(()) } else { Err(OperatorError::fatal(violation)) }
 }
 
@@ -227,7 +256,7 @@ impl Operator<Rows, Rows> for Probe {
         let distribution = self.spec.inputs.get(input).map(|(_, distribution)| *distribution);
         let keys = self.is_keyed().then_some(Keys { vertex: self.vertex, keys: self.spec.keys });
         let (mut values, mut times) = (Vec::new(), Vec::new());
-        for ((id, was_late), time) in batch.values.into_iter().zip(batch.timestamps) {
+        for ((id, was_late, _), time) in batch.values.into_iter().zip(batch.timestamps) {
             let was_late = was_late || (distribution.is_none() && time <= self.watermark);
             self.check_time(input, time, was_late)?;
             // Each broadcast row counts in one subtask.
@@ -239,9 +268,12 @@ impl Operator<Rows, Rows> for Probe {
             ensure(group.is_none_or(|group| context.key_groups.contains(&group)), "a key is misrouted")?;
             let digests = self.digests.entry(group.unwrap_or(0)).or_default();
             digests[input] = digests[input].wrapping_add(id);
-            if (id >> 8).is_multiple_of(self.spec.selectivity) {
+            let copies = if (id >> 8).is_multiple_of(self.spec.selectivity) { self.spec.fan_out } else { 0 };
+            for id in (0..copies).map(|copy| id ^ mix(copy)) {
                 digests[EMITTED] = digests[EMITTED].wrapping_add(id);
-                values.push((id, was_late));
+                digests[EMITTED_COUNT] += 1;
+                let sequence = group.map_or(0, |group| slow_stage::sequence(group, digests[EMITTED_COUNT]));
+                values.push((id, was_late, sequence));
                 times.push(time);
             }
         }

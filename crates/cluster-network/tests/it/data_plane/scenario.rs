@@ -1,5 +1,7 @@
 //! What a seed draws: a graph, its input, its settings and its faults.
 
+use std::collections::BTreeMap;
+
 use super::random::Random;
 
 #[derive(Debug, Clone)]
@@ -18,6 +20,16 @@ pub(crate) struct Scenario {
     pub(crate) checkpoint_timeout: i64,
     /// Each with the scheduler's round in which it happens.
     pub(crate) faults: Vec<(usize, Fault)>,
+    /// The vertices that end with a slow operator.
+    pub(crate) costs: BTreeMap<usize, RowCost>,
+    pub(crate) is_paced: bool,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RowCost {
+    pub(crate) ms: u64,
+    /// The operator becomes slow after so many rows.
+    pub(crate) free_rows: usize,
 }
 
 #[derive(Debug, Clone)]
@@ -50,6 +62,10 @@ pub(crate) struct OperatorSpec {
     /// How long it takes no input after a batch, like an operator that waits for an external system.
     pub(crate) delay: i64,
     pub(crate) withholds_watermarks: bool,
+    /// It emits so many rows for each one that it forwards.
+    pub(crate) fan_out: u64,
+    /// It has an input queue, like a join and unlike a window.
+    pub(crate) is_paced: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,6 +101,8 @@ impl Default for Scenario {
             checkpoint_interval: None,
             checkpoint_timeout: 600_000,
             faults: Vec::new(),
+            costs: BTreeMap::new(),
+            is_paced: false,
         }
     }
 }
@@ -116,6 +134,8 @@ impl Default for OperatorSpec {
             selectivity: 1,
             delay: 0,
             withholds_watermarks: false,
+            fan_out: 1,
+            is_paced: false,
         }
     }
 }
@@ -168,6 +188,8 @@ impl Scenario {
                     selectivity: random.pick(&[1, 1, 1, 3, 100]),
                     delay: random.pick(&[0, 0, 0, 0, 2, 40]),
                     withholds_watermarks: false,
+                    fan_out: 1,
+                    is_paced: false,
                 }
             })
             .collect();
@@ -179,6 +201,8 @@ impl Scenario {
         });
         Self {
             faults: faults.collect(),
+            costs: BTreeMap::new(),
+            is_paced: false,
             sources,
             operators,
             workers: random.pick(&[1, 1, 2, 3, 4]),
@@ -189,6 +213,54 @@ impl Scenario {
             checkpoint_interval: random.one_in(2).then(|| random.pick(&[40, 150, 500])),
             checkpoint_timeout: random.pick(&[30, 200, 600_000, 600_000]),
         }
+    }
+
+    /// Draws a job with slow operators, and with large batches or a fan-out.
+    pub(crate) fn draw_slow(seed: u64) -> Self {
+        let random = &mut Random(seed.rotate_left(32));
+        let mut scenario = Self {
+            is_paced: true,
+            time_unit_ms: 1,
+            checkpoint_interval: Some(random.pick(&[100, 1_000])),
+            checkpoint_timeout: random.pick(&[600, 600_000, 600_000, 600_000]),
+            ..Self::draw(seed)
+        };
+        let fan_out = random.pick(&[1, 1, 10, 200]);
+        for source in &mut scenario.sources {
+            source.parallelism = source.parallelism.min(4);
+            source.splits = source.splits.min(4);
+            source.batches = source.batches.min(3);
+            source.batch_rows = 200 / fan_out;
+            source.max_silence = random.pick(&[0, 0, 3_000]);
+        }
+        for operator in &mut scenario.operators {
+            operator.parallelism = operator.parallelism.min(4);
+            operator.inputs.truncate(2);
+            operator.delay = operator.delay.min(2);
+            operator.is_paced = random.one_in(2);
+        }
+        scenario.operators[0].fan_out = fan_out as u64;
+
+        for _ in 0..random.between(1, 3) {
+            let vertex = random.below(scenario.sources.len() + scenario.operators.len());
+            let cost = RowCost { ms: random.pick(&[1, 5, 40]), free_rows: random.pick(&[0, 0, 150]) };
+            scenario.costs.insert(vertex, cost);
+        }
+        for _ in 0..random.below(4) {
+            let fault =
+                random.pick(&[Fault::Rescale, Fault::Rescale, Fault::TaskFailure, Fault::LeaderChange]);
+            scenario.faults.push((random.below(1_500), fault));
+        }
+        scenario
+    }
+
+    /// How long a checkpoint may take: the aligned timeout, and two slices of each slow operator. There is no bound if a
+    /// queue receives broadcast rows, which no barrier overtakes.
+    pub(crate) fn max_barrier_latency_ms(&self) -> Option<i64> {
+        let mut queued =
+            self.operators.iter().filter(|operator| operator.is_paced).flat_map(|operator| &operator.inputs);
+        let is_bounded = !self.costs.is_empty() && queued.all(|input| input.1 != Distribution::Broadcast);
+        is_bounded.then_some(1_000 + 400 * self.costs.len() as i64)
     }
 
     /// Gives about half of the vertices another parallelism.

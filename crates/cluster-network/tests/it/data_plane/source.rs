@@ -15,8 +15,8 @@ use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use super::random::mix;
 use super::scenario::SourceSpec;
 
-/// Rows of an id, and of whether they were late at their source.
-pub(crate) type Rows = Records<(u64, bool)>;
+/// Rows of an id, whether they were late at their source, and a [sequence](super::slow_stage::sequence).
+pub(crate) type Rows = Records<(u64, bool, u32)>;
 
 #[derive(Clone)]
 pub(crate) struct Input {
@@ -31,7 +31,7 @@ impl Input {
         let splits = 0..self.spec.splits as u8;
         let batches =
             splits.flat_map(move |split| (0..self.batches(split)).map(move |n| self.batch(split, n)));
-        batches.flat_map(|batch| batch.values).map(|(id, _)| id)
+        batches.flat_map(|batch| batch.values).map(|(id, ..)| id)
     }
 
     fn hash(&self, split: u8, batch: u8, row: usize) -> u64 {
@@ -51,7 +51,7 @@ impl Input {
         let start = i64::from(split) * self.spec.split_time + i64::from(batch) * self.spec.batch_time;
         let ids = (0..self.spec.batch_rows).map(|row| self.hash(split, batch, row));
         let time = |id: u64| if id.is_multiple_of(11) { start - 3 * self.spec.batch_time } else { start };
-        Records::new(ids.clone().map(|id| (id, false)).collect(), ids.map(time).collect())
+        Records::new(ids.clone().map(|id| (id, false, 0)).collect(), ids.map(time).collect())
     }
 
     /// How long a split sends nothing before a batch, or before its end.

@@ -1,7 +1,7 @@
 //! The seeded scheduler. In each round the runnable actors take a few steps in a random order. Some are slow, and skip
 //! most rounds. When nothing is runnable, the clock jumps to the next deadline.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
@@ -10,6 +10,7 @@ use streamkeeper_dataflow::executor::order::{Order, Report};
 use streamkeeper_dataflow::executor::stepped::SteppedTask;
 use streamkeeper_dataflow::job::trigger::{Reply, Trigger};
 use streamkeeper_dataflow::monotonic;
+use streamkeeper_dataflow::task::TaskId;
 use streamkeeper_dataflow::time::{Clock, ManualClock};
 
 use super::cluster::{Cluster, Message, cancel_all};
@@ -23,6 +24,9 @@ const TIMED_ROUNDS: usize = 1_500;
 /// A job hangs if all of it sleeps for so many time units without progress. No source or operator pauses for as long.
 const MAX_SLEEP: i64 = 2_000;
 
+/// The same for a job with slow operators, one call of which can take this long.
+const MAX_SLOW_SLEEP_MS: i64 = 120_000;
+
 /// A job spins if it runs for so many rounds without progress.
 const MAX_ROUNDS_WITHOUT_PROGRESS: usize = 200_000;
 
@@ -31,6 +35,7 @@ const MAX_ROUNDS_WITHOUT_PROGRESS: usize = 200_000;
 pub(crate) struct Summary {
     pub(crate) steps: u64,
     pub(crate) checkpoints: u64,
+    pub(crate) unaligned_checkpoints: u64,
     pub(crate) aborts: u64,
     pub(crate) failures: u64,
     pub(crate) rescales: u64,
@@ -53,6 +58,8 @@ pub(crate) struct World {
     cluster: Cluster,
     /// Each runs in one of so many rounds.
     tasks: Vec<(SteppedTask, usize)>,
+    /// The tasks whose last step has taken simulated time, and when it ends. The others run meanwhile.
+    busy_until_ms: BTreeMap<TaskId, i64>,
     epoch: Instant,
     clock: Arc<ManualClock>,
     round: usize,
@@ -76,6 +83,7 @@ impl World {
             random: Random(!seed),
             ledger,
             tasks: Vec::new(),
+            busy_until_ms: BTreeMap::new(),
             epoch,
             clock,
             round: 0,
@@ -109,7 +117,10 @@ impl World {
             } else {
                 let ms = self.time_to_next_deadline().ok_or_else(|| self.hang("hangs"))?;
                 slept_ms += ms;
-                if slept_ms > MAX_SLEEP * self.scenario.time_unit_ms {
+                let is_slow = !self.scenario.costs.is_empty();
+                let max_sleep_ms =
+                    if is_slow { MAX_SLOW_SLEEP_MS } else { MAX_SLEEP * self.scenario.time_unit_ms };
+                if slept_ms > max_sleep_ms {
                     return Err(self.hang("hangs"));
                 }
                 self.pass(ms);
@@ -135,26 +146,30 @@ impl World {
         Ok(self.step_control_plane()? | self.step_actors()?)
     }
 
-    fn pass(&self, ms: i64) {
+    fn pass(&mut self, ms: i64) {
         let now_ms = self.clock.now_ms() + ms;
         self.clock.set(now_ms);
+        self.busy_until_ms.retain(|_, until_ms| *until_ms > now_ms);
         monotonic::simulate(Some(self.epoch + Duration::from_millis(now_ms as u64)));
     }
 
     /// Now and then the machine pauses for long enough that channels are debloated to one batch.
     fn pass_step_time(&mut self) {
         if self.round < TIMED_ROUNDS {
-            let ms = if self.random.one_in(200) { 300 } else { self.random.below(2) as i64 };
+            let pauses = self.scenario.costs.is_empty() && self.random.one_in(200);
+            let ms = if pauses { 300 } else { self.random.below(2) as i64 };
             self.pass(ms);
         }
     }
 
     fn time_to_next_deadline(&self) -> Option<i64> {
-        let tasks = self.tasks.iter().filter_map(|(task, _)| task.deadline());
+        let waiting = self.tasks.iter().filter(|(task, _)| !self.busy_until_ms.contains_key(&task.id()));
+        let tasks = waiting.filter_map(|(task, _)| task.deadline());
         let executors = self.cluster.processes.iter().filter_map(|process| process.executor.deadline());
         let deadlines = tasks.chain(executors).map(|at| (at - self.epoch).as_millis() as i64);
         let master = self.cluster.master.as_ref().and_then(|(_, master)| master.next_tick());
-        Some((deadlines.chain(master).min()? - self.clock.now_ms()).max(1))
+        let next_ms = deadlines.chain(master).chain(self.busy_until_ms.values().copied()).min()?;
+        Some((next_ms - self.clock.now_ms()).max(1))
     }
 
     fn inject_faults(&mut self) {
@@ -248,19 +263,50 @@ impl World {
         if let Some(reason) = &control.restart {
             return Err(format!("the master restarts the job: {reason}"));
         }
-        for checkpoint in std::mem::take(&mut control.completed) {
+        let completed = std::mem::take(&mut control.completed);
+        drop(control);
+        for checkpoint in completed {
             if self.checked.insert(checkpoint) {
-                self.summary.checkpoints += 1;
-                self.ledger.check_cut(&self.scenario, checkpoint)?;
+                self.check_checkpoint(checkpoint)?;
             }
         }
-        drop(control);
         if is_finished {
             let last = self.checked.last().ok_or("the job finishes without a checkpoint")?;
+            self.ledger.check_cut(&self.scenario, *last)?;
             self.ledger.check_end(&self.scenario, *last)?;
             self.end(&Order::Exit);
         }
         Ok(was_busy || is_finished)
+    }
+
+    fn check_checkpoint(&mut self, checkpoint: CheckpointId) -> Result<(), String> {
+        self.summary.checkpoints += 1;
+        let (triggered_ms, is_unaligned) =
+            self.cluster.describe(checkpoint).ok_or("a completed checkpoint has no manifest")?;
+        let latency_ms = self.clock.now_ms() - triggered_ms.max(self.ledger.entries().slowdown_end_ms);
+        if self.scenario.max_barrier_latency_ms().is_some_and(|max_ms| latency_ms > max_ms) {
+            return Err(format!("checkpoint {checkpoint} has a barrier latency of {latency_ms} ms"));
+        }
+
+        self.summary.unaligned_checkpoints += u64::from(is_unaligned);
+        if is_unaligned { Ok(()) } else { self.ledger.check_cut(&self.scenario, checkpoint) }
+    }
+
+    fn is_runnable(&mut self, task: usize) -> bool {
+        let task = &mut self.tasks[task].0;
+        !self.busy_until_ms.contains_key(&task.id()) && task.is_runnable()
+    }
+
+    /// A slow operator advances the clock for its own task only.
+    fn step_task(&mut self, task: usize) -> bool {
+        let started_at = monotonic::now();
+        let has_stepped = self.is_runnable(task) && self.tasks[task].0.step();
+        let elapsed_ms = (monotonic::now() - started_at).as_millis() as i64;
+        if elapsed_ms > 0 {
+            self.busy_until_ms.insert(self.tasks[task].0.id(), self.clock.now_ms() + elapsed_ms);
+            monotonic::simulate(Some(started_at));
+        }
+        has_stepped
     }
 
     /// Returns whether any actor was runnable.
@@ -284,7 +330,7 @@ impl World {
 
     fn runnable(&mut self) -> Vec<Actor> {
         let mut actors: Vec<Actor> =
-            (0..self.tasks.len()).filter(|task| self.tasks[*task].0.is_runnable()).map(Actor::Task).collect();
+            (0..self.tasks.len()).filter(|task| self.is_runnable(*task)).map(Actor::Task).collect();
         let control = self.cluster.control.get();
         for worker in 0..control.orders.len() {
             actors.extend((!control.orders[worker].is_empty()).then_some(Actor::Orders(worker)));
@@ -300,7 +346,7 @@ impl World {
     /// Returns whether the actor took a step.
     fn step(&mut self, actor: Actor) -> Result<bool, String> {
         match actor {
-            Actor::Task(task) => Ok(self.tasks[task].0.step()),
+            Actor::Task(task) => Ok(self.step_task(task)),
             Actor::Orders(worker) => Ok(self.cluster.deliver_order(worker)),
             Actor::Messages(worker) => self.deliver_message(worker),
             Actor::Io(connection, index) => {

@@ -17,6 +17,7 @@ use crate::executor::order::{Order, TaskInventory, TaskState, WorkerId};
 use crate::graph::VertexId;
 use crate::job::JobStatus;
 use crate::job::workers::Adoption;
+use crate::pacing::stored::has_in_flight;
 use crate::source::{Assignment, SplitEnumerator};
 use crate::state::StateSegment;
 
@@ -34,6 +35,9 @@ impl Master {
         };
 
         self.take_over(&adoption);
+        if latest.as_ref().is_some_and(|latest| has_in_flight(&latest.manifest)) {
+            self.coordinator.start_replay(None, self.clock.steady_ms());
+        }
         if let Some(checkpoint) = self.latest {
             self.broadcast(&Order::Completed(checkpoint));
         }

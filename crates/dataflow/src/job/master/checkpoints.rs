@@ -23,6 +23,7 @@ use crate::element::{Barrier, BarrierKind, CheckpointId};
 use crate::error::Error;
 use crate::executor::order::Order;
 use crate::graph::JobGraph;
+use crate::pacing::stored::remove_markers;
 use crate::state::SnapshotFn;
 use crate::task::TaskId;
 use crate::time::Timestamp;
@@ -150,6 +151,10 @@ impl Master {
     fn write(&mut self) {
         let Some(pending) = self.pending.as_mut() else { return };
         let checkpoint = pending.barrier.checkpoint;
+        let has_fenced_tasks = remove_markers(&mut pending.states);
+        if !has_fenced_tasks {
+            self.coordinator.end_replay();
+        }
         let mut manifest = Manifest {
             v: VERSION,
             lineage: self.config.lineage.clone(),

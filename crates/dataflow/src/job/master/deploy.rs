@@ -19,6 +19,8 @@ use crate::error::{Error, OperatorError};
 use crate::executor::order::{Deployment, Order, Worker, WorkerId};
 use crate::graph::{Vertex, VertexId};
 use crate::notice;
+use crate::pacing::fence;
+use crate::pacing::stored::IN_FLIGHT;
 use crate::sink::{COMMITTABLES, Committable, Committer};
 use crate::source::Assignment;
 use crate::state::StateSegment;
@@ -104,6 +106,13 @@ impl Master {
             let states = states_of(manifest, vertices.iter().map(|v| &self.graph.vertices[*v]));
             let stored_bytes = self.storage.references(states)?.intact()?;
             self.needs_full |= needs_full_checkpoint(manifest, stored_bytes);
+
+            if vertices.iter().any(|v| fence::after_restore(&self.graph, manifest, *v).is_some()) {
+                // Other regions may already run with a newer configuration.
+                let config =
+                    (vertices.len() == self.graph.vertices.len()).then(|| manifest.config.clone().into());
+                self.coordinator.start_replay(config, self.clock.steady_ms());
+            }
         }
         let splits = self.track_lost_commits(|master| master.prepare_all(vertices, latest.as_ref()))?;
 
@@ -290,7 +299,7 @@ pub(in crate::job) fn states_of<'a>(
     vertices: impl IntoIterator<Item = &'a Vertex>,
 ) -> impl Iterator<Item = &'a StateEntry> {
     let uids: BTreeSet<&String> = vertices.into_iter().flat_map(|vertex| &vertex.operators).collect();
-    manifest.states.iter().filter(move |entry| uids.contains(&entry.uid))
+    manifest.states.iter().filter(move |entry| uids.contains(&entry.uid) || entry.uid == IN_FLIGHT)
 }
 
 /// The items of a list state.

@@ -71,6 +71,8 @@ pub(super) enum MasterEvent {
     Reconfigure(Arc<ConfigSnapshot>),
     /// The user wants a checkpoint, or a savepoint.
     Trigger(Trigger, Reply),
+    /// The user wants a checkpoint without in-flight rows.
+    AlignedCheckpoint(Reply),
     /// The user wants the job to stop.
     Cancel,
     /// This master has lost leadership.
@@ -360,6 +362,7 @@ impl Master {
                 self.coordinate(Event::Reconfigured(config))
             }
             MasterEvent::Trigger(trigger, reply) => self.on_trigger(trigger, reply),
+            MasterEvent::AlignedCheckpoint(reply) => self.on_aligned_checkpoint(reply),
             MasterEvent::Cancel => Some(StopReason::Canceled),
             MasterEvent::Abandon => Some(StopReason::Abandoned),
         }

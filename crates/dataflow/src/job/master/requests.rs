@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use super::{Master, StopReason};
 use crate::checkpoint::coordinator::Event;
 use crate::checkpoint::requests::{Request, RequestId};
-use crate::element::CheckpointId;
+use crate::element::{BarrierKind, CheckpointId};
 use crate::error::Error;
 use crate::job::JobStatus;
 use crate::job::trigger::{Reply, Trigger};
@@ -24,10 +24,21 @@ pub(super) struct PendingRequests {
 
 impl Master {
     pub(super) fn on_trigger(&mut self, trigger: Trigger, reply: Reply) -> Option<StopReason> {
+        self.request(trigger.kind(), trigger, reply)
+    }
+
+    pub(super) fn on_aligned_checkpoint(&mut self, reply: Reply) -> Option<StopReason> {
+        let may_overtake = !self.graph.stays
+            && self.graph.pacing().is_some_and(|plan| plan.is_enabled(true) && plan.allows_overtaking());
+        let kind = if may_overtake { BarrierKind::Reconfigure } else { BarrierKind::Checkpoint };
+        self.request(kind, Trigger::Checkpoint, reply)
+    }
+
+    fn request(&mut self, kind: BarrierKind, trigger: Trigger, reply: Reply) -> Option<StopReason> {
         self.requests.last_id += 1;
         let id = self.requests.last_id;
         let savepoint = trigger.savepoint().map(|path| path.display().to_string());
-        let request = Request { id, kind: trigger.kind(), savepoint };
+        let request = Request { id, kind, savepoint };
         self.requests.waiting.insert(id, (trigger, reply));
         self.coordinate(Event::Requested(request))
     }

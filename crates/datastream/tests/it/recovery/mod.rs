@@ -12,6 +12,7 @@ mod plan;
 
 mod async_io;
 mod keyed;
+mod slow;
 mod stateless;
 mod two;
 mod windows;

@@ -1,0 +1,29 @@
+//! Moves the [fences](crate::pacing::fence) of the local tasks when a checkpoint completes.
+
+use super::ExecutorLoop;
+use crate::element::CheckpointId;
+use crate::mailbox::Mail;
+use crate::pacing::fence;
+
+impl ExecutorLoop {
+    pub(super) fn move_fences(&mut self, checkpoint: CheckpointId) {
+        // A new master repeats the notification, perhaps for the checkpoint that the tasks have restored.
+        if checkpoint <= self.completed_checkpoint || self.tasks.values().all(|task| task.fence.is_none()) {
+            return;
+        }
+        let manifest = match self.setup.storage.manifest(checkpoint) {
+            Ok(manifest) => manifest,
+            Err(error) => {
+                tracing::warn!("cannot check whether the in-flight rows are replayed; retrying: {error}");
+                return;
+            }
+        };
+
+        for task in self.tasks.values_mut().filter(|task| self.snapshots.has(checkpoint, task.id)) {
+            if let Some(position) = task.fence {
+                task.fence = fence::after_checkpoint(&self.setup.graph, &manifest, position);
+                task.send(Mail::MoveFence(task.fence));
+            }
+        }
+    }
+}

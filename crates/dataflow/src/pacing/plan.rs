@@ -1,0 +1,69 @@
+//! A planner's decisions about pacing: which operators have an input queue, and when barriers overtake it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// How the input of one operator is sliced.
+///
+/// At a checkpoint, the subtasks of a paced operator can be at different watermarks. No operator with keyed
+/// state may be chained downstream of it at a parallelism above 1.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PacedOperator {
+    /// The size of the first slice. Slow calls do not make a slice smaller than this.
+    pub min_rows: usize,
+    /// The largest slice. It bounds the one long call of an operator that suddenly becomes slow.
+    pub max_rows: usize,
+    /// Identifies the kind of operator and its input columns, so that a changed job can inherit queued rows.
+    /// If it is empty, only the uid counts.
+    pub input_type: String,
+}
+
+impl Default for PacedOperator {
+    fn default() -> Self {
+        Self { min_rows: 1, max_rows: 1024, input_type: String::new() }
+    }
+}
+
+/// The configuration options that control pacing.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PacingSettings {
+    /// `execution.checkpointing.unaligned.enabled`, if it is set.
+    pub is_unaligned: Option<bool>,
+    /// How long after its trigger a barrier overtakes queued rows.
+    pub aligned_timeout: Duration,
+    /// Whether a checkpoint interval is configured.
+    pub has_periodic_checkpoints: bool,
+}
+
+/// Describes the pacing of a job. By default, nothing is paced.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PacingPlan {
+    /// The job's configuration.
+    pub settings: PacingSettings,
+    /// The operators that can have an input queue, by uid.
+    pub operators: BTreeMap<String, PacedOperator>,
+    /// The uids for which a planner has made that decision. A graph can have parts from several planners.
+    pub planned: BTreeSet<String>,
+    /// The uids of the operators whose results depend neither on the order nor on the subtask of their rows.
+    pub order_insensitive: BTreeSet<String>,
+    /// Some operator calls user code or an external system. Other jobs run without queues.
+    pub may_be_slow: bool,
+    /// Each checkpoint must reflect all input before its barrier, such as whole transactions.
+    pub requires_alignment: bool,
+    /// The number of operators that may read the live configuration. With several, a barrier that changes it
+    /// overtakes no row, which would otherwise see two revisions.
+    pub config_readers: usize,
+}
+
+impl PacingPlan {
+    /// Whether the operators get their queues. A bounded job without checkpoints has no use for them.
+    pub(crate) fn is_enabled(&self, is_unbounded: bool) -> bool {
+        (self.may_be_slow || self.settings.is_unaligned == Some(true))
+            && (is_unbounded || self.settings.has_periodic_checkpoints)
+    }
+
+    /// Whether barriers may overtake queued rows.
+    pub(crate) fn allows_overtaking(&self) -> bool {
+        !self.requires_alignment && self.settings.is_unaligned != Some(false)
+    }
+}

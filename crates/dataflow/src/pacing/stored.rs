@@ -1,0 +1,148 @@
+//! The format of input queues in a checkpoint.
+//!
+//! Each queue is one item of list state under the pseudo uid [`IN_FLIGHT`]. The state's name is the operator's
+//! uid, and its fingerprint is a [`Label`]. A release without queues has no such operator, so it rejects the
+//! checkpoint instead of losing the rows.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::plan::PacingPlan;
+use crate::checkpoint::manifest::{Manifest, StateEntry};
+use crate::error::{OperatorError, OperatorResult};
+use crate::state::SnapshotFn;
+use crate::time::Timestamp;
+
+/// The uid under which input queues are stored.
+pub(crate) const IN_FLIGHT: &str = "$in-flight";
+
+/// The name of the empty state by which a fenced task asks the master for further checkpoints.
+const FENCED: &str = "fenced";
+
+/// What a stored queue holds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Content {
+    Rows,
+    /// Rows of a [fenced](super::fence) task, which may belong to another subtask.
+    ReplayedRows,
+    /// No rows, but a watermark that the operator has yet to process.
+    Timers,
+    /// Only the watermark that the operator has processed.
+    Watermark,
+}
+
+/// Describes a stored queue in the manifest, as JSON.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Label {
+    pub(crate) content: Content,
+    pub(crate) parallelism: usize,
+    pub(crate) input_type: String,
+}
+
+impl Label {
+    pub(super) fn encode(&self) -> String {
+        serde_json::json!(self).to_string()
+    }
+
+    pub(super) fn decode(fingerprint: &str) -> Option<Self> {
+        serde_json::from_str(fingerprint).ok()
+    }
+}
+
+/// The queue of one subtask. It is encoded with `postcard`, followed by the length and bytes of each batch.
+#[derive(Serialize, Deserialize)]
+pub(super) struct StoredQueue {
+    pub(super) subtask: usize,
+    pub(super) is_idle: bool,
+    pub(super) batches: Vec<StoredBatch>,
+    /// The watermark after the last batch.
+    pub(super) watermark: Timestamp,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct StoredBatch {
+    /// The watermark before the batch, which decides whether its rows are late.
+    pub(super) watermark: Timestamp,
+    pub(super) input: usize,
+    #[serde(skip)]
+    pub(super) rows: Bytes,
+}
+
+impl StoredQueue {
+    pub(super) fn encode(self) -> OperatorResult<Vec<u8>> {
+        let mut bytes = postcard::to_allocvec(&self)
+            .map_err(|e| OperatorError::fatal(format!("cannot encode in-flight rows: {e}")))?;
+        for batch in self.batches {
+            bytes.extend_from_slice(&(batch.rows.len() as u64).to_le_bytes());
+            bytes.extend_from_slice(&batch.rows);
+        }
+        Ok(bytes)
+    }
+
+    /// Returns `None` if the bytes are corrupt.
+    pub(super) fn decode(bytes: &Bytes) -> Option<Self> {
+        let (mut queue, mut rest) = postcard::take_from_bytes::<Self>(bytes).ok()?;
+        for batch in &mut queue.batches {
+            let (length, tail) = rest.split_first_chunk()?;
+            let (rows, tail) = tail.split_at_checked(usize::try_from(u64::from_le_bytes(*length)).ok()?)?;
+            batch.rows = bytes.slice_ref(rows);
+            rest = tail;
+        }
+        Some(queue)
+    }
+}
+
+/// The snapshot that marks a task as fenced.
+pub(crate) fn fenced_marker() -> (String, SnapshotFn) {
+    let write: SnapshotFn = Box::new(|writer| {
+        writer.list(FENCED, "", Vec::new());
+        Ok(())
+    });
+    (IN_FLIGHT.to_owned(), write)
+}
+
+/// Removes the entries that a restore has no use for, so that a checkpoint whose queues were all empty is an
+/// ordinary one. Returns whether a task was fenced.
+pub(crate) fn remove_markers(states: &mut Vec<StateEntry>) -> bool {
+    let in_flight = || states.iter().filter(|entry| entry.uid == IN_FLIGHT);
+    let is_fenced = in_flight().any(|entry| entry.name == FENCED);
+    let has_work = |entry: &&StateEntry| {
+        Label::decode(&entry.fingerprint).is_some_and(|label| label.content != Content::Watermark)
+    };
+    let operators: Vec<String> = in_flight().filter(has_work).map(|entry| entry.name.clone()).collect();
+
+    states.retain(|entry| entry.uid != IN_FLIGHT || operators.contains(&entry.name));
+    is_fenced
+}
+
+/// Whether a checkpoint is unaligned.
+pub(crate) fn has_in_flight(manifest: &Manifest) -> bool {
+    manifest.states.iter().any(|entry| entry.uid == IN_FLIGHT)
+}
+
+/// The operator that restores a stored queue: the one with its uid, or else the only one with its input type.
+pub(crate) fn owner<'a>(plan: &'a PacingPlan, manifest: &Manifest, entry: &StateEntry) -> Option<&'a String> {
+    if entry.uid != IN_FLIGHT {
+        return None;
+    }
+    let input_type = Label::decode(&entry.fingerprint)?.input_type;
+    if let Some((uid, operator)) = plan.operators.get_key_value(&entry.name) {
+        return (operator.input_type == input_type).then_some(uid);
+    }
+    // With other operators added or removed, the same type is no evidence of the same position.
+    let is_rival = |other: &StateEntry| {
+        other.uid == IN_FLIGHT && other.name != entry.name && other.fingerprint.contains(&input_type)
+    };
+    if input_type.is_empty()
+        || manifest.states.iter().any(is_rival)
+        || plan.planned.len() != manifest.operators.len()
+    {
+        return None;
+    }
+
+    let mut candidates = plan.operators.iter().filter(|(_, operator)| operator.input_type == input_type);
+    match (candidates.next(), candidates.next()) {
+        (Some((uid, _)), None) => Some(uid),
+        _ => None,
+    }
+}

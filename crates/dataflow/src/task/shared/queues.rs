@@ -1,0 +1,239 @@
+//! A task's part in [pacing](crate::pacing): which queue is served next, and when a barrier passes.
+//!
+//! Operators are numbered from 0, the head. Invariant: the task reads no input while a barrier waits here.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::{TaskCore, WaitFor};
+use crate::batch::Batch;
+use crate::chain::ChainOutput;
+use crate::element::{Barrier, BarrierKind, CheckpointId};
+use crate::error::OperatorResult;
+use crate::monotonic;
+use crate::pacing::fence::Position;
+use crate::pacing::queue::{InputQueue, QueuedRows, TaskStatus};
+use crate::pacing::stored::fenced_marker;
+use crate::state::SnapshotFn;
+
+/// A barrier that has reached the task, with what the task captured then.
+pub(in crate::task) struct ArrivedBarrier {
+    pub(in crate::task) barrier: Barrier,
+    pub(in crate::task) alignment_duration: Duration,
+    /// The task's own state, such as its splits.
+    pub(in crate::task) state: Vec<(String, SnapshotFn)>,
+    /// Reported only for a rescale barrier.
+    pub(in crate::task) reusable_uids: BTreeSet<String>,
+}
+
+/// The barriers that a task expects, or has not passed on yet.
+#[derive(Default)]
+pub(super) struct PendingBarriers {
+    arrived: VecDeque<ArrivedBarrier>,
+    /// The latest checkpoint that was announced or aborted.
+    latest: CheckpointId,
+    /// From when its barrier overtakes queued rows. `None` if it must not, or has passed.
+    overtake_at: Option<Instant>,
+    /// That time had come when the current step began.
+    is_overdue: bool,
+    /// The task was backpressured for so long that it may now have room only because its consumers read ahead.
+    /// Serving its queues would move their rows downstream, where a join has multiplied them.
+    is_throttled: bool,
+}
+
+impl PendingBarriers {
+    /// When a waiting task must wake for the aligned timeout.
+    pub(super) fn wake_at(&self) -> Option<Instant> {
+        self.overtake_at.filter(|_| !self.is_overdue)
+    }
+
+    /// Ends the aligned timeout of the checkpoints up to this one.
+    fn close(&mut self, checkpoint: CheckpointId) {
+        if checkpoint >= self.latest {
+            *self =
+                Self { arrived: std::mem::take(&mut self.arrived), latest: checkpoint, ..Self::default() };
+        }
+    }
+}
+
+impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
+    /// The last operator that has queued input.
+    pub(super) fn last_queued(&self) -> Option<usize> {
+        let in_chain = self.chain.0.iter().rposition(|link| link.has_queued_input());
+        in_chain.map(|index| index + 1).or_else(|| self.head.has_queued_input().then_some(0))
+    }
+
+    /// Whether the task must call [`Self::serve_queues`] instead of reading input.
+    pub(in crate::task) fn has_queued_work(&self) -> bool {
+        self.last_queued().is_some() || self.holds_barrier()
+    }
+
+    pub(in crate::task) fn holds_barrier(&self) -> bool {
+        !self.barriers.arrived.is_empty()
+    }
+
+    pub(in crate::task) fn is_fenced(&self) -> bool {
+        self.pacing.fence.is_some()
+    }
+
+    pub(in crate::task) fn move_fence(&mut self, fence: Option<Position>) {
+        self.pacing.fence = fence;
+    }
+
+    /// The number of operators that the fence holds.
+    pub(super) fn held_count(&self) -> usize {
+        match self.pacing.fence {
+            Some((vertex, _)) if vertex > self.id.vertex => self.chain.0.len() + 1,
+            // A source with a head operator precedes it in the vertex's chain.
+            Some((vertex, index)) if vertex == self.id.vertex => {
+                index - usize::from(self.pacing.is_source && !self.head.uid.is_empty())
+            }
+            _ => 0,
+        }
+    }
+
+    /// The first operator whose timers may fire. Like input, they wait for the queues downstream.
+    pub(super) fn first_with_timers(&self) -> usize {
+        self.last_queued().unwrap_or(0).max(self.held_count())
+    }
+
+    /// Whether a barrier of this kind and configuration may leave rows in the queues.
+    pub(super) fn may_overtake(&self, barrier: &Barrier) -> bool {
+        let changes_config = !Arc::ptr_eq(&barrier.config, &self.config) && barrier.config != self.config;
+        match barrier.kind {
+            BarrierKind::Final | BarrierKind::Savepoint | BarrierKind::Stop { .. } => false,
+            _ if self.is_fenced() => true,
+            _ if changes_config => self.pacing.allows_overtaking && !self.pacing.aligns_config_changes,
+            BarrierKind::Reconfigure => false,
+            BarrierKind::Checkpoint | BarrierKind::Rescale => self.pacing.allows_overtaking,
+        }
+    }
+
+    /// Whether a source must not wait for further input before the announced barrier.
+    pub(in crate::task) fn is_barrier_urgent(&self) -> bool {
+        self.is_fenced()
+            || self.barriers.is_throttled
+            || (self.barriers.is_overdue && self.last_queued().is_some())
+    }
+
+    /// Starts the aligned timeout of a checkpoint, unless it is known already.
+    pub(in crate::task) fn announce(&mut self, barrier: &Barrier) {
+        if barrier.checkpoint > self.barriers.latest {
+            self.barriers.close(barrier.checkpoint);
+            self.barriers.overtake_at =
+                self.may_overtake(barrier).then(|| monotonic::now() + self.pacing.aligned_timeout);
+        }
+    }
+
+    /// Drops the barriers up to `checkpoint`. Returns whether one of them was for a rescale.
+    pub(in crate::task) fn abort_barriers(&mut self, checkpoint: CheckpointId) -> bool {
+        self.barriers.close(checkpoint);
+        let arrived = &mut self.barriers.arrived;
+        let count = arrived.partition_point(|arrived| arrived.barrier.checkpoint <= checkpoint);
+        arrived.drain(..count).any(|aborted| aborted.barrier.kind == BarrierKind::Rescale)
+    }
+
+    /// Called at the start of each step.
+    pub(super) fn check_aligned_timeout(&mut self, was_backpressured: bool) {
+        let Some(overtake_at) = self.barriers.overtake_at else { return };
+        let now = monotonic::now();
+        self.barriers.is_overdue = overtake_at <= now;
+        // The timeouts of the consumers may expire a little earlier.
+        self.barriers.is_throttled |=
+            was_backpressured && overtake_at <= now + self.pacing.aligned_timeout / 2;
+    }
+
+    /// Whether a checkpoint can complete with the queues as they are. An operator that declines it may be
+    /// waiting for a queued row.
+    fn can_store_queues(&self) -> bool {
+        self.head.queue.as_ref().is_none_or(InputQueue::is_storable)
+            && (self.is_fenced() || !self.declines_checkpoint())
+    }
+
+    fn has_full_queue(&self) -> bool {
+        self.head.has_full_queue() || self.chain.0.iter().any(|link| link.has_full_queue())
+    }
+
+    /// Whether the task reads its channels before it does any other work, to reach an overdue barrier.
+    pub(in crate::task) fn reads_ahead(&self) -> bool {
+        (self.last_queued().is_some() || self.head.has_interrupted_timers)
+            && self.barriers.is_overdue
+            && !self.holds_barrier()
+            && !self.has_full_queue()
+            && self.wants_input()
+    }
+
+    /// Passes a barrier on, now or in a later step.
+    pub(in crate::task) fn on_barrier(&mut self, arrived: ArrivedBarrier) -> OperatorResult<()> {
+        self.announce(&arrived.barrier);
+        self.barriers.arrived.push_back(arrived);
+        self.pass_ready_barriers()
+    }
+
+    fn is_barrier_ready(&self) -> bool {
+        let Some(ArrivedBarrier { barrier, .. }) = self.barriers.arrived.front() else { return false };
+        // As without a queue, a barrier from a channel reaches an operator only while that wants input.
+        if self.head.queue.is_some() && !self.pacing.is_source && !self.wants_input() {
+            return false;
+        }
+        self.last_queued().is_none()
+            || (self.barriers.is_overdue && self.may_overtake(barrier) && self.can_store_queues())
+    }
+
+    pub(in crate::task) fn pass_ready_barriers(&mut self) -> OperatorResult<()> {
+        while self.is_barrier_ready()
+            && let Some(arrived) = self.barriers.arrived.pop_front()
+        {
+            let checkpoint = arrived.barrier.checkpoint;
+            self.pass_barrier(arrived)?;
+            self.barriers.close(checkpoint);
+        }
+        Ok(())
+    }
+
+    pub(super) fn snapshot_queues(&self, into: &mut Vec<(String, SnapshotFn)>) {
+        let status = TaskStatus { is_idle: self.is_idle, is_fenced: self.is_fenced() };
+        into.extend(self.head.snapshot_queue(status));
+        into.extend(self.chain.0.iter().filter_map(|link| link.snapshot_queue(status)));
+        into.extend(status.is_fenced.then(fenced_marker));
+    }
+
+    /// The operator whose queue can be served now.
+    fn next_served(&self) -> Option<usize> {
+        let index = self.last_queued().filter(|index| *index >= self.held_count())?;
+        let is_throttled = self.barriers.is_throttled && self.can_store_queues() && !self.has_full_queue();
+        (!is_throttled && (index > 0 || self.wants_input())).then_some(index)
+    }
+
+    /// Whether the next step can serve a queue or pass a barrier, if there is room.
+    pub(super) fn has_runnable_work(&self) -> bool {
+        self.next_served().is_some() || self.is_barrier_ready()
+    }
+
+    /// Fires timers, and processes one slice or watermark. Returns what to wait for if that is not possible.
+    pub(in crate::task) fn serve_queues(&mut self) -> OperatorResult<Option<WaitFor>> {
+        // The choice precedes the timers, whose output could otherwise starve this queue.
+        let index = self.next_served();
+        let wanted_input = self.wants_input();
+        self.before_input()?;
+
+        match index {
+            None if wanted_input => return Ok(Some(WaitFor::Input)),
+            None => return Ok((!self.wants_input()).then_some(WaitFor::Answer)),
+            Some(0) if !self.wants_input() => {}
+            Some(0) => {
+                if self.head.serve_queue(&mut self.chain.tail(&mut self.out))? {
+                    self.take_watermark()?;
+                }
+            }
+            Some(index) => {
+                let (served, rest) = self.chain.0.split_at_mut(index);
+                served[index - 1].serve_queue(&mut ChainOutput { rest, out: &mut self.out })?;
+            }
+        }
+        self.note_change();
+        self.waits.on_progress();
+        Ok(None)
+    }
+}

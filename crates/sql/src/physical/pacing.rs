@@ -1,0 +1,143 @@
+//! Decides which operators are [paced](streamkeeper_dataflow::pacing): those that call user code or an external
+//! system, and those that multiply rows, which would otherwise flood the queue of a slow one.
+//!
+//! Invariant: no operator whose state depends on the watermark is paced, so its subtasks agree on the watermark
+//! at each checkpoint.
+
+use streamkeeper_dataflow::config::parse_duration;
+use streamkeeper_dataflow::pacing::PacedOperator;
+
+use super::digest::fields_text;
+use super::{Builder, fingerprint};
+use crate::expr::ScalarExpr;
+use crate::expr::live_config::documents;
+use crate::plan::changelog::is_changelog;
+use crate::plan::describe::describe;
+use crate::plan::features::Feature;
+use crate::plan::sink::SinkPlan;
+use crate::plan::{Node, Plan, Table, fields};
+
+/// The largest slice for a lookup or a sink, whose calls have a high fixed cost.
+const MAX_REQUEST_ROWS: usize = 4096;
+
+/// The smallest slice for an operator that nets the changes within a batch.
+const MIN_NETTED_ROWS: usize = 32;
+
+fn calls_udf(expr: &ScalarExpr) -> bool {
+    matches!(expr, ScalarExpr::User { .. }) || expr.children().iter().any(calls_udf)
+}
+
+fn connector(table: &Table) -> &str {
+    table.options.get("connector").map_or("", String::as_str)
+}
+
+/// Whether a lookup or a write waits for a server that works on each row.
+fn is_remote(table: &Table) -> bool {
+    table.jar.is_some()
+        || ["jdbc", "elasticsearch", "opensearch"].iter().any(|name| connector(table).starts_with(name))
+}
+
+fn scans(plan: &Plan, predicate: fn(&Table) -> bool) -> bool {
+    match &plan.node {
+        Node::Scan { table, .. } => predicate(table),
+        _ => plan.inputs().into_iter().any(|input| scans(input, predicate)),
+    }
+}
+
+/// Whether the table's barriers mark consistent states, which the job's checkpoints must reflect.
+fn aligns_transactions(table: &Table) -> bool {
+    let delay = table.options.get("scan.transaction.max-checkpoint-delay");
+    table.is_materialized()
+        || delay.is_some_and(|delay| parse_duration(delay).is_ok_and(|delay| !delay.is_zero()))
+}
+
+fn input_type(operator: &str, inputs: &[&Plan]) -> String {
+    let columns = inputs.iter().map(|input| (fields_text(&fields(&input.schema)), is_changelog(input)));
+    let columns: Vec<String> =
+        columns.map(|(fields, has_changes)| format!("{fields} {has_changes}")).collect();
+    fingerprint(&format!("{operator}\n{}", columns.join("\n")))
+}
+
+impl Builder<'_> {
+    /// Considers the operator `uid`, which is of this `kind` and implements `plan` or a part of it.
+    pub(super) fn pace_operator(&mut self, uid: &str, plan: &Plan, kind: &str) {
+        let mut operator = PacedOperator::default();
+        let mut is_plain_calc = false;
+        let may_be_slow = match (&plan.node, kind) {
+            (Node::Calc { filter, projection, .. }, "Calc") => {
+                is_plain_calc = projection.iter().chain(filter).all(|expr| documents(expr).is_empty());
+                self.pacing.config_readers += usize::from(!is_plain_calc);
+                projection.iter().chain(filter).any(calls_udf)
+            }
+            (Node::Unnest { collection, .. }, "Correlate") => calls_udf(collection),
+            (Node::Predict { .. }, "MLPredict") => true,
+            (Node::LookupJoin { table, condition, .. }, "LookupJoin") => {
+                operator.max_rows = MAX_REQUEST_ROWS;
+                scans(table, is_remote) || condition.iter().any(calls_udf)
+            }
+            (Node::Join { condition, .. }, "Join") => condition.iter().any(calls_udf),
+            (Node::Aggregate { calls, .. }, "GroupAggregate")
+                if calls.iter().any(|call| call.of_user.is_some()) =>
+            {
+                true
+            }
+            _ => return,
+        };
+        self.pacing.may_be_slow |= may_be_slow;
+
+        let is_stateful = matches!(plan.node, Node::Join { .. } | Node::Aggregate { .. });
+        match (is_stateful, is_changelog(plan)) {
+            (true, true) => operator.min_rows = MIN_NETTED_ROWS,
+            (false, false) => self.pacing.order_insensitive.extend([uid.to_owned()]),
+            _ => {}
+        }
+        if kind == "Calc" && !may_be_slow && self.config.pacing.is_unaligned != Some(true) {
+            return;
+        }
+
+        // The others can have additional input columns, such as computed keys.
+        let identity = if is_plain_calc { kind.to_owned() } else { describe(plan) };
+        operator.input_type = input_type(&identity, &plan.inputs());
+        self.pacing.operators.insert(uid.to_owned(), operator);
+    }
+
+    /// Considers the operator `uid`, which computes the `keys` of a join's `input`.
+    pub(super) fn pace_join_keys(&mut self, uid: &str, input: &Plan, keys: &[ScalarExpr]) {
+        if keys.iter().any(calls_udf) {
+            let operator =
+                PacedOperator { input_type: input_type("JoinKeys", &[input]), ..PacedOperator::default() };
+            self.pacing.may_be_slow = true;
+            self.pacing.operators.insert(uid.to_owned(), operator);
+        }
+    }
+
+    /// Considers the operator `uid`, which writes the rows of `sink`. `has_changes`: they have a row kind.
+    pub(super) fn pace_sink(&mut self, uid: &str, sink: &SinkPlan, has_changes: bool) {
+        let table = &sink.table;
+        let is_unordered = matches!(connector(table), "filesystem" | "jdbc" | "blackhole");
+        if is_unordered && !has_changes && table.primary_key.is_empty() {
+            self.pacing.order_insensitive.insert(uid.to_owned());
+        }
+
+        if is_remote(table) {
+            let input_type = input_type(&format!("{} {has_changes}", table.name()), &[&sink.plan]);
+            let operator =
+                PacedOperator { min_rows: MIN_NETTED_ROWS, max_rows: MAX_REQUEST_ROWS, input_type };
+            self.pacing.may_be_slow = true;
+            self.pacing.operators.insert(uid.to_owned(), operator);
+        }
+    }
+
+    /// Stores the decisions in the graph, after all `plans` have been added to it.
+    pub(super) fn finish_pacing<'p>(&mut self, mut plans: impl Iterator<Item = &'p Plan>) {
+        let mut pacing = std::mem::take(&mut self.pacing);
+        pacing.settings = self.config.pacing;
+        pacing.requires_alignment |= !self.config.features.has(Feature::UnalignedCheckpoints)
+            || self.config.resnapshot
+            || plans.any(|plan| scans(plan, aligns_transactions));
+
+        let uids = self.graph.vertices.iter().flat_map(|vertex| &vertex.operators);
+        pacing.planned.extend(uids.filter(|uid| !self.taken.contains(*uid)).cloned());
+        self.graph.set_pacing(pacing);
+    }
+}
