@@ -19,9 +19,9 @@ pub(crate) use streamkeeper_net::blocking::begin;
 
 use crate::azure;
 use crate::credentials::{self, Source, TemporaryCredentials};
-use crate::error_codes::said;
+use crate::error_codes::{Rejection, said};
 use crate::gcs::GcsBucket;
-use crate::logins::{self, AwsKeys, CredentialVendor};
+use crate::logins::{self, AwsKeys, AwsRole, CredentialVendor};
 use crate::path::{Service, parse, service};
 use crate::requests::{Connector, Signer};
 use crate::settings::{self, Settings};
@@ -130,8 +130,22 @@ pub(crate) fn process_credentials() -> io::Result<AwsKeys> {
     // The name is not valid for a bucket, so no per-bucket settings apply. The client sends no request to S3.
     let Bucket::S3(store) = cached(Service::S3, "AWS")? else { return Err(ErrorKind::Unsupported.into()) };
     let found = wait(async move { store.credentials().get_credential().await })?;
-    let (key_id, secret_key, token) = (found.key_id.clone(), found.secret_key.clone(), found.token.clone());
-    Ok(AwsKeys { key_id, secret_key, token, expires_ms: None })
+    Ok(keys_of(&found))
+}
+
+pub(crate) fn role_credentials(role: &AwsRole) -> io::Result<AwsKeys> {
+    let provider = credentials::role::provider(role, &environment)?;
+    let found = wait(async move { object_store::CredentialProvider::get_credential(&*provider).await })?;
+    Ok(keys_of(&found))
+}
+
+fn keys_of(credential: &object_store::aws::AwsCredential) -> AwsKeys {
+    AwsKeys {
+        key_id: credential.key_id.clone(),
+        secret_key: credential.secret_key.clone(),
+        token: credential.token.clone(),
+        expires_ms: None,
+    }
 }
 
 pub(crate) fn build(builder: AmazonS3Builder) -> io::Result<AmazonS3> {
@@ -239,7 +253,10 @@ pub(crate) fn wait<T: Send + 'static>(
 /// Waits for what comes of a request that was begun.
 pub(crate) fn received<T>(begun: &mpsc::Receiver<object_store::Result<T>>) -> io::Result<T> {
     let done = begun.recv().map_err(|_| io::Error::other("the request to the object store was cancelled"))?;
-    done.map_err(|error| io::Error::new(kind(&error), explain(&error)))
+    done.map_err(|error| match io_cause(&error).and_then(Rejection::of) {
+        Some(rejection) => io::Error::new(kind(&error), rejection.clone()),
+        None => io::Error::new(kind(&error), explain(&error)),
+    })
 }
 
 /// Gets the text at a URL, which is either presigned or needs a bearer token.
@@ -268,28 +285,20 @@ pub(crate) fn ask(url: &str, bearer: Option<&str>) -> io::Result<String> {
     }
 }
 
-/// What kind of an operating system's error it would be: who decides whether to try again goes by that.
+/// The outermost I/O error among the causes: a classified response, or a failure to get credentials.
+fn io_cause(error: &object_store::Error) -> Option<&io::Error> {
+    std::iter::successors(error.source(), |&cause| cause.source()).find_map(|cause| cause.downcast_ref())
+}
+
+/// The I/O error kind by which callers decide whether an error is transient.
 fn kind(error: &object_store::Error) -> ErrorKind {
-    // That of credentials that cannot be had.
-    let cause = error.source().and_then(|cause| cause.downcast_ref::<io::Error>());
-    if let Some(cause) = cause {
+    if let Some(cause) = io_cause(error) {
         return cause.kind();
     }
     match error {
         object_store::Error::NotFound { .. } => ErrorKind::NotFound,
         object_store::Error::AlreadyExists { .. } | object_store::Error::Precondition { .. } => {
             ErrorKind::AlreadyExists
-        }
-        object_store::Error::PermissionDenied { .. } | object_store::Error::Unauthenticated { .. } => {
-            ErrorKind::PermissionDenied
-        }
-        // Not all servers answer 404.
-        _ if explain(error).ends_with("(NoSuchUpload)") => ErrorKind::NotFound,
-        // Azure's uncommitted blocks are gone: they were committed before, or have expired.
-        _ if explain(error).ends_with("(InvalidBlockList)") => ErrorKind::NotFound,
-        // A request that will never be taken.
-        _ if status(&error.to_string()).is_some_and(|status| status.starts_with('4')) => {
-            ErrorKind::InvalidInput
         }
         _ => ErrorKind::Other,
     }

@@ -8,7 +8,7 @@ use std::sync::{Arc, mpsc};
 use object_store::ObjectStore;
 use object_store::path::Path as Key;
 
-use crate::logins::AwsKeys;
+use crate::logins::{AwsKeys, AwsRole};
 use crate::path::parse;
 
 /// The client for one bucket. None is ever created in this build.
@@ -40,6 +40,10 @@ pub(crate) fn s3_bucket(path: &Path) -> io::Result<(Arc<S3Bucket>, Key)> {
 }
 
 pub(crate) fn process_credentials() -> io::Result<AwsKeys> {
+    Err(unsupported())
+}
+
+pub(crate) fn role_credentials(_role: &AwsRole) -> io::Result<AwsKeys> {
     Err(unsupported())
 }
 

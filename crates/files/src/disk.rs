@@ -77,10 +77,44 @@ pub fn about(path: &Path) -> io::Result<PathMetadata> {
 
 /// Whether there is a file or an object; `false` as well when that cannot be told.
 pub fn is_file(path: &Path) -> bool {
+    try_is_file(path).unwrap_or(false)
+}
+
+/// Whether there is a file or an object.
+///
+/// # Errors
+/// When the object store fails, which must not pass for a missing object.
+#[doc(hidden)]
+pub fn try_is_file(path: &Path) -> io::Result<bool> {
     if !is_remote(path) {
-        return path.is_file();
+        return Ok(path.is_file());
     }
-    store(path).is_ok_and(|(store, key)| wait(async move { store.head(&key).await }).is_ok())
+    let (store, key) = store(path)?;
+    match wait(async move { store.head(&key).await }) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        found => found.map(|_| true),
+    }
+}
+
+/// Whether the store enforces the conditions of writes. Creates and removes the object `probe`.
+///
+/// # Errors
+/// When a conditional write fails. If the store does not support it, the kind is `InvalidInput`.
+#[doc(hidden)]
+pub fn enforces_write_conditions(probe: &Path) -> io::Result<bool> {
+    write_object(probe, Vec::new(), false)?;
+
+    let (store, key) = store(probe)?;
+    let stale = object_store::UpdateVersion { e_tag: Some("\"0\"".into()), version: Some("1".into()) };
+    let options = PutMode::Update(stale).into();
+    let replaced = wait(async move { store.put_opts(&key, Vec::new().into(), options).await });
+    // An empty object that stays behind does no harm.
+    let _ = remove_file(probe);
+
+    match replaced {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(true),
+        replaced => replaced.map(|_| false),
+    }
 }
 
 /// Makes sure that a remote directory can be reached. It need not hold anything.

@@ -1,12 +1,15 @@
-//! Classifies S3 error codes as retryable or permanent.
+//! Maps the error responses of object stores to failure kinds.
 //!
 //! It follows the "List of error codes" in Amazon's API reference
 //! (docs.aws.amazon.com/AmazonS3/latest/API/ErrorResponses.html) and the retry behavior of its SDKs
-//! (docs.aws.amazon.com/sdkref/latest/guide/feature-retry-behavior.html). Only codes whose HTTP status would
-//! suggest a client error are listed: 408, 429 and 5xx are always retryable.
+//! (docs.aws.amazon.com/sdkref/latest/guide/feature-retry-behavior.html). Statuses that are always retryable,
+//! such as 429 and 503, need no entry.
+
+use std::{fmt, io};
 
 use object_store::client::HttpRequest;
 use streamkeeper_net::blocking::{Method, StatusCode};
+use streamkeeper_net::failure::FailureKind;
 use streamkeeper_net::response::BufferedResponse;
 
 use crate::xml::text;
@@ -22,11 +25,12 @@ pub(crate) enum RetryAction {
     Credentials,
 }
 
-const RETRY_ACTIONS: [(&str, RetryAction); 11] = [
+const RETRY_ACTIONS: [(&str, RetryAction); 12] = [
     // The connection has stalled while the request was sent.
     ("RequestTimeout", RetryAction::Again),
     // Another request changes the same just now.
     ("OperationAborted", RetryAction::Again),
+    ("ConditionalRequestConflict", RetryAction::Again),
     // Ceph and MinIO, where a quota is used up: somebody makes room, as on a disk.
     ("QuotaExceeded", RetryAction::Again),
     ("XMinioAdminBucketQuotaExceeded", RetryAction::Again),
@@ -41,12 +45,122 @@ const RETRY_ACTIONS: [(&str, RetryAction); 11] = [
     ("AccessDenied", RetryAction::Credentials),
 ];
 
+/// Codes of requests that the store will never accept.
+const PERMANENT_CODES: [&str; 13] = [
+    "EntityTooLarge",
+    "EntityTooSmall",
+    "InvalidArgument",
+    "InvalidBucketName",
+    "InvalidObjectState",
+    "InvalidPart",
+    "InvalidPartOrder",
+    "InvalidRange",
+    "InvalidRequest",
+    "KeyTooLongError",
+    "MalformedXML",
+    "MethodNotAllowed",
+    "NotImplemented",
+];
+
+/// Codes of an upload that was completed, aborted or has expired. Not all stores send them with status 404.
+const MISSING_UPLOAD_CODES: [&str; 2] = ["NoSuchUpload", "InvalidBlockList"];
+
+const CONDITION_HEADERS: [&str; 4] =
+    ["if-match", "if-none-match", "if-unmodified-since", "x-goog-if-generation-match"];
+
+/// An error response of an object store.
+#[derive(Debug, Clone)]
+pub(crate) struct Rejection {
+    pub(crate) status: StatusCode,
+    pub(crate) action: Option<RetryAction>,
+    code: String,
+    message: String,
+}
+
+impl Rejection {
+    pub(crate) fn new(request: &HttpRequest, response: &mut BufferedResponse) -> Self {
+        let action = cure(request, response);
+        let status = response.status;
+        let body = response.text();
+        let code = text(&body, "Code").unwrap_or_default();
+
+        let mut message = said(&body).unwrap_or_else(|| format!("the server returned {status}"));
+        let is_unsupported = status == StatusCode::NOT_IMPLEMENTED || code == "NotImplemented";
+        if is_unsupported && request.method() == Method::PUT && is_conditional(request) {
+            message += "; the store must support conditional writes (If-Match and If-None-Match)";
+        }
+        Self { status, action, code, message }
+    }
+
+    /// The rejection that an I/O error wraps.
+    pub(crate) fn of(error: &io::Error) -> Option<&Self> {
+        error.get_ref()?.downcast_ref()
+    }
+
+    /// Whether it is a regular result of this request: a missing object, or a condition that does not hold.
+    pub(crate) fn is_result_of(&self, request: &HttpRequest) -> bool {
+        let query = request.uri().query().unwrap_or_default();
+        let is_listing = query.split('&').any(|pair| ["list-type=2", "comp=list"].contains(&pair));
+        match self.status {
+            _ if self.action.is_some() || self.is_missing_upload() => false,
+            // A gateway's 404 has no code, and must not pass for a completed upload.
+            StatusCode::NOT_FOUND if [Method::POST, Method::PUT].contains(request.method()) => {
+                !self.code.is_empty()
+            }
+            StatusCode::NOT_FOUND => !is_listing,
+            StatusCode::CONFLICT | StatusCode::PRECONDITION_FAILED => is_conditional(request),
+            _ => false,
+        }
+    }
+
+    pub(crate) fn is_missing_upload(&self) -> bool {
+        MISSING_UPLOAD_CODES.contains(&self.code.as_str())
+    }
+
+    pub(crate) fn is_denial(&self) -> bool {
+        matches!(self.status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)
+    }
+
+    pub(crate) fn is_throttling(&self) -> bool {
+        self.status == StatusCode::TOO_MANY_REQUESTS || self.code == "SlowDown"
+    }
+
+    /// Whether renewed credentials may help.
+    pub(crate) fn concerns_credentials(&self) -> bool {
+        matches!(self.action, Some(RetryAction::Signature | RetryAction::Credentials))
+    }
+
+    pub(crate) fn kind(&self) -> FailureKind {
+        match FailureKind::of_status(self.status) {
+            _ if matches!(self.action, Some(RetryAction::Again | RetryAction::Signature)) => {
+                FailureKind::Transient
+            }
+            _ if PERMANENT_CODES.contains(&self.code.as_str()) => FailureKind::Permanent,
+            // Stores also use 400 for trouble of their own, such as a throttled key service.
+            FailureKind::Permanent if self.status.is_client_error() => FailureKind::Unknown,
+            kind => kind,
+        }
+    }
+}
+
+impl fmt::Display for Rejection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl std::error::Error for Rejection {}
+
+fn is_conditional(request: &HttpRequest) -> bool {
+    CONDITION_HEADERS.iter().any(|name| request.headers().contains_key(*name))
+}
+
 /// Maximum tolerated clock skew.
 const MAX_SKEW_S: i64 = 15 * 60;
 
 /// What helps against this answer; `None`: nothing, or it is no refusal. An answer to a HEAD has no text: it gets the one that another request
 /// would have had, as far as that can be told.
-pub(crate) fn cure(request: &HttpRequest, answer: &mut BufferedResponse) -> Option<RetryAction> {
+fn cure(request: &HttpRequest, answer: &mut BufferedResponse) -> Option<RetryAction> {
     if answer.body.is_empty() && request.method() == Method::HEAD {
         let text = match answer.status {
             StatusCode::BAD_REQUEST if request.headers().contains_key("x-amz-security-token") => {
@@ -74,13 +188,6 @@ fn is_skewed(answer: &BufferedResponse) -> bool {
 pub(crate) fn said(answer: &str) -> Option<String> {
     let code = text(answer, "Code")?;
     Some(text(answer, "Message").map_or_else(|| code.clone(), |message| format!("{message} ({code})")))
-}
-
-/// Whether other credentials may help against what a server has [`said`].
-pub(crate) fn is_of_credentials(said: &str) -> bool {
-    RETRY_ACTIONS
-        .iter()
-        .any(|(code, cure)| *cure != RetryAction::Again && said.trim_end_matches(')').ends_with(code))
 }
 
 #[cfg(test)]

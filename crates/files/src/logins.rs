@@ -27,6 +27,16 @@ pub struct AwsKeys {
     pub expires_ms: Option<i64>,
 }
 
+/// An IAM role that the process assumes with its own credentials.
+#[doc(hidden)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct AwsRole {
+    pub arn: String,
+    pub session_name: String,
+    pub external_id: Option<String>,
+    pub sts_region: String,
+}
+
 /// A source of temporary credentials, such as a catalog.
 #[doc(hidden)]
 pub trait CredentialVendor: Send + Sync {
@@ -97,6 +107,15 @@ pub fn vended_path(
 #[doc(hidden)]
 pub fn process_credentials() -> io::Result<AwsKeys> {
     crate::bucket::process_credentials()
+}
+
+/// The current credentials of a role. They are cached, and renewed before they expire.
+///
+/// # Errors
+/// When the process has no credentials, or STS is unavailable or rejects the request.
+#[doc(hidden)]
+pub fn role_credentials(role: &AwsRole) -> io::Result<AwsKeys> {
+    crate::bucket::role_credentials(role)
 }
 
 /// Removes the login names from a text that may quote such paths.

@@ -1,8 +1,12 @@
-//! Sends S3 requests through the shared HTTP client. The object store retries by HTTP status only, and signs
-//! each request once; this layer detects errors that are retryable by their code, or with a new signature.
+//! Sends object store requests through the shared HTTP client, and classifies their failures. It also signs a
+//! request again after its credentials were renewed, which `object_store` does not.
+//!
+//! Invariant: an error response becomes an I/O error whose kind says whether it is transient. Only regular
+//! results, such as a missing object, reach `object_store` as responses.
 
 use std::error::Error;
-use std::io;
+use std::hash::{BuildHasher, RandomState};
+use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,15 +19,22 @@ use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody, HttpResponse,
     HttpResponseBody, HttpService,
 };
-use streamkeeper_net::blocking::{StatusCode, spawn};
+use streamkeeper_net::blocking::spawn;
 use streamkeeper_net::client::{Client, ClientSettings, trusting};
-use streamkeeper_net::response::BufferedResponse;
+use streamkeeper_net::failure::{FailureKind, ServiceId};
+use streamkeeper_net::response::{BufferedResponse, ResponseClass};
 
 use crate::credentials::TemporaryCredentials;
-use crate::error_codes::{RetryAction, cure};
+use crate::error_codes::{Rejection, RetryAction};
 
 /// Maximum size of an error response.
 const MAX_ERROR_BODY_BYTES: usize = 1 << 20;
+
+/// The delay before a throttled write is retried. Cloud Storage and R2 allow one write per second and object.
+const THROTTLED_WRITE_DELAY: Duration = Duration::from_secs(1);
+
+/// The longest `Retry-After` that delays a retry.
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(5);
 
 /// Lets the store use our client, whose connections are on threads of their own.
 #[derive(Debug)]
@@ -44,70 +55,118 @@ impl HttpConnector for Connector {
         let settings = ClientSettings::new(Duration::from_secs(10), trusting(self.authorities.clone()));
         let settings = ClientSettings { idleness: Duration::from_secs(60), ..settings };
         let client = Arc::new(Client::new(settings));
-        Ok(HttpClient::new(Requests { client, signer: self.signer.clone() }))
+        // Each client has one bucket and one source of credentials, and lives as long as its settings.
+        let service = ServiceId::new(RandomState::new().hash_one(0));
+        Ok(HttpClient::new(Requests { client, service, signer: self.signer.clone() }))
     }
 }
 
 #[derive(Debug)]
 struct Requests {
     client: Arc<Client<HttpRequestBody>>,
+    service: ServiceId,
     signer: Option<Signer>,
 }
 
 #[async_trait]
 impl HttpService for Requests {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let signed = self.signer.as_ref().filter(|_| request.headers().contains_key("authorization"));
-        let mut again = signed.map(|signer| (signer, request.clone()));
-        let (mut answer, cure) = self.send(request).await?;
-        match (&mut again, cure) {
-            (Some((signer, request)), Some(cure @ (RetryAction::Signature | RetryAction::Credentials))) => {
-                if signer.sign_anew(request, cure).await {
-                    return Ok(self.send(request.clone()).await?.0);
+        // Successful reads say nothing about the permission to write.
+        let access = ServiceId::new((self.service, request.method().is_safe()));
+        let rejection = match self.send_with_renewal(request).await? {
+            Ok(response) => {
+                if response.status().is_success() {
+                    self.service.record_success();
+                    access.record_success();
                 }
-                // Some stores report expired credentials as unknown. A later renewal cures that.
-                if signer.credentials.have_expired() {
-                    *answer.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
-                }
-                Ok(answer)
+                return Ok(response);
             }
-            _ => Ok(answer),
-        }
+            Err(rejection) => rejection,
+        };
+
+        let kind = rejection.kind();
+        let (service, permanent_kind) = if rejection.is_denial() {
+            (access, ErrorKind::PermissionDenied)
+        } else {
+            (self.service, ErrorKind::InvalidInput)
+        };
+        let io_kind = if rejection.is_missing_upload() {
+            ErrorKind::NotFound
+        } else if service.is_transient(kind) {
+            ErrorKind::Other
+        } else {
+            permanent_kind
+        };
+        // `object_store` retries errors of the kind `Request`.
+        let http_kind =
+            if kind == FailureKind::Transient { HttpErrorKind::Request } else { HttpErrorKind::Unknown };
+        Err(HttpError::new(http_kind, io::Error::new(io_kind, rejection)))
     }
 }
 
 impl Requests {
-    /// The answer, and what helps against it. One that passes has a status by which the store asks again.
-    async fn send(&self, request: HttpRequest) -> Result<(HttpResponse, Option<RetryAction>), HttpError> {
+    /// Sends a request, and once more if its credentials were rejected and have been renewed.
+    async fn send_with_renewal(
+        &self,
+        mut request: HttpRequest,
+    ) -> Result<Result<HttpResponse, Rejection>, HttpError> {
+        let signer = self.signer.as_ref().filter(|_| request.headers().contains_key("authorization"));
+        let Some(signer) = signer else { return self.send(request).await };
+        let mut rejection = match self.send(request.clone()).await? {
+            Err(rejection) if rejection.concerns_credentials() => rejection,
+            outcome => return Ok(outcome),
+        };
+
+        if signer.sign_anew(&mut request, rejection.action).await {
+            return self.send(request).await;
+        }
+        // Some stores report expired credentials as unknown. A later renewal cures that.
+        if signer.credentials.have_expired() {
+            rejection.action = Some(RetryAction::Signature);
+        }
+        Ok(Err(rejection))
+    }
+
+    /// Sends a request once. After a throttled request, it waits until a retry is due.
+    async fn send(&self, request: HttpRequest) -> Result<Result<HttpResponse, Rejection>, HttpError> {
         let client = self.client.clone();
         let failed = |error: io::Error| HttpError::new(HttpErrorKind::Unknown, error);
         let broken = |error: Box<dyn Error + Send + Sync>| {
             HttpError::new(HttpErrorKind::Interrupted, io::Error::other(error))
         };
-        let about = head(&request);
-        let answered = spawn(async move { client.send(request).await }).map_err(failed)?;
-        let answer = answered.await.map_err(|error| failed(io::Error::other(error)))?;
-        let (mut head, body) = answer
-            .map_err(|unanswered| {
-                let kind = match unanswered.is_transient() {
+        let request_head = head(&request);
+        let sent = spawn(async move { client.send(request).await }).map_err(failed)?;
+        let response = sent.await.map_err(|error| failed(io::Error::other(error)))?;
+        let (head, body) = response
+            .map_err(|error| {
+                let kind = match error.is_transient() {
                     false => HttpErrorKind::Unknown,
-                    true if unanswered.is_sent => HttpErrorKind::Interrupted,
+                    true if error.is_sent => HttpErrorKind::Interrupted,
                     true => HttpErrorKind::Connect,
                 };
-                HttpError::new(kind, unanswered)
+                HttpError::new(kind, error)
             })?
             .into_parts();
-        if !head.status.is_client_error() {
-            let body = body.map_err(|error| HttpError::new(HttpErrorKind::Interrupted, error));
-            return Ok((HttpResponse::from_parts(head, HttpResponseBody::new(body)), None));
+        if !head.status.is_client_error() && !head.status.is_server_error() {
+            // A truncated body has the kind `UnexpectedEof`, which would pass for a truncated file.
+            let body = body.map_err(move |error| broken(error.into()));
+            return Ok(Ok(HttpResponse::from_parts(head, HttpResponseBody::new(body))));
         }
+
         let body = Limited::new(body, MAX_ERROR_BODY_BYTES).collect().await.map_err(broken)?.to_bytes();
-        let mut answer = BufferedResponse { status: head.status, headers: head.headers.clone(), body };
-        let cure = cure(&about, &mut answer);
-        if matches!(cure, Some(RetryAction::Again | RetryAction::Signature)) {
-            head.status = StatusCode::SERVICE_UNAVAILABLE;
+        let mut response = BufferedResponse { status: head.status, headers: head.headers.clone(), body };
+        let rejection = Rejection::new(&request_head, &mut response);
+        if rejection.is_result_of(&request_head) {
+            return Ok(Ok(HttpResponse::from_parts(head, response.body.into())));
         }
-        Ok((HttpResponse::from_parts(head, answer.body.into()), cure))
+
+        if let ResponseClass::Again(mut delay) = response.meaning() {
+            if rejection.is_throttling() && !request_head.method().is_safe() {
+                delay = delay.max(THROTTLED_WRITE_DELAY);
+            }
+            tokio::time::sleep(delay.min(MAX_RETRY_AFTER)).await;
+        }
+        Ok(Err(rejection))
     }
 }
 
@@ -115,6 +174,7 @@ impl Requests {
 fn head(request: &HttpRequest) -> HttpRequest {
     let mut head = HttpRequest::new(HttpRequestBody::empty());
     *head.method_mut() = request.method().clone();
+    *head.uri_mut() = request.uri().clone();
     *head.headers_mut() = request.headers().clone();
     head
 }
@@ -128,7 +188,7 @@ pub(crate) struct Signer {
 
 impl Signer {
     /// Signs a request that was refused. `false`: that would change nothing.
-    async fn sign_anew(&self, request: &mut HttpRequest, cure: RetryAction) -> bool {
+    async fn sign_anew(&self, request: &mut HttpRequest, action: Option<RetryAction>) -> bool {
         let header = |name: &str| request.headers().get(name).and_then(|value| value.to_str().ok());
         let (signature, token) = (header("authorization").unwrap_or_default(), header(TOKEN));
         let is_used = |credential: &AwsCredential| {
@@ -136,7 +196,7 @@ impl Signer {
                 && token == credential.token.as_deref()
         };
         let Ok(credential) = self.credentials.current(&is_used).await else { return false };
-        if cure == RetryAction::Credentials && is_used(&credential) {
+        if action == Some(RetryAction::Credentials) && is_used(&credential) {
             return false;
         }
         let digest = header("x-amz-content-sha256").and_then(bytes);

@@ -18,16 +18,16 @@ use streamkeeper_net::blocking::begin;
 use streamkeeper_net::form::encode_component;
 
 use crate::bucket::{Bucket, ask, bucket, received, wait};
-use crate::error_codes::is_of_credentials;
+use crate::error_codes::Rejection;
 use crate::gcs::GcsBucket;
 use crate::path::beside;
 use crate::xml::{elements, text};
 
-/// The size of a part. S3 allows 10,000 parts of at least 5 MiB each, except for the last.
+/// The exact size of each part but the last, since Cloudflare R2 rejects unequal parts.
 const PART_BYTES: usize = 8 << 20;
-/// After this many parts the part size increases, so that an object can reach 1 TiB.
-const SMALL_PARTS: usize = 1_000;
-const LARGE_PART_BYTES: usize = 112 << 20;
+/// S3 allows 10,000 parts. After this many (39 GiB) the size increases, so that an object can reach 1 TiB.
+const SMALL_PARTS: usize = 5_000;
+const LARGE_PART_BYTES: usize = 202 << 20;
 
 /// An object that is being written.
 pub struct Upload {
@@ -71,11 +71,19 @@ impl Upload {
     ///
     /// # Errors
     /// When a part is refused.
-    pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.buffer.extend_from_slice(bytes);
+    pub fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         self.pending.bytes += bytes.len() as u64;
-        let full = if self.pending.parts.len() < SMALL_PARTS { PART_BYTES } else { LARGE_PART_BYTES };
-        if self.buffer.len() >= full { self.send() } else { Ok(()) }
+        loop {
+            let part_bytes =
+                if self.pending.parts.len() < SMALL_PARTS { PART_BYTES } else { LARGE_PART_BYTES };
+            let Some((head, rest)) = bytes.split_at_checked(part_bytes - self.buffer.len()) else {
+                self.buffer.extend_from_slice(bytes);
+                return Ok(());
+            };
+            self.buffer.extend_from_slice(head);
+            self.send()?;
+            bytes = rest;
+        }
     }
 
     fn send(&mut self) -> io::Result<()> {
@@ -182,10 +190,12 @@ pub fn unfinished(directory: &Path) -> io::Result<Vec<UnfinishedUpload>> {
             query.extend([("key-marker".to_owned(), key), ("upload-id-marker".to_owned(), upload)]);
         }
         let page = match &bucket {
-            Bucket::S3(store) => list_in_s3(store, &prefix, &query)?,
-            Bucket::Gcs(bucket) => list_in_gcs(bucket, &query)?,
+            Bucket::S3(store) => list_in_s3(store, &prefix, &query),
+            Bucket::Gcs(bucket) => list_in_gcs(bucket, &query),
             Bucket::Azure(_) => return Ok(found),
         };
+        // Only a job that has run lists its uploads, so any failure is worth a restart.
+        let page = page.map_err(io::Error::other)?;
         let uploads = elements(&page, "Upload").filter_map(|upload| {
             Some(UnfinishedUpload {
                 path: beside(directory, &text(upload, "Key")?),
@@ -212,7 +222,7 @@ fn list_in_s3(store: &Arc<AmazonS3>, prefix: &str, query: &[(String, String)]) -
         ask(url.as_str(), None)
     };
     match ask_for_page() {
-        Err(refusal) if is_of_credentials(&refusal.to_string()) => {
+        Err(error) if Rejection::of(&error).is_some_and(Rejection::concerns_credentials) => {
             // Only the client's own requests renew credentials. If this one fails, the next reports the cause.
             let (store, nothing) = (store.clone(), Key::from(format!("{prefix}.uploads")));
             drop(wait(async move { store.list_with_delimiter(Some(&nothing)).await }));

@@ -17,6 +17,7 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
 use crate::client::{self, ClientSettings, RequestError};
+use crate::failure::ServiceId;
 use crate::response::BufferedResponse;
 use crate::transfer::Reader;
 
@@ -155,6 +156,12 @@ impl Server {
     /// Where it is, without the login.
     pub fn url(&self) -> &str {
         &self.url
+    }
+
+    /// The id that classifies this server's failures.
+    #[doc(hidden)]
+    pub fn service(&self) -> ServiceId {
+        ServiceId::new((&self.url, &self.login))
     }
 
     /// Sends a request, and waits for the whole answer. `path` begins with `/`, or is empty; `kind` is the type of the body.

@@ -4,6 +4,7 @@
 //! - [`client`]: an HTTP client with connection pooling; [`blocking`]: the same for threads without a runtime
 //! - [`transfer`]: streaming bodies that are too large for memory
 //! - [`response`]: responses, and whether to retry; `backoff`: the delays between retries
+//! - `failure`: which failures of external services are transient
 //! - [`form`]: percent-encoding for URLs and forms
 //! - [`proxy`]: HTTP proxies
 //! - [`stream`]: blocking plaintext or TLS connections; `liveness`: detects silently dropped connections
@@ -18,6 +19,8 @@ pub mod certificates;
 pub mod client;
 mod connection_limit;
 pub mod cross_origin;
+#[doc(hidden)]
+pub mod failure;
 pub mod form;
 pub mod http;
 #[doc(hidden)]

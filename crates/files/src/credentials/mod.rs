@@ -2,12 +2,14 @@
 //! web identity, the AWS profile files and the container credentials endpoint.
 //!
 //! - `profile`: the AWS profile files
+//! - `role`: assumed IAM roles
 //! - `temporary`: expiring credentials and their renewal
 //!
 //! Invariant: the instance metadata service is contacted only if the configuration names an instance
 //! credentials provider.
 
 mod profile;
+pub(crate) mod role;
 mod temporary;
 
 use std::io::{self, ErrorKind};

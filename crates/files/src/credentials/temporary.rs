@@ -24,7 +24,7 @@ use tokio::sync::Mutex;
 use super::profile::Profile;
 use super::refused;
 use crate::error_codes;
-use crate::logins::{AwsKeys, CredentialVendor};
+use crate::logins::{AwsKeys, AwsRole, CredentialVendor};
 
 /// How long credentials without an expiry are cached, and the minimum for any that were just fetched.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
@@ -48,6 +48,8 @@ pub(crate) enum Origin {
     Profile(Profile),
     /// A catalog that vends them with a table.
     Vendor(Arc<dyn CredentialVendor>),
+    /// STS, which issues a role's credentials in exchange for the process's.
+    AssumedRole { endpoint: String, role: AwsRole },
     /// A server for containers, and the file or text with which one may ask it.
     Container {
         /// Whole.
@@ -107,13 +109,8 @@ impl Origin {
     ) -> Option<Self> {
         let file = environment("AWS_WEB_IDENTITY_TOKEN_FILE")?.into();
         let role = environment("AWS_ROLE_ARN")?;
-        let of_amazon = || {
-            let china = if region.starts_with("cn-") { ".cn" } else { "" };
-            format!("https://sts.{region}.amazonaws.com{china}")
-        };
-        let endpoint = environment("AWS_ENDPOINT_URL_STS").or_else(|| environment("AWS_ENDPOINT_URL"));
         let session = environment("AWS_ROLE_SESSION_NAME").unwrap_or_else(|| "streamkeeper".into());
-        Some(Self::WebIdentity { endpoint: endpoint.unwrap_or_else(of_amazon), file, role, session })
+        Some(Self::WebIdentity { endpoint: sts_endpoint(environment, region), file, role, session })
     }
 
     async fn find(&self, client: &Client<Body>) -> io::Result<ExpiringCredential> {
@@ -126,6 +123,9 @@ impl Origin {
                     vended.map_err(io::Error::other)??;
                 let expiry = expires_ms.and_then(DateTime::from_timestamp_millis);
                 return Ok((AwsCredential { key_id, secret_key, token }, expiry));
+            }
+            Self::AssumedRole { endpoint, role } => {
+                (endpoint, Ok(super::role::request(endpoint, role).await?))
             }
             Self::Container { url, token } => {
                 let token = match token {
@@ -156,14 +156,25 @@ impl Origin {
         match answer.meaning() {
             ResponseClass::Done => {}
             ResponseClass::Again(_) => return Err(io::Error::other(failed(&said(&answer)))),
+            // STS throttles with status 400.
+            _ if crate::xml::text(&answer.text(), "Code").is_some_and(|code| code == "Throttling") => {
+                return Err(io::Error::other(failed(&said(&answer))));
+            }
             ResponseClass::Refused | ResponseClass::Wrong => return Err(refused(&failed(&said(&answer)))),
         }
         let found = match self {
-            Self::WebIdentity { .. } => of_xml(&answer.text()),
+            Self::WebIdentity { .. } | Self::AssumedRole { .. } => of_xml(&answer.text()),
             _ => serde_json::from_slice(&answer.body).ok().as_ref().and_then(of_json),
         };
         found.ok_or_else(|| io::Error::other(failed(&"the response contains none")))
     }
+}
+
+pub(super) fn sts_endpoint(environment: &dyn Fn(&str) -> Option<String>, region: &str) -> String {
+    environment("AWS_ENDPOINT_URL_STS").or_else(|| environment("AWS_ENDPOINT_URL")).unwrap_or_else(|| {
+        let china = if region.starts_with("cn-") { ".cn" } else { "" };
+        format!("https://sts.{region}.amazonaws.com{china}")
+    })
 }
 
 fn read(path: &PathBuf) -> io::Result<String> {
@@ -223,6 +234,7 @@ impl std::fmt::Debug for TemporaryCredentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let origin = match &*self.origin {
             Origin::Profile(profile) => profile.name.as_str(),
+            Origin::AssumedRole { role, .. } => &role.arn,
             Origin::Vendor(_) => "catalog",
             Origin::Container { url, .. } => url,
             Origin::WebIdentity { role, .. } => role,
