@@ -91,10 +91,14 @@ pub(crate) fn inherit(spec: &mut JobSpec, of_state: &PlanRecord) -> bool {
 }
 
 /// As [`inherit`], for a job that is submitted with the checkpoint or savepoint at `path`.
-pub(crate) fn inherit_from_path(planner: &dyn Planner, spec: &mut JobSpec, path: &Path) -> bool {
-    let Some(newest) = version_in(&spec.details) else { return false };
+pub(crate) fn inherit_from_path(
+    planner: &dyn Planner,
+    spec: &mut JobSpec,
+    path: &Path,
+) -> Result<bool, String> {
+    let Some(newest) = version_in(&spec.details) else { return Ok(false) };
     let chosen = choose_plan(path, newest, |version| graph_at(planner, spec, version));
-    chosen.is_some_and(|record| inherit(spec, &record))
+    Ok(chosen.map_err(|error| error.to_string())?.is_some_and(|record| inherit(spec, &record)))
 }
 
 /// The plan of a running job whose spec stores no version, given its latest checkpoint.

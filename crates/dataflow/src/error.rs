@@ -14,13 +14,30 @@ pub type OperatorResult<T> = Result<T, OperatorError>;
 pub struct OperatorError {
     message: String,
     recoverable: bool,
+    /// Only the process in which the error occurred needs it.
+    #[serde(skip)]
+    cause: FailureCause,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum FailureCause {
+    #[default]
+    Unspecified,
+    /// A file or an object does not exist.
+    MissingData,
+    /// An external service has failed, or has rejected a request.
+    Service,
 }
 
 impl OperatorError {
     /// Redacts secrets, because a message can quote job options and appears in logs, events and the job's
     /// status.
     fn new(message: impl std::fmt::Display, recoverable: bool) -> Self {
-        Self { message: hidden(&message.to_string()).into_owned(), recoverable }
+        Self {
+            message: hidden(&message.to_string()).into_owned(),
+            recoverable,
+            cause: FailureCause::Unspecified,
+        }
     }
 
     /// A failure that a restart may cure (a lost connection, a file that was not there yet).
@@ -36,7 +53,42 @@ impl OperatorError {
     /// The failure of an operation on a file or directory, such as `cannot write to /a/b`: the restart
     /// strategy decides, if it is [transient](is_transient).
     pub fn io(what: impl std::fmt::Display, error: &io::Error) -> Self {
-        Self::new(format_args!("{what}: {error}"), is_transient(error))
+        let cause = if error.kind() == ErrorKind::NotFound {
+            FailureCause::MissingData
+        } else if error.raw_os_error().is_none() {
+            FailureCause::Service
+        } else {
+            FailureCause::Unspecified
+        };
+        Self { cause, ..Self::new(format_args!("{what}: {error}"), is_transient(error)) }
+    }
+
+    /// A failure of an external service, which its client has classified.
+    #[doc(hidden)]
+    pub fn service(message: impl std::fmt::Display, is_transient: bool) -> Self {
+        Self { cause: FailureCause::Service, ..Self::new(message, is_transient) }
+    }
+
+    /// Missing data that may reappear, such as a directory that is not mounted. The job restarts.
+    #[doc(hidden)]
+    pub fn missing(message: impl std::fmt::Display) -> Self {
+        Self { cause: FailureCause::MissingData, ..Self::recoverable(message) }
+    }
+
+    /// An error with the same classification and another message.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_message(&self, message: impl std::fmt::Display) -> Self {
+        Self { cause: self.cause, ..Self::new(message, self.recoverable) }
+    }
+
+    /// Whether a commit with this error has failed because of the output itself, rather than access to it.
+    pub(crate) fn is_output_lost(&self) -> bool {
+        match self.cause {
+            FailureCause::MissingData => true,
+            FailureCause::Service => false,
+            FailureCause::Unspecified => !self.recoverable,
+        }
     }
 
     /// Whether the restart strategy applies to this failure.

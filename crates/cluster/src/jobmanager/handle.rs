@@ -161,8 +161,11 @@ impl JobManagerHandle {
             Ok(plan) => plan.settings.recovery_path.clone(),
             Err(_) => spec.configuration.get(retained_spec::PATH).and_then(|path| parse_directory(path).ok()),
         };
-        if path.is_some_and(|path| plan_version::inherit_from_path(planner, spec, &path)) {
-            planned = key_groups::plan_submission(planner, spec, &existing);
+        match path.map(|path| plan_version::inherit_from_path(planner, spec, &path)) {
+            Some(Ok(true)) => planned = key_groups::plan_submission(planner, spec, &existing),
+            // An existing job no longer needs the savepoint that it started from.
+            Some(Err(reason)) if existing().is_none() => return Err(reason),
+            _ => {}
         }
 
         let planned = planned?;

@@ -125,7 +125,7 @@ impl PendingFile {
             Some(shown) if shown >= checkpoint => {}
             _ if !exists(directory)? => {
                 let directory = directory.display();
-                return Err(OperatorError::recoverable(format!("{names}: directory {directory} is missing")));
+                return Err(OperatorError::missing(format!("{names}: directory {directory} is missing")));
             }
             None if self.last => {}
             _ if !self.marked => tracing::warn!(
@@ -139,7 +139,7 @@ impl PendingFile {
                 )));
             }
             None => {
-                return Err(OperatorError::recoverable(format!(
+                return Err(OperatorError::missing(format!(
                     "{names}, nor does the commit marker {}: the directory was replaced, or its \
                      hidden files were deleted too",
                     mark.display()

@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::element::CheckpointId;
@@ -147,24 +148,26 @@ fn show(objects: &[PendingObject]) -> OperatorResult<()> {
     }
     let pending: Vec<&PendingUpload> = objects.iter().map(|object| &object.object).collect();
     let completed = complete(&pending);
-    let mut replaced = BTreeSet::new();
+    let mut replaced = BTreeMap::new();
     for (object, completed) in objects.iter().zip(completed) {
         let path = &object.object.path;
+        let target = (object.directory(), object.writer.rsplit_once('-').map_or("", |(sink, _)| sink));
         if completed.map_err(|e| failed("complete the upload of", path, &e))? {
             if object.replaces {
-                replaced.insert((
-                    object.directory(),
-                    object.writer.rsplit_once('-').map_or("", |(sink, _)| sink),
-                ));
+                replaced.insert(target, None);
             }
-        } else {
-            check_shown(object, shown.get(&object.mark()).copied().flatten())?;
+            continue;
+        }
+        let written_at = check_shown(object, shown.get(&object.mark()).copied().flatten())?;
+        if object.replaces && written_at.is_some() {
+            // An earlier commit may have failed before it removed the old objects. Newer ones stay.
+            replaced.entry(target).or_insert(written_at);
         }
     }
     // What a query reads of the table that it replaces has been read by now.
-    replaced
-        .into_iter()
-        .try_for_each(|(directory, sink)| remove_others(directory, &format!("part-{sink}-")))?;
+    for ((directory, sink), until) in replaced {
+        remove_others(directory, &format!("part-{sink}-"), until)?;
+    }
     let last: BTreeSet<PathBuf> =
         objects.iter().filter(|object| object.last).map(PendingObject::mark).collect();
     last.iter().try_for_each(|mark| disk::remove_file(mark).map_err(|e| failed("remove", mark, &e)))
@@ -186,11 +189,12 @@ pub(super) fn tell(complete: &Path, writer: &str) -> OperatorResult<()> {
     disk::write_remote(complete, String::new()).map_err(|e| failed("write", complete, &e))
 }
 
-/// There is no such upload any more: whether its object had been shown. `marked` is what its writer's mark said before.
-fn check_shown(object: &PendingObject, marked: Option<CheckpointId>) -> OperatorResult<()> {
+/// Checks that an upload that no longer exists was completed. Returns its object's modification time, unless
+/// a consumer has removed it. `marked` is the checkpoint in the commit marker before this commit.
+fn check_shown(object: &PendingObject, marked: Option<CheckpointId>) -> OperatorResult<Option<SystemTime>> {
     let path = &object.object.path;
     match disk::about(path) {
-        Ok(about) if about.length == object.object.bytes => return Ok(()),
+        Ok(about) if about.length == object.object.bytes => return Ok(about.modified),
         Ok(about) => {
             let (path, found, bytes) = (path.display(), about.length, object.object.bytes);
             return Err(OperatorError::fatal(format!(
@@ -203,7 +207,7 @@ fn check_shown(object: &PendingObject, marked: Option<CheckpointId>) -> Operator
     }
     // Its readers have taken it.
     if object.last || marked.is_some_and(|marked| marked >= object.checkpoint) {
-        return Ok(());
+        return Ok(None);
     }
     Err(OperatorError::fatal(format!(
         "neither {} nor its upload exists: rows of the completed checkpoint {} were lost before they \
@@ -221,11 +225,13 @@ fn read_mark(mark: &Path) -> io::Result<Option<CheckpointId>> {
     }
 }
 
-/// Removes the objects that can be seen in a directory, but for those whose names begin so.
-fn remove_others(directory: &Path, ours: &str) -> OperatorResult<()> {
+/// Removes a directory's visible objects, except for those with the prefix `ours` or written after `until`.
+fn remove_others(directory: &Path, ours: &str, until: Option<SystemTime>) -> OperatorResult<()> {
     let found = disk::list(directory).map_err(|e| failed("list", directory, &e))?;
     let others = found.iter().filter(|(name, about)| {
-        about.kind == Kind::File && !name.starts_with(['.', '_']) && !name.starts_with(ours)
+        // A HEAD response has whole seconds, while a listing may have fractions.
+        let is_old = until.zip(about.modified).is_none_or(|(until, at)| at < until + Duration::from_secs(1));
+        is_old && about.kind == Kind::File && !name.starts_with(['.', '_']) && !name.starts_with(ours)
     });
     others
         .map(|(name, _)| directory.join(name))

@@ -149,7 +149,7 @@ pub(super) fn shown(error: &OperatorError) -> OperatorError {
 
 /// The same kind of error with another text.
 pub(super) fn reworded(error: &OperatorError, text: String) -> OperatorError {
-    if error.is_recoverable() { OperatorError::recoverable(text) } else { OperatorError::fatal(text) }
+    error.with_message(text)
 }
 
 fn if_there<T>(result: io::Result<T>) -> io::Result<Option<T>> {

@@ -11,6 +11,7 @@ use std::path::{Component, Path, PathBuf};
 
 use streamkeeper_files::disk;
 use streamkeeper_files::object::RangeFile;
+use streamkeeper_files::path::is_remote;
 use streamkeeper_flink_savepoint::{JobSource, MAGIC, MAX_METADATA_BYTES, StateFile};
 
 pub use streamkeeper_flink_savepoint::{FlinkSavepoint, PartitionOffset, StartOffset};
@@ -69,11 +70,18 @@ impl FlinkRestore {
     pub fn open(path: &Path) -> Result<Option<Self>, Error> {
         let path = path.to_str().map_or(path, |text| Path::new(without_scheme(text)));
         let directory = path.parent().filter(|_| path.ends_with(MANIFEST)).unwrap_or(path);
-        // The ordinary restore reports a path that cannot be read.
-        let Ok((file, about)) = RangeFile::open(&directory.join(MANIFEST)) else { return Ok(None) };
-        if !file.read(0, MAGIC.len()).is_ok_and(|magic| magic == MAGIC) {
-            return Ok(None);
-        }
+        let opened = RangeFile::open(&directory.join(MANIFEST)).and_then(|(file, about)| {
+            let is_flinks = about.length >= MAGIC.len() as u64 && file.read(0, MAGIC.len())? == MAGIC;
+            Ok(is_flinks.then_some((file, about)))
+        });
+        let (file, about) = match opened {
+            Ok(Some(opened)) => opened,
+            Err(error) if is_remote(directory) && error.kind() != std::io::ErrorKind::NotFound => {
+                return Err(super::location::unreadable(directory, &error));
+            }
+            // The ordinary restore reports a path that cannot be read.
+            Ok(None) | Err(_) => return Ok(None),
+        };
         let fail =
             |reason: String| Error::CheckpointRead { location: directory.display().to_string(), reason };
         if about.length > MAX_METADATA_BYTES {

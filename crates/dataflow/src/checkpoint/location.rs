@@ -4,7 +4,7 @@ use streamkeeper_files::disk::{self, Kind};
 use streamkeeper_files::path::is_remote;
 
 use super::pointer::POINTER;
-use super::savepoint::is_savepoint;
+use super::savepoint::try_is_savepoint;
 use super::storage::{CheckpointStorage, CheckpointStore, MANIFEST, OWNER_FILE};
 use crate::config::without_scheme;
 use crate::element::CheckpointId;
@@ -34,10 +34,19 @@ pub fn find(path: &std::path::Path) -> Result<RestoreSource, Error> {
         Some(name) if name == MANIFEST => path.parent().unwrap_or(path),
         _ => path,
     };
-    match is_savepoint(directory) {
+    match try_is_savepoint(directory).map_err(|error| unreadable(directory, &error))? {
         true => Ok(RestoreSource::Savepoint(directory.to_path_buf())),
         false => locate(path).map(RestoreSource::Checkpoint),
     }
+}
+
+pub(super) fn unreadable(path: &std::path::Path, error: &std::io::Error) -> Error {
+    Error::CheckpointRead { location: path.display().to_string(), reason: error.to_string() }
+}
+
+/// Whether a directory is the lineage of a run without a cluster.
+pub(crate) fn has_pointer(directory: &std::path::Path) -> Result<bool, Error> {
+    disk::try_is_file(&directory.join(POINTER)).map_err(|error| unreadable(directory, &error))
 }
 
 /// A checkpoint: directory, lineage and number.
@@ -99,7 +108,7 @@ pub fn locate(path: &std::path::Path) -> Result<CheckpointLocation, Error> {
         return Ok(CheckpointLocation { directory: parent(&lineage), lineage: name(&lineage), checkpoint });
     }
 
-    let lineage_directory = if disk::is_file(&path.join(POINTER)) {
+    let lineage_directory = if has_pointer(&path)? {
         path
     } else {
         let entries = disk::list(&path).map_err(|e| fail(e.to_string()))?;
@@ -111,8 +120,12 @@ pub fn locate(path: &std::path::Path) -> Result<CheckpointLocation, Error> {
             }
         }
 
-        let entries = entries.into_iter().map(|(name, _)| path.join(name));
-        let lineages: Vec<_> = entries.filter(|p| disk::is_file(&p.join(POINTER))).collect();
+        let mut lineages = Vec::new();
+        for entry in entries.into_iter().map(|(name, _)| path.join(name)) {
+            if has_pointer(&entry)? {
+                lineages.push(entry);
+            }
+        }
         match lineages.as_slice() {
             [] => return Err(fail("the directory contains no completed checkpoint".into())),
             [only] => only.clone(),

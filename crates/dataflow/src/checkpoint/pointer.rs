@@ -12,7 +12,7 @@ use std::sync::{Mutex, MutexGuard};
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload, UpdateVersion};
 use serde::{Deserialize, Serialize};
-use streamkeeper_files::explain;
+use streamkeeper_files::{disk, explain};
 
 use super::lease::{self, Lease};
 use super::manifest::VERSION;
@@ -144,6 +144,39 @@ impl CheckpointStorage {
         self.ownership.is_fenced.load(Ordering::Relaxed).then(error)
     }
 
+    /// Checks that the object store supports the conditional writes that replace the pointer.
+    ///
+    /// # Errors
+    /// When it rejects them, so that no checkpoint could complete.
+    pub(crate) fn probe_conditional_writes(&self) -> Result<(), Error> {
+        if !self.is_remote || self.is_owner() {
+            return Ok(());
+        }
+
+        let location = self.location.clone();
+        let probe = format!("{location}/_conditional-{}", self.ownership.writer);
+        match disk::enforces_write_conditions(probe.as_ref()) {
+            Ok(true) => {}
+            Ok(false) => tracing::warn!(
+                "the object store of {location} ignores conditional writes, so fencing is not atomic: make \
+                 sure that this process has exited before you resume its run"
+            ),
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+                let message = format!(
+                    "a conditional write was rejected: {error}. Set 'execution.checkpointing.dir' to another \
+                     store or to a file system"
+                );
+                return Err(Error::CheckpointDirectory {
+                    location,
+                    reason: io::Error::new(error.kind(), message),
+                });
+            }
+            // The first checkpoint reports an outage, and the restart strategy applies.
+            Err(error) => tracing::debug!("cannot probe {location} for conditional writes: {error}"),
+        }
+        Ok(())
+    }
+
     /// Gives up the lease when the job has ended, so that another run can resume the lineage.
     pub(crate) fn release(&self) {
         self.ownership.drop_lease();
@@ -261,7 +294,10 @@ impl CheckpointStorage {
         let put = self.store.put_opts(path, PutPayload::from(text.clone()), options);
         match self.runtime.block_on(put) {
             Ok(put) => Ok(put.into()),
-            Err(object_store::Error::Precondition { .. } | object_store::Error::AlreadyExists { .. }) => {
+            Err(
+                error
+                @ (object_store::Error::Precondition { .. } | object_store::Error::AlreadyExists { .. }),
+            ) => {
                 // The version first: if the content read afterwards is ours, so is that version.
                 let current = self.version_of(path)?;
                 match (self.get(name).map_err(reason)?, current) {
@@ -272,7 +308,9 @@ impl CheckpointStorage {
                         self.compare_and_swap(path, name, text, Some(current))
                     }
                     (None, _) if version.is_some() => self.compare_and_swap(path, name, text, None),
-                    _ => Err(self.ownership.fence()),
+                    (Some(_), Some(current)) if !is_expected(&current) => Err(self.ownership.fence()),
+                    // The object is unchanged, so the conflict was not with a successor.
+                    _ => Err(explain(&error)),
                 }
             }
             Err(error) => Err(explain(&error)),

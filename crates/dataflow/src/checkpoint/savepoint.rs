@@ -16,8 +16,13 @@ use crate::sink::COMMITTABLES;
 
 /// Whether `path` is the directory of a complete savepoint.
 pub fn is_savepoint(path: &Path) -> bool {
+    try_is_savepoint(path).unwrap_or(false)
+}
+
+/// Like [`is_savepoint`], but reports a failure of the object store.
+pub(super) fn try_is_savepoint(path: &Path) -> std::io::Result<bool> {
     let of_checkpoint = path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("chk-"));
-    !of_checkpoint && disk::is_file(&path.join(MANIFEST))
+    Ok(!of_checkpoint && disk::try_is_file(&path.join(MANIFEST))?)
 }
 
 /// Reads the manifest of a savepoint.
@@ -80,7 +85,7 @@ pub(crate) fn storage(savepoint: &str) -> Result<CheckpointStorage, Error> {
 pub fn dispose(path: &Path) -> Result<(), Error> {
     let fail = |reason: String| Error::CheckpointRead { location: path.display().to_string(), reason };
     read(path)?;
-    if !is_savepoint(path) {
+    if matches!(try_is_savepoint(path), Ok(false)) {
         return Err(fail("it is not a savepoint but a checkpoint, which its job may still need".into()));
     }
     disk::remove_file(&path.join(MANIFEST)).map_err(|e| fail(e.to_string()))?;

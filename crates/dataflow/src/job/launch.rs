@@ -9,7 +9,7 @@ use super::{JobConfig, JobHandle, new_lineage, start};
 use crate::checkpoint::coordinator::CoordinatorConfig;
 use crate::checkpoint::flink::FlinkRestore;
 use crate::checkpoint::import::import;
-use crate::checkpoint::location::{CheckpointLocation, RestoreSource, find};
+use crate::checkpoint::location::{CheckpointLocation, RestoreSource, find, has_pointer};
 use crate::checkpoint::storage::{CheckpointStorage, MANIFEST, RestoredCheckpoint};
 use crate::checkpoint::takeover::{ResumePoint, Takeover};
 use crate::config::JobSettings;
@@ -49,7 +49,9 @@ pub fn launch(
     }
     let (storage, lineage, restore) = match from {
         Some(path) => match find(path)? {
-            RestoreSource::Checkpoint(location) if location.is_of_a_run() => {
+            RestoreSource::Checkpoint(location)
+                if has_pointer(&location.directory.join(&location.lineage))? =>
+            {
                 resume_or_fork(path, location, settings)?
             }
             RestoreSource::Checkpoint(location) if settings.claim => {

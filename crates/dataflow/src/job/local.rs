@@ -36,6 +36,10 @@ impl Workers for LocalWorkers {
         Ok(Some(vec![local_worker(); slots]))
     }
 
+    fn is_in_process(&self) -> bool {
+        true
+    }
+
     fn send(&mut self, _: &WorkerId, order: Order) {
         self.0.order(order);
     }
@@ -73,6 +77,9 @@ pub fn start(
     graph.validate()?;
     if let Some(restored) = &restore {
         take_over_lineage(&storage, restored.manifest.checkpoint)?;
+    }
+    if config.checkpointing.interval_ms.is_some() {
+        storage.probe_conditional_writes()?;
     }
     running::prepare();
     config.cancellation = config.cancellation.at_most(MAX_LOCAL_CANCELLATION_TIMEOUT);

@@ -452,19 +452,25 @@ pub fn fit(graph: &JobGraph, path: &Path) -> Result<StateCompatibility, Error> {
 }
 
 /// The plan with which a job restores the checkpoint or savepoint at `path`: see [`plan::choose`]. Returns
-/// `None` if that cannot be read, which the restore itself reports.
+/// `None` if a local path cannot be read, which the restore itself reports.
+///
+/// # Errors
+/// When an object store fails. The restore might succeed a moment later, and would then use the wrong plan.
 #[doc(hidden)]
 pub fn choose_plan(
     path: &Path,
     newest: u32,
     build: impl FnMut(u32) -> Option<JobGraph>,
-) -> Option<PlanRecord> {
-    if FlinkRestore::open(path).ok()?.is_some() {
-        return Some(plan::choose_for_offsets(newest, build));
-    }
-    // A live job may replace its latest checkpoint while it is read.
-    let (_, manifest) = open(path).or_else(|_| open(path)).ok()?;
-    Some(plan::choose(&manifest, newest, build))
+) -> Result<Option<PlanRecord>, Error> {
+    let chosen = FlinkRestore::open(path).and_then(|flink| {
+        if flink.is_some() {
+            return Ok(plan::choose_for_offsets(newest, build));
+        }
+        // A live job may replace its latest checkpoint while it is read.
+        let (_, manifest) = open(path).or_else(|_| open(path))?;
+        Ok(plan::choose(&manifest, newest, build))
+    });
+    if streamkeeper_files::path::is_remote(path) { chosen.map(Some) } else { Ok(chosen.ok()) }
 }
 
 /// The manifest of the checkpoint or savepoint that `path` names, and where its state is.

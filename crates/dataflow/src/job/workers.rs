@@ -63,6 +63,12 @@ pub trait Workers: Send {
         None
     }
 
+    /// Whether the job runs without a cluster, which would start its master again after a failure.
+    #[doc(hidden)]
+    fn is_in_process(&self) -> bool {
+        false
+    }
+
     /// The job's id in the log, if the process has several jobs and the id may differ from the lineage.
     #[doc(hidden)]
     fn job_id(&self) -> Option<String> {

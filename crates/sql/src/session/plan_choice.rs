@@ -112,6 +112,13 @@ impl Session {
             add(&mut trial).ok()?;
             Some(trial)
         });
+        let chosen = match chosen {
+            // With the wrong plan, the restore would drop state instead of failing.
+            Err(error) if self.config.job().allow_non_restored_state => {
+                return Err(SqlError::new(ErrorKind::Configuration, error.to_string()));
+            }
+            chosen => chosen.unwrap_or_default(),
+        };
         *choice.restored() = chosen.map(supported).transpose()?;
         Ok(())
     }

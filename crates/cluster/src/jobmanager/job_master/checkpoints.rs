@@ -221,6 +221,9 @@ pub(super) fn check(
         return Ok(());
     }
     let below = |directory: &Path| directory.join(&place.lineage).join(format!("chk-{checkpoint}"));
+    if let Err(error) = streamkeeper_files::disk::try_is_file(&below(&place.directory).join("_metadata")) {
+        return Err(format!("cannot access checkpoint {}: {error}", below(&place.directory).display()));
+    }
     let also = match own == place.directory {
         true => String::new(),
         false => format!(", nor in {}", below(own).display()),

@@ -9,6 +9,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use streamkeeper_files::path::is_remote;
+
 use super::{ENUMERATOR, Event, Master, StopReason, Task};
 use crate::channel::lock;
 use crate::checkpoint::coordinator::Subtask;
@@ -53,7 +55,7 @@ impl Master {
         vertices.sort_unstable();
         match self.deploy(&vertices) {
             // The owner of this master retries, and reports why the job waits.
-            Err(DeployFailure::Error(error @ Error::CheckpointRead { .. })) => {
+            Err(DeployFailure::Error(error @ Error::CheckpointRead { .. })) if !self.retries_reads() => {
                 return Some(StopReason::Failed(error));
             }
             Err(DeployFailure::Error(_)) if self.is_stopping() => return None,
@@ -79,6 +81,12 @@ impl Master {
             return self.coordinate(Event::Resumed);
         }
         None
+    }
+
+    /// Whether the restart strategy applies to a checkpoint that cannot be read. Without a cluster, nothing
+    /// else carries a job through an outage of its object store.
+    fn retries_reads(&self) -> bool {
+        self.workers.is_in_process() && is_remote(self.storage.location()) && self.storage.fenced().is_none()
     }
 
     /// Deploys `vertices`, which must be whole regions, from the latest checkpoint. Returns false if there
@@ -257,7 +265,7 @@ impl Master {
             match self.commit_outside(move || committer.commit(&[committable])) {
                 Ok(()) => {}
                 Err(error) if self.is_stopping() => return Err(error),
-                Err(error) if self.config.allow_non_restored_state => {
+                Err(error) if self.config.allow_non_restored_state && error.is_output_lost() => {
                     notice::warn(format_args!("dropping the savepoint's uncommitted output: {error}"));
                 }
                 Err(error) => {
@@ -272,13 +280,16 @@ impl Master {
     }
 }
 
-/// Adds the remedy to a commit error during a restore. A transient error stays recoverable.
+/// Adds the remedy to a commit error during a restore, if the output is lost.
 fn with_remedy(error: &OperatorError, why: &str) -> OperatorError {
+    if !error.is_output_lost() {
+        return error.clone();
+    }
     let message = format!(
         "{error}; {why}. To continue without them, restore with --allow-non-restored-state \
          (execution.state-recovery.ignore-unclaimed-state)"
     );
-    if error.is_recoverable() { OperatorError::recoverable(message) } else { OperatorError::fatal(message) }
+    error.with_message(message)
 }
 
 /// Why a region could not be started.
