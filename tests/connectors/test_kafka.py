@@ -17,11 +17,14 @@ import tempfile
 import threading
 import time
 import typing
+from pathlib import Path
 
 import pytest
 
 from harness.checks import check, fail, until
+from harness.job import KEYS, Job
 from harness.kafka import COLUMNS, OAUTH, KafkaRunner
+from harness.kafka_proxy import limited_versions
 from harness.paths import example
 from harness.pipelines.rounds import Round
 from harness.pipelines.sinks import KafkaSink
@@ -376,6 +379,14 @@ def test_tls_and_sasl(runner):
         runner.fails(secure(mechanism, "no", **trusted), "authenticate to", "the user or the password is wrong")
     runner.fails("SET 'restart-strategy.type' = 'none';" + secure("PLAIN", "pw", properties__default__api__timeout__ms="500"), "invalid peer certificate")
 
+    # The certificate has only the broker's IP address.
+    by_name = runner.broker.secure.replace("127.0.0.1", "localhost")
+    unverified = {"properties__ssl__endpoint__identification__algorithm": ""}
+    done = runner.succeeds(secure("PLAIN", "pw", **trusted, **unverified).replace(runner.broker.secure, by_name))
+    check("hostname verification is disabled" in done.stderr, done.stderr)
+    for options in (trusted, unverified):
+        runner.fails(secure("PLAIN", "pw", properties__default__api__timeout__ms="0", **options).replace(runner.broker.secure, by_name), "certificate")
+
 
 class SchemaRegistry(http.server.BaseHTTPRequestHandler):
     """Stores one schema."""
@@ -494,6 +505,7 @@ def test_errors(runner):
     gone = {"scan__startup__mode": "specific-offsets", "scan__startup__specific_offsets": "partition:0,offset:0;partition:1,offset:0"}
     runner.fails(runner.table("places", **gone) + "SELECT id FROM places;", "offset 0 is out of range", "the earliest offset is 2")
     runner.rows(runner.table("places", properties__auto__offset__reset="earliest", **gone) + "SELECT id FROM places;", ["1", "3", "4", "5"])
+    runner.rows(runner.table("places", properties__auto__offset__reset="latest", **gone) + "SELECT id FROM places;", ["1", "3", "4", "5"])
     runner.write("places", [(0, None, "{broken")])
     runner.fails(runner.table("places") + "SELECT * FROM places;", "partition 0 of topic 'places', offset 3", "{broken")
 
@@ -514,6 +526,102 @@ def test_source_discovers_partitions(runner, directory):
             wait_for(lambda: written(out), ["1", "10", "11", "12"], "new partitions")
         finally:
             job.kill()
+
+
+def copy_job(runner, directory, cleanup, name, settings="", **options):
+    """Starts or resumes a job that copies the ids of an unbounded table to `directory/out`."""
+    sink = f"CREATE TABLE o (id BIGINT) WITH ('connector' = 'filesystem', 'path' = '{directory}/out', 'format' = 'csv');"
+    source = runner.table(name, scan__bounded__mode=None, **options)
+    job = Job(runner.binary, KEYS.format(directory=directory) + settings + source + sink + f"INSERT INTO o SELECT id FROM {name}", directory)
+    cleanup.callback(job.kill)
+    job.start()
+    return job
+
+
+NO_RESTARTS = "SET 'restart-strategy.type' = 'none';"
+
+
+def test_topic_pattern_waits_for_its_first_match(runner, directory, cleanup):
+    options = {"topic": None, "topic_pattern": "later-.*", "scan__topic_partition_discovery__interval": "200 ms"}
+    job = copy_job(runner, directory, cleanup, "later", NO_RESTARTS + "SET 'parallelism.default' = '2';", **options)
+    until("a checkpoint without partitions", job.has_checkpoint)
+    job.kill()
+    job.start()
+    runner.broker.create("later-1", partitions=2)
+    runner.write("later-1", [(partition, None, {"id": partition}) for partition in range(2)])
+    wait_for(lambda: written(f"{directory}/out"), ["0", "1"], "the new topic")
+
+
+def test_rejected_reauthentication_opens_a_new_connection(runner, directory, cleanup):
+    def issue(principal):
+        parts = [{"alg": "none"}, {"sub": principal, "iat": int(time.time()) - 5, "exp": int(time.time()) + 3600}]
+        Path(directory, "next").write_text("".join(base64.urlsafe_b64encode(json.dumps(part).encode()).decode().rstrip("=") + "." for part in parts))
+        os.rename(f"{directory}/next", f"{directory}/token")
+
+    runner.broker.create("renewed", partitions=1)
+    runner.write("renewed", [(0, None, {"id": 1})])
+    issue("first")
+    copy_job(runner, directory, cleanup, "renewed", NO_RESTARTS, properties__bootstrap__servers=runner.broker.by_token,
+             properties__security__protocol="SASL_PLAINTEXT", properties__sasl__mechanism="OAUTHBEARER",
+             properties__sasl__oauthbearer__token__endpoint__url=f"file://{directory}/token", properties__sasl__jaas__config="Module required;")
+    wait_for(lambda: written(f"{directory}/out"), ["1"], "the first session")
+    issue("second")
+    # A session lasts 3 s.
+    time.sleep(4)
+    runner.write("renewed", [(0, None, {"id": 2})])
+    wait_for(lambda: written(f"{directory}/out"), ["1", "2"], "the second session")
+
+
+# The client's oldest and newest version of each request that a source or a sink sends, by API key.
+VERSIONS = {0: (3, 7), 1: (4, 13), 2: (1, 5), 3: (1, 10), 8: (2, 7), 9: (1, 5), 10: (1, 2), 22: (0, 1), 23: (2, 3), 24: (0, 2), 26: (0, 2)}
+
+
+@pytest.mark.parametrize("step", [step if step in (0, 3) else pytest.param(step, marks=pytest.mark.nightly) for step in range(10)])
+def test_request_versions_are_negotiated(runner, directory, cleanup, step):
+    topic = f"versions{step}"
+    runner.broker.create(topic, partitions=1)
+    newest = {key: min(oldest + step, last) for key, (oldest, last) in VERSIONS.items()}
+    address, used = cleanup.enter_context(limited_versions(runner.broker.port, newest))
+    options = {"properties__bootstrap__servers": address, "properties__group__id": topic, "scan__startup__mode": "group-offsets"}
+    insert = runner.table(topic, sink__delivery_guarantee="exactly-once", sink__transactional_id_prefix=topic, **options) + f"INSERT INTO {topic} VALUES "
+
+    runner.succeeds(insert + "(1, 'a')")
+    job = copy_job(runner, directory, cleanup, topic, NO_RESTARTS, properties__auto__offset__reset="earliest", **options)
+    wait_for(lambda: written(f"{directory}/out"), ["1"], "the first row")
+    until("the committed offset", lambda: runner.run(runner.table(topic, **options) + f"SELECT id FROM {topic}").returncode == 0)
+    job.kill()
+    runner.succeeds(insert + "(2, 'b')")
+    job.start()
+    wait_for(lambda: written(f"{directory}/out"), ["1", "2"], "the restored job")
+    assert {(key, version) for key, version in used if key in newest} == set(newest.items())
+
+
+def test_unsupported_request_version_is_named(runner):
+    with limited_versions(runner.broker.port, {3: 0}) as (address, _):
+        runner.fails(runner.table("places", properties__bootstrap__servers=address) + "SELECT * FROM places", "Metadata requests", "offers 0 to 0")
+
+
+@pytest.mark.nightly
+def test_log_truncation_is_detected_after_a_restore(runner, directory, cleanup):
+    broker = runner.broker
+    broker.create("cut", partitions=1)
+    segment = Path(broker.directory, f"data/cut-0/{0:020}.log")
+    runner.write("cut", [(0, None, {"id": 1})])
+    retained_bytes = segment.stat().st_size
+    runner.write("cut", [(0, None, {"id": 2})])
+    job = copy_job(runner, directory, cleanup, "cut")
+    wait_for(lambda: written(f"{directory}/out"), ["1", "2"], "the first epoch")
+
+    job.kill()
+    broker.kill()
+    os.truncate(segment, retained_bytes)
+    broker.start()
+    broker.wait()
+    runner.write("cut", [(0, None, {"id": n}) for n in (3, 4)])
+    job.start()
+    assert job.process.wait(120) and "log truncation detected at offset 1" in Path(job.log).read_text()
+    copy_job(runner, directory, cleanup, "cut", properties__auto__offset__reset="earliest")
+    wait_for(lambda: written(f"{directory}/out"), ["1", "2", "3", "4"], "the second epoch")
 
 
 def written(directory):

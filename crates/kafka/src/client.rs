@@ -4,9 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use crate::api::{Request, Response};
 use crate::connection::Connection;
 pub use crate::messages::CommittedOffset;
-use crate::messages::{self, Api, CoordinatorType, Request, Topic};
+use crate::messages::{self, CoordinatorType, Topic};
 use crate::records::ProducerId;
 use crate::settings::Settings;
 use crate::{Code, Error, TopicId, TopicPartition};
@@ -138,7 +139,7 @@ impl Client {
         self.addresses.get(&id).map(String::as_str)
     }
 
-    fn call(&mut self, id: i32, request: Request) -> Result<Vec<u8>, Error> {
+    pub(crate) fn call(&mut self, id: i32, request: Request<'_>) -> Result<Response, Error> {
         let answer = self.broker(id)?.call(request);
         if answer.is_err() {
             self.drop_connection(id);
@@ -150,9 +151,7 @@ impl Client {
     pub(crate) fn topics(&mut self, names: Option<&[String]>) -> Result<Vec<Topic>, Error> {
         let creates = self.creates_topics;
         let metadata = self.ask_any(|connection| {
-            let with_ids = connection.speaks(Api::MetadataWithIds)?;
-            let answer = connection.call(messages::metadata(names, creates, with_ids))?;
-            messages::metadata_answer(&answer, with_ids)
+            messages::metadata_answer(&connection.call(messages::metadata(names, creates))?)
         })?;
         // A broker that has moved is another one.
         let moved: Vec<i32> = metadata
@@ -258,7 +257,7 @@ impl Client {
         self.ask_controller(messages::delete_topic(name, timeout), format!("delete topic '{name}'"))
     }
 
-    fn ask_controller(&mut self, request: Request, action: String) -> Result<(), Error> {
+    fn ask_controller(&mut self, request: Request<'_>, action: String) -> Result<(), Error> {
         self.topics(Some(&[]))?;
         let answer = self.call(self.controller, request)?;
         match messages::topic_answer(&answer)? {
@@ -372,7 +371,7 @@ impl Client {
     ) -> Result<(), Error> {
         let coordinator = self.coordinator(group, CoordinatorType::Group)?;
         let answer = self.call(coordinator, messages::offset_commit(group, offsets))?;
-        match messages::codes_answer(&answer)? {
+        match messages::offset_commit_answer(&answer)? {
             Code::NONE => Ok(()),
             code => Err(Error::refused(format!("commit the offsets of group '{group}'"), code)),
         }
@@ -410,7 +409,7 @@ impl Client {
         self.patiently(|client| {
             let coordinator = client.coordinator(id, CoordinatorType::Transaction)?;
             let answer = client.call(coordinator, messages::add_partitions(id, producer, partitions))?;
-            match messages::codes_answer(&answer)? {
+            match messages::add_partitions_answer(&answer)? {
                 Code::NONE => Ok(()),
                 code => Err(Error::refused("add partitions to a transaction", code)),
             }

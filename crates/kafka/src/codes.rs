@@ -189,13 +189,13 @@ mod tests {
 
     #[test]
     fn what_a_transaction_has_lost_is_written_again_from_the_checkpoint() {
-        for code in [45, 47, 48, 49, 59, 90, 120] {
+        for code in [45, 47, 48, 49, 59, 90, 120, 9999] {
             assert_eq!(Code(code).remedy(), Restart, "{code}");
         }
         for code in [-1, 2, 41, 51, 56, 78] {
             assert_eq!(Code(code).remedy(), Retry, "{code}");
         }
-        for code in [10, 29, 32, 50, 53, 58, 87, 9999] {
+        for code in [10, 29, 32, 50, 53, 58, 87] {
             assert_eq!(Code(code).remedy(), Correct, "{code}");
         }
         assert!(Code(47).to_string().contains("'sink.transactional-id-prefix'"));

@@ -1,11 +1,14 @@
 //! A connection to one broker. Responses arrive in request order.
 
+use std::collections::VecDeque;
 use std::io::{self, Read, Write};
 use std::time::{Duration, Instant};
 
+use streamkeeper_net::failure::{FailureKind, ServiceId};
 use streamkeeper_net::stream::{Stream, connect};
 
-use crate::messages::{self, Api, Request};
+use crate::api::{Api, BrokerVersions, Request, Response};
+use crate::messages;
 use crate::sasl::Sasl;
 use crate::settings::Settings;
 use crate::wire::{Reader, Writer};
@@ -15,24 +18,46 @@ use crate::{Code, Error};
 const MAX_RESPONSE_BYTES: usize = 1 << 30;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Amazon MSK reports its connection rate limit as an authentication failure with these words.
+const MSK_THROTTLING: &str = "Too many connects";
+
 pub(crate) struct Connection {
     pub(crate) address: String,
     stream: Stream,
     client_id: String,
     /// Of the last request.
     number: i32,
-    /// Of the last answer.
-    answered: i32,
+    /// The correlation ids and versions of the requests without a response.
+    in_flight: VecDeque<(i32, i16)>,
     sasl: Option<Sasl>,
     /// When to say again who one is, before the broker ends the connection.
     login_due: Option<Instant>,
-    /// Keys of requests, with the oldest and the newest version that the broker takes, once it was asked.
-    versions: Option<Vec<(i16, i16, i16)>>,
+    versions: BrokerVersions,
+    service: ServiceId,
+}
+
+/// Makes an error of a connection's setup or framing transient, if the same settings have worked before. The
+/// caller then opens a new connection, which also cures a re-authentication under a new principal.
+fn classify(service: ServiceId, address: &str, error: Error) -> Error {
+    if error.is_transient() || !service.is_transient(FailureKind::Unknown) {
+        return error;
+    }
+    match error {
+        Error::Connection { reason, .. } => Error::connection(address, io::Error::other(reason)),
+        error => Error::connection(address, io::Error::other(error)),
+    }
 }
 
 impl Connection {
-    /// Connects, and says who one is if the settings do.
+    /// Connects, negotiates versions, and authenticates if the settings require it.
     pub(crate) fn open(address: &str, settings: &Settings) -> Result<Self, Error> {
+        let connection =
+            Self::establish(address, settings).map_err(|error| classify(settings.service, address, error))?;
+        settings.service.record_success();
+        Ok(connection)
+    }
+
+    fn establish(address: &str, settings: &Settings) -> Result<Self, Error> {
         let failed = |e: io::Error| Error::connection(address, e);
         let stream = connect(address, CONNECT_TIMEOUT.min(settings.request_timeout)).map_err(failed)?;
         // A broker may take this long to answer, and a fetch waits for records before that.
@@ -47,11 +72,13 @@ impl Connection {
             stream,
             client_id: settings.client_id.clone(),
             number: 0,
-            answered: 0,
+            in_flight: VecDeque::new(),
             sasl: settings.sasl.clone(),
             login_due: None,
-            versions: None,
+            versions: BrokerVersions::initial(),
+            service: settings.service,
         };
+        connection.versions = messages::api_versions_answer(&connection.call(messages::api_versions())?)?;
         connection.log_in()?;
         Ok(connection)
     }
@@ -60,7 +87,7 @@ impl Connection {
         self.login_due = None;
         let Some(sasl) = self.sasl.clone() else { return Ok(()) };
         let answer = self.call(Api::SaslHandshake.request(Writer::default().text(&sasl.mechanism)))?;
-        let code = Code(Reader(&answer).i16()?);
+        let code = Code(Reader(&answer.body).i16()?);
         if code != Code::NONE {
             return Err(Error::refused(
                 format!("authenticate to {} with {}", self.address, sasl.mechanism),
@@ -80,72 +107,78 @@ impl Connection {
 
     /// The broker's answer, and how long it holds.
     fn authenticate(&mut self, message: &[u8]) -> Result<(Vec<u8>, Duration), Error> {
-        let answer = self.call(Api::SaslAuthenticate.request(Writer::default().bytes(message)))?;
-        let mut answer = Reader(&answer);
+        let response = self.call(Api::SaslAuthenticate.request(Writer::default().bytes(message)))?;
+        let mut answer = Reader(&response.body);
         let code = Code(answer.i16()?);
         let said = answer.optional_text()?.map_or_else(String::new, |said| format!(" ({said})"));
+        if code != Code::NONE && said.contains(MSK_THROTTLING) {
+            let reason = io::Error::other(format!("the broker throttles new connections{said}"));
+            return Err(Error::connection(&self.address, reason));
+        }
         if code != Code::NONE {
             return Err(Error::refused(format!("authenticate to {}{said}", self.address), code));
         }
         let message = answer.optional_bytes()?.unwrap_or_default().to_vec();
-        Ok((message, Duration::from_millis(answer.i64()?.clamp(0, i64::from(i32::MAX)) as u64)))
+        let lifetime_ms = if response.version >= 1 { answer.i64()? } else { 0 };
+        Ok((message, Duration::from_millis(lifetime_ms.clamp(0, i64::from(i32::MAX)) as u64)))
     }
 
-    /// Whether the broker takes requests of this kind, in the version that is sent.
-    pub(crate) fn speaks(&mut self, api: Api) -> Result<bool, Error> {
-        let versions = match self.versions.take() {
-            Some(versions) => versions,
-            None => messages::api_versions_answer(&self.call(messages::api_versions())?)?,
-        };
-        let is_taken = |(key, oldest, newest): &(i16, i16, i16)| {
-            *key == api.key() && (*oldest..=*newest).contains(&api.version())
-        };
-        let speaks = versions.iter().any(is_taken);
-        self.versions = Some(versions);
-        Ok(speaks)
+    /// Whether the broker and this client have a version of the API in common.
+    pub(crate) fn supports(&self, api: Api) -> bool {
+        self.versions.negotiate(api, &self.address).is_ok()
     }
 
-    /// Sends a request whose answer is [received](Self::receive) later.
-    pub(crate) fn send(&mut self, request: Request) -> Result<(), Error> {
-        if self.number == self.answered && self.login_due.is_some_and(|due| due <= Instant::now()) {
-            self.log_in()?;
+    /// Sends a request whose response is [received](Self::receive) later.
+    pub(crate) fn send(&mut self, request: Request<'_>) -> Result<(), Error> {
+        if self.in_flight.is_empty() && self.login_due.is_some_and(|due| due <= Instant::now()) {
+            self.log_in().map_err(|error| classify(self.service, &self.address, error))?;
         }
+
+        let version = self.versions.negotiate(request.api, &self.address)?;
+        let body = (request.encode)(version);
         self.number = self.number.wrapping_add(1);
-        let head = Writer::default().i16(request.api.key()).i16(request.api.version()).i32(self.number);
-        let head = head.text(&self.client_id);
-        let head = if request.api.is_flexible() { head.i8(0) } else { head };
-        let length = head.0.len() + request.body.0.len();
+        self.in_flight.push_back((self.number, version));
+
+        let head = Writer::default().i16(request.api.key()).i16(version).i32(self.number);
+        let head = head.text(&self.client_id).tags(request.api.is_flexible(version));
+        let length = head.0.len() + body.0.len();
         let length =
             i32::try_from(length).map_err(|_| Error::Malformed("a request is longer than 2 GiB".into()))?;
         let mut bytes = Writer::default().i32(length).0;
         bytes.extend_from_slice(&head.0);
         // A long body is not copied.
-        let sent = if request.body.0.len() < 16 << 10 {
-            bytes.extend_from_slice(&request.body.0);
+        let sent = if body.0.len() < 16 << 10 {
+            bytes.extend_from_slice(&body.0);
             self.stream.write_all(&bytes)
         } else {
-            self.stream.write_all(&bytes).and_then(|()| self.stream.write_all(&request.body.0))
+            self.stream.write_all(&bytes).and_then(|()| self.stream.write_all(&body.0))
         };
         sent.and_then(|()| self.stream.flush()).map_err(|e| Error::connection(&self.address, e))
     }
 
     /// The answer to the first request that has none.
-    pub(crate) fn receive(&mut self) -> Result<Vec<u8>, Error> {
-        self.answered = self.answered.wrapping_add(1);
+    pub(crate) fn receive(&mut self) -> Result<Response, Error> {
         let mut head = [0; 8];
         self.read(&mut head)?;
-        let (mut head, expected) = (Reader(&head), self.answered);
-        let (length, number) = (head.i32()?, head.i32()?);
-        match usize::try_from(length).ok().and_then(|length| length.checked_sub(4)) {
-            Some(length) if length <= MAX_RESPONSE_BYTES && number == expected => {
-                let mut answer = vec![0; length];
-                self.read(&mut answer)?;
-                Ok(answer)
+        let mut head = Reader(&head);
+        let length = usize::try_from(head.i32()?).ok().and_then(|length| length.checked_sub(4));
+        let number = head.i32()?;
+
+        match (length, self.in_flight.pop_front()) {
+            (Some(length), Some((expected, version)))
+                if length <= MAX_RESPONSE_BYTES && number == expected =>
+            {
+                let mut body = vec![0; length];
+                self.read(&mut body)?;
+                Ok(Response { version, body })
             }
-            _ => Err(Error::Malformed(format!(
-                "{} did not respond with the Kafka protocol (is the port wrong, or does it expect TLS?)",
-                self.address
-            ))),
+            _ => {
+                let error = Error::Malformed(format!(
+                    "{} did not respond with the Kafka protocol (is the port wrong, or does it expect TLS?)",
+                    self.address
+                ));
+                Err(classify(self.service, &self.address, error))
+            }
         }
     }
 
@@ -164,7 +197,7 @@ impl Connection {
         })
     }
 
-    pub(crate) fn call(&mut self, request: Request) -> Result<Vec<u8>, Error> {
+    pub(crate) fn call(&mut self, request: Request<'_>) -> Result<Response, Error> {
         self.send(request)?;
         self.receive()
     }

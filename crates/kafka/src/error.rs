@@ -110,8 +110,10 @@ impl Code {
     pub(crate) const LEADER_NOT_AVAILABLE: Self = Self(5);
     pub(crate) const MESSAGE_TOO_LARGE: Self = Self(10);
     pub(crate) const RECORD_LIST_TOO_LARGE: Self = Self(18);
+    pub(crate) const CLUSTER_AUTHORIZATION_FAILED: Self = Self(31);
     pub(crate) const INVALID_TIMESTAMP: Self = Self(32);
     pub(crate) const DUPLICATE_SEQUENCE_NUMBER: Self = Self(46);
+    pub(crate) const OPERATION_NOT_ATTEMPTED: Self = Self(55);
     pub(crate) const INVALID_RECORD: Self = Self(87);
 
     /// The producer is not the last one of its transactional id, or the broker has ended its transaction, or forgotten it.
@@ -125,7 +127,8 @@ impl Code {
 
     /// What helps against it.
     pub fn remedy(self) -> Remedy {
-        self.row().map_or(Remedy::Correct, |(_, _, remedy, _)| *remedy)
+        // An unknown code has arrived on a working connection.
+        self.row().map_or(Remedy::Restart, |(_, _, remedy, _)| *remedy)
     }
 
     #[deprecated(note = "renamed to `is_transient`")]

@@ -10,9 +10,9 @@
 //! - `messages` and `wire`: requests and responses; `connection`: one broker, with `tls`, `sasl`, `oauth`
 //!   and `msk`
 //!
-//! Requests use the last API versions without tagged fields, which Kafka 2.1 to 4.x support. Requests with
-//! topic ids are newer, and are sent only to brokers that support them. All calls block, with timeouts.
+//! Each connection negotiates the versions of its requests (`api`). All calls block, with timeouts.
 
+mod api;
 pub mod client;
 mod codes;
 mod compression;

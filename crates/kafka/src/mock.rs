@@ -102,8 +102,9 @@ impl Mock {
                     })
                 })
             }
-            // The oldest versions are enough.
-            18 => out.i16(0).i32(0),
+            18 => out.i16(0).list([(0, 7), (3, 4), (22, 1)].into_iter(), |out, (key, newest)| {
+                out.i16(key).i16(0).i16(newest)
+            }),
             22 => out.i32(0).i16(0).i64(7).i16(0),
             other => panic!("request {other}"),
         }

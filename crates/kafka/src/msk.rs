@@ -19,19 +19,35 @@ pub(crate) const MECHANISM: &str = "AWS_MSK_IAM";
 const SERVICE: &str = "kafka-cluster";
 const USER_AGENT: &str = concat!("streamkeeper/", env!("CARGO_PKG_VERSION"));
 
-/// Login module options that select another identity than the process's. Ignoring them would connect as the
+/// Login module options that select other credentials than the process's. Ignoring them would connect as the
 /// wrong principal.
-const UNSUPPORTED_OPTIONS: [&str; 3] = ["awsRoleArn", "awsProfileName", "awsRoleAccessKeyId"];
+const UNSUPPORTED_OPTIONS: [&str; 2] = ["awsProfileName", "awsRoleAccessKeyId"];
 
 /// Query parameters by name, not percent-encoded.
 pub type Query = BTreeMap<String, String>;
 
+/// The IAM role that the login module's options select.
+#[derive(Clone)]
+pub struct RoleOptions {
+    pub arn: String,
+    pub session_name: String,
+    pub external_id: Option<String>,
+    pub sts_region: Option<String>,
+}
+
 /// Adds an AWS Signature Version 4 to the query of `GET https://HOST/`.
-pub type Presigner = fn(host: &str, region: &str, service: &str, query: &mut Query) -> io::Result<()>;
+pub type Presigner = fn(
+    role: Option<&RoleOptions>,
+    host: &str,
+    region: &str,
+    service: &str,
+    query: &mut Query,
+) -> io::Result<()>;
 
 #[derive(Clone)]
 pub(crate) struct Iam {
     pub(crate) presigner: Option<Presigner>,
+    role: Option<RoleOptions>,
 }
 
 impl Iam {
@@ -45,8 +61,15 @@ impl Iam {
         }
         p.get("sasl.client.callback.handler.class");
         let jaas = p.get("sasl.jaas.config").unwrap_or_default();
+        let role = option(jaas, "awsRoleArn").map(|arn| RoleOptions {
+            arn,
+            // The name is part of the principal, which must not change when credentials are renewed.
+            session_name: option(jaas, "awsRoleSessionName").unwrap_or_else(|| "streamkeeper".into()),
+            external_id: option(jaas, "awsRoleExternalId"),
+            sts_region: option(jaas, "awsStsRegion"),
+        });
         match UNSUPPORTED_OPTIONS.into_iter().find(|name| option(jaas, name).is_some()) {
-            None => Ok(Some(Self { presigner: None })),
+            None => Ok(Some(Self { presigner: None, role })),
             Some(name) => Err(Error::Settings(format!(
                 "'{name}' in Kafka's property 'sasl.jaas.config' is not supported: IAM authentication uses \
                  the process's AWS credentials. Select them with AWS_PROFILE, or with AWS_ROLE_ARN and \
@@ -82,7 +105,8 @@ impl Iam {
             ("Action".to_owned(), format!("{SERVICE}:Connect")),
             ("X-Amz-Expires".to_owned(), "900".to_owned()),
         ]);
-        self.presigner.ok_or_else(unavailable)?(host, region, SERVICE, &mut query).map_err(|error| {
+        let presign = self.presigner.ok_or_else(unavailable)?;
+        presign(self.role.as_ref(), host, region, SERVICE, &mut query).map_err(|error| {
             let reason = format!("cannot get AWS credentials for IAM authentication: {error}");
             match error.kind() {
                 ErrorKind::PermissionDenied | ErrorKind::InvalidInput | ErrorKind::Unsupported => {

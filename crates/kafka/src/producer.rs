@@ -7,9 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
+use crate::api::Request;
 use crate::client::{BACKOFF, Client};
 use crate::connection::Connection;
-use crate::messages::{self, Request};
+use crate::messages;
 use crate::records::{self, Builder, Header, ProducerId, later};
 use crate::settings::Settings;
 use crate::{Code, Error, TopicPartition};
@@ -414,17 +415,17 @@ impl Producer {
             }
         }
         let request = self.produce(&batches);
-        // What goes wrong here is noticed when the answer is missing.
-        if let Ok(mut connection) = self.connect(leader)
-            && connection.send(request).is_ok()
-        {
-            self.connections.insert(leader, connection);
+        match self.connect(leader).and_then(|mut connection| connection.send(request).map(|()| connection)) {
+            Ok(connection) => drop(self.connections.insert(leader, connection)),
+            // The batches are sent again when their response is found missing.
+            Err(error) if error.is_transient() => tracing::debug!("{error}"),
+            Err(error) => return Err(error),
         }
         self.unanswered.insert(leader, batches);
         Ok(())
     }
 
-    fn produce(&self, batches: &[(TopicPartition, Vec<u8>)]) -> Request {
+    fn produce(&self, batches: &[(TopicPartition, Vec<u8>)]) -> Request<'static> {
         let settings = &self.client.settings;
         let timeout = settings.request_timeout.as_millis() as i32;
         // What is committed has to outlive its leader.

@@ -120,6 +120,11 @@ pub fn next_offset(bytes: &[u8]) -> Option<i64> {
     Some(base_offset.wrapping_add(last.i32().ok()?.into()).wrapping_add(1))
 }
 
+/// The leader epoch of the last whole batch, if it has one.
+pub(crate) fn last_leader_epoch(bytes: &[u8]) -> Option<i32> {
+    Reader(&whole(bytes).last()?[LENGTH_END..]).i32().ok().filter(|epoch| *epoch >= 0)
+}
+
 impl<'a> Batch<'a> {
     fn parse(bytes: &'a [u8]) -> Result<Self, Error> {
         let mut reader = Reader(bytes);

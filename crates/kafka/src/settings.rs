@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use streamkeeper_net::failure::ServiceId;
+
 use crate::Error;
 use crate::compression::Compression;
 use crate::msk::Presigner;
@@ -59,6 +61,7 @@ pub struct Settings {
     pub transaction_timeout: Duration,
     /// The names of properties that were given and change nothing, known ones and others.
     pub without_effect: Vec<String>,
+    pub(crate) service: ServiceId,
     pub(crate) tls: Option<Tls>,
     pub(crate) sasl: Option<Sasl>,
     /// Whether the calling thread should stop retrying.
@@ -221,6 +224,7 @@ impl Settings {
             // The most that a broker allows unless it is told otherwise.
             transaction_timeout: p.millis("transaction.timeout.ms", 15 * 60_000)?,
             without_effect: Vec::new(),
+            service: ServiceId::new(given),
             tls: if protocol.ends_with("SSL") { Some(tls) } else { None },
             sasl,
             is_cancelled: || false,
@@ -232,6 +236,12 @@ impl Settings {
         settings.without_effect =
             given.iter().filter(changes_nothing).map(|(name, _)| name.clone()).collect();
         Ok(settings)
+    }
+
+    /// Whether TLS connections accept a trusted certificate for any host name.
+    #[doc(hidden)]
+    pub fn skips_hostname_verification(&self) -> bool {
+        self.tls.as_ref().is_some_and(|tls| !tls.verifies_hostname)
     }
 
     /// Makes calls return their last error instead of retrying, once `is_cancelled` holds on their thread.

@@ -11,21 +11,26 @@ use crate::Error;
 use crate::sasl::option;
 use crate::settings::{Properties, invalid};
 
+const HOSTNAME_VERIFICATION: &str = "ssl.endpoint.identification.algorithm";
+
 #[derive(Clone)]
-pub(crate) struct Tls(ClientStores);
+pub(crate) struct Tls {
+    stores: ClientStores,
+    pub(crate) verifies_hostname: bool,
+}
 
 impl Tls {
     pub(crate) fn from_properties(p: &mut Properties<'_>) -> Result<Self, Error> {
-        if let Some(how) =
-            p.get("ssl.endpoint.identification.algorithm").filter(|how| !how.eq_ignore_ascii_case("https"))
-        {
-            return Err(invalid(
-                "ssl.endpoint.identification.algorithm",
-                how,
-                "https: hostname verification cannot be disabled",
-            ));
+        let tls = Self::new(|name| p.get(name).map(str::to_owned))?;
+        match p.get(HOSTNAME_VERIFICATION) {
+            Some("") => {
+                Ok(Self { stores: tls.stores.without_hostname_verification(), verifies_hostname: false })
+            }
+            Some(other) if !other.eq_ignore_ascii_case("https") => {
+                Err(invalid(HOSTNAME_VERIFICATION, other, "https or empty"))
+            }
+            _ => Ok(tls),
         }
-        Self::new(|name| p.get(name).map(str::to_owned))
     }
 
     /// The settings for an OAuth token endpoint, which are options of the login module.
@@ -34,7 +39,7 @@ impl Tls {
     }
 
     fn new(get: impl FnMut(&'static str) -> Option<String>) -> Result<Self, Error> {
-        ClientStores::from_properties(get).map(Self).map_err(unusable)
+        Ok(Self { stores: ClientStores::from_properties(get).map_err(unusable)?, verifies_hostname: true })
     }
 
     pub(crate) fn connect(&self, address: &str, stream: TcpStream) -> Result<Stream, Error> {
@@ -43,7 +48,7 @@ impl Tls {
     }
 
     pub(crate) fn config(&self) -> Result<Arc<ClientConfig>, Error> {
-        self.0.config().map_err(unusable)
+        self.stores.config().map_err(unusable)
     }
 }
 

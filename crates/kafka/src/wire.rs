@@ -9,6 +9,16 @@ use crate::{Error, TopicId};
 pub(crate) struct Writer(pub(crate) Vec<u8>);
 
 impl Writer {
+    /// Writes fields that only some versions have.
+    pub(crate) fn when(self, condition: bool, write: impl FnOnce(Self) -> Self) -> Self {
+        if condition { write(self) } else { self }
+    }
+
+    pub(crate) fn topic_id(mut self, id: TopicId) -> Self {
+        self.0.extend_from_slice(&id.0.to_be_bytes());
+        self
+    }
+
     pub(crate) fn i8(mut self, value: i8) -> Self {
         self.0.extend_from_slice(&value.to_be_bytes());
         self
@@ -108,6 +118,11 @@ impl<'a> Reader<'a> {
         let (taken, rest) = self.0.split_at_checked(count).ok_or_else(short)?;
         self.0 = rest;
         Ok(taken)
+    }
+
+    /// Skips the bytes of fields that only some versions have.
+    pub(crate) fn skip_if(&mut self, condition: bool, bytes: usize) -> Result<(), Error> {
+        self.take(if condition { bytes } else { 0 }).map(drop)
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], Error> {

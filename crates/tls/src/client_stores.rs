@@ -9,7 +9,7 @@ use std::time::SystemTime;
 
 use rustls::crypto::ring;
 use rustls::{ClientConfig, RootCertStore};
-use streamkeeper_net::certificates::{self, Trust};
+use streamkeeper_net::certificates::{self, HostCheck, Trust};
 
 use crate::store::{self, KeyPair};
 use crate::{Error, Secret, Store, StoreKind};
@@ -35,6 +35,7 @@ type CachedConfig = (Vec<Option<SystemTime>>, Arc<ClientConfig>);
 pub struct ClientStores {
     trust_store: Option<Source>,
     key_store: Option<Source>,
+    host_check: HostCheck,
     /// Deriving a key from a store's password is too slow to repeat for each connection.
     cached: Arc<Mutex<Option<CachedConfig>>>,
 }
@@ -66,7 +67,13 @@ impl ClientStores {
             }
             _ => key_file,
         };
-        Ok(Self { trust_store: trusted.or(trust_file), key_store, cached: Arc::default() })
+        Ok(Self { trust_store: trusted.or(trust_file), key_store, ..Self::default() })
+    }
+
+    /// Accepts a trusted certificate for any host name.
+    #[must_use]
+    pub fn without_hostname_verification(self) -> Self {
+        Self { host_check: HostCheck::Never, cached: Arc::default(), ..self }
     }
 
     /// The configuration for a new connection.
@@ -90,7 +97,8 @@ impl ClientStores {
 
     fn build(&self) -> Result<ClientConfig, Error> {
         let provider = Arc::new(ring::default_provider());
-        let verifier = certificates::servers(self.trust()?, provider.clone())
+        let trust = Trust { host: self.host_check, ..self.trust()? };
+        let verifier = certificates::servers(trust, provider.clone())
             .map_err(|error| Error::Settings(format!("{TRUST_STORE}: {error}")))?;
         let builder = ClientConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()

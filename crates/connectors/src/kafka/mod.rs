@@ -30,8 +30,5 @@ use streamkeeper_kafka::{Error, Remedy};
 
 /// What passes was waited for before, so that a restart is what is left.
 fn failure(error: Error) -> OperatorError {
-    match error.remedy() {
-        Remedy::Retry | Remedy::Restart => OperatorError::recoverable(error),
-        Remedy::Correct => OperatorError::fatal(error),
-    }
+    OperatorError::service(&error, error.remedy() != Remedy::Correct)
 }

@@ -7,10 +7,10 @@ use arrow::array::RecordBatch;
 use regex::Regex;
 use streamkeeper_dataflow::interrupt;
 use streamkeeper_dataflow::sink::Sink;
-use streamkeeper_files::logins::process_credentials;
+use streamkeeper_files::logins::{AwsRole, process_credentials, role_credentials};
 use streamkeeper_formats::declared::{OptionSpec, choice, ignored, needless, text};
 use streamkeeper_formats::options::Options;
-use streamkeeper_kafka::msk::Query;
+use streamkeeper_kafka::msk::{Query, RoleOptions};
 use streamkeeper_kafka::settings::Settings;
 use streamkeeper_types::ConnectorError;
 
@@ -129,13 +129,32 @@ fn settings(table: &TableDescriptor, options: &Options<'_>) -> Result<Settings, 
     let settings = Settings::from_properties(&properties.rest())
         .map_err(|error| ConnectorError::invalid(format!("table `{}`: {error}", table.name)))?;
     settings.without_effect.iter().for_each(|name| properties.warn_ignored(name));
+    if settings.skips_hostname_verification() {
+        options.warn(format_args!(
+            "'properties.ssl.endpoint.identification.algorithm' is empty, so hostname verification is disabled, \
+             and any server with a trusted certificate can pose as a broker: remove the option if the brokers' \
+             certificates contain their names"
+        ));
+    }
     Ok(settings.with_cancellation(|| interrupt::check().is_err()).with_presigner(presign))
 }
 
-/// Signs for Amazon MSK with the process's AWS credentials.
-fn presign(host: &str, region: &str, service: &str, query: &mut Query) -> std::io::Result<()> {
-    Signer { keys: &process_credentials()?, region, service, now: chrono::Utc::now() }
-        .sign_query(host, query);
+/// Signs for Amazon MSK with the process's AWS credentials, or with those of a role that it assumes.
+fn presign(
+    role: Option<&RoleOptions>,
+    host: &str,
+    region: &str,
+    service: &str,
+    query: &mut Query,
+) -> std::io::Result<()> {
+    let keys = match role.cloned() {
+        Some(RoleOptions { arn, session_name, external_id, sts_region }) => {
+            let sts_region = sts_region.unwrap_or_else(|| region.to_owned());
+            role_credentials(&AwsRole { arn, session_name, external_id, sts_region })?
+        }
+        None => process_credentials()?,
+    };
+    Signer { keys: &keys, region, service, now: chrono::Utc::now() }.sign_query(host, query);
     Ok(())
 }
 
@@ -264,6 +283,12 @@ fn scan(
         stop,
         wanted: KafkaProjection::new(table, request, columns, is_upsert, dead_letters)?,
     };
+    if source.reset_policy() != source.settings.reset {
+        options.warn(format_args!(
+            "'properties.auto.offset.reset' = 'latest' is overridden by the startup mode, as in Flink: after \
+             records have expired, the source continues at the earliest offset. Set it to 'earliest'"
+        ));
+    }
     Ok(ScanTable { source: Arc::new(source), description })
 }
 

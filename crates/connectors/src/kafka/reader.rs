@@ -19,7 +19,7 @@ use streamkeeper_formats::codec::BATCH_ROWS;
 use streamkeeper_kafka::client::{Client, CommittedOffset as Offset, EARLIEST, Partition};
 use streamkeeper_kafka::consumer::{Consumer, Event, FetchedBatches};
 use streamkeeper_kafka::records::{ReadCommittedFilter, batches};
-use streamkeeper_kafka::settings::Settings;
+use streamkeeper_kafka::settings::{Reset, Settings};
 use streamkeeper_kafka::{TopicId, TopicPartition};
 
 use super::failure;
@@ -59,7 +59,7 @@ impl Source<RecordBatch> for KafkaSource {
             }
             None => self.first_splits(None)?,
         };
-        Ok(Box::new(Enumerator::new(parallelism, partitions)?))
+        Ok(Box::new(Enumerator::new(parallelism, partitions)?.awaiting_topics(self.discovers_topics())))
     }
 
     fn reader(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SourceReader<RecordBatch>>> {
@@ -90,13 +90,31 @@ impl Source<RecordBatch> for KafkaSource {
 }
 
 impl KafkaSource {
+    /// Where to continue when an offset is out of range. A source that starts at the earliest or at specific
+    /// offsets never skips retained records.
+    pub(super) fn reset_policy(&self) -> Option<Reset> {
+        match self.start {
+            OffsetSpec::Earliest | OffsetSpec::Offsets(_) => self.settings.reset.and(Some(Reset::Earliest)),
+            _ => self.settings.reset,
+        }
+    }
+
+    fn discovers_topics(&self) -> bool {
+        self.discovery.is_some() && matches!(self.topics, Topics::Pattern(_))
+    }
+
     /// A split for each partition: at Flink's offset, or else where the startup mode says.
     fn first_splits(&self, flink: Option<&FlinkOffsets>) -> OperatorResult<Vec<Split>> {
         let notices = Notices::current();
         let mut client = Client::new(self.settings.clone()).on_wait(move |reason| notices.warn(reason));
         let mut partitions = self.topics.partitions(&mut client).map_err(failure)?;
         if let (true, Topics::Pattern(pattern)) = (partitions.is_empty(), &self.topics) {
-            return Err(OperatorError::recoverable(format!("no topic name fully matches {pattern}")));
+            let reason = format!("no topic name fully matches {pattern}");
+            let Some(interval) = self.discovery else { return Err(OperatorError::recoverable(reason)) };
+            notice::warn(format_args!(
+                "{reason} yet; checking every {interval:?} ('scan.topic-partition-discovery.interval')"
+            ));
+            return Ok(Vec::new());
         }
         if self.stop.is_some() && partitions.iter().any(|partition| partition.leader.is_none()) {
             // What has an end is read whole: those without a leader are waited for.
@@ -125,6 +143,7 @@ impl KafkaSource {
                 topic_id: topic_id.map(|id| id.0),
                 next: of(&starts, place)?,
                 end: None,
+                epoch: None,
                 stop: of(&stops, place).map(|own| flink.and_then(|flink| flink.stop(place)).unwrap_or(own)),
             };
             Some(position.split())
@@ -163,6 +182,8 @@ struct PartitionReadState {
     /// Or [`EARLIEST`] or [`LATEST`], before it has begun.
     next: i64,
     stop: Option<i64>,
+    /// The leader epoch of the record before `next`.
+    epoch: Option<i32>,
 }
 
 /// Fetched records that have not all been returned yet.
@@ -185,7 +206,9 @@ impl Reader {
                 };
                 (interval, Box::new(discover) as _)
             });
-            let consumer = Consumer::start(self.source.settings.clone(), discover, move || waker.notify())
+            let mut settings = self.source.settings.clone();
+            settings.reset = self.source.reset_policy();
+            let consumer = Consumer::start(settings, discover, move || waker.notify())
                 .map_err(|e| OperatorError::io("cannot start a thread", &e))?;
             self.consumer = Some(consumer);
         }
@@ -207,8 +230,16 @@ impl Reader {
             Event::Partitions(places) => {
                 for (place, next) in places {
                     let TopicPartition { topic, partition } = place.clone();
-                    let split =
-                        Position { topic, partition, topic_id: None, next, end: None, stop: None }.split()?;
+                    let split = Position {
+                        topic,
+                        partition,
+                        topic_id: None,
+                        next,
+                        end: None,
+                        stop: None,
+                        epoch: None,
+                    }
+                    .split()?;
                     let is_waiting = self.found.iter().any(|found| found.id == split.id)
                         || self.share.iter().flat_map(|share| &share.1).any(|waiting| waiting.id == split.id);
                     let is_own = owner(&place, self.readers) == self.context.subtask;
@@ -234,14 +265,16 @@ impl Reader {
             Event::Skipped { partition: place, from, to } => {
                 if let Some(partition) = self.partitions.get_mut(&place) {
                     partition.next = to;
+                    partition.epoch = None;
                 }
-                let told = format!(
-                    "{place}: offset {from} is out of range; reset to {to} according to \
-                     'auto.offset.reset'"
-                );
+                let reset = format!("reset to {to} according to 'auto.offset.reset'");
                 match u64::try_from(to - from) {
-                    Ok(lost) => notice::lost(lost, told),
-                    Err(_) => notice::warn(told),
+                    Ok(lost) => {
+                        notice::lost(lost, format!("{place}: offset {from} is out of range; {reset}"))
+                    }
+                    Err(_) => notice::warn(format!(
+                        "{place}: the log was truncated before offset {from}, or never reached it; {reset}"
+                    )),
                 }
             }
             Event::Gone(place) => {
@@ -292,6 +325,7 @@ impl Reader {
             ));
         }
         (partition.topic_id, partition.next) = (Some(topic_id), EARLIEST);
+        partition.epoch = None;
         Ok(())
     }
 
@@ -328,7 +362,10 @@ impl Reader {
                     }
                 }
             }
-            partition.next = partition.next.max(batch.next_offset());
+            if batch.next_offset() > partition.next {
+                partition.next = batch.next_offset();
+                partition.epoch = (batch.leader_epoch >= 0).then_some(batch.leader_epoch);
+            }
         }
         self.context.metrics.num_records_in_errors.add(self.rows.settle()?);
         let id = partition.id.clone();
@@ -353,17 +390,22 @@ impl SourceReader<RecordBatch> for Reader {
         match Payload::of(&split)? {
             Payload::Share { partitions, readers } => {
                 self.readers = readers as usize;
+                if partitions.is_empty() {
+                    // The consumer discovers the topics.
+                    self.consumer()?;
+                }
                 self.share = Some((split.id, partitions.into()));
             }
             Payload::Position(position) => {
                 let (place, topic_id) = (position.place(), position.topic_id.map(TopicId));
-                let Position { next, end, stop, .. } = position;
+                let Position { next, end, stop, epoch, .. } = position;
                 if stop.is_some_and(|stop| next >= stop) {
                     self.ended.push_back(split.id);
                     return Ok(());
                 }
-                self.consumer()?.go_on(place.clone(), next, topic_id, end);
-                self.partitions.insert(place, PartitionReadState { id: split.id, topic_id, next, stop });
+                self.consumer()?.resume(place.clone(), next, topic_id, end, epoch);
+                self.partitions
+                    .insert(place, PartitionReadState { id: split.id, topic_id, next, stop, epoch });
             }
             // Both were converted to positions.
             Payload::Partition { .. } | Payload::Flink(_) => {}
@@ -394,9 +436,10 @@ impl SourceReader<RecordBatch> for Reader {
             if self.current.is_some() {
                 continue;
             }
+            let awaits_topics = self.consumer.is_some() && self.source.discovers_topics();
             match self.consumer.as_ref().and_then(Consumer::event) {
                 Some(event) => self.on_event(event)?,
-                None if self.partitions.is_empty() => return Ok(Poll::NeedSplit),
+                None if self.partitions.is_empty() && !awaits_topics => return Ok(Poll::NeedSplit),
                 None => return Ok(Poll::WaitUntil(Timestamp::MAX)),
             }
         }
@@ -425,6 +468,7 @@ impl SourceReader<RecordBatch> for Reader {
                 next: partition.next,
                 end: end(place),
                 stop: partition.stop,
+                epoch: partition.epoch.or_else(|| self.consumer.as_ref()?.epoch_at(place, partition.next)),
             };
             position.split()
         });

@@ -5,7 +5,7 @@
 //! by [`owner`], which discovers it itself.
 //!
 //! Invariant: each partition has exactly one reader among those that start with partitions; the other readers
-//! finish immediately.
+//! finish immediately. While a topic pattern has no match, the first reader receives an empty share, and waits.
 
 use std::collections::VecDeque;
 
@@ -74,6 +74,10 @@ pub(super) struct Position {
     pub(super) end: Option<i64>,
     /// Of the first record that is not read.
     pub(super) stop: Option<i64>,
+    /// The leader epoch of the record before `next`. It is stored after the payload, where earlier releases
+    /// ignore it.
+    #[serde(skip)]
+    pub(super) epoch: Option<i32>,
 }
 
 impl Position {
@@ -95,17 +99,30 @@ pub(super) fn place_of(id: &str) -> Option<TopicPartition> {
 
 impl Payload {
     pub(super) fn split(&self, id: String) -> OperatorResult<Split> {
-        let payload = postcard::to_allocvec(self).map_err(OperatorError::fatal)?;
+        let mut payload = postcard::to_allocvec(self).map_err(OperatorError::fatal)?;
+        if let Self::Position(Position { epoch: Some(epoch), .. }) = self {
+            payload.extend(epoch.to_le_bytes());
+        }
         Ok(Split { id, payload, watermark: MIN_WATERMARK })
     }
 
     pub(super) fn of(split: &Split) -> OperatorResult<Self> {
-        let payload = postcard::from_bytes(&split.payload)
+        let (payload, rest) = postcard::take_from_bytes(&split.payload)
             .map_err(|e| OperatorError::fatal(format!("split {} is not a Kafka split: {e}", split.id)))?;
         Ok(match payload {
-            Self::Partition { topic, partition, next, stop } => {
-                Self::Position(Position { topic, partition, topic_id: None, next, end: None, stop })
-            }
+            Self::Partition { topic, partition, next, stop } => Self::Position(Position {
+                topic,
+                partition,
+                topic_id: None,
+                next,
+                end: None,
+                stop,
+                epoch: None,
+            }),
+            Self::Position(position) => Self::Position(Position {
+                epoch: rest.first_chunk().copied().map(i32::from_le_bytes),
+                ..position
+            }),
             payload => payload,
         })
     }
@@ -246,13 +263,21 @@ pub(super) struct Enumerator {
     /// Of partitions, by reader.
     shares: Vec<VecDeque<Split>>,
     readers: usize,
+    /// The first reader is still to receive a share, even an empty one.
+    awaits_topics: bool,
 }
 
 impl Enumerator {
     pub(super) fn new(parallelism: usize, partitions: Vec<Split>) -> OperatorResult<Self> {
-        let mut enumerator = Self { shares: vec![VecDeque::new(); parallelism.max(1)], readers: 1 };
+        let mut enumerator =
+            Self { shares: vec![VecDeque::new(); parallelism.max(1)], readers: 1, awaits_topics: false };
         enumerator.share(partitions)?;
         Ok(enumerator)
+    }
+
+    /// Lets the first reader wait for topics if there are no partitions.
+    pub(super) fn awaiting_topics(self, awaits_topics: bool) -> Self {
+        Self { awaits_topics, ..self }
     }
 
     /// As many readers as possible get partitions, and each of them has one at least: a reader without any ends.
@@ -284,7 +309,8 @@ impl Enumerator {
 impl SplitEnumerator for Enumerator {
     fn next_split(&mut self, subtask: usize) -> Assignment {
         let partitions = self.shares.get_mut(subtask).map(std::mem::take).unwrap_or_default();
-        if partitions.is_empty() {
+        let awaits_topics = subtask == 0 && std::mem::take(&mut self.awaits_topics);
+        if partitions.is_empty() && !awaits_topics {
             return Assignment::NoMoreSplits;
         }
         let share = Payload::Share { partitions: partitions.into(), readers: self.readers as u32 };
@@ -323,6 +349,7 @@ mod tests {
             next: 5,
             end: None,
             stop: None,
+            epoch: None,
         };
         places.map(|place| position(place).split().unwrap()).collect()
     }
@@ -365,9 +392,11 @@ mod tests {
             (TopicPartition::new("abc", 3), 300, Some(400))
         );
         assert_eq!(position.topic_id, None, "whatever is there now is taken for the same topic");
-        let new = Position { topic_id: Some(u128::MAX - 1), end: Some(350), ..position };
+        let new = Position { topic_id: Some(u128::MAX - 1), end: Some(350), epoch: Some(9), ..position };
         let split = new.clone().split().unwrap();
         assert_eq!(place_of(&split.id), Some(new.place()));
+        let as_released: Payload = postcard::from_bytes(&split.payload).unwrap();
+        assert_eq!(as_released, Payload::Position(Position { epoch: None, ..new.clone() }));
         assert_eq!(Payload::of(&split).unwrap(), Payload::Position(new));
     }
 

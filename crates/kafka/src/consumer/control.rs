@@ -6,6 +6,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::fetch::fetch_all;
+use super::truncation::validate_positions;
 use super::{Discover, Event, MissingResource, Position, Shared, State};
 use crate::client::{BACKOFF, Client, CommittedOffset, EARLIEST, LATEST};
 use crate::messages::Topic;
@@ -20,7 +21,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum delay before a failed partition discovery is retried.
 const DISCOVERY_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-type UnresolvedPartitions = Vec<(TopicPartition, Position)>;
+pub(super) type UnresolvedPartitions = Vec<(TopicPartition, Position)>;
 
 /// Runs until the consumer is gone, or something has failed that does not pass.
 pub(super) fn steer(shared: &Arc<Shared>, discover: Option<&(Duration, Discover)>) {
@@ -199,8 +200,7 @@ fn seek(shared: &Arc<Shared>, client: &mut Client, sought: UnresolvedPartitions)
     let mut names: Vec<String> = sought.iter().map(|(place, _)| place.topic.clone()).collect();
     names.dedup();
     let topics = client.topics(Some(&names))?;
-    // By their leaders.
-    let (mut found, mut unknown) = (Vec::new(), BTreeMap::<i32, Vec<(TopicPartition, Position, i64)>>::new());
+    let mut by_leader = BTreeMap::<i32, UnresolvedPartitions>::new();
     for (place, mut position) in sought {
         let topic = topics.iter().find(|topic| topic.name == place.topic);
         let leader = match leader(topic, &place) {
@@ -235,45 +235,58 @@ fn seek(shared: &Arc<Shared>, client: &mut Client, sought: UnresolvedPartitions)
             _ => {}
         }
         position.leader = Some(leader);
-        let time = match (position.is_skipped, shared.settings.reset) {
-            (true, Some(Reset::Latest)) => LATEST,
-            (true, _) => EARLIEST,
-            (false, _) if position.next < 0 => position.next,
-            (false, _) => {
-                found.push((place, position));
-                continue;
-            }
-        };
-        unknown.entry(leader).or_default().push((place, position, time));
+        position.current_epoch = topic.and_then(|topic| topic.leader_epochs.get(&place.partition).copied());
+        by_leader.entry(leader).or_default().push((place, position));
     }
+
     let mut result = Ok(());
-    for (leader, unknown) in unknown {
-        let times: Vec<_> = unknown.iter().map(|(place, _, time)| (place.clone(), *time)).collect();
-        let offsets = match client.offsets_of(leader, &times) {
-            Ok(offsets) => offsets,
-            // Those of other brokers are read.
-            Err(error) if error.is_transient() => {
-                result = Err(error);
-                continue;
-            }
-            Err(error) => return Err(error),
-        };
-        for (place, mut position, time) in unknown {
-            let Some((_, offset)) = offsets.iter().find(|(known, _)| *known == place) else { continue };
-            if position.is_skipped {
-                skip(shared, &place, position.next, *offset)?;
-            } else if time == LATEST {
-                shared.tell(Event::Begun(place.clone(), *offset));
-            }
-            (position.next, position.is_skipped) = (*offset, false);
-            // Where the log was cut, there are no records up to where it had been read.
-            position.told = position.told.min(*offset);
-            position.listed_end = 0;
-            found.push((place, position));
+    for (leader, led) in by_leader {
+        let started = validate_positions(shared, client, leader, led).and_then(|valid| {
+            let (unresolved, ready) =
+                valid.into_iter().partition(|(_, position)| position.is_skipped || position.next < 0);
+            lead(shared, client, ready);
+            resolve_offsets(shared, client, leader, unresolved)
+        });
+        match started {
+            // The partitions of other brokers continue.
+            Err(error) if error.is_transient() => result = Err(error),
+            started => started?,
         }
     }
-    lead(shared, client, found);
     result
+}
+
+/// Looks up the offsets of partitions that have none yet or are out of range, and starts fetching them.
+fn resolve_offsets(
+    shared: &Arc<Shared>,
+    client: &mut Client,
+    leader: i32,
+    unresolved: UnresolvedPartitions,
+) -> Result<(), Error> {
+    if unresolved.is_empty() {
+        return Ok(());
+    }
+    let time = |position: &Position| match (position.is_skipped, shared.settings.reset) {
+        (true, Some(Reset::Latest)) => LATEST,
+        (true, _) => EARLIEST,
+        (false, _) => position.next,
+    };
+    let times: Vec<_> = unresolved.iter().map(|(place, position)| (place.clone(), time(position))).collect();
+    let offsets = client.offsets_of(leader, &times)?;
+
+    let mut resolved = Vec::new();
+    for (place, mut position) in unresolved {
+        let Some((_, offset)) = offsets.iter().find(|(known, _)| *known == place) else { continue };
+        if position.is_skipped {
+            skip(shared, &place, position.next, *offset)?;
+        } else if position.next == LATEST {
+            shared.tell(Event::Begun(place.clone(), *offset));
+        }
+        position.reset_to(*offset);
+        resolved.push((place, position));
+    }
+    lead(shared, client, resolved);
+    Ok(())
 }
 
 fn leader(topic: Option<&Topic>, place: &TopicPartition) -> Result<i32, Error> {

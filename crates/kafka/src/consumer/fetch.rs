@@ -7,9 +7,10 @@
 use std::time::Instant;
 
 use super::{Event, FetchedBatches, Position, Shared, State};
+use crate::api::Api;
 use crate::connection::Connection;
-use crate::messages::{self, Api, FetchLimits, FetchPartition, FetchedPartition};
-use crate::records::next_offset;
+use crate::messages::{self, FetchLimits, FetchPartition, FetchedPartition};
+use crate::records::{last_leader_epoch, next_offset};
 use crate::{Code, Error};
 
 pub(super) fn fetch_all(shared: &Shared, broker: i32) {
@@ -48,6 +49,7 @@ impl State {
         let wanted = led.into_iter().map(|(place, position)| FetchPartition {
             place: place.clone(),
             topic_id: position.topic_id,
+            current_epoch: position.current_epoch,
             offset: position.next,
             max_bytes: position.max_bytes,
         });
@@ -64,7 +66,7 @@ fn fetch_from(shared: &Shared, broker: i32, address: &str) -> Result<(), Error> 
         read_committed: settings.read_committed,
     };
     let mut connection = Connection::open(address, settings)?;
-    let takes_ids = connection.speaks(Api::FetchById)?;
+    let takes_ids = connection.supports(Api::FetchById);
     loop {
         let wanted = {
             let mut state = shared.state();
@@ -79,7 +81,7 @@ fn fetch_from(shared: &Shared, broker: i32, address: &str) -> Result<(), Error> 
         let answer = connection.call(messages::fetch(&wanted, &limits, by_id))?;
         shared.state().ends_at = Some(Instant::now());
         let mut is_released = false;
-        for (at, fetched) in messages::fetch_answer(answer, &wanted, &limits, by_id)? {
+        for (at, fetched) in messages::fetch_answer(answer, &wanted, &limits)? {
             let FetchPartition { place, offset, .. } = &wanted[at];
             if fetched.code != Code::NONE {
                 let error = Error::refused(format!("read {place}"), fetched.code);
@@ -131,6 +133,7 @@ impl State {
         let Some(position) = self.partitions.get_mut(&wanted.place) else { return false };
         position.waits_since = None;
         position.end = Some(fetched.end);
+        position.epoch = last_leader_epoch(&fetched.records).or(position.epoch).or(wanted.current_epoch);
         let Some(next) = next else { return false };
         position.next = next.max(wanted.offset);
         position.told = position.next;
@@ -184,7 +187,8 @@ mod tests {
     fn fetch(state: &mut State, batch: impl Fn(&FetchPartition) -> i32) -> Vec<i32> {
         let wanted = state.wanted(1);
         let mut had = Vec::new();
-        for (at, fetched) in fetch_answer(answer(&wanted, batch), &wanted, &LIMITS, false).unwrap() {
+        let response = crate::api::Response { version: 10, body: answer(&wanted, batch) };
+        for (at, fetched) in fetch_answer(response, &wanted, &LIMITS).unwrap() {
             let next = (!fetched.records.is_empty()).then_some(wanted[at].offset + 1);
             if state.take_answer(&wanted[at], next, &fetched) {
                 had.push(wanted[at].place.partition);

@@ -2,6 +2,7 @@
 //!
 //! - `control`: the control thread, which resolves partition leaders and start offsets
 //! - `fetch`: one fetcher thread per leader
+//! - `truncation`: validates positions by leader epoch
 //!
 //! Invariants: a partition's records arrive in order and exactly once, and those of a recreated topic arrive
 //! after the event that reports the recreation. If the caller is slow, only a few responses are prefetched.
@@ -12,6 +13,7 @@ mod control;
 mod fetch;
 #[cfg(test)]
 mod tests;
+mod truncation;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
@@ -52,7 +54,8 @@ pub enum Event {
     },
     /// The partition is not there any more; what else there is is read on.
     Gone(TopicPartition),
-    /// Records were deleted before they were read, and `auto.offset.reset` says where to go on.
+    /// The position was reset, as `auto.offset.reset` allows: records were deleted before they were read, or
+    /// the log was truncated.
     Skipped {
         /// Which one.
         partition: TopicPartition,
@@ -133,6 +136,10 @@ struct Position {
     next: i64,
     topic_id: Option<TopicId>,
     leader: Option<i32>,
+    /// The epoch of that leader. Any other leader rejects a fetch that names it.
+    current_epoch: Option<i32>,
+    /// A leader epoch whose log reached `next`: usually that of the last fetched batch.
+    epoch: Option<i32>,
     /// The leader does not have the next record any more, or not yet.
     is_skipped: bool,
     missing: Option<MissingResource>,
@@ -159,6 +166,8 @@ impl Position {
             next,
             topic_id,
             leader: None,
+            current_epoch: None,
+            epoch: None,
             is_skipped: false,
             missing: None,
             waits_since: Some(now),
@@ -169,6 +178,16 @@ impl Position {
             fetch: 0,
             max_bytes,
         }
+    }
+
+    /// Continues at an offset that the leader has named.
+    fn reset_to(&mut self, offset: i64) {
+        self.next = offset;
+        self.epoch = self.current_epoch;
+        self.is_skipped = false;
+        // After a truncation, the records up to the previous position no longer exist.
+        self.told = self.told.min(offset);
+        self.listed_end = 0;
     }
 
     /// Its leader has to be found again.
@@ -221,8 +240,21 @@ impl Consumer {
 
     /// Reads a partition of this very topic on, whose records ended there when they were last read.
     pub fn go_on(&self, partition: TopicPartition, offset: i64, topic_id: Option<TopicId>, end: Option<i64>) {
+        self.resume(partition, offset, topic_id, end, None);
+    }
+
+    /// Like [`go_on`](Self::go_on), and detects whether the log was truncated since the leader epoch `epoch`.
+    #[doc(hidden)]
+    pub fn resume(
+        &self,
+        partition: TopicPartition,
+        offset: i64,
+        topic_id: Option<TopicId>,
+        end: Option<i64>,
+        epoch: Option<i32>,
+    ) {
         let position = Position::new(offset, topic_id, self.shared.settings.partition_max_bytes);
-        self.shared.state().partitions.insert(partition, Position { end, ..position });
+        self.shared.state().partitions.insert(partition, Position { end, epoch, ..position });
         self.shared.changed.notify_all();
     }
 
@@ -245,6 +277,12 @@ impl Consumer {
     /// Where the records of a partition end, as the last answer said.
     pub fn end(&self, partition: &TopicPartition) -> Option<i64> {
         self.shared.state().partitions.get(partition).and_then(|position| position.end)
+    }
+
+    /// The leader epoch to [resume](Self::resume) with at `offset`, if nothing was fetched beyond it.
+    #[doc(hidden)]
+    pub fn epoch_at(&self, partition: &TopicPartition, offset: i64) -> Option<i32> {
+        self.shared.state().partitions.get(partition).filter(|position| position.next == offset)?.epoch
     }
 
     /// The total lag of partitions, each given with the offset that the caller reads next.

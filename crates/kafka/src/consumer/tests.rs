@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::*;
 use crate::Code;
-use crate::messages::Api;
+use crate::api::Api;
 use crate::records::{Builder, Compression, ProducerId, batches};
 use crate::wire::{Reader, Writer};
 
@@ -22,6 +22,8 @@ struct Fake {
     /// The offset of the first record.
     first: i64,
     records: Vec<&'static str>,
+    /// The end offset of each former leader epoch.
+    epoch_ends: Vec<i64>,
 }
 
 #[derive(Debug, Default)]
@@ -74,15 +76,17 @@ fn serve(mut stream: TcpStream, world: &Mutex<World>, ports: [u16; 2]) -> Option
         let mut request = Reader(&request);
         let (key, _, number) = (request.i16().ok()?, request.i16().ok()?, request.i32().ok()?);
         request.text().ok()?;
-        let apis = [Api::FetchById, Api::ListOffsets, Api::MetadataWithIds];
+        let apis =
+            [(Api::Fetch, 13), (Api::ListOffsets, 5), (Api::Metadata, 10), (Api::OffsetForLeaderEpoch, 3)];
         let out = Writer::default().i32(number);
         let answer = match key {
-            18 => out.i16(0).list(apis.iter(), |out, api| out.i16(api.key()).i16(0).i16(api.version())),
+            18 => out.i16(0).list(apis.iter(), |out, (api, newest)| out.i16(api.key()).i16(0).i16(*newest)),
             _ => {
                 let world = world.lock().unwrap_or_else(PoisonError::into_inner);
                 match key {
                     3 => metadata(out, &world, ports),
                     2 => offsets(out, &world, request)?,
+                    23 => epoch_ends(out, &world, request)?,
                     _ => fetch(out, &world, request)?,
                 }
             }
@@ -109,8 +113,8 @@ fn metadata(out: Writer, world: &World, ports: [u16; 2]) -> Writer {
     let out = id(out.i8(0).i32(1).count(1, true).i16(0).name("t", true), world.id).bool(false);
     let out = (0..).zip(&world.partitions).fold(
         out.count(world.partitions.len(), true),
-        |out, (partition, Fake { leader, .. })| {
-            out.i16(0).i32(partition).i32(*leader).i32(0).i8(1).i8(1).i8(1).tags(true)
+        |out, (partition, Fake { leader, epoch_ends, .. })| {
+            out.i16(0).i32(partition).i32(*leader).i32(epoch_ends.len() as i32).i8(1).i8(1).i8(1).tags(true)
         },
     );
     out.i32(0).tags(true).i32(0).tags(true)
@@ -131,27 +135,42 @@ fn offsets(out: Writer, world: &World, mut request: Reader<'_>) -> Option<Writer
     }))
 }
 
+fn epoch_ends(out: Writer, world: &World, mut request: Reader<'_>) -> Option<Writer> {
+    request.i32().ok()?;
+    let queries = request.list(|topic| {
+        topic.text()?;
+        topic.list(|query| Ok((query.i32()?, query.i32()?, query.i32()?)))
+    });
+    Some(out.i32(0).i32(1).text("t").list(queries.ok()?.concat().iter(), |out, (partition, _, epoch)| {
+        let Fake { first, records, epoch_ends, .. } = &world.partitions[*partition as usize];
+        let end = epoch_ends.get(*epoch as usize).copied().unwrap_or(first + records.len() as i64);
+        out.i16(0).i32(*partition).i32(*epoch).i64(end)
+    }))
+}
+
 fn fetch(out: Writer, world: &World, mut request: Reader<'_>) -> Option<Writer> {
     request.skip_tags(true).ok()?;
     request.take(25).ok()?;
     let topics = request.items(true, |topic| {
         let id = topic.topic_id()?;
         let places = topic.items(true, |place| {
-            let (partition, _, offset) = (place.i32()?, place.i32()?, place.i64()?);
+            let (partition, epoch, offset) = (place.i32()?, place.i32()?, place.i64()?);
             place.take(16)?;
-            Ok((partition, offset))
+            Ok((partition, epoch, offset))
         })?;
         Ok((id, places))
     });
     let (of, places) = topics.ok()?.into_iter().next()?;
     let out = id(out.tags(true).i32(0).i16(0).i32(0).count(1, true), of.0).count(places.len(), true);
-    let out = places.into_iter().fold(out, |out, (partition, offset)| {
+    let out = places.into_iter().fold(out, |out, (partition, epoch, offset)| {
         let fake = world.partitions.get(partition as usize).cloned().unwrap_or_default();
         let Fake { code, first, records, .. } = &fake;
         let end = first + records.len() as i64;
         let code = match *code {
             // UNKNOWN_TOPIC_ID
             0 if of.0 != world.id => 100,
+            // FENCED_LEADER_EPOCH
+            0 if (0..fake.epoch_ends.len() as i32).contains(&epoch) => 74,
             0 if offset < *first || offset > end => Code::OFFSET_OUT_OF_RANGE.0,
             code => code,
         };
@@ -165,6 +184,8 @@ fn fetch(out: Writer, world: &World, mut request: Reader<'_>) -> Option<Writer> 
         });
         if !batch.is_empty() {
             batch[..8].copy_from_slice(&offset.to_be_bytes());
+            let epoch = fake.epoch_ends.partition_point(|end| *end <= offset) as i32;
+            batch[12..16].copy_from_slice(&epoch.to_be_bytes());
         }
         let mut out = out.count(batch.len(), true);
         out.0.extend(batch);
@@ -284,6 +305,29 @@ fn records_that_are_gone_are_skipped_only_if_that_was_asked_for() {
     consumer.go_on(place(0), 2, Some(TopicId(7)), None);
     let skipped = Event::Skipped { partition: place(0), from: 2, to: 5 };
     assert_eq!([next(&consumer), next(&consumer)], [format!("{skipped:?}"), "0:5 f".into()]);
+}
+
+#[test]
+fn truncated_log_is_read_from_the_divergent_offset_only_with_a_reset_policy() {
+    let log = |records, epoch_ends| Fake { leader: 1, records, epoch_ends, ..Fake::default() };
+    let broker = Broker::start(7, vec![log(vec!["a", "b"], vec![])]);
+    let consumer = broker.consumer(&[("auto.offset.reset", "latest")]);
+    consumer.go_on(place(0), 0, Some(TopicId(7)), None);
+    assert_eq!([next(&consumer), next(&consumer)], ["0:0 a", "0:1 b"]);
+
+    // A clean election.
+    broker.world().partitions[0] = log(vec!["a", "b", "c", "d"], vec![2]);
+    assert_eq!([next(&consumer), next(&consumer)], ["0:2 c", "0:3 d"]);
+    let epoch = consumer.epoch_at(&place(0), 4);
+
+    broker.world().partitions[0] = log(vec!["a", "b", "c", "x", "y"], vec![2, 3]);
+    assert_eq!(next(&consumer), format!("{:?}", Event::Skipped { partition: place(0), from: 4, to: 3 }));
+    assert_eq!([next(&consumer), next(&consumer)], ["0:3 x", "0:4 y"]);
+
+    let restored = broker.consumer(&[]);
+    restored.resume(place(0), 4, Some(TopicId(7)), None, epoch);
+    let failed = next(&restored);
+    assert!(failed.contains("log truncation detected at offset 3"), "{failed}");
 }
 
 #[test]
