@@ -4,6 +4,7 @@ use std::fmt;
 use std::io::{self, ErrorKind};
 
 use streamkeeper_dataflow::OperatorError;
+use streamkeeper_net::failure::{FailureKind, ServiceId};
 
 /// How to recover from a server error, according to the server's documentation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,8 +65,25 @@ impl DatabaseError {
     /// What was being done, and where.
     pub fn during(self, what: impl fmt::Display) -> OperatorError {
         let message = format!("{what}: {}", self.message);
-        if self.is_transient { OperatorError::recoverable(message) } else { OperatorError::fatal(message) }
+        OperatorError::service(message, self.is_transient)
     }
+}
+
+/// Records a successful connection attempt, or classifies a rejected one by whether an earlier one succeeded.
+pub(crate) fn classify_connect<T>(
+    service: ServiceId,
+    mut result: Result<T, DatabaseError>,
+) -> Result<T, DatabaseError> {
+    match &mut result {
+        Ok(_) => service.record_success(),
+        Err(error) => {
+            let is_known_transient = error.is_transient && error.is_certain;
+            if error.code.is_some() && !is_known_transient {
+                error.is_transient = service.is_transient(FailureKind::Unknown);
+            }
+        }
+    }
+    result
 }
 
 impl From<io::Error> for DatabaseError {

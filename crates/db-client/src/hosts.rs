@@ -4,6 +4,8 @@
 //! recovers from a failover as soon as the database does.
 
 use super::DatabaseError;
+use crate::failure::classify_connect;
+use streamkeeper_net::failure::ServiceId;
 use streamkeeper_tls::client_settings::SslMode;
 
 /// The required server role, named as in the PostgreSQL JDBC driver (`targetServerType`).
@@ -64,6 +66,7 @@ impl TargetServerType {
 /// be secret is not, if nobody has asked for it, as with the Java drivers. Old servers have an older TLS.
 pub(crate) fn open_first<T>(
     hosts: &[(String, u16)],
+    service: ServiceId,
     (role, mode): (TargetServerType, SslMode),
     open: impl Fn(&str, u16, SslMode) -> Result<T, (DatabaseError, bool)>,
     is_read_only: impl Fn(&mut T) -> Result<bool, DatabaseError>,
@@ -74,9 +77,9 @@ pub(crate) fn open_first<T>(
             Err((_, true)) if mode == SslMode::Prefer => open(host, *port, SslMode::Disable),
             opened => opened,
         };
-        let mut connection = match opened {
+        let mut connection = match classify_connect(service, opened.map_err(|(failure, _)| failure)) {
             Ok(connection) => connection,
-            Err((failure, _)) => {
+            Err(failure) => {
                 failures.push(failure);
                 continue;
             }
@@ -121,7 +124,7 @@ mod tests {
             9 => Err((DatabaseError::lost(&std::io::ErrorKind::TimedOut.into()), false)),
             _ => Ok(port),
         };
-        open_first(&hosts, (role, SslMode::Disable), open, |port| Ok(*port % 2 == 0))
+        open_first(&hosts, ServiceId::new(ports), (role, SslMode::Disable), open, |port| Ok(*port % 2 == 0))
     }
 
     #[test]
@@ -138,6 +141,21 @@ mod tests {
         assert!(
             failure.message.contains("h:2 is read-only") && failure.message.contains("timed out waiting")
         );
+    }
+
+    #[test]
+    fn rejected_connection_is_transient_only_after_a_successful_one() {
+        for (code, recovery) in
+            [("28P01", crate::ErrorRecovery::Wrong), ("XX000", crate::ErrorRecovery::StartAgain)]
+        {
+            let service = ServiceId::new(code);
+            let error = DatabaseError::answered(Some(code.into()), String::new(), recovery);
+            let is_transient =
+                || classify_connect::<()>(service, Err(error.clone())).unwrap_err().is_transient;
+            assert!(!is_transient());
+            classify_connect(service, Ok(())).unwrap();
+            assert!(is_transient());
+        }
     }
 
     #[test]

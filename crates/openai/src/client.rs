@@ -12,6 +12,7 @@ use serde_json::Value;
 use streamkeeper_net::backoff::Backoff;
 use streamkeeper_net::blocking::{Body, Request, spawn};
 use streamkeeper_net::client::{Client, ClientSettings, trusting};
+use streamkeeper_net::failure::{FailureKind, ServiceId};
 use streamkeeper_net::proxy::Proxy;
 use streamkeeper_net::response::{BufferedResponse, ResponseClass};
 use tokio::task::JoinHandle;
@@ -147,7 +148,9 @@ impl ModelClient {
         };
         match answer {
             Ok(answer) => self.model.read(&answer, body.len()),
-            Err(error) => unanswered(error.to_string(), error.is_transient().then_some(Duration::ZERO)),
+            Err(error) => {
+                unanswered(error.to_string(), self.model.retry_delay(FailureKind::of_request(&error)))
+            }
         }
     }
 }
@@ -164,6 +167,15 @@ impl Reply {
 }
 
 impl Model {
+    fn service(&self) -> ServiceId {
+        ServiceId::new((&self.endpoint, &self.api_key))
+    }
+
+    /// The minimum delay before a retry, or `None` if the failure is permanent.
+    fn retry_delay(&self, kind: FailureKind) -> Option<Duration> {
+        self.service().is_transient(kind).then_some(Duration::ZERO)
+    }
+
     /// What an answer to a request of so many bytes means.
     fn read(&self, answer: &BufferedResponse, sent: usize) -> Reply {
         let json: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
@@ -189,6 +201,7 @@ impl Model {
         };
         let again = match answer.meaning() {
             ResponseClass::Done => {
+                self.service().record_success();
                 let estimate = (sent + answer.body.len()).div_ceil(BYTES_PER_TOKEN) as u64;
                 let tokens = json["usage"]["total_tokens"].as_u64().unwrap_or(estimate);
                 let predictions = self.predictions(&json).ok_or_else(|| failure(why_no_result(&json), None));
@@ -198,7 +211,11 @@ impl Model {
             ResponseClass::Again(_) if json["error"]["code"] == "insufficient_quota" => None,
             ResponseClass::Again(pause) => Some(pause),
             ResponseClass::Wrong if answer.status == 409 => Some(Duration::ZERO),
-            ResponseClass::Wrong | ResponseClass::Refused => None,
+            // The API itself, not a gateway, rejects the model or the text.
+            _ if answer.status != 401 && !json["error"].is_null() => None,
+            ResponseClass::Wrong | ResponseClass::Refused => {
+                self.retry_delay(FailureKind::of_status(answer.status))
+            }
         };
         if json["error"]["param"] == "max_tokens" && answer.text().contains("max_completion_tokens") {
             self.renames_max_tokens.store(true, Ordering::Relaxed);

@@ -19,6 +19,7 @@ use streamkeeper_formats::codec::{Encoder, shorten};
 use streamkeeper_formats::json::{JsonEncoder, JsonOptions};
 use streamkeeper_net::backoff::Backoff;
 use streamkeeper_net::blocking::{Method, Server};
+use streamkeeper_net::failure::FailureKind;
 use streamkeeper_net::response::ResponseClass;
 use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
 use streamkeeper_types::schema::Field;
@@ -160,7 +161,7 @@ impl Writer {
             .map_err(|e| fatal(e.to_string()))?;
         let answer = match server.ask(Method::POST, PATH, "application/x-ndjson", body) {
             Ok(answer) => answer,
-            Err(error) if error.is_transient() => {
+            Err(error) if server.service().is_transient(FailureKind::of_request(&error)) => {
                 return Ok(BulkRemainder::Again(actions.to_vec(), error.reason.to_string(), Duration::ZERO));
             }
             Err(error) if server.url().starts_with("https") => {
@@ -171,15 +172,26 @@ impl Writer {
             }
             Err(error) => return Err(fatal(error.reason.to_string())),
         };
+        let unexpected = |why: String| {
+            let is_transient = server.service().is_transient(FailureKind::of_status(answer.status));
+            OperatorError::service(format!("cannot write to {server}: {why}"), is_transient)
+        };
         let outcomes = match answer.meaning() {
-            ResponseClass::Done => outcomes(&answer.body, actions)
-                .ok_or_else(|| fatal(format!("invalid _bulk response: {}", answer.said())))?,
+            ResponseClass::Done => {
+                let outcomes = outcomes(&answer.body, actions)
+                    .ok_or_else(|| unexpected(format!("invalid _bulk response: {}", answer.said())))?;
+                server.service().record_success();
+                outcomes
+            }
             ResponseClass::Again(pause) => {
                 return Ok(BulkRemainder::Again(actions.to_vec(), answer.said(), pause));
             }
             ResponseClass::Refused | ResponseClass::Wrong => {
                 match request_error(answer.status.as_u16(), &answer.body) {
-                    None => return Err(fatal(answer.said())),
+                    None => return Err(unexpected(answer.said())),
+                    Some(ErrorClass::Configuration(remedy)) => {
+                        return Err(unexpected(format!("{}. {remedy}", answer.said())));
+                    }
                     Some(ErrorClass::Document | ErrorClass::IndexName) if actions.len() > 1 => {
                         return Ok(BulkRemainder::Halves);
                     }

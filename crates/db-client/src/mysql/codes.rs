@@ -4,7 +4,10 @@
 
 use crate::ErrorRecovery;
 
-/// The transient error codes. Any other code is blamed on the statement.
+/// The SQLSTATE of errors without a class of their own.
+const GENERAL_ERROR: &[u8] = b"HY000";
+
+/// The transient error codes, and the permanent ones among the general errors.
 const RECOVERY_BY_CODE: &[(ErrorRecovery, &[u64])] = &[
     // The server or its storage: disk full, out of memory, table full, an error of the storage engine or while writing a file.
     (ErrorRecovery::TryAgain, &[1021, 1026, 1030, 1037, 1038, 1041, 1114]),
@@ -35,11 +38,25 @@ const RECOVERY_BY_CODE: &[(ErrorRecovery, &[u64])] = &[
     (ErrorRecovery::TryAgain, &[9001, 9002]),
     // An error during COMMIT.
     (ErrorRecovery::StartAgain, &[1180]),
+    // Values: invalid text or numbers, no default, no partition, a generated column, a check constraint.
+    (ErrorRecovery::Wrong, &[1300, 1364, 1366, 1411, 1423, 1525, 1526, 1906, 3105, 3819, 3854, 3988]),
+    // Statements: invalid arguments, mixed or unknown collations, not preparable, too many placeholders.
+    (ErrorRecovery::Wrong, &[1111, 1210, 1267, 1270, 1271, 1273, 1295, 1390]),
+    // Views and triggers that are invalid or not updatable.
+    (ErrorRecovery::Wrong, &[1288, 1347, 1348, 1356, 1369, 1393, 1394, 1395, 1442, 1449, 1471]),
+    // Settings: unknown or read-only variables, an unknown time zone, an expired password.
+    (ErrorRecovery::Wrong, &[1193, 1228, 1229, 1238, 1298, 1820]),
+    // The binlog is purged, disabled, or in another format.
+    (ErrorRecovery::Wrong, &[1220, 1236, 1373, 1381, 1665]),
 ];
 
-pub(super) fn answer(number: u64) -> ErrorRecovery {
-    let found = RECOVERY_BY_CODE.iter().find(|(_, numbers)| numbers.contains(&number));
-    found.map_or(ErrorRecovery::Wrong, |(answer, _)| *answer)
+/// The recovery on an established connection, where an unknown error restarts the job.
+pub(super) fn answer(number: u64, sql_state: Option<&[u8]>) -> ErrorRecovery {
+    match RECOVERY_BY_CODE.iter().find(|(_, numbers)| numbers.contains(&number)) {
+        Some((recovery, _)) => *recovery,
+        None if sql_state == Some(GENERAL_ERROR) => ErrorRecovery::StartAgain,
+        None => ErrorRecovery::Wrong,
+    }
 }
 
 #[cfg(test)]
@@ -49,12 +66,14 @@ mod tests {
     #[test]
     fn transient_errors_are_distinguished_from_permanent_ones() {
         for number in [1040, 1047, 1053, 1135, 1205, 1213, 1290, 1792, 1836, 1927, 2003, 3032] {
-            assert_eq!(answer(number), ErrorRecovery::TryAgain, "{number}");
+            assert_eq!(answer(number, None), ErrorRecovery::TryAgain, "{number}");
         }
-        assert_eq!(answer(1180), ErrorRecovery::StartAgain);
+        assert_eq!(answer(1180, None), ErrorRecovery::StartAgain);
+        assert_eq!(answer(1105, Some(GENERAL_ERROR)), ErrorRecovery::StartAgain);
+        assert_eq!(answer(1366, Some(GENERAL_ERROR)), ErrorRecovery::Wrong);
         // Access denied, no such database, table or column, a duplicate, a value that does not fit.
         for number in [1045, 1049, 1146, 1054, 1062, 1264, 1406] {
-            assert_eq!(answer(number), ErrorRecovery::Wrong, "{number}");
+            assert_eq!(answer(number, None), ErrorRecovery::Wrong, "{number}");
         }
     }
 }

@@ -5,6 +5,7 @@
 use std::io;
 
 use ring::rand::{SecureRandom, SystemRandom};
+use streamkeeper_net::failure::ServiceId;
 use streamkeeper_net::stream::Stream;
 
 use super::packet::{MAX_EVENT_BYTES, PacketStream, Reader, unexpected};
@@ -64,7 +65,10 @@ impl Connection {
     /// To the first of the hosts that answers and has the role.
     pub fn open(address: &Address, role: TargetServerType) -> Result<Self, DatabaseError> {
         let open = |host: &str, port: u16, mode| Self::open_at(host, port, address, mode);
-        hosts::open_first(&address.hosts, (role, address.trust.mode), open, Self::is_read_only)
+        let credentials = (&address.user, &address.password, &address.database);
+        let service =
+            ServiceId::new((&address.hosts, credentials, &address.settings, address.trust.mode as u8));
+        hosts::open_first(&address.hosts, service, (role, address.trust.mode), open, Self::is_read_only)
     }
 
     /// Whether it is a replica, or is to become one.

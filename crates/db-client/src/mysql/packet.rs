@@ -116,7 +116,7 @@ fn said(error: &[u8]) -> DatabaseError {
     let state = error.0.strip_prefix(b"#").and_then(|rest| rest.split_at_checked(5));
     let (code, message) = state.map_or((None, error.0), |(code, message)| (Some(code), message));
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    DatabaseError::answered(code.map(text), text(message), answer(number))
+    DatabaseError::answered(code.map(text), text(message), answer(number, code))
 }
 
 /// A cursor that decodes the fields of a message.

@@ -4,7 +4,7 @@
 
 use crate::ErrorRecovery;
 
-/// Codes and classes with their recovery. The first match wins; any other code is blamed on the statement.
+/// Codes and classes with their recovery. The first match wins.
 const RECOVERY_BY_CODE: &[(&str, ErrorRecovery)] = &[
     // transaction_resolution_unknown, statement_completion_unknown
     ("08007", ErrorRecovery::StartAgain),
@@ -34,9 +34,19 @@ const RECOVERY_BY_CODE: &[(&str, ErrorRecovery)] = &[
     ("72000", ErrorRecovery::TryAgain),
 ];
 
+/// The classes whose other codes blame the statement, its values or the settings.
+const PERMANENT_CLASSES: &[&str] = &[
+    "09", "0A", "0B", "0L", "0P", "20", "21", "22", "23", "24", "25", "26", "27", "28", "2B", "2D", "2F",
+    "34", "38", "39", "3B", "3D", "3F", "42", "44", "54", "P0",
+];
+
+/// The recovery on an established connection, where an unknown error restarts the job.
 pub(super) fn answer(code: &str) -> ErrorRecovery {
-    let found = RECOVERY_BY_CODE.iter().find(|(begin, _)| code.starts_with(begin));
-    found.map_or(ErrorRecovery::Wrong, |(_, answer)| *answer)
+    match RECOVERY_BY_CODE.iter().find(|(prefix, _)| code.starts_with(prefix)) {
+        Some((_, recovery)) => *recovery,
+        None if PERMANENT_CLASSES.iter().any(|class| code.starts_with(class)) => ErrorRecovery::Wrong,
+        None => ErrorRecovery::StartAgain,
+    }
 }
 
 #[cfg(test)]
@@ -51,10 +61,10 @@ mod tests {
         ] {
             assert_eq!(answer(code), ErrorRecovery::TryAgain, "{code}");
         }
-        for code in ["08007", "40003"] {
+        for code in ["08007", "40003", "XX000"] {
             assert_eq!(answer(code), ErrorRecovery::StartAgain, "{code}");
         }
-        for code in ["22001", "22021", "23505", "28P01", "3D000", "40002", "42501", "42P01", "XX000"] {
+        for code in ["22001", "22021", "23505", "28P01", "3D000", "40002", "42501", "42P01"] {
             assert_eq!(answer(code), ErrorRecovery::Wrong, "{code}");
         }
     }

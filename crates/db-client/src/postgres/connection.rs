@@ -12,6 +12,7 @@ use postgres_protocol::IsNull;
 use postgres_protocol::authentication::{md5_hash, sasl};
 use postgres_protocol::message::backend::{ErrorFields, Header, Message};
 use postgres_protocol::message::frontend;
+use streamkeeper_net::failure::ServiceId;
 use streamkeeper_net::stream::Stream;
 
 use super::Address;
@@ -88,7 +89,10 @@ impl Connection {
             let rows = connection.query("SHOW transaction_read_only")?;
             Ok(rows.into_iter().flatten().flatten().any(|value| value == "on"))
         };
-        hosts::open_first(&address.hosts, (role, address.tls.mode), open, is_read_only)
+        let credentials = (&address.user, &address.password, &address.database);
+        let service =
+            ServiceId::new((&address.hosts, credentials, &address.settings, address.tls.mode as u8, more));
+        hosts::open_first(&address.hosts, service, (role, address.tls.mode), open, is_read_only)
     }
 
     /// With a failure comes whether it is one of TLS.

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
 use streamkeeper_net::blocking::{self, Client, Method};
 use streamkeeper_net::client::{ClientSettings, Tls};
+use streamkeeper_net::failure::FailureKind;
 use streamkeeper_net::form::encode_component;
 use streamkeeper_net::response::ResponseClass;
 use streamkeeper_tls::client_stores::ClientStores;
@@ -145,19 +146,30 @@ impl Registry {
                 Ok(answer) => answer,
                 Err(error) => {
                     failed = format!("no response from the schema registry at {name}: {}", error.reason);
-                    is_transient |= error.is_transient();
+                    is_transient |= http.service().is_transient(FailureKind::of_request(&error));
                     continue;
                 }
             };
-            let refusal = || RegistryError::new(name, answer.status.as_u16(), &answer.text());
-            match answer.meaning() {
-                ResponseClass::Done => return Ok(serde_json::from_slice(&answer.body).map_err(|_| refusal())),
-                // The registry's own codes 50001 to 50003 (its store, a timeout, its leader) come with 500.
-                ResponseClass::Again(_) => (failed, is_transient) = (refusal().to_string(), true),
-                ResponseClass::Refused | ResponseClass::Wrong => return Ok(Err(refusal())),
+            if answer.meaning() == ResponseClass::Done
+                && let Ok(document) = serde_json::from_slice(&answer.body)
+            {
+                http.service().record_success();
+                return Ok(Ok(document));
             }
+
+            let error = RegistryError::new(name, answer.status.as_u16(), &answer.text());
+            let kind = match error.code {
+                // The registry itself reports a missing subject, version or schema.
+                Some(40401..=40499) => FailureKind::Permanent,
+                _ => FailureKind::of_status(answer.status),
+            };
+            if !http.service().is_transient(kind) {
+                return Ok(Err(error));
+            }
+            failed = error.to_string();
+            is_transient = true;
         }
-        Err(if is_transient { OperatorError::recoverable(failed) } else { OperatorError::fatal(failed) })
+        Err(OperatorError::service(failed, is_transient))
     }
 
     /// Asks, and waits for a registry that is away; but not for long for one that takes connections and says nothing.

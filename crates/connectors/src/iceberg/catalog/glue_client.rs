@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
 use streamkeeper_net::blocking::{Body, Client, Method, Request, Server, Uri};
 use streamkeeper_net::client::{ClientSettings, trusting};
+use streamkeeper_net::failure::{FailureKind, ServiceId};
 use streamkeeper_net::response::{BufferedResponse, ResponseClass};
 
 use super::super::format::metadata::MAX_DOCUMENT_BYTES;
@@ -28,9 +29,19 @@ const TRANSIENT_ERRORS: [&str; 8] = [
     "ThrottlingException",
 ];
 
+/// Errors that blame the request. Glue reports most others with status 400 too.
+const PERMANENT_ERRORS: [&str; 5] = [
+    "AccessDeniedException",
+    "AlreadyExistsException",
+    "EntityNotFoundException",
+    "InvalidInputException",
+    "ValidationException",
+];
+
 pub(super) struct GlueClient {
     http: Client,
     endpoint: Uri,
+    service: ServiceId,
     signer: RequestSigner,
     catalog_id: Option<String>,
 }
@@ -56,7 +67,13 @@ impl GlueClient {
         let endpoint = endpoint.parse().ok().filter(|_| is_valid);
         let endpoint =
             endpoint.ok_or("'glue.endpoint' must be http://HOST:PORT or https://…, without credentials")?;
-        Ok(Self { http, endpoint, signer, catalog_id: options.get("glue.id").cloned() })
+        Ok(Self {
+            http,
+            endpoint,
+            service: ServiceId::new(options),
+            signer,
+            catalog_id: options.get("glue.id").cloned(),
+        })
     }
 
     /// Calls an action. Returns `None` if it fails with the error type `expected_error`.
@@ -93,8 +110,12 @@ impl GlueClient {
 
         let request = Request::builder().method(Method::POST).uri(&self.endpoint);
         let request = headers.iter().fold(request, |request, (name, value)| request.header(name, value));
-        let request = request.body(Body::from(body)).map_err(|error| self.failure(action, error, false))?;
-        self.http.ask(request).map_err(|error| self.failure(action, &error.reason, error.is_transient()))
+        let request = request
+            .body(Body::from(body))
+            .map_err(|error| self.failure(action, error, FailureKind::Permanent))?;
+        self.http
+            .ask(request)
+            .map_err(|error| self.failure(action, &error.reason, FailureKind::of_request(&error)))
     }
 
     fn output(
@@ -105,6 +126,7 @@ impl GlueClient {
     ) -> OperatorResult<Option<Value>> {
         let output: Value = serde_json::from_slice(&response.body).unwrap_or_default();
         if response.meaning() == ResponseClass::Done && (output.is_object() || response.body.is_empty()) {
+            self.service.record_success();
             return Ok(Some(output));
         }
 
@@ -114,13 +136,17 @@ impl GlueClient {
         if error_type == expected_error {
             return Ok(None);
         }
-        let is_transient =
-            TRANSIENT_ERRORS.contains(&error_type) || matches!(response.meaning(), ResponseClass::Again(_));
-        Err(self.failure(action, response.said(), is_transient))
+        let kind = match FailureKind::of_status(response.status) {
+            _ if TRANSIENT_ERRORS.contains(&error_type) => FailureKind::Transient,
+            FailureKind::Transient => FailureKind::Transient,
+            _ if PERMANENT_ERRORS.contains(&error_type) => FailureKind::Permanent,
+            _ => FailureKind::Unknown,
+        };
+        Err(self.failure(action, response.said(), kind))
     }
 
-    fn failure(&self, action: &str, reason: impl std::fmt::Display, is_transient: bool) -> OperatorError {
+    fn failure(&self, action: &str, reason: impl std::fmt::Display, kind: FailureKind) -> OperatorError {
         let text = format!("{action} failed in the Glue catalog at {}: {reason}", self.endpoint);
-        if is_transient { OperatorError::recoverable(text) } else { OperatorError::fatal(text) }
+        OperatorError::service(text, self.service.is_transient(kind))
     }
 }

@@ -9,6 +9,7 @@ use serde_json::{Map, Value};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_net::blocking::{Body, Client, Method, Request, Server, Uri};
 use streamkeeper_net::client::{ClientSettings, RequestError, trusting};
+use streamkeeper_net::failure::{FailureKind, ServiceId};
 use streamkeeper_net::form;
 use streamkeeper_net::response::{BufferedResponse, ResponseClass};
 
@@ -135,6 +136,7 @@ impl RestClient {
     pub(super) fn check(&self, what: &str, response: &BufferedResponse) -> OperatorResult<()> {
         let is_json = matches!(response.body.trim_ascii_start(), [] | [b'{', ..] | b"null");
         if response.meaning() == ResponseClass::Done && is_json {
+            self.service().record_success();
             Ok(())
         } else {
             Err(self.failure(what, response))
@@ -157,14 +159,23 @@ impl RestClient {
             None => response.said(),
         };
         let text = format!("the Iceberg catalog at {} failed to {what}: {reason}", self.uri);
-        match response.meaning() {
-            ResponseClass::Again(_) => OperatorError::recoverable(text),
-            ResponseClass::Refused if self.signer.is_some() => OperatorError::fatal(format!(
-                "{text}; check the AWS credentials, 'rest.signing-name' and 'rest.signing-region'"
-            )),
-            ResponseClass::Refused => OperatorError::fatal(format!("{text}; check 'token' or 'credential'")),
-            ResponseClass::Done | ResponseClass::Wrong => OperatorError::fatal(text),
-        }
+        let advice = match response.meaning() {
+            ResponseClass::Refused if self.signer.is_some() => {
+                "; check the AWS credentials, 'rest.signing-name' and 'rest.signing-region'"
+            }
+            ResponseClass::Refused => "; check 'token' or 'credential'",
+            _ => "",
+        };
+        let kind = match response.status.as_u16() {
+            // The catalog itself, not a gateway, reports a missing privilege, table or feature.
+            403 | 404 | 406 if body["error"].is_object() => FailureKind::Permanent,
+            _ => FailureKind::of_status(response.status),
+        };
+        OperatorError::service(text + advice, self.service().is_transient(kind))
+    }
+
+    fn service(&self) -> ServiceId {
+        ServiceId::new(&self.given)
     }
 
     /// Sends a request to an absolute URL.
@@ -211,7 +222,7 @@ impl RestClient {
             }
             return response.map_err(|error| {
                 let text = format!("no response from the Iceberg catalog at {}: {}", self.uri, error.reason);
-                if is_transient { OperatorError::recoverable(text) } else { OperatorError::fatal(text) }
+                OperatorError::service(text, self.service().is_transient(FailureKind::of_request(&error)))
             });
         }
     }
