@@ -78,9 +78,11 @@ def test_flinks_file_source_returns_the_rows_of_the_built_in_one(binary: str, di
     assert JsonRunner(binary, settings(forced="filesystem")).lines(script) == expected
 
 
-def test_each_reader_has_its_own_copy_of_the_source(binary: str, directory: str) -> None:
+def test_readers_lookups_and_sinks_run_their_own_copies(binary: str, directory: str) -> None:
     sql = SqlRunner(binary, settings(compile_ledger(Path(directory))))
-    sql.rows(table("t", "n BIGINT", "unshared") + "SELECT n FROM t;", ["1", "2", "3", "4"])
+    script = table("t", "n BIGINT, pt AS PROCTIME()", "unshared") + table("d", "n BIGINT", "unshared") + table("o", "n BIGINT", "ledger", path=directory)
+    sql.succeeds(script + "INSERT INTO o SELECT d.n FROM t JOIN d FOR SYSTEM_TIME AS OF t.pt ON t.n = d.n;", "-p", "1")
+    assert sorted(row for file in Path(directory).glob("*.done") for row in file.read_text().split()) == ["1", "2", "3", "4"]
 
 
 def test_a_sink_with_its_own_operators_is_rejected_by_name(binary: str, directory: str) -> None:

@@ -17,10 +17,13 @@ import org.apache.flink.table.connector.format.DecodingFormat;
 import org.apache.flink.table.connector.sink.DynamicTableSink;
 import org.apache.flink.table.connector.sink.legacy.SinkFunctionProvider;
 import org.apache.flink.table.connector.source.DynamicTableSource;
+import org.apache.flink.table.connector.source.LookupTableSource;
 import org.apache.flink.table.connector.source.ScanTableSource;
 import org.apache.flink.table.connector.source.SourceProvider;
+import org.apache.flink.table.connector.source.lookup.LookupFunctionProvider;
 import org.apache.flink.table.data.*;
 import org.apache.flink.table.factories.*;
+import org.apache.flink.table.functions.LookupFunction;
 import org.apache.flink.table.types.DataType;
 
 /** The connector 'ledger': a legacy two-phase sink function that commits its first column by renaming files. */
@@ -43,13 +46,16 @@ public class Ledger implements DynamicTableSinkFactory {
     static class Transactions extends TwoPhaseCommitSinkFunction<RowData, String, Void> {
         final String directory;
         final String password;
-        final StringBuilder lines = new StringBuilder();
+        /** Only a deserialized copy has it. */
+        transient StringBuilder lines;
 
         Transactions(String directory, String password) {
             super(StringSerializer.INSTANCE, VoidSerializer.INSTANCE);
             this.directory = directory;
             this.password = password;
         }
+
+        private Object readResolve() { lines = new StringBuilder(); return this; }
 
         protected String beginTransaction() throws IOException {
             if (password != null) {
@@ -70,8 +76,8 @@ public class Ledger implements DynamicTableSinkFactory {
         protected void abort(String transaction) { new java.io.File(transaction + ".pending").delete(); }
     }
 
-    /** The connector 'unshared': the numbers 1 to 4, from two readers. It fails if they share an object. */
-    public static class Unshared implements DynamicTableSourceFactory, ScanTableSource {
+    /** The connector 'unshared': the numbers 1 to 4, from two readers or by lookup. It fails if they share an object. */
+    public static class Unshared implements DynamicTableSourceFactory, ScanTableSource, LookupTableSource {
         public String factoryIdentifier() { return "unshared"; }
         public Set<ConfigOption<?>> requiredOptions() { return Set.of(); }
         public Set<ConfigOption<?>> optionalOptions() { return Set.of(); }
@@ -80,9 +86,19 @@ public class Ledger implements DynamicTableSinkFactory {
         public DynamicTableSource copy() { return this; }
         public String asSummaryString() { return "unshared"; }
 
+        public LookupRuntimeProvider getLookupRuntimeProvider(LookupContext context) { return LookupFunctionProvider.of(new Echo()); }
+
         public ScanRuntimeProvider getScanRuntimeProvider(ScanContext context) {
             return SourceProvider.of(new DataGeneratorSource<>(new Numbers(), 4, TypeInformation.of(RowData.class)), 2);
         }
+    }
+
+    /** Finds each key, but only in a deserialized copy. */
+    public static class Echo extends LookupFunction {
+        transient boolean isCopy;
+
+        private Object readResolve() { isCopy = true; return this; }
+        public Collection<RowData> lookup(RowData key) { return isCopy ? List.of(key) : List.of(); }
     }
 
     static class Numbers implements GeneratorFunction<Long, RowData> {

@@ -12,6 +12,23 @@ import org.apache.flink.util.InstantiationUtil;
 final class Copies {
     private Copies() {}
 
+    /**
+     * The copy that a worker runs in place of the planner's object. A connector may initialize its transient fields
+     * only when it is deserialized. An object that is not serializable runs as it is, because the worker is its only
+     * user.
+     */
+    @SuppressWarnings("unchecked")
+    static <T> T deployed(T planned) {
+        if (!(planned instanceof Serializable)) {
+            return planned;
+        }
+        try {
+            return (T) InstantiationUtil.clone((Serializable) planned, TableDefinition.classLoader());
+        } catch (IOException | ClassNotFoundException notSerializable) {
+            return planned;
+        }
+    }
+
     static <T extends Serializable> T of(T object, ClassLoader userClasses) {
         try {
             return InstantiationUtil.clone(object, userClasses);

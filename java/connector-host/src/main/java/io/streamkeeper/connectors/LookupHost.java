@@ -29,7 +29,7 @@ final class LookupHost implements Role {
     LookupHost(Input in, Channel channel) throws Exception {
         LookupPlan plan = new LookupPlan(in);
         this.channel = channel;
-        function = plan.function;
+        function = Copies.deployed(plan.function);
         keys = Arrays.stream(plan.keys).mapToObj(plan.projection::typeOf).map(ColumnReader::new)
                 .toArray(ColumnReader[]::new);
         matches = plan.projection.newWriter();

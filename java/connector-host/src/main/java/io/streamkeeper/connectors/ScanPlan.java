@@ -41,7 +41,7 @@ final class ScanPlan {
         Object provider = scan.getScanRuntimeProvider(ScanRuntimeProviderContext.INSTANCE);
         parallelism = provider instanceof ParallelismProvider
                 ? ((ParallelismProvider) provider).getParallelism() : Optional.empty();
-        source = (Source<RowData, SourceSplit, Object>) sourceOf(provider);
+        source = (Source<RowData, SourceSplit, Object>) Copies.deployed(sourceOf(provider));
     }
 
     private Source<?, ?, ?> sourceOf(Object provider) {

@@ -59,15 +59,22 @@ final class SinkPlan {
         int[][] targets = unnamed.length == 0 ? null : IntStream.range(0, table.physical.size())
                 .filter(column -> Arrays.stream(unnamed).noneMatch(other -> other == column))
                 .mapToObj(column -> new int[] {column}).toArray(int[][]::new);
-        runtime = runtimeOf(sink.getSinkRuntimeProvider(new SinkRuntimeProviderContext(isBatch, targets)), table);
-        if (runtime instanceof InputTypeConfigurable) {
-            ((InputTypeConfigurable) runtime).setInputType(InternalTypeInfo.of(consumed), new ExecutionConfig());
+        Object provider = sink.getSinkRuntimeProvider(new SinkRuntimeProviderContext(isBatch, targets));
+        runtime = Copies.deployed(prepare(runtimeOf(provider, table), table));
+    }
+
+    /** Does what Flink's client does with a sink before it sends it to the subtasks. */
+    @SuppressWarnings("unchecked")
+    private Object prepare(Object planned, TableDefinition table) {
+        if (planned instanceof InputTypeConfigurable) {
+            ((InputTypeConfigurable) planned).setInputType(InternalTypeInfo.of(consumed), new ExecutionConfig());
         }
-        if (runtime instanceof Sink) {
-            new Topology(table.configuration).checkHooks(sinkV2(), consumed);
-        } else if (runtime instanceof InitializeOnMaster || runtime instanceof FinalizeOnMaster) {
-            throw Errors.needsRuntime(runtime.getClass().getName() + " runs code on Flink's JobManager");
+        if (planned instanceof Sink) {
+            new Topology(table.configuration).checkHooks((Sink<RowData>) planned, consumed);
+        } else if (planned instanceof InitializeOnMaster || planned instanceof FinalizeOnMaster) {
+            throw Errors.needsRuntime(planned.getClass().getName() + " runs code on Flink's JobManager");
         }
+        return planned;
     }
 
     /** A connector expects the keys in the order in which it lists them. */
