@@ -227,7 +227,7 @@ fn conflict(path: &str) -> OperatorError {
 
 /// What an error of ZooKeeper's means for the task.
 pub(crate) fn failure(error: Error) -> OperatorError {
-    if error.is_transient() { OperatorError::recoverable(error) } else { OperatorError::fatal(error) }
+    OperatorError::service(&error, error.is_transient())
 }
 
 #[cfg(test)]
