@@ -94,3 +94,17 @@ def measure(target: str, args: SimpleNamespace) -> None:
 def test_failover_and_catch_up(parameters, kind):
     args = parameters(deaths=15, behind=100_000)
     measure(f"keeper:{args.binary}" if kind == "keeper" else kind, args)
+
+
+@pytest.mark.nightly
+def test_no_first_start_waits_for_init_limit(parameters):
+    """Members that start together race in their first election. `initLimit` is 20 s."""
+    args = parameters(starts=100)
+    durations = []
+    for _ in range(args.starts):
+        with Ensemble([f"keeper:{args.binary}"] * 3, {"tickTime": 2000, "initLimit": 10}) as ensemble:
+            started = time.monotonic()
+            ensemble.until("all serve", lambda: sorted(member.mode() for member in ensemble.members) == ["follower", "follower", "leader"], 90)
+            durations.append(time.monotonic() - started)
+    print(f"median {statistics.median(durations):.2f} s, maximum {max(durations):.2f} s")
+    assert not [seconds for seconds in durations if seconds > 15]

@@ -106,6 +106,19 @@ impl Election {
             && self.is_better(notification.vote, self.vote, servers)
     }
 
+    /// Whether the sender has moved on from the election that this server has decided: to a later round, or to a
+    /// better candidate.
+    pub(super) fn is_superseded_by(&self, notification: &Notification, servers: &Configuration) -> bool {
+        let Notification { from, state, vote, round, .. } = *notification;
+        if !servers.is_voter(from) || !servers.is_voter(vote.leader) {
+            return false;
+        }
+        if vote.leader == self.vote.leader {
+            return state == State::Looking && round > self.round;
+        }
+        round > self.round || round == self.round && self.is_better(vote, self.vote, servers)
+    }
+
     /// Whether the sender must have missed this server's vote, as it would otherwise have adopted it. It may
     /// still have had a leader when the vote arrived.
     pub(super) fn sender_missed_vote(&self, notification: &Notification, servers: &Configuration) -> bool {

@@ -141,6 +141,11 @@ impl Learner {
         matches!(self.phase, Phase::Synchronized | Phase::Serving).then_some(self.epoch)
     }
 
+    /// Whether the leader has not responded yet.
+    pub(super) fn is_connecting(&self) -> bool {
+        matches!(self.phase, Phase::Dialling(_) | Phase::InfoSent)
+    }
+
     pub(super) fn is_serving(&self) -> bool {
         self.phase == Phase::Serving
     }

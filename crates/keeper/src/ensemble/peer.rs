@@ -23,6 +23,10 @@ use super::{Effect, Epochs, Event, LinkId, Role, Settings, Stored};
 /// of servers whose last notification is cached.
 const MAX_WAITING: usize = 256;
 
+/// How long learners wait for this server's election, in ms. They no longer vote, so it may be unable to end
+/// without them, and they would wait for `initLimit`.
+const WAITING_TIMEOUT_MS: i64 = 500;
+
 /// The information that a learner sends about itself when it connects.
 #[derive(Debug, Clone)]
 pub struct LearnerInfo {
@@ -57,6 +61,8 @@ pub struct Peer {
     reachable: BTreeSet<ServerId>,
     /// Learners that connected before this server knew whether it leads.
     waiting_learners: Vec<(LinkId, LearnerInfo)>,
+    /// When the first of them connected.
+    waiting_since_ms: i64,
     /// Links to the observer port that have not sent a packet yet.
     for_relay: BTreeSet<LinkId>,
     /// For each server, the last notification that was replied to, the reply, and its time.
@@ -99,6 +105,7 @@ impl Peer {
             election: Election::new(id),
             reachable: BTreeSet::new(),
             waiting_learners: Vec::new(),
+            waiting_since_ms: 0,
             for_relay: BTreeSet::new(),
             election_not_before_ms: 0,
             oracle_due_ms: i64::MAX,
@@ -221,7 +228,9 @@ impl Peer {
     /// When [`Event::Tick`] is due.
     pub fn next_tick_ms(&self) -> i64 {
         match &self.role {
-            PeerRole::Looking => self.election.next_tick_ms().min(self.oracle_due_ms),
+            PeerRole::Looking => {
+                self.election.next_tick_ms().min(self.oracle_due_ms).min(self.waiting_deadline_ms())
+            }
             PeerRole::Leading(leader) => leader.next_tick_ms(),
             PeerRole::Learning(learner) => learner.next_tick_ms().min(self.dials.deadline_ms()),
             // If the log is not durable yet, `Event::Logged` starts the election instead.
@@ -335,6 +344,7 @@ impl Peer {
                 // A server that cannot log is of no use to the quorum, so it leaves until there is space. The
                 // others have the transactions that it could not log.
                 self.leave();
+                self.disconnect_waiting_learners();
                 self.role = PeerRole::DiskFull;
                 self.common.effects.push(Effect::Role(Role::Looking));
                 // This also repeats a truncation that failed for lack of space.
@@ -393,10 +403,17 @@ impl Peer {
         self.start_election();
     }
 
+    fn waiting_deadline_ms(&self) -> i64 {
+        if self.waiting_learners.is_empty() { i64::MAX } else { self.waiting_since_ms + WAITING_TIMEOUT_MS }
+    }
+
+    fn disconnect_waiting_learners(&mut self) {
+        self.common.effects.extend(self.waiting_learners.drain(..).map(|(link, _)| Effect::HangUp(link)));
+    }
+
     fn lead_or_follow(&mut self, leader: ServerId) {
-        let waiting_learners = std::mem::take(&mut self.waiting_learners);
         if leader != self.common.id {
-            self.common.effects.extend(waiting_learners.into_iter().map(|(link, _)| Effect::HangUp(link)));
+            self.disconnect_waiting_learners();
             self.role = PeerRole::Learning(Learner::new(leader, &mut self.common));
             if self.state() == State::Following {
                 self.dials.start(leader, self.common.now_ms);
@@ -405,11 +422,13 @@ impl Peer {
         }
 
         self.role = PeerRole::Leading(Box::new(Leader::new(&mut self.common)));
-        for (link, info) in waiting_learners {
+        while !self.waiting_learners.is_empty() {
+            let (link, info) = self.waiting_learners.remove(0);
             if let PeerRole::Leading(leader) = &mut self.role
                 && let Err(reason) = leader.on_learner_info(link, info, &mut self.common)
             {
                 tracing::warn!(reason, "stepping down as leader");
+                self.disconnect_waiting_learners();
                 return self.look_for_leader();
             }
         }
@@ -433,6 +452,9 @@ impl Peer {
                 PeerRole::Flushing | PeerRole::Looking
                     if !for_relay && self.waiting_learners.len() < MAX_WAITING =>
                 {
+                    if self.waiting_learners.is_empty() {
+                        self.waiting_since_ms = self.common.now_ms;
+                    }
                     self.waiting_learners.push((link, info));
                     true
                 }
@@ -455,6 +477,9 @@ impl Peer {
         match &mut self.role {
             PeerRole::Looking => {
                 let now_ms = self.common.now_ms;
+                if now_ms >= self.waiting_deadline_ms() {
+                    self.disconnect_waiting_learners();
+                }
                 if self.common.servers.oracle.is_some() {
                     self.oracle_due_ms = now_ms + (self.common.settings.tick_ms / 2).max(1);
                     let is_reachable = |id| self.reachable.contains(&id);
@@ -530,6 +555,24 @@ mod tests {
         assert_eq!(step(proposes_itself(3, 2), 4600), (State::Looking, 1));
         step(proposes_itself(2, 2), 4700);
         assert_eq!(step(Event::Tick, 5000), (State::Following, 2));
+    }
+
+    #[test]
+    fn undecided_server_disconnects_its_waiting_learners() {
+        let lines = [("server.1", "a:1:2"), ("server.2", "b:1:2"), ("server.3", "c:1:2")];
+        let mut peer =
+            Peer::new(2, Members::from_pairs(lines).unwrap(), Settings::default(), Stored::default());
+        let mut hangs_up = |event, now_ms| {
+            let mut effects = Vec::new();
+            peer.step(event, now_ms, &mut effects);
+            effects.iter().any(|effect| matches!(effect, Effect::HangUp(_)))
+        };
+
+        let info = Packet::LearnerInfo { id: 1, observer: false, accepted_epoch: 0, config_version: 0 };
+        assert!(!hangs_up(Event::Start, 0));
+        assert!(!hangs_up(Event::Packet(7, info), 100));
+        assert!(!hangs_up(Event::Tick, WAITING_TIMEOUT_MS));
+        assert!(hangs_up(Event::Tick, 100 + WAITING_TIMEOUT_MS));
     }
 
     #[test]

@@ -74,6 +74,26 @@ impl Peer {
                 self.election.mark_decided_too_early();
                 self.look_for_leader();
             }
+            PeerRole::Leading(leader)
+                if leader.epoch().is_none()
+                    && self.election.is_superseded_by(notification, &self.common.servers) =>
+            {
+                tracing::info!(
+                    server = notification.from,
+                    "stepping down as leader: the election continued before a quorum connected"
+                );
+                self.election.mark_decided_too_early();
+                self.look_for_leader();
+            }
+            PeerRole::Learning(learner)
+                if learner.is_connecting()
+                    && learner.leader() == notification.from
+                    && self.election.is_superseded_by(notification, &self.common.servers) =>
+            {
+                tracing::info!(leader = notification.from, "the elected server does not lead; voting again");
+                self.election.mark_decided_too_early();
+                self.look_for_leader();
+            }
             PeerRole::Leading(_) | PeerRole::Learning(_) => {
                 if notification.state == State::Looking {
                     self.reply(notification);

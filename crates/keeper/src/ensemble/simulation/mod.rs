@@ -22,6 +22,9 @@ const FAULT_PHASE_MS: i64 = 12_000;
 /// How long an ensemble may take to recover after the faults stop, in ms.
 const RECOVERY_MS: i64 = 60_000;
 
+/// How long an election may take once all servers are up and connected, in ms: a tenth of `initLimit`.
+const MAX_ELECTION_MS: i64 = 2_000;
+
 /// Seeds that found bugs which the first hundred seeds do not reveal.
 const REGRESSION_SEEDS: [u64; 4] = [2405, 3641, 5760, 6125];
 
@@ -141,4 +144,38 @@ fn ensemble_keeps_invariants_and_recovers_under_random_faults() {
         delivered as u64 >= 10 * count,
         "only {delivered} transactions in {count} ensembles: too much goes wrong"
     );
+}
+
+/// Waits for all servers to start, and asserts that they converge without waiting for a timeout.
+fn assert_quick_election(world: &mut World) {
+    while !world.servers.iter().all(|server| server.up) {
+        world.run_until(world.now_ms + 10);
+    }
+    let started_ms = world.now_ms;
+    recover(world);
+    let took_ms = world.now_ms - started_ms;
+    assert!(took_ms <= MAX_ELECTION_MS, "the election took {took_ms} ms");
+}
+
+#[test]
+fn elections_after_a_first_start_and_after_crashes_are_quick() {
+    for seed in streamkeeper_test_rounds::seeds(500, 50_000) {
+        let _seed = Seed(seed);
+        let settings = Settings { tick_ms: 2_000, init_limit: 10, sync_limit: 5, ..Settings::default() };
+        let mut world = World::new(seed, if seed % 4 == 3 { 5 } else { 3 }, 0, "", settings);
+        // The races need a server that starts while the others decide.
+        let spread_ms = [10, 40, 300][world.random.below(3)];
+        for index in 0..world.servers.len() {
+            let delay_ms = world.random.within(0..spread_ms);
+            world.schedule_after(delay_ms, ScheduledEvent::Start(index));
+        }
+        assert_quick_election(&mut world);
+
+        for index in 0..world.servers.len() {
+            if matches!(world.servers[index].role, Role::Leading { .. }) || world.random.chance(30) {
+                world.crash(index);
+            }
+        }
+        assert_quick_election(&mut world);
+    }
 }
