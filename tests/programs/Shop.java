@@ -260,6 +260,7 @@ public class Shop {
             switch (how) {
                 case "dies": Runtime.getRuntime().halt(7); break;
                 case "hangs": Thread.sleep(Long.MAX_VALUE); break;
+                case "slow": Thread.sleep(100); return 1;
                 case "grows": return new long[Integer.MAX_VALUE - 8].length;
                 default: break;
             }

@@ -49,7 +49,7 @@ FAILURES = [
     ("SELECT fails(k) FROM sales", ["NumberFormatException", "Shop$Fails.eval"]),
     ("SELECT fails('dies')", ["its Java process exited (exit status: 7)"]),
     ("SELECT fails('grows')", ["OutOfMemoryError"]),
-    ("SET 'java.fn-execution.timeout' = '1 s'; SELECT fails('hangs')", ["timed out after 1 s on one batch"]),
+    ("SET 'java.fn-execution.timeout' = '1 s'; SELECT fails('hangs')", ["timed out after 1 s in one call"]),
     ("SELECT tax(k) FROM sales", ["function `tax`", "Expected signatures are"]),
     ("SELECT k, best(v) FROM sales GROUP BY k", ["TABLE_AGGREGATE are not supported"]),
     ("CREATE FUNCTION f AS 'com.acme.Nothing'; SELECT f(1)", ["there is no class com.acme.Nothing", ".jar"]),
@@ -258,3 +258,13 @@ def test_call_cost_benchmark(binary, directory, parameters):
         for at, name in enumerate(pairs):
             without, with_it = min(took[6 * at + 1 : 6 * at + 3]), min(took[6 * at + 4 : 6 * at + 6])
             print(f"{engine:6} {name:16} {with_it:7.0f} - {without:7.0f} = {with_it - without:7.0f}", flush=True)
+
+
+@pytest.mark.nightly
+@pytest.mark.needs("flink")
+def test_timeout_applies_to_each_call(binary, directory):
+    """The function becomes slow after its batches have grown."""
+    Path(directory, "calls.csv").write_text("0\n" * 5500 + "slow\n" * 120)
+    table = f"CREATE TABLE calls (how STRING) WITH ('connector' = 'filesystem', 'path' = '{directory}/calls.csv', 'format' = 'csv')"
+    setup = [*compile_udfs(directory, "com.acme", f"{FLINK_HOME}/lib"), table, "SET 'java.fn-execution.timeout' = '5 s'"]
+    assert ours(binary, setup, ["SELECT SUM(fails(how)) FROM calls"]) == [{"[120]": 1}]

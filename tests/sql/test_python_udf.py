@@ -32,7 +32,7 @@ QUERIES = [
 FAILURES = [
     ("SELECT divides(a) FROM (VALUES (1), (2)) AS t (a)", ["ZeroDivisionError", "in divides"]),
     ("SELECT dies(a) FROM (VALUES (1)) AS t (a)", ["its Python process exited (signal: 9"]),
-    ("SELECT hangs(a) FROM (VALUES (1)) AS t (a)", ["timed out after 1 s on one batch"]),
+    ("SELECT hangs(a) FROM (VALUES (1)) AS t (a)", ["timed out after 1 s in one call"]),
     ("SELECT kinds(MAP[k, 1], 1, 1, 1, 1) FROM (VALUES (CAST(NULL AS STRING))) AS t (k)", ["NULL key"]),
     ("SELECT typed(a) FROM (VALUES ('x')) AS t (a)", ["it takes (BIGINT)"]),
 ]
@@ -91,6 +91,41 @@ def test_results(binary, python):
 
 def test_failures(binary, python):
     check_queries(binary, python, [], FAILURES)
+
+
+SLOW_FUNCTIONS = """import time
+from pyflink.table.udf import AggregateFunction, udaf, udtf
+
+def scalar(n: int) -> int:
+    time.sleep(n / 10)
+    return n
+
+@udtf(result_types="BIGINT")
+def rows(n):
+    yield scalar(n)
+
+class Total(AggregateFunction):
+    def create_accumulator(self): return []
+    def accumulate(self, values, n): values.append(scalar(n))
+    def get_value(self, values): return sum(values)
+
+total = udaf(Total(), result_type="BIGINT")
+"""
+
+
+@pytest.mark.parametrize(("function", "query"), [
+    ("scalar", "SELECT SUM(f(n)) FROM t"),
+    pytest.param("rows", "SELECT SUM(m) FROM t, LATERAL TABLE(f(n)) AS u (m)", marks=pytest.mark.nightly),
+    pytest.param("total", "SELECT f(n) FROM t", marks=pytest.mark.nightly),
+])
+def test_timeout_applies_to_each_call(binary, python, tmp_path, function, query):
+    """The function becomes slow after its batches have grown."""
+    (tmp_path / "slow.py").write_text(SLOW_FUNCTIONS)
+    (tmp_path / "t.csv").write_text("0\n" * 2500 + "1\n" * 80)
+    script = f"""SET 'python.files' = '{tmp_path}/slow.py'; SET 'python.fn-execution.timeout' = '6 s'; SET 'execution.runtime-mode' = 'batch';
+        CREATE TEMPORARY FUNCTION f AS 'slow.{function}' LANGUAGE PYTHON;
+        CREATE TABLE t (n BIGINT) WITH ('connector' = 'filesystem', 'path' = '{tmp_path}/t.csv', 'format' = 'csv'); {query}"""
+    check_queries(binary, python, [(script, ["80"])], [])
 
 
 @pytest.mark.nightly

@@ -248,7 +248,7 @@ pub const SETTINGS: &[Setting] = &[
         "",
         "comma-separated files, directories and archives that contain the modules of Python UDFs",
     ),
-    setting(PYTHON_TIMEOUT, Kind::Duration, "5 min", "timeout of a Python UDF for one batch"),
+    setting(PYTHON_TIMEOUT, Kind::Duration, "5 min", "timeout of one call of a Python UDF"),
     setting(JAVA_EXECUTABLE, Kind::Text, "", "JVM executable for [Java UDFs](functions.md#java)")
         .otherwise("from `JAVA_HOME`, or `java`"),
     setting(
@@ -265,7 +265,7 @@ pub const SETTINGS: &[Setting] = &[
         "",
         "connectors that run from [Flink's JARs](flink-connectors.md) although they are built in, separated by `;`",
     ),
-    setting(JAVA_TIMEOUT, Kind::Duration, "5 min", "timeout of a Java UDF for one batch"),
+    setting(JAVA_TIMEOUT, Kind::Duration, "5 min", "timeout of one call of a Java UDF"),
     setting(
         ASYNC_CONCURRENCY,
         Kind::Integer(1, 100_000),

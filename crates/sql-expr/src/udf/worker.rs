@@ -1,6 +1,7 @@
 //! Worker processes for Python and Java UDFs. Each worker is connected by a socket, serves one task at a
 //! time, and receives whole batches. Frames in both directions consist of a tag letter, a 4-byte length and
-//! the payload. The tag `E` reports that the function failed.
+//! the payload. The tag `E` reports that the function failed. Between frames, a worker sends
+//! [`HEARTBEAT`] while it advances through a batch, so the timeout applies to each call of the function.
 //!
 //! Invariant: if a worker fails in any way, only the call in progress fails, with the function's own error
 //! message if there is one.
@@ -14,12 +15,17 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use streamkeeper_dataflow::interrupt;
+use streamkeeper_dataflow::spill::reservation::Reservation;
 
 use crate::expr::EvalError;
 
 /// Maximum size of a response.
 const MAX_RESPONSE_BYTES: usize = 1 << 30;
-/// Time that a worker gets to start and load a function, even if the batch timeout is shorter.
+/// The byte by which a worker reports that it has begun further calls.
+const HEARTBEAT: u8 = b'.';
+/// How late a heartbeat may be. Workers check their progress every 250 ms.
+const HEARTBEAT_DELAY: Duration = Duration::from_millis(500);
+/// Time that a worker gets to start and load a function, even if the call timeout is shorter.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 /// A worker that was only used for planning exits after being idle for this long, so that a JobManager does
 /// not keep one per job.
@@ -34,7 +40,7 @@ const CANCEL_GRACE_PERIOD: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Language {
     pub(super) name: &'static str,
-    /// The key that says how long a batch may take.
+    /// The key that says how long a call may take.
     pub(super) timeout_key: &'static str,
 }
 
@@ -198,7 +204,9 @@ impl Worker {
                 "the response of {bytes} bytes exceeds the maximum of {MAX_RESPONSE_BYTES}"
             )));
         }
-        let mut answer = Vec::with_capacity(bytes.min(1 << 20));
+        // The response is decoded into a copy.
+        let _reservation = Reservation::new(2 * bytes, "the result of a UDF").map_err(io::Error::other)?;
+        let mut answer = Vec::with_capacity(bytes);
         stream.take(bytes as u64).read_to_end(&mut answer)?;
         if answer.len() < bytes {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -217,11 +225,15 @@ impl Worker {
         if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) {
             self.stop(Duration::ZERO);
             let seconds = timeout.as_secs_f64();
-            return format!("the function timed out after {seconds} s on one batch ('{timeout_key}')");
+            return format!("the function timed out after {seconds} s in one call ('{timeout_key}')");
         }
         if error.kind() == io::ErrorKind::Interrupted {
             self.stop(Duration::ZERO);
             return format!("its {name} process was killed, because the task was cancelled");
+        }
+        if error.kind() == io::ErrorKind::Other {
+            self.stop(Duration::ZERO);
+            return error.to_string();
         }
         match self.stop(Duration::from_secs(2)) {
             Some(status) => format!("its {name} process exited ({status})"),
@@ -259,13 +271,19 @@ impl Drop for Worker {
     }
 }
 
-/// Waits for the first byte of a response. Fails with `Interrupted` if the task is cancelled.
+/// Waits for the first byte of a response, for as long as heartbeats arrive. Fails with `Interrupted` if the
+/// task is cancelled.
 fn await_tag(stream: &mut UnixStream, timeout: Duration) -> io::Result<u8> {
     stream.set_read_timeout(Some(CANCEL_POLL_INTERVAL.min(timeout)))?;
-    let (begun, mut tag) = (Instant::now(), [0]);
+    let max_silence = timeout.saturating_add(HEARTBEAT_DELAY);
+    let begun = Instant::now();
+    let mut last_progress = begun;
+    let mut tag = [0];
     loop {
         match stream.read_exact(&mut tag) {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock && begun.elapsed() < timeout => {}
+            Ok(()) if tag == [HEARTBEAT] => last_progress = Instant::now(),
+            Err(error)
+                if error.kind() == io::ErrorKind::WouldBlock && last_progress.elapsed() < max_silence => {}
             result => return result.map(|()| tag[0]),
         }
         if begun.elapsed() >= CANCEL_GRACE_PERIOD && interrupt::check().is_err() {

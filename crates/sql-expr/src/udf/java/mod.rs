@@ -37,7 +37,7 @@ const JAVA: Language = Language { name: "Java", timeout_key: "java.fn-execution.
 macro_rules! sources {
     ($($name:literal),*) => { [$(($name, include_str!(concat!("worker/", $name)))),*] };
 }
-const PROGRAM: [(&str, &str); 8] = sources!(
+const PROGRAM: [(&str, &str); 9] = sources!(
     "Accumulators.java",
     "Arguments.java",
     "AsyncCalls.java",
@@ -45,6 +45,7 @@ const PROGRAM: [(&str, &str); 8] = sources!(
     "Call.java",
     "Column.java",
     "Function.java",
+    "Progress.java",
     "Worker.java"
 );
 /// The Janino class, shipped in Flink's jars, that executes the Java statements passed to it, with its
@@ -81,7 +82,7 @@ pub struct Settings {
     pub jars: Vec<String>,
     /// Keys and values of `pipeline.global-job-parameters`, in turn.
     pub parameters: Vec<String>,
-    /// How long a function may take for a batch.
+    /// How long one call of a function may take.
     pub timeout: Duration,
     pub asynchronous: AsyncOptions,
 }
@@ -107,7 +108,7 @@ impl AsyncOptions {
 }
 
 /// A request to an asynchronous function has this many rows per concurrent call. Such a function is slow, so
-/// a whole batch could exceed the batch timeout, and would delay cancellation.
+/// a whole batch would delay cancellation.
 const ASYNC_ROWS_PER_CALL: usize = 16;
 
 /// The worker pool for one JVM configuration.

@@ -30,7 +30,7 @@ pub struct Settings {
     pub executable: String,
     /// Where modules are looked for first.
     pub paths: Vec<PathBuf>,
-    /// How long a function may take for a batch.
+    /// How long one call of a function may take.
     pub timeout: Duration,
     /// Keys and values of `pipeline.global-job-parameters`, in turn.
     pub parameters: Vec<String>,

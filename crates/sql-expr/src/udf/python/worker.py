@@ -9,6 +9,8 @@ length in four bytes, and the content.
 - `C`, a batch of arguments (see `Instances`): answered with a batch of one column
 - `X`: the task has ended, so its instances are closed
 - `E` answers any of them when something failed, with the error message
+
+Between frames, the byte `.` is a heartbeat: see `Progress`.
 """
 
 from __future__ import annotations
@@ -19,16 +21,19 @@ import decimal
 import importlib
 import importlib.machinery
 import inspect
+import operator
 import os
 import signal
 import struct
 import sys
+import threading
+import time
 import traceback
 from types import ModuleType
 from typing import TYPE_CHECKING, get_type_hints
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Iterator
     from typing import Any, BinaryIO, Self
 
     Convert = Callable[[Any], Any] | None
@@ -355,6 +360,48 @@ def values(column: pyarrow.Array) -> list[object]:
     return column.to_pylist() if convert is None else [_apply(convert, value) for value in column.to_pylist()]
 
 
+class Progress:
+    """Sends a heartbeat whenever the worker has begun further calls, so that the timeout applies to a call and not to a batch.
+
+    A thread watches the position of the worker's iterator, which costs nothing per row.
+    """
+
+    INTERVAL_S = 0.25
+
+    def __init__(self) -> None:
+        self.iterator: Iterator[Any] = iter(())
+        self.write_lock = threading.Lock()
+
+    def track(self, items: list[Any]) -> Iterator[Any]:
+        self.iterator = iter(items)
+        return self.iterator
+
+    def position(self) -> tuple[object, int]:
+        return self.iterator, operator.length_hint(self.iterator)
+
+    def report(self, stream: BinaryIO) -> None:
+        reported = self.position()
+        # The socket closes when the worker is to exit.
+        with contextlib.suppress(OSError):
+            while True:
+                time.sleep(self.INTERVAL_S)
+                if (position := self.position()) != reported:
+                    reported = position
+                    with self.write_lock:
+                        stream.write(b".")
+                        stream.flush()
+
+
+PROGRESS = Progress()
+
+
+def tracked_rows(columns: list[pyarrow.Array], rows: int) -> Iterator[tuple[object, ...]]:
+    if not columns:
+        return PROGRESS.track([()] * rows)
+    first, *others = map(values, columns)
+    return zip(PROGRESS.track(first), *others)
+
+
 def evaluate(function: Function, columns: list[pyarrow.Array], rows: int, result: pyarrow.DataType) -> pyarrow.Array:
     """The results as a column of the type `result`."""
     if function.kind == "aggregate":
@@ -365,10 +412,9 @@ def evaluate(function: Function, columns: list[pyarrow.Array], rows: int, result
             raise ValueError(f"the function gave {len(given)} values for {rows} rows")
         return pyarrow.Array.from_pandas(given, type=result)
     else:
-        of_rows = zip(*map(values, columns)) if columns else [()] * rows
-        given = [function.call(*row) for row in of_rows]
+        given = [function.call(*row) for row in tracked_rows(columns, rows)]
         if function.kind == "table":
-            given = [table_rows(each, len(result.value_type)) for each in given]
+            given = [table_rows(each, len(result.value_type)) for each in PROGRESS.track(given)]
     convert = to_arrow(result)
     return pyarrow.array(given if convert is None else [_apply(convert, value) for value in given], type=result)
 
@@ -384,11 +430,13 @@ def table_rows(given: Any, width: int) -> list[object]:
 
 def aggregated(function: Function, group: pyarrow.ListScalar) -> object:
     """The value of a group: a list of the rows of its arguments, or NULL when there are none."""
+    # Each group counts as progress.
+    PROGRESS.track([])
     rows = group.values if group.is_valid else None
     if function.pandas:
         return None if rows is None else _item(function.call(*(column.to_pandas() for column in rows.flatten())))
     accumulator = function.f.create_accumulator()
-    for row in [] if rows is None else zip(*map(values, rows.flatten())):
+    for row in [] if rows is None else tracked_rows(rows.flatten(), len(rows)):
         function.f.accumulate(accumulator, *row)
     return function.f.get_value(accumulator)
 
@@ -459,6 +507,7 @@ def run(stream: BinaryIO, paths: list[str]) -> None:
     sys.path[:0] = paths
     sys.meta_path.insert(0, _Pyflink())
     instances = Instances()
+    threading.Thread(target=PROGRESS.report, args=[stream], daemon=True).start()
     while True:
         head = stream.read(5)
         if len(head) < 5:
@@ -469,8 +518,9 @@ def run(stream: BinaryIO, paths: list[str]) -> None:
             answer = respond(letter, content, instances)
         except BaseException:  # noqa: BLE001 (whatever a function raises is its answer)
             letter, answer = b"E", failure().encode()
-        stream.write(letter + len(answer).to_bytes(4, "big") + answer)
-        stream.flush()
+        with PROGRESS.write_lock:
+            stream.write(letter + len(answer).to_bytes(4, "big") + answer)
+            stream.flush()
 
 
 try:

@@ -179,6 +179,7 @@ final class Call implements Collector {
 
     /** Calls `eval` for one row. Only an asynchronous function takes a future. */
     Object invoke(Object[][] given, int row, Object future) throws Throwable {
+        Progress.count();
         for (int i = 0; i < arguments.length; i++) {
             values[i] = toJava[i].toExternalOrNull(given[i][row]);
         }
@@ -188,11 +189,13 @@ final class Call implements Collector {
 
     /** Appends a value to the result. */
     void give(Object value) {
+        Progress.count();
         result.append(fromJava.toInternalOrNull(value));
     }
 
     /** Adds a row of arguments to an accumulator, or takes it back. */
     void accumulate(Object accumulator, GenericRowData row, boolean retracts) throws Throwable {
+        Progress.count();
         for (int i = 0; i < arguments.length; i++) {
             values[i] = toJava[i].toExternalOrNull(row.getField(i));
         }

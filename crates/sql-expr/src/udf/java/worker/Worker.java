@@ -51,6 +51,7 @@ public final class Worker {
         OutputStream out = new FileOutputStream(FileDescriptor.in);
         System.setIn(new java.io.ByteArrayInputStream(new byte[0]));
         endWithParent();
+        new Progress(out).start();
         try {
             serve(in, out);
         } catch (java.io.IOException closed) {
@@ -78,8 +79,10 @@ public final class Worker {
                 answer.clear();
                 answer.put(failure(error).getBytes(StandardCharsets.UTF_8));
             }
-            out.write(ByteBuffer.allocate(5).put((byte) letter).putInt(answer.size()).array());
-            out.write(answer.array(), 0, answer.size());
+            synchronized (out) {
+                out.write(ByteBuffer.allocate(5).put((byte) letter).putInt(answer.size()).array());
+                out.write(answer.array(), 0, answer.size());
+            }
         }
     }
 
