@@ -12,7 +12,7 @@ use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
 
 use super::rows::{list, list_type, unlist};
-use super::{Accumulator, TREE_ENTRY_BYTES, row_by_row};
+use super::{Accumulator, TREE_ENTRY_BYTES, growth, row_by_row};
 use crate::expr::functions::bitmap::{read, write};
 
 /// The set operation that combines the bitmaps: OR, AND or XOR.
@@ -78,9 +78,9 @@ impl BitmapAccumulator {
             match bitmaps {
                 Some(bitmaps) => {
                     let bitmap = read(bitmaps.value(row)).map_err(|e| OperatorError::fatal(e.0))?;
-                    bitmap.iter().for_each(|number| group.count(number, count));
+                    bitmap.iter().try_for_each(|number| group.count(number, count))?;
                 }
-                None => group.count(single(row)?.cast_unsigned(), count),
+                None => group.count(single(row)?.cast_unsigned(), count)?,
             }
             self.entries += group.numbers.len();
             after(self, *id);
@@ -112,14 +112,19 @@ impl BitmapAccumulator {
 }
 
 impl BitmapGroup {
-    fn count(&mut self, number: u32, count: i64) {
+    fn count(&mut self, number: u32, count: i64) -> OperatorResult<()> {
         let total = self.numbers.entry(number).or_default();
+        if *total == 0 {
+            // The size of the input is no bound: a few bytes can encode a run of many numbers.
+            drop(growth::reserve(TREE_ENTRY_BYTES)?);
+        }
         self.positive += i64::from(*total + count > 0) - i64::from(*total > 0);
         self.odd += ((*total + count) & 1) - (*total & 1);
         *total += count;
         if *total == 0 {
             self.numbers.remove(&number);
         }
+        Ok(())
     }
 }
 
@@ -174,6 +179,8 @@ impl Accumulator for BitmapAccumulator {
             return Ok(Arc::new(counts.collect::<Int64Array>()));
         }
 
+        let numbers: usize = groups.iter().map(|group| self.groups[*group as usize].numbers.len()).sum();
+        let _reservation = growth::reserve_copy(0, numbers.min(self.entries) * size_of::<u32>())?;
         let bytes = |group: &u32| {
             let bitmap = self.numbers(*group).map(|numbers| numbers.collect::<RoaringBitmap>());
             bitmap.map(|bitmap| write(&bitmap).map_err(|e| OperatorError::fatal(e.0))).transpose()
@@ -189,6 +196,7 @@ impl Accumulator for BitmapAccumulator {
     fn state(&self, groups: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
         let group_state = |group: &u32| &self.groups[*group as usize];
         let lengths = || groups.iter().map(|group| group_state(group).numbers.len());
+        let _reservation = growth::reserve_copy(lengths().sum(), 0)?;
         let entries = || groups.iter().flat_map(|group| &group_state(group).numbers);
         let numbers = Int32Array::from_iter_values(entries().map(|entry| entry.0.cast_signed()));
         let counts = Int64Array::from_iter_values(entries().map(|entry| *entry.1));
@@ -211,7 +219,7 @@ impl Accumulator for BitmapAccumulator {
         for ((group, number), count) in owners.iter().zip(numbers.values()).zip(counts.values()) {
             let group = &mut self.groups[*group as usize];
             self.entries -= group.numbers.len();
-            group.count(number.cast_unsigned(), *count);
+            group.count(number.cast_unsigned(), *count)?;
             self.entries += group.numbers.len();
         }
         Ok(())

@@ -16,6 +16,7 @@ use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::group_lists::GroupLists;
+use super::growth;
 use super::rows::{list, list_type, unlist};
 use super::take_all;
 use super::wide::SpilledValueFormat;
@@ -88,7 +89,11 @@ impl DistinctValues {
 
     /// The memory usage with `groups` groups, assuming one value per new group.
     pub(super) fn bytes(&self, groups: usize) -> usize {
-        let more = groups.saturating_sub(self.groups);
+        self.bytes_with(groups, groups.saturating_sub(self.groups))
+    }
+
+    /// The memory usage with `groups` groups and `more` new values.
+    fn bytes_with(&self, groups: usize, more: usize) -> usize {
         let pairs = self.pairs.capacity_with(more);
         self.pairs.bytes(more)
             + vector_bytes(&self.counts, pairs * self.calls)
@@ -177,6 +182,9 @@ impl DistinctValues {
         let mut keys: Vec<ArrayRef> =
             vec![Arc::new(groups.iter().map(|group| i64::from(*group)).collect::<Int64Array>())];
         keys.extend_from_slice(args);
+
+        let doubled = self.bytes_with(self.groups, groups.len()).saturating_sub(self.bytes(self.groups));
+        let _reservation = growth::reserve_doubling(doubled)?;
         self.pairs.intern(&keys, groups.len(), pairs)?;
         self.counts.resize(self.pairs.capacity() * self.calls, 0);
         if self.clock.is_some() {
@@ -317,6 +325,8 @@ impl DistinctValues {
             let owner_keys: ArrayRef = Arc::new(owners.iter().map(|o| i64::from(*o)).collect::<Int64Array>());
             let args = take_all(&keys.split_off(1), retained)?;
             let keys = std::iter::once(owner_keys).chain(args).collect::<Vec<_>>();
+            let _reservation =
+                growth::reserve_doubling(pairs.bytes(owners.len()).saturating_sub(pairs.bytes(0)))?;
             pairs.intern(&keys, owners.len(), &mut new)?;
             by_group.grow(groups.len(), pairs.capacity());
             owners.iter().zip(&new).for_each(|(owner, pair)| by_group.add(*owner, *pair));
@@ -339,6 +349,9 @@ impl DistinctValues {
     /// Looks up the values of `groups` once, for use in the state of all calls.
     pub(super) fn grouped_values(&self, groups: &[u32]) -> OperatorResult<GroupedDistinctValues> {
         let (pairs, ends) = self.by_group.of_all(groups);
+        let average_bytes = self.pairs.bytes(0) / self.pairs.capacity().max(1);
+        let _reservation = growth::reserve_copy(pairs.len(), pairs.len() * average_bytes)?;
+
         let mut counts = Vec::with_capacity(pairs.len() * self.calls);
         pairs.iter().for_each(|pair| counts.extend_from_slice(self.occurrences(*pair)));
         let write_times = pairs.iter().map(|pair| self.write_times[*pair as usize]);

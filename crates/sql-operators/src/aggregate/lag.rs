@@ -11,7 +11,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::rows::{list, list_type, unlist};
 use super::values::{ResultBuffer, ValueCodec};
-use super::{Accumulator, BOX_OVERHEAD_BYTES};
+use super::{Accumulator, BOX_OVERHEAD_BYTES, growth};
 
 /// The last `offset + 1` values of each group, oldest first. As in Flink, an offset that grows does not bring
 /// discarded values back.
@@ -54,7 +54,7 @@ impl LagAccumulator {
         }
     }
 
-    fn push(&mut self, group: u32, value: &[u8], offset: usize) {
+    fn push(&mut self, group: u32, value: &[u8], offset: usize) -> OperatorResult<()> {
         self.groups[group as usize].offset = offset;
         let values = &mut self.groups[group as usize].values;
         let mut oldest = None;
@@ -63,13 +63,14 @@ impl LagAccumulator {
             self.heap -= oldest.as_deref().map_or(0, heap_bytes);
         }
         self.heap += heap_bytes(value);
-        values.push_back(match oldest.filter(|oldest| oldest.len() == value.len()) {
+        let stored = match oldest.filter(|oldest| oldest.len() == value.len()) {
             Some(mut reused) => {
                 reused.copy_from_slice(value);
                 reused
             }
             None => value.into(),
-        });
+        };
+        growth::push_value(values, stored)
     }
 
     /// Adds the rows that `is_added` selects, and calls `after` with the group of each row.
@@ -85,7 +86,7 @@ impl LagAccumulator {
         let defaults = args.get(2).map(|defaults| self.codec.encode(defaults)).transpose()?;
         for (row, group) in groups.iter().enumerate() {
             if is_added(row) {
-                self.push(*group, values.get(row), offset_at(offsets, row)?);
+                self.push(*group, values.get(row), offset_at(offsets, row)?)?;
                 defaults.iter().for_each(|defaults| self.set_default(*group, defaults.get(row)));
             }
             after(self, *group)?;
@@ -161,7 +162,7 @@ impl Accumulator for LagAccumulator {
         }
         let values = self.codec.encode(&values)?;
         for (row, group) in owners.iter().enumerate() {
-            self.push(*group, values.get(row), self.groups[*group as usize].offset);
+            self.push(*group, values.get(row), self.groups[*group as usize].offset)?;
         }
         let defaults = self.codec.encode(&state[2])?;
         for (row, group) in groups.iter().enumerate() {

@@ -12,6 +12,7 @@
 //! - [`sliding_min_max`]: MIN and MAX over OVER frames; [`sliding`]: the aggregates of a HOP window
 //! - [`rows`], [`values`], [`counted_values`]: encode and store values of any type
 //! - [`result_size`]: estimates the size of results; [`expiry`]: state TTL for individual values
+//! - [`growth`]: reserves memory before state grows or is copied
 //! - [`exact_float`], [`exact_number`]: floating-point aggregates that survive retractions
 //! - [`layout`]: the checkpoint layout, and restoring after the calls have changed
 //!
@@ -27,6 +28,7 @@ mod exact_number;
 mod expiry;
 mod factory;
 mod group_lists;
+pub(crate) mod growth;
 mod lag;
 mod layout;
 mod min_max;
@@ -68,7 +70,7 @@ use self::result_size::{GrowthGuard, ResultSize};
 use self::selection::Selection;
 pub(crate) use self::selection::{ResultIndices, distinct_groups};
 pub(crate) use self::sliding::{SliceState, SlidingAggregates};
-use crate::batch_size::array_bytes;
+use crate::batch_size::{array_bytes, is_variable};
 use crate::spec::{AggregateCall, AggregateFunction};
 
 /// Approximate heap overhead of a boxed value. The next constant is that of a tree entry, given half-full
@@ -199,6 +201,8 @@ pub(crate) struct Aggregates {
     filters: Vec<Option<usize>>,
     /// The value sets of the DISTINCT calls.
     distinct: Vec<SharedDistinct>,
+    /// The lowest memory usage since free memory was last checked.
+    checked_bytes: usize,
 }
 
 struct Call {
@@ -213,6 +217,8 @@ struct Call {
     expiry_columns: usize,
     /// Whether the function is COUNT.
     counts: bool,
+    /// Whether the size of a group's state depends on its rows.
+    can_grow: bool,
 }
 
 /// The distinct values that one or more calls share.
@@ -243,7 +249,7 @@ impl Aggregates {
                 filters.push(call.filter);
             }
         }
-        let mut all = Self { calls: Vec::with_capacity(calls.len()), filters, distinct: Vec::new() };
+        let mut all = Self { calls: Vec::with_capacity(calls.len()), filters, ..Self::default() };
 
         // Calls without a filter come first, since others can use their values.
         let (unfiltered, filtered) =
@@ -261,6 +267,7 @@ impl Aggregates {
                 Some((values, _)) => all.distinct[values].values.state_types().len(),
             };
             let counts = call.function == AggregateFunction::Count;
+            let can_grow = call.distinct || accumulator.state_types().iter().any(is_variable);
             let args = call.args.clone();
             all.calls.push(Call {
                 accumulator,
@@ -270,6 +277,7 @@ impl Aggregates {
                 state_columns,
                 expiry_columns: 0,
                 counts,
+                can_grow,
             });
         }
         Ok(all)
@@ -356,6 +364,7 @@ impl Aggregates {
         crate::work::count(groups.len());
 
         self.grow(capacity);
+        let _reservation = self.reserve_rows(batch)?;
         let selections = self.select(groups, batch, None);
         self.take_in(&selections, batch)?;
 
@@ -438,6 +447,7 @@ impl Aggregates {
 
     /// Returns the result after each selected row, in one column per call.
     fn run(&mut self, selections: &[Selection<'_>], batch: &RecordBatch) -> OperatorResult<Vec<ArrayRef>> {
+        let _reservation = self.reserve_rows(batch)?;
         self.take_in(selections, batch)?;
 
         let mut results = Vec::with_capacity(self.calls.len());
@@ -531,6 +541,7 @@ impl Aggregates {
         interrupt::check()?;
         crate::work::count(groups.len());
         self.grow(capacity);
+        let _reservation = self.reserve_state(state)?;
 
         let mut at = 0;
         for call in &mut self.calls {

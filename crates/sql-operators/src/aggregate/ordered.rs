@@ -11,7 +11,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
 
 use super::rows::{list, list_or_null, list_type, unlist};
 use super::values::{ResultBuffer, ValueCodec, ValueList};
-use super::{Accumulator, BOX_OVERHEAD_BYTES, RESULTS, ResultSize};
+use super::{Accumulator, BOX_OVERHEAD_BYTES, RESULTS, ResultSize, growth};
 use crate::batch_size;
 
 const MORE_THAN_ONE_ROW: &str = "a scalar subquery returned more than one row";
@@ -198,8 +198,8 @@ impl OrderedAccumulator {
             self.heap -= list.heap();
             match step(row) {
                 _ if !counts_nulls && args[0].is_null(row) => {}
-                1 => list.push(values.get(row)),
-                -1 => list.remove(values.get(row)),
+                1 => list.push(values.get(row))?,
+                -1 => list.remove(values.get(row))?,
                 _ => {}
             }
             self.heap += list.heap();
@@ -247,7 +247,7 @@ impl OrderedAccumulator {
             }
             OrderedResult::JsonArray => out.push_with(bytes, |out| join(list.iter(), ["[", ",", "]"], out)),
             OrderedResult::JsonObject => {
-                let entries = sort_json_entries(list.iter(), self.defers_errors)?;
+                let entries = sort_json_entries(list, self.defers_errors)?;
                 out.push_with(bytes, |out| join(entries.into_iter(), ["{", ",", "}"], out))
             }
             _ if list.len() == 0 => out.push(None),
@@ -327,7 +327,7 @@ impl Accumulator for OrderedAccumulator {
 
     fn error(&self, group: u32) -> Option<OperatorError> {
         if self.result_kind == OrderedResult::JsonObject {
-            return sort_json_entries(self.groups[group as usize].iter(), false).err();
+            return sort_json_entries(&self.groups[group as usize], false).err();
         }
         self.has_too_many_rows(group).then(|| OperatorError::fatal(MORE_THAN_ONE_ROW))
     }
@@ -390,13 +390,11 @@ fn join<'a>(
 }
 
 /// Orders texts `"key":value` by their keys. A duplicate key is dropped, or else an error.
-fn sort_json_entries<'a>(
-    entries: impl Iterator<Item = &'a [u8]>,
-    drops_duplicates: bool,
-) -> OperatorResult<Vec<&'a [u8]>> {
+fn sort_json_entries(entries: &ValueList, drops_duplicates: bool) -> OperatorResult<Vec<&[u8]>> {
+    let _reservation = growth::reserve_copy(entries.len(), entries.heap())?;
     let key = |entry: &[u8]| serde_json::Deserializer::from_slice(entry).into_iter::<String>().next();
-    let mut keys = Vec::new();
-    for entry in entries {
+    let mut keys = Vec::with_capacity(entries.len());
+    for entry in entries.iter() {
         match key(entry) {
             Some(Ok(key)) => keys.push((key, entry)),
             _ => return Err(OperatorError::fatal("an entry of JSON_OBJECTAGG has no key")),

@@ -14,7 +14,7 @@ use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
 
 use super::rows::{list, list_or_null, list_type, unlist};
-use super::{Accumulator, GrowthGuard, TREE_ENTRY_BYTES};
+use super::{Accumulator, GrowthGuard, TREE_ENTRY_BYTES, growth};
 
 /// A group with more values than this gets cursors.
 const MAX_SCANNED_VALUES: usize = 16;
@@ -281,6 +281,7 @@ impl Accumulator for Percentile {
 
     fn state(&self, groups: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
         let lengths = || groups.iter().map(|group| self.groups[*group as usize].counts.len());
+        let _reservation = growth::reserve_copy(lengths().sum(), 0)?;
         let entries = || groups.iter().flat_map(|group| &self.groups[*group as usize].counts);
         let values = entries().map(|entry| f64::from_bits(ordered(*entry.0).cast_unsigned()));
         let counts = Int64Array::from_iter_values(entries().map(|entry| *entry.1));

@@ -6,9 +6,11 @@ use arrow::array::{Array, ArrayRef, AsArray, ListArray, new_empty_array, new_nul
 use arrow::buffer::{NullBuffer, OffsetBuffer};
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField};
 use arrow::row::{RowConverter, Rows, SortField};
+use streamkeeper_dataflow::spill::reservation::Reservation;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::RESULTS;
+use super::growth;
 use crate::batch_size;
 
 /// Encodes and decodes values of one type.
@@ -36,10 +38,18 @@ impl RowCodec {
         values: impl Iterator<Item = Option<&'a [u8]>>,
     ) -> OperatorResult<ArrayRef> {
         let parser = self.converter.parser();
-        let rows = values.map(|value| parser.parse(value.unwrap_or(&self.null))).collect::<Vec<_>>();
+        let expected = values.size_hint().0;
+        drop(growth::reserve_copy(expected, 0)?);
+        let mut rows = Vec::with_capacity(expected);
+        for value in values {
+            growth::push_copy(&mut rows, parser.parse(value.unwrap_or(&self.null)))?;
+        }
         if rows.is_empty() {
             return Ok(new_empty_array(&self.data_type));
         }
+
+        // The converter makes a slice of each row.
+        let _slices = Reservation::new(rows.len() * size_of::<&[u8]>(), RESULTS)?;
         let _reservation = batch_size::reserve(rows.iter().map(|row| row.data().len()).sum(), RESULTS)?;
         let columns = self.converter.convert_rows(rows)?;
         columns.into_iter().next().ok_or_else(|| OperatorError::fatal("a value decoded to no column"))

@@ -15,7 +15,7 @@ use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::rows::{list, list_type, unlist};
-use super::{Accumulator, TREE_ENTRY_BYTES};
+use super::{Accumulator, TREE_ENTRY_BYTES, growth};
 use crate::integer_columns::{is_integer_like, narrow, widen};
 
 /// Values are held as integers, of which the greatest is the result.
@@ -40,12 +40,12 @@ struct Frame {
 }
 
 impl Frame {
-    fn push(&mut self, value: Rank) {
+    fn push(&mut self, value: Rank) -> OperatorResult<()> {
         while self.candidates.back().is_some_and(|last| *last < value) {
             self.candidates.pop_back();
         }
-        self.candidates.push_back(value);
-        self.values.push_back(value);
+        growth::push_value(&mut self.candidates, value)?;
+        growth::push_value(&mut self.values, value)
     }
 
     /// Removes the oldest value, which is `value`.
@@ -133,20 +133,21 @@ impl SlidingMinMax {
         values: &ArrayRef,
         step: impl Fn(usize) -> i8,
         mut after: impl FnMut(&Frame),
-    ) {
+    ) -> OperatorResult<()> {
         let nulls = values.nulls();
         for (row, (group, value)) in groups.iter().zip(self.ranks(values)).enumerate() {
             let frame = &mut self.groups[*group as usize];
             self.heap -= frame.heap();
             match step(row) {
                 _ if nulls.is_some_and(|nulls| nulls.is_null(row)) => {}
-                1 => frame.push(value),
+                1 => frame.push(value)?,
                 -1 => frame.pop(value),
                 _ => {}
             }
             self.heap += frame.heap();
             after(frame);
         }
+        Ok(())
     }
 }
 
@@ -156,13 +157,11 @@ impl Accumulator for SlidingMinMax {
     }
 
     fn update(&mut self, groups: &[u32], args: &[ArrayRef]) -> OperatorResult<()> {
-        self.apply(groups, &args[0], |_| 1, |_| ());
-        Ok(())
+        self.apply(groups, &args[0], |_| 1, |_| ())
     }
 
     fn retract(&mut self, groups: &[u32], args: &[ArrayRef]) -> OperatorResult<()> {
-        self.apply(groups, &args[0], |_| -1, |_| ());
-        Ok(())
+        self.apply(groups, &args[0], |_| -1, |_| ())
     }
 
     fn reset(&mut self, group: u32) {
@@ -188,6 +187,10 @@ impl Accumulator for SlidingMinMax {
     }
 
     fn state(&self, groups: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
+        let frames = groups.iter().map(|group| &self.groups[*group as usize]);
+        let values: usize = frames.map(|frame| frame.restored.len() + frame.values.len()).sum();
+        let _reservation = growth::reserve_copy(values, values * TREE_ENTRY_BYTES)?;
+
         let frames: Vec<_> = groups.iter().map(|group| self.groups[*group as usize].counts()).collect();
         let lengths = || frames.iter().map(BTreeMap::len);
         let entries = frames.iter().flatten().map(|(value, count)| (Some(*value), *count));
@@ -221,7 +224,7 @@ impl Accumulator for SlidingMinMax {
     ) -> OperatorResult<ArrayRef> {
         let mut results = Vec::with_capacity(groups.len());
         let step = |row: usize| steps.map_or(1, |steps| steps[row]);
-        self.apply(groups, &args[0], step, |frame| results.push(frame.result()));
+        self.apply(groups, &args[0], step, |frame| results.push(frame.result()))?;
         Ok(self.array(&results))
     }
 }

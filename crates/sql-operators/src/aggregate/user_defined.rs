@@ -10,7 +10,8 @@ use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::map_entries::reject_null_keys;
 
-use super::{Accumulator, BOX_OVERHEAD_BYTES};
+use super::{Accumulator, BOX_OVERHEAD_BYTES, RESULTS};
+use crate::batch_size;
 use crate::expr::EvalError;
 use crate::udf::{Accumulate, AccumulatorInput, UserFunction, task_failure};
 
@@ -33,10 +34,10 @@ impl UdfAccumulator {
         outcome.map_err(|error| task_failure(format!("{}: {error}", self.function.name)))
     }
 
-    fn serialized(&self, groups: &[u32]) -> ArrayRef {
-        Arc::new(BinaryArray::from_iter(
-            groups.iter().map(|group| self.accumulators[*group as usize].as_deref()),
-        ))
+    fn serialized(&self, groups: &[u32]) -> OperatorResult<ArrayRef> {
+        let accumulators = || groups.iter().map(|group| self.accumulators[*group as usize].as_deref());
+        let _reservation = batch_size::reserve(accumulators().map(heap_bytes).sum(), RESULTS)?;
+        Ok(Arc::new(BinaryArray::from_iter(accumulators())))
     }
 
     fn set(&mut self, group: u32, bytes: Option<&[u8]>) {
@@ -68,7 +69,9 @@ impl UdfAccumulator {
             groups.iter().enumerate().map(|(row, group)| (position(group), step(row))).collect();
 
         let rows = AccumulatorInput { args, steps: &steps, gives_values };
-        let [changed, values] = self.invoke(|function| function.change(self.serialized(&touched), rows))?;
+        let accumulators = self.serialized(&touched)?;
+        let [changed, values] = self.invoke(|function| function.change(accumulators, rows))?;
+        let _reservation = batch_size::reserve(batch_size::array_bytes(&changed), RESULTS)?;
         touched.iter().zip(changed.as_binary::<i32>()).for_each(|(group, bytes)| self.set(*group, bytes));
         Ok(values)
     }
@@ -109,7 +112,8 @@ impl Accumulator for UdfAccumulator {
         if groups.is_empty() {
             return Ok(new_empty_array(&self.result));
         }
-        self.invoke(|function| function.values(self.serialized(groups)))
+        let accumulators = self.serialized(groups)?;
+        self.invoke(|function| function.values(accumulators))
     }
 
     fn state_types(&self) -> Vec<ArrowType> {
@@ -117,7 +121,7 @@ impl Accumulator for UdfAccumulator {
     }
 
     fn state(&self, groups: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
-        Ok(vec![self.serialized(groups)])
+        Ok(vec![self.serialized(groups)?])
     }
 
     /// Merges only into empty groups. A UDF need not implement merging, so the planner uses it only where

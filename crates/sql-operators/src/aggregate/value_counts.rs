@@ -25,7 +25,7 @@ use super::expiry::read_write_times;
 use super::rows::{RowCodec, list, list_type, unlist};
 use super::values::ResultBuffer;
 use super::wide::SpilledValueFormat;
-use super::{Accumulator, BOX_OVERHEAD_BYTES, ResultSize, TREE_ENTRY_BYTES};
+use super::{Accumulator, BOX_OVERHEAD_BYTES, ResultSize, TREE_ENTRY_BYTES, growth};
 use crate::expr::equality::in_order;
 use crate::keys::EncodedSortKey;
 
@@ -218,7 +218,7 @@ impl<T: WriteTime> ValueCountAccumulator<T> {
         let start = results.counts.len();
         for (value, count) in self.present(group) {
             results.values.push(Some(value))?;
-            results.counts.push(count);
+            growth::push_copy(&mut results.counts, count)?;
         }
         results.lengths.push(results.counts.len() - start);
         Ok(())
@@ -338,9 +338,9 @@ impl<T: WriteTime> Accumulator for ValueCountAccumulator<T> {
                 .iter()
                 .zip(group_values.write_times())
                 .filter(|((value, _), _)| self.result_order(value, last).is_gt());
-            entries.extend(
-                to_spill.map(|((value, count), time)| (group, hash_bytes(value), (value, count, time))),
-            );
+            for ((value, count), time) in to_spill {
+                growth::push_copy(&mut entries, (group, hash_bytes(value), (value, count, time)))?;
+            }
             cuts.push((group, Box::<[u8]>::from(last)));
         }
         if !is_good_part(entries.len(), total_entries) {
@@ -415,6 +415,7 @@ impl<T: WriteTime> Accumulator for ValueCountAccumulator<T> {
         let lengths = || groups.iter().map(|group| self.groups[*group as usize].len());
         let entries = || groups.iter().flat_map(|group| self.groups[*group as usize].iter());
         let values = self.codec.decode(entries().map(|entry| Some(entry.0)))?;
+        let _reservation = growth::reserve_copy(lengths().sum(), 0)?;
         let counts = Int64Array::from_iter_values(entries().map(|entry| entry.1));
         let mut columns = vec![list(values, lengths())?, list(Arc::new(counts), lengths())?];
         if self.clock.is_some() {

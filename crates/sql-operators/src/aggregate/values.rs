@@ -13,7 +13,7 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::key_group::hash_bytes;
 
 use super::rows::RowCodec;
-use super::{BOX_OVERHEAD_BYTES, GrowthGuard, RESULTS};
+use super::{BOX_OVERHEAD_BYTES, GrowthGuard, RESULTS, growth};
 use crate::{batch_size, work};
 
 /// Encodes a NULL string. It is not valid UTF-8.
@@ -100,9 +100,8 @@ impl ResultBuffer {
         match value {
             Some(value) => self.push_with(value.len(), |bytes| bytes.extend_from_slice(value)),
             None => {
-                self.lengths.push(0);
-                self.valid.push(false);
-                Ok(())
+                growth::push_copy(&mut self.lengths, 0)?;
+                growth::push_copy(&mut self.valid, false)
             }
         }
     }
@@ -113,9 +112,8 @@ impl ResultBuffer {
         self.growth.add(bytes)?;
         let start = self.bytes.len();
         write(&mut self.bytes);
-        self.lengths.push(self.bytes.len() - start);
-        self.valid.push(true);
-        Ok(())
+        growth::push_copy(&mut self.lengths, self.bytes.len() - start)?;
+        growth::push_copy(&mut self.valid, true)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = Option<&[u8]>> {
@@ -127,7 +125,8 @@ impl ResultBuffer {
     }
 
     fn into_strings(mut self) -> OperatorResult<ArrayRef> {
-        let _reservation = batch_size::reserve(self.bytes.len(), RESULTS)?;
+        let _reservation =
+            batch_size::reserve(self.bytes.len() + self.lengths.len() * size_of::<i32>(), RESULTS)?;
         if self.bytes.contains(&NULL_TEXT[0]) {
             let mut end = 0;
             for (length, valid) in self.lengths.iter_mut().zip(&mut self.valid) {
@@ -185,16 +184,16 @@ impl ValueList {
         self.values.iter().flatten().map(AsRef::as_ref)
     }
 
-    pub(super) fn push(&mut self, value: &[u8]) {
+    pub(super) fn push(&mut self, value: &[u8]) -> OperatorResult<()> {
         if let Some(index) = &mut self.index {
             index.entries.insert((hash_bytes(value), index.first + self.values.len()));
         }
         self.bytes += value.len();
-        self.values.push_back(Some(value.into()));
+        growth::push_value(&mut self.values, Some(value.into()))
     }
 
     /// Removes the earliest equal value, if there is one.
-    pub(super) fn remove(&mut self, value: &[u8]) {
+    pub(super) fn remove(&mut self, value: &[u8]) -> OperatorResult<()> {
         let is_equal = |other: &Option<Box<[u8]>>| {
             work::count(1);
             other.as_deref() == Some(value)
@@ -203,11 +202,12 @@ impl ValueList {
             if let Some(at) = self.values.iter().take(MAX_SCANNED_VALUES).position(is_equal) {
                 self.values.remove(at);
                 self.bytes -= value.len();
-                return;
+                return Ok(());
             }
             if self.values.len() <= MAX_SCANNED_VALUES {
-                return;
+                return Ok(());
             }
+            drop(growth::reserve(self.values.len() * INDEX_ENTRY_BYTES)?);
         }
 
         let values = &mut self.values;
@@ -220,7 +220,7 @@ impl ValueList {
         let hash = hash_bytes(value);
         let mut candidates = index.entries.range((hash, 0)..=(hash, usize::MAX));
         let Some(&entry) = candidates.find(|(_, number)| is_equal(&values[number - index.first])) else {
-            return;
+            return Ok(());
         };
 
         index.entries.remove(&entry);
@@ -239,6 +239,7 @@ impl ValueList {
             values.retain(Option::is_some);
             self.index = None;
         }
+        Ok(())
     }
 }
 
@@ -261,10 +262,10 @@ mod tests {
             for (action, value) in first.into_iter().map(|value| (0, value)).chain(steps) {
                 let value = vec![value; usize::from(value % 3)];
                 if action == 0 {
-                    list.push(&value);
+                    list.push(&value).unwrap();
                     model.push(value);
                 } else {
-                    list.remove(&value);
+                    list.remove(&value).unwrap();
                     if let Some(at) = model.iter().position(|other| *other == value) {
                         model.remove(at);
                     }

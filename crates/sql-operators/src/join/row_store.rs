@@ -193,6 +193,11 @@ impl RowStore {
         Ok(slots)
     }
 
+    /// The size of the buffer that doubles if `rows` are added, or 0.
+    pub(crate) fn doubled_bytes(&self, rows: usize) -> usize {
+        vector_bytes(&self.positions, self.live + rows) - vector_bytes(&self.positions, 0)
+    }
+
     /// Whether a row has a write time before `cutoff`.
     pub(crate) fn is_expired(&self, slot: u32, cutoff: Timestamp) -> bool {
         self.write_times.as_ref().is_some_and(|times| times.get(slot) < cutoff)

@@ -22,7 +22,7 @@ use streamkeeper_dataflow::time::{Clock, MIN_WATERMARK, Timestamp};
 use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
 
 use super::OverSpec;
-use crate::aggregate::{Aggregates, Layout};
+use crate::aggregate::{Aggregates, Layout, growth};
 use crate::join::row_store::{CapturedChunk, RowStore, split_extra};
 use crate::join::{fingerprint, key_types, millis, no_keys};
 use crate::keyed::{
@@ -185,7 +185,7 @@ impl TimedOverState {
         let mut updates = FrameUpdates::default();
         let mut rows = Vec::new();
         while let Some(time) = self.pending.pop_due(now, &mut rows) {
-            self.enter(time, &rows, &mut updates);
+            self.enter(time, &rows, &mut updates)?;
             if updates.slots.len() >= OUTPUT_ROWS {
                 self.emit(&mut updates, last_access, out)?;
             }
@@ -232,7 +232,9 @@ impl TimedOverState {
         Ok(count as u64)
     }
 
+    /// Interns the keys of rows that are about to be stored.
     fn intern_keys(&mut self, batch: &RecordBatch) -> OperatorResult<Vec<u32>> {
+        drop(growth::reserve_doubling(self.rows.doubled_bytes(batch.num_rows()))?);
         let mut keys = Vec::new();
         self.keys.intern(&key_columns(batch, &self.spec.partition)?, batch.num_rows(), &mut keys)?;
         self.reserve();
@@ -260,7 +262,12 @@ impl TimedOverState {
     }
 
     /// Rows of the same time enter the frames of their partitions.
-    fn enter(&mut self, time: Timestamp, rows: &[(u32, u32)], updates: &mut FrameUpdates) {
+    fn enter(
+        &mut self,
+        time: Timestamp,
+        rows: &[(u32, u32)],
+        updates: &mut FrameUpdates,
+    ) -> OperatorResult<()> {
         let equals = matches!(self.extent, FrameExtent::All { equals: true } | FrameExtent::Time(_));
         let first = updates.output_rows.len();
         for (key, slot) in rows {
@@ -277,7 +284,7 @@ impl TimedOverState {
                 {
                     updates.push(*key, left, true);
                 }
-                frame.rows.push_back((time, *slot));
+                growth::push_value(&mut frame.rows, (time, *slot))?;
                 frame.last = time;
             }
 
@@ -296,6 +303,7 @@ impl TimedOverState {
             updates.last_peers.clear();
             updates.last_peers.shrink_to(4 * rows.len());
         }
+        Ok(())
     }
 
     fn emit(
@@ -444,6 +452,7 @@ impl KeyedLogic for TimedOverState {
         let mut all: Vec<(u32, i32, u32)> = Vec::new();
         for (owner, id) in (0..).zip(ids) {
             if let Some(frame) = self.frames.get(*id as usize) {
+                drop(growth::reserve_copy(frame.rows.len(), 0)?);
                 all.extend((i32::MIN..0).zip(&frame.rows).map(|(number, (_, slot))| (owner, number, *slot)));
             }
             all.extend(self.pending.of_key(*id).iter().map(|pending| (owner, pending.position, pending.row)));
@@ -481,7 +490,7 @@ impl KeyedLogic for TimedOverState {
         loaded_rows.sort_unstable();
         for (number, time, key, slot) in loaded_rows {
             match self.frames.get_mut(key as usize).filter(|_| number < 0) {
-                Some(frame) => frame.rows.push_back((time, slot)),
+                Some(frame) => growth::push_value(&mut frame.rows, (time, slot))?,
                 None => self.pending.push(time, key, slot),
             }
         }
@@ -575,7 +584,7 @@ impl KeyedLogic for TimedOverState {
         let slots = self.rows.add(batch)?;
         let mut updates = FrameUpdates::default();
         for row in keys.into_iter().zip(slots) {
-            self.enter(0, &[row], &mut updates);
+            self.enter(0, &[row], &mut updates)?;
         }
         self.emit(&mut updates, last_access, out)
     }

@@ -215,6 +215,8 @@ fn sorted(a: &Args<'_>) -> Result<ArrayRef> {
     gather(a, &[values.as_ref()], |row, out| {
         let (Some(rows), start) = (lists.get(row), out.len()) else { return Ok(None) };
         granted(budget::poll(rows.len()))?;
+        // Sorting needs a buffer too.
+        budget::require((start + 2 * rows.len()) * size_of::<(usize, usize)>())?;
         out.extend(rows.map(|at| (0, at)));
         out[start..].sort_by(|x, y| {
             comparators
@@ -269,7 +271,9 @@ fn mode(a: &Args<'_>) -> Result<ArrayRef> {
     let lists = ListArg::new(a, 0);
     let compare = make_comparator(lists.values(), lists.values(), SortOptions::default())?;
     pick(a, lists.values(), |row| {
-        let rows: Vec<usize> = known(&lists, row).into_iter().flatten().collect();
+        let rows = known(&lists, row).unwrap_or_default();
+        budget::require(rows.len() * size_of::<usize>())?;
+        let rows: Vec<usize> = rows.collect();
         let runs = rows.chunk_by(|x, y| compare(*x, *y).is_eq());
         Ok(runs.min_by_key(|run| std::cmp::Reverse(run.len())).map(|run| run[0]))
     })

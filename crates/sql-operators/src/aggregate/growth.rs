@@ -1,0 +1,145 @@
+//! Reserves memory before accumulators grow, and before their values are copied.
+//!
+//! An operator's memory is checked between batches, which suffices for gradual growth. But one group cannot
+//! spill, and a single step can double its buffers or copy all its values.
+//!
+//! Invariant: such a step fails its job with an error, rather than the process with a failed allocation.
+
+use std::cell::Cell;
+use std::collections::{TryReserveError, VecDeque};
+use std::hint::black_box;
+
+use arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
+use streamkeeper_dataflow::spill::reservation::Reservation;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::{Aggregates, BOX_OVERHEAD_BYTES, TREE_ENTRY_BYTES};
+use crate::batch_size::array_bytes;
+
+/// The subject of the error when memory is short.
+const STATE: &str = "the state of an aggregate function";
+
+/// Free memory is checked after this much growth.
+const CHECK_INTERVAL_BYTES: usize = 32 << 20;
+
+/// A smaller buffer doubles unchecked. Even one for each row of a batch stays below the check interval.
+const MIN_CHECKED_BUFFER_BYTES: usize = 1 << 10;
+
+/// The memory for copying a number and its count into columns that grow by doubling.
+const COPIED_ENTRY_BYTES: usize = 40;
+
+thread_local! {
+    /// Groups of equal size grow in the same batch, so the task's allocations are added up.
+    static UNCHECKED_BYTES: Cell<usize> = const { Cell::new(0) };
+}
+
+/// Reserves memory for one of many allocations of state.
+pub(super) fn reserve(bytes: usize) -> OperatorResult<Reservation> {
+    let unchecked = UNCHECKED_BYTES.get().saturating_add(bytes);
+    let is_due = unchecked >= CHECK_INTERVAL_BYTES;
+    UNCHECKED_BYTES.set(if is_due { 0 } else { unchecked });
+    Reservation::new(if is_due { unchecked } else { 0 }, STATE)
+}
+
+/// Reserves memory for a temporary copy of `entries` counted values, which hold `value_bytes` on the heap.
+pub(crate) fn reserve_copy(entries: usize, value_bytes: usize) -> OperatorResult<Reservation> {
+    Reservation::new(entries * COPIED_ENTRY_BYTES + value_bytes, STATE)
+}
+
+/// Reserves memory for buffers of `bytes` that may double. Only the copied half of a new buffer becomes
+/// resident, but all of it needs address space.
+pub(crate) fn reserve_doubling(bytes: usize) -> OperatorResult<Reservation> {
+    if 2 * bytes >= CHECK_INTERVAL_BYTES {
+        let mut probe = Vec::<u8>::new();
+        probe.try_reserve_exact(2 * bytes).map_err(|_| allocation_failure(2 * bytes))?;
+        black_box(&probe);
+    }
+    Reservation::new(bytes, STATE)
+}
+
+fn allocation_failure(bytes: usize) -> OperatorError {
+    OperatorError::fatal(format!(
+        "out of memory: {STATE} cannot allocate {} MiB. Use fewer or shorter values, or give the process \
+         more memory",
+        bytes.div_ceil(1 << 20)
+    ))
+}
+
+#[cold]
+fn double(bytes: usize, grow: impl FnOnce() -> Result<(), TryReserveError>) -> OperatorResult<()> {
+    let _reservation = reserve(bytes)?;
+    grow().map_err(|_| allocation_failure(2 * bytes))
+}
+
+/// Appends one of a group's values.
+#[inline]
+pub(crate) fn push_value<T>(values: &mut VecDeque<T>, value: T) -> OperatorResult<()> {
+    let bytes = values.len() * size_of::<T>();
+    if values.len() == values.capacity() && bytes >= MIN_CHECKED_BUFFER_BYTES {
+        double(bytes, || values.try_reserve(1))?;
+    }
+    values.push_back(value);
+    Ok(())
+}
+
+/// Appends to a temporary vector, which may get an element for each value of a group.
+#[inline]
+pub(super) fn push_copy<T>(values: &mut Vec<T>, value: T) -> OperatorResult<()> {
+    let bytes = size_of_val(values.as_slice());
+    if values.len() == values.capacity() && 8 * bytes >= CHECK_INTERVAL_BYTES {
+        double(bytes, || values.try_reserve(1))?;
+    }
+    values.push(value);
+    Ok(())
+}
+
+/// The memory for encoding `columns` and retaining their `values`.
+fn retained_bytes<'a>(columns: impl Iterator<Item = &'a ArrayRef>, values: usize) -> usize {
+    2 * columns.map(array_bytes).sum::<usize>() + values * (BOX_OVERHEAD_BYTES + TREE_ENTRY_BYTES)
+}
+
+/// The number of values in a state column.
+fn value_count(column: &ArrayRef) -> usize {
+    match column.as_list_opt::<i32>() {
+        Some(lists) => (lists.value_offsets()[lists.len()] - lists.value_offsets()[0]) as usize,
+        None => column.len(),
+    }
+}
+
+impl Aggregates {
+    /// Reserves memory for accumulating `batch`.
+    pub(super) fn reserve_rows(&mut self, batch: &RecordBatch) -> OperatorResult<Option<Reservation>> {
+        let mut bytes = 0;
+        for call in self.calls.iter().filter(|call| call.can_grow) {
+            bytes += retained_bytes(call.args.iter().map(|arg| batch.column(*arg)), batch.num_rows());
+        }
+        self.reserve_growth(bytes)
+    }
+
+    /// Reserves memory for merging `state`.
+    pub(super) fn reserve_state(&mut self, mut state: &[ArrayRef]) -> OperatorResult<Option<Reservation>> {
+        let mut bytes = 0;
+        for call in &self.calls {
+            let columns = state.split_off(..call.state_columns + call.expiry_columns).unwrap_or_default();
+            if call.can_grow {
+                bytes += retained_bytes(columns.iter(), columns.iter().map(value_count).max().unwrap_or(0));
+            }
+        }
+        self.reserve_growth(bytes)
+    }
+
+    /// State of a constant size is never checked. Windows and OVER can add many batches within one step.
+    fn reserve_growth(&mut self, bytes: usize) -> OperatorResult<Option<Reservation>> {
+        if bytes == 0 {
+            return Ok(None);
+        }
+
+        let held = self.bytes(0);
+        self.checked_bytes = self.checked_bytes.min(held);
+        if held + bytes < self.checked_bytes + CHECK_INTERVAL_BYTES {
+            return Ok(None);
+        }
+        self.checked_bytes = held;
+        Reservation::new(bytes + CHECK_INTERVAL_BYTES, STATE).map(Some)
+    }
+}
