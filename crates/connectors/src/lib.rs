@@ -36,6 +36,7 @@ mod db;
 mod elasticsearch;
 mod faker;
 mod filesystem;
+mod flush_size;
 mod full_cache;
 #[cfg(feature = "iceberg")]
 mod iceberg;

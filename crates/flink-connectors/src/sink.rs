@@ -10,6 +10,7 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use arrow::array::RecordBatch;
 use serde::{Deserialize, Serialize};
@@ -27,6 +28,10 @@ use crate::worker::Worker;
 
 /// With more than one, the task prepares the next batch while the connector writes.
 const MAX_OPEN_REQUESTS: usize = 4;
+
+/// A connector that takes longer per row gets one request at a time. A barrier waits for all open requests, and
+/// the task can size its batches only by the time that their own write takes.
+const MAX_PIPELINED_ROW_TIME: Duration = Duration::from_micros(50);
 
 thread_local! {
     /// The writers that run on this thread, by the address of their sink's committer.
@@ -94,6 +99,7 @@ impl Sink<RecordBatch> for JarSink {
             state: Vec::new(),
             watermark: MIN_WATERMARK,
             has_input_ended: false,
+            is_pipelined: false,
         }))
     }
 
@@ -149,6 +155,8 @@ struct JarWriter {
     /// Sent with the next request.
     watermark: Timestamp,
     has_input_ended: bool,
+    /// The latest write was fast, so the next one does not wait for its response.
+    is_pipelined: bool,
 }
 
 impl SinkWriter<RecordBatch> for JarWriter {
@@ -156,7 +164,15 @@ impl SinkWriter<RecordBatch> for JarWriter {
         for column in batch.columns() {
             reject_null_keys(column, "the input of a connector JAR").map_err(OperatorError::fatal)?;
         }
-        self.connection.borrow_mut().send(tag::ROWS, &Payload::default().long(self.watermark).batch(&batch))
+
+        let started = Instant::now();
+        let mut connection = self.connection.borrow_mut();
+        connection.send(tag::ROWS, &Payload::default().long(self.watermark).batch(&batch))?;
+        if !self.is_pipelined {
+            connection.wait_until_open(0)?;
+        }
+        self.is_pipelined = started.elapsed() < MAX_PIPELINED_ROW_TIME.mul_f64(batch.num_rows() as f64);
+        Ok(())
     }
 
     fn prepare_commit(&mut self, checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>> {

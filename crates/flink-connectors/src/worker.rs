@@ -83,13 +83,16 @@ impl Worker {
     }
 
     fn write(&mut self, mut bytes: &[u8]) -> OperatorResult<()> {
-        let started = Instant::now();
+        let mut last_progress = Instant::now();
         while !bytes.is_empty() {
             match self.socket.write(bytes) {
-                Ok(written) => bytes = &bytes[written..],
+                Ok(written) => {
+                    bytes = &bytes[written..];
+                    last_progress = Instant::now();
+                }
                 Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
                     interrupt::check()?;
-                    if started.elapsed() > WRITE_TIMEOUT {
+                    if last_progress.elapsed() > WRITE_TIMEOUT {
                         return Err(timed_out(WRITE_TIMEOUT));
                     }
                 }

@@ -6,7 +6,7 @@
 //! changes are indexed.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use arrow::array::{AsArray, RecordBatch};
 use arrow::datatypes::Int8Type;
@@ -30,6 +30,7 @@ use super::errors::ErrorClass;
 use super::response::{ActionOutcome, PATH, outcomes, request_error};
 use super::target::DocumentTarget;
 use crate::contents::TableContents;
+use crate::flush_size::FlushSize;
 
 /// Upper bound on the retry delay, regardless of the options or the server's request.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -71,6 +72,7 @@ impl Sink<RecordBatch> for SearchSink {
             turn: context.subtask,
             clock: Arc::clone(&context.clock),
             due: None,
+            flush_size: FlushSize::new(),
             creates: false,
             to_truncate: self.replaced.clone().filter(|_| context.is_fresh_start()),
         }))
@@ -86,6 +88,7 @@ struct Writer {
     clock: Arc<dyn Clock>,
     /// When what waits is to be sent.
     due: Option<Timestamp>,
+    flush_size: FlushSize,
     /// The sink has met a data stream. `create` is not the default, since servers before 7.5 need an id for it.
     creates: bool,
     /// Truncated at the first flush, so that a source that cannot start leaves the documents in place.
@@ -110,7 +113,9 @@ impl Writer {
             index.truncate()?;
         }
         let actions = if self.sink.target.has_ids() { self.bulk.merged() } else { self.bulk.actions.clone() };
+        let started = Instant::now();
         self.send(actions)?;
+        self.flush_size.record(self.bulk.actions.len(), started.elapsed());
         self.bulk.clear();
         Ok(())
     }
@@ -286,7 +291,8 @@ impl SinkWriter<RecordBatch> for Writer {
             actions.push(Action { verb, target: first..second, document: second..bytes.len() });
             // The new row of an update mostly comes next, and then nobody sees the document go.
             let slack = if verb == BulkActionType::Retract { 2 } else { 1 };
-            if actions.len() >= sink.max_actions * slack || bytes.len() >= sink.max_bytes * slack {
+            let is_due = !sink.interval.is_zero() && actions.len() >= self.flush_size.rows() * slack;
+            if is_due || actions.len() >= sink.max_actions * slack || bytes.len() >= sink.max_bytes * slack {
                 self.flush()?;
             }
         }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use arrow::array::{AsArray, Int8Array, RecordBatch};
 use arrow::datatypes::Int8Type;
@@ -15,6 +15,7 @@ use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::sink::{Committable, Sink, SinkWriter};
 use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_formats::codec::Encoder;
+use streamkeeper_types::row_kind::UPDATE_BEFORE;
 use streamkeeper_types::schema::Field;
 
 use super::contents::{create_staging, publish_staging};
@@ -22,6 +23,7 @@ use super::database::JdbcTable;
 use super::dialect::{Change, JdbcWriteTarget, Rows, Session};
 use crate::api::table::{SinkRequest, TableDescriptor};
 use crate::db::DatabaseError;
+use crate::flush_size::FlushSize;
 
 /// The delay before the first retry. It grows linearly, so that the default number of retries takes as long
 /// as in Flink.
@@ -112,6 +114,7 @@ impl Sink<RecordBatch> for JdbcSink {
             bytes: 0,
             clock: Arc::clone(&context.clock),
             due: None,
+            flush_size: FlushSize::new(),
         }))
     }
 }
@@ -134,6 +137,7 @@ struct Writer {
     clock: Arc<dyn Clock>,
     /// When what waits is to be written.
     due: Option<Timestamp>,
+    flush_size: FlushSize,
 }
 
 impl Writer {
@@ -143,6 +147,7 @@ impl Writer {
         if self.count == 0 && self.changed.is_empty() {
             return Ok(());
         }
+        let started = Instant::now();
         let mut attempt = 0;
         while let Err(failure) = self.write_all() {
             self.session = None;
@@ -155,6 +160,7 @@ impl Writer {
             tracing::warn!("{error}; retrying");
             streamkeeper_dataflow::interrupt::sleep(RETRY_DELAY * attempt)?;
         }
+        self.flush_size.record(self.count.max(self.changed.len()), started.elapsed());
         self.added.clear();
         self.changed.clear();
         (self.count, self.bytes) = (0, 0);
@@ -210,7 +216,13 @@ impl SinkWriter<RecordBatch> for Writer {
                 self.changed.insert(line(&keys, &key_ends, row), (self.changes, value));
             }
         }
-        if self.count.max(self.changed.len()) >= self.sink.max_rows.max(1) || self.bytes >= MAX_BYTES {
+
+        let buffered = self.count.max(self.changed.len());
+        // The second half of an update may be in the next batch, and readers should not miss its row meanwhile.
+        let is_within_update = kinds.is_some_and(|kinds| kinds.values().last() == Some(&UPDATE_BEFORE));
+        let slack = if is_within_update { 2 } else { 1 };
+        let is_due = !self.sink.interval.is_zero() && buffered >= slack * self.flush_size.rows();
+        if is_due || buffered >= self.sink.max_rows.max(1) || self.bytes >= MAX_BYTES {
             return self.flush();
         }
         if !self.sink.interval.is_zero() {

@@ -1,0 +1,67 @@
+//! Limits a sink's buffer to the rows that its server writes in a short time, since a barrier waits for the
+//! flush. It is pure: the sink measures the time.
+
+use std::time::Duration;
+
+/// The time that a flush should take, beyond its fixed cost.
+const FLUSH_TARGET: Duration = Duration::from_millis(200);
+
+/// The initial and lowest limit.
+const MIN_ROWS: usize = 32;
+
+/// The limit grows to at most this multiple of a measured flush.
+const MAX_GROWTH: f64 = 8.0;
+
+/// The number of buffered rows from which a sink flushes.
+pub(crate) struct FlushSize {
+    rows: usize,
+    /// The shortest flush, which approximates the round trips. Smaller flushes would only multiply them.
+    fixed_cost: Duration,
+}
+
+impl FlushSize {
+    pub(crate) fn new() -> Self {
+        Self { rows: MIN_ROWS, fixed_cost: Duration::MAX }
+    }
+
+    pub(crate) fn rows(&self) -> usize {
+        self.rows
+    }
+
+    /// Adapts the limit to a flush.
+    pub(crate) fn record(&mut self, rows: usize, elapsed: Duration) {
+        if rows == 0 {
+            return;
+        }
+
+        self.fixed_cost = self.fixed_cost.min(elapsed);
+        let target = FLUSH_TARGET + 2 * self.fixed_cost;
+        let fitting = (rows as f64 * target.div_duration_f64(elapsed).min(MAX_GROWTH)) as usize;
+        self.rows = fitting.max(if elapsed <= target { self.rows } else { MIN_ROWS });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The limit after some full flushes of at most 5,000 rows, with these costs in microseconds.
+    fn run(size: &mut FlushSize, flushes: usize, fixed: u64, per_row: u64) -> usize {
+        for _ in 0..flushes {
+            let rows = size.rows().min(5_000);
+            size.record(rows, Duration::from_micros(fixed + per_row * rows as u64));
+        }
+        size.rows()
+    }
+
+    #[test]
+    fn limit_follows_the_cost_per_row_but_not_the_latency() {
+        let size = &mut FlushSize::new();
+        assert!(run(size, 3, 1_000, 5) >= 5_000);
+        assert!((90..110).contains(&run(size, 1, 1_000, 2_000)));
+        assert!(run(size, 2, 1_000, 5) >= 5_000);
+
+        assert!(run(&mut FlushSize::new(), 10, 1_000, 2_000) < 200);
+        assert!(run(&mut FlushSize::new(), 10, 1_000_000, 5) >= 5_000);
+    }
+}
