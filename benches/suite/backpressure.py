@@ -27,8 +27,6 @@ FLINK_CONFIGURATION = {
     "jobmanager.scheduler": "adaptive",
     "jobmanager.adaptive-scheduler.executing.cooldown-after-rescaling": "0 s",
     "taskmanager.numberOfTaskSlots": "4",
-    # A source subtask without a file would hold back the watermark.
-    "table.exec.source.idle-timeout": "1 s",
     "table.exec.sink.require-on-conflict": "false",
     "rest.bind-address": "127.0.0.1",
     "jobmanager.bind-host": "127.0.0.1",

@@ -69,10 +69,10 @@ def test_autoscaler_names_the_slow_operator_and_scales_it_twice(binary, workload
             return [f"{event['kind']}: {event['reason']}" for event in events if event.get("reason")]
 
         try:
-            until("two scale-ups", lambda: job.runs_at(5) or job.runs_at(6) or sum("is busy" in text for text in reasons()) >= 2, 90)
+            until("two scale-ups", lambda: job.runs_at(5) or job.runs_at(6), 90)
         finally:
             print(*reasons(), sep="\n")
         decisions = "\n".join(reasons())
         assert f"mostly in {SLOW_OPERATORS.get(workload.job.name, 'slow()')}" in decisions
-        assert not [text for text in ("a task has been", "without taking a record", "throughput only") if text in decisions]
+        assert not [text for text in ("a task has been", "without taking a record", "only from") if text in decisions]
         assert job.final_rows() == list(range(ROWS))

@@ -132,7 +132,9 @@ class Workload:
             for name, columns in [("slow_view", "n BIGINT, v BIGINT"), ("slow_table", "n BIGINT, PRIMARY KEY (n) NOT ENFORCED")]:
                 tables.append(f"{name} ({columns}) WITH ({options}, 'table-name' = '{name}')")
 
-        statements = ["SET 'execution.checkpointing.interval' = '1 s'", *(f"CREATE TEMPORARY TABLE {table}" for table in tables)]
+        # A source subtask without a file would hold back the watermark.
+        keys = ["table.exec.source.idle-timeout", "execution.checkpointing.interval"]
+        statements = [*(f"SET '{key}' = '1 s'" for key in keys), *(f"CREATE TEMPORARY TABLE {table}" for table in tables)]
         return ";\n".join([*statements, self.job.statement, ""])
 
     def has_started(self) -> bool:
@@ -157,8 +159,10 @@ class RestJob:
 
     def __init__(self, port: int) -> None:
         self.url = f"http://127.0.0.1:{port}/jobs"
+        seconds_until("the job's submission", lambda: self.request()["jobs"])
         self.id: str = self.request()["jobs"][0]["id"]
         self.url += f"/{self.id}"
+        seconds_until("the job's start", lambda: self.runs_at(PARALLELISM))
 
     def request(self, path: str = "", method: str = "GET", body: object = None) -> Any:
         data = None if body is None else json.dumps(body).encode()

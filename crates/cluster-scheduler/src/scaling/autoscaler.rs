@@ -9,7 +9,8 @@ use std::collections::VecDeque;
 use std::mem::discriminant;
 
 use super::adaptive::Bounds;
-use super::load::{JobLoad, JobSample};
+use super::load::{JobLoad, JobSample, Observation};
+use super::operators::{OperatorLoad, OperatorSample};
 use super::settings::AutoscalerSettings;
 
 /// Samples per window, unless they would be closer than [`MIN_SAMPLE_INTERVAL_MS`].
@@ -57,11 +58,12 @@ impl Obstacle {
 }
 
 /// What was measured before the latest scale-up.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 struct ScaleUp {
     at_ms: u64,
     from: u32,
     throughput: f64,
+    slowest_operator: Option<OperatorLoad>,
     utilization: f64,
     /// The job has been saturated ever since, so its throughput shows the effect of the scale-up.
     is_saturated: bool,
@@ -77,7 +79,7 @@ pub struct Autoscaler {
     /// Samples before this time are ignored.
     stable_ms: u64,
     next_sample_ms: u64,
-    window: VecDeque<JobSample>,
+    window: VecDeque<Observation>,
     load: Option<JobLoad>,
     overloaded_since_ms: Option<u64>,
     /// Since when the job is underutilized, and the highest parallelism that it has required since.
@@ -136,6 +138,16 @@ impl Autoscaler {
 
     /// Takes a sample. `limits` are the bounds that the job has apart from the autoscaler's own.
     pub fn observe(&mut self, sample: JobSample, limits: Bounds) -> Option<Decision> {
+        self.observe_with_operators(sample, Vec::new(), limits)
+    }
+
+    /// Like [`Self::observe`], with the metrics of the chained operators, always in the same order.
+    pub fn observe_with_operators(
+        &mut self,
+        sample: JobSample,
+        operators: Vec<OperatorSample>,
+        limits: Bounds,
+    ) -> Option<Decision> {
         let (now_ms, window_ms) = (sample.at_ms, self.settings.window_ms);
         self.next_sample_ms = now_ms + (window_ms / SAMPLES_PER_WINDOW).max(MIN_SAMPLE_INTERVAL_MS);
         if self.generation.replace(sample.generation) != Some(sample.generation) {
@@ -160,8 +172,8 @@ impl Autoscaler {
         if now_ms < self.stable_ms {
             return None;
         }
-        self.window.push_back(sample);
-        while self.window.get(1).is_some_and(|second| now_ms - second.at_ms >= window_ms) {
+        self.window.push_back(Observation { job: sample, operators });
+        while self.window.get(1).is_some_and(|second| now_ms - second.job.at_ms >= window_ms) {
             self.window.pop_front();
         }
         let load = self.load_since(now_ms.checked_sub(window_ms)?)?;
@@ -178,12 +190,12 @@ impl Autoscaler {
 
     /// The load since the last sample that is not after `from_ms`.
     fn load_since(&self, from_ms: u64) -> Option<JobLoad> {
-        let first = self.window.iter().rfind(|sample| sample.at_ms <= from_ms)?;
+        let first = self.window.iter().rfind(|sample| sample.job.at_ms <= from_ms)?;
         Some(JobLoad::between(first, self.window.back()?, self.settings.aggregator))
     }
 
     fn evaluate(&mut self, load: &JobLoad, bounds: Bounds, now_ms: u64) -> Option<Decision> {
-        let current = self.window.back()?.parallelism();
+        let current = self.window.back()?.job.parallelism();
         self.scale_up.take_if(|scale_up| now_ms - scale_up.at_ms > self.settings.history_ms);
         if let Some(scale_up) = &mut self.scale_up {
             scale_up.is_saturated &= load.is_saturated();
@@ -213,7 +225,7 @@ impl Autoscaler {
         // A second sample must confirm the overload, and the external calls of the first must have returned:
         // a sink that is about to count as blocked looks like an overload.
         let since_ms = *self.overloaded_since_ms.get_or_insert(now_ms);
-        let call_ms = self.window.back()?.external_call.as_ref().map_or(0, |(_, ms)| *ms);
+        let call_ms = self.window.back()?.job.external_call.as_ref().map_or(0, |(_, ms)| *ms);
         if call_ms >= now_ms - since_ms {
             return None;
         }
@@ -242,6 +254,7 @@ impl Autoscaler {
             at_ms: now_ms,
             from: current,
             throughput: recent.throughput,
+            slowest_operator: recent.slowest_operator().cloned(),
             utilization: recent.utilization(),
             is_saturated: recent.is_saturated(),
         });
@@ -251,14 +264,22 @@ impl Autoscaler {
     /// Describes the latest scale-up if it raised the throughput too little, as with a throttled sink or hosts
     /// without spare CPU.
     fn ineffective_scale_up(&self, load: &JobLoad, current: u32) -> Option<String> {
-        let before = self.scale_up.filter(|before| before.is_saturated && before.from < current)?;
-        let expected_gain = before.throughput * (f64::from(current) / f64::from(before.from) - 1.0);
+        let before = self.scale_up.as_ref().filter(|before| before.is_saturated && before.from < current)?;
+        let (subject, old_rate, new_rate) = if let Some(old) = &before.slowest_operator
+            && let Some(new) = load.operator(&old.id)
+        {
+            (format!("the throughput of {}", old.name), old.rate, new.rate)
+        } else {
+            ("the throughput".to_owned(), before.throughput, load.throughput)
+        };
+
+        let expected_gain = old_rate * (f64::from(current) / f64::from(before.from) - 1.0);
         let min_gain = expected_gain * self.settings.effectiveness_threshold?;
-        (load.throughput - before.throughput < min_gain).then(|| {
+        (new_rate - old_rate < min_gain).then(|| {
             format!(
-                "going from parallelism {} to {current} changed the throughput only from {:.0} to {:.0} \
-                 records/s; an external system or the hosts' CPUs may be the limit",
-                before.from, before.throughput, load.throughput
+                "going from parallelism {} to {current} changed {subject} only from {old_rate:.0} to \
+                 {new_rate:.0} records/s; an external system or the hosts' CPUs may be the limit",
+                before.from
             )
         })
     }
@@ -286,7 +307,7 @@ impl Autoscaler {
     /// The lowest parallelism that the measurement before the latest scale-up allows for this input. The
     /// estimate from busy times can be too low: at parallelism 1, for example, all operators share one thread.
     fn measured_minimum(&self, load: &JobLoad) -> u32 {
-        let Some(before) = self.scale_up.filter(|before| before.throughput > 0.0) else { return 1 };
+        let Some(before) = self.scale_up.as_ref().filter(|before| before.throughput > 0.0) else { return 1 };
         let busy_subtasks = f64::from(before.from) * before.utilization * load.input_rate / before.throughput;
         let tolerated = f64::midpoint(self.settings.target_utilization, self.settings.max_utilization);
         ((busy_subtasks / tolerated).ceil() as u32).min(before.from + 1)

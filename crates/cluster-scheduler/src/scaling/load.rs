@@ -5,6 +5,7 @@
 
 use streamkeeper_dataflow::hot_key::HotKey;
 
+use super::operators::{self, OperatorLoad, OperatorSample};
 use super::settings::{AutoscalerSettings, BusyAggregator};
 
 /// A subtask that is busy for this share of the time is a bottleneck.
@@ -87,6 +88,19 @@ impl VertexSample {
     fn parallelism(&self) -> u32 {
         u32::try_from(self.subtasks.len()).unwrap_or(u32::MAX).max(1)
     }
+
+    /// The longest running time of a subtask since an earlier sample.
+    fn seconds_since(&self, before: &Self) -> f64 {
+        let subtasks = before.subtasks.iter().zip(&self.subtasks);
+        subtasks.map(|(first, last)| (last.elapsed_ms - first.elapsed_ms) / 1000.0).fold(0.0, f64::max)
+    }
+}
+
+/// A job's sample, with those of its operators.
+#[derive(Debug, Clone)]
+pub(super) struct Observation {
+    pub(super) job: JobSample,
+    pub(super) operators: Vec<OperatorSample>,
 }
 
 /// The load of a job over a period.
@@ -119,6 +133,7 @@ struct VertexLoad {
     splits: Option<u32>,
     /// The most frequent key of its busiest subtask.
     hot_key: Option<HotKey>,
+    operators: Vec<OperatorLoad>,
 }
 
 /// The rates of a subtask, per second.
@@ -131,6 +146,10 @@ struct SubtaskRates {
 }
 
 impl SubtaskRates {
+    fn is_active(&self) -> bool {
+        self.records_in > 0.0 || self.busy >= SATURATED
+    }
+
     fn between((first, last): (&SubtaskSample, &SubtaskSample)) -> Self {
         let seconds = (last.elapsed_ms - first.elapsed_ms) / 1000.0;
         // A task that has finished, or has not reported, has no rates.
@@ -146,12 +165,16 @@ impl SubtaskRates {
 
 impl JobLoad {
     /// The load between two samples of one generation.
-    pub(crate) fn between(first: &JobSample, last: &JobSample, aggregator: BusyAggregator) -> Self {
+    pub(super) fn between(first: &Observation, last: &Observation, aggregator: BusyAggregator) -> Self {
         let mut job = Self { vertices: Vec::new(), throughput: 0.0, input_rate: 0.0, backlog: None };
-        for (before, vertex) in first.vertices.iter().zip(&last.vertices) {
+        for (index, (before, vertex)) in first.job.vertices.iter().zip(&last.job.vertices).enumerate() {
             let rates: Vec<_> =
                 before.subtasks.iter().zip(&vertex.subtasks).map(SubtaskRates::between).collect();
             let mut load = VertexLoad::of(vertex, &rates, aggregator);
+            let seconds = vertex.seconds_since(before);
+            let chain = first.operators.iter().zip(&last.operators).filter(|(_, last)| last.vertex == index);
+            load.operators = chain.map(|(first, last)| OperatorLoad::between(first, last, seconds)).collect();
+
             if vertex.inputs.is_empty() {
                 job.add_source(&mut load, vertex, &rates);
             } else {
@@ -159,7 +182,10 @@ impl JobLoad {
                 let inputs: Vec<_> = inputs.collect();
                 load.inherit(&inputs);
                 if let ([producer], true) = (&inputs[..], vertex.is_forwarded) {
-                    (load.splits, load.hot_key) = (producer.splits, producer.hot_key.clone());
+                    // A backpressured source subtask may have read nothing, although it has a split.
+                    let active = rates.iter().filter(|rates| rates.is_active()).count();
+                    load.splits = producer.splits.filter(|splits| *splits as usize >= active);
+                    load.hot_key.clone_from(&producer.hot_key);
                 }
             }
             job.vertices.push(load);
@@ -175,7 +201,7 @@ impl JobLoad {
             (load.demand, load.backlog_s) = (arrived / processed, backlog.unwrap_or(0.0) / processed);
         }
         let reported: u32 = source.subtasks.iter().filter_map(|subtask| subtask.splits).sum();
-        let active = rates.iter().filter(|rates| rates.records_in > 0.0 || rates.busy >= SATURATED).count();
+        let active = rates.iter().filter(|rates| rates.is_active()).count();
         // Without a count of splits, a subtask that reads nothing shows that there are too few.
         let observed = u32::try_from(active).ok().filter(|active| (1..load.parallelism).contains(active));
         load.splits = Some(reported).filter(|splits| *splits > 0).or(observed);
@@ -194,6 +220,15 @@ impl JobLoad {
 
     fn busiest(&self) -> Option<&VertexLoad> {
         self.scalable().max_by(|a, b| a.busy.total_cmp(&b.busy))
+    }
+
+    /// The operator that takes most of the busiest vertex's time.
+    pub(super) fn slowest_operator(&self) -> Option<&OperatorLoad> {
+        operators::slowest(&self.busiest()?.operators)
+    }
+
+    pub(super) fn operator(&self, id: &str) -> Option<&OperatorLoad> {
+        self.vertices.iter().flat_map(|vertex| &vertex.operators).find(|operator| operator.id == id)
     }
 
     /// The share of time that the busiest scalable vertex was busy.
@@ -234,12 +269,19 @@ impl JobLoad {
     /// The measurements behind a decision, for its event.
     pub fn describe(&self) -> String {
         let name = self.busiest().map_or("", |vertex| &vertex.name);
-        let busy = format!("`{name}` is busy {:.0}% of the time", self.utilization() * 100.0);
+        let operator = self.slowest_operator();
+        let detail = operator.map(|slow| format!(", mostly in {} at {:.0} records/s", slow.name, slow.rate));
+        let busy = format!(
+            "`{name}` is busy {:.0}% of the time{}",
+            self.utilization() * 100.0,
+            detail.unwrap_or_default()
+        );
         match self.backlog {
             Some(backlog) => format!(
                 "{busy}; {:.0} records/s arrive, {:.0} are processed, and the backlog is {backlog:.0}",
                 self.input_rate, self.throughput
             ),
+            None if operator.is_some() => busy,
             None => format!("{busy}; {:.0} records/s are processed", self.throughput),
         }
     }
@@ -268,6 +310,7 @@ impl VertexLoad {
             backlog_s: 0.0,
             splits: None,
             hot_key: busiest.and_then(|(subtask, _)| subtask.hot_key.clone()),
+            operators: Vec::new(),
         }
     }
 
@@ -312,7 +355,9 @@ impl VertexLoad {
         let reason = match (&self.hot_key, self.splits) {
             _ if self.role == VertexRole::Fixed => format!("its parallelism is fixed at {parallelism}"),
             // Its capacity is unknown: it may be loading a model, or be stuck in a function.
-            _ if self.rate_in == 0.0 => "it has been busy without taking a record".to_owned(),
+            _ if self.rate_in == 0.0 && self.operators.iter().all(|operator| operator.rate == 0.0) => {
+                "it has been busy without taking a record".to_owned()
+            }
             (Some(HotKey { key, percent }), _) if *percent >= HOT_KEY_PERCENT => {
                 format!("its busiest subtask gets {percent}% of its records from the hot key {key}")
             }
@@ -321,6 +366,8 @@ impl VertexLoad {
             }
             _ => return None,
         };
-        Some(format!("`{name}` is the bottleneck, and {reason}"))
+        let detail =
+            operators::slowest(&self.operators).map(|slow| format!("; it works mostly in {}", slow.name));
+        Some(format!("`{name}` is the bottleneck, and {reason}{}", detail.unwrap_or_default()))
     }
 }

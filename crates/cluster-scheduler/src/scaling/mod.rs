@@ -11,6 +11,7 @@
 pub mod adaptive;
 pub mod autoscaler;
 pub mod load;
+pub mod operators;
 pub mod settings;
 #[cfg(test)]
 mod simulation;

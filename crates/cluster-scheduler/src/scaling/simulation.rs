@@ -10,6 +10,7 @@ use streamkeeper_dataflow::hot_key::HotKey;
 use super::adaptive::Bounds;
 use super::autoscaler::{Autoscaler, Decision, Obstacle};
 use super::load::{JobSample, SubtaskSample, VertexRole, VertexSample};
+use super::operators::OperatorSample;
 use super::settings::{ScalingSettings, configuration};
 
 const SOURCE: usize = 0;
@@ -42,6 +43,8 @@ struct Model {
     /// At parallelism 1, all operators share a thread, as in a SQL job.
     chains: bool,
     slots: u32,
+    /// If set, vertices count their records in batches of this size, and only operators count each record.
+    batch_rows: Option<f64>,
 
     autoscaler: Autoscaler,
     second: u64,
@@ -71,6 +74,7 @@ impl Model {
             forwards: false,
             chains: false,
             slots: u32::MAX,
+            batch_rows: None,
             autoscaler: Autoscaler::new(settings, 1),
             second: 0,
             parallelism: 1,
@@ -203,8 +207,26 @@ impl Model {
         }
         let external_call = (is_blocked && self.reports_calls)
             .then(|| ("writing".to_owned(), at_ms - self.blocked.start * 1_000));
-        let sample = JobSample { at_ms, external_call, ..self.sample.clone() };
-        match self.autoscaler.observe(sample, Bounds::new(1, 128)) {
+        let mut sample = JobSample { at_ms, external_call, ..self.sample.clone() };
+        let mut operators = Vec::new();
+        if let Some(batch_rows) = self.batch_rows {
+            for (vertex, VertexSample { name, subtasks, .. }) in sample.vertices.iter_mut().enumerate() {
+                let mut operator = OperatorSample {
+                    vertex,
+                    id: name.clone(),
+                    name: format!("f{vertex}()"),
+                    ..OperatorSample::default()
+                };
+                for subtask in subtasks {
+                    operator.records_in += subtask.records_in;
+                    operator.busy_ms += subtask.busy_ms;
+                    subtask.records_in = (subtask.records_in / batch_rows).ceil() * batch_rows;
+                }
+                operators.push(operator);
+            }
+        }
+
+        match self.autoscaler.observe_with_operators(sample, operators, Bounds::new(1, 128)) {
             Some(Decision::Rescale { reason, .. }) => assert!(!reason.is_empty()),
             Some(Decision::Hold(obstacle)) => self.obstacles.push(obstacle),
             None => {}
@@ -390,5 +412,19 @@ fn the_bounds_hold_and_missing_slots_stay_requested() {
         job.backlog = 0.0;
         job.run(1_800, |_| 0.0);
         assert_eq!(job.history, [1, 3, 4, 6, 3]);
+    });
+}
+
+#[test]
+fn slow_operator_is_judged_by_its_own_records() {
+    for_each_seed(&[("job.autoscaler.vertex.max-parallelism", "12")], |job| {
+        job.costs = [1e-6, job.uniform(0.005, 0.1), 1e-6];
+        job.reports_backlog = false;
+        job.batch_rows = Some(8192.0);
+        job.start_at(1);
+        job.run(1_500, |_| 5.0);
+        let is_at_maximum =
+            matches!(&job.obstacles[..], [Obstacle::AtMaximum(reason)] if reason.contains("mostly in f1()"));
+        assert!(is_at_maximum && job.parallelism == 12, "{:?} {:?}", job.history, job.obstacles);
     });
 }

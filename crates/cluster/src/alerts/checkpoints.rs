@@ -8,6 +8,7 @@ use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_dataflow::checkpoint::increment::FILES_LOST;
 
 use super::observe::{RuleMatches, called};
+use super::tasks::slowest_operator;
 use crate::jobmanager::view::{CheckpointOutcome, CheckpointView, JobView};
 
 /// A checkpoint that takes less than this is never reported as slow, whatever the interval.
@@ -128,7 +129,13 @@ fn longest(job: &JobView, checkpoint: &CheckpointView, end: i64) -> Option<Strin
     let most = parts.reduce(|most, part| if part.0 > most.0 { part } else { most })?;
     let (ms, begin, what, (vertex, subtask)) = most;
     let begin = if begin.is_empty() { String::new() } else { format!("{begin} ") };
-    Some(format!("{begin}{} s {what} {} [{subtask}]", ms / 1_000, job.title(vertex)))
+    // Only the write runs outside of the tasks' threads, where no operator can delay it.
+    let is_write = ms == checkpoint.times((vertex, subtask), end).written;
+    let cause = match slowest_operator(job) {
+        Some(operator) if !is_write => format!("; {operator}"),
+        _ => String::new(),
+    };
+    Some(format!("{begin}{} s {what} {} [{subtask}]{cause}", ms / 1_000, job.title(vertex)))
 }
 
 #[cfg(test)]
@@ -187,6 +194,19 @@ mod tests {
             history.completed(1, 20_000);
         };
         let slow = look(&end, 21_000);
-        assert!(slow[0].1.ends_with(": 19 s were spent writing the state of v1 [0]"), "{slow:?}");
+        assert!(slow[0].1.ends_with(": 14 s were spent writing the state of v1 [0]"), "{slow:?}");
+
+        // The tasks of a process wait for the last one's barrier, and then write quickly.
+        let delayed = |history: &mut CheckpointHistory| {
+            history.triggered(2, BarrierKind::Checkpoint, None, 30_000);
+            for (task, at_ms) in [((0, 0), 30_001), ((1, 0), 30_002), ((1, 1), 50_000)] {
+                history.passed(2, task, BarrierTimings::default(), at_ms);
+            }
+            history.acknowledged(2, &[(0, 0)], state, 50_100);
+            history.acknowledged(2, &[(1, 0), (1, 1)], state, 50_100);
+            history.completed(2, 50_100);
+        };
+        let slow = look(&delayed, 51_000);
+        assert!(slow[0].1.ends_with(": the barrier took 20 s to reach v1 [1]"), "{slow:?}");
     }
 }

@@ -1,7 +1,5 @@
 //! Alert conditions for a job's tasks: a stuck task, data skew, and back pressure. Performs no I/O.
 
-use std::collections::BTreeSet;
-
 use streamkeeper_cluster_alerts::rules::{BACK_PRESSURE, SKEW, TASK_HANGS};
 use streamkeeper_cluster_alerts::settings::Settings;
 
@@ -143,17 +141,11 @@ fn headline(job: &JobView, culprit: &str, percent: f64) -> String {
     format!("{} is backpressured: {culprit} takes {percent:.0} % of the time", called(job))
 }
 
-/// A short name for what is slow in an operator: the function that it calls, if there is only one.
-fn culprit(operator: &OperatorDescription) -> String {
-    let code: String = operator.does.split('\'').step_by(2).collect();
-    let calls = code.strip_prefix("Calc(").unwrap_or_default().match_indices('(').filter_map(|(end, _)| {
-        let name = code["Calc(".len()..][..end].rsplit(|c: char| !c.is_alphanumeric() && c != '_').next()?;
-        (!name.is_empty() && name != "CAST").then_some(name)
-    });
-    match calls.collect::<BTreeSet<_>>().into_iter().collect::<Vec<_>>().as_slice() {
-        [function] => format!("{function}()"),
-        _ => operator.name.replace("[Sink]", "").replace("[Source]", ""),
-    }
+/// Describes the operator that takes the largest share of a subtask's time, if that is at least half.
+pub(super) fn slowest_operator(job: &JobView) -> Option<String> {
+    let operators = job.vertices.iter().filter_map(|vertex| slowest(vertex, busiest(vertex)?));
+    let (_, operator, percent) = operators.max_by(|one, other| one.2.total_cmp(&other.2))?;
+    (percent >= 50.0).then(|| format!("{} takes {percent:.0} % of its task's time", operator.culprit()))
 }
 
 /// A source that reads no faster since operators of its own task are slow: nobody is seen to wait there.
@@ -167,7 +159,7 @@ fn slow_source(job: &JobView, settings: &Settings) -> Option<String> {
         is_slow.then(|| {
             format!(
                 "{}. {} could read faster, but spends that time in {}",
-                headline(job, &culprit(operator), share),
+                headline(job, &operator.culprit(), share),
                 vertex.shape.chain[0].name,
                 operator.in_short()
             )
@@ -209,7 +201,7 @@ fn waits_for_others(job: &JobView, settings: &Settings) -> Option<String> {
     let call = call.map(|call| format!(", {} now", call.sentence())).unwrap_or_default();
     let operator = busiest(slow).and_then(|subtask| slowest(slow, subtask));
     let first = match operator {
-        Some((_, operator, share)) => headline(job, &culprit(operator), share),
+        Some((_, operator, share)) => headline(job, &operator.culprit(), share),
         None => headline(job, &job.title(index), most(slow, busy)),
     };
     let operator = operator.filter(|_| slow.shape.chain.len() > 1 || call.is_empty());

@@ -7,8 +7,9 @@ use streamkeeper_dataflow::source::{ASSIGNED_SPLITS, PENDING_RECORDS};
 use super::execution::Execution;
 use super::execution_graph::ExecutionGraph;
 use crate::jobmanager::view::CallView;
-use crate::jobmanager::view::metrics::named;
+use crate::jobmanager::view::metrics::{named, of_chain};
 use crate::scaling::load::{JobSample, SubtaskSample, VertexRole, VertexSample};
+use crate::scaling::operators::OperatorSample;
 
 impl ExecutionGraph {
     /// The current sample, or `None` until all tasks have reported. A job whose input is bounded has none
@@ -48,6 +49,28 @@ impl ExecutionGraph {
         // A rescale can change the number of vertices, and so the sum.
         sample.generation = (sample.generation << 16) + self.vertices.len() as u64;
         Some(sample)
+    }
+
+    /// The current totals of each chained operator.
+    pub(crate) fn operator_samples(&self) -> Vec<OperatorSample> {
+        let mut samples = Vec::new();
+        for (vertex, shape) in self.vertices.iter().enumerate() {
+            let tasks = (0..shape.parallelism).filter_map(|subtask| self.executions.get(&(vertex, subtask)));
+            let chains: Vec<_> = tasks.map(|task| of_chain(task.samples.values(), &[])).collect();
+            for (index, operator) in shape.chain.iter().enumerate() {
+                let total = |name: &str| {
+                    chains.iter().filter_map(|chain| chain.get(index)?.metric(name)).sum::<i64>()
+                };
+                let mut sample = OperatorSample::default();
+                sample.vertex = vertex;
+                sample.id.clone_from(&operator.id);
+                sample.name = operator.culprit();
+                sample.records_in = total("numRecordsIn") as f64;
+                sample.busy_ms = total("accumulateBusyTimeMs") as f64;
+                samples.push(sample);
+            }
+        }
+        samples
     }
 }
 

@@ -111,7 +111,7 @@ pub struct CheckpointTimings {
     pub aligned: i64,
     /// The synchronous phase, which blocks the task's thread.
     pub captured: i64,
-    /// The asynchronous phase: until the state of all tasks of the process was stored.
+    /// The asynchronous phase: from the last snapshot in the task's process until all its state was stored.
     pub written: i64,
 }
 
@@ -129,8 +129,16 @@ impl CheckpointView {
             waited: (at_ms - self.triggered_ms - aligned - captured).max(0),
             aligned,
             captured,
-            written: (written - at_ms).max(0),
+            written: (written - self.write_started_ms(task).unwrap_or(*at_ms)).max(0),
         }
+    }
+
+    /// A process writes its tasks' state once the barrier has passed them all, and acknowledges them together.
+    fn write_started_ms(&self, task: Subtask) -> Option<i64> {
+        let acknowledged_ms = |task: &Subtask| self.acknowledged.get(task).map(|ack| ack.at_ms);
+        let own = acknowledged_ms(&task);
+        let together = self.passed.iter().filter(|(other, _)| acknowledged_ms(other) == own);
+        together.map(|(_, passage)| passage.at_ms).max()
     }
 
     /// The full size of the acknowledged state, in bytes.

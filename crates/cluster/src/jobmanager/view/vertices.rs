@@ -1,5 +1,6 @@
 //! Static descriptions of a job graph's vertices, which are deterministic for a given graph. Performs no I/O.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use streamkeeper_dataflow::config::secret::hidden;
@@ -44,6 +45,21 @@ pub struct OperatorDescription {
 }
 
 impl OperatorDescription {
+    /// A short name for what is slow in the operator: the function that it calls, if there is only one.
+    pub(crate) fn culprit(&self) -> String {
+        let code: String = self.does.split('\'').step_by(2).collect();
+        let calls =
+            code.strip_prefix("Calc(").unwrap_or_default().match_indices('(').filter_map(|(end, _)| {
+                let name =
+                    code["Calc(".len()..][..end].rsplit(|c: char| !c.is_alphanumeric() && c != '_').next()?;
+                (!name.is_empty() && name != "CAST").then_some(name)
+            });
+        match calls.collect::<BTreeSet<_>>().into_iter().collect::<Vec<_>>().as_slice() {
+            [function] => format!("{function}()"),
+            _ => self.name.replace("[Sink]", "").replace("[Source]", ""),
+        }
+    }
+
     /// What it does, or its name, cut to what a sentence can hold.
     pub fn in_short(&self) -> String {
         const MAX_CHARS: usize = 100;
