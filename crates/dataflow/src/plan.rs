@@ -63,6 +63,10 @@ pub struct PlanInfo {
     pub sinks: BTreeSet<String>,
     /// The operators whose state only serves one of the sinks: the sink's id, by uid.
     pub sink_state: BTreeMap<String, String>,
+    /// By uid: the semantic ids of other state that the operator can migrate, such as rows with fewer columns.
+    pub migrates_from: BTreeMap<String, BTreeSet<String>>,
+    /// Whether a source reads a database, so that a new snapshot can rebuild the state.
+    pub has_cdc_source: bool,
 }
 
 impl PlanInfo {

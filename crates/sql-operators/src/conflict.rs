@@ -36,7 +36,7 @@ use crate::parser::OnConflict;
 use crate::spec::{Multiplicity, RowIdentity};
 use crate::zone::Zone;
 
-const ROWS: &str = "on-conflict";
+pub(crate) const ROWS: &str = "on-conflict";
 
 /// Operator that emits one row per primary key.
 pub type ConflictResolver = KeyedOperator<ConflictState>;

@@ -34,7 +34,7 @@ use super::keys::{GroupTable, key_columns};
 use crate::expr::shown;
 use crate::zone::Zone;
 
-const ROWS: &str = "last-rows";
+pub(crate) const ROWS: &str = "last-rows";
 
 /// The changelog normalization operator, which stores the last row of each key.
 pub type Normalize = KeyedOperator<NormalizeState>;

@@ -71,6 +71,19 @@ pub(crate) fn heirs(graph: &JobGraph, manifest: &Manifest) -> BTreeMap<String, S
         old.retain(|(uid, _)| !heirs.contains_key(*uid));
         new.retain(|(uid, _)| !taken.contains(uid));
     }
+
+    let can_migrate = |uid: &String, state: &StateSemantics| {
+        let ids = graph.plan_info().and_then(|info| info.migrates_from.get(uid));
+        ids.is_some_and(|ids| state.ids.iter().any(|id| ids.contains(id)))
+    };
+    for (uid, state) in &old {
+        let mut candidates = new.iter().filter(|(heir, _)| can_migrate(heir, state));
+        if let (Some((heir, _)), None) = (candidates.next(), candidates.next())
+            && old.iter().filter(|(_, other)| can_migrate(heir, other)).count() == 1
+        {
+            heirs.insert((*uid).clone(), (*heir).clone());
+        }
+    }
     heirs
 }
 

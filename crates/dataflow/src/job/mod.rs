@@ -580,8 +580,11 @@ fn check_fits(graph: &JobGraph, manifest: &Manifest, location: String, allow: bo
         false => "",
     };
     let cause = mismatch_cause(graph, manifest);
+    let has_cdc_source = graph.plan_info().is_some_and(|info| info.has_cdc_source);
+    let rebuild =
+        if has_cdc_source { " To rebuild the state and the sinks, run with --resnapshot." } else { "" };
     fail(format!(
-        "{reasons}; {cause}{fresh}. To continue without that state, use \
+        "{reasons}; {cause}{fresh}.{rebuild} To continue without that state, use \
          --allow-non-restored-state (execution.state-recovery.ignore-unclaimed-state){unexplained}"
     ))
 }

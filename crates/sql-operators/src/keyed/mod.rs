@@ -6,11 +6,12 @@
 //!
 //! - [`tiered`]: the memory and disk tiers; [`cold`]: spilling; [`spilled_timers`]: timers of spilled keys
 //! - [`last_access`]: last access per key; [`incremental`]: incremental checkpoints; [`lazy_restore`]: lazy restore
-//! - [`restore`]: restoring within the memory budget
+//! - [`restore`]: restoring within the memory budget; [`added_columns`]: restoring narrower rows
 //! - [`ttl`]: state TTL; [`access_times`]: what checkpoints store for it
 //! - [`panes`]: short-lived state that is dropped as a whole
 
 mod access_times;
+mod added_columns;
 mod cold;
 mod footprint;
 mod incremental;
@@ -41,6 +42,7 @@ use streamkeeper_dataflow::state::{RestoredState, SnapshotFn, StateKind};
 use streamkeeper_dataflow::store::{CapturedState, ChunkReader, KeyedShare, KeyedStore};
 use streamkeeper_dataflow::time::{Clock, MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 
+use self::added_columns::AddedColumns;
 pub(crate) use self::cold::warn_about_spilling;
 use self::incremental::IncrementalTracker;
 pub use self::last_access::LastAccess;
@@ -89,7 +91,15 @@ impl KeyedStateDescriptor {
         if let Some(layout) = &self.layout {
             return layout.read(restored, self.name);
         }
-        let fingerprint = match restored.written_as(self.name, StateKind::Keyed) {
+
+        let written = restored.written_as(self.name, StateKind::Keyed);
+        if let Some(written) = written
+            && let Some(added) = AddedColumns::new(self, written)
+        {
+            let batches = restored.rows::<RecordBatch>(self.name, written)?;
+            return Ok(Box::new(batches.map(move |rows| added.insert_into(&rows?))));
+        }
+        let fingerprint = match written {
             Some(written) if untimed_fingerprint(written) == untimed_fingerprint(&self.fingerprint) => {
                 written
             }

@@ -5,11 +5,12 @@
 //! from, never from table options or from positions that an added column would shift. Operators with the same
 //! description, at any level of detail, write their state in the same layout.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use streamkeeper_dataflow::checkpoint::inherit::StateSemantics;
 use streamkeeper_types::schema::Field;
 
+use super::added_columns::NarrowerLayout;
 use super::digest::{
     columns as positions, expression, expressions, fields_text, frame_text, kind_name, list, pattern_text,
     property_name, quoted, sort_keys, window_text,
@@ -58,15 +59,62 @@ pub(super) fn of_pinned_config(input: &Plan, columns: &[Field]) -> StateSemantic
 
 /// The semantics of the last row of each key of a source, with these `columns`.
 pub(super) fn of_normalized_source(table: &Table, columns: &[Field], keys: &[usize]) -> StateSemantics {
-    let column =
-        |field: &Field| format!("{} {}", quoted(&field.name), field.data_type.clone().with_nullable(true));
-    let mut parts = of_source(table).ids;
-    parts.extend([list(columns.iter().map(column)), positions(keys)]);
     StateSemantics {
-        ids: vec![hash("ChangelogNormalize", &parts)],
+        ids: vec![normalizer_id(table, columns.iter().map(normalized_column), keys)],
         what: format!("ChangelogNormalize(table=[{}])", table.name()),
         ..StateSemantics::default()
     }
+}
+
+fn normalized_column(field: &Field) -> String {
+    format!("{} {}", quoted(&field.name), field.data_type.clone().with_nullable(true))
+}
+
+fn normalizer_id(table: &Table, columns: impl Iterator<Item = String>, keys: &[usize]) -> String {
+    let mut parts = of_source(table).ids;
+    parts.extend([list(columns), positions(keys)]);
+    hash("ChangelogNormalize", &parts)
+}
+
+/// The id of [`of_normalized_source`] in each of the layouts.
+pub(super) fn of_narrower_normalizers(
+    table: &Table,
+    columns: &[Field],
+    keys: &[usize],
+    layouts: &[NarrowerLayout],
+) -> BTreeSet<String> {
+    let columns: Vec<String> = columns.iter().map(normalized_column).collect();
+    layouts
+        .iter()
+        .map(|layout| normalizer_id(table, layout.select(&columns).cloned(), &layout.positions(keys)))
+        .collect()
+}
+
+/// The most specific id of [`of_materializer`] in each of the layouts.
+pub(super) fn of_narrower_materializers(
+    sink: &SinkPlan,
+    on_conflict: OnConflict,
+    primary_key: &[usize],
+    layouts: &[NarrowerLayout],
+) -> BTreeSet<String> {
+    let Relation { columns, exact, .. } = relation(&sink.plan);
+    let all: Vec<usize> = (0..columns.len()).collect();
+    let name = quoted(&sink.table.name());
+    let id = |layout: &NarrowerLayout| {
+        let remaining: Vec<usize> = layout.select(&all).copied().collect();
+        let origins = |indices: &[usize]| {
+            list(
+                layout
+                    .positions(indices)
+                    .iter()
+                    .zip(indices)
+                    .map(|(at, column)| format!("{at} {}", columns[*column])),
+            )
+        };
+        let stored = format!("{on_conflict:?} {} {}", types(&sink.plan, &remaining), origins(primary_key));
+        hash("SinkMaterializer", &[stored, format!("{} {name} {exact}", origins(&remaining))])
+    };
+    layouts.iter().map(id).collect()
 }
 
 /// The semantics of the rows that a materializer stores for each primary key of its sink.

@@ -5,6 +5,7 @@
 //! has changed, a stateful operator finds its state by its [semantics](meaning). Identical subplans within a
 //! job are computed once, so each table is read once.
 
+mod added_columns;
 mod coalesce;
 mod deferred_errors;
 mod delivery;
@@ -571,6 +572,7 @@ impl Builder<'_> {
                 }))
             }
         };
+        self.plan_info.has_cdc_source |= added_columns::is_cdc(table);
         let uid = self.uid("Source", &digest(plan), &[]);
         self.graph.meanings.insert(uid.clone(), meaning::of_source(table));
         self.graph.descriptions.insert(uid.clone(), meaning::description(plan));
@@ -646,6 +648,7 @@ table.name()));
         let uid = self.uid("ChangelogNormalize", &digest(plan), &[&stream.uid]);
         self.merging.note("ChangelogNormalize", &uid);
         self.graph.meanings.insert(uid.clone(), meaning::of_normalized_source(table, &fields, &keys));
+        self.declare_narrower_normalizers(&uid, table, read, &fields, &keys);
         let make = {
             let (keys, deduplicates) = (keys.clone(), !table.gives_upserts());
             let has_placeholders = table.resumes_without_old_rows();

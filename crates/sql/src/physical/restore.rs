@@ -83,6 +83,7 @@ impl Builder<'_> {
     ) {
         let semantics = meaning::of_materializer(sink, on_conflict, primary_key, match_columns);
         self.graph.meanings.insert(uid.to_owned(), semantics);
+        self.declare_narrower_materializers(uid, sink, on_conflict, primary_key);
         self.plan_info.sink_state.insert(uid.to_owned(), meaning::sink_id(&sink.table));
 
         // Without deletes in its input, an empty materializer only misses conflicts with earlier rows.
