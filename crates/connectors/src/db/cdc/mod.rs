@@ -3,16 +3,20 @@
 //! - `follow`: the background thread that reads, with retries
 //! - `source`: emits that thread's batches, and checkpoints its progress
 //! - `alignment`: delays checkpoints until a transaction boundary
+//! - `divergence`: reports changes that the log lacks; `shared`: serializes shared progress
 //! - `rows`: buffers changes with their metadata
 
 mod alignment;
+mod divergence;
 mod follow;
 mod rows;
+pub(crate) mod shared;
 mod source;
 
 use streamkeeper_formats::declared::{OptionSpec, flag, text};
 
 use crate::api::connector::OptionMap;
+pub(crate) use divergence::{DIVERGENCE_MODE, DivergenceMode, RESNAPSHOT, warn_of_unread_column};
 pub(crate) use follow::{ChangeLogReader, ChangeSender, ReaderSignals};
 pub(crate) use rows::{CdcProjection, ChangeBatchBuilder, metadata_type};
 pub(crate) use source::CdcSource;

@@ -61,7 +61,7 @@ pub(crate) struct CdcProjection {
     /// Of all rows; `None`: tables are right in their databases, which are told in the place of schemas.
     database: Option<String>,
     /// Whether a row's kind is told.
-    has_kinds: bool,
+    pub(crate) has_kinds: bool,
     /// Whether [`UNCHANGED_COLUMN`] is: whoever gets the rows knows the ones before.
     pub(crate) marks_unchanged: bool,
     /// What becomes of times that a column does not hold.
@@ -144,6 +144,11 @@ impl ChangeBatchBuilder {
 
     pub(crate) fn len(&self) -> usize {
         self.kinds.len()
+    }
+
+    /// The number of buffered rows of one kind.
+    pub(crate) fn count(&self, kind: i8) -> usize {
+        self.kinds.iter().filter(|it| **it == kind).count()
     }
 
     /// Whether they are enough for a batch.

@@ -5,6 +5,7 @@
 
 use super::binlog_position::Gtid;
 use super::progress::Progress;
+use crate::db::cdc::RESNAPSHOT;
 
 pub(super) struct ChangeCounter {
     /// The transactions of which an earlier reader has emitted a part, with the number of those changes.
@@ -43,7 +44,7 @@ impl ChangeCounter {
         if seen < emitted {
             return Err(format!(
                 "{emitted} changes of a transaction were already emitted, but this server's binlog has only \
-                 {seen} in its place. Restart the job from scratch"
+                 {seen} in its place. {RESNAPSHOT}"
             ));
         }
         (self.emitted, self.seen) = (0, 0);

@@ -19,7 +19,7 @@ use super::change_counter::ChangeCounter;
 use super::charset::Charset;
 use super::events::{Body, Query, RowsEvent, TableMap};
 use super::layout::{Kind, TableLayout};
-use super::progress::{Progress, SnapshotProgress, Table, Tables};
+use super::progress::{Name, Progress, SnapshotProgress, Table, Tables};
 use super::projection::TableProjection;
 use super::statements::{Catalog, DdlApplier, Pattern, Statement};
 use super::table_map::{self, LoggedColumn};
@@ -27,7 +27,7 @@ use super::text_rows::TextRows;
 use super::tokenizer::Syntax;
 use super::transactions::{Step, Transactions};
 use super::window::{Change, ChunkWindow, KeyComparator};
-use crate::db::cdc::{CdcProjection, ChangeBatchBuilder};
+use crate::db::cdc::{CdcProjection, ChangeBatchBuilder, DivergenceMode, RESNAPSHOT};
 use crate::db::mysql::client::Reader;
 
 /// Maximum number of cached table maps. The server assigns a new table id whenever it opens a table.
@@ -40,6 +40,7 @@ pub(super) struct BinlogCaptureSpec {
     pub(super) wanted: Arc<CdcProjection>,
     /// The columns of the declared PRIMARY KEY.
     pub(super) key: Vec<String>,
+    pub(super) divergence: DivergenceMode,
 }
 
 /// Decodes a table's rows from row events, based on its table map event.
@@ -52,6 +53,8 @@ struct TableMapDecoder {
     columns: Vec<(BinlogColumnType, Option<Kind>)>,
     /// `None`: its rows are only counted.
     reading: Option<Arc<TableProjection>>,
+    /// The table's entries in [`Tables::null_columns`], with their positions.
+    null_columns: Vec<(usize, (Name, String))>,
 }
 
 pub(super) struct Changes {
@@ -143,7 +146,14 @@ impl ChangeEmitter {
         table: &Table,
         catalog: &mut dyn Catalog,
     ) -> OperatorResult<TableProjection> {
-        TableProjection::new(table, &self.interest.wanted.columns, &self.interest.key, self.zone, catalog)
+        TableProjection::new(
+            table,
+            &self.interest.wanted.columns,
+            &self.interest.key,
+            &self.tables.awaited_columns,
+            self.zone,
+            catalog,
+        )
     }
 
     /// Says which rows of a table were told. Between transactions only.
@@ -183,10 +193,12 @@ impl ChangeEmitter {
             server_collation: query.server_collation,
             at,
         };
+        let before = Arc::clone(&self.tables);
         let (pattern, tables) = (&self.interest.pattern, &mut self.tables);
         let mut follower = DdlApplier { statement, pattern, tables, catalog, touched: Vec::new() };
         follower.follow()?;
         if !follower.touched.is_empty() {
+            self.interest.track_added_columns(statement, &before, &mut self.tables)?;
             self.window.is_spoiled = true;
             self.maps.clear();
         }
@@ -226,9 +238,21 @@ impl ChangeEmitter {
         };
         let mut columns: Vec<_> = logged.iter().map(|column| (column.stored, None)).collect();
         for source in reading.iter().flat_map(|reading| &reading.sources) {
-            columns[source.at].1 = Some(source.kind.clone());
+            if let Some(at) = source.at {
+                columns[at].1 = Some(source.kind.clone());
+            }
         }
-        self.maps.insert(map.id, TableMapDecoder { event: map.whole.to_vec(), table, columns, reading });
+
+        let mut null_columns = Vec::new();
+        if let Some(table) = table.map(|at| &self.tables.read[at]) {
+            let entries = self.tables.null_columns.iter().filter(|(name, _)| *name == table.name);
+            null_columns
+                .extend(entries.filter_map(|entry| Some((table.layout.find(&entry.1)?, entry.clone()))));
+        }
+        self.maps.insert(
+            map.id,
+            TableMapDecoder { event: map.whole.to_vec(), table, columns, reading, null_columns },
+        );
         Ok(())
     }
 
@@ -252,17 +276,18 @@ impl ChangeEmitter {
     }
 
     fn change(&mut self, event: &RowsEvent<'_>, time: i64) -> OperatorResult<()> {
-        let Some(map) = self.maps.get(&event.table) else { return Ok(()) };
+        let Some(map) = self.maps.get_mut(&event.table) else { return Ok(()) };
         let table = map.table.map(|at| &self.tables.read[at]);
         let which = || table.map_or_else(|| "a table".to_owned(), |table| format!("table {}", table.name));
         let mut rest = event.rows.map_err(|setting| {
             OperatorError::fatal(format!(
                 "the binlog does not contain full row images of {}: set {setting} on the server and \
-                 in all sessions, and restart the job from scratch",
+                 in all sessions. {RESNAPSHOT}",
                 which()
             ))
         })?;
         self.window.is_spoiled |= map.table.is_some() && self.window.of_whole == map.table;
+        let mut written = Vec::new();
         while !rest.0.is_empty() {
             let sides = [event.has_old, event.has_new];
             for (image, _) in self.images.iter_mut().zip(sides).filter(|(_, is_there)| *is_there) {
@@ -270,6 +295,7 @@ impl ChangeEmitter {
                     OperatorError::fatal(format!("the binlog has a malformed row of {}", which()))
                 })?;
             }
+            written.extend(map.null_columns.extract_if(.., |(at, _)| self.places.get(*at) != Some(&None)));
             let is_new = self.counter.count();
             let (true, Some(reading), Some(table)) = (is_new, &map.reading, table) else { continue };
             // An update that gives a row another key is the end of one row, and the beginning of another.
@@ -297,6 +323,10 @@ impl ChangeEmitter {
                     reading.tell(row.row(), *kind, time, &mut self.rows, &mut self.room)?;
                 }
             }
+        }
+
+        for (_, entry) in written {
+            Arc::make_mut(&mut self.tables).null_columns.remove(&entry);
         }
         Ok(())
     }
@@ -340,8 +370,8 @@ fn check_tracked_layout(
         None => "they were changed by a statement that is not in the binlog",
     };
     Err(OperatorError::fatal(format!(
-        "the columns of table {} in the binlog differ from its known schema: {why}. Restart the job from \
-         scratch, with 'scan.startup.mode' = 'initial'. Setting binlog_row_metadata = FULL on the server \
+        "the columns of table {} in the binlog differ from its known schema: {why}. {RESNAPSHOT}, \
+         with 'scan.startup.mode' = 'initial'. Setting binlog_row_metadata = FULL on the server \
          avoids this",
         table.name
     )))
@@ -367,7 +397,7 @@ impl TableMapDecoder {
             places.push((!is_null).then_some(begin..image.bytes.len()));
         }
         image.values.extend(
-            self.reading.iter().flat_map(|reading| &reading.sources).map(|source| places[source.at].clone()),
+            self.reading.iter().flat_map(|reading| &reading.sources).map(|source| places[source.at?].clone()),
         );
         Some(())
     }
@@ -398,7 +428,12 @@ mod tests {
         };
         let request = ScanRequest { projection: vec![0], ..ScanRequest::default() };
         let wanted = Arc::new(CdcProjection::new(&table, &request, None, true).expect("it is there"));
-        let spec = BinlogCaptureSpec { pattern: pattern(), wanted, key: Vec::new() };
+        let spec = BinlogCaptureSpec {
+            pattern: pattern(),
+            wanted,
+            key: Vec::new(),
+            divergence: DivergenceMode::Fail,
+        };
         Changes::new(&spec, Zone::UTC, progress, StateMemory::of_process())
     }
 

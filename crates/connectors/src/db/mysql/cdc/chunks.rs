@@ -14,6 +14,7 @@ use super::follow::{Session, unwanted};
 use super::progress::{KeyColumn, Name, SnapshotProgress};
 use super::text_rows::TextRows;
 use super::window::ChunkWindow;
+use crate::db::cdc::RESNAPSHOT;
 
 /// Maximum size of a chunk, however few rows it has.
 const MAX_CHUNK_BYTES: usize = 32 << 20;
@@ -86,7 +87,7 @@ impl Session<'_> {
             SnapshotProgress::UpTo { key: known, .. } if known == key => {}
             SnapshotProgress::UpTo { last, .. } if !last.is_empty() => {
                 return Err(self.server.fatal(format!(
-                    "the key of table {} changed during its snapshot. Restart the job from scratch",
+                    "the key of table {} changed during its snapshot. {RESNAPSHOT}",
                     table.name
                 )));
             }

@@ -11,7 +11,7 @@ use super::progress::{BinlogPosition, Progress, SnapshotProgress};
 use super::server::{Server, literal};
 use super::setup::check_variables;
 use super::{MySqlStartupMode, Settings};
-use crate::db::cdc::{ChangeLogReader, ChangeSender};
+use crate::db::cdc::{ChangeLogReader, ChangeSender, RESNAPSHOT};
 use crate::db::mysql::client::{Address, Connection};
 use crate::db::{DatabaseError, TargetServerType};
 
@@ -174,8 +174,10 @@ impl Session<'_> {
                 let at = &self.told.at;
                 let at = at.gtids.as_ref().map_or_else(|| at.offset.to_string(), Gtids::to_string);
                 if !failure.is_transient && failure.is("HY000") {
-                    failure.message += ". If that binlog was purged, changes are missing: restart the job from scratch, \
-                     and increase the server's binlog retention (binlog_expire_logs_seconds)";
+                    failure.message += &format!(
+                        ". If that binlog was purged, changes are missing: increase the server's binlog retention \
+                         (binlog_expire_logs_seconds). {RESNAPSHOT}"
+                    );
                 }
                 return Err(self.server.failed(&format!("cannot read the binlog after {at}"), failure));
             }

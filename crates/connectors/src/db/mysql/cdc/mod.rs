@@ -8,11 +8,12 @@
 //!   buffering them in a `spool`; `xa`: finds prepared XA transactions
 //! - `changes`: converts events to rows; `change_counter`: resumes inside a transaction
 //! - `table_map`: the columns that the binlog states; `statements`: DDL statements; `layout`: the columns that
-//!   follow from them; `tokenizer`: the SQL tokenizer
+//!   follow from them; `tokenizer`: the SQL tokenizer; `added_columns`: columns that a job starts to read
 //! - `binlog_values`, `packed`, `json`: decode binlog values into `text_rows`; `projection`: converts those to batches,
 //!   with `charset` and `geometry`
 //! - `offline`: decodes a binlog without a server
 
+mod added_columns;
 mod binlog_position;
 mod binlog_values;
 mod change_counter;
@@ -60,7 +61,8 @@ use crate::api::connector::{Connector, MetadataKeys};
 use crate::api::table::{ScanRequest, ScanTable, TableDescriptor};
 use crate::column_types::is_supported;
 use crate::db::cdc::{
-    APPEND_ONLY, CdcProjection, CdcSource, MAX_CHECKPOINT_DELAY, is_append_only, metadata_type,
+    APPEND_ONLY, CdcProjection, CdcSource, DivergenceMode, MAX_CHECKPOINT_DELAY, is_append_only,
+    metadata_type,
 };
 use crate::db::mysql::client::Address;
 
@@ -150,6 +152,7 @@ fn table_source(
             },
             wanted: Arc::new(CdcProjection::new(table, request, None, has_kinds)?),
             key: table.primary_key.iter().map(|at| table.columns[*at].name.clone()).collect(),
+            divergence: DivergenceMode::of(options)?.unwrap_or(DivergenceMode::Fail),
         },
         zone: zone.transpose()?,
         chunk_rows,

@@ -17,7 +17,7 @@ use super::progress::{Name, Progress};
 use super::statements::{Catalog, Pattern};
 use super::window::KeyComparator;
 use crate::api::table::{ScanRequest, TableDescriptor};
-use crate::db::cdc::CdcProjection;
+use crate::db::cdc::{CdcProjection, DivergenceMode};
 
 static ALL_TABLES: LazyLock<Pattern> = LazyLock::new(|| {
     let any = Regex::new("").expect("the empty pattern is valid");
@@ -68,7 +68,12 @@ pub fn decode_binlog(columns: &[Field], events: &[&[u8]]) -> OperatorResult<Reco
     let request = ScanRequest { projection: (0..columns.len()).collect(), ..ScanRequest::default() };
     let wanted = CdcProjection::new(&table, &request, None, true);
     let wanted = Arc::new(wanted.map_err(|error| OperatorError::fatal(error.to_string()))?);
-    let spec = BinlogCaptureSpec { pattern: ALL_TABLES.clone(), wanted, key: Vec::new() };
+    let spec = BinlogCaptureSpec {
+        pattern: ALL_TABLES.clone(),
+        wanted,
+        key: Vec::new(),
+        divergence: DivergenceMode::Warn,
+    };
     let mut changes = Changes::new(&spec, Zone::UTC, &Progress::default(), StateMemory::of_process());
     for event in events {
         changes.log.take(event)?;

@@ -2,7 +2,7 @@
 
 use streamkeeper_formats::declared::{OptionSpec, choice, flag, needless, only, secret, text};
 
-use crate::db::cdc::{APPEND_ONLY, MAX_CHECKPOINT_DELAY};
+use crate::db::cdc::{APPEND_ONLY, DIVERGENCE_MODE, MAX_CHECKPOINT_DELAY};
 
 /// The option that names the tables which RENAME TABLE may swap in for a captured one.
 pub(super) const IDENTICAL_COPIES: &str = "scan.table-swap.identical-copies";
@@ -62,6 +62,11 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
         "`_…_gho`, `_…_new`",
         "a regular expression for the names of tables that have the same rows as the captured table that they \
          replace by RENAME TABLE; any other swap fails the job",
+    ),
+    choice(
+        DIVERGENCE_MODE,
+        &["fail", "warn"],
+        "what a resumed job does if a column that it starts to read already has values",
     ),
     APPEND_ONLY,
     MAX_CHECKPOINT_DELAY,

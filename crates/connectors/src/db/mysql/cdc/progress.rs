@@ -3,7 +3,7 @@
 //! Invariant: for each table, the rows emitted so far are those covered by its [`SnapshotProgress`], as of the binlog
 //! position.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::binlog_position::{Gtid, Gtids, Offset};
 use super::layout::TableLayout;
+use crate::db::cdc::shared;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
@@ -79,9 +80,18 @@ pub(super) struct Tables {
     /// The default character sets of the matching databases, as far as they are known.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) database_charsets: BTreeMap<String, String>,
+    /// The columns that the job reads. `None` in the state of earlier releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) read_columns: Option<Vec<String>>,
+    /// The added columns that have been NULL in all rows so far, in lower case.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) null_columns: BTreeSet<(Name, String)>,
+    /// The read columns that are added later in the binlog, in lower case. They read as NULL until then.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) awaited_columns: BTreeSet<(Name, String)>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Name {
     pub(super) database: String,
     pub(super) table: String,
@@ -142,24 +152,6 @@ pub(super) struct KeyColumn {
     pub(super) name: String,
     /// Of a text.
     pub(super) collation: Option<String>,
-}
-
-/// Progress is copied with each batch, and tables seldom change.
-mod shared {
-    use super::{Arc, Deserialize, Serialize};
-
-    pub(super) fn serialize<T: Serialize, S: serde::Serializer>(
-        value: &Arc<T>,
-        to: S,
-    ) -> Result<S::Ok, S::Error> {
-        T::serialize(value, to)
-    }
-
-    pub(super) fn deserialize<'a, T: Deserialize<'a>, D: serde::Deserializer<'a>>(
-        from: D,
-    ) -> Result<Arc<T>, D::Error> {
-        T::deserialize(from).map(Arc::new)
-    }
 }
 
 #[cfg(test)]

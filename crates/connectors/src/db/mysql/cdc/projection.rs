@@ -1,6 +1,8 @@
 //! Selects the columns to read from a table with a given layout, and converts their text values to Arrow
 //! columns.
 
+use std::collections::BTreeSet;
+
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::codec::shorten;
 use streamkeeper_formats::column::Column;
@@ -20,8 +22,8 @@ use crate::db::cdc::ChangeBatchBuilder;
 /// A column that is read.
 pub(super) struct ProjectedColumn {
     name: String,
-    /// Its place in the table.
-    pub(super) at: usize,
+    /// Its position in the table; `None` if it is added later, and reads as NULL.
+    pub(super) at: Option<usize>,
     pub(super) kind: Kind,
     charset: Charset,
 }
@@ -43,6 +45,7 @@ impl TableProjection {
         table: &Table,
         wanted: &[Field],
         key: &[String],
+        awaited_columns: &BTreeSet<(Name, String)>,
         zone: Zone,
         catalog: &mut dyn Catalog,
     ) -> OperatorResult<Self> {
@@ -50,6 +53,14 @@ impl TableProjection {
             if let SnapshotProgress::UpTo { key, .. } = &table.read { key.clone() } else { Vec::new() };
         let source = |name: &String| {
             let Some(at) = table.layout.find(name) else {
+                if awaited_columns.contains(&(table.name.clone(), name.to_lowercase())) {
+                    return Ok(ProjectedColumn {
+                        name: name.clone(),
+                        at: None,
+                        kind: Kind::Bytes,
+                        charset: Charset::Utf8,
+                    });
+                }
                 let there: Vec<String> =
                     table.layout.columns.iter().map(|column| quoted(&column.name)).collect();
                 let (table, there) = (&table.name, there.join(", "));
@@ -71,7 +82,7 @@ impl TableProjection {
                     table.name
                 ))
             })?;
-            Ok(ProjectedColumn { name: name.clone(), at, kind, charset })
+            Ok(ProjectedColumn { name: name.clone(), at: Some(at), kind, charset })
         };
         let names =
             wanted.iter().map(|field| &field.name).chain(key).chain(order.iter().map(|column| &column.name));
@@ -157,6 +168,9 @@ impl TableProjection {
 
 impl ProjectedColumn {
     fn selected(&self) -> String {
+        if self.at.is_none() {
+            return "NULL".to_owned();
+        }
         let name = quoted(&self.name);
         match self.kind {
             // Of a FLOAT there would be six digits.

@@ -1,7 +1,7 @@
 //! Checks the prerequisites of MySQL CDC and reports how to meet them, determines the start position, and
 //! verifies that a restored job can resume.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -16,6 +16,7 @@ use super::projection::TableProjection;
 use super::server::{Server, literal};
 use super::statements::Catalog;
 use super::{MySqlStartupMode, Settings};
+use crate::db::cdc::RESNAPSHOT;
 
 /// Maximum attempts to read all table schemas without a concurrent schema change.
 const MAX_SCHEMA_ATTEMPTS: u32 = 100;
@@ -145,7 +146,14 @@ impl Settings {
         let mut needs_zone = false;
         for table in tables {
             let columns = &self.interest.wanted.columns;
-            let reading = TableProjection::new(table, columns, &self.interest.key, Zone::UTC, server)?;
+            let reading = TableProjection::new(
+                table,
+                columns,
+                &self.interest.key,
+                &BTreeSet::new(),
+                Zone::UTC,
+                server,
+            )?;
             needs_zone |= reading.sources.iter().zip(columns).any(|(source, column)| {
                 let is_instant = matches!(column.data_type.kind, TypeKind::TimestampLtz(_));
                 source.kind == if is_instant { Kind::DateTime } else { Kind::Timestamp }
@@ -202,8 +210,8 @@ impl Settings {
         tables.retain(|table| self.interest.pattern.has(&table.name.database, &table.name.table));
         if let Some(table) = tables.iter().find(|table| table.read == SnapshotProgress::Some) {
             return Err(server.fatal(format!(
-                "cannot resume the partial snapshot of table {}, which has no key. Restart the job \
-                 from scratch; a PRIMARY KEY avoids this",
+                "cannot resume the partial snapshot of table {}, which has no key. \
+                 {RESNAPSHOT}; a PRIMARY KEY avoids this",
                 table.name
             )));
         }
@@ -226,7 +234,7 @@ impl Settings {
             *uncaptured = self.names(server)?;
             uncaptured.retain(|name| tables.iter().all(|table| table.name != *name));
         }
-        Ok(())
+        self.check_added_columns(Arc::make_mut(&mut progress.tables), server)
     }
 }
 
@@ -315,8 +323,8 @@ fn check_interrupted(progress: &Progress, server: &mut Server) -> OperatorResult
         while !has_transaction(gtid, &set, server)? {
             if started.elapsed().as_secs() >= CATCH_UP_SECONDS {
                 return Err(server.fatal(format!(
-                    "the server lacks transaction {set}, of which a part was already read. Restart the job from \
-                     scratch"
+                    "the server lacks transaction {set}, of which a part was already read. \
+                 {RESNAPSHOT}"
                 )));
             }
             std::thread::sleep(CATCH_UP_POLL_INTERVAL);
@@ -342,7 +350,7 @@ fn check_place(at: &BinlogPosition, is_other: bool, server: &mut Server) -> Oper
     match &at.gtids {
         None if is_other => Err(server.fatal(format!(
             "this is not the server whose binlog was read up to {}. Failing over to a replica \
-             requires gtid_mode = ON: restart the job from scratch",
+             requires gtid_mode = ON. {RESNAPSHOT}",
             at.offset
         ))),
         Some(gtids @ Gtids::MySql(_)) if !server.is_mariadb() => {
@@ -353,8 +361,8 @@ fn check_place(at: &BinlogPosition, is_other: bool, server: &mut Server) -> Oper
             match server.row("cannot check the executed GTID set", &query)? {
                 [late] if late == "0" => Ok(()),
                 _ => Err(server.fatal(format!(
-                    "the server lacks transactions of {gtids} that were already read. Restart the job \
-                 from scratch"
+                    "the server lacks transactions of {gtids} that were already read. \
+                 {RESNAPSHOT}"
                 ))),
             }
         }

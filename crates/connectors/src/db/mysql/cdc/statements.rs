@@ -11,6 +11,7 @@ use super::layout::{DEFAULT_CHARSET, TableLayout, changes_columns, charset_in};
 use super::options::IDENTICAL_COPIES;
 use super::progress::{AssumedLayout, Name, SnapshotProgress, Table, Tables};
 use super::tokenizer::{Syntax, Token, TokenCursor, tokens};
+use crate::db::cdc::RESNAPSHOT;
 
 /// Maximum number of uncaptured tables whose layout is tracked.
 const MAX_OTHERS: usize = 16;
@@ -384,8 +385,8 @@ impl DdlApplier<'_> {
         }
         Err(OperatorError::fatal(format!(
             "the columns of table {} were changed at {}, but earlier rows were decoded with the \
-             current columns. Restart the job from scratch, after that position or with \
-             'scan.startup.mode' = 'initial'. Setting binlog_row_metadata = FULL on the server avoids this",
+             current columns. Start after that position, or set 'scan.startup.mode' = 'initial'. \
+             {RESNAPSHOT}. Setting binlog_row_metadata = FULL on the server avoids this",
             table.name, self.statement.at
         )))
     }
@@ -428,7 +429,7 @@ impl DdlApplier<'_> {
         }
         Err(OperatorError::fatal(format!(
             "{change} with RENAME at {}, and the binlog does not show how this changed the captured rows. \
-             Restart the job from scratch. If the rows are unchanged, as after an online schema change, set \
+             {RESNAPSHOT}. If the rows are unchanged, as after an online schema change, set \
              '{IDENTICAL_COPIES}' = '{}' and restore the job from its latest checkpoint",
             self.statement.at,
             regex::escape(&copy.table)

@@ -8,6 +8,7 @@ use super::follow::{Session, open, unwanted};
 use super::progress::BinlogPosition;
 use super::spool::Spool;
 use super::transactions::Transactions;
+use crate::db::cdc::RESNAPSHOT;
 
 impl Session<'_> {
     /// The captured events of the XA transaction `xid`, which commits at `commit`.
@@ -22,7 +23,7 @@ impl Session<'_> {
         }
         Err(self.server.fatal(format!(
             "XA transaction {xid} commits at {commit}, but the binlog with its XA PREPARE was purged, so \
-             its rows would be missing. Restart the job from scratch"
+             its rows would be missing. {RESNAPSHOT}"
         )))
     }
 

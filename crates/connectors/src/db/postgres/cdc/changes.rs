@@ -3,14 +3,19 @@
 //! Invariant: the buffered rows are exactly the changes between the last progress taken and the current
 //! progress.
 
+use std::sync::Arc;
+
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 
-use super::pgoutput::{self, Cell, Lsn, Message, Tuple};
+use super::deferred::{DeferredRow, DeferredRows, MAX_DEFERRED_BYTES};
+use super::pgoutput::{Cell, Lsn, Message, Tuple};
 use super::progress::{Progress, Table};
-use super::relations::{Mode, Relations, WalCaptureSpec, row_text, texts_of, wanted_cells};
-use crate::db::cdc::ChangeBatchBuilder;
+use super::relations::{Mode, Relations, WalCaptureSpec, no_old_rows, row_text, texts_of, wanted_cells};
+use super::rewind::texts;
+use super::snapshot::push_values;
+use crate::db::cdc::{ChangeBatchBuilder, RESNAPSHOT};
 
 /// PostgreSQL's epoch (2000-01-01) in Unix milliseconds.
 const EPOCH_MS: i64 = 946_684_800_000;
@@ -21,8 +26,7 @@ pub(super) struct Changes {
     pub(super) progress: Progress,
     relations: Relations,
     transaction: Option<Transaction>,
-    /// The log has told of another table with the name of one that is read.
-    pub(super) has_stranger: bool,
+    deferred: DeferredRows,
 }
 
 /// Fetches the current projected values of the row with the given key (the key of the [`WalCaptureSpec`]); `None`
@@ -37,45 +41,126 @@ struct Transaction {
     changes: u64,
     /// How many of them were told before.
     told: u64,
+    id: u32,
+    /// The position after its commit, once that was received.
+    end: Option<Lsn>,
+}
+
+impl Transaction {
+    /// Counts a change. Returns false if it was emitted before a restart.
+    fn advance(&mut self, progress: &mut Progress) -> bool {
+        self.changes += 1;
+        let is_new = self.changes > self.told;
+        if is_new {
+            progress.within = Some((self.commit, self.changes));
+        }
+        is_new
+    }
 }
 
 impl Changes {
     pub(super) fn new(interest: WalCaptureSpec, progress: Progress) -> Self {
         let rows = ChangeBatchBuilder::new(interest.wanted.clone());
-        Self { interest, rows, progress, relations: Relations::new(), transaction: None, has_stranger: false }
+        Self {
+            interest,
+            rows,
+            progress,
+            relations: Relations::new(),
+            transaction: None,
+            deferred: DeferredRows::default(),
+        }
+    }
+
+    /// The id of the transaction that is being received.
+    pub(super) fn transaction_id(&self) -> Option<u32> {
+        self.transaction.as_ref().map(|transaction| transaction.id)
+    }
+
+    /// Whether the next change was emitted before a restart.
+    fn is_replaying(&self) -> bool {
+        self.transaction.as_ref().is_some_and(|transaction| transaction.changes < transaction.told)
+    }
+
+    /// Whether this stream has passed no change of the relation, and will not skip the next one.
+    pub(super) fn is_before_first_change(&self, relation: u32) -> bool {
+        !self.relations.contains_key(&relation) && !self.is_replaying()
+    }
+
+    /// Whether [`Changes::commit`] must be called before the next message.
+    pub(super) fn is_committing(&self) -> bool {
+        self.transaction.as_ref().is_some_and(|transaction| transaction.end.is_some())
+    }
+
+    /// Emits up to a batch of deferred rows, and ends the transaction after the last one.
+    pub(super) fn commit(&mut self) -> OperatorResult<()> {
+        let Some(transaction) = &mut self.transaction else { return Ok(()) };
+        let kind = if self.interest.mode == Mode::All { INSERT } else { UPDATE_AFTER };
+        while let Some(row) = self.deferred.pop() {
+            if transaction.advance(&mut self.progress) {
+                let table = &self.progress.tables[row.table];
+                push_values(&mut self.rows, &row.values)
+                    .map_err(|error| OperatorError::fatal(format!("table {table}: {error}")))?;
+                self.rows.end(kind, transaction.time, (&table.schema, &table.name));
+            }
+            if self.rows.is_full() {
+                return Ok(());
+            }
+        }
+        self.progress.pass(transaction.end.unwrap_or_default());
+        self.transaction = None;
+        Ok(())
     }
 
     /// Takes a message of the log.
-    pub(super) fn take(&mut self, message: &[u8], fetch: &mut Fetch<'_>) -> OperatorResult<()> {
-        let malformed = |reason| OperatorError::fatal(format!("cannot decode PostgreSQL's WAL: {reason}"));
-        match pgoutput::decode(message).map_err(malformed)? {
-            Message::Begin { commit, time, .. } => {
+    pub(super) fn take(&mut self, message: Message<'_>, fetch: &mut Fetch<'_>) -> OperatorResult<()> {
+        match message {
+            Message::Begin { commit, time, transaction: id } => {
                 let told = self.progress.within.filter(|(within, _)| *within == commit);
                 let told = told.map_or(0, |(_, changes)| changes);
                 let time = time / 1000 + EPOCH_MS;
-                self.transaction = Some(Transaction { commit, time, changes: 0, told });
+                self.transaction = Some(Transaction { commit, time, changes: 0, told, id, end: None });
             }
             Message::Commit { end } => {
-                self.transaction = None;
-                self.progress.pass(end);
+                if let Some(transaction) = &mut self.transaction {
+                    transaction.end = Some(end);
+                }
+                self.commit()?;
             }
             Message::Relation(relation) => {
-                let tables = &self.progress.tables;
-                self.has_stranger |= self.interest.describe(&mut self.relations, &relation, tables)?;
+                self.interest.describe(&mut self.relations, &relation, &self.progress)?
             }
-            Message::Insert { relation, new } => self.change(relation, None, Some(new), fetch)?,
-            Message::Update { relation, old, new } => self.change(relation, old, Some(new), fetch)?,
-            Message::Delete { relation, old } => self.change(relation, Some(old), None, fetch)?,
+            Message::Insert { relation, new } => self.change(relation, None, Some(new), 1, fetch)?,
+            Message::Update { relation, old, new } => {
+                self.check_old_row(relation, old)?;
+                self.change(relation, old, Some(new), 0, fetch)?;
+            }
+            Message::Delete { relation, old } => {
+                self.check_old_row(relation, Some(old))?;
+                self.change(relation, Some(old), None, -1, fetch)?;
+            }
+            Message::Truncate { .. } if self.is_replaying() => {}
             Message::Truncate { relations } => {
                 for known in relations.iter().filter_map(|relation| self.relations.get(relation)?.as_ref()) {
-                    let Table { schema, name, .. } = &self.progress.tables[known.table];
-                    notice::warn(format_args!(
-                        "table {schema}.{name} was truncated: as in Flink, its rows are not \
-                         retracted. Use DELETE to retract them"
-                    ));
+                    let table = &self.progress.tables[known.table];
+                    if table.row_count != Some(0) {
+                        self.interest.divergence.report(format_args!(
+                            "table {table} was truncated, which unlike DELETE does not retract its rows"
+                        ))?;
+                    }
                 }
             }
             Message::Other => {}
+        }
+        Ok(())
+    }
+
+    fn check_old_row(&self, relation: u32, old: Option<Tuple<'_>>) -> OperatorResult<()> {
+        if self.interest.mode == Mode::All
+            && old.is_none_or(|old| old.is_key)
+            && let Some(Some(known)) = self.relations.get(&relation)
+        {
+            let place = format!("table {}", self.progress.tables[known.table]);
+            return Err(OperatorError::fatal(format!("{}. {RESNAPSHOT}", no_old_rows(&place))));
         }
         Ok(())
     }
@@ -84,24 +169,62 @@ impl Changes {
         &mut self,
         relation: u32,
         old: Option<Tuple<'_>>,
-        new: Option<Tuple<'_>>,
+        mut new: Option<Tuple<'_>>,
+        added_rows: i64,
         fetch: &mut Fetch<'_>,
     ) -> OperatorResult<()> {
         let Some(transaction) = &mut self.transaction else {
             return Err(OperatorError::fatal("PostgreSQL's WAL has a change outside of a transaction"));
         };
-        transaction.changes += 1;
-        if transaction.changes <= transaction.told {
-            return Ok(());
+        let is_new = transaction.advance(&mut self.progress);
+        let Some(Some(known)) = self.relations.get_mut(&relation) else { return Ok(()) };
+        let table = &mut self.progress.tables[known.table];
+        if is_new {
+            table.count_rows(added_rows);
         }
-        self.progress.within = Some((transaction.commit, transaction.changes));
-        let Some(Some(known)) = self.relations.get(&relation) else { return Ok(()) };
+        if let Some(new) = new {
+            let has_value = |(at, _): &mut (usize, String)| new.cells().nth(*at) != Some(Cell::Null);
+            for (_, name) in known.unwritten.extract_if(.., has_value) {
+                Arc::make_mut(&mut table.columns).written.insert(name);
+            }
+        }
+
+        let known = &*known;
         // An update that gives a row another key is the end of one row, and the beginning of another.
         let is_other = |columns: &[usize]| match (old, new) {
             (Some(old), Some(new)) => texts_of(old, columns) != texts_of(new, columns),
             _ => false,
         };
         let is_moved = is_other(&known.identity) || is_other(&known.key);
+
+        let is_deferrable =
+            table.deferrable_since.is_some_and(|since| since < (transaction.commit, transaction.changes));
+        if is_deferrable && known.has_full_identity && self.interest.wanted.has_kinds {
+            let row = |tuple| -> OperatorResult<DeferredRow> {
+                let (values, _) = texts(known, tuple, old, self.interest.wanted.columns.len())?;
+                Ok(DeferredRow {
+                    table: known.table,
+                    key: table.sorted(&texts_of(tuple, &known.key)),
+                    values,
+                })
+            };
+            let was_deferred = old.map(row).transpose()?.is_some_and(|old| self.deferred.remove(&old));
+            if self.deferred.is_full() && !was_deferred {
+                self.interest.divergence.report(format_args!(
+                    "a transaction assigns deferrable keys to more than {} GiB of rows of table {table}",
+                    MAX_DEFERRED_BYTES >> 30
+                ))?;
+            } else if let Some(new) = new.take_if(|_| old.is_none() || is_moved || was_deferred) {
+                self.deferred.insert(row(new)?);
+            }
+            if was_deferred {
+                return Ok(());
+            }
+        }
+        if !is_new {
+            return Ok(());
+        }
+
         let (before, after) = match (self.interest.mode, old.is_some() && new.is_some() && !is_moved) {
             (Mode::Upsert, _) => (DELETE, UPDATE_AFTER),
             (Mode::All, true) => (UPDATE_BEFORE, UPDATE_AFTER),
@@ -165,16 +288,15 @@ impl Changes {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use arrow::array::AsArray;
     use arrow::datatypes::Int8Type;
     use streamkeeper_types::schema::{DataType, Field};
 
+    use super::super::pgoutput::decode;
     use super::super::pgoutput::tests::{begin, commit, delete, insert, relation, tuple, update};
     use super::*;
     use crate::api::table::{ScanRequest, TableDescriptor, UNCHANGED_COLUMN};
-    use crate::db::cdc::CdcProjection;
+    use crate::db::cdc::{CdcProjection, DivergenceMode};
 
     fn changes(mode: Mode, progress: Progress) -> Changes {
         let columns = ["id", "v"].map(|name| Field::new(name, DataType::string())).to_vec();
@@ -182,13 +304,22 @@ mod tests {
         let request = ScanRequest { projection: vec![0, 1], ..ScanRequest::default() };
         let wanted = CdcProjection::new(&table, &request, Some("shop"), true).expect("both are there");
         Changes::new(
-            WalCaptureSpec { mode, wanted: Arc::new(wanted), key: vec!["id".into()], lacks_rows: false },
+            WalCaptureSpec {
+                mode,
+                wanted: Arc::new(wanted),
+                key: vec!["id".into()],
+                lacks_rows: false,
+                divergence: DivergenceMode::Fail,
+            },
             progress,
         )
     }
 
     fn tables() -> Progress {
-        Progress { tables: vec![Table::new("public".into(), "t".into(), true)], ..Progress::default() }
+        Progress {
+            tables: vec![Table { oid: 3, ..Table::new("public".into(), "t".into(), true) }],
+            ..Progress::default()
+        }
     }
 
     /// The table as it is now.
@@ -198,7 +329,9 @@ mod tests {
     }
 
     fn take(changes: &mut Changes, messages: &[Vec<u8>]) -> Vec<String> {
-        messages.iter().for_each(|message| changes.take(message, &mut fetch).expect("it is fine"));
+        messages
+            .iter()
+            .for_each(|message| changes.take(decode(message).unwrap(), &mut fetch).expect("it is fine"));
         let Some(batch) = changes.finish().expect("rows") else { return Vec::new() };
         let column = |at: usize| batch.column(at).as_string::<i32>();
         let row = |(row, kind): (usize, &i8)| {
@@ -249,7 +382,8 @@ mod tests {
         let new = [Some("\u{1}"), Some("1")];
         assert_eq!(take(&mut changes, &log(9, 100, &[update(3, Some(&old), &new)])), ["+U1 large"]);
         let fails = |changes: &mut Changes, messages: &[Vec<u8>]| {
-            let failed = messages.iter().find_map(|message| changes.take(message, &mut fetch).err());
+            let failed =
+                messages.iter().find_map(|message| changes.take(decode(message).unwrap(), &mut fetch).err());
             failed.expect("it is not there").to_string()
         };
         let said = fails(&mut changes, &log(10, 200, &[update(3, None, &new)]));
@@ -259,7 +393,9 @@ mod tests {
         let interest = WalCaptureSpec { wanted: Arc::new(wanted), ..changes.interest.clone() };
         let mut marking = Changes::new(interest, tables());
         let messages = log(10, 200, &[insert(3, &old), update(3, None, &new)]);
-        messages.iter().for_each(|message| marking.take(message, &mut fetch).expect("it is fine"));
+        messages
+            .iter()
+            .for_each(|message| marking.take(decode(message).unwrap(), &mut fetch).expect("it is fine"));
         let batch = marking.finish().expect("rows").expect("some");
         let marks = batch.column_by_name(UNCHANGED_COLUMN).expect("it is there").as_binary::<i32>();
         assert_eq!(marks.iter().collect::<Vec<_>>(), [None, Some(&[2u8][..])]);
@@ -272,7 +408,9 @@ mod tests {
             &tuple(&[Some("\u{1}"), Some("2")]),
         ];
         let messages = log(11, 300, &[key_only.concat()]);
-        messages.iter().for_each(|message| marking.take(message, &mut fetch).expect("it is fine"));
+        messages
+            .iter()
+            .for_each(|message| marking.take(decode(message).unwrap(), &mut fetch).expect("it is fine"));
         let batch = marking.finish().expect("rows").expect("some");
         let values: Vec<_> = batch.column(1).as_string::<i32>().iter().collect();
         assert_eq!(
@@ -291,7 +429,9 @@ mod tests {
         changes.rows = ChangeBatchBuilder::new(changes.interest.wanted.clone());
         let (old, new) = ([Some("large"), Some("1")], [Some("\u{1}"), Some("1")]);
         let messages = log(9, 100, &[update(3, None, &new), update(3, Some(&old), &new)]);
-        messages.iter().for_each(|message| changes.take(message, &mut fetch).expect("it is fine"));
+        messages
+            .iter()
+            .for_each(|message| changes.take(decode(message).unwrap(), &mut fetch).expect("it is fine"));
         let batch = changes.finish().expect("rows").expect("some");
         let values: Vec<_> = batch.column(1).as_string::<i32>().iter().collect();
         assert_eq!(values, [Some("the value of 1"), Some("large")]);
@@ -309,6 +449,22 @@ mod tests {
         progress.tables[0].oid = 4;
         let mut changes = changes(Mode::All, progress);
         assert!(take(&mut changes, &log(9, 100, &[insert(3, &[Some("a"), Some("1")])])).is_empty());
-        assert!(changes.has_stranger);
+    }
+
+    #[test]
+    fn shifted_deferrable_keys_stay_unique_wherever_the_reader_resumes() {
+        let shift = |v, from, to| update(3, Some(&[Some(v), Some(from)]), &[Some(v), Some(to)]);
+        let messages = log(9, 100, &[shift("a", "1", "2"), shift("b", "2", "3"), shift("b", "3", "1")]);
+        let mut progress = tables();
+        progress.tables[0].deferrable_since = Some((0, 0));
+        for end in 0..messages.len() {
+            let mut first = changes(Mode::All, progress.clone());
+            let mut rows = take(&mut first, &messages[..end]);
+            rows.extend(take(&mut changes(Mode::All, first.progress), &messages));
+            assert_eq!(rows, ["-D1 a", "-D2 b", "+I1 b", "+I2 a"]);
+        }
+
+        progress.within = Some((100, 4));
+        assert_eq!(take(&mut changes(Mode::All, progress), &messages), ["+I2 a"]);
     }
 }

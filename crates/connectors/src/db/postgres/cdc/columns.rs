@@ -1,6 +1,8 @@
 //! Checks up front that the publication includes the required columns. Otherwise the problem would surface
 //! only at the first change, after the snapshot.
 
+use std::collections::HashMap;
+
 use streamkeeper_dataflow::OperatorResult;
 
 use super::Settings;
@@ -34,13 +36,20 @@ impl Settings {
         let query = format!(
             "SELECT a.attrelid, a.attname, CASE WHEN a.attgenerated <> '' THEN pg_get_expr(d.adbin, d.adrelid) END FROM pg_attribute a \
              LEFT JOIN pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum \
-             WHERE a.attrelid IN ({}) AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum",
+             WHERE a.attrelid = ANY ('{{{}}}') AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum",
             oids.join(", ")
         );
         let rows = connection.query(&query).map_err(self.failed("cannot list the columns"))?;
+        let mut by_table: HashMap<_, Vec<_>> = HashMap::new();
+        for row in &rows {
+            by_table.entry(row.first().cloned().flatten()).or_default().push(row);
+        }
+
         let mut columns = Vec::new();
         for (table, oid) in tables.iter().zip(oids) {
-            let of_table = || rows.iter().filter(|row| row.first().and_then(Option::as_ref) == Some(&oid));
+            // The next catalog check reports a table that was just dropped.
+            let Some(rows) = by_table.get(&Some(oid)) else { continue };
+            let of_table = || rows.iter().copied();
             let name = |row: &Vec<Option<String>>| row.get(1).cloned().flatten().unwrap_or_default();
             for wanted in &self.interest.wanted.columns {
                 let Some(row) = of_table().find(|row| name(row) == wanted.name) else {
@@ -84,11 +93,16 @@ impl Settings {
         let query = format!(
             "SELECT schemaname, tablename, unnest(attnames) FROM pg_publication_tables WHERE pubname = {publication}"
         );
-        let published = connection.query(&query).map_err(&failed)?;
+        let rows = connection.query(&query).map_err(&failed)?;
+        let mut published: HashMap<_, Vec<_>> = HashMap::new();
+        for row in &rows {
+            if let [Some(schema), Some(table), Some(name)] = row.as_slice() {
+                published.entry((schema, table)).or_default().push(name);
+            }
+        }
+
         let is_there = |column: &&Column| {
-            let Column { schema, table, name, .. } = column;
-            let row = [schema, table, name];
-            published.iter().any(|found| found.iter().map(Option::as_ref).eq(row.map(Some)))
+            published.get(&(&column.schema, &column.table)).is_none_or(|names| names.contains(&&column.name))
         };
         match columns.iter().find(|column| !is_there(column)) {
             None => Ok(()),

@@ -1,13 +1,14 @@
-//! Verifies that the server, its timeline and the tables are still those recorded in the checkpoint. An LSN
-//! is meaningless on another server, and a recreated table has different rows under the same name.
+//! Verifies that the server and its timeline are still those recorded in the checkpoint. An LSN is meaningless
+//! on another server.
 
 use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::Settings;
 use super::pgoutput::{Lsn, lsn_of, shown};
-use super::progress::{Progress, Table};
-use crate::db::postgres::client::{Connection, literal};
+use super::progress::Progress;
+use crate::db::cdc::RESNAPSHOT;
+use crate::db::postgres::client::Connection;
 
 /// The oldest supported PostgreSQL version.
 const OLDEST: u32 = 13;
@@ -67,12 +68,11 @@ impl Settings {
 
     /// Refuses to read on a log that is another one than what was read so far.
     pub(super) fn recognise(&self, server: &Server, progress: &mut Progress) -> OperatorResult<()> {
-        let anew = "Restart the job from scratch, without its checkpoint or savepoint";
         if let (Some(known), Some(found)) = (&progress.origin, &server.origin) {
             if known.system != found.system {
                 return Err(self.fatal(format!(
                     "this is not the database cluster that was read so far (its system identifier is \
-                     {}, and was {}), so the changes since then are unknown. {anew}",
+                     {}, and was {}), so the changes since then are unknown. {RESNAPSHOT}",
                     found.system, known.system
                 )));
             }
@@ -82,7 +82,7 @@ impl Settings {
                     let parted = parted.map_or_else(|| "an unknown LSN".to_owned(), shown);
                     return Err(self.fatal(format!(
                         "a standby was promoted that had the WAL only up to {parted}, but the job \
-                         has read up to {}: the later changes do not exist on this server. {anew}",
+                         has read up to {}: the later changes do not exist on this server. {RESNAPSHOT}",
                         shown(progress.next)
                     )));
                 }
@@ -99,65 +99,6 @@ impl Settings {
         let history = connection.query(&format!("TIMELINE_HISTORY {now}"));
         let history = history.map_err(self.failed("cannot query the timeline history"))?;
         Ok(history.first().and_then(|row| end_of(before, row.get(1)?.as_deref()?)))
-    }
-
-    /// Looks whether the tables are those that were read so far, and are still in the log, which says nothing of either.
-    pub(super) fn look_for_tables(
-        &self,
-        connection: &mut Connection,
-        tables: &mut [Table],
-    ) -> OperatorResult<()> {
-        let names =
-            tables.iter().map(|table| format!("({}, {})", literal(&table.schema), literal(&table.name)));
-        let query = format!(
-            "SELECT n.nspname, c.relname, c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
-             WHERE (n.nspname, c.relname) IN ({})",
-            names.collect::<Vec<_>>().join(", ")
-        );
-        let rows = connection.query(&query).map_err(self.failed("cannot list the tables"))?;
-        let number = |table: &Table| {
-            let is_it = |row: &&Vec<Option<String>>| {
-                row.first().and_then(Option::as_ref) == Some(&table.schema)
-                    && row.get(1).and_then(Option::as_ref) == Some(&table.name)
-            };
-            rows.iter().find(is_it).and_then(|row| row.get(2)?.as_deref()?.parse::<u32>().ok())
-        };
-        for table in tables.iter_mut() {
-            let Table { schema, name, .. } = &*table;
-            match number(table) {
-                Some(found) if table.oid == 0 => table.oid = found,
-                Some(found) if table.oid == found => {}
-                Some(_) => {
-                    return Err(self.fatal(format!(
-                        "table {schema}.{name} was dropped and recreated: the rows read so far \
-                         belong to the old table. Restart the job from scratch, without its \
-                         checkpoint or savepoint"
-                    )));
-                }
-                None if !table.is_read => {
-                    return Err(self.fatal(format!("table {schema}.{name} was dropped before it was read")));
-                }
-                None if table.is_gone => {}
-                None => {
-                    notice::warn(format_args!(
-                        "{}: table {schema}.{name} no longer exists: its rows are not retracted, and \
-                         it produces no more changes",
-                        self.place()
-                    ));
-                    table.is_gone = true;
-                }
-            }
-        }
-        let left: Vec<Table> = tables.iter().filter(|table| !table.is_gone).cloned().collect();
-        if left.is_empty() {
-            return Err(self.fatal("all captured tables were dropped"));
-        }
-        if let Some(table) = self.unpublished(connection, &left)?.0.first() {
-            let why = format!("publication '{}' no longer includes table {table}", self.publication);
-            let slot = self.slot(connection)?;
-            return Err(self.fatal(self.gone(&why, slot.as_ref())));
-        }
-        self.warn_of_new_tables(connection, &left)
     }
 }
 

@@ -2,22 +2,30 @@
 //! options of Flink CDC.
 //!
 //! - `setup`: checks or creates the prerequisites: the tables and their `columns`, the `publication`, the
-//!   `slot`; `identity`: detects a different server or table
+//!   `slot`; `identity`: detects a different server
+//! - `catalog`: the checkpointed table definitions; `drift`, `added_columns`: check changes to them;
+//!   `membership`: adds and removes partitions
 //! - `follow`: reads the snapshot, and then the WAL; `progress`: the checkpointed position
 //! - `snapshot`: reads tables as of the start LSN; `rewind`: undoes later changes of the transactions that
 //!   are visible according to `visibility`
 //! - `stream`: the replication stream; `pgoutput`: its messages; `relations`: their relations; `changes`:
-//!   converts them to rows; `rows`: converts rows to batches
+//!   converts them to rows; `deferred`: reorders those of deferrable keys; `rows`, `arrays`: build batches
 //! - `orphaned_slots`: orphaned replication slots; `job_slot`: the slot of a materialized table's job
 //!
 //! [`cdc`](crate::db::cdc) emits the batches, and reports the position of completed checkpoints so that it
 //! can be confirmed to the server.
 
+mod added_columns;
+mod arrays;
+mod catalog;
 mod changes;
 mod columns;
+mod deferred;
+mod drift;
 mod follow;
 mod identity;
 pub(crate) mod job_slot;
+mod membership;
 mod options;
 pub mod orphaned_slots;
 mod pgoutput;
@@ -39,13 +47,15 @@ use std::time::Duration;
 use streamkeeper_formats::infinity::InfinityMode;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
+use streamkeeper_types::schema::TypeKind;
 
 use self::relations::{Mode, WalCaptureSpec};
 use crate::api::connector::{Connector, MetadataKeys, OptionMap};
 use crate::api::table::{ScanRequest, ScanTable, TableDescriptor};
 use crate::column_types::is_supported;
 use crate::db::cdc::{
-    APPEND_ONLY, CdcProjection, CdcSource, MAX_CHECKPOINT_DELAY, is_append_only, metadata_type,
+    APPEND_ONLY, CdcProjection, CdcSource, DivergenceMode, MAX_CHECKPOINT_DELAY, is_append_only,
+    metadata_type,
 };
 use crate::db::postgres::client::{Address, Tls};
 
@@ -103,6 +113,11 @@ struct Settings {
     create: Publication,
     start: PostgresStartupMode,
     interest: WalCaptureSpec,
+    /// `None` leaves the mode to the job's state.
+    divergence: Option<DivergenceMode>,
+    /// Whether new matching tables are captured. New partitions always are.
+    adds_tables: bool,
+    catalog_check_interval: Duration,
     /// How often a lost connection is tried again.
     retries: u32,
     /// How many complete checkpoints the server keeps the log for, beside the newest.
@@ -112,6 +127,13 @@ struct Settings {
 impl Settings {
     fn place(&self) -> String {
         self.address.place()
+    }
+}
+
+fn is_readable(kind: &TypeKind) -> bool {
+    match kind {
+        TypeKind::Array(element) => is_readable(&element.kind),
+        kind => is_supported(kind),
     }
 }
 
@@ -153,12 +175,8 @@ fn table_source(
         Some("upsert") => Mode::Upsert,
         Some(other) => return Err(options.invalid("changelog-mode", other, "all or upsert")),
     };
-    for name in ["scan.include-partitioned-tables.enabled", "scan.newly-added-table.enabled"] {
-        if options.bool(name, false)? {
-            options.refuse(name, "list the tables, or a pattern that matches them, in 'table-name'")?;
-        }
-    }
-    if let Some(column) = table.columns.iter().find(|column| !is_supported(&column.data_type.kind)) {
+    options.bool("scan.include-partitioned-tables.enabled", true)?;
+    if let Some(column) = table.columns.iter().find(|column| !is_readable(&column.data_type.kind)) {
         return Err(ConnectorError::invalid(format!(
             "table `{}`: connector 'postgres-cdc' does not support column `{}` of type {}",
             table.name, column.name, column.data_type
@@ -185,7 +203,11 @@ fn table_source(
             wanted: Arc::new(wanted),
             key: table.primary_key.iter().map(|at| table.columns[*at].name.clone()).collect(),
             lacks_rows: matches!(start, PostgresStartupMode::Latest | PostgresStartupMode::Committed),
+            divergence: DivergenceMode::Fail,
         },
+        divergence: DivergenceMode::of(options)?,
+        adds_tables: options.bool("scan.newly-added-table.enabled", false)?,
+        catalog_check_interval: options.duration("scan.catalog-check.interval", Duration::from_secs(5))?,
         retries: options.number("connect.max-retries")?.unwrap_or(3),
         kept_checkpoints: options.number("scan.lsn-commit.checkpoints-num-delay")?.unwrap_or(3),
         address,

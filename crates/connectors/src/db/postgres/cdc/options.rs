@@ -4,7 +4,7 @@ use streamkeeper_formats::declared::{OptionSpec, choice, flag, needless, secret,
 use streamkeeper_formats::infinity::INFINITY;
 
 use super::job_slot::SUFFIX;
-use crate::db::cdc::{APPEND_ONLY, MAX_CHECKPOINT_DELAY};
+use crate::db::cdc::{APPEND_ONLY, DIVERGENCE_MODE, MAX_CHECKPOINT_DELAY};
 
 pub(super) const OPTIONS: &[OptionSpec] = &[
     text("hostname", "required", ""),
@@ -69,10 +69,20 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
     text("debezium.database.sslfactory", "none", ""),
     flag(
         "scan.include-partitioned-tables.enabled",
-        "`false`",
-        "`true` is not supported: match the partitions with a pattern",
+        "`true`",
+        "partitioned tables are captured with either value",
     ),
-    flag("scan.newly-added-table.enabled", "`false`", "`true` is not supported"),
+    flag(
+        "scan.newly-added-table.enabled",
+        "`false`",
+        "also captures tables that start to match the pattern later",
+    ),
+    text("scan.catalog-check.interval", "5 s", "how often the job checks for DDL and new partitions"),
+    choice(
+        DIVERGENCE_MODE,
+        &["fail", "warn"],
+        "what the job does after [changes that the WAL lacks](#schema-changes)",
+    ),
     needless("chunk-key.even-distribution.factor.lower-bound"),
     needless("chunk-key.even-distribution.factor.upper-bound"),
     needless("chunk-meta.group.size"),

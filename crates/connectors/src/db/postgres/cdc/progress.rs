@@ -4,10 +4,16 @@
 //! is the same after every crash, so replayed rows are consistent with what downstream systems have already
 //! seen.
 
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 
+use super::catalog::Catalog;
 use super::identity::WalOrigin;
 use super::pgoutput::Lsn;
+use crate::db::cdc::shared;
 
 /// A column of a table's key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,15 +49,57 @@ pub(super) struct Table {
     /// The database's number for it, which another table of the same name has not; 0: an earlier version did not ask.
     #[serde(default)]
     pub(super) oid: u32,
-    /// It was dropped since, which was told.
+    /// It was dropped or detached, and is removed once the stream has passed its last change.
     #[serde(default)]
     pub(super) is_gone: bool,
+    /// The number of rows emitted and not retracted, if that is known.
+    #[serde(default)]
+    pub(super) row_count: Option<i64>,
+    /// The value of [`Progress::within`] after which its key counts as deferrable.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) deferrable_since: Option<(Lsn, u64)>,
+    #[serde(default, with = "shared")]
+    pub(super) columns: Arc<ColumnHistory>,
+}
+
+/// Records which columns of a table may have values, for a restored job that reads more columns.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ColumnHistory {
+    /// The columns that the job reads; `None` before the first check.
+    pub(super) read: Option<BTreeSet<String>>,
+    /// The columns that may have had a value in an emitted row.
+    pub(super) written: BTreeSet<String>,
+    /// The columns that DDL may have filled, which the WAL does not show.
+    pub(super) filled: BTreeSet<String>,
+}
+
+impl fmt::Display for Table {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.schema, self.name)
+    }
 }
 
 impl Table {
     /// One that is still to be read, or never will be.
     pub(super) fn new(schema: String, name: String, is_read: bool) -> Self {
-        Self { schema, name, key: Vec::new(), last: None, is_read, oid: 0, is_gone: false }
+        Self {
+            schema,
+            name,
+            key: Vec::new(),
+            last: None,
+            is_read,
+            oid: 0,
+            is_gone: false,
+            row_count: None,
+            deferrable_since: None,
+            columns: Arc::default(),
+        }
+    }
+
+    pub(super) fn count_rows(&mut self, difference: i64) {
+        if let Some(count) = &mut self.row_count {
+            *count += difference;
+        }
     }
 
     /// Bytes whose order is that in which the database gives rows of these keys, when it is asked as `snapshot` asks.
@@ -88,6 +136,12 @@ pub(super) struct Progress {
     /// The suffix of the slot that was read. A restored job keeps it, whatever its options say.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(super) slot_suffix: String,
+    /// The definitions at the last check. Empty in the state of earlier releases.
+    #[serde(default, with = "shared")]
+    pub(super) catalog: Arc<Catalog>,
+    /// Whether divergence fails the job by default. Jobs that earlier releases started only warn.
+    #[serde(default)]
+    pub(super) is_strict: bool,
 }
 
 impl Progress {

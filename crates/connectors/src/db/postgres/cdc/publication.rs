@@ -3,25 +3,28 @@
 //! Invariant: publishing never makes an application's UPDATE or DELETE fail. PostgreSQL accepts any table
 //! into a publication, and rejects later writes if its replica identity cannot be published. Those rules
 //! depend on the version, so the publishing transaction asks the server to plan both writes before it
-//! commits.
+//! commits. If later DDL blocks them, the job withdraws the table from a publication that it created.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 
+use super::catalog::{Catalog, TableDefinition};
 use super::columns::WITH_GENERATED;
 use super::identity::Server;
-use super::progress::Table;
-use super::setup::one;
+use super::setup::{UNDEFINED_TABLE, one};
 use super::{Publication, Settings};
 use crate::db::DatabaseError;
+use crate::db::cdc::RESNAPSHOT;
 use crate::db::postgres::client::{Connection, literal, quoted};
 
 /// The SQLSTATEs of a write to a table whose replica identity is missing, or is not published in full.
 const BLOCKED_WRITE_CODES: [&str; 2] = ["55000", "42P10"];
-/// The SQLSTATEs of a race with another source that changes the same publication.
-const CONFLICT_CODES: [&str; 3] = ["42710", "23505", "XX000"];
+/// The SQLSTATEs of a race with another source that changes the same publication, or with DDL.
+const CONFLICT_CODES: [&str; 4] = ["42710", "23505", "XX000", UNDEFINED_TABLE];
+/// The comment on the publications that jobs have created.
+const OWNER_COMMENT: &str = "Managed by Streamkeeper";
 const MAX_CONFLICTS: u32 = 50;
 const CONFLICT_DELAY: Duration = Duration::from_millis(20);
 
@@ -32,21 +35,6 @@ struct BlockedTable {
 }
 
 impl Settings {
-    /// Returns the quoted names of the tables that the publication lacks, and whether it exists.
-    pub(super) fn unpublished(
-        &self,
-        connection: &mut Connection,
-        tables: &[Table],
-    ) -> OperatorResult<(Vec<String>, bool)> {
-        let failed = self.failed("cannot query the publication");
-        let query = format!("SELECT 1 FROM pg_publication WHERE pubname = {}", literal(&self.publication));
-        let exists = !connection.query(&query).map_err(&failed)?.is_empty();
-        let published = self.published(connection).map_err(&failed)?;
-
-        let paths = tables.iter().map(|table| table_path(&table.schema, &table.name));
-        Ok((paths.filter(|path| !published.contains(path)).collect(), exists))
-    }
-
     /// Returns the quoted names of the publication's tables.
     fn published(&self, connection: &mut Connection) -> Result<BTreeSet<String>, DatabaseError> {
         let rows = connection.query(&format!(
@@ -60,19 +48,21 @@ impl Settings {
         Ok(rows.iter().filter_map(path).collect())
     }
 
-    /// Publishes the tables. Returns whether any of them was not published before.
+    /// Publishes the tables whose quoted names `unpublished` returns. Returns whether there were any.
     pub(super) fn publish(
         &self,
         connection: &mut Connection,
         server: &Server,
-        tables: &[Table],
+        unpublished: impl Fn(&Catalog) -> Vec<String>,
     ) -> OperatorResult<bool> {
         let mut covers_all_tables = self.create == Publication::All;
         let mut is_new = false;
         let mut conflicts = 0;
         loop {
-            let (missing, exists) = self.unpublished(connection, tables)?;
-            if missing.is_empty() {
+            let (catalog, _) = self.catalog(connection, &[])?;
+            let missing = unpublished(&catalog);
+            let exists = catalog.publication.is_some();
+            if exists && missing.is_empty() {
                 return Ok(is_new);
             }
             is_new = true;
@@ -85,7 +75,12 @@ impl Settings {
 
             // After an error, closing this connection rolls its transaction back.
             let mut publisher = Connection::open(&self.address).map_err(self.failed("cannot connect"))?;
-            match self.try_publish(&mut publisher, &statement) {
+            let mut statements = statement.clone();
+            if !exists {
+                statements +=
+                    &format!("; COMMENT ON PUBLICATION {} IS '{OWNER_COMMENT}'", quoted(&self.publication));
+            }
+            match self.try_publish(&mut publisher, &statements) {
                 Ok(None) => tracing::info!("{}: {statement}", self.place()),
                 Ok(Some(blocked)) if covers_all_tables => {
                     notice::warn(format_args!(
@@ -128,11 +123,17 @@ impl Settings {
             return format!("ALTER PUBLICATION {name} ADD {tables}");
         }
 
-        let scope = if covers_all_tables { "ALL TABLES" } else { &tables };
+        let scope = if covers_all_tables {
+            " FOR ALL TABLES".to_owned()
+        } else if missing.is_empty() {
+            String::new()
+        } else {
+            format!(" FOR {tables}")
+        };
         // REPLICA IDENTITY FULL includes generated columns, also those that no query reads or that are added later.
         let options =
             if server.version >= WITH_GENERATED { " WITH (publish_generated_columns = stored)" } else { "" };
-        format!("CREATE PUBLICATION {name} FOR {scope}{options}")
+        format!("CREATE PUBLICATION {name}{scope}{options}")
     }
 
     /// Commits `statement`, unless it blocks writes to a table that accepted them. Returns that table.
@@ -162,6 +163,70 @@ impl Settings {
         }
         connection.query("COMMIT")?;
         Ok(None)
+    }
+
+    /// Detects DDL that has made a published table reject writes, and restores them if the publication is ours.
+    pub(super) fn check_writes(
+        &self,
+        connection: &mut Connection,
+        server: &Server,
+        catalog: &Catalog,
+    ) -> OperatorResult<()> {
+        let failed = self.failed("cannot verify that the published tables accept writes");
+        for table in catalog.leaves().filter(|table| !table.entries.is_empty()) {
+            let has_generated =
+                server.version >= WITH_GENERATED && table.columns.iter().any(|it| it.is_generated);
+            if table.has_identity() && !has_generated {
+                continue;
+            }
+
+            connection.query("BEGIN").map_err(&failed)?;
+            let blocked = self.probe_writes(connection, &table.path()).map_err(&failed)?;
+            connection.query("ROLLBACK").map_err(&failed)?;
+            let Some(blocked) = blocked else { continue };
+
+            let reason = blocked.reason.trim_end_matches('.');
+            match self.withdraw(table, catalog) {
+                Ok(true) => {
+                    return Err(self.fatal(format!(
+                        "table {} was removed from publication '{}', because DDL made the application's UPDATE \
+                         and DELETE fail: {reason}. Correct its replica identity. {RESNAPSHOT}",
+                        catalog.root(table),
+                        self.publication
+                    )));
+                }
+                Err(error) if error.is_transient => return Err(failed(error)),
+                Ok(false) | Err(_) => notice::warn(format_args!(
+                    "UPDATE and DELETE fail on table {table}: {reason}. Correct its replica identity, or remove it \
+                     from publication '{}'",
+                    self.publication
+                )),
+            }
+        }
+        Ok(())
+    }
+
+    /// Unpublishes a blocked table and the other matched tables, to which the same DDL may apply. Returns false,
+    /// and changes nothing, if the publication is not ours or the table would still be blocked.
+    fn withdraw(&self, table: &TableDefinition, catalog: &Catalog) -> Result<bool, DatabaseError> {
+        let mut connection = Connection::open(&self.address)?;
+        let comment = connection.query(&format!(
+            "SELECT obj_description(oid, 'pg_publication') FROM pg_publication WHERE pubname = {}",
+            literal(&self.publication)
+        ))?;
+        let is_listed =
+            |it: &&TableDefinition| it.entries.iter().any(|entry| entry.is_explicit && entry.table == it.oid);
+        let paths: Vec<String> = catalog.tables.iter().filter(is_listed).map(TableDefinition::path).collect();
+        if self.create == Publication::Given || one(&comment) != Some(OWNER_COMMENT) || paths.is_empty() {
+            return Ok(false);
+        }
+
+        let name = quoted(&self.publication);
+        connection
+            .query(&format!("BEGIN; ALTER PUBLICATION {name} DROP TABLE ONLY {}", paths.join(", ONLY ")))?;
+        let is_writable = self.probe_writes(&mut connection, &table.path())?.is_none();
+        connection.query(if is_writable { "COMMIT" } else { "ROLLBACK" })?;
+        Ok(is_writable)
     }
 
     /// Plans an UPDATE and a DELETE in the open transaction. This changes no row and fires no trigger.
@@ -213,8 +278,8 @@ impl Settings {
     ) -> OperatorError {
         let mut message = format!(
             "table {} was not published, because the application's UPDATE and DELETE would then fail: {}. \
-             Use a key that is neither DEFERRABLE nor generated as its replica identity, and set \
-             'changelog-mode' = 'upsert'",
+             Run ALTER TABLE … REPLICA IDENTITY FULL. If it has generated columns, use a key without them as \
+             its replica identity, and set 'changelog-mode' = 'upsert'",
             table.path,
             table.reason.trim_end_matches('.')
         );
@@ -227,6 +292,20 @@ impl Settings {
         }
         self.fatal(message)
     }
+}
+
+/// The quoted names of the tables that a new job must publish.
+///
+/// Publishing a partitioned table also publishes its future partitions. They inherit its primary key but not its
+/// replica identity, so without a usable key each partition is published separately.
+pub(super) fn unpublished_tables(catalog: &Catalog) -> Vec<String> {
+    let mut paths = BTreeSet::new();
+    for leaf in catalog.leaves().filter(|leaf| leaf.entries.is_empty()) {
+        let root = catalog.root(leaf);
+        let has_key = root.keys.iter().any(|key| key.is_primary && !key.is_deferrable);
+        paths.insert(if has_key && !catalog.is_via_root() { root.path() } else { leaf.path() });
+    }
+    paths.into_iter().collect()
 }
 
 fn table_path(schema: &str, name: &str) -> String {

@@ -7,8 +7,8 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::codec::shorten;
 
 use super::pgoutput::{Cell, Relation, Tuple};
-use super::progress::Table;
-use crate::db::cdc::CdcProjection;
+use super::progress::{Progress, Table};
+use crate::db::cdc::{CdcProjection, DivergenceMode, RESNAPSHOT};
 
 /// The changelog mode: which kinds of changes are emitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,6 +28,7 @@ pub(super) struct WalCaptureSpec {
     pub(super) key: Vec<String>,
     /// The tables are not read before their log, so that nobody has the rows that an update leaves in part as they were.
     pub(super) lacks_rows: bool,
+    pub(super) divergence: DivergenceMode,
 }
 
 /// A captured table, with the positions of its columns in replication messages.
@@ -40,46 +41,79 @@ pub(super) struct CapturedRelation {
     pub(super) key: Vec<usize>,
     /// Where those are that tell a row to whoever reads it.
     pub(super) identity: Vec<usize>,
+    pub(super) has_full_identity: bool,
+    /// The wanted columns that were added after these messages were logged. They read as NULL.
+    absent: Vec<usize>,
+    /// The positions and names of the unread columns that have been NULL in all rows so far.
+    pub(super) unwritten: Vec<(usize, String)>,
 }
 
 /// The relations described so far, by OID; `None` if a relation is not captured.
 pub(super) type Relations = HashMap<u32, Option<CapturedRelation>>;
 
 impl WalCaptureSpec {
-    /// Takes note of a table. True: it has the name of one that is read, and is another one. It was there before, or is there since.
+    /// Records the layout of a relation's next messages. The progress must have a catalog that is no older.
     pub(super) fn describe(
         &self,
         relations: &mut Relations,
         relation: &Relation,
-        tables: &[Table],
-    ) -> OperatorResult<bool> {
-        let is_it = |table: &Table| table.schema == relation.schema && table.name == relation.name;
-        let is_stranger = |table: usize| !matches!(tables[table].oid, 0) && tables[table].oid != relation.id;
-        let (known, is_stranger) = match tables.iter().position(is_it) {
-            None => (None, false),
-            Some(table) if is_stranger(table) => (None, true),
-            Some(table) => (Some(self.known(relation, table, &tables[table])?), false),
-        };
-        relations.insert(relation.id, known);
-        Ok(is_stranger)
+        progress: &Progress,
+    ) -> OperatorResult<()> {
+        // A table that was dropped before its snapshot has no rows to which changes could apply.
+        let is_it = |table: &Table| table.oid == relation.id && (table.is_read || !table.is_gone);
+        let number = progress.tables.iter().position(is_it);
+        relations
+            .insert(relation.id, number.map(|number| self.known(relation, number, progress)).transpose()?);
+        Ok(())
     }
 
-    fn known(&self, relation: &Relation, number: usize, table: &Table) -> OperatorResult<CapturedRelation> {
-        let place = format!("table {}.{}", relation.schema, relation.name);
-        if self.mode == Mode::All && relation.identity != b'f' {
-            return Err(OperatorError::fatal(no_old_rows(&place)));
-        }
-        let find = |name: &String| {
-            let at = relation.columns.iter().position(|(column, _)| column == name);
-            at.ok_or_else(|| {
-                OperatorError::fatal(format!("{place} has no column `{name}` in the replication stream"))
-            })
+    fn known(
+        &self,
+        relation: &Relation,
+        number: usize,
+        progress: &Progress,
+    ) -> OperatorResult<CapturedRelation> {
+        let table = &progress.tables[number];
+        let place = format!("table {table}");
+        let position = |name: &String| relation.columns.iter().position(|(column, _)| column == name);
+        let missing = |name: &String| {
+            OperatorError::fatal(format!(
+                "{place} has no column `{name}` in the replication stream. {RESNAPSHOT}"
+            ))
         };
+        let find = |name: &String| position(name).ok_or_else(|| missing(name));
+
+        // A column that is in no known definition may be a wanted one under another name.
+        let has_unknown_column = progress.catalog.table(table.oid).is_some_and(|current| {
+            let mut names = relation.columns.iter().map(|(name, _)| name);
+            names.any(|name| current.column(name).is_none() && !table.columns.written.contains(name))
+        });
         let mut columns = vec![None; relation.columns.len()];
+        let mut absent = Vec::new();
         for (at, column) in self.wanted.columns.iter().enumerate() {
-            columns[find(&column.name)?] = Some(at);
+            if let Some(position) = position(&column.name) {
+                columns[position] = Some(at);
+                continue;
+            }
+            if has_unknown_column || !column.data_type.nullable {
+                return Err(missing(&column.name));
+            }
+            if table.columns.filled.contains(&column.name) {
+                self.divergence.report_missed_values(table, &column.name)?;
+            }
+            absent.push(at);
         }
-        let key = table.key.iter().map(|column| find(&column.name)).collect::<Result<Vec<_>, _>>()?;
+        let names = relation.columns.iter().map(|(name, _)| name.clone()).enumerate();
+        let unwritten = names
+            .filter(|(at, name)| columns[*at].is_none() && !table.columns.written.contains(name))
+            .collect();
+
+        let mut key = table.key.iter().map(|column| find(&column.name)).collect::<Result<Vec<_>, _>>();
+        // Only the snapshot depends on the primary key, which may be replaced afterwards.
+        if table.is_read && !key.as_ref().is_ok_and(|key| key.iter().all(|at| relation.columns[*at].1)) {
+            key = Ok(Vec::new());
+        }
+        let key = key?;
         let identity = self.key.iter().map(find).collect::<Result<Vec<_>, _>>()?;
         let mut told_by = identity.iter().chain(&key);
         if let Some(at) = told_by.find(|at| self.mode == Mode::Upsert && !relation.columns[**at].1) {
@@ -87,10 +121,18 @@ impl WalCaptureSpec {
             return Err(OperatorError::fatal(format!(
                 "{place}: column `{name}` is not part of the replica identity, so it cannot identify \
                  deleted rows. Declare the table's PRIMARY KEY from the database, or run ALTER TABLE \
-                 … REPLICA IDENTITY FULL"
+                 … REPLICA IDENTITY FULL. {RESNAPSHOT}"
             )));
         }
-        Ok(CapturedRelation { table: number, columns, key, identity })
+        Ok(CapturedRelation {
+            table: number,
+            columns,
+            key,
+            identity,
+            has_full_identity: relation.identity == b'f',
+            absent,
+            unwritten,
+        })
     }
 }
 
@@ -98,7 +140,7 @@ impl WalCaptureSpec {
 pub(super) fn no_old_rows(place: &str) -> String {
     format!(
         "{place}: the WAL has no old row values, which 'changelog-mode' = 'all' requires. Run ALTER \
-         TABLE … REPLICA IDENTITY FULL (and drop any older slot), or set 'changelog-mode' = 'upsert' \
+         TABLE … REPLICA IDENTITY FULL, or set 'changelog-mode' = 'upsert' \
          and declare the PRIMARY KEY"
     )
 }
@@ -140,5 +182,5 @@ pub(super) fn wanted_cells<'a>(
         };
         take(*column, cell)?;
     }
-    Ok(())
+    known.absent.iter().try_for_each(|column| take(*column, Cell::Null))
 }

@@ -10,9 +10,10 @@ use std::collections::{BTreeMap, HashMap};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::pgoutput::{self, Cell, Lsn, Message, Tuple};
-use super::progress::Table;
+use super::progress::{Progress, Table};
 use super::relations::{CapturedRelation, Relations, WalCaptureSpec, texts_of, wanted_cells};
 use super::visibility::VisibleTransactions;
+use crate::db::cdc::RESNAPSHOT;
 
 /// Maximum size of the buffered changed rows.
 const MAX_BYTES: usize = 1 << 30;
@@ -39,13 +40,15 @@ pub(super) struct TableUndo {
     pub(super) rows: BTreeMap<Vec<u8>, OriginalRow>,
     /// Of a table without a key: how much more often each row was there.
     pub(super) counts: HashMap<RowValues, i64>,
+    /// The same by key, for a deferrable key. There, the first change of a key may be that of its next owner.
+    keyed_counts: HashMap<(Vec<u8>, RowValues), i64>,
     /// The key behind which rows are of interest.
     behind: Option<Vec<u8>>,
 }
 
 pub(super) struct Rewind<'a> {
     interest: &'a WalCaptureSpec,
-    tables: &'a [Table],
+    progress: &'a Progress,
     relations: Relations,
     before: Vec<TableUndo>,
     num_bytes: usize,
@@ -58,13 +61,20 @@ pub(super) struct Rewind<'a> {
 }
 
 impl<'a> Rewind<'a> {
-    pub(super) fn new(interest: &'a WalCaptureSpec, tables: &'a [Table], shown: VisibleTransactions) -> Self {
+    pub(super) fn new(
+        interest: &'a WalCaptureSpec,
+        progress: &'a Progress,
+        shown: VisibleTransactions,
+    ) -> Self {
         let behind = |table: &Table| table.last.as_ref().map(|last| table.sorted(last));
-        let before =
-            tables.iter().map(|table| TableUndo { behind: behind(table), ..TableUndo::default() }).collect();
+        let before = progress
+            .tables
+            .iter()
+            .map(|table| TableUndo { behind: behind(table), ..TableUndo::default() })
+            .collect();
         Self {
             interest,
-            tables,
+            progress,
             relations: Relations::new(),
             before,
             num_bytes: 0,
@@ -75,7 +85,18 @@ impl<'a> Rewind<'a> {
     }
 
     /// What was different in each table.
-    pub(super) fn finish(self) -> Vec<TableUndo> {
+    pub(super) fn finish(mut self) -> Vec<TableUndo> {
+        for undo in &mut self.before {
+            for ((key, row), count) in std::mem::take(&mut undo.keyed_counts) {
+                if count == 0 || undo.behind.as_ref().is_some_and(|behind| key <= *behind) {
+                    continue;
+                }
+                let original = undo.rows.entry(key).or_insert(OriginalRow::Absent);
+                if count > 0 {
+                    *original = OriginalRow::Row(row);
+                }
+            }
+        }
         self.before
     }
 
@@ -88,7 +109,7 @@ impl<'a> Rewind<'a> {
                 self.is_shown = self.shown.has(transaction);
             }
             Message::Relation(relation) => {
-                self.interest.describe(&mut self.relations, &relation, self.tables)?;
+                self.interest.describe(&mut self.relations, &relation, self.progress)?;
             }
             _ if !self.is_shown => {}
             Message::Insert { relation, new } => self.change(relation, None, Some(new), true)?,
@@ -98,8 +119,7 @@ impl<'a> Rewind<'a> {
         }
         if self.num_bytes > MAX_BYTES {
             return Err(OperatorError::fatal(format!(
-                "more than {} GiB of rows have changed since the snapshot started. Drop the slot, \
-                 and restart the job from scratch, without its checkpoint",
+                "more than {} GiB of rows have changed since the snapshot started. {RESNAPSHOT}",
                 MAX_BYTES >> 30
             )));
         }
@@ -114,31 +134,35 @@ impl<'a> Rewind<'a> {
         is_insert: bool,
     ) -> OperatorResult<()> {
         let Some(Some(known)) = self.relations.get(&relation) else { return Ok(()) };
-        let (table, before) = (&self.tables[known.table], &mut self.before[known.table]);
+        let (table, before) = (&self.progress.tables[known.table], &mut self.before[known.table]);
         if table.is_read {
             return Ok(());
         }
         let wanted = &self.interest.wanted.columns;
         let read = |tuple, old| texts(known, tuple, old, wanted.len());
-        let size = |row: &RowValues| row.iter().flatten().map(|text| text.len() + 24).sum::<usize>() + 64;
-        if table.key.is_empty() {
-            let (old_row, new_row) = (old.map(|row| read(row, None)), new.map(|row| read(row, old)));
-            for (row, count) in [(old_row, 1), (new_row, -1)] {
-                if let Some((row, _)) = row.transpose()? {
-                    self.num_bytes += size(&row);
+        let key = |tuple| table.sorted(&texts_of(tuple, &known.key));
+        // An insert has the whole row under any replica identity.
+        let has_whole_rows = known.has_full_identity || is_insert;
+        if table.key.is_empty() || (table.deferrable_since.is_some() && has_whole_rows) {
+            for (tuple, count) in [(old, 1), (new, -1)] {
+                let Some(tuple) = tuple else { continue };
+                let (row, _) = read(tuple, old)?;
+                self.num_bytes += row_bytes(&row);
+                if table.key.is_empty() {
                     *before.counts.entry(row).or_default() += count;
+                } else {
+                    *before.keyed_counts.entry((key(tuple), row)).or_default() += count;
                 }
             }
             return Ok(());
         }
-        let key = |tuple| table.sorted(&texts_of(tuple, &known.key));
         let mut note = |key: Vec<u8>, was: OriginalRow| {
             if before.behind.as_ref().is_some_and(|behind| key <= *behind) || before.rows.contains_key(&key) {
                 return;
             }
             self.num_bytes += key.len()
                 + if let OriginalRow::Row(row) | OriginalRow::Partly(row) | OriginalRow::Gone(row) = &was {
-                    size(row)
+                    row_bytes(row)
                 } else {
                     64
                 };
@@ -166,8 +190,13 @@ impl<'a> Rewind<'a> {
     }
 }
 
+/// The approximate memory of a buffered row.
+pub(super) fn row_bytes(row: &RowValues) -> usize {
+    row.iter().flatten().map(|text| text.len() + 24).sum::<usize>() + 64
+}
+
 /// The values that are wanted of a row, and whether all of them are known.
-fn texts(
+pub(super) fn texts(
     known: &CapturedRelation,
     tuple: Tuple<'_>,
     old: Option<Tuple<'_>>,
@@ -196,16 +225,23 @@ mod tests {
     use super::super::relations::Mode;
     use super::*;
     use crate::api::table::{ScanRequest, TableDescriptor};
-    use crate::db::cdc::CdcProjection;
+    use crate::db::cdc::{CdcProjection, DivergenceMode};
 
     fn before(mode: Mode, table: &Table, changes: &[Vec<u8>]) -> TableUndo {
         let columns = ["id", "v"].map(|name| Field::new(name, DataType::string())).to_vec();
         let of = TableDescriptor { columns, ..TableDescriptor::default() };
         let request = ScanRequest { projection: vec![0, 1], ..ScanRequest::default() };
         let wanted = Arc::new(CdcProjection::new(&of, &request, Some("shop"), true).expect("both are there"));
-        let interest = WalCaptureSpec { mode, wanted, key: Vec::new(), lacks_rows: false };
+        let interest = WalCaptureSpec {
+            mode,
+            wanted,
+            key: Vec::new(),
+            lacks_rows: false,
+            divergence: DivergenceMode::Fail,
+        };
         let shown = VisibleTransactions::parse("9:11:10").expect("a snapshot");
-        let mut rewind = Rewind::new(&interest, std::slice::from_ref(table), shown);
+        let progress = Progress { tables: vec![Table { oid: 3, ..table.clone() }], ..Progress::default() };
+        let mut rewind = Rewind::new(&interest, &progress, shown);
         let head = [relation(3, "t", b'f', &["v", "id"]), begin(100, 9)];
         // The same again, by one that was not over when the tables were read.
         let again = [commit(105), begin(100, 10)];

@@ -6,6 +6,7 @@ use streamkeeper_formats::column::Column;
 use streamkeeper_types::schema::Field;
 use streamkeeper_types::text::time::{self, TimestampFormat};
 
+use super::arrays::push_array;
 use super::pgoutput::Cell;
 use crate::db::cdc::ChangeBatchBuilder;
 
@@ -16,12 +17,19 @@ impl ChangeBatchBuilder {
     /// When the column does not hold it.
     pub(super) fn push(&mut self, column: usize, cell: Cell<'_>) -> OperatorResult<()> {
         let (into, Field { name, data_type }) = (&mut self.columns[column], &self.wanted.columns[column]);
+        let push_scalar = |into: &mut Column, text: &[u8]| {
+            push_text(into, text) || self.wanted.infinity.push(into, name, text)
+        };
+        let push_value = |into: &mut Column, text: &[u8]| match into {
+            Column::List { .. } => push_array(into, text, &push_scalar),
+            _ => push_scalar(into, text),
+        };
         let reason = match cell {
             Cell::Null => {
                 into.push_null();
                 return Ok(());
             }
-            Cell::Text(text) if push_text(into, text) || self.wanted.infinity.push(into, name, text) => {
+            Cell::Text(text) if push_value(into, text) => {
                 return Ok(());
             }
             Cell::Text(text) => format!("cannot convert the value {}", shorten(text)),
@@ -48,6 +56,10 @@ impl ChangeBatchBuilder {
             }
             Column::Text(into) | Column::Binary(into) => {
                 into.push(b"");
+                true
+            }
+            into @ Column::List { .. } => {
+                into.close_row();
                 true
             }
             into => into.push_number(b"0"),

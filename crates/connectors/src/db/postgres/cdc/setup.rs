@@ -5,16 +5,18 @@ use std::time::{Duration, Instant};
 
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 
+use super::catalog::{Catalog, TableDefinition};
+use super::identity::Server;
+use super::membership::empty_root;
 use super::pgoutput::{Lsn, lsn_of, shown};
-use super::progress::{KeyColumn, Order, Progress, Table, TransactionSnapshot};
+use super::progress::{Progress, Table, TransactionSnapshot};
+use super::publication::unpublished_tables;
 use super::relations::{Mode, no_old_rows};
 use super::{PostgresStartupMode, Settings};
 use crate::db::DatabaseError;
 use crate::db::postgres::client::{Connection, literal};
 
-/// The OIDs of PostgreSQL's integer types.
-const INTEGER_TYPE_OIDS: [&str; 3] = ["20", "21", "23"];
-const UUID: &str = "2950";
+pub(super) const UNDEFINED_TABLE: &str = "42P01";
 
 /// Maximum WAL backlog of an existing slot that is replayed for a new snapshot. A slot with a larger backlog
 /// is recreated.
@@ -27,16 +29,22 @@ impl Settings {
 
     pub(super) fn failed(&self, what: &str) -> impl Fn(DatabaseError) -> OperatorError + use<> {
         let what = format!("{}: {what}", self.place());
-        move |failure| failure.during(&what)
+        move |mut failure| {
+            // A partition was dropped or renamed concurrently. The next attempt reads the catalog again.
+            failure.is_transient |= failure.is(UNDEFINED_TABLE);
+            failure.during(&what)
+        }
     }
 
     /// Prepares everything, and says where to begin.
     pub(super) fn begin(&self, connection: &mut Connection, is_first: bool) -> OperatorResult<Progress> {
         let is_read = matches!(self.start, PostgresStartupMode::Latest | PostgresStartupMode::Committed);
-        let (tables, identities) = self.tables(connection, is_read)?;
+        let (catalog, _) = self.catalog(connection, &[])?;
         if self.start == PostgresStartupMode::Snapshot {
+            let tables = self.tables(&Catalog { publication: None, ..catalog }, false)?;
             return Ok(Progress { tables, ..Progress::default() });
         }
+        let tables = self.tables(&catalog, is_read)?;
         let server = self.server(connection)?;
         let level = connection.query("SHOW wal_level").map_err(self.failed("cannot query 'wal_level'"))?;
         if one(&level) != Some("logical") {
@@ -45,20 +53,19 @@ impl Settings {
                  restart the server",
             ));
         }
-        for (table, identity) in tables.iter().zip(identities) {
-            let place = format!("table {}.{}", table.schema, table.name);
-            match (self.interest.mode, identity.as_str()) {
-                (Mode::All, "f") => {}
-                (Mode::All, _) => return Err(self.fatal(no_old_rows(&place))),
-                (Mode::Upsert, "n") => return Err(self.fatal(no_identity(&place))),
-                (Mode::Upsert, "d") if table.key.is_empty() => return Err(self.fatal(no_identity(&place))),
-                (Mode::Upsert, _) => {}
-            }
+        for table in catalog.leaves().chain(catalog.streamed().filter(|table| table.is_partitioned)) {
+            self.check_logged(table)?;
+            self.check_identity(table)?;
+            self.check_row_filter(table)?;
         }
         let columns = self.columns(connection, &tables)?;
-        let is_new = self.publish(connection, &server, &tables)?;
+        let is_new = self.publish(connection, &server, unpublished_tables)?;
         self.check_columns(connection, &server, &columns)?;
-        self.warn_of_partitions(connection, &tables)?;
+
+        let mut progress = Progress { tables, is_strict: true, ..Progress::default() };
+        let (catalog, _) = self.catalog(connection, &progress.tables)?;
+        self.reconcile(connection, &mut progress, catalog)?;
+
         let end = self.end_of_log(connection)?;
         let slot = self.free_slot(connection, is_first)?;
         let next = match slot.map(|slot| slot.confirmed) {
@@ -84,130 +91,79 @@ impl Settings {
                 }
             }
         };
-        Ok(Progress {
-            tables,
-            next,
-            within: None,
-            origin: server.origin,
-            slot_suffix: self.slot_suffix.clone(),
-        })
+        Ok(Progress { next, origin: server.origin, slot_suffix: self.slot_suffix.clone(), ..progress })
     }
 
-    /// Those of the names asked for, with how the log tells which old row is meant.
-    fn tables(
+    /// The tables that a new job captures.
+    fn tables(&self, catalog: &Catalog, is_read: bool) -> OperatorResult<Vec<Table>> {
+        if let Some(leaf) = catalog.leaves().find(|leaf| catalog.table(catalog.streamed_as(leaf)).is_none()) {
+            return Err(self.fatal(format!(
+                "publication '{}' publishes the changes of {leaf} as those of its partitioned table \
+                 (publish_via_partition_root). Name that table in 'table-name', or set a new \
+                 'debezium.publication.name'",
+                self.publication
+            )));
+        }
+
+        let mut tables: Vec<Table> = catalog.streamed().map(|table| table.capture(is_read)).collect();
+        tables.sort_by(|a, b| (&a.schema, &a.name).cmp(&(&b.schema, &b.name)));
+        if tables.is_empty() {
+            let missing = || self.fatal(format!("there is no table {}.{}", self.schema, self.table));
+            tables.push(empty_root(catalog).ok_or_else(missing)?.capture(true));
+        }
+        Ok(tables)
+    }
+
+    pub(super) fn check_logged(&self, table: &TableDefinition) -> OperatorResult<()> {
+        if table.is_logged {
+            return Ok(());
+        }
+        Err(self.fatal(format!(
+            "partition {table} is unlogged or foreign, so the WAL lacks its changes. Run ALTER TABLE … SET \
+             LOGGED, or match only the other partitions in 'table-name'"
+        )))
+    }
+
+    fn check_identity(&self, table: &TableDefinition) -> OperatorResult<()> {
+        let place = format!("table {table}");
+        match self.interest.mode {
+            Mode::All if !table.has_full_identity => Err(self.fatal(no_old_rows(&place))),
+            Mode::Upsert if !table.has_identity() => Err(self.fatal(no_identity(&place))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Reports a row filter: the snapshot would have rows whose changes never arrive.
+    pub(super) fn check_row_filter(&self, table: &TableDefinition) -> OperatorResult<()> {
+        if !table.entries.iter().any(|entry| entry.has_row_filter) {
+            return Ok(());
+        }
+        let cause = format!(
+            "publication '{}' has a row filter for table {table} (set a new 'debezium.publication.name' to \
+             capture all rows)",
+            self.publication
+        );
+        if self.interest.lacks_rows {
+            notice::warn(cause);
+            return Ok(());
+        }
+        self.diverged(cause)
+    }
+
+    /// Checks that the columns of the remaining tables exist and are published.
+    pub(super) fn check_captured_columns(
         &self,
         connection: &mut Connection,
-        is_read: bool,
-    ) -> OperatorResult<(Vec<Table>, Vec<String>)> {
-        let query = format!(
-            "SELECT n.nspname, c.relname, c.relkind, c.relreplident, c.oid, a.attname, a.atttypid \
-             FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
-             LEFT JOIN pg_index i ON i.indrelid = c.oid AND i.indisprimary \
-             LEFT JOIN LATERAL unnest(i.indkey::int2[]) WITH ORDINALITY AS k (number, place) ON TRUE \
-             LEFT JOIN pg_attribute a ON a.attrelid = c.oid AND a.attnum = k.number \
-             WHERE c.relkind IN ('r', 'p') AND {} ORDER BY n.nspname, c.relname, k.place",
-            self.table_condition()
-        );
-        let rows = connection.query(&query).map_err(self.failed("cannot list tables"))?;
-        let (mut tables, mut identities): (Vec<Table>, Vec<String>) = (Vec::new(), Vec::new());
-        let mut partitioned = None;
-        for row in rows {
-            let mut row = row.into_iter();
-            let mut text = || row.next().flatten();
-            let (Some(schema), Some(name), Some(kind), Some(identity), Some(oid)) =
-                (text(), text(), text(), text(), text())
-            else {
-                continue;
-            };
-            if kind == "p" {
-                partitioned = Some(format!("{schema}.{name}"));
-                continue;
-            }
-            if tables.last().is_none_or(|last| last.schema != schema || last.name != name) {
-                let oid = oid.parse().unwrap_or_default();
-                tables.push(Table { oid, ..Table::new(schema, name, is_read) });
-                identities.push(identity);
-            }
-            if let (Some(name), Some(kind), Some(table)) = (text(), text(), tables.last_mut()) {
-                let order = match kind.as_str() {
-                    kind if INTEGER_TYPE_OIDS.contains(&kind) => Order::Number,
-                    UUID => Order::Bytes,
-                    _ => Order::Text,
-                };
-                table.key.push(KeyColumn { name, order });
-            }
-        }
-        match (tables.is_empty(), partitioned) {
-            (false, _) => Ok((tables, identities)),
-            (true, Some(name)) => Err(self.fatal(format!(
-                "table {name} is partitioned, and its changes are logged under its partitions: match \
-                 them with a pattern in 'table-name'"
-            ))),
-            (true, None) => Err(self.fatal(format!("there is no table {}.{}", self.schema, self.table))),
-        }
-    }
-
-    /// Warns that the set of captured partitions is fixed.
-    fn warn_of_partitions(&self, connection: &mut Connection, tables: &[Table]) -> OperatorResult<()> {
-        let oids: Vec<String> = tables.iter().map(|table| table.oid.to_string()).collect();
-        let query = format!(
-            "SELECT pg_partition_root(oid) FROM pg_class WHERE relispartition AND oid IN ({}) AND relname <> {}",
-            oids.join(", "),
-            literal(&self.table)
-        );
-        let roots = connection.query(&query).map_err(self.failed("cannot list partitions"))?;
-        if let Some(root) = one(&roots) {
-            notice::warn(format_args!(
-                "{}: partitions of table {root} that are created later are not captured: create them before \
-                 the job starts, or read them with another job",
-                self.place()
-            ));
-        }
-        Ok(())
-    }
-
-    /// Warns of the tables that match the pattern now, and did not when the job started.
-    pub(super) fn warn_of_new_tables(
-        &self,
-        connection: &mut Connection,
-        captured: &[Table],
+        server: &Server,
+        progress: &Progress,
     ) -> OperatorResult<()> {
-        let query = format!(
-            "SELECT n.nspname || '.' || c.relname FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
-             WHERE c.relkind = 'r' AND {} AND c.oid NOT IN ({}) ORDER BY 1",
-            self.table_condition(),
-            captured.iter().map(|table| table.oid.to_string()).collect::<Vec<_>>().join(", ")
-        );
-        let rows = connection.query(&query).map_err(self.failed("cannot list tables"))?;
-        let names: Vec<String> = rows.into_iter().flatten().flatten().collect();
-        if !names.is_empty() {
-            notice::warn(format_args!(
-                "{}: these tables match 'table-name', but are not captured, because they did not when the job \
-                 started; read them with another job: {}",
-                self.place(),
-                names.join(", ")
-            ));
-        }
-        Ok(())
+        let tables: Vec<Table> = progress.tables.iter().filter(|table| !table.is_gone).cloned().collect();
+        let columns = self.columns(connection, &tables)?;
+        self.check_columns(connection, server, &columns)
     }
 
-    /// The SQL condition on `pg_class c` and `pg_namespace n` that selects the tables to capture.
-    fn table_condition(&self) -> String {
-        let matches = |column: &str, name: &str| {
-            format!("({column} = {} OR {column} ~ {})", literal(name), literal(&format!("^(?:{name})$")))
-        };
-        format!(
-            "c.relpersistence = 'p' AND n.nspname NOT IN ('pg_catalog', 'information_schema') AND {} AND {}",
-            matches("n.nspname", &self.schema),
-            matches("c.relname", &self.table)
-        )
-    }
-
-    /// Whether the log can be read on from where a checkpoint has left it.
-    pub(super) fn check(&self, connection: &mut Connection, progress: &mut Progress) -> OperatorResult<()> {
-        let server = self.server(connection)?;
-        self.recognise(&server, progress)?;
-        self.look_for_tables(connection, &mut progress.tables)?;
+    /// Checks that the slot still has the WAL after the checkpointed position.
+    pub(super) fn check_slot(&self, connection: &mut Connection, progress: &Progress) -> OperatorResult<()> {
         match self.slot(connection)? {
             None => Err(self.fatal(self.gone("slot '{slot}' no longer exists", None))),
             Some(slot) if slot.confirmed > progress.next => {
@@ -248,6 +204,14 @@ impl Settings {
         Ok(())
     }
 
+    /// Returns a position after all visible transactions, which the stream reaches even on an idle server.
+    pub(super) fn write_marker(&self, connection: &mut Connection) -> OperatorResult<Lsn> {
+        let rows = connection
+            .query("SELECT pg_logical_emit_message(true, 'streamkeeper', '')")
+            .map_err(self.failed("cannot write a marker to the WAL with pg_logical_emit_message"))?;
+        one(&rows).and_then(lsn_of).ok_or_else(|| self.fatal("the server returned no WAL position"))
+    }
+
     pub(super) fn end_of_log(&self, connection: &mut Connection) -> OperatorResult<Lsn> {
         let rows = connection.query("SELECT pg_current_wal_insert_lsn()");
         let rows = rows.map_err(self.failed("cannot query the current WAL position"))?;
@@ -258,7 +222,7 @@ impl Settings {
 fn no_identity(place: &str) -> String {
     format!(
         "{place}: the table has no replica identity, so deleted rows cannot be identified. Add a \
-         PRIMARY KEY, or run ALTER TABLE … REPLICA IDENTITY FULL"
+         PRIMARY KEY that is not DEFERRABLE, or run ALTER TABLE … REPLICA IDENTITY FULL"
     )
 }
 

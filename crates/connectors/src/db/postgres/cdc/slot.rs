@@ -10,6 +10,7 @@ use super::identity::Server;
 use super::pgoutput::{Lsn, lsn_of, shown};
 use super::progress::TransactionSnapshot;
 use super::setup::one;
+use crate::db::cdc::RESNAPSHOT;
 use crate::db::postgres::client::{Connection, literal, quoted};
 
 /// The first PostgreSQL version that supports failover slots.
@@ -89,18 +90,16 @@ impl Settings {
     pub(super) fn gone(&self, why: &str, slot: Option<&Slot>) -> String {
         let name = &self.slot;
         let advice = match slot.map(|slot| &slot.reader) {
-            None => "Restart the job from scratch, without its checkpoint or savepoint".to_owned(),
-            Some(Some(reader)) => format!(
-                "The slot is in use by {reader}: restart this job from scratch with its own \
-                 'slot.name', without its checkpoint or savepoint"
-            ),
-            Some(None) => format!(
-                "Restart the job from scratch, without its checkpoint or savepoint. If no other job \
-                 uses the slot, not even a stopped one, first run SELECT \
-                 pg_drop_replication_slot('{name}'); otherwise choose another 'slot.name'"
-            ),
+            None => String::new(),
+            Some(Some(reader)) => {
+                format!(". The slot is in use by {reader}, so choose another 'slot.name' first")
+            }
+            Some(None) => {
+                ". If another job uses the slot, even a stopped one, choose another 'slot.name' first"
+                    .to_owned()
+            }
         };
-        format!("{}, so changes are missing. {advice}", why.replace("{slot}", name))
+        format!("{}, so changes are missing. {RESNAPSHOT}{advice}", why.replace("{slot}", name))
     }
 
     /// Answers from where on the log has all transactions that the database does not show from now on.
@@ -111,7 +110,7 @@ impl Settings {
         if self.failover && server.version < WITH_FAILOVER {
             notice::warn(format_args!(
                 "{}: PostgreSQL {} does not support failover slots ('debezium.slot.failover'): after \
-                 a failover the job must be restarted from scratch",
+                 a failover the job needs a new snapshot (--resnapshot)",
                 self.place(),
                 server.version
             ));

@@ -1,22 +1,33 @@
 //! Reads the initial snapshot of the tables as of the start LSN. Rows are read in key order, so a restored
 //! reader can resume after any row.
 
+use std::sync::Arc;
+
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::{DELETE, INSERT};
 
+use super::catalog::Catalog;
 use super::follow::PostgresChangeSender;
-use super::pgoutput::{Cell, lsn_of};
+use super::pgoutput::Cell;
 use super::progress::{Key, KeyColumn, Order, Progress, Table};
 use super::relations::{WalCaptureSpec, row_text};
 use super::rewind::{OriginalRow, Rewind, RowValues, TableUndo};
 use super::stream::{ReplicationEvent, Stream};
 use super::visibility::VisibleTransactions;
 use super::{PostgresStartupMode, Settings};
-use crate::db::cdc::{CdcProjection, ChangeBatchBuilder};
+use crate::db::cdc::{CdcProjection, ChangeBatchBuilder, RESNAPSHOT};
 use crate::db::postgres::client::{Connection, literal, quoted};
 
+/// The FROM item of a table. In `snapshot` mode there is no catalog, and inheriting tables are included.
+fn scan_target(table: &Table, catalog: &Catalog) -> String {
+    match catalog.table(table.oid) {
+        Some(definition) => definition.scan_target(),
+        None => format!("{}.{}", quoted(&table.schema), quoted(&table.name)),
+    }
+}
+
 /// The query for the rows behind a key: the columns of the key, then those that are wanted.
-fn query(table: &Table, wanted: &CdcProjection, behind: Option<&Key>) -> String {
+fn query(table: &Table, catalog: &Catalog, wanted: &CdcProjection, behind: Option<&Key>) -> String {
     let ordered = |column: &KeyColumn| match column.order {
         Order::Number | Order::Bytes => quoted(&column.name),
         Order::Text => format!("{}::text COLLATE \"C\"", quoted(&column.name)),
@@ -24,8 +35,7 @@ fn query(table: &Table, wanted: &CdcProjection, behind: Option<&Key>) -> String 
     let names = table.key.iter().map(|key| &key.name).chain(wanted.columns.iter().map(|column| &column.name));
     let names: Vec<String> = names.map(|name| quoted(name)).collect();
     let key = table.key.iter().map(ordered).collect::<Vec<_>>().join(", ");
-    let mut query =
-        format!("SELECT {} FROM {}.{}", names.join(", "), quoted(&table.schema), quoted(&table.name));
+    let mut query = format!("SELECT {} FROM {}", names.join(", "), scan_target(table, catalog));
     if let Some(behind) = behind {
         let values: Vec<String> = behind.iter().map(|value| literal(value)).collect();
         query.push_str(&format!(" WHERE ({key}) > ({})", values.join(", ")));
@@ -37,14 +47,18 @@ fn query(table: &Table, wanted: &CdcProjection, behind: Option<&Key>) -> String 
 }
 
 /// The query for the columns that are wanted of the row with a key.
-pub(super) fn row_query(table: &Table, interest: &WalCaptureSpec, key: &[&[u8]]) -> String {
+pub(super) fn row_query(
+    table: &Table,
+    catalog: &Catalog,
+    interest: &WalCaptureSpec,
+    key: &[&[u8]],
+) -> String {
     let names: Vec<String> = interest.wanted.columns.iter().map(|column| quoted(&column.name)).collect();
     let is_it = interest.key.iter().zip(key);
     let is_it =
         is_it.map(|(name, text)| format!("{} = {}", quoted(name), literal(&String::from_utf8_lossy(text))));
     let condition = is_it.collect::<Vec<_>>().join(" AND ");
-    let (schema, name) = (quoted(&table.schema), quoted(&table.name));
-    format!("SELECT {} FROM {schema}.{name} WHERE {condition}", names.join(", "))
+    format!("SELECT {} FROM {} WHERE {condition}", names.join(", "), scan_target(table, catalog))
 }
 
 /// Calls `take` with each value of a line of `COPY`'s text format.
@@ -90,13 +104,15 @@ impl Settings {
         told: &mut Progress,
         outlet: &PostgresChangeSender,
     ) -> OperatorResult<bool> {
-        if told.tables.iter().all(|table| table.is_read) {
+        let is_due = |table: &Table| !table.is_read && !table.is_gone;
+        if !told.tables.iter().any(is_due) {
             return Ok(true);
         }
-        if let Some(table) = told.tables.iter().find(|table| table.last.as_ref().is_some_and(Vec::is_empty)) {
+        if let Some(table) =
+            told.tables.iter().find(|table| is_due(table) && table.last.as_ref().is_some_and(Vec::is_empty))
+        {
             return Err(self.fatal(format!(
-                "table {}.{} has no primary key, so its partial snapshot cannot be resumed. Drop the \
-                 slot, and restart the job from scratch, without its checkpoint",
+                "table {}.{} has no primary key, so its partial snapshot cannot be resumed. {RESNAPSHOT}",
                 table.schema, table.name
             )));
         }
@@ -111,7 +127,7 @@ impl Settings {
         let shown = shown.ok_or_else(|| self.fatal("the server returned no transaction snapshot"))?;
         let Some(before) = self.rewind(told, shown, outlet)? else { return Ok(false) };
         for (at, before) in before.into_iter().enumerate() {
-            if !told.tables[at].is_read && !self.read_table(connection, told, at, before, outlet)? {
+            if is_due(&told.tables[at]) && !self.read_table(connection, told, at, before, outlet)? {
                 return Ok(false);
             }
         }
@@ -127,16 +143,10 @@ impl Settings {
         shown: VisibleTransactions,
         outlet: &PostgresChangeSender,
     ) -> OperatorResult<Option<Vec<TableUndo>>> {
-        let mut rewind = Rewind::new(&self.interest, &told.tables, shown);
+        let mut rewind = Rewind::new(&self.interest, told, shown);
         if self.start != PostgresStartupMode::Snapshot {
-            // Everything that is shown is in the log before this message, which also makes it go on when nothing else happens.
             let mut other = Connection::open(&self.address).map_err(self.failed("cannot connect"))?;
-            let mark = "SELECT pg_logical_emit_message(true, 'streamkeeper', '')";
-            let rows = other
-                .query(mark)
-                .map_err(self.failed("cannot write a marker to the WAL with pg_logical_emit_message"))?;
-            let end = rows.first().and_then(|row| lsn_of(row.first()?.as_deref()?));
-            let end = end.ok_or_else(|| self.fatal("the server returned no WAL position"))?;
+            let end = self.write_marker(&mut other)?;
             let mut stream = Stream::start(self, told.next, &outlet.wishes)?;
             while rewind.place < end {
                 if outlet.wishes.are_over() {
@@ -165,7 +175,7 @@ impl Settings {
         let failed = self.failed(&format!("cannot read table {}.{}", name.0, name.1));
         let wrong = |e: OperatorError| self.fatal(format!("table {}.{}: {e}", name.0, name.1));
         let wanted = &self.interest.wanted;
-        let copy = format!("COPY ({}) TO STDOUT", query(&table, wanted, table.last.as_ref()));
+        let copy = format!("COPY ({}) TO STDOUT", query(&table, &told.catalog, wanted, table.last.as_ref()));
         connection.copy_out(&copy).map_err(&failed)?;
         let mut rows = ChangeBatchBuilder::new(wanted.clone());
         let (width, key_width) = (wanted.columns.len(), table.key.len());
@@ -213,6 +223,7 @@ impl Settings {
             if rows.is_full() {
                 let last = key.iter().map(|text| String::from_utf8_lossy(text).into_owned()).collect();
                 told.tables[at].last = Some(last);
+                told.tables[at].count_rows(rows.count(INSERT) as i64);
                 if !outlet.send(Some(rows.finish()?), told) {
                     return Ok(false);
                 }
@@ -224,16 +235,26 @@ impl Settings {
         for (row, count) in before.counts {
             (0..count).try_for_each(|_| push(&mut rows, &row, INSERT, name)).map_err(wrong)?;
         }
-        told.tables[at].is_read = true;
+
+        let table = &mut told.tables[at];
+        table.is_read = true;
+        table.count_rows(rows.count(INSERT) as i64);
+        if table.row_count == Some(0) {
+            Arc::make_mut(&mut table.columns).written.clear();
+        }
         let last = (rows.len() > 0).then(|| rows.finish()).transpose()?;
         Ok(outlet.send(last, told))
     }
 }
 
+pub(super) fn push_values(rows: &mut ChangeBatchBuilder, row: &RowValues) -> OperatorResult<()> {
+    row.iter()
+        .enumerate()
+        .try_for_each(|(at, text)| rows.push(at, text.as_deref().map_or(Cell::Null, Cell::Text)))
+}
+
 fn push(rows: &mut ChangeBatchBuilder, row: &RowValues, kind: i8, name: (&str, &str)) -> OperatorResult<()> {
-    for (at, text) in row.iter().enumerate() {
-        rows.push(at, text.as_deref().map_or(Cell::Null, Cell::Text))?;
-    }
+    push_values(rows, row)?;
     rows.end(kind, 0, name);
     Ok(())
 }

@@ -15,6 +15,7 @@ use super::Settings;
 use super::pgoutput::{Lsn, shown};
 use super::setup::one;
 use crate::db::DatabaseError;
+use crate::db::cdc::RESNAPSHOT;
 use crate::db::cdc::ReaderSignals;
 use crate::db::postgres::client::{Connection, literal, quoted};
 
@@ -102,7 +103,7 @@ impl<'a> Stream<'a> {
                         is_told = true;
                         notice::warn(settings.in_use(None));
                     }
-                    std::thread::sleep(Duration::from_millis(200));
+                    std::thread::sleep(begun.elapsed().min(Duration::from_millis(200)));
                 }
                 Err(failure) => return Err(settings.stopped(failure)),
             }
@@ -213,8 +214,7 @@ impl Settings {
     fn stopped(&self, failure: DatabaseError) -> OperatorError {
         if failure.is("42704") {
             return self.fatal(format!(
-                "cannot stream the WAL: {}. The slot may be older than the publication. Restart the \
-                 job from scratch, without its checkpoint or savepoint, and with another 'slot.name'",
+                "cannot stream the WAL: {}. The slot may be older than the publication. {RESNAPSHOT}",
                 failure.message
             ));
         }

@@ -1,0 +1,61 @@
+//! Reports that the emitted rows no longer add up to the source tables.
+
+use std::fmt::Display;
+
+use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_formats::options::Options;
+use streamkeeper_types::ConnectorError;
+
+use super::APPEND_ONLY;
+
+pub(crate) const DIVERGENCE_MODE: &str = "scan.divergence.mode";
+
+/// The remedy for missing changes.
+pub(crate) const RESNAPSHOT: &str = "Run the script with --resnapshot, which takes a new snapshot and replaces \
+     the contents of its sinks (for a materialized table, ALTER MATERIALIZED TABLE … REFRESH)";
+
+/// What a source does when rows have changed in a way that its log does not show.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DivergenceMode {
+    Fail,
+    Warn,
+}
+
+impl DivergenceMode {
+    /// The mode that the options set or imply. An append-only table is a history, and not a copy.
+    pub(crate) fn of(options: &Options<'_>) -> Result<Option<Self>, ConnectorError> {
+        match options.get(DIVERGENCE_MODE).map(str::to_ascii_lowercase).as_deref() {
+            Some("fail") => Ok(Some(Self::Fail)),
+            Some("warn") => Ok(Some(Self::Warn)),
+            Some(other) => Err(options.invalid(DIVERGENCE_MODE, other, "fail or warn")),
+            None => Ok(options.bool(APPEND_ONLY.name, false)?.then_some(Self::Warn)),
+        }
+    }
+
+    /// Fails or warns, with the cause and the remedy.
+    pub(crate) fn report(self, cause: impl Display) -> OperatorResult<()> {
+        let message = format!("{cause}, so the job's output may differ from the source. {RESNAPSHOT}");
+        if self == Self::Warn {
+            notice::warn(message);
+            return Ok(());
+        }
+        Err(OperatorError::fatal(format!(
+            "{message}. To accept the difference instead, resume with '{DIVERGENCE_MODE}' = 'warn'"
+        )))
+    }
+
+    /// Reports that a restored job reads a column in which earlier rows have values.
+    pub(crate) fn report_missed_values(self, table: impl Display, column: &str) -> OperatorResult<()> {
+        self.report(format_args!(
+            "column `{column}` of table {table} has values that the job has not read, from a DEFAULT or from \
+             earlier writes"
+        ))
+    }
+}
+
+pub(crate) fn warn_of_unread_column(table: impl Display, column: &str) {
+    notice::warn(format_args!(
+        "table {table} has a new column `{column}`, which the job does not read. To copy it, add it to the \
+         script and to the sink, and resume the job"
+    ));
+}

@@ -1,0 +1,125 @@
+//! Decides whether a restored job can start to read a column, and reports new columns that a job does not read.
+//!
+//! The rows emitted so far count as NULL in that column. This is right unless DDL filled it, or a change that the
+//! job has already passed had a value in it.
+
+use std::sync::Arc;
+
+use streamkeeper_dataflow::OperatorResult;
+
+use super::Settings;
+use super::changes::BinlogCaptureSpec;
+use super::layout::is_same;
+use super::progress::{SnapshotProgress, Tables, quoted};
+use super::server::Server;
+use super::statements::Statement;
+use super::tokenizer::{TokenCursor, tokens};
+use crate::db::cdc::{RESNAPSHOT, warn_of_unread_column};
+
+impl Settings {
+    /// Checks the columns that the job reads now, and did not read before its checkpoint.
+    pub(super) fn check_added_columns(&self, tables: &mut Tables, server: &mut Server) -> OperatorResult<()> {
+        let wanted = &self.interest.wanted.columns;
+        let was_read = |name: &str| tables.read_columns.iter().flatten().any(|read| is_same(read, name));
+        for column in wanted.iter().filter(|column| !was_read(&column.name)) {
+            for table in &tables.read {
+                let entry = (table.name.clone(), column.name.to_lowercase());
+                if table.layout.find(&column.name).is_none() {
+                    if server.layout_now(&table.name)?.is_some_and(|now| now.find(&column.name).is_none()) {
+                        return Err(server.fatal(format!(
+                            "table {} has no column `{}`: add it before you resume the job",
+                            table.name, column.name
+                        )));
+                    }
+                    if !column.data_type.nullable {
+                        return Err(server.fatal(format!(
+                            "the added column `{}` is declared NOT NULL, but earlier rows lack it. {RESNAPSHOT}",
+                            column.name
+                        )));
+                    }
+                    tables.awaited_columns.insert(entry);
+                    continue;
+                }
+
+                let has_emitted = tables.read_columns.is_some() && table.read != SnapshotProgress::Nothing;
+                if has_emitted && !tables.null_columns.contains(&entry) {
+                    let query = format!(
+                        "SELECT 1 FROM {} WHERE {} IS NOT NULL LIMIT 1",
+                        table.name.quoted(),
+                        quoted(&column.name)
+                    );
+                    if !server.rows::<1>("cannot check an added column", &query)?.is_empty() {
+                        self.interest.divergence.report_missed_values(&table.name, &column.name)?;
+                    }
+                }
+            }
+        }
+        tables.read_columns = Some(wanted.iter().map(|column| column.name.clone()).collect());
+        Ok(())
+    }
+}
+
+impl BinlogCaptureSpec {
+    /// Records the columns that a statement has added to the captured tables.
+    pub(super) fn track_added_columns(
+        &self,
+        statement: &Statement<'_>,
+        before: &Tables,
+        tables: &mut Arc<Tables>,
+    ) -> OperatorResult<()> {
+        let words = tokens(statement.text, statement.syntax, usize::MAX);
+        let Tables { read, null_columns, awaited_columns, .. } = Arc::make_mut(tables);
+        // Any other statement that names the column may have filled it, as MODIFY … NOT NULL does.
+        null_columns.retain(|(name, column)| {
+            read.iter().any(|table| table.name == *name && table.layout.find(column).is_some())
+                && !clauses_naming(TokenCursor(&words), column).any(fills_rows)
+        });
+
+        for table in read.iter() {
+            let Some(old) = before.read.iter().find(|old| old.name == table.name) else { continue };
+            if Arc::ptr_eq(&old.layout, &table.layout) {
+                continue;
+            }
+            for column in table.layout.columns.iter().filter(|column| old.layout.find(&column.name).is_none())
+            {
+                let entry = (table.name.clone(), column.name.to_lowercase());
+                let clauses = || clauses_naming(TokenCursor(&words), &column.name);
+                let is_null = clauses().next().is_some() && !clauses().any(fills_rows);
+                let was_awaited = awaited_columns.remove(&entry);
+
+                if !self.wanted.columns.iter().any(|wanted| is_same(&wanted.name, &column.name)) {
+                    warn_of_unread_column(&table.name, &column.name);
+                } else if was_awaited && !is_null && table.read != SnapshotProgress::Nothing {
+                    self.divergence.report_missed_values(&table.name, &column.name)?;
+                }
+                if is_null {
+                    null_columns.insert(entry);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The comma-separated parts of a statement that name a column, other than as a position.
+fn clauses_naming<'a>(statement: TokenCursor<'a>, column: &str) -> impl Iterator<Item = TokenCursor<'a>> {
+    statement.list().into_iter().filter(move |clause| {
+        let mut words = suffixes(*clause).take_while(|rest| !{ *rest }.take("AFTER"));
+        words.any(|mut rest| rest.name().is_some_and(|name| is_same(name, column)))
+    })
+}
+
+/// Whether a clause of ALTER TABLE may give existing rows a value.
+fn fills_rows(clause: TokenCursor<'_>) -> bool {
+    const FILLING: [&str; 8] =
+        ["NOT NULL", "DEFAULT", "AS", "AUTO_INCREMENT", "SERIAL", "PRIMARY", "CHANGE", "RENAME"];
+    let has = |word: &str| suffixes(clause).any(|mut rest| rest.take(word));
+
+    // Without explicit_defaults_for_timestamp, a TIMESTAMP is NOT NULL.
+    (has("TIMESTAMP") && !has("NULL"))
+        || suffixes(clause).any(|mut rest| !rest.take("DEFAULT NULL") && rest.take_any(&FILLING))
+}
+
+fn suffixes(words: TokenCursor<'_>) -> impl Iterator<Item = TokenCursor<'_>> {
+    (0..words.0.len()).map(move |at| TokenCursor(&words.0[at..]))
+}

@@ -1,0 +1,251 @@
+//! Reads the definitions of the publication and the tables. The WAL has no DDL, so checkpoints store them, and
+//! `drift` compares them with the current ones.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use streamkeeper_dataflow::OperatorResult;
+
+use super::Settings;
+use super::progress::{KeyColumn, Order, Table};
+use super::setup::one;
+use super::visibility::VisibleTransactions;
+use crate::db::cdc::DivergenceMode;
+use crate::db::postgres::client::{Connection, literal, quoted};
+
+const INTEGER_TYPE_OIDS: [u32; 3] = [20, 21, 23];
+const UUID_TYPE_OID: u32 = 2950;
+
+/// The part of the system catalog that the source depends on.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Catalog {
+    pub(super) publication: Option<PublicationDefinition>,
+    /// The matched and the captured tables, sorted by OID.
+    pub(super) tables: Vec<TableDefinition>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct PublicationDefinition {
+    pub(super) oid: u32,
+    /// The transaction that last set its options or its owner.
+    pub(super) version: u32,
+    /// Its whole row in `pg_publication`.
+    pub(super) definition: String,
+    /// The value of `publish_via_partition_root`.
+    pub(super) is_via_root: bool,
+    /// The statements that it does not publish, such as `UPDATE`.
+    pub(super) omitted: BTreeSet<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct TableDefinition {
+    pub(super) oid: u32,
+    pub(super) schema: String,
+    pub(super) name: String,
+    /// The `relfilenode`, which changes when the table is rewritten or truncated.
+    pub(super) file: u32,
+    /// Whether the options name it, or a table of which it is a partition.
+    pub(super) is_matched: bool,
+    pub(super) is_partitioned: bool,
+    /// False for unlogged and foreign tables.
+    pub(super) is_logged: bool,
+    /// The table of which it is a partition.
+    pub(super) parent: Option<u32>,
+    /// Whether it may have been a table of its own before it became a partition.
+    pub(super) was_attached: bool,
+    pub(super) has_unmatched_children: bool,
+    pub(super) has_full_identity: bool,
+    pub(super) keys: Vec<KeyDefinition>,
+    pub(super) columns: Vec<ColumnDefinition>,
+    /// The ways in which the publication includes it, from the table itself up to its root.
+    pub(super) entries: Vec<PublicationEntry>,
+    /// The server's count of row changes that the publication omits. At most 1 for an unpublished table.
+    pub(super) unpublished_writes: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct KeyDefinition {
+    pub(super) is_primary: bool,
+    pub(super) is_deferrable: bool,
+    pub(super) is_identity: bool,
+    /// The column numbers, without those of INCLUDE.
+    columns: Vec<i16>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ColumnDefinition {
+    pub(super) name: String,
+    pub(super) number: i16,
+    type_oid: u32,
+    /// The transaction that last altered it.
+    pub(super) version: u32,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_generated: bool,
+    /// Whether ADD COLUMN gave the existing rows a value without rewriting them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) has_missing_value: bool,
+    /// Whether it has a default, or is NOT NULL.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) has_default: bool,
+    /// The OID and text of each label of its enum type.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) labels: BTreeSet<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct PublicationEntry {
+    /// Changes when the table leaves the publication or its parent, even if it returns.
+    id: String,
+    /// The published table: the table itself, or an ancestor.
+    pub(super) table: u32,
+    /// False for FOR ALL TABLES and FOR TABLES IN SCHEMA.
+    pub(super) is_explicit: bool,
+    pub(super) has_row_filter: bool,
+}
+
+impl Catalog {
+    pub(super) fn table(&self, oid: u32) -> Option<&TableDefinition> {
+        self.tables.binary_search_by_key(&oid, |table| table.oid).ok().map(|at| &self.tables[at])
+    }
+
+    pub(super) fn is_via_root(&self) -> bool {
+        self.publication.as_ref().is_some_and(|publication| publication.is_via_root)
+    }
+
+    /// The OID under which the replication stream has the changes of a table.
+    pub(super) fn streamed_as(&self, table: &TableDefinition) -> u32 {
+        table.entries.last().filter(|_| self.is_via_root()).map_or(table.oid, |entry| entry.table)
+    }
+
+    /// The matched tables that store rows.
+    pub(super) fn leaves(&self) -> impl Iterator<Item = &TableDefinition> {
+        self.tables.iter().filter(|table| table.is_matched && !table.is_partitioned)
+    }
+
+    /// The matched tables that appear in the replication stream, once they are published.
+    pub(super) fn streamed(&self) -> impl Iterator<Item = &TableDefinition> {
+        self.tables.iter().filter(|table| {
+            let has_changes = !table.is_partitioned || (self.is_via_root() && !table.entries.is_empty());
+            table.is_matched && has_changes && self.streamed_as(table) == table.oid
+        })
+    }
+
+    /// The topmost matched ancestor of a partition, or else the table itself.
+    pub(super) fn root<'a>(&'a self, table: &'a TableDefinition) -> &'a TableDefinition {
+        table.parent.and_then(|parent| self.table(parent)).map_or(table, |parent| self.root(parent))
+    }
+}
+
+impl TableDefinition {
+    /// The quoted name.
+    pub(super) fn path(&self) -> String {
+        format!("{}.{}", quoted(&self.schema), quoted(&self.name))
+    }
+
+    /// The FROM item for its rows and those of its partitions, but not those of inheriting tables.
+    pub(super) fn scan_target(&self) -> String {
+        if self.is_partitioned { self.path() } else { format!("ONLY {}", self.path()) }
+    }
+
+    pub(super) fn column(&self, name: &str) -> Option<&ColumnDefinition> {
+        self.columns.iter().find(|column| column.name == name)
+    }
+
+    pub(super) fn has_identity(&self) -> bool {
+        self.has_full_identity || self.keys.iter().any(|key| key.is_identity && !key.is_deferrable)
+    }
+
+    /// Whether the primary key or the declared key can have duplicates inside a transaction.
+    pub(super) fn has_deferrable_key(&self, declared_key: &[String]) -> bool {
+        self.keys.iter().filter(|key| key.is_deferrable).any(|key| {
+            key.is_primary || self.key_columns(key).all(|column| declared_key.contains(&column.name))
+        })
+    }
+
+    fn key_columns(&self, key: &KeyDefinition) -> impl Iterator<Item = &ColumnDefinition> {
+        key.columns.iter().filter_map(|number| self.columns.iter().find(|column| column.number == *number))
+    }
+
+    /// The progress of this table at the start of its capture.
+    pub(super) fn capture(&self, skips_snapshot: bool) -> Table {
+        let primary_key = self.keys.iter().filter(|key| key.is_primary).flat_map(|key| self.key_columns(key));
+        let key = primary_key.map(|column| {
+            let order = match column.type_oid {
+                oid if INTEGER_TYPE_OIDS.contains(&oid) => Order::Number,
+                UUID_TYPE_OID => Order::Bytes,
+                _ => Order::Text,
+            };
+            KeyColumn { name: column.name.clone(), order }
+        });
+        Table {
+            oid: self.oid,
+            key: key.collect(),
+            row_count: (!skips_snapshot).then_some(0),
+            ..Table::new(self.schema.clone(), self.name.clone(), skips_snapshot)
+        }
+    }
+}
+
+impl fmt::Display for TableDefinition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.schema, self.name)
+    }
+}
+
+impl Settings {
+    /// Reads the current definitions, and the transactions whose DDL they include.
+    pub(super) fn catalog(
+        &self,
+        connection: &mut Connection,
+        captured: &[Table],
+    ) -> OperatorResult<(Catalog, VisibleTransactions)> {
+        let failed = self.failed("cannot list tables");
+        // The query's estimated cost would trigger JIT compilation, which takes far longer than running it.
+        let probe = "SELECT to_regclass('pg_publication_namespace'), set_config(name, 'off', false) \
+                     FROM pg_settings WHERE name = 'jit'";
+        let published_schemas = match one(&connection.query(probe).map_err(&failed)?) {
+            Some(_) => "SELECT oid, pnpubid, pnnspid FROM pg_publication_namespace",
+            None => "SELECT 0::oid, 0::oid, 0::oid",
+        };
+
+        let matches = |column: &str, name: &str| {
+            format!("({column} = {} OR {column} ~ {})", literal(name), literal(&format!("^(?:{name})$")))
+        };
+        let oids: Vec<String> = captured.iter().map(|table| table.oid.to_string()).collect();
+        let query = format!(
+            "WITH parameters (publication, captured, counts_writes) AS (SELECT {}::name, '{{{}}}'::oid[], {}), \
+             published_schemas (oid, pnpubid, pnnspid) AS ({published_schemas}), \
+             named AS (SELECT c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
+             WHERE c.relkind IN ('r', 'p') AND c.relpersistence = 'p' \
+             AND n.nspname NOT IN ('pg_catalog', 'information_schema') AND {} AND {}) \
+             SELECT * FROM ({}) AS definitions",
+            literal(&self.publication),
+            oids.join(","),
+            self.interest.divergence == DivergenceMode::Fail,
+            matches("n.nspname", &self.schema),
+            matches("c.relname", &self.table),
+            include_str!("catalog.sql")
+        );
+        let rows = connection.query(&query).map_err(&failed)?;
+
+        let catalog = serde_json::from_str(one(&rows).unwrap_or_default())
+            .map_err(|error| self.fatal(format!("cannot parse the table definitions: {error}")))?;
+        let visible = rows.first().and_then(|row| VisibleTransactions::parse(row.get(1)?.as_deref()?));
+        Ok((catalog, visible.ok_or_else(|| self.fatal("the server returned no transaction snapshot"))?))
+    }
+
+    /// Whether any row of the table satisfies an SQL condition.
+    pub(super) fn has_row(
+        &self,
+        connection: &mut Connection,
+        table: &TableDefinition,
+        condition: &str,
+    ) -> OperatorResult<bool> {
+        let query = format!(
+            "SET LOCAL statement_timeout = 0; SELECT 1 FROM {} WHERE {condition} LIMIT 1",
+            table.scan_target()
+        );
+        Ok(!connection.query(&query).map_err(self.failed(&format!("cannot read table {table}")))?.is_empty())
+    }
+}

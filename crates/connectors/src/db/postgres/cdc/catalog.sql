@@ -1,0 +1,86 @@
+-- The JSON of a `Catalog`, and the transaction snapshot that it was read in. Locks no user table.
+WITH RECURSIVE publication AS (
+  SELECT p.*, p.xmin::text AS version, to_jsonb(p)::text AS definition
+  FROM pg_publication p WHERE pubname = (SELECT publication FROM parameters)
+), matched (oid) AS (
+  SELECT oid FROM named
+  UNION
+  SELECT c.oid FROM matched m JOIN pg_inherits i ON i.inhparent = m.oid
+  JOIN pg_class c ON c.oid = i.inhrelid AND c.relispartition
+), ancestors (oid, ancestor, depth, attachments) AS (
+  SELECT oid, oid, 0, '' FROM (SELECT oid FROM matched UNION SELECT unnest(captured) FROM parameters) AS tables
+  UNION ALL
+  SELECT a.oid, i.inhparent, a.depth + 1, a.attachments || '/' || i.xmin::text
+  FROM ancestors a JOIN pg_class c ON c.oid = a.ancestor AND c.relispartition
+  JOIN pg_inherits i ON i.inhrelid = c.oid
+), entries AS (
+  SELECT a.oid, json_agg(json_build_object(
+    'id', e.id::text || a.attachments, 'table', a.ancestor::int8, 'is_explicit', e.is_explicit,
+    'has_row_filter', e.has_row_filter
+  ) ORDER BY a.depth, e.id) AS list
+  FROM ancestors a JOIN pg_class c ON c.oid = a.ancestor, publication p, LATERAL (
+    SELECT r.oid, true, to_jsonb(r) ->> 'prqual' IS NOT NULL
+    FROM pg_publication_rel r WHERE r.prpubid = p.oid AND r.prrelid = c.oid
+    UNION ALL
+    SELECT s.oid, false, false FROM published_schemas s WHERE s.pnpubid = p.oid AND s.pnnspid = c.relnamespace
+    UNION ALL
+    SELECT p.oid, false, false WHERE p.puballtables
+  ) AS e (id, is_explicit, has_row_filter)
+  GROUP BY a.oid
+), tables AS (
+  SELECT c.oid, json_build_object(
+    'oid', c.oid::int8, 'schema', n.nspname, 'name', c.relname, 'file', c.relfilenode::int8,
+    'is_matched', c.oid IN (SELECT oid FROM matched),
+    'is_partitioned', c.relkind = 'p',
+    'is_logged', c.relkind = 'p' OR (c.relkind = 'r' AND c.relpersistence = 'p'),
+    'parent', (SELECT inhparent::int8 FROM pg_inherits WHERE inhrelid = c.oid AND c.relispartition),
+    -- ATTACH PARTITION updates every user column, and no system column.
+    'was_attached', c.relispartition AND NOT EXISTS (
+      SELECT FROM pg_attribute a, pg_attribute s
+      WHERE a.attrelid = c.oid AND a.attnum > 0 AND s.attrelid = c.oid AND s.attnum = -1
+      AND a.xmin = s.xmin AND a.cmin = s.cmin),
+    'has_unmatched_children', EXISTS (
+      SELECT FROM pg_inherits WHERE inhparent = c.oid AND inhrelid NOT IN (SELECT oid FROM matched)),
+    'has_full_identity', c.relreplident = 'f',
+    'keys', ARRAY(
+      SELECT json_build_object(
+        'is_primary', i.indisprimary, 'is_deferrable', NOT i.indimmediate,
+        'is_identity', CASE c.relreplident WHEN 'd' THEN i.indisprimary WHEN 'i' THEN i.indisreplident ELSE false END,
+        'columns', (i.indkey::int2[])[0:i.indnkeyatts - 1])
+      FROM pg_index i WHERE i.indrelid = c.oid AND (i.indisprimary OR i.indisreplident OR NOT i.indimmediate)
+      ORDER BY i.indexrelid),
+    'columns', ARRAY(
+      SELECT json_build_object(
+        'name', a.attname, 'number', a.attnum, 'type_oid', a.atttypid::int8, 'version', a.xmin::text::int8,
+        'is_generated', a.attgenerated <> '', 'has_missing_value', a.atthasmissing,
+        'has_default', a.atthasdef OR a.attnotnull OR t.typdefault IS NOT NULL,
+        'labels', ARRAY(
+          SELECT l.oid::text || ' ' || l.enumlabel FROM pg_enum l
+          WHERE l.enumtypid IN (t.oid, t.typelem, t.typbasetype) ORDER BY l.oid))
+      FROM pg_attribute a JOIN pg_type t ON t.oid = a.atttypid
+      WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum),
+    'entries', coalesce(e.list, '[]'),
+    'unpublished_writes', CASE
+      WHEN NOT (SELECT counts_writes FROM parameters) THEN 0
+      WHEN e.list IS NULL THEN least(pg_stat_get_tuples_inserted(c.oid), 1)
+      ELSE (
+        SELECT CASE WHEN pubinsert THEN 0 ELSE pg_stat_get_tuples_inserted(c.oid) END
+          + CASE WHEN pubupdate THEN 0 ELSE pg_stat_get_tuples_updated(c.oid) END
+          + CASE WHEN pubdelete THEN 0 ELSE pg_stat_get_tuples_deleted(c.oid) END
+        FROM publication)
+      END
+  ) AS definition
+  FROM ancestors own JOIN pg_class c ON c.oid = own.oid JOIN pg_namespace n ON n.oid = c.relnamespace
+  LEFT JOIN entries e ON e.oid = c.oid
+  WHERE own.depth = 0
+)
+SELECT json_build_object(
+  'tables', ARRAY(SELECT definition FROM tables ORDER BY oid),
+  'publication', (
+    SELECT json_build_object(
+      'oid', oid::int8, 'version', version::int8, 'definition', definition, 'is_via_root', pubviaroot,
+      'omitted', array_remove(ARRAY[
+        CASE WHEN NOT pubinsert THEN 'INSERT' END, CASE WHEN NOT pubupdate THEN 'UPDATE' END,
+        CASE WHEN NOT pubdelete THEN 'DELETE' END, CASE WHEN NOT pubtruncate THEN 'TRUNCATE' END], NULL))
+    FROM publication)
+), txid_current_snapshot()

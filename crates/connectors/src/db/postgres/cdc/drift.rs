@@ -1,0 +1,222 @@
+//! Compares the checkpointed catalog with the current one, and reports DDL that changed rows or hid changes.
+//!
+//! DDL may have been undone between two checks, so the comparison uses OIDs and row versions, not only values.
+
+use std::sync::Arc;
+
+use streamkeeper_dataflow::{OperatorResult, notice};
+
+use super::Settings;
+use super::catalog::{Catalog, TableDefinition};
+use super::progress::{Progress, Table};
+use crate::db::cdc::RESNAPSHOT;
+use crate::db::postgres::client::Connection;
+
+impl Settings {
+    /// Verifies that the captured tables can still be followed, and stores `catalog` in the progress.
+    pub(super) fn reconcile(
+        &self,
+        connection: &mut Connection,
+        progress: &mut Progress,
+        catalog: Catalog,
+    ) -> OperatorResult<()> {
+        let stored = Arc::clone(&progress.catalog);
+        self.check_publication(&stored, &catalog)?;
+
+        // A transient error must leave the progress unchanged.
+        let mut tables = progress.tables.clone();
+        for table in &mut tables {
+            let Some(current) = self.locate(table, &stored, &catalog)? else { continue };
+            if current.has_deferrable_key(&self.interest.key) {
+                table.deferrable_since.get_or_insert(progress.within.unwrap_or_default());
+            }
+            if current.has_unmatched_children {
+                notice::warn(format_args!(
+                    "the rows of tables that inherit from {current} are not captured: match those tables with a \
+                     pattern in 'table-name'"
+                ));
+            }
+
+            if let Some(before) = stored.table(table.oid) {
+                self.check_table(before, current, &catalog)?;
+                if current.is_partitioned {
+                    self.check_partitions(connection, current, &stored, &catalog)?;
+                }
+            }
+            self.track_columns(connection, table, current, &stored, &catalog)?;
+        }
+
+        progress.tables = tables;
+        progress.catalog = Arc::new(catalog);
+        Ok(())
+    }
+
+    pub(super) fn diverged(&self, cause: impl std::fmt::Display) -> OperatorResult<()> {
+        self.interest.divergence.report(format_args!("{}: {cause}", self.place()))
+    }
+
+    fn check_publication(&self, stored: &Catalog, catalog: &Catalog) -> OperatorResult<()> {
+        let name = &self.publication;
+        let Some(current) = &catalog.publication else {
+            return Err(
+                self.fatal(format!("publication '{name}' was dropped, so changes are missing. {RESNAPSHOT}"))
+            );
+        };
+        let omitted = Vec::from_iter(current.omitted.iter().cloned()).join(", ");
+        let Some(before) = &stored.publication else {
+            if !omitted.is_empty() {
+                notice::warn(format_args!(
+                    "publication '{name}' omits {omitted}, so such changes cannot be captured. Set a new \
+                     'debezium.publication.name' if the tables have any"
+                ));
+            }
+            return Ok(());
+        };
+
+        let has_partitions = catalog.tables.iter().any(|table| table.parent.is_some());
+        if before.oid != current.oid {
+            self.diverged(format!("publication '{name}' was recreated, or replaces another one"))
+        } else if !current.omitted.is_subset(&before.omitted) {
+            self.diverged(format!("publication '{name}' now omits {omitted}"))
+        } else if before.is_via_root != current.is_via_root && has_partitions {
+            Err(self.fatal(format!(
+                "publish_via_partition_root of publication '{name}' was changed. {RESNAPSHOT}"
+            )))
+        } else if before.omitted != current.omitted
+            || (before.version != current.version && before.definition == current.definition)
+        {
+            self.diverged(format!(
+                "publication '{name}' was altered, and may have omitted changes before that"
+            ))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns the current definition of a captured table, or marks the table as gone.
+    fn locate<'a>(
+        &self,
+        table: &mut Table,
+        stored: &Catalog,
+        catalog: &'a Catalog,
+    ) -> OperatorResult<Option<&'a TableDefinition>> {
+        let namesake = catalog.tables.iter().find(|it| it.name == table.name && it.schema == table.schema);
+        if table.oid == 0 {
+            table.oid = namesake.map_or(0, |namesake| namesake.oid);
+        }
+        if namesake.is_some_and(|namesake| namesake.oid != table.oid && namesake.parent.is_none()) {
+            return Err(self.fatal(format!(
+                "table {table} was dropped and recreated: the rows read so far belong to the old table. {RESNAPSHOT}"
+            )));
+        }
+
+        let was_matched = stored.table(table.oid).is_some_and(|before| before.is_matched);
+        let current = catalog.table(table.oid).filter(|it| !table.is_gone && (it.is_matched || !was_matched));
+        let Some(current) = current else {
+            table.is_gone = true;
+            return Ok(None);
+        };
+        table.schema.clone_from(&current.schema);
+        table.name.clone_from(&current.name);
+
+        if (current.entries.is_empty() && !current.is_partitioned)
+            || catalog.streamed_as(current) != table.oid
+        {
+            return Err(self.fatal(format!(
+                "publication '{}' no longer includes table {table}, so changes are missing. {RESNAPSHOT}",
+                self.publication
+            )));
+        }
+        Ok(Some(current))
+    }
+
+    fn check_table(
+        &self,
+        before: &TableDefinition,
+        table: &TableDefinition,
+        catalog: &Catalog,
+    ) -> OperatorResult<()> {
+        let publication = &self.publication;
+        if !before.entries.is_empty() && !before.entries.iter().any(|entry| table.entries.contains(entry)) {
+            self.diverged(format!(
+                "table {table} left publication '{publication}' for a while, or its row filter or column list was \
+                 changed"
+            ))?;
+        }
+        if !before.entries.is_empty() && table.unpublished_writes > before.unpublished_writes {
+            self.diverged(format!(
+                "table {table} has had changes that the `publish` option of publication '{publication}' omits"
+            ))?;
+        }
+        if !table.is_logged {
+            self.diverged(format!("table {table} is now unlogged"))?;
+        }
+
+        let is_rewritten = before.file != table.file;
+        for name in self.interest.wanted.columns.iter().map(|column| &column.name) {
+            let Some(old) = before.column(name) else { continue };
+            let Some(new) = table.column(name) else {
+                return Err(self.fatal(format!(
+                    "column `{name}` of table {table} was dropped or renamed: remove it from the script. {RESNAPSHOT}"
+                )));
+            };
+            if old.number != new.number {
+                self.diverged(format!("column `{name}` of table {table} was replaced by another one"))?;
+            } else if is_rewritten && old.version != new.version {
+                self.diverged(format!(
+                    "column `{name}` of table {table} was altered and rewritten, and the WAL lacks the converted values"
+                ))?;
+            } else if !old.labels.is_subset(&new.labels) {
+                self.diverged(format!("an enum label of column `{name}` of table {table} was renamed"))?;
+            }
+        }
+
+        let omits_truncate = catalog.publication.as_ref().is_some_and(|it| it.omitted.contains("TRUNCATE"));
+        if is_rewritten && (omits_truncate || catalog.streamed_as(table) != table.oid) {
+            self.diverged(format!(
+                "table {table} was truncated or rewritten, and publication '{publication}' does not show which"
+            ))?;
+        }
+        Ok(())
+    }
+
+    /// Checks the partitions whose changes are published as those of `root`. The stream does not name them, so
+    /// they cannot be added or removed individually.
+    fn check_partitions(
+        &self,
+        connection: &mut Connection,
+        root: &TableDefinition,
+        stored: &Catalog,
+        catalog: &Catalog,
+    ) -> OperatorResult<()> {
+        for before in stored.leaves().filter(|leaf| stored.streamed_as(leaf) == root.oid) {
+            match catalog.table(before.oid).filter(|leaf| catalog.streamed_as(leaf) == root.oid) {
+                Some(current) => self.check_table(before, current, catalog)?,
+                None => self.diverged(format!("partition {before} was dropped or detached"))?,
+            }
+        }
+
+        for leaf in catalog.leaves().filter(|leaf| catalog.streamed_as(leaf) == root.oid) {
+            if stored.table(leaf.oid).is_some_and(|before| stored.streamed_as(before) == root.oid) {
+                continue;
+            }
+            self.check_logged(leaf)?;
+            self.warn_of_partial_identity(leaf);
+
+            // A subpartition may have been attached together with its parent.
+            let lineage = std::iter::successors(Some(leaf), |table| catalog.table(table.parent?));
+            for attached in lineage.filter(|table| table.was_attached) {
+                let oid = attached.oid;
+                let is_older =
+                    format!("age(xmin) >= (SELECT age(xmin) FROM pg_inherits WHERE inhrelid = {oid})");
+                if self.has_row(connection, leaf, &is_older)? {
+                    self.diverged(format!(
+                        "partition {leaf} was attached with rows, which cannot be captured with \
+                         publish_via_partition_root"
+                    ))?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
