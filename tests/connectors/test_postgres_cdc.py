@@ -259,7 +259,7 @@ def test_source_identity_is_verified(runner, directory):
         ask("INSERT INTO known VALUES (3)")
         ask("SELECT pg_create_logical_replication_slot('known_log', 'pgoutput')")
         job.start()
-        ends_with(job, "or recreated there", "If no other job uses the slot")
+        ends_with(job, "or recreated there", "If another job uses the slot")
         ask("DROP TABLE known")
         ask("CREATE TABLE known (id bigint PRIMARY KEY)")
         job.start()

@@ -1,5 +1,7 @@
-"""Starting a `postgres-cdc` job never makes the application's writes fail, and the job reports what it does not capture."""
+"""A `postgres-cdc` job never makes the application's writes fail. Through DDL, its copy stays equal or it stops with the cause."""
 
+import collections
+import shutil
 from pathlib import Path
 from typing import NamedTuple
 
@@ -10,6 +12,8 @@ from harness.fixtures import scratch_directory
 from harness.job import KEYS, Job
 from harness.paths import FOREIGN
 from harness.postgres import Postgres
+from harness.postgres_drivers import connect
+from harness.postgres_mirror import Mirror
 from harness.runner import with_clause
 
 PLAIN = "CREATE TABLE t (id int PRIMARY KEY, v text);"
@@ -18,7 +22,9 @@ STORED = "ALTER TABLE t ADD size int GENERATED ALWAYS AS (length(v)) STORED;"
 VIRTUAL = STORED.replace("STORED", "VIRTUAL")
 KEYLESS = "CREATE TABLE other (v text);"
 PARTITIONED = "CREATE TABLE t (id int PRIMARY KEY, v text) PARTITION BY RANGE (id); CREATE TABLE t1 PARTITION OF t FOR VALUES FROM (0) TO (10);"
+VIA_ROOT = "CREATE PUBLICATION dbz_publication FOR TABLE t WITH (publish_via_partition_root);"
 ALL_TABLES = {"debezium.publication.autocreate.mode": "all_tables"}
+NO_IDENTITY = "has no replica identity"
 BLOCKED = "the application's UPDATE and DELETE would then fail"
 
 
@@ -34,19 +40,21 @@ class Shape(NamedTuple):
 
 SHAPES = {
     "unread generated column": Shape(PLAIN + FULL + STORED, {"changelog-mode": "all"}),
-    "generated column added later": Shape(PLAIN + FULL, later_ddl=STORED),
+    "generated column added later": Shape(PLAIN + FULL, later_ddl=STORED, warning="has a new column `size`"),
     "read generated column": Shape(PLAIN + FULL + STORED, columns="size INT,", since=18),
     "publication without generated columns": Shape(PLAIN + FULL + STORED + "CREATE PUBLICATION dbz_publication;", error=BLOCKED, since=18),
     "virtual column in the identity": Shape(PLAIN + FULL + VIRTUAL, error=BLOCKED, since=18),
     "unread virtual column": Shape(PLAIN + VIRTUAL, since=18),
     "read virtual column": Shape(PLAIN + VIRTUAL, columns="size INT,", error="is generated, and is not replicated", since=18),
-    "deferrable key": Shape(PLAIN.replace("KEY", "KEY DEFERRABLE"), error=BLOCKED),
-    "dropped identity index": Shape(PLAIN + "CREATE UNIQUE INDEX i ON t (id); ALTER TABLE t REPLICA IDENTITY USING INDEX i; DROP INDEX i;", error=BLOCKED),
-    "inheriting table": Shape(PLAIN + "CREATE TABLE other () INHERITS (t);"),
+    "deferrable key": Shape(PLAIN.replace("KEY", "KEY DEFERRABLE"), error=NO_IDENTITY),
+    "dropped identity index": Shape(PLAIN + "CREATE UNIQUE INDEX i ON t (id); ALTER TABLE t REPLICA IDENTITY USING INDEX i; DROP INDEX i;", error=NO_IDENTITY),
+    "inheriting table": Shape(PLAIN + "CREATE TABLE other () INHERITS (t);", warning="inherit from public.t are not captured"),
     "all tables": Shape(PLAIN, ALL_TABLES),
     "all tables, one without a key": Shape(PLAIN + KEYLESS, ALL_TABLES, warning="publishing only the captured tables"),
     "all tables, one already blocked": Shape(PLAIN + "CREATE TABLE log (v text); CREATE PUBLICATION theirs FOR TABLE log;", ALL_TABLES),
-    "partitions": Shape(PARTITIONED, {"table-name": "t[0-9]+"}, warning="created later are not captured"),
+    "partitions": Shape(PARTITIONED, {"table-name": "t[0-9]+"}),
+    "partitions via their root": Shape(PARTITIONED + VIA_ROOT, {"table-name": "t1"}, error="Name that table in 'table-name'"),
+    "row filter": Shape(PLAIN + "CREATE PUBLICATION dbz_publication FOR TABLE t WHERE (id > 1);", error="has a row filter", since=15),
 }
 
 
@@ -56,6 +64,8 @@ def server(request):
         server = Postgres(path, str(FOREIGN / "postgres18/bin") if request.param == "postgres18" else None)
         try:
             server.start()
+            server.ask("ALTER SYSTEM SET fsync = off")
+            server.ask("SELECT pg_reload_conf()")
             yield server
         finally:
             server.stop()
@@ -76,6 +86,7 @@ def start(binary, database, directory, cleanup):
         options = {
             "connector": "postgres-cdc", "hostname": "127.0.0.1", "port": database.port, "username": "postgres", "password": "",
             "database-name": "postgres", "schema-name": "public", "table-name": "t", "slot.name": "s", "changelog-mode": "upsert",
+            "scan.catalog-check.interval": "300 ms",
         } | (shape.options or {})
         script = f"""
             CREATE TABLE t (id INT, v STRING, {shape.columns} PRIMARY KEY (id) NOT ENFORCED) {with_clause(options)};
@@ -118,9 +129,66 @@ def test_a_new_matching_table_is_reported(database, start):
     job = start(Shape(PLAIN, {"table-name": "t.*"}))
     await_output(job, "+I[1, first")
     database.ask("CREATE TABLE t2 (LIKE t)")
-    # The job checks its tables once a minute, and when it reconnects.
-    until("the job follows the WAL", lambda: database.ask("SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE active"))
-    await_output(job, "read them with another job: public.t2")
+    await_output(job, "table public.t2 matches 'table-name', but is not captured")
+
+
+def test_a_new_matching_table_is_captured_on_request(database, start):
+    job = start(Shape(PLAIN, {"table-name": "t.*", "scan.newly-added-table.enabled": "true"}))
+    await_output(job, "+I[1, first")
+    database.ask("CREATE TABLE t2 (LIKE t INCLUDING ALL); INSERT INTO t2 VALUES (2, 'second')")
+    await_output(job, "+I[2, second")
+
+
+def test_a_partitioned_table_can_be_without_partitions(database, start):
+    job = start(Shape(PARTITIONED, {"scan.divergence.mode": "warn"}))
+    await_output(job, "+I[1, first")
+    database.ask("ALTER TABLE t DETACH PARTITION t1")
+    await_output(job, "public.t1 was dropped or detached")
+    database.ask("CREATE TABLE t2 PARTITION OF t DEFAULT; INSERT INTO t VALUES (2, 'second')")
+    await_output(job, "+I[2, second")
+
+
+def test_an_insert_only_publication_works_until_a_row_is_updated(database, start):
+    job = start(Shape(PLAIN + "CREATE PUBLICATION dbz_publication FOR TABLE t WITH (publish = 'insert');"))
+    assert "omits DELETE, TRUNCATE, UPDATE" in await_output(job, "+I[1, first")
+    database.ask("UPDATE t SET v = 'second'")
+    await_output(job, "has had changes that the `publish` option")
+    assert job.process.wait(60)
+
+
+def test_arrays_are_the_same_in_the_snapshot_and_in_the_wal(database, start):
+    ddl = r"""ALTER TABLE t ADD a int[] DEFAULT '{{1,NULL},{3,4}}', ADD b numeric[] DEFAULT '[0:1]={1.5,2}', ADD c bool[] DEFAULT '{t}',
+        ADD d date[] DEFAULT '{2024-02-29,infinity}', ADD e bytea[] DEFAULT ARRAY['\x01'::bytea];"""
+    job = start(Shape(PLAIN + ddl, columns="a ARRAY<ARRAY<INT>>, b ARRAY<DECIMAL(3, 1)>, c ARRAY<BOOLEAN>, d ARRAY<DATE>, e ARRAY<BYTES>,"))
+    values = "[[1, null], [3, 4]], [1.5, 2.0], [true], [2024-02-29, 9999-12-31], [[1]]]"
+    await_output(job, "+I[1, first")
+    database.ask("UPDATE t SET v = 'second'")
+    assert await_output(job, "+U[1, second").count(values) == 3
+    database.ask("UPDATE t SET a = '{1}'")
+    await_output(job, "cannot convert the value")
+
+
+def test_random_mirrors_stay_equal_or_stop_with_the_cause(database, parameters, directory):
+    args = parameters(seeds=(3, 150))
+    outcomes = collections.Counter()
+    with connect(f"postgresql://postgres@127.0.0.1:{database.port}/postgres", prepare_threshold=None) as connection:
+        # Each version gets other seeds.
+        first = args.seed + connection.info.server_version // 10_000 * 1000
+        for seed in range(first, first + args.seeds):
+            path = Path(directory, str(seed))
+            path.mkdir()
+            connection.execute("CREATE SCHEMA mirror")
+            mirror = Mirror(args.binary, connection, path, seed)
+            try:
+                outcomes[mirror.run()] += 1
+            except Exception:
+                (path / "history.sql").write_text(";\n".join(mirror.history))
+                print(f"see {path}; to repeat it: --seed {args.seed + seed - first} --param seeds=1")
+                raise
+            finally:
+                mirror.close()
+            shutil.rmtree(path)
+    print(outcomes)
 
 
 def test_an_appending_sink_reports_possible_duplicates_after_a_restart(database, start):
