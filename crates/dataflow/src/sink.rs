@@ -62,6 +62,11 @@ pub trait SinkWriter<B> {
     /// Called at the end of input. At most one more `prepare_commit` has something to commit.
     fn finish(&mut self) {}
 
+    /// Called when a checkpoint is complete, and all committables up to it are committed.
+    fn on_committed(&mut self, checkpoint: CheckpointId) {
+        let _ = checkpoint;
+    }
+
     /// The earliest processing time at which `on_processing_time` wants to be called, to roll or to flush.
     fn next_processing_time(&self) -> Option<Timestamp> {
         None
@@ -79,6 +84,15 @@ pub trait SinkWriter<B> {
 
 /// Makes committables visible.
 pub trait Committer: Send + Sync {
+    /// Called when the sink `uid` starts without a checkpoint, before its sources choose what to read.
+    ///
+    /// # Errors
+    /// When the target cannot be reached.
+    fn on_fresh_start(&self, lineage: &str, uid: &str) -> OperatorResult<()> {
+        let _ = (lineage, uid);
+        Ok(())
+    }
+
     /// Commits idempotently. A restore repeats earlier commits, even if another system has since changed or
     /// removed their output.
     ///
@@ -251,14 +265,16 @@ impl<B: Batch> Operator<B, B> for SinkOperator<B> {
         let later = self.pending.split_off(&(checkpoint + 1));
         let due: Vec<Committable> =
             std::mem::replace(&mut self.pending, later).into_values().flatten().collect();
-        match self.sink.committer() {
-            Some(committer) if !due.is_empty() => {
-                fault::point("before-commit");
-                committing(|| committer.commit(&due))?;
-                fault::point("after-commit");
-                Ok(())
-            }
-            _ => Ok(()),
+        if let Some(committer) = self.sink.committer()
+            && !due.is_empty()
+        {
+            fault::point("before-commit");
+            committing(|| committer.commit(&due))?;
+            fault::point("after-commit");
         }
+        if let Some(writer) = &mut self.writer {
+            writer.on_committed(checkpoint);
+        }
+        Ok(())
     }
 }

@@ -74,6 +74,21 @@ impl LiveRun {
         Ok(())
     }
 
+    /// Passes the rows at these sorted positions to `each`.
+    pub(super) fn get(&self, places: &[u64], mut each: impl FnMut(u64, &[u8])) -> io::Result<()> {
+        let mut buffer = Vec::new();
+        for candidates in self.run.candidates(places).chunk_by(|one, other| one.1 == other.1) {
+            let at = candidates[0].1;
+            self.run.read(at..at + 1, &mut buffer)?;
+            let block = self.run.view(&buffer, at, at);
+            for (place, _) in candidates {
+                let rows = block.of(*place).filter(|row| !self.gone.has(block.before + *row as u64));
+                rows.for_each(|row| each(*place, block.row(row)));
+            }
+        }
+        Ok(())
+    }
+
     /// The first position of the block that is `blocks` after the scan cursor, if there is one.
     pub(super) fn place_behind(&self, blocks: usize) -> Option<u64> {
         self.run.place_of(self.first.0 + blocks)

@@ -271,6 +271,14 @@ impl SpilledRows {
         }
     }
 
+    /// Passes the rows at these sorted, distinct positions to `each`, without removing them.
+    ///
+    /// # Errors
+    /// As [`SpilledRows::take`].
+    pub fn get(&self, places: &[u64], mut each: impl FnMut(u64, &[u8])) -> OperatorResult<()> {
+        self.runs.iter().try_for_each(|live| live.get(places, &mut each)).map_err(|error| self.failed(&error))
+    }
+
     /// Removes the rows at these sorted, distinct positions, and passes them to `each`. After a hash
     /// collision, they include rows of other keys.
     ///

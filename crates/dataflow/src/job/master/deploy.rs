@@ -185,6 +185,10 @@ impl Master {
         vertices: &[VertexId],
         latest: Option<&RestoredCheckpoint>,
     ) -> Result<Vec<(Subtask, Assignment)>, Error> {
+        if latest.is_none() {
+            vertices.iter().try_for_each(|v| self.announce_fresh_start(*v))?;
+        }
+
         let none = Vec::new();
         let segments: &[StateSegment] = latest.map_or(&none, |latest| &latest.segments);
         let mut splits = Vec::new();
@@ -198,6 +202,18 @@ impl Master {
             }
         }
         Ok(splits)
+    }
+
+    fn announce_fresh_start(&self, v: VertexId) -> Result<(), Error> {
+        let vertex = &self.graph.vertices[v];
+        let attempt = self.attempts.get(&v).copied().unwrap_or(0);
+        for (uid, committer) in vertex.committers.clone() {
+            let lineage = self.config.lineage.clone();
+            self.commit_outside(move || committer.on_fresh_start(&lineage, &uid)).map_err(|source| {
+                Error::Task { operator: vertex.name.clone(), subtask: 0, attempt, source }
+            })?;
+        }
+        Ok(())
     }
 
     /// Restores a vertex's enumerator and recovers its sinks, before its tasks start. Returns the number of
