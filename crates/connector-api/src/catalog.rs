@@ -4,6 +4,8 @@
 //! a job is planned without the catalog, and identically in every process, even if the table has changed
 //! since.
 
+use std::collections::BTreeMap;
+
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::Field;
 
@@ -64,6 +66,26 @@ pub fn added_columns(options: &OptionMap) -> Vec<&str> {
     options.get(ADDED_COLUMNS).map(|names| names.split(';').collect()).unwrap_or_default()
 }
 
+/// The value of an argument of `CALL`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ProcedureArgument {
+    /// A string.
+    Text(String),
+    /// An integer.
+    Integer(i64),
+    /// A point in time, in milliseconds since 1970.
+    Timestamp(i64),
+    /// A map of strings.
+    Map(OptionMap),
+}
+
+/// The arguments of a call by parameter name, without those that are omitted or NULL.
+pub type ProcedureArguments = BTreeMap<&'static str, ProcedureArgument>;
+
+/// The row that a procedure returns: named counts.
+pub type ProcedureResult = Vec<(&'static str, i64)>;
+
 /// A catalog outside the session. Each call queries the external system, and fails if that is unreachable or
 /// rejects the request.
 #[allow(clippy::missing_errors_doc, reason = "see above")]
@@ -84,6 +106,21 @@ pub trait ExternalCatalog: Send + Sync {
 
     /// A table as it is now, if there is one.
     fn table(&self, database: &str, name: &str) -> Result<Option<ExternalTable>, ConnectorError>;
+
+    /// The names of the procedures in a namespace, each with the names of its parameters.
+    fn procedures(&self, _namespace: &str) -> &'static [(&'static str, &'static [&'static str])] {
+        &[]
+    }
+
+    /// Runs one of the [procedures](Self::procedures). Unqualified table names are in `database`.
+    fn call(
+        &self,
+        procedure: &str,
+        _arguments: ProcedureArguments,
+        _database: &str,
+    ) -> Result<ProcedureResult, ConnectorError> {
+        Err(ConnectorError::invalid(format!("procedure `{procedure}` does not exist")))
+    }
 
     /// Makes a change, at once.
     fn change(&self, database: &str, change: Change<'_>) -> Result<(), ConnectorError>;

@@ -7,7 +7,8 @@ use streamkeeper_types::ConnectorError;
 
 use crate::api::catalog::only_options;
 pub use crate::api::catalog::{
-    ADDED_COLUMNS, Change, ColumnChange, ExternalCatalog, ExternalTable, added_columns,
+    ADDED_COLUMNS, Change, ColumnChange, ExternalCatalog, ExternalTable, ProcedureArgument,
+    ProcedureArguments, ProcedureResult, added_columns,
 };
 use crate::api::connector::OptionMap;
 

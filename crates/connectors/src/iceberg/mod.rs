@@ -4,12 +4,13 @@
 //! - [`storage`]: file access, configured by [`storage_options`]; [`table`]: a loaded table
 //! - [`catalog`]: REST, Hadoop, Glue and Nessie catalogs, which track a table's current metadata
 //! - [`statements`]: exposes such a catalog to SQL
-//! - [`read`], [`mod@write`]: the source and the sink
+//! - [`read`], [`mod@write`]: the source and the sink; [`key_map`]: their spillable set of keys
 //!
 //! Invariant: planning a job neither reads nor writes anything.
 
 mod catalog;
 mod definition;
+mod key_map;
 mod read;
 mod statements;
 mod storage;

@@ -13,8 +13,10 @@ use super::format::evolution::SchemaUpdate;
 use super::format::partition::Transform;
 use super::format::update::Update;
 use super::read::metadata_tables::MetadataTable;
-use super::write::check_format;
-use crate::api::catalog::{ADDED_COLUMNS, Change, ColumnChange, ExternalCatalog, ExternalTable};
+use super::write::{check_format, procedures};
+use crate::api::catalog::{
+    ADDED_COLUMNS, Change, ColumnChange, ExternalCatalog, ExternalTable, ProcedureArguments, ProcedureResult,
+};
 use crate::api::connector::OptionMap;
 
 /// Maximum attempts to alter a table when concurrent commits conflict.
@@ -229,6 +231,21 @@ impl ExternalCatalog for IcebergCatalog {
             }
         }
         Err(conflicted(database, name))
+    }
+
+    fn procedures(&self, namespace: &str) -> &'static [(&'static str, &'static [&'static str])] {
+        if namespace.eq_ignore_ascii_case("system") { procedures::SIGNATURES } else { &[] }
+    }
+
+    fn call(
+        &self,
+        procedure: &str,
+        arguments: ProcedureArguments,
+        database: &str,
+    ) -> Result<ProcedureResult, ConnectorError> {
+        let name = self.options.get("catalog-name").map_or("", String::as_str);
+        procedures::call(self.catalog.clone(), name, database, procedure, arguments)
+            .map_err(|error| ConnectorError::invalid(format!("{procedure}: {error}")))
     }
 
     fn change(&self, database: &str, change: Change<'_>) -> Result<(), ConnectorError> {

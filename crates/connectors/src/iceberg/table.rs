@@ -10,6 +10,14 @@ use super::format::metadata::{MAIN, Metadata, Snapshot};
 use super::format::schema::{Column, Schema};
 use super::storage::Storage;
 
+/// The summary key that marks the snapshots of our compactions.
+pub(super) const COMPACTION_KEY: &str = "streamkeeper.compaction";
+
+/// Whether a snapshot has the same rows as its parent.
+pub(super) fn is_compaction(snapshot: &Snapshot) -> bool {
+    snapshot.operation() == "replace" || snapshot.summary().contains_key(COMPACTION_KEY)
+}
+
 pub(super) struct Table {
     /// `database.table`, for messages.
     pub(super) name: String,
@@ -100,6 +108,13 @@ impl Table {
             tracing::warn!("skipping the earlier metadata file {file}: {why}");
             None
         }))
+    }
+
+    /// Deletes files that no snapshot refers to. After a failure they remain as orphans.
+    pub(super) fn remove_unused<'a>(&self, files: impl IntoIterator<Item = &'a String>) {
+        if let Err(error) = files.into_iter().try_for_each(|file| self.storage.remove(file)) {
+            tracing::warn!("cannot delete an unused file: {error}");
+        }
     }
 
     pub(super) fn manifests(&self, snapshot: &Snapshot) -> OperatorResult<Vec<Manifest>> {

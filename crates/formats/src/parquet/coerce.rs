@@ -95,6 +95,7 @@ pub(super) fn fitted(
         (ArrowType::Time32(TimeUnit::Second), ArrowType::Time32(_)) => {
             converted::<Time32SecondType, Time32MillisecondType>(array, to, |value| value.checked_mul(1_000))
         }
+        (ArrowType::Time64(TimeUnit::Microsecond), ArrowType::Int64) => retyped(array, &wanted),
         (ArrowType::Time64(unit), ArrowType::Time32(_)) => {
             let (ticks, per_milli) = (retyped(array, &ArrowType::Int64)?, per_second(*unit) / 1_000);
             if ticks.as_primitive::<Int64Type>().iter().flatten().any(|value| value % per_milli != 0) {

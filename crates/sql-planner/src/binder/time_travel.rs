@@ -64,7 +64,8 @@ impl Binder<'_> {
     }
 
     /// A constant time. A TIMESTAMP is in the session's time zone.
-    fn epoch_ms(&self, time: &Expr) -> Result<i64, SqlError> {
+    #[doc(hidden)]
+    pub fn epoch_ms(&self, time: &Expr) -> Result<i64, SqlError> {
         let bound = self.scalar(time, &Scope::default())?;
         if matches!(bound.data_type().kind, TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_))
             && let instant = implicit_cast(bound, &TypeKind::TimestampLtz(3).into(), time.span())?

@@ -156,7 +156,8 @@ impl Catalog {
         Ok(())
     }
 
-    fn database_path(&self, name: &ObjectName) -> Result<DatabasePath> {
+    #[doc(hidden)]
+    pub fn database_path(&self, name: &ObjectName) -> Result<DatabasePath> {
         let (catalog, database) = match parts(name)?.as_slice() {
             [database] => (self.current.catalog.clone(), database.clone()),
             [catalog, database] => (catalog.clone(), database.clone()),

@@ -8,7 +8,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use sqlparser::ast::{Ident, ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::catalog::{Change, ColumnChange, ExternalCatalog, ExternalTable};
+use streamkeeper_connectors::catalog::{
+    Change, ColumnChange, ExternalCatalog, ExternalTable, ProcedureArguments, ProcedureResult,
+};
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::Field;
 
@@ -215,6 +217,36 @@ impl Catalog {
     #[doc(hidden)]
     pub fn external_changes(&self) -> ExternalChanges {
         self.external_changes
+    }
+
+    /// The procedures in a namespace of a catalog, each with the names of its parameters.
+    #[doc(hidden)]
+    pub fn procedures(
+        &self,
+        catalog: &str,
+        namespace: &str,
+    ) -> &'static [(&'static str, &'static [&'static str])] {
+        self.external(catalog).map_or(&[], |external| external.catalog.procedures(namespace))
+    }
+
+    /// Runs one of the [procedures](Self::procedures).
+    #[doc(hidden)]
+    pub fn call(
+        &self,
+        path: &ObjectPath,
+        arguments: ProcedureArguments,
+        span: Span,
+    ) -> Result<ProcedureResult> {
+        let mut result = ProcedureResult::new();
+        if let Some(external) = self.external(&path.catalog) {
+            external.modify(self.external_changes, span, |catalog| {
+                let is_current = self.current.catalog == path.catalog;
+                let database = if is_current { &self.current.database } else { catalog.default_database() };
+                result = catalog.call(&path.object, arguments, database)?;
+                Ok(())
+            })?;
+        }
+        Ok(result)
     }
 
     pub(super) fn external(&self, catalog: &str) -> Option<&CachedExternalCatalog> {

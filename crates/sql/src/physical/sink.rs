@@ -21,7 +21,7 @@ use crate::parser::OnConflict;
 use crate::plan::features::Feature;
 use crate::plan::sink::{ResultDestination, SinkPlan};
 use crate::plan::versions::projected_table;
-use crate::plan::{Node, Plan, changelog, fields};
+use crate::plan::{Node, Plan, Table, changelog, fields};
 
 /// The `table.exec.sink.…` keys.
 #[derive(Debug, Clone, Copy)]
@@ -51,6 +51,19 @@ fn copies_keyless_changelog(plan: &Plan) -> bool {
         Node::Scan { table, .. } => table.primary_key.is_empty() && !table.is_materialized(),
         Node::ChangeCodes { .. } => true,
         _ => false,
+    }
+}
+
+/// The name of an Iceberg table within its namespace. Different catalog declarations can lead to the same table.
+fn iceberg_name(table: &Table) -> Option<&str> {
+    (table.connector() == "iceberg")
+        .then(|| table.options.get("catalog-table").unwrap_or(&table.path[2]).as_str())
+}
+
+fn reads_iceberg_table(plan: &Plan, name: &str) -> bool {
+    match &plan.node {
+        Node::Scan { table, .. } => iceberg_name(table).is_some_and(|read| read.eq_ignore_ascii_case(name)),
+        node => node.operands().into_iter().any(|operand| reads_iceberg_table(operand, name)),
     }
 }
 
@@ -178,7 +191,15 @@ impl Builder<'_> {
     }
 
     pub(super) fn sink(&mut self, sink: &SinkPlan, delivery: &Delivery) -> Result<(), SqlError> {
-        let descriptor = self.descriptor(&sink.table);
+        let mut descriptor = self.descriptor(&sink.table);
+        if sink.overwrites
+            && iceberg_name(&sink.table).is_some_and(|name| reads_iceberg_table(&sink.plan, name))
+        {
+            descriptor
+                .options
+                .entry("isolation-level".to_owned())
+                .or_insert_with(|| "serializable".to_owned());
+        }
         let wrong =
             |e: &dyn std::fmt::Display| SqlError::new(ErrorKind::Configuration, e.to_string()).at(sink.span);
         if sink.overwrites && !self.config.batch {

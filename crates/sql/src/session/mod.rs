@@ -16,6 +16,7 @@
 //! - `postgres`: the PostgreSQL dialect
 //! - `streams`: conversions between streams and tables in a shared job graph
 
+mod call;
 mod change_logs;
 mod compiled;
 mod create;
@@ -445,6 +446,7 @@ impl Session {
                 self.catalog.check_analyze(table, partition, columns).and_then(|()| done())
             }
             Statement::Truncate(name) => self.truncate(name).and_then(|()| done()),
+            Statement::Call(call) => self.call(call),
             Statement::UseCatalog(name) => self.catalog.use_catalog(name).and_then(|()| done()),
             Statement::Use(name) => self.catalog.use_database(name).and_then(|()| done()),
             Statement::Set(None) => Ok(show::configuration(&self.config)),
@@ -728,7 +730,6 @@ fn unsupported(statement: &Statement) -> SqlError {
             return with_advice("DELETE", table.span(), "write the remaining rows with INSERT OVERWRITE");
         }
         Statement::Update { table, .. } => return with_advice("UPDATE", table.span(), rewrite),
-        Statement::Call(call) => return with_advice("CALL", call.span(), "no catalog has procedures"),
         Statement::StopJob { .. } => ("STOP JOB", Span::empty()),
         _ => ("This statement", Span::empty()),
     };

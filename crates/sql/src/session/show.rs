@@ -119,7 +119,15 @@ pub(super) fn show(show: &Show, catalog: &Catalog) -> Result<StatementResult> {
             list("view name", views.map(|(name, _)| name).collect())
         }
         ShowKind::Jobs => Ok(table(&["job id", "job name", "status", "start time"], Vec::new())),
-        ShowKind::Procedures => database().and_then(|_| list("procedure name", Vec::new())),
+        ShowKind::Procedures => {
+            let named = show.name.as_ref().map(|name| catalog.database_path(name)).transpose()?;
+            let namespace = named.as_ref().unwrap_or(catalog.current());
+            let procedures = catalog.procedures(&namespace.catalog, &namespace.database);
+            if procedures.is_empty() {
+                database()?;
+            }
+            list("procedure name", procedures.iter().map(|(name, _)| (*name).to_owned()).collect())
+        }
         ShowKind::Partitions => {
             let Some(name) = &show.name else { return Err(unsupported(show)) };
             list("partition name", catalog.partitions(name, &show.partition)?)

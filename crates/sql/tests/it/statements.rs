@@ -96,7 +96,7 @@ fn unsupported_features_are_named() {
     for (statement, expected) in [
         ("UPDATE sales SET n = 1", "UPDATE is not supported"),
         ("EXPLAIN DELETE FROM sales", "DELETE is not supported"),
-        ("CALL sys.compact('sales')", "CALL is not supported"),
+        ("CALL sys.compact('sales')", "Only Iceberg catalogs have procedures"),
         (
             "SELECT * FROM sales, LATERAL TABLE(VECTOR_SEARCH(TABLE sales, DESCRIPTOR(n), 1, 2))",
             "VECTOR_SEARCH is not supported",

@@ -249,6 +249,10 @@ pub(super) struct IcebergTableRef {
 }
 
 impl IcebergTableRef {
+    pub(super) fn new(catalog: Arc<dyn Catalog>, database: &str, name: &str) -> Self {
+        Self { catalog, database: database.to_owned(), name: name.to_owned(), schema: None }
+    }
+
     pub(super) fn of(table: &TableDescriptor, options: &Options<'_>) -> Result<Self, ConnectorError> {
         let wrong = |why| ConnectorError::invalid(format!("table `{}`: {why}", table.name));
         let catalog = of(&options.rest(), &table.base_dir).map_err(wrong)?;

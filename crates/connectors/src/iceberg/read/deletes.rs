@@ -1,28 +1,29 @@
 //! Applies a snapshot's position and equality delete files. A reader holds the deletes of one partition, plus
-//! the global deletes.
+//! the global deletes. Their keys spill to local disk.
 //!
 //! Invariant: a row is deleted if a delete file of its partition lists its position and is not older than the
 //! row, or lists its key and is newer.
 
 use std::collections::HashMap;
 
-use arrow::array::{Array, AsArray, BooleanArray};
+use arrow::array::{Array, ArrayRef, AsArray, BooleanArray};
 use arrow::datatypes::Int64Type;
 use arrow::row::{RowConverter, SortField};
 use roaring::RoaringTreemap;
-use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::spill::memory::StateMemory;
+use streamkeeper_dataflow::{OperatorResult, interrupt};
 use streamkeeper_types::schema::Field;
 
 use super::super::format::literal::Partition;
-use super::super::format::manifest::{Content, ContentFile};
+use super::super::format::manifest::{Content, ContentFile, Entry};
 use super::super::format::schema::{Column, position_columns};
+use super::super::key_map::KeyMap;
 use super::super::table::Table;
 use super::plan::{FileScanTask, check_readable};
-use super::rows::{Chunk, DataFileReader};
+use super::rows::{Chunk, DataFileReader, lossless_fields};
 
-/// Maximum memory for the equality-delete keys that a reader holds. Each key also counts a fixed overhead.
-const MAX_KEY_BYTES: usize = 2 << 30;
-const ENTRY_BYTES: usize = 48;
+/// The keys of equality deletes spill at this size, whatever the memory budget is.
+const MAX_KEY_BYTES: usize = 512 << 20;
 
 /// The partition spec and partition to which a delete file applies; `None` for a global delete.
 type DeleteScope = Option<(i32, Partition)>;
@@ -35,20 +36,25 @@ pub(super) struct Deletes {
     of_partition: Option<(DeleteScope, LoadedDeletes)>,
 }
 
+/// The contents of some delete files.
 #[derive(Default)]
-struct LoadedDeletes {
+pub(in crate::iceberg) struct LoadedDeletes {
     /// By the path of a file of rows and the sequence number of the deletes.
     places: HashMap<String, Vec<(i64, RoaringTreemap)>>,
     keys: Vec<EqualityDeleteSet>,
-    bytes: usize,
 }
 
 /// Equality deletes on one set of columns: each key with the sequence number of its latest delete.
 struct EqualityDeleteSet {
-    columns: Vec<(Field, Column)>,
-    converter: RowConverter,
-    deleted: HashMap<Box<[u8]>, i64>,
+    key: KeyColumns,
+    deleted: KeyMap,
     newest: i64,
+}
+
+/// The columns that an equality delete file compares, and their encoding as one key.
+pub(in crate::iceberg) struct KeyColumns {
+    pub(in crate::iceberg) columns: Vec<(Field, Column)>,
+    pub(in crate::iceberg) converter: RowConverter,
 }
 
 impl Deletes {
@@ -72,7 +78,7 @@ impl Deletes {
                 files.entry(scope).or_default().push((entry.sequence, file));
             })?;
         }
-        let of_all = LoadedDeletes::of(table, files.get(&None), 0)?;
+        let of_all = LoadedDeletes::of(table, files.get(&None))?;
         Ok(Self { snapshot, files, of_all, of_partition: None })
     }
 
@@ -83,7 +89,7 @@ impl Deletes {
         if !self.of_partition.as_ref().is_some_and(|(scope, _)| scope.as_ref().is_some_and(is_of_it)) {
             let scope = Some((task.spec, task.partition.clone()));
             self.of_partition = None;
-            let loaded = LoadedDeletes::of(table, self.files.get(&scope), self.of_all.bytes)?;
+            let loaded = LoadedDeletes::of(table, self.files.get(&scope))?;
             self.of_partition = Some((scope, loaded));
         }
         Ok(())
@@ -96,7 +102,7 @@ impl Deletes {
 
     /// The columns that have to be read of a task's file to tell which rows are gone.
     pub(super) fn columns(&self, task: &FileScanTask) -> Vec<(Field, Column)> {
-        self.keys(task).flat_map(|keys| keys.columns.clone()).collect()
+        self.keys(task).flat_map(|keys| keys.key.columns.clone()).collect()
     }
 
     /// Which rows stay, of a chunk that has these columns behind its first `width`.
@@ -107,16 +113,16 @@ impl Deletes {
         mut width: usize,
     ) -> OperatorResult<BooleanArray> {
         let mut kept = vec![true; chunk.rows];
-        let places =
-            self.of_partition.iter().filter_map(|(_, loaded)| loaded.places.get(&task.path)).flatten();
-        for (_, places) in places.filter(|(sequence, _)| *sequence >= task.sequence) {
+        for places in
+            self.of_partition.iter().flat_map(|(_, loaded)| loaded.positions(&task.path, task.sequence))
+        {
             (chunk.first..).zip(&mut kept).for_each(|(place, kept)| *kept &= !places.contains(place));
         }
         for keys in self.keys(task) {
-            let rows = keys.converter.convert_columns(&chunk.columns[width..width + keys.columns.len()])?;
-            width += keys.columns.len();
-            for (key, kept) in rows.iter().zip(&mut kept) {
-                *kept &= keys.deleted.get(key.data()).is_none_or(|sequence| *sequence <= task.sequence);
+            let sequences = keys.sequences(&chunk.columns[width..width + keys.key.columns.len()])?;
+            width += keys.key.columns.len();
+            for (sequence, kept) in sequences.into_iter().zip(&mut kept) {
+                *kept &= sequence <= task.sequence;
             }
         }
         Ok(kept.into())
@@ -124,74 +130,120 @@ impl Deletes {
 }
 
 impl LoadedDeletes {
-    /// `bytes`: what other keys take.
-    fn of(table: &Table, files: Option<&Vec<(i64, ContentFile)>>, bytes: usize) -> OperatorResult<Self> {
-        let mut loaded = Self { bytes, ..Self::default() };
+    fn of(table: &Table, files: Option<&Vec<(i64, ContentFile)>>) -> OperatorResult<Self> {
+        let mut loaded = Self::default();
         for (sequence, file) in files.into_iter().flatten() {
-            check_readable(table, file)?;
-            match file.content {
-                Content::EqualityDeletes => loaded.add_keys(table, file, *sequence)?,
-                Content::PositionDeletes | Content::Data => loaded.add_places(table, file, *sequence)?,
-            }
+            loaded.add(table, file, *sequence)?;
         }
         Ok(loaded)
     }
 
-    fn add_places(&mut self, table: &Table, file: &ContentFile, sequence: i64) -> OperatorResult<()> {
-        let mut rows = DataFileReader::whole(table, &file.path, &with_fields(table, position_columns())?)?;
-        let mut found: HashMap<String, RoaringTreemap> = HashMap::new();
-        while let Some(Chunk { columns, .. }) = rows.next()? {
-            if columns.iter().any(|column| column.null_count() > 0) {
-                return Err(table
-                    .wrong(format!("position delete file {} has a NULL file path or position", file.path)));
-            }
-            let (paths, places) = (columns[0].as_string::<i32>(), columns[1].as_primitive::<Int64Type>());
-            for (path, place) in paths.iter().flatten().zip(places.values()) {
-                match found.get_mut(path) {
-                    Some(known) => drop(known.insert(*place as u64)),
-                    None => drop(found.insert(path.to_owned(), RoaringTreemap::from([*place as u64]))),
-                }
-            }
+    pub(in crate::iceberg) fn add(
+        &mut self,
+        table: &Table,
+        file: &ContentFile,
+        sequence: i64,
+    ) -> OperatorResult<()> {
+        if file.content == Content::EqualityDeletes {
+            return self.add_keys(table, file, sequence);
         }
-        found
-            .into_iter()
-            .for_each(|(path, places)| self.places.entry(path).or_default().push((sequence, places)));
+        for (path, positions) in read_positions(table, file)? {
+            self.places.entry(path).or_default().push((sequence, positions));
+        }
         Ok(())
     }
 
     fn add_keys(&mut self, table: &Table, file: &ContentFile, sequence: i64) -> OperatorResult<()> {
+        check_readable(table, file)?;
         let is_same = |keys: &EqualityDeleteSet| {
-            keys.columns.iter().map(|(_, column)| &column.id).eq(&file.equality_ids)
+            keys.key.columns.iter().map(|(_, column)| &column.id).eq(&file.equality_ids)
         };
         let at = self.keys.iter().position(is_same).unwrap_or(self.keys.len());
         if at == self.keys.len() {
-            self.keys.push(EqualityDeleteSet::new(table, file)?);
+            let deleted = KeyMap::new(StateMemory::of_process(), MAX_KEY_BYTES);
+            self.keys.push(EqualityDeleteSet {
+                key: KeyColumns::of(table, file)?,
+                deleted,
+                newest: sequence,
+            });
         }
+
         let keys = &mut self.keys[at];
         keys.newest = keys.newest.max(sequence);
-        let mut rows = DataFileReader::whole(table, &file.path, &keys.columns)?;
-        while let Some(chunk) = rows.next()? {
-            for key in &keys.converter.convert_columns(&chunk.columns)? {
-                if let Some(known) = keys.deleted.get_mut(key.data()) {
-                    *known = sequence.max(*known);
-                } else {
-                    self.bytes += key.data().len() + ENTRY_BYTES;
-                    keys.deleted.insert(key.data().into(), sequence);
-                }
-            }
-            if self.bytes > MAX_KEY_BYTES {
-                return Err(table.wrong(format!(
-                    "the equality deletes of a partition exceed {} GB: compact it (rewrite_data_files)",
-                    MAX_KEY_BYTES >> 30
-                )));
-            }
+        let mut reader = DataFileReader::whole(table, &file.path, &keys.key.columns)?;
+        while let Some(chunk) = reader.next()? {
+            interrupt::check()?;
+            let rows = keys.key.converter.convert_columns(&chunk.columns)?;
+            keys.deleted.insert(&Vec::from_iter(&rows), sequence)?;
         }
         Ok(())
     }
+
+    /// The position deletes that apply to the data file with this path and sequence number.
+    pub(in crate::iceberg) fn positions<'a>(
+        &'a self,
+        path: &str,
+        sequence: i64,
+    ) -> impl Iterator<Item = &'a RoaringTreemap> + use<'a> {
+        let files = self.places.get(path).into_iter().flatten();
+        files.filter(move |(deleted_at, _)| *deleted_at >= sequence).map(|(_, positions)| positions)
+    }
+
+    /// Reads the keys of a data file, and returns the positions of the rows that equality deletes apply to.
+    pub(in crate::iceberg) fn find_deleted_keys(
+        &self,
+        table: &Table,
+        data: &Entry,
+    ) -> OperatorResult<RoaringTreemap> {
+        let mut positions = RoaringTreemap::new();
+        for keys in self.keys.iter().filter(|keys| keys.newest > data.sequence) {
+            let mut reader = DataFileReader::of_entry(table, data, &keys.key.columns)?;
+            while let Some(chunk) = reader.next()? {
+                let rows = (chunk.first..).zip(keys.sequences(&chunk.columns)?);
+                positions.extend(
+                    rows.filter(|(_, sequence)| *sequence > data.sequence).map(|(position, _)| position),
+                );
+            }
+        }
+        Ok(positions)
+    }
+}
+
+/// Reads a position delete file: the deleted rows, by the path of their data file.
+pub(in crate::iceberg) fn read_positions(
+    table: &Table,
+    file: &ContentFile,
+) -> OperatorResult<HashMap<String, RoaringTreemap>> {
+    check_readable(table, file)?;
+    let mut rows = DataFileReader::whole(table, &file.path, &lossless_fields(table, position_columns())?)?;
+    let mut found: HashMap<String, RoaringTreemap> = HashMap::new();
+    while let Some(Chunk { columns, .. }) = rows.next()? {
+        if columns.iter().any(|column| column.null_count() > 0) {
+            return Err(
+                table.wrong(format!("position delete file {} has a NULL file path or position", file.path))
+            );
+        }
+        let (paths, places) = (columns[0].as_string::<i32>(), columns[1].as_primitive::<Int64Type>());
+        for (path, place) in paths.iter().flatten().zip(places.values()) {
+            match found.get_mut(path) {
+                Some(known) => drop(known.insert(*place as u64)),
+                None => drop(found.insert(path.to_owned(), RoaringTreemap::from([*place as u64]))),
+            }
+        }
+    }
+    Ok(found)
 }
 
 impl EqualityDeleteSet {
-    fn new(table: &Table, file: &ContentFile) -> OperatorResult<Self> {
+    /// The sequence number of the latest delete of each row's key.
+    fn sequences(&self, columns: &[ArrayRef]) -> OperatorResult<Vec<i64>> {
+        let rows = self.key.converter.convert_columns(columns)?;
+        self.deleted.get(&Vec::from_iter(&rows))
+    }
+}
+
+impl KeyColumns {
+    pub(in crate::iceberg) fn of(table: &Table, file: &ContentFile) -> OperatorResult<Self> {
         let schemas = || [&table.metadata.schema].into_iter().chain(table.metadata.schemas.iter().rev());
         let column =
             |id: &i32| schemas().flat_map(|schema| &schema.columns).find(|column| column.id == *id).cloned();
@@ -199,21 +251,12 @@ impl EqualityDeleteSet {
         let columns = columns.filter(|columns| !columns.is_empty()).ok_or_else(|| {
             table.wrong(format!(
                 "{} has equality deletes on nested fields, which is not supported: compact the table \
-                 (rewrite_data_files)",
+                 (rewrite_data_files in Spark)",
                 file.path
             ))
         })?;
-        let columns = with_fields(table, columns)?;
+        let columns = lossless_fields(table, columns)?;
         let types = columns.iter().map(|(field, _)| SortField::new(field.data_type.to_arrow()));
-        Ok(Self {
-            converter: RowConverter::new(types.collect())?,
-            columns,
-            deleted: HashMap::new(),
-            newest: i64::MIN,
-        })
+        Ok(Self { converter: RowConverter::new(types.collect())?, columns })
     }
-}
-
-fn with_fields(table: &Table, columns: Vec<Column>) -> OperatorResult<Vec<(Field, Column)>> {
-    columns.into_iter().map(|column| Ok((column.to_sql().map_err(|why| table.wrong(why))?, column))).collect()
 }

@@ -6,7 +6,7 @@
 use streamkeeper_dataflow::{OperatorResult, notice};
 
 use super::super::format::metadata::{Metadata, Snapshot};
-use super::super::table::Table;
+use super::super::table::{Table, is_compaction};
 
 /// The point in a branch's history after which a read continues.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,7 +57,7 @@ impl ReadPosition {
 /// Whether an incremental read includes a snapshot. Warns of a skipped snapshot that changes rows.
 pub(super) fn is_append(table: &Table, snapshot: &Snapshot) -> bool {
     let operation = snapshot.operation();
-    if !matches!(operation.as_str(), "append" | "replace") {
+    if operation != "append" && !is_compaction(snapshot) {
         notice::warn(format_args!(
             "Iceberg table `{}` has snapshots that update, overwrite or delete rows. As in Flink they are \
              skipped, including the rows that they add: only appends are read",

@@ -30,9 +30,11 @@ use streamkeeper_types::ConnectorError;
 use streamkeeper_types::filter::Filter;
 use streamkeeper_types::schema::Field;
 
+pub(super) use self::deletes::{KeyColumns, LoadedDeletes, read_positions};
 use self::metadata_tables::{MetadataSource, MetadataTable};
 use self::plan::Scan;
 use self::reader::{IcebergSplit, Reader, StreamingSplit};
+pub(super) use self::rows::{DataFileReader, lossless_fields};
 use self::snapshot_selection::SnapshotSelection;
 use super::catalog::IcebergTableRef;
 use crate::api::table::{ScanRequest, ScanTable, TableDescriptor};

@@ -49,6 +49,19 @@ pub(super) struct Scan {
 }
 
 impl FileScanTask {
+    /// The task that reads a whole data file, without deletes.
+    pub(super) fn of(entry: &Entry) -> Self {
+        Self {
+            path: entry.file.path.clone(),
+            bytes: entry.file.bytes.unsigned_abs(),
+            spec: entry.file.spec,
+            partition: entry.file.partition.clone(),
+            sequence: entry.sequence,
+            deletes: None,
+            part: (0, 1),
+        }
+    }
+
     pub(super) fn parts(self, most_bytes: u64) -> impl Iterator<Item = Self> {
         let count = self.bytes.div_ceil(most_bytes).clamp(1, MAX_PARTS) as usize;
         (0..count).map(move |at| Self { part: (at, count), ..self.clone() })
@@ -66,11 +79,11 @@ pub(super) fn check_readable(table: &Table, file: &ContentFile) -> OperatorResul
         "PARQUET" if file.key_metadata.is_none() => return Ok(()),
         "PARQUET" => "is encrypted, which is not supported".to_owned(),
         "PUFFIN" => "has deletion vectors (format version 3), which are not supported: compact the table \
-         (rewrite_data_files), and configure its writers for copy-on-write"
+         (rewrite_data_files in Spark), and configure its writers for copy-on-write"
             .to_owned(),
         other => format!(
             "is {other}, but only Parquet is supported: set the table's 'write.format.default' to \
-             'parquet' and rewrite it (rewrite_data_files)"
+             'parquet' and rewrite it (rewrite_data_files in Spark)"
         ),
     };
     Err(table.wrong(format!("{} {why}", file.path)))
@@ -128,23 +141,16 @@ impl Scan {
                 continue;
             }
             let mut readable = Ok(());
-            table.live(manifest, |Entry { status, snapshot: by, sequence, file, .. }| {
-                let is_of_it = is_whole || status == Status::Added && by == snapshot.id;
+            table.live(manifest, |entry| {
+                let is_of_it = is_whole || entry.status == Status::Added && entry.snapshot == snapshot.id;
                 if is_of_it
                     && readable.is_ok()
-                    && self.ranges.iter().all(|range| range.may_be_in(&file, spec))
+                    && self.ranges.iter().all(|range| range.may_be_in(&entry.file, spec))
                 {
-                    readable = check_readable(table, &file);
-                    let ContentFile { path, bytes, spec, partition, .. } = file;
-                    let deletes = has_deletes.then_some(snapshot.id);
+                    readable = check_readable(table, &entry.file);
                     tasks.push(FileScanTask {
-                        path,
-                        bytes: bytes.unsigned_abs(),
-                        spec,
-                        partition,
-                        sequence,
-                        deletes,
-                        part: (0, 1),
+                        deletes: has_deletes.then_some(snapshot.id),
+                        ..FileScanTask::of(&entry)
                     });
                 }
             })?;
@@ -159,7 +165,7 @@ impl Scan {
             ..=MAX_FILES => Ok(()),
             _ => Err(self.table.wrong(format!(
                 "the scan would read more than {MAX_FILES} files: select fewer partitions, or \
-                 compact the table (rewrite_data_files)"
+                 compact the table (rewrite_data_files in Spark)"
             ))),
         }
     }

@@ -16,23 +16,24 @@ use streamkeeper_types::filter::Filter;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::super::format::literal::Literal;
+use super::super::format::manifest::Entry;
 use super::super::format::partition::Transform;
-use super::super::format::schema::{Column, items};
+use super::super::format::schema::{Column, Type, items};
 use super::super::storage::shown;
 use super::super::table::Table;
-use super::plan::FileScanTask;
+use super::plan::{FileScanTask, check_readable};
 
 /// A column name that occurs in no file.
 const ABSENT: &str = "\0";
 
 /// A batch of rows, and the position of the first one in its file.
-pub(super) struct Chunk {
-    pub(super) columns: Vec<ArrayRef>,
-    pub(super) rows: usize,
-    pub(super) first: u64,
+pub(in crate::iceberg) struct Chunk {
+    pub(in crate::iceberg) columns: Vec<ArrayRef>,
+    pub(in crate::iceberg) rows: usize,
+    pub(in crate::iceberg) first: u64,
 }
 
-pub(super) struct DataFileReader {
+pub(in crate::iceberg) struct DataFileReader {
     rows: ParquetRows,
     /// Of each column its type, and the value of all rows if only the partition tells it.
     columns: Vec<(ArrowType, Option<ArrayRef>)>,
@@ -66,7 +67,7 @@ impl<'a> SchemaLevel<'a> {
             Some(found) => Ok(Field::new(found.name(), self.within(&declared.data_type, column, found)?)),
             None if column.has_default => Err(format!(
                 "column `{}` has an initial default (format version 3), which is not supported: \
-                 rewrite the files that lack it (rewrite_data_files)",
+                 rewrite the files that lack it (rewrite_data_files in Spark)",
                 column.name
             )),
             None => Ok(Field::new(ABSENT, declared.data_type.clone())),
@@ -108,8 +109,22 @@ impl<'a> SchemaLevel<'a> {
 
 impl DataFileReader {
     /// All rows of a file of deletes.
-    pub(super) fn whole(table: &Table, location: &str, columns: &[(Field, Column)]) -> OperatorResult<Self> {
+    pub(in crate::iceberg) fn whole(
+        table: &Table,
+        location: &str,
+        columns: &[(Field, Column)],
+    ) -> OperatorResult<Self> {
         Self::open(table, location, (columns, &[]), None)
+    }
+
+    /// All rows of a data file, including deleted ones.
+    pub(in crate::iceberg) fn of_entry(
+        table: &Table,
+        entry: &Entry,
+        columns: &[(Field, Column)],
+    ) -> OperatorResult<Self> {
+        check_readable(table, &entry.file)?;
+        Self::of_task(table, &FileScanTask::of(entry), (columns, &[]), None)
     }
 
     /// The rows of a task from a position on, less some that no filter lets pass.
@@ -164,7 +179,7 @@ impl DataFileReader {
         self.rows.position()
     }
 
-    pub(super) fn next(&mut self) -> OperatorResult<Option<Chunk>> {
+    pub(in crate::iceberg) fn next(&mut self) -> OperatorResult<Option<Chunk>> {
         let batch: Option<RecordBatch> = self.rows.next(BATCH_ROWS).map_err(|error| shown(&error))?;
         let Some(batch) = batch else { return Ok(None) };
         let rows = batch.num_rows();
@@ -177,6 +192,29 @@ impl DataFileReader {
         let columns = batch.columns().iter().zip(&self.columns).map(column).collect::<Result<_, _>>()?;
         Ok(Some(Chunk { columns, rows, first: self.position() - rows as u64 }))
     }
+}
+
+/// Pairs columns with SQL types that hold all their values. A `time` is a BIGINT, because TIME has no microseconds.
+pub(in crate::iceberg) fn lossless_fields(
+    table: &Table,
+    columns: Vec<Column>,
+) -> OperatorResult<Vec<(Field, Column)>> {
+    fn replace_times(column: &mut Column) {
+        match &mut column.data_type {
+            Type::Time => column.data_type = Type::Long,
+            Type::Struct(fields) => fields.iter_mut().for_each(replace_times),
+            Type::List(element) => replace_times(element),
+            Type::Map(entry) => entry.iter_mut().for_each(replace_times),
+            _ => {}
+        }
+    }
+
+    let with_field = |column: Column| {
+        let mut declared = column.clone();
+        replace_times(&mut declared);
+        Ok((declared.to_sql().map_err(|why| table.wrong(why))?, column))
+    };
+    columns.into_iter().map(with_field).collect()
 }
 
 /// The value that all rows of a partition have in a column.

@@ -16,8 +16,9 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use super::super::format::manifest::{Content, ContentFile};
 use super::super::uuid;
 use super::IcebergWriteTarget;
-use super::commit::{Commit, undecodable};
+use super::commit::{Commit, sink_id, undecodable};
 use super::committer::IcebergCommitter;
+use super::compaction::BackgroundCompactor;
 use super::contents::replacement;
 use super::writer::WriteRound;
 
@@ -35,6 +36,9 @@ struct RoundCollector {
     /// Serialized, in the order of arrival.
     rounds: Vec<Vec<u8>>,
     is_finished: bool,
+    /// The first checkpoint after the end of the input.
+    final_checkpoint: Option<CheckpointId>,
+    compactor: Arc<BackgroundCompactor>,
     /// An overwrite is committed once, with all rows.
     has_overwritten: bool,
     /// The next commit replaces the table's contents.
@@ -53,7 +57,9 @@ impl Sink<RecordBatch> for IcebergSink {
         rounds.retain(|round| round != OVERWRITTEN);
         Ok(Box::new(RoundCollector {
             committer: self.committer.clone(),
-            sink_id: format!("{}/{}", context.lineage, context.uid),
+            sink_id: sink_id(&context.lineage, &context.uid),
+            compactor: self.committer.start_compactor(),
+            final_checkpoint: None,
             rounds,
             is_finished: false,
             has_overwritten,
@@ -97,6 +103,9 @@ impl SinkWriter<RecordBatch> for RoundCollector {
     }
 
     fn prepare_commit(&mut self, checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>> {
+        if self.is_finished {
+            self.final_checkpoint.get_or_insert(checkpoint);
+        }
         let IcebergWriteTarget { overwrites, branch, place, .. } = &*self.committer.target;
         if *overwrites && (!self.is_finished || self.has_overwritten) {
             return Ok(Vec::new());
@@ -135,6 +144,12 @@ impl SinkWriter<RecordBatch> for RoundCollector {
 
     fn state(&self) -> Vec<Vec<u8>> {
         self.rounds.iter().cloned().chain(self.has_overwritten.then(|| OVERWRITTEN.to_vec())).collect()
+    }
+
+    fn on_committed(&mut self, checkpoint: CheckpointId) {
+        if self.final_checkpoint.is_some_and(|last| last <= checkpoint) {
+            self.compactor.finish();
+        }
     }
 
     fn finish(&mut self) {

@@ -20,10 +20,12 @@ use super::super::table::Table;
 const COMMIT_KEY: &str = "streamkeeper.commit-id";
 const SINK_KEY: &str = "streamkeeper.sink-id";
 const CHECKPOINT_KEY: &str = "streamkeeper.checkpoint-id";
+/// The summary key that marks a snapshot which lists fewer equality deletes than its commit has.
+pub(super) const PRUNED_KEY: &str = "streamkeeper.pruned-deletes";
 
 /// A pending commit, which becomes one snapshot. It is stored in checkpoints, so the field order must not
 /// change.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Commit {
     pub(super) id: String,
     pub(super) sink: String,
@@ -51,6 +53,11 @@ pub(super) enum CommitStatus {
     Absent,
     /// The snapshots that could tell have expired, and the table does not list the commit's files.
     Unknown,
+}
+
+/// Identifies a sink in a job and all its restores.
+pub(super) fn sink_id(lineage: &str, uid: &str) -> String {
+    format!("{lineage}/{uid}")
 }
 
 pub(super) fn undecodable(error: postcard::Error) -> OperatorError {
@@ -134,6 +141,21 @@ impl Commit {
             }
         }
         Ok(is_listed)
+    }
+
+    /// The commit with the files of its snapshot, if that has pruned its deletes. The others are deleted, so only
+    /// these can be committed again after a rollback.
+    pub(super) fn as_pruned(&self, table: &Table) -> OperatorResult<Option<Self>> {
+        let is_pruned = |snapshot: &&Snapshot| self.has_created(snapshot) && snapshot.mentions(PRUNED_KEY);
+        let Some(snapshot) = table.metadata.snapshots.iter().rfind(is_pruned) else { return Ok(None) };
+        let mut files = Vec::new();
+        for manifest in table.manifests(snapshot)?.iter().filter(|manifest| manifest.snapshot == snapshot.id)
+        {
+            table.live(manifest, |entry| {
+                files.extend((entry.snapshot == snapshot.id).then_some(entry.file))
+            })?;
+        }
+        Ok(Some(Self { files, ..self.clone() }))
     }
 
     /// The first of the commit's files that no longer exists.

@@ -5,31 +5,30 @@
 //! commit is never applied twice, whichever process retries it and whenever.
 
 use std::borrow::Cow;
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use streamkeeper_dataflow::sink::{Committable, Committer};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
-use streamkeeper_net::backoff::Backoff;
 
 use super::super::catalog::{History, IcebergTableRef};
 use super::super::format::manifest::{Content, ContentFile};
 use super::super::format::partition::PartitionSpec;
 use super::super::format::update::Update;
 use super::super::table::Table;
-use super::super::uuid;
-use super::commit::{Commit, CommitStatus};
+use super::commit::{Commit, CommitStatus, PRUNED_KEY, sink_id};
+use super::compaction::{self, BackgroundCompactor};
 use super::expire::{self, expire_snapshots};
+use super::initial_load::InitialLoad;
 use super::snapshot::{PendingSnapshot, check_overwritable, has_other_spec};
-use super::{IcebergWriteTarget, UNKNOWN_COMMIT, UnknownCommit, check_writable};
+use super::{IcebergWriteTarget, UNKNOWN_COMMIT, UnknownCommit, check_writable, isolation, retry_delay};
 use crate::api::connector::OptionMap;
 
 /// Maximum retries of a commit after conflicts, and after transient catalog or storage failures. After that
 /// the job restarts.
 const MAX_CONFLICTS: u32 = 50;
 const MAX_FAILURES: u32 = 4;
-const BACKOFF: Backoff = Backoff::from_millis(20, 2_000);
 
 /// How long a prepared commit, or an observed sequence number, counts as recent. Within this time, a commit
 /// cannot have been applied elsewhere, compacted and expired.
@@ -37,13 +36,18 @@ const RECENT: Duration = Duration::from_secs(60);
 
 /// The metadata size at which the first warning is raised: about 10,000 snapshots.
 const METADATA_WARNING_BYTES: usize = 8 << 20;
-/// The number of delete files, or of old metadata files, at which a warning is raised.
+/// The number of delete files, small data files or old metadata files at which a warning is raised.
 const FILE_WARNING_COUNT: i64 = 1_000;
+/// Data files are small if their average size is below this.
+const SMALL_FILE_BYTES: i64 = 1 << 20;
 const DELETE_OLD_METADATA: &str = "write.metadata.delete-after-commit.enabled";
 
 pub(super) struct IcebergCommitter {
     pub(super) target: Arc<IcebergWriteTarget>,
     state: Mutex<CommitterState>,
+    initial_load: Mutex<InitialLoad>,
+    /// Shared with the compactor.
+    commit_lock: Arc<Mutex<()>>,
 }
 
 /// What this process knows of the target table. It is not checkpointed.
@@ -60,19 +64,36 @@ struct CommitterState {
     /// The number of delete files that the last warning named.
     warned_delete_files: i64,
     has_warned_of_metadata_files: bool,
+    has_warned_of_small_files: bool,
+    compactor: Weak<BackgroundCompactor>,
 }
 
 impl CommitterState {
     /// Warns of the files that accumulate even if snapshots expire.
-    fn warn_of_file_growth(&mut self, table: &Table, draft: &PendingSnapshot) {
+    fn warn_of_file_growth(&mut self, table: &Table, draft: &PendingSnapshot, compacts: bool) {
         let name = &table.name;
-        let total = draft.snapshot.summary.get("total-delete-files");
-        let delete_files: i64 = total.and_then(|count| count.parse().ok()).unwrap_or(0);
-        if delete_files >= FILE_WARNING_COUNT.max(self.warned_delete_files.saturating_mul(2)) {
+        let total = |key: &str| {
+            draft.snapshot.summary.get(key).and_then(|count| count.parse::<i64>().ok()).unwrap_or(0)
+        };
+        let data_files = total("total-data-files");
+        let delete_files = total("total-delete-files");
+        let remedy = format!("To compact it in the background, set '{}' = 'true'", compaction::ENABLED);
+
+        if !compacts && delete_files >= FILE_WARNING_COUNT.max(self.warned_delete_files.saturating_mul(2)) {
             self.warned_delete_files = delete_files;
             notice::warn(format_args!(
                 "Iceberg table `{name}` has {delete_files} delete files, which accumulate and slow every query \
-                 down. Compact the table regularly (rewrite_data_files)"
+                 down. {remedy}"
+            ));
+        }
+
+        let has_small_files = draft.snapshot.sequence.min(data_files) >= FILE_WARNING_COUNT
+            && total("total-files-size") / data_files < SMALL_FILE_BYTES;
+        if !compacts && has_small_files && self.warned_delete_files == 0 && !self.has_warned_of_small_files {
+            self.has_warned_of_small_files = true;
+            notice::warn(format_args!(
+                "Iceberg table `{name}` has {data_files} small data files, which accumulate and slow every query \
+                 down. {remedy}"
             ));
         }
 
@@ -95,7 +116,21 @@ impl CommitterState {
 
 impl IcebergCommitter {
     pub(super) fn new(target: Arc<IcebergWriteTarget>) -> Self {
-        Self { target, state: Mutex::default() }
+        Self { target, state: Mutex::default(), initial_load: Mutex::default(), commit_lock: Arc::default() }
+    }
+
+    /// Creates the compactor of a sink task. It is notified of commits until the task drops it.
+    pub(super) fn start_compactor(&self) -> Arc<BackgroundCompactor> {
+        let IcebergWriteTarget { place, branch, declared, .. } = &*self.target;
+        let compactor =
+            Arc::new(BackgroundCompactor::new(place.clone(), branch.clone(), self.commit_lock.clone()));
+        compactor.configure(&declared.options);
+        self.state().compactor = Arc::downgrade(&compactor);
+        compactor
+    }
+
+    fn initial_load(&self) -> MutexGuard<'_, InitialLoad> {
+        self.initial_load.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn state(&self) -> MutexGuard<'_, CommitterState> {
@@ -123,7 +158,11 @@ impl IcebergCommitter {
     fn try_commit(&self, commit: &Commit, attempt: &mut Option<PendingSnapshot>) -> OperatorResult<bool> {
         let place = self.target.place.beside(&commit.table_name.0, &commit.table_name.1);
         let is_recent = self.state().prepared.contains_key(&commit.id);
-        let table = load_for(&place, commit, is_recent && attempt.is_none())?;
+        let is_serializable = commit.overwrites && self.target.is_serializable();
+        let _guard = self.commit_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let table = load_for(&place, commit, is_recent && attempt.is_none() && !is_serializable)?;
+        let earlier_form = if is_recent { None } else { commit.as_pruned(&table)? };
+        let commit = earlier_form.as_ref().unwrap_or(commit);
         if !self.is_due(&table, commit, is_recent)? {
             return Ok(true);
         }
@@ -139,25 +178,44 @@ impl IcebergCommitter {
             let spec = commit.files.first().map_or(table.metadata.spec.id, |file| file.spec);
             check_overwritable(&table, &commit.branch, spec)?;
         }
+        if is_serializable {
+            isolation::check_no_conflict(&table, commit)?;
+        }
+
         let Some(files) = scoped_files(&place, &table, commit)? else { return Ok(false) };
+        // The files of a rolled-back snapshot are still in use.
+        let is_repeated = table.metadata.snapshots.iter().any(|snapshot| commit.has_created(snapshot));
+        let may_prune = commit.replacement_rounds.is_none() && !is_repeated;
+        let pruned = if may_prune { self.initial_load().prune(&table, &commit.branch, &files) } else { None };
+        let is_pruned = pruned.is_some() || earlier_form.is_some();
+        let files = pruned.map_or(files, Cow::Owned);
+
         let options = self.target.declared.options.iter();
         let mut summary: OptionMap = options
             .filter_map(|(key, value)| Some((key.strip_prefix("snapshot-property.")?.into(), value.clone())))
             .collect();
         summary.extend(commit.summary());
+        if is_pruned {
+            summary.insert(PRUNED_KEY.to_owned(), "true".to_owned());
+        }
         let draft = attempt.insert(match &commit.replacement_rounds {
             Some(rounds) => {
                 PendingSnapshot::write_replacement(&table, &commit.branch, &files, rounds, summary)?
             }
             None => PendingSnapshot::write(&table, &commit.branch, (&files, commit.overwrites), summary)?,
         });
+        draft.written.extend(paths_only_in(&files, &commit.files));
         let Some(metadata_bytes) = place.commit(&table, Update::Snapshot(&commit.branch, &draft.snapshot))?
         else {
             return Ok(false);
         };
+
+        let mut unused = paths_only_in(&commit.files, &files);
+        unused.extend(is_serializable.then(|| isolation::base_file(&table, &commit.sink)));
+        table.remove_unused(&unused);
         let IcebergWriteTarget { place: own, branch, .. } = &*self.target;
         if (&own.database, &own.name, branch) == (&place.database, &place.name, &commit.branch) {
-            self.after_commit(table, draft, metadata_bytes);
+            self.after_commit(table, draft, &files, metadata_bytes);
         }
         Ok(true)
     }
@@ -210,7 +268,13 @@ impl IcebergCommitter {
     }
 
     /// Records a commit that was based on `base`, and maintains the table. A failure here is only a warning.
-    fn after_commit(&self, base: Table, draft: &PendingSnapshot, metadata_bytes: usize) {
+    fn after_commit(
+        &self,
+        base: Table,
+        draft: &PendingSnapshot,
+        files: &[ContentFile],
+        metadata_bytes: usize,
+    ) {
         let (snapshot, name, options) = (&draft.snapshot, base.name.clone(), &self.target.expiry);
         let property =
             base.metadata.property(expire::ENABLED).is_some_and(|is| is.eq_ignore_ascii_case("true"));
@@ -241,7 +305,15 @@ impl IcebergCommitter {
                 metadata_bytes >> 20
             ));
         }
-        state.warn_of_file_growth(&base, draft);
+
+        let mut settings = base.metadata.properties.clone();
+        settings.extend(self.target.declared.options.clone());
+        state.warn_of_file_growth(&base, draft, compaction::is_enabled(&settings));
+        if let Some(compactor) = state.compactor.upgrade() {
+            compactor.configure(&settings);
+            compactor.on_commit(snapshot.sequence, files);
+        }
+
         // The expiry loads the table again, and its metadata may be large.
         drop((state, base));
         if expires && let Err(error) = expire_snapshots(&self.target.place, options) {
@@ -250,6 +322,11 @@ impl IcebergCommitter {
             ));
         }
     }
+}
+
+fn paths_only_in(files: &[ContentFile], others: &[ContentFile]) -> Vec<String> {
+    let others: HashSet<&String> = others.iter().map(|file| &file.path).collect();
+    files.iter().map(|file| &file.path).filter(|path| !others.contains(path)).cloned().collect()
 }
 
 /// Loads as much of the table's history as the search for a commit needs: usually only the branch's head.
@@ -305,6 +382,13 @@ fn scoped_files<'a>(
 }
 
 impl Committer for IcebergCommitter {
+    fn on_fresh_start(&self, lineage: &str, uid: &str) -> OperatorResult<()> {
+        if !self.target.is_serializable() {
+            return Ok(());
+        }
+        isolation::record_base(&self.target.open()?, &self.target.branch, &sink_id(lineage, uid))
+    }
+
     fn commit(&self, committables: &[Committable]) -> OperatorResult<()> {
         for committable in committables {
             let commit = Commit::decode(committable)?;
@@ -326,10 +410,7 @@ impl Committer for IcebergCommitter {
                     }
                     Err(error) => return Err(error),
                 }
-                // By chance, so that those who have met do not meet again.
-                let most_ms = BACKOFF.delay_ms(conflicts + 2 * failures);
-                let delay_ms = most_ms / 4 + uuid()? as u64 % (most_ms * 3 / 4);
-                streamkeeper_dataflow::interrupt::sleep(Duration::from_millis(delay_ms))?;
+                streamkeeper_dataflow::interrupt::sleep(retry_delay(conflicts + 2 * failures)?)?;
             }
         }
         Ok(())
@@ -337,7 +418,10 @@ impl Committer for IcebergCommitter {
 
     /// Leaves the files that no checkpoint holds. No snapshot lists them, and Iceberg's tools remove them as orphans.
     fn recover(&self, _: &str, _: Option<u32>, committables: &[Committable]) -> OperatorResult<()> {
-        self.commit(committables)
+        let committed = self.commit(committables);
+        // This is the job master, which would hold the key index for the rest of the job.
+        *self.initial_load() = InitialLoad::default();
+        committed
     }
 }
 
@@ -348,6 +432,7 @@ mod tests {
     use super::super::expire::ExpiryOptions;
     use super::*;
     use crate::api::catalog::ExternalTable;
+    use crate::iceberg::uuid;
 
     /// The bytes that this thread has read and written, and its read and write calls.
     fn io_counters() -> [u64; 2] {

@@ -17,7 +17,7 @@ use streamkeeper_types::ConnectorError;
 use super::super::catalog::{History, IcebergTableRef};
 use super::super::format::manifest::{Manifest, Status, read_list};
 use super::super::format::metadata::Snapshot;
-use super::super::format::retention::RetentionPolicy;
+use super::super::format::retention::{Expiry, RetentionPolicy};
 use super::super::format::update::Update;
 use super::super::table::Table;
 
@@ -28,7 +28,7 @@ pub(super) const RETAIN_LAST: &str = "flink-maintenance.expire-snapshots.retain-
 /// An expiry is a commit of its own, so it waits for this many snapshots, or for a tenth of those retained.
 const BATCH_SNAPSHOTS: usize = 16;
 /// Maximum number of snapshots per expiry, so that a backlog does not stall checkpoints.
-const MAX_SNAPSHOTS: usize = 1_000;
+pub(super) const MAX_SNAPSHOTS: usize = 1_000;
 const MAX_CONCURRENT_REQUESTS: usize = 8;
 
 /// The sink's expiry options. They override the table's retention properties.
@@ -63,8 +63,20 @@ pub(super) fn expire_snapshots(place: &IcebergTableRef, options: &ExpiryOptions)
     let expiry = options.policy(&before)?.expiry(&before.metadata, SystemClock.now_ms(), MAX_SNAPSHOTS);
     let batch = ((before.metadata.snapshots.len() - expiry.snapshots.len()) / 10).clamp(1, BATCH_SNAPSHOTS);
     let is_due = expiry.snapshots.len() >= batch || !expiry.references.is_empty();
-    if !is_due || place.commit(&before, Update::Expire(&expiry))?.is_none() {
-        return Ok(());
+    if is_due {
+        commit_expiry(place, &before, &expiry)?;
+    }
+    Ok(())
+}
+
+/// Commits an expiry, and returns the number of deleted files. `None`: it has conflicted with another commit.
+pub(super) fn commit_expiry(
+    place: &IcebergTableRef,
+    before: &Table,
+    expiry: &Expiry,
+) -> OperatorResult<Option<usize>> {
+    if place.commit(before, Update::Expire(expiry))?.is_none() {
+        return Ok(None);
     }
     let after = place.load(History::All)?;
     after.check_same(&before.metadata.uuid)?;
@@ -77,7 +89,8 @@ pub(super) fn expire_snapshots(place: &IcebergTableRef, options: &ExpiryOptions)
         before.metadata.statistics_files().filter(|file| !statistics.contains(file)).map(str::to_owned),
     );
     unused.extend(expired.iter().map(|snapshot| snapshot.manifest_list.clone()));
-    map_concurrently(&after, &unused, |file| after.storage.remove(file)).map(drop)
+    map_concurrently(&after, &unused, |file| after.storage.remove(file))?;
+    Ok(Some(unused.len()))
 }
 
 /// A copy of a Hadoop table's directory still names the files of the original, which must not be deleted.

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use arrow::array::RecordBatch;
+use arrow::array::{ArrayRef, RecordBatch};
 use arrow::compute::concat_batches;
 use arrow::datatypes::SchemaRef;
 use parquet::arrow::ArrowWriter;
@@ -21,7 +21,7 @@ use super::super::format::literal::{Literal, of_bound};
 use super::super::format::manifest::{Content, ContentFile};
 use super::super::format::schema::{Column, Schema, Type};
 use super::super::storage::Storage;
-use super::storage_types::{field, parquet_schema};
+use super::storage_types::{field, parquet_schema, stored};
 
 /// Buffered rows are encoded when they reach this size. Until then, their batches are concatenated whenever
 /// enough have accumulated.
@@ -70,6 +70,13 @@ impl Layout {
         let arrow = Arc::new(arrow::datatypes::Schema::new(fields));
         let parquet = parquet_schema(&arrow, &schema).map_err(failed)?;
         Ok(Arc::new(Self { content, schema, arrow, parquet, properties: properties.build() }))
+    }
+
+    /// Converts columns to a batch of the file's types.
+    pub(super) fn batch(&self, arrays: &[ArrayRef]) -> OperatorResult<RecordBatch> {
+        let columns = arrays.iter().zip(&self.schema.columns).zip(self.arrow.fields());
+        let columns = columns.map(|((array, column), field)| stored(array, column, field));
+        Ok(RecordBatch::try_new(self.arrow.clone(), columns.collect::<Result<_, _>>()?)?)
     }
 }
 

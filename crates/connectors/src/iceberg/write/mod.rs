@@ -8,6 +8,8 @@
 //!   merge
 //! - `contents`: truncates a table, and replaces its rows
 //! - `expire`: expires snapshots and deletes their files
+//! - `initial_load`: omits the deletes of new keys; `isolation`: detects commits that an overwrite would lose
+//! - `compaction`: merges files and removes deletes; `listing`: the live files; `procedures`: maintenance by `CALL`
 //!
 //! Invariant: a file is complete and durable before it is reported to the committer, and is not part of the
 //! table before its checkpoint completes.
@@ -15,15 +17,21 @@
 mod collector;
 mod commit;
 mod committer;
+mod compaction;
 mod contents;
 mod expire;
 mod file;
+mod initial_load;
+mod isolation;
+mod listing;
 mod merge;
+pub(super) mod procedures;
 mod snapshot;
 mod storage_types;
 mod writer;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
@@ -32,10 +40,12 @@ use streamkeeper_dataflow::operator::OperatorFactory;
 use streamkeeper_dataflow::sink::Sink;
 use streamkeeper_formats::declared::{OptionSpec, choice, flag, text};
 use streamkeeper_formats::options::Options;
+use streamkeeper_net::backoff::Backoff;
 use streamkeeper_types::ConnectorError;
 
 use self::collector::IcebergSink;
 use self::committer::IcebergCommitter;
+use self::compaction::CompactionOptions;
 pub(crate) use self::contents::CONTENTS;
 use self::expire::ExpiryOptions;
 use self::writer::Writer;
@@ -71,6 +81,17 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
     ),
     text("write-format", "`write.format.default`", "only `parquet`"),
     text("snapshot-property.*", "none", "added to the summary of each snapshot"),
+    text(
+        ISOLATION_LEVEL,
+        "`serializable` if the query reads the table, else `none`",
+        "with `serializable`, `INSERT OVERWRITE` fails after a concurrent change to its partitions",
+    ),
+    flag(compaction::ENABLED, "false", "compacts the table in the background; or use `compaction-enabled`"),
+    text(
+        "flink-maintenance.rewrite.*",
+        "none",
+        "the [compaction options](iceberg-maintenance.md#compaction-options)",
+    ),
     flag(expire::ENABLED, "false", "expires old snapshots after commits, and deletes their files"),
     text(
         expire::MAX_AGE_SECONDS,
@@ -89,7 +110,10 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
     ),
 ];
 
+const ISOLATION_LEVEL: &str = "isolation-level";
 const UNKNOWN_COMMIT: &str = "restore.unknown-commit";
+
+const BACKOFF: Backoff = Backoff::from_millis(20, 2_000);
 
 /// What the user has chosen to do with a restored commit whose status is unknown, instead of failing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -118,6 +142,27 @@ pub(super) fn check_format(options: &OptionMap) -> Result<(), String> {
             format.to_ascii_uppercase()
         )),
         _ => Ok(()),
+    }
+}
+
+/// The delay before a commit is retried. It has jitter, so that two writers do not conflict again.
+fn retry_delay(attempt: u32) -> OperatorResult<Duration> {
+    let max_ms = BACKOFF.delay_ms(attempt);
+    Ok(Duration::from_millis(max_ms / 4 + super::uuid()? as u64 % (max_ms * 3 / 4)))
+}
+
+fn warn_of_ignored_maintenance(table: &TableDescriptor, options: &Options<'_>) {
+    let mut compaction = CompactionOptions::of(&OptionMap::new());
+    for (name, value) in table.options.iter().filter(|(name, _)| name.starts_with("flink-maintenance.")) {
+        let is_known = match name.strip_prefix(compaction::PREFIX) {
+            Some(option) => compaction.set(option, value),
+            None => Ok(OPTIONS.iter().any(|known| known.is(name))),
+        };
+        match is_known {
+            Ok(false) if !value.eq_ignore_ascii_case("false") => options.warn_ignored(name),
+            Ok(_) => {}
+            Err(why) => options.warn(format_args!("'{name}' = '{value}' is ignored: {why}")),
+        }
     }
 }
 
@@ -189,15 +234,7 @@ impl IcebergWriteTarget {
             Some("commit") => Some(UnknownCommit::Commit),
             Some(other) => return Err(options.invalid(UNKNOWN_COMMIT, other, "fail, skip or commit")),
         };
-        for (name, value) in &table.options {
-            let is_maintenance = name.starts_with("flink-maintenance.") || name == "compaction-enabled";
-            if is_maintenance
-                && !value.eq_ignore_ascii_case("false")
-                && !OPTIONS.iter().any(|known| known.is(name))
-            {
-                options.warn_ignored(name);
-            }
-        }
+        warn_of_ignored_maintenance(table, options);
         Ok(Arc::new(Self {
             place: IcebergTableRef::of(table, options)?,
             declared,
@@ -207,6 +244,12 @@ impl IcebergWriteTarget {
             expiry: ExpiryOptions::of(options)?,
             unknown_commit,
         }))
+    }
+
+    /// Whether an overwrite checks for concurrent commits. Spark's weaker level `snapshot` does too.
+    fn is_serializable(&self) -> bool {
+        let level = self.declared.options.get(ISOLATION_LEVEL);
+        self.overwrites && level.is_some_and(|level| !level.eq_ignore_ascii_case("none"))
     }
 
     /// Loads the table, or makes it.

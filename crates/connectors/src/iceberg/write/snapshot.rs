@@ -14,6 +14,7 @@ use super::super::format::metadata::Snapshot;
 use super::super::format::update::NewSnapshot;
 use super::super::table::Table;
 use super::super::uuid;
+use super::listing::FileListing;
 use super::merge::{MAX_ENTRIES, ManifestSize, MergePolicy};
 use crate::api::connector::OptionMap;
 
@@ -22,7 +23,8 @@ pub(super) struct PendingSnapshot {
     pub(super) snapshot: NewSnapshot,
     directory: String,
     manifests: Vec<Manifest>,
-    written: Vec<String>,
+    /// The files that only this attempt to commit uses, except the manifest list.
+    pub(super) written: Vec<String>,
     /// Of [`TOTALS`], what it adds and what it removes.
     counts: [[i64; 6]; 2],
 }
@@ -36,6 +38,16 @@ const TOTALS: [(&str, &str); 6] = [
     ("equality-deletes", "removed"),
     ("files-size", "removed"),
 ];
+
+/// A compaction merges the manifests that it changes if they have at most this many files.
+const SMALL_MANIFEST_FILES: usize = 1_000;
+
+pub(super) fn metadata_directory(table: &Table) -> String {
+    match table.metadata.property("write.metadata.path") {
+        Some(path) => path.trim_end_matches('/').to_owned(),
+        None => format!("{}/metadata", table.metadata.location),
+    }
+}
 
 /// Whether a branch has data files of another partition spec than `spec`.
 pub(super) fn has_other_spec(table: &Table, branch: &str, spec: i32) -> OperatorResult<bool> {
@@ -61,9 +73,7 @@ impl PendingSnapshot {
     /// A successor of the head of `branch`, without manifests.
     fn begin(table: &Table, branch: &str, summary: OptionMap) -> OperatorResult<Self> {
         let (metadata, parent, name) = (&table.metadata, table.head(branch)?, uuid()?);
-        let directory =
-            metadata.property("write.metadata.path").map(|path| path.trim_end_matches('/').to_owned());
-        let directory = directory.unwrap_or_else(|| format!("{}/metadata", metadata.location));
+        let directory = metadata_directory(table);
         let id = ((name >> 64) as i64 ^ name as i64) & i64::MAX;
         let snapshot = NewSnapshot {
             id,
@@ -158,12 +168,72 @@ impl PendingSnapshot {
         Ok(draft)
     }
 
+    /// A snapshot that replaces files by others with the data sequence number `sequence`. `listing` must be at the
+    /// head of `branch`, and `summary` must name the operation.
+    pub(super) fn write_compaction(
+        table: &Table,
+        branch: &str,
+        listing: &FileListing,
+        added: &[ContentFile],
+        sequence: i64,
+        removed: &HashSet<&String>,
+        summary: OptionMap,
+    ) -> OperatorResult<Self> {
+        let mut draft = Self::begin(table, branch, OptionMap::new())?;
+        let snapshot = draft.snapshot.id;
+        let file_sequence = Some(draft.snapshot.sequence);
+        let mut merged: BTreeMap<_, Vec<Entry>> = BTreeMap::new();
+        for file in added {
+            draft.count(file, 0);
+            let entry =
+                Entry { status: Status::Added, snapshot, sequence, file_sequence, file: file.clone() };
+            merged.entry((file.content != Content::Data, file.spec)).or_default().push(entry);
+        }
+
+        let parent = table.head(branch)?;
+        let manifests = parent.map(|parent| table.manifests(parent)).transpose()?.unwrap_or_default();
+        let (changed, unchanged): (Vec<_>, Vec<_>) =
+            manifests.into_iter().filter(Manifest::has_live_files).partition(|manifest| {
+                listing.entries_of(manifest).iter().any(|entry| removed.contains(&entry.file.path))
+            });
+        for manifest in changed {
+            let listed = listing.entries_of(&manifest);
+            let mut entries = Vec::new();
+            // The listing lacks statistics, which only the remaining files need.
+            if listed.iter().all(|entry| removed.contains(&entry.file.path)) {
+                entries.extend_from_slice(listed);
+            } else {
+                table.live(&manifest, |entry| entries.push(entry))?;
+            }
+            for entry in &mut entries {
+                entry.status = Status::Existing;
+                if removed.contains(&entry.file.path) {
+                    draft.count(&entry.file, 1);
+                    entry.status = Status::Deleted;
+                    entry.snapshot = snapshot;
+                }
+            }
+
+            let group = merged.entry((manifest.has_deletes, manifest.spec)).or_default();
+            if entries.len() > SMALL_MANIFEST_FILES || group.len() > MAX_ENTRIES {
+                draft.add(table, &entries)?;
+            } else {
+                group.extend(entries);
+            }
+        }
+        merged.values().try_for_each(|entries| draft.add(table, entries))?;
+        draft.keep(table, unchanged)?;
+
+        draft.summarise(parent, false);
+        draft.snapshot.summary.extend(summary);
+        let list = write_list(&draft.snapshot, &draft.manifests).map_err(|why| table.wrong(why))?;
+        table.storage.write(&draft.snapshot.manifest_list, list)?;
+        Ok(draft)
+    }
+
     /// Removes what was written for a snapshot that is known not to be in the table.
     pub(super) fn discard(self, table: &Table) {
-        let mut files = self.written.iter().chain([&self.snapshot.manifest_list]);
-        if let Err(error) = files.try_for_each(|file| table.storage.remove(file)) {
-            tracing::warn!("cannot delete a file of a failed commit: {error}");
-        }
+        table.remove_unused(self.written.iter().chain([&self.snapshot.manifest_list]));
     }
 
     /// `side`: 0 for a file that is added, 1 for one that is removed.

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use arrow::array::{
     Array, ArrayRef, AsArray, FixedSizeBinaryArray, ListArray, MapArray, StructArray, new_null_array,
 };
-use arrow::datatypes::{DataType, Field, FieldRef, Time32MillisecondType, Time64MicrosecondType, TimeUnit};
+use arrow::datatypes::{
+    DataType, Field, FieldRef, Int64Type, Time32MillisecondType, Time64MicrosecondType, TimeUnit,
+};
 use arrow::error::ArrowError;
 use parquet::arrow::{ArrowSchemaConverter, PARQUET_FIELD_ID_META_KEY};
 use parquet::basic::{LogicalType, Type as PhysicalType};
@@ -75,6 +77,9 @@ pub(super) fn stored(array: &ArrayRef, column: &Column, to: &Field) -> Result<Ar
         (DataType::Time32(_), DataType::Time64(_)) => {
             let times = array.as_primitive::<Time32MillisecondType>();
             Arc::new(times.unary::<_, Time64MicrosecondType>(|time| i64::from(time) * 1_000))
+        }
+        (DataType::Int64, DataType::Time64(_)) => {
+            Arc::new(array.as_primitive::<Int64Type>().reinterpret_cast::<Time64MicrosecondType>())
         }
         (DataType::Binary, DataType::FixedSizeBinary(length)) => {
             let values = array.as_binary::<i32>();

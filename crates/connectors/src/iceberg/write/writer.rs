@@ -33,7 +33,7 @@ use super::storage_types::stored;
 use super::{IcebergWriteTarget, check_format, is_upsert};
 
 /// Maximum file size. A file is buffered in memory until it is closed.
-const MAX_FILE_BYTES: usize = 128 << 20;
+pub(super) const MAX_FILE_BYTES: usize = 128 << 20;
 /// Maximum total size of all open files. Above it, the largest are closed.
 const MAX_OPEN_BYTES: usize = 256 << 20;
 /// A round ends early when its keys reach this size, including a fixed overhead per key, or when it has too
@@ -61,7 +61,7 @@ pub(super) struct Writer {
     open: Option<OpenTableWriter>,
 }
 
-struct OpenTableWriter {
+pub(super) struct OpenTableWriter {
     shared: SharedWriterState,
     changelog: bool,
     partitions: HashMap<Partition, PartitionWriter>,
@@ -69,7 +69,7 @@ struct OpenTableWriter {
 
 /// Writer state shared by all partitions.
 struct SharedWriterState {
-    table: Table,
+    table: Arc<Table>,
     subtask: usize,
     rows: Arc<Layout>,
     keys: Option<EqualityKeyConfig>,
@@ -141,13 +141,13 @@ impl Operator<RecordBatch, RecordBatch> for Writer {
     }
 
     fn flush(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        let OpenTableWriter { shared, partitions, .. } = self.opened()?;
-        partitions.drain().try_for_each(|(partition, files)| files.end(shared, &partition))?;
-        shared.key_bytes = 0;
-        let files = std::mem::take(&mut shared.closed);
+        let open = self.opened()?;
+        open.close_files()?;
+        let files = open.take_closed();
         if files.is_empty() {
             return Ok(());
         }
+        let shared = &open.shared;
         let round = WriteRound { subtask: shared.subtask, table: shared.table.metadata.uuid.clone(), files };
         let round = postcard::to_allocvec(&round).map_err(OperatorError::fatal)?;
         out.emit(RecordBatch::try_from_iter([(
@@ -162,7 +162,38 @@ impl Operator<RecordBatch, RecordBatch> for Writer {
 }
 
 impl OpenTableWriter {
-    fn write(&mut self, given: &RecordBatch) -> OperatorResult<()> {
+    /// A writer of all columns, which tracks no keys and rolls files only to bound its memory.
+    pub(super) fn for_compaction(table: Arc<Table>, codec: &str) -> OperatorResult<Self> {
+        let columns = table.metadata.schema.columns.clone();
+        let shared = SharedWriterState {
+            sources: partition_sources(&table, &columns)?,
+            rows: Layout::new(Content::Data, columns, codec)?,
+            table,
+            subtask: 0,
+            keys: None,
+            file_bytes: usize::MAX,
+            closed: Vec::new(),
+            key_bytes: 0,
+        };
+        Ok(Self { shared, changelog: false, partitions: HashMap::new() })
+    }
+
+    /// The layout of data files.
+    pub(super) fn layout(&self) -> &Layout {
+        &self.shared.rows
+    }
+
+    /// Ends the round.
+    pub(super) fn close_files(&mut self) -> OperatorResult<()> {
+        self.shared.key_bytes = 0;
+        self.partitions.drain().try_for_each(|(partition, files)| files.end(&mut self.shared, &partition))
+    }
+
+    pub(super) fn take_closed(&mut self) -> Vec<ContentFile> {
+        std::mem::take(&mut self.shared.closed)
+    }
+
+    pub(super) fn write(&mut self, given: &RecordBatch) -> OperatorResult<()> {
         let shared = &mut self.shared;
         let layout = shared.rows.clone();
         let columns = given.columns().iter().zip(&layout.schema.columns).zip(layout.arrow.fields());
@@ -204,7 +235,7 @@ impl OpenTableWriter {
     }
 
     /// Ends the largest files, if all take too much memory.
-    fn make_room(&mut self) -> OperatorResult<()> {
+    pub(super) fn make_room(&mut self) -> OperatorResult<()> {
         let memory = |file: &Option<OpenFile>| file.as_ref().map_or(0, OpenFile::memory);
         let mut total: usize =
             self.partitions.values().map(|files| memory(&files.rows) + memory(&files.equality)).sum();
@@ -301,9 +332,30 @@ fn way_to(columns: &[Column], id: i32) -> Option<(Vec<usize>, Type)> {
     })
 }
 
+/// For each partition field, the path to its source column and that column's type.
+fn partition_sources(table: &Table, columns: &[Column]) -> OperatorResult<Vec<(Vec<usize>, Type)>> {
+    let sources = table.metadata.spec.fields.iter().map(|field| {
+        let dropped = (field.transform == Transform::Void).then(|| (Vec::new(), Type::Int));
+        dropped.or_else(|| way_to(columns, field.source)).ok_or_else(|| {
+            table.wrong(format!(
+                "the table is partitioned by `{}`, but the job does not write its source column",
+                field.name
+            ))
+        })
+    });
+    sources.collect()
+}
+
+pub(super) fn data_directory(table: &Table) -> String {
+    match table.metadata.property("write.data.path") {
+        Some(path) => path.trim_end_matches('/').to_owned(),
+        None => format!("{}/data", table.metadata.location),
+    }
+}
+
 impl SharedWriterState {
     fn new(target: &IcebergWriteTarget, subtask: usize) -> OperatorResult<Self> {
-        let table = target.open()?;
+        let table = Arc::new(target.open()?);
         let (metadata, declared) = (&table.metadata, &target.declared);
         let mut options = metadata.properties.clone();
         options.extend(declared.options.clone());
@@ -319,16 +371,7 @@ impl SharedWriterState {
                 table.wrong(format!("column `{}` is required, but the job does not write it", missing.name))
             );
         }
-        let sources = metadata.spec.fields.iter().map(|field| {
-            let dropped = (field.transform == Transform::Void).then(|| (Vec::new(), Type::Int));
-            dropped.or_else(|| way_to(&columns, field.source)).ok_or_else(|| {
-                table.wrong(format!(
-                    "the table is partitioned by `{}`, but the job does not write its source column",
-                    field.name
-                ))
-            })
-        });
-        let sources = sources.collect::<OperatorResult<Vec<_>>>()?;
+        let sources = partition_sources(&table, &columns)?;
         let codec =
             option(["compression-codec", "write.parquet.compression-codec"]).map_or("", String::as_str);
         let key: Vec<usize> =
@@ -400,8 +443,7 @@ impl SharedWriterState {
 
     fn begin(&self, partition: &Partition, layout: &Arc<Layout>) -> OperatorResult<OpenFile> {
         let metadata = &self.table.metadata;
-        let data = metadata.property("write.data.path").map(|path| path.trim_end_matches('/').to_owned());
-        let mut location = data.unwrap_or_else(|| format!("{}/data", metadata.location));
+        let mut location = data_directory(&self.table);
         // Readers do not agree on what `%` means in a path.
         let plain = |text: &str| -> String {
             text.chars()

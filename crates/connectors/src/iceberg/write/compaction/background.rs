@@ -1,0 +1,184 @@
+//! Runs compaction passes on a thread beside a sink's committer.
+//!
+//! Invariant: a failed pass is only a warning, and the thread rests for as long as its last pass took.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use streamkeeper_dataflow::interrupt;
+use streamkeeper_dataflow::notice::{self, Notices};
+
+use super::options::{CompactionOptions, is_enabled};
+use super::{Compaction, MAX_CONFLICTS, PassOutcome};
+use crate::api::connector::OptionMap;
+use crate::iceberg::catalog::IcebergTableRef;
+use crate::iceberg::format::manifest::{Content, ContentFile};
+
+const FINISH_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The compactor of one sink task. Dropping it cancels the running pass.
+pub(in crate::iceberg::write) struct BackgroundCompactor {
+    place: IcebergTableRef,
+    branch: String,
+    commit_lock: Arc<Mutex<()>>,
+    shared: Arc<Shared>,
+}
+
+#[derive(Default)]
+struct Shared {
+    state: Mutex<State>,
+    changed: Condvar,
+    is_cancelled: Arc<AtomicBool>,
+}
+
+#[derive(Default)]
+struct State {
+    /// `None`: compaction is disabled.
+    options: Option<CompactionOptions>,
+    backlog: Backlog,
+    has_seen_commit: bool,
+    is_finishing: bool,
+    thread: Option<JoinHandle<()>>,
+}
+
+/// What the sink has committed since the last pass started.
+#[derive(Default)]
+struct Backlog {
+    commits: i64,
+    data_files: i64,
+    data_bytes: i64,
+}
+
+impl BackgroundCompactor {
+    pub(in crate::iceberg::write) fn new(
+        place: IcebergTableRef,
+        branch: String,
+        commit_lock: Arc<Mutex<()>>,
+    ) -> Self {
+        Self { place, branch, commit_lock, shared: Arc::default() }
+    }
+
+    /// Applies table properties and sink options. Starts the thread when they first enable compaction.
+    pub(in crate::iceberg::write) fn configure(&self, options: &OptionMap) {
+        let mut state = self.shared.state();
+        state.options = is_enabled(options).then(|| CompactionOptions::of(options));
+        if state.options.is_none() || state.thread.as_ref().is_some_and(|thread| !thread.is_finished()) {
+            return;
+        }
+
+        let compaction = Compaction {
+            is_cancelled: self.shared.is_cancelled.clone(),
+            commit_lock: self.commit_lock.clone(),
+            ..Compaction::new(self.place.clone(), &self.branch)
+        };
+        let shared = self.shared.clone();
+        let notices = Notices::current();
+        let spawned = std::thread::Builder::new().name("iceberg-compact".to_owned()).spawn(move || {
+            notices.enter();
+            shared.run(compaction);
+        });
+        match spawned {
+            Ok(thread) => state.thread = Some(thread),
+            Err(error) => notice::warn(format_args!(
+                "cannot start a thread to compact {}: {error}",
+                self.place.description()
+            )),
+        }
+    }
+
+    /// Counts a commit of the sink towards the schedule.
+    pub(in crate::iceberg::write) fn on_commit(&self, sequence: i64, files: &[ContentFile]) {
+        let mut state = self.shared.state();
+        // All earlier commits count too, or a job that restarts often would never compact.
+        state.backlog.commits += if state.has_seen_commit { 1 } else { sequence };
+        state.has_seen_commit = true;
+        for file in files.iter().filter(|file| file.content == Content::Data) {
+            state.backlog.data_files += 1;
+            state.backlog.data_bytes += file.bytes;
+        }
+        self.shared.changed.notify_all();
+    }
+
+    /// Runs a last pass, and waits for it unless the task is cancelled.
+    pub(in crate::iceberg::write) fn finish(&self) {
+        let Some(thread) = self.shared.state().thread.take() else { return };
+        self.shared.state().is_finishing = true;
+        self.shared.changed.notify_all();
+        while !thread.is_finished() && interrupt::sleep(FINISH_POLL_INTERVAL).is_ok() {}
+    }
+}
+
+impl Drop for BackgroundCompactor {
+    fn drop(&mut self) {
+        let _state = self.shared.state();
+        self.shared.is_cancelled.store(true, Ordering::Relaxed);
+        self.shared.changed.notify_all();
+    }
+}
+
+impl Shared {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn run(&self, mut compaction: Compaction) {
+        let name = compaction.place.description();
+        let mut rest = Duration::ZERO;
+        let mut has_work_left = false;
+        let mut conflicts = 0;
+        while let Some(options) = self.wait_until_due(rest, has_work_left) {
+            let is_last = self.state().is_finishing;
+            if !has_work_left {
+                compaction.first_sequence = None;
+            }
+
+            let started = Instant::now();
+            let outcome = compaction.run_pass(&options);
+            rest = started.elapsed();
+            has_work_left = matches!(outcome, Ok(PassOutcome::Partial | PassOutcome::Conflict));
+            match outcome {
+                Ok(PassOutcome::Conflict) => conflicts += 1,
+                Ok(_) => conflicts = 0,
+                Err(_) if self.is_cancelled.load(Ordering::Relaxed) => return,
+                Err(error) => {
+                    notice::warn(format_args!("cannot compact {name}; the next compaction retries: {error}"))
+                }
+            }
+
+            if conflicts >= MAX_CONFLICTS {
+                has_work_left = false;
+                notice::warn(format_args!(
+                    "the compaction of {name} keeps conflicting with another writer that rewrites the same files, or \
+                     deletes from them by position. Let only one job or engine compact the table"
+                ));
+            }
+            if is_last && (conflicts == 0 || !has_work_left) {
+                return;
+            }
+        }
+    }
+
+    /// Waits for the next pass, and returns its options. `None`: there is no further pass.
+    fn wait_until_due(&self, rest: Duration, has_work_left: bool) -> Option<CompactionOptions> {
+        let since = Instant::now();
+        let mut state = self.state();
+        while !self.is_cancelled.load(Ordering::Relaxed) {
+            let schedule = &state.options.as_ref()?.schedule;
+            let is_due = has_work_left
+                || state.backlog.commits >= schedule.commits
+                || state.backlog.data_files >= schedule.data_files
+                || state.backlog.data_bytes >= schedule.data_bytes;
+            let delay = if is_due { rest } else { rest.max(schedule.interval) };
+
+            let remaining = delay.saturating_sub(since.elapsed());
+            if remaining.is_zero() || state.is_finishing {
+                state.backlog = Backlog::default();
+                return state.options.clone();
+            }
+            state = self.changed.wait_timeout(state, remaining).unwrap_or_else(PoisonError::into_inner).0;
+        }
+        None
+    }
+}

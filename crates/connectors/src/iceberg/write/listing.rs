@@ -1,0 +1,109 @@
+//! Lists the live files of a branch, and tests by their statistics which deletes can apply to them.
+
+use std::collections::{HashMap, HashSet};
+
+use streamkeeper_dataflow::OperatorResult;
+
+use crate::iceberg::format::literal::of_bound;
+use crate::iceberg::format::manifest::{Content, ContentFile, Entry, Manifest};
+use crate::iceberg::format::metadata::Metadata;
+use crate::iceberg::table::Table;
+
+/// The field id of `file_path` in a position delete file.
+const FILE_PATH_ID: i32 = 2_147_483_546;
+const MAX_FILES: i64 = 1_000_000;
+
+/// The live files of a snapshot. Data files have bounds only for key columns, and no other statistics.
+#[derive(Default)]
+pub(super) struct FileListing {
+    /// By the manifest's path. Manifests are immutable, so a refresh reads only new ones.
+    manifests: HashMap<String, Vec<Entry>>,
+    /// The field ids of the key columns.
+    pub(super) key_ids: HashSet<i32>,
+}
+
+impl FileListing {
+    /// Moves to the head of a branch.
+    pub(super) fn refresh(&mut self, table: &Table, branch: &str) -> OperatorResult<()> {
+        let head = table.head(branch)?;
+        let mut manifests = head.map(|head| table.manifests(head)).transpose()?.unwrap_or_default();
+        if manifests.iter().map(Manifest::live_files).fold(0, i64::saturating_add) > MAX_FILES {
+            return Err(table.wrong(format!("it has more than {MAX_FILES} files: compact it with Spark")));
+        }
+        // Delete files come first, because they name key columns.
+        manifests.sort_by_key(|manifest| !manifest.has_deletes);
+        self.key_ids.extend(&table.metadata.schema.identifiers);
+
+        let mut cached = std::mem::take(&mut self.manifests);
+        for manifest in manifests {
+            let entries = match cached.remove(&manifest.path) {
+                Some(entries) => entries,
+                None => self.read(table, &manifest)?,
+            };
+            self.manifests.insert(manifest.path, entries);
+        }
+        Ok(())
+    }
+
+    fn read(&mut self, table: &Table, manifest: &Manifest) -> OperatorResult<Vec<Entry>> {
+        let mut entries = Vec::new();
+        table.live(manifest, |mut entry| {
+            let file = &mut entry.file;
+            self.key_ids.extend(&file.equality_ids);
+            if file.content == Content::Data {
+                for counts in [&mut file.sizes, &mut file.values, &mut file.nulls, &mut file.nans] {
+                    *counts = Vec::new();
+                }
+                for bounds in [&mut file.lower, &mut file.upper] {
+                    bounds.retain(|(id, _)| self.key_ids.contains(id));
+                    bounds.shrink_to_fit();
+                }
+            }
+            entries.push(entry);
+        })?;
+        Ok(entries)
+    }
+
+    pub(super) fn entries(&self) -> impl Iterator<Item = &Entry> {
+        self.manifests.values().flatten()
+    }
+
+    pub(super) fn entries_of(&self, manifest: &Manifest) -> &[Entry] {
+        self.manifests.get(&manifest.path).map_or(&[], Vec::as_slice)
+    }
+}
+
+fn bound(bounds: &[(i32, Vec<u8>)], id: i32) -> Option<&[u8]> {
+    bounds.iter().find(|(column, _)| *column == id).map(|(_, bound)| bound.as_slice())
+}
+
+/// Whether a file holds equality deletes that apply to all partitions.
+pub(super) fn is_global_delete(table: &Metadata, file: &ContentFile) -> bool {
+    file.content == Content::EqualityDeletes
+        && table.spec_of(file.spec).is_ok_and(|spec| !spec.is_partitioned())
+}
+
+/// Whether a data file can have a key of an equality delete file.
+pub(super) fn may_share_keys(table: &Metadata, data: &ContentFile, deletes: &ContentFile) -> bool {
+    if data.spec == deletes.spec && data.partition != deletes.partition {
+        return false;
+    }
+
+    let is_below = |low: &ContentFile, high: &ContentFile, id: i32| {
+        let data_type = &table.column(id)?.data_type;
+        Some(of_bound(bound(&low.upper, id)?, data_type)? < of_bound(bound(&high.lower, id)?, data_type)?)
+    };
+    // Bounds do not cover NULL, which matches NULL here.
+    let mut non_null_ids = deletes.equality_ids.iter().filter(|id| deletes.nulls.contains(&(**id, 0)));
+    !non_null_ids
+        .any(|id| is_below(data, deletes, *id) == Some(true) || is_below(deletes, data, *id) == Some(true))
+}
+
+/// The data file of a position delete file, if the manifest shows that there is only one.
+pub(super) fn referenced_file(deletes: &ContentFile) -> Option<&str> {
+    if let Some(path) = &deletes.referenced {
+        return Some(path);
+    }
+    let lower = bound(&deletes.lower, FILE_PATH_ID)?;
+    if bound(&deletes.upper, FILE_PATH_ID)? == lower { std::str::from_utf8(lower).ok() } else { None }
+}

@@ -1,0 +1,154 @@
+//! The maintenance procedures of an Iceberg catalog, with the names and parameters that they have in Spark.
+
+use std::sync::Arc;
+
+use streamkeeper_dataflow::time::{Clock, SystemClock};
+use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt, notice};
+
+use super::compaction::{Compaction, CompactionOptions};
+use super::expire::{MAX_SNAPSHOTS, commit_expiry};
+use super::{check_writable, retry_delay};
+use crate::api::catalog::{ProcedureArgument, ProcedureArguments, ProcedureResult};
+use crate::iceberg::catalog::{Catalog, History, IcebergTableRef};
+use crate::iceberg::format::metadata::MAIN;
+use crate::iceberg::format::retention::RetentionPolicy;
+
+const EXPIRE_SNAPSHOTS: &str = "expire_snapshots";
+const REWRITE_DATA_FILES: &str = "rewrite_data_files";
+
+pub(in crate::iceberg) const SIGNATURES: &[(&str, &[&str])] = &[
+    (EXPIRE_SNAPSHOTS, &["table", "older_than", "retain_last"]),
+    (REWRITE_DATA_FILES, &["table", "strategy", "sort_order", "options", "where", "branch"]),
+];
+
+const MAX_CONFLICTS: u32 = 20;
+
+pub(in crate::iceberg) fn call(
+    catalog: Arc<dyn Catalog>,
+    catalog_name: &str,
+    database: &str,
+    procedure: &str,
+    mut arguments: ProcedureArguments,
+) -> OperatorResult<ProcedureResult> {
+    let invalid_table = || invalid("table", "a table of this catalog, such as 'shop.orders'");
+    let Some(ProcedureArgument::Text(table)) = arguments.remove("table") else { return Err(invalid_table()) };
+    let place = match name_parts(&table)[..] {
+        [name] => IcebergTableRef::new(catalog, database, name),
+        [database, name] => IcebergTableRef::new(catalog, database, name),
+        [owner, database, name] if owner == catalog_name => IcebergTableRef::new(catalog, database, name),
+        _ => return Err(invalid_table()),
+    };
+
+    match procedure {
+        EXPIRE_SNAPSHOTS => expire_snapshots(&place, &arguments),
+        REWRITE_DATA_FILES => rewrite_data_files(place, arguments),
+        _ => Err(OperatorError::fatal("there is no such procedure")),
+    }
+}
+
+/// Splits a name at the dots outside of backticks.
+fn name_parts(name: &str) -> Vec<&str> {
+    let mut is_quoted = false;
+    let parts = name.split(|character| {
+        is_quoted ^= character == '`';
+        character == '.' && !is_quoted
+    });
+    parts.map(|part| part.trim_matches('`')).collect()
+}
+
+fn invalid(parameter: &str, expected: &str) -> OperatorError {
+    OperatorError::fatal(format!("the argument `{parameter}` must be {expected}"))
+}
+
+fn rewrite_data_files(
+    place: IcebergTableRef,
+    arguments: ProcedureArguments,
+) -> OperatorResult<ProcedureResult> {
+    let table = place.load(History::Heads)?;
+    let mut options = CompactionOptions::of(&table.metadata.properties);
+    options.is_on_demand = true;
+    let mut branch = table.metadata.property("branch").unwrap_or(MAIN).to_owned();
+    for argument in arguments {
+        match argument {
+            ("strategy", ProcedureArgument::Text(strategy)) if strategy.eq_ignore_ascii_case("binpack") => {}
+            ("strategy", _) => return Err(invalid("strategy", "'binpack': sorting is not supported")),
+            ("branch", ProcedureArgument::Text(name)) if table.metadata.reference(&name).is_some() => {
+                branch = name
+            }
+            ("branch", _) => return Err(invalid("branch", "the name of an existing branch")),
+            ("options", ProcedureArgument::Map(given)) => {
+                for (name, value) in given {
+                    let invalid_value =
+                        |why| OperatorError::fatal(format!("'{name}' = '{value}' is invalid: {why}"));
+                    if !options.set(&name, &value).map_err(invalid_value)? {
+                        notice::warn(format_args!(
+                            "the option '{name}' = '{value}' is not supported, and has no effect"
+                        ));
+                    }
+                }
+            }
+            ("options", _) => return Err(invalid("options", "a map, such as MAP['rewrite-all', 'true']")),
+            (parameter, _) => return Err(invalid(parameter, "omitted: it is not supported")),
+        }
+    }
+
+    let totals = Compaction::new(place, &branch).run_to_end(&options)?.ok_or_else(|| {
+        table.wrong(
+            "the compaction keeps conflicting with another writer that rewrites the same files, or deletes from \
+             them by position. Retry while no other job or engine compacts the table",
+        )
+    })?;
+    Ok(vec![
+        ("rewritten_data_files_count", totals.rewritten_data_files),
+        ("added_data_files_count", totals.added_data_files),
+        ("rewritten_bytes_count", totals.rewritten_bytes),
+        ("removed_delete_files_count", totals.removed_delete_files),
+    ])
+}
+
+fn expire_snapshots(
+    place: &IcebergTableRef,
+    arguments: &ProcedureArguments,
+) -> OperatorResult<ProcedureResult> {
+    let now_ms = SystemClock.now_ms();
+    let mut table = place.load(History::All)?;
+    check_writable(&table, MAIN)?;
+    let mut policy = RetentionPolicy::of(&table.metadata).map_err(|why| table.wrong(why))?;
+    for (parameter, value) in arguments {
+        match (*parameter, value) {
+            ("older_than", ProcedureArgument::Timestamp(time_ms)) => {
+                policy.max_snapshot_age_ms = now_ms.saturating_sub(*time_ms).max(0)
+            }
+            ("older_than", _) => return Err(invalid(parameter, "a TIMESTAMP")),
+            ("retain_last", ProcedureArgument::Integer(count @ 1..)) => policy.min_snapshots = *count,
+            _ => return Err(invalid(parameter, "a positive integer")),
+        }
+    }
+
+    let mut snapshot_count = 0;
+    let mut file_count = 0;
+    let mut conflicts = 0;
+    loop {
+        let expiry = policy.expiry(&table.metadata, now_ms, MAX_SNAPSHOTS);
+        if expiry.snapshots.is_empty() && expiry.references.is_empty() {
+            return Ok(vec![
+                ("expired_snapshots_count", snapshot_count),
+                ("deleted_files_count", file_count),
+            ]);
+        }
+
+        match commit_expiry(place, &table, &expiry)? {
+            Some(deleted @ 1..) => {
+                snapshot_count += expiry.snapshots.len() as i64;
+                file_count += deleted as i64;
+                conflicts = 0;
+            }
+            _ if conflicts < MAX_CONFLICTS => {
+                conflicts += 1;
+                interrupt::sleep(retry_delay(conflicts)?)?;
+            }
+            _ => return Err(table.wrong("every attempt conflicted with a concurrent commit; retry")),
+        }
+        table = place.load(History::All)?;
+    }
+}
