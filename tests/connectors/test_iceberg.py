@@ -19,7 +19,7 @@ import uuid
 import pytest
 
 from harness.checks import check, until
-from harness.paths import FOREIGN, PROGRAMS
+from harness.iceberg_java import Java
 from harness.s3 import BUCKET
 from processes import Cluster
 from server import free_port
@@ -38,27 +38,6 @@ UTC = datetime.UTC
 WAIT_TIMEOUT_S = 180
 
 pytestmark = pytest.mark.needs("iceberg")
-
-
-class Java:
-    def __init__(self, directory):
-        self.ports = [free_port(), free_port()]
-        arguments = [f"{directory}/lake", str(self.ports[0]), f"s3://{BUCKET}/rest", str(self.ports[1])]
-        with open(f"{directory}/java.log", "w") as log:
-            self.process = subprocess.Popen(
-                ["java", "-Xmx400m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", f"{FOREIGN}/iceberg/lib/*", f"{PROGRAMS}/IcebergPeer.java", *arguments],
-                stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, text=True)
-
-    def answer(self):
-        lines = []
-        while (line := self.process.stdout.readline()) != "done\n":
-            check(line and not line.startswith("failed"), f"Java: {line}")
-            lines.append(line.rstrip("\n"))
-        return lines
-
-    def ask(self, command):
-        print(command, file=self.process.stdin, flush=True)
-        return self.answer()
 
 
 class CatalogProxy(http.server.ThreadingHTTPServer):

@@ -6,6 +6,7 @@
 import java.io.BufferedReader;
 import java.io.IOException;
 import java.io.InputStreamReader;
+import java.lang.management.ManagementFactory;
 import java.net.InetSocketAddress;
 import java.nio.file.FileAlreadyExistsException;
 import java.nio.file.Files;
@@ -22,6 +23,7 @@ import org.apache.iceberg.catalog.*;
 import org.apache.iceberg.data.*;
 import org.apache.iceberg.data.parquet.GenericParquetWriter;
 import org.apache.iceberg.deletes.PositionDelete;
+import org.apache.iceberg.exceptions.ValidationException;
 import org.apache.iceberg.expressions.Expressions;
 import org.apache.iceberg.hadoop.HadoopCatalog;
 import org.apache.iceberg.inmemory.InMemoryCatalog;
@@ -69,6 +71,14 @@ public class IcebergPeer {
         return Parquet.writeDeletes(file).forTable(table).createWriterFunc(GenericParquetWriter::create);
     }
 
+    /** The CPU time of all Java threads, which excludes the compiler's and the collector's. */
+    static long cpuNanos() {
+        var threads = ManagementFactory.getThreadMXBean();
+        return Arrays.stream(threads.getAllThreadIds()).map(threads::getThreadCpuTime).sum();
+    }
+
+    static RewriteFiles rewrite;
+
     static void execute(Table table, String[] words) throws Exception {
         switch (words[0]) {
             // read TABLE COLUMN,COLUMN [COLUMN TEXT]: the rows, or those in which the column is this text.
@@ -79,6 +89,32 @@ public class IcebergPeer {
                         var values = Arrays.stream(words[2].split(",")).map(name -> String.valueOf(row.getField(name)));
                         System.out.println(values.collect(Collectors.joining(",")));
                     }
+                }
+            }
+            // scan TABLE: the CPU nanoseconds of reading all rows.
+            case "scan" -> {
+                long start = cpuNanos();
+                try (var rows = IcebergGenerics.read(table).build()) {
+                    rows.forEach(row -> {});
+                }
+                System.out.println(cpuNanos() - start);
+            }
+            // begin-rewrite TABLE: prepares a compaction that copies each data file. The table must have no deletes.
+            case "begin-rewrite" -> {
+                var base = table.currentSnapshot();
+                rewrite = table.newRewrite().validateFromSnapshot(base.snapshotId()).dataSequenceNumber(base.sequenceNumber());
+                for (var task : table.newScan().planFiles()) {
+                    var path = task.file().location();
+                    var copy = Files.copy(java.nio.file.Path.of(path), java.nio.file.Path.of(path + ".parquet"));
+                    rewrite.deleteFile(task.file()).addFile(DataFiles.builder(table.spec()).copy(task.file()).withPath(copy.toString()).build());
+                }
+            }
+            // commit-rewrite TABLE: commits that compaction, or prints `conflict`.
+            case "commit-rewrite" -> {
+                try {
+                    rewrite.commit();
+                } catch (ValidationException conflict) {
+                    System.out.println("conflict");
                 }
             }
             // delete-key TABLE COLUMN NUMBER: of a table without partitions.

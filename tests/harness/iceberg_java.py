@@ -1,0 +1,29 @@
+"""Runs Iceberg's Java library, through `programs/IcebergPeer.java`, on the Hadoop catalog `lake` in a directory."""
+
+import subprocess
+
+from harness.checks import check
+from harness.paths import FOREIGN, PROGRAMS
+from harness.s3 import BUCKET
+from server import free_port
+
+
+class Java:
+    def __init__(self, directory: str) -> None:
+        self.ports = [free_port(), free_port()]
+        arguments = [f"{directory}/lake", str(self.ports[0]), f"s3://{BUCKET}/rest", str(self.ports[1])]
+        with open(f"{directory}/java.log", "w") as log:
+            self.process = subprocess.Popen(
+                ["java", "-Xmx400m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", f"{FOREIGN}/iceberg/lib/*", f"{PROGRAMS}/IcebergPeer.java", *arguments],
+                stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, text=True)
+
+    def answer(self) -> list[str]:
+        lines = []
+        while (line := self.process.stdout.readline()) != "done\n":
+            check(line and not line.startswith("failed"), f"Java: {line}")
+            lines.append(line.rstrip("\n"))
+        return lines
+
+    def ask(self, command: str) -> list[str]:
+        print(command, file=self.process.stdin, flush=True)
+        return self.answer()
