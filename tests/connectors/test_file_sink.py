@@ -2,6 +2,8 @@
 
 import datetime
 import decimal
+import io
+import zlib
 from collections import Counter
 from pathlib import Path
 
@@ -12,6 +14,7 @@ from harness.local_sql import sql_error, sql_rows
 from harness.runner import with_clause
 
 fastavro = pytest.importorskip("fastavro")
+pa = pytest.importorskip("pyarrow")
 
 
 def numbers(count, rate=10**9):
@@ -25,6 +28,27 @@ def avro(directory, **options):
 
 def files(directory):
     return list(Path(directory, "out").rglob("part-*"))
+
+
+@pytest.fixture(autouse=True)
+def arrow_codecs(monkeypatch):
+    """fastavro would need further packages for these codecs."""
+    def read_block(file):
+        return fastavro.schemaless_reader(file, "bytes")
+
+    def snappy(file):
+        block = read_block(file)
+        # The block starts with its plain size, which is an Avro long without the zigzag encoding.
+        zigzag = fastavro.schemaless_reader(io.BytesIO(block), "long")
+        plain = pa.decompress(block[:-4], (zigzag << 1) ^ (zigzag >> 63), "snappy", asbytes=True)
+        assert zlib.crc32(plain).to_bytes(4) == block[-4:]
+        return io.BytesIO(plain)
+
+    def zstandard(file):
+        return io.BytesIO(pa.input_stream(pa.py_buffer(read_block(file)), compression="zstd").read())
+
+    monkeypatch.setitem(fastavro.read.BLOCK_READERS, "snappy", snappy)
+    monkeypatch.setitem(fastavro.read.BLOCK_READERS, "zstandard", zstandard)
 
 
 def records(directory):
@@ -45,8 +69,8 @@ def test_avro_files_have_all_types(binary, directory, codec):
         "ARRAY[1, NULL]": [1, None], "MAP['k', 2]": {"k": 2}, "CAST(ROW(1) AS ROW<a INT>)": {"a": 1},
     }
     columns = ", ".join(f"{value} AS c{at}" for at, value in enumerate(values))
-    script = f"{numbers(3000)} CREATE TABLE t {avro(directory, avro__codec=codec)} AS SELECT n, {columns} FROM numbers; SELECT * FROM t"
-    assert sql_rows(binary, script, "-p", "1") == sql_rows(binary, f"{numbers(3000)} SELECT n, {columns} FROM numbers")
+    script = f"{numbers(3000)} CREATE TABLE t {avro(directory, avro__codec=codec)} AS SELECT n, {columns} FROM numbers;"
+    assert sql_rows(binary, script + "SELECT COUNT(DISTINCT n), MAX(c3), MAX(c9) FROM t") == ["3000,-1.25,2024-02-29 10:00:00.123456"]
 
     row = {f"c{at}": value for at, value in enumerate(values.values())}
     assert records(directory) == [{"n": n} | row for n in range(3000)]

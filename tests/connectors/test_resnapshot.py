@@ -3,6 +3,7 @@
 import itertools
 import random
 import shutil
+import subprocess
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -24,6 +25,7 @@ COLUMNS = "id INT, p INT, v INT, PRIMARY KEY (id, p) NOT ENFORCED"
 DEFINITION = "(id int, p int, v int, PRIMARY KEY (id, p))"
 # Several batches, so that a barrier could fall inside the snapshot.
 ROWS = 9000
+ROWS_OF = "SELECT CONCAT_WS(',', id, p, v) FROM "
 NAMES = (f"t{n}" for n in itertools.count())
 
 
@@ -32,7 +34,7 @@ class Source(NamedTuple):
     ask: Callable[[str], list[str]]
 
     def rows(self):
-        return sorted(self.ask("SELECT id, p, v FROM {t}"))
+        return sorted(self.ask(ROWS_OF + "{t}"))
 
 
 class Target(NamedTuple):
@@ -84,7 +86,7 @@ def jdbc_target(server, schema):
     name = f"{schema}.{next(NAMES)}"
     server.ask(f"CREATE TABLE {name} {DEFINITION}")
     options = {"connector": "jdbc", "url": server.url, "username": server.user, "password": "secret", "table-name": name, "sink.buffer-flush.max-rows": 500}
-    return Target(f"CREATE TABLE t ({COLUMNS}) {with_clause(options)};", "t", lambda: sorted(server.ask(f"SELECT * FROM {name}")))
+    return Target(f"CREATE TABLE t ({COLUMNS}) {with_clause(options)};", "t", lambda: sorted(server.ask(ROWS_OF + name)))
 
 
 @pytest.fixture
@@ -182,6 +184,38 @@ def test_empty_snapshot_empties_the_target(binary, request, from_postgres, desti
     from_postgres.ask("DELETE FROM {t}")
     sql_rows(binary, script, "--resnapshot")
     assert target.rows() == []
+
+
+def test_resnapshot_repairs_a_lost_slot(binary, directory, cleanup, postgres, from_postgres, to_iceberg):
+    job = Job(binary, KEYS.format(directory=directory) + mirror(from_postgres, to_iceberg), directory)
+    cleanup.callback(job.kill)
+    job.start()
+    catch_up(from_postgres, to_iceberg, job)
+    job.kill()
+
+    def loses_wal():
+        for statement in ("DELETE FROM {t} WHERE id = (SELECT MAX(id) FROM {t})", "SELECT pg_switch_wal()", "CHECKPOINT"):
+            from_postgres.ask(statement)
+        return from_postgres.ask("SELECT wal_status FROM pg_replication_slots WHERE slot_name = '{t}'") == ["lost"]
+
+    def retain_wal(size):
+        postgres.ask(f"ALTER SYSTEM SET max_slot_wal_keep_size = {size}")
+        postgres.ask("SELECT pg_reload_conf()")
+
+    retain_wal(0)
+    until("the slot is lost", loses_wal)
+    retain_wal(-1)
+    job.start()
+    assert job.process.wait(120) != 0
+    assert "--resnapshot" in Path(job.log).read_text()
+
+    job.process = subprocess.Popen([*job.command, "--resnapshot"])
+    catch_up(from_postgres, to_iceberg, job)
+    job.kill()
+    change(from_postgres)
+    # The checkpoint directory now holds both runs.
+    job.start()
+    catch_up(from_postgres, to_iceberg, job)
 
 
 def test_resnapshot_that_would_lose_rows_is_rejected(binary, directory, from_postgres, to_postgres):

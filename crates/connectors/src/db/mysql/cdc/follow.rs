@@ -49,7 +49,8 @@ impl ChangeLogReader for Settings {
             if !outlet.is_first && self.start == MySqlStartupMode::Initial {
                 notice::warn(format_args!(
                     "the job failed before its first checkpoint, and takes a new snapshot of {}: a \
-                     sink that already published rows keeps those that were deleted in the meantime",
+                     sink that already published rows keeps those that were deleted in the meantime, \
+                     unless the job was started with --resnapshot",
                     self.names
                 ));
             }
