@@ -1,8 +1,10 @@
 """Benchmark: how long a three-member ensemble rejects writes after its leader dies, and how fast a follower catches up."""
 
+import random
 import statistics
 import struct
 import time
+from contextlib import ExitStack
 from types import SimpleNamespace
 
 import pytest
@@ -98,11 +100,16 @@ def test_failover_and_catch_up(parameters, kind):
 
 @pytest.mark.nightly
 def test_no_first_start_waits_for_init_limit(parameters):
-    """Members that start together race in their first election. `initLimit` is 20 s."""
+    """The best candidate starts while the two others elect a leader. `initLimit` is 20 s."""
     args = parameters(starts=100)
+    rng = random.Random(args.seed)
     durations = []
     for _ in range(args.starts):
-        with Ensemble([f"keeper:{args.binary}"] * 3, {"tickTime": 2000, "initLimit": 10}) as ensemble:
+        with ExitStack() as stack:
+            ensemble = stack.push(Ensemble([f"keeper:{args.binary}"] * 3, {"tickTime": 2000, "initLimit": 10}))
+            for member, delay_s in zip(ensemble.members, [0, 0, rng.uniform(0, 0.08)]):
+                time.sleep(delay_s)
+                member.start()
             started = time.monotonic()
             ensemble.until("all serve", lambda: sorted(member.mode() for member in ensemble.members) == ["follower", "follower", "leader"], 90)
             durations.append(time.monotonic() - started)
