@@ -95,7 +95,7 @@ pub(crate) fn inherit_from_path(
     planner: &dyn Planner,
     spec: &mut JobSpec,
     path: &Path,
-) -> Result<bool, String> {
+) -> std::result::Result<bool, String> {
     let Some(newest) = version_in(&spec.details) else { return Ok(false) };
     let chosen = choose_plan(path, newest, |version| graph_at(planner, spec, version));
     Ok(chosen.map_err(|error| error.to_string())?.is_some_and(|record| inherit(spec, &record)))
