@@ -29,9 +29,10 @@ impl Settings {
 
     pub(super) fn failed(&self, what: &str) -> impl Fn(DatabaseError) -> OperatorError + use<> {
         let what = format!("{}: {what}", self.place());
+        let rereads_catalog = self.start != PostgresStartupMode::Snapshot;
         move |mut failure| {
             // A partition was dropped or renamed concurrently. The next attempt reads the catalog again.
-            failure.is_transient |= failure.is(UNDEFINED_TABLE);
+            failure.is_transient |= rereads_catalog && failure.is(UNDEFINED_TABLE);
             failure.during(&what)
         }
     }
