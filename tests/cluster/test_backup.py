@@ -141,7 +141,7 @@ def test_restored_backup_resumes_from_the_newest_checkpoint(site, retained):
     site.command("rescale", site.id, "-p", 2)
     site.advance()
     site.feed()
-    until("output is pending", lambda: list(site.root.glob("out/.part*")))
+    until("output is pending", lambda: site.command("savepoint", site.id) and list(site.root.glob("out/.part*")))
 
     site.restore()
     site.advance()
