@@ -27,6 +27,7 @@ pub(crate) const INJECTED: &str = "injected";
 
 const KEY_GROUPS: u16 = 128;
 const STATE: (&str, &str) = ("digests", "v1");
+const WATERMARK: (&str, &str) = ("watermark", "v1");
 
 /// The wrapping sums of the ids on each of up to three inputs, and of the emitted ids. The ids are random, so a lost
 /// or duplicated row changes a sum. Last is the number of emitted rows.
@@ -103,6 +104,7 @@ pub(crate) fn graph(scenario: &Scenario, ledger: &Ledger) -> JobGraph {
         let checks_order = spec.is_ordered && reads_sources && !scenario.has_checkpoints();
         let (ledger, time_unit_ms, checks_lateness) =
             (ledger.clone(), scenario.time_unit_ms, !scenario.has_idleness());
+        let restored_watermark = (scenario.is_paced && spec.inputs.is_empty()).then_some(MIN_WATERMARK);
         let factory = move || -> Box<dyn Operator<Rows, Rows>> {
             Box::new(Probe {
                 vertex,
@@ -116,6 +118,7 @@ pub(crate) fn graph(scenario: &Scenario, ledger: &Ledger) -> JobGraph {
                 watermark: MIN_WATERMARK,
                 input_watermarks: [MIN_WATERMARK; 3],
                 busy_until: None,
+                restored_watermark,
             })
         };
         OperatorNode::new(format!("probe-{vertex}"), format!("vertex {vertex}"), Arc::new(factory))
@@ -206,6 +209,9 @@ struct Probe {
     watermark: Timestamp,
     input_watermarks: [Timestamp; 3],
     busy_until: Option<Timestamp>,
+    /// In a source of a paced job, the lowest watermark of its subtasks at the restored checkpoint. Queues replay
+    /// it, so a row that would have been late in any subtask stays late.
+    restored_watermark: Option<Timestamp>,
 }
 
 pub(crate) fn ensure(holds: bool, violation: &str) -> OperatorResult<()> {
@@ -230,6 +236,9 @@ impl Probe {
             add(self.digests.entry(0).or_default(), &decode(item));
         }
         (self.watermark, self.input_watermarks) = (MIN_WATERMARK, [MIN_WATERMARK; 3]);
+        let watermarks = context.restored.union(WATERMARK.0, WATERMARK.1)?;
+        let lowest = watermarks.map(|item| Timestamp::from_le_bytes(item.try_into().expect("8 bytes"))).min();
+        self.restored_watermark = lowest.or(self.restored_watermark);
         self.context = Some(context.without_state());
         Ok(())
     }
@@ -257,7 +266,8 @@ impl Operator<Rows, Rows> for Probe {
         let keys = self.is_keyed().then_some(Keys { vertex: self.vertex, keys: self.spec.keys });
         let (mut values, mut times) = (Vec::new(), Vec::new());
         for ((id, was_late, _), time) in batch.values.into_iter().zip(batch.timestamps) {
-            let was_late = was_late || (distribution.is_none() && time <= self.watermark);
+            let watermark = self.watermark.max(self.restored_watermark.unwrap_or(MIN_WATERMARK));
+            let was_late = was_late || (distribution.is_none() && time <= watermark);
             self.check_time(input, time, was_late)?;
             // Each broadcast row counts in one subtask.
             let is_mine = id as usize % context.parallelism == context.subtask;
@@ -312,7 +322,11 @@ impl Operator<Rows, Rows> for Probe {
         let total = entries.snapshots.entry((checkpoint, self.vertex)).or_default();
         self.digests.values().for_each(|digests| add(total, digests));
         let (state, is_keyed) = (self.digests.clone(), self.is_keyed());
+        let watermark = self.restored_watermark.map(|restored| restored.max(self.watermark));
         Ok(Some(Box::new(move |writer| {
+            if let Some(watermark) = watermark {
+                writer.union(WATERMARK.0, WATERMARK.1, watermark.to_le_bytes().to_vec());
+            }
             for (group, digests) in state {
                 let bytes = postcard::to_allocvec(&digests).expect("digests can be encoded");
                 match is_keyed {

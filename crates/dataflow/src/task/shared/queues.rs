@@ -93,9 +93,13 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         }
     }
 
-    /// The first operator whose timers may fire. Like input, they wait for the queues downstream.
+    /// The first operator whose timers may fire. Like input, they wait for the queues downstream,
+    /// unless the head operator needs them before it can take a barrier.
     pub(super) fn first_with_timers(&self) -> usize {
-        self.last_queued().unwrap_or(0).max(self.held_count())
+        match self.last_queued() {
+            Some(last) if self.wants_input() => last.max(self.held_count()),
+            _ => self.held_count(),
+        }
     }
 
     /// Whether a barrier of this kind and configuration may leave rows in the queues.
