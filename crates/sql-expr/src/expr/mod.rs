@@ -64,7 +64,7 @@ pub use self::literal::{
 };
 #[doc(hidden)]
 pub use self::tree::operands;
-pub use self::tree::{and_all, conjuncts, fold};
+pub use self::tree::{and_all, conjuncts, evaluate_constant, fold};
 pub use self::types::common_type;
 use crate::planning::spend;
 use crate::udf::UserFunction;

@@ -264,7 +264,9 @@ fn positive_zero(value: ArrayRef) -> ArrayRef {
     }
 }
 
-fn evaluate_constant(expr: &ScalarExpr, ctx: &EvalContext) -> Option<arrow::array::ArrayRef> {
+/// Evaluates an expression that reads no column. It may read the clock.
+#[doc(hidden)]
+pub fn evaluate_constant(expr: &ScalarExpr, ctx: &EvalContext) -> Option<arrow::array::ArrayRef> {
     let compiled = compile(expr, ctx).ok()?;
     let options = RecordBatchOptions::new().with_row_count(Some(1));
     let batch = RecordBatch::try_new_with_options(Arc::new(Schema::empty()), vec![], &options).ok()?;

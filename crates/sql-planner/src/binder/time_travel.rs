@@ -10,7 +10,7 @@ use streamkeeper_types::schema::TypeKind;
 use super::scope::Scope;
 use super::{Binder, implicit_cast};
 use crate::error::SqlError;
-use crate::expr::{ScalarExpr, fold};
+use crate::expr::{ScalarExpr, evaluate_constant, fold};
 use crate::integer_columns::widen;
 use crate::parser::walk;
 use crate::plan::versions::projected_table;
@@ -63,9 +63,21 @@ impl Binder<'_> {
         self.named(name, &hints, None)
     }
 
-    /// A constant time. A TIMESTAMP is in the session's time zone.
+    /// Evaluates a timestamp that may depend on the current time, in milliseconds since 1970.
     #[doc(hidden)]
-    pub fn epoch_ms(&self, time: &Expr) -> Result<i64, SqlError> {
+    pub fn evaluate_time(&self, time: &Expr) -> Option<i64> {
+        let bound = self.scalar(time, &Scope::default()).ok()?;
+        if !matches!(bound.data_type().kind, TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_)) {
+            return None;
+        }
+        let instant = implicit_cast(bound, &TypeKind::TimestampLtz(3).into(), time.span()).ok()?;
+        let value = evaluate_constant(&instant, self.ctx).filter(|value| value.null_count() == 0)?;
+        let values = widen(&value)?;
+        Some(values[0])
+    }
+
+    /// A constant time. A TIMESTAMP is in the session's time zone.
+    fn epoch_ms(&self, time: &Expr) -> Result<i64, SqlError> {
         let bound = self.scalar(time, &Scope::default())?;
         if matches!(bound.data_type().kind, TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_))
             && let instant = implicit_cast(bound, &TypeKind::TimestampLtz(3).into(), time.span())?

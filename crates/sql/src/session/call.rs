@@ -75,11 +75,12 @@ impl Session {
             return entries.collect::<Option<_>>().map(ProcedureArgument::Map).ok_or_else(invalid);
         }
 
-        // In batch mode, the current time is a constant.
-        let mut context = self.context();
-        context.streaming = false;
+        let context = self.context();
         let names = self.names(&context);
-        Binder::new(&names, &context).epoch_ms(value).map(ProcedureArgument::Timestamp).map_err(|_| invalid())
+        Binder::new(&names, &context)
+            .evaluate_time(value)
+            .map(ProcedureArgument::Timestamp)
+            .ok_or_else(invalid)
     }
 }
 
