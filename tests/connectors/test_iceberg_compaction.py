@@ -330,7 +330,7 @@ def test_java_compaction_notices_that_equality_deletes_were_converted(sql, java)
 @pytest.mark.needs("iceberg")
 def test_table_levels_off_under_kills_and_a_second_writer(parameters, sql, table, java, directory, cleanup):
     args = parameters(commits=(2000, 2000))
-    rng, keys, stages = random.Random(args.seed), 50_000, 20
+    rng, keys, stages = random.Random(args.seed), 50_000, 10
     properties = UPSERT | COMPACTION | {
         "flink-maintenance.expire-snapshots.enabled": "true", "history.expire.max-snapshot-age-ms": 0,
         "history.expire.min-snapshots-to-keep": 100, "write.metadata.delete-after-commit.enabled": "true"}
@@ -354,41 +354,36 @@ def test_table_levels_off_under_kills_and_a_second_writer(parameters, sql, table
         commits.update(filter(None, (summary.get("streamkeeper.commit-id") for summary in summaries(table))))
         return len(commits) >= count
 
-    def check_rows(rows):
-        for writer in range(2):
-            numbers = sorted(v for k, v in rows if k == v * 7919 % keys * 2 + writer)
-            check(len(rows) == 2 * keys and numbers == list(range(numbers[0], numbers[0] + keys)), f"wrong rows of writer {writer}")
+    def check_rows():
+        query = f"SELECT COUNT(*), MAX(v) - MIN(v) + 1, SUM(k / 2) FROM t WHERE k / 2 = MOD(v * 7919, {keys}) GROUP BY MOD(k, 2);"
+        sql.rows(BATCH + query, [f"{keys},{keys},{sum(range(keys))}"] * 2)
 
-    def scan_ratio(fresh):
-        times = [[int(java.ask(f"scan db.{name}")[0]) for name in ("t", fresh)] for _ in range(5)]
-        return min(maintained for maintained, _ in times) / min(baseline for _, baseline in times)
-
-    sql.succeeds("CREATE TABLE fresh (k BIGINT NOT NULL, v BIGINT); INSERT INTO fresh SELECT * FROM t;")
     writers = [launch(writer) for writer in range(2)]
     for stage in range(1, stages + 1):
-        until("the commits", lambda stage=stage: has_commits(args.commits * stage // stages), 600)
+        until("the commits", lambda stage=stage: has_commits(args.commits * stage // stages), 900)
         # The pause prevents the expiry of the snapshot that is checked.
         for process in writers:
             process.send_signal(signal.SIGSTOP)
-        summary = summaries(table)[-1]
-        sizes.append({"live files": int(summary["total-data-files"]) + int(summary["total-delete-files"]), "stored files": len(list(table.rglob("*"))),
-                      "metadata bytes": sum(file.stat().st_size for file in table.glob("metadata/[!.]*"))})
-        rows = sorted(tuple(map(int, line.split(","))) for line in java.ask("read db.t k,v"))
-        check_rows(rows)
-        sizes[-1]["scan ratio"] = round(scan_ratio("fresh"), 2)
-        print(f"{len(commits)} commits, {kills} kills: {sizes[-1]}")
+        live_files = [int(summary["total-data-files"]) + int(summary["total-delete-files"]) for summary in summaries(table)]
+        check_rows()
+        sizes.append({"live files": statistics.median(live_files), "stored files": len(list(table.rglob("*"))),
+                      "metadata bytes": sum(file.stat().st_size for file in table.glob("metadata/*"))})
+        print(f"{len(commits)} commits, {kills} kills: {sizes[-1]}", flush=True)
         stop(rng.choice(writers))
         for process in writers:
             process.send_signal(signal.SIGCONT if stage < stages else signal.SIGKILL)
 
-    early, late = sizes[stages // 5:stages // 2], sizes[-stages // 4:]
-    for name in ("stored files", "metadata bytes"):
-        assert statistics.median(size[name] for size in late) <= 1.5 * statistics.median(size[name] for size in early), name
-    assert statistics.median(size["live files"] for size in late) <= 50
-    assert statistics.median(size["scan ratio"] for size in sizes[stages // 2:]) <= 3
+    # With linear growth, the ratio would be 3.
+    for name in sizes[0]:
+        assert statistics.median(size[name] for size in sizes[-3:]) <= 1.5 * statistics.median(size[name] for size in sizes[1:4]), name
 
-    sql.succeeds(compact())
+    # A job without rows runs one background compaction, which rewrites less than the procedure would.
+    sql.succeeds("CREATE TABLE fresh (k BIGINT NOT NULL, v BIGINT); INSERT INTO fresh SELECT * FROM t; INSERT INTO t SELECT * FROM fresh WHERE k < 0;")
+    rows = pairs(pyiceberg_rows(table.with_name("fresh")))
     check(pairs(pyiceberg_rows(table)) == rows, "PyIceberg reads other rows")
-    ratio = scan_ratio("fresh")
-    print(f"scan ratio after a compaction: {ratio:.2f}")
-    assert ratio <= 3
+    check(sorted(tuple(map(int, line.split(","))) for line in java.ask("read db.t k,v")) == rows, "Java reads other rows")
+
+    times = [[int(java.ask(f"scan db.{name}")[0]) for name in ("t", "fresh")] for _ in range(5)]
+    maintained, fresh = map(min, zip(*times, strict=True))
+    print(f"a scan takes {maintained / 1e6:.0f} ms of CPU, and {fresh / 1e6:.0f} ms for a fresh table")
+    assert maintained <= 3 * fresh

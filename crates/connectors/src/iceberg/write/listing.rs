@@ -68,6 +68,10 @@ impl FileListing {
         self.manifests.values().flatten()
     }
 
+    pub(super) fn has_manifest(&self, path: &str) -> bool {
+        self.manifests.contains_key(path)
+    }
+
     pub(super) fn entries_of(&self, manifest: &Manifest) -> &[Entry] {
         self.manifests.get(&manifest.path).map_or(&[], Vec::as_slice)
     }

@@ -168,8 +168,8 @@ impl PendingSnapshot {
         Ok(draft)
     }
 
-    /// A snapshot that replaces files by others with the data sequence number `sequence`. `listing` must be at the
-    /// head of `branch`, and `summary` must name the operation.
+    /// Writes the manifests that replace files by others with the data sequence number `sequence`. `listing` must
+    /// be at the head of `branch`, and `summary` must name the operation.
     pub(super) fn write_compaction(
         table: &Table,
         branch: &str,
@@ -178,8 +178,8 @@ impl PendingSnapshot {
         sequence: i64,
         removed: &HashSet<&String>,
         summary: OptionMap,
-    ) -> OperatorResult<Self> {
-        let mut draft = Self::begin(table, branch, OptionMap::new())?;
+    ) -> OperatorResult<CompactionManifests> {
+        let mut draft = Self::begin(table, branch, summary)?;
         let snapshot = draft.snapshot.id;
         let file_sequence = Some(draft.snapshot.sequence);
         let mut merged: BTreeMap<_, Vec<Entry>> = BTreeMap::new();
@@ -191,11 +191,11 @@ impl PendingSnapshot {
         }
 
         let parent = table.head(branch)?;
-        let manifests = parent.map(|parent| table.manifests(parent)).transpose()?.unwrap_or_default();
-        let (changed, unchanged): (Vec<_>, Vec<_>) =
-            manifests.into_iter().filter(Manifest::has_live_files).partition(|manifest| {
-                listing.entries_of(manifest).iter().any(|entry| removed.contains(&entry.file.path))
-            });
+        let mut changed = parent.map(|parent| table.manifests(parent)).transpose()?.unwrap_or_default();
+        changed.retain(|manifest| {
+            listing.entries_of(manifest).iter().any(|entry| removed.contains(&entry.file.path))
+        });
+        let replaced: HashSet<String> = changed.iter().map(|manifest| manifest.path.clone()).collect();
         for manifest in changed {
             let listed = listing.entries_of(&manifest);
             let mut entries = Vec::new();
@@ -222,13 +222,7 @@ impl PendingSnapshot {
             }
         }
         merged.values().try_for_each(|entries| draft.add(table, entries))?;
-        draft.keep(table, unchanged)?;
-
-        draft.summarise(parent, false);
-        draft.snapshot.summary.extend(summary);
-        let list = write_list(&draft.snapshot, &draft.manifests).map_err(|why| table.wrong(why))?;
-        table.storage.write(&draft.snapshot.manifest_list, list)?;
-        Ok(draft)
+        Ok(CompactionManifests { template: draft, replaced })
     }
 
     /// Removes what was written for a snapshot that is known not to be in the table.
@@ -347,5 +341,46 @@ impl PendingSnapshot {
                 put(&total, &before.saturating_add(added[at] - removed[at]));
             }
         }
+    }
+}
+
+/// The new manifests of a compaction. Its attempts to commit share them, which makes a retry faster than the commit
+/// of a competing writer.
+pub(super) struct CompactionManifests {
+    template: PendingSnapshot,
+    /// The paths of the manifests that they replace.
+    replaced: HashSet<String>,
+}
+
+impl CompactionManifests {
+    /// Whether the listed snapshot still has all manifests that these replace.
+    pub(super) fn apply_to(&self, listing: &FileListing) -> bool {
+        self.replaced.iter().all(|path| listing.has_manifest(path))
+    }
+
+    /// The compaction as a successor of the head of `branch`.
+    pub(super) fn write_snapshot(&self, table: &Table, branch: &str) -> OperatorResult<PendingSnapshot> {
+        let mut draft = PendingSnapshot::begin(table, branch, OptionMap::new())?;
+        draft.snapshot.id = self.template.snapshot.id;
+        draft.counts = self.template.counts;
+        draft.manifests.clone_from(&self.template.manifests);
+        for manifest in &mut draft.manifests {
+            manifest.sequence = draft.snapshot.sequence;
+        }
+
+        let parent = table.head(branch)?;
+        let mut retained = parent.map(|parent| table.manifests(parent)).transpose()?.unwrap_or_default();
+        retained.retain(|manifest| manifest.has_live_files() && !self.replaced.contains(&manifest.path));
+        draft.keep(table, retained)?;
+
+        draft.summarise(parent, false);
+        draft.snapshot.summary.extend(self.template.snapshot.summary.clone());
+        let list = write_list(&draft.snapshot, &draft.manifests).map_err(|why| table.wrong(why))?;
+        table.storage.write(&draft.snapshot.manifest_list, list)?;
+        Ok(draft)
+    }
+
+    pub(super) fn discard(self, table: &Table) {
+        table.remove_unused(&self.template.written);
     }
 }

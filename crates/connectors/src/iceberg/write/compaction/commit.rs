@@ -24,7 +24,7 @@ use crate::iceberg::format::update::Update;
 use crate::iceberg::read::read_positions;
 use crate::iceberg::table::{COMPACTION_KEY, Table};
 use crate::iceberg::write::listing::{is_global_delete, referenced_file};
-use crate::iceberg::write::snapshot::PendingSnapshot;
+use crate::iceberg::write::snapshot::{CompactionManifests, PendingSnapshot};
 use crate::iceberg::write::{check_writable, retry_delay};
 
 const MAX_ATTEMPTS: u32 = 50;
@@ -48,12 +48,13 @@ impl Compaction {
 
         let lock = self.commit_lock.clone();
         let mut undecided = Vec::new();
+        let mut manifests = None;
         let mut failures = 0;
         for attempt in 0..MAX_ATTEMPTS {
             check_cancelled(&self.is_cancelled)?;
             let guard = (attempt >= OPTIMISTIC_ATTEMPTS && failures == 0)
                 .then(|| lock.lock().unwrap_or_else(PoisonError::into_inner));
-            match self.try_commit(base, sequence, rewrites, is_atomic, &mut undecided) {
+            match self.try_commit(base, sequence, rewrites, is_atomic, &mut undecided, &mut manifests) {
                 Ok(true) => return Ok(()),
                 Ok(false) => {}
                 Err(error) if error.is_recoverable() && failures < MAX_FAILURES => failures += 1,
@@ -75,6 +76,7 @@ impl Compaction {
         rewrites: &mut Vec<PartitionRewrite>,
         is_atomic: bool,
         undecided: &mut Vec<PendingSnapshot>,
+        manifests: &mut Option<CompactionManifests>,
     ) -> OperatorResult<bool> {
         let table = self.place.load(if undecided.is_empty() { History::Heads } else { History::All })?;
         table.check_same(&base.metadata.uuid)?;
@@ -92,12 +94,24 @@ impl Compaction {
         rewrites.iter_mut().for_each(|rewrite| rewrite.may_be_committed = !undecided.is_empty());
 
         self.listing.refresh(&table, &self.branch)?;
+        let planned_count = rewrites.len();
         self.drop_invalid(&table, sequence, rewrites, is_atomic)?;
+        let outdated =
+            manifests.take_if(|written| rewrites.len() < planned_count || !written.apply_to(&self.listing));
+        if let Some(outdated) = outdated
+            && undecided.is_empty()
+        {
+            outdated.discard(&table);
+        }
         if rewrites.is_empty() {
             return Ok(true);
         }
 
-        let draft = self.write_snapshot(&table, sequence, rewrites)?;
+        let written = match manifests.take() {
+            Some(written) => written,
+            None => self.write_manifests(&table, sequence, rewrites)?,
+        };
+        let draft = manifests.insert(written).write_snapshot(&table, &self.branch)?;
         rewrites.iter_mut().for_each(|rewrite| rewrite.may_be_committed = true);
         let committed = self.place.commit(&table, Update::Snapshot(&self.branch, &draft.snapshot));
         if let Ok(Some(_)) = committed {
@@ -144,12 +158,12 @@ impl Compaction {
         Ok(())
     }
 
-    fn write_snapshot(
+    fn write_manifests(
         &self,
         table: &Table,
         sequence: i64,
         rewrites: &[PartitionRewrite],
-    ) -> OperatorResult<PendingSnapshot> {
+    ) -> OperatorResult<CompactionManifests> {
         // Iceberg's own compaction looks for new position deletes only in `overwrite` and `delete` snapshots. After
         // a `replace`, it would commit rows whose equality deletes this pass has removed.
         let operation =
