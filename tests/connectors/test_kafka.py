@@ -558,17 +558,17 @@ def test_rejected_reauthentication_opens_a_new_connection(runner, directory, cle
         Path(directory, "next").write_text("".join(base64.urlsafe_b64encode(json.dumps(part).encode()).decode().rstrip("=") + "." for part in parts))
         os.rename(f"{directory}/next", f"{directory}/token")
 
-    runner.broker.create("renewed", partitions=1)
-    runner.write("renewed", [(0, None, {"id": 1})])
+    runner.broker.create("principals", partitions=1)
+    runner.write("principals", [(0, None, {"id": 1})])
     issue("first")
-    copy_job(runner, directory, cleanup, "renewed", NO_RESTARTS, properties__bootstrap__servers=runner.broker.by_token,
+    copy_job(runner, directory, cleanup, "principals", NO_RESTARTS, properties__bootstrap__servers=runner.broker.by_token,
              properties__security__protocol="SASL_PLAINTEXT", properties__sasl__mechanism="OAUTHBEARER",
              properties__sasl__oauthbearer__token__endpoint__url=f"file://{directory}/token", properties__sasl__jaas__config="Module required;")
     wait_for(lambda: written(f"{directory}/out"), ["1"], "the first session")
     issue("second")
     # A session lasts 3 s.
     time.sleep(4)
-    runner.write("renewed", [(0, None, {"id": 2})])
+    runner.write("principals", [(0, None, {"id": 2})])
     wait_for(lambda: written(f"{directory}/out"), ["1", "2"], "the second session")
 
 
