@@ -186,7 +186,7 @@ def test_parts_have_equal_sizes(binary):
     script = numbers(2000, 10**8) + FILES.replace("n INT", "s STRING") + "INSERT INTO o SELECT REPEAT('x', 8000 + n) FROM g"
     run(binary, respond, script).check_returncode()
     assert sizes[0] == sizes[1] > sizes[2]
-    assert list(map(len, bucket.lines("out/"))) == list(range(8001, 10_001))
+    assert [line.count("x") for line in bucket.lines("out/")] == list(range(8001, 10_001))
 
 
 def test_a_store_that_rejects_conditional_writes_fails_the_start(binary):
