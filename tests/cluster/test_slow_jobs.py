@@ -3,6 +3,7 @@
 Progress is bounded in rows per checkpoint, which a busy machine barely changes. `benches/suite` measures the times.
 """
 
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -75,4 +76,16 @@ def test_autoscaler_names_the_slow_operator_and_scales_it_twice(binary, workload
         decisions = "\n".join(reasons())
         assert f"mostly in {SLOW_OPERATORS.get(workload.job.name, 'slow()')}" in decisions
         assert not [text for text in ("a task has been", "without taking a record", "only from") if text in decisions]
+        assert job.final_rows() == list(range(ROWS))
+
+
+@pytest.mark.nightly
+def test_upgrade_leaves_no_rows_in_flight(binary, directory):
+    """The new version has no operator that could restore them."""
+    workload = Workload(JOBS[0], Path(directory), None)
+    with run_on_cluster(binary, workload, f"execution.checkpointing.savepoint-dir={directory}/savepoints") as job:
+        expect_commits(job, "at the start")
+        script = Path(directory, "upgraded.sql")
+        script.write_text(workload.script().replace("slow(n)", "n"))
+        subprocess.run([binary, "upgrade", job.id, "-f", script, "-m", f"127.0.0.1:{job.cluster.rest['jm0']}"], check=True, timeout=400)
         assert job.final_rows() == list(range(ROWS))
