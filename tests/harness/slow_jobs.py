@@ -111,6 +111,8 @@ class Workload:
         (directory / "events/0.csv").write_text("".join(f"{n},2026-01-01 00:00:00\n" for n in range(ROWS)) + "0,2026-01-01 02:00:00\n")
 
     def python_function(self) -> str:
+        # PyArrow would import pandas in the first call, which triples the startup time of a worker.
+        (self.directory / "pandas.py").write_text("raise ImportError\n")
         module = self.directory / "slow_udf.py"
         module.write_text(PYTHON_UDF.format(fast=f"{self.directory}/fast", called=f"{self.directory}/called", seconds=UDF_MS / 1000))
         return f"""SET 'python.executable' = '{sys.executable}'; SET 'python.files' = '{module}';

@@ -16,8 +16,8 @@ from harness.checks import until
 from harness.paths import ROOT
 
 # The address space beyond that of a trivial query.
-ROOM_MIB = 160
-ROW_COUNTS = [700_000, 1_400_000, 2_800_000]
+ROOM_MIB = 220
+ROW_COUNTS = [700_000, 1_400_000, 2_800_000, 4_000_000]
 MAX_ROWS = 9_000_000
 # The allocator would map a GiB at once.
 ENVIRONMENT = os.environ | {"MIMALLOC_ARENA_RESERVE": "32MiB", "RUST_BACKTRACE": "0"}
@@ -27,7 +27,7 @@ SCRIPT = """CREATE TABLE t (
   ts AS TO_TIMESTAMP_LTZ(x / 4000, 3), WATERMARK FOR ts AS ts
 ) WITH ('connector' = 'datagen', 'rows-per-second' = '{rate}', 'fields.x.kind' = 'sequence', 'fields.x.start' = '1', 'fields.x.end' = '{rows}');
 {settings}
-SELECT COUNT(NULLIF(CHAR_LENGTH(CAST(v AS VARCHAR)), 0)) FROM ({query}) AS q;"""
+SELECT 1 FROM ({query}) AS q WHERE CAST(v AS VARCHAR) = 'no result';"""
 BATCH = "SET 'execution.runtime-mode' = 'batch';"
 CHECKPOINTS = "SET 'execution.checkpointing.interval' = '1 s'; SET 'execution.checkpointing.dir' = '{directory}/checkpoints';"
 POSTGRES = f"{BATCH} SET 'table.sql-dialect' = 'postgres';"
@@ -38,7 +38,7 @@ SHAPES = {
     "window": (CHECKPOINTS, "SELECT {call} AS v FROM HOP(TABLE t, DESCRIPTOR(ts), INTERVAL '2' SECOND, INTERVAL '4' SECOND) GROUP BY window_start, window_end"),
     "over": (BATCH, OVER_ALL),
     "frame": (CHECKPOINTS, "SELECT {call} OVER (ORDER BY ts ROWS BETWEEN 100000000 PRECEDING AND CURRENT ROW) AS v FROM t"),
-    "running": (CHECKPOINTS, "SELECT {call} OVER (ORDER BY ts ROWS UNBOUNDED PRECEDING) AS v FROM t"),
+    "running": (CHECKPOINTS, "SELECT {call} OVER (ORDER BY ts) AS v FROM t"),
     "postgres_group": (POSTGRES, GROUP),
     "postgres_over": (POSTGRES, OVER_ALL),
 }

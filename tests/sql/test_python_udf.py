@@ -121,6 +121,8 @@ total = udaf(Total(), result_type="BIGINT")
 def test_timeout_applies_to_each_call(binary, python, tmp_path, function, query):
     """The function becomes slow after its batches have grown."""
     (tmp_path / "slow.py").write_text(SLOW_FUNCTIONS)
+    # PyArrow would import pandas in the first call, which triples the startup time of a worker.
+    (tmp_path / "pandas.py").write_text("raise ImportError\n")
     (tmp_path / "t.csv").write_text("0\n" * 2500 + "1\n" * 80)
     script = f"""SET 'python.files' = '{tmp_path}/slow.py'; SET 'python.fn-execution.timeout' = '6 s'; SET 'execution.runtime-mode' = 'batch';
         CREATE TEMPORARY FUNCTION f AS 'slow.{function}' LANGUAGE PYTHON;
