@@ -215,6 +215,7 @@ def test_an_idle_table_takes_no_checkpoints(db: Client) -> None:
         db.becomes("SELECT n FROM quieter", [(total,)])
         until("both are idle", lambda: [db.status(table)["age_ms"] for table in ("quiet", "quieter")] == [0, 0])
         patterns = [f"{db.host.directory}/checkpoints/{db.status(table)['jobid']}/chk-*/_metadata" for table in ("quiet", "quieter")]
+        until("old checkpoints are deleted", lambda patterns=patterns: all(len(glob.glob(pattern)) == 1 for pattern in patterns))
         before = [glob.glob(pattern) for pattern in patterns]
         time.sleep(2.5)
         assert all(before)

@@ -103,13 +103,16 @@ fn a_job_that_cannot_be_planned_can_be_canceled() {
 #[test]
 fn a_job_whose_checkpoints_are_away_for_a_while_goes_on_from_them() {
     let cluster = TestCluster::start();
-    let _workers = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
+    let [lost, _other] = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
     let (manager, _) = run(&cluster);
     let (checkpoints, away) =
         (cluster.directory.path().join("checkpoints"), cluster.directory.path().join("away"));
     std::fs::rename(&checkpoints, &away).unwrap();
     // So that nobody makes a new directory.
     std::fs::write(&checkpoints, "").unwrap();
+    // Healthy tasks would keep running, and need no checkpoint.
+    drop(lost);
+    let _replacement = cluster.task_manager("c", 2);
     wait_for_problem(&manager.handle(), "/checkpoints/0707");
     std::fs::remove_file(&checkpoints).unwrap();
     std::fs::rename(&away, &checkpoints).unwrap();
