@@ -138,6 +138,7 @@ impl Launch {
     pub(crate) fn session(&self) -> Session {
         let mut session = Session::new(self.config.clone());
         session.set_base_directory(self.working_directory.clone());
+        session.plan_provisionally();
         if let EntryPoint::Python { path, .. } = &self.entry_point
             && let Some(directory) = path.parent()
         {

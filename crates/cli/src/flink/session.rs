@@ -81,6 +81,7 @@ impl Script {
         let mut session = Session::new(config);
         session.set_external_changes(ExternalChanges::Refused);
         session.set_base_directory(self.directory.clone());
+        session.plan_provisionally();
         session
     }
 

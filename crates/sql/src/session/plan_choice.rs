@@ -24,6 +24,8 @@ pub(super) struct PlanChoice {
     default: PlanRecord,
     /// The cluster has made the choice. The savepoint that the job started from may no longer exist.
     is_fixed: bool,
+    /// The cluster will make the choice. This process may have no access to the state.
+    is_provisional: bool,
     /// Takes the place of `execution.state-recovery.path`.
     restore_path: Option<PathBuf>,
     /// The plan that the state has chosen for the current statement.
@@ -38,7 +40,13 @@ impl PlanChoice {
             _ => self.default.clone(),
         };
         let restore_path = self.restore_path.clone();
-        Ok(Self { default, is_fixed: self.is_fixed, restore_path, restored: Mutex::default() })
+        Ok(Self {
+            default,
+            is_fixed: self.is_fixed,
+            is_provisional: self.is_provisional,
+            restore_path,
+            restored: Mutex::default(),
+        })
     }
 
     /// Discards the choice that was made for the previous statement.
@@ -73,6 +81,12 @@ impl Session {
         self.plan_choice.default = supported(record)?;
         self.plan_choice.is_fixed = true;
         Ok(())
+    }
+
+    /// Declares that the session's jobs are submitted to a cluster, which chooses their plans again.
+    #[doc(hidden)]
+    pub fn plan_provisionally(&mut self) {
+        self.plan_choice.is_provisional = true;
     }
 
     /// Names the checkpoint or savepoint that the session's jobs restore, if the configuration does not.
@@ -114,7 +128,7 @@ impl Session {
         });
         let chosen = match chosen {
             // With the wrong plan, the restore would drop state instead of failing.
-            Err(error) if self.config.job().allow_non_restored_state => {
+            Err(error) if !choice.is_provisional && self.config.job().allow_non_restored_state => {
                 return Err(SqlError::new(ErrorKind::Configuration, error.to_string()));
             }
             chosen => chosen.unwrap_or_default(),

@@ -42,6 +42,7 @@ impl RemoteCluster {
         let directory = std::env::current_dir()
             .map_err(|e| Failure::job(format!("cannot determine the current directory: {e}")))?;
         session.set_base_directory(directory.clone());
+        session.plan_provisionally();
         catalog::load(&client, session)?;
         Ok(Self { client, directory })
     }

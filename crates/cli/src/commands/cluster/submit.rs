@@ -228,6 +228,7 @@ pub(super) fn specs(
     let directory = std::env::current_dir()
         .map_err(|e| Failure::job(format!("cannot determine the current directory: {e}")))?;
     session.set_base_directory(directory.clone());
+    session.plan_provisionally();
     let (mut inserts, mut specs) = (Vec::new(), Vec::new());
     let statements =
         parse_script_in(text, streamkeeper_sql::config::dialect(session.config()), None).map_err(reject)?;
