@@ -509,7 +509,11 @@ def run(stream: BinaryIO, paths: list[str]) -> None:
     instances = Instances()
     threading.Thread(target=PROGRESS.report, args=[stream], daemon=True).start()
     while True:
-        head = stream.read(5)
+        try:
+            head = stream.read(5)
+        except ConnectionResetError:
+            # The socket was closed with an unread heartbeat.
+            head = b""
         if len(head) < 5:
             instances.close()
             return
