@@ -192,7 +192,8 @@ class RestJob:
 
     def runs_at(self, parallelism: int) -> bool:
         vertices = self.request()["vertices"]
-        is_running = all(vertex["tasks"]["RUNNING"] == vertex["parallelism"] for vertex in vertices)
+        # A source subtask finishes if it gets no share of the files.
+        is_running = all(vertex["tasks"]["RUNNING"] + vertex["tasks"]["FINISHED"] == vertex["parallelism"] for vertex in vertices)
         return is_running and any(vertex["parallelism"] == parallelism for vertex in vertices)
 
     def rescale(self, parallelism: int) -> float:
