@@ -209,11 +209,11 @@ def test_resnapshot_repairs_a_lost_slot(binary, directory, cleanup, postgres, fr
     assert job.process.wait(120) != 0
     assert "--resnapshot" in Path(job.log).read_text()
 
+    shutil.rmtree(job.checkpoints)
     job.process = subprocess.Popen([*job.command, "--resnapshot"])
     catch_up(from_postgres, to_iceberg, job)
     job.kill()
     change(from_postgres)
-    # The checkpoint directory now holds both runs.
     job.start()
     catch_up(from_postgres, to_iceberg, job)
 
@@ -278,3 +278,35 @@ def test_cluster_job_replaces_its_sinks_once(binary, directory, cleanup, from_po
     change(from_postgres)
     for target in targets:
         catch_up(from_postgres, target)
+
+
+@pytest.mark.nightly
+def test_snapshot_of_several_write_rounds_is_one_commit(binary, directory, cleanup, from_postgres, to_iceberg):
+    """The keys exceed the writer's memory, and the last 300 rows replace the first."""
+    table = "CREATE TABLE lake.db.wide (k STRING PRIMARY KEY NOT ENFORCED, id INT) WITH ('write.upsert.enabled' = 'true');"
+    insert = "INSERT INTO lake.db.wide SELECT CAST(MOD(id, 8700) AS STRING) || REPEAT('x', 40000), id FROM s"
+    settings = KEYS.format(directory=directory) + "SET 'table.exec.sink.upsert-materialize' = 'NONE';"
+    job = Job(binary, settings + from_postgres.ddl + to_iceberg.ddl + table + insert, directory)
+    job.command += ["--resnapshot", "-p", "1"]
+    cleanup.callback(job.kill)
+    job.start()
+    wait_for(Path(directory, "lake/db/wide/metadata/v2.metadata.json").exists, "the commit", job)
+    job.kill()
+    assert sorted(row["id"] for row in read_table(Path(directory, "lake/db/wide"))) == list(range(301, ROWS + 1))
+
+
+@pytest.mark.nightly
+@pytest.mark.needs("mariadb")
+def test_join_waits_for_both_snapshots_beyond_the_checkpoint_timeout(binary, directory, cleanup, postgres, from_postgres, from_mysql, to_postgres):
+    tables = from_postgres.ddl + from_mysql.ddl.replace(" s ", " m ", 1) + to_postgres.ddl
+    sql_rows(binary, tables + "INSERT INTO t VALUES (-1, 9, 0)")
+    settings = KEYS.format(directory=directory) + "SET 'execution.checkpointing.timeout' = '8 s'; SET 'restart-strategy.type' = 'none';"
+    job = Job(binary, settings + tables + "INSERT INTO t SELECT m.id, m.p, s.v FROM m LEFT JOIN s ON m.id = s.id AND m.p = s.p", directory)
+    job.command += ["--resnapshot", "-p", "2"]
+    cleanup.callback(job.kill)
+
+    # An open transaction delays the creation of the slot.
+    with subprocess.Popen(postgres.psql("SELECT pg_current_xact_id(), pg_sleep(20)")):
+        job.start()
+        wait_for(lambda: to_postgres.rows() != ["-1,9,0"], "the replacement", job)
+        assert to_postgres.rows() == from_postgres.rows()
