@@ -206,7 +206,10 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
     /// The operator whose queue can be served now.
     fn next_served(&self) -> Option<usize> {
         let index = self.last_queued().filter(|index| *index >= self.held_count())?;
-        let is_throttled = self.barriers.is_throttled && self.can_store_queues() && !self.has_full_queue();
+        // A slice after each batch that an asynchronous head operator reads ahead would add up.
+        let awaits_head = self.barriers.is_overdue && !self.wants_input();
+        let is_throttled =
+            (self.barriers.is_throttled || awaits_head) && self.can_store_queues() && !self.has_full_queue();
         (!is_throttled && (index > 0 || self.wants_input())).then_some(index)
     }
 
