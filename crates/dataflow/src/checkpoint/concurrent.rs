@@ -19,7 +19,7 @@ impl CheckpointStorage {
         items: &[T],
         request: impl Fn(&T) -> Result<R, Error> + Sync,
     ) -> Result<Vec<R>, Error> {
-        if !self.is_remote {
+        if !self.is_remote || !self.has_threads {
             return items.iter().map(request).collect();
         }
 
@@ -88,6 +88,7 @@ mod tests {
     fn operations_stay_within_their_budget_of_sequential_round_trips() {
         let store = SimulatedObjectStore::default();
         let storage = CheckpointStorage::simulated(&store, "l", true).expect("opened");
+        let storage = CheckpointStorage { has_threads: true, ..storage };
         let chain = write_chain(&storage, 1..=CHAIN_LENGTH);
         let full = write_chain(&storage, CHAIN_LENGTH + 1..=CHAIN_LENGTH + 1);
         let within = |budget: u64, name: &str, operation: &dyn Fn() -> bool| {

@@ -63,6 +63,8 @@ pub struct CheckpointStorage {
     root: Path,
     /// Whether it is in S3.
     pub(super) is_remote: bool,
+    /// Whether requests may run on other threads. A simulation has only one.
+    pub(super) has_threads: bool,
     pub(super) ownership: Ownership,
     lineage: String,
     /// Whether what is written here outlives the process.
@@ -110,7 +112,7 @@ impl CheckpointStorage {
     #[doc(hidden)]
     pub fn simulated(store: &SimulatedObjectStore, lineage: &str, durable: bool) -> Result<Self, Error> {
         let storage = Self::new(Arc::new(store.clone()), "simulated".into(), lineage, durable)?;
-        Ok(Self { is_remote: durable, ..storage })
+        Ok(Self { is_remote: durable, has_threads: false, ..storage })
     }
 
     /// Opens the storage of one savepoint. Its directory is created on the first write.
@@ -149,6 +151,7 @@ impl CheckpointStorage {
             location,
             root,
             is_remote: false,
+            has_threads: true,
             ownership,
             lineage,
             durable,
