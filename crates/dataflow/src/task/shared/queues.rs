@@ -17,6 +17,10 @@ use crate::pacing::queue::{InputQueue, QueuedRows, TaskStatus};
 use crate::pacing::stored::fenced_marker;
 use crate::state::SnapshotFn;
 
+/// For this long after the aligned timeout, a task serves no queue. Reading ahead has short gaps, such as the
+/// round trip of a credit, and a slice in each of them would add up.
+const READ_AHEAD_PERIOD: Duration = Duration::from_secs(2);
+
 /// A barrier that has reached the task, with what the task captured then.
 pub(in crate::task) struct ArrivedBarrier {
     pub(in crate::task) barrier: Barrier,
@@ -37,14 +41,19 @@ pub(super) struct PendingBarriers {
     overtake_at: Option<Instant>,
     /// That time had come when the current step began.
     is_overdue: bool,
+    /// The current step began within the [`READ_AHEAD_PERIOD`].
+    only_reads: bool,
     /// The task was backpressured for so long that it may now have room only because its consumers read ahead.
     /// Serving its queues would move their rows downstream, where a join has multiplied them.
     is_throttled: bool,
 }
 
 impl PendingBarriers {
-    /// When a waiting task must wake for the aligned timeout.
+    /// When a waiting task must wake: at the aligned timeout, and at the end of the read-ahead period.
     pub(super) fn wake_at(&self) -> Option<Instant> {
+        if self.only_reads {
+            return self.overtake_at.map(|at| at + READ_AHEAD_PERIOD);
+        }
         self.overtake_at.filter(|_| !self.is_overdue)
     }
 
@@ -143,6 +152,7 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
         let Some(overtake_at) = self.barriers.overtake_at else { return };
         let now = monotonic::now();
         self.barriers.is_overdue = overtake_at <= now;
+        self.barriers.only_reads = (overtake_at..overtake_at + READ_AHEAD_PERIOD).contains(&now);
         // The timeouts of the consumers may expire a little earlier.
         self.barriers.is_throttled |=
             was_backpressured && overtake_at <= now + self.pacing.aligned_timeout / 2;
@@ -206,10 +216,8 @@ impl<I: QueuedRows, O: Batch> TaskCore<I, O> {
     /// The operator whose queue can be served now.
     fn next_served(&self) -> Option<usize> {
         let index = self.last_queued().filter(|index| *index >= self.held_count())?;
-        // A slice after each batch that an asynchronous head operator reads ahead would add up.
-        let awaits_head = self.barriers.is_overdue && !self.wants_input();
-        let is_throttled =
-            (self.barriers.is_throttled || awaits_head) && self.can_store_queues() && !self.has_full_queue();
+        let is_paused = self.barriers.is_throttled || self.barriers.only_reads;
+        let is_throttled = is_paused && self.can_store_queues() && !self.has_full_queue();
         (!is_throttled && (index > 0 || self.wants_input())).then_some(index)
     }
 
