@@ -15,6 +15,9 @@ use crate::job_id::JobId;
 use crate::placement::PlacementCandidate;
 use crate::placement::zones::place_by_zone;
 
+/// Bounds the search for TaskManagers that all reach each other. It is exhaustive for up to ten suspects.
+const MAX_SEARCH_STEPS: usize = 1024;
+
 /// The known faults between TaskManagers, and between them and the checkpoint storage.
 #[derive(Debug, Default)]
 pub(crate) struct PathHealth {
@@ -113,20 +116,32 @@ impl SlotManager {
         // Either end of a broken pair may be at fault, so use as few of them as possible.
         let unsuspected = ranked.partition_point(|host| broken_pairs(host, candidates) == 0);
         let suspects = ranked.split_off(unsuspected);
-        if let Some(placed) = place_by_zone(current, &ranked) {
-            return Some(placed);
+        let mut steps_left = MAX_SEARCH_STEPS;
+        self.add_suspects(current, &mut ranked, &suspects, &mut steps_left)
+    }
+
+    /// Extends `chosen` by suspects that reach all of its members, with backtracking, until the job fits.
+    fn add_suspects(
+        &self,
+        current: &[Option<WorkerId>],
+        chosen: &mut Vec<PlacementCandidate>,
+        suspects: &[PlacementCandidate],
+        steps_left: &mut usize,
+    ) -> Option<Vec<WorkerId>> {
+        if chosen.iter().map(|host| host.slots - host.used).sum::<usize>() >= current.len() {
+            return place_by_zone(current, chosen);
         }
-        for first in 0..suspects.len() {
-            let mut chosen = ranked.clone();
-            for suspect in &suspects[first..] {
-                if broken_pairs(suspect, &chosen) > 0 {
-                    continue;
-                }
-                chosen.push(suspect.clone());
-                if let Some(placed) = place_by_zone(current, &chosen) {
-                    return Some(placed);
-                }
+
+        for (index, suspect) in suspects.iter().enumerate() {
+            *steps_left = steps_left.checked_sub(1)?;
+            if chosen.iter().any(|host| self.is_broken_pair(&host.worker, &suspect.worker)) {
+                continue;
             }
+            chosen.push(suspect.clone());
+            if let Some(placed) = self.add_suspects(current, chosen, &suspects[index + 1..], steps_left) {
+                return Some(placed);
+            }
+            chosen.pop();
         }
         None
     }
