@@ -111,7 +111,7 @@ def test_no_first_start_waits_for_init_limit(parameters):
                 time.sleep(delay_s)
                 member.start()
             started = time.monotonic()
-            ensemble.until("all serve", lambda: sorted(member.mode() for member in ensemble.members) == ["follower", "follower", "leader"], 90)
+            ensemble.until("all serve", lambda members=ensemble.members: sorted(m.mode() for m in members) == ["follower", "follower", "leader"], 90)
             durations.append(time.monotonic() - started)
     print(f"median {statistics.median(durations):.2f} s, maximum {max(durations):.2f} s")
     assert not [seconds for seconds in durations if seconds > 15]
