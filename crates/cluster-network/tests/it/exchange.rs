@@ -143,7 +143,7 @@ fn what_was_sent_before_the_sender_left_arrives_and_its_process_may_end_then() {
     let (mut other, mut other_receiver) = pair(&a, &b, channel(1, 1), CAPACITY);
     first.data(&[1; 30_000]);
     receiver.expect(Data, &[1; 30_000]);
-    (0..3).for_each(|_| first.data(&[2; 30_000]));
+    (0..3).for_each(|_| first.push(Data, &[2; 30_000]));
     drop(first);
     (0..3).for_each(|_| receiver.expect(Data, &[2; 30_000]));
     // Frames of one connection are in order: the end of the first channel has arrived with this.
