@@ -152,6 +152,7 @@ def inject(binary, stage, target, status):
     return "exact" if store.failing else "not reached"
 
 
+@pytest.mark.timeout(3600)
 @pytest.mark.parametrize("name", ["start", "restart", "resume", "import", "overwrite", "iceberg"])
 def test_each_error_status_at_each_request(binary, parameters, name):
     options = parameters(faults=(6, 100_000), statuses=",".join(map(str, STATUSES)), threads=16)

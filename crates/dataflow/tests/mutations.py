@@ -12,7 +12,7 @@ from mutate import main  # noqa: E402
 # name, file, text, text in its place
 MUTATIONS = [
     ("sources read on behind the barrier", "task/source.rs", "self.is_paused_for_rescale = barrier.kind == BarrierKind::Rescale;", ""),
-    ("tasks go on behind the barrier", "task/operator.rs", "        if self.is_paused_for_rescale {\n", "        if self.is_paused_for_rescale && self.draining {\n"),
+    ("tasks go on behind the barrier", "task/operator.rs", "        if self.is_paused_for_rescale && !self.shared.holds_barrier() {\n", "        if self.is_paused_for_rescale && self.draining {\n"),
     ("checkpoints are taken of tasks that stand still", "checkpoint/coordinator.rs", "self.suspended |= pending.barrier.kind == BarrierKind::Rescale;", ""),
     ("nobody goes on when the checkpoint is given up", "executor/mod.rs", ".is_some_and(|standing| standing.checkpoint > self.completed_checkpoint)", ".is_some_and(|_| false)"),
     ("a barrier that comes too late holds its task", "executor/mod.rs", "                    if checkpoint <= closed {", "                    if false {"),
@@ -31,7 +31,7 @@ MUTATIONS = [
     ("a checkpoint waits for who is ahead", "gate.rs", "if !self.in_order || self.is_aligning() {", "if !self.in_order {"),
     ("the watermark of the first split is told before the others are there", "task/source.rs", "        if until.is_some() {\n            self.advance()?;", "        {\n            self.advance()?;"),
     ("a task that hangs holds its job up", "executor/mod.rs", "if has_timed_out\n", "if false\n"),
-    ("a slow task has as much before it as a fast one", "in_flight.rs", "            self.limit = self.limit_for_rate(queued_bytes, latency);\n", "            let _ = (queued_bytes, latency);\n            self.limit = self.capacity;\n"),
+    ("a slow task has as much before it as a fast one", "in_flight.rs", "            self.limit = self.limit_for_rate(queued_bytes, latency).min(self.limit.max(2 * queued_bytes));\n", "            let _ = (queued_bytes, latency);\n            self.limit = self.capacity;\n"),
     ("a restore counts as the time of a checkpoint", "executor/mod.rs", "                    self.report(Report::Restoring);\n", ""),
     ("a job needs the checkpoint that it began with", "checkpoint/import.rs", "        state.object = name;\n", "        let _ = name;\n"),
     ("a live run is taken over", "checkpoint/lease.rs", "Err(TryLockError::WouldBlock) => return Ok(None),", "Err(TryLockError::WouldBlock) => {}"),
