@@ -171,7 +171,15 @@ fn show(committables: &[Committable]) -> OperatorResult<Vec<CompletePartition>> 
         *latest = checkpoint.max(*latest);
     }
     marks.iter().try_for_each(|(mark, checkpoint)| lengthen(mark, *checkpoint))?;
-    let replaced: BTreeMap<&Path, String> = hidden.iter().filter_map(|file| file.replaced()).collect();
+    let mut replaced: BTreeMap<&Path, String> = hidden.iter().filter_map(|file| file.replaced()).collect();
+    // The last commit removes its marker after the old files, so a remaining marker means that it was interrupted.
+    for file in files.iter().filter(|file| file.replaces && file.last) {
+        if let Some((mark, _)) = file.mark()
+            && exists(&mark)?
+        {
+            replaced.extend(file.replaced());
+        }
+    }
     for PendingFile { pending, visible, .. } in hidden {
         match std::fs::rename(pending, visible) {
             // Another committer of the same checkpoint was faster.
@@ -337,4 +345,33 @@ fn tell(CompletePartition { complete, writer }: &CompletePartition) -> OperatorR
     }
     File::create(complete).and_then(|file| file.sync_all()).map_err(|e| failed("create", complete, &e))?;
     sync_directory(directory)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overwrite_interrupted_after_the_rename_removes_the_old_files_once() {
+        let directory = tempfile::tempdir().unwrap();
+        let other = directory.path().join("other.csv");
+        let file = PendingFile {
+            pending: directory.path().join(".part-lineage-uid-0-1-0"),
+            visible: directory.path().join("part-lineage-uid-0-1-0"),
+            marked: true,
+            last: true,
+            replaces: true,
+        };
+        let committables = [serde_json::to_vec(&file).unwrap()];
+        make_mark(directory.path(), "lineage-uid-0").unwrap();
+        std::fs::write(&file.visible, "new").unwrap();
+        std::fs::write(&other, "old").unwrap();
+
+        show(&committables).unwrap();
+        assert!(file.visible.exists() && !other.exists());
+
+        std::fs::write(&other, "written after the overwrite").unwrap();
+        show(&committables).unwrap();
+        assert!(other.exists());
+    }
 }
