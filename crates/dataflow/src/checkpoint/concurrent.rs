@@ -87,8 +87,8 @@ mod tests {
     #[test]
     fn operations_stay_within_their_budget_of_sequential_round_trips() {
         let store = SimulatedObjectStore::default();
-        let storage = CheckpointStorage::simulated(&store, "l", true).expect("opened");
-        let storage = CheckpointStorage { has_threads: true, ..storage };
+        let mut storage = CheckpointStorage::simulated(&store, "l", true).expect("opened");
+        storage.has_threads = true;
         let chain = write_chain(&storage, 1..=CHAIN_LENGTH);
         let full = write_chain(&storage, CHAIN_LENGTH + 1..=CHAIN_LENGTH + 1);
         let within = |budget: u64, name: &str, operation: &dyn Fn() -> bool| {
