@@ -134,6 +134,10 @@ impl SinkWriter<RecordBatch> for UpsertWriter {
         self.inner.prepare_commit(checkpoint)
     }
 
+    fn on_committed(&mut self, checkpoint: CheckpointId) {
+        self.inner.on_committed(checkpoint);
+    }
+
     fn state(&self) -> Vec<Vec<u8>> {
         self.inner.state()
     }
