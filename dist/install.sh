@@ -3,7 +3,7 @@
 #
 #     curl -fsSL ADDRESS/releases/latest/download/install.sh | sh
 #
-# A specific version:           … | sh -s -- 0.1.0
+# A specific version:           … | sh -s -- 0.2.0
 # A prefix other than ~/.local: … | PREFIX=/opt/streamkeeper sh
 set -eu
 

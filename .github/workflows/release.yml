@@ -1,4 +1,4 @@
-# Tests, builds and publishes a tag such as v0.1.0. dist/build does the packaging, and runs on any machine.
+# Tests, builds and publishes a tag such as v0.2.0. dist/build does the packaging, and runs on any machine.
 name: release
 on:
   push:

@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-/// The commit, set by `dist/build`. A build from a checkout omits it, to avoid a rebuild after every commit.
+/// The commit, set by `dist/build` or by the build script.
 const COMMIT: Option<&str> = option_env!("STREAMKEEPER_COMMIT");
 
 static TEXT: LazyLock<String> = LazyLock::new(|| {
@@ -17,7 +17,7 @@ static TEXT: LazyLock<String> = LazyLock::new(|| {
     format!("{} ({commit}{target})", env!("CARGO_PKG_VERSION"))
 });
 
-/// Such as `0.1.0 (commit 86eee26, x86_64-linux-musl)`.
+/// Such as `0.2.0 (commit 1a2b3c4d, x86_64-linux-musl)`.
 pub(crate) fn text() -> &'static str {
     &TEXT
 }

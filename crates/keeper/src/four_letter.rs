@@ -20,7 +20,7 @@ pub const VERSION: &str = concat!("3.9.4-streamkeeper-", env!("CARGO_PKG_VERSION
 
 /// The version in Cargo.toml and its release time, in seconds since 1970. It comes from the sources, not from
 /// a clock or git, so that builds are reproducible.
-const RELEASED: (&str, i64) = ("0.1.0", 1_797_637_624);
+const RELEASED: (&str, i64) = ("0.2.0", 1_798_416_000);
 
 /// [`VERSION`], and when it was built, as ZooKeeper tells it. `SOURCE_DATE_EPOCH`, which packagers set while they build, says it better than
 /// the sources.

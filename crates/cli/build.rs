@@ -1,0 +1,34 @@
+//! Passes the commit to `--version`, in an optimized build from a clone.
+//!
+//! A debug build omits it, to avoid a rebuild after every commit.
+
+use std::env;
+use std::path::Path;
+use std::process::Command;
+
+fn main() {
+    println!("cargo::rerun-if-env-changed=STREAMKEEPER_COMMIT");
+
+    let is_optimized = env::var("PROFILE").is_ok_and(|profile| profile == "release");
+    // A vendored copy must not report the commit of the repository around it.
+    let is_clone = Path::new("../../.git").exists() && Path::new("../../crates/streamkeeper").exists();
+    if !is_optimized || !is_clone || env::var_os("STREAMKEEPER_COMMIT").is_some() {
+        return;
+    }
+
+    if let Some(commit) = rev_parse(&["--short=8", "HEAD"])
+        && let Some(reflog) = rev_parse(&["--git-path", "logs/HEAD"])
+    {
+        println!("cargo::rustc-env=STREAMKEEPER_COMMIT={commit}");
+        println!("cargo::rerun-if-changed={reflog}");
+    }
+}
+
+/// Returns `None` if git is missing or fails: the build does not require it.
+fn rev_parse(arguments: &[&str]) -> Option<String> {
+    let output = Command::new("git").arg("rev-parse").args(arguments).output().ok()?;
+    if !output.status.success() {
+        return None;
+    }
+    Some(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+}
