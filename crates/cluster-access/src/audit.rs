@@ -32,37 +32,38 @@ const MAX_OBJECTS: usize = 100;
 /// Location and rotation limits of the audit log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AuditOptions {
-    /// The file; older ones stand beside it, with a number at their end. What was refused is in one whose name has `refused` before its ending.
+    /// The current file. Rotated files have a numeric suffix. Rejected requests go to a sibling file with
+    /// `refused` before its extension.
     pub path: PathBuf,
-    /// A file is no larger, bytes.
+    /// Maximum size of one file.
     pub max_bytes: u64,
-    /// So many older ones are kept.
+    /// Number of rotated files to retain.
     pub kept: usize,
 }
 
 /// One line of the audit log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct AuditEntry {
-    /// When it was answered, in milliseconds since 1970.
+    /// The time of the response, in milliseconds since 1970.
     pub time_ms: i64,
-    /// Who asked; empty: nobody knows.
+    /// The user name; empty if it is unknown.
     pub user: String,
-    /// As what.
+    /// The user's role.
     #[serde(skip_serializing_if = "str::is_empty")]
     pub role: &'static str,
-    /// Where from, `HOST:PORT`.
+    /// The client's address, as `HOST:PORT`.
     pub from: String,
-    /// For whom, if another JobManager has passed it on: as that one says.
+    /// The original client, as reported by the JobManager that forwarded the request.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub forwarded_for: String,
-    /// The program, as it calls itself.
+    /// The client's user agent.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub agent: String,
-    /// What was wanted.
+    /// The request's method.
     pub method: String,
-    /// Of what.
+    /// The request's path.
     pub path: String,
-    /// The answer.
+    /// The response's status code.
     pub status: u16,
 }
 
@@ -98,12 +99,12 @@ pub fn catalog_object(change: &Change) -> String {
 #[derive(Debug)]
 pub struct AuditLogWriter {
     done: Mutex<RotatingFile>,
-    /// `None`: there can be no file beside the other one, which may be `/dev/stdout`.
+    /// The log of rejected requests. `None` if the main file can have no sibling, as with `/dev/stdout`.
     refused: Option<Mutex<RotatingFile>>,
 }
 
 impl AuditLogWriter {
-    /// Goes on at the end of the file.
+    /// Opens the audit log for appending.
     ///
     /// # Errors
     /// When it cannot be opened for writing.
@@ -123,7 +124,7 @@ impl AuditLogWriter {
         Ok(Self { done: Mutex::new(done), refused: refused.ok().map(Mutex::new) })
     }
 
-    /// Writes a line, before the answer goes out.
+    /// Writes a line. Call it before sending the response.
     pub fn write(&self, entry: &AuditEntry, is_refused: bool) {
         self.write_with_objects(entry, &[], is_refused);
     }
@@ -147,7 +148,7 @@ impl AuditLogWriter {
             entry,
             objects: objects.chain(omitted.map(|count| format!("{count} more"))).collect(),
         };
-        // There is nothing in it that JSON has no form for.
+        // Serialization cannot fail: every field is representable in JSON.
         let line = one_line(&serde_json::to_string(&line).unwrap_or_default()).into_owned() + "\n";
         let file = if is_refused { self.refused.as_ref() } else { Some(&self.done) };
         let Some(file) = file else { return tracing::warn!("refused: {}", line.trim_end()) };
@@ -161,7 +162,7 @@ impl AuditLogWriter {
     }
 }
 
-/// `a.audit.jsonl` has `a.audit.refused.jsonl` beside it.
+/// The path for rejected requests: `a.audit.refused.jsonl` for `a.audit.jsonl`.
 fn beside(path: &Path) -> PathBuf {
     let ending = path.extension().map_or_else(String::new, |ending| format!(".{}", ending.to_string_lossy()));
     path.with_extension(format!("refused{ending}"))
@@ -179,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_refused_pushes_out_nothing_that_was_done() {
+    fn rejected_requests_do_not_rotate_changes_out_of_the_log() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("a.audit.jsonl");
         let audit = AuditLogWriter::open(&AuditOptions { path: path.clone(), max_bytes: 2_000, kept: 1 })
@@ -205,7 +206,7 @@ mod tests {
         assert!(
             refused.len() < 2_001 && refused.lines().all(|line| line.len() < 1_200 && line.contains("ü…\""))
         );
-        // Files that are young stay, though only one older one was asked for.
+        // Recent files are retained, although the limit is one rotated file.
         for _ in 0..60 {
             audit.write(&entry("/jobs".into()), false);
         }

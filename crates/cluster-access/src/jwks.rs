@@ -49,7 +49,7 @@ enum KeyMaterial {
 }
 
 impl VerificationKey {
-    /// Whether it is the one that a token names, by its `kid`, and of the kind of its `alg`.
+    /// Whether the key matches a token's `kid` and `alg`.
     fn is(&self, id: Option<&str>, algorithm: &str) -> bool {
         let fits = matches!(
             (&self.kind, algorithm),
@@ -58,7 +58,7 @@ impl VerificationKey {
         fits && (id.is_none() || self.id.is_none() || self.id.as_deref() == id)
     }
 
-    /// Whether it has signed this.
+    /// Verifies a signature with this key.
     pub(super) fn has_signed(&self, message: &[u8], signature: &[u8]) -> bool {
         let verified = match &self.kind {
             KeyMaterial::Rsa { modulus, exponent } => RsaPublicKeyComponents { n: modulus, e: exponent }
@@ -71,7 +71,7 @@ impl VerificationKey {
     }
 }
 
-/// The keys of a set that can be used here; others are passed over.
+/// Parses a JWKS, and skips unsupported keys.
 pub(super) fn parse(text: &[u8]) -> Result<Vec<VerificationKey>, String> {
     let set: Value = serde_json::from_slice(text).map_err(|error| format!("invalid JSON: {error}"))?;
     let keys = set["keys"].as_array().ok_or("not a JWKS: the `keys` array is missing")?;
@@ -115,13 +115,13 @@ impl JwksSource {
         Reloadable::new(what, vec![path], read).map(Self::File)
     }
 
-    /// `url`: of the set; `None`: the issuer tells it.
+    /// Fetches the JWKS from `url`. Without one, the URL is discovered from the issuer.
     pub(super) fn of_provider(issuer: String, url: Option<String>, authorities: Option<PathBuf>) -> Self {
         let client = Client::new(ClientSettings::new(FETCH_TIMEOUT, trusting(authorities)));
         Self::Provider(Box::new(OidcProvider { issuer, url, client, state: tokio::sync::Mutex::default() }))
     }
 
-    /// The keys that a token may mean.
+    /// Returns the keys that match a token's header.
     pub(super) async fn find(
         &self,
         id: Option<&str>,
@@ -152,7 +152,7 @@ impl std::fmt::Debug for OidcProvider {
 #[derive(Default)]
 struct JwksCache {
     keys: Vec<VerificationKey>,
-    /// When the provider was asked last, and when it answered.
+    /// The times of the last request to the provider and of its last response.
     asked: Option<Instant>,
     answered: Option<Instant>,
 }

@@ -32,20 +32,20 @@ use self::users::Users;
 /// An authenticated user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct User {
-    /// As the file of users or the token calls him.
+    /// The name from the users file or the token.
     pub name: String,
-    /// What he may do.
+    /// The user's role.
     pub role: Role,
 }
 
 /// Why a client could not be authenticated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AuthenticationError {
-    /// He has not said who he is.
+    /// The client presented no known identity.
     Unknown,
-    /// What he says is not so, or not any more.
+    /// The credentials are invalid or expired.
     Wrong(String),
-    /// Too many want to know whether their password is right.
+    /// Too many password verifications are queued.
     Busy,
 }
 
@@ -67,7 +67,7 @@ pub struct Authenticator {
 }
 
 impl Authenticator {
-    /// Reads who may. `None`: nobody has to log in.
+    /// Loads the configured users and OIDC settings. Returns `None` if authentication is disabled.
     ///
     /// # Errors
     /// When a file cannot be read, or is malformed.
@@ -89,10 +89,10 @@ impl Authenticator {
         }))
     }
 
-    /// Who sends these credentials from this address: the header `Authorization`, and the certificate that TLS has verified.
+    /// Authenticates a client by its `Authorization` header, or by the certificate that TLS has verified.
     ///
     /// # Errors
-    /// When he is not to be let in.
+    /// When authentication fails.
     pub async fn judge(
         &self,
         authorization: Option<&str>,
@@ -104,7 +104,7 @@ impl Authenticator {
             let subject = certificate.and_then(|certificate| subject_name(certificate));
             let Some(subject) = subject else { return Err(AuthenticationError::Unknown) };
             let role = users.as_ref().and_then(|users| users.of_certificate(&subject));
-            // A browser that has shown a certificate for something else can still log in.
+            // A browser that presented an unrelated certificate can still authenticate in another way.
             return role.map(|role| User { name: subject, role }).ok_or(AuthenticationError::Unknown);
         };
         let (scheme, proof) = authorization.split_once(' ').unwrap_or((authorization, ""));
@@ -125,26 +125,26 @@ impl Authenticator {
         }
     }
 
-    /// What a protocol checks a user's password by. One whom there is not cannot be told from others by it.
+    /// A user's password hash. An unknown user gets a dummy hash, which prevents user enumeration.
     pub fn password(&self, name: &str) -> PasswordHash {
         let users = self.users.as_ref().map(Reloadable::current);
         let known = users.as_ref().and_then(|users| users.of_password(name));
         known.map_or_else(|| PasswordHash::of_unknown(name), |(_, hashed)| hashed.clone())
     }
 
-    /// The user whom a certificate proves that TLS has verified.
+    /// The user that a verified client certificate identifies.
     pub fn holder(&self, certificate: &CertificateDer<'_>) -> Option<String> {
         let users = self.users.as_ref()?.current();
         subject_name(certificate).filter(|subject| users.of_certificate(subject).is_some())
     }
 
-    /// What somebody who has proven who he is may do now; `None`: he is no user any more.
+    /// The current role of an authenticated user, or `None` if the user was removed.
     pub fn role(&self, name: &str) -> Option<Role> {
         let users = self.users.as_ref()?.current();
         users.of_password(name).map(|(role, _)| role).or_else(|| users.of_certificate(name))
     }
 
-    /// Whether tokens are taken.
+    /// Whether bearer tokens are accepted.
     pub fn takes_tokens(&self) -> bool {
         self.tokens.is_some()
     }

@@ -1,8 +1,8 @@
 //! HTTP Basic authentication: verifies user names and passwords.
 //!
-//! Invariants: password checks are queued, so that brute-force attempts cannot saturate the machine; `turns`
-//! decides the order. Results are cached for a while, so an authenticated client does not queue behind failed
-//! attempts, and a repeated wrong password costs nothing.
+//! Invariants: password checks are queued, so that brute-force attempts cannot saturate the machine;
+//! `login_throttle` decides the order. Results are cached for a while, so an authenticated client does not
+//! queue behind failed attempts, and a repeated wrong password costs nothing.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -34,7 +34,7 @@ const FAILURE_CACHE_TTL: Duration = Duration::from_secs(30);
 /// Verifies passwords through a throttled queue, and caches the results.
 pub(super) struct PasswordVerifier {
     queue: Arc<VerificationQueue>,
-    /// What has come of a name and a password, as a sum of both with a key that nobody else has; and until when that counts.
+    /// Cached results with their expiry times, keyed by an HMAC of name and password under a secret key.
     known: Mutex<HashMap<[u8; 32], (bool, Instant)>>,
     key: Option<hmac::Key>,
 }
@@ -50,14 +50,14 @@ impl Default for PasswordVerifier {
         Self {
             queue: Arc::default(),
             known: Mutex::default(),
-            // Without random bytes nothing is remembered.
+            // Without a random key, caching is disabled.
             key: hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new()).ok(),
         }
     }
 }
 
 impl PasswordVerifier {
-    /// Whose name and password these are, which a client at this address sends; `proof`: both in Base64, with a colon between them.
+    /// Authenticates a client by password. `proof` is `name:password` in Base64.
     pub(super) async fn judge(
         &self,
         users: &Users,
@@ -68,12 +68,12 @@ impl PasswordVerifier {
         let plain = STANDARD.decode(proof).ok().and_then(|bytes| String::from_utf8(bytes).ok());
         let plain = plain.ok_or_else(wrong)?;
         let (name, password) = plain.split_once(':').ok_or_else(wrong)?;
-        // Who does not exist is not told from who has another password, not even by the time that it takes.
+        // An unknown user must be indistinguishable from a wrong password, even by timing.
         let (role, hashed) = match users.of_password(name) {
             Some((role, hashed)) => (Some(role), hashed.clone()),
             None => (None, PasswordHash::of_nobody()),
         };
-        // With the kept password in it: when that changes, nothing is known any more.
+        // The cache key includes the stored hash, so a password change invalidates the entry.
         let sum = self.sum(&format!("{name}:{password}\n{hashed}"));
         let is_right = match sum.and_then(|sum| self.recall(&sum)) {
             Some(known) => known,
@@ -100,11 +100,11 @@ impl PasswordVerifier {
         lock(&self.queue).join(client.clone(), turn, Instant::now());
         call_next(&self.queue);
         let turn = comes.await.map_err(|_| AuthenticationError::Busy)?;
-        // Somebody before may have asked the same.
+        // A request ahead in the queue may have verified the same credentials.
         if let Some(known) = sum.and_then(|sum| self.recall(&sum)) {
             return Ok(known);
         }
-        // It goes on when the client has gone, and so does his turn.
+        // The verification continues if the client disconnects, so it holds the permit.
         let check = move || {
             let is_right = hashed.is_of(&password);
             lock(&turn.0).learn(&client, is_right, Instant::now());
@@ -113,7 +113,7 @@ impl PasswordVerifier {
         let (is_right, turn) =
             tokio::task::spawn_blocking(check).await.map_err(|_| AuthenticationError::Busy)?;
         sum.into_iter().for_each(|sum| self.remember(sum, is_right));
-        // Whoever is next may find it there.
+        // Release the permit after caching, so that the next request can use the result.
         drop(turn);
         Ok(is_right)
     }
@@ -126,7 +126,7 @@ impl PasswordVerifier {
         let now = Instant::now();
         let mut known = lock(&self.known);
         let (is_right, until) = known.get_mut(sum).filter(|(_, until)| *until > now)?;
-        // Who goes on working does not wait again behind those who guess.
+        // Renew the entry, so that an active client does not queue behind brute-force attempts.
         if *is_right {
             *until = now + SUCCESS_CACHE_TTL;
         }
@@ -139,7 +139,7 @@ impl PasswordVerifier {
         if known.len() >= MAX_CACHED_LOGINS {
             known.retain(|_, (_, until)| *until > now);
         }
-        // Those who guess do not drive out those who were let in.
+        // Failed attempts must not evict successful ones.
         if known.len() >= MAX_CACHED_LOGINS {
             known.retain(|_, (is_right, _)| *is_right);
         }
@@ -149,7 +149,7 @@ impl PasswordVerifier {
     }
 }
 
-/// Whoever has an address of IPv6 has all with the same first half.
+/// Reduces an IPv6 address to its /64 prefix, because one client controls all of it.
 fn network(address: IpAddr) -> IpAddr {
     match address {
         IpAddr::V6(address) => IpAddr::V6((address.to_bits() >> 64 << 64).into()),
@@ -169,11 +169,11 @@ impl Drop for VerificationPermit {
     }
 }
 
-/// Tells whose turn it is, if it is anybody's.
+/// Grants a permit to the next queued request, if one may proceed.
 fn call_next(queue: &Arc<VerificationQueue>) {
     let next = lock(queue).next(Instant::now());
     if let Some((number, next)) = next {
-        // Who does not listen any more gives it back at once.
+        // If the requester is gone, the permit is dropped and so released.
         drop(next.send(VerificationPermit(queue.clone(), number)));
     }
 }
@@ -184,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_and_its_password_are_let_in_and_remembered() {
+    fn valid_credentials_are_accepted_and_cached() {
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
         let kept = "$pbkdf2-sha256$1000$c2FsdCtzYWx0$SoqmdMTLvsmM9wUU9DXdbzV85NZuqE3dykxvpqL6bpQ";
         let users: Users = format!("bob:operate:{kept}\n").parse().expect("users");
@@ -200,7 +200,7 @@ mod tests {
             runtime.block_on(logins.judge(&users, "%%%", client)),
             Err(AuthenticationError::Wrong(_))
         ));
-        // What is known needs no turn.
+        // Cached credentials need no permit.
         let (turn, _comes) = oneshot::channel();
         let client = LoginClient { address: client, name: "bob".into() };
         lock(&logins.queue).join(client, turn, Instant::now());

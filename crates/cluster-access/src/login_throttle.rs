@@ -26,7 +26,7 @@ const MAX_CLIENTS: usize = 10_000;
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) struct LoginClient {
     pub(super) address: IpAddr,
-    /// As whom.
+    /// The claimed user name.
     pub(super) name: String,
 }
 
@@ -49,11 +49,11 @@ pub(super) type VerificationId = u64;
 /// The queue of password verifications, ordered by each client's recent failures.
 #[derive(Debug)]
 pub(super) struct LoginThrottle<T> {
-    /// In the order in which they came.
+    /// The queued verifications, in order of arrival.
     waiting: Vec<QueuedLogin<T>>,
     of_addresses: HashMap<IpAddr, FailedAttempts>,
     of_clients: HashMap<LoginClient, FailedAttempts>,
-    /// Passwords that are being checked: each was begun by somebody with fewer guesses than those before.
+    /// The running verifications. Each belongs to a client with fewer failures than the preceding ones.
     checked: Vec<(VerificationId, FailureRank)>,
     next: VerificationId,
 }
@@ -79,7 +79,7 @@ impl<T> LoginThrottle<T> {
         (count(self.of_addresses.get(&client.address)), count(self.of_clients.get(client)))
     }
 
-    /// Somebody has a password to be checked. Who has to go for him, if there are too many, is dropped, which he notices.
+    /// Queues a verification. If the queue is full, an entry is dropped, which its requester notices.
     pub(super) fn join(&mut self, client: LoginClient, turn: T, now: Instant) {
         let address = client.address;
         self.waiting.push(QueuedLogin { client, turn });
@@ -92,14 +92,14 @@ impl<T> LoginThrottle<T> {
         }
     }
 
-    /// The last of those with the most wrong guesses goes.
+    /// Drops the newest of the matching entries with the most failures.
     fn drop_worst(&mut self, is_meant: impl Fn(&LoginClient) -> bool, now: Instant) {
         let meant = (0..self.waiting.len()).filter(|at| is_meant(&self.waiting[*at].client));
         let worst = meant.max_by_key(|at| self.rank(&self.waiting[*at].client, now));
         worst.map(|at| self.waiting.remove(at));
     }
 
-    /// Whose turn it is, if it is anybody's.
+    /// Dequeues the next verification, if one may start.
     pub(super) fn next(&mut self, now: Instant) -> Option<(VerificationId, T)> {
         let ranks = self.waiting.iter().map(|waiting| self.rank(&waiting.client, now));
         let (at, rank) = ranks.enumerate().min_by_key(|(_, rank)| *rank)?;
@@ -113,12 +113,12 @@ impl<T> LoginThrottle<T> {
         Some((self.next, self.waiting.remove(at).turn))
     }
 
-    /// A check has ended, or its client is gone: the next one can begin.
+    /// Records that a verification has ended or was abandoned, so that the next one can start.
     pub(super) fn done(&mut self, number: VerificationId) {
         self.checked.retain(|(checked, _)| *checked != number);
     }
 
-    /// What has come of a client's password.
+    /// Records the result of a client's verification.
     pub(super) fn learn(&mut self, client: &LoginClient, is_right: bool, now: Instant) {
         if is_right {
             self.of_addresses.remove(&client.address);
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn who_guesses_waits_behind_those_who_log_in() {
+    fn client_with_failures_queues_behind_other_clients() {
         let now = Instant::now();
         let mut turns = LoginThrottle::default();
         turns.learn(&client(1), false, now);
@@ -170,7 +170,7 @@ mod tests {
         turns.done(2);
         assert_eq!(turns.next(now), Some((3, "login")));
         turns.done(3);
-        // After a while it is forgotten, and after a right password at once.
+        // Failures expire after a while, and a correct password clears them at once.
         turns.join(client(2), "login", now);
         assert_eq!(turns.next(now + FAILURE_TTL), Some((4, "guess")));
         turns.done(4);
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn many_may_log_in_at_once_from_where_nobody_has_guessed() {
+    fn address_without_failures_may_queue_many_logins() {
         let now = Instant::now();
         let mut turns = LoginThrottle::default();
         (0..MAX_QUEUED).for_each(|_| turns.join(client(1), "login", now));
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn who_shares_an_address_with_somebody_who_guesses_gets_his_turn() {
+    fn user_sharing_an_address_with_a_failing_client_is_served() {
         let now = Instant::now();
         let mut turns = LoginThrottle::default();
         turns.learn(&client(1), false, now);
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_queue_has_room_for_those_who_have_not_guessed() {
+    fn full_queue_admits_clients_without_failures() {
         let now = Instant::now();
         let mut turns = LoginThrottle::default();
         for last in 0..8 {

@@ -39,7 +39,7 @@ pub struct PasswordHash {
 }
 
 impl PasswordHash {
-    /// Of a new password.
+    /// Hashes a new password with a random salt.
     ///
     /// # Errors
     /// When the system has no random bytes.
@@ -69,18 +69,18 @@ impl PasswordHash {
         pbkdf2::verify(PBKDF2_HMAC_SHA256, self.rounds, &self.salt, password.as_bytes(), &self.sum).is_ok()
     }
 
-    /// What SCRAM-SHA-256 needs: rounds, salt, and StoredKey with ServerKey behind it.
+    /// The SCRAM-SHA-256 parameters: iteration count, salt, and StoredKey followed by ServerKey.
     pub fn for_scram(&self) -> (u32, Vec<u8>, Vec<u8>) {
         let keys = if self.is_scram { self.sum.clone() } else { Mechanism::Sha256.server_keys(&self.sum) };
         (self.rounds.get(), self.salt.clone(), keys)
     }
 
-    /// One that takes as long as a new one, and that no password has.
+    /// A dummy hash that matches no password, and takes as long to verify as a new one.
     pub(super) fn of_nobody() -> Self {
         Self { is_scram: true, rounds: DEFAULT_ROUNDS, salt: vec![0; 16], sum: vec![0; 64] }
     }
 
-    /// The same with a salt of its own for each name, as if there were such a user.
+    /// A dummy hash with a distinct salt for each name, so that an unknown user appears to exist.
     pub(super) fn of_unknown(name: &str) -> Self {
         static KEY: LazyLock<Option<hmac::Key>> =
             LazyLock::new(|| hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new()).ok());
@@ -90,7 +90,7 @@ impl PasswordHash {
     }
 }
 
-/// It can be tried out against guesses, so that no log shows it.
+/// Hides the hash from logs, because it allows offline guessing.
 impl fmt::Debug for PasswordHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("…")
@@ -139,11 +139,11 @@ pub use self::PasswordHash as Hashed;
 mod tests {
     use super::*;
 
-    /// `hashlib.pbkdf2_hmac("sha256", b"open sesame", b"salt+salt", 1000)` of Python, as passlib writes it.
+    /// Python's `hashlib.pbkdf2_hmac("sha256", b"open sesame", b"salt+salt", 1000)`, in passlib's format.
     const PASSLIB: &str = "$pbkdf2-sha256$1000$c2FsdCtzYWx0$SoqmdMTLvsmM9wUU9DXdbzV85NZuqE3dykxvpqL6bpQ";
 
     #[test]
-    fn a_kept_password_is_known_again_and_no_other() {
+    fn hash_verifies_only_its_own_password() {
         let kept: PasswordHash = PASSLIB.parse().expect("it is well formed");
         assert!(kept.is_of("open sesame") && !kept.is_of("open sesam"));
         assert_eq!((kept.to_string(), format!("{kept:?}")), (PASSLIB.to_owned(), "…".to_owned()));
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_kept_password_is_refused() {
+    fn malformed_hash_is_rejected() {
         for text in [
             "",
             "secret",

@@ -6,11 +6,11 @@ use std::str::FromStr;
 /// A user's role. Each role includes the permissions of the roles before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// Look at jobs, events, logs and settings.
+    /// View jobs, events, logs and settings.
     See,
     /// Run, stop and change jobs, and the tables that they use.
     Operate,
-    /// Change the configuration of all.
+    /// Change the cluster-wide configuration.
     Administer,
 }
 
@@ -18,7 +18,7 @@ impl Role {
     /// All roles, from the least to the most privileged.
     pub const ALL: [Self; 3] = [Self::See, Self::Operate, Self::Administer];
 
-    /// As files and tokens name it.
+    /// The role's name in the users file and in tokens.
     pub const fn name(self) -> &'static str {
         match self {
             Self::See => "see",

@@ -23,13 +23,14 @@ pub struct TokenSettings {
     pub issuer: String,
     /// `security.rest.oidc.audience`: how a token names this cluster.
     pub audience: String,
-    /// `security.rest.oidc.keys`: a file or a URL; `None`: the issuer tells where.
+    /// `security.rest.oidc.keys`: a file or a URL; `None`: discovered from the issuer.
     pub keys: Option<String>,
-    /// `security.rest.oidc.ca`: the authorities by which the provider is judged; `None`: the system's.
+    /// `security.rest.oidc.ca`: the CAs that verify the provider's certificate; `None`: the system's.
     pub authorities: Option<PathBuf>,
-    /// `security.rest.oidc.role-claim`: where a token has its user's role, with dots for what is inside.
+    /// `security.rest.oidc.role-claim`: the dot-separated path of the claim that holds the user's role.
     pub claim: String,
-    /// `security.rest.oidc.roles`: what stands there, and which role it means. If there is nothing, roles' own names mean themselves.
+    /// `security.rest.oidc.roles`: maps claim values to roles. If it is empty, the values are read as role
+    /// names.
     pub roles: Vec<(String, Role)>,
 }
 
@@ -50,7 +51,7 @@ impl TokenValidator {
         Ok(Self { settings, keys })
     }
 
-    /// Whose token it is.
+    /// Validates a token, and returns its user.
     pub(super) async fn judge(&self, token: &str) -> Result<User, String> {
         let malformed = || "The token is malformed.".to_owned();
         let (signed, signature) = token.rsplit_once('.').ok_or_else(malformed)?;
@@ -71,7 +72,7 @@ impl TokenValidator {
 }
 
 impl TokenSettings {
-    /// Who it is, by what a token says whose signature is right.
+    /// Validates the claims of a token whose signature was verified, and returns its user.
     fn read(&self, claims: &Value, now: i64) -> Result<User, String> {
         if claims["iss"].as_str() != Some(&self.issuer) {
             return Err(format!("The token's issuer is not {}.", self.issuer));
@@ -105,7 +106,7 @@ impl TokenSettings {
         if self.roles.is_empty() {
             return said.parse().ok();
         }
-        // Who names roles means no others: a provider's own `administer` may be about something else.
+        // An explicit mapping is exhaustive: the provider's own `administer` may mean something else.
         self.roles.iter().filter(|(name, _)| name == said).map(|(_, role)| *role).max()
     }
 }
@@ -130,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tokens_words_decide() {
+    fn claims_determine_validity_and_role() {
         let good = json!({
             "iss": "https://id.example", "aud": ["other", "streamkeeper"], "exp": 1_000, "nbf": 900, "sub": "7",
             "preferred_username": "ann", "realm_access": { "roles": ["x", "see", "flink-admins"] },
@@ -156,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_providers_keys_sign() {
+    fn only_tokens_signed_by_the_provider_are_accepted() {
         let random = SystemRandom::new();
         let algorithm = &ECDSA_P256_SHA256_FIXED_SIGNING;
         let pair = || {

@@ -20,9 +20,9 @@ const CERTIFICATE: &str = "certificate";
 /// How a user authenticates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum UserCredential {
-    /// By a password.
+    /// A password with this hash.
     Password(PasswordHash),
-    /// By a certificate for his name, written as in RFC 2253: `CN=prometheus,O=Example`.
+    /// A client certificate whose subject is the user name, in RFC 2253 form: `CN=prometheus,O=Example`.
     Certificate,
 }
 
@@ -31,10 +31,10 @@ pub enum UserCredential {
 pub struct Users(BTreeMap<String, (Role, UserCredential)>);
 
 impl Users {
-    /// Adds a user, or puts another in the place of the one of this name.
+    /// Adds a user, or replaces the user of this name.
     ///
     /// # Errors
-    /// When there cannot be such a name.
+    /// When the name is invalid.
     pub fn set(&mut self, name: &str, role: Role, proof: UserCredential) -> Result<(), String> {
         if name.trim() != name || name.is_empty() || name.starts_with('#') || name.contains(char::is_control)
         {
@@ -51,17 +51,17 @@ impl Users {
         }
     }
 
-    /// Removes a user; whether there was one.
+    /// Removes a user. Returns whether the user existed.
     pub fn remove(&mut self, name: &str) -> bool {
         self.0.remove(name).is_some()
     }
 
-    /// Names, roles and proofs.
+    /// Each user's name, role and credential.
     pub fn iter(&self) -> impl Iterator<Item = (&str, Role, &UserCredential)> {
         self.0.iter().map(|(name, (role, proof))| (name.as_str(), *role, proof))
     }
 
-    /// Role and password of a user who has one.
+    /// The role and password hash of a user who authenticates by password.
     pub(super) fn of_password(&self, name: &str) -> Option<(Role, &PasswordHash)> {
         match self.0.get(name)? {
             (role, UserCredential::Password(hashed)) => Some((*role, hashed)),
@@ -69,7 +69,7 @@ impl Users {
         }
     }
 
-    /// The role of whom a certificate proves.
+    /// The role of the user with this certificate subject.
     pub(super) fn of_certificate(&self, subject: &str) -> Option<Role> {
         self.0.get(subject).filter(|(_, proof)| *proof == UserCredential::Certificate).map(|(role, _)| *role)
     }
@@ -95,7 +95,7 @@ impl FromStr for Users {
                 continue;
             }
             let wrong = |problem: String| format!("line {}: {problem}", at + 1);
-            // The names of certificates may have colons.
+            // Certificate subjects may contain colons.
             let mut parts = line.rsplitn(3, ':');
             let (Some(proof), Some(role), Some(name)) = (parts.next(), parts.next(), parts.next()) else {
                 return Err(wrong(
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said_without_the_line() {
+    fn parse_error_does_not_quote_the_line() {
         for (text, wanted) in [
             ("\nbob:hunter2", "line 2: expected NAME:ROLE:PASSWORD"),
             ("bob:see:hunter2", "line 1: expected a password hash"),
