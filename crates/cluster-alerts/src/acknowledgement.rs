@@ -17,19 +17,19 @@ const MAX_ENTRIES: usize = 100;
 /// An operator's action on alerts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AlertAction {
-    /// Sees to alerts: they are not told again.
+    /// Acknowledges alerts, which stops their repeated notifications.
     Acknowledge,
-    /// Wants nobody to be told of them until then, also of those that begin meanwhile; a time that has passed ends that.
+    /// Suppresses notifications until this time, also for new alerts. A time in the past ends the silence.
     Silence(i64),
-    /// Takes them for mended.
+    /// Resolves alerts manually.
     Resolve,
 }
 
 impl AlertEvaluator {
-    /// Does it, and gives the alerts that it was done to.
+    /// Applies an action, and returns the affected alerts.
     ///
     /// # Errors
-    /// When there is no room for it.
+    /// When there are too many silences.
     pub fn handle(
         &mut self,
         act: AlertAction,
@@ -46,7 +46,7 @@ impl AlertEvaluator {
             AlertAction::Silence(until_ms) => {
                 state.silences.retain(|silence| silence.chosen != *chosen);
                 if until_ms <= now {
-                    // Nothing chosen is all.
+                    // An empty selector ends all silences.
                     state.silences.retain(|_| *chosen != AlertSelector::default());
                 } else if state.silences.len() < MAX_ENTRIES {
                     state.silences.push(Silence { chosen: chosen.clone(), until_ms, by: by.clone() });
@@ -61,7 +61,7 @@ impl AlertEvaluator {
         Ok(state.firing.iter().filter(|alert| chosen.has(alert)).cloned().collect())
     }
 
-    /// Ends alerts, and what follows from them.
+    /// Resolves the selected alerts and their dependent alerts.
     fn resolve(&mut self, chosen: &AlertSelector, now: i64) -> Vec<Alert> {
         let state = &mut self.state;
         let causes: Vec<Alert> = state.firing.iter().filter(|alert| chosen.has(alert)).cloned().collect();
@@ -76,7 +76,7 @@ impl AlertEvaluator {
         for alert in &ended {
             let Alert { rule, subject, told_ms, .. } = alert;
             self.pending.remove(&(rule.clone(), subject.clone()));
-            // So many are all there are from now on.
+            // The current count becomes the expected count.
             state.expected.remove(rule);
             state.mended.retain(|mended| (&mended.rule, &mended.subject) != (rule, subject));
             state.mended.push(ManualResolution { rule: rule.clone(), subject: subject.clone(), at_ms: now });
@@ -95,7 +95,7 @@ impl AlertEvaluator {
         ended
     }
 
-    /// Whether somebody has taken it for mended.
+    /// Whether a manual resolution suppresses this condition.
     pub(super) fn is_mended(&self, cause: &AlertCondition, now: i64) -> bool {
         let mut mended = self.state.mended.iter();
         let mended = mended.find(|of| of.rule == cause.rule.name && of.subject == cause.subject);
@@ -134,7 +134,7 @@ mod tests {
             }
         }
 
-        /// Lets minutes pass, and gives what was told: phases and rules.
+        /// Advances time, and returns the phase and rule of each notification.
         fn pass(&mut self, minutes: i64, causes: &[AlertCondition]) -> Vec<(AlertPhase, String)> {
             let mut told = Vec::new();
             for _ in 0..minutes {
@@ -156,7 +156,7 @@ mod tests {
             let chosen = AlertSelector { rule: rule.into(), ..AlertSelector::default() };
             let by = ActionAuthor { name: "ann".into(), at_ms: self.now, comment: String::new() };
             let done = self.core.handle(act, &chosen, &by, self.now).expect("there is room").len();
-            // Another leader goes on with what is kept.
+            // A new leader resumes from the persisted state.
             let kept = serde_json::to_string(self.core.state()).expect("JSON");
             self.core = AlertEvaluator::new(serde_json::from_str(&kept).expect("readable"));
             done
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn what_somebody_sees_to_is_told_again_only_when_it_has_ended() {
+    fn acknowledged_alert_is_notified_again_only_when_it_resolves() {
         let (mut world, slots) = (World::new(), [cause(&SLOTS, None)]);
         assert_eq!(world.pass(2, &slots), told(AlertPhase::Firing, &SLOTS));
         assert_eq!(
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_hears_of_it_for_a_time_and_then_of_what_lasts() {
+    fn silenced_alert_is_notified_after_the_silence_if_it_still_fires() {
         let (mut world, slots) = (World::new(), [cause(&SLOTS, None)]);
         world.act(AlertAction::Silence(START + 30 * MINUTE), "slots");
         assert!(world.pass(20, &slots).is_empty() && world.pass(5, &[]).is_empty());
@@ -201,13 +201,13 @@ mod tests {
     }
 
     #[test]
-    fn what_was_taken_for_mended_comes_back_if_it_is_not() {
+    fn manually_resolved_alert_fires_again_if_its_condition_holds() {
         let (mut world, slots) = (World::new(), [cause(&SLOTS, None)]);
         world.pass(2, &slots);
         assert_eq!(world.act(AlertAction::Resolve, "slots"), 1);
         assert_eq!(world.pass(8, &slots), told(AlertPhase::Resolved, &SLOTS));
         assert_eq!(world.pass(5, &slots), told(AlertPhase::Firing, &SLOTS));
-        // A job that has failed has failed for good, until another time.
+        // A job failure is a one-time event, so its alert fires again only after another failure.
         let failed = [cause(&JOB_FAILED, Some(START))];
         assert_eq!(world.pass(3, &failed)[0], told(AlertPhase::Firing, &JOB_FAILED)[0]);
         world.act(AlertAction::Resolve, "");
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn what_follows_ends_with_its_cause() {
+    fn dependent_alerts_resolve_with_their_root_cause() {
         let mut world = World::new();
         assert_eq!(world.core.fewer(&TASKMANAGER_LOST, 2, MINUTE, START), None);
         assert_eq!(world.core.fewer(&TASKMANAGER_LOST, 1, MINUTE, START), Some(2));

@@ -47,11 +47,11 @@ pub struct AlertCondition {
     pub rule: &'static Rule,
     /// The job, TaskManager or server that it concerns; empty for the whole cluster.
     pub subject: String,
-    /// What was seen; `None`: it cannot be told yet whether the condition holds. Then everything stays as it is.
+    /// Describes the observation. `None` if the condition is still unknown, which leaves the alert unchanged.
     pub text: Option<String>,
-    /// When it happened, if it is about something that was over at once.
+    /// The time of the event, if the condition is a one-time event.
     pub happened: Option<i64>,
-    /// It is about a job that has lost a TaskManager.
+    /// Whether the subject is a job that has lost a TaskManager.
     pub has_lost: bool,
 }
 
@@ -61,7 +61,7 @@ impl AlertCondition {
         Self { rule, subject: subject.into(), text, happened: None, has_lost: false }
     }
 
-    /// One of the cluster as a whole.
+    /// A cluster-wide condition.
     pub fn of_cluster(rule: &'static Rule, text: String) -> Self {
         Self::new(rule, "", Some(text))
     }
@@ -79,34 +79,35 @@ pub(super) type AlertKey = (String, String);
 pub struct AlertEvaluator {
     /// The state that the leader persists.
     pub state: AlertState,
-    /// Alerts that somebody else keeps, from which those here may follow.
+    /// Another evaluator's alerts, which may be root causes of this one's.
     beside: Vec<Alert>,
-    /// Conditions that hold, and have not held for long enough yet: since when.
+    /// The start times of conditions that have not held long enough to fire.
     pub(super) pending: BTreeMap<AlertKey, i64>,
-    /// Alerts whose conditions do not hold: since when.
+    /// For firing alerts whose conditions have cleared, the time at which they cleared.
     calm: BTreeMap<AlertKey, i64>,
-    /// Alerts that have ended: when, and how often they had come back before.
+    /// Recently resolved alerts, each with its resolution time and flap count.
     ended: BTreeMap<AlertKey, (i64, u32)>,
-    /// What is seen of alerts that last, as it was last: what is told and kept is how they began.
+    /// The latest text of each firing alert. Notifications and the persisted state have the initial text.
     seen: BTreeMap<AlertKey, String>,
-    /// What each cause has brought about.
+    /// For each root cause, the number of dependent alerts by rule.
     brings: BTreeMap<AlertKey, BTreeMap<String, u32>>,
-    /// When there may be a whole burst again.
+    /// When the rate limit allows a full burst again.
     rested: i64,
 }
 
 impl AlertEvaluator {
-    /// Goes on with what a leader before has kept.
+    /// Resumes from the state that the previous leader persisted.
     pub fn new(state: AlertState) -> Self {
         Self { state, ..Self::default() }
     }
 
-    /// What is to be kept.
+    /// The state to persist.
     pub fn state(&self) -> &AlertState {
         &self.state
     }
 
-    /// The alerts that last, each with what is seen of it now: which key is hot, say, is only known after a while.
+    /// The firing alerts with their latest texts, because details such as a hot key are only known after a
+    /// while.
     pub fn firing(&self) -> impl Iterator<Item = Alert> {
         self.state.firing.iter().map(|alert| {
             let text = self.seen.get(&key_of(alert)).unwrap_or(&alert.text).clone();
@@ -114,17 +115,18 @@ impl AlertEvaluator {
         })
     }
 
-    /// Takes the alerts that somebody else keeps.
+    /// Sets another evaluator's firing alerts, as possible root causes.
     pub fn see_beside(&mut self, firing: &[Alert]) {
         self.beside = firing.to_vec();
     }
 
-    /// Takes what is seen now: all causes there are. Gives what has begun or ended; the state has changed if there is any, or a message to send.
+    /// Evaluates all current conditions, and returns the alerts that fired or resolved. The state has changed
+    /// if there are any, or if a message is due.
     pub fn step(&mut self, settings: &Settings, causes: &[AlertCondition], now: i64) -> Vec<AlertChange> {
         self.state.silences.retain(|silence| silence.until_ms > now);
         let mut changes = self.begin(settings, causes, now);
         let ended = self.end(settings, causes, now);
-        // Of what nobody has heard, nobody need hear the end.
+        // Notify a resolution only if the alert itself was notified.
         self.state.changes.extend(ended.iter().filter(|change| change.alert.told_ms > 0).cloned());
         changes.extend(ended);
         self.tell(settings, now);
@@ -182,7 +184,7 @@ impl AlertEvaluator {
                 *brings.entry(held[place].rule.name.to_owned()).or_default() += 1;
             }
         }
-        // Who is to hear what follows is to hear of the cause.
+        // A dependent alert that fires makes its root cause fire too.
         let mut due = BTreeSet::new();
         for (place, one) in held.iter().enumerate() {
             let must_last = match one.rule.time {
@@ -222,7 +224,7 @@ impl AlertEvaluator {
         begun
     }
 
-    /// Says of each alert what it follows from: the cause that is seen, or the last one, until it has been over for a while.
+    /// Assigns each alert its root cause. A resolved root cause stays assigned for a while.
     fn attribute(&mut self, follows: &BTreeMap<AlertKey, AlertKey>, beside: &[Alert], now: i64) {
         let firing: BTreeSet<AlertKey> = self.state.firing.iter().chain(beside).map(key_of).collect();
         let mut worst: BTreeMap<AlertKey, Severity> = BTreeMap::new();
@@ -281,7 +283,7 @@ impl AlertEvaluator {
         ended
     }
 
-    /// Tells the causes that nobody has heard of, those that have got worse, and again those that last.
+    /// Queues notifications for root causes that are new, more severe than before, or due for a repeat.
     fn tell(&mut self, settings: &Settings, now: i64) {
         let every = settings.repeat_ms();
         let AlertState { firing, changes, silences, .. } = &mut self.state;
@@ -307,7 +309,7 @@ impl AlertEvaluator {
         }
     }
 
-    /// Puts changes into messages, unless there were many of late.
+    /// Batches the changes into messages, subject to the rate limit.
     fn pack(&mut self, settings: &Settings, now: i64) {
         // A clock may be set back.
         self.rested = self.rested.clamp(now, now + MAX_BURST * BATCH_INTERVAL_MS);
@@ -349,7 +351,7 @@ impl AlertEvaluator {
         settings.receivers.keys().filter_map(move |name| Some((name.as_str(), next(name)?)))
     }
 
-    /// All that lasts, for those who forget what they are not told again.
+    /// A message with all firing alerts, for receivers that expire alerts unless they are resent.
     pub fn lasting(&self, now: i64) -> AlertMessage {
         let change = |alert: &Alert| AlertChange {
             phase: AlertPhase::Lasting,
@@ -361,12 +363,12 @@ impl AlertEvaluator {
         AlertMessage { id: REMINDER_ID, changes, to: BTreeSet::new(), left_out: 0 }
     }
 
-    /// How many messages a receiver has not got yet.
+    /// The number of undelivered messages for a receiver.
     pub fn waiting(&self, receiver: &str) -> usize {
         self.state.messages.iter().filter(|message| message.to.contains(receiver)).count()
     }
 
-    /// A receiver has a message, or will never take it.
+    /// Records that a receiver has accepted a message, or has rejected it permanently.
     pub fn delivered(&mut self, receiver: &str, id: u64) {
         for message in self.state.messages.iter_mut().filter(|message| message.id == id) {
             message.to.remove(receiver);
@@ -374,7 +376,7 @@ impl AlertEvaluator {
         self.forget(|_| true);
     }
 
-    /// Forgets whom nobody knows any more.
+    /// Drops the pending deliveries to receivers that are no longer configured.
     pub fn forget(&mut self, is_known: impl Fn(&str) -> bool) {
         for message in &mut self.state.messages {
             message.to.retain(|name| is_known(name));
@@ -382,7 +384,7 @@ impl AlertEvaluator {
         self.state.messages.retain(|message| !message.to.is_empty());
     }
 
-    /// Whether fewer of something are there than there were. Says how many there were.
+    /// Returns the expected count if the current count has fallen below it.
     pub fn fewer(&mut self, of: &Rule, now_there: u64, forget_ms: i64, now: i64) -> Option<u64> {
         let expected = self.state.expected.get(of.name).copied().unwrap_or(0);
         let since = self.state.firing.iter().find(|alert| alert.rule == of.name).map(|alert| alert.since_ms);

@@ -30,11 +30,11 @@ const MAX_RESPONSE_BYTES: usize = 1 << 20;
 pub struct DeliveryError {
     /// A description of the failure.
     pub reason: String,
-    /// It was understood, and will not be taken: another attempt with the same text is of no use.
+    /// Whether the receiver rejected the message, so that retrying it unchanged is pointless.
     pub(super) is_refused: bool,
-    /// How long the receiver wants to be left alone.
+    /// The retry delay that the receiver requested.
     pub(super) pause: Duration,
-    /// What the receiver has of the message: of several requests those that it has taken, of several addresses those that have it.
+    /// The indexes of the requests or recipients for which delivery has succeeded.
     pub(super) taken: BTreeSet<usize>,
 }
 
@@ -47,7 +47,7 @@ impl From<String> for DeliveryError {
     }
 }
 
-/// Delivers what the receiver wants to know of a message, without what it has `taken` before.
+/// Delivers the changes that the receiver subscribes to. Skips the parts in `taken`, which it already has.
 pub fn deliver(
     receiver: &Receiver,
     message: &AlertMessage,
@@ -93,12 +93,12 @@ async fn post(
         {
             request = request.header(header::AUTHORIZATION, format!("Bearer {key}"));
         }
-        // The address may be a secret, and so is an error that names it.
+        // The URL may be a secret, so the error must not quote it.
         let request =
             request.body(body.to_string()).map_err(|_| "the webhook's URL or key is invalid".to_owned())?;
         let failed = |reason: String| DeliveryError { taken: (0..at).collect(), ..reason.into() };
         let answer = client.send(request).await.map_err(|error| failed(error.to_string()))?;
-        // It has the message, whatever else it says, and for however long.
+        // The message is delivered, so the response body is irrelevant and is not awaited.
         if answer.status().is_success() {
             continue;
         }
@@ -114,7 +114,8 @@ async fn post(
     Ok(())
 }
 
-/// Runs a program, which gets the message as JSON on standard input, and the first of its alerts in environment variables.
+/// Runs a program, which gets the message as JSON on standard input, and the first of its alerts in
+/// environment variables.
 fn run(command: &[String], message: &AlertMessage, sender: &ClusterIdentity) -> Result<(), DeliveryError> {
     let (Some(program), Some(change)) = (command.first(), message.changes.first()) else { return Ok(()) };
     let told = as_json(message, sender);
@@ -135,7 +136,7 @@ fn run(command: &[String], message: &AlertMessage, sender: &ClusterIdentity) -> 
         .spawn()
         .map_err(|error| format!("cannot run {program}: {error}"))?;
     if let Some(mut input) = child.stdin.take() {
-        // On a thread: a program need not read it, and must not hold us up by that.
+        // Write on a separate thread, because a program that does not read its input must not block delivery.
         let told = told.to_string() + "\n";
         let written = std::thread::Builder::new().name("alert-input".into()).spawn(move || {
             match input.write_all(told.as_bytes()) {

@@ -22,17 +22,17 @@ pub(super) const REMINDER_ID: u64 = 0;
 /// The delivery attempts and backoff of one receiver.
 #[derive(Debug, Default)]
 pub struct DeliveryRetry {
-    /// A message is on its way.
+    /// Whether a delivery is in progress.
     pub is_busy: bool,
-    /// What was wrong with the last message.
+    /// The error of the last delivery.
     pub error: Option<String>,
     failures: u32,
-    /// How often it has refused the last message.
+    /// How often the receiver has rejected the last message.
     refusals: u32,
     not_before: i64,
-    /// When it was reminded of what lasts.
+    /// When the firing alerts were last resent.
     reminded: i64,
-    /// What it has of the message with this id, which it does not have as a whole.
+    /// The id of a partially delivered message, and its delivered parts.
     taken: (u64, BTreeSet<usize>),
 }
 
@@ -42,13 +42,13 @@ impl DeliveryRetry {
         !self.is_busy && now >= self.not_before
     }
 
-    /// Whether it is time to remind the receiver.
+    /// Whether the firing alerts are due to be resent.
     pub fn is_forgetting(&self, now: i64) -> bool {
         // A clock may be set back.
         (now - self.reminded).abs() >= RESEND_INTERVAL_MS
     }
 
-    /// A message is on its way. Gives the parts of it that the receiver has.
+    /// Records the start of a delivery. Returns the parts of the message that are already delivered.
     pub fn begin(&mut self, message: u64, now: i64) -> BTreeSet<usize> {
         self.is_busy = true;
         if message == REMINDER_ID || self.reminded == 0 {
@@ -57,7 +57,7 @@ impl DeliveryRetry {
         if self.taken.0 == message { self.taken.1.clone() } else { BTreeSet::new() }
     }
 
-    /// Takes what has come of a message. Gives whether the receiver is done with it.
+    /// Records the result of a delivery. Returns whether the message needs no further attempt.
     pub fn end(
         &mut self,
         receiver: &str,
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_receiver_is_tried_again_with_what_it_has_not_taken() {
+    fn retry_sends_only_the_undelivered_parts() {
         let (mut way, mut now) = (DeliveryRetry::default(), 1_000_000);
         let away = |taken: &[usize]| DeliveryError {
             taken: taken.iter().copied().collect(),
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_refused_is_given_up_and_what_some_do_not_get_is_told() {
+    fn rejected_message_is_dropped_and_partial_delivery_is_reported() {
         let mut way = DeliveryRetry::default();
         let refused = || Err(DeliveryError { is_refused: true, ..DeliveryError::from("no".to_owned()) });
         (0..9).for_each(|_| assert!(!way.end("a", 1, Err("away".to_owned().into()), 0)));
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_receiver_is_reminded_every_minute() {
+    fn firing_alerts_are_resent_every_minute() {
         let mut way = DeliveryRetry::default();
         assert!(way.is_forgetting(1_000_000), "a leader before may have told it");
         way.begin(3, 1_000_000);

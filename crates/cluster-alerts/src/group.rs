@@ -16,21 +16,21 @@ const DETECTION_SLACK_MS: i64 = 30_000;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ActiveCondition<'a> {
     pub(super) rule: &'static Rule,
-    /// As that of an [`Alert`].
+    /// The subject, as in an [`Alert`].
     pub(super) subject: &'a str,
     pub(super) since: i64,
-    /// It is about a job that has lost a TaskManager.
+    /// Whether the subject is a job that has lost a TaskManager.
     pub(super) has_lost: bool,
 }
 
-/// From which of the others each follows in the end; `None`: it is a cause.
+/// For each condition, the index of its root cause, or `None` if it is a root cause itself.
 pub(super) fn causes(held: &[ActiveCondition<'_>]) -> Vec<Option<usize>> {
     let places: BTreeMap<(&str, &str), usize> =
         held.iter().enumerate().map(|(place, one)| ((one.rule.name, one.subject), place)).collect();
     let before = |one: &ActiveCondition<'_>| {
         let found = one.rule.follows.iter().flat_map(|name| {
             let of_cluster = places.get(&(*name, "")).filter(|_| !one.subject.is_empty());
-            // Of the cluster as a whole any server or process may be the cause.
+            // Any server or process may be the cause of a cluster-wide condition.
             let of_any = places.range((*name, "")..).next().filter(|((rule, _), _)| rule == name);
             let of_any = of_any.map(|(_, place)| place).filter(|_| one.subject.is_empty());
             places.get(&(*name, one.subject)).or(of_cluster).or(of_any)
@@ -54,7 +54,7 @@ pub(super) fn causes(held: &[ActiveCondition<'_>]) -> Vec<Option<usize>> {
     before.iter().map(|place| first(*place)).collect()
 }
 
-/// Causes first, the worst and then the oldest before others, and each before what follows from it.
+/// Sorts root causes by severity and then by age, each followed by its dependent alerts.
 pub fn in_order(mut alerts: Vec<Alert>) -> Vec<Alert> {
     let rank = |alert: &Alert| (std::cmp::Reverse(alert.severity()), alert.since_ms);
     let ranks: BTreeMap<(String, String), _> =
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn what_follows_is_found_by_job_and_by_what_came_first() {
+    fn root_cause_is_matched_by_job_and_start_time() {
         let lost = |rule, subject, since| ActiveCondition { has_lost: true, ..held(rule, subject, since) };
         let found = causes(&[
             lost(&SLOTS, "a", 20),
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn causes_come_first_and_what_follows_stands_behind_its_cause() {
+    fn dependent_alerts_are_sorted_after_their_root_cause() {
         let alert = |rule: &Rule, subject: &str, since_ms, cause: Option<&Rule>| Alert {
             rule: rule.name.into(),
             subject: subject.into(),

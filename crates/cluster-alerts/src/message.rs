@@ -24,13 +24,13 @@ const ALERTMANAGER_EXPIRY_MS: i64 = 300_000;
 /// The cluster's name and web UI address, as included in alert messages.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClusterIdentity {
-    /// Its place in ZooKeeper.
+    /// The cluster's path in ZooKeeper.
     pub cluster: String,
-    /// Its web page.
+    /// The address of the web UI.
     pub page: String,
 }
 
-/// A time as JSON has it.
+/// Formats a timestamp for JSON payloads.
 fn time(ms: i64) -> String {
     let time = DateTime::<Utc>::from_timestamp_millis(ms).unwrap_or_default();
     time.to_rfc3339_opts(SecondsFormat::Millis, true)
@@ -44,13 +44,13 @@ fn word(phase: AlertPhase) -> &'static str {
     }
 }
 
-/// What an alert has brought about, in a sentence that goes on; empty: nothing.
+/// A clause that lists an alert's dependent alerts; empty if it has none.
 fn brings(brings: &BTreeMap<String, u32>) -> String {
     let listed: Vec<String> = brings.iter().map(|(rule, count)| format!("{count} x {rule}")).collect();
     if listed.is_empty() { String::new() } else { format!("; also causing: {}", listed.join(", ")) }
 }
 
-/// An alert's name that stays the same from its begin to its end.
+/// An alert's deduplication key, which is stable from firing to resolution.
 fn key(sender: &ClusterIdentity, change: &AlertChange) -> String {
     format!("{}:{}:{}:{}", sender.cluster, change.alert.rule, change.alert.subject, change.alert.since_ms)
 }
@@ -79,7 +79,7 @@ pub fn alert_json(
     object
 }
 
-/// Our own form, for webhooks and commands.
+/// Renders a message in Streamkeeper's JSON format, for webhooks and commands.
 pub(super) fn as_json(message: &AlertMessage, sender: &ClusterIdentity) -> Value {
     let alerts = message.changes.iter().map(|change| {
         let alert = &change.alert;
@@ -101,7 +101,7 @@ pub(super) fn as_json(message: &AlertMessage, sender: &ClusterIdentity) -> Value
     })
 }
 
-/// It in a line.
+/// A one-line summary of a message.
 pub(super) fn summary(message: &AlertMessage) -> String {
     let count = |phase| message.changes.iter().filter(|change| change.phase == phase).count();
     match message.changes.as_slice() {
@@ -118,7 +118,7 @@ pub(super) fn summary(message: &AlertMessage) -> String {
     }
 }
 
-/// For people. `quoted` makes a text harmless where it goes.
+/// Renders a human-readable message. `quoted` escapes text for the receiver's markup.
 pub(super) fn as_text(
     message: &AlertMessage,
     sender: &ClusterIdentity,
@@ -142,7 +142,7 @@ pub(super) fn as_text(
     text
 }
 
-/// What is sent to a webhook now: one request after the other.
+/// The request bodies to send to a webhook, in order.
 pub(super) fn bodies(
     shape: WebhookFormat,
     message: &AlertMessage,
@@ -168,7 +168,7 @@ pub(super) fn bodies(
 }
 
 fn teams(message: &AlertMessage, sender: &ClusterIdentity) -> Value {
-    // In a text block these have a meaning.
+    // These characters are markup in a text block.
     let quoted = |text: &str| {
         text.chars().fold(String::new(), |mut quoted, c| {
             if matches!(c, '\\' | '*' | '_' | '[' | ']' | '`' | '#') {
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn each_receiver_gets_its_form_and_users_text_stays_text() {
+    fn each_receiver_gets_its_format_with_user_text_escaped() {
         let both = message(&[AlertPhase::Firing, AlertPhase::Resolved]);
         let of = |shape| bodies(shape, &both, &sender(), Some("routing"), 600_000);
         let own = &of(WebhookFormat::Json)[0];
@@ -298,12 +298,12 @@ mod tests {
         let manager = &of(WebhookFormat::Alertmanager)[0];
         assert_eq!(manager[0]["labels"], manager[1]["labels"]);
         assert_eq!(manager[1]["endsAt"], "1970-01-01T00:01:01.000Z");
-        // By when it is sent, which may be long after it has begun.
+        // The expiry is relative to the send time, which may be long after the alert fired.
         assert_eq!(manager[0]["endsAt"], "1970-01-01T00:15:00.000Z");
     }
 
     #[test]
-    fn many_are_summed_up() {
+    fn long_list_of_alerts_is_summarized() {
         let many = message(&[AlertPhase::Firing; 20]);
         assert_eq!(summary(&many), "20 alerts: 20 firing");
         assert!(as_text(&many, &sender(), str::to_owned).contains("and 5 more\n"));

@@ -7,14 +7,14 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// Somebody should look at it tomorrow.
+    /// Needs attention, but can wait until the next day.
     Warning,
-    /// Somebody should look at it now.
+    /// Needs immediate attention.
     Error,
 }
 
 impl Severity {
-    /// Its name.
+    /// The severity's name.
     pub fn name(self) -> &'static str {
         match self {
             Self::Warning => "warning",
@@ -26,23 +26,23 @@ impl Severity {
 /// The value at which a rule's condition starts to hold.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Threshold {
-    /// Unless the settings say otherwise.
+    /// The default value, which the settings can override.
     pub default: f64,
-    /// What is counted.
+    /// The unit of the value.
     pub unit: &'static str,
 }
 
 /// How long a condition must hold, or the window in which events are counted, in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RuleTiming {
-    /// It fires when the condition has held for so long.
+    /// The alert fires once the condition has held for this long.
     For(i64),
-    /// The condition is about what has happened within this time.
+    /// The condition counts the events within this window.
     Within(i64),
 }
 
 impl RuleTiming {
-    /// The milliseconds.
+    /// The duration in milliseconds.
     pub fn ms(self) -> i64 {
         match self {
             Self::For(ms) | Self::Within(ms) => ms,
@@ -53,21 +53,22 @@ impl RuleTiming {
 /// The definition of an alert rule.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Rule {
-    /// Its name: words with hyphens between them.
+    /// The rule's name, in kebab case.
     pub name: &'static str,
-    /// How bad it is.
+    /// The severity of the rule's alerts.
     pub severity: Severity,
-    /// When it fires.
+    /// A description of the condition.
     pub when: &'static str,
-    /// `None`: there is nothing to count.
+    /// The threshold, if the rule has one.
     pub threshold: Option<Threshold>,
-    /// Unless the settings say otherwise.
+    /// The default timing, which the settings can override.
     pub time: RuleTiming,
-    /// What follows from it.
+    /// A description of the impact.
     pub means: &'static str,
-    /// What to do.
+    /// The recommended remedy.
     pub change: &'static str,
-    /// Rules that bring this one about, the likeliest first: those of the same job, and those of the cluster. Nothing follows from itself.
+    /// The rules that can cause this one, most likely first, for the same job or for the cluster. The
+    /// relation is acyclic.
     pub follows: &'static [&'static str],
 }
 
@@ -606,7 +607,7 @@ mod tests {
         expect_file![page].assert_eq(&format!("{before}{BEGIN}{table}{END}{after}"));
     }
 
-    /// How many rules stand one behind the other.
+    /// The length of a rule's longest chain of causes.
     fn depth(of: &Rule, left: usize) -> usize {
         assert!(left > 0, "{} follows from itself", of.name);
         let before =
@@ -615,7 +616,7 @@ mod tests {
     }
 
     #[test]
-    fn each_rule_has_a_name_of_its_own_and_follows_from_others() {
+    fn rule_names_are_unique_and_causes_are_acyclic() {
         assert!(ALL_RULES.iter().all(|of| rule(of.name) == Some(of)));
         assert!(ALL_RULES.iter().any(|of| depth(of, ALL_RULES.len()) > 1));
     }

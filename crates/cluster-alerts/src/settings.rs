@@ -27,14 +27,14 @@ const MAX_DURATION_MS: i64 = 366 * 24 * 3_600_000;
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Settings {
-    /// By rule: what is other than usual.
+    /// Overrides, by rule name.
     pub rules: BTreeMap<String, RuleSettings>,
-    /// Who is told, beside the log.
+    /// The receivers, by name. Alerts are also logged.
     pub receivers: BTreeMap<String, Receiver>,
-    /// How often an alert that lasts is told again.
+    /// The interval between repeated notifications of a firing alert.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub repeat: Option<ConfiguredDuration>,
-    /// How long all must be well before an alert has ended.
+    /// How long a condition must be absent before its alert resolves.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub settle: Option<ConfiguredDuration>,
 }
@@ -43,13 +43,13 @@ pub struct Settings {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RuleSettings {
-    /// Whether it counts.
+    /// Whether the rule is evaluated.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub enabled: Option<bool>,
-    /// In place of the rule's own.
+    /// Overrides the rule's threshold.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub threshold: Option<f64>,
-    /// In place of the rule's own time.
+    /// Overrides the rule's duration.
     #[serde(rename = "for", skip_serializing_if = "Option::is_none")]
     pub time: Option<ConfiguredDuration>,
 }
@@ -63,7 +63,7 @@ pub struct ConfiguredDuration {
 }
 
 impl ConfiguredDuration {
-    /// Milliseconds.
+    /// The duration in milliseconds.
     pub fn ms(&self) -> i64 {
         self.ms
     }
@@ -89,22 +89,22 @@ impl From<ConfiguredDuration> for String {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Receiver {
-    /// Only of what is at least so bad.
+    /// The minimum severity that the receiver is notified of.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub severity: Option<Severity>,
-    /// By HTTP.
+    /// Delivery by HTTP.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub webhook: Option<Webhook>,
-    /// By mail.
+    /// Delivery by email.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub email: Option<Email>,
-    /// By a program of the JobManager's host, and its arguments.
+    /// A program to run on the JobManager's host, with its arguments.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub command: Option<Vec<String>>,
 }
 
 impl Receiver {
-    /// Whether it takes an alert for ended that it is not told of again.
+    /// Whether the receiver expires alerts unless they are resent.
     #[doc(hidden)]
     pub fn forgets(&self) -> bool {
         self.webhook.as_ref().is_some_and(|webhook| webhook.shape == WebhookFormat::Alertmanager)
@@ -115,15 +115,15 @@ impl Receiver {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Webhook {
-    /// Where.
+    /// The endpoint's URL.
     pub url: Text,
-    /// What it understands.
+    /// The payload format.
     #[serde(default)]
     pub shape: WebhookFormat,
-    /// Of PagerDuty the routing key; for others it is sent as a bearer token.
+    /// PagerDuty's routing key, or a bearer token for the other formats.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<Text>,
-    /// A file in PEM of the authorities that are trusted, in place of the system's.
+    /// A PEM file with the CAs to trust instead of the system's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub authorities: Option<PathBuf>,
 }
@@ -132,10 +132,10 @@ pub struct Webhook {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum WebhookFormat {
-    /// Our own.
+    /// Streamkeeper's JSON format.
     #[default]
     Json,
-    /// Slack's incoming webhooks, and what works as they do.
+    /// Slack's incoming webhooks, and compatible services.
     Slack,
     /// Microsoft Teams' workflows.
     Teams,
@@ -151,20 +151,20 @@ pub enum WebhookFormat {
 pub struct Email {
     /// Host and port.
     pub server: String,
-    /// How it is encrypted.
+    /// How the connection is encrypted.
     #[serde(default)]
     pub tls: SmtpTls,
-    /// Who logs in; without it nobody does.
+    /// The SMTP user. Without one, authentication is skipped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
-    /// With what.
+    /// The SMTP password.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password: Option<Text>,
     /// The sender's address.
     pub from: String,
     /// The receivers' addresses.
     pub to: Vec<String>,
-    /// A file in PEM of the authorities that are trusted, in place of the system's.
+    /// A PEM file with the CAs to trust instead of the system's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub authorities: Option<PathBuf>,
 }
@@ -173,12 +173,12 @@ pub struct Email {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SmtpTls {
-    /// From STARTTLS on, without which nothing is sent.
+    /// Mandatory STARTTLS.
     #[default]
     Starttls,
-    /// From the beginning, as on port 465.
+    /// Implicit TLS, as on port 465.
     Always,
-    /// Not at all.
+    /// No encryption.
     None,
 }
 
@@ -186,17 +186,17 @@ pub enum SmtpTls {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Text {
-    /// Where it is.
+    /// A reference to a secret.
     Secret(Secret),
-    /// Itself.
+    /// A literal string.
     Plain(String),
 }
 
 impl Text {
-    /// The text itself, for the call that needs it.
+    /// Returns the plaintext, reading the secret if necessary.
     ///
     /// # Errors
-    /// When the secret cannot be had. Never contains it.
+    /// When the secret cannot be read. The error never contains the secret.
     pub(super) fn resolve(&self) -> Result<String, String> {
         match self {
             Self::Plain(text) => Ok(text.clone()),
@@ -212,10 +212,10 @@ impl Text {
 }
 
 impl Settings {
-    /// Reads the document's data.
+    /// Parses and validates the document's data.
     ///
     /// # Errors
-    /// Says what is wrong with it, and where.
+    /// When a setting is invalid. The error names it.
     pub fn read(data: &Value) -> Result<Self, String> {
         let settings: Self = serde_json::from_value(data.clone()).map_err(|error| {
             format!(
@@ -248,7 +248,7 @@ impl Settings {
         Ok(settings)
     }
 
-    /// Whether a rule counts.
+    /// Whether a rule is enabled.
     pub fn is_enabled(&self, rule: &Rule) -> bool {
         self.rules.get(rule.name).and_then(|of| of.enabled).unwrap_or(true)
     }
@@ -267,12 +267,12 @@ impl Settings {
             .map_or(rule.time.ms(), ConfiguredDuration::ms)
     }
 
-    /// How often an alert that lasts is told again, in milliseconds; 0: never.
+    /// The interval between repeated notifications of a firing alert, in milliseconds; 0 disables them.
     pub fn repeat_ms(&self) -> i64 {
         self.repeat.as_ref().map_or(24 * 3_600_000, ConfiguredDuration::ms)
     }
 
-    /// How long all must be well before an alert has ended, in milliseconds.
+    /// How long a condition must be absent before its alert resolves, in milliseconds.
     pub fn settle_ms(&self) -> i64 {
         self.settle.as_ref().map_or(30_000, ConfiguredDuration::ms)
     }
@@ -299,13 +299,13 @@ impl Receiver {
         }
     }
 
-    /// Whether it wants to know of what is so bad.
+    /// Whether the receiver is notified of this severity.
     #[doc(hidden)]
     pub fn wants(&self, severity: Severity) -> bool {
         self.severity.is_none_or(|least| severity >= least)
     }
 
-    /// What it is, without secrets.
+    /// Describes the receiver, without secrets.
     pub fn describe(&self) -> String {
         match (&self.webhook, &self.email, &self.command) {
             (Some(webhook), ..) => match &webhook.url {
@@ -337,7 +337,7 @@ impl Webhook {
     }
 }
 
-/// Whether a URL is one of a web server.
+/// Checks that a URL is an HTTP or HTTPS URL.
 pub(super) fn check_url(url: &str) -> Result<(), String> {
     let rest = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"));
     let host = rest.map(|rest| rest.split(['/', '?']).next().unwrap_or_default());
@@ -386,7 +386,7 @@ impl Email {
     }
 }
 
-/// An address without what may be a secret in it: user, path and query.
+/// Masks the parts of a URL that may be secret: user, path and query.
 fn masked(url: &str) -> String {
     let Some((scheme, rest)) = url.split_once("://") else { return HIDDEN.into() };
     let end = rest.find(['/', '?']).unwrap_or(rest.len());
@@ -395,7 +395,7 @@ fn masked(url: &str) -> String {
     if path.len() > 1 { format!("{scheme}://{host}/{HIDDEN}") } else { format!("{scheme}://{host}{path}") }
 }
 
-/// Arguments whose name says that they are secrets, and what comes behind such a name.
+/// Redacts the values of arguments whose names suggest a secret.
 fn hidden_arguments(command: &[String]) -> Vec<String> {
     let shown = command.iter().enumerate().map(|(index, part)| {
         let before = index.checked_sub(1).map_or("", |before| command[before].as_str());
@@ -409,7 +409,7 @@ fn hidden_arguments(command: &[String]) -> Vec<String> {
     shown.collect()
 }
 
-/// The document's data as it may be shown.
+/// The document's data, with secrets redacted.
 pub fn shown(mut data: Value) -> Value {
     let receivers = data.get_mut("receivers").and_then(Value::as_object_mut);
     for receiver in receivers.into_iter().flat_map(|receivers| receivers.values_mut()) {
@@ -428,7 +428,7 @@ pub fn shown(mut data: Value) -> Value {
     data
 }
 
-/// `change` on top of `data`, as RFC 7396 merges JSON: what is null goes.
+/// Applies `change` to `data` as a JSON merge patch (RFC 7396), in which null removes a key.
 pub fn merge(data: &mut Value, change: Value) {
     let Value::Object(change) = change else {
         *data = change;
@@ -465,7 +465,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_said_is_as_the_rules_say() {
+    fn omitted_settings_use_the_rule_defaults() {
         let settings =
             Settings::read(&json!({ "rules": { "job-restarts": { "threshold": 5, "for": "1 min" } } }))
                 .unwrap();
@@ -476,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_is_refused_with_its_place() {
+    fn invalid_setting_is_rejected_with_its_location() {
         let receiver = |receiver: Value| json!({ "receivers": { "ops": receiver } });
         let mail = |change: Value| {
             let mut mail = json!({ "server": "a:25", "from": "a@b", "to": ["c@d"] });
@@ -507,7 +507,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_be_secret_is_not_shown() {
+    fn possible_secrets_are_redacted() {
         let data = json!({ "receivers": {
             "a": { "webhook": { "url": "https://me:hunter2@hooks.slack.com/services/hunter2?x=hunter2" } },
             "b": { "command": ["/bin/page", "--token", "hunter2", "--secret=hunter2", "loud"] },

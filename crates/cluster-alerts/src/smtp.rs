@@ -38,7 +38,7 @@ struct SmtpReply {
 }
 
 impl SmtpReply {
-    /// For a person.
+    /// Formats the reply as a human-readable error.
     fn refusal(&self, what: &str) -> String {
         let text: String = self.text.chars().take(300).collect();
         format!("{what}: the mail server replied {} {text}", self.code)
@@ -77,13 +77,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SmtpConnection<S> {
         Err(io::Error::other("the SMTP reply is too long"))
     }
 
-    /// Wants a reply whose code begins with this digit. `what` is told where it is another one.
+    /// Reads a reply whose code must start with the digit `wanted`. `what` names the step in the error.
     async fn expect(&mut self, what: &str, wanted: u16) -> Result<SmtpReply, DeliveryError> {
         let reply = self.reply().await.map_err(|error| format!("{what}: {error}"))?;
         if reply.code / 100 == wanted { Ok(reply) } else { Err(reply.refusal(what).into()) }
     }
 
-    /// Sends a line, and gives the reply.
+    /// Sends a command, and returns the reply.
     async fn ask(&mut self, line: &str, what: &str) -> Result<SmtpReply, DeliveryError> {
         let asked = async {
             self.0.write_all(format!("{line}\r\n").as_bytes()).await?;
@@ -93,14 +93,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SmtpConnection<S> {
         Ok(asked.await.map_err(|error| format!("{what}: {error}"))?)
     }
 
-    /// Sends a line, and wants such a reply.
+    /// Sends a command, and expects a reply whose code starts with the digit `wanted`.
     async fn say(&mut self, line: &str, what: &str, wanted: u16) -> Result<SmtpReply, DeliveryError> {
         let reply = self.ask(line, what).await?;
         if reply.code / 100 == wanted { Ok(reply) } else { Err(reply.refusal(what).into()) }
     }
 }
 
-/// Sends a message to all addresses that do not have it, which are `taken`.
+/// Sends a message to all recipients except those in `taken`, which already have it.
 pub(super) async fn send(
     email: &Email,
     message: &AlertMessage,
@@ -134,7 +134,7 @@ pub(super) async fn send(
                 );
             }
             connection.say("STARTTLS", "STARTTLS", 2).await?;
-            // Whatever comes before the encryption could be anybody's.
+            // Data received before the TLS handshake could have been injected.
             if !connection.0.buffer().is_empty() {
                 return Err("the mail server sent plaintext data after STARTTLS".to_owned().into());
             }
@@ -150,7 +150,7 @@ async fn secured(email: &Email, stream: TcpStream) -> io::Result<TlsStream<TcpSt
     TlsConnector::from(trusting(email.authorities.clone())()?).connect(name, stream).await
 }
 
-/// Whether an answer to EHLO has this word in front of a line.
+/// Whether the reply to EHLO advertises this extension.
 fn offers(abilities: &str, word: &str) -> bool {
     abilities.lines().any(|line| line.split(' ').next().is_some_and(|first| first.eq_ignore_ascii_case(word)))
 }
@@ -176,7 +176,7 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
         }
     }
     connection.say(&format!("MAIL FROM:<{}>", email.from), "the sender", 2).await?;
-    // One that is refused does not stop the others' mail.
+    // A rejected recipient does not prevent delivery to the others.
     let (mut taken, mut later, mut never) = (taken.clone(), Vec::new(), Vec::new());
     let before = taken.len();
     for (at, to) in email.to.iter().enumerate().filter(|(at, _)| !taken.contains(at)).collect::<Vec<_>>() {
@@ -194,16 +194,17 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
         connection.say("DATA", "DATA", 3).await?;
         connection.say(&format!("{text}."), "the message", 2).await?;
     }
-    // The message is delivered, whatever becomes of this.
+    // The message is delivered even if QUIT fails.
     let _ = connection.say("QUIT", "QUIT", 2).await;
     match later.is_empty() {
         true => Ok(Some(refused).filter(|refused| !refused.is_empty())),
-        // Whoever cannot take it now may later, but nobody's next mail waits for that for long.
+        // Deferred recipients are retried, but only a few times, so that later messages are not delayed for
+        // long.
         false => Err(DeliveryError { taken, is_refused: true, ..refused.into() }),
     }
 }
 
-/// Headers and body, with the end of the last line.
+/// The email's headers and body, including the final line terminator.
 fn text(email: &Email, message: &AlertMessage, sender: &ClusterIdentity) -> String {
     let host = email.from.rsplit('@').next().unwrap_or("localhost");
     let is_bad = message.changes.iter().any(|change| change.phase != AlertPhase::Resolved);
@@ -216,7 +217,7 @@ fn text(email: &Email, message: &AlertMessage, sender: &ClusterIdentity) -> Stri
     ));
     text.push_str(&format!("Subject: {}\r\n", words(&summary(message))));
     text.push_str(&format!("Date: {}\r\n", Utc::now().to_rfc2822()));
-    // The same when it is sent again.
+    // The id is stable across retries.
     text.push_str(&format!("Message-ID: <{}.{made}.{cluster:x}@{host}>\r\n", message.id));
     text.push_str("Auto-Submitted: auto-generated\r\nMIME-Version: 1.0\r\n");
     if is_bad {
@@ -231,7 +232,7 @@ fn text(email: &Email, message: &AlertMessage, sender: &ClusterIdentity) -> Stri
     text
 }
 
-/// A text as encoded words (RFC 2047), whatever is in it.
+/// Encodes arbitrary text as RFC 2047 encoded words.
 fn words(text: &str) -> String {
     let mut words = Vec::new();
     let mut rest = text;
@@ -281,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn users_text_is_no_header_and_no_command() {
+    fn user_text_cannot_inject_headers_or_commands() {
         let text = text(&email(), &message(), &ClusterIdentity::default());
         assert!(
             text.lines().all(|line| line.len() <= 78 && line.is_ascii() && !line.starts_with('.')),
@@ -291,7 +292,8 @@ mod tests {
         assert!(text.ends_with("\r\n"));
     }
 
-    /// A mail server that has these answers for addresses, and gives all that it was told by one client.
+    /// Starts a mock SMTP server with these replies by recipient. Its thread returns all that one client
+    /// sent.
     fn server(answers: &'static [(&'static str, &'static str)]) -> (String, std::thread::JoinHandle<String>) {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("bound").to_string();
@@ -316,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_is_refused_does_not_stop_the_others_mail() {
+    fn rejected_recipient_does_not_block_other_recipients() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         let send = |answers, taken: &[usize]| {
             let (address, answering) = server(answers);
@@ -326,11 +328,11 @@ mod tests {
             let sent = runtime.block_on(super::send(&email, &message(), &ClusterIdentity::default(), &taken));
             (sent, answering.join().expect("it has ended"))
         };
-        // Those behind it get it, and it is told who does not.
+        // Later recipients get the message, and the rejected one is reported.
         let (sent, heard) = send(&[("bob", "550 who is that?\r\n")], &[]);
         assert_eq!(sent, Ok(Some("bob: the mail server replied 550 who is that?".into())));
         assert!(heard.contains("RCPT TO:<cy>\nDATA\n"), "{heard}");
-        // Who may take it later is tried again, alone.
+        // A deferred recipient is retried, without those that have the message.
         let (sent, _) = send(&[("bob", "550 who is that?\r\n"), ("cy", "451 later\r\n")], &[]);
         let failure = sent.expect_err("not all have it");
         assert!(failure.is_refused && failure.taken == [0].into(), "{failure:?}");
@@ -341,7 +343,7 @@ mod tests {
         let (sent, heard) = send(&[], &[0, 1]);
         assert_eq!(sent, Ok(None));
         assert!(heard.contains("RCPT TO:<cy>\nDATA\n") && !heard.contains("TO:<ada>"), "{heard}");
-        // Nobody has it: it is tried until somebody does.
+        // If all recipients are rejected, delivery is retried until one accepts.
         let (sent, heard) = send(&[("ada", "550 no\r\n"), ("bob", "550 no\r\n"), ("cy", "550 no\r\n")], &[]);
         assert!(sent.is_err_and(|failure| !failure.is_refused && failure.taken.is_empty()));
         assert!(!heard.contains("DATA"), "{heard}");

@@ -16,26 +16,26 @@ const MAX_TEXT_BYTES: usize = 300;
 pub struct Alert {
     /// The rule's name.
     pub rule: String,
-    /// What it is about: a job's id, a server; empty: the cluster.
+    /// The affected job id or server; empty for the whole cluster.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub subject: String,
-    /// What was seen.
+    /// A description of the observed condition.
     pub text: String,
-    /// Since when, in milliseconds since 1970.
+    /// When the condition started, in milliseconds since 1970.
     pub since_ms: i64,
-    /// When it was told last; 0: never.
+    /// The time of the last notification; 0 if there was none.
     #[serde(default)]
     pub told_ms: i64,
-    /// What it follows from; `None`: it is a cause.
+    /// The alert's root cause; `None` if it is a root cause itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub follows: Option<RootCause>,
-    /// How bad the worst is that follows from it.
+    /// The highest severity among the dependent alerts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub worst: Option<Severity>,
-    /// Whether that was told.
+    /// Whether receivers were notified of the severity in `worst`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_told_worst: bool,
-    /// Who sees to it.
+    /// The user who acknowledged the alert.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub acknowledged: Option<ActionAuthor>,
 }
@@ -48,7 +48,7 @@ pub struct RootCause {
     /// Its subject.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub subject: String,
-    /// When it has ended: what follows from it ends a while later.
+    /// When the root cause resolved. Its dependent alerts may take a while longer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended_ms: Option<i64>,
 }
@@ -56,38 +56,38 @@ pub struct RootCause {
 /// The user who acted on an alert, with the time and a comment.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ActionAuthor {
-    /// The name.
+    /// The user's name.
     pub name: String,
-    /// When.
+    /// The time of the action, in milliseconds since 1970.
     pub at_ms: i64,
-    /// Why, or what is done.
+    /// The user's comment.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub comment: String,
 }
 
 impl Alert {
-    /// Its rule; `None`: one of a later version.
+    /// The alert's rule; `None` if only a later release defines it.
     pub fn rule(&self) -> Option<&'static Rule> {
         rule(&self.rule)
     }
 
-    /// How bad it is, with what follows from it.
+    /// The highest severity of this alert and its dependent alerts.
     pub fn severity(&self) -> Severity {
         let own = self.own_severity();
         self.worst.map_or(own, |worst| worst.max(own))
     }
 
-    /// How bad it is by itself.
+    /// The severity of this alert alone.
     pub(super) fn own_severity(&self) -> Severity {
         self.rule().map_or(Severity::Warning, |rule| rule.severity)
     }
 
-    /// As bad as it was told to be: whoever has heard of it hears of its end.
+    /// The alert with the severity that was notified, so that the same receivers get its resolution.
     pub(super) fn as_told(&self) -> Self {
         Self { worst: self.is_told_worst.then_some(Severity::Error).max(self.worst), ..self.clone() }
     }
 
-    /// Whether it is this one.
+    /// Whether the alert has this rule and subject.
     pub(super) fn is(&self, rule: &str, subject: &str) -> bool {
         self.rule == rule && self.subject == subject
     }
@@ -97,16 +97,16 @@ impl Alert {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AlertSelector {
-    /// Those of this rule; empty: of any.
+    /// The rule to match; empty matches all rules.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub rule: String,
-    /// Those whose subject begins so, such as that of a job.
+    /// The subject prefix to match, such as a job id.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub subject: String,
 }
 
 impl AlertSelector {
-    /// Whether an alert is among them.
+    /// Whether the selector matches an alert.
     #[doc(hidden)]
     pub fn has(&self, alert: &Alert) -> bool {
         (self.rule.is_empty() || self.rule == alert.rule) && alert.subject.starts_with(&self.subject)
@@ -116,11 +116,11 @@ impl AlertSelector {
 /// Suppresses notifications for the selected alerts until a given time.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Silence {
-    /// Which.
+    /// The silenced alerts.
     pub chosen: AlertSelector,
-    /// Until when.
+    /// When the silence expires, in milliseconds since 1970.
     pub until_ms: i64,
-    /// Who wants that.
+    /// The user who created the silence.
     pub by: ActionAuthor,
 }
 
@@ -131,7 +131,7 @@ pub struct ManualResolution {
     pub rule: String,
     /// Its subject.
     pub subject: String,
-    /// When.
+    /// The time of the resolution, in milliseconds since 1970.
     pub at_ms: i64,
 }
 
@@ -139,24 +139,24 @@ pub struct ManualResolution {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AlertPhase {
-    /// It has begun.
+    /// The alert has started firing.
     Firing,
-    /// It lasts, and is told again.
+    /// The alert still fires, and its notification is repeated.
     Lasting,
-    /// It has ended.
+    /// The alert has resolved.
     Resolved,
 }
 
 /// A state change of an alert, to be notified.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AlertChange {
-    /// What has become of it.
+    /// The alert's new phase.
     pub phase: AlertPhase,
     /// The alert.
     pub alert: Alert,
-    /// When, in milliseconds since 1970.
+    /// The time of the change, in milliseconds since 1970.
     pub at_ms: i64,
-    /// What follows from it: how many of each rule.
+    /// The number of dependent alerts, by rule.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub brings: BTreeMap<String, u32>,
 }
@@ -164,13 +164,13 @@ pub struct AlertChange {
 /// State changes that are delivered in one notification.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AlertMessage {
-    /// No other message of the cluster has it. Who gets one twice, since a leader died in between, can tell by it.
+    /// An id that is unique in the cluster. Receivers can use it to detect duplicates after a leader failure.
     pub id: u64,
     /// The changes.
     pub changes: Vec<AlertChange>,
     /// Receivers that do not have it yet.
     pub to: BTreeSet<String>,
-    /// Changes before it that found no room, and are told nowhere.
+    /// The number of earlier changes that were dropped because the queue was full.
     #[serde(default)]
     pub left_out: u64,
 }
@@ -179,27 +179,27 @@ pub struct AlertMessage {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AlertState {
-    /// Alerts that last.
+    /// The firing alerts.
     pub firing: Vec<Alert>,
     /// Changes that are in no message yet.
     pub changes: Vec<AlertChange>,
-    /// Messages that not everybody has, in order.
+    /// The messages that are not yet delivered to all receivers, in order.
     pub messages: Vec<AlertMessage>,
     /// The id of the latest message.
     pub last_id: u64,
-    /// How many of something there were: fewer are an alert.
+    /// The expected process counts, by rule. A lower count raises an alert.
     pub expected: BTreeMap<String, u64>,
-    /// Changes that found no room since the last message.
+    /// The number of changes dropped since the last message.
     pub left_out: u64,
-    /// Of what nobody is told for a time.
+    /// The active silences.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub silences: Vec<Silence>,
-    /// Alerts that were ended by hand.
+    /// The manually resolved alerts.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub mended: Vec<ManualResolution>,
 }
 
-/// A text of users as it is kept: on one line, and no longer than [`MAX_TEXT_BYTES`].
+/// Normalizes user text for storage: one line of at most [`MAX_TEXT_BYTES`].
 #[doc(hidden)]
 pub fn kept(text: &str) -> String {
     cut(text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect(), MAX_TEXT_BYTES)

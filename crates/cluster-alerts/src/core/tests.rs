@@ -57,7 +57,7 @@ impl World {
         due.map(|(name, message)| (name.to_owned(), message.clone()))
     }
 
-    /// Another leader goes on with what is kept.
+    /// Simulates a new leader that resumes from the persisted state.
     fn change_leader(&mut self) {
         let kept = serde_json::to_string(self.core.state()).expect("JSON");
         self.core = AlertEvaluator::new(serde_json::from_str(&kept).expect("readable"));
@@ -69,7 +69,7 @@ fn told(of: &[(i64, AlertPhase, &str)]) -> Vec<(i64, AlertPhase, String)> {
 }
 
 #[test]
-fn an_alert_is_told_when_it_has_lasted_and_when_it_has_ended() {
+fn alert_is_notified_after_its_delay_and_when_it_resolves() {
     let mut world = World::new();
     world.pass(30, &[cause(&BACK_PRESSURE, "a")]);
     world.pass(1, &[]);
@@ -81,7 +81,7 @@ fn an_alert_is_told_when_it_has_lasted_and_when_it_has_ended() {
 }
 
 #[test]
-fn what_is_found_out_later_is_shown() {
+fn firing_alert_shows_its_latest_text() {
     let mut world = World::new();
     world.pass(60, &[cause(&BACK_PRESSURE, "a")]);
     world.pass(1, &[AlertCondition { text: Some("it is key x".into()), ..cause(&BACK_PRESSURE, "a") }]);
@@ -90,7 +90,7 @@ fn what_is_found_out_later_is_shown() {
 }
 
 #[test]
-fn a_cause_is_told_before_its_effects_and_for_all_of_them() {
+fn root_cause_is_notified_once_for_all_dependent_alerts() {
     let mut world = World::new();
     world.settings = settings("error");
     let lost = AlertCondition::of_cluster(&TASKMANAGER_LOST, "one is gone".into());
@@ -101,7 +101,7 @@ fn a_cause_is_told_before_its_effects_and_for_all_of_them() {
     world.pass(600, &causes);
     assert_eq!(world.told, told(&[(25, AlertPhase::Firing, "")]), "the cause is as bad as what follows");
     assert_eq!((world.core.brings.len(), world.core.state().firing.len()), (1, 61));
-    // What is left of it later is nobody's affair, unless it stays.
+    // A dependent alert that outlives its root cause is notified only if it persists.
     world.pass(100, &causes[..1]);
     assert_eq!(world.told[1..], told(&[(620, AlertPhase::Resolved, "")]));
     world.pass(600, &causes[..1]);
@@ -109,7 +109,7 @@ fn a_cause_is_told_before_its_effects_and_for_all_of_them() {
 }
 
 #[test]
-fn a_new_leader_begins_nothing_twice_and_forgets_no_end() {
+fn new_leader_repeats_no_alert_and_misses_no_resolution() {
     let mut world = World::new();
     world.pass(5, &[cause(&JOB_FAILED, "a")]);
     world.change_leader();
@@ -121,7 +121,7 @@ fn a_new_leader_begins_nothing_twice_and_forgets_no_end() {
     world.change_leader();
     world.pass(20, &[]);
     assert_eq!(world.told[1..], told(&[(75, AlertPhase::Resolved, "a")]));
-    // What was not delivered is.
+    // The new leader delivers the pending messages.
     world.core.step(&world.settings, &[cause(&JOB_FAILED, "b")], world.now);
     world.change_leader();
     world.pass(1, &[cause(&JOB_FAILED, "b")]);
@@ -129,7 +129,7 @@ fn a_new_leader_begins_nothing_twice_and_forgets_no_end() {
 }
 
 #[test]
-fn one_that_comes_and_goes_is_told_less_and_less() {
+fn flapping_alert_is_notified_less_and_less_often() {
     let mut world = World::new();
     for _ in 0..100 {
         world.pass(15, &[cause(&JOB_FAILED, "a")]);
@@ -139,7 +139,7 @@ fn one_that_comes_and_goes_is_told_less_and_less() {
 }
 
 #[test]
-fn many_at_once_are_told_together_and_nothing_is_lost() {
+fn burst_of_alerts_is_batched_without_loss() {
     let mut world = World::new();
     let mut causes = Vec::new();
     for job in 0..40 {
@@ -153,7 +153,7 @@ fn many_at_once_are_told_together_and_nothing_is_lost() {
 }
 
 #[test]
-fn an_alert_that_lasts_is_told_again_seldom() {
+fn firing_alert_is_renotified_at_the_repeat_interval() {
     let mut world = World::new();
     world.settings.repeat = Some("1 h".to_owned().try_into().expect("a duration"));
     world.pass(2 * 3_600 + 10, &[cause(&JOB_FAILED, "a")]);
@@ -162,7 +162,7 @@ fn an_alert_that_lasts_is_told_again_seldom() {
 }
 
 #[test]
-fn the_queue_is_bounded_and_says_what_it_has_lost() {
+fn full_queue_reports_the_number_of_dropped_changes() {
     let settings = settings("warning");
     let (mut core, mut now) = (AlertEvaluator::default(), START);
     for round in 0..50 {
@@ -181,7 +181,7 @@ fn the_queue_is_bounded_and_says_what_it_has_lost() {
 }
 
 #[test]
-fn who_is_there_later_is_told_of_what_lasts() {
+fn receiver_added_later_is_notified_of_firing_alerts() {
     let mut world = World::new();
     let receivers = std::mem::take(&mut world.settings.receivers);
     world.pass(5, &[cause(&JOB_FAILED, "a")]);
@@ -192,7 +192,7 @@ fn who_is_there_later_is_told_of_what_lasts() {
 }
 
 #[test]
-fn who_wants_errors_alone_is_not_told_of_warnings() {
+fn errors_only_receiver_gets_no_warnings() {
     let mut world = World::new();
     world.settings = settings("error");
     world.pass(301, &[cause(&BACK_PRESSURE, "a"), cause(&JOB_FAILED, "b")]);
@@ -201,7 +201,7 @@ fn who_wants_errors_alone_is_not_told_of_warnings() {
 }
 
 #[test]
-fn fewer_than_there_were_are_noticed_until_that_is_how_it_is() {
+fn reduced_count_is_reported_until_it_becomes_the_baseline() {
     let mut core = AlertEvaluator::default();
     let settings = settings("warning");
     let (hour, mut now) = (3_600_000, START);
