@@ -12,28 +12,28 @@ pub enum Error {
     /// A port cannot be opened.
     #[error("{key}: cannot listen on {address}: {reason}")]
     Bind {
-        /// The configuration key that says where.
+        /// The configuration key that sets the address.
         key: &'static str,
-        /// Where.
+        /// The address to bind.
         address: String,
-        /// What the system said.
+        /// The underlying I/O error.
         reason: io::Error,
     },
     /// A thread cannot be started.
     #[error("cannot start a thread: {0}")]
     Thread(io::Error),
-    /// What is kept in ZooKeeper.
+    /// An operation on the cluster's data in ZooKeeper failed.
     #[error(transparent)]
     Coordination(#[from] streamkeeper_coordination::Error),
     /// The job cannot be planned.
     #[error("job {job} cannot be run: {reason}")]
     InvalidJob {
-        /// Its name.
+        /// The job's name.
         job: String,
-        /// What is wrong with it.
+        /// Why planning failed.
         reason: String,
     },
-    /// A job is to be run again, and has not ended.
+    /// A rerun was requested for a job that has not ended.
     #[error("job {0} has not ended, so it cannot be rerun")]
     StillRuns(crate::JobId),
     /// A table or view that must not be written to the catalog.
@@ -41,64 +41,64 @@ pub enum Error {
     InvalidObject {
         /// Database and name.
         object: String,
-        /// What is wrong with it.
+        /// Why the object is invalid.
         reason: String,
     },
-    /// The job of a materialized table does not do what a statement wants.
+    /// A statement cannot be applied to a materialized table's job.
     #[error("materialized table {table}: {reason}")]
     Table {
         /// Database and name.
         table: String,
-        /// Why not, and what to do.
+        /// The cause and the remedy.
         reason: String,
     },
-    /// ZooKeeper has not told what is in the catalog.
+    /// The catalog has not been loaded from ZooKeeper.
     #[error("the catalog is not loaded yet: ZooKeeper has not responded; try again")]
     CatalogUnknown,
-    /// A checkpoint directory cannot be looked through.
+    /// A checkpoint directory cannot be scanned.
     #[error("checkpoint directory {}: {reason}", directory.display())]
     Gc {
         /// The directory.
         directory: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         reason: io::Error,
     },
-    /// The port for other processes cannot be had.
+    /// The data exchange port cannot be bound.
     #[error(
         "cannot listen for other TaskManagers at {address}: {source}; set taskmanager.data.port to a free port"
     )]
     Listen {
         /// Host and port.
         address: String,
-        /// Why.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// Keys or certificates do not do.
+    /// The internal TLS keys or certificates are invalid.
     #[error("cannot configure TLS between the cluster's processes: {0}")]
     Tls(streamkeeper_tls::Error),
-    /// Keys or certificates of the REST API do not do.
+    /// The REST API's TLS keys or certificates are invalid.
     #[error("cannot configure TLS for the REST API: {0}")]
     RestTls(streamkeeper_tls::Error),
-    /// How to log in at the REST API is not known, or cannot be read.
+    /// The REST API credentials are missing or unreadable.
     #[error("invalid REST API credentials (security.rest.login): {0}")]
     RestLogin(String),
-    /// The audit log cannot be had.
+    /// The audit log cannot be opened.
     #[error("cannot open the audit log {}: {reason}; security.rest.audit-log sets its path", path.display())]
     AuditLog {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         reason: io::Error,
     },
     /// The REST API cannot be served.
     #[error("cannot serve the REST API: {0}")]
     Rest(io::Error),
-    /// The file of events cannot be had.
+    /// The journal file cannot be opened.
     #[error("cannot open the event journal {}: {reason}; env.log.dir sets its directory", path.display())]
     Journal {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         reason: io::Error,
     },
     /// The configuration names no ZooKeeper.
@@ -107,26 +107,26 @@ pub enum Error {
          in streamkeeper.yaml or with --set"
     )]
     NoZooKeeper,
-    /// A cluster of several processes cannot be without ZooKeeper.
+    /// High availability is disabled, but a multi-process cluster requires ZooKeeper.
     #[error(
         "high-availability.type is NONE, and a cluster of several processes needs ZooKeeper: set it to zookeeper, or use `streamkeeper standalone`"
     )]
     WithoutZooKeeper,
-    /// How to log in to ZooKeeper is not known, or cannot be read.
+    /// The ZooKeeper credentials are missing or unreadable.
     #[error("invalid ZooKeeper credentials ({key}): {reason}")]
     Login {
-        /// The key that says it.
+        /// The configuration key of the credentials.
         key: &'static str,
-        /// What is wrong.
+        /// Why the credentials are unusable.
         reason: String,
     },
-    /// The settings of ZooKeeper's clients do not do.
+    /// The ZooKeeper client settings are invalid.
     #[error("cannot secure the ZooKeeper connection as configured: {0}")]
     ZooKeeperClient(String),
-    /// The secret that all hosts have cannot be read.
+    /// The hosts' shared secret cannot be read.
     #[error("invalid shared secret (security.hosts.secret): {0}")]
     HostsSecret(String),
-    /// A key is needed because of another one.
+    /// A configuration key that another key requires is missing.
     #[error("{0} is true: set {1} as well")]
     MissingKey(String, String),
     /// The process is being stopped.

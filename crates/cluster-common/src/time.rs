@@ -18,7 +18,7 @@ pub fn now_ms() -> i64 {
     SystemClock.now_ms()
 }
 
-/// Milliseconds of a clock that does not go back.
+/// The monotonic clock, in milliseconds.
 pub fn monotonic_ms() -> u64 {
     if let Some(now) = SIMULATED.get() {
         return now.unsigned_abs();
@@ -30,9 +30,9 @@ pub fn monotonic_ms() -> u64 {
 /// A reading of both clocks, passed to logic that must not read them itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ClockReading {
-    /// Milliseconds since 1970, to be shown.
+    /// Milliseconds since 1970, for display.
     pub unix_ms: i64,
-    /// Milliseconds of the clock that does not go back, to measure by.
+    /// Milliseconds of the monotonic clock, for measuring durations.
     pub ms: u64,
 }
 

@@ -13,99 +13,99 @@ const MAX_TEXT_BYTES: usize = 2_048;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
-    /// The JobManager's process began.
+    /// The JobManager started.
     JobmanagerStarted,
-    /// It was told to stop.
+    /// The JobManager was asked to stop.
     JobmanagerStopped,
     /// The JobManager began to lead.
     LeadershipGranted,
-    /// It leads no more.
+    /// The JobManager lost its leadership.
     LeadershipLost,
     /// A standby found the leader's process dead, and deposes it.
     LeaderDead,
     /// The leader cannot reach ZooKeeper.
     ZookeeperSuspended,
-    /// It can again.
+    /// The leader can reach ZooKeeper again.
     ZookeeperResumed,
-    /// A TaskManager is there.
+    /// A TaskManager registered.
     TaskmanagerRegistered,
-    /// It has come back after its connection broke.
+    /// A TaskManager reconnected.
     TaskmanagerReturned,
-    /// Its connection broke; whether it is lost is found out.
+    /// A TaskManager's connection broke. It may still reconnect.
     TaskmanagerDisconnected,
-    /// It is counted on no more.
+    /// A TaskManager was declared lost.
     TaskmanagerLost,
-    /// A job is there for the first time.
+    /// A job was submitted.
     JobSubmitted,
-    /// A leader takes a job over that was there before, or its own anew.
+    /// A leader recovered an existing job, possibly one of its own.
     JobTakenOver,
-    /// What stands in one of its documents is not valid, or nobody's to change, and ignored.
+    /// A job's document is ignored, because it is invalid or must not be changed.
     JobDocumentRefused,
     /// All tasks of a job run.
     JobRunning,
-    /// Tasks of it are started again.
+    /// A job's tasks are restarting.
     JobRestarting,
-    /// It waits for slots.
+    /// A job is waiting for slots.
     JobWaiting,
-    /// It is to end.
+    /// A job is being cancelled.
     JobCancelling,
-    /// It goes on at another parallelism.
+    /// A job was rescaled.
     JobRescaled,
-    /// It cannot.
+    /// A job could not be rescaled.
     JobRescaleFailed,
-    /// It goes on with another version.
+    /// A job was upgraded to a new version.
     JobUpgraded,
-    /// It stays at its version: another one was not begun.
+    /// An upgrade did not start, so the job keeps its version.
     JobUpgradeFailed,
-    /// Its new version has failed, and the old one goes on.
+    /// A job's new version failed, and the previous one was restored.
     JobRolledBack,
-    /// It came to its end.
+    /// A job finished.
     JobFinished,
-    /// It was canceled.
+    /// A job was canceled.
     JobCanceled,
-    /// It has failed.
+    /// A job failed.
     JobFailed,
-    /// One of its tasks has.
+    /// A task failed.
     TaskFailed,
-    /// Slots of a job are somewhere else.
+    /// A job's slots moved.
     AssignmentChanged,
-    /// A job goes on, and somebody should know this of it.
+    /// A job reported a warning, and keeps running.
     JobWarning,
     /// Rows of a job are lost.
     RowsLost,
-    /// A checkpoint was given up.
+    /// A checkpoint was aborted.
     CheckpointFailed,
     /// A savepoint is complete.
     SavepointCompleted,
-    /// Something that was asked for in the background has failed.
+    /// An asynchronous operation failed.
     OperationFailed,
-    /// A revision of a configuration document goes into force for a job.
+    /// A revision of a configuration document took effect for a job.
     ConfigInForce,
-    /// One is not valid, and ignored.
+    /// A revision of a configuration document is invalid, and is ignored.
     ConfigRefused,
-    /// A table, view or database was made, altered or dropped.
+    /// A table, view or database was created, altered or dropped.
     CatalogChanged,
-    /// What stands in the catalog is not valid, and ignored.
+    /// A catalog object is invalid, and is ignored.
     CatalogRefused,
-    /// A client asked for a change, and got it.
+    /// A client's mutating request succeeded.
     Request,
-    /// It was refused.
+    /// A client's mutating request was rejected.
     RequestRefused,
-    /// An alert has begun.
+    /// An alert started firing.
     AlertFiring,
-    /// It has ended.
+    /// An alert resolved.
     AlertResolved,
-    /// The journal's file is damaged.
+    /// The journal file is corrupt.
     JournalDamaged,
-    /// It misses events.
+    /// Events are missing from the journal file.
     JournalIncomplete,
-    /// Something of a later version.
+    /// An event kind from a later release.
     #[serde(other)]
     Unknown,
 }
 
 impl Kind {
-    /// Its name: words with hyphens between them.
+    /// The kind's name, in kebab case.
     pub fn name(self) -> String {
         match serde_json::to_value(self) {
             Ok(serde_json::Value::String(name)) => name,
@@ -113,7 +113,7 @@ impl Kind {
         }
     }
 
-    /// Whether somebody should look at it.
+    /// Whether the event needs an operator's attention.
     fn is_bad(self) -> bool {
         matches!(
             self,
@@ -147,38 +147,38 @@ impl Kind {
 /// An event in the journal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterEvent {
-    /// Its number in its journal: later ones have higher ones.
+    /// The sequence number, which increases within one journal.
     pub seq: u64,
-    /// When, in milliseconds since 1970, by the JobManager's clock.
+    /// The event's time, in milliseconds since 1970, by the JobManager's clock.
     pub time_ms: i64,
     /// The epoch in which the JobManager led; 0: it did not.
     pub epoch: u64,
-    /// The JobManager that saw it.
+    /// The JobManager that recorded the event.
     pub jobmanager: String,
-    /// What it is.
+    /// The kind of event.
     pub kind: Kind,
-    /// Who did it: `leader`, `client HOST:PORT`, `taskmanager ID`, `zookeeper`; empty: nobody.
+    /// The initiator: `leader`, `client HOST:PORT`, `taskmanager ID` or `zookeeper`; empty if there is none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub actor: String,
-    /// The job that it is of, 32 hexadecimal digits; empty: of none.
+    /// The job's id, as 32 hexadecimal digits; empty if the event concerns no job.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub job: String,
-    /// What it was done to.
+    /// The affected object.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub subject: String,
-    /// Why, or how.
+    /// The cause or details.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
 }
 
 impl ClusterEvent {
-    /// A line of the journal's file, with its end.
+    /// Serializes the event as a line of the journal file, including the newline.
     pub(super) fn line(&self) -> String {
-        // There is nothing in it that JSON has no form for.
+        // Serialization cannot fail: every field is representable in JSON.
         one_line(&serde_json::to_string(self).unwrap_or_default()).into_owned() + "\n"
     }
 
-    /// Says it in the process's log.
+    /// Writes the event to the process's log.
     pub(super) fn log(&self) {
         let Self { epoch, kind, subject, reason, .. } = self;
         let (actor, job, event) = (some(&self.actor), some(&self.job), kind.name());
@@ -208,31 +208,31 @@ pub struct JournalEntry {
 }
 
 impl JournalEntry {
-    /// Of this kind, and nothing else yet.
+    /// Creates an entry of this kind, with all other fields empty.
     pub fn new(kind: Kind) -> Self {
         let empty = String::new;
         Self { kind, actor: empty(), job: empty(), subject: empty(), reason: empty() }
     }
 
-    /// Who did it.
+    /// Sets the initiator.
     #[must_use]
     pub fn actor(self, actor: impl fmt::Display) -> Self {
         Self { actor: cut(actor.to_string(), MAX_TEXT_BYTES), ..self }
     }
 
-    /// The job's id.
+    /// Sets the job's id.
     #[must_use]
     pub fn job(self, job: impl fmt::Display) -> Self {
         Self { job: cut(job.to_string(), MAX_TEXT_BYTES), ..self }
     }
 
-    /// What it was done to.
+    /// Sets the affected object.
     #[must_use]
     pub fn subject(self, subject: impl fmt::Display) -> Self {
         Self { subject: cut(hidden(&subject.to_string()).into_owned(), MAX_TEXT_BYTES), ..self }
     }
 
-    /// Why, or how.
+    /// Sets the cause or details.
     #[must_use]
     pub fn reason(self, reason: impl fmt::Display) -> Self {
         Self { reason: cut(hidden(&reason.to_string()).into_owned(), MAX_TEXT_BYTES), ..self }
@@ -254,7 +254,7 @@ impl JournalEntry {
     }
 }
 
-/// A text of at most so many bytes; of a longer one the beginning.
+/// Truncates a text that is longer than `max_bytes`.
 pub fn cut(mut text: String, max_bytes: usize) -> String {
     if text.len() > max_bytes {
         let end = (0..=max_bytes - 3).rev().find(|end| text.is_char_boundary(*end)).unwrap_or(0);
@@ -269,7 +269,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_is_a_line_of_json_and_comes_back() {
+    fn event_round_trips_as_one_json_line() {
         let new = JournalEntry::new(Kind::TaskFailed)
             .job("ab")
             .actor("taskmanager t")
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_are_cut_between_characters() {
+    fn texts_are_truncated_at_character_boundaries() {
         let cut = cut("ä".repeat(MAX_TEXT_BYTES), MAX_TEXT_BYTES);
         assert!(cut.len() <= MAX_TEXT_BYTES && cut.ends_with("ä…"), "{}", cut.len());
     }

@@ -19,11 +19,11 @@ const MAX_LINE_BYTES: u64 = 64 << 10;
 pub(super) struct JournalContents {
     /// The latest events, oldest first.
     pub(super) events: VecDeque<ClusterEvent>,
-    /// What is wrong with the files.
+    /// A description of the corruption, if any.
     pub(super) damage: Option<String>,
 }
 
-/// Reads what is there, the older files first.
+/// Reads the journal files, oldest first.
 pub(super) fn read(path: &Path, kept: usize) -> io::Result<JournalContents> {
     let (mut events, mut damaged, mut place) = (VecDeque::new(), 0usize, String::new());
     for path in crate::logs::generations(path, kept) {
@@ -51,7 +51,7 @@ pub(super) fn read(path: &Path, kept: usize) -> io::Result<JournalContents> {
     Ok(JournalContents { events, damage })
 }
 
-/// Opens it to go on after its last whole line.
+/// Opens the file for appending after its last complete line.
 pub(super) fn append(path: &Path, max_bytes: u64, kept: usize) -> io::Result<RotatingFile> {
     cut_torn_line(path)?;
     RotatingFile::open(path, max_bytes, kept)
@@ -69,7 +69,7 @@ fn cut_torn_line(path: &Path) -> io::Result<()> {
     let mut end = Vec::new();
     (&mut file).take(MAX_LINE_BYTES).read_to_end(&mut end)?;
     let whole = end.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
-    // Without any line's end in so much of it, it is no journal's end: it stays as it is.
+    // A tail this long without a newline is not a torn journal line, so it is left unchanged.
     if (whole > 0 || begin == 0) && whole < end.len() {
         file.set_len(begin + whole as u64)?;
     }
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn older_files_come_first_and_damage_costs_its_own_lines_only() {
+    fn older_files_are_read_first_and_only_corrupt_lines_are_lost() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("events");
         let mut file = append(&path, 400, 2).expect("opened");
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_without_end_is_bounded() {
+    fn unterminated_line_is_read_with_a_size_limit() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("events");
         std::fs::write(&path, vec![b'x'; 3 * MAX_LINE_BYTES as usize]).expect("written");

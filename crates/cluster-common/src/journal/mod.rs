@@ -34,11 +34,11 @@ const MAX_QUEUED_EVENTS: usize = 1_024;
 /// Location and rotation limits of a journal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JournalOptions {
-    /// Its file; older ones stand beside it, with a number at their end.
+    /// The current file. Rotated files have a numeric suffix.
     pub path: PathBuf,
-    /// A file is no larger, bytes.
+    /// Maximum size of one file.
     pub max_bytes: u64,
-    /// So many older ones are kept.
+    /// Number of rotated files to retain.
     pub kept: usize,
 }
 
@@ -56,7 +56,8 @@ pub struct JobJournal {
 }
 
 impl JobJournal {
-    /// Writes down what became of a revision of a configuration document: `Err` says why it is ignored.
+    /// Records whether a revision of a configuration document took effect. `Err` holds the reason for
+    /// ignoring it.
     pub fn configuration(&self, document: &str, outcome: Result<String, &str>) {
         let new = match outcome {
             Ok(how) => JournalEntry::new(Kind::ConfigInForce).reason(how),
@@ -68,16 +69,16 @@ impl JobJournal {
 
 struct JournalState {
     jobmanager: String,
-    /// In which the JobManager leads; 0: it does not.
+    /// The JobManager's leader epoch; 0 while it does not lead.
     epoch: AtomicU64,
     ring: Mutex<EventRing>,
     file: Option<SyncSender<String>>,
-    /// Events that the file misses and that nobody was told of yet.
+    /// The number of events that were left out of the file and are not reported yet.
     missed: AtomicU64,
 }
 
 impl Journal {
-    /// One that is kept where `options` say, or only in memory without.
+    /// Opens a file-backed journal, or an in-memory one if there are no `options`.
     ///
     /// # Errors
     /// As [`Self::open`].
@@ -90,16 +91,18 @@ impl Journal {
         Self::open(jobmanager, path, *max_bytes, *kept).map_err(failed)
     }
 
-    /// One that lasts as long as the process.
+    /// Creates a journal that is not persisted.
     #[doc(hidden)]
     pub fn in_memory(jobmanager: &str) -> Self {
         Self::new(jobmanager, EventRing::default(), None)
     }
 
-    /// One that goes on with what stands in a file of this name, and in at most `kept` older ones beside it, each of at most `max_bytes`.
+    /// Opens a journal, and loads the events in `path` and in up to `kept` rotated files. Files are rotated
+    /// at `max_bytes`.
     ///
     /// # Errors
-    /// When the file cannot be read or written, or the system gives no thread. What is damaged in it is an event, and no error.
+    /// When the file cannot be read or written, or a thread cannot be spawned. Corruption is recorded as an
+    /// event instead.
     pub fn open(jobmanager: &str, path: &Path, max_bytes: u64, kept: usize) -> io::Result<Self> {
         let found = file::read(path, kept)?;
         let mut appended = file::append(path, max_bytes, kept)?;
@@ -133,18 +136,18 @@ impl Journal {
         }))
     }
 
-    /// The JobManager leads in this epoch from now on; 0: it does not.
+    /// Sets the leader epoch for later events; 0 if the JobManager does not lead.
     #[doc(hidden)]
     pub fn set_epoch(&self, epoch: u64) {
         self.0.epoch.store(epoch, Ordering::Relaxed);
     }
 
-    /// Whether the JobManager leads. What all JobManagers see is written down by the one that does.
+    /// Whether the JobManager leads. Only the leader records events that all JobManagers observe.
     pub fn leads(&self) -> bool {
         self.0.epoch.load(Ordering::Relaxed) > 0
     }
 
-    /// Writes something down, and logs it. Never waits.
+    /// Records and logs an event, without blocking.
     pub fn record(&self, new: JournalEntry) {
         if let Err(lost) = self.keep(new) {
             let missed = self.0.missed.fetch_add(lost, Ordering::Relaxed) + lost;
@@ -180,7 +183,7 @@ impl Journal {
         }
     }
 
-    /// The latest events that are asked for, oldest first.
+    /// The latest matching events, oldest first.
     pub fn select(&self, query: &EventFilter) -> Vec<ClusterEvent> {
         self.ring().select(query)
     }
@@ -212,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn events_survive_a_restart_and_a_torn_line_is_said() {
+    fn events_survive_a_restart_and_a_torn_line_is_reported() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("jobmanager-0.events.jsonl");
         let open = |name: &str| Journal::open(name, &path, 1 << 20, 1).expect("opened");

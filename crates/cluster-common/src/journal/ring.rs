@@ -13,11 +13,11 @@ pub const MAX_EVENTS: usize = 4_096;
 /// Selects journal events.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EventFilter {
-    /// Of this job.
+    /// Selects only this job's events.
     pub job: Option<String>,
-    /// Not before this, in milliseconds since 1970.
+    /// The earliest event time, in milliseconds since 1970.
     pub since_ms: i64,
-    /// The latest so many.
+    /// Maximum number of events. The latest are selected.
     pub limit: usize,
 }
 
@@ -40,7 +40,7 @@ pub(super) struct EventRing {
 }
 
 impl EventRing {
-    /// One that goes on after these, oldest first.
+    /// Creates a buffer with these events, oldest first.
     pub(super) fn of(events: VecDeque<ClusterEvent>) -> Self {
         let next = events.back().map_or(0, |event| event.seq + 1);
         Self { events, next }
@@ -67,12 +67,12 @@ impl EventRing {
     }
 }
 
-/// The events of several journals as one: by time, each once, the latest `limit`.
+/// Merges journals by time, removes duplicates, and returns the latest `limit` events.
 pub fn merge(journals: Vec<Vec<ClusterEvent>>, limit: usize) -> Vec<ClusterEvent> {
     let mut all: Vec<ClusterEvent> = journals.into_iter().flatten().collect();
     let order = |event: &ClusterEvent| (event.time_ms, event.jobmanager.clone(), event.seq);
     all.sort_by_cached_key(order);
-    // A process that took the place of another in its log directory has that one's events as well.
+    // A process that took over another's name in the log directory also has that process's events.
     all.dedup_by(|a, b| order(a) == order(b));
     all.split_off(all.len().saturating_sub(limit))
 }
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_are_kept_and_numbered() {
+    fn latest_events_are_retained_and_numbered() {
         let mut ring = EventRing::default();
         for time in 0..MAX_EVENTS as i64 + 10 {
             ring.push(event(ring.next(), time, "jm", if time % 2 == 0 { "a" } else { "b" }));
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn journals_are_merged_by_time_and_nothing_is_told_twice() {
+    fn journals_are_merged_by_time_without_duplicates() {
         let one = vec![event(0, 10, "a", "x"), event(1, 30, "a", "x")];
         let two = vec![event(0, 10, "a", "x"), event(0, 20, "b", "x"), event(1, 30, "b", "x")];
         let merged = merge(vec![one, two], 3);

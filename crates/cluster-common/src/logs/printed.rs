@@ -17,7 +17,7 @@ const MAX_BYTES: u64 = 4 << 20;
 /// The suffix that these files add to the name of the process's standard output file.
 const FILE_SUFFIX: &str = "out.job-";
 
-/// The ending of a job's file.
+/// The suffix of a job's output file.
 pub fn printed_by(job: &str) -> String {
     format!("{FILE_SUFFIX}{job}")
 }
@@ -26,12 +26,12 @@ pub fn printed_by(job: &str) -> String {
 #[derive(Debug)]
 pub struct JobOutputFiles {
     place: LogNameLease,
-    /// By job; the one that began last is the last.
+    /// The files by job id, oldest first.
     files: Vec<(String, RotatingFile)>,
 }
 
 impl JobOutputFiles {
-    /// None yet: those of the process that had the name before go.
+    /// Starts without files, and deletes those of the previous process with this name.
     pub fn new(place: LogNameLease) -> Self {
         for file in place.files().list().iter().filter(|file| file.name.contains(FILE_SUFFIX)) {
             let path = place.file("out").with_file_name(&file.name);
@@ -40,10 +40,10 @@ impl JobOutputFiles {
         Self { place, files: Vec::new() }
     }
 
-    /// Keeps lines of a job.
+    /// Appends lines to a job's file.
     ///
     /// # Errors
-    /// What the system says.
+    /// When the file cannot be opened or written.
     pub fn append(&mut self, job: &str, lines: &[u8]) -> io::Result<()> {
         if let Some((_, file)) = self.files.iter_mut().find(|(known, _)| known == job) {
             return file.append(lines);
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_job_has_its_file_and_few_are_kept() {
+    fn each_job_has_its_own_file_up_to_the_limit() {
         let directory = tempfile::tempdir().expect("a directory");
         let place = LogNameLease::take(directory.path(), "taskmanager").expect("a name");
         let names = || place.files().list().into_iter().map(|file| file.name).collect::<Vec<_>>();

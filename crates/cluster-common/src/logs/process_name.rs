@@ -25,10 +25,10 @@ pub struct LogNameLease {
 }
 
 impl LogNameLease {
-    /// Takes a name for a process of this kind. The directory is made if it is not there.
+    /// Reserves a name for a process of this kind. Creates the directory if it is missing.
     ///
     /// # Errors
-    /// When the directory cannot be made or written to, or is full of living processes.
+    /// When the directory cannot be created or written to, or all names are in use.
     pub fn take(directory: &Path, kind: &str) -> io::Result<Self> {
         private::create_dir_all(directory)?;
         for number in 0..MAX_PROCESSES {
@@ -47,12 +47,12 @@ impl LogNameLease {
         &self.name
     }
 
-    /// The file of this name with an ending.
+    /// The path of this process's file with the given extension.
     pub fn file(&self, ending: &str) -> PathBuf {
         self.directory.join(format!("{}.{ending}", self.name))
     }
 
-    /// All files of this name, to be read.
+    /// Read access to this process's files.
     pub fn files(&self) -> LogFiles {
         LogFiles::new(&self.directory, &self.name)
     }
@@ -69,7 +69,7 @@ fn try_lock(file: &File) -> io::Result<bool> {
     }
 }
 
-/// Elsewhere all processes take the first name.
+/// Without file locking on this platform, all processes take the first name.
 #[cfg(not(unix))]
 fn try_lock(_: &File) -> io::Result<bool> {
     Ok(true)
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_one_processs_and_comes_back() {
+    fn name_is_exclusive_and_reused_after_release() {
         let directory = tempfile::tempdir().expect("a directory");
         let take = |kind: &str| LogNameLease::take(&directory.path().join("log"), kind).expect("a name");
         let (first, second, other) = (take("jobmanager"), take("jobmanager"), take("taskmanager"));
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_directory_is_an_error() {
+    fn path_that_is_not_a_directory_is_an_error() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         assert!(LogNameLease::take(file.path(), "jobmanager").is_err());
     }

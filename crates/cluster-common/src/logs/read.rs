@@ -28,23 +28,23 @@ pub struct LogFiles {
 pub struct LogFile {
     /// Its name.
     pub name: String,
-    /// Its size, bytes.
+    /// The size in bytes.
     pub size: u64,
-    /// When it was written to last, in milliseconds since 1970.
+    /// The modification time, in milliseconds since 1970.
     pub modified_ms: u64,
 }
 
 /// A chunk of a log file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogChunk {
-    /// What stands there.
+    /// The chunk's content.
     pub bytes: Vec<u8>,
-    /// The size of the file, bytes.
+    /// The size of the whole file, in bytes.
     pub size: u64,
 }
 
 impl LogFiles {
-    /// Those of the process of this name.
+    /// The log files of the process called `name`.
     pub fn new(directory: &Path, name: &str) -> Self {
         Self { directory: directory.to_owned(), prefix: format!("{name}.") }
     }
@@ -54,16 +54,16 @@ impl LogFiles {
         format!("{}log", self.prefix)
     }
 
-    /// The name of what was written to standard output.
+    /// The name of the standard output file.
     pub fn out(&self) -> String {
         format!("{}out", self.prefix)
     }
 
-    /// All of them, by name.
+    /// Lists the files, sorted by name.
     pub fn list(&self) -> Vec<LogFile> {
         let mut files = Vec::new();
         for entry in std::fs::read_dir(&self.directory).into_iter().flatten().flatten() {
-            // Of a link this is the link.
+            // This does not follow symbolic links.
             let Ok(data) = entry.metadata() else { continue };
             let (Ok(name), true) = (entry.file_name().into_string(), data.is_file()) else { continue };
             if !name.starts_with(&self.prefix) {
@@ -80,7 +80,7 @@ impl LogFiles {
         files
     }
 
-    /// What stands in a file from `offset` on, at most [`MAX_CHUNK_BYTES`]. Beyond its end there is nothing.
+    /// Reads at most [`MAX_CHUNK_BYTES`] from `offset`. Past the end of the file, the chunk is empty.
     ///
     /// # Errors
     /// [`io::ErrorKind::NotFound`] for a name that is not listed.
@@ -126,7 +126,7 @@ mod tests {
 
     #[cfg(unix)]
     #[test]
-    fn a_link_leads_nowhere() {
+    fn symbolic_link_is_not_followed() {
         let directory = tempfile::tempdir().expect("a directory");
         std::os::unix::fs::symlink("/etc/hostname", directory.path().join("tm-1.log")).expect("made");
         let files = LogFiles::new(directory.path(), "tm-1");
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_piece_is_bounded() {
+    fn chunk_size_is_bounded() {
         let directory = tempfile::tempdir().expect("a directory");
         let length = MAX_CHUNK_BYTES as usize + 10;
         std::fs::write(directory.path().join("a.log"), vec![b'x'; length]).expect("written");

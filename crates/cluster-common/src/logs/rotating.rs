@@ -18,12 +18,12 @@ pub struct RotatingFile {
     bytes: u64,
     max_bytes: u64,
     kept: usize,
-    /// How long a file stays though there are more, and how many stay at most.
+    /// The age up to which extra files are retained, and the maximum number of files.
     young: Option<(Duration, usize)>,
 }
 
 impl RotatingFile {
-    /// Opens it, to go on at its end.
+    /// Opens the file for appending.
     ///
     /// # Errors
     /// When it cannot be opened for writing.
@@ -33,12 +33,12 @@ impl RotatingFile {
         Ok(Self { path: path.to_owned(), file, bytes, max_bytes: max_bytes.max(1), kept, young: None })
     }
 
-    /// The same, but files that were written to within this time stay, up to `most` of them.
+    /// Also retains the files that were modified within `time`, up to `most` of them.
     pub fn keeping_for(self, time: Duration, most: usize) -> Self {
         Self { young: Some((time, most)), ..self }
     }
 
-    /// Where it is.
+    /// The path of the current file.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -46,7 +46,7 @@ impl RotatingFile {
     /// Appends, in a new file if this one is full.
     ///
     /// # Errors
-    /// What the system says; part of it may have been written.
+    /// On an I/O error. The bytes may have been written in part.
     pub fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         let most = usize::try_from(self.max_bytes).unwrap_or(usize::MAX);
         let bytes = &bytes[..bytes.len().min(most)];
@@ -73,7 +73,7 @@ impl RotatingFile {
             }
         }
         std::fs::rename(&self.path, numbered(&self.path, 1))?;
-        // What was young once may be beyond all that is kept.
+        // Files that were retained for being recent may now exceed the limit.
         for number in kept + 1.. {
             match std::fs::remove_file(numbered(&self.path, number)) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => break,
@@ -85,19 +85,19 @@ impl RotatingFile {
         Ok(())
     }
 
-    /// How many files there would be if none that is young goes.
+    /// The number of rotated files that is needed to retain all recent ones.
     fn young_ones(&self) -> usize {
         let Some((time, most)) = self.young else { return 0 };
         let is_young = |path: PathBuf| {
             let written = std::fs::metadata(path).and_then(|metadata| metadata.modified());
             written.is_ok_and(|written| written.elapsed().map_or(true, |elapsed| elapsed < time))
         };
-        // The file that is full becomes one of them.
+        // The current file is about to be rotated, so it counts too.
         1 + (1..most).take_while(|number| is_young(numbered(&self.path, *number))).count()
     }
 }
 
-/// All files of it that are there, oldest first.
+/// The log's existing files, oldest first.
 pub fn generations(path: &Path, kept: usize) -> Vec<PathBuf> {
     let older = (1..=kept).rev().map(|number| numbered(path, number));
     older.chain([path.to_owned()]).filter(|path| path.exists()).collect()
@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_bounded_and_lines_stay_whole() {
+    fn rotation_bounds_the_size_and_splits_no_line() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("a.log");
         for _restart in 0..2 {
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_long_is_cut_and_without_older_files_it_begins_anew() {
+    fn oversized_record_is_truncated_and_file_without_backups_starts_over() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("a.log");
         let mut file = RotatingFile::open(&path, 5, 0).expect("opened");
