@@ -1,4 +1,4 @@
-//! How fast Arrow batches go from one process to another, beside a bare TCP loop of as many bytes.
+//! Measures the throughput of Arrow batches between two processes, compared with plain TCP.
 //!
 //! Two processes on loopback; batches of 8192 rows like Nexmark's bids. The exchange's figure holds encoding, credit, both
 //! runtimes and decoding with validation: a consumer has whole, checked batches. The bare loop writes 1 MiB at a time from

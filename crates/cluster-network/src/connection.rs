@@ -108,7 +108,7 @@ pub(super) async fn read(
                 let frame = input.payload(length).await?;
                 end.deliver(kind, Buffer::from(frame));
             }
-            // Its receiver has left, with its generation.
+            // The receiver was dropped when its generation ended.
             None => {
                 counters.frames_dropped.fetch_add(1, Ordering::Relaxed);
                 input.skip(length).await?;
@@ -144,7 +144,8 @@ impl<R: AsyncRead + Unpin> FrameReader<'_, R> {
         }
     }
 
-    /// A payload in memory of its own. Allocators align that for any type; Arrow copies columns where one does not.
+    /// Reads a payload into its own allocation. Allocators usually align it for any type; otherwise Arrow
+    /// copies the columns.
     async fn payload(&mut self, length: usize) -> Result<Bytes, ConnectionError> {
         let here = self.scratch.len().min(length);
         let mut payload = BytesMut::with_capacity(length.min(MAX_INITIAL_ALLOCATION));
@@ -205,7 +206,7 @@ struct WriteBatch {
 }
 
 impl WriteBatch {
-    /// Adds a frame. Returns whether another one is welcome.
+    /// Adds a frame. Returns whether the batch has room for more.
     fn add(&mut self, frame: OutFrame) -> bool {
         self.copy(&frame.header.encode());
         self.bytes += HEADER_BYTES + frame.header.length as usize;

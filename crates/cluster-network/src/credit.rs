@@ -23,7 +23,7 @@ const MAX_CONTROLS: u64 = 4096;
 /// Maximum total size of the control messages that a receiver buffers.
 const MAX_CONTROL_BYTES: u64 = 64 << 20;
 
-/// What a frame weighs.
+/// The credit cost of a frame.
 pub(super) fn cost(kind: FrameKind, length: usize) -> u64 {
     match kind {
         FrameKind::Data => length as u64 + CONTROL_COST,
@@ -31,7 +31,7 @@ pub(super) fn cost(kind: FrameKind, length: usize) -> u64 {
     }
 }
 
-/// Whether a batch may join what is out.
+/// Whether a batch may be sent while `out` bytes are in flight.
 fn fits(window: u64, out: u64, cost: u64) -> bool {
     out <= window / 4 || out.saturating_add(cost) <= window
 }
@@ -73,11 +73,11 @@ impl SendWindow {
 #[derive(Debug)]
 pub(super) struct ReceiveWindow {
     window: u64,
-    /// Arrived and not consumed.
+    /// Bytes that were received and not consumed yet.
     held: u64,
     controls: u64,
     control_bytes: u64,
-    /// Consumed and not given back.
+    /// Bytes that were consumed and not granted back yet.
     consumed: u64,
 }
 
@@ -86,7 +86,7 @@ impl ReceiveWindow {
         Self { window, held: 0, controls: 0, control_bytes: 0, consumed: 0 }
     }
 
-    /// Before a frame is read.
+    /// Checks a frame against the window, before its payload is read.
     pub(super) fn on_arrival(&mut self, kind: FrameKind, length: usize) -> Result<(), ProtocolViolation> {
         let cost = cost(kind, length);
         match kind {
@@ -113,7 +113,7 @@ impl ReceiveWindow {
         Ok(())
     }
 
-    /// After the task took a frame: what is to be given back now.
+    /// Records that the task has consumed a frame. Returns the credit to grant now, if any.
     pub(super) fn on_consumed(&mut self, kind: FrameKind, length: usize) -> Option<u64> {
         let cost = cost(kind, length);
         self.held = self.held.saturating_sub(cost);
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn who_sends_beyond_the_window_is_found_out_and_controls_are_bounded() {
+    fn exceeding_the_window_or_the_control_limit_is_a_violation() {
         let mut window = ReceiveWindow::new(1000);
         window.on_arrival(FrameKind::Data, 5000).expect("nothing else is held");
         assert!(window.on_arrival(FrameKind::Data, 1).is_err());
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn credit_goes_back_in_quarters_of_the_window_or_of_what_is_there() {
+    fn credit_is_granted_at_a_quarter_window_or_when_the_buffer_drains() {
         let mut window = ReceiveWindow::new(1000);
         for _ in 0..4 {
             window.on_arrival(FrameKind::Data, 100).expect("fits");

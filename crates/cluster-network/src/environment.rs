@@ -76,14 +76,14 @@ pub struct NetworkEnvironment {
 }
 
 struct ExchangeState {
-    /// Where others reach this process.
+    /// This process's advertised address.
     address: Arc<str>,
     links: Mutex<Links>,
     counters: Arc<Counters>,
     connect_timeout: Duration,
     tls: Option<InternalTls>,
     runtime: Handle,
-    /// Takes the connections of those who read tables.
+    /// Handles connections from readers of materialized tables.
     readers: OnceLock<TableReaderHandler>,
     monitor: OnceLock<Monitor>,
     /// The unreachable peers, each with the task that probes it.
@@ -123,10 +123,10 @@ impl Stream {
 }
 
 impl NetworkEnvironment {
-    /// Listens. What reads and writes runs on the runtime of the caller.
+    /// Starts listening. The I/O tasks run on the caller's runtime.
     ///
     /// # Errors
-    /// When the port is taken, or TLS's files are not right.
+    /// When the port is in use, or the TLS files are invalid.
     pub async fn start(settings: &NetworkSettings) -> Result<Self, Error> {
         let bind = (settings.bind_host.as_str(), settings.port);
         let listen = |source| Error::Listen { address: format!("{}:{}", bind.0, bind.1), source };
@@ -157,7 +157,7 @@ impl NetworkEnvironment {
         &self.shared.address
     }
 
-    /// Says who takes the connections of those who read tables. The first one counts.
+    /// Sets the handler for connections from table readers. Only the first call has an effect.
     #[doc(hidden)]
     pub fn take_readers(&self, readers: impl Fn(TableSocket) -> io::Result<()> + Send + Sync + 'static) {
         self.shared.readers.get_or_init(|| Box::new(readers));
@@ -187,7 +187,7 @@ impl NetworkEnvironment {
         });
     }
 
-    /// What it has done.
+    /// The current data exchange counters.
     pub fn stats(&self) -> NetworkStats {
         let links = lock(&self.shared.links);
         let connected = |link: &&Arc<Link>| link.is_connected() && !link.is_lost();
@@ -269,7 +269,7 @@ impl ExchangeState {
         loop {
             let last = match timeout_at(deadline, self.dial(link)).await {
                 Ok(Ok(())) => return Ok(()),
-                // What is not going to change is not tried again.
+                // Permanent errors are not retried.
                 Ok(Err(e)) if e.kind() == io::ErrorKind::InvalidData => return Err(e),
                 Ok(Err(e)) => e,
                 Err(_) => wrong(format!("no response within {:?}", self.connect_timeout)),
@@ -324,13 +324,13 @@ impl ExchangeState {
         }
     }
 
-    /// A process has connected.
+    /// Performs the handshake of the accepting side.
     async fn answer(self: &Arc<Self>, mut stream: TcpStream) -> io::Result<()> {
         self.configure(&stream)?;
         let mut first = [0];
         let is_there = stream.peek(&mut first).await? > 0;
         if let Some(side) = tls_mismatch::other_settings(first[0], self.tls.is_some()).filter(|_| is_there) {
-            // What is not read would take the answer along.
+            // Closing with unread data would reset the connection, and discard the response.
             let _ = stream.read(&mut [0; 16 << 10]).await?;
             stream.write_all(&tls_mismatch::PROTOCOL_VERSION_ALERT).await?;
             return Err(wrong(tls_mismatch::explain_side(side)));
@@ -397,7 +397,7 @@ impl ExchangeState {
         Ok(())
     }
 
-    /// It is a reader of tables.
+    /// Passes a table reader's connection to its handler.
     fn hand_over(&self, socket: TableSocket) -> io::Result<()> {
         self.readers.get().ok_or_else(|| wrong("this process does not serve materialized tables"))?(socket)
     }
@@ -469,7 +469,7 @@ impl ExchangeState {
         self.mark_reachable(&peer);
     }
 
-    /// A link that is lost makes room for the next one.
+    /// Removes a failed link, so that a new one can replace it.
     fn forget(&self, link: &Arc<Link>) {
         let mut links = lock(&self.links);
         if links.by_peer.get(&link.peer).is_some_and(|known| Arc::ptr_eq(known, link)) {
@@ -478,7 +478,7 @@ impl ExchangeState {
     }
 }
 
-/// A failure that says what to change, where settings of TLS do not fit.
+/// Adds the remedy to an error that mismatched TLS settings have caused.
 fn explained(error: io::Error) -> io::Error {
     match tls_mismatch::explain(&error) {
         Some(reason) => wrong(reason),
@@ -504,7 +504,7 @@ async fn accept(shared: Weak<ExchangeState>, listener: TcpListener) {
             let answered = answered.unwrap_or_else(|_| Err(wrong("the handshake timed out")));
             if let Err(error) = answered {
                 if error.kind() == io::ErrorKind::UnexpectedEof {
-                    // Somebody who only wanted to know whether anybody listens.
+                    // The peer only checked whether the port is open.
                     tracing::debug!(%from, "a data exchange connection was closed before the handshake");
                     return;
                 }

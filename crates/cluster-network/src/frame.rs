@@ -1,7 +1,7 @@
 //! The frame format of the data exchange: a 16-byte header and a payload.
 //!
 //! The header is `kind u8, 0 0 0, payload length u32, handle u64`, little endian. A handle identifies a
-//! channel within one connection and direction. The receiver chooses it and announces it in `OpenConnection`. Handles
+//! channel within one connection and direction. The receiver chooses it and announces it in `Open`. Handles
 //! are never reused, so a late frame matches no channel.
 //!
 //! Invariant: a length is checked against the limit for its kind before any memory is allocated.
@@ -25,13 +25,13 @@ pub(super) enum Kind {
     Data = 1,
     /// A watermark, barrier, idleness or end.
     Control = 2,
-    /// From the receiver: the channel of this name has this handle and this window.
+    /// From the receiver: announces a channel's handle and window.
     Open = 3,
-    /// From the receiver: so much was consumed.
+    /// From the receiver: grants credit for consumed bytes.
     Grant = 4,
-    /// From the receiver: nothing more is wanted.
+    /// From the receiver: closes the channel.
     Close = 5,
-    /// The sender has left.
+    /// From the sender: ends the channel.
     Finish = 6,
 }
 
@@ -80,7 +80,7 @@ impl Header {
 const OPEN_BYTES: usize = 44;
 const GRANT_BYTES: usize = 8;
 
-/// The payload of `OpenConnection`.
+/// The payload of an `Open` frame.
 pub(super) fn encode_open(id: &ChannelId, window: u64) -> [u8; OPEN_BYTES] {
     let mut bytes = [0; OPEN_BYTES];
     bytes[..16].copy_from_slice(&id.job);
@@ -109,7 +109,7 @@ pub(super) fn decode_open(bytes: &[u8]) -> Result<(ChannelId, u64), ProtocolViol
     Ok((id, decode_grant(window)?))
 }
 
-/// Reads the payload of `Grant`, bytes.
+/// Decodes the payload of `Grant`: the credit in bytes.
 pub(super) fn decode_grant(bytes: &[u8]) -> Result<u64, ProtocolViolation> {
     let bytes = bytes.try_into().map_err(|_| ProtocolViolation("malformed Grant frame".into()))?;
     Ok(u64::from_le_bytes(bytes))
@@ -123,7 +123,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_a_header_within_limits_or_none(bytes: [u8; HEADER_BYTES], kind in 0u8..8) {
+        fn arbitrary_bytes_decode_to_a_header_within_limits_or_fail(bytes: [u8; HEADER_BYTES], kind in 0u8..8) {
             let mut bytes = bytes;
             bytes[0] = kind;
             let pad = bytes[1] & 1;
@@ -135,7 +135,7 @@ mod tests {
         }
 
         #[test]
-        fn an_open_comes_back(job: [u8; 16], generation: u64, edge: u32, producer: u32, consumer: u32, window: u64) {
+        fn open_payload_round_trips(job: [u8; 16], generation: u64, edge: u32, producer: u32, consumer: u32, window: u64) {
             let id = ChannelId { job, generation, edge, producer, consumer };
             prop_assert_eq!(decode_open(&encode_open(&id, window)), Ok((id, window)));
             prop_assert!(decode_open(&encode_open(&id, window)[1..]).is_err());
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_comes_back_and_has_its_limit() {
+    fn each_frame_kind_round_trips_and_enforces_its_limit() {
         use Kind::{Close, Control, Data, Finish, Grant, Open};
         let limits = [
             (Data, MAX_DATA_BYTES),

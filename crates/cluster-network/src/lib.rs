@@ -45,9 +45,9 @@ pub use self::tls::TlsSettings;
 /// A process's data exchange counters since it started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct NetworkStats {
-    /// Connections to other processes that there are now.
+    /// The number of open connections to other processes.
     pub connections: usize,
-    /// Frames whose receiver had left.
+    /// Frames that were dropped because their receiver was closed.
     pub frames_dropped: u64,
     /// Bytes of frames that were read.
     pub bytes_in: u64,

@@ -43,18 +43,18 @@ pub(super) struct ReceiverEnd {
 struct ReceiveQueue {
     frames: VecDeque<(FrameKind, Buffer)>,
     window: ReceiveWindow,
-    /// The sender has left.
+    /// Whether the sender has ended the channel.
     finished: bool,
     lost: Option<Arc<str>>,
 }
 
 impl ReceiverEnd {
-    /// Before a frame is read.
+    /// Checks a frame against the channel's window, before its payload is read.
     pub(super) fn admit(&self, kind: FrameKind, length: usize) -> Result<(), ProtocolViolation> {
         lock(&self.state).window.on_arrival(kind, length)
     }
 
-    /// A frame was read.
+    /// Queues a received frame for the task.
     pub(super) fn deliver(&self, kind: FrameKind, frame: Buffer) {
         let was_empty = {
             let mut state = lock(&self.state);
@@ -73,7 +73,7 @@ struct LinkState {
     next_handle: u64,
     is_connected: bool,
     lost: Option<Arc<str>>,
-    /// What reads and writes, or tries to connect.
+    /// The async tasks that connect, read and write.
     tasks: Vec<AbortHandle>,
 }
 
@@ -82,7 +82,7 @@ pub(super) struct Link {
     /// Address of the other process.
     pub(super) peer: Arc<str>,
     state: Mutex<LinkState>,
-    /// Somebody has something to send.
+    /// Wakes the writer when there are frames to send.
     pending: Notify,
     pub(super) activity: Activity,
     /// Held during a handshake, so that two processes that dial each other agree on one connection.
@@ -156,7 +156,7 @@ impl Link {
         lock(&self.state).is_connected
     }
 
-    /// Keeps a task that works for the link; it ends with the link.
+    /// Registers an async task that is aborted when the link ends.
     pub(super) fn keep(&self, task: AbortHandle) {
         let mut state = lock(&self.state);
         match state.lost {
@@ -165,7 +165,7 @@ impl Link {
         }
     }
 
-    /// There is a connection. False when there was one already.
+    /// Marks the link as connected. Returns `false` if it already was.
     pub(super) fn connect(&self) -> bool {
         let mut state = lock(&self.state);
         !std::mem::replace(&mut state.is_connected, true) && state.lost.is_none()
@@ -190,7 +190,7 @@ impl Link {
             lock(&end.state).lost = Some(reason.clone());
             end.consumer.notify();
         }
-        // The caller may be one of them, and ends when it next waits.
+        // The caller may be one of these tasks, and is aborted at its next await.
         tasks.iter().for_each(AbortHandle::abort);
     }
 
@@ -219,7 +219,7 @@ impl Link {
         self.pending.notify_one();
     }
 
-    /// The receiver with this handle, unless it has left.
+    /// The receiver with this handle, unless it was dropped.
     pub(super) fn receiver_of(&self, handle: u64) -> Option<Arc<ReceiverEnd>> {
         lock(&self.state).receivers.get(&handle).cloned()
     }
@@ -278,7 +278,7 @@ impl FrameSender for LinkSender {
             drop(state);
             return self.check_connection();
         }
-        // Under the lock, so that this is not written over what a grant says later.
+        // Store the flag under the lock, so that it cannot overwrite the result of a later grant.
         let has_room = state.outbox.push(self.key, kind, parts, monotonic::now());
         self.end.has_room.store(has_room, Ordering::Release);
         drop(state);

@@ -1,7 +1,7 @@
 //! Schedules the outgoing frames of one connection. Performs no I/O.
 //!
 //! A channel's frames are sent in order, as its credit allows; channels are served round-robin. Flow control
-//! frames (`OpenConnection`, `Grant`, `Close`) have priority. Invariants: a channel without credit blocks no other
+//! frames (`Open`, `Grant`, `Close`) have priority. Invariants: a channel without credit blocks no other
 //! channel. [`InFlight`] decides whether a channel has capacity, and counts the frames queued here too. There
 //! is at most one pending flow control frame of each kind per channel.
 
@@ -43,7 +43,7 @@ struct OutgoingChannel<W> {
     window: SendWindow,
     queue: VecDeque<QueuedFrame>,
     in_flight: InFlight,
-    /// It is in `ready`.
+    /// Whether the channel is in the `ready` queue.
     is_ready: bool,
     /// The sender was dropped.
     finished: bool,
@@ -52,7 +52,8 @@ struct OutgoingChannel<W> {
 }
 
 impl<W> OutgoingChannel<W> {
-    /// Credit comes back in steps that fit the receiver's window: with another one the sender could wait forever.
+    /// Binds the channel to its receiver. The windows must match, or the sender could wait forever: credit is
+    /// granted in steps that depend on the receiver's window.
     fn open(&mut self, handle: u64, window: u64) -> Result<(), ProtocolViolation> {
         let Self { id, capacity, .. } = self;
         if window != *capacity {
@@ -80,7 +81,7 @@ impl<W> OutgoingChannel<W> {
 /// What a handle that the peer opened refers to: a sender, or a channel whose sender does not exist yet.
 enum ChannelBinding {
     Sender(SenderKey),
-    /// Its sender is not here yet.
+    /// The channel's sender is not registered yet.
     Waiting(ChannelId),
 }
 
@@ -96,7 +97,7 @@ pub(super) struct Outbox<W> {
     next_key: SenderKey,
     by_id: HashMap<ChannelId, SenderKey>,
     by_handle: HashMap<u64, ChannelBinding>,
-    /// Handles and windows of receivers whose senders are not here yet.
+    /// Handles and windows of receivers whose senders are not registered yet.
     waiting: HashMap<ChannelId, (u64, u64)>,
     ready: VecDeque<SenderKey>,
     notices: VecDeque<FlowControlFrame>,
@@ -125,7 +126,7 @@ impl<W: Clone> Outbox<W> {
         }
     }
 
-    /// A task wants to send on a channel.
+    /// Registers the sender of a channel.
     pub(super) fn register(
         &mut self,
         id: ChannelId,
@@ -156,7 +157,7 @@ impl<W: Clone> Outbox<W> {
         Ok(key)
     }
 
-    /// A task sends. Returns whether there still is room.
+    /// Queues a frame. Returns whether the channel still has capacity.
     pub(super) fn push(&mut self, key: SenderKey, kind: FrameKind, parts: Vec<Buffer>, now: Instant) -> bool {
         let Some(outgoing) = self.senders.get_mut(&key) else { return false };
         if !outgoing.closed {
@@ -176,8 +177,8 @@ impl<W: Clone> Outbox<W> {
         outgoing.has_room()
     }
 
-    /// A task's sender was dropped. What it sent is still delivered if the receiver is there; if there never was one, nobody
-    /// will ask for it.
+    /// Handles a dropped sender. Its queued frames are still delivered, unless no receiver ever opened the
+    /// channel.
     pub(super) fn finish(&mut self, key: SenderKey) {
         let Some(outgoing) = self.senders.get_mut(&key) else { return };
         outgoing.finished = true;
@@ -188,7 +189,7 @@ impl<W: Clone> Outbox<W> {
         }
     }
 
-    /// The peer has a receiver.
+    /// Handles an `Open` frame, which announces a receiver at the peer.
     pub(super) fn on_open(
         &mut self,
         handle: u64,
@@ -216,7 +217,7 @@ impl<W: Clone> Outbox<W> {
         Ok(())
     }
 
-    /// The peer's receiver has consumed. Returns whom to wake: there is room again.
+    /// Handles a credit grant. Returns the sender to wake if it has capacity again.
     pub(super) fn on_grant(
         &mut self,
         handle: u64,
@@ -253,12 +254,12 @@ impl<W: Clone> Outbox<W> {
         }
     }
 
-    /// Tells the peer of a receiver.
+    /// Queues an `Open` frame for a local receiver.
     pub(super) fn open(&mut self, handle: u64, id: ChannelId, window: u64) {
         self.notices.push_back(FlowControlFrame::Open(handle, id, window));
     }
 
-    /// Tells the peer what a receiver has consumed.
+    /// Queues a credit grant for a local receiver.
     pub(super) fn grant(&mut self, handle: u64, bytes: u64) {
         let due = self.grants.entry(handle).or_insert_with(|| {
             self.notices.push_back(FlowControlFrame::Grant(handle));
@@ -267,7 +268,7 @@ impl<W: Clone> Outbox<W> {
         *due += bytes;
     }
 
-    /// Tells the peer that a receiver is gone.
+    /// Queues a `Close` frame for a dropped receiver.
     pub(super) fn close(&mut self, handle: u64) {
         self.grants.remove(&handle);
         self.notices.push_back(FlowControlFrame::Close(handle));
@@ -309,7 +310,7 @@ impl<W: Clone> Outbox<W> {
         None
     }
 
-    /// Everyone who sends, and whose receiver has not left: to be told that the connection is lost.
+    /// The senders whose receivers are not closed, to be woken when the connection is lost.
     pub(super) fn wakers(&self) -> impl Iterator<Item = &W> {
         self.senders.values().filter(|outgoing| !outgoing.closed).map(|outgoing| &outgoing.waker)
     }

@@ -20,10 +20,10 @@ const MAX_BATCH_BYTES: usize = 3000;
 enum Step {
     Send(usize, usize),
     Watermark(usize),
-    /// The receiver of the channel comes.
+    /// The channel's receiver opens.
     Open(usize),
     Consume(usize),
-    /// The oldest frame under way arrives.
+    /// The oldest frame in flight arrives.
     Arrive,
     ArriveBack,
 }
@@ -56,7 +56,7 @@ struct ExchangeSimulation {
     receivers: HashMap<u64, Receiver>,
     forth: VecDeque<OutFrame>,
     back: VecDeque<OutFrame>,
-    /// What each channel was sent, and what its task has taken.
+    /// By channel, the frames that were sent and those that were consumed.
     sent: Vec<Vec<(FrameKind, Vec<u8>)>>,
     taken: Vec<Vec<(FrameKind, Vec<u8>)>>,
     now: Instant,
@@ -155,7 +155,7 @@ impl ExchangeSimulation {
     }
 
     fn run(&mut self, step: &Step) {
-        // Some are so slow that little may be in flight.
+        // Time passes, so that slow channels get a small in-flight limit.
         self.now += Duration::from_millis(30);
         match *step {
             Step::Send(channel, size) => self.send(channel, FrameKind::Data, size),
@@ -167,7 +167,7 @@ impl ExchangeSimulation {
         }
     }
 
-    /// Lets everything arrive, and the tasks of `channels` take all.
+    /// Delivers all frames, and consumes those of `channels`.
     fn settle(&mut self, channels: &[usize]) {
         loop {
             let mut moved = self.arrive() | self.arrive_back();
@@ -186,7 +186,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(streamkeeper_test_rounds::count(100, 1000) as u32))]
 
     #[test]
-    fn all_arrives_in_order_within_the_credit_and_nobody_waits_forever(steps in steps()) {
+    fn frames_arrive_in_order_within_the_credit_and_without_deadlock(steps in steps()) {
         let mut world = ExchangeSimulation::new();
         steps.iter().for_each(|step| world.run(step));
         let all: Vec<usize> = (0..CHANNELS).collect();
@@ -197,7 +197,7 @@ proptest! {
     }
 
     #[test]
-    fn a_channel_that_nobody_reads_holds_up_no_other(steps in steps()) {
+    fn unread_channel_blocks_no_other_channel(steps in steps()) {
         let mut world = ExchangeSimulation::new();
         (0..CHANNELS).for_each(|channel| world.open(channel));
         for step in &steps {
@@ -208,14 +208,14 @@ proptest! {
         let others: Vec<usize> = (1..CHANNELS).collect();
         world.settle(&others);
         prop_assert_eq!(&world.taken[1..], &world.sent[1..]);
-        // What it holds up is bounded: its capacity, and one step's output.
+        // The blocked channel buffers at most its capacity plus one step's output.
         let held: usize = world.sent[0].iter().map(|(_, bytes)| bytes.len()).sum();
         prop_assert!(held <= CAPACITY as usize + MAX_BATCH_BYTES);
     }
 }
 
 #[test]
-fn what_a_receiver_that_leaves_has_not_taken_is_dropped_and_its_sender_has_no_room() {
+fn closing_a_receiver_drops_its_frames_and_blocks_its_sender() {
     let mut world = ExchangeSimulation::new();
     world.open(0);
     world.settle(&[]);
@@ -237,7 +237,7 @@ fn what_a_receiver_that_leaves_has_not_taken_is_dropped_and_its_sender_has_no_ro
 }
 
 #[test]
-fn a_sender_that_leaves_is_told_after_what_it_has_sent_or_forgotten_if_nobody_came() {
+fn dropped_sender_finishes_after_its_frames_or_is_discarded_without_a_receiver() {
     let mut world = ExchangeSimulation::new();
     world.send(1, FrameKind::Data, 10);
     world.producer.finish(world.keys[1]);

@@ -38,7 +38,7 @@ impl InternalTls {
     /// Reads keys and certificates.
     ///
     /// # Errors
-    /// When a file cannot be read, or does not hold what it should.
+    /// When a file is unreadable or invalid.
     pub fn new(settings: &TlsSettings) -> Result<Self, Error> {
         let (files, settings) = (settings.files(), settings.clone());
         let is_pem = settings.key_store.as_ref().is_some_and(|store| store.key.is_some());
@@ -50,12 +50,12 @@ impl InternalTls {
         Ok(Self(Arc::new(sides.map_err(|error: streamkeeper_tls::Error| Error::Tls(error))?)))
     }
 
-    /// For who connects.
+    /// The configuration for outgoing connections.
     pub fn client(&self) -> Arc<ClientConfig> {
         self.0.current().0
     }
 
-    /// For who is connected to.
+    /// The configuration for incoming connections.
     pub fn server(&self) -> Arc<ServerConfig> {
         self.0.current().1
     }

@@ -27,13 +27,13 @@ pub const PROTOCOL_VERSION_ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 70];
 /// The side of a connection that uses TLS: this process or its peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TlsSide {
-    /// This one has TLS, the other one has not.
+    /// This process uses TLS, and the peer does not.
     Here,
-    /// The other way round.
+    /// The peer uses TLS, and this process does not.
     There,
 }
 
-/// Whether a connection that begins with this byte is of somebody with other settings; `has_tls`: this process speaks TLS.
+/// Detects from a connection's first byte that only one side uses TLS. `has_tls` is this process's setting.
 pub fn other_settings(first: u8, has_tls: bool) -> Option<TlsSide> {
     match (first == HANDSHAKE, has_tls) {
         (false, true) => Some(TlsSide::Here),
@@ -42,7 +42,7 @@ pub fn other_settings(first: u8, has_tls: bool) -> Option<TlsSide> {
     }
 }
 
-/// What to say of that.
+/// The error message for TLS being enabled on only one side.
 pub fn explain_side(side: TlsSide) -> &'static str {
     match side {
         TlsSide::Here => {
@@ -56,7 +56,7 @@ pub fn explain_side(side: TlsSide) -> &'static str {
     }
 }
 
-/// What a failure says of the settings of both; `None`: it has other reasons.
+/// Explains an error that mismatched TLS settings have caused. Returns `None` for other errors.
 pub fn explain(error: &io::Error) -> Option<String> {
     let error = error.get_ref()?.downcast_ref::<TlsError>()?;
     let text = match error {
@@ -85,7 +85,7 @@ pub fn explain(error: &io::Error) -> Option<String> {
     Some(text)
 }
 
-/// A certificate that has signed itself is called so where nobody knows it.
+/// Whether the error means that the certificate is untrusted, which includes unknown self-signed ones.
 fn is_unknown(error: &CertificateError) -> bool {
     matches!(error, CertificateError::UnknownIssuer) || format!("{error:?}").contains("CaUsedAsEndEntity")
 }
@@ -93,7 +93,7 @@ fn is_unknown(error: &CertificateError) -> bool {
 /// The warnings that were logged recently.
 static RECENT_WARNINGS: Mutex<VecDeque<(Instant, String)>> = Mutex::new(VecDeque::new());
 
-/// Warns of a process that cannot be spoken to, unless that was said lately.
+/// Logs a warning about an incompatible peer, unless it was logged recently.
 pub fn warn(other: impl std::fmt::Display, reason: &str) {
     let text = format!("cannot communicate with {other}: {reason}");
     if is_news(&mut RECENT_WARNINGS.lock().unwrap_or_else(PoisonError::into_inner), &text, Instant::now()) {
@@ -101,7 +101,7 @@ pub fn warn(other: impl std::fmt::Display, reason: &str) {
     }
 }
 
-/// The same of who has connected: its port is another one each time.
+/// Warns about an incoming connection. The peer's port is omitted, because it changes with each attempt.
 pub fn warn_of_peer(address: io::Result<std::net::SocketAddr>, reason: &str) {
     if let Ok(address) = address {
         let ip: IpAddr = address.ip().to_canonical();
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_does_not_fit_is_said_once_in_a_while() {
+    fn repeated_mismatch_warning_is_suppressed() {
         let (mut said, now) = (VecDeque::new(), Instant::now());
         assert!(
             is_news(&mut said, "a", now) && !is_news(&mut said, "a", now) && is_news(&mut said, "b", now)
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_byte_tells_whether_both_have_tls() {
+    fn first_byte_reveals_a_tls_mismatch() {
         assert_eq!((other_settings(HANDSHAKE, true), other_settings(0, false)), (None, None));
         assert_eq!(
             (other_settings(0, true), other_settings(HANDSHAKE, false)),

@@ -1,4 +1,4 @@
-//! Whole edges between the tasks of two processes: typed batches and Arrow's, dealt out by key.
+//! Whole edges between the tasks of two processes: typed batches and Arrow's, partitioned by key.
 
 use std::sync::Arc;
 
@@ -59,7 +59,7 @@ impl<B: Keys> KeySelector<B> for ByKey {
 
 const ROWS: i64 = 20_000;
 
-/// Producer p emits the numbers that leave p when divided by 2.
+/// Producer `p` emits the numbers with `n % 2 == p`.
 fn produce<B: Keys>(mut producer: Producer<B>, p: i64, config: Arc<ConfigSnapshot>) {
     let keys: Vec<i64> = (0..ROWS).filter(|key| key % 2 == p).collect();
     let send = |producer: &mut Producer<B>, keys: &[i64]| {
@@ -145,7 +145,7 @@ fn arrow_rows_reach_the_owners_of_their_keys_in_order() {
 }
 
 #[test]
-fn a_batch_that_is_larger_than_a_frame_should_be_arrives_in_pieces() {
+fn oversized_batch_is_split_into_several_frames() {
     let (a, b) = (exchange(), exchange());
     let ends = |of, producers, consumers| {
         let id = EdgeId { job: [1; 16], generation: 1, index: 0 };

@@ -11,7 +11,7 @@ fn frames_arrive_in_order_in_both_directions_over_one_connection() {
     let (a, b) = (exchange(), exchange());
     let mut there: Vec<_> = (0..3).map(|n| pair(&a, &b, channel(1, n), CAPACITY)).collect();
     there.extend((3..6).map(|n| pair(&b, &a, channel(1, n), CAPACITY)));
-    // Empty ones, such as fit what is read at once, larger than the whole capacity.
+    // Frames that are empty, that fit in one read, and that exceed the channel's capacity.
     let sizes = [0, 1, 15, 700, 5_000, 16_384, 40_000, 300_000];
     let frame = |n: usize| -> Vec<u8> { (0..sizes[n * 7 % 8]).map(|i| (i * 31 + n) as u8).collect() };
     std::thread::scope(|scope| {
@@ -52,7 +52,7 @@ fn a_channel_that_is_not_read_holds_a_bounded_amount_and_does_not_block_its_neig
     }
     neighbour.send(Control, b"barrier");
     read.expect(Control, b"barrier");
-    // More may be in flight once the barrier was taken quickly, but not more than that.
+    // The in-flight limit may have grown because the barrier was consumed quickly, but it is still bounded.
     fill(&mut blocked, &mut sent);
     (0..sent).for_each(|n| unread.expect(Data, &[n as u8; 1000]));
     blocked.data(b"there is room again");
@@ -87,7 +87,7 @@ fn a_batch_larger_than_the_whole_credit_passes() {
 }
 
 #[test]
-fn before_its_receiver_is_there_a_sender_keeps_what_fits_its_capacity() {
+fn sender_buffers_up_to_its_capacity_until_the_receiver_opens() {
     let (a, b) = (exchange(), exchange());
     let mut early = sender(&a, b.address(), channel(1, 0), CAPACITY);
     let (mut other, mut other_receiver) = pair(&a, &b, channel(1, 1), CAPACITY);
@@ -101,7 +101,7 @@ fn before_its_receiver_is_there_a_sender_keeps_what_fits_its_capacity() {
     assert!(b.stats().bytes_in < 5000, "nothing was sent for which nobody is there");
     let mut late = receiver(&b, a.address(), channel(1, 0), CAPACITY);
     (0..sent).for_each(|n| late.expect(Data, &[n as u8; 5000]));
-    // And the other way round.
+    // Now the receiver opens before the sender.
     let mut early = receiver(&a, b.address(), channel(1, 2), CAPACITY);
     let mut late = sender(&b, a.address(), channel(1, 2), CAPACITY);
     late.data(b"here I am");
@@ -109,7 +109,7 @@ fn before_its_receiver_is_there_a_sender_keeps_what_fits_its_capacity() {
 }
 
 #[test]
-fn another_generation_is_another_channel() {
+fn channels_of_different_generations_are_independent() {
     let (a, b) = (exchange(), exchange());
     let mut zombie = sender(&a, b.address(), channel(1, 0), CAPACITY);
     zombie.data(b"of generation 1");
@@ -122,7 +122,7 @@ fn another_generation_is_another_channel() {
 }
 
 #[test]
-fn a_receiver_that_leaves_stops_its_sender_and_nobody_else() {
+fn dropped_receiver_stops_only_its_own_sender() {
     let (a, b) = (exchange(), exchange());
     let (mut left, receiver) = pair(&a, &b, channel(1, 0), CAPACITY);
     let (mut other, mut other_receiver) = pair(&a, &b, channel(1, 1), CAPACITY);
@@ -137,7 +137,7 @@ fn a_receiver_that_leaves_stops_its_sender_and_nobody_else() {
 }
 
 #[test]
-fn what_was_sent_before_the_sender_left_arrives_and_its_process_may_end_then() {
+fn frames_of_a_finished_sender_survive_the_exit_of_its_process() {
     let (a, b) = (exchange(), exchange());
     let (mut first, mut receiver) = pair(&a, &b, channel(1, 0), CAPACITY);
     let (mut other, mut other_receiver) = pair(&a, &b, channel(1, 1), CAPACITY);
@@ -172,7 +172,7 @@ fn a_lost_connection_fails_its_channels_and_no_others_and_the_next_generation_ma
     at_c.expect(Data, b"y");
     eventually("the link is gone", || a.stats().connections == 1);
     let mut started = None;
-    // Somebody else may have the port for a moment.
+    // Another process may hold the port briefly.
     eventually("the same port is free", || {
         let settings = settings(port, None);
         started = RUNTIME.block_on(streamkeeper_cluster_network::NetworkEnvironment::start(&settings)).ok();
@@ -185,7 +185,7 @@ fn a_lost_connection_fails_its_channels_and_no_others_and_the_next_generation_ma
 }
 
 #[test]
-fn a_process_that_is_not_there_is_an_error_that_names_it() {
+fn unreachable_peer_is_named_in_the_error() {
     let mut settings = settings(0, None);
     settings.connect_timeout = std::time::Duration::from_millis(1);
     let a = RUNTIME

@@ -1,4 +1,4 @@
-//! Peers that do not keep to the protocol: their own connection ends, and nothing else.
+//! A peer that violates the protocol loses its own connection, and affects no other.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -56,7 +56,7 @@ fn victim(of: &NetworkEnvironment, generation: u64) -> (Receiver, TcpStream, u64
 }
 
 #[test]
-fn who_breaks_the_protocol_loses_its_connection_and_the_reason_is_told() {
+fn protocol_violation_closes_the_connection_with_a_reason() {
     let a = exchange();
     type Attack = fn(u64) -> Vec<u8>;
     let attacks: [(Attack, &str); 9] = [
@@ -87,7 +87,7 @@ fn who_breaks_the_protocol_loses_its_connection_and_the_reason_is_told() {
 }
 
 #[test]
-fn a_frame_of_a_receiver_that_has_left_is_dropped_and_counted() {
+fn frame_for_a_closed_receiver_is_dropped_and_counted() {
     let a = exchange();
     let (old, mut stream, handle) = victim(&a, 1);
     drop(old);
@@ -104,7 +104,7 @@ fn a_frame_of_a_receiver_that_has_left_is_dropped_and_counted() {
 }
 
 #[test]
-fn who_is_not_meant_or_says_nonsense_is_refused() {
+fn misaddressed_or_malformed_handshake_is_rejected() {
     let a = exchange();
     let other = "9.9.9.9:9";
     let hellos = [
@@ -121,7 +121,7 @@ fn who_is_not_meant_or_says_nonsense_is_refused() {
         stream.set_read_timeout(Some(PATIENCE)).expect("set");
         stream.write_all(&hello).expect("written");
         let mut answer = Vec::new();
-        // With bytes unread, closing resets.
+        // Closing with unread data resets the connection.
         let _ = stream.read_to_end(&mut answer);
         assert!(answer.is_empty(), "{hello:?}");
     }
@@ -129,7 +129,7 @@ fn who_is_not_meant_or_says_nonsense_is_refused() {
 }
 
 #[test]
-fn who_connects_anew_takes_the_place_of_its_old_connection() {
+fn reconnecting_peer_replaces_its_old_connection() {
     let a = exchange();
     let (mut old, _stream, _) = victim(&a, 1);
     let _new = connect(&a);
@@ -167,7 +167,7 @@ fn nonsense() -> impl Strategy<Value = Vec<u8>> {
 }
 
 #[test]
-fn nonsense_does_no_harm_to_others() {
+fn garbage_input_does_not_affect_other_connections() {
     let (a, b) = (exchange(), exchange());
     let (mut to_b, mut at_b) = pair(&a, &b, channel(1, 0), CAPACITY);
     let (mut to_a, mut at_a) = pair(&b, &a, channel(1, 1), CAPACITY);

@@ -10,7 +10,7 @@ use streamkeeper_dataflow::network::{ChannelId, FrameKind, FrameReceiver, FrameS
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use tokio::runtime::Runtime;
 
-/// How long a test waits for what must come.
+/// The timeout for expected events.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
 pub(crate) static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {

@@ -1,4 +1,4 @@
-//! TLS between exchanges: both sides show certificates of the same authority.
+//! Mutual TLS on the data exchange: both sides present certificates from the same CA.
 
 use std::path::Path;
 use std::time::Duration;
@@ -48,7 +48,7 @@ fn start(host: &str, connect_timeout: Duration, tls: Option<TlsSettings>) -> Net
 }
 
 #[test]
-fn frames_pass_within_tls() {
+fn frames_are_delivered_over_tls() {
     let directory = tempfile::tempdir().expect("a directory");
     let ours = authority();
     let [a, b] = ["127.0.0.1", "localhost"]
@@ -65,8 +65,9 @@ fn frames_pass_within_tls() {
 }
 
 #[test]
-fn certificates_of_version_1_will_do() {
-    // As `openssl x509 -req` makes them. The exchange at 127.0.0.1 connects, so that its certificate's name does not matter.
+fn x509_version_1_certificates_are_accepted() {
+    // `openssl x509 -req` creates such certificates. The exchange at 127.0.0.1 connects, so that its
+    // certificate's name does not matter.
     let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("../net/tests/data");
     let [a, b] = [("127.0.0.1", "client"), ("localhost", "server")].map(|(host, name)| {
         let file = |name: String| data.join(name);
@@ -83,7 +84,7 @@ fn certificates_of_version_1_will_do() {
 }
 
 #[test]
-fn who_has_no_certificate_of_the_same_authority_is_refused_whoever_connects() {
+fn peer_without_a_trusted_certificate_is_rejected_in_both_directions() {
     let directory = tempfile::tempdir().expect("a directory");
     let (ours, theirs) = (authority(), authority());
     for (own, other) in [("127.0.0.1", "localhost"), ("localhost", "127.0.0.1")] {
@@ -111,7 +112,7 @@ fn who_has_no_certificate_of_the_same_authority_is_refused_whoever_connects() {
 }
 
 #[test]
-fn files_that_are_not_right_are_named() {
+fn invalid_tls_files_are_named_in_the_error() {
     let directory = tempfile::tempdir().expect("a directory");
     let ours = authority();
     drop(files(directory.path(), "a", &ours, &ours, "127.0.0.1"));

@@ -117,7 +117,7 @@ pub(crate) struct Cluster {
     /// `None` between two leaders.
     pub(crate) master: Option<(JobHandle, SteppedMaster)>,
     pub(crate) processes: Vec<Process>,
-    /// Each with its two workers.
+    /// The connections, each with the indexes of its two workers.
     pub(crate) connections: Vec<((usize, usize), Vec<IoLoop>)>,
     socket_bytes: usize,
     config: JobConfig,

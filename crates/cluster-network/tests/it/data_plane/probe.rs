@@ -195,7 +195,7 @@ impl KeySelector<Rows> for Keys {
 
 struct Probe {
     vertex: usize,
-    /// Without inputs in a source.
+    /// The operator's spec. In a source it has no inputs.
     spec: OperatorSpec,
     ledger: Ledger,
     time_unit_ms: i64,

@@ -18,7 +18,7 @@ pub(crate) struct Scenario {
     pub(crate) time_unit_ms: i64,
     pub(crate) checkpoint_interval: Option<i64>,
     pub(crate) checkpoint_timeout: i64,
-    /// Each with the scheduler's round in which it happens.
+    /// The faults, each with the scheduler round in which it happens.
     pub(crate) faults: Vec<(usize, Fault)>,
     /// The vertices that end with a slow operator.
     pub(crate) costs: BTreeMap<usize, RowCost>,
@@ -36,7 +36,7 @@ pub(crate) struct RowCost {
 pub(crate) struct SourceSpec {
     pub(crate) parallelism: usize,
     pub(crate) splits: usize,
-    /// Of the longest split. Others are shorter or empty.
+    /// The number of batches in the longest split. Others are shorter or empty.
     pub(crate) batches: usize,
     pub(crate) batch_rows: usize,
     /// How far event time advances per batch, and how much later each split begins than the one before.

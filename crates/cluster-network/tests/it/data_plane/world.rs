@@ -24,7 +24,7 @@ const TIMED_ROUNDS: usize = 1_500;
 /// A job hangs if all of it sleeps for so many time units without progress. No source or operator pauses for as long.
 const MAX_SLEEP: i64 = 2_000;
 
-/// The same for a job with slow operators, one call of which can take this long.
+/// The hang timeout for a job with slow operators, one call of which can take this long.
 const MAX_SLOW_SLEEP_MS: i64 = 120_000;
 
 /// A job spins if it runs for so many rounds without progress.
@@ -56,7 +56,7 @@ pub(crate) struct World {
     random: Random,
     ledger: Ledger,
     cluster: Cluster,
-    /// Each runs in one of so many rounds.
+    /// The tasks, each with N: it runs in one of N rounds.
     tasks: Vec<(SteppedTask, usize)>,
     /// The tasks whose last step has taken simulated time, and when it ends. The others run meanwhile.
     busy_until_ms: BTreeMap<TaskId, i64>,
