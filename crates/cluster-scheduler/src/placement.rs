@@ -62,10 +62,10 @@ pub fn place(current: &[Option<WorkerId>], candidates: &[PlacementCandidate]) ->
     placed.into_iter().map(|host| Some(hosts[host?].of.worker.clone())).collect()
 }
 
-/// Where the slots of jobs would be if all TaskManagers were used evenly, with few moves: of those jobs that would move. First each job
-/// is spread for itself, as [`place`] does; then slots go, one by one, from the fullest TaskManagers to the emptiest, as long as that makes
-/// a difference and leaves their job as even as it is. Jobs with slots on none of `hosts`, which have so many slots, stay,
-/// like those that `is_movable` rejects.
+/// Evens out slot usage with few moves, and returns the new placements of the jobs that move. First each job
+/// is spread separately, as in [`place`]. Then slots move one by one from the fullest TaskManagers to the
+/// emptiest, while that improves the balance and keeps their job evenly spread. `hosts` has each
+/// TaskManager's slot count. Jobs with slots outside `hosts` stay, like those that `is_movable` rejects.
 pub fn rebalance<J: Ord + Copy>(
     jobs: &BTreeMap<J, Vec<WorkerId>>,
     hosts: &BTreeMap<WorkerId, usize>,
@@ -95,7 +95,7 @@ pub fn rebalance<J: Ord + Copy>(
     moved.filter(|(_, better, placed)| better != *placed).map(|(job, better, _)| (job, better)).collect()
 }
 
-/// The slots of a job, so many on each host, of which as many as possible stay.
+/// A placement with `counts` slots per host that moves as few slots as possible.
 fn with_counts(placed: &[WorkerId], ids: &[&WorkerId], mut counts: Vec<usize>) -> Vec<WorkerId> {
     let mut better = vec![None; placed.len()];
     for (slot, worker) in better.iter_mut().zip(placed) {
@@ -124,7 +124,7 @@ struct SlotBalance {
 
 impl SlotBalance {
     fn settle(&mut self) {
-        // Room that a move has made may be what another job needs.
+        // One move may free the slot that another job needs.
         while self.even_out_jobs() | self.even_out_hosts() {}
     }
 
@@ -157,7 +157,8 @@ impl SlotBalance {
         any
     }
 
-    /// A job that can give a slot of a full host to the emptiest, so that this is less full after it than the other was.
+    /// Finds a job that can move a slot to the emptiest host, and leave that host less utilized than the
+    /// source was.
     fn unlevel(&self) -> Option<(usize, usize, usize)> {
         let room = (0..self.slots.len()).filter(|host| self.has_room(*host));
         let to = room.min_by_key(|host| (load(self.used[*host] + 1, self.slots[*host]), *host))?;
@@ -167,7 +168,7 @@ impl SlotBalance {
         full.sort_by_key(|host| Reverse(self.load(*host)));
         full.into_iter().find_map(|from| {
             let gives = |job: &usize| self.jobs[*job][from] > self.jobs[*job][to];
-            // A whole job pauses for a slot that moves.
+            // Prefer small jobs, because a move pauses the whole job.
             let size = |job: &usize| self.jobs[*job].iter().sum::<usize>();
             Some(((0..self.jobs.len()).filter(gives).min_by_key(size)?, from, to))
         })
@@ -194,8 +195,9 @@ fn load(used: usize, slots: usize) -> usize {
     used * 1000 / slots.max(1)
 }
 
-/// For each of `new` slots, the one of `current` whose TaskManager has most of the state that its subtasks will own; `None`: any other
-/// TaskManager will do. With `hosts` to choose from, none gets more than its part.
+/// For each of `new` slots, the one of `current` whose TaskManager has most of the state that its subtasks
+/// will own; `None`: any other TaskManager will do. None of the `hosts` TaskManagers gets more than its even
+/// share.
 pub fn rescaled(current: &[WorkerId], new: usize, max_parallelism: u16, hosts: usize) -> Vec<Option<usize>> {
     let most = new.div_ceil(hosts.max(1));
     let mut given: BTreeMap<&WorkerId, usize> = BTreeMap::new();
@@ -257,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_are_spread_and_stay() {
+    fn slots_are_spread_evenly_and_keep_their_hosts() {
         let both = [candidate("a", 4, 0), candidate("b", 4, 0)];
         let placed = place(&vec![None; 4], &both).expect("room");
         assert_eq!(placed, ["a", "b", "a", "b"]);
@@ -267,7 +269,7 @@ mod tests {
         assert_eq!(place(&current, &three[..2]).expect("room"), ["c", "b", "c", "b"], "a is gone");
     }
 
-    /// Where jobs would be, each slot a letter, on hosts of so many slots.
+    /// Rebalances jobs, written as one host letter per slot, over hosts with the given slot counts.
     fn rebalanced(jobs: &[&str], hosts: &[(&str, usize)]) -> Vec<String> {
         let slots = |job: &&str| job.chars().map(String::from).collect::<Vec<_>>();
         let jobs: BTreeMap<usize, _> = jobs.iter().map(slots).enumerate().collect();
@@ -277,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_go_where_there_are_fewer() {
+    fn rebalance_moves_slots_to_emptier_hosts() {
         let three = [("a", 4), ("b", 4), ("c", 4)];
         assert_eq!(rebalanced(&["abab"], &three), ["abac"], "one is enough");
         assert_eq!(rebalanced(&["abab"], &three[..2]), ["abab"]);
@@ -295,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn at_another_parallelism_slots_are_where_their_state_is_and_still_spread() {
+    fn rescaled_slots_follow_their_state_and_stay_spread() {
         let slots = |current: &[&str], new, hosts| -> Vec<String> {
             let current: Vec<WorkerId> = current.iter().map(|worker| (*worker).to_owned()).collect();
             let best = rescaled(&current, new, 128, hosts);
@@ -309,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn the_least_used_is_taken_and_too_few_are_none() {
+    fn least_used_host_is_chosen_and_placement_fails_without_enough_slots() {
         let some = [candidate("a", 4, 3), candidate("b", 4, 1)];
         assert_eq!(place(&[None], &some).expect("room"), ["b"]);
         assert_eq!(place(&vec![None; 4], &some).map(|p| counts(&p)["b"]), Some(3));
@@ -359,12 +361,12 @@ mod tests {
         }
 
         #[test]
-        fn a_rebalance_is_even_has_room_and_is_done_once(
+        fn rebalance_is_even_within_capacity_and_idempotent(
             hosts in prop::collection::btree_map("[a-f]", 1usize..6, 1..6),
             parallelisms in prop::collection::vec(1usize..6, 0..12),
             seed in prop::collection::vec("[a-f]", 60),
         ) {
-            // All jobs for which there is room, anywhere.
+            // Place each job that fits on arbitrary hosts.
             let mut jobs: BTreeMap<usize, Vec<WorkerId>> = BTreeMap::new();
             let used = |jobs: &BTreeMap<usize, Vec<WorkerId>>, host: &WorkerId| {
                 jobs.values().flatten().filter(|worker| *worker == host).count()

@@ -416,7 +416,7 @@ fn the_bounds_hold_and_missing_slots_stay_requested() {
 }
 
 #[test]
-fn slow_operator_is_judged_by_its_own_records() {
+fn slow_operator_is_measured_by_its_own_record_count() {
     for_each_seed(&[("job.autoscaler.vertex.max-parallelism", "12")], |job| {
         job.costs = [1e-6, job.uniform(0.005, 0.1), 1e-6];
         job.reports_backlog = false;
