@@ -33,7 +33,7 @@ pub(crate) struct ClusterKey {
 struct CachedKey {
     key: Option<hmac::Key>,
     looked: Option<Instant>,
-    /// Since when there may be another one.
+    /// Since when the key is suspected to be stale.
     doubted: Option<Instant>,
 }
 
@@ -42,8 +42,8 @@ impl ClusterKey {
         Self { cluster, known: Mutex::default() }
     }
 
-    /// The key, for those who judge others by it: one is made if there is none. `None`: ZooKeeper has not given it yet. Whoever needs it meanwhile
-    /// waits as well.
+    /// The key for verifying peers, which is created if it is missing. `None` if it is not loaded from
+    /// ZooKeeper yet. Concurrent callers wait for the same load.
     pub(crate) async fn get(&self) -> Option<hmac::Key> {
         let mut known = self.known.lock().await;
         let pause = if known.key.is_some() { MIN_REFRESH_INTERVAL } else { RETRY_DELAY };
@@ -66,8 +66,8 @@ impl ClusterKey {
         known.key.clone()
     }
 
-    /// The key, for those who are judged by it. `None`: nobody has made one, or ZooKeeper has never given it, for which nobody waits while there is no
-    /// connection to it.
+    /// The key for authenticating to peers. `None` if it does not exist or was never loaded. Does not wait
+    /// while ZooKeeper is disconnected.
     pub(crate) async fn shown(&self) -> Option<hmac::Key> {
         let mut known = self.known.lock().await;
         let is_connected = self.cluster.zookeeper().status().state == State::Connected;
@@ -80,7 +80,8 @@ impl ClusterKey {
         known.key.clone()
     }
 
-    /// Something did not fit: there may be another key by now. Whether that has been so for longer than the other side needs to make one.
+    /// Marks the key as possibly stale after a mismatch. Returns whether that has lasted longer than the peer
+    /// needs to create a key.
     pub(crate) async fn doubt(&self) -> bool {
         self.known.lock().await.doubted.get_or_insert_with(Instant::now).elapsed()
             > MIN_REFRESH_INTERVAL + RETRY_DELAY
@@ -96,7 +97,7 @@ impl ClusterKey {
             let mut new = [0; KEY_BYTES];
             SystemRandom::new().fill(&mut new).map_err(|_| "the system's random number generator failed")?;
             match zookeeper.create(&path, new, CreateMode::Persistent).await {
-                // Another one was faster.
+                // Another process may have created the key first.
                 Ok(_) | Err(ZkError::NodeExists { .. }) => found = zookeeper.get(&path).await,
                 Err(error) => return Err(error.to_string()),
             }
@@ -109,12 +110,12 @@ impl ClusterKey {
     }
 }
 
-/// Shows that whoever says this has the key.
+/// Signs a message with the key.
 pub(crate) fn prove(key: &hmac::Key, said: &[u8]) -> String {
     hex::encode(hmac::sign(key, said))
 }
 
-/// Whether it does.
+/// Verifies a message's signature.
 pub(crate) fn is_proven(key: &hmac::Key, said: &[u8], proof: &[u8]) -> bool {
     let pairs = proof.chunks(2).map(|pair| std::str::from_utf8(pair).unwrap_or_default());
     let sum: Vec<u8> = pairs.map_while(|pair| u8::from_str_radix(pair, 16).ok()).collect();
@@ -126,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_same_key_proves_the_same_words() {
+    fn signature_verifies_only_with_the_same_key_and_message() {
         let [key, other] = [1, 2].map(|byte| hmac::Key::new(hmac::HMAC_SHA256, &[byte; KEY_BYTES]));
         let proof = prove(&key, b"tm-1");
         assert!(is_proven(&key, b"tm-1", proof.as_bytes()));

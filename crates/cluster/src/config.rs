@@ -161,7 +161,7 @@ pub const PROCESSES: &[Setting] = &[
 pub struct ClusterConfig(Config);
 
 impl ClusterConfig {
-    /// Reads it from a configuration that knows [`KEYS`].
+    /// Wraps a configuration in which [`KEYS`] are registered.
     pub fn new(config: Config) -> Self {
         Self(config)
     }
@@ -174,10 +174,10 @@ impl ClusterConfig {
         u16::try_from(self.0.integer(key)).unwrap_or_default()
     }
 
-    /// The cluster's place in ZooKeeper.
+    /// The cluster's znode layout.
     ///
     /// # Errors
-    /// When root or id cannot be znodes' names.
+    /// When the root or the cluster id is invalid in a znode path.
     pub fn layout(&self) -> Result<Layout> {
         Ok(Layout::new(self.text(ZOOKEEPER_ROOT), self.text(CLUSTER_ID))?)
     }
@@ -187,16 +187,16 @@ impl ClusterConfig {
         self.is_true(WITH_APPLICATION)
     }
 
-    /// ZooKeeper's servers; none if the cluster is to be without.
+    /// The ZooKeeper connect string; `None` if the cluster uses no shared ZooKeeper.
     pub fn quorum(&self) -> Option<&str> {
         let kind = self.text(HA_TYPE);
         if kind.trim().eq_ignore_ascii_case("none") { None } else { self.0.get(ZOOKEEPER_QUORUM) }
     }
 
-    /// The way to ZooKeeper.
+    /// The ZooKeeper client options.
     ///
     /// # Errors
-    /// When it names no server, or how to log in there is not known.
+    /// When no server is configured, or the credentials are missing.
     pub fn zookeeper(&self) -> Result<Options> {
         match (self.quorum(), self.0.get(ZOOKEEPER_QUORUM)) {
             (Some(quorum), _) => zookeeper(&self.0, quorum),
@@ -228,18 +228,18 @@ impl ClusterConfig {
         self.0.duration(GC_INTERVAL)
     }
 
-    /// How long TaskManagers must have been the same before running jobs are spread over new ones.
+    /// How long the set of TaskManagers must be stable before running jobs are spread over new ones.
     pub fn stabilization(&self) -> Duration {
         self.0.duration(STABILIZATION)
     }
 
-    /// How many sessions the SQL Gateway has at most, and how long one may be idle.
+    /// The SQL Gateway's maximum number of sessions, and their idle timeout.
     pub fn gateway_limits(&self) -> (usize, Duration) {
         let sessions = usize::try_from(self.0.integer("sql-gateway.session.max-num")).unwrap_or_default();
         (sessions, self.0.duration("sql-gateway.session.idle-timeout"))
     }
 
-    /// Host and port at which PostgreSQL's protocol is spoken; `None`: it is not.
+    /// The host and port of the PostgreSQL endpoint; `None` if it is disabled.
     pub fn postgres_bind(&self) -> Option<(String, u16)> {
         self.0.get("sql.postgres.port").filter(|port| !port.is_empty())?;
         let otherwise = if self.has_rest_login() { self.text("rest.bind-address") } else { "127.0.0.1" };
@@ -247,7 +247,7 @@ impl ClusterConfig {
         Some((host.unwrap_or(otherwise).to_owned(), self.port("sql.postgres.port")))
     }
 
-    /// How many connections there are at that port at most, and how many queries that run.
+    /// The PostgreSQL endpoint's maximum numbers of connections and of running queries.
     pub fn postgres_limits(&self) -> (usize, usize) {
         let number = |key| usize::try_from(self.0.integer(key)).unwrap_or_default();
         (number("sql.postgres.max-connections"), number("sql.postgres.max-queries"))
@@ -255,7 +255,7 @@ impl ClusterConfig {
 
     /// Where the REST API listens: at the first of these addresses that is free.
     pub fn rest_bind(&self) -> Vec<String> {
-        // What is held is valid.
+        // Values are validated when they are set.
         let ports = self.0.get("rest.bind-port").and_then(|ports| parse_ports(ports).ok());
         let ports = ports.unwrap_or_else(|| vec![self.port("rest.port")..=self.port("rest.port")]);
         ports.into_iter().flatten().map(|port| format!("{}:{port}", self.text("rest.bind-address"))).collect()
@@ -266,15 +266,15 @@ impl ClusterConfig {
         self.0.get("rest.address").map_or_else(|| self.rpc_host(), str::to_owned)
     }
 
-    /// Where clients find the REST API, when the configuration says so.
+    /// The REST address for clients, if one is configured.
     pub fn rest_address(&self) -> Option<String> {
         let (host, port) = (self.0.get("rest.address"), self.port("rest.port"));
-        // Port 0 of a server is any that is free.
+        // Port 0 makes a server choose any free port, so clients cannot use it.
         let is_told = host.is_some() || self.0.get("rest.port").is_some_and(|_| port != 0);
         is_told.then(|| format!("{}:{port}", host.unwrap_or("localhost")))
     }
 
-    /// Host to bind, port, and host to be reached at, of a TaskManager's end of the exchange.
+    /// The bind host, port and advertised host of a TaskManager's data exchange.
     pub fn exchange(&self) -> (String, u16, String) {
         let host = |key: &str| self.text(key).to_owned();
         (host("taskmanager.bind-host"), self.port("taskmanager.data.port"), host("taskmanager.host"))
@@ -298,7 +298,7 @@ impl ClusterConfig {
         self.0.duration("streamkeeper.data-plane-grace")
     }
 
-    /// `env.log.dir`: where processes write their logs, when the configuration says so; `Some(None)`: nowhere.
+    /// `env.log.dir`: the log directory, if it is configured. `Some(None)` disables log files.
     pub fn log_directory(&self) -> Option<Option<PathBuf>> {
         let said = self.0.get("env.log.dir")?;
         Some((!said.eq_ignore_ascii_case("none")).then(|| PathBuf::from(said)))
@@ -315,13 +315,13 @@ impl ClusterConfig {
         self.text("env.log.format").eq_ignore_ascii_case("json")
     }
 
-    /// Where a JobManager keeps its journal: a file of this name, and an older one of the same size.
+    /// The options for a journal at `path`, with one rotated file.
     pub fn journal(&self, path: PathBuf) -> JournalOptions {
         let max_bytes = self.0.integer("jobmanager.event-journal.max-bytes").unsigned_abs() / 2;
         JournalOptions { path, max_bytes, kept: 1 }
     }
 
-    /// Where the checkpoints of jobs go that do not say.
+    /// The default checkpoint directory for jobs.
     pub fn checkpoint_directory(&self) -> Option<PathBuf> {
         let of_jobs = self.0.job().checkpoint_directory;
         of_jobs.or_else(|| {
@@ -331,10 +331,11 @@ impl ClusterConfig {
     }
 }
 
-/// The way to these servers, as the configuration of any process or program says: how long to wait, and who to be there.
+/// The ZooKeeper client options for `quorum`, with the timeouts and credentials from any process's
+/// configuration.
 ///
 /// # Errors
-/// When how to log in is not known, or TLS cannot be set up.
+/// When the credentials are missing, or TLS cannot be set up.
 pub fn zookeeper(config: &Config, quorum: &str) -> Result<Options> {
     let connection_timeout = config.duration(ZOOKEEPER_CONNECTION_TIMEOUT);
     let mut is_creator =
@@ -371,16 +372,16 @@ pub fn zookeeper(config: &Config, quorum: &str) -> Result<Options> {
     })
 }
 
-/// Whom to prove to be at ZooKeeper by SASL, as a key of its own says.
+/// The SASL credentials for ZooKeeper, from their dedicated configuration key.
 ///
 /// # Errors
-/// When it cannot be read.
+/// When the credentials cannot be read.
 pub fn sasl(config: &Config) -> Result<Option<ZooKeeperLogin>> {
     let login = config.get(ZOOKEEPER_SASL).map(|place| login(ZOOKEEPER_SASL, place)).transpose()?;
     Ok(login.map(|(user, password)| ZooKeeperLogin { user, password: Password(password) }))
 }
 
-/// User and password from where the configuration says that they are.
+/// Reads a user and password from the configured secret location.
 fn login(key: &'static str, place: &str) -> Result<(String, String)> {
     let fail = |reason: String| Error::Login { key, reason };
     let secret =
@@ -394,7 +395,7 @@ fn login(key: &'static str, place: &str) -> Result<(String, String)> {
     }
 }
 
-/// Flink's text form of several ports: `8081`, `8080-8090`, and both with commas between them.
+/// Parses Flink's port syntax: a comma-separated list of ports (`8081`) and ranges (`8080-8090`).
 fn parse_ports(text: &str) -> std::result::Result<Vec<RangeInclusive<u16>>, String> {
     let fail = || "expected a port, a range such as 8080-8090, or a comma-separated list of them".to_owned();
     let port = |text: &str| text.trim().parse::<u16>().map_err(|_| fail());
@@ -434,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_without_high_availability_has_no_zookeeper_that_others_know() {
+    fn cluster_without_high_availability_has_no_shared_zookeeper() {
         let with = |kind| config(&[("high-availability.type", kind), (ZOOKEEPER_QUORUM, "a:1")]);
         assert_eq!((with("zookeeper").quorum(), with("NONE").quorum()), (Some("a:1"), None));
         assert!(matches!(with("NONE").zookeeper(), Err(Error::WithoutZooKeeper)));
@@ -442,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn who_creates_znodes_for_himself_has_to_log_in() {
+    fn creator_acl_requires_credentials() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(&file, "me:a:b\n").expect("written");
         let place = format!("file:{}", file.path().display());
@@ -451,7 +452,7 @@ mod tests {
         let creator = options(&[(ZOOKEEPER_ACL, "Creator"), (ZOOKEEPER_DIGEST, &place)]).expect("valid");
         assert_eq!((creator.access, creator.digest), (Access::Creator, Some(("me".into(), "a:b".into()))));
         assert_eq!(options(&[]).expect("valid").access, Access::Open);
-        // Another login follows from what all hosts know.
+        // Credentials can also be derived from the hosts' shared secret.
         let shared = options(&[(HOSTS_SECRET, &place)]);
         assert!(shared.is_err_and(|error| error.to_string().contains("fewer than 16 characters")));
         std::fs::write(&file, "a secret of all hosts\n").expect("written");
@@ -468,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn tls_and_sasl_are_set_as_for_zookeepers_clients() {
+    fn tls_and_sasl_use_zookeeper_client_settings() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(&file, "me:pw\n").expect("written");
         let place = format!("file:{}", file.path().display());

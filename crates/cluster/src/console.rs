@@ -16,11 +16,11 @@ use streamkeeper_coordination::jobs::JobSpec;
 /// The result of planning a script.
 #[derive(Debug, Default, Serialize)]
 pub struct PlannedScript {
-    /// In the order of its statements.
+    /// The steps, in statement order.
     pub steps: Vec<Step>,
-    /// What it changes of the cluster's tables and views.
+    /// The script's catalog changes.
     pub changes: Vec<Change>,
-    /// What a person should know, in a sentence each.
+    /// Notices for the user, one sentence each.
     pub notes: Vec<String>,
 }
 
@@ -39,19 +39,19 @@ pub enum Step {
         spec: JobSpec,
         /// Its columns.
         columns: Vec<Column>,
-        /// Rows are updated and deleted: those that were given may be taken back.
+        /// Whether the result is an updating one, in which rows may be retracted.
         changes: bool,
-        /// The rows end after so many, although the input may go on.
+        /// The row limit, which ends the result even if the input continues.
         limit: Option<u64>,
     },
     /// Rows that are known already, such as those of SHOW.
     Table {
         /// Names of the columns.
         columns: Vec<String>,
-        /// A text per column.
+        /// The rows, with one string per column.
         rows: Vec<Vec<String>>,
     },
-    /// A text of many lines, such as that of EXPLAIN.
+    /// A multi-line text, such as the output of EXPLAIN.
     Text {
         /// The text.
         text: String,
@@ -72,9 +72,9 @@ pub struct Column {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct ScriptError {
-    /// What is wrong, with the line of the script if there is a place.
+    /// The error message, with the script's line if the location is known.
     pub message: String,
-    /// Line and column of where it begins and ends, both from 1.
+    /// The start and end of the error, as 1-based line and column.
     pub place: Option<[u64; 4]>,
 }
 
@@ -87,10 +87,10 @@ pub type Settings = BTreeMap<String, String>;
 /// A SQL session that executes statements one at a time. It retains its settings and temporary tables. It
 /// does not cache the cluster's tables: each statement sees the current catalog.
 pub trait Session: Send {
-    /// Plans one statement, with settings that hold for it alone. Gives what is to be done, and what it changes of the catalog.
+    /// Plans one statement, with settings that apply only to it. Returns its outcome and its catalog changes.
     ///
     /// # Errors
-    /// Says what is wrong with it, and where.
+    /// When the statement is invalid. The error has the source location.
     fn execute(
         &mut self,
         statement: &str,
@@ -98,21 +98,21 @@ pub trait Session: Send {
         catalog: &Catalog,
     ) -> Result<(StatementOutcome, Vec<Change>), StatementError>;
 
-    /// What is set, without secrets.
+    /// The session's settings, without secrets.
     fn settings(&self) -> Settings;
 
-    /// What the word may become that ends behind so many characters.
+    /// Completions for the word that ends at the character offset `position`.
     fn complete(&mut self, text: &str, position: usize, catalog: &Catalog) -> Vec<String>;
 }
 
 /// Why a session's statement was rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StatementError {
-    /// What is wrong.
+    /// The error message.
     pub message: String,
     /// Line and column, from 1.
     pub place: Option<(u64, u64)>,
-    /// It may be right if more of it follows.
+    /// Whether the statement is incomplete, so that more input could make it valid.
     pub is_unfinished: bool,
 }
 
@@ -124,26 +124,26 @@ impl From<String> for StatementError {
 
 /// The result of executing one statement in a session.
 pub enum StatementOutcome {
-    /// There is no more to it.
+    /// The statement is complete, and has no result.
     Done,
     /// Names of columns, and rows that are known already.
     Table(Vec<String>, Vec<Row>),
-    /// A text of many lines.
+    /// A multi-line text.
     Text(String),
     /// A job that is to be submitted.
     Job {
         /// The job.
         spec: JobSpec,
-        /// The statement is done when it has finished: `table.dml-sync`.
+        /// Whether the statement waits for the job to finish: `table.dml-sync`.
         is_awaited: bool,
     },
     /// A job whose rows are to be fetched.
     Query {
         /// The job.
         spec: JobSpec,
-        /// How its rows are written.
+        /// The serializer for the query's rows.
         rows: Box<dyn RowSerializer>,
-        /// They end after so many, although the input may go on.
+        /// The row limit, which ends the result even if the input continues.
         limit: Option<u64>,
     },
     /// `SHOW JOBS`.
@@ -152,11 +152,11 @@ pub enum StatementOutcome {
     Cancel(String),
     /// `STOP JOB … WITH SAVEPOINT`.
     Stop {
-        /// Its id.
+        /// The job's id.
         job: String,
-        /// Where the savepoint goes, if the session says so.
+        /// The savepoint directory, if the session sets one.
         directory: Option<PathBuf>,
-        /// Event time goes to its end first.
+        /// Whether to emit the maximum watermark first.
         drain: bool,
     },
 }
@@ -165,21 +165,21 @@ pub enum StatementOutcome {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum RowFormat {
-    /// Each as its type has it in JSON.
+    /// Typed JSON values.
     Json,
-    /// Each as the text that a person is shown.
+    /// Human-readable strings.
     PlainText,
 }
 
 /// Serializes a query's rows as JSON, in the format of Flink's SQL Gateway.
 pub trait RowSerializer: Send {
-    /// Names and types.
+    /// The columns' names and types.
     fn columns(&self) -> &Value;
 
-    /// Appends an array of the rows of these batches, of at most `most`, and says how many that are.
+    /// Appends up to `most` rows of these batches as a JSON array, and returns their number.
     ///
     /// # Errors
-    /// When a batch is damaged, or the format has no form for a column.
+    /// When a batch is corrupt, or the format cannot represent a column.
     fn write(
         &self,
         batches: &[Vec<u8>],
@@ -194,20 +194,20 @@ pub trait SqlConsole: Debug + Send + Sync {
     /// Plans a script for a cluster with this catalog.
     ///
     /// # Errors
-    /// Says what is wrong with it, and where.
+    /// When the script is invalid. The error has the source location.
     fn plan(&self, script: &str, catalog: &Catalog) -> Result<PlannedScript, ScriptError>;
 
-    /// A session that begins with the cluster's configuration and these settings. Those that are for a process, and not for jobs, are passed over:
-    /// clients send all of theirs.
+    /// Opens a session with the cluster's configuration and these settings. Process-level settings are
+    /// ignored, because clients send their whole configuration.
     ///
     /// # Errors
     /// When a value is not of its key's type.
     fn session(&self, settings: &Settings) -> Result<Box<dyn Session>, String>;
 
-    /// The rows of a query's job in batches that were fetched. `spec` gives what was submitted, if that is not known here any more.
+    /// Decodes a query's fetched batches into rows. `spec` supplies the job's spec if it is no longer cached.
     ///
     /// # Errors
-    /// When the job is no query, or its spec cannot be had.
+    /// When the job is not a query, or its spec is unavailable.
     fn rows(
         &self,
         job: &str,
@@ -215,13 +215,14 @@ pub trait SqlConsole: Debug + Send + Sync {
         batches: &[Vec<u8>],
     ) -> Result<Vec<Row>, String>;
 
-    /// The statements of a job as a script, without its passwords. `configuration` is the cluster's: of the job's only what differs is told.
+    /// Renders a job as a script, without passwords. It includes only the settings that differ from the
+    /// cluster's `configuration`.
     fn script_of(&self, spec: &JobSpec, configuration: &BTreeMap<String, String>) -> String;
 
-    /// What is wrong with the cluster, or will be, as `doctor` finds it.
+    /// Runs the `doctor` checks, and returns the cluster's current and impending problems.
     ///
     /// # Errors
-    /// When there is nothing that could be looked at.
+    /// When there is nothing to check.
     fn doctor(&self) -> Result<Value, String>;
 
     /// The connectors and formats that tables can name, with their options.

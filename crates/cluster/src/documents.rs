@@ -19,22 +19,22 @@ use crate::alerts::settings::Settings;
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct DocumentUpdate {
-    /// The new content; left out, it stays.
+    /// The new content. If it is omitted, the content is unchanged.
     #[serde(deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub data: Option<Value>,
-    /// The revision whose content and schema are to be in force again.
+    /// The revision whose content and schema are restored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rollback_to: Option<u64>,
-    /// The new schema; left out, it stays; null: there is none from now on.
+    /// The new schema. If it is omitted, the schema is unchanged; null removes it.
     #[serde(deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub schema: Option<Value>,
-    /// Why.
+    /// The reason for the change.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub comment: Option<String>,
-    /// Who says that he wants it.
+    /// The author that the client claims.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub author: Option<String>,
-    /// The revision that was looked at, 0 for none: the change is refused if another is in force.
+    /// The update is rejected unless this is the current revision; 0 expects no document.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expected_revision: Option<u64>,
 }
@@ -61,7 +61,7 @@ pub struct DocumentPatch {
     pub expected_revision: Option<u64>,
 }
 
-/// A field that is there, also when it is null.
+/// Deserializes a present field as `Some`, even if it is null.
 fn present<'de, D: Deserializer<'de>>(value: D) -> std::result::Result<Option<Value>, D::Error> {
     Value::deserialize(value).map(Some)
 }
@@ -69,7 +69,8 @@ fn present<'de, D: Deserializer<'de>>(value: D) -> std::result::Result<Option<Va
 /// Writes the next revision of a document.
 ///
 /// # Errors
-/// Those of [`ConfigStore::write`], and [`Error::NotFound`] when there is nothing that could stay or come back.
+/// Those of [`ConfigStore::write`], and [`Error::NotFound`] when there is no content to keep, or no revision
+/// to restore.
 pub fn write(
     store: &ConfigStore,
     scope: &Scope,
@@ -193,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn null_is_not_left_out() {
+    fn null_field_differs_from_an_omitted_field() {
         let read = |value: Value| serde_json::from_value::<DocumentUpdate>(value).expect("a change");
         let change = read(json!({ "data": null, "comment": "c" }));
         assert_eq!((change.data, change.schema), (Some(Value::Null), None));

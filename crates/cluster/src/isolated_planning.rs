@@ -60,7 +60,7 @@ impl IsolatedPlanner {
             return Err(later(busy));
         }
         let (planner, left_behind) = (self.planner.clone(), self.left_behind.clone());
-        // Without room: it is known of every answer whether somebody has taken it.
+        // With a rendezvous channel, the thread knows whether the caller has received its result.
         let (answer, answered) = sync_channel(0);
         let run = move || {
             let done = catch_unwind(AssertUnwindSafe(|| work(&*planner)));
@@ -75,7 +75,7 @@ impl IsolatedPlanner {
             Ok(Err(panic)) => Err(format!("the planner panicked: {}", message(&*panic)).into()),
             Err(RecvTimeoutError::Disconnected) => Err("the planner exited without a result".into()),
             Err(RecvTimeoutError::Timeout) => {
-                // Counted before the channel closes, which is what lets the thread count itself out.
+                // Increment before the channel closes, because that makes the thread decrement the count.
                 self.left_behind.fetch_add(1, Ordering::Relaxed);
                 let seconds = self.patience.as_secs();
                 Err(later(format!("planning exceeded the limit of {seconds} seconds")))
@@ -127,7 +127,7 @@ impl Planner for IsolatedPlanner {
     }
 
     fn follow(&self, spec: &JobSpec, job: Reconfigurer, notes: JobJournal) -> Option<Box<dyn Send + Sync>> {
-        // It was planned, so that it can be opened.
+        // The job was planned, so its passwords can be decrypted.
         let (spec, name) = (sealed::open_job(spec).unwrap_or_else(|_| spec.clone()), spec.name.clone());
         self.run(move |planner| planner.follow(&spec, job, notes)).unwrap_or_else(|error| {
             tracing::error!(job = name, "cannot watch the job's configuration documents: {error}");
@@ -148,7 +148,7 @@ mod tests {
 
     use super::*;
 
-    /// Does what a job's name says.
+    /// A planner whose behaviour is selected by the job's name.
     struct ScriptedPlanner(Mutex<Receiver<()>>);
 
     impl Planner for ScriptedPlanner {
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_planner_that_panics_or_hangs_takes_nobody_along() {
+    fn planner_panic_or_hang_becomes_an_error() {
         let (go_on, waits) = channel();
         let mut aside =
             IsolatedPlanner::patient(Arc::new(ScriptedPlanner(Mutex::new(waits))), PLANNING_TIMEOUT);

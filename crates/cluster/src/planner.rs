@@ -37,13 +37,13 @@ pub(crate) const PLAN_MISMATCH: &str = "planned a different job graph";
 
 /// A planned job: its graph and settings.
 pub struct JobPlan {
-    /// Its name.
+    /// The job's name.
     pub name: String,
-    /// Its tasks.
+    /// The job graph.
     pub graph: JobGraph,
-    /// How it is run.
+    /// The job's runtime settings.
     pub settings: JobSettings,
-    /// What its rows are computed under at first.
+    /// The initial snapshot of the live configuration.
     pub config: Arc<ConfigSnapshot>,
 }
 
@@ -78,7 +78,7 @@ impl From<PlanError> for String {
 /// Plans jobs. The same spec must yield the same graph in every process of a cluster, because only the spec
 /// is sent.
 pub trait Planner: Send + Sync {
-    /// Says of a job that is taken in what its spec leaves to the cluster: after that, all processes plan the same.
+    /// Fills in the cluster's defaults when a job is submitted, so that all processes plan it identically.
     fn resolve(&self, spec: JobSpec) -> JobSpec {
         spec
     }
@@ -86,7 +86,7 @@ pub trait Planner: Send + Sync {
     /// Plans a job.
     ///
     /// # Errors
-    /// Says why it cannot be planned.
+    /// When the job cannot be planned.
     fn plan(&self, spec: &JobSpec) -> Result<JobPlan, PlanError>;
 
     /// The size limit of the files that one job carries; 0: jobs carry none.
@@ -104,8 +104,8 @@ pub trait Planner: Send + Sync {
         Ok(Vec::new())
     }
 
-    /// Says what is wrong with tables and views, by database and name: these must not be used. A view of tables that are not there is
-    /// wrong only if `complete`.
+    /// Validates tables and views, and returns the error of each one that must not be used. A view over
+    /// missing tables is invalid only if `complete` is set.
     fn check_catalog(&self, _catalog: &Catalog, _complete: bool) -> BTreeMap<ObjectName, String> {
         BTreeMap::new()
     }
@@ -123,12 +123,13 @@ pub trait Planner: Send + Sync {
         Vec::new()
     }
 
-    /// What does the command line's work for clients without one; `None`: jobs here are no SQL.
+    /// The server-side SQL console; `None` if the cluster does not run SQL jobs.
     fn console(&self) -> Option<Arc<dyn SqlConsole>> {
         None
     }
 
-    /// Follows what a job reads of the configuration while it runs, until the result is dropped. What becomes of it is noted.
+    /// Watches the configuration documents that a running job reads, until the result is dropped. The outcome
+    /// of each update is journaled.
     fn follow(
         &self,
         _spec: &JobSpec,

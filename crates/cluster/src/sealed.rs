@@ -26,7 +26,7 @@ use crate::spec_details::set_detail;
 /// The prefix of an encrypted password.
 const CIPHERTEXT_PREFIX: &str = "streamkeeper-sealed:";
 
-/// The key of this process. One that cannot be used is as good as none, and is told of once.
+/// This process's key. An invalid key is logged once, and treated as absent.
 fn key() -> Option<&'static Key> {
     static KEY: OnceLock<Option<Key>> = OnceLock::new();
     let read = || {
@@ -38,12 +38,12 @@ fn key() -> Option<&'static Key> {
     KEY.get_or_init(read).as_ref()
 }
 
-/// The same for what all processes of the cluster will have to open.
+/// The key for values that all processes of the cluster must be able to decrypt.
 fn sealing_key() -> Option<&'static Key> {
     key().filter(|_| Key::may_seal())
 }
 
-/// A job as it is kept.
+/// Encrypts a job's passwords for storage.
 pub(crate) fn seal_job(mut spec: JobSpec) -> JobSpec {
     if let Some(key) = sealing_key() {
         change_job(&mut spec, &|value| seal(key, value));
@@ -51,7 +51,7 @@ pub(crate) fn seal_job(mut spec: JobSpec) -> JobSpec {
     spec
 }
 
-/// Changes of the catalog as they are kept.
+/// Encrypts the passwords in catalog changes for storage.
 pub(crate) fn seal_changes(changes: &mut [Change]) {
     let Some(key) = sealing_key() else { return };
     for change in changes {
@@ -61,12 +61,12 @@ pub(crate) fn seal_changes(changes: &mut [Change]) {
     }
 }
 
-/// A job as TaskManagers get it: with its passwords, where they cannot have the key.
+/// The spec for TaskManagers. Its passwords are decrypted if they cannot have the key.
 pub(crate) fn for_workers(spec: &JobSpec) -> Result<JobSpec, String> {
     if Key::is_for_this_process_alone() { open_job(spec) } else { Ok(spec.clone()) }
 }
 
-/// Whether both ask for the same job, whoever has sealed its passwords, if anybody has.
+/// Whether two specs describe the same job, regardless of the encryption of their passwords.
 pub(crate) fn is_same_job(one: &JobSpec, other: &JobSpec) -> bool {
     match (open_job(one), open_job(other)) {
         (Ok(mut one), Ok(mut other)) => {
@@ -83,10 +83,10 @@ pub(crate) fn is_same_job(one: &JobSpec, other: &JobSpec) -> bool {
     }
 }
 
-/// A job as it is planned.
+/// Decrypts a job's passwords for planning.
 ///
 /// # Errors
-/// When this process cannot open what another one has sealed.
+/// When this process cannot decrypt a value that another one has encrypted.
 pub(crate) fn open_job(spec: &JobSpec) -> Result<JobSpec, String> {
     let mut opened = spec.clone();
     change_job(&mut opened, &|value| open(key(), value));
@@ -100,7 +100,8 @@ pub(crate) fn open_job(spec: &JobSpec) -> Result<JobSpec, String> {
     }
 }
 
-/// Tables and views as they are planned. What cannot be opened stays as it is: only whoever connects needs it.
+/// Decrypts the catalog's passwords for planning. Undecryptable values are left unchanged, because they are
+/// needed only to connect.
 pub fn open_catalog(catalog: &Catalog) -> Catalog {
     let sealed =
         catalog.objects().filter(|(_, _, object)| object.value.statement.contains(CIPHERTEXT_PREFIX));
@@ -116,28 +117,28 @@ pub fn open_catalog(catalog: &Catalog) -> Catalog {
     if changes.is_empty() { catalog.clone() } else { catalog.with(&changes) }
 }
 
-/// A document as it is shown: without the secrets that stand in it, also in its statements, where nobody had a key.
+/// Redacts a document's secrets for display, including those in statements that were stored without a key.
 pub(crate) fn shown(text: String) -> String {
     let Ok(mut document) = serde_json::from_str::<Value>(&text) else { return text };
     if hide(&mut document) { document.to_string() } else { text }
 }
 
-/// A script of SQL as it is shown. What is sealed may be seen, and goes on working where the script is submitted again.
+/// Redacts a SQL script for display. Encrypted values remain, so that the script can be resubmitted.
 pub fn shown_script(script: &str) -> String {
     with_secrets(script, &|value| (!value.starts_with(CIPHERTEXT_PREFIX)).then(|| HIDDEN.to_owned()))
 }
 
-/// A statement as it was given, if this process has the key of its passwords.
+/// Decrypts a statement's passwords, if this process has their key.
 pub fn opened(statement: &str) -> String {
     with_secrets(statement, &|value| open(key(), value))
 }
 
-/// Whether a value is one that this process could not open.
+/// Whether a value is still encrypted.
 pub fn is_sealed(value: &str) -> bool {
     value.starts_with(CIPHERTEXT_PREFIX)
 }
 
-/// Whether a statement has a password that anybody can read.
+/// Whether a statement contains a plaintext password.
 pub fn has_plain_passwords(statement: &str) -> bool {
     let is_plain = Cell::new(false);
     with_secrets(statement, &|value| {
@@ -147,7 +148,7 @@ pub fn has_plain_passwords(statement: &str) -> bool {
     is_plain.get()
 }
 
-/// Whether there was something to hide.
+/// Redacts the secrets in a JSON value. Returns whether there were any.
 fn hide(value: &mut Value) -> bool {
     match value {
         Value::String(text) => {
@@ -181,7 +182,7 @@ fn change_job(spec: &mut JobSpec, change: &dyn Fn(&str) -> Option<String>) {
     }
 }
 
-/// An option's value whose secrets are changed: all of it, or its secret parts.
+/// Applies `change` to an option's whole value if it is a secret, or else to its secret parts.
 fn changed(key: &str, is_secret: bool, value: &str, change: &dyn Fn(&str) -> Option<String>) -> String {
     if is_secret {
         change(value).unwrap_or_else(|| value.to_owned())
@@ -190,10 +191,10 @@ fn changed(key: &str, is_secret: bool, value: &str, change: &dyn Fn(&str) -> Opt
     }
 }
 
-/// `None`: it stays as it is.
+/// Encrypts a value. Returns `None` if it is to stay unchanged.
 fn seal(key: &Key, value: &str) -> Option<String> {
     let is_plain = !value.is_empty() && !value.starts_with(CIPHERTEXT_PREFIX);
-    // What is too long for a secret is none.
+    // A value that exceeds the size limit of secrets is not treated as one.
     is_plain
         .then(|| key.seal_alike(&Plain::new(value)).ok())?
         .map(|sealed| format!("{CIPHERTEXT_PREFIX}{sealed}"))
@@ -204,11 +205,12 @@ fn open(key: Option<&Key>, value: &str) -> Option<String> {
     Some(plain.expose().to_owned())
 }
 
-/// A statement whose secrets are changed: the texts behind `'password' =` and the like, and passwords in URLs behind `'url' =`.
+/// Applies `change` to a statement's secrets: the values of options such as `'password'`, and the passwords
+/// in URL options.
 fn with_secrets(statement: &str, change: &dyn Fn(&str) -> Option<String>) -> String {
     let mut out = String::with_capacity(statement.len());
     let mut rest = statement;
-    // The last string, if nothing but `=` has followed it, and whether that has.
+    // `named` is the last string literal, if at most `=` has followed it. `assigned` is whether `=` has.
     let (mut named, mut assigned) = (None::<String>, false);
     while let Some(first) = rest.chars().next() {
         let length = token(rest);
@@ -233,7 +235,7 @@ fn with_secrets(statement: &str, change: &dyn Fn(&str) -> Option<String>) -> Str
     out
 }
 
-/// How long what a statement begins with is: a text, a quoted name, a comment, or one character.
+/// The length of the first token: a string literal, a quoted name, a comment, or one character.
 fn token(text: &str) -> usize {
     let to = |end: &str, from: usize| text[from..].find(end).map_or(text.len(), |at| from + at + end.len());
     match text.as_bytes() {
@@ -246,7 +248,7 @@ fn token(text: &str) -> usize {
         }
         [b'`', ..] => to("`", 1),
         [b'-', b'-', ..] => to("\n", 2),
-        // Hints are no comments.
+        // Hints are not comments.
         [b'/', b'*', b'+', ..] => 3,
         [b'/', b'*', ..] => to("*/", 2),
         _ => text.chars().next().map_or(0, char::len_utf8),
@@ -258,7 +260,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_secrets_are_sealed_and_they_come_back() {
+    fn only_secrets_are_sealed_and_they_round_trip() {
         let key = Key::from_hex_digits(&"a".repeat(64)).expect("a key");
         let statement = "CREATE TABLE t (a STRING) -- 'password' = 'x'\nWITH ('connector' = 'jdbc', /* 'password' = 'x' */ 'password'='it''s' , \
                          'Properties.sasl.JAAS.config' = 'user \"ü\"', 'url' = 'password') /*+ OPTIONS('token' = 'b') */ SELECT `'password' = 'x'`";
@@ -282,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_url_only_the_password_is_sealed() {
+    fn only_the_password_in_a_url_is_sealed() {
         let key = Key::from_hex_digits(&"a".repeat(64)).expect("a key");
         let statement = "CREATE TABLE t (a STRING) WITH ('url' = 'jdbc:mysql://al:hunter2@h/d?user=al&password=hunter2&a=b', 'path' = 'x')";
         let sealed = with_secrets(statement, &|value| seal(&key, value));
@@ -335,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_that_do_not_end_change_nothing() {
+    fn unterminated_tokens_are_left_unchanged() {
         for text in ["'", "'password' = '", "/*", "--", "`", "'password' = 'a''", "'password' =", "é'"] {
             assert_eq!(with_secrets(text, &|_| None), text);
         }

@@ -6,7 +6,8 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use streamkeeper_net::certificates::x509::Certificate;
 
-/// The first certificate of these files that expires, and when, in milliseconds since 1970. What cannot be read is told by TLS itself.
+/// The file whose certificate expires first, and the expiry in milliseconds since 1970. The TLS setup reports
+/// unreadable files.
 pub(super) fn first_to_expire(files: &[PathBuf]) -> Option<(&Path, i64)> {
     let expiries = files.iter().filter_map(|file| {
         let certificates = CertificateDer::pem_file_iter(file).ok()?.flatten();
@@ -25,7 +26,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_of_a_certificate_is_found() {
+    fn expiry_is_read_from_a_certificate() {
         let mut files = Vec::new();
         let directory = tempfile::tempdir().expect("a directory");
         for year in [2061, 2031] {

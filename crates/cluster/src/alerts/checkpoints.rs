@@ -14,7 +14,7 @@ use crate::jobmanager::view::{CheckpointOutcome, CheckpointView, JobView};
 /// A checkpoint that takes less than this is never reported as slow, whatever the interval.
 const MIN_SLOW_CHECKPOINT_MS: i64 = 5_000;
 
-/// `since`: when the job was first seen.
+/// Evaluates a job's checkpoint rules. `since` is when the job was first observed.
 pub(super) fn look(job: &JobView, since: i64, settings: &Settings, now: i64) -> RuleMatches {
     let interval = job.checkpointing.as_ref().and_then(|checkpointing| checkpointing.interval_ms);
     let Some(interval) = interval.and_then(|interval| i64::try_from(interval).ok()).filter(|_| !job.rests())
@@ -29,7 +29,7 @@ pub(super) fn look(job: &JobView, since: i64, settings: &Settings, now: i64) -> 
     });
     let completed = completed.max();
     let without = now - completed.unwrap_or(since).max(since).max(idle_until(job, now).unwrap_or(since));
-    // One that takes longer than the interval delays the next.
+    // A checkpoint that takes longer than the interval delays the next.
     let took = job.history.latest_completed().map_or(0, |checkpoint| checkpoint.duration_ms());
     let intervals = without as f64 / interval.max(took).max(1) as f64;
     if intervals >= settings.threshold(&NO_CHECKPOINT).max(1.0) {
@@ -76,7 +76,7 @@ pub(super) fn files_lost(job: &JobView, settings: &Settings, now: i64) -> Option
     })
 }
 
-/// Checkpoints that take much longer than their interval: the one that is being taken, or else the last one.
+/// Detects that the pending checkpoint, or else the last one, takes much longer than the interval.
 fn slow(
     job: &JobView,
     interval: i64,
@@ -108,7 +108,7 @@ fn slow(
     Some((&SLOW_CHECKPOINT, Some(text)))
 }
 
-/// What has taken most of a checkpoint's time until `end`, and where.
+/// Describes a checkpoint's longest phase up to `end`, and its subtask.
 fn longest(job: &JobView, checkpoint: &CheckpointView, end: i64) -> Option<String> {
     let tasks = job
         .vertices
@@ -125,7 +125,7 @@ fn longest(job: &JobView, checkpoint: &CheckpointView, end: i64) -> Option<Strin
         ];
         parts.map(|(ms, begin, what)| (ms, begin, what, task))
     });
-    // Of those that wait for the same barrier the first in the graph has not passed it on.
+    // Among tasks that wait for the same barrier, the most upstream one is holding it back.
     let most = parts.reduce(|most, part| if part.0 > most.0 { part } else { most })?;
     let (ms, begin, what, (vertex, subtask)) = most;
     let begin = if begin.is_empty() { String::new() } else { format!("{begin} ") };
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_checkpoint_says_where_its_time_goes() {
+    fn slow_checkpoint_alert_names_the_longest_phase() {
         let mut history = CheckpointHistory::default();
         let mut look = |change: &dyn Fn(&mut CheckpointHistory), now| {
             change(&mut history);

@@ -30,7 +30,7 @@ const MAX_LISTED_JOBS: usize = 3;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct DiskUsage {
     pub(super) directory: PathBuf,
-    /// Bytes that are taken, and that can still be had.
+    /// The used and the available bytes.
     pub(super) used: u64,
     pub(super) free: u64,
 }
@@ -38,11 +38,11 @@ pub(super) struct DiskUsage {
 /// Tracks current and departed TaskManagers across evaluations.
 #[derive(Debug, Default)]
 pub(super) struct TaskManagerTracker {
-    /// Those that are connected or were at the last look, with the jobs that ran there.
+    /// The TaskManagers that are connected or were at the last evaluation, with their jobs.
     known: BTreeMap<String, TrackedTaskManager>,
-    /// Those that have gone, the last behind the others.
+    /// The departed TaskManagers, oldest first.
     gone: VecDeque<DepartedTaskManager>,
-    /// When this leader first looked.
+    /// The time of this leader's first evaluation.
     since: Option<i64>,
 }
 
@@ -56,13 +56,13 @@ struct TrackedTaskManager {
 struct DepartedTaskManager {
     worker: String,
     at: i64,
-    /// It has not left of itself.
+    /// Whether it left without a graceful shutdown.
     has_died: bool,
     jobs: BTreeSet<String>,
 }
 
 impl TaskManagerTracker {
-    /// All that concerns TaskManagers and their machines.
+    /// Evaluates the rules for TaskManagers and their hosts.
     pub(super) fn look(&mut self, view: &ClusterView, settings: &Settings, now: i64) -> Vec<AlertCondition> {
         self.see(view, now);
         let mut causes = memory(view, settings);
@@ -72,7 +72,7 @@ impl TaskManagerTracker {
         causes
     }
 
-    /// The TaskManagers that have gone last.
+    /// Names the most recently departed TaskManagers.
     pub(super) fn lost(&self, count: u64) -> String {
         let count = usize::try_from(count).unwrap_or(usize::MAX).min(MAX_LISTED_JOBS);
         let names: Vec<&str> = self.gone.iter().rev().take(count).map(|gone| &*gone.worker).collect();
@@ -94,7 +94,7 @@ impl TaskManagerTracker {
         for (id, _) in members.iter().filter(|(_, is_connected)| **is_connected) {
             let jobs = jobs.remove(id).unwrap_or_default();
             self.known.insert((*id).to_owned(), TrackedTaskManager { jobs, lost_since: None });
-            // It was away for a moment.
+            // A TaskManager that has reconnected no longer counts as departed.
             self.gone.retain(|gone| gone.worker != *id);
         }
         let gone = &mut self.gone;
@@ -112,7 +112,7 @@ impl TaskManagerTracker {
         gone.drain(..too_many);
     }
 
-    /// TaskManagers that die again and again where the same job runs.
+    /// Detects TaskManagers that keep dying while they run the same job.
     fn deaths(&self, view: &ClusterView, settings: &Settings, now: i64) -> Option<AlertCondition> {
         let within = settings.time_ms(&TASKMANAGERS_DIE);
         // A TaskManager that still has its znode may only be cut off from the leader.
@@ -151,7 +151,7 @@ fn memory(view: &ClusterView, settings: &Settings) -> Vec<AlertCondition> {
     let of = |worker: &TaskManagerView| {
         let process = &worker.process;
         let left = 100.0 * process.free_bytes as f64 / process.physical_bytes as f64;
-        // Of another system than Linux nothing is known.
+        // Memory figures are available only on Linux.
         let is_little = worker.connected
             && process.physical_bytes > 0
             && process.free_bytes < AMPLE_MEMORY_BYTES
@@ -171,7 +171,7 @@ fn memory(view: &ClusterView, settings: &Settings) -> Vec<AlertCondition> {
     view.task_managers.iter().filter_map(of).collect()
 }
 
-/// Clocks that differ from this JobManager's. If all do, it is this one that is wrong.
+/// Detects clock skew relative to this JobManager. If all clocks differ, the JobManager's own is blamed.
 fn clocks(view: &ClusterView, settings: &Settings) -> Vec<AlertCondition> {
     let most = settings.threshold(&CLOCK).max(0.1) * 1e3;
     let workers: Vec<&TaskManagerView> =
@@ -236,7 +236,7 @@ mod tests {
         TaskManagerView { id: id.into(), connected, process, ..TaskManagerView::default() }
     }
 
-    /// A job with a subtask on each of these.
+    /// A job with a subtask on each of these TaskManagers.
     fn job(id: &str, workers: &[&str]) -> JobView {
         let mut job = JobView { id: id.into(), ..job_of(&[(&[], &vec![&[][..]; workers.len()])]) };
         for (subtask, worker) in job.vertices[0].subtasks.iter_mut().zip(workers) {
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_and_clocks_are_told_by_machine() {
+    fn low_memory_and_clock_skew_are_reported_per_host() {
         let look = |workers: Vec<TaskManagerView>| {
             let view = ClusterView { task_managers: workers, ..ClusterView::default() };
             texts(TaskManagerTracker::default().look(&view, &Settings::default(), 0))
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_that_takes_its_neighbours_along_is_named() {
+    fn job_that_keeps_crashing_task_managers_is_named() {
         let mut machines = TaskManagerTracker::default();
         let mut look = |workers: &[(&str, bool)], jobs: &[JobView], second: i64| {
             let workers = workers.iter().map(|(id, connected)| worker(id, *connected)).collect();
@@ -298,13 +298,13 @@ mod tests {
             (vec!["2 TaskManagers have died, each while running job hourly (bad)".to_owned()], "c")
         );
         assert!(look(&[("b", true)], &jobs(&["b"], &["b"]), 2_000).0.is_empty(), "that was long ago");
-        // One that is stopped leaves at once.
+        // A TaskManager that is stopped deregisters at once.
         look(&[], &[of_documents("x", &Job::default())], 2_001);
         assert!(!machines.gone.back().expect("b").has_died);
     }
 
     #[test]
-    fn a_disk_is_told_before_it_is_full() {
+    fn nearly_full_disk_raises_an_alert() {
         let disk = |used: u64, free: u64| DiskUsage {
             directory: "/shared".into(),
             used: used << 30,

@@ -45,13 +45,13 @@ use crate::time::now_ms;
 /// A JobManager's alerting options.
 #[derive(Debug, Clone, Default)]
 pub struct AlertOptions {
-    /// Files in PEM with certificates that must not expire.
+    /// The PEM certificate files whose expiry is monitored.
     pub certificates: Vec<PathBuf>,
-    /// Where checkpoints are.
+    /// The checkpoint directory.
     pub checkpoints: Option<PathBuf>,
-    /// `host:port` of its web page, for whoever gets a message.
+    /// The web UI's `host:port`, for links in notifications.
     pub page: String,
-    /// TLS of the REST API, and so of the page.
+    /// The TLS configuration of the REST API and the web UI.
     pub tls: Option<RestTls>,
 }
 
@@ -61,7 +61,7 @@ const ACTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// A receiver's backlog and last delivery error.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DeliveryStatus {
-    /// Messages that it has not got yet.
+    /// The number of undelivered messages.
     pub waiting: usize,
     /// Why the last attempt has failed.
     pub error: Option<String>,
@@ -70,17 +70,17 @@ pub struct DeliveryStatus {
 /// The current alerts, silences, receivers and settings, for display.
 #[derive(Debug, Clone, Default)]
 pub struct AlertsSnapshot {
-    /// Those that last: causes first, each before what follows from it.
+    /// The firing alerts: each root cause, followed by its dependent alerts.
     pub firing: Vec<Alert>,
-    /// Of what nobody is told for a time.
+    /// The active silences.
     pub silences: Vec<Silence>,
-    /// By receiver.
+    /// The delivery status, by receiver name.
     pub receivers: BTreeMap<String, DeliveryStatus>,
-    /// What is in force.
+    /// The settings in effect.
     pub settings: Arc<Settings>,
-    /// Its revision; 0: nobody has written any.
+    /// The revision of the settings; 0 if none were written.
     pub revision: u64,
-    /// Why what stands in the document is not in force.
+    /// Why the stored settings are not in effect.
     pub problem: Option<String>,
 }
 
@@ -99,10 +99,10 @@ impl std::fmt::Debug for Alerts {
 }
 
 impl Alerts {
-    /// Begins to watch.
+    /// Starts the alerting thread.
     ///
     /// # Errors
-    /// When the system gives no thread.
+    /// When the thread cannot be spawned.
     pub fn start(handle: JobManagerHandle, options: AlertOptions) -> Result<Self> {
         let cluster = handle.cluster().layout().base().to_owned();
         let scheme = if options.tls.is_some() { "https" } else { "http" };
@@ -113,10 +113,10 @@ impl Alerts {
         Ok(alerts)
     }
 
-    /// Does something about alerts, and gives those that it was done to, once that is written down.
+    /// Applies an operator's action, waits until it is persisted, and returns the affected alerts.
     ///
     /// # Errors
-    /// Why it is not.
+    /// When the action cannot be applied or persisted.
     pub fn act(
         &self,
         act: AlertAction,
@@ -129,7 +129,7 @@ impl Alerts {
         outcome.recv_timeout(ACTION_TIMEOUT).map_err(|_| "timed out waiting for ZooKeeper".to_owned())?
     }
 
-    /// What can be seen of them now. Only the leader sees all.
+    /// A snapshot of the alerts. Only the leader's is complete.
     pub fn shown(&self) -> AlertsSnapshot {
         self.lock().clone()
     }
@@ -138,7 +138,7 @@ impl Alerts {
         lock(&self.shown)
     }
 
-    /// Sends a message that begins and ends nothing to a receiver, or to all, and waits for what comes of it.
+    /// Sends a test message to one receiver or to all, and waits for the results. No alert changes its state.
     pub fn test(&self, receiver: Option<&str>) -> BTreeMap<String, std::result::Result<(), String>> {
         let settings = self.lock().settings.clone();
         let chosen =

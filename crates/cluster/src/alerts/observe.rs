@@ -43,9 +43,9 @@ pub(super) struct JobObservations(BTreeMap<String, JobObservation>);
 
 #[derive(Debug)]
 struct JobObservation {
-    /// When it was first seen.
+    /// When the job was first observed.
     since: i64,
-    /// Its watermark at the first look, and the least that it was behind the clock since.
+    /// The job's watermark at the first observation, and its lowest event-time lag since.
     event_time: Option<(i64, i64)>,
     pace: EventTimePace,
     restarts: CounterWindow,
@@ -57,9 +57,10 @@ struct JobObservation {
 /// How fast event time advances relative to the wall clock.
 #[derive(Debug, Default)]
 struct EventTimePace {
-    /// The latest look that counts, and the event time then.
+    /// The wall-clock time and the event time of the last sample.
     last: Option<(i64, i64)>,
-    /// Event time goes by faster than the clock: the job makes up for what it has missed, or reads old rows, as fast as it can.
+    /// Whether event time advances faster than the wall clock, because the job is processing a backlog or old
+    /// rows at full speed.
     is_catching_up: bool,
 }
 
@@ -79,12 +80,12 @@ impl EventTimePace {
 struct CounterWindow {
     last: Option<u64>,
     total: u64,
-    /// Totals, and when each was reached; the first is as old as the time that counts.
+    /// Samples of time and total. The first one is at the start of the window.
     looks: VecDeque<(i64, u64)>,
 }
 
 impl CounterWindow {
-    /// Takes the number as it is now. It begins anew where tasks do.
+    /// Records the counter's current value. The counter resets when tasks restart.
     fn add(&mut self, value: u64, within: i64, now: i64) {
         let last = self.last.replace(value).unwrap_or(value);
         self.total += if value >= last { value - last } else { value };
@@ -100,19 +101,19 @@ impl CounterWindow {
         self.total - self.looks.front().map_or(self.total, |(_, total)| *total)
     }
 
-    /// Whether it was looked at for all of the time.
+    /// Whether the samples cover the whole window.
     fn is_known(&self, within: i64, now: i64) -> bool {
         self.looks.front().is_some_and(|(at, _)| now - at >= within)
     }
 }
 
-/// How a job is called in a text.
+/// A job's name in alert texts.
 pub(super) fn called(job: &JobView) -> String {
     let id = job.id.get(..8).unwrap_or(&job.id);
     if job.name.is_empty() { format!("job {id}") } else { format!("job {} ({id})", job.name) }
 }
 
-/// A metric of all subtasks together.
+/// Sums a metric over all subtasks, or only over those of sources.
 fn sum(job: &JobView, of_sources: bool, name: &str) -> u64 {
     let vertices = job.vertices.iter().filter(|vertex| !of_sources || vertex.shape.is_source);
     let values = vertices.flat_map(|vertex| &vertex.subtasks).filter_map(|subtask| subtask.metric(name));
@@ -120,10 +121,10 @@ fn sum(job: &JobView, of_sources: bool, name: &str) -> u64 {
 }
 
 impl JobObservations {
-    /// All that concerns jobs.
+    /// Evaluates the rules for jobs.
     pub(super) fn look(&mut self, view: &ClusterView, settings: &Settings, now: i64) -> Vec<AlertCondition> {
         let mut causes = Vec::new();
-        // Whoever makes a query waits for it, and sees himself what becomes of it.
+        // Queries raise no alerts, because their clients see the outcome directly.
         let jobs: Vec<&JobView> = view.jobs.iter().filter(|job| !job.is_query).collect();
         let live: BTreeMap<&str, &JobView> =
             jobs.iter().filter(|job| !job.state.is_terminal()).map(|job| (&*job.id, *job)).collect();
@@ -154,7 +155,7 @@ impl JobObservations {
     }
 }
 
-/// Whether a job has lost a TaskManager of late, or waits for the slots that it had.
+/// Whether a job has lost a TaskManager recently, or waits for the slots that it had.
 fn has_lost(job: &JobView, now: i64) -> bool {
     let is_loss = |failure: &Failure| {
         failure.task.is_none() && !failure.worker.is_empty() && now - failure.at_ms < LOSS_IMPACT_MS
@@ -163,7 +164,7 @@ fn has_lost(job: &JobView, now: i64) -> bool {
     job.failures.entries.iter().any(is_loss) || (waits && job.started_ms > 0)
 }
 
-/// Jobs that have failed of late, unless somebody has submitted them again.
+/// Detects recently failed jobs that have not been resubmitted.
 fn failed(jobs: &[&JobView], settings: &Settings, now: i64) -> Vec<AlertCondition> {
     let within = settings.time_ms(&JOB_FAILED);
     let ended = |job: &&&JobView| {
@@ -187,7 +188,7 @@ fn failed(jobs: &[&JobView], settings: &Settings, now: i64) -> Vec<AlertConditio
     failed.map(cause).collect()
 }
 
-/// What a job has lost of late, whether or not it runs.
+/// Detects that a job has lost rows recently, whether or not it still runs.
 fn lost(job: &JobView, settings: &Settings, now: i64) -> Option<AlertCondition> {
     let within = settings.time_ms(&ROWS_LOST);
     let of_late = |notice: &&NoticeView| notice.kind.is_loss() && now - notice.last_ms < within;
@@ -242,7 +243,7 @@ impl JobObservation {
     fn restarts(&mut self, job: &JobView, settings: &Settings, now: i64) -> RuleMatches {
         let within = settings.time_ms(&JOB_RESTARTS);
         self.restarts.add(u64::from(job.restarts), within, now);
-        // Of a young job all of them count, also those before the first look.
+        // For a recently submitted job, restarts before the first observation count too.
         let is_young = i64::try_from(job.submitted_ms).is_ok_and(|submitted| now - submitted < within);
         let restarts = self.restarts.within().max(if is_young { u64::from(job.restarts) } else { 0 });
         let cause = || {
@@ -260,7 +261,7 @@ impl JobObservation {
     }
 
     fn event_time(&mut self, job: &JobView, settings: &Settings, now: i64) -> RuleMatches {
-        // It is said again as long as it is so.
+        // The notice is repeated for as long as the watermark is held back.
         let held_back = job.notices.iter().filter(|notice| notice.kind == Kind::HeldBack);
         if let Some(notice) =
             held_back.filter(|notice| now - notice.last_ms < HELD_BACK_REPORT_INTERVAL_MS).last()
@@ -274,7 +275,7 @@ impl JobObservation {
         self.event_time = Some((first, least.min(behind)));
         let fallen = behind.saturating_sub(least) / 1_000;
         if (fallen as f64) < settings.threshold(&EVENT_TIME).max(1.0) {
-            // It may have stood still before this leader came.
+            // The watermark may have stalled before this leader took over.
             return if slowest <= first { vec![(&EVENT_TIME, None)] } else { Vec::new() };
         }
         let text =
@@ -288,7 +289,7 @@ impl JobObservation {
             (sum(job, false, "numLateRecordsDropped"), sum(job, false, "numRecordsInErrors"));
         let longest = settings.time_ms(&LATE_ROWS).max(settings.time_ms(&MALFORMED_ROWS));
         self.read.add(read, longest, now);
-        // One row from tomorrow makes all others late.
+        // One row with a future timestamp makes all others late.
         let ahead = job
             .event_time()
             .map(|time| (time - now) / 1_000)
@@ -377,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_job_is_forgotten_when_one_of_its_name_runs_or_after_a_day() {
+    fn failed_job_alert_resolves_on_resubmission_or_after_a_day() {
         let failed =
             JobView { state: JobState::Failed, ended_ms: 5_000, error: Some("no room".into()), ..job("a") };
         let look = |jobs: Vec<JobView>, now| names(&mut JobObservations::default(), jobs, now);
@@ -405,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn restarts_count_for_a_while() {
+    fn restarts_count_only_within_the_window() {
         let mut memory = JobObservations::default();
         let mut seen = Vec::new();
         for minute in 0..40 {
@@ -419,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_without_a_new_checkpoint_is_noticed_by_its_own_interval() {
+    fn missing_checkpoint_is_detected_relative_to_the_job_interval() {
         let checkpoint = |completed: Option<i64>, took: i64| CheckpointView {
             id: 1,
             kind: BarrierKind::Checkpoint,
@@ -450,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn late_rows_count_by_their_share() {
+    fn late_rows_alert_depends_on_their_share() {
         let mut memory = JobObservations::default();
         let mut look = |read, late, second| {
             let job = with_metrics(&[("numRecordsIn", read), ("numLateRecordsDropped", late)], 0.0);
@@ -459,13 +460,13 @@ mod tests {
         assert!(look(1_000, 900, 0).is_empty(), "what was before this leader is not of late");
         assert!(look(11_000, 950, 10).is_empty());
         assert_eq!(look(12_000, 1_200, 20), ["late-rows"]);
-        // The task has begun anew.
+        // The task has restarted, which resets its counters.
         assert_eq!(look(10, 0, 30), ["late-rows"]);
         assert!(look(20, 0, 100).is_empty());
     }
 
     #[test]
-    fn a_watermark_that_stands_still_is_noticed_and_a_replay_is_not() {
+    fn stalled_watermark_raises_an_alert_but_a_replay_does_not() {
         let mut memory = JobObservations::default();
         let mut look = |watermark, second| {
             names(
@@ -485,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_for_slots_and_for_slow_tasks_is_noticed() {
+    fn missing_slots_and_backpressure_raise_alerts() {
         let mut waits = with_metrics(&[("numRecordsIn", 1)], 950.0);
         waits.problems = vec![format!("{WAITS_FOR_SLOTS}: 4 needed, 2 available")];
         assert_eq!(names(&mut JobObservations::default(), vec![waits], 0), ["slots", "back-pressure"]);

@@ -22,11 +22,11 @@ pub(super) struct ServerSample {
     pub(super) address: String,
     /// Whether it serves clients.
     pub(super) serves: bool,
-    /// Syncs of its log since it began, and the milliseconds that they took.
+    /// The number of log fsyncs since the server started, and their total milliseconds.
     pub(super) syncs: Option<(f64, f64)>,
 }
 
-/// Asks all servers that a session may be at. Blocks.
+/// Queries all servers that a session may connect to. Blocks.
 pub(super) fn ask(options: &Options) -> Vec<ServerSample> {
     let word = |address: &str, word| {
         four_letter_word_by(address, word, REQUEST_TIMEOUT, options.security.tls.as_ref())
@@ -45,7 +45,7 @@ pub(super) fn ask(options: &Options) -> Vec<ServerSample> {
             _ => format!("{host}:2181"),
         };
         let serves = match word(&address, "srvr") {
-            // One that may not answer says so. Nothing comes from who only passes connections on.
+            // A server responds even if the command is disabled. An empty response comes from a proxy alone.
             Ok(answer) => !answer.is_empty() && !answer.contains("not currently serving"),
             Err(_) => false,
         };
@@ -65,12 +65,12 @@ pub(super) fn ask(options: &Options) -> Vec<ServerSample> {
 pub(super) struct EnsembleMonitor {
     now: Vec<ServerSample>,
     before: Vec<ServerSample>,
-    /// The mean time of a sync between the two latest looks, by address.
+    /// The mean fsync time between the last two samples, by address.
     sync_ms: BTreeMap<String, f64>,
 }
 
 impl EnsembleMonitor {
-    /// Takes what they tell now.
+    /// Records new samples.
     pub(super) fn take(&mut self, told: Vec<ServerSample>) {
         self.before = std::mem::replace(&mut self.now, told);
         for server in &self.now {
@@ -81,7 +81,7 @@ impl EnsembleMonitor {
                 self.sync_ms.remove(&server.address);
                 continue;
             };
-            // It may have begun anew.
+            // The server may have restarted, which resets its counters.
             let mean =
                 if count > count_before { (sum - sum_before).max(0.0) / (count - count_before) } else { 0.0 };
             self.sync_ms.insert(server.address.clone(), mean);
@@ -90,13 +90,13 @@ impl EnsembleMonitor {
 
     pub(super) fn judge(&self, settings: &Settings) -> Vec<AlertCondition> {
         let mut causes = Vec::new();
-        // One question without an answer may be chance.
+        // A single missed response may be transient.
         let is_away = |server: &&ServerSample| {
             let earlier = self.before.iter().find(|earlier| earlier.address == server.address);
             !server.serves && earlier.is_some_and(|earlier| !earlier.serves)
         };
         let serving = self.now.len() - self.now.iter().filter(is_away).count();
-        // Two servers never have room for a loss.
+        // An ensemble of two can never tolerate a failure.
         if self.now.len() >= 3 && serving <= self.now.len() / 2 + 1 {
             let away: Vec<&str> = self.now.iter().filter(is_away).map(|server| &*server.address).collect();
             let text = format!(
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_without_room_and_a_slow_disk_are_noticed() {
+    fn quorum_at_risk_and_slow_fsync_raise_alerts() {
         let mut servers = EnsembleMonitor::default();
         let three = |gone: bool, sum| {
             vec![

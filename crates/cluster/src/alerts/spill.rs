@@ -17,7 +17,7 @@ const REPLAY_MS: i64 = 15_000;
 /// Maximum number of jobs that the alert lists.
 const MAX_LISTED_JOBS: usize = 3;
 
-/// `leads_since`: when this leader first looked.
+/// Detects failed spills. `leads_since` is the time of this leader's first evaluation.
 pub(super) fn look(
     jobs: &[JobView],
     leads_since: i64,

@@ -9,7 +9,7 @@ use crate::peer::tls::RestTls;
 /// How long a leader may take to confirm that it leads.
 const LEADER_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Whether the JobManager with this REST API says that it leads, which it tells everybody. Blocks.
+/// Asks a JobManager whether it leads, which needs no authentication. Blocks.
 pub(super) fn leads(rest_address: &str, tls: Option<&RestTls>) -> bool {
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
         return false;
@@ -22,7 +22,8 @@ pub(super) fn leads(rest_address: &str, tls: Option<&RestTls>) -> bool {
         .unwrap_or(false)
 }
 
-/// Whether, of all that stand for election, `me` is the first that has not led. Only that one speaks when nobody leads.
+/// Whether `me` is the first candidate apart from the last leader. Only that standby reports a missing
+/// leader.
 pub(super) fn is_first(candidates: &[String], led: &str, me: &str) -> bool {
     candidates.iter().find(|id| *id != led).is_none_or(|first| first == me)
 }
@@ -32,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_of_the_standbys_speaks() {
+    fn only_one_standby_reports_a_missing_leader() {
         let all = ["a", "b", "c"].map(str::to_owned);
         let speak =
             |led| ["a", "b", "c"].into_iter().filter(|me| is_first(&all, led, me)).collect::<Vec<_>>();

@@ -12,7 +12,7 @@ const MIN_ROWS_PER_SECOND: f64 = 1.0;
 /// The longest time that one batch is assumed to take, whatever share of the rows its subtask gets.
 const MAX_BATCH_MS: u64 = 300_000;
 
-/// Whatever the tasks can be seen to suffer from.
+/// Evaluates the rules for a job's tasks.
 pub(super) fn look(job: &JobView, settings: &Settings, is_catching_up: bool) -> RuleMatches {
     let waits = || back_pressure(job, settings).filter(|_| !is_catching_up);
     let found =
@@ -20,7 +20,7 @@ pub(super) fn look(job: &JobView, settings: &Settings, is_catching_up: bool) -> 
     found.into_iter().filter(|(_, text)| text.is_some()).collect()
 }
 
-/// The share of its time, in percent.
+/// A time metric, as a percentage of the subtask's time.
 fn share(subtask: &SubtaskView, name: &str) -> f64 {
     subtask.rate(name).unwrap_or_default() / 10.0
 }
@@ -29,8 +29,8 @@ fn busy(subtask: &SubtaskView) -> f64 {
     share(subtask, "busyTimeMsPerSecond")
 }
 
-/// The share of its time that a task waits for those behind it, in percent. One that has done no work at all is stuck, though a source that keeps a
-/// pace idles now and then.
+/// The percentage of time for which a task is backpressured. A task that has done no work counts as stuck,
+/// although a rate-limited source is sometimes idle.
 fn waiting(subtask: &SubtaskView) -> f64 {
     match (share(subtask, "backPressuredTimeMsPerSecond"), busy(subtask)) {
         (waits, busy) if busy < 0.1 && waits > 10.0 => 100.0,
@@ -38,8 +38,8 @@ fn waiting(subtask: &SubtaskView) -> f64 {
     }
 }
 
-/// A task that does the same thing for too long. What it computes may take long where all input has an end: sorting it, say. And a subtask that gets
-/// most of the rows has large batches: for a while its key is the cause.
+/// Detects a task that is stuck in one call. With bounded input, a computation such as a sort may take long.
+/// A skewed subtask has large batches, so its hot key is blamed for a while instead.
 fn hangs(job: &JobView, settings: &Settings) -> Option<String> {
     let least = settings.threshold(&TASK_HANGS).max(1.0) * 1e3;
     let is_unbounded = job.vertices.iter().any(|vertex| vertex.shape.is_unbounded);
@@ -83,7 +83,8 @@ fn skewed(vertex: &VertexView, settings: &Settings) -> Option<SkewedSubtask> {
         (vertex.subtasks.iter().map(of).sum::<f64>() - of(busiest)).max(0.0) / others
     };
     let of_late = |subtask: &SubtaskView| subtask.rate("numRecordsInPerSecond").unwrap_or_default();
-    // Rows count when their batch is begun. Where that takes longer than the seconds of a rate, as on a busy machine, all rows so far tell more.
+    // Rows are counted when their batch starts. If a batch outlasts the rate window, as on a busy machine,
+    // the totals are more reliable.
     let is_at_one_batch =
         of_late(busiest) < MIN_ROWS_PER_SECOND && busiest.call.as_ref().is_none_or(|call| !call.is_outside);
     let rows = |subtask: &SubtaskView| match is_at_one_batch {
@@ -120,7 +121,7 @@ fn skew(job: &JobView, settings: &Settings) -> Option<String> {
 /// A source task that is busy for at least this share of the time is saturated: it never waits for input.
 const SATURATED_PERCENT: f64 = 90.0;
 
-/// Which operator of a subtask takes how much of its time, in percent, if that is most of what the subtask works.
+/// The operator that accounts for most of a subtask's busy time, if any, with its percentage.
 fn slowest<'a>(
     vertex: &'a VertexView,
     subtask: &SubtaskView,
@@ -148,7 +149,7 @@ pub(super) fn slowest_operator(job: &JobView) -> Option<String> {
     (percent >= 50.0).then(|| format!("{} takes {percent:.0} % of its task's time", operator.culprit()))
 }
 
-/// A source that reads no faster since operators of its own task are slow: nobody is seen to wait there.
+/// Detects a source that slow chained operators throttle, which does not show as backpressure.
 fn slow_source(job: &JobView, settings: &Settings) -> Option<String> {
     let of_vertex = |vertex: &VertexView| {
         let subtask = busiest(vertex).filter(|_| vertex.shape.is_unbounded)?;
@@ -168,7 +169,8 @@ fn slow_source(job: &JobView, settings: &Settings) -> Option<String> {
     job.vertices.iter().find_map(of_vertex)
 }
 
-/// A task that waits for a slower one. Where all input has an end one of them is always the slowest, and that is no fault.
+/// Detects a backpressured task. With bounded input that is normal, because some task is always the
+/// bottleneck.
 fn back_pressure(job: &JobView, settings: &Settings) -> Option<String> {
     waits_for_others(job, settings).or_else(|| slow_source(job, settings))
 }
@@ -185,7 +187,7 @@ fn waits_for_others(job: &JobView, settings: &Settings) -> Option<String> {
     {
         return None;
     }
-    // Tasks stand behind their inputs.
+    // The vertices are in topological order.
     let mut behind = vec![false; job.vertices.len()];
     for (index, vertex) in job.vertices.iter().enumerate().skip(at + 1) {
         behind[index] =
@@ -222,7 +224,7 @@ mod tests {
     use crate::jobmanager::view::lag::tests::job_of;
     use crate::jobmanager::view::{CallView, OperatorView};
 
-    /// Of each subtask: busy and back-pressured in percent, and rows a second.
+    /// Sets each subtask's busy percentage, backpressured percentage and rows per second.
     fn with_load(job: &mut JobView, vertex: usize, subtasks: &[(f64, f64, f64)]) {
         for (subtask, (busy, waits, rows)) in job.vertices[vertex].subtasks.iter_mut().zip(subtasks) {
             subtask.rates = vec![
@@ -239,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_task_that_hangs_says_in_what() {
+    fn stuck_task_alert_names_the_call() {
         let mut job = job_of(&[(&[], &[&[]]), (&[0], &[&[], &[]])]);
         let call = |ms, is_outside| Some(CallView { what: "writing to table x".into(), ms, is_outside });
         job.vertices[1].subtasks[1].call = call(29_000, true);
@@ -257,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hot_key_is_named_and_a_slow_machine_is_none() {
+    fn hot_key_is_named_and_a_slow_host_is_not_skew() {
         let mut job = job_of(&[(&[], &[&[]]), (&[0], &[&[], &[], &[]])]);
         with_load(&mut job, 1, &[(10.0, 0.0, 50.0), (100.0, 0.0, 900.0), (10.0, 0.0, 50.0)]);
         job.vertices[1].subtasks[1].hot_key = Some(HotKey { key: "EWR".into(), percent: 97 });
@@ -293,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn tasks_of_one_name_are_told_apart() {
+    fn tasks_with_the_same_name_are_distinguished() {
         let mut job = job_of(&[(&[], &[&[]]), (&[0], &[&[]]), (&[1], &[&[]])]);
         std::sync::Arc::make_mut(&mut job.vertices[2].shape).name = "v1".into();
         assert_eq!([0, 1, 2].map(|vertex| job.title(vertex)), ["v0", "v1 #1", "v1 #2"]);
@@ -323,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn the_slow_task_is_named_by_those_that_wait_for_it() {
+    fn backpressure_alert_names_the_slow_downstream_task() {
         let mut job = job_of(&[(&[], &[&[]]), (&[0], &[&[]]), (&[1], &[&[]]), (&[], &[&[]])]);
         with_load(&mut job, 0, &[(5.0, 95.0, 10.0)]);
         with_load(&mut job, 1, &[(20.0, 80.0, 10.0)]);

@@ -69,18 +69,18 @@ const BASELINE_RESET_MS: i64 = 3_600_000;
 pub(super) enum MessageOrigin {
     /// The leader of an epoch.
     Leader(u64),
-    /// This process, for itself.
+    /// This process's local evaluator.
     Itself,
 }
 
 pub(super) enum AlertingEvent {
-    /// What has become of a message, by receiver and id.
+    /// The result of a delivery, with the receiver and the message id.
     Sent(MessageOrigin, String, u64, DeliveryResult),
-    /// What ZooKeeper's servers tell.
+    /// New samples of the ZooKeeper servers.
     Servers(Vec<ServerSample>),
-    /// How full the disks of checkpoints are.
+    /// The usage of the checkpoint disks.
     Disks(Vec<DiskUsage>),
-    /// Somebody does something about alerts, and waits for the outcome.
+    /// An operator's action, with the channel for its result.
     Asked(AlertAction, AlertSelector, ActionAuthor, Outbox<ActionResult>),
 }
 
@@ -94,11 +94,11 @@ pub(super) type AlertingSender = Outbox<AlertingEvent>;
 struct LeaderAlerting {
     epoch: u64,
     core: AlertEvaluator,
-    /// `None`: it has to be taken anew.
+    /// The alert state's document; `None` if it must be acquired again.
     document: Option<AlertDocument>,
-    /// What was written last.
+    /// The last persisted state.
     kept: AlertState,
-    /// What has begun or ended, and is not in the journal yet.
+    /// State changes that are not in the journal yet.
     news: Vec<AlertChange>,
     memory: JobObservations,
     machines: TaskManagerTracker,
@@ -109,19 +109,19 @@ struct AlertingThread {
     options: AlertOptions,
     alerts: Alerts,
     events: AlertingSender,
-    /// What was done, for those who wait until it is written down.
+    /// The results of actions, to be sent once the state is persisted.
     done: Vec<(Outbox<ActionResult>, ActionResult)>,
     settings: Option<WatchedSubtree<AlertSettings>>,
     leading: Option<LeaderAlerting>,
-    /// Of what cannot be kept in ZooKeeper.
+    /// The evaluator for alerts that cannot be stored in ZooKeeper.
     own: AlertEvaluator,
     ways: BTreeMap<(MessageOrigin, String), DeliveryRetry>,
     servers: EnsembleMonitor,
     disks: Vec<DiskUsage>,
-    /// When the disks were looked at; `None`: somebody is looking, and may wait for a file server.
+    /// When the disks were last checked; `None` during a check, which may block on a file server.
     looked_at_disks: Option<i64>,
     candidates: Vec<String>,
-    /// How long ZooKeeper took to answer last.
+    /// The latency of the last ZooKeeper request.
     answer_ms: f64,
     looked_at_candidates: i64,
     asked_servers: i64,
@@ -130,14 +130,14 @@ struct AlertingThread {
     asked_leader: i64,
 }
 
-/// Starts it.
+/// Spawns the alerting thread.
 pub(super) fn start(
     handle: JobManagerHandle,
     options: AlertOptions,
     alerts: Alerts,
     inbox: Inbox<AlertingEvent>,
 ) -> Result<()> {
-    // Ids of messages of this process alone are no other's.
+    // Local message ids start at the current time, so that they collide with no others.
     let own = AlertEvaluator::new(AlertState { last_id: now_ms().unsigned_abs(), ..AlertState::default() });
     let watch = AlertingThread {
         handle,
@@ -195,7 +195,7 @@ impl AlertingThread {
         self.alerts.lock().settings.clone()
     }
 
-    /// Looks at everything; says how long it took to look at the jobs.
+    /// Evaluates all rules. Returns the time spent on the jobs.
     fn look(&mut self) -> Result<Duration> {
         let now = now_ms();
         let mut took = Duration::ZERO;
@@ -227,7 +227,7 @@ impl AlertingThread {
         Ok(took)
     }
 
-    /// Reads the settings as soon as ZooKeeper can be asked, and follows them.
+    /// Loads the settings as soon as ZooKeeper is available, and watches them.
     fn follow_settings(&mut self) {
         if self.settings.is_none() && self.is_connected() {
             let cluster = self.handle.cluster();
@@ -286,7 +286,8 @@ impl AlertingThread {
         }
     }
 
-    /// Asks ZooKeeper's servers now and then, on a thread of its own: one that is away is waited for.
+    /// Polls the ZooKeeper servers periodically. It uses a separate thread, because an unavailable server
+    /// blocks it.
     fn ask_servers(&mut self, settings: &Settings, now: i64) {
         if now - self.asked_servers
             < settings.time_ms(&ZOOKEEPER_QUORUM).clamp(1_000, SERVER_POLL_INTERVAL_MS)
@@ -297,7 +298,7 @@ impl AlertingThread {
         let options = self.handle.cluster().zookeeper().options().clone();
         let events = self.events.clone();
         let asking = std::thread::Builder::new().name("alerts-servers".into()).spawn(move || {
-            // This process may have ended meanwhile.
+            // The alerting thread may have stopped.
             let _ = events.send(AlertingEvent::Servers(ask(&options)));
         });
         if let Err(error) = asking {
@@ -305,7 +306,8 @@ impl AlertingThread {
         }
     }
 
-    /// Looks how full the disks of checkpoints are, on a thread of its own: a file server that is away is waited for.
+    /// Checks the usage of the checkpoint disks. It uses a separate thread, because an unavailable file
+    /// server blocks it.
     fn look_at_disks(&mut self, now: i64) {
         let Some(directory) = self.options.checkpoints.clone().filter(|directory| !is_remote(directory))
         else {
@@ -316,13 +318,13 @@ impl AlertingThread {
         }
         let events = self.events.clone();
         let looking = std::thread::Builder::new().name("alerts-disks".into()).spawn(move || {
-            // As soon as there is a checkpoint there is a directory.
+            // The directory may not exist before the first checkpoint.
             let disk = rustix::fs::statvfs(&directory).ok().map(|found| DiskUsage {
                 directory,
                 used: found.f_blocks.saturating_sub(found.f_bfree).saturating_mul(found.f_frsize),
                 free: found.f_bavail.saturating_mul(found.f_frsize),
             });
-            // This process may have ended meanwhile.
+            // The alerting thread may have stopped.
             let _ = events.send(AlertingEvent::Disks(disk.into_iter().collect()));
         });
         if let Err(error) = looking {
@@ -331,7 +333,7 @@ impl AlertingThread {
         }
     }
 
-    /// Takes over what the leader before has kept, or its own document anew after a write that has failed.
+    /// Loads the previous leader's state, or acquires the document again after a failed write.
     fn begin_to_lead(&mut self, epoch: u64) {
         if self.leading.as_ref().is_some_and(|leading| leading.epoch == epoch && leading.document.is_some())
             || !self.is_connected()
@@ -390,7 +392,7 @@ impl AlertingThread {
             of_cluster(&TASKMANAGER_LOST, text);
         }
         let managers = self.candidates.len();
-        // Before the first look nobody is known.
+        // No JobManager is known before the first poll.
         if managers > 0
             && let Some(expected) = leading.core.fewer(&NO_STANDBY, managers as u64, BASELINE_RESET_MS, now)
             && managers == 1
@@ -418,7 +420,7 @@ impl AlertingThread {
         leading.news.extend(changes);
     }
 
-    /// What concerns ZooKeeper or the leadership itself.
+    /// Evaluates the rules for ZooKeeper and leadership.
     fn own_causes(&mut self, leads: bool, leader: Option<&LeaderDocument>, now: i64) -> Vec<AlertCondition> {
         let cause = |rule, text| vec![AlertCondition::of_cluster(rule, text)];
         let me = self.handle.id().to_owned();
@@ -435,7 +437,7 @@ impl AlertingThread {
         if !standby::is_first(&self.candidates, led, &me) {
             return Vec::new();
         }
-        // As often as the candidates are looked at, and more often while there is none.
+        // Probe the leader at the candidate poll interval, and more often while there is none.
         if now - self.asked_leader >= CANDIDATE_POLL_INTERVAL_MS || !self.is_led {
             self.asked_leader = now;
             let address =
@@ -500,7 +502,7 @@ impl AlertingThread {
         Ok(alerts)
     }
 
-    /// Tells those who wait that what they wanted is written down, or that it is not.
+    /// Responds to the pending actions, with an error if the state was not persisted.
     fn answer(&mut self) {
         let is_kept = self.leading.as_ref().is_some_and(|leading| *leading.core.state() == leading.kept);
         for (asks, done) in std::mem::take(&mut self.done) {
@@ -509,12 +511,12 @@ impl AlertingThread {
                  will be lost if the leader changes"
                     .into())
             };
-            // Whoever asked may have gone.
+            // The requester may be gone.
             let _ = asks.send(done.and_then(|alerts| if is_kept { Ok(alerts) } else { unkept() }));
         }
     }
 
-    /// Writes down what is new.
+    /// Persists the state if it has changed.
     fn keep(&mut self) {
         let is_connected = self.is_connected();
         let Some(leading) = &mut self.leading else { return };
@@ -546,7 +548,7 @@ impl AlertingThread {
             .record(JournalEntry::new(kind).job(job).subject(&change.alert.rule).reason(&change.alert.text));
     }
 
-    /// Has told what is written down.
+    /// Starts the delivery of persisted messages.
     fn send(&mut self) {
         let (settings, now) = (self.settings(), now_ms());
         let leading = self.leading.as_ref().filter(|leading| *leading.core.state() == leading.kept);
@@ -570,7 +572,7 @@ impl AlertingThread {
                         (self.events.clone(), name.to_owned(), self.alerts.sender.clone());
                     let sending = std::thread::Builder::new().name("alert".into()).spawn(move || {
                         let outcome = deliver(&receiver, &message, &sender, &taken);
-                        // Then the next leader sends it.
+                        // If the alerting thread has stopped, the next leader resends the message.
                         let _ = events.send(AlertingEvent::Sent(by, name, message.id, outcome));
                     });
                     if let Err(error) = sending {

@@ -25,7 +25,7 @@ pub const HOSTS_SECRET: &str = "security.hosts.secret";
 /// Minimum length of the shared secret. A shorter one could be guessed.
 const MIN_SECRET_BYTES: usize = 16;
 
-/// What all hosts of a cluster know and strangers do not, if the configuration names it. Nobody is shown it: others follow from it.
+/// The hosts' shared secret, if one is configured. It is never disclosed: other secrets are derived from it.
 ///
 /// # Errors
 /// When it cannot be read, or is too short.
@@ -201,9 +201,9 @@ pub const SETTINGS: &[Setting] = &[
     .otherwise("in the log directory"),
 ];
 
-/// Whether a key is for the process that has it alone, and never sent with a job: passwords are among them.
+/// Whether a key is local to its process, and never sent with a job. Such keys include passwords.
 pub fn is_own(key: &str) -> bool {
-    // Jobs that were submitted before have these, and are known by them.
+    // Jobs that were submitted earlier have these keys, which are part of their identity.
     const SENT_WITH_JOBS: [&str; 4] = [
         "security.ssl.internal.enabled",
         "security.ssl.internal.cert",
@@ -218,7 +218,7 @@ pub fn is_own(key: &str) -> bool {
 pub struct RestCredentials(String);
 
 impl RestCredentials {
-    /// The value of the header `Authorization`, which nobody else may see.
+    /// The value of the `Authorization` header, which is a secret.
     pub fn header(&self) -> &str {
         &self.0
     }
@@ -252,7 +252,7 @@ impl ClusterConfig {
     /// Keys and certificates between processes, when `security.ssl.internal.enabled`.
     ///
     /// # Errors
-    /// When one of them is not named.
+    /// When a required key or certificate is not configured.
     pub fn tls(&self) -> Result<Option<Settings>> {
         if !self.is_true("security.ssl.internal.enabled") {
             return Ok(None);
@@ -292,10 +292,10 @@ impl ClusterConfig {
         self.certificates("rest")
     }
 
-    /// The same for a JobManager, which is client and server, when the API has TLS.
+    /// A JobManager's REST TLS settings, as both client and server, if TLS is enabled.
     ///
     /// # Errors
-    /// When there is no key, or clients are to show certificates and nothing says which count.
+    /// When there is no private key, or client certificates are required without a trusted CA.
     pub fn rest_server_tls(&self) -> Result<Option<Settings>> {
         if !self.rest_is_secure() {
             return Ok(None);
@@ -315,19 +315,19 @@ impl ClusterConfig {
                 ));
             }
             (true, Some(_)) => ClientAuth::Need,
-            // A user may be one who has a certificate.
+            // Users may authenticate with a client certificate.
             (false, Some(_)) if self.0.get("security.rest.users").is_some() => ClientAuth::Want,
             (false, _) => ClientAuth::None,
         };
         Ok(Some(settings))
     }
 
-    /// Whether nobody gets to the REST API without a certificate.
+    /// Whether the REST API requires client certificates.
     pub fn rest_asks_for_certificates(&self) -> bool {
         self.rest_is_secure() && self.is_true("security.ssl.rest.authentication-enabled")
     }
 
-    /// Whether nobody gets to the REST API without a login.
+    /// Whether the REST API requires authentication.
     pub fn has_rest_login(&self) -> bool {
         let is_set = |key| self.0.get(key).is_some();
         is_set("security.rest.users")
@@ -335,7 +335,7 @@ impl ClusterConfig {
             || self.rest_asks_for_certificates()
     }
 
-    /// `part`: `internal` or `rest`.
+    /// The TLS settings for `part`, which is `internal` or `rest`.
     fn certificates(&self, part: &str) -> Settings {
         let get = |name: &str| {
             let own = self.0.get(&format!("security.ssl.{part}.{name}"));
@@ -370,7 +370,7 @@ impl ClusterConfig {
         }
     }
 
-    /// Who may use the REST API.
+    /// The REST API's authentication settings.
     pub fn access(&self) -> AccessSettings {
         let text = |key: &str| self.text(key).to_owned();
         let tokens = self.0.get("security.rest.oidc.issuer").map(|issuer| TokenSettings {
@@ -379,7 +379,7 @@ impl ClusterConfig {
             keys: self.0.get("security.rest.oidc.keys").map(str::to_owned),
             authorities: self.path("security.rest.oidc.ca"),
             claim: text("security.rest.oidc.role-claim"),
-            // What is held is valid.
+            // Values are validated when they are set.
             roles: parse_roles(self.text("security.rest.oidc.roles")).unwrap_or_default(),
         });
         AccessSettings { users: self.path("security.rest.users"), tokens }
@@ -396,10 +396,10 @@ impl ClusterConfig {
         Some(AuditOptions { path, max_bytes, kept })
     }
 
-    /// How a client logs in, if the configuration says so.
+    /// The REST client's credentials, if they are configured.
     ///
     /// # Errors
-    /// When that cannot be read.
+    /// When the credentials cannot be read.
     pub fn login(&self) -> Result<Option<RestCredentials>> {
         let Some(place) = self.0.get(LOGIN) else { return Ok(None) };
         let fail = |reason: String| Error::RestLogin(reason);
@@ -409,10 +409,10 @@ impl ClusterConfig {
         Self::login_of(plain.expose()).map(Some)
     }
 
-    /// The same, of `user:password` or a token.
+    /// Parses REST credentials: `user:password` or a token.
     ///
     /// # Errors
-    /// When it can be neither.
+    /// When the text is neither.
     pub fn login_of(text: &str) -> Result<RestCredentials> {
         let text = text.trim_end_matches(['\r', '\n']);
         if text.is_empty() || text.contains(char::is_control) {
@@ -426,7 +426,7 @@ fn missing(part: &str, name: &str) -> Error {
     Error::MissingKey(format!("security.ssl.{part}.enabled"), format!("security.ssl.{part}.{name}"))
 }
 
-/// `NAME=ROLE`, with commas between them.
+/// Parses a comma-separated list of `NAME=ROLE`.
 fn parse_roles(text: &str) -> std::result::Result<Vec<(String, Role)>, String> {
     let parts = text.split(',').filter(|part| !part.trim().is_empty());
     let role = |part: &str| {
@@ -470,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_named() {
+    fn missing_setting_is_named_in_the_error() {
         let told = |pairs: &[(&str, &str)]| {
             let config = config(pairs);
             let outcome = config.tls().map(drop).and_then(|()| config.rest_server_tls().map(drop));

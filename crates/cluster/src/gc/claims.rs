@@ -21,15 +21,15 @@ pub(super) struct LineageLocation {
 /// The checkpoints and files of a lineage that a job still needs.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct LineageClaim {
-    /// A job that it is of.
+    /// A job that uses the lineage.
     pub(super) job: String,
     /// Checkpoints that must be kept.
     pub(super) kept: BTreeSet<u64>,
-    /// The files that these name, below the lineage.
+    /// The files that the kept checkpoints reference, relative to the lineage.
     pub(super) files: BTreeSet<String>,
-    /// Of jobs that have not ended: the checkpoint from which on there may be some in flight.
+    /// For jobs that have not ended, the id from which checkpoints may be in progress.
     pub(super) live_from: Option<u64>,
-    /// Why nothing of it is touched.
+    /// Why nothing in the lineage may be deleted.
     pub(super) untouchable: Option<String>,
 }
 
@@ -42,7 +42,8 @@ impl LineageClaim {
         }
     }
 
-    /// Learns which files the kept checkpoints are made of; `named_by` has none for one that is gone. `false`: not all of them can be read.
+    /// Collects the files of the kept checkpoints. `named_by` returns `None` for a deleted checkpoint.
+    /// Returns `false` if any is unreadable.
     pub(super) fn keep_files(
         &mut self,
         named_by: impl Fn(u64) -> Result<Option<BTreeSet<String>>, String>,
@@ -54,7 +55,7 @@ impl LineageClaim {
                     self.files.extend(files);
                     continue;
                 }
-                // Its job has ended, and whoever needed it has deleted it: a user, or a job that claimed it.
+                // The job has ended, and a user or a job that claimed the checkpoint has deleted it.
                 Ok(None) if self.live_from.is_none() => {
                     self.kept.remove(&checkpoint);
                     continue;
@@ -62,7 +63,7 @@ impl LineageClaim {
                 Ok(None) => format!("checkpoint {checkpoint} is missing"),
                 Err(reason) => reason,
             };
-            // It may name files of others.
+            // The unreadable checkpoint may reference files of other checkpoints.
             all_read = false;
             self.untouchable = Some(format!("a required checkpoint is corrupt: {reason}"));
         }
@@ -91,7 +92,7 @@ impl From<(LineageLocation, LineageClaim)> for NeededCheckpoints {
 }
 
 impl NeededCheckpoints {
-    /// The files are not known yet.
+    /// Converts this into a claim whose files are not collected yet.
     pub(super) fn claim(self) -> (LineageLocation, LineageClaim) {
         let Self { directory, lineage, job, kept, live_from, untouchable } = self;
         (
@@ -101,8 +102,8 @@ impl NeededCheckpoints {
     }
 }
 
-/// What all jobs need. Several may share a lineage: one that goes on where another has ended. An ended job counts only if its
-/// lineage still `belongs_to` its id and submission time.
+/// The checkpoints that all jobs need. Jobs share a lineage if one resumes where another has ended. An ended
+/// job counts only if its lineage still `belongs_to` its id and submission time.
 pub(super) fn of(
     jobs: &JobsView,
     mut belongs_to: impl FnMut(&LineageLocation, &str, u64) -> bool,
@@ -142,7 +143,7 @@ fn claim(id: &str, job: &Job, claims: &mut BTreeMap<LineageLocation, LineageClai
     if !live {
         return;
     }
-    // A job without a complete checkpoint may need whatever is there; so may one of which something cannot be read.
+    // A job without a completed checkpoint, or with an unreadable document, may need any checkpoint.
     let begun = pointer.is_some_and(|pointer| pointer.latest().is_some());
     let unclear = [JobPart::Spec, JobPart::Assignment, JobPart::Checkpoint].into_iter().any(damaged);
     let why = match (begun, unclear) {
@@ -152,25 +153,25 @@ fn claim(id: &str, job: &Job, claims: &mut BTreeMap<LineageLocation, LineageClai
     };
     match details {
         Some(Ok(Some(details))) => {
-            // What it began with, it does not need any more: it has the state as its own.
+            // Once a job has its own checkpoint, it no longer needs the one that it was restored from.
             let place = LineageLocation { directory: details.directory, lineage: details.lineage };
             let restored: Vec<u64> = details.restored.into_iter().filter(|_| !begun).collect();
             add(place.clone(), &restored, why.map(|_| 0), why);
-            // After a move the pointer names the directory of before until there is another checkpoint.
+            // After a move, the pointer names the old directory until the next checkpoint.
             if let Some(pointer) = pointer.filter(|pointer| pointer.lineage == place.lineage) {
                 add(place, &needed(pointer), pointer.latest(), None);
             }
             return;
         }
         _ => {
-            // Whatever directory it is in.
+            // An empty path matches any directory.
             let place = LineageLocation { directory: PathBuf::new(), lineage: id.to_owned() };
             add(place, &[], Some(0), Some("its job has not been scheduled yet"));
         }
     }
     let configuration = job.spec.as_ref().map(|spec| &spec.value.configuration);
     let recovery = configuration.and_then(|configuration| configuration.get("execution.state-recovery.path"));
-    // A savepoint is of no lineage.
+    // A savepoint belongs to no lineage.
     let begins_with = recovery.and_then(|path| find(&directory(path)).ok());
     if let Some(RestoreSource::Checkpoint(location)) = begins_with {
         let place = LineageLocation { directory: location.directory, lineage: location.lineage };
@@ -185,7 +186,7 @@ fn place_of(pointer: &CheckpointPointer) -> Option<LineageLocation> {
     (!pointer.lineage.is_empty()).then(place)
 }
 
-/// Those that count, and those that are kept for lost rows.
+/// The retained checkpoints, including those that are retained because rows were lost.
 fn needed(pointer: &CheckpointPointer) -> Vec<u64> {
     pointer.retained.iter().chain(&pointer.kept).copied().collect()
 }
@@ -207,7 +208,7 @@ mod tests {
         Some(Versioned { value, version: 0 })
     }
 
-    /// What a job needs that has begun with checkpoint 3, and completed these.
+    /// The claim of a job that was restored from checkpoint 3, and has completed these checkpoints.
     fn needs(completed: &[u64], ended: bool) -> LineageClaim {
         let details = AssignmentDetails {
             directory: "/c".into(),
@@ -237,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_job_began_with_is_needed_until_it_has_completed_a_checkpoint() {
+    fn restored_checkpoint_is_needed_until_the_job_completes_its_own() {
         let begun = needs(&[], false);
         assert_eq!((begun.kept, begun.untouchable.is_some()), (BTreeSet::from([3]), true));
         let running = needs(&[7, 8], false);
@@ -245,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_move_checkpoints_are_needed_where_they_are_now() {
+    fn moved_checkpoints_are_needed_in_their_new_directory() {
         let details = AssignmentDetails {
             directory: "/new".into(),
             lineage: JOB.into(),
@@ -267,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_retained_checkpoint_that_is_gone_is_needed_no_more_once_its_job_has_ended() {
+    fn deleted_checkpoint_of_an_ended_job_is_not_needed() {
         let gone = |checkpoint| {
             Ok((checkpoint != 7).then(|| BTreeSet::from([format!("chk-{checkpoint}/_metadata")])))
         };

@@ -16,36 +16,36 @@ pub(super) const MAX_IN_PROGRESS_AGE_MS: i64 = 60 * 60 * 1000;
 /// The garbage collector's classification of a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GcVerdict {
-    /// No job needs it: it can go.
+    /// No job needs the checkpoint, so it can be deleted.
     Orphan,
-    /// It is of no job of the cluster, as far as is known: it stays.
+    /// The checkpoint belongs to no known job of this cluster, and is retained.
     Unknown,
-    /// It cannot be told whether it is needed: it stays.
+    /// The checkpoint may or may not be needed, and is retained.
     Unclear,
 }
 
 /// The files of a checkpoint that no job needs, or that belongs to an unknown run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GcFinding {
-    /// The run that it is of.
+    /// The checkpoint's lineage.
     pub lineage: String,
-    /// Its number.
+    /// The checkpoint's id.
     pub checkpoint: u64,
-    /// A job that the run is of; empty: none that is known.
+    /// A job that uses the lineage; empty if none is known.
     pub job: String,
     /// Its directory.
     pub path: PathBuf,
-    /// What of it is not needed.
+    /// The files that are not needed.
     pub files: Vec<PathBuf>,
-    /// Their size.
+    /// The total size of `files`.
     pub bytes: u64,
-    /// What becomes of it.
+    /// Whether the files can be deleted.
     pub verdict: GcVerdict,
-    /// Why.
+    /// The reason for the verdict.
     pub reason: String,
 }
 
-/// What is to be said of what was found.
+/// Classifies the listed checkpoints.
 pub(super) fn decide(
     found: &[CheckpointListing],
     claims: &BTreeMap<LineageLocation, LineageClaim>,
@@ -90,7 +90,7 @@ fn decide_one(
     })
 }
 
-/// Of a run that is known; `None`: it is needed.
+/// Classifies a checkpoint of a known lineage. Returns `None` if it is needed.
 fn judge(
     found: &CheckpointListing,
     claim: &LineageClaim,
@@ -150,7 +150,7 @@ mod tests {
         }
     }
 
-    /// Numbers and verdicts.
+    /// The checkpoint id and verdict of each finding.
     fn verdicts(found: &[CheckpointListing], claim: LineageClaim, named: &[&str]) -> Vec<(u64, GcVerdict)> {
         let claims = BTreeMap::from([(place("a"), claim)]);
         let named = named.iter().map(|&name| name.to_owned()).collect();
@@ -160,7 +160,7 @@ mod tests {
     const WHOLE: &[&str] = &["_metadata", "state-t"];
 
     #[test]
-    fn below_the_latest_what_no_pointer_names_goes_and_above_it_what_is_old() {
+    fn unreferenced_checkpoint_is_an_orphan_if_superseded_or_stale() {
         let all = [
             found("a", 3, WHOLE, 0),
             found("a", 4, &["state-t"], 0),
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_needed_checkpoint_names_of_another_stays() {
+    fn files_shared_with_a_needed_checkpoint_are_retained() {
         let all = [found("a", 3, &["_metadata", "state-t", "state-u"], 0), found("a", 4, &["state-t"], 0)];
         let claims =
             BTreeMap::from([(place("a"), claim(&[5], &["chk-3/state-t", "chk-4/state-t"], Some(5)))]);
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_unknown_stays_unless_it_is_named() {
+    fn unknown_lineage_is_retained_unless_the_user_names_it() {
         let all = [found("b", 1, WHOLE, 0)];
         let none = claim(&[], &[], None);
         assert_eq!(verdicts(&all, none.clone(), &[]), [(1, GcVerdict::Unknown)]);
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_unclear_stays_even_if_it_is_named() {
+    fn unclear_checkpoint_is_retained_even_if_its_lineage_is_named() {
         let unclear = LineageClaim { untouchable: Some("damaged".into()), ..claim(&[5], &[], Some(5)) };
         assert_eq!(verdicts(&[found("a", 1, WHOLE, 0)], unclear.clone(), &["a"]), [(1, GcVerdict::Unclear)]);
         let anywhere = LineageLocation { directory: PathBuf::new(), lineage: "a".into() };

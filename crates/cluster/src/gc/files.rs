@@ -69,18 +69,18 @@ fn checkpoint_at(
         .map(|(name, about)| CheckpointFile { name, bytes: about.length, modified_ms: modified_ms(&about) })
         .collect();
     files.sort_by(|a, b| a.name.cmp(&b.name));
-    // In S3 a directory is no more than what is in it.
+    // An S3 directory is only a prefix, and has no modification time.
     let modified_ms = if is_remote(&path) { 0 } else { modified_ms(about) };
     Ok(CheckpointListing { place, checkpoint, path, files, modified_ms })
 }
 
-/// What of it cannot be told is as new as can be.
+/// The modification time. An unknown one counts as the newest possible.
 pub(super) fn modified_ms(about: &PathMetadata) -> i64 {
     let since = about.modified.and_then(|at| at.duration_since(UNIX_EPOCH).ok());
     since.and_then(|since| i64::try_from(since.as_millis()).ok()).unwrap_or(i64::MAX)
 }
 
-/// One that does not exist, or not any more, is empty.
+/// Lists a directory. A missing directory counts as empty.
 pub(super) fn entries(directory: &Path) -> io::Result<Vec<(String, PathMetadata)>> {
     match disk::list(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
@@ -88,10 +88,11 @@ pub(super) fn entries(directory: &Path) -> io::Result<Vec<(String, PathMetadata)
     }
 }
 
-/// The files that a checkpoint's manifest names, below its lineage; itself included. `None`: there is no such checkpoint.
+/// A checkpoint's manifest and the files that it references, relative to the lineage. `None` if the
+/// checkpoint does not exist.
 ///
 /// # Errors
-/// Why it cannot be told.
+/// When the manifest cannot be read.
 pub(super) fn named_by(place: &LineageLocation, checkpoint: u64) -> Result<Option<BTreeSet<String>>, String> {
     let name = format!("chk-{checkpoint}/_metadata");
     let path = place.directory.join(&place.lineage).join(&name);
@@ -103,7 +104,7 @@ pub(super) fn named_by(place: &LineageLocation, checkpoint: u64) -> Result<Optio
     Ok(Some(manifest.states.iter().map(|state| name_on_disk(&state.object)).chain([name]).collect()))
 }
 
-/// Removes a file; one that has gone is removed.
+/// Deletes a file. A missing file is not an error.
 pub(super) fn remove(file: &Path) -> io::Result<()> {
     match disk::remove_file(file) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),

@@ -43,13 +43,14 @@ const MAX_READ_ATTEMPTS: usize = 5;
 pub struct GcOptions {
     /// Checkpoint directories, beside those that the jobs' documents name.
     pub directories: Vec<PathBuf>,
-    /// Lineages of no job of the cluster that may be removed all the same.
+    /// Lineages that may be deleted although they belong to no job of this cluster.
     pub lineages: BTreeSet<String>,
-    /// Leave all that lies above the latest checkpoint of a running job, however old: a large one may take hours to write.
+    /// Retains all checkpoints after a running job's latest completed one, however old: a large one may take
+    /// hours to write.
     pub spares_in_progress: bool,
 }
 
-/// What the jobs of a cluster need now, by all that was written before the call.
+/// The checkpoints that the cluster's jobs need. The result reflects all writes before the call.
 ///
 /// # Errors
 /// [`Error::Coordination`] when the jobs are not known.
@@ -61,7 +62,7 @@ pub fn needs(cluster: &Cluster) -> Result<Vec<NeededCheckpoints>> {
     Ok(claims.into_iter().map(NeededCheckpoints::from).collect())
 }
 
-/// Finds what is left of checkpoints that no job needs, and that of unknown runs. Changes nothing.
+/// Finds orphaned checkpoints, and those of unknown lineages. Deletes nothing.
 ///
 /// # Errors
 /// [`Error::Gc`] when a directory cannot be read; [`Error::Coordination`] when the jobs are not known.
@@ -69,7 +70,7 @@ pub fn find(cluster: &Cluster, options: &GcOptions) -> Result<Vec<GcFinding>> {
     find_by(|| needs(cluster), options)
 }
 
-/// The same; `needs` tells each time anew what the jobs need.
+/// Like [`find`], but calls `needs` whenever it requires the jobs' current needs.
 ///
 /// # Errors
 /// [`Error::Gc`] when a directory cannot be read, and those of `needs`.
@@ -77,7 +78,8 @@ pub fn find_by<E: From<Error>>(
     needs: impl Fn() -> std::result::Result<Vec<NeededCheckpoints>, E>,
     options: &GcOptions,
 ) -> std::result::Result<Vec<GcFinding>, E> {
-    // Jobs that come after this have checkpoints that are not listed, or in directories that are.
+    // The checkpoints of a job that is submitted later are either not scanned, or in one of these
+    // directories.
     let mut directories: BTreeSet<PathBuf> = options.directories.iter().map(|path| absolute(path)).collect();
     directories
         .extend(needs()?.into_iter().map(|need| need.directory).filter(|directory| is_absolute(directory)));
@@ -85,7 +87,7 @@ pub fn find_by<E: From<Error>>(
     for directory in &directories {
         found.extend(files::list(directory).map_err(|reason| gc_error(directory, reason))?);
     }
-    // A running job replaces its checkpoints: one is damaged only if it is still needed when it cannot be read.
+    // A running job replaces its checkpoints, so an unreadable one is corrupt only if it is still needed.
     let mut claims = BTreeMap::new();
     for _ in 0..MAX_READ_ATTEMPTS {
         claims = needs()?.into_iter().map(NeededCheckpoints::claim).collect();
@@ -102,12 +104,12 @@ pub fn find_by<E: From<Error>>(
             break;
         }
     }
-    // Nothing is old at the beginning of time.
+    // At the minimum time, no checkpoint exceeds the age limit.
     let now = if options.spares_in_progress { i64::MIN } else { now_ms() };
     Ok(decide::decide(&found, &claims, &options.lineages, now))
 }
 
-/// Removes the orphans among what [`find`] has found. Gives the paths that could not be removed, and why.
+/// Removes the orphans among what [`find`] has found. Returns the paths that could not be removed, and why.
 pub fn remove(findings: &[GcFinding]) -> BTreeMap<PathBuf, String> {
     let orphans = findings.iter().filter(|finding| finding.verdict == GcVerdict::Orphan);
     let mut failed = BTreeMap::new();
@@ -120,7 +122,7 @@ pub fn remove(findings: &[GcFinding]) -> BTreeMap<PathBuf, String> {
                 }
             }
         }
-        // What still holds something stays.
+        // Only empty directories are removed.
         let _ = remove_directory(&orphan.path);
         let _ = orphan.path.parent().map(remove_directory);
     }

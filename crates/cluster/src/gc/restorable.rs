@@ -21,11 +21,11 @@ pub struct RestorePoint {
     pub is_savepoint: bool,
     /// When it was completed, milliseconds since 1970.
     pub completed_ms: i64,
-    /// The job that it is of, by name; empty if that cannot be read.
+    /// The name of the job that wrote it; empty if that is unreadable.
     pub job: String,
 }
 
-/// The newest `most`, first of all. A directory that does not exist has none.
+/// Lists up to `most` restore points, newest first. A missing directory has none.
 ///
 /// # Errors
 /// When a directory cannot be listed.
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_complete_is_found_and_the_newest_first() {
+    fn only_complete_restore_points_are_listed_newest_first() {
         let directory = tempfile::tempdir().expect("a directory");
         let (checkpoints, savepoints) = (directory.path().join("c"), directory.path().join("s"));
         let lineage = checkpoints.join("0123456789abcdef0123456789abcdef");

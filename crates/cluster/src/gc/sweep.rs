@@ -11,7 +11,7 @@ use streamkeeper_coordination::Cluster;
 use super::{GcFinding, GcOptions, GcVerdict, find, remove};
 use crate::error::Result;
 
-/// Looks through the directories of all jobs, and this one.
+/// Collects garbage in `directory` and in the checkpoint directories of all jobs.
 pub(crate) fn sweep(cluster: &Cluster, directory: &Path) -> Result<()> {
     let directories = vec![directory.to_path_buf()];
     let options = GcOptions { directories, spares_in_progress: true, ..GcOptions::default() };

@@ -18,16 +18,17 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(4);
 /// The status of a materialized table.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct TableStatus {
-    /// Which one.
+    /// The table's name.
     #[serde(flatten)]
     pub table: TableName,
-    /// Its job.
+    /// The id of the table's refresh job.
     pub jobid: String,
-    /// `RUNNING`, `STALE`, `SUSPENDED`, `COMPLETE` when all input is read, or the state of a job that does not run.
+    /// `RUNNING`, `STALE`, `SUSPENDED`, `COMPLETE` when all input is read, or the state of a job that does
+    /// not run.
     pub state: String,
     /// How many rows it has.
     pub rows: Option<u64>,
-    /// What they take, in memory and on disk.
+    /// The size of the rows, in memory and on disk.
     pub bytes: Option<u64>,
     /// How far the visible rows are behind the input that the job has read. It is 0 while the job is idle.
     pub age_ms: Option<u64>,
@@ -84,10 +85,10 @@ impl JobManagerHandle {
         Ok(all)
     }
 
-    /// What each shard of a table says of itself, now.
+    /// Fetches the current header of each shard of a table.
     ///
     /// # Errors
-    /// When one does not answer.
+    /// When a shard does not respond.
     pub fn heads(&self, table: &TableName) -> std::result::Result<Vec<ShardHeader>, ShardError> {
         let ask = |is_doubted| {
             let answers = self

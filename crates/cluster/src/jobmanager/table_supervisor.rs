@@ -199,7 +199,7 @@ fn has_failed_with_rows(job: &Job) -> bool {
     })
 }
 
-/// How a job has ended, as a predicate.
+/// Describes how a job has ended, as a verb phrase.
 fn ending(job: &Job) -> String {
     match job.result.as_ref().and_then(|result| result.value.error.as_ref()) {
         Some(error) => format!("has failed ({})", error.chars().take(MAX_ERROR_CHARS).collect::<String>()),

@@ -150,7 +150,7 @@ impl JobManagerHandle {
         Ok(())
     }
 
-    /// `known` are the documents of the `old` job.
+    /// Applies a refresh request. `known` are the documents of the `old` job.
     pub(super) fn carry_out(
         &self,
         table: &TableName,
@@ -175,7 +175,7 @@ impl JobManagerHandle {
         }
     }
 
-    /// Suspends or resumes a job that runs: that is another version of it, without a savepoint.
+    /// Suspends or resumes a running job, by upgrading it without a savepoint.
     fn switch(
         &self,
         table: &TableName,
@@ -204,7 +204,8 @@ impl JobManagerHandle {
         }
     }
 
-    /// The job that goes on from the last checkpoint of one that does not run. One that restarts again and again takes no other version, so it is ended.
+    /// The job that resumes from the last checkpoint of a job that is not running. A job in a restart loop
+    /// cannot be upgraded, so it is cancelled.
     fn go_on(
         &self,
         table: &TableName,
@@ -245,7 +246,7 @@ impl JobManagerHandle {
         }
     }
 
-    /// A job's documents, once they are so; `None`: they are not in time.
+    /// Waits until a job's documents satisfy `is_so`, and returns them. Returns `None` on timeout.
     pub(super) fn wait_for(&self, job: JobId, is_so: impl Fn(&Job) -> bool) -> Result<Option<Job>> {
         let began = Instant::now();
         loop {
@@ -257,7 +258,8 @@ impl JobManagerHandle {
         }
     }
 
-    /// Cancels a job unless its table names it; whether it has. `discards`: with its checkpoints, unless another job may have begun with them.
+    /// Cancels a job unless its table references it, and returns whether it did. With `discards`, its
+    /// checkpoints are deleted, unless another job may have been restored from them.
     fn cancel_unless_named(&self, table: &TableName, job: JobId, discards: bool) -> Result<bool> {
         block_on(self.cluster().sync())?;
         let object = block_on(CatalogStore::new(self.cluster().clone()).get(&table.database, &table.name))?;
@@ -275,7 +277,7 @@ impl JobManagerHandle {
         }
     }
 
-    /// Cancels the jobs that no table has come to name. Their checkpoints stay.
+    /// Cancels the refresh jobs that no table references. Their checkpoints are retained.
     pub(super) fn cancel_unnamed(&self) -> Result<()> {
         let catalog = self.catalog()?;
         for job in self.view()?.jobs {
@@ -317,7 +319,8 @@ fn is_running(job: &Job) -> bool {
     job.result.is_none() && job.status.as_ref().is_some_and(|status| status.value.state == JobState::Running)
 }
 
-/// What a table's job is to be after an order; `None`: neither that nor the job's documents say what it computes.
+/// The spec of a table's job after a request. `None` if neither the request nor the job's documents have its
+/// statements.
 fn next_spec(table: &TableName, known: Option<&Job>, order: &RefreshRequest) -> Option<JobSpec> {
     let of_result = |job: &Job| retained_spec::kept(&job.result.as_ref()?.value);
     let old =
@@ -333,7 +336,7 @@ fn next_spec(table: &TableName, known: Option<&Job>, order: &RefreshRequest) -> 
     if !matches!(order.wish, RefreshAction::Suspend | RefreshAction::Resume)
         || known.is_none_or(|job| !is_running(job))
     {
-        // Another job begins, at the parallelism that this one was given.
+        // The new job inherits the parallelism that was requested for the current one.
         let wanted =
             known.and_then(|job| job.desired.as_ref()).map_or(0, |known| desired::parallelism(&known.value));
         spec.parallelism = if order.settings.contains_key("parallelism.default") {

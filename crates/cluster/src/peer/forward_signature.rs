@@ -35,13 +35,13 @@ impl ForwardSigner {
         Self(ClusterKey::new(cluster))
     }
 
-    /// Adds the proof to a request of this JobManager.
+    /// Signs an outgoing request.
     pub(crate) async fn sign(&self, method: &Method, uri: &Uri, headers: &mut HeaderMap) {
         let proof = self.0.get().await.and_then(|key| prove(&key, &said(method, uri, headers)).parse().ok());
         headers.insert(SIGNATURE, proof.unwrap_or(NO_SIGNATURE));
     }
 
-    /// Removes from a request what only another JobManager may say, unless it is of one.
+    /// Strips the forwarding headers from a request, unless it comes from another JobManager.
     async fn judge(&self, method: &Method, uri: &Uri, headers: &mut HeaderMap) {
         let Some(proof) = headers.remove(SIGNATURE).filter(|_| headers.contains_key(FORWARDED_BY)) else {
             headers.remove(FORWARDED_BY);
@@ -58,14 +58,14 @@ impl ForwardSigner {
     }
 }
 
-/// What the proof is for.
+/// The bytes that the signature covers.
 fn said(method: &Method, uri: &Uri, headers: &HeaderMap) -> Vec<u8> {
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     let header = |name: &HeaderName| headers.get(name).map_or(&b""[..], |value| value.as_bytes());
     [method.as_str().as_bytes(), path.as_bytes(), header(&FORWARDED_BY), header(&FORWARDED_FOR)].join(&b'\n')
 }
 
-/// Lets nobody speak as a JobManager who is none.
+/// Middleware that prevents clients from impersonating a JobManager.
 pub(crate) async fn judge(
     State(proofs): State<Arc<ForwardSigner>>,
     request: Request,

@@ -46,9 +46,9 @@ pub(crate) async fn says_that_it_leads(address: &str, tls: Option<RestTls>) -> O
 pub(crate) struct PeerClient {
     me: String,
     tls: Option<RestTls>,
-    /// That of whoever wants to know.
+    /// The credentials of the client on whose behalf requests are sent.
     login: Option<HeaderValue>,
-    /// By what the other one knows this one; `None`: it need not.
+    /// Signs requests as this JobManager; `None` if no signature is needed.
     proofs: Option<Arc<ForwardSigner>>,
 }
 
@@ -62,7 +62,7 @@ impl PeerClient {
         Self { me: me.to_owned(), tls, login, proofs: Some(proofs) }
     }
 
-    /// What another JobManager answers to a GET, at most so many bytes.
+    /// Sends a GET request to another JobManager, and returns a body of at most `max_bytes`.
     pub(crate) async fn ask(&self, address: &str, path: &str, max_bytes: usize) -> Result<Bytes, String> {
         let mut request = Request::get(path).body(Body::empty()).map_err(|e| e.to_string())?;
         if let Some(login) = &self.login {
@@ -75,7 +75,7 @@ impl PeerClient {
         if status.is_success() { Ok(bytes) } else { Err(format!("the JobManager responded with {status}")) }
     }
 
-    /// Sends a request of this JobManager to another one; gives how its answer begins.
+    /// Sends a request to another JobManager. Returns once the response's headers have arrived.
     pub(crate) async fn send(&self, mut request: Request, address: &str) -> Result<Response, String> {
         let scheme = if self.tls.is_some() { "https" } else { "http" };
         let path = request.uri().path_and_query().map_or("/", |path| path.as_str());

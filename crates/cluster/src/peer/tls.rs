@@ -18,7 +18,7 @@ impl RestTls {
     /// Reads keys and certificates.
     ///
     /// # Errors
-    /// When a file cannot be read, or does not hold what it should.
+    /// When a file is unreadable or invalid.
     pub fn new(settings: &Settings) -> Result<Self> {
         let (files, settings) = (settings.files(), settings.clone());
         let names = names(&settings);
@@ -35,7 +35,7 @@ impl RestTls {
         ListenerTls { config: Arc::new(move || sides.current().1), takes_plain: false }
     }
 
-    /// For the next connection to another port that has the same keys.
+    /// The current server configuration, for another port that shares the REST API's certificates.
     pub fn server(&self) -> Arc<ServerConfig> {
         self.0.current().1
     }
@@ -45,7 +45,7 @@ impl RestTls {
     }
 }
 
-/// What the keys are called that these settings come from, for a server and for a client.
+/// The configuration keys from which these server and client settings come.
 pub fn names(settings: &Settings) -> SettingNames {
     let is_pem = settings.key_store.as_ref().is_some_and(|store| store.key.is_some());
     SettingNames {

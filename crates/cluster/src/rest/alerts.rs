@@ -121,7 +121,7 @@ fn receiver(name: &str, receiver: &Receiver, shown: &AlertsSnapshot) -> Value {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct AlertSettingsRequest {
-    /// What changes, as RFC 7396 has it.
+    /// A JSON merge patch (RFC 7396).
     change: Value,
     #[serde(default)]
     comment: String,
@@ -170,31 +170,31 @@ pub(super) fn change(api: &ApiState, call: &RestRequest) -> Result<Reply, RestEr
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct AlertActionRequest {
-    /// The alerts that are meant: of this rule, and with a subject that begins so; neither: all.
+    /// Selects alerts by rule and subject prefix. If both are empty, all alerts are selected.
     rule: String,
     subject: String,
-    /// How long a silence is; `0 s` ends one.
+    /// The duration of a silence; `0 s` ends it.
     #[serde(rename = "for")]
     time: Option<ConfiguredDuration>,
     author: Option<String>,
     comment: String,
 }
 
-/// `POST /v1/streamkeeper/alerts/acknowledge`: somebody sees to alerts.
+/// `POST /v1/streamkeeper/alerts/acknowledge`: acknowledges alerts.
 pub(super) fn acknowledge(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     act(api, call, |time| {
         time.is_none().then_some(AlertAction::Acknowledge).ok_or("`for` applies only to a silence")
     })
 }
 
-/// `POST /v1/streamkeeper/alerts/resolve`: somebody takes alerts for mended.
+/// `POST /v1/streamkeeper/alerts/resolve`: resolves alerts manually.
 pub(super) fn resolve(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     act(api, call, |time| {
         time.is_none().then_some(AlertAction::Resolve).ok_or("`for` applies only to a silence")
     })
 }
 
-/// `POST /v1/streamkeeper/alerts/silence`: nobody is told of alerts for a time.
+/// `POST /v1/streamkeeper/alerts/silence`: suppresses notifications for a time.
 pub(super) fn silence_for(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     act(api, call, |time| {
         let time =

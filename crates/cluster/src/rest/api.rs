@@ -57,14 +57,15 @@ pub(super) struct ApiState {
     pub(super) pages: OriginPolicy,
     pub(super) audit: Option<Arc<AuditLogWriter>>,
     pub(super) proofs: Arc<ForwardSigner>,
-    /// Places for those who write to ZooKeeper, which may be away: those who only look must not wait behind them.
+    /// Permits for requests that write to ZooKeeper. While it is unavailable, reads must not queue behind
+    /// them.
     writers: Arc<Semaphore>,
-    /// Places for all but health checks, which must not wait behind others.
+    /// Permits for all requests except health checks, which must not queue.
     workers: Arc<Semaphore>,
     process: Mutex<ProcessMeter>,
-    /// The last hours, while this JobManager leads.
+    /// The metric history, collected while this JobManager leads.
     pub(super) trends: Trends,
-    /// Those of the SQL Gateway that were opened here.
+    /// The SQL Gateway sessions that this JobManager owns.
     pub(super) sessions: Sessions,
     pub(super) owners: QueryOwners,
 }
@@ -103,12 +104,12 @@ impl ApiState {
         }))
     }
 
-    /// How this process is doing.
+    /// This process's resource usage.
     pub(super) fn process(&self) -> ProcessStatus {
         lock(&self.process).read()
     }
 
-    /// How other JobManagers are asked, for somebody with this login.
+    /// A client for requests to other JobManagers with these credentials.
     pub(super) fn way(&self, login: Option<HeaderValue>) -> PeerClient {
         PeerClient::new(self.handle.id(), self.options.tls.clone(), login, self.proofs.clone())
     }
@@ -127,13 +128,13 @@ pub(super) struct RestRequest {
     params: Vec<(String, String)>,
     query: Vec<(String, String)>,
     pub(super) body: Bytes,
-    /// Who asks, for the journal.
+    /// A description of the client, for the journal.
     pub(super) client: String,
-    /// Who has logged in, if there is a login.
+    /// The authenticated user, if authentication is enabled.
     pub(super) user: Option<String>,
-    /// What he may do. Whoever may run jobs sees their statements as they are.
+    /// The client's role. A role that may run jobs sees their statements unredacted.
     pub(super) role: Role,
-    /// His login, for other JobManagers.
+    /// The client's credentials, for requests to other JobManagers.
     pub(super) authorization: Option<HeaderValue>,
     objects: AffectedObjects,
 }
@@ -148,17 +149,17 @@ impl RestRequest {
         lock(&self.objects.0).push(object);
     }
 
-    /// A part of the path that is a variable.
+    /// A path parameter.
     pub(super) fn param(&self, name: &str) -> &str {
         self.params.iter().find(|(key, _)| key == name).map_or("", |(_, value)| value)
     }
 
-    /// Who changes something: who has logged in, whatever he calls himself.
+    /// The author of a change. The authenticated user takes precedence over the claimed name.
     pub(super) fn author(&self, claimed: Option<String>) -> String {
         self.user.clone().or(claimed).unwrap_or_else(|| self.client.clone())
     }
 
-    /// Another request of the same client, for a path with these variables.
+    /// Derives a request from the same client, with these path parameters.
     pub(super) fn with(
         &self,
         path: &str,
@@ -178,7 +179,7 @@ impl RestRequest {
         })
     }
 
-    /// One with these parameters behind the `?`, and nothing else.
+    /// A request that has only this query string.
     #[cfg(test)]
     pub(super) fn of_query(query: &str) -> Self {
         let uri = format!("/?{query}").parse().expect("a URI");
@@ -186,47 +187,47 @@ impl RestRequest {
         read(&uri, none, Ok(Bytes::new()), String::new()).expect("it is read")
     }
 
-    /// The parts of the path that are variables.
+    /// All path parameters.
     pub(super) fn params(&self) -> &[(String, String)] {
         &self.params
     }
 
-    /// A parameter behind the `?`.
+    /// A query parameter.
     pub(super) fn query(&self, name: &str) -> Option<&str> {
         self.query.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 
-    /// One that is a list: its elements stand between commas, or it is there more than once.
+    /// A list-valued query parameter, which may be comma-separated or repeated.
     pub(super) fn query_list(&self, name: &str) -> Vec<&str> {
         let values = self.query.iter().filter(|(key, _)| key == name);
         values.flat_map(|(_, value)| value.split(',')).filter(|value| !value.is_empty()).collect()
     }
 
-    /// `:jobid`.
+    /// The `:jobid` path parameter.
     pub(super) fn job(&self) -> Result<JobId, RestError> {
         self.parse("jobid")
     }
 
-    /// `:triggerid`: of whatever is asked for, as it was written.
+    /// The `:triggerid` path parameter, which identifies an asynchronous operation, as the client wrote it.
     pub(super) fn trigger(&self) -> Result<String, RestError> {
         self.parse::<JobId>("triggerid").map(|id| id.to_string())
     }
 
-    /// A part of the path that is not any text.
+    /// Parses a typed path parameter.
     pub(super) fn parse<T: std::str::FromStr>(&self, name: &str) -> Result<T, RestError> {
         let text = self.param(name);
         text.parse().map_err(|_| unresolved("path", name, text))
     }
 }
 
-/// Flink's words for a parameter that is not what it should be.
+/// Flink's error message for an invalid parameter.
 pub(super) fn unresolved(kind: &str, name: &str, value: &str) -> RestError {
     RestError::bad_request(format!(
         "Bad request, could not parse parameters: Cannot resolve {kind} parameter ({name}) from value \"{value}\"."
     ))
 }
 
-/// An id of what is asked for, that the client gives or lets be made.
+/// An operation's id: the one that the client supplied, or a generated one.
 pub(super) fn request_id(property: &str, given: Option<String>) -> Result<String, RestError> {
     let Some(given) = given else { return Ok(JobId::random().to_string()) };
     given.parse::<JobId>().map(|id| id.to_string()).map_err(|_| {
@@ -237,7 +238,7 @@ pub(super) fn request_id(property: &str, given: Option<String>) -> Result<String
 /// The handler of one route.
 pub(super) type RestHandler = fn(&ApiState, &RestRequest) -> Result<Reply, RestError>;
 
-/// Lets requests of a method be answered by a function, which may block. `is_noted`: the journal has each that is no GET.
+/// Routes a method to a handler that may block. With `is_noted`, all requests except GET are journaled.
 pub(super) fn serve(method: MethodFilter, act: RestHandler, is_noted: bool) -> MethodRouter<Arc<ApiState>> {
     type PathParams = Result<RawPathParams, RawPathParamsRejection>;
     type BodyResult = Result<Bytes, BytesRejection>;
@@ -266,7 +267,7 @@ pub(super) fn serve(method: MethodFilter, act: RestHandler, is_noted: bool) -> M
         };
         let objects = call.objects.clone();
         let answered = tokio::task::spawn_blocking(move || {
-            // It is free when the work is done, also if the client has gone meanwhile.
+            // Hold the permit until the handler returns, even if the client disconnects.
             let _worker = worker;
             let answered = act(&api, &call);
             if is_noted && method != MethodFilter::GET {
@@ -341,7 +342,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn queries_are_read_as_forms_write_them() {
+    fn query_string_is_parsed_as_form_urlencoded() {
         let uri = "/x?get=0.a,b%2Cc&get=d&mode=a+b%zz&flag".parse::<Uri>().expect("a URI");
         let call = read(
             &uri,

@@ -163,7 +163,7 @@ fn find<'a>(job: &'a JobView, call: &RestRequest) -> Result<&'a CheckpointView, 
     job.history.checkpoint(id).ok_or_else(missing)
 }
 
-/// Where a checkpoint is.
+/// A checkpoint's path.
 pub(super) fn path(job: &JobView, checkpoint: u64) -> String {
     uri(&format!("{}/chk-{checkpoint}", job.checkpoint_directory))
 }
@@ -176,7 +176,7 @@ fn status(outcome: &CheckpointOutcome) -> &'static str {
     }
 }
 
-/// A checkpoint; with what its vertices have handed in only where it is asked for alone.
+/// A checkpoint as JSON. Only a request for a single checkpoint includes the per-vertex statistics.
 fn checkpoint(job: &JobView, checkpoint: &CheckpointView, with_tasks: bool) -> Value {
     let tasks = if with_tasks {
         let vertices = job.vertices.iter().enumerate();

@@ -48,7 +48,7 @@ pub(super) fn config(_: &ApiState, _: &RestRequest) -> Result<Reply, RestError> 
     .into())
 }
 
-/// `GET /jars`: nobody can upload any.
+/// `GET /jars`: always empty, because uploads are unsupported.
 pub(super) fn jars(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     Ok(json!({ "address": format!("{}://{}", api.options.scheme(), api.address), "files": [] }).into())
 }

@@ -12,13 +12,13 @@ pub(super) fn config(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError
     Ok(Value::Array(entries.collect()).into())
 }
 
-/// The same, of a job that is there.
+/// The JobManager's configuration, after checking that the job exists.
 pub(super) fn config_of_job(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     api.job(call)?;
     config(api, call)
 }
 
-/// `GET /jobmanager/environment`. There is no virtual machine: its options are the program's arguments.
+/// `GET /jobmanager/environment`. There is no JVM, so the program's arguments are reported as its options.
 pub(super) fn environment(_: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     Ok(json!({
         "jvm": {
@@ -31,7 +31,7 @@ pub(super) fn environment(_: &ApiState, _: &RestRequest) -> Result<Reply, RestEr
     .into())
 }
 
-/// The same, of a job that is there.
+/// The JobManager's environment, after checking that the job exists.
 pub(super) fn environment_of_job(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     api.job(call)?;
     environment(api, call)

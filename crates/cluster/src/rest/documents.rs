@@ -23,7 +23,7 @@ pub(super) fn store(api: &ApiState) -> ConfigStore {
     ConfigStore::new(cluster.zookeeper().clone(), cluster.layout().clone())
 }
 
-/// The documents as they are now, also if another server of ZooKeeper has taken the last change.
+/// An up-to-date view of the documents, even if another ZooKeeper server handled the last write.
 fn fresh(api: &ApiState) -> Result<ConfigStore, RestError> {
     let store = store(api);
     block_on(store.sync()).map_err(crate::Error::from)?;
@@ -52,7 +52,7 @@ fn shown(scope: &Scope, document: &Document, whole: bool) -> Value {
     shown
 }
 
-/// `GET /v1/streamkeeper/config`: which documents there are, and what is in force of each.
+/// `GET /v1/streamkeeper/config`: lists the documents with their current revisions.
 pub(super) fn list(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let store = fresh(api)?;
     let (mut scopes, mut in_force) = (Vec::new(), Vec::new());
@@ -70,7 +70,7 @@ pub(super) fn list(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> 
     Ok(json!({ "documents": scopes, "in_force": in_force }).into())
 }
 
-/// `GET /v1/streamkeeper/config/:scope`: the revision in force, or that of `revision`.
+/// `GET /v1/streamkeeper/config/:scope`: the current revision, or the one that `revision` selects.
 pub(super) fn get(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let (store, scope) = (fresh(api)?, scope(call)?);
     if let Some(text) = call.query("revision") {
@@ -98,7 +98,7 @@ pub(super) fn history(api: &ApiState, call: &RestRequest) -> Result<Reply, RestE
     Ok(json!({ "revisions": revisions }).into())
 }
 
-/// `PUT /v1/streamkeeper/config/:scope`: the next revision.
+/// `PUT /v1/streamkeeper/config/:scope`: writes the next revision.
 pub(super) fn put(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let scope = scope(call)?;
     let change: DocumentUpdate = serde_json::from_slice(&call.body).map_err(|e| {

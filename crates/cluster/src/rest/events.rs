@@ -83,7 +83,7 @@ fn query(call: &RestRequest) -> Result<EventFilter, RestError> {
     Ok(EventFilter { job, since_ms: number("since")?.unwrap_or(i64::MIN), limit })
 }
 
-/// The same question, to be asked of another one.
+/// The request path that sends this query to another JobManager.
 fn path(query: &EventFilter) -> String {
     let job = query.job.as_ref().map(|job| format!("&job={job}")).unwrap_or_default();
     format!("{PATH}?local=true&limit={}&since={}{job}", query.limit, query.since_ms)
@@ -104,7 +104,7 @@ pub(super) fn others(api: &ApiState) -> Result<Vec<CandidateInfo>, String> {
     Ok(found)
 }
 
-/// All of them at once: one that does not answer holds nobody else up.
+/// Queries the JobManagers concurrently, so that an unresponsive one does not delay the others.
 fn ask_all(
     way: &PeerClient,
     others: &[CandidateInfo],
@@ -124,7 +124,7 @@ fn ask_all(
                     Err(_) => Err("the request timed out".to_owned()),
                 }
             };
-            // Whoever asked may have gone.
+            // The requester may be gone.
             let _ = sender.send((id, answer));
         });
     }

@@ -114,7 +114,7 @@ pub(super) fn job(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError
     .into())
 }
 
-/// A checkpoint that is being taken, and for whom it waits.
+/// A pending checkpoint as JSON, with the tasks that it waits for.
 fn under_way(job: &JobView, checkpoint: &CheckpointView) -> Value {
     let subtasks = |is: &dyn Fn(Subtask) -> bool| {
         let of = |(v, vertex): (usize, &VertexView)| {
@@ -133,7 +133,7 @@ fn under_way(job: &JobView, checkpoint: &CheckpointView) -> Value {
     })
 }
 
-/// Why it was last started again, or has failed.
+/// The cause of a job's last restart or failure, as JSON.
 fn failure(failure: &Failure) -> Value {
     let Failure { at_ms, message, task, worker } = failure;
     let (task, subtask, attempt) = match task {
@@ -150,7 +150,7 @@ fn failure(failure: &Failure) -> Value {
     })
 }
 
-/// What the job has told whoever runs it.
+/// A job's notice as JSON.
 fn notice(notice: &NoticeView) -> Value {
     json!({
         "kind": notice.kind,
@@ -168,7 +168,7 @@ struct CatalogChanges {
     changes: Vec<Change>,
 }
 
-/// `GET /v1/streamkeeper/catalog`: the tables and views that are in force.
+/// `GET /v1/streamkeeper/catalog`: the current tables and views.
 pub(super) fn catalog(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let catalog = api.handle.catalog()?;
     let databases = catalog.databases().map(|(name, database)| {
@@ -186,7 +186,7 @@ pub(super) fn catalog(api: &ApiState, _: &RestRequest) -> Result<Reply, RestErro
     .into())
 }
 
-/// `POST /v1/streamkeeper/catalog`: changes of tables and views, all or none.
+/// `POST /v1/streamkeeper/catalog`: changes tables and views atomically.
 pub(super) fn change_catalog(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let CatalogChanges { changes } = serde_json::from_slice(&call.body)
         .map_err(|e| RestError::bad_request(format!("invalid request body for a catalog change: {e}")))?;
@@ -195,12 +195,12 @@ pub(super) fn change_catalog(api: &ApiState, call: &RestRequest) -> Result<Reply
     Ok(if notices.is_empty() { json!({}) } else { json!({ "notices": notices }) }.into())
 }
 
-/// `GET /v1/streamkeeper/tables`: how the materialized tables are.
+/// `GET /v1/streamkeeper/tables`: the status of the materialized tables.
 pub(super) fn tables(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     Ok(json!({ "tables": api.handle.table_reports()? }).into())
 }
 
-/// What each operator of a vertex does, and what it takes: rows, time and state.
+/// Describes each operator of a vertex, with its row counts, time and state size.
 fn operators(job: &JobView, at: usize, vertex: &VertexView) -> Vec<Value> {
     let has_time = !job.state.is_terminal();
     let operators = vertex.shape.chain.iter().zip(vertex.operators()).enumerate();
@@ -256,12 +256,12 @@ fn vertex(job: &JobView, at: usize, vertex: &VertexView) -> Value {
     })
 }
 
-/// `GET /v1/streamkeeper/openapi.json`: these paths, described.
+/// `GET /v1/streamkeeper/openapi.json`: the OpenAPI description of the extensions.
 pub(super) fn openapi(_: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     Ok(Reply::Text(super::api::JSON, Body::from(include_str!("openapi.json"))))
 }
 
-/// `GET /v1/streamkeeper/jobmanagers`: those that live, and where the web page of each is.
+/// `GET /v1/streamkeeper/jobmanagers`: the live JobManagers, with their web UI addresses.
 pub(super) fn job_managers(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let (own, scheme) = (api.handle.id(), api.options.scheme());
     let found = events::others(api).map_err(|e| RestError::new(StatusCode::SERVICE_UNAVAILABLE, e))?;

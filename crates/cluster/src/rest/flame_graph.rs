@@ -14,7 +14,9 @@ use crate::time::now_ms;
 const TIMESTAMP_JOB_ENDED: i64 = -1;
 const TIMESTAMP_NO_DATA_YET: i64 = -3;
 
-/// `GET /jobs/:jobid/vertices/:vertexid/flamegraph`. `type` is `SATURATED_PERCENT`, `ON_CPU` (at work) or `OFF_CPU` (waiting); `subtaskindex` chooses a subtask.
+/// `GET
+/// /jobs/:jobid/vertices/:vertexid/flamegraph`. `type` is `FULL`, `ON_CPU` (busy) or `OFF_CPU` (waiting); `subtaskindex`
+/// chooses a subtask.
 pub(super) fn of_vertex(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
     let (_, vertex) = vertex_of(&job, call)?;
@@ -57,12 +59,12 @@ fn sum(nodes: &[Value]) -> u64 {
     nodes.iter().filter_map(|node| node["value"].as_u64()).sum()
 }
 
-/// Milliseconds of the last second.
+/// Converts a rate to whole milliseconds per second.
 fn ms(rate: f64) -> u64 {
     rate.max(0.0).round() as u64
 }
 
-/// The first operator, and on it those that it calls.
+/// The flame graph node of the first operator, with the operators that it calls stacked on top.
 fn chain(vertex: &VertexView) -> Option<Value> {
     let subtasks = vertex.subtasks.len() as f64;
     let operators = vertex.shape.chain.iter().zip(vertex.operators()).rev();
@@ -92,7 +94,7 @@ mod tests {
     use crate::jobmanager::view::{OperatorDescription, OperatorView};
 
     #[test]
-    fn operators_stand_on_those_that_call_them() {
+    fn operators_are_stacked_on_their_callers() {
         let mut vertex = job_of(&[(&[], &[&[]])]).vertices.remove(0);
         let operator =
             |name: &str| OperatorDescription { name: name.into(), ..OperatorDescription::default() };

@@ -30,7 +30,7 @@ const LOCAL_PATHS: [&str; 6] = [
     peer::READINESS,
 ];
 
-/// Answers here if this JobManager leads, and there otherwise.
+/// Serves a request locally if this JobManager leads, and otherwise forwards it to the leader.
 pub(super) async fn to_leader(State(api): State<Arc<ApiState>>, request: Request, next: Next) -> Response {
     let uri = request.uri();
     let asks_this_one = uri.query().is_some_and(|query| query.split('&').any(|pair| pair == "local=true"));
@@ -53,7 +53,8 @@ pub(super) async fn to_leader(State(api): State<Arc<ApiState>>, request: Request
             RestError::new(StatusCode::SERVICE_UNAVAILABLE, message).into_response()
         });
     }
-    // A session asks the leader for rows with its client's login. Who has none that can be passed on opens his at the leader.
+    // A session fetches rows from the leader with its client's credentials. A certificate cannot be
+    // forwarded, so such a client must open its session on the leader.
     if gateway::is_of(uri.path()) && !has_only_certificate {
         return next.run(request).await;
     }
@@ -92,7 +93,7 @@ pub(super) async fn to_leader(State(api): State<Arc<ApiState>>, request: Request
     }
 }
 
-/// Where the JobManager is that has a session of the SQL Gateway, if that is another one that lives.
+/// The address of the JobManager that owns a SQL Gateway session, if that is another live one.
 async fn owner(api: &Arc<ApiState>, session: &str, is_forwarded: bool) -> Option<String> {
     if is_forwarded || session.starts_with(&mark(api.handle.id())) {
         return None;
@@ -103,13 +104,13 @@ async fn owner(api: &Arc<ApiState>, session: &str, is_forwarded: bool) -> Option
     owner.map(|owner| owner.rest_address).filter(|address| !address.is_empty())
 }
 
-/// Whether a path is of the log of the process that answers: with `local=true` that is the one that is asked.
+/// Whether a path is for a JobManager's own log. With `local=true`, such a request is not forwarded.
 fn own_log(path: &str) -> bool {
     let path = path.strip_prefix("/v1").unwrap_or(path);
     path.starts_with("/jobmanager/log") || path == "/jobmanager/stdout"
 }
 
-/// Flink's words while there is no leader, and the reason.
+/// Flink's error message for a missing leader, with the reason.
 fn no_leader(reason: &str) -> RestError {
     let message = format!(
         "Service temporarily unavailable due to an ongoing leader election. Please refresh. ({reason})"
@@ -117,7 +118,7 @@ fn no_leader(reason: &str) -> RestError {
     RestError::new(StatusCode::SERVICE_UNAVAILABLE, message)
 }
 
-/// Lets a client ask the leader itself, to which it can show its certificate.
+/// Redirects a client to the leader, so that it can present its certificate there.
 fn sent_there(api: &ApiState, uri: &Uri, leader: &str) -> Response {
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     let there = format!("{}://{leader}{path}", api.options.scheme());

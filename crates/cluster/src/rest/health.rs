@@ -6,13 +6,15 @@ use streamkeeper_zookeeper::State;
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
 
-/// `GET /healthz`: 200 as long as the JobManager's thread answers. ZooKeeper may be away: a restart would not bring it back.
+/// `GET /healthz`: 200 as long as the JobManager's thread responds. A ZooKeeper outage does not count,
+/// because a restart would not fix it.
 pub(super) fn live(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let (leads, _) = api.handle.leadership()?;
     Ok(json!({ "status": "ok", "jobmanager": api.handle.id(), "leads": leads }).into())
 }
 
-/// `GET /readyz`: 200 when requests can be answered, here or by forwarding them; 503 with the reasons otherwise.
+/// `GET /readyz`: 200 when requests can be answered, here or by forwarding them; 503 with the reasons
+/// otherwise.
 pub(super) fn ready(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let (leads, leader) = api.handle.leadership()?;
     let leader = leader.map(|leader| leader.leader).unwrap_or_default();
@@ -26,7 +28,7 @@ pub(super) fn ready(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError>
     }
 }
 
-/// What is missing to be of use.
+/// Why the JobManager is not ready, or `None` if it is.
 fn missing(leader: &str, zookeeper: State) -> Option<&'static str> {
     match (zookeeper, leader.is_empty()) {
         (State::Connected, false) => None,
@@ -42,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leader_and_a_connection_are_needed() {
+    fn readiness_requires_a_leader_and_a_zookeeper_connection() {
         assert_eq!(missing("jm", State::Connected), None);
         for (leader, state) in [("", State::Connected), ("jm", State::Suspended), ("jm", State::Lost)] {
             assert!(missing(leader, state).is_some(), "{leader} {state:?}");

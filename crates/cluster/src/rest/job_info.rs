@@ -143,7 +143,7 @@ pub(super) fn applications(api: &ApiState, _: &RestRequest) -> Result<Reply, Res
     Ok(json!({ "applications": view.jobs.iter().map(entry).collect::<Vec<_>>() }).into())
 }
 
-/// What Flink can do and this cannot yet.
+/// The handler for Flink endpoints that are not supported yet.
 pub(super) fn unsupported(_: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let message =
         "Streamkeeper does not support this operation yet; docs/rest.md lists the supported endpoints.";

@@ -28,7 +28,7 @@ const FAILURE_ATTENTION_MS: i64 = 24 * 3_600_000;
 #[derive(Debug, Clone, PartialEq)]
 struct AttentionReason {
     severity: Severity,
-    /// Which of the alerts says so: those that matter most come first.
+    /// The position of the corresponding alert. The most important alerts come first.
     rank: usize,
     text: String,
 }
@@ -39,7 +39,7 @@ struct JobListEntry<'a> {
     need: Option<AttentionReason>,
     rows_per_s: Option<f64>,
     lag_ms: Option<f64>,
-    /// The task that is busy for most of its time, and how much of it in percent.
+    /// The busiest task, and its busy percentage.
     busiest: Option<(String, f64)>,
 }
 
@@ -50,7 +50,7 @@ enum JobFilter {
     Attention,
     Running,
     Ended,
-    /// Those whose rows somebody waits for. They are in no other list.
+    /// Interactive queries, which no other filter includes.
     Queries,
 }
 
@@ -83,12 +83,12 @@ const SORTS: [(&str, JobSortKey); 7] = [
     ("started", JobSortKey::Started),
 ];
 
-/// To a tenth: more of a rate says nothing. The sum of no rates is -0.
+/// Rounds a rate to one decimal, beyond which it is noise. Also normalizes the -0 of an empty sum.
 fn rounded(rate: f64) -> f64 {
     (rate * 10.0).round() / 10.0 + 0.0
 }
 
-/// One of a few words; the first if none is given.
+/// Parses an enumerated query parameter. The first choice is the default.
 fn choice<T: Copy>(call: &RestRequest, name: &str, all: &[(&str, T)]) -> Result<T, RestError> {
     let Some(wanted) = call.query(name) else { return Ok(all[0].1) };
     let found = all.iter().find(|(word, _)| *word == wanted);
@@ -117,7 +117,7 @@ pub(super) fn list(api: &ApiState, call: &RestRequest) -> Result<Reply, RestErro
     Ok(json!({ "summary": summary(&entries), "matching": matching, "jobs": shown }).into())
 }
 
-/// Of all jobs together, whatever is looked for. Of people's queries it is said how many run.
+/// Totals over all jobs, regardless of the filter. For interactive queries, it counts the running ones.
 fn summary(all: &[JobListEntry<'_>]) -> Value {
     let (queries, entries): (Vec<&JobListEntry<'_>>, Vec<_>) =
         all.iter().partition(|entry| entry.job.is_query);
@@ -140,7 +140,7 @@ fn summary(all: &[JobListEntry<'_>]) -> Value {
     })
 }
 
-/// By job, the worst that is wrong with it: what an alert says, or, where nobody watches, what its state tells.
+/// Each job's most severe problem, from its alerts or, without alerting, from its state.
 fn needs(api: &ApiState, view: &ClusterView) -> BTreeMap<String, AttentionReason> {
     let firing = api.options.alerts.as_ref().map(|alerts| alerts.shown().firing);
     let watches = firing.is_some();
@@ -165,7 +165,7 @@ fn needs(api: &ApiState, view: &ClusterView) -> BTreeMap<String, AttentionReason
     found
 }
 
-/// The list says already which job it is.
+/// Strips the job's name from a text, because the list already shows it.
 fn without_name(text: &str, job: &str) -> String {
     let id = job.get(..8).unwrap_or(job);
     let rest = text.split_once(&format!("({id})")).map_or(text, |(_, rest)| rest);
@@ -262,7 +262,7 @@ fn largest(a: Option<f64>, b: Option<f64>) -> Ordering {
     b.unwrap_or(f64::NEG_INFINITY).total_cmp(&a.unwrap_or(f64::NEG_INFINITY))
 }
 
-/// Never the same for two jobs, so that rows keep their places from look to look.
+/// A total order of jobs, so that rows keep their positions across refreshes.
 fn order(sort: JobSortKey, a: &JobListEntry<'_>, b: &JobListEntry<'_>) -> Ordering {
     let by_name = || a.job.name.to_lowercase().cmp(&b.job.name.to_lowercase());
     let living_first = || a.job.state.is_terminal().cmp(&b.job.state.is_terminal());
@@ -277,7 +277,7 @@ fn order(sort: JobSortKey, a: &JobListEntry<'_>, b: &JobListEntry<'_>) -> Orderi
         JobSortKey::Lag => largest(a.lag_ms, b.lag_ms),
         JobSortKey::Started => b.job.started_ms.cmp(&a.job.started_ms),
     };
-    // Of those that have ended, the last one comes first.
+    // Among ended jobs, the most recent comes first.
     chosen
         .then_with(living_first)
         .then_with(|| b.job.ended_ms.cmp(&a.job.ended_ms))
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn those_that_need_somebody_come_first_and_the_ended_last() {
+    fn jobs_needing_attention_sort_first_and_ended_jobs_last() {
         let job = |name: &str, state, ended_ms| JobView {
             name: name.into(),
             state,
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_said_of_a_job_does_not_repeat_its_name() {
+    fn attention_text_omits_the_job_name() {
         let id = "0123456789abcdef0123456789abcdef";
         assert_eq!(without_name("job a (b) (01234567): it waits", id), "it waits");
         assert_eq!(without_name("job a (01234567) has failed: why", id), "has failed: why");

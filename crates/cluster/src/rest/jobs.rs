@@ -207,12 +207,12 @@ pub(super) fn plan_of(job: &JobView) -> Value {
         "jid": job.id,
         "name": job.name,
         "type": "STREAMING",
-        // Flink gives sinks first.
+        // Flink lists sinks first.
         "nodes": job.vertices.iter().rev().map(node).collect::<Vec<_>>(),
     })
 }
 
-/// A chain as Flink draws it: an operator a line.
+/// Formats an operator chain as Flink does, with one operator per line.
 fn description(name: &str) -> String {
     let mut text = String::new();
     for (depth, operator) in name.split(" -> ").enumerate() {
@@ -279,12 +279,12 @@ pub(super) fn end(job: &JobView) -> i64 {
     if job.ended_ms == 0 { -1 } else { ms(job.ended_ms) }
 }
 
-/// How long a job has been there.
+/// A job's duration in milliseconds.
 pub(super) fn duration(job: &JobView, now: i64) -> i64 {
     elapsed(ms(job.submitted_ms), end(job), now)
 }
 
-/// From the beginning to the end, or to now; -1 before the beginning.
+/// The time from `start` to `end`, or to `now` if there is no end yet; -1 before the start.
 pub(super) fn elapsed(start: i64, end: i64, now: i64) -> i64 {
     match (start, end) {
         (..=0, _) => -1,

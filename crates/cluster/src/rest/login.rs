@@ -23,10 +23,10 @@ use crate::lock::lock;
 use crate::peer::forward_signature::{FORWARDED_BY, FORWARDED_FOR};
 use crate::time::now_ms;
 
-/// Lets those in who may.
+/// Authenticates, authorizes and audits a request.
 pub(super) async fn judge(State(api): State<Arc<ApiState>>, mut request: Request, next: Next) -> Response {
     let path = request.extensions().get().map(MatchedPath::as_str);
-    // What leads nowhere changes nothing, and whoever may see something may ask for it as often as he likes.
+    // An unmatched request changes nothing, and a read-only user can send any number of them.
     let leads_nowhere = path.is_none();
     let needs = routes::needs(request.method(), path);
     let mut entry = entry(&request);
@@ -57,7 +57,7 @@ pub(super) async fn judge(State(api): State<Arc<ApiState>>, mut request: Request
         Err((user, response)) => {
             match user {
                 Some(user) => (entry.user, entry.role) = (user.name, user.role.name()),
-                // Browsers ask without a login first.
+                // Browsers send their first request without credentials.
                 None => {
                     let certificate = request.extensions().get::<ClientCertificate>().is_some();
                     let by_certificate = || certificate.then(|| "a certificate".to_owned());
@@ -71,7 +71,7 @@ pub(super) async fn judge(State(api): State<Arc<ApiState>>, mut request: Request
     let Some(audit) = api.audit.clone().filter(|_| is_kept) else { return response };
     entry.status = response.status().as_u16();
     entry.time_ms = now_ms();
-    // It is written before anybody hears that something was done.
+    // Write the audit line before the client gets the response.
     let objects = response.extensions().get::<AffectedObjects>().cloned().unwrap_or_default();
     let write = move || audit.write_with_objects(&entry, &lock(&objects.0), is_refused || leads_nowhere);
     if tokio::task::spawn_blocking(write).await.is_err() {
@@ -80,7 +80,7 @@ pub(super) async fn judge(State(api): State<Arc<ApiState>>, mut request: Request
     response
 }
 
-/// Who asks, if he may; or who was refused, and the answer.
+/// Returns the authorized user, or else the rejected user and the error response.
 async fn admit(
     access: &Authenticator,
     headers: &HeaderMap,
@@ -125,7 +125,7 @@ async fn admit(
     Err((None, response))
 }
 
-/// Who somebody says that he is, whose password or token is not right.
+/// The identity that a client with an invalid password or token claims.
 fn claimed(headers: &HeaderMap) -> Option<String> {
     let (scheme, proof) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     if !scheme.eq_ignore_ascii_case("basic") {

@@ -60,12 +60,12 @@ pub(super) fn named_of_task_manager(api: &ApiState, call: &RestRequest) -> Resul
     contents(call, &LogName::Named(call.param("filename").to_owned()), of_task_manager(api, call)?)
 }
 
-/// How this process is asked.
+/// Returns a function that serves log requests from this process's files.
 fn own(api: &ApiState) -> impl Fn(LogRequest) -> Result<LogReply, RestError> {
     |request| Ok(request.answer(api.options.log_files.as_ref()))
 }
 
-/// How the TaskManager that a request is about is asked.
+/// Returns a function that sends log requests to the TaskManager in the request's path.
 fn of_task_manager(
     api: &ApiState,
     call: &RestRequest,
@@ -75,7 +75,7 @@ fn of_task_manager(
         api.handle.task_manager_log(&id, request, CHUNK_TIMEOUT)?.ok_or_else(|| {
             let message =
                 format!("TaskManager {id} is not connected, or does not respond; its log is on its host.");
-            // Not 503: there is a leader, and asking again does not help.
+            // Not 503: there is a leader, and retrying does not help.
             RestError::new(StatusCode::GATEWAY_TIMEOUT, message)
         })
     })
@@ -84,7 +84,7 @@ fn of_task_manager(
 fn files(reply: LogReply) -> Result<Reply, RestError> {
     let files = match reply {
         LogReply::Files(files) => files,
-        // As in Flink, none are no error.
+        // As in Flink, having no log files is not an error.
         LogReply::Missing(_) | LogReply::Piece(_) => Vec::new(),
     };
     let entry = |file: &crate::logs::LogFile| json!({ "name": file.name, "size": file.size, "mtime": file.modified_ms });
@@ -103,7 +103,7 @@ fn contents(
         LogReply::Missing(reason) => Err(RestError::not_found(format!("Unable to load the log: {reason}."))),
         LogReply::Files(_) => Err(RestError::not_found("Unable to load the log.")),
     };
-    // Beyond its end there is nothing but its size.
+    // A read past the end returns only the file's size.
     let size = piece(u64::MAX)?.size;
     let mut offset = from.transpose()?.unwrap_or_else(|| size.saturating_sub(MAX_LOG_BYTES));
     let end = size.min(offset.saturating_add(MAX_LOG_BYTES));
@@ -111,7 +111,7 @@ fn contents(
     while offset < end {
         let next = piece(offset)?.bytes;
         if next.is_empty() {
-            // A new file was begun meanwhile.
+            // The file was rotated in the meantime.
             break;
         }
         let wanted = usize::try_from(end - offset).unwrap_or(usize::MAX).min(next.len());
@@ -127,7 +127,7 @@ mod tests {
     use crate::logs::{LogFiles, MAX_CHUNK_BYTES};
 
     #[test]
-    fn a_log_ends_with_its_end_however_long_it_is() {
+    fn oversized_log_returns_its_tail() {
         let directory = tempfile::tempdir().expect("a directory");
         let long = MAX_LOG_BYTES + MAX_CHUNK_BYTES / 2;
         let mut text = vec![b'x'; long as usize];

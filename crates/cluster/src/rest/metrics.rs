@@ -27,7 +27,7 @@ pub(super) fn of_job_manager(api: &ApiState, call: &RestRequest) -> Result<Reply
     Ok(asked(call, metrics))
 }
 
-/// What the leader counts of the cluster.
+/// The leader's cluster-wide metrics.
 pub(super) fn cluster(view: &ClusterView) -> Metrics {
     let total: usize = view.task_managers.iter().map(|t| t.slots).sum();
     let free: usize = view.task_managers.iter().map(|t| t.free_slots).sum();
@@ -80,7 +80,7 @@ pub(super) fn of_vertex(api: &ApiState, call: &RestRequest) -> Result<Reply, Res
     Ok(asked(call, metrics.collect()))
 }
 
-/// `GET …/jm-operator-metrics`: of what runs for a vertex in the JobManager, which measures nothing.
+/// `GET …/jm-operator-metrics`: always empty, because operator coordinators have no metrics.
 pub(super) fn of_coordinator(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
     vertex_of(&job, call)?;
@@ -108,7 +108,7 @@ pub(super) fn of_subtasks(api: &ApiState, call: &RestRequest) -> Result<Reply, R
     )
 }
 
-/// `subtasks=0-2,5`.
+/// Parses subtask ranges, such as `subtasks=0-2,5`.
 fn ranges(call: &RestRequest) -> Result<Vec<std::ops::RangeInclusive<usize>>, RestError> {
     let range = |text: &str| {
         let (first, last) = text.split_once('-').unwrap_or((text, text));
@@ -118,7 +118,7 @@ fn ranges(call: &RestRequest) -> Result<Vec<std::ops::RangeInclusive<usize>>, Re
     all.map(|text| range(text).ok_or_else(|| unresolved("query", "subtasks", text))).collect()
 }
 
-/// Of a subtask, with what its functions measure themselves.
+/// A subtask's metrics, including user-defined ones.
 pub(super) fn of_task(subtask: &SubtaskView) -> Metrics {
     let mut all = measured(&subtask.metrics, &subtask.rates);
     let own = subtask.own.iter().filter(|(name, _)| subtask.metric(name).is_none());
@@ -126,7 +126,7 @@ pub(super) fn of_task(subtask: &SubtaskView) -> Metrics {
     all
 }
 
-/// Of an operator.
+/// An operator's metrics.
 pub(super) fn of_operator(operator: &OperatorView) -> Metrics {
     measured(&operator.metrics, &operator.rates)
 }
@@ -146,11 +146,11 @@ fn measured(values: &[(&str, i64)], rates: &[(&str, f64)]) -> Metrics {
     values.iter().map(value).chain(rates).collect()
 }
 
-/// Of a subtask, and with their names before it those of its operators.
+/// A subtask's metrics, and those of its operators, prefixed with the operator's name.
 fn of_subtask_and_operators(vertex: &VertexView, subtask: &SubtaskView) -> Metrics {
     let mut metrics = of_task(subtask);
     for (index, (shape, operator)) in vertex.shape.chain.iter().zip(&subtask.operators).enumerate() {
-        // As Flink does where a metric is named.
+        // Flink replaces the same characters in metric names.
         let scope = shape.name.replace([' ', '.', ':', ','], "_");
         metrics.extend(
             of_operator(operator).into_iter().map(|(name, value)| (format!("{scope}.{name}"), value)),
@@ -164,9 +164,9 @@ fn of_subtask_and_operators(vertex: &VertexView, subtask: &SubtaskView) -> Metri
     metrics
 }
 
-/// Of a process.
+/// A process's metrics.
 pub(super) fn process(status: &ProcessStatus) -> Metrics {
-    // A share of all processors.
+    // The load is a fraction of all cores.
     let load = status.load_permille as f64 / 1000.0 / (status.cores as f64).max(1.0);
     let metrics = [
         ("Status.JVM.Memory.Heap.Used", status.resident_bytes),
@@ -182,7 +182,7 @@ pub(super) fn process(status: &ProcessStatus) -> Metrics {
         .collect()
 }
 
-/// Of a job.
+/// A job's metrics.
 pub(super) fn job(job: &JobView) -> Metrics {
     let now = now_ms();
     let history = &job.history;
@@ -217,13 +217,13 @@ pub(super) fn job(job: &JobView) -> Metrics {
     metrics.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
-/// All names, or the values of those that were asked for, as text. Names that are not known are left out.
+/// Lists all metric names, or returns the requested values as text. Unknown names are omitted.
 fn asked(call: &RestRequest, metrics: Metrics) -> Reply {
     let only = call.query_list("get");
     let entry = |(name, value): (String, Value)| match only.is_empty() {
         true => Some(json!({ "id": name })),
         false => only.contains(&name.as_str()).then(|| {
-            // As Java writes a double.
+            // Format doubles as Java does.
             let text = match value.as_f64().filter(|_| value.is_f64()) {
                 Some(number) => format!("{number:?}"),
                 None => value.as_str().map_or_else(|| value.to_string(), str::to_owned),
@@ -234,7 +234,7 @@ fn asked(call: &RestRequest, metrics: Metrics) -> Reply {
     Value::Array(metrics.into_iter().filter_map(entry).collect()).into()
 }
 
-/// The same over several things: all names, or aggregates of those that were asked for.
+/// Lists all metric names, or aggregates the requested metrics over several entities.
 fn aggregates(call: &RestRequest, all: &[Metrics]) -> Result<Reply, RestError> {
     let only = call.query_list("get");
     let functions = call.query_list("agg");

@@ -133,7 +133,7 @@ impl RestListener {
         outcome
     }
 
-    /// Where it listens.
+    /// The bound address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -141,7 +141,7 @@ impl RestListener {
     /// Serves a JobManager.
     ///
     /// # Errors
-    /// When the system gives no thread.
+    /// When a thread cannot be spawned.
     pub fn serve(self, handle: JobManagerHandle, options: RestOptions) -> Result<RestServer> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -176,7 +176,7 @@ impl RestListener {
             if let Err(error) = served {
                 tracing::error!("the REST server has stopped: {error}");
             }
-            // Requests that still run must not hold up the end.
+            // Running requests must not delay the shutdown.
             runtime.shutdown_background();
         };
         let thread = std::thread::Builder::new().name("rest".into()).spawn(serve).map_err(Error::Thread)?;
@@ -184,9 +184,9 @@ impl RestListener {
     }
 }
 
-/// Looks again and again how the cluster is doing, if it is led here, until the JobManager stops.
+/// Samples the cluster's metrics periodically while this JobManager leads, until it stops.
 async fn look(api: Arc<ApiState>) {
-    // Who asks the API for the load is told of the time since he asked last.
+    // Use a separate meter, because the API reports the CPU load since its previous request.
     let meter = Arc::new(Mutex::new(ProcessMeter::default()));
     let mut times = tokio::time::interval(trends::SAMPLE_INTERVAL);
     times.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -207,7 +207,7 @@ async fn look(api: Arc<ApiState>) {
     }
 }
 
-/// Ends the sessions of the SQL Gateway that nobody asks for any more, for ever.
+/// Periodically closes idle SQL Gateway sessions. Never returns.
 async fn end_idle_sessions(api: Arc<ApiState>) {
     loop {
         tokio::time::sleep(SESSION_EXPIRY_INTERVAL).await;
@@ -224,11 +224,11 @@ async fn end_idle_sessions(api: Arc<ApiState>) {
 /// Authentication, TLS and audit log, shared by all client-facing ports.
 #[derive(Debug, Clone)]
 pub struct SecurityContext {
-    /// `None`: nobody has to log in.
+    /// The authenticator; `None` if authentication is disabled.
     pub access: Option<Arc<Authenticator>>,
-    /// `None`: no TLS.
+    /// The TLS configuration; `None` if TLS is disabled.
     pub tls: Option<RestTls>,
-    /// `None`: nowhere.
+    /// The audit log; `None` if it is disabled.
     pub audit: Option<Arc<AuditLogWriter>>,
 }
 
@@ -251,17 +251,17 @@ impl RestServer {
         RestListener::bind(bind)?.serve(handle, options)
     }
 
-    /// Where it listens.
+    /// The bound address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Whom it lets in.
+    /// The server's authentication, TLS and audit log.
     pub fn security(&self) -> &SecurityContext {
         &self.security
     }
 
-    /// The same as a URL.
+    /// The server's base URL.
     pub fn url(&self) -> String {
         format!("{}://{}", self.scheme, self.address)
     }

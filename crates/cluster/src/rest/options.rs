@@ -17,7 +17,7 @@ use crate::peer::tls::RestTls;
 pub struct KeeperMetrics(Arc<dyn Fn() -> String + Send + Sync>);
 
 impl KeeperMetrics {
-    /// What this gives.
+    /// Wraps a function that renders the metrics.
     pub fn new(read: impl Fn() -> String + Send + Sync + 'static) -> Self {
         Self(Arc::new(read))
     }
@@ -36,45 +36,45 @@ impl std::fmt::Debug for KeeperMetrics {
 /// The limits of a JobManager's SQL Gateway.
 #[derive(Debug, Clone, Copy)]
 pub struct GatewayLimits {
-    /// Sessions at once.
+    /// Maximum number of concurrent sessions.
     pub sessions: usize,
-    /// A session ends when nobody has asked for it in so long a time; zero: never.
+    /// The idle timeout of a session; zero disables it.
     pub idleness: Duration,
 }
 
 /// The options of the REST server.
 #[derive(Debug, Clone)]
 pub struct RestOptions {
-    /// What the process is configured with, to be shown. Values of keys that look like secrets are not.
+    /// The process's configuration, for display. Values of keys that look like secrets are redacted.
     pub configuration: BTreeMap<String, String>,
-    /// The process's log; `None`: it is nowhere that can be shown.
+    /// The process's log files, if it has any.
     pub log_files: Option<LogFiles>,
-    /// What the keeper of this process counts, if there is one.
+    /// The metrics of the embedded ZooKeeper server, if there is one.
     pub keeper_metrics: Option<KeeperMetrics>,
-    /// The JobManager's alerts, if it watches any.
+    /// The JobManager's alerting, if it is enabled.
     pub alerts: Option<Alerts>,
     /// TLS; `None`: plain HTTP.
     pub tls: Option<RestTls>,
-    /// Who may ask; `None`: everybody.
+    /// The authenticator; `None` disables authentication.
     pub access: Option<Arc<Authenticator>>,
-    /// Where it is written who has changed what.
+    /// The audit log's options.
     pub audit: Option<AuditOptions>,
-    /// What is to be said to everybody who looks, such as that anybody may change everything.
+    /// A warning for all users, such as that authentication is disabled.
     pub warning: Option<String>,
-    /// Does the command line's work for clients without one; `None`: jobs here are no SQL.
+    /// The server-side SQL console; `None` if the cluster does not run SQL jobs.
     pub console: Option<Arc<dyn SqlConsole>>,
-    /// Where checkpoints are kept.
+    /// The checkpoint directory.
     pub checkpoints: Option<PathBuf>,
-    /// Where savepoints go when nobody says.
+    /// The default savepoint directory.
     pub savepoints: Option<PathBuf>,
-    /// `rest.idleness-timeout`: a connection is closed on which nothing happens for so long, as by Flink after five minutes.
+    /// `rest.idleness-timeout`: idle connections are closed after this time. Flink's default is five minutes.
     pub idleness_timeout: Duration,
-    /// Those of the SQL Gateway.
+    /// The SQL Gateway's limits.
     pub gateway: GatewayLimits,
 }
 
 impl RestOptions {
-    /// What URLs of this API begin with.
+    /// The API's URL scheme.
     pub(super) fn scheme(&self) -> &'static str {
         if self.tls.is_some() { "https" } else { "http" }
     }

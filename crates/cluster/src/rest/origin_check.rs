@@ -27,12 +27,12 @@ const MAX_LOGGED_PATH_CHARS: usize = 200;
 /// Configuration keys whose values are host names of this process, or of a proxy in front of it.
 const HOST_NAME_KEYS: [&str; 2] = ["rest.address", "jobmanager.rpc.address"];
 
-/// The pages that may ask a JobManager which listens at `port`.
+/// The allowed origins of a JobManager that listens on `port`.
 pub(super) fn of(options: &RestOptions, port: u16) -> OriginPolicy {
     OriginPolicy::new(HOST_NAME_KEYS.iter().filter_map(|key| options.configuration.get(*key).cloned()), port)
 }
 
-/// Answers requests but those of other pages.
+/// Middleware that rejects cross-origin requests.
 pub(super) async fn refuse_others(
     State(api): State<Arc<ApiState>>,
     request: Request,
@@ -41,7 +41,7 @@ pub(super) async fn refuse_others(
     match api.pages.refusal(request.method(), request.headers(), request.extensions()) {
         None => next.run(request).await,
         Some(reason) => {
-            // A log keeps what others have done only if no stranger fills it.
+            // Truncate, so that an unauthenticated client cannot flood other entries out of the log.
             let path: String = request.uri().path().chars().take(MAX_LOGGED_PATH_CHARS).collect();
             let reason_told: String = reason.chars().take(2 * MAX_LOGGED_PATH_CHARS).collect();
             tracing::info!(path, "rejected a REST request: {reason_told}");

@@ -84,7 +84,7 @@ impl Exposition {
         Self { families: BTreeMap::new(), left: max_bytes, left_out: 0 }
     }
 
-    /// Of this process's way to ZooKeeper.
+    /// Adds the metrics of this process's ZooKeeper client.
     fn zookeeper(&mut self, status: Status, metrics: &ZooKeeperMetrics) {
         self.own(&[
             ("zookeeper_connected", u64::from(status.state == State::Connected)),
@@ -147,7 +147,7 @@ impl Exposition {
                         let (id, name) = (("operator_id", &*shape.id), ("operator_name", &*shape.name));
                         let labels = [&labels[..], &[id, name]].concat();
                         self.add("taskmanager_job_task_operator", &labels, metrics::of_operator(operator));
-                        // It belongs to the first operator, which is the source.
+                        // The backlog belongs to the first operator, which is the source.
                         self.add("taskmanager_job_task_operator", &labels, std::mem::take(&mut backlog));
                     }
                 }
@@ -190,7 +190,7 @@ impl Exposition {
         }
     }
 
-    /// How many alerts last, by rule. Of the cluster only the leader knows.
+    /// Adds the number of firing alerts by rule. Only the leader knows the cluster's alerts.
     fn alerts(&mut self, shown: &AlertsSnapshot) {
         for rule in ALL_RULES {
             let firing = shown.firing.iter().filter(|alert| alert.rule == rule.name).count();
@@ -206,7 +206,7 @@ impl Exposition {
         }
     }
 
-    /// What Flink has no name for.
+    /// Adds metrics that have no equivalent in Flink.
     fn own(&mut self, metrics: &[(&str, u64)]) {
         for (name, value) in metrics {
             self.sample(format!("streamkeeper_{name}"), || (*name).to_owned(), &[], &json!(value));
@@ -220,7 +220,7 @@ impl Exposition {
         let labels = if labels.is_empty() { String::new() } else { format!("{{{}}}", labels.join(",")) };
         let sample = format!("{family}{labels} {value:?}\n");
         if sample.len() > self.left {
-            // Later ones must not slip in where this one found no room: they would show a part of a subtask.
+            // Omit all later samples too, or a subtask would be reported only in part.
             self.left = 0;
             self.left_out += 1;
             return;
@@ -243,12 +243,13 @@ impl Exposition {
     }
 }
 
-/// A quantile is a number, and stays one; so does a name of ours.
+/// Sanitizes a label value. Quantiles and alert rule names are unchanged.
 fn label_value(label: &str, value: &str) -> String {
     if matches!(label, "quantile" | "rule") { value.to_owned() } else { filtered(value) }
 }
 
-/// A name or a label's value as Flink's reporter writes it by default. A job whose name has no end takes no room from others.
+/// Sanitizes a name or label value as Flink's reporter does by default. It is truncated, so that a very long
+/// job name cannot displace other samples.
 fn filtered(text: &str) -> String {
     let kept = |c: char| if c.is_ascii_alphanumeric() || c == ':' || c == '_' { c } else { '_' };
     text.chars().take(MAX_LABEL_CHARS).map(kept).collect()
@@ -382,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_name_takes_no_room_from_others() {
+    fn long_job_name_does_not_displace_other_samples() {
         let mut view = view(true);
         view.jobs[0].name = "x".repeat(200_000);
         let text = page(&view, MAX_BYTES);
@@ -390,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn every_family_is_in_one_piece() {
+    fn samples_of_a_metric_family_are_contiguous() {
         let text = page(&view(true), MAX_BYTES);
         let mut families: Vec<&str> = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")).collect();
         let count = families.len();
@@ -407,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn a_standby_speaks_of_itself_only() {
+    fn standby_reports_only_its_own_metrics() {
         let text = page(&view(false), MAX_BYTES);
         assert!(text.contains("streamkeeper_jobmanager_leads 0.0\n"), "{text}");
         assert!(text.contains("flink_jobmanager_Status_JVM_CPU_Load{"), "{text}");
@@ -415,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn what_finds_no_room_is_counted_and_subtasks_go_first() {
+    fn samples_over_the_limit_are_counted_and_subtasks_are_dropped_first() {
         let all = page(&view(true), MAX_BYTES);
         let samples = |text: &str| text.lines().filter(|line| !line.starts_with('#')).count();
         let bytes: usize = all.lines().filter(|line| !line.starts_with('#')).map(|line| line.len() + 1).sum();

@@ -20,11 +20,11 @@ const PAGE_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'sel
 /// A successful response.
 pub(super) enum Reply {
     Json(StatusCode, Value),
-    /// A text of this type.
+    /// A content type and a text body.
     Text(&'static str, Body),
-    /// A file of the web page, and its type.
+    /// A static file of the web UI, with its content type.
     File(&'static str, &'static str),
-    /// One that is sent after a pause, in which no thread waits.
+    /// A response that is sent after a delay, without blocking a thread.
     Later(Duration, Box<Reply>),
 }
 
@@ -47,7 +47,7 @@ impl IntoResponse for Reply {
                     (header::CONTENT_TYPE, kind),
                     (header::CONTENT_SECURITY_POLICY, PAGE_POLICY),
                     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-                    // Another build has another page.
+                    // The files change between builds.
                     (header::CACHE_CONTROL, "no-cache"),
                 ];
                 (headers, text).into_response()
@@ -98,7 +98,7 @@ impl From<Error> for RestError {
                 | Coordination::Conflict { .. }
                 | Coordination::Contended { .. },
             ) => StatusCode::CONFLICT,
-            // It would be refused again: nobody is to wait for it.
+            // The error is permanent, so the client should not retry.
             Error::Coordination(Coordination::ZooKeeper(error))
                 if error.is_refusal() && !error.is_transient() =>
             {

@@ -21,9 +21,9 @@ pub(super) const MAX_USER_AGENT_CHARS: usize = 100;
 /// The client of a request: its user (if authenticated), `HOST:PORT` and user agent.
 pub(super) struct Client {
     pub(super) name: String,
-    /// The user alone.
+    /// The authenticated user's name.
     pub(super) user: Option<String>,
-    /// What he may do; without a login everybody may do everything.
+    /// The client's role. Without authentication, every client has full access.
     pub(super) role: Role,
 }
 
@@ -42,7 +42,8 @@ impl<S: Sync> FromRequestParts<S> for Client {
     }
 }
 
-/// Where somebody asks from, for another JobManager or for the journal. What stands there of others is true (`forward_signature`).
+/// The client's address, for forwarding or for the journal. Forwarding headers are trusted, because
+/// `forward_signature` has verified them.
 pub(super) fn of(parts: &Parts) -> String {
     let text = |name: &HeaderName| parts.headers.get(name).and_then(|value| value.to_str().ok());
     if parts.headers.contains_key(FORWARDED_BY)
@@ -58,7 +59,7 @@ pub(super) fn of(parts: &Parts) -> String {
     }
 }
 
-/// What is written down of a request, and of what became of it.
+/// The journal entry for a request and its outcome.
 pub(super) fn note(uri: &Uri, call: &RestRequest, answered: &Result<Reply, RestError>) -> JournalEntry {
     let (kind, outcome) = match answered {
         Ok(Reply::Json(status, value)) => (Kind::Request, format!("{}{}", status.as_u16(), named(value))),
@@ -79,12 +80,12 @@ pub(super) fn note(uri: &Uri, call: &RestRequest, answered: &Result<Reply, RestE
         .reason(outcome)
 }
 
-/// The id by which what was begun can be found again.
+/// A suffix that names the trigger id of the operation that a request has started, if any.
 fn named(answer: &serde_json::Value) -> String {
     answer["request-id"].as_str().map(|id| format!(", request {id}")).unwrap_or_default()
 }
 
-/// What a client wants, in the words of the command line; other paths as they are.
+/// The CLI's name for a request, or else its path.
 fn what(path: &str) -> &str {
     let (plain, query) = path.split_once('?').unwrap_or((path, ""));
     let plain = plain.strip_prefix("/v1").unwrap_or(plain);
@@ -117,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_are_told_in_the_command_lines_words() {
+    fn requests_are_journaled_under_their_cli_names() {
         let told =
             ["/jobs/ab?mode=cancel", "/v1/jobs/ab/stop", "/v1/streamkeeper/jobs", "/jobs/ab?mode=x", "/new"]
                 .map(what);
@@ -125,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_is_known_behind_a_standby_and_only_a_standby_is_believed() {
+    fn forwarded_client_address_is_trusted_only_from_a_standby() {
         let client = |headers: &[(&str, &str)]| {
             let mut request = Request::builder();
             for (name, value) in headers {

@@ -13,12 +13,12 @@ use crate::gc::{RestorePoint, needs, restorable};
 /// Maximum number of entries in a response.
 const MAX_LISTED: usize = 50;
 
-/// What the jobs need, of each run.
+/// Lists the checkpoints that jobs need, by lineage.
 pub(super) fn needed(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     Ok(json!({ "needed": needs(api.handle.cluster())? }).into())
 }
 
-/// In the directories that the JobManager is configured with, the newest first.
+/// Lists the restore points in the JobManager's configured directories, newest first.
 pub(super) fn list(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let savepoints = api.options.savepoints.as_deref();
     let found = restorable(api.options.checkpoints.as_deref(), savepoints, MAX_LISTED);

@@ -21,7 +21,7 @@ const DEFAULT_BYTES: u64 = 1 << 20;
 /// meanwhile.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What there is from a position on, at once. Whoever asks for it has what is before it.
+/// Returns the available rows from a position, without waiting. The request acknowledges all earlier rows.
 pub(super) fn fetch(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let number = |name: &str| {
         let parse = |text: &str| text.parse::<u64>().map_err(|_| unresolved("query", name, text));

@@ -24,7 +24,7 @@ use crate::peer::{self, forward_signature};
 /// The role that a route requires when authentication is enabled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RequiredRole {
-    /// Nothing: load balancers and the like have no login.
+    /// No authentication, for clients without credentials, such as load balancers.
     Nothing,
     /// This role, or a higher one.
     Role(Role),
@@ -106,7 +106,7 @@ const FLINK_ROUTES: Routes = &[
     (GET, SEE, "/applications/overview", job_info::applications),
     (GET, SEE, "/jars", cluster::jars),
     (GET, SEE, "/datasets", cluster::datasets),
-    // What is not supported yet says so.
+    // Unsupported endpoints return an explicit error.
     (POST, ADMINISTER, "/jars/upload", job_info::unsupported),
     (DELETE, ADMINISTER, "/cluster", job_info::unsupported),
     (GET, SEE, "/jobmanager/thread-dump", job_info::unsupported),
@@ -142,7 +142,7 @@ const EXTENSION_ROUTES: Routes = &[
     (GET, SEE, "/v1/streamkeeper/needed-checkpoints", restorable::needed),
     (GET, SEE, "/v1/streamkeeper/scaling", rescaling::scaling),
     (GET, SEE, "/v1/streamkeeper/trends", trend::trends),
-    // Whoever submits jobs needs the statements as they are, and they may hold passwords.
+    // Clients that submit jobs need the unredacted statements, which may contain passwords.
     (GET, OPERATE, "/v1/streamkeeper/catalog", extensions::catalog),
     (POST, OPERATE, "/v1/streamkeeper/catalog", extensions::change_catalog),
     (GET, SEE, "/v1/streamkeeper/tables", extensions::tables),
@@ -198,7 +198,8 @@ fn no_file(uri: &Uri) -> RestError {
     RestError::not_found(format!("Unable to load requested file {}.", uri.path()))
 }
 
-/// What a request needs. `path`: that of the route that it has come to; `None`: to none, and all that it gets is an error.
+/// The role that a request requires. `path` is the matched route; without one, the request only gets an
+/// error.
 pub(super) fn needs(method: &Method, path: Option<&str>) -> RequiredRole {
     let Some(path) = path else { return SEE };
     let method = if method == Method::HEAD { Method::GET } else { method.clone() };
@@ -212,7 +213,8 @@ pub(super) fn needs(method: &Method, path: Option<&str>) -> RequiredRole {
     of(EXTENSION_ROUTES, path).or_else(|| of(FLINK_ROUTES, flink)).or_else(of_gateway).unwrap_or(ADMINISTER)
 }
 
-/// Says what time it is. What the server would write by itself is remembered until the clock passes it: for hours, once that has jumped.
+/// Sets the `Date` header. The HTTP server's own value is cached until the clock passes it, which can take
+/// hours after a clock jump.
 async fn dated(mut response: Response) -> Response {
     let now = chrono::Utc::now().format("%a, %d %b %Y %H:%M:%S GMT").to_string();
     if let Ok(now) = HeaderValue::try_from(now) {
@@ -221,7 +223,7 @@ async fn dated(mut response: Response) -> Response {
     response
 }
 
-/// All paths.
+/// Builds the router for all endpoints.
 pub(super) fn router(api: Arc<ApiState>) -> Router {
     let mut router = Router::new();
     for (method, _, path, act) in FLINK_ROUTES {
@@ -231,7 +233,7 @@ pub(super) fn router(api: Arc<ApiState>) -> Router {
     for (method, _, path, act) in EXTENSION_ROUTES {
         router = router.route(path, serve(*method, *act, true));
     }
-    // It notes by itself what a statement has changed: most of its requests change nothing of the cluster.
+    // The gateway journals its own changes, because most of its requests do not change the cluster.
     for (method, _, path, act) in GATEWAY_ROUTES {
         for version in [""].iter().chain(&gateway::VERSIONS) {
             router = router.route(&format!("{version}{path}"), serve(*method, *act, false));
@@ -240,7 +242,7 @@ pub(super) fn router(api: Arc<ApiState>) -> Router {
     router
         .fallback(async |uri: Uri| no_file(&uri))
         .method_not_allowed_fallback(async |method: Method, uri: Uri| {
-            // Flink looks for a file of its web page then.
+            // Flink treats such a request as one for a web UI file.
             if method == Method::GET && !uri.path().starts_with("/v1/streamkeeper/") {
                 return no_file(&uri);
             }
@@ -261,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_changes_something_needs_more_than_to_see() {
+    fn mutating_routes_require_more_than_the_see_role() {
         for (method, needs, path, _) in FLINK_ROUTES.iter().chain(EXTENSION_ROUTES).chain(GATEWAY_ROUTES) {
             let is_open = [peer::LIVENESS, peer::READINESS].contains(path);
             assert_eq!(*needs == ANYBODY, is_open, "{path}");
@@ -270,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_listed_needs_the_highest_role() {
+    fn unlisted_path_requires_the_highest_role() {
         assert_eq!(needs(&Method::GET, Some("/v1/jobs/{jobid}")), SEE);
         assert_eq!(needs(&Method::HEAD, Some("/jobs/{jobid}")), SEE);
         assert_eq!(needs(&Method::PATCH, Some("/jobs/{jobid}")), OPERATE);

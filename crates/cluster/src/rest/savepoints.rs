@@ -146,7 +146,7 @@ fn begin(
     let job = call.job()?;
     let id = request_id("triggerId", id)?;
     if !api.handle.begin(&id, OperationKind::Trigger(job, trigger))? {
-        // Asking again is no second request.
+        // A retry with the same trigger id starts no second operation.
         let known = api.handle.operation(&id)?;
         let same =
             known.is_some_and(|known| matches!(known.asked, OperationKind::Trigger(of, _) if of == job));
@@ -226,7 +226,7 @@ fn target(
     Ok(directory.join(format!("savepoint-{short}-{}", random.get(..12).unwrap_or(&random))))
 }
 
-/// All processes of the cluster have to find it.
+/// Requires an absolute path, because all processes of the cluster must resolve it.
 fn absolute(text: &str, property: &str) -> Result<PathBuf, RestError> {
     let path =
         parse_directory(text).map_err(|e| RestError::bad_request(format!("{property} `{text}`: {e}")))?;
@@ -238,7 +238,7 @@ fn absolute(text: &str, property: &str) -> Result<PathBuf, RestError> {
     Ok(path)
 }
 
-/// A body may be left out.
+/// Parses an optional request body.
 fn body<T: DeserializeOwned + Default>(call: &RestRequest) -> Result<T, RestError> {
     if call.body.is_empty() {
         Ok(T::default())

@@ -28,7 +28,7 @@ pub(super) fn console(api: &ApiState) -> Result<&Arc<dyn SqlConsole>, RestError>
     api.options.console.as_ref().ok_or_else(none)
 }
 
-/// `POST /v1/streamkeeper/sql`: what a script comes to. Nothing is changed.
+/// `POST /v1/streamkeeper/sql`: plans a script, without side effects.
 pub(super) fn plan(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let console = console(api)?;
     let PlanScriptRequest { script } = serde_json::from_slice(&call.body)
@@ -49,7 +49,8 @@ pub(super) fn plan(api: &ApiState, call: &RestRequest) -> Result<Reply, RestErro
     }
 }
 
-/// `GET /v1/streamkeeper/jobs/:jobid/sql`: the job as a script, which `upgrade` takes. Who may only look sees it without its passwords.
+/// `GET /v1/streamkeeper/jobs/:jobid/sql`: the job as a script, which `upgrade` takes. Passwords are redacted
+/// for read-only users.
 pub(super) fn of_job(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let console = console(api)?;
     let job = api.job(call)?;
@@ -62,7 +63,7 @@ pub(super) fn of_job(api: &ApiState, call: &RestRequest) -> Result<Reply, RestEr
     Ok(json!({ "script": script }).into())
 }
 
-/// What was submitted; `None`: the job has ended.
+/// The job's spec; `None` if the job has ended.
 fn spec(api: &ApiState, job: &str) -> Result<Option<JobSpec>, RestError> {
     let store = JobStore::new(api.handle.cluster().clone());
     let known = block_on(store.get(job)).map_err(crate::Error::from)?;
@@ -85,7 +86,7 @@ pub(super) fn doctor(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError
     found.map(Reply::from).map_err(|reason| RestError::new(StatusCode::SERVICE_UNAVAILABLE, reason))
 }
 
-/// `GET /v1/streamkeeper/connectors`: what tables can name.
+/// `GET /v1/streamkeeper/connectors`: the available connectors and formats.
 pub(super) fn connectors(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     Ok(console(api)?.connectors().into())
 }

@@ -2,8 +2,8 @@
 
 use serde_json::{Map, Value, json};
 
-/// The percentile `p` of sorted values, by the method that Flink uses: position `p·(n+1)`, straight lines between ranks (Apache
-/// Commons Math's "legacy" estimate). `None`: there are no values.
+/// The percentile `p` of sorted values, by the method that Flink uses: position `p·(n+1)`, with linear
+/// interpolation between ranks (Apache Commons Math's "legacy" estimate). `None`: there are no values.
 pub(super) fn percentile(sorted: &[i64], p: f64) -> Option<f64> {
     let (first, last) = (*sorted.first()?, *sorted.last()?);
     let position = p * (sorted.len() as f64 + 1.0);
@@ -18,7 +18,8 @@ pub(super) fn percentile(sorted: &[i64], p: f64) -> Option<f64> {
     })
 }
 
-/// As in statistics of checkpoints: whole numbers, and percentiles with a fraction, which are `"NaN"` when there is nothing.
+/// A summary in the format of checkpoint statistics: integers, and fractional percentiles that are `"NaN"`
+/// without values.
 pub(super) fn summary(values: impl IntoIterator<Item = i64>) -> Value {
     let mut sorted: Vec<i64> = values.into_iter().collect();
     sorted.sort_unstable();
@@ -35,7 +36,7 @@ pub(super) fn summary(values: impl IntoIterator<Item = i64>) -> Value {
     })
 }
 
-/// As in aggregates over subtasks: whole numbers all.
+/// A summary in the format of subtask aggregates, which has only integers.
 pub(super) fn aggregate(values: impl IntoIterator<Item = i64>) -> Value {
     let mut sorted: Vec<i64> = values.into_iter().collect();
     sorted.sort_unstable();
@@ -63,7 +64,7 @@ fn mean(values: &[i64]) -> i64 {
 /// The aggregations that the `agg` parameter of Flink's metric endpoints accepts.
 pub(super) const AGGREGATES: [&str; 4] = ["min", "max", "avg", "sum"];
 
-/// Those of `AGGREGATES` that were asked for, of values of which there is at least one.
+/// Computes the requested `AGGREGATES`. `values` must not be empty.
 pub(super) fn aggregated(values: &[f64], asked: &[&str]) -> Map<String, Value> {
     let sum: f64 = values.iter().sum();
     let of = |name: &str| match name {

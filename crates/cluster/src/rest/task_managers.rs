@@ -83,7 +83,7 @@ fn entry(task_manager: &TaskManagerView, view: &ClusterView) -> Map<String, Valu
     }
 }
 
-/// Slots, as Flink counts what they may use: one core each.
+/// Flink's resource profile for this many slots, with one core each.
 fn resource(slots: usize) -> Value {
     json!({
         "cpuCores": slots as f64,

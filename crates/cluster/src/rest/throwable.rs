@@ -47,7 +47,8 @@ pub(super) fn serialized(class: &str, message: &str) -> String {
     STANDARD.encode(stream)
 }
 
-/// The description of a class whose fields are strings; `first` if no string type stands in the stream yet.
+/// Writes the descriptor of a class whose fields are strings. `first` means that the stream has no string
+/// type yet.
 fn describe(stream: &mut Vec<u8>, name: &str, version: i64, fields: &[&str], first: bool) {
     stream.push(CLASS);
     write(stream, name);
@@ -68,7 +69,8 @@ fn describe(stream: &mut Vec<u8>, name: &str, version: i64, fields: &[&str], fir
     stream.push(END);
 }
 
-/// A string in Java's modified UTF-8 after its length: UTF-16 units, each by itself, and no zero byte.
+/// Writes a length-prefixed string in Java's modified UTF-8, which encodes each UTF-16 unit separately and
+/// has no zero byte.
 fn write(stream: &mut Vec<u8>, text: &str) {
     let mut bytes = Vec::with_capacity(text.len());
     for unit in text.encode_utf16().take(MAX_MESSAGE_UNITS) {
@@ -88,7 +90,7 @@ fn write(stream: &mut Vec<u8>, text: &str) {
 mod tests {
     use super::*;
 
-    /// What Java's `DataOutputStream.writeUTF` writes.
+    /// The expected bytes are those of Java's `DataOutputStream.writeUTF`.
     #[test]
     fn strings_are_in_modified_utf_8_and_bounded() {
         let written = |text: &str| {
@@ -103,7 +105,7 @@ mod tests {
         assert_eq!((long.len(), &long[..2]), (2 + 3 * MAX_MESSAGE_UNITS, &[0xc0, 0][..]));
     }
 
-    /// Java reads this one: `tests/foreign/flink_cli.py` has its clients do so.
+    /// `tests/foreign/flink_cli.py` checks that Flink's Java clients can read this stream.
     #[test]
     fn a_throwable_is_an_object_stream() {
         let stream = STANDARD.decode(serialized("a.B", "no")).expect("Base64");

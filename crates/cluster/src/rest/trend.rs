@@ -9,7 +9,7 @@ use crate::trends::TrendSubject;
 /// Maximum time range of a request. It exceeds the retained history.
 const MAX_MINUTES: u32 = 7 * 24 * 60;
 
-/// Of a job, of a TaskManager, or, if neither is named, of the cluster: the last `minutes`, 15 unless said otherwise.
+/// Returns the last `minutes` (default 15) of the metrics of a job, a TaskManager, or else the cluster.
 pub(super) fn trends(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let minutes = call.query("minutes").unwrap_or("15");
     let minutes = minutes.parse().ok().filter(|minutes| (1..=MAX_MINUTES).contains(minutes));

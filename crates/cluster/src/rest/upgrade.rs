@@ -46,14 +46,14 @@ pub(super) fn upgrade(api: &ApiState, call: &RestRequest) -> Result<Reply, RestE
         return Err(RestError::new(StatusCode::CONFLICT, format!("job {} has ended: {}", job.id, job.state)));
     }
     let savepoint_directory = match dry_run {
-        // None is taken.
+        // No savepoint is taken.
         true => PathBuf::new(),
         false => savepoints::directory(api, &job, savepoint_directory, "savepoint_directory")?,
     };
     let wanted =
         UpgradeRequest { id: id.clone(), spec, parallelism: parallelism.unwrap_or(0), savepoint_directory };
     let state = match api.handle.fit(call.job()?, &wanted) {
-        // What is wrong is said below, and nothing is done then.
+        // The upgrade below reports the error, and changes nothing.
         Err(_) if !dry_run => StateCompatibility::default(),
         state => state?,
     };
@@ -64,7 +64,7 @@ pub(super) fn upgrade(api: &ApiState, call: &RestRequest) -> Result<Reply, RestE
     }
     let begun = api.handle.upgrade(call.job()?, wanted)?;
     let began = Instant::now();
-    // Who asks on must be told of this one.
+    // Wait until the upgrade is visible, so that the client's next poll finds it.
     while begun
         && began.elapsed() < VISIBILITY_TIMEOUT
         && api.job(call)?.upgrade.is_none_or(|last| last.id != id)
@@ -75,14 +75,14 @@ pub(super) fn upgrade(api: &ApiState, call: &RestRequest) -> Result<Reply, RestE
     Ok(Reply::Json(status, json!({ "id": id, "already": !begun, "state": state })))
 }
 
-/// `GET /v1/streamkeeper/jobs/:jobid/upgrade`: what has become of the last one.
+/// `GET /v1/streamkeeper/jobs/:jobid/upgrade`: the status of the last upgrade.
 pub(super) fn last(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
     let none = || RestError::not_found(format!("Job {} has not been upgraded.", job.id));
     Ok(job.upgrade.as_ref().map(shown).ok_or_else(none)?.into())
 }
 
-/// How an upgrade stands.
+/// An upgrade's status as JSON.
 pub(super) fn shown(upgraded: &UpgradeStatus) -> Value {
     let UpgradeStatus { id, state, savepoint, restored, reason } = upgraded;
     json!({ "id": id, "state": state, "savepoint": savepoint, "restored": restored, "reason": reason })

@@ -13,7 +13,7 @@ use crate::time::now_ms;
 /// The states whose durations Flink reports.
 const TIMED_STATES: [&str; 5] = ["RUNNING", "CREATED", "DEPLOYING", "INITIALIZING", "SCHEDULED"];
 
-/// The vertex that a request is about, and which of the job's it is.
+/// The vertex that a request names, with its index in the job.
 pub(super) fn vertex_of<'a>(
     job: &'a JobView,
     call: &RestRequest,
@@ -27,7 +27,7 @@ pub(super) fn vertex_of<'a>(
     vertices.find(|(_, vertex)| vertex.shape.id.eq_ignore_ascii_case(id)).ok_or_else(missing)
 }
 
-/// A subtask of it that a request is about.
+/// The subtask that a request names.
 pub(super) fn subtask_of<'a>(
     vertex: &'a VertexView,
     call: &RestRequest,
@@ -49,7 +49,7 @@ impl TaskManagerEndpoints {
         match self.0.get(worker).map(String::as_str) {
             Some(address) if !address.is_empty() => address,
             _ if worker.is_empty() => "(unassigned)",
-            // It is gone, or alone: its name has to do.
+            // The TaskManager is gone, or runs alone without an address, so use its id.
             _ => worker,
         }
     }
@@ -148,7 +148,7 @@ pub(super) fn subtask(api: &ApiState, call: &RestRequest) -> Result<Reply, RestE
     Ok(shown(index, subtask, &endpoints, now_ms()).into())
 }
 
-/// Refuses a request for another attempt than the current one.
+/// Rejects a request for any attempt but the current one.
 fn check_attempt(index: usize, subtask: &SubtaskView, call: &RestRequest) -> Result<(), RestError> {
     let attempt: u32 = call.parse("attempt")?;
     if attempt == subtask.attempt {
@@ -230,7 +230,7 @@ pub(super) fn back_pressure(api: &ApiState, call: &RestRequest) -> Result<Reply,
     .into())
 }
 
-/// Flink's words for a share of time: up to a tenth, up to a half, more.
+/// Flink's backpressure level for a ratio. The thresholds are 0.1 and 0.5.
 fn level(ratio: f64) -> &'static str {
     match ratio {
         ..=0.1 => "ok",

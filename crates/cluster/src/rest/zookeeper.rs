@@ -15,7 +15,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of servers that are queried.
 const MAX_SERVERS: usize = 16;
 
-/// `GET /v1/streamkeeper/zookeeper?path=/jobs`: a znode of the cluster, its text without secrets, and its children.
+/// `GET /v1/streamkeeper/zookeeper?path=/jobs`: a znode of the cluster, its text without secrets, and its
+/// children.
 pub(super) fn znode(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let path = call.query("path").unwrap_or("/");
     let found = block_on(look(api.handle.cluster(), path)).map_err(crate::Error::from)?;
@@ -35,7 +36,7 @@ pub(super) fn znode(api: &ApiState, call: &RestRequest) -> Result<Reply, RestErr
     .into())
 }
 
-/// `GET /v1/streamkeeper/zookeeper/ensemble`: the servers, as each tells of itself by `srvr`.
+/// `GET /v1/streamkeeper/zookeeper/ensemble`: each server's `srvr` status.
 pub(super) fn ensemble(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let zookeeper = api.handle.cluster().zookeeper();
     let options = zookeeper.options();
@@ -60,10 +61,11 @@ fn with_port(address: &str) -> String {
     }
 }
 
-/// Whether the servers have the same data: of the transactions that several tell a digest of, how many have the same one everywhere.
+/// Checks replica consistency: counts the transactions whose digests match, among those that several servers
+/// report.
 fn replicas(addresses: &[String], options: &Options) -> Value {
     let told = addresses.iter().filter(|_| addresses.len() > 1).filter_map(|address| {
-        // Whoever does not answer, or not to this word, is left out.
+        // Skip servers that are unreachable or do not support this command.
         read_digests(&ask(address, "hash", options).ok()?)
     });
     let told: Vec<_> = told.collect();
@@ -99,7 +101,7 @@ fn server(address: &str, options: &Options) -> Value {
     })
 }
 
-/// The lines of an answer to `srvr`: what stands before the first colon, and behind it.
+/// Parses the `key: value` lines of a `srvr` response.
 fn srvr(answer: &str) -> serde_json::Map<String, Value> {
     let lines = answer.lines().filter_map(|line| line.split_once(": "));
     lines.map(|(name, value)| (name.to_owned(), Value::from(value))).collect()
@@ -110,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_server_tells_is_taken_by_its_names() {
+    fn srvr_response_is_parsed_into_named_fields() {
         let told = srvr(
             "Zookeeper version: 3.8.0-1, built on x\nLatency min/avg/max: 0/0.5/3\nMode: leader\nNode count: 5\n",
         );

@@ -32,7 +32,8 @@ pub struct Heartbeat {
     pub timeout: Duration,
 }
 
-/// 1 s and 10 s. Flink's are 10 s and 50 s: here a heartbeat is six bytes on a connection that is there anyway.
+/// The defaults are 1 s and 10 s. Flink's are 10 s and 50 s, but a heartbeat here is only six bytes on an
+/// existing connection.
 impl Default for Heartbeat {
     fn default() -> Self {
         Self { interval: Duration::from_secs(1), timeout: Duration::from_secs(10) }
@@ -42,9 +43,9 @@ impl Default for Heartbeat {
 /// A message from the peer, or the end of the connection.
 #[derive(Debug)]
 pub(crate) enum Event<T> {
-    /// A message; heartbeats are among them.
+    /// A message, which may be a heartbeat.
     Message(T),
-    /// Nothing comes any more, and nothing that was sent lately need have arrived.
+    /// The connection is closed. Recently sent messages may be lost.
     Closed(String),
 }
 
@@ -59,17 +60,17 @@ pub(crate) struct Connection {
 
 enum Transport {
     Stream(Stream),
-    /// Of a simulation: whether it is closed.
+    /// A simulated connection, with its closed flag.
     #[cfg(test)]
     Simulated(std::sync::atomic::AtomicBool),
 }
 
 impl Connection {
-    /// Takes a stream over. `heartbeat` is what is sent when there is nothing else to send; `on_event` is called on the reader's
-    /// thread.
+    /// Starts the reader and writer of a stream. `heartbeat` is sent while the connection is idle; `on_event`
+    /// is called on the reader's thread.
     ///
     /// # Errors
-    /// When the system gives no thread, or the stream is closed already.
+    /// When a thread cannot be spawned, or the stream is already closed.
     pub(crate) fn open<In: DeserializeOwned>(
         stream: Stream,
         times: Heartbeat,
@@ -114,8 +115,8 @@ impl Connection {
         self.protocol
     }
 
-    /// Sends a message, or closes the connection when that cannot be done: the other side does not read. The reader says so.
-    /// A message that is newer than the connection's protocol version is dropped.
+    /// Sends a message, or closes the connection if the peer is not reading. The reader thread reports the
+    /// closure. A message that is newer than the connection's protocol version is dropped.
     pub(crate) fn send(&self, message: &impl Message) {
         if message.since() > self.protocol {
             return;
@@ -142,7 +143,7 @@ impl Connection {
         }
     }
 
-    /// One whose frames go to a simulation.
+    /// Creates a connection whose frames go to a simulation.
     #[cfg(test)]
     pub(crate) fn simulated() -> (Self, Receiver<Vec<u8>>) {
         let (queue, frames) = sync_channel(MAX_QUEUED_FRAMES);
@@ -150,7 +151,7 @@ impl Connection {
         (Self { queue, queued_bytes: Arc::default(), end, protocol: PROTOCOL }, frames)
     }
 
-    /// Whether this side of a simulated one has closed it.
+    /// Whether this side has closed a simulated connection.
     #[cfg(test)]
     pub(crate) fn is_closed(&self) -> bool {
         matches!(self.end.as_ref(), Transport::Simulated(closed) if closed.load(Ordering::Relaxed))
@@ -169,7 +170,7 @@ impl Writer {
             let written = match self.frames.recv_timeout(interval) {
                 Ok(frame) => self.write(frame),
                 Err(RecvTimeoutError::Timeout) => self.stream.write_all(heartbeat),
-                // Everybody who could send is gone.
+                // All senders were dropped.
                 Err(RecvTimeoutError::Disconnected) => break,
             };
             if written.is_err() {
@@ -179,7 +180,7 @@ impl Writer {
         self.stream.shutdown();
     }
 
-    /// Writes a frame, and with it what waits behind it, up to a bound.
+    /// Writes a frame together with further queued frames, up to a limit.
     fn write(&mut self, mut frame: Vec<u8>) -> std::io::Result<()> {
         while frame.len() < 64 << 10 {
             let Ok(next) = self.frames.try_recv() else { break };
@@ -243,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_arrive_in_order_and_then_the_end() {
+    fn messages_arrive_in_order_before_the_closed_event() {
         let (a, b) = pair();
         let ((a, _), (_b, inbox)) = (open(a, Heartbeat::default()), open(b, Heartbeat::default()));
         (1..=1000u64).for_each(|n| a.send(&n));
@@ -271,9 +272,9 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_read_is_disconnected() {
+    fn peer_that_does_not_read_is_disconnected() {
         let (a, _unread) = pair();
-        // Long enough for the bound alone to end it.
+        // With this timeout, only the queue limit can close the connection.
         let hour = Duration::from_secs(3600);
         let (a, inbox) = open(a, Heartbeat { interval: hour, timeout: hour });
         // Text is encoded with one copy, and a `Vec` byte by byte, which takes seconds in a debug build.

@@ -12,7 +12,7 @@ pub(crate) const MAX_FRAME_BYTES: usize = 16 << 20;
 
 const LENGTH_BYTES: usize = 4;
 
-/// A message as a frame.
+/// Encodes a message as a frame.
 ///
 /// # Errors
 /// When it is too long.
@@ -31,7 +31,7 @@ pub(crate) fn encode<T: Serialize>(message: &T) -> Result<Vec<u8>, String> {
 /// The next message. `buffer` is reused from frame to frame.
 ///
 /// # Errors
-/// `UnexpectedEof` at the end of the stream; `InvalidData` when it is no frame or not such a message.
+/// `UnexpectedEof` at the end of the stream; `InvalidData` when the frame or the message is malformed.
 pub(crate) fn read<T: DeserializeOwned>(from: &mut impl Read, buffer: &mut Vec<u8>) -> io::Result<T> {
     read_payload(from, buffer)?;
     decode(buffer)
@@ -46,7 +46,7 @@ pub(crate) fn read_payload(from: &mut impl Read, buffer: &mut Vec<u8>) -> io::Re
         let reason = format!("a frame of {bytes} bytes is longer than {MAX_FRAME_BYTES}");
         return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
     }
-    // Grows as bytes come, so that a length alone takes no memory.
+    // The buffer grows as bytes arrive, so a length field alone allocates nothing.
     buffer.clear();
     from.by_ref().take(bytes as u64).read_to_end(buffer)?;
     if buffer.len() < bytes {
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_come_back_in_order() {
+    fn messages_round_trip_in_order() {
         let mut bytes = encode(&("a", 1u64)).expect("short");
         bytes.extend(encode(&("b", 2u64)).expect("short"));
         let (mut from, mut buffer) = (bytes.as_slice(), Vec::new());
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_frame_is_refused() {
+    fn malformed_frame_is_rejected() {
         let refused = |bytes: &[u8]| read::<u8>(&mut &*bytes, &mut Vec::new()).expect_err("refused").kind();
         assert_eq!(refused(&[0xff; 8]), io::ErrorKind::InvalidData, "too long");
         assert_eq!(refused(&[0, 0, 0, 2, 7, 7]), io::ErrorKind::InvalidData, "a byte too many");

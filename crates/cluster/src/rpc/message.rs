@@ -25,9 +25,9 @@ pub(crate) const PROTOCOL_REFUSAL: &str = "this build speaks protocol";
 pub(crate) struct Hello {
     /// The version that the connection is to use.
     pub(crate) protocol: u32,
-    /// The cluster's place in ZooKeeper.
+    /// The cluster's path in ZooKeeper.
     pub(crate) cluster: String,
-    /// Who it is.
+    /// The connecting process's role and identity.
     pub(crate) role: PeerRole,
 }
 
@@ -40,7 +40,8 @@ pub(crate) enum PeerRole {
         id: WorkerId,
         /// The highest epoch that it has heard of.
         epoch: u64,
-        /// [Shows](crate::cluster_key::prove) of its id that it can read the cluster's part of ZooKeeper; empty: it could not.
+        /// The [signature](crate::cluster_key::prove) of its id, which proves that it can read the cluster's
+        /// znodes; empty if it could not.
         proof: String,
     },
     /// A JobManager that wants to know when this one dies.
@@ -55,10 +56,10 @@ pub(crate) enum PeerRole {
 pub(crate) enum Welcome {
     /// This JobManager leads.
     Accepted {
-        /// Since which epoch.
+        /// The leader's epoch.
         epoch: u64,
     },
-    /// It does not want this connection.
+    /// The connection is rejected for this reason.
     Refused(String),
 }
 
@@ -69,30 +70,31 @@ pub(crate) const UNAUTHENTICATED_REFUSAL: &str = "the cluster has users, so its 
 /// A message from the leader to a TaskManager.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct FromLeader {
-    /// The sender's epoch. A TaskManager that knows of a higher one takes no notice.
+    /// The sender's epoch. A TaskManager that knows of a higher one ignores the message.
     pub(crate) epoch: u64,
-    /// What is to be done.
+    /// The command to execute.
     pub(crate) command: Command,
 }
 
 /// A command to a TaskManager.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Command {
-    /// The leader is there.
+    /// Shows that the leader is alive.
     Heartbeat,
-    /// Plan this job, and be ready to run its tasks. Nothing changes when the job is there already.
+    /// Plan this job, and be ready to run its tasks. Nothing changes when the job is already open.
     Open(Box<OpenJob>),
-    /// For the job's tasks.
+    /// An order for the job's tasks.
     Order(JobId, Order),
-    /// Stop all tasks of the job, and forget it.
+    /// Stop all tasks of the job, and drop it.
     Close(JobId),
-    /// Say again what there is of the job.
+    /// Send the job's inventory again.
     ///
-    /// The answer has the same number: an answer to an earlier request may be older than orders that were sent since.
+    /// The response carries the request id, because a response to an earlier request may predate later
+    /// orders.
     TakeInventory(JobId, u64),
-    /// Say what is in the log. The answer has the same number.
+    /// List or read log files. The response carries the request id.
     ReadLog(u64, LogRequest),
-    /// Give rows of a query that runs there. The answer has the same number.
+    /// Return rows of a query. The response carries the request id.
     FetchResults(u64, JobId, results::Request),
     /// The TaskManager is drained, and may exit: the response to [`FromTaskManager::Leaving`]. Since version 9.
     Release,
@@ -110,38 +112,39 @@ pub(crate) enum Command {
 /// What a TaskManager needs to plan and run a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OpenJob {
-    /// Which.
+    /// The job's id.
     pub(crate) job: JobId,
-    /// Its spec, as it is in ZooKeeper but for passwords that only the leader can open.
+    /// The spec as stored in ZooKeeper, except for passwords that only the leader can decrypt.
     pub(crate) spec: String,
-    /// Where its checkpoints are.
+    /// The job's checkpoint directory.
     pub(crate) checkpoint_directory: PathBuf,
-    /// Below that.
+    /// The lineage within the checkpoint directory.
     pub(crate) lineage: String,
-    /// Of the leader's plan: that of the TaskManager must be the same.
+    /// The fingerprint of the leader's plan, which the TaskManager's plan must match.
     pub(crate) fingerprint: u64,
 }
 
 /// A message from a TaskManager to the leader.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum FromTaskManager {
-    /// The TaskManager is there.
+    /// Shows that the TaskManager is alive.
     Heartbeat,
     /// The first message.
     Register(Registration),
-    /// From the job's tasks.
+    /// A report from the job's tasks.
     Report(JobId, Report),
-    /// What there is of the job. Reports before it are contained in it; `None`: the job is not open.
+    /// The job's inventory, which subsumes all earlier reports; `None` if the job is not open.
     ///
-    /// The number is that of the request, 0 in a registration.
+    /// The number is the request id, or 0 during registration.
     Inventory(JobId, u64, Option<Inventory>),
-    /// What its process takes of its machine, and what time it is there, in milliseconds since 1970: sent in the interval of heartbeats.
+    /// The process's resource usage, and its clock in milliseconds since 1970. Sent at the heartbeat
+    /// interval.
     Process(ProcessStatus, i64),
-    /// How the tasks do: sent in the interval of heartbeats.
+    /// The tasks' metrics. Sent at the heartbeat interval.
     Tasks(BTreeMap<JobId, Vec<TaskProgress>>),
-    /// What is in the log, in answer to the request with this number.
+    /// The response to the log request with this id.
     Log(u64, LogReply),
-    /// Rows of a query, in answer to the request with this number.
+    /// A query's rows, in response to the request with this id.
     Results(u64, results::Reply),
     /// The job's blocked tasks, for stall detection. Since version 9.
     Blocked(JobId, BlockedTasks),
@@ -158,36 +161,36 @@ pub(crate) enum FromTaskManager {
 /// A request to list or read a TaskManager's log files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum LogRequest {
-    /// Which files there are.
+    /// List the log files.
     List,
-    /// What stands in one of them from this byte on: a piece of [`crate::logs::MAX_CHUNK_BYTES`] at most.
+    /// Read at most [`crate::logs::MAX_CHUNK_BYTES`] of a file from this offset.
     Read(LogName, u64),
 }
 
 /// Identifies one of a process's log files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum LogName {
-    /// The one that is being written.
+    /// The current log file.
     Log,
-    /// What was printed to standard output.
+    /// The standard output file.
     Out,
-    /// The one of this name.
+    /// The file with this name.
     Named(String),
 }
 
 /// A TaskManager's response to a log request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum LogReply {
-    /// Its files.
+    /// The list of log files.
     Files(Vec<LogFile>),
-    /// A piece of one.
+    /// A chunk of a log file.
     Piece(LogChunk),
-    /// Why there is none.
+    /// Why the log is unavailable.
     Missing(String),
 }
 
 impl LogRequest {
-    /// The answer, from these files. Blocks.
+    /// Serves the request from these files. Blocks.
     pub(crate) fn answer(&self, files: Option<&LogFiles>) -> LogReply {
         let Some(files) = files else {
             return LogReply::Missing("the process writes no log file; set env.log.dir to enable one".into());
@@ -209,7 +212,7 @@ impl LogRequest {
 /// A TaskManager's registration: its slots, and the jobs that it runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Registration {
-    /// Its id and the end of its exchange.
+    /// The TaskManager's id and data exchange address.
     pub(crate) worker: Worker,
     /// `taskmanager.numberOfTaskSlots`.
     pub(crate) slots: usize,
@@ -220,14 +223,14 @@ pub(crate) struct Registration {
 /// A task's metrics and diagnostics.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct TaskProgress {
-    /// Which.
+    /// The task's id.
     pub task: TaskId,
     /// Its metrics: as `TaskMetrics::values` lists them.
     pub metrics: Vec<i64>,
-    /// What it has been doing for a while.
+    /// The task's current long-running call, if any.
     pub call: Option<LongRunningCall>,
-    /// The key that it gets most rows of.
+    /// The key that dominates the task's input, if any.
     pub hot_key: Option<HotKey>,
-    /// What its functions measure themselves.
+    /// The user-defined metrics.
     pub own: Vec<(String, f64)>,
 }

@@ -39,14 +39,14 @@ struct HandshakeGuard {
 }
 
 impl HandshakeGuard {
-    /// Whoever was there first has to leave if there are too many.
+    /// Registers a pending handshake, and evicts the oldest if there are too many.
     fn take(number: u64, socket: &TcpStream, strangers: &Arc<PendingHandshakes>) -> io::Result<Self> {
         let socket = socket.try_clone()?;
         let mut known = lock(strangers);
         if known.len() >= MAX_PENDING_HANDSHAKES
             && let Some((_, silent)) = known.pop_first()
         {
-            // It may have left by itself.
+            // The peer may already have closed the socket.
             let _ = silent.shutdown(Shutdown::Both);
         }
         known.insert(number, socket);
@@ -122,7 +122,7 @@ impl Server {
         self.rejected.clone()
     }
 
-    /// Where it listens.
+    /// The bound address.
     pub(crate) fn address(&self) -> SocketAddr {
         self.address
     }
@@ -156,7 +156,7 @@ fn greet(
     socket.set_write_timeout(Some(HANDSHAKE_TIMEOUT))?;
     let mut first = [0];
     if socket.peek(&mut first)? == 0 {
-        // Somebody who only wanted to know whether anybody listens.
+        // The peer only checked whether the port is open.
         return Ok(());
     }
     if let Some(side) = tls_mismatch::other_settings(first[0], tls.is_on()) {
@@ -170,9 +170,9 @@ fn greet(
     })?;
     let mut payload = Vec::new();
     frame::read_payload(&mut stream, &mut payload)?;
-    // A connection ends for the other side once nobody here has it.
+    // The guard holds a clone of the socket, which would keep the connection open.
     drop(place);
-    // In every version a greeting begins with the version, whatever follows.
+    // In every version, `Hello` starts with the protocol version.
     let (protocol, _) = postcard::take_from_bytes::<u32>(&payload).map_err(io::Error::other)?;
     let hello = frame::decode::<Hello>(&payload);
     let peer = hello.as_ref().map_or_else(|_| from.ip().to_canonical().to_string(), peer_id);
@@ -201,12 +201,12 @@ fn peer_id(hello: &Hello) -> String {
     id.chars().filter(|c| !c.is_control()).take(MAX_PEER_ID_CHARS).collect()
 }
 
-/// Tells somebody with other settings of TLS, in his own words, and the log.
+/// Rejects a peer with mismatched TLS settings in the protocol that it uses, and logs the mismatch.
 fn turn_away(mut socket: TcpStream, side: TlsSide) -> io::Result<()> {
     tls_mismatch::warn_of_peer(socket.peer_addr(), tls_mismatch::explain_side(side));
     match side {
         TlsSide::Here => {
-            // What is not read would take the answer along.
+            // Closing with unread data would reset the connection, and discard the response.
             let _: Hello = frame::read(&mut socket, &mut Vec::new())?;
             answer(
                 &mut socket.into(),
@@ -220,18 +220,18 @@ fn turn_away(mut socket: TcpStream, side: TlsSide) -> io::Result<()> {
     }
 }
 
-/// Answers a hello.
+/// Sends the response to a `Hello`.
 pub(crate) fn answer(stream: &mut Stream, welcome: &Welcome) -> io::Result<()> {
     stream.write_all(&frame::encode(welcome).map_err(io::Error::other)?)
 }
 
-/// Connects to a JobManager: the stream, and the epoch in which it leads.
+/// Connects to a JobManager. Returns the stream and the leader's epoch.
 ///
 /// # Errors
-/// When it does not answer, or refuses, which it gives a reason for.
+/// When the JobManager does not respond, or rejects the connection with a reason.
 pub(crate) fn connect(address: &str, tls: &RpcTls, hello: &Hello) -> io::Result<(Stream, u64)> {
     try_connect(address, tls, hello).inspect_err(|error| {
-        // Who does not lead just now refuses as well.
+        // A non-leader also rejects connections, so check the reason.
         let refused =
             Some(error.to_string()).filter(|reason| reason == tls_mismatch::explain_side(TlsSide::There));
         if let Some(reason) = tls_mismatch::explain(error).or(refused) {
@@ -295,7 +295,8 @@ fn try_connect(address: &str, tls: &RpcTls, hello: &Hello) -> io::Result<(Stream
     }
 }
 
-/// A plain connection to `host:port`, tried at each of the host's addresses. It is refused only if it is at all of them.
+/// Opens a TCP connection to `host:port`, trying each resolved address. It counts as refused only if all of
+/// them refuse.
 pub(crate) fn dial(address: &str, timeout: Duration) -> io::Result<TcpStream> {
     use std::net::ToSocketAddrs;
     let mut failure = None;
@@ -314,7 +315,7 @@ pub(crate) fn dial(address: &str, timeout: Duration) -> io::Result<TcpStream> {
     Err(failure.unwrap_or_else(none))
 }
 
-/// Whether `host:port` refuses connections: the host is there, and nobody listens. A process that had the port is dead.
+/// Whether `host:port` refuses connections. The host is then up, and the process that had the port is dead.
 pub(crate) fn refuses(address: &str) -> bool {
     dial(address, Duration::from_millis(250)).is_err_and(|e| e.kind() == io::ErrorKind::ConnectionRefused)
 }
@@ -328,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_are_refused_with_a_reason() {
+    fn incompatible_peers_are_rejected_with_a_reason() {
         let welcome =
             |_: Hello, mut stream: Stream| drop(answer(&mut stream, &Welcome::Accepted { epoch: 3 }));
         let server =
@@ -370,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn silent_strangers_keep_nobody_out() {
+    fn silent_connections_do_not_block_other_peers() {
         let welcome =
             |_: Hello, mut stream: Stream| drop(answer(&mut stream, &Welcome::Accepted { epoch: 3 }));
         let server =
@@ -384,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_other_settings_of_tls_is_told() {
+    fn tls_mismatch_is_reported_to_the_peer() {
         let certificate =
             rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("a certificate");
         let directory = tempfile::tempdir().expect("a directory");
@@ -415,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_was_closed_refuses() {
+    fn closed_port_refuses_connections() {
         let server =
             Server::start("127.0.0.1:0", "/c", RpcTls::default(), Arc::new(|_, _| ())).expect("a port");
         let address = server.address().to_string();

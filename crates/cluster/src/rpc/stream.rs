@@ -30,22 +30,22 @@ impl RpcTls {
         Ok(Self(settings.map(InternalTls::new).transpose()?))
     }
 
-    /// Whether there is TLS.
+    /// Whether TLS is enabled.
     pub(crate) fn is_on(&self) -> bool {
         self.0.is_some()
     }
 
-    /// The side of whoever has connected to `address`, a host with a port, once the handshake is done.
+    /// Performs the client's TLS handshake with `address` (`host:port`), if TLS is enabled.
     ///
     /// # Errors
-    /// When the other side is not what it should be.
+    /// When the handshake or the verification of the peer fails.
     pub(crate) fn client(&self, socket: TcpStream, address: &str) -> io::Result<Stream> {
         let Some(tls) = &self.0 else { return Ok(Stream { socket, tls: None }) };
         let connection = ClientConnection::new(tls.client(), server_name(address)?);
         Stream::shake_hands(socket, connection.map_err(io::Error::other)?.into())
     }
 
-    /// The side of whoever was connected to, once the handshake is done.
+    /// Performs the server's TLS handshake, if TLS is enabled.
     ///
     /// # Errors
     /// As [`Self::client`].
@@ -59,7 +59,8 @@ impl RpcTls {
 /// The TLS state that the reader and writer threads share.
 struct TlsSession {
     connection: Mutex<Connection>,
-    /// Held by whoever writes to the socket: records leave in the order in which they were sealed. Taken before `connection`.
+    /// Held while writing to the socket, so that records are sent in encryption order. Lock it before
+    /// `connection`.
     writing: Mutex<()>,
 }
 
@@ -84,24 +85,24 @@ impl Stream {
         Ok(Self { socket, tls: Some(Arc::new(session)) })
     }
 
-    /// Another handle to it.
+    /// Creates another handle to the same stream.
     ///
     /// # Errors
-    /// What the system says.
+    /// When the socket cannot be cloned.
     pub(crate) fn try_clone(&self) -> io::Result<Self> {
         Ok(Self { socket: self.socket.try_clone()?, tls: self.tls.clone() })
     }
 
-    /// Ends it, for all handles.
+    /// Shuts the stream down for all handles.
     pub(crate) fn shutdown(&self) {
-        // It may have ended of itself.
+        // The socket may already be closed.
         let _ = self.socket.shutdown(Shutdown::Both);
     }
 
-    /// No delay, and how long a read or a write may take.
+    /// Sets `TCP_NODELAY`, and the read and write timeouts.
     ///
     /// # Errors
-    /// What the system says.
+    /// When a socket option cannot be set.
     pub(crate) fn configure(&self, timeout: Duration) -> io::Result<()> {
         self.socket.set_nodelay(true)?;
         self.socket.set_read_timeout(Some(timeout))?;
@@ -121,7 +122,7 @@ impl Read for Stream {
             let bytes = self.socket.read(&mut sealed)?;
             let mut connection = lock(&tls.connection);
             let mut rest = &sealed[..bytes];
-            // Nothing more comes: what was read before is told first.
+            // End of stream. Buffered plaintext has already been returned.
             if rest.is_empty() {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }

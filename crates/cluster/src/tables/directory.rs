@@ -39,7 +39,7 @@ const RESTORE_GRACE_MS: i64 = 15_000;
 /// The TaskManagers that run, or have run, in this process.
 static LOCAL_TASK_MANAGERS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
-/// Says that a TaskManager is of this process: its shards are asked without the network.
+/// Registers a TaskManager as local, so that its shards are read without the network.
 pub(crate) fn is_here(worker: &str) {
     lock(&LOCAL_TASK_MANAGERS).insert(worker.to_owned());
 }
@@ -66,7 +66,7 @@ pub(crate) struct TableDirectory {
 }
 
 impl TableDirectory {
-    /// One by which this process finds tables for as long as it is kept.
+    /// Creates the directory through which this process resolves tables until it is dropped.
     pub(crate) fn open(cluster: Cluster, credentials: Credentials) -> Arc<Self> {
         let directory =
             Arc::new(Self { cluster, credentials, known: Mutex::default(), peers: Mutex::default() });
@@ -74,7 +74,7 @@ impl TableDirectory {
         directory
     }
 
-    /// What ZooKeeper says; an error: it says nothing.
+    /// Looks a table up in ZooKeeper. The outer error means that ZooKeeper is unavailable.
     async fn look(&self, table: &TableName) -> Result<Result<ShardAssignment, ShardError>, String> {
         use streamkeeper_coordination::Error;
         let look = async {
@@ -126,7 +126,7 @@ impl queryable::Directory for TableDirectory {
             if is_fresh || self.cluster.zookeeper().status().state != State::Connected {
                 return Ok(known.location.clone());
             }
-            // Others do not wait for this look.
+            // Other readers use the cached location during this lookup.
             (known.looked, last) = (Instant::now(), Some(known.location.clone()));
         }
         let place = match block_on(self.look(table)) {

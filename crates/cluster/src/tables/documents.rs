@@ -1,8 +1,8 @@
 //! The references between a materialized table and its refresh job, stored in the details of their documents.
 //! Performs no I/O.
 //!
-//! Invariant: an [`RefreshRequest`] is passed inside a catalog change, but is never written to ZooKeeper: it is
-//! replaced with the job's id.
+//! Invariant: a [`RefreshRequest`] is passed inside a catalog change, but is never written to ZooKeeper: it
+//! is replaced with the job's id.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ const TABLE: &str = "table";
 /// Marks a job spec as the refresh job of a materialized table.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableMarker {
-    /// Which one it is.
+    /// The table's name.
     #[serde(flatten)]
     pub table: TableName,
     /// The job serves its rows, and reads nothing.
@@ -32,17 +32,17 @@ pub struct TableMarker {
 }
 
 impl TableMarker {
-    /// That of a spec; `None`: its job keeps no table.
+    /// Reads a spec's marker; `None` if the job is not a refresh job.
     pub fn of(spec: &JobSpec) -> Option<Self> {
         Self::deserialize(spec.details.get(TABLE)?).ok()
     }
 
-    /// Whether the details of a spec have one.
+    /// Whether the details of a spec contain a marker.
     pub(crate) fn is_in(details: &Value) -> bool {
         details.get(TABLE).is_some()
     }
 
-    /// Puts it into a spec.
+    /// Stores the marker in a spec.
     pub fn mark(&self, spec: &mut JobSpec) {
         spec.details[TABLE] = json!(self);
     }
@@ -52,16 +52,16 @@ impl TableMarker {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RefreshAction {
-    /// It stays as it is.
+    /// Leaves the job unchanged.
     #[default]
     Keep,
-    /// Another one begins from nothing, as the spec says.
+    /// Starts a new job without state, from the request's spec.
     Create,
-    /// The same with the configuration that this one has.
+    /// Starts a new job without state, with the current job's configuration.
     Refresh,
-    /// It reads no more.
+    /// Stops reading input.
     Suspend,
-    /// It goes on.
+    /// Resumes reading input.
     Resume,
 }
 
@@ -69,25 +69,25 @@ pub enum RefreshAction {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RefreshRequest {
-    /// What is wanted.
+    /// The requested action.
     pub wish: RefreshAction,
-    /// The job; one without statements keeps those that it has.
+    /// The job's spec. If it has no statements, the current ones are used.
     pub spec: JobSpec,
-    /// Configuration that holds whatever other it has.
+    /// Settings that override the job's configuration.
     pub settings: BTreeMap<String, String>,
 }
 
 impl RefreshRequest {
-    /// Lets it travel with an object.
+    /// Attaches the request to a catalog object.
     pub fn attach(&self, object: &mut CatalogObject) {
         object.details[MATERIALIZED] = json!(self);
     }
 }
 
-/// The order that has come with an object; `None`: that is no materialized table.
+/// Takes the request that is attached to an object; `None` if the object is not a materialized table.
 ///
 /// # Errors
-/// When it cannot be read.
+/// When the request is malformed.
 pub(crate) fn take_order(object: &mut CatalogObject) -> Result<Option<RefreshRequest>, serde_json::Error> {
     let order = object.details.as_object_mut().and_then(|details| details.remove(MATERIALIZED));
     order.map(RefreshRequest::deserialize).transpose()
@@ -144,7 +144,7 @@ impl TableDetails {
     }
 }
 
-/// The job that keeps an object; `None`: it is no materialized table.
+/// An object's refresh job; `None` if the object is not a materialized table.
 pub fn job_of(object: &CatalogObject) -> Option<JobId> {
     object.details.get(MATERIALIZED)?.get("job").and_then(Value::as_str)?.parse().ok()
 }

@@ -42,13 +42,13 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    /// The one whose exchange is at this address.
+    /// Creates a client for the TaskManager at this data exchange address.
     pub(super) fn new(address: String, credentials: Credentials) -> Self {
         Self { address, credentials, idle: Mutex::default() }
     }
 
     fn trouble(&self, error: &io::Error) -> ShardError {
-        // They have probably all gone the same way.
+        // The idle connections are probably broken too.
         lock(&self.idle).clear();
         let reason = match error.kind() {
             io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => "the request timed out".to_owned(),

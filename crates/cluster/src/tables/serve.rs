@@ -25,7 +25,7 @@ const TIMEOUTS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_s
 /// Rows are buffered up to this size, so that a short response is one packet.
 const FLUSH_BYTES: usize = 32 << 10;
 
-/// What takes the connections of readers.
+/// Returns the handler for readers' connections.
 pub(crate) fn readers(key: Arc<ClusterKey>) -> impl Fn(TableSocket) -> io::Result<()> + Send + Sync {
     let room = Arc::new(Semaphore::new(MAX_READERS));
     move |socket| {

@@ -59,7 +59,7 @@ pub(super) enum ReadKind {
 /// One end of a connection. Messages are buffered until they are sent explicitly.
 pub(super) struct TableConnection {
     stream: BufReader<Box<dyn Stream>>,
-    /// For timeouts.
+    /// The underlying socket, for setting timeouts.
     socket: TcpStream,
     patience: Option<Duration>,
     unsent: Vec<u8>,
@@ -74,7 +74,7 @@ impl TableConnection {
         Self { stream: BufReader::new(stream), socket, patience: None, unsent: Vec::new() }
     }
 
-    /// The other side may be silent, or take nothing, for so long.
+    /// Sets the read and write timeouts.
     pub(super) fn wait_at_most(&mut self, patience: Duration) -> io::Result<()> {
         if self.patience.replace(patience) != Some(patience) {
             self.socket.set_read_timeout(Some(patience))?;

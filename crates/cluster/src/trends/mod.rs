@@ -59,19 +59,19 @@ struct TrendState {
 /// The metric history of one entity.
 #[derive(Debug)]
 struct SubjectHistory {
-    /// The look at which it was seen last.
+    /// The last sampling round that included the entity.
     seen: u64,
     samples: TimeSeries,
-    /// Of a job, at that look.
+    /// A job's row counters in that round.
     counted: Option<RowCounts>,
 }
 
 impl TrendState {
-    /// `None`: there is no room for it.
+    /// Gets or creates an entity's history. Returns `None` if the entity limit is reached.
     fn of(&mut self, of: TrendSubject) -> Option<&mut SubjectHistory> {
         if self.kept.len() >= MAX_ENTITIES && !self.kept.contains_key(&of) {
             let oldest = self.kept.iter().min_by_key(|(_, kept)| kept.seen);
-            // What was there at the last look may only come later in this one.
+            // An entity from the previous round may still appear later in this one.
             let gone = oldest.filter(|(_, kept)| kept.seen + 1 < self.looks).map(|(of, _)| of.clone())?;
             self.kept.remove(&gone);
         }
@@ -83,7 +83,7 @@ impl TrendState {
 }
 
 impl Trends {
-    /// Takes a look. `latencies`: of requests to ZooKeeper, median and 99th percentile in milliseconds.
+    /// Takes a sample. `latencies` are the median and 99th percentile of ZooKeeper requests, in milliseconds.
     pub(crate) fn look(
         &self,
         now: ClockReading,
@@ -94,7 +94,7 @@ impl Trends {
         let (now_ms, steady_ms) = (now.unix_ms, steady(now));
         let mut state = self.state();
         if !view.is_leader {
-            // Only the leader sees tasks; what it saw once is old.
+            // Only the leader sees tasks, so a former leader's history is stale.
             state.kept.clear();
             return;
         }
@@ -114,21 +114,21 @@ impl Trends {
         }
     }
 
-    /// What was measured of a job at the last look.
+    /// The latest sample of a job's metric.
     pub(crate) fn latest(&self, job: &str, measure: &str) -> Option<f64> {
         let state = self.state();
         let kept = state.kept.get(&TrendSubject::Job(job.to_owned()))?;
         kept.samples.latest(measure).map(f64::from)
     }
 
-    /// The last quarter of an hour of a measure of a job, in at most `points`.
+    /// The last 15 minutes of a job's metric, downsampled to at most `points`.
     pub(crate) fn curve(&self, job: &str, measure: &str, points: usize) -> Vec<Option<f32>> {
         let state = self.state();
         let kept = state.kept.get(&TrendSubject::Job(job.to_owned()));
         kept.map(|kept| kept.samples.curve(measure, points)).unwrap_or_default()
     }
 
-    /// The names of what is measured, and the last minutes of it; `None`: nothing was seen.
+    /// An entity's metric names and their recent values; `None` if it has no samples.
     pub(crate) fn window(
         &self,
         of: &TrendSubject,
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_there_is_kept_and_what_is_gone_gives_way() {
+    fn only_departed_entities_are_evicted() {
         let trends = Trends::default();
         let process = ProcessStatus::default();
         let at = |ms| ClockReading { ms, unix_ms: 1_000_000 };
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_jumps_and_comes_back_leaves_no_trace() {
+    fn wall_clock_jump_does_not_affect_the_history() {
         let trends = Trends::default();
         let at = |ms: u64, jump: i64| ClockReading { ms, unix_ms: 1_000_000_000 + ms as i64 + jump };
         for (ms, jump) in [(5_000, 0), (10_000, 3_600_000), (15_000, -7_200_000), (20_000, 0)] {

@@ -44,9 +44,9 @@ struct Ring {
 pub(crate) struct SeriesWindow {
     /// When the first step began.
     pub(crate) from_ms: i64,
-    /// From one to the next.
+    /// The duration of a step.
     pub(crate) step_ms: i64,
-    /// Of each measure, in order; `None`: it was not measured.
+    /// The values of each metric, in order. `None` marks a gap.
     pub(crate) values: Vec<Vec<Option<f32>>>,
 }
 
@@ -62,7 +62,7 @@ impl TimeSeries {
         Self { measures, rings: LEVELS.map(ring) }
     }
 
-    /// Takes a value of each measure.
+    /// Adds a sample with one value per metric.
     pub(super) fn add(&mut self, now_ms: i64, sample: &[Option<f64>]) {
         for ring in &mut self.rings {
             ring.add(now_ms, self.measures, sample);
@@ -77,7 +77,7 @@ impl TimeSeries {
         Some(ring.values[begin + measure]).filter(|value| !value.is_nan())
     }
 
-    /// All that the finest steps hold of it, in at most `points`.
+    /// A metric's values in the finest ring, downsampled to at most `points`.
     pub(super) fn curve(&self, name: &str, points: usize) -> Vec<Option<f32>> {
         let Some(measure) = self.measures.iter().position(|(of, _)| *of == name) else {
             return Vec::new();
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_curve_has_all_of_a_short_time_and_means_of_a_long_one() {
+    fn curve_is_exact_for_a_short_history_and_averaged_for_a_long_one() {
         let mut samples = TimeSeries::new(TWO);
         assert_eq!((samples.curve("mean", 3), samples.latest("mean")), (vec![], None));
         for at in 0..3 {
@@ -186,16 +186,16 @@ mod tests {
     }
 
     #[test]
-    fn gaps_stay_gaps_whatever_the_clock_does() {
+    fn gaps_are_preserved_across_clock_jumps() {
         let mut samples = TimeSeries::new(TWO);
         samples.add(100_000, &[Some(1.0), None]);
         samples.add(115_000, &[Some(4.0), Some(f64::INFINITY)]);
-        // Set back: it counts for the latest step.
+        // A sample from the past counts for the latest step.
         samples.add(50_000, &[Some(6.0), None]);
         let shown = samples.window(1);
         assert_eq!(shown.values, [[Some(1.0), None, None, Some(5.0)], [None; 4]]);
         assert_eq!(shown.from_ms, 100_000);
-        // Far ahead, as after a long sleep: nothing is left of before, and no time is lost with it.
+        // A large jump, as after a suspend, clears the history without iterating over the gap.
         samples.add(i64::MAX / 2, &[Some(2.0), None]);
         assert_eq!(samples.window(1).values[0], [Some(2.0)]);
     }

@@ -75,7 +75,7 @@ impl RowCounts {
         Self { at_ms, rows: [read, sum(|vertex| vertex.shape.is_sink, "numRecordsOut")] }
     }
 
-    /// Rows a second since then; `None`: tasks that were started again count from 0.
+    /// Rows per second since `before`; `None` if a task restart has reset the counters.
     fn rates_since(self, before: Option<Self>) -> [Option<f64>; 2] {
         let grown = |which: usize| {
             let before = before.filter(|before| before.at_ms < self.at_ms)?;
@@ -86,7 +86,8 @@ impl RowCounts {
     }
 }
 
-/// `now_ms` is the time of day; `counted` and `before` tell the rates, since those of the tasks cover less when a TaskManager is slow to report.
+/// Samples a job's metrics. `now_ms` is wall-clock time. Rates come from `counted` and `before`, because the
+/// tasks' own rates cover less time when a TaskManager is slow to report.
 pub(super) fn of_job(
     job: &JobView,
     now_ms: i64,
@@ -115,8 +116,8 @@ pub(super) fn of_job(
     ]
 }
 
-/// A barrier goes from the sources to the sinks in line with the rows: no row before it took longer to come there. What sinks do with it then, and how
-/// long their state takes to be written, is theirs.
+/// Estimates latency from a barrier's travel time from sources to sinks, which bounds that of the preceding
+/// rows. It excludes the sinks' handling of the barrier and their state writes.
 fn latency(job: &JobView, checkpoint: &CheckpointView) -> Option<f64> {
     let is_sink = |vertex: usize| job.vertices.get(vertex).is_some_and(|vertex| vertex.shape.is_sink);
     let arrived = checkpoint.passed.iter().filter(|((vertex, _), _)| is_sink(*vertex));
@@ -126,13 +127,13 @@ fn latency(job: &JobView, checkpoint: &CheckpointView) -> Option<f64> {
         .then(|| (last - checkpoint.triggered_ms).max(0) as f64)
 }
 
-/// All of its tasks run, or have done their work.
+/// Whether all of the job's tasks are running or finished.
 fn is_available(job: &JobView) -> bool {
     let mut subtasks = job.vertices.iter().flat_map(|vertex| &vertex.subtasks);
     job.state == JobState::Running && subtasks.all(|subtask| matches!(subtask.state, "RUNNING" | "FINISHED"))
 }
 
-/// Of the rows that were read, those that were neither malformed nor too late for a window.
+/// The share of input rows that were neither malformed nor too late for a window.
 fn share_counted(sources: &[&SubtaskView], all: &[&SubtaskView]) -> Option<f64> {
     let sum =
         |of: &[&SubtaskView], name: &str| of.iter().filter_map(|subtask| subtask.metric(name)).sum::<i64>();
@@ -146,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_are_of_the_rows_since_the_last_look() {
+    fn rates_cover_the_rows_since_the_last_sample() {
         let counted = |at_ms, read, written| RowCounts { at_ms, rows: [read, written] };
         let before = Some(counted(1_000, 100, 50));
         assert_eq!(counted(3_000, 300, 50).rates_since(before), [Some(100.0), Some(0.0)]);

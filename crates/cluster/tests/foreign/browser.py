@@ -12,7 +12,7 @@ ELEMENT = "element-6066-11e4-a52e-4f735466cecf"
 FLAGS = ["--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking", "--disable-component-update",
          "--disable-sync"]
 
-# In one go: the page may be drawn anew at any time.
+# One atomic script, because the page may be re-rendered at any time.
 VISIBLE = """((xpath) => {
   const found = document.evaluate(xpath, document, null, XPathResult.ORDERED_NODE_SNAPSHOT_TYPE, null);
   return Array.from({ length: found.snapshotLength }, (_, at) => found.snapshotItem(at)).filter((one) => one.checkVisibility());
@@ -21,7 +21,7 @@ VISIBLE = """((xpath) => {
 
 class Browser:
     def __init__(self, directory):
-        # A port of its own, which it tells.
+        # The driver chooses a free port, and prints it.
         with open(f"{directory}/chromedriver", "w") as out:
             self.driver = subprocess.Popen(["chromedriver", "--port=0"], stdout=out, stderr=subprocess.STDOUT, cwd=directory)
         self.session, self.port = "", self.wait("chromedriver", lambda: self.read_port(f"{directory}/chromedriver"))
@@ -96,7 +96,7 @@ class Browser:
                     self.call("POST", f"/element/{element[ELEMENT]}/click", {})
                     return True
                 except RuntimeError as error:
-                    # It was drawn anew meanwhile.
+                    # The element was re-rendered in the meantime.
                     if "stale" not in str(error) and "not interactable" not in str(error):
                         raise
             return False

@@ -22,20 +22,20 @@ from flink_job_manager_api import Client
 from standalone import ENDLESS, Standalone
 
 REPLIES = os.path.join(os.path.dirname(os.path.abspath(__file__)), "../flink-rest")
-# What Streamkeeper does not have: it answers 501.
+# Unsupported endpoints, which return 501.
 UNSUPPORTED = {
     "get_job_manager_thread_dump",
     "get_task_manager_thread_dump",
     "get_job_vertex_flame_graph",
 }
-# Where a log is shown by somebody else, and the status of operations that cannot be begun.
+# External log URLs, and the status endpoints of unsupported operations.
 ABSENT = {
     "get_job_manager_log_url",
     "get_task_manager_log_url",
     "get_cluster_data_set_delete_status",
     "get_rescaling_status",
 }
-# Of these it does not understand Flink's own answer.
+# The client cannot parse even Flink's own responses for these.
 FAULTS = {
     "get_checkpoint_config",
     "get_checkpoint_statistic_details",

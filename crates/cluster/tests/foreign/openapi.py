@@ -56,7 +56,7 @@ def main():
         # Each operation is tried once at least, however slow the machine is.
         phases = [["--phases", "examples,coverage"], ["--phases", "fuzzing", "--max-time", str(SECONDS)]]
         passed = [subprocess.run([*command, *phase], cwd=cluster.directory, timeout=600).returncode == 0 for phase in phases]
-        # Whatever was asked, the cluster goes on.
+        # The cluster must survive all requests.
         running = cluster.state(job) == "RUNNING"
         if not running:
             print(f"job {job} does not run any more")

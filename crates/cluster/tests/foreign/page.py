@@ -12,10 +12,10 @@ import sys
 from browser import Browser
 from standalone import Standalone
 
-# A job's name is anybody's text.
+# A job name is untrusted input.
 NAME = "<b>week&end</b>"
 
-# Wrong in its last line.
+# A script with an error in its last line.
 SCRIPT = f"""SET 'pipeline.name' = '{NAME}'; SET 'my.password' = 'hunter2';
 CREATE TEMPORARY TABLE bids (bidder BIGINT, price BIGINT) WITH (
   'connector' = 'datagen', 'rows-per-second' = '300', 'fields.bidder.min' = '1', 'fields.bidder.max' = '9');
@@ -131,7 +131,7 @@ def tuesday(browser, cluster):
     }.items():
         browser.js("location.hash = '#/' + arguments[0]", view)
         browser.see(*patterns)
-    # How many there are stands behind it.
+    # The label is followed by a count.
     browser.js("document.querySelector('header a[href=\"#/alerts\"]').click()")
     watches = cluster.ask("/v1/streamkeeper/alerts")[0] == 200
     browser.see("Receivers" if watches else "does not support alerts")
@@ -159,7 +159,7 @@ def wednesday(browser, job):
     browser.write(f"{DIALOG}//textarea", "no JSON")
     browser.click("Save")
     browser.see("JSON")
-    # What was typed is there again for whoever leaves and comes back.
+    # The draft is restored after navigating away and back.
     browser.keys(ESCAPE)
     browser.wait("the dialog closes", lambda: not browser.find(DIALOG))
     browser.click("Edit")
@@ -299,7 +299,7 @@ def tour(cluster, browser, address, directory=None):
     savepoints(browser)
     by_keyboard(browser)
     pictures(browser, job, directory)
-    # What it says of a refused request is expected; a script or a style that is refused is not.
+    # Console errors for rejected requests are expected, but not for blocked scripts or styles.
     complaints = [text for text in browser.complaints() if "Failed to load resource" not in text]
     assert not complaints, "\n".join(complaints)
 

@@ -11,7 +11,7 @@ import time
 import urllib.error
 import urllib.request
 
-# Runs until it is told to stop.
+# Runs until it is stopped.
 ENDLESS = """
 SET 'pipeline.name' = 'endless';
 SET 'execution.checkpointing.interval' = '200 ms';

@@ -1,9 +1,9 @@
-//! A file can be understood after those that it imports: at most three import each other in a circle.
+//! Limits import cycles to three files, so that a file can be understood after those that it imports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-/// By the paths of their modules, the files below a directory. `lib.rs` is left out: it has nothing of its own.
+/// Reads the files under a directory, by module path. `lib.rs` is skipped, because it defines nothing.
 fn read(directory: &Path, parent: &str, code: &mut BTreeMap<String, String>) {
     for entry in std::fs::read_dir(directory).expect("a directory") {
         let path = entry.expect("an entry").path();
@@ -13,7 +13,7 @@ fn read(directory: &Path, parent: &str, code: &mut BTreeMap<String, String>) {
             read(&path, &module, code);
         } else if path.extension().is_some_and(|ending| ending == "rs") && module != "lib" {
             let text = std::fs::read_to_string(&path).expect("a text");
-            // What only tests need does not count: they come last.
+            // Ignore the imports of the test module, which comes last in a file.
             let text = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
             let lines = text.lines().map(|line| line.split("//").next().unwrap_or_default());
             let module = if name == "mod" { parent.to_owned() } else { module };
@@ -43,7 +43,7 @@ fn paths(code: &str) -> BTreeSet<String> {
     paths.into_iter().filter(|path| path.contains("::")).collect()
 }
 
-/// The module that a path leads to from another one.
+/// Resolves a path, as written in the module `from`, to a module.
 fn target(path: &str, from: &str, code: &BTreeMap<String, String>) -> Option<String> {
     let (mut from, mut path) = (from, path.trim_start_matches("self::"));
     while let Some(rest) = path.strip_prefix("super::") {
@@ -76,7 +76,7 @@ fn transitive_imports(name: &str) -> BTreeMap<String, BTreeSet<String>> {
 }
 
 #[test]
-fn at_most_three_files_import_each_other_in_a_circle() {
+fn import_cycles_have_at_most_three_files() {
     for part in ["", "-access", "-alerts", "-common", "-network", "-scheduler"] {
         let reached = transitive_imports(&format!("cluster{part}"));
         for (module, others) in &reached {

@@ -67,9 +67,9 @@ impl JobScaling {
         self.shortage = None;
     }
 
-    /// Takes the requirements in the job's documents.
+    /// Applies the requirements in the job's documents.
     pub(crate) fn see_request(&mut self, request: ResourceRequest) {
-        // Those that a new leader finds may be older than the autoscaler's decisions.
+        // The requirements that a new leader finds may be older than the autoscaler's decisions.
         if self.request.replace(request).is_none_or(|before| before == request) {
             return;
         }

@@ -6,7 +6,7 @@ use crate::jobmanager::event::Event;
 use crate::lock::lock;
 
 impl Simulation {
-    /// What is dead is found to be so: by ZooKeeper, or by a leader.
+    /// Lets ZooKeeper or a leader detect dead processes.
     pub(super) fn bury(&mut self) {
         if self.dead.is_empty() {
             return;
@@ -64,7 +64,8 @@ impl Simulation {
                 self.jms[j].session = false;
                 let mut zookeeper = lock(&self.zookeeper);
                 if zookeeper.leader.leader == self.jms[j].id {
-                    // Its latch node is gone with it: it has to be elected again, in another epoch.
+                    // The latch znode expires with the session, so the JobManager must be re-elected in a new
+                    // epoch.
                     zookeeper.leader.leader.clear();
                 }
                 drop(zookeeper);

@@ -64,11 +64,11 @@ pub(super) struct Transaction {
 pub(super) struct CommitLedger {
     /// Transactions in completed checkpoints.
     pub(super) durable: BTreeMap<String, Transaction>,
-    /// Committed ones.
+    /// Committed transactions.
     pub(super) done: BTreeSet<String>,
     /// Committed numbers.
     pub(super) numbers: BTreeSet<u64>,
-    /// So many starts of the sink's tasks fail, since it cannot be reached.
+    /// The number of upcoming sink task starts that fail because the sink is unreachable.
     pub(super) away: usize,
     /// How many numbers the sources have emitted, including repetitions.
     pub(super) emitted: u64,
@@ -104,7 +104,7 @@ impl SimulatedJob {
         graph
     }
 
-    /// Some keys of the job.
+    /// The job's spec, with its configuration.
     pub(super) fn spec(&self) -> JobSpec {
         let keys = [
             ("execution.checkpointing.interval", "40 ms"),

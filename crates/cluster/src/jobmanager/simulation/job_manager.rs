@@ -98,9 +98,9 @@ pub(super) struct JobManager {
     pub(super) events: Sender<Event>,
     inbox: Receiver<Event>,
     pub(super) here: Arc<SimulatedRuntime>,
-    /// Its session in ZooKeeper goes on.
+    /// Whether its ZooKeeper session is alive.
     pub(super) session: bool,
-    /// It reaches ZooKeeper, and knows whether it does.
+    /// Whether it can reach ZooKeeper. `suspended` is its own view of that.
     pub(super) reachable: bool,
     suspended: bool,
     pub(super) store: Option<Arc<SimulatedStore>>,
@@ -141,7 +141,7 @@ impl JobManager {
         Self { id, thread, events, inbox, here, session, reachable, suspended, store }
     }
 
-    /// Its thread takes its next event, or hears that time has passed.
+    /// Lets the main thread handle its next event or a timer tick.
     pub(super) fn step(&mut self) {
         let event = self.inbox.try_recv().ok();
         let due = self.thread.simulated().next_tick().is_some_and(|due| due <= crate::time::monotonic_ms());
@@ -150,7 +150,7 @@ impl JobManager {
         }
     }
 
-    /// One of the masters here takes its next event, or hears that time has passed, or writes a checkpoint. One that has to write
+    /// Lets one job master handle an event or a timer tick, or write a checkpoint. A master that has to write
     /// waits for ZooKeeper.
     pub(super) fn step_masters(&mut self, random: &mut Random) {
         let mut masters = lock(&self.here.masters);
@@ -170,7 +170,8 @@ impl JobManager {
         masters.retain(|master| !master.is_abandoned() || master.has_chore());
     }
 
-    /// A leader's work that may block: the next of it is done, once masters that it waits for have written their last word.
+    /// Runs the leader's next blocking work item, once the masters that it waits for have made their final
+    /// writes.
     pub(super) fn do_work(&mut self) {
         if !self.reachable {
             return;
@@ -189,7 +190,7 @@ impl JobManager {
         work();
     }
 
-    /// A JobManager sees what ZooKeeper holds, and what has become of its leadership.
+    /// Updates the JobManager's view of ZooKeeper and of its leadership.
     pub(super) fn see(&mut self, zookeeper: &Arc<Mutex<ZooKeeper>>, job: &SimulatedJob) {
         if !self.reachable {
             if self.store.is_some() && !std::mem::replace(&mut self.suspended, true) {

@@ -36,7 +36,7 @@ use self::world::Simulation;
 /// Enough seeds to catch each mutation of `tests/mutations.py` that this simulation covers.
 const STEPS: usize = 4000;
 
-/// Runs a seed; gives what has come of it: epochs, checkpoints, attempts and rescales.
+/// Runs a seed. Returns the numbers of epochs, checkpoints, attempts and rescales.
 fn simulate(seed: u64, tell: bool) -> [u64; 4] {
     let mut world = Simulation::new(seed, tell);
     (0..STEPS).for_each(|_| world.step(true));
@@ -45,7 +45,7 @@ fn simulate(seed: u64, tell: bool) -> [u64; 4] {
 }
 
 #[test]
-fn nothing_is_lost_or_done_twice_and_all_is_done_when_the_faults_stop() {
+fn every_row_is_committed_exactly_once_after_the_faults_stop() {
     if let Some(seed) = streamkeeper_test_rounds::single_seed() {
         println!("seed {seed}: {:?}", simulate(seed, true));
         return;
@@ -64,7 +64,7 @@ fn nothing_is_lost_or_done_twice_and_all_is_done_when_the_faults_stop() {
         "{seeds} seeds: {} epochs, {} checkpoints, {} attempts, {} rescales",
         sums[0], sums[1], sums[2], sums[3]
     );
-    // The faults do what they are for.
+    // Check that the injected faults had an effect.
     let [epochs, checkpoints, attempts, rescales] = sums;
     assert!(
         epochs > 3 * seeds && checkpoints > 5 * seeds && attempts > seeds && rescales > seeds / 4,

@@ -102,7 +102,7 @@ impl Simulation {
         }
     }
 
-    /// Takes what TaskManagers have sent and closed.
+    /// Collects the TaskManagers' outgoing messages and closed connections.
     pub(super) fn post(&mut self) {
         for tm in &mut self.tms {
             let mut out = std::mem::take(&mut tm.out);
@@ -122,7 +122,7 @@ impl Simulation {
         self.post();
     }
 
-    /// A TaskManager hears who leads, or connects, or time passes for it.
+    /// Lets a TaskManager discover the leader, connect, or handle a timer tick.
     pub(super) fn step_link(&mut self, t: usize) {
         let now = self.now().unsigned_abs();
         let leader = lock(&self.zookeeper).leader.clone();
@@ -151,7 +151,7 @@ impl Simulation {
         self.post();
     }
 
-    /// As a JobManager's port greets.
+    /// Models the handshake at a JobManager's RPC port.
     fn connect(&mut self, t: usize, attempt: u64, address: &str) -> Option<u64> {
         let tm = &self.tms[t];
         let cut = self.is_cut(address, &tm.me.id);

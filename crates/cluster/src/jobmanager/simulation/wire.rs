@@ -16,9 +16,9 @@ pub(super) struct SimulatedConnection {
     pub(super) connection: Connection,
     pub(super) to_tm: Receiver<Vec<u8>>,
     pub(super) to_jm: VecDeque<FromTaskManager>,
-    /// Each side holds it for open.
+    /// Whether each side considers the connection open.
     pub(super) tm_open: bool,
     pub(super) jm_open: bool,
-    /// Nothing gets through any more.
+    /// Whether the connection drops all messages.
     pub(super) broken: bool,
 }

@@ -31,7 +31,7 @@ pub(super) const SLOTS: usize = 2;
 
 /// A command to a slot's tasks. Commands are delivered in order.
 enum SlotCommand {
-    /// Of a rescale's barrier if that is true.
+    /// Triggers a checkpoint. The flag marks a rescale's barrier.
     Trigger(u64, bool),
     Assign(Assignment),
     Completed(u64),
@@ -45,7 +45,7 @@ struct Slot {
     exited: bool,
     wants_split: bool,
     no_more: bool,
-    /// It stands still behind this checkpoint's barrier.
+    /// The checkpoint after whose barrier the slot is paused.
     standing: Option<u64>,
     reader: Vec<(String, NumberRange)>,
     /// Ids of splits by the checkpoint whose barrier came before them.
@@ -57,7 +57,7 @@ struct Slot {
 }
 
 impl Slot {
-    /// As an executor notes it.
+    /// Records a split assignment, as an executor does.
     fn assign(&mut self, assignment: Assignment) {
         self.wants_split = false;
         if let Assignment::Split(split) = &assignment {
@@ -66,7 +66,7 @@ impl Slot {
         self.mail.push_back(SlotCommand::Assign(assignment));
     }
 
-    /// What is to be committed once a checkpoint is complete.
+    /// The transactions to commit when a checkpoint completes.
     fn due(&mut self, checkpoint: u64) -> Vec<Vec<u8>> {
         let later = self.pending.split_off(&(checkpoint + 1));
         let due = std::mem::replace(&mut self.pending, later);
@@ -91,11 +91,11 @@ struct Executor {
 pub(super) struct TaskManager {
     pub(super) me: Worker,
     pub(super) link: LeaderLink,
-    /// An attempt to reach a leader, and where.
+    /// The pending connection attempt, and the leader's address.
     pub(super) connecting: Option<(u64, String)>,
     /// Connections that it closes, by attempt.
     pub(super) closing: Vec<u64>,
-    /// What it sends, by the connection of an attempt.
+    /// Outgoing messages, each with its connection attempt.
     pub(super) out: Vec<(u64, FromTaskManager)>,
     /// It shuts down once the leader has released it.
     pub(super) is_leaving: bool,
@@ -193,7 +193,7 @@ impl TaskManager {
         }
     }
 
-    /// Something comes by the connection of an attempt.
+    /// Handles a message on the connection of `attempt`.
     pub(super) fn on_message(&mut self, attempt: u64, message: FromLeader) {
         if !self.link.obeys(attempt, message.epoch) {
             return;
@@ -207,7 +207,7 @@ impl TaskManager {
             Command::Release => self.is_released = true,
             Command::Open(open) => match &mut self.executor {
                 Some(executor) if executor.open == *open => {}
-                // Another parallelism: the tasks of the earlier plan end.
+                // A rescale ends the tasks of the previous plan.
                 Some(executor) => (executor.open, executor.slots) = (*open, BTreeMap::new()),
                 None => self.executor = Some(Executor::new(*open, attempt)),
             },
@@ -222,7 +222,7 @@ impl TaskManager {
             Command::TakeInventory(job, request) if self.executor.is_none() => {
                 self.out.push((attempt, FromTaskManager::Inventory(job, request, None)));
             }
-            // Nobody asks.
+            // The simulation never sends these.
             Command::ReadLog(..) | Command::FetchResults(..) => {}
             Command::TakeInventory(_, request) => self.send_inventory(attempt, request),
         }
@@ -267,7 +267,7 @@ impl TaskManager {
             Order::Completed(checkpoint) => {
                 for slot in executor.slots.values_mut().filter(|slot| !slot.exited) {
                     slot.splits = slot.splits.split_off(&checkpoint);
-                    // As in an executor, only one that took part in it hears of it.
+                    // As in a real executor, only the checkpoint's participants are notified.
                     if executor.snapshots.contains_key(&checkpoint) {
                         slot.mail.push_back(SlotCommand::Completed(checkpoint));
                     }
@@ -284,12 +284,12 @@ impl TaskManager {
                 }
             }
             Order::Resume(_) => executor.slots.values_mut().for_each(|slot| slot.standing = None),
-            // Nobody takes savepoints here.
+            // The simulation takes no savepoints.
             Order::LimitWatermark(..) | Order::Kept(_) | Order::Exit => {}
         }
     }
 
-    /// One of its slots does something: takes its mail, reads, or ends when it was told to.
+    /// Steps one slot: it handles a command, reads, or stops if it was cancelled.
     pub(super) fn work(&mut self, n: usize, what: usize) {
         let Some(executor) = &mut self.executor else { return };
         if executor.slots.is_empty() {

@@ -36,14 +36,14 @@ pub(super) struct Simulation {
     pub(super) jms: Vec<JobManager>,
     pub(super) tms: Vec<TaskManager>,
     pub(super) wires: Vec<SimulatedConnection>,
-    /// Pairs of JobManager and TaskManager between which nothing gets through.
+    /// The partitioned pairs of JobManager and TaskManager.
     pub(super) cuts: Vec<(String, String)>,
     /// TaskManagers that are dead.
     pub(super) dead: Vec<String>,
     pub(super) born: usize,
     /// The latest requested upper bound of an elastic job.
     pub(super) upper_bound: Option<usize>,
-    /// One step in so many is a fault.
+    /// The mean number of steps per fault.
     pub(super) calm: usize,
     /// How fast time passes.
     pub(super) pace: usize,
@@ -125,7 +125,7 @@ impl Simulation {
         simulate(Some(self.jms[jm].here.now_ms()));
     }
 
-    /// One thing happens.
+    /// Runs one random step.
     pub(super) fn step(&mut self, faults: bool) {
         self.steps.set(self.steps.get() + 1);
         let j = self.random.below(self.jms.len());
@@ -161,7 +161,7 @@ impl Simulation {
         }
     }
 
-    /// Somebody is elected, when nobody leads or the one who does has to go.
+    /// Elects a leader if there is none, or if the current one is deposed.
     pub(super) fn elect(&mut self, depose: bool) {
         let mut zookeeper = lock(&self.zookeeper);
         let holder = &zookeeper.leader.leader;
@@ -182,7 +182,7 @@ impl Simulation {
         self.say(|| format!("{id} leads in epoch {epoch}"));
     }
 
-    /// Goes on without faults until all is committed.
+    /// Runs without faults until all rows are committed.
     pub(super) fn settle(&mut self) {
         self.say(|| "the faults stop".into());
         self.cuts.clear();

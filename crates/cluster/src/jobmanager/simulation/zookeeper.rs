@@ -32,7 +32,7 @@ pub(super) struct DeposedWrite;
 pub(super) struct ZooKeeper {
     pub(super) id: JobId,
     pub(super) leader: LeaderDocument,
-    /// Of the leader's document.
+    /// The version of the leader's document.
     pub(super) version: i32,
     pub(super) job: Job,
     pub(super) members: BTreeMap<String, TaskManagerDocument>,
@@ -123,7 +123,7 @@ impl SimulatedStore {
         Ok(write(&mut zookeeper))
     }
 
-    /// Takes what a checkpoint holds for durable.
+    /// Records a checkpoint's transactions as durable.
     fn take_checkpoint(&self, checkpoint: u64, details: Option<&AssignmentDetails>) {
         let assigned = details.and_then(|details| details.attempts.get(&1)).copied();
         let mut ledger = lock(&self.job.ledger);

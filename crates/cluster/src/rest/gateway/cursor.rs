@@ -16,7 +16,7 @@ pub(super) struct ServedPage {
 /// The page that a token refers to.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum PageRequest {
-    /// What there is from this position on, of at most so many rows.
+    /// A new page, with its start position and row limit.
     Next {
         from: u64,
         most: u64,
@@ -27,13 +27,13 @@ pub(super) enum PageRequest {
 
 #[derive(Debug, Default)]
 pub(super) struct Cursor {
-    /// That of the first page that was not given.
+    /// The token of the next new page.
     token: u64,
     last: ServedPage,
-    /// How many more rows there may be.
+    /// The remaining row limit.
     left: u64,
     has_end: bool,
-    /// Pages without rows, since the last that had some.
+    /// The number of consecutive empty pages.
     empty: u32,
 }
 
@@ -43,7 +43,7 @@ impl Cursor {
     }
 
     /// # Errors
-    /// Says which pages there are.
+    /// When the token is invalid. The error names the valid tokens.
     pub(super) fn page(&self, token: u64) -> Result<PageRequest, String> {
         match self.token.checked_sub(token) {
             Some(0) if token > 0 && (self.has_end || self.left == 0) => Ok(PageRequest::End),
@@ -57,7 +57,7 @@ impl Cursor {
         }
     }
 
-    /// The next page was given, with so many batches and rows.
+    /// Records that the next page was returned, with its batch and row counts.
     pub(super) fn gave(&mut self, batches: usize, rows: u64, has_end: bool) {
         self.last = ServedPage { from: self.position(), batches, rows };
         self.token += 1;
@@ -70,12 +70,12 @@ impl Cursor {
         self.last.from + self.last.batches as u64
     }
 
-    /// The position behind the end, if that was seen: whoever asks for it lets the job finish.
+    /// The position after the end of the result, once it is known. Fetching it lets the job finish.
     pub(super) fn behind_end(&self) -> Option<u64> {
         self.has_end.then(|| self.position() + 1)
     }
 
-    /// How many pages in a row had nothing.
+    /// The number of consecutive empty pages.
     pub(super) fn empty_pages(&self) -> u32 {
         self.empty
     }
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_follow_each_other_and_the_last_can_be_had_again() {
+    fn pages_are_sequential_and_the_last_can_be_refetched() {
         let mut cursor = Cursor::new(None);
         assert!(cursor.page(1).is_err());
         cursor.gave(0, 0, false);
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_end_at_their_limit_behind_a_first_page() {
+    fn row_limit_ends_the_result_after_at_least_one_page() {
         let mut cursor = Cursor::new(Some(7));
         cursor.gave(1, 5, false);
         assert_eq!(cursor.page(1), Ok(PageRequest::Next { from: 1, most: 2 }));

@@ -70,7 +70,7 @@ fn fetch(
     Ok(FetchedBatches { state, attempt, batches, has_end: ended, error })
 }
 
-/// Lets a job end with a savepoint; gives the id of that request.
+/// Stops a job with a savepoint, and returns the trigger id.
 pub(super) fn stop(api: &ApiState, call: &RestRequest, job: JobId, body: Value) -> Result<String, RestError> {
     let path = format!("/jobs/{job}/stop");
     let answer =
@@ -104,7 +104,8 @@ fn away(reason: impl std::fmt::Display) -> RestError {
     RestError::new(StatusCode::SERVICE_UNAVAILABLE, format!("The leader is unavailable: {reason}"))
 }
 
-/// The answer to a request for `path`, which `act` gives where it leads. One with a body is a POST.
+/// Executes a request for `path` on the leader, by calling `act` if this JobManager leads. A request with a
+/// body is a POST.
 fn ask(api: &ApiState, call: RestRequest, path: &str, act: RestHandler) -> Result<Value, RestError> {
     let (leads, leader) = api.handle.leadership()?;
     if leads {

@@ -35,7 +35,7 @@ use crate::lock::lock;
 /// The accepted path prefixes. All versions behave the same.
 pub(super) const VERSIONS: [&str; 4] = ["/v1", "/v2", "/v3", "/v4"];
 
-/// A path as it is in all versions.
+/// Strips the version prefix from a path.
 pub(super) fn without_version(path: &str) -> &str {
     let plain = VERSIONS.iter().find_map(|version| path.strip_prefix(version));
     plain.filter(|plain| plain.starts_with('/')).unwrap_or(path)
@@ -132,7 +132,8 @@ pub(super) fn heartbeat(api: &ApiState, call: &RestRequest) -> Result<Reply, Res
     Ok(json!({}).into())
 }
 
-/// `POST /sessions/:session/configure-session`: a statement without a result, of which an error is the answer.
+/// `POST /sessions/:session/configure-session`: executes a statement that has no result, and returns any
+/// error directly.
 pub(super) fn configure(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let (session, (text, settings)) = (session(api, call)?, statement(call)?);
     let mut sql = lock(&session.sql);
@@ -154,10 +155,10 @@ pub(super) fn complete(api: &ApiState, call: &RestRequest) -> Result<Reply, Rest
     Ok(json!({ "candidates": candidates }).into())
 }
 
-/// `POST /sessions/:session/statements`. What is wrong with the statement is told by its operation.
+/// `POST /sessions/:session/statements`. Errors in the statement are reported through its operation.
 pub(super) fn execute(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let (session, (text, settings)) = (session(api, call)?, statement(call)?);
-    // The next statement finds what this one has changed.
+    // Hold the lock, so that the next statement sees this one's changes.
     let mut sql = lock(&session.sql);
     api.sessions.make_room(&api.handle, &session)?;
     let planned = statement::plan(api, &mut **sql, &text, &settings);

@@ -29,10 +29,10 @@ const EMPTY_RESPONSE_DELAY: (Duration, Duration) = (Duration::from_millis(2), Du
 pub(super) trait JobAccess {
     fn handle(&self) -> &JobManagerHandle;
 
-    /// The batches of a query from a position on. Those before it are forgotten then.
+    /// Fetches a query's batches from a position, which discards the earlier ones.
     fn fetch(&self, job: JobId, attempt: Option<u32>, from: u64) -> Result<FetchedBatches, RestError>;
 
-    /// Where the savepoint of a request is; `None`: it is still being taken.
+    /// The path of a triggered savepoint; `None` while it is in progress.
     fn savepoint(&self, job: JobId, trigger: &str) -> Result<Option<String>, RestError>;
 }
 
@@ -41,7 +41,7 @@ pub(super) struct FetchedBatches {
     pub(super) state: JobState,
     pub(super) attempt: Option<u32>,
     pub(super) batches: Vec<Vec<u8>>,
-    /// The end follows them.
+    /// Whether these are the last batches.
     pub(super) has_end: bool,
     pub(super) error: Option<String>,
 }
@@ -49,9 +49,9 @@ pub(super) struct FetchedBatches {
 /// The job event that completes a statement.
 pub(super) enum AwaitedEvent {
     Finish,
-    /// In whatever way.
+    /// The job reaches any terminal state.
     End,
-    /// That of the request with this id.
+    /// The savepoint with this trigger id completes.
     Savepoint(String),
 }
 
@@ -68,7 +68,7 @@ struct Query {
     rows: Box<dyn RowSerializer>,
     cursor: Cursor,
     attempt: Option<u32>,
-    /// Its end was given.
+    /// Whether the end of the result was returned.
     is_over: bool,
 }
 
@@ -77,7 +77,7 @@ struct Query {
 struct UnavailableSince(Option<Instant>);
 
 impl UnavailableSince {
-    /// `None`: there is no answer yet. A leader that is new, or slow, may not know the job for a moment.
+    /// Tolerates a brief unavailability by returning `None`. A new or slow leader may not know the job yet.
     fn bear<T>(&mut self, answer: Result<T, RestError>) -> Result<Option<T>, RestError> {
         match answer {
             Err(error)
@@ -129,7 +129,7 @@ impl Operation {
         }))
     }
 
-    /// As in Flink, a query is FINISHED as soon as its rows can be asked for.
+    /// As in Flink, a query is FINISHED as soon as its rows can be fetched.
     pub(super) fn status(&self) -> &'static str {
         match self.state {
             OperationState::Done(_) | OperationState::Query(_) => "FINISHED",
@@ -146,7 +146,7 @@ impl Operation {
         )
     }
 
-    /// Of what it keeps for its client.
+    /// The size of the buffered result.
     pub(super) fn bytes(&self) -> usize {
         match &self.state {
             OperationState::Done(table) => table.bytes(),
@@ -155,7 +155,7 @@ impl Operation {
         }
     }
 
-    /// Ends its query, or the job that it waits for. What is done stays so.
+    /// Cancels the query or the awaited job. A completed operation is unchanged.
     pub(super) fn cancel(&mut self, handle: &JobManagerHandle) -> Result<(), RestError> {
         if let OperationState::Query(Query { job, is_over: false, .. })
         | OperationState::Awaits(job, AwaitedEvent::Finish) = self.state
@@ -166,14 +166,14 @@ impl Operation {
         Ok(())
     }
 
-    /// Nobody will ask for it again.
+    /// Releases an operation that will not be polled again.
     pub(super) fn close(&mut self, handle: &JobManagerHandle) {
         if let OperationState::Query(query) = &mut self.state {
             query.end(handle);
         }
     }
 
-    /// Looks whether what it waits for has happened.
+    /// Checks whether the awaited event has happened.
     pub(super) fn follow(&mut self, jobs: &dyn JobAccess) {
         let OperationState::Awaits(job, what) = &self.state else { return };
         match self.silence.bear(awaited(jobs, *job, what)) {
@@ -220,7 +220,7 @@ impl Operation {
                 return Err(error);
             }
         };
-        // If they cannot be written in this format, they may be asked for in the other.
+        // Serialize before advancing the cursor, so that the client can retry in the other format.
         let (reply, rows) = query.write(&batches, most, asked)?;
         query.cursor.gave(batches.len(), rows, has_end);
         Ok(match query.cursor.empty_pages() {
@@ -238,7 +238,7 @@ impl Query {
         ResultHeader { columns: self.rows.columns(), job: Some(self.job), is_query: true, has_content: true }
     }
 
-    /// The batches of an answer and whether the end follows them, or why no more will come.
+    /// Extracts the fetched batches and whether they are the last, or the error that ends the result.
     fn take(&mut self, fetched: Option<FetchedBatches>) -> Result<(Vec<Vec<u8>>, bool), RestError> {
         let Some(FetchedBatches { state, attempt, batches, has_end, error }) = fetched else {
             return Ok((Vec::new(), false));
@@ -268,7 +268,8 @@ impl Query {
         Ok((asked.page(&self.head(), Some(&rows)), count))
     }
 
-    /// The client has all rows. The job finishes when it hears of that; one whose input goes on, or that cannot be told, is cancelled.
+    /// Acknowledges the last rows, which lets the job finish. The job is cancelled if its input continues, or
+    /// if it cannot be notified.
     fn finish(&mut self, jobs: &dyn JobAccess, asked: &PageAddress<'_>) -> Reply {
         let behind = self.cursor.behind_end().filter(|_| !self.is_over);
         self.is_over |= behind.is_some_and(|from| jobs.fetch(self.job, self.attempt, from).is_ok());
@@ -289,7 +290,7 @@ impl Query {
     }
 }
 
-/// Lets a job end, if it has not.
+/// Cancels a job unless it has ended.
 pub(super) fn cancel(handle: &JobManagerHandle, job: JobId) -> Result<(), RestError> {
     match handle.cancel(job) {
         Err(Error::Coordination(Coordination::JobEnded { .. } | Coordination::NoJob { .. })) => Ok(()),
@@ -297,7 +298,7 @@ pub(super) fn cancel(handle: &JobManagerHandle, job: JobId) -> Result<(), RestEr
     }
 }
 
-/// The result of a statement that waits for a job; `None`: it goes on waiting.
+/// The result of a statement that waits for a job, or `None` while it still waits.
 fn awaited(jobs: &dyn JobAccess, job: JobId, what: &AwaitedEvent) -> Result<Option<ResultTable>, RestError> {
     let view = jobs
         .handle()
@@ -310,7 +311,7 @@ fn awaited(jobs: &dyn JobAccess, job: JobId, what: &AwaitedEvent) -> Result<Opti
                 "The leader has changed, so it is unknown whether the savepoint was taken: job {job} \
                  is {state}. Check the job's events."
             )),
-            // A job that goes on from it must not find this one running.
+            // Wait for the job to end, so that a job restored from the savepoint does not overlap with it.
             path => Ok(path?
                 .filter(|_| state.is_terminal())
                 .map(|path| ResultTable::value("savepoint path", path))),

@@ -10,7 +10,7 @@ use crate::job_id::JobId;
 
 /// The page and row format that a request asks for.
 pub(super) struct PageAddress<'a> {
-    /// It ends with the token.
+    /// The request path, which ends with the token.
     pub(super) path: &'a str,
     pub(super) token: u64,
     pub(super) format: RowFormat,
@@ -21,7 +21,7 @@ pub(super) struct ResultHeader<'a> {
     pub(super) columns: &'a Value,
     pub(super) job: Option<JobId>,
     pub(super) is_query: bool,
-    /// It says more than that all went well.
+    /// Whether the result has content beyond a success status.
     pub(super) has_content: bool,
 }
 
@@ -32,12 +32,12 @@ impl PageAddress<'_> {
         format!("{before}/{token}?rowFormat={format}").into()
     }
 
-    /// It is to be asked for again.
+    /// The response that makes the client poll the same page again.
     pub(super) fn not_ready(&self) -> Reply {
         json!({ "resultType": "NOT_READY", "nextResultUri": self.uri(self.token) }).into()
     }
 
-    /// `rows`: an array; `None`: the result has ended.
+    /// Serializes a page. `rows` is a JSON array, or `None` at the end of the result.
     pub(super) fn page(&self, head: &ResultHeader<'_>, rows: Option<&[u8]>) -> Reply {
         let job = head.job.map(|job| format!(r#""jobID":"{job}","#)).unwrap_or_default();
         let next =
@@ -59,7 +59,7 @@ impl PageAddress<'_> {
 pub(super) enum ColumnKind {
     Text,
     Boolean,
-    /// In UTC, with a blank between date and time.
+    /// A UTC timestamp, with a space between date and time.
     Instant,
 }
 
@@ -77,7 +77,7 @@ impl ResultTable {
         Self { columns, rows, job: None, has_content: true }
     }
 
-    /// That of SHOW or DESCRIBE.
+    /// Builds the result of SHOW or DESCRIBE.
     pub(super) fn new(names: &[String], rows: Vec<Row>) -> Self {
         let kind =
             |name: &str| if matches!(name, "null" | "used") { ColumnKind::Boolean } else { ColumnKind::Text };

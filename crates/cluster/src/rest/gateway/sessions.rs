@@ -26,7 +26,7 @@ const MAX_RESULT_BYTES: usize = 1 << 20;
 pub(crate) struct Session {
     user: Option<String>,
     pub(super) sql: Mutex<Box<dyn console::Session>>,
-    /// The oldest first.
+    /// The session's operations, oldest first.
     operations: Mutex<VecDeque<OperationEntry>>,
 }
 
@@ -39,19 +39,19 @@ struct OperationEntry {
 
 /// A JobManager's sessions by handle, each with its last access time.
 pub(crate) struct Sessions {
-    /// What their handles begin with.
+    /// The prefix of this JobManager's session handles.
     mark: String,
     limits: GatewayLimits,
     open: Mutex<BTreeMap<String, (Arc<Session>, Instant)>>,
 }
 
-/// A UUID, as clients take handles to be.
+/// Generates a handle in UUID format, which clients expect.
 fn new_handle() -> String {
     let digits = JobId::random().to_string();
     [0..8, 8..12, 12..16, 16..20, 20..32].map(|part| &digits[part]).join("-")
 }
 
-/// What the handles of a JobManager's sessions begin with: by that others know whose a session is.
+/// The prefix of a JobManager's session handles, from which other JobManagers identify the owner.
 pub(crate) fn mark(job_manager: &str) -> String {
     format!("{:08x}", xxhash_rust::xxh3::xxh3_64(job_manager.as_bytes()) >> 32)
 }
@@ -84,7 +84,7 @@ impl Sessions {
         Ok(handle)
     }
 
-    /// The one that somebody asks for, which is not idle then.
+    /// Looks up a user's session, and resets its idle timer.
     pub(super) fn of(&self, handle: &str, user: Option<&str>) -> Result<Arc<Session>, RestError> {
         let mut open = lock(&self.open);
         let Some((session, asked)) =
@@ -104,7 +104,7 @@ impl Sessions {
         lock(&self.open).remove(handle);
     }
 
-    /// Takes out those that nobody has asked for in too long a time.
+    /// Removes and returns the sessions whose idle timeout has expired.
     pub(crate) fn take_idle(&self, now: Instant) -> Vec<Arc<Session>> {
         let mut idle = Vec::new();
         lock(&self.open).retain(|_, (session, asked)| {
@@ -119,7 +119,7 @@ impl Sessions {
         !self.limits.idleness.is_zero() && unasked > self.limits.idleness
     }
 
-    /// Sees to it that a session can have one more operation.
+    /// Evicts finished operations until the session has room for another.
     pub(super) fn make_room(&self, handle: &JobManagerHandle, session: &Session) -> Result<(), RestError> {
         loop {
             let mut operations = lock(&session.operations);
@@ -127,7 +127,7 @@ impl Sessions {
             if !is_full && operations.iter().map(|kept| kept.bytes).sum::<usize>() <= MAX_RESULT_BYTES {
                 return Ok(());
             }
-            // One that is locked is being asked for.
+            // A locked operation is in use by a request.
             let is_over =
                 |kept: &OperationEntry| kept.operation.try_lock().is_ok_and(|operation| operation.is_over());
             let oldest =
@@ -150,7 +150,7 @@ impl Sessions {
 }
 
 impl Session {
-    /// Takes an operation, and gives its handle.
+    /// Stores an operation, and returns its handle.
     pub(super) fn keep(&self, operation: Operation) -> String {
         let (handle, bytes) = (new_handle(), operation.bytes());
         let operation = Arc::new(Mutex::new(operation));
@@ -163,7 +163,7 @@ impl Session {
         handle
     }
 
-    /// The operation that somebody asks for.
+    /// Looks up an operation by its handle.
     pub(super) fn operation(&self, handle: &str) -> Result<Arc<Mutex<Operation>>, RestError> {
         let mut operations = lock(&self.operations);
         let Some(kept) = operations.iter_mut().find(|kept| kept.handle == handle) else {
@@ -175,7 +175,7 @@ impl Session {
         Ok(kept.operation.clone())
     }
 
-    /// The same, which is none of the session's any more.
+    /// Removes an operation from the session, and returns it.
     pub(super) fn take_operation(&self, handle: &str) -> Result<Arc<Mutex<Operation>>, RestError> {
         let operation = self.operation(handle)?;
         lock(&self.operations).retain(|kept| kept.handle != handle);

@@ -32,7 +32,7 @@ pub(super) fn plan(
     let refused = |StatementError { message, place, is_unfinished }| {
         let place =
             place.map(|(line, column)| format!("At line {line}, column {column}: ")).unwrap_or_default();
-        // By these words Flink's SQL client knows that it has to read more lines.
+        // This text makes Flink's SQL client read more lines.
         let more = if is_unfinished { " (Encountered \"<EOF>\")" } else { "" };
         RestError::bad_request(format!("{place}{message}{more}"))
     };
@@ -58,7 +58,7 @@ pub(super) fn carry_out(
         }
         StatementOutcome::Job { spec, is_awaited } => {
             let job = submit(api, call, spec)?;
-            // A job that is refused leaves no table, and a table that is refused no job.
+            // A rejected job must leave no table behind, and a rejected table no job.
             if let Err(error) = change_catalog(api, call, &changes) {
                 cancel(&api.handle, job)?;
                 return Err(error);
@@ -98,7 +98,7 @@ fn change_catalog(api: &ApiState, call: &RestRequest, changes: &[Change]) -> Res
     Ok(())
 }
 
-/// Writes down who has asked for it, as for other requests.
+/// Records the statement and its client in the journal, like other requests.
 fn note(api: &ApiState, call: &RestRequest, what: &str, job: impl std::fmt::Display) {
     let note = JournalEntry::new(journal::Kind::Request).actor(format!("client {}", call.client));
     api.handle.journal().record(note.job(job).subject(what).reason("in a SQL Gateway session"));
@@ -113,7 +113,8 @@ fn submit(api: &ApiState, call: &RestRequest, spec: JobSpec) -> Result<JobId, Re
     Ok(job)
 }
 
-/// The next statement may be `SHOW JOBS`. The job is submitted, however this ends.
+/// Waits until the job is listed, because the next statement may be `SHOW JOBS`. The submission stands even
+/// on timeout.
 fn await_shown(api: &ApiState, job: JobId) {
     let began = Instant::now();
     while api.handle.job(job).is_ok_and(|job| job.is_none_or(|job| job.submitted_ms == 0))

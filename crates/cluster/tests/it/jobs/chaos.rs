@@ -1,4 +1,4 @@
-//! Processes die, come back and lose each other at random, and the output is what it would have been.
+//! Random crashes, restarts and disconnects must not change a job's output.
 //!
 //! A failing seed is printed; `STREAMKEEPER_SEED=… STREAMKEEPER_FAULTS=… cargo test -p streamkeeper-cluster --test it chaos` runs one
 //! alone, with as many faults as one likes.
@@ -56,7 +56,7 @@ impl World {
                 let manager = self.managers.swap_remove(leader);
                 let session = manager.zookeeper().clone();
                 drop(manager);
-                // The session outlives it, as that of a process that was killed does.
+                // The session outlives the process, as after a kill.
                 std::thread::spawn(move || {
                     std::thread::sleep(Duration::from_secs(1));
                     drop(session);
@@ -89,7 +89,7 @@ impl World {
 
 fn run(seed: u64, faults: usize) {
     let mut cluster = TestCluster::start();
-    // Jobs move to new TaskManagers meanwhile, with every other seed.
+    // For even seeds, jobs also move to new TaskManagers.
     cluster.stabilization = Duration::from_millis(if seed.is_multiple_of(2) { 60 } else { 60_000 });
     let mut world = World {
         managers: vec![cluster.job_manager("jm-a"), cluster.job_manager("jm-b")],
@@ -120,7 +120,7 @@ fn run(seed: u64, faults: usize) {
 }
 
 #[test]
-fn the_output_is_right_whatever_dies() {
+fn output_is_correct_despite_random_failures() {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse().expect("a number"));
     let faults = number("STREAMKEEPER_FAULTS").unwrap_or(10) as usize;
     match number("STREAMKEEPER_SEED") {

@@ -59,9 +59,9 @@ impl TestCluster {
         Self::start_on(StorageOptions::new)
     }
 
-    /// One whose ZooKeeper stores its data so, given a directory.
+    /// Starts a cluster. `storage` builds ZooKeeper's storage options from a directory.
     fn start_on(storage: impl FnOnce(PathBuf) -> StorageOptions) -> Self {
-        // What happened is shown with RUST_LOG set and --nocapture.
+        // To see the log, set RUST_LOG and pass --nocapture.
         let filter = tracing_subscriber::EnvFilter::from_default_env();
         let _ = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).try_init();
         let directory = tempfile::tempdir().unwrap();
@@ -96,7 +96,7 @@ impl TestCluster {
         self.task_manager_with(name, slots, None)
     }
 
-    /// One with one slot, and other options.
+    /// Starts a TaskManager with one slot and custom options.
     pub(crate) fn task_manager_that(
         &self,
         name: &str,
@@ -107,7 +107,7 @@ impl TestCluster {
         TaskManager::start(options, Arc::new(self.numbers.clone())).unwrap()
     }
 
-    /// One whose RPC is within TLS, if so.
+    /// Starts a TaskManager, optionally with TLS for RPC.
     fn task_manager_with(&self, name: &str, slots: usize, tls: Option<TlsSettings>) -> TaskManager {
         let options = self.task_manager_options(name, slots, tls);
         TaskManager::start(options, Arc::new(self.numbers.clone())).unwrap()
@@ -175,7 +175,7 @@ fn placement(job: &JobView) -> Vec<Vec<(u32, String)>> {
     job.vertices.iter().map(subtasks).collect()
 }
 
-/// Waits until a checkpoint completes that had not when this was called.
+/// Waits until another checkpoint completes.
 fn wait_for_checkpoint(handle: &JobManagerHandle) {
     let latest = || job(handle).and_then(|job| job.checkpoints.last().copied()).unwrap_or(0);
     let before = latest();
@@ -186,7 +186,7 @@ pub(crate) fn leads(handle: &JobManagerHandle) -> bool {
     handle.view().unwrap().is_leader
 }
 
-/// Lets the rest be read, and sees that all comes out right.
+/// Releases the remaining input, and verifies the output.
 fn finish(cluster: &TestCluster, handle: &JobManagerHandle) -> JobView {
     cluster.numbers.allow(100 * ALL);
     let job = wait_for_state(handle, JobState::Finished);
@@ -221,7 +221,7 @@ fn a_job_runs_on_two_task_managers_and_finishes() {
 }
 
 #[test]
-fn what_cannot_be_planned_is_refused_and_a_job_waits_for_slots() {
+fn invalid_job_is_rejected_and_valid_job_waits_for_slots() {
     let cluster = TestCluster::start();
     let manager = cluster.job_manager("jm");
     let handle = manager.handle();
@@ -256,7 +256,7 @@ fn a_job_that_is_canceled_stops_and_frees_its_slots() {
 }
 
 #[test]
-fn the_tasks_of_a_task_manager_that_is_gone_go_on_elsewhere() {
+fn tasks_of_a_lost_task_manager_restart_elsewhere() {
     let cluster = TestCluster::start();
     let manager = cluster.job_manager("jm");
     let mut workers = vec![cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
@@ -283,7 +283,7 @@ fn the_tasks_of_a_task_manager_that_is_gone_go_on_elsewhere() {
     assert!(ended.restarts > 0);
 }
 
-/// Runs a job, takes the leader away, and sees that another JobManager takes the job over as it is.
+/// Runs a job, removes the leader, and asserts that another JobManager adopts the job unchanged.
 fn take_over(take_away: impl FnOnce(JobManager) -> Option<JobManager>) {
     let cluster = TestCluster::start();
     let first = cluster.job_manager("first");
@@ -323,7 +323,7 @@ fn a_leader_that_leaves_is_replaced_and_no_task_restarts() {
 #[test]
 fn a_leader_that_is_dead_is_deposed_before_its_session_ends_and_no_task_restarts() {
     take_over(|leader| {
-        // The session goes on.
+        // Keep the session alive.
         let session = leader.zookeeper().clone();
         drop(leader);
         std::mem::forget(session);
@@ -340,7 +340,7 @@ fn a_leader_that_has_lost_its_session_steps_down_and_no_task_restarts() {
 }
 
 #[test]
-fn a_zookeeper_that_is_away_for_a_while_restarts_nothing() {
+fn temporary_zookeeper_outage_restarts_nothing() {
     let mut cluster = TestCluster::start();
     let manager = cluster.job_manager("jm");
     let _workers = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
@@ -427,14 +427,14 @@ fn small_jobs_spread_over_a_new_task_manager_and_then_stay() {
         views().iter().filter(|job| placement(job).iter().flatten().all(|(_, w)| w == second.id())).count()
     };
     wait_for("two jobs have moved", || moved() == 2 && moves() == 2);
-    // Another one changes nothing: there is no more than one slot's difference.
+    // A third TaskManager causes no move, because slot counts differ by at most one.
     let _third = cluster.task_manager("c", 1);
     std::thread::sleep(4 * cluster.stabilization);
     assert_eq!((moved(), moves()), (2, 2));
 }
 
 #[test]
-fn sources_pause_without_leader_and_zookeeper_and_then_go_on() {
+fn sources_pause_without_leader_and_zookeeper_and_then_resume() {
     let mut cluster = TestCluster::start();
     cluster.grace = Duration::from_millis(300);
     let manager = cluster.job_manager("jm");
@@ -469,7 +469,7 @@ fn transactions(cluster: &TestCluster) -> i64 {
 }
 
 #[test]
-fn zookeeper_is_written_to_as_little_as_was_promised() {
+fn zookeeper_writes_stay_within_their_budget() {
     let cluster = TestCluster::start();
     let first = cluster.job_manager("first");
     let _workers = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
@@ -503,8 +503,9 @@ fn zookeeper_is_written_to_as_little_as_was_promised() {
     wait_for("the other leads", || leads(&second.handle()));
     wait_for_tasks(&second.handle());
     finish(&cluster, &second.handle());
-    // The session's end and the next leadership; a checkpoint of the new leader, the last one, and the result. A
-    // leadership that begins twice, since the leader is gone in two ways, fails the second time, and that has a number, too.
+    // Five transactions: the session's close, the new leadership, the new leader's checkpoint, the final
+    // checkpoint, and the result. If the old leader's exit is detected in two ways, the second takeover fails
+    // but also consumes a zxid.
     let cost = transactions(&cluster) - before;
     assert!((5..=6).contains(&cost), "{cost} from one leader to the next, and to the end");
 }
@@ -528,7 +529,7 @@ fn a_zookeeper_whose_disk_is_full_for_a_while_ends_no_job() {
     wait_for("it says why it waits", || {
         manager.handle().cluster().trouble().is_some_and(|told| told.contains("its disk is full"))
     });
-    // A task dies, and its new place cannot be written down yet.
+    // A task dies, and its new assignment cannot be persisted yet.
     let worker = before.vertices[0].subtasks[0].worker.clone();
     workers.retain(|kept| *kept.id() != worker);
     wait_for("it is seen", || {
@@ -542,7 +543,7 @@ fn a_zookeeper_whose_disk_is_full_for_a_while_ends_no_job() {
 }
 
 #[test]
-fn a_process_that_has_the_port_of_the_leader_before_it_does_not_wait_for_its_session() {
+fn process_on_the_previous_leaders_port_does_not_wait_for_session_expiry() {
     let cluster = TestCluster::start();
     let first = cluster.job_manager("jm");
     wait_for("a leader", || leads(&first.handle()));

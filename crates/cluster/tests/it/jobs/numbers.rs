@@ -1,4 +1,5 @@
-//! A job whose output is known: numbers, counted by key, into a sink that commits. It reads as far as the test lets it.
+//! A job whose output is known: numbers, counted by key, into a sink that commits. It reads as far as the
+//! test lets it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -36,17 +37,17 @@ pub(crate) const ALL: u64 = SPLITS * PER_SPLIT;
 pub(crate) struct Numbers {
     /// How many numbers may still be read.
     pub(crate) allowed: Arc<AtomicU64>,
-    /// How many have been.
+    /// How many numbers have been read.
     pub(crate) read: Arc<AtomicU64>,
     committed: Arc<Mutex<BTreeMap<String, Rows>>>,
-    /// Whoever writes waits for this.
+    /// Holding this lock blocks the sink's writers.
     pub(crate) target: Arc<Mutex<()>>,
-    /// Why nothing can be planned.
+    /// If it is set, planning fails with this error.
     pub(crate) unplannable: Arc<Mutex<Option<PlanError>>>,
 }
 
 impl Numbers {
-    /// Lets so many more be read.
+    /// Allows the sources to read `more` further numbers.
     pub(crate) fn allow(&self, more: u64) {
         self.allowed.fetch_add(more, Ordering::SeqCst);
     }
@@ -105,8 +106,9 @@ impl Numbers {
     }
 }
 
-/// `query` has a client that fetches its rows, `wrong` cannot be planned, `fails` does so when it starts, `unlike` has other state; everything else is the job, with the parallelism
-/// of its spec.
+/// The job's name selects the behaviour: `query` has a client that fetches its rows, `wrong` cannot be
+/// planned, `fails` fails at startup, and `unlike` has incompatible state. Any other name is the normal job,
+/// with its spec's parallelism.
 impl Planner for Numbers {
     fn plan(&self, spec: &JobSpec) -> Result<JobPlan, PlanError> {
         if let Some(error) = &*self.unplannable.lock().unwrap() {
@@ -163,7 +165,7 @@ impl Source<Pairs> for Numbers {
 }
 
 struct Reader {
-    /// Id, next and end.
+    /// Each split's id, next number and end.
     splits: Vec<(String, u64, u64)>,
     numbers: Numbers,
 }
@@ -256,7 +258,7 @@ impl Operator<Pairs, Pairs> for CountPerKey {
     }
 }
 
-/// A transaction that is committed twice is the same commit.
+/// Commits are idempotent.
 impl Committer for Numbers {
     fn commit(&self, committables: &[Committable]) -> OperatorResult<()> {
         for committable in committables {
@@ -331,5 +333,5 @@ pub(crate) fn spec(name: &str, parallelism: u32) -> JobSpec {
     }
 }
 
-/// How long a test waits for what must come.
+/// The timeout for expected events.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(40);

@@ -27,7 +27,7 @@ fn leader(cluster: &TestCluster, shared: &Path) -> JobManager {
     manager
 }
 
-/// Runs a job at parallelism 2 that has completed one checkpoint. Returns the directory of that.
+/// Runs a job at parallelism 2 that has completed one checkpoint. Returns the checkpoint's directory.
 fn run(cluster: &TestCluster, handle: &JobManagerHandle) -> PathBuf {
     cluster.numbers.allow(ALL / 3);
     handle.submit(JOB, quiet(&[])).unwrap();

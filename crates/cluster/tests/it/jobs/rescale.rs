@@ -1,4 +1,4 @@
-//! A running job goes from one parallelism to another, under leaders that change meanwhile: each number is committed once.
+//! Rescales a running job across leader changes. Each number must be committed once.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ fn wait_for_parallelism(handle: &JobManagerHandle, parallelism: u32) -> JobView 
 }
 
 #[test]
-fn a_job_goes_up_and_down_and_waits_for_slots() {
+fn job_scales_up_and_down_and_waits_for_slots() {
     let cluster = TestCluster::start();
     let manager = cluster.job_manager("jm");
     let handle = manager.handle();
@@ -49,7 +49,7 @@ fn a_job_goes_up_and_down_and_waits_for_slots() {
 }
 
 #[test]
-fn a_job_that_lacks_slots_goes_down_to_those_that_there_are() {
+fn job_without_enough_slots_can_scale_down_to_the_available_ones() {
     let cluster = TestCluster::start();
     let manager = cluster.job_manager("jm");
     let handle = manager.handle();
@@ -69,7 +69,7 @@ fn a_job_that_lacks_slots_goes_down_to_those_that_there_are() {
 }
 
 #[test]
-fn whoever_leads_sees_to_what_is_wanted() {
+fn requested_rescale_survives_leader_changes() {
     let cluster = TestCluster::start();
     let mut managers = vec![cluster.job_manager("jm-0"), cluster.job_manager("jm-1")];
     let _workers = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
@@ -88,7 +88,7 @@ fn whoever_leads_sees_to_what_is_wanted() {
         cluster.numbers.allow(ALL / 40);
         let at = leader(&managers);
         managers[1 - at].handle().rescale(JOB, parallelism).unwrap();
-        // Sooner or later, or not at all, while it goes on.
+        // In most rounds, stop the leader at a varying point of the rescale.
         if round % 4 != 3 {
             std::thread::sleep(Duration::from_millis(round as u64 * 9));
             managers.remove(at).stop();

@@ -35,7 +35,7 @@ fn job_manager(cluster: &TestCluster, name: &str, tls: Option<TlsSettings>) -> J
 }
 
 #[test]
-fn a_job_runs_within_tls_and_is_adopted_within_it() {
+fn job_runs_and_is_adopted_over_tls() {
     let cluster = TestCluster::start();
     let directory = tempfile::tempdir().unwrap();
     let ours = authority();
@@ -56,7 +56,7 @@ fn a_job_runs_within_tls_and_is_adopted_within_it() {
 }
 
 #[test]
-fn who_has_no_certificate_of_the_same_authority_does_not_get_through() {
+fn peer_without_a_trusted_certificate_cannot_connect() {
     let cluster = TestCluster::start();
     let directory = tempfile::tempdir().unwrap();
     let (ours, theirs) = (authority(), authority());

@@ -1,5 +1,4 @@
-//! A running job goes from one version to another, and back when that fails, under leaders that change meanwhile: each number is committed
-//! once.
+//! Upgrades and rolls back a running job across leader changes. Each number must be committed once.
 
 use std::time::Duration;
 
@@ -16,7 +15,7 @@ fn wish(cluster: &TestCluster, id: &str, spec: JobSpec) -> UpgradeRequest {
     UpgradeRequest { id: id.into(), spec, parallelism: 0, savepoint_directory }
 }
 
-/// How an upgrade ends.
+/// Waits for an upgrade's final status.
 fn outcome(handle: &JobManagerHandle, id: &str) -> UpgradeStatus {
     let look = || job(handle).and_then(|job| job.upgrade).filter(|last| last.id == id && last.has_ended());
     wait_for(&format!("the end of upgrade {id}"), || look().is_some());
@@ -24,7 +23,7 @@ fn outcome(handle: &JobManagerHandle, id: &str) -> UpgradeStatus {
 }
 
 #[test]
-fn a_job_goes_on_with_another_version_and_at_its_parallelism() {
+fn upgrade_changes_the_version_and_keeps_the_current_parallelism() {
     let cluster = TestCluster::start();
     let manager = cluster.job_manager("jm");
     let handle = manager.handle();
@@ -59,7 +58,7 @@ fn a_job_goes_on_with_another_version_and_at_its_parallelism() {
 }
 
 #[test]
-fn what_does_not_fit_is_refused_and_nothing_stops() {
+fn incompatible_upgrade_is_rejected_without_stopping_the_job() {
     let cluster = TestCluster::start();
     let manager = cluster.job_manager("jm");
     let handle = manager.handle();
@@ -70,7 +69,7 @@ fn what_does_not_fit_is_refused_and_nothing_stops() {
     assert!(none.contains("there is no job"), "{none}");
     handle.submit(JOB, spec("numbers", 2)).unwrap();
     wait_for_tasks(&handle);
-    // Then its latest checkpoint holds counts.
+    // After a commit, the latest checkpoint contains counts.
     wait_for("something committed", || cluster.numbers.committed() > 0);
     let refused = |spec: JobSpec| handle.upgrade(JOB, wish(&cluster, "x", spec)).unwrap_err().to_string();
     assert!(refused(spec("wrong", 2)).contains("there is no such table"));
@@ -78,7 +77,7 @@ fn what_does_not_fit_is_refused_and_nothing_stops() {
     assert!(unlike.contains("`counts`") && unlike.contains("--allow-non-restored-state"), "{unlike}");
     let large = JobSpec { statements: vec!["x".repeat(200 << 10)], ..spec("second", 2) };
     assert!(refused(large).contains("at most 196608 bytes"));
-    // There it is too late to be refused at once.
+    // This error is detected only after the request is accepted.
     let nowhere = UpgradeRequest {
         savepoint_directory: "/proc/nowhere".into(),
         ..wish(&cluster, "y", spec("second", 2))
@@ -106,7 +105,7 @@ fn what_does_not_fit_is_refused_and_nothing_stops() {
 }
 
 #[test]
-fn a_version_that_fails_makes_room_for_the_old_one() {
+fn failing_version_is_rolled_back() {
     let cluster = TestCluster::start();
     let manager = cluster.job_manager("jm");
     let handle = manager.handle();
@@ -115,7 +114,7 @@ fn a_version_that_fails_makes_room_for_the_old_one() {
     wait_for("a leader", || leads(&handle));
     handle.submit(JOB, spec("numbers", 2)).unwrap();
     wait_for_tasks(&handle);
-    // One that is started again and again, and one that fails for good.
+    // One version keeps restarting, and the other fails permanently.
     let mut once = spec("fails", 2);
     once.configuration.insert("restart-strategy.type".into(), "none".into());
     for (id, failing) in [("often", spec("fails", 2)), ("once", once)] {
@@ -133,7 +132,7 @@ fn a_version_that_fails_makes_room_for_the_old_one() {
 }
 
 #[test]
-fn whoever_leads_has_one_version_or_the_other() {
+fn upgrade_is_atomic_across_leader_changes() {
     let cluster = TestCluster::start();
     let mut managers = vec![cluster.job_manager("jm-0"), cluster.job_manager("jm-1")];
     let _workers = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
@@ -155,7 +154,7 @@ fn whoever_leads_has_one_version_or_the_other() {
             (leader(&managers), if round % 3 == 0 { "fails".into() } else { format!("version-{round}") });
         let id = format!("upgrade-{round}");
         assert!(managers[at].handle().upgrade(JOB, wish(&cluster, &id, spec(&name, 3))).unwrap());
-        // Sooner or later, or not at all, while it goes on.
+        // In most rounds, stop the leader at a varying point of the upgrade.
         if round % 4 != 3 {
             std::thread::sleep(Duration::from_millis(round * 13));
             managers.remove(at).stop();

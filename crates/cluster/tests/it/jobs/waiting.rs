@@ -1,4 +1,4 @@
-//! Jobs that a leader cannot take over just now, and documents that a hand with a ZooKeeper shell has changed.
+//! Jobs that a leader temporarily cannot recover, and documents that were edited in a ZooKeeper shell.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -39,7 +39,7 @@ fn wait_until_it_reads_on(cluster: &TestCluster) {
     wait_for("it reads on", || cluster.numbers.read.load(Ordering::SeqCst) > read);
 }
 
-/// The job goes on with all its tasks, and ends as it should.
+/// Asserts that the job keeps all its tasks, and finishes correctly.
 fn goes_on(cluster: &TestCluster, handle: &JobManagerHandle, before: &Placement) {
     wait_for_checkpoint(handle);
     let running = wait_for_tasks(handle);
@@ -47,13 +47,13 @@ fn goes_on(cluster: &TestCluster, handle: &JobManagerHandle, before: &Placement)
     assert_eq!(finish(cluster, handle).restarts, 0);
 }
 
-/// How many events tell of a document that is not valid, and are like this.
+/// Counts the invalid-document events that match `like`.
 fn refused(handle: &JobManagerHandle, like: impl Fn(&ClusterEvent) -> bool) -> usize {
     let events = handle.journal().select(&EventFilter::default());
     events.iter().filter(|event| event.kind == Kind::JobDocumentRefused && like(event)).count()
 }
 
-/// Writes a document of the job, as a shell does; gives what it held.
+/// Overwrites a job's document, as a ZooKeeper shell would. Returns the previous content.
 fn write(manager: &JobManager, part: JobPart, text: &[u8]) -> Vec<u8> {
     let path = Layout::default().job_document(&JOB.to_string(), part);
     block_on(async {
@@ -101,14 +101,14 @@ fn a_job_that_cannot_be_planned_can_be_canceled() {
 }
 
 #[test]
-fn a_job_whose_checkpoints_are_away_for_a_while_goes_on_from_them() {
+fn job_resumes_from_temporarily_unavailable_checkpoints() {
     let cluster = TestCluster::start();
     let [lost, _other] = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
     let (manager, _) = run(&cluster);
     let (checkpoints, away) =
         (cluster.directory.path().join("checkpoints"), cluster.directory.path().join("away"));
     std::fs::rename(&checkpoints, &away).unwrap();
-    // So that nobody makes a new directory.
+    // A file at this path prevents the directory from being recreated.
     std::fs::write(&checkpoints, "").unwrap();
     // Healthy tasks would keep running, and need no checkpoint.
     drop(lost);
@@ -120,7 +120,7 @@ fn a_job_whose_checkpoints_are_away_for_a_while_goes_on_from_them() {
 }
 
 #[test]
-fn a_spec_that_a_shell_has_changed_is_put_back() {
+fn manually_edited_spec_is_restored() {
     let cluster = TestCluster::start();
     let _workers = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
     let (manager, before) = run(&cluster);
@@ -135,11 +135,11 @@ fn a_spec_that_a_shell_has_changed_is_put_back() {
 }
 
 #[test]
-fn a_leader_that_finds_a_damaged_spec_lets_the_tasks_run_on_until_it_is_repaired() {
+fn corrupt_spec_leaves_the_tasks_running_until_it_is_repaired() {
     let cluster = TestCluster::start();
     let _workers = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
     let (first, before) = run(&cluster);
-    // Nobody leads, and nobody knows what it was.
+    // Without a leader, no process knows the original spec.
     let shell = first.zookeeper().clone();
     drop(first);
     let path = Layout::default().job_document(&JOB.to_string(), JobPart::Spec);
@@ -156,7 +156,7 @@ fn a_leader_that_finds_a_damaged_spec_lets_the_tasks_run_on_until_it_is_repaired
 }
 
 #[test]
-fn a_wish_that_cannot_be_understood_is_told() {
+fn malformed_desired_document_is_reported() {
     let cluster = TestCluster::start();
     let _workers = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
     let (manager, before) = run(&cluster);

@@ -1,4 +1,4 @@
-//! Whatever is asked, the answer is JSON with the right status, and the server goes on.
+//! Every invalid request gets a JSON response with the right status, and the server keeps running.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -15,7 +15,7 @@ use crate::jobs::{TestCluster, wait_for};
 const UNKNOWN: &str = "0123456789abcdef0123456789abcdef";
 
 #[test]
-fn what_is_not_there_or_makes_no_sense_is_refused() {
+fn unknown_resources_and_malformed_requests_are_rejected() {
     let cluster = TestCluster::start();
     let logs = cluster.directory.path().join("log");
     std::fs::create_dir(&logs).unwrap();
@@ -36,14 +36,14 @@ fn what_is_not_there_or_makes_no_sense_is_refused() {
             assert!(head.contains("content-type: application/json; charset=utf-8"), "{path}: {answer:?}");
             (answer.status, answer.error())
         });
-        // Times of a submission differ, and so does what becomes of them when they are compressed.
+        // Ignore digits: submission times differ, and so do the compressed sizes.
         let alike = |text: &str| text.chars().filter(|c| !c.is_ascii_digit()).collect::<String>();
         let [(status, error), (other_status, other)] = &told;
         assert_eq!((status, alike(error)), (other_status, alike(other)), "{method} {path}: whoever is asked");
         told[0].clone()
     };
 
-    // Ids.
+    // Malformed ids.
     for id in ["xyz", "0123", &"g".repeat(32), "%ff", "..%2f..", &"a".repeat(5000)] {
         let (status, error) = refused("GET", &format!("/jobs/{id}"), b"");
         assert_eq!((status, error.contains("parse") || error.contains("UTF-8")), (400, true), "{error}");
@@ -71,7 +71,7 @@ fn what_is_not_there_or_makes_no_sense_is_refused() {
     assert_eq!(refused("GET", "/taskmanagers/nobody/log", b"").0, 404);
     assert_eq!(refused("GET", &format!("/v1/streamkeeper/jobs/{UNKNOWN}"), b"").0, 404);
 
-    // Paths, methods and parameters.
+    // Invalid paths, methods and parameters.
     let nowhere = refused("GET", "/nonexistent", b"");
     assert_eq!(nowhere, (404, "Unable to load requested file /nonexistent.".into()));
     assert_eq!(refused("POST", "/v1/nonexistent/x", b"{}").0, 404);
@@ -84,7 +84,7 @@ fn what_is_not_there_or_makes_no_sense_is_refused() {
     assert_eq!(refused("DELETE", "/cluster", b"").0, 501);
     assert_eq!(refused("GET", "/cluster", b""), (404, "Unable to load requested file /cluster.".into()));
 
-    // Bodies.
+    // Malformed bodies.
     let jobs = "/v1/streamkeeper/jobs";
     for body in ["", "{", "[]", "null", "{}", "{\"spec\": 1}", "{\"spec\": {\"name\": 1}}", "\u{fffd}"] {
         let (status, error) = refused("POST", jobs, body.as_bytes());
@@ -108,24 +108,24 @@ fn what_is_not_there_or_makes_no_sense_is_refused() {
     assert_eq!(refused("POST", jobs, large.to_string().as_bytes()).0, 400, "no document is so large");
     assert_eq!(get_json(at, "/jobs"), json!({ "jobs": [] }), "nothing of it was taken");
 
-    // What is no HTTP, and nothing at all.
+    // Input that is not HTTP, and empty input.
     let mut stream = TcpStream::connect(at).unwrap();
     stream.write_all(b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03\r\n\r\n").unwrap();
     assert_eq!(read(stream).status, 400);
-    // Who says nothing holds nobody up.
+    // Silent connections do not block other clients.
     let _silent: Vec<TcpStream> = (0..50).map(|_| TcpStream::connect(at).unwrap()).collect();
     assert_eq!(get(at, "/overview").status, 200);
 }
 
 #[test]
-fn connections_on_which_nothing_happens_are_closed() {
+fn idle_connections_are_closed() {
     let cluster = TestCluster::start();
     let options = RestOptions { idleness_timeout: Duration::from_millis(50), ..RestOptions::default() };
     let served = Served::with(&cluster, "jm", options);
     served.wait_to_lead();
-    // More than there are places.
+    // Exceed the connection limit.
     let silent: Vec<TcpStream> = (0..300).map(|_| TcpStream::connect(served.address()).unwrap()).collect();
-    // They make room, also for one who is slow himself.
+    // Idle connections are evicted, even for a slow client.
     wait_for("an answer", || {
         let mut stream = TcpStream::connect(served.address()).unwrap();
         let sent = stream.write_all(b"GET /overview HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
@@ -135,7 +135,7 @@ fn connections_on_which_nothing_happens_are_closed() {
     half.write_all(b"POST /v1/streamkeeper/jobs HTTP/1.1\r\nHost: x\r\nContent-Length: 10\r\n\r\n{").unwrap();
     for mut stream in silent.into_iter().chain([half]) {
         stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-        // The end, or an answer that says so and the end.
+        // The server closes the connection, possibly after an error response.
         let end = stream.read_to_end(&mut Vec::new());
         assert!(end.as_ref().map_or_else(|e| e.kind() == ErrorKind::ConnectionReset, |_| true), "{end:?}");
     }

@@ -1,4 +1,4 @@
-//! A client of HTTP/1.1, as plain as can be: one request a connection.
+//! A minimal HTTP/1.1 client, with one request per connection.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-/// An answer.
+/// An HTTP response.
 #[derive(Debug)]
 pub(super) struct Answer {
     pub(super) status: u16,
@@ -32,7 +32,7 @@ pub(super) fn get(address: SocketAddr, path: &str) -> Answer {
     send(address, "GET", path, b"")
 }
 
-/// The JSON of an answer that must be good.
+/// Sends a GET request that must succeed, and returns its JSON body.
 pub(super) fn json(address: SocketAddr, path: &str) -> Value {
     let answer = get(address, path);
     assert_eq!(answer.status, 200, "{path}: {answer:?}");
@@ -43,7 +43,7 @@ pub(super) fn send(address: SocketAddr, method: &str, path: &str, body: &[u8]) -
     send_with(address, method, path, "", body)
 }
 
-/// With more headers, each with its line's end.
+/// Sends a request with extra headers, each terminated by CRLF.
 pub(super) fn send_with(address: SocketAddr, method: &str, path: &str, headers: &str, body: &[u8]) -> Answer {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
@@ -52,17 +52,17 @@ pub(super) fn send_with(address: SocketAddr, method: &str, path: &str, headers: 
         body.len()
     );
     stream.write_all(head.as_bytes()).unwrap();
-    // Who does not want all of it may close earlier.
+    // The server may close the connection before it has read the whole body.
     let _ = stream.write_all(body);
     read(stream)
 }
 
-/// Reads an answer to the end of the connection.
+/// Reads a response until the connection closes.
 pub(super) fn read(stream: TcpStream) -> Answer {
     try_read(stream).expect("an answer")
 }
 
-/// The same; `None`: the connection ends before there is any.
+/// Reads a response. Returns `None` if the connection closes without one.
 pub(super) fn try_read(mut stream: TcpStream) -> Option<Answer> {
     let mut bytes = Vec::new();
     let _ = stream.read_to_end(&mut bytes);

@@ -1,4 +1,4 @@
-//! Clients that send nothing more but listen, and browsers.
+//! Clients that half-close their connection, and browsers.
 
 use std::io::Write;
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -10,7 +10,7 @@ use super::client::{Answer, json as get_json, read};
 use super::leader::Served;
 use crate::jobs::{TestCluster, wait_for};
 
-/// Sends all of a request, and then closes the side that it sends on.
+/// Sends a request, and then shuts down the write side of the connection.
 fn ask(address: SocketAddr, method: &str, path: &str, headers: &str) -> Answer {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
@@ -30,7 +30,7 @@ fn both(cluster: &TestCluster) -> [Served; 2] {
 }
 
 #[test]
-fn who_sends_nothing_more_is_answered() {
+fn half_closed_connection_gets_a_response() {
     let cluster = TestCluster::start();
     let both = both(&cluster);
     for served in &both {
@@ -44,7 +44,7 @@ fn who_sends_nothing_more_is_answered() {
 }
 
 #[test]
-fn pages_of_other_servers_are_refused_and_the_own_one_is_not() {
+fn cross_origin_requests_are_rejected_and_same_origin_ones_accepted() {
     let cluster = TestCluster::start();
     let both = both(&cluster);
     for served in &both {
@@ -62,7 +62,7 @@ fn pages_of_other_servers_are_refused_and_the_own_one_is_not() {
             format!("Host: {at}\r\nOrigin: http://{at}\r\nSec-Fetch-Site: same-origin"),
             format!("Host: {at}"),
         ] {
-            // It comes as far as to be read.
+            // Status 400 shows that the request reached the body parser.
             let taken = ask(at, "POST", "/v1/streamkeeper/jobs", &marks);
             assert_eq!(taken.status, 400, "{marks}: {taken:?}");
         }

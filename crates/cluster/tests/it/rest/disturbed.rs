@@ -1,4 +1,4 @@
-//! Disturbed jobs: the first alert names the cause, and nothing else is red.
+//! Jobs under faults: the first alert names the root cause, and no other root cause fires.
 
 use std::net::SocketAddr;
 
@@ -17,12 +17,12 @@ fn post(at: SocketAddr, path: &str, body: &Value) -> Value {
     answer.json()
 }
 
-/// Alerts begin and end without a delay.
+/// Makes alerts fire and resolve without delay.
 fn hurry(at: SocketAddr) {
     let soon = json!({ "for": "0 s" });
     let rules = json!({
         "task-hangs": { "threshold": 1 }, "slots": soon, "back-pressure": soon, "taskmanager-lost": soon,
-        // Of the job's 20 ms.
+        // The threshold is a multiple of the job's checkpoint interval of 20 ms.
         "no-checkpoint": { "threshold": 50, "for": "0 s" },
     });
     post(at, ALERTS, &json!({ "change": { "rules": rules, "settle": "0 s" } }));
@@ -36,7 +36,7 @@ fn run(at: SocketAddr, name: &str, parallelism: u32, details: Value) -> String {
     submitted["jobid"].as_str().unwrap().to_owned()
 }
 
-/// Waits until the one cause is of this rule, and gives it.
+/// Waits until the only root cause has this rule, and returns it.
 fn cause(at: SocketAddr, rule: &str) -> Value {
     let mut causes = Value::Null;
     wait_for(rule, || {
@@ -51,7 +51,7 @@ fn wait_for_peace(at: SocketAddr) {
 }
 
 #[test]
-fn a_database_that_hangs_and_a_lost_task_manager_are_the_one_cause_that_is_told() {
+fn hung_database_and_lost_task_manager_each_raise_one_root_cause() {
     let cluster = TestCluster::start();
     let served = Served::watching(&cluster, "jm");
     let at = served.address();
@@ -76,7 +76,7 @@ fn a_database_that_hangs_and_a_lost_task_manager_are_the_one_cause_that_is_told(
     drop(hangs);
     wait_for_peace(at);
 
-    // A person's query that fails is no affair of the night.
+    // A failed interactive query must not raise an alert.
     let query = run(at, "fails", 1, json!({ "query": true }));
     drop(workers.remove(0));
     wait_for("the job that has lost its slots", || cause(at, "taskmanager-lost")["brings"]["slots"] == 1);

@@ -1,4 +1,4 @@
-//! What a leader answers, and what a standby has it answer.
+//! Requests to the leader, sent directly or forwarded by a standby.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ impl Served {
         Self::of_both(cluster, options, RestOptions::default())
     }
 
-    /// One that watches for alerts.
+    /// Starts a JobManager with alerting.
     pub(super) fn watching(cluster: &TestCluster, name: &str) -> Self {
         let mut served = Self::start(cluster, name);
         let alerts = Alerts::start(served.manager.handle(), AlertOptions::default()).unwrap();
@@ -121,7 +121,7 @@ fn a_job_is_submitted_seen_and_canceled() {
 }
 
 #[test]
-fn a_standby_has_the_leader_answer_and_says_when_there_is_none() {
+fn standby_forwards_to_the_leader_or_reports_that_there_is_none() {
     let cluster = TestCluster::start();
     let first = Served::start(&cluster, "first");
     first.wait_to_lead();
@@ -145,7 +145,7 @@ fn a_standby_has_the_leader_answer_and_says_when_there_is_none() {
     let by = "X-Streamkeeper-Forwarded-By: third\r\n";
     let said = send_with(second.address(), "GET", "/overview", by, b"");
     assert_eq!(said.status, 200, "anybody can say that: {said:?}");
-    // As a JobManager that cannot read the cluster's key.
+    // Act as a JobManager that cannot read the cluster's key.
     let hopped =
         send_with(second.address(), "GET", "/overview", &format!("{by}X-Streamkeeper-Proof: none\r\n"), b"");
     assert_eq!(
@@ -154,7 +154,7 @@ fn a_standby_has_the_leader_answer_and_says_when_there_is_none() {
         "one hop: {hopped:?}"
     );
 
-    // Its REST API ends before anybody else leads.
+    // The leader's REST API stops before another leader is elected.
     let Served { manager, rest } = first;
     drop(rest);
     let nobody = get(second.address(), "/overview");
@@ -165,7 +165,7 @@ fn a_standby_has_the_leader_answer_and_says_when_there_is_none() {
 }
 
 #[test]
-fn what_has_failed_is_shown_and_what_was_restored() {
+fn failures_and_restored_checkpoints_are_reported() {
     let cluster = TestCluster::start();
     let served = Served::start(&cluster, "jm");
     let at = served.address();
@@ -201,7 +201,7 @@ fn what_has_failed_is_shown_and_what_was_restored() {
 }
 
 #[test]
-fn the_pages_of_a_job_that_has_ended_stay_also_under_another_leader() {
+fn ended_job_details_survive_a_leader_change() {
     let cluster = TestCluster::start();
     let first = Served::start(&cluster, "first");
     first.wait_to_lead();

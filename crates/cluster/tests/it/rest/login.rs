@@ -1,4 +1,4 @@
-//! Who is let in, as what, and what is written down of it.
+//! Authentication, roles and the audit log.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -13,7 +13,7 @@ use super::client::{Answer, send_with};
 use super::leader::Served;
 use crate::jobs::{TestCluster, wait_for};
 
-/// Of the password `open sesame`, by few rounds.
+/// The hash of the password `open sesame`, with a low iteration count.
 const KEPT: &str = "$pbkdf2-sha256$1000$c2FsdCtzYWx0$SoqmdMTLvsmM9wUU9DXdbzV85NZuqE3dykxvpqL6bpQ";
 
 const ROLES: [&str; 3] = ["see", "operate", "administer"];
@@ -26,7 +26,7 @@ fn options(directory: &Path, name: &str) -> RestOptions {
     RestOptions { access: Some(Arc::new(access)), audit: Some(audit), ..RestOptions::default() }
 }
 
-/// An answer to somebody who logs in so; `None`: who does not.
+/// Sends a request with these credentials, if any.
 fn ask(at: SocketAddr, method: &str, path: &str, login: Option<&str>) -> Answer {
     use base64::Engine;
     let basic = |login| base64::engine::general_purpose::STANDARD.encode(login);
@@ -50,7 +50,7 @@ fn each_path_needs_its_role_at_the_leader_and_at_a_standby() {
     let mut paths: Vec<(String, String)> = Vec::new();
     for (path, methods) in document["paths"].as_object().unwrap() {
         let path = path.replace("{jobid}", &"0".repeat(32)).replace("{scope}", "shared/rules");
-        // Beside the methods stands what all of them have.
+        // `parameters` is not a method: it holds the parameters that all methods share.
         let methods = methods.as_object().unwrap().keys().filter(|method| *method != "parameters");
         paths.extend(methods.map(|method| (method.to_uppercase(), path.clone())));
     }
@@ -84,7 +84,7 @@ fn each_path_needs_its_role_at_the_leader_and_at_a_standby() {
     let refused = ask(leader.address(), "GET", "/jobs", None);
     assert!(refused.head.to_ascii_lowercase().contains("www-authenticate: basic"), "{refused:?}");
     assert!(refused.error().contains("Authentication required"), "{refused:?}");
-    // Whoever asks for events gets those of all JobManagers.
+    // A request for events returns those of all JobManagers.
     let events = ask(standby.address(), "GET", "/v1/streamkeeper/events", Some(&as_role("see"))).json();
     assert_eq!((events["jobmanagers"].as_array().unwrap().len(), &events["missing"]), (2, &json!([])));
     let actors = events["events"].as_array().unwrap().iter().filter_map(|event| event["actor"].as_str());
@@ -97,7 +97,7 @@ fn each_path_needs_its_role_at_the_leader_and_at_a_standby() {
     let forwarded = lines("first.audit").into_iter().find(|line| line["forwarded_for"].is_string()).unwrap();
     assert!(forwarded["user"].is_string() && forwarded["status"].is_u64(), "{forwarded}");
     let refused = |line: &Value| line["user"] == "see" && line["role"] == "see" && line["status"] == 403;
-    // What was refused has a file of its own, with those who gave a wrong password.
+    // Rejected requests, including those with a wrong password, go to a separate file.
     let of_standby = lines("second.refused.audit");
     assert!(of_standby.iter().any(refused));
     assert!(of_standby.iter().any(|line| line["user"] == "see" && line["status"] == 401));
@@ -106,7 +106,7 @@ fn each_path_needs_its_role_at_the_leader_and_at_a_standby() {
 }
 
 #[test]
-fn users_are_followed_while_the_api_is_served() {
+fn users_file_is_reloaded_while_the_api_is_served() {
     let cluster = TestCluster::start();
     let directory = tempfile::tempdir().unwrap();
     let served = Served::with(&cluster, "jm", options(directory.path(), "audit"));

@@ -1,4 +1,4 @@
-//! What has happened, and what was logged.
+//! The event journal and log endpoints.
 
 use std::fs;
 
@@ -19,7 +19,7 @@ fn kinds(events: &Value) -> Vec<&str> {
 }
 
 #[test]
-fn events_of_all_job_managers_are_told_by_any_of_them_in_order() {
+fn any_job_manager_returns_the_events_of_all_in_order() {
     let cluster = TestCluster::start();
     let first = Served::start(&cluster, "first");
     first.wait_to_lead();
@@ -72,7 +72,7 @@ fn events_of_all_job_managers_are_told_by_any_of_them_in_order() {
     assert_eq!(events(&format!("since={}", i64::MAX))["events"], json!([]));
     assert_eq!(kinds(&events("local=true")), ["jobmanager-started"], "the standby's own");
 
-    // The leader's journal goes with it; the next leader's tells what it saw.
+    // The leader's journal is lost with it. The next leader's journal has its own observations.
     let Served { manager, rest } = first;
     manager.stop();
     drop(rest);
@@ -104,7 +104,7 @@ fn a_journal_outlives_its_process() {
     let second = start("second");
     second.wait_to_lead();
     let told = get_json(second.address(), EVENTS);
-    // Whether the second finds the first's port closed before it has left is a matter of luck.
+    // Whether the second JobManager detects the first one's closed port before it resigns is a race.
     let mut told_kinds = kinds(&told);
     told_kinds.retain(|kind| *kind != "leader-dead");
     let expected = [
@@ -121,7 +121,7 @@ fn a_journal_outlives_its_process() {
 }
 
 #[test]
-fn logs_of_task_managers_come_over_their_connections() {
+fn task_manager_logs_are_fetched_over_rpc() {
     let cluster = TestCluster::start();
     let logs = cluster.directory.path().join("log");
     fs::create_dir(&logs).unwrap();
@@ -151,12 +151,12 @@ fn logs_of_task_managers_come_over_their_connections() {
     for name in ["taskmanager-00.log", "..%2f..%2fetc%2fpasswd", "%2fetc%2fpasswd", "."] {
         assert_eq!(get(at, &path(&format!("logs/{name}"))).status, 404, "{name}");
     }
-    // One that writes no log says so.
+    // A TaskManager without log files reports that it has none.
     let none = |what: &str| get(at, &format!("/taskmanagers/{}/{what}", silent.id()));
     wait_for("it is registered", || none("log").status != 504);
     assert_eq!((none("log").status, none("logs").json()), (404, json!({ "logs": [] })));
     assert!(none("log").error().contains("env.log.dir"));
-    // And one that is gone is not waited for.
+    // A request for a departed TaskManager fails without waiting.
     let gone = path("log");
     drop(worker);
     wait_for("it is gone", || get(at, &gone).status != 200);

@@ -1,4 +1,4 @@
-//! The OpenAPI document is true: what is answered is as it says.
+//! Responses must conform to the OpenAPI document.
 
 use serde_json::{Value, json};
 
@@ -7,7 +7,7 @@ use super::leader::{Served, submit, wait_for_tasks};
 use crate::jobs::numbers::ALL;
 use crate::jobs::{TestCluster, wait_for};
 
-/// What is wrong with a value, by the part of JSON Schema that the document uses.
+/// Validates a value against the subset of JSON Schema that the document uses.
 fn check(document: &Value, schema: &Value, value: &Value, place: &str) -> Result<(), String> {
     let refuse = |what: &str| Err(format!("{place}: {what}: {value}"));
     if let Some(reference) = schema["$ref"].as_str() {
@@ -39,7 +39,7 @@ fn check(document: &Value, schema: &Value, value: &Value, place: &str) -> Result
     if !types.is_empty() && !types.iter().any(is) {
         return refuse(&format!("no {types:?}"));
     }
-    // What may be null has no fields then.
+    // A null value has no required fields.
     for name in schema["required"].as_array().into_iter().flatten().filter(|_| !value.is_null()) {
         if value.get(name.as_str().unwrap()).is_none() {
             return refuse(&format!("{name} is missing"));
@@ -60,7 +60,7 @@ fn check(document: &Value, schema: &Value, value: &Value, place: &str) -> Result
     Ok(())
 }
 
-/// Asserts that an answer is among the described ones, and as described.
+/// Asserts that a response's status is documented, and that its body matches the schema.
 fn assert_described(document: &Value, path: &str, method: &str, status: u16, body: &Value) {
     let operation = &document["paths"][path][method];
     let mut response = &operation["responses"][status.to_string()];
@@ -73,7 +73,7 @@ fn assert_described(document: &Value, path: &str, method: &str, status: u16, bod
 }
 
 #[test]
-fn what_is_answered_is_described() {
+fn responses_conform_to_the_openapi_document() {
     let cluster = TestCluster::start();
     let served = Served::watching(&cluster, "jm");
     let at = served.address();
@@ -167,7 +167,7 @@ fn what_is_answered_is_described() {
     documents_are_described(at, &document);
     alerts_are_described(at, &document);
     what_the_page_asks_for_is_described(at, &document, &of_sql);
-    // Nothing else is there below these paths.
+    // Check every documented GET endpoint.
     let described = document["paths"].as_object().unwrap();
     assert_eq!(described.len(), 37);
     let is_seen = |path: &&String| described[*path]["get"].is_object() && !path.ends_with("/upgrade");
@@ -205,7 +205,7 @@ fn what_the_page_asks_for_is_described(at: std::net::SocketAddr, document: &Valu
     assert_eq!(look("/v1/streamkeeper/tables", "").1, json!({ "tables": [] }));
     let needed = look("/v1/streamkeeper/needed-checkpoints", "").1["needed"].clone();
     assert!(needed.as_array().is_some_and(|needed| needed.iter().any(|run| run["job"] == job)), "{needed}");
-    // A cluster of a compiled program knows no SQL, and says so.
+    // A compiled program's cluster reports SQL as unsupported.
     for path in ["connectors", "doctor", "jobs/{jobid}/sql"] {
         assert_eq!(look(&format!("/v1/streamkeeper/{path}"), "").0, 501, "{path}");
     }
@@ -252,7 +252,7 @@ fn documents_are_described(at: std::net::SocketAddr, document: &Value) {
         (&listed["documents"], &in_force["revision"], &in_force["problem"]),
         (&json!(["shared/rules"]), &json!(2), &json!(null))
     );
-    // The schema stays with the data, and both come back.
+    // The schema is versioned with the data, so a rollback restores both.
     assert_eq!(put("shared/rules", json!({ "schema": null })).1["revision"], 3);
     assert_eq!(put("shared/rules", json!({ "rollback_to": 1, "expected_revision": 2 })).0, 409);
     assert_eq!(put("shared/rules", json!({ "rollback_to": 1, "data": {} })).0, 400);
@@ -284,7 +284,7 @@ fn alerts_are_described(at: std::net::SocketAddr, document: &Value) {
         (answer.status, answer.json())
     };
     let change = |change: Value| post(path, json!({ "change": change, "author": "ada" }));
-    // Somebody who takes no message.
+    // A receiver that drops every connection.
     let receiver = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let at_receiver = format!("http://{}", receiver.local_addr().unwrap());
     std::thread::spawn(move || receiver.incoming().for_each(drop));
@@ -312,7 +312,7 @@ fn alerts_are_described(at: std::net::SocketAddr, document: &Value) {
     assert!(tried.0 == 200 && !error.is_empty() && !error.contains("hunter2"), "{error}");
     assert_eq!((post(test, json!({ "receiver": "x" })).0, post(test, json!({ "x": 1 })).0), (404, 400));
     people_see_to_alerts(at, document);
-    // Nor does anybody see the address in another way.
+    // No other endpoint reveals the receiver's URL.
     for path in ["config/alerts", "config-history/alerts", "zookeeper?path=/config/alerts"] {
         let answer = get(at, &format!("/v1/streamkeeper/{path}"));
         assert!(answer.status == 200 && !answer.json().to_string().contains("hunter2"), "{path}");
@@ -322,7 +322,8 @@ fn alerts_are_described(at: std::net::SocketAddr, document: &Value) {
     assert_eq!(change(json!({ "receivers": null })).0, 200);
 }
 
-/// There is one JobManager, without a standby and without TaskManagers: nothing is wrong, and silences can be made all the same.
+/// Tests operator actions on a single JobManager without TaskManagers. No alert fires, but silences can still
+/// be created.
 fn people_see_to_alerts(at: std::net::SocketAddr, document: &Value) {
     let post = |what: &str, body: Value| {
         let path = format!("/v1/streamkeeper/alerts/{what}");

@@ -1,11 +1,11 @@
-//! What Prometheus and probes are told: by the leader of all, by a standby of itself.
+//! Prometheus metrics and health probes: the leader reports the whole cluster, and a standby only itself.
 
 use super::client::get;
 use super::leader::{Served, submit, wait_for_tasks};
 use crate::jobs::numbers::ALL;
 use crate::jobs::{TestCluster, wait_for};
 
-/// The value of the one sample whose line begins so.
+/// The value of the one sample whose line starts with `begin`.
 fn sample(text: &str, begin: &str) -> Option<f64> {
     let mut lines = text.lines().filter(|line| line.starts_with(begin));
     let value = lines.next()?.rsplit_once(' ')?.1.parse().ok()?;
@@ -14,7 +14,7 @@ fn sample(text: &str, begin: &str) -> Option<f64> {
 }
 
 #[test]
-fn the_leader_tells_of_all_and_a_standby_of_itself() {
+fn leader_reports_the_cluster_and_standby_only_itself() {
     let cluster = TestCluster::start();
     let first = Served::start(&cluster, "first");
     first.wait_to_lead();
@@ -51,7 +51,7 @@ fn the_leader_tells_of_all_and_a_standby_of_itself() {
     assert_eq!(sample(&standby, "streamkeeper_jobmanager_leads "), Some(0.0));
     assert_eq!(sample(&standby, "flink_jobmanager_numRunningJobs"), None, "{standby}");
 
-    // The leader ends; whoever lives says so, and is ready again when it leads.
+    // After the leader stops, the standby stays live, and is ready again once it leads.
     first.manager.stop();
     assert_eq!(get(first.rest.address(), "/healthz").status, 503);
     assert_eq!(get(second.address(), "/healthz").status, 200);

@@ -13,7 +13,7 @@ use super::leader::{Served, wait_for_tasks};
 use crate::jobs::numbers::ALL;
 use crate::jobs::{TestCluster, wait_for};
 
-/// Submits a query whose client may be silent for so long; gives its id.
+/// Submits a query with the client timeout `silent`, and returns its id.
 fn submit(at: SocketAddr, silent: &str) -> String {
     let configuration = json!({ "client.heartbeat.timeout": silent });
     let spec =
@@ -22,7 +22,7 @@ fn submit(at: SocketAddr, silent: &str) -> String {
     answer.json()["jobid"].as_str().unwrap().to_owned()
 }
 
-/// A client, with what it has.
+/// A client with the rows that it has fetched.
 struct Client {
     job: String,
     next: u64,
@@ -41,7 +41,8 @@ impl Client {
         get(at, &path)
     }
 
-    /// Fetches what there is, and asks twice, as if an answer had been lost. Nothing: nobody leads just now.
+    /// Fetches the available rows twice, as if a response had been lost. Returns `None` while there is no
+    /// leader.
     fn fetch(&mut self, at: SocketAddr) -> Option<Value> {
         let (lost, answer) = (self.ask(at), self.ask(at));
         assert!(
@@ -64,7 +65,7 @@ impl Client {
 }
 
 #[test]
-fn each_row_of_a_query_arrives_once_whoever_leads_and_the_query_ends_when_all_have() {
+fn query_delivers_each_row_once_across_leader_changes_and_then_ends() {
     let cluster = TestCluster::start();
     let first = Served::start(&cluster, "first");
     first.wait_to_lead();
@@ -92,7 +93,7 @@ fn each_row_of_a_query_arrives_once_whoever_leads_and_the_query_ends_when_all_ha
 }
 
 #[test]
-fn a_query_ends_with_its_client_or_its_tasks_and_says_so() {
+fn query_that_loses_its_client_or_tasks_ends_with_a_reason() {
     let cluster = TestCluster::start();
     let served = Served::start(&cluster, "jm");
     served.wait_to_lead();

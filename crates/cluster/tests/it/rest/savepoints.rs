@@ -1,4 +1,4 @@
-//! Savepoints by REST: taken, looked at, disposed of; a job ends with one, and another goes on from it.
+//! Savepoints through the REST API: trigger, status, disposal, stop-with-savepoint and restore.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ fn post(at: SocketAddr, path: &str, body: &Value) -> Answer {
     send(at, "POST", path, body.to_string().as_bytes())
 }
 
-/// Asks for something, and waits for what becomes of it.
+/// Triggers an asynchronous operation, and waits for its result.
 fn operation(at: SocketAddr, path: &str, looked_at: &str, body: &Value) -> Value {
     let begun = post(at, path, body);
     assert!(begun.status == 202 || path == looked_at && begun.status == 200, "{begun:?}");
@@ -48,14 +48,14 @@ fn go_on(at: SocketAddr, id: Option<&str>, savepoint: &Path, claim: &str, parall
 }
 
 #[test]
-fn a_job_ends_with_a_savepoint_and_goes_on_from_it_at_another_parallelism() {
+fn job_stops_with_a_savepoint_and_is_restored_at_another_parallelism() {
     let cluster = TestCluster::start();
     let served = Served::start(&cluster, "jm");
     let at = served.address();
     served.wait_to_lead();
     let _workers = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
     let savepoints = cluster.directory.path().join("savepoints");
-    // Little enough that no subtask runs out of splits.
+    // Release so little input that no subtask runs out of splits.
     cluster.numbers.allow(ALL / 10);
     let mut job = submit(at, None, "numbers", 2).json()["jobid"].as_str().unwrap().to_owned();
     for (claim, parallelism) in [("NO_CLAIM", 3), ("CLAIM", 1), ("CLAIM", 4)] {
@@ -112,7 +112,7 @@ fn a_fork_of_a_running_jobs_checkpoint_leaves_that_jobs_checkpoints_alone() {
     let at = served.address();
     served.wait_to_lead();
     let _worker = cluster.task_manager("a", 2);
-    // Each of its checkpoints stays for a second.
+    // Each checkpoint is retained for a second.
     let configuration = json!({
         "execution.checkpointing.interval": "200ms",
         "execution.checkpointing.num-retained": "5",
@@ -146,7 +146,7 @@ fn a_fork_of_a_running_jobs_checkpoint_leaves_that_jobs_checkpoints_alone() {
 }
 
 #[test]
-fn checkpoints_go_with_their_job_unless_they_are_to_be_retained() {
+fn checkpoints_are_deleted_with_their_job_unless_retained() {
     let cluster = TestCluster::start();
     let served = Served::start(&cluster, "jm");
     let at = served.address();
@@ -197,7 +197,7 @@ fn checkpoints_go_with_their_job_unless_they_are_to_be_retained() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused() {
+fn invalid_savepoint_requests_are_rejected() {
     let cluster = TestCluster::start();
     let served = Served::start(&cluster, "jm");
     let at = served.address();
@@ -234,14 +234,14 @@ fn what_makes_no_sense_is_refused() {
     assert_eq!(refused(&savepoints, json!({ "target-directory": "/x", "formatType": "ODD" })).0, 400);
     assert_eq!(refused(&format!("/jobs/{job}/checkpoints"), json!({ "checkpointType": "ODD" })).0, 400);
 
-    // Where nothing can be written there is no savepoint, and the job goes on.
+    // A savepoint to an unwritable directory fails, and the job keeps running.
     let file = cluster.directory.path().join("file");
     std::fs::write(&file, "").unwrap();
     let failed = operation(at, &savepoints, &savepoints, &json!({ "target-directory": file }));
     assert!(failed["failure-cause"]["stack-trace"].as_str().unwrap().contains("file"), "{failed}");
     assert_eq!(get_json(at, &format!("/jobs/{job}/status"))["status"], "RUNNING");
 
-    // One that is damaged, or not all there, starts no job.
+    // No job starts from a corrupt or incomplete savepoint.
     let whole = location(&operation(
         at,
         &savepoints,

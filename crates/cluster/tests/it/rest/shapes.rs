@@ -1,4 +1,4 @@
-//! Our answers have the shape of Flink's: names of fields and JSON types, all the way down.
+//! Responses must have the same field names and JSON types as Flink's, at every depth.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -12,7 +12,7 @@ use super::leader::{Served, submit, wait_for_tasks};
 use crate::jobs::numbers::ALL;
 use crate::jobs::{TestCluster, wait_for};
 
-/// Objects whose fields are names that nobody knows beforehand: their values have one shape.
+/// Objects with arbitrary keys, whose values all have the same shape.
 const MAPS: [&str; 4] = ["user-config", "failureLabels", "checkpoint tasks", "jobs"];
 
 fn replies() -> &'static Path {
@@ -40,11 +40,11 @@ fn is_map(place: &str, value: &Value) -> bool {
     MAPS.contains(&name) || (name == "tasks" && ids)
 }
 
-/// Places where `ours` is not as `flink`, and what is there.
+/// Collects the paths at which `ours` differs from `flink`, each with the difference.
 fn compare(place: &str, flink: &Value, ours: &Value, differences: &mut Vec<(String, String)>) {
     let mut differ = |place: &str, what: String| differences.push((place.to_owned(), what));
     match (flink, ours) {
-        // Nothing was there to be seen.
+        // A null in Flink's response has no shape to compare.
         (Value::Null, _) => {}
         (Value::Object(flink), Value::Object(ours)) if is_map(place, &json!(flink)) => {
             match (flink.values().next(), ours.values().next()) {
@@ -84,7 +84,7 @@ fn compare(place: &str, flink: &Value, ours: &Value, differences: &mut Vec<(Stri
     }
 }
 
-/// Whether a place is meant by a pattern, in which `*` stands for anything.
+/// Whether a path matches a pattern, in which `*` is a wildcard.
 fn meant(pattern: &str, place: &str) -> bool {
     let mut parts = pattern.split('*');
     let Some(mut rest) = place.strip_prefix(parts.next().unwrap_or_default()) else { return false };
@@ -100,7 +100,7 @@ fn meant(pattern: &str, place: &str) -> bool {
 }
 
 #[test]
-fn answers_have_the_shape_of_flinks() {
+fn responses_have_the_same_shape_as_flinks() {
     let cluster = TestCluster::start();
     let logs = cluster.directory.path().join("log");
     std::fs::create_dir(&logs).unwrap();
@@ -167,7 +167,7 @@ fn answers_have_the_shape_of_flinks() {
 }
 
 #[test]
-fn shapes_are_compared_all_the_way_down() {
+fn shapes_are_compared_recursively() {
     let flink = json!({ "a": [{ "b": 1, "c": "x" }], "d": null, "user-config": { "k": "v" }, "e": {} });
     let mut found = Vec::new();
     compare(
