@@ -22,11 +22,11 @@ use crate::rpc::message::{FromTaskManager, Registration};
 
 const JOB: JobId = JobId([1; 16]);
 
-/// A dispatcher whose steps are told in a few words.
+/// A dispatcher whose steps are summarized as short strings.
 struct Steps(Dispatcher, ClockReading);
 
 impl Steps {
-    /// One with a job that was placed on these TaskManagers, of which none has registered.
+    /// A dispatcher with a job that is assigned to these TaskManagers, none of which has registered.
     fn of_job_on(workers: &[&str]) -> Self {
         let mut steps =
             Self(Dispatcher::new(Arc::default(), Arc::default(), 60_000), ClockReading::default());

@@ -7,22 +7,23 @@ use super::VertexDescription;
 /// A task's long-running call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CallView {
-    /// What is done: "writing to table x".
+    /// A description of the call, such as "writing to table x".
     pub what: String,
-    /// For how long, in milliseconds.
+    /// The call's duration so far, in milliseconds.
     pub ms: u64,
-    /// Whether somebody outside has to take or answer something, which is never slow for long. What is read may well be: a large table, say.
+    /// Whether the call waits for an external system to accept or respond, which should never take long.
+    /// Reads are excluded: a large table may be slow to read.
     pub is_outside: bool,
 }
 
 impl CallView {
-    /// `since`: how long ago it was told, in milliseconds.
+    /// Describes a call that was reported `since` milliseconds ago.
     pub(crate) fn new(call: LongRunningCall, since: u64, shape: &VertexDescription) -> Self {
         let at = usize::from(call.operator);
         let name = shape.chain.get(at).map_or(&*shape.name, |operator| &*operator.name);
         let is_source = shape.is_source && at == 0;
         let is_sink = shape.is_sink && at + 1 == shape.chain.len();
-        // SQL names the vertices of its tables so.
+        // The SQL planner appends these suffixes to table names.
         let table = name.strip_suffix("[Source]").or(name.strip_suffix("[Sink]"));
         let table = table.map_or_else(|| name.to_owned(), |table| format!("table {table}"));
         let what = match call.purpose {
@@ -39,7 +40,7 @@ impl CallView {
         Self { what, ms: call.ms.saturating_add(since), is_outside }
     }
 
-    /// It with the time: "writing to table x for 60 s".
+    /// The description with the duration, such as "writing to table x for 60 s".
     pub fn sentence(&self) -> String {
         format!("{} for {} s", self.what, self.ms / 1_000)
     }
@@ -51,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_said_in_what_a_task_hangs() {
+    fn description_names_the_call_in_which_a_task_is_stuck() {
         let names = ["clicks[Source]", "Calc", "totals[Sink]"];
         let shape = VertexDescription {
             name: names.join(" -> "),

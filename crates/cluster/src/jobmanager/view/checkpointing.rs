@@ -22,9 +22,9 @@ pub struct CheckpointSettingsView {
     pub min_pause_ms: u64,
     /// `execution.checkpointing.tolerable-failed-checkpoints`.
     pub tolerable_failures: u32,
-    /// Whether any outlive the job.
+    /// Whether checkpoints are retained after the job ends.
     pub externalized: bool,
-    /// Whether none do when it is cancelled.
+    /// Whether checkpoints are deleted when the job is cancelled.
     pub deleted_on_cancellation: bool,
 }
 
@@ -43,12 +43,13 @@ impl From<&JobSettings> for CheckpointSettingsView {
 }
 
 impl CheckpointSettingsView {
-    /// As a result's details have it.
+    /// Serializes the settings for a result's details.
     pub(crate) fn to_details(&self) -> Value {
         json!({ KEY: self })
     }
 
-    /// What a result keeps; `None`: the job was never planned, or an older version has written the result.
+    /// Reads the settings from a result. `None` if the job was never planned, or an earlier release wrote the
+    /// result.
     pub(crate) fn of_result(result: &JobResult) -> Option<Self> {
         serde_json::from_value(result.details.get(KEY)?.clone()).ok()
     }
@@ -61,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_result_keeps_it() {
+    fn settings_round_trip_through_a_job_result() {
         let settings = CheckpointSettingsView::from(&Config::default().job());
         let result = JobResult { details: settings.to_details(), ..JobResult::default() };
         assert_eq!(CheckpointSettingsView::of_result(&result), Some(settings));

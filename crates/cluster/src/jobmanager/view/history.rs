@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restore_on_several_task_managers_is_one() {
+    fn restore_on_several_task_managers_counts_once() {
         let mut history = CheckpointHistory::default();
         let attempts = |attempt| BTreeMap::from([(0, attempt)]);
         history.restored(3, &attempts(1), 10);

@@ -12,24 +12,24 @@ fn watermark(subtask: &SubtaskView, name: &str) -> Option<i64> {
     subtask.metric(name).filter(|time| VALID_WATERMARKS.contains(time))
 }
 
-/// How far its watermark is behind that of its input.
+/// How far a vertex's output watermark is behind its input watermark.
 fn holds_back(vertex: &VertexView) -> i64 {
     let held = vertex.subtasks.iter().filter_map(|subtask| {
         let given = watermark(subtask, "currentOutputWatermark")?;
         Some((watermark(subtask, "currentInputWatermark")? - given).max(0))
     });
-    // One that is just computing what is due has not told its watermark yet.
+    // Use the minimum: a subtask that is still computing due results has not emitted its watermark yet.
     held.min().unwrap_or(0)
 }
 
 impl JobView {
-    /// The event time that its slowest task has come to, in milliseconds since 1970; `None`: there is none.
+    /// The event time of the job's slowest task, in milliseconds since 1970, if it has one.
     pub fn event_time(&self) -> Option<i64> {
         let mut held: Vec<i64> = Vec::with_capacity(self.vertices.len());
         let mut slowest: Option<i64> = None;
         for vertex in &self.vertices {
             let inputs = vertex.shape.inputs.iter();
-            // A task is as late as the latest of its inputs. Those stand before it in the graph.
+            // A task inherits the largest delay among its inputs, which precede it in the graph.
             let before = inputs
                 .filter_map(|(from, _)| Some(held.get(*from)? + holds_back(&self.vertices[*from])))
                 .max();
@@ -42,12 +42,13 @@ impl JobView {
         slowest
     }
 
-    /// How far that is behind the clock, in milliseconds.
+    /// How far the job's event time is behind the wall clock, in milliseconds.
     pub fn lag_ms(&self, now: i64) -> Option<i64> {
         self.event_time().filter(|_| !self.rests()).map(|time| now.saturating_sub(time))
     }
 
-    /// Whether it does nothing but serve the rows of a materialized table: that is suspended, or all its input is read.
+    /// Whether the job only serves a materialized table's rows, because the table is suspended or all input
+    /// is read.
     pub fn rests(&self) -> bool {
         let has_ended = || {
             self.vertices
@@ -68,10 +69,10 @@ pub(crate) mod tests {
     use super::super::{VertexDescription, of_documents};
     use super::*;
 
-    /// Of each vertex its inputs, and the metrics of its subtasks.
+    /// A vertex's inputs, and the metrics of its subtasks.
     type Vertex<'a> = (&'a [usize], &'a [&'a [(&'static str, i64)]]);
 
-    /// A job of such vertices.
+    /// Builds a job with these vertices.
     pub(crate) fn job_of(vertices: &[Vertex<'_>]) -> JobView {
         let vertex = |(index, (inputs, subtasks)): (usize, &Vertex<'_>)| {
             let shape = VertexDescription {
@@ -106,7 +107,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_a_join_holds_back_is_no_lag() {
+    fn watermark_delay_of_a_join_does_not_count_as_lag() {
         const NOW: i64 = 100_000_000;
         let at = |come: i64, given: i64| {
             [("currentInputWatermark", NOW - come), ("currentOutputWatermark", NOW - given)]

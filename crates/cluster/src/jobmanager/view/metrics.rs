@@ -7,27 +7,28 @@ use streamkeeper_dataflow::metrics::TaskMetrics;
 pub struct OperatorView {
     /// Its metrics.
     pub metrics: Vec<(&'static str, i64)>,
-    /// Its rates, each in a second.
+    /// The per-second rates.
     pub rates: Vec<(&'static str, f64)>,
 }
 
 impl OperatorView {
-    /// One of its metrics.
+    /// Looks up a metric by name.
     pub fn metric(&self, name: &str) -> Option<i64> {
         self.metrics.iter().find(|(of, _)| *of == name).map(|(_, value)| *value)
     }
 
-    /// One of its rates.
+    /// Looks up a rate by name.
     pub fn rate(&self, name: &str) -> Option<f64> {
         self.rates.iter().find(|(of, _)| *of == name).map(|(_, rate)| *rate)
     }
 }
 
-/// Of each operator of a chain, from the values and rates of its task: what one takes in, the one before it has given out.
+/// Derives each chained operator's metrics from its task's values and rates. An operator's input is the
+/// previous operator's output.
 pub(crate) fn of_chain(values: &[i64], rates: &[f64]) -> Vec<OperatorView> {
     let names = TaskMetrics::default().snapshot();
     let at = |name: &str| names.iter().position(|(of, _)| *of == name).unwrap_or(usize::MAX);
-    // Behind those of the task are two for each operator but the first, and then one for each.
+    // The task's values are followed by two for each operator but the first, and then by one time for each.
     let times = names.len() + values.len().saturating_sub(names.len()) / 3 * 2;
     let chained = |offset: usize| (names.len() + offset..times).step_by(2);
     let ends = |first: &str, offset, last: &str| -> Vec<usize> {
@@ -57,7 +58,7 @@ pub(crate) fn of_chain(values: &[i64], rates: &[f64]) -> Vec<OperatorView> {
         .collect()
 }
 
-/// Metrics under their names.
+/// Pairs metric values with their names.
 pub(crate) fn named(values: &[i64]) -> Vec<(&'static str, i64)> {
     let names = TaskMetrics::default().snapshot();
     names.iter().zip(values).map(|((name, _), value)| (*name, *value)).collect()
@@ -80,12 +81,12 @@ const RATES: [(&str, &str); 7] = [
     ("accumulateBackPressuredTimeMs", "backPressuredTimeMsPerSecond"),
 ];
 
-/// Rates of metrics under their names.
+/// Pairs rates with their names.
 pub(crate) fn rates(values: &[f64]) -> Vec<(&'static str, f64)> {
     let names = TaskMetrics::default().snapshot();
     let rate = |((name, _), value): (&(&str, i64), &f64)| {
         let (_, rate) = RATES.iter().find(|(of, _)| of == name)?;
-        // A share of time is no more than all of it, whenever the two samples were taken.
+        // Cap shares of time at 100%, which the timing of the two samples could exceed.
         let most = if rate.ends_with("TimeMsPerSecond") { 1000.0 } else { f64::INFINITY };
         Some((*rate, value.min(most)))
     };
@@ -97,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_an_operator_takes_in_the_one_before_has_given_out() {
+    fn operator_input_equals_the_previous_operators_output() {
         let task = TaskMetrics::with_chained(["b", "c"]);
         task.num_records_in.add(100);
         task.num_records_out.add(5);

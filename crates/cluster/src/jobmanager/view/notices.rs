@@ -22,24 +22,24 @@ const OVERFLOW_TEXT: &str = "more data losses occurred than are listed here: see
 /// One notice, with its number of occurrences.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NoticeView {
-    /// What it is about.
+    /// The kind of notice.
     pub kind: Kind,
-    /// What was said.
+    /// The message.
     pub text: String,
-    /// How often.
+    /// The number of occurrences.
     pub times: u64,
-    /// How many rows are lost by it.
+    /// The number of lost rows.
     pub rows: u64,
-    /// When it was first said, in milliseconds since 1970.
+    /// The time of the first occurrence, in milliseconds since 1970.
     pub first_ms: i64,
-    /// When it was said last.
+    /// The time of the last occurrence.
     pub last_ms: i64,
-    /// What each process has counted.
+    /// The counts that each process has reported.
     sources: BTreeMap<u64, (u64, u64)>,
 }
 
 impl NoticeView {
-    /// As people read it.
+    /// The notice as a human-readable sentence.
     pub fn sentence(&self) -> String {
         let mut text = String::new();
         // Writing to a string does not fail.
@@ -57,22 +57,22 @@ pub struct NoticeHistory {
 }
 
 impl NoticeHistory {
-    /// Each text.
+    /// Iterates over the distinct notices.
     pub fn iter(&self) -> impl Iterator<Item = &NoticeView> {
         self.entries.iter()
     }
 
-    /// Rows that are lost, as far as anybody could count them.
+    /// The total number of lost rows, as far as they could be counted.
     pub fn rows_lost(&self) -> u64 {
         self.entries.iter().map(|notice| notice.rows).sum()
     }
 
-    /// Where this text is listed.
+    /// The index of the notice with this kind and text.
     fn find(&self, kind: Kind, text: &str) -> Option<usize> {
         self.entries.iter().position(|known| known.kind == kind && known.text == text)
     }
 
-    /// Whether this was said before.
+    /// Whether this notice was reported before.
     pub(crate) fn has(&self, notice: &Notice) -> bool {
         let among_others = || {
             let others = self.find(Kind::RowsLost, OVERFLOW_TEXT)?;
@@ -122,7 +122,7 @@ impl NoticeHistory {
     }
 }
 
-/// Tells a text of a process from others.
+/// A hash that identifies a notice's text and process.
 fn number(notice: &Notice) -> u64 {
     xxhash_rust::xxh3::xxh3_64_with_seed(notice.text.as_bytes(), notice.source)
 }
@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counts_of_processes_are_added_and_what_is_told_again_is_not() {
+    fn counts_are_summed_over_processes_and_resent_notices_count_once() {
         let said = |source, times, text: &str| Notice {
             source,
             kind: Kind::RowsLost,
@@ -150,7 +150,7 @@ mod tests {
         assert_eq!(known.sentence(), "50 ROWS ARE LOST: a (5 times)");
         (0..MAX_NOTICES + 9).for_each(|n| history.add(&said(1, 1, &n.to_string()), 9));
         for _ in 0..2 {
-            // Told again, as by a process that has come back.
+            // Resend the notices, as a process does after it reconnects.
             (MAX_NOTICES..MAX_NOTICES + 9).for_each(|n| history.add(&said(1, 1, &n.to_string()), 9));
             assert_eq!(history.rows_lost(), 50 + 10 * (MAX_NOTICES as u64 + 9));
         }

@@ -9,7 +9,7 @@ use streamkeeper_dataflow::graph::{ChainedOperator, JobGraph, Vertex};
 /// The static description of a job vertex.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct VertexDescription {
-    /// 32 hexadecimal digits: always the same for an operator with the same uid at its head.
+    /// The vertex's id, as 32 hexadecimal digits. It depends only on the head operator's uid.
     pub id: String,
     /// An id that is equal for all vertices that share slots.
     pub slot_sharing_group: String,
@@ -34,11 +34,11 @@ pub struct VertexDescription {
 /// The static description of an operator in a vertex.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OperatorDescription {
-    /// 32 hexadecimal digits: always the same for an operator with the same uid.
+    /// The operator's id, as 32 hexadecimal digits. It depends only on the uid.
     pub id: String,
-    /// Its name; the second of a name in a vertex has its number behind it.
+    /// The operator's name. Duplicates within a vertex have a numeric suffix.
     pub name: String,
-    /// Its keys, conditions and columns, for people; empty if nobody has said.
+    /// A human-readable description of the operator's keys, conditions and columns; empty if there is none.
     pub does: String,
     /// The uids under which it keeps state: its own, and those of operators that are fused into it.
     pub uids: Vec<String>,
@@ -60,7 +60,7 @@ impl OperatorDescription {
         }
     }
 
-    /// What it does, or its name, cut to what a sentence can hold.
+    /// The operator's description, or else its name, truncated to fit in a sentence.
     pub fn in_short(&self) -> String {
         const MAX_CHARS: usize = 100;
         let text = if self.does.is_empty() { &self.name } else { &self.does };
@@ -71,12 +71,12 @@ impl OperatorDescription {
     }
 }
 
-/// 32 hexadecimal digits for a text.
+/// Hashes a text to 32 hexadecimal digits.
 fn digits(text: &str) -> String {
     format!("{:032x}", xxhash_rust::xxh3::xxh3_128(text.as_bytes()))
 }
 
-/// What the vertices of a graph are.
+/// Describes the vertices of a graph.
 pub(crate) fn shapes(graph: &JobGraph) -> Vec<Arc<VertexDescription>> {
     let shape = |vertex: &Vertex| VertexDescription {
         id: digits(&vertex.uid),

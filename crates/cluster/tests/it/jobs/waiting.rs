@@ -135,7 +135,7 @@ fn manually_edited_spec_is_restored() {
 }
 
 #[test]
-fn corrupt_spec_leaves_the_tasks_running_until_it_is_repaired() {
+fn a_leader_that_finds_a_corrupt_spec_keeps_the_tasks_running_until_it_is_repaired() {
     let cluster = TestCluster::start();
     let _workers = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
     let (first, before) = run(&cluster);
