@@ -120,7 +120,7 @@ fn job_resumes_from_temporarily_unavailable_checkpoints() {
 }
 
 #[test]
-fn manually_edited_spec_is_restored() {
+fn a_spec_that_a_shell_has_changed_is_restored() {
     let cluster = TestCluster::start();
     let _workers = [cluster.task_manager("a", 2), cluster.task_manager("b", 2)];
     let (manager, before) = run(&cluster);
