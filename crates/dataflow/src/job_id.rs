@@ -16,9 +16,9 @@ impl fmt::Display for JobId {
 }
 
 impl JobId {
-    /// An id that no other job has.
+    /// Generates a unique id.
     pub fn random() -> Self {
-        // As unlikely to come twice as a lineage.
+        // Collisions are as unlikely as for lineage ids.
         crate::job::new_lineage().parse().unwrap_or(Self([0; 16]))
     }
 }
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_come_back_from_their_text() {
+    fn ids_round_trip_through_text() {
         let id = JobId::random();
         assert_eq!(id.to_string().parse(), Ok(id));
         assert_eq!("0123456789abcdefABCDEF0011223344".parse::<JobId>().map(|id| id.0[4]), Ok(0x89));

@@ -8,21 +8,21 @@ use serde::{Deserialize, Serialize};
 /// The resource usage of a process, and the capacity of its host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ProcessStatus {
-    /// Memory that it has in use, bytes.
+    /// Resident memory, in bytes.
     pub resident_bytes: u64,
-    /// Processor time that it has used, milliseconds.
+    /// Total CPU time, in milliseconds.
     pub cpu_ms: u64,
-    /// How much of one processor it has used lately, in thousandths.
+    /// Recent CPU load, in thousandths of one core.
     pub load_permille: u64,
-    /// Its threads.
+    /// The number of threads.
     pub threads: u64,
-    /// Its open files and sockets.
+    /// The number of open files and sockets.
     pub open_files: u64,
-    /// Processors that it may use.
+    /// The number of cores available to the process.
     pub cores: u64,
-    /// Memory of the machine, or of its container, or as much as the process may have, bytes.
+    /// The memory limit of the machine, container or process, in bytes.
     pub physical_bytes: u64,
-    /// How much of that can still be had, bytes.
+    /// The part of `physical_bytes` that is still available.
     pub free_bytes: u64,
 }
 
@@ -55,7 +55,7 @@ pub struct ProcessMeter(Option<(Instant, ProcessStatus)>);
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl ProcessMeter {
-    /// How it is doing now, compared with the last time.
+    /// Samples the resource usage. The CPU load is averaged since the previous sample.
     pub fn read(&mut self) -> ProcessStatus {
         let now = Instant::now();
         if let Some((_, status)) = self.0.filter(|(at, _)| now.duration_since(*at) < MIN_SAMPLE_INTERVAL) {
@@ -71,7 +71,7 @@ impl ProcessMeter {
     }
 }
 
-/// Eight hexadecimal digits that no other process of a name has.
+/// Generates eight hexadecimal digits that distinguish processes with the same name.
 pub fn incarnation() -> String {
     crate::job::new_lineage().split_off(24)
 }
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_linux_says_is_read() {
+    fn resource_usage_is_read_from_proc() {
         assert_eq!(kib("Name:\tx\nVmRSS:\t    12 kB\n", "VmRSS:"), 12 << 10);
         assert_eq!(number("nothing", "Threads:"), 0);
         assert_eq!(ticks("1 (a b) c) S 1 2 3 4 5 6 7 8 9 10 30 12 0 0"), 42);

@@ -17,7 +17,7 @@ const MAX_TRIALS: usize = 16;
 /// The fields that were dropped from the values of one state.
 #[derive(Debug, Clone, Default)]
 pub struct DroppedFields {
-    /// Their names, each once, in the order in which they were found.
+    /// The distinct field names, in discovery order.
     pub names: Vec<String>,
     aliases: Vec<String>,
 }

@@ -42,7 +42,7 @@ impl CodecError {
         self
     }
 
-    /// The error as the failure to store a value of a type.
+    /// Adds the name of the type that cannot be stored, and the advice, to the message.
     pub(super) fn explained(self, type_name: &str) -> Self {
         let Details { message, advice } = *self.0;
         Self::new(format_args!("a value of `{type_name}` could not be read back: {message}. {advice}"))

@@ -215,7 +215,7 @@ impl<'a> TupleReader<'a> {
     /// Reads the next element.
     ///
     /// # Errors
-    /// As for [`decode`].
+    /// Fails if the bytes are corrupt or of another type.
     #[inline]
     pub fn element<T: DeserializeOwned>(&mut self) -> Result<T, CodecError> {
         let (value, rest) = match self.is_tagged {

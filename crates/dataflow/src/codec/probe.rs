@@ -28,15 +28,15 @@ const MAX_PARTS: u64 = 20_000;
 /// The state shared by all probes of one type.
 #[derive(Default)]
 pub(super) struct ProbeTrace {
-    /// The types that are being asked for, from the outermost on.
+    /// The stack of types being probed, outermost first.
     open: Vec<&'static str>,
     asked: u64,
     run_began: u64,
     /// How often each variant of an enum was tried.
     pub(super) tried: HashMap<&'static str, Vec<u32>>,
-    /// A variant of an enum that does not lead back to it.
+    /// A non-recursive variant of each enum.
     ends: HashMap<&'static str, (usize, Shape)>,
-    /// Structs are asked for their fields by name, to learn which names are of the same field.
+    /// Whether struct fields are supplied by name, to discover their aliases.
     by_name: bool,
     names: HashMap<&'static str, FieldNames>,
     /// The enums that list more names than they have variants, because of aliases. Learned only `by_name`.
@@ -55,14 +55,14 @@ struct AliasedEnum {
 /// The known field names and aliases of a struct.
 #[derive(Default)]
 struct FieldNames {
-    /// Further names of fields.
+    /// The field aliases.
     others: Vec<&'static str>,
-    /// The own names of fields that have others, by their number.
+    /// The primary names of the fields that have aliases, by field index.
     own: HashMap<usize, &'static str>,
 }
 
 impl ProbeTrace {
-    /// One that learns the own names of fields.
+    /// Creates a trace that distinguishes primary field names from aliases.
     pub(super) fn by_name() -> Self {
         Self { by_name: true, ..Self::default() }
     }
@@ -83,7 +83,7 @@ impl ProbeTrace {
         self.run_began = self.asked;
     }
 
-    /// When a plain value was asked for most recently.
+    /// Returns the sequence number of the latest request for a primitive.
     pub(super) fn last_leaf(&self) -> u64 {
         self.asked
     }
@@ -97,15 +97,15 @@ impl ProbeTrace {
 /// Why a run of `Deserialize` ended early.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ProbeAbort {
-    /// The type does not like the value that it was given.
+    /// The type rejected a synthetic value.
     Value,
-    /// A type contains itself; the next run gives it an end.
+    /// The type is recursive. The next run terminates the recursion.
     Recursion,
-    /// The codec could not give what it asks for, or it is too large.
+    /// The type requests something that the codec cannot supply, or is too large.
     Unsupported,
-    /// The field with this name was given already.
+    /// The field with this name was supplied twice.
     Twice(&'static str),
-    /// It was found out that two names are of one field; the next run knows.
+    /// A field alias was discovered. The next run takes it into account.
     OtherName,
     /// The enum has no variant with this index.
     NoSuchVariant,
@@ -140,7 +140,7 @@ impl<'a> Probe<'a> {
         Self { shape, trace }
     }
 
-    /// A plain value; returns which one to give.
+    /// Records a primitive, and returns the index of the sample value to supply.
     fn leaf(self, kind: &'static str) -> Result<usize, ProbeAbort> {
         let now = self.trace.ask()?;
         if let Shape::Leaf { attempt, asked, .. } = self.shape {
@@ -159,7 +159,7 @@ impl<'a> Probe<'a> {
         Ok(SAMPLE_STRINGS[self.leaf("String")? % SAMPLE_STRINGS.len()])
     }
 
-    /// Goes into the type that `V` makes, with `visit`, unless it is in itself already.
+    /// Probes the type that `V` produces with `visit`, unless that type is already being probed.
     fn within<V, R>(
         self,
         name: &'static str,
@@ -220,7 +220,8 @@ impl<'a> Probe<'a> {
     }
 }
 
-/// Gives a struct its fields by name. `serde` lists all names that a field has, and refuses a field that comes by two of them.
+/// Supplies a struct's fields by name. Serde lists all aliases of a field, and rejects a field that is
+/// supplied under two of them.
 fn named<'de, V: Visitor<'de>>(
     fields: &'static [&'static str],
     parts: &mut Vec<(&'static str, Shape)>,
@@ -257,9 +258,9 @@ fn named<'de, V: Visitor<'de>>(
 struct NamedFieldAccess<'a> {
     identity: &'static str,
     fields: std::slice::Iter<'static, &'static str>,
-    /// The name under which one was given last.
+    /// The most recently supplied field name.
     name: &'static str,
-    /// How many fields have had a value.
+    /// The number of field values supplied so far.
     count: usize,
     parts: &'a mut Vec<(&'static str, Shape)>,
     trace: &'a mut ProbeTrace,
@@ -334,7 +335,7 @@ impl<'de> SeqAccess<'de> for UniformElements<'_> {
     }
 }
 
-/// One entry of a map, or none.
+/// Supplies at most one map entry.
 struct Entry<'a> {
     entry: &'a mut (Shape, Shape),
     left: usize,
@@ -361,7 +362,7 @@ impl<'de> MapAccess<'de> for Entry<'_> {
     }
 }
 
-/// The variant of an enum that this run is about.
+/// The enum variant that this run probes.
 struct ProbedVariant<'a> {
     index: usize,
     shape: &'a mut Shape,
@@ -445,7 +446,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     }
 
     fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeAbort> {
-        // A UUID needs 16 bytes. Fingerprints were always taken with none.
+        // A UUID needs 16 bytes. Fingerprints have always been computed with an empty slice.
         let bytes: &[u8] = if self.trace.by_name { &[0; 16] } else { &[] };
         self.leaf("bytes")?;
         visitor.visit_borrowed_bytes(bytes)
@@ -555,7 +556,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
             if let Some(known) = trace.aliased.get(identity) {
                 parts.truncate(known.variants);
             }
-            // A variant that is not known yet, the one that was tried least; else one that does not lead back here.
+            // Choose the least-tried unexplored variant, or else a non-recursive one.
             let tried = trace.tried.entry(identity).or_insert_with(|| vec![0; parts.len()]);
             let is_wanted = |i: &usize| trace.is_sampling || !parts[*i].1.is_whole();
             let unknown = (0..parts.len()).filter(is_wanted).min_by_key(|i| tried[*i]);
@@ -577,7 +578,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         })
     }
 
-    /// Only what is self-describing asks for this, which the positional format is not.
+    /// Unsupported, because the positional format is not self-describing.
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, ProbeAbort> {
         *self.shape = Shape::Unsupported;
         Err(ProbeAbort::Unsupported)

@@ -6,20 +6,20 @@ use std::fmt::{Display, Formatter, Result};
 #[derive(Debug, Clone, PartialEq)]
 pub enum Shape {
     Unseen,
-    /// A plain value. `run` is when it was last asked for, `attempt` which value it is given.
+    /// A primitive, with the sequence number of its latest request and the index of its sample value.
     Leaf {
         kind: &'static str,
         attempt: usize,
         asked: u64,
     },
-    /// The type with this name, further up.
+    /// A reference to the enclosing type with this name.
     Recursive(&'static str),
     Option(Box<Shape>),
     Sequence(Box<Shape>),
     Map(Box<(Shape, Shape)>),
     /// An array, or a tuple too long to be written out.
     Array(Box<Shape>, usize),
-    /// `name` is empty for a tuple.
+    /// A tuple or tuple struct. The name is empty for a plain tuple.
     Tuple(&'static str, Vec<Shape>),
     Struct(&'static str, Vec<(&'static str, Shape)>),
     Enum(&'static str, Vec<(&'static str, Shape)>),
@@ -29,7 +29,7 @@ pub enum Shape {
 }
 
 impl Shape {
-    /// All of it was seen.
+    /// Returns whether the shape is fully explored.
     pub(super) fn is_whole(&self) -> bool {
         match self {
             Self::Unseen | Self::Unsupported => false,
@@ -58,7 +58,7 @@ impl Shape {
         }
     }
 
-    /// A value of it cannot be made up: it holds another of itself.
+    /// Returns whether the shape always contains itself, so that it has no finite sample.
     pub(super) fn never_ends(&self) -> bool {
         match self {
             Self::Recursive(_) => true,
@@ -70,7 +70,7 @@ impl Shape {
         }
     }
 
-    /// The plain value that was asked for at `asked` was refused: the next run gives it another. False when there is none.
+    /// Selects the next sample for the rejected primitive of request `asked`. Returns false if none is left.
     pub(super) fn try_other_value(&mut self, asked: u64) -> bool {
         match self {
             Self::Leaf { kind, attempt, asked: at } if *at == asked => {
@@ -106,7 +106,7 @@ pub(super) const SAMPLE_STRINGS: [&str; 9] = [
 /// Sample numbers that many types accept.
 pub(super) const SAMPLE_NUMBERS: [u8; 3] = [1, 0, 2];
 
-/// How many different values a plain value can be given.
+/// Returns the number of sample values for a primitive type.
 fn values_of(kind: &str) -> usize {
     match kind {
         "String" => SAMPLE_STRINGS.len(),

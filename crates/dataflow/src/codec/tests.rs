@@ -125,7 +125,7 @@ fn encode<T: Serialize + DeserializeOwned + 'static>(value: &T) -> Result<Vec<u8
     result.map(|()| bytes)
 }
 
-/// Each value reads back from between other bytes, and all of them as a batch between processes.
+/// Asserts that the values round-trip, both individually between other bytes and as a network batch.
 fn assert_round_trip<T>(values: &[T])
 where
     T: Debug + Clone + PartialEq + Send + Serialize + DeserializeOwned + 'static,

@@ -91,7 +91,7 @@ pub const JOBS: &[Setting] = &[
     setting(
         RETENTION,
         Kind::OneOf(&[NO_EXTERNALIZED, DELETE_ON_CANCELLATION, RETAIN_ON_CANCELLATION]),
-        // Flink's default keeps nothing of a job that has failed either.
+        // Unlike Flink's default, this retains the checkpoints of a failed job.
         DELETE_ON_CANCELLATION,
         "whether checkpoints are retained after a cluster job ends \
          ([operations.md](operations.md#retained-checkpoints))",

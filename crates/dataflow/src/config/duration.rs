@@ -5,10 +5,10 @@ use std::time::Duration;
 
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
-/// Reads one.
+/// Parses a duration.
 ///
 /// # Errors
-/// Says what is accepted.
+/// Fails if the text is not a duration. The message lists the accepted formats.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let text = text.trim();
     let read = if text.starts_with(['P', 'p']) { iso(text) } else { with_unit(text) };
@@ -32,7 +32,8 @@ fn with_unit(text: &str) -> Option<u64> {
     number.parse::<u64>().ok()?.checked_mul(nanos_per_unit)
 }
 
-/// `PnDTnHnMn.nS` as `java.time.Duration` reads it, without signs: parts may be left out, but not all, and their order stays.
+/// Parses `PnDTnHnMn.nS` like `java.time.Duration`, but without signs. At least one component is required,
+/// and their order is fixed.
 fn iso(text: &str) -> Option<u64> {
     let text = text.get(1..)?.to_ascii_uppercase();
     let (days, time) = match text.split_once('T') {
@@ -45,7 +46,7 @@ fn iso(text: &str) -> Option<u64> {
     (!text.is_empty()).then_some(nanos)
 }
 
-/// The nanoseconds of numbers with these units behind them, each at most once and in this order.
+/// Sums numbers with these unit suffixes, in nanoseconds. Each unit may occur once, in the given order.
 fn parts(mut text: &str, units: &[(char, u64)]) -> Option<u64> {
     let mut nanos = 0_u64;
     for (unit, seconds) in units {
@@ -72,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_read_as_flink_does() {
+    fn durations_are_parsed_as_in_flink() {
         let parsed = |text| parse_duration(text).ok().map(|d| d.as_millis());
         let good = [
             ("10 s", 10_000),

@@ -21,7 +21,7 @@ pub fn path() -> Option<PathBuf> {
     default.exists().then_some(default)
 }
 
-/// Keys and values in the order of the file.
+/// Reads a configuration file, and returns its keys and values in file order.
 ///
 /// # Errors
 /// When it cannot be read, is larger than 256 KiB, or is not a YAML document of keys and values.
@@ -31,7 +31,7 @@ pub fn read(path: &Path) -> Result<Vec<(String, String)>, String> {
     parse(&text).map_err(|reason| fail(missing_blank(&text).unwrap_or(reason)))
 }
 
-/// The line that is neither a key with its value nor anything else, in a document that cannot be understood: `key:value`, `key=value`.
+/// Looks for a line such as `key:value` or `key=value`, to explain why a document cannot be parsed.
 fn missing_blank(text: &str) -> Option<String> {
     let is_key = |key: &str| {
         !key.is_empty() && key.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_'))
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_without_a_blank_is_named() {
+    fn missing_space_after_key_is_reported_with_its_line() {
         let found = |text: &str| parse(text).err().and_then(|_| missing_blank(text));
         for (text, line, key) in [
             ("parallelism.default:2\n", 1, "parallelism.default"),
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn deep_documents_are_refused() {
+    fn deeply_nested_documents_are_rejected() {
         for level in ["- ", "? ", "[", "{a: "] {
             assert!(parse(&level.repeat(50_000)).is_err(), "{level}");
         }

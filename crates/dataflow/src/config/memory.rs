@@ -51,10 +51,10 @@ fn is_all_in_memory(backend: &str) -> bool {
     backend.trim().to_ascii_lowercase().contains("hashmap")
 }
 
-/// Bytes, from `512m`, `1 gb` or a plain number.
+/// Parses a size such as `512m`, `1 gb` or a plain number into bytes.
 ///
 /// # Errors
-/// Says what is accepted.
+/// Fails if the text is not a memory size. The message lists the accepted formats.
 pub fn parse_memory_size(text: &str) -> Result<u64, String> {
     let text = text.trim();
     let digits = text.bytes().take_while(u8::is_ascii_digit).count();
@@ -85,7 +85,7 @@ pub fn state_memory(config: &Config, directory: Option<PathBuf>) -> StateMemory 
         Some(size) => usize::try_from(size).unwrap_or(usize::MAX),
         None => part_of_machine(fraction),
     };
-    // Who gives Flink no managed memory has all state on the heap.
+    // As in Flink, zero managed memory means that all state is on the heap.
     let limit = if limit == 0 { usize::MAX } else { limit };
     let named = config
         .get(DIRECTORIES)
@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_written_as_in_flink() {
+    fn memory_sizes_are_parsed_as_in_flink() {
         for (text, bytes) in
             [("512m", 512 << 20), ("1 gb", 1 << 30), (" 4096 ", 4096), ("64 kb", 65_536), ("7b", 7)]
         {
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn state_has_the_memory_and_the_directory_that_the_configuration_names() {
+    fn configuration_sets_state_memory_and_spill_directory() {
         let home = tempfile::tempdir().expect("a directory");
         let memory = |set: &[(&str, &str)]| {
             let mut config = Config::default();

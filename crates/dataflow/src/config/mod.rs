@@ -80,8 +80,8 @@ pub const ZOOKEEPER_DIGEST: &str = "high-availability.zookeeper.client.digest";
 /// Key of the source of the SASL DIGEST-MD5 credentials for ZooKeeper.
 pub const ZOOKEEPER_SASL: &str = "high-availability.zookeeper.client.sasl";
 
-/// Whether a key says how a process gets to ZooKeeper, and as whom: by the names that ZooKeeper's clients have for it, but for a few. Each
-/// process has its own, and no job has any.
+/// Returns whether a key configures the ZooKeeper client's connection or credentials. Most use ZooKeeper's
+/// own names. They belong to a process, never to a job.
 pub fn is_of_zookeeper_client(key: &str) -> bool {
     [ZOOKEEPER_DIGEST, ZOOKEEPER_SASL, JAAS_FILE].contains(&key) || key.starts_with("zookeeper.")
 }
@@ -102,7 +102,7 @@ const JVM_KEY_PREFIXES: &[&str] = &[
     "blob.",
 ];
 
-/// Whether a key sets up a JVM: then it is not worth a warning that it changes nothing.
+/// Returns whether a key configures a JVM. Such keys are ignored without a warning.
 pub fn is_of_jvm(key: &str) -> bool {
     JVM_KEY_PREFIXES.iter().any(|start| key.starts_with(start))
         && !declared::ALL.iter().copied().flatten().any(|known| known.is(key))
@@ -116,18 +116,18 @@ pub struct Config {
 }
 
 impl Config {
-    /// A configuration that knows these settings as well.
+    /// Creates a configuration with additional setting declarations.
     pub fn with_keys(more: &'static [&'static [Setting]]) -> Self {
         Self { more: vec![more], ..Self::default() }
     }
 
-    /// As this one, and it knows these settings as well.
+    /// Adds further setting declarations.
     pub fn and_keys(mut self, more: &'static [&'static [Setting]]) -> Self {
         self.more.push(more);
         self
     }
 
-    /// The settings that are known. What a crate above says of a key stands before what is said here.
+    /// Iterates over the declared settings. Declarations of dependent crates come first, and take precedence.
     pub fn settings(&self) -> impl Iterator<Item = &'static Setting> {
         self.more.iter().copied().chain([declared::ALL]).flatten().copied().flatten()
     }
@@ -177,18 +177,18 @@ impl Config {
         }
     }
 
-    /// Forgets how to get to ZooKeeper, but for the `digest` login: the keeper that a cluster starts by itself has no TLS and no users, whatever
-    /// other servers want.
+    /// Removes all ZooKeeper client settings except the `digest` credentials. Unlike external servers, a
+    /// cluster's embedded keeper has no TLS and no users.
     pub fn reset_zookeeper_client(&mut self) {
         self.entries.retain(|key, _| key == ZOOKEEPER_DIGEST || !is_of_zookeeper_client(key));
     }
 
-    /// What was set, by key.
+    /// Returns the explicitly set values, by key.
     pub fn entries(&self) -> &BTreeMap<String, String> {
         &self.entries
     }
 
-    /// The value that was set, by whichever name, or the default.
+    /// Returns the value that was set under the key or one of its aliases, or else the default.
     pub fn get(&self, key: &str) -> Option<&str> {
         let setting = self.setting(key);
         let by_older = || setting?.older.iter().find_map(|older| self.entries.get(*older));
@@ -233,8 +233,8 @@ impl Config {
         }
     }
 
-    /// How a job with this graph is run: as [`Config::job`] says, but one that would never show what it writes takes checkpoints although
-    /// no interval is set. The text says so, for a person.
+    /// Returns [`Config::job`], but enables checkpoints if no interval is set and the graph needs them to
+    /// commit its output. In that case it also returns a notice for the user.
     pub fn job_of(&self, graph: &JobGraph) -> (JobSettings, Option<String>) {
         if self.entries.contains_key(CHECKPOINT_INTERVAL) || !graph.needs_checkpoints() {
             return (self.job(), None);
@@ -248,7 +248,7 @@ impl Config {
         (config.job(), Some(note))
     }
 
-    /// How a job is run.
+    /// Returns the job's execution settings.
     pub fn job(&self) -> JobSettings {
         let interval = self.duration(CHECKPOINT_INTERVAL);
         let is = |key: &str, value: &str| self.get(key).is_some_and(|v| v.trim().eq_ignore_ascii_case(value));
@@ -316,11 +316,11 @@ impl Config {
 /// Whether checkpoints are retained after a cluster job ends. Those of a finished job never are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retention {
-    /// None.
+    /// Checkpoints are never retained.
     NoExternalizedCheckpoints,
-    /// Those of a job that has failed.
+    /// Checkpoints are retained if the job fails.
     DeleteOnCancellation,
-    /// Those of a job that has failed or was cancelled.
+    /// Checkpoints are retained if the job fails or is cancelled.
     RetainOnCancellation,
 }
 
@@ -351,20 +351,20 @@ pub struct JobSettings {
     pub recovery_path: Option<PathBuf>,
     /// `execution.state-recovery.ignore-unclaimed-state`: drop the state of operators that the job does not have.
     pub allow_non_restored_state: bool,
-    /// `execution.state-recovery.claim-mode` is `CLAIM`: the savepoint is the job's from then on.
+    /// `execution.state-recovery.claim-mode` is `CLAIM`: the job takes ownership of the savepoint.
     pub claim: bool,
     /// `restart-strategy.*`.
     pub restart: RestartStrategy,
     /// `execution.buffer-timeout.interval`.
     pub buffer_timeout: Duration,
-    /// `client.heartbeat.timeout`: after so long without its client a query is cancelled.
+    /// `client.heartbeat.timeout`: a query is cancelled after this long without a client heartbeat.
     pub client_timeout: Duration,
     /// `task.cancellation.*`.
     pub cancellation: CancellationConfig,
 }
 
-/// A path without the `file:` that may stand before it: `file:/a`, `file:///a` and `file://localhost/a` are `/a`. As in Flink, nothing in it
-/// is percent-encoded.
+/// Strips the `file:` scheme: `file:/a`, `file:///a` and `file://localhost/a` are `/a`. As in Flink, the path
+/// is not percent-encoded.
 pub fn without_scheme(text: &str) -> &str {
     let Some(rest) = text.strip_prefix("file:") else { return text };
     let Some(rest) = rest.strip_prefix("//") else { return rest };
@@ -378,10 +378,10 @@ pub fn foreign_scheme(text: &str) -> Option<&str> {
     (is_one && scheme != "file").then_some(scheme)
 }
 
-/// A directory: `file:///path`, `file:/path` or a plain path, or in S3 `s3://bucket/path`.
+/// Parses a directory: `file:///path`, `file:/path`, a plain path, or `s3://bucket/path`.
 ///
 /// # Errors
-/// Says what is accepted.
+/// Fails if the location is unsupported. The message lists the accepted formats.
 pub fn parse_directory(text: &str) -> Result<PathBuf, String> {
     let path = without_scheme(text.trim());
     if foreign_scheme(text.trim()).is_some() && !is_remote(path) {

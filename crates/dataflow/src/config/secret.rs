@@ -36,7 +36,8 @@ const PARAMETER_PARTS: &[&str] = &["passwd", "passphrase", "pwd"];
 const PARAMETER_SUFFIXES: &[&str] = &["key"];
 const PARAMETER_LAST_WORDS: &[&str] = &["auth", "authorization", "pass", "pw"];
 
-/// A value as it is shown: not at all if its key tells that it is a secret, and without the passwords of URLs in it.
+/// Redacts a value for display: entirely if its key marks a secret, and otherwise its embedded secrets, such
+/// as URL passwords.
 pub fn shown(key: &str, value: &str) -> String {
     if is_secret(key) {
         HIDDEN.to_owned()
@@ -109,8 +110,9 @@ fn names_parameter_secret(name: &str) -> bool {
         || words.last().is_some_and(is_last)
 }
 
-/// A value whose URLs have other passwords: `change` is asked for each in `http://user:PASSWORD@host` and `?password=PASSWORD&…`, and `None`
-/// leaves it. What takes its place must not have `@`, `/`, `?`, `#` or `&`, if it is to be found again.
+/// Replaces the passwords in `http://user:PASSWORD@host` and `?password=PASSWORD&…` with the result of
+/// `change`, unless that is `None`. To be found again, a replacement must not contain `@`, `/`, `?`, `#` or
+/// `&`.
 pub fn with_passwords(value: &str, change: &dyn Fn(&str) -> Option<String>) -> String {
     replaced(value, passwords(value), change)
 }
@@ -118,7 +120,7 @@ pub fn with_passwords(value: &str, change: &dyn Fn(&str) -> Option<String>) -> S
 fn replaced(value: &str, secrets: Vec<Range<usize>>, change: &dyn Fn(&str) -> Option<String>) -> String {
     let (mut out, mut done) = (String::with_capacity(value.len()), 0);
     for Range { start, end } in secrets {
-        // One may seem to be within another.
+        // Skip a match that overlaps the previous one.
         let new = if start < done { None } else { change(&value[start..end]) };
         if let Some(new) = new {
             out.push_str(&value[done..start]);
@@ -129,7 +131,7 @@ fn replaced(value: &str, secrets: Vec<Range<usize>>, change: &dyn Fn(&str) -> Op
     out + &value[done..]
 }
 
-/// A text without the secrets that it quotes.
+/// Redacts the secrets in a text.
 pub fn hidden(text: &str) -> Cow<'_, str> {
     let secrets = secrets(text);
     if secrets.is_empty() {
@@ -144,8 +146,8 @@ pub fn hidden(text: &str) -> Cow<'_, str> {
     Cow::Owned(out + &text[done..])
 }
 
-/// Where a text has secrets, in order and apart: SQL or any other, whole or cut. They stand behind `'password' =`, `password=`, `"password":` and the
-/// like, and in URLs. What is hidden already is none.
+/// Returns the sorted, disjoint ranges of the secrets in any text, such as truncated SQL. Secrets follow
+/// `'password' =`, `password=`, `"password":` and the like, or are in URLs. Redacted values are skipped.
 pub fn secrets(text: &str) -> Vec<Range<usize>> {
     let mut found = behind_names(text);
     let mut begin = 0;
@@ -173,7 +175,7 @@ pub fn secrets(text: &str) -> Vec<Range<usize>> {
     apart
 }
 
-/// The values of options and parameters whose names tell that they are secrets.
+/// Returns the value ranges of the options and parameters whose names mark secrets.
 fn behind_names(text: &str) -> Vec<Range<usize>> {
     let is_of_name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
     let mut found = Vec::new();
@@ -216,7 +218,8 @@ fn behind_names(text: &str) -> Vec<Range<usize>> {
     found
 }
 
-/// How long a text within quotes is, in which a quote is written twice or behind a backslash; it may have no end.
+/// Returns the length of a quoted string, which may be unterminated. A quote is escaped by doubling or by a
+/// backslash.
 fn text_within(text: &str, quote: char) -> usize {
     let mut characters = text.char_indices().peekable();
     while let Some((at, character)) = characters.next() {
@@ -235,7 +238,7 @@ fn text_within(text: &str, quote: char) -> usize {
 /// programs.
 static DECLARED_SECRET_OPTIONS: RwLock<BTreeSet<String>> = RwLock::new(BTreeSet::new());
 
-/// Lets an option count as a secret wherever it is quoted.
+/// Declares an option as secret, so that its value is redacted everywhere.
 pub fn declare(option: &str) {
     DECLARED_SECRET_OPTIONS
         .write()
@@ -253,7 +256,7 @@ pub fn names_secret(option: &str) -> bool {
     is_secret(option) || OPTION_SUFFIXES.iter().any(|end| option.ends_with(end)) || is_declared()
 }
 
-/// Where the passwords of a text's URLs are, in order.
+/// Returns the ranges of the URL passwords in a text, in order.
 fn passwords(text: &str) -> Vec<Range<usize>> {
     let mut found = Vec::new();
     for (at, _) in text.match_indices("://") {
@@ -317,7 +320,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_are_known_by_their_keys() {
+    fn secrets_are_recognized_by_key() {
         assert!(is_secret("security.ssl.rest.key-password") && is_secret("s3.Secret-Key"));
         assert!(is_secret("properties.sasl.jaas.config") && is_secret("s3.session.token"));
         assert!(names_secret("zookeeper.sasl") && names_secret("zookeeper.digest"));
@@ -325,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn quoted_text_is_shown_without_its_secrets() {
+    fn secrets_in_quoted_text_are_redacted() {
         declare("Pin");
         for (text, shown) in [
             (
@@ -406,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn passwords_of_urls_are_not_shown() {
+    fn url_passwords_are_redacted() {
         for (value, shown_value) in [
             (
                 "jdbc:postgresql://al:pw@h:5432/db?user=al&password=pw&ssl=true",

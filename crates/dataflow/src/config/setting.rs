@@ -8,13 +8,13 @@ use super::{parse_directory, parse_duration};
 /// The declaration of a configuration option.
 #[derive(Debug, Clone, Copy)]
 pub struct Setting {
-    /// Its key.
+    /// The configuration key.
     pub name: &'static str,
-    /// Older names of the same.
+    /// Deprecated aliases of the key.
     pub older: &'static [&'static str],
-    /// What its value has to be.
+    /// The type and constraints of the value.
     pub kind: Kind,
-    /// Its default, as one would write it; empty: none.
+    /// The default in configuration syntax, or empty if there is none.
     pub default: &'static str,
     /// Describes the behaviour when the setting is unset and has no default.
     pub otherwise: &'static str,
@@ -25,55 +25,55 @@ pub struct Setting {
 /// The type and the constraints of an option's value.
 #[derive(Debug, Clone, Copy)]
 pub enum Kind {
-    /// Anything.
+    /// Any string.
     Text,
     /// An integer in this range.
     Integer(i64, i64),
     /// A number of at least 1.
     Number,
-    /// See [`parse_duration`].
+    /// A duration in the syntax of [`parse_duration`].
     Duration,
     /// `true` or `false`.
     Boolean,
-    /// Where a secret is, never the secret itself: `env:NAME` or `file:PATH`. What is refused is not shown.
+    /// A reference to a secret: `env:NAME` or `file:PATH`. Error messages omit a rejected value.
     Secret,
     /// A local directory, plain or as a `file:` URI, or one in S3.
     Directory,
-    /// One of these, in any case.
+    /// One of these strings, compared case-insensitively.
     OneOf(&'static [&'static str]),
-    /// What this function accepts; it says why not.
+    /// A value that this function validates. It returns the reason for a rejection.
     Checked(fn(&str) -> Result<(), String>),
-    /// Accepted for Flink's sake; it changes nothing here.
+    /// Accepted for Flink compatibility, but has no effect.
     Ignored,
 }
 
-/// A setting that has a default, or an empty one.
+/// Declares a setting. An empty `default` means that there is none.
 pub const fn setting(name: &'static str, kind: Kind, default: &'static str, help: &'static str) -> Setting {
     Setting { name, older: &[], kind, default, otherwise: "none", help }
 }
 
-/// A setting of Flink's that changes nothing here.
+/// Declares a Flink setting that is accepted but has no effect.
 pub const fn ignored(name: &'static str) -> Setting {
     setting(name, Kind::Ignored, "", "")
 }
 
 impl Setting {
-    /// It can be set by these names as well.
+    /// Sets the deprecated aliases of the key.
     pub const fn or_by(self, older: &'static [&'static str]) -> Self {
         Self { older, ..self }
     }
 
-    /// What happens when it is not set.
+    /// Describes the behaviour when the setting is unset.
     pub const fn otherwise(self, otherwise: &'static str) -> Self {
         Self { otherwise, ..self }
     }
 
-    /// Whether a key means this setting.
+    /// Returns whether `key` is this setting's name or one of its aliases.
     pub fn is(&self, key: &str) -> bool {
         self.name == key || self.older.contains(&key)
     }
 
-    /// What a user may write, if it is one of a few words.
+    /// Returns the allowed values, if they are a fixed set.
     pub fn choices(&self) -> &'static [&'static str] {
         match self.kind {
             Kind::OneOf(values) => values,
@@ -82,10 +82,11 @@ impl Setting {
         }
     }
 
-    /// Judges a value that is given for a key of this setting.
+    /// Validates a value for this setting.
     ///
     /// # Errors
-    /// Key, value and what is accepted, in a sentence. A secret is not in it.
+    /// Fails if the value is invalid. The message names the key, the accepted values, and the value unless it
+    /// is a secret.
     pub fn check(&self, key: &str, value: &str) -> Result<(), String> {
         self.kind.check(value).map_err(|reason| match self.kind {
             Kind::Secret => format!("Invalid value for '{key}': {reason}"),

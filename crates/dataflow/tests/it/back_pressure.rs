@@ -1,4 +1,4 @@
-//! A slow operator behind a fast source: little waits between them, so that a barrier is soon through.
+//! With a fast source and a slow operator, little data is in flight, so barriers pass quickly.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
@@ -20,7 +20,7 @@ use crate::exactly_once::{Pairs, config};
 
 const ROWS: u64 = 1024;
 
-/// Makes rows as fast as they are taken, and counts them.
+/// An unbounded source that emits rows as fast as they are consumed, and counts them.
 #[derive(Clone)]
 struct Endless(Arc<AtomicU64>);
 
@@ -62,7 +62,7 @@ impl SourceReader<Pairs> for Endless {
     }
 }
 
-/// Tells at each barrier how many rows were made and have not come yet.
+/// A slow operator that reports the number of in-flight rows at each barrier.
 struct Slow {
     made: Arc<AtomicU64>,
     taken: u64,
@@ -87,7 +87,7 @@ impl Operator<Pairs, Pairs> for Slow {
 }
 
 #[test]
-fn a_barrier_waits_for_what_a_slow_operator_takes_in_a_moment_whatever_the_channel_could_hold() {
+fn rows_ahead_of_a_barrier_are_limited_by_consumer_speed_not_channel_capacity() {
     let (made, (waiting, waits)) = (Arc::new(AtomicU64::new(0)), mpsc::channel());
     let mut graph = JobGraph::new(128);
     let source = graph.add_source("source", "source", 1, Arc::new(Endless(made.clone())), None, vec![]);

@@ -1,4 +1,4 @@
-//! What waits goes on in time, whoever sets the wall clock.
+//! Changes of the wall clock do not delay scheduled work.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::workers::RESTARTS;
 
 const HOUR: i64 = 3_600_000;
 
-/// Workers that do nothing but to note for which checkpoints they are asked.
+/// Mock workers that only record the triggered checkpoints.
 struct Asked(Arc<Mutex<Vec<CheckpointId>>>);
 
 impl Workers for Asked {

@@ -1,4 +1,4 @@
-//! What a job has begun outside has an end, however the job ends.
+//! A job closes its external transactions, however it ends.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -26,7 +26,7 @@ enum State {
 #[derive(Default)]
 struct Service {
     transactions: BTreeMap<String, (u32, State)>,
-    /// Answers that are still to be refused once the job ends.
+    /// The number of requests still to reject after the job ends.
     away: u32,
 }
 

@@ -1,8 +1,9 @@
-//! The checkpoint coordinator under random events: acknowledgements in any order, twice, late or of no checkpoint;
-//! writes that succeed or fail, failing and restarting tasks, and time.
+//! The checkpoint coordinator under random events: acknowledgements in any order, duplicated, late or for
+//! unknown checkpoints; writes that succeed or fail, failing and restarting tasks, and time.
 //!
-//! A world that does what the job's master does obeys the effects, and checks each against what the world has seen. A
-//! failing seed is printed; `STREAMKEEPER_SEED=… cargo test -p streamkeeper-dataflow --test it coordinator` runs it alone.
+//! A model of the job master applies the coordinator's effects, and checks each against its history. A
+//! failing seed is printed; `STREAMKEEPER_SEED=… cargo test -p streamkeeper-dataflow --test it coordinator`
+//! runs it alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -44,13 +45,13 @@ impl Random {
 struct Open {
     barrier: Barrier,
     started: Timestamp,
-    /// When it began, or a task was last heard to restore.
+    /// When the checkpoint began, or a task last reported restore progress.
     waits_from: Timestamp,
     acknowledged: BTreeSet<Subtask>,
     writing: bool,
 }
 
-/// What has happened, as the coordinator's surroundings know it.
+/// A model of the coordinator's environment and its history.
 struct World {
     config: CoordinatorConfig,
     tasks: BTreeSet<Subtask>,
@@ -58,7 +59,7 @@ struct World {
     now: Timestamp,
     open: Option<Open>,
     last_id: CheckpointId,
-    /// What the pointer names: durable.
+    /// The checkpoint that the durable pointer refers to.
     pointer: Option<CheckpointId>,
     completed: Vec<Barrier>,
     suspended: bool,
@@ -66,16 +67,16 @@ struct World {
     failures_in_a_row: u32,
     /// Before this time no checkpoint may begin but the final one.
     not_before: Timestamp,
-    /// Before this time no checkpoint may begin because of a change.
+    /// Before this time no checkpoint may begin because of a configuration change.
     change_not_before: Timestamp,
     /// The newest configuration, and the one of the last completed checkpoint.
     revision: u64,
     held: u64,
     ended: bool,
-    /// What was asked for and has not been answered; those before the first have not begun.
+    /// The checkpoint requests that have no response yet.
     waiting: BTreeMap<RequestId, Request>,
     asked: RequestId,
-    /// What the checkpoint in flight was asked for by.
+    /// The request that triggered the checkpoint in flight.
     begun: Option<RequestId>,
     log: Vec<String>,
 }
@@ -116,7 +117,7 @@ impl World {
         }
     }
 
-    /// One random event.
+    /// Injects one random event.
     fn shake(&mut self, random: &mut Random) -> Result<(), String> {
         match random.below(23) {
             0..=3 => {
@@ -125,7 +126,7 @@ impl World {
             }
             4 => self.wait(),
             5..=12 => {
-                // Mostly of the checkpoint in flight, but also of those before it, and of one that never was.
+                // Usually acknowledge the checkpoint in flight, but sometimes an earlier or nonexistent one.
                 let id = (self.last_id + 1).saturating_sub([1, 1, 1, 1, 2, 3, 0][random.below(7) as usize]);
                 let task = (random.below(5) as usize, 0);
                 self.step(Event::Acknowledged(id, task))
@@ -139,7 +140,7 @@ impl World {
             17 if self.suspended && !self.is_writing() => self.step(Event::Resumed),
             18 if self.suspended && !self.is_writing() => self.step(Event::Adopted),
             20 if random.chance(50) => {
-                // Now and then an older one.
+                // Sometimes deliver a stale revision.
                 let revision = (self.revision + 1).saturating_sub(random.below(3));
                 self.revision = self.revision.max(revision);
                 self.step(Event::Reconfigured(snapshot(revision)))
@@ -186,7 +187,7 @@ impl World {
         self.step(Event::WriteFailed(id, "the disk is full".into()))
     }
 
-    /// Gives the coordinator an event, and checks and obeys what it says.
+    /// Passes an event to the coordinator, then checks and applies its effects.
     fn step(&mut self, event: Event) -> Result<(), String> {
         self.log.push(format!("{} ms: {event:?}", self.now));
         match &event {
@@ -335,7 +336,7 @@ impl World {
         }
     }
 
-    /// Whether a request was refused before it had begun.
+    /// Returns whether a request was rejected before its checkpoint began.
     fn refused(&self, request: RequestId, answer: &Result<CheckpointId, String>) -> bool {
         let Err(reason) = answer else { return false };
         let full = self.waiting.range(..request).count() >= MAX_REQUESTS && reason.contains("retry later");
@@ -351,7 +352,7 @@ impl World {
         self.not_before = (started + interval).max(self.now + self.config.min_pause_ms);
     }
 
-    /// Without further faults the job ends, with the final checkpoint.
+    /// Runs without faults, and checks that the job ends with a final checkpoint.
     fn calm_down(&mut self) -> Result<(), String> {
         for _ in 0..10 {
             if self.ended {
@@ -378,7 +379,7 @@ fn snapshot(revision: u64) -> Arc<ConfigSnapshot> {
     Arc::new((revision > 0).then(|| ("rules".to_owned(), document)).into_iter().collect())
 }
 
-/// Without faults a change is in a completed checkpoint within its pause.
+/// Runs without faults, and checks that a configuration change is checkpointed within its pause.
 fn settle(world: &mut World) -> Result<(), String> {
     for _ in 0..12 {
         if world.held == world.revision || world.ended || world.all_finished {
@@ -409,7 +410,7 @@ fn run(seed: u64) -> World {
     let mut outcome = (0..STEPS).try_for_each(|_| world.shake(&mut random));
     outcome = outcome.and_then(|()| settle(&mut world));
     outcome = outcome.and_then(|()| world.calm_down());
-    // What comes late changes nothing.
+    // Events after the end of the job must have no effect.
     outcome = outcome.and_then(|()| (0..20).try_for_each(|_| world.shake(&mut random)));
     if let Err(broken) = outcome {
         let log = world.log[world.log.len().saturating_sub(40)..].join("\n");
@@ -419,13 +420,13 @@ fn run(seed: u64) -> World {
 }
 
 #[test]
-fn no_order_of_events_breaks_the_rules_of_checkpoints() {
+fn checkpoint_invariants_hold_for_any_event_order() {
     if let Some(seed) = std::env::var("STREAMKEEPER_SEED").ok().and_then(|seed| seed.parse().ok()) {
         run(seed);
         return;
     }
     let worlds: Vec<World> = (0..SEEDS).map(run).collect();
-    // The events must be able to break the rules: both ends and all detours are reached.
+    // Check coverage: the random events must reach both outcomes and all exceptional paths.
     let count = |what: &str| worlds.iter().filter(|w| w.log.iter().any(|line| line.contains(what))).count();
     for what in [
         "Completed",

@@ -52,7 +52,7 @@ impl SplitEnumerator for Ranges {
 }
 
 struct RangeReader {
-    /// Id, next and end.
+    /// Each split's id, next number and end.
     splits: Vec<(String, u64, u64)>,
     pause: Duration,
     work: Arc<Work>,
@@ -120,18 +120,18 @@ impl KeySelector<Pairs> for ByKey {
     }
 }
 
-/// What sources and counting operators of a run have done.
+/// Counters for the work of a run's sources and counting operators.
 #[derive(Default)]
 pub(crate) struct Work {
-    /// Numbers, those that were read again after a failure as well.
+    /// Numbers read, including replays after a failure.
     pub(crate) read: AtomicU64,
-    /// Rows, those that were counted again after a failure as well.
+    /// Rows counted, including replays after a failure.
     pub(crate) counted: AtomicU64,
-    /// How often one went on as another subtask.
+    /// How often an operator was reassigned to another subtask.
     pub(crate) reassigned: AtomicU64,
     /// Keys that were read back from a checkpoint.
     pub(crate) restored: AtomicU64,
-    /// Commits that are still to fail, as though the target were away.
+    /// The number of commits still to fail, to simulate an unavailable target.
     pub(crate) away: AtomicU64,
 }
 
@@ -142,7 +142,7 @@ struct CountPerKey {
     fuse: Arc<AtomicU64>,
     panics: bool,
     work: Arc<Work>,
-    /// How often processing time has come, and had come at the last barrier.
+    /// The number of processing-time callbacks: now, and at the last barrier.
     ticks: (u64, u64),
     next_tick: Timestamp,
 }
@@ -274,7 +274,7 @@ impl SinkWriter<Pairs> for CollectWriter {
 
 pub(crate) struct Setup {
     pub(crate) parallelism: (usize, usize, usize),
-    /// Blows after so many of the source's batches, however their rows arrive.
+    /// Injects a failure after this many source batches, regardless of how their rows are rebatched.
     pub(crate) fuse: u64,
     pub(crate) panics: bool,
     pub(crate) pause: Duration,
@@ -388,9 +388,9 @@ fn a_failed_region_restarts_from_the_latest_checkpoint() {
     }
 }
 
-/// Also when that is the last, or one that comes before a restart.
+/// Includes the final commit, and a commit before a restart.
 #[test]
-fn a_commit_that_fails_for_a_while_is_done_when_it_can_be() {
+fn failing_commit_is_retried_until_it_succeeds() {
     for interval_ms in [None, Some(5)] {
         let committed = Committed::default();
         committed.1.away.store(4, Ordering::SeqCst);
@@ -434,7 +434,7 @@ fn a_job_resumes_in_another_process_at_another_parallelism() {
     let pause = Duration::from_micros(200);
     let failing =
         |parallelism, fuse| Setup { parallelism, fuse, panics: false, pause, restart: RestartStrategy::None };
-    // So slow that it has completed a checkpoint before.
+    // Slow enough that a checkpoint completes before the failure.
     let slow = Setup { pause: Duration::from_millis(30), ..failing((2, 2, 2), 60) };
     let error = run_in(directory.path(), slow, &committed, false).expect_err("the fuse");
     assert!(error.to_string().contains("count (subtask"), "{error}");
@@ -448,7 +448,7 @@ fn a_job_resumes_in_another_process_at_another_parallelism() {
 }
 
 #[test]
-fn a_damaged_checkpoint_is_refused() {
+fn corrupt_checkpoint_is_rejected() {
     let directory = tempfile::tempdir().expect("temp dir");
     let setup = || Setup {
         parallelism: (1, 1, 1),
@@ -488,7 +488,7 @@ fn nothing_is_committed_while_the_pointer_cannot_be_written() {
         restart: RestartStrategy::None,
     };
     let lineage = new_lineage();
-    // A directory with something in it can be replaced by no file.
+    // A file cannot replace a non-empty directory.
     std::fs::create_dir_all(directory.path().join(&lineage).join("_latest/in-the-way")).expect("writable");
     let storage = CheckpointStorage::directory(directory.path(), &lineage).expect("writable");
     let mut config = config(&lineage, RestartStrategy::None);
@@ -500,7 +500,7 @@ fn nothing_is_committed_while_the_pointer_cannot_be_written() {
 }
 
 #[test]
-fn list_state_is_dealt_out_evenly_and_completely() {
+fn list_state_is_redistributed_evenly_and_completely() {
     use streamkeeper_dataflow::state::StateWriter;
     let mut segments = Vec::new();
     for subtask in 0..3u8 {

@@ -17,7 +17,7 @@ use streamkeeper_dataflow::time::Timestamp;
 
 use crate::exactly_once::{CollectSink, Committed, Pairs, config};
 
-/// Says when it hangs, until it is let go.
+/// Signals that it has started to hang, and blocks until it is released.
 #[derive(Clone)]
 struct Hangs {
     hangs: mpsc::Sender<()>,

@@ -1,5 +1,5 @@
-//! A configuration that changes under a running job: each row is computed under one revision, in the source's chain and behind
-//! a shuffle alike; committed revisions never go back, whatever fails; a restore begins with what the checkpoint holds.
+//! Live configuration changes. Each row sees the same revision before and after a shuffle. Committed
+//! revisions never decrease under failures, and a restore starts with the checkpoint's revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -26,15 +26,15 @@ fn revision(revision: u64) -> Arc<ConfigSnapshot> {
     Arc::new(ConfigSnapshot::from_iter([("rules".to_owned(), document)]))
 }
 
-/// Whether to fail now; asked at each batch behind the shuffle.
+/// Decides whether to inject a failure. Called for each batch downstream of the shuffle.
 type Fuse = Arc<dyn Fn() -> bool + Send + Sync>;
 
 fn never() -> Fuse {
     Arc::new(|| false)
 }
 
-/// Puts the revision in force beside the number; behind the shuffle, it must be that of the source's chain. It holds a batch
-/// back, at most until a barrier.
+/// Tags each number with the active revision, which must be the same before and after the shuffle. Buffers
+/// one batch, at most until the next barrier.
 struct Stamp {
     is_first: bool,
     held: Option<Pairs>,
@@ -115,7 +115,8 @@ fn graph(parallelism: (usize, usize), pause: Duration, fuse: &Fuse, committed: &
     graph
 }
 
-/// Each number once, and no revision before an earlier one; gives the revisions in the order of checkpoints.
+/// Asserts that each number is committed once and revisions never decrease. Returns the revisions in
+/// checkpoint order.
 fn check(committed: &Committed) -> Vec<u64> {
     let committed = committed.0.lock().expect("no panic while held");
     let mut by_checkpoint: BTreeMap<u64, BTreeSet<i64>> = BTreeMap::new();
@@ -141,7 +142,7 @@ fn under_changes(job: JobHandle, from: u64) -> (Result<JobStatus, streamkeeper_d
             if stopped.load(Ordering::Relaxed) {
                 return;
             }
-            // Now and then an older one comes late.
+            // Sometimes deliver a stale revision.
             job_config.reconfigure(revision(if n % 5 == 0 { n / 2 } else { n })).expect("small");
             std::thread::sleep(Duration::from_millis(2));
         }
@@ -153,7 +154,7 @@ fn under_changes(job: JobHandle, from: u64) -> (Result<JobStatus, streamkeeper_d
 }
 
 #[test]
-fn rows_are_computed_under_one_revision_whatever_fails() {
+fn each_row_sees_one_revision_despite_failures() {
     for (parallelism, fuse) in [((1, 1), u64::MAX), ((2, 3), 60), ((3, 2), 200)] {
         let committed = Committed::default();
         let lineage = new_lineage();
@@ -172,7 +173,7 @@ fn rows_are_computed_under_one_revision_whatever_fails() {
 }
 
 #[test]
-fn a_change_needs_no_checkpoint_interval() {
+fn config_change_applies_without_a_checkpoint_interval() {
     let committed = Committed::default();
     let lineage = new_lineage();
     let storage = CheckpointStorage::in_memory(&lineage).expect("memory");
@@ -209,7 +210,7 @@ fn run_in(
 }
 
 #[test]
-fn a_restore_begins_with_what_the_checkpoint_holds() {
+fn restore_starts_with_the_checkpointed_revision() {
     for (at_restore, last) in [(3, 5), (9, 9)] {
         let directory = tempfile::tempdir().expect("temp dir");
         let committed = Committed::default();

@@ -20,7 +20,7 @@ use crate::exactly_once::{Committed, Numbers, Pairs, Setup, check, graph, wait};
 
 const MIB: usize = 1 << 20;
 
-/// A source that pauses so long between batches outlasts each test.
+/// A source that pauses this long between batches outlasts each test.
 const SLOW: Duration = Duration::from_millis(100);
 
 /// Checkpoints are taken only on request, and no failure is tolerated.
@@ -86,7 +86,8 @@ fn assert_restorable(path: &Path) {
 
 #[test]
 fn only_the_newest_checkpoint_of_an_ended_run_is_resumed_in_its_lineage() {
-    // Whether the first run is alive, what the second names in its lineage, and whether that forks.
+    // Each case: whether the first run is alive, the second run's restore path, and whether it forks the
+    // lineage.
     let cases = [
         (true, "chk-2", true),
         (true, "chk-1", true),
@@ -187,7 +188,7 @@ impl Operator<Pairs, Pairs> for Ballast {
     }
 }
 
-/// A source, and after it these operators.
+/// Builds a graph of a source followed by these operators.
 fn chain_of<O: Operator<Pairs, Pairs> + 'static>(operators: Vec<fn() -> O>) -> JobGraph {
     let mut graph = JobGraph::new(128);
     let source = Arc::new(Numbers { pause: SLOW / 5, work: Arc::default() });

@@ -1,5 +1,5 @@
-//! A job whose parallelism changes, and whose slots move, while it runs: nothing is computed twice, tasks keep the state that stays with
-//! them, and whoever dies in the middle, each number is committed exactly once.
+//! Rescaling and slot migration of a running job: nothing is recomputed, tasks retain the state that they
+//! still own, and each number is committed exactly once if workers or masters die meanwhile.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
@@ -22,9 +22,9 @@ struct Run {
     inbox: mpsc::Receiver<Sent>,
     committed: Committed,
     setup: Setup,
-    /// The parallelism stays.
+    /// Only move slots, without changing the parallelism.
     moves_only: bool,
-    /// There is none only while it is replaced.
+    /// `None` only while the master is being replaced.
     job: Option<JobHandle>,
 }
 
@@ -43,7 +43,7 @@ impl Run {
         Self { random, cluster, inbox, committed, setup, moves_only: false, job }
     }
 
-    /// Passes reports on for so long, or until the job is done, or `until` says so.
+    /// Forwards worker reports until `time` has passed, the job is done, or `until` returns true.
     fn serve(&self, time: Duration, mut until: impl FnMut() -> bool) {
         let deadline = Instant::now() + time;
         while Instant::now() < deadline && !self.is_done() && !until() {
@@ -59,7 +59,7 @@ impl Run {
         }
     }
 
-    /// Replaces the master; false: the job has finished meanwhile.
+    /// Replaces the master. Returns false if the job has already finished.
     fn take_over(&mut self, change: impl FnOnce(&mut Self, &mut Adoption)) -> bool {
         let before = self.job.take().expect("it leads");
         before.abandon();
@@ -77,7 +77,7 @@ impl Run {
             if inventory.fingerprint == fingerprint {
                 continue;
             }
-            // Those that do not stand behind this checkpoint are closed by a cluster's leader.
+            // Like a cluster leader, close the workers whose tasks are not paused at this checkpoint.
             if !inventory.tasks.iter().all(|task| task.standing.is_some() && task.standing == checkpoint) {
                 let executors = self.cluster.shared.executors.lock().expect("no panic while held");
                 executors[worker].plan(&self.cluster.graph);
@@ -92,7 +92,7 @@ impl Run {
         true
     }
 
-    /// Changes the parallelism, or where the slots are, behind a barrier; unless the job ends before.
+    /// Changes the parallelism or the slot assignment at a barrier, unless the job ends first.
     fn rescale(&mut self) {
         let (told, answer) = mpsc::channel();
         self.job().trigger(Trigger::Rescale, Reply::new(move |outcome| drop(told.send(outcome))));
@@ -104,7 +104,7 @@ impl Run {
         let Some(Ok(_)) = outcome else { return };
         let what = if self.moves_only { 1 } else { self.random.below(4) };
         self.take_over(|run, adoption| match what {
-            // Somebody has thought better of it.
+            // The rescale was abandoned.
             0 => {}
             1 if adoption.slots.len() > 1 => adoption.slots.swap(0, 1),
             1 => {}
@@ -158,7 +158,7 @@ fn nothing_is_computed_twice_when_key_groups_change_their_owner() {
     assert!(reassigned > 20 && restored > 20, "tasks went on with their state: {reassigned}, {restored}");
 }
 
-/// While it changes, masters are replaced at any moment, by some that change nothing, and workers die.
+/// Rescales while workers die and masters are replaced at random times, sometimes without a change of plan.
 fn run_under_faults(seed: u64) -> Committed {
     let mut run = Run::start(seed);
     let deadline = Instant::now() + Duration::from_secs(60);
@@ -168,7 +168,7 @@ fn run_under_faults(seed: u64) -> Committed {
         run.serve(Duration::from_millis(pause), || false);
         match run.random.below(4) {
             0 => {
-                // Sometimes it gets far before the fault, sometimes not.
+                // Vary how far the rescale progresses before the fault.
                 run.job().trigger(Trigger::Rescale, Reply::new(|_| ()));
                 let pause = run.random.below(4);
                 run.serve(Duration::from_millis(pause), || false);
@@ -177,7 +177,7 @@ fn run_under_faults(seed: u64) -> Committed {
                     let pause = run.random.below(10);
                     run.serve(Duration::from_millis(pause), || false);
                 }
-                // Whoever asks for a rescale takes the tasks over when it is there.
+                // The leader that requests a rescale must adopt the tasks once they reach its barrier.
                 if !run.lose_leader() {
                     break;
                 }
@@ -209,7 +209,7 @@ impl Run {
         for (at, running) in
             self.cluster.shared.executors.lock().expect("no panic while held").values().enumerate()
         {
-            // Some are heard by the next leader before they notice.
+            // The next leader reaches some workers before they notice the leader change.
             if some || at == 0 {
                 running.executor.leader_lost();
             }
@@ -219,13 +219,13 @@ impl Run {
 }
 
 #[test]
-fn each_number_is_committed_once_whoever_dies_while_key_groups_change_their_owner() {
+fn rescaling_is_exactly_once_when_workers_and_masters_die() {
     let reassigned = |seed| run_under_faults(seed).1.reassigned.load(Ordering::SeqCst);
     let reassigned: u64 = (100..116).map(reassigned).sum();
     assert!(reassigned > 10, "tasks went on with their state: {reassigned}");
 }
 
-/// A worker that has all tasks, and what it reports.
+/// Starts one worker with all tasks, and returns it with its report channel.
 fn one_worker() -> (TaskExecutor, mpsc::Receiver<Report>) {
     let (committed, setup) = (Committed::default(), setup(2));
     let graph = Arc::new(graph(&setup, &committed));
@@ -262,18 +262,18 @@ fn pass(executor: &TaskExecutor, inbox: &mpsc::Receiver<Report>, checkpoint: u64
 }
 
 #[test]
-fn nobody_stands_still_for_a_checkpoint_that_was_given_up_or_a_leader_that_is_gone() {
+fn tasks_do_not_stay_paused_after_checkpoint_abort_or_leader_loss() {
     let (executor, inbox) = one_worker();
     pass(&executor, &inbox, 1, BarrierKind::Rescale);
     executor.order(Order::Aborted(1));
     pass(&executor, &inbox, 2, BarrierKind::Rescale);
     executor.order(Order::Completed(2));
     executor.leader_lost();
-    // Other workers may have heard of checkpoint 3: its barrier keeps nobody here, and its number is not used again.
+    // Other workers may have seen checkpoint 3. Its barrier pauses no task here, and its id is not reused.
     assert_eq!(inventory(&executor).highest_checkpoint, 3);
     pass(&executor, &inbox, 4, BarrierKind::Rescale);
     executor.order(Order::Completed(4));
-    // Of something else, later: what is complete stays so.
+    // Aborting a later checkpoint does not affect the completed one.
     executor.order(Order::Aborted(5));
     let inventory = inventory(&executor);
     assert!(inventory.tasks.iter().all(|task| task.standing == Some(4)), "{inventory:?}");

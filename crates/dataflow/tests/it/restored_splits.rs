@@ -1,4 +1,4 @@
-//! A reader that goes on with several splits holds the watermark of the one that is behind.
+//! A reader that restores several splits emits the watermark of the slowest one.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -78,7 +78,7 @@ impl SourceReader<Times> for Patient {
     }
 }
 
-/// Notes each record's time and the watermark that it comes behind.
+/// Records each record's timestamp and the watermark that precedes it.
 struct Note(Timestamp, Arc<Mutex<Vec<(Timestamp, Timestamp)>>>);
 
 impl Operator<Times, Times> for Note {
@@ -114,7 +114,7 @@ fn run(graph: JobGraph) {
 }
 
 #[test]
-fn no_record_of_a_split_that_is_behind_is_late() {
+fn records_of_a_lagging_split_are_not_late() {
     let seen = Arc::default();
     let mut graph = JobGraph::new(1);
     graph.add_source("begun", "begun", 1, Arc::new(Begun(&[0, 100])), None, vec![note(&seen)]);
@@ -122,7 +122,7 @@ fn no_record_of_a_split_that_is_behind_is_late() {
     assert_eq!(*seen.lock().expect("no panic while held"), [(1, 0), (101, 100)]);
 }
 
-/// Takes its time for the last watermark, unless it `has_records`.
+/// Delays the final watermark, unless it `has_records`.
 struct Slow {
     has_records: bool,
 }
@@ -146,7 +146,7 @@ impl Operator<Times, Times> for Slow {
 }
 
 #[test]
-fn a_reader_without_splits_holds_no_watermark_back_however_late_that_is_passed_on() {
+fn reader_without_splits_does_not_block_watermarks_even_if_forwarding_is_slow() {
     let seen = Arc::default();
     let mut graph = JobGraph::new(2);
     let from = graph.add_source("begun", "begun", 2, Arc::new(Begun(&[100])), None, vec![]);
@@ -159,7 +159,7 @@ fn a_reader_without_splits_holds_no_watermark_back_however_late_that_is_passed_o
     assert_eq!(*seen.lock().expect("no panic while held"), [(101, 100)]);
 }
 
-/// Its second reader takes its time to begin.
+/// A source whose second reader starts late.
 struct Uneven(Begun);
 
 impl Source<Times> for Uneven {
@@ -186,7 +186,7 @@ impl SourceReader<Times> for Hesitant {
     fn poll(&mut self, now_ms: Timestamp) -> OperatorResult<Poll<Times>> {
         if std::mem::take(&mut self.hesitates) {
             std::thread::sleep(Duration::from_millis(100));
-            // An empty split, say: meanwhile a checkpoint has begun, and its barrier is next.
+            // Simulate an empty split. A checkpoint has begun meanwhile, so its barrier is next.
             return Ok(Poll::SplitEnd("empty".into()));
         }
         self.reader.poll(now_ms)
@@ -198,7 +198,7 @@ impl SourceReader<Times> for Hesitant {
 }
 
 #[test]
-fn no_barrier_comes_before_consumers_know_how_far_a_reader_is() {
+fn reader_watermark_reaches_consumers_before_the_first_barrier() {
     for (splits, first) in [(&[100][..], (101, 100)), (&[100, 50], (51, 50))] {
         let seen = Arc::default();
         let mut graph = JobGraph::new(2);

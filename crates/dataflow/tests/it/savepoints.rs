@@ -1,5 +1,5 @@
-//! Savepoints: a job ends with one and goes on from it, elsewhere and at another parallelism, each number committed exactly once;
-//! a savepoint of a job that runs on changes nothing for it.
+//! A job stops with a savepoint and resumes elsewhere at another parallelism, committing each number exactly
+//! once. A savepoint without a stop does not affect the job.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ use streamkeeper_dataflow::sink::node;
 
 use crate::exactly_once::{CollectSink, Committed, FAST_RESTART, Setup, check, config, graph, wait};
 
-/// A directory whose name has what a URL, a pattern or a shell would read otherwise.
+/// Creates a directory whose name has characters that are special in URLs, globs and shells.
 fn temp_dir() -> tempfile::TempDir {
     tempfile::Builder::new().prefix("Prüfung #1 [50%20] {a}~?*").tempdir().expect("temp dir")
 }
@@ -29,7 +29,7 @@ fn setup(parallelism: (usize, usize, usize)) -> Setup {
     Setup { parallelism, fuse: u64::MAX, panics: false, pause, restart }
 }
 
-/// Starts a job in memory that takes no checkpoints of itself.
+/// Starts a job with in-memory storage and no periodic checkpoints.
 fn begin(setup: &Setup, committed: &Committed) -> JobHandle {
     let lineage = new_lineage();
     let mut config = config(&lineage, setup.restart.clone());
@@ -38,7 +38,7 @@ fn begin(setup: &Setup, committed: &Committed) -> JobHandle {
     start(graph(setup, committed), config, storage, None).expect("valid")
 }
 
-/// Lets a job begin with a savepoint.
+/// Starts a job from a savepoint.
 fn go_on(graph: JobGraph, savepoint: &Path, claim: bool, allow: bool) -> Result<JobHandle, Error> {
     let lineage = new_lineage();
     let storage = CheckpointStorage::in_memory(&lineage)?;
@@ -73,7 +73,7 @@ fn stop(savepoint: PathBuf, drain: bool) -> Trigger {
 }
 
 #[test]
-fn a_job_ends_with_a_savepoint_and_another_goes_on_elsewhere_at_another_parallelism() {
+fn job_stopped_with_savepoint_resumes_elsewhere_at_another_parallelism() {
     for drain in [false, true] {
         let directory = temp_dir();
         let committed = Committed::default();
@@ -101,7 +101,7 @@ fn a_job_ends_with_a_savepoint_and_another_goes_on_elsewhere_at_another_parallel
 }
 
 #[test]
-fn a_savepoint_commits_nothing_and_whoever_begins_with_it_does() {
+fn savepoint_commits_nothing_until_a_job_restores_it() {
     let directory = temp_dir();
     let committed = Committed::default();
     let job = begin(&setup((2, 2, 2)), &committed);
@@ -117,7 +117,7 @@ fn a_savepoint_commits_nothing_and_whoever_begins_with_it_does() {
     assert!(!savepoint.exists(), "it was the job's, which did not need it any more");
 }
 
-/// The files of a directory and of those in it, with what they hold.
+/// Reads all files under a directory, recursively.
 fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let paths = std::fs::read_dir(directory).expect("readable").map(|entry| entry.expect("readable").path());
     paths
@@ -129,7 +129,7 @@ fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 #[test]
-fn a_job_that_begins_with_a_checkpoint_leaves_it_alone_unless_it_is_claimed() {
+fn restored_checkpoint_is_unchanged_unless_claimed() {
     let directory = temp_dir();
     let begin_another = |checkpoint: &Path, claim| {
         let lineage = new_lineage();
@@ -203,7 +203,7 @@ fn a_job_that_fails_after_a_savepoint_repeats_nothing() {
 }
 
 #[test]
-fn state_of_operators_that_are_gone_is_refused_unless_that_is_allowed() {
+fn state_of_removed_operators_is_rejected_unless_allowed() {
     let directory = temp_dir();
     let job = begin(&setup((1, 2, 1)), &Committed::default());
     wait_for_rows(&job);
@@ -233,7 +233,7 @@ fn state_of_operators_that_are_gone_is_refused_unless_that_is_allowed() {
 }
 
 #[test]
-fn only_savepoints_are_disposed_of_and_only_what_is_theirs() {
+fn dispose_deletes_only_savepoints_and_only_their_files() {
     let directory = temp_dir();
     let savepoint = directory.path().join("s");
     let error = dispose(&savepoint).expect_err("there is none").to_string();

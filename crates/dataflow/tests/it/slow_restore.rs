@@ -1,4 +1,4 @@
-//! A restore may take longer than a checkpoint's timeout, as long as it gets on.
+//! A restore may take longer than a checkpoint's timeout, as long as it makes progress.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,7 +18,7 @@ use crate::exactly_once::{Numbers, Pairs, config, wait};
 const FRAMES: u16 = 50;
 const FRAME_PAUSE: Duration = Duration::from_millis(100);
 
-/// Has large state, fails behind its first checkpoint, and counts the frames that it slowly takes in then.
+/// Has large state, fails after its first checkpoint, and then restores slowly, counting the frames.
 struct Large {
     taken: Arc<AtomicUsize>,
     fails: bool,
@@ -56,7 +56,7 @@ impl Operator<Pairs, Pairs> for Large {
 }
 
 #[test]
-fn a_restore_outlasts_the_timeout_of_checkpoints() {
+fn restore_may_exceed_the_checkpoint_timeout() {
     let taken = Arc::new(AtomicUsize::new(0));
     let counted = taken.clone();
     let large = move || Box::new(Large { taken: counted.clone(), fails: false }) as Box<dyn Operator<_, _>>;

@@ -30,7 +30,7 @@ use crate::exactly_once::{Committed, Numbers, Setup, check, config, graph};
 
 pub(crate) const RESTARTS: RestartStrategy = RestartStrategy::FixedDelay { attempts: 1_000, delay_ms: 1 };
 
-/// Frames between the workers of this process.
+/// An in-process transport for frames between workers.
 #[derive(Default)]
 pub(crate) struct Frames {
     queues: Mutex<HashMap<ChannelId, Queue>>,
@@ -91,7 +91,7 @@ impl FrameReceiver for End {
     }
 }
 
-/// The cluster: workers, and who leads.
+/// A simulated cluster of workers and a leader.
 pub(crate) struct Cluster {
     pub(crate) graph: Arc<JobGraph>,
     pub(crate) storage: Arc<CheckpointStorage>,
@@ -104,7 +104,7 @@ pub(crate) struct Cluster {
     pub(crate) term: u64,
 }
 
-/// What a leader has in ZooKeeper, and whom it can reach.
+/// The leader's simulated ZooKeeper data, and the reachable workers.
 #[derive(Default)]
 pub(crate) struct Shared {
     pub(crate) executors: Mutex<BTreeMap<WorkerId, Running>>,
@@ -112,7 +112,7 @@ pub(crate) struct Shared {
     pub(crate) attempts: Mutex<BTreeMap<usize, u32>>,
 }
 
-/// By a master of this plan.
+/// The connection to the workers for a master with this job graph.
 struct Reached(Arc<Shared>, Arc<JobGraph>);
 
 impl Workers for Reached {
@@ -136,7 +136,7 @@ impl Workers for Reached {
     }
 
     fn send(&mut self, worker: &WorkerId, order: Order) {
-        // By a network, orders are bytes.
+        // Serialize the order, as the network transport does.
         let bytes = postcard::to_allocvec(&order).expect("an order can be sent");
         let order = postcard::from_bytes(&bytes).expect("and read");
         if let Some(running) = self.0.executors.lock().expect("no panic while held").get(worker) {
@@ -148,10 +148,10 @@ impl Workers for Reached {
     }
 }
 
-/// A report, by whom, and under which master: those to an earlier one are lost.
+/// A report with its sender and the master's term. Reports for an earlier term are dropped.
 pub(crate) type Sent = (WorkerId, u64, Report);
 
-/// By a network, reports are bytes.
+/// Creates a reporter that serializes reports, as the network transport does.
 fn by_network(
     worker: WorkerId,
     term: Arc<AtomicU64>,
@@ -175,7 +175,7 @@ pub(crate) struct Running {
 }
 
 impl Running {
-    /// Has the job planned so.
+    /// Switches the worker to this job graph, if it has another.
     pub(crate) fn plan(&self, graph: &Arc<JobGraph>) {
         if self.plan.swap(graph.fingerprint(), Ordering::SeqCst) != graph.fingerprint() {
             self.executor.replan(ExecutionPlan {
@@ -187,7 +187,7 @@ impl Running {
         }
     }
 
-    /// What is here; reports after that are to the master of `term`.
+    /// Returns the worker's inventory, and directs later reports to the master of term `to`.
     pub(crate) fn hand_over(&self, to: u64) -> Inventory {
         let (term, (reply, answer)) = (self.term.clone(), mpsc::channel());
         self.executor.with_inventory(move |inventory| {
@@ -199,7 +199,7 @@ impl Running {
 }
 
 impl Cluster {
-    /// Three workers.
+    /// Starts a cluster with three workers.
     pub(crate) fn start(graph: JobGraph, reports: mpsc::Sender<Sent>) -> Self {
         let lineage = new_lineage();
         let storage = Arc::new(CheckpointStorage::in_memory(&lineage).expect("memory"));
@@ -278,7 +278,7 @@ impl Cluster {
     }
 }
 
-/// A small generator of numbers (xorshift), so that a seed names a run.
+/// A seeded random number generator (xorshift), for reproducible runs.
 pub(crate) struct Random(pub(crate) u64);
 
 impl Random {
@@ -290,16 +290,17 @@ impl Random {
     }
 }
 
-/// What happens between two faults.
+/// The kinds of faults that a run injects.
 #[derive(Clone, Copy, PartialEq)]
 enum Faults {
     Leaders,
     LeadersAndWorkers,
-    /// As those, while savepoints are taken, until the job has ended with one.
+    /// Injects faults while savepoints are taken, until the job stops with one.
     UntilStopped,
 }
 
-/// Runs the job under faults. Returns how often tasks were started anew, and whether it has ended with a savepoint.
+/// Runs the job under faults. Returns how often tasks were restarted, and whether it has ended with a
+/// savepoint.
 fn run(seed: u64, faults: Faults) -> (u32, bool) {
     let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
     let committed = Committed::default();
@@ -341,7 +342,7 @@ fn run(seed: u64, faults: Faults) -> (u32, bool) {
                 },
                 Reply::new(|_| ()),
             );
-            // Sometimes it gets far before the fault, sometimes not.
+            // Vary how far the savepoint progresses before the fault.
             next_fault = Instant::now() + Duration::from_millis(random.below(4));
             while Instant::now() < next_fault {
                 if let Ok((worker, term, report)) = inbox.recv_timeout(Duration::from_millis(1))
@@ -361,7 +362,7 @@ fn run(seed: u64, faults: Faults) -> (u32, bool) {
                 executors.remove(&id).map(|running| (id, running.executor))
             };
             let (id, executor) = victim.expect("it was there");
-            // It may live on for a while without anybody knowing.
+            // A worker that is considered lost may keep running for a while.
             job.worker_lost(&id);
             executor.close();
             cluster.start_worker();
@@ -386,7 +387,7 @@ fn run(seed: u64, faults: Faults) -> (u32, bool) {
     (attempts(&cluster), stopped)
 }
 
-/// A job that has ended with a savepoint goes on from it to its end; then each number was committed once.
+/// If the job stopped with a savepoint, resumes it to the end. Checks that each number was committed once.
 fn finish(cluster: &Cluster, savepoints: &std::path::Path, committed: &Committed, setup: &Setup) -> bool {
     let last = cluster.storage.load().expect("readable").and_then(|p| p.retained.last().copied());
     let last = cluster.storage.manifest(last.expect("it has completed a checkpoint")).expect("readable");
@@ -410,7 +411,7 @@ pub(crate) fn attempts(cluster: &Cluster) -> u32 {
     cluster.shared.attempts.lock().expect("no panic while held").values().copied().max().unwrap_or(0)
 }
 
-/// A worker without others, and what it reports.
+/// Starts a single worker, and returns it with its report channel.
 pub(crate) fn alone(graph: &Arc<JobGraph>) -> (TaskExecutor, mpsc::Receiver<Report>, Worker) {
     let lineage = new_lineage();
     let (reports, inbox) = mpsc::channel();
@@ -471,7 +472,7 @@ fn a_task_commits_nothing_for_a_checkpoint_that_it_took_no_part_in() {
     };
     take_checkpoint(1);
     executor.order(Order::Aborted(1));
-    // Of tasks elsewhere.
+    // Only tasks on other workers took part in this checkpoint.
     executor.order(Order::Completed(2));
     take_checkpoint(3);
     assert!(committed.0.lock().expect("no panic while held").is_empty());
@@ -481,7 +482,7 @@ fn a_task_commits_nothing_for_a_checkpoint_that_it_took_no_part_in() {
     executor.close();
 }
 
-/// A pointer that cannot be written now and then.
+/// A checkpoint pointer whose writes fail intermittently.
 struct Unsteady(Arc<CheckpointStorage>, AtomicU64);
 
 impl CheckpointStore for Unsteady {
@@ -498,7 +499,7 @@ impl CheckpointStore for Unsteady {
 }
 
 #[test]
-fn tasks_start_anew_when_more_checkpoints_fail_than_are_tolerable() {
+fn tasks_restart_when_checkpoint_failures_exceed_the_limit() {
     let committed = Committed::default();
     let setup = Setup {
         parallelism: (2, 3, 2),
@@ -524,7 +525,7 @@ fn tasks_start_anew_when_more_checkpoints_fail_than_are_tolerable() {
 }
 
 #[test]
-fn tasks_run_on_when_their_master_is_replaced() {
+fn tasks_keep_running_when_their_master_is_replaced() {
     for seed in 0..8 {
         assert_eq!(run(seed, Faults::Leaders), (0, false), "seed {seed}: no task was started anew");
     }
