@@ -9,7 +9,7 @@ use crate::keyed::{Keyed, KeyedStream};
 use crate::stream::DataStream;
 use crate::window::{Eviction, Trigger, WindowAssigner, WindowedStream};
 
-/// `b`'s field is added to `a`'s; all other fields are those of `a`.
+/// Returns a reduce function that adds `b`'s field to `a`'s, and retains `a`'s other fields.
 fn add<T: 'static, N: AddAssign + Clone + 'static>(
     field: impl Fn(&mut T) -> &mut N + Clone + Send + Sync + 'static,
 ) -> impl FnMut(T, T) -> T + Clone + Send + Sync + 'static {
@@ -20,7 +20,7 @@ fn add<T: 'static, N: AddAssign + Clone + 'static>(
     }
 }
 
-/// The one of both fields that `takes` prefers, in `a`.
+/// Returns a reduce function that stores in `a` the field value that `takes` prefers.
 fn pick<T: 'static, N: Clone + 'static>(
     field: impl Fn(&mut T) -> &mut N + Clone + Send + Sync + 'static,
     takes: fn(&N, &N) -> bool,
@@ -35,7 +35,7 @@ fn pick<T: 'static, N: Clone + 'static>(
     }
 }
 
-/// The record whose value `takes` prefers; of several the first.
+/// Returns a reduce function that selects the record that `takes` prefers, or the first on a tie.
 fn pick_by<T: 'static, N: 'static>(
     value: impl Fn(&T) -> N + Clone + Send + Sync + 'static,
     takes: fn(&N, &N) -> bool,

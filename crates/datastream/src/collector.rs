@@ -34,19 +34,19 @@ impl<O> Collector<O> {
         self.records.push((value, timestamp));
     }
 
-    /// The event time of what is collected from now on.
+    /// Sets the event time for subsequently collected records.
     #[inline]
     pub(crate) fn at(&mut self, timestamp: Timestamp) {
         self.timestamp = timestamp;
     }
 
-    /// Whether it holds so many that no more should wait for others.
+    /// Returns whether the buffer should be flushed.
     #[inline]
     pub(crate) fn is_full(&self) -> bool {
         self.records.len() >= FLUSH_RECORDS
     }
 
-    /// Passes everything on.
+    /// Pushes all buffered records downstream.
     #[inline]
     pub(crate) fn drain<N: Push<O>>(&mut self, next: &mut N) -> OperatorResult<()> {
         self.records.drain(..).try_for_each(|(value, timestamp)| next.push(value, timestamp))

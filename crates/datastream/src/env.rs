@@ -41,12 +41,12 @@ type PendingSink = Box<dyn FnOnce(&Topology)>;
 pub(crate) struct Topology {
     pub(crate) graph: RefCell<JobGraph>,
     pending: RefCell<Vec<PendingSink>>,
-    /// How often a generated uid was asked for: operators that are told apart by nothing else get a number.
+    /// The use count of each generated uid, to number otherwise identical operators.
     generated: RefCell<HashMap<u64, u32>>,
     pub(crate) parallelism: std::cell::Cell<usize>,
-    /// What was asked for and is impossible.
+    /// Errors in the job definition.
     refused: RefCell<Vec<String>>,
-    /// What can only be done by a job whose tasks run in this process.
+    /// A feature in use that requires the tasks to run in this process.
     local: std::cell::Cell<Option<&'static str>>,
     pub(crate) unclaimed: RefCell<UnclaimedPolicy>,
 }
@@ -64,27 +64,27 @@ impl Topology {
         }
     }
 
-    /// That of operators that are made from now on.
+    /// Returns the default parallelism for new operators.
     pub(crate) fn parallelism(&self) -> Parallelism {
         Parallelism::of_job(self.parallelism.get())
     }
 
-    /// The job cannot be executed; the first reason is told.
+    /// Marks the job as invalid. Only the first reason is reported.
     pub(crate) fn refuse(&self, reason: String) {
         self.refused.borrow_mut().push(reason);
     }
 
-    /// The job cannot be executed elsewhere.
+    /// Records that the feature `what` requires local execution.
     pub(crate) fn needs_this_process(&self, what: &'static str) {
         self.local.set(Some(what));
     }
 
-    /// Why the job cannot be executed, if so.
+    /// Takes the first error in the job definition, if any.
     pub(crate) fn take_error(&self) -> Option<String> {
         self.refused.take().into_iter().next()
     }
 
-    /// The uid of an operator without one: the same as long as its kind and what comes before it are the same.
+    /// Generates a uid that is stable as long as the operator's kind and upstream operators are unchanged.
     pub(crate) fn generate_uid(&self, kind: &str, parents: &[String]) -> String {
         let text = format!("{kind}({})", parents.join(","));
         let hash = xxh3_64(text.as_bytes());
@@ -97,7 +97,7 @@ impl Topology {
         }
     }
 
-    /// Gives each operator of a chain its uid; returns the last.
+    /// Assigns a uid to each operator of a chain, and returns the last.
     pub(crate) fn resolve(
         &self,
         parents: Vec<String>,
@@ -131,7 +131,7 @@ pub struct StreamExecutionEnvironment {
     pub(crate) topology: Rc<Topology>,
     pub(crate) config: RefCell<Config>,
     from_checkpoint: RefCell<Option<PathBuf>>,
-    /// What nobody would have heard when it was found out: it is said when a job is started.
+    /// Warnings from before a logger was installed. They are logged when a job starts.
     warnings: RefCell<Vec<String>>,
     documents: RefCell<BTreeSet<String>>,
     config_source: RefCell<Option<Box<dyn ConfigSource>>>,
@@ -234,7 +234,7 @@ impl StreamExecutionEnvironment {
                 false => self.warnings.borrow_mut().push(warning),
             }
         }
-        // Another key does not undo `set_parallelism`.
+        // Setting another key must not undo `set_parallelism`.
         if key == "parallelism.default" {
             self.topology.parallelism.set(config.parallelism());
         }
@@ -445,7 +445,7 @@ impl StreamExecutionEnvironment {
         let documents = self.documents.take();
         let config = self.config.borrow();
         streamkeeper_files::settings::configure(config.entries());
-        // That of the first job counts for the process.
+        // The first job's memory settings apply to the whole process.
         if !StateMemory::is_configured() {
             state_memory(&config, None).configure();
         }
@@ -477,7 +477,7 @@ impl StreamExecutionEnvironment {
         if from.is_some() { job.restored().map_err(failed) } else { Ok(job) }
     }
 
-    /// The job for who executes it elsewhere. The environment is empty then.
+    /// Builds the job for an external executor, and empties the environment.
     fn plan(&self, name: &str) -> Result<StreamGraph, Error> {
         if let Some(what) = self.topology.local.take() {
             return Err(Error::InvalidJob(format!(
@@ -498,7 +498,7 @@ impl StreamExecutionEnvironment {
         Ok(StreamGraph { name, graph, config, documents: self.documents.take() })
     }
 
-    /// What was made of the environment's streams, which is taken out of it.
+    /// Completes the job graph, and takes it out of the environment.
     fn graph(&self) -> Result<JobGraph, Error> {
         let pending = std::mem::take(&mut *self.topology.pending.borrow_mut());
         pending.into_iter().for_each(|sink| sink(&self.topology));

@@ -23,7 +23,7 @@ use streamkeeper_dataflow::OperatorError;
 /// ```
 pub type Result<T = (), E = Box<dyn std::error::Error + Send + Sync>> = std::result::Result<T, E>;
 
-/// The runtime's form of an error of user code.
+/// Converts an error from user code to an operator error.
 pub(crate) fn operator_error(error: Box<dyn std::error::Error + Send + Sync>) -> OperatorError {
     match error.downcast::<OperatorError>() {
         Ok(error) => *error,

@@ -48,7 +48,7 @@ mod tests {
     }
 
     #[test]
-    fn an_executor_is_given_what_can_run_elsewhere_and_nothing_else() {
+    fn executor_receives_only_jobs_that_can_run_remotely() {
         let noted = RecordingExecutor::default();
         let env = StreamExecutionEnvironment::new();
         env.set_executor(noted.clone());

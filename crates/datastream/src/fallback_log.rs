@@ -12,17 +12,18 @@ use tracing::level_filters::LevelFilter;
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Metadata, Subscriber, dispatcher};
 
-/// Shows warnings and errors from now on, unless there is a log. `STREAMKEEPER_LOG` names another level, such as `info` or `off`.
+/// Installs the fallback logger for warnings and errors, unless a subscriber exists. `STREAMKEEPER_LOG` sets
+/// another level, such as `info` or `off`.
 pub(crate) fn show() {
     if dispatcher::has_been_set() {
         return;
     }
     let level = std::env::var("STREAMKEEPER_LOG").ok().and_then(|level| LevelFilter::from_str(&level).ok());
-    // Another thread may have set one up just now.
+    // Another thread may have just installed a subscriber.
     let _ = tracing::subscriber::set_global_default(StandardError(level.unwrap_or(LevelFilter::WARN)));
 }
 
-/// Whether somebody would hear of a warning now.
+/// Returns whether a subscriber is installed to receive warnings.
 pub(crate) fn are_shown() -> bool {
     dispatcher::has_been_set()
 }

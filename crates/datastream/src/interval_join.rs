@@ -335,7 +335,7 @@ fn partners<T: Data>(
     Ok(())
 }
 
-/// Forgets the records that no watermark after `watermark` lets find a partner.
+/// Evicts the records that can no longer match after `watermark`.
 fn clean<T: Data>(buffer: &ValueState<Buffer<T>>, watermark: Timestamp, kept_for_ms: i64) {
     let empty = buffer.get_mut().is_some_and(|mut buffer| {
         while let Some(first) = buffer.first_entry() {
@@ -352,7 +352,7 @@ fn clean<T: Data>(buffer: &ValueState<Buffer<T>>, watermark: Timestamp, kept_for
 }
 
 impl<F, L: Data, R: Data> Join<F, L, R> {
-    /// How long a left and a right record can find a partner, in milliseconds of event time after their own.
+    /// Returns how long left and right records can still match after their own event time, in milliseconds.
     fn kept_for_ms(&self) -> (i64, i64) {
         (self.upper_ms.max(0), self.lower_ms.saturating_neg().max(0))
     }

@@ -264,7 +264,7 @@ impl<T: 'static, S: KeySelector<T>> key_group::KeySelector<Records<T>> for HashK
     }
 }
 
-/// The exchange by the keys that `selector` gives.
+/// Creates a hash exchange on the keys of `selector`.
 pub(crate) fn exchange<T: 'static, S: KeySelector<T>>(
     selector: &S,
 ) -> Arc<dyn key_group::KeySelector<Records<T>>> {
@@ -276,7 +276,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hashes_are_those_of_sql_and_never_change() {
+    fn key_hashes_match_sql_and_are_stable() {
         assert_eq!(7i32.key_hash(), hash_i64(7));
         assert_eq!(true.key_hash(), hash_i64(1));
         assert_eq!("EWR".key_hash(), hash_bytes(b"EWR"));

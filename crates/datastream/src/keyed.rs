@@ -41,7 +41,7 @@ impl<T: Data, S: KeySelector<T>> KeyedStream<T, S>
 where
     S::Key: Sync,
 {
-    /// The first operator of the task that takes the keyed records.
+    /// Appends the first operator of the task that receives the keyed records.
     pub(crate) fn then<G: Stage<T>>(self, kind: &'static str, stage: G) -> DataStream<G::Out, Keyed<T, G>> {
         DataStream::new(self.topology, self.from).then(kind, stage)
     }
@@ -110,7 +110,7 @@ impl<K, T: Data, F> Fold<K, T> for Reduce<F>
 where
     F: FnMut(T, T) -> T + Clone + Send + Sync + 'static,
 {
-    /// It is taken out only while it is reduced.
+    /// An `Option`, so that the value can be moved out while it is reduced.
     type Value = Option<T>;
     type Out = T;
 

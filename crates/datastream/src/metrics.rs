@@ -29,11 +29,11 @@ use streamkeeper_dataflow::metrics::{self, TaskMetrics};
 use streamkeeper_dataflow::user_metrics;
 
 thread_local! {
-    /// Those of the task that runs on this thread.
+    /// The metrics of the task that runs on this thread.
     static TASK: RefCell<Option<Arc<TaskMetrics>>> = const { RefCell::new(None) };
 }
 
-/// What is measured on this thread from now on is of this task.
+/// Attributes this thread's subsequent metric updates to `task`.
 pub(crate) fn enter(task: &Arc<TaskMetrics>) {
     TASK.set(Some(task.clone()));
 }

@@ -12,23 +12,23 @@ pub(crate) struct Parallelism {
 }
 
 impl Parallelism {
-    /// That of the job.
+    /// Creates a parallelism that follows the job's default.
     pub(crate) fn of_job(subtasks: usize) -> Self {
         Self { subtasks, is_own: false }
     }
 
-    /// Set for a task alone.
+    /// Creates an explicit parallelism for one task.
     pub(crate) fn own(subtasks: usize) -> Self {
         Self { subtasks: subtasks.max(1), is_own: true }
     }
 
-    /// That of a task of the graph.
+    /// Returns the parallelism of a task in the graph.
     pub(crate) fn of(graph: &JobGraph, task: VertexId) -> Self {
         let task = &graph.vertices[task];
         Self { subtasks: task.parallelism, is_own: task.scaling != Scaling::WithJob }
     }
 
-    /// Says so of a task of the graph.
+    /// Records in the graph whether the task rescales with the job.
     pub(crate) fn note(self, graph: &mut JobGraph, task: VertexId) {
         graph.vertices[task].scaling = if self.is_own { Scaling::Own } else { Scaling::WithJob };
     }

@@ -43,7 +43,7 @@ impl<X> Clone for OutputTag<X> {
 
 /// The records emitted to one side output in the current step.
 struct Buffer<X> {
-    /// `None`: nobody reads it.
+    /// `None` if the side output has no consumer.
     output: Option<SideOutput<Records<X>>>,
     records: Records<X>,
 }
@@ -76,7 +76,7 @@ pub struct Sides {
 }
 
 impl Sides {
-    /// Side outputs that go where the task's go.
+    /// Creates buffers that write to the task's side outputs.
     pub(crate) fn new(outputs: SideOutputs) -> Self {
         Self { outputs, buffers: Vec::new() }
     }
@@ -98,7 +98,7 @@ impl Sides {
         }
     }
 
-    /// The step is over: what was emitted can leave.
+    /// Flushes the buffered records at the end of a step.
     pub(crate) fn flush(&mut self) {
         self.buffers.iter_mut().for_each(|(_, buffer)| buffer.flush());
     }

@@ -41,7 +41,8 @@ impl SplitEnumerator for PendingSplits {
 }
 
 impl PendingSplits {
-    /// The splits of a checkpoint, or those that `first` gives; the last one goes out first.
+    /// Restores the splits from a checkpoint, or else creates them with `first`. They are assigned in reverse
+    /// order.
     pub(crate) fn open(
         restored: Option<&[u8]>,
         first: impl FnOnce() -> Vec<Split>,
@@ -74,7 +75,7 @@ impl<T: Data + Sync> Source<Records<T>> for CollectionSource<T> {
 
 struct CollectionReader<T> {
     records: Arc<Vec<T>>,
-    /// The next record; `None`: the split is not here.
+    /// The index of the next record, or `None` if this reader does not have the split.
     next: Option<usize>,
 }
 
@@ -116,7 +117,7 @@ impl<T: Data> SourceReader<Records<T>> for CollectionReader<T> {
 /// A sequence of numbers, split into one range per reader.
 pub(crate) struct NumberSequenceSource {
     pub(crate) from: u64,
-    /// Exclusive.
+    /// The end of the sequence, exclusive.
     pub(crate) to: u64,
 }
 

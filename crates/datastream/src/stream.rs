@@ -88,8 +88,8 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
         DataStream::new(self.topology, Then { pipeline: self.pipeline, stage, meta, unclaimed })
     }
 
-    /// Completes the task, if there is one: a stream that was only dealt out anew has none, and whatever follows deals its
-    /// records out instead.
+    /// Ends the current task, if any. A stream that was only repartitioned has none, and a later partitioning
+    /// replaces the earlier one.
     pub(crate) fn close(mut self) -> (Rc<Topology>, FromPorts<T>) {
         let pipeline: Box<dyn Any> = Box::new(self.pipeline.clone());
         if let Ok(ports) = pipeline.downcast::<FromPorts<T>>() {
@@ -102,13 +102,13 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
         (self.topology, FromPorts { upstreams, parallelism })
     }
 
-    /// Completes the task: what follows is another one, of `parallelism` subtasks.
+    /// Ends the current task, and starts one with the given parallelism.
     pub(crate) fn new_task(self, parallelism: Parallelism) -> DataStream<T> {
         let (topology, ports) = self.close();
         DataStream::new(topology, FromPorts { parallelism, ..ports })
     }
 
-    /// Gives all operators of the task their uids; returns the last.
+    /// Assigns a uid to each operator of the task, and returns the last.
     pub(crate) fn resolve(&mut self) -> String {
         let parents = self.pipeline.begin().parents();
         let pipeline = &mut self.pipeline;
@@ -251,7 +251,7 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
         DataStream::new(topology, ports)
     }
 
-    /// The records, dealt out by `exchange` to as many subtasks as operators have by default.
+    /// Repartitions the stream with `exchange`, to the default parallelism.
     fn exchange(self, exchange: Exchange<Records<T>>) -> DataStream<T> {
         let parallelism = self.topology.parallelism();
         let (topology, ports) = self.close();
@@ -400,7 +400,7 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
                     let graph = &mut topology.graph.borrow_mut();
                     let port = P::Begin::add(graph, self.pipeline, vec![sink]);
                     if let Some(parallelism) = parallelism {
-                        // What is chained to the sink stays with it.
+                        // Operators chained to the sink share its fixed parallelism.
                         Parallelism::own(parallelism).note(graph, port.vertex());
                     }
                 }

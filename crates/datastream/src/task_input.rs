@@ -20,16 +20,16 @@ use crate::watermark::{
 pub(crate) struct Upstream<T> {
     pub(crate) port: Port<Records<T>>,
     pub(crate) exchange: Exchange<Records<T>>,
-    /// Of the task that emits there.
+    /// The parallelism of the upstream task.
     pub(crate) parallelism: Parallelism,
-    /// Uid of the last operator of that task.
+    /// The uid of the upstream task's last operator.
     pub(crate) uid: String,
 }
 
 impl<T: Data> Upstream<T> {
     fn input(&self, parallelism: Parallelism, index: usize) -> Input<Records<T>> {
         let exchange = match &self.exchange {
-            // A task can only forward to one of the same parallelism; Flink deals out evenly otherwise.
+            // Forwarding requires equal parallelism. Otherwise rebalance, as Flink does.
             Exchange::Forward if self.parallelism.subtasks != parallelism.subtasks => Exchange::Rebalance,
             exchange => exchange.clone(),
         };
@@ -45,19 +45,19 @@ pub struct FromPorts<T> {
 }
 
 impl<T: Data> FromPorts<T> {
-    /// The same records, dealt out to `parallelism` subtasks.
+    /// Repartitions the input with `exchange`, to `parallelism` subtasks.
     pub(crate) fn dealt(self, exchange: &Exchange<Records<T>>, parallelism: Parallelism) -> Self {
         let upstreams = self.upstreams.into_iter();
         let upstreams = upstreams.map(|upstream| Upstream { exchange: exchange.clone(), ..upstream });
         Self { upstreams: upstreams.collect(), parallelism }
     }
 
-    /// Both, for an operator with two inputs that has as many subtasks as this one.
+    /// Combines both inputs for a two-input operator, with the parallelism of the first.
     pub(crate) fn and<B>(self, second: FromPorts<B>) -> FromTwo<T, B> {
         FromTwo { first: self.upstreams, second: second.upstreams, parallelism: self.parallelism }
     }
 
-    /// The inputs of an operator that takes the records.
+    /// Returns the graph inputs for the consuming operator.
     pub(crate) fn inputs(&self) -> Vec<Input<Records<T>>> {
         self.upstreams.iter().map(|upstream| upstream.input(self.parallelism, 0)).collect()
     }
@@ -107,7 +107,8 @@ where
     Some(OperatorNode { parts, ..OperatorNode::new(uid, name, factory) })
 }
 
-/// Where no operator is in between, what goes in is what comes out: the same type under two names.
+/// Casts between two type parameters that are the same type, because no operator lies between input and
+/// output.
 pub(crate) fn same<A: 'static, B: 'static>(value: A) -> B {
     let value: Box<dyn Any> = Box::new(value);
     match value.downcast::<B>() {

@@ -137,7 +137,7 @@ impl AsyncDataStream {
 }
 
 impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
-    /// Begins a task with the calls: only a task's first operator can hold back its input.
+    /// Starts a new task with the async operator, because only a task's first operator can pause its input.
     fn async_wait<F: AsyncFunction<T>>(self, stage: AsyncWait<F, F::Out>) -> AsyncStream<T, F, F::Out> {
         if stage.capacity == 0 {
             self.topology.refuse("the capacity of an async operator must be at least 1, but it is 0".into());

@@ -50,7 +50,7 @@ impl<F, O> AsyncWait<F, O> {
     }
 }
 
-/// Rounded up: a short time is not none.
+/// Converts to milliseconds, rounding up so that a short duration does not become zero.
 fn millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(i64::MAX)
 }
@@ -91,11 +91,11 @@ impl<O> Inbox<O> {
 
 /// A record whose call has not completed.
 struct InFlight {
-    /// How often it was called, from 1.
+    /// The attempt number, counted from 1.
     attempt: u32,
-    /// By the steady clock.
+    /// When the record times out, on the monotonic clock.
     deadline: Option<i64>,
-    /// `None` while it waits to be called again.
+    /// The running call, or `None` during the retry delay.
     call: Option<Call>,
 }
 
@@ -107,16 +107,17 @@ pub struct AsyncLogic<I, F: AsyncFunction<I>> {
     subtask: (usize, usize),
     inbox: Arc<Inbox<F::Out>>,
     queue: Queue<I, F::Out>,
-    /// Records of the queue for which there was no room yet.
+    /// Queued records that wait for free capacity.
     waiting: VecDeque<u64>,
     in_flight: BTreeMap<u64, InFlight>,
-    /// When to call a record again, by the steady clock. What is no longer in flight may still be here.
+    /// Scheduled retries, by monotonic time. May include records that are no longer in flight.
     retries: BTreeSet<(i64, u64)>,
-    /// What came before it has left: it can go on.
+    /// A watermark that can be forwarded, because all preceding results were emitted.
     due_watermark: Option<Timestamp>,
-    /// The last one that went on.
+    /// The last forwarded watermark.
     watermark: Timestamp,
-    /// The input is idle; those that follow are told when nothing is in flight that the watermark must not pass.
+    /// The input is idle, but downstream operators are notified only after the in-flight records, which a
+    /// watermark must not overtake.
     held_idle: bool,
 }
 
@@ -152,8 +153,8 @@ fn layout<I: Data>() -> Layout {
 }
 
 impl<I: Data, F: AsyncFunction<I>> AsyncLogic<I, F> {
-    /// Takes back what was in flight. A subtask continues what it began; when there were more or fewer, neighbours go together, so
-    /// that records stay with their key groups where they can.
+    /// Restores the in-flight records to their original subtask. After rescaling, adjacent subtasks are
+    /// mapped together, so that records stay with their key groups where possible.
     fn restore(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         let (subtask, parallelism) = self.subtask;
         let mut mine: Vec<InFlightState<I>> = Vec::new();
@@ -185,7 +186,7 @@ impl<I: Data, F: AsyncFunction<I>> AsyncLogic<I, F> {
         Ok(())
     }
 
-    /// Calls the function for a record, once more.
+    /// Starts the next attempt for a record.
     fn call(&mut self, number: u64) -> OperatorResult<()> {
         let (Some(record), Some(value)) = (self.in_flight.get_mut(&number), self.queue.record(number)) else {
             return Ok(());
@@ -198,7 +199,7 @@ impl<I: Data, F: AsyncFunction<I>> AsyncLogic<I, F> {
     }
 
     fn settle(&mut self, number: u64, outcome: Outcome<F::Out>) -> OperatorResult<()> {
-        // What has timed out meanwhile has its results already.
+        // A record that has timed out already has its results.
         let Some(record) = self.in_flight.get_mut(&number) else { return Ok(()) };
         let result = outcome
             .map_err(|panic| OperatorError::recoverable(format!("the async function panicked: {panic}")))?;
@@ -216,7 +217,7 @@ impl<I: Data, F: AsyncFunction<I>> AsyncLogic<I, F> {
         Ok(())
     }
 
-    /// Gives up the records that have taken too long.
+    /// Times out the records whose deadline has passed.
     fn time_out(&mut self, steady_ms: i64) -> OperatorResult<()> {
         while let Some(first) = self.in_flight.first_entry()
             && first.get().deadline.is_some_and(|deadline| deadline <= steady_ms)
@@ -231,7 +232,7 @@ impl<I: Data, F: AsyncFunction<I>> AsyncLogic<I, F> {
         Ok(())
     }
 
-    /// Passes on what can leave, up to the next watermark.
+    /// Emits the ready results, up to the next watermark.
     fn emit<N: Push<F::Out>>(&mut self, next: &mut N) -> OperatorResult<()> {
         while self.due_watermark.is_none() {
             match self.queue.pop() {
@@ -313,7 +314,7 @@ impl<I: Data, F: AsyncFunction<I>> Logic<I> for AsyncLogic<I, F> {
             self.held_idle = true;
             return None;
         }
-        // Active again before the others were told: nothing has changed for them.
+        // If the idleness was never forwarded, downstream operators need no notification.
         let untold = std::mem::take(&mut self.held_idle);
         (!untold).then_some(idle)
     }

@@ -19,7 +19,7 @@ pub enum OutputMode {
 /// In-flight records, completed results, and the watermarks between them.
 pub(super) struct Queue<I, O> {
     mode: OutputMode,
-    /// By number, that is by arrival.
+    /// The records by sequence number, which is their arrival order.
     records: BTreeMap<u64, Record<I>>,
     next: u64,
     segments: VecDeque<Segment<O>>,
@@ -69,14 +69,14 @@ impl<I, O> Queue<I, O> {
         number
     }
 
-    /// Adds a watermark; false when nothing is before it, and it can go on at once.
+    /// Adds a watermark. Returns false if the queue is empty, so that it can be forwarded immediately.
     pub(super) fn watermark(&mut self, watermark: Timestamp) -> bool {
         let Some(last) = self.segments.back_mut() else { return false };
         last.watermark = Some(last.watermark.map_or(watermark, |before| before.max(watermark)));
         true
     }
 
-    /// Record `number` has results.
+    /// Stores the results of record `number`.
     pub(super) fn complete(&mut self, number: u64, results: Vec<O>) {
         let Some(record) = self.records.get(&number) else { return };
         let segment = &mut self.segments[(record.segment - self.first) as usize];
@@ -84,7 +84,7 @@ impl<I, O> Queue<I, O> {
         segment.done.push_back((number, results));
     }
 
-    /// Takes what can leave next.
+    /// Removes the next element that is ready to be emitted.
     pub(super) fn pop(&mut self) -> Option<Ready<O>> {
         loop {
             let first = self.segments.front_mut()?;
@@ -105,17 +105,17 @@ impl<I, O> Queue<I, O> {
         }
     }
 
-    /// Whether something can leave.
+    /// Returns whether an element is ready to be emitted.
     pub(super) fn is_ready(&self) -> bool {
         self.segments.front().is_some_and(|first| first.pending == 0 || !first.done.is_empty())
     }
 
-    /// Number of records whose results have not left.
+    /// Returns the number of records whose results have not been emitted.
     pub(super) fn len(&self) -> usize {
         self.records.len()
     }
 
-    /// Neither records nor watermarks.
+    /// Returns whether the queue has neither records nor watermarks.
     pub(super) fn is_empty(&self) -> bool {
         self.segments.is_empty()
     }
@@ -163,13 +163,13 @@ mod tests {
     }
 
     #[test]
-    fn ordered_results_wait_for_those_before_them() {
+    fn ordered_results_are_emitted_in_input_order() {
         let expected = ["3 left", "3 left", "[0]@1", "[1]@2", "W10", "[2]@11", "0 left"];
         assert_eq!(run(OutputMode::Ordered), expected);
     }
 
     #[test]
-    fn unordered_results_pass_each_other_but_no_watermark() {
+    fn unordered_results_overtake_each_other_but_not_watermarks() {
         let expected = ["3 left", "[1]@2", "2 left", "[0]@1", "W10", "[2]@11", "0 left"];
         assert_eq!(run(OutputMode::Unordered), expected);
     }

@@ -28,7 +28,7 @@ type IfException = Arc<dyn Fn(&(dyn Error + Send + Sync + 'static)) -> bool + Se
 /// ```
 #[must_use = "a retry strategy has no effect until it is passed to an async operator"]
 pub struct AsyncRetryStrategy<O> {
-    /// How often a call is repeated.
+    /// The maximum number of retries.
     max_attempts: u32,
     initial: Duration,
     max: Duration,
@@ -104,7 +104,7 @@ impl<O> AsyncRetryStrategy<O> {
         Some(delay.unwrap_or(self.max).min(self.max))
     }
 
-    /// Whether a call with this outcome is one to repeat.
+    /// Returns whether this outcome should be retried.
     pub(super) fn wants(&self, outcome: Result<&[O], &(dyn Error + Send + Sync + 'static)>) -> bool {
         match outcome {
             Ok(results) => self.if_result.as_ref().is_some_and(|predicate| predicate(results)),

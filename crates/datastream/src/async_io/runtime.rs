@@ -15,7 +15,7 @@ use tokio::task::AbortHandle;
 
 const THREADS: usize = 2;
 
-/// The runtime; an error only where the system gives no more threads.
+/// Returns the shared runtime. Fails only if its threads cannot be spawned.
 pub(crate) fn runtime() -> OperatorResult<&'static Runtime> {
     static RUNTIME: OnceLock<Result<Runtime, String>> = OnceLock::new();
     let made = RUNTIME.get_or_init(|| {
@@ -32,7 +32,7 @@ pub(crate) fn runtime() -> OperatorResult<&'static Runtime> {
 pub(super) struct Call(AbortHandle);
 
 impl Call {
-    /// Starts `call`; `then` gets its result, or what it said when it panicked.
+    /// Spawns `call`, and passes its result or panic message to `then`.
     pub(super) fn start<T: 'static>(
         call: impl Future<Output = T> + Send + 'static,
         then: impl FnOnce(Result<T, String>) + Send + 'static,

@@ -188,7 +188,7 @@ macro_rules! tuples {
 tuples!(A B);
 tuples!(A B C);
 
-/// A name that is there twice.
+/// Returns a state name that is declared twice, if any.
 pub(super) fn duplicate(descriptor: &impl BroadcastDescriptor) -> Option<String> {
     let mut names = Vec::new();
     descriptor.names(&mut names);

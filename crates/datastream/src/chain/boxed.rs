@@ -65,7 +65,7 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
     }
 }
 
-/// The value under another type, if that is its own.
+/// Casts `value` to `B` if both types are the same, or else returns it as the error.
 fn as_type<A: 'static, B: 'static>(value: A) -> Result<B, A> {
     let mut value = Some(value);
     let any: &mut dyn Any = &mut value;
@@ -112,7 +112,8 @@ impl<T: Data> Begin for Boxed<T> {
     }
 }
 
-/// Whether operators can stand behind others of the runtime. Only a task's first is asked for watermarks of its own.
+/// Returns whether the pipeline can follow other runtime operators in a task. Only a task's first operator is
+/// polled for generated watermarks.
 fn is_within_task(mut pipeline: impl Pipeline) -> bool {
     let mut stays = true;
     pipeline.visit(&mut |operator| stays &= operator.kind != WATERMARKS);

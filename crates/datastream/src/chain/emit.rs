@@ -19,7 +19,7 @@ use super::{Push, Running};
 pub struct Emit<O> {
     batch: Records<O>,
     cuts: Vec<WatermarkCut>,
-    /// The last batch's size: the next one will have about as many.
+    /// The previous batch's size, as a capacity hint for the next.
     expected: usize,
 }
 

@@ -93,7 +93,7 @@ pub struct Then<P, S> {
 }
 
 impl<P, T: Data, G, A> Then<P, AssignTimestampsAndWatermarks<T, G, A>> {
-    /// A pipeline, and an operator that gives event times and watermarks.
+    /// Appends an operator that assigns timestamps and watermarks.
     pub(crate) fn watermarks(pipeline: P, strategy: WatermarkStrategy<T, G, A>) -> Self {
         let meta = OperatorMeta::new(WATERMARKS);
         Self {

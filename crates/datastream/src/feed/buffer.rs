@@ -127,7 +127,7 @@ impl<T> Buffer<T> {
             )));
         }
         if position > end {
-            // An earlier run of the program has emitted them.
+            // An earlier run of the program has emitted the records before `position`.
             if repeats {
                 self.skip = position - end;
             } else if end > 0 {

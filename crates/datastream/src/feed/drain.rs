@@ -62,7 +62,8 @@ impl Feeder {
         record
     }
 
-    /// The feeder has pulled a record after the end of the job. After a cancellation or failure that is no news.
+    /// Reports a record that was pulled after the job stopped. After a cancellation or failure the loss is
+    /// expected, and is not reported.
     pub(super) fn report_unwanted_record(&self) {
         if self.has_job_stopped.load(Ordering::Relaxed) {
             notice::lost(0, SENT_TOO_LATE);
@@ -73,7 +74,7 @@ impl Feeder {
         self.steps.load(Ordering::Acquire)
     }
 
-    /// Whether the thread waits for an event; `None` if the system does not tell.
+    /// Returns whether the thread is blocked, or `None` if the OS does not report it.
     fn is_sleeping(&self) -> Option<bool> {
         let stat = std::fs::read_to_string(self.stat.get()?).ok()?;
         Some(stat.rsplit_once(") ")?.1.starts_with('S'))
@@ -145,7 +146,7 @@ fn await_empty_channel<T>(shared: &Shared<T>, job: &JobHandle) -> Result<u64, St
 fn await_emitted<T>(shared: &Shared<T>, job: &JobHandle, end: u64, timeout: Duration) -> Result<(), String> {
     set_stop(shared, Stop::Emitting);
     let (mut position, mut position_seen) = (0, Instant::now());
-    // Of a job that has ended, the savepoint's trigger reports that.
+    // If the job has ended, triggering the savepoint reports the error.
     while !job.is_done() {
         let mut buffer = shared.lock();
         if buffer.next >= end {

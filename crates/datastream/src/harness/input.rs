@@ -75,7 +75,7 @@ where
     })
 }
 
-/// The keys of a stream's records, as the exchange before it finds them.
+/// Returns a function that hashes a record's key as the upstream exchange does.
 fn route<T: Data>(upstreams: &[Upstream<T>]) -> impl Fn(&Records<T>) -> OperatorResult<Option<u64>> + use<T> {
     let exchange = upstreams.first().map(|upstream| upstream.exchange.clone());
     move |batch| {

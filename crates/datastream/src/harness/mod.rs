@@ -90,7 +90,7 @@ pub struct OperatorHarness<B, O> {
     context: OperatorContext,
     clock: Arc<ManualClock>,
     recorder: Recorder<O>,
-    /// The watermark of each input; of both, the smaller counts.
+    /// The watermark of each input. The operator sees their minimum.
     inputs: Vec<Timestamp>,
     watermark: Timestamp,
     checkpoint: CheckpointId,
@@ -221,7 +221,7 @@ impl<B: Feed, O: Data> OperatorHarness<B, O> {
         Ok(self.operator.on_checkpoint_complete(self.checkpoint)?)
     }
 
-    /// Gives a batch to an input.
+    /// Processes a batch on one input.
     fn batch(&mut self, input: usize, batch: B) -> Result<(), Error> {
         self.operator.on_batch(input, batch, &mut self.recorder)?;
         self.take_watermark()
@@ -346,7 +346,7 @@ impl<B: Feed, O: Data> OperatorHarness<B, O> {
         self.recorder.last_watermark()
     }
 
-    /// Whether a record goes to this subtask: not when its key belongs to another.
+    /// Returns whether a record is routed to this subtask. False if another subtask owns its key.
     fn routes(&self, batch: &B) -> Result<bool, Error> {
         let Some(hash) = (self.route)(batch)? else { return Ok(true) };
         let key_group = streamkeeper_dataflow::key_group::key_group(hash, self.context.max_parallelism);
@@ -363,7 +363,7 @@ fn checked_range(subtask: usize, parallelism: usize) -> Result<Range<u16>, Error
     Ok(range_of(subtask, parallelism, DEFAULT_MAX_PARALLELISM))
 }
 
-/// What operators are told that keep the state of the key groups `kept`.
+/// Builds the context for operators that retain the state of the key groups `kept`.
 fn context(
     uid: &str,
     snapshot: &HarnessSnapshot,

@@ -41,7 +41,7 @@ impl<O> Default for Recorder<O> {
 }
 
 impl<O> Recorder<O> {
-    /// A watermark goes on only if it is larger than the last, as a task does it.
+    /// Records a watermark only if it advances, as a task does.
     pub(super) fn advance(&mut self, watermark: Timestamp) {
         if watermark > self.watermark {
             self.watermark = watermark;

@@ -10,7 +10,7 @@ use streamkeeper_dataflow::state::StateSegment;
 #[derive(Debug, Clone, Default)]
 pub struct HarnessSnapshot {
     pub(super) checkpoint: CheckpointId,
-    /// In force behind it.
+    /// The live configuration that is active after the snapshot.
     pub(super) config: Arc<ConfigSnapshot>,
     pub(super) segments: Vec<StateSegment>,
 }

@@ -52,9 +52,9 @@ impl<T> Deref for Config<T> {
 #[derive(Default)]
 pub(crate) struct LiveConfig {
     snapshot: Arc<ConfigSnapshot>,
-    /// What was asked for since the last change: few, so they are looked through. Each is a [`Config`].
+    /// The [`Config`] values deserialized since the last change. There are few, so lookup is linear.
     read: Vec<(String, Box<dyn Any>)>,
-    /// The last that were valid, where somebody wants to go on with them.
+    /// The last valid revisions, for functions that fall back to them.
     valid: Vec<(String, Box<dyn Any>)>,
 }
 
@@ -63,7 +63,7 @@ impl LiveConfig {
         Self { snapshot, read: Vec::new(), valid: Vec::new() }
     }
 
-    /// The records from here on are handled under `snapshot`.
+    /// Activates `snapshot` for subsequent records.
     pub(crate) fn set(&mut self, snapshot: &Arc<ConfigSnapshot>) {
         if !Arc::ptr_eq(&self.snapshot, snapshot) {
             self.snapshot = snapshot.clone();
@@ -83,7 +83,7 @@ impl LiveConfig {
         }
     }
 
-    /// As [`Self::get`]; where the document does not fit, the last that did.
+    /// Like [`Self::get`], but falls back to the last valid revision if deserialization fails.
     pub(crate) fn get_valid<T: DeserializeOwned + 'static>(
         &mut self,
         document: &str,

@@ -86,7 +86,7 @@ pub struct KeyedProcessLogic<I, F: KeyedProcessFunction<S::Key, I>, S: CurrentKe
 pub(crate) struct RunningKeyed<K, State> {
     pub(crate) backend: StateBackend<K>,
     pub(crate) state: State,
-    /// The keys of the records at hand.
+    /// The key slots of the records being processed.
     found: Vec<KeySlot>,
 }
 
@@ -114,7 +114,7 @@ impl<I, F: KeyedProcessFunction<S::Key, I>, S: CurrentKey<I>> KeyedProcessLogic<
 where
     S::Key: Sync,
 {
-    /// Begins with the state and the timers that there are, and those of the checkpoint.
+    /// Opens the function with the state and timers of `backend`, plus those of the checkpoint.
     fn start(&mut self, mut backend: StateBackend<S::Key>, context: &OperatorContext) -> OperatorResult<()> {
         self.runtime = Runtime::new(context);
         let info = TaskInfo::new(context);
@@ -125,7 +125,7 @@ where
         Ok(())
     }
 
-    /// Calls the function for the timers of a clock that are due, until the task interrupts it.
+    /// Fires the due timers of a time domain, until the task interrupts it.
     fn advance<N: Push<F::Out>>(
         &mut self,
         domain: TimeDomain,

@@ -39,7 +39,7 @@ pub struct StateBackend<K> {
     spiller: Spiller,
     restored: RestoredState,
     clock: Arc<dyn Clock>,
-    /// Where a state has a time to live.
+    /// The incremental cleanup, if any state has a TTL.
     cleanup: Option<Cleanup>,
     /// The key of the last [`StateBackend::set_current_key`], until it is released.
     current: Option<KeySlot>,
@@ -48,7 +48,7 @@ pub struct StateBackend<K> {
 /// The cursor of the incremental TTL cleanup.
 #[derive(Default)]
 struct Cleanup {
-    /// How many for each record.
+    /// The number of keys to check per record.
     keys: usize,
     bucket: usize,
 }
@@ -138,7 +138,7 @@ impl<K: Key + Sync> StateBackend<K> {
         }
     }
 
-    /// Adds a state, with what the checkpoint has of it.
+    /// Registers a state, and restores it from the checkpoint.
     pub(crate) fn register<V: Data, L: ExpiryGranularity<V>>(
         &mut self,
         kind: &str,
@@ -220,7 +220,7 @@ impl<K: Key + Sync> StateBackend<K> {
         Ok(table)
     }
 
-    /// Has `add` put what a checkpoint has of some keys to what there is of them, within the memory that there is.
+    /// Merges restored entries into their keys' state with `add`, within the memory budget.
     fn take_in<X>(
         &mut self,
         entries: Vec<(K, X)>,
@@ -277,7 +277,7 @@ impl<K: Key + Sync> StateBackend<K> {
         Ok(())
     }
 
-    /// Has the keys of a batch in memory, and room for what is kept of them.
+    /// Reloads the spilled keys of a batch, and reserves memory for their state.
     pub(crate) fn prepare<T>(
         &mut self,
         records: &[T],
@@ -294,14 +294,15 @@ impl<K: Key + Sync> StateBackend<K> {
         })
     }
 
-    /// The same for keys by themselves.
+    /// Reloads these keys if they are spilled, and reserves memory for their state.
     pub(crate) fn fetch<'a>(&mut self, keys: impl ExactSizeIterator<Item = &'a K>) -> OperatorResult<()> {
         self.spiller.prepare(&mut self.resident, keys.len(), |resident, wanted| {
             keys.for_each(|key| wanted.push(key.key_hash(), resident.keys.contains(key)));
         })
     }
 
-    /// Finds the keys of some records of a batch that was [prepared](Self::prepare), until they are [released](Self::release_all).
+    /// Looks up the keys of records in a [prepared](Self::prepare) batch. The slots are valid until they are
+    /// [released](Self::release_all).
     #[inline]
     pub(crate) fn find_all<T>(
         &mut self,
@@ -322,21 +323,21 @@ impl<K: Key + Sync> StateBackend<K> {
         Ok(())
     }
 
-    /// The same for one key, which is not on disk.
+    /// Looks up one key, which must not be spilled.
     pub(crate) fn find(&mut self, key: &K) -> OperatorResult<KeySlot> {
         self.clean_up(1);
         self.resident.keys.begin(1);
         self.resident.keys.find(key)
     }
 
-    /// Makes a key the current one: states give its values from now on. Returns it as it is kept, and the timers.
+    /// Scopes all states to a key. Returns the stored key and the timers.
     #[inline]
     pub(crate) fn enter(&mut self, found: KeySlot) -> OperatorResult<(&K, &mut Timers<K>)> {
         self.take_time();
         Ok((self.resident.keys.enter(found)?, &mut self.resident.timers))
     }
 
-    /// The function has run for the keys that were found: forgets those for which no state has a value.
+    /// Ends the processing of these keys, and removes those that have no state.
     #[inline]
     pub(crate) fn release_all(&mut self, found: &[KeySlot]) {
         self.resident.keys.end(found);
@@ -349,7 +350,7 @@ impl<K: Key + Sync> StateBackend<K> {
         }
     }
 
-    /// Looks at the next few keys for what has expired, for each of so many records.
+    /// Runs the incremental TTL cleanup, which checks a few keys per record.
     fn clean_up(&mut self, records: usize) {
         self.take_time();
         let (Some(cleanup), ResidentState { keys, states, .. }) = (&mut self.cleanup, &mut self.resident)
@@ -357,7 +358,7 @@ impl<K: Key + Sync> StateBackend<K> {
             return;
         };
         let mut left = cleanup.keys.saturating_mul(records);
-        // The buckets are about twice as many as the keys once were.
+        // Bound the scan: the table has about twice as many buckets as its peak key count.
         for _ in 0..left.saturating_mul(16).min(keys.buckets()) {
             cleanup.bucket = if cleanup.bucket + 1 < keys.buckets() { cleanup.bucket + 1 } else { 0 };
             let Some((_, slot)) = keys.in_bucket(cleanup.bucket) else { continue };
@@ -370,12 +371,13 @@ impl<K: Key + Sync> StateBackend<K> {
         }
     }
 
-    /// No timer of a clock is due before this.
+    /// Returns a lower bound for the next timer of a time domain.
     pub(crate) fn next_timer(&self, domain: TimeDomain) -> Option<Timestamp> {
         self.resident.timers.next(domain).into_iter().chain(self.spiller.disk.next_due(domain)).min()
     }
 
-    /// Takes the earliest timer of a clock that is due at `now`. Its key is in memory then.
+    /// Removes the earliest timer of a time domain that is due at `now`, and reloads its key if it is
+    /// spilled.
     pub(crate) fn pop_due(
         &mut self,
         domain: TimeDomain,
@@ -385,7 +387,7 @@ impl<K: Key + Sync> StateBackend<K> {
         Ok(self.resident.timers.pop_due(domain, now))
     }
 
-    /// Makes each key that has state the current one, once, and tells `visit` of it.
+    /// Calls `visit` once for each key that has state, with that key as the current key.
     pub(crate) fn visit_all(
         &mut self,
         mut visit: impl FnMut(&K) -> OperatorResult<()>,
@@ -403,7 +405,7 @@ impl<K: Key + Sync> StateBackend<K> {
         let in_memory: Vec<K> = self.resident.keys.iter().map(|(key, _)| key.clone()).collect();
         in_memory.chunks(at_once).try_for_each(|keys| visit(self, keys))?;
         drop(in_memory);
-        // Those from `of_place` on are of the place of the last row.
+        // `keys[of_place..]` share the spill address of the last row.
         let (mut keys, mut of_place, mut last) = (Vec::new(), 0, None);
         on_disk.read(|place, row| {
             if last.replace(place) != Some(place) {

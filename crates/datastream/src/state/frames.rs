@@ -22,7 +22,7 @@ const FLUSH_BYTES: usize = 4 << 20;
 pub(crate) struct Frames {
     name: String,
     fingerprint: String,
-    /// A frame is a list of entries; else it is one.
+    /// Whether a frame is a list of entries rather than a single entry.
     are_lists: bool,
     key_group: u16,
     entries: usize,
@@ -31,13 +31,13 @@ pub(crate) struct Frames {
 }
 
 impl Frames {
-    /// For the state `name`, whose frames are lists of entries.
+    /// Creates a builder for the state `name`, whose frames are lists of entries.
     pub(crate) fn lists(name: &str, fingerprint: &str) -> Self {
         let (name, fingerprint) = (name.to_owned(), fingerprint.to_owned());
         Self { name, fingerprint, are_lists: true, key_group: 0, entries: 0, bytes: Vec::new(), held: 0 }
     }
 
-    /// For the state `name`, whose frames are one entry each.
+    /// Creates a builder for the state `name`, whose frames are one entry each.
     pub(crate) fn single(name: &str, fingerprint: &str) -> Self {
         Self { are_lists: false, ..Self::lists(name, fingerprint) }
     }
@@ -66,7 +66,7 @@ impl Frames {
         Ok(())
     }
 
-    /// There are no more entries.
+    /// Writes the last frame.
     pub(crate) fn finish(mut self, writer: &mut StateWriter<'_>) -> OperatorResult<()> {
         self.end_frame(writer)
     }
@@ -118,7 +118,7 @@ pub(crate) fn encode_list<T: Data>(state: &str, codec: &Codec, entries: &[T]) ->
     encoded.map(|()| bytes).map_err(|e| encoding_failed(state, &e))
 }
 
-/// What is kept with keys, as a list for each key group.
+/// Partitions keyed entries into one list per key group.
 pub(crate) fn by_key_group<K: KeyHash, V>(entries: Vec<(K, V)>, max_parallelism: u16) -> Vec<Vec<(K, V)>> {
     let groups: Vec<u16> =
         entries.iter().map(|(key, _)| key_group(key.key_hash(), max_parallelism)).collect();

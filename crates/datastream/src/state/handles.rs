@@ -195,7 +195,7 @@ impl<UK: Data + Eq + Hash, UV: Data> MapState<UK, UV> {
         self.remove_key(key)
     }
 
-    /// One entry is looked at: it goes if it has expired, or is renewed by that.
+    /// Applies the TTL on access to one entry: removes it if expired, or refreshes it if so configured.
     fn look<Q>(&self, key: &Q)
     where
         UK: Borrow<Q>,

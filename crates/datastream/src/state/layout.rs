@@ -23,7 +23,7 @@ const TYPES: (&str, &str) = ("$types", "types v1");
 pub(crate) struct Layout {
     text: String,
     pieces: Vec<LayoutToken>,
-    /// Fingerprints that do not say all, with their schemas.
+    /// Truncated or ambiguous fingerprints, with their full schemas.
     unsaid: Vec<(String, Schema)>,
     /// A fingerprint covers only part of its type, which can therefore change under the same text.
     is_partial: bool,
@@ -43,7 +43,7 @@ impl Layout {
         Ok(Self { text: text.to_owned(), unsaid, ..Self::default() })
     }
 
-    /// Adds words.
+    /// Appends literal text.
     pub(crate) fn words(mut self, words: &str) -> Self {
         self.text.push_str(words);
         self.pieces.push(LayoutToken::Words(words.to_owned()));
@@ -64,12 +64,13 @@ impl Layout {
         self
     }
 
-    /// The text.
+    /// Returns the layout text.
     pub(crate) fn text(&self) -> &str {
         &self.text
     }
 
-    /// Writes what the text does not say. Each subtask does, since any may be the only one with state.
+    /// Writes the schemas that cannot be derived from the text. Every subtask does so, since any may be the
+    /// only one with state.
     pub(crate) fn write_types(&self, writer: &mut StateWriter<'_>) -> OperatorResult<()> {
         for unsaid in &self.unsaid {
             let item = postcard::to_allocvec(unsaid).map_err(OperatorError::fatal)?;
@@ -78,7 +79,8 @@ impl Layout {
         Ok(())
     }
 
-    /// How what a checkpoint has of the state `name` is read; `whole` makes the schema of one entry from those of the types, in their order.
+    /// Creates the decoder for the restored state `name`. `whole` builds an entry's schema from the schemas
+    /// of the layout's types, in order.
     pub(crate) fn reading<const N: usize>(
         &self,
         restored: &RestoredState,
@@ -96,7 +98,7 @@ impl Layout {
         }
         let schemas = self.schemas(written, &known);
         let schemas = schemas.and_then(|schemas| <[Schema; N]>::try_from(schemas).ok());
-        // What cannot be read is refused under the state's own text.
+        // Without schemas, use the current layout text, so that the mismatch is rejected on read.
         Ok(schemas.map_or_else(
             || self.as_it_is(),
             |schemas| StateDecoder {
@@ -107,7 +109,7 @@ impl Layout {
         ))
     }
 
-    /// For what was written under this very text.
+    /// Creates a decoder for state that was written with exactly this layout.
     pub(crate) fn as_it_is(&self) -> StateDecoder {
         StateDecoder {
             written: self.text.clone(),
@@ -117,7 +119,7 @@ impl Layout {
         }
     }
 
-    /// The schemas of the types in a text that was made like this one.
+    /// Extracts the type schemas from a stored layout text with the same structure as this one.
     fn schemas(&self, written: &str, known: &[(String, Schema)]) -> Option<Vec<Schema>> {
         let (mut rest, mut schemas) = (written, Vec::new());
         for piece in &self.pieces {
@@ -159,14 +161,14 @@ fn types(restored: &RestoredState) -> OperatorResult<Vec<(String, Schema)>> {
 pub(crate) struct StateDecoder {
     written: String,
     now: String,
-    /// `None`: its types are what they were.
+    /// The stored schema, or `None` if the types are unchanged.
     schema: Option<Schema>,
     /// The stored fields that the current type lacks. Each is reported once.
     dropped: RefCell<DroppedFields>,
 }
 
 impl StateDecoder {
-    /// The text under which the checkpoint has it.
+    /// Returns the state's layout text in the checkpoint.
     pub(crate) fn written(&self) -> &str {
         &self.written
     }

@@ -21,7 +21,7 @@ type Migrate = dyn Fn(&mut TupleReader<'_>) -> Result<Box<dyn Any>, CodecError> 
 pub(crate) struct Migration {
     /// The fingerprint of the old type.
     from: String,
-    /// The new type, for people.
+    /// The name of the new type, for messages.
     to: &'static str,
     migrate: Arc<Migrate>,
 }
@@ -55,7 +55,8 @@ impl Migration {
         &self.from
     }
 
-    /// Gives each key of a frame with its new value. `S` are the stamps behind the old value, if it has any.
+    /// Decodes a frame into keys and migrated values. `S` is the type of the TTL stamps that follow the old
+    /// value, if any.
     pub(super) fn entries<K: DeserializeOwned, S: DeserializeOwned>(
         &self,
         state: &str,
@@ -83,7 +84,7 @@ impl Migration {
         Ok(())
     }
 
-    /// It gives something else than the state holds.
+    /// Returns the error for a migration whose result type is not the state's type.
     pub(super) fn mistaken<V>(&self, state: &str) -> OperatorError {
         let holds = type_name::<V>();
         OperatorError::fatal(format!("state `{state}` holds {holds}, but its migration returns {}", self.to))

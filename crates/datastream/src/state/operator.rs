@@ -104,7 +104,7 @@ impl OperatorStateWriter {
         Ok(())
     }
 
-    /// What writes it to a checkpoint; `None` when there is nothing.
+    /// Returns the function that writes the state to a checkpoint, or `None` if there is no state.
     pub(crate) fn into_snapshot(self) -> Option<SnapshotFn> {
         if self.0.is_empty() {
             return None;

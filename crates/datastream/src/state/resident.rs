@@ -28,7 +28,7 @@ pub(super) struct NamedState<K> {
     pub(super) name: String,
     pub(super) layout: Layout,
     pub(super) table: Rc<dyn AnyTable<K>>,
-    /// False: it is of the subtask that this one was before, and is to be declared again.
+    /// False after a reassignment, until the state is declared again.
     pub(super) is_declared: bool,
 }
 
@@ -46,7 +46,7 @@ pub(super) struct ResidentState<K> {
 }
 
 impl<K: Key> ResidentState<K> {
-    /// Captures all of it.
+    /// Captures the in-memory keys, values and timers.
     pub(super) fn snapshot(&self) -> SnapshotFn {
         let (keys, max_parallelism): (Vec<_>, _) =
             (self.keys.iter().cloned().collect(), self.keys.max_parallelism);
@@ -67,7 +67,7 @@ impl<K: Key> ResidentState<K> {
         })
     }
 
-    /// How a checkpoint has the entries that are on disk, by the numbers of their states.
+    /// Returns the checkpoint writers for spilled entries, indexed by state number.
     pub(super) fn saved(&self) -> Vec<CheckpointWriter> {
         let states = self
             .states

@@ -28,7 +28,7 @@ pub(crate) struct Slots {
     values: RefCell<Vec<u32>>,
     /// A slot may have been left without a value.
     is_any_empty: Cell<bool>,
-    /// Processing time, where a state has a time to live.
+    /// The current processing time, maintained only if a state has a TTL.
     pub(super) now: Cell<Timestamp>,
 }
 
@@ -104,12 +104,12 @@ impl<K: Key> Keys<K> {
         self.index.get_bucket(bucket)
     }
 
-    /// How many slots there are once so many keys were added.
+    /// Returns the slot count after adding `more` keys.
     pub(super) fn slots_with(&self, more: usize) -> usize {
         self.slots.values.borrow().len() + more.saturating_sub(self.free.len())
     }
 
-    /// What they take in memory once so many were added.
+    /// Returns the memory use after adding `more` keys.
     pub(super) fn bytes(&self, more: usize) -> usize {
         let index = table_bytes(self.index.allocation_size(), self.index.capacity(), self.len() + more);
         index + vector_bytes(&self.slots.values.borrow(), self.slots_with(more)) + vector_bytes(&self.free, 0)
@@ -124,14 +124,14 @@ impl<K: Key> Keys<K> {
         self.index.find(self.hasher.hash_one(key), |(kept, _)| kept.borrow() == key).is_some()
     }
 
-    /// Up to so many keys are going to be found.
+    /// Starts a batch of up to `keys` lookups, and reserves capacity for them.
     #[inline]
     pub(super) fn begin(&mut self, keys: usize) {
         let hasher = &self.hasher;
         self.index.reserve(keys, |(key, _)| hasher.hash_one(key));
     }
 
-    /// Finds a key, which is added if it is not there.
+    /// Looks up a key, and inserts it if it is missing.
     ///
     /// # Errors
     /// When this subtask does not own its key group.
@@ -184,7 +184,7 @@ impl<K: Key> Keys<K> {
         Ok(KeySlot { bucket, slot })
     }
 
-    /// Lets `put` give a key values at its slot.
+    /// Looks up or inserts a key, and calls `put` with its slot to store values.
     pub(super) fn put(&mut self, key: &K, put: impl FnOnce(usize)) -> OperatorResult<()> {
         self.begin(1);
         let found = self.find(key)?;
@@ -193,7 +193,7 @@ impl<K: Key> Keys<K> {
         Ok(())
     }
 
-    /// Makes a key the current one: states give its values from now on.
+    /// Scopes all states to a key, and returns the stored key.
     #[inline]
     pub(super) fn enter(&self, found: KeySlot) -> OperatorResult<&K> {
         self.slots.current.set(found.slot as usize);
@@ -203,7 +203,7 @@ impl<K: Key> Keys<K> {
         })
     }
 
-    /// Forgets those of the keys that were found for which no state has a value.
+    /// Ends a batch of lookups, and removes those of its keys that have no state.
     #[inline]
     pub(super) fn end(&mut self, found: &[KeySlot]) {
         if self.slots.is_any_empty.take() {
@@ -214,7 +214,7 @@ impl<K: Key> Keys<K> {
         }
     }
 
-    /// Forgets the key in a bucket if no state has a value for it.
+    /// Removes the key in a bucket if no state has a value for it.
     #[inline]
     pub(super) fn release(&mut self, bucket: usize) {
         if let Ok(entry) = self.index.get_bucket_entry(bucket)
@@ -224,7 +224,7 @@ impl<K: Key> Keys<K> {
         }
     }
 
-    /// Keeps the keys whose hash `keep` holds for. Tells what has become of the slots.
+    /// Retains the keys whose hash satisfies `keep`, and returns the renumbering of the slots.
     pub(super) fn retain(&mut self, keep: &dyn Fn(u64) -> bool) -> Renumbering {
         let mut stays = vec![false; self.slots_with(0)];
         self.index.iter().for_each(|(key, slot)| stays[*slot as usize] = keep(key.key_hash()));

@@ -40,18 +40,18 @@ impl<V, L: ExpiryGranularity<V>> Table<V, L> {
         Self { values: RefCell::new(Vec::new()), slots, ttl, stamps: RefCell::new(Vec::new()) }
     }
 
-    /// Takes over what `before` holds, which has the same slots.
+    /// Takes over the values of `before`, which has the same slots.
     pub(crate) fn take_from(&self, before: &Self) {
         self.values.swap(&before.values);
         self.stamps.swap(&before.stamps);
     }
 
-    /// Whether its values live for ever.
+    /// Returns the TTL configuration, or `None` if values never expire.
     pub(crate) fn ttl(&self) -> Option<&StateTtlConfig> {
         self.ttl.as_ref()
     }
 
-    /// Whether there is a value as it is, whatever its age.
+    /// Borrows the current key's value without checking its TTL.
     pub(crate) fn peek(&self) -> Option<Ref<'_, V>> {
         let slot = self.slots.current();
         Ref::filter_map(self.values.borrow(), |values| values.get(slot)?.as_ref()).ok()
@@ -64,7 +64,7 @@ impl<V, L: ExpiryGranularity<V>> Table<V, L> {
         self.peek()
     }
 
-    /// The value of the current key, to be changed in place.
+    /// Mutably borrows the current key's value.
     #[inline]
     pub(crate) fn get_mut(&self) -> Option<RefMut<'_, V>> {
         self.look(true);
@@ -72,7 +72,7 @@ impl<V, L: ExpiryGranularity<V>> Table<V, L> {
         RefMut::filter_map(self.values.borrow_mut(), |values| values.get_mut(slot)?.as_mut()).ok()
     }
 
-    /// The value of the current key, to be changed in place; `make` gives it when there is none.
+    /// Mutably borrows the current key's value, after inserting the result of `make` if there is none.
     #[inline]
     pub(crate) fn get_or_insert_with(&self, make: impl FnOnce() -> V) -> RefMut<'_, V> {
         self.look(true);
@@ -90,7 +90,7 @@ impl<V, L: ExpiryGranularity<V>> Table<V, L> {
         })
     }
 
-    /// Changes the value of the current key, whatever its age, with its stamps.
+    /// Updates the current key's value and stamps without checking its TTL.
     pub(crate) fn change<R>(&self, change: impl FnOnce(&mut V, TtlUpdate<'_, L::Stamps>) -> R) -> Option<R> {
         let slot = self.slots.current();
         let mut values = self.values.borrow_mut();
@@ -119,7 +119,7 @@ impl<V, L: ExpiryGranularity<V>> Table<V, L> {
         }
     }
 
-    /// The value at `slot` was written now.
+    /// Stamps the value at `slot` with the current time.
     #[inline]
     fn stamp(&self, slot: usize, value: &V) {
         if self.ttl.is_some() {
@@ -145,7 +145,8 @@ impl<V, L: ExpiryGranularity<V>> Table<V, L> {
         value
     }
 
-    /// The value of the current key is looked at, to be read or `written`: what has expired goes, what has not is renewed.
+    /// Applies the TTL on a read or write of the current key: removes expired data and refreshes the rest, as
+    /// configured.
     #[inline]
     fn look(&self, written: bool) {
         if let Some(ttl) = &self.ttl {
@@ -161,7 +162,7 @@ impl<V, L: ExpiryGranularity<V>> Table<V, L> {
         if !written && ttl.update_type == UpdateType::OnCreateAndWrite {
             return;
         }
-        // Where a function holds on to the value, it has been looked at already.
+        // If the user function still borrows the value, its TTL has already been checked.
         let Ok(values) = self.values.try_borrow() else { return };
         let Some(Some(value)) = values.get(slot) else { return };
         let now = self.slots.now();
@@ -172,9 +173,9 @@ impl<V, L: ExpiryGranularity<V>> Table<V, L> {
         }
     }
 
-    /// Removes what has expired of the value at `slot`.
+    /// Removes the expired parts of the value at `slot`.
     fn expire(&self, slot: usize, ttl: &StateTtlConfig) {
-        // Where a function holds on to the value, it has been looked at already.
+        // If the user function still borrows the value, its TTL has already been checked.
         let Ok(mut values) = self.values.try_borrow_mut() else { return };
         let Some(place) = values.get_mut(slot) else { return };
         let mut stamps = self.stamps.borrow_mut();
@@ -196,7 +197,7 @@ pub(crate) type WriteTable<K> =
 pub(crate) struct Restore<'a> {
     pub(crate) name: &'a str,
     pub(crate) reading: &'a StateDecoder,
-    /// They are of another type, and this makes them what they are now.
+    /// Converts the stored values, if they have an old type.
     pub(crate) migration: Option<&'a Migration>,
 }
 
@@ -204,7 +205,7 @@ pub(crate) struct Restore<'a> {
 pub(crate) type Restored<V, L> = (V, Option<<L as ExpiryGranularity<V>>::Stamps>);
 
 impl<V: Data, L: ExpiryGranularity<V>> Table<V, L> {
-    /// The keys of one frame of a checkpoint, with their values.
+    /// Decodes the keys and values of one checkpoint frame.
     pub(crate) fn entries<K: Key>(
         &self,
         frame: &[u8],
@@ -227,7 +228,7 @@ impl<V: Data, L: ExpiryGranularity<V>> Table<V, L> {
         Ok(entries.into_iter().map(|(key, value, stamps)| (key, (value, Some(stamps)))).collect())
     }
 
-    /// Puts back a value.
+    /// Stores a restored value at `slot`.
     pub(crate) fn restore(&self, slot: usize, (value, stamps): Restored<V, L>) {
         match stamps {
             Some(stamps) => self.put_stamps(slot, stamps),
@@ -240,34 +241,34 @@ impl<V: Data, L: ExpiryGranularity<V>> Table<V, L> {
 /// A type-erased state table. An entry consists of a key, its value, and the value's stamps if there is a
 /// TTL.
 pub(crate) trait AnyTable<K> {
-    /// The same, to be told by its type.
+    /// Returns the table for downcasting.
     fn as_any(&self) -> &dyn Any;
 
-    /// Keeps the values at slots that stay.
+    /// Moves the retained values to their new slots, and drops the others.
     fn renumber(&self, slots: &Renumbering);
 
-    /// Has the processor fetch the values of these keys, all at once.
+    /// Prefetches the values of these keys into the CPU cache.
     fn warm(&self, keys: &[KeySlot]);
 
     /// Captures the values.
     fn capture(&self) -> WriteTable<K>;
 
-    /// Removes what has expired of the value at `slot`.
+    /// Removes the expired parts of the value at `slot`.
     fn clean(&self, slot: usize);
 
-    /// What it takes in memory with so many slots, without the heap of its values.
+    /// Returns the table's size with `slots` slots, excluding the heap use of its values.
     fn bytes(&self, slots: usize) -> usize;
 
     /// Whether values may have anything on the heap.
     fn has_heap(&self) -> bool;
 
-    /// About what the value at `slot` has on the heap.
+    /// Estimates the heap use of the value at `slot`.
     fn heap_bytes(&self, slot: usize) -> usize;
 
     /// The codec of its entries.
     fn codec(&self) -> &'static Codec;
 
-    /// Gives the entry of a key that leaves memory, under its place and the state's number.
+    /// Serializes the entry of an evicted key, under its spill address and state number.
     fn write(
         &self,
         key: &K,
@@ -280,7 +281,7 @@ pub(crate) trait AnyTable<K> {
     /// Reloads a spilled entry.
     fn read(&self, keys: &mut Keys<K>, entry: &[u8]) -> OperatorResult<()>;
 
-    /// What removes from an entry what has expired by now, where there is a time to live.
+    /// Returns a filter that removes the expired parts of an entry, if the state has a TTL.
     fn unexpired(&self) -> Option<ExpiryFilter>;
 }
 

@@ -29,7 +29,7 @@ pub(super) const TIMER: &str = "timer v1";
 impl TimeDomain {
     pub(crate) const BOTH: [Self; 2] = [Self::EventTime, Self::ProcessingTime];
 
-    /// The name of the clock's timers in a checkpoint.
+    /// Returns the state name of this domain's timers in a checkpoint.
     pub(super) fn state(self) -> &'static str {
         match self {
             Self::EventTime => "$event-timers",
@@ -37,7 +37,7 @@ impl TimeDomain {
         }
     }
 
-    /// For the clock's timers: each is its time, and its key.
+    /// Creates a frame builder for this domain's timers. Each frame is a time and a key.
     pub(super) fn frames(self) -> Frames {
         Frames::single(self.state(), TIMER)
     }
@@ -45,7 +45,7 @@ impl TimeDomain {
 
 /// The event-time and processing-time timers of one operator.
 pub(crate) struct Timers<K> {
-    /// By clock: time, key group and key.
+    /// The timers of each time domain, as (time, key group, key).
     all: [BTreeSet<(Timestamp, u16, K)>; 2],
     max_parallelism: u16,
 }
@@ -89,18 +89,18 @@ impl<K: Key> Timers<K> {
         self.all.iter().map(BTreeSet::len).sum()
     }
 
-    /// What they take in memory: the nodes of a tree are half full where times grow.
+    /// Estimates the timers' memory use. Ascending inserts leave B-tree nodes half full.
     pub(super) fn bytes(&self) -> usize {
         2 * self.len() * size_of::<(Timestamp, u16, K)>()
     }
 
-    /// About what their keys have on the heap.
+    /// Estimates the heap use of the timers' keys.
     pub(super) fn heap_bytes(&self) -> usize {
         let of = |all: &BTreeSet<(_, _, K)>| all.last().map_or(0, |(.., key)| heap_bytes(key) * all.len());
         self.all.iter().map(of).sum()
     }
 
-    /// Keeps the timers of the keys whose hash `keep` holds for.
+    /// Retains the timers of the keys whose hash satisfies `keep`.
     pub(super) fn retain(&mut self, keep: &dyn Fn(u64) -> bool) {
         for all in &mut self.all {
             *all = std::mem::take(all).into_iter().filter(|(.., key)| keep(key.key_hash())).collect();

@@ -185,19 +185,20 @@ pub(crate) trait ExpiryGranularity<V>: 'static {
     /// The stamps of a value that was written now.
     fn stamp(value: &V, now: Timestamp) -> Self::Stamps;
 
-    /// Removes what has expired; true when nothing is left.
+    /// Removes the expired parts. Returns true if nothing is left.
     fn expire(value: &mut V, stamps: &mut Self::Stamps, expiry: Expiry) -> bool;
 
-    /// Renews what has not expired.
+    /// Refreshes the stamps that have not expired.
     fn renew(stamps: &mut Self::Stamps, expiry: Expiry);
 
-    /// The latest of them.
+    /// Returns the latest stamp.
     fn last(stamps: &Self::Stamps) -> Timestamp;
 
-    /// How the stamps of a value were written that was written so itself.
+    /// Returns the schema of the stamps for a value with this schema.
     fn stamps_of(value: &Schema) -> Schema;
 
-    /// A value that a [migration](StateDescriptor::migrate) has made; `None`: it has made something else.
+    /// Downcasts the result of a [migration](StateDescriptor::migrate). Returns `None` if it has another
+    /// type.
     fn migrated(value: Box<dyn Any>) -> Option<V>
     where
         V: 'static,

@@ -66,7 +66,7 @@ impl UnclaimedStates {
         Self { policy, states: Arc::default() }
     }
 
-    /// Takes what the operator has not read when it was opened or reassigned with `context`.
+    /// Collects the states that the operator has not read when it was opened or reassigned with `context`.
     pub(crate) fn collect(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         let mut states: Vec<_> =
             self.states.iter().filter_map(|state| state.keyed_in(&context.kept)).collect();

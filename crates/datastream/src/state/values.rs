@@ -38,7 +38,7 @@ struct InMemory<K, V> {
 }
 
 impl<K: Key, V: Data> Values<K, V> {
-    /// Begins with what is kept of the values that there were `before`, and those of the checkpoint.
+    /// Opens the state with the retained values of `before`, plus those of the checkpoint.
     pub(crate) fn open(before: Option<Self>, context: &OperatorContext) -> OperatorResult<Self> {
         let mut values = before.unwrap_or_else(|| Self {
             resident: InMemory { entries: HashTable::new(), hasher: RandomState::default() },
@@ -63,12 +63,12 @@ impl<K: Key, V: Data> Values<K, V> {
         Ok(values)
     }
 
-    /// What the checkpoint says of the types.
+    /// Returns the layout that describes the key and value types in a checkpoint.
     fn layout() -> Layout {
         Layout::default().words("fold by ").of::<K>().words(": ").of::<V>()
     }
 
-    /// Has the keys of a batch in memory, and room for their values.
+    /// Reloads the spilled keys of a batch, and reserves memory for their values.
     pub(crate) fn prepare<T, S>(&mut self, records: &[T], selector: &S) -> OperatorResult<()>
     where
         S: KeySelector<T, Key = K>,
@@ -84,7 +84,8 @@ impl<K: Key, V: Data> Values<K, V> {
         })
     }
 
-    /// A key of a batch that was [prepared](Self::prepare) as it is kept, and its value; `make` gives the value of a key that has none.
+    /// Returns the stored key and the value for a key of a [prepared](Self::prepare) batch. `make` creates a
+    /// missing value.
     #[inline]
     pub(crate) fn entry<Q>(&mut self, key: &Q, make: impl FnOnce() -> V) -> (&K, &mut V)
     where
@@ -103,7 +104,7 @@ impl<K: Key, V: Data> Values<K, V> {
 
     /// Captures all values.
     pub(crate) fn snapshot(&mut self) -> OperatorResult<SnapshotFn> {
-        // Others may need the room though no records come here.
+        // Spill if necessary: other operators may need the memory while this one receives no records.
         self.spiller.reserve(&mut self.resident, 0)?;
         let (layout, max_parallelism) = (Self::layout(), self.max_parallelism);
         let entries: Vec<(K, V)> = self.resident.entries.iter().cloned().collect();
@@ -124,7 +125,7 @@ impl<K: Key, V: Data> Values<K, V> {
 }
 
 impl<K: Key, V> InMemory<K, V> {
-    /// Adds a key that is not there.
+    /// Inserts a key, which must be new.
     fn insert(&mut self, entry: (K, V)) {
         let hasher = &self.hasher;
         self.entries.insert_unique(hasher.hash_one(&entry.0), entry, |(key, _)| hasher.hash_one(key));
@@ -156,7 +157,7 @@ impl<K: Key, V: Data> Spillable for InMemory<K, V> {
 
     fn retain(&mut self, keep: &dyn Fn(u64) -> bool) {
         self.entries.retain(|(key, _)| keep(key.key_hash()));
-        // What was removed from a table takes its room still.
+        // Rebuild the table, because removing entries does not free its memory.
         let room = HashTable::with_capacity(self.entries.len());
         std::mem::replace(&mut self.entries, room).into_iter().for_each(|entry| self.insert(entry));
     }

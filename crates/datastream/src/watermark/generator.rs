@@ -23,7 +23,7 @@ impl WatermarkOutput {
         self.0 = self.0.max(watermark);
     }
 
-    /// The largest that was emitted.
+    /// Returns the largest watermark emitted so far.
     pub(crate) fn watermark(&self) -> Timestamp {
         self.0
     }

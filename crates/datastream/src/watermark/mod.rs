@@ -175,7 +175,7 @@ impl<T, G, A> WatermarkStrategy<T, G, A> {
         self
     }
 
-    /// What is wrong with it; `at_source`: it is for a source.
+    /// Validates the strategy. `at_source` is whether it runs inside a source.
     pub(crate) fn check(&self, at_source: bool) -> Result<(), String> {
         if self.idleness == Some(Duration::ZERO) {
             return Err("with_idleness: the timeout must be greater than zero".into());
@@ -258,7 +258,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_splits_generator_goes_on_from_its_checkpoint() {
+    fn split_generator_resumes_from_its_checkpoint() {
         let strategy: &dyn source::WatermarkStrategy<Records<i64>> =
             &WatermarkStrategy::<i64>::for_bounded_out_of_orderness(Duration::from_millis(5))
                 .with_timestamp_assigner(|n, previous| n + previous);

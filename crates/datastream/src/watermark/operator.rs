@@ -56,7 +56,7 @@ pub struct AssignLogic<G, A> {
     emitted: Timestamp,
     /// There were records in the current step.
     active: bool,
-    /// Which of how many.
+    /// The subtask index and the parallelism.
     subtask: (usize, usize),
     idleness: Option<Idleness>,
 }
@@ -65,7 +65,7 @@ pub struct AssignLogic<G, A> {
 /// subtask.
 const WATERMARK: (&str, &str) = ("$watermark", "watermark v1");
 
-/// The watermark to go on from: this subtask's own, or the smallest of all when the parallelism was changed.
+/// The watermark to resume from: this subtask's own, or the smallest of all when the parallelism was changed.
 fn restored_watermark(
     restored: &RestoredState,
     subtask: (usize, usize),
@@ -180,12 +180,12 @@ struct Idleness {
     timeout_ms: i64,
     clock: Arc<dyn Clock>,
     metrics: Arc<TaskMetrics>,
-    /// By the steady clock.
+    /// The time of the last activity, on the monotonic clock.
     active_at: i64,
-    /// How long the task had been held up by then.
+    /// The task's total backpressure time at `active_at`.
     held_up: Duration,
     idle: bool,
-    /// Not yet told.
+    /// An idleness change that has not been forwarded yet.
     change: Option<bool>,
 }
 
@@ -216,7 +216,7 @@ impl Idleness {
         }
     }
 
-    /// When the operator is idle if nothing comes, by the steady clock.
+    /// Returns the monotonic time at which the input becomes idle if no record arrives.
     fn due(&self) -> Option<i64> {
         let held_up = self.metrics.time.on(TaskActivity::BackPressured).saturating_sub(self.held_up);
         let held_up_ms = i64::try_from(held_up.as_millis()).unwrap_or(i64::MAX);

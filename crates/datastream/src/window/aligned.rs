@@ -37,7 +37,7 @@ pub(crate) struct AlignedWindows<K, W, C> {
     room: MemoryBudget,
     /// The start of the last window of the last record: the next record is probably in the same.
     last_start: Timestamp,
-    /// Where the record's key is, in each of its windows.
+    /// The position of the current record's key in each of its panes.
     positions: Vec<u32>,
 }
 
@@ -55,12 +55,12 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         }
     }
 
-    /// Takes over what `before` holds.
+    /// Takes over the panes and the memory budget of `before`.
     pub(crate) fn take_from(&mut self, before: Self) {
         (self.panes, self.hasher, self.room) = (before.panes, before.hasher, before.room);
     }
 
-    /// Keeps the keys of some key groups.
+    /// Drops the keys outside the retained key groups.
     pub(crate) fn retain(&mut self, kept: &KeptKeyGroups) -> OperatorResult<()> {
         for pane in &mut self.panes.panes {
             pane.disk.iter_mut().try_for_each(|disk| disk.retain(kept.groups()))?;
@@ -70,7 +70,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         Ok(())
     }
 
-    /// Makes room for so many records. `keys` says which keys these have, if that matters.
+    /// Reserves memory for a batch. `keys` lists its keys, and is called only if needed.
     pub(crate) fn reserve(
         &mut self,
         records: usize,
@@ -96,7 +96,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         })
     }
 
-    /// Has in memory what the windows of a batch's records hold of their keys, and room for more.
+    /// Reloads the spilled window contents that a batch needs, and reserves memory for more.
     pub(crate) fn prepare<T, S>(
         &mut self,
         records: &[T],
@@ -126,7 +126,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         Ok(())
     }
 
-    /// Adds what the checkpoint has.
+    /// Restores the panes from the checkpoint.
     pub(crate) fn adopt(&mut self, restored: &RestoredState) -> OperatorResult<()> {
         let reading = self.layout().reading(restored, (CONTENTS, StateKind::Keyed), |[key, contents]| {
             let entries = Schema::list(Schema::tuple([key, contents]));
@@ -161,7 +161,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         start.saturating_add(self.aligned.size - 1)
     }
 
-    /// Whether nothing can come to a window any more.
+    /// Returns whether the watermark has passed a window's end plus the allowed lateness.
     #[inline]
     fn is_late(&self, start: Timestamp, watermark: Timestamp) -> bool {
         self.max_timestamp(start).saturating_add(self.lateness) <= watermark
@@ -171,7 +171,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         (self.window)(TimeWindow::new(start, start.saturating_add(self.aligned.size)))
     }
 
-    /// Takes a record of a batch that was [prepared](Self::prepare).
+    /// Processes a record of a batch that was [prepared](Self::prepare).
     #[inline]
     pub(crate) fn element<T, S, F, N>(
         &mut self,
@@ -235,7 +235,8 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         Ok(())
     }
 
-    /// Fires what ended after the watermark `before`, up to the current one, and drops what is over.
+    /// Fires the windows that ended between the watermark `before` and the current one, and drops expired
+    /// panes.
     pub(crate) fn watermark<T, F, N>(
         &mut self,
         before: Timestamp,
@@ -287,7 +288,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         N: Push<F::Out>,
     {
         let window = self.time_window(self.panes.panes[at].start);
-        // Keys that leave memory from now on have fired, and get a disk of their own.
+        // Keys that are spilled from now on have already fired, so they go to a separate spill store.
         let (mut unfired, mut fired) = (self.panes.panes[at].disk.take(), 0);
         loop {
             for (key, contents) in &mut self.panes.panes[at].entries[fired..] {
@@ -369,7 +370,7 @@ mod tests {
     type Sums = AlignedWindows<String, TimeWindow, i64>;
 
     #[test]
-    fn panes_come_back_but_not_for_other_windows() {
+    fn panes_are_restored_only_for_the_same_window_definition() {
         let aligned = |size| (Aligned { size, slide: 10, offset: 0 }, (|window| window) as fn(_) -> _);
         let room = || MemoryBudget::new(&OperatorContext::detached("op", 0, 1));
         let mut windows = Sums::new(aligned(10), 0, room());

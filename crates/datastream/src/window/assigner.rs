@@ -115,7 +115,7 @@ pub trait WindowAssigner<T>: Clone + Send + Sync + 'static {
     }
 }
 
-/// The event time of a record that must have one.
+/// Returns a record's event time, or an error if it has none.
 pub(crate) fn event_time(timestamp: Timestamp) -> Result<Timestamp> {
     if timestamp == Timestamp::MIN {
         return Err("the record has no event time, which event-time windows require; call \

@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn evictors_keep_what_they_say_before_or_after() {
+    fn evictors_retain_the_expected_records_before_or_after_firing() {
         let all = [5, 9, 1, 7];
         let delta = |a: &i64, b: &i64| (a - b).abs() as f64;
         assert_eq!(evict(CountEvictor::of(3), false), [9, 1, 7]);
@@ -167,7 +167,7 @@ mod tests {
         assert_eq!(evict(CountEvictor::of(3), true), all);
         assert_eq!(evict(CountEvictor::of(3).after(), true), [9, 1, 7]);
         assert_eq!(evict(CountEvictor::of(3).after(), false), all);
-        // The newest is 90: what is at 50 or before goes.
+        // The newest timestamp is 90, so records at or before 50 are evicted.
         assert_eq!(evict(TimeEvictor::of(Duration::from_millis(40)), false), [9, 7]);
         assert_eq!(evict(TimeEvictor::of(Duration::from_millis(40)).after(), true), [9, 7]);
         assert_eq!(evict(DeltaEvictor::of(3.0, delta), false), [5, 9, 7]);

@@ -49,7 +49,7 @@ pub trait Gather<T>: Clone + Send + Sync + 'static {
     fn take(&mut self, contents: &mut Option<Self::Contents>, keep: bool) -> Option<Self::View>;
 }
 
-/// The contents, moved unless they are to be kept.
+/// Clones the contents if `keep` is set, or else moves them out.
 #[inline]
 fn taken<C: Clone>(contents: &mut Option<C>, keep: bool) -> Option<C> {
     if keep { contents.clone() } else { contents.take() }

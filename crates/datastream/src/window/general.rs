@@ -77,7 +77,7 @@ where
         self.assigner.is_event_time() && self.cleanup_time(window).is_some_and(|time| time <= watermark)
     }
 
-    /// Has the keys of a batch in memory, and room for their windows.
+    /// Reloads the spilled keys of a batch, and reserves memory for their windows.
     pub(crate) fn prepare<S>(&mut self, records: &[T], selector: &S) -> OperatorResult<()>
     where
         S: KeySelector<T, Key = K>,
@@ -90,12 +90,12 @@ where
         })
     }
 
-    /// No timer of a clock is due before this.
+    /// Returns a lower bound for the next timer of a time domain.
     pub(crate) fn next_timer(&self, domain: TimeDomain) -> Option<Timestamp> {
         self.store.next_timer(domain).into_iter().chain(self.spiller.disk.next_due(domain)).min()
     }
 
-    /// Takes the earliest timer of a clock that is due at `now`, with the slot of its key.
+    /// Takes the earliest timer of a time domain that is due at `now`, with the slot of its key.
     fn pop_due(
         &mut self,
         event_time: bool,
@@ -106,7 +106,7 @@ where
         Ok(self.store.pop_due(event_time, now))
     }
 
-    /// Takes a record of a batch that was [prepared](Self::prepare).
+    /// Processes a record of a batch that was [prepared](Self::prepare).
     #[inline]
     pub(crate) fn element<S, F, N>(
         &mut self,
@@ -162,7 +162,7 @@ where
         }
     }
 
-    /// Adds a record to a window that is not late, and does what the trigger says.
+    /// Adds a record to a window that is not late, and applies the trigger's result.
     fn add<F>(
         &mut self,
         slot: u32,
@@ -203,7 +203,7 @@ where
         live.is_some_and(|live| self.is_late(&live.window, watermark))
     }
 
-    /// The index of a window of a key, made if there is none.
+    /// Returns the index of a key's window, creating the window if it is missing.
     fn find_or_make(&mut self, slot: u32, window: A::Window) -> usize {
         let Some(of_key) = &mut self.store.slots[slot as usize] else { return 0 };
         let found = of_key.windows.iter().position(|live| live.window == window);
@@ -213,7 +213,7 @@ where
         })
     }
 
-    /// Adds a window to those of a key that merge; returns the index of what it became.
+    /// Merges a new window with the key's windows, and returns the index of the result.
     fn merge<F>(
         &mut self,
         slot: u32,
@@ -254,7 +254,7 @@ where
         Ok(at)
     }
 
-    /// Makes a window of a key a larger one.
+    /// Extends one of a key's windows.
     fn grow<O: Data>(
         &mut self,
         slot: u32,
@@ -274,7 +274,7 @@ where
         self.clear(slot, before, self.assigner.is_event_time(), around)
     }
 
-    /// Forgets a window of a key.
+    /// Removes one of a key's windows.
     fn retire<O: Data>(
         &mut self,
         slot: u32,
@@ -305,7 +305,7 @@ where
         Ok(())
     }
 
-    /// Forgets a window that holds nothing: it is as if it had never been, since windows that do not merge are made anew.
+    /// Removes an empty window. This is not observable, because non-merging windows are recreated on demand.
     fn drop_empty(&mut self, slot: u32, at: usize) {
         if let Some(of_key) = &mut self.store.slots[slot as usize]
             && of_key.windows.get(at).is_some_and(|live| live.contents.is_none() && live.trigger.is_none())
@@ -314,7 +314,7 @@ where
         }
     }
 
-    /// Calls the trigger for the timers of a clock that are due, until the task interrupts it.
+    /// Calls the trigger for the due timers of a time domain, until the task interrupts it.
     pub(crate) fn advance<F, N>(
         &mut self,
         event_time: bool,
@@ -368,7 +368,7 @@ fn parts<K, W, C, S>(store: &mut Store<K, W, C, S>, slot: u32, at: usize) -> Opt
     Some((key, windows.get_mut(at)?, timers, &mut store.timers))
 }
 
-/// Does what a trigger says.
+/// Applies a trigger result by firing or purging the window.
 fn act<T: Data, K: Key + Sync, W: Window, C, S, F>(
     result: TriggerResult,
     is_last: bool,

@@ -2,8 +2,8 @@
 //!
 //! Invariant: no two windows of a key can be merged. Adding a window preserves this.
 
-/// What becomes of a new window: the window that it and those at the indices `merged` of `existing` become. None are
-/// named when it stays alone, and the one when it is, or lies within, an existing one.
+/// Merges a new window with `existing`, and returns the result. `merged` receives the indices of the merged
+/// windows: none if the new window stays separate, and one if an existing window covers it.
 pub(crate) fn add_window<W: PartialEq>(
     existing: &[W],
     new: W,
@@ -12,7 +12,7 @@ pub(crate) fn add_window<W: PartialEq>(
 ) -> W {
     merged.clear();
     let mut result = new;
-    // What it becomes may reach further ones.
+    // Repeat, because the merged window may reach further windows.
     loop {
         let before = merged.len();
         for (index, window) in existing.iter().enumerate() {
@@ -54,8 +54,9 @@ mod tests {
     }
 
     #[test]
-    fn what_it_becomes_can_reach_further_windows() {
-        // 100 apart at most: the new one reaches the middle one only, both together reach the first.
+    fn merging_is_transitive() {
+        // Windows at most 100 apart merge. The new one reaches only the middle one, and their union reaches
+        // the first.
         let near = |a: &(i64, i64), b: &(i64, i64)| {
             (a.0 - b.1 <= 100 && b.0 - a.1 <= 100).then(|| (a.0.min(b.0), a.1.max(b.1)))
         };

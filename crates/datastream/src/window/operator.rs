@@ -42,7 +42,7 @@ pub(crate) struct WindowRuntime<K, W, T, O> {
     pub(crate) out: Collector<O>,
     late: Option<OutputTag<T>>,
     metrics: Arc<TaskMetrics>,
-    /// Where the function keeps any.
+    /// The window function's state, if it declares any.
     states: Option<FunctionState<K, W>>,
 }
 
@@ -73,7 +73,7 @@ impl<K: Key + Sync, W: Window, T: Data, O: Data> WindowRuntime<K, W, T, O> {
         }
     }
 
-    /// A record came to no window: if that is because it was late, it goes to the side output or is counted.
+    /// Handles a record that was added to no window. If it is late, it goes to the side output or is counted.
     #[cold]
     pub(crate) fn skipped(
         &mut self,
@@ -98,7 +98,7 @@ pub struct Windows<T, S, A, G, F> {
     pub(crate) assigner: A,
     pub(crate) trigger: G,
     pub(crate) fold: F,
-    /// In milliseconds.
+    /// The allowed lateness, in milliseconds.
     pub(crate) lateness: i64,
     pub(crate) late: Option<OutputTag<T>>,
 }
@@ -165,7 +165,8 @@ where
     G: Trigger<T, A::Window>,
     F: WindowFold<S::Key, A::Window, T>,
 {
-    /// What another subtask may take over: the windows, whose they are, and the watermark; and the states of the function, which is gone by then.
+    /// Drops the function, and returns what a reassigned subtask can take over: the windows, their key
+    /// groups, the watermark and the function's state.
     #[expect(clippy::type_complexity, reason = "it is taken apart at once")]
     fn into_kept(
         self,
@@ -197,7 +198,7 @@ where
     G: Trigger<T, A::Window>,
     F: WindowFold<S::Key, A::Window, T>,
 {
-    /// Takes over what `before` holds.
+    /// Takes over the windows of `before`.
     fn take_from(&mut self, before: Self) -> OperatorResult<()> {
         match (self, before) {
             (Self::Aligned(windows), Self::Aligned(before)) => windows.take_from(before),
@@ -245,7 +246,7 @@ where
     }
 
     fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
-        // Others may need the room though no records come here.
+        // Spill if necessary: other operators may need the memory while this one receives no records.
         let mut all = vec![match &mut self.windows {
             WindowOperator::Aligned(windows) => {
                 windows.reserve(0, |_| ())?;
@@ -277,7 +278,7 @@ where
     G: Trigger<T, A::Window>,
     F: WindowFold<S::Key, A::Window, T>,
 {
-    /// Begins with the windows of `before` that are kept, and those of the checkpoint.
+    /// Opens the operator with the retained windows of `before`, plus those of the checkpoint.
     fn start(
         &self,
         before: Option<Running<T, S, A, G, F>>,
@@ -331,7 +332,7 @@ where
             running.windows.take_from(before)?;
             (running.share, running.around.runtime.watermark) = (share, watermark);
         }
-        // Where there is nothing to keep, that opens it.
+        // Without retained state, `reassign` is equivalent to opening the operator.
         KeyedShare::reassign(&mut running, context)?;
         Ok(running)
     }

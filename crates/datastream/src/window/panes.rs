@@ -31,12 +31,12 @@ pub(crate) struct Pane<K, C> {
     pub(crate) entries: Vec<(K, Option<C>)>,
     /// Positions in `entries`, by hash.
     index: HashTable<u32>,
-    /// The keys that have left memory, once there are any.
+    /// The spilled keys, created at the first spill.
     pub(crate) disk: Option<Box<SpillStore>>,
 }
 
 impl<K: Hash + Eq, C> Pane<K, C> {
-    /// The position of a key's entry, made if there is none.
+    /// Returns the position of a key's entry, creating the entry if it is missing.
     #[inline]
     pub(crate) fn position<Q>(&mut self, hasher: &RandomState, hash: u64, key: &Q) -> u32
     where
@@ -78,7 +78,7 @@ impl<K: Hash + Eq, C> Pane<K, C> {
 pub(crate) struct HashedPane<'a, K, C>(pub(crate) &'a mut Pane<K, C>, pub(crate) &'a RandomState);
 
 impl<K: Key, C: Data> HashedPane<'_, K, C> {
-    /// Adds the contents of a key that is not there.
+    /// Adds the contents of a key, which must be new.
     pub(crate) fn add(&mut self, (key, contents): (K, C)) {
         let at = self.0.position(self.1, self.1.hash_one(&key), &key);
         self.0.entries[at as usize].1 = Some(contents);
@@ -122,9 +122,9 @@ impl<K: Key, C: Data> Spillable for HashedPane<'_, K, C> {
 /// The panes of all windows that have not ended.
 pub(crate) struct Panes<K, C> {
     pub(crate) panes: VecDeque<Pane<K, C>>,
-    /// Where the last record's first window was: the next one's is probably there, too.
+    /// The index of the previous record's first pane, which the next record probably shares.
     hint: usize,
-    /// How many keys the last pane that was dropped had: the next one will have about as many.
+    /// The key count of the last dropped pane, as a capacity hint for the next.
     expected: usize,
 }
 
@@ -135,7 +135,8 @@ impl<K, C> Default for Panes<K, C> {
 }
 
 impl<K, C> Panes<K, C> {
-    /// The index of the first of `count` panes that start at `first` and then every `slide`. They are made if they are not there.
+    /// The index of the first of `count` panes that start at `first` and then every `slide`. Missing panes
+    /// are created.
     #[inline]
     pub(crate) fn locate(&mut self, first: Timestamp, count: usize, slide: i64) -> usize {
         let starts_at = |at: usize| self.panes.get(at).map(|pane| pane.start);
@@ -192,7 +193,7 @@ impl<K: Key, C: Data> MemoryUsage for Panes<K, C> {
     }
 
     fn heap_bytes(&self, sample: Sample) -> usize {
-        // The entries of all panes, one behind the other: where those of each end.
+        // Compute each pane's end offset in the concatenation of all panes' entries.
         let mut keys = 0;
         let count = |pane: &Pane<K, C>| {
             keys += pane.entries.len();

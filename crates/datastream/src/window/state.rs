@@ -85,7 +85,7 @@ trait AnyWindowState<W>: Any {
     /// Whether the current key has a value for a window.
     fn has(&self, window: &W) -> bool;
 
-    /// Removes the current key's values of some windows.
+    /// Removes the current key's values for the windows that match `goes`.
     fn forget(&self, goes: &dyn Fn(&W) -> bool);
 }
 
@@ -142,7 +142,7 @@ fn undeclared<V>(kind: &str, name: &str) -> OperatorError {
 #[derive(Clone, Copy)]
 pub(super) struct Lifetime {
     pub(super) domain: TimeDomain,
-    /// In milliseconds.
+    /// The allowed lateness, in milliseconds.
     pub(super) lateness: i64,
     pub(super) is_merging: bool,
 }
@@ -162,7 +162,8 @@ pub(crate) struct FunctionState<K, W> {
 }
 
 impl<K: Key + Sync, W: Window> FunctionState<K, W> {
-    /// Begins with what is kept of the states that there were `before`, and with the checkpoint. `None`: the function declares none.
+    /// Opens the states with the retained values of `before`, plus those of the checkpoint. Returns `None` if
+    /// the function declares none.
     pub(super) fn open(
         before: Option<Self>,
         context: &OperatorContext,
@@ -200,7 +201,7 @@ impl<K: Key + Sync, W: Window> FunctionState<K, W> {
         Ok(())
     }
 
-    /// A clock has advanced, and the windows have been told: forgets what is kept for those that are over.
+    /// Clears the state of expired windows. Called after the windows have handled the advance of time.
     pub(super) fn advance(&mut self, domain: TimeDomain, now: Timestamp) -> OperatorResult<()> {
         while let Some((time, key)) = self.backend.pop_due(domain, now)? {
             let found = self.backend.find(&key)?;

@@ -49,7 +49,7 @@ impl<W, C, S> OpenWindow<W, C, S> {
 pub(crate) struct KeyWindows<K, W, C, S> {
     pub(crate) key: K,
     pub(crate) windows: Vec<OpenWindow<W, C, S>>,
-    /// How many timers it has.
+    /// The number of timers of this key.
     pub(crate) timers: u32,
 }
 
@@ -81,7 +81,7 @@ impl<K, W, C, S> Default for Store<K, W, C, S> {
 }
 
 impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
-    /// Adds what the checkpoint has.
+    /// Restores the keys from the checkpoint.
     pub(crate) fn adopt(&mut self, restored: &RestoredState, spiller: &mut Spiller) -> OperatorResult<()> {
         let reading = Self::layout().reading(
             restored,
@@ -102,7 +102,7 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
         Ok(())
     }
 
-    /// Adds a key that is not there.
+    /// Adds a key, which must be new, with its windows and timers.
     fn add(&mut self, (key, windows, event, processing): KeySnapshot<K, W, C, S>) {
         let slot = self.slot(&key);
         let Some(of_key) = &mut self.slots[slot as usize] else { return };
@@ -129,7 +129,7 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
         }
     }
 
-    /// When the earliest timer of a clock is due.
+    /// Returns the time of the earliest timer of a time domain.
     pub(crate) fn next_timer(&self, domain: TimeDomain) -> Option<Timestamp> {
         self.timers_of(domain).first().map(|(time, ..)| *time)
     }
@@ -149,7 +149,7 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
         windows.words(": ").of::<C>().words(" triggered by ").of::<S>()
     }
 
-    /// The slot of a key, made if it has none.
+    /// Returns a key's slot, allocating one if necessary.
     #[inline]
     pub(crate) fn slot<Q>(&mut self, key: &Q) -> u32
     where
@@ -179,7 +179,7 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
         }
     }
 
-    /// Forgets the key of a slot if it has neither windows nor timers.
+    /// Removes the key of a slot if it has neither windows nor timers.
     #[inline]
     pub(crate) fn release(&mut self, slot: u32) {
         let place = &mut self.slots[slot as usize];
@@ -192,7 +192,7 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
         }
     }
 
-    /// The earliest timer of a clock that is due at `now`, with its slot. It is not set any more.
+    /// Removes and returns the earliest timer of a time domain that is due at `now`, with its slot.
     pub(crate) fn pop_due(&mut self, event_time: bool, now: Timestamp) -> Option<(Timestamp, u32, W)> {
         let timers = if event_time { &mut self.timers.event } else { &mut self.timers.processing };
         if timers.first()?.0 > now {
@@ -205,7 +205,7 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
         Some(timer)
     }
 
-    /// Captures everything, with what is on `disk`.
+    /// Captures all keys, including those spilled to `disk`.
     pub(crate) fn capture(&self, disk: &SpillStore) -> CapturedState {
         let on_disk = disk.capture(vec![Frames::lists(CONTENTS, Self::layout().text()).into()]);
         let slots = self.slots.clone();
@@ -259,7 +259,7 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> MemoryUsage for Store<K, W, C, 
 
     fn bytes(&self, more: usize) -> usize {
         let keys = self.index.len() + more;
-        // The nodes of a tree are half full where times grow.
+        // Ascending inserts leave B-tree nodes half full.
         let timers =
             2 * (self.timers.event.len() + self.timers.processing.len()) * size_of::<WindowTimer<W>>();
         table_bytes(self.index.allocation_size(), self.index.capacity(), keys)
@@ -280,7 +280,7 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Spillable for Store<K, W, C, S>
     fn write(&self, choice: &EvictionPlan, leaving: &mut SpillBatch) -> OperatorResult<()> {
         let place = |of_key: &Option<KeyWindows<K, W, C, S>>| choice.leaves(of_key.as_ref()?.key.key_hash());
         let places: Vec<Option<u64>> = self.slots.iter().map(place).collect();
-        // By clock, in the order of slots and then of time.
+        // Collect the evicted keys' timers for each time domain, sorted by slot and then by time.
         let mut timers = TimeDomain::BOTH.map(|domain| {
             let leave = self.timers_of(domain).iter().filter(|(_, slot, _)| places[*slot as usize].is_some());
             let mut leave: Vec<&WindowTimer<W>> = leave.collect();

@@ -162,7 +162,7 @@ where
     G: Trigger<T, A::Window>,
     E: Eviction<T, A::Window>,
 {
-    /// The operator that gathers by `fold`.
+    /// Appends a window operator that accumulates with `fold`.
     pub(crate) fn fold<F>(self, kind: &'static str, fold: F) -> Results<T, S, A, G, E, F>
     where
         F: WindowFold<S::Key, A::Window, T>,

@@ -79,7 +79,7 @@ impl Window for GlobalWindow {
     }
 }
 
-/// Whole milliseconds of a duration; what is longer than a timestamp can say is as long as it can say.
+/// Converts a duration to milliseconds, saturating at `i64::MAX`.
 pub(crate) fn millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }

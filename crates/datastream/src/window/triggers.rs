@@ -45,7 +45,7 @@ impl<T, W: Window> Trigger<T, W> for EventTimeTrigger {
     }
 
     fn on_merge(&mut self, window: &W, _: Vec<()>, context: &mut TriggerContext<'_, W, ()>) -> Result {
-        // If the watermark is past the end, the record that made them merge fires the window.
+        // If the watermark is past the end, the record that caused the merge fires the window.
         if window.max_timestamp() > context.current_watermark() {
             context.register_event_time_timer(window.max_timestamp());
         }
@@ -231,7 +231,7 @@ impl ContinuousEventTimeTrigger {
 }
 
 impl<T, W: Window> Trigger<T, W> for ContinuousEventTimeTrigger {
-    /// When it fires next.
+    /// The next firing time.
     type State = Timestamp;
 
     fn on_element(
@@ -309,7 +309,7 @@ impl ContinuousProcessingTimeTrigger {
 }
 
 impl<T, W: Window> Trigger<T, W> for ContinuousProcessingTimeTrigger {
-    /// When it fires next.
+    /// The next firing time.
     type State = Timestamp;
 
     fn on_element(
@@ -338,7 +338,7 @@ impl<T, W: Window> Trigger<T, W> for ContinuousProcessingTimeTrigger {
             return Ok(TriggerResult::Continue);
         }
         let next = next_fire(time_ms, self.0, window);
-        // At the window's end there is no next time: the timer would be due again at once, for ever.
+        // Register no timer after the window's end: it would be due immediately, in an endless loop.
         *context.state() = Some(next).filter(|next| *next > time_ms);
         if next > time_ms {
             context.register_processing_time_timer(next);

@@ -1,4 +1,4 @@
-//! Sources that keep pace with each other.
+//! Watermark alignment between sources.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU32, Ordering::SeqCst};
@@ -7,13 +7,14 @@ use std::time::Duration;
 use streamkeeper_datastream::connector::*;
 use streamkeeper_datastream::{StreamExecutionEnvironment, WatermarkStrategy};
 
-/// Numbers from 0, each its own event time. The slow source gives one at a time, and notes how far the fast one is ahead.
+/// Numbers from 0, each its own event time. The slow source emits one at a time, and records how far the fast
+/// one is ahead.
 #[derive(Clone)]
 struct Numbers {
     until: i64,
     at_once: i64,
     slow: bool,
-    /// How far the fast source has come.
+    /// The position of the fast source.
     fast: Arc<AtomicI64>,
     largest_lead: Arc<AtomicI64>,
 }
@@ -46,7 +47,7 @@ impl Source<Records<i64>> for Numbers {
 
     fn reader(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SourceReader<Records<i64>>>> {
         if self.slow && context.attempt > 0 {
-            // Both begin anew.
+            // Both sources restart from the beginning.
             self.fast.store(0, SeqCst);
         }
         Ok(Box::new(Reader { source: self.clone(), next: None, rest: 0 }))
@@ -96,7 +97,7 @@ impl SourceReader<Records<i64>> for Reader {
 const MAX_DRIFT: i64 = 20;
 const AT_ONCE: i64 = 10;
 
-/// Reads both sources to their end; a record fails the job as often as `failures` says. Returns the largest lead.
+/// Reads both sources to their end; injects `failures` failures. Returns the largest lead.
 fn run(aligned: bool, failures: u32) -> i64 {
     let env = StreamExecutionEnvironment::new();
     env.set("restart-strategy.type", "fixed-delay").expect("is known");
@@ -141,7 +142,8 @@ fn run(aligned: bool, failures: u32) -> i64 {
     largest_lead.load(SeqCst)
 }
 
-/// The fast source may read on until its watermark is beyond the limit, which lags behind by what was not yet told.
+/// The maximum lead of the fast source. It reads until its watermark exceeds the limit, which lags by the
+/// progress not yet reported.
 const LARGEST: i64 = MAX_DRIFT + 2 * AT_ONCE;
 
 #[test]

@@ -1,4 +1,4 @@
-//! Async calls: a service that answers when the test says so, and a clock that stands still until the test moves it.
+//! Async I/O, with a mock service and a clock that the test controls.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,10 +18,10 @@ const NEVER: Duration = Duration::ZERO;
 /// Longer than any healthy wait of these tests.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What a call is to result in.
+/// The scripted response to a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Answer {
-    /// The number, this many times.
+    /// Returns the input number this many times.
     Times(usize),
     Error,
     Panic,
@@ -29,23 +29,23 @@ enum Answer {
 
 #[derive(Default)]
 struct Calls {
-    /// Each attempt that began, by number.
+    /// The count of started attempts for each input number.
     begun: BTreeMap<u64, usize>,
     running: BTreeSet<u64>,
     most: usize,
     answers: BTreeMap<u64, Answer>,
 }
 
-/// Answers a number when it was told how.
+/// A mock service whose calls block until the test supplies a response.
 #[derive(Clone, Default)]
 struct Service {
     calls: Arc<Mutex<Calls>>,
     changed: Arc<Notify>,
-    /// What a number that timed out results in; `None`: the task fails.
+    /// The fallback result after a timeout. With `None` the task fails.
     instead: Option<u64>,
 }
 
-/// A call; dropped when it is given up.
+/// A guard for a running call, dropped when the call is aborted.
 struct Running(Service, u64);
 
 impl Drop for Running {
@@ -60,7 +60,7 @@ impl Service {
         self.calls.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Answers one call for this number, now or when it comes.
+    /// Supplies the response to the current or next call for `n`.
     fn answer(&self, n: u64, answer: Answer) {
         self.calls().answers.insert(n, answer);
         self.changed.notify_waiters();
@@ -121,7 +121,7 @@ fn unordered(service: &Service, timeout: Duration, capacity: usize) -> Harness {
     .expect("one task")
 }
 
-/// Takes results, at the clock's time, until `enough` of what came out.
+/// Collects output until `enough` accepts it, without advancing the clock.
 fn take_until(
     harness: &mut Harness,
     enough: impl Fn(&[HarnessOutput<u64>]) -> bool,
@@ -137,7 +137,7 @@ fn take_until(
     output
 }
 
-/// Waits until another thread has done something.
+/// Polls until `done` returns true.
 fn until(mut done: impl FnMut() -> bool) {
     let deadline = std::time::Instant::now() + PATIENCE;
     while !done() {
@@ -146,7 +146,7 @@ fn until(mut done: impl FnMut() -> bool) {
     }
 }
 
-/// Lets the harness run at its clock's time until it fails; says why.
+/// Runs the harness until it fails, without advancing the clock. Returns the error message.
 fn failure(harness: &mut Harness) -> String {
     let mut error = None;
     until(|| {
@@ -157,7 +157,7 @@ fn failure(harness: &mut Harness) -> String {
 }
 
 #[test]
-fn unordered_results_leave_as_they_come_but_pass_no_watermark() {
+fn unordered_results_are_emitted_on_completion_without_crossing_watermarks() {
     let service = Service::default();
     let mut harness = unordered(&service, NEVER, 10);
     harness.watermark(0).expect("goes on");
@@ -179,7 +179,7 @@ fn unordered_results_leave_as_they_come_but_pass_no_watermark() {
 }
 
 #[test]
-fn ordered_results_wait_for_those_before_them() {
+fn ordered_results_are_emitted_in_input_order() {
     let service = Service::default();
     let mut harness = ordered(&service, NEVER, 10);
     harness.push_all([(1, 10), (2, 20), (3, 30)]).expect("goes on");
@@ -196,7 +196,7 @@ fn ordered_results_wait_for_those_before_them() {
 }
 
 #[test]
-fn no_more_calls_run_than_there_is_capacity_for() {
+fn concurrent_calls_are_limited_by_capacity() {
     let service = Service::default();
     let mut harness = unordered(&service, NEVER, 3);
     harness.push_all((0..100).map(|n| (n, n as i64))).expect("a batch larger than the capacity");
@@ -214,7 +214,7 @@ fn no_more_calls_run_than_there_is_capacity_for() {
 }
 
 #[test]
-fn a_call_that_takes_too_long_fails_the_task_or_is_replaced() {
+fn timed_out_call_fails_the_task_or_emits_a_fallback() {
     let service = Service::default();
     let mut harness = ordered(&service, TIMEOUT, 10);
     harness.push(1, 10).expect("goes on");
@@ -252,18 +252,18 @@ fn with_retry(service: &Service, timeout: Duration, retry: AsyncRetryStrategy<u6
 }
 
 #[test]
-fn a_call_is_repeated_after_its_delay_until_it_is_the_last_time() {
+fn call_is_retried_with_backoff_until_attempts_are_exhausted() {
     let service = Service::default();
     let seconds = Duration::from_secs;
     let retry = AsyncRetryStrategy::exponential_backoff(3, seconds(10), seconds(25), 2.0);
     let mut harness = with_retry(&service, NEVER, retry.if_result(<[u64]>::is_empty));
     harness.push(1, 10).expect("goes on");
-    // The delays are 10, 20 and 25 seconds; each counts from the answer on.
+    // The delays are 10, 20 and 25 seconds, each measured from the response.
     for (attempt, answer, next) in [(1, Answer::Error, 10), (2, Answer::Times(0), 30), (3, Answer::Error, 55)]
     {
         service.answer(1, answer);
         until(|| service.begun(1) == attempt && service.running().is_empty());
-        // The answer is taken at some step; the clock stands still meanwhile.
+        // Poll without advancing the clock until the operator has handled the response.
         until(|| {
             harness.set_processing_time(harness.processing_time()).expect("goes on");
             harness.next_processing_time() == Some(next * 1000)
@@ -279,7 +279,7 @@ fn a_call_is_repeated_after_its_delay_until_it_is_the_last_time() {
 }
 
 #[test]
-fn only_what_the_predicates_name_is_repeated_and_the_timeout_holds_for_all_attempts() {
+fn only_matching_outcomes_are_retried_and_timeout_covers_all_attempts() {
     let service = Service::default();
     let retry = AsyncRetryStrategy::fixed_delay(9, Duration::from_millis(60))
         .if_exception(|error| error.to_string().contains("for 1"));
@@ -302,7 +302,7 @@ fn only_what_the_predicates_name_is_repeated_and_the_timeout_holds_for_all_attem
 }
 
 #[test]
-fn what_is_in_flight_is_called_again_after_a_restore() {
+fn in_flight_calls_are_repeated_after_restore() {
     let service = Service::default();
     let first = ordered(&service, NEVER, 2);
     let mut parts: Vec<Harness> = (0..2).map(|subtask| first.subtask(subtask, 2).expect("opens")).collect();
@@ -310,7 +310,7 @@ fn what_is_in_flight_is_called_again_after_a_restore() {
     parts[1].push_all([(11, 10), (12, 20)]).expect("goes on");
     service.answer(1, Answer::Times(1));
     take_until(&mut parts[0], |output| output == [Record(1, 10)]);
-    // Has an answer, but must wait for the one before it.
+    // Record 12 completes, but must wait for its predecessor.
     service.answer(12, Answer::Times(1));
     until(|| service.running() == [2, 3, 11]);
     let snapshots = parts.iter_mut().rev().map(|part| part.snapshot().expect("a snapshot"));
@@ -352,7 +352,7 @@ fn an_error_or_a_panic_of_a_call_fails_the_task() {
 }
 
 #[test]
-fn idleness_waits_for_what_is_in_flight() {
+fn idleness_is_forwarded_after_in_flight_calls() {
     let service = Service::default();
     let mut harness = ordered(&service, NEVER, 10);
     harness.push(1, 10).expect("goes on");
@@ -406,7 +406,7 @@ fn a_panic_names_the_operator() {
 }
 
 #[test]
-fn without_capacity_there_is_no_job() {
+fn zero_capacity_is_rejected() {
     let env = StreamExecutionEnvironment::new();
     env.from_collection(0..10u64).ordered_wait(|n| async move { Ok(Some(n)) }, PATIENCE, 0).discard();
     let error = env.execute("none").expect_err("refused").to_string();

@@ -1,4 +1,4 @@
-//! Small jobs, and what comes out of them.
+//! Basic end-to-end jobs.
 
 use streamkeeper_datastream::{
     Collector, KeyedContext, KeyedProcessFunction, OpenContext, OutputTag, ProcessContext, ProcessFunction,
@@ -37,7 +37,7 @@ fn every_partitioning_delivers_every_record_once() {
     }
 }
 
-/// Counts per key; emits the count when its timer fires, and what is odd to a side output.
+/// Counts per key; emits the count when its timer fires, and odd values to a side output.
 #[derive(Clone)]
 struct Count {
     odd: OutputTag<u64>,
@@ -84,7 +84,7 @@ impl KeyedProcessFunction<u64, u64> for Count {
 }
 
 #[test]
-fn state_timers_and_side_outputs() {
+fn keyed_function_uses_state_timers_and_side_outputs() {
     let env = StreamExecutionEnvironment::new();
     env.set_parallelism(2);
     let odd = OutputTag::new("odd");
@@ -135,7 +135,7 @@ fn an_error_of_user_code_names_operator_and_subtask() {
 }
 
 #[test]
-fn a_changed_parallelism_is_another_task() {
+fn parallelism_change_starts_a_new_task() {
     let env = StreamExecutionEnvironment::new();
     let all = env
         .from_collection(0..100u64)
@@ -153,14 +153,14 @@ fn a_changed_parallelism_is_another_task() {
 }
 
 #[test]
-fn a_job_without_operators_is_refused() {
+fn a_job_without_operators_is_rejected() {
     let env = StreamExecutionEnvironment::new();
     let error = env.execute("nothing").expect_err("refused").to_string();
     assert_eq!(error, "No operators defined in streaming topology. Cannot execute.");
 }
 
 #[test]
-fn a_parallelism_is_kept_when_something_else_is_configured() {
+fn setting_another_key_preserves_parallelism() {
     let subtasks = |configure: fn(&StreamExecutionEnvironment)| {
         let env = StreamExecutionEnvironment::new();
         configure(&env);

@@ -1,4 +1,4 @@
-//! Broadcast state: what is written on one side is read on the other, in every subtask.
+//! Broadcast state: updates from the broadcast stream are visible to the main stream in every subtask.
 
 use streamkeeper_datastream::state::ValueState;
 use streamkeeper_datastream::{
@@ -64,7 +64,7 @@ impl BroadcastProcessFunction<u64, Rule> for Broken {
 }
 
 #[test]
-fn rules_are_obeyed_changed_and_restored_at_any_parallelism() {
+fn broadcast_rules_are_applied_updated_and_restored_at_any_parallelism() {
     let changes = OutputTag::new("changes");
     let mut first = OperatorHarness::two_inputs(|numbers: DataStream<u64>, rules: DataStream<Rule>| {
         let rules = rules.broadcast_state(MapStateDescriptor::new("rules"));
@@ -97,8 +97,8 @@ fn rules_are_obeyed_changed_and_restored_at_any_parallelism() {
     }
 }
 
-/// Counts per key, and compares with the rule of the key's name: at once, and when a timer fires. A change of the rule `reset`
-/// forgets all counts.
+/// Counts per key, and compares with the rule of the key's name: at once, and when a timer fires. A change of
+/// the rule `reset` clears all counts.
 #[derive(Clone)]
 struct Limits;
 
@@ -180,7 +180,7 @@ fn descriptors(first: &str, second: &str) -> Descriptors {
 }
 
 #[test]
-fn keyed_state_timers_and_broadcast_state_together() {
+fn keyed_state_and_timers_work_with_broadcast_state() {
     let mut harness = OperatorHarness::two_inputs(|words: DataStream<String>, rules: DataStream<Rule>| {
         let rules = rules.broadcast_state(descriptors("rules", "times"));
         words.key_by_ref(|word| word.as_str()).connect(rules).process(Limits)
@@ -213,7 +213,7 @@ fn keyed_state_timers_and_broadcast_state_together() {
 }
 
 #[test]
-fn broadcast_states_need_names_of_their_own_and_keep_their_types() {
+fn duplicate_names_and_changed_types_of_broadcast_state_are_rejected() {
     let with = |first: &str, second: &str| {
         let (first, second) = (first.to_owned(), second.to_owned());
         OperatorHarness::two_inputs(move |words: DataStream<String>, rules: DataStream<Rule>| {

@@ -74,7 +74,7 @@ fn notices() -> impl Fn() -> String {
 #[test]
 fn a_renamed_state_is_reported_and_carried_through_restores_and_rescales() {
     let notices = notices();
-    // More than is held in memory.
+    // The state is large enough to spill.
     let value = |key: u64| format!("{key:>5000}");
     let mut first = swap("before");
     first.push_all((0..200).map(|key| ((key, value(key)), 0))).expect("runs");

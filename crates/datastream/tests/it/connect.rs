@@ -1,4 +1,4 @@
-//! Connected streams: both inputs in the hands of a test.
+//! Connected streams, with both inputs driven by the test.
 
 use streamkeeper_datastream::state::{ListState, ValueState};
 use streamkeeper_datastream::{
@@ -19,7 +19,7 @@ fn both_inputs_keep_their_order_and_event_times() {
     assert_eq!(records, [("1".to_owned(), 10), ("a".to_owned(), 5), ("2".to_owned(), 7)]);
 }
 
-/// Tells each record's event time and the watermark at which it came; long words go to a side output.
+/// Emits each record's event time and the watermark at which it arrived; long words go to a side output.
 #[derive(Clone)]
 struct Tell(OutputTag<String>);
 
@@ -51,7 +51,7 @@ impl CoProcessFunction<u64, String> for Tell {
 }
 
 #[test]
-fn the_watermark_is_the_smaller_of_both() {
+fn watermark_is_the_minimum_of_both_inputs() {
     let words = OutputTag::new("words");
     let mut harness =
         OperatorHarness::two_inputs(|numbers: streamkeeper_datastream::DataStream<u64>, words_| {
@@ -74,7 +74,8 @@ fn the_watermark_is_the_smaller_of_both() {
     assert!(error.contains("an empty word"), "{error}");
 }
 
-/// Gathers what comes for a key from both streams; emits it when event time has passed 100, however it was set.
+/// Buffers a key's records from both streams, and emits them at event time 100, whichever input set the
+/// timer.
 #[derive(Clone)]
 struct Gather;
 

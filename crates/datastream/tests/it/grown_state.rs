@@ -1,4 +1,4 @@
-//! State whose types have changed with the program: each kind of state, by field names or by a function.
+//! Schema evolution for each kind of state, by field name or by a migration function.
 
 use std::collections::HashMap;
 use std::marker::PhantomData;
@@ -29,7 +29,7 @@ mod before {
     }
 }
 
-/// A field more, one fewer, one renamed, one wider.
+/// The new version: one field added, one removed, one renamed and one widened.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 struct Account {
     cents: i64,
@@ -47,7 +47,7 @@ impl From<(&str, i32)> for Account {
 
 type Harness<I, O> = OperatorHarness<Records<I>, O>;
 
-/// Keeps each account in states of all kinds, and shows what was there.
+/// Stores each account in every kind of state, and emits the previous values.
 #[derive(Clone)]
 struct Keep<A>(Option<StateTtlConfig>, PhantomData<fn() -> A>);
 
@@ -101,7 +101,7 @@ fn declared_states_are_read_by_the_names_of_fields() {
         let ann = Account::from(("ann", 7));
         let was = (Some(ann.clone()), vec![ann.clone()], vec![("it".to_owned(), ann)]);
         assert_eq!(new.take_records().remove(0).0, was);
-        // What has an alias goes on under its own name.
+        // An aliased field is checkpointed under its primary name.
         let again = new.snapshot().expect("snapshots");
         assert!(keep::<Account>(ttl).restore(&again, 0, 1).is_ok());
     }
@@ -116,7 +116,7 @@ fn snapshot_of<A: Data + Sync + From<(&'static str, i32)>, O: Data>(
 }
 
 #[test]
-fn reduced_records_and_those_in_windows_are_too() {
+fn reduce_and_window_state_evolve_by_field_name() {
     fn total<A: Data + Sync>(add: fn(A, A) -> A) -> Harness<A, A> {
         OperatorHarness::new(move |accounts: DataStream<A>| {
             accounts.key_by(|_| 1u64).reduce(add).uid("total")
@@ -146,7 +146,7 @@ fn reduced_records_and_those_in_windows_are_too() {
     assert_eq!(new.take_records().remove(0).0, 2);
 }
 
-/// Cents have become euros, by a function.
+/// Migrates cents to euros.
 #[derive(Clone)]
 struct Euros;
 
@@ -179,7 +179,7 @@ impl KeyedProcessFunction<u64, before::Account> for Euros {
 }
 
 #[test]
-fn a_function_makes_new_values_of_old_ones() {
+fn migration_function_converts_old_values() {
     let snapshot = snapshot_of(keep::<before::Account>(None));
     let job = |accounts: DataStream<before::Account>| accounts.key_by(|_| 1u64).process(Euros).uid("keep");
     let first = OperatorHarness::new(job).expect("opens");

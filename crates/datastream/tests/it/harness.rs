@@ -56,7 +56,7 @@ fn sums(tag: &OutputTag<u64>) -> OperatorHarness<streamkeeper_datastream::Record
 }
 
 #[test]
-fn processing_time_side_outputs_and_errors() {
+fn harness_exposes_processing_time_side_outputs_and_errors() {
     let tens = OutputTag::new("tens");
     let mut harness = sums(&tens);
     harness.push(20, 5).expect("runs");
@@ -97,7 +97,7 @@ fn keys_move_with_their_state_and_timers_to_any_parallelism() {
 }
 
 #[test]
-fn what_is_no_single_task_is_refused() {
+fn operators_that_are_not_a_single_task_are_rejected() {
     let two = OperatorHarness::new(|numbers| {
         numbers.map(|n: u64| n).key_by(|n| *n).process(Sum(OutputTag::new("tens")))
     });

@@ -32,7 +32,7 @@ fn joined(lower: i64, upper: i64, exclusive: (bool, bool)) -> Harness<(u64, i64,
 }
 
 #[test]
-fn pairs_are_those_within_the_bounds_whichever_side_comes_first() {
+fn records_within_bounds_match_in_either_arrival_order() {
     let cases = [
         ((-2, 3), (false, false), vec![98, 99, 100, 101, 102, 103]),
         ((-2, 3), (true, false), vec![99, 100, 101, 102, 103]),
@@ -63,7 +63,7 @@ fn pairs_are_those_within_the_bounds_whichever_side_comes_first() {
 }
 
 #[test]
-fn records_are_kept_until_no_partner_can_come() {
+fn records_are_retained_until_no_match_can_arrive() {
     // A left record at 100 waits for rights up to 105, a right one at 100 for lefts up to 102.
     let kept = |push_left: bool, watermark: i64| {
         let mut harness = joined(-2, 5, (false, false));
@@ -74,7 +74,7 @@ fn records_are_kept_until_no_partner_can_come() {
     };
     assert!(kept(true, 104) && !kept(true, 105));
     assert!(kept(false, 101) && !kept(false, 102));
-    // Each by itself: the timer of one does not clean away the next.
+    // Records expire individually: one record's timer must not evict the next.
     let mut harness = joined(-2, 5, (false, false));
     for at in [100, 101] {
         harness.push_first((1, at), at).expect("goes on");
@@ -82,7 +82,7 @@ fn records_are_kept_until_no_partner_can_come() {
     harness.watermark(105).expect("goes on");
     harness.push_second((1, 106), 106).expect("goes on");
     assert_eq!(harness.take_records(), [((1, 101, 106), 106)]);
-    // Partners of a record that can only be earlier have all come when event time reaches it.
+    // With negative bounds, all matches have arrived when the watermark reaches the record.
     let mut harness = joined(-9, -5, (false, false));
     harness.push_first((1, 100), 100).expect("goes on");
     harness.watermark(100).expect("goes on");
@@ -145,7 +145,7 @@ impl ProcessJoinFunction<Record, Record> for Times {
 }
 
 #[test]
-fn a_function_of_pairs_has_times_side_outputs_and_errors() {
+fn join_function_supports_timestamps_side_outputs_and_errors() {
     let far = OutputTag::new("far");
     let mut harness: Harness<(i64, i64)> = OperatorHarness::two_inputs(|lefts, rights| {
         by_key(lefts, rights).between(-10, 10).process(Times(far.clone()))
@@ -161,7 +161,7 @@ fn a_function_of_pairs_has_times_side_outputs_and_errors() {
 }
 
 #[test]
-fn what_waits_for_a_partner_moves_with_its_key() {
+fn buffered_records_move_with_their_key_on_rescale() {
     let mut harness = joined(-5, 5, (false, false));
     for key in 0..30 {
         harness.push_first((key, 100), 100).expect("goes on");
@@ -196,7 +196,7 @@ fn harness_takes(harness: &Harness<(u64, i64, i64)>, key: u64) -> bool {
 }
 
 #[test]
-fn what_cannot_be_joined_is_refused() {
+fn invalid_interval_joins_are_rejected() {
     let mut harness = joined(-5, 5, (false, false));
     let error = harness.push_first((1, 1), i64::MIN).expect_err("refused").to_string();
     assert!(error.contains("no event time"), "{error}");

@@ -1,4 +1,4 @@
-//! Live configuration: functions see the revision in force, and no other.
+//! Live configuration: functions see only the active revision.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, mpsc};
@@ -32,13 +32,13 @@ fn rules(revision: u64) -> ConfigSnapshot {
     ConfigSnapshot::from_iter([("rules".to_owned(), ConfigDocument { revision, data })])
 }
 
-/// Revision and threshold in force; 0 without.
+/// Returns the active revision and its threshold, or zeros if there is none.
 fn in_force(context: &mut ProcessContext<'_>) -> Result<(u64, u64)> {
     let rules = context.config::<Rules>("rules")?;
     Ok(rules.map_or((0, 0), |rules| (rules.revision(), rules.threshold)))
 }
 
-/// Emits what was in force at the start, and what is.
+/// Emits the revision that was active at startup, and the current one.
 #[derive(Clone, Default)]
 struct Stamp {
     at_open: u64,
@@ -69,7 +69,7 @@ fn values<T>(records: Vec<(T, i64)>) -> Vec<T> {
 }
 
 #[test]
-fn a_revision_is_in_force_from_its_barrier_on_and_after_a_restore() {
+fn revision_is_active_from_its_barrier_and_after_restore() {
     let mut harness =
         OperatorHarness::new(|numbers| numbers.filter(|_| true).process(Stamp::default())).expect("opens");
     harness.push(1, 0).expect("no document is no error");
@@ -84,7 +84,7 @@ fn a_revision_is_in_force_from_its_barrier_on_and_after_a_restore() {
     assert_eq!(values(restored.take_records()), [(1, 1, 10)]);
 }
 
-/// Deserialises to how often it was made.
+/// Counts how often it has been deserialized.
 struct Made(u64);
 
 impl<'de> Deserialize<'de> for Made {
@@ -109,7 +109,7 @@ impl ProcessFunction<u64> for HowOften {
         context: &mut ProcessContext<'_>,
         out: &mut Collector<Self::Out>,
     ) -> Result {
-        // Another type in between takes nobody's place.
+        // Reading the document as another type must not evict the cached value.
         let (_, threshold) = in_force(context)?;
         let made = context.config::<Made>("rules")?.map_or(0, |made| made.0);
         out.collect((made, threshold));
@@ -185,7 +185,7 @@ impl ProcessWindowFunction<u64, TimeWindow, u64> for OfWindow {
 }
 
 #[test]
-fn timers_and_windows_fire_under_what_is_in_force_then() {
+fn timers_and_windows_see_the_revision_active_when_they_fire() {
     let mut timers =
         OperatorHarness::new(|n: DataStream<u64>| n.key_by(|n| *n).process(Timed)).expect("opens");
     let mut windows = OperatorHarness::new(|n: DataStream<u64>| {
@@ -199,7 +199,7 @@ fn timers_and_windows_fire_under_what_is_in_force_then() {
     assert_eq!(values(windows.take_records()), [(2, 20)]);
 }
 
-/// Both have other types.
+/// A common interface for two harnesses of different types.
 trait Harness {
     fn change_between_record_and_watermark(&mut self);
 }
@@ -265,7 +265,7 @@ impl BroadcastProcessFunction<u64, u64> for Both {
 }
 
 #[test]
-fn functions_of_two_inputs_have_it_too() {
+fn two_input_functions_see_live_configuration() {
     let co = OperatorHarness::two_inputs(|a: DataStream<u64>, b: DataStream<u64>| a.connect(b).process(Both));
     let broadcast = OperatorHarness::two_inputs(|a: DataStream<u64>, b: DataStream<u64>| {
         a.connect(b.broadcast_state(MapStateDescriptor::<u64, u64>::new("rules"))).process(Both)
@@ -294,7 +294,7 @@ fn erase(mut harness: Two<(u64, u64)>) -> impl FnMut() -> Vec<(u64, u64)> {
     }
 }
 
-/// Tells each change of the revision to the test.
+/// Reports each change of the revision to the test.
 #[derive(Clone)]
 struct Tell {
     last: u64,
@@ -372,7 +372,7 @@ fn changes_reach_the_functions_of_a_running_job() {
 }
 
 #[test]
-fn a_document_that_does_not_fit_fails_the_job_and_says_where() {
+fn invalid_document_fails_the_job_with_its_location() {
     let env = StreamExecutionEnvironment::new();
     let data = serde_json::json!({"threshold": "high"});
     let wrong = ConfigSnapshot::from_iter([("rules".to_owned(), ConfigDocument { revision: 5, data })]);
@@ -404,7 +404,7 @@ impl ProcessFunction<u64> for LastValid {
 }
 
 #[test]
-fn the_last_revision_that_fits_stays_in_force_for_who_asks_for_that() -> Result {
+fn config_or_last_valid_falls_back_to_the_last_valid_revision() -> Result {
     let broken = |revision| {
         let data = serde_json::json!({"threshold": "high"});
         ConfigSnapshot::from_iter([("rules".to_owned(), ConfigDocument { revision, data })])
@@ -423,7 +423,7 @@ fn the_last_revision_that_fits_stays_in_force_for_who_asks_for_that() -> Result 
 }
 
 #[test]
-fn a_job_that_nobody_gives_its_documents_does_not_start() {
+fn job_with_documents_but_no_config_source_does_not_start() {
     let env = StreamExecutionEnvironment::new();
     env.config_documents(["rules", "limits"]);
     let _rows = env.from_collection([1]).process(HowOften).collect();
@@ -432,7 +432,7 @@ fn a_job_that_nobody_gives_its_documents_does_not_start() {
 }
 
 #[test]
-fn only_declared_documents_are_given() {
+fn only_declared_documents_are_visible() {
     let env = StreamExecutionEnvironment::new();
     env.config_documents(["limits"]).set_config_source(rules(1));
     let rows = env.from_collection([1]).process(Stamp::default()).collect();

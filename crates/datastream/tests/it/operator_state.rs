@@ -1,4 +1,4 @@
-//! Lists that a function without keys keeps, and state whose type was changed.
+//! Operator state of non-keyed functions, and state whose type has changed.
 
 use std::marker::PhantomData;
 
@@ -9,7 +9,7 @@ use streamkeeper_datastream::{
     OperatorHarness, ProcessContext, ProcessFunction, Result,
 };
 
-/// Keeps what comes, and tells of it when it is asked to (by 0).
+/// Stores its input, and emits its state when it receives 0.
 #[derive(Clone, Default)]
 struct Keep {
     mine: Vec<u64>,
@@ -46,7 +46,7 @@ impl ProcessFunction<u64> for Keep {
 }
 
 #[test]
-fn lists_are_dealt_out_anew_and_union_lists_go_to_all() {
+fn list_state_is_redistributed_and_union_state_is_replicated() {
     let first = OperatorHarness::new(|numbers| numbers.process(Keep::default())).expect("opens");
     let mut subtasks: Vec<_> = (0..2).map(|s| first.subtask(s, 2).expect("opens")).collect();
     for n in 1..=10 {
@@ -114,7 +114,7 @@ impl<V: Data + Default> KeyedProcessFunction<u64, u64> for Remember<V> {
 }
 
 #[test]
-fn state_that_does_not_fit_a_changed_struct_is_refused() {
+fn state_incompatible_with_a_changed_struct_is_rejected() {
     fn harness<V: Data + Default>() -> OperatorHarness<streamkeeper_datastream::Records<u64>, u64> {
         let job = |numbers: DataStream<u64>| {
             numbers.key_by(|n| *n).process(Remember::<V>(PhantomData)).uid("remember")

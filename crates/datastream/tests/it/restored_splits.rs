@@ -1,4 +1,4 @@
-//! Splits that had been begun hold back the watermark after a restore, also those that wait their turn.
+//! Partly read splits hold back the watermark after a restore, even while they wait to be read.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,7 +11,7 @@ use streamkeeper_datastream::{
 const SPLITS: u64 = 4;
 const PER_SPLIT: u64 = 40_000;
 
-/// Counts the records that come, and those that come late.
+/// Counts all records, and the late ones.
 #[derive(Clone)]
 struct Late {
     records: Arc<AtomicU64>,
@@ -35,7 +35,8 @@ impl ProcessFunction<u64> for Late {
     }
 }
 
-/// Each split has the same event times. Behind a shuffle, so that nothing hides what the watermark says.
+/// Each split has the same event times. Records are counted after a shuffle, so that nothing masks the
+/// watermark.
 fn job(env: &StreamExecutionEnvironment, pause: Duration) -> Late {
     let late = Late { records: Arc::default(), late: Arc::default() };
     let times = WatermarkStrategy::for_monotonous_timestamps()

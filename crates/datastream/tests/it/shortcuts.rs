@@ -1,4 +1,5 @@
-//! What makes small programs small: sources and sinks of what is there, streams in variables, sums, savepoints by the job's handle.
+//! Convenience APIs: iterator and channel sources, closure sinks, boxed streams, field aggregations, and
+//! savepoints through the job handle.
 
 use std::sync::mpsc;
 use std::time::Duration;
@@ -37,7 +38,7 @@ fn a_channel_is_read_again_from_the_latest_checkpoint() {
 }
 
 #[test]
-fn an_iterator_goes_on_in_another_run_and_a_job_stops_by_its_handle() {
+fn iterator_resumes_in_a_new_run_after_stop_by_handle() {
     let directory = tempfile::tempdir().expect("a directory");
     let (seen, numbers) = mpsc::channel();
     let run = |from: Option<std::path::PathBuf>| {
@@ -65,7 +66,7 @@ fn an_iterator_goes_on_in_another_run_and_a_job_stops_by_its_handle() {
 }
 
 #[test]
-fn a_checkpoint_that_is_named_outlives_the_run_that_goes_on_from_it() {
+fn explicitly_restored_checkpoint_outlives_the_resumed_run() {
     let directory = tempfile::tempdir().expect("a directory");
     let run = |from: Option<std::path::PathBuf>| {
         let env = StreamExecutionEnvironment::new();
@@ -117,7 +118,7 @@ fn a_boxed_stream_takes_operators_of_any_type_and_keeps_its_task_where_it_can() 
 }
 
 #[test]
-fn fields_are_added_up_and_compared() {
+fn field_aggregations_compute_sum_min_and_max() {
     let env = StreamExecutionEnvironment::new();
     let sales = || {
         env.from_collection(
@@ -141,7 +142,7 @@ fn fields_are_added_up_and_compared() {
 }
 
 #[test]
-fn each_subtask_counts_for_itself() {
+fn metrics_are_scoped_to_each_subtask() {
     let env = StreamExecutionEnvironment::new();
     env.set_parallelism(2);
     let even = Counter::new("even");

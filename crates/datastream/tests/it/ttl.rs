@@ -1,4 +1,4 @@
-//! States whose values go away by themselves.
+//! State TTL.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use streamkeeper_datastream::{
     OpenContext, OperatorHarness, Records, Result,
 };
 
-/// What a test does to the states of a key: (key, what, argument).
+/// An operation on a key's state: (key, operation, argument).
 type Step = (u32, &'static str, i64);
 
 #[derive(Clone)]
@@ -126,7 +126,7 @@ fn harness(ttl: Option<StateTtlConfig>) -> Harness {
     .expect("opens")
 }
 
-/// Does the steps, each list at its time, and returns what came out.
+/// Runs each list of steps at its processing time, and returns the output.
 fn run(harness: &mut Harness, times: &[(i64, &[Step])]) -> Vec<String> {
     for (time, steps) in times {
         harness.set_processing_time(*time).expect("runs");
@@ -144,7 +144,7 @@ fn ttl() -> StateTtlConfig {
 const ALL: [Step; 1] = [(1, "all", 0)];
 
 #[test]
-fn all_kinds_expire_after_the_last_write_and_parts_live_by_themselves() {
+fn state_expires_after_last_write_and_elements_expire_individually() {
     let mut harness = harness(Some(ttl()));
     let out = run(
         &mut harness,
@@ -170,7 +170,7 @@ fn all_kinds_expire_after_the_last_write_and_parts_live_by_themselves() {
 }
 
 #[test]
-fn reading_renews_where_it_is_asked_to() {
+fn read_refreshes_ttl_when_configured() {
     let mut harness = harness(Some(ttl().update_type(UpdateType::OnReadAndWrite)));
     let out = run(
         &mut harness,
@@ -188,7 +188,7 @@ fn reading_renews_where_it_is_asked_to() {
 }
 
 #[test]
-fn a_change_in_place_is_a_write_and_what_has_expired_is_not_added_to() {
+fn in_place_update_refreshes_ttl_and_ignores_expired_values() {
     let mut harness = harness(Some(ttl()));
     let out = run(
         &mut harness,
@@ -203,7 +203,7 @@ fn a_change_in_place_is_a_write_and_what_has_expired_is_not_added_to() {
 }
 
 #[test]
-fn expired_values_are_shown_where_asked_for_until_the_cleanup_comes() {
+fn expired_values_are_returned_until_cleanup_when_configured() {
     let shown = ttl().state_visibility(StateVisibility::ReturnExpiredIfNotCleanedUp);
     let times: [(i64, &[Step]); 4] = [
         (0, &[(1, "add", 1), (1, "put", 1)]),
@@ -229,7 +229,7 @@ fn expired_values_are_shown_where_asked_for_until_the_cleanup_comes() {
 }
 
 #[test]
-fn the_cleanup_removes_keys_that_nobody_asks_for() {
+fn cleanup_removes_expired_keys_without_access() {
     for (cleanup, left) in [(5, 1), (0, 1_001)] {
         let mut harness = harness(Some(
             ttl()
@@ -246,7 +246,7 @@ fn the_cleanup_removes_keys_that_nobody_asks_for() {
 }
 
 #[test]
-fn age_survives_a_checkpoint_which_holds_nothing_that_has_expired() {
+fn checkpoint_preserves_age_and_omits_expired_values() {
     let first = harness(Some(ttl()));
     let mut subtask = first.subtask(0, 1).expect("opens");
     run(&mut subtask, &[(0, &[(1, "add", 1), (1, "put", 1)]), (50, &[(2, "set", 2), (1, "add", 3)])]);

@@ -1,4 +1,4 @@
-//! Event times and watermarks: in the middle of a job by a harness, at a source by a job.
+//! Timestamps and watermarks: in an operator, tested with a harness, and in a source, tested with a job.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ fn seconds()
 }
 
 #[test]
-fn an_operator_assigns_event_times_and_ignores_watermarks_but_the_last() {
+fn operator_assigns_timestamps_and_ignores_all_but_the_final_upstream_watermark() {
     let mut harness =
         OperatorHarness::new(|stream| stream.assign_timestamps_and_watermarks(seconds())).expect("opens");
     harness.push(10, 77).expect("runs");
@@ -41,7 +41,7 @@ fn an_operator_assigns_event_times_and_ignores_watermarks_but_the_last() {
 }
 
 #[test]
-fn a_record_is_late_by_those_before_it_in_the_same_batch() {
+fn earlier_records_in_a_batch_can_make_a_record_late() {
     let mut harness = OperatorHarness::new(|stream| {
         stream.assign_timestamps_and_watermarks(seconds()).map(|n| n).process(Times)
     })
@@ -91,7 +91,7 @@ fn an_operator_without_records_is_idle_until_it_has_one() {
 }
 
 #[test]
-fn an_operators_watermark_goes_on_from_a_checkpoint_at_any_parallelism() {
+fn operator_watermark_is_restored_at_any_parallelism() {
     let first =
         OperatorHarness::new(|stream| stream.assign_timestamps_and_watermarks(seconds())).expect("opens");
     let mut subtasks = [first.subtask(0, 2).expect("opens"), first.subtask(1, 2).expect("opens")];
@@ -108,7 +108,7 @@ fn an_operators_watermark_goes_on_from_a_checkpoint_at_any_parallelism() {
     assert_eq!((watermark_after(0, 1), watermark_after(2, 3)), (47_999, 47_999));
 }
 
-/// A record that ends with 9 ends a span of time.
+/// A punctuated generator that emits a watermark for each record that ends in 9.
 #[derive(Clone)]
 struct Nines;
 
@@ -121,7 +121,7 @@ impl WatermarkGenerator<i64> for Nines {
 }
 
 #[test]
-fn the_last_strategy_of_a_chain_counts() {
+fn last_watermark_strategy_in_a_chain_wins() {
     let mut harness = OperatorHarness::new(|stream| {
         stream
             .assign_timestamps_and_watermarks(seconds())
@@ -145,7 +145,7 @@ fn the_last_strategy_of_a_chain_counts() {
     assert_eq!(none.take_output(), [Record(18, 18_000), Watermark(MAX)]);
 }
 
-/// What a function sees of time.
+/// Emits the timestamp and watermark that the function sees.
 #[derive(Clone)]
 struct Times;
 
@@ -165,7 +165,7 @@ impl ProcessFunction<i64> for Times {
 
 #[test]
 fn a_source_assigns_event_times_and_its_watermarks_come_after_each_batch_if_nothing_is_late() {
-    // A collection is read in batches of 4096.
+    // A collection is read in batches, so the watermark advances in steps.
     let env = StreamExecutionEnvironment::new();
     let times = env
         .from_collection(0..20_000i64)
@@ -188,7 +188,7 @@ fn a_source_assigns_event_times_and_its_watermarks_come_after_each_batch_if_noth
 }
 
 #[test]
-fn what_cannot_be_is_refused() {
+fn invalid_watermark_strategies_are_rejected() {
     let env = StreamExecutionEnvironment::new();
     let strategy = WatermarkStrategy::<i64>::no_watermarks().with_idleness(Duration::ZERO);
     env.from_collection([1i64]).assign_timestamps_and_watermarks(strategy).discard();

@@ -1,5 +1,5 @@
-//! Windows by their assigners: which records meet, when they are emitted, and what becomes of late ones. Answers are those of
-//! Flink's window operator, worked out by hand.
+//! Window assigners: grouping, firing and late records. The expected results are derived from the semantics
+//! of Flink's window operator.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ pub(crate) fn push(harness: &mut Sums, rows: &[(u32, i64, i64)]) {
     }
 }
 
-/// What came out, in order of key and window. Its event time must be the window's last millisecond.
+/// Takes the output, sorted by key and window. Its event time must be the window's last millisecond.
 pub(crate) fn take(harness: &mut Sums) -> Vec<Sum> {
     let records = harness.take_records();
     let mut sums: Vec<Sum> = records
@@ -62,7 +62,7 @@ pub(crate) fn at_time(harness: &mut Sums, now_ms: i64) -> Vec<Sum> {
 }
 
 #[test]
-fn tumbling_windows_of_event_time() {
+fn tumbling_event_time_windows_fire_at_their_end() {
     let mut harness = sums(TumblingEventTimeWindows::of(ms(10)), 0);
     push(&mut harness, &[(1, 1, 0), (1, 2, 9), (1, 4, 10), (2, 8, 5), (1, 16, -1), (2, 32, 25)]);
     assert_eq!(at(&mut harness, -2), []);
@@ -76,7 +76,7 @@ fn tumbling_windows_of_event_time() {
 }
 
 #[test]
-fn windows_with_an_offset() {
+fn offset_shifts_window_boundaries() {
     let mut harness = sums(TumblingEventTimeWindows::with_offset(ms(10), ms(3)), 0);
     push(&mut harness, &[(1, 1, 2), (1, 2, 3), (1, 4, 12), (1, 8, 13)]);
     assert_eq!(at(&mut harness, 12), [(1, 1, -7, 3), (1, 6, 3, 13)]);
@@ -87,7 +87,7 @@ fn windows_with_an_offset() {
 }
 
 #[test]
-fn sliding_windows_of_event_time() {
+fn sliding_windows_assign_records_to_all_overlapping_windows() {
     let mut harness = sums(SlidingEventTimeWindows::of(ms(10), ms(5)), 0);
     push(&mut harness, &[(1, 1, 0), (1, 2, 4), (1, 4, 5), (1, 8, 12)]);
     assert_eq!(at(&mut harness, 4), [(1, 3, -5, 5)]);
@@ -124,7 +124,7 @@ fn a_record_between_windows_is_in_none_and_not_late() {
 }
 
 #[test]
-fn records_within_the_allowed_lateness_fire_again_and_later_ones_go_aside() {
+fn records_within_allowed_lateness_refire_and_later_ones_go_to_side_output() {
     let late = OutputTag::new("late");
     let mut harness: Sums = OperatorHarness::new(|rows| {
         rows.key_by(|(key, _)| *key)
@@ -141,7 +141,7 @@ fn records_within_the_allowed_lateness_fire_again_and_later_ones_go_aside() {
     assert_eq!(at(&mut harness, 9), [(1, 1, 0, 10), (2, 2, 0, 10)]);
     push(&mut harness, &[(1, 4, 3)]);
     assert_eq!(take(&mut harness), [(1, 5, 0, 10)]);
-    // A key that had nothing, and a window that nobody had.
+    // Late records for a key that had no contents in this window.
     push(&mut harness, &[(3, 8, 9), (3, 16, 9)]);
     assert_eq!(harness.take_records(), [((3, 8, 0, 10), 9), ((3, 24, 0, 10), 9)]);
     assert_eq!(at(&mut harness, 13), []);
@@ -168,7 +168,7 @@ fn a_record_late_for_some_of_its_windows_is_not_late() {
     })
     .expect("opens");
     assert_eq!(at(&mut harness, 10), []);
-    // [-5, 5) is over, [0, 10) has ended but takes it.
+    // [-5, 5) has expired. [0, 10) has ended, but still accepts the record.
     push(&mut harness, &[(1, 1, 4)]);
     assert_eq!(take(&mut harness), [(1, 1, 0, 10)]);
     assert_eq!(at(&mut harness, 11), []);
@@ -178,12 +178,12 @@ fn a_record_late_for_some_of_its_windows_is_not_late() {
 }
 
 #[test]
-fn sessions_of_event_time_merge() {
+fn event_time_sessions_merge() {
     let mut harness = sums(EventTimeSessionWindows::with_gap(ms(10)), 0);
     push(&mut harness, &[(1, 1, 0), (1, 2, 5), (2, 4, 5), (1, 8, 30), (1, 16, 25)]);
     assert_eq!(at(&mut harness, 13), []);
     assert_eq!(at(&mut harness, 14), [(1, 3, 0, 15), (2, 4, 5, 15)]);
-    // Touches the session from 25 to 40, and what came between brings two together.
+    // The record at 40 extends the session from 25 to 40, and the one at 50 merges two sessions.
     push(&mut harness, &[(1, 32, 60), (1, 64, 40), (1, 128, 50)]);
     assert_eq!(at(&mut harness, 69), [(1, 8 + 16 + 32 + 64 + 128, 25, 70)]);
     assert_eq!(at(&mut harness, i64::MAX), []);
@@ -217,7 +217,7 @@ fn a_late_session_is_dropped_unless_it_merges_with_one_that_is_not() {
     assert_eq!(at(&mut harness, 38), []);
     push(&mut harness, &[(1, 32, 9), (2, 64, 9)]);
     assert_eq!(take(&mut harness), [(1, 63, 3, 30)]);
-    // It is cleaned up at 29 + 10.
+    // The session is cleaned up at 29 + 10.
     assert_eq!(at(&mut harness, 39), []);
     push(&mut harness, &[(1, 128, 29)]);
     assert_eq!(take(&mut harness), [(1, 128, 29, 39)]);
@@ -226,7 +226,7 @@ fn a_late_session_is_dropped_unless_it_merges_with_one_that_is_not() {
 }
 
 #[test]
-fn sessions_with_gaps_of_their_own() {
+fn sessions_support_dynamic_gaps() {
     let gap = |(_, n): &Row| ms(*n as u64);
     let mut harness = sums(EventTimeSessionWindows::with_dynamic_gap(gap), 0);
     push(&mut harness, &[(1, 10, 0), (1, 3, 5), (1, 20, 11), (2, 1, 7)]);
@@ -237,7 +237,7 @@ fn sessions_with_gaps_of_their_own() {
 }
 
 #[test]
-fn windows_of_processing_time() {
+fn processing_time_windows_fire_when_the_clock_passes_their_end() {
     let mut harness = sums(TumblingProcessingTimeWindows::of(ms(10)), 0);
     harness.set_processing_time(3).expect("advances");
     push(&mut harness, &[(1, 1, 1000), (2, 2, i64::MIN)]);
@@ -266,7 +266,7 @@ fn windows_of_processing_time() {
 }
 
 #[test]
-fn the_global_window_is_never_emitted_by_itself() {
+fn global_window_never_fires_with_its_default_trigger() {
     let mut harness = OperatorHarness::new(|rows| {
         rows.key_by(|(key, _): &Row| *key).window(GlobalWindows).reduce(|a, _| a)
     })
@@ -278,7 +278,7 @@ fn the_global_window_is_never_emitted_by_itself() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused() {
+fn invalid_window_definitions_are_rejected() {
     let refused = |assigner| {
         let harness: Result<Sums, _> = OperatorHarness::new(|rows| {
             rows.key_by(|(key, _)| *key).window(assigner).reduce_with(

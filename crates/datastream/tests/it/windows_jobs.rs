@@ -1,4 +1,4 @@
-//! Windows in whole jobs: joins, late records, windows behind windows.
+//! Windows in whole jobs: joins, late records, and chained windows.
 
 use streamkeeper_datastream::window::{
     CountEvictor, EventTimeSessionWindows, SlidingEventTimeWindows, Tagged, TumblingEventTimeWindows,
@@ -28,7 +28,7 @@ fn events(env: &StreamExecutionEnvironment, events: &[Event]) -> DataStream<Even
 }
 
 #[test]
-fn joins_and_co_groups_by_window() {
+fn joins_and_co_groups_match_records_by_window() {
     for parallelism in [1, 3] {
         let env = StreamExecutionEnvironment::new();
         env.set_parallelism(parallelism);
@@ -93,8 +93,8 @@ fn joins_and_co_groups_by_window() {
 }
 
 #[test]
-fn late_records_are_counted_or_go_aside() {
-    // The watermark goes along with each batch of the source: the last record comes long after its window.
+fn late_records_are_counted_or_sent_to_side_output() {
+    // The watermark advances with each batch of the source: the last record comes long after its window.
     let mut rows: Vec<Event> = (0..5000).map(|time| (1, time, 1)).collect();
     rows.push((1, 50, 1));
     let late: OutputTag<Event> = OutputTag::new("late");
@@ -147,7 +147,7 @@ fn windows_can_follow_windows() {
 }
 
 #[test]
-fn what_joins_see_is_tagged() {
+fn window_join_inputs_are_tagged() {
     let late = OutputTag::new("late");
     let env = StreamExecutionEnvironment::new();
     let (first, second) = (events(&env, &[(1, 5, 1)]), events(&env, &[(1, 6, 2)]));

@@ -32,7 +32,7 @@ enum Step {
     Restore(usize),
 }
 
-/// Rows up to `late` ms behind the watermark and up to 60 ms before it, and both clocks advancing.
+/// Rows up to `late` ms behind the watermark and up to 60 ms ahead of it, and both clocks advancing.
 fn script(seed: u64, late: i64) -> Vec<Step> {
     let mut random = Random(seed * 2 + 1);
     let (mut watermark, mut now_ms) = (0, 0);
@@ -59,7 +59,7 @@ fn script(seed: u64, late: i64) -> Vec<Step> {
     steps
 }
 
-/// What comes out after each step, in order of key and window, and what was late.
+/// Returns each step's output, sorted by key and window, and its late records.
 fn run(first: &Sums, late: &OutputTag<Row>, steps: &[Step], restores: bool) -> Vec<(Vec<Sum>, Vec<Row>)> {
     let mut subtasks = vec![first.restore(&HarnessSnapshot::default(), 0, 1).expect("opens")];
     let (mut out, mut watermark, mut now_ms) = (Vec::new(), i64::MIN, 0);
@@ -129,7 +129,7 @@ macro_rules! sums {
 }
 
 #[test]
-fn nothing_is_lost_doubled_or_late_because_of_a_restore() {
+fn restore_causes_no_lost_duplicated_or_late_records() {
     let late = &OutputTag::new("late");
     let sliding = || SlidingEventTimeWindows::of(ms(30), ms(10));
     let tumbling = || TumblingEventTimeWindows::of(ms(20));
@@ -163,7 +163,7 @@ fn nothing_is_lost_doubled_or_late_because_of_a_restore() {
     }
 }
 
-/// Does what [`EventTimeTrigger`] does, but does not say so: the general operator runs.
+/// Behaves like [`EventTimeTrigger`] without declaring it, to force the general operator.
 #[derive(Clone)]
 struct Disguised;
 
@@ -195,7 +195,7 @@ impl Trigger<Row, TimeWindow> for Disguised {
 }
 
 #[test]
-fn both_operators_give_the_same_results() {
+fn aligned_and_general_operators_emit_the_same_results() {
     let late = &OutputTag::new("late");
     for (size, slide, lateness) in
         [(20, 20, 0), (20, 20, 15), (30, 10, 0), (30, 10, 15), (25, 10, 15), (5, 10, 3)]
@@ -213,7 +213,7 @@ fn both_operators_give_the_same_results() {
     }
 }
 
-/// What windows hold in the end, from the rows alone.
+/// Computes the expected final window contents from the rows alone.
 fn model(steps: &[Step], windows: impl Fn(&[(i64, i64)]) -> Vec<(i64, i64, i64)>) -> Vec<Sum> {
     let mut by_key: BTreeMap<u32, Vec<(i64, i64)>> = BTreeMap::new();
     for step in steps {
@@ -250,7 +250,7 @@ where
 }
 
 #[test]
-fn windows_hold_what_the_model_says() {
+fn window_results_match_the_model() {
     for (size, slide) in [(20, 20), (30, 10), (25, 10), (5, 10)] {
         check(SlidingEventTimeWindows::of(ms(size), ms(slide)), |rows| {
             let mut sums: BTreeMap<i64, i64> = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! What a window's function keeps: for a key, and for a key and a window.
+//! Per-key and per-window state of window functions.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use streamkeeper_datastream::window::{
 };
 use streamkeeper_datastream::{Collector, Error, OperatorHarness, Records, Result};
 
-/// Emits how often the window was emitted, and how often any of the key.
+/// Emits the firing counts of the window, and of all windows of the key.
 #[derive(Clone)]
 struct Firings {
     declares: &'static [&'static str],
@@ -77,7 +77,7 @@ fn state_is_per_key_or_per_window_and_outlives_a_restore() -> Result {
 }
 
 #[test]
-fn what_is_kept_for_a_window_goes_with_it() -> Result {
+fn per_window_state_is_cleared_with_its_window() -> Result {
     let event_time = harness(TumblingEventTimeWindows::of(TEN), &["own"])?;
     for mut windows in [event_time, harness(TumblingProcessingTimeWindows::of(TEN), &["own"])?] {
         let empty = windows.snapshot()?.num_bytes();
@@ -91,7 +91,7 @@ fn what_is_kept_for_a_window_goes_with_it() -> Result {
 }
 
 #[test]
-fn state_that_is_not_declared_or_cannot_be_is_refused() -> Result {
+fn undeclared_or_unsupported_window_state_is_rejected() -> Result {
     let mut windows = harness(TumblingEventTimeWindows::of(TEN), &["other"])?;
     windows.push(1, 3)?;
     let error = windows.watermark(9).expect_err("it is not declared").to_string();

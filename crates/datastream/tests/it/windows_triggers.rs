@@ -1,5 +1,5 @@
-//! When windows are emitted, what is evicted, what functions see, and joins. Answers are those of Flink's window operator, worked
-//! out by hand.
+//! Triggers, evictors, window functions and joins. The expected results are derived from the semantics of
+//! Flink's window operator.
 
 use streamkeeper_datastream::window::{
     ContinuousEventTimeTrigger, ContinuousProcessingTimeTrigger, CountEvictor, CountTrigger, DeltaEvictor,
@@ -38,13 +38,13 @@ fn count_triggers_of_time_windows_fire_by_window_and_only_by_count() {
     push(&mut harness, &[(1, 16, 2), (1, 32, 3)]);
     assert_eq!(take(&mut harness), [(1, 57, 0, 10)]);
     assert_eq!(at(&mut harness, 14), []);
-    // Cleaned up: it would be the second record of key 2.
+    // The window was cleaned up, so the second record of key 2 does not fire it.
     push(&mut harness, &[(2, 64, 2), (1, 128, 11)]);
     assert_eq!(take(&mut harness), [(1, 130, 10, 20)]);
 }
 
 #[test]
-fn a_purging_trigger_forgets_what_it_has_emitted() {
+fn purging_trigger_clears_contents_after_firing() {
     let mut harness = sums(TumblingEventTimeWindows::of(ms(10)), PurgingTrigger::of(CountTrigger::of(2)));
     push(&mut harness, &[(1, 1, 0), (1, 2, 1), (1, 4, 2)]);
     assert_eq!(take(&mut harness), [(1, 3, 0, 10)]);
@@ -54,17 +54,17 @@ fn a_purging_trigger_forgets_what_it_has_emitted() {
     let mut harness = sums(TumblingEventTimeWindows::of(ms(10)), PurgingTrigger::of(EventTimeTrigger));
     push(&mut harness, &[(1, 1, 0)]);
     assert_eq!(at(&mut harness, 9), [(1, 1, 0, 10)]);
-    // Within the allowed lateness: only what is new.
+    // A firing within the allowed lateness emits only the new record.
     push(&mut harness, &[(1, 2, 0)]);
     assert_eq!(take(&mut harness), [(1, 2, 0, 10)]);
 }
 
 #[test]
-fn sessions_add_up_what_their_triggers_remember() {
+fn merging_sessions_merge_their_trigger_state() {
     let mut harness = sums(EventTimeSessionWindows::with_gap(ms(10)), CountTrigger::of(4));
     push(&mut harness, &[(1, 1, 0), (1, 2, 20), (1, 4, 21)]);
     assert_eq!(take(&mut harness), []);
-    // The fourth record, which brings two sessions together.
+    // The fourth record merges two sessions.
     push(&mut harness, &[(1, 8, 10)]);
     assert_eq!(take(&mut harness), [(1, 15, 0, 31)]);
     // A purged session is still there, and grows.
@@ -78,10 +78,10 @@ fn sessions_add_up_what_their_triggers_remember() {
 }
 
 #[test]
-fn a_continuous_trigger_of_event_time() {
+fn continuous_event_time_trigger_fires_periodically() {
     let mut harness = sums(TumblingEventTimeWindows::of(ms(20)), ContinuousEventTimeTrigger::of(ms(6)));
     push(&mut harness, &[(1, 1, 7)]);
-    // The multiples of 6 after the record, and the window's end.
+    // The trigger fires at the multiples of 6 after the record, and at the window's end.
     assert_eq!(at(&mut harness, 11), []);
     assert_eq!(at(&mut harness, 12), [(1, 1, 0, 20)]);
     push(&mut harness, &[(1, 2, 8)]);
@@ -100,13 +100,14 @@ fn a_continuous_trigger_of_event_time() {
 }
 
 #[test]
-fn a_continuous_trigger_of_processing_time() {
+fn continuous_processing_time_trigger_fires_periodically() {
     let mut harness =
         sums(TumblingEventTimeWindows::of(ms(20)), ContinuousProcessingTimeTrigger::of(ms(1000)));
     harness.set_processing_time(1500).expect("advances");
     push(&mut harness, &[(1, 1, 7), (1, 2, 8)]);
     assert_eq!(at(&mut harness, 18), []);
-    // In a window of event time the next time is not after the window's end: Flink compares the two clocks.
+    // The next firing is capped at the end of an event-time window, because Flink compares the two time
+    // domains directly.
     assert_eq!(at_time(&mut harness, 1500), [(1, 3, 0, 20)]);
 
     let mut harness =
@@ -139,14 +140,14 @@ where
     .expect("opens")
 }
 
-/// Pushes numbers, each with ten times itself as its event time; what came out.
+/// Pushes numbers, each with ten times itself as its event time, and returns the output.
 fn pushed(harness: &mut Lists, numbers: &[i64]) -> Vec<Vec<i64>> {
     numbers.iter().for_each(|n| harness.push(*n, n * 10).expect("takes it"));
     harness.take_records().into_iter().map(|(list, _)| list).collect()
 }
 
 #[test]
-fn evictors_before_and_after_the_function() {
+fn evictors_run_before_or_after_the_window_function() {
     let mut harness = lists(CountTrigger::of(2), CountEvictor::of(3));
     assert_eq!(pushed(&mut harness, &[1, 2, 3, 4, 5, 6]), [vec![1, 2], vec![2, 3, 4], vec![4, 5, 6]]);
     let mut harness = lists(CountTrigger::of(2), CountEvictor::of(1).after());
@@ -156,7 +157,7 @@ fn evictors_before_and_after_the_function() {
     let mut harness =
         lists(CountTrigger::of(2), DeltaEvictor::of(5.0, |a: &i64, b: &i64| (a - b).abs() as f64));
     assert_eq!(pushed(&mut harness, &[1, 5, 9, 10, 1, 2]), [vec![1, 5], vec![9, 10], vec![1, 2]]);
-    // A function sees that nothing was left.
+    // The function is called even if all records were evicted.
     let mut harness = lists(CountTrigger::of(2), CountEvictor::of(0));
     assert_eq!(pushed(&mut harness, &[1, 2, 3, 4]), [vec![], Vec::<i64>::new()]);
 }
@@ -203,7 +204,7 @@ impl<W: Window> Trigger<i64, W> for Signs {
     }
 }
 
-/// Drops what is greater than 5, before; afterwards, what is negative.
+/// Evicts values above 5 before the window function, and negative values after it.
 #[derive(Clone)]
 struct Bounds;
 
@@ -218,7 +219,7 @@ impl<W: Window> Evictor<i64, W> for Bounds {
 }
 
 #[test]
-fn triggers_and_evictors_of_ones_own() {
+fn custom_triggers_and_evictors_are_applied() {
     let mut harness = lists(Signs, Bounds);
     assert_eq!(pushed(&mut harness, &[1, 7, -2, 3, -4]), [vec![1, -2], vec![1, 3, -4]]);
     assert_eq!(pushed(&mut harness, &[0, 4]), Vec::<Vec<i64>>::new());
@@ -231,7 +232,7 @@ fn triggers_and_evictors_of_ones_own() {
 }
 
 #[test]
-fn a_trigger_that_cannot_merge_is_refused_for_sessions() {
+fn a_trigger_that_cannot_merge_is_rejected_for_sessions() {
     let harness: std::result::Result<OperatorHarness<Records<i64>, i64>, Error> =
         OperatorHarness::new(|numbers| {
             let sessions = numbers.key_by(|_| 0).window(EventTimeSessionWindows::with_gap(ms(1)));
@@ -270,7 +271,7 @@ impl AggregateFunction for Mean {
     }
 }
 
-/// Emits what it sees with all that the context tells; odd keys also to a side output.
+/// Emits its input with the details of its context. Odd keys also go to a side output.
 #[derive(Clone)]
 struct Describe(OutputTag<u32>);
 
@@ -295,7 +296,7 @@ impl<T: std::fmt::Debug + 'static> ProcessWindowFunction<u32, TimeWindow, T> for
 }
 
 #[test]
-fn aggregates_and_functions_of_windows() {
+fn aggregates_and_window_functions_receive_window_contents() {
     let tag = OutputTag::new("odd");
     let records = [((1, 4), 3), ((2, 5), 4), ((1, 7), 8)];
     let tumbling = || TumblingEventTimeWindows::of(ms(10));
@@ -326,7 +327,7 @@ fn aggregates_and_functions_of_windows() {
     let described = ["1: [(1, 4), (1, 7)] in 0..10 at 12, 0", "2: [(2, 5)] in 0..10 at 12, 0"];
     assert_eq!(harness.take_records(), described.map(|text| (text.to_owned(), 9)));
 
-    // An aggregate of which all was evicted is that of nothing.
+    // If all records are evicted, the result is that of an empty accumulator.
     let mut harness = OperatorHarness::new(|rows| {
         let windowed = rows.key_by(|(key, _): &Row| *key).window(tumbling()).evictor(CountEvictor::of(0));
         windowed.aggregate(Mean)
@@ -338,7 +339,7 @@ fn aggregates_and_functions_of_windows() {
 }
 
 #[test]
-fn evictors_of_time_windows_and_reduces() {
+fn evictors_apply_to_time_windows_and_reduce() {
     let mut harness: Sums = OperatorHarness::new(|rows| {
         let windowed = rows.key_by(|(key, _): &Row| *key).window(TumblingEventTimeWindows::of(ms(10)));
         windowed.allowed_lateness(ms(5)).evictor(CountEvictor::of(2)).reduce_with(
@@ -355,7 +356,7 @@ fn evictors_of_time_windows_and_reduces() {
 }
 
 #[test]
-fn windows_of_all_records() {
+fn window_all_groups_records_without_a_key() {
     let mut harness = OperatorHarness::new(|numbers| {
         numbers.window_all(TumblingEventTimeWindows::of(ms(10))).reduce(|a: i64, b| a + b)
     })
@@ -373,7 +374,7 @@ fn windows_of_all_records() {
 }
 
 #[test]
-fn joins_pair_what_has_the_same_key_and_window() {
+fn joins_pair_records_with_the_same_key_and_window() {
     for parallelism in [1, 3] {
         let env = StreamExecutionEnvironment::new();
         env.set_parallelism(parallelism);

@@ -24,7 +24,7 @@ fn row(random: &mut Random, now: i64) -> (Row, Timestamp) {
     ((random.below(40) as u32, random.below(100) as i64), random.time(now))
 }
 
-/// States of all kinds, of which some are cleared, and timers of both clocks, of which some are deleted.
+/// Uses all kinds of state and both time domains. It clears some states, and deletes some timers.
 #[derive(Clone, Default)]
 struct AllStatesAndTimers {
     /// Not in any checkpoint: a new subtask begins at 0.
@@ -123,7 +123,7 @@ fn rolling_folds_keep_their_values() {
     check("reduce", harness.expect("opens"), row, only);
 }
 
-/// Emits records in pairs; what waits is in list state.
+/// Emits records in pairs, and buffers the unpaired record in list state.
 #[derive(Clone, Default)]
 struct PairsOf(Vec<i64>, usize);
 
@@ -159,7 +159,7 @@ impl ProcessFunction<i64> for PairsOf {
 }
 
 #[test]
-fn each_operator_of_a_chain_keeps_its_own_or_is_opened_again() {
+fn chained_operators_retain_their_state_or_are_reopened() {
     let harness = OperatorHarness::new(|rows| {
         rows.key_by(|(key, _): &Row| *key)
             .process(AllStatesAndTimers::default())
@@ -174,7 +174,7 @@ fn each_operator_of_a_chain_keeps_its_own_or_is_opened_again() {
     check_in_memory("chain", harness.expect("opens"), row, only);
 }
 
-/// Holds a record of either side until one of the other comes.
+/// Buffers a record until one arrives on the other input.
 #[derive(Clone)]
 struct PairingFunction;
 
@@ -262,7 +262,7 @@ fn functions_of_two_inputs_keep_states_and_timers() {
 }
 
 #[test]
-fn interval_joins_keep_what_can_still_find_a_partner() {
+fn interval_joins_retain_records_that_can_still_match() {
     let harness = OperatorHarness::two_inputs(|left, right| {
         let right = right.key_by(|(key, _): &Row| *key);
         left.key_by(|(key, _): &Row| *key).interval_join(right).between(-25, 40).apply(|l, r| (*l, *r))

@@ -24,7 +24,7 @@ const SEEDS: u64 = 30;
 const GENERATIONS: usize = 3;
 /// Event time and processing time that pass between watermarks, in milliseconds.
 const STEP_MS: i64 = 10;
-/// How far watermarks stay behind.
+/// How far watermarks lag, in milliseconds.
 const BEHIND_MS: i64 = 20;
 
 /// Random numbers from a seed.
@@ -38,7 +38,7 @@ impl Random {
         self.0 % bound
     }
 
-    /// An event time about now; some are late.
+    /// Returns a random event time near `now`, which may be late.
     fn time(&mut self, now: i64) -> Timestamp {
         now + self.below(60) as i64 - 35
     }
@@ -49,7 +49,7 @@ fn only<T>((value, timestamp): (T, Timestamp)) -> (usize, Records<T>) {
     (0, Records { values: vec![value], timestamps: vec![timestamp] })
 }
 
-/// Subtasks, and others that are told the same.
+/// The subtasks under test, and reference subtasks that receive the same input.
 struct Pairs<B, O> {
     tasks: Vec<OperatorHarness<B, O>>,
     others: Vec<OperatorHarness<B, O>>,
@@ -88,7 +88,7 @@ impl<B: Feed, O: Data + Debug> Pairs<B, O> {
     }
 }
 
-/// What came out, in no order, what was late, and when the next timer is due.
+/// Returns the output (ignoring order), the late-record count and the next timer.
 fn output<B: Feed, O: Data + Debug>(
     harness: &mut OperatorHarness<B, O>,
 ) -> (Vec<String>, u64, Option<Timestamp>) {
@@ -97,7 +97,8 @@ fn output<B: Feed, O: Data + Debug>(
     (out, harness.context.metrics.num_late_records_dropped.get(), harness.next_processing_time())
 }
 
-/// Checks operators by rows that `row` makes at about a time, and `make` makes a batch of: as the module says, and [on disk](on_disk).
+/// Checks in-place rescaling and [spilling](on_disk). `row` generates a row near a given time, and `make`
+/// converts it to a batch.
 fn check<B: ConcatBatches, O: Data + Debug, R: Clone>(
     name: &str,
     template: OperatorHarness<B, O>,
@@ -108,7 +109,7 @@ fn check<B: ConcatBatches, O: Data + Debug, R: Clone>(
     check_in_memory(name, template, row, make);
 }
 
-/// The same for operators that have no keys, or whose results depend on the order of keys.
+/// Checks only in-place rescaling, for operators that have no keys or whose results depend on key order.
 fn check_in_memory<B: Feed, O: Data + Debug, R: Clone>(
     name: &str,
     mut template: OperatorHarness<B, O>,
@@ -125,7 +126,7 @@ fn check_in_memory<B: Feed, O: Data + Debug, R: Clone>(
     assert!(kept > SEEDS, "{name}: there was state to keep {kept} times");
 }
 
-/// The answer is how many subtasks went on as another.
+/// Runs one seed, and returns the number of reassigned subtasks.
 fn run<B: Feed, O: Data + Debug, R: Clone>(
     what: &str,
     random: &mut Random,
@@ -196,7 +197,8 @@ fn run<B: Feed, O: Data + Debug, R: Clone>(
     kept
 }
 
-/// What a snapshot holds by operator, state and key group: bytes in no order, since the entries of a frame have none.
+/// Returns a snapshot's bytes by operator, state and key group. Their order is ignored, because frame entries
+/// are unordered.
 fn state(snapshot: &HarnessSnapshot) -> BTreeMap<(String, String, u16), Vec<u8>> {
     let mut state: BTreeMap<_, Vec<u8>> = BTreeMap::new();
     for segment in &snapshot.segments {

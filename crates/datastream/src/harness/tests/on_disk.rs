@@ -21,7 +21,7 @@ use crate::{Collector, Data, KeyedContext, KeyedProcessFunction, OpenContext, Re
 
 const SEEDS: u64 = 4;
 
-/// Batches that can be one.
+/// A batch type that supports concatenation.
 pub(super) trait ConcatBatches: Feed + Clone {
     /// Adds the records of `other`, which is for the same input.
     fn append(&mut self, other: Self);
@@ -44,7 +44,7 @@ impl<A: Data, B: Data> ConcatBatches for Either<Records<A>, Records<B>> {
     }
 }
 
-/// The same operators without state, which may have so many bytes in memory.
+/// Creates the same operators with empty state and the given memory budget.
 pub(super) fn within<B: Feed, O: Data>(
     of: &OperatorHarness<B, O>,
     bytes: usize,
@@ -55,14 +55,14 @@ pub(super) fn within<B: Feed, O: Data>(
     template
 }
 
-/// Whether the process has a file in a directory. They have no names there; where that cannot be seen, it is taken to be so.
+/// Returns whether the process has an open, unlinked file in a directory. Assumes so without `/proc`.
 fn has_files(directory: &Path) -> bool {
     let Ok(open) = std::fs::read_dir("/proc/self/fd") else { return true };
     let directory = directory.canonicalize().expect("it is there");
     open.flatten().any(|file| std::fs::read_link(file.path()).is_ok_and(|path| path.starts_with(&directory)))
 }
 
-/// What came out, in no order; its event times and the watermarks, in theirs; and how many records were late.
+/// Returns the output (ignoring order), its timestamps and watermarks in order, and the late-record count.
 fn output<B: Feed, O: Data + Debug>(
     harness: &mut OperatorHarness<B, O>,
     is_in_order: bool,
@@ -74,8 +74,8 @@ fn output<B: Feed, O: Data + Debug>(
     (texts, times.filter(|_| is_in_order).collect(), harness.context.metrics.num_late_records_dropped.get())
 }
 
-/// Checks operators by batches of one record, which `next` makes at about a time for one of the inputs. `is_in_order`: what timers of one time
-/// emit has one event time, so that the order of keys does not show.
+/// Checks that spilling does not change results. `next` generates a single-record batch near a given time.
+/// `is_in_order` means that simultaneous timers emit equal timestamps, so key order is not observable.
 pub(super) fn check<B: ConcatBatches, O: Data + Debug>(
     name: &str,
     of: &OperatorHarness<B, O>,
@@ -114,7 +114,7 @@ pub(super) fn check<B: ConcatBatches, O: Data + Debug>(
             let snapshots = both.each_mut().map(|tasks| {
                 HarnessSnapshot::merge(tasks.iter_mut().map(|task| task.snapshot().expect("is captured")))
             });
-            // Frames are cut otherwise where keys are on disk.
+            // Frame boundaries differ when keys are spilled.
             let [tight, free] = snapshots.each_ref().map(|snapshot| {
                 state(
                     &templates[1].restore(snapshot, 0, 1).and_then(|mut all| all.snapshot()).expect("opens"),
@@ -138,7 +138,7 @@ pub(super) fn check<B: ConcatBatches, O: Data + Debug>(
     assert!(was_on_disk, "{name}: nothing has left memory");
 }
 
-/// Gives a subtask the records that are its own, in as few batches as their inputs allow.
+/// Pushes the records that a subtask owns, in as few batches as their inputs allow.
 fn push<B: ConcatBatches, O: Data>(task: &mut OperatorHarness<B, O>, records: &[(usize, B)]) {
     let own: Vec<_> = records.iter().filter(|(_, record)| task.routes(record).expect("has a key")).collect();
     for of_input in own.chunk_by(|a, b| a.0 == b.0) {
@@ -153,8 +153,8 @@ const BUDGET: usize = 200_000;
 
 type Note = (u64, String);
 
-/// Gives two notes of 200 bytes for each key to operators that may have [`BUDGET`], restores them in between, and ends the input. The answer is what
-/// they emit, and the most memory that they have asked for.
+/// Pushes two 200-byte notes per key under [`BUDGET`], with a restore in between, and ends the input. Returns
+/// the output and the peak memory demand.
 fn many_keys<O: Data>(
     of: &OperatorHarness<Records<Note>, O>,
     directory: &Path,
@@ -178,7 +178,7 @@ fn many_keys<O: Data>(
     (out, most.max(template.context.memory.used()))
 }
 
-/// Keeps notes until the time of a key's last.
+/// Buffers a key's notes until the event time of its last one.
 #[derive(Clone)]
 struct Notes;
 
@@ -222,7 +222,7 @@ fn joined((key, a): Note, (_, b): Note) -> Note {
     (key, a + &b)
 }
 
-/// Each key is there once with both its notes.
+/// Asserts that each key was emitted once, with both its notes.
 fn assert_whole(name: &str, out: &[((u64, usize), Timestamp)]) {
     let mut keys: Vec<(u64, usize)> = out.iter().map(|(of_key, _)| *of_key).collect();
     keys.sort_unstable();
@@ -230,7 +230,7 @@ fn assert_whole(name: &str, out: &[((u64, usize), Timestamp)]) {
 }
 
 #[test]
-fn state_of_eight_times_the_memory_is_whole_and_its_timers_fire_in_order() {
+fn state_of_eight_times_the_budget_is_intact_and_timers_fire_in_order() {
     let directory = tempfile::tempdir().expect("a directory");
     let (key, size) = (|(key, _): &Note| *key, |(key, note): Note| (key, note.len()));
     let second = Duration::from_secs(1);
@@ -259,13 +259,13 @@ fn state_of_eight_times_the_memory_is_whole_and_its_timers_fire_in_order() {
         let (out, most) = many_keys(&harness.expect("opens"), directory.path());
         assert_whole(name, &out);
         assert!(name == "reduce" || out.is_sorted_by_key(|(_, time)| *time), "{name}");
-        // A frame of the checkpoint comes in at once.
+        // The budget can be exceeded, because a checkpoint frame is loaded as a whole.
         assert!(most < 3 * BUDGET, "{name} has needed {most} bytes");
     }
 }
 
 #[test]
-fn keys_stay_in_memory_while_the_disk_does_not_take_them() {
+fn keys_stay_in_memory_while_spilling_fails() {
     let harness = OperatorHarness::new(|notes| notes.key_by(|(key, _): &Note| *key).process(Notes));
     let (out, most) = many_keys(&harness.expect("opens"), Path::new("/nowhere/at/all"));
     assert_whole("process", &out);

@@ -88,7 +88,7 @@ fn global_windows_keep_their_records() {
     check("global", harness.expect("opens"), row, only);
 }
 
-/// Emits how often the window was emitted, and the sum of all that was of the key.
+/// Emits the window's firing count, and the key's sum over all windows.
 #[derive(Clone)]
 struct StatefulWindowFunction;
 
@@ -116,7 +116,7 @@ impl ProcessWindowFunction<String, TimeWindow, Row> for StatefulWindowFunction {
 }
 
 #[test]
-fn functions_of_windows_keep_their_states() {
+fn window_functions_retain_their_state() {
     let harness = OperatorHarness::new(|rows| {
         rows.key_by_ref(|(key, _): &Row| key.as_str())
             .window(SlidingEventTimeWindows::of(ms(20), ms(10)))

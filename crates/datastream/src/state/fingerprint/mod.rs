@@ -54,7 +54,8 @@ pub(super) fn describe<T: DeserializeOwned>() -> (String, bool) {
     (bounded(text), is_whole)
 }
 
-/// How values of `T` are written, if that can be found out. A field or variant with aliases has its own name here.
+/// Returns the schema of `T`, if it can be determined. Fields and variants have their primary names, not
+/// aliases.
 pub(super) fn schema<T: Data>() -> Option<Schema> {
     let codec = Codec::of::<T>();
     if codec.is_self_describing() { Some(Schema::Opaque) } else { schema_of(codec.shape()?) }

@@ -38,7 +38,7 @@ mod renamed {
 }
 
 #[test]
-fn a_changed_struct_is_another_and_a_moved_one_is_not() {
+fn fingerprint_changes_with_struct_definition_but_not_with_module() {
     let before = fingerprint::<before::Order>();
     assert_eq!(before, "Order{_id: u64, _items: [(String, i32)]}");
     assert_ne!(before, fingerprint::<after::Order>());
@@ -109,7 +109,7 @@ enum Expr {
 }
 
 #[test]
-fn types_that_contain_themselves_have_an_end() {
+fn recursive_types_have_finite_fingerprints() {
     assert_eq!(fingerprint::<Tree>(), "Tree{value: i64, children: [Tree…], parent: Option<Tree…>}");
     assert_eq!(fingerprint::<Expr>(), "Expr(Add(Expr…, Expr…) | Number: i64)");
     assert_eq!(fingerprint::<(Meters, Meters)>(), "(Meters(f64), Meters(f64))", "twice is not in itself");
@@ -148,7 +148,7 @@ struct Shift {
 }
 
 #[test]
-fn a_type_that_refuses_made_up_values_goes_by_what_was_seen_and_its_name() {
+fn type_that_rejects_samples_is_identified_by_partial_shape_and_name() {
     assert_eq!(fingerprint::<NonZeroU32>(), "u32");
     assert_eq!(fingerprint::<Ipv4Addr>(), "(u8, u8, u8, u8)");
     assert_eq!(
@@ -159,7 +159,7 @@ fn a_type_that_refuses_made_up_values_goes_by_what_was_seen_and_its_name() {
 }
 
 #[test]
-fn a_long_fingerprint_ends_with_a_hash_of_all() {
+fn long_fingerprint_is_truncated_with_a_hash() {
     type Wide = (String, String, String, String, String, String, String, String, String, String);
     let long = fingerprint::<(Wide, Wide, Wide, Wide, u8)>();
     let other = fingerprint::<(Wide, Wide, Wide, Wide, u16)>();

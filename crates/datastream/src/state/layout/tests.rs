@@ -4,13 +4,13 @@ use streamkeeper_dataflow::state::{RestoredState, StateKind, StateWriter};
 use super::{Layout, Schema};
 use crate::Data;
 
-/// One variant that looks like a struct in a struct: its fingerprint does not tell.
+/// A single-variant enum, whose fingerprint is indistinguishable from a nested struct's.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 enum Event {
     Moved { by: i32 },
 }
 
-/// Its fingerprint is cut.
+/// A struct whose fingerprint is truncated.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 struct Wide {
     a_rather_long_name_of_a_field: Vec<String>,
@@ -39,7 +39,7 @@ fn restored(of: &Layout, value: &impl Serialize) -> RestoredState {
 }
 
 #[test]
-fn types_whose_fingerprints_do_not_say_all_can_change_as_well() {
+fn types_with_truncated_or_ambiguous_fingerprints_can_evolve() {
     let wide = Wide { a_sixth_rather_long_name_of_a_field: 6, ..Wide::default() };
     let restored = restored(&layout::<Event, Wide>(), &(Event::Moved { by: 3 }, wide));
     let now = layout::<Event, Later>();
@@ -51,7 +51,7 @@ fn types_whose_fingerprints_do_not_say_all_can_change_as_well() {
 }
 
 #[test]
-fn what_was_not_written_as_this_state_is_left_to_its_own_refusal() {
+fn unrelated_stored_layout_falls_back_to_the_current_layout() {
     let restored = restored(&Layout::default().words("list of ").of::<u64>(), &1u64);
     let now = layout::<u64, u64>();
     let reading = now.reading(&restored, ("pairs", StateKind::List), Schema::tuple::<2>).expect("readable");

@@ -18,31 +18,31 @@ pub(super) use self::read::read;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Schema {
     Primitive(Primitive),
-    /// Nothing is written.
+    /// A unit type, which has no bytes.
     Unit,
     Option(Box<Schema>),
     Sequence(Box<Schema>),
     Map(Box<(Schema, Schema)>),
     Array(Box<Schema>, usize),
-    /// The name is empty for a tuple.
+    /// A tuple or tuple struct. The name is empty for a plain tuple.
     Tuple(String, Vec<Schema>),
     Struct(String, Vec<(String, Schema)>),
     Enum(String, Vec<(String, Schema)>),
-    /// The type with this name, further up.
+    /// A reference to the enclosing type with this name.
     Recursive(String),
-    /// A struct around one value, or an enum whose one variant looks like that: a fingerprint does not tell.
+    /// A newtype struct or a single-variant enum. A fingerprint cannot distinguish them.
     Unclear(String, Box<Schema>),
     /// The positional layout is not known. Only values in the self-describing format can be read.
     Opaque,
 }
 
 impl Schema {
-    /// Of a time.
+    /// The schema of a timestamp.
     pub(crate) const I64: Self = Self::Primitive(Primitive::I64);
 
     pub(crate) const U32: Self = Self::Primitive(Primitive::U32);
 
-    /// Several values, one behind the other.
+    /// Creates the schema of a tuple.
     pub(crate) fn tuple<const N: usize>(parts: [Self; N]) -> Self {
         Self::Tuple(String::new(), parts.into())
     }

@@ -8,7 +8,7 @@ use super::{Primitive, Schema};
 /// stack.
 const MAX_DEPTH: usize = 200;
 
-/// The schema with which `text` begins, and what stands behind it.
+/// Parses the schema at the start of `text`, and returns it with the remaining text.
 pub(crate) fn parse(text: &str) -> Option<(Schema, &str)> {
     let mut text = Text(text, MAX_DEPTH);
     let schema = text.schema()?;
@@ -20,7 +20,7 @@ struct Text<'a>(&'a str, usize);
 
 /// An element between the brackets of a named type.
 enum Item<'a> {
-    /// A variant, with what it holds.
+    /// An enum variant and its payload.
     Variant(&'a str, Schema),
     /// A part of a tuple, or a variant that looks like one.
     Part(Schema),
@@ -37,7 +37,7 @@ impl<'a> Text<'a> {
         self.eat(what).then_some(())
     }
 
-    /// A name; empty if there is none.
+    /// Consumes a name, which may be empty.
     fn word(&mut self) -> &'a str {
         let end = self.0.find(|c: char| c.is_whitespace() || "(){}[]<>,:;|…?#".contains(c));
         let (word, rest) = self.0.split_at(end.unwrap_or(self.0.len()));
@@ -74,7 +74,7 @@ impl<'a> Text<'a> {
         self.named(name)
     }
 
-    /// The rest of what begins with a name.
+    /// Parses the rest of a type that starts with `name`.
     fn named(&mut self, name: &str) -> Option<Schema> {
         if name == "Option" && self.eat("<") {
             let inner = self.schema()?;
@@ -107,7 +107,7 @@ impl<'a> Text<'a> {
         Some(fields)
     }
 
-    /// The parts of a tuple, or the variants of an enum.
+    /// Parses the elements of a tuple, or the variants of an enum.
     fn parts(&mut self, name: &str) -> Option<Schema> {
         if self.eat(")") {
             return Some(Schema::Unit);
@@ -165,7 +165,7 @@ impl<'a> Text<'a> {
     }
 }
 
-/// A variant, where others show that it is one.
+/// Interprets an item as a variant, once its siblings show that the type is an enum.
 fn variant(item: Item<'_>) -> Option<(String, Schema)> {
     Some(match item {
         Item::Variant(name, holds) => (name.to_owned(), holds),

@@ -68,13 +68,13 @@ impl ReadError {
     }
 }
 
-/// The next plain value.
+/// Reads the next primitive.
 pub(super) fn next<'de, T: Deserialize<'de>>(input: &mut Input<'de>) -> Result<T, ReadError> {
     T::deserialize(&mut input.bytes)
         .map_err(|error| ReadError::custom(format_args!("the stored value is corrupt: {error}")))
 }
 
-/// How many elements follow.
+/// Reads a length prefix.
 fn length(input: &mut Input<'_>) -> Result<usize, ReadError> {
     usize::try_from(next::<u64>(input)?).map_err(ReadError::custom)
 }
@@ -94,7 +94,7 @@ struct Reader<'r, 'de> {
 }
 
 impl<'r> Reader<'r, '_> {
-    /// The type that is meant where one is in itself.
+    /// Resolves a recursive reference to its enclosing type.
     fn resolved(mut self) -> Result<Self, ReadError> {
         let Schema::Recursive(name) = self.schema else { return Ok(self) };
         while let Some(around) = self.around {
@@ -109,7 +109,7 @@ impl<'r> Reader<'r, '_> {
         Err(ReadError::custom(format_args!("the checkpoint has no schema for `{name}`")))
     }
 
-    /// The one value in a struct that is but a name for it.
+    /// Returns the inner schema of a newtype struct.
     fn unwrapped(&self) -> Option<&'r Schema> {
         match self.schema {
             Schema::Tuple(name, parts) if !name.is_empty() && parts.len() == 1 => parts.first(),
@@ -118,7 +118,7 @@ impl<'r> Reader<'r, '_> {
         }
     }
 
-    /// A number that `visit` would round.
+    /// Rejects a stored number that would be rounded as a `kind`.
     fn refuse_rounding(&self, kind: &str, fits: &[Primitive]) -> Result<(), ReadError> {
         match self.schema {
             Schema::Primitive(plain) if !fits.contains(plain) => Err(ReadError::custom(format_args!(
@@ -130,7 +130,7 @@ impl<'r> Reader<'r, '_> {
     }
 }
 
-/// What is left of a sequence or map once its visitor was satisfied must be nothing.
+/// Fails if the visitor left elements of a sequence or map unread.
 fn whole<T>(value: T, left: usize) -> Result<T, ReadError> {
     match left {
         0 => Ok(value),
@@ -224,7 +224,7 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
         self.deserialize_any(visitor)
     }
 
-    /// What was there always is there still, once it may be missing.
+    /// A required value that has become an `Option` is read as `Some`.
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ReadError> {
         match self.schema {
             Schema::Option(_) => self.deserialize_any(visitor),
@@ -270,7 +270,7 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, ReadError> {
-        // Another struct, all of whose fields can be missing, would take it for one without any.
+        // An unrelated struct with only optional fields would otherwise be read with all of them missing.
         if let Schema::Struct(was, known) = self.schema
             && !known.is_empty()
             && !known.iter().any(|(field, _)| fields.contains(&field.as_str()))
@@ -311,7 +311,7 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
         visitor.visit_enum(Variant { name, holds, around: &around, input })
     }
 
-    /// What nobody asks for is read all the same, to find what comes behind it.
+    /// An ignored value must still be decoded, to find the start of the next one.
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ReadError> {
         let Self { schema, around, input } = self;
         let was_dropping = std::mem::replace(&mut input.is_dropping, true);

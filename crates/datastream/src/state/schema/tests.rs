@@ -40,9 +40,9 @@ fn order(id: u32, next: Option<Order>) -> Order {
     }
 }
 
-/// What a text says of a type is what is known of the type itself, unless it is unclear.
+/// The schema parsed from a fingerprint equals the type's own, unless the fingerprint is ambiguous.
 #[test]
-fn a_fingerprint_says_how_values_were_written() {
+fn fingerprint_parses_to_the_schema_of_its_type() {
     fn both<T: crate::Data>() -> (Schema, Schema) {
         let text = fingerprint::<T>();
         let (said, rest) = parse(&text).unwrap_or_else(|| panic!("{text}"));
@@ -106,7 +106,7 @@ fn values_are_read_by_name_and_numbers_may_be_wider() {
 }
 
 #[test]
-fn what_does_not_fit_is_refused_and_named() {
+fn incompatible_changes_are_rejected_by_name() {
     #[derive(Debug, Deserialize)]
     #[expect(dead_code, reason = "it is never made")]
     struct Needs {
@@ -163,7 +163,7 @@ struct Renamed {
 }
 
 #[test]
-fn a_field_with_several_names_has_its_own_in_the_schema() {
+fn aliased_field_has_its_primary_name_in_the_schema() {
     let Some(Schema::Struct(_, fields)) = schema::<(Renamed,)>().map(|schema| match schema {
         Schema::Tuple(_, mut parts) => parts.remove(0),
         other => other,

@@ -24,13 +24,13 @@ const SAMPLE_INTERVAL_RECORDS: usize = 4096;
 
 /// Reports the memory use of a keyed store.
 pub(crate) trait MemoryUsage {
-    /// How many keys there are.
+    /// Returns the number of keys in memory.
     fn keys(&self) -> usize;
 
-    /// What the tables take once so many keys were added, in bytes.
+    /// Returns the size of the tables after adding `more` keys, in bytes.
     fn bytes(&self, more: usize) -> usize;
 
-    /// What keys and values have on the heap, by a sample of them.
+    /// Estimates the heap use of keys and values from a sample.
     fn heap_bytes(&self, sample: Sample) -> usize;
 }
 
@@ -43,7 +43,7 @@ pub(crate) struct BatchKeys {
 }
 
 impl BatchKeys {
-    /// A key with this hash is needed, which is in memory or not.
+    /// Adds a key of the batch by its hash.
     #[inline]
     pub(crate) fn push(&mut self, hash: u64, is_in_memory: bool) {
         let place = place(hash, self.max_parallelism);
@@ -53,7 +53,7 @@ impl BatchKeys {
         }
     }
 
-    /// The places of the keys that are not in memory.
+    /// Returns the spill addresses of the keys that are not in memory.
     pub(crate) fn into_missing(self) -> Vec<u64> {
         self.missing
     }
@@ -94,21 +94,21 @@ pub(crate) struct EvictionPlan {
     max_parallelism: u16,
     wanted: HashSet<u64>,
     recent: RecentKeys,
-    /// How many of 2^32 keys stay: of those that were not used of late, and of the others.
+    /// The fractions of idle and of recently used keys to retain, scaled to 2^32.
     stay: [u64; 2],
     round: u64,
-    /// The store's part of the memory.
+    /// The store's share of the memory budget.
     pub(super) memory: usize,
     directory: PathBuf,
 }
 
 impl EvictionPlan {
-    /// A place for the keys that leave.
+    /// Creates a store for the evicted keys.
     pub(crate) fn disk(&self) -> SpillStore {
         SpillStore::new(&self.directory)
     }
 
-    /// The place of a key with this hash, if it leaves. Keys of one place leave together.
+    /// Returns the spill address of a key if it is evicted. Keys with the same address are evicted together.
     pub(crate) fn leaves(&self, hash: u64) -> Option<u64> {
         let place = place(hash, self.max_parallelism);
         let lot = hash_i64(place.wrapping_add(self.round).cast_signed()) >> 32;
@@ -122,15 +122,15 @@ pub(crate) struct MemoryBudget {
     share: MemoryShare,
     max_parallelism: u16,
     recent: RecentKeys,
-    /// What a key and its values had on the heap when that was looked at last, and how many records have come since.
+    /// The heap bytes of a key and its values at the last sampling. `unmeasured` counts the records since.
     heap_per_key: usize,
     unmeasured: usize,
-    /// How often it was looked at, or keys were chosen: no two times are alike.
+    /// Counts samplings and evictions, so that each uses a different seed.
     round: u64,
-    /// Memory for finding the keys that are on disk.
+    /// The memory used by the index of spilled keys.
     for_disk: usize,
     is_too_large: bool,
-    /// No keys leave before: the disk may have room again by then, or more keys may be free to go.
+    /// Spilling backs off until this time, after an attempt failed or freed little memory.
     rests_until: Option<Instant>,
 }
 
@@ -149,17 +149,18 @@ impl MemoryBudget {
         }
     }
 
-    /// For the keys of so many records.
+    /// Creates an empty key set for a batch of `records` records.
     pub(crate) fn wanted(&self, records: usize) -> BatchKeys {
         BatchKeys { max_parallelism: self.max_parallelism, records, places: Vec::new(), missing: Vec::new() }
     }
 
-    /// So many keys that they take a small part of the memory.
+    /// Returns how many keys can be loaded at once within a small fraction of the budget.
     pub(super) fn max_load_keys(&self) -> usize {
         (self.share.part() / 8 / self.heap_per_key.max(64)).clamp(4, MAX_LOAD_KEYS)
     }
 
-    /// Counts what `hot` needs with so many `records` more, beside what is needed `for_disk`. True: it matters which keys are used.
+    /// Accounts for `hot` with `records` more records, plus `for_disk` bytes of spill index. Returns whether
+    /// memory is tight enough that key use must be tracked.
     pub(crate) fn is_tight(
         &mut self,
         hot: &dyn MemoryUsage,
@@ -182,19 +183,20 @@ impl MemoryBudget {
         Ok(self.is_too_large || (memory.used() > memory.limit() / 2 && needs > self.share.part() / 2))
     }
 
-    /// No keys leave: fails if the memory of the process is nearly gone.
+    /// Fails if the process is nearly out of memory. Called when no keys are spilled.
     fn check_growth(&self, hot: &dyn MemoryUsage, records: usize) -> OperatorResult<()> {
         self.share.check_growth(hot.bytes(records).saturating_sub(hot.bytes(0)))
     }
 
-    /// With room for the copy that a checkpoint takes of what is in memory.
+    /// Returns the memory demand, including the copy that a checkpoint makes.
     fn needs(&self, hot: &dyn MemoryUsage, more: usize) -> usize {
         let heap = self.heap_per_key * hot.keys();
         let own = self.for_disk + self.recent.words.len() * size_of::<u64>();
         hot.bytes(more) + heap + (hot.bytes(0) + heap) / 2 + own
     }
 
-    /// Has keys leave, if there was no room when [`MemoryBudget::is_tight`] counted. `put_away` says whether the disk has taken them.
+    /// Spills keys if [`MemoryBudget::is_tight`] found the budget exceeded. `spill` writes them, and returns
+    /// whether it succeeded.
     pub(crate) fn make<H: MemoryUsage>(
         &mut self,
         hot: &mut H,
@@ -220,7 +222,7 @@ impl MemoryBudget {
             self.recent = RecentKeys::for_keys(2 * keys);
         }
         wanted.places.iter().for_each(|place| self.recent.add(*place));
-        // Most of it may be what finds the keys that have left.
+        // Most of the memory may be the index of spilled keys, which spilling cannot free.
         let is_little = self.needs(hot, wanted.records) - self.for_disk <= self.share.part() / 4;
         let rests = || self.rests_until.is_some_and(|until| Instant::now() < until);
         if !self.is_too_large || is_little || keys <= 2 * wanted.records || rests() {
@@ -280,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn half_of_the_keys_leave_and_none_that_was_used_of_late() {
+    fn eviction_spills_half_of_the_keys_and_no_recently_used_ones() {
         let memory = Arc::new(StateMemory::new(1_600_000, "/nowhere"));
         let mut room =
             MemoryBudget::new(&OperatorContext { memory, ..OperatorContext::detached("op", 0, 1) });

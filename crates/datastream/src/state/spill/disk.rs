@@ -22,13 +22,13 @@ use crate::state::frames::Frames;
 
 /// Keyed state whose keys can be spilled and reloaded. It consists of numbered states.
 pub(crate) trait Spillable {
-    /// Gives the entries and the timers of the keys that leave. They stay for now.
+    /// Serializes the entries and timers of the evicted keys, without removing them yet.
     fn write(&self, choice: &EvictionPlan, leaving: &mut SpillBatch) -> OperatorResult<()>;
 
-    /// Keeps the keys whose hash `keep` holds for, and gives back the memory of the others.
+    /// Retains the keys whose hash satisfies `keep`, and frees the memory of the others.
     fn retain(&mut self, keep: &dyn Fn(u64) -> bool);
 
-    /// Takes back an entry.
+    /// Reloads a spilled entry.
     fn read(&mut self, state: usize, entry: &[u8]) -> OperatorResult<()>;
 }
 
@@ -41,7 +41,7 @@ pub(crate) struct SpillBatch {
 }
 
 impl SpillBatch {
-    /// Adds an entry of a state, which nobody needs from `end` on, for the key of a place.
+    /// Adds a state entry that expires at `end`, under its key's spill address.
     pub(crate) fn push(
         &mut self,
         place: u64,
@@ -59,13 +59,13 @@ impl SpillBatch {
         Ok(())
     }
 
-    /// The key of a place has a timer.
+    /// Records a timer of the key at the spill address `place`.
     pub(crate) fn due(&mut self, place: u64, domain: TimeDomain, time: Timestamp) {
         self.due[domain as usize].push((time, place));
     }
 }
 
-/// The number of a row's state, and its entry.
+/// Splits a row into its state number and its entry.
 pub(crate) fn entry_of(row: &[u8]) -> OperatorResult<(usize, &[u8])> {
     let parts = row.get(size_of::<Timestamp>()..).and_then(<[u8]>::split_first_chunk);
     let (state, entry) =
@@ -93,7 +93,7 @@ pub(crate) type ExpiryFilter = Box<dyn Fn(&[u8]) -> OperatorResult<Option<Vec<u8
 /// Writes the spilled entries of one state to a checkpoint.
 pub(crate) struct CheckpointWriter {
     pub(crate) frames: Frames,
-    /// Where they have a time to live.
+    /// Filters out expired data, if the state has a TTL.
     pub(crate) unexpired: Option<ExpiryFilter>,
 }
 
@@ -106,7 +106,7 @@ impl From<Frames> for CheckpointWriter {
 /// The spilled keys of one store.
 pub(crate) struct SpillStore {
     rows: SpilledRows,
-    /// By clock.
+    /// The timer index of each time domain.
     due: [TimerIndex; 2],
 }
 
@@ -120,12 +120,13 @@ impl SpillStore {
         self.rows.is_empty()
     }
 
-    /// Memory for finding the keys, in bytes.
+    /// Returns the size of the in-memory indexes, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.rows.bytes() + self.due.iter().map(TimerIndex::bytes).sum::<usize>()
     }
 
-    /// Takes the keys that were chosen. False: they stay in memory, and it was said why. The store has so many `disks`.
+    /// Spills the chosen keys. Returns false, after a warning, if they stay in memory. `disks` is the number
+    /// of spill stores that share the budget.
     pub(crate) fn spill(
         &mut self,
         hot: &mut dyn Spillable,
@@ -136,7 +137,7 @@ impl SpillStore {
         self.due.iter_mut().try_for_each(TimerIndex::settle)?;
         match added {
             Ok(()) => hot.retain(&|hash| choice.leaves(hash).is_none()),
-            // There may be room in memory still.
+            // Do not fail yet: the state may still fit in memory.
             Err(error) if error.is_recoverable() => {
                 notice::warn(format_args!("{error}. The state stays in memory until spilling succeeds"));
                 return Ok(false);
@@ -151,7 +152,7 @@ impl SpillStore {
         hot.write(choice, &mut leaving)?;
         let SpillBatch { bytes, mut rows, due } = leaving;
         for (all, mut entries) in self.due.iter_mut().zip(due) {
-            // A key's other timers come back with its first.
+            // Index only a key's earliest timer. The others are reloaded with it.
             entries.sort_unstable_by_key(|(time, place)| (*place, *time));
             entries.dedup_by_key(|(_, place)| *place);
             all.add(entries)?;
@@ -165,7 +166,7 @@ impl SpillStore {
         })
     }
 
-    /// Brings back the keys of some places.
+    /// Reloads the keys at these spill addresses.
     pub(crate) fn fetch(&mut self, hot: &mut dyn Spillable, mut places: Vec<u64>) -> OperatorResult<()> {
         if self.is_empty() || places.is_empty() {
             return Ok(());
@@ -181,7 +182,7 @@ impl SpillStore {
         read
     }
 
-    /// Brings back the next few keys, whichever they are.
+    /// Reloads a few arbitrary keys.
     pub(crate) fn fetch_first(&mut self, hot: &mut dyn Spillable) -> OperatorResult<()> {
         let mut read = Ok(());
         self.rows.take_before(u64::MAX, |row| {
@@ -192,18 +193,18 @@ impl SpillStore {
         read
     }
 
-    /// No timer of a clock is due before this, of the keys that are here.
+    /// Returns a lower bound for the next timer of any spilled key in a time domain.
     #[inline]
     pub(crate) fn next_due(&self, domain: TimeDomain) -> Option<Timestamp> {
         self.due[domain as usize].next()
     }
 
-    /// Of how many keys it is known that a timer is due by `now`.
+    /// Counts the spilled keys that are known to have a timer due by `now`.
     pub(super) fn count_due(&self, domain: TimeDomain, now: Timestamp) -> usize {
         self.due[domain as usize].count(now)
     }
 
-    /// Brings back the first `keys` of which a timer is due by `now`.
+    /// Reloads the first `keys` keys that have a timer due by `now`.
     pub(super) fn wake(
         &mut self,
         hot: &mut dyn Spillable,
@@ -215,22 +216,22 @@ impl SpillStore {
         self.fetch(hot, places)
     }
 
-    /// Keeps the keys of some key groups.
+    /// Drops the keys outside these key groups.
     pub(crate) fn retain(&mut self, key_groups: &Range<u16>) -> OperatorResult<()> {
         self.rows.retain(key_groups)
     }
 
-    /// Forgets what nobody needs any more, where that takes no time.
+    /// Drops expired rows where that is cheap.
     pub(crate) fn expire(&mut self, now: Timestamp) {
         self.rows.expire(now);
     }
 
-    /// The rows as they are now: see [`entry_of`].
+    /// Returns a snapshot of the rows, which [`entry_of`] decodes.
     pub(crate) fn rows(&self) -> Snapshot {
         self.rows.snapshot(None)
     }
 
-    /// Captures the entries for a checkpoint, which has the states by their numbers as `states` say.
+    /// Captures the spilled entries for a checkpoint. `states` has a writer for each state number.
     pub(crate) fn capture(&self, mut states: Vec<CheckpointWriter>) -> SnapshotFn {
         let rows = self.rows();
         Box::new(move |writer| {

@@ -41,7 +41,8 @@ impl Spiller {
         Self { budget: MemoryBudget::new(context), disk: SpillStore::new(context.memory.directory()) }
     }
 
-    /// Makes room for a batch of so many `records`, and brings back their keys. `keys` says which these are, if that matters.
+    /// Reserves memory for a batch, and reloads its spilled keys. `keys` lists them, and is called only if
+    /// needed.
     pub(crate) fn prepare<H: MemoryUsage + Spillable>(
         &mut self,
         hot: &mut H,
@@ -58,12 +59,12 @@ impl Spiller {
         disk.fetch(hot, wanted.into_missing())
     }
 
-    /// So many keys that they take a small part of the memory.
+    /// Returns how many keys can be loaded at once within a small fraction of the budget.
     pub(crate) fn max_load_keys(&self) -> usize {
         self.budget.max_load_keys()
     }
 
-    /// Makes room for so many keys, none of which is on disk.
+    /// Reserves memory for new keys, none of which is spilled.
     pub(crate) fn reserve<H: MemoryUsage + Spillable>(
         &mut self,
         hot: &mut H,
@@ -72,7 +73,8 @@ impl Spiller {
         self.prepare(hot, keys, |_, _| ())
     }
 
-    /// Brings back keys until the earliest timer of a clock is in memory, if it is due at `now`. `first` tells of those in memory.
+    /// Reloads keys until the earliest timer of a time domain is in memory, if it is due at `now`. `first`
+    /// returns the earliest in-memory timer.
     #[inline]
     pub(crate) fn wake<H: MemoryUsage + Spillable>(
         &mut self,

@@ -24,7 +24,7 @@ const ALLOCATION_OVERHEAD: usize = 16;
 pub(crate) struct Sample(pub(super) u64);
 
 impl Sample {
-    /// About the sum of `bytes` over `0..len`.
+    /// Estimates the sum of `bytes` over `0..len`.
     pub(crate) fn sum(self, len: usize, bytes: impl Fn(usize) -> usize) -> usize {
         let step = len.div_ceil(SAMPLE_KEYS).max(1);
         let first = hash_i64(self.0.cast_signed()) as usize % step;
@@ -32,14 +32,14 @@ impl Sample {
     }
 }
 
-/// About what a value has on the heap, beside its own size.
+/// Estimates a value's heap use, excluding its inline size.
 pub(crate) fn heap_bytes<T: Serialize>(value: &T) -> usize {
     if std::mem::needs_drop::<T>() { within(value, 0) } else { 0 }
 }
 
 fn within<T: Serialize + ?Sized>(value: &T, depth: u32) -> usize {
     let mut counter = Counter { bytes: 0, depth };
-    // Of a value that cannot be written as much counts as was seen.
+    // If serialization fails, use the bytes counted so far.
     let _ = value.serialize(&mut counter);
     counter.bytes
 }
@@ -57,7 +57,7 @@ impl Counter {
         Ok(())
     }
 
-    /// An element of a collection. That has room for half as many more, as one has that grows.
+    /// Estimates the size of a collection element, assuming 50% spare capacity from growth.
     fn element<T: Serialize + ?Sized>(&self, size: usize, value: &T) -> usize {
         size * 3 / 2 + if self.depth < MAX_DEPTH { within(value, self.depth + 1) } else { 0 }
     }
@@ -70,7 +70,8 @@ impl Counter {
     }
 }
 
-/// About the size of what a reference is to: collections hand out references, and serde's traits do not look behind them.
+/// Estimates the inline size of a referenced value. Collections serialize references, and serde does not
+/// expose the referent's size.
 fn inline_bytes<T: Serialize + ?Sized>(value: &T) -> usize {
     let mut counter = Counter { bytes: 0, depth: INLINE };
     let _ = value.serialize(&mut counter);
@@ -127,7 +128,7 @@ impl ser::Serializer for &mut Counter {
         if self.depth == INLINE { self.handle() } else { self.piece(bytes.len()) }
     }
 
-    /// What is written as text without being one, such as a date, is small.
+    /// Assumes that a non-string that is serialized as text, such as a date, is small.
     fn collect_str<T: Display + ?Sized>(self, _: &T) -> Counted {
         self.serialize_u128(0)
     }
@@ -185,12 +186,12 @@ impl Counter {
         Ok(())
     }
 
-    /// A field is in its struct.
+    /// Counts a field, which is stored inline in its struct.
     fn field<T: Serialize + ?Sized>(&mut self, value: &T) -> Counted {
         value.serialize(self)
     }
 
-    /// An element of a collection that gives them one by one.
+    /// Counts an element of a collection that serializes its elements individually.
     fn one<T: Serialize + ?Sized>(&mut self, value: &T) -> Counted {
         if self.depth != INLINE {
             self.bytes += self.element(inline_bytes(value), value);
@@ -240,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn estimates_are_at_least_what_values_have_and_less_than_twice_that() {
+    fn estimates_are_between_the_actual_size_and_twice_that() {
         let order = Order { id: 1, note: Some("x".repeat(100)), prices: vec![0.5; 50] };
         let orders: HashMap<u32, Order> = (0..1000).map(|n| (n, order.clone())).collect();
         for (estimate, bytes) in [

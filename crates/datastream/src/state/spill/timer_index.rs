@@ -23,7 +23,7 @@ pub(super) struct TimerIndex {
     rest: SpilledRows,
 }
 
-/// Numbers in the order of time, all of them before the greatest that there is.
+/// Maps a timestamp to a number below `u64::MAX`, preserving order.
 fn number(time: Timestamp) -> u64 {
     (time.cast_unsigned() ^ 1 << 63).saturating_sub(1)
 }
@@ -33,7 +33,7 @@ impl TimerIndex {
         Self { first: VecDeque::new(), rest: SpilledRows::new(directory, false) }
     }
 
-    /// What it takes in memory.
+    /// Returns the index's memory use, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.first.capacity() * size_of::<Entry>() + self.rest.bytes()
     }
@@ -43,7 +43,7 @@ impl TimerIndex {
         self.first.front().map(|(time, _)| *time)
     }
 
-    /// Adds entries; none of them, if the disk does not take them.
+    /// Adds all entries, or none if the disk write fails.
     pub(super) fn add(&mut self, entries: Vec<Entry>) -> OperatorResult<()> {
         let last = self.first.back().map_or(Timestamp::MIN, |(time, _)| *time);
         let (mut early, mut later): (Vec<_>, Vec<_>) =
@@ -92,7 +92,7 @@ impl TimerIndex {
         self.first.partition_point(|(time, _)| *time <= now)
     }
 
-    /// The first places of which something is due by `now`.
+    /// Removes and returns the first `most` spill addresses with a timer due by `now`.
     pub(super) fn take(&mut self, now: Timestamp, most: usize) -> OperatorResult<Vec<u64>> {
         let places = self.first.drain(..self.count(now).min(most)).map(|(_, place)| place).collect();
         self.settle()?;
@@ -105,11 +105,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_come_in_the_order_of_time_however_they_were_added() {
+    fn addresses_are_returned_in_time_order_for_any_insertion_order() {
         let directory = tempfile::tempdir().expect("a directory");
         let mut due = TimerIndex::new(directory.path());
         let mut all = vec![(Timestamp::MAX, 1), (Timestamp::MIN, 2)];
-        // Each is before all that there are, and the second has no room in memory.
+        // Each round precedes all existing entries, and the second does not fit in memory.
         let rounds = [all.clone(), (0..70_000).map(|n| (n, n as u64 + 10)).collect(), vec![(-5, 3)]];
         all.extend(rounds[1..].concat());
         for entries in rounds {

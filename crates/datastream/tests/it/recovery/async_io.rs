@@ -1,4 +1,4 @@
-//! Calls to the outside.
+//! Recovery of async I/O operators.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -47,7 +47,7 @@ fn twice(numbers: &[Number]) -> Vec<Row> {
 }
 
 #[test]
-fn calls_whose_results_leave_as_they_come() {
+fn unordered_async_calls_recover() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
         AsyncDataStream::unordered_wait_with_retry(numbers, service(), TIMEOUT, 8, retry()).shared()
     }
@@ -55,7 +55,7 @@ fn calls_whose_results_leave_as_they_come() {
 }
 
 #[test]
-fn calls_whose_results_leave_in_order() {
+fn ordered_async_calls_recover() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
         let results = AsyncDataStream::ordered_wait_with_retry(numbers, service(), TIMEOUT, 30, retry());
         // Between subtasks there is no order when the parallelism changes.
@@ -65,7 +65,7 @@ fn calls_whose_results_leave_in_order() {
 }
 
 #[test]
-fn calls_whose_results_leave_in_order_of_each_subtask() {
+fn ordered_async_calls_recover_in_order_per_subtask() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
         AsyncDataStream::ordered_wait_with_retry(numbers, service(), TIMEOUT, 30, retry()).shared()
     }
@@ -73,7 +73,7 @@ fn calls_whose_results_leave_in_order_of_each_subtask() {
 }
 
 #[test]
-fn calls_behind_each_other() {
+fn consecutive_async_operators_recover() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
         numbers
             .unordered_wait(|number| async move { Ok(Some(number)) }, TIMEOUT, 1)

@@ -1,5 +1,5 @@
-//! Runs one job three times over: each run fails and restarts as its seed says, and the next one goes on from its last
-//! checkpoint at another parallelism.
+//! Runs a job three times with seeded failures and restarts. Each run resumes from the previous one's last
+//! checkpoint, at another parallelism.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,21 +15,21 @@ use super::plan::{Failure, How, Place, Plan, Random};
 
 const RUNS: u32 = 3;
 const FAILURES_PER_RUN: u64 = 2;
-/// A job in which nothing moves for so long hangs.
+/// A job that makes no progress for this long is considered hung.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The source's stream before anything was made of it.
+/// The source's stream, without any operators.
 pub(super) type Source = DataStream<Number, FromSource<Number>>;
 
 #[derive(Clone, Copy)]
 enum Job {
-    /// Behind the map that fails.
+    /// The operators run downstream of the failing map.
     Behind(fn(DataStream<Number>) -> DataStream<Row>),
-    /// In the source's task; there is no map before it.
+    /// The operators are chained to the source, without a failing map before them.
     AtSource(fn(Source) -> DataStream<Row>),
 }
 
-/// A job, and what must come out of it.
+/// A job and its expected output.
 pub(super) struct Case {
     job: Job,
     expected: fn(&[Number]) -> Vec<Row>,
@@ -40,7 +40,8 @@ pub(super) struct Case {
 }
 
 impl Case {
-    /// `expected` gives all rows for all numbers, in order per key. The numbers come by key, those of a key in order.
+    /// Creates a case. `expected` maps all input numbers, grouped by key and in order, to the output rows in
+    /// order per key.
     pub(super) fn new(
         job: fn(DataStream<Number>) -> DataStream<Row>,
         expected: fn(&[Number]) -> Vec<Row>,
@@ -49,13 +50,13 @@ impl Case {
         Self { job, expected, ordered: true, emits_at_end: false, neighbour: false, rescaled: true }
     }
 
-    /// As [`Case::new`], for what is chained to the source.
+    /// Like [`Case::new`], for operators that are chained to the source.
     pub(super) fn at_source(job: fn(Source) -> DataStream<Row>, expected: fn(&[Number]) -> Vec<Row>) -> Self {
         let job = Job::AtSource(job);
         Self { job, expected, ordered: true, emits_at_end: false, neighbour: false, rescaled: true }
     }
 
-    /// Another job beside this one that never fails: a region of its own, which goes on when this one restarts.
+    /// Adds an independent failover region that never fails, and keeps running while this one restarts.
     pub(super) fn with_a_neighbour(self) -> Self {
         Self { neighbour: true, ..self }
     }
@@ -65,12 +66,13 @@ impl Case {
         Self { ordered: false, ..self }
     }
 
-    /// The job emits when its input has ended: it cannot be made to fail behind the operator before.
+    /// Marks a job that emits only at the end of its input, so no failure can be injected downstream before
+    /// then.
     pub(super) fn emits_at_end(self) -> Self {
         Self { emits_at_end: true, ..self }
     }
 
-    /// All runs have one parallelism.
+    /// Disables rescaling between runs.
     pub(super) fn at_one_parallelism(self) -> Self {
         Self { rescaled: false, ..self }
     }
@@ -226,7 +228,7 @@ fn records(job: &JobHandle) -> u64 {
     subtasks.map(|subtask| subtask.num_records_in.get() + subtask.num_records_out.get()).sum()
 }
 
-/// Waits for the job's end; calls `end` when all planned failures are through.
+/// Waits for the job's end; calls `end` when all planned failures have occurred.
 fn drive(job: JobHandle, plan: &Plan, end: impl FnOnce(&JobHandle)) -> Result<JobStatus, String> {
     let (mut moved_at, mut moved, mut end) = (Instant::now(), 0, Some(end));
     let seconds = std::env::var("RECOVERY_TIMEOUT_S").ok().and_then(|text| text.parse().ok());
@@ -238,7 +240,7 @@ fn drive(job: JobHandle, plan: &Plan, end: impl FnOnce(&JobHandle)) -> Result<Jo
             end(&job);
         }
         if moved_at.elapsed() > timeout {
-            // On a busy machine it may take long, but something moves.
+            // A job on a busy machine may be slow, but must make progress.
             if records(&job) == moved {
                 job.cancel();
                 panic!("the job hangs: {plan:?}");

@@ -16,7 +16,7 @@ fn triangle(n: u64) -> u64 {
 }
 
 #[test]
-fn reduce() {
+fn reduce_recovers() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
         numbers.key_by(|(key, _)| *key).reduce(|(key, a), (_, b)| (key, a + b)).shared()
     }
@@ -51,7 +51,7 @@ impl AggregateFunction for Mean {
 }
 
 #[test]
-fn aggregate_and_reduce_by_other_keys_behind_each_other() {
+fn aggregate_followed_by_reduce_on_another_key_recovers() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
         numbers
             .key_by_ref(|(key, _)| key)
@@ -113,7 +113,7 @@ impl KeyedProcessFunction<u64, Number> for EveryState {
             last.update(list[1..].to_vec());
         }
         remainders.put(n % 7, n);
-        // Keys come and go.
+        // Clear the state periodically, so that entries are removed and added again.
         if n % 5 == 0 {
             remainders.clear();
         }
@@ -132,7 +132,7 @@ impl KeyedProcessFunction<u64, Number> for EveryState {
 }
 
 #[test]
-fn all_kinds_of_state() {
+fn all_kinds_of_state_recover() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
         numbers.key_by(|(key, _)| *key).process(EveryState).shared()
     }
@@ -192,7 +192,7 @@ impl KeyedProcessFunction<u64, Number> for EventTimers {
 }
 
 #[test]
-fn event_time_timers_that_wait_for_the_end() {
+fn event_time_timers_pending_until_end_of_input_recover() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
         numbers.key_by(|(key, _)| *key).process(EventTimers).shared()
     }
@@ -208,8 +208,9 @@ fn event_time_timers_that_wait_for_the_end() {
     Case::new(job, expected).emits_at_end().run();
 }
 
-/// Holds numbers back until a timer of the clock lets them go; that sets the next one. The last numbers go when the input ends. A
-/// timer that is lost holds everything back, so that no map behind can fail any more.
+/// Buffers numbers until a processing-time timer emits them and registers the next timer. The rest are
+/// emitted at the end of the input. A lost timer blocks all output, so the planned downstream failures never
+/// occur.
 #[derive(Clone)]
 struct Hold;
 
@@ -257,14 +258,14 @@ impl KeyedProcessFunction<u64, Number> for Hold {
 }
 
 #[test]
-fn processing_time_timers() {
+fn processing_time_timers_recover() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
         numbers.key_by(|(key, _)| *key).process(Hold).shared()
     }
     Case::new(job, |numbers| numbers.to_vec()).run();
 }
 
-/// Even numbers go on, odd ones to a side output.
+/// Emits even numbers to the main output, and odd ones to a side output.
 #[derive(Clone)]
 struct Divide(OutputTag<String>);
 
@@ -293,7 +294,7 @@ impl KeyedProcessFunction<u64, Number> for Divide {
 }
 
 #[test]
-fn side_outputs() {
+fn side_outputs_recover() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
         let odd = OutputTag::new("odd");
         let even = numbers.key_by(|(key, _)| *key).process(Divide(odd.clone())).shared();

@@ -1,5 +1,5 @@
-//! The sink: transactions in a store that all runs of a job share. It refuses to commit what it does not know, and forgets what
-//! was not committed when a job recovers, as a database does.
+//! A transactional sink whose store is shared by all runs of a job. Like a database, it rejects commits of
+//! unknown transactions, and rolls back uncommitted ones on recovery.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

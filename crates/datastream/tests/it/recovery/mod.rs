@@ -1,5 +1,6 @@
-//! Every operator between a source of known numbers and a sink that verifies them, with failures, restarts and restores at another
-//! parallelism at times that a seed gives: no record is lost, doubled, or out of order for its key.
+//! Every operator between a source of known numbers and a sink that verifies them, with failures, restarts
+//! and restores at another parallelism at seeded times: no record is lost, duplicated, or out of order for
+//! its key.
 //!
 //! source → by key → a map that fails → the operator → by key → another map that fails → sink
 //!

@@ -104,9 +104,9 @@ struct Reader {
     subtask: usize,
     /// Splits and their next rounds.
     splits: Vec<(u64, u64)>,
-    /// How many it has had, those at their end as well.
+    /// The number of splits received, including finished ones.
     taken: u64,
-    /// Which of them is read next.
+    /// The index of the split to read next.
     next: usize,
     /// When the next turn begins.
     due: Timestamp,

@@ -1,6 +1,6 @@
-//! What is to fail, and when: drawn from a seed.
+//! A seeded plan of failures to inject.
 //!
-//! Invariant: between two failures a checkpoint completes, so that each restart goes on from another one.
+//! Invariant: between two failures a checkpoint completes, so that each restart resumes from a different one.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -8,7 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use streamkeeper_dataflow::OperatorError;
 use streamkeeper_datastream::Result;
 
-/// Numbers that look random (splitmix64).
+/// A pseudo-random number generator (splitmix64).
 pub(super) struct Random(pub(super) u64);
 
 impl Random {
@@ -43,9 +43,9 @@ pub(super) enum How {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Failure {
     pub(super) place: Place,
-    /// At the n-th record after the last failure.
+    /// The number of records between the previous failure and this one.
     pub(super) records: u64,
-    /// Not before a checkpoint has completed.
+    /// Whether the failure waits for a completed checkpoint.
     pub(super) after_checkpoint: bool,
     pub(super) how: How,
 }
@@ -61,7 +61,7 @@ struct State {
     end: Option<u64>,
 }
 
-/// Shared by the source, the failing maps and who drives the job.
+/// The failure plan, shared by the source, the failing maps and the test driver.
 #[derive(Debug, Default)]
 pub(super) struct Plan(Mutex<State>);
 
@@ -70,7 +70,7 @@ impl Plan {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The next run of the job begins.
+    /// Sets the failures for the job's next run.
     pub(super) fn begin(&self, failures: impl IntoIterator<Item = Failure>) {
         let mut state = self.state();
         let (rounds, end) = (state.rounds, state.end);
@@ -81,7 +81,7 @@ impl Plan {
         self.state().failures.push_back(failure);
     }
 
-    /// What is planned has happened, and a checkpoint has completed since.
+    /// Returns whether all planned failures have occurred, and a checkpoint has completed since.
     pub(super) fn is_through(&self, completed: u64) -> bool {
         let mut state = self.state();
         state.completed = completed;
@@ -92,7 +92,7 @@ impl Plan {
         self.state().happened
     }
 
-    /// A record passes.
+    /// Counts a record, and injects the next failure if it is due.
     pub(super) fn pass(&self, place: Place) -> Result {
         let mut state = self.state();
         let Some(next) = state.failures.front().copied().filter(|next| next.place == place) else {
@@ -125,7 +125,7 @@ impl Plan {
         false
     }
 
-    /// No need to slow the source down any more.
+    /// Returns whether the last round is set, so that the source needs no more throttling.
     pub(super) fn is_ending(&self) -> bool {
         self.state().end.is_some()
     }

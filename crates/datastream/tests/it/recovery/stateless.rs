@@ -1,4 +1,4 @@
-//! Operators without state, and the ways to deal records out.
+//! Recovery of stateless operators and partitioners.
 
 use streamkeeper_datastream::process::TaskInfo;
 use streamkeeper_datastream::{Collector, DataStream, OutputTag, ProcessContext, ProcessFunction, Result};
@@ -7,13 +7,13 @@ use super::case::{Case, Source};
 use super::ledger::Row;
 use super::numbers::{KEYS, Number};
 
-/// Everything that came in.
+/// Expects the input unchanged.
 fn all(numbers: &[Number]) -> Vec<Row> {
     numbers.to_vec()
 }
 
 #[test]
-fn map_filter_and_flat_map_in_one_chain() {
+fn chained_map_filter_and_flat_map_recover() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
         numbers
             .map(|(key, n)| (key, n * 3))
@@ -31,7 +31,7 @@ fn map_filter_and_flat_map_in_one_chain() {
 }
 
 #[test]
-fn rebalance_rescale_and_shuffle() {
+fn rebalance_rescale_and_shuffle_recover() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
         numbers.rebalance().map(|n| n).rescale().map(|n| n).shuffle().map(|n| n).shared()
     }
@@ -39,7 +39,7 @@ fn rebalance_rescale_and_shuffle() {
 }
 
 #[test]
-fn all_to_one_and_back_by_number() {
+fn global_and_custom_partitioning_recover() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
         let one = numbers.global().map(|n| n);
         one.partition_custom(|(key, _), parallelism| *key as usize % parallelism).map(|n| n).shared()
@@ -47,7 +47,7 @@ fn all_to_one_and_back_by_number() {
     Case::new(job, all).run();
 }
 
-/// Keeps what this subtask is responsible for: the rest is the others'.
+/// Retains only the records that this subtask is responsible for.
 #[derive(Clone)]
 struct Own(u64, u64);
 
@@ -81,7 +81,7 @@ fn broadcast_reaches_every_subtask() {
 }
 
 #[test]
-fn a_union_of_streams_with_other_ways() {
+fn union_of_different_branches_recovers() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
         let direct = numbers.clone().map(|(key, n)| (key + KEYS, n));
         let detour = numbers.rebalance().map(|(key, n)| (key + 2 * KEYS, n));
@@ -97,14 +97,14 @@ fn a_union_of_streams_with_other_ways() {
 }
 
 #[test]
-fn a_task_of_another_parallelism() {
+fn task_with_different_parallelism_recovers() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
         numbers.map(|n| n).map(|n| n).set_parallelism(3).uid("three").map(|n| n).set_parallelism(2).shared()
     }
     Case::new(job, all).in_any_order().run();
 }
 
-/// Even numbers go on, odd ones to a side output.
+/// Emits even numbers to the main output, and odd ones to a side output.
 #[derive(Clone)]
 struct Divide(OutputTag<(u64, u64)>);
 
@@ -127,7 +127,7 @@ impl ProcessFunction<Number> for Divide {
 }
 
 #[test]
-fn a_side_output_of_the_sources_task() {
+fn side_output_chained_to_source_recovers() {
     fn job(numbers: Source) -> DataStream<Row> {
         let odd = OutputTag::new("odd");
         let even = numbers.map(|n| n).process(Divide(odd.clone())).shared();

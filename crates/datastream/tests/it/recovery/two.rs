@@ -17,7 +17,7 @@ fn triangle(n: u64) -> u64 {
 }
 
 #[test]
-fn a_map_of_two_streams() {
+fn co_map_recovers() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
         let words = numbers.clone().map(|(key, n)| format!("{} {n}", key + KEYS));
         let row = |word: String| {
@@ -34,7 +34,7 @@ fn a_map_of_two_streams() {
 }
 
 #[test]
-fn two_inputs_at_a_parallelism_of_their_own() {
+fn two_input_operator_with_explicit_parallelism_recovers() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
         let odd = numbers.clone().filter(|(_, n)| n % 2 == 1);
         let even = numbers.filter(|(_, n)| n % 2 == 0);
@@ -104,10 +104,10 @@ impl KeyedCoProcessFunction<u64, Number, (u64, u64, String)> for Both {
 }
 
 #[test]
-fn keyed_state_and_timers_shared_by_two_inputs() {
+fn state_and_timers_shared_by_two_inputs_recover() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
         let named = numbers.clone().rebalance().map(|(key, n)| (key, n, key.to_string()));
-        // The rebalance lets numbers of a key pass each other: only the first stream is in order.
+        // The rebalance reorders a key's numbers, so only the first stream is in order.
         numbers.key_by(|(key, _)| *key).connect(named.key_by_ref(|(key, ..)| key)).process(Both).shared()
     }
     fn expected(numbers: &[Number]) -> Vec<Row> {
@@ -223,7 +223,7 @@ impl KeyedBroadcastProcessFunction<u64, Number, Number> for Sums {
 }
 
 #[test]
-fn broadcast_state_is_whole_in_every_subtask() {
+fn broadcast_state_is_complete_in_every_subtask() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
         numbers.clone().connect(numbers.broadcast_state(sums())).process(SUMS).shared()
     }
@@ -235,7 +235,7 @@ fn broadcast_state_is_whole_in_every_subtask() {
 }
 
 #[test]
-fn broadcast_state_beside_keyed_state() {
+fn broadcast_state_recovers_with_keyed_state() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
         let rules = numbers.clone().broadcast_state(sums());
         numbers.key_by(|(key, _)| *key).connect(rules).process(SUMS).shared()
@@ -247,7 +247,7 @@ fn broadcast_state_beside_keyed_state() {
     Case::new(job, expected).run();
 }
 
-/// Each number with the even ones beside it.
+/// Joins each number with the neighbouring even numbers.
 fn join(numbers: DataStream<Number>) -> DataStream<Row> {
     let even = numbers.clone().filter(|(_, n)| n % 2 == 0).key_by(|(key, _)| *key);
     numbers
@@ -268,12 +268,12 @@ fn pairs(numbers: &[Number]) -> Vec<Row> {
 }
 
 #[test]
-fn an_interval_join_that_keeps_everything() {
+fn interval_join_without_eviction_recovers() {
     Case::new(join, pairs).in_any_order().run();
 }
 
 #[test]
-fn an_interval_join_that_forgets_as_event_time_goes_on() {
+fn interval_join_with_watermark_eviction_recovers() {
     fn job(numbers: Source) -> DataStream<Row> {
         let strategy = WatermarkStrategy::for_monotonous_timestamps();
         join(numbers.assign_timestamps_and_watermarks(strategy).shared())

@@ -39,7 +39,7 @@ fn windows(numbers: &[Number], starts: impl Fn(i64) -> Vec<i64>, result: impl Fn
 }
 
 #[test]
-fn tumbling_windows_reduce() {
+fn tumbling_window_reduce_recovers() {
     fn job(numbers: Source) -> DataStream<Row> {
         timed(numbers)
             .key_by(|(key, _)| *key)
@@ -53,7 +53,7 @@ fn tumbling_windows_reduce() {
     Case::at_source(job, expected).run();
 }
 
-/// Key and largest number; counts in the thousands.
+/// Aggregates the key, the record count and the largest number.
 #[derive(Clone)]
 struct Largest;
 
@@ -81,7 +81,7 @@ fn count_and_largest(numbers: &[u64]) -> u64 {
 }
 
 #[test]
-fn sliding_windows_aggregate() {
+fn sliding_window_aggregate_recovers() {
     fn job(numbers: Source) -> DataStream<Row> {
         timed(numbers)
             .key_by(|(key, _)| *key)
@@ -96,7 +96,7 @@ fn sliding_windows_aggregate() {
 }
 
 #[test]
-fn session_windows_merge() {
+fn merging_session_windows_recover() {
     fn job(numbers: Source) -> DataStream<Row> {
         // A pause after every seventh number.
         let times = |(_, n): &Number, _| *n as i64 * STEP_MS + (*n / 7) as i64 * 1_000;
@@ -123,7 +123,7 @@ fn session_windows_merge() {
 }
 
 #[test]
-fn count_windows() {
+fn count_windows_recover() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
         numbers.key_by(|(key, _)| *key).count_window(3).reduce(|(key, a), (_, b)| (key, a + b)).shared()
     }
@@ -134,7 +134,7 @@ fn count_windows() {
 }
 
 #[test]
-fn late_records_and_windows_together_are_all_records() {
+fn every_record_is_in_a_window_or_in_the_late_output() {
     fn job(numbers: Source) -> DataStream<Row> {
         // Every tenth number is an hour old.
         let times = |(_, n): &Number, _| *n as i64 * STEP_MS - if n % 10 == 9 { 3_600_000 } else { 0 };
@@ -156,7 +156,7 @@ fn late_records_and_windows_together_are_all_records() {
 }
 
 #[test]
-fn a_join_and_a_co_group_of_windows() {
+fn window_join_and_co_group_recover() {
     fn job(numbers: Source) -> DataStream<Row> {
         let numbers = timed(numbers);
         let thirds = numbers.clone().filter(|(_, n)| n % 10 == 3).map(|(key, n)| (key, n * 1_000_000));
@@ -240,7 +240,7 @@ impl KeyedProcessFunction<u64, Number> for Delay {
 }
 
 #[test]
-fn event_time_timers_behind_the_watermarks_of_splits() {
+fn event_time_timers_driven_by_split_watermarks_recover() {
     fn job(numbers: Source) -> DataStream<Row> {
         timed(numbers).key_by(|(key, _)| *key).process(Delay).shared()
     }
