@@ -167,7 +167,7 @@ fn columns(input: &DeriveInput) -> Result<Vec<Column<'_>>> {
     Ok(columns)
 }
 
-/// `r#type` is the column `type`.
+/// Strips the raw identifier prefix, so that `r#type` becomes the column `type`.
 fn unraw(ident: &Ident) -> String {
     let name = ident.to_string();
     name.strip_prefix("r#").map_or_else(|| name.clone(), str::to_owned)
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_struct_with_named_fields_is_refused() {
+    fn only_structs_with_named_fields_are_accepted() {
         for (code, what) in [
             ("enum Shape { Round }", "an enum; use a struct with one field per variant"),
             ("struct Shape(i64, i64);", "a tuple struct; name its fields, since columns have names"),
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_attributes_are_refused() {
+    fn invalid_attributes_are_rejected() {
         for (code, message) in [
             (
                 "struct A { #[record(name = \"x\")] a: i64 }",
