@@ -106,7 +106,7 @@ where
     Ok(Output { port: graph.add_operator(parallelism, vec![input], node, Vec::new()), uid })
 }
 
-/// `uid`, or where the graph has that already, the first of `uid-2`, `uid-3`, … that it has not.
+/// Returns the first of `uid`, `uid-2`, `uid-3`, … that the graph does not use yet.
 fn unique(graph: &JobGraph, uid: String) -> String {
     let taken = |uid: &String| graph.vertices.iter().any(|vertex| vertex.operators.contains(uid));
     if !taken(&uid) {

@@ -57,7 +57,7 @@ where
     }
 }
 
-/// The event times stand behind the columns, but before the row kind.
+/// Inserts the event-time column after the data columns, and before the row kind.
 fn with_rowtime(
     batch: RecordBatch,
     name: &str,
@@ -112,7 +112,7 @@ where
     }
 }
 
-/// Milliseconds, cut towards the past.
+/// Converts a rowtime column to milliseconds, rounding down.
 fn event_times(column: &ArrayRef, name: &str) -> OperatorResult<Vec<Timestamp>> {
     if column.null_count() > 0 {
         return Err(OperatorError::fatal(format!(

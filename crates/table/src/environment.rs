@@ -76,7 +76,7 @@ impl<'a> StreamTableEnvironment<'a> {
     pub fn create(env: &'a StreamExecutionEnvironment) -> Self {
         let mut config = streamkeeper_sql::config::new();
         for (key, value) in env.config().entries() {
-            // What `env` did not know, SQL may refuse: then it stays as it was, as any unknown key does.
+            // SQL may reject the value of a key that `env` did not validate. Ignore it, like any unknown key.
             let _ = config.set(key, value);
         }
         Self { env, session: RefCell::new(Session::new(config)) }
@@ -255,7 +255,8 @@ impl<'a> StreamTableEnvironment<'a> {
         }
     }
 
-    /// The job takes the checkpoints of `env`, whatever a script sets. Upsert sinks must not wait for others.
+    /// Applies the checkpoint interval of `env`, which overrides a script's. Upsert sinks must not wait for
+    /// checkpoints that the job does not take.
     fn follow_checkpoint_interval(&self, session: &mut Session) -> Result<(), SqlError> {
         let key = streamkeeper_dataflow::config::CHECKPOINT_INTERVAL;
         match self.env.config().entries().get(key) {

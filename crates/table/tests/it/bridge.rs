@@ -1,4 +1,4 @@
-//! What SQL makes of a typed stream, and what a typed stream gets from SQL.
+//! Conversions between typed streams and SQL tables.
 
 use std::collections::BTreeMap;
 
@@ -44,7 +44,7 @@ const WINDOWS: &str = "SELECT auction, window_end, SUM(price) AS total \
                        GROUP BY auction, window_start, window_end";
 
 #[test]
-fn windows_of_a_typed_stream_come_back_as_records() {
+fn sql_windows_over_a_typed_stream_return_records() {
     for parallelism in [1, 3] {
         let mut job = Job::new(parallelism);
         let stream = job.source("bids", bids(), 2);
@@ -141,7 +141,7 @@ fn an_updating_query_is_a_stream_of_changes() {
 }
 
 #[test]
-fn a_registered_changelog_is_taken_back_as_it_says() {
+fn retractions_of_a_registered_changelog_are_applied() {
     #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, Record)]
     struct Account {
         #[record(key)]
@@ -162,7 +162,7 @@ fn a_registered_changelog_is_taken_back_as_it_says() {
         let mut job = Job::new(parallelism);
         let stream = job.source("log", log.iter().cloned().zip(0..).collect(), 2);
         job.register("accounts", &stream, None).unwrap();
-        // Two of three columns: the row kind stays behind them.
+        // The query projects two of three columns, and the row kind must still follow them.
         let query = job.query("SELECT city, SUM(balance) AS total FROM accounts GROUP BY city").unwrap();
         let totals = add_query::<Changelog<Row>>(&job.session, &mut job.graph, &query).unwrap();
         let mut table: BTreeMap<String, i64> = BTreeMap::new();
@@ -179,7 +179,7 @@ fn a_registered_changelog_is_taken_back_as_it_says() {
 }
 
 #[test]
-fn one_stream_serves_many_queries_and_its_records_as_well() {
+fn one_stream_feeds_several_queries_and_typed_consumers() {
     let mut job = Job::new(2);
     let stream = job.source("bids", bids(), 2);
     job.register("bids", &stream, None).unwrap();
@@ -218,7 +218,7 @@ fn refused(sql: &str) -> String {
 }
 
 #[test]
-fn a_query_of_other_columns_than_the_records_is_refused_before_the_job_starts() {
+fn mismatched_columns_are_rejected_before_the_job_starts() {
     let schemas = |query: &str| {
         format!("\n\nQuery schema:  [{query}]\nRecord schema: [auction: BIGINT NOT NULL, n: BIGINT NOT NULL]")
     };
@@ -253,7 +253,7 @@ fn a_query_of_other_columns_than_the_records_is_refused_before_the_job_starts() 
 }
 
 #[test]
-fn an_updating_query_is_no_stream_of_rows() {
+fn updating_query_cannot_become_an_append_only_stream() {
     let message = refused("SELECT auction, COUNT(*) AS n FROM bids GROUP BY auction");
     assert!(
         message.starts_with(
@@ -276,7 +276,7 @@ fn narrower_numbers_fit_wider_fields() {
 }
 
 #[test]
-fn two_event_times_are_refused() {
+fn two_event_times_are_rejected() {
     let message = refused(
         "SELECT a.auction, a.auction AS n, a.at, b.at AS bt FROM bids a JOIN bids b ON a.auction = b.auction AND a.at BETWEEN b.at - INTERVAL '1' SECOND AND b.at",
     );
@@ -290,7 +290,7 @@ fn two_event_times_are_refused() {
 }
 
 #[test]
-fn a_stream_of_another_graph_is_refused() {
+fn a_stream_of_another_graph_is_rejected() {
     let mut job = Job::new(1);
     let stream = job.source("bids", bids(), 2);
     job.register("bids", &stream, None).unwrap();
@@ -305,7 +305,7 @@ fn a_stream_of_another_graph_is_refused() {
 }
 
 #[test]
-fn wrong_registrations_are_refused() {
+fn invalid_registrations_are_rejected() {
     let mut job = Job::new(1);
     let stream = job.source("bids", bids(), 2);
     let error = |job: &mut Job, name, rowtime| job.register(name, &stream, rowtime).unwrap_err().to_string();

@@ -50,7 +50,7 @@ struct Visits {
     spent: i32,
 }
 
-/// How much more than in the visitor's window before.
+/// Emits the increase over the visitor's previous window.
 #[derive(Clone)]
 struct Growth;
 
@@ -78,7 +78,7 @@ impl KeyedProcessFunction<String, Visits> for Growth {
 }
 
 #[test]
-fn typed_source_then_sql_windows_then_a_typed_process() {
+fn typed_source_feeds_sql_windows_and_a_process_function() {
     for parallelism in [1, 3] {
         let env = StreamExecutionEnvironment::new();
         env.set_parallelism(parallelism);
@@ -97,13 +97,13 @@ fn typed_source_then_sql_windows_then_a_typed_process() {
         env.execute("growth").unwrap();
         let growth = growth.take();
         assert_eq!(growth.len(), 10 * 9, "parallelism {parallelism}");
-        // Each of ten clicks of a window took 100 seconds more than its like in the window before.
+        // Each of ten clicks of a window took 100 seconds more than its counterpart in the previous window.
         assert!(growth.iter().all(|(_, by)| *by == 1_000), "{growth:?}");
     }
 }
 
 #[test]
-fn sql_then_rust_then_sql_again() {
+fn rust_operator_runs_between_two_sql_queries() {
     #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, Record)]
     struct Shout {
         visitor: String,
@@ -136,8 +136,9 @@ struct Count {
 }
 
 #[test]
-fn changes_go_round() {
-    // An updating query becomes a stream of changes, which become a table again, whose query takes back what it has to.
+fn changelog_round_trips_between_sql_and_streams() {
+    // An updating query becomes a changelog stream and then a table again, whose query applies the
+    // retractions.
     for parallelism in [1, 3] {
         let env = StreamExecutionEnvironment::new();
         env.set_parallelism(parallelism);
@@ -163,7 +164,7 @@ fn changes_go_round() {
 }
 
 #[test]
-fn a_script_writes_what_the_job_has() {
+fn script_inserts_stream_records_into_a_sink() {
     let directory = tempfile::tempdir().unwrap();
     let env = StreamExecutionEnvironment::new();
     let env = StreamTableEnvironment::create(&env);
@@ -202,7 +203,7 @@ fn refused<T>(result: std::result::Result<T, Error>) -> String {
 }
 
 #[test]
-fn errors_show_the_place_in_the_text() {
+fn errors_show_their_source_location() {
     let env = StreamExecutionEnvironment::new();
     let env = StreamTableEnvironment::create(&env);
     env.create_temporary_view("clicks", env.from_collection(clicks())).unwrap();
@@ -237,7 +238,7 @@ fn errors_show_the_place_in_the_text() {
 }
 
 #[test]
-fn streams_of_another_environment_or_job_are_refused() {
+fn streams_of_another_environment_or_job_are_rejected() {
     let (env, other) = (StreamExecutionEnvironment::new(), StreamExecutionEnvironment::new());
     let env = StreamTableEnvironment::create(&env);
     let message = refused(env.create_temporary_view("clicks", other.from_collection(clicks())));
@@ -255,7 +256,7 @@ fn streams_of_another_environment_or_job_are_refused() {
 }
 
 #[test]
-fn a_value_that_its_column_does_not_hold_fails_the_job_by_name() {
+fn unrepresentable_value_fails_the_job_with_the_column_name() {
     #[derive(Debug, Clone, Serialize, Deserialize, Record)]
     struct Late {
         when: NaiveDateTime,
@@ -322,7 +323,7 @@ fn state_of_sql_survives_a_failure_of_rust_code() {
     let sums =
         env.sql::<Changelog<Count>>("SELECT visitor, SUM(n) AS n FROM visits GROUP BY visitor").unwrap();
     let fragile = sums.map(|change| {
-        // The first attempt fails when most is done.
+        // The first attempt fails near the end of the input.
         assert!(change.value.n < 15_000_000 || FAILED.swap(true, Ordering::SeqCst), "a failure on purpose");
         change
     });

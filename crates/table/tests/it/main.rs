@@ -1,6 +1,6 @@
 //! Typed streams through SQL and back, on the runtime.
 
-// Derived code looks for the records where the facade has them.
+// Derived code refers to the record types through the facade crate's path.
 extern crate streamkeeper_types as streamkeeper;
 
 mod bridge;

@@ -1,4 +1,4 @@
-//! Jobs from constants to a vector.
+//! Helpers that run jobs on constant input, and collect their output.
 
 use std::marker::PhantomData;
 use std::sync::{Arc, Mutex};
@@ -36,7 +36,7 @@ impl Job {
         Self { session: Session::new(config), graph }
     }
 
-    /// A stream of one subtask: `batch` records a batch, whose event times are their watermarks.
+    /// Adds a single-subtask source with `batch` records per batch, whose watermarks follow the event times.
     pub(crate) fn source<T>(&mut self, uid: &str, records: Vec<(T, Timestamp)>, batch: usize) -> Output<T>
     where
         Records<T>: Batch,
@@ -77,7 +77,7 @@ impl Job {
         self.session.query(query)
     }
 
-    /// Runs the job; what came out of `stream`.
+    /// Runs the job, and returns the output of `stream`.
     pub(crate) fn collect<T>(mut self, stream: &Output<T>) -> Vec<(T, Timestamp)>
     where
         Records<T>: Batch,
