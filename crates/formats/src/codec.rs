@@ -15,25 +15,25 @@ pub const BATCH_ROWS: usize = 8192;
 /// A malformed record.
 #[derive(Debug)]
 pub struct RecordError {
-    /// Where the record starts in the bytes that were decoded.
+    /// The record's start offset in the decoded bytes.
     pub offset: usize,
-    /// Where it ends, as far as could be told.
+    /// The record's end offset, as far as it could be determined.
     pub end: usize,
-    /// What is wrong with it, naming the column where there is one.
+    /// The cause, with the column's name if there is one.
     pub reason: String,
 }
 
 /// The reason why a document cannot be decoded.
 #[derive(Debug)]
 pub enum DocumentError {
-    /// It is not as its format has it, and stays so.
+    /// The document is invalid in its format. Retrying does not help.
     Malformed(String),
-    /// What is needed to read it could not be had; it may be as it should.
+    /// A resource needed for decoding is unavailable. The document may be valid.
     Unavailable(OperatorError),
 }
 
 impl DocumentError {
-    /// The failure of whoever reads it. `malformed` says where it is.
+    /// Converts to the reader's error. `malformed` adds the document's location.
     pub fn failure(self, malformed: impl FnOnce(String) -> OperatorError) -> OperatorError {
         match self {
             Self::Malformed(reason) => malformed(reason),
@@ -45,21 +45,21 @@ impl DocumentError {
 /// Input that parses as in Flink but is probably a mistake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ParseWarning {
-    /// A first line with the columns' names became a row.
+    /// A header line was read as a row.
     Header,
     /// A number has more digits than its DECIMAL, and became NULL.
     Overflow,
     /// A text that is neither `true` nor `false` became FALSE.
     Boolean,
-    /// A day that its month does not have became one of the next month.
+    /// A day beyond the end of its month rolled over into the next month.
     Day,
-    /// Something malformed became NULL or was left out, as asked.
+    /// Malformed input became NULL or was skipped, as configured.
     Ignored,
-    /// What followed a record on its line was passed over.
+    /// Text after a record on the same line was skipped.
     Rest,
-    /// A record could not be read, and was put elsewhere.
+    /// A malformed record was sent to the dead-letter output.
     DeadLetter,
-    /// A text is no Unicode.
+    /// The text is not valid Unicode.
     Charset,
     /// A column or field is missing from the inferred schema, and is not read.
     UnknownColumn,
@@ -103,13 +103,13 @@ impl ParseWarnings {
 pub struct ReportedWarnings(Arc<AtomicU16>);
 
 impl ReportedWarnings {
-    /// Whether this one was not.
+    /// Marks a kind as reported, and returns whether this is the first time.
     pub fn is_new(&self, doubt: ParseWarning) -> bool {
         let bit = 1 << doubt as u8;
         self.0.fetch_or(bit, Ordering::Relaxed) & bit == 0
     }
 
-    /// Tells of a whole file what one of its records has shown.
+    /// Logs a record's warning with the file's path, once per kind.
     pub fn tell(&self, doubt: ParseWarning, path: &Path, about: &RecordError) {
         if self.is_new(doubt) {
             tracing::warn!("{}: {}", path.display(), about.reason);
@@ -119,18 +119,18 @@ impl ReportedWarnings {
 
 /// Reads records from bytes.
 pub trait Decoder: Send {
-    /// Gets what is needed to decode a document, which may be to ask a server and to wait for it.
+    /// Fetches what decoding a document requires, such as its schema. May block on a server.
     ///
     /// # Errors
-    /// When it cannot be had.
+    /// When the fetch fails.
     fn prepare(&mut self, document: &[u8]) -> Result<(), DocumentError> {
         let _ = document;
         Ok(())
     }
 
-    /// Appends the records of `bytes` that are complete and start before `stop_at` (and go on up to the next line
-    /// end when a record that ends without one stands there), as long as fewer than `max_rows` rows are collected.
-    /// Returns how many bytes they took. `eof`: the last record may lack its line end.
+    /// Appends the complete records of `bytes` that start before `stop_at`, while fewer than `max_rows` rows
+    /// are buffered. If that stops within a line, it continues to the line end. Returns the number of bytes
+    /// consumed. With `eof`, the last record may lack its line end.
     ///
     /// # Errors
     /// At a malformed record, unless those are skipped; the rows before it stay collected.
@@ -145,7 +145,7 @@ pub trait Decoder: Send {
     /// Rows collected since the last `finish`.
     fn rows(&self) -> usize;
 
-    /// Forgets all but the first `rows` of them.
+    /// Discards all but the first `rows` buffered rows.
     fn take_back(&mut self, rows: usize);
 
     /// Bytes held by the rows collected.
@@ -157,35 +157,35 @@ pub trait Decoder: Send {
     /// When a string is not UTF-8.
     fn finish(&mut self) -> OperatorResult<RecordBatch>;
 
-    /// Whether what was decoded last ended with `\n`; a split ends only there.
+    /// Whether the last decoded input ended with `\n`. A split can only end there.
     fn at_line_start(&self) -> bool {
         true
     }
 
-    /// Malformed records that were left out, and malformed fields that became NULL, since the last call.
+    /// The number of malformed records skipped and malformed fields set to NULL since the last call.
     fn take_skipped(&mut self) -> u64;
 
-    /// What comes next is the start of a file.
+    /// Signals that the next input is the start of a file.
     fn start_file(&mut self) {}
 
-    /// Whether a file's header has to be known also where its rows are read from the middle on.
+    /// Whether the decoder needs a file's header even when it starts in the middle of the file.
     fn needs_header(&self) -> bool {
         false
     }
 
-    /// What is decoded from now on ends neither with its file nor with anything else that is no record.
+    /// Signals that the following input contains neither the end of the file nor a footer.
     fn stay_within(&mut self) {}
 
     /// Takes the header from the beginning of a file.
     ///
     /// # Errors
-    /// When there is none.
+    /// When the file has no header.
     fn read_header(&mut self, start: &[u8]) -> Result<(), RecordError> {
         let _ = start;
         Ok(())
     }
 
-    /// Doubts about what was decoded last, each kind once, with the places that they are about.
+    /// Takes the pending parse warnings, at most one of each kind, with their locations.
     fn take_doubts(&mut self) -> Vec<(ParseWarning, RecordError)> {
         Vec::new()
     }
@@ -193,7 +193,8 @@ pub trait Decoder: Send {
 
 /// Writes rows as bytes.
 pub trait Encoder: Send {
-    /// Appends all rows of a batch (without row kinds), a line each, and to `ends` where each of them ends before its line end.
+    /// Appends one line per row of a batch without row kinds. Appends each row's end offset, excluding the
+    /// line end, to `ends`.
     ///
     /// # Errors
     /// When a value has no text form.
@@ -204,7 +205,7 @@ pub trait Encoder: Send {
         ends: &mut Vec<usize>,
     ) -> OperatorResult<()>;
 
-    /// The same for a file, where lines are all that counts.
+    /// Appends all rows of a batch for a file, which needs no row offsets.
     ///
     /// # Errors
     /// As for [`Encoder::encode_rows`].
@@ -226,7 +227,7 @@ pub trait Encoder: Send {
     }
 }
 
-/// At most 200 bytes of malformed text, readable: what cannot be seen is written as its code.
+/// At most 200 bytes of malformed text for a message, with invisible characters escaped.
 pub fn shorten(value: &[u8]) -> String {
     let text = String::from_utf8_lossy(&value[..value.len().min(200)]);
     let is_unseen = |c: char| {

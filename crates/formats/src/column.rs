@@ -93,7 +93,7 @@ impl Bytes {
         self.offsets.len() - 1
     }
 
-    /// Puts other values in the place of all, which `write` appends.
+    /// Replaces each value with the bytes that `write` appends for it.
     pub fn replace(&mut self, mut write: impl FnMut(&[u8], &mut Vec<u8>)) {
         let mut values = Vec::with_capacity(self.values.len());
         let mut offsets = vec![0];
@@ -303,7 +303,7 @@ impl Column {
         )
     }
 
-    /// Bytes that its values take, roughly.
+    /// The approximate size of the values in bytes.
     pub fn num_bytes(&self) -> usize {
         match self {
             Self::Text(c) | Self::Binary(c) => c.values.len(),
@@ -340,7 +340,7 @@ impl Column {
         }
     }
 
-    /// Ends the row of a list or map: its items are those appended since the last row; or of a nested row.
+    /// Ends the current list, map or nested row. Its items are those appended since the previous one.
     pub fn close_row(&mut self) {
         match self {
             Self::List { rows, item, .. } => rows.offsets.push(item.len() as i32),
@@ -350,12 +350,13 @@ impl Column {
         }
     }
 
-    /// Whether the last value equals one of those from `first` on. Only of types that keys of maps have; others never do.
+    /// Whether the last value duplicates one at or after `first`. Always false for types that cannot be map
+    /// keys.
     pub fn repeats_since(&self, first: usize) -> bool {
         self.repeated_since(first).is_some()
     }
 
-    /// Which of them it equals.
+    /// Finds the value at or after `first` that the last value duplicates.
     pub fn repeated_since(&self, first: usize) -> Option<usize> {
         fn among<T: PartialEq>(values: &[T]) -> Option<usize> {
             let (last, others) = values.split_last()?;
@@ -377,7 +378,7 @@ impl Column {
         behind.map(|behind| first + behind)
     }
 
-    /// Undoes all but the first `rows` values.
+    /// Discards all but the first `rows` values.
     pub fn truncate(&mut self, rows: usize) {
         match self {
             Self::Boolean(c) => c.truncate(rows),
@@ -414,7 +415,7 @@ impl Column {
         }
     }
 
-    /// Appends an integer; false when it is out of the type's range, or the type holds none.
+    /// Appends an integer. Returns false if it is out of range, or the type cannot hold integers.
     #[inline]
     pub fn push_integer(&mut self, value: i64) -> bool {
         match self {
@@ -429,7 +430,7 @@ impl Column {
         }
     }
 
-    /// Appends the number that `text` stands for; false when it is none, or out of range.
+    /// Parses and appends a number. Returns false if `text` is invalid or out of range.
     pub fn push_number(&mut self, text: &[u8]) -> bool {
         match self {
             Self::Float(c) => number::parse_f32(text).map(|v| c.values.push(v)).is_some(),
@@ -446,7 +447,7 @@ impl Column {
         }
     }
 
-    /// Appends a date, a time or a timestamp; false when `text` is none.
+    /// Parses and appends a date, time or timestamp. Returns false if `text` is invalid.
     pub fn push_time(&mut self, text: &[u8], format: time::TimestampFormat) -> bool {
         match self {
             Self::Date(c) => time::parse_date(text).map(|days| c.values.push(days as i32)).is_some(),
@@ -461,8 +462,8 @@ impl Column {
         }
     }
 
-    /// The same for one that is written in any way, with a date alone for its midnight. False also when the type would lose a part of it, unless
-    /// it may.
+    /// Parses and appends a date or timestamp in any notation; a date alone means midnight. Returns false if
+    /// `text` is invalid, or would lose precision without `may_cut`.
     pub(crate) fn push_written_time(&mut self, text: &[u8], order: DateOrder, may_cut: bool) -> bool {
         let Some((days, nanos, is_zoned)) = notation::moment(text, order) else { return false };
         match self {
@@ -563,7 +564,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_truncated_column_is_as_if_nothing_had_been_appended() {
+    fn truncate_leaves_no_trace_of_the_discarded_values() {
         let row = TypeKind::Row(vec![Field::new("a", TypeKind::Int.into())]);
         let mut column = Column::new(&TypeKind::Array(Box::new(row.into())).into());
         column.push_null();

@@ -6,31 +6,31 @@
 /// The declaration of an option in a table's `WITH` clause.
 #[derive(Debug, Clone, Copy)]
 pub struct OptionSpec {
-    /// Its name. `#` stands for a column's name, and a `*` at its end for anything.
+    /// The option's name. `#` matches a column name, and a trailing `*` matches any suffix.
     pub name: &'static str,
-    /// What its value has to be.
+    /// The kind of value that the option accepts.
     pub kind: Kind,
-    /// Its default, as people read of it: `none`, `required`.
+    /// The human-readable default, such as `none` or `required`.
     pub default: &'static str,
-    /// What it does, for people. It may have code in backquotes.
+    /// The human-readable description. It may contain code in backticks.
     pub help: &'static str,
 }
 
 /// The kind of value that an option accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// Whatever its help says.
+    /// Free-form text, as described in the option's help.
     Text,
-    /// Text that nobody else should see.
+    /// Sensitive text that must not be shown.
     Secret,
     /// `true` or `false`.
     Boolean,
-    /// One of these.
+    /// One of the listed values.
     OneOf(&'static [&'static str]),
-    /// Accepted for Flink's sake, though it changes nothing here. Whoever gives it is told so, unless it is given the declared default, which is
-    /// what happens anyway.
+    /// Accepted for Flink compatibility, but without effect. Setting it causes a warning, unless the value is
+    /// the declared default, which matches the actual behavior.
     Ignored,
-    /// Accepted for Flink's sake. What it is for does not arise here, so that nobody has to be told.
+    /// Accepted for Flink compatibility. Its purpose does not apply here, so it causes no warning.
     Needless,
 }
 
@@ -39,7 +39,7 @@ pub const fn text(name: &'static str, default: &'static str, help: &'static str)
     OptionSpec { name, kind: Kind::Text, default, help }
 }
 
-/// A password, or what has one in it.
+/// An option whose value is or contains a password.
 pub const fn secret(name: &'static str, default: &'static str, help: &'static str) -> OptionSpec {
     OptionSpec { name, kind: Kind::Secret, default, help }
 }
@@ -54,28 +54,28 @@ pub const fn choice(name: &'static str, values: &'static [&'static str], help: &
     OptionSpec { name, kind: Kind::OneOf(values), default: values[0], help }
 }
 
-/// An option that Flink has, and that changes nothing here, though somebody may count on it.
+/// A Flink option that has no effect here, although a user may rely on it.
 pub const fn ignored(name: &'static str) -> OptionSpec {
     only(name, "")
 }
 
-/// An option of Flink's that can only be `value` here.
+/// A Flink option that always behaves as `value` here.
 pub const fn only(name: &'static str, value: &'static str) -> OptionSpec {
     OptionSpec { name, kind: Kind::Ignored, default: value, help: "" }
 }
 
-/// An option that Flink has, and for which there is no need here: nobody can tell whether it was given.
+/// A Flink option that is unnecessary here: ignoring it makes no observable difference.
 pub const fn needless(name: &'static str) -> OptionSpec {
     OptionSpec { name, kind: Kind::Needless, default: "", help: "" }
 }
 
 impl OptionSpec {
-    /// Whether it changes anything.
+    /// Whether the option has any effect.
     pub fn has_effect(&self) -> bool {
         !matches!(self.kind, Kind::Ignored | Kind::Needless)
     }
 
-    /// Whether an option of a table is this one.
+    /// Whether an option name matches this declaration.
     pub fn is(&self, name: &str) -> bool {
         match (self.name.strip_suffix('*'), self.name.split_once('#')) {
             (Some(begin), _) => name.starts_with(begin),
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_may_have_a_part_that_is_anything() {
+    fn wildcards_in_option_names_match_any_text() {
         let [of_column, of_client] = ["fields.#.kind", "properties.*"].map(|name| text(name, "", ""));
         assert!(
             of_column.is("fields.a.b.kind") && !of_column.is("fields.kind") && !of_column.is("fields..kind")

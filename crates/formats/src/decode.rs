@@ -10,8 +10,8 @@ use streamkeeper_types::text::time::TimestampFormat;
 use crate::codec::Decoder;
 use crate::json::{self, JsonDecoder, JsonOptions};
 
-/// A time as programs write it, `2025-01-01T10:00:00+01:00`: days since 1970, nanoseconds of the day, and whether these are UTC's, since the
-/// text tells its offset.
+/// Parses a machine-readable time such as `2025-01-01T10:00:00+01:00`. Returns the days since 1970, the
+/// nanoseconds of the day, and whether they are in UTC because the text has an offset.
 pub fn time_of_program(text: &str) -> Option<(i64, i64, bool)> {
     let begins_with_year = text.trim_start().as_bytes().get(..5)?;
     let (year, mark) = begins_with_year.split_at(4);
@@ -23,10 +23,10 @@ pub fn time_of_program(text: &str) -> Option<(i64, i64, bool)> {
 pub struct RowDecoder(JsonDecoder);
 
 impl RowDecoder {
-    /// A decoder of lines with an object each, in which times have the form of ISO 8601.
+    /// Creates a decoder of JSON lines with ISO 8601 times.
     ///
     /// # Errors
-    /// When JSON has no form for the type of a column.
+    /// When JSON cannot represent a column's type.
     pub fn new(columns: &[Field]) -> Result<Self, ConnectorError> {
         json::check(columns)?;
         let options = JsonOptions { timestamps: TimestampFormat::Iso8601, ..JsonOptions::default() };
@@ -34,7 +34,7 @@ impl RowDecoder {
         Ok(Self(JsonDecoder::new(options, columns, &all)))
     }
 
-    /// The rows of whole lines.
+    /// Decodes complete lines into a batch.
     ///
     /// # Errors
     /// When a value is not of its column's type.
@@ -53,7 +53,7 @@ mod tests {
     use crate::encode::{RowEncoder, TextForm};
 
     #[test]
-    fn what_is_decoded_has_all_its_digits() {
+    fn decoding_preserves_all_digits() {
         let columns = [
             Field::new("d", TypeKind::Decimal { precision: 38, scale: 18 }.into()),
             Field::new("t", TypeKind::TimestampLtz(3).into()),

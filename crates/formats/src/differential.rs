@@ -21,7 +21,7 @@ pub(crate) fn is_fast_path_disabled() -> bool {
 
 struct Generator {
     state: u64,
-    /// One choice in so many is unusual.
+    /// One in `rarity` random choices is an unusual case.
     rarity: usize,
 }
 

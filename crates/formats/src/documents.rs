@@ -12,17 +12,17 @@ use crate::format::Format;
 /// Decodes documents in one format, and buffers their rows.
 pub struct DocumentDecoder {
     values: Values,
-    /// A line end in a document means nothing.
+    /// Line ends within a document do not separate records.
     joins_lines: bool,
     is_text: bool,
-    /// A document has to be UTF-8. Otherwise that is found out for all rows at once.
+    /// Whether each document is validated as UTF-8. Otherwise the batch is validated as a whole.
     is_checked: bool,
     scratch: Vec<u8>,
     doubts: Vec<(ParseWarning, String)>,
 }
 
 enum Values {
-    /// The whole document is the one column's value, if it is read, as often as it is.
+    /// The whole document is the value of the only column, which may be projected any number of times.
     Raw {
         options: RawOptions,
         column: Option<Column>,
@@ -33,7 +33,7 @@ enum Values {
 }
 
 impl DocumentDecoder {
-    /// Documents with these columns, of which the projection is kept.
+    /// Creates a decoder of documents with these columns, which outputs those in `projection`.
     pub fn new(format: &Format, columns: &[Field], projection: &[usize]) -> Self {
         let values = match format {
             Format::Raw(options) => {
@@ -52,19 +52,19 @@ impl DocumentDecoder {
         }
     }
 
-    /// The same, where it has to be known of each document whether it can be read.
+    /// Enables validation per document, for callers that must know which document is malformed.
     pub fn checked(mut self) -> Self {
         self.is_checked = self.is_text;
         self
     }
 
-    /// Whether a document is a value as it is.
+    /// Whether the format is `raw`, in which a document is a single value.
     #[inline]
     pub fn is_raw(&self) -> bool {
         matches!(self.values, Values::Raw { .. })
     }
 
-    /// Appends the rows of a document, all or none, and tells how many there are.
+    /// Appends all rows of a document or none, and returns their number.
     pub fn push(&mut self, document: &[u8]) -> Result<usize, DocumentError> {
         match &mut self.values {
             Values::Raw { options, column, rows, .. } => {
@@ -106,7 +106,7 @@ impl DocumentDecoder {
         }
     }
 
-    /// Rows collected.
+    /// The number of buffered rows.
     #[inline]
     pub fn rows(&self) -> usize {
         match &self.values {
@@ -115,7 +115,7 @@ impl DocumentDecoder {
         }
     }
 
-    /// Forgets all but the first `rows` rows.
+    /// Discards all but the first `rows` rows.
     pub fn take_back(&mut self, rows: usize) {
         match &mut self.values {
             Values::Raw { column, rows: collected, .. } => {
@@ -126,13 +126,13 @@ impl DocumentDecoder {
         }
     }
 
-    /// Whether there is something to say of the documents since the last call of [`DocumentDecoder::take_doubts`].
+    /// Whether there are parse warnings since the last call of [`DocumentDecoder::take_doubts`].
     #[inline]
     pub fn has_doubts(&self) -> bool {
         !self.doubts.is_empty()
     }
 
-    /// What that is, each kind once.
+    /// Takes the pending parse warnings, at most one of each kind.
     pub fn take_doubts(&mut self) -> Vec<(ParseWarning, String)> {
         std::mem::take(&mut self.doubts)
     }
@@ -145,7 +145,7 @@ impl DocumentDecoder {
         }
     }
 
-    /// Malformed documents that were left out, and malformed fields that became NULL, since the last call.
+    /// The number of malformed documents skipped and malformed fields set to NULL since the last call.
     pub fn take_skipped(&mut self) -> u64 {
         match &mut self.values {
             Values::Raw { .. } => 0,
@@ -153,7 +153,7 @@ impl DocumentDecoder {
         }
     }
 
-    /// The rows collected: the projection, and the row kinds of a change log behind it.
+    /// Takes the buffered rows: the projected columns, followed by the row kinds for a changelog.
     pub fn finish(&mut self) -> OperatorResult<Vec<ArrayRef>> {
         match &mut self.values {
             Values::Raw { column, copies, rows, .. } => {

@@ -24,9 +24,9 @@ use crate::workbook::WorkbookEncoder;
 /// An output format for rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TextForm {
-    /// A line with the names, then a line per row. NULL is nothing, an empty text is `""`.
+    /// A header line, then one line per row. NULL is an empty field, and an empty string is `""`.
     Csv,
-    /// The same with tabs between the values.
+    /// Like CSV, but tab-separated.
     Tsv,
     /// CSV as Excel opens it where a number has a decimal comma: with `;` between the values, and a byte order mark.
     /// A string that Excel would evaluate as a formula gets a leading apostrophe.
@@ -39,7 +39,7 @@ pub enum TextForm {
     Parquet,
     /// A stream of Arrow's record batches.
     Arrow,
-    /// The same, with the kind of each row in a first column `op`.
+    /// An Arrow stream with the row kind in a first column `op`.
     ArrowChanges,
     /// A whole Arrow file.
     ArrowFile,
@@ -47,14 +47,14 @@ pub enum TextForm {
     Workbook,
 }
 
-/// A number as people write it, `124995000.0` and not `1.24995E8`.
+/// Formats a number in human-readable form: `124995000.0` instead of `1.24995E8`.
 pub fn plain_number(value: f64) -> String {
     let mut text = Vec::new();
     write_plain_f64(value, &mut text);
     String::from_utf8_lossy(&text).into_owned()
 }
 
-/// The columns of a table that has what is in batches of this schema; `None` in the place of one that no type of SQL holds.
+/// Converts an Arrow schema to table columns, with `None` for a field that has no SQL type.
 pub fn columns_of(schema: &Schema) -> Vec<Option<Field>> {
     let column =
         |field: &Arc<ArrowField>| Some(Field::new(field.name(), sql_type(field.data_type())?.into()));
@@ -76,7 +76,7 @@ enum RowEncoderKind {
     Arrow(Box<IpcEncoder>),
     #[cfg(feature = "xlsx")]
     Workbook(Box<WorkbookEncoder>),
-    /// The only ones that are shown with their kinds.
+    /// Changelog lines, which show the row kinds.
     Changes,
 }
 
@@ -84,7 +84,7 @@ impl RowEncoder {
     /// An encoder of rows with `columns`.
     ///
     /// # Errors
-    /// When the form has nothing for the type of a column.
+    /// When the format does not support a column's type.
     pub fn new(form: TextForm, columns: &[Field]) -> Result<Self, ConnectorError> {
         Self::with_formula_policy(form, columns, FormulaPolicy::Ignore)
     }
@@ -152,7 +152,7 @@ impl RowEncoder {
         })
     }
 
-    /// Appends what comes before the first row.
+    /// Appends the format's header.
     ///
     /// # Errors
     /// When the names cannot be written.
@@ -178,7 +178,7 @@ impl RowEncoder {
         }
     }
 
-    /// Appends all rows of a batch, which may have row kinds behind its columns.
+    /// Appends all rows of a batch, which may have a trailing row kind column.
     ///
     /// # Errors
     /// When a value has no text form.
@@ -203,7 +203,7 @@ impl RowEncoder {
         }
     }
 
-    /// Appends what comes behind the last row.
+    /// Appends the format's trailer.
     ///
     /// # Errors
     /// When a value could not be written.
@@ -226,13 +226,13 @@ pub struct JsonValues<'a> {
 
 impl<'a> JsonValues<'a> {
     /// # Errors
-    /// When JSON has no form for the type of a column.
+    /// When JSON cannot represent a column's type.
     pub fn check(columns: &[Field]) -> Result<(), ConnectorError> {
         json::check(columns)
     }
 
     /// # Errors
-    /// When an array is of no type of SQL.
+    /// When an array has no SQL type.
     pub fn new(arrays: &'a [ArrayRef]) -> OperatorResult<Self> {
         let options = JsonOptions {
             timestamps: TimestampFormat::Iso8601,
@@ -244,7 +244,7 @@ impl<'a> JsonValues<'a> {
         Ok(Self { columns, options })
     }
 
-    /// Appends those of one row.
+    /// Appends the values of one row.
     ///
     /// # Errors
     /// As [`Self::check`].
@@ -253,7 +253,7 @@ impl<'a> JsonValues<'a> {
     }
 }
 
-/// Numbers with a fraction as texts with a decimal comma.
+/// Converts fractional numbers to strings with a decimal comma.
 fn with_commas(batch: &RecordBatch) -> OperatorResult<RecordBatch> {
     let (mut fields, mut arrays) = (batch.schema().fields().to_vec(), batch.columns().to_vec());
     for (field, array) in fields.iter_mut().zip(&mut arrays) {
@@ -272,7 +272,7 @@ fn with_commas(batch: &RecordBatch) -> OperatorResult<RecordBatch> {
     Ok(RecordBatch::try_new(Arc::new(Schema::new(fields)), arrays)?)
 }
 
-/// A column as [`spelled`] gives it.
+/// The column's definition after conversion by [`spelled`].
 fn spelled_column(column: &Field) -> Field {
     match column.data_type.kind {
         TypeKind::IntervalDayTime | TypeKind::IntervalYearMonth | TypeKind::Bitmap => {
@@ -289,7 +289,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_null_is_no_empty_text_in_any_form() {
+    fn null_and_empty_string_differ_in_every_format() {
         let columns =
             [Field::new("n", TypeKind::BigInt.into()), Field::new("a \"text\"", DataType::string())];
         let schema = Schema::new(vec![

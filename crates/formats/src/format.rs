@@ -23,7 +23,7 @@ pub enum Format {
     Raw(raw::RawOptions),
     Changes(json::ChangeOptions),
     Log(log::LogOptions),
-    /// By the name of the format.
+    /// An Avro format, with its name.
     Avro(&'static str, avro::AvroOptions),
     Protobuf(protobuf::ProtobufOptions),
 }
@@ -31,7 +31,7 @@ pub enum Format {
 /// A format's name, options and factory. To add one, put it into [`FORMATS`].
 pub struct NamedFormat {
     pub name: &'static str,
-    /// By what follows the format's name and a dot.
+    /// The format's options, named without the `<format>.` prefix.
     pub options: &'static [&'static [OptionSpec]],
     create: fn(&'static str, &Options<'_>) -> Result<Format, ConnectorError>,
 }
@@ -68,7 +68,7 @@ pub const FORMATS: [NamedFormat; 15] = [
     NamedFormat {
         name: "parquet",
         options: &[parquet::OPTIONS],
-        // A file is read at several places, and not as records: see `FileFormat`.
+        // This format needs random access and is not record-oriented: see `FileFormat`.
         create: |name, _| Err(only_for_files(name)),
     },
     NamedFormat {
@@ -115,8 +115,8 @@ impl Format {
         (known.create)(known.name, options)
     }
 
-    /// The same for columns whose types were inferred: a value that its type would change is malformed.
-    /// `cuts_times`: but for the digits of a time that its column has no place for.
+    /// Configures the format for inferred types: a value that cannot be stored losslessly is malformed. With
+    /// `cuts_times`, a time may still be truncated to its column's precision.
     pub fn exact(mut self, cuts_times: bool) -> Self {
         match &mut self {
             Self::Csv(options) => (options.exact, options.cuts_times) = (true, cuts_times),
@@ -127,7 +127,7 @@ impl Format {
         self
     }
 
-    /// Its name.
+    /// The format's name.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Csv(_) => "csv",
@@ -140,7 +140,7 @@ impl Format {
         }
     }
 
-    /// Refuses columns of types that the format has no form for.
+    /// Rejects columns whose types the format cannot represent.
     pub fn check(&self, columns: &[Field]) -> Result<(), ConnectorError> {
         match self {
             Self::Csv(_) => csv::check(columns),
@@ -152,7 +152,7 @@ impl Format {
         }
     }
 
-    /// A decoder of records with these columns, of which the projection is kept.
+    /// Creates a decoder of records with these columns, which outputs those in `projection`.
     pub fn decoder(&self, columns: &[Field], projection: &[usize]) -> Box<dyn Decoder> {
         match self {
             Self::Csv(options) => Box::new(csv::CsvDecoder::new(options.clone(), columns, projection)),
@@ -176,12 +176,12 @@ impl Format {
             Self::Avro(_, options) => Box::new(avro::AvroEncoder::new(options.clone(), columns)),
             Self::Protobuf(options) => Box::new(protobuf::ProtobufEncoder::new(options, columns)),
             Self::Changes(options) => Box::new(json::ChangeEncoder::new(options.clone(), columns)),
-            // Nobody writes a log: see `check_written`.
+            // Log formats are read-only: see `check_written`.
             Self::Log(_) => Box::new(json::JsonEncoder::new(json::JsonOptions::default(), columns)),
         }
     }
 
-    /// Refuses to write what is only read.
+    /// Rejects formats and options that can only be read.
     pub fn check_written(&self) -> Result<(), ConnectorError> {
         let what = match self {
             Self::Log(options) => format!("the format '{}'", options.name),
@@ -207,7 +207,7 @@ impl Format {
         Err(ConnectorError::invalid(format!("{what} is read-only: declare another table to write to")))
     }
 
-    /// Lets it give what it knows of a record beside the row, as a column behind the others: that of the number returned.
+    /// Adds a metadata column after the physical columns, and returns its index among the metadata columns.
     pub fn add_metadata(&mut self, column: &MetadataColumn, key: &str) -> Result<usize, ConnectorError> {
         let known = match self {
             Self::Changes(options) => options.add_metadata(key, &column.name),
@@ -223,7 +223,7 @@ impl Format {
         })
     }
 
-    /// Refuses to put records elsewhere, as `option` says, of which the format itself makes something.
+    /// Rejects the dead-letter `option` if the format handles malformed records itself.
     pub fn check_dead_letters(&self, option: &str) -> Result<(), ConnectorError> {
         let ignores = match self {
             Self::Csv(options) => options.ignore_parse_errors,
@@ -246,7 +246,7 @@ impl Format {
     pub fn hides_line_ends(&self) -> [Option<u8>; 2] {
         match self {
             Self::Csv(options) => [options.quote, options.escape],
-            // Any may be within a record.
+            // Any line end may be within a record.
             Self::Json(options) if options.multi_line => [Some(b'{'), None],
             Self::Json(_)
             | Self::Raw(_)
@@ -257,7 +257,7 @@ impl Format {
         }
     }
 
-    /// What it reads of a file with these columns.
+    /// How the format reads a file with these columns.
     pub fn content(&self, columns: &[Field]) -> Content {
         let is_binary =
             |column: &Field| matches!(column.data_type.kind, TypeKind::Binary(_) | TypeKind::Varbinary(_));
@@ -310,7 +310,7 @@ impl FileFormat {
         }
     }
 
-    /// Its name.
+    /// The format's name.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Records(format) => format.name(),
@@ -371,10 +371,10 @@ pub enum FileEncoder {
 }
 
 impl FileEncoder {
-    /// Appends what can be written already of the rows so far.
+    /// Encodes a batch, and appends the output that is complete so far.
     ///
     /// # Errors
-    /// When a value has no form in the file.
+    /// When the format cannot represent a value.
     pub fn encode(&mut self, batch: &RecordBatch, out: &mut Vec<u8>) -> OperatorResult<()> {
         match self {
             Self::Records(encoder) => encoder.encode(batch, out),
@@ -392,7 +392,7 @@ impl FileEncoder {
         }
     }
 
-    /// Appends all that is missing of the file. What comes next is the start of another one.
+    /// Appends the rest of the file. The next rows start a new file.
     ///
     /// # Errors
     /// As for [`FileEncoder::encode`].
@@ -405,7 +405,7 @@ impl FileEncoder {
     }
 }
 
-/// Whether rows of the format of that name are updated and deleted.
+/// Whether the named format is a changelog format, with updates and deletes.
 pub fn is_change_log(name: &str) -> bool {
     json::CHANGE_LOGS.contains(&name)
 }

@@ -28,7 +28,7 @@ const LAST_DAY: i64 = 2_932_896;
 /// How to handle a time outside the column type's range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum InfinityMode {
-    /// The last or the first one that it holds.
+    /// Clamp it to the type's minimum or maximum.
     #[default]
     Limit,
     Null,
@@ -40,9 +40,9 @@ pub enum InfinityMode {
 enum ParsedTime {
     /// Days since 1970, and nanoseconds of the day.
     Time(i64, i64),
-    /// Later than all others.
+    /// Positive infinity.
     Last,
-    /// Earlier than all others.
+    /// Negative infinity.
     First,
 }
 
@@ -56,7 +56,7 @@ impl InfinityMode {
         }
     }
 
-    /// Appends a value whose text does not have the usual form. False: it is none, or the job is to end by it.
+    /// Appends a value in a database-specific notation. Returns false if it is invalid, or must fail the job.
     #[cold]
     pub fn push(self, column: &mut Column, name: &str, text: &[u8]) -> bool {
         if matches!(column, Column::Decimal { .. } | Column::Double(_)) {
@@ -104,7 +104,7 @@ impl InfinityMode {
     }
 }
 
-/// The number in `-$1,234.50`, as PostgreSQL's Java driver finds it.
+/// Extracts the number from a money amount such as `-$1,234.50`, as PostgreSQL's JDBC driver does.
 fn amount(text: &[u8]) -> Option<Vec<u8>> {
     let (sign, digits) = match text {
         [b'$', digits @ ..] => (None, digits),
@@ -114,7 +114,7 @@ fn amount(text: &[u8]) -> Option<Vec<u8>> {
     Some(sign.into_iter().chain(digits.iter().copied().filter(|byte| *byte != b',')).collect())
 }
 
-/// The last or the first time that a column's type holds.
+/// The maximum or minimum time of a column's type.
 fn limit(column: &Column, is_last: bool) -> i64 {
     match (column, is_last) {
         (Column::Timestamp { per_second, .. }, true) => {
@@ -153,7 +153,7 @@ fn read(text: &[u8]) -> Option<ParsedTime> {
     if parts.next().is_some() || year == 0 || !(1..=12).contains(&month) || !(1..=31).contains(&day) {
         return None;
     }
-    // The year before the first is year 0.
+    // 1 BC is year 0.
     let year = if is_before_christ { 1 - year } else { year };
     Some(ParsedTime::Time(days_from_civil(year, month as u32, day as u32), nanos))
 }
@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_are_read_as_postgresql_writes_them() {
+    fn postgresql_time_notations_are_parsed() {
         assert_eq!(read(b"infinityZ"), Some(ParsedTime::Last));
         assert_eq!(read(b"-infinity"), Some(ParsedTime::First));
         assert_eq!(read(b"0001-01-01"), Some(ParsedTime::Time(FIRST_DAY, 0)));
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn amounts_of_money_are_numbers() {
+    fn money_amounts_are_parsed_as_numbers() {
         let mut column = Column::new(&TypeKind::Decimal { precision: 10, scale: 2 }.into());
         assert!(InfinityMode::Fail.push(&mut column, "c", b"-$1,234.50"));
         assert!(InfinityMode::Fail.push(&mut column, "c", b"$0.05"));
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_type_does_not_hold_becomes_its_limit_or_null_or_is_an_error() {
+    fn out_of_range_time_is_clamped_set_to_null_or_rejected() {
         let read = |kind: TypeKind, infinity: InfinityMode, text: &[u8]| {
             let mut column = Column::new(&kind.into());
             infinity.push(&mut column, "c", text).then(|| match &column {

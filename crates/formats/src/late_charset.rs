@@ -6,7 +6,7 @@ use streamkeeper_text::{Charset, CharsetReader};
 use super::column::{Bytes, Column};
 use crate::codec::{ParseWarning, ParseWarnings, RecordError};
 
-/// Makes Unicode of such values, each by itself. For tables that nobody has declared.
+/// Converts each non-UTF-8 value of a column to UTF-8. Used for inferred tables.
 pub(super) fn mend(column: &mut Column, known: &mut Option<Charset>, doubts: &mut ParseWarnings) {
     let Column::Text(texts) = column else { return };
     if std::str::from_utf8(&texts.values).is_ok() {
@@ -25,7 +25,7 @@ pub(super) fn mend(column: &mut Column, known: &mut Option<Charset>, doubts: &mu
             return out.extend_from_slice(value);
         }
         text.clear();
-        // It reads from memory.
+        // Reading from memory cannot fail.
         let _ = std::io::Read::read_to_end(&mut CharsetReader::new(value, charset), &mut text);
         out.extend_from_slice(&text);
     });
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_of_older_programs_become_unicode_and_others_stay() {
+    fn legacy_charset_values_are_converted_and_utf8_is_unchanged() {
         let mut column = Column::new(&DataType::string());
         let Column::Text(texts) = &mut column else { panic!() };
         [&b"M\xfcnchner Stra\xdfe"[..], "Zürich".as_bytes(), b"Ulm", b""]

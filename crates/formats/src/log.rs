@@ -90,7 +90,7 @@ pub(crate) fn columns(name: &str) -> Vec<Field> {
     known.iter().map(column).collect()
 }
 
-/// Refuses columns that a log does not have, or has of another kind.
+/// Rejects columns that the log format lacks, or that have the wrong type.
 pub(crate) fn check(options: LogOptions, columns: &[Field]) -> Result<(), ConnectorError> {
     let known = self::columns(options.name);
     for column in columns {
@@ -124,7 +124,7 @@ pub(crate) fn check(options: LogOptions, columns: &[Field]) -> Result<(), Connec
 struct Line<'a>(&'a [u8]);
 
 impl<'a> Line<'a> {
-    /// Up to a byte, which is passed.
+    /// Returns the bytes before `end`, and consumes `end` too.
     fn until(&mut self, end: u8) -> Option<&'a [u8]> {
         let at = memchr::memchr(end, self.0)?;
         let (taken, rest) = self.0.split_at(at);
@@ -132,12 +132,12 @@ impl<'a> Line<'a> {
         Some(taken)
     }
 
-    /// Up to the next blank, or the end.
+    /// Reads up to the next space or the end of the line.
     fn word(&mut self) -> &'a [u8] {
         self.until(b' ').unwrap_or_else(|| std::mem::take(&mut self.0))
     }
 
-    /// A text in quotes, within which a quote has a backslash before it, and the blank behind it.
+    /// Reads a quoted string with backslash-escaped quotes, and the space after it.
     fn quoted(&mut self) -> Option<&'a [u8]> {
         let text = self.0.strip_prefix(b"\"")?;
         let is_end =
@@ -153,14 +153,14 @@ fn access(line: &[u8]) -> Option<Vec<&[u8]>> {
     let mut line = Line(line);
     let address = line.word();
     let before = line.until(b'[')?;
-    // Behind the identity, which nobody has; a name may have blanks.
+    // The user follows the unused identity field, and may contain spaces.
     let user = before.trim_ascii().splitn(2, |byte| *byte == b' ').nth(1)?;
     let time = line.until(b']')?;
     line.0 = line.0.strip_prefix(b" ")?;
     let request = line.quoted()?;
     let mut parts = request.splitn(3, |byte| *byte == b' ');
     let (method, path) = (parts.next().unwrap_or_default(), parts.next());
-    // What is no request of HTTP has no method.
+    // An invalid HTTP request line has no method.
     let method = if path.is_some() { method } else { b"-" };
     let (status, bytes) = (line.word(), line.word());
     let referer = line.quoted().unwrap_or(b"-");
@@ -202,7 +202,7 @@ fn syslog(line: &[u8]) -> Option<Vec<&[u8]>> {
             message.strip_prefix(b"\xef\xbb\xbf").unwrap_or(message),
         ]);
     }
-    // The time of older ones has three words, of which the second may be a digit behind two blanks.
+    // The legacy timestamp has three words, and pads a single-digit day with a space.
     let time = if rest.0.first()?.is_ascii_digit() { rest.word() } else { rest.0.get(..15)? };
     if !time[0].is_ascii_digit() {
         rest.0 = rest.0[15..].strip_prefix(b" ")?;
@@ -218,7 +218,7 @@ fn syslog(line: &[u8]) -> Option<Vec<&[u8]>> {
     Some(vec![time, host, program, pid, message])
 }
 
-/// `20/Dec/2025:00:00:01 +0100` in the usual order.
+/// Normalizes an access log timestamp such as `20/Dec/2025:00:00:01 +0100`.
 fn of_access(text: &[u8]) -> Option<Vec<u8>> {
     let mut text = text.to_vec();
     *text.get_mut(11).filter(|byte| **byte == b':')? = b' ';
@@ -227,12 +227,12 @@ fn of_access(text: &[u8]) -> Option<Vec<u8>> {
 
 pub(crate) struct LogDecoder {
     options: LogOptions,
-    /// For each column, which part of a line it has.
+    /// Each column's builder, with the index of its part of the line.
     columns: Vec<(usize, Column)>,
     schema: SchemaRef,
     rows: usize,
     skipped: u64,
-    /// Of times that do not say it.
+    /// The year for timestamps that have none.
     year: i64,
 }
 
@@ -253,7 +253,7 @@ impl LogDecoder {
         }
     }
 
-    /// Appends a row, or says what is wrong.
+    /// Parses a line and appends its row.
     fn line(&mut self, line: &[u8]) -> Result<(), String> {
         let (parts, form) = match self.options.is_syslog() {
             true => (syslog(line), "TIME HOST PROGRAM[PID]: MESSAGE"),
@@ -282,7 +282,7 @@ impl LogDecoder {
                     });
                     value.map(|value| values.values.push(value)).is_some()
                 }
-                // A program's place may have a text where its number is usual.
+                // The process id field may hold text instead of a number.
                 numbers => {
                     numbers.push_number(text) || {
                         numbers.push_null();
@@ -298,7 +298,7 @@ impl LogDecoder {
     }
 }
 
-/// `Dec  2 10:00:00`, in this year or, if that would be far ahead, in the last one.
+/// Parses `Dec  2 10:00:00` in `year`, or in the previous year if it would be far in the future.
 fn of_year(text: &[u8], year: i64) -> Option<(i64, Option<i64>, bool)> {
     let text = std::str::from_utf8(text).ok()?;
     let (date, time) = (text.get(..6)?.trim(), text.get(7..)?);
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_of_web_servers() {
+    fn access_log_lines_are_parsed_into_columns() {
         let combined = br#"203.0.113.1 - Ann Lee [20/Dec/2025:00:00:01 +0100] "GET /a?b=\"c\" HTTP/1.1" 200 512 "-" "Mozilla/5.0 (X11; Linux)""#;
         assert_eq!(
             texts(access(combined)),
@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_of_syslog() {
+    fn syslog_lines_are_parsed_into_columns() {
         assert_eq!(
             texts(syslog(b"Dec  2 10:00:00 web app[12]: it is: done")),
             "Dec  2 10:00:00|web|app|12|it is: done"

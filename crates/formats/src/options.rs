@@ -17,14 +17,14 @@ use crate::warnings::Warnings;
 pub struct Options<'a> {
     connector: &'a str,
     table: &'a str,
-    /// What that is the name of.
+    /// What `connector` names in messages: a connector or a provider.
     noun: &'static str,
     given: &'a BTreeMap<String, String>,
-    /// What stands before each name.
+    /// The prefix of each option name.
     prefix: String,
     known: Rc<RefCell<KnownOptions>>,
     warnings: Warnings,
-    /// What relative paths are relative to.
+    /// The base directory of relative paths.
     base_dir: &'a Path,
 }
 
@@ -38,7 +38,7 @@ pub enum TableUsage {
 }
 
 impl TableUsage {
-    /// Whether an option can matter to it, by how its name begins.
+    /// Whether an option applies to this usage, judging by its prefix.
     fn concerns(self, name: &str) -> bool {
         match name.split('.').next() {
             Some("scan" | "source") => self == Self::Scan,
@@ -51,9 +51,9 @@ impl TableUsage {
 
 #[derive(Default)]
 struct KnownOptions {
-    /// The names that were asked for.
+    /// The option names that were read.
     asked: BTreeSet<String>,
-    /// Those that exist, with what stands before them here.
+    /// The declared options, with their prefixes.
     declared: Vec<(String, &'static [OptionSpec])>,
 }
 
@@ -65,7 +65,8 @@ impl KnownOptions {
         self.declared.iter().any(is_in)
     }
 
-    /// What stands for many names is known only if somebody has asked for it: `fields.nmae.kind` is a mistake.
+    /// Whether an option is known. One that matches a wildcard must have been read, so that the typo in
+    /// `fields.nmae.kind` is detected.
     fn knows(&self, name: &str) -> bool {
         name == "connector"
             || self.asked.contains(name)
@@ -95,24 +96,25 @@ impl<'a> Options<'a> {
         Self { noun: "model", ..Self::new(model, provider, given) }
     }
 
-    /// The same, with what a person should know of them going to `warnings`.
+    /// Sends warnings about the options to `warnings`.
     #[doc(hidden)]
     pub fn with_warnings(self, warnings: Warnings) -> Self {
         Self { warnings, ..self }
     }
 
-    /// The same, with relative paths beginning at `base_dir`.
+    /// Resolves relative paths against `base_dir`.
     #[doc(hidden)]
     pub fn with_base_dir(self, base_dir: &'a Path) -> Self {
         Self { base_dir, ..self }
     }
 
-    /// Says something of the table that a person should know, though it is no error. It is told once for each statement.
+    /// Adds a warning about the table. It is reported once per statement.
     pub fn warn(&self, text: impl std::fmt::Display) {
         self.warnings.add(format!("table `{}`: {text}", self.table));
     }
 
-    /// Says that an option changes nothing, if it was given. For those that are [declared](Kind::Ignored) so this is done.
+    /// Warns that an option has no effect, if it is set. Options [declared as ignored](Kind::Ignored) need no
+    /// such call.
     pub fn warn_ignored(&self, name: &str) {
         let name = format!("{}{name}", self.prefix);
         if self.given.contains_key(&name) {
@@ -120,14 +122,14 @@ impl<'a> Options<'a> {
         }
     }
 
-    /// Says which options change nothing, of those that are for what is done with the table.
+    /// Warns about the ignored options that apply to this usage of the table.
     #[doc(hidden)]
     pub fn warn_of_ignored(&self, using: TableUsage) {
         let known = self.known.borrow();
         let is_ignored = |(name, value): &(&String, &String)| {
             let mut declared = known.declared.iter().filter_map(|(begin, list)| {
                 let rest = name.strip_prefix(begin.as_str())?;
-                // What has a name of its own comes before what begins as many do.
+                // An exact name takes precedence over a wildcard.
                 list.iter().filter(|option| option.is(rest)).min_by_key(|option| option.name != rest)
             });
             let is_told = |option: &OptionSpec| {
@@ -140,30 +142,31 @@ impl<'a> Options<'a> {
         }
     }
 
-    /// Says which options there are, whoever reads them: those of the other direction are no mistake. Each has `begin` before its name.
+    /// Declares the valid options, each prefixed with `begin`. They need not be read, so a source accepts
+    /// sink options and vice versa.
     #[doc(hidden)]
     pub fn declare(&self, begin: &str, lists: &'static [&'static [OptionSpec]]) {
         let begin = format!("{}{begin}", self.prefix);
         self.known.borrow_mut().declared.extend(lists.iter().map(|list| (begin.clone(), *list)));
     }
 
-    /// Those that begin with `prefix`, by what follows it.
+    /// A view of the options that start with `prefix`, named without it.
     pub fn within(&self, prefix: &str) -> Self {
         let prefix = format!("{}{prefix}", self.prefix);
         Self { prefix, known: self.known.clone(), warnings: self.warnings.clone(), ..*self }
     }
 
-    /// What stands before each name.
+    /// The prefix of each option name.
     pub fn prefix(&self) -> &str {
         &self.prefix
     }
 
-    /// The text of an option, whatever stands before the others.
+    /// Looks up an option by its full name, ignoring the prefix.
     pub fn whole(&self, name: &str) -> Option<&'a str> {
         self.given.get(name).map(String::as_str)
     }
 
-    /// All of them, with their values: for whom else they are for.
+    /// All options under the prefix, with their values, to pass on to another component.
     pub fn rest(&self) -> BTreeMap<String, String> {
         let of_prefix = |(name, value): (&String, &String)| {
             let rest = name.strip_prefix(&self.prefix)?;
@@ -173,7 +176,7 @@ impl<'a> Options<'a> {
         self.given.iter().filter_map(of_prefix).collect()
     }
 
-    /// Whether they are those of this connector.
+    /// Whether the options belong to this connector.
     pub fn is_of(&self, connector: &str) -> bool {
         self.connector == connector
     }
@@ -186,7 +189,7 @@ impl<'a> Options<'a> {
         value
     }
 
-    /// A file of this machine, if it was given.
+    /// A local path option, resolved against the base directory.
     pub fn path(&self, name: &str) -> Option<PathBuf> {
         self.get(name).map(|path| self.base_dir.join(path))
     }
@@ -194,7 +197,7 @@ impl<'a> Options<'a> {
     /// An option that must be given.
     ///
     /// # Errors
-    /// When it is not so.
+    /// When the option is missing.
     pub fn required(&self, name: &str) -> Result<&'a str, ConnectorError> {
         self.get(name).ok_or_else(|| {
             ConnectorError::invalid(format!(
@@ -204,7 +207,7 @@ impl<'a> Options<'a> {
         })
     }
 
-    /// That an option's value is not what is expected.
+    /// The error for an invalid option value.
     pub fn invalid(&self, name: &str, value: &str, expected: &str) -> ConnectorError {
         let value = shown(name, value);
         ConnectorError::invalid(format!(
@@ -213,10 +216,10 @@ impl<'a> Options<'a> {
         ))
     }
 
-    /// `true` or `false`.
+    /// Parses a boolean option.
     ///
     /// # Errors
-    /// When it is not so.
+    /// When the value is neither `true` nor `false`.
     pub fn bool(&self, name: &str, default: bool) -> Result<bool, ConnectorError> {
         match self.get(name) {
             None => Ok(default),
@@ -229,7 +232,7 @@ impl<'a> Options<'a> {
     /// A number, if it was given.
     ///
     /// # Errors
-    /// When it is not so.
+    /// When the value is not a valid number.
     pub fn number<T: std::str::FromStr>(&self, name: &str) -> Result<Option<T>, ConnectorError> {
         self.get(name)
             .map(|text| text.trim().parse().map_err(|_| self.invalid(name, text, "a number in range")))
@@ -239,7 +242,7 @@ impl<'a> Options<'a> {
     /// A single ASCII character; Flink's escapes such as `\t` are understood.
     ///
     /// # Errors
-    /// When it is not so.
+    /// When the value is not a single ASCII character.
     pub fn character(&self, name: &str, default: Option<u8>) -> Result<Option<u8>, ConnectorError> {
         let Some(text) = self.get(name) else { return Ok(default) };
         let unescaped = match text {
@@ -256,7 +259,7 @@ impl<'a> Options<'a> {
     /// A duration in Flink's form: `30 min`, `1s`, `500`.
     ///
     /// # Errors
-    /// When it is not so.
+    /// When the value is not a valid duration.
     pub fn duration(&self, name: &str, default: Duration) -> Result<Duration, ConnectorError> {
         let Some(text) = self.get(name) else { return Ok(default) };
         parse_duration(text).ok_or_else(|| self.invalid(name, text, "a duration such as '30 min'"))
@@ -265,16 +268,16 @@ impl<'a> Options<'a> {
     /// Bytes, in Flink's form: `128MB`, `1 kb`, `4096`.
     ///
     /// # Errors
-    /// When it is not so.
+    /// When the value is not a valid size.
     pub fn memory_size(&self, name: &str, default: u64) -> Result<u64, ConnectorError> {
         let Some(text) = self.get(name) else { return Ok(default) };
         parse_memory_size(text).map_err(|_| self.invalid(name, text, "a size such as '128MB'"))
     }
 
-    /// Refuses an option that exists, but whose effect is not there yet.
+    /// Rejects an option that is known but not implemented.
     ///
     /// # Errors
-    /// When it is not so.
+    /// When the option is set.
     pub fn refuse(&self, name: &str, why: &str) -> Result<(), ConnectorError> {
         match self.given.get(name) {
             None => Ok(()),
@@ -285,10 +288,10 @@ impl<'a> Options<'a> {
         }
     }
 
-    /// Refuses what nobody asked for.
+    /// Rejects unknown options.
     ///
     /// # Errors
-    /// When it is not so.
+    /// When an unknown option is set.
     pub fn finish(&self) -> Result<(), ConnectorError> {
         let known = self.known.borrow();
         debug_assert!(
@@ -357,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn options_that_change_nothing_are_told_to_whom_they_could_matter() {
+    fn ignored_options_warn_only_if_they_apply_to_the_usage() {
         const OPTIONS: &[OptionSpec] = &[
             text("*", "", ""),
             ignored("sink.parallelism"),
@@ -384,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn leftover_options_are_refused_with_a_list_of_what_there_is() {
+    fn unknown_options_are_rejected_with_a_list_of_supported_ones() {
         let given = BTreeMap::from([("connector".into(), "print".into()), ("prnt".into(), "x".into())]);
         let options = Options::new("t", "print", &given);
         options.get("print-identifier");

@@ -190,7 +190,7 @@ fn write_value(cells: &TypedArray<'_>, row: usize, out: &mut Vec<u8>) {
             let (days, nanos) = from_epoch(values[row], *per_second);
             write_date(days, out);
             out.push(b'T');
-            // An `Instant` always shows its seconds, a `LocalDateTime` only when there are some.
+            // An `Instant` always shows its seconds, a `LocalDateTime` only if they are not zero.
             write_java_time(nanos, *zoned, out);
             if *zoned {
                 out.push(b'Z');
@@ -229,8 +229,8 @@ fn write_value(cells: &TypedArray<'_>, row: usize, out: &mut Vec<u8>) {
     }
 }
 
-/// The entries of a map in the order in which a `java.util.HashMap` is read, which is what Flink prints. Of other keys than texts, numbers
-/// and booleans they stay as they are.
+/// A map's entries in the iteration order of `java.util.HashMap`, as Flink prints them. The order is
+/// unchanged unless the keys are strings, numbers or booleans.
 fn hash_order(keys: &TypedArray<'_>, entries: &EntryRange) -> impl Iterator<Item = usize> {
     let EntryRange { all: entries, null_key } = entries.clone();
     let mut buckets = 16_u32;

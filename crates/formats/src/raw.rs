@@ -56,13 +56,13 @@ impl RawOptions {
         Ok(Self { charset, has_lines: options.is_of("filesystem"), is_little_endian, exact: false })
     }
 
-    /// Of lines of UTF-8.
+    /// The options for UTF-8 lines.
     pub fn of_lines() -> Self {
         Self { charset: Charset::UTF_8, has_lines: true, is_little_endian: false, exact: false }
     }
 }
 
-/// Refuses all but one column, and numbers in lines.
+/// Requires exactly one column, which must not be numeric if the values are lines.
 pub(crate) fn check(options: &RawOptions, columns: &[Field]) -> Result<(), ConnectorError> {
     let [column] = columns else {
         return Err(ConnectorError::invalid(format!(
@@ -88,7 +88,7 @@ pub(crate) fn check(options: &RawOptions, columns: &[Field]) -> Result<(), Conne
     }
 }
 
-/// Appends the value that a message is.
+/// Appends a message as one value.
 pub(super) fn push(column: &mut Column, message: &[u8], options: &RawOptions) -> Result<(), String> {
     macro_rules! number {
         ($column:expr, $type:ty, $name:literal) => {{
@@ -107,7 +107,7 @@ pub(super) fn push(column: &mut Column, message: &[u8], options: &RawOptions) ->
         }};
     }
     match column {
-        // What is no UTF-8 becomes U+FFFD, as it does where Flink makes a string of bytes.
+        // Invalid UTF-8 becomes U+FFFD, as when Flink converts bytes to a string.
         Column::Text(c) => c.push(String::from_utf8_lossy(message).as_bytes()),
         Column::Binary(c) => c.push(message),
         Column::Boolean(c) => match message {
@@ -127,7 +127,7 @@ pub(super) fn push(column: &mut Column, message: &[u8], options: &RawOptions) ->
 
 pub(crate) struct RawDecoder {
     exact: bool,
-    /// That of lines which are no Unicode, once there was one.
+    /// The charset of non-Unicode lines, once one has been seen.
     charset: Option<Charset>,
     doubts: ParseWarnings,
     column: Option<Column>,
@@ -269,7 +269,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_is_read_from_the_bytes_that_it_is_written_as() {
+    fn numbers_round_trip_through_raw_bytes() {
         for (is_little_endian, bytes) in [(false, [0, 0, 1, 2]), (true, [2, 1, 0, 0])] {
             let options = RawOptions { has_lines: false, is_little_endian, ..RawOptions::of_lines() };
             let data_type = DataType::from(TypeKind::Int);

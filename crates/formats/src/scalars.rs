@@ -80,7 +80,7 @@ impl Number {
         })
     }
 
-    /// The same with the fraction, if there is one.
+    /// Parses the sign, the integer part and an optional fraction.
     #[inline(always)]
     fn parse(bytes: &[u8], at: usize) -> Option<Self> {
         let whole = Self::whole(bytes, at)?;
@@ -187,7 +187,7 @@ pub(crate) type LatestMinute = Option<([u8; 16], i64)>;
 /// The timestamps that a table's options allow.
 #[derive(Clone, Copy)]
 pub(crate) struct TimestampSyntax {
-    /// What may stand between the date and the time.
+    /// The accepted separators between the date and the time.
     pub(crate) separators: [u8; 2],
     /// The fraction may have more digits than the column.
     pub(crate) may_truncate: bool,
@@ -245,7 +245,7 @@ impl TimestampSyntax {
         if zoned && *bytes.get(end)? != b'Z' {
             return None;
         }
-        // The general parser decides on the first day of the range.
+        // Leave the first day of the representable range to the general parser.
         let day_before = (seconds - 86_400).checked_mul(per_second)?;
         Some((day_before.checked_add(86_400 * per_second + fraction)?, end + usize::from(zoned)))
     }
@@ -270,7 +270,7 @@ mod tests {
     use crate::value_types::calendar_date;
 
     #[test]
-    fn dates_are_those_of_the_calendar() {
+    fn only_valid_calendar_dates_are_parsed() {
         for year in (1..=9999).step_by(97).chain([1600, 1900, 1969, 1970, 2000, 2024, 2100, 9999]) {
             for (month, day) in (0..=13).flat_map(|month| [0, 1, 28, 29, 30, 31, 32].map(|day| (month, day)))
             {

@@ -6,7 +6,7 @@ pub(crate) fn mismatch(found: &str) -> String {
     format!("it is {found}, which cannot be converted to the column's type")
 }
 
-/// Appends a whole number, which may be a time in ticks of which a second has so many. A DATE is in days.
+/// Appends an integer, or a time with `ticks` per second. A DATE is in days.
 pub(crate) fn push_integer(column: &mut Column, value: i64, ticks: Option<i64>) -> Result<(), String> {
     let out_of_range = || format!("{value} is out of the column's range");
     match column {
@@ -40,14 +40,14 @@ pub(crate) fn push_integer(column: &mut Column, value: i64, ticks: Option<i64>) 
     Ok(())
 }
 
-/// Appends the number that is so many of 10^-`scale`, in two's complement, its highest byte first.
+/// Appends a decimal from its `scale` and its unscaled value in big-endian two's complement.
 pub(crate) fn push_decimal(column: &mut Column, bytes: &[u8], scale: i64) -> Result<(), String> {
     if bytes.len() > 16 {
         return Err("a decimal has more than 16 bytes".into());
     }
     let sign = if bytes.first().is_some_and(|byte| *byte >= 0x80) { -1 } else { 0 };
     let unscaled = bytes.iter().fold(sign, |value: i128, byte| value << 8 | i128::from(*byte));
-    // Its text is brought to the column's scale, or is NULL there.
+    // Parsing the text rescales it to the column, or yields NULL on overflow.
     if column.push_number(format!("{unscaled}E{}", -scale).as_bytes()) {
         Ok(())
     } else {

@@ -20,10 +20,10 @@ const BIGINT: Types = 1 << 1;
 const DOUBLE: Types = 1 << 2;
 const DECIMAL: Types = 1 << 3;
 const DATE: Types = 1 << 4;
-/// With a blank between date and time, as SQL writes it.
+/// A SQL timestamp, with a space between date and time.
 const TIMESTAMP: Types = 1 << 5;
 const TIMESTAMP_LTZ: Types = 1 << 6;
-/// With a `T` between them.
+/// An ISO 8601 timestamp, with a `T` between date and time.
 const ISO_TIMESTAMP: Types = 1 << 7;
 const ISO_TIMESTAMP_LTZ: Types = 1 << 8;
 
@@ -49,9 +49,9 @@ pub(crate) enum ValueContext {
 /// The timestamp format of a JSON file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum JsonTimestampFormat {
-    /// All in one of the forms of Flink.
+    /// All timestamps use this one of Flink's formats.
     As(TimestampFormat),
-    /// Each in its own, or with an offset.
+    /// The formats are mixed, or have an offset.
     Any,
 }
 
@@ -59,12 +59,13 @@ pub(crate) enum JsonTimestampFormat {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct TypeCandidates {
     types: Types,
-    /// The same if times are read in any form.
+    /// The candidate types if times may have any notation.
     any_form: Types,
     any: bool,
-    /// What its numbers count. Those of two currencies have no sum.
+    /// The unit of the numbers. Amounts in different currencies cannot be summed.
     unit: Option<Unit>,
-    /// Most digits before and after the point of a number, and after that of a time.
+    /// The maximum number of integer digits. The next fields are the maximum fractional digits of numbers and
+    /// of times.
     whole: usize,
     scale: usize,
     fraction: usize,
@@ -117,7 +118,7 @@ impl TypeCandidates {
         self.has_distant_date |= found.days.abs() > NANOSECOND_RANGE_DAYS;
     }
 
-    /// The same for a field of CSV whose numbers and dates are written so; `plain` is a buffer.
+    /// Adds a CSV field in the notation `written`. `plain` is a buffer.
     pub(crate) fn add_written(&mut self, text: &[u8], written: Notation, plain: &mut Vec<u8>) {
         if self.types == 0 || written.decimal.is_some() && notation::is_dash(text) {
             return;
@@ -132,7 +133,7 @@ impl TypeCandidates {
         self.measure(&found);
     }
 
-    /// How its times are written, if it holds times: in the SQL form, in the ISO form, in some form.
+    /// Whether the column holds times in the SQL format, in the ISO format, and in any notation.
     pub(crate) fn times(&self) -> [bool; 3] {
         const SQL: Types = TIMESTAMP | TIMESTAMP_LTZ;
         const ISO: Types = ISO_TIMESTAMP | ISO_TIMESTAMP_LTZ;
@@ -141,7 +142,7 @@ impl TypeCandidates {
         [has(self.types & SQL), has(self.types & ISO), any_form]
     }
 
-    /// The type of a column of JSON whose times are written so.
+    /// The type of a JSON column, given the file's timestamp format.
     pub(crate) fn json_type(&self, times: JsonTimestampFormat) -> DataType {
         match times {
             JsonTimestampFormat::As(format) => self.data_type(format),
@@ -152,7 +153,7 @@ impl TypeCandidates {
         }
     }
 
-    /// The type of a column whose times are written in this form; STRING if nothing else holds all of it.
+    /// The column's type, given the timestamp format; STRING if no other type holds all values.
     pub(crate) fn data_type(&self, times: TimestampFormat) -> DataType {
         let (timestamp, instant) = match times {
             TimestampFormat::Sql => (TIMESTAMP, TIMESTAMP_LTZ),
@@ -162,7 +163,7 @@ impl TypeCandidates {
         let precision = match self.fraction {
             0..=3 => 3,
             4..=6 => 6,
-            // No unit holds both. The decoder warns if it has to drop a digit.
+            // No unit holds both distant dates and nanoseconds. The decoder warns if it has to drop a digit.
             _ if self.has_distant_date => 6,
             _ => 9,
         };
@@ -186,12 +187,12 @@ impl TypeCandidates {
         kind.into()
     }
 
-    /// Whether a text is of the type that the others have in common, and that is not STRING.
+    /// Whether the column has values, and their common type is not STRING.
     pub(crate) fn is_typed(&self) -> bool {
         self.any && self.types != 0
     }
 
-    /// Whether a text has one of the types that the others have in common.
+    /// Whether a text matches one of the candidate types.
     pub(crate) fn takes(&self, text: &[u8], written: Notation) -> bool {
         let found =
             written_types(text, written, &mut Vec::new()).map_or_else(|| types_of(text), |(found, _)| found);
@@ -203,7 +204,7 @@ impl TypeCandidates {
         self.types == 0
     }
 
-    /// Whether there was any text.
+    /// Whether any value was added.
     pub(crate) fn has_any(&self) -> bool {
         self.any
     }
@@ -220,14 +221,15 @@ struct ValueTypes {
     nanos: i64,
 }
 
-/// What a field of CSV is, if its numbers and dates are written so; `None`: it is neither, or in the usual form.
+/// The types of a CSV field in the notation `written`. `None` if it is in standard notation, or neither a
+/// number nor a date.
 fn written_types(text: &[u8], written: Notation, plain: &mut Vec<u8>) -> Option<(ValueTypes, Unit)> {
     if let Some(decimal) = written.decimal {
         plain.clear();
         if let Some(unit) = notation::number(text, decimal, plain) {
             return Some((types_of(plain), unit));
         }
-        // A number with the other separator would be read as another one, or not at all.
+        // A number with the other decimal separator would be misread or rejected.
         let is_number = types_of(text).types & (BIGINT | DOUBLE | DECIMAL) != 0;
         if is_number {
             return Some((ValueTypes::default(), None));
@@ -236,7 +238,7 @@ fn written_types(text: &[u8], written: Notation, plain: &mut Vec<u8>) -> Option<
     Some((written_time(text, written.dates?)?, None))
 }
 
-/// A date, which is also the midnight that begins it, or a time.
+/// The types of a localized date or timestamp. A date also counts as a timestamp at midnight.
 fn written_time(text: &[u8], order: DateOrder) -> Option<ValueTypes> {
     let (days, nanos, is_zoned) = notation::moment(text, order)?;
     let mut fraction = nanos.unwrap_or(0) % 1_000_000_000;
@@ -263,7 +265,7 @@ fn types_of(text: &[u8]) -> ValueTypes {
     };
     let mut found = found.unwrap_or_default();
     if trimmed.len() < text.len() {
-        // Blanks around them are read over, but not around a decimal.
+        // The decoder ignores surrounding whitespace, except for decimals.
         found.types &= !DECIMAL;
     }
     found
@@ -296,7 +298,7 @@ fn number(text: &[u8]) -> Option<ValueTypes> {
             let decimal = if whole > 0 && significant <= MAX_PRECISION { DECIMAL } else { 0 };
             found(double | decimal, fraction.len())
         }
-        // With an exponent.
+        // Scientific notation.
         _ if digits.iter().all(|byte| byte.is_ascii_digit() || b".eE+-".contains(byte)) => {
             let value: f64 = text.parse().ok()?;
             // Without a point, a long one is more likely a hexadecimal id.
@@ -309,7 +311,7 @@ fn number(text: &[u8]) -> Option<ValueTypes> {
     }
 }
 
-/// Whether a double prints these digits again: it was a double when it was written.
+/// Whether the digits survive a round trip through a double, which suggests that they were printed from one.
 fn is_same_as_double(text: &str) -> bool {
     text.parse::<f64>().is_ok_and(|value| value.to_string() == text.trim_end_matches('0'))
 }
@@ -330,7 +332,7 @@ fn time(text: &[u8]) -> Option<ValueTypes> {
         if text[10] == b'T' { TimestampFormat::Iso8601 } else { TimestampFormat::Sql },
         text.last() == Some(&b'Z'),
     );
-    // The midnight at the end of a day is that of the next one.
+    // 24:00 would be read as midnight of the next day.
     let (_, nanos) = parse_timestamp(text, format, zoned).filter(|_| !text[11..].starts_with(b"24"))?;
     let fraction = text.iter().position(|byte| *byte == b'.').map_or(0, |point| text.len() - point - 1);
     let types = match (format, zoned) {
@@ -404,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn a_type_loses_nothing_of_any_text() {
+    fn inferred_type_holds_every_value_losslessly() {
         for (texts, expected) in [
             (&["1", "-20", " 3"][..], "BIGINT"),
             (&["9223372036854775807"], "BIGINT"),
@@ -440,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_and_dates_as_people_write_them_have_types_too() {
+    fn types_of_localized_numbers_and_dates_are_inferred() {
         let german = Notation { decimal: Some(b','), dates: Some(DateOrder::Dmy) };
         let of = |texts: &[&str]| {
             let (mut seen, mut plain) = (TypeCandidates::default(), Vec::new());
@@ -465,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn json_says_itself_what_is_a_number() {
+    fn json_strings_are_not_inferred_as_numbers() {
         let of = |text: &str, place| {
             let mut seen = TypeCandidates::default();
             seen.add(text.as_bytes(), place);

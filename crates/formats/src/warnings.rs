@@ -9,23 +9,23 @@ pub struct Warnings(Arc<Mutex<WarningSet>>);
 
 #[derive(Debug, Default)]
 struct WarningSet {
-    /// The options that change nothing, by table.
+    /// The ignored options, by table.
     ignored: BTreeMap<String, BTreeSet<String>>,
     others: BTreeSet<String>,
 }
 
 impl Warnings {
-    /// Adds a sentence.
+    /// Adds a warning.
     pub fn add(&self, text: impl Into<String>) {
         self.found().others.insert(text.into());
     }
 
-    /// Adds an option of a table that changes nothing. All of a table are told in one sentence.
+    /// Records an ignored option. All ignored options of a table are reported in one warning.
     pub fn add_ignored(&self, table: &str, option: impl Into<String>) {
         self.found().ignored.entry(table.to_owned()).or_default().insert(option.into());
     }
 
-    /// What was collected since the last call, a sentence each.
+    /// Takes the warnings collected since the last call.
     pub fn take(&self) -> Vec<String> {
         let WarningSet { ignored, others } = std::mem::take(&mut *self.found());
         let sentence = |(table, options): (String, BTreeSet<String>)| {
@@ -36,7 +36,7 @@ impl Warnings {
         ignored.into_iter().map(sentence).chain(others).collect()
     }
 
-    /// It is added to one by one, so a panic leaves it whole.
+    /// Locks the set. Poisoning is ignored, because each update is a single insertion.
     fn found(&self) -> MutexGuard<'_, WarningSet> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_options_of_a_table_are_told_in_one_sentence() {
+    fn ignored_options_of_a_table_share_one_warning() {
         let warnings = Warnings::default();
         let shared = warnings.clone();
         for option in ["sink.parallelism", "a", "a"] {

@@ -80,7 +80,7 @@ impl WorkbookEncoder {
         let sheet = self.book.worksheet_from_index(0).map_err(failed)?;
         for (at, array) in batch.columns().iter().take(self.columns.len()).enumerate() {
             let (cells, format) = (Column::new(array.as_ref())?, &self.formats[at]);
-            // What has no number in a sheet stands there as a text.
+            // A value without a numeric representation is written as text.
             let texts = cell_texts(array)?;
             for (row, text) in (0..array.len()).zip(texts) {
                 let (line, column) = (self.row + row as u32, at as u16);
@@ -105,7 +105,7 @@ impl WorkbookEncoder {
         Ok(())
     }
 
-    /// The whole file.
+    /// Appends the complete workbook.
     pub(crate) fn finish(&mut self, out: &mut Vec<u8>) -> OperatorResult<()> {
         let sheet = self.book.worksheet_from_index(0).map_err(failed)?;
         for (at, width) in self.widths.iter().enumerate() {
@@ -116,7 +116,7 @@ impl WorkbookEncoder {
     }
 }
 
-/// What stands for a value in a cell of numbers; `None`: nothing does, or not exactly.
+/// The numeric cell value; `None` if there is no exact one.
 fn number(cells: &TypedArray<'_>, row: usize) -> Option<f64> {
     let day = |days: i64| (days + EPOCH_DAYS >= FIRST_DAY).then_some((days + EPOCH_DAYS) as f64);
     let integer = |value: i64| (value.unsigned_abs() <= MAX_EXACT).then_some(value as f64);
@@ -128,7 +128,7 @@ fn number(cells: &TypedArray<'_>, row: usize) -> Option<f64> {
         TypedArray::Float(c) => c.value(row).to_string().parse().ok().filter(|value: &f64| value.is_finite()),
         TypedArray::Double(c) => Some(c.value(row)).filter(|value| value.is_finite()),
         TypedArray::Decimal(c, scale) => {
-            // A cell counts to fifteen digits.
+            // A cell has 15 significant digits.
             let value = c.value(row);
             (value.unsigned_abs() < 10u128.pow(15)).then(|| value as f64 / 10f64.powi(*scale))
         }

@@ -11,7 +11,7 @@ pub(super) const MAGIC: &[u8] = b"Obj\x01";
 pub(super) const SYNC_BYTES: usize = 16;
 /// Maximum uncompressed size of a block.
 pub(super) const MAX_BLOCK_BYTES: usize = 256 << 20;
-/// A block that is written ends at this size.
+/// The size at which the writer closes a block.
 pub(super) const BLOCK_BYTES: usize = 64 << 10;
 /// Maximum number of values in one record. The next constant limits their nesting.
 const MAX_VALUES: usize = 4 << 20;
@@ -85,7 +85,7 @@ impl<'a> Input<'a> {
         self.take(length)
     }
 
-    /// The items of an array or a map, which come in blocks.
+    /// Calls `item` for each item of an array or a map. Avro stores the items in blocks.
     fn each(&mut self, mut item: impl FnMut(&mut Self) -> Result<(), String>) -> Result<(), String> {
         loop {
             let count = self.long()?;
@@ -98,7 +98,7 @@ impl<'a> Input<'a> {
         }
     }
 
-    /// `left`: how many more values there may be.
+    /// Decodes one value. `left` is the number of further values that the record may contain.
     fn datum<'s>(
         &mut self,
         (written, schema): (&'s WriterSchema, &'s Schema),
@@ -141,7 +141,7 @@ impl<'a> Input<'a> {
     }
 }
 
-/// Gives each record of a file to `take`.
+/// Passes each record of a file to `take`.
 pub fn read(file: &[u8], mut take: impl FnMut(&Datum<'_>) -> Result<(), String>) -> Result<(), String> {
     let mut input = Input(file.strip_prefix(MAGIC).ok_or("it is not an Avro file")?);
     let (mut schema, mut codec) = (&b""[..], &b"null"[..]);
@@ -199,7 +199,7 @@ pub(super) fn decompressed(codec: &[u8], block: &[u8]) -> Result<Vec<u8>, String
     if plain.len() > MAX_BLOCK_BYTES { Err(too_long()) } else { Ok(plain) }
 }
 
-/// A file of these records. Fields that they lack are NULL.
+/// Encodes records as a container file. Missing fields are NULL.
 pub fn write<'s>(
     schema: &str,
     metadata: &[(&str, String)],
@@ -301,7 +301,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read_and_no_damage_makes_it_panic() {
+    fn records_round_trip_and_corrupt_files_do_not_panic() {
         let schema = r#"{"type": "record", "name": "r", "fields": [{"name": "a", "type": ["null", "long"]},
             {"name": "b", "type": {"type": "array", "items": "string"}}]}"#;
         let record = |at: i64| {

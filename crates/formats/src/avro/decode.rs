@@ -26,11 +26,11 @@ const TRUNCATED: &str = "it ends too early";
 pub(crate) struct AvroDecoder {
     options: AvroOptions,
     fields: Vec<Field>,
-    /// `None` is skipped.
+    /// The column builders; `None` for a column that is not projected.
     columns: Vec<Option<Column>>,
     projection: Vec<usize>,
     schema: SchemaRef,
-    /// Schemas of messages by their numbers; that of the table's own columns is 0.
+    /// Cached writer schemas by id. Id 0 is the schema derived from the table's columns.
     known: HashMap<u32, ResolvedSchema>,
     rows: usize,
 }
@@ -75,7 +75,7 @@ impl AvroDecoder {
         }
     }
 
-    /// The number of a message's schema, and what is behind it.
+    /// Splits a message into its schema id and its payload.
     fn schema<'a>(&self, bytes: &'a [u8]) -> Result<(u32, &'a [u8]), String> {
         if self.options.registry.is_none() {
             return Ok((0, bytes));
@@ -131,7 +131,7 @@ pub(super) fn read_value<'a>(
 struct Input<'a> {
     bytes: &'a [u8],
     written: &'a WriterSchema,
-    /// Of the value that is read.
+    /// The nesting depth of the current value.
     depth: usize,
 }
 
@@ -163,15 +163,15 @@ impl<'a> Input<'a> {
         self.take(length)
     }
 
-    /// The items of an array or a map.
+    /// Calls `item` for each item of an array or a map.
     fn blocks(&mut self, mut item: impl FnMut(&mut Self) -> Result<(), String>) -> Result<(), String> {
         loop {
             let count = self.long()?;
             if count < 0 {
-                // How many bytes follow.
+                // Skip the block's size in bytes.
                 self.long()?;
             }
-            // So that the work is bounded by what was sent. Only arrays of nothing but NULL have more items than bytes.
+            // Bound the work by the input size. Only arrays of NULLs can have more items than bytes.
             if count.unsigned_abs() > self.bytes.len() as u64 {
                 let (items, bytes) = (count.unsigned_abs(), self.bytes.len());
                 return Err(format!("an array has {items} items in {bytes} bytes"));
@@ -329,7 +329,7 @@ fn push_bytes(column: Option<&mut Column>, bytes: &[u8], scale: Option<u8>) -> R
 }
 
 impl Decoder for AvroDecoder {
-    /// Asks the registry for a schema that is new.
+    /// Fetches the message's schema from the registry, unless it is cached.
     fn prepare(&mut self, document: &[u8]) -> Result<(), DocumentError> {
         let (Some(registry), Ok((id, _))) = (&self.options.registry, self.schema(document)) else {
             return Ok(());
@@ -340,7 +340,7 @@ impl Decoder for AvroDecoder {
         Ok(())
     }
 
-    /// The bytes are one record.
+    /// Decodes `bytes` as one record.
     fn decode(&mut self, bytes: &[u8], _: bool, _: usize, _: usize) -> Result<usize, RecordError> {
         match self.record(bytes) {
             Ok(()) => {
@@ -442,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn an_array_has_no_more_items_than_bytes() {
+    fn array_with_more_items_than_bytes_is_rejected() {
         let read = |bytes: &[u8]| {
             let mut items = Vec::new();
             let item =
@@ -451,7 +451,7 @@ mod tests {
             Input { bytes, written: &written, depth: 0 }.blocks(item).map(|()| items)
         };
         assert_eq!(read(&[4, 2, 6, 0]), Ok(vec![1, 3]));
-        // The second block tells its size as well.
+        // The second block also declares its size in bytes.
         assert_eq!(read(&[2, 2, 1, 2, 6, 0]), Ok(vec![1, 3]));
         assert_eq!(
             read(&[0xfe, 0xff, 0xff, 0xff, 0x0f, 0]),

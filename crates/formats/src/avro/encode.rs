@@ -14,13 +14,13 @@ pub(crate) struct AvroEncoder {
     options: AvroOptions,
     columns: Vec<Field>,
     schemas: Vec<Schema>,
-    /// What each message begins with, once the schema is registered.
+    /// The header of each message, once the schema is registered.
     head: Option<Vec<u8>>,
 }
 
 impl AvroEncoder {
     pub(crate) fn new(options: AvroOptions, columns: &[Field]) -> Self {
-        // What has no form was refused when the table was planned.
+        // Unsupported types were rejected during planning.
         let schemas = match Schema::of_columns(columns) {
             Ok(Schema::Record(fields)) => fields.into_iter().map(|(_, schema)| schema).collect(),
             _ => Vec::new(),
@@ -75,7 +75,7 @@ fn bytes(value: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(value);
 }
 
-/// The shortest two's complement, its highest byte first.
+/// Appends a decimal as its shortest big-endian two's complement.
 fn decimal(value: i128, out: &mut Vec<u8>) {
     let all = value.to_be_bytes();
     let is_spare = |at: &usize| {
@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn decimals_have_no_spare_bytes() {
+    fn decimals_are_encoded_in_the_fewest_bytes() {
         let written = |value| {
             let mut out = Vec::new();
             decimal(value, &mut out);

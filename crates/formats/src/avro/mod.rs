@@ -54,7 +54,7 @@ pub(crate) const CONFLUENT_OPTIONS: &[OptionSpec] = &[
 /// Flink's `avro.*` and `avro-confluent.*` options.
 #[derive(Debug, Clone, Default)]
 pub struct AvroOptions {
-    /// `None`: messages are of the table's own schema.
+    /// The schema registry. Without one, messages use the schema derived from the table.
     registry: Option<Registry>,
 }
 
@@ -76,7 +76,7 @@ impl AvroOptions {
     }
 }
 
-/// Refuses columns that Avro has no form for.
+/// Rejects columns whose types Avro cannot represent.
 pub(crate) fn check(columns: &[Field]) -> Result<(), ConnectorError> {
     Schema::of_columns(columns).map(drop)
 }

@@ -39,9 +39,9 @@ const MAX_REFERENCES: usize = 200;
 
 #[derive(Clone)]
 pub(super) struct Registry {
-    /// Tried in turn.
+    /// The registry's servers, which are tried in order.
     servers: Vec<Server>,
-    /// Under which the schema of a sink is registered.
+    /// The subject under which a sink registers its schema.
     subject: Option<String>,
 }
 
@@ -56,7 +56,7 @@ struct Server {
 struct RegistryError {
     server: String,
     status: u16,
-    /// The registry's own number for the reason.
+    /// The registry's error code.
     code: Option<u64>,
     reason: String,
 }
@@ -73,7 +73,7 @@ impl RegistryError {
         let answer: Value = serde_json::from_str(answer).unwrap_or_else(|_| answer.trim().into());
         let text = |key| answer.get(key).and_then(Value::as_str);
         let reason = text("message").or(answer.as_str()).unwrap_or("no details");
-        // Of an incompatible schema the message has the one before as well, whole.
+        // The message for an incompatible schema also contains the entire previous schema.
         let reason = match reason.split_once("description:'") {
             Some((_, rest)) => rest.split("', ").next().unwrap_or(rest),
             None => reason,
@@ -83,7 +83,7 @@ impl RegistryError {
         Self { server: server.to_owned(), status, code, reason: shorten(reason.as_bytes()) }
     }
 
-    /// The failure of a job that cannot go on with this answer.
+    /// Converts this response to the error that fails the job.
     fn failure(&self) -> OperatorError {
         let advice = match self.status {
             401 | 403 => "'avro-confluent.basic-auth.user-info' must be credentials that permit this request",
@@ -99,7 +99,7 @@ impl RegistryError {
 }
 
 impl fmt::Debug for Registry {
-    /// Without passwords.
+    /// Omits passwords.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Registry").field("subject", &self.subject).finish_non_exhaustive()
     }
@@ -107,7 +107,7 @@ impl fmt::Debug for Registry {
 
 impl Registry {
     pub(super) fn from_options(options: &Options<'_>) -> Result<Self, ConnectorError> {
-        // In Kafka that of the topic's keys or values.
+        // For Kafka, the default subject is the topic's key or value subject.
         let part = if options.prefix() == "key." { "key" } else { "value" };
         let is_kafka = options.is_of("kafka") || options.is_of("upsert-kafka");
         let of_topic = options.whole("topic").filter(|_| is_kafka).map(|topic| format!("{topic}-{part}"));
@@ -132,7 +132,7 @@ impl Registry {
         Ok(Self { servers, subject: options.get("subject").map(str::to_owned).or(of_topic) })
     }
 
-    /// The response of the first server that is available; `Err`: why none is.
+    /// Returns the response of the first available server, or an error if none is available.
     fn ask_once(&self, path: &str, body: Option<&str>) -> OperatorResult<Result<Value, RegistryError>> {
         let (mut failed, mut is_transient) = ("there is no schema registry".to_owned(), false);
         let method = if body.is_some() { Method::POST } else { Method::GET };
@@ -172,7 +172,8 @@ impl Registry {
         Err(OperatorError::service(failed, is_transient))
     }
 
-    /// Asks, and waits for a registry that is away; but not for long for one that takes connections and says nothing.
+    /// Sends a request, and retries while the registry is unavailable. Gives up sooner on a registry that
+    /// accepts connections but does not respond.
     fn ask(&self, path: &str, body: Option<&str>) -> OperatorResult<Result<Value, RegistryError>> {
         let begun = Instant::now();
         for pause in RETRY_DELAYS_MS {
@@ -187,12 +188,12 @@ impl Registry {
         self.ask_once(path, body)
     }
 
-    /// The schema of this number, with those that it refers to.
+    /// Fetches the schema with this id, and the schemas that it references.
     pub(super) fn schema(&self, id: u32) -> Result<WriterSchema, DocumentError> {
         let answer =
             match self.ask(&format!("/schemas/ids/{id}"), None).map_err(DocumentError::Unavailable)? {
                 Ok(answer) => answer,
-                // A record may name whatever it likes. Other answers 404 are for a URL at which there is no registry.
+                // A record can contain any id. Other 404 responses mean that the URL is not a registry.
                 Err(RegistryError { server, code: Some(UNKNOWN_SCHEMA), .. }) => {
                     return Err(DocumentError::Malformed(format!(
                         "the schema registry at {server} has no schema {id}, which the record refers to"
@@ -208,7 +209,7 @@ impl Registry {
         WriterSchema::parse(text(&answer).map_err(wrong)?, names).map_err(wrong)
     }
 
-    /// Adds the types that a schema uses of others. `known`: their subjects and versions.
+    /// Adds the types of the referenced schemas. `known` tracks their subjects and versions.
     fn add_references(
         &self,
         answer: &Value,
@@ -239,7 +240,7 @@ impl Registry {
         Ok(())
     }
 
-    /// Registers a schema, and gives its number; that of one that is known stays the same.
+    /// Registers a schema and returns its id. An already registered schema keeps its id.
     pub(super) fn register(&self, schema: &str) -> OperatorResult<u32> {
         let subject = self
             .subject
@@ -268,7 +269,7 @@ fn tls(options: &Options<'_>) -> Result<Tls, ConnectorError> {
     Ok(Arc::new(move || stores.config().map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))))
 }
 
-/// The text of a schema in an answer.
+/// Extracts the schema text from a response.
 fn text(answer: &Value) -> Result<&str, String> {
     match answer.get("schemaType").and_then(Value::as_str) {
         None | Some("AVRO") => {
@@ -287,7 +288,7 @@ mod tests {
 
     use super::*;
 
-    /// Answers these requests, in this order, and nothing else: each the beginning of its line, a status and a text.
+    /// Serves exactly these requests, in order. Each entry is a request line prefix, a status and a body.
     fn serve(listener: TcpListener, answers: Vec<(&'static str, u16, String)>) -> JoinHandle<()> {
         spawn(move || {
             for (wanted, status, body) in answers {
@@ -323,7 +324,7 @@ mod tests {
         Registry::from_options(&Options::new("t", "kafka", &given)).expect("options")
     }
 
-    /// A registry that gives these answers, and its address.
+    /// Starts a mock registry with these responses, and returns its client and address.
     fn answering(answers: Vec<(&'static str, u16, String)>) -> (Registry, String, JoinHandle<()>) {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("an address").to_string();
@@ -338,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn a_registry_that_is_away_is_waited_for() {
+    fn unavailable_registry_is_retried() {
         let schema = json!({"schema": "\"string\""}).to_string();
         let answers = vec![
             ("GET /schemas/ids/7 ", 503, "Service Unavailable".into()),
@@ -348,7 +349,7 @@ mod tests {
         let (asked, _, server) = answering(answers);
         assert_eq!(asked.schema(7).expect("a schema").root, Schema::Text);
         server.join().expect("all was asked");
-        // Another server answers at once.
+        // A second server responds immediately.
         let closed = TcpListener::bind("127.0.0.1:0").and_then(|port| port.local_addr()).expect("a port");
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("an address");
@@ -362,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_registry_says_no_to_is_told_at_once() {
+    fn registry_rejections_fail_without_retry() {
         let no = |code: u64, message: &str| json!({"error_code": code, "message": message}).to_string();
         let incompatible = format!(
             "Schema being registered is incompatible with an earlier schema for subject \"orders-value\", details: \
@@ -411,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn schemas_may_refer_to_others() {
+    fn schema_references_are_resolved() {
         let reference =
             |name: &str, version: u64| json!([{"name": name, "subject": name, "version": version}]);
         let order = r#"{"type": "record", "name": "Order", "namespace": "shop", "fields": [{"name": "by", "type": "Customer"}]}"#;

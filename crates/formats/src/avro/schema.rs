@@ -13,7 +13,7 @@ const MAX_DEPTH: usize = 64;
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct WriterSchema {
     pub(super) root: Schema,
-    /// What [`Schema::Named`] stands for.
+    /// The types that [`Schema::Named`] refers to.
     pub(super) named: Vec<Schema>,
 }
 
@@ -22,12 +22,12 @@ pub(super) struct WriterSchema {
 pub(super) enum Schema {
     Null,
     Boolean,
-    /// With the ticks of a second, if it is a time.
+    /// An `int`, with the ticks per second if it is a time.
     Int(Option<i64>),
     Long(Option<i64>),
     Float,
     Double,
-    /// With the scale, if it is a decimal.
+    /// `bytes`, with the scale if it is a decimal.
     Bytes(Option<u8>),
     Fixed(usize, Option<u8>),
     Text,
@@ -36,7 +36,7 @@ pub(super) enum Schema {
     Map(Box<Schema>),
     Union(Vec<Schema>),
     Record(Vec<(String, Schema)>),
-    /// A type that was described before, or that is around this one: that of this number in [`WriterSchema::named`].
+    /// A reference to an earlier or enclosing type, as an index into [`WriterSchema::named`].
     Named(usize),
 }
 
@@ -48,7 +48,7 @@ pub(super) struct Names {
 }
 
 impl Names {
-    /// `name` as it is in a namespace, or a whole one.
+    /// Looks up `name` within a namespace, or as a full name.
     fn find(&self, name: &str, space: &str) -> Option<Schema> {
         let within = self.numbers.get(&whole(name, space));
         within.or_else(|| self.numbers.get(name)).map(|number| Schema::Named(*number))
@@ -60,13 +60,13 @@ fn whole(name: &str, space: &str) -> String {
 }
 
 impl WriterSchema {
-    /// Of a schema's text, which may use the types in `names`.
+    /// Parses a schema, which may use the types in `names`.
     pub(super) fn parse(text: &str, mut names: Names) -> Result<Self, String> {
         let root = Schema::parse(text, &mut names)?;
         Ok(Self { root, named: names.types })
     }
 
-    /// The type itself, where a name stands for it.
+    /// Resolves a reference to a named type.
     pub(super) fn resolve<'a>(&'a self, schema: &'a Schema) -> &'a Schema {
         match schema {
             Schema::Named(number) => self.named.get(*number).unwrap_or(&Schema::Null),
@@ -79,7 +79,7 @@ impl Schema {
     /// Reads a schema's text, which may use the types in `names`, and adds its own to them.
     pub(super) fn parse(text: &str, names: &mut Names) -> Result<Self, String> {
         let value: Value = serde_json::from_str(text).or_else(|error| {
-            // A primitive type may stand without quotes.
+            // A primitive type may be unquoted.
             let is_word = text.chars().all(|c| c.is_ascii_alphabetic());
             if is_word { Ok(Value::String(text.to_owned())) } else { Err(error.to_string()) }
         })?;
@@ -126,11 +126,11 @@ impl Schema {
         let text = |key: &str| object.get(key).and_then(Value::as_str);
         let part = |key: &str| object.get(key).ok_or_else(|| format!("an Avro type lacks '{key}'"));
         let name = text("name").unwrap_or_default();
-        // A name may have its namespace in front.
+        // A name may be qualified by its namespace.
         let space = name.rsplit_once('.').map_or(text("namespace").unwrap_or(space), |(space, _)| space);
         let is_named = matches!(text("type"), Some("record" | "error" | "enum" | "fixed"));
         let number = is_named.then(|| {
-            // Its fields may be of this very type.
+            // Register the name first, because the type may be recursive.
             named.types.push(Self::Null);
             named.numbers.insert(whole(name, space), named.types.len() - 1);
             named.types.len() - 1
@@ -175,7 +175,7 @@ impl Schema {
         Ok(schema)
     }
 
-    /// What Flink makes of a table's columns.
+    /// Derives the schema from a table's columns, as Flink does.
     pub(super) fn of_columns(columns: &[Field]) -> Result<Self, ConnectorError> {
         let field = |column: &Field| {
             let schema = Self::of_type(&column.data_type).ok_or_else(|| {
@@ -216,7 +216,7 @@ impl Schema {
     }
 }
 
-/// The text of the schema that Flink makes of a table's columns.
+/// The JSON schema that Flink derives from a table's columns.
 pub(super) fn text_of(columns: &[Field]) -> String {
     record(columns, "org.apache.flink.avro.generated.record").to_string()
 }
@@ -262,7 +262,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_schema_of_columns_is_read_as_it_is_written() {
+    fn derived_schema_round_trips_through_its_text() {
         let row = TypeKind::Row(vec![Field::new("x", TypeKind::Decimal { precision: 5, scale: 2 }.into())]);
         let columns = [
             Field::new("id", DataType::from(TypeKind::BigInt).not_null()),
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn types_are_found_by_their_names_also_within_themselves() {
+    fn named_and_recursive_types_are_resolved() {
         let text = r#"{"type": "record", "name": "x.Node", "fields": [
             {"name": "next", "type": ["null", "Node"]},
             {"name": "kind", "type": {"type": "enum", "name": "Kind", "namespace": "y", "symbols": ["A"]}},

@@ -30,23 +30,23 @@ pub struct CsvDecoder {
     schema: SchemaRef,
     rows: usize,
     skipped: u64,
-    /// The value of the field at hand, without quotes and escapes.
+    /// The current field's value, without quotes and escapes.
     scratch: Vec<u8>,
     fast: CsvFastPath,
-    /// A number without the marks that people put into it.
+    /// A buffer for a localized number in its normalized form.
     plain: Vec<u8>,
     /// The last record decoded ended with `\n`.
     at_line_start: bool,
     file: CsvFilePosition,
-    /// How many fields a record has. Columns behind them are not in this file.
+    /// The number of fields per record. Later columns are absent from this file.
     width: usize,
-    /// More of the file follows, whatever is at hand.
+    /// The file continues after the input of this decoder.
     is_within: bool,
-    /// How many bytes of totals and notes end the file, once that was looked for.
+    /// The size of the file's footer in bytes, once it has been searched for.
     notes: Option<usize>,
     /// Whether the file's first row is among those in which the footer is searched.
     coverage: Coverage,
-    /// That of texts which are no Unicode, once there was one.
+    /// The charset of non-Unicode values, once one has been seen.
     charset: Option<Charset>,
     doubts: ParseWarnings,
 }
@@ -54,19 +54,19 @@ pub struct CsvDecoder {
 /// The position of the next record in its file.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CsvFilePosition {
-    /// Its first line was not looked at.
+    /// The first line has not been inspected.
     Start,
-    /// Behind nothing but comments.
+    /// Only comments precede the record.
     First,
-    /// Anywhere.
+    /// Any later position.
     Within,
 }
 
 /// What is found at a possible record start, in a file with comments.
 enum LineStart {
-    /// A record, behind blanks.
+    /// A record, at this offset after leading spaces.
     Record(usize),
-    /// A comment or an empty line, up to here.
+    /// A comment or an empty line, which ends at this offset.
     Skipped(usize),
     Incomplete,
 }
@@ -78,7 +78,7 @@ enum Record {
 }
 
 impl CsvDecoder {
-    /// A decoder of records with `columns`, of which those in `projection` are kept, in its order.
+    /// Creates a decoder of records with `columns`, which outputs those in `projection`, in that order.
     pub fn new(options: CsvOptions, columns: &[Field], projection: &[usize]) -> Self {
         Self {
             fields: columns.to_vec(),
@@ -106,17 +106,17 @@ impl CsvDecoder {
         }
     }
 
-    /// Undoes what was appended of the record at hand.
+    /// Discards the values appended for the current record.
     fn undo_record(&mut self) {
         for column in self.columns.iter_mut().flatten() {
             column.truncate(self.rows);
         }
     }
 
-    /// Puts the columns into the order that a file has them in. Those that it lacks come last.
+    /// Reorders the columns to match the file. Columns that the file lacks come last.
     fn arrange(&mut self, mut names: Vec<String>) {
         let position = |name: &String| self.fields.iter().position(|field| field.name == *name);
-        // What has no name is called by its place.
+        // An unnamed column is named after its position.
         loop {
             let unnamed = format!("column{}", names.len());
             if position(&unnamed).is_none() || names.contains(&unnamed) {
@@ -140,7 +140,7 @@ impl CsvDecoder {
         self.fields = fields.collect();
     }
 
-    /// Whether all that follows are totals and notes; `None`: that is not known yet.
+    /// Whether the remaining input is the footer; `None` if that is not known yet.
     fn is_at_notes(&mut self, left: &[u8], eof: bool) -> Option<bool> {
         if self.is_within || left.len() > TAIL_BYTES {
             self.coverage = Coverage::LastRows;
@@ -154,7 +154,7 @@ impl CsvDecoder {
         Some(left.len() <= *self.notes.get_or_insert_with(found))
     }
 
-    /// An empty line, and what ends the file without being a record. `None`: neither is here.
+    /// Skips an empty line or the footer at `start`. Returns `None` if neither is there.
     #[inline(never)]
     fn no_row(&mut self, bytes: &[u8], start: usize, eof: bool) -> Option<Record> {
         let delimiter = self.options.delimiter;
@@ -230,7 +230,8 @@ impl CsvDecoder {
         Ok(Record::Row(at))
     }
 
-    /// Looks behind blanks for a comment, which reaches to the end of its line, or that line end.
+    /// Skips leading spaces, and checks for a comment or a line end. A comment extends to the end of its
+    /// line.
     fn lead(&mut self, bytes: &[u8], start: usize, eof: bool) -> LineStart {
         let first = bytes[start..].iter().position(|byte| *byte != b' ').map(|at| start + at);
         let end = match first.map(|at| (at, bytes[at])) {
@@ -246,7 +247,8 @@ impl CsvDecoder {
         }
     }
 
-    /// Looks at the first line of a file, behind comments. Returns where to read on; `None`: the line goes on behind the bytes at hand.
+    /// Inspects a file's first line that is not a comment. Returns the offset at which to continue, or `None`
+    /// if the line is incomplete.
     fn first_line(&mut self, bytes: &[u8], eof: bool) -> Result<Option<usize>, RecordError> {
         if self.options.by_name {
             return self.named_columns(bytes, eof);
@@ -309,14 +311,14 @@ impl CsvDecoder {
         Some(0)
     }
 
-    /// The position behind a record, whatever it holds.
+    /// Skips a record without validating it, and returns the offset after it.
     fn skip_record(&mut self, bytes: &[u8], start: usize, eof: bool) -> Option<usize> {
         let mut at = start;
         loop {
             let end = match scan_field(&self.options, bytes, at, eof, &mut self.scratch) {
                 Ok((Scan::Field(end), _)) => end,
                 Ok((Scan::Incomplete, _)) => return None,
-                // Its quotes make no sense: it is the line.
+                // The quoting is invalid, so treat the line as the record.
                 Err(_) => {
                     start + memchr::memchr2(b'\n', b'\r', &bytes[start..]).unwrap_or(bytes.len() - start)
                 }
@@ -328,7 +330,7 @@ impl CsvDecoder {
         }
     }
 
-    /// What a record looks like that is malformed.
+    /// A hint about the probable cause of a malformed record.
     fn advice(&self, bytes: &[u8], start: usize) -> String {
         let record = bytes.get(start..).unwrap_or_default();
         let end = memchr::memchr2(b'\n', b'\r', record).unwrap_or(record.len());
@@ -357,7 +359,7 @@ impl CsvDecoder {
         }
     }
 
-    /// The record ended with `found` fields, too few.
+    /// Handles a record that ended after only `found` fields.
     fn missing_fields(
         &mut self,
         bytes: &[u8],
@@ -385,7 +387,7 @@ impl CsvDecoder {
         Ok(())
     }
 
-    /// A delimiter stands after the last column: only an empty rest is allowed.
+    /// Handles a delimiter after the last column. The rest of the record must be empty.
     fn extra_fields(
         &mut self,
         bytes: &[u8],
@@ -412,7 +414,7 @@ impl CsvDecoder {
         Err(RecordError { offset: start, end, reason })
     }
 
-    /// Any field: finds its end and appends its value.
+    /// The general field parser: finds the field's end and appends its value.
     fn field(
         &mut self,
         bytes: &[u8],
@@ -461,7 +463,7 @@ impl CsvDecoder {
         } else {
             let reason = || format!("column `{name}`: '{}' is not {}", shorten(value), type_name(column));
             if !options.ignore_parse_errors {
-                // An empty line lacks more than this value.
+                // A hint about NULL would not help with an empty line, which lacks the other fields too.
                 let is_alone = at == start && bytes.get(end) != Some(&options.delimiter);
                 let advice = if is_alone { String::new() } else { null_advice(options, value) };
                 return Err(error(end, reason() + &advice));

@@ -49,9 +49,9 @@ fn is_formula(text: &[u8]) -> bool {
 pub struct CsvEncoder {
     options: CsvOptions,
     columns: usize,
-    /// Bytes below this one ask for quotes.
+    /// A byte below this value requires quoting.
     min_safe: u8,
-    /// An empty text is `""`, so that it is no NULL.
+    /// Whether an empty string is written as `""`, to distinguish it from NULL.
     quotes_empty: bool,
     formulas: FormulaPolicy,
     scratch: Vec<u8>,
@@ -71,7 +71,7 @@ impl CsvEncoder {
         }
     }
 
-    /// Flink writes an empty text as it writes a NULL: here it is told apart.
+    /// Distinguishes empty strings from NULL, which Flink writes identically.
     pub(crate) fn with_quoted_empty_texts(self) -> Self {
         Self { quotes_empty: true, ..self }
     }
@@ -87,7 +87,7 @@ impl CsvEncoder {
         }
         match &column.cells {
             TypedArray::Text(c) => self.write_text(c.value(row).as_bytes(), out),
-            // The common cases of what is never quoted.
+            // Fast path for common types that are never quoted.
             TypedArray::BigInt(c) => write_i64(c.value(row), out),
             TypedArray::Int(c) => write_i64(i64::from(c.value(row)), out),
             TypedArray::Double(c) => write_double(c.value(row), &self.options, out),
@@ -234,7 +234,7 @@ fn write_value(cells: &TypedArray<'_>, row: usize, options: &CsvOptions, out: &m
             }
             return true;
         }
-        // Refused when the job was planned.
+        // Rejected during planning.
         TypedArray::Map(..) | TypedArray::Null => {}
     }
     false

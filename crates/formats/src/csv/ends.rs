@@ -9,7 +9,7 @@ use crate::simd;
 /// Finds field ends in a buffer that is scanned from front to back.
 pub(super) struct FieldEndFinder {
     specials: [u8; 3],
-    /// Where the 64 bytes begin that `bits` tells about, the first in the lowest bit.
+    /// The offset of the 64 bytes that `bits` describes. The lowest bit is the first byte.
     base: usize,
     bits: u64,
 }
@@ -23,12 +23,12 @@ impl FieldEndFinder {
         Self { specials: [delimiter, b'\n', b'\r'], base: NOWHERE, bits: 0 }
     }
 
-    /// To be called before others than the bytes at hand are looked at.
+    /// Invalidates the cached mask. Call it before scanning another buffer.
     pub(super) fn restart(&mut self) {
         self.base = NOWHERE;
     }
 
-    /// The first end at or behind `at`.
+    /// The first field end at or after `at`.
     #[inline(always)]
     pub(super) fn next(&mut self, bytes: &[u8], at: usize) -> Option<usize> {
         let offset = at.wrapping_sub(self.base);
@@ -55,7 +55,7 @@ impl FieldEndFinder {
     }
 }
 
-/// Bit `i` tells whether byte `i` is special.
+/// Returns a mask in which bit `i` is set if byte `i` is in `specials`.
 #[inline(always)]
 fn bits(block: &[u8; BLOCK], specials: [u8; 3]) -> u64 {
     let (halves, _) = block.as_chunks();
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_end_is_found_wherever_one_looks() {
+    fn next_field_end_is_found_from_every_offset() {
         let mut bytes = vec![b'x'; 300];
         for at in [0, 1, 63, 64, 65, 130, 131, 290, 299] {
             bytes[at] = [b',', b'\n', b'\r'][at % 3];

@@ -14,15 +14,15 @@ use crate::simd::{self, BLOCK_BYTES};
 /// The fast path's state, and what the table's options allow it to parse.
 pub(super) struct CsvFastPath {
     delimiter: u8,
-    /// A field that begins with it is quoted.
+    /// The quote character.
     quote: Option<u8>,
-    /// Numbers and times look like nothing else: not like a null literal, and no special character is one of theirs.
+    /// Numbers and times are unambiguous: they cannot match the null literal or contain a special character.
     numbers: bool,
-    /// So do numbers with a point, which is the decimal separator of every column.
+    /// Fractions are unambiguous too, and the point is every column's decimal separator.
     fractions: bool,
-    /// So do `true` and `false`.
+    /// `true` and `false` are unambiguous.
     booleans: bool,
-    /// No escape character can change what a text is.
+    /// No escape character can alter a string.
     texts: bool,
     may_round: bool,
     timestamps: TimestampSyntax,
@@ -64,14 +64,15 @@ impl CsvFastPath {
         }
     }
 
-    /// To be called before other bytes are read.
+    /// Resets the cached state. Call it before reading another buffer.
     pub(super) fn restart(&mut self) {
         self.ends.restart();
     }
 
-    /// Parses the fields from `at` on into these columns, up to the last column, a field that no delimiter follows, or one that needs the slow path. Returns
-    /// how many fields come before that one, where it begins, and what [`CsvFastPath::field`] says of it.
-    // By itself the loop has the registers, which it would otherwise share with all that is rare in a record.
+    /// Parses the fields from `at` into these columns. Stops at the last column, a field without a following
+    /// delimiter, or one that needs the slow path. Returns the number of preceding fields, that field's
+    /// offset, and its result from [`CsvFastPath::field`].
+    // As a separate function, the loop does not compete for registers with the rare cases.
     #[inline(never)]
     pub(super) fn fields(
         &mut self,
@@ -141,7 +142,7 @@ impl CsvFastPath {
         bytes.get(at).is_some_and(|byte| *byte == self.delimiter || matches!(byte, b'\n' | b'\r'))
     }
 
-    /// Appends a value, if its field ends where it was parsed to.
+    /// Appends a value if the parser consumed its whole field.
     #[inline(always)]
     fn push<T>(&self, column: &mut Fixed<T>, bytes: &[u8], (value, end): (T, usize)) -> Option<usize> {
         if !self.ends_field(bytes, end) {

@@ -15,7 +15,8 @@ const MAX_HEADER_SEARCH_RECORDS: usize = 100;
 /// Maximum number of single-value lines that may be a title.
 const MAX_TITLE_LINES: usize = 3;
 
-/// What the columns of a header are called, of which none is there twice: the second `a` becomes `a_1`. One without a name is called by its place.
+/// Derives unique column names from a header: a second `a` becomes `a_1`. An unnamed column is named after
+/// its position.
 pub(crate) fn column_names<'a>(header: impl Iterator<Item = &'a [u8]>) -> Vec<String> {
     let names = header.enumerate().map(|(at, name)| match trim(name) {
         [] => format!("column{at}"),
@@ -38,7 +39,8 @@ pub(crate) fn column_names<'a>(header: impl Iterator<Item = &'a [u8]>) -> Vec<St
     unique
 }
 
-/// Whether a record is a header of these columns: most of its names are theirs, and at least two, if there are as many.
+/// Whether a record is the header of these columns: most of its names must match, and at least two if there
+/// are that many.
 pub(crate) fn names_columns(names: &[String], record: &[Vec<u8>], columns: &[Field]) -> bool {
     let filled = record.iter().filter(|text| !trim(text).is_empty()).count();
     let known = names
@@ -49,8 +51,8 @@ pub(crate) fn names_columns(names: &[String], record: &[Vec<u8>], columns: &[Fie
     known * 2 > filled && (known >= 2 || record.len() == 1 || columns.len() == 1)
 }
 
-/// How many of the first records of a file without a header are no rows of `width` columns: a line `sep=;`, lines without any delimiter, and a title
-/// with an empty line below it. Also whether a row was seen behind them.
+/// Counts the leading records of a headerless file that are not rows of `width` columns: a `sep=;` line,
+/// lines without a delimiter, and a title followed by an empty line. Also returns whether a row follows them.
 pub(crate) fn count_titles<'a>(
     records: impl Iterator<Item = impl ExactSizeIterator<Item = &'a [u8]>>,
     width: usize,
@@ -80,14 +82,14 @@ pub(crate) fn count_titles<'a>(
 pub(super) enum HeaderSearch {
     /// The names of the columns, and where the first row begins.
     Header(Vec<String>, usize),
-    /// It may be behind the bytes at hand.
+    /// More input is needed.
     Incomplete,
     None,
 }
 
 /// The result of reading one record.
 enum HeaderRecordRead {
-    /// Its fields, and where the next one begins.
+    /// The record's fields, and the offset of the next record.
     Record(Vec<Vec<u8>>, usize),
     Incomplete,
     Malformed,
@@ -105,7 +107,7 @@ fn read(
         let (end, unescaped) = match scan_field(options, bytes, at, eof, scratch) {
             Ok((Scan::Field(end), unescaped)) => (end, unescaped),
             Ok((Scan::Incomplete, _)) => return HeaderRecordRead::Incomplete,
-            // A line above the header may have quotes as it likes.
+            // A line above the header may have invalid quoting.
             Err(_) => match memchr::memchr2(b'\n', b'\r', &bytes[at..]) {
                 Some(end) => (at + end, false),
                 None => return HeaderRecordRead::Malformed,
@@ -130,7 +132,7 @@ pub(super) fn find(options: &CsvOptions, columns: &[Field], bytes: &[u8], eof: b
     let (mut at, mut scratch) = (0, Vec::new());
     let by_place = column_names(columns.iter().map(|_| &b""[..]));
     let needs_none = columns.iter().map(|column| &column.name).eq(&by_place);
-    // Each with where it begins.
+    // The records above the header, with their offsets.
     let mut above: Vec<(Vec<Vec<u8>>, usize)> = Vec::new();
     for _ in 0..MAX_HEADER_SEARCH_RECORDS {
         let (record, next) = match read(options, bytes, at, eof, &mut scratch) {

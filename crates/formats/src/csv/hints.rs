@@ -16,7 +16,7 @@ pub(super) const SKIP_HEADER: &str = "'csv.ignore-first-line' = 'true' skips it"
 /// Candidate delimiters, each with its spelling as an option value.
 const DELIMITERS: [(u8, &str); 4] = [(b',', ","), (b';', ";"), (b'\t', "\\t"), (b'|', "|")];
 
-/// The values of a record, as far as they can be told.
+/// The values of a record, as far as they can be parsed.
 fn values(options: &CsvOptions, record: &[u8]) -> Vec<Vec<u8>> {
     let (mut values, mut at, mut scratch) = (Vec::new(), 0, Vec::new());
     while let Ok((Scan::Field(end), is_unescaped)) = scan_field(options, record, at, true, &mut scratch) {
@@ -29,7 +29,7 @@ fn values(options: &CsvOptions, record: &[u8]) -> Vec<Vec<u8>> {
     values
 }
 
-/// Letters and digits alone: `Order ID` is `order_id`.
+/// Reduces a name to lowercase letters and digits, so that `Order ID` matches `order_id`.
 fn plain(name: &str) -> String {
     name.chars().filter(|c| c.is_alphanumeric()).flat_map(char::to_lowercase).collect()
 }
@@ -72,13 +72,13 @@ pub(super) fn is_header(options: &CsvOptions, columns: &[Field], record: &[u8]) 
             && values.iter().all(|value| !trim(value).is_empty())
 }
 
-/// Whether a value is one of those that programs write where there is none.
+/// Whether a value is a common marker for NULL.
 fn is_null(value: &[u8]) -> bool {
     let usual: [&[u8]; 8] = [b"", b"null", b"none", b"na", b"n/a", b"nan", b"\\N", b"-"];
     usual.iter().any(|null| value.eq_ignore_ascii_case(null))
 }
 
-/// What may help with a value that is not of its column's type.
+/// A hint for a value that does not match its column's type.
 pub(super) fn null_advice(options: &CsvOptions, value: &[u8]) -> String {
     if options.null_literal.is_some() || !is_null(value) {
         return String::new();
@@ -105,7 +105,7 @@ pub(super) fn unknown_column(header: &[String], columns: &[Field]) -> Option<Str
     Some(format!("column `{name}` is not in the inferred schema and is not read; {SCAN_ADVICE}"))
 }
 
-/// How many values are of their columns' types.
+/// Counts the values that match their column's type.
 fn fitting(options: &CsvOptions, columns: &[Field], values: &[Vec<u8>]) -> usize {
     let fits = |(value, column): &(&Vec<u8>, &Field)| {
         push_value(&mut Column::new(&column.data_type), value, options)
@@ -113,7 +113,7 @@ fn fitting(options: &CsvOptions, columns: &[Field], values: &[Vec<u8>]) -> usize
     values.iter().zip(columns).filter(fits).count()
 }
 
-/// What may help with a malformed record. `is_first`: it is the first of its file.
+/// A hint for a malformed record. `is_first` is true for the first record of a file.
 pub(super) fn advice(options: &CsvOptions, columns: &[Field], record: &[u8], is_first: bool) -> String {
     if trim(record).is_empty() {
         return ": the line is empty ('csv.allow-comments' = 'true' skips empty lines)".into();

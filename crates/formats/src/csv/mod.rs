@@ -114,13 +114,13 @@ pub struct CsvOptions {
     pub quote: Option<u8>,
     pub escape: Option<u8>,
     pub allow_comments: bool,
-    /// Of each file.
+    /// Whether the first line of each file is skipped.
     pub ignore_first_line: bool,
     pub ignore_parse_errors: bool,
     pub null_literal: Option<Vec<u8>>,
     pub array_delimiter: Vec<u8>,
     pub scientific: bool,
-    /// Doubles are written for people.
+    /// Doubles are written in human-readable form, avoiding exponents.
     pub plain_doubles: bool,
     /// Columns are found by the names in each file's header.
     pub by_name: bool,
@@ -128,20 +128,21 @@ pub struct CsvOptions {
     pub skips_footer: bool,
     /// The markers that mean NULL in columns that are not strings. If set, so does a blank field.
     pub missing_values: Option<Vec<String>>,
-    /// Blanks around values are no part of them.
+    /// Whether whitespace around values is trimmed.
     pub trims: bool,
     /// How numbers and dates are written.
     pub written: Notation,
     /// The columns that have the other decimal separator.
     pub other_decimal: Vec<String>,
     pub charset: Charset,
-    /// Of a workbook; `None`: the first one that has a table.
+    /// The workbook sheet to read; `None` selects the first that contains a table.
     pub sheet: Option<SheetName>,
-    /// The types were inferred: a value that they would change is malformed, and an empty line is no row.
+    /// The types were inferred: a value that cannot be stored losslessly is malformed, and empty lines are
+    /// skipped.
     pub exact: bool,
-    /// But a time may have more digits than its column.
+    /// Despite `exact`, a time may be truncated to its column's precision.
     pub cuts_times: bool,
-    /// The rows are a database's: what becomes of times that a column does not hold.
+    /// For rows from a database, how to handle times outside a column's range.
     pub infinity: Option<InfinityMode>,
 }
 
@@ -250,7 +251,7 @@ impl CsvOptions {
     }
 }
 
-/// How numbers and dates are written, if the options say so.
+/// Parses the options for the number and date notation.
 fn written(options: &Options<'_>) -> Result<Notation, ConnectorError> {
     let decimal = match options.get("csv.decimal-separator") {
         None => None,
@@ -266,7 +267,7 @@ fn written(options: &Options<'_>) -> Result<Notation, ConnectorError> {
     Ok(Notation { decimal, dates: dates.transpose()? })
 }
 
-/// Refuses columns that a CSV field cannot hold.
+/// Rejects columns whose types CSV cannot represent.
 pub(crate) fn check(columns: &[Field]) -> Result<(), ConnectorError> {
     for column in columns {
         let nested = match &column.data_type.kind {

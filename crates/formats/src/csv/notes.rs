@@ -45,7 +45,7 @@ fn is_total(text: &[u8]) -> bool {
     TOTALS.contains(&text)
 }
 
-/// The length of an empty line at the beginning of these bytes, without its end: one of nothing but blanks and delimiters.
+/// The length of a leading line that has only whitespace and delimiters, excluding its line end.
 pub(crate) fn is_blank(bytes: &[u8], delimiter: u8) -> Option<usize> {
     let end = bytes
         .iter()
@@ -54,14 +54,14 @@ pub(crate) fn is_blank(bytes: &[u8], delimiter: u8) -> Option<usize> {
     matches!(bytes.get(end), None | Some(b'\n' | b'\r')).then_some(end)
 }
 
-/// `Source: …`, `(2 rows affected)`, `* provisional`, `As of 31 December`.
+/// Whether a field looks like prose: `Source: …`, `(2 rows affected)`, `* provisional`, `As of 31 December`.
 fn is_sentence(text: &[u8]) -> bool {
     text.iter().any(|byte| byte.is_ascii_alphabetic() || !byte.is_ascii())
         && text.trim_ascii().contains(&b' ')
         || text.starts_with(b"```")
 }
 
-/// Whether it can only be a note, whatever stands beside it.
+/// Whether a field is clearly marked as a note, regardless of the other fields.
 fn is_marked(text: &[u8]) -> bool {
     let has_colon = memchr::memmem::find(text, b": ").is_some_and(|at| at < 20);
     is_sentence(text) && (has_colon || matches!(text.first(), Some(b'*' | b'(')))
@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_ends_a_file_is_told_from_its_rows() {
+    fn footer_is_distinguished_from_data_rows() {
         let kept = |text: &str, width| {
             let options = CsvOptions { delimiter: b';', ..CsvOptions::default() };
             footer(&options, text.as_bytes(), width, Coverage::AllRows)

@@ -11,12 +11,12 @@ pub(crate) struct Records {
     records: Vec<usize>,
     /// The end of each record in the input that it was read from.
     input_ends: Vec<usize>,
-    /// Why there are no more, if the text is malformed there.
+    /// The parse error that stopped reading, if any.
     pub(crate) malformed: Option<String>,
 }
 
 impl Records {
-    /// At most `most` records of `bytes`; what is cut off at its end is none, unless that is the `end` of the file.
+    /// Reads at most `most` records. An unterminated last record is included only at the `end` of the file.
     pub(crate) fn read(options: &CsvOptions, bytes: &[u8], end: bool, most: usize) -> Self {
         let mut records = Self::default();
         records.append(options, bytes, end, most);
@@ -58,7 +58,7 @@ impl Records {
         self.get(record).all(|field| field.trim_ascii().is_empty())
     }
 
-    /// Adds the record at `at` and returns where the next one begins; `None`: it goes on behind the bytes at hand.
+    /// Adds the record at `at`. Returns the offset of the next one, or `None` if the record is incomplete.
     fn record(
         &mut self,
         options: &CsvOptions,
@@ -93,7 +93,7 @@ impl Records {
         self.records.len()
     }
 
-    /// One field of a record, if it has so many.
+    /// One field of a record, if it exists.
     pub(crate) fn field(&self, record: usize, column: usize) -> Option<&[u8]> {
         let first = record.checked_sub(1).map_or(0, |before| self.records[before]);
         let field = Some(first + column).filter(|field| *field < self.records[record])?;
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_are_those_of_the_decoder() {
+    fn records_are_split_as_by_the_decoder() {
         let read = |text: &str, end| {
             let records = Records::read(&CsvOptions::default(), text.as_bytes(), end, 100);
             let texts =

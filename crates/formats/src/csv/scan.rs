@@ -6,9 +6,9 @@ use super::CsvOptions;
 
 /// The end of a field or record, or the need for more input.
 pub(super) enum Scan {
-    /// Up to the delimiter or line end at this position (or the end of the input).
+    /// The field ends at this offset: a delimiter, a line end or the end of the input.
     Field(usize),
-    /// It goes on after the bytes at hand.
+    /// More input is needed.
     Incomplete,
 }
 
@@ -22,7 +22,7 @@ const QUOTE_ADVICE: &str = "'csv.disable-quote-character' = 'true' reads quotes 
 /// Where scanning stopped, and why.
 pub(super) type ScanError = (usize, String);
 
-/// Finds the end of the field at `at`. True: its value is in `scratch`, without quotes and escapes.
+/// Finds the end of the field at `at`. The flag is true if its unquoted, unescaped value is in `scratch`.
 pub(super) fn scan_field(
     options: &CsvOptions,
     bytes: &[u8],
@@ -32,7 +32,7 @@ pub(super) fn scan_field(
 ) -> Result<(Scan, bool), ScanError> {
     let mut at = at;
     if options.trims {
-        // A quote behind blanks begins a value, too.
+        // An opening quote may follow leading spaces.
         let blanks = bytes.get(at..).unwrap_or_default().iter().take_while(|byte| **byte == b' ').count();
         if options.quote.is_some() && options.quote == bytes.get(at + blanks).copied() {
             at += blanks;
@@ -73,14 +73,14 @@ pub(super) fn scan_field(
     Ok((incomplete(eof), true))
 }
 
-/// Where the last record of a text ends that is all there; 0: there is none.
+/// The end offset of the last complete record, or 0 if there is none.
 pub fn end_of_records(options: &CsvOptions, bytes: &[u8]) -> usize {
     let last_line = || memchr::memrchr(b'\n', bytes).map_or(0, |end| end + 1);
     let special = [options.quote, options.escape];
     if !special.into_iter().flatten().any(|byte| memchr::memchr(byte, bytes).is_some()) {
         return last_line();
     }
-    // A line may end within quotes.
+    // A quoted value may contain line ends.
     let (mut at, mut end, mut scratch) = (0, 0, Vec::new());
     while let Ok((Scan::Field(to), _)) = scan_field(options, bytes, at, false, &mut scratch) {
         match bytes.get(to..) {
@@ -151,7 +151,7 @@ fn quoted_field(
             i += 2;
         }
     }
-    // Blanks may stand between the closing quote and the delimiter.
+    // Spaces are allowed between the closing quote and the delimiter.
     let mut end = i + 1;
     while end < bytes.len() && bytes[end] == b' ' && options.delimiter != b' ' {
         end += 1;

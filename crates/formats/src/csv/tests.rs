@@ -43,7 +43,7 @@ fn text(options: CsvOptions, text: &str) -> String {
 }
 
 #[test]
-fn quotes_blanks_and_line_ends() {
+fn quotes_spaces_and_line_ends_are_parsed_as_in_flink() {
     let plain = CsvOptions::default;
     assert_eq!(text(plain(), "\"a\"\"b\",\"c\nd\"\n\"x,y\",\" z \"\n"), "+I[a\"b, c\nd] +I[x,y,  z ]");
     assert_eq!(text(plain(), "a\"b,c \"d\"\n x, y \n"), "+I[a\"b, c \"d\"] +I[ x,  y ]");
@@ -59,7 +59,7 @@ fn quotes_blanks_and_line_ends() {
 }
 
 #[test]
-fn escapes_comments_and_null_literals() {
+fn escapes_comments_and_null_literals_are_parsed_as_in_flink() {
     let plain = CsvOptions::default;
     let escape = CsvOptions { escape: Some(b'\\'), ..plain() };
     assert_eq!(
@@ -86,7 +86,7 @@ fn escapes_comments_and_null_literals() {
 }
 
 #[test]
-fn too_few_and_too_many_fields() {
+fn wrong_field_counts_are_handled_as_in_flink() {
     let types = [TypeKind::Int, DataType::string().kind];
     assert!(read(&types, "1,x\n\n").starts_with("ERROR"));
     assert_eq!(read(&types, "1\n"), "ERROR row length mismatch: 2 fields expected but was 1");
@@ -110,7 +110,7 @@ fn ignored_errors_null_a_field_or_skip_the_record() {
 }
 
 #[test]
-fn numbers_and_times() {
+fn numbers_and_times_are_parsed_as_in_flink() {
     use TypeKind as T;
     assert_eq!(
         read(&[T::Int, T::BigInt], " 1 ,+2\n-3,-9223372036854775808\n"),
@@ -168,9 +168,9 @@ fn numbers_and_times() {
     );
 }
 
-/// What Flink misreads without a word is told once for each kind, with its place.
+/// Input that Flink silently misreads causes one warning per kind, with its location.
 #[test]
-fn doubts_are_kept_once() {
+fn each_kind_of_parse_warning_is_recorded_once() {
     use crate::codec::ParseWarning;
 
     let types = columns(&[TypeKind::Boolean, TypeKind::Decimal { precision: 3, scale: 1 }]);
@@ -215,9 +215,9 @@ fn doubts_are_kept_once() {
     );
 }
 
-/// Whatever is at hand of the input at a time, and whatever is kept of the columns: the rows are the same.
+/// The rows depend neither on how the input is chunked nor on the projection.
 #[test]
-fn any_portion_gives_the_same_rows() {
+fn rows_do_not_depend_on_input_chunking() {
     let types = columns(&[
         TypeKind::BigInt,
         DataType::string().kind,

@@ -11,7 +11,7 @@ const SYMBOLS: &[&str] = &[
 ];
 const PREFIXES: &[&str] = &["k", "m", "M", "c", "d", "h", "G", "T", "µ", "μ", "u", "n", "p"];
 
-/// `km/h`, `W/m²`, `[°C]`, `1/min`, and how a time is written: `yyyy-mm-dd hh:mm`.
+/// Whether a text is a unit (`km/h`, `W/m²`, `[°C]`, `1/min`) or a time pattern (`yyyy-mm-dd hh:mm`).
 fn is_unit(text: &str) -> bool {
     let inner = [('[', ']'), ('(', ')')]
         .iter()
@@ -32,8 +32,9 @@ fn is_unit(text: &str) -> bool {
     is_pattern || parts.peek().is_some() && parts.all(is_symbol)
 }
 
-/// Whether a record below the header is such a row, by its fields and whether the column of each holds numbers or times. Each of those is a unit, a
-/// dash or empty. What stands in columns of text counts only if there is no unit at all.
+/// Whether a record below the header is a row of units. Each field comes with whether its column holds
+/// numbers or times; such a field must be a unit, a dash or empty. String columns are considered only if
+/// there is no unit at all.
 pub(crate) fn is_row_of_units<'a>(fields: impl Iterator<Item = (&'a [u8], bool)>) -> bool {
     let (mut units, mut dashes, mut texts) = (0, 0, 0);
     for (text, is_typed) in fields {
@@ -53,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn units_are_told_from_values() {
+    fn unit_rows_are_distinguished_from_data_rows() {
         for unit in [
             "s",
             "°C",

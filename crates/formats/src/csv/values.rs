@@ -10,7 +10,8 @@ use crate::codec::ParseWarning;
 use crate::column::Column;
 use crate::value_types::{drops_nanoseconds, keeps};
 
-/// Appends a field's value, in whatever form the options say that it is written; false when it is not one of the column's type.
+/// Parses a field in the configured notation and appends it. Returns false if it does not match the column's
+/// type.
 pub(super) fn push_written(
     column: &mut Column,
     name: &str,
@@ -49,12 +50,12 @@ pub(super) fn is_null(column: &Column, value: &[u8], options: &CsvOptions) -> bo
     }
 }
 
-/// `NaN` and `Infinity` are numbers, too.
+/// Whether a value is `NaN` or an infinity, which also count as numbers.
 fn is_word(value: &[u8]) -> bool {
     matches!(trim(value), b"NaN" | b"Infinity" | b"-Infinity")
 }
 
-/// What became of a value that Flink takes, though it is none of the column's type.
+/// The warning for a value that Flink accepts although it is invalid for the column's type.
 pub(super) fn misread(column: &Column, value: &[u8]) -> Option<(ParseWarning, &'static str)> {
     match column {
         Column::Decimal { values, .. } if values.ends_with_null() => Some((ParseWarning::Overflow, "NULL")),
@@ -63,7 +64,7 @@ pub(super) fn misread(column: &Column, value: &[u8]) -> Option<(ParseWarning, &'
             let is_boolean = value.eq_ignore_ascii_case(b"true") || value.eq_ignore_ascii_case(b"false");
             (!is_boolean).then_some((ParseWarning::Boolean, "FALSE"))
         }
-        // With an order of its parts a date is one of the calendar.
+        // With a configured date order, only valid calendar dates are accepted.
         Column::Date(days)
             if value.len() <= 10
                 && value.contains(&b'-')
@@ -76,7 +77,7 @@ pub(super) fn misread(column: &Column, value: &[u8]) -> Option<(ParseWarning, &'
     }
 }
 
-/// Appends a field's value; false when it is not one of the column's type.
+/// Appends a field's value. Returns false if it does not match the column's type.
 pub(super) fn push_value(column: &mut Column, value: &[u8], options: &CsvOptions) -> bool {
     match column {
         Column::Text(c) => {
@@ -107,7 +108,7 @@ pub(super) fn push_value(column: &mut Column, value: &[u8], options: &CsvOptions
             true
         }
         Column::Row { fields, .. } => {
-            // As in Flink, further elements do not count, and missing ones are an error or NULL.
+            // As in Flink, extra elements are ignored, and missing ones are an error or NULL.
             let mut elements = elements(value, options);
             let ok = fields.iter_mut().all(|field| match elements.next() {
                 Some(element) => push_element(field, element, options),
@@ -119,7 +120,7 @@ pub(super) fn push_value(column: &mut Column, value: &[u8], options: &CsvOptions
             column.close_row();
             ok
         }
-        // Alone among the numbers, a decimal allows no blanks around it.
+        // Unlike other numbers, a decimal allows no surrounding whitespace.
         Column::Decimal { .. } => column.push_number(value),
         _ => column.push_number(trim(value)),
     }

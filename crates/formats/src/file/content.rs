@@ -7,18 +7,18 @@ use super::workbook::SheetName;
 /// How a format reads a file's content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Content {
-    /// Characters. If they are no Unicode, they are in this encoding.
+    /// Text, with the charset to use if it is not Unicode.
     Text(Charset),
-    /// The same, of a file whose lines may end with CR alone.
+    /// Like `Text`, but lines may end with CR alone.
     Lines(Charset),
     /// The text of this sheet of a workbook.
     Sheet(SheetName),
-    /// Bytes as they are.
+    /// Raw bytes.
     Bytes,
 }
 
 impl Content {
-    /// How its characters are encoded, if it has some.
+    /// The charset, if the content is text.
     pub fn charset(self) -> Option<Charset> {
         match self {
             Self::Text(charset) | Self::Lines(charset) => Some(charset),
@@ -27,7 +27,7 @@ impl Content {
         }
     }
 
-    /// The sheet that is meant, if it is a workbook's.
+    /// The selected sheet, if the content is from a workbook.
     pub(crate) fn sheet(self) -> Option<SheetName> {
         if let Self::Sheet(name) = self { Some(name) } else { None }
     }

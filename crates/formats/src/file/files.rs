@@ -20,7 +20,8 @@ pub struct InputFile {
     pub length: u64,
 }
 
-/// The path that `text` names: plain, relative to `base_dir`, a `file:` URI, or one of S3, which is its own path.
+/// Resolves an absolute path, a path relative to `base_dir`, or a `file:` URI. An S3 URI is returned
+/// unchanged.
 pub fn local_path(text: &str, base_dir: &Path) -> Result<PathBuf, ConnectorError> {
     if is_remote(text) {
         return Ok(PathBuf::from(text));
@@ -34,7 +35,7 @@ pub fn local_path(text: &str, base_dir: &Path) -> Result<PathBuf, ConnectorError
     Ok(base_dir.join(without_scheme(text)))
 }
 
-/// All files below `path`, in the order of their names. At least the path itself must be there.
+/// Lists all files below `path`, sorted by name. The path itself must exist.
 pub fn list(path: &Path) -> Result<Vec<InputFile>, ConnectorError> {
     if is_remote(path) {
         return list_remote(path);
@@ -57,12 +58,12 @@ pub fn list(path: &Path) -> Result<Vec<InputFile>, ConnectorError> {
     Ok(files)
 }
 
-/// With the files that are in an archive in its place, if they are several.
+/// Replaces each archive that contains several files with those files.
 fn with_archives(files: Vec<InputFile>) -> Vec<InputFile> {
     let mut all = Vec::with_capacity(files.len());
     for file in files {
         let is_archive = file.path.extension().is_some_and(|end| end.eq_ignore_ascii_case("zip"));
-        // What is wrong with one is said when it is read.
+        // An invalid archive is reported when it is read.
         let within = if is_archive { zip::list(&file.path).unwrap_or_default() } else { Vec::new() };
         if within.is_empty() {
             all.push(file);
@@ -72,8 +73,8 @@ fn with_archives(files: Vec<InputFile>) -> Vec<InputFile> {
     all
 }
 
-/// Makes sure that there is something to read at `path`. Of S3 it is not asked what that is: a listing may have many pages, and a job is
-/// planned by all its processes.
+/// Checks that `path` has something to read. S3 paths are not listed, because a listing may have many pages
+/// and every process of a job plans it.
 pub fn check(path: &Path) -> Result<(), ConnectorError> {
     let checked = match is_remote(path) {
         false => return list(path).map(drop),
@@ -83,7 +84,7 @@ pub fn check(path: &Path) -> Result<(), ConnectorError> {
     checked.map_err(|e| failed("cannot read", path, e))
 }
 
-/// As [`list`], of objects: a directory is what their keys have in common.
+/// Like [`list`], for an object store, where a directory is a key prefix.
 fn list_remote(path: &Path) -> Result<Vec<InputFile>, ConnectorError> {
     let is_pattern = match disk::about(path) {
         Ok(about) if about.kind == Kind::File => {
@@ -117,7 +118,7 @@ fn list_remote(path: &Path) -> Result<Vec<InputFile>, ConnectorError> {
     Ok(files)
 }
 
-/// Whether files in `directory` are among those that `path` stands for.
+/// Whether reading `path` would include files in `directory`.
 pub fn would_read(path: &Path, directory: &Path) -> bool {
     let names = |path: &Path| -> Vec<String> {
         let whole = absolute(path).unwrap_or_else(|_| path.to_owned());
@@ -142,7 +143,7 @@ fn is_hidden(name: &str) -> bool {
 /// Counting the files of a directory stops at this number.
 pub const MAX_COUNTED: usize = 10_000;
 
-/// How many files of a directory are not hidden, and the name of one; `None`: there is none.
+/// The number of non-hidden files in a directory, and the name of one; `None` if there are none.
 pub fn visible(directory: &Path) -> Option<(usize, String)> {
     if is_remote(directory) {
         let mut names =
@@ -186,7 +187,7 @@ fn glob(pattern: &Path, files: &mut Vec<InputFile>) -> Result<(), ConnectorError
             continue;
         };
         let name = name.to_string_lossy();
-        // What is there by this very name is meant.
+        // A file with this literal name takes precedence over the pattern.
         if !name.contains(['*', '?']) || found.iter().any(|path| path.join(name.as_ref()).exists()) {
             found.iter_mut().for_each(|path| path.push(name.as_ref()));
             found.retain(|path| path.exists());
@@ -194,7 +195,7 @@ fn glob(pattern: &Path, files: &mut Vec<InputFile>) -> Result<(), ConnectorError
         }
         let mut next = Vec::new();
         for directory in &found {
-            // A relative pattern begins in the current directory, which has no name in it.
+            // A relative pattern starts with an empty path, which means the current directory.
             let listed = if directory.as_os_str().is_empty() { Path::new(".") } else { directory };
             if !listed.is_dir() {
                 continue;
@@ -281,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_read_if_the_path_stands_for_what_is_in_it() {
+    fn would_read_detects_directories_that_the_path_covers() {
         let read = |path: &str, directory: &str| would_read(Path::new(path), Path::new(directory));
         assert!(
             read("data", "data") && read("data", "data/bad") && read("*", "bad") && read("/a/?", "/a/b/c")
@@ -296,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_are_local() {
+    fn plain_paths_and_file_uris_resolve_to_local_paths() {
         let base = Path::new("/base");
         assert_eq!(local_path("file:///a/b", base).unwrap(), Path::new("/a/b"));
         assert_eq!(local_path("a/b", base).unwrap(), Path::new("/base/a/b"));

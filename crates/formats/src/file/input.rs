@@ -48,7 +48,7 @@ pub fn zstd_reader(frames: &[u8]) -> io::Result<impl Read> {
 
 impl Compression {
     /// # Errors
-    /// When the file is compressed in a way that cannot be read.
+    /// When the compression format is unsupported.
     pub fn of(path: &Path) -> OperatorResult<Self> {
         if zip::is_within(path) {
             return Ok(Self::Zip);
@@ -92,11 +92,11 @@ impl Compression {
 /// A file that is being read.
 pub struct Input {
     pub text: Box<dyn Read + Send>,
-    /// Of what is read next.
+    /// The offset of the next read.
     pub position: u64,
-    /// Whether that is the first character.
+    /// Whether the position is at the first character.
     pub at_start: bool,
-    /// Its text is the file's bytes, so that what is added to one is added to the other.
+    /// The text is the file's raw bytes, so appending to the file appends to the text.
     pub is_plain: bool,
     /// The ETag of an object.
     pub tag: Option<String>,
@@ -105,7 +105,7 @@ pub struct Input {
 /// Opens a file at a position in its text.
 ///
 /// # Errors
-/// When it cannot be read, is no text, or is shorter.
+/// When the file cannot be read, is not text, or ends before `position`.
 pub fn open(path: &Path, position: u64, content: Content) -> OperatorResult<Input> {
     open_lines_at(path, position, content).map_err(|e| match e.kind() {
         ErrorKind::UnexpectedEof if position > 0 => OperatorError::fatal(format!(
@@ -117,7 +117,7 @@ pub fn open(path: &Path, position: u64, content: Content) -> OperatorResult<Inpu
     })
 }
 
-/// The first bytes of a file's text as they are stored, and whether these are all.
+/// The first bytes of a file's text in their stored charset, and whether they are the whole text.
 ///
 /// # Errors
 /// As [`open`].
@@ -142,7 +142,8 @@ pub fn first_bytes(path: &Path, most: usize, content: Content) -> OperatorResult
     Ok((bytes, whole))
 }
 
-/// The first four bytes of a file as it is stored, by which some formats are known; none if there are fewer, or they cannot be read.
+/// The first four raw bytes of a file, which identify some formats. `None` if the file is shorter or
+/// unreadable.
 pub(crate) fn magic(path: &Path) -> Option<[u8; 4]> {
     let begins = match disk::about(path).ok()? {
         about if about.kind != Kind::File => pipe::begin(path, PIPE_BYTES).ok()?.0,
@@ -152,9 +153,9 @@ pub(crate) fn magic(path: &Path) -> Option<[u8; 4]> {
     begins.first_chunk().copied()
 }
 
-/// The last whole lines of a file's text, in so many bytes; none if they cannot be had without all of it.
+/// The complete lines in the last `most` bytes of a file. Empty if that requires reading the whole file.
 pub(crate) fn last_bytes(file: &InputFile, most: usize, charset: Charset) -> Vec<u8> {
-    // Nobody knows how long a pipe is, and it can be read only once.
+    // A pipe has no known length, and can be read only once.
     let is_plain = file.length > 0
         && matches!(Compression::of(&file.path), Ok(Compression::None))
         && !is_workbook(&file.path);
@@ -166,14 +167,14 @@ pub(crate) fn last_bytes(file: &InputFile, most: usize, charset: Charset) -> Vec
         return bytes;
     }
     let mut text = Vec::new();
-    // It reads from memory.
+    // Reading from memory cannot fail.
     let _ = CharsetReader::new(bytes.as_slice(), charset).read_to_end(&mut text);
     text
 }
 
 /// A file's decompressed bytes.
 enum DecompressedInput {
-    /// They can be read from any position.
+    /// An uncompressed, seekable file.
     Plain(Box<dyn SeekableRead>),
     Compressed(Box<dyn Read + Send>),
 }
@@ -241,17 +242,18 @@ fn open_at(path: &Path, position: u64, content: Content) -> io::Result<Input> {
     Ok(Input { text, position, at_start, is_plain: false, tag: about.tag })
 }
 
-/// Whether a file that is named as a workbook is one: other programs give such names to texts.
+/// Whether a file starts like a workbook. Some programs save text files with a workbook extension.
 fn is_stored_as_workbook(start: &[u8]) -> bool {
     start.starts_with(b"PK\x03\x04") || start.starts_with(&[0xd0, 0xcf, 0x11, 0xe0])
 }
 
-/// The encoding of what begins so, how long its byte order mark is, and in what it is written if it may be no Unicode.
+/// Detects a file's encoding from its first bytes. Also returns the length of its byte order mark, and the
+/// fallback charset if it may not be Unicode.
 fn stored_as(start: &[u8], content: Content) -> io::Result<(Encoding, usize, Option<Charset>)> {
     let Some(charset) = content.charset() else { return Ok((Encoding::Utf8, 0, None)) };
     check_text(start)?;
     let (encoding, mark) = encoding(start);
-    // A byte order mark says that it is Unicode.
+    // A byte order mark implies Unicode.
     Ok((encoding, mark, Some(charset).filter(|charset| *charset != Charset::UTF_8 && mark == 0)))
 }
 
@@ -267,7 +269,7 @@ fn decoded(
     }
 }
 
-/// The text of what can be read only once. Its compression is detected from its first bytes.
+/// Decodes a non-seekable stream as text. Its compression is detected from its first bytes.
 pub(super) fn text_of(mut bytes: Box<dyn Read + Send>, content: Content) -> io::Result<Box<dyn Read + Send>> {
     let mut start = Vec::with_capacity(START_BYTES);
     (&mut bytes).take(START_BYTES as u64).read_to_end(&mut start)?;
@@ -285,7 +287,7 @@ pub(super) fn text_of(mut bytes: Box<dyn Read + Send>, content: Content) -> io::
     Ok(if matches!(content, Content::Lines(_)) { Box::new(LineFeeds { text, is_cr: None }) } else { text })
 }
 
-/// Refuses files of other programs that are easily taken for text, by their first bytes.
+/// Rejects, by their magic bytes, file formats that are easily mistaken for text.
 fn check_text(start: &[u8]) -> io::Result<()> {
     let what = match start {
         [0x1f, 0x8b, ..] => "it is compressed with gzip: its name must end in .gz",
@@ -304,7 +306,7 @@ fn check_text(start: &[u8]) -> io::Result<()> {
 
 /// Reads all members of a gzip file in sequence. Each may be followed by zero padding, as on disks and tapes.
 struct Gunzip<R> {
-    /// `None` at the end.
+    /// The decoder of the current member; `None` at the end of the file.
     member: Option<GzDecoder<R>>,
 }
 
@@ -330,7 +332,7 @@ impl<R: BufRead> Read for Gunzip<R> {
     }
 }
 
-/// Whether anything else follows.
+/// Skips zero padding, and returns whether more data follows.
 fn skip_zeros(file: &mut impl BufRead) -> io::Result<bool> {
     loop {
         let bytes = file.fill_buf()?;

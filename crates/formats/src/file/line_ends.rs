@@ -8,19 +8,19 @@ use std::io::{self, Read};
 /// The number of bytes sampled to detect a file's line endings.
 pub(super) const SAMPLE_BYTES: u64 = 64 << 10;
 
-/// Whether the lines of a text that begins so end with CR; `None`: it has no end of a line yet.
+/// Whether a text with this prefix has CR-only line endings; `None` if the prefix has no line end.
 pub(super) fn is_cr(start: &[u8]) -> Option<bool> {
     if memchr::memchr(b'\n', start).is_some() {
         return Some(false);
     }
-    // Behind the last byte may come an LF.
+    // Ignore the last byte, because an LF may follow it.
     memchr::memchr(b'\r', start.split_last()?.1).map(|_| true)
 }
 
 /// A reader that normalizes line endings to LF.
 pub(super) struct LineFeeds<R> {
     pub(super) text: R,
-    /// As [`is_cr`]. Of what can be read only once, the first lines that come tell it.
+    /// The result of [`is_cr`]. For non-seekable input, it is detected from the first lines read.
     pub(super) is_cr: Option<bool>,
 }
 
@@ -45,7 +45,7 @@ mod tests {
     use crate::file::content::Content;
 
     #[test]
-    fn only_a_text_without_lf_has_lines_of_cr_from_wherever_it_is_read() {
+    fn cr_ends_lines_only_in_text_without_lf_at_any_start_offset() {
         let directory = tempfile::tempdir().unwrap();
         let (path, lines) = (directory.path().join("log"), Content::Lines(Charset::UTF_8));
         for (text, expected) in [

@@ -5,7 +5,7 @@ use streamkeeper_net::form::decode_component;
 /// Flink's name for the partition of rows with a NULL value.
 pub const DEFAULT_PARTITION: &str = "__DEFAULT_PARTITION__";
 
-/// Bytes that a file system or a reader of paths could take for something else are written as `%3A`.
+/// Percent-encodes the bytes that are special to file systems or path parsers: `:` becomes `%3A`.
 pub fn escaped(text: &str) -> String {
     let is_plain = |c: char| !c.is_ascii_control() && !"\"#%'*/:=?\\{}[]^".contains(c);
     let one = |c: char| if is_plain(c) { c.to_string() } else { format!("%{:02X}", u32::from(c)) };

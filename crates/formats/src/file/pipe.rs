@@ -31,14 +31,15 @@ struct PipePrefix {
 }
 
 enum PipeRemainder {
-    /// There is none.
+    /// The pipe has no more data.
     Ended,
     Follows(Receiver<io::Result<Vec<u8>>>),
-    /// Somebody reads it.
+    /// A reader has taken the pipe.
     Taken,
 }
 
-/// The first bytes of a pipe as they are, and whether these are all. It can still be read once.
+/// Peeks at the first raw bytes of a pipe, and returns whether they are all of it. The whole pipe can still
+/// be read once.
 ///
 /// # Errors
 /// When it cannot be read, or was read before.
@@ -72,7 +73,7 @@ pub(crate) fn begin(path: &Path, most: usize) -> io::Result<(Vec<u8>, bool)> {
     std::thread::Builder::new().name("pipe".into()).spawn(read)?;
     let (mut first, mut rest) = (Vec::new(), PipeRemainder::Ended);
     loop {
-        // Something has to come before anything can be said of it.
+        // Wait for the first chunk without a timeout, because inference needs some input.
         let next = match first.len() {
             0 => chunks.recv().map_err(|_| RecvTimeoutError::Disconnected),
             read if read < most => chunks.recv_timeout(SAMPLE_IDLE_TIMEOUT),
@@ -99,7 +100,7 @@ fn read_before() -> io::Error {
     io::Error::other("it is a pipe that has already been read: write its content to a file to read it twice")
 }
 
-/// All of a pipe, with what was read of it already.
+/// Opens a pipe from its start, including the prefix that was already sampled.
 fn open(path: &Path) -> io::Result<Box<dyn Read + Send>> {
     let mut begun = PIPE_PREFIXES.lock().unwrap_or_else(PoisonError::into_inner);
     let Some(PipePrefix { first, rest }) = begun.get_mut(path) else {
@@ -117,7 +118,8 @@ fn open(path: &Path) -> io::Result<Box<dyn Read + Send>> {
     }
 }
 
-/// All of a pipe as a file without a name, of which any part can be read as often as one likes. It is gone with the process.
+/// Spools a pipe to an anonymous temporary file for random access. The file is deleted when the process
+/// exits.
 ///
 /// # Errors
 /// When the pipe cannot be read, or was read before, or the disk is full.
@@ -165,12 +167,12 @@ impl Read for PipeChunkReader {
 pub struct Pipe {
     chunks: Receiver<Result<Vec<u8>, OperatorError>>,
     chunk: Vec<u8>,
-    /// How much of it was given.
+    /// The number of bytes of the current chunk that were returned.
     at: usize,
 }
 
 impl Pipe {
-    /// Begins to read, and wakes the task by `waker` whenever there is more.
+    /// Starts the background thread, which wakes the task through `waker` when data arrives.
     pub fn open(path: PathBuf, content: Content, waker: Arc<Signal>) -> io::Result<Self> {
         let (send, chunks) = sync_channel(4);
         let read = move || {
@@ -178,7 +180,7 @@ impl Pipe {
             let mut text = match open(&path).and_then(|bytes| input::text_of(bytes, content)) {
                 Ok(text) => text,
                 Err(error) => {
-                    // The reader may have gone.
+                    // The receiver may have been dropped.
                     let _ = send.send(Err(failed(&error)));
                     return waker.notify();
                 }
@@ -204,7 +206,7 @@ impl Pipe {
         Ok(Self { chunks, chunk: Vec::new(), at: 0 })
     }
 
-    /// As [`Read::read`]; `None`: there is nothing yet.
+    /// Like [`Read::read`], but returns `None` if no data is available yet.
     pub fn read(&mut self, into: &mut [u8]) -> Result<Option<usize>, OperatorError> {
         if self.at == self.chunk.len() {
             (self.chunk, self.at) = match self.chunks.try_recv() {

@@ -17,7 +17,7 @@ pub(crate) struct RandomAccessFile {
 }
 
 impl RandomAccessFile {
-    /// A pipe is read to its end first.
+    /// Opens a file. A pipe is first read to its end.
     ///
     /// # Errors
     /// When it cannot be read.
@@ -31,7 +31,7 @@ impl RandomAccessFile {
         Ok(Self { path: path.to_owned(), length: about.length, parts })
     }
 
-    /// `length` bytes from `start` on.
+    /// Reads `length` bytes at the offset `start`.
     ///
     /// # Errors
     /// When they cannot be read, or the file is shorter.

@@ -39,7 +39,7 @@ fn io_error(error: ZipError) -> io::Error {
     }
 }
 
-/// The archive that a path leads into, and the name within it: `data.zip/2025/a.csv`.
+/// Splits a path such as `data.zip/2025/a.csv` into the archive and the member name.
 fn within(path: &Path) -> Option<(&Path, &Path)> {
     let is_archive =
         |path: &&Path| path.extension().is_some_and(|end| end.eq_ignore_ascii_case("zip")) && path.is_file();
@@ -47,7 +47,7 @@ fn within(path: &Path) -> Option<(&Path, &Path)> {
     Some((archive, path.strip_prefix(archive).ok()?))
 }
 
-/// The file on disk that has what is at `path`.
+/// The file that stores `path`: its archive, or the path itself.
 pub fn stored_at(path: &Path) -> &Path {
     within(path).map_or(path, |(archive, _)| archive)
 }
@@ -57,7 +57,8 @@ pub(super) fn is_within(path: &Path) -> bool {
     within(path).is_some()
 }
 
-/// The paths of the files in an archive, and their sizes there; none if it has but one, which needs no path of its own.
+/// Lists the paths and stored sizes of an archive's files. Empty if there is only one, which needs no path of
+/// its own.
 ///
 /// # Errors
 /// When it cannot be read.
@@ -69,7 +70,7 @@ pub(super) fn list(archive: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
     if members.len() < 2 {
         return Ok(Vec::new());
     }
-    // A name that leads elsewhere is none of a file in the archive.
+    // Exclude names that point outside the archive.
     let is_plain = |member: &&Member| {
         Path::new(&member.name).components().all(|part| matches!(part, Component::Normal(_)))
     };
@@ -78,7 +79,7 @@ pub(super) fn list(archive: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
     Ok(found.collect())
 }
 
-/// The bytes of the file in an archive that `path` leads to, which may be the archive's own if there is one file.
+/// Opens the archive member at `path`. If there is only one member, `path` may be the archive itself.
 ///
 /// # Errors
 /// When there is no such file, or it is stored in a way that cannot be read.

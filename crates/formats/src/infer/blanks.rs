@@ -9,7 +9,7 @@ use super::Sample;
 /// The number of characters quoted on each side.
 const QUOTED: usize = 20;
 
-/// Tells of a value of a column of texts, if it has blanks around it.
+/// A hint about a string value with surrounding whitespace.
 pub(super) fn around(column: &str, value: &[u8]) -> Option<String> {
     let has_some = !value.trim_ascii().is_empty() && value.trim_ascii().len() < value.len();
     has_some.then(|| {
@@ -21,7 +21,7 @@ pub(super) fn around(column: &str, value: &[u8]) -> Option<String> {
     })
 }
 
-/// Tells of the first one between words that does not break. Those in numbers and before units are as they should be.
+/// A hint about the first non-breaking space between words. Those in numbers and before units are expected.
 pub(super) fn remark(samples: &[Sample]) -> Option<String> {
     let in_sample = |bytes: &[u8], blank: char| {
         let mut encoded = [0; 4];

@@ -14,7 +14,7 @@ pub(super) fn infer(samples: &[Sample], mut scan_budget: u64) -> Result<Inferred
         let add = |sample: &Sample| records.add_text(&sample.bytes, sample.whole).map(drop);
         let all = samples.iter().try_for_each(add);
         if all.is_err() || records.is_empty() {
-            // Of a file with a record a line it helps to know which of them is wrong.
+            // For a file with one record per line, prefer the error that identifies the line.
             let is_several = reason.contains("json.multi-line") && !records.is_empty();
             return Err(if is_several { all.err().unwrap_or(reason) } else { reason });
         }
@@ -49,13 +49,13 @@ pub(super) fn infer(samples: &[Sample], mut scan_budget: u64) -> Result<Inferred
     Ok(InferredFormat { options, columns, format: format.to_owned(), remarks: Vec::new(), warnings })
 }
 
-/// Takes in the records of files that have them on their lines.
+/// Adds the records of JSON lines files to `records`.
 fn lines(samples: &[Sample], records: &mut Shape) -> Result<(), String> {
     for sample in samples {
         let mut lines = sample.bytes.split(|byte| *byte == b'\n').enumerate().peekable();
         while let Some((at, line)) = lines.next() {
             if lines.peek().is_none() && !sample.whole {
-                // It is cut off. If it is all there is, the records stand on one line.
+                // The line is truncated. If it fills the sample, all records are on one line.
                 if at == 0 {
                     return Err("its first line is longer than the sample".into());
                 }

@@ -30,7 +30,7 @@ pub(super) fn is_log(sample: &Sample) -> bool {
     found * 2 > all
 }
 
-/// Tells of the formats that have the parts of the lines as columns.
+/// A hint about the log formats, which parse such lines into columns.
 pub(super) fn remark(sample: &Sample) -> Option<String> {
     let line = sample.bytes.split(|byte| *byte == b'\n').next()?;
     let has = |text: &[u8]| memchr::memmem::find(line, text).is_some();
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn logs_are_told_from_tables_with_times() {
+    fn logs_are_distinguished_from_tables_with_timestamps() {
         let is_log = |text: &str| {
             is_log(&Sample { name: "x".into(), bytes: text.into(), whole: true, ..Sample::default() })
         };

@@ -37,7 +37,7 @@ const FIRST_BYTES: usize = PIPE_BYTES;
 const FURTHER_BYTES: usize = 64 << 10;
 /// The number of files sampled. The readers report any other file that does not match.
 const MAX_SAMPLED_FILES: usize = 64;
-/// The same for an input that is scanned. All samples are in memory at once.
+/// The number of files sampled if the input is scanned. All samples are in memory at once.
 const MAX_SCANNED_FILES: usize = 1_024;
 /// Maximum number of columns listed in the human-readable summary.
 const MAX_SUMMARY_COLUMNS: usize = 12;
@@ -47,11 +47,11 @@ const MAX_SUMMARY_COLUMNS: usize = 12;
 pub struct InferredTable {
     /// The options of a table of the `filesystem` connector.
     pub options: Vec<(String, String)>,
-    /// The columns, those that tell the partition last.
+    /// The columns, with the partition columns last.
     pub columns: Vec<Field>,
-    /// How many of them that are.
+    /// The number of partition columns.
     pub partitions: usize,
-    /// Format and columns in a line, for a person.
+    /// A human-readable line that describes the format and the columns.
     pub summary: String,
 }
 
@@ -60,9 +60,9 @@ pub struct InferredTable {
 struct Sample {
     name: String,
     bytes: Vec<u8>,
-    /// These are all.
+    /// Whether the sample is the whole file.
     whole: bool,
-    /// Otherwise the last ones, if they can be had without the others.
+    /// The last bytes of a longer file, if they can be read by seeking.
     tail: Vec<u8>,
     /// The file, if its remainder can be scanned.
     source: Option<ScanSource>,
@@ -72,7 +72,7 @@ struct Sample {
 #[derive(Default)]
 struct UserOptions {
     options: BTreeMap<String, String>,
-    /// Those of the format, if one of them is there.
+    /// The parsed CSV options, if any was specified.
     csv: Option<CsvOptions>,
     /// `source.inference.scan-size`, in bytes.
     scan_size: Option<u64>,
@@ -94,7 +94,7 @@ impl UserOptions {
         self.options.contains_key(name)
     }
 
-    /// The encoding of texts that are no Unicode.
+    /// The charset of non-Unicode text.
     fn charset(&self) -> Option<Charset> {
         let name = self.value("csv.charset").or_else(|| self.value("raw.charset"))?;
         Charset::named(name)
@@ -103,7 +103,7 @@ impl UserOptions {
 
 /// The format, options and columns inferred from text.
 struct InferredFormat {
-    /// The format's name for a person.
+    /// The format's human-readable name.
     format: String,
     options: Vec<(&'static str, String)>,
     columns: Vec<Field>,
@@ -113,11 +113,11 @@ struct InferredFormat {
     warnings: Vec<String>,
 }
 
-/// The table of the files that `path` stands for: a file, a directory, or a pattern; relative to `base_dir`. Options that are `given` are not
-/// guessed. The summary ends with any warnings.
+/// Infers the table for `path`: a file, directory or glob, relative to `base_dir`. The `given` options are
+/// not inferred. The summary ends with any warnings.
 ///
 /// # Errors
-/// When there is no such file, it cannot be read, or its text is in no format that can be.
+/// When the file is missing or unreadable, or has no supported format.
 pub fn infer_table(
     path: &str,
     base_dir: &Path,
@@ -142,7 +142,7 @@ pub fn infer_table_with_warnings(
     given: &BTreeMap<String, String>,
     warnings: &Warnings,
 ) -> Result<InferredTable, ConnectorError> {
-    // As `-` names standard input elsewhere.
+    // By convention, `-` means standard input.
     let path = if path == "-" { "/dev/stdin" } else { path };
     let given = UserOptions::new(given)?;
     let place = files::local_path(path, base_dir)?;
@@ -187,7 +187,8 @@ pub fn infer_table_with_warnings(
 }
 
 impl InferredFormat {
-    /// Adds the columns that stand in the names of directories, and says how many there are. A file's own columns come first.
+    /// Appends the partition columns from directory names, and returns their number. A file's own column
+    /// takes precedence over one of the same name.
     fn add_partitions(&mut self, files: &[InputFile], place: &Path) -> usize {
         let (mut partitions, null) = partitions::find(files, place);
         partitions.retain(|partition| self.columns.iter().all(|column| column.name != partition.name));
@@ -199,9 +200,9 @@ impl InferredFormat {
         count
     }
 
-    /// Says which sheet of a workbook it is.
+    /// Adds the name of the workbook's sheet to the summary, with a hint about its other sheets.
     fn name_sheet(&mut self, path: &Path, given: &UserOptions) {
-        // What cannot be read was told already, and a text that is named so has no sheets.
+        // Read errors were already reported, and a text file with a workbook extension has no sheets.
         let Ok(sheet) = workbook::sheet(path, given.csv.as_ref().and_then(|csv| csv.sheet)) else { return };
         let rest = self.format.strip_prefix("csv").unwrap_or_default();
         self.format = format!("the sheet '{}'{rest}", sheet.name);
@@ -211,7 +212,7 @@ impl InferredFormat {
         }
     }
 
-    /// Says how the text is encoded, if it is no Unicode.
+    /// Records the charset, if the text is not Unicode.
     fn in_charset(mut self, charset: Charset) -> Self {
         let format =
             self.options.iter().find(|(name, _)| *name == "format").map(|(_, format)| format.as_str());
@@ -228,7 +229,7 @@ impl InferredFormat {
     }
 }
 
-/// The beginnings of the first files that have one, and the encoding of those that are no Unicode.
+/// Samples the first non-empty files, and detects the charset of those that are not Unicode.
 fn samples(
     files: &[InputFile],
     base_dir: &Path,
@@ -269,7 +270,7 @@ fn samples(
 /// How a text is laid out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Layout {
-    /// With this delimiter, if the name tells it.
+    /// CSV, with the delimiter if the file name implies one.
     Csv(Option<u8>),
     Json,
     Lines,
@@ -327,7 +328,7 @@ fn infer(samples: &[Sample], given: &UserOptions, scan_budget: u64) -> Result<In
     }
 }
 
-/// By the name, if that tells, else by the text.
+/// Detects the layout from the file name, or else from the content.
 fn layout(sample: &Sample) -> Result<Layout, String> {
     let name = sample.name.to_ascii_lowercase();
     let name = [".gz", ".gzip", ".zst", ".zstd", ".bz2", ".zip"]

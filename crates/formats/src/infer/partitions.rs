@@ -12,7 +12,8 @@ use crate::value_types::{TypeCandidates, ValueContext};
 /// How Hive, Spark and pandas name the partition of NULL.
 const HIVE_DEFAULT: &str = "__HIVE_DEFAULT_PARTITION__";
 
-/// The columns that all files below `path` have in their directories' names, and how these name NULL if not as Flink does.
+/// The partition columns common to all files below `path`, and the NULL partition's name if it differs from
+/// Flink's.
 pub(super) fn find(files: &[InputFile], path: &Path) -> (Vec<Field>, Option<&'static str>) {
     let root: PathBuf = path.iter().take_while(|part| !is_glob(Path::new(part))).collect();
     let root = if path.is_file() { path.parent().unwrap_or(path) } else { root.as_path() };
@@ -51,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn directories_name_columns_with_their_types() {
+    fn partition_columns_and_types_are_inferred_from_directories() {
         let found = |path: &str, files: &[&str]| {
             let file = |path: &&str| InputFile { path: path.into(), length: 1 };
             let (columns, null) = find(&files.iter().map(file).collect::<Vec<_>>(), Path::new(path));

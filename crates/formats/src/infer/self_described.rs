@@ -24,7 +24,7 @@ impl Kind {
         let first = files.iter().find(|file| file.length > 0).or(files.first())?;
         match &input::magic(&first.path)? {
             b"PAR1" => Some(Self::Parquet),
-            // A text does not begin with them, whatever its encoding.
+            // No text starts with these bytes, in any encoding.
             b"ARRO" | [0xff, 0xff, 0xff, 0xff] => Some(Self::Arrow),
             b"Obj\x01" => Some(Self::Avro),
             _ => None,

@@ -4,7 +4,7 @@ fn sample(name: &str, text: &str) -> Sample {
     Sample { name: name.into(), bytes: text.into(), whole: true, ..Sample::default() }
 }
 
-/// Options, then columns.
+/// Describes the inferred table: its options, then its columns.
 fn told(files: &[(&str, &str)]) -> String {
     let samples: Vec<Sample> = files.iter().map(|(name, text)| sample(name, text)).collect();
     match infer(&samples, &UserOptions::default(), 0) {
@@ -24,7 +24,7 @@ fn told(files: &[(&str, &str)]) -> String {
 }
 
 #[test]
-fn csv_files_as_people_save_them() {
+fn csv_dialect_header_and_types_are_inferred() {
     for (name, text, expected) in [
         (
             "orders.csv",
@@ -78,7 +78,7 @@ fn csv_files_as_people_save_them() {
 }
 
 #[test]
-fn json_records_with_all_of_their_fields() {
+fn json_schema_includes_the_fields_of_all_records() {
     for (name, text, expected) in [
         (
             "log.json",
@@ -102,7 +102,7 @@ fn json_records_with_all_of_their_fields() {
 }
 
 #[test]
-fn csv_files_as_offices_keep_them() {
+fn csv_exports_of_office_programs_are_inferred() {
     const BY_NAME: &str = "format=csv field-delimiter=; columns-by-name=true";
     for (name, text, expected) in [
         (
@@ -177,7 +177,7 @@ fn csv_files_as_offices_keep_them() {
     assert_eq!(told(&[("access", log.as_str())]), "format=raw | line STRING");
 }
 
-/// The rows of a file, as its inferred table reads them, and what is remarked of it.
+/// Reads a file with its inferred table, and returns the rows and the remarks.
 fn read(text: &str) -> (String, String) {
     let inferred = infer(&[sample("a.csv", text)], &UserOptions::default(), 0).unwrap();
     let given = inferred.options.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
@@ -194,7 +194,7 @@ fn read(text: &str) -> (String, String) {
 }
 
 #[test]
-fn what_stands_around_the_rows_of_a_file_without_a_header_is_none_of_them() {
+fn titles_and_footers_of_a_headerless_file_are_skipped() {
     let rows = "1,a,3\n2,b,4\n3,c,5\n";
     for (above, below) in [
         ("sep=,\r\n", ""),
@@ -209,7 +209,7 @@ fn what_stands_around_the_rows_of_a_file_without_a_header_is_none_of_them() {
 }
 
 #[test]
-fn numbers_against_the_way_of_their_file_are_read_in_their_own_or_told() {
+fn numbers_in_a_different_notation_are_parsed_per_column_or_reported() {
     let (rows, remarks) = read("a;b;c\n1.5;1,50 €;2.25\n1.234;1.234,00 €;3.5\n");
     assert_eq!((rows.as_str(), remarks.as_str()), ("[1.5, 1.5, 2.25][1.234, 1234.0, 3.5]", ""));
     let (rows, remarks) = read("a;b\n1,005;1,50\n");
@@ -222,7 +222,7 @@ fn numbers_against_the_way_of_their_file_are_read_in_their_own_or_told() {
 }
 
 #[test]
-fn blanks_that_nobody_sees_stay_and_are_told() {
+fn invisible_whitespace_is_preserved_and_reported() {
     let (rows, remarks) = read("name;n\nUlm;1\nUlm ;2\n");
     assert!(
         rows == "[Ulm, 1][Ulm , 2]" && remarks.starts_with("'Ulm ' in `name` has leading or trailing"),
@@ -277,14 +277,14 @@ fn unambiguous_input_is_read_without_a_warning() {
 }
 
 #[test]
-fn files_with_other_columns_are_one_table() {
+fn files_with_different_columns_are_merged_into_one_table() {
     let files =
         [("1.csv", "a,b\n1,x\n"), ("2.csv", "c,b,a\n2.5,y,2\n"), ("3.csv", "Title,,\na,b,c\n3,z,1\n")];
     assert_eq!(told(&files), "format=csv columns-by-name=true | a BIGINT, b STRING, c DOUBLE");
 }
 
 #[test]
-fn what_is_given_is_not_guessed() {
+fn user_options_override_inference() {
     let of = |text: &str, given: &[(&str, &str)]| {
         let given = given.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         let inferred = infer(&[sample("a.csv", text)], &UserOptions::new(&given).unwrap(), 0).unwrap();
@@ -304,7 +304,7 @@ fn what_is_given_is_not_guessed() {
 }
 
 #[test]
-fn files_of_one_table_have_one_form() {
+fn files_of_one_table_must_have_the_same_format() {
     let header = ("1.csv", "a,b\n1,2\n");
     assert_eq!(
         told(&[header, ("2.csv", "a,b\nx,2.5\n")]),

@@ -16,11 +16,12 @@ use crate::print::spelled;
 /// The Arrow IPC variant to write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum IpcForm {
-    /// What can be read from any batch on, by its footer.
+    /// The file format, whose footer allows random access to batches.
     File,
-    /// What is read while it is written.
+    /// The streaming format, which can be read while it is written.
     Stream,
-    /// The same, with the kind of each row in a first column `op`. The schema says so, since a column of a query may have that name.
+    /// A stream with the row kind in a first column `op`. The schema metadata marks it, because a query's
+    /// column may have the same name.
     Changes,
 }
 
@@ -38,7 +39,7 @@ pub struct IpcEncoder {
     form: IpcForm,
     kinds: Vec<TypeKind>,
     schema: SchemaRef,
-    /// Of the file that was begun.
+    /// The writer of the current file.
     writer: Option<Writer>,
 }
 
@@ -59,7 +60,7 @@ impl IpcEncoder {
         }
     }
 
-    /// Appends what comes before the first row.
+    /// Appends the header.
     ///
     /// # Errors
     /// When a column has a type that cannot be written.
@@ -92,7 +93,7 @@ impl IpcEncoder {
         Ok(())
     }
 
-    /// Appends what comes behind the last row. What comes next is the start of another file.
+    /// Appends the trailer. The next rows start a new file.
     ///
     /// # Errors
     /// As for [`IpcEncoder::begin`].
@@ -118,7 +119,7 @@ impl IpcEncoder {
 
     fn fitted(&self, batch: &RecordBatch) -> OperatorResult<RecordBatch> {
         let rows = batch.num_rows();
-        // An interval of time has a type there, and is not spelled.
+        // Arrow has a type for day-time intervals, so they are not converted to strings.
         let spelled_kinds = self.kinds.iter().map(|kind| match kind {
             TypeKind::IntervalDayTime => TypeKind::BigInt,
             other => other.clone(),

@@ -69,9 +69,9 @@ struct Messages {
     ranges: RandomAccessFile,
     schema: Option<SchemaRef>,
     dictionaries: HashMap<i64, ArrayRef>,
-    /// The next message.
+    /// The offset of the next message.
     at: u64,
-    /// Behind the last one.
+    /// The offset after the last message.
     end: u64,
 }
 
@@ -86,7 +86,7 @@ impl Messages {
             };
             let footer = u64::from(u32::from_le_bytes(*length));
             end = end.saturating_sub(TAIL_BYTES + footer);
-            // Some writers align the first message to more than it needs.
+            // Some writers add extra padding before the first message.
             let padding = (end.saturating_sub(HEAD_BYTES)).min(MAX_PADDING);
             let head = ranges.read(HEAD_BYTES, padding as usize)?;
             at = HEAD_BYTES + head.iter().position(|byte| *byte != 0).unwrap_or(0) as u64;
@@ -101,7 +101,7 @@ impl Messages {
         self.schema.clone().map_or_else(|| damaged("it has no schema"), Ok)
     }
 
-    /// The next record batch; `None`: the message was another one, or there is none.
+    /// Reads the next message. Returns `None` at the end, or if it is not a record batch.
     fn next(&mut self) -> Result<Option<RecordBatch>, IpcReadError> {
         let left = self.end.saturating_sub(self.at);
         if left < PREFIX_BYTES {
@@ -134,7 +134,7 @@ impl Messages {
         }
         let bytes = self.ranges.read(self.at + PREFIX_BYTES + length, body as usize)?;
         self.at += PREFIX_BYTES + length + body;
-        // Of a damaged column, Arrow's reader asserts some of what it needs. Nothing is read after an error.
+        // Arrow's reader can panic on a corrupt column. Nothing is read after an error.
         catch_unwind(AssertUnwindSafe(|| self.take(message, &Buffer::from_vec(bytes))))
             .unwrap_or_else(|_| damaged("a column is inconsistent with its metadata"))
     }
@@ -204,7 +204,7 @@ fn failed(path: &Path, trouble: &IpcReadError) -> OperatorError {
     }
 }
 
-/// The columns of a table with all that is in a file; those that no type of SQL holds are left out, and returned by name.
+/// The columns of a file, and the names of the fields that have no SQL type.
 ///
 /// # Errors
 /// When it cannot be read.
@@ -233,15 +233,15 @@ pub struct IpcRows {
     messages: Messages,
     columns: Vec<Field>,
     schema: SchemaRef,
-    /// Of each column, if the file has it.
+    /// The index of each requested column in the file, if present.
     places: Vec<Option<usize>>,
-    /// What was read, but not given yet.
+    /// Rows that were read but not yet returned.
     rest: Option<RecordBatch>,
     position: u64,
 }
 
 impl IpcRows {
-    /// These columns of all rows but the first `position`.
+    /// Opens a file to read `columns`, after its first `position` rows.
     ///
     /// # Errors
     /// When it cannot be read, or has fewer rows.
@@ -275,7 +275,7 @@ impl IpcRows {
         self.messages.schema.iter().flat_map(|schema| sql_columns(schema).0).collect()
     }
 
-    /// How many rows of the file are behind.
+    /// The number of the file's rows that have been read.
     pub fn position(&self) -> u64 {
         self.position
     }
@@ -283,7 +283,7 @@ impl IpcRows {
     /// At most `max_rows` rows; `None` at the end.
     ///
     /// # Errors
-    /// When the file is damaged, or a value is beyond what its column holds.
+    /// When the file is corrupt, or a value does not fit its column.
     pub fn next(&mut self, max_rows: usize) -> OperatorResult<Option<RecordBatch>> {
         let Some(batch) = self.take(max_rows.min(BATCH_ROWS))? else { return Ok(None) };
         let values = |(column, place): (&Field, &Option<usize>)| {

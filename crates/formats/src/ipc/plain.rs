@@ -13,10 +13,10 @@ use arrow::datatypes::{ByteArrayType, DataType as ArrowType, Field, FieldRef, In
 use arrow::error::ArrowError;
 use streamkeeper_dataflow::notice;
 
-/// The same values, in a form that a type of SQL has, if there is one.
+/// Converts an array to the Arrow representation of a SQL type, if there is one.
 ///
 /// # Errors
-/// When an array has more bytes than such a form has place for.
+/// When the array is too large for that representation.
 pub(super) fn plain(array: &ArrayRef) -> Result<ArrayRef, ArrowError> {
     Ok(match array.data_type() {
         ArrowType::Dictionary(..) => {
@@ -82,14 +82,14 @@ pub(super) fn plain(array: &ArrayRef) -> Result<ArrayRef, ArrowError> {
     })
 }
 
-/// A field for what became of its values.
+/// The field with the type of the converted `values`.
 fn renewed(field: &Field, values: &ArrayRef) -> FieldRef {
     Arc::new(field.clone().with_data_type(values.data_type().clone()))
 }
 
 type Parts = (OffsetBuffer<i32>, Buffer, Option<NullBuffer>);
 
-/// What an array with offsets of 64 bits consists of, with those of 32.
+/// The parts of an array, with its 64-bit offsets narrowed to 32 bits.
 fn narrowed<T: ByteArrayType<Offset = i64>>(array: &GenericByteArray<T>) -> Result<Parts, ArrowError> {
     let all = array.value_offsets();
     let (start, end) = (all[0] as usize, all[array.len()] as usize);
@@ -105,7 +105,7 @@ fn offsets(from: &[i64]) -> Result<OffsetBuffer<i32>, ArrowError> {
     Ok(OffsetBuffer::new(offsets))
 }
 
-/// No values of a type.
+/// An empty array of a type.
 pub(super) fn no_values(of: &ArrowType) -> Result<ArrayRef, ArrowError> {
     plain(&new_empty_array(of))
 }

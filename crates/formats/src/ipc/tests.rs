@@ -36,7 +36,7 @@ fn written(form: IpcForm) -> Vec<u8> {
 }
 
 #[test]
-fn files_and_streams_are_read_from_any_row_on() {
+fn files_and_streams_resume_at_any_row() {
     let directory = tempfile::tempdir().unwrap();
     for form in [IpcForm::File, IpcForm::Stream] {
         let path = directory.path().join(format!("{form:?}"));
@@ -58,7 +58,7 @@ fn files_and_streams_are_read_from_any_row_on() {
 }
 
 #[test]
-fn a_damaged_or_cut_file_is_an_error_and_no_more() {
+fn corrupt_or_truncated_file_fails_without_panicking() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("damaged");
     let whole = written(IpcForm::File);
@@ -78,13 +78,13 @@ fn a_damaged_or_cut_file_is_an_error_and_no_more() {
     for at in (0..stream.len()).step_by(7) {
         let mut damaged = stream.clone();
         damaged[at] ^= 0x55;
-        // Whatever it says, it ends, and takes no more memory than the file has bytes for.
+        // With any result, the read must terminate, and its memory must be bounded by the file size.
         let _ = read(&damaged);
     }
 }
 
 #[test]
-fn what_other_libraries_write_has_types_of_sql() {
+fn arrays_from_other_libraries_map_to_sql_types() {
     let texts = ["a", "b", "a"];
     let words: DictionaryArray<UInt32Type> = DictionaryArray::new(
         UInt32Array::from(vec![0, 1, 0]),

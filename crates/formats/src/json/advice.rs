@@ -7,7 +7,7 @@ use crate::codec::shorten;
 use crate::column::Column;
 use crate::csv::type_name;
 
-/// What the values of a column look like.
+/// Describes the expected form of a column's values.
 pub(super) fn form(column: &Column, options: &JsonOptions) -> String {
     let iso = options.timestamps == TimestampFormat::Iso8601;
     let form = match column {
@@ -23,7 +23,7 @@ pub(super) fn form(column: &Column, options: &JsonOptions) -> String {
     form.to_owned()
 }
 
-/// A value is not of its column's type: the form that is expected, and the usual causes.
+/// The message for a type mismatch, with the expected form and the common causes.
 #[cold]
 pub(super) fn not_of_type(column: &Column, value: &[u8], options: &JsonOptions) -> String {
     let text = value.strip_prefix(b"\"").and_then(|text| text.strip_suffix(b"\""));
@@ -65,7 +65,7 @@ pub(super) fn not_of_type(column: &Column, value: &[u8], options: &JsonOptions) 
     format!("{} is not {form}{hint}", shorten(value))
 }
 
-/// For a line with a part of a record. `cut`: it ended too early.
+/// The hint for a line with a partial record. `cut` is true if the line ended too early.
 #[cold]
 pub(super) fn lines(line: &[u8], cut: bool) -> &'static str {
     let line = line.trim_ascii();

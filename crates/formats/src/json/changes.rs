@@ -29,11 +29,11 @@ use crate::options::Options;
 /// The tool that produced the changelog.
 #[derive(Debug, Clone)]
 pub(super) enum Dialect {
-    /// With a schema around each record, or not.
+    /// Debezium, with or without a schema envelope around each record.
     Debezium {
         with_schema: bool,
     },
-    /// Of databases and tables whose names match.
+    /// Canal, with optional filters on database and table names.
     Canal {
         database: Option<Regex>,
         table: Option<Regex>,
@@ -61,7 +61,7 @@ pub(crate) const DEBEZIUM_OPTIONS: &[OptionSpec] =
 pub struct ChangeOptions {
     dialect: Dialect,
     json: JsonOptions,
-    /// Columns behind those of the rows.
+    /// The metadata columns, which follow the physical columns.
     origins: Vec<ChangelogMetadataColumn>,
 }
 
@@ -84,8 +84,8 @@ impl ChangeOptions {
         Ok(Self { dialect, json: JsonOptions { either_time, ..json }, origins: Vec::new() })
     }
 
-    /// Adds a column with what the format knows of a record, and tells how many there are behind the others before it; an error says what
-    /// there is.
+    /// Adds a metadata column, and returns its index among the metadata columns. The error lists the
+    /// supported keys.
     pub fn add_metadata(&mut self, key: &str, name: &str) -> Result<usize, &'static str> {
         let origin =
             ChangelogMetadataColumn::new(&self.dialect, key, name).ok_or_else(|| keys(&self.dialect))?;
@@ -106,7 +106,7 @@ impl ChangeOptions {
         self.json.ignore_parse_errors
     }
 
-    /// The fields with the row before the change, the one after it, and the kind of the change.
+    /// The names of the fields with the before image, the after image and the change type.
     fn fields(&self) -> [&'static str; 3] {
         match self.dialect {
             Dialect::Canal { .. } | Dialect::Maxwell => ["old", "data", "type"],
@@ -121,7 +121,7 @@ enum Change {
     Insert,
     Update,
     Delete,
-    /// Of no row.
+    /// A record that changes no row.
     Nothing,
 }
 
@@ -155,7 +155,7 @@ struct Record {
     after: Option<usize>,
     change: Option<Change>,
     payload: Option<usize>,
-    /// Where it begins and ends.
+    /// The start and end offsets of the schema.
     schema: Option<(usize, usize)>,
     is_other_table: bool,
 }
@@ -164,17 +164,18 @@ struct Record {
 pub(crate) struct ChangeDecoder {
     options: ChangeOptions,
     names: Vec<String>,
-    /// Those of the rows, and behind them the metadata.
+    /// The builders of the physical columns, followed by those of the metadata columns.
     columns: Vec<Column>,
-    /// The metadata that is read, and where it is in the record at hand.
+    /// The metadata columns that are read. The next field has their offsets in the current record.
     origins: Vec<ChangelogMetadataColumn>,
     places: Vec<Option<usize>>,
     forms: ConnectColumnTypes,
-    /// For each column of the output, which of `columns` it is.
+    /// For each output column, its index in `columns`.
     projection: Vec<usize>,
     schema: SchemaRef,
     kinds: Vec<i8>,
-    /// Of the record at hand: the kind, what its changed fields were, and the row.
+    /// The current record's rows: the row kind, the offset of the changed fields' old values, and the row's
+    /// offset.
     rows: Vec<(i8, Option<usize>, usize)>,
     skipped: u64,
     scratch: Vec<u8>,
@@ -275,7 +276,7 @@ impl ChangeDecoder {
         let after = || record.after.ok_or_else(|| missing(after_name));
         let before = || record.before.ok_or_else(|| missing(before_name));
         self.rows.clear();
-        // Canal and Maxwell have the row in one place, and in another what its changed fields were.
+        // Canal and Maxwell store the new row, and separately the old values of its changed fields.
         if let Dialect::Canal { .. } | Dialect::Maxwell = self.options.dialect {
             let changed = record.before.map_or(Ok(Vec::new()), |at| parser.elements(at))?;
             for (i, row) in parser.elements(after()?)?.into_iter().enumerate() {
@@ -312,7 +313,8 @@ impl ChangeDecoder {
 }
 
 impl Parser<'_> {
-    /// Goes through a record and notes where its parts are. `note` is told where the value of each field is; `None`: it is null.
+    /// Scans a record for the offsets of its parts. `note` receives the offset of each field's value, or
+    /// `None` if it is null.
     fn record(
         &mut self,
         options: &ChangeOptions,
@@ -365,7 +367,7 @@ impl Parser<'_> {
         Ok(record)
     }
 
-    /// Where the elements of an array begin; of anything else, where it does.
+    /// The offsets of an array's elements, or the value's own offset if it is not an array.
     fn elements(&mut self, at: usize) -> Result<Vec<usize>, String> {
         self.at = at;
         if self.peek() != Some(b'[') {
@@ -382,7 +384,7 @@ impl Parser<'_> {
         Ok(elements)
     }
 
-    /// Appends a row of the objects that begin at these places: a field of the first counts before that of the next.
+    /// Appends a row merged from the objects at these offsets. Fields of earlier objects take precedence.
     fn row(
         &mut self,
         columns: &mut [Column],

@@ -14,15 +14,15 @@ use crate::units::{push_decimal, push_integer};
 pub(super) enum ConnectType {
     /// Bytes in base64, with this scale.
     Decimal(i64),
-    /// The same with a scale of its own: `{"scale": 2, "value": "AfA="}`.
+    /// A decimal with a scale per value: `{"scale": 2, "value": "AfA="}`.
     OwnScale,
     Days,
-    /// A time, in ticks of which a second has so many.
+    /// A time, with the number of ticks per second.
     Ticks(i64),
 }
 
 impl ConnectType {
-    /// By the name of a type in a schema.
+    /// Looks up the logical type that a schema field names.
     fn named(field: &Value) -> Option<Self> {
         Some(match field.get("name")?.as_str()? {
             "org.apache.kafka.connect.data.Decimal" => {
@@ -41,7 +41,7 @@ impl ConnectType {
         })
     }
 
-    /// Without a schema only a number of days is sure.
+    /// The type to assume without a schema. Only a number of days is unambiguous.
     pub(super) fn of_column(column: &Column) -> Option<Self> {
         matches!(column, Column::Date(_)).then_some(Self::Days)
     }
@@ -50,18 +50,18 @@ impl ConnectType {
 /// The logical types of a table's columns, from the most recently read schema.
 #[derive(Debug, Default)]
 pub(super) struct ConnectColumnTypes {
-    /// Its text: mostly the next record has the same one.
+    /// The cached schema text. The next record usually has the same one.
     schema: Vec<u8>,
     pub(super) columns: Vec<Option<ConnectType>>,
 }
 
 impl ConnectColumnTypes {
-    /// Of records without a schema.
+    /// Starts with the types for records without a schema.
     pub(super) fn new(columns: Vec<Option<ConnectType>>) -> Self {
         Self { schema: Vec::new(), columns }
     }
 
-    /// Takes the schema of a record, which stands around the row before and after the change.
+    /// Reads a record's envelope schema, which describes the before and after images.
     pub(super) fn read(&mut self, schema: &[u8], names: &[String], columns: &[Column]) -> Result<(), String> {
         if self.schema == schema {
             return Ok(());
@@ -91,7 +91,7 @@ impl Parser<'_> {
         text.parse().map_err(|_| format!("{text} is not an integer in range"))
     }
 
-    /// As [`Parser::field`], of a value that may be of this form.
+    /// Like [`Parser::field`], for a value that may have this logical type.
     pub(super) fn formed_field(
         &mut self,
         column: &mut Column,
@@ -117,7 +117,8 @@ impl Parser<'_> {
         Ok(())
     }
 
-    /// Appends a value of this form. False: it or its column is not of such a kind, and it was not read.
+    /// Appends a value of this logical type. Returns false, without consuming it, if the value or the column
+    /// does not match.
     fn formed(&mut self, column: &mut Column, form: ConnectType) -> Result<bool, String> {
         let is_number = matches!(column, Column::Decimal { .. } | Column::Float(_) | Column::Double(_));
         let is_time = matches!(column, Column::Time(_) | Column::Timestamp { .. });

@@ -29,18 +29,18 @@ pub(super) enum JsonLinePosition {
 pub(super) enum BufferEnd {
     Line,
     File,
-    /// The line goes on behind them.
+    /// The line continues after the buffered bytes.
     Open,
 }
 
 /// The next item on a line.
 pub(super) enum JsonLineItem {
     Row,
-    /// A record that was not to be read.
+    /// A record that is left unread.
     More,
-    /// One that goes on behind the bytes at hand.
+    /// A record that needs more input.
     Incomplete,
-    /// Nothing up to its end.
+    /// The end of the line.
     End,
 }
 
@@ -49,7 +49,7 @@ pub(crate) struct JsonDecoder {
     options: JsonOptions,
     names: Vec<String>,
     columns: Vec<Column>,
-    /// For each column of the output, which of `columns` it is.
+    /// For each output column, its index in `columns`.
     projection: Vec<usize>,
     schema: SchemaRef,
     rows: usize,
@@ -83,8 +83,8 @@ impl JsonDecoder {
         }
     }
 
-    /// Appends the rows of the line `bytes[from..to]`, up to `max_rows` in all. Returns how many of its bytes
-    /// they took, and whether that is all of it.
+    /// Appends the rows of the line `bytes[from..to]`, up to a total of `max_rows`. Returns the number of
+    /// bytes consumed, and whether the line is finished.
     fn line(
         &mut self,
         bytes: &[u8],
@@ -143,7 +143,7 @@ impl JsonDecoder {
                 column.truncate(self.rows);
             }
             match found {
-                // Of a malformed record all of its line is left out, and so must be at hand.
+                // Skipping a malformed record skips its whole line, so the line must be complete.
                 Err(reason) if end != BufferEnd::Open || !(cut || self.options.ignore_parse_errors) => {
                     let (offset, length) = (from + start, from + line.len());
                     let several = if self.options.multi_line { "" } else { advice::lines(line, cut) };
@@ -168,8 +168,8 @@ impl JsonDecoder {
 }
 
 impl Parser<'_> {
-    /// Goes to the next record of a line. Brackets and commas around records only say that there are several: an array may
-    /// also have one or more of them on each of its lines.
+    /// Advances to the next record of a line. Brackets and commas around records are only separators, so an
+    /// array may span several lines.
     pub(super) fn find_record(
         &mut self,
         place: &mut JsonLinePosition,
@@ -208,7 +208,7 @@ impl Parser<'_> {
                     *self.skipped += 1;
                     continue;
                 }
-                // As Flink does, other text behind a record is passed over, but it is counted.
+                // As in Flink, trailing text after a record is skipped. It is still counted.
                 Some(_) if *place == JsonLinePosition::Within && !rest.contains(&b'{') => {
                     if end == BufferEnd::Open {
                         return Ok(JsonLineItem::Incomplete);

@@ -123,7 +123,7 @@ fn quoted(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     out.push(b'"');
 }
 
-/// Appends the text of a number; those that JSON has no number for are strings.
+/// Appends a number. Non-finite numbers are quoted, because JSON cannot represent them.
 fn write_number(out: &mut Vec<u8>, finite: bool, write: impl FnOnce(&mut Vec<u8>)) {
     if finite { write(out) } else { quoted(out, write) }
 }
@@ -251,7 +251,7 @@ pub fn write_string(mut text: &[u8], out: &mut Vec<u8>) {
     out.push(b'"');
 }
 
-/// How many bytes there are before the first one that is escaped.
+/// The length of the prefix that needs no escaping.
 fn plain_length(text: &[u8]) -> usize {
     let escaped = |byte: &u8| (*byte < b' ') | (*byte == b'"') | (*byte == b'\\');
     // A whole chunk is tested at once.

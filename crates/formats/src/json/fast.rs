@@ -88,7 +88,7 @@ impl<'a> FastPath<'a> {
 
     /// Reads fields from the name at `at` on, as row `row` of their columns. It skips the fields of columns
     /// beyond `columns`, and stops at those for which `is_plain` is false.
-    // On its own, the loop does not share registers with everything that is rare in a record.
+    // As a separate function, the loop does not compete for registers with the rare cases.
     #[inline(never)]
     pub(super) fn fields(
         &self,
@@ -175,7 +175,7 @@ impl<'a> FastPath<'a> {
         (!matches!(self.bytes.get(end)?, b'.' | b'e' | b'E')).then_some((value, end))
     }
 
-    /// Passes the closing quote after a value.
+    /// Consumes the closing quote after a value.
     #[inline(always)]
     fn quoted<T>(&self, (value, end): (T, usize)) -> Option<(T, usize)> {
         self.is(end, b'"').then_some((value, end + 1))

@@ -38,7 +38,7 @@ pub(super) struct Slot {
     tail: Box<[u8]>,
     len: usize,
     column: Option<usize>,
-    /// The latest first.
+    /// The fields that followed this one, the most recent first.
     successors: [SlotId; 2],
 }
 

@@ -59,24 +59,24 @@ pub struct JsonOptions {
     pub(crate) fail_on_missing_field: bool,
     pub ignore_parse_errors: bool,
     pub timestamps: TimestampFormat,
-    /// Times are read in whatever form they have.
+    /// Times are accepted in any notation.
     pub(crate) any_time: bool,
-    /// A line end is a blank as others.
+    /// Line ends are ordinary whitespace, so a record may span lines.
     pub multi_line: bool,
     pub(crate) map_null_key: MapNullKey,
     pub(crate) plain_decimals: bool,
-    /// Doubles are written for people.
+    /// Doubles are written in human-readable form, avoiding exponents.
     pub(crate) plain_doubles: bool,
     pub(crate) ignore_null_fields: bool,
-    /// The types were inferred: a value that they would change is malformed.
+    /// The types were inferred: a value that cannot be stored losslessly is malformed.
     pub(crate) exact: bool,
     /// The query reads all columns, as `SELECT *` does, so it misses any top-level field that is not one.
     pub(crate) reads_all_columns: bool,
     /// A time may have more digits than its inferred column.
     pub cuts_times: bool,
-    /// Times with a T are read whatever `timestamps` says: so Debezium writes those with a time zone.
+    /// Accepts ISO 8601 times regardless of `timestamps`, because Debezium writes zoned times that way.
     pub(crate) either_time: bool,
-    /// How the names of its options begin, for advice.
+    /// The prefix of the option names, for hints in error messages.
     pub name: String,
 }
 
@@ -102,7 +102,7 @@ impl Default for JsonOptions {
 }
 
 impl JsonOptions {
-    /// Those of a format that has them all, by the names that begin with its own.
+    /// Parses the full set of JSON options, prefixed with the name of `format`.
     pub fn from_options(options: &Options<'_>, format: &str) -> Result<Self, ConnectorError> {
         let name = |option: &str| format!("{format}.{option}");
         let fail_on_missing_field = options.bool(&name("fail-on-missing-field"), false)?;
@@ -153,7 +153,7 @@ impl JsonOptions {
     }
 }
 
-/// Refuses columns that JSON has no form for: maps with keys that are not strings.
+/// Rejects columns that JSON cannot represent: maps with non-string keys.
 pub fn check(columns: &[Field]) -> Result<(), ConnectorError> {
     columns.iter().try_for_each(|column| check_type(&column.name, &column.data_type))
 }

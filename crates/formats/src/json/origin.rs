@@ -23,7 +23,7 @@ enum MetadataLocation {
 #[derive(Debug, Clone)]
 pub(super) struct ChangelogMetadataColumn {
     place: MetadataLocation,
-    /// Of a time: how many a second has of what the number counts.
+    /// For a numeric time, the number of ticks per second.
     ticks: Option<i64>,
     pub(super) field: Field,
 }
@@ -90,7 +90,7 @@ impl ChangelogMetadataColumn {
             // Maxwell counts seconds.
             (Dialect::Maxwell, "ingestion-timestamp") => (MetadataLocation::Field("ts"), Some(1)),
             (Dialect::Ogg, "primary-keys") => (MetadataLocation::Field("primary_keys"), None),
-            // These are texts.
+            // GoldenGate writes timestamps as strings.
             (Dialect::Ogg, "ingestion-timestamp") => (MetadataLocation::Field("current_ts"), None),
             (Dialect::Ogg, "event-timestamp") => (MetadataLocation::Field("op_ts"), None),
             _ => return None,
@@ -98,7 +98,7 @@ impl ChangelogMetadataColumn {
         Some(Self { place, ticks, field: Field::new(name, metadata_type(key)?) })
     }
 
-    /// Whether it is in the field of this name, beside the payload or in it.
+    /// Whether the metadata is in the named field of the envelope or the payload.
     pub(super) fn is_in(&self, name: &[u8], in_envelope: bool) -> bool {
         let (field, of_envelope) = match self.place {
             MetadataLocation::Field(field) => (field, false),
@@ -158,7 +158,7 @@ impl Parser<'_> {
         }
     }
 
-    /// Appends a time as GoldenGate writes it, which Flink takes for UTC. False: it is none.
+    /// Appends a GoldenGate timestamp, which Flink interprets as UTC. Returns false if the value is not one.
     fn time_without_zone(&mut self, column: &mut Column) -> Result<bool, String> {
         let Column::Timestamp { values, per_second, .. } = column else { return Ok(false) };
         let text = self.string()?;
@@ -184,7 +184,7 @@ mod tests {
     use crate::print::print_batch;
 
     #[test]
-    fn goldengate_tells_where_a_row_comes_from() {
+    fn goldengate_metadata_columns_are_decoded() {
         let given = BTreeMap::new();
         let mut options =
             ChangeOptions::from_options("ogg-json", &Options::new("t", "kafka", &given)).unwrap();

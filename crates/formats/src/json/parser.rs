@@ -22,10 +22,10 @@ pub(super) struct Parser<'a> {
     pub(super) skipped: &'a mut u64,
     /// False if the line continues after `bytes`.
     pub(super) is_line_complete: bool,
-    /// An error is due to the end of the bytes: with more of them there may be none.
+    /// The error was caused by the end of the input, so more input may resolve it.
     pub(super) cut: bool,
     pub(super) doubts: &'a mut ParseWarnings,
-    /// Where the line begins in the bytes that are decoded, which doubts are told by.
+    /// The line's offset in the decoded bytes, for the locations of warnings.
     pub(super) line: usize,
 }
 
@@ -80,7 +80,7 @@ impl Parser<'_> {
         }
     }
 
-    /// What is wrong with the byte at hand, and the cause if it is a usual one.
+    /// The error for an unexpected byte, with a hint if the cause is a common one.
     #[cold]
     pub(super) fn unexpected(&mut self, found: Option<u8>, expected: &str) -> String {
         let Some(byte) = found else {
@@ -108,7 +108,7 @@ impl Parser<'_> {
         format!("character {}: expected {expected}, not '{found}'{cause}", self.at + 1)
     }
 
-    /// The line ends within something.
+    /// The error for a line that ends within a value.
     #[cold]
     pub(super) fn ends(&mut self, within: &str) -> String {
         self.cut = true;
@@ -131,7 +131,7 @@ impl Parser<'_> {
         }
     }
 
-    /// The name of an object's next field, and the colon behind it.
+    /// Reads the name of an object's next field, and the colon after it.
     #[inline]
     pub(super) fn name(&mut self) -> Result<Text, String> {
         match self.peek() {
@@ -263,7 +263,7 @@ impl Parser<'_> {
             if (0xDC00..0xE000).contains(&low) {
                 code = 0x10000 + ((high - 0xD800) << 10) + (low - 0xDC00);
             } else {
-                // A half that stands alone: what follows it is read on its own.
+                // An unpaired surrogate: parse the following text separately.
                 self.at = before;
             }
         }
@@ -288,7 +288,8 @@ impl Parser<'_> {
         Ok(code)
     }
 
-    /// Begins a value at the depth that `open`, the byte at hand, leads to. False: it is empty, and ended.
+    /// Enters the object or array that the current byte `open` starts. Returns false if it is empty, and has
+    /// been consumed.
     #[inline]
     pub(super) fn open(&mut self, open: u8, depth: usize) -> Result<bool, String> {
         if depth > MAX_DEPTH {
@@ -300,7 +301,7 @@ impl Parser<'_> {
         Ok(!is_empty)
     }
 
-    /// Goes past a value, which is to be at `depth` if it is an object or array.
+    /// Skips a value. `depth` is its nesting depth if it is an object or array.
     pub(super) fn skip(&mut self, depth: usize) -> Result<(), String> {
         if depth + MAX_SKIPPED_DEPTH <= MAX_DEPTH
             && let Some(end) = self.fast.skip(self.at)
@@ -397,7 +398,8 @@ impl Parser<'_> {
 
 const NAME: &str = "a name in double quotes";
 
-/// Where the first quote or backslash is. Most texts are so short that a search made for long ones takes more time to begin than to find it.
+/// Finds the first quote or backslash. Most strings are so short that the setup of a vectorized search would
+/// cost more than the search.
 #[inline]
 fn special(bytes: &[u8]) -> Option<usize> {
     const ONES: u64 = u64::MAX / 255;

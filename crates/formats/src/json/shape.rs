@@ -12,42 +12,42 @@ use crate::value_types::{JsonTimestampFormat, TypeCandidates, ValueContext};
 
 /// An object with more field names than this uses data as names, and is kept as text.
 const MAX_FIELDS: usize = 1_000;
-/// What is nested deeper is kept as text.
+/// Values nested deeper than this are inferred as strings.
 const MAX_ROWS: usize = 16;
 
 /// The types seen at one path of the records.
 #[derive(Debug, Default)]
 pub(crate) struct Shape {
     scalars: TypeCandidates,
-    /// Which kinds of values there were.
+    /// Whether a string was seen.
     text: bool,
     number: bool,
     boolean: bool,
     object: bool,
     array: bool,
-    /// Of objects, in the order in which they were first seen.
+    /// The fields of objects, in the order in which they were first seen.
     fields: Vec<(String, Shape)>,
     /// The index after the field that was seen last. Records usually repeat their field order.
     next_field: usize,
-    /// Of the elements of arrays.
+    /// The shape of array elements.
     item: Option<Box<Shape>>,
 }
 
 impl Shape {
-    /// Takes in the records of a line, which the decoder finds in it as well.
+    /// Adds the records of a line, split in the same way as by the decoder.
     pub(crate) fn add_line(&mut self, line: &[u8]) -> Result<(), String> {
         self.add(line, BufferEnd::Line).map(drop)
     }
 
-    /// The same for a text whose records stand on any number of lines; `is_whole`: it is not cut off.
-    /// Returns the offset after the last complete record, from which the next call can continue.
+    /// Adds records that may span lines. `is_whole` is false if the text is truncated. Returns the offset
+    /// after the last complete record, from which the next call can continue.
     pub(crate) fn add_text(&mut self, text: &[u8], is_whole: bool) -> Result<usize, String> {
         self.add(text, if is_whole { BufferEnd::File } else { BufferEnd::Open })
     }
 
     fn add(&mut self, line: &[u8], end: BufferEnd) -> Result<usize, String> {
         let (options, mut scratch, mut skipped) = (JsonOptions::default(), Vec::new(), 0);
-        // Doubts are for who reads the records.
+        // Discard warnings: the decoder reports them when it reads the records.
         let mut doubts = ParseWarnings::default();
         let mut parser = Parser {
             bytes: line,
@@ -155,7 +155,7 @@ impl Shape {
         })
     }
 
-    /// How the columns with times write them: in one of Flink's forms if that is all of them.
+    /// The timestamp format of the columns: one of Flink's formats if they all use it.
     pub(crate) fn times(&self) -> JsonTimestampFormat {
         let [sql, iso, any] = self.count_times();
         match (sql.max(iso) < any, iso > sql) {
@@ -188,7 +188,7 @@ impl Shape {
             .collect()
     }
 
-    /// STRING holds the text of any value.
+    /// The inferred type. The fallback is STRING, which can hold the text of any value.
     fn data_type(&self, times: JsonTimestampFormat, depth: usize) -> DataType {
         match (self.text || self.number, self.boolean, self.object, self.array) {
             (true, false, false, false) if self.text != self.number => self.scalars.json_type(times),

@@ -75,9 +75,10 @@ fn fields_are_found_by_name_and_read_by_type() {
 }
 
 #[test]
-fn a_record_is_read_as_if_it_came_alone() {
+fn decoding_a_record_does_not_depend_on_the_previous_one() {
     let columns = [field("a", TypeKind::BigInt), field("b", string()), field("c", TypeKind::BigInt)];
-    // The same fields, in another order, with others among them, twice, and with white space; numbers and texts that are not plain.
+    // The same fields reordered, mixed with others, duplicated and with whitespace; also non-canonical
+    // numbers and strings.
     let records = [
         r#"{"a":1,"b":"x","c":2}"#,
         r#"{"a":12345678901234567,"b":"","c":1234567890123456789}"#,
@@ -96,7 +97,7 @@ fn a_record_is_read_as_if_it_came_alone() {
     assert_eq!(alone[3], "+I[-5, an \"escape\", 6]");
     assert_eq!(alone[7], "+I[15, twice, null]");
     assert_eq!(read(&columns, &records.join("\n")), alone.join(" "));
-    // Each after each other one.
+    // Decode every ordered pair.
     for (first, before) in records.iter().zip(&alone) {
         for (second, after) in records.iter().zip(&alone) {
             assert_eq!(read(&columns, &format!("{first}\n{second}")), format!("{before} {after}"));
@@ -106,7 +107,7 @@ fn a_record_is_read_as_if_it_came_alone() {
 }
 
 #[test]
-fn an_escape_is_written_and_read_wherever_it_is() {
+fn escapes_round_trip_at_every_position() {
     for length in 0..40 {
         for (escaped, written) in
             [("\"", "\\\""), ("\\", "\\\\"), ("\n", "\\n"), ("\u{1}", "\\u0001"), ("é", "é")]
@@ -124,7 +125,7 @@ fn an_escape_is_written_and_read_wherever_it_is() {
 }
 
 #[test]
-fn nested_values() {
+fn nested_values_are_decoded_as_in_flink() {
     use TypeKind as T;
     let columns = [
         field("a", T::Array(Box::new(T::Int.into()))),
@@ -143,7 +144,7 @@ fn nested_values() {
     for depth in [1000, 100_000] {
         assert_eq!(read(&columns, &nested(depth)), "ERROR objects and arrays are nested deeper than 1000");
     }
-    // The last of several entries with one key counts.
+    // For duplicate keys, the last entry wins.
     let map = &columns[1..2];
     assert_eq!(read(map, "{\"m\":{\"k\":1,\"l\":2,\"k\":3}}"), "+I[{k=3, l=2}]");
     let many: Vec<_> = (0..40).map(|i| format!("\"{}\":{i}", i % 20)).collect();
@@ -153,20 +154,20 @@ fn nested_values() {
 }
 
 #[test]
-fn a_line_has_a_record_or_several_or_an_array_of_them() {
+fn line_may_hold_one_record_several_or_an_array() {
     let int = [field("a", TypeKind::Int)];
     for (text, rows) in [
         ("{\"a\":1}{\"a\":2} {\"a\":3}\n{\"a\":4}", "1 2 3 4"),
         ("[{\"a\":1}, {\"a\":2}]", "1 2"),
         ("[]\n[{\"a\":1}][null,{\"a\":2}]\r\n", "1 2"),
-        // As programs write arrays with a record a line.
+        // Arrays with one record per line.
         ("[\n{\"a\":1},\n{\"a\":2}\n]\n", "1 2"),
         ("[{\"a\":1},\n{\"a\":2}]", "1 2"),
         ("[\n  {\"a\":1}\n  ,{\"a\":2}\n]", "1 2"),
     ] {
         let expected: Vec<_> = rows.split(' ').map(|row| format!("+I[{row}]")).collect();
         assert_eq!(read(&int, text), expected.join(" "), "{text}");
-        // However few bytes and rows at a time, and begun anew at each place where a batch ended.
+        // Decode in small chunks and batches, and restart at each batch boundary.
         let mut decoder = JsonDecoder::new(JsonOptions::default(), &int, &[0]);
         let (mut at, mut end, mut found) = (0, 0, 0);
         while at < text.len() {
@@ -179,7 +180,7 @@ fn a_line_has_a_record_or_several_or_an_array_of_them() {
         }
         assert_eq!(found, expected.len(), "{text}");
     }
-    // Flink passes over what is no record behind one.
+    // Flink skips trailing text that is not a record.
     assert_eq!(read(&int, "{\"a\":1}}\n{\"a\":2} // two"), "+I[1] +I[2]");
     // A split has all records of the lines that begin in it.
     let text = b"{\"a\":1}{\"a\":2}\n{\"a\":3}\n";
@@ -191,7 +192,7 @@ fn a_line_has_a_record_or_several_or_an_array_of_them() {
 }
 
 #[test]
-fn a_record_that_is_cut_off_is_no_row() {
+fn truncated_record_produces_no_row() {
     let int = [field("a", TypeKind::Int)];
     let ignore = JsonOptions { ignore_parse_errors: true, ..JsonOptions::default() };
     let nested = "{\"a\":12,\"b\":[\"x\\u00e9\",{\"c\":-1.5e+3,\"d\":null}]}";
@@ -316,7 +317,7 @@ fn malformed_lines_are_errors_or_skipped() {
     ] {
         assert!(read(&int, bad).starts_with("ERROR"), "{bad}");
     }
-    // Control characters are part of a text, as they are.
+    // Unescaped control characters are preserved in strings.
     let raw = read(&[field("b", string())], "{\"\t\":\"\u{1}\",\"b\":\"x\ty\u{7}\"}");
     assert_eq!(raw, "+I[x\ty\u{7}]");
     let missing = JsonOptions { fail_on_missing_field: true, ..JsonOptions::default() };
@@ -327,7 +328,7 @@ fn malformed_lines_are_errors_or_skipped() {
     assert_eq!(read_with(&two, ignore.clone(), text), "+I[null, k] +I[1, null] +I[3, null]");
     let array = "[{\"a\":1},5,{\"a\":[]},{\"a\":3},{\"a\":x},{\"a\":4}]\n{\"a\":5}";
     assert_eq!(read_with(&int, ignore.clone(), array), "+I[1] +I[null] +I[3] +I[5]");
-    // What Flink misreads is told.
+    // Values that Flink misreads cause a warning.
     let misread = [field("a", T::Boolean), field("b", T::Decimal { precision: 3, scale: 1 })];
     let mut decoder = JsonDecoder::new(JsonOptions::default(), &misread, &[0, 1]);
     decoder.decode(b"{\"a\":\"yes\"}\n{\"b\":123} x\n{\"a\":1}", true, usize::MAX, 9).unwrap();

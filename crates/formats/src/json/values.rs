@@ -17,7 +17,7 @@ use crate::column::Column;
 use crate::value_types::{drops_nanoseconds, keeps, nanoseconds_warning};
 
 impl Parser<'_> {
-    /// Appends a row: `columns` by `names`, to be row `row` of each.
+    /// Parses an object into row `row` of `columns`, matching its fields by `names`.
     pub(super) fn object(
         &mut self,
         columns: &mut [Column],
@@ -33,8 +33,8 @@ impl Parser<'_> {
         // Fields mostly come in the order of the columns.
         let mut next = 0;
         while more {
-            // As in Flink, fields that follow when all columns have a value do not count. But the record must
-            // be complete.
+            // As in Flink, further fields are ignored once all columns have a value. The record must still be
+            // complete.
             let wanted = if cursor.missing == 0 { 0 } else { columns.len() };
             if wanted == 0 && std::mem::take(&mut may_skip_rest) && self.skip_flat() {
                 return Ok(());
@@ -192,7 +192,7 @@ impl Parser<'_> {
         Ok(())
     }
 
-    /// Appends a map's entries. Of several with one key the last counts.
+    /// Appends a map's entries. For duplicate keys, the last entry wins.
     fn map(
         &mut self,
         key: &mut Column,
@@ -291,7 +291,7 @@ impl Parser<'_> {
                 }
                 ok
             }
-            // Unlike in CSV, a time has its seconds.
+            // Unlike in CSV, a time must include seconds.
             Column::Time(_) if text.len() < 8 => false,
             Column::Date(_) | Column::Timestamp { .. } if self.options.any_time => {
                 column.push_written_time(text, DateOrder::Ymd, may_truncate)
@@ -302,7 +302,7 @@ impl Parser<'_> {
             Column::Date(_) | Column::Time(_) | Column::Timestamp { .. } => {
                 column.push_time(text, self.options.timestamps)
             }
-            // As Java's parser does, an integer is what stands before the point of a number.
+            // Like Java's parser, truncate a fractional number to an integer.
             Column::Int(_) | Column::BigInt(_) if is_number && text.iter().any(|b| b"eE.".contains(b)) => {
                 parse_f64(text)
                     .filter(|value| value.abs() < 9.2e18)
@@ -338,7 +338,7 @@ impl Parser<'_> {
     }
 }
 
-/// For each entry from `first_row` on whether a later one has its key; nothing if all keys differ.
+/// For each entry from `first_row` on, whether a later entry has the same key. Empty if all keys differ.
 fn replaced(key: &Column, first_row: usize) -> Vec<bool> {
     let Column::Text(keys) = key else { return Vec::new() };
     let rows = first_row..key.len();

@@ -17,7 +17,7 @@ const PIECE_BYTES: u64 = 1 << 20;
 pub(super) struct Chunk {
     file: Arc<RandomAccessFile>,
     end: u64,
-    /// What was read last, and where it begins.
+    /// The offset and the bytes of the last read.
     piece: Arc<Mutex<(u64, Bytes)>>,
 }
 
@@ -27,7 +27,7 @@ impl Chunk {
         Self { file, end, piece: Arc::default() }
     }
 
-    /// At least `length` bytes from `start` on, if there are so many.
+    /// Reads at least `length` bytes at `start`, if that many remain.
     fn from(&self, start: u64, length: usize) -> io::Result<Bytes> {
         let mut piece = self.piece.lock().unwrap_or_else(PoisonError::into_inner);
         let (begin, bytes) = &*piece;

@@ -20,18 +20,19 @@ use super::local::LocalClock;
 use super::types::sql_type;
 use crate::widening::DOUBLE_DIGITS;
 
-/// The values of `array` as those of type `to`.
+/// Converts `array` to the type `to`.
 ///
 /// # Errors
-/// When the type holds no such values, or not this one.
+/// When the types are incompatible, or a value does not fit.
 pub fn held(array: &ArrayRef, to: &DataType) -> Result<ArrayRef, ArrowError> {
     fitted(array, to, &mut None)
 }
 
-/// The same. `clock`: its timestamps are instants that stand for what this machine's clocks showed.
+/// Converts an array to a column's type. With `clock`, its timestamps are instants that represent this
+/// machine's local time.
 ///
 /// # Errors
-/// When the type holds no such values, or not this one.
+/// When the types are incompatible, or a value does not fit.
 pub(super) fn fitted(
     array: &ArrayRef,
     to: &DataType,
@@ -201,7 +202,7 @@ fn misfit(from: &ArrowType, to: &DataType) -> ArrowError {
     ))
 }
 
-/// The same values under another type that stores them alike.
+/// Reinterprets an array as another type with the same physical layout.
 pub(super) fn retyped(array: &ArrayRef, to: &ArrowType) -> Result<ArrayRef, ArrowError> {
     Ok(make_array(array.to_data().into_builder().data_type(to.clone()).build()?))
 }

@@ -73,7 +73,7 @@ impl ParquetEncoder {
         Self { options, columns: columns.to_vec(), file: None }
     }
 
-    /// Adds rows to the file, beginning one if there is none, and what is complete of it to `out`.
+    /// Adds rows to the current file, starting one if necessary, and appends the completed output to `out`.
     ///
     /// # Errors
     /// When a file cannot hold a value.
@@ -173,7 +173,7 @@ impl OpenFile {
     }
 }
 
-/// The same column chunk as one of another type.
+/// Copies a column chunk's metadata with another column descriptor.
 fn named(of: &ColumnChunkMetaData, descriptor: Arc<ColumnDescriptor>) -> Result<ColumnChunkMetaData> {
     let mut builder = ColumnChunkMetaData::builder(descriptor)
         .set_compression_codec(of.compression_codec())
@@ -198,7 +198,7 @@ fn properties(options: &ParquetOptions, schema: &SchemaDescriptor) -> WriterProp
         .set_data_page_size_limit(options.page_bytes)
         .set_dictionary_enabled(options.dictionary)
         .set_max_row_group_row_count(None);
-    // An INT96 has no order, and its bytes have a wrong one.
+    // INT96 has no defined sort order, and comparing its bytes gives a wrong one.
     for column in schema.columns() {
         if column.physical_type() == parquet::basic::Type::INT96 {
             properties =

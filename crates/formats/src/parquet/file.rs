@@ -49,7 +49,7 @@ pub struct ParquetFile {
 pub struct ParquetScanConfig {
     pub columns: Vec<Field>,
     pub options: ParquetOptions,
-    /// What rows have to fulfil, by indices into `columns`.
+    /// The pushed-down filters, which refer to `columns` by index.
     pub filters: Vec<Filter>,
 }
 
@@ -61,13 +61,13 @@ pub struct ParquetRows {
     levels: FieldLevels,
     /// The INT96 leaf columns that are read, with their units.
     int96_units: Vec<(usize, TimeUnit)>,
-    /// Of each wanted column, if the file has it.
+    /// The location of each requested column, if the file has it.
     places: Vec<Option<ParquetColumnLocation>>,
     /// The row group to open next, and the one at which to stop.
     next: usize,
     end: usize,
     reader: Option<ParquetRecordBatchReader>,
-    /// What was read, but not given yet.
+    /// Rows that were read but not yet returned.
     rest: Option<RecordBatch>,
     position: u64,
 }
@@ -75,14 +75,14 @@ pub struct ParquetRows {
 /// The location of a column in the file and in the decoded batch.
 #[derive(Debug, Clone, Copy)]
 struct ParquetColumnLocation {
-    /// In the file's schema.
+    /// The index in the file's schema.
     root: usize,
-    /// In what is read.
+    /// The index in the decoded batch.
     read: usize,
     is_int96: bool,
 }
 
-/// Runs what reads a file of others, which may be damaged in ways that the reader does not expect.
+/// Runs `read` and converts a panic to an error, because the Parquet reader can panic on a corrupt file.
 fn guarded<T>(read: impl FnOnce() -> FileResult<T>) -> FileResult<T> {
     catch_unwind(AssertUnwindSafe(read))
         .unwrap_or_else(|_| Err(ParquetError::General("it is corrupt".to_owned())))
@@ -102,7 +102,7 @@ impl ParquetFile {
     /// Reads the footer.
     ///
     /// # Errors
-    /// When the file cannot be read, or is no Parquet file.
+    /// When the file cannot be read, or is not a Parquet file.
     pub fn open(path: &Path) -> OperatorResult<Self> {
         let ranges = RandomAccessFile::open(path)
             .map_err(|e| OperatorError::io(format!("cannot read {}", path.display()), &e))?;
@@ -183,11 +183,11 @@ fn footer(ranges: &RandomAccessFile) -> FileResult<ParquetMetaData> {
 }
 
 impl ParquetRows {
-    /// The rows of the row groups from `first` up to `end` (`None`: to the last), without those before `position`, counted from the
-    /// beginning of the file.
+    /// Opens the row groups from `first` up to `end` (`None`: to the last). Skips the rows before `position`,
+    /// counted from the start of the file.
     ///
     /// # Errors
-    /// When the file is no Parquet file, or a column is of a type that the table's does not hold.
+    /// When the file is not a Parquet file, or a column's type is incompatible with the table's.
     pub fn open(
         path: &Path,
         wanted: Arc<ParquetScanConfig>,
@@ -197,7 +197,7 @@ impl ParquetRows {
         Self::of(ParquetFile::open(path)?, wanted, groups, position)
     }
 
-    /// The same of a file that is open.
+    /// Like [`Self::open`], for a file that is already open.
     pub fn of(
         file: ParquetFile,
         wanted: Arc<ParquetScanConfig>,
@@ -249,7 +249,7 @@ impl ParquetRows {
         columns
     }
 
-    /// How many rows of the file are behind.
+    /// The position of the next row in the file.
     pub fn position(&self) -> u64 {
         self.position
     }
@@ -257,7 +257,7 @@ impl ParquetRows {
     /// At most `max_rows` rows; `None` at the end.
     ///
     /// # Errors
-    /// When the file is damaged, or a value is beyond what its column holds.
+    /// When the file is corrupt, or a value does not fit its column.
     pub fn next(&mut self, max_rows: usize) -> OperatorResult<Option<RecordBatch>> {
         loop {
             if let Some(batch) = self.rest.take() {
@@ -345,7 +345,7 @@ impl ParquetRows {
         Ok(())
     }
 
-    /// The wanted columns of what was read.
+    /// Converts a decoded batch to the requested columns.
     fn fit(&self, batch: &RecordBatch) -> OperatorResult<RecordBatch> {
         let column = |(column, place): (&Field, &Option<ParquetColumnLocation>)| match place {
             None => Ok(new_null_array(&column.data_type.to_arrow(), batch.num_rows())),
@@ -357,7 +357,7 @@ impl ParquetRows {
         Ok(RecordBatch::try_new_with_options(self.schema.clone(), columns, &options)?)
     }
 
-    /// Finds out which column is damaged, by reading each alone.
+    /// Identifies the corrupt column by reading each one separately.
     fn damaged(&self, group: usize, error: &ParquetError) -> OperatorError {
         let path = &self.file.ranges.path;
         if let ParquetError::External(_) = error
@@ -439,7 +439,7 @@ fn plan(file: &ParquetFile, wanted: &ParquetScanConfig) -> OperatorResult<ReadPl
         )
     });
     let levels = levels.map_err(|e| failed(path, &e))?;
-    // A wrong type is told before the first row, and of an empty file as well.
+    // Report a type mismatch before the first row, even for an empty file.
     let no_rows = guarded(|| {
         let schema = parquet_to_arrow_schema(schema, None)?;
         Ok(places

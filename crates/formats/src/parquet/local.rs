@@ -9,13 +9,13 @@ const STEP: i64 = 900;
 /// Looks up the local time zone's offset, and caches the last one, because consecutive timestamps usually
 /// share it.
 pub(super) struct LocalClock {
-    /// Where the known one holds, and what it is, in seconds.
+    /// The interval for which an offset is cached, and that offset in seconds.
     known: Option<(i64, i64)>,
     offset: fn(NaiveDateTime) -> i64,
 }
 
 impl LocalClock {
-    /// From instants to what clocks show.
+    /// Converts instants to local times.
     pub(super) fn shown() -> Self {
         Self {
             known: None,
@@ -23,7 +23,8 @@ impl LocalClock {
         }
     }
 
-    /// From what clocks show to instants. A time that they show twice is the first one, one that they leave out is as if they did not.
+    /// Converts local times to instants. An ambiguous time resolves to the earlier instant, and a skipped
+    /// time as if there were no transition.
     pub(super) fn meant() -> Self {
         let offset = |shown: NaiveDateTime| match Local.offset_from_local_datetime(&shown).earliest() {
             Some(offset) => -i64::from(offset.fix().local_minus_utc()),
@@ -36,7 +37,7 @@ impl LocalClock {
         Self { known: None, offset }
     }
 
-    /// What to add to a time, both in units of which a second has `per_second`.
+    /// The offset to add to `time`. Both are in units of `1 / per_second` seconds.
     pub(super) fn offset(&mut self, time: i64, per_second: i64) -> i64 {
         let at = time.div_euclid(per_second).div_euclid(STEP);
         let seconds = match self.known {

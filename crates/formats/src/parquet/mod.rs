@@ -58,7 +58,7 @@ pub struct ParquetOptions {
     block_bytes: usize,
     page_bytes: usize,
     dictionary: bool,
-    /// Whether INT96 has the clocks of UTC, and not those of this machine.
+    /// Whether INT96 timestamps are in UTC rather than in this machine's time zone.
     utc: bool,
     /// How timestamps are written: as INT64 in this unit, or as INT96.
     int64: Option<TimeUnit>,
@@ -84,7 +84,7 @@ impl Default for ParquetOptions {
 }
 
 impl ParquetOptions {
-    /// For any reader: timestamps as INT64, in UTC.
+    /// The most portable options: timestamps as INT64, in UTC.
     pub fn for_all() -> Self {
         Self { utc: true, int64: Some(TimeUnit::Microsecond), keeps_nanos: true, ..Self::default() }
     }
@@ -153,7 +153,7 @@ fn compression(options: &Options<'_>) -> Result<Compression, ConnectorError> {
     })
 }
 
-/// Refuses columns that a file has no type for.
+/// Rejects columns whose types Parquet cannot represent.
 pub(crate) fn check(columns: &[Field]) -> Result<(), ConnectorError> {
     match columns.iter().find(|column| !is_supported(&column.data_type)) {
         None => Ok(()),

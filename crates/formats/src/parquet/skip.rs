@@ -11,7 +11,8 @@ use streamkeeper_types::filter::Filter;
 use super::coerce::fitted;
 use super::file::ParquetScanConfig;
 
-/// Whether a row of the row group may be wanted. `root_of`: where a wanted column is in the file.
+/// Whether the row group may contain a matching row. `root_of` maps a requested column to its index in the
+/// file.
 pub(super) fn may_match(
     metadata: &ParquetMetaData,
     group: usize,
@@ -25,7 +26,7 @@ pub(super) fn may_match(
     wanted.filters.iter().all(may_hold)
 }
 
-/// `None`: nothing is known.
+/// A column's minimum and maximum in a row group; `None` if they are unknown.
 fn bounds(
     metadata: &ParquetMetaData,
     group: usize,

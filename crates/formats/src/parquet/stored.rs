@@ -18,7 +18,7 @@ const DAY_SECONDS: i64 = 86_400;
 /// The Julian day of 1970-01-01, as used by INT96.
 const EPOCH_DAY: i64 = 2_440_588;
 
-/// The type that a writer is given for values of type `of`.
+/// The type in which values of type `of` are passed to the writer.
 pub(super) fn stored_type(of: &DataType, timestamps: Timestamps) -> DataType {
     let field = |field: &FieldRef| {
         let data_type = stored_type(field.data_type(), timestamps);
@@ -38,7 +38,8 @@ pub(super) fn stored_type(of: &DataType, timestamps: Timestamps) -> DataType {
     }
 }
 
-/// The values of `array` under [`stored_type`]. `clock`: an INT96 is the instant at which this machine's clocks show the time.
+/// Converts `array` to its [`stored_type`]. With `clock`, INT96 timestamps are converted from this machine's
+/// local time to instants.
 ///
 /// # Errors
 /// When a timestamp is out of the unit's range.
@@ -98,7 +99,7 @@ fn name(unit: TimeUnit) -> &'static str {
     }
 }
 
-/// Nanoseconds of the day, then the day.
+/// Encodes timestamps as INT96: the nanoseconds of the day, then the Julian day.
 fn int96(array: &ArrayRef, per_second: i64, clock: &mut Option<LocalClock>) -> Result<ArrayRef, ArrowError> {
     let times = retyped(array, &DataType::Int64)?;
     let mut bytes = Vec::with_capacity(times.len() * INT96_BYTES as usize);

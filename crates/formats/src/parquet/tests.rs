@@ -96,7 +96,7 @@ fn first_column(batches: &[RecordBatch]) -> Vec<i64> {
 }
 
 #[test]
-fn what_is_written_is_read_again() {
+fn rows_round_trip_through_a_file() {
     let (columns, (_directory, path)) = (every_type(), file());
     let batch = rows(&columns, ROWS);
     let int64 = |unit| ParquetOptions { int64: Some(unit), ..ParquetOptions::default() };
@@ -116,7 +116,7 @@ fn what_is_written_is_read_again() {
 }
 
 #[test]
-fn columns_are_found_by_their_names_and_may_be_wider() {
+fn columns_are_matched_by_name_and_widened() {
     let (_directory, path) = file();
     let written = [
         Field::new("a", TypeKind::Int.into()),
@@ -140,7 +140,7 @@ fn columns_are_found_by_their_names_and_may_be_wider() {
 }
 
 #[test]
-fn rows_are_read_from_any_place_and_in_any_portions() {
+fn reading_resumes_at_any_row_with_any_batch_size() {
     let (_directory, path) = file();
     let columns = numbers(&path, 4);
     let wanted = wanted(&columns, Vec::new());
@@ -163,7 +163,7 @@ fn rows_are_read_from_any_place_and_in_any_portions() {
 }
 
 #[test]
-fn row_groups_without_wanted_rows_are_left_out() {
+fn row_groups_that_cannot_match_are_pruned() {
     let (_directory, path) = file();
     let columns = numbers(&path, 4);
     let found = |column, comparison, value: ArrayRef| {
@@ -179,7 +179,7 @@ fn row_groups_without_wanted_rows_are_left_out() {
 }
 
 #[test]
-fn damaged_files_are_refused_by_name_and_column() {
+fn corruption_error_names_the_file_and_column() {
     let (_directory, path) = file();
     let columns = numbers(&path, 1);
     let bytes = std::fs::read(&path).unwrap();
@@ -192,11 +192,11 @@ fn damaged_files_are_refused_by_name_and_column() {
         assert!(error.contains("a.parquet: the file is corrupt or truncated: "), "{cut}: {error}");
     }
     let mut damaged = bytes.clone();
-    // The second column is behind the first, and the footer behind both.
+    // The middle of the file is in the second column, between the first column and the footer.
     damaged[bytes.len() / 2..bytes.len() / 2 + 64].fill(0xff);
     let error = error(&damaged);
     assert!(error.contains("a.parquet, column `"), "{error}");
-    // Whatever is damaged, nothing but an error may come of it.
+    // Corruption at any offset must not cause a panic.
     for at in (4..bytes.len()).step_by(97) {
         let mut damaged = bytes.clone();
         damaged[at] ^= 0x55;

@@ -32,7 +32,7 @@ fn fields(columns: &[Field], timestamps: Timestamps) -> Result<Vec<TypePtr>, Par
     columns.iter().map(|c| file_type(&c.name, &c.data_type, Repetition::OPTIONAL, timestamps)).collect()
 }
 
-/// Bytes that hold any number of so many digits, and its sign.
+/// The number of bytes needed for a signed decimal of this precision.
 fn decimal_bytes(precision: u8) -> i32 {
     let bits = f64::from(precision) * std::f64::consts::LOG2_10 + 1.0;
     (bits / 8.0).ceil() as i32
@@ -112,7 +112,7 @@ fn file_type(
     primitive.build().map(Arc::new)
 }
 
-/// The columns of a table with all that is in a file of this schema; those that no type of SQL holds are left out, and returned by name.
+/// The columns of a file's schema, and the names of the fields that have no SQL type.
 pub(crate) fn columns_of(schema: &SchemaDescriptor) -> Result<(Vec<Field>, Vec<String>), ParquetError> {
     let (mut columns, mut unknown) = (Vec::new(), Vec::new());
     for field in parquet_to_arrow_schema(schema, None)?.fields() {
@@ -124,7 +124,7 @@ pub(crate) fn columns_of(schema: &SchemaDescriptor) -> Result<(Vec<Field>, Vec<S
     Ok((columns, unknown))
 }
 
-/// The type of SQL for values of this type.
+/// The SQL type for an Arrow type.
 pub(crate) fn sql_type(arrow: &ArrowType) -> Option<TypeKind> {
     let digits = |unit: &TimeUnit| match unit {
         TimeUnit::Second | TimeUnit::Millisecond => 3,

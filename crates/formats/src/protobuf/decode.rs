@@ -31,9 +31,9 @@ pub(crate) struct ProtobufDecoder {
 /// An occurrence of a field in a message.
 #[derive(Clone)]
 struct FieldOccurrence {
-    /// Among the plan's members.
+    /// The index into the plan's members.
     member: usize,
-    /// Later ones have higher numbers.
+    /// The position in wire order.
     order: usize,
     raw: RawField,
 }
@@ -110,13 +110,14 @@ impl Decoder for ProtobufDecoder {
 
 struct Reader<'a> {
     bytes: &'a [u8],
-    /// The fields of the messages that are being read, the innermost last. Ranges of numbers below are of these.
+    /// The fields of the messages being decoded, the innermost last. The ranges that the methods take are
+    /// indices into it.
     found: &'a mut Vec<FieldOccurrence>,
     reads_defaults: bool,
 }
 
 impl Reader<'_> {
-    /// Finds the fields in the parts of a message, by the members that their numbers are.
+    /// Collects the fields in the parts of a message, grouped by member.
     fn find(
         &mut self,
         parts: Range<usize>,
@@ -134,14 +135,14 @@ impl Reader<'_> {
         Ok(begin..self.found.len())
     }
 
-    /// Those of one member.
+    /// The occurrences of one member within `fields`.
     fn of(&self, fields: &Range<usize>, member: usize) -> Range<usize> {
         let before =
             |member| fields.start + self.found[fields.clone()].partition_point(|found| found.member < member);
         before(member)..before(member + 1)
     }
 
-    /// A message that is not there has no parts.
+    /// Decodes a message from its parts. An absent message has none.
     fn message(&mut self, plan: &Plan, parts: Range<usize>, columns: &mut [Column]) -> Result<(), String> {
         let is_there = !parts.is_empty();
         let fields = self
@@ -155,7 +156,7 @@ impl Reader<'_> {
         for (slot, column) in plan.columns.iter().zip(columns) {
             let (member, mut own) = (&plan.members[slot.member], self.of(&fields, slot.member));
             if member.choice.is_some() {
-                // What comes of another field of its `oneof` takes its place.
+                // A later field of the same `oneof` replaces this one.
                 let is_rival = |found: &&FieldOccurrence| {
                     found.member != slot.member && plan.members[found.member].choice == member.choice
                 };
@@ -179,7 +180,7 @@ impl Reader<'_> {
             }
             (Shape::Map(key, value), Column::Map { key: keys, value: values, .. }) => {
                 let first = keys.len();
-                // Of a key that comes twice the last value counts.
+                // For duplicate keys, the last value wins.
                 if !self.entries((key, value), own.clone(), keys, values)? {
                     keys.truncate(first);
                     values.truncate(first);
@@ -221,7 +222,7 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Appends what one field has of a list: an item, or many numbers.
+    /// Appends one occurrence of a repeated field: a single item or packed numbers.
     fn items(&mut self, item: &Item, at: usize, items: &mut Column) -> Result<(), String> {
         let raw = self.found[at].raw.clone();
         match item {
@@ -241,7 +242,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Appends those entries of a map whose keys have not come before. False: some have.
+    /// Appends a map's entries, skipping repeated keys. Returns false if a key was repeated.
     fn entries(
         &mut self,
         (key, value): (&Item, &Item),
@@ -266,7 +267,7 @@ impl Reader<'_> {
 }
 
 impl Scalar {
-    /// Whether it is one of its values. Others are passed over, as fields that are not known.
+    /// Whether `raw` is a valid value of this field. Other values are skipped like unknown fields.
     fn has(&self, raw: &RawField) -> bool {
         let is_known = match &self.form {
             ScalarEncoding::Enum { names, is_closed: true } => {
@@ -308,7 +309,7 @@ impl Scalar {
             (ScalarEncoding::Long, _) => number as i64,
             (ScalarEncoding::Unsigned, Column::BigInt(_)) => (number as u32).into(),
             (ScalarEncoding::ZigZag, _) => (number >> 1) as i64 ^ -((number & 1) as i64),
-            // As in Java, an INT has the bits of a number without a sign.
+            // As in Java, an unsigned number is reinterpreted as a signed INT.
             _ => (number as i32).into(),
         };
         if column.push_integer(whole) { Ok(()) } else { Err(format!("{whole} does not fit its column")) }

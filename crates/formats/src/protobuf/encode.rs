@@ -65,7 +65,7 @@ impl ProtobufEncoder {
         }
         for at in plan.in_order.iter().copied().filter(|at| !columns[*at].is_null(row)) {
             let (slot, member) = (&plan.columns[at], &plan.members[plan.columns[at].member]);
-            // Of a `oneof` the last column counts.
+            // Within a `oneof`, the last non-NULL column wins.
             if member.choice.is_none()
                 || !given(at + 1).any(|later| plan.members[later].choice == member.choice)
             {
@@ -123,7 +123,7 @@ impl ProtobufEncoder {
         }
     }
 
-    /// A field with the value at this place. A NULL in an array or a map, which has none, becomes the default.
+    /// Writes one value as a field. Protobuf has no NULL in arrays and maps, so it becomes the default.
     fn item(
         &self,
         item: &Item,
@@ -144,7 +144,7 @@ impl ProtobufEncoder {
         }
     }
 
-    /// As it is written: a number, or else bytes.
+    /// A value's wire representation: a number or bytes.
     fn value<'a>(
         &'a self,
         scalar: &'a Scalar,

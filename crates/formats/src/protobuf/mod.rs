@@ -63,14 +63,14 @@ impl ProtobufOptions {
         })
     }
 
-    /// Refuses columns that the message does not have, or has with another type.
+    /// Rejects columns that the message lacks, or has with another type.
     pub fn check(&self, columns: &[Field]) -> Result<(), ConnectorError> {
         Plan::new(&self.message, columns)
             .map(drop)
             .map_err(|why| ConnectorError::invalid(format!("format 'protobuf': {why}")))
     }
 
-    /// Of columns that were [checked](Self::check).
+    /// Builds the plan for columns that have passed [`Self::check`].
     fn plan(&self, columns: &[Field]) -> Plan {
         Plan::new(&self.message, columns).unwrap_or_default()
     }

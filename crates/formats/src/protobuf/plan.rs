@@ -10,10 +10,10 @@ use super::wire::{self, FIXED32, FIXED64, SIZED, VARINT};
 
 #[derive(Debug, Default)]
 pub(super) struct Plan {
-    /// All that the message has, by their numbers.
+    /// All fields of the message, by field number.
     pub(super) members: Vec<Member>,
     pub(super) columns: Vec<Slot>,
-    /// The places of the columns, in the order of their fields' numbers.
+    /// The column indices, in field number order.
     pub(super) in_order: Vec<usize>,
 }
 
@@ -22,18 +22,18 @@ pub(super) struct Member {
     pub(super) number: u32,
     pub(super) name: String,
     pub(super) is_required: bool,
-    /// Of which `oneof` it is.
+    /// The index of the field's `oneof`, if any.
     pub(super) choice: Option<i32>,
 }
 
 #[derive(Debug)]
 pub(super) struct Slot {
-    /// Among the members.
+    /// The index into the plan's members.
     pub(super) member: usize,
     pub(super) shape: Shape,
-    /// That it is not there is told from its default. Otherwise a default is not written.
+    /// Whether absence is distinct from the default value. Otherwise a default value is not written.
     pub(super) has_presence: bool,
-    /// It is read as its default if it is not there, whatever the options say.
+    /// An absent field is read as its default, regardless of the options.
     pub(super) is_never_null: bool,
 }
 
@@ -54,26 +54,26 @@ pub(super) enum Item {
 pub(super) struct Scalar {
     pub(super) form: ScalarEncoding,
     pub(super) wire_type: u8,
-    /// As it is written: a number, or else bytes.
+    /// The default's wire representation: a number or bytes.
     pub(super) default: (u64, Vec<u8>),
 }
 
 #[derive(Debug)]
 pub(super) enum ScalarEncoding {
     Bool,
-    /// Of 32 bits with and without a sign, and of 64.
+    /// A signed 32-bit integer. The next variants are unsigned 32-bit and 64-bit integers.
     Int,
     Unsigned,
     Long,
     ZigZag,
     Float,
     Double,
-    /// In proto2 it need not be UTF-8.
+    /// A string. In proto2 it need not be UTF-8.
     Text {
         is_checked: bool,
     },
     Bytes,
-    /// In proto2 a number without a name is as if the field were not there.
+    /// An enum. In proto2, an unknown number is treated as an absent field.
     Enum {
         names: Vec<(i32, String)>,
         is_closed: bool,
@@ -82,7 +82,7 @@ pub(super) enum ScalarEncoding {
 
 impl Plan {
     /// # Errors
-    /// Which column does not fit.
+    /// When a column does not match the message. The error names the column.
     pub(super) fn new(message: &MessageDescriptor, columns: &[Field]) -> Result<Self, String> {
         let mut plan = Self::of_message(message, columns)?;
         if message.parent_file().syntax() == Syntax::Proto3 {
@@ -153,7 +153,7 @@ fn shape(field: &FieldDescriptor, data_type: &DataType) -> Result<Shape, String>
     }
 }
 
-/// The descriptor's own answer does not know of an option in a `.proto` file.
+/// Whether a field is packed. The descriptor's own method ignores the option in a `.proto` file.
 fn is_packed(field: &FieldDescriptor) -> bool {
     let options = field.options();
     let given = options.get_field_by_name("packed").filter(|_| options.has_field_by_name("packed"));

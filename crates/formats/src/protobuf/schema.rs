@@ -66,7 +66,8 @@ pub(super) fn message(options: &Options<'_>) -> Result<MessageDescriptor, Connec
     })
 }
 
-/// Whether Java has the message as this class: in its package, or there in a class of the file, whose name may be any.
+/// Whether `class` is the message's Java class: directly in its package, or nested in an outer class of any
+/// name.
 fn is_class(message: &MessageDescriptor, class: &str) -> bool {
     let file = message.parent_file();
     let options = file.file_descriptor_proto().options.as_ref();
@@ -100,7 +101,7 @@ fn read_text(path: &Path) -> io::Result<String> {
     streamkeeper_text::read(&read(path)?[..], MAX_FILE_BYTES)
 }
 
-/// With the name of the file in it, unless it is a set.
+/// Loads a definition file. Also returns its name in the pool, unless it is a descriptor set.
 fn of_file(path: &Path) -> Result<(DescriptorPool, Option<String>), String> {
     if path.extension().is_none_or(|extension| extension != "proto") {
         let pool = DescriptorPool::decode(&read(path).map_err(|e| e.to_string())?[..]);
@@ -115,7 +116,7 @@ fn of_file(path: &Path) -> Result<(DescriptorPool, Option<String>), String> {
     let text = read_text(path).map_err(|e| e.to_string())?;
     let whole = std::path::absolute(path).map_err(|e| e.to_string())?;
     let name = whole.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    // Imports are named from the root of a project, which is one of the directories above.
+    // Imports are relative to the project root, which is one of the ancestor directories.
     let directories = whole.ancestors().skip(1).map(Path::to_owned).collect();
     Ok((compile(&name, text, directories)?, Some(name)))
 }
@@ -125,7 +126,7 @@ fn compile(name: &str, text: String, directories: Vec<PathBuf>) -> Result<Descri
     files.add(GoogleFileResolver::new());
     files.add(Files { first: (name.to_owned(), text), directories, count: Cell::new(0) });
     let mut compiler = protox::Compiler::with_file_resolver(files);
-    // Only this form of an error has its line.
+    // Only this rendering of the error includes the line number.
     compiler
         .open_file(name)
         .map_err(|e| if e.file().is_some() { format!("{e:?}") } else { e.to_string() })?;
@@ -133,7 +134,7 @@ fn compile(name: &str, text: String, directories: Vec<PathBuf>) -> Result<Descri
 }
 
 struct Files {
-    /// Its name and its text.
+    /// The name and the text of the root file.
     first: (String, String),
     directories: Vec<PathBuf>,
     count: Cell<usize>,
@@ -162,7 +163,7 @@ impl FileResolver for Files {
     }
 }
 
-/// Of the braces and brackets that are not in comments or texts.
+/// The maximum nesting depth of braces and brackets, outside comments and strings.
 fn depth(text: &str) -> usize {
     let (mut rest, mut depth, mut most) = (text.as_bytes(), 0usize, 0);
     while let Some((first, behind)) = rest.split_first() {

@@ -46,10 +46,10 @@ fn decoder() -> ProtobufDecoder {
 }
 
 #[test]
-fn fields_that_come_again_are_merged() {
+fn repeated_occurrences_of_a_field_are_merged() {
     let message: &[&[u8]] = &[
         b"\x08\x01\x10\x01\x1a\x02\x08\x07\x2a\x01x\x22\x05\x0a\x01k\x10\x01",
-        // A group and a field that are not known, and an id of another type.
+        // An unknown group, an unknown field, and an id with the wrong wire type.
         b"\x3b\x08\x09\x3c\x40\x01",
         b"\x08\x02\x12\x02\x02\x03\x1a\x02\x10\x08\x30\x01\x22\x05\x0a\x01k\x10\x02\x0a\x00",
     ];
@@ -93,7 +93,7 @@ fn a_message_is_found_by_its_class() {
 }
 
 #[test]
-fn what_is_missing_or_wrong_is_said() {
+fn missing_or_invalid_definitions_are_reported() {
     let deep = "message A {".repeat(100_000);
     let cases: [(&[(&str, &str)], &str); 6] = [
         (
@@ -121,7 +121,7 @@ fn what_is_missing_or_wrong_is_said() {
 
 proptest! {
     #[test]
-    fn any_bytes_are_a_row_or_none(messages in prop::collection::vec(prop::collection::vec(prop::sample::select(&b"\0\x01\x02\x04\x08\x0a\x10\x12\x1a\x22\x2a\x30\xff"[..]), 0..12), 40)) {
+    fn arbitrary_bytes_yield_a_complete_row_or_none(messages in prop::collection::vec(prop::collection::vec(prop::sample::select(&b"\0\x01\x02\x04\x08\x0a\x10\x12\x1a\x22\x2a\x30\xff"[..]), 0..12), 40)) {
         let mut decoder = decoder();
         let rows = messages.iter().filter(|message| decoder.decode(message, true, message.len(), usize::MAX).is_ok()).count();
         prop_assert_eq!(decoder.finish().expect("whole rows").num_rows(), rows);

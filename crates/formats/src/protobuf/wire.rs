@@ -25,7 +25,7 @@ pub(super) struct RawField {
 
 /// Reads a part of a message.
 pub(super) struct Input<'a> {
-    /// Up to the part's end.
+    /// The message's bytes, up to the end of the part.
     bytes: &'a [u8],
     at: usize,
 }
@@ -73,7 +73,7 @@ impl<'a> Input<'a> {
         Ok(RawField { wire_type, number, bytes })
     }
 
-    /// The next field's number and value. Groups are passed over.
+    /// Reads the next field's number and value. Groups are skipped.
     pub(super) fn field(&mut self) -> Result<Option<(u32, RawField)>, &'static str> {
         let mut groups = 0usize;
         while !self.is_empty() {
@@ -108,7 +108,7 @@ pub(super) fn write_tag(field: u32, wire_type: u8, out: &mut Vec<u8>) {
     write_varint(u64::from(field) << 3 | u64::from(wire_type), out);
 }
 
-/// The number, or else the bytes.
+/// Writes the number or the bytes, depending on the wire type.
 pub(super) fn write_value(wire_type: u8, (number, bytes): (u64, &[u8]), out: &mut Vec<u8>) {
     match wire_type {
         VARINT => write_varint(number, out),
@@ -121,7 +121,7 @@ pub(super) fn write_value(wire_type: u8, (number, bytes): (u64, &[u8]), out: &mu
     }
 }
 
-/// A field with what `write` appends, behind its length.
+/// Writes a length-delimited field whose content `write` appends.
 pub(super) fn write_sized<E>(
     field: u32,
     out: &mut Vec<u8>,

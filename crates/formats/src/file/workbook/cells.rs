@@ -80,7 +80,7 @@ fn write_cell(cell: &Data, out: &mut Vec<u8>) {
             }
             out.extend_from_slice(text.as_bytes());
         }
-        // A time of a day, or how long something took.
+        // A time of day or a duration.
         Data::DateTime(time) => {
             let seconds = (time.as_f64() * 86_400.0).round() as i64;
             let (hours, rest) = (seconds / 3600, seconds.abs() % 3600);
@@ -92,7 +92,7 @@ fn write_cell(cell: &Data, out: &mut Vec<u8>) {
     }
 }
 
-/// As a spreadsheet shows it, which counts to fifteen digits: 0.1 + 0.2 is 0.3.
+/// Writes a number with 15 significant digits, as a spreadsheet shows it: 0.1 + 0.2 is 0.3.
 fn write_number(number: f64, out: &mut Vec<u8>) {
     if number.fract() == 0.0 && number.abs() < 1e15 {
         return out.extend_from_slice(format!("{number:.0}").as_bytes());
@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sheet_is_read_as_what_it_means() {
+    fn sheet_cells_are_converted_to_machine_readable_text() {
         let mut book = Workbook::new();
         let date = Format::new().set_num_format("dd.mm.yyyy");
         let time = Format::new().set_num_format("dd.mm.yyyy hh:mm");

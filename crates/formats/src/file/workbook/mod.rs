@@ -36,7 +36,7 @@ pub struct SheetName {
 }
 
 impl SheetName {
-    /// `None`: no sheet has such a name.
+    /// Returns `None` if the name is not valid for a sheet.
     pub(crate) fn new(name: &str) -> Option<Self> {
         let mut bytes = [0; 124];
         bytes.get_mut(..name.len())?.copy_from_slice(name.as_bytes());
@@ -53,7 +53,7 @@ impl SheetName {
 #[derive(Clone)]
 pub struct Sheet {
     pub name: String,
-    /// The other ones that have cells.
+    /// The names of the other non-empty sheets.
     pub others: Vec<String>,
     text: Arc<Vec<u8>>,
 }
@@ -61,7 +61,7 @@ pub struct Sheet {
 type Key = (PathBuf, Option<SheetName>, u64, Option<SystemTime>);
 static SHEET_CACHE: Mutex<VecDeque<(Key, Sheet)>> = Mutex::new(VecDeque::new());
 
-/// Whether a file is a workbook, by the end of its name.
+/// Whether a file has a workbook extension.
 pub fn is_workbook(path: &Path) -> bool {
     let extension = path.extension().and_then(|extension| extension.to_str()).map(str::to_ascii_lowercase);
     matches!(extension.as_deref(), Some("xlsx" | "xlsm" | "xlsb" | "xls" | "ods"))
@@ -95,7 +95,7 @@ pub(crate) fn sheet(path: &Path, name: Option<SheetName>) -> io::Result<Sheet> {
     Ok(sheet)
 }
 
-/// Its text, to be read.
+/// Opens a sheet as CSV text.
 pub(super) fn open(path: &Path, name: Option<SheetName>) -> io::Result<Box<dyn Read + Send>> {
     struct Text(Arc<Vec<u8>>);
     impl AsRef<[u8]> for Text {

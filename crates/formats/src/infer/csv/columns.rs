@@ -29,7 +29,7 @@ pub(super) fn is_value(field: &[u8], options: &CsvOptions) -> bool {
     !is_null(field, options) && !is_missing(field, options)
 }
 
-/// What the fields of a column have shown so far.
+/// A summary of the fields seen in a column.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ColumnSummary {
     pub(super) types: TypeCandidates,

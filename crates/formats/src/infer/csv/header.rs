@@ -49,7 +49,8 @@ impl ColumnTypesBelow {
         Self((0..width).map(&mut column).collect())
     }
 
-    /// Of the fields in columns of numbers and dates: how many there are, and how many are of that kind.
+    /// Counts a record's fields in number and date columns, and those among them that match the column's
+    /// type.
     fn fitting(&self, record: &[&[u8]]) -> (usize, usize) {
         let typed = record
             .iter()
@@ -61,8 +62,8 @@ impl ColumnTypesBelow {
     }
 }
 
-/// The record that names the columns: where those below are numbers or dates, it has texts. If all are texts, it is taken for names when it
-/// looks like names, as in every published file. What stands above it has to look like a title.
+/// Finds the header: a record with strings above number or date columns. If all columns are strings, a record
+/// that looks like names is accepted. The records above it must look like a title.
 pub(super) fn find(records: &Records, rows: &Range<usize>, usual: usize) -> Option<usize> {
     let (mut above, mut first) = (Vec::new(), None);
     for at in rows.clone().take(HEADER_RECORDS) {
@@ -84,7 +85,7 @@ pub(super) fn find(records: &Records, rows: &Range<usize>, usual: usize) -> Opti
             };
             match is_header && above.iter().all(is_title) {
                 true if is_full => return Some(at),
-                // It may lack names, if nothing below is a better one.
+                // Accept a header with missing names, unless a better one follows.
                 true => first = Some(at),
                 false if above.is_empty() && is_full => return None,
                 false => {}
@@ -135,7 +136,7 @@ pub(super) fn has_year(names: &[String]) -> bool {
     names.iter().any(|name| year(name.as_bytes()).is_some())
 }
 
-/// Whether the first of these rows says in which units the others are.
+/// Whether the first of these rows is a row of units.
 pub(super) fn begins_with_units(records: &Records, rows: &Range<usize>) -> bool {
     if rows.len() < 2 {
         return false;
@@ -154,7 +155,7 @@ fn looks_like_names(record: &[&[u8]], records: &Records, at: usize, end: usize) 
     };
     let is_again = |(field, name): (&[u8], &&[u8])| !name.is_empty() && field == *name;
     let comes_again = || (at + 1..end).any(|row| records.get(row).zip(record).any(is_again));
-    // What stands behind the last name is no column.
+    // Empty fields after the last name are not columns.
     let last = record.iter().rposition(|text| !trim(text).is_empty()).unwrap_or(0);
     record[..=last].iter().all(looks_like_one) && !comes_again()
 }

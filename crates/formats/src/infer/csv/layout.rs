@@ -10,7 +10,7 @@ const DELIMITERS: [u8; 4] = [b',', b';', b'\t', b'|'];
 /// The number of records sampled to detect the delimiter.
 const DELIMITER_RECORDS: usize = 1_000;
 
-/// The delimiter that a first line `sep=;` tells spreadsheets, and how long that line is.
+/// Parses a first line such as `sep=;`, as spreadsheets do. Returns the delimiter and the line's length.
 pub(super) fn told(bytes: &[u8]) -> Option<(u8, usize)> {
     let line = &bytes[..memchr::memchr(b'\n', bytes)?];
     let line = line.strip_suffix(b"\r").unwrap_or(line);
@@ -24,13 +24,13 @@ pub(super) fn told(bytes: &[u8]) -> Option<(u8, usize)> {
     }
 }
 
-/// How many fields a record has up to its last one that is not empty.
+/// The number of fields in a record, excluding trailing empty ones.
 pub(super) fn filled(records: &Records, at: usize) -> usize {
     let last = records.get(at).enumerate().filter(|(_, field)| !trim(field).is_empty()).last();
     last.map_or(0, |(at, _)| at + 1)
 }
 
-/// What most of the numbers are that are not 0; of several the largest.
+/// The most frequent non-zero count. The largest wins a tie.
 pub(super) fn usual(counts: impl Iterator<Item = usize>) -> usize {
     let mut counts: Vec<usize> = counts.filter(|count| *count > 0).collect();
     counts.sort_unstable();
@@ -38,7 +38,7 @@ pub(super) fn usual(counts: impl Iterator<Item = usize>) -> usize {
     groups.max_by_key(|group| group.len()).map_or(0, |group| group[0])
 }
 
-/// How the text looks with a delimiter: how many of a thousand records have the usual width, and that width.
+/// Scores a delimiter. Returns how many records per thousand have the most frequent width, and that width.
 fn width(sample: &Sample, delimiter: u8) -> (usize, usize) {
     let options = CsvOptions { delimiter, ..CsvOptions::default() };
     let records = Records::read(&options, &sample.bytes, sample.whole, DELIMITER_RECORDS);
@@ -50,7 +50,8 @@ fn width(sample: &Sample, delimiter: u8) -> (usize, usize) {
     (alike * 1_000 / all.max(1), usual)
 }
 
-/// The delimiter by which the most records have one width, and the most columns; `None`: nothing divides it.
+/// The delimiter that yields the most consistent width and the most columns; `None` if none splits the
+/// records.
 pub(super) fn delimiter(sample: &Sample) -> Option<u8> {
     if let Some((delimiter, _)) = told(&sample.bytes) {
         return Some(delimiter);
@@ -59,13 +60,13 @@ pub(super) fn delimiter(sample: &Sample) -> Option<u8> {
     found.filter(|((_, width), _)| *width > 1).max_by_key(|(seen, _)| *seen).map(|(_, delimiter)| delimiter)
 }
 
-/// Whether a delimiter divides all lines alike: then a text without a telling name is CSV.
+/// Whether a delimiter splits all lines consistently. This identifies CSV when the file name does not.
 pub(in crate::infer) fn is_csv(sample: &Sample) -> bool {
     told(&sample.bytes).is_some()
         || delimiter(sample).is_some_and(|delimiter| width(sample, delimiter).0 == 1_000)
 }
 
-/// Whether a blank stands behind each delimiter.
+/// Whether a space follows each delimiter.
 pub(super) fn has_blanks(records: &Records) -> bool {
     let behind = (0..records.len().min(DELIMITER_RECORDS)).flat_map(|at| records.get(at).skip(1));
     let (mut all, mut with_blank) = (0, 0);

@@ -49,15 +49,15 @@ struct File<'a> {
     sampled_bytes: usize,
     /// The last records of a file that is longer than its sample.
     tail: Vec<u8>,
-    /// The names that its header gives.
+    /// The column names from the header.
     names: Option<Vec<String>>,
     rows: Range<usize>,
-    /// How many lines above the header were passed over.
+    /// The number of lines skipped above the header.
     above: usize,
     footer: Footer,
-    /// A row below the header says in which units the columns are.
+    /// A row of units follows the header.
     has_units: bool,
-    /// There is something that is no row, or a row that lacks fields.
+    /// The file has a line that is not a row, or a row with missing fields.
     is_uneven: bool,
 }
 
@@ -120,15 +120,15 @@ impl<'a> File<'a> {
         self.records.get(self.rows.start - 1).len() < width || self.rows.clone().any(is_uneven)
     }
 
-    /// Leaves out what stands above the rows of a file without a header.
+    /// Skips the title lines of a headerless file.
     fn leave_out_titles(&mut self, width: usize) {
         let (titles, _) = count_titles(self.rows.clone().map(|at| self.records.get(at)), width);
         self.above += titles;
         self.rows.start += titles;
     }
 
-    /// Takes the record `at` for the header. A last column without a name is one if it has values; if not, there is but a delimiter at the
-    /// end of each line.
+    /// Uses the record `at` as the header. An unnamed last column counts only if it has values; otherwise the
+    /// lines just have a trailing delimiter.
     fn set_header(&mut self, at: usize) {
         let named = self.records.get(at).len();
         let widest = self.rows.clone().map(|at| filled(&self.records, at)).max().unwrap_or(1);

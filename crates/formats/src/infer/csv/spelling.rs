@@ -19,7 +19,7 @@ const MDY: u8 = 16;
 const NUMBERS: u8 = COMMA | POINT;
 const DATES: u8 = YMD | DMY | MDY;
 
-/// The ways in which a text can be read, if it is a number or a date.
+/// The bit set of notations in which a text parses as a number or a date.
 fn ways(text: &[u8], possible: u8, plain: &mut Vec<u8>) -> u8 {
     let mut ways = 0;
     for (way, decimal) in [(COMMA, b','), (POINT, b'.')] {
@@ -39,16 +39,16 @@ fn ways(text: &[u8], possible: u8, plain: &mut Vec<u8>) -> u8 {
 /// The notations that are consistent with all values of a column.
 struct Column {
     ways: u8,
-    /// One of them that can be read in several.
+    /// A value that is valid in several notations.
     example: Vec<u8>,
     /// The year comes first in its dates.
     begins_with_year: bool,
-    /// The fewest and the most digits behind a point, and whether one of its values ends with a zero there.
+    /// The minimum and maximum number of fractional digits, and whether a fraction ends with zero.
     fractions: (usize, usize, bool),
 }
 
 impl Column {
-    /// Whether it may number the items of a list, where 1.10 follows 1.9 and is not 1.1.
+    /// Whether the column may hold outline numbers, where 1.10 follows 1.9 and differs from 1.1.
     fn may_be_outline(&self) -> bool {
         let (fewest, most, ends_with_zero) = self.fractions;
         ends_with_zero && fewest != most
@@ -59,9 +59,9 @@ impl Column {
 #[derive(Default)]
 pub(super) struct InferredNotation {
     pub(super) written: Notation,
-    /// For a person: what could be read in another way.
+    /// Human-readable remarks about ambiguous values.
     pub(super) remarks: Vec<String>,
-    /// The columns whose numbers can have only one decimal separator, and which.
+    /// The columns with an unambiguous decimal separator, and that separator.
     clear: Vec<(String, u8)>,
 }
 
@@ -75,7 +75,7 @@ impl InferredNotation {
         others.map(|(name, _)| name.clone()).collect()
     }
 
-    /// What somebody has said counts more.
+    /// Overrides the inferred notation with the user's options.
     pub(super) fn prefer(&mut self, given: Notation) {
         let Notation { decimal, dates } = self.written;
         self.written = Notation { decimal: given.decimal.or(decimal), dates: given.dates.or(dates) };
@@ -87,8 +87,8 @@ impl InferredNotation {
     }
 }
 
-/// Looks at all values of the columns that have some, by number; `seen` says what they are as they stand. `delimiter`: what divides the fields, if
-/// whoever wrote them has chosen it.
+/// Infers the notation from all values of the non-empty columns. `seen` has their types in the standard
+/// notation. `delimiter` is the field delimiter, if the file's author chose it.
 pub(super) fn find(
     names: &[String],
     seen: &[TypeCandidates],
@@ -97,7 +97,7 @@ pub(super) fn find(
 ) -> InferredNotation {
     let mut columns = Vec::new();
     for (at, seen) in seen.iter().enumerate().filter(|(_, seen)| seen.has_any()) {
-        // A column of plain numbers speaks for the point if it has one.
+        // A column of plain numbers that contain a point is evidence for a decimal point.
         let possible = if seen.is_typed() { NUMBERS } else { NUMBERS | DATES };
         let (mut column, mut plain) = (
             Column {
@@ -152,7 +152,7 @@ fn dates(names: &[String], columns: &[(usize, Column)], spelling: &mut InferredN
         _ if dates().next().is_none() => None,
         (true, false) => Some(DateOrder::Dmy),
         (false, true) => Some(DateOrder::Mdy),
-        // Points and names of months say what is what.
+        // Dots and month names make the date order unambiguous.
         _ if dates().all(|(_, column)| column.begins_with_year || is_unclear(column)) => Some(DateOrder::Ymd),
         _ => Some(DateOrder::Dmy),
     };
@@ -161,7 +161,7 @@ fn dates(names: &[String], columns: &[(usize, Column)], spelling: &mut InferredN
     }
     let unclear = dates().find(|(_, column)| is_unclear(column));
     if let Some((at, column)) = unclear {
-        // No order is guessed for it, and so none for the others that would need one.
+        // No order is guessed for this column, and therefore none for other ambiguous columns.
         spelling.written.dates = dates().any(|(_, column)| !is_unclear(column)).then_some(DateOrder::Ymd);
         let example = String::from_utf8_lossy(&column.example).into_owned();
         spelling.remarks.push(format!(
@@ -185,7 +185,7 @@ fn numbers(
     let is_needed = numbers().any(|(at, _)| !seen[*at].is_typed());
     let (comma, point) = (clear(COMMA), clear(POINT));
     let has_days_first = spelling.written.dates == Some(DateOrder::Dmy);
-    // Who has a decimal comma needs another delimiter than a comma.
+    // A decimal comma requires a delimiter other than a comma.
     let suits_comma = delimiter.is_some_and(|delimiter| delimiter != b',');
     let is_comma = match comma.cmp(&point) {
         Ordering::Greater => true,
