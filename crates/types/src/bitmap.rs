@@ -2,7 +2,7 @@
 
 use roaring::RoaringBitmap;
 
-/// The numbers of a bitmap in Roaring's portable form, in order.
+/// Formats a bitmap in Roaring's portable serialization as its ascending members.
 pub fn bitmap_text(bytes: &[u8]) -> String {
     let bitmap = RoaringBitmap::deserialize_from(bytes).unwrap_or_default();
     let numbers: Vec<String> = bitmap.iter().map(|number| number.to_string()).collect();

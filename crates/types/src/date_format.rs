@@ -34,7 +34,7 @@ enum Item {
 pub struct Pattern {
     items: Vec<Item>,
     style: Style,
-    /// For how long a written text stays the same, in nanoseconds from midnight: of dates alone, for the day.
+    /// The granularity of the formatted text, in nanoseconds: a whole day for a date-only pattern.
     pub resolution: i64,
 }
 
@@ -57,16 +57,16 @@ const DAYS: [&str; 7] = ["Sunday", "Monday", "Tuesday", "Wednesday", "Thursday",
 /// A local date and time.
 #[derive(Debug, Clone, Copy)]
 pub struct Moment {
-    /// Since 1970.
+    /// Days since 1970.
     pub days: i64,
-    /// Of the day.
+    /// Nanoseconds of the day.
     pub nanos: i64,
-    /// Of the zone, for the patterns that write it.
+    /// The zone's UTC offset, for patterns that print it.
     pub offset_seconds: i64,
 }
 
 impl Moment {
-    /// So many milliseconds after 1970 began.
+    /// Creates a moment from epoch milliseconds.
     pub fn of_millis(ms: i64) -> Self {
         Self { days: ms.div_euclid(DAY_MS), nanos: ms.rem_euclid(DAY_MS) * 1_000_000, offset_seconds: 0 }
     }
@@ -92,7 +92,7 @@ fn resolution(items: &[Item]) -> i64 {
 
 impl Pattern {
     /// # Errors
-    /// Names what in the pattern Java does not know either.
+    /// When the pattern is invalid, as it would be in Java. The error names the invalid part.
     pub fn new(pattern: &str, style: Style) -> Result<Self, String> {
         let mut chars = pattern.chars().peekable();
         let items = Self::items(&mut chars, style, 0)?;
@@ -152,7 +152,7 @@ impl Pattern {
         Ok(items)
     }
 
-    /// A letter that no value without a time zone can be written by.
+    /// A pattern letter that requires a time zone, if there is one.
     pub fn needs_zone(&self) -> Option<char> {
         fn of(items: &[Item]) -> Option<char> {
             items.iter().find_map(|item| match item {
@@ -287,8 +287,8 @@ impl Pattern {
         }
     }
 
-    /// Reads a whole text as `DateTimeFormatter` does: a day that the month does not have becomes its last, and what the
-    /// pattern does not name is that of 1970-01-01 00:00:00. The milliseconds of the local time.
+    /// Parses a whole text as `DateTimeFormatter` does, and returns the local time in milliseconds. A day
+    /// beyond the end of the month is clamped, and missing fields default to 1970-01-01 00:00:00.
     pub fn read(&self, text: &str) -> Option<i64> {
         self.read_with_nanos(text).map(|(millis, _)| millis)
     }
@@ -321,8 +321,8 @@ impl Pattern {
         Some((days.checked_mul(DAY_MS)?.checked_add(found.clock(hour))?, found.nanos % 1_000_000))
     }
 
-    /// Reads the start of a text as a lenient `SimpleDateFormat` does: the 30th of February is the 1st of March. The
-    /// instant in milliseconds.
+    /// Parses a prefix of a text as a lenient `SimpleDateFormat` does, and returns the instant in
+    /// milliseconds. February 30 rolls over into March.
     pub fn read_instant(&self, text: &str, zone: Zone) -> Option<i64> {
         let mut found = ParsedDateFields::default();
         self.read_items(&self.items, text, &mut found)?;
@@ -357,7 +357,8 @@ impl Pattern {
                     }
                 }
                 Item::Field(letter, count) => {
-                    // A number that another one follows leaves it the digits that its letters count.
+                    // With adjacent numeric fields, reserve one digit for each pattern letter of the later
+                    // fields.
                     let later = items[i + 1..].iter().map_while(|item| match item {
                         Item::Field(letter, count) if is_number(*letter, *count) => Some(*count),
                         _ => None,
@@ -453,7 +454,7 @@ impl Pattern {
     }
 }
 
-/// The year that ends in two digits, from 80 years before now on, as `SimpleDateFormat` takes it.
+/// Resolves a two-digit year within the century that starts 80 years ago, as `SimpleDateFormat` does.
 fn near_year(two_digits: i64) -> i64 {
     let first = i64::from(chrono::Utc::now().year()) - 80;
     first + (two_digits - first).rem_euclid(100)
@@ -511,7 +512,7 @@ fn read_offset(text: &str) -> Option<(i64, &str)> {
     Some((sign * (hours * 3600 + minutes * 60), &text[end..]))
 }
 
-/// The year and number of the week, of weeks that start on Sunday; the first is that of January 1st.
+/// The week-based year and the week number. Weeks start on Sunday, and week 1 contains January 1.
 fn week(days: i64) -> (i64, i64) {
     let year = civil_from_days(days).0;
     let sunday = days - weekday(days);

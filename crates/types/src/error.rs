@@ -4,53 +4,53 @@
 /// An invalid table definition, or a row that cannot be converted to a record.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectorError {
-    /// The definition asks for something that is not there, or is not supported.
+    /// The table definition uses something unknown or unsupported.
     #[error("{0}")]
     InvalidTable(String),
-    /// A file or directory is not there or cannot be read.
+    /// A file or directory is missing or unreadable.
     #[error("{action} {path}: {reason}")]
     Io {
-        /// What was being done, as in `cannot list`.
+        /// The failed operation, such as `cannot list`.
         action: &'static str,
-        /// To what.
+        /// The affected path.
         path: String,
-        /// What the operating system said.
+        /// The underlying I/O error.
         reason: std::io::Error,
     },
-    /// A record has a field that a row has not.
+    /// A record's field has no matching column.
     #[error("there is no column `{column}`; the columns are: {available}")]
     NoSuchColumn {
-        /// The column, with those around it (`address.street`).
+        /// The column's path, such as `address.street`.
         column: String,
-        /// What there is.
+        /// The available columns.
         available: String,
     },
     /// A column is of another type than the record's field.
     #[error("column `{column}`: {expected} is wanted, but it is {found}")]
     TypeMismatch {
-        /// The column, with those around it; `[]` stands for an element.
+        /// The column's path; `[]` denotes an element.
         column: String,
         /// The field's type.
         expected: String,
         /// The column's type.
         found: String,
     },
-    /// A column has a NULL, but the record's field is no `Option`.
+    /// A column has a NULL, but the record's field is not an `Option`.
     #[error(
         "column `{column}` is NULL in row {row} of a batch, but its type is {expected}; make the field an Option"
     )]
     NullValue {
-        /// The column, with those around it.
+        /// The column's path.
         column: String,
         /// The field's type.
         expected: String,
-        /// The row, from 0.
+        /// The zero-based row index.
         row: usize,
     },
-    /// A value that a type does not hold.
+    /// A value is out of its type's range.
     #[error("column `{column}`: {value} is out of range for {data_type}")]
     OutOfRange {
-        /// The column, with those around it.
+        /// The column's path.
         column: String,
         /// The value.
         value: String,
@@ -65,7 +65,7 @@ impl ConnectorError {
         Self::InvalidTable(message.into())
     }
 
-    /// The same, where the column is inside of another: a field of a row, or an element `[]`.
+    /// Prefixes the error's column path with `outer`: an enclosing field, or `[]` for an element.
     pub(crate) fn within(mut self, outer: &str) -> Self {
         if let Self::NoSuchColumn { column, .. }
         | Self::TypeMismatch { column, .. }
@@ -78,7 +78,7 @@ impl ConnectorError {
         self
     }
 
-    /// The same, where NULL would have been fine.
+    /// Marks the expected type of a type mismatch as nullable.
     pub(crate) fn or_null(mut self) -> Self {
         if let Self::TypeMismatch { column, expected, .. } = &mut self
             && column.is_empty()

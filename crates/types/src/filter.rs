@@ -22,17 +22,17 @@ pub enum Comparison {
 /// A predicate that every row of the query's result satisfies: `column < value`.
 #[derive(Debug, Clone)]
 pub struct Filter {
-    /// As an index into the physical columns.
+    /// The index into the physical columns.
     pub column: usize,
-    /// How it is compared.
+    /// The comparison operator.
     pub comparison: Comparison,
-    /// With what: one value of the column's type.
+    /// The constant, as a one-element array of the column's type.
     pub value: ArrayRef,
 }
 
 impl Filter {
-    /// Whether a value from `min` to `max` (an array of one value each) can fulfil it. What is NULL there is unknown. Floats may always: NaN
-    /// is in no range.
+    /// Whether a value between `min` and `max`, both one-element arrays, can satisfy the filter. A NULL bound
+    /// is unknown. Always true for floats, because bounds do not cover NaN.
     #[doc(hidden)]
     pub fn may_hold(&self, min: &ArrayRef, max: &ArrayRef) -> bool {
         let comparable = |bound: &ArrayRef| {
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_ranges_in_which_no_value_can_be_are_left_out() {
+    fn only_ranges_that_cannot_match_are_pruned() {
         let one = |value: Option<i64>| Arc::new(Int64Array::from(vec![value])) as ArrayRef;
         let holds = |comparison, value, min, max| {
             Filter { column: 0, comparison, value: one(Some(value)) }.may_hold(&one(min), &one(max))

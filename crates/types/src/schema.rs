@@ -30,7 +30,7 @@ pub const MAX_LENGTH: u32 = i32::MAX as u32;
 /// A type with its nullability.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct DataType {
-    /// The type proper.
+    /// The type without its nullability.
     pub kind: TypeKind,
     /// False for `NOT NULL`.
     pub nullable: bool,

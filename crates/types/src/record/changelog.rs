@@ -13,19 +13,19 @@ use crate::row_kind::ROW_KIND_COLUMN;
 /// The kind of change that a row represents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub enum RowKind {
-    /// `+I`: it is new.
+    /// `+I`: an inserted row.
     #[default]
     Insert,
-    /// `-U`: it was this until now; its new value follows.
+    /// `-U`: the old value of an updated row. The new value follows.
     UpdateBefore,
-    /// `+U`: it is this from now on.
+    /// `+U`: the new value of an updated row.
     UpdateAfter,
-    /// `-D`: it is gone.
+    /// `-D`: a deleted row.
     Delete,
 }
 
 impl RowKind {
-    /// The kind of this code, as it stands in a row-kind column.
+    /// Decodes a value of a row kind column.
     pub fn from_code(code: i8) -> Option<Self> {
         match code {
             0 => Some(Self::Insert),
@@ -51,7 +51,7 @@ impl RowKind {
         }
     }
 
-    /// The row counts from now on; otherwise it no longer does.
+    /// Whether the change adds a row, rather than retracting one.
     pub fn is_add(self) -> bool {
         matches!(self, Self::Insert | Self::UpdateAfter)
     }
@@ -67,9 +67,9 @@ impl fmt::Display for RowKind {
 /// so that retracted rows are not counted by mistake.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Changelog<T> {
-    /// What happened.
+    /// The kind of change.
     pub kind: RowKind,
-    /// To which row.
+    /// The changed row.
     pub value: T,
 }
 
@@ -107,10 +107,10 @@ impl<T: fmt::Display> fmt::Display for Changelog<T> {
     }
 }
 
-/// The kinds of a batch's rows; all are new where there is no row-kind column.
+/// The row kinds of a batch. Without a row kind column, all rows are inserts.
 ///
 /// # Errors
-/// When the column holds anything else.
+/// When the column contains an invalid row kind.
 pub(super) fn row_kinds(batch: &RecordBatch) -> Result<Vec<RowKind>> {
     let Some(column) = batch.column_by_name(ROW_KIND_COLUMN) else {
         return Ok(vec![RowKind::Insert; batch.num_rows()]);

@@ -48,7 +48,6 @@ impl<const P: u8, const S: u8> Decimal<P, S> {
     /// The sum; `None` when it has more than `P` digits.
     #[must_use]
     pub fn checked_add(self, other: Self) -> Option<Self> {
-        // Two numbers of 38 digits stay far below 2^127.
         Self::new(self.0 + other.0)
     }
 
@@ -59,7 +58,7 @@ impl<const P: u8, const S: u8> Decimal<P, S> {
     }
 }
 
-/// All `S` digits behind the point.
+/// Prints all `S` fractional digits.
 impl<const P: u8, const S: u8> fmt::Display for Decimal<P, S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut text = Vec::new();
@@ -109,7 +108,7 @@ impl<const P: u8, const S: u8> FieldValue for Decimal<P, S> {
     type Reader = Decimal128Array;
 
     fn data_type() -> DataType {
-        // Refuses P and S that make no type while the program is compiled.
+        // Rejects an invalid P or S at compile time.
         let _ = Self::LIMIT;
         DataType::from(TypeKind::Decimal { precision: P, scale: S }).not_null()
     }
@@ -129,7 +128,7 @@ impl<const P: u8, const S: u8> FieldValue for Decimal<P, S> {
         if array.scale() != S as i8 || array.precision() > P {
             return Err(mismatch(&expected, column));
         }
-        // Arrow does not look at the digits of each value.
+        // Arrow does not validate the precision of each value.
         match (0..array.len()).find(|row| seen(parent, *row) && Self::new(array.value(*row)).is_none()) {
             None => Ok(array),
             Some(row) => Err(ConnectorError::OutOfRange {

@@ -63,16 +63,17 @@ type Result<T> = std::result::Result<T, ConnectorError>;
             Record"
 )]
 pub trait FieldValue: Sized {
-    /// A checked column.
+    /// A validated column from which values are read.
     type Reader;
 
     /// The type of its column, with its nullability.
     fn data_type() -> DataType;
 
-    /// A column of `values`, of the type `data_type`: the one of [`Self::data_type`], or one of another precision. `None` is NULL.
+    /// Builds a column from `values`, where `None` is NULL. `data_type` is [`Self::data_type`], possibly with
+    /// another precision.
     ///
     /// # Errors
-    /// When a value is beyond what the type holds, or all together are more than a batch holds.
+    /// When a value is out of the type's range, or the values are too large for one batch.
     fn write<'a, I>(values: I, data_type: &DataType) -> Result<ArrayRef>
     where
         Self: 'a,
@@ -81,7 +82,7 @@ pub trait FieldValue: Sized {
     /// Checks a column. Rows that are NULL in `parent` (a row, list or option around it) are never read.
     ///
     /// # Errors
-    /// When it is of another type, has a NULL where none may be, or a value that the Rust type does not hold.
+    /// When the column has another type, an unexpected NULL, or a value outside the Rust type's range.
     fn reader(column: &ArrayRef, parent: Option<&NullBuffer>) -> Result<Self::Reader>;
 
     /// The value of a row.
@@ -117,7 +118,7 @@ pub trait Record: Sized {
     /// The columns: names and types.
     fn fields() -> Vec<Field>;
 
-    /// A column for each of `fields`. `None` is a row that is NULL as a whole, inside of another.
+    /// Builds a column for each of `fields`. `None` is a nested row that is NULL.
     ///
     /// # Errors
     /// As [`FieldValue::write`]; names the column.
@@ -143,7 +144,7 @@ pub trait Record: Sized {
     /// The records as a batch.
     ///
     /// # Errors
-    /// When a value is beyond what its column's type holds; names the column.
+    /// When a value is out of range for its column. The error names the column.
     fn to_batch(records: &[Self]) -> Result<RecordBatch> {
         let fields = Self::fields();
         let columns = Self::write(records.iter().map(Some), &fields)?;
@@ -151,10 +152,11 @@ pub trait Record: Sized {
             .map_err(|e| ConnectorError::invalid(e.to_string()))
     }
 
-    /// The records of a batch. Columns that no field is named after are left alone.
+    /// Converts a batch to records. Columns without a matching field are ignored.
     ///
     /// # Errors
-    /// When a column is missing or of another type, or has a NULL where the field is no `Option`; names the column.
+    /// When a column is missing, has another type, or has a NULL where the field is not an `Option`. The
+    /// error names the column.
     fn from_batch(batch: &RecordBatch) -> Result<Vec<Self>> {
         let rows = batch.num_rows();
         let reader = Self::reader(&Cells::of_batch(batch))?;
@@ -162,7 +164,7 @@ pub trait Record: Sized {
     }
 }
 
-/// What the derived code writes and checks columns by.
+/// Helpers with which derived code writes and validates columns.
 #[doc(hidden)]
 pub mod derive {
     pub use arrow::array::ArrayRef;
@@ -195,12 +197,12 @@ pub mod derive {
     pub type Columns<T> = std::result::Result<T, ConnectorError>;
 }
 
-/// Only rows that are not NULL in `parent` are ever read.
+/// Whether a row is read, which requires that it is not NULL in `parent`.
 fn seen(parent: Option<&NullBuffer>, row: usize) -> bool {
     parent.is_none_or(|nulls| nulls.is_valid(row))
 }
 
-/// The column as an array of type `A`, without NULL where it is read.
+/// Downcasts a column to `A`, and checks that no row to be read is NULL.
 fn typed<A: Array + Clone + 'static>(
     column: &ArrayRef,
     parent: Option<&NullBuffer>,

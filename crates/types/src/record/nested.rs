@@ -21,21 +21,21 @@ pub struct Cells<'a> {
 }
 
 impl<'a> Cells<'a> {
-    /// Those of a batch.
+    /// The columns of a batch.
     pub fn of_batch(batch: &'a RecordBatch) -> Self {
         Self { fields: batch.schema_ref().fields(), columns: batch.columns(), nulls: None }
     }
 
-    /// Those of a ROW, within a `parent`.
+    /// The fields of a ROW column, masked by the NULLs of `parent`.
     pub fn of_row(row: &'a StructArray, parent: Option<&NullBuffer>) -> Self {
         let nulls = NullBuffer::union(row.nulls(), parent);
         Self { fields: row.fields(), columns: row.columns(), nulls }
     }
 
-    /// The column of this name; of several, the first.
+    /// The first column with this name.
     ///
     /// # Errors
-    /// When there is none.
+    /// When there is no such column.
     pub fn column(&self, name: &str) -> Result<&'a ArrayRef> {
         let at = self.fields.iter().position(|field| field.name() == name);
         at.map(|at| &self.columns[at]).ok_or_else(|| ConnectorError::NoSuchColumn {
@@ -85,7 +85,7 @@ fn validity(values: impl Iterator<Item = bool>) -> Option<NullBuffer> {
     Some(NullBuffer::new(builder.finish())).filter(|nulls| nulls.null_count() > 0)
 }
 
-/// Where each list begins, which Arrow counts with 31 bits.
+/// Computes list offsets, which Arrow limits to 31 bits.
 fn offsets(lengths: impl Iterator<Item = usize>, data_type: &DataType) -> Result<OffsetBuffer<i32>> {
     let mut ends = vec![0i32];
     let mut end = 0usize;
@@ -126,18 +126,18 @@ pub struct Elements<R> {
 
 impl<R> Elements<R> {
     fn range(&self, row: usize) -> std::ops::Range<usize> {
-        // Offsets never go back: Arrow checks it.
+        // Arrow guarantees that offsets are monotonic.
         self.offsets[row] as usize..self.offsets[row + 1] as usize
     }
 }
 
-/// A column may be a slice: only its own elements are looked at.
+/// The range of elements that belong to a column, which may be a slice.
 fn own_range(offsets: &OffsetBuffer<i32>) -> (usize, usize, Vec<i32>) {
     let (first, last) = (offsets[0], offsets[offsets.len() - 1]);
     (first as usize, (last - first) as usize, offsets.iter().map(|offset| offset - first).collect())
 }
 
-/// Elements of rows that are NULL in `parent` or in the list itself, as a mask of the elements. There are none as a rule.
+/// A mask of the elements whose row is NULL in `parent` or in the list itself. Usually there are none.
 fn hidden_elements(offsets: &[i32], nulls: Option<&NullBuffer>) -> Option<NullBuffer> {
     let nulls = nulls.filter(|nulls| nulls.null_count() > 0)?;
     validity(offsets.windows(2).enumerate().flat_map(|(row, ends)| {

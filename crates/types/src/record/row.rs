@@ -71,10 +71,10 @@ impl Row {
         Self { names, values }
     }
 
-    /// The rows of a batch; its first columns are called `names`, and those behind them are left out.
+    /// Converts a batch to rows. `names` names its first columns; further columns are dropped.
     ///
     /// # Errors
-    /// When a column is of an Arrow type that no Flink type has, or holds a time that chrono does not know.
+    /// When a column's Arrow type has no Flink equivalent, or a time is outside chrono's range.
     pub fn from_batch(batch: &RecordBatch, names: &Arc<[String]>) -> Result<Vec<Self>> {
         if batch.num_columns() < names.len() {
             return Err(ConnectorError::invalid(format!(
@@ -128,7 +128,7 @@ fn write_names<S: Serializer>(names: &Arc<[String]>, serializer: S) -> std::resu
     names.as_ref().serialize(serializer)
 }
 
-/// Rows that are read one after the other share their names again.
+/// Deserializes column names so that consecutive rows share one allocation.
 fn read_names<'de, D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Arc<[String]>, D::Error> {
     thread_local! {
         static LAST: RefCell<Arc<[String]>> = RefCell::new(Arc::from([]));

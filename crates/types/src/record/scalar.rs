@@ -89,7 +89,7 @@ impl FieldValue for bool {
 
 impl NotNull for bool {}
 
-/// The bytes of all values together, which Arrow counts with 31 bits.
+/// The total size of the values, which Arrow limits to 31 bits.
 fn total_bytes(lengths: impl Iterator<Item = usize>, data_type: &DataType) -> Result<usize> {
     let total: usize = lengths.sum();
     if i32::try_from(total).is_ok() {

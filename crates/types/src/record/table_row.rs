@@ -55,7 +55,7 @@ impl TableRow for Row {
     }
 }
 
-/// Without a row-kind column all rows are new.
+/// Without a row kind column, all rows are inserts.
 impl<T: TableRow> TableRow for Changelog<T> {
     const CHANGELOG: bool = true;
 
@@ -82,7 +82,7 @@ pub trait StreamRow: Sized {
     /// Whether a row kind column follows the other columns.
     const CHANGELOG: bool;
 
-    /// The columns, and the row kind.
+    /// Encodes the values as a batch, with a row kind column for a changelog.
     ///
     /// # Errors
     /// As [`Record::to_batch`].

@@ -29,11 +29,11 @@ const MILLIS_PER_DAY: i32 = 86_400_000;
      (TIMESTAMP_LTZ)"
 )]
 pub trait EventTime: NotNull {
-    /// Milliseconds since the epoch; for a time without a zone, as if it were of UTC.
+    /// Milliseconds since the epoch. A time without a zone is interpreted as UTC.
     fn millis(&self) -> Timestamp;
 }
 
-/// `data_type`, but with this precision: for fields that are timestamps.
+/// The data type of a timestamp field, with this precision.
 #[doc(hidden)]
 pub fn with_precision<T: EventTimeOrOption>(precision: u8) -> DataType {
     let data_type = T::data_type();
@@ -113,7 +113,7 @@ impl FieldValue for NaiveTime {
     where
         I: Iterator<Item = Option<&'a Self>> + Clone,
     {
-        // A leap second is the last millisecond of its day: there is no later one.
+        // Clamp a leap second to the last millisecond of the day.
         let millis = |time: &NaiveTime| {
             let millis = time.num_seconds_from_midnight() * 1000 + time.nanosecond() / 1_000_000;
             i32::try_from(millis).map_or(MILLIS_PER_DAY - 1, |millis| millis.min(MILLIS_PER_DAY - 1))
@@ -152,7 +152,7 @@ impl Timestamps {
         let Some(values) = values else { return Err(mismatch(expected, column)) };
         not_null(column, parent, expected)?;
         let all = Self { values, unit };
-        // A NULL has no value to check, and neither has what a parent hides.
+        // Do not check rows that are NULL here or in a parent.
         let is_wrong = |row: &usize| seen(parent, *row) && all.get(*row).is_none();
         match (0..column.len()).find(is_wrong) {
             None => Ok(all),
@@ -188,7 +188,7 @@ fn write_timestamps(
     let (TypeKind::Timestamp(precision) | TypeKind::TimestampLtz(precision)) = data_type.kind else {
         return Err(ConnectorError::invalid(format!("a timestamp cannot be written as {data_type}")));
     };
-    // What the precision does not tell: 10 of the unit's steps for TIMESTAMP(2), and so on.
+    // Drop the digits beyond the precision: TIMESTAMP(2) has steps of 10 milliseconds, and so on.
     let (unit, digits) = match time_unit(precision) {
         TimeUnit::Millisecond => (TimeUnit::Millisecond, 3),
         TimeUnit::Microsecond => (TimeUnit::Microsecond, 6),

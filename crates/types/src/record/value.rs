@@ -41,7 +41,7 @@ pub enum Value {
 }
 
 impl Value {
-    /// Its type in Flink, as far as a value tells.
+    /// The name of the value's Flink type, as far as the value determines it.
     pub fn type_name(&self) -> String {
         let name = match self {
             Self::Null => "NULL",
@@ -111,7 +111,7 @@ pub(super) fn type_name(arrow: &ArrowType) -> String {
     name.to_owned()
 }
 
-/// The rows of columns: each column's type is looked at once.
+/// Converts columns to rows, dispatching on each column's type only once.
 pub(super) fn read_rows(columns: &[ArrayRef], names: &[String], rows: usize) -> Result<Vec<Vec<Value>>> {
     let mut all: Vec<Vec<Value>> = (0..rows).map(|_| Vec::with_capacity(columns.len())).collect();
     for (column, name) in columns.iter().zip(names) {

@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn digits_are_those_of_the_standard_library() {
+    fn padded_digits_match_the_standard_library() {
         let near_powers = (0..20).flat_map(|exponent| [0, 1].map(|less| 10_u64.pow(exponent) - less));
         let in_both_lanes = (0..10_000).map(|lane| lane * 10_000 + (9_999 - lane));
         for value in near_powers.chain(in_both_lanes).chain([u64::MAX]) {

@@ -1,6 +1,6 @@
 //! Formats intervals like Java's `Duration` and `Period`.
 
-/// `PT26H3M4.005S` of milliseconds.
+/// Formats milliseconds like Java's `Duration`: `PT26H3M4.005S`.
 pub fn duration(milliseconds: i64) -> String {
     let (hours, minutes) = (milliseconds / 3_600_000, milliseconds / 60_000 % 60);
     let (seconds, fraction) = (milliseconds / 1000 % 60, milliseconds.unsigned_abs() % 1000);
@@ -24,7 +24,7 @@ pub fn duration(milliseconds: i64) -> String {
     text + "S"
 }
 
-/// `P14M` of months.
+/// Formats months like Java's `Period`: `P14M`.
 pub fn period(months: i32) -> String {
     if months == 0 { "P0D".to_owned() } else { format!("P{months}M") }
 }
@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn intervals_look_like_javas() {
+    fn intervals_are_formatted_as_in_java() {
         for (milliseconds, expected) in [
             (0, "PT0S"),
             (5_400_000, "PT1H30M"),

@@ -9,13 +9,13 @@ use super::time::days_from_civil;
 /// The number and date notation of a text; `None` means the standard machine-readable form.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Notation {
-    /// What stands before the fraction of a number.
+    /// The decimal separator.
     pub decimal: Option<u8>,
     pub dates: Option<DateOrder>,
 }
 
 impl Notation {
-    /// The same with a decimal comma in the place of a point, and a point in that of a comma.
+    /// Swaps the decimal separator between point and comma.
     pub fn with_other_decimal(self) -> Self {
         Self { decimal: Some(if self.decimal == Some(b',') { b'.' } else { b',' }), ..self }
     }
@@ -85,14 +85,15 @@ const CURRENCIES: [(&str, &str); 40] = [
     ("Ft", "HUF"),
 ];
 
-/// Appends a number as programs write it: `-1234.5` of `1.234,50- €` with a decimal comma. `None`: it is none, and nothing was appended.
+/// Appends a number in machine-readable form: with a decimal comma, `1.234,50- €` becomes `-1234.5`. Returns
+/// `None`, and appends nothing, if the text is not a number.
 pub fn number(text: &[u8], decimal: u8, out: &mut Vec<u8>) -> Option<Unit> {
     let mut rest = std::str::from_utf8(text).ok()?.trim();
     let (mut is_negative, mut unit) = (false, None);
     if let Some(inner) = rest.strip_prefix('(').and_then(|rest| rest.strip_suffix(')')) {
         (is_negative, rest) = (true, inner.trim());
     }
-    // At most a sign and a currency stand on each side.
+    // Each side has at most a sign and a currency.
     for _ in 0..2 {
         if rest.starts_with(|c: char| c.is_ascii_digit()) {
             break;
@@ -135,7 +136,7 @@ pub fn number(text: &[u8], decimal: u8, out: &mut Vec<u8>) -> Option<Unit> {
     Some(unit)
 }
 
-/// Whether a dash stands where there is no number, as accountants write it: `-`, ` -   € `.
+/// Whether a text is the dash that accounting formats use in place of a number, with an optional currency.
 #[inline]
 pub fn is_dash(text: &[u8]) -> bool {
     let Some(mut rest) = std::str::from_utf8(text).ok().map(str::trim) else { return false };
@@ -147,13 +148,13 @@ pub fn is_dash(text: &[u8]) -> bool {
     matches!(rest, "-" | "\u{2013}" | "\u{2014}" | "\u{2212}")
 }
 
-/// Appends digits without the marks between thousands, with a point before the fraction.
+/// Appends the digits without thousands separators, and with a decimal point.
 fn digits(text: &str, decimal: char, out: &mut Vec<u8>) -> Option<()> {
     let (mantissa, exponent) = match text.find(['e', 'E']) {
         Some(at) => (&text[..at], Some(&text[at + 1..])),
         None => (text, None),
     };
-    // Only programs write an exponent, and no marks between thousands with it.
+    // A number with an exponent is machine-generated, and has no thousands separators.
     let decimal = exponent.and_then(|_| mantissa.chars().find(|c| matches!(c, '.' | ','))).unwrap_or(decimal);
     let (whole, fraction) = match mantissa.split_once(decimal) {
         Some((whole, fraction)) => (whole, Some(fraction)),
@@ -167,14 +168,14 @@ fn digits(text: &str, decimal: char, out: &mut Vec<u8>) -> Option<()> {
                 matches!(mark, '.' | ',' | ' ' | '\'' | '\u{2019}' | '\u{a0}' | '\u{202f}' | '\u{2009}');
             let mut groups = whole.split(mark);
             let first = groups.next().filter(|first| all_digits(first) && first.len() <= 3)?;
-            // What begins with 0 is a fraction, or no number.
+            // A number with thousands separators cannot start with 0.
             if !known || mark == decimal || first.starts_with('0') {
                 return None;
             }
             out.extend_from_slice(first.as_bytes());
             let mut groups = groups.peekable();
             while let Some(group) = groups.next() {
-                // In India only the last three digits are a group of three.
+                // In Indian digit grouping, only the last group has three digits.
                 let is_lakh = mark == ',' && first.len() <= 2 && group.len() == 2 && groups.peek().is_some();
                 if !all_digits(group) || (group.len() != 3 && !is_lakh) {
                     return None;
@@ -198,7 +199,7 @@ fn digits(text: &str, decimal: char, out: &mut Vec<u8>) -> Option<()> {
     Some(())
 }
 
-/// The first letters of the months, in the languages of most files.
+/// Prefixes of the month names in common languages.
 const MONTHS: [&[&str]; 12] = [
     &["jan", "jän", "ene", "gen"],
     &["feb", "fév", "fev"],
@@ -227,7 +228,7 @@ impl<'a> Cursor<'a> {
         taken
     }
 
-    /// A number of so many digits.
+    /// Parses a number whose length is within `digits`. Returns its value and length.
     fn number(&mut self, digits: std::ops::RangeInclusive<usize>) -> Option<(u32, usize)> {
         let taken = self.take(|c| c.is_ascii_digit());
         digits.contains(&taken.len()).then(|| Some((taken.parse().ok()?, taken.len())))?
@@ -243,13 +244,13 @@ impl<'a> Cursor<'a> {
         let name = self.take(char::is_alphabetic).to_lowercase();
         self.passes(".");
         let begins = |starts: &[&str]| starts.iter().any(|start| name.starts_with(start));
-        // The longer beginnings are those of names that begin as others do.
+        // Test the longer prefix first, because some month names start alike.
         let found =
             if name.starts_with("juil") { Some(6) } else { MONTHS.iter().position(|starts| begins(starts)) };
         found.map(|at| at as u32 + 1)
     }
 
-    /// Days since 1970.
+    /// Parses a date into days since 1970.
     fn date(&mut self, order: DateOrder) -> Option<i64> {
         if self.0.starts_with(char::is_alphabetic) {
             let before = self.0;
@@ -292,7 +293,7 @@ impl<'a> Cursor<'a> {
                 self.passes(" ");
             }
         }
-        // 1.10.15 is a version, and 10-12-25 a number of something.
+        // 1.10.15 is a version number, and 10-12-25 an identifier.
         let is_whole = match mark {
             '.' if !is_named => length == 2 && digits == 2,
             '-' => is_named,
@@ -310,7 +311,8 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// The year behind a day and a month. One of two digits, if it may be so short, is of the hundred years that spreadsheets take it to be of.
+    /// Parses the year after a day and a month. With `may_be_short`, a two-digit year gets the century that
+    /// spreadsheets assume.
     fn year_of(&mut self, day: u32, month: u32, may_be_short: bool) -> Option<i64> {
         self.passes("'");
         let year = match self.number(2..=4)? {
@@ -321,7 +323,7 @@ impl<'a> Cursor<'a> {
         days(year, month, day)
     }
 
-    /// Nanoseconds of the day.
+    /// Parses a time into nanoseconds of the day.
     fn time(&mut self) -> Option<i64> {
         let (mut hour, length) = self.number(1..=6)?;
         let (minute, mut second, mut nanos) = match length {
@@ -357,7 +359,7 @@ impl<'a> Cursor<'a> {
         Some(i64::from(hour * 3600 + minute * 60 + second) * 1_000_000_000 + nanos)
     }
 
-    /// How many minutes the clock is ahead of UTC; `None` within: it does not say.
+    /// Parses a UTC offset in minutes. `Some(None)` means that the text has none.
     fn offset(&mut self) -> Option<Option<i64>> {
         self.0 = self.0.trim_start();
         if self.0.is_empty() {
@@ -385,15 +387,15 @@ impl<'a> Cursor<'a> {
     }
 }
 
-/// Days since 1970 of a date that the calendar has.
+/// The days since 1970, if the date is valid.
 fn days(year: u32, month: u32, day: u32) -> Option<i64> {
     let is_valid = (1..=9999).contains(&year) && (1..=12).contains(&month) && (1..=31).contains(&day);
     let days = is_valid.then(|| days_from_civil(i64::from(year), month, day))?;
     (super::time::civil_from_days(days) == (i64::from(year), month, day)).then_some(days)
 }
 
-/// A date or a time of a day: days since 1970, nanoseconds of the day if it has a time, and whether that is in UTC, since the text tells its
-/// offset.
+/// Parses a date or timestamp. Returns the days since 1970, the nanoseconds of the day if there is a time,
+/// and whether they are in UTC because the text has an offset.
 pub fn moment(text: &[u8], order: DateOrder) -> Option<(i64, Option<i64>, bool)> {
     const DAY: i64 = 86_400_000_000_000;
     let text = std::str::from_utf8(text).ok()?.trim();
@@ -424,7 +426,7 @@ mod tests {
     use crate::text::time::{write_date, write_time};
 
     #[test]
-    fn numbers_as_people_write_them() {
+    fn localized_numbers_are_normalized() {
         let read = |text: &str, decimal| {
             let mut out = Vec::new();
             let unit = number(text.as_bytes(), decimal, &mut out)?;
@@ -464,13 +466,13 @@ mod tests {
     }
 
     #[test]
-    fn a_dash_is_no_number() {
+    fn accounting_dash_is_not_a_number() {
         assert!(["-", " -   € ", "$ -", "\u{2013}"].iter().all(|text| is_dash(text.as_bytes())));
         assert!(!["", "-5", "--", "€"].iter().any(|text| is_dash(text.as_bytes())));
     }
 
     #[test]
-    fn times_as_people_and_programs_write_them() {
+    fn localized_and_machine_readable_times_are_parsed() {
         let read = |text: &str, order| {
             let (days, nanos, is_utc) = moment(text.as_bytes(), order)?;
             let mut out = Vec::new();

@@ -4,7 +4,7 @@ use std::io::Write;
 
 use super::digits::write_padded;
 
-/// The text without what Java's `String.trim` removes.
+/// Trims a text like Java's `String.trim`.
 #[inline]
 pub fn trim(mut text: &[u8]) -> &[u8] {
     while let [b'\0'..=b' ', rest @ ..] = text {
@@ -27,7 +27,7 @@ pub fn parse_i64(text: &[u8]) -> Option<i64> {
     if digits.is_empty() {
         return None;
     }
-    // Negative numbers reach further than positive ones.
+    // Accumulate a negative value, because the negative range is larger.
     let mut value: i64 = 0;
     for byte in digits {
         let digit = byte.wrapping_sub(b'0');
@@ -39,7 +39,8 @@ pub fn parse_i64(text: &[u8]) -> Option<i64> {
     if negative { Some(value) } else { value.checked_neg() }
 }
 
-/// A double: what Rust reads, but `NaN` and `Infinity` only in Java's spelling, and a `d` or `f` may follow.
+/// Parses a double as Rust does, except that `NaN` and `Infinity` need Java's spelling, and a `d` or `f`
+/// suffix is allowed.
 #[inline]
 pub fn parse_f64(text: &[u8]) -> Option<f64> {
     let unsigned = text.strip_prefix(b"-").or_else(|| text.strip_prefix(b"+")).unwrap_or(text);
@@ -99,7 +100,7 @@ pub fn parse_decimal(text: &[u8], precision: u8, scale: u8) -> Option<Decimal> {
     if !mantissa[..point].iter().chain(fraction).all(u8::is_ascii_digit) {
         return None;
     }
-    // How many of the digits count: those down to the scale, then one that decides the rounding.
+    // Use the digits down to the scale. The next one decides the rounding.
     let kept = point as i64 + exponent + i64::from(scale);
     let digits = mantissa[..point].iter().chain(fraction).map(|b| i128::from(b - b'0'));
     let count = (point + fraction.len()) as i64;
@@ -194,7 +195,7 @@ pub fn write_f64(value: f64, out: &mut Vec<u8>) {
     }
 }
 
-/// Appends a double as people write it: without an exponent, unless there are very many digits.
+/// Appends a double in human-readable form: without an exponent, unless it is very large or very small.
 pub fn write_plain_f64(value: f64, out: &mut Vec<u8>) {
     if !value.is_finite() || !(1e-9..1e18).contains(&value.abs()) {
         return write_f64(value, out);
@@ -373,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn digits_are_those_of_the_standard_library() {
+    fn digits_match_the_standard_library() {
         let powers = (0..39).map(|exponent| 10u128.pow(exponent)).chain((0..128).map(|shift| 1 << shift));
         for value in powers.flat_map(|power| [power - 1, power, power + 1]).chain([u128::MAX]) {
             assert_eq!(Digits::new(value).as_bytes(), value.to_string().as_bytes());
@@ -418,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn integers_at_their_limits() {
+    fn integers_are_parsed_up_to_their_limits() {
         assert_eq!(parse_i64(b"9223372036854775807"), Some(i64::MAX));
         assert_eq!(parse_i64(b"-9223372036854775808"), Some(i64::MIN));
         assert_eq!(parse_i64(b"9223372036854775808"), None);
@@ -431,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn doubles_read_and_look_like_javas() {
+    fn doubles_are_parsed_and_formatted_as_in_java() {
         for (value, expected) in [
             (1.0, "1.0"),
             (-0.0, "-0.0"),
@@ -477,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn decimals_look_like_javas() {
+    fn decimals_are_formatted_as_in_java() {
         assert_eq!(text(|o| write_decimal_plain(-5, 3, o)), "-0.005");
         assert_eq!(text(|o| write_decimal_java(5, 8, o)), "5E-8");
         assert_eq!(text(|o| write_decimal_java(1, -2, o)), "1E+2");

@@ -25,7 +25,7 @@ fn digits2(text: &[u8], at: usize) -> Option<u32> {
     (tens <= 9 && ones <= 9).then(|| u32::from(tens) * 10 + u32::from(ones))
 }
 
-/// Days of `yyyy-MM-dd`.
+/// Parses `yyyy-MM-dd` into days since 1970.
 #[inline]
 pub fn parse_date(text: &[u8]) -> Option<i64> {
     let text: &[u8; 10] = text.try_into().ok()?;
@@ -41,7 +41,8 @@ pub fn parse_date(text: &[u8]) -> Option<i64> {
     Some(days_from_civil(i64::from(year), month, day.min(last)))
 }
 
-/// Days of `yyyy-M-d` as `java.sql.Date.valueOf` reads it: a 30th of February runs over into March.
+/// Parses `yyyy-M-d` into days since 1970, as `java.sql.Date.valueOf` does: February 30 rolls over into
+/// March.
 pub fn parse_lenient_date(text: &[u8]) -> Option<i64> {
     let mut parts = text.split(|b| *b == b'-');
     let mut part = |lengths: std::ops::RangeInclusive<usize>| {
@@ -53,7 +54,7 @@ pub fn parse_lenient_date(text: &[u8]) -> Option<i64> {
     valid.then(|| days_from_civil(i64::from(year), month, day))
 }
 
-/// Nanoseconds of the day of `HH:mm` or `HH:mm:ss[.fraction]` as Java's `LocalTime.parse` reads it.
+/// Parses `HH:mm` or `HH:mm:ss[.fraction]` into nanoseconds of the day, as Java's `LocalTime.parse` does.
 pub fn parse_iso_time(text: &[u8]) -> Option<i64> {
     let nanos = match text {
         [h1, h2, b':', m1, m2] => parse_time(&[*h1, *h2, b':', *m1, *m2, b':', b'0', b'0'])?,
@@ -62,7 +63,7 @@ pub fn parse_iso_time(text: &[u8]) -> Option<i64> {
     Some(nanos).filter(|nanos| *nanos < 86_400_000_000_000)
 }
 
-/// Nanoseconds of the day of `HH:mm:ss`, with up to nine digits of fraction.
+/// Parses `HH:mm:ss`, with up to nine fractional digits, into nanoseconds of the day.
 pub fn parse_time(text: &[u8]) -> Option<i64> {
     if text.len() < 8 || text[2] != b':' || text[5] != b':' {
         return None;
@@ -109,7 +110,7 @@ impl TimestampFormat {
     }
 }
 
-/// Days, and nanoseconds of the day (the midnight at its end included).
+/// Parses a timestamp into days since 1970 and nanoseconds of the day. `24:00:00` is accepted.
 #[inline]
 pub fn parse_timestamp(text: &[u8], format: TimestampFormat, zoned: bool) -> Option<(i64, i64)> {
     let text = if zoned { text.strip_suffix(b"Z")? } else { text };
@@ -117,7 +118,7 @@ pub fn parse_timestamp(text: &[u8], format: TimestampFormat, zoned: bool) -> Opt
         return None;
     }
     let time = match (format, &text[11..]) {
-        // The ISO form may go without seconds.
+        // The ISO format may omit the seconds.
         (TimestampFormat::Iso8601, short @ [_, _, _, _, _]) => parse_iso_time(short)?,
         (_, time) => parse_time(time)?,
     };
@@ -145,7 +146,7 @@ pub fn write_date(days: i64, out: &mut Vec<u8>) {
     }
 }
 
-/// Appends `HH:mm:ss` and as much fraction as is not zero.
+/// Appends `HH:mm:ss`, and the fraction without trailing zeros.
 pub fn write_time(nanos_of_day: i64, out: &mut Vec<u8>) {
     let seconds = (nanos_of_day / 1_000_000_000) as u32;
     for (i, part) in [seconds / 3600, seconds / 60 % 60, seconds % 60].into_iter().enumerate() {

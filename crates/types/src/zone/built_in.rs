@@ -11,7 +11,7 @@ use crate::text::time::{DAY_MS, days_from_civil};
 
 static KNOWN: LazyLock<Mutex<HashMap<Tz, &'static Rules>>> = LazyLock::new(Mutex::default);
 
-/// The rules of a name; `None` if it is none.
+/// The rules of the named zone; `None` if it is unknown.
 pub(super) fn rules(name: &str) -> Option<&'static Rules> {
     name.parse().ok().map(rules_of)
 }
@@ -21,7 +21,7 @@ pub(super) fn rules_of(zone: Tz) -> &'static Rules {
     known.entry(zone).or_insert_with(|| Box::leak(Box::new(table(zone))))
 }
 
-/// Finds the changes from 1800 to 2100, which is as far as these rules go. No two are within a day.
+/// Finds the transitions from 1800 to 2100, the range of these rules. No two are within a day of each other.
 fn table(zone: Tz) -> Rules {
     let offset = |ms: i64| {
         let utc = DateTime::from_timestamp_millis(ms).unwrap_or_default().naive_utc();

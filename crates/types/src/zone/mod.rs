@@ -25,7 +25,7 @@ pub struct Zone(Kind);
 
 #[derive(Clone, Copy)]
 enum Kind {
-    /// Always so many milliseconds ahead of UTC.
+    /// A fixed UTC offset in milliseconds.
     Fixed(i64),
     Ruled(&'static Rules),
 }
@@ -50,12 +50,12 @@ impl Zone {
         }
     }
 
-    /// How far its clocks are ahead of UTC at an instant, both in milliseconds.
+    /// The UTC offset at an instant, both in milliseconds.
     pub fn offset_ms(self, instant: i64) -> i64 {
         self.span(instant).offset
     }
 
-    /// [`Self::offset_ms`] for many instants, of which most lie between the same two changes of the clocks.
+    /// A caching [`Self::offset_ms`], for instants that mostly lie between the same two transitions.
     pub fn offsets(self) -> impl Fn(i64) -> i64 {
         let last = Cell::new(Span { from: 0, until: 0, offset: 0 });
         move |instant| {
@@ -68,14 +68,14 @@ impl Zone {
         }
     }
 
-    /// What its clocks show.
+    /// Converts a UTC time to local time.
     pub fn local(self, utc: NaiveDateTime) -> NaiveDateTime {
         let offset = self.offset_ms(utc.and_utc().timestamp_millis());
         utc.checked_add_signed(TimeDelta::milliseconds(offset)).unwrap_or(utc)
     }
 
-    /// The instants of a local time, as its clocks count before and after a change that is near. Both are the same if there
-    /// is none. At a change, the first is earlier if the time comes twice, and later if it never comes.
+    /// The instants of a local time under the offsets before and after a nearby transition. They are equal if
+    /// there is none. The first is earlier in an overlap, and later in a gap.
     fn readings(self, local: i64) -> (i64, i64) {
         if let Kind::Fixed(offset) = self.0 {
             let instant = local.saturating_sub(offset);
@@ -94,26 +94,26 @@ impl Zone {
         instant.saturating_add(self.offset_ms(instant)) == local
     }
 
-    /// The instant of a local time as `java.time` has it: the first of two; of a time that the clocks skip, as long after the
-    /// gap as it lies behind its start.
+    /// Resolves a local time as `java.time` does: to the earlier instant in an overlap, and shifted forward
+    /// by the gap's length in a gap.
     pub fn first_instant(self, local: i64) -> i64 {
         self.readings(local).0
     }
 
-    /// The instant of a local time as `java.text` and `java.util` have it: the second of two. A time that the clocks skip is
-    /// that of [`Self::first_instant`].
+    /// Resolves a local time as `java.text` and `java.util` do: to the later instant in an overlap. A gap is
+    /// resolved as by [`Self::first_instant`].
     pub fn last_instant(self, local: i64) -> i64 {
         let (before, after) = self.readings(local);
         before.max(after)
     }
 
-    /// The instant at which the clocks are put forward over a local time; `None` if they show it.
+    /// The instant of the transition that skips a local time; `None` if that time is not in a gap.
     pub fn gap(self, local: i64) -> Option<i64> {
         let (late, early) = self.readings(local);
         if early >= late {
             return None;
         }
-        // The only change between the two readings.
+        // Search for the only transition between the two instants.
         let (mut from, mut until) = (early, late);
         let offset = self.offset_ms(early);
         while until - from > 1 {
@@ -123,7 +123,8 @@ impl Zone {
         Some(until)
     }
 
-    /// As `java.util.TimeZone` takes names: also its old ones of three letters, and any other is UTC.
+    /// Parses a name as `java.util.TimeZone` does: legacy three-letter ids are accepted, and an unknown name
+    /// means UTC.
     pub fn of_any(name: &str) -> Self {
         if let Some(offset) = offset(name, 24 * HOUR_MS - 1) {
             return Self(Kind::Fixed(offset));
@@ -168,7 +169,7 @@ impl PartialEq for Zone {
 }
 
 impl fmt::Display for Zone {
-    /// A name that is read as the same zone.
+    /// Prints a name that parses to the same zone.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             Kind::Fixed(0) => f.write_str("UTC"),
@@ -188,7 +189,7 @@ impl fmt::Debug for Zone {
     }
 }
 
-/// The milliseconds of `Z`, `+08:00`, `GMT+8`, `UTC-0330` and the like, up to `most`.
+/// Parses an offset such as `Z`, `+08:00`, `GMT+8` or `UTC-0330` into milliseconds, up to `most`.
 fn offset(name: &str, most: i64) -> Option<i64> {
     let prefixes = ["UTC", "GMT", "UT"];
     let text = prefixes.iter().find_map(|prefix| name.strip_prefix(prefix)).unwrap_or(name);

@@ -5,7 +5,7 @@ use crate::text::time::{days_from_civil, days_in_month};
 
 const HOUR: i64 = 3600;
 
-/// Offsets in seconds.
+/// A POSIX time zone rule, with offsets in seconds.
 pub(super) struct Rule {
     standard: i64,
     summer: Option<DaylightSavingRule>,
@@ -24,11 +24,11 @@ struct Change {
 }
 
 enum Day {
-    /// 1 to 365; there is no February 29th.
+    /// A day from 1 to 365, never counting February 29.
     Julian(i64),
-    /// 0 to 365.
+    /// A day from 0 to 365, counting February 29.
     OfYear(i64),
-    /// Month, week (5 is the last), and day from Sunday on.
+    /// The month, the week (5 is the last), and the weekday counted from Sunday.
     Weekday(u32, i64, i64),
 }
 
@@ -46,7 +46,7 @@ impl Rule {
         rest.is_empty().then_some(Self { standard, summer: Some(DaylightSavingRule { offset, start, end }) })
     }
 
-    /// The changes of a year: instants and the offsets from then on, in milliseconds, ascending.
+    /// A year's transitions in ascending order, as instants and new offsets in milliseconds.
     pub(super) fn changes(&self, year: i64) -> Vec<(i64, i64)> {
         let Some(summer) = &self.summer else { return Vec::new() };
         let at =
@@ -61,7 +61,7 @@ impl Rule {
 }
 
 impl Day {
-    /// Since 1970-01-01.
+    /// This day in `year`, as days since 1970-01-01.
     fn days(&self, year: i64) -> i64 {
         match *self {
             Self::Julian(day) => {
@@ -78,7 +78,7 @@ impl Day {
     }
 }
 
-/// Goes past letters, or anything in `<>`.
+/// Skips a zone abbreviation: letters, or any text in `<>`.
 fn name(rest: &mut &str) -> Option<()> {
     let end = match rest.strip_prefix('<') {
         Some(quoted) => quoted.find('>')? + 2,
@@ -95,7 +95,7 @@ fn number(rest: &mut &str, range: std::ops::RangeInclusive<i64>) -> Option<i64> 
     value
 }
 
-/// Seconds of `[+-]h[:m[:s]]`.
+/// Parses `[+-]h[:m[:s]]` into seconds.
 fn time(rest: &mut &str) -> Option<i64> {
     let sign = if rest.starts_with('-') { -1 } else { 1 };
     *rest = rest.strip_prefix(['+', '-']).unwrap_or(rest);
@@ -108,7 +108,7 @@ fn time(rest: &mut &str) -> Option<i64> {
     Some(sign * seconds)
 }
 
-/// `,` a day, and `/` a time if it is not 02:00.
+/// Parses a transition, `,day[/time]`. The time defaults to 02:00.
 fn change(rest: &mut &str) -> Option<Change> {
     *rest = rest.strip_prefix(',')?;
     let mut part = |prefix: char, range| {

@@ -6,19 +6,19 @@
 use super::posix::Rule;
 use crate::text::time::{DAY_MS, civil_from_days, days_from_civil};
 
-/// Ten times the largest file of the data.
+/// Maximum size of a TZif file: ten times the largest in the time zone database.
 pub(super) const MAX_BYTES: usize = 64 << 10;
-/// The calendar repeats itself after so many milliseconds: 400 years, a whole number of weeks.
+/// The length of the Gregorian cycle in milliseconds: 400 years, a whole number of weeks.
 const CYCLE_MS: i64 = 146_097 * DAY_MS;
 
 /// A zone's transitions and offsets, in milliseconds.
 pub(super) struct Rules {
     pub(super) name: String,
-    /// Ascending; the first is the start of time.
+    /// The transition instants, ascending. The first is the start of time.
     pub(super) starts: Vec<i64>,
-    /// From the start at the same index on.
+    /// The offset that applies from the corresponding entry of `starts`.
     pub(super) offsets: Vec<i64>,
-    /// From here on, the 400 years before repeat themselves.
+    /// From this instant on, the transitions of the preceding 400 years repeat.
     pub(super) repeats_from: i64,
 }
 
@@ -42,15 +42,15 @@ impl Rules {
         Span { from: self.starts[next - 1], until, offset: self.offsets[next - 1] }
     }
 
-    /// The offset, if there is but one.
+    /// The offset, if it never changes.
     pub(super) fn fixed(&self) -> Option<i64> {
         let first = self.offsets[0];
         self.offsets.iter().all(|offset| *offset == first).then_some(first)
     }
 
-    /// Reads a file. `None`: it is damaged, or of a kind that is not read here.
+    /// Parses a TZif file. Returns `None` if it is corrupt or unsupported.
     pub(super) fn read(name: &str, bytes: &[u8]) -> Option<Self> {
-        // The first part is for readers of 32-bit times.
+        // Skip the first data block, which has 32-bit times.
         let (_, old) = Header::read(bytes)?;
         let bytes = bytes.get(Header::LENGTH + old.length(4)?..)?;
         let (version, header) = Header::read(bytes)?;
@@ -84,7 +84,7 @@ impl Rules {
         Some(rules)
     }
 
-    /// Adds the changes of the 400 years behind the last one.
+    /// Adds the transitions of the 400 years after the last one.
     fn go_on(&mut self, rule: &Rule) {
         let last = self.starts[self.starts.len() - 1].max(0);
         let first_year = civil_from_days(last / DAY_MS).0;
@@ -133,7 +133,7 @@ impl Header {
         Some((header[0], counts))
     }
 
-    /// Bytes of the part behind this header, with times of so many bytes.
+    /// The size of the data block after this header, given the size of a time in bytes.
     fn length(&self, time: usize) -> Option<usize> {
         let length = self.times * (time + 1)
             + self.types * 6

@@ -30,7 +30,7 @@ pub(super) fn rules(name: &str) -> Option<&'static Rules> {
 
 /// The rules in the file of this name below a directory.
 pub(super) fn read(directory: &Path, name: &str) -> Option<Rules> {
-    // All zones begin with a capital letter, and what is no zone does not.
+    // Zone names start with a capital letter, unlike the other files in the directory.
     let is_part = |part: &str| {
         !part.is_empty() && part.bytes().all(|b| b.is_ascii_alphanumeric() || b"_+-".contains(&b))
     };
@@ -51,7 +51,8 @@ pub(super) fn read(directory: &Path, name: &str) -> Option<Rules> {
     rules
 }
 
-/// Where the data are: in `$TZDIR`, or where systems keep them, unless the built-in ones are newer.
+/// The directory of the time zone data: `$TZDIR`, or else a standard location unless the built-in data is
+/// newer.
 fn directory() -> Option<PathBuf> {
     if let Some(directory) = std::env::var_os("TZDIR").filter(|directory| !directory.is_empty()) {
         return Some(directory.into());
@@ -62,7 +63,7 @@ fn directory() -> Option<PathBuf> {
     (!is_older).then_some(directory)
 }
 
-/// The release of the data, such as `2025b`, where it is told.
+/// The release of the data, such as `2025b`, if the directory records it.
 pub(super) fn release(directory: &Path) -> Option<String> {
     let mut start = [0; 32];
     let mut file = std::fs::File::open(directory.join("tzdata.zi")).ok()?;

@@ -1,7 +1,8 @@
 use super::*;
 use crate::text::time::days_from_civil;
 
-/// A file of version 2: when offsets change, their seconds (the first is that before all changes), and the rule for later.
+/// Builds a version 2 TZif file from transitions, offsets in seconds (the first applies initially), and the
+/// rule for later times.
 fn file(changes: &[(i64, u8)], offsets: &[i32], rule: &str) -> Vec<u8> {
     let mut bytes = b"TZif2".to_vec();
     bytes.resize(44, 0);
@@ -33,7 +34,7 @@ fn ms(text: &str) -> i64 {
 const HOUR: i64 = 3_600_000;
 
 #[test]
-fn a_file_gives_the_rules_of_its_release() {
+fn zone_follows_the_rules_in_its_tzif_file() {
     // Vancouver, which keeps its summer time from 2026 on.
     let changes = [(1_762_074_000 - 3600, 1), (1_772_964_000, 2)];
     let vancouver = zone(&file(&changes, &[-29_548, -28_800, -25_200], "<-07>7"));
@@ -45,7 +46,7 @@ fn a_file_gives_the_rules_of_its_release() {
 }
 
 #[test]
-fn the_rule_at_the_end_of_a_file_holds_for_ever() {
+fn tzif_footer_rule_applies_indefinitely() {
     for (rule, like) in [
         ("CET-1CEST,M3.5.0,M10.5.0/3", "Europe/Berlin"),
         ("PST8PDT,M3.2.0,M11.1.0", "America/Los_Angeles"),
@@ -57,7 +58,7 @@ fn the_rule_at_the_end_of_a_file_holds_for_ever() {
         let like = Zone::from(like.parse::<chrono_tz::Tz>().unwrap());
         let start = ms("2025-01-01 00:00");
         let ruled = zone(&file(&[(start / 1000, 1)], &[0, (like.offset_ms(start) / 1000) as i32], rule));
-        // Each change of 25 years, and then the same again in each of the calendar's cycles.
+        // Check every transition of 25 years, and again in later 400-year cycles.
         let (ruled_offset, like_offset) = (ruled.offsets(), like.offsets());
         for instant in (start..ms("2050-01-01 00:00")).step_by(30 * 60_000) {
             assert_eq!(ruled_offset(instant), like_offset(instant), "{rule} at {instant}");
@@ -80,7 +81,7 @@ fn the_rule_at_the_end_of_a_file_holds_for_ever() {
 }
 
 #[test]
-fn no_damage_to_a_file_makes_a_panic() {
+fn corrupt_tzif_file_does_not_panic() {
     let whole = file(&[(0, 1), (1_000_000_000, 0)], &[0, 3600], "CET-1CEST,M3.5.0,M10.5.0/3");
     for length in 0..whole.len() {
         assert!(Rules::read("Test/Zone", &whole[..length]).is_none(), "{length}");
@@ -107,7 +108,7 @@ fn no_damage_to_a_file_makes_a_panic() {
 }
 
 #[test]
-fn hours_that_come_twice_or_never() {
+fn local_times_in_overlaps_and_gaps_are_resolved() {
     let local = |zone: chrono_tz::Tz, text| {
         let (zone, local) = (Zone::from(zone), ms(text));
         (zone.first_instant(local), zone.last_instant(local), zone.gap(local))
@@ -120,7 +121,7 @@ fn hours_that_come_twice_or_never() {
     let spring = ms("2026-03-29 01:30");
     assert_eq!(local(berlin, "2026-03-29 02:30"), (spring, spring, Some(ms("2026-03-29 01:00"))));
     assert_eq!(local(berlin, "2026-03-29 03:00"), same("2026-03-29 01:00"));
-    // Half an hour, and a whole day.
+    // Transitions of half an hour and of a whole day.
     let howe = chrono_tz::Australia::Lord_Howe;
     assert_eq!(local(howe, "2026-04-05 01:45"), (ms("2026-04-04 14:45"), ms("2026-04-04 15:15"), None));
     let skipped = ms("2011-12-30 22:00");
@@ -131,7 +132,7 @@ fn hours_that_come_twice_or_never() {
 }
 
 #[test]
-fn offsets_and_names_as_java_takes_them() {
+fn offsets_and_zone_names_are_parsed_as_in_java() {
     for (name, seconds) in [
         ("UTC", 0),
         ("Z", 0),
@@ -161,7 +162,7 @@ fn offsets_and_names_as_java_takes_them() {
 }
 
 #[test]
-fn the_systems_files_are_found_by_name_alone() {
+fn system_zone_files_are_loaded_only_for_valid_zone_names() {
     let directory = tempfile::tempdir().unwrap();
     let berlin = file(&[], &[3600], "CET-1CEST,M3.5.0,M10.5.0/3");
     std::fs::create_dir(directory.path().join("Europe")).unwrap();

@@ -1,6 +1,6 @@
-//! Records, as a program that derives them uses them.
+//! Tests records through `#[derive(Record)]`, as an application uses them.
 
-// Derived code looks for the records where the facade has them.
+// Derived code refers to the record types through the `streamkeeper` facade crate.
 extern crate streamkeeper_types as streamkeeper;
 
 mod record;

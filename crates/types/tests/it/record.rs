@@ -1,4 +1,4 @@
-//! Structs become batches and come back, whatever is in them.
+//! Round trips of structs through batches, for all field types.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -173,7 +173,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn records_come_back_from_a_batch_and_from_any_part_of_it(
+    fn records_round_trip_through_a_batch_and_its_slices(
         records in vec(everything(), 0..12),
         cut in any::<[proptest::sample::Index; 2]>(),
     ) {
@@ -186,7 +186,7 @@ proptest! {
     }
 
     #[test]
-    fn changes_come_back_with_their_kinds(records in vec((0i8..4, point()), 0..12)) {
+    fn changelog_records_round_trip_with_their_row_kinds(records in vec((0i8..4, point()), 0..12)) {
         let changes: Vec<Changelog<Point>> = records
             .into_iter()
             .map(|(code, point)| Changelog::new(RowKind::from_code(code).unwrap(), point))
@@ -196,7 +196,7 @@ proptest! {
     }
 
     #[test]
-    fn rows_show_what_records_held_and_survive_their_encoding(records in vec(everything(), 1..4)) {
+    fn dynamic_rows_match_records_and_round_trip_through_serialization(records in vec(everything(), 1..4)) {
         let batch = Everything::to_batch(&records).unwrap();
         let rows = rows(&batch);
         for (row, record) in rows.iter().zip(&records) {
@@ -257,7 +257,7 @@ fn attributes_name_columns_the_key_and_the_event_time() {
         at: DateTime::from_timestamp_nanos(-1),
         channel: "c".into(),
     };
-    // What is finer than a millisecond is cut towards the past, in the column as in the event time.
+    // Both the column and the event time are rounded down to milliseconds.
     assert_eq!(bid.event_time(), Some(-1));
     let back = Bid::from_batch(&Bid::to_batch(std::slice::from_ref(&bid)).unwrap()).unwrap();
     assert_eq!(back[0].at, DateTime::from_timestamp_millis(-1).unwrap());
@@ -278,7 +278,7 @@ fn rows_and_changes_print_as_flink_prints_them() {
 }
 
 #[test]
-fn columns_are_found_by_name_and_others_are_left_alone() {
+fn columns_are_matched_by_name_and_extra_ones_are_ignored() {
     #[derive(Debug, PartialEq, Record)]
     struct Part {
         channel: String,

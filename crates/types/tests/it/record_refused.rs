@@ -1,4 +1,4 @@
-//! What is not in a struct's power is refused, by column.
+//! Data that a struct cannot represent is rejected, with an error that names the column.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,7 +42,7 @@ struct Outer {
 }
 
 #[test]
-fn another_type_names_the_column_and_both_types() {
+fn type_mismatch_error_names_the_column_and_both_types() {
     let texts: ArrayRef = Arc::new(StringArray::from(vec!["a"]));
     assert_eq!(refused::<Number>(texts.clone()), "column `v`: BIGINT NOT NULL is wanted, but it is STRING");
     assert_eq!(refused::<MaybeNumber>(texts.clone()), "column `v`: BIGINT is wanted, but it is STRING");
@@ -60,7 +60,7 @@ fn another_type_names_the_column_and_both_types() {
 }
 
 #[test]
-fn a_missing_column_names_those_that_are_there() {
+fn missing_column_error_lists_the_available_columns() {
     let columns: Vec<(&str, ArrayRef)> =
         vec![("a", Arc::new(Int64Array::from(vec![1]))), ("b", Arc::new(Int64Array::from(vec![1])))];
     let e = Number::from_batch(&batch(columns)).unwrap_err();
@@ -68,7 +68,7 @@ fn a_missing_column_names_those_that_are_there() {
 }
 
 #[test]
-fn null_is_refused_where_the_field_is_no_option() {
+fn null_in_a_non_optional_field_is_rejected() {
     let numbers: ArrayRef = Arc::new(Int64Array::from(vec![Some(1), None]));
     assert_eq!(
         refused::<Number>(numbers.clone()),
@@ -79,12 +79,12 @@ fn null_is_refused_where_the_field_is_no_option() {
         MaybeNumber::from_batch(&numbers).unwrap(),
         [MaybeNumber { v: Some(1) }, MaybeNumber { v: None }]
     );
-    // The NULL is not in this part.
+    // This slice excludes the NULL.
     assert_eq!(Number::from_batch(&numbers.slice(0, 1)).unwrap(), [Number { v: 1 }]);
 }
 
 #[test]
-fn a_null_inside_of_a_row_counts_only_where_the_row_is_none() {
+fn nested_null_is_rejected_only_if_its_parent_row_is_not_null() {
     let outer = |rows: Vec<bool>| -> ArrayRef {
         let values: ArrayRef = Arc::new(Int64Array::from(vec![Some(1), None]));
         let fields = vec![Arc::new(Field::new("v", DataType::Int64, true))];
@@ -96,7 +96,7 @@ fn a_null_inside_of_a_row_counts_only_where_the_row_is_none() {
 }
 
 #[test]
-fn elements_of_a_list_that_is_null_are_not_looked_at() {
+fn elements_of_a_null_list_are_not_validated() {
     #[derive(Debug, PartialEq, Record)]
     struct Lists {
         v: Option<Vec<i64>>,
@@ -118,7 +118,7 @@ fn elements_of_a_list_that_is_null_are_not_looked_at() {
 }
 
 #[test]
-fn values_that_a_type_does_not_hold_are_refused_both_ways() {
+fn out_of_range_values_are_rejected_on_read_and_write() {
     #[derive(Record)]
     struct Day {
         v: NaiveDate,
@@ -160,7 +160,7 @@ fn values_that_a_type_does_not_hold_are_refused_both_ways() {
 }
 
 #[test]
-fn a_decimal_keeps_to_its_digits() {
+fn decimal_enforces_its_precision_and_scale() {
     assert!(Decimal::<4, 2>::new(9_999).is_some());
     assert!(Decimal::<4, 2>::new(10_000).is_none());
     assert!(
@@ -177,7 +177,7 @@ fn a_decimal_keeps_to_its_digits() {
 }
 
 #[test]
-fn rows_need_their_columns() {
+fn dynamic_row_reports_missing_and_mistyped_columns() {
     let names: Arc<[String]> = Arc::from(["a".to_owned(), "b".to_owned()]);
     let e = Row::from_batch(&batch(vec![("a", Arc::new(Int64Array::from(vec![1])))]), &names).unwrap_err();
     assert_eq!(e.to_string(), "expected rows of 2 columns, but the batch has 1");
