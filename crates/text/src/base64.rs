@@ -12,20 +12,21 @@ const JAVA: GeneralPurpose = GeneralPurpose::new(
         .with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
 
-/// Appends the text of `bytes`, with padding.
+/// Appends the Base64 encoding of `bytes`, with padding.
 pub fn append(bytes: &[u8], out: &mut String) {
     STANDARD.encode_string(bytes, out);
 }
 
-/// As [`append`], where texts are bytes.
+/// Like [`append`], for a byte buffer.
 pub fn encode(bytes: &[u8], out: &mut Vec<u8>) {
     let start = out.len();
     out.resize(start + bytes.len().div_ceil(3) * 4, b'=');
-    // There is room for all.
+    // This cannot fail, because the buffer is large enough.
     let _ = STANDARD.encode_slice(bytes, &mut out[start..]);
 }
 
-/// Appends the bytes that `text` stands for. Padding may be left out, but not a part of it. `false`: it is not Base64, and nothing is appended.
+/// Decodes `text` and appends the bytes. Padding must be complete or absent. Returns false, and appends
+/// nothing, for invalid Base64.
 pub fn decode(text: &[u8], out: &mut Vec<u8>) -> bool {
     let start = out.len();
     let has_part = text.ends_with(b"=") && !text.len().is_multiple_of(4);
@@ -41,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_go_both_ways_and_garbage_is_refused() {
+    fn bytes_round_trip_and_invalid_base64_is_rejected() {
         for (bytes, text) in [("", ""), ("f", "Zg=="), ("fo", "Zm8="), ("foo", "Zm9v"), ("foob", "Zm9vYg==")]
         {
             let (mut encoded, mut decoded, mut appended) = (b">".to_vec(), b">".to_vec(), ">".to_owned());

@@ -20,7 +20,7 @@ impl Charset {
     /// The charset of Unicode text. UTF-16 is detected from its first bytes.
     pub const UTF_8: Self = Self(UTF_8);
 
-    /// The encoding of this name, as the Web and Java know it.
+    /// Looks up an encoding by its WHATWG or Java name.
     pub fn named(name: &str) -> Option<Self> {
         let found = Encoding::for_label(name.trim().as_bytes())?;
         if found.name().starts_with("UTF-16") {
@@ -29,13 +29,13 @@ impl Charset {
         found.is_ascii_compatible().then_some(Self(found))
     }
 
-    /// Which one a text is most likely in, by its words. A character that is cut off at its end does not count.
+    /// Guesses a text's encoding from its content. A truncated last character is ignored.
     pub fn guess(text: &[u8]) -> Self {
         if is_utf8(text) {
             return Self::UTF_8;
         }
         let mut detector = EncodingDetector::new(Iso2022JpDetection::Deny);
-        // Lines of ASCII tell nothing.
+        // ASCII lines carry no information about the encoding.
         for line in text.split_inclusive(|byte| *byte == b'\n').filter(|line| !line.is_ascii()) {
             detector.feed(line, false);
         }
@@ -43,7 +43,7 @@ impl Charset {
         Self(detector.guess(None, Utf8Detection::Deny))
     }
 
-    /// As the Web names it.
+    /// The encoding's WHATWG name.
     pub fn name(self) -> &'static str {
         self.0.name()
     }
@@ -55,13 +55,13 @@ impl fmt::Debug for Charset {
     }
 }
 
-/// Whether this is UTF-8, but for a last character that is not all there.
+/// Whether the bytes are valid UTF-8, allowing a truncated last character.
 fn is_utf8(text: &[u8]) -> bool {
     std::str::from_utf8(text).err().is_none_or(|error| error.error_len().is_none())
 }
 
 enum State {
-    /// All was ASCII.
+    /// Only ASCII has been seen so far.
     Unknown,
     Utf8,
     Other(Box<Decoder>),
@@ -72,22 +72,22 @@ pub struct CharsetReader<R> {
     input: R,
     charset: Charset,
     state: State,
-    /// The first `kept` bytes were read and not given.
+    /// The input buffer. Its first `kept` bytes have not been converted yet.
     raw: Vec<u8>,
     kept: usize,
-    /// Read, and given from `at` on.
+    /// The converted text. The bytes from `at` on have not been returned yet.
     text: Vec<u8>,
     at: usize,
 }
 
 impl<R: Read> CharsetReader<R> {
-    /// A text from its first byte on.
+    /// Creates a reader. `input` must be at the start of the text.
     pub fn new(input: R, charset: Charset) -> Self {
         let raw = vec![0; CHUNK_BYTES];
         Self { input, charset, state: State::Unknown, raw, kept: 0, text: Vec::new(), at: 0 }
     }
 
-    /// Turns the first `filled` raw bytes into text, but for those that tell too little.
+    /// Converts the first `filled` raw bytes, except those that are still too few to determine the encoding.
     fn convert(&mut self, filled: usize, is_end: bool) {
         let bytes = &self.raw[..filled];
         (self.at, self.kept) = (0, 0);
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_is_read_as_it_is_stored() {
+    fn text_is_decoded_from_its_stored_encoding() {
         assert_eq!(read(b"M\xfcller, 5 \x80\n", "windows-1252"), "Müller, 5 €\n");
         assert_eq!(read(b"M\xfc", "windows-1252"), "Mü");
         assert_eq!(
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn the_words_of_a_text_tell_its_encoding() {
+    fn encoding_is_guessed_from_the_content() {
         let guess = |text: &[u8]| Charset::guess(text).name();
         assert_eq!(guess("Müller".as_bytes()), "UTF-8");
         assert_eq!(guess(&"Müller".as_bytes()[..2]), "UTF-8", "a character that is cut off");

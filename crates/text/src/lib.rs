@@ -31,20 +31,21 @@ pub use visible::{Visible, one_line, visible};
 /// A Unicode encoding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Encoding {
-    /// As it is needed.
+    /// UTF-8, which needs no conversion.
     Utf8,
-    /// Two bytes for most characters, the lower one first, as Windows writes them.
+    /// Little-endian UTF-16, as written by Windows.
     Utf16Le,
-    /// The higher one first.
+    /// Big-endian UTF-16.
     Utf16Be,
 }
 
 /// The number of leading bytes needed to detect the encoding.
 pub const START_BYTES: usize = 4;
 
-/// How a text that begins with `start` is encoded, and how many bytes of that are its byte order mark.
+/// Detects the encoding from a text's first bytes, and returns it with the length of the byte order mark.
 ///
-/// Without a mark, a text whose first two characters have a zero byte each on the same side is UTF-16: no text in UTF-8 begins so.
+/// Without a mark, the text is UTF-16 if its first two characters have a zero byte on the same side. No UTF-8
+/// text starts that way.
 pub fn encoding(start: &[u8]) -> (Encoding, usize) {
     match start {
         [0xef, 0xbb, 0xbf, ..] => (Encoding::Utf8, 3),
@@ -56,7 +57,7 @@ pub fn encoding(start: &[u8]) -> (Encoding, usize) {
     }
 }
 
-/// A text from its bytes.
+/// Decodes UTF-8 or UTF-16 bytes into a string.
 ///
 /// # Errors
 /// When it is neither UTF-8 nor UTF-16.
@@ -70,16 +71,16 @@ pub fn decode(mut bytes: Vec<u8>) -> Result<String, NotUtf8> {
             .map_err(|e| NotUtf8::new(e.as_bytes(), e.utf8_error().valid_up_to()).behind(mark as u64, 0));
     }
     if (bytes.len() - mark) % 2 == 1 {
-        // Half of a character is left: it only looked like UTF-16.
+        // An incomplete code unit remains, so the text is not UTF-16 after all.
         return Err(NotUtf8::new(&bytes, 0));
     }
     let mut text = String::with_capacity(bytes.len() / 2);
-    // It reads from memory, and gives whole characters.
+    // This cannot fail: it reads from memory, and yields valid UTF-8.
     let _ = Utf16Reader::new(&bytes[mark..], encoding).read_to_string(&mut text);
     Ok(text)
 }
 
-/// All of a text, unless it has more than `most` bytes.
+/// Reads a whole text of at most `most` bytes.
 ///
 /// # Errors
 /// When it cannot be read, is longer, or is neither UTF-8 nor UTF-16.
@@ -101,7 +102,8 @@ pub fn read_file(path: impl AsRef<Path>, most: u64) -> io::Result<String> {
     read(std::fs::File::open(path)?, most)
 }
 
-/// The bytes of a text, in UTF-8 if it is Unicode at all: for formats that know texts in other encodings as well.
+/// Converts Unicode text to UTF-8, and returns other bytes unchanged. For formats that also support legacy
+/// encodings.
 pub fn to_utf8(bytes: Vec<u8>) -> Vec<u8> {
     decode(bytes.clone()).map_or(bytes, String::into_bytes)
 }
@@ -109,16 +111,16 @@ pub fn to_utf8(bytes: Vec<u8>) -> Vec<u8> {
 /// The position of the first invalid UTF-8 byte. It shows only that byte, because the text may be secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NotUtf8 {
-    /// From the start of the text.
+    /// The byte offset from the start of the text.
     pub byte: u64,
-    /// From 1.
+    /// The line number, starting at 1.
     pub line: u64,
-    /// What stands there.
+    /// The invalid byte.
     found: u8,
 }
 
 impl NotUtf8 {
-    /// The byte at `at`, up to which `text` is valid.
+    /// The error for the first invalid byte of `text`, which is at `at`.
     pub fn new(text: &[u8], at: usize) -> Self {
         let before = &text[..at.min(text.len())];
         Self {
@@ -128,7 +130,7 @@ impl NotUtf8 {
         }
     }
 
-    /// The same place in a text that has so many bytes and line ends before what was looked at.
+    /// Shifts the position by the bytes and lines that precede the inspected text.
     pub fn behind(self, bytes: u64, lines: u64) -> Self {
         Self { byte: self.byte + bytes, line: self.line + lines, ..self }
     }
@@ -150,7 +152,7 @@ impl fmt::Display for NotUtf8 {
 
 impl std::error::Error for NotUtf8 {}
 
-/// The character of a byte over 0x7F in the code page of Western Windows; Latin-1 is the same from 0xA0 on.
+/// Decodes a Windows-1252 byte above 0x7F. Latin-1 is identical from 0xA0 on.
 fn windows_1252(byte: u8) -> Option<char> {
     /// The Windows-1252 characters from 0x80; spaces stand for unassigned bytes.
     const HIGH: &str = "€ ‚ƒ„…†‡ˆ‰Š‹Œ Ž  ‘’“”•–—˜™š›œ žŸ";

@@ -2,14 +2,14 @@ use std::io::Read;
 
 use super::*;
 
-/// The text as Windows and its like save it.
+/// Encodes a text as UTF-16, optionally with a byte order mark.
 fn utf16(text: &str, mark: bool, unit: fn(u16) -> [u8; 2]) -> Vec<u8> {
     let mark = mark.then_some('\u{feff}');
     mark.into_iter().chain(text.chars()).collect::<String>().encode_utf16().flat_map(unit).collect()
 }
 
 #[test]
-fn a_text_is_the_same_however_it_was_saved() {
+fn every_unicode_encoding_decodes_to_the_same_text() {
     let text = "id,name\r\n1,Zoë €🦀\r\n";
     let utf8 = |mark: &str| format!("{mark}{text}").into_bytes();
     for bytes in [
@@ -27,7 +27,7 @@ fn a_text_is_the_same_however_it_was_saved() {
     assert_eq!(decode(b"a\0".to_vec()).as_deref(), Ok("a\0"));
 }
 
-/// Gives one byte at a time.
+/// A reader that returns one byte at a time.
 struct OneByteReader<'a>(&'a [u8]);
 
 impl Read for OneByteReader<'_> {
@@ -38,7 +38,7 @@ impl Read for OneByteReader<'_> {
 }
 
 #[test]
-fn characters_come_whole_out_of_any_portions() {
+fn characters_split_across_reads_are_decoded() {
     let bytes = utf16("a🦀é", false, u16::to_le_bytes);
     let read = |bytes: &[u8]| {
         let mut text = String::new();
@@ -50,7 +50,7 @@ fn characters_come_whole_out_of_any_portions() {
 }
 
 #[test]
-fn other_encodings_are_refused_with_their_place() {
+fn other_encodings_are_rejected_with_the_invalid_position() {
     let error = decode(b"\xef\xbb\xbfid,name\n1,Zo\xeb\n".to_vec()).expect_err("Latin-1");
     assert_eq!((error.line, error.byte), (2, 15));
     assert_eq!(
@@ -64,7 +64,7 @@ fn other_encodings_are_refused_with_their_place() {
 }
 
 #[test]
-fn a_text_over_the_limit_is_refused() {
+fn text_over_the_size_limit_is_rejected() {
     assert_eq!(read(&b"abc"[..], 3).expect("short enough"), "abc");
     assert_eq!(read(&b"abcd"[..], 3).expect_err("too long").to_string(), "it is larger than 3 bytes");
 }

@@ -11,16 +11,16 @@ const CHUNK_BYTES: usize = 64 << 10;
 pub struct Utf16Reader<R> {
     input: R,
     is_big_endian: bool,
-    /// The first `kept` bytes are of a character whose rest was not read yet.
+    /// The input buffer. Its first `kept` bytes are an incomplete character.
     raw: Vec<u8>,
     kept: usize,
-    /// Read, and given from `at` on.
+    /// The converted text. The bytes from `at` on have not been returned yet.
     text: Vec<u8>,
     at: usize,
 }
 
 impl<R: Read> Utf16Reader<R> {
-    /// A text behind its byte order mark.
+    /// Creates a reader. `input` must be positioned after the byte order mark.
     pub fn new(input: R, encoding: Encoding) -> Self {
         Self {
             input,
@@ -40,7 +40,7 @@ impl<R: Read> Utf16Reader<R> {
         }
     }
 
-    /// Turns the first `filled` raw bytes into text, but for a character that may go on.
+    /// Converts the first `filled` raw bytes, except an incomplete last character.
     fn convert(&mut self, filled: usize, is_end: bool) {
         let mut whole = filled;
         if !is_end {

@@ -6,12 +6,12 @@
 use std::borrow::Cow;
 use std::io::{self, Write};
 
-/// A text whose control characters can be seen: `\u001b`. Ends of lines and tabs stay.
+/// Escapes control characters, as in `\u001b`, except line feeds and tabs.
 pub fn visible(text: &str) -> Cow<'_, str> {
     escaped(text, |c| c.is_control() && !matches!(c, '\n' | '\t'))
 }
 
-/// The same in one line.
+/// Escapes all control characters, so that the text stays on one line.
 pub fn one_line(text: &str) -> Cow<'_, str> {
     escaped(text, char::is_control)
 }
@@ -40,7 +40,7 @@ fn escaped(text: &str, is_unseen: impl Fn(char) -> bool) -> Cow<'_, str> {
             '\n' => out.push_str("\\n"),
             '\r' => out.push_str("\\r"),
             '\t' => out.push_str("\\t"),
-            // All of them have four digits at most.
+            // Every control character fits four hex digits.
             _ => out.push_str(&format!("\\u{:04x}", u32::from(character))),
         }
     }
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn users_data_do_not_command_the_terminal() {
+    fn terminal_control_characters_are_escaped() {
         assert_eq!(visible("ü\ta\n"), "ü\ta\n");
         assert_eq!(visible("\x1b]0;x\x07\r\u{9b}2J\n"), "\\u001b]0;x\\u0007\\r\\u009b2J\n");
         assert_eq!(one_line("a\tb\n\x7f"), "a\\tb\\n\\u007f");
