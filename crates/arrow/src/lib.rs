@@ -24,7 +24,7 @@ pub mod datatypes {
     };
 }
 
-/// What can go wrong in Arrow.
+/// Arrow's error type.
 pub mod error {
     pub use arrow_schema::ArrowError;
 }

@@ -17,7 +17,7 @@ use arrow_schema::{ArrowError, DataType, IntervalUnit, TimeUnit};
 
 type Result<T = ArrayRef> = std::result::Result<T, ArrowError>;
 
-/// The array as one of another type.
+/// Casts an array to another type.
 ///
 /// # Errors
 /// When there is no such cast.
@@ -46,7 +46,7 @@ pub fn cast(array: &dyn Array, to: &DataType) -> Result {
     as_type(&*narrow, to.clone())
 }
 
-/// What dates, times and intervals are stored as; other types are themselves.
+/// The physical type of a date, time or interval. Other types are returned unchanged.
 fn stored(data_type: &DataType) -> DataType {
     match data_type {
         DataType::Date32 | DataType::Time32(_) | DataType::Interval(IntervalUnit::YearMonth) => {
@@ -59,7 +59,7 @@ fn stored(data_type: &DataType) -> DataType {
     }
 }
 
-/// The same values under the name of another type.
+/// Reinterprets an array as another type with the same physical layout.
 fn as_type(array: &dyn Array, data_type: DataType) -> Result {
     let data = array.to_data();
     if *data.data_type() == data_type {
@@ -111,7 +111,7 @@ fn widen(array: &dyn Array) -> Option<WidenedArray> {
 }
 
 impl WidenedArray {
-    /// `None` when this is no type of numbers.
+    /// Narrows the values to `to`. Returns `None` if that is not a numeric type.
     fn narrow(self, to: &DataType) -> Result<Option<ArrayRef>> {
         Ok(Some(match to {
             DataType::Int8 => Arc::new(self.integers()?.unary_opt::<_, Int8Type>(|v| v.try_into().ok())),
@@ -119,7 +119,7 @@ impl WidenedArray {
             DataType::Int32 => Arc::new(self.integers()?.unary_opt::<_, Int32Type>(|v| v.try_into().ok())),
             DataType::Int64 => Arc::new(self.integers()?),
             DataType::Float32 => match self {
-                // By way of a double it would be rounded twice.
+                // Converting through a double would round twice.
                 Self::Integer(values) => Arc::new(values.unary::<_, Float32Type>(|v| v as f32)),
                 other => Arc::new(other.floats().unary::<_, Float32Type>(|v| v as f32)),
             },
@@ -169,9 +169,9 @@ impl WidenedArray {
     }
 }
 
-/// The nearest integer; `None` of what is none, or too large.
+/// Rounds to the nearest integer. Returns `None` for NaN and for values that are too large.
 fn whole(value: f64) -> Option<i128> {
-    // Up to 2^126 each such value is an i128.
+    // Every value below 2^126 fits an i128.
     (value.abs() < 2f64.powi(126)).then(|| value.round() as i128)
 }
 
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_numbers_with_a_unit() {
+    fn temporal_types_cast_to_integers_and_between_units() {
         let ms = TimestampMillisecondArray::from(vec![1_500]);
         let numbers = cast(&ms, &DataType::Int64).unwrap();
         assert_eq!(numbers.as_primitive::<Int64Type>().value(0), 1_500);

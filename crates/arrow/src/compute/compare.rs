@@ -41,7 +41,7 @@ impl<'a> Operands<'a> {
         Ok(Self { left, right, rows })
     }
 
-    /// Where a side has a value.
+    /// The validity mask of one operand.
     fn valid(&self, (array, scalar): (&dyn Array, bool)) -> Option<NullBuffer> {
         let nulls = array.logical_nulls().filter(|nulls| nulls.null_count() > 0)?;
         Some(if scalar { NullBuffer::new_null(self.rows) } else { nulls })
@@ -52,7 +52,7 @@ impl<'a> Operands<'a> {
         Ok(BooleanArray::new(self.values(test)?, nulls))
     }
 
-    /// Of rows with a NULL anything.
+    /// Compares the values. The result is unspecified for rows with a NULL.
     fn values(&self, test: CompareOp) -> std::result::Result<BooleanBuffer, ArrowError> {
         use DataType::{
             Binary, Boolean, Date32, Date64, Decimal128, Duration, Float32, Float64, Int8, Int16, Int32,
@@ -178,7 +178,8 @@ fn chunk_bits(holds: impl Iterator<Item = bool>) -> u64 {
 /// `=`
 ///
 /// # Errors
-/// When the columns are of different types or lengths, or of a type that cannot be compared. So for all comparisons.
+/// When the operands differ in type or length, or their type is not comparable. This applies to all
+/// comparisons.
 pub fn eq(left: &dyn Datum, right: &dyn Datum) -> Result {
     Operands::new(left, right)?.compare(CompareOp::Equal)
 }
@@ -256,7 +257,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_and_values_of_each_kind() {
+    fn arrays_and_scalars_of_each_type_are_compared() {
         let (t, f) = (Some(true), Some(false));
         let left = Int64Array::from(vec![Some(1), Some(2), None, Some(4), None]);
         let right = Int64Array::from(vec![Some(1), Some(3), Some(3), None, None]);
@@ -282,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_long_columns() {
+    fn slices_of_long_arrays_are_compared() {
         let left = Int64Array::from_iter_values(0..200).slice(3, 150);
         let right = Int64Array::from_iter_values((0..200).map(|n| n - n % 7)).slice(3, 150);
         let expected: BooleanArray = (3..153).map(|n| Some(n % 7 == 0)).collect();

@@ -11,34 +11,34 @@ fn same_length(left: usize, right: usize) -> Result<(), ArrowError> {
     Err(ArrowError::ComputeError(format!("columns of {left} and {right} rows cannot be combined")))
 }
 
-/// NULL stays NULL.
+/// SQL `NOT`. NULL stays NULL.
 ///
 /// # Errors
-/// Never; Arrow's kernels can fail.
+/// Never. The signature matches Arrow's kernel.
 pub fn not(array: &BooleanArray) -> Result<BooleanArray, ArrowError> {
     Ok(BooleanArray::new(!array.values(), array.nulls().cloned()))
 }
 
-/// Where an array is NULL.
+/// SQL `IS NULL`.
 ///
 /// # Errors
-/// Never; Arrow's kernels can fail.
+/// Never. The signature matches Arrow's kernel.
 pub fn is_null(array: &dyn Array) -> Result<BooleanArray, ArrowError> {
     let valid = is_not_null(array)?;
     not(&valid)
 }
 
-/// Where an array has a value.
+/// SQL `IS NOT NULL`.
 ///
 /// # Errors
-/// Never; Arrow's kernels can fail.
+/// Never. The signature matches Arrow's kernel.
 pub fn is_not_null(array: &dyn Array) -> Result<BooleanArray, ArrowError> {
     let nulls = array.logical_nulls();
     let valid = nulls.map_or_else(|| BooleanBuffer::new_set(array.len()), NullBuffer::into_inner);
     Ok(BooleanArray::new(valid, None))
 }
 
-/// Where it is known to be true, and where to be false.
+/// The masks of the rows that are true and of those that are false. NULL is in neither.
 fn known(array: &BooleanArray) -> (BooleanBuffer, BooleanBuffer) {
     match array.nulls() {
         Some(nulls) => (array.values() & nulls.inner(), &!array.values() & nulls.inner()),
@@ -51,10 +51,10 @@ fn of_known(yes: BooleanBuffer, no: &BooleanBuffer) -> BooleanArray {
     BooleanArray::new(yes, Some(NullBuffer::new(valid)).filter(|nulls| nulls.null_count() > 0))
 }
 
-/// AND of SQL: false if one side is, whatever the other is.
+/// SQL `AND`: false if either side is false, even if the other is NULL.
 ///
 /// # Errors
-/// When the arrays are not of one length.
+/// When the arrays differ in length.
 pub fn and_kleene(left: &BooleanArray, right: &BooleanArray) -> Result<BooleanArray, ArrowError> {
     same_length(left.len(), right.len())?;
     if left.null_count() + right.null_count() == 0 {
@@ -64,10 +64,10 @@ pub fn and_kleene(left: &BooleanArray, right: &BooleanArray) -> Result<BooleanAr
     Ok(of_known(&left_yes & &right_yes, &(&left_no | &right_no)))
 }
 
-/// OR of SQL: true if one side is, whatever the other is.
+/// SQL `OR`: true if either side is true, even if the other is NULL.
 ///
 /// # Errors
-/// When the arrays are not of one length.
+/// When the arrays differ in length.
 pub fn or_kleene(left: &BooleanArray, right: &BooleanArray) -> Result<BooleanArray, ArrowError> {
     same_length(left.len(), right.len())?;
     if left.null_count() + right.null_count() == 0 {
@@ -80,7 +80,7 @@ pub fn or_kleene(left: &BooleanArray, right: &BooleanArray) -> Result<BooleanArr
 /// Applies `op` to the values of each row; NULL if one of them is.
 ///
 /// # Errors
-/// When the arrays are not of one length.
+/// When the arrays differ in length.
 pub fn binary<A, B, F, O>(
     left: &PrimitiveArray<A>,
     right: &PrimitiveArray<B>,
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn logic_of_three_values() {
+    fn boolean_kernels_follow_three_valued_logic() {
         let all = [Some(true), Some(false), None];
         let pairs: Vec<_> = all.iter().flat_map(|l| all.iter().map(|r| (*l, *r))).collect();
         let left: BooleanArray = pairs.iter().map(|(l, _)| *l).collect();
@@ -113,7 +113,7 @@ mod tests {
         let or: BooleanArray = [t, t, t, t, f, None, t, None, None].into_iter().collect();
         assert_eq!(and_kleene(&left, &right).unwrap(), and);
         assert_eq!(or_kleene(&left, &right).unwrap(), or);
-        // A part of an array begins within a byte.
+        // A slice that is not byte-aligned.
         let (l, r) = (left.slice(2, 5), right.slice(2, 5));
         assert_eq!(and_kleene(&l, &r).unwrap(), [None, f, f, f, None].into_iter().collect::<BooleanArray>());
         assert_eq!(is_null(&l).unwrap(), BooleanArray::from(vec![false, false, false, false, true]));

@@ -14,7 +14,7 @@ pub use arrow_select::take::{take, take_record_batch};
 pub use self::cast::cast;
 pub use self::logic::{and_kleene, binary, is_not_null, is_null, not, or_kleene};
 
-/// Kernels that are used by the names of their modules.
+/// Kernels that callers import by their module path.
 pub mod kernels {
     pub use arrow_select::zip;
 
