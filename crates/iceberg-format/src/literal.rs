@@ -24,13 +24,13 @@ pub enum Literal<'a> {
     Null,
     /// A boolean.
     Boolean(bool),
-    /// Also dates and times.
+    /// An integer, date or time.
     Long(i64),
-    /// Its bits.
+    /// A floating-point number, as the bits of a double.
     Double(u64),
-    /// Without its point.
+    /// The unscaled value of a decimal.
     Decimal(i128),
-    /// Also texts.
+    /// Bytes or a string.
     Bytes(Cow<'a, [u8]>),
 }
 
@@ -46,7 +46,7 @@ impl Literal<'_> {
         matches!(self, Self::Double(bits) if f64::from_bits(*bits).is_nan())
     }
 
-    /// As values are ordered; that of `Ord` is any order.
+    /// Compares by value. The order of `Ord` is arbitrary.
     pub(crate) fn compare(&self, other: &Self) -> Ordering {
         match (self, other) {
             (Self::Double(one), Self::Double(other)) => {
@@ -68,7 +68,7 @@ impl Literal<'_> {
         }
     }
 
-    /// As a bound is stored.
+    /// Serializes the value as a column bound.
     pub fn to_bound(&self, data_type: &Type) -> Vec<u8> {
         match (self, data_type) {
             (Self::Null, _) => Vec::new(),
@@ -82,7 +82,7 @@ impl Literal<'_> {
         }
     }
 
-    /// As an array of one value, which can be made one of its column's type in SQL.
+    /// Converts to a one-element array, which can be cast to the column's SQL type.
     pub fn to_array(&self, data_type: &Type) -> Option<ArrayRef> {
         Some(match (self, data_type) {
             (Self::Boolean(value), _) => Arc::new(BooleanArray::from(vec![*value])),
@@ -112,7 +112,7 @@ impl Literal<'_> {
     }
 }
 
-/// A bound as it is stored; `None`: it says nothing that is of use.
+/// Deserializes a column bound. Returns `None` if it is unusable.
 pub fn of_bound<'a>(bytes: &'a [u8], data_type: &Type) -> Option<Literal<'a>> {
     match data_type {
         Type::Boolean => Some(Literal::Boolean(*bytes.first()? != 0)),
@@ -122,7 +122,7 @@ pub fn of_bound<'a>(bytes: &'a [u8], data_type: &Type) -> Option<Literal<'a>> {
         }
         Type::Decimal(..) => unscaled(bytes).map(Literal::Decimal),
         Type::String | Type::Binary | Type::Fixed(_) => Some(Literal::Bytes(bytes.into())),
-        // Writers do not agree on the order of UUIDs, and NaN is in no range.
+        // Writers disagree on the order of UUIDs, and bounds do not cover NaN.
         _ => None,
     }
 }
@@ -135,7 +135,7 @@ pub(crate) fn shortest(mut bytes: &[u8]) -> &[u8] {
     bytes
 }
 
-/// The number of these bytes, the highest first.
+/// Decodes a big-endian two's complement integer.
 pub(crate) fn unscaled(bytes: &[u8]) -> Option<i128> {
     let bytes = shortest(bytes);
     let mut all = [if *bytes.first()? < 0x80 { 0 } else { 0xff }; 16];
@@ -143,7 +143,7 @@ pub(crate) fn unscaled(bytes: &[u8]) -> Option<i128> {
     Some(i128::from_be_bytes(all))
 }
 
-/// The values of an array, times in microseconds; `None`: they are of no primitive type.
+/// Converts an array to literals, with times in microseconds. Returns `None` for a non-primitive type.
 pub fn literals(array: &dyn Array) -> Option<Vec<Literal<'_>>> {
     fn of<'a, T>(
         values: impl Iterator<Item = Option<T>>,

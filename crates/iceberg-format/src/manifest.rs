@@ -19,9 +19,9 @@ pub enum Content {
     /// Rows of the table.
     #[default]
     Data,
-    /// Rows of data files that are gone, by their places.
+    /// Deletes of rows by data file and position.
     PositionDeletes,
-    /// Keys whose earlier rows are gone.
+    /// Deletes of earlier rows by key.
     EqualityDeletes,
 }
 
@@ -42,7 +42,7 @@ pub struct ContentFile {
     pub records: i64,
     /// The file's size.
     pub bytes: i64,
-    /// These by the ids of columns.
+    /// The size in bytes, by column id.
     pub sizes: Vec<(i32, i64)>,
     /// The number of values, by column id.
     pub values: Vec<(i32, i64)>,
@@ -82,9 +82,9 @@ pub enum Status {
 pub struct Entry {
     /// Whether the file was added, retained or deleted.
     pub status: Status,
-    /// Who has added or deleted it.
+    /// The id of the snapshot that added or deleted the file.
     pub snapshot: i64,
-    /// How old its rows are, for deletes; and how old the file is.
+    /// The data sequence number, which determines the deletes that apply.
     pub sequence: i64,
     /// The sequence number of the snapshot that added the file.
     pub file_sequence: Option<i64>,
@@ -117,9 +117,9 @@ pub struct Manifest {
     /// The sequence number of the snapshot that wrote it.
     pub sequence: i64,
     min_sequence: i64,
-    /// Who has written it.
+    /// The id of the snapshot that wrote it.
     pub snapshot: i64,
-    /// Files and rows that are added, existing and deleted; the first version need not tell.
+    /// The numbers of added, existing and deleted files and rows. They are optional in format version 1.
     counts: [Option<i64>; 6],
     /// The bounds of each partition field.
     pub partitions: Vec<PartitionFieldSummary>,
@@ -198,17 +198,17 @@ impl Manifest {
         self.counts[2] != Some(0)
     }
 
-    /// The number of its files that are in the table, as far as they are counted.
+    /// The number of added and existing files. A missing count is treated as zero.
     pub fn live_files(&self) -> i64 {
         self.counts[..2].iter().flatten().fold(0, |sum, count| sum.saturating_add(*count))
     }
 
-    /// Whether a list of the second version can have it as it is.
+    /// Whether it has all counts, as a version 2 manifest list requires.
     pub fn is_counted(&self) -> bool {
         self.counts.iter().all(Option::is_some)
     }
 
-    /// Gives each entry of its file to `take`, with what it inherits.
+    /// Passes each entry of the manifest file to `take`, with its inherited fields filled in.
     pub fn read(&self, bytes: &[u8], table: &Metadata, mut take: impl FnMut(Entry)) -> Result<(), String> {
         let types = table.partition_types(table.spec_of(self.spec)?);
         container::read(bytes, |record| {
@@ -229,7 +229,8 @@ impl Manifest {
         })
     }
 
-    /// A manifest that `snapshot` writes at `path`, and its file. The entries are all of data or all of deletes, and of one spec.
+    /// Encodes the manifest that `snapshot` writes at `path`, and returns it with its bytes. The entries must
+    /// share one partition spec, and be all data files or all delete files.
     pub fn write(
         path: String,
         (table, snapshot): (&Metadata, &NewSnapshot),
@@ -248,7 +249,7 @@ impl Manifest {
             ("content", if has_deletes { "deletes" } else { "data" }.to_owned()),
         ];
         let records = entries.iter().map(|entry| {
-            // New files inherit their numbers.
+            // Added files inherit their sequence numbers from the manifest list.
             let kept = |number: Option<i64>| {
                 number.filter(|_| entry.status != Status::Added).map_or(Datum::Null, Datum::Long)
             };
@@ -292,7 +293,7 @@ impl Manifest {
 fn summary(entries: &[Entry], at: usize, data_type: &Type) -> PartitionFieldSummary {
     let values = || entries.iter().filter_map(|entry| entry.file.partition.get(at));
     let ordered = || values().filter(|value| **value != Literal::Null && !value.is_nan());
-    // Java orders the halves of a UUID as numbers with a sign.
+    // Java compares the halves of a UUID as signed integers.
     let key = |value: &Literal<'static>| match (value, data_type) {
         (Literal::Bytes(bytes), Type::Uuid) => Literal::Bytes(
             bytes
@@ -311,7 +312,7 @@ fn summary(entries: &[Entry], at: usize, data_type: &Type) -> PartitionFieldSumm
     }
 }
 
-/// The file that lists the manifests of a snapshot.
+/// Encodes a snapshot's manifest list.
 pub fn write_list(snapshot: &NewSnapshot, manifests: &[Manifest]) -> Result<Vec<u8>, String> {
     let bytes = |bytes: &Option<Vec<u8>>| bytes.clone().map_or(Datum::Null, Datum::Bytes);
     let summary = |summary: &PartitionFieldSummary| {
@@ -438,12 +439,12 @@ impl ContentFile {
     }
 }
 
-/// How many bytes hold every number of so many digits.
+/// The number of bytes needed for a decimal of this precision.
 fn decimal_bytes(precision: u8) -> usize {
     (1..16).find(|bytes| 10i128.pow(precision.into()) <= 1 << (8 * bytes - 1)).unwrap_or(16)
 }
 
-/// The fields of a partition under names that Avro allows.
+/// The partition field names, sanitized for Avro.
 fn avro_names(spec: &PartitionSpec) -> Vec<String> {
     let character = |(at, c): (usize, char)| match c {
         '0'..='9' if at == 0 => format!("_{c}"),
@@ -469,7 +470,7 @@ fn array_of(id: i32, items: impl Into<Value>) -> Value {
     json!({"type": "array", "items": items.into(), "element-id": id})
 }
 
-/// From the ids of columns to values; the id of the value is that behind the key's.
+/// The Avro schema of a map keyed by column id. The value's field id is `key + 1`.
 fn map_of(key: i32, values: &str) -> Value {
     let fields = vec![required(key, "key", "int"), required(key + 1, "value", values)];
     json!({"type": "array", "logicalType": "map", "items": record_of(&format!("k{key}_v{}", key + 1), fields)})

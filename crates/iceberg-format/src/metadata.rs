@@ -27,7 +27,7 @@ pub struct Snapshot {
     pub id: i64,
     /// The id of its parent snapshot.
     pub parent: Option<i64>,
-    /// Orders its files among those of other snapshots.
+    /// The sequence number, which orders its files relative to those of other snapshots.
     pub sequence: i64,
     /// When it was committed, in milliseconds since 1970.
     pub time_ms: i64,
@@ -93,13 +93,13 @@ pub struct Metadata {
     pub schema: Schema,
     /// All schemas, including the current one.
     pub schemas: Vec<Schema>,
-    /// By which new files are partitioned.
+    /// The default partition spec, used for new files.
     pub spec: PartitionSpec,
     /// All partition specs, including the current one.
     pub specs: Vec<PartitionSpec>,
     /// The table properties.
     pub properties: Properties,
-    /// In the document's order.
+    /// The snapshots, in document order.
     pub snapshots: Vec<Snapshot>,
     /// Indices into `snapshots`, by id.
     positions: HashMap<i64, usize>,
@@ -124,7 +124,7 @@ pub struct NewTable {
     pub location: Option<String>,
 }
 
-/// The texts in an object.
+/// The string members of a JSON object.
 pub fn texts(object: &Value) -> Properties {
     let entries = object.as_object().into_iter().flatten();
     entries.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect()
@@ -193,7 +193,7 @@ impl Metadata {
                  version 3 can be read"
             ));
         }
-        // The first version has one of each, and may have lists as well.
+        // Format version 1 has a single schema and partition spec; the lists are optional.
         let schemas = match items(&document["schemas"]) {
             [] => vec![Schema::parse(&document["schema"])?],
             all => all.iter().map(Schema::parse).collect::<Result<_, _>>()?,
@@ -275,7 +275,7 @@ impl Metadata {
         self.find(id).ok_or_else(|| format!("there is no snapshot {id}; it may have expired"))
     }
 
-    /// A snapshot and those before it, the newest first, as far as they have not expired.
+    /// A snapshot and its unexpired ancestors, newest first.
     pub fn ancestors(&self, of: Option<i64>) -> impl Iterator<Item = &Snapshot> {
         let find = |id: Option<i64>| self.find(id?);
         std::iter::successors(find(of), move |snapshot| find(snapshot.parent)).take(self.snapshots.len())
@@ -312,7 +312,7 @@ impl Metadata {
         self.specs.iter().find(|spec| spec.id == id).ok_or_else(|| format!("there is no partition spec {id}"))
     }
 
-    /// A column as it is, or as it was before it was dropped.
+    /// Finds a column in the current schema, or in an earlier one if it was dropped.
     pub fn column(&self, id: i32) -> Option<&Column> {
         self.schema.find(id).or_else(|| self.schemas.iter().rev().find_map(|schema| schema.find(id)))
     }
@@ -333,7 +333,7 @@ impl Metadata {
 }
 
 impl NewTable {
-    /// Its first document.
+    /// The table's initial metadata document.
     pub fn document(&self, uuid: &str, location: &str, now_ms: i64) -> Value {
         json!({
             "format-version": 2, "table-uuid": uuid, "location": location, "last-sequence-number": 0, "last-updated-ms": now_ms,

@@ -50,7 +50,7 @@ pub enum Transform {
     Day,
     /// Hours since 1970.
     Hour,
-    /// Always NULL: what is left of a field that was dropped.
+    /// Always NULL. It replaces a dropped partition field.
     Void,
     /// An unknown transform, by name.
     Other(String),
@@ -110,7 +110,7 @@ impl Transform {
         }
     }
 
-    /// The type of what it makes of a column of this type.
+    /// The transform's result type for this source type.
     pub(crate) fn result(&self, source: &Type) -> Type {
         match self {
             Self::Identity | Self::Truncate(_) | Self::Void => source.clone(),
@@ -120,7 +120,7 @@ impl Transform {
         }
     }
 
-    /// What it makes of a value of this type; `None`: there is no such partition.
+    /// Applies the transform to a value. Returns `None` if it is not defined for the value.
     pub fn apply<'a>(&self, value: &'a Literal<'_>, source: &Type) -> Option<Literal<'a>> {
         let days = |time: i64| if *source == Type::Date { time } else { time.div_euclid(24 * HOUR_MICROS) };
         let months = |time: i64| {
@@ -137,7 +137,7 @@ impl Transform {
             (Self::Bucket(count), Literal::Decimal(value)) => bucket(shortest(&value.to_be_bytes()), *count),
             (Self::Bucket(count), Literal::Bytes(bytes)) => bucket(bytes, *count),
             (Self::Truncate(width), Literal::Long(value)) => {
-                // Below the smallest number it goes on from the largest, as in Java.
+                // Wrap around on underflow, as in Java.
                 let low = value.wrapping_sub(value.rem_euclid((*width).into()));
                 Literal::Long(if *source == Type::Int { (low as i32).into() } else { low })
             }
@@ -159,7 +159,7 @@ impl Transform {
         })
     }
 
-    /// A partition's value in the name of a directory. That is for people: nobody goes by it.
+    /// Formats a partition value for a directory name. The name is only informative; readers do not parse it.
     pub fn shown(&self, value: &Literal<'_>, source: &Type) -> String {
         let time = |seconds: i64, form: &str| {
             DateTime::from_timestamp(seconds, 0).map(|time| time.format(form).to_string()).unwrap_or_default()
@@ -206,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn transforms_give_what_the_specification_has_as_examples() {
+    fn transforms_match_the_examples_in_the_specification() {
         assert_eq!(murmur3(&34i64.to_le_bytes()), 2_017_239_379);
         assert_eq!(murmur3(shortest(&1420i128.to_be_bytes())), -500_754_589);
         assert_eq!(murmur3(b"iceberg"), 1_210_000_089);

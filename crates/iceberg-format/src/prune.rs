@@ -20,10 +20,10 @@ pub struct ColumnRange {
 }
 
 impl ColumnRange {
-    /// Of a filter on this column; `None`: it is of no use.
+    /// Derives the range from a filter on this column. Returns `None` if the filter cannot prune.
     pub fn of(filter: &Filter, column: &Column) -> Option<Self> {
         let value = literals(&filter.value)?.first()?.owned();
-        // A millisecond stands for all its microseconds.
+        // A value in milliseconds covers all microseconds within it.
         let more = match filter.value.data_type() {
             DataType::Timestamp(TimeUnit::Millisecond, _) | DataType::Time32(_) => 999,
             _ => 0,
@@ -44,7 +44,7 @@ impl ColumnRange {
         is_of_use.then(|| Self { column: column.id, data_type: column.data_type.clone(), low, high })
     }
 
-    /// Whether a wanted value can be one of which `transform` makes something from `min` to `max`.
+    /// Whether `transform` can map a matching value to a result between `min` and `max`.
     fn meets(&self, transform: &Transform, min: Option<Literal<'_>>, max: Option<Literal<'_>>) -> bool {
         let is_point = self.low == self.high;
         match transform {
@@ -55,7 +55,7 @@ impl ColumnRange {
         let [low, high] = [&self.low, &self.high].map(|bound| {
             let bound = bound.as_ref()?;
             let made = transform.apply(bound, &self.data_type)?.owned();
-            // What is cut off at the smallest numbers comes out as a large one.
+            // Truncation wraps around near the minimum, which makes the bound unusable.
             (!matches!(transform, Transform::Truncate(_)) || made <= *bound).then_some(made)
         });
         let is_above = |one: Option<Literal<'_>>, other: Option<Literal<'_>>| {
@@ -64,7 +64,7 @@ impl ColumnRange {
         !is_above(low, max) && !is_above(min, high)
     }
 
-    /// Whether wanted rows may be in the files of a manifest.
+    /// Whether a manifest's files may contain matching rows.
     pub fn may_be_listed(&self, manifest: &Manifest, spec: &PartitionSpec) -> bool {
         let mut fields =
             spec.fields.iter().zip(&manifest.partitions).filter(|(field, _)| field.source == self.column);
@@ -75,7 +75,7 @@ impl ColumnRange {
         })
     }
 
-    /// Whether wanted rows may be in a file.
+    /// Whether a file may contain matching rows.
     pub fn may_be_in(&self, file: &ContentFile, spec: &PartitionSpec) -> bool {
         let mut fields =
             spec.fields.iter().zip(&file.partition).filter(|(field, _)| field.source == self.column);
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_file_with_a_wanted_row_is_left_out() {
+    fn files_with_matching_rows_are_never_pruned() {
         const HOUR_MS: i64 = 3_600_000;
         let column = Column::new(1, "at", false, Type::Timestamp);
         type Holds = fn(&i64, &i64) -> bool;

@@ -22,7 +22,7 @@ pub enum Type {
     Decimal(u8, u8),
     /// A calendar date.
     Date,
-    /// This and the timestamps count microseconds.
+    /// A time of day. Times and timestamps are in microseconds.
     Time,
     /// A timestamp without a time zone.
     Timestamp,
@@ -40,9 +40,9 @@ pub enum Type {
     Struct(Vec<Column>),
     /// A list, with its element.
     List(Box<Column>),
-    /// Key and value.
+    /// A map, with its key and value.
     Map(Box<[Column; 2]>),
-    /// One of a later version of the format.
+    /// An unknown type from a later format version.
     Other(String),
 }
 
@@ -59,7 +59,7 @@ pub struct Column {
     pub data_type: Type,
     /// Its comment.
     pub doc: Option<String>,
-    /// Rows of files that lack it have another value than NULL, as format version 3 allows.
+    /// Whether files without this column read a non-NULL default, as format version 3 allows.
     pub has_default: bool,
 }
 
@@ -70,7 +70,7 @@ pub struct Schema {
     pub id: i32,
     /// The top-level columns.
     pub columns: Vec<Column>,
-    /// The ids of the columns that tell rows apart.
+    /// The identifier field ids, which form the row key.
     pub identifiers: Vec<i32>,
 }
 
@@ -89,7 +89,7 @@ const SIMPLE: [(&str, Type); 12] = [
     ("binary", Type::Binary),
 ];
 
-/// A number of 32 bits in an object.
+/// Reads a 32-bit integer member of a JSON object.
 pub fn int(object: &Value, key: &str) -> Result<i32, String> {
     object[key]
         .as_i64()
@@ -97,7 +97,7 @@ pub fn int(object: &Value, key: &str) -> Result<i32, String> {
         .ok_or_else(|| format!("'{key}' is missing"))
 }
 
-/// What is in an array; in anything else, nothing.
+/// The elements of a JSON array; empty for any other value.
 pub fn items(array: &Value) -> &[Value] {
     array.as_array().map_or(&[], Vec::as_slice)
 }
@@ -113,7 +113,7 @@ impl Schema {
         })
     }
 
-    /// The first schema of a table with these columns; gives the highest id as well.
+    /// Creates a table's initial schema from SQL columns. Also returns the highest field id.
     pub fn of_sql(columns: &[(Field, Option<String>)], key: &[String]) -> Result<(Self, i32), String> {
         let mut last = 0;
         let fields: Vec<Field> = columns.iter().map(|(field, _)| field.clone()).collect();
@@ -139,7 +139,7 @@ impl Schema {
         json!({"type": "struct", "schema-id": self.id, "identifier-field-ids": self.identifiers, "fields": fields})
     }
 
-    /// The column of this id, however deep it is.
+    /// Finds the column with this id, at any depth.
     pub fn find(&self, id: i32) -> Option<&Column> {
         fn within(columns: &[Column], id: i32) -> Option<&Column> {
             columns.iter().find_map(|c| if c.id == id { Some(c) } else { within(c.data_type.inner(), id) })
@@ -164,7 +164,7 @@ fn fields(object: &Value) -> Result<Vec<Column>, String> {
     items(&object["fields"]).iter().map(field).collect()
 }
 
-/// Fields get their ids before what is in them, as catalogs number them.
+/// Assigns field ids, to siblings before their nested fields, as catalogs do.
 pub(crate) fn numbered(fields: &[Field], last: &mut i32) -> Result<Vec<Column>, String> {
     let first = *last + 1;
     *last += fields.len() as i32;
@@ -190,7 +190,7 @@ impl Column {
         field
     }
 
-    /// As a table of SQL has it.
+    /// Converts the column to a SQL field.
     pub fn to_sql(&self) -> Result<Field, String> {
         let inner = |column: &Self| column.to_sql().map(|field| Box::new(field.data_type));
         let kind = match &self.data_type {
@@ -223,7 +223,7 @@ impl Column {
         Ok(Field::new(&self.name, DataType { kind, nullable: !self.required }))
     }
 
-    /// Makes sure that a column which somebody has declared of this type means the same.
+    /// Checks that the declared SQL type is compatible with this column.
     pub fn check(&self, declared: &DataType) -> Result<(), String> {
         use TypeKind as K;
         let is_like = match (&self.data_type, &declared.kind) {
@@ -328,7 +328,7 @@ impl Type {
         }
     }
 
-    /// What it consists of.
+    /// The nested fields of a struct, list or map.
     pub fn inner(&self) -> &[Column] {
         match self {
             Self::Struct(fields) => fields,
