@@ -68,7 +68,7 @@ impl Bucket {
 
 static BUCKETS: Mutex<BTreeMap<(Service, String), Bucket>> = Mutex::new(BTreeMap::new());
 
-/// The settings have changed: buckets that are in use stay as they are, others are made anew.
+/// Drops the cached clients after a settings change. Clients in use keep their old settings.
 pub(crate) fn forget() {
     BUCKETS.lock().unwrap_or_else(PoisonError::into_inner).clear();
 }
@@ -152,7 +152,8 @@ pub(crate) fn build(builder: AmazonS3Builder) -> io::Result<AmazonS3> {
     builder.build().map_err(|error| io::Error::new(ErrorKind::InvalidInput, explain(&error)))
 }
 
-/// What a bucket is made with. It always says where credentials come from: the store would ask the machine's cloud for them.
+/// Configures a bucket's client. It always sets a credentials source, because the client's default is the
+/// instance metadata service.
 pub(crate) fn builder(
     name: &str,
     settings: &Settings,
@@ -174,7 +175,7 @@ pub(crate) fn builder(
     let endpoint = get("endpoint")
         .or_else(|| environment("AWS_ENDPOINT_URL_S3"))
         .or_else(|| environment("AWS_ENDPOINT_URL"));
-    // Servers other than Amazon's seldom have a name for each bucket.
+    // Servers other than AWS rarely support virtual-hosted-style access.
     let in_host = !settings.is(name, "path.style.access").unwrap_or(endpoint.is_some());
     builder = builder.with_virtual_hosted_style_request(in_host);
     if let Some(endpoint) = endpoint {
@@ -243,14 +244,14 @@ impl object_store::CredentialProvider for AnonymousCredentials {
     }
 }
 
-/// Makes a request, and waits for what comes of it.
+/// Runs a request, and blocks until it completes.
 pub(crate) fn wait<T: Send + 'static>(
     request: impl Future<Output = object_store::Result<T>> + Send + 'static,
 ) -> io::Result<T> {
     received(&begin(request)?)
 }
 
-/// Waits for what comes of a request that was begun.
+/// Waits for the result of a started request.
 pub(crate) fn received<T>(begun: &mpsc::Receiver<object_store::Result<T>>) -> io::Result<T> {
     let done = begun.recv().map_err(|_| io::Error::other("the request to the object store was cancelled"))?;
     done.map_err(|error| match io_cause(&error).and_then(Rejection::of) {
@@ -304,7 +305,7 @@ fn kind(error: &object_store::Error) -> ErrorKind {
     }
 }
 
-/// An error for a person: what the server says, or what is in the way to it, without how often it was asked.
+/// A human-readable message with the server's response or the connection failure, without retry details.
 pub fn explain(error: &object_store::Error) -> String {
     let mut cause: Option<&(dyn Error + 'static)> = Some(error);
     while let Some(error) = cause {
@@ -317,7 +318,7 @@ pub fn explain(error: &object_store::Error) -> String {
         cause = error.source();
     }
     let text = error.to_string();
-    // There is no text in the answer to a HEAD.
+    // A response to HEAD has no body.
     said(&text).or_else(|| Some(format!("the server returned {}", status(&text)?))).unwrap_or(text)
 }
 
@@ -326,7 +327,7 @@ fn status(text: &str) -> Option<&str> {
     text.split_once("status code: ")?.1.split(':').next()
 }
 
-/// A variable of the environment that says something.
+/// The value of an environment variable, unless it is empty.
 fn environment(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
@@ -350,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bucket_is_where_the_settings_say() {
+    fn bucket_url_follows_the_settings() {
         assert_eq!(shown(&[]).unwrap(), "https://my-data.s3.us-east-1.amazonaws.com/k");
         let in_path = [("s3.path.style.access", "true"), ("s3.region", "eu-west-1")];
         assert_eq!(shown(&in_path).unwrap(), "https://s3.eu-west-1.amazonaws.com/my-data/k");
@@ -365,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn the_address_of_the_machines_credentials_is_the_one_that_is_set() {
+    fn instance_metadata_endpoint_is_taken_from_the_environment() {
         let set = settings(&[("s3.aws.credentials.provider", "InstanceProfileCredentialsProvider")]);
         let environment = |name: &str| {
             (name == "AWS_EC2_METADATA_SERVICE_ENDPOINT").then(|| "http://127.0.0.1:1".to_owned())
@@ -376,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_is_away_is_named() {
+    fn unreachable_server_is_named_in_the_error() {
         let nobody = std::net::TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("bound");
         let endpoint = format!("http://{nobody}");
         let set = [("s3.access-key", "a"), ("s3.secret-key", "b"), ("s3.endpoint", endpoint.as_str())];

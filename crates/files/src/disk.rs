@@ -13,13 +13,13 @@ use crate::path::{Service, beside, is_remote, service};
 /// The metadata of a file, directory or object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PathMetadata {
-    /// Of a file, in bytes.
+    /// The size of a file in bytes.
     pub length: u64,
-    /// When it was last written to, if that is known.
+    /// The modification time, if known.
     pub modified: Option<SystemTime>,
-    /// What it is.
+    /// The file type.
     pub kind: Kind,
-    /// The ETag of an object, which tells it from another one of its name.
+    /// An object's ETag, which distinguishes it from other versions with the same key.
     pub tag: Option<String>,
 }
 
@@ -28,7 +28,7 @@ pub struct PathMetadata {
 pub enum Kind {
     /// A file or an object, which can be read again.
     File,
-    /// A directory, or what keys begin with.
+    /// A directory or a key prefix.
     Directory,
     /// A pipe or a device.
     Other,
@@ -52,10 +52,10 @@ impl PathMetadata {
     const DIRECTORY: Self = Self { length: 0, modified: None, kind: Kind::Directory, tag: None };
 }
 
-/// What is at a path.
+/// Returns the metadata of a path.
 ///
 /// # Errors
-/// When there is nothing, or it cannot be told.
+/// When the path does not exist, or its metadata cannot be read.
 pub fn about(path: &Path) -> io::Result<PathMetadata> {
     if !is_remote(path) {
         return Ok(PathMetadata::local(&std::fs::metadata(path)?));
@@ -69,13 +69,13 @@ pub fn about(path: &Path) -> io::Result<PathMetadata> {
             Err(error) => return Err(error),
         }
     }
-    // It says as well whether there is such a bucket.
+    // Listing also reveals whether the bucket exists.
     let (prefix, is_root) = (Some(key.clone()).filter(|key| !key.is_root()), key.is_root());
     let first = wait(async move { store.list(prefix.as_ref()).try_next().await })?;
     if first.is_some() || is_root { Ok(PathMetadata::DIRECTORY) } else { Err(ErrorKind::NotFound.into()) }
 }
 
-/// Whether there is a file or an object; `false` as well when that cannot be told.
+/// Whether a path is a file or an object. Returns false on error.
 pub fn is_file(path: &Path) -> bool {
     try_is_file(path).unwrap_or(false)
 }
@@ -83,7 +83,7 @@ pub fn is_file(path: &Path) -> bool {
 /// Whether there is a file or an object.
 ///
 /// # Errors
-/// When the object store fails, which must not pass for a missing object.
+/// When the object store fails. That must not be mistaken for a missing object.
 #[doc(hidden)]
 pub fn try_is_file(path: &Path) -> io::Result<bool> {
     if !is_remote(path) {
@@ -117,16 +117,16 @@ pub fn enforces_write_conditions(probe: &Path) -> io::Result<bool> {
     }
 }
 
-/// Makes sure that a remote directory can be reached. It need not hold anything.
+/// Checks that a remote directory is reachable. It may be empty.
 ///
 /// # Errors
-/// When there is no such bucket, or its server is away or refuses.
+/// When the bucket does not exist, or the server is unreachable or rejects the request.
 pub fn check_remote(directory: &Path) -> io::Result<()> {
     let (store, key) = store(directory)?;
     wait(async move { store.list(Some(&key)).try_next().await }).map(drop)
 }
 
-/// The one path that a file or directory has: that of an object is it already.
+/// The canonical form of a path. An object's path is already canonical.
 ///
 /// # Errors
 /// When there is no such file.
@@ -137,7 +137,7 @@ pub fn canonical(path: &Path) -> io::Result<PathBuf> {
 /// A file's content.
 ///
 /// # Errors
-/// When there is none.
+/// When the file is missing or unreadable.
 pub fn read(path: &Path) -> io::Result<Vec<u8>> {
     if !is_remote(path) {
         return std::fs::read(path);
@@ -149,7 +149,7 @@ pub fn read(path: &Path) -> io::Result<Vec<u8>> {
 /// A file's text.
 ///
 /// # Errors
-/// When there is none, or it is not UTF-8.
+/// When the file is missing, unreadable or not UTF-8.
 pub fn read_to_string(path: &Path) -> io::Result<String> {
     String::from_utf8(read(path)?).map_err(|error| io::Error::new(ErrorKind::InvalidData, error))
 }
@@ -157,15 +157,16 @@ pub fn read_to_string(path: &Path) -> io::Result<String> {
 /// Writes a whole object.
 ///
 /// # Errors
-/// When it is refused.
+/// When the request fails.
 pub fn write_remote(path: &Path, text: String) -> io::Result<()> {
     write_object(path, text.into_bytes(), true).map(drop)
 }
 
-/// The same of any bytes. Unless it `replaces` one that is there, it gives false then; also where that is its own, whose answer was lost.
+/// Writes bytes as a whole object. Without `replaces`, it returns false if the object exists, even if this
+/// call created it and the response was lost.
 ///
 /// # Errors
-/// When it is refused.
+/// When the request fails.
 pub fn write_object(path: &Path, bytes: Vec<u8>, replaces: bool) -> io::Result<bool> {
     let (store, key) = store(path)?;
     let mode = if replaces { PutMode::Overwrite } else { PutMode::Create };
@@ -178,7 +179,7 @@ pub fn write_object(path: &Path, bytes: Vec<u8>, replaces: bool) -> io::Result<b
 /// Removes a file. Removing a missing object succeeds, because S3 does not report it.
 ///
 /// # Errors
-/// When there is none, or it cannot be removed.
+/// When a local file is missing, or the removal fails.
 pub fn remove_file(path: &Path) -> io::Result<()> {
     if !is_remote(path) {
         return std::fs::remove_file(path);
@@ -238,7 +239,8 @@ pub async fn delete_objects(
     }
 }
 
-/// Removes an empty directory. In S3 it is gone with what was in it.
+/// Removes an empty directory. This is a no-op in an object store, where a prefix disappears with its
+/// objects.
 ///
 /// # Errors
 /// When it is not empty, or cannot be removed.
@@ -246,10 +248,10 @@ pub fn remove_directory(path: &Path) -> io::Result<()> {
     if is_remote(path) { Ok(()) } else { std::fs::remove_dir(path) }
 }
 
-/// What is in a directory, by name.
+/// Lists a directory's entries by name.
 ///
 /// # Errors
-/// When it cannot be read. A local one has to be there.
+/// When the directory cannot be read, or is local and missing.
 pub fn list(directory: &Path) -> io::Result<Vec<(String, PathMetadata)>> {
     if !is_remote(directory) {
         let mut found = Vec::new();
@@ -258,7 +260,7 @@ pub fn list(directory: &Path) -> io::Result<Vec<(String, PathMetadata)>> {
             let name = entry.file_name().to_string_lossy().into_owned();
             match entry.metadata() {
                 Ok(about) => found.push((name, PathMetadata::local(&about))),
-                // It has gone meanwhile.
+                // The entry was deleted during the listing.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 Err(error) => return Err(error),
             }
@@ -280,7 +282,7 @@ pub fn list(directory: &Path) -> io::Result<Vec<(String, PathMetadata)>> {
 pub fn all_below(prefix: &Path) -> io::Result<Vec<(PathBuf, PathMetadata)>> {
     let (store, key) = store(prefix)?;
     let found: Vec<ObjectMeta> = wait(async move { store.list(Some(&key)).try_collect().await })?;
-    // Consoles make an empty object where they show a directory.
+    // Web consoles create an empty object as a directory marker.
     let is_directory = |at: usize| {
         let below = |next: &ObjectMeta| next.location.prefix_matches(&found[at].location);
         found[at].size == 0 && found.get(at + 1).is_some_and(below)

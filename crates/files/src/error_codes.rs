@@ -17,28 +17,29 @@ use crate::xml::text;
 /// How to recover from an S3 error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RetryAction {
-    /// The same request, again.
+    /// Retry the same request.
     Again,
-    /// The same, signed now, and with credentials that may have been renewed. It passes even if there are none yet.
+    /// Sign the request again, with renewed credentials if possible. The error is transient even without
+    /// them.
     Signature,
-    /// Credentials, if there are others by now. Otherwise it is for good.
+    /// Retry if renewed credentials are available. Otherwise the error is permanent.
     Credentials,
 }
 
 const RETRY_ACTIONS: [(&str, RetryAction); 12] = [
     // The connection has stalled while the request was sent.
     ("RequestTimeout", RetryAction::Again),
-    // Another request changes the same just now.
+    // A concurrent request is modifying the same resource.
     ("OperationAborted", RetryAction::Again),
     ("ConditionalRequestConflict", RetryAction::Again),
-    // Ceph and MinIO, where a quota is used up: somebody makes room, as on a disk.
+    // A Ceph or MinIO quota is exhausted. As with a full disk, an administrator can free space.
     ("QuotaExceeded", RetryAction::Again),
     ("XMinioAdminBucketQuotaExceeded", RetryAction::Again),
     ("ExpiredToken", RetryAction::Signature),
     ("TokenRefreshRequired", RetryAction::Signature),
-    // More than 15 minutes between the clocks, or on the way.
+    // More than 15 minutes of clock skew or transit time.
     ("RequestTimeTooSkewed", RetryAction::Signature),
-    // A key or a token that was taken back, since there is a new one.
+    // A key or token was revoked after a rotation.
     ("InvalidAccessKeyId", RetryAction::Credentials),
     ("InvalidToken", RetryAction::Credentials),
     ("SignatureDoesNotMatch", RetryAction::Credentials),
@@ -103,7 +104,7 @@ impl Rejection {
         let is_listing = query.split('&').any(|pair| ["list-type=2", "comp=list"].contains(&pair));
         match self.status {
             _ if self.action.is_some() || self.is_missing_upload() => false,
-            // A gateway's 404 has no code, and must not pass for a completed upload.
+            // A gateway's 404 has no code, and must not be mistaken for a completed upload.
             StatusCode::NOT_FOUND if [Method::POST, Method::PUT].contains(request.method()) => {
                 !self.code.is_empty()
             }
@@ -158,8 +159,8 @@ fn is_conditional(request: &HttpRequest) -> bool {
 /// Maximum tolerated clock skew.
 const MAX_SKEW_S: i64 = 15 * 60;
 
-/// What helps against this answer; `None`: nothing, or it is no refusal. An answer to a HEAD has no text: it gets the one that another request
-/// would have had, as far as that can be told.
+/// The retry action for a response; `None` if there is none, or the response is not an error. A HEAD response
+/// has no body, so the probable error body is filled in.
 fn cure(request: &HttpRequest, answer: &mut BufferedResponse) -> Option<RetryAction> {
     if answer.body.is_empty() && request.method() == Method::HEAD {
         let text = match answer.status {
@@ -184,7 +185,7 @@ fn is_skewed(answer: &BufferedResponse) -> bool {
     date.is_some_and(|date| (chrono::Utc::now().timestamp() - date.timestamp()).abs() > MAX_SKEW_S)
 }
 
-/// What a server says in the answer to a request that it refuses.
+/// The message in an error response.
 pub(crate) fn said(answer: &str) -> Option<String> {
     let code = text(answer, "Code")?;
     Some(text(answer, "Message").map_or_else(|| code.clone(), |message| format!("{message} ({code})")))
@@ -214,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn what_passes_is_told_by_its_code_and_without_a_text_by_what_is_there() {
+    fn retry_action_follows_the_error_code_or_is_inferred_without_a_body() {
         for (status, code, expected) in [
             (400, "RequestTimeout", Some(RetryAction::Again)),
             (409, "OperationAborted", Some(RetryAction::Again)),
@@ -224,7 +225,7 @@ mod tests {
             (403, "AccessDenied", Some(RetryAction::Credentials)),
             (400, "EntityTooLarge", None),
             (404, "NoSuchBucket", None),
-            // The store repeats it by its status.
+            // `object_store` retries this because of its status.
             (503, "SlowDown", None),
         ] {
             let body =

@@ -4,7 +4,8 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
 use std::thread::JoinHandle;
 
-/// Answers as many requests as there are answers: `status reason`, and a text. Gives the URL, and at the end the requests.
+/// Serves one request per response, given as `status reason` and a body. Returns the URL, and a handle that
+/// yields the requests.
 pub(crate) fn server<F: FnOnce() -> (&'static str, String) + Send + 'static>(
     answers: Vec<F>,
 ) -> (String, JoinHandle<Vec<String>>) {

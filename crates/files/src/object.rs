@@ -24,10 +24,10 @@ pub trait SeekableRead: Read + Seek + Send {}
 
 impl<T: Read + Seek + Send> SeekableRead for T {}
 
-/// Opens a file, and says what is known of it.
+/// Opens a file, and returns it with its metadata.
 ///
 /// # Errors
-/// When there is none, or it cannot be read.
+/// When it is missing or cannot be read.
 pub fn open(path: &Path) -> io::Result<(Box<dyn SeekableRead>, PathMetadata)> {
     if is_remote(path) {
         let (object, about) = Object::open(path)?;
@@ -124,7 +124,7 @@ impl RangeReader {
     }
 }
 
-/// Asks for a range of an object, as long as it is of this version.
+/// Requests a range of an object, on the condition that it still has this version.
 fn ask(
     store: &Arc<dyn ObjectStore>,
     key: &Key,
@@ -142,14 +142,14 @@ struct Object {
     store: Arc<dyn ObjectStore>,
     key: Key,
     length: u64,
-    /// Tells it from another one that takes its place meanwhile.
+    /// The ETag, which detects that the object was replaced during the read.
     version: Option<String>,
-    /// What is read next.
+    /// The offset of the next read.
     position: u64,
-    /// What was asked for last, and where it begins.
+    /// The most recently fetched range, which begins at `start`.
     bytes: Bytes,
     start: u64,
-    /// What was asked for behind `bytes`.
+    /// The prefetch of the range after `bytes`.
     next: Option<Range>,
     size: u64,
 }
@@ -179,14 +179,14 @@ impl Object {
         Ok((object, about))
     }
 
-    /// Asks for a range.
+    /// Requests the range at `start`.
     fn ask(&self, start: u64) -> io::Result<Range> {
         let end = self.length.min(start + self.size);
         let begun = ask(&self.store, &self.key, &self.version, start..end)?;
         Ok(Range { start, begun })
     }
 
-    /// What there is of the position on, of the range that was asked for last.
+    /// The buffered bytes from the current position on.
     fn rest(&self) -> &[u8] {
         let at = self.position.checked_sub(self.start).and_then(|at| usize::try_from(at).ok());
         at.and_then(|at| self.bytes.get(at..)).unwrap_or_default()
@@ -206,7 +206,7 @@ impl Object {
         }
         self.start = self.position;
         let behind = self.start + self.bytes.len() as u64;
-        // Who has read a range to its end reads on.
+        // A reader that finishes a range is probably sequential, so grow the next request.
         self.size = (self.size * 4).min(MAX_RANGE_BYTES);
         if behind < self.length && self.size > FIRST_BYTES * 4 {
             self.next = Some(self.ask(behind)?);

@@ -21,10 +21,11 @@ use crate::private;
 #[derive(Debug)]
 struct OwnDirectory(LocalFileSystem);
 
-/// What is written to the directory, which is made if it is not there, is on the disk when that is said. `cleans_up`: directories that become empty go.
+/// Opens a directory as an object store, creating it if necessary. Writes are durable when they return. With
+/// `cleans_up`, directories that become empty are removed.
 ///
 /// # Errors
-/// When the directory cannot be made or read.
+/// When the directory cannot be created or read.
 pub fn own_directory(path: &FilePath, cleans_up: bool) -> std::io::Result<Arc<dyn ObjectStore>> {
     private::create_dir_all(path)?;
     let store = LocalFileSystem::new_with_prefix(path).map_err(std::io::Error::other)?;
@@ -32,7 +33,7 @@ pub fn own_directory(path: &FilePath, cleans_up: bool) -> std::io::Result<Arc<dy
 }
 
 impl OwnDirectory {
-    /// The store would make missing directories by itself, and for everybody.
+    /// Creates the parent directories, which the store itself would create world-readable.
     fn make_room(&self, location: &Path) -> Result<()> {
         let path = self.0.path_to_filesystem(location)?;
         let directory = path.parent().filter(|directory| !directory.is_dir());

@@ -41,7 +41,7 @@ pub fn is_remote(path: impl AsRef<Path>) -> bool {
     split(path.as_ref()).is_some()
 }
 
-/// Scheme and bucket, and what follows.
+/// Splits a remote path into its scheme, bucket and key.
 fn split(path: &Path) -> Option<(&str, &str, &str)> {
     let text = path.to_str()?;
     let (scheme, _) = SCHEMES.into_iter().find(|(scheme, _)| text.starts_with(scheme))?;
@@ -50,7 +50,7 @@ fn split(path: &Path) -> Option<(&str, &str, &str)> {
     Some((&text[..scheme.len()], bucket, key))
 }
 
-/// What a remote path names: a bucket, and a key in it, or the beginning of keys.
+/// Parses a remote path into a bucket, and a key or key prefix.
 pub(crate) fn parse(path: &Path) -> io::Result<(&str, Key)> {
     let wrong = |why: &str| io::Error::new(ErrorKind::InvalidInput, format!("{}: {why}", path.display()));
     let (_, bucket, key) = split(path).ok_or_else(|| wrong("it is not an object store path"))?;
@@ -73,15 +73,15 @@ pub(crate) fn beside(path: &Path, key: &str) -> PathBuf {
     format!("{scheme}{bucket}/{key}").into()
 }
 
-/// A path from the root on: that of an object is one already.
+/// Makes a path absolute. An object's path already is.
 ///
 /// # Errors
-/// When the current directory cannot be had.
+/// When the current directory cannot be determined.
 pub fn absolute(path: &Path) -> io::Result<PathBuf> {
     if is_remote(path) { Ok(path.to_owned()) } else { std::path::absolute(path) }
 }
 
-/// Whether a path means the same in every directory.
+/// Whether a path is absolute or remote.
 pub fn is_absolute(path: &Path) -> bool {
     path.is_absolute() || is_remote(path)
 }
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_names_a_bucket_and_a_key() {
+    fn remote_path_is_parsed_into_bucket_and_key() {
         let parsed = |path: &str| {
             parse(Path::new(path)).map(|(bucket, key)| format!("{bucket}|{key}")).map_err(|e| e.to_string())
         };

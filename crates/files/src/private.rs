@@ -5,11 +5,12 @@
 use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 
-/// Makes a directory, and those above it that are missing, which other users cannot look into. Who may write to the directory around it may
-/// write here as well: processes of several users can share one in this way. Those that are there already stay as they are.
+/// Creates a directory and its missing parents, inaccessible to other users. Users who can write to the
+/// parent also get access, so that processes of several users can share a directory. Existing directories are
+/// unchanged.
 ///
 /// # Errors
-/// What the system says.
+/// When a file system operation fails.
 pub fn create_dir_all(path: &Path) -> io::Result<()> {
     let made = match create_dir(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => match path.parent() {
@@ -33,7 +34,8 @@ fn create_dir(path: &Path) -> io::Result<()> {
     let around = directory(path);
     let mode = mode_within(std::fs::metadata(around)?.mode());
     std::fs::DirBuilder::new().mode(mode).create(path)?;
-    // What is written in it is lost if a crash takes its name. Who may only pass cannot see to that, and some file systems do it by themselves.
+    // Sync the parent, or a crash could lose the new directory with its contents. That is impossible with
+    // only execute permission, and some file systems do it themselves.
     let Ok(around) = std::fs::File::open(around) else { return Ok(()) };
     match around.sync_all() {
         Err(error) if !matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => Err(error),
@@ -46,7 +48,8 @@ fn create_dir(path: &Path) -> io::Result<()> {
     std::fs::create_dir(path)
 }
 
-/// The mode of a new directory in one that has this mode. In one with a sticky bit, such as /tmp, each user is alone.
+/// The mode of a new directory, given its parent's mode. Under a sticky parent such as /tmp, it is
+/// owner-only.
 #[cfg(unix)]
 fn mode_within(around: u32) -> u32 {
     let shared = |may_write: u32, all: u32| if around & may_write != 0 { all } else { 0 };
@@ -61,7 +64,7 @@ pub fn directory(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Whether users who are neither the owner nor of the group can look into a directory.
+/// Whether users other than the owner and the group can access a directory.
 #[cfg(unix)]
 pub fn is_open_to_others(path: &Path) -> bool {
     use std::os::unix::fs::MetadataExt;
@@ -70,18 +73,18 @@ pub fn is_open_to_others(path: &Path) -> bool {
     path.ancestors().all(|part| mode(part) & 0o001 != 0)
 }
 
-/// Elsewhere that cannot be told.
+/// Always false, because this platform has no Unix permissions to check.
 #[cfg(not(unix))]
 pub fn is_open_to_others(_: &Path) -> bool {
     false
 }
 
-/// Puts a file in the place of the one that is there. A new one only its owner can read; otherwise its permissions stay.
+/// Atomically replaces a file, preserving its permissions. A new file is readable only by its owner.
 ///
 /// # Errors
-/// What the system says; the old file is as it was.
+/// When a file system operation fails. The old file is then unchanged.
 pub fn write(path: &Path, content: &[u8]) -> io::Result<()> {
-    // What a link leads to is replaced, not the link.
+    // Replace a symlink's target, not the link.
     let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let file = written(&path, content, 0o600)?;
     if let Ok(old) = std::fs::metadata(&path) {
@@ -90,18 +93,18 @@ pub fn write(path: &Path, content: &[u8]) -> io::Result<()> {
     file.persist(&path).map(drop).map_err(|error| error.error)
 }
 
-/// Writes a file that only its owner can read, unless there is one; whether it did.
+/// Creates a file that only its owner can read. Returns false if it already exists.
 ///
 /// # Errors
-/// What the system says.
+/// When a file system operation fails.
 pub fn write_new(path: &Path, content: &[u8]) -> io::Result<bool> {
     put_new(path, written(path, content, 0o600)?)
 }
 
-/// The same for a file of the user's own: others can read it as the umask says.
+/// Like [`write_new`], but with the default permissions that the umask allows.
 ///
 /// # Errors
-/// What the system says.
+/// When a file system operation fails.
 pub fn write_new_for_all(path: &Path, content: &[u8]) -> io::Result<bool> {
     put_new(path, written(path, content, 0o666)?)
 }
@@ -114,8 +117,9 @@ fn put_new(path: &Path, file: tempfile::NamedTempFile) -> io::Result<bool> {
     }
 }
 
-/// Waits until no other process has the turn to change files in this directory; what is returned keeps others waiting. The directory itself is
-/// locked, since a file that is replaced is another one after each change. A file system that has no such locks leaves it to luck.
+/// Waits for an exclusive lock on a directory, which the returned handle holds. The directory is locked
+/// instead of a file, because replacing a file changes its inode. On a file system without locks, nothing is
+/// locked.
 #[cfg(unix)]
 pub fn turn(directory: &Path) -> Option<std::fs::File> {
     let directory = std::fs::File::open(directory).ok()?;
@@ -123,13 +127,13 @@ pub fn turn(directory: &Path) -> Option<std::fs::File> {
     Some(directory)
 }
 
-/// See above.
+/// Does nothing, because directories are not locked on this platform.
 #[cfg(not(unix))]
 pub fn turn(_: &Path) -> Option<std::fs::File> {
     None
 }
 
-/// The content beside its place, on the disk, with this mode if the umask allows it.
+/// Writes and syncs a temporary file next to `path`, with `mode` as restricted by the umask.
 fn written(path: &Path, content: &[u8], mode: u32) -> io::Result<tempfile::NamedTempFile> {
     let mut builder = tempfile::Builder::new();
     #[cfg(unix)]
@@ -157,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn directories_are_for_their_owner_and_for_those_who_share_them() {
+    fn new_directories_are_private_unless_the_parent_is_shared() {
         let directory = tempfile::tempdir().expect("a directory");
         let own = directory.path().join("a/b");
         create_dir_all(&own).expect("made");
@@ -175,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_written_whole_and_for_its_owner() {
+    fn files_are_written_atomically_with_owner_only_permissions() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("secret");
         assert!(write_new(&path, b"a").expect("written") && !write_new(&path, b"b").expect("there"));

@@ -36,11 +36,11 @@ const THROTTLED_WRITE_DELAY: Duration = Duration::from_secs(1);
 /// The longest `Retry-After` that delays a retry.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(5);
 
-/// Lets the store use our client, whose connections are on threads of their own.
+/// Connects `object_store` to the shared HTTP client, whose connections run on dedicated threads.
 #[derive(Debug)]
 pub(crate) struct Connector {
     authorities: Option<PathBuf>,
-    /// Where credentials can be renewed.
+    /// Set if the credentials can be renewed.
     pub(crate) signer: Option<Signer>,
 }
 
@@ -148,7 +148,7 @@ impl Requests {
             })?
             .into_parts();
         if !head.status.is_client_error() && !head.status.is_server_error() {
-            // A truncated body has the kind `UnexpectedEof`, which would pass for a truncated file.
+            // A truncated body has the kind `UnexpectedEof`, which would be mistaken for a truncated file.
             let body = body.map_err(move |error| broken(error.into()));
             return Ok(Ok(HttpResponse::from_parts(head, HttpResponseBody::new(body))));
         }
@@ -187,7 +187,7 @@ pub(crate) struct Signer {
 }
 
 impl Signer {
-    /// Signs a request that was refused. `false`: that would change nothing.
+    /// Signs a rejected request again. Returns false if that would change nothing.
     async fn sign_anew(&self, request: &mut HttpRequest, action: Option<RetryAction>) -> bool {
         let header = |name: &str| request.headers().get(name).and_then(|value| value.to_str().ok());
         let (signature, token) = (header("authorization").unwrap_or_default(), header(TOKEN));
@@ -208,7 +208,7 @@ impl Signer {
 
 const TOKEN: &str = "x-amz-security-token";
 
-/// The bytes of hexadecimal digits; `None`: it is another text.
+/// Decodes a hex string; `None` if it is invalid.
 fn bytes(digits: &str) -> Option<Vec<u8>> {
     let pairs = (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok());
     pairs.collect()
@@ -231,8 +231,8 @@ mod tests {
         std::fs::write(file, text).expect("written");
     }
 
-    /// What comes of reading an object where the server answers so, and with which keys the requests were signed. Behind the first refusal
-    /// there are other credentials in the file.
+    /// Reads an object from a server that first sends these rejections. Returns the result, and the key id
+    /// that signed each request. The credentials file changes after the first rejection.
     fn read(refusals: &[(&'static str, &'static str)]) -> (Result<String, std::io::Error>, Vec<String>) {
         let home = tempfile::tempdir().expect("a directory");
         let file = home.path().join("credentials");
@@ -254,7 +254,7 @@ mod tests {
         let key = Key::from("k");
         let read = wait(async move { bucket.get(&key).await?.bytes().await });
         if read.is_err() {
-            // The last answer is left.
+            // Consume the last response, so that the server thread exits.
             let address = url.trim_start_matches("http://");
             let mut rest = std::net::TcpStream::connect(address).expect("it listens");
             std::io::Write::write_all(&mut rest, b"GET / HTTP/1.1\r\n\r\n").expect("sent");
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn what_passes_is_asked_again_and_with_new_credentials_if_these_are_refused() {
+    fn transient_errors_are_retried_and_rejected_credentials_are_renewed() {
         let (found, keys) =
             read(&[("400 Bad Request", "RequestTimeout"), ("400 Bad Request", "RequestTimeout")]);
         assert_eq!((found.expect("it passes").as_str(), keys), ("all", ["old"; 3].map(str::to_owned).into()));
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stays_wrong_is_told_at_once() {
+    fn permanent_errors_fail_without_retry() {
         let (found, _) = read(&[("403 Forbidden", "AccessDenied"), ("403 Forbidden", "AccessDenied")]);
         let error = found.expect_err("it is refused");
         assert_eq!(

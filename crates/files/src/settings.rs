@@ -24,13 +24,13 @@ const SYNONYMS: [(&str, &str); 7] = [
 /// The declaration of an S3 setting.
 #[derive(Debug, Clone, Copy)]
 pub struct S3Setting {
-    /// Its name behind the prefix.
+    /// The setting's name without the prefix.
     pub name: &'static str,
-    /// What is accepted; empty: anything.
+    /// The accepted values. If empty, any value is accepted.
     pub accepted: &'static [&'static str],
-    /// What counts when it is not set, for people.
+    /// The human-readable default.
     pub default: &'static str,
-    /// What it does, for people.
+    /// The human-readable description.
     pub help: &'static str,
 }
 
@@ -151,7 +151,7 @@ pub const GCS_AND_AZURE_SETTINGS: &[S3Setting] = &[
 
 const BOOLEAN: &[&str] = &["true", "false"];
 
-/// The name of a setting without what it begins with, and the bucket that it is of.
+/// Splits a key into the bucket that it is limited to, if any, and the setting's name without the prefix.
 fn name_of(key: &str) -> Option<(Option<&str>, &str)> {
     let rest = PREFIXES.iter().find_map(|prefix| key.strip_prefix(prefix))?;
     let (bucket, name) = match rest.strip_prefix("bucket.") {
@@ -187,10 +187,10 @@ pub fn is_setting(key: &str) -> bool {
     PREFIXES.iter().any(|prefix| key.starts_with(prefix)) || gcs_or_azure_setting(key).is_some()
 }
 
-/// Judges a setting; `None`: there is no such one.
+/// Validates a setting. Returns `None` for an unknown key.
 ///
 /// # Errors
-/// What is accepted. The value is not in it.
+/// When the value is invalid. The message states what is accepted, and omits the value.
 pub fn check(key: &str, value: &str) -> Option<Result<(), String>> {
     let of_s3 = name_of(key).and_then(|(_, name)| S3_SETTINGS.iter().find(|known| known.name == name));
     let S3Setting { accepted, .. } = of_s3.or_else(|| Some(gcs_or_azure_setting(key)?.1))?;
@@ -232,7 +232,8 @@ impl Settings {
 
 #[cfg(feature = "s3")]
 impl Settings {
-    /// The same with some that count first for a bucket. Who has a key is nobody else besides.
+    /// Returns these settings with overrides for a bucket. An overriding access key removes all other
+    /// credential settings.
     pub(crate) fn with(&self, bucket: &str, own: BTreeMap<String, String>) -> Self {
         let mut all = self.0.clone();
         if own.contains_key("access-key") {
@@ -248,7 +249,7 @@ impl Settings {
         Self(all)
     }
 
-    /// What is set for a bucket, or else for all.
+    /// A bucket's own setting, or else the global one.
     pub(crate) fn get(&self, bucket: &str, name: &str) -> Option<&str> {
         let of = |bucket: Option<&str>| self.0.get(&(bucket.map(str::to_owned), name.to_owned()));
         of(Some(bucket)).or_else(|| of(None)).map(String::as_str)
@@ -258,7 +259,7 @@ impl Settings {
         self.get(bucket, name).map(|value| value.eq_ignore_ascii_case("true"))
     }
 
-    /// What is set for a bucket and changes nothing, and why.
+    /// The configured settings that have no effect for a bucket, each with the reason.
     pub(crate) fn idle(&self, bucket: &str) -> Vec<(&'static str, &'static str)> {
         let is_set = |name| self.get(bucket, name).is_some();
         let has_key = is_set("access-key");
@@ -292,7 +293,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn settings_go_by_all_their_names_and_a_buckets_own_come_first() {
+    fn aliases_are_accepted_and_bucket_settings_take_precedence() {
         let settings = settings(&[
             ("s3.access.key", "a"),
             ("fs.s3a.secret.key", "b"),
@@ -310,7 +311,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_changes_nothing_is_found() {
+    fn settings_without_effect_are_detected() {
         let idle = |entries: &[(&str, &str)]| {
             settings(entries).idle("b").into_iter().map(|(name, _)| name).collect::<Vec<_>>()
         };
@@ -319,7 +320,7 @@ pub(crate) mod tests {
         assert!(idle(&[key, token]).is_empty() && idle(&[file]).is_empty() && idle(&[]).is_empty());
         assert_eq!(idle(&[token]), ["session.token"]);
         assert_eq!(idle(&[key, file]), ["auth.profile.file"]);
-        // Many set both.
+        // Setting both is common.
         assert!(idle(&[plain, ("s3.endpoint", "http://a:9000")]).is_empty());
         assert!(idle(&[plain, ("s3.endpoint", "a:9000")]).is_empty());
         assert_eq!(idle(&[plain, ("s3.endpoint", "https://a:9000")]), ["connection.ssl.enabled"]);
@@ -327,7 +328,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn unknown_and_malformed_settings_are_told() {
+    fn unknown_and_malformed_settings_are_reported() {
         assert_eq!(check("s3.endpoint", "x"), Some(Ok(())));
         assert_eq!(check("s3.entropy.length", "4"), None);
         assert_eq!(check("parallelism.default", "4"), None);

@@ -35,16 +35,16 @@ pub struct Upload {
     key: Key,
     pending: PendingUpload,
     buffer: Vec<u8>,
-    /// A part that is on its way.
+    /// The part that is in flight.
     sent: Option<mpsc::Receiver<object_store::Result<PartId>>>,
 }
 
 /// An upload whose parts are all sent, and which only has to be completed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingUpload {
-    /// Where it will be.
+    /// The path of the future object.
     pub path: PathBuf,
-    /// How long it is.
+    /// The object's size in bytes.
     pub bytes: u64,
     upload: String,
     parts: Vec<String>,
@@ -55,10 +55,10 @@ fn uploads(path: &Path) -> io::Result<(Arc<dyn MultipartStore>, Key)> {
 }
 
 impl Upload {
-    /// Begins to write an object.
+    /// Starts a multipart upload.
     ///
     /// # Errors
-    /// When it is refused.
+    /// When the request fails.
     pub fn begin(path: &Path) -> io::Result<Self> {
         let (store, key) = uploads(path)?;
         let (asked, of) = (store.clone(), key.clone());
@@ -67,10 +67,10 @@ impl Upload {
         Ok(Self { store, key, pending, buffer: Vec::new(), sent: None })
     }
 
-    /// Writes more. One part is sent while the next one is filled.
+    /// Appends bytes. One part is uploaded while the next is filled.
     ///
     /// # Errors
-    /// When a part is refused.
+    /// When uploading a part fails.
     pub fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         self.pending.bytes += bytes.len() as u64;
         loop {
@@ -101,10 +101,10 @@ impl Upload {
         Ok(())
     }
 
-    /// Sends the rest. From then on the object is durable, and not seen.
+    /// Uploads the remaining bytes. The data is then durable, but not yet visible.
     ///
     /// # Errors
-    /// When a part is refused.
+    /// When uploading a part fails.
     pub fn finish(mut self) -> io::Result<PendingUpload> {
         if !self.buffer.is_empty() {
             self.send()?;
@@ -121,7 +121,8 @@ impl Upload {
 /// The number of uploads completed concurrently.
 const COMPLETE_CONCURRENCY: usize = 16;
 
-/// Lets objects appear. For each it is said whether it does; `false`: there is no such upload any more, since it was completed or given up.
+/// Completes uploads, which makes their objects visible. A result is false if the upload no longer exists,
+/// because it was already completed or aborted.
 pub fn complete(all: &[&PendingUpload]) -> Vec<io::Result<bool>> {
     let begin = |pending: &&PendingUpload| {
         let (store, key) = uploads(&pending.path)?;
@@ -140,13 +141,13 @@ pub fn complete(all: &[&PendingUpload]) -> Vec<io::Result<bool>> {
     all.chunks(COMPLETE_CONCURRENCY).flat_map(some).collect()
 }
 
-/// What is dropped before it is finished is given up.
+/// Aborts an unfinished upload.
 impl Drop for Upload {
     fn drop(&mut self) {
         let (store, key, upload) =
             (self.store.clone(), self.key.clone(), std::mem::take(&mut self.pending.upload));
         if !upload.is_empty() {
-            // Nobody waits for it. What stays is found by whoever comes next.
+            // Do not wait for the abort. If it fails, the next writer finds the leftover upload.
             drop(begin(async move { store.abort_multipart(&key, &upload).await }));
         }
     }
@@ -155,16 +156,16 @@ impl Drop for Upload {
 /// An upload that was started, but neither completed nor aborted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UnfinishedUpload {
-    /// Where its object would be.
+    /// The upload's target path.
     pub path: PathBuf,
     upload: String,
 }
 
 impl UnfinishedUpload {
-    /// Gives it up. One that has gone is given up.
+    /// Aborts the upload. Succeeds if it no longer exists.
     ///
     /// # Errors
-    /// When it is refused.
+    /// When the request fails.
     pub fn abort(&self) -> io::Result<()> {
         let (store, key) = uploads(&self.path)?;
         let upload = self.upload.clone();

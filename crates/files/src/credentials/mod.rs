@@ -42,17 +42,17 @@ const DEFAULT_PROVIDERS: &[&str] = &[
 /// Where credentials come from.
 #[derive(Debug)]
 pub(crate) enum Source {
-    /// They are known.
+    /// Static credentials.
     Known(AwsCredential),
-    /// They end, and are had anew.
+    /// Temporary credentials, which are renewed.
     Temporary(Arc<TemporaryCredentials>),
-    /// There are none: what everybody may read.
+    /// Anonymous access, for public buckets.
     Anonymous,
-    /// The machine's, which its cloud tells.
+    /// Instance profile credentials from the metadata service.
     Machine,
 }
 
-/// Finds the credentials for a bucket in this region. `environment` gives a variable of the environment.
+/// Resolves the credentials for a bucket in this region. `environment` looks up an environment variable.
 pub(crate) fn find(
     settings: &Settings,
     bucket: &str,
@@ -61,7 +61,7 @@ pub(crate) fn find(
 ) -> io::Result<Source> {
     let get = |name: &str| settings.get(bucket, name).map(str::to_owned);
     let providers = get("aws.credentials.provider").unwrap_or_default();
-    // Java's names have their package before them.
+    // Java class names may be qualified by their package.
     let providers: Vec<&str> = providers
         .split([',', ' '])
         .filter_map(|name| name.rsplit('.').next())
@@ -82,7 +82,7 @@ pub(crate) fn find(
             environment("AWS_CA_BUNDLE").map(PathBuf::from),
         )))
     };
-    // Java's providers of a machine's credentials look for those of a container first.
+    // Java's instance profile providers try the container credentials first.
     let of_machine = || {
         let container = Origin::of_container(environment, ECS_ENDPOINT)?;
         Ok(container.map_or(Source::Machine, temporary))
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn the_configuration_comes_first_then_the_environment_then_the_file() {
+    fn credentials_are_resolved_from_configuration_then_environment_then_profile() {
         let home = tempfile::tempdir().unwrap();
         let file = home.path().join("credentials");
         let text = "[default]\naws_access_key_id = d\naws_secret_access_key=e=\n\n# x\n[ other ]\n\
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machines_own_credentials_are_asked_for_only_by_name() {
+    fn instance_credentials_are_used_only_if_their_provider_is_named() {
         let of = |provider| [("s3.aws.credentials.provider", provider)];
         let machine = "com.amazonaws.auth.InstanceProfileCredentialsProvider";
         assert_eq!(found(&of(machine), &[]).unwrap(), "Machine");

@@ -25,7 +25,7 @@ const PROCESS_TIMEOUT: Duration = Duration::from_secs(60);
 /// A profile in the AWS credentials and config files.
 #[derive(Debug)]
 pub(crate) struct Profile {
-    /// The credentials file, and the one with other settings, which may have them too.
+    /// The credentials file and the config file. Either may contain credentials.
     pub(super) paths: [PathBuf; 2],
     pub(super) name: String,
 }
@@ -51,7 +51,7 @@ impl Profile {
         }
     }
 
-    /// What the files say of the profile; the credentials file comes first.
+    /// The profile's entries. The credentials file takes precedence.
     fn entries(&self) -> io::Result<BTreeMap<String, String>> {
         let mut entries = BTreeMap::new();
         for path in self.paths.iter().rev() {
@@ -67,7 +67,7 @@ impl Profile {
         Ok(entries)
     }
 
-    /// Whether the files have credentials, or say how they are had.
+    /// Whether the profile has credentials, or a command that provides them.
     pub(super) fn has_credentials(&self) -> io::Result<bool> {
         let entries = self.entries()?;
         let has = |name| entries.contains_key(name);
@@ -93,12 +93,12 @@ impl Profile {
         }
         let told = serde_json::from_slice(&output.stdout).map_err(|error| failed(&error))?;
         let (credential, ends) = of_json(&told).ok_or_else(|| failed(&"it returned no credentials"))?;
-        // Those that do not end are not asked for again and again.
+        // Cache credentials without an expiry, so that the command does not run repeatedly.
         Ok((credential, ends.or(Some(DateTime::<Utc>::MAX_UTC))))
     }
 }
 
-/// Runs a program, which ends with all that it has started when it takes longer.
+/// Runs a command. On timeout, it is killed together with its child processes.
 async fn run(program: &str, at_most: Duration) -> io::Result<Output> {
     let mut shell = Command::new("sh");
     shell.args(["-c", program]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -114,7 +114,7 @@ async fn run(program: &str, at_most: Duration) -> io::Result<Output> {
     }
 }
 
-/// The region that the files of AWS's tools name.
+/// The region from the AWS profile files.
 pub(crate) fn region(
     settings: &Settings,
     bucket: &str,
@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_profile_of_the_other_file_has_a_word_before_its_name() {
+    fn config_file_sections_have_a_profile_prefix() {
         let text = "[profile a]\nregion = eu-west-1\n[b]\nregion = x\n";
         assert_eq!(section(text, "a")["region"], "eu-west-1");
         assert_eq!(section(text, "b")["region"], "x");
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_gives_credentials() {
+    fn credential_process_provides_credentials() {
         let home = tempfile::tempdir().expect("a directory");
         let file = home.path().join("config");
         let find = |program: &str| {

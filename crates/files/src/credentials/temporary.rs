@@ -44,28 +44,28 @@ const PLAIN_HTTP_ADDRESSES: [&str; 3] = ["169.254.170.2", "169.254.170.23", "fd0
 
 /// A source of temporary credentials.
 pub(crate) enum Origin {
-    /// The files of AWS's tools.
+    /// The AWS profile files.
     Profile(Profile),
-    /// A catalog that vends them with a table.
+    /// A catalog that vends credentials for a table.
     Vendor(Arc<dyn CredentialVendor>),
     /// STS, which issues a role's credentials in exchange for the process's.
     AssumedRole { endpoint: String, role: AwsRole },
-    /// A server for containers, and the file or text with which one may ask it.
+    /// The container credentials endpoint.
     Container {
-        /// Whole.
+        /// The endpoint's full URL.
         url: String,
-        /// Read anew each time.
+        /// The authorization token, which is read again for each request.
         token: Option<Token>,
     },
-    /// Amazon's service that gives them for somebody else's token, as EKS writes it into pods.
+    /// STS, which issues credentials for a web identity token, such as the one that EKS mounts into pods.
     WebIdentity {
-        /// The service.
+        /// The STS endpoint.
         endpoint: String,
-        /// The token.
+        /// The token file.
         file: PathBuf,
-        /// Who one wants to be.
+        /// The ARN of the role to assume.
         role: String,
-        /// What that is called in logs.
+        /// The role session name, which appears in logs.
         session: String,
     },
 }
@@ -79,7 +79,7 @@ pub(crate) enum Token {
 pub(super) type ExpiringCredential = (AwsCredential, Option<DateTime<Utc>>);
 
 impl Origin {
-    /// What the variables of a container say. `base`: where paths without a host are.
+    /// Reads the container credentials variables. `base` is the base URL for a relative URI.
     pub(super) fn of_container(
         environment: &dyn Fn(&str) -> Option<String>,
         base: &str,
@@ -102,7 +102,7 @@ impl Origin {
         Ok(Some(Self::Container { url, token }))
     }
 
-    /// What the variables of a pod with a web identity say.
+    /// Reads a pod's web identity variables.
     pub(super) fn of_web_identity(
         environment: &dyn Fn(&str) -> Option<String>,
         region: &str,
@@ -179,17 +179,17 @@ pub(super) fn sts_endpoint(environment: &dyn Fn(&str) -> Option<String>, region:
 
 fn read(path: &PathBuf) -> io::Result<String> {
     std::fs::read_to_string(path).map_err(|error| {
-        // It may just be renewed.
+        // The token may be in the middle of a rotation.
         io::Error::other(format!("the token in {} cannot be read: {error}", path.display()))
     })
 }
 
-/// What a server of credentials says when it gives none.
+/// The error message in a credentials endpoint's response.
 fn said(answer: &BufferedResponse) -> String {
     error_codes::said(&answer.text()).unwrap_or_else(|| answer.said())
 }
 
-/// Whether credentials may be had there: nobody else may hear them.
+/// Whether credentials can be fetched from this URL without exposing them to eavesdroppers.
 fn may_be_asked(url: &str) -> bool {
     let Ok(uri) = url.parse::<Uri>() else { return false };
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
@@ -199,7 +199,7 @@ fn may_be_asked(url: &str) -> bool {
     uri.scheme_str() == Some("https") || uri.scheme_str() == Some("http") && is_near
 }
 
-/// As containers get them, and as programs write them.
+/// Parses the JSON credentials of a container endpoint or a `credential_process` command.
 pub(super) fn of_json(answer: &Value) -> Option<ExpiringCredential> {
     let text = |name: &str| answer[name].as_str().map(str::to_owned);
     let credential = AwsCredential {
@@ -225,11 +225,11 @@ pub(crate) struct TemporaryCredentials {
     pub(super) origin: Arc<Origin>,
     client: Arc<Client<Body>>,
     last: std::sync::Mutex<Option<CachedCredential>>,
-    /// Whoever has it gets new ones.
+    /// Held by the task that renews the credentials.
     renews: Mutex<()>,
 }
 
-/// Without what is secret.
+/// Omits secrets.
 impl std::fmt::Debug for TemporaryCredentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let origin = match &*self.origin {
@@ -266,13 +266,14 @@ impl TemporaryCredentials {
         last.as_ref().and_then(|last| last.ends).is_some_and(|ends| ends <= Utc::now())
     }
 
-    /// On the threads for requests: who asks may have a runtime without sockets, as checkpoints do.
+    /// Fetches credentials on the request runtime, because the caller's runtime may lack an I/O driver, as
+    /// that of checkpoints does.
     async fn find(&self) -> io::Result<ExpiringCredential> {
         let (origin, client) = (self.origin.clone(), self.client.clone());
         spawn(async move { origin.find(&client).await })?.await.map_err(io::Error::other)?
     }
 
-    /// What to sign with. `refused`: whether a server has refused these.
+    /// Returns the credentials to sign with. `refused` tests whether a server has rejected given credentials.
     pub(crate) async fn current(
         &self,
         refused: &(dyn Fn(&AwsCredential) -> bool + Sync),
@@ -288,7 +289,7 @@ impl TemporaryCredentials {
         }
         let _renews = match self.renews.try_lock() {
             Ok(renews) => renews,
-            // Somebody does it, and these hold a while longer.
+            // Another task is renewing the credentials. Use the cached ones if they remain valid long enough.
             Err(_) => match known(TimeDelta::seconds(30)) {
                 Some(credential) => return Ok(credential),
                 None => self.renews.lock().await,
@@ -301,7 +302,8 @@ impl TemporaryCredentials {
             (Ok((credential, ends)), _) => {
                 CachedCredential { credential: Arc::new(credential), ends, asked: Instant::now() }
             }
-            // A file may just be written, and a server be away: the last ones count as long as they are taken.
+            // The file may be mid-write or the server down, so use the cached credentials while they are
+            // accepted.
             (Err(error), Some(last)) => {
                 tracing::warn!("the credentials for S3 cannot be renewed: {error}");
                 CachedCredential { asked: Instant::now(), ..last }
@@ -336,7 +338,7 @@ mod tests {
     }
 
     fn current(credentials: &TemporaryCredentials, refused: bool) -> io::Result<String> {
-        // Without sockets.
+        // A runtime without an I/O driver.
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
         runtime
             .block_on(credentials.current(&|_| refused))
@@ -344,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_asks_only_where_its_variables_say() {
+    fn container_credentials_are_fetched_only_from_the_configured_endpoint() {
         let of = |set: &[(&str, &str)]| {
             let found = Origin::of_container(&variables(set), "http://127.0.0.1:1");
             found.map(|found| match found {
@@ -365,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_of_a_pod_are_kept_until_they_end_or_are_refused() {
+    fn pod_credentials_are_cached_until_they_expire_or_are_rejected() {
         let home = tempfile::tempdir().expect("a directory");
         let token = home.path().join("token");
         std::fs::write(&token, "first\n").expect("written");
@@ -389,12 +391,12 @@ mod tests {
         let requests = answering.join().expect("it has ended");
         assert!(requests[0].contains("authorization: first\r\n"), "{}", requests[0]);
         assert!(requests[1].contains("authorization: second\r\n"), "{}", requests[1]);
-        // Nobody answers any more: the last ones count as long as they are taken.
+        // The endpoint is down, so the cached credentials stay in use.
         assert!(current(&credentials, true).expect("credentials").ends_with(" two"));
     }
 
     #[test]
-    fn a_web_identity_is_changed_for_credentials() {
+    fn web_identity_token_is_exchanged_for_credentials() {
         let home = tempfile::tempdir().expect("a directory");
         let token = home.path().join("token");
         std::fs::write(&token, "a.b+c").expect("written");
