@@ -77,7 +77,7 @@ pub(crate) fn run(args: &KeeperBenchArgs) -> Result<(), Failure> {
             format!("'{program}' keeper --data-dir {{data}} --client-port {{port}} --set maxClientCnxns=0")
         }
     };
-    // Servers are told where their data is from wherever they run.
+    // The servers may run in another working directory.
     let data = std::path::absolute(&args.data).map_err(Failure::job)?;
     let numbers = |numbers: &[u16]| numbers.iter().copied().map(usize::from).collect();
     let options = Options {

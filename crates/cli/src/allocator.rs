@@ -20,9 +20,9 @@ unsafe extern "C" {
     safe fn mi_option_set(option: c_int, value: c_long);
 }
 
-/// Has freed memory go back to the system soon, once state is short of it.
+/// Shortens the purge delay once state memory becomes scarce.
 pub(crate) fn follow_state() {
-    // MIMALLOC_PURGE_DELAY may ask for less, or with -1 for never.
+    // MIMALLOC_PURGE_DELAY may set a shorter delay, or -1 to disable purging.
     when_scarce(|| mi_option_set(PURGE_DELAY, mi_option_get(PURGE_DELAY).min(LOW_MEMORY_PURGE_DELAY_MS)));
 }
 
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_option_has_this_number_in_the_mimalloc_that_is_linked() {
+    fn purge_delay_option_number_matches_the_linked_mimalloc() {
         assert_eq!(mi_option_get(PURGE_DELAY), 1000, "no other option has this default");
     }
 }

@@ -101,7 +101,8 @@ enum Command<X: Subcommand> {
     Keeper(keeper::KeeperArgs),
 }
 
-/// Each connection and each file of state needs a descriptor, and many systems begin with 1,024 for the sake of programs that use `select`.
+/// Raises the open file limit. Each connection and state file needs a descriptor, and many systems default to
+/// 1,024 for programs that use `select`.
 #[cfg(unix)]
 fn allow_many_files() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -185,13 +186,13 @@ pub fn main<X: ExtraCommands>() -> ExitCode {
     }
 }
 
-/// Logs to standard error: of a server what happens and when, else only what goes wrong.
+/// Logs to standard error: timestamped events for a server, and only problems for other commands.
 fn start_logging(server: bool) {
     if server {
         return streamkeeper_node::logging::start();
     }
     let filter = tracing_subscriber::EnvFilter::try_from_env("STREAMKEEPER_LOG")
-        // What a task fails with is said by who starts it again, or by the command in the end.
+        // A task failure is reported on restart, or when the command exits.
         .unwrap_or_else(|_| {
             tracing_subscriber::EnvFilter::new("warn,streamkeeper_dataflow::executor::deploy=error")
         });
@@ -203,13 +204,13 @@ fn start_logging(server: bool) {
             .with_writer(JsonLogWriter(tracing::Level::INFO))
             .init();
     }
-    // Colours are for eyes; see no-color.org.
+    // Use colors only on a terminal; see no-color.org.
     let coloured =
         std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|no| no.is_empty());
     log.with_ansi(coloured).with_writer(|| screen::StderrWriter).init();
 }
 
-/// Rust's default panic message says where in our code; a user is told that it is ours to mend.
+/// Installs a panic hook that adds to Rust's default message that this is a Streamkeeper bug.
 fn explain_panics() {
     let default = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {

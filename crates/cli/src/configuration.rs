@@ -6,7 +6,7 @@ use streamkeeper_sql::config::{self, Config};
 
 use crate::Failure;
 
-/// The file's keys, then those that `--set` gives, as KEY=VALUE.
+/// Loads the configuration file, then applies the KEY=VALUE pairs of `--set`.
 pub(crate) fn load_configuration(pairs: &[String]) -> Result<Config, Failure> {
     load_configuration_into(config::new(), pairs)
 }
@@ -30,7 +30,7 @@ pub fn load_configuration_into(mut config: Config, pairs: &[String]) -> Result<C
 
 pub(crate) fn set(config: &mut Config, key: &str, value: &str) -> Result<(), Failure> {
     let warning = config.set(key, value).map_err(Failure::usage)?;
-    // What is for a cluster's processes is for them alone, and a file may be for all.
+    // Do not warn about cluster process keys, because clients and servers may share a file.
     if let Some(warning) = warning.filter(|_| !is_of_processes(key)) {
         tracing::warn!("{warning}");
     }

@@ -12,7 +12,7 @@ use crate::output::screen::visible;
 /// A command's error message and exit code.
 #[derive(Debug)]
 pub struct Failure {
-    /// For standard error.
+    /// The message to print on standard error.
     pub message: String,
     /// Exit code.
     pub code: u8,
@@ -44,7 +44,7 @@ impl Failure {
         Self::new(format!("error: {message}"), 1)
     }
 
-    /// Documents of the configuration cannot be had.
+    /// Converts an error from loading configuration documents.
     pub fn live_config(error: live_config::Error) -> Self {
         match error {
             live_config::Error::NoZooKeeper | live_config::Error::Login(_) => Self::usage(error),

@@ -43,8 +43,8 @@ pub struct RestClient {
 }
 
 impl RestClient {
-    /// For requests that take no longer than `time`, and answers of at most `max_bytes`. `address`: one that is to be asked, which may begin
-    /// with `https://`.
+    /// Creates a client with the request timeout `time` and the response limit `max_bytes`. `address` is a
+    /// target address, which may start with `https://`.
     pub fn new(
         config: &Config,
         time: Duration,
@@ -73,7 +73,7 @@ impl RestClient {
         Ok(Self { client: Client::new(settings, max_bytes), headers, scheme })
     }
 
-    /// What the JobManager at an address answers, or whom it names.
+    /// Sends a request to the JobManager at an address, following redirects.
     pub fn ask(
         &self,
         address: &str,
@@ -96,13 +96,13 @@ impl RestClient {
                 Some(there) => url = there,
                 None => return Ok(answer),
             }
-            // It is for the one that was named.
+            // Credentials are only for the original server.
             headers.remove(AUTHORIZATION);
         }
         Err(RequestError::wrong(format!("too many redirects for {path}")))
     }
 
-    /// Where this path is at a JobManager.
+    /// The URL of a path on a JobManager.
     pub fn url(&self, address: &str, path: &str) -> String {
         match address.contains("://") {
             true => format!("{}{path}", address.trim_end_matches('/')),
@@ -111,7 +111,7 @@ impl RestClient {
     }
 }
 
-/// Where an answer sends a request.
+/// The redirect target to follow, if any.
 fn there(url: &str, method: &Method, answer: &BufferedResponse) -> Option<String> {
     match answer.status.as_u16() {
         307 | 308 => {}
@@ -125,7 +125,7 @@ fn there(url: &str, method: &Method, answer: &BufferedResponse) -> Option<String
     }
 }
 
-/// What goes with each request.
+/// The headers that are sent with each request.
 fn headers(cluster: &ClusterConfig) -> Result<HeaderMap, Failure> {
     let of_flink = std::env::var(HEADERS_ENV).unwrap_or_default();
     let mut headers = parse_headers(&of_flink).map_err(Failure::usage)?;
@@ -158,7 +158,7 @@ fn headers(cluster: &ClusterConfig) -> Result<HeaderMap, Failure> {
 fn parse_headers(text: &str) -> Result<Vec<(HeaderName, HeaderValue)>, String> {
     let lines = text.split(['\n', '\r']).enumerate().filter(|(_, line)| !line.trim().is_empty());
     let header = |(at, line): (usize, &str)| {
-        // What stands there may be a secret.
+        // Do not quote the line, because it may contain a secret.
         let wrong = || format!("${HEADERS_ENV}: line {} is not a valid header: expected name:value", at + 1);
         let (name, value) = line.split_once(':').ok_or_else(wrong)?;
         let name = name.trim().parse::<HeaderName>().map_err(|_| wrong())?;
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_may_say_that_it_has_tls() {
+    fn https_address_enables_tls() {
         let config = Config::with_keys(streamkeeper_cluster::config::KEYS);
         let rest = RestClient::new(&config, Duration::from_secs(1), 1, None);
         let rest = rest.map_err(|failure| failure.message).expect("a way");
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_may_send_a_request_to_another_place() {
+    fn redirect_targets_are_resolved() {
         let sent = |method: Method, status: u16, location: &str| {
             let headers = [(LOCATION, location.parse().expect("a header"))].into_iter().collect();
             let status = status.try_into().expect("a status");
@@ -202,7 +202,7 @@ mod tests {
         assert_eq!(sent(Method::GET, 307, "https://d:2/b").as_deref(), Some("https://d:2/b"));
         assert_eq!(sent(Method::POST, 308, "/x/y").as_deref(), Some("http://a:1/x/y"));
         assert_eq!(sent(Method::GET, 301, "/").as_deref(), Some("http://a:1/"));
-        // A browser would send a GET instead, and nothing would be done.
+        // A browser would follow a 302 with a GET, which would not perform the operation.
         assert_eq!((sent(Method::POST, 302, "/x"), sent(Method::GET, 200, "/x")), (None, None));
     }
 }

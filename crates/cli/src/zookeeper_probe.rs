@@ -16,12 +16,12 @@ pub const SAMPLES: usize = 20;
 /// The data that [`write_latencies`] writes.
 const PAYLOAD: [u8; 16] = [b'x'; 16];
 
-/// A session at one of the servers, which is not kept longer than this needs.
+/// Opens a short-lived session on one of the servers.
 pub fn connect(servers: &str, session_timeout: Duration) -> Result<Client, Error> {
     connect_by(servers, session_timeout, &Security::default())
 }
 
-/// The same with TLS and a login.
+/// Like [`connect`], with TLS and authentication.
 pub fn connect_by(servers: &str, session_timeout: Duration, security: &Security) -> Result<Client, Error> {
     let options = Options {
         timeout: session_timeout,
@@ -38,7 +38,8 @@ pub fn four_letter_word(server: &str, word: &str, tls: Option<&Tls>) -> io::Resu
     streamkeeper_zookeeper::four_letter_word_by(server, word, REQUEST_TIMEOUT, tls)
 }
 
-/// Milliseconds that [`SAMPLES`] writes took, one after the other, in order of size: `setData` of an ephemeral znode below `parent`.
+/// The sorted latencies, in milliseconds, of [`SAMPLES`] sequential `setData` calls on an ephemeral znode
+/// under `parent`.
 pub fn write_latencies(client: &mut Client, parent: &str) -> Result<Vec<f64>, Error> {
     let path = scratch(client, parent)?;
     let measured = sorted(|| client.set_data(&path, Some(&PAYLOAD), -1).map(drop));
@@ -46,12 +47,12 @@ pub fn write_latencies(client: &mut Client, parent: &str) -> Result<Vec<f64>, Er
     measured
 }
 
-/// Milliseconds that as many reads took, which the server answers from memory: the round trip.
+/// Sorted read latencies in milliseconds. Reads are served from memory, so this measures the round trip.
 pub fn read_latencies(client: &mut Client, path: &str) -> Result<Vec<f64>, Error> {
     sorted(|| client.exists(path, false).map(drop))
 }
 
-/// An ephemeral znode with a number at the end of its name; its path.
+/// Creates an ephemeral sequential znode and returns its path.
 pub fn scratch(client: &mut Client, parent: &str) -> Result<String, Error> {
     let parent = if parent == "/" { "" } else { parent };
     let path = format!("{parent}/streamkeeper-probe-");
@@ -69,7 +70,7 @@ fn sorted(mut once: impl FnMut() -> Result<(), Error>) -> Result<Vec<f64>, Error
     Ok(taken)
 }
 
-/// The middle of sorted values; 0 without any.
+/// The median of sorted values, or 0 if there are none.
 pub fn median(sorted: &[f64]) -> f64 {
     match (sorted.len() / 2, sorted.len() % 2) {
         (0, 0) => 0.0,
@@ -78,8 +79,8 @@ pub fn median(sorted: &[f64]) -> f64 {
     }
 }
 
-/// What a server makes of the session timeout that it is asked for: at least 2 ticks and at most 20, unless `minSessionTimeout` and
-/// `maxSessionTimeout` say otherwise.
+/// The session timeout that a server grants: between 2 and 20 ticks, unless `minSessionTimeout` and
+/// `maxSessionTimeout` override that.
 pub fn negotiated(asked: Duration, tick: Duration) -> Duration {
     asked.clamp(tick * 2, tick * 20)
 }
@@ -101,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_is_measured_and_left_as_it_was() {
+    fn probing_a_server_leaves_it_unchanged() {
         use streamkeeper_keeper::server::{Keeper, ServerOptions};
         let keeper = Keeper::start(ServerOptions::default()).expect("a keeper");
         let server = keeper.client_address().expect("an address").to_string();

@@ -17,10 +17,11 @@ const USAGE: &str = "[jobmanager | taskmanager | standalone [--data-dir DIR] [--
 
 /// Creates an execution environment from a program's command-line arguments.
 pub trait FromArgs: Sized {
-    /// An environment configured by `streamkeeper.yaml` (or the file that `$STREAMKEEPER_CONF` names), then by the program's
-    /// arguments: `--parallelism N`, `--set KEY=VALUE`, `--from-checkpoint PATH`, `--allow-non-restored-state`. If the first one is
-    /// `jobmanager`, `taskmanager` or `standalone`, `execute` makes the program that process of a cluster, until the job has ended or the process
-    /// is told to stop. Others are the program's own: see [`FromArgs::from_args_and_rest`].
+    /// Creates an environment configured by `streamkeeper.yaml` (or the file that `$STREAMKEEPER_CONF`
+    /// names), then by the program's arguments: `--parallelism N`, `--set KEY=VALUE`, `--from-checkpoint
+    /// PATH`, `--allow-non-restored-state`. If the first argument is `jobmanager`, `taskmanager` or
+    /// `standalone`, `execute` runs the program in that cluster role until the job ends or the process is
+    /// stopped. To accept other arguments, use [`FromArgs::from_args_and_rest`].
     ///
     /// # Errors
     /// When the file cannot be read, an argument is unknown, or a value is not valid for its key.
@@ -35,7 +36,7 @@ pub trait FromArgs: Sized {
         }
     }
 
-    /// As [`FromArgs::from_args`], with the arguments that it does not know.
+    /// Like [`FromArgs::from_args`], but also returns the unrecognized arguments.
     ///
     /// # Errors
     /// When the file cannot be read, or a value is not valid for its key.
@@ -61,7 +62,7 @@ impl FromArgs for StreamExecutionEnvironment {
     }
 }
 
-/// A configuration that knows all keys: one file may be for the processes of a cluster, for SQL and for this program.
+/// A configuration that accepts all keys, because cluster processes, SQL and this program may share one file.
 fn known_keys() -> Config {
     #[cfg(feature = "sql")]
     let config = streamkeeper_sql::config::new();

@@ -8,19 +8,19 @@ use streamkeeper_cluster::config::HOSTS_SECRET;
 use streamkeeper_dataflow::config::{ZOOKEEPER_ACL, ZOOKEEPER_DIGEST};
 use streamkeeper_files::private::is_open_to_others;
 
-/// Says it all in the log, and gives it as lines.
+/// Logs the warnings and returns them, one per line.
 pub(crate) fn tell(warnings: impl IntoIterator<Item = Option<String>>) -> Option<String> {
     let warnings: Vec<String> = warnings.into_iter().flatten().collect();
     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     (!warnings.is_empty()).then(|| warnings.join("\n"))
 }
 
-/// Whether nobody else reaches a host by this name.
+/// Whether the host name resolves only to loopback addresses.
 pub(crate) fn is_for_itself(host: &str) -> bool {
     (host, 0).to_socket_addrs().is_ok_and(|mut addresses| addresses.all(|address| address.ip().is_loopback()))
 }
 
-/// Of the REST API.
+/// The warning for a REST API that is exposed without TLS or authentication.
 pub(crate) fn rest(address: SocketAddr, has_tls: bool, has_login: bool) -> Option<String> {
     if address.ip().is_loopback() || has_tls && has_login {
         return None;
@@ -38,7 +38,7 @@ pub(crate) fn rest(address: SocketAddr, has_tls: bool, has_login: bool) -> Optio
     })
 }
 
-/// Of a port between processes.
+/// The warning for an internal port that is exposed without TLS.
 pub(crate) fn between_processes(port: InternalPort, host: &str, has_tls: bool) -> Option<String> {
     if has_tls || is_for_itself(host) {
         return None;
@@ -57,7 +57,7 @@ pub(crate) fn between_processes(port: InternalPort, host: &str, has_tls: bool) -
     ))
 }
 
-/// Of a ZooKeeper that others run, beside users who have to log in.
+/// The warning for open znodes in an external ZooKeeper, when users must otherwise authenticate.
 pub(crate) fn znodes(quorum: &str, is_open: bool) -> Option<String> {
     is_open.then(|| {
         format!(
@@ -77,13 +77,14 @@ pub(crate) enum InternalPort {
     Exchange,
 }
 
-/// Of directories with a process's data. Those that it makes itself are closed; one that was there keeps its permissions.
+/// The warning for data directories that other users can access. The process creates private directories, but
+/// an existing one keeps its permissions.
 pub(crate) fn directories(all: &[&Path]) -> Option<String> {
     let open = all.iter().filter(|path| is_open_to_others(path));
-    // The command that is told does for any directory that one is in.
+    // Use absolute paths, so that the suggested command works from any directory.
     let mut open: Vec<PathBuf> = open.filter_map(|path| path.canonicalize().ok()).collect();
     open.sort_unstable();
-    // What is in one of them is meant as well.
+    // A directory covers its subdirectories.
     open.dedup_by(|inner, outer| inner.starts_with(outer));
     let names: Vec<String> = open.iter().map(|path| path.display().to_string()).collect();
     (!names.is_empty()).then(|| {
@@ -95,7 +96,7 @@ pub(crate) fn directories(all: &[&Path]) -> Option<String> {
     })
 }
 
-/// Of the keepers of several hosts. `host`: where this one listens.
+/// The warning for a keeper ensemble without a shared secret. `host` is this keeper's bind address.
 pub(crate) fn keepers(host: &str, has_secret: bool) -> Option<String> {
     (!has_secret && !is_for_itself(host)).then(|| {
         format!(
@@ -111,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_strangers_can_reach_is_warned_of() {
+    fn only_externally_reachable_ports_cause_warnings() {
         let told = |address: &str, has_tls, has_login| {
             rest(address.parse().expect("an address"), has_tls, has_login)
         };

@@ -27,11 +27,11 @@ const JOIN_RETRY_DELAY: Duration = Duration::from_secs(2);
 pub(crate) struct HostKeeper {
     pub(crate) keeper: Keeper,
     pub(crate) joins: Arc<()>,
-    /// Who may do everything there.
+    /// The keeper's superuser credentials.
     pub(crate) administrator: String,
 }
 
-/// A login that only this process knows and only its own keeper believes, and the keeper's key that says so.
+/// Generates superuser credentials for this process, and the setting that makes its own keeper accept them.
 pub(crate) fn administrator() -> Result<(String, (String, String)), Error> {
     let login = format!("super:{}", secret()?);
     let digest = DigestAlgorithm::Sha1.digest_of(login.as_bytes());
@@ -40,20 +40,20 @@ pub(crate) fn administrator() -> Result<(String, (String, String)), Error> {
 
 /// The shared secret and TLS settings with which the hosts' keepers authenticate each other.
 pub(crate) struct EnsembleCredentials {
-    /// What all hosts have, and strangers do not.
+    /// The secret that all hosts share.
     pub(crate) secret: Plain,
-    /// Keys and certificates between processes.
+    /// The TLS settings for internal connections.
     pub(crate) tls: Option<TlsSettings>,
 }
 
 impl EnsembleCredentials {
-    /// Lets only those in who have the secret, over TLS if there are certificates.
+    /// Makes the ensemble authenticate peers by the secret, over TLS if certificates are configured.
     fn stand(self, ensemble: &mut Ensemble) {
         let (user, password) =
             ("streamkeeper".to_owned(), Secret(self.secret.derived("keepers").expose().to_owned()));
         let users = [(user.clone(), password.clone())].into();
         ensemble.sasl = Some(QuorumSasl { users, required: true, login: Some((user, password)) });
-        // A new host's name is in no certificate that the others know by name; that it has the secret counts.
+        // The members do not know a new host's name, so the secret authenticates it instead.
         let of = |settings| QuorumTls {
             settings,
             dials: true,
@@ -76,13 +76,13 @@ pub(crate) fn start(
     number(directory, id)?;
     let path = directory.join("zoo.cfg");
     write_members(&path, &servers)?;
-    // By that it may change who belongs to the ensemble.
+    // Reconfiguring the ensemble requires superuser credentials.
     let (login, digest) = administrator()?;
     let mut pairs = settings;
     pairs.push(digest);
     for (key, value) in [
         ("reconfigEnabled", "true"),
-        // A host that is cut off is missed after some seconds: it does not say goodbye.
+        // A partitioned host closes no connections, so a timeout must detect it within seconds.
         ("tickTime", "1000"),
         ("initLimit", "30"),
         ("syncLimit", "4"),
@@ -112,7 +112,7 @@ pub(crate) fn start(
     Ok(HostKeeper { keeper, joins, administrator: login })
 }
 
-/// Writes the number by which the keeper knows itself. One that has another number belongs to other hosts.
+/// Writes the keeper's server id to `myid`. A directory with a different id belongs to another host list.
 fn number(directory: &Path, id: usize) -> Result<(), Error> {
     let path = directory.join("myid");
     let failed = |error| Error::Failed(format!("{}: {error}", path.display()));
@@ -131,7 +131,7 @@ fn number(directory: &Path, id: usize) -> Result<(), Error> {
     }
 }
 
-/// Writes the members that the command line names, unless the ensemble has written down its own.
+/// Writes the members from the command line, unless the ensemble has persisted its own membership.
 fn write_members(path: &Path, servers: &[(String, String)]) -> Result<(), Error> {
     const DYNAMIC_CONFIG_PREFIX: &str = "dynamicConfigFile=";
     let text = std::fs::read_to_string(path).unwrap_or_default();
@@ -151,7 +151,7 @@ fn write_members(path: &Path, servers: &[(String, String)]) -> Result<(), Error>
         .map_err(|error| Error::Failed(format!("{}: {error}", path.display())))
 }
 
-/// Asks until this host is a member.
+/// Retries joining the ensemble until this host is a member.
 fn join(alive: &Weak<()>, keeper: &str, login: &str, name: &str, own: &str) {
     while alive.upgrade().is_some() {
         match is_member(keeper, login, name, own) {
@@ -164,7 +164,7 @@ fn join(alive: &Weak<()>, keeper: &str, login: &str, name: &str, own: &str) {
     }
 }
 
-/// Whether this host is a member of the ensemble; if not, it asks to be one.
+/// Returns whether this host is an ensemble member, and requests to join if it is not.
 fn is_member(keeper: &str, login: &str, name: &str, own: &str) -> Result<bool, ClientError> {
     let mut client = Client::connect_with(keeper, Options { keep_alive: false, ..Options::default() })?;
     let (members, _) = client.get_data("/zookeeper/config", false)?;
@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_keeper_keeps_its_number_and_the_members_that_it_has_written_down() {
+    fn keeper_retains_its_id_and_persisted_membership() {
         let dir = tempfile::tempdir().unwrap();
         number(dir.path(), 2).unwrap();
         number(dir.path(), 2).unwrap();

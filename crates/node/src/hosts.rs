@@ -18,15 +18,16 @@ const ELECTION_PORT: u16 = 3888;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hosts {
     names: Vec<String>,
-    /// This host's place among them.
+    /// This host's index in the list.
     own: usize,
 }
 
 impl Hosts {
-    /// The hosts by the names under which they reach each other. `own`: which of them this one is, where that cannot be told.
+    /// Builds the list from the names by which the hosts reach each other. `own` identifies this host when it
+    /// cannot be detected.
     ///
     /// # Errors
-    /// A name that is there twice, or that has no address; or not exactly one of them is this host's.
+    /// When a name is duplicated or does not resolve, or when not exactly one name refers to this host.
     pub fn new(names: &[String], own: Option<&str>) -> Result<Self, Error> {
         let names: Vec<String> =
             names.iter().map(|name| name.trim().to_owned()).filter(|name| !name.is_empty()).collect();
@@ -47,7 +48,7 @@ impl Hosts {
         }
         let mut local = Vec::new();
         for (at, name) in names.iter().enumerate() {
-            // Another host's name may be unknown here for now; this one's must be known.
+            // Other hosts' names may not resolve yet, but this host's name must.
             if addresses(name).is_ok_and(|addresses| addresses.into_iter().any(is_local)) {
                 local.push(at);
             }
@@ -71,17 +72,17 @@ impl Hosts {
         &self.names[self.own]
     }
 
-    /// Where this host's keeper is found.
+    /// The client address of this host's keeper.
     pub(crate) fn keeper(&self, port: u16) -> String {
         format!("{}:{port}", bracketed(self.own()))
     }
 
-    /// Where clients find the ensemble.
+    /// The ensemble's connect string.
     pub fn quorum(&self, port: u16) -> String {
         self.names.iter().map(|name| format!("{}:{port}", bracketed(name))).collect::<Vec<_>>().join(",")
     }
 
-    /// What this host's keeper has to know, as in `zoo.cfg`; and its number.
+    /// The `zoo.cfg` entries and the server id of this host's keeper.
     pub fn ensemble(&self) -> (Vec<(String, String)>, usize) {
         let server = |(at, name): (usize, &String)| {
             let address = format!("{}:{QUORUM_PORT}:{ELECTION_PORT}", bracketed(name));
@@ -90,15 +91,15 @@ impl Hosts {
         (self.names.iter().enumerate().map(server).collect(), self.own + 1)
     }
 
-    /// Where this host listens: on all of its addresses, unless the name that it has is for itself alone.
+    /// The bind address: all interfaces, unless this host's name is a loopback address.
     pub fn bind(&self) -> String {
         if is_for_itself(self.own()) { self.own().to_owned() } else { "0.0.0.0".to_owned() }
     }
 
-    /// Lets the processes of this host be reached by the others, unless the configuration says how.
+    /// Sets the bind and advertised addresses for other hosts to use, unless they are already configured.
     ///
     /// # Errors
-    /// A value that a key does not take.
+    /// When a value is invalid for its key.
     pub fn configure(&self, config: &mut Config) -> Result<(), Error> {
         let (own, bind) = (self.own().to_owned(), self.bind());
         for (key, value) in [
@@ -121,7 +122,7 @@ fn addresses(host: &str) -> std::io::Result<Vec<IpAddr>> {
     Ok((host, 0).to_socket_addrs()?.map(|address| address.ip()).collect())
 }
 
-/// Only a machine's own addresses can be bound to.
+/// Whether the address belongs to this machine, tested by binding to it.
 fn is_local(address: IpAddr) -> bool {
     UdpSocket::bind((address, 0)).is_ok()
 }
@@ -140,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_finds_itself_and_its_number() {
+    fn host_detects_its_own_name_and_server_id() {
         // The first and the last are reserved for documentation: no machine has them.
         let hosts = hosts("203.0.113.1,127.0.0.1,2001:db8::1", None).unwrap();
         assert_eq!(hosts.own(), "127.0.0.1");
@@ -158,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn who_cannot_find_itself_says_why() {
+    fn failure_to_identify_own_host_is_explained() {
         for (names, own, wanted) in [
             ("127.0.0.1,127.0.0.2", None, "127.0.0.1 and 127.0.0.2 both refer to this host"),
             ("203.0.113.1,203.0.113.2", None, "this host is not in the list"),

@@ -22,7 +22,8 @@ const EXIT_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// The signal that was received, or 0 if none.
 static INTERRUPTED: AtomicI32 = AtomicI32::new(0);
 
-/// Has signals cancel the jobs of this process from its first job on. A handler that the program has set itself stays.
+/// Makes termination signals cancel this process's jobs, once the first job starts. The program's own signal
+/// handlers are preserved.
 pub fn cancel_jobs_on_signal() {
     before_jobs(|| {
         if let Err(error) = signals::on_end_if_unseen(on_signal) {
@@ -34,7 +35,7 @@ pub fn cancel_jobs_on_signal() {
     });
 }
 
-/// Ends the process by the signal that has interrupted it, if one has: for a program that has said all that it had to say.
+/// Terminates the process with the signal that interrupted it, if any. Call this after the final output.
 pub fn end_if_interrupted() {
     match INTERRUPTED.load(Ordering::Relaxed) {
         0 => {}
@@ -42,13 +43,14 @@ pub fn end_if_interrupted() {
     }
 }
 
-/// Ends this process as Ctrl-C does when its standard input is closed. Whoever started it holds that open, and lets go of it also when he is killed.
+/// Interrupts this process, like Ctrl-C, when standard input closes. The parent holds the pipe open, so it
+/// also closes if the parent is killed.
 ///
 /// # Errors
-/// When there is no thread to wait for that.
+/// When the watcher thread cannot be spawned.
 pub fn when_stdin_closes() -> std::io::Result<()> {
     let wait = || {
-        // An error ends it as well: then nobody is at the other end.
+        // Treat a read error like EOF: the parent is gone.
         let ended = std::io::copy(&mut std::io::stdin().lock(), &mut std::io::sink());
         tracing::debug!(?ended, "standard input is closed");
         if rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::INT).is_err() {
@@ -59,7 +61,7 @@ pub fn when_stdin_closes() -> std::io::Result<()> {
 }
 
 fn end(signal: i32) {
-    // It does not return, unless the system refuses.
+    // This returns only on failure.
     let refused = emulate_default_handler(signal);
     tracing::debug!(?refused, "the signal did not terminate the process");
     std::process::exit(128 + signal);

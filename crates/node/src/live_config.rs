@@ -40,21 +40,21 @@ pub enum Error {
          streamkeeper.yaml or with --set"
     )]
     NoZooKeeper,
-    /// How to log in to ZooKeeper is not known.
+    /// The ZooKeeper credentials could not be determined.
     #[error("{0}")]
     Login(String),
-    /// They cannot be read, or a name is none of a document.
+    /// The documents cannot be read, or a document name is invalid.
     #[error(transparent)]
     Coordination(#[from] streamkeeper_coordination::Error),
-    /// They do not fit into a checkpoint.
+    /// The documents are too large for a checkpoint.
     #[error("{0}")]
     TooLarge(String),
-    /// The system has no thread for it.
+    /// The forwarding thread could not be spawned.
     #[error("cannot start a thread to watch the configuration: {0}")]
     Thread(#[source] std::io::Error),
 }
 
-/// A job that needs documents can be planned once ZooKeeper answers.
+/// A ZooKeeper outage is a transient planning error.
 impl From<Error> for PlanError {
     fn from(error: Error) -> Self {
         let may_pass = match &error {
@@ -88,10 +88,10 @@ impl ConfigSource for ZooKeeperConfig {
 /// How long to wait for the ZooKeeper session to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The documents of the cluster that the configuration names.
+/// Connects to the document store of the configured cluster.
 ///
 /// # Errors
-/// When it names no ZooKeeper, or that does not answer.
+/// When ZooKeeper is not configured or does not respond.
 pub fn connect(config: &Config) -> Result<ConfigStore, Error> {
     let quorum = config.get(ZOOKEEPER_QUORUM).ok_or(Error::NoZooKeeper)?;
     let options =
@@ -114,7 +114,7 @@ impl LiveConfig {
     /// Reads the documents that the job addresses by `documents`.
     ///
     /// # Errors
-    /// When ZooKeeper does not answer, or a name is none of a document.
+    /// When ZooKeeper does not respond, or a document name is invalid.
     pub fn open(config: &Config, job: &str, documents: &BTreeSet<String>) -> Result<Self, Error> {
         let named = |name: &String| Ok((name.clone(), Scope::of_job(job, name)?));
         let names: BTreeMap<String, Scope> = documents.iter().map(named).collect::<Result<_, Error>>()?;
@@ -127,28 +127,28 @@ impl LiveConfig {
         Ok(Self { zookeeper, watcher, names })
     }
 
-    /// What is in force now.
+    /// Returns a snapshot of the current documents.
     ///
     /// # Errors
-    /// When it does not fit into a checkpoint.
+    /// When the snapshot is too large for a checkpoint.
     pub fn snapshot(&self) -> Result<Arc<ConfigSnapshot>, Error> {
         let snapshot = snapshot(&self.watcher, &self.names);
         snapshot.check_size().map_err(Error::TooLarge)?;
         Ok(Arc::new(snapshot))
     }
 
-    /// Passes changes on, until the result is dropped.
+    /// Forwards changes to the job until the subscription is dropped.
     ///
     /// # Errors
-    /// When there is no thread for it.
+    /// When the forwarding thread cannot be spawned.
     pub fn follow(self, job: Reconfigurer) -> Result<ConfigSubscription, Error> {
         self.follow_and_tell(job, |_, _| ())
     }
 
-    /// As [`Self::follow`]; `tell` hears of each document what becomes of its new revision, or why it is ignored.
+    /// Like [`Self::follow`], and calls `tell` with the outcome of each new revision, or why it is ignored.
     ///
     /// # Errors
-    /// When there is no thread for it.
+    /// When the forwarding thread cannot be spawned.
     pub fn follow_and_tell(
         self,
         job: Reconfigurer,
@@ -191,7 +191,7 @@ impl LiveConfig {
                 }
             }
         };
-        // It ends when the handle is closed.
+        // The thread exits when the ZooKeeper handle is closed.
         std::thread::Builder::new().name("live-config".into()).spawn(follow).map_err(Error::Thread)?;
         Ok(ConfigSubscription(zookeeper))
     }
@@ -206,13 +206,13 @@ impl Drop for ConfigSubscription {
     }
 }
 
-/// Ends the session. A ZooKeeper that does not answer will end it by itself: nobody waits for it here.
+/// Closes the session with a bounded wait. An unresponsive ZooKeeper will expire the session instead.
 pub fn close(zookeeper: &ZooKeeper) {
     let (done, closed) = mpsc::channel();
     let zookeeper = zookeeper.clone();
     let close = move || {
         block_on(zookeeper.close());
-        // Whoever waited too long has gone.
+        // The receiver may have timed out.
         let _ = done.send(());
     };
     if std::thread::Builder::new().name("zookeeper-close".into()).spawn(close).is_ok() {

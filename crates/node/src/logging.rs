@@ -30,10 +30,11 @@ static FILE: Mutex<Option<RotatingFile>> = Mutex::new(None);
 
 static JSON: AtomicBool = AtomicBool::new(false);
 
-/// Begins to log what happens, at the level that `STREAMKEEPER_LOG` says, or `info`. What a program has set up itself stays.
+/// Starts logging at the level in `STREAMKEEPER_LOG` (default `info`), unless the program has installed its
+/// own subscriber.
 pub fn start() {
     let filter = EnvFilter::try_from_env("STREAMKEEPER_LOG").unwrap_or_else(|_| EnvFilter::new("info"));
-    // The program's own goes before.
+    // The program's own subscriber takes precedence.
     let _ = tracing_subscriber::registry().with(filter).with(LineFormatter).try_init();
 }
 
@@ -42,7 +43,7 @@ pub fn to_file(file: RotatingFile) {
     *FILE.lock().unwrap_or_else(PoisonError::into_inner) = Some(file);
 }
 
-/// Whether lines are JSON from now on.
+/// Switches JSON log lines on or off.
 pub fn set_json(json: bool) {
     JSON.store(json, Ordering::Relaxed);
 }
@@ -66,7 +67,7 @@ impl Fields {
         }
     }
 
-    /// The first of a name stays.
+    /// Adds a field, unless one with this name already exists.
     fn put(&mut self, name: &'static str, value: Value) {
         if !self.named.iter().any(|(known, _)| *known == name) {
             self.named.push((name, value));
@@ -130,7 +131,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LineFormatter {
             true => json(&time, meta.level().as_str(), meta.target(), fields),
             false => text(&time, meta.level().as_str(), meta.target(), &fields),
         };
-        // There is nowhere left to say it to.
+        // A failure to write the log cannot be reported anywhere.
         let _ = std::io::stderr().lock().write_all(line.as_bytes());
         if let Some(file) = FILE.lock().unwrap_or_else(PoisonError::into_inner).as_mut() {
             let _ = file.append(line.as_bytes());
@@ -166,7 +167,7 @@ fn json(time: &str, level: &str, target: &str, fields: Fields) -> String {
     if line.len() < MAX_LINE_BYTES {
         return line + "\n";
     }
-    // Cut, it would be no JSON: the message is, and the fields go.
+    // Truncated JSON would be invalid, so truncate the message and drop the fields.
     object.retain(|name, _| matches!(name.as_str(), "timestamp" | "level" | "target"));
     object.insert(
         "message".into(),
@@ -175,7 +176,7 @@ fn json(time: &str, level: &str, target: &str, fields: Fields) -> String {
     one_line(&Value::Object(object).to_string()).into_owned() + "\n"
 }
 
-/// The line with its end, and no longer than it may be.
+/// Truncates the line to the maximum length and appends a newline.
 fn ended(mut line: String) -> String {
     if line.len() >= MAX_LINE_BYTES {
         let end = (0..MAX_LINE_BYTES).rev().find(|end| line.is_char_boundary(*end)).unwrap_or(0);
@@ -202,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_of_text_has_its_fields_once() {
+    fn text_line_has_no_duplicate_fields() {
         let line = text("T", "WARN", "a::b", &fields());
         assert_eq!(
             line,
@@ -211,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_of_json_is_json_however_long_it_would_be() {
+    fn oversized_json_line_stays_valid_json() {
         let parse = |line: String| serde_json::from_str::<Value>(&line).expect("JSON");
         let line = parse(json("T", "WARN", "a::b", fields()));
         assert_eq!((&line["message"], &line["subtask"]), (&"it failed:\nthe disk is full".into(), &1.into()));

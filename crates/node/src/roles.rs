@@ -43,10 +43,10 @@ const LOG_DIRECTORY: &str = "streamkeeper-log";
 /// Why a process cannot be started.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Its configuration cannot be.
+    /// The configuration is invalid.
     #[error("{0}")]
     Configuration(String),
-    /// Something that it needs cannot be had.
+    /// A required resource is unavailable.
     #[error("{0}")]
     Failed(String),
 }
@@ -74,7 +74,7 @@ pub struct ClusterProcess {
     _logs: LogDestination,
 }
 
-/// Says once what is left of a JVM's configuration.
+/// Logs once which JVM settings are ignored.
 fn tell_ignored(config: &Config) {
     let ignored: Vec<&str> =
         config.entries().keys().map(String::as_str).filter(|key| is_of_jvm(key)).collect();
@@ -84,10 +84,10 @@ fn tell_ignored(config: &Config) {
 }
 
 impl ClusterProcess {
-    /// A JobManager with its REST API.
+    /// Starts a JobManager with its REST API.
     ///
     /// # Errors
-    /// When the configuration is not complete, or a port cannot be had.
+    /// When the configuration is incomplete, or a port cannot be bound.
     pub fn job_manager(config: &Config, planner: PlannerFactory<'_>) -> Result<Self, Error> {
         let logs = LogDestination::begin(config, "jobmanager", Path::new(LOG_DIRECTORY))?;
         tell_ignored(config);
@@ -106,7 +106,7 @@ impl ClusterProcess {
         })
     }
 
-    /// A TaskManager.
+    /// Starts a TaskManager.
     ///
     /// # Errors
     /// As [`Self::job_manager`].
@@ -131,7 +131,8 @@ impl ClusterProcess {
         })
     }
 
-    /// All of a cluster; with a keeper on this port, unless the configuration names a ZooKeeper. All data is in `directory`.
+    /// Starts a whole cluster in this process, with its data in `directory`. It includes a keeper on the
+    /// given port, unless an external ZooKeeper is configured.
     ///
     /// # Errors
     /// As [`Self::job_manager`].
@@ -144,8 +145,8 @@ impl ClusterProcess {
         Self::begin(config, directory, zookeeper_port, None, planner)
     }
 
-    /// The part of a cluster that runs on one of several hosts: the same as [`Self::standalone`], whose keeper is one of an ensemble.
-    /// Checkpoints are in the directory that the configuration names, which all hosts must have.
+    /// Starts one host of a multi-host cluster. Like [`Self::standalone`], but the keeper joins an ensemble.
+    /// All hosts must share the configured checkpoint directory.
     ///
     /// # Errors
     /// As [`Self::job_manager`].
@@ -193,12 +194,12 @@ impl ClusterProcess {
                     }
                     None => None,
                 };
-                // From now on no other process has the directory.
+                // Once the keeper runs, this process has exclusive use of the directory.
                 let keeper = start_keeper(&config, &directory, zookeeper_port, hosts, shared.clone())?;
                 secret_key::of_directory(&directory, shared.as_ref(), hosts.is_none())?;
                 let is_told = znode_acls::is_told(&config);
                 let logs_in = hosts.is_none() && znode_acls::log_in(&mut config, &directory)?;
-                // A cluster that has no login any more opens what it had closed by one.
+                // A cluster that no longer authenticates reopens the znodes that it had protected.
                 let is_owner = logs_in || shared.is_some() || !is_told;
                 let address = keeper
                     .keeper
@@ -221,7 +222,7 @@ impl ClusterProcess {
                 Some(keeper)
             }
         };
-        // Other hosts could not read checkpoints there.
+        // Other hosts could not read checkpoints in this host's data directory.
         let own_directory = hosts.is_none().then_some(&*directory);
         let (job_manager, rest) = start_job_manager(
             &config,
@@ -242,12 +243,12 @@ impl ClusterProcess {
         Ok(Self { config, announcement, job_manager, worker: Some(worker), keeper, _logs: logs })
     }
 
-    /// What it is and where, in a line.
+    /// A one-line description of the process's role and addresses.
     pub fn announcement(&self) -> &str {
         &self.announcement
     }
 
-    /// What it runs with: what it was given, and what it has found out, such as where its keeper is.
+    /// The effective configuration, including values found at startup such as the keeper's address.
     pub fn config(&self) -> &Config {
         &self.config
     }
@@ -258,12 +259,12 @@ impl ClusterProcess {
         self.job_manager.as_ref().map(|(_, rest)| rest.url())
     }
 
-    /// Of a JobManager: what clients do with it.
+    /// The client handle, if this process is a JobManager.
     pub fn handle(&self) -> Option<JobManagerHandle> {
         self.job_manager.as_ref().map(|(job_manager, _)| job_manager.handle())
     }
 
-    /// Of a JobManager: whom its REST API lets in.
+    /// The REST API's security context, if this process is a JobManager.
     pub fn security(&self) -> Option<&SecurityContext> {
         self.job_manager.as_ref().map(|(_, rest)| rest.security())
     }
@@ -271,13 +272,14 @@ impl ClusterProcess {
     /// Leaves the cluster. After SIGTERM, its TaskManager is drained first.
     ///
     /// # Errors
-    /// When the keeper cannot put away its data.
+    /// When the keeper cannot persist its data.
     pub fn stop(self) -> Result<(), Error> {
         let timeout = ClusterConfig::new(self.config).drain_timeout();
         if let Some(worker) = self.worker.as_ref().filter(|_| signals::should_drain() && !timeout.is_zero()) {
             worker.task_manager.drain(timeout, || !signals::should_drain());
         }
-        // The JobManager goes first: one that saw its own TaskManager leave would fail the jobs that have no restart strategy.
+        // Stop the JobManager first. If it saw its own TaskManager leave, it would fail the jobs that have no
+        // restart strategy.
         if let Some((job_manager, rest)) = self.job_manager {
             drop(rest);
             job_manager.stop();
@@ -306,7 +308,7 @@ fn start_keeper(
         ("admin.enableServer", "false".into()),
         // All processes of a cluster may be on this machine.
         ("maxClientCnxns", "0".into()),
-        // The process needs files for more than this port.
+        // Leave file descriptors for the rest of the process.
         ("maxCnxns", "4000".into()),
     ];
     let mut pairs = pairs.map(|(key, value)| (key.to_owned(), value)).to_vec();
@@ -361,7 +363,7 @@ fn start_job_manager(
     let internal = cluster.tls().map_err(Error::configuration)?;
     let rpc_host = config.get("jobmanager.bind-host").unwrap_or_default();
     let zookeeper = cluster.zookeeper().map_err(Error::configuration)?;
-    // Of a keeper of its own the cluster sees to it itself.
+    // With an embedded keeper, the cluster sets the ACLs itself.
     let is_open = keeper.is_none() && matches!(zookeeper.access, streamkeeper_zookeeper::Access::Open);
     let own = [
         exposure_warnings::rest(rest.address(), tls.is_some(), cluster.has_rest_login()),
@@ -414,7 +416,7 @@ fn start_job_manager(
         savepoints: config.job().savepoint_directory.or_else(|| Some(data?.join("savepoints"))),
         keeper_metrics: keeper.map(|keeper| {
             let core = keeper.core().clone();
-            // Of one that has stopped there is nothing to tell.
+            // A stopped keeper has no metrics.
             KeeperMetrics::new(move || core.ask(|core| prometheus(&metrics::of(core))).unwrap_or_default())
         }),
         ..RestOptions::default()
@@ -427,7 +429,7 @@ fn start_job_manager(
 struct LogDestination(Option<LogNameLease>);
 
 impl LogDestination {
-    /// Begins to log to a file, unless the configuration says that there is none. A directory that nobody has asked for may be refused.
+    /// Starts logging to a file, unless that is disabled. An unusable default directory is not an error.
     fn begin(config: &Config, kind: &str, default: &Path) -> Result<Self, Error> {
         let cluster = ClusterConfig::new(config.clone());
         logging::set_json(cluster.log_json());
@@ -443,7 +445,7 @@ impl LogDestination {
             logging::to_file(RotatingFile::open(&place.file("log"), max_bytes, kept)?);
             let printed = Mutex::new(JobOutputFiles::new(place.clone()));
             print::copy_to(move |job, lines| {
-                // What cannot be kept is on standard output.
+                // If the append fails, the lines still go to standard output.
                 let _ = out.lock().unwrap_or_else(PoisonError::into_inner).append(lines);
                 if !job.is_empty() {
                     let _ = printed.lock().unwrap_or_else(PoisonError::into_inner).append(job, lines);
@@ -464,7 +466,7 @@ impl LogDestination {
         }
     }
 
-    /// What is to be said of the process's directories: that of its logs, the one of checkpoints if it is here, and `data`.
+    /// The permissions warning for the log directory, a local checkpoint directory, and `data`.
     fn open_directories(&self, config: &Config, data: Option<&Path>) -> Option<String> {
         let logs = self.0.as_ref().map(|place| place.file("log"));
         let checkpoints = ClusterConfig::new(config.clone()).checkpoint_directory();
@@ -534,21 +536,21 @@ fn start_task_manager(
     Ok(Worker { task_manager, slots, exchange, _runtime: runtime })
 }
 
-/// Says something when the process is told to stop.
+/// Returns a channel that receives a message on each termination signal.
 ///
 /// # Errors
-/// When the system does not allow that.
+/// When the signal handler cannot be installed.
 pub fn on_signal() -> Result<mpsc::Receiver<()>, Error> {
     let (stop, stopped) = mpsc::channel();
     signals::on_end(move || {
-        // It is being stopped already.
+        // The send fails only if shutdown has already begun.
         let _ = stop.send(());
     })
     .map_err(|error| Error::failed(format!("cannot install signal handlers: {error}")))?;
     Ok(stopped)
 }
 
-/// Says a line on standard output. Whoever has closed that does not want to know.
+/// Prints a line, ignoring a closed standard output.
 pub fn say(line: &str) {
     let mut out = std::io::stdout();
     let _ = writeln!(out, "{line}");

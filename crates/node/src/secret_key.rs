@@ -21,8 +21,8 @@ pub const NO_SECRET_KEY: &str = "There is no key for passwords in SQL";
 /// The name of the key file in the data directory.
 const FILE: &str = "secret-key";
 
-/// The key of a process that has a directory of its own. `is_alone`: it is the whole cluster; otherwise other hosts take over what it has sealed,
-/// and without a common secret it seals nothing.
+/// Sets up the key of a process with its own data directory. Unless it is the whole cluster (`is_alone`),
+/// other hosts must be able to decrypt its data, so it encrypts nothing without a shared secret.
 pub(crate) fn of_directory(directory: &Path, shared: Option<&Plain>, is_alone: bool) -> Result<(), Error> {
     let path = directory.join(FILE);
     let wrong = |reason: &dyn std::fmt::Display| {
@@ -62,7 +62,7 @@ pub(crate) fn of_directory(directory: &Path, shared: Option<&Plain>, is_alone: b
     Key::give(keys, sharing).map_err(|error| wrong(&error))
 }
 
-/// The key of one of several processes, which must all have the same; or what is to be said if it has none.
+/// Sets up the key that all processes of the cluster must share. Returns a warning if there is none.
 pub(crate) fn of_process(config: &Config) -> Result<Option<String>, Error> {
     let wrong = |error: &dyn std::fmt::Display| Error::Configuration(error.to_string());
     if let Some(shared) = hosts_secret(config).map_err(|error| wrong(&error))? {
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_made_once_and_a_new_secret_comes_before_it() {
+    fn key_is_generated_once_and_new_secret_takes_precedence() {
         let directory = tempfile::tempdir().expect("a directory");
         let read = || std::fs::read_to_string(directory.path().join(FILE)).expect("there");
         of_directory(directory.path(), None, false).expect("none");

@@ -15,10 +15,10 @@ pub(crate) fn should_drain() -> bool {
     IS_TERMINATED.load(Ordering::Relaxed) && !IS_INTERRUPTED.load(Ordering::Relaxed)
 }
 
-/// Calls `act`, on a thread of its own, whenever this process is asked to end. What was begun with `nohup` outlives its terminal.
+/// Calls `act` on a dedicated thread for each termination signal. Under `nohup`, SIGHUP stays ignored.
 ///
 /// # Errors
-/// When the system does not allow that.
+/// When the signal handler cannot be installed.
 pub fn on_end(mut act: impl FnMut() + Send + 'static) -> io::Result<()> {
     let mut signals = vec![SIGINT, SIGTERM];
     signals.extend(unseen([SIGHUP]));
@@ -29,8 +29,8 @@ pub fn on_end(mut act: impl FnMut() + Send + 'static) -> io::Result<()> {
     })
 }
 
-/// The same with the signal's number, but leaves signals alone that somebody else sees to: the program by a handler of its own, or a shell that has its background jobs
-/// ignore Ctrl-C.
+/// Like [`on_end`], but passes the signal number, and skips signals that are already handled or ignored. For
+/// example, a shell makes its background jobs ignore Ctrl-C.
 ///
 /// # Errors
 /// As [`on_end`].
@@ -45,14 +45,15 @@ fn watch(signals: &[i32], mut act: impl FnMut(i32) + Send + 'static) -> io::Resu
     std::thread::Builder::new().name("signals".into()).spawn(watch).map(drop)
 }
 
-/// Those that are neither ignored nor handled. Only Linux tells; elsewhere it is all of them.
+/// Returns the signals that are neither ignored nor handled. Only Linux reports this; elsewhere all are
+/// returned.
 fn unseen<const N: usize>(signals: [i32; N]) -> impl Iterator<Item = i32> {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let seen = seen(&status);
     signals.into_iter().filter(move |signal| seen & (1 << (signal - 1)) == 0)
 }
 
-/// The bits of all signals that a process ignores or handles, in Linux's words (`proc_pid_status(5)`).
+/// Parses the mask of ignored or handled signals from `proc_pid_status(5)`.
 fn seen(status: &str) -> u64 {
     let mask = |name: &str| {
         let line = status.lines().find_map(|line| line.strip_prefix(name));
@@ -66,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_shell_has_a_background_job_ignore_is_seen() {
+    fn signals_ignored_by_a_background_job_are_detected() {
         let status = "SigBlk:\t0000000000000000\nSigIgn:\t0000000000001006\nSigCgt:\t0000000100000440\n";
         let seen = seen(status);
         assert_eq!(

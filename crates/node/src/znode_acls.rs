@@ -35,13 +35,13 @@ const PIPELINE_DEPTH: usize = 500;
 /// Delay between attempts to take over the znodes.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Whether the configuration says how the cluster logs in, and who may use its znodes.
+/// Whether ZooKeeper credentials or ACLs are configured explicitly.
 pub(crate) fn is_told(config: &Config) -> bool {
     [ZOOKEEPER_ACL, ZOOKEEPER_DIGEST].iter().any(|key| config.entries().contains_key(*key))
 }
 
-/// Lets the cluster log in to its keeper if it has users, or had some, unless the configuration says how. Returns whether znodes are to be
-/// [taken over](ZnodeOwner::take_over).
+/// Sets up keeper credentials if the cluster has or had users, unless they are configured explicitly. Returns
+/// whether the znodes must be [taken over](ZnodeOwner::take_over).
 pub(crate) fn log_in(config: &mut Config, directory: &Path) -> Result<bool, Error> {
     let path = directory.join(FILE);
     let is_told = is_told(config);
@@ -72,7 +72,7 @@ pub(crate) fn log_in(config: &mut Config, directory: &Path) -> Result<bool, Erro
     Ok(true)
 }
 
-/// What nobody can guess.
+/// Generates a random secret.
 pub(crate) fn secret() -> Result<String, Error> {
     let mut bytes = [0; 16];
     let failed = |error| Error::Failed(format!("the system's random number generator failed: {error}"));
@@ -84,19 +84,19 @@ pub(crate) fn secret() -> Result<String, Error> {
 
 /// The identity and ACL that the cluster's znodes should have.
 pub(crate) struct ZnodeOwner {
-    /// The keeper.
+    /// The keeper's address.
     server: String,
-    /// The login that may do everything there.
+    /// The keeper's superuser credentials.
     administrator: String,
-    /// The cluster's own znode, with all below it.
+    /// The root of the cluster's znode subtree.
     base: String,
-    /// Who must be allowed everything, and what is allowed where that is not so.
+    /// The identity that must have all permissions. The ACL is replaced on znodes where it does not.
     owner: Id,
     acl: Acls,
 }
 
 impl ZnodeOwner {
-    /// As the configuration says it.
+    /// Derives the owner and ACL from the configuration.
     pub(crate) fn new(config: &Config, server: String, administrator: String) -> Result<Self, Error> {
         let wrong = |error: streamkeeper_cluster::Error| Error::Configuration(error.to_string());
         let cluster = ClusterConfig::new(config.clone());
@@ -114,7 +114,7 @@ impl ZnodeOwner {
         Ok(Self { server, administrator, base, owner, acl })
     }
 
-    /// Takes the cluster's znodes over; where that cannot be done now it is tried again, as long as the keeper lives.
+    /// Applies the ACL to the cluster's znodes. On failure, retries for as long as the keeper runs.
     pub(crate) fn take_over(self, alive: &Arc<()>) -> Result<(), Error> {
         if self.try_once() {
             return Ok(());
@@ -123,7 +123,7 @@ impl ZnodeOwner {
         self.take_over_later(alive)
     }
 
-    /// The same without waiting for a first answer: of several keepers there may be too few yet.
+    /// Takes over the znodes in the background, because the ensemble may have no quorum yet.
     pub(crate) fn take_over_later(self, alive: Weak<()>) -> Result<(), Error> {
         let again = move || {
             while alive.upgrade().is_some() && !self.try_once() {
@@ -152,7 +152,7 @@ impl ZnodeOwner {
                 );
                 true
             }
-            // Of several keepers there may be too few yet.
+            // The ensemble may have no quorum yet.
             Err(error) if error.code().is_none() => {
                 tracing::debug!(%error, "the keeper does not respond yet");
                 false
@@ -164,8 +164,8 @@ impl ZnodeOwner {
         }
     }
 
-    /// Changes the lists of permissions of all znodes that need it; returns how many. Parents come first: from then on only the cluster creates
-    /// znodes there.
+    /// Updates the ACLs that need it, and returns their number. Parents come first, so that only the cluster
+    /// can create further children.
     fn change_all(&self) -> Result<usize, ClientError> {
         let mut client = Client::connect(&self.server, Duration::from_secs(10))?;
         client.auth("digest", self.administrator.as_bytes())?;
@@ -194,8 +194,9 @@ impl ZnodeOwner {
         Ok(changed)
     }
 
-    /// Whether the cluster itself may not do everything, or everybody may although only the cluster should. Without a login it gets back what
-    /// only an earlier login of its own may use, and leaves alone what somebody else has closed.
+    /// Whether the cluster lacks full permissions, or a znode that should be private is open. Without
+    /// credentials, the cluster reclaims znodes restricted to its own former identity, but not those that
+    /// other clients restricted.
     fn needs_change(&self, acls: &[Acl]) -> bool {
         if &*self.owner.scheme == "world" {
             let is_own = |id: &Id| &*id.scheme == "digest" && id.id.starts_with(&format!("{USER}:"));
@@ -207,7 +208,7 @@ impl ZnodeOwner {
     }
 }
 
-/// Asks the same of several znodes at once. `None`: there is no such znode any more.
+/// Pipelines the same request for several znodes. A response is `None` if its znode was deleted.
 fn ask<'a>(
     client: &mut Client,
     paths: &'a [String],

@@ -7,10 +7,10 @@
 
 use streamkeeper::prelude::*;
 
-/// Origin, line and minutes.
+/// Origin, input line, and delay in minutes.
 type Flight = (String, String, i64);
 
-/// Keeps the flights of an origin; a new rule is applied to those as well.
+/// Stores each origin's flights, so that a new rule also applies to earlier ones.
 #[derive(Clone)]
 struct Late;
 
@@ -45,7 +45,7 @@ impl KeyedBroadcastProcessFunction<String, Flight, ZNode> for Late {
         context: &mut KeyedBroadcastContext<'_, String, Self::State>,
         out: &mut Collector<String>,
     ) -> Result {
-        // What is no number, and a rule that is deleted, leave the last one in force.
+        // If the rule is deleted or is not a number, the previous rule stays in effect.
         let Ok(minutes) = node.text().trim().parse() else { return Ok(()) };
         rule.put((), minutes);
         context.apply_to_keyed_state(|origin, flights| {

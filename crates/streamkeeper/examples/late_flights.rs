@@ -11,7 +11,7 @@ use streamkeeper::prelude::*;
 /// Origin and scheduled departure.
 type Flight = (String, i64);
 
-/// `None` for a flight that was cancelled.
+/// Parses a CSV line. Returns `None` for a cancelled flight.
 fn parse(line: String) -> Option<Flight> {
     let fields: Vec<&str> = line.split(',').collect();
     let scheduled = NaiveDateTime::parse_from_str(fields[0], "%Y-%m-%d %H:%M:%S").ok()?;

@@ -65,7 +65,7 @@ pub mod record {
     /// );
     /// ```
     ///
-    /// What no column holds does not compile:
+    /// A field type without a SQL equivalent does not compile:
     ///
     /// ```compile_fail,E0277
     /// #[derive(streamkeeper::record::Record)]
@@ -74,7 +74,7 @@ pub mod record {
     /// }
     /// ```
     ///
-    /// Nor does a key that can be NULL, or an event time that is no timestamp:
+    /// Nor does a nullable key, or an event time that is not a timestamp:
     ///
     /// ```compile_fail,E0277
     /// #[derive(streamkeeper::record::Record)]
@@ -94,10 +94,10 @@ pub mod record {
     pub use streamkeeper_derive::Record;
 }
 
-/// The typed DataStream API whole: what the [`prelude`] leaves out as well, such as sources and sinks of one's own.
+/// The complete typed DataStream API, including what the [`prelude`] omits, such as custom sources and sinks.
 pub use streamkeeper_datastream as datastream;
 
-/// The programs of the manual.
+/// Compiles the manual's examples as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/datastream.md")]
 struct Manual;
@@ -106,7 +106,8 @@ struct Manual;
 pub use streamkeeper_node::{NO_SECRET_KEY, hosts, live_config, logging, roles};
 pub use streamkeeper_node::{application, interrupt, signals};
 
-/// What a program that writes jobs needs: the typed DataStream API, its connectors, a SQL session, and the runtime that runs them.
+/// The common imports for writing jobs: the typed DataStream API, its connectors, a SQL session, and the
+/// runtime.
 ///
 /// ```no_run
 /// use streamkeeper::prelude::*;

@@ -36,14 +36,14 @@ const UNTHROTTLED_SAMPLE_STRIDE: u64 = 1009;
 pub(super) struct BenchParameters {
     pub(super) warm_up: Duration,
     pub(super) measured: Duration,
-    /// Of the maximum, percent.
+    /// The load levels, in percent of the maximum throughput.
     pub(super) shares: Vec<f64>,
-    /// Watched before the end, after the last fault is over, seconds.
+    /// How many seconds to keep measuring after the last fault has ended.
     pub(super) margin_s: f64,
-    /// Rows a second of the job whose output is checked.
+    /// The rate, in rows per second, of the job whose output is verified.
     pub(super) check_per_s: u64,
     pub(super) parallelism: u16,
-    /// Keys of the user's, for processes and jobs.
+    /// The user's configuration entries for processes and jobs.
     pub(super) keys: Vec<String>,
 }
 
@@ -52,24 +52,24 @@ pub(super) struct Bench {
     pub(super) run: BenchProgress,
     pub(super) design: BenchParameters,
     pub(super) rest: BenchClient,
-    /// Unless the cluster is somebody else's.
+    /// The cluster's processes, or `None` for an external cluster.
     pub(super) processes: Option<Processes>,
     pub(super) seen: ArrivalLog,
-    /// Scripts and output.
+    /// The directory for scripts and output.
     pub(super) directory: PathBuf,
     pub(super) not_measured: Vec<String>,
-    /// Jobs that run.
+    /// The ids of the running jobs.
     pub(super) jobs: Vec<String>,
 }
 
-/// On a cluster of somebody else's no job is left either.
+/// Cancels the benchmark's jobs, so that none remain on an external cluster.
 impl Drop for Bench {
     fn drop(&mut self) {
         if self.processes.is_some() {
             return;
         }
         for job in &self.jobs {
-            // It may have ended, or nobody may be there to be told.
+            // The job may have ended, or the cluster may be unreachable.
             let _ = self.rest.cancel(job);
             let until = Instant::now() + DRAIN_TIMEOUT;
             while Instant::now() < until && self.rest.state(job).is_ok_and(|(state, _)| !is_over(&state)) {
@@ -79,7 +79,7 @@ impl Drop for Bench {
     }
 }
 
-/// Whether a job in this state does nothing more.
+/// Whether a job state is terminal.
 pub(super) fn is_over(state: &str) -> bool {
     matches!(state, "CANCELED" | "FAILED" | "FINISHED")
 }
@@ -89,7 +89,7 @@ pub(super) struct RunningLoad {
     name: String,
     pub(super) job: String,
     per_s: Option<u64>,
-    /// One row of so many is sampled.
+    /// The sampling interval, in rows.
     pub(super) every: u64,
     _following: Option<DirectoryPoller>,
 }
@@ -99,7 +99,7 @@ impl Bench {
         self.processes.is_some()
     }
 
-    /// Fails if a process that should be there has ended.
+    /// Fails if the run was interrupted, or a process has exited unexpectedly.
     pub(super) fn check(&mut self) -> Result<(), Failure> {
         self.run.check()?;
         match self.processes.as_mut().and_then(Processes::died) {
@@ -119,7 +119,7 @@ impl Bench {
         Ok(path)
     }
 
-    /// Submits a script; the job's id.
+    /// Submits a script and returns the job id.
     pub(super) fn submit(&mut self, name: &str, text: &str) -> Result<String, Failure> {
         let script = self.script(name, text)?;
         let BenchParameters { parallelism, keys, .. } = &self.design;
@@ -156,13 +156,13 @@ impl Bench {
         Ok(RunningLoad { name: name.to_owned(), job, per_s, every, _following: following })
     }
 
-    /// Ends a load; what has arrived of it.
+    /// Cancels a load job and returns its arrivals.
     pub(super) fn end(&mut self, load: RunningLoad) -> Result<Arrivals, Failure> {
         let arrivals = self.seen.take(&load.name);
-        // Nobody may lead just now.
+        // Retry, because there may be no leader at the moment.
         self.run.until(DRAIN_TIMEOUT * 2, || Ok(self.rest.cancel(&load.job).ok()))?;
         let ended = self.run.until(DRAIN_TIMEOUT * 2, || {
-            // Who leads anew may not have read it yet.
+            // A new leader may not have recovered the job yet.
             let state = self.rest.state(&load.job).map_or_else(|_| String::new(), |(state, _)| state);
             Ok(is_over(&state).then_some(state))
         })?;
@@ -183,7 +183,7 @@ impl Bench {
         Ok(arrivals)
     }
 
-    /// Measures for a while, after a warm-up; with the CPU time of it.
+    /// Warms up, then waits for one measurement window. Returns the window and its CPU time.
     fn window(&mut self) -> Result<(MeasurementWindow, Option<f64>), Failure> {
         self.run.sleep(self.design.warm_up)?;
         let (from_ms, cpu) = (now_us() / 1000, self.cpu_s());
@@ -193,7 +193,7 @@ impl Bench {
         Ok((MeasurementWindow { from_ms, to_ms: now_us() / 1000 }, cpu))
     }
 
-    /// Waits for what was due in a window.
+    /// Waits for the rows that were scheduled in a window.
     pub(super) fn drain(&self, load: &RunningLoad, window: MeasurementWindow) -> Result<(), Failure> {
         let Some(per_s) = load.per_s else { return Ok(()) };
         let patience = if self.prints() { DRAIN_TIMEOUT } else { COMMIT_TIMEOUT };
@@ -210,7 +210,8 @@ impl Bench {
         all.map(drop)
     }
 
-    /// Waits until files hold all of a window: something that was made after it is committed, and commits are of all subtasks.
+    /// Waits until all of a window's rows are committed. A commit covers all subtasks, so one later row
+    /// proves it.
     fn is_committed(&self, load: &RunningLoad, window: MeasurementWindow) -> Result<bool, Failure> {
         let found = self.run.until(COMMIT_TIMEOUT, || {
             let later = |arrivals: &Arrivals| arrivals.iter().any(|arrival| arrival.due_ms >= window.to_ms);
@@ -219,7 +220,7 @@ impl Bench {
         Ok(found.is_some())
     }
 
-    /// Rows: as many as go, and at shares of that.
+    /// Measures the streaming workload at maximum throughput, and at fractions of it.
     pub(super) fn stream(&mut self) -> Result<WorkloadResult, Failure> {
         self.run.stage("rows: maximum throughput");
         let load = self.begin("rows-max", None)?;
@@ -245,7 +246,8 @@ impl Bench {
         Ok(WorkloadResult { maximum: MaxThroughput { per_s, per_cpu_s, latency: None }, levels })
     }
 
-    /// Rows that arrived in a window, a second. Files arrive a checkpoint's worth at once, so of those it counts when their rows were due.
+    /// The rows per second in a window. Files arrive in one burst per checkpoint, so their rows are counted
+    /// by scheduled time instead of arrival time.
     fn rate(&self, arrivals: &Arrivals, window: MeasurementWindow, every: u64) -> Measurement {
         let by_arrival = self.prints();
         let time = |arrival: &Arrival| if by_arrival { arrival.arrived_us / 1000 } else { arrival.due_ms };
@@ -276,7 +278,7 @@ impl Bench {
         })
     }
 
-    /// Requests to ZooKeeper: as many as go, and at shares of that.
+    /// Measures the ZooKeeper workload at maximum throughput, and at fractions of it.
     pub(super) fn zookeeper(&mut self, servers: &str) -> Result<WorkloadResult, Failure> {
         self.run.stage("ZooKeeper requests: maximum throughput");
         let target = BenchZnode::new(servers).map_err(Failure::job)?;

@@ -31,7 +31,7 @@ pub(super) fn curve(title: &str, x_label: &str, stage: &WorkloadResult) -> LineC
     }
 }
 
-/// Seconds of a run under faults: what arrived, and how late what was due.
+/// Per-second charts of throughput and latency during the fault phase.
 pub(super) fn timelines(faulted: &FaultPhaseResult) -> [LineChart; 2] {
     let marks: Vec<(f64, String)> = faulted
         .events
@@ -42,7 +42,7 @@ pub(super) fn timelines(faulted: &FaultPhaseResult) -> [LineChart; 2] {
         .into_iter()
         .map(|(from, to)| (from as f64, to as f64 + 1.0))
         .collect();
-    // A second's value stands in its middle.
+    // Plot each value at the middle of its second.
     let seconds =
         || faulted.timeline.iter().enumerate().map(|(second, values)| (second as f64 + 0.5, values));
     let chart = |title: &str, y_label: &str, y_axis, series| LineChart {

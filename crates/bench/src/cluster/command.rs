@@ -103,7 +103,7 @@ pub(crate) fn run(args: &ClusterBenchArgs) -> Result<(), Failure> {
     std::fs::create_dir_all(&args.output).map_err(wrong)?;
     let output = args.output.canonicalize().map_err(wrong)?;
     let run = BenchProgress::begin(estimate_s(&design, seconds))?;
-    // Declared before the processes: they are ended first.
+    // Declared before the processes, so that they stop before the directory is deleted.
     let work = tempfile::Builder::new().prefix("cluster-").tempdir_in(&output).map_err(wrong)?;
     let report = measured(args, &faults, design, seconds, run, work.path());
     if args.keep {
@@ -123,7 +123,7 @@ pub(crate) fn run(args: &ClusterBenchArgs) -> Result<(), Failure> {
     tell(args, &report, &output)
 }
 
-/// The faults that are asked for.
+/// The fault plan that the arguments select.
 fn planned(args: &ClusterBenchArgs) -> Result<Vec<ScheduledFault>, Failure> {
     if args.jobmanager.is_some() {
         if args.plan.is_some() {
@@ -164,14 +164,14 @@ fn design(args: &ClusterBenchArgs) -> BenchParameters {
     }
 }
 
-/// About how long a run takes.
+/// The estimated duration of a run, in seconds.
 fn estimate_s(design: &BenchParameters, watched_s: u64) -> u64 {
     let case = (design.warm_up + design.measured).as_secs_f64();
     let cases = (design.shares.len() + 1) as f64;
     (5.0 + cases * (case + 1.0 + case / 2.0)) as u64 + watched_s + 10
 }
 
-/// The whole run; when this returns, no process of it is left.
+/// Runs the whole benchmark. All of its processes have exited when this returns.
 fn measured(
     args: &ClusterBenchArgs,
     faults: &[ScheduledFault],
@@ -275,12 +275,12 @@ fn measured(
     })
 }
 
-/// All tasks of the two jobs that run at once fit into one TaskManager.
+/// The slots per TaskManager: enough for all tasks of the two concurrent jobs.
 fn slots(args: &ClusterBenchArgs) -> usize {
     usize::from(args.parallelism) * 2
 }
 
-/// Starts the cluster, and waits until it is complete. Where its ZooKeeper is.
+/// Starts the cluster, waits for all of its processes, and returns its ZooKeeper address.
 fn start(args: &ClusterBenchArgs, bench: &mut Bench) -> Result<String, Failure> {
     bench.run.stage("starting the cluster");
     let plan = ClusterTopology {
@@ -375,7 +375,7 @@ fn tell(args: &ClusterBenchArgs, report: &Report, output: &Path) -> Result<(), F
     }
 }
 
-/// The document of the last run, if there is one.
+/// Reads the previous run's JSON report, if any.
 fn read_last(path: &Path) -> Result<Option<String>, String> {
     match std::fs::metadata(path) {
         Ok(about) if about.len() > MAX_BYTES => Err(format!("the file is too large: {} bytes", about.len())),

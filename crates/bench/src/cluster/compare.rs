@@ -18,7 +18,7 @@ const SIGNIFICANT: &str = "above the noise";
 /// The result of comparing this run with the previous one.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Comparison {
-    /// There is nothing to compare with, and why.
+    /// No comparison is possible, for this reason.
     None(String),
     Lines(Vec<String>, Vec<Difference>),
 }
@@ -30,18 +30,19 @@ pub(super) struct Difference {
     pub(super) unit: &'static str,
     pub(super) before: f64,
     pub(super) now: f64,
-    /// What is to be thought of it.
+    /// An assessment of the difference.
     pub(super) remark: String,
 }
 
 impl Difference {
-    /// In percent of what it was.
+    /// The change, in percent of the previous value.
     pub(super) fn percent(&self) -> Option<f64> {
         (self.before != 0.0).then(|| 100.0 * (self.now - self.before) / self.before)
     }
 }
 
-/// Compares with the document of the last run: `Ok(None)`: there is none; an error: it cannot be read.
+/// Compares with the previous run's report. `last` is `Ok(None)` if there is none, and an error if it is
+/// unreadable.
 pub(super) fn compare(now: &Report, last: Result<Option<&str>, String>) -> Comparison {
     let text = match last {
         Ok(None) => return Comparison::None("there is no earlier run in the output directory".into()),
@@ -89,7 +90,7 @@ fn differences_of_settings(before: &Report, now: &Report) -> Vec<String> {
     found
 }
 
-/// What differs around the runs, so that figures may differ for that reason.
+/// Lists differences between the runs' environments that may explain different results.
 fn remarks(before: &Report, now: &Report) -> Vec<String> {
     let mut remarks = vec![format!("The last run began at {}.", before.began)];
     let (was, is) = (&before.environment, &now.environment);
@@ -171,7 +172,7 @@ fn latency(found: &mut Vec<Difference>, what: &str, was: &Latency, is: &Latency)
     }
 }
 
-/// A figure of which it is not known how much it differs within a run.
+/// A measurement with unknown noise.
 fn bare(value: f64) -> Measurement {
     Measurement { value, noise: None }
 }
@@ -217,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_compared_says_why() {
+    fn incomparable_runs_report_the_reason() {
         let now = report();
         let reason = |comparison| match comparison {
             Comparison::None(reason) => reason,
@@ -234,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_difference_has_to_be_above_the_noise() {
+    fn difference_is_significant_only_above_the_noise() {
         let (now, mut last) = (report(), report());
         let maximum = |run: &mut Report, value, noise| {
             if let Some(stage) = &mut run.stream {
@@ -276,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn another_build_is_remarked() {
+    fn different_build_is_noted() {
         let (now, mut last) = (report(), report());
         last.environment.build = "debug".into();
         let Comparison::Lines(remarks, _) = against(&now, &last) else { panic!("it was not compared") };

@@ -8,13 +8,13 @@ use streamkeeper_zookeeper::compare_digests;
 /// The output rows, compared with those of a fault-free run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct RowConsistency {
-    /// Of the undisturbed run.
+    /// The number of rows in the fault-free run.
     pub(super) expected: u64,
-    /// In both, each as often.
+    /// The number of rows in both outputs, counting duplicates.
     pub(super) equal: u64,
-    /// Not in the output, or less often than expected.
+    /// The number of expected rows that the output lacks.
     pub(super) missing: u64,
-    /// In the output, but not expected, or more often.
+    /// The number of unexpected or duplicated rows in the output.
     pub(super) extra: u64,
     /// `100 · equal / (expected + extra)`.
     pub(super) percent: f64,
@@ -50,13 +50,13 @@ pub(super) fn compare<'a>(
 pub(super) enum ReplicaConsistency {
     /// There is only one server.
     OneServer,
-    /// They could not be asked, and why.
+    /// The servers could not be queried, for this reason.
     Unknown(String),
-    /// Of so many zxids that several servers told of, so many had the same digest everywhere.
+    /// `zxids` counts the zxids that several servers reported, and `equal` those whose digests all match.
     Compared { servers: usize, zxids: u64, equal: u64, percent: f64 },
 }
 
-/// Compares what servers say: each its zxids with their digests.
+/// Compares the servers' digests. Each map holds one server's digests by zxid.
 pub(super) fn replicas(told: &[HashMap<u64, i64>]) -> ReplicaConsistency {
     if told.len() < 2 {
         return ReplicaConsistency::OneServer;
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_count_as_often_as_they_are_there() {
+    fn row_comparison_counts_duplicates() {
         let compare = |a: &str, b: &str| compare(a.split_whitespace(), b.split_whitespace());
         assert_eq!(
             compare("a b b", "b a b"),
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_are_equal_where_they_can_be_compared() {
+    fn replicas_are_compared_at_common_zxids() {
         let server = |pairs: &[(u64, i64)]| pairs.iter().copied().collect::<HashMap<_, _>>();
         assert_eq!(replicas(&[server(&[(1, 5)])]), ReplicaConsistency::OneServer);
         let two = [server(&[(1, 5), (2, 6), (3, 7)]), server(&[(2, 6), (3, 8), (4, 9)])];

@@ -10,7 +10,7 @@ use super::consistency::{self, ReplicaConsistency};
 /// Timeout of a request to a server.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The version of the first server that tells it.
+/// The version of the first server that reports one.
 pub(super) fn version(servers: &str) -> Option<String> {
     servers.split(',').find_map(|server| {
         let answer = ask(server, "srvr").ok()?;
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn servers_are_asked() {
+    fn servers_are_queried_for_version_and_digests() {
         let keeper = Keeper::start(ServerOptions::default()).expect("a keeper");
         let server = keeper.client_address().expect("an address").to_string();
         assert!(version(&server).is_some_and(|version| version.starts_with("3.9")), "{:?}", version(&server));

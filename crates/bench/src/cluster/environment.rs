@@ -27,17 +27,18 @@ pub(super) struct CpuTicks {
 }
 
 impl CpuTicks {
-    /// Up to now; `None`: it cannot be told here.
+    /// Reads the current counters, or returns `None` if they are unavailable.
     pub(super) fn now() -> Option<Self> {
         ticks(&std::fs::read_to_string("/proc/stat").ok()?)
     }
 
-    /// Share of the time since then that the host gave to others, percent.
+    /// The percentage of CPU time that the hypervisor has stolen since the earlier sample.
     pub(super) fn stolen_percent(&self, since: &Self) -> Option<f64> {
         percent(self.stolen.checked_sub(since.stolen)?, self.all.checked_sub(since.all)?)
     }
 
-    /// Share of the time since then that went to others than those who used `own_s` seconds of it, percent.
+    /// The percentage of CPU time that other processes have used since the earlier sample. `own_s` is the
+    /// benchmark's own CPU time.
     pub(super) fn others_percent(&self, since: &Self, own_s: f64) -> Option<f64> {
         let all = self.all.checked_sub(since.all)?;
         let own_percent = 100.0 * own_s * TICKS_PER_S / all.max(1) as f64;
@@ -62,7 +63,8 @@ fn ticks(stat: &str) -> Option<CpuTicks> {
     Some(CpuTicks { all: fields.iter().sum(), idle: at(3) + at(4), stolen: at(7) })
 }
 
-/// Looks around, before anything is started. The version of ZooKeeper, and what is stolen, come later. Takes [`CPU_SAMPLE_TIME`] and some syncs.
+/// Measures the environment before the cluster starts, which takes [`CPU_SAMPLE_TIME`] plus some fsyncs. The
+/// ZooKeeper version and steal time are filled in later.
 ///
 /// # Errors
 /// When nothing can be written to `directory`.
@@ -100,7 +102,7 @@ fn field(text: &str, name: &str) -> Option<String> {
     Some(line.split_once(':')?.1.trim().to_owned())
 }
 
-/// The kind of the innermost mount that a directory is on.
+/// The file system type of the innermost mount that contains a directory.
 fn file_system(mounts: &str, directory: &Path) -> Option<String> {
     let mounts = mounts.lines().filter_map(|line| {
         let mut fields = line.split_whitespace();
@@ -110,7 +112,7 @@ fn file_system(mounts: &str, directory: &Path) -> Option<String> {
     around.max_by_key(|(at, _)| at.len()).map(|(_, kind)| kind.to_owned())
 }
 
-/// Milliseconds that it takes to have 4 KiB more of a file on disk, in order of size.
+/// The sorted latencies, in milliseconds, of appending and syncing 4 KiB.
 fn syncs(directory: &Path) -> std::io::Result<Vec<f64>> {
     let path = directory.join("fsync-probe");
     let mut file = File::create(&path)?;
@@ -148,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_looked_at_and_left_as_it_was() {
+    fn probing_a_directory_leaves_it_unchanged() {
         let directory = tempfile::tempdir().expect("a directory");
         assert_eq!(syncs(directory.path()).expect("written").len(), FSYNC_SAMPLES);
         assert_eq!(std::fs::read_dir(directory.path()).expect("a directory").count(), 0);

@@ -29,7 +29,7 @@ const MAX_OUTPUT_BYTES: u64 = 256 << 20;
 /// A scheduled action: kill a process, or restart it.
 enum FaultAction {
     Strike(ScheduledFault),
-    /// The process is started again; of the event with this number.
+    /// Restarts a process. Holds the indexes of the process and of its fault record.
     Back(usize, usize),
 }
 
@@ -41,7 +41,7 @@ struct PendingFailover {
 }
 
 impl Bench {
-    /// Watches for so many seconds while the plan happens.
+    /// Measures for the given number of seconds while the fault plan runs.
     pub(super) fn watch(
         &mut self,
         plan: &[ScheduledFault],
@@ -91,7 +91,7 @@ impl Bench {
         Ok((faulted, rows))
     }
 
-    /// Makes the faults happen, each at its time.
+    /// Injects each fault at its scheduled time.
     fn strike(
         &mut self,
         plan: &[ScheduledFault],
@@ -104,7 +104,7 @@ impl Bench {
         let mut due: Vec<(Instant, FaultAction)> =
             plan.iter().map(|planned| (after(planned.at_s), FaultAction::Strike(*planned))).collect();
         let (mut events, mut vacancy): (Vec<FaultRecord>, Option<PendingFailover>) = (Vec::new(), None);
-        // Of the load's tasks, before each fault and in the end.
+        // The attempt numbers of the load job's tasks, before each fault and at the end.
         let mut attempts = Vec::new();
         while Instant::now() < end || !due.is_empty() {
             self.check()?;
@@ -141,7 +141,7 @@ impl Bench {
                                     restarted: None,
                                 });
                             }
-                            // Nobody leads just now: it waits, for a while.
+                            // There is no leader at the moment, so postpone the fault for a limited time.
                             None if time.elapsed() < DRAIN_TIMEOUT => {
                                 due.push((time, FaultAction::Strike(planned)))
                             }
@@ -224,13 +224,13 @@ impl Bench {
     }
 }
 
-/// How many tasks have another attempt than before.
+/// The number of tasks whose attempt number has changed.
 fn restarted(before: &Option<Vec<u64>>, after: &Option<Vec<u64>>) -> Option<u64> {
     let (before, after) = (before.as_ref()?, after.as_ref()?);
     (before.len() == after.len()).then(|| before.iter().zip(after).filter(|(a, b)| a != b).count() as u64)
 }
 
-/// Who is to be killed; of a leader with its epoch. `None`: there is none at present.
+/// Chooses the process to kill, with its epoch if it is the leader. Returns `None` if there is no candidate.
 fn victim(
     processes: &Processes,
     rest: &BenchClient,
@@ -244,7 +244,7 @@ fn victim(
             let leader = processes.with_rpc(&address)?;
             processes.alive(Role::JobManager).contains(&leader).then_some((leader, Some(epoch)))
         }
-        // Not always the same one.
+        // Rotate among the TaskManagers.
         Fault::WorkerKill => {
             let alive = processes.alive(Role::TaskManager);
             alive.get(count % alive.len().max(1)).map(|at| (*at, None))
@@ -277,7 +277,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tasks_that_have_another_attempt_began_again() {
+    fn task_with_a_new_attempt_counts_as_restarted() {
         let told = |before: &[u64], after: &[u64]| restarted(&Some(before.to_vec()), &Some(after.to_vec()));
         assert_eq!(
             (told(&[1, 1, 2], &[1, 2, 3]), told(&[1], &[1]), told(&[1], &[1, 1])),

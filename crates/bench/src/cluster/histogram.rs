@@ -25,7 +25,7 @@ impl Default for Histogram {
 }
 
 impl Histogram {
-    /// Counts a value; what is above [`MAX_US`] as that.
+    /// Records a value, clamped to [`MAX_US`].
     pub(crate) fn record(&mut self, us: u64) {
         let us = us.min(MAX_US);
         self.counts[bucket(us)] += 1;
@@ -43,11 +43,11 @@ impl Histogram {
         (self.total > 0).then_some(self.max_us)
     }
 
-    /// The value that `share` (0 to 1) of all are not above. `None` where fewer values than one would stand above it: with 100 values there
-    /// is a p99, but no p99.9.
+    /// The quantile at `share` (0 to 1), or `None` if there are too few values: 100 values have a p99, but no
+    /// p99.9.
     pub(crate) fn quantile(&self, share: f64) -> Option<u64> {
         let above = (1.0 - share) * self.total as f64;
-        // A hair less than 1 is 1: shares are no exact binary fractions.
+        // Allow for floating-point rounding of `share`.
         if self.total == 0 || above < 1.0 - 1e-6 {
             return None;
         }
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_value_is_in_its_bucket_and_little_is_lost() {
+    fn buckets_contain_their_values_with_little_precision_loss() {
         let mut last = 0;
         for us in (0..100_000).chain((0..36).flat_map(|bit| [(1 << bit) - 1, 1 << bit, (1u64 << bit) + 1])) {
             let told = highest(bucket(us));
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_are_told_where_there_are_enough_values() {
+    fn quantiles_require_enough_values() {
         let mut histogram = Histogram::default();
         assert_eq!((histogram.quantile(0.5), histogram.max()), (None, None));
         for us in 1..=100 {

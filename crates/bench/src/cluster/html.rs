@@ -80,14 +80,14 @@ mod tests {
         }
         let json = serde_json::to_string_pretty(&report).expect("JSON");
         golden("report.json", &format!("{json}\n"));
-        // Numbers lose a last digit on the way.
+        // The JSON round trip can change a number's last digit.
         let read: super::super::report::Report = serde_json::from_str(&json).expect("a report");
         let none = Comparison::None("there is no earlier run in the output directory".into());
         assert_eq!(text(&super::super::sections::sections(&read, &none)), text(&sections));
     }
 
     #[test]
-    fn rows_in_files_and_the_last_run_are_told_of() {
+    fn report_describes_the_file_sink_and_the_previous_run() {
         let mut report = report();
         let last = serde_json::to_string(&report).expect("JSON");
         report.settings.sink = "files".into();
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_there_is_told() {
+    fn report_lists_missing_measurements() {
         let mut report = report();
         (report.zookeeper, report.stream, report.faults, report.rows) = (None, None, None, None);
         report.processes.clear();

@@ -32,7 +32,8 @@ pub(super) enum Sink<'a> {
     Files(&'a Path),
 }
 
-/// The load under a name, which is on each of its rows at the sink. `per_s`: the rate of an open loop; `None`: as many as go.
+/// The load job's script. Each sink row is tagged with `name`. `per_s` is the open-loop rate, or `None` for
+/// maximum throughput.
 pub(super) fn load(name: &str, per_s: Option<u64>, every: u64, sink: Sink<'_>) -> String {
     let mut script = head(&format!("bench-{name}"));
     let pace = match per_s {
@@ -60,7 +61,7 @@ INSERT INTO seen {counted};
 "
             );
         }
-        // Counts are updated, and files take inserts only.
+        // The counts are an updating result, but a file sink accepts only inserts.
         Sink::Files(directory) => {
             let _ = write!(
                 script,
@@ -113,13 +114,13 @@ fn head(name: &str) -> String {
     script
 }
 
-/// A path within quotes of SQL.
+/// A path as a `file:` URI, escaped for a SQL string literal.
 fn quoted(path: &Path) -> String {
     format!("file://{}", path.display()).replace('\'', "''")
 }
 
-/// A row as the print sink shows it, `name:1> +I[7, 2026-01-02T03:04:05.678Z, …]`: name, number, and when it was due, epoch ms. `None`: it is
-/// another line, or takes a row back.
+/// Parses a print sink line, `name:1> +I[7, 2026-01-02T03:04:05.678Z, …]`, into load name, row number and
+/// scheduled time (epoch ms). Returns `None` for retractions and other lines.
 pub(super) fn printed(line: &str) -> Option<(&str, u64, i64)> {
     let (prefix, row) = line.split_once("> ")?;
     let row = row.strip_prefix("+I[").or_else(|| row.strip_prefix("+U["))?.strip_suffix(']')?;
@@ -129,7 +130,7 @@ pub(super) fn printed(line: &str) -> Option<(&str, u64, i64)> {
     Some((name, n, epoch_ms(due)?))
 }
 
-/// A row as it is in a file: `7,2026-01-02 03:04:05.678Z`.
+/// Parses a file sink line: `7,2026-01-02 03:04:05.678Z`.
 pub(super) fn filed(line: &str) -> Option<(u64, i64)> {
     let (n, due) = line.split_once(',')?;
     Some((n.parse().ok()?, epoch_ms(due.trim_matches('"'))?))

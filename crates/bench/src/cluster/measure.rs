@@ -18,12 +18,12 @@ pub(super) const SLICES: usize = 5;
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(super) struct Measurement {
     pub(super) value: f64,
-    /// Half of the range over the parts of the window, as a share of their mean; `None`: not known.
+    /// Half the range of the window's slices, as a fraction of their mean. `None` if unknown.
     pub(super) noise: Option<f64>,
 }
 
 impl Measurement {
-    /// A figure and those of the parts of its window.
+    /// Creates a measurement, estimating its noise from the per-slice values.
     pub(super) fn of(value: f64, parts: &[f64]) -> Self {
         let mean = parts.iter().sum::<f64>() / parts.len().max(1) as f64;
         let range =
@@ -44,7 +44,7 @@ pub(super) struct Latency {
 }
 
 impl Latency {
-    /// Of a window and its parts.
+    /// Computes the percentiles from the histograms of a window and its slices.
     pub(super) fn of(whole: &Histogram, parts: &[Histogram]) -> Self {
         let ms = |us: u64| us as f64 / 1000.0;
         let figure = |share: f64| {
@@ -84,13 +84,13 @@ impl MeasurementWindow {
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct RowLatencies {
     pub(super) latency: Latency,
-    /// Sampled rows that were due.
+    /// The number of sampled rows scheduled in the window.
     pub(super) due: u64,
-    /// Of those, what had not arrived when it was given up.
+    /// The number of scheduled samples that had not arrived by the deadline.
     pub(super) missing: u64,
 }
 
-/// Of an open loop, whose rows were waited for until `given_up_ms`.
+/// Computes the latencies of an open-loop load, whose rows were awaited until `given_up_ms`.
 pub(super) fn rows(
     arrivals: &Arrivals,
     schedule: &Schedule,
@@ -113,7 +113,7 @@ pub(super) fn rows(
     RowLatencies { latency: Latency::of(&whole, &parts), due: whole.total(), missing }
 }
 
-/// Things a second, of which one in `every` happened at these times (epoch ms).
+/// Computes events per second from the times (epoch ms) of a one-in-`every` sample.
 pub(super) fn rate(
     times_ms: impl Iterator<Item = i64>,
     window: MeasurementWindow,
@@ -131,16 +131,16 @@ pub(super) fn rate(
 /// Availability, with the seconds whose probe row did not arrive in time.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Availability {
-    /// Seconds that were watched: one probe each.
+    /// The number of seconds observed, with one probe each.
     pub(super) seconds: u64,
-    /// Those without a probe in time, from 0.
+    /// The zero-based seconds whose probe did not arrive in time.
     pub(super) down: Vec<u64>,
     /// `100 · (seconds − down) / seconds`.
     pub(super) percent: f64,
 }
 
-/// The probe of a second is the first sampled row that is due in it. A second without a sampled row cannot be told from one that is down, and
-/// counts as that.
+/// Computes availability. Each second's probe is its first scheduled sample. A second without a sample is
+/// indistinguishable from downtime, and counts as such.
 pub(super) fn availability(
     arrivals: &Arrivals,
     schedule: &Schedule,
@@ -163,16 +163,16 @@ pub(super) fn availability(
 /// One second of the timeline.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct TimelineSecond {
-    /// Rows that arrived in it.
+    /// The number of rows that arrived in this second.
     pub(super) arrived: u64,
-    /// Of the rows that were due in it; `None`: none was.
+    /// The median latency of the rows scheduled in this second, if there were any.
     pub(super) p50_ms: Option<f64>,
     pub(super) max_ms: Option<f64>,
-    /// Sampled rows that were due in it and never arrived.
+    /// The number of samples scheduled in this second that never arrived.
     pub(super) missing: u64,
 }
 
-/// What happened second by second.
+/// Computes the per-second timeline.
 pub(super) fn timeline(
     arrivals: &Arrivals,
     schedule: &Schedule,
@@ -202,8 +202,8 @@ pub(super) fn timeline(
     seconds
 }
 
-/// The longest time without an arrival from `from_ms` to `to_ms`, in seconds; what goes on at these ends is counted up to them, and what has
-/// not ended by `given_up_ms` up to there. `None`: nothing has ever arrived.
+/// The longest gap between arrivals from `from_ms` to `to_ms`, in seconds. Gaps are clipped to that range,
+/// and an open gap ends at `given_up_ms`. Returns `None` if no row ever arrived.
 pub(super) fn longest_gap_s(arrivals: &Arrivals, from_ms: i64, to_ms: i64, given_up_ms: i64) -> Option<f64> {
     let mut times: Vec<i64> = arrivals.iter().map(|arrival| arrival.arrived_us / 1000).collect();
     if times.is_empty() {

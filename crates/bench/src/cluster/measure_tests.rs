@@ -3,7 +3,8 @@ use super::*;
 
 const SCHEDULE: Schedule = Schedule { began_ms: 0, per_s: 100.0, every: 10 };
 
-/// Rows of [`SCHEDULE`] for ten seconds, each with the latency that is told of its time, in ms; `None`: it does not arrive.
+/// Ten seconds of [`SCHEDULE`]. `latency_ms` maps a row's scheduled time to its latency, or to `None` if it
+/// is lost.
 fn arrivals(latency_ms: impl Fn(i64) -> Option<i64>) -> Arrivals {
     let mut arrivals = Arrivals::default();
     for (n, due_ms) in SCHEDULE.due(0, 10_000) {
@@ -17,14 +18,14 @@ fn arrivals(latency_ms: impl Fn(i64) -> Option<i64>) -> Arrivals {
 const WINDOW: MeasurementWindow = MeasurementWindow { from_ms: 0, to_ms: 10_000 };
 
 #[test]
-fn an_undisturbed_load_is_up_and_as_fast_as_it_is() {
+fn fault_free_load_has_full_availability_and_its_actual_latency() {
     let arrivals = arrivals(|_| Some(4));
     let rows = rows(&arrivals, &SCHEDULE, WINDOW, 15_000);
     assert_eq!((rows.due, rows.missing), (100, 0));
     let arrived = arrivals.iter().map(|arrival| arrival.arrived_us / 1000);
     assert_eq!(rate(arrived, WINDOW, SCHEDULE.every).value, 100.0);
     let figure = Measurement { value: 4.0, noise: Some(0.0) };
-    // The parts have 20 values: enough for p90, not for p99.
+    // Each slice has 20 values: enough for p90, but not for p99.
     assert_eq!((rows.latency.p50_ms, rows.latency.p90_ms), (Some(figure), Some(figure)));
     assert_eq!(rows.latency.p99_ms, Some(Measurement { value: 4.0, noise: None }));
     assert_eq!((rows.latency.p999_ms, rows.latency.max_ms), (None, Some(4.0)));
@@ -36,8 +37,8 @@ fn an_undisturbed_load_is_up_and_as_fast_as_it_is() {
 }
 
 #[test]
-fn what_waits_has_waited_since_it_was_due() {
-    // Nothing passes from second 3 to 5; what was due is made up for then.
+fn latency_is_measured_from_the_scheduled_time() {
+    // The job stalls from second 3 to 5, and then catches up.
     let arrivals = arrivals(|due| Some(if (3_000..5_000).contains(&due) { 5_000 - due } else { 1 }));
     let rows = rows(&arrivals, &SCHEDULE, WINDOW, 15_000);
     assert_eq!((rows.missing, rows.latency.max_ms), (0, Some(2000.0)));
@@ -55,7 +56,7 @@ fn what_waits_has_waited_since_it_was_due() {
 }
 
 #[test]
-fn what_never_arrives_is_down_and_counts_as_slow() {
+fn lost_rows_count_as_downtime_and_high_latency() {
     let arrivals = arrivals(|due| (due < 8_000).then_some(1));
     let rows = rows(&arrivals, &SCHEDULE, WINDOW, 20_000);
     assert_eq!((rows.due, rows.missing, rows.latency.max_ms), (100, 20, Some(12_000.0)));
@@ -74,10 +75,10 @@ fn a_probe_is_in_time_within_five_seconds() {
 }
 
 #[test]
-fn rates_tell_how_they_differ() {
+fn rate_reports_its_variation_across_slices() {
     let times = (0..1000).map(|i| i * 10).filter(|time| *time < 8_000 || time % 20 == 0);
     let figure = rate(times, WINDOW, 3);
-    // Four parts with 300 a second, one with 150.
+    // Four slices at 300 per second, and one at 150.
     assert_eq!(figure.value, 270.0);
     assert!((figure.noise.expect("five parts") - 75.0 / 270.0).abs() < 1e-9);
 }

@@ -4,7 +4,7 @@ use streamkeeper_cli::output::numbers::count;
 
 use super::measure::Measurement;
 
-/// A number without more digits than it is good for.
+/// Formats a number with three significant digits.
 pub(super) fn number(value: f64) -> String {
     let size = value.abs();
     if size >= 100.0 {
@@ -16,7 +16,7 @@ pub(super) fn number(value: f64) -> String {
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
-/// A share in percent: 100 only when nothing is amiss.
+/// Formats a percentage, without rounding up to 100.
 pub(super) fn percent(value: f64) -> String {
     let text = format!("{value:.2}");
     let text = if value < 100.0 && text == "100.00" { "99.99" } else { &text };
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn three_digits_count() {
+    fn numbers_have_three_significant_digits() {
         let shown = [0.0, 0.004, 0.126, 1.5, 12.34, 99.96, 1234.5, -1234.5].map(number);
         assert_eq!(shown, ["0", "0", "0.13", "1.5", "12.3", "100", "1,235", "-1,235"]);
         assert_eq!([100.0, 99.999, 98.5, 0.0].map(percent), ["100", "99.99", "98.5", "0"]);

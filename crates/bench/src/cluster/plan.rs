@@ -37,7 +37,7 @@ pub(super) enum Fault {
 impl Fault {
     const ALL: [Self; 3] = [Self::LeaderKill, Self::WorkerKill, Self::ZookeeperRestart];
 
-    /// As a plan names it.
+    /// The fault's name in a plan.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::LeaderKill => "leader-kill",
@@ -57,7 +57,7 @@ pub(super) struct ScheduledFault {
     pub(super) away_s: f64,
 }
 
-/// Reads a plan. An error has the line, what is wrong in it, and what would be right.
+/// Parses a plan. An error shows the line, the problem and the expected syntax.
 pub(super) fn parse(text: &str) -> Result<Vec<ScheduledFault>, String> {
     let mut plan: Vec<ScheduledFault> = Vec::new();
     for (index, line) in text.lines().enumerate() {
@@ -119,7 +119,7 @@ pub(super) fn parse(text: &str) -> Result<Vec<ScheduledFault>, String> {
     Ok(plan)
 }
 
-/// How long is measured with this plan, seconds: up to `margin_s` after the last fault is over.
+/// The measurement duration in seconds, which ends `margin_s` after the last fault.
 pub(super) fn duration_s(plan: &[ScheduledFault], margin_s: f64) -> u64 {
     let end = plan.iter().map(|planned| planned.at_s + planned.away_s).fold(0.0, f64::max);
     (end + margin_s).ceil() as u64
@@ -131,7 +131,7 @@ const LINE_SYNTAX: &str = "SECOND FAULT [SECONDS], such as `15 leader-kill 3`";
 fn words(line: &str) -> Vec<(usize, &str)> {
     let mut found = Vec::new();
     for word in line.split_whitespace() {
-        // A word is a part of its line.
+        // `word` is a subslice of `line`, so the pointer difference is its offset.
         let at = word.as_ptr() as usize - line.as_ptr() as usize;
         found.push((line[..at].chars().count() + 1, word));
     }
@@ -144,7 +144,7 @@ fn seconds(word: &str) -> Option<f64> {
 }
 
 fn complaint(number: usize, column: usize, line: &str, reason: &str) -> String {
-    // A line of another file is not shown whole.
+    // Truncate the line, because the file may not be a plan at all.
     let shown: String = line.chars().take(120).collect();
     let mut text = format!("line {number}, column {column}: {reason}");
     if column <= 120 {
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_is_lines() {
+    fn plan_is_parsed_line_by_line() {
         let plan = parse("# nothing\n\n 10 leader-kill # first\n12.5s worker-kill 1\n").expect("valid");
         let expected = [(10.0, Fault::LeaderKill, DEFAULT_DOWNTIME_S), (12.5, Fault::WorkerKill, 1.0)];
         assert_eq!(plan.iter().map(|p| (p.at_s, p.fault, p.away_s)).collect::<Vec<_>>(), expected);
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_told_with_its_place() {
+    fn plan_errors_include_line_and_column() {
         let reason = |text: &str| parse(text).expect_err(text);
         assert_eq!(
             reason("5 leader-kill\n  7 leader-kil 2"),

@@ -29,7 +29,7 @@ pub(super) struct ClusterTopology {
     pub(super) job_managers: usize,
     pub(super) task_managers: usize,
     pub(super) slots: usize,
-    /// Keys for JobManagers and TaskManagers.
+    /// Configuration entries for JobManagers and TaskManagers.
     pub(super) keys: Vec<String>,
 }
 
@@ -38,7 +38,7 @@ struct ManagedProcess {
     name: String,
     role: Role,
     arguments: Vec<String>,
-    /// Of a JobManager: its ports.
+    /// The REST port, if the process is a JobManager.
     rest_port: u16,
     rpc_port: u16,
     life: Option<RunningChild>,
@@ -66,7 +66,7 @@ impl Processes {
     pub(super) fn new(plan: &ClusterTopology, directory: &Path, seen: ArrivalLog) -> Result<Self, String> {
         std::fs::create_dir_all(directory.join("logs"))
             .map_err(|e| format!("{}: {e}", directory.display()))?;
-        // All are held until each is found, so that none is found twice.
+        // Hold all listeners open until every port is chosen, so that the ports are distinct.
         let ports: Vec<TcpListener> = (0..=2 * plan.job_managers)
             .map(|_| TcpListener::bind("127.0.0.1:0"))
             .collect::<Result<_, _>>()
@@ -118,12 +118,12 @@ impl Processes {
         job_managers.map(|member| format!("127.0.0.1:{}", member.rest_port)).collect()
     }
 
-    /// Starts all that are not there.
+    /// Starts all processes that are not running.
     pub(super) fn start_all(&mut self) -> Result<(), String> {
         (0..self.members.len()).try_for_each(|at| self.start(at))
     }
 
-    /// Starts a process (anew).
+    /// Starts or restarts a process.
     pub(super) fn start(&mut self, at: usize) -> Result<(), String> {
         let member = &mut self.members[at];
         if member.life.is_some() {
@@ -144,7 +144,7 @@ impl Processes {
         Ok(())
     }
 
-    /// SIGKILL.
+    /// Kills a process with SIGKILL.
     pub(super) fn kill(&mut self, at: usize) {
         self.members[at].end();
     }
@@ -153,7 +153,7 @@ impl Processes {
         &self.members[at].name
     }
 
-    /// Those of a role that run.
+    /// The indexes of the running processes with this role.
     pub(super) fn alive(&self, role: Role) -> Vec<usize> {
         (0..self.members.len())
             .filter(|at| self.members[*at].role == role && self.members[*at].life.is_some())
@@ -171,12 +171,12 @@ impl Processes {
         self.members.iter().position(|member| member.role == Role::JobManager && member.rpc_port == port)
     }
 
-    /// CPU time of all, over all their lives, seconds.
+    /// The total CPU time of all processes across restarts, in seconds.
     pub(super) fn cpu_s(&self) -> f64 {
         self.members.iter().map(|member| member.usage().cpu_s).sum()
     }
 
-    /// What each has used.
+    /// The resource usage of each process.
     pub(super) fn usage(&self) -> Vec<ProcessUsage> {
         self.members
             .iter()
@@ -197,7 +197,7 @@ impl Processes {
             .collect()
     }
 
-    /// A process that has ended of itself, with the end of its log.
+    /// Describes a process that has exited unexpectedly, with the tail of its log.
     pub(super) fn died(&mut self) -> Option<String> {
         for member in &mut self.members {
             let Some(life) = &mut member.life else { continue };
@@ -234,7 +234,7 @@ impl ManagedProcess {
         }
     }
 
-    /// Over all lives, up to now.
+    /// The resource usage so far, across restarts.
     fn usage(&self) -> Usage {
         let now = self.life.as_ref().and_then(|life| Usage::of(life.child.id())).unwrap_or_default();
         Usage { cpu_s: self.cpu_s + now.cpu_s, peak_bytes: self.peak_bytes.max(now.peak_bytes) }
@@ -244,7 +244,7 @@ impl ManagedProcess {
         let usage = self.usage();
         let Some(mut life) = self.life.take() else { return };
         (self.cpu_s, self.peak_bytes) = (usage.cpu_s, usage.peak_bytes);
-        // It may have ended of itself.
+        // The process may have exited already.
         let _ = life.child.kill();
         let _ = life.child.wait();
         self.wall += life.began.elapsed();

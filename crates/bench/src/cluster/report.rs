@@ -18,17 +18,17 @@ pub(super) const MAX_BYTES: u64 = 8 << 20;
 /// The results of one benchmark run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Report {
-    /// [`VERSION`].
+    /// The format version, [`VERSION`].
     pub(super) v: u32,
-    /// When it began, UTC.
+    /// The start time in UTC.
     pub(super) began: String,
-    /// How long it took, seconds.
+    /// The wall-clock duration in seconds.
     pub(super) wall_s: f64,
     pub(super) settings: Settings,
     pub(super) environment: Environment,
-    /// A load of requests, at ZooKeeper.
+    /// The results of the ZooKeeper request workload.
     pub(super) zookeeper: Option<WorkloadResult>,
-    /// A load of rows, through a job.
+    /// The results of the streaming workload.
     pub(super) stream: Option<WorkloadResult>,
     /// What happened under the fault plan.
     pub(super) faults: Option<FaultPhaseResult>,
@@ -43,9 +43,9 @@ pub(super) struct Report {
 /// The settings of a run. Only runs with the same settings are compared.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Settings {
-    /// The cluster: processes of its own, or where it is.
+    /// Describes the cluster: the benchmark's own processes, or an external address.
     pub(super) cluster: String,
-    /// `None`: not known.
+    /// The number of JobManagers, if known.
     pub(super) job_managers: Option<usize>,
     pub(super) task_managers: Option<usize>,
     pub(super) parallelism: u16,
@@ -54,15 +54,15 @@ pub(super) struct Settings {
     /// Warm-up and measured seconds of each case.
     pub(super) warm_up_s: u64,
     pub(super) measured_s: u64,
-    /// Seconds under the fault plan, or without one.
+    /// The duration of the fault phase in seconds, even if the plan is empty.
     pub(super) watched_s: u64,
-    /// Where rows end, which decides what a latency is.
+    /// The kind of sink, which determines what the latency includes.
     pub(super) sink: String,
     /// The faults, as `15 leader-kill 3`.
     pub(super) plan: Vec<String>,
     /// Keys that were set for this run.
     pub(super) configuration: Vec<String>,
-    /// Keys of the jobs.
+    /// The jobs' configuration entries.
     pub(super) job_configuration: Vec<String>,
 }
 
@@ -76,19 +76,19 @@ pub(super) struct Environment {
     /// Where the data is, and on what kind of file system.
     pub(super) directory: String,
     pub(super) file_system: Option<String>,
-    /// 4 KiB appended and synced.
+    /// The median time to append and sync 4 KiB.
     pub(super) fsync_p50_ms: Option<f64>,
     pub(super) fsync_p99_ms: Option<f64>,
     pub(super) version: String,
-    /// `release`, or `debug`, whose figures say little.
+    /// `release` or `debug`. The results of a debug build are not representative.
     pub(super) build: String,
     pub(super) zookeeper: String,
-    /// Before anything was started: the load average of a minute, and how busy the processors were for a second, in percent.
+    /// The one-minute load average, and the CPU usage in percent over one second, before the run.
     pub(super) load_average: Option<f64>,
     pub(super) busy_percent: Option<f64>,
-    /// Share of the processors' time that the host gave to others during the run, percent.
+    /// CPU steal time during the run, in percent.
     pub(super) stolen_percent: Option<f64>,
-    /// Share of it that went to other processes than those of the run, percent.
+    /// The CPU usage of unrelated processes during the run, in percent.
     pub(super) others_percent: Option<f64>,
 }
 
@@ -96,7 +96,7 @@ pub(super) struct Environment {
 const BUSY_PERCENT: f64 = 20.0;
 
 impl Environment {
-    /// How much others used of the processors, before the run or during it, if that is too much to rely on figures. Percent.
+    /// The background CPU usage in percent, before or during the run, if it makes the results unreliable.
     pub(super) fn busy(&self) -> Option<f64> {
         let most = self.busy_percent.into_iter().chain(self.others_percent).fold(0.0, f64::max);
         (most >= BUSY_PERCENT).then_some(most)
@@ -114,7 +114,7 @@ pub(super) struct WorkloadResult {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct MaxThroughput {
     pub(super) per_s: Measurement,
-    /// Per second of CPU time of the cluster's processes; `None`: they are not ours.
+    /// Throughput per CPU-second of the cluster's processes, or `None` for an external cluster.
     pub(super) per_cpu_s: Option<f64>,
     pub(super) latency: Option<Latency>,
 }
@@ -122,27 +122,28 @@ pub(super) struct MaxThroughput {
 /// The results at one open-loop load level.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct LoadLevel {
-    /// Of the maximum, percent.
+    /// The offered load, in percent of the maximum throughput.
     pub(super) share_percent: f64,
     pub(super) offered_per_s: f64,
     pub(super) achieved_per_s: Measurement,
     pub(super) latency: Latency,
-    /// Rows or requests whose latency was taken.
+    /// The number of rows or requests whose latency was measured.
     pub(super) samples: u64,
-    /// Of those, what had not come back when it was given up.
+    /// The number of samples still outstanding at the deadline.
     pub(super) missing: u64,
-    /// CPU time of the cluster's processes, seconds a second.
+    /// The average number of cores that the cluster's processes used.
     pub(super) cpu_cores: Option<f64>,
 }
 
 impl LoadLevel {
-    /// Throughput over latency: things a second, for each millisecond of the median.
+    /// Throughput per second, divided by the median latency in milliseconds.
     pub(super) fn per_ms(&self) -> Option<f64> {
         let p50_ms = self.latency.p50_ms?.value;
         (p50_ms > 0.0).then(|| self.achieved_per_s.value / p50_ms)
     }
 
-    /// Whether the load could be borne: nothing is missing, and at least 95 of 100 arrived in time to be counted.
+    /// Whether the load was sustained: no sample is missing, and at least 95% of the offered rate was
+    /// achieved.
     pub(super) fn is_borne(&self) -> bool {
         self.missing == 0 && self.achieved_per_s.value >= 0.95 * self.offered_per_s
     }
@@ -164,17 +165,17 @@ pub(super) struct FaultPhaseResult {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct FaultRecord {
     pub(super) fault: String,
-    /// The process: `jm0`.
+    /// The name of the killed process, such as `jm0`.
     pub(super) victim: String,
     /// Seconds after measuring began.
     pub(super) at_s: f64,
     /// When the process was started again.
     pub(super) back_s: Option<f64>,
-    /// Of a leader: after how many seconds another one led.
+    /// The seconds until a new leader took over, if the leader was killed.
     pub(super) new_leader_s: Option<f64>,
     /// The longest time without a row at the sink, until the next fault.
     pub(super) gap_s: Option<f64>,
-    /// Tasks of the job that began again until the next fault.
+    /// The number of tasks that restarted before the next fault.
     pub(super) restarted: Option<u64>,
 }
 
@@ -190,7 +191,7 @@ pub(super) struct ProcessUsage {
     pub(super) peak_mib: Option<f64>,
 }
 
-/// The seconds that are down as ranges, both ends included.
+/// Merges consecutive seconds of downtime into inclusive ranges.
 pub(super) fn ranges(seconds: &[u64]) -> Vec<(u64, u64)> {
     let mut ranges: Vec<(u64, u64)> = Vec::new();
     for second in seconds {
@@ -207,12 +208,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seconds_that_follow_each_other_are_a_range() {
+    fn consecutive_seconds_are_merged_into_a_range() {
         assert_eq!(ranges(&[1, 2, 3, 7, 9, 10]), [(1, 3), (7, 7), (9, 10)]);
     }
 
     #[test]
-    fn a_load_is_borne_when_it_arrives() {
+    fn load_is_sustained_when_its_rows_arrive() {
         let mut level = LoadLevel {
             share_percent: 50.0,
             offered_per_s: 100.0,

@@ -31,7 +31,7 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct BenchZnode {
     server: String,
     path: String,
-    /// Holds the znode.
+    /// The session that owns the ephemeral znode.
     client: Client,
 }
 
@@ -40,16 +40,16 @@ pub(super) struct BenchZnode {
 pub(super) struct RequestResults {
     pub(super) per_s: Measurement,
     pub(super) latency: Latency,
-    /// Requests that were due in the measured time (of an open loop), or were answered in it.
+    /// The number of requests scheduled (in an open loop) or completed in the measurement window.
     pub(super) samples: u64,
-    /// Of those, without an answer in the end.
+    /// The number of those requests that got no response.
     pub(super) missing: u64,
 }
 
 type Result<T> = std::result::Result<T, String>;
 
 impl BenchZnode {
-    /// Makes the znode, below the root of the first server that takes it.
+    /// Creates the znode under the root, through the first server that accepts it.
     pub(super) fn new(servers: &str) -> Result<Self> {
         let options = Options {
             timeout: SESSION_TIMEOUT,
@@ -73,7 +73,7 @@ impl BenchZnode {
 
     /// Removes the znode.
     pub(super) fn close(self) {
-        // It ends with its session otherwise.
+        // If closing fails, the znode is removed when the session expires.
         let _ = self.client.close();
     }
 
@@ -116,14 +116,14 @@ impl BenchZnode {
             _ => Request::GetData { path, watch: false },
         };
         let mut frame = Vec::with_capacity(192);
-        // Numbers may come again: answers are in order.
+        // The xid may wrap around, because responses arrive in order.
         frame.int((number & 0x3fff_ffff) as i32 + 1);
         frame.int(request.op());
         request.write(&mut frame);
         out.buffer(Some(&frame));
     }
 
-    /// As many as go.
+    /// Measures the maximum throughput.
     pub(super) fn maximum(&self, warm_up: Duration, measured: Duration) -> Result<RequestResults> {
         let mut stream = self.connect()?;
         let lost = |e: std::io::Error| format!("ZooKeeper at {}: {e}", self.server);
@@ -153,7 +153,7 @@ impl BenchZnode {
         Ok(window.answers(0))
     }
 
-    /// So many a second, whatever becomes of them.
+    /// Sends requests at a fixed rate, regardless of the responses.
     pub(super) fn open_loop(
         &self,
         per_s: f64,
@@ -182,7 +182,7 @@ impl BenchZnode {
                             }
                             answered += count;
                         }
-                        // Nothing for so long: it is given up when nothing more is due.
+                        // On a read timeout, give up only after the last request's scheduled time.
                         Err(e) if matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
                             if Instant::now() >= due(all) {
                                 break;
@@ -206,7 +206,7 @@ impl BenchZnode {
                     sent += 1;
                 }
                 if sending.write_all(&out).is_err() {
-                    // The reader tells what has no answer.
+                    // The reader counts the missing responses.
                     break;
                 }
                 if sent < all {
@@ -216,7 +216,7 @@ impl BenchZnode {
             let read = reader.join().map_err(|_| "the response reader thread panicked".to_owned())?;
             let (answers, window, arrived, missing) = read?;
             answers.refused(&self.server)?;
-            // Both halves are one socket.
+            // The sender and the reader share one socket.
             let _ = sending.shutdown(std::net::Shutdown::Both);
             Ok(RequestResults { per_s: arrived.answers(0).per_s, ..window.answers(missing) })
         })
@@ -227,12 +227,12 @@ impl BenchZnode {
 #[derive(Default)]
 struct ResponseReader {
     bytes: Vec<u8>,
-    /// How many were errors, and the last of them.
+    /// The number of error responses, and the last error code.
     errors: (u64, i32),
 }
 
 impl ResponseReader {
-    /// Waits for more; how many answers are complete by it.
+    /// Reads more bytes, and returns the number of responses that they complete.
     fn read(&mut self, stream: &mut impl Read) -> std::io::Result<u64> {
         let mut chunk = [0; 1 << 16];
         let read = stream.read(&mut chunk)?;
@@ -250,7 +250,7 @@ impl ResponseReader {
             if end > self.bytes.len() {
                 break;
             }
-            // xid, zxid, err.
+            // The reply header is xid, zxid, err.
             if let Some(err) = self.bytes[at + 4..end].get(12..16).and_then(|bytes| bytes.first_chunk::<4>())
             {
                 let err = i32::from_be_bytes(*err);
@@ -287,7 +287,7 @@ impl WindowHistograms {
         Self { from, measured, whole: Histogram::default(), parts: vec![Histogram::default(); SLICES] }
     }
 
-    /// Counts what happened at a time, if that is within the window.
+    /// Records a latency if `at` is within the window.
     fn note(&mut self, at: Instant, latency: Duration) -> bool {
         let Some(after) = at.checked_duration_since(self.from).filter(|after| *after < self.measured) else {
             return false;
@@ -318,7 +318,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_counted_however_they_come_in() {
+    fn responses_are_counted_across_read_boundaries() {
         let answer = |err: i32| {
             let (mut packet, mut frame) = (Vec::new(), Vec::new());
             packet.int(1);
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_is_measured_and_left_as_it_was() {
+    fn benchmarking_a_server_leaves_it_unchanged() {
         use streamkeeper_keeper::server::{Keeper, ServerOptions};
         let keeper = Keeper::start(ServerOptions::default()).expect("a keeper");
         let server = keeper.client_address().expect("an address").to_string();

@@ -26,12 +26,12 @@ pub(super) struct BenchClient {
 
 impl BenchClient {
     pub(super) fn new(addresses: Vec<String>) -> Result<Self, Failure> {
-        // What configuration its user has is not that of the run.
+        // The user's own configuration must not affect the run.
         let config = Config::with_keys(streamkeeper_cluster::config::KEYS);
         Ok(Self { way: rest_client::RestClient::new(&config, TIMEOUT, MAX_RESPONSE_BYTES, None)?, addresses })
     }
 
-    /// The answer of one.
+    /// Sends a GET to one JobManager.
     pub(super) fn ask(&self, address: &str, path: &str) -> Result<Value, String> {
         self.send(&Method::GET, address, path)
     }
@@ -50,12 +50,12 @@ impl BenchClient {
             .map_err(|_| format!("the server at {address} is not a JobManager's REST API"))
     }
 
-    /// The answer of any.
+    /// Sends a GET to the JobManagers until one responds.
     pub(super) fn get(&self, path: &str) -> Result<Value, String> {
         self.any(|address| self.ask(address, path))
     }
 
-    /// Ends a job.
+    /// Cancels a job.
     pub(super) fn cancel(&self, job: &str) -> Result<Value, String> {
         self.any(|address| self.send(&Method::PATCH, address, &format!("/jobs/{job}?mode=cancel")))
     }
@@ -86,14 +86,14 @@ impl BenchClient {
         subtasks.map(|subtask| subtask.get("attempt")?.as_u64()).collect()
     }
 
-    /// Who leads, as the one at `address` knows it: epoch and RPC address.
+    /// The leader's epoch and RPC address, according to the JobManager at `address`.
     pub(super) fn leader(&self, address: &str) -> Option<(u64, String)> {
         let answer = self.ask(address, "/v1/streamkeeper/leader").ok()?;
         let leader = answer.get("leader")?;
         Some((leader.get("epoch")?.as_u64()?, leader.get("rpc_address")?.as_str()?.to_owned()))
     }
 
-    /// Submits a script with one job; its id.
+    /// Submits a script with one job, and returns the job id.
     pub(super) fn submit(
         &self,
         script: &Path,
@@ -123,8 +123,8 @@ impl BenchClient {
     }
 }
 
-/// This program, to be started anew: in a group of its own, so that Ctrl-C is for the one who started it, who ends it. What configuration its
-/// user has is not that of the run.
+/// A command that runs this executable without the user's configuration. It has its own process group, so
+/// Ctrl-C reaches only the parent, which then stops it.
 pub(super) fn program() -> Result<Command, String> {
     let path: PathBuf = std::env::current_exe().map_err(|e| format!("cannot find this program: {e}"))?;
     let mut command = Command::new(path);

@@ -19,7 +19,7 @@ pub(super) struct BenchProgress {
 }
 
 impl BenchProgress {
-    /// Begins a run that will take about so many seconds. From now on Ctrl-C asks it to stop.
+    /// Starts a run with an estimated duration in seconds, and installs its Ctrl-C handler.
     pub(super) fn begin(estimate_s: u64) -> Result<Self, Failure> {
         let stop = Arc::new(AtomicBool::new(false));
         let told = stop.clone();
@@ -35,7 +35,7 @@ impl BenchProgress {
         Ok(Self { stop, bar, began: Instant::now() })
     }
 
-    /// Says what it is at.
+    /// Shows the current stage.
     pub(super) fn stage(&self, what: &str) {
         match &self.bar {
             Some(bar) => bar.set_message(what.to_owned()),
@@ -44,7 +44,7 @@ impl BenchProgress {
         self.tick();
     }
 
-    /// A failure if it is to stop.
+    /// Fails if the run was interrupted.
     pub(super) fn check(&self) -> Result<(), Failure> {
         if self.stop.load(Ordering::Relaxed) {
             return Err(Failure::job(
@@ -55,7 +55,7 @@ impl BenchProgress {
         Ok(())
     }
 
-    /// Waits.
+    /// Sleeps for `time`, unless the run is interrupted.
     pub(super) fn sleep(&self, time: Duration) -> Result<(), Failure> {
         let until = Instant::now() + time;
         loop {
@@ -68,7 +68,7 @@ impl BenchProgress {
         }
     }
 
-    /// Waits until something is there, or the time is over: `None`.
+    /// Polls until a value is available. Returns `None` on timeout.
     pub(super) fn until<T>(
         &self,
         time: Duration,
@@ -86,7 +86,7 @@ impl BenchProgress {
         }
     }
 
-    /// Since it began.
+    /// The time since the run started.
     pub(super) fn elapsed(&self) -> Duration {
         self.began.elapsed()
     }

@@ -37,7 +37,7 @@ fn stage(per_s: f64, p50: f64) -> WorkloadResult {
     }
 }
 
-/// A run with everything in it: a second down, a row wrong, a figure not measured.
+/// A report that covers every case, including downtime, a wrong row and a missing measurement.
 pub(super) fn report() -> Report {
     let second = |second: u64| TimelineSecond {
         arrived: if second == 3 { 0 } else { 1000 },

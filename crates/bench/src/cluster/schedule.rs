@@ -11,16 +11,16 @@ pub(super) const MAX_SAMPLES: usize = 1_000_000;
 /// A row that has arrived at the sink.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Arrival {
-    /// Its number.
+    /// The row's sequence number.
     pub(super) n: u64,
-    /// When it was due (of an open loop) or made, epoch ms.
+    /// The scheduled time (in an open loop) or creation time, in epoch milliseconds.
     pub(super) due_ms: i64,
-    /// Epoch µs.
+    /// The arrival time in epoch microseconds.
     pub(super) arrived_us: i64,
 }
 
 impl Arrival {
-    /// What it took. A row is due at the beginning of a millisecond at the latest, so this is up to 1 ms too long.
+    /// The row's latency. Its scheduled time is truncated to milliseconds, so this is up to 1 ms too high.
     pub(super) fn latency_us(&self) -> u64 {
         u64::try_from(self.arrived_us - self.due_ms * 1000).unwrap_or(0)
     }
@@ -30,12 +30,12 @@ impl Arrival {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Arrivals {
     rows: BTreeMap<u64, Arrival>,
-    /// Rows that found no room.
+    /// The number of rows dropped at the sample limit.
     pub(super) left_out: u64,
 }
 
 impl Arrivals {
-    /// Notes a row; whether it is the first with its number.
+    /// Records an arrival, and returns whether it is the first with its row number.
     pub(super) fn note(&mut self, arrival: Arrival) -> bool {
         if self.rows.len() >= MAX_SAMPLES {
             self.left_out += 1;
@@ -68,14 +68,14 @@ impl Arrivals {
 pub(super) struct Schedule {
     /// When row 0 was due, epoch ms.
     pub(super) began_ms: i64,
-    /// Rows a second.
+    /// The rate in rows per second.
     pub(super) per_s: f64,
-    /// One row of so many is sampled.
+    /// The sampling interval, in rows.
     pub(super) every: u64,
 }
 
 impl Schedule {
-    /// That of a load of which these rows have arrived; `None`: none have.
+    /// Infers a load's schedule from its arrivals. Returns `None` if there are none.
     pub(super) fn of(arrivals: &Arrivals, per_s: f64, every: u64) -> Option<Self> {
         let first = arrivals.iter().next()?;
         let began_ms = first.due_ms - (first.n as f64 * 1000.0 / per_s) as i64;
@@ -86,7 +86,7 @@ impl Schedule {
         self.began_ms + (n as f64 * 1000.0 / self.per_s) as i64
     }
 
-    /// The sampled rows that are due from one time up to another, epoch ms: number and time.
+    /// The number and scheduled time of each sample between `from_ms` and `to_ms` (epoch ms).
     pub(super) fn due(&self, from_ms: i64, to_ms: i64) -> impl Iterator<Item = (u64, i64)> + use<> {
         let ahead = (from_ms - self.began_ms).max(0) as f64 * self.per_s / 1000.0;
         // Begins a little too early rather than too late: the filter is exact.
@@ -100,8 +100,8 @@ impl Schedule {
     }
 }
 
-/// One row of how many is to be sampled, so that there are about `wanted` a second, and all `subtasks` of a source have their share: the number
-/// has no factor in common with theirs.
+/// Chooses a sampling interval for about `wanted` samples per second. It is coprime with `subtasks`, so that
+/// every source subtask is sampled.
 pub(super) fn sample_every(per_s: f64, wanted: f64, subtasks: u64) -> u64 {
     let mut every = ((per_s / wanted) as u64).max(1);
     while gcd(every, subtasks.max(1)) > 1 {
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn the_schedule_is_told_by_any_row() {
+    fn schedule_is_inferred_from_any_row() {
         let mut arrivals = Arrivals::default();
         assert_eq!(Schedule::of(&arrivals, 300.0, 7), None);
         arrivals.note(arrival(14, 1046, 1_050_000));
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_arrival_counts() {
+    fn duplicate_row_keeps_its_first_arrival() {
         let mut arrivals = Arrivals::default();
         assert!(arrivals.note(arrival(3, 10, 12_500)));
         assert!(!arrivals.note(arrival(3, 10, 99_000)), "a restored job says it again");

@@ -135,7 +135,7 @@ fn summary(report: &Report) -> Section {
     section
 }
 
-/// The latency at the level in the middle.
+/// Adds the latency at the middle load level to the section.
 fn half_load(section: &mut Section, what: &str, stage: &WorkloadResult) {
     let Some(level) = stage
         .levels
@@ -295,7 +295,7 @@ fn faults(faulted: &FaultPhaseResult) -> Section {
     section
 }
 
-/// Which seconds are down, and what happened before.
+/// Describes each range of downtime, and the fault that preceded it.
 fn down(faulted: &FaultPhaseResult) -> String {
     let ranges = ranges(&faulted.availability.down);
     if ranges.is_empty() {
@@ -303,7 +303,7 @@ fn down(faulted: &FaultPhaseResult) -> String {
     }
     let told = ranges.into_iter().map(|(from, to)| {
         let which = if from == to { format!("second {from}") } else { format!("seconds {from} to {to}") };
-        // What happens within a second may be what takes it down.
+        // A fault during a second may be the cause of that second's downtime.
         match faulted.events.iter().rfind(|event| event.at_s < to as f64 + 1.0) {
             Some(event) => format!("{which} (after {} at {} s)", event.fault, number(event.at_s)),
             None => which,

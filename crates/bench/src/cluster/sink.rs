@@ -29,12 +29,12 @@ impl ArrivalLog {
         self.lock().insert(name.to_owned(), Arrivals::default());
     }
 
-    /// What has arrived so far.
+    /// Calls `ask` with a load's arrivals so far.
     pub(super) fn look<T>(&self, name: &str, ask: impl FnOnce(&Arrivals) -> T) -> T {
         ask(self.lock().get(name).unwrap_or(&Arrivals::default()))
     }
 
-    /// All that has arrived; no more is expected.
+    /// Returns a load's arrivals, and stops recording them.
     pub(super) fn take(&self, name: &str) -> Arrivals {
         self.lock().remove(name).unwrap_or_default()
     }
@@ -73,7 +73,7 @@ impl ArrivalLog {
                 for path in committed(&directory) {
                     if known.insert(path.clone()) {
                         let arrived_us = now_us();
-                        // A file that cannot be read has not arrived, which the figures show.
+                        // The rows of an unreadable file count as missing.
                         let text = std::fs::read_to_string(&path).unwrap_or_default();
                         for (n, due_ms) in text.lines().filter_map(filed) {
                             seen.note(&name, Arrival { n, due_ms, arrived_us });
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_printed_and_expected_is_seen() {
+    fn printed_rows_of_expected_loads_are_recorded() {
         let seen = ArrivalLog::default();
         seen.expect("a");
         let text = "hello\na:1> +I[7, 2026-01-02T03:04:05Z, x, 1]\nb> +I[8, 2026-01-02T03:04:05Z, x, 1]\n";

@@ -38,7 +38,7 @@ fn wrap(paragraph: &str, out: &mut String) {
     out.push('\n');
 }
 
-/// Numbers to the right, words to the left; the last column is as long as it is.
+/// Appends a table with right-aligned numbers and left-aligned text. The last column is not padded.
 fn table(section: &Section, out: &mut String) {
     let cell = |row: &[String], column: usize| row.get(column).cloned().unwrap_or_default();
     let columns = section.columns.len();

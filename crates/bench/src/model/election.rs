@@ -41,7 +41,7 @@ impl FromStr for Vote {
     }
 }
 
-/// Who wins among the servers that take part; `None`: they are no quorum of all.
+/// The winning vote, or `None` if the participants are not a quorum.
 pub(super) fn elected(votes: &[Vote], servers: usize) -> Option<Vote> {
     (votes.len() > servers / 2).then(|| votes.iter().max().copied()).flatten()
 }
@@ -52,8 +52,8 @@ pub(super) fn article(servers: usize, rounds: u32) -> f64 {
     1.0 - (1.0 - 1.0 / servers as f64).powf(f64::from(rounds))
 }
 
-/// After how long a dead leader's session ends, at least and at most: a client that is idle pings every third of its timeout, and a
-/// server looks at sessions once a tick.
+/// The minimum and maximum time until a dead leader's session expires. An idle client pings every third of
+/// its timeout, and a server checks sessions once per tick.
 pub(super) fn expiry(session_timeout: Duration, tick: Duration) -> (Duration, Duration) {
     (session_timeout * 2 / 3, session_timeout + tick)
 }
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_article_draws_lots() {
+    fn quoted_formula_models_elections_as_random_draws() {
         assert_eq!((article(1, 1), article(2, 1), article(2, 2)), (1.0, 0.5, 0.75));
         assert_eq!(article(5, 0), 0.0);
         assert!((article(3, 3) - 19.0 / 27.0).abs() < 1e-12);
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn fencing_takes_milliseconds_and_sessions_their_time() {
+    fn fencing_takes_milliseconds_and_expiry_takes_a_session_timeout() {
         assert_eq!(fencing(2.0, 3.0), 8.0);
         let (least, most) = expiry(Duration::from_secs(30), Duration::from_secs(2));
         assert_eq!((least, most), (Duration::from_secs(20), Duration::from_secs(32)));

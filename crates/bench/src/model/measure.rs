@@ -14,7 +14,7 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for a watch notification.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The latency of writes, beside that of reads.
+/// Measures write and read latencies.
 pub(super) fn zab(server: &str) -> Result<Vec<FormulaLine>, Error> {
     let mut client = connect(server, SESSION_TIMEOUT)?;
     let (reads, writes) = (read_latencies(&mut client, "/")?, write_latencies(&mut client, "/")?);
@@ -34,7 +34,7 @@ pub(super) fn zab(server: &str) -> Result<Vec<FormulaLine>, Error> {
     ])
 }
 
-/// How soon the second candidate of a latch knows that the first has gone.
+/// Measures how soon a leader latch's second candidate learns that the first is gone.
 pub(super) fn election(server: &str) -> Result<Vec<FormulaLine>, Error> {
     let (mut first, mut second) = (connect(server, SESSION_TIMEOUT)?, connect(server, SESSION_TIMEOUT)?);
     let (granted, mut taken) = (second.session_timeout(), Vec::new());
@@ -63,7 +63,7 @@ pub(super) fn election(server: &str) -> Result<Vec<FormulaLine>, Error> {
     ])
 }
 
-/// An ephemeral sequential znode as it is.
+/// Creates an ephemeral sequential znode and describes it.
 pub(super) fn znode(server: &str) -> Result<Vec<FormulaLine>, Error> {
     let mut client = connect(server, SESSION_TIMEOUT)?;
     let path = scratch(&mut client, "/")?;

@@ -97,7 +97,7 @@ struct ZnodeArgs {
     data_bytes: usize,
 }
 
-/// A day is long enough for all that is waited for here.
+/// Parses a duration in milliseconds, up to one day.
 fn milliseconds(text: &str) -> Result<f64, String> {
     let value: Option<f64> = text.parse().ok();
     let value = value.filter(|value| (0.0..=86_400_000.0).contains(value));
@@ -146,7 +146,7 @@ pub(crate) fn run(args: &ModelArgs) -> Result<(), Failure> {
     print(&if args.json { format!("{}\n", sheet.json()) } else { sheet.text() })?;
     match failed {
         Some(error) if named => Err(Failure::job(error)),
-        // It was not asked for.
+        // Only warn, because the user did not request the measurement.
         Some(error) => {
             tracing::warn!("{error}");
             Ok(())
@@ -176,7 +176,7 @@ fn zab(args: &EnsembleArgs) -> Result<ModelSheet, Failure> {
 fn election(args: &ElectionArgs) -> Result<ModelSheet, Failure> {
     let (ensemble, servers) = (args.ensemble.ensemble()?, args.ensemble.servers);
     let votes = match args.votes.is_empty() {
-        // MAX_SERVERS fits.
+        // MAX_SERVERS fits in a u8.
         true => (1..=servers as u8).map(|id| Vote { epoch: 1, zxid: 1 << 32, id }).collect(),
         false => args.votes.clone(),
     };

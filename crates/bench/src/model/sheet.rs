@@ -22,19 +22,19 @@ pub(super) struct ModelSheet {
 }
 
 impl FormulaLine {
-    /// A number; `None`: it is not defined.
+    /// Creates a line with a numeric value. `None` means undefined.
     pub(super) fn number(
         formula: impl Into<String>,
         value: Option<f64>,
         unit: &'static str,
         note: &'static str,
     ) -> Self {
-        // Six places are more than any clock gives.
+        // Six decimal places exceed any clock's precision.
         let rounded = value.map(|value| (value * 1e6).round() / 1e6);
         Self { formula: formula.into(), value: json!(rounded), unit, note }
     }
 
-    /// A text.
+    /// Creates a line with a text value.
     pub(super) fn text(formula: impl Into<String>, value: impl Into<String>, note: &'static str) -> Self {
         Self { formula: formula.into(), value: value.into().into(), unit: "", note }
     }
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_defined_says_so() {
+    fn undefined_value_is_shown_as_undefined() {
         let sheet = ModelSheet {
             model: "zab",
             given: json!({ "servers": 1 }),

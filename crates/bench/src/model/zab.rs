@@ -9,9 +9,9 @@ use super::sheet::FormulaLine;
 /// The modelled ensemble. All times are in milliseconds.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Ensemble {
-    /// What the leader's disk takes to make a write durable.
+    /// The leader's fsync time.
     pub(super) leader_fsync: f64,
-    /// Of each follower: the round trip to it, and its disk.
+    /// Each follower's round-trip time and fsync time.
     pub(super) followers: Vec<(f64, f64)>,
 }
 
@@ -38,14 +38,14 @@ impl Ensemble {
         self.servers() / 2 + 1
     }
 
-    /// When a follower's acknowledgement is with the leader, the fastest first.
+    /// The times at which the followers' acknowledgements reach the leader, in ascending order.
     fn acknowledgements(&self) -> Vec<f64> {
         let mut all: Vec<f64> = self.followers.iter().map(|(rtt, fsync)| rtt + fsync).collect();
         all.sort_by(f64::total_cmp);
         all
     }
 
-    /// When the quorum has a write on disk: the leader's own acknowledgement is one among the others.
+    /// The time until a quorum has persisted a write. The leader's own acknowledgement counts like any other.
     pub(super) fn commit(&self) -> f64 {
         let mut all = self.acknowledgements();
         all.push(self.leader_fsync);
@@ -53,15 +53,16 @@ impl Ensemble {
         all[self.quorum() - 1]
     }
 
-    /// The same if the leader sent its proposal only when it is on its own disk: its fsync, and the k-th fastest follower.
+    /// The commit time if the leader synced before proposing: its fsync plus the k-th fastest follower.
     pub(super) fn commit_in_turn(&self) -> f64 {
         let followers = self.quorum() - 1;
         let slowest_needed = followers.checked_sub(1).map_or(0.0, |at| self.acknowledgements()[at]);
         self.leader_fsync + slowest_needed
     }
 
-    /// The k-th fastest of m followers when each takes its mean round trip and an exponentially distributed time for its disk, with the
-    /// mean of all: `RTT + F·(H(m) − H(m−k))`, H the harmonic numbers. `None`: there are no followers.
+    /// The expected time of the k-th fastest of m followers, with mean round trip RTT and exponential fsync
+    /// times of mean F: `RTT + F·(H(m) − H(m−k))`, where H are the harmonic numbers. `None` without
+    /// followers.
     pub(super) fn expected_follower(&self) -> Option<f64> {
         let m = self.followers.len();
         if m == 0 {
@@ -131,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_article_has_no_value_for_one_server_and_falls_with_more() {
+    fn quoted_formula_is_undefined_for_one_server_and_decreases_with_more() {
         assert_eq!(article(1, 1.0), None);
         assert_eq!((article(2, 1.0), article(3, 2.0), article(5, 1.0)), (Some(4.0), Some(6.0), Some(2.5)));
     }
@@ -143,7 +144,7 @@ mod tests {
         assert_eq!(one.expected_follower(), None);
         let three = Ensemble::new(3, &[1.0, 40.0], &[2.0, 2.0, 2.0]).unwrap();
         assert_eq!((three.commit(), three.commit_in_turn()), (3.0, 5.0));
-        // A slow disk of the leader's does not hold up a quorum of the others.
+        // A slow disk on the leader does not delay a quorum of followers.
         let slow = Ensemble::new(5, &[1.0], &[50.0, 2.0, 2.0, 2.0, 9.0]).unwrap();
         assert_eq!((slow.quorum(), slow.commit(), slow.commit_in_turn()), (3, 3.0, 53.0));
         let even = Ensemble::new(4, &[1.0, 2.0, 3.0], &[0.0]).unwrap();
@@ -158,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn as_many_values_as_servers_or_one() {
+    fn inputs_need_one_value_or_one_per_server() {
         assert!(Ensemble::new(3, &[1.0, 2.0, 3.0], &[1.0]).unwrap_err().contains("--rtt"));
         assert!(Ensemble::new(3, &[1.0], &[1.0, 2.0]).unwrap_err().contains("--fsync"));
     }

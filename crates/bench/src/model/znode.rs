@@ -12,7 +12,7 @@ pub(super) fn snapshot_bytes(path: usize, data: usize) -> usize {
     4 + path + 4 + data + 8 + StatPersisted::ENCODED_BYTES
 }
 
-/// The name of a sequential znode: ten digits, of the number of changes that the parent's children have seen.
+/// The name of a sequential znode, which ends with the parent's child version as ten digits.
 pub(super) fn sequential(path: &str, number: u32) -> String {
     format!("{path}{number:010}")
 }
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_and_names() {
+    fn snapshot_size_and_sequential_name_are_computed() {
         assert_eq!(snapshot_bytes(2, 3), 81);
         assert_eq!(sequential("/a/latch-", 7), "/a/latch-0000000007");
     }

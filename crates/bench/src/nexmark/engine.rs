@@ -13,14 +13,14 @@ use super::fail;
 use super::topic::check_interrupted;
 
 pub(super) enum Engine {
-    /// By its program.
+    /// The path of the Streamkeeper executable.
     Streamkeeper(PathBuf),
-    /// By the directory of its distribution.
+    /// The directory of the Flink distribution.
     Flink(PathBuf),
 }
 
 impl Engine {
-    /// Starts a script, which ends with its job.
+    /// Starts a script in a process that exits when its job ends.
     pub(super) fn start(&self, script: &str) -> Result<Job, Failure> {
         let directory = tempfile::tempdir().map_err(|e| fail("create a directory", &e))?;
         let path = |name: &str| directory.path().join(name);
@@ -53,11 +53,11 @@ impl Engine {
         Ok(Job { process: process.map_err(|e| fail("run a query", &e))?, directory })
     }
 
-    /// Runs a script to its end; returns what its process has used.
+    /// Runs a script to completion, and returns its process's resource usage.
     pub(super) fn run(&self, script: &str) -> Result<Value, Failure> {
         let mut job = self.start(script)?;
         let status = job.process.wait().map_err(|e| fail("wait for a query", &e))?;
-        // Ctrl-C ends it as well.
+        // Ctrl-C also ends the child process, so check for it first.
         check_interrupted()?;
         if !status.success() {
             return Err(job.failure());
@@ -75,7 +75,7 @@ pub(super) struct Job {
 }
 
 impl Job {
-    /// A failure if it has ended, which it should not.
+    /// Fails if the process has exited unexpectedly.
     pub(super) fn check(&mut self) -> Result<(), Failure> {
         match self.process.try_wait() {
             Ok(None) => Ok(()),
@@ -96,7 +96,7 @@ impl Job {
 
 impl Drop for Job {
     fn drop(&mut self) {
-        // Both fail only when it has ended.
+        // Both calls fail only if the process has already exited.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }

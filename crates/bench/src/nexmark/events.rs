@@ -77,7 +77,7 @@ impl Kind {
         }
     }
 
-    /// How many events of this kind there are up to the last of so many bids.
+    /// The number of events of this kind in a stream with `bids` bids.
     pub(crate) fn rows(self, bids: u64) -> u64 {
         let epochs = bids.div_ceil(EVENTS - PERSONS - AUCTIONS);
         match self {
@@ -102,7 +102,7 @@ impl EventGenerator {
         Self { kind, count: kind.rows(bids), events_per_second, random }
     }
 
-    /// Writes them to CSV files in `directory`; returns their size in bytes.
+    /// Writes the events to CSV files in `directory`, and returns their size in bytes.
     pub(crate) fn write(mut self, directory: &Path) -> std::io::Result<u64> {
         std::fs::create_dir_all(directory)?;
         let mut bytes = 0;
@@ -148,7 +148,7 @@ fn price(random: &mut Random) -> u64 {
     (10f64.powf(random.below(1_000_000) as f64 / 1_000_000.0 * 6.0) * 100.0) as u64
 }
 
-/// One of those who were active last: a person's number, from 0.
+/// The zero-based number of a random, recently active person.
 fn active_person(epoch: u64, random: &mut Random) -> u64 {
     let active = (epoch + 1).min(ACTIVE_PEOPLE);
     epoch + 1 - active + random.below(active)
@@ -186,7 +186,7 @@ fn auction(
     let initial = price(random);
     write!(row, ",{initial},{},", initial + price(random))?;
     write_time(event, events_per_second, row)?;
-    // It stays open for up to twice as long as it takes until so many further auctions have begun.
+    // An auction stays open for up to twice the time in which IN_FLIGHT_AUCTIONS further auctions start.
     let open = random.below(2 * IN_FLIGHT_AUCTIONS * EVENTS / AUCTIONS);
     write_time(event + open, events_per_second, row)?;
     let seller = if random.below(4) > 0 { epoch / 100 * 100 } else { active_person(epoch, random) };
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn bids_are_for_auctions_and_auctions_of_persons_that_there_are() {
+    fn bids_reference_existing_auctions_and_auctions_existing_persons() {
         let column = |text: &str, index: usize| -> Vec<String> {
             text.lines().map(|line| line.split(',').nth(index).expect("a column").to_owned()).collect()
         };

@@ -37,12 +37,12 @@ pub(super) struct CopyPipeline<'a> {
     job: Job,
     producer: Producer,
     arriving: Consumer,
-    /// What they look like.
+    /// The template rows to send.
     rows: &'a [Vec<u8>],
 }
 
 impl<'a> CopyPipeline<'a> {
-    /// Ready when the job has copied a first row.
+    /// Opens the pipeline, and waits until the job has copied a first row.
     pub(super) fn open(job: Job, (from, to): (&Topic, &Topic), rows: &'a [Vec<u8>]) -> Result<Self, Failure> {
         let arriving = open(to)?;
         let producer = Producer::open(from.settings.clone(), &from.name).map_err(Failure::job)?;
@@ -51,14 +51,14 @@ impl<'a> CopyPipeline<'a> {
         Ok(way)
     }
 
-    /// How many rows a second it carries, if all are due at once.
+    /// Measures the maximum throughput in rows per second.
     pub(super) fn speed(&mut self) -> Result<f64, Failure> {
         let begun = Instant::now();
         self.load(f64::INFINITY, THROUGHPUT_ROWS, |_, _| ())?;
         Ok(THROUGHPUT_ROWS as f64 / begun.elapsed().as_secs_f64())
     }
 
-    /// By how many microseconds each row is late if so many are due in a second.
+    /// Measures each row's latency, in microseconds, at `per_s` rows per second.
     pub(super) fn lateness(&mut self, per_s: f64) -> Result<Histogram, Failure> {
         let (mut late, total) =
             (Histogram::default(), ((WARM_UP + MEASUREMENT_TIME).as_secs_f64() * per_s) as u64);
@@ -70,7 +70,7 @@ impl<'a> CopyPipeline<'a> {
         Ok(late)
     }
 
-    /// Has rows copied, and tells when each was due and when it arrived.
+    /// Sends rows through the job, and calls `tell` with each row's scheduled and arrival times.
     fn load(&mut self, per_s: f64, total: u64, tell: impl FnMut(Duration, Duration)) -> Result<(), Failure> {
         let Self { job, producer, arriving, rows } = self;
         let (begun, stop) = (Instant::now(), AtomicBool::new(false));
@@ -97,7 +97,7 @@ pub(super) fn some_rows(topic: &Topic) -> Result<Vec<Vec<u8>>, Failure> {
     Ok(rows)
 }
 
-/// Writes so many rows, each when it is due.
+/// Produces rows at their scheduled times.
 fn write(
     producer: &mut Producer,
     rows: &[Vec<u8>],
@@ -117,7 +117,7 @@ fn write(
             producer.push(partition, now.as_millis() as i64, (None, Some(&row)), &[])?;
         }
         producer.send()?;
-        // Whoever is behind does not wait.
+        // Skip the sleep when the producer is behind schedule.
         if end - written < MAX_ROWS_PER_REQUEST {
             thread::sleep(MIN_SEND_INTERVAL.saturating_sub(step.elapsed()));
         }
@@ -131,21 +131,21 @@ fn due(row: u64, per_s: f64) -> Duration {
     Duration::from_secs_f64(row as f64 / per_s)
 }
 
-/// How many rows are due then.
+/// The number of rows that are due by `time`.
 fn due_at(time: Duration, per_s: f64) -> u64 {
     ((time.as_secs_f64() * per_s) as u64).saturating_add(1)
 }
 
-/// A row with the time when it was due.
+/// Copies a row, adding its scheduled time.
 fn stamp(row: &[u8], due: Duration, into: &mut Vec<u8>) {
     into.clear();
     into.extend_from_slice(row.strip_suffix(b"}").unwrap_or(row));
     into.extend_from_slice(DUE_FIELD);
-    // Into memory it does not fail.
+    // Writing to a Vec cannot fail.
     let _ = write!(into, "{}}}", due.as_micros());
 }
 
-/// That time, as the job has written it.
+/// Parses the scheduled time from a row that the job has written.
 fn stamped(row: &[u8]) -> Option<Duration> {
     let digits = row.strip_suffix(b"}")?;
     let start = digits.iter().rposition(|byte| !byte.is_ascii_digit())? + 1;
@@ -153,7 +153,7 @@ fn stamped(row: &[u8]) -> Option<Duration> {
     Some(Duration::from_micros(std::str::from_utf8(&digits[start..]).ok()?.parse().ok()?))
 }
 
-/// Waits until so many rows have arrived, and tells of each when it was due and when it arrived.
+/// Waits for the expected number of rows, reporting each row's scheduled and arrival times.
 fn arrive(
     consumer: &Consumer,
     job: &mut Job,
@@ -183,7 +183,7 @@ fn arrive(
     Ok(())
 }
 
-/// Reads a topic from its first row on; whoever opens it is woken.
+/// Opens a consumer at the earliest offset. It unparks the calling thread when events arrive.
 fn open(topic: &Topic) -> Result<Consumer, Failure> {
     let reader = thread::current();
     let consumer = Consumer::start(topic.settings.clone(), None, move || reader.unpark());
@@ -194,7 +194,7 @@ fn open(topic: &Topic) -> Result<Consumer, Failure> {
     Ok(consumer)
 }
 
-/// Tells of the rows that are there, with the time when they came; waits for a moment if there are none.
+/// Calls `tell` with each fetched row and its arrival time. Waits briefly if there are none.
 fn next(consumer: &Consumer, mut tell: impl FnMut(&[u8], Instant)) -> Result<(), Failure> {
     let fetched = match consumer.event() {
         Some(Event::Fetched(fetched)) => fetched,
@@ -211,7 +211,7 @@ fn next(consumer: &Consumer, mut tell: impl FnMut(&[u8], Instant)) -> Result<(),
         let payload = batch.payload().map_err(Failure::job)?;
         for record in batch.records(&payload) {
             let record = record.map_err(Failure::job)?;
-            // The first batch may begin before what was asked for.
+            // The first batch may start before the requested offset.
             if record.offset >= fetched.offset {
                 tell(record.value.unwrap_or_default(), at);
             }

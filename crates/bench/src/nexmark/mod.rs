@@ -36,7 +36,7 @@ SET 'restart-strategy.type' = 'none';
 /// One query of `queries.sql`.
 struct Query {
     name: &'static str,
-    /// The tables that it reads: a rate counts their rows.
+    /// The input tables, whose rows count towards the throughput.
     tables: Vec<Kind>,
     /// Its sink and its `INSERT`.
     statements: &'static str,
@@ -196,8 +196,8 @@ impl Bench<'_> {
         Ok(())
     }
 
-    /// Copies all bids from topic to topic. Then they come while they are copied: as fast as possible, and half as fast, which tells by how much
-    /// they are late.
+    /// Copies all bids between topics. Then produces them live: at maximum rate, and at half of it to measure
+    /// latency.
     fn copy(&self, kafka: &Kafka, bids: &Topic) -> Result<(), Failure> {
         let script = |checkpoints: &Path, from: String, to: &Topic| {
             let statements = format!(
@@ -261,7 +261,7 @@ impl QueryUsage {
     }
 }
 
-/// Generates a table's rows, unless they are there: a marker written last says which they are.
+/// Generates a table's rows unless they are cached. A marker file, written last, identifies the data.
 fn prepare(args: &BenchArgs, table: Kind) -> Result<PathBuf, Failure> {
     let name = format!("{}-{}", table.name(), args.bids);
     let (directory, marker) = (args.data.join(&name), args.data.join(format!("{name}.done")));
@@ -275,14 +275,14 @@ fn prepare(args: &BenchArgs, table: Kind) -> Result<PathBuf, Failure> {
     directory.canonicalize().map_err(fail)
 }
 
-/// A script on tables with these options; Flink takes it as it is. Checkpoints go to a directory, since Flink's in memory may not be
-/// larger than 5 MiB; and a job that fails is not started again, which would count its work more than once.
+/// Builds a script that also runs unchanged on Flink. Checkpoints go to a directory, because Flink limits
+/// in-memory ones to 5 MiB. Restarts are disabled, because they would count work twice.
 fn script(args: &BenchArgs, checkpoints: &Path, tables: &[(Kind, String)], statements: &str) -> String {
     let mut ddl =
         SETTINGS.replace("${CHECKPOINTS}", &checkpoints.display().to_string()) + include_str!("tables.sql");
     for table in Kind::ALL {
         let options = tables.iter().find(|(known, _)| *known == table).map(|(_, options)| options.as_str());
-        // One that is not read needs no rows.
+        // An unused table needs no data.
         let options = options.unwrap_or("'connector' = 'filesystem', 'path' = '/', 'format' = 'csv'");
         ddl = ddl.replace(&format!("${{{}}}", table.name()), options);
     }

@@ -17,7 +17,7 @@ pub(super) struct Kafka {
 }
 
 impl Kafka {
-    /// From now on Ctrl-C ends what runs, and leaves time to delete topics.
+    /// Connects to Kafka, and installs a Ctrl-C handler that stops the run but lets it delete its topics.
     pub(super) fn new(address: &str, partitions: u16) -> Result<Self, Failure> {
         let properties = BTreeMap::from([("bootstrap.servers".to_owned(), address.to_owned())]);
         let settings = Settings::from_properties(&properties).map_err(Failure::usage)?;
@@ -36,7 +36,7 @@ impl Kafka {
     }
 }
 
-/// A failure after Ctrl-C.
+/// Fails if Ctrl-C was pressed.
 pub(super) fn check_interrupted() -> Result<(), Failure> {
     match INTERRUPTED.load(Ordering::Relaxed) {
         true => Err(Failure::job("interrupted")),
@@ -65,7 +65,7 @@ impl Topic {
         self.written() + ", 'scan.startup.mode' = 'earliest-offset'"
     }
 
-    /// The same, up to the row that is the last when it begins.
+    /// The options of a bounded table that reads the topic up to its latest offset at startup.
     pub(super) fn read_to_end(&self) -> String {
         self.read() + ", 'scan.bounded.mode' = 'latest-offset'"
     }

@@ -250,12 +250,12 @@ fn get(documents: &DocumentStore, scope: &Scope, revision: Option<u64>, json: bo
     print(&format!("{:#}\n", shown_of(scope, document.data)))
 }
 
-/// A document's data as it may be shown.
+/// A document's data, redacted for display.
 fn shown_of(scope: &Scope, data: Value) -> Value {
     if *scope == Scope::Alerts { settings::shown(data) } else { data }
 }
 
-/// The revision in force. Tells of a znode whose content is ignored.
+/// Returns the active revision, and warns if the znode's content is ignored.
 fn in_force(documents: &DocumentStore, scope: &Scope) -> Result<Document, Failure> {
     let (document, problem) = documents.in_force(scope)?;
     if let Some(problem) = problem {
@@ -361,7 +361,7 @@ fn seal() -> Result<(), Failure> {
     print(&format!("{}\n", sealed.to_json()))
 }
 
-/// A revision without its content.
+/// A revision's metadata as JSON.
 fn meta(scope: &Scope, document: &Document) -> Value {
     json!({
         "scope": scope.to_string(), "revision": document.revision, "author": document.author,
@@ -369,7 +369,7 @@ fn meta(scope: &Scope, document: &Document) -> Value {
     })
 }
 
-/// A revision without its content, for a person.
+/// A revision's metadata as a human-readable line.
 fn line(document: &Document) -> String {
     let author = if document.author.is_empty() { "unknown" } else { &one_line(&document.author) };
     let mut line = format!("revision {} by {author}", document.revision);
@@ -388,7 +388,7 @@ pub(crate) fn failure(error: Error) -> Failure {
         | Error::InvalidDocument { .. }
         | Error::InvalidSchema(_)
         | Error::Secret(_) => Failure::usage(error),
-        // What was found in ZooKeeper, not what was asked for.
+        // These errors come from ZooKeeper's state, so they are not usage errors.
         _ => Failure::job(error),
     }
 }

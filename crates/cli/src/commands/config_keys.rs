@@ -14,13 +14,13 @@ use crate::output::print;
 struct SettingRow {
     name: String,
     default: String,
-    /// With code in backquotes, and links of the manual.
+    /// The description in Markdown, with links into the manual.
     help: String,
 }
 
 /// A group of settings, in the order of the manual.
 struct SettingGroup {
-    /// What they are about. Before their table in the manual stands `<!-- settings: NAME -->`.
+    /// The group's topic. `<!-- settings: NAME -->` precedes its table in the manual.
     name: &'static str,
     rows: Vec<SettingRow>,
 }
@@ -52,7 +52,7 @@ fn ours() -> Vec<SettingGroup> {
     lists
 }
 
-/// Those of `zoo.cfg`.
+/// The settings of `zoo.cfg`.
 fn of_keeper() -> Vec<SettingGroup> {
     let row = |key: &keeper::KeyDeclaration| SettingRow {
         name: key.name.to_owned(),
@@ -63,13 +63,13 @@ fn of_keeper() -> Vec<SettingGroup> {
     lists.map(|(name, list)| SettingGroup { name, rows: list.iter().map(row).collect() }).collect()
 }
 
-/// `None`: it changes nothing.
+/// Describes a setting, or returns `None` if it has no effect.
 fn row(setting: &dataflow::Setting) -> Option<SettingRow> {
     let values = match setting.kind {
         dataflow::Kind::Ignored => return None,
         dataflow::Kind::OneOf([only]) => format!("only `{only}`"),
         dataflow::Kind::OneOf(values) => {
-            // Flink has some with and without hyphens.
+            // Flink accepts some values both with and without hyphens.
             let is_double = |value: &str| values.iter().any(|v| *v != value && v.replace('-', "") == value);
             let values = values.iter().filter(|value| !is_double(value));
             values.map(|value| format!("`{value}`")).collect::<Vec<_>>().join(", ")
@@ -107,7 +107,7 @@ fn plain(help: &str) -> String {
     plain
 }
 
-/// What `streamkeeper sql --help` says of a few settings, a line each.
+/// The common settings that `streamkeeper sql --help` lists, one per line.
 pub(crate) fn often_needed() -> String {
     const COMMON_KEYS: [&str; 6] = [
         "parallelism.default",
@@ -127,7 +127,7 @@ pub(crate) fn often_needed() -> String {
     rows.map(line).collect()
 }
 
-/// Prints the settings that have a word in their name or in what is said of them.
+/// Prints the settings whose name or description contains `word`.
 pub(crate) fn run(word: &str, json: bool) -> Result<(), Failure> {
     let word = word.to_lowercase();
     let mut text = String::new();
@@ -174,7 +174,7 @@ mod tests {
         table
     }
 
-    /// Keys of Apache's that change nothing, and why.
+    /// A table of the Apache ZooKeeper keys that have no effect, with the reasons.
     fn idle() -> String {
         let mut table =
             "| key | purpose in Apache ZooKeeper; behavior of the keeper |\n|---|---|\n".to_owned();
@@ -188,7 +188,7 @@ mod tests {
         table
     }
 
-    /// `UPDATE_EXPECT=1 cargo test -p streamkeeper-cli config_keys` writes them.
+    /// `UPDATE_EXPECT=1 cargo test -p streamkeeper-cli config_keys` regenerates the tables.
     #[test]
     fn the_manual_has_all_settings() {
         let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn links_are_for_the_manual() {
+    fn plain_help_omits_manual_links() {
         assert_eq!(plain("a [b c](d.md#e), [`f`](g): h"), "a b c, `f`: h");
         assert_eq!(plain("x[1]"), "x[1]");
     }

@@ -37,8 +37,7 @@ struct SqlCommand {
     args: SqlArgs,
 }
 
-/// Writes the files that are not there below the current directory, runs the script, and ends with a query
-/// to build on.
+/// Writes the missing example files under the current directory, runs the script, and suggests a next query.
 pub(crate) fn run() -> Result<(), Failure> {
     let mut written = 0;
     for (path, bytes) in FILES {
@@ -69,7 +68,7 @@ pub(crate) fn run() -> Result<(), Failure> {
     Ok(())
 }
 
-/// What is there stays as it is: it may have been changed.
+/// Writes a file unless it exists, because the user may have edited it.
 fn write(path: &Path, bytes: &[u8]) -> std::io::Result<bool> {
     if path.exists() {
         return Ok(false);

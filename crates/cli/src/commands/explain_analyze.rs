@@ -36,7 +36,7 @@ pub(crate) struct OperatorProfile {
     pub(crate) rows_in: i64,
     pub(crate) rows_out: i64,
     pub(crate) busy_ms: i64,
-    /// Bytes, as far as it is known.
+    /// The state size in bytes, if known.
     pub(crate) state: Option<u64>,
 }
 
@@ -44,7 +44,7 @@ pub(crate) struct OperatorProfile {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct TaskProfile {
     pub(crate) subtasks: usize,
-    /// The tasks that it reads, and by which exchange.
+    /// The upstream tasks, each with its exchange type.
     pub(crate) reads: Vec<(usize, String)>,
     pub(crate) operators: Vec<OperatorProfile>,
 }
@@ -66,7 +66,7 @@ pub(crate) fn here(
     let (began, mut states) = (Instant::now(), StateSizes::default());
     let is_over = || is_interrupted() || (is_endless && began.elapsed() >= UNBOUNDED_RUN_TIME);
     let waiting = WaitIndicator::for_what("Running", quiet);
-    // State is looked at more and more seldom, so that it takes no time.
+    // Measure state at growing intervals to limit the overhead.
     let mut next = Duration::from_secs(1);
     while !job.is_done() && !is_over() {
         std::thread::sleep(Duration::from_millis(10));
@@ -93,9 +93,9 @@ pub(crate) fn here(
 /// Measures the operators' state size with savepoints that are deleted immediately.
 #[derive(Default)]
 struct StateSizes {
-    /// The savepoint that is being taken, and what becomes of it.
+    /// The directory and result channel of the savepoint in progress.
     asked: Option<(TempDir, Receiver<Result<CheckpointId, String>>)>,
-    /// Bytes, by vertex and operator; empty before the first.
+    /// State bytes by vertex and operator. Empty before the first measurement.
     bytes: Vec<Vec<u64>>,
 }
 
@@ -105,7 +105,7 @@ impl StateSizes {
         if self.asked.is_some() || job.is_done() {
             return;
         }
-        // Without a place for it state is not known.
+        // Without a temporary directory, the state size stays unknown.
         let Ok(place) = tempfile::Builder::new().prefix("explain-analyze-").tempdir() else { return };
         let (told, answer) = channel();
         let reply = Reply::new(move |outcome| drop(told.send(outcome)));
@@ -165,7 +165,7 @@ fn tasks(graph: &JobGraph, job: &JobHandle) -> Vec<TaskProfile> {
     graph.vertices.iter().zip(job.vertices()).map(task).collect()
 }
 
-/// What people see of it.
+/// Formats the profile as human-readable text.
 pub(crate) fn shown(tasks: &[TaskProfile], took: Duration, has_ended: bool) -> String {
     let ended = if has_ended { "The query finished" } else { "The query was stopped" };
     let mut out =
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_query_is_run_for_what_its_operators_take() {
+    fn explain_analyze_reports_operator_metrics() {
         for query in
             ["SELECT k, COUNT(*) FROM g GROUP BY k", "INSERT INTO o SELECT k, COUNT(*) FROM g GROUP BY k"]
         {

@@ -50,7 +50,7 @@ pub(crate) struct KeeperArgs {
     set: Vec<String>,
 }
 
-/// Runs the server until it is told to stop.
+/// Runs the server until a termination signal arrives.
 pub(crate) fn run(args: &KeeperArgs) -> Result<(), Failure> {
     let pairs = settings(args)?;
     if let (Some(id), Some(directory)) = (args.my_id, &args.data_dir) {
@@ -60,7 +60,7 @@ pub(crate) fn run(args: &KeeperArgs) -> Result<(), Failure> {
     for warning in &warnings {
         tracing::warn!("{warning}");
     }
-    // It was read a moment ago; only the admin server shows its text.
+    // The file was just parsed. Only the admin server needs its raw text.
     let text = args
         .config
         .as_ref()
@@ -72,13 +72,13 @@ pub(crate) fn run(args: &KeeperArgs) -> Result<(), Failure> {
     streamkeeper_node::signals::on_end(move || core.stop())
         .map_err(|error| Failure::job(format!("cannot install signal handlers: {error}")))?;
     let mut out = std::io::stdout();
-    // Whoever closed standard output does not want to know.
+    // Ignore a closed standard output.
     let _ = writeln!(out, "{}", banner(&keeper, &config));
     let _ = out.flush();
     keeper.wait().map_err(Failure::job)
 }
 
-/// Writes the file `myid`, unless there is one: another number would make another server of what the directory has.
+/// Writes `myid` unless it exists. A different id would assign the directory's data to another server.
 fn keep_number(id: u8, directory: &Path) -> Result<(), Failure> {
     let path = directory.join("myid");
     let known = match std::fs::read_to_string(&path) {
@@ -98,7 +98,7 @@ fn keep_number(id: u8, directory: &Path) -> Result<(), Failure> {
     }
 }
 
-/// What is to be said of ports that strangers may reach, each for itself.
+/// One warning for each unprotected port that other machines can reach.
 fn open_ports(keeper: &Keeper, config: &Config) -> Vec<String> {
     let reached = |address: Option<SocketAddr>| address.filter(|address| !address.ip().is_loopback());
     let figures = reached(keeper.metrics_address().or(keeper.secure_metrics_address())).map(|address| {
@@ -134,7 +134,7 @@ fn open_ports(keeper: &Keeper, config: &Config) -> Vec<String> {
     clients.into_iter().chain(admin).chain(figures).chain(between).collect()
 }
 
-/// The same of the port for clients.
+/// The warning for a client port that is exposed without authentication.
 fn open_port(address: SocketAddr, config: &Config) -> Option<String> {
     let is_open = !address.ip().is_loopback() && config.security.enforced_schemes.is_empty();
     is_open.then(|| {
@@ -167,7 +167,7 @@ fn banner(keeper: &Keeper, config: &Config) -> String {
     banner
 }
 
-/// The flags as keys.
+/// Converts the command-line flags to configuration entries.
 fn settings(args: &KeeperArgs) -> Result<Vec<(String, String)>, Failure> {
     let mut pairs = Vec::new();
     let mut set = |key: &str, value: String| pairs.push((key.to_owned(), value));

@@ -56,10 +56,11 @@ pub(crate) struct SessionFile {
 }
 
 impl SessionFile {
-    /// Executes the statements that are in the file, if there is one. What one of them needs may be gone by now: then it is told, and left out.
+    /// Replays the file's statements, if it exists. A statement whose dependencies are gone is reported and
+    /// skipped.
     ///
     /// # Errors
-    /// When the file cannot be read, or has other text.
+    /// When the file cannot be read or parsed.
     pub(crate) fn open(
         path: &Path,
         tables: &[(String, String)],
@@ -71,7 +72,7 @@ impl SessionFile {
         };
         let name = path.display().to_string();
         let statements = parse_script(&text).map_err(|error| Failure::sql(&error, &text, Some(&name)))?;
-        // A table that was dropped once may be there again.
+        // Do not replay external changes: a dropped table may have been recreated.
         session.set_external_changes(ExternalChanges::Skipped);
         for statement in statements {
             if let Err(error) = session.execute(&statement.node) {

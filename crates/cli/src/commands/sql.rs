@@ -168,7 +168,7 @@ pub(crate) fn sql(args: &SqlArgs) -> Result<(), Failure> {
             tracing::warn!("{warning}");
         }
         session.take_notes().iter().filter(|_| !args.quiet).for_each(|line| tell(line));
-        // What was found out about files may be why a statement is refused.
+        // Notes from schema inference may explain why a statement is rejected.
         match result.map_err(|error| script.rejected(&error))? {
             StatementResult::Ok(message) => {
                 note(args, &message);
@@ -253,7 +253,7 @@ impl Script {
         Failure::sql(error, &self.text, self.name.as_deref())
     }
 
-    /// What a session begins with. As in Flink, no job is in it.
+    /// Reads a session initialization script. As in Flink, it must not contain jobs.
     pub(crate) fn init(path: &Path, dialect: Dialect) -> Result<Self, Failure> {
         let script = Self::parse(read_script(Some(path), None)?, dialect, None)?;
         let is_job = |statement: &Statement| match statement {
@@ -278,7 +278,7 @@ impl Script {
     }
 }
 
-/// The file that a result goes to, and the form that it has there.
+/// The result's output file and format.
 fn output(args: &SqlArgs, statements: &[Spanned<Statement>]) -> Result<Option<(PathBuf, Format)>, Failure> {
     let Some(path) = &args.output else { return Ok(None) };
     let queries = statements.iter().filter(|statement| matches!(statement.node, Statement::Query(_))).count();
@@ -294,7 +294,7 @@ fn output(args: &SqlArgs, statements: &[Spanned<Statement>]) -> Result<Option<(P
     Ok(Some((path.clone(), format)))
 }
 
-/// How rows are shown; `None`: as the print connector prints them.
+/// The display settings, or `None` for the print connector's format.
 fn settings(args: &SqlArgs, output: Option<&(PathBuf, Format)>, config: &Config) -> Option<Settings> {
     match output {
         Some((_, format)) => Some(Settings { is_file: true, ..Settings::new(*format, None, config) }),
@@ -311,7 +311,7 @@ pub(crate) fn script_session(config: Config, file: Option<&Path>) -> Session {
     session
 }
 
-/// The text, and the name that errors give it.
+/// Returns the script's text, and its name for error messages.
 pub(crate) fn read_script(
     file: Option<&Path>,
     execute: Option<&str>,
@@ -327,21 +327,21 @@ pub(crate) fn read_script(
         streamkeeper_text::read_file(&path, MAX_SCRIPT_BYTES)
     };
     let mut text = read.map_err(|e| Failure::usage(format!("cannot read {name}: {e}")))?;
-    // Lines that end as on old Macs: a comment would reach to the end of the script.
+    // Convert CR-only line endings, or a line comment would extend to the end of the script.
     if !text.contains('\n') {
         text = text.replace('\r', "\n");
     }
     Ok((text, Some(if name == "-" { "<stdin>".into() } else { name })))
 }
 
-/// The file's keys, then those of the command line.
+/// Loads the configuration file, then applies the command-line options.
 pub(crate) fn configuration(args: &SqlArgs) -> Result<Config, Failure> {
     let mut config = match args.jobmanager {
         Some(_) => crate::commands::cluster::configuration(&args.set)?,
         None => load_configuration(&args.set)?,
     };
     if let Some(path) = &args.from_checkpoint {
-        // The state chooses the plan.
+        // The restored state determines the plan version.
         set(&mut config, "execution.state-recovery.path", &path.display().to_string())?;
     }
     if let Some(parallelism) = args.parallelism {
@@ -354,8 +354,7 @@ pub(crate) fn configuration(args: &SqlArgs) -> Result<Config, Failure> {
     Ok(config)
 }
 
-/// Starts a job, with the configuration documents that it reads; gives its name as well. What a person should know of it is told, if not
-/// `quiet`.
+/// Starts a job with its configuration documents, and also returns its name. Prints notices unless `quiet`.
 pub(crate) fn start(
     planned: PlannedJob,
     config: &Config,
@@ -373,7 +372,7 @@ pub(crate) fn start(
     let live = documents.map(open).transpose().map_err(Failure::live_config)?;
     let snapshot = live.as_ref().map(LiveConfig::snapshot).transpose().map_err(Failure::live_config)?;
     let snapshot = snapshot.unwrap_or_default();
-    // That of the first job counts for the process.
+    // The first job's memory settings apply to the whole process.
     if !StateMemory::is_configured() {
         state_memory(config, None).configure();
     }
@@ -427,7 +426,7 @@ fn run_job(
             None => terminal::output(),
         };
         results.begin(query, settings, out).map_err(Failure::usage)?;
-        // Rows that were shown would come again.
+        // A restart would print duplicate rows.
         set(&mut config, "restart-strategy.type", "none")?;
     }
     let is_shown = shown.is_some();
@@ -461,7 +460,7 @@ fn run_job(
         Ok(JobStatus::Canceled) => is_satisfied,
         _ => false,
     };
-    // All that the query has to say was said: nobody goes on from its last checkpoint.
+    // The query is complete, so its checkpoints will never be restored.
     if let (true, true, Some(checkpoints)) = (is_query, is_over, checkpoints) {
         remove_checkpoints(&checkpoints);
     }
@@ -478,7 +477,7 @@ fn run_job(
     }
 }
 
-/// Removes the checkpoints of a run. What cannot be removed stays, and harms nobody.
+/// Removes a run's checkpoints on a best-effort basis. Leftovers are harmless.
 pub(crate) fn remove_checkpoints(run: &Path) {
     let removed = match is_remote(run) {
         true => disk::all_below(run)
@@ -490,7 +489,7 @@ pub(crate) fn remove_checkpoints(run: &Path) {
     }
 }
 
-/// Whoever reads the rows alone is told what is not in them.
+/// Warns about late and malformed records, which the result alone does not reveal.
 fn warn_of_gaps(job: &JobHandle) {
     let (mut late, mut malformed) = (0, 0);
     for metrics in job.vertices().iter().flat_map(|vertex| &vertex.subtasks) {

@@ -88,12 +88,12 @@ impl UsersFileArgs {
     }
 }
 
-/// Changes or shows the file.
+/// Edits or lists the users file.
 pub(crate) fn run(args: &UserArgs) -> Result<(), Failure> {
     match &args.command {
         Command::Add { name, role, certificate, place } => {
             let path = place.path()?;
-            // A file that is broken is told before anybody types a password.
+            // Report an invalid file before prompting for a password.
             read(&path, true)?;
             let proof = match certificate {
                 true => UserCredential::Certificate,
@@ -124,7 +124,7 @@ pub(crate) fn run(args: &UserArgs) -> Result<(), Failure> {
     }
 }
 
-/// Reads the file, changes it and writes it, while nobody else does so.
+/// Reads, modifies and writes the users file under a lock.
 fn change(
     path: &Path,
     new: bool,
@@ -136,7 +136,7 @@ fn change(
     write(path, &users)
 }
 
-/// `new`: there need not be a file yet.
+/// Reads the users file. With `new`, a missing file is allowed.
 fn read(path: &Path, new: bool) -> Result<Users, Failure> {
     let wrong = |problem: &dyn std::fmt::Display| Failure::usage(format!("{}: {problem}", path.display()));
     match std::fs::read_to_string(path) {
@@ -151,7 +151,7 @@ fn write(path: &Path, users: &Users) -> Result<(), Failure> {
     private::write(path, users.to_string().as_bytes()).map_err(wrong)
 }
 
-/// Asks for a password; what is typed is not shown.
+/// Prompts for a password with echo disabled.
 fn password(name: &str) -> Result<String, Failure> {
     if !std::io::stdin().is_terminal() {
         return line().and_then(accept);

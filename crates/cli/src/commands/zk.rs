@@ -48,21 +48,21 @@ pub(crate) struct ZkArgs {
     words: Vec<String>,
 }
 
-/// Fills in what nobody has said: the servers of the cluster that the configuration names or that runs here, and how to get to them.
+/// Fills in unspecified servers and connection settings from the configured or local cluster.
 fn complete(options: &mut Options) -> Result<(), Failure> {
     let config = if options.servers.is_empty() {
         let config = cluster::configuration(&[])?;
         cluster::zookeeper_and_login(config, None, None).ok().map(|(config, _)| config)
     } else {
-        // Servers that are named can be reached whatever is configured.
+        // An invalid configuration must not block access to explicit servers.
         cluster::configuration(&[]).ok()
     };
     let quorum = config.as_ref().and_then(|config| config.get(ZOOKEEPER_QUORUM));
     if options.servers.is_empty() {
-        // Without a cluster it is zkCli's.
+        // Without a cluster, use zkCli's default.
         options.servers = quorum.unwrap_or("localhost:2181").to_owned();
     }
-    // How the cluster gets to its ZooKeeper says nothing of other servers.
+    // The cluster's connection settings apply only to its own ZooKeeper servers.
     if let Some((config, quorum)) = config.as_ref().zip(quorum)
         && is_among(&options.servers, quorum)
     {
@@ -73,7 +73,7 @@ fn complete(options: &mut Options) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Whether all `servers` are of the quorum.
+/// Whether all `servers` belong to the quorum.
 fn is_among(servers: &str, quorum: &str) -> bool {
     let (Ok(servers), Ok(quorum)) = (servers.parse::<Servers>(), quorum.parse::<Servers>()) else {
         return false;
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_configuration_counts_for_its_own_servers() {
+    fn connection_settings_apply_only_to_the_configured_quorum() {
         assert!(is_among("b:2181/x", "a,b,c/app") && is_among("a,c", "a:2181,b,c"));
         assert!(!is_among("a:2182", "a") && !is_among("a,d", "a,b") && !is_among("", "a"));
     }

@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn causes_are_told_and_nothing_twice() {
+    fn root_causes_are_reported_without_duplicates() {
         let told = |alerts: Option<Vec<AlertFacts>>| {
             let cluster = Ok(ClusterFacts { alerts, ..ClusterFacts::default() });
             judge(&Facts { cluster, ..Facts::new("1") })

@@ -23,12 +23,12 @@ const MAX_RESPONSE_BYTES: usize = 16 << 20;
 /// Maximum number of JobManagers that are queried.
 const MAX_JOB_MANAGERS: usize = 32;
 
-/// How JobManagers are asked.
+/// Creates the REST client for JobManagers.
 pub(super) fn way(config: &Config) -> Result<RestClient, Failure> {
     RestClient::new(config, REQUEST_TIMEOUT, MAX_RESPONSE_BYTES, None)
 }
 
-/// A path's answer, and the time of its `Date` in milliseconds since 1970.
+/// Returns the response to a GET, and its `Date` header in epoch milliseconds.
 fn get(rest: &RestClient, address: &str, path: &str) -> Result<(Value, Option<i64>), String> {
     let answer = rest.ask(address, &Method::GET, path, None).map_err(|e| e.reason.to_string())?;
     let date = answer.headers.get("date").and_then(|date| date.to_str().ok());
@@ -43,7 +43,7 @@ fn get(rest: &RestClient, address: &str, path: &str) -> Result<(Value, Option<i6
     Ok((value, date))
 }
 
-/// What the cluster of a JobManager says.
+/// Collects the cluster's facts from a JobManager.
 pub(super) fn cluster(rest: &RestClient, address: &str) -> Result<ClusterFacts, String> {
     let told = |path| {
         get(rest, address, path).map(|(value, _)| value).map_err(|error| format!("{address}: {error}"))
@@ -61,7 +61,7 @@ pub(super) fn cluster(rest: &RestClient, address: &str) -> Result<ClusterFacts, 
         running_jobs: number("jobs-running"),
         checkpoint_file_system: None,
         checkpoint_problem: None,
-        // A JobManager of another version may have none.
+        // A JobManager of another version may lack these routes.
         alerts: told("/v1/streamkeeper/alerts").ok().and_then(|told| alerts(&told)),
         tables: told("/v1/streamkeeper/tables")
             .map(|told| crate::commands::cluster::tables::of(&told))
@@ -75,7 +75,7 @@ pub(super) fn cluster(rest: &RestClient, address: &str) -> Result<ClusterFacts, 
     Ok(facts)
 }
 
-/// Causes, and what follows from each.
+/// Parses the root-cause alerts and their consequences.
 fn alerts(told: &Value) -> Option<Vec<AlertFacts>> {
     let alert = |alert: &Value| {
         let text = |key: &str| alert[key].as_str().unwrap_or_default().to_owned();
@@ -114,14 +114,14 @@ pub(super) fn job_managers(rest: &RestClient, facts: &mut Facts) {
 }
 
 impl ClusterFacts {
-    /// Where its checkpoints are; `None`: it is not configured.
+    /// The cluster's checkpoint directory, if configured.
     pub(super) fn checkpoint_directory(&self) -> Option<&str> {
         let keys = ["execution.checkpointing.dir", "state.checkpoints.dir", "high-availability.storageDir"];
         keys.iter().find_map(|key| self.configuration.get(*key)).map(String::as_str)
     }
 }
 
-/// The type of the file system that a directory of this machine is on, or that it is in S3.
+/// The file system type of a local directory, or the S3 marker.
 fn file_system(directory: &str) -> Option<String> {
     let directory = without_scheme(directory);
     if is_remote(directory) {
@@ -142,7 +142,7 @@ fn mounted(mounts: &str, directory: &str) -> Option<String> {
     found.max_by_key(|(place, _)| place.len()).map(|(_, kind)| kind)
 }
 
-/// A path as it is: the list of mounts has blanks and the like as three octal digits behind a backslash.
+/// Decodes the octal escapes that the mount table uses for spaces and other special characters.
 fn unescaped(text: &str) -> String {
     let special = [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\043", "#"), ("\\134", "\\")];
     special.iter().fold(text.to_owned(), |text, (code, character)| text.replace(code, character))
@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_innermost_mount_counts() {
+    fn file_system_is_that_of_the_innermost_mount() {
         let mounts = "/dev/a / ext4 rw 0 0\nserver:/x /shared nfs4 rw 0 0\n";
         assert_eq!(mounted(mounts, "/shared/checkpoints").as_deref(), Some("nfs4"));
         assert_eq!(mounted(mounts, "/sharedx").as_deref(), Some("ext4"));

@@ -30,7 +30,7 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     findings
 }
 
-/// A member that looks for a leader.
+/// Reports a member that has no leader.
 fn looks(server: &ServerFacts) -> Option<Finding> {
     server.word("srvr").filter(|answer| answer.contains(NOT_SERVING))?;
     let seen = format!("{}: running, but looking for a leader and not serving requests", server.address);
@@ -40,7 +40,7 @@ fn looks(server: &ServerFacts) -> Option<Finding> {
     Some(Finding::warn("quorum", seen, why, change))
 }
 
-/// How many may still fail. Servers that were not named were not asked, and may run.
+/// Reports how many more failures the quorum tolerates. Unlisted servers were not queried and may be running.
 fn quorum(facts: &Facts, members: &[&ServerFacts]) -> Option<Finding> {
     let voters = facts.ensemble.iter().filter(|member| !member.observer).count();
     if voters < 3 || facts.servers.len() < facts.ensemble.len() {
@@ -57,14 +57,15 @@ fn quorum(facts: &Facts, members: &[&ServerFacts]) -> Option<Finding> {
     })
 }
 
-/// Whom a server takes for members: numbers, and who has no vote. Addresses may be written differently on each.
+/// A server's view of the membership: ids and observer flags. Addresses are omitted because their spelling
+/// may differ between servers.
 fn membership(server: &ServerFacts) -> Option<BTreeSet<(&str, bool)>> {
     let lines = server.word("conf")?.lines().filter_map(|line| line.strip_prefix("server.")?.split_once('='));
     let members: BTreeSet<(&str, bool)> = lines.map(|(id, spec)| (id, spec.contains(":observer"))).collect();
     (!members.is_empty()).then_some(members)
 }
 
-/// Members must agree on who belongs to them, and on who leads.
+/// Checks that the members agree on the membership and the leader.
 fn agreement(members: &[&ServerFacts]) -> Option<Finding> {
     let leaders: Vec<&str> = members
         .iter()
@@ -110,7 +111,7 @@ fn zxid(server: &ServerFacts) -> Option<i64> {
     i64::from_str_radix(text.trim(), 16).ok()
 }
 
-/// A member that is behind the others. Of a transaction's number, the upper half is the leader's epoch, the lower one counts.
+/// Reports a lagging member. A zxid's upper half is the leader's epoch, and its lower half is a counter.
 fn lag(members: &[&ServerFacts]) -> Option<Finding> {
     let of: Vec<(&str, i64)> =
         members.iter().filter_map(|server| Some((&*server.address, zxid(server)?))).collect();
@@ -158,26 +159,26 @@ mod tests {
     }
 
     #[test]
-    fn three_that_agree_are_well_and_a_server_by_itself_is_not_judged() {
+    fn consistent_ensemble_is_healthy_and_standalone_server_is_skipped() {
         assert_eq!(found(&three()), ["quorum", "members", "lag"].map(|check| (check, Severity::Ok)));
         let alone = Facts { servers: vec![member("a:1", "standalone", 1)], ..Facts::new("1") };
         assert!(found(&alone).is_empty());
     }
 
     #[test]
-    fn one_that_is_away_leaves_no_margin() {
+    fn one_unreachable_member_leaves_no_fault_tolerance() {
         let mut facts = three();
         facts.servers[0].words.insert("srvr", Some(format!("This ZooKeeper instance is {NOT_SERVING}\n")));
         assert_eq!(found(&facts)[..2], [("quorum", Severity::Warn), ("quorum", Severity::Error)]);
         facts.servers[0].words.clear();
         assert_eq!(found(&facts)[0], ("quorum", Severity::Error));
-        // Who was not named was not asked.
+        // An unlisted server is not queried, so it does not count as down.
         facts.servers.remove(0);
         assert_eq!(found(&facts)[0], ("members", Severity::Ok));
     }
 
     #[test]
-    fn members_that_disagree_are_told() {
+    fn disagreeing_members_are_reported() {
         let mut facts = three();
         let other = CONF.replace("server.3=c:1:2:participant\n", "");
         facts.servers[2].words.insert("conf", Some(other));
@@ -188,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_lags_is_told() {
+    fn lagging_member_is_reported() {
         for (zxid, severity) in
             [(0x2_0000_0ff0, Severity::Ok), (0x2_0000_0001, Severity::Warn), (0x1_0000_2000, Severity::Warn)]
         {

@@ -8,28 +8,29 @@ use streamkeeper_connectors::slots::OrphanedSlot;
 /// All collected facts.
 #[derive(Debug)]
 pub(super) struct Facts {
-    /// Of this program.
+    /// This program's version.
     pub(super) version: String,
     pub(super) servers: Vec<ServerFacts>,
-    /// What `/zookeeper/config` names, without ports; empty: a server by itself, or it cannot be read.
+    /// The members in `/zookeeper/config`, without ports. Empty for a standalone server, or if it is
+    /// unreadable.
     pub(super) ensemble: Vec<EnsembleMember>,
-    /// A session at any of them, or why there is none.
+    /// The results of a test session on any server, or the connection error.
     pub(super) session: Option<Result<SessionFacts, String>>,
     pub(super) znodes: ZnodeFacts,
     /// The configured zones of the ZooKeeper servers, by host.
     pub(super) zookeeper_zones: BTreeMap<String, String>,
     pub(super) job_managers: Vec<JobManagerFacts>,
     pub(super) task_managers: Vec<TaskManagerFacts>,
-    /// Those that make the tables of the catalog and of the jobs.
+    /// The DDL statements of the tables in the catalog and in jobs.
     pub(super) statements: Vec<String>,
-    /// Of the databases of these tables.
+    /// The replication slots in those tables' databases.
     pub(super) slots: SlotFacts,
-    /// What the leading JobManager says, or why there is none.
+    /// The facts from the leading JobManager, or why they are unavailable.
     pub(super) cluster: Result<ClusterFacts, String>,
 }
 
 impl Facts {
-    /// Nothing yet, by a program of this version.
+    /// Creates empty facts for this program version.
     pub(super) fn new(version: &str) -> Self {
         Self {
             version: version.to_owned(),
@@ -50,11 +51,11 @@ impl Facts {
 /// The replication slots of the databases that CDC tables read.
 #[derive(Debug, Default)]
 pub(super) struct SlotFacts {
-    /// How many databases were asked.
+    /// The number of databases queried.
     pub(super) databases: usize,
-    /// Those that nobody reads.
+    /// The slots without a consumer.
     pub(super) unread: Vec<OrphanedSlot>,
-    /// Why databases do not tell.
+    /// The errors from querying the databases.
     pub(super) problems: Vec<String>,
 }
 
@@ -69,11 +70,11 @@ pub(super) struct EnsembleMember {
 #[derive(Debug, Default)]
 pub(super) struct ServerFacts {
     pub(super) address: String,
-    /// Why a session there cannot be had.
+    /// Why no session could be opened on this server.
     pub(super) unreachable: Option<String>,
-    /// Four-letter words: their answers; `None`: they are not whitelisted, or nothing came.
+    /// The response to each four-letter word, or `None` if it is not whitelisted or got no response.
     pub(super) words: BTreeMap<&'static str, Option<String>>,
-    /// `autopurge.purgeInterval` in hours, by the admin server; `None`: it does not answer.
+    /// `autopurge.purgeInterval` in hours, or `None` if the admin server does not respond.
     pub(super) purge_interval: Option<i64>,
 }
 
@@ -82,10 +83,10 @@ pub(super) struct ServerFacts {
 pub(super) struct SessionFacts {
     pub(super) asked: Duration,
     pub(super) granted: Duration,
-    /// Milliseconds, sorted; or why they were not measured.
+    /// Sorted read latencies in milliseconds.
     pub(super) reads: Vec<f64>,
     pub(super) writes: Result<Vec<f64>, String>,
-    /// The server's clock less this machine's, in milliseconds, and how far off that may be.
+    /// The server's clock minus the local clock, and the error bound, in milliseconds.
     pub(super) clock: Option<(i64, i64)>,
 }
 
@@ -93,21 +94,21 @@ pub(super) struct SessionFacts {
 #[derive(Debug, Default, Clone)]
 pub(super) struct ZnodeFacts {
     pub(super) root: String,
-    /// Whether the cluster was ever there.
+    /// Whether the cluster's root znode exists.
     pub(super) there: bool,
     pub(super) count: usize,
-    /// There are more than were looked at.
+    /// Whether the scan stopped at its limit.
     pub(super) more: bool,
-    /// Path and bytes.
+    /// The path and byte size of each large znode.
     pub(super) large: Vec<(String, i32)>,
-    /// Path and children.
+    /// The path and child count of each znode with many children.
     pub(super) wide: Vec<(String, usize)>,
-    /// Which anyone may write to, and which secrets anyone may read.
+    /// World-writable znodes, and world-readable secrets.
     pub(super) open: Vec<String>,
     pub(super) readable_secrets: Vec<String>,
-    /// Which the login may not read.
+    /// Znodes that the current credentials cannot read.
     pub(super) refused: Vec<String>,
-    /// What could not be looked at.
+    /// The error that interrupted the scan.
     pub(super) unread: Option<String>,
 }
 
@@ -118,13 +119,13 @@ pub(super) struct JobManagerFacts {
     pub(super) rpc_address: String,
     pub(super) rest_address: String,
     pub(super) zone: Option<String>,
-    /// Or why it does not say.
+    /// The JobManager's version, or why it could not be fetched.
     pub(super) version: Option<Result<String, String>>,
-    /// What it cannot do in ZooKeeper, and why.
+    /// The ZooKeeper operation that the JobManager fails at, and the cause.
     pub(super) problem: Option<String>,
-    /// What it says to everybody who looks.
+    /// The warnings that the JobManager publishes.
     pub(super) warning: Option<String>,
-    /// Its clock less this machine's, in milliseconds: full seconds are told.
+    /// The JobManager's clock minus the local clock, in milliseconds. The resolution is one second.
     pub(super) clock_ms: Option<i64>,
 }
 
@@ -138,11 +139,12 @@ pub(super) struct TaskManagerFacts {
     pub(super) version: String,
     /// Why the leader rejects its protocol version.
     pub(super) rejection: Option<String>,
-    /// When it began, by its own clock, less when it registered, by the server's: more than 0 is a clock that is ahead.
+    /// The start time by the TaskManager's clock minus the registration time by ZooKeeper's. A positive value
+    /// means that its clock is ahead.
     pub(super) ahead_ms: i64,
-    /// What it says to everybody who looks.
+    /// The warnings that the TaskManager publishes.
     pub(super) warning: Option<String>,
-    /// Tasks that were told to stop and hang there.
+    /// Tasks that were cancelled but have not stopped.
     pub(super) left_behind: Vec<String>,
 }
 
@@ -156,9 +158,9 @@ pub(super) struct ClusterFacts {
     pub(super) running_jobs: i64,
     /// The file system of the checkpoint directory on this machine, if it is there.
     pub(super) checkpoint_file_system: Option<String>,
-    /// Why it cannot be reached from here, if it is in S3.
+    /// Why an S3 checkpoint directory is unreachable from this machine.
     pub(super) checkpoint_problem: Option<String>,
-    /// Causes, the worst first; `None`: it does not tell.
+    /// Root-cause alerts, most severe first, or `None` if the leader does not report them.
     pub(super) alerts: Option<Vec<AlertFacts>>,
     pub(super) tables: Vec<streamkeeper_cluster::TableReport>,
 }
@@ -174,7 +176,7 @@ pub(super) struct AlertFacts {
 }
 
 impl ServerFacts {
-    /// What a word answers.
+    /// The response to a four-letter word.
     pub(super) fn word(&self, word: &str) -> Option<&str> {
         self.words.get(word)?.as_deref()
     }
@@ -191,7 +193,7 @@ impl ServerFacts {
         of_mntr().or_else(of_conf).map(str::trim)
     }
 
-    /// The same as a number.
+    /// A numeric value of `mntr` or `conf`.
     pub(super) fn number(&self, key: &str) -> Option<f64> {
         self.value(key)?.parse().ok()
     }
@@ -219,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_found_in_the_words_that_are_answered() {
+    fn values_are_parsed_from_available_four_letter_words() {
         let mut server = ServerFacts::default();
         server.words.insert("srvr", None);
         server.words.insert(

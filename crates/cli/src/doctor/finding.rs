@@ -5,11 +5,11 @@ use serde_json::json;
 /// The severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Severity {
-    /// It is as it should be.
+    /// The check passed.
     Ok,
-    /// It will hurt one day.
+    /// A problem that will cause harm eventually.
     Warn,
-    /// It hurts, or will at the next failure.
+    /// A problem that causes harm now, or at the next failure.
     Error,
 }
 
@@ -27,7 +27,7 @@ impl Severity {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Finding {
     pub(super) severity: Severity,
-    /// What was looked at: one word.
+    /// The one-word name of the check.
     pub(super) check: &'static str,
     pub(super) seen: String,
     /// Why it matters, and what to change; empty when all is well.
@@ -36,12 +36,12 @@ pub(super) struct Finding {
 }
 
 impl Finding {
-    /// As it should be.
+    /// Creates a finding for a passed check.
     pub(super) fn ok(check: &'static str, seen: impl Into<String>) -> Self {
         Self { severity: Severity::Ok, check, seen: seen.into(), why: String::new(), change: String::new() }
     }
 
-    /// Not as it should be.
+    /// Creates a warning.
     pub(super) fn warn(
         check: &'static str,
         seen: impl Into<String>,
@@ -52,7 +52,7 @@ impl Finding {
         Self { severity: Severity::Warn, check, seen, why: why.to_owned(), change }
     }
 
-    /// Wrong.
+    /// Creates an error.
     pub(super) fn error(
         check: &'static str,
         seen: impl Into<String>,
@@ -70,7 +70,7 @@ pub(super) fn counted(count: impl std::fmt::Display, noun: &str) -> String {
     format!("{count} {noun}{suffix}")
 }
 
-/// For people: what is wrong first.
+/// Formats the findings as text, most severe first.
 pub(super) fn as_text(findings: &[Finding]) -> String {
     let mut sorted: Vec<&Finding> = findings.iter().collect();
     sorted.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
@@ -89,7 +89,7 @@ pub(super) fn as_text(findings: &[Finding]) -> String {
     text + &format!("{}, {}, {ok} ok\n", counted(errors, "error"), counted(warnings, "warning"))
 }
 
-/// For scripts.
+/// Formats the findings as JSON.
 pub(super) fn as_json(findings: &[Finding]) -> String {
     let of = |finding: &Finding| {
         json!({
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_wrong_comes_first_and_all_is_counted() {
+    fn findings_are_sorted_by_severity_and_counted() {
         let findings = [
             Finding::ok("mode", "a: leader"),
             Finding::warn("acl", "3 znodes", "anyone writes", "set ACLs"),

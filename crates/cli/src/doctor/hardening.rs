@@ -40,7 +40,7 @@ impl CheckStatus {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ChecklistItem {
     state: CheckStatus,
-    /// As the manual has it.
+    /// The item's name in the manual.
     check: &'static str,
     seen: String,
     /// What to do; empty when all is well.
@@ -74,7 +74,7 @@ const PASSWORDS_REMEDY: &str = "set STREAMKEEPER_SECRET_KEY_FILE for all JobMana
 const FILES_REMEDY: &str = "chmod 700, and UMask=0077 for the service";
 const AUDIT_REMEDY: &str = "set env.log.dir, or security.rest.audit-log: PATH";
 
-/// The list, in the manual's order.
+/// Evaluates the checklist in the manual's order.
 pub(super) fn go_through(facts: &Facts) -> Vec<ChecklistItem> {
     let mut items = match &facts.cluster {
         Ok(cluster) => of_cluster(cluster, facts),
@@ -183,7 +183,7 @@ fn keepers(facts: &Facts) -> ChecklistItem {
     }
 }
 
-/// Whether a server may be one that `--hosts` has started: it is this project's, and beside a JobManager.
+/// Whether `--hosts` may have started this server: it is a keeper on a JobManager's host.
 fn is_of_hosts(facts: &Facts, server: &ServerFacts) -> bool {
     let is_beside = |manager: &JobManagerFacts| host(&manager.rpc_address) == host(&server.address);
     server.version().is_some_and(|version| version.contains("-streamkeeper-"))
@@ -242,7 +242,7 @@ fn files(facts: &Facts) -> ChecklistItem {
     }
 }
 
-/// How many lines are not as they should be.
+/// The number of failed items.
 pub(super) fn wrong(items: &[ChecklistItem]) -> usize {
     items.iter().filter(|item| item.state == CheckStatus::NotOk).count()
 }
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn the_manual_has_the_same_list() {
+    fn checklist_matches_the_manual() {
         let manual = include_str!("../../../../docs/security.md");
         let listed: Vec<&str> =
             manual.lines().filter_map(|line| line.strip_prefix("- [ ] **")?.split("**").next()).collect();
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn an_open_cluster_is_told_everything_and_a_closed_one_nothing() {
+    fn open_cluster_fails_the_checklist_and_hardened_cluster_passes() {
         use CheckStatus::{NotOk, Ok as Fine, Unknown};
         let mut open = facts(&[("rest.bind-address", "0.0.0.0"), ("jobmanager.bind-host", "0.0.0.0")]);
         open.statements = vec!["CREATE TABLE t WITH ('password' = 'x')".into()];

@@ -70,7 +70,7 @@ pub(crate) struct DoctorArgs {
     json: bool,
 }
 
-/// Looks, judges and prints.
+/// Collects the facts, runs the checks and prints the findings.
 pub(crate) fn doctor(args: &DoctorArgs) -> Result<(), Failure> {
     let config = configuration(&args.set)?;
     let facts = gather(args.zookeeper.as_deref(), args.jobmanager.clone(), config)?;
@@ -93,7 +93,7 @@ pub(crate) fn doctor(args: &DoctorArgs) -> Result<(), Failure> {
     }
 }
 
-/// The same for a client without a command line, of the cluster that a JobManager's configuration names.
+/// Runs the checks on the cluster in a JobManager's configuration, and returns the findings as JSON.
 pub(crate) fn examine(config: Config) -> Result<Value, String> {
     let facts = gather(None, None, config).map_err(|failure| failure.message)?;
     serde_json::from_str(&finding::as_json(&judge(&facts))).map_err(|error| error.to_string())
@@ -123,7 +123,7 @@ fn gather(servers: Option<&str>, jobmanager: Option<String>, config: Config) -> 
     let mut facts = Facts::new(&describe_release(&release).unwrap_or_default());
     let config = match zookeeper(config.clone(), servers, jobmanager.as_deref()) {
         Ok(config) => config,
-        // That the JobManager does not answer is itself to be found.
+        // An unresponsive JobManager is itself a finding.
         Err(_) if ClusterConfig::new(config.clone()).quorum().is_some() => config,
         Err(failure) => return Err(failure),
     };

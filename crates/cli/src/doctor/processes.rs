@@ -94,7 +94,7 @@ fn problems(managers: &[JobManagerFacts]) -> Vec<Finding> {
     told.map(of).collect()
 }
 
-/// What processes say of themselves, a line for each thing.
+/// Converts the warnings that processes publish to findings, one per line.
 fn open_doors(facts: &Facts) -> Vec<Finding> {
     let managers = facts.job_managers.iter().map(|manager| (&manager.id, &manager.warning));
     let workers = facts.task_managers.iter().map(|worker| (&worker.id, &worker.warning));
@@ -163,7 +163,7 @@ fn clocks(facts: &Facts) -> Vec<Finding> {
         "processing time and the timestamps of logs and events differ between hosts",
         "synchronize all clocks with NTP",
     );
-    // Of a second that is told in full, half is on either side.
+    // The reported time is truncated to seconds, so add half a second to center the error.
     let managers =
         facts.job_managers.iter().filter_map(|manager| Some((&manager.id, manager.clock_ms? + 500)));
     let off = managers.filter(|(_, off)| off.abs() > MAX_CLOCK_SKEW_MS);
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_good_cluster_is_good() {
+    fn healthy_cluster_passes_the_checks() {
         assert!(
             judge(&facts()).iter().all(|finding| finding.severity == Severity::Ok),
             "{:?}",
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_loss_would_break_is_told_before() {
+    fn single_points_of_failure_are_reported() {
         let mut full = facts();
         full.job_managers.truncate(1);
         if let Ok(cluster) = &mut full.cluster {

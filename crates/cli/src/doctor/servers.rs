@@ -100,7 +100,7 @@ fn reach(facts: &Facts) -> Vec<Finding> {
     findings
 }
 
-/// Major and minor number.
+/// Parses the major and minor version.
 fn numbers(version: &str) -> Option<(u32, u32)> {
     let mut parts = version.split('.').map(str::parse);
     Some((parts.next()?.ok()?, parts.next()?.ok()?))
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn three_good_servers_are_good() {
+    fn three_healthy_servers_pass_the_checks() {
         let all = facts((0..3).map(|_| server(GOOD, "tickTime=2000")).collect());
         for check in ["reach", "version", "fsync", "purge", "ensemble", "session", "latency", "clock"] {
             assert_eq!(severity(&all, check), Severity::Ok, "{check}");
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn ensembles_are_odd_whole_and_not_several() {
+    fn even_incomplete_or_separate_ensembles_are_reported() {
         let of = |count: usize| facts((0..count).map(|_| server(GOOD, "")).collect());
         assert_eq!(severity(&of(4), "ensemble"), Severity::Warn);
         let mut named = of(3);
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_old_slow_or_gone_is_told() {
+    fn outdated_slow_or_unreachable_servers_are_reported() {
         let mut old = facts(vec![
             server("zk_version\t3.5.9\nzk_avg_fsynctime\t45\n", "tickTime=2000"),
             server(GOOD, ""),
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn sessions_writes_and_clocks() {
+    fn session_timeout_write_latency_and_clock_skew_are_checked() {
         let with = |change: fn(&mut SessionFacts)| {
             let mut facts = facts(vec![server(GOOD, "tickTime=5000")]);
             if let Some(Ok(session)) = &mut facts.session {

@@ -14,7 +14,7 @@ use super::finding::{Finding, counted};
 /// Maximum number of databases that are queried.
 const MAX_DATABASES: usize = 20;
 
-/// The slots of the tables that are made by a script.
+/// The replication slots of the tables that a script creates.
 pub(crate) fn slots_of(script: &str) -> Vec<(Slot, BTreeMap<String, String>)> {
     let tables = parse_script(script).unwrap_or_default().into_iter().filter_map(|statement| {
         let Statement::CreateTable(table) = statement.node else { return None };
@@ -24,7 +24,7 @@ pub(crate) fn slots_of(script: &str) -> Vec<(Slot, BTreeMap<String, String>)> {
     tables.collect()
 }
 
-/// Asks the databases of all tables that are made by these statements.
+/// Queries the replication slots in the databases of the tables that these statements create.
 pub(super) fn look(statements: &[String]) -> SlotFacts {
     let tables = statements.iter().filter(|statement| statement.contains("postgres-cdc"));
     let tables = tables.flat_map(|statement| slots_of(&opened(statement)));
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slots_that_nobody_reads_are_told_with_what_drops_them() {
+    fn orphaned_slots_are_reported_with_a_drop_command() {
         let script = "CREATE TABLE a (id INT) WITH ('connector' = 'postgres-cdc', 'hostname' = 'db', 'database-name' = 'shop', 'slot.name' = 'a'); \
                       CREATE TABLE b (id INT) WITH ('connector' = 'datagen'); INSERT INTO b SELECT * FROM a;";
         let (slot, _) = slots_of(script).remove(0);

@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_that_cannot_be_read_is_an_error_and_an_old_one_a_warning() {
+    fn unreadable_table_is_an_error_and_stale_table_a_warning() {
         let told = |state: &str, age_ms: u64, problem: Option<&str>| {
             let table = json!({ "database": "d", "name": "t", "jobid": "ab", "state": state, "age_ms": age_ms, "problem": problem });
             let cluster = Ok(ClusterFacts {

@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_large_or_open_is_named_and_bounded() {
+    fn large_or_open_znodes_are_listed_up_to_a_limit() {
         let there = ZnodeFacts { root: "/s".into(), there: true, count: 9, ..ZnodeFacts::default() };
         assert!(judged(there.clone()).iter().all(|(severity, ..)| *severity == Severity::Ok));
         let bad = ZnodeFacts {

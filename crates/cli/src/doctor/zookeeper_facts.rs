@@ -37,7 +37,7 @@ const ADMIN_PORT: u16 = 8080;
 
 const FOUR_LETTER_WORDS: [&str; 3] = ["srvr", "mntr", "conf"];
 
-/// Looks at everything in ZooKeeper.
+/// Collects all facts from ZooKeeper.
 pub(super) fn zookeeper(facts: &mut Facts, options: &Options, layout: &Layout) {
     let (quorum, asked) = (options.quorum.as_str(), options.session_timeout);
     let (servers, chroot) = quorum.split_at(quorum.find('/').unwrap_or(quorum.len()));
@@ -65,7 +65,7 @@ pub(super) fn zookeeper(facts: &mut Facts, options: &Options, layout: &Layout) {
     facts.job_managers = job_managers(&mut client, layout).unwrap_or_default();
     facts.task_managers = task_managers(&mut client, layout).unwrap_or_default();
     facts.statements = statements(&mut client, layout).unwrap_or_default();
-    // It would expire.
+    // If closing fails, the session expires.
     let _ = client.close();
 }
 
@@ -84,13 +84,13 @@ fn server(address: &str, options: &Options) -> ServerFacts {
     };
     let words = match unreachable {
         None => FOUR_LETTER_WORDS.iter().map(|word| (*word, ask(word))).collect(),
-        // A member of an ensemble without a leader takes no session, and says why.
+        // A member without a leader accepts no sessions, but `srvr` reports why.
         Some(_) => [("srvr", ask("srvr"))].into(),
     };
     ServerFacts { address: address.to_owned(), unreachable, words, purge_interval: purge_interval(address) }
 }
 
-/// What the admin server says of `autopurge.purgeInterval`; Apache's default is 0: never.
+/// Reads `autopurge.purgeInterval` from the admin server. Apache ZooKeeper's default of 0 disables purging.
 fn purge_interval(address: &str) -> Option<i64> {
     let client = blocking::Client::new(ClientSettings::new(Duration::from_secs(2), trusting(None)), 1 << 20);
     let url = format!("http://{}:{ADMIN_PORT}/commands/initial_configuration", host(address));
@@ -98,7 +98,7 @@ fn purge_interval(address: &str) -> Option<i64> {
     let answer: Value = serde_json::from_slice(&answer.body).ok()?;
     let written = answer["initial_configuration"].as_str()?;
     let port = |line: &str| Some(line.strip_prefix("clientPort=")?.trim() == address.rsplit(':').next()?);
-    // Another server's on the same host would mislead.
+    // The admin server may belong to another ZooKeeper on the same host.
     if written.lines().find_map(port) == Some(false) {
         return None;
     }
@@ -133,7 +133,7 @@ fn session(
     Ok(SessionFacts { asked, granted: client.session_timeout(), clock: clock(client, parent), reads, writes })
 }
 
-/// The server's clock less ours, by the time that it gives a znode, and how far off that may be.
+/// Measures the server's clock minus the local clock from a znode's timestamp. Also returns the error bound.
 fn clock(client: &mut Client, parent: &str) -> Option<(i64, i64)> {
     let (before, began) = (chrono::Utc::now().timestamp_millis(), Instant::now());
     let path = scratch(client, parent).ok()?;
@@ -149,7 +149,7 @@ fn znodes(client: &mut Client, layout: &Layout) -> ZnodeFacts {
     let mut facts = ZnodeFacts { root: root.clone(), ..ZnodeFacts::default() };
     let mut waiting = VecDeque::from([root.clone()]);
     let secrets = format!("{root}/secrets/");
-    // Who may not look there cannot make the cluster either.
+    // A client that cannot read the parent cannot create the cluster's root either.
     let above = root.rsplit_once('/').map_or("", |(above, _)| above);
     if !above.is_empty()
         && client.get_children2(above, false).is_err_and(|error| error.code() == Some(Code::NoAuth))
@@ -167,7 +167,7 @@ fn znodes(client: &mut Client, layout: &Layout) -> ZnodeFacts {
                 facts.refused.push(path);
                 continue;
             }
-            // It has gone meanwhile, or was never there.
+            // The znode was deleted during the scan, or never existed.
             Err(Error::Refused { .. }) => continue,
             Err(error) => {
                 facts.unread = Some(format!("{path}: {error}"));
@@ -197,7 +197,7 @@ fn znodes(client: &mut Client, layout: &Layout) -> ZnodeFacts {
     facts
 }
 
-/// The JSON documents of a znode's children, with when each was made.
+/// The JSON documents of a znode's children, with their creation times.
 fn documents(client: &mut Client, parent: &str) -> Result<Vec<(Value, i64)>, Error> {
     let mut documents = Vec::new();
     for child in client.get_children(parent, false)?.iter().take(MAX_ZNODES) {
@@ -256,7 +256,7 @@ fn statements(client: &mut Client, layout: &Layout) -> Result<Vec<String>, Error
     Ok(statements)
 }
 
-/// The middle of what was measured, and the worst.
+/// The median and the maximum of sorted samples.
 pub(super) fn middle_and_worst(sorted: &[f64]) -> (f64, f64) {
     (median(sorted), sorted.last().copied().unwrap_or(0.0))
 }
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_keeper_is_looked_at_and_left_as_it_was() {
+    fn inspecting_a_keeper_leaves_it_unchanged() {
         use streamkeeper_keeper::server::{Keeper, ServerOptions};
         let keeper = Keeper::start(ServerOptions::default()).expect("a keeper");
         let address = keeper.client_address().expect("an address").to_string();

@@ -85,7 +85,7 @@ pub(crate) fn compare(args: &CompareArgs) -> Result<(), Failure> {
     }
     let properties = script.properties(&config, &set)?;
     let interrupted = interruption()?;
-    // Settings begin anew, and follow the script.
+    // Use a fresh session, so that settings change in script order.
     let mut session = script.session(config);
     let remote = FlinkSession::open(http, &properties, interrupted.clone())?;
     let (mut total, mut equal, mut failed) = (0, 0, 0);
@@ -143,10 +143,10 @@ struct EnginePair<'a> {
 }
 
 impl EnginePair<'_> {
-    /// Executes a statement there that has no rows.
+    /// Executes a statement without result rows on Flink.
     fn execute(&mut self, statement: &Statement, translated: &TranslatedStatement) -> Result<(), Error> {
         match statement {
-            // It goes with the statements.
+            // The time zone is sent with each statement instead.
             Statement::Set(Some((key, value))) if key == ZONE => {
                 self.session.set(key, value).map_err(Failure::usage)?;
                 return Ok(());
@@ -180,7 +180,7 @@ impl EnginePair<'_> {
 
     fn here(&self, job: PlannedJob, config: &Config) -> Result<(), Failure> {
         let mut config = config.clone();
-        // Rows that were taken would come again.
+        // A restart would collect duplicate rows.
         config.set("restart-strategy.type", "none").map_err(Failure::usage)?;
         let (_, job) = start(job, &config, None, true)?;
         progress::follow(&job, true, || self.interrupted.load(Ordering::Relaxed));

@@ -19,9 +19,9 @@ pub(super) type Row = Vec<Option<String>>;
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum ColumnComparison {
     Exactly,
-    /// As numbers, which may be so far apart.
+    /// Numerically, with this relative tolerance.
     Nearly(f64),
-    /// Exactly, when the entries of maps are sorted.
+    /// Exactly, after sorting map entries.
     Entries,
 }
 
@@ -48,10 +48,10 @@ impl ColumnComparison {
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Difference {
     pub(super) equal: usize,
-    /// Rows that only one of the two has, in its order.
+    /// The rows that only one engine returned, in their original order.
     pub(super) only_here: Vec<Row>,
     pub(super) only_there: Vec<Row>,
-    /// The first row, from 0, whose place in the order the other one gives to another row.
+    /// The index of the first row at which the sort orders differ.
     pub(super) misplaced: Option<usize>,
 }
 
@@ -61,7 +61,7 @@ impl Difference {
     }
 }
 
-/// Compares the rows that are there in the end. `order`: the columns by which both are sorted; of none: in no order.
+/// Compares two final results. `order` lists their sort columns, and is empty if they are unordered.
 pub(super) fn compare(columns: &[Field], here: Vec<Row>, there: Vec<Row>, order: &[usize]) -> Difference {
     let compared: Vec<ColumnComparison> = columns.iter().map(ColumnComparison::of).collect();
     let [here, there] = [here, there].map(|mut rows| {
@@ -79,7 +79,7 @@ pub(super) fn compare(columns: &[Field], here: Vec<Row>, there: Vec<Row>, order:
     let (here, there) = without_equal(here, there);
     let (only_here, only_there) = without_near(&compared, here, there);
     let equal = total - only_here.len();
-    // Of different rows the order says nothing.
+    // Order is comparable only if both results have the same rows.
     let misplaced = misplaced.filter(|_| only_here.is_empty() && only_there.is_empty());
     Difference { equal, only_here, only_there, misplaced }
 }
@@ -101,7 +101,7 @@ fn number(text: &str) -> f64 {
     text.parse().unwrap_or(f64::NAN)
 }
 
-/// Leaves out the rows that both have.
+/// Removes the rows that both results contain.
 fn without_equal(here: Vec<Row>, there: Vec<Row>) -> (Vec<Row>, Vec<Row>) {
     let count = |rows: &[Row]| {
         let mut counts: HashMap<Row, usize> = HashMap::new();
@@ -122,7 +122,7 @@ fn without_equal(here: Vec<Row>, there: Vec<Row>) -> (Vec<Row>, Vec<Row>) {
     (rest(here, &mut of_there), rest(there, &mut of_here))
 }
 
-/// Leaves out the rows that both have but for the last digits of their numbers.
+/// Removes the rows that match within the floating-point tolerance.
 fn without_near(compared: &[ColumnComparison], here: Vec<Row>, there: Vec<Row>) -> (Vec<Row>, Vec<Row>) {
     let near: Vec<(usize, f64)> = compared
         .iter()
@@ -134,7 +134,7 @@ fn without_near(compared: &[ColumnComparison], here: Vec<Row>, there: Vec<Row>) 
     if near.is_empty() || here.is_empty() || there.is_empty() {
         return (here, there);
     }
-    // Rows that are equal in all other columns, and have NULLs in the same places.
+    // Group rows that are equal in all other columns and have NULLs in the same columns.
     let mut groups: HashMap<Vec<Option<&str>>, [Vec<usize>; 2]> = HashMap::new();
     for (side, rows) in [&here, &there].into_iter().enumerate() {
         for (at, row) in rows.iter().enumerate() {
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_rows_are_counted_and_a_null_is_no_text() {
+    fn equal_rows_are_counted_and_null_differs_from_any_string() {
         let columns = columns(TypeKind::Int);
         let here = [["a", "1"], ["a", "1"], ["b", "-"], ["c", "3"]];
         let found = compare(&columns, rows(&here), rows(&[["c", "3"], ["b", "NULL"], ["a", "1"]]), &[]);
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_that_are_sorted_alike_may_stand_in_any_order() {
+    fn rows_with_equal_sort_keys_may_be_in_any_order() {
         let columns = columns(TypeKind::Int);
         let here = [["a", "1"], ["b", "1"], ["c", "2"]];
         assert!(compare(&columns, rows(&here), rows(&[["b", "1"], ["a", "1"], ["c", "2"]]), &[1]).is_none());
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_of_maps_have_no_order() {
+    fn map_entry_order_is_ignored() {
         assert_eq!(in_order("[{b=2, a={d=1, c=(2, 1)}}, x]"), in_order("[{a={c=(2, 1), d=1}, b=2}, x]"));
         assert_ne!(in_order("{a=1, b=2}"), in_order("{a=2, b=1}"));
         assert_ne!(in_order("[1, 2]"), in_order("[2, 1]"));

@@ -32,13 +32,13 @@ const JSON_MAPPING_ERROR: &str = "Could not map response to JSON";
 /// Why a statement produced no result.
 #[derive(Debug)]
 pub(super) enum Error {
-    /// The user does not wait any longer.
+    /// The user interrupted the wait.
     Interrupted,
-    /// Flink refused the statement, or its job failed.
+    /// Flink rejected the statement, or its job failed.
     Refused(RootCause),
-    /// The gateway cannot be spoken with.
+    /// Communication with the gateway failed.
     Gateway(String),
-    /// Nobody could take the rows.
+    /// A local failure, such as in the consumer of the rows.
     Here(Failure),
 }
 
@@ -62,9 +62,9 @@ impl From<Error> for Failure {
 /// An open SQL Gateway session.
 pub(super) struct GatewaySession {
     http: FlinkHttpClient,
-    /// `/v4/sessions/HANDLE`; empty: there is none yet.
+    /// The session's path, `/v4/sessions/HANDLE`. Empty until the session is open.
     session: String,
-    /// The gateway's configuration, as the session began with it.
+    /// The session's initial configuration on the gateway.
     pub(super) properties: BTreeMap<String, String>,
     interrupted: Arc<AtomicBool>,
 }
@@ -76,7 +76,7 @@ pub(super) struct Operation<'a> {
 }
 
 impl GatewaySession {
-    /// Opens a session with these properties. `interrupted` is set by a user who does not wait any longer.
+    /// Opens a session with these properties. `interrupted` is set when the user interrupts the wait.
     pub(super) fn open(
         http: FlinkHttpClient,
         properties: &BTreeMap<String, String>,
@@ -84,7 +84,7 @@ impl GatewaySession {
     ) -> Result<Self, Error> {
         let mut gateway = Self { http, session: String::new(), properties: BTreeMap::new(), interrupted };
         let versions = match gateway.json(Method::GET, "/api_versions", None) {
-            // A JobManager of Flink's, perhaps.
+            // This is not a SQL Gateway. It may be a Flink JobManager.
             Err(Error::Refused(_)) => return Err(gateway.is_none()),
             versions => versions?,
         };
@@ -102,7 +102,7 @@ impl GatewaySession {
         Ok(gateway)
     }
 
-    /// Lets the gateway give instants in UTC. It forgets that with `RESET`.
+    /// Makes the gateway return instants in UTC. `RESET` undoes this.
     pub(super) fn give_instants(&self) -> Result<(), Error> {
         self.execute(&format!("SET '{ZONE}' = 'UTC'"), &BTreeMap::new())?.pages(|_| Ok(true))
     }
@@ -112,7 +112,7 @@ impl GatewaySession {
         self.http.host()
     }
 
-    /// Begins a statement, with settings that hold for it alone.
+    /// Starts a statement with per-statement settings.
     pub(super) fn execute(
         &self,
         statement: &str,
@@ -124,7 +124,7 @@ impl GatewaySession {
         Ok(Operation { gateway: self, path })
     }
 
-    /// Waits, as long as the user does.
+    /// Sleeps for `time`, unless the user interrupts.
     pub(super) fn pause(&self, time: Duration) -> Result<(), Error> {
         let end = Instant::now() + time;
         loop {
@@ -146,7 +146,7 @@ impl GatewaySession {
         ))
     }
 
-    /// A handle, which is to stand in a path.
+    /// Extracts a handle from a response, and checks that it is safe in a URL path.
     fn handle(&self, answer: &Value, name: &str) -> Result<String, Error> {
         let is_handle = |handle: &&str| {
             !handle.is_empty() && handle.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
@@ -184,7 +184,8 @@ impl Drop for GatewaySession {
 }
 
 impl Operation<'_> {
-    /// Gives each page of the result to `take`, until that says that nobody wants more. A query that runs ends with this value.
+    /// Passes each result page to `take` until it returns false. Dropping the operation cancels a running
+    /// query.
     pub(super) fn pages(
         self,
         mut take: impl FnMut(ResultPage) -> Result<bool, Failure>,
@@ -210,7 +211,8 @@ impl Operation<'_> {
                         return Ok(());
                     }
                 }
-                // Of types that JSON has no form for, the same page is there as text. The first page has the types of all.
+                // If JSON cannot represent a type, fetch the same page as text. All pages have the first
+                // page's types.
                 Err(ResponseError::Value(_)) if types && token == 0 => {
                     types = false;
                     continue;
@@ -233,7 +235,7 @@ impl Operation<'_> {
 
 impl Drop for Operation<'_> {
     fn drop(&mut self) {
-        // If nobody answers, it ends with the session.
+        // If this fails, the operation is closed with the session.
         let _ = self.gateway.ask(Method::DELETE, &format!("{}/close", self.path), None);
     }
 }

@@ -29,12 +29,12 @@ const MAX_RESPONSE_BYTES: usize = 256 << 20;
 pub(super) struct FlinkHttpClient {
     server: Server,
     config: Config,
-    /// The way to it, once it has asked for a login.
+    /// The authenticated client, created once the server asks for credentials.
     with_login: Arc<OnceLock<RestClient>>,
 }
 
 impl FlinkHttpClient {
-    /// The server at a URL; without `http://` before it, too.
+    /// Creates a client for a URL. The `http://` prefix is optional.
     pub(super) fn new(url: &str, config: &Config) -> Result<Self, String> {
         let url = url.trim();
         let wrong = |reason: &str| Err(format!("{url} is not a valid server URL: {reason}"));
@@ -67,7 +67,7 @@ impl FlinkHttpClient {
         }
     }
 
-    /// Sends a request once, and gives the whole answer.
+    /// Sends a request without retries, and returns the buffered response.
     pub(super) fn ask(
         &self,
         method: Method,
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_is_named_by_its_url() {
+    fn server_address_is_parsed_from_its_url() {
         let of = |url: &str| {
             FlinkHttpClient::new(url, &streamkeeper_sql::config::new())
                 .map(|http| (http.to_string(), http.host().to_owned()))

@@ -10,17 +10,17 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 pub(super) struct RawJson<'a>(&'a str);
 
 impl<'a> RawJson<'a> {
-    /// `None`: the text is no JSON.
+    /// Returns `None` if the text is not valid JSON.
     pub(super) fn new(text: &'a str) -> Option<Self> {
         serde_json::from_str::<IgnoredAny>(text).ok().map(|_| Self(text.trim()))
     }
 
-    /// As it is written.
+    /// The value's original text.
     pub(super) fn text(self) -> &'a str {
         self.0
     }
 
-    /// The elements of an array; of anything else none.
+    /// The elements of an array. Empty for any other value.
     pub(super) fn elements(self) -> impl Iterator<Item = Self> {
         parts(self.0, '[').map(Self)
     }
@@ -41,7 +41,7 @@ impl<'a> RawJson<'a> {
     }
 }
 
-/// What stands between the commas of an array or object that begins with `open`.
+/// Splits an array or object that starts with `open` at its top-level commas.
 fn parts(text: &str, open: char) -> impl Iterator<Item = &str> {
     let inner = text.strip_prefix(open).and_then(|rest| rest.get(..rest.len().checked_sub(1)?));
     let mut rest = inner.unwrap_or_default().trim();
@@ -56,7 +56,7 @@ fn parts(text: &str, open: char) -> impl Iterator<Item = &str> {
     })
 }
 
-/// Where the first comma is that is in no string and in no brackets.
+/// The offset of the first comma outside strings and brackets.
 fn end_of_part(text: &str) -> usize {
     let (mut depth, mut at) = (0usize, 0);
     while let Some(byte) = text.as_bytes().get(at) {
@@ -75,7 +75,7 @@ fn end_of_part(text: &str) -> usize {
     text.len()
 }
 
-/// Where the string ends with which the text begins.
+/// The end offset of the string literal at the start of `text`.
 fn end_of_text(text: &str) -> Option<usize> {
     let mut escaped = false;
     let end = text.bytes().skip(1).position(|byte| {
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_are_as_they_are_written() {
+    fn raw_values_preserve_their_original_text() {
         let text = r#" {"a,\"]" : [1.10, "x,\\", {"b":[]}, [] ], "b":{"c":null}, "d":"é"} "#;
         let json = RawJson::new(text).expect("JSON");
         let elements: Vec<_> = json.get("a,\"]").expect("there").elements().map(RawJson::text).collect();

@@ -9,15 +9,15 @@ use std::path::Path;
 /// How an option or configuration key is translated for Flink.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum OptionTranslation {
-    /// It goes as it is.
+    /// Sent unchanged.
     Kept,
-    /// It goes with another value.
+    /// Sent with a different value.
     Changed(String),
-    /// It goes as these.
+    /// Replaced by these options.
     Replaced(Vec<(String, String)>),
-    /// Flink is not told of it, and the user is told that.
+    /// Omitted, with a notice to the user.
     Dropped,
-    /// Flink would give other rows without it, for this reason.
+    /// Rejected for this reason, because omitting it would change Flink's result.
     Refused(String),
 }
 
@@ -46,7 +46,8 @@ const DIRECTORY_KEYS: [&str; 5] = [
     "state.savepoints.dir",
 ];
 
-/// What becomes of an option of a table. `connector`: that of the table, where it is known. Relative names are to `directory`.
+/// Translates a table option. `connector` is the table's connector, if known. Relative paths resolve against
+/// `directory`.
 pub(super) fn option(connector: Option<&str>, key: &str, value: &str, directory: &Path) -> OptionTranslation {
     let is_files = connector.is_none_or(|connector| connector == "filesystem");
     match key {
@@ -94,13 +95,13 @@ fn path(value: &str, directory: &Path) -> OptionTranslation {
         return OptionTranslation::Kept;
     }
     let whole = absolute(value, directory);
-    // As a file of that name is one, and no pattern.
+    // The name of an existing file is literal, even if it looks like a glob.
     if !whole.contains(['*', '?']) || Path::new(&whole).exists() {
         return if whole == value { OptionTranslation::Kept } else { OptionTranslation::Changed(whole) };
     }
     let first = whole.find(['*', '?']).unwrap_or(whole.len());
     let parent = whole[..first].rfind('/').map_or("/", |end| if end == 0 { "/" } else { &whole[..end] });
-    // What is below a directory that matches is read as well.
+    // Files under a matching directory are read too.
     let pattern = format!("{}(/.*)?", regular(&whole));
     OptionTranslation::Replaced(vec![
         ("path".into(), parent.into()),
@@ -108,7 +109,7 @@ fn path(value: &str, directory: &Path) -> OptionTranslation {
     ])
 }
 
-/// A pattern with `*` and `?` as Java's regular expression.
+/// Converts a glob with `*` and `?` to a Java regular expression.
 fn regular(pattern: &str) -> String {
     let mut out = String::new();
     for character in pattern.chars() {
@@ -122,7 +123,7 @@ fn regular(pattern: &str) -> String {
     out
 }
 
-/// What becomes of a configuration key.
+/// Translates a configuration entry.
 pub(super) fn key(key: &str, value: &str, directory: &Path) -> OptionTranslation {
     let change = |whole: String| {
         if whole == value { OptionTranslation::Kept } else { OptionTranslation::Changed(whole) }
@@ -142,7 +143,7 @@ pub(super) fn key(key: &str, value: &str, directory: &Path) -> OptionTranslation
     }
 }
 
-/// The name of a file from the root, without `.` and without `..` where that is known to mean the directory above.
+/// Makes a path absolute. Removes `.`, and resolves `..` where it is known to mean the parent directory.
 pub(super) fn absolute(path: &str, directory: &Path) -> String {
     let is_directory = path.ends_with('/') && path.len() > 1;
     let whole: std::path::PathBuf = directory.join(path).components().collect();
@@ -154,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_are_found_from_elsewhere() {
+    fn file_paths_are_made_absolute_for_flink() {
         let of = |value: &str| option(Some("filesystem"), "path", value, Path::new("/home/me"));
         assert_eq!(of("data/./a.csv"), OptionTranslation::Changed("/home/me/data/a.csv".into()));
         assert_eq!(of("/data"), OptionTranslation::Kept);
@@ -172,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn what_only_we_know_is_dropped_unless_the_rows_depend_on_it() {
+    fn streamkeeper_only_options_are_dropped_unless_they_affect_rows() {
         let here = Path::new("/here");
         let of = |key: &str, value: &str| option(None, key, value, here);
         assert_eq!(of("seed", "1"), OptionTranslation::Dropped);

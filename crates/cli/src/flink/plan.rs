@@ -20,7 +20,7 @@ use super::session::Script;
 /// Number of characters of a query that serve as its title.
 const MAX_TITLE_CHARS: usize = 60;
 
-/// The tables of the INSERTs, by where their queries begin.
+/// The target table of each INSERT, by the offset of its query.
 pub(super) fn targets(script: &Script) -> HashMap<usize, ObjectName> {
     let mut targets = HashMap::new();
     for statement in &script.statements {
@@ -47,9 +47,9 @@ pub(super) fn targets(script: &Script) -> HashMap<usize, ObjectName> {
 
 /// What `compare` does with a statement.
 pub(super) enum StatementAction {
-    /// It says something to a person.
+    /// Skip the statement, which only displays information.
     Skip,
-    /// It changes what the statements behind it mean.
+    /// Execute the statement, because later statements depend on it.
     Do,
     Compare(Box<PlannedQuery>),
 }
@@ -67,12 +67,12 @@ pub(super) struct PlannedQuery {
 pub(super) struct ComparisonPlanner<'a> {
     pub(super) script: &'a Script,
     pub(super) session: &'a mut Session,
-    /// The tables that INSERTs would have written to, and how they begin where they are defined.
+    /// The tables that INSERTs would have written to, each with the start of its definition.
     pub(super) written: HashMap<String, String>,
 }
 
 impl ComparisonPlanner<'_> {
-    /// Plans a statement; `target`: the table of the INSERT whose query it is.
+    /// Plans a statement. `target` is the target table if the statement is an INSERT's query.
     pub(super) fn part(
         &mut self,
         statement: &Spanned<Statement>,
@@ -169,7 +169,7 @@ impl ComparisonPlanner<'_> {
     }
 }
 
-/// Whether a table is of `datagen` with columns that are no sequences.
+/// Whether a table uses `datagen` with non-sequence columns.
 fn has_random_rows(definition: &str) -> bool {
     let Ok(Spanned { node: Statement::CreateTable(create), .. }) = parse_statement(definition) else {
         return false;
@@ -181,7 +181,7 @@ fn has_random_rows(definition: &str) -> bool {
     option("connector") == Some("datagen") && !physical.all(|column| is_sequence(&column.name.value))
 }
 
-/// A query as a title.
+/// Shortens a query for use as a title.
 fn shorten(query: &str) -> String {
     let words = query.split_whitespace().collect::<Vec<_>>().join(" ");
     match words.char_indices().nth(MAX_TITLE_CHARS) {
@@ -190,7 +190,7 @@ fn shorten(query: &str) -> String {
     }
 }
 
-/// The columns of the result by which it is sorted, as far as it has them.
+/// The indexes of the ORDER BY columns, as far as the result includes them.
 pub(super) fn order(query: &Query, columns: &[Field]) -> Vec<usize> {
     let Some(OrderByKind::Expressions(keys)) = query.order_by.as_ref().map(|order| &order.kind) else {
         return Vec::new();
@@ -216,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_order_is_that_of_the_columns_that_can_be_seen() {
+    fn sort_order_uses_only_result_columns() {
         let columns = [Field::new("a", DataType::string()), Field::new("n", TypeKind::Int.into())];
         let of = |query: &str| order(&parse_query(query).expect("SQL"), &columns);
         assert_eq!(of("SELECT a, n FROM t ORDER BY n DESC, 1, b, a"), [1, 0]);
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn random_rows_are_known() {
+    fn tables_with_random_rows_are_detected() {
         let table = |options: &str| {
             format!("CREATE TABLE t (a INT, b AS a + 1) WITH ('connector' = 'datagen'{options})")
         };

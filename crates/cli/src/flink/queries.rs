@@ -8,7 +8,7 @@ use std::ops::Range;
 use streamkeeper_node::sql::scan::{InputToken, Kind, pieces};
 use streamkeeper_sql::parser::{Spanned, Statement};
 
-/// The script with each INSERT as the query of its rows: what stands around these is blank.
+/// Reduces each INSERT in the script to its query, by blanking out the surrounding text.
 pub(super) fn only_queries(script: &str, statements: &[Spanned<Statement>]) -> String {
     let mut text = script.to_owned();
     for statement in statements {
@@ -31,14 +31,15 @@ pub(super) fn only_queries(script: &str, statements: &[Spanned<Statement>]) -> S
     text
 }
 
-/// Where the queries begin in a text of INSERTs.
+/// The start offsets of the queries in a sequence of INSERTs.
 pub(super) fn queries(source: &str) -> Vec<usize> {
     let mut ends: Vec<usize> = around_queries(source).into_iter().step_by(2).map(|range| range.end).collect();
     ends.pop();
     ends
 }
 
-/// What is no query in a text of INSERTs: before and behind each, and the rest. A `;` that ends a query stays.
+/// The non-query ranges in a sequence of INSERTs: before and after each query, and the rest. A query's
+/// closing `;` is excluded.
 fn around_queries(source: &str) -> Vec<Range<usize>> {
     let pieces: Vec<InputToken<'_>> = pieces(source).filter(|piece| piece.kind != Kind::Comment).collect();
     let (mut ranges, mut from, mut at) = (Vec::new(), 0, 0);
@@ -48,7 +49,7 @@ fn around_queries(source: &str) -> Vec<Range<usize>> {
         ranges.push(from..start);
         let end = end_of_query(&pieces, query);
         let semicolon = (end..pieces.len()).find(|at| pieces[*at].kind == Kind::Semicolon);
-        // ON CONFLICT says what becomes of the rows, not which they are.
+        // ON CONFLICT affects how rows are written, not which rows the query returns.
         let behind = pieces.get(end).map_or(source.len(), |piece| piece.start);
         let semicolon_at = semicolon.map_or(source.len(), |at| pieces[at].start);
         ranges.push(behind..semicolon_at);
@@ -59,9 +60,9 @@ fn around_queries(source: &str) -> Vec<Range<usize>> {
     ranges
 }
 
-/// The piece behind `INSERT INTO name [PARTITION (…)] [(columns)]`.
+/// The index of the token after `INSERT INTO name [PARTITION (…)] [(columns)]`.
 fn begin_of_query(pieces: &[InputToken<'_>], insert: usize) -> usize {
-    // INTO or OVERWRITE, and the first part of the name.
+    // Skip INTO or OVERWRITE, and the first part of the name.
     let mut at = insert + 3;
     while pieces.get(at).is_some_and(|piece| piece.text == ".") {
         at += 2;
@@ -92,7 +93,7 @@ fn behind_brackets(pieces: &[InputToken<'_>], open: usize) -> usize {
     pieces.len()
 }
 
-/// The piece behind a query: `;`, or `ON CONFLICT`.
+/// The index of the token after a query: `;` or `ON CONFLICT`.
 fn end_of_query(pieces: &[InputToken<'_>], query: usize) -> usize {
     let ends = |at: &usize| {
         let is_conflict = pieces[*at].is("ON") && pieces.get(at + 1).is_some_and(|next| next.is("CONFLICT"));
@@ -108,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn queries_stay_where_they_are() {
+    fn extracted_queries_keep_their_source_positions() {
         let script = "SET 'a' = 'b';\nINSERT INTO c.`d;` /* x */ PARTITION (k = 'v') (a, b)\n  SELECT 1, 2 FROM t ON CONFLICT DO NOTHING;\n\
             EXECUTE STATEMENT SET BEGIN INSERT INTO a (SELECT 3); INSERT OVERWRITE b WITH t AS (SELECT 1) SELECT * FROM t; END;\n\
             BEGIN STATEMENT SET; INSERT INTO a VALUES (4); END; SELECT 'INSERT INTO'";

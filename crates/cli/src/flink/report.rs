@@ -10,12 +10,12 @@ use crate::output::results::grid;
 /// Maximum number of differing rows that are shown per side.
 const SHOWN_ROWS: usize = 5;
 
-/// Says which columns have other types there. Where these make other texts, all rows differ.
+/// Reports columns whose types differ in Flink. If the types format differently, all rows will differ.
 pub(super) fn tell_of_types(here: &[Field], there: &[Field]) {
     for (here, there) in here.iter().zip(there) {
         let (mine, theirs) = (&here.data_type.kind, &there.data_type.kind);
         let is_text = |kind: &TypeKind| matches!(kind, TypeKind::Char(_) | TypeKind::Varchar(_));
-        // What JSON has no form for comes as text.
+        // Types that JSON cannot represent arrive as text.
         if mine.to_string() != theirs.to_string() && !is_text(theirs) {
             crate::output::screen::tell(&format!(
                 "column `{}` is {mine} in Streamkeeper, and {theirs} in Flink",
@@ -25,7 +25,7 @@ pub(super) fn tell_of_types(here: &[Field], there: &[Field]) {
     }
 }
 
-/// What is said of a comparison.
+/// Formats the report of one comparison.
 pub(super) fn report(title: &str, columns: &[Field], difference: &Difference) -> String {
     let rows =
         |number: usize| format!("{} {}", count(number as u64), if number == 1 { "row" } else { "rows" });
@@ -61,7 +61,7 @@ pub(super) fn report(title: &str, columns: &[Field], difference: &Difference) ->
         .flat_map(|(side, rows)| rows.iter().take(SHOWN_ROWS).map(|row| line(side, row)))
         .collect();
     let table = grid::table(&names, &lines);
-    // Without the number of rows, which is not that of all.
+    // Drop the row count footer, which covers only the rows shown.
     text.push_str(&table[..table.trim_end().rfind('\n').map_or(0, |end| end + 1)]);
     text
 }
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_difference_is_drawn() {
+    fn differing_rows_are_shown_as_tables() {
         let columns = [Field::new("a", DataType::string())];
         let row = |text: &str| vec![Some(text.to_owned())];
         let mut difference = Difference {

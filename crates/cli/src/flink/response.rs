@@ -17,27 +17,28 @@ const KINDS: [&str; 4] = ["INSERT", "UPDATE_BEFORE", "UPDATE_AFTER", "DELETE"];
 /// One page of a statement's result.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct ResultPage {
-    /// What comes behind them; `None`: nothing.
+    /// The token of the next page, or `None` on the last page.
     pub(super) next: Option<u64>,
-    /// The job that the statement has begun.
+    /// The id of the job that the statement started.
     pub(super) job: Option<String>,
-    /// They are those of a SELECT.
+    /// Whether the rows are a SELECT's result.
     pub(super) is_query: bool,
     pub(super) columns: Vec<Field>,
-    /// With the row kind behind the columns.
+    /// The rows, with the row kind as the last column.
     pub(super) rows: RecordBatch,
 }
 
 /// Why a response could not be parsed.
 #[derive(Debug, PartialEq)]
 pub(super) enum ResponseError {
-    /// It is none of a SQL Gateway.
+    /// The response is not in the SQL Gateway's format.
     Answer,
     /// A value is not of its column's type, for this reason.
     Value(String),
 }
 
-/// The page in an answer; `None`: it is not ready. Without `types` all values are texts, as Flink shows them.
+/// Parses a result page, or returns `None` if it is not ready. Without `types`, all values are strings as
+/// Flink formats them.
 pub(super) fn page(text: &str, types: bool) -> Result<Option<ResultPage>, ResponseError> {
     let answer = RawJson::new(text).ok_or(ResponseError::Answer)?;
     let state: String = answer.get("resultType").and_then(RawJson::read).ok_or(ResponseError::Answer)?;
@@ -73,7 +74,7 @@ fn token(uri: &str) -> Option<u64> {
 }
 
 fn rows(data: RawJson<'_>, columns: &[Field]) -> Result<RecordBatch, ResponseError> {
-    // By their numbers, since several columns may have one name.
+    // Name the columns by index, because their names may not be unique.
     let numbered: Vec<Field> = (0..)
         .zip(columns)
         .map(|(number, column): (usize, &Field)| Field::new(number.to_string(), column.data_type.clone()))
@@ -100,7 +101,7 @@ fn rows(data: RawJson<'_>, columns: &[Field]) -> Result<RecordBatch, ResponseErr
         .map_err(|e| ResponseError::Value(e.to_string()))
 }
 
-/// The type that Flink describes; `None`: there is none like it here.
+/// Converts Flink's type description, or returns `None` if there is no equivalent type.
 fn data_type(described: &Value) -> Option<DataType> {
     use TypeKind as T;
     let number = |key: &str| described[key].as_u64();
@@ -149,7 +150,7 @@ pub(super) struct RootCause {
     pub(super) place: Option<(u64, u64)>,
 }
 
-/// The cause in the answer to a request that was refused.
+/// Extracts the root cause from an error response.
 pub(super) fn cause(text: &str) -> Option<RootCause> {
     let answer: Value = serde_json::from_str(text).ok()?;
     let errors: Vec<&str> = answer["errors"].as_array()?.iter().filter_map(Value::as_str).collect();
@@ -157,18 +158,18 @@ pub(super) fn cause(text: &str) -> Option<RootCause> {
     Some(root(whole))
 }
 
-/// The innermost cause in Java's text of an exception.
+/// The innermost cause in a Java stack trace.
 pub(super) fn root(trace: &str) -> RootCause {
     // Other threads may have failed as well: their traces are indented.
     let last = trace.split("\nCaused by: ").last().unwrap_or(trace);
-    // Of a grammar it is not told what else there could be.
+    // Drop the stack frames and the parser's list of expected tokens.
     let message = last.split("\n\t").next().unwrap_or(last);
     let message = message.split("\nWas expecting").next().unwrap_or(message).trim();
     let is_class = |name: &str| name.contains('.') && !name.contains(char::is_whitespace);
     let message = match message.split_once(": ") {
         Some((class, message)) if is_class(class) => {
             let class = class.rsplit(['.', '$']).next().unwrap_or(class);
-            // Flink's own exceptions say it all in their messages.
+            // Flink's own exception messages are clear without the class name.
             let is_known =
                 ["ValidationException", "TableException", "SqlValidatorException", "CalciteException"];
             if is_known.contains(&class) || class.starts_with("Sql") || class.starts_with("Parse") {
@@ -182,7 +183,7 @@ pub(super) fn root(trace: &str) -> RootCause {
     RootCause { message, place: place(trace) }
 }
 
-/// `At line 1, column 18` in any of the messages.
+/// Finds a source location such as `At line 1, column 18` in any of the messages.
 fn place(trace: &str) -> Option<(u64, u64)> {
     let found = |start: &str| {
         let (_, rest) = trace.split_once(start)?;

@@ -25,19 +25,19 @@ pub(super) struct RowCollector(Mutex<Option<CollectedRows>>);
 struct CollectedRows {
     rows: MaterializedChangelog,
     max_rows: usize,
-    /// Some were taken back: the order in which they came is none.
+    /// Whether rows were retracted, which makes the arrival order meaningless.
     is_changed: bool,
 }
 
 impl RowCollector {
-    /// To be called before there are any.
+    /// Initializes the collector. Call this before the first row.
     pub(super) fn begin(&self, columns: &[Field], max_rows: usize) -> OperatorResult<()> {
         let held = CollectedRows { rows: MaterializedChangelog::new(columns)?, max_rows, is_changed: false };
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(held);
         Ok(())
     }
 
-    /// The final rows as texts, and whether they are in the order in which they came.
+    /// Returns the final rows as text, and whether they are in arrival order.
     pub(super) fn finish(&self, columns: &[Field], config: &Config) -> Result<(Vec<Row>, bool), Failure> {
         let held = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Some(held) = held else { return Ok((Vec::new(), true)) };

@@ -22,23 +22,23 @@ const CONFIG_FUNCTIONS: [&str; 2] = ["CONFIG", "CONFIG_REVISION"];
 /// A statement, translated for Flink.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct TranslatedStatement {
-    /// What has to be there before it: tables of files that it names.
+    /// The statements to run first, which declare tables for the referenced files.
     pub(super) before: Vec<String>,
-    /// `None`: there is nothing to say.
+    /// The translated text, or `None` if there is nothing to send.
     pub(super) text: Option<String>,
-    /// It is the user's text, so that places in it are places in the script.
+    /// Whether the text is unchanged, so that its source locations map to the script.
     pub(super) is_as_written: bool,
-    /// What was left out of it.
+    /// The options and keys that were omitted.
     pub(super) dropped: Vec<String>,
 }
 
 /// Returns the CREATE TABLE statement for the files at a given path.
 pub(super) type FileTableDdl<'a> = dyn FnMut(&str) -> Result<String, SqlError> + 'a;
 
-/// A statement of `script` for Flink.
+/// Translates a statement of `script` for Flink.
 ///
 /// # Errors
-/// When Flink cannot do it, or would do something else.
+/// When Flink does not support the statement, or would behave differently.
 pub(super) fn translate(
     script: &str,
     statement: &Spanned<Statement>,
@@ -74,24 +74,24 @@ pub(super) fn translate(
         && set.is("SET")
         && semicolon.kind == Kind::Semicolon
     {
-        // The gateway takes a set as one statement.
+        // The gateway expects a statement set as a single statement.
         edits.changes.push((begin.start..semicolon.end(), "EXECUTE STATEMENT SET BEGIN".into()));
     }
     Ok(edits.done(before))
 }
 
-/// The text without comments.
+/// The text's tokens, without comments.
 fn code(text: &str) -> impl Iterator<Item = InputToken<'_>> {
     scan::pieces(text).filter(|piece| piece.kind != Kind::Comment)
 }
 
-/// What is in the hints `/*+ … */`.
+/// The byte ranges inside the `/*+ … */` hints.
 fn source_hints(text: &str) -> impl Iterator<Item = Range<usize>> {
     let is_hint = |piece: &InputToken<'_>| piece.kind == Kind::Comment && piece.text.starts_with("/*+");
     scan::pieces(text).filter(is_hint).map(|piece| piece.start + 3..piece.end() - 2)
 }
 
-/// The text in quotes.
+/// The value of a string literal.
 fn unquoted(piece: &InputToken<'_>) -> Option<String> {
     let inner = piece.text.strip_prefix('\'')?.strip_suffix('\'')?;
     (piece.kind == Kind::Quoted('\'')).then(|| inner.replace("''", "'"))
@@ -100,7 +100,7 @@ fn unquoted(piece: &InputToken<'_>) -> Option<String> {
 /// The edits to apply to a statement's text.
 struct StatementEdits<'a> {
     script: &'a str,
-    /// Where the statement begins in it.
+    /// The statement's byte offset in the script.
     start: usize,
     source: &'a str,
     changes: Vec<(Range<usize>, String)>,
@@ -122,7 +122,7 @@ impl StatementEdits<'_> {
         TranslatedStatement { before, text, is_as_written, dropped: self.dropped }
     }
 
-    /// Flink has another current directory.
+    /// Makes JAR paths absolute, because Flink has a different working directory.
     fn jars(&mut self, pieces: &[InputToken<'_>], directory: &Path) {
         for (word, path) in pieces.iter().zip(pieces.iter().skip(1)) {
             if let Some(jar) =
@@ -148,7 +148,7 @@ impl StatementEdits<'_> {
         Ok(TranslatedStatement { before: Vec::new(), text, is_as_written, dropped })
     }
 
-    /// An error at a place of the statement.
+    /// Builds an error that points at a range of the statement.
     fn refused(&self, reason: impl std::fmt::Display, from: usize, length: usize) -> SqlError {
         let at = |offset: usize| {
             let before = self.script.get(..self.start + offset).unwrap_or(self.script);
@@ -173,7 +173,7 @@ impl StatementEdits<'_> {
         Ok(())
     }
 
-    /// The lists of options in a part of the statement that begins at `offset`.
+    /// Translates the option lists in the part of the statement that starts at `offset`.
     fn options(
         &mut self,
         pieces: &[InputToken<'_>],
@@ -191,7 +191,7 @@ impl StatementEdits<'_> {
         lists.into_iter().try_for_each(|list| self.list(pieces, list, offset, directory))
     }
 
-    /// `WITH ('key' = 'value', …)`, which begins at the piece `list`.
+    /// Translates the `WITH ('key' = 'value', …)` list that starts at token `list`.
     fn list(
         &mut self,
         pieces: &[InputToken<'_>],
@@ -233,7 +233,7 @@ impl StatementEdits<'_> {
             self.changes.push((offset + pieces[list + 1].end()..offset + pieces[end].start, text));
         }
         if kept.is_empty() {
-            // Flink takes no empty list: it goes, and if nothing else is there, so does what is around it.
+            // Flink rejects an empty list. Remove it, along with the enclosing syntax if that becomes empty.
             let (before, behind) = (list.checked_sub(1).map(|at| &pieces[at]), pieces.get(end + 1));
             self.changes.pop();
             let range = match (before, behind) {
@@ -252,7 +252,7 @@ impl StatementEdits<'_> {
         Ok(())
     }
 
-    /// Names of files in the place of tables become names of tables, which are to be declared before.
+    /// Replaces file names in FROM with the names of tables that must be declared first.
     fn files(
         &mut self,
         statement: &Statement,
@@ -271,7 +271,7 @@ impl StatementEdits<'_> {
         for query in queries(statement) {
             let _ = query.visit(&mut named);
         }
-        // The tree does not say where they stand.
+        // The AST has no source locations for them, so search the tokens.
         let places = (1..pieces.len()).filter(|at| stands_for_a_table(pieces, *at));
         let mut places = places.map(|at| &pieces[at]);
         let mut before = Vec::new();
@@ -290,7 +290,7 @@ impl StatementEdits<'_> {
             let name = format!("`{}`", path.replace('`', "``"));
             self.changes.push((piece.start..piece.end(), name));
             if !has_alias {
-                // Behind a hint, if there is one.
+                // Insert after the hint, if there is one.
                 let rest = &self.source[piece.end()..];
                 let hint = scan::pieces(rest)
                     .next()
@@ -313,7 +313,7 @@ fn stands_for_a_table(pieces: &[InputToken<'_>], at: usize) -> bool {
     if before.text != "," {
         return before.is("FROM") || before.is("JOIN");
     }
-    // Behind a comma: the clause decides.
+    // After a comma, it depends on the enclosing clause.
     let mut depth = 0usize;
     for piece in pieces[..at].iter().rev() {
         match piece.text {
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn what_flink_understands_stays_as_it_is_written() {
+    fn statements_that_flink_supports_are_unchanged() {
         let script = "-- a\nSELECT  'with (''seed'' = 1)' /* ; */ FROM t WHERE `WITH` = 'a' ;\nSET 'a' = 'b'";
         let found = translated(script).expect("for Flink");
         assert!(found.iter().all(|one| one.is_as_written && one.before.is_empty() && one.dropped.is_empty()));
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn options_are_changed_in_their_places() {
+    fn options_are_rewritten_in_place() {
         let create = "CREATE TABLE t (a INT) WITH (\n 'connector' = 'filesystem', -- c\n 'path' = 'it''s', 'format' = 'csv',\n 'source.max-rows-per-second' = '5')";
         let found = translated(create).expect("for Flink").remove(0);
         let expected = "CREATE TABLE t (a INT) WITH ('connector' = 'filesystem', 'path' = '/here/it''s', 'format' = 'csv')";
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn jars_are_found_from_anywhere() {
+    fn jar_paths_are_made_absolute() {
         let script = "ADD JAR 'a.jar'; CREATE FUNCTION f AS 'F' USING JAR 's3://b/b.jar', JAR 'c.jar'";
         let expected =
             ["ADD JAR '/here/a.jar'", "CREATE FUNCTION f AS 'F' USING JAR 's3://b/b.jar', JAR '/here/c.jar'"];
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_is_one_statement() {
+    fn statement_set_is_sent_as_one_statement() {
         let script = "BEGIN STATEMENT SET; INSERT INTO a SELECT 1; INSERT INTO b SELECT 2; END;";
         let expected = "EXECUTE STATEMENT SET BEGIN INSERT INTO a SELECT 1; INSERT INTO b SELECT 2; END";
         assert_eq!(texts(script), [expected]);
@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn what_flink_cannot_do_is_refused_in_its_place() {
+    fn unsupported_features_are_rejected_with_their_location() {
         let refused = |script: &str| translated(script).expect_err("not for Flink");
         let function = refused("SELECT 1;\n SELECT config ('a', 'b')");
         assert!(function.starts_with("2:9: Flink has no function config"), "{function}");

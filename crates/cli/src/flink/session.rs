@@ -41,9 +41,9 @@ const STREAMING_SORT_ERROR: &str = "Sort on a non-time-attribute field is not su
 /// A parsed script.
 pub(super) struct Script {
     pub(super) text: String,
-    /// As the user wrote it.
+    /// The original text, as the user wrote it.
     shown: String,
-    /// For errors.
+    /// The script's name in error messages.
     pub(super) name: Option<String>,
     pub(super) statements: Vec<Spanned<Statement>>,
     directory: PathBuf,
@@ -60,14 +60,14 @@ impl Script {
         Ok(Self { shown: text.clone(), text, name, statements, directory })
     }
 
-    /// The same script with another text, in which what is left stands where it stood.
+    /// Reparses the script from an edited text that preserves source positions.
     pub(super) fn with_text(&self, text: String) -> Result<Self, Failure> {
         let statements = parse_script(&text).map_err(|error| self.reject(&error))?;
         let (shown, name, directory) = (self.shown.clone(), self.name.clone(), self.directory.clone());
         Ok(Self { text, shown, name, statements, directory })
     }
 
-    /// The line as a person is told it.
+    /// Formats a line number as a source location.
     pub(super) fn place(&self, line: u64) -> String {
         self.name.as_ref().map_or_else(|| format!("line {line}"), |name| format!("{name}:{line}"))
     }
@@ -76,7 +76,7 @@ impl Script {
         Failure::sql(error, &self.shown, self.name.as_deref())
     }
 
-    /// A session here that finds the script's files.
+    /// Creates a local session that resolves the script's files.
     pub(super) fn session(&self, config: Config) -> Session {
         let mut session = Session::new(config);
         session.set_external_changes(ExternalChanges::Refused);
@@ -85,7 +85,7 @@ impl Script {
         session
     }
 
-    /// All statements as Flink is given them. What is left out is told.
+    /// Translates all statements for Flink, and reports what is omitted.
     pub(super) fn translated(&self, config: &Config) -> Result<Vec<TranslatedStatement>, Failure> {
         let mut files = self.session(config.clone());
         let mut declare = |path: &str| declare(&mut files, path, &self.directory);
@@ -101,7 +101,8 @@ impl Script {
         Ok(translated)
     }
 
-    /// What the configuration says of jobs, as properties of a session of Flink's. `given`: KEY=VALUE of the command line.
+    /// Converts the job settings to Flink session properties. `given` holds the command line's KEY=VALUE
+    /// pairs.
     pub(super) fn properties(
         &self,
         config: &Config,
@@ -119,7 +120,7 @@ impl Script {
                 .ok_or_else(|| Failure::usage(format!("--set {pair}: expected --set key=value")))?;
             properties.insert(key.trim().into(), value.trim().into());
         }
-        // It goes with each statement.
+        // The time zone is sent with each statement instead.
         properties.remove(ZONE);
         let mut kept = BTreeMap::new();
         for (key, value) in properties {
@@ -135,7 +136,7 @@ impl Script {
     }
 }
 
-/// The statement that makes a table for Flink of the files that a quoted name stands for.
+/// Builds Flink's CREATE TABLE statement for the files at `path`.
 fn declare(files: &mut Session, path: &str, directory: &Path) -> Result<String, SqlError> {
     let shown = files.execute(&parse_statement(&format!("SHOW CREATE TABLE {}", quote(path)))?.node)?;
     let declaration = match shown {
@@ -154,7 +155,7 @@ fn declare(files: &mut Session, path: &str, directory: &Path) -> Result<String, 
     Ok(translated.text.unwrap_or_default())
 }
 
-/// Set by Ctrl-C and by whoever ends the process. The second time it ends at once.
+/// Returns a flag that the first termination signal sets. A second signal ends the process at once.
 pub(super) fn interruption() -> Result<Arc<AtomicBool>, Failure> {
     let interrupted = Arc::new(AtomicBool::new(false));
     let handler = interrupted.clone();
@@ -181,7 +182,7 @@ impl FlinkSession {
         Ok(Self { gateway: GatewaySession::open(http, properties, interrupted)? })
     }
 
-    /// Gives the session here the zone that the gateway is configured with, if nobody has named another.
+    /// Applies the gateway's time zone to the local session, unless the user has set one.
     pub(super) fn take_zone(&self, session: &mut Session) -> Result<(), Failure> {
         let of_gateway = self.gateway.properties.get(ZONE).filter(|zone| *zone != "default");
         if let Some(zone) = of_gateway.filter(|_| !session.config().entries().contains_key(ZONE)) {
@@ -190,8 +191,8 @@ impl FlinkSession {
         Ok(())
     }
 
-    /// Runs a statement with what goes with it beside its text; in batch mode if Flink sorts its rows only there. Flink says so before there is a
-    /// job, so nothing is done twice.
+    /// Runs a statement with its per-statement settings, and retries in batch mode if Flink cannot sort its
+    /// rows otherwise. Flink reports that before it starts a job, so nothing runs twice.
     pub(super) fn run<T>(
         &self,
         session: &Session,
@@ -207,12 +208,12 @@ impl FlinkSession {
         run(&settings)
     }
 
-    /// What goes with each statement beside its text.
+    /// The settings that are sent with each statement.
     pub(super) fn settings(&self, session: &Session) -> BTreeMap<String, String> {
         BTreeMap::from([(ZONE.to_owned(), session.config().get(ZONE).unwrap_or("UTC").to_owned())])
     }
 
-    /// Makes what a statement needs, such as tables of files.
+    /// Creates a statement's prerequisites, such as tables for files.
     pub(super) fn prepare(&self, translated: &TranslatedStatement, session: &Session) -> Result<(), Error> {
         for text in &translated.before {
             self.gateway.execute(text, &self.settings(session))?.pages(|_| Ok(true))?;
@@ -220,7 +221,7 @@ impl FlinkSession {
         Ok(())
     }
 
-    /// The error of a statement, where it stands in the script.
+    /// Converts a statement's error to a failure with its location in the script.
     pub(super) fn explain(
         script: &Script,
         statement: &Spanned<Statement>,
@@ -241,7 +242,7 @@ impl FlinkSession {
     }
 }
 
-/// Executes a statement here, for what it says of those behind it.
+/// Executes a statement locally, to track its effect on later statements.
 pub(super) fn follow(session: &mut Session, statement: &Statement) -> Option<StatementResult> {
     if matches!(
         statement,

@@ -30,10 +30,10 @@ pub(crate) struct Submission<'a> {
     pub(crate) target: &'a str,
     /// The JobManager, which is asked why a job has failed.
     pub(crate) jobmanager: Option<&'a str>,
-    /// Text and name.
+    /// The script's text and name.
     pub(crate) script: (String, Option<String>),
     pub(crate) config: Config,
-    /// KEY=VALUE of the command line.
+    /// The KEY=VALUE pairs from the command line.
     pub(crate) set: &'a [String],
     pub(crate) detached: bool,
     pub(crate) json: bool,
@@ -46,7 +46,7 @@ struct Job {
     name: String,
 }
 
-/// Executes all statements, shows what they give, and waits for their jobs.
+/// Executes all statements, prints their results, and waits for their jobs.
 pub(crate) fn submit(submission: Submission<'_>) -> Result<(), Failure> {
     let script = Script::new(submission.script.clone())?;
     let translated = script.translated(&submission.config)?;
@@ -54,7 +54,7 @@ pub(crate) fn submit(submission: Submission<'_>) -> Result<(), Failure> {
     let http = FlinkHttpClient::new(submission.target, &submission.config).map_err(Failure::usage)?;
     let mut config = submission.config.clone();
     for (key, value) in submission.set.iter().filter_map(|pair| pair.split_once('=')) {
-        // Flink takes keys and values that nobody knows here, but the zone is read here as well.
+        // Flink accepts settings that are unknown here. Only the time zone must also be valid locally.
         if let Err(reason) = config.set(key.trim(), value.trim())
             && key.trim() == ZONE
         {
@@ -83,7 +83,7 @@ struct FlinkRun<'a> {
 }
 
 impl FlinkRun<'_> {
-    /// Executes one statement; gives the job that it has begun.
+    /// Executes one statement, and returns the job that it started, if any.
     fn statement(
         &mut self,
         statement: &Statement,
@@ -93,7 +93,7 @@ impl FlinkRun<'_> {
         if let Statement::Set(Some((key, value))) = statement
             && key == ZONE
         {
-            // It goes with the statements.
+            // The time zone is sent with each statement instead.
             self.session.set(key, value).map_err(Failure::usage)?;
             return Ok(None);
         }
@@ -136,7 +136,7 @@ impl FlinkRun<'_> {
         Ok(Some(Job { id, name }))
     }
 
-    /// Shows a query's rows as they come, or in the end.
+    /// Prints a query's rows as they arrive, or once they are final.
     fn query(
         &self,
         text: &str,
@@ -173,7 +173,7 @@ impl FlinkRun<'_> {
         Ok(results.finish().map_err(Failure::job)?)
     }
 
-    /// Whether rows of a query are taken back, as Flink plans it.
+    /// Whether Flink's plan for the query produces retractions.
     fn has_changes(&self, text: &str, with: &BTreeMap<String, String>) -> Result<bool, Error> {
         let explain = format!("EXPLAIN CHANGELOG_MODE {text}");
         let mut plan = String::new();
@@ -184,7 +184,7 @@ impl FlinkRun<'_> {
         Ok(is_updating(&plan))
     }
 
-    /// Shows what a statement says that is no query.
+    /// Prints the result of a statement that is not a query.
     fn show(&self, pages: &[ResultPage]) -> Result<(), Failure> {
         let Some(first) = pages.first() else { return Ok(()) };
         let names: Vec<String> = first.columns.iter().map(|column| column.name.clone()).collect();
@@ -197,14 +197,14 @@ impl FlinkRun<'_> {
     }
 }
 
-/// Whether the operator in the first line of a plan gives more than new rows.
+/// Whether the plan's root operator emits changes other than inserts.
 fn is_updating(plan: &str) -> bool {
     let physical = plan.split_once("== Optimized Physical Plan ==\n").map_or("", |(_, rest)| rest);
     let last = physical.lines().next().unwrap_or_default();
     last.rsplit_once("changelogMode=[").is_some_and(|(_, mode)| !mode.starts_with("I]"))
 }
 
-/// The texts of a page.
+/// Formats a page's values as text.
 fn cells(page: &ResultPage, session: &Session) -> Vec<Vec<String>> {
     let zone = time_zone(session.config());
     let cell = |row: usize| {
@@ -216,7 +216,7 @@ fn cells(page: &ResultPage, session: &Session) -> Vec<Vec<String>> {
     (0..page.rows.num_rows()).map(|row| cell(row).collect()).collect()
 }
 
-/// What a job is called that has no name of its own.
+/// The default name of a statement's job.
 fn name(statement: &Statement) -> String {
     let tables: Vec<String> = match statement {
         Statement::Insert(insert) => vec![insert.table.to_string()],
@@ -261,7 +261,7 @@ fn wait(
     }
 }
 
-/// Why a job has failed, by the JobManager's REST API: that of the user, or what the gateway uses on its own host.
+/// Fetches a job's failure cause from the JobManager that the user specified, or else from the gateway's own.
 fn reason(submission: &Submission<'_>, remote: &FlinkSession, job: &str) -> String {
     let of_gateway = || {
         let host = remote.gateway.host();
@@ -286,7 +286,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plan_says_whether_rows_are_taken_back() {
+    fn retractions_are_detected_from_the_plan() {
         let plan = |mode: &str| {
             format!(
                 "== Abstract Syntax Tree ==\nx\n\n== Optimized Physical Plan ==\nCalc(select=[a]{mode})\n+- Values(changelogMode=[I,UA])"

@@ -19,22 +19,22 @@ use self::results::listed_as_arrow;
 use self::screen::visible;
 use crate::Failure;
 
-/// Prints a result, whatever text of users is in it.
+/// Prints a result, escaping control characters in user data.
 pub fn print(text: &str) -> Result<(), Failure> {
     print_as_it_is(&visible(text))
 }
 
-/// Prints a table of texts as a stream of Arrow's record batches.
+/// Prints a table of strings as an Arrow IPC stream.
 pub(crate) fn print_as_arrow(names: &[String], rows: &[Vec<String>]) -> Result<(), Failure> {
     print_bytes(&listed_as_arrow(names, rows).map_err(Failure::job)?)
 }
 
-/// Prints what the reader is to have to the letter, such as rows.
+/// Prints text verbatim, such as result rows.
 pub(crate) fn print_as_it_is(text: &str) -> Result<(), Failure> {
     print_bytes(text.as_bytes())
 }
 
-/// A reader that has gone (`| head`) is not an error of ours.
+/// Writes to standard output. A broken pipe (`| head`) is not an error.
 fn print_bytes(bytes: &[u8]) -> Result<(), Failure> {
     let mut out = std::io::stdout().lock();
     match out.write_all(bytes).and_then(|()| out.flush()) {

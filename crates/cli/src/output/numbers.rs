@@ -13,7 +13,7 @@ pub fn count(number: u64) -> String {
     out
 }
 
-/// Bytes, for people.
+/// Formats a human-readable byte size.
 pub(crate) fn size(bytes: u64) -> String {
     match bytes {
         ..10_000 => format!("{bytes} B"),

@@ -26,7 +26,7 @@ fn shows_spinner() -> bool {
 pub(crate) struct WaitIndicator(Option<ProgressBar>);
 
 impl WaitIndicator {
-    /// Begins to wait; `quiet` shows nothing.
+    /// Starts the indicator, which is hidden if `quiet`.
     pub(crate) fn for_what(what: &str, quiet: bool) -> Self {
         let bar = (!quiet && shows_spinner()).then(|| {
             let bar = ProgressBar::new_spinner().with_message(what.to_owned());
@@ -39,12 +39,12 @@ impl WaitIndicator {
         Self(bar)
     }
 
-    /// Whether anybody sees it.
+    /// Whether the indicator is visible.
     pub(crate) fn is_shown(&self) -> bool {
         self.0.is_some()
     }
 
-    /// Does something that writes to the terminal.
+    /// Hides the indicator while `write` writes to the terminal.
     pub(crate) fn beside<T>(&self, write: impl FnOnce() -> T) -> T {
         match &self.0 {
             Some(bar) => bar.suspend(write),
@@ -52,7 +52,7 @@ impl WaitIndicator {
         }
     }
 
-    /// Says what is waited for now.
+    /// Updates the indicator's message.
     pub(crate) fn say(&self, what: impl Into<String>) {
         if let Some(bar) = &self.0 {
             bar.set_message(what.into());
@@ -73,7 +73,7 @@ impl Drop for WaitIndicator {
 pub(crate) struct Totals {
     pub(crate) rows_in: u64,
     pub(crate) rows_out: u64,
-    /// Fields that became NULL, and records that were left out.
+    /// The number of malformed fields set to NULL, and of malformed records skipped.
     pub(crate) malformed: u64,
     pub(crate) late: u64,
     /// The lowest watermark of all sources that have one.
@@ -121,7 +121,7 @@ pub(crate) fn print_tasks(name: &str, vertices: &[VertexProgress]) {
     }
 }
 
-/// Follows a job to its end; `quiet` prints nothing. As soon as `is_unwanted` the job is cancelled.
+/// Waits for a job to end, showing progress unless `quiet`. Cancels the job once `is_unwanted` returns true.
 pub(crate) fn follow(job: &JobHandle, quiet: bool, is_unwanted: impl Fn() -> bool) {
     let started = Instant::now();
     let bar = (!quiet && shows_spinner()).then(|| {
@@ -141,7 +141,7 @@ pub(crate) fn follow(job: &JobHandle, quiet: bool, is_unwanted: impl Fn() -> boo
             is_cancelled = true;
             job.cancel();
         }
-        // A short job is not made to wait for its display, a long one is not disturbed by it.
+        // Back off, so that polling neither delays a short job nor slows down a long one.
         std::thread::sleep(backoff.next_delay());
         let totals = Totals::of(&job.vertices());
         let since = last.0.elapsed().as_secs_f64();
@@ -188,7 +188,7 @@ fn line(job: &JobHandle, totals: &Totals, rate: f64) -> String {
     )
 }
 
-/// The watermark, and how far it is behind the clock where that means something (within a week).
+/// Formats the watermark, with its lag behind the clock if that is within a week.
 fn watermark(watermark: Option<i64>) -> String {
     match watermark {
         None => "no watermark".into(),

@@ -18,12 +18,12 @@ fn picture() -> MutexGuard<'static, usize> {
     LIVE_DISPLAY_LINES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Says what is no result, on standard error.
+/// Prints a message on standard error.
 pub(crate) fn tell(text: &str) {
     if messages::is_json() {
         return Message::Log { level: "INFO", message: text }.emit();
     }
-    // Nothing is left to tell it to when standard error is closed.
+    // A closed standard error cannot be reported anywhere.
     let _ = writeln!(StderrWriter, "{}", visible(text));
 }
 
@@ -41,7 +41,7 @@ impl Write for StderrWriter {
         if *lines > 0 && err.is_terminal() {
             err.write_all(removal(std::mem::take(&mut *lines)).as_bytes())?;
         }
-        // Of what others have written the log leaves this one, which would let a line hide what stands before it.
+        // The logger does not escape carriage returns, with which untrusted text could overwrite its line.
         for (at, part) in bytes.split(|byte| *byte == b'\r').enumerate() {
             err.write_all(if at > 0 { br"\r" } else { &[] })?;
             err.write_all(part)?;
@@ -54,7 +54,7 @@ impl Write for StderrWriter {
     }
 }
 
-/// Draws a text, or as much of it as fits, in the place of the last one.
+/// Replaces the live display with as much of `text` as fits.
 pub(crate) fn draw(text: &str, size: (usize, usize)) {
     let mut lines = picture();
     let (shown, count) = fitted(text, size);
@@ -67,23 +67,24 @@ pub(crate) fn erase() {
     put(&removal(std::mem::take(&mut *picture())));
 }
 
-/// Empties the line of the cursor, in which a terminal writes what was pressed to interrupt a program.
+/// Clears the cursor's line, where the terminal echoes `^C`.
 pub(crate) fn clear_line() {
     put("\r\x1b[K");
 }
 
 fn put(text: &str) {
     let mut out = std::io::stdout().lock();
-    // Whoever reads what the user types notices that the terminal has gone.
+    // The input reader detects a closed terminal.
     let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
 }
 
-/// What removes the last lines.
+/// The escape sequence that erases the last `lines` lines.
 fn removal(lines: usize) -> String {
     if lines == 0 { String::new() } else { format!("\x1b[{lines}A\r\x1b[J") }
 }
 
-/// As many lines as there is room for, and their number. They are cut, since the terminal would break them.
+/// Returns the lines that fit, and their number. Long lines are truncated so that the terminal does not wrap
+/// them.
 fn fitted(text: &str, (columns, rows): (usize, usize)) -> (String, usize) {
     let (mut out, mut count) = (String::new(), 0);
     for line in visible(text).lines().take(rows.saturating_sub(1)) {
@@ -106,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_picture_fits_into_the_terminal_and_can_be_removed() {
+    fn live_display_fits_the_terminal_and_can_be_erased() {
         assert_eq!(fitted("abcdef\n日本語\nc", (3, 3)), ("abc\n日\n".into(), 2));
         assert_eq!(fitted("", (80, 24)), (String::new(), 0));
         assert_eq!([removal(0), removal(2)], ["", "\x1b[2A\r\x1b[J"]);

@@ -10,11 +10,11 @@ pub(super) enum Command {
     Clear,
     /// Runs the statements of a file.
     Source(String),
-    /// Writes results to a file; `None`: to the terminal again.
+    /// Redirects results to a file, or with `None` back to the terminal.
     Output(Option<String>),
-    /// Draws results as charts, or no more.
+    /// Toggles chart output.
     Chart,
-    /// A statement that a short form stands for.
+    /// The SQL statement that a shortcut expands to.
     Sql(String),
 }
 
@@ -53,14 +53,14 @@ pub(super) fn command_line(line: &str) -> Option<Result<Command, String>> {
         "\\i" | ".read" => file().map(Command::Source),
         "\\dt" | "\\d" | ".tables" | ".schema" => Ok(Command::Sql(match written {
             "" => "SHOW TABLES".to_owned(),
-            // With its quotes, which make it a file.
+            // Preserve the quotes, which mark a file name.
             table => format!("DESCRIBE {table}"),
         })),
         other => Err(format!("unknown command {other}; HELP; lists the commands")),
     })
 }
 
-/// Reads a statement as a command of the shell; `None`: it is SQL.
+/// Parses a statement as a shell command, or returns `None` if it is SQL.
 pub(super) fn command(statement: &str) -> Option<Result<Command, String>> {
     let words: Vec<InputToken<'_>> = pieces(statement).filter(|piece| piece.kind != Kind::Comment).collect();
     let first = words.first()?;
@@ -81,7 +81,7 @@ pub(super) fn command(statement: &str) -> Option<Result<Command, String>> {
     found.map(|(_, command)| Ok(command))
 }
 
-/// A text without the quotes around it; `None`: it is empty.
+/// Strips surrounding quotes. Returns `None` for an empty text.
 fn unquoted(text: &str) -> Option<String> {
     let inner = text.strip_prefix('\'').and_then(|text| text.strip_suffix('\''));
     let text = inner.map_or_else(|| text.to_owned(), |inner| inner.replace("''", "'"));
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_are_told_from_statements() {
+    fn shell_commands_are_distinguished_from_sql() {
         let file = |name: &str| Some(Ok(Command::Source(name.to_owned())));
         assert_eq!(command("source 'it''s.sql'"), file("it's.sql"));
         assert!(matches!(command("SOURCE x"), Some(Err(_))));

@@ -25,7 +25,7 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Where the history is, unless the user says otherwise: in the directory for state of the XDG specification.
+    /// The default history path, in the XDG state directory.
     pub(super) fn usual_path() -> Option<PathBuf> {
         let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
         let state = variable("XDG_STATE_HOME").filter(|path| path.is_absolute());
@@ -34,7 +34,7 @@ impl History {
         Some(directory.join("streamkeeper/sql_history"))
     }
 
-    /// Opens the file, which need not be there yet, and gives what is in it, the latest last.
+    /// Opens the file, which need not exist yet, and returns its entries, oldest first.
     pub(super) fn open(path: PathBuf) -> Result<(Self, Vec<String>), String> {
         Self::read(&path)
             .map(|entries| (Self { path: path.clone() }, entries))
@@ -42,7 +42,7 @@ impl History {
     }
 
     fn read(path: &Path) -> std::io::Result<Vec<String>> {
-        // Another shell may add a statement, or make room as well.
+        // Take the lock, because another shell may append to or trim the file.
         let _turn = private::turn(private::directory(path));
         let mut bytes = Vec::new();
         match File::open(path) {
@@ -68,12 +68,12 @@ impl History {
         }
         let _turn = private::turn(private::directory(&self.path));
         let mut file = for_owner(OpenOptions::new().append(true).create(true)).open(&self.path)?;
-        // In one piece: another shell may write as well.
+        // Use a single write, because another shell may append concurrently.
         file.write_all(format!("{}\n", encode(entry)).as_bytes())
     }
 }
 
-/// A new file is for its owner alone: statements may hold what others are not to know.
+/// Makes a new file accessible only to its owner, because statements may contain secrets.
 fn for_owner(options: &mut OpenOptions) -> &mut OpenOptions {
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(options, 0o600);
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn statements_come_back_and_the_oldest_go() {
+    fn history_is_reloaded_and_oldest_entries_are_evicted() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("new/history");
         let (history, entries) = History::open(path.clone()).expect("a new file");
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_written_is_told() {
+    fn unwritable_history_file_is_reported() {
         let directory = tempfile::tempdir().expect("a directory");
         let told = History::open(directory.path().to_owned()).err().expect("a directory is no file");
         assert!(told.contains("cannot save the history in"), "{told}");

@@ -29,12 +29,12 @@ enum State {
 pub(super) struct Jobs(Vec<Job>);
 
 impl Jobs {
-    /// Takes a job that runs on while others begin; gives its id.
+    /// Registers a background job and returns its id.
     pub(super) fn keep(&mut self, name: String, job: JobHandle) -> String {
         self.push(name, SystemTime::now(), State::Running(job))
     }
 
-    /// Takes note of a job that somebody has waited for.
+    /// Records a foreground job that has ended.
     pub(super) fn ended(&mut self, name: String, started: SystemTime, result: &Result<JobStatus, Error>) {
         self.push(name, started, State::Ended(status(result)));
     }
@@ -51,7 +51,7 @@ impl Jobs {
         id
     }
 
-    /// What has become of jobs since the last time that somebody asked.
+    /// Returns messages about the jobs that have ended since the last call.
     pub(super) fn news(&mut self) -> Vec<String> {
         let mut news = Vec::new();
         for job in &mut self.0 {
@@ -74,7 +74,7 @@ impl Jobs {
         self.0.iter().filter(|job| matches!(job.state, State::Running(_))).count()
     }
 
-    /// Id, name, status and start of each.
+    /// The id, name, status and start time of each job.
     pub(super) fn rows(&self) -> Vec<[String; 4]> {
         let row = |job: &Job| {
             let started = chrono::DateTime::<chrono::Utc>::from(job.started);
@@ -84,7 +84,7 @@ impl Jobs {
         self.0.iter().map(row).collect()
     }
 
-    /// Lets a job end, which takes a moment; `news` tells that it has.
+    /// Cancels a job. `news` reports when it has stopped.
     pub(super) fn stop(&self, id: &str) {
         let Some(Job { state: State::Running(handle), .. }) = self.0.iter().find(|job| job.id == id) else {
             return;
@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_jobs_are_forgotten() {
+    fn oldest_ended_jobs_are_evicted() {
         let mut jobs = Jobs::default();
         for i in 0..=MAX_ENDED {
             jobs.ended(format!("job {i}"), SystemTime::now(), &Ok(JobStatus::Finished));

@@ -55,7 +55,7 @@ const MAX_SOURCE_DEPTH: usize = 16;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ShellFlow {
     Statement,
-    /// The user leaves.
+    /// Exit the shell.
     End,
 }
 
@@ -67,18 +67,18 @@ struct Shell {
     jobs: Jobs,
     /// The INSERTs since BEGIN STATEMENT SET, as text, for a cluster.
     inserts: Option<Vec<String>>,
-    /// With what the first job begins.
+    /// The checkpoint from which the first job restores.
     from: Option<PathBuf>,
-    /// Nobody is there to see it if there is none.
+    /// The terminal, or `None` if the shell is not interactive.
     terminal: Option<Terminal>,
     interrupt: Interrupt,
-    /// The form of rows, if the user has said it.
+    /// The output format, if the user has chosen one.
     format: Option<Format>,
     /// Where results go instead of standard output.
     output: Option<Output>,
-    /// Files whose statements are being run.
+    /// The current nesting depth of SOURCE commands.
     sources: usize,
-    /// Whether the user has been told what would end with the shell.
+    /// Whether the user has been warned that exiting cancels running jobs.
     is_warned: bool,
 }
 
@@ -86,9 +86,9 @@ struct Shell {
 struct Output {
     path: PathBuf,
     file: File,
-    /// What its name says.
+    /// The format that the file's extension implies.
     format: Option<Format>,
-    /// There is a result in it.
+    /// Whether a result has been written to the file.
     is_used: bool,
 }
 
@@ -151,7 +151,7 @@ impl Shell {
         streamkeeper_sql::config::dialect(self.session.borrow().config())
     }
 
-    /// Runs what is typed until the user leaves.
+    /// Reads and executes input until the user exits.
     fn converse(&mut self) {
         let mut typed = String::new();
         loop {
@@ -179,7 +179,7 @@ impl Shell {
         }
     }
 
-    /// Executes what was typed if it is complete; `None`: there is more to come.
+    /// Executes the input if it is complete. Returns `None` if more is needed.
     fn take(&mut self, typed: &mut String) -> Option<ShellFlow> {
         if typed.len() > MAX_TYPED_BYTES {
             tell(&format!(
@@ -224,7 +224,7 @@ impl Shell {
                 Some(command) => self.obey(command.map_err(Failure::usage)?)?,
                 None => {
                     let reject = |error: SqlError| Failure::sql(&error, text, file);
-                    // In its place, so that errors name that.
+                    // Pad the statement to its original position, so that error locations are correct.
                     let placed = blank(&text[..part.start]) + statement;
                     for statement in parse_script_in(&placed, self.dialect(), None).map_err(reject)? {
                         let source =
@@ -241,7 +241,7 @@ impl Shell {
         Ok(ShellFlow::Statement)
     }
 
-    /// Does what the shell does itself.
+    /// Executes a shell command.
     fn obey(&mut self, command: Command) -> Result<ShellFlow, Failure> {
         match command {
             Command::Help => {
@@ -278,7 +278,7 @@ impl Shell {
         Ok(ShellFlow::Statement)
     }
 
-    /// The user leaves; if jobs would end with the shell, the second time.
+    /// Exits the shell. If jobs are running, the first attempt only warns.
     fn leave(&mut self) -> ShellFlow {
         let running = self.jobs.running();
         if running == 0 || std::mem::replace(&mut self.is_warned, true) || self.terminal.is_none() {
@@ -380,7 +380,8 @@ impl Shell {
         }
     }
 
-    /// Runs a job that writes: here to its end, unless `table.dml-sync` is false; a cluster only takes it.
+    /// Runs an INSERT job. Waits for a local job unless `table.dml-sync` is false. A cluster job is only
+    /// submitted.
     fn insert(&mut self, planned: PlannedJob, session: &Session, source: &str) -> Result<(), Failure> {
         if let Some(cluster) = &self.cluster {
             let statements = self.inserts.take().into_iter().flatten().chain([source.to_owned()]).collect();
@@ -446,7 +447,7 @@ impl Shell {
     }
 }
 
-/// As many lines and columns as the text has, without anything in them.
+/// Replaces every character except newlines with a space.
 fn blank(text: &str) -> String {
     text.chars().map(|c| if c == '\n' { '\n' } else { ' ' }).collect()
 }

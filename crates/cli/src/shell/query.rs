@@ -45,7 +45,7 @@ impl Shell {
             return Err(Failure::job("the query has no rows to show"));
         };
         let mut config = session.config().clone();
-        // Rows that were shown would come again.
+        // A restart would print duplicate rows.
         config.set("restart-strategy.type", "none").map_err(Failure::usage)?;
         planned.name = query_name(source);
         let size = self.size();
@@ -55,7 +55,8 @@ impl Shell {
             Settings { most_shown, ..Settings::new(format, size.map(|(columns, _)| columns), &config) };
         let is_table = config.get(RESULT_MODE).is_none_or(|mode| mode.eq_ignore_ascii_case("table"));
         if is_table && self.terminal.is_some() {
-            // The rows until now are as good a result as final ones, for who can end the query when he likes.
+            // An interactive user can stop the query at any time, so treat its current rows as the final
+            // result.
             query.bounded |= query.changelog;
         }
         results.begin(&query, &settings, out).map_err(Failure::usage)?;
@@ -114,7 +115,7 @@ impl Shell {
             .filter(|(columns, lines)| *columns > 0 && *lines > 0)
     }
 
-    /// The form of rows: a file's name says it, unless the user does.
+    /// The output format. The user's choice overrides the output file's extension.
     pub(super) fn format_of_rows(&self, shape: ResultLayout) -> Format {
         let is_read = self.terminal.is_some() || self.output.is_some() || std::io::stdout().is_terminal();
         let usual = if is_read { Format::Table } else { Format::Changelog };
@@ -125,7 +126,7 @@ impl Shell {
         })
     }
 
-    /// Where rows go, and in which form.
+    /// The format and the writer for result rows.
     fn place_for_rows(&mut self, shape: ResultLayout) -> Result<(Format, Box<dyn Write + Send>), Failure> {
         let format = self.format_of_rows(shape);
         let Some(Output { path, file, is_used, .. }) = &mut self.output else {
@@ -154,7 +155,7 @@ struct LiveTable<'a> {
 }
 
 impl LiveTable<'_> {
-    /// Draws the table again and again until nobody holds the other end of the channel; then it removes it.
+    /// Redraws the table until the channel's sender is dropped, then erases it.
     fn draw_until(&self, is_done: &Receiver<()>) {
         let began = Instant::now();
         let mut pause = FIRST_DRAW_DELAY;

@@ -27,7 +27,7 @@ pub(super) enum PromptResult {
     Text(String),
     /// Ctrl-C.
     Dropped,
-    /// Ctrl-D, or the terminal has gone.
+    /// Ctrl-D, or the terminal was closed.
     End,
 }
 
@@ -38,7 +38,8 @@ pub(super) struct Terminal {
 }
 
 impl Terminal {
-    /// The terminal of this process; names of the session are completed. Gives also why there is no history, if there is none.
+    /// Opens the terminal, with completion from the session. Also returns the reason if history is
+    /// unavailable.
     pub(super) fn open(
         session: Rc<RefCell<Session>>,
         history: Option<PathBuf>,
@@ -50,7 +51,7 @@ impl Terminal {
             .and_then(|config| config.history_ignore_dups(true))
             .map_err(unusable)?
             .history_ignore_space(true)
-            // Somebody may have sent the results elsewhere.
+            // Standard output may be redirected.
             .behavior(if std::io::stdout().is_terminal() { Behavior::Stdio } else { Behavior::PreferTerm })
             .build();
         let mut editor = Editor::with_config(config).map_err(unusable)?;
@@ -80,9 +81,9 @@ impl Terminal {
         }
     }
 
-    /// Takes a statement into the history; gives why the file does not have it, the first time.
+    /// Adds a statement to the history. Returns the error the first time that saving fails.
     pub(super) fn remember(&mut self, statement: &str) -> Option<String> {
-        // What stands behind a blank is not kept, nor is the same again.
+        // The editor skips duplicates, and entries that start with a space.
         if !self.editor.add_history_entry(statement).unwrap_or(false) {
             return None;
         }
@@ -123,7 +124,7 @@ impl Completer for Completion {
     }
 }
 
-/// The files of a directory whose names begin like this.
+/// The files in a directory whose names start with `prefix`.
 fn files(directory: &str, prefix: &str) -> Vec<Pair> {
     let path = if directory.is_empty() { Path::new(".") } else { Path::new(directory) };
     let Ok(entries) = std::fs::read_dir(path) else { return Vec::new() };
@@ -167,12 +168,12 @@ impl Interrupt {
         Ok(Self(pressed))
     }
 
-    /// What others look at.
+    /// The shared flag, for other components to poll.
     pub(super) fn flag(&self) -> Arc<AtomicBool> {
         self.0.clone()
     }
 
-    /// Forgets what was pressed before.
+    /// Discards an earlier Ctrl-C.
     pub(super) fn clear(&self) {
         self.0.store(false, Ordering::Relaxed);
     }

@@ -29,7 +29,8 @@ use crate::roles::{ClusterProcess, on_signal, say};
 /// Delay before the job is submitted again after ZooKeeper was unavailable.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The environment of a program whose first argument says which process it is to be, and the arguments that are the program's own.
+/// Builds the environment of a program whose first argument selects its cluster role. Also returns the
+/// program's own arguments.
 pub(super) fn environment(
     mut arguments: Vec<String>,
 ) -> Result<(StreamExecutionEnvironment, Vec<String>), Error> {
@@ -50,7 +51,7 @@ enum Role {
 }
 
 impl Role {
-    /// Takes what says so from the arguments.
+    /// Removes the role from the arguments and returns it.
     fn take(arguments: &mut Vec<String>) -> Result<Option<Self>, Error> {
         let role = match arguments.first().map(String::as_str) {
             Some("jobmanager") => Self::JobManager,
@@ -87,8 +88,8 @@ struct Application {
 }
 
 impl PipelineExecutor for Application {
-    /// Returns how the job has ended. [`JobStatus::Suspended`]: the process was told to stop before that, and the job goes on elsewhere, or
-    /// when it is started again.
+    /// Returns the job's final status, or [`JobStatus::Suspended`] if the process was stopped first. A
+    /// suspended job continues elsewhere, or after a restart.
     fn execute(&self, job: StreamGraph) -> Result<JobStatus, Error> {
         let config = job.config.clone();
         let spec = spec(&job, &self.arguments);
@@ -127,7 +128,7 @@ impl PipelineExecutor for Application {
     }
 }
 
-/// What all processes must have in common. What one process is configured with, such as its ports, is not of the job.
+/// Builds the job spec, which must match in all processes. It excludes per-process settings such as ports.
 fn spec(job: &StreamGraph, arguments: &[String]) -> JobSpec {
     let entries = job
         .config
@@ -143,7 +144,7 @@ fn spec(job: &StreamGraph, arguments: &[String]) -> JobSpec {
     }
 }
 
-/// The same in all processes of a cluster, and whenever they are started again.
+/// Derives a job id that is stable across the cluster's processes and across restarts.
 fn job_id(spec: &JobSpec, config: &Config) -> JobId {
     let cluster = config.get(streamkeeper_dataflow::config::CLUSTER_ID).unwrap_or_default();
     let text = [&[cluster.to_owned(), spec.name.clone()], spec.statements.as_slice()].concat().join("\0");
@@ -186,7 +187,7 @@ struct ProgramJob {
     graph: JobGraph,
     arguments: Vec<String>,
     documents: BTreeSet<String>,
-    /// Why this TaskManager cannot run the cluster's job, and never will.
+    /// The permanent reason why this TaskManager cannot run the cluster's job.
     refusal: OnceLock<String>,
 }
 
@@ -234,7 +235,7 @@ impl Planner for ProgramPlanner {
             Arc::default()
         };
         let mut graph = self.described.graph.clone();
-        // It was derived at submission, and must not follow this process's parallelism.
+        // The max parallelism was fixed at submission, and must not follow this process's parallelism.
         graph.max_parallelism = config.max_parallelism();
         if spec.parallelism > 0 {
             graph.rescale(spec.parallelism as usize)?;
@@ -270,7 +271,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_argument_says_what_the_process_is() {
+    fn first_argument_selects_the_cluster_role() {
         let take = |words: &[&str]| {
             let mut arguments: Vec<String> = words.iter().map(|&word| word.into()).collect();
             Role::take(&mut arguments).map(|role| (role, arguments.join(" ")))
@@ -292,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn what_belongs_to_a_process_is_not_of_the_job() {
+    fn job_spec_excludes_per_process_settings() {
         let job = |port: &str, parallelism: &str| {
             let mut config = Config::with_keys(streamkeeper_cluster::config::KEYS);
             config.set("rest.port", port).unwrap();

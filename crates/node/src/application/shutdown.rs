@@ -27,8 +27,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long clients have to fetch the job's result.
 const SHUTDOWN_DELAY: Duration = Duration::from_secs(3);
 
-/// Waits until the job has ended, or the process is `told` to stop, or is of no use since there is a `refusal`. Gives the result, if there is one. Where the
-/// configuration says that processes outlive their job, its end does not count.
+/// Waits until the job ends, `told` signals a shutdown, or `refusal` is set. Returns the job's result, if
+/// any. The job's end is ignored if processes are configured to outlive their job.
 pub(super) fn wait(
     process: &ClusterProcess,
     config: &Config,
@@ -51,13 +51,13 @@ pub(super) fn wait(
         if let Some(ended) = ended.as_ref().filter(|_| ends_with_job) {
             tracing::info!("job {id} ({}) has ended ({}); shutting down", ended.name, name(ended.state));
             if process.handle().is_some() {
-                // Told to stop, it does so at once.
+                // A shutdown signal cuts the delay short.
                 let _ = told.recv_timeout(SHUTDOWN_DELAY);
             }
             return Some(ended.clone());
         }
         if refusal.get().is_some() {
-            // The JobManager is to hear of it as well.
+            // Allow time for the rejection to reach the JobManager.
             let _ = told.recv_timeout(SHUTDOWN_DELAY);
             return None;
         }
@@ -68,7 +68,7 @@ pub(super) fn wait(
     }
 }
 
-/// The cluster's documents. A TaskManager reads them as a client of its own.
+/// Opens the cluster's metadata. A TaskManager uses a separate client for it.
 fn cluster(process: &ClusterProcess, config: &Config) -> Result<Cluster, Box<dyn std::error::Error>> {
     if let Some(handle) = process.handle() {
         return Ok(handle.cluster().clone());
@@ -78,7 +78,7 @@ fn cluster(process: &ClusterProcess, config: &Config) -> Result<Cluster, Box<dyn
     Ok(block_on(Cluster::open(zookeeper, config.layout()?))?)
 }
 
-/// What `execute` returns: the job's end, or that it goes on without this process.
+/// Converts the job's result to the return value of `execute`. A job without a result is suspended.
 pub(super) fn status(result: Option<JobResult>) -> Result<JobStatus, Error> {
     let Some(result) = result else { return Ok(JobStatus::Suspended) };
     match result.state {

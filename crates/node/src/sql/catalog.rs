@@ -18,7 +18,7 @@ use super::job_spec;
 /// the view's own database.
 const VIEW_DATABASE: &str = "database";
 
-/// What a session makes of an object.
+/// Converts a catalog object to a session's definition.
 pub(super) fn definition(database: &str, object: &CatalogObject) -> Definition {
     let view_database = object.details.get(VIEW_DATABASE).and_then(Value::as_str);
     Definition {
@@ -28,7 +28,7 @@ pub(super) fn definition(database: &str, object: &CatalogObject) -> Definition {
     }
 }
 
-/// What a session makes of a database.
+/// Converts a stored database to a session's database.
 pub(super) fn database(content: &DatabaseContent) -> Database {
     let mut database = Database::default();
     database.comment.clone_from(&content.comment);
@@ -97,7 +97,7 @@ pub fn define(
 }
 
 impl LoadedCatalog {
-    /// What the session has changed since.
+    /// The session's changes since the catalog was loaded.
     pub fn changes_in(&self, session: &Session) -> Vec<Change> {
         let order = |(name, job): (&ObjectName, _)| (name.clone(), job_spec::order(name, job));
         self.changes(
@@ -110,7 +110,7 @@ impl LoadedCatalog {
     /// As [`LoadedCatalog::changes_in`], and lets `prepare` complete the spec of each materialized table's job.
     ///
     /// # Errors
-    /// Those of `prepare`.
+    /// When `prepare` fails.
     #[doc(hidden)]
     pub fn prepared_changes_in<E>(
         &self,
@@ -126,7 +126,7 @@ impl LoadedCatalog {
         Ok(self.changes(&session.databases(), &session.definitions(), &orders))
     }
 
-    /// What is to be made, then what is to be dropped; a database before and after what is in it.
+    /// Lists creations, then drops. A database is created before its objects and dropped after them.
     fn changes(
         &self,
         databases: &BTreeMap<String, Database>,
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_has_changed_is_written_at_the_version_that_was_read() {
+    fn only_changed_objects_are_written_at_the_loaded_version() {
         let name = |name: &str| ("db".to_owned(), name.to_owned());
         let database = |name: &str| (name.to_owned(), Database::default());
         let loaded = LoadedCatalog {

@@ -35,9 +35,9 @@ const ANY_TABLE: &str = "";
 /// The possible completions at the cursor.
 #[derive(Debug, PartialEq, Eq)]
 pub enum CompletionCandidates {
-    /// One of these, from this place on.
+    /// Candidates that replace the text from this byte offset.
     Words(usize, Vec<String>),
-    /// A file's name, which begins at this place within quotes.
+    /// A quoted file name that starts at this byte offset.
     File(usize),
 }
 
@@ -74,7 +74,7 @@ pub fn complete(session: &Session, text: &str, cursor: usize) -> CompletionCandi
         Some(Kind::Quoted(_)) => place.names(),
         _ => place.words(),
     };
-    // Names are the user's data: what a terminal would obey is not put into the line.
+    // Names are user data, so drop those with terminal control characters.
     found.retain(|word| !word.chars().any(char::is_control));
     found.sort_unstable();
     found.dedup();
@@ -83,9 +83,9 @@ pub fn complete(session: &Session, text: &str, cursor: usize) -> CompletionCandi
 
 struct CursorContext<'a> {
     session: &'a Session,
-    /// The whole statement, also what follows the cursor.
+    /// The whole statement, including the text after the cursor.
     statement: &'a str,
-    /// What stands before the word that is completed.
+    /// The tokens before the word being completed.
     words: &'a [InputToken<'a>],
     prefix: &'a str,
 }
@@ -96,7 +96,7 @@ impl CursorContext<'_> {
         head.is_some_and(|head| head.eq_ignore_ascii_case(self.prefix))
     }
 
-    /// In a string of SET and RESET: keys, or the values that a key can have.
+    /// Completes a key or value inside a string literal of SET or RESET.
     fn setting(&self) -> Option<Vec<String>> {
         let first = self.words.first().filter(|word| word.is("SET") || word.is("RESET"))?;
         let [_, key, equals] = self.words else { return Some(self.keys("")) };
@@ -109,7 +109,8 @@ impl CursorContext<'_> {
         Some(values.iter().filter(|value| self.begins(value)).map(|value| format!("{value}'")).collect())
     }
 
-    /// In a string of a table's WITH clause: options, or the values that one can have. `None`: elsewhere, and where any text may stand.
+    /// Completes an option or value inside a string literal of a WITH clause. Returns `None` elsewhere, and
+    /// for free-form values.
     fn option(&self) -> Option<Vec<String>> {
         let with = self.words.iter().rposition(|word| word.is("WITH"))?;
         let [open, given @ ..] = &self.words[with + 1..] else { return None };
@@ -152,7 +153,7 @@ impl CursorContext<'_> {
         names.map(|name| format!("{quote}{name}'")).collect()
     }
 
-    /// Without quotes.
+    /// Completes an unquoted word.
     fn words(&self) -> Vec<String> {
         let Some(last) = self.words.last() else { return self.keywords(STATEMENT_KEYWORDS.split(' ')) };
         if last.text == "." {
@@ -185,14 +186,14 @@ impl CursorContext<'_> {
         found
     }
 
-    /// Keywords, in the case that the user has begun.
+    /// Converts keywords to the letter case of the typed prefix.
     fn keywords<'w>(&self, words: impl IntoIterator<Item = &'w str>) -> Vec<String> {
         let is_lower = self.prefix.chars().next_back().is_some_and(char::is_lowercase);
         let words = words.into_iter().filter(|word| self.begins(word));
         words.map(|word| if is_lower { word.to_lowercase() } else { word.to_owned() }).collect()
     }
 
-    /// Tables or columns, whichever may stand here.
+    /// Table or column names, depending on the cursor position.
     fn names(&self) -> Vec<String> {
         let catalog = self.session.catalog();
         let here = catalog.current().database.as_str();
@@ -246,7 +247,7 @@ impl CursorContext<'_> {
             scope.push((path.object, columns));
         }
         if scope.is_empty() {
-            // SELECT comes before FROM: it may be any table, by any name.
+            // FROM may not be typed yet, so offer the columns of any table, under any alias.
             let all = catalog.names(catalog.current());
             let path = |(object, _): (String, bool)| catalog.current().object(object);
             let objects = all.into_iter().map(path).filter_map(|path| catalog.object(&path));
@@ -275,7 +276,7 @@ fn bare(name: &InputToken<'_>) -> String {
     }
 }
 
-/// A name as it can stand in a statement.
+/// Quotes an identifier if necessary.
 fn quoted(name: &str) -> String {
     let plain = name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
         && !name.starts_with(|c: char| c.is_ascii_digit())
@@ -296,7 +297,7 @@ mod tests {
         CREATE VIEW windy AS SELECT origin AS place FROM weather;
         CREATE DATABASE other";
 
-    /// What completes the text at `|`.
+    /// The completions at the `|` in the text.
     fn words(text: &str) -> Vec<String> {
         let mut session = Session::new(config::new());
         for statement in parse_script(TABLES).expect("valid") {
@@ -313,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn statements_begin_with_keywords_in_the_case_of_the_user() {
+    fn statement_keywords_complete_in_the_typed_case() {
         assert_eq!(words("SEL|"), ["SELECT"]);
         assert_eq!(words("SELECT 1; des|"), ["describe"]);
         assert_eq!(words("SELECT carrier fro|"), ["from", "from_base64", "from_unixtime"]);
@@ -322,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn tables_and_columns_stand_where_they_can() {
+    fn tables_and_columns_complete_by_position() {
         assert_eq!(words("SELECT * FROM w|"), ["weather", "windy"]);
         assert_eq!(words("SELECT * FROM |"), ["IF", "flights", "other", "weather", "windy"]);
         assert_eq!(words("SELECT | FROM flights"), ["`time`", "carrier", "dep_delay"]);
@@ -338,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn strings_are_keys_values_or_files() {
+    fn string_literals_complete_to_keys_values_or_files() {
         assert_eq!(words("SET 'table.local|"), ["table.local-time-zone'"]);
         assert_eq!(words("SET table.local|"), Vec::<String>::new());
         assert_eq!(words("RESET 'parallelism.d|"), ["parallelism.default'"]);

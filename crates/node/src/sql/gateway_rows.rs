@@ -24,7 +24,8 @@ const ROW_PREFIXES: [&str; 4] = [
 pub(super) struct GatewayRows {
     columns: Vec<Field>,
     described: Value,
-    /// Texts show instants in the zone of their statement. JSON has what the clocks of the session's zone show, with a `Z`: so clients expect it.
+    /// The statement's time zone, used for instants in plain text. JSON has the session zone's wall-clock
+    /// time with a `Z` suffix, as clients expect.
     of_statement: Zone,
     of_session: Zone,
 }
@@ -35,7 +36,7 @@ impl GatewayRows {
         Self { described: columns.iter().map(column).collect(), columns, of_statement, of_session }
     }
 
-    /// Appends each row with a comma behind it.
+    /// Appends each row, followed by a comma.
     fn batch(
         &self,
         batch: &RecordBatch,
@@ -83,7 +84,7 @@ impl RowSerializer for GatewayRows {
         out: &mut Vec<u8>,
     ) -> Result<u64, String> {
         if format == RowFormat::Json {
-            // Clients know Flink's first words.
+            // Clients match on the prefix of Flink's message.
             JsonValues::check(&self.columns)
                 .map_err(|e| format!("Could not map response to JSON: {e}. Ask for rowFormat=PLAIN_TEXT."))?;
         }
@@ -101,7 +102,7 @@ impl RowSerializer for GatewayRows {
     }
 }
 
-/// The same values with each instant moved to what the clocks of a zone show then.
+/// Shifts each instant to its wall-clock time in `zone`.
 fn in_zone(data: ArrayData, zone: Zone) -> Result<ArrayData, ArrowError> {
     if let ArrowType::Timestamp(unit, Some(_)) = data.data_type() {
         let per_ms = match unit {
@@ -123,7 +124,7 @@ fn in_zone(data: ArrayData, zone: Zone) -> Result<ArrayData, ArrowError> {
     data.into_builder().child_data(children).build()
 }
 
-/// What clients of Flink have no type for is described as what it is written as.
+/// Describes a type as JSON. A type that Flink clients lack is described by its serialized form.
 fn described(data_type: &DataType) -> Value {
     use TypeKind as T;
     let length = |length: &u32| json!({ "length": (*length).min(i32::MAX.unsigned_abs()) });

@@ -24,12 +24,12 @@ const CLIENT_TIMEOUT: &str = "client.heartbeat.timeout";
 /// Maximum length of a job name that is derived from the query's text.
 const MAX_NAME_CHARS: usize = 80;
 
-/// What of a session's configuration is its jobs'.
+/// The session settings that apply to its jobs.
 fn job_configuration(config: &Config) -> BTreeMap<String, String> {
     let mut configuration: BTreeMap<String, String> = config.entries().clone();
-    // Each process logs in by itself, to ZooKeeper and to S3.
+    // Each process uses its own ZooKeeper and S3 credentials.
     configuration.retain(|key, _| !is_of_zookeeper_client(key) && !is_setting(key) && !is_own(key));
-    // The cluster looks into specs for what jobs begin with, by the names of today.
+    // The cluster reads a spec's recovery settings by their current names only.
     for setting in config.settings().filter(|setting| setting.name.starts_with("execution.state-recovery.")) {
         for older in setting.older {
             if let Some(value) = configuration.remove(*older) {
@@ -40,7 +40,7 @@ fn job_configuration(config: &Config) -> BTreeMap<String, String> {
     configuration
 }
 
-/// What is submitted for a job: the tables that it needs, the statements that lead to it, and the configuration.
+/// Builds the spec of an INSERT job from its tables, statements and configuration.
 pub fn insert(job: PlannedJob, statements: Vec<String>, config: &Config, directory: &Path) -> JobSpec {
     JobSpec {
         name: job.name,
@@ -56,8 +56,8 @@ pub fn insert(job: PlannedJob, statements: Vec<String>, config: &Config, directo
     }
 }
 
-/// What is submitted for a SELECT with this text. It begins once, since another attempt would give its rows again: there is nothing to restore, and
-/// no checkpoint to take.
+/// Builds the spec of a SELECT job. A restart would emit duplicate rows, so the job never restarts, restores
+/// or checkpoints.
 pub fn query(job: PlannedJob, text: &str, config: &Config, directory: &Path) -> JobSpec {
     let mut spec = insert(job, vec![text.to_owned()], config, directory);
     spec.name = config.get("pipeline.name").map_or_else(|| query_name(text), str::to_owned);
@@ -66,7 +66,7 @@ pub fn query(job: PlannedJob, text: &str, config: &Config, directory: &Path) -> 
     let fixed = [
         ("execution.checkpointing.interval", "0 ms"),
         ("restart-strategy.type", "none"),
-        // As this client keeps it, whatever the cluster's processes are configured with.
+        // Use this client's timeout, regardless of the cluster's configuration.
         (CLIENT_TIMEOUT, timeout),
     ];
     for (key, value) in fixed {
@@ -75,7 +75,7 @@ pub fn query(job: PlannedJob, text: &str, config: &Config, directory: &Path) -> 
     spec
 }
 
-/// Marks a query among other jobs.
+/// Derives a job name that distinguishes a query from other jobs.
 pub fn query_name(text: &str) -> String {
     let text = hidden(text);
     let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
@@ -85,7 +85,7 @@ pub fn query_name(text: &str) -> String {
     }
 }
 
-/// The job of a table, as a statement has it.
+/// Builds the spec of a materialized table's job.
 pub fn table((database, name): &ObjectName, job: &TableJob) -> JobSpec {
     let mut spec = JobSpec {
         name: job.name.clone(),
@@ -101,7 +101,7 @@ pub fn table((database, name): &ObjectName, job: &TableJob) -> JobSpec {
     spec
 }
 
-/// What the cluster is told.
+/// Builds the refresh request that is sent to the cluster.
 pub(super) fn order(name: &ObjectName, job: &TableJob) -> RefreshRequest {
     let wish = match job.wish {
         session::TableJobAction::Create => RefreshAction::Create,
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_querys_job_is_named_after_it() {
+    fn query_job_is_named_after_its_text() {
         assert_eq!(query_name("SELECT  a,\n  b FROM t"), "query: SELECT a, b FROM t");
         let long = query_name(&"é".repeat(100));
         assert_eq!((long.chars().count(), long.ends_with("é…")), (88, true));

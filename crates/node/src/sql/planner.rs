@@ -37,19 +37,19 @@ use crate::live_config::LiveConfig;
 
 /// Plans SQL jobs.
 pub struct SqlPlanner {
-    /// The configuration of this process: what a job does not say, the JobManager that takes it in does.
+    /// This process's configuration. The JobManager that accepts a job fills in unset keys from it.
     defaults: Config,
     /// Whether the jobs' configuration documents are read here.
     leads: bool,
     doctor: Doctor,
-    /// The tables and views that were found valid last.
+    /// The tables and views that passed the last validation.
     valid: Mutex<BTreeMap<ObjectName, ValidatedObject>>,
 }
 
 /// A table or view that passed validation, with the definitions that it depends on.
 struct ValidatedObject {
     definition: Definition,
-    /// As long as these are what they were.
+    /// The validation holds as long as these definitions are unchanged.
     uses: Vec<(ObjectName, Definition)>,
 }
 
@@ -60,12 +60,12 @@ impl ValidatedObject {
 }
 
 impl SqlPlanner {
-    /// For a JobManager.
+    /// Creates a JobManager's planner.
     pub fn of_job_manager(defaults: Config, doctor: Doctor) -> Self {
         Self::new(defaults, true, doctor)
     }
 
-    /// For a TaskManager: the configuration documents come with the orders.
+    /// Creates a TaskManager's planner, which gets configuration documents from the JobManager.
     pub fn of_task_manager(defaults: Config, doctor: Doctor) -> Self {
         Self::new(defaults, false, doctor)
     }
@@ -77,7 +77,7 @@ impl SqlPlanner {
         Self { defaults, leads, doctor, valid: Mutex::default() }
     }
 
-    /// All of a job's text is within one limit.
+    /// Plans a job in a fresh session. All of its statements share one planning limit.
     pub(super) fn session(spec: &JobSpec) -> Result<(Session, PlannedJob), PlanError> {
         let copies = LocalCopies::of(spec)?;
         // `bounded` reports a thread that cannot be started as a configuration error. That is transient.
@@ -106,7 +106,7 @@ impl SqlPlanner {
         // The details of the spec hold the version that was chosen at submission.
         config.reset(Some(PLAN_VERSION_KEY));
         copies.configure(spec, &mut config)?;
-        // It was derived at submission, and must not follow a later parallelism.
+        // The max parallelism was fixed at submission, and must not follow a later parallelism.
         config.set(max_parallelism::KEY, &config.max_parallelism().to_string())?;
         let mut session = Session::new(config);
         session.fix_plan(plan_record(spec)).map_err(|error| error.message)?;
@@ -198,7 +198,7 @@ impl Planner for SqlPlanner {
         let definitions: BTreeMap<ObjectName, Definition> = definitions.collect();
         session.declare(definitions.iter().map(|(name, definition)| (name.clone(), definition)));
         let lock = || self.valid.lock().unwrap_or_else(PoisonError::into_inner);
-        // Whoever checks at the same time checks all.
+        // A concurrent caller finds the cache empty and validates everything.
         let mut valid = std::mem::take(&mut *lock());
         valid
             .retain(|name, known| definitions.get(name).is_some_and(|now| known.is_still(now, &definitions)));
@@ -217,7 +217,7 @@ impl Planner for SqlPlanner {
                     let message = error.told(&definition.statement);
                     wrong.insert(name.clone(), hidden(&message).into_owned());
                 }
-                // A view whose tables may come.
+                // The view's tables may be created later.
                 Err(_) => {}
             }
         }
@@ -251,7 +251,7 @@ impl Planner for SqlPlanner {
             return None;
         }
         let name = if spec.name.is_empty() { &job.name } else { &spec.name };
-        // As this process does, with its own login: the job's configuration is anybody's.
+        // Use this process's settings and credentials, because the job's configuration is untrusted.
         let live = LiveConfig::open(&self.defaults, name, &job.config_documents);
         match live.and_then(|live| live.follow_and_tell(reconfigurer, move |d, o| notes.configuration(d, o)))
         {

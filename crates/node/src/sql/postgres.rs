@@ -82,7 +82,7 @@ struct PostgresState {
     handle: JobManagerHandle,
     security: SecurityContext,
     config: Config,
-    /// The tables of the catalog that was asked for last.
+    /// The cached tables of the most recently requested catalog.
     shown: Mutex<Option<(Arc<Catalog>, Arc<Tables>)>>,
 }
 
@@ -117,7 +117,7 @@ impl PostgresState {
         ClientSession::new(config, &Settings::new(), directory).map_err(failed)
     }
 
-    /// `status`: what the REST API would have answered.
+    /// Writes an audit record. `status` is the equivalent HTTP status in the REST API.
     fn audit(&self, user: &str, from: SocketAddr, what: &str, objects: &[String], status: u16) {
         let Some(audit) = &self.security.audit else { return };
         let role = self.role(user).filter(|_| status != 401);
@@ -196,7 +196,7 @@ struct PostgresClient {
     affected: Vec<String>,
 }
 
-/// Whether a statement tells nothing but names and types, and changes nothing but where names are looked for.
+/// Whether a statement only reads names and types, or only changes name resolution.
 fn only_looks(statement: &Statement) -> bool {
     use ShowKind::{
         Catalogs, Columns, CurrentCatalog, CurrentDatabase, Databases, Functions, Jobs, MaterializedTables,
@@ -344,7 +344,7 @@ impl PostgresClient {
             StatementOutcome::Job { spec, is_awaited } => {
                 let job = JobId::random();
                 self.change("submit", Some(job), |handle| handle.submit(job, spec))?;
-                // A job that is refused leaves no table, and a table that is refused no job.
+                // A rejected job must leave no table, and a rejected table must leave no job.
                 if let Err(error) = self.change_catalog(changes) {
                     return self.change("cancel", Some(job), |handle| handle.cancel(job)).and(Err(error));
                 }

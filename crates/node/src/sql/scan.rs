@@ -26,9 +26,9 @@ pub enum Kind {
 pub struct InputToken<'a> {
     /// The token's kind.
     pub kind: Kind,
-    /// Where it begins, in bytes.
+    /// The byte offset of the token's first character.
     pub start: usize,
-    /// With its quotes, if it has any.
+    /// The token's text, including any quotes.
     pub text: &'a str,
     /// Whether the closing quote, or the end of the comment, is missing.
     pub is_open: bool,
@@ -46,7 +46,7 @@ impl InputToken<'_> {
     }
 }
 
-/// The pieces of a text, in order.
+/// Splits a text into tokens.
 pub fn pieces(text: &str) -> impl Iterator<Item = InputToken<'_>> {
     let mut at = 0;
     std::iter::from_fn(move || {
@@ -59,7 +59,7 @@ pub fn pieces(text: &str) -> impl Iterator<Item = InputToken<'_>> {
     })
 }
 
-/// The piece at the beginning of a text: its kind, its length, and whether it is open.
+/// Returns the first token's kind and length, and whether it is unterminated.
 fn first(text: &str) -> Option<(Kind, usize, bool)> {
     let until = |kind, from: usize, end: &str| match text[from..].find(end) {
         Some(found) => (kind, from + found + end.len(), false),
@@ -77,7 +77,7 @@ fn first(text: &str) -> Option<(Kind, usize, bool)> {
             (Kind::Other, length, is_open)
         }
         '-' if text.starts_with("--") => {
-            // The end of the line closes it, and so does the end of the text.
+            // A line comment ends at a newline or at the end of the text.
             (Kind::Comment, text.find('\n').unwrap_or(text.len()), false)
         }
         '/' if text.starts_with("/*") => until(Kind::Comment, 2, "*/"),
@@ -94,7 +94,7 @@ fn is_word(character: char) -> bool {
     character.is_alphanumeric() || matches!(character, '_' | '$')
 }
 
-/// The length of a quoted text, in which a quote is written twice, and whether it is open.
+/// Returns the length of a quoted token, and whether it is unterminated. A doubled quote is an escape.
 fn quoted(text: &str, quote: char) -> (usize, bool) {
     let mut at = 1;
     while let Some(found) = text[at..].find(quote) {
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quotes_and_comments_are_one_piece_each() {
+    fn quoted_text_and_comments_are_single_tokens() {
         let text = "a_1 'it''s;' `b``;` -- x;\n/* ; */ 1.5;\\G 'open";
         let found: Vec<_> = pieces(text).map(|piece| (piece.text, piece.is_open)).collect();
         let closed = ["a_1", "'it''s;'", "`b``;`", "-- x;", "/* ; */", "1", ".", "5", ";", "\\G"];

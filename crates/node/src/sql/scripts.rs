@@ -76,7 +76,7 @@ impl SqlConsole for ScriptPlanner {
                 let place = [statement.line, statement.column, statement.line, statement.column + 1];
                 return Err(ScriptError { message: message.into(), place: Some(place) });
             }
-            // The rows of a SELECT are for who asks, and those of an INSERT for its table.
+            // A SELECT's rows go to the client, and an INSERT's rows go to its table.
             session.keep_results(Results::default());
             let result = session.execute(&statement.node).map_err(refuse)?;
             planned.notes.extend(session.take_warnings());
@@ -125,7 +125,7 @@ impl SqlConsole for ScriptPlanner {
 
     fn script_of(&self, spec: &JobSpec, configuration: &BTreeMap<String, String>) -> String {
         let own = spec.configuration.iter().filter(|(key, value)| configuration.get(*key) != Some(*value));
-        // With what it began is over.
+        // The recovery settings applied only to the job's original start.
         let own = own.filter(|(key, _)| !key.starts_with("execution.state-recovery."));
         let quote = |text: &str| text.replace('\'', "''");
         let mut script = String::new();
@@ -154,8 +154,8 @@ impl SqlConsole for ScriptPlanner {
     }
 }
 
-/// What scripts and sessions begin with: the cluster's configuration, and the directory of this process. What is nobody else's each process has
-/// by itself.
+/// The initial configuration and working directory of scripts and sessions. Settings that are private to this
+/// process are excluded.
 pub(super) fn beginning(process: &Config) -> Result<(Config, std::path::PathBuf), String> {
     let directory =
         std::env::current_dir().map_err(|e| format!("cannot determine the current directory: {e}"))?;
@@ -194,7 +194,8 @@ impl ScriptPlanner {
         }
     }
 
-    /// Whoever submitted a query may ask any leader for its rows: what is not known here is planned again.
+    /// Returns a query's result schema. The client may fetch rows from any leader, so a cache miss replans
+    /// the query.
     fn shown(
         &self,
         job: &str,
@@ -217,7 +218,7 @@ impl ScriptPlanner {
 }
 
 impl ResultSchema {
-    /// Behind the columns a changelog has the row kind.
+    /// Formats a batch's rows. In a changelog, the row kind follows the last column.
     fn rows(&self, batch: &RecordBatch, rows: &mut Vec<Row>) {
         let kinds =
             batch.columns().get(self.columns.len()).and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
@@ -230,8 +231,8 @@ impl ResultSchema {
     }
 }
 
-/// A table or view of a job as people write it. It is the script's own: the cluster may have another one of its name by now. `None`: the statement
-/// makes none.
+/// Returns readable DDL for a job's table or view, or `None` if the statement creates neither. The object is
+/// local to the script, because the cluster's object of that name may have changed.
 fn definition(session: &mut Session, text: &str) -> Option<String> {
     let statement = parse_script(text).ok()?.pop()?.node;
     let name = match &statement {
@@ -258,7 +259,7 @@ fn definition(session: &mut Session, text: &str) -> Option<String> {
     })
 }
 
-/// Whether a statement leads to the job that a later one ends.
+/// Whether a statement belongs to a statement set that a later statement closes.
 fn is_of_set(statement: &Spanned<Statement>) -> bool {
     matches!(statement.node, Statement::BeginStatementSet | Statement::Insert(_))
 }
@@ -294,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn each_statement_comes_to_a_step() {
+    fn each_statement_is_planned_as_a_step() {
         let script = "CREATE TABLE g (n INT) WITH ('connector' = 'datagen', 'number-of-rows' = '3');
              CREATE TEMPORARY TABLE s (n INT) WITH ('connector' = 'blackhole');
              SHOW TABLES; EXPLAIN SELECT n FROM g; INSERT INTO s SELECT n FROM g; SELECT n, 1.5 AS d FROM g LIMIT 2";
@@ -333,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said_with_its_place() {
+    fn errors_include_their_source_location() {
         let error = plan("SHOW TABLES;\nSELECT x FROM nowhere").expect_err("there is no such table");
         assert_eq!(error.place.map(|[line, column, ..]| (line, column)), Some((2, 15)), "{error}");
         for script in

@@ -33,13 +33,13 @@ const MAX_SESSION_BYTES: usize = 1 << 20;
 pub(super) const ANALYZE_UNSUPPORTED: &str = "EXPLAIN ANALYZE is supported only in `streamkeeper sql -m`. Run the query instead: its job's page \
  shows the rows, time and state of each operator";
 
-/// Whether each process has a key by its own configuration, and setting it would change it for all that the process does.
+/// Whether a key is process-wide, so that setting it would affect more than one session.
 pub(super) fn is_of_process(key: &str) -> bool {
     streamkeeper_files::settings::is_setting(key)
         || streamkeeper_dataflow::config::is_of_zookeeper_client(key)
 }
 
-/// Why a statement is not for a process that others use as well.
+/// Returns the reason if a statement is not allowed in a shared server process.
 pub(super) fn forbidden(statement: &Statement) -> Option<&'static str> {
     match statement {
         Statement::Set(Some((key, _))) | Statement::Reset(Some(key)) if is_of_process(key) => Some(
@@ -58,16 +58,16 @@ pub(super) fn forbidden(statement: &Statement) -> Option<&'static str> {
 pub(super) struct ClientSession {
     session: Session,
     directory: PathBuf,
-    /// Those of an open statement set.
+    /// The INSERTs of an open statement set.
     inserts: Vec<String>,
-    /// Bytes of the statement that has made each of its own things, by their names.
+    /// The size in bytes of the statement that created each session object, by object name.
     kept: BTreeMap<String, usize>,
-    /// What the last statement has to tell a person.
+    /// The last statement's notices for the user.
     notes: Vec<String>,
 }
 
 impl ClientSession {
-    /// One that begins with `config` and these settings; relative paths are relative to `directory`.
+    /// Creates a session from `config` and `settings`. Relative paths resolve against `directory`.
     pub(super) fn new(mut config: Config, settings: &Settings, directory: PathBuf) -> Result<Self, String> {
         let is_of_cluster =
             |key: &str| is_of_process(key) || is_of_processes(key) || key.starts_with("high-availability");
@@ -90,17 +90,17 @@ impl ClientSession {
         std::mem::take(&mut self.notes)
     }
 
-    /// The name of what a statement makes or removes of the session's own.
+    /// The name of the session object that a statement creates or drops.
     fn own_name(&self, statement: &Statement) -> Option<String> {
         let catalog = self.session.catalog();
-        // What is in other catalogs, or needs them, no cluster keeps.
+        // The cluster does not store objects that are in, or depend on, other catalogs.
         let has_others = catalog.catalogs().len() > 1;
         let name = match statement {
             Statement::CreateCatalog { name, .. } => return Some(format!("catalog {}", name.value)),
             Statement::Drop(drop) if drop.kind == DropKind::Catalog => {
                 return Some(format!("catalog {}", drop.name.to_string().replace('`', "")));
             }
-            // Each adds to what is there.
+            // These statements accumulate, so each counts separately.
             Statement::AlterCatalog { .. } => return Some(statement.to_string()),
             Statement::CreateDatabase { name, .. } if has_others => name,
             Statement::Set(Some((key, _))) | Statement::Reset(Some(key)) => return Some(format!("'{key}")),
@@ -115,12 +115,14 @@ impl ClientSession {
         Some(catalog.current().object(name.to_string().replace('`', "")).to_string())
     }
 
-    /// Goes back to what the session began with, key by key: all at once would set the process's way to S3 as well.
+    /// Restores the session's initial settings key by key. A full RESET would also set the process's S3
+    /// settings.
     fn reset(&mut self, keys: Vec<String>) -> Result<(), SqlError> {
         keys.into_iter().try_for_each(|key| self.session.execute(&Statement::Reset(Some(key))).map(drop))
     }
 
-    /// Plans a statement, whose text is `source`, with the cluster's tables. Gives what it changes of them as well.
+    /// Plans a statement with the text `source` against the cluster's catalog. Also returns its catalog
+    /// changes.
     pub(super) fn run(
         &mut self,
         statement: &Statement,
@@ -142,7 +144,7 @@ impl ClientSession {
         if adds && kept + source.len() > MAX_SESSION_BYTES {
             return Err(SqlError::new(ErrorKind::Configuration, too_much()));
         }
-        // What is set by a statement is not put back behind it.
+        // Do not undo the effect of SET or RESET after the statement.
         let settings = if matches!(statement, Statement::Set(Some(_)) | Statement::Reset(_)) {
             &Settings::new()
         } else {
@@ -180,7 +182,7 @@ impl ClientSession {
         outcome
     }
 
-    /// `zone`: the session's.
+    /// Plans one statement. `zone` is the session's time zone.
     fn plan(
         &mut self,
         statement: &Statement,
@@ -203,7 +205,7 @@ impl ClientSession {
             }
             _ => {}
         }
-        // The set is closed also if its job is refused.
+        // Close the statement set even if its job is rejected.
         let mut statements = match statement {
             Statement::EndStatementSet => std::mem::take(&mut self.inserts),
             _ => Vec::new(),
@@ -266,7 +268,7 @@ impl console::Session for ClientSession {
         let refused = |error: SqlError| StatementError {
             message: error.told(text),
             place: error.location.as_ref().map(|location| (location.line, location.column)),
-            // Any other ends at its `;`.
+            // Only a statement set can continue past a `;`.
             is_unfinished: error.kind == ErrorKind::Parse
                 && error.message.contains("in the statement set, found the end"),
         };
@@ -325,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_are_the_sessions_or_one_statements_and_never_the_processs() {
+    fn settings_apply_to_session_or_statement_but_never_to_the_process() {
         let mut session = session(&[("pipeline.name", "first"), ("rest.port", "x"), ("s3.endpoint", "x")]);
         assert_eq!(session.settings(), settings(&[("pipeline.name", "first")]));
         let name = |session: &mut ClientSession, with: &[(&str, &str)]| match run(session, "SELECT 1;", with)
@@ -349,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_statement_set_is_one_job_and_an_unfinished_one_says_so() {
+    fn statement_set_is_one_job_and_unfinished_set_is_reported() {
         let mut session = session(&[]);
         let table = "CREATE TEMPORARY TABLE s (n INT) WITH ('connector' = 'blackhole')";
         for statement in [
@@ -373,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn the_job_of_a_table_as_a_query_can_be_planned_elsewhere() {
+    fn create_table_as_job_can_be_planned_in_another_process() {
         for create in ["CREATE TABLE t", "CREATE TABLE IF NOT EXISTS t", "CREATE OR REPLACE TABLE t"] {
             let text = format!("{create} WITH ('connector' = 'blackhole') AS SELECT 1 AS n");
             let Ok(StatementOutcome::Job { spec, .. }) = run(&mut session(&[]), &text, &[]) else {
@@ -385,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_session_keeps_is_bounded() {
+    fn session_state_size_is_bounded() {
         let mut session = session(&[]);
         let view =
             |name: &str| format!("CREATE TEMPORARY VIEW {name} AS SELECT '{}' AS t", "x".repeat(600_000));

@@ -14,7 +14,7 @@ pub enum ResultLayout {
 /// The range of a complete statement or command in the input.
 #[derive(Debug, PartialEq, Eq)]
 pub struct CompleteStatement {
-    /// Where it is in the text, without what ends it.
+    /// The byte offset of the statement's first character. The range excludes the terminator.
     pub start: usize,
     /// The byte offset after its last character.
     pub end: usize,
@@ -22,7 +22,8 @@ pub struct CompleteStatement {
     pub shape: ResultLayout,
 }
 
-/// Finds the statements that are complete, and where the rest begins; `None`: nothing but white space and comments follows.
+/// Returns the complete statements and the offset of the unfinished rest. The offset is `None` if only
+/// whitespace and comments follow.
 pub fn split(text: &str) -> (Vec<CompleteStatement>, Option<usize>) {
     let mut complete = Vec::new();
     let mut statement: Vec<InputToken<'_>> = Vec::new();
@@ -30,7 +31,7 @@ pub fn split(text: &str) -> (Vec<CompleteStatement>, Option<usize>) {
     for piece in pieces(text) {
         let shape = match piece.kind {
             Kind::Comment => {
-                // One that is open goes on in the next line.
+                // An unterminated comment continues on the next line.
                 comment = piece.is_open.then_some(piece.start);
                 continue;
             }
@@ -57,7 +58,7 @@ pub fn split(text: &str) -> (Vec<CompleteStatement>, Option<usize>) {
 fn is_within_set(statement: &[InputToken<'_>]) -> bool {
     let begins =
         |three: &[InputToken<'_>]| three[0].is("STATEMENT") && three[1].is("SET") && three[2].is("BEGIN");
-    // It stands in front: EXECUTE STATEMENT SET BEGIN, and with EXPLAIN before it.
+    // Check only the leading tokens: EXECUTE STATEMENT SET BEGIN, possibly after EXPLAIN.
     let head = &statement[..statement.len().min(8)];
     let Some(begin) = head.windows(3).position(begins) else { return false };
     let is_end = |last: &[InputToken<'_>]| {
@@ -76,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn statements_end_where_those_of_a_script_do() {
+    fn input_is_split_at_the_same_boundaries_as_a_script() {
         assert_eq!(
             complete("SELECT ';' -- ;\n;; SELECT `;`"),
             (vec!["SELECT ';' -- ;\n"], Some("SELECT `;`"))
@@ -87,12 +88,12 @@ mod tests {
         let set = "EXECUTE STATEMENT SET BEGIN INSERT INTO a SELECT 1; INSERT INTO b SELECT CASE WHEN x THEN 1 END; END";
         assert_eq!(complete(&format!("{set}; SELECT 1;")), (vec![set, "SELECT 1"], None));
         assert_eq!(complete("EXECUTE STATEMENT SET BEGIN INSERT INTO a SELECT 1;").0, Vec::<&str>::new());
-        // INSERTs are added to it one by one.
+        // In this syntax, each INSERT is a separate statement.
         assert_eq!(complete("BEGIN STATEMENT SET; INSERT INTO a SELECT 1; END;").0.len(), 3);
     }
 
     #[test]
-    fn rows_are_shown_one_column_a_line_on_demand() {
+    fn backslash_g_selects_the_vertical_layout() {
         let (parts, rest) = split("SELECT 1 \\G SELECT 2;");
         assert_eq!(
             parts.iter().map(|part| part.shape).collect::<Vec<_>>(),

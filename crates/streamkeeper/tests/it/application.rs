@@ -58,7 +58,7 @@ impl Processes {
             "execution.checkpointing.interval=100 ms".into(),
             "restart-strategy.type=none".into(),
             "taskmanager.numberOfTaskSlots=1".into(),
-            // Keys leave for the disk with each checkpoint.
+            // Force keys to spill to disk at each checkpoint.
             "taskmanager.memory.managed.size=1".into(),
             format!("io.tmp.dirs={}", self.directory.display()),
             "jobmanager.rpc.port=0".into(),
@@ -84,7 +84,7 @@ impl Processes {
         })
     }
 
-    /// Waits until all processes have ended by themselves. Gives whether each has ended well.
+    /// Waits for all processes to exit, and returns whether each succeeded.
     fn ended(&mut self) -> Vec<bool> {
         let begun = Instant::now();
         let ended = std::mem::take(&mut self.running).into_iter().map(|mut process| {
@@ -115,7 +115,7 @@ impl Processes {
         })
     }
 
-    /// What the command line answers; it finds the cluster by its ZooKeeper.
+    /// Runs a CLI command, which finds the cluster through ZooKeeper, and returns its output.
     fn ask(&self, arguments: &[&str]) -> String {
         let quorum = format!("high-availability.zookeeper.quorum={}", self.quorum());
         let mut command = Command::new(env!("CARGO_BIN_EXE_streamkeeper"));
@@ -126,7 +126,7 @@ impl Processes {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// Waits until so many lines with this beginning were printed to a file.
+    /// Waits until a process has printed `count` lines with this prefix.
     fn wait_for(&self, name: &str, beginning: &str, count: usize) {
         let begun = Instant::now();
         while self.printed(name).lines().filter(|line| line.contains(beginning)).count() < count {
@@ -143,7 +143,7 @@ impl Processes {
 impl Drop for Processes {
     fn drop(&mut self) {
         for process in &mut self.running {
-            // It may have ended of itself.
+            // The process may have exited already.
             let _ = process.kill();
             let _ = process.wait();
         }
@@ -164,10 +164,10 @@ fn counts(text: &str) -> BTreeMap<String, u64> {
 }
 
 #[test]
-fn a_program_runs_on_the_processes_that_it_is_itself() {
+fn program_runs_as_its_own_job_managers_and_task_managers() {
     let directory = tempfile::tempdir().expect("a directory");
     let mut processes = Processes::new(directory.path());
-    // Two JobManagers submit the same job, once.
+    // Both JobManagers submit the job, but it runs only once.
     for (name, role) in
         [("jm1", "jobmanager"), ("jm2", "jobmanager"), ("tm1", "taskmanager"), ("tm2", "taskmanager")]
     {
@@ -197,7 +197,7 @@ fn visits(text: &str) -> BTreeMap<String, Vec<u64>> {
 }
 
 #[test]
-fn a_program_is_rescaled_and_goes_on_as_a_version_with_other_state() {
+fn program_is_rescaled_and_upgraded_to_a_new_state_schema() {
     let directory = tempfile::tempdir().expect("a directory");
     let mut processes = Processes::of("visits", directory.path());
     processes.parallelism = "1";
@@ -212,7 +212,7 @@ fn a_program_is_rescaled_and_goes_on_as_a_version_with_other_state() {
         std::thread::sleep(Duration::from_millis(20));
     }
     assert!(processes.ask(&["rescale", &job, "-p", "2"]).contains("runs at parallelism 2"));
-    // Both count now.
+    // Both TaskManagers now process visits.
     processes.wait_for("tm1", "page ", 10);
     processes.wait_for("tm2", "page ", 10);
     assert!(processes.ask(&["info", &job, "--json"]).contains("\"restarts\":0"), "nothing has failed");
@@ -245,7 +245,7 @@ fn a_program_is_rescaled_and_goes_on_as_a_version_with_other_state() {
 }
 
 #[test]
-fn a_program_by_itself_says_what_is_wrong() {
+fn program_without_a_cluster_reports_errors() {
     let directory = tempfile::tempdir().expect("a directory");
     let processes = Processes::of("visits", directory.path());
     let mut command = processes.command(&["broken", "--set", "execution.checkpointing.intervall=1 s"]);
@@ -266,7 +266,7 @@ fn a_program_by_itself_says_what_is_wrong() {
 }
 
 #[test]
-fn a_process_with_other_arguments_is_not_taken() {
+fn process_with_different_arguments_is_rejected() {
     let directory = tempfile::tempdir().expect("a directory");
     let mut processes = Processes::new(directory.path());
     processes.start("jm", "jobmanager", &["LICENSE"]);

@@ -27,7 +27,7 @@ fn a_missing_file_is_named() {
 }
 
 #[test]
-fn a_malformed_row_in_a_gz_stops_the_job_with_its_place_or_is_skipped_when_asked() {
+fn malformed_gzip_row_fails_with_its_location_or_is_skipped_on_request() {
     let directory = tempfile::tempdir().expect("temp dir");
     let input = directory.path().join("in.csv.gz");
     let mut gz = GzEncoder::new(std::fs::File::create(&input).expect("writable"), Compression::fast());
@@ -81,7 +81,7 @@ fn wrong_statements_never_start_a_job() {
 }
 
 #[test]
-fn a_truncated_checkpoint_is_refused_and_the_output_stays() {
+fn truncated_checkpoint_is_rejected_and_output_is_preserved() {
     let directory = tempfile::tempdir().expect("temp dir");
     let input = directory.path().join("in.csv");
     let text: String = (0..1000).map(|i| format!("{i}\n")).collect();

@@ -17,7 +17,7 @@ const TABLES: &str = "
     CREATE TEMPORARY TABLE mine (n BIGINT) WITH ('connector' = 'blackhole')";
 
 #[test]
-fn tables_outlive_the_script_that_makes_them_and_the_cluster() {
+fn tables_survive_their_script_and_a_cluster_restart() {
     let directory = tempfile::tempdir().expect("a directory");
     let cluster = Standalone::start(directory.path());
     cluster.succeed(TABLES);
@@ -28,7 +28,7 @@ fn tables_outlive_the_script_that_makes_them_and_the_cluster() {
     assert!(!shown.contains("mine"), "{shown}");
     let exists = cluster.fail("CREATE TABLE sink (n INT) WITH ('connector' = 'print')");
     assert!(exists.contains("already exists"), "{exists}");
-    // The same script once more, as in Flink; but a run that is refused leaves nothing behind.
+    // The same script can run again, as in Flink. A rejected run leaves the catalog unchanged.
     cluster.succeed(TABLES);
     let fresh = "CREATE TABLE fresh (n BIGINT) WITH ('connector' = 'blackhole')";
     let refused = format!(
@@ -56,7 +56,7 @@ fn a_statement_set_of_many_statements_is_one_job() {
 }
 
 #[test]
-fn what_a_zookeeper_shell_writes_is_taken_if_it_is_valid() {
+fn definition_written_directly_to_zookeeper_is_used_if_valid() {
     let directory = tempfile::tempdir().expect("a directory");
     let cluster = Standalone::start(directory.path());
     cluster.succeed(TABLES);
@@ -71,13 +71,13 @@ fn what_a_zookeeper_shell_writes_is_taken_if_it_is_valid() {
     write("CREATE TABLE another (id BIGINT) WITH ('connector' = 'datagen')");
     cluster.until(|| cluster.run("SHOW TABLES").1.contains("not default_database.numbers"));
     assert!(cluster.succeed("SHOW CREATE TABLE numbers").contains("`more` INT"), "the last good one");
-    // It is repaired by whoever changes it next.
+    // The next change repairs the znode.
     cluster.succeed("ALTER TABLE numbers DROP more");
     assert!(!cluster.run("SHOW TABLES").1.contains("ignored"));
 }
 
 #[test]
-fn a_job_ends_when_a_zookeeper_shell_says_that_it_is_not_wanted() {
+fn job_can_be_cancelled_by_writing_to_zookeeper() {
     let directory = tempfile::tempdir().expect("a directory");
     let cluster = Standalone::start(directory.path());
     let endless = "CREATE TEMPORARY TABLE g (a INT) WITH ('connector' = 'datagen', 'rows-per-second' = '1');

@@ -35,7 +35,7 @@ fn set_options_come_from_file_then_command_line_then_script() {
 }
 
 #[test]
-fn a_file_may_set_the_session_up_as_for_flinks_client() {
+fn init_file_sets_up_the_session_as_in_flinks_client() {
     let directory = tempfile::tempdir().expect("temp dir");
     let file = directory.path().join("init.sql");
     let shown = |text: &str| {
@@ -68,7 +68,7 @@ fn a_truncated_savepoint_of_flink_is_reported() {
 }
 
 #[test]
-fn scripts_and_configurations_are_read_as_windows_saves_them() {
+fn scripts_and_configurations_saved_on_windows_are_read() {
     let directory = tempfile::tempdir().expect("temp dir");
     let file = directory.path().join("streamkeeper.yaml");
     for (mark, text) in [("\u{feff}", "# ours\r\npipeline.name: ours\r\n"), ("", "pipeline.name: ours")] {

@@ -9,7 +9,7 @@ use streamkeeper_zookeeper::{Options, ZooKeeper, block_on};
 
 use crate::standalone::Standalone;
 
-/// What a Flink distribution's `config.yaml` says, and what a cluster of several processes needs besides.
+/// A Flink distribution's `config.yaml`, plus the settings that a multi-process cluster needs.
 const FLINK: &str = "
 env:
   java:
@@ -61,7 +61,7 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Waits until something is so.
+/// Waits until a condition holds.
 fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     let end = Instant::now() + Duration::from_secs(60);
     while !is_so() {
@@ -82,14 +82,14 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // It may have ended of itself.
+        // The process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
 #[test]
-fn commands_find_the_next_leader_and_go_on() {
+fn commands_continue_after_a_leader_failover() {
     let directory = tempfile::tempdir().expect("a directory");
     let keeper = Keeper::start(ServerOptions::default()).expect("a free port");
     let quorum = keeper.client_address().expect("a port").to_string();
@@ -108,7 +108,7 @@ fn commands_find_the_next_leader_and_go_on() {
     let attached = streamkeeper(directory.path(), &["run", "-e", script]).spawn().expect("the binary starts");
     until("the job runs", || text(&client(&["list"]).stdout).contains("RUNNING"));
     drop(leader);
-    // The leader that ZooKeeper names is dead: it is waited for the next one.
+    // The leader in ZooKeeper is dead, so the client waits for its successor.
     let listed = client(&["list"]);
     assert_eq!((listed.status.code(), text(&listed.stderr)), (Some(0), String::new()), "nothing to be said");
     assert!(text(&listed.stdout).contains("RUNNING"), "{}", text(&listed.stdout));
@@ -118,7 +118,7 @@ fn commands_find_the_next_leader_and_go_on() {
 }
 
 #[test]
-fn a_cluster_that_logs_in_shows_its_znodes_to_nobody_else() {
+fn authenticated_cluster_hides_its_znodes_from_other_clients() {
     let directory = tempfile::tempdir().expect("a directory");
     let acl = "high-availability.zookeeper.client.acl";
     let digest = "high-availability.zookeeper.client.digest";
@@ -130,7 +130,7 @@ fn a_cluster_that_logs_in_shows_its_znodes_to_nobody_else() {
     let set = cluster.command(&["config", "set", "shared/rules", r#"{"n": 3}"#, "--zookeeper", server]);
     assert!(set.status.success(), "{}", text(&set.stderr));
     let quorum = format!("high-availability.zookeeper.quorum={server}");
-    // Tables and configuration documents are found by those who log in.
+    // Authenticated clients can read tables and configuration documents.
     let script = "CREATE TABLE g (n BIGINT) WITH ('connector' = 'datagen', 'number-of-rows' = '10');
          CREATE TEMPORARY TABLE b (n BIGINT) WITH ('connector' = 'blackhole');
          INSERT INTO b SELECT n FROM g WHERE n > CAST(CONFIG('rules', 'n') AS BIGINT)";

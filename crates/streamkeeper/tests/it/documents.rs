@@ -44,7 +44,7 @@ const STEPS: &[&[&str]] = &[
     &["rollback", "limits", "3"],
 ];
 
-/// All that the steps say, with their exit codes, and `T` for times.
+/// Runs all steps, and returns their output and exit codes with timestamps replaced by `T`.
 fn tour(ask: impl Fn(&[&str]) -> Output) -> Vec<String> {
     let told = |step: &&[&str]| {
         let mut arguments = [&["config"], *step].concat();

@@ -19,7 +19,7 @@ fn last_row(sql: &str) -> String {
 }
 
 #[test]
-fn the_manuals_table_has_what_it_says() {
+fn manual_example_generates_the_documented_values() {
     let page = std::fs::read_to_string(root().join("docs/faker.md")).expect("the page");
     let table = page.split("```").nth(1).and_then(|example| example.strip_prefix("sql")).expect("an example");
     let query = "SELECT REGEXP(id, '^order-[0-9]{4}$'), customer LIKE '_% _%', amount BETWEEN 5 AND 500, `at` > TIMESTAMP '2025-01-01 00:00:00' FROM orders LIMIT 1;";
@@ -27,7 +27,7 @@ fn the_manuals_table_has_what_it_says() {
 }
 
 #[test]
-fn values_have_the_types_and_shares_that_are_asked_for() {
+fn values_have_the_requested_types_and_proportions() {
     let columns = "n INT, ok BOOLEAN, born DATE, tags ARRAY<STRING>, counts MULTISET<INT>, prices MAP<STRING, DOUBLE>, who ROW<name STRING, age TINYINT>";
     let options = [
         ("n.expression", "#{number.numberBetween '0','10'}"),
@@ -60,7 +60,7 @@ fn every_key_is_found() {
 }
 
 #[test]
-fn mistakes_are_named_before_the_job_runs() {
+fn invalid_options_are_reported_before_the_job_runs() {
     for (options, said) in [
         (&[("n.expression", "#{Pokemon.move}")][..], "column `n`: unknown expression #{Pokemon.move}"),
         (&[("n.expression", "many")], "produces 'many', which is not a valid INT"),

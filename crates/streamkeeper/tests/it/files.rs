@@ -13,7 +13,7 @@ fn query(directory: &std::path::Path, sql: &str, arguments: &[&str]) -> Command 
     command
 }
 
-/// What it prints when `input` comes through the pipe.
+/// The query's output when `input` is piped to it.
 fn piped(sql: &str, input: &str) -> String {
     let output = run(query(&root(), sql, &["--format", "csv"]), input);
     let stderr = String::from_utf8_lossy(&output.stderr);
@@ -22,7 +22,7 @@ fn piped(sql: &str, input: &str) -> String {
 }
 
 #[test]
-fn the_office_has_its_answers() {
+fn queries_on_office_files_return_the_expected_rows() {
     let script = std::fs::read_to_string(root().join("examples/office/questions.sql")).expect("the example");
     let answers = succeed(&script, &["--quiet", "--format", "csv"]);
     assert_eq!(
@@ -32,7 +32,7 @@ fn the_office_has_its_answers() {
 }
 
 #[test]
-fn what_another_program_writes_is_a_table() {
+fn piped_input_can_be_queried_as_a_table() {
     assert_eq!(piped("SELECT SUM(n) AS n FROM '/dev/stdin'", "k,n\na,1\nb,2\n"), "n\n3\n");
     assert_eq!(piped("SELECT k FROM '-'; SELECT n FROM '-'", "k,n\na,1\n"), "k\na\nn\n1\n", "it was short");
     let many: String = (0..600_000).map(|n| format!("{n},x\n")).collect();
@@ -44,14 +44,14 @@ fn what_another_program_writes_is_a_table() {
 }
 
 #[test]
-fn rows_of_files_are_ranked_among_all() {
+fn ranking_covers_all_rows_of_file_input() {
     let ranked = "SELECT n, RANK() OVER (ORDER BY n DESC) AS r, SUM(n) OVER () AS s FROM '-' ORDER BY n";
     assert_eq!(piped(ranked, "k,n\na,1\nb,2\n"), "n,r,s\n1,2,3\n2,1,3\n");
     assert_eq!(piped("SELECT COUNT(*) AS n FROM '-'", "k,n\n"), "n\n0\n", "one total of no rows");
 }
 
 #[test]
-fn a_text_may_turn_out_late_to_be_no_unicode() {
+fn non_utf8_bytes_late_in_the_input_are_handled() {
     let directory = tempfile::tempdir().expect("temp dir");
     let lines: String = (0..250_000).map(|n| format!("{n},Berlin\n")).collect();
     let text = [b"id,city\n", lines.as_bytes(), b"250000,M\xfcnchen\n", lines.as_bytes()].concat();
@@ -63,7 +63,7 @@ fn a_text_may_turn_out_late_to_be_no_unicode() {
 }
 
 #[test]
-fn a_result_is_written_as_its_file_is_called() {
+fn output_format_follows_the_file_extension() {
     let directory = tempfile::tempdir().expect("temp dir");
     let path = |name: &str| directory.path().join(name);
     let sql = "SELECT k, SUM(v) AS v, DATE '2025-12-31' AS d FROM (VALUES ('a', 1.5), ('b', 2), ('a', 3)) AS t(k, v) GROUP BY k";
@@ -93,7 +93,7 @@ fn a_result_is_written_as_its_file_is_called() {
     let output = run(query(directory.path(), sql, &["-o", "r.png"]), "");
     assert!(output.status.success(), "{output:?}");
     assert!(std::fs::read(path("r.png")).expect("a picture").starts_with(b"\x89PNG"));
-    // A pipe has no end that can be read before its beginning.
+    // A pipe is not seekable, so its end cannot be read first.
     let mut piped = query(directory.path(), "SELECT k FROM '-' ORDER BY k", &["--format", "csv"])
         .spawn()
         .expect("started");

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use crate::standalone::Standalone;
 
-/// Exit code, and all that a command says in the cluster's directory.
+/// Runs a command in the cluster's directory, and returns its exit code and combined output.
 fn told(cluster: &Standalone, arguments: &[&str]) -> (Option<i32>, String) {
     let output = cluster.command(arguments);
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -16,7 +16,7 @@ fn configure(directory: &Path, lines: &[(&str, &str)]) {
     std::fs::write(directory.join("streamkeeper.yaml"), text).expect("written");
 }
 
-/// The port of a server that says nothing.
+/// The port of a server that never responds.
 fn silent() -> String {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = listener.local_addr().expect("bound").port().to_string();
@@ -40,7 +40,7 @@ fn a_cluster_is_found_by_its_rest_api_or_its_zookeeper_for_each_command() {
     let all = |how: &str| {
         for (command, expected) in commands {
             let (code, text) = told(&cluster, command);
-            // The doctor may find something on the machine of a test.
+            // `doctor` may report problems with the test machine.
             let is_done = code == Some(0) || command == ["doctor"];
             assert!(is_done && text.contains(expected), "{command:?} by {how}: {text}");
         }
@@ -65,7 +65,7 @@ fn a_cluster_is_found_by_its_rest_api_or_its_zookeeper_for_each_command() {
 }
 
 #[test]
-fn a_job_is_meant_by_the_beginning_of_its_id() {
+fn job_is_selected_by_an_id_prefix() {
     let directory = tempfile::tempdir().expect("a directory");
     let cluster = Standalone::start(directory.path());
     let script = "CREATE TEMPORARY TABLE g (a INT) WITH ('connector' = 'datagen', 'rows-per-second' = '10');

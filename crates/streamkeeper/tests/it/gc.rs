@@ -25,7 +25,7 @@ fn write(directory: &Path, checkpoint: u64, name: &str) {
     std::fs::write(path.join(name), "0123456789").expect("written");
 }
 
-/// Makes a directory and all that is in it look as if nobody had touched it for so long.
+/// Backdates a directory and its contents by `age`.
 fn make_old(path: &Path, age: Duration) {
     let then = SystemTime::now() - age;
     for entry in std::fs::read_dir(path).expect("readable") {
@@ -35,7 +35,7 @@ fn make_old(path: &Path, age: Duration) {
     std::fs::File::open(path).expect("readable").set_modified(then).expect("ours");
 }
 
-/// Verdicts by the end of the lineage and the checkpoint.
+/// Runs `gc`, and returns its verdicts by lineage suffix and checkpoint id.
 fn gc(cluster: &Standalone, arguments: &[&str]) -> BTreeMap<(String, u64), String> {
     let quorum = format!("high-availability.zookeeper.quorum={}", cluster.zookeeper);
     let output = cluster.command(&[&["gc", "--json", "--set", &quorum], arguments].concat());
@@ -51,7 +51,7 @@ fn gc(cluster: &Standalone, arguments: &[&str]) -> BTreeMap<(String, u64), Strin
 }
 
 #[test]
-fn orphans_go_and_what_is_needed_in_flight_or_unknown_stays() {
+fn orphans_are_deleted_but_needed_in_flight_and_unknown_checkpoints_stay() {
     let directory = tempfile::tempdir().expect("a directory");
     let cluster = Standalone::start(directory.path());
     let submitted = |output: String| {
@@ -68,7 +68,8 @@ fn orphans_go_and_what_is_needed_in_flight_or_unknown_stays() {
         retained.iter().filter_map(Value::as_u64).max().is_some_and(|latest| latest >= at_least)
     };
     cluster.until(|| complete(3));
-    // What a killed process leaves: of a checkpoint in the past, of one far ahead, and of one that may be in flight.
+    // Simulate leftovers of a killed process: a past checkpoint, one far ahead, and one that may be in
+    // flight.
     write(&of(&live), 1, "state-dead#1");
     write(&of(&live), 2_000_000, "state-dead");
     write(&of(&live), 3_000_000, "state-slow");
@@ -99,7 +100,7 @@ fn orphans_go_and_what_is_needed_in_flight_or_unknown_stays() {
     gc(&cluster, &["--yes", "--lineage", UNKNOWN]);
     assert!(!of(UNKNOWN).exists());
 
-    // The job goes on from what is left.
+    // The job recovers from the remaining files.
     drop(cluster);
     let cluster = Standalone::start(directory.path());
     cluster

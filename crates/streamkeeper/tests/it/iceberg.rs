@@ -28,7 +28,7 @@ impl Lake {
         )
     }
 
-    /// Sorted, without the header.
+    /// The script's result rows, sorted and without the header.
     fn rows(&self, script: &str) -> Vec<String> {
         let shown = succeed(&self.script(script), &["--quiet", "--format", "csv", "--parallelism", "2"]);
         let mut rows: Vec<String> = shown.lines().skip(1).map(str::to_owned).collect();
@@ -46,7 +46,7 @@ impl Lake {
         serde_json::from_slice(&std::fs::read(self.newest(table)).expect("metadata")).expect("JSON")
     }
 
-    /// As another program would.
+    /// Edits a table's metadata, as an external writer would.
     fn change(&self, table: &str, change: impl FnOnce(&mut Value)) {
         let mut metadata = self.metadata(table);
         change(&mut metadata);
@@ -75,7 +75,7 @@ fn time_travel_reads_the_snapshot_of_a_time_in_the_session_zone() {
 }
 
 #[test]
-fn rows_are_appended_overwritten_and_read_as_they_were() {
+fn rows_are_appended_overwritten_and_read_from_old_snapshots() {
     let lake = Lake::new(
         "CREATE TABLE t (id INT, r ROW<a STRING, b ARRAY<INT>>, p STRING) PARTITIONED BY (p)
            WITH ('commit.manifest.min-count-to-merge' = '2');
@@ -110,7 +110,7 @@ fn checkpoints(directory: &Path) -> String {
 }
 
 #[test]
-fn kills_around_commits_leave_each_row_once_and_each_key_its_last() {
+fn kills_around_commits_preserve_exactly_once_appends_and_upserts() {
     let lake = Lake::new(
         "CREATE TABLE log (n BIGINT, p BIGINT) PARTITIONED BY (p);
          CREATE TABLE counts (k BIGINT PRIMARY KEY NOT ENFORCED, n BIGINT) WITH ('write.upsert.enabled' = 'true')",
@@ -141,7 +141,7 @@ fn kills_around_commits_leave_each_row_once_and_each_key_its_last() {
 }
 
 #[test]
-fn rows_of_many_partitions_make_one_file_each() {
+fn each_partition_gets_one_file() {
     let lake = Lake::new(
         "CREATE TEMPORARY TABLE numbers (n BIGINT) WITH ('connector' = 'datagen', 'rows-per-second' = '100000000',
            'fields.n.kind' = 'sequence', 'fields.n.start' = '1', 'fields.n.end' = '20000');
@@ -152,7 +152,7 @@ fn rows_of_many_partitions_make_one_file_each() {
 }
 
 #[test]
-fn a_session_that_is_repeated_drops_nothing_again() {
+fn replayed_session_does_not_repeat_drops() {
     let lake = Lake::new("CREATE TABLE t (n INT)");
     let session = lake.path("session.sql").display().to_string();
     let arguments = ["--quiet", "--format", "csv", "--session", &session];
@@ -161,7 +161,7 @@ fn a_session_that_is_repeated_drops_nothing_again() {
 }
 
 #[test]
-fn what_cannot_be_done_is_refused_with_what_to_do() {
+fn unsupported_operations_are_rejected_with_a_remedy() {
     let lake = Lake::new("CREATE TABLE t (n INT); INSERT INTO t VALUES (1)");
     let refused = |script: &str, code, expected: &str| {
         let told = fail(&lake.script(script), &["--quiet", "--set", "restart-strategy.type=none"], code);

@@ -19,7 +19,7 @@ use streamkeeper_zookeeper::{Options, ZooKeeper, block_on};
 
 use crate::support::command;
 
-/// Files of the source, each a split of its own.
+/// The number of source files, each of which is one split.
 const FILES: u64 = 4;
 
 /// Rows per second of one subtask of the source.
@@ -51,7 +51,7 @@ fn write(store: &ConfigStore, threshold: i64, written: &Written) {
     written.lock().expect("no panic while held").insert(plan.document.revision, threshold);
 }
 
-/// `copied` is decided in the source's chain, `joined` behind a shuffle.
+/// The job's script. `copied` reads the configuration in the source's chain, and `joined` after a shuffle.
 fn job(directory: &Path, quorum: &str) -> String {
     let config = "CAST(CONFIG('rules', 'limits.threshold') AS BIGINT)";
     format!(
@@ -108,7 +108,7 @@ fn committed(directory: &Path) -> BTreeMap<u64, Vec<Vec<String>>> {
     rows
 }
 
-/// Checks the rows of one table; gives the revisions in it.
+/// Checks one table's rows, and returns the revisions that they contain.
 fn check(rows: &BTreeMap<u64, Vec<Vec<String>>>, written: &BTreeMap<u64, i64>) -> BTreeSet<u64> {
     let mut seen = BTreeSet::new();
     let mut last = 0;
@@ -127,7 +127,8 @@ fn check(rows: &BTreeMap<u64, Vec<Vec<String>>>, written: &BTreeMap<u64, i64>) -
         }
         let first = *of_checkpoint.first().expect("a file has rows");
         assert!(first >= last, "checkpoint {checkpoint}: revision {first} after {last}");
-        // A configuration changes at a barrier, and none is aborted here: so it is one per checkpoint.
+        // The configuration changes only at barriers, and no checkpoint is aborted here, so each has one
+        // revision.
         assert_eq!(of_checkpoint.len(), 1, "checkpoint {checkpoint}: {of_checkpoint:?}");
         last = first;
         seen.extend(of_checkpoint);
@@ -194,7 +195,7 @@ fn under_fire(rows_per_file: u64, kills: usize, mut seed: u64) {
         numbers.sort_unstable();
         assert!(numbers == (0..total).collect::<Vec<u64>>(), "{table}: {} rows of {total}", numbers.len());
     }
-    // What the history still has is what was written.
+    // The retained history matches the writes.
     for document in block_on(store(&quorum).history(&rules(), 1000)).expect("the history") {
         assert_eq!(
             written[&document.revision],

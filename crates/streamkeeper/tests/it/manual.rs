@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use crate::support::root;
 
-/// Files below a directory with this ending.
+/// Recursively collects the files with this suffix.
 fn files(directory: &Path, ending: &str, found: &mut Vec<PathBuf>) {
     for entry in
         std::fs::read_dir(directory).expect("a directory").map(|entry| entry.expect("an entry").path())
@@ -18,7 +18,7 @@ fn files(directory: &Path, ending: &str, found: &mut Vec<PathBuf>) {
     }
 }
 
-/// A page without its examples: what stands between fences, and what is indented.
+/// A page's lines, without fenced and indented code blocks.
 fn prose(page: &str) -> Vec<&str> {
     let mut is_fenced = false;
     let is_prose = |line: &&str| {
@@ -29,7 +29,7 @@ fn prose(page: &str) -> Vec<&str> {
     page.lines().filter(is_prose).collect()
 }
 
-/// What GitHub makes of a heading.
+/// The anchor that GitHub generates for a heading.
 fn anchor(heading: &str) -> String {
     let kept = |c: &char| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_');
     heading.trim().to_lowercase().chars().filter(kept).map(|c| if c == ' ' { '-' } else { c }).collect()
@@ -48,7 +48,7 @@ fn anchors(page: &str) -> Vec<String> {
 }
 
 #[test]
-fn links_lead_somewhere() {
+fn manual_links_resolve() {
     let root = root();
     let mut pages = Vec::new();
     files(&root.join("docs"), "md", &mut pages);
@@ -76,7 +76,7 @@ fn links_lead_somewhere() {
 
 /// Messages say `docs/cluster.md (Security)` or `docs/cluster.md, Security`.
 #[test]
-fn messages_name_places_of_the_manual() {
+fn messages_refer_to_existing_manual_sections() {
     let root = root();
     let mut sources = Vec::new();
     files(&root.join("crates"), "rs", &mut sources);

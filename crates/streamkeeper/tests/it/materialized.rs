@@ -17,7 +17,7 @@ fn put(directory: &Path, name: &str, rows: &str) {
 }
 
 #[test]
-fn the_example_has_the_numbers_of_its_page() {
+fn example_produces_the_documented_numbers() {
     let directory = tempfile::tempdir().unwrap();
     std::os::unix::fs::symlink(root().join("examples"), directory.path().join("examples")).unwrap();
     let (cluster, script) = (
@@ -25,7 +25,7 @@ fn the_example_has_the_numbers_of_its_page() {
         std::fs::read_to_string(root().join("examples/dashboard/delays.sql")).unwrap(),
     );
     let script = format!("--execute={script}");
-    // It may be run again.
+    // The script is idempotent.
     assert!((0..2).all(|_| cluster.client(&["run", &script]).status.success()));
     assert_eq!(cluster.jobs().len(), 1);
     let query = "SELECT airport, SUM(flights) AS n FROM delays GROUP BY airport ORDER BY n DESC";
@@ -33,7 +33,7 @@ fn the_example_has_the_numbers_of_its_page() {
 }
 
 #[test]
-fn rows_outlive_their_process_and_a_source_that_is_broken() {
+fn rows_survive_a_restart_and_a_broken_source() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::create_dir(directory.path().join("orders")).unwrap();
     put(directory.path(), "1.csv", "de,1\nfr,2\n,5\nde,3\n");
@@ -71,6 +71,6 @@ fn rows_outlive_their_process_and_a_source_that_is_broken() {
 }
 
 #[test]
-fn without_a_cluster_it_is_said_how_to_get_one() {
+fn error_without_a_cluster_explains_how_to_start_one() {
     assert!(fail("CREATE MATERIALIZED TABLE t AS SELECT 1 AS n", &[], 2).contains("streamkeeper standalone"));
 }

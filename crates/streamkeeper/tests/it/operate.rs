@@ -11,7 +11,7 @@ const GROUPED: &str = "
     INSERT INTO b SELECT k, COUNT(*) FROM g GROUP BY k";
 
 #[test]
-fn what_a_job_prints_reaches_whoever_runs_it_and_nobody_else() {
+fn printed_output_reaches_only_the_submitting_client() {
     let directory = tempfile::tempdir().expect("a directory");
     let cluster = Standalone::start(directory.path());
     let print = |rows: &str| {
@@ -26,7 +26,7 @@ fn what_a_job_prints_reaches_whoever_runs_it_and_nobody_else() {
 }
 
 #[test]
-fn a_savepoint_shows_its_rows_and_a_log_the_epoch_of_its_tasks() {
+fn savepoint_inspect_shows_rows_and_logs_show_task_epochs() {
     let directory = tempfile::tempdir().expect("a directory");
     let cluster = Standalone::start(directory.path());
     let submitted = cluster.succeed_with(GROUPED, &["--detached", "-p", "2"]);
@@ -74,7 +74,7 @@ fn a_savepoint_shows_its_rows_and_a_log_the_epoch_of_its_tasks() {
 }
 
 #[test]
-fn a_model_is_printed_and_a_server_measured_beside_it() {
+fn model_is_printed_with_server_measurements() {
     let directory = tempfile::tempdir().expect("a directory");
     let cluster = Standalone::start(directory.path());
     for model in ["zab", "election", "znode"] {
@@ -98,7 +98,7 @@ fn a_model_is_printed_and_a_server_measured_beside_it() {
 }
 
 #[test]
-fn shells_get_scripts_that_know_the_commands() {
+fn completion_scripts_include_the_commands() {
     for (shell, mark) in
         [("bash", "complete -F"), ("zsh", "#compdef streamkeeper"), ("fish", "complete -c streamkeeper")]
     {

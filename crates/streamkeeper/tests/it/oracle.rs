@@ -36,7 +36,8 @@ fn check_files(suite: &str, query: &str, input: &Path) {
         succeed(&with_parallelism(&script(suite, query, input, &sink), parallelism), &["--quiet"]);
         let (name, rows) = (format!("{suite} {query} at {parallelism}"), rows(out.path()));
         if answer("xxh3").exists() {
-            // Too large to keep: number of rows and XXH3-128 of the sorted rows.
+            // The expected result is too large to store, so compare its row count and the XXH3-128 of its
+            // sorted rows.
             let digest = xxhash_rust::xxh3::xxh3_128(rows.join("\n").as_bytes());
             assert_eq!(format!("{} {digest:032x}", rows.len()), lines(&answer("xxh3"))[0], "{name}");
         } else {

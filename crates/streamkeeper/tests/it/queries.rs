@@ -10,7 +10,7 @@ use std::process::Output;
 
 use crate::support::{command, data, run};
 
-/// A part of a file: `== name`, then lines up to the next.
+/// One case in a file: a `== name` line, and the lines up to the next case.
 struct Case {
     name: String,
     text: String,
@@ -24,7 +24,7 @@ fn cases(text: &str) -> Vec<Case> {
     format!("\n{text}").split("\n== ").skip(1).filter_map(one).collect()
 }
 
-/// The changes in a text, sorted. A change goes on to the next one, since texts can have several lines.
+/// The changes in a text, sorted. A change extends to the next one, because values can span lines.
 fn changes(text: &str) -> Vec<String> {
     let mut changes: Vec<String> = Vec::new();
     for line in text.lines() {
@@ -65,13 +65,13 @@ fn final_text(changes: &[String]) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// Whether two answers are the same. Of two inputs, or on several tasks, the order in which rows meet is left open, and with it what is
-/// updated on the way.
+/// Whether two results agree. With two inputs or several tasks (`open`), row order and intermediate updates
+/// are nondeterministic, so equal final rows suffice.
 fn agree(ours: &[String], flink: &[String], open: bool) -> bool {
     ours == flink || (open && final_rows(ours) == final_rows(flink))
 }
 
-/// Control characters as they are in the files.
+/// Escapes control characters as the case files do.
 fn visible(text: &[u8]) -> String {
     let mut out = String::new();
     for c in String::from_utf8_lossy(text).chars() {
@@ -90,7 +90,8 @@ fn execute(sql: &str, parallelism: usize) -> Output {
     run(command, sql)
 }
 
-/// The changes that each query gives, all of one process; each has its database, whose name is shown before its rows.
+/// Runs all queries in one process and returns their changes. Each uses its own database, whose name is
+/// printed before its rows.
 fn answers(queries: &[(&str, &str)], parallelism: usize) -> BTreeMap<String, Vec<String>> {
     let mut script = String::new();
     for (name, sql) in queries {
@@ -106,7 +107,7 @@ fn answers(queries: &[(&str, &str)], parallelism: usize) -> BTreeMap<String, Vec
         let begin = rest.find(&shown(name)).unwrap_or(rest.len());
         rest = &rest[begin..];
         let end = queries.get(i + 1).and_then(|(next, _)| rest.find(&shown(next))).unwrap_or(rest.len());
-        // The frame of the table that shows the next name is no part of a row.
+        // Skip the borders of the table that shows the next database name.
         let rows = rest[..end].lines().filter(|line| !line.starts_with("+-") && !line.starts_with('|'));
         answers.insert((*name).to_owned(), changes(&rows.collect::<Vec<_>>().join("\n")));
         rest = &rest[end..];
@@ -117,7 +118,7 @@ fn answers(queries: &[(&str, &str)], parallelism: usize) -> BTreeMap<String, Vec
     answers
 }
 
-/// What a query that fails says: the first line of the error.
+/// The first line of the error, if the query fails.
 fn refusal(sql: &str) -> Option<String> {
     let output = execute(sql, 1);
     let stderr = visible(&output.stderr);
@@ -125,9 +126,10 @@ fn refusal(sql: &str) -> Option<String> {
     (!output.status.success()).then(|| error.unwrap_or("error: without a word").to_owned())
 }
 
-/// Windows over rows that are replaced, deleted or late, and versions that go: an answer depends on no row that comes after its time.
+/// Covers windows over updated, deleted and late rows, and removed versions. A result must not depend on rows
+/// that arrive after its time.
 #[test]
-fn times_that_change_give_the_same_answer_at_any_speed() {
+fn event_time_results_over_updates_do_not_depend_on_input_speed() {
     let text = std::fs::read_to_string(data("queries/changing_times.case")).expect("text");
     let known = cases(&text);
     let known: Vec<(&str, &str, Vec<String>)> = known
@@ -151,7 +153,7 @@ fn times_that_change_give_the_same_answer_at_any_speed() {
     }
 }
 
-/// What makes a query of two inputs; subqueries become joins.
+/// Keywords that give a query two inputs. Subqueries become joins.
 const TWO_INPUTS: [&str; 11] = [
     " JOIN ",
     " UNION ",
@@ -166,7 +168,7 @@ const TWO_INPUTS: [&str; 11] = [
     "ANY (SELECT",
 ];
 
-/// What depends on the order in which rows come, which is that of the file only in one task.
+/// Functions that depend on row order, which matches the file only at parallelism 1.
 const IN_ORDER: [&str; 5] = ["LISTAGG", "ARRAY_AGG", "ARRAYAGG", "FIRST_VALUE", "LAST_VALUE"];
 
 #[test]

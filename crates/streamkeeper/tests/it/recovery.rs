@@ -132,7 +132,7 @@ fn killed_in_every_phase_of_a_checkpoint() {
     }
 }
 
-/// ARRAYs, ROWs and MAPs as keys of each operator that keeps them, through a crash and at another parallelism.
+/// Uses ARRAY, ROW and MAP keys in each keyed operator, across a crash and a rescale.
 #[cfg(debug_assertions)]
 #[test]
 fn nested_keys_survive_a_crash() {
@@ -163,7 +163,7 @@ fn nested_keys_survive_a_crash() {
     succeed(&job(directory.path(), ""), &["--quiet"]);
     let expected = rows(&directory.path().join("out"));
     let count = |key: &str| expected.iter().filter(|row| row.contains(key)).count();
-    // Each of 100 rows is joined with those of the same remainders by 7 and 3.
+    // Each of 100 rows joins the rows that are congruent to it modulo 7 and 3.
     let joined = (0..100).map(|x| (0..600).filter(|y| x % 21 == y % 21).count()).sum::<usize>();
     assert_eq!((count("distinct"), count("map"), count("join")), (7, 21, joined));
 

@@ -13,7 +13,7 @@ use streamkeeper_sql::session::Session;
 
 use crate::standalone::Standalone;
 
-/// The lines of a list of each release.
+/// The lines of the named list, from every release.
 fn listed(name: &str) -> Vec<String> {
     let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
     let directories = std::fs::read_dir(releases).expect("releases").map(|entry| entry.expect("readable"));
@@ -29,7 +29,7 @@ fn listed(name: &str) -> Vec<String> {
 }
 
 #[test]
-fn configuration_keys_are_known_with_their_values() {
+fn released_configuration_keys_and_values_are_accepted() {
     for line in listed("keys.txt") {
         let (key, value) = line.split_once(" = ").unwrap_or((&line, ""));
         let mut config = config::new().and_keys(streamkeeper_cluster::config::KEYS);
@@ -70,7 +70,7 @@ fn options(command: &[&str]) -> BTreeSet<String> {
 }
 
 #[test]
-fn commands_take_their_options() {
+fn released_command_options_still_exist() {
     for line in listed("options.txt") {
         let (command, taken) = line.split_once(':').expect("a command and its options");
         let known = options(&command.split_whitespace().collect::<Vec<_>>());
@@ -81,13 +81,13 @@ fn commands_take_their_options() {
 }
 
 #[test]
-fn paths_of_the_rest_api_are_answered() {
+fn released_rest_routes_still_exist() {
     let directory = tempfile::tempdir().expect("temp dir");
     let cluster = Standalone::start(directory.path());
     let client = Client::new(ClientSettings::new(Duration::from_secs(60), trusting(None)), 64 << 20);
     for line in listed("routes.txt") {
         let (method, path) = line.split_once(' ').expect("a method and a path");
-        // None of them is there; that is another answer than that there is no such path.
+        // These resources do not exist, but that response differs from the one for an unknown route.
         let path =
             path.replace("{jobid}", "00112233445566778899aabbccddeeff").replace("{*scope}", "shared/x");
         let path: String = path

@@ -16,7 +16,7 @@ fn sql(cluster: &Standalone, script: &str) -> (Option<i32>, String, String) {
 }
 
 #[test]
-fn a_select_shows_each_row_of_a_cluster_once_or_says_why_not() {
+fn remote_select_returns_each_row_once_or_reports_an_error() {
     let directory = tempfile::tempdir().expect("a directory");
     let cluster = Standalone::start(directory.path());
     let (code, out, error) =
@@ -43,7 +43,7 @@ fn a_select_shows_each_row_of_a_cluster_once_or_says_why_not() {
 }
 
 #[test]
-fn a_query_without_end_ends_with_its_client() {
+fn unbounded_query_ends_with_its_client() {
     let directory = tempfile::tempdir().expect("a directory");
     let cluster = Standalone::start(directory.path());
     let script = "CREATE TEMPORARY TABLE g (a INT) WITH ('connector' = 'datagen', 'rows-per-second' = '100'); SELECT a FROM g";

@@ -9,7 +9,7 @@ fn table(columns: &str, path: &std::path::Path) -> String {
 }
 
 #[test]
-fn a_group_by_over_a_file_gives_its_result_in_each_form() {
+fn group_by_over_a_file_prints_its_result_in_each_format() {
     let sql = "SELECT k, COUNT(*) AS n, MAX(v) AS v FROM (VALUES ('b', 1), ('a', 2), ('b', CAST(NULL AS INT)), ('c, d', CAST(NULL AS INT)), \
                ('b', 3)) AS t(k, v) GROUP BY k";
     let form = |format: &str, order: &str| succeed(&format!("{sql} {order};"), &["--format", format]);
@@ -30,13 +30,13 @@ fn a_group_by_over_a_file_gives_its_result_in_each_form() {
         "{\"k\":\"c, d\",\"n\":1,\"v\":null}\n{\"k\":\"a\",\"n\":1,\"v\":2}\n"
     );
     assert_eq!(form("changelog", "ORDER BY k LIMIT 1"), "+I[a, 1, 2]\n");
-    // A pipe has the form of the print connector.
+    // Piped output uses the print connector's format.
     let printed = succeed(&format!("{sql};"), &["--quiet"]);
     assert!(printed.starts_with("+I[b, 1, 1]\n+I[a, 1, 2]\n-U[b, 1, 1]\n+U[b, 2, 1]\n"), "{printed}");
 }
 
 #[test]
-fn a_result_can_be_written_to_files_in_its_order() {
+fn result_written_to_files_keeps_its_order() {
     let directory = tempfile::tempdir().expect("temp dir");
     let (input, output) = (directory.path().join("in.csv"), directory.path().join("out"));
     let lines: String = (0..20_000).map(|i| format!("{}\n", i * 7 % 13)).collect();
@@ -51,7 +51,7 @@ fn a_result_can_be_written_to_files_in_its_order() {
 }
 
 #[test]
-fn a_limit_ends_a_query_whose_input_does_not_end() {
+fn limit_ends_a_query_over_unbounded_input() {
     let table = "CREATE TABLE g (a INT) WITH ('connector' = 'datagen', 'rows-per-second' = '1000')";
     assert_eq!(succeed(&format!("{table}; SELECT 1 FROM g LIMIT 3;"), &["--quiet"]), "+I[1]\n+I[1]\n+I[1]\n");
     assert_eq!(
@@ -63,7 +63,7 @@ fn a_limit_ends_a_query_whose_input_does_not_end() {
 }
 
 #[test]
-fn windows_and_an_order_can_follow_a_join_of_tables_that_end() {
+fn windows_and_order_by_can_follow_a_bounded_join() {
     let directory = tempfile::tempdir().expect("temp dir");
     let (orders, customers) = (directory.path().join("orders"), directory.path().join("customers"));
     write(&orders, "1,a,2024-01-01 10:50:00\n2,b,2024-01-01 10:10:00\n3,a,2024-01-01 11:20:00\n4,x,2024-01-01 10:30:00\n")

@@ -21,7 +21,7 @@ fn statements_are_typed_completed_and_remembered() {
     terminal.until("a first line", |text| text.contains("HELP;") && text.ends_with("SQL>"));
     terminal.enter(TABLES);
 
-    // Over several lines; a `;` in quotes ends nothing.
+    // A statement can span lines, and a quoted `;` does not end it.
     terminal.press("SELECT ';' AS semicolon,\r");
     terminal.until("a prompt for more", |text| text.ends_with("\n  ->"));
     let shown = {
@@ -30,19 +30,19 @@ fn statements_are_typed_completed_and_remembered() {
     };
     assert!(shown.contains("semicolon") && shown.contains("42"), "{shown}");
 
-    // Keywords in the user's case, columns before their table is named, and tables.
+    // Complete a keyword in the typed case, a column before its table is named, and a table.
     terminal.press("sel\t MAX(d.dep\t) AS worst FROM depar\t d;\r");
     let shown = terminal.until("the result", |text| text.contains("worst") && text.ends_with("\nSQL>"));
     assert!(shown.contains("select MAX(d.dep_delay) AS worst FROM departures d;"), "{shown}");
 
-    // What is wrong has its place, and does no harm.
+    // An error shows its source location, and the shell continues.
     let shown = terminal.enter("SELECT carier FROM departures;");
     assert!(
         shown.contains("1:8:") && shown.contains("SELECT carier FROM departures;\n   |        ^^^^^^\n"),
         "{shown}"
     );
 
-    // Ctrl-C drops what was begun.
+    // Ctrl-C discards the partial statement.
     terminal.press("SELECT 'never\r");
     terminal.until("a prompt for more", |text| text.ends_with("\n  ->"));
     terminal.press("\x03");
@@ -50,7 +50,7 @@ fn statements_are_typed_completed_and_remembered() {
     terminal.press("\x04");
     assert!(terminal.ended());
 
-    // The next shell knows the statements of this one.
+    // The history persists across shells.
     let mut terminal = Terminal::open(home.path(), &["sql"]);
     terminal.until("a prompt", |text| text.ends_with("SQL>"));
     terminal.press("\x1b[A");
@@ -63,7 +63,7 @@ const ENDLESS: &str = "CREATE TABLE clicks (page INT) WITH ('connector' = 'datag
     'fields.page.min' = '1', 'fields.page.max' = '3');";
 
 #[test]
-fn a_table_changes_in_place_until_its_query_is_ended() {
+fn live_table_updates_in_place_until_the_query_is_cancelled() {
     let home = home();
     let mut terminal = Terminal::open(home.path(), &["sql"]);
     terminal.enter(ENDLESS);
@@ -77,7 +77,7 @@ fn a_table_changes_in_place_until_its_query_is_ended() {
     assert!(shown.contains("3 rows in set") && shown.contains("The query was stopped"), "{shown}");
     assert!(!shown.contains("Ctrl-C ends") && shown.matches(" visits |").count() == 1, "{shown}");
 
-    // As changes, if that is wanted.
+    // Changelog mode shows each change instead.
     terminal.enter("SET 'sql-client.execution.result-mode' = 'changelog';");
     terminal.press("SELECT page, COUNT(*) AS visits FROM clicks GROUP BY page;\r");
     terminal.until("changes", |text| text.contains("| +U |") && text.contains("| -U |"));
@@ -89,7 +89,7 @@ fn a_table_changes_in_place_until_its_query_is_ended() {
 }
 
 #[test]
-fn results_go_to_files_and_statements_come_from_them() {
+fn shell_writes_results_to_files_and_sources_scripts() {
     let home = home();
     std::fs::write(home.path().join("tables.sql"), format!("{TABLES}\nSHOW TABLES;\nSELECT x;"))
         .expect("written");
@@ -104,7 +104,7 @@ fn results_go_to_files_and_statements_come_from_them() {
     let shown = terminal.enter("SELECT carrier, dep_delay FROM departures WHERE carrier = 'DL' \\G");
     assert!(shown.contains("  carrier: DL\ndep_delay: 7\n"), "{shown}");
 
-    // What data hold does not reach the terminal as a command.
+    // Escape sequences in data must not reach the terminal.
     std::fs::write(home.path().join("departures.csv"), "\x1b]0;title\x07\x1b[2J,5\n").expect("written");
     let shown = terminal.enter("SELECT carrier FROM departures;");
     assert!(shown.contains("]0;title") && shown.contains("[2J") && shown.contains("1b"), "{shown}");
@@ -122,12 +122,12 @@ fn a_pipe_is_read_as_a_script() {
 }
 
 #[test]
-fn jobs_run_beside_the_shell_if_they_are_not_waited_for() {
+fn asynchronous_jobs_run_in_the_background() {
     let home = home();
     let mut terminal = Terminal::open(home.path(), &["sql"]);
     terminal.enter(ENDLESS);
     terminal.enter("CREATE TABLE nowhere (page INT) WITH ('connector' = 'blackhole');");
-    // One that is waited for is ended by Ctrl-C.
+    // Ctrl-C cancels a foreground job.
     terminal.press("INSERT INTO nowhere SELECT page FROM clicks;\r");
     terminal.until("the job", |text| text.contains("RUNNING"));
     terminal.press("\x03");
@@ -142,7 +142,7 @@ fn jobs_run_beside_the_shell_if_they_are_not_waited_for() {
     let shown = terminal.enter("QUIT;");
     assert!(shown.contains("a job is running in this shell"), "{shown}");
     terminal.enter(&format!("STOP JOB '{}';", &id[..8]));
-    // What has become of jobs is told before the next prompt.
+    // Job outcomes are reported before the next prompt.
     let told = (0..600).any(|_| {
         std::thread::sleep(std::time::Duration::from_millis(100));
         terminal.enter("SHOW VIEWS;");
@@ -165,7 +165,7 @@ fn a_lost_cluster_leaves_the_shell_alive() {
     assert!(shown.contains("insert-into") && shown.contains("FINISHED"), "{shown}");
     let shown = terminal.enter("SELECT carrier FROM late;");
     assert!(shown.contains("| DL") && shown.contains("2 rows in set"), "{shown}");
-    // Others have the tables as well.
+    // Other clients see the tables too.
     assert!(cluster.run("SHOW TABLES").0.contains("departures"));
 
     drop(cluster);

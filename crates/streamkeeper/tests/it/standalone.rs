@@ -7,16 +7,16 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-/// How long is waited for what must come.
+/// The timeout for an expected condition.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A running `streamkeeper standalone`, killed when this is dropped.
 pub(crate) struct Standalone {
     process: Child,
     directory: PathBuf,
-    /// Where its REST API is.
+    /// The REST API's address.
     pub(crate) rest: String,
-    /// Where its ZooKeeper is.
+    /// The embedded ZooKeeper's address.
     pub(crate) zookeeper: String,
 }
 
@@ -27,7 +27,7 @@ fn streamkeeper(directory: &Path) -> Command {
 }
 
 impl Standalone {
-    /// Starts it in a directory, in which its data is as well; on free ports.
+    /// Starts a cluster on free ports, with `directory` as its working and data directory.
     pub(crate) fn start(directory: &Path) -> Self {
         Self::start_with(directory, &[])
     }
@@ -45,7 +45,7 @@ impl Standalone {
         let mut line = String::new();
         let mut stdout = BufReader::new(process.stdout.take().expect("piped"));
         stdout.read_line(&mut line).expect("it says where it is");
-        // What jobs print is in its log as well.
+        // Discard the jobs' output, which is also in the log.
         std::thread::spawn(move || std::io::copy(&mut stdout, &mut std::io::sink()));
         let behind = |mark: &str| {
             let rest = line.split(mark).nth(1).unwrap_or_else(|| panic!("{mark} is in {line:?}"));
@@ -53,17 +53,17 @@ impl Standalone {
         };
         let (rest, zookeeper) = (behind("http://"), behind("ZooKeeper on "));
         let cluster = Self { process, directory: directory.to_path_buf(), rest, zookeeper };
-        // There is a leader.
+        // Wait for a leader.
         cluster.until(|| cluster.client(&["list"]).status.success());
         cluster
     }
 
-    /// A command of the cluster's clients.
+    /// Runs a client command against this cluster.
     pub(crate) fn client(&self, arguments: &[&str]) -> Output {
         self.command(&[arguments, &["-m", &self.rest]].concat())
     }
 
-    /// Any command, in the same directory.
+    /// Runs any command in the cluster's directory.
     pub(crate) fn command(&self, arguments: &[&str]) -> Output {
         streamkeeper(&self.directory).args(arguments).output().expect("the binary starts")
     }
@@ -77,7 +77,7 @@ impl Standalone {
         )
     }
 
-    /// Runs a script, which must succeed; gives standard output.
+    /// Runs a script that must succeed, and returns standard output.
     pub(crate) fn succeed(&self, script: &str) -> String {
         self.succeed_with(script, &[])
     }
@@ -89,7 +89,7 @@ impl Standalone {
         String::from_utf8(output.stdout).expect("text")
     }
 
-    /// Runs a script that is wrong; gives standard error.
+    /// Runs an invalid script, and returns standard error.
     pub(crate) fn fail(&self, script: &str) -> String {
         let output = self.client(&["run", "-e", script]);
         assert_eq!(output.status.code(), Some(2), "{output:?}");
@@ -103,7 +103,7 @@ impl Standalone {
         shown["jobs"].as_array().expect("jobs").clone()
     }
 
-    /// Waits until something is so.
+    /// Waits until a condition holds.
     pub(crate) fn until(&self, mut is_so: impl FnMut() -> bool) {
         let end = Instant::now() + PATIENCE;
         while !is_so() {
@@ -115,7 +115,7 @@ impl Standalone {
 
 impl Drop for Standalone {
     fn drop(&mut self) {
-        // It may have ended of itself.
+        // The process may have exited already.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }

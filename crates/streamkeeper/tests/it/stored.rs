@@ -35,7 +35,7 @@ fn read(path: &Path) -> String {
     std::fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// None of the paths that the cluster had is there any more.
+/// Unpacks the archive to a new location, so that none of the cluster's original paths exist.
 fn unpack(archive: &Path) -> TempDir {
     let directory = tempfile::Builder::new().prefix("moved to [50%] #1 ü").tempdir().expect("temp dir");
     let unpacked = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(directory.path()).status();
@@ -44,7 +44,7 @@ fn unpack(archive: &Path) -> TempDir {
 }
 
 #[test]
-fn a_job_whose_checkpoint_is_gone_says_so() {
+fn job_reports_its_missing_checkpoint() {
     let directory = unpack(&releases()[0]);
     let checkpoints = directory.path().join("data/checkpoints");
     std::fs::rename(&checkpoints, directory.path().join("elsewhere")).expect("they are there");
@@ -55,7 +55,7 @@ fn a_job_whose_checkpoint_is_gone_says_so() {
 }
 
 #[test]
-fn a_cluster_of_a_released_version_goes_on_elsewhere() {
+fn released_cluster_data_resumes_in_another_directory() {
     for archive in releases() {
         let directory = unpack(&archive);
         let at = directory.path();

@@ -6,7 +6,7 @@ use std::process::{Command, Output, Stdio};
 
 use flate2::read::GzDecoder;
 
-/// The data beside these tests.
+/// The path of a test data file.
 pub(crate) fn data(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data").join(path)
 }
@@ -33,7 +33,7 @@ pub(crate) fn run(mut command: Command, sql: &str) -> Output {
     child.wait_with_output().expect("it ends")
 }
 
-/// Runs `sql`, which must succeed; gives standard output.
+/// Runs `sql`, which must succeed, and returns standard output.
 pub(crate) fn succeed(sql: &str, arguments: &[&str]) -> String {
     let output = run(command(arguments), sql);
     let stderr = String::from_utf8_lossy(&output.stderr);
@@ -41,7 +41,7 @@ pub(crate) fn succeed(sql: &str, arguments: &[&str]) -> String {
     String::from_utf8(output.stdout).expect("text")
 }
 
-/// Runs `sql`, which must fail with this exit code, without a panic; gives standard error.
+/// Runs `sql`, which must fail with this exit code and without a panic. Returns standard error.
 pub(crate) fn fail(sql: &str, arguments: &[&str], code: i32) -> String {
     let output = run(command(arguments), sql);
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();

@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 
 use nix::pty::{OpenptyResult, Winsize, openpty};
 
-/// How long is waited for what must appear.
+/// The timeout for expected output.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What the program is told by, through [`leads_a_session`].
+/// The environment variable that passes the program's arguments to [`leads_a_session`].
 const ARGUMENTS: &str = "STREAMKEEPER_TEST_TERMINAL";
 
 /// A terminal of 160 columns and 40 lines, in which the program runs until this is dropped.
@@ -56,12 +56,12 @@ impl Terminal {
         self.keyboard.write_all(keys.as_bytes()).expect("the terminal takes them");
     }
 
-    /// All that can be seen, with what has left the screen above.
+    /// The screen's text, including the scrollback.
     pub(crate) fn text(&self) -> String {
         self.screen.lock().expect("no reader panics").text()
     }
 
-    /// Waits until the text is as wanted; gives it.
+    /// Waits until the screen's text satisfies `is_there`, and returns it.
     pub(crate) fn until(&self, what: &str, is_there: impl Fn(&str) -> bool) -> String {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -74,7 +74,7 @@ impl Terminal {
         }
     }
 
-    /// Types a statement or command at the prompt; gives what is shown until the next prompt.
+    /// Types a line at the prompt, and returns the output up to the next prompt.
     pub(crate) fn enter(&mut self, line: &str) -> String {
         let before = self.until("a prompt", |text| text.ends_with("SQL>")).len();
         self.press(line);
@@ -83,7 +83,7 @@ impl Terminal {
         text[before..].to_owned()
     }
 
-    /// Waits until the program has ended; whether it succeeded.
+    /// Waits for the program to exit, and returns whether it succeeded.
     pub(crate) fn ended(&mut self) -> bool {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -98,14 +98,14 @@ impl Terminal {
 
 impl Drop for Terminal {
     fn drop(&mut self) {
-        // It may have ended.
+        // The process may have exited already.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
 }
 
-/// Not a test: the step between a test and the program. A process that leads a session is the only one that can take a terminal as its own,
-/// and without that Ctrl-C interrupts nobody.
+/// Not a test, but the launcher for the program. Only a session leader can acquire a controlling terminal,
+/// without which Ctrl-C sends no signal.
 #[test]
 #[ignore = "the terminal tests start it"]
 fn leads_a_session() {
@@ -125,7 +125,7 @@ fn read(mut output: File, screen: &Mutex<Screen>) {
     let mut rest = Vec::new();
     while let Ok(count @ 1..) = output.read(&mut bytes) {
         rest.extend_from_slice(&bytes[..count]);
-        // A character may come in two pieces.
+        // A UTF-8 character may be split across reads.
         let whole = match std::str::from_utf8(&rest) {
             Ok(text) => text.len(),
             Err(error) => error.valid_up_to(),
@@ -137,13 +137,13 @@ fn read(mut output: File, screen: &Mutex<Screen>) {
     }
 }
 
-/// As much of a terminal as the program needs. Lines that leave it above are kept.
+/// A minimal terminal emulator with scrollback.
 #[derive(Default)]
 struct Screen {
     lines: Vec<Vec<char>>,
     row: usize,
     column: usize,
-    /// The escape sequence that has begun.
+    /// The escape sequence being parsed.
     escape: Option<String>,
 }
 
@@ -207,7 +207,7 @@ impl Screen {
             }
             Some('J') => self.lines.clear(),
             Some('H') => (self.row, self.column) = (0, 0),
-            // Colours and modes.
+            // Ignore colors and modes.
             _ => {}
         }
     }

@@ -20,7 +20,7 @@ struct Rules {
     threshold: u64,
 }
 
-/// Tells each revision that comes into force, and its threshold.
+/// Reports each revision that takes effect, with its threshold.
 #[derive(Clone)]
 struct Tell {
     last: Option<u64>,
@@ -62,7 +62,7 @@ fn write(store: &ConfigStore, threshold: u64) -> u64 {
 }
 
 #[test]
-fn a_program_follows_its_documents_from_before_they_exist() {
+fn program_receives_documents_created_after_its_start() {
     let keeper = Keeper::start(ServerOptions::default()).expect("a keeper in memory");
     let quorum = keeper.client_address().expect("it listens").to_string();
     let zookeeper = block_on(ZooKeeper::connect(Options::new(&quorum))).expect("the keeper runs");

@@ -38,7 +38,7 @@ fn submit(cluster: &Standalone, script: &str) -> String {
     id
 }
 
-/// Numbers whose row has a second column that `is_meant`.
+/// The numbers of the rows whose second column satisfies `is_meant`.
 fn numbers(out: &Path, is_meant: impl Fn(i64) -> bool) -> Vec<i64> {
     let pairs = rows(out).into_iter().map(|row| {
         let (n, c) = row.split_once(',').expect("two columns");
@@ -50,7 +50,7 @@ fn numbers(out: &Path, is_meant: impl Fn(i64) -> bool) -> Vec<i64> {
 }
 
 #[test]
-fn a_job_that_has_failed_goes_on_from_its_last_checkpoint_as_another() {
+fn rerun_resumes_a_failed_job_from_its_last_checkpoint() {
     let directory = tempfile::tempdir().expect("a directory");
     let cluster = Standalone::start(directory.path());
     let (input, out) = (directory.path().join("in"), directory.path().join("out"));
@@ -65,7 +65,7 @@ fn a_job_that_has_failed_goes_on_from_its_last_checkpoint_as_another() {
     cluster.until(|| rows(&out).len() == 3);
     let (code, _, error) = told(&cluster, &["rerun", &id]);
     assert!(code == Some(2) && error.contains("has not ended"), "{error}");
-    // A file is known by its beginning.
+    // A file is identified by its leading bytes.
     let many = "4\n".repeat(1_000);
     std::fs::write(input.join("b.txt"), format!("{many}five\n")).expect("written");
     cluster.until(|| cluster.jobs()[0]["state"] == "FAILED");
@@ -126,7 +126,7 @@ fn a_job_is_upgraded_and_rolled_back_and_each_row_is_written_once() {
 }
 
 #[test]
-fn info_names_the_checkpoints_of_a_failed_job_and_a_savepoint_has_a_place() {
+fn info_lists_checkpoints_of_a_failed_job_and_savepoint_has_a_location() {
     let directory = tempfile::tempdir().expect("a directory");
     let cluster = Standalone::start(directory.path());
     let id = submit(&cluster, &job("0", "out"));
@@ -148,14 +148,14 @@ fn info_names_the_checkpoints_of_a_failed_job_and_a_savepoint_has_a_place() {
     assert!(Path::new(path).join("_metadata").is_file(), "{path}");
     let (_, text, _) = told(&cluster, &["info", &id]);
     assert!(text.lines().any(|line| line.trim() == path), "{text}");
-    // Nothing that was hidden is left.
+    // No hidden in-progress files remain.
     let hidden = std::fs::read_dir(directory.path().join("failing")).expect("a table");
     let names = hidden.map(|entry| entry.expect("readable").file_name().to_string_lossy().into_owned());
     assert_eq!(names.filter(|name| name.starts_with(".part-")).collect::<Vec<_>>(), [""; 0]);
 }
 
 #[test]
-fn who_asks_wrongly_is_told_so_and_the_job_goes_on() {
+fn invalid_requests_are_rejected_and_the_job_keeps_running() {
     let directory = tempfile::tempdir().expect("a directory");
     let cluster = Standalone::start(directory.path());
     let id = submit(&cluster, &job("0", "out"));

@@ -22,7 +22,7 @@ impl World {
         block_on(self.zookeeper.get(path)).expect("a znode").1.mtime
     }
 
-    /// Writes until the clock is past `ms`; the answer is the znode's time.
+    /// Rewrites a znode until its mtime is past `ms`, and returns the mtime.
     fn put_after(&self, path: &str, data: &str, ms: i64) -> i64 {
         loop {
             self.put(path, data);
@@ -47,7 +47,7 @@ fn orders(directory: &Path, rows: &[(&str, &str, i64)]) -> String {
 }
 
 #[test]
-fn rows_of_a_file_are_looked_up_in_a_table_that_is_read_first() {
+fn lookup_table_is_loaded_before_file_rows_are_joined() {
     for parallelism in [1, 3] {
         let world = World::new();
         let directory = tempfile::tempdir().expect("a directory");
@@ -65,7 +65,7 @@ fn rows_of_a_file_are_looked_up_in_a_table_that_is_read_first() {
                ON r.tier = 'a' AND r.rate > CAST(o.id AS BIGINT) * 50 AND o.id = '2';
                END;";
         let job = world.start(&script, parallelism);
-        // All of it is bounded: a lookup does not keep a job.
+        // The job is bounded: a lookup table does not keep it running.
         job.wait().expect("the job runs");
         let read = |path: &str| {
             let read =
@@ -81,7 +81,7 @@ fn rows_of_a_file_are_looked_up_in_a_table_that_is_read_first() {
 }
 
 #[test]
-fn a_tree_is_looked_up_in_by_the_path_of_its_znodes() {
+fn lookup_in_a_tree_uses_the_znode_path() {
     let world = World::new();
     let directory = tempfile::tempdir().expect("a directory");
     world.put("/tree/eu/EUR", "120");
@@ -101,7 +101,7 @@ fn a_tree_is_looked_up_in_by_the_path_of_its_znodes() {
 }
 
 #[test]
-fn rows_wait_for_a_server_that_is_not_there_yet() {
+fn lookups_wait_until_the_server_is_available() {
     let world = World::new();
     let directory = tempfile::tempdir().expect("a directory");
     let address = free_address();
@@ -119,7 +119,7 @@ fn rows_wait_for_a_server_that_is_not_there_yet() {
 }
 
 #[test]
-fn later_rows_meet_later_values() {
+fn later_rows_join_updated_values() {
     let world = World::new();
     world.put("/app/node", "first");
     let script = format!(
@@ -142,7 +142,7 @@ fn later_rows_meet_later_values() {
 }
 
 #[test]
-fn rows_meet_the_version_that_was_the_newest_at_their_time() {
+fn temporal_join_uses_the_version_valid_at_the_row_time() {
     for parallelism in [1, 3] {
         let world = World::new();
         let directory = tempfile::tempdir().expect("a directory");
@@ -164,7 +164,7 @@ fn rows_meet_the_version_that_was_the_newest_at_their_time() {
         world.wait("/joined/at", Some(r#"{"rate":1}"#));
         world.wait("/joined/other", Some(r#"{"rate":null}"#));
         assert!(block_on(world.zookeeper.exists("/joined/after")).expect("an answer").is_none());
-        // Another key lets time go on; then a new version of this one, which comes too late for the row.
+        // Another key advances event time. This key's new version is then too late for the row.
         world.put_after("/rates/USD", r#"{"rate": 5}"#, first + 1);
         world.put_after("/rates/EUR", r#"{"rate": 2}"#, first + 1);
         world.wait("/joined/after", Some(r#"{"rate":1}"#));
@@ -173,11 +173,12 @@ fn rows_meet_the_version_that_was_the_newest_at_their_time() {
 }
 
 #[test]
-fn the_last_rows_of_a_file_are_versions() {
+fn deduplicated_file_is_a_versioned_table() {
     let directory = tempfile::tempdir().expect("a directory");
     let world = World::new();
     let history = directory.path().join("history.csv");
-    // The row of 5 comes behind that of 10 and is none of the last rows; that of 20 takes the place of another.
+    // The row at time 5 arrives after the one at 10, so it is not a version. The second row at 20 replaces
+    // the first.
     std::fs::write(&history, "EUR,10,1\nEUR,5,9\nEUR,20,2\nEUR,20,3\n").expect("written");
     let script = orders(directory.path(), &[("a", "EUR", 7), ("b", "EUR", 19), ("c", "EUR", 20), ("d", "YEN", 20)])
         + &format!(

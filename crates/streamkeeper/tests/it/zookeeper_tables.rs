@@ -27,7 +27,7 @@ impl World {
         Self { _keeper: keeper, zookeeper, quorum }
     }
 
-    /// Creates or replaces.
+    /// Creates or replaces a znode.
     pub(crate) fn put(&self, path: &str, data: &str) {
         block_on(async {
             if self.zookeeper.exists(path).await.expect("an answer").is_some() {
@@ -43,7 +43,7 @@ impl World {
         block_on(self.zookeeper.delete(path, None)).expect("it is deleted");
     }
 
-    /// Waits until there is this at `path`, or nothing.
+    /// Waits until the znode holds `expected`, or with `None` until it is absent.
     pub(crate) fn wait(&self, path: &str, expected: Option<&str>) {
         let mut watch = self.zookeeper.watch(path, WatchMode::Node).expect("a watch");
         block_on(async {
@@ -111,7 +111,7 @@ pub(crate) fn cancel(job: JobHandle) {
 const PARTS: &str = "name STRING, region STRING, n BIGINT, PRIMARY KEY (name) NOT ENFORCED";
 
 #[test]
-fn an_aggregation_takes_back_what_is_gone() {
+fn aggregation_retracts_deleted_rows() {
     for parallelism in [1, 3] {
         let world = World::new();
         world.put("/parts/a", r#"{"region": "x", "n": 1}"#);
@@ -134,7 +134,7 @@ fn an_aggregation_takes_back_what_is_gone() {
 }
 
 #[test]
-fn a_result_leaves_nothing_behind_under_a_key_that_it_had() {
+fn key_change_deletes_the_result_under_the_old_key() {
     for parallelism in [1, 3] {
         let world = World::new();
         world.put("/parts/a", r#"{"region": "x", "n": 1}"#);
@@ -152,7 +152,7 @@ fn a_result_leaves_nothing_behind_under_a_key_that_it_had() {
 }
 
 #[test]
-fn a_join_follows_both_sides() {
+fn join_reflects_updates_on_both_sides() {
     for parallelism in [1, 2] {
         let world = World::new();
         world.put("/parts/a", r#"{"region": "x", "n": 1}"#);
@@ -207,7 +207,7 @@ fn error(text: &str) -> String {
 }
 
 #[test]
-fn metadata_that_is_not_there_is_refused_by_name() {
+fn unknown_metadata_column_is_rejected_by_name() {
     let options =
         "WITH ('connector' = 'zookeeper', 'zookeeper.quorum' = 'a', 'path' = '/a', 'format' = 'raw')";
     let table = |column: &str| format!("CREATE TABLE t (v STRING, {column}) {options};");

@@ -15,7 +15,7 @@ use crate::output::progress::WaitIndicator;
 /// How often the job is polled. Polling also serves as the client's heartbeat.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Runs the job of this spec, and says what its operators have taken.
+/// Runs the job and reports its per-operator metrics.
 pub(super) fn analyze(
     client: &Client,
     spec: &JobSpec,
@@ -25,7 +25,7 @@ pub(super) fn analyze(
     let waiting = WaitIndicator::for_what("Running", false);
     let mut began = None;
     let job = loop {
-        // The cluster ends a query that nobody asks for; this one has no rows.
+        // Heartbeat: the cluster cancels a query whose results are not polled, even if it has no rows.
         let _ = client.get(&format!("/v1/streamkeeper/jobs/{id}/results?from=0&max-bytes=0"));
         let job = client.get(&format!("/v1/streamkeeper/jobs/{id}"))?;
         match text(&job, "state") {

@@ -36,7 +36,7 @@ struct ObjectEntry {
     version: i32,
 }
 
-/// Puts the cluster's tables and views into a session, in the place of those that it had.
+/// Replaces the session's tables and views with the cluster's.
 pub(super) fn load(client: &Client, session: &mut Session) -> Result<LoadedCatalog, Failure> {
     let answer: CatalogResponse = serde_json::from_value(client.get(PATH)?)
         .map_err(|e| Failure::job(format!("cannot parse the JobManager's catalog: {e}")))?;
@@ -51,7 +51,7 @@ pub(super) fn load(client: &Client, session: &mut Session) -> Result<LoadedCatal
     Ok(define(databases, objects, session))
 }
 
-/// Writes what the session has changed since, in one transaction.
+/// Stores the session's catalog changes in one transaction.
 pub(super) fn store(loaded: &LoadedCatalog, client: &Client, session: &Session) -> Result<(), Failure> {
     let changes = loaded.prepared_changes_in(session, |spec| {
         set_script_directory(spec, session.script_directory());

@@ -38,13 +38,13 @@ const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// The outcome of one attempt to send a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum AttemptOutcome {
-    /// An answer, or an error that would come again.
+    /// A response, or a permanent error.
     Answer,
-    /// A JobManager that cannot answer now: nobody leads, or ZooKeeper is away.
+    /// The JobManager is temporarily unavailable: there is no leader, or ZooKeeper is unreachable.
     Unavailable,
-    /// Nobody: the request has not been received.
+    /// The connection failed, so the request was not received.
     Nobody,
-    /// Silence, or an end in the middle: it may have been received.
+    /// A timeout or a broken connection. The request may have been received.
     Silence,
 }
 
@@ -58,7 +58,7 @@ pub(super) enum Idempotence {
 impl AttemptOutcome {
     fn of(answer: &Result<BufferedResponse, RequestError>) -> Self {
         match answer {
-            // What a JobManager has failed at is told.
+            // Report an internal server error instead of retrying.
             Ok(answer) if answer.status == StatusCode::INTERNAL_SERVER_ERROR => Self::Answer,
             Ok(answer) if matches!(answer.meaning(), ResponseClass::Again(_)) => Self::Unavailable,
             Ok(_) => Self::Answer,
@@ -68,12 +68,12 @@ impl AttemptOutcome {
         }
     }
 
-    /// Whether the request is sent again. `expected`: a JobManager is known to have been there.
+    /// Whether to retry the request. `expected` means that a JobManager is known to have run at the address.
     fn is_repeated(self, twice: Idempotence, expected: bool) -> bool {
         match self {
             Self::Answer => false,
             Self::Unavailable => twice == Idempotence::Harmless,
-            // An address that was never right is not waited for.
+            // Do not retry an address that has never worked.
             Self::Nobody => expected,
             Self::Silence => expected && twice == Idempotence::Harmless,
         }
@@ -86,19 +86,20 @@ pub(crate) struct Client {
     rest: RestClient,
     way: LeaderDiscovery,
     address: RefCell<String>,
-    /// Whether a JobManager is known to have been there: then it, or another one, is waited for.
+    /// Whether a JobManager is known to have run at the address. If so, the client waits for it or its
+    /// successor.
     expected: Cell<bool>,
-    /// Set by a user who does not wait any longer.
+    /// Set when the user interrupts the wait.
     given_up: Arc<AtomicBool>,
 }
 
 impl Client {
-    /// As this one, and nothing is sent again while the flag is set.
+    /// Disables retries while `given_up` is set.
     pub(super) fn until(self, given_up: Arc<AtomicBool>) -> Self {
         Self { given_up, ..self }
     }
 
-    /// The cluster that `target` and the configuration name.
+    /// Creates a client for the cluster that `target` and the configuration specify.
     pub(super) fn new(target: &ClusterTarget, config: &Config) -> Result<Self, Failure> {
         let way = LeaderDiscovery::new(target, config);
         let found = way.find()?;
@@ -107,7 +108,7 @@ impl Client {
         Ok(client)
     }
 
-    /// The JobManager at this address.
+    /// Creates a client for the JobManager at this address.
     pub(super) fn at(address: String, config: &Config) -> Result<Self, Failure> {
         Self::by(LeaderDiscovery::Fixed(address.clone()), address, config)
     }
@@ -122,13 +123,13 @@ impl Client {
         self.judge(&self.send(Idempotence::Harmless, Method::GET, path, None)?)
     }
 
-    /// As [`Self::get`]; `None`: there is no such thing.
+    /// Like [`Self::get`], but returns `None` if the resource does not exist.
     pub(super) fn find(&self, path: &str) -> Result<Option<Value>, Failure> {
         let answer = self.send(Idempotence::Harmless, Method::GET, path, None)?;
         if answer.status == StatusCode::NOT_FOUND { Ok(None) } else { self.judge(&answer).map(Some) }
     }
 
-    /// An answer that is no JSON.
+    /// Sends a GET and returns the raw response body.
     pub(super) fn bytes(&self, path: &str) -> Result<Vec<u8>, Failure> {
         let answer = self.send(Idempotence::Harmless, Method::GET, path, None)?;
         if answer.status.is_success() {
@@ -138,7 +139,7 @@ impl Client {
         }
     }
 
-    /// A PATCH that does no harm twice.
+    /// Sends an idempotent PATCH.
     pub(super) fn patch(&self, path: &str) -> Result<Value, Failure> {
         self.judge(&self.send(Idempotence::Harmless, Method::PATCH, path, None)?)
     }
@@ -148,7 +149,7 @@ impl Client {
         self.judge(&self.send(Idempotence::Wrong, Method::POST, path, Some(body))?)
     }
 
-    /// A POST that does no harm twice: its body has the id of what it asks for.
+    /// Sends a POST that is idempotent because its body carries an id.
     pub(super) fn post(&self, path: &str, body: &Value) -> Result<Value, Failure> {
         self.judge(&self.send(Idempotence::Harmless, Method::POST, path, Some(body))?)
     }
@@ -157,7 +158,7 @@ impl Client {
         self.judge(&self.send(Idempotence::Harmless, Method::PUT, path, Some(body))?)
     }
 
-    /// Sends a request until it is answered, or there is no sense in that any more.
+    /// Sends a request, retrying until it gets a response, fails permanently or times out.
     pub(super) fn send(
         &self,
         twice: Idempotence,
@@ -185,7 +186,7 @@ impl Client {
                 crate::output::screen::tell(&format!("Waiting for a leading JobManager: {why}"));
             }
             std::thread::sleep(RETRY_DELAY);
-            // Until there is another leader, the old one is as good as any.
+            // Keep the old address until a new leader is found.
             if let Ok(found) = self.way.find() {
                 self.address.replace(found.address);
             }
@@ -234,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_may_have_been_received_is_sent_again_only_if_that_is_harmless() {
+    fn possibly_received_request_is_retried_only_if_idempotent() {
         let repeated = |met: AttemptOutcome| {
             [(Idempotence::Harmless, true), (Idempotence::Wrong, true), (Idempotence::Harmless, false)]
                 .map(|(twice, expected)| met.is_repeated(twice, expected))

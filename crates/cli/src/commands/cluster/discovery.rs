@@ -38,14 +38,14 @@ pub(super) const DEFAULT_REST_ADDRESS: &str = "localhost:8081";
 /// How the leader's address is resolved, initially and after a failover.
 #[derive(Clone)]
 pub(super) enum LeaderDiscovery {
-    /// A JobManager that has been named. One that does not lead forwards what it is asked.
+    /// An explicit JobManager address. A standby forwards requests to the leader.
     Fixed(String),
     /// The leader that ZooKeeper names.
     ZooKeeper(Box<ClusterConfig>),
 }
 
 impl LeaderDiscovery {
-    /// What the options and the configuration say.
+    /// Chooses the discovery method from the options and the configuration.
     pub(super) fn new(target: &ClusterTarget, config: &Config) -> Self {
         match &target.jobmanager {
             Some(address) => Self::Fixed(address.clone()),
@@ -61,7 +61,7 @@ impl LeaderDiscovery {
         }
     }
 
-    /// Where the leader is now, as far as anybody knows.
+    /// Resolves the leader's last known address.
     pub(super) fn find(&self) -> Result<RestAddress, Failure> {
         let unsure = |address| Ok(RestAddress { address, is_named: false });
         let cluster = match self {
@@ -79,7 +79,7 @@ impl LeaderDiscovery {
                 "no leading JobManager with a REST API is registered in ZooKeeper: start one, or use \
                  -m HOST:PORT; a running JobManager reports there why it is not the leader",
             )),
-            // Jobs run on without ZooKeeper, and can be looked at.
+            // Jobs keep running without ZooKeeper, and can still be inspected.
             (Err(error), Some(address)) => {
                 tracing::warn!("{error}; trying {address} (rest.address) instead");
                 unsure(address)
@@ -92,11 +92,13 @@ impl LeaderDiscovery {
 /// The address of a JobManager's REST API, and whether it was given explicitly.
 pub(super) struct RestAddress {
     pub(super) address: String,
-    /// ZooKeeper has named it as the leader's: when it does not answer, there will be another one.
+    /// Whether ZooKeeper reported this address as the leader's. If it does not respond, a failover is
+    /// expected.
     pub(super) is_named: bool,
 }
 
-/// What ZooKeeper says. `None`: it has not answered for a while, and a JobManager is where the configuration says, which can be asked instead.
+/// Looks up the leader in ZooKeeper. Returns `None` if ZooKeeper is slow to respond and a JobManager is
+/// reachable at the configured address instead.
 fn leader_or_none(cluster: &ClusterConfig) -> Option<streamkeeper_cluster::Result<Option<String>>> {
     let (tell, told) = mpsc::channel();
     let asked = cluster.clone();
@@ -131,11 +133,11 @@ fn leader(cluster: &ClusterConfig) -> streamkeeper_cluster::Result<Option<String
 /// Where the cluster's stored data is read: through a JobManager, or from ZooKeeper directly.
 pub(super) enum MetadataSource {
     JobManager(Box<Client>),
-    /// The one of this configuration.
+    /// The ZooKeeper that this configuration specifies.
     ZooKeeper(Box<Config>),
 }
 
-/// Finds him. `servers`: ZooKeeper is named for this command.
+/// Chooses the metadata source. `servers` is a ZooKeeper connect string from the command line.
 pub(super) fn whom_to_ask(servers: Option<&str>, target: &ClusterTarget) -> Result<MetadataSource, Failure> {
     let config = configuration(&target.set)?;
     if servers.is_some() {
@@ -153,7 +155,7 @@ pub(super) fn whom_to_ask(servers: Option<&str>, target: &ClusterTarget) -> Resu
     Ok(MetadataSource::JobManager(Box::new(client)))
 }
 
-/// Whether ZooKeeper says that no JobManager of the cluster lives. When it does not answer, the JobManagers are asked all the same.
+/// Whether ZooKeeper confirms that no JobManager is alive. Returns false if ZooKeeper does not respond.
 fn nobody_lives(cluster: &ClusterConfig) -> bool {
     let look = || {
         let zookeeper = block_on(ZooKeeper::connect(cluster.zookeeper().ok()?)).ok()?;
@@ -161,7 +163,7 @@ fn nobody_lives(cluster: &ClusterConfig) -> bool {
         streamkeeper_node::live_config::close(&zookeeper);
         match found {
             Ok(found) => Some(found.is_empty()),
-            // There has never been one.
+            // No JobManager has ever registered.
             Err(Error::ZooKeeper(streamkeeper_zookeeper::Error::NoNode { .. })) => Some(true),
             Err(_) => None,
         }
@@ -174,10 +176,12 @@ pub(crate) fn rest_address(config: &Config) -> Result<String, Failure> {
     Ok(LeaderDiscovery::of(config).find()?.address)
 }
 
-/// The configuration with the ZooKeeper of the cluster that is meant, for commands that ask it themselves. `servers`: it is named.
+/// Adds the target cluster's ZooKeeper to the configuration, for commands that access it directly. `servers`
+/// is an explicit connect string.
 ///
 /// # Errors
-/// When nothing names one. Then the message says what was tried. And when one has to log in there, and how is not said.
+/// When no ZooKeeper is found, or it requires credentials that are not configured. The message lists what was
+/// tried.
 pub(crate) fn zookeeper(
     config: Config,
     servers: Option<&str>,
@@ -186,7 +190,7 @@ pub(crate) fn zookeeper(
     let (config, place) = zookeeper_and_login(config, servers, jobmanager)?;
     let is_for_logins = config.get(ZOOKEEPER_ACL).is_some_and(|acl| acl.eq_ignore_ascii_case("creator"));
     match place.filter(|_| is_for_logins && config.get(ZOOKEEPER_DIGEST).is_none()) {
-        // Another server must not choose the file whose content it is then told.
+        // A remote server must not choose which local file is sent to it as credentials.
         Some(place) => Err(Failure::usage(format!(
             "the cluster's znodes require ZooKeeper authentication: add --set \
              {ZOOKEEPER_DIGEST}={place}, where its JobManager reads the credentials, or set that key \
@@ -196,7 +200,8 @@ pub(crate) fn zookeeper(
     }
 }
 
-/// The same, whether one can log in there or not; and where the JobManager that was asked finds its login.
+/// Finds the cluster's ZooKeeper without requiring credentials. Also returns where the queried JobManager
+/// reads its own.
 pub(crate) fn zookeeper_and_login(
     mut config: Config,
     servers: Option<&str>,
@@ -223,7 +228,7 @@ pub(crate) fn zookeeper_and_login(
     Err(none_is_given(&reason))
 }
 
-/// Nothing says where the cluster is, and where it would be otherwise there is none, for this reason.
+/// The error for when no cluster is specified and the default address fails for `reason`.
 pub(super) fn none_is_given(reason: &str) -> Failure {
     let reason = reason.trim_start_matches("error: ");
     Failure::usage(format!(
@@ -232,12 +237,13 @@ pub(super) fn none_is_given(reason: &str) -> Failure {
     ))
 }
 
-/// A key of a JobManager's configuration.
+/// Looks up a value in a JobManager's configuration.
 fn entry<'a>(entries: &'a Value, key: &str) -> Option<&'a str> {
     entries.as_array()?.iter().find(|entry| entry["key"] == key)?["value"].as_str()
 }
 
-/// Takes over where a JobManager's cluster is in ZooKeeper, as its configuration says. `named`: it is that cluster, whatever is configured here.
+/// Copies the cluster's ZooKeeper location from a JobManager's configuration. With `named`, it overrides the
+/// local configuration.
 fn of_job_manager(mut config: Config, entries: &Value, named: bool) -> Option<Config> {
     let said = |key| entry(entries, key);
     said(ZOOKEEPER_QUORUM)?;
@@ -250,7 +256,7 @@ fn of_job_manager(mut config: Config, entries: &Value, named: bool) -> Option<Co
             None => config.reset(Some(key)),
         }
     }
-    // A cluster with a keeper of its own says nothing of the way there.
+    // A cluster with an embedded keeper reports no ZooKeeper client settings.
     let is_of_client = |key: &str| key != ZOOKEEPER_DIGEST && is_of_zookeeper_client(key);
     if !entries.as_array()?.iter().any(|entry| entry["key"].as_str().is_some_and(is_of_client)) {
         config.reset_zookeeper_client();
@@ -267,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_job_manager_says_where_its_cluster_is() {
+    fn zookeeper_location_is_read_from_the_job_manager() {
         let mut here = Config::with_keys(streamkeeper_cluster::config::KEYS);
         here.set(CLUSTER_ID, "/mine").expect("valid");
         here.set(HA_TYPE, "none").expect("valid");

@@ -33,14 +33,14 @@ pub(crate) enum DocumentStore {
 /// One entry in the list of documents.
 pub(crate) struct DocumentListEntry {
     pub(crate) scope: Scope,
-    /// Without its content.
+    /// The active revision, without its content.
     pub(crate) in_force: Option<Document>,
-    /// Why what stands in the znode is not in force.
+    /// Why the znode's content is ignored.
     pub(crate) problem: Option<String>,
 }
 
 impl DocumentStore {
-    /// Those of the cluster that is meant. `servers`: its ZooKeeper is named for this command.
+    /// Opens the target cluster's documents. `servers` is a ZooKeeper connect string from the command line.
     pub(crate) fn open(servers: Option<&str>, target: &ClusterTarget) -> Result<Self, Failure> {
         let config = match discovery::whom_to_ask(servers, target)? {
             MetadataSource::JobManager(client) => return Ok(Self::Rest(client)),
@@ -51,7 +51,7 @@ impl DocumentStore {
         Ok(Self::ZooKeeper(store))
     }
 
-    /// The revision in force, and why the znode's content is not if it is another.
+    /// Returns the active revision, and the reason if the znode's content is ignored.
     pub(crate) fn in_force(&self, scope: &Scope) -> Result<(Document, Option<String>), Failure> {
         match self {
             Self::Rest(client) => {
@@ -67,7 +67,7 @@ impl DocumentStore {
         }
     }
 
-    /// One revision.
+    /// Reads a specific revision.
     pub(crate) fn revision(&self, scope: &Scope, revision: u64) -> Result<Document, Failure> {
         match self {
             Self::Rest(client) => {
@@ -78,7 +78,7 @@ impl DocumentStore {
         }
     }
 
-    /// The newest revisions, the newest first, so many at most. Those that a JobManager tells of come without their content.
+    /// Returns up to `limit` revisions, newest first. The REST API omits their content.
     pub(crate) fn history(&self, scope: &Scope, limit: usize) -> Result<Vec<Document>, Failure> {
         match self {
             Self::Rest(client) => {
@@ -129,7 +129,7 @@ impl DocumentStore {
         array(&found, "in_force").map(listed).collect()
     }
 
-    /// Writes the next revision; gives it without its content, and what is to be said of it.
+    /// Writes the next revision. Returns it without its content, along with any warning.
     pub(crate) fn write(
         &self,
         scope: &Scope,
@@ -178,13 +178,13 @@ impl DocumentStore {
     }
 }
 
-/// A document's name may have any characters but slashes.
+/// Builds a document's URL-encoded REST path. A name may contain any character except a slash.
 fn path(route: &str, scope: &Scope) -> String {
     let names: Vec<String> = scope.to_string().split('/').map(encode_component).collect();
     format!("{route}/{}", names.join("/"))
 }
 
-/// What a JobManager tells of a revision.
+/// Parses a revision from a REST response.
 fn document(told: &Value) -> Document {
     Document {
         v: VERSION,
@@ -204,7 +204,7 @@ fn ask(client: &Client, method: Method, path: &str, body: Option<&Value>) -> Res
     let answer =
         client.send(if expects { Idempotence::Wrong } else { Idempotence::Harmless }, method, path, body)?;
     client.judge(&answer).map_err(|failure| match answer.status {
-        // What was found there, not what was asked for.
+        // These errors come from the cluster's state, so they are not usage errors.
         StatusCode::NOT_FOUND | StatusCode::CONFLICT => Failure { code: 1, ..failure },
         StatusCode::METHOD_NOT_ALLOWED => Failure::job(
             "the cluster runs an earlier release, which cannot change single keys or delete documents: \
@@ -219,7 +219,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_documents_are_parts_of_paths() {
+    fn document_names_are_encoded_as_path_segments() {
         let scope = Scope::parse("job/a b?c%ü").expect("a scope");
         assert_eq!(path(PATH, &scope), "/v1/streamkeeper/config/job/a%20b%3Fc%25%C3%BC");
         assert_eq!(path(PATH, &Scope::Cluster), "/v1/streamkeeper/config/cluster");

@@ -50,7 +50,7 @@ pub(crate) struct EventsArgs {
     target: ClusterTarget,
 }
 
-/// Prints them.
+/// Prints the cluster's events.
 pub(crate) fn events(args: &EventsArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
     let job = args.job.as_deref().map(|beginning| job(&client, beginning)).transpose()?;
@@ -90,7 +90,7 @@ pub(crate) fn events(args: &EventsArgs) -> Result<(), Failure> {
                 event["seq"].as_u64().unwrap_or_default(),
             );
             if !begun && floor == i64::MIN {
-                // What is before the latest N was not asked for.
+                // Later polls must skip events older than the requested last N.
                 floor = key.0;
             }
             since = since.max(Some(key.0 - OVERLAP_MS));
@@ -118,7 +118,7 @@ fn path(job: Option<&str>, since: Option<i64>, limit: u32) -> String {
     format!("/v1/streamkeeper/events?limit={limit}{job}{since}")
 }
 
-/// The job whose id begins so: one that the cluster knows, or of which there are events.
+/// Resolves an id prefix among the cluster's jobs, then among the jobs in the journal.
 fn job(client: &Client, beginning: &str) -> Result<String, Failure> {
     if let Some(job) = client.find_job(beginning)? {
         return Ok(job);
@@ -132,7 +132,7 @@ fn job(client: &Client, beginning: &str) -> Result<String, Failure> {
 
 const TABLE_HEADER: &str = "TIME (UTC)               EPOCH  EVENT                     JOB       WHAT\n";
 
-/// An event as a line, with a second one for who did it and why.
+/// Formats an event as a line, with a second line for its user and reason.
 fn line(event: &Value) -> String {
     let text = |key: &str| event[key].as_str().unwrap_or_default();
     let time = chrono::DateTime::from_timestamp_millis(event["time_ms"].as_i64().unwrap_or_default());
@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_is_a_line() {
+    fn event_is_formatted_as_a_line() {
         let event = json!({
             "seq": 4, "time_ms": 1_764_000_000_123i64, "epoch": 2, "jobmanager": "jobmanager-1", "kind": "job-restarting",
             "job": "26b91b04e029bb63134ba1cb05e9feb0", "subject": "hourly", "reason": "a\nb",

@@ -44,7 +44,7 @@ pub(crate) struct GcArgs {
     target: ClusterTarget,
 }
 
-/// Finds orphans, and deletes them if told to.
+/// Finds orphaned checkpoints, and deletes them if requested.
 pub(crate) fn gc(args: &GcArgs) -> Result<(), Failure> {
     let ClusterTarget { jobmanager, set, json } = &args.target;
     let config = configuration(set)?;
@@ -56,7 +56,7 @@ pub(crate) fn gc(args: &GcArgs) -> Result<(), Failure> {
         MetadataSource::JobManager(client) if client.find(NEEDED_CHECKPOINTS_PATH)?.is_some() => {
             find_by(|| needed(&client), &options)?
         }
-        // It is of an older version.
+        // An older JobManager lacks this route.
         MetadataSource::JobManager(_) => {
             in_zookeeper(discovery::zookeeper(config, None, jobmanager.as_deref())?, &options)?
         }
@@ -74,7 +74,7 @@ pub(crate) fn gc(args: &GcArgs) -> Result<(), Failure> {
     }
 }
 
-/// What the jobs need, as a JobManager says.
+/// Fetches the checkpoints that jobs still need from a JobManager.
 fn needed(client: &Client) -> Result<Vec<NeededCheckpoints>, Failure> {
     let wrong = |error| {
         Failure::job(format!("cannot parse the list of needed checkpoints, so nothing was deleted: {error}"))

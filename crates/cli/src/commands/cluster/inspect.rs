@@ -43,17 +43,17 @@ pub(crate) struct InspectArgs {
 struct StateSummary {
     kind: String,
     fingerprint: String,
-    /// Of each piece: key groups, rows and bytes.
+    /// The key group range, row count and byte size of each part.
     parts: Vec<((u16, u16), Option<u64>, u64)>,
 }
 
 impl StateSummary {
-    /// `None`: they were not counted, as in checkpoints of earlier versions.
+    /// The total row count, or `None` if it was not recorded, as in checkpoints of earlier versions.
     fn rows(&self) -> Option<u64> {
         self.parts.iter().map(|(_, rows, _)| *rows).sum()
     }
 
-    /// The first and the last; `None`: it is not kept by key.
+    /// The first and last key group, or `None` for non-keyed state.
     fn key_groups(&self) -> Option<(u16, u16)> {
         let groups = self.parts.iter().map(|(groups, ..)| *groups).filter(|_| self.kind == "keyed");
         groups.reduce(|one, other| (one.0.min(other.0), one.1.max(other.1)))
@@ -64,10 +64,10 @@ impl StateSummary {
     }
 }
 
-/// Shows a savepoint. Every checksum is checked, or with `--rows` those of what is printed.
+/// Describes a savepoint and verifies all checksums. With `--rows`, only the printed state is verified.
 pub(crate) fn inspect(args: &InspectArgs) -> Result<(), Failure> {
     if is_remote(&args.path) {
-        // For the settings of S3.
+        // Loading the configuration applies the S3 settings.
         configuration(&[])?;
     }
     if args.rows.is_none()

@@ -11,12 +11,12 @@ const DIGITS: usize = 32;
 /// Maximum number of jobs that are listed when a prefix is ambiguous.
 const MAX_LISTED_JOBS: usize = 5;
 
-/// The whole id of a new job.
+/// Parses the full id of a new job.
 pub(super) fn whole(text: &str) -> Result<String, String> {
     text.parse::<JobId>().map(|id| id.to_string())
 }
 
-/// The id of a job that is there, or its beginning.
+/// Parses an existing job's id or id prefix.
 pub(crate) fn beginning(text: &str) -> Result<String, String> {
     let is_one = (1..=DIGITS).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     let fail =
@@ -25,14 +25,14 @@ pub(crate) fn beginning(text: &str) -> Result<String, String> {
 }
 
 impl Client {
-    /// The whole id of the job whose id begins so.
+    /// Resolves a prefix to a full job id.
     pub(super) fn job(&self, beginning: &str) -> Result<String, Failure> {
         self.find_job(beginning)?.ok_or_else(|| none(beginning))
     }
 
-    /// As [`Self::job`]; `None`: there is none.
+    /// Like [`Self::job`], but returns `None` if no job matches.
     pub(super) fn find_job(&self, beginning: &str) -> Result<Option<String>, Failure> {
-        // Whoever has the whole id need not ask twice, and is told by the request itself.
+        // A full id needs no lookup: the actual request reports an unknown job.
         if beginning.len() == DIGITS {
             return Ok(Some(beginning.to_owned()));
         }
@@ -43,12 +43,12 @@ impl Client {
     }
 }
 
-/// There is no such job.
+/// The error for a prefix that matches no job.
 pub(super) fn none(beginning: &str) -> Failure {
     Failure::usage(format!("no job id starts with {beginning}: `streamkeeper list` shows the jobs"))
 }
 
-/// The id, of ids with states and names, that begins so.
+/// Selects the single job id with this prefix.
 pub(crate) fn one(
     beginning: &str,
     jobs: impl Iterator<Item = (String, String, String)>,
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_may_be_shortened_as_long_as_one_job_is_meant() {
+    fn job_id_prefix_resolves_only_if_unique() {
         let jobs = || {
             let of = |(id, name): (&str, &str)| (id.to_owned(), "RUNNING".to_owned(), name.to_owned());
             [("26b91b04", "a"), ("26b9ffff", "b"), ("31", "c")].into_iter().map(of)

@@ -22,18 +22,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Reads the printed output of one job.
 pub(super) struct JobOutputReader {
     ending: String,
-    /// By TaskManager: how far its file was read, and what stands there after the last line's end.
+    /// The read offset and the trailing partial line of each TaskManager's file.
     read: BTreeMap<String, (i64, Vec<u8>)>,
     looked: Option<Instant>,
 }
 
 impl JobOutputReader {
-    /// None yet.
+    /// Creates a reader at the start of the job's output.
     pub(super) fn new(job: &str) -> Self {
         Self { ending: format!(".{}", printed_by(job)), read: BTreeMap::new(), looked: None }
     }
 
-    /// Prints what is new, of all TaskManagers that have or had tasks of the job, as `/v1/streamkeeper/jobs/ID` tells.
+    /// Prints new output from each TaskManager that runs or ran the job's tasks, according to
+    /// `/v1/streamkeeper/jobs/ID`.
     pub(super) fn show(
         &mut self,
         client: &Client,
@@ -51,7 +52,7 @@ impl JobOutputReader {
             }
         }
         for (worker, (offset, rest)) in &mut self.read {
-            // One that is gone is asked no more by anybody.
+            // Skip a TaskManager that has left the cluster.
             let Ok(Some(listed)) = client.find(&format!("/taskmanagers/{worker}/logs")) else { continue };
             let Some(file) = array(&listed, "logs").find(|file| text(file, "name").ends_with(&self.ending))
             else {

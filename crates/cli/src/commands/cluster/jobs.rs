@@ -62,7 +62,7 @@ pub(crate) fn list(args: &ListArgs) -> Result<(), Failure> {
     if jobs.is_empty() {
         return print("No jobs.\n");
     }
-    // An older JobManager does not list them.
+    // An older JobManager lacks this route.
     let known = client.get("/v1/streamkeeper/jobs").unwrap_or_default();
     let of = |job: &Value| {
         let problems = array(job, "problems").filter_map(|problem| Some(problem.as_str()?.to_owned()));
@@ -174,7 +174,7 @@ pub(crate) fn info(args: &JobArgs) -> Result<(), Failure> {
     print(&lines)
 }
 
-/// What an operator does, and what it takes.
+/// Formats an operator's description and resource usage.
 fn taken(operator: &Value) -> String {
     let name = [text(operator, "does"), text(operator, "name")].into_iter().find(|name| !name.is_empty());
     let (rows_in, rows_out) = (number(operator, "rows_in"), number(operator, "rows_out"));
@@ -188,7 +188,7 @@ fn taken(operator: &Value) -> String {
     line + "\n"
 }
 
-/// Why a job that has not ended was started again, or is to be.
+/// The cause of an unfinished job's last or pending restart.
 pub(super) fn last_failure(job: &Value) -> Option<String> {
     let failure =
         job.get("last_failure").filter(|failure| !failure.is_null() && !ended(text(job, "state")))?;
@@ -206,7 +206,7 @@ pub(super) fn last_failure(job: &Value) -> Option<String> {
     Some(format!("failed at {at}: {task}{message}{next}"))
 }
 
-/// Something that a job has told whoever runs it.
+/// Formats a job notice.
 pub(super) fn said(notice: &Value) -> String {
     let count = |key: &str| notice.get(key).and_then(Value::as_u64).unwrap_or_default();
     let what = match (text(notice, "kind"), count("rows")) {
@@ -263,7 +263,7 @@ pub(crate) struct CancelArgs {
 /// How often the command checks whether the job has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Waits until a job that was cancelled has ended, and says what it waits for; gives its state.
+/// Waits for a cancelled job to end, printing what delays it. Returns its final state.
 fn wait_for_end(client: &Client, id: &str) -> Result<String, Failure> {
     let mut told = BTreeSet::new();
     loop {
@@ -273,7 +273,7 @@ fn wait_for_end(client: &Client, id: &str) -> Result<String, Failure> {
             return Ok(state.to_owned());
         }
         for problem in array(&job, "problems").filter_map(Value::as_str) {
-            // Once, however the seconds in it change.
+            // Print each problem once, ignoring the changing numbers in it.
             let without_numbers: String = problem.chars().filter(|c| !c.is_ascii_digit()).collect();
             if told.insert(without_numbers) {
                 crate::output::screen::tell(&format!("Job {id} is being cancelled: {problem}"));
@@ -283,11 +283,11 @@ fn wait_for_end(client: &Client, id: &str) -> Result<String, Failure> {
     }
 }
 
-/// Lets a job end.
+/// Cancels a job.
 pub(crate) fn cancel(CancelArgs { job: args, detached }: &CancelArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
     let job = client.job(&args.job)?;
-    // Nobody knows the script of a job that has ended.
+    // Fetch the script first, because it is unavailable once the job has ended.
     let script = client.get(&format!("/v1/streamkeeper/jobs/{job}/sql"));
     let answer = client.patch(&format!("/jobs/{job}?mode=cancel"))?;
     let state = if *detached { "CANCELLING".to_owned() } else { wait_for_end(&client, &job)? };

@@ -60,18 +60,18 @@ pub(crate) struct LogsArgs {
 /// A process whose log is read.
 struct LogSource {
     name: String,
-    /// Where its files are.
+    /// The REST path of the process's log files.
     path: String,
     /// The file that is being written.
     file: String,
-    /// How far it was read.
+    /// The read offset in bytes.
     offset: u64,
-    /// What stands there after the last line's end.
+    /// The trailing partial line.
     rest: Vec<u8>,
 }
 
 impl LogSource {
-    /// Whether another process is meant when the leader changes.
+    /// Whether this source follows the leader across failovers.
     fn is_of_leader(&self) -> bool {
         self.path == LEADER_PATH
     }
@@ -85,7 +85,7 @@ struct LogLine {
     text: String,
 }
 
-/// Prints them.
+/// Prints the selected logs.
 pub(crate) fn logs(args: &LogsArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
     let words = args.of.iter().map(|word| whole(&client, word)).collect::<Result<Vec<_>, _>>()?;
@@ -103,7 +103,7 @@ pub(crate) fn logs(args: &LogsArgs) -> Result<(), Failure> {
         let found = begin(&client, source, args, job).and_then(|()| more(&client, source, index));
         match found {
             Ok(found) => lines.extend(found),
-            // One of several may be gone just now.
+            // One of several processes may be temporarily unavailable.
             Err(failure) if prefixed => tracing::warn!("{}: {}", source.name, failure.message),
             Err(failure) => return Err(failure),
         }
@@ -128,9 +128,9 @@ pub(crate) fn logs(args: &LogsArgs) -> Result<(), Failure> {
             }
             let begun = if anew { begin(&client, source, args, job) } else { Ok(()) };
             match begun.and_then(|()| more(&client, source, index)) {
-                // What the new leader wrote while the old one was followed is of no interest.
+                // Skip the lines that the new leader logged before the failover.
                 Ok(found) => lines.extend(found.into_iter().filter(|line| !anew || line.time > latest)),
-                // It may come back.
+                // The process may become reachable again.
                 Err(failure) => tracing::warn!("{}: {}", source.name, failure.message),
             }
         }
@@ -145,13 +145,13 @@ pub(crate) fn logs(args: &LogsArgs) -> Result<(), Failure> {
     }
 }
 
-/// Who leads: its log is the one of `jobmanager`.
+/// The current leader, whose log `jobmanager` refers to.
 fn leader(client: &Client) -> Option<String> {
     let told = client.get("/v1/streamkeeper/leader").ok()?;
     told["leader"]["id"].as_str().map(str::to_owned)
 }
 
-/// A word as it is, or the job's id whose beginning it is: a TaskManager's id that begins so comes first.
+/// Expands a job id prefix, and returns other words unchanged. A matching TaskManager id takes precedence.
 fn whole(client: &Client, word: &str) -> Result<String, Failure> {
     let Ok(beginning) = job_ids::beginning(word) else { return Ok(word.to_owned()) };
     let known = client.get("/taskmanagers")?;
@@ -162,7 +162,7 @@ fn whole(client: &Client, word: &str) -> Result<String, Failure> {
     client.job(&beginning)
 }
 
-/// The job and the process that are meant.
+/// Splits the arguments into a job and a process.
 fn asked(words: &[String]) -> Result<(Option<&str>, Option<&str>), Failure> {
     let is_job = |word: &&String| word.len() == 32 && word.bytes().all(|byte| byte.is_ascii_hexdigit());
     let job = words.iter().find(is_job).map(String::as_str);
@@ -214,7 +214,7 @@ fn sources(
     }
 }
 
-/// Finds the file, and where to begin in it.
+/// Finds the log file and the start offset.
 fn begin(client: &Client, source: &mut LogSource, args: &LogsArgs, job: Option<&str>) -> Result<(), Failure> {
     let ending = if args.stdout { ".out" } else { ".log" };
     let local = if args.local { "?local=true" } else { "" };
@@ -229,23 +229,23 @@ fn begin(client: &Client, source: &mut LogSource, args: &LogsArgs, job: Option<&
     source.file = format!("{}/logs/{}", source.path, found["name"].as_str().unwrap_or_default());
     source.file.push_str(if args.local { "?local=true&from=" } else { "?from=" });
     let wanted = (args.lines as u64).saturating_mul(BYTES_PER_LINE).clamp(MIN_READ_BYTES, MAX_READ_BYTES);
-    // Lines of a job may be few among others.
+    // One job's lines may be sparse, so read as much as possible.
     let wanted = if job.is_some() { MAX_READ_BYTES } else { wanted };
     let size = found["size"].as_u64().unwrap_or_default();
     source.offset = size.saturating_sub(wanted);
     if source.offset > 0 {
-        // What is before the first line's end is half a line.
+        // Skip the partial first line.
         let bytes = client.bytes(&format!("{}{}", source.file, source.offset))?;
         source.offset += bytes.iter().position(|byte| *byte == b'\n').map_or(0, |end| end as u64 + 1);
     }
     Ok(())
 }
 
-/// Whole lines that have been written since.
+/// Reads the complete lines written since the last read.
 fn more(client: &Client, source: &mut LogSource, index: usize) -> Result<Vec<LogLine>, Failure> {
     let bytes = client.bytes(&format!("{}{}", source.file, source.offset))?;
     if bytes.is_empty() {
-        // A new file may have been begun: then there is less than was read.
+        // After log rotation, the file is shorter than the read offset.
         let again = client.bytes(&format!("{}{}", source.file, source.offset.saturating_sub(1)))?;
         if again.is_empty() && source.offset > 0 {
             source.offset = 0;
@@ -263,7 +263,7 @@ fn more(client: &Client, source: &mut LogSource, index: usize) -> Result<Vec<Log
         .collect())
 }
 
-/// The time that a line begins with, or has as JSON; empty: it has none.
+/// The timestamp of a text or JSON line, or an empty string if it has none.
 fn time(line: &str) -> String {
     let of_json = || Some(serde_json::from_str::<Value>(line).ok()?["timestamp"].as_str()?.to_owned());
     let is_time = |word: &str| word.len() >= 20 && word.as_bytes().get(10) == Some(&b'T');
@@ -274,12 +274,12 @@ fn time(line: &str) -> String {
     }
 }
 
-/// The last lines, of this job alone if so, in the order of their times.
+/// Returns the last `most` lines in timestamp order, optionally filtered by job.
 fn chosen(mut lines: Vec<LogLine>, job: Option<&str>, most: usize) -> Vec<LogLine> {
     let mut before = String::new();
     let mut source = usize::MAX;
     for line in &mut lines {
-        // What has no time of its own belongs to the line before.
+        // A line without a timestamp continues the previous line.
         if line.time.is_empty() && line.source == source {
             line.time.clone_from(&before);
         }
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn words_are_a_job_or_a_process() {
+    fn arguments_select_a_job_or_a_process() {
         let job = "26b91b04e029bb63134ba1cb05e9feb0".to_owned();
         let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
         let told = |list: &[String]| {
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_of_several_processes_are_in_the_order_of_their_times() {
+    fn lines_of_several_processes_are_merged_by_timestamp() {
         let lines = vec![
             line(0, "2026-11-25T02:47:30.2Z  INFO a: x job=1"),
             line(0, "  continued"),

@@ -79,7 +79,7 @@ pub(crate) struct ClusterTarget {
     pub(crate) json: bool,
 }
 
-/// The file's keys, then those of `--set`; those of a cluster's processes are known.
+/// Loads the configuration file, then applies `--set`. Cluster process keys are accepted.
 pub(crate) fn configuration(set: &[String]) -> Result<Config, Failure> {
     crate::configuration::load_configuration_into(
         streamkeeper_sql::config::new().and_keys(streamkeeper_cluster::config::KEYS),

@@ -41,9 +41,9 @@ const NOTICE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How a query ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum QueryEnd {
-    /// All its rows were given.
+    /// All rows were delivered.
     Finished,
-    /// Nobody wanted more.
+    /// The consumer stopped early.
     Early,
 }
 
@@ -59,8 +59,8 @@ struct ResultsResponse {
     problems: Vec<String>,
 }
 
-/// Runs a query in the cluster of `client`, and gives its rows to `rows`, until it has ended or `is_over` says that nobody wants more: that is asked
-/// from another thread as well, also while `rows` blocks. After `timeout` the cluster misses its client.
+/// Runs a query on the cluster and passes its rows to `rows`, until it ends or `is_over` returns true.
+/// Another thread also polls `is_over`, even while `rows` blocks. `timeout` is the client heartbeat timeout.
 ///
 /// # Errors
 /// When its job cannot be submitted or fails, when its rows cannot be fetched any more, and when `rows` refuses them.
@@ -89,13 +89,13 @@ pub(super) fn follow(
         let keep = move || {
             let mut heard = Instant::now();
             while is_done.recv_timeout(CANCEL_POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                // Whoever takes the rows may be blocked for long.
+                // The consumer may block for a long time.
                 if is_over() {
                     return query.cancel(&beside);
                 }
                 if heard.elapsed() > timeout / HEARTBEATS_PER_TIMEOUT {
                     heard = Instant::now();
-                    // The next one may be heard.
+                    // Ignore a failed heartbeat: the next one may succeed.
                     let _ = beside.get(&query.path(None, "&max-bytes=0"));
                 }
             }
@@ -144,7 +144,7 @@ impl NoticeLog {
 struct Query {
     job: String,
     path: String,
-    /// The position of the first batch that was not given yet.
+    /// The position of the next batch to deliver.
     next: AtomicU64,
 }
 
@@ -154,7 +154,7 @@ impl Query {
         format!("{}?from={}{attempt}{more}", self.path, self.next.load(Ordering::Relaxed))
     }
 
-    /// Lets the job end, if it has not.
+    /// Cancels the job unless it has ended.
     fn cancel(&self, client: &Client) {
         let cancelled = client.find(&format!("/jobs/{}/status", self.job)).and_then(|status| {
             match status.as_ref().and_then(|status| status["status"].as_str()) {
@@ -191,7 +191,8 @@ impl Query {
             self.next.store(answer.next, Ordering::Relaxed);
             attempt = answer.attempt;
             if answer.ended {
-                // It has finished once it knows that this is known. If nobody answers any more, it is cancelled later on.
+                // Acknowledge the end of the results, so that the job finishes. If this fails, the job is
+                // cancelled later.
                 let _ = client.get(&self.path(attempt, ""));
                 return Ok(QueryEnd::Finished);
             }

@@ -26,12 +26,12 @@ use crate::Failure;
 /// The cluster to which a SQL session is connected.
 pub(crate) struct RemoteCluster {
     client: Client,
-    /// What relative paths are relative to, here and there.
+    /// The base directory for relative paths, locally and on the cluster.
     directory: PathBuf,
 }
 
 impl RemoteCluster {
-    /// The cluster at this address. `given_up` is set by a user who does not wait for it any longer.
+    /// Connects to the cluster at this address. `given_up` is set when the user interrupts the wait.
     pub(crate) fn new(
         address: &str,
         session: &mut Session,
@@ -47,7 +47,7 @@ impl RemoteCluster {
         Ok(Self { client, directory })
     }
 
-    /// Does something with the session while it has the cluster's tables, and takes over what becomes of them.
+    /// Loads the cluster's catalog into the session, runs a closure, and stores the catalog changes.
     pub(crate) fn with_catalog<T, E: From<Failure>>(
         &self,
         session: &mut Session,
@@ -59,7 +59,7 @@ impl RemoteCluster {
         Ok(done)
     }
 
-    /// Submits a job to which these statements lead; gives its id.
+    /// Submits the job planned from these statements, and returns its id.
     pub(crate) fn submit(
         &self,
         job: PlannedJob,
@@ -71,8 +71,8 @@ impl RemoteCluster {
         submit::submit(&self.client, None, &submission.spec).map(|(id, _)| id)
     }
 
-    /// Runs a query with this text there, and gives its rows to `rows`, until all have come or `is_over` says that nobody wants more. That is asked
-    /// from another thread as well, also while `rows` blocks.
+    /// Runs a query on the cluster and passes its rows to `rows`, until it ends or `is_over` returns true.
+    /// Another thread also polls `is_over`, even while `rows` blocks.
     pub(crate) fn select(
         &self,
         job: PlannedJob,
@@ -85,7 +85,7 @@ impl RemoteCluster {
         query::select(&self.client, &spec, session.config().job().client_timeout, rows, is_over)
     }
 
-    /// Runs the job of an `EXPLAIN ANALYZE` with this text there, and says what its operators have taken.
+    /// Runs an `EXPLAIN ANALYZE` job on the cluster and reports its per-operator metrics.
     pub(crate) fn analyze(
         &self,
         job: PlannedJob,
@@ -117,7 +117,7 @@ impl RemoteCluster {
         Ok(jobs.iter().map(row).collect())
     }
 
-    /// Lets a job end.
+    /// Cancels a job.
     pub(crate) fn cancel(&self, job: &str) -> Result<(), Failure> {
         self.client.patch(&format!("/jobs/{job}?mode=cancel")).map(drop)
     }

@@ -27,7 +27,7 @@ pub(crate) struct RerunArgs {
 pub(crate) fn rerun(args: &RerunArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
     let job = client.job(&args.job)?;
-    // With an id of its own it can be asked again when the leader changes.
+    // A client-generated id makes the request safe to retry after a failover.
     let body = json!({ "id": JobId::random().to_string() });
     let answer = client.post(&format!("/v1/streamkeeper/jobs/{job}/rerun"), &body)?;
     if args.target.json {

@@ -83,7 +83,7 @@ fn wait(client: &Client, args: &RescaleArgs, id: &str, began: Instant) -> Result
             let problem = job["problems"].as_array().and_then(|problems| problems.first()?.as_str());
             let waits = problem.unwrap_or("waiting for a checkpoint");
             let waits = &format!("Job {id}: {waits}. Interrupting this command does not cancel the rescale.");
-            // On standard error: it is no result.
+            // Progress messages go to standard error.
             if waiting.is_shown() { waiting.say(waits) } else { eprintln!("{waits}") }
         }
         savepoint::show_progress(client, &format!("/jobs/{id}"), &waiting);

@@ -67,19 +67,19 @@ pub(crate) struct StandaloneArgs {
     role: RoleArgs,
 }
 
-/// Runs a JobManager until it is told to stop.
+/// Runs a JobManager until a termination signal arrives.
 pub(crate) fn job_manager(args: &RoleArgs) -> Result<(), Failure> {
     let config = configuration(&args.set)?;
     run(|| ClusterProcess::job_manager(&config, &planner))
 }
 
-/// Runs a TaskManager until it is told to stop.
+/// Runs a TaskManager until a termination signal arrives.
 pub(crate) fn task_manager(args: &RoleArgs) -> Result<(), Failure> {
     let config = configuration(&args.set)?;
     run(|| ClusterProcess::task_manager(&config, &planner))
 }
 
-/// Runs all of a cluster in this process until it is told to stop.
+/// Runs a whole cluster in this process until a termination signal arrives.
 pub(crate) fn standalone(args: &StandaloneArgs) -> Result<(), Failure> {
     let config = configuration(&args.role.set)?;
     run(|| {
@@ -116,7 +116,7 @@ fn run(start: impl FnOnce() -> Result<ClusterProcess, Error>) -> Result<(), Fail
             let port =
                 server.as_ref().map(|server| format!("; PostgreSQL's protocol on {}", server.address()));
             say(&format!("{}{}", process.announcement(), port.unwrap_or_default()));
-            // A closed channel means the same.
+            // A closed channel also means shutdown.
             let _ = stopped.recv();
         });
     served.and(process.stop()).map_err(failure)

@@ -99,7 +99,7 @@ pub(crate) struct CheckpointArgs {
     target: ClusterTarget,
 }
 
-/// Takes a savepoint, or does something with one.
+/// Takes a savepoint, or runs a savepoint subcommand.
 pub(crate) fn savepoint(args: &SavepointArgs) -> Result<(), Failure> {
     match &args.what {
         Some(SavepointCommand::Inspect(inspected)) => inspect(inspected),
@@ -155,21 +155,21 @@ fn show(target: &ClusterTarget, done: &Value, text: impl FnOnce() -> String) -> 
     print(&if target.json { format!("{done}\n") } else { text() })
 }
 
-/// Without Flink's `file:`.
+/// The savepoint's location, without Flink's `file:` prefix.
 fn location(done: &Value) -> &str {
     let location = done.get("location").and_then(Value::as_str).unwrap_or_default();
     location.strip_prefix("file:").unwrap_or(location)
 }
 
-/// The cluster's processes have another working directory.
+/// Makes a path absolute, because the cluster's processes have a different working directory.
 pub(super) fn absolute(path: Option<&Path>) -> Result<Option<PathBuf>, Failure> {
     path.map(whole).transpose()
 }
 
-/// The path that a `file:` URI or a path names, from the root.
+/// Converts a path or `file:` URI to an absolute path.
 pub(super) fn whole(path: &Path) -> Result<PathBuf, Failure> {
     let text = path.to_string_lossy();
-    // One with another scheme is the server's to judge.
+    // The server validates URIs with other schemes.
     if foreign_scheme(&text).is_some() {
         return Ok(path.to_path_buf());
     }
@@ -177,7 +177,7 @@ pub(super) fn whole(path: &Path) -> Result<PathBuf, Failure> {
     std::path::absolute(path).map_err(|e| Failure::usage(format!("{}: {e}", path.display())))
 }
 
-/// Begins something, and waits for its end.
+/// Triggers an asynchronous operation and waits for it to complete.
 pub(super) fn operation(
     client: &Client,
     path: &str,
@@ -187,7 +187,7 @@ pub(super) fn operation(
 ) -> Result<Value, Failure> {
     let job = looked_at.strip_suffix("/savepoints").or(looked_at.strip_suffix("/checkpoints"));
     let begun = match job {
-        // With an id of its own it is one request, however often it is sent.
+        // A client-generated trigger id makes retries idempotent.
         Some(_) => {
             body["triggerId"] = JobId::random().to_string().into();
             client.post(path, &body)?
@@ -212,7 +212,7 @@ pub(super) fn operation(
     }
 }
 
-/// What to do when nobody knows any more what has become of an operation: only the leader that begins it does.
+/// The advice for an operation whose outcome is unknown. Only the leader that started it tracks it.
 fn lost(job: Option<&str>) -> String {
     let next = match job.and_then(|job| job.strip_prefix("/jobs/")) {
         Some(job) => format!(
@@ -228,7 +228,7 @@ fn lost(job: Option<&str>) -> String {
     )
 }
 
-/// Says how far the checkpoint or savepoint is that a job takes, if anybody sees it.
+/// Shows the progress of a job's checkpoint or savepoint, if the indicator is visible.
 pub(super) fn show_progress(client: &Client, job: &str, waiting: &WaitIndicator) {
     if !waiting.is_shown() {
         return;
@@ -258,7 +258,7 @@ mod tests {
 
     use super::*;
 
-    /// A JobManager that answers like this, one request after the other.
+    /// Starts a mock JobManager that sends these responses in order.
     fn job_manager(answers: &'static [(&str, &str)]) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let address = listener.local_addr().expect("an address").to_string();
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_for_what_the_new_leader_does_not_know_is_told_what_to_do() {
+    fn operation_unknown_to_the_new_leader_fails_with_advice() {
         let answers = &[
             ("503 Service Unavailable", r#"{"errors": ["nobody leads"]}"#),
             ("202 Accepted", r#"{"request-id": "ab"}"#),

@@ -24,7 +24,7 @@ use crate::output::print_as_it_is;
 /// incremental checkpoint does not record per row.
 const WINDOW_STATE: &str = "window-aggs";
 
-/// Prints the rows of the state that is meant. `operator`: its id or the beginning of it, or a part of its task's name.
+/// Prints the rows of the selected state. `operator` is an id, an id prefix, or part of a task name.
 pub(super) fn print_rows(
     storage: &CheckpointStorage,
     manifest: &Manifest,
@@ -50,7 +50,7 @@ pub(super) fn print_rows(
     let fail = |e: &dyn std::fmt::Display| Failure::job(format!("state {name} of {uid}: {e}"));
     let of_operator = |of: &&StateEntry| of.kind == StateKind::Keyed && of.uid == uid;
     let entries: Vec<&StateEntry> = manifest.states.iter().filter(of_operator).collect();
-    // What a later layer has of a key takes the place of what was written before.
+    // A key's rows in a later delta replace its earlier rows.
     let layers: BTreeSet<u64> = entries.iter().map(|entry| entry.layer).collect();
     if name == WINDOW_STATE && layers.len() > 1 {
         eprintln!(
@@ -97,7 +97,7 @@ struct SupersededKeys {
 }
 
 impl SupersededKeys {
-    /// The key of each row, as bytes that are equal when it is.
+    /// Encodes each row's key as bytes that can be compared for equality.
     fn of(&mut self, rows: &RecordBatch, keys: &[usize]) -> Result<Vec<Box<[u8]>>, ArrowError> {
         let columns = rows.project(keys)?.columns().to_vec();
         let converter = match &mut self.converter {
@@ -111,7 +111,7 @@ impl SupersededKeys {
     }
 }
 
-/// Prints rows, behind the names of their columns when these are new.
+/// Prints rows, preceded by a header when the columns change.
 fn show(
     rows: &RecordBatch,
     shown: &mut Option<(SchemaRef, Vec<usize>, RowEncoder)>,
@@ -134,7 +134,7 @@ fn show(
 /// The names of each operator's states that have rows.
 type OperatorStates<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 
-/// The first part of a state says what all are.
+/// Lists each operator's states that hold rows. A state's first part determines its format.
 fn operators<'a>(storage: &CheckpointStorage, manifest: &'a Manifest) -> Result<OperatorStates<'a>, Failure> {
     let mut seen = BTreeSet::new();
     let mut operators = OperatorStates::new();
@@ -152,7 +152,7 @@ fn operators<'a>(storage: &CheckpointStorage, manifest: &'a Manifest) -> Result<
 }
 
 fn has_rows(segment: &StateSegment) -> bool {
-    // Each message of Arrow's IPC stream begins so; so does the last watermark, which has eight bytes.
+    // Each Arrow IPC message starts with this marker, but so does the eight-byte final watermark.
     let is_arrow = |(_, bytes): &Frame| bytes.len() > 8 && bytes.starts_with(&[0xff; 4]);
     segment.kind == StateKind::Keyed && !segment.frames.is_empty() && segment.frames.iter().all(is_arrow)
 }
@@ -176,7 +176,8 @@ fn operator_of<'a>(
     Err(Failure::usage(format!("{what} this id or name: {named}. Candidates:{}", lines.concat())))
 }
 
-/// What writes such rows, and which of their columns. Those that no type of SQL holds are told and left out.
+/// Returns the exported column indexes and their encoder. Columns without a SQL type are reported and
+/// omitted.
 fn encoder(schema: &Arc<Schema>, form: TextForm) -> Result<(Vec<usize>, RowEncoder), Failure> {
     let (mut places, mut columns) = (Vec::new(), Vec::new());
     for (at, column) in columns_of(schema).into_iter().enumerate() {
@@ -207,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_watermark_after_the_end_is_no_row() {
+    fn final_watermark_is_not_mistaken_for_rows() {
         let rows = RecordBatch::try_from_iter([("a", Arc::new(Int64Array::from(vec![1])) as _)]);
         let mut bytes = Vec::new();
         rows.expect("one column").encode(&mut bytes).expect("encoded");

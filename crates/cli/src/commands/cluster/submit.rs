@@ -124,10 +124,10 @@ pub(crate) fn run(args: &RunArgs) -> Result<(), Failure> {
             "{option} requires a script with one job; put its INSERTs into one EXECUTE STATEMENT SET"
         )));
     }
-    // A run that is refused changes nothing. Jobs carry the tables that they need.
+    // A rejected run must not change the catalog. Jobs carry the tables that they need.
     let mut to_store = Some(loaded);
     let mut store = || to_store.take().map_or(Ok(()), |loaded| catalog::store(&loaded, &client, &session));
-    // Those that read a materialized table wait for it.
+    // Jobs that read a materialized table wait for it, so store it first.
     if specs.is_empty() || !session.table_jobs().is_empty() {
         store()?;
     }
@@ -159,12 +159,12 @@ pub(crate) fn run(args: &RunArgs) -> Result<(), Failure> {
 }
 
 fn run_in_flink(args: &RunArgs, gateway: &str) -> Result<(), Failure> {
-    // What is given here may be for Flink alone.
+    // `--set` may contain keys that only Flink knows.
     let mut config = configuration(&[])?;
     args.recovery.apply(&mut config)?;
     let mut set = args.target.set.clone();
     set.extend(args.parallelism.map(|parallelism| format!("parallelism.default={parallelism}")));
-    // A savepoint of Flink's, wherever it can read one.
+    // This is a Flink savepoint, in any location that Flink can read.
     let savepoint = args.from_savepoint.as_ref();
     set.extend(savepoint.map(|path| format!("execution.state-recovery.path={}", path.display())));
     submit_to_flink(FlinkSubmission {
@@ -179,7 +179,7 @@ fn run_in_flink(args: &RunArgs, gateway: &str) -> Result<(), Failure> {
     })
 }
 
-/// Whether the cluster says how often jobs take checkpoints that do not say it themselves.
+/// Whether the cluster configures a default checkpoint interval.
 fn sets_checkpoint_interval(client: &Client) -> Result<bool, Failure> {
     let entries = client.get("/jobmanager/config")?;
     Ok(entries.as_array().into_iter().flatten().any(|entry| entry["key"] == CHECKPOINT_INTERVAL))
@@ -189,14 +189,14 @@ fn sets_checkpoint_interval(client: &Client) -> Result<bool, Failure> {
 pub(super) struct Submission {
     /// The job, with the statements that it needs.
     pub(super) spec: JobSpec,
-    /// What follows from the job alone, if neither it nor the cluster says otherwise; for a person.
+    /// A human-readable note on the defaults that the job implies, unless it or the cluster overrides them.
     implied: Option<String>,
-    /// Where there are rows already, if it is begun anew.
+    /// The sink locations that already contain rows, which matters if the job starts without state.
     earlier: BTreeSet<String>,
 }
 
 impl Submission {
-    /// A job to which these statements lead.
+    /// Builds the submission for the job planned from these statements.
     pub(super) fn new(job: PlannedJob, statements: Vec<String>, session: &Session, directory: &Path) -> Self {
         let earlier = job.earlier_output();
         let (_, implied) = session.config().job_of(&job.graph);
@@ -205,7 +205,7 @@ impl Submission {
         Self { spec, implied, earlier }
     }
 
-    /// Tells what a person should know before it is submitted.
+    /// Prints notices for the user before submission.
     pub(super) fn tell(&self, client: &Client, begins_anew: bool) -> Result<(), Failure> {
         let earlier = self.earlier.iter().filter(|_| begins_anew);
         earlier.for_each(|line| crate::output::screen::tell(line));
@@ -218,7 +218,7 @@ impl Submission {
     }
 }
 
-/// What is to be submitted.
+/// Plans the script and returns the jobs to submit.
 pub(super) fn specs(
     text: &str,
     name: Option<&str>,
@@ -263,26 +263,26 @@ pub(super) fn specs(
                 print(&crate::output::results::grid::table(&columns, &rows))?
             }
             StatementResult::Text(text) => print(&format!("{text}\n"))?,
-            // What leads to the job when it ends.
+            // Collect the statements of an open statement set.
             StatementResult::Ok(_)
                 if matches!(statement.node, Statement::BeginStatementSet | Statement::Insert(_)) =>
             {
                 inserts.push(source);
             }
-            // Tables, views and the configuration are in the spec, as they stand.
+            // The spec already captures the current tables, views and configuration.
             StatementResult::Ok(_) => {}
         }
     }
     Ok(specs)
 }
 
-/// Submits a job; gives its id and the answer.
+/// Submits a job, and returns its id and the response.
 pub(super) fn submit(
     client: &Client,
     id: Option<String>,
     spec: &JobSpec,
 ) -> Result<(String, Value), Failure> {
-    // With an id of its own it can be submitted again when the leader changes.
+    // A client-generated id makes the submission safe to retry after a failover.
     let id = id.unwrap_or_else(|| JobId::random().to_string());
     let mut spec = spec.clone();
     job_files::upload(client, &mut spec)?;
@@ -323,12 +323,13 @@ fn wait(client: &Client, job: &str, quiet: bool) -> Result<(), Failure> {
 #[derive(Default)]
 pub(super) struct PrintedNotices {
     known: BTreeSet<String>,
-    /// The last failure, and when it was told.
+    /// The last failure, and when it was printed.
     failure: Option<(String, Instant)>,
 }
 
 impl PrintedNotices {
-    /// What is new. A job that fails again and again for one reason says so once in [`RESTART_NOTICE_INTERVAL`].
+    /// Returns the messages not yet printed. A recurring failure is reported once per
+    /// [`RESTART_NOTICE_INTERVAL`].
     pub(super) fn news(&mut self, job: &Value, now: Instant) -> Vec<String> {
         let mut news = Vec::new();
         let message = job["last_failure"]["message"].as_str().unwrap_or_default();
@@ -342,7 +343,7 @@ impl PrintedNotices {
         let problems = array(job, "problems")
             .filter_map(Value::as_str)
             .map(|problem| format!("The job has a problem: {problem}"));
-        // What it says again is only counted.
+        // A repeated notice changes only its count, so deduplicate by text.
         let notices = array(job, "notices").map(|notice| (text(notice, "text").to_owned(), said(notice)));
         for (key, line) in problems.map(|problem| (problem.clone(), problem)).chain(notices) {
             if self.known.len() < MAX_NOTICES && self.known.insert(key) {
@@ -353,7 +354,7 @@ impl PrintedNotices {
     }
 }
 
-/// How far a job is: its state, rows that its sources have read and its sinks written, checkpoints.
+/// Formats a job's progress: state, source rows, sink rows and checkpoints.
 fn progress(job: &Value) -> String {
     let vertices = || job["vertices"].as_array().into_iter().flatten();
     let rows = |end: &str, metric: &str| {
@@ -380,7 +381,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_waits_for_a_job_is_told_once_why_it_restarts() {
+    fn restart_cause_is_printed_once_while_waiting() {
         let job = json!({
             "state": "RESTARTING", "next_try_ms": 61_000, "problems": ["it waits for slots"],
             "last_failure": { "at_ms": 60_000, "message": "no such topic", "task": "t[Source]", "subtask": 0, "attempt": 3 },
@@ -399,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_is_of_sources_and_sinks() {
+    fn progress_counts_source_and_sink_rows() {
         let subtask = |rows_in: u64, rows_out: u64| json!({ "metrics": { "numRecordsIn": rows_in, "numRecordsOut": rows_out } });
         let mut job = json!({
             "name": "hourly", "state": "RUNNING", "restarts": 0, "checkpoints": { "completed": 3 },

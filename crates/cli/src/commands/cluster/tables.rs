@@ -7,12 +7,12 @@ use streamkeeper_text::one_line;
 
 use crate::output::numbers::{count, size};
 
-/// The tables of an answer of the REST API.
+/// Parses the materialized tables in a REST response.
 pub(crate) fn of(answer: &Value) -> Vec<TableReport> {
     Vec::deserialize(&answer["tables"]).unwrap_or_default()
 }
 
-/// What `list` says of them, below the jobs.
+/// Formats the tables that `list` prints below the jobs.
 pub(super) fn listed(tables: &[TableReport]) -> String {
     let line = |[name, state, rows, size, age, lag]: [&str; 6]| {
         format!("{name:32}  {state:12}  {rows:>13}  {size:>9}  {age:>8}  {lag:>8}\n")

@@ -2,7 +2,7 @@
 
 use crate::Failure;
 
-/// Milliseconds since 1970 of a time, or of so long ago.
+/// Parses a timestamp, or a duration before now, into epoch milliseconds.
 pub(super) fn since(text: &str) -> Result<i64, Failure> {
     let now = chrono::Utc::now().timestamp_millis();
     before(text, now).ok_or_else(|| {
@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_and_how_long_ago() {
+    fn since_accepts_timestamps_and_durations() {
         let day = 1_764_028_800_000;
         let cases = [
             ("90s", Some(day - 90_000)),

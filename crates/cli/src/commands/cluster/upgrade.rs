@@ -109,7 +109,7 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
         return print(&if args.target.json { format!("{answer}\n") } else { text() });
     }
     if !args.target.json {
-        // On standard error: it is no result.
+        // This is a diagnostic, so it goes to standard error.
         eprint!("{}", crate::output::screen::visible(&state.to_string()));
     }
     if args.detached {
@@ -134,7 +134,7 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
     }
 }
 
-/// What becomes of the job's state, by the answer of a JobManager.
+/// Parses the state compatibility report in a JobManager's response.
 fn state_of(answer: &Value) -> StateCompatibility {
     let of = |name: &str| {
         let pieces = answer.pointer(&format!("/state/{name}")).and_then(Value::as_array);
@@ -163,7 +163,7 @@ fn wait(client: &Client, args: &UpgradeArgs, job: &str, path: &str, id: &str) ->
         let shown = client.get(path)?;
         let text = |key: &str| shown.get(key).and_then(Value::as_str).unwrap_or_default();
         if text("id") != id {
-            // It is of a view that is a little older, or somebody wants yet another version.
+            // The response is slightly stale, or another client has requested a newer upgrade.
             if began.elapsed() > WAIT_NOTICE_DELAY {
                 return Err(Failure::job(format!(
                     "another upgrade of job {job} was requested in the meantime: upgrade {}",
@@ -178,7 +178,7 @@ fn wait(client: &Client, args: &UpgradeArgs, job: &str, path: &str, id: &str) ->
             told = true;
             let waits = "Waiting for the job to run, or for a checkpoint. Interrupting this command does not \
                  cancel the upgrade.";
-            // On standard error: it is no result.
+            // Progress messages go to standard error.
             if waiting.is_shown() { waiting.say(waits) } else { eprintln!("{waits}") }
         }
         std::thread::sleep(POLL_INTERVAL);

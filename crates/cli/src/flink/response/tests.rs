@@ -27,19 +27,19 @@ fn values_of_all_types_keep_their_digits() {
 }
 
 #[test]
-fn changes_have_their_kinds() {
+fn changelog_rows_have_their_row_kinds() {
     let page = page(include_str!("../recorded/changes.json"), true).expect("an answer").expect("ready");
     assert_eq!(changes(&page), "+I[a, 1]\n+I[b, 1]\n-U[a, 1]\n+U[a, 2]\n");
 }
 
 #[test]
-fn a_job_is_named() {
+fn job_id_is_parsed_from_the_response() {
     let page = page(include_str!("../recorded/job.json"), true).expect("an answer").expect("ready");
     assert_eq!((page.job.as_deref(), page.is_query), (Some("bd71c862f020c6313961e4da05096510"), false));
 }
 
 #[test]
-fn what_json_has_no_form_for_comes_as_text() {
+fn types_without_a_json_form_are_read_as_text() {
     let text = include_str!("../recorded/as_text.json");
     assert!(matches!(page(text, true), Err(ResponseError::Value(_))));
     let page = page(text, false).expect("an answer").expect("ready");
@@ -47,7 +47,7 @@ fn what_json_has_no_form_for_comes_as_text() {
 }
 
 #[test]
-fn what_is_no_answer_is_told_from_one_that_is_not_ready() {
+fn invalid_response_is_distinguished_from_not_ready() {
     assert_eq!(page("{\"resultType\":\"NOT_READY\",\"nextResultUri\":\"/x\"}", true), Ok(None));
     for wrong in [
         "",
@@ -61,7 +61,7 @@ fn what_is_no_answer_is_told_from_one_that_is_not_ready() {
 }
 
 #[test]
-fn the_innermost_cause_is_told() {
+fn innermost_cause_is_reported() {
     let of = |text: &str| {
         let cause = cause(text).expect("a cause");
         (cause.message, cause.place)

@@ -13,7 +13,7 @@ const TEXT_SIZE: f32 = 12.0;
 const TITLE_SIZE: f32 = 17.0;
 
 /// # Errors
-/// When there is no memory for the picture.
+/// When the image cannot be allocated.
 pub(crate) fn draw(drawing: &Drawing) -> Result<Vec<u8>, String> {
     let font = Face::parse(dejavu::sans_condensed::regular(), 0)
         .map_err(|e| format!("cannot load the chart font: {e}"))?;

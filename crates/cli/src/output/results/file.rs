@@ -12,10 +12,10 @@ use streamkeeper_formats::file::{files, zip};
 
 use super::Format;
 
-/// The form that a file's name asks for; `None`: it says nothing, and rows are drawn as at a terminal.
+/// The format that a file's extension implies. With `None`, rows are drawn as on a terminal.
 ///
 /// # Errors
-/// When rows have no such form: what is drawn in characters would not open there.
+/// When the extension is that of an unsupported format, for which a text table would be an invalid file.
 pub(crate) fn format_of(path: &Path) -> Result<Option<Format>, String> {
     const UNSUPPORTED_EXTENSIONS: [&str; 17] = [
         "xlsm", "xls", "ods", "numbers", "pdf", "doc", "docx", "jpg", "jpeg", "gif", "xml", "yaml", "avro",
@@ -55,7 +55,7 @@ pub(crate) fn is_among(output: &Path, input: &Path) -> bool {
 /// An output file that appears under its final name once the result is complete.
 pub(crate) struct OutputFile {
     path: PathBuf,
-    /// What is written until then; `None`: it is no regular file, or is to be read while it grows.
+    /// The temporary file. `None` if the target is not a regular file, or must be readable while it grows.
     part: Option<PathBuf>,
 }
 
@@ -68,7 +68,7 @@ impl OutputFile {
             let file = File::create(path)?;
             return Ok((Self { path: path.to_owned(), part: None }, Box::new(file)));
         }
-        // Where a link leads to stays.
+        // Resolve symbolic links, so that the rename does not replace the link itself.
         let path = std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
         let name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?.to_string_lossy().into_owned();
         let part = path.with_file_name(format!(".{name}.{}.part", std::process::id()));
@@ -76,10 +76,10 @@ impl OutputFile {
         Ok((Self { path, part: Some(part) }, Box::new(io::BufWriter::new(file))))
     }
 
-    /// Shows the file.
+    /// Renames the file to its final name.
     ///
     /// # Errors
-    /// When it cannot take its name.
+    /// When the rename fails.
     pub(crate) fn keep(mut self) -> io::Result<()> {
         match self.part.take() {
             Some(part) => {
@@ -93,7 +93,7 @@ impl OutputFile {
 impl Drop for OutputFile {
     fn drop(&mut self) {
         if let Some(part) = &self.part {
-            // The result was not whole; whoever failed has said why.
+            // Discard the incomplete result. The failure is reported elsewhere.
             let _ = std::fs::remove_file(part);
         }
     }
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_says_how_rows_are_written() {
+    fn file_extension_selects_the_format() {
         let of = |name: &str| format_of(Path::new(name));
         assert_eq!(of("a.CSV"), Ok(Some(Format::Csv)));
         assert_eq!(of("a.txt"), Ok(None));
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_stays_as_it_was_until_the_result_is_whole() {
+    fn existing_file_is_unchanged_until_the_result_is_complete() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("a.csv");
         std::fs::write(&path, "before").unwrap();

@@ -14,15 +14,15 @@ const MIN_TRUNCATED_WIDTH: usize = 8;
 /// The width, alignment and truncation of a column.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Column {
-    /// Places on the terminal.
+    /// The width in terminal columns.
     pub(crate) width: usize,
-    /// Cells stand at the right, as numbers do.
+    /// Whether cells are right-aligned, as numbers are.
     pub(crate) right: bool,
-    /// Cells may be cut: a part of a text says something, a part of a number something wrong.
+    /// Whether cells may be truncated. Truncated text is still useful, but a truncated number is misleading.
     pub(crate) cut: bool,
 }
 
-/// The places that a text takes on a terminal.
+/// The display width of a text, in terminal columns.
 pub(crate) fn width(text: &str) -> usize {
     UnicodeWidthStr::width(text)
 }
@@ -37,7 +37,7 @@ pub(crate) fn fit(columns: &mut [Column], terminal: usize) -> bool {
     if total(usize::MAX) <= room {
         return true;
     }
-    // The widest that all columns of text may be.
+    // Find the largest width limit for text columns at which the table fits.
     let Some(cap) = (MIN_TRUNCATED_WIDTH..=room).rev().find(|cap| total(*cap) <= room) else { return false };
     let mut left = room - total(cap);
     for column in columns.iter_mut().filter(|column| column.cut && column.width > cap) {
@@ -47,7 +47,7 @@ pub(crate) fn fit(columns: &mut [Column], terminal: usize) -> bool {
     true
 }
 
-/// The line between parts of a table.
+/// Appends a horizontal border.
 pub(crate) fn border(columns: &[Column], out: &mut String) {
     for column in columns {
         out.push('+');
@@ -56,7 +56,7 @@ pub(crate) fn border(columns: &[Column], out: &mut String) {
     out.push_str("+\n");
 }
 
-/// A line of cells, of which none has a line end. One that is too wide is cut if it may be.
+/// Appends a row of single-line cells, truncating wide ones where the column allows it.
 pub(crate) fn line<'a>(columns: &[Column], cells: impl Iterator<Item = &'a str>, out: &mut String) {
     for (column, cell) in columns.iter().zip(cells) {
         let cell = if column.cut { cut(cell, column.width) } else { Cow::Borrowed(cell) };
@@ -74,7 +74,7 @@ pub(crate) fn line<'a>(columns: &[Column], cells: impl Iterator<Item = &'a str>,
     out.push_str("|\n");
 }
 
-/// The text with `…` for what has no room.
+/// Truncates a text to `room` columns, ending it with `…`.
 fn cut(text: &str, room: usize) -> Cow<'_, str> {
     if text.len() <= room || width(text) <= room {
         return Cow::Borrowed(text);
@@ -88,7 +88,7 @@ fn cut(text: &str, room: usize) -> Cow<'_, str> {
     Cow::Owned(format!("{}…", &text[..end]))
 }
 
-/// Rows of texts, all at the right, and how many they are: what SHOW and DESCRIBE give.
+/// Draws a right-aligned table with a row count, for SHOW and DESCRIBE.
 pub(crate) fn table(names: &[String], rows: &[Vec<String>]) -> String {
     let safe =
         |cells: &[String]| -> Vec<String> { cells.iter().map(|cell| one_line(cell).into_owned()).collect() };
@@ -109,7 +109,7 @@ pub(crate) fn table(names: &[String], rows: &[Vec<String>]) -> String {
     out + &in_set(rows.len() as u64)
 }
 
-/// How many rows there were.
+/// The footer with the row count.
 pub(crate) fn in_set(rows: u64) -> String {
     match rows {
         0 => "Empty set\n".into(),
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_are_cut_where_there_is_no_room_and_numbers_never() {
+    fn text_is_truncated_to_fit_but_numbers_are_not() {
         let text = |width| Column { width, right: false, cut: true };
         let number = |width| Column { width, right: true, cut: false };
         let fitted = |mut columns: Vec<Column>, terminal| {
@@ -148,7 +148,7 @@ mod tests {
         assert_eq!(fitted(vec![text(100), text(5), number(20), text(50)], 61), Some(vec![12, 5, 20, 11]));
         assert_eq!(fitted(vec![text(100), number(20)], 34), None);
         assert_eq!([cut("abcdef", 6), cut("abcdefg", 6)], ["abcdef", "abcde…"]);
-        // Each of these takes two places.
+        // Each of these characters is two columns wide.
         assert_eq!([cut("日本語", 6), cut("日本語", 5), cut("日本語", 4)], ["日本語", "日本…", "日…"]);
     }
 }

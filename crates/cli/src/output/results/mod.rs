@@ -80,7 +80,7 @@ pub(crate) enum Format {
 }
 
 impl Format {
-    /// How its rows are encoded; `None`: they are drawn.
+    /// The format's text encoding, or `None` if its rows are drawn.
     fn text_form(self) -> Option<TextForm> {
         match self {
             Self::Csv => Some(TextForm::Csv),
@@ -96,7 +96,7 @@ impl Format {
         }
     }
 
-    /// Whether a file has place for one result alone.
+    /// Whether a file in this format can hold only one result.
     pub(crate) fn is_whole_file(self) -> bool {
         matches!(
             self,
@@ -115,22 +115,22 @@ impl Format {
 #[derive(Debug, Clone)]
 pub(crate) struct Settings {
     pub(crate) format: Format,
-    /// Of the terminal; `None`: whoever reads has no width, and nothing is cut.
+    /// The terminal's width. With `None`, nothing is truncated.
     pub(crate) width: Option<usize>,
     /// Show each change, even if there will be final rows.
     pub(crate) changes: bool,
-    /// Final rows of a query that takes rows back: more of them are an error.
+    /// Maximum number of final rows of an updating query. Exceeding it is an error.
     pub(crate) max_rows: usize,
-    /// No more rows are shown; the others are only counted.
+    /// Maximum number of rows to show. Further rows are only counted.
     pub(crate) most_shown: Option<u64>,
-    /// Where the days of a TIMESTAMP_LTZ begin.
+    /// The time zone for TIMESTAMP_LTZ values.
     pub(crate) zone: Zone,
     /// The rows go to a file, which may be opened in a spreadsheet.
     pub(crate) is_file: bool,
 }
 
 impl Settings {
-    /// What the configuration says, for a terminal of this width.
+    /// Reads the settings from the configuration, for a terminal of this width.
     pub(crate) fn new(format: Format, width: Option<usize>, config: &Config) -> Self {
         let mode = config.get(RESULT_MODE).unwrap_or("TABLE").trim();
         if !["TABLE", "CHANGELOG", "TABLEAU"].iter().any(|known| mode.eq_ignore_ascii_case(known)) {
@@ -150,7 +150,7 @@ impl Settings {
     }
 }
 
-/// What SHOW and DESCRIBE list, in the form that rows have: as text for another program, or drawn.
+/// Formats a SHOW or DESCRIBE result like query rows: as machine-readable text, or as a table.
 pub(crate) fn listed(names: &[String], rows: &[Vec<String>], format: Option<Format>) -> String {
     let value = |cell: &String| Some(cell.clone()).filter(|cell| cell != "<NULL>");
     match format {
@@ -176,10 +176,10 @@ pub(crate) fn listed(names: &[String], rows: &[Vec<String>], format: Option<Form
     }
 }
 
-/// What SHOW, DESCRIBE and EXPLAIN say, as a stream of Arrow's record batches.
+/// Encodes a SHOW, DESCRIBE or EXPLAIN result as an Arrow IPC stream.
 ///
 /// # Errors
-/// When there is no such stream.
+/// When encoding fails.
 pub(crate) fn listed_as_arrow(names: &[String], rows: &[Vec<String>]) -> OperatorResult<Vec<u8>> {
     let columns: Vec<Field> = names.iter().map(|name| Field::new(name, DataType::string())).collect();
     let texts = |at: usize| {
@@ -198,12 +198,12 @@ pub(crate) fn listed_as_arrow(names: &[String], rows: &[Vec<String>]) -> Operato
 #[derive(Default)]
 pub(crate) struct Results {
     shown: Mutex<Option<QueryOutput>>,
-    /// The reader has gone, or has all the rows that there will be.
+    /// Set once the reader has closed the output, or has received all rows.
     satisfied: AtomicBool,
 }
 
 impl Results {
-    /// To be called before the job starts.
+    /// Prepares the output. Call this before the job starts.
     ///
     /// # Errors
     /// When the format cannot show these rows.
@@ -222,15 +222,15 @@ impl Results {
         Ok(())
     }
 
-    /// Nobody needs more rows: the job can be cancelled, and has done what it was asked for.
+    /// Whether no more rows are needed, so that the job can be cancelled and still count as successful.
     pub(crate) fn is_satisfied(&self) -> bool {
         self.satisfied.load(Ordering::Relaxed)
     }
 
-    /// To be called when all rows have come.
+    /// Completes the output. Call this after the last row.
     ///
     /// # Errors
-    /// When they cannot be written.
+    /// When the rows cannot be written.
     pub(crate) fn finish(&self) -> OperatorResult<()> {
         let shown = self.shown().take();
         shown.map_or(Ok(()), |mut shown| shown.finish().or_else(|error| self.failed(error)))
@@ -240,7 +240,7 @@ impl Results {
         self.shown.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A reader that has gone (`| head`) is no error.
+    /// Handles an output error. A broken pipe (`| head`) counts as success.
     fn failed(&self, error: OutputError) -> OperatorResult<()> {
         match error {
             OutputError::Write(error) if error.kind() == ErrorKind::BrokenPipe => {
@@ -294,10 +294,10 @@ impl From<OperatorError> for OutputError {
 struct QueryOutput {
     out: Box<dyn Write + Send>,
     writer: Writer,
-    /// The rows until now, where some may be taken back.
+    /// The current rows of an updating result, which may still be retracted.
     held: Option<MaterializedChangelog>,
     max_rows: usize,
-    /// Rows that will still come, if there is a limit.
+    /// The number of rows left until the limit, if there is one.
     left: u64,
     text: Vec<u8>,
 }
@@ -348,7 +348,7 @@ impl QueryOutput {
                 Writer::Table(if settings.format == Format::Vertical { table.vertical() } else { table })
             }
         };
-        // Whoever has gone already is noticed with the first row. A program waits for the columns.
+        // Flush, because a program may be waiting for the header. A closed pipe is detected on the first row.
         let _ = out.write_all(&text).and_then(|()| out.flush());
         let held = held.transpose().map_err(|e| e.to_string())?;
         Ok(Self {

@@ -6,7 +6,8 @@ use super::table::TableWriter;
 use super::{Results, Settings};
 
 impl Results {
-    /// The first rows until now as a table, and how many there are in all; `None`: they are not held, but written as they come.
+    /// Returns a table of the first current rows, and the total row count. Returns `None` if rows are
+    /// streamed instead of buffered.
     pub(crate) fn preview(
         &self,
         query: &QueryRows,
@@ -17,12 +18,12 @@ impl Results {
             let shown = self.shown();
             let held = shown.as_ref()?.held.as_ref()?;
             let order = held.in_order();
-            // Too wide for a batch: then it is not shown before the end.
+            // Skip the preview if the rows are too large for one batch.
             (held.gather(order.get(..most).unwrap_or(&order)).ok()?, held.len())
         };
         let mut table = TableWriter::new(&query.columns, settings.zone, settings.width, false);
         let mut text = table.rows(&first.0) + &table.finish();
-        // Without the number of rows, which is not that of all.
+        // Drop the row count footer, which covers only the rows shown.
         text.truncate(text.trim_end().rfind('\n').map_or(0, |at| at + 1));
         Some((text, first.1))
     }

@@ -22,24 +22,24 @@ const NULL: &str = "<NULL>";
 pub(super) struct TableWriter {
     columns: Vec<Field>,
     zone: Zone,
-    /// Of the terminal; `None`: nothing is cut.
+    /// The terminal's width. With `None`, nothing is truncated.
     terminal: Option<usize>,
-    /// Rows come with their kinds, and are shown at once.
+    /// Whether rows are a changelog, which is shown immediately with its row kinds.
     changes: bool,
     /// The cells of all rows that are not drawn yet.
     waiting: Vec<String>,
     layout: Option<Layout>,
-    /// More rows are not drawn.
+    /// Maximum number of rows to draw.
     most: u64,
-    /// Those that came.
+    /// The number of rows received.
     all: u64,
-    /// Those that were drawn.
+    /// The number of rows drawn.
     rows: u64,
 }
 
 enum Layout {
     Grid(Vec<Column>),
-    /// A line per cell: for what has no room, or is asked for so.
+    /// One line per cell, on request or when the table is too wide.
     Vertical {
         names: usize,
     },
@@ -65,7 +65,7 @@ impl TableWriter {
         }
     }
 
-    /// Draws so many rows, and counts the others.
+    /// Draws at most `most` rows, and only counts the rest.
     pub(super) fn with_most(self, most: Option<u64>) -> Self {
         Self { most: most.unwrap_or(u64::MAX), ..self }
     }
@@ -80,7 +80,7 @@ impl TableWriter {
         Layout::Vertical { names: self.columns.iter().map(|c| grid::width(&c.name)).max().unwrap_or(0) }
     }
 
-    /// Takes all rows of a batch; the answer is what can be drawn of them.
+    /// Adds a batch, and returns the text that is ready to print.
     pub(super) fn rows(&mut self, batch: &RecordBatch) -> String {
         let first = usize::from(self.changes);
         let columns = &self.columns[first..];
@@ -159,14 +159,14 @@ impl TableWriter {
         self.layout = Some(layout);
     }
 
-    /// Finds a layout by these rows, and draws what comes before them.
+    /// Chooses a layout from these cells, and draws the header.
     fn begin(&self, cells: &[String], out: &mut String) -> Layout {
         let count = self.columns.len();
         let column = |(at, column): (usize, &Field)| {
             let kind = &column.data_type.kind;
             let widest =
                 cells.iter().skip(at).step_by(count).map(|cell| grid::width(cell)).max().unwrap_or(0);
-            // More may come that nobody has seen yet.
+            // Leave room for wider values in later rows.
             let widest = if self.changes { widest.max(usual_width(kind)).min(at_most(kind)) } else { widest };
             let (right, cut) = (is_number(kind), is_text(kind) && self.terminal.is_some());
             Column { width: widest.max(grid::width(&column.name)), right, cut }
@@ -187,7 +187,7 @@ fn is_number(kind: &TypeKind) -> bool {
     matches!(kind, T::TinyInt | T::SmallInt | T::Int | T::BigInt | T::Float | T::Double | T::Decimal { .. })
 }
 
-/// A part of it still says something.
+/// Whether values of this type are still useful when truncated.
 fn is_text(kind: &TypeKind) -> bool {
     use TypeKind as T;
     match kind {
@@ -198,7 +198,7 @@ fn is_text(kind: &TypeKind) -> bool {
     }
 }
 
-/// The places that values of a type often need.
+/// The typical display width of a type's values.
 fn usual_width(kind: &TypeKind) -> usize {
     use TypeKind as T;
     match kind {

@@ -9,18 +9,18 @@ use super::{Format, Settings};
 /// Maximum number of rows that are shown on a terminal when no format was requested.
 pub(crate) const MAX_TERMINAL_ROWS: u64 = 200;
 
-/// How rows are shown on standard output; `None`: as the print connector prints them.
+/// The display settings for standard output, or `None` for the print connector's format.
 pub(crate) fn settings(asked: Option<Format>, config: &Config) -> Option<Settings> {
     let is_terminal = std::io::stdout().is_terminal();
     let format = asked.or(is_terminal.then_some(Format::Table))?;
     let size = if is_terminal { terminal_size::terminal_size() } else { None };
-    // A terminal that does not know its size has none.
+    // A terminal of unknown size reports a width of 0.
     let width = size.map(|(width, _)| usize::from(width.0)).filter(|width| *width > 0);
     let most_shown = asked.is_none().then_some(MAX_TERMINAL_ROWS);
     Some(Settings { most_shown, ..Settings::new(format, width, config) })
 }
 
-/// Standard output. What is written takes the place of a progress line, which is drawn again below it.
+/// A writer to standard output that overwrites the progress line, which is then redrawn below.
 pub(crate) fn output() -> Box<dyn Write + Send> {
     let shares_terminal = std::io::stdout().is_terminal() && std::io::stderr().is_terminal();
     if shares_terminal {

@@ -21,7 +21,7 @@ impl Write for Written {
 
 type Change<'a> = (i8, Option<i64>, Option<&'a str>);
 
-/// What is written of these changes, and the error that ended it.
+/// Returns the output for these changes, followed by any error.
 fn show(changes: &[Change<'_>], bounded: bool, format: Format, change: impl Fn(&mut Settings)) -> String {
     let kinds = Int8Array::from_iter_values(changes.iter().map(|row| row.0));
     let numbers: Int64Array = changes.iter().map(|row| row.1).collect();
@@ -58,7 +58,7 @@ const CHANGES: &[Change<'static>] =
     &[(0, Some(1), Some("a")), (0, Some(1), Some("b")), (1, Some(1), Some("a")), (2, Some(2), Some("a"))];
 
 #[test]
-fn a_table_tells_null_from_an_empty_text() {
+fn table_distinguishes_null_from_an_empty_string() {
     let expected = "\
 +--------+--------+
 |      n | text   |
@@ -75,7 +75,7 @@ fn a_table_tells_null_from_an_empty_text() {
 }
 
 #[test]
-fn input_that_ends_has_final_rows_and_other_input_changes() {
+fn bounded_input_shows_final_rows_and_unbounded_input_a_changelog() {
     let expected = "\
 +---+------+
 | n | text |
@@ -120,7 +120,7 @@ fn a_result_that_is_too_large_is_an_error_that_names_the_limit() {
 }
 
 #[test]
-fn what_has_no_room_beside_each_other_is_shown_below_each_other() {
+fn table_that_is_too_wide_is_shown_vertically() {
     let text = show(&ROWS[..1], true, Format::Table, |settings| settings.width = Some(10));
     let stars = "*".repeat(27);
     assert_eq!(text, format!("{stars} 1. row {stars}\n   n: 1\ntext: x, y\n1 row in set\n"));
@@ -128,7 +128,7 @@ fn what_has_no_room_beside_each_other_is_shown_below_each_other() {
 }
 
 #[test]
-fn what_is_listed_has_the_form_of_rows() {
+fn listings_use_the_same_format_as_query_rows() {
     let names = ["name".to_owned(), "key".to_owned()];
     let rows = [vec!["DECIMAL(10, 2)".to_owned(), "<NULL>".to_owned()]];
     assert_eq!(listed(&names, &rows, Some(Format::Csv)), "name,key\n\"DECIMAL(10, 2)\",\n");

@@ -22,7 +22,7 @@ const MIN_ENTRY_BYTES: u64 = 1 << 10;
 /// Maximum depth of a directory tree. Symbolic links may form a cycle.
 const MAX_DEPTH: usize = 32;
 
-/// What the statements of a job say about its UDFs.
+/// The UDF dependencies that a job's statements declare.
 #[derive(Debug, Default)]
 struct Functions {
     jars: Vec<String>,
@@ -139,7 +139,7 @@ fn unreadable(path: &Path, error: &std::io::Error) -> String {
 /// An entry of Python's module path.
 enum PathEntry {
     Archive(PackedFile),
-    /// With the files that were read from it, by relative path.
+    /// A directory with the files read from it, by relative path.
     Directory(PathBuf, BTreeMap<String, Vec<u8>>),
 }
 

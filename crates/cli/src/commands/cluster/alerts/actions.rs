@@ -53,7 +53,7 @@ pub(super) fn silence(args: &SilenceArgs) -> Result<(), Failure> {
     })
 }
 
-/// Has it done, and says to which alerts it was.
+/// Sends the action, and prints the affected alerts.
 fn act(
     what: &str,
     args: &AlertActionArgs,

@@ -6,7 +6,7 @@ use streamkeeper_text::one_line;
 
 use super::super::jobs::{array, number, text};
 
-/// Who has done something, and why.
+/// Formats an action's user and comment.
 fn person(name: &Value, comment: &Value) -> String {
     let [name, comment] = [name, comment].map(|value| one_line(value.as_str().unwrap_or_default()));
     if comment.is_empty() { format!("by {name}") } else { format!("by {name}: {comment}") }
@@ -43,9 +43,9 @@ fn alert_as_text(alert: &Value) -> String {
     lines
 }
 
-/// `all`: also what only follows from something else.
+/// Formats the root causes, or with `all` every firing alert.
 pub(super) fn as_text(told: &Value, all: bool) -> String {
-    // An older leader knows no causes.
+    // An older leader does not report root causes.
     let which = if all || !told["causes"].is_array() { "firing" } else { "causes" };
     let mut lines: String = array(told, which).map(alert_as_text).collect();
     if lines.is_empty() {
@@ -101,7 +101,7 @@ pub(super) fn as_text(told: &Value, all: bool) -> String {
     lines
 }
 
-/// A time as it is written.
+/// Formats a duration with its unit.
 fn span(ms: i64) -> String {
     let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "min"), (1_000, "s")];
     let unit = units.iter().find(|(unit, _)| ms % unit == 0);
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_written_as_they_are_given() {
+    fn durations_are_formatted_in_their_input_syntax() {
         assert_eq!(
             [0, 1_500, 90_000, 600_000, 86_400_000].map(span),
             ["0 d", "1500 ms", "90 s", "10 min", "1 d"]
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn causes_are_shown_with_what_follows_and_who_sees_to_them() {
+    fn root_causes_are_shown_with_consequences_and_acknowledgements() {
         let alert = |rule: &str, follows: Value, brings: Value| {
             json!({ "severity": "error", "rule": rule, "text": "one is gone", "since_ms": 1_000, "means": "m", "change": "c",
                     "follows": follows, "brings": brings, "acknowledged": null, "silent_until_ms": null })

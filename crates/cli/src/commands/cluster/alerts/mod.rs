@@ -168,13 +168,13 @@ enum Severity {
     Error,
 }
 
-/// What the settings call a value of the command line.
+/// Converts a command-line enum value to its name in the alert settings.
 fn word(value: Option<impl ValueEnum>) -> Value {
     let value = value.and_then(|value| value.to_possible_value());
     value.map_or(Value::Null, |value| value.get_name().into())
 }
 
-/// Lists, changes or tries them.
+/// Lists, configures or tests alerts.
 pub(crate) fn alerts(args: &AlertsArgs) -> Result<(), Failure> {
     match &args.command {
         None => list(&args.target, args.all),
@@ -214,7 +214,7 @@ fn set(args: &SetArgs) -> Result<(), Failure> {
     print(&format!("alerts: revision {}\n", number(&answer, "revision")))
 }
 
-/// Where a secret is, for whoever reads it on another host.
+/// A reference to a secret file, for a process on another host to read.
 fn secret(path: Option<&Path>) -> Result<Value, Failure> {
     let Some(path) = path else { return Ok(Value::Null) };
     let path = std::path::absolute(path).map_err(|e| Failure::usage(format!("{}: {e}", path.display())))?;
@@ -222,7 +222,7 @@ fn secret(path: Option<&Path>) -> Result<Value, Failure> {
 }
 
 impl SetArgs {
-    /// What changes of the settings.
+    /// Builds the patch for the alert settings.
     fn change(&self, is_rule: bool) -> Result<Value, Failure> {
         let mut change = Map::new();
         for (key, value) in [("repeat", &self.repeat), ("settle", &self.settle)] {
@@ -267,7 +267,7 @@ impl SetArgs {
         rule.into()
     }
 
-    /// The receiver as a whole: what is null replaces what it had before.
+    /// Builds the complete receiver. Null fields clear their previous values.
     fn receiver(&self) -> Result<Option<Value>, Failure> {
         let absolute = |path: &PathBuf| std::path::absolute(path).unwrap_or_else(|_| path.clone());
         let authorities = json!(self.authorities.as_ref().map(absolute));
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_says_what_changes() {
+    fn command_line_becomes_a_settings_patch() {
         let rule = change("slots --threshold 2 --for 1min --off", true).expect("valid");
         assert_eq!(
             rule,
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
+    fn invalid_arguments_are_rejected() {
         for (line, is_rule, reason) in [
             ("slots --webhook http://a", true, "is a rule"),
             ("slots", true, "is a rule"),

@@ -9,7 +9,7 @@ const PARTIAL_BLOCKS: [char; 8] = ['▏', '▎', '▍', '▌', '▋', '▊', '�
 /// Labels are truncated to this length.
 const MAX_LABEL_CHARS: usize = 30;
 
-/// A bar for each number, below its name; of times the last ones that have place.
+/// Draws a labelled bar for each value. A time series shows only the latest points that fit.
 pub(super) fn draw(chart: &Chart, width: usize) -> String {
     let (least, most) = chart.range();
     let least = least.min(0.0);

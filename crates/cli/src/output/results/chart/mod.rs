@@ -29,26 +29,26 @@ pub(crate) enum ChartFormat {
     Svg,
     Html,
     Png,
-    /// With characters, in so many columns.
+    /// A text chart with this width in columns.
     Characters(usize),
 }
 
 /// One data series: a numeric column, or the values of one label.
 struct Series {
     name: String,
-    /// By the place of what they belong to.
+    /// The values, indexed by label.
     values: Vec<Option<f64>>,
 }
 
 /// The data of a chart.
 struct Chart {
     title: String,
-    /// What the numbers belong to: names, or times in their order.
+    /// The labels: category names, or timestamps in ascending order.
     labels: Vec<String>,
-    /// Seconds since the first, if they are times.
+    /// Each label's offset from the first in seconds, if the labels are timestamps.
     times: Option<Vec<f64>>,
     series: Vec<Series>,
-    /// Names that have no place.
+    /// The number of labels that do not fit.
     left_out: usize,
 }
 
@@ -63,7 +63,7 @@ pub(super) struct ChartWriter {
 
 impl ChartWriter {
     /// # Errors
-    /// When there is no column of numbers, or nothing that they belong to.
+    /// When there is no numeric column or no label column.
     pub(super) fn new(kind: ChartFormat, columns: &[Field], zone: Zone) -> Result<Self, String> {
         let numbers = columns.iter().filter(|column| is_number(&column.data_type.kind)).count();
         if numbers == 0 || columns.len() < 2 {
@@ -86,10 +86,10 @@ impl ChartWriter {
         }
     }
 
-    /// The picture.
+    /// Renders the chart.
     ///
     /// # Errors
-    /// When it cannot be made.
+    /// When rendering fails.
     pub(super) fn finish(&self) -> Result<Vec<u8>, String> {
         let chart = Chart::new(&self.columns, &self.rows, self.all - self.rows.len());
         Ok(match self.kind {
@@ -110,7 +110,7 @@ fn is_time(kind: &TypeKind) -> bool {
     matches!(kind, TypeKind::Date | TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_))
 }
 
-/// Seconds of `yyyy-MM-dd[ HH:mm:ss[.fraction]]`, as it is shown.
+/// Parses a displayed `yyyy-MM-dd[ HH:mm:ss[.fraction]]` timestamp into seconds.
 fn seconds(text: &str) -> Option<f64> {
     let text = if text.len() == 10 { format!("{text} 00:00:00") } else { text.to_owned() };
     let time = chrono::NaiveDateTime::parse_from_str(&text, "%Y-%m-%d %H:%M:%S%.f").ok()?;
@@ -121,11 +121,11 @@ impl Chart {
     fn new(columns: &[Field], rows: &[Vec<Option<String>>], mut left_out: usize) -> Self {
         let kind = |at: usize| &columns[at].data_type.kind;
         let of_times = (0..columns.len()).find(|at| is_time(kind(*at)));
-        // What is no number names the others; if all are, the first does.
+        // The label is the time column, else the first non-numeric column, else the first column.
         let label = of_times.or_else(|| (0..columns.len()).find(|at| !is_number(kind(*at)))).unwrap_or(0);
         let numbers: Vec<usize> =
             (0..columns.len()).filter(|at| *at != label && is_number(kind(*at))).take(MAX_SERIES).collect();
-        // Of time, name and number each name has a line.
+        // For (time, name, number) rows, draw one line per name.
         let name = (0..columns.len())
             .find(|at| *at != label && !is_number(kind(*at)))
             .filter(|_| numbers.len() == 1);
@@ -146,7 +146,7 @@ impl Chart {
                 values.push((found, row[*at].as_deref().and_then(|text| text.parse::<f64>().ok())));
             }
             let text = row[label].clone().unwrap_or_else(|| "NULL".to_owned());
-            // A second value for the same name or time has a place of its own.
+            // A second value for the same label gets a separate entry.
             let is_free = |place: &usize| {
                 values.iter().all(|(at, _)| series[*at].values.get(*place).copied().flatten().is_none())
             };
@@ -173,7 +173,7 @@ impl Chart {
         Self { title, labels, times, series, left_out }
     }
 
-    /// The least and the greatest value, 0 among them for bars.
+    /// The minimum and maximum value. For bars, the range includes 0.
     fn range(&self) -> (f64, f64) {
         let values = self.series.iter().flat_map(|series| series.values.iter().flatten().copied());
         let values = values.filter(|value| value.is_finite());

@@ -23,7 +23,7 @@ fn names_and_numbers() -> RecordBatch {
 }
 
 #[test]
-fn names_give_bars_and_stay_text() {
+fn label_column_produces_bars_with_escaped_text() {
     let columns = [("city", DataType::string().kind), ("fee", TypeKind::Double)];
     let svg = chart(ChartFormat::Svg, &columns, &names_and_numbers());
     assert!(
@@ -37,7 +37,7 @@ fn names_give_bars_and_stay_text() {
 }
 
 #[test]
-fn times_give_lines_in_their_order() {
+fn time_column_produces_lines_in_time_order() {
     let rows = RecordBatch::try_from_iter([
         ("day", Arc::new(Date32Array::from(vec![20_002, 20_001, 20_001])) as _),
         ("city", Arc::new(StringArray::from(vec!["Rome", "Rome", "Ulm"])) as _),
@@ -54,18 +54,18 @@ fn times_give_lines_in_their_order() {
 }
 
 #[test]
-fn a_date_is_its_midnight() {
+fn date_is_plotted_at_midnight() {
     assert_eq!(seconds("1970-01-02"), Some(86_400.0));
 }
 
 #[test]
-fn rows_without_numbers_are_no_chart() {
+fn result_without_a_numeric_column_cannot_be_charted() {
     let columns = [Field::new("a", DataType::string())];
     assert!(ChartWriter::new(ChartFormat::Svg, &columns, config::time_zone(&config::new())).is_err());
 }
 
 #[test]
-fn a_picture_has_the_bars_in_their_colour_and_letters() {
+fn png_contains_colored_bars_and_text() {
     let columns = [Field::new("city", DataType::string()), Field::new("fee", TypeKind::Double.into())];
     let mut writer = ChartWriter::new(ChartFormat::Png, &columns, config::time_zone(&config::new())).unwrap();
     writer.rows(&names_and_numbers());
@@ -77,7 +77,7 @@ fn a_picture_has_the_bars_in_their_colour_and_letters() {
         picture.pixels().iter().filter(is_it).count()
     };
     assert_eq!(picture.width(), 1920);
-    // The bar of a million, 18 units high, takes most of the width; the one of 2 next to nothing.
+    // The bar for 1,000,000 is 18 units high and fills most of the width. The bar for 2 is negligible.
     let bar = of(0x4c, 0x8f, 0xd6);
     assert!((36 * 1400..36 * 1800).contains(&bar), "{bar}");
     assert!((300..10_000).contains(&of(0x33, 0x33, 0x33)), "{}", of(0x33, 0x33, 0x33));
