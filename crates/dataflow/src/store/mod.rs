@@ -65,6 +65,12 @@ pub trait KeyedStore {
     fn watermark(&mut self) -> Option<&mut Timestamp> {
         None
     }
+
+    /// Whether the store processes each key at its [`KeyedShare::restored_watermark`], if that is ahead.
+    #[doc(hidden)]
+    fn uses_restored_watermarks(&self) -> bool {
+        false
+    }
 }
 
 /// Writes one captured state to a checkpoint by key group, given the number of key groups. It runs on another
@@ -179,11 +185,14 @@ pub fn captured_spilled(
 pub struct KeyedShare {
     max_parallelism: u16,
     key_groups: Range<u16>,
+    /// The restored watermarks that are ahead of the store's, by key group. In an unaligned checkpoint, the
+    /// previous owners can be at different watermarks.
+    watermarks_ahead: BTreeMap<u16, Timestamp>,
 }
 
 impl Default for KeyedShare {
     fn default() -> Self {
-        Self { max_parallelism: 1, key_groups: 0..1 }
+        Self { max_parallelism: 1, key_groups: 0..1, watermarks_ahead: BTreeMap::new() }
     }
 }
 
@@ -196,6 +205,23 @@ impl KeyedShare {
     /// Whether the subtask owns the keys with this hash.
     pub fn owns(&self, hash: u64) -> bool {
         self.key_groups.contains(&key_group(hash, self.max_parallelism))
+    }
+
+    /// Whether some key groups may be ahead of the store's watermark.
+    #[doc(hidden)]
+    #[inline]
+    pub fn has_watermarks_ahead(&self) -> bool {
+        !self.watermarks_ahead.is_empty()
+    }
+
+    /// The watermark that the previous owner of a key had processed, if it may be ahead of the store's.
+    #[doc(hidden)]
+    pub fn restored_watermark(&self, hash: u64) -> Option<Timestamp> {
+        self.watermarks_ahead.get(&key_group(hash, self.max_parallelism)).copied()
+    }
+
+    fn watermark_of_group(&self, group: u16, store_watermark: Timestamp) -> Timestamp {
+        self.watermarks_ahead.get(&group).map_or(store_watermark, |ahead| store_watermark.max(*ahead))
     }
 
     /// Fills an empty store with the subtask's share of the checkpoint.
@@ -223,14 +249,29 @@ impl KeyedShare {
         context: &OperatorContext,
         kept: Option<Timestamp>,
     ) -> OperatorResult<()> {
-        *store.share() =
-            Self { max_parallelism: context.max_parallelism, key_groups: context.key_groups.clone() };
+        let share = Self {
+            max_parallelism: context.max_parallelism,
+            key_groups: context.key_groups.clone(),
+            watermarks_ahead: BTreeMap::new(),
+        };
+        let previous = std::mem::replace(store.share(), share);
         if let Some(watermark) = store.watermark() {
             *watermark = MIN_WATERMARK;
         }
         store.restore(&context.restored)?;
-        if let Some(watermark) = store.watermark() {
-            *watermark = read_watermark(&context.restored, kept)?;
+
+        let Some(watermark) = store.watermark() else { return Ok(()) };
+        let mut by_group = watermarks(&context.restored)?;
+        if let Some(kept) = kept {
+            by_group
+                .extend(context.kept.clone().map(|group| (group, previous.watermark_of_group(group, kept))));
+        }
+        let minimum = by_group.values().copied().min().unwrap_or(MIN_WATERMARK);
+        *watermark = minimum;
+
+        if store.uses_restored_watermarks() {
+            by_group.retain(|_, watermark| *watermark > minimum);
+            store.share().watermarks_ahead = by_group;
         }
         Ok(())
     }
@@ -241,26 +282,22 @@ impl KeyedShare {
     /// Those of the store.
     pub fn snapshot(store: &mut dyn KeyedStore) -> OperatorResult<Option<SnapshotFn>> {
         let states = store.capture()?;
+        let watermark = store.watermark().copied();
+        store.share().watermarks_ahead.retain(|_, ahead| Some(*ahead) > watermark);
         let share = store.share().clone();
         let history = store.history();
-        let watermark = store.watermark().map(|watermark| watermark.to_le_bytes().to_vec());
         Ok(Some(Box::new(move |writer| {
             states.into_iter().try_for_each(|write| write(writer, share.max_parallelism))?;
             history.into_iter().for_each(|history| writer.builds_on(history));
-            if let Some(bytes) = watermark {
-                for group in share.key_groups {
-                    writer.keyed_rows(WATERMARK, WATERMARK_TYPES[0], group, 0, bytes.clone());
+            if let Some(watermark) = watermark {
+                for group in share.key_groups.clone() {
+                    let bytes = share.watermark_of_group(group, watermark).to_le_bytes().to_vec();
+                    writer.keyed_rows(WATERMARK, WATERMARK_TYPES[0], group, 0, bytes);
                 }
             }
             Ok(())
         })))
     }
-}
-
-/// The least watermark of the key groups that are restored and of those that were `kept`; the minimum when
-/// there are none.
-fn read_watermark(restored: &RestoredState, kept: Option<Timestamp>) -> OperatorResult<Timestamp> {
-    Ok(watermarks(restored)?.into_values().chain(kept).min().unwrap_or(MIN_WATERMARK))
 }
 
 /// The watermark of each restored key group.

@@ -13,7 +13,7 @@ use streamkeeper_dataflow::codec::Codec;
 use streamkeeper_dataflow::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::pacing;
 use streamkeeper_dataflow::state::{RestoredState, StateKind};
-use streamkeeper_dataflow::store::CapturedState;
+use streamkeeper_dataflow::store::{CapturedState, KeyedShare};
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::assigner::event_time;
@@ -240,6 +240,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
     pub(crate) fn watermark<T, F, N>(
         &mut self,
         before: Timestamp,
+        share: &KeyedShare,
         fold: &mut F,
         around: &mut WindowRuntime<K, W, T, F::Out>,
         next: &mut N,
@@ -258,7 +259,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
             }
             let over = self.is_late(start, watermark);
             if end > before {
-                self.fire(at, over, fold, around, next)?;
+                self.fire(at, over, share, fold, around, next)?;
             }
             if pacing::has_yielded() {
                 break;
@@ -278,6 +279,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         &mut self,
         at: usize,
         is_over: bool,
+        share: &KeyedShare,
         fold: &mut F,
         around: &mut WindowRuntime<K, W, T, F::Out>,
         next: &mut N,
@@ -288,11 +290,15 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         N: Push<F::Out>,
     {
         let window = self.time_window(self.panes.panes[at].start);
+        let end = self.max_timestamp(self.panes.panes[at].start);
+        let has_fired_before_restore =
+            |key: &K| share.has_watermarks_ahead() && share.restored_watermark(key.key_hash()) >= Some(end);
+
         // Keys that are spilled from now on have already fired, so they go to a separate spill store.
         let (mut unfired, mut fired) = (self.panes.panes[at].disk.take(), 0);
         loop {
             for (key, contents) in &mut self.panes.panes[at].entries[fired..] {
-                if contents.is_none() {
+                if contents.is_none() || has_fired_before_restore(key) {
                     continue;
                 }
                 around.fire(fold, key, &window, contents, !is_over)?;

@@ -26,7 +26,7 @@ use crate::Data;
 use crate::chain::{Logic, Push, Stage};
 use crate::collector::Collector;
 use crate::error::operator_error;
-use crate::key::{Key, KeySelector};
+use crate::key::{Key, KeyHash, KeySelector};
 use crate::process::{Runtime, TaskInfo};
 use crate::side_output::OutputTag;
 use crate::state::TimeDomain;
@@ -267,6 +267,10 @@ where
     fn watermark(&mut self) -> Option<&mut Timestamp> {
         Some(&mut self.around.runtime.watermark)
     }
+
+    fn uses_restored_watermarks(&self) -> bool {
+        true
+    }
 }
 
 impl<T, S, A, G, F> Windows<T, S, A, G, F>
@@ -374,22 +378,37 @@ where
         timestamps: Vec<Timestamp>,
         next: &mut N,
     ) -> OperatorResult<()> {
-        let Some(Running { fold, around, windows, .. }) = &mut self.running else { return Ok(()) };
+        let Some(Running { fold, around, windows, share }) = &mut self.running else { return Ok(()) };
         let (selector, values) = (&self.stage.selector, values.collect::<Vec<T>>());
+
+        // A record must not reopen a window that the previous owner of its key has closed.
+        let watermark = around.runtime.watermark;
+        let watermark_of = |value: &T| {
+            if !share.has_watermarks_ahead() {
+                return watermark;
+            }
+            let restored = share.restored_watermark(selector.with(value, KeyHash::key_hash));
+            restored.map_or(watermark, |restored| restored.max(watermark))
+        };
+
         match windows {
             WindowOperator::Aligned(windows) => {
                 windows.prepare(&values, &timestamps, selector)?;
-                let mut records = values.into_iter().zip(timestamps);
-                records
-                    .try_for_each(|(value, time)| windows.element(value, time, selector, fold, around, next))
+                for (value, time) in values.into_iter().zip(timestamps) {
+                    around.runtime.watermark = watermark_of(&value);
+                    windows.element(value, time, selector, fold, around, next)?;
+                }
             }
             WindowOperator::General(windows, _) => {
                 windows.prepare(&values, selector)?;
-                let mut records = values.into_iter().zip(timestamps);
-                records
-                    .try_for_each(|(value, time)| windows.element(value, time, selector, fold, around, next))
+                for (value, time) in values.into_iter().zip(timestamps) {
+                    around.runtime.watermark = watermark_of(&value);
+                    windows.element(value, time, selector, fold, around, next)?;
+                }
             }
         }
+        around.runtime.watermark = watermark;
+        Ok(())
     }
 
     fn watermark<N: Push<F::Out>>(
@@ -397,13 +416,13 @@ where
         watermark: Timestamp,
         next: &mut N,
     ) -> OperatorResult<Timestamp> {
-        let Some(Running { fold, around, windows, .. }) = &mut self.running else { return Ok(watermark) };
+        let Some(Running { fold, around, windows, share }) = &mut self.running else { return Ok(watermark) };
         let before = around.runtime.watermark;
         // After a restore, the first watermarks may be older than the one that this operator has seen.
         if watermark > before {
             around.runtime.watermark = watermark;
             match windows {
-                WindowOperator::Aligned(windows) => windows.watermark(before, fold, around, next)?,
+                WindowOperator::Aligned(windows) => windows.watermark(before, share, fold, around, next)?,
                 WindowOperator::General(windows, _) => {
                     windows.advance(true, watermark, fold, around, next)?
                 }

@@ -278,3 +278,64 @@ fn window_results_match_the_model() {
         sessions
     });
 }
+
+/// Advances each of three subtasks to its own watermark, as at an unaligned checkpoint, and rescales them.
+/// Returns all results and late records.
+fn run_with_skewed_watermarks(
+    first: &Sums,
+    late: &OutputTag<Row>,
+    rescales: &[usize],
+) -> (Vec<Sum>, Vec<Row>) {
+    let restore = |snapshot: &HarnessSnapshot, parallelism: usize| -> Vec<Sums> {
+        (0..parallelism).map(|n| first.restore(snapshot, n, parallelism).expect("restores")).collect()
+    };
+    let push_rows = |subtask: &mut Sums| {
+        for time in 0..300 {
+            let row = ((time % 23) as u32, time);
+            if subtask.takes(&row).expect("has a key") {
+                subtask.push(row, time).expect("pushes");
+            }
+        }
+    };
+
+    let mut sums = Vec::new();
+    let mut subtasks = restore(&HarnessSnapshot::default(), 3);
+    for (subtask, watermark) in subtasks.iter_mut().zip([110, 20, 230]) {
+        push_rows(subtask);
+        subtask.watermark(watermark).expect("advances");
+        sums.extend(subtask.take_records().into_iter().map(|(sum, _)| sum));
+    }
+    for parallelism in rescales {
+        let snapshots = subtasks.iter_mut().map(|subtask| subtask.snapshot().expect("snapshots"));
+        subtasks = restore(&HarnessSnapshot::merge(snapshots), *parallelism);
+    }
+
+    let mut late_rows = Vec::new();
+    for subtask in &mut subtasks {
+        push_rows(subtask);
+        subtask.watermark(i64::MAX).expect("advances");
+        sums.extend(subtask.take_records().into_iter().map(|(sum, _)| sum));
+        late_rows.extend(subtask.take_side_output(late).into_iter().map(|(row, _)| row));
+    }
+    sums.sort_unstable();
+    late_rows.sort_unstable();
+    (sums, late_rows)
+}
+
+#[test]
+fn rescaling_subtasks_at_different_watermarks_repeats_no_firing() {
+    let late = OutputTag::new("late");
+    for lateness in [ms(0), ms(70)] {
+        let operators: [Sums; 3] = [
+            sums!(&late, TumblingEventTimeWindows::of(ms(50)), .allowed_lateness(lateness)),
+            sums!(&late, SlidingEventTimeWindows::of(ms(60), ms(20)), .allowed_lateness(lateness)),
+            sums!(&late, EventTimeSessionWindows::with_gap(ms(10)), .allowed_lateness(lateness)),
+        ];
+        for operator in &operators {
+            let expected = run_with_skewed_watermarks(operator, &late, &[]);
+            for rescales in [&[1][..], &[2], &[1, 4], &[2, 2, 5]] {
+                assert_eq!(run_with_skewed_watermarks(operator, &late, rescales), expected, "{rescales:?}");
+            }
+        }
+    }
+}
