@@ -175,6 +175,17 @@ def test_imported_output_is_not_dropped_while_the_store_fails(binary, status):
     assert inject(binary, prepare(binary, "import"), ("POST out/part* uploadId", 1), status) == "exact"
 
 
+@pytest.mark.parametrize("interval", ["100 ms", "1 h"], ids=["periodic", "final"])
+def test_an_aborted_upload_of_a_completed_checkpoint_fails_the_restore(binary, interval):
+    stage = Stage(TO_FILES.replace("100 ms", interval), Bucket())
+    assert run(binary, stage.bucket.respond, stage.script, crash_at="before-commit:1").returncode < 0
+    stage.bucket.uploads.clear()
+
+    resumed = run(binary, stage.bucket.respond, stage.script, *stage.options(stage.bucket))
+    assert resumed.returncode != 0
+    assert "were lost before they were committed" in resumed.stderr
+
+
 def test_parts_have_equal_sizes(binary):
     bucket = Bucket()
     sizes = []

@@ -86,7 +86,11 @@ impl PendingFiles {
                 let stored = match file {
                     ClosedFile::Upload(object) => {
                         let writer = writer.clone();
-                        serde_json::to_vec(&PendingObject { object, checkpoint, writer, last, replaces })
+                        let pending = PendingObject { object, checkpoint, writer, last, replaces };
+                        if last && committables.is_empty() {
+                            pending.ensure_marker()?;
+                        }
+                        serde_json::to_vec(&pending)
                     }
                     ClosedFile::File { path: pending, .. } => {
                         let visible = directory.join(format!("part-{writer}-{checkpoint}-{index}"));

@@ -46,6 +46,16 @@ impl PendingObject {
         let table = self.directory().ancestors().find(|path| !is_partition(path));
         mark_of(table.unwrap_or(self.directory()), &self.writer)
     }
+
+    /// Creates its writer's commit marker, if there is none. The marker must exist before the last commit,
+    /// because its absence afterwards means that this commit is complete.
+    pub(super) fn ensure_marker(&self) -> OperatorResult<()> {
+        let marker = self.mark();
+        if read_mark(&marker).map_err(|e| failed("read", &marker, &e))?.is_some() {
+            return Ok(());
+        }
+        disk::write_remote(&marker, "0".to_owned()).map_err(|e| failed("write", &marker, &e))
+    }
 }
 
 /// Commits a table's files from a checkpoint. The table may have had another location when the checkpoint was
@@ -206,7 +216,7 @@ fn check_shown(object: &PendingObject, marked: Option<CheckpointId>) -> Operator
         Err(error) => return Err(failed("access", path, &error)),
     }
     // Its readers have taken it.
-    if object.last || marked.is_some_and(|marked| marked >= object.checkpoint) {
+    if marked.map_or(object.last, |marked| marked >= object.checkpoint) {
         return Ok(None);
     }
     Err(OperatorError::fatal(format!(
