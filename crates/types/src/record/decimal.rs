@@ -48,13 +48,13 @@ impl<const P: u8, const S: u8> Decimal<P, S> {
     /// The sum; `None` when it has more than `P` digits.
     #[must_use]
     pub fn checked_add(self, other: Self) -> Option<Self> {
-        Self::new(self.0 + other.0)
+        Self::new(self.0.checked_add(other.0)?)
     }
 
     /// The difference; `None` when it has more than `P` digits.
     #[must_use]
     pub fn checked_sub(self, other: Self) -> Option<Self> {
-        Self::new(self.0 - other.0)
+        Self::new(self.0.checked_sub(other.0)?)
     }
 }
 
@@ -145,3 +145,15 @@ impl<const P: u8, const S: u8> FieldValue for Decimal<P, S> {
 }
 
 impl<const P: u8, const S: u8> NotNull for Decimal<P, S> {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checked_arithmetic_returns_none_beyond_128_bits() {
+        let largest = Decimal::<38, 0>(10_i128.pow(38) - 1);
+        assert!(largest.checked_add(largest).is_none());
+        assert!(Decimal(-largest.0).checked_sub(largest).is_none());
+    }
+}
