@@ -1,4 +1,4 @@
-"""The benchmark suite behind docs/benchmark.md. `python -m benches.suite --help` describes the command.
+"""The benchmark suite behind docs/reference/benchmark.md. `python -m benches.suite --help` describes the command.
 
 - `nexmark`, `kafka`, `dbsp`, `functions`, `everyday`: the parts. Each has `measure`, and `describe` for its section.
 - `engines`, `inputs`, `changelog`, `machine`: run a script, generate its input, compare results, record other load.

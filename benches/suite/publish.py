@@ -1,4 +1,4 @@
-"""Turns results into docs/benchmark.md, its chart and the README's headline.
+"""Turns results into docs/reference/benchmark.md, its chart and the README's headline.
 
 A part's figures and its method are written together, between `<!-- NAME -->` and `<!-- /NAME -->`. A part without results
 leaves its text as it is.
@@ -16,7 +16,7 @@ from .settings import HERE, ROOT
 
 PARTS = {"nexmark": nexmark, "kafka": kafka, "functions": functions, "everyday": everyday, "dbsp": dbsp, "backpressure": backpressure}
 RESULTS = HERE / "results.json"
-PAGE, CHART, README = ROOT / "docs/benchmark.md", ROOT / "docs/images/nexmark.svg", ROOT / "README.md"
+PAGE, CHART, README = ROOT / "docs/reference/benchmark.md", ROOT / "docs/images/nexmark.svg", ROOT / "README.md"
 
 
 def section(name: str, part: Part) -> str:

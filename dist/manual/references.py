@@ -129,7 +129,7 @@ def command_reference(binary: str) -> str:
     return "\n\n".join(["# Command reference", NOTICE, intro, *command_sections(binary, [])]) + "\n"
 
 
-PAGES = {"function-reference.md": function_reference, "commands.md": command_reference}
+PAGES = {"sql/function-reference.md": function_reference, "reference/commands.md": command_reference}
 
 
 def main() -> None:

@@ -1,5 +1,5 @@
 # Configuration of the Streamkeeper services. The CLI reads it with STREAMKEEPER_CONF=/etc/streamkeeper/streamkeeper.yaml.
-# The manual is in /usr/share/doc/streamkeeper: keys.md lists all keys; see also cluster.md and security.md.
+# The manual is in /usr/share/doc/streamkeeper: reference/keys.md lists all keys; see also operations/cluster.md and security.md.
 
 # streamkeeper-standalone embeds a ZooKeeper server. The other services connect to this quorum.
 high-availability.zookeeper.quorum: 127.0.0.1:2181

@@ -1,7 +1,7 @@
 # Prometheus alerting rules: `rule_files: [prometheus-rules.yml]`. Scrape /metrics on all JobManagers.
 #
 # Always load the first group: it covers failures that a cluster cannot report itself. Load the second group to
-# route all alerts through Prometheus instead of `streamkeeper alerts`; docs/alerts.md describes its rules.
+# route all alerts through Prometheus instead of `streamkeeper alerts`; docs/operations/alerts.md describes its rules.
 groups:
   - name: streamkeeper-outside
     rules:

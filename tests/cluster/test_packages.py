@@ -20,7 +20,7 @@ from harness.paths import FOREIGN, ROOT
 
 DIST = ROOT / "dist"
 MIB = {"Mi": 1, "Gi": 1024}
-# What a process needs beyond its managed memory (docs/operations.md).
+# What a process needs beyond its managed memory (docs/operations/operations.md).
 PROCESS_OVERHEAD_MIB = 200
 
 

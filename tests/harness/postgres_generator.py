@@ -1,7 +1,7 @@
 """Generates random expressions in the PostgreSQL dialect, and the table that they read.
 
 A rule is a template in which `{type}` stands for any expression of that type. The types in `RESULTS` occur only at the top of an expression:
-their scale or last digits may differ from PostgreSQL's (docs/postgres-dialect.md), which an enclosing cast to text would amplify.
+their scale or last digits may differ from PostgreSQL's (docs/guides/postgres-dialect.md), which an enclosing cast to text would amplify.
 """
 
 import random

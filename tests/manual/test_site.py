@@ -25,7 +25,7 @@ QUESTIONS = {
     "how do I handle late data?": ["sql-windows.html#watermarks-and-late-data", "event-time.html#late-rows"],
     "idle source watermark": ["sql-windows.html#idle-sources"],
     "how do I change the parallelism of a running job?": ["operations.html#rescaling", "operations.html#changing-the-parallelism", "commands.html#streamkeeper-rescale"],
-    "how do I set up high availability?": ["docs/high-availability.html", "tutorials/high-availability.html"],
+    "how do I set up high availability?": ["operations/high-availability.html", "tutorials/high-availability.html"],
     "how do I enable authentication?": ["#enabling-authentication", "security.html#authentication"],
     "mutual TLS": ["#client-certificates-mutual-tls", "#mutual-tls-between-processes"],
     "how do I write a Python UDF?": ["functions.html#python"],
@@ -34,7 +34,7 @@ QUESTIONS = {
     "lookup join with a JDBC table": ["jdbc.html#lookup-joins"],
     "read MySQL binlog with CDC": ["mysql-cdc.html"],
     "Avro with Confluent schema registry": ["formats.html", "kafka.html"],
-    "Prometheus metrics": ["docs/metrics.html", "alerts.html#prometheus-and-grafana"],
+    "Prometheus metrics": ["operations/metrics.html", "alerts.html#prometheus-and-grafana"],
     "how do I migrate from Apache ZooKeeper?": ["keeper-migration.html"],
 }
 

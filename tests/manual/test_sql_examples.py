@@ -13,17 +13,17 @@ import pytest
 from harness.paths import ROOT
 
 PAGES = [
-    "sql",
-    "sql-statements",
-    "sql-queries",
-    "sql-joins",
-    "sql-windows",
-    "sql-changelogs",
-    "sql-types",
-    "querying-files",
-    "files",
-    "formats",
-    "datagen",
+    "sql/sql",
+    "sql/sql-statements",
+    "sql/sql-queries",
+    "sql/sql-joins",
+    "sql/sql-windows",
+    "sql/sql-changelogs",
+    "sql/sql-types",
+    "connectors/querying-files",
+    "connectors/files",
+    "connectors/formats",
+    "connectors/datagen",
 ]
 EXAMPLE = re.compile(r"(?ms)^```sql\n(.*?)^```$(?:\n\n```text\n(.*?)^```$)?")
 

@@ -194,7 +194,7 @@ class Access:
         for path, methods in described.items():
             for method in set(methods) - {"parameters"}:
                 yield method.upper(), path.replace("{jobid}", NOBODY).replace("{scope}", "shared/rules")
-        with open(ROOT / "docs/rest.md") as file:
+        with open(ROOT / "docs/reference/rest.md") as file:
             manual = file.read()
         for methods, paths in re.findall(r"^\| ([A-Z, ]+) \| (`/[^|]*) \|", manual, re.MULTILINE):
             for path in re.findall(r"`(/[^`?…]*)", paths):

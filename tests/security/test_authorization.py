@@ -1,4 +1,4 @@
-"""Role-based access control matches the table in docs/rest.md.
+"""Role-based access control matches the table in docs/reference/rest.md.
 
 Every REST route and every cluster command is tried at the leader and at a standby, anonymously and with each role. An
 undocumented route or command fails the test. Forged forwarding headers must be ignored. Every kind of SQL statement
@@ -21,7 +21,7 @@ from harness.postgres_cluster import PostgresCluster
 from harness.secured_cluster import ROLES
 from harness.sql_roles import SqlRoles
 
-SOURCE, MANUAL = f"{ROOT}/crates/cluster/src/rest/routes.rs", f"{ROOT}/docs/rest.md"
+SOURCE, MANUAL = f"{ROOT}/crates/cluster/src/rest/routes.rs", f"{ROOT}/docs/reference/rest.md"
 METHODS = ["GET", "POST", "PATCH", "PUT", "DELETE"]
 EVERYBODY = [None, *ROLES]
 NO_JOB, A_JOB = "0123456789abcdef0123456789abcdef", "ab" * 16
@@ -70,7 +70,7 @@ def routes():
 
 
 class Manual:
-    """What docs/rest.md says."""
+    """What docs/reference/rest.md says."""
 
     def __init__(self):
         with open(MANUAL) as file:
@@ -137,7 +137,7 @@ class Rights:
             expect_that(f"{what}: {user or 'nobody'} {said}, and the manual says `{needed or 'none'}`", refused == wanted)
 
     def check_route(self, method, path):
-        expect_that(f"{method} {path} is not in docs/rest.md", (method, plain(path)) in self.manual.paths)
+        expect_that(f"{method} {path} is not in docs/reference/rest.md", (method, plain(path)) in self.manual.paths)
         asked = path.replace("{*scope}", "shared/rules").replace("{filename}", "x").replace("{file}", "view.js")
         asked = re.sub(r"\{(subtaskindex|attempt|checkpointid)\}", "0", asked)
         asked = re.sub(r"\{\w+\}", NO_JOB, asked)
@@ -148,7 +148,7 @@ class Rights:
 
     def check_command(self, command):
         if command not in self.manual.commands or command not in ARGUMENTS:
-            return expect_that(f"`{command}` is not in docs/rest.md, or has no arguments in this test", False)
+            return expect_that(f"`{command}` is not in docs/reference/rest.md, or has no arguments in this test", False)
         for name in self.cluster.rest:
             refused = []
             for user in EVERYBODY[:1] if command in LONG else EVERYBODY:

@@ -54,13 +54,13 @@ SHORT_ROUND = {("postgres_group", "array_agg(x)")}
 
 
 def flink_calls():
-    reference = (ROOT / "docs/function-reference.md").read_text()
+    reference = (ROOT / "docs/sql/function-reference.md").read_text()
     tables = reference[reference.index("## Aggregate functions") : reference.index("## Window functions")]
     return [line.split(" | ")[2].strip("`") for line in tables.splitlines() if line.startswith("| `")]
 
 
 def postgres_calls():
-    row = re.search(r"\| aggregates \|.*", (ROOT / "docs/postgres-dialect.md").read_text())[0]
+    row = re.search(r"\| aggregates \|.*", (ROOT / "docs/guides/postgres-dialect.md").read_text())[0]
     return [name + POSTGRES_ARGUMENTS.get(name, "(x)") for name in re.findall(r"`([a-z_]+)`", row)]
 
 

@@ -29,7 +29,7 @@ from harness.postgres_drivers import connect, outcome
 from server import free_port
 
 MIB = 1 << 20
-# What a process may take beside its budget: code, batches in flight, and buffers of files and checkpoints (docs/operations.md).
+# What a process may take beside its budget: code, batches in flight, and buffers of files and checkpoints (docs/operations/operations.md).
 OVERHEAD_MIB = 250
 # Mostly reserved and never touched: thread stacks and the allocator's arenas.
 ADDRESS_SPACE_MIB = 2000

@@ -600,7 +600,7 @@ mod tests {
                 rule.name
             );
         }
-        let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/alerts.md");
+        let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/operations/alerts.md");
         let old = std::fs::read_to_string(&page).expect("a page of the manual");
         let (before, rest) = old.split_once(BEGIN).expect("the rules");
         let (_, after) = rest.split_once(END).expect("their end");

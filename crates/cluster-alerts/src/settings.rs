@@ -219,7 +219,7 @@ impl Settings {
     pub fn read(data: &Value) -> Result<Self, String> {
         let settings: Self = serde_json::from_value(data.clone()).map_err(|error| {
             format!(
-                "{error}; the valid fields are `rules`, `receivers`, `repeat` and `settle` (docs/alerts.md)"
+                "{error}; the valid fields are `rules`, `receivers`, `repeat` and `settle` (docs/operations/alerts.md)"
             )
         })?;
         for (name, of) in &settings.rules {

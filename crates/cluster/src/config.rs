@@ -86,7 +86,7 @@ pub const PROCESSES: &[Setting] = &[
     .otherwise("`rest.port`"),
     setting("sql-gateway.session.max-num", Kind::Integer(0, 1_000_000), "1000", "maximum number of [SQL Gateway](gateway.md) sessions per JobManager; 0 allows none"),
     setting("sql-gateway.session.idle-timeout", Kind::Duration, "10 min", "a SQL Gateway session is closed after it has been idle this long; 0: never"),
-    setting("sql.postgres.port", PORT, "", "the port on which a JobManager serves the [PostgreSQL protocol](postgres.md); 0: any free port").otherwise("none"),
+    setting("sql.postgres.port", PORT, "", "the port on which a JobManager serves the [PostgreSQL protocol](../guides/postgres.md); 0: any free port").otherwise("none"),
     setting("sql.postgres.bind-address", Kind::Text, "", "the address on which the PostgreSQL protocol is served; without authentication it must be a \
      loopback address")
         .otherwise("`rest.bind-address` with authentication, 127.0.0.1 without"),
@@ -110,19 +110,19 @@ pub const PROCESSES: &[Setting] = &[
         Kind::Duration,
         "60 s",
         "how long the set of TaskManagers must be stable before running jobs move to new ones; also the \
-         interval of [load balancing](placement.md#load-balancing)",
+         interval of [load balancing](../operations/placement.md#load-balancing)",
     ),
     setting(
         GC_INTERVAL,
         Kind::Duration,
         "10 min",
-        "how often the leader removes [checkpoints that no job needs](operations.md#deleting-unneeded-checkpoints); 0: never",
+        "how often the leader removes [checkpoints that no job needs](../operations/operations.md#deleting-unneeded-checkpoints); 0: never",
     ),
     setting(
         crate::job_files::MAX_SIZE_KEY,
         Kind::Checked(|text| streamkeeper_dataflow::config::parse_memory_size(text).map(drop)),
         "256m",
-        "size limit of the [jars and Python modules that a job carries](functions.md#on-a-cluster); 0: jobs carry none",
+        "size limit of the [jars and Python modules that a job carries](../sql/functions.md#on-a-cluster); 0: jobs carry none",
     ),
     setting(
         "streamkeeper.data-plane-grace",
@@ -151,7 +151,7 @@ pub const PROCESSES: &[Setting] = &[
         WITH_APPLICATION,
         Kind::Boolean,
         "true",
-        "whether the processes of a [compiled program](cluster.md#compiled-programs) exit when its \
+        "whether the processes of a [compiled program](../operations/cluster.md#compiled-programs) exit when its \
          job ends",
     ),
 ];

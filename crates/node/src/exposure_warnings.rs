@@ -102,7 +102,7 @@ pub(crate) fn keepers(host: &str, has_secret: bool) -> Option<String> {
         format!(
             "The keeper listens on {host} without authentication: other hosts can join the ensemble, \
              and change the cluster's znodes. Set {HOSTS_SECRET} to a file with the same secret on \
-             all hosts (docs/cluster.md, Shared secret)."
+             all hosts (docs/operations/cluster.md, Shared secret)."
         )
     })
 }

@@ -74,13 +74,13 @@ pub const SETTINGS: &[Setting] = &[
         crate::parser::DIALECT_KEY,
         Kind::Text,
         "default",
-        "`postgres` reads queries in the [PostgreSQL dialect](postgres-dialect.md); any other value selects Flink SQL",
+        "`postgres` reads queries in the [PostgreSQL dialect](../guides/postgres-dialect.md); any other value selects Flink SQL",
     ),
     setting(
         "table.local-time-zone",
         Kind::Checked(check_time_zone),
         "UTC",
-        "session time zone for `TIMESTAMP_LTZ`: a [name or an offset](sql-types.md#time-zones), such as \
+        "session time zone for `TIMESTAMP_LTZ`: a [name or an offset](../sql/sql-types.md#time-zones), such as \
          `Europe/Berlin` or `GMT+08:00`",
     ),
     setting(
@@ -107,7 +107,7 @@ pub const SETTINGS: &[Setting] = &[
         "table.dml-sync",
         Kind::Boolean,
         "",
-        "`false`: an INSERT in the shell [runs in the background](sql-client.md#the-shell), and stops when \
+        "`false`: an INSERT in the shell [runs in the background](../sql/sql-client.md#the-shell), and stops when \
          the shell exits",
     )
     .otherwise("true"),
@@ -135,19 +135,19 @@ pub const SETTINGS: &[Setting] = &[
         TYPE_LENGTH_ENFORCER,
         Kind::OneOf(&["IGNORE", "TRIM_PAD", "ERROR"]),
         "IGNORE",
-        "how a value that does not fit the [length of a sink column](sql-changelogs.md#sink-constraints) is handled",
+        "how a value that does not fit the [length of a sink column](../sql/sql-changelogs.md#sink-constraints) is handled",
     ),
     setting(
         NESTED_ENFORCER,
         Kind::OneOf(&["IGNORE", "ROWS", "ROWS_AND_COLLECTIONS"]),
         "IGNORE",
-        "the nested types in which NOT NULL and lengths are [enforced](sql-changelogs.md#sink-constraints)",
+        "the nested types in which NOT NULL and lengths are [enforced](../sql/sql-changelogs.md#sink-constraints)",
     ),
     setting(
         UPSERT_MATERIALIZE,
         Kind::OneOf(&["NONE", "AUTO", "FORCE"]),
         "",
-        "when a keyed sink gets a [materializer](sql-changelogs.md#keyed-sinks)",
+        "when a keyed sink gets a [materializer](../sql/sql-changelogs.md#keyed-sinks)",
     )
     .otherwise("AUTO; NONE before plan version 3"),
     setting(
@@ -161,26 +161,26 @@ pub const SETTINGS: &[Setting] = &[
         Kind::OneOf(&["NONE", "AUTO", "FORCE"]),
         "AUTO",
         "when the changes for an upsert sink [wait for their \
-         checkpoint](sql-changelogs.md#upsert-sinks-after-a-failure); not in Flink",
+         checkpoint](../sql/sql-changelogs.md#upsert-sinks-after-a-failure); not in Flink",
     ),
     setting(
         CDC_EVENTS_DUPLICATE,
         Kind::Boolean,
         "false",
-        "removes [duplicate change events](sql-changelogs.md#duplicate-change-events) from CDC tables, by primary key",
+        "removes [duplicate change events](../sql/sql-changelogs.md#duplicate-change-events) from CDC tables, by primary key",
     ),
     setting(
         EARLY_FIRE_ENABLED,
         Kind::Boolean,
         "false",
-        "group windows emit [results before they close](sql-windows.md#early-and-late-firing)",
+        "group windows emit [results before they close](../sql/sql-windows.md#early-and-late-firing)",
     ),
     setting(EARLY_FIRE_DELAY, Kind::Duration, "", "delay of an early result; 0: one for every row"),
     setting(
         LATE_FIRE_ENABLED,
         Kind::Boolean,
         "false",
-        "[late rows update](sql-windows.md#early-and-late-firing) the results of group windows",
+        "[late rows update](../sql/sql-windows.md#early-and-late-firing) the results of group windows",
     ),
     setting(LATE_FIRE_DELAY, Kind::Duration, "", "delay of a late result; 0: one for every row"),
     setting(ALLOW_LATENESS, Kind::Duration, "", "how long a closed window accepts rows, with late firing")
@@ -189,7 +189,7 @@ pub const SETTINGS: &[Setting] = &[
         NON_DETERMINISTIC_UPDATES,
         Kind::OneOf(&["IGNORE", "TRY_RESOLVE"]),
         "IGNORE",
-        "whether a [lookup join](sql-joins.md#lookup-joins) of updating input stores its results, to retract them exactly",
+        "whether a [lookup join](../sql/sql-joins.md#lookup-joins) of updating input stores its results, to retract them exactly",
     ),
     setting(
         SORT_DEFAULT_LIMIT,
@@ -214,34 +214,34 @@ pub const SETTINGS: &[Setting] = &[
         PLAN_VERSION,
         Kind::Integer(0, LATEST_VERSION as i64),
         "3",
-        "the [plan version](upgrading.md#plan-versions) of a job; if not set, a restored job keeps that of its state",
+        "the [plan version](../operations/upgrading.md#plan-versions) of a job; if not set, a restored job keeps that of its state",
     ),
     setting(
         RESNAPSHOT,
         Kind::Boolean,
         "false",
-        "a CDC job that starts without state [replaces the contents of its sinks](resnapshot.md)",
+        "a CDC job that starts without state [replaces the contents of its sinks](../connectors/resnapshot.md)",
     ),
     setting(FORCE_RECOMPILE, Kind::Boolean, "false", "COMPILE PLAN overwrites an existing file"),
     setting(
         DEFERRED_ERRORS_TIMEOUT,
         Kind::Duration,
         "5 s",
-        "how long a [failed row](deferred-errors.md) of updating input may wait for its retraction; 0: the job fails at once",
+        "how long a [failed row](../guides/deferred-errors.md) of updating input may wait for its retraction; 0: the job fails at once",
     ),
     setting(
         RUNTIME_MODE,
         Kind::OneOf(&["streaming", "batch", "automatic"]),
         "streaming",
-        "`batch`: results are [emitted once](sql.md#batch-mode), after all input has been read",
+        "`batch`: results are [emitted once](../sql/sql.md#batch-mode), after all input has been read",
     ),
     setting(
         STATE_TTL,
         Kind::Duration,
         "0 ms",
-        "the [state TTL](sql.md#state-ttl): the state of a key expires this long after its last update; 0: never",
+        "the [state TTL](../sql/sql.md#state-ttl): the state of a key expires this long after its last update; 0: never",
     ),
-    setting(PYTHON_EXECUTABLE, Kind::Text, "python3", "interpreter for [Python UDFs](functions.md#python)"),
+    setting(PYTHON_EXECUTABLE, Kind::Text, "python3", "interpreter for [Python UDFs](../sql/functions.md#python)"),
     setting(
         PYTHON_FILES,
         Kind::Text,
@@ -249,7 +249,7 @@ pub const SETTINGS: &[Setting] = &[
         "comma-separated files, directories and archives that contain the modules of Python UDFs",
     ),
     setting(PYTHON_TIMEOUT, Kind::Duration, "5 min", "timeout of one call of a Python UDF"),
-    setting(JAVA_EXECUTABLE, Kind::Text, "", "JVM executable for [Java UDFs](functions.md#java)")
+    setting(JAVA_EXECUTABLE, Kind::Text, "", "JVM executable for [Java UDFs](../sql/functions.md#java)")
         .otherwise("from `JAVA_HOME`, or `java`"),
     setting(
         JAVA_OPTIONS,
@@ -263,7 +263,7 @@ pub const SETTINGS: &[Setting] = &[
         JAVA_CONNECTORS,
         Kind::Text,
         "",
-        "connectors that run from [Flink's JARs](flink-connectors.md) although they are built in, separated by `;`",
+        "connectors that run from [Flink's JARs](../connectors/flink-connectors.md) although they are built in, separated by `;`",
     ),
     setting(JAVA_TIMEOUT, Kind::Duration, "5 min", "timeout of one call of a Java UDF"),
     setting(
@@ -271,7 +271,7 @@ pub const SETTINGS: &[Setting] = &[
         Kind::Integer(1, 100_000),
         "10",
         "maximum number of in-flight calls of an \
-         [asynchronous UDF](functions.md#asynchronous-functions) per subtask",
+         [asynchronous UDF](../sql/functions.md#asynchronous-functions) per subtask",
     )
     .or_by(&["table.exec.async-scalar.buffer-capacity"]),
     setting(
@@ -314,7 +314,7 @@ pub const SETTINGS: &[Setting] = &[
         PREDICT_CONCURRENCY,
         Kind::Integer(1, MAX_CONCURRENCY as i64),
         "10",
-        "maximum number of in-flight requests per [ML_PREDICT](models.md) subtask",
+        "maximum number of in-flight requests per [ML_PREDICT](../sql/models.md) subtask",
     ),
     setting(
         PREDICT_TIMEOUT,
@@ -328,7 +328,7 @@ pub const SETTINGS: &[Setting] = &[
         MINI_BATCH,
         Kind::Boolean,
         "false",
-        "`GROUP BY` emits [one change per key and batch](sql-changelogs.md#mini-batch), instead of one per row",
+        "`GROUP BY` emits [one change per key and batch](../sql/sql-changelogs.md#mini-batch), instead of one per row",
     ),
     // A mini-batch is the batch that arrives.
     ignored("table.exec.mini-batch.allow-latency"),

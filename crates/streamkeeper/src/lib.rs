@@ -99,7 +99,7 @@ pub use streamkeeper_datastream as datastream;
 
 /// Compiles the manual's examples as doctests.
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/datastream.md")]
+#[doc = include_str!("../../../docs/guides/datastream.md")]
 struct Manual;
 
 #[cfg(feature = "cluster")]

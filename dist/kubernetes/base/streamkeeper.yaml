@@ -1,4 +1,4 @@
-# Configuration of all JobManagers and TaskManagers. All keys: docs/keys.md
+# Configuration of all JobManagers and TaskManagers. All keys: docs/reference/keys.md
 high-availability.zookeeper.quorum: keeper-0.keeper:2181,keeper-1.keeper:2181,keeper-2.keeper:2181
 # The volume that all pods share. With s3://bucket/checkpoints, no volume is needed.
 execution.checkpointing.dir: /checkpoints

@@ -192,9 +192,10 @@ mod tests {
     #[test]
     fn the_manual_has_all_settings() {
         let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
-        for (page, lists, more) in
-            [("keys.md", ours(), None), ("keeper-configuration.md", of_keeper(), Some(("idle", idle())))]
-        {
+        for (page, lists, more) in [
+            ("reference/keys.md", ours(), None),
+            ("keeper/keeper-configuration.md", of_keeper(), Some(("idle", idle()))),
+        ] {
             let tables = lists.iter().map(|list| (list.name, table(&list.rows)));
             let mut tables: Vec<(&str, String)> = tables.chain(more).collect();
             let old = std::fs::read_to_string(docs.join(page)).expect("a page of the manual");

@@ -27,22 +27,22 @@ pub const SETTINGS: &[Setting] = &[
         DRAIN_TIMEOUT,
         Kind::Duration,
         "15 s",
-        "how long a TaskManager waits after SIGTERM for [its jobs to move](placement.md#shutdown); 0: it exits at once",
+        "how long a TaskManager waits after SIGTERM for [its jobs to move](../operations/placement.md#shutdown); 0: it exits at once",
     ),
     setting(
         LOAD_BALANCING,
         Kind::Boolean,
         "true",
-        "whether running jobs move to [even out CPU use](placement.md#load-balancing)",
+        "whether running jobs move to [even out CPU use](../operations/placement.md#load-balancing)",
     ),
     setting(
         MAX_FAILURES,
         Kind::Integer(0, 1_000),
         "3",
-        "a job avoids a TaskManager after this many failures on it; 0 disables the [blocklist](placement.md#blocklist)",
+        "a job avoids a TaskManager after this many failures on it; 0 disables the [blocklist](../operations/placement.md#blocklist)",
     ),
     setting(BLOCK_TIMEOUT, Kind::Duration, "10 min", "how long a failure counts, and how long a block lasts"),
-    setting(ZONE, Kind::Text, "", "the [zone](placement.md#zones) of a JobManager or TaskManager"),
+    setting(ZONE, Kind::Text, "", "the [zone](../operations/placement.md#zones) of a JobManager or TaskManager"),
     setting(
         ZOOKEEPER_ZONES,
         Kind::Checked(|text| parse_zones(text).map(drop)),
@@ -54,7 +54,7 @@ pub const SETTINGS: &[Setting] = &[
         LOCAL_RECOVERY,
         Kind::Boolean,
         "",
-        "whether a TaskManager stores a [local copy](placement.md#local-recovery) of its checkpointed state",
+        "whether a TaskManager stores a [local copy](../operations/placement.md#local-recovery) of its checkpointed state",
     )
     .or_by(&["state.backend.local-recovery"])
     .otherwise("`true` for checkpoints in an object store"),

@@ -189,7 +189,7 @@ pub const SETTINGS: &[Setting] = &[
         "",
         "the location of the secret shared by all hosts, as `file:PATH` or `env:NAME`. It keeps \
          other hosts out of the `--hosts` ensemble; the ZooKeeper credentials and the encryption key \
-         for passwords in SQL are derived from it ([cluster.md](cluster.md#three-hosts))",
+         for passwords in SQL are derived from it ([cluster.md](../operations/cluster.md#three-hosts))",
     ),
     setting(
         "security.rest.audit-log",

@@ -145,7 +145,6 @@ pub(super) fn applications(api: &ApiState, _: &RestRequest) -> Result<Reply, Res
 
 /// The handler for Flink endpoints that are not supported yet.
 pub(super) fn unsupported(_: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
-    let message =
-        "Streamkeeper does not support this operation yet; docs/rest.md lists the supported endpoints.";
+    let message = "Streamkeeper does not support this operation yet; docs/reference/rest.md lists the supported endpoints.";
     Err(RestError::new(StatusCode::NOT_IMPLEMENTED, message))
 }

@@ -103,7 +103,7 @@ async fn admit(
     let (status, message) = match refused {
         AuthenticationError::Unknown => (
             StatusCode::UNAUTHORIZED,
-            "Authentication required: send a user name and password, or a token (docs/rest.md, Login)."
+            "Authentication required: send a user name and password, or a token (docs/reference/rest.md, Login)."
                 .to_owned(),
         ),
         AuthenticationError::Wrong(message) => (StatusCode::UNAUTHORIZED, message),

@@ -358,7 +358,7 @@ mod tests {
 
     #[test]
     fn every_name_gives_texts_and_is_in_the_manual() {
-        let manual = include_str!("../../../../docs/faker.md");
+        let manual = include_str!("../../../../docs/connectors/faker.md");
         for (name, _) in words() {
             assert!(
                 values(&format!("#{{{name}}}"))

@@ -59,7 +59,10 @@ fn the_manual_has_all_options() {
     }
     let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
     let mut told: Vec<*const OptionSpec> = Vec::new();
-    let files = std::fs::read_dir(docs).expect("the manual").map(|file| file.expect("a file").path());
+    let files = ["connectors", "sql"]
+        .into_iter()
+        .flat_map(|part| std::fs::read_dir(docs.join(part)).expect("the manual"))
+        .map(|file| file.expect("a file").path());
     for page in files.filter(|file| file.extension().is_some_and(|end| end == "md")) {
         let old = std::fs::read_to_string(&page).expect("a page of the manual");
         let mut new = String::new();

@@ -133,7 +133,7 @@ impl FlinkRestore {
         Err(self.error(format!(
             "it was written by Apache Flink, so only its Kafka offsets can be restored, but it also holds: {}.\
              {advice} To continue without that state, use --allow-non-restored-state \
-             (execution.state-recovery.ignore-unclaimed-state); see docs/flink-savepoints.md",
+             (execution.state-recovery.ignore-unclaimed-state); see docs/operations/flink-savepoints.md",
             listed(&plan.lost)
         )))
     }

@@ -137,7 +137,7 @@ impl Manifest {
         if text.as_ref().starts_with(&FLINK_METADATA_MAGIC) {
             return Err(
                 "it was written by Apache Flink, and only its Kafka offsets can be read, with --from-savepoint \
-                 or `savepoint inspect`: see docs/flink-savepoints.md"
+                 or `savepoint inspect`: see docs/operations/flink-savepoints.md"
                     .into(),
             );
         }

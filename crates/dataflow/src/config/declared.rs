@@ -26,7 +26,7 @@ pub const JOBS: &[Setting] = &[
         "",
         "number of key groups; cannot change while state is retained",
     )
-    .otherwise("[derived](scaling.md#maximum-parallelism); 128 up to parallelism 85"),
+    .otherwise("[derived](../operations/scaling.md#maximum-parallelism); 128 up to parallelism 85"),
     setting(
         "execution.runtime-mode",
         Kind::OneOf(&["streaming", "automatic"]),
@@ -79,13 +79,13 @@ pub const JOBS: &[Setting] = &[
         Kind::Integer(1, 1000),
         "1",
         "number of completed checkpoints to retain; jobs that write to Kafka exactly once retain at \
-         least 2 ([kafka.md](kafka.md#exactly-once))",
+         least 2 ([kafka.md](../connectors/kafka.md#exactly-once))",
     ),
     setting(
         INCREMENTAL,
         Kind::Boolean,
         "true",
-        "checkpoints write only [the state that changed](operations.md#state-and-memory)",
+        "checkpoints write only [the state that changed](../operations/operations.md#state-and-memory)",
     )
     .or_by(&["state.backend.incremental"]),
     setting(
@@ -94,13 +94,13 @@ pub const JOBS: &[Setting] = &[
         // Unlike Flink's default, this retains the checkpoints of a failed job.
         DELETE_ON_CANCELLATION,
         "whether checkpoints are retained after a cluster job ends \
-         ([operations.md](operations.md#retained-checkpoints))",
+         ([operations.md](../operations/operations.md#retained-checkpoints))",
     ),
     setting(
         UNALIGNED,
         Kind::Boolean,
         "",
-        "whether a late barrier [overtakes the rows](backpressure.md) that wait for a slow operator",
+        "whether a late barrier [overtakes the rows](../operations/backpressure.md) that wait for a slow operator",
     )
     .or_by(&["execution.checkpointing.unaligned"])
     .otherwise("`true` for jobs that call user code or a database"),
@@ -251,7 +251,7 @@ pub const TASKS: &[Setting] = &[
         Kind::Duration,
         "3 min",
         "a cancelled task that is still stuck in a call after this time is \
-         [abandoned](operations.md#stuck-tasks-and-cancellation); 0: wait indefinitely",
+         [abandoned](../operations/operations.md#stuck-tasks-and-cancellation); 0: wait indefinitely",
     ),
     setting(
         "task.cancellation.interval",
@@ -290,8 +290,8 @@ pub const ZOOKEEPER: &[Setting] = &[
         Kind::OneOf(&["open", "creator"]),
         "open",
         "`creator`: only processes with the same credentials can read and modify the cluster's \
-         znodes ([cluster.md](cluster.md#security)). It is the default if the cluster has [generated \
-         credentials](cluster.md#enabling-authentication) or all hosts share a secret",
+         znodes ([cluster.md](../operations/cluster.md#security)). It is the default if the cluster has [generated \
+         credentials](../operations/cluster.md#enabling-authentication) or all hosts share a secret",
     ),
     setting(
         ZOOKEEPER_DIGEST,

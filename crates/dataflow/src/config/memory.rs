@@ -18,7 +18,7 @@ pub const SETTINGS: &[Setting] = &[
         SIZE,
         Kind::Checked(|text| parse_memory_size(text).map(drop)),
         "",
-        "memory budget for [state](operations.md#state-and-memory), such as `512m`; `0`: unlimited. \
+        "memory budget for [state](../operations/operations.md#state-and-memory), such as `512m`; `0`: unlimited. \
          This and the next three also apply to `streamkeeper sql`, from its first job on",
     ),
     setting(

@@ -10,14 +10,14 @@ pub const SCHEDULER: &[Setting] = &[
         "jobmanager.scheduler",
         Kind::OneOf(&["default", "adaptive", "adaptivebatch", "ng"]),
         "default",
-        "`adaptive`: a job that lacks slots [runs on those that exist](scaling.md#adaptive-scheduler); the \
+        "`adaptive`: a job that lacks slots [runs on those that exist](../operations/scaling.md#adaptive-scheduler); the \
          other values all mean `default`",
     ),
     setting(
         "scheduler-mode",
         Kind::OneOf(&["reactive"]),
         "",
-        "the job [uses all slots](scaling.md#reactive-mode) that other jobs do not need",
+        "the job [uses all slots](../operations/scaling.md#reactive-mode) that other jobs do not need",
     ),
     setting(
         "jobmanager.adaptive-scheduler.submission.resource-stabilization-timeout",
@@ -54,7 +54,7 @@ pub const AUTOSCALER: &[Setting] = &[
         "job.autoscaler.enabled",
         Kind::Boolean,
         "false",
-        "the [autoscaler](scaling.md#autoscaler) sets the job's parallelism; implies the adaptive scheduler",
+        "the [autoscaler](../operations/scaling.md#autoscaler) sets the job's parallelism; implies the adaptive scheduler",
     ),
     setting(
         "job.autoscaler.scaling.enabled",

@@ -238,7 +238,7 @@ impl MemoryShare {
             }
             _ => format!(
                 "The state cannot be spilled, because {} is full or all of the state is needed at \
-                 once (docs/operations.md, \"State and memory\"). Free disk space there",
+                 once (docs/operations/operations.md, \"State and memory\"). Free disk space there",
                 memory.directory.display()
             ),
         };

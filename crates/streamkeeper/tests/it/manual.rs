@@ -74,7 +74,7 @@ fn manual_links_resolve() {
     assert!(broken.is_empty(), "{broken:#?}");
 }
 
-/// Messages say `docs/cluster.md (Security)` or `docs/cluster.md, Security`.
+/// Messages say `docs/operations/cluster.md (Security)` or `docs/operations/cluster.md, Security`.
 #[test]
 fn messages_refer_to_existing_manual_sections() {
     let root = root();
@@ -85,7 +85,7 @@ fn messages_refer_to_existing_manual_sections() {
         let text = std::fs::read_to_string(source).expect("a source");
         for rest in text.split("docs/").skip(1) {
             let Some((page, rest)) = rest.split_once(".md") else { continue };
-            if !page.chars().all(|c| c.is_ascii_lowercase() || c == '-') {
+            if !page.chars().all(|c| c.is_ascii_lowercase() || c == '-' || c == '/') {
                 continue;
             }
             let manual = std::fs::read_to_string(root.join(format!("docs/{page}.md")));

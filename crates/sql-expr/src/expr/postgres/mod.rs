@@ -1,7 +1,7 @@
 //! Expressions of the PostgreSQL dialect: its type rules, operators and functions.
 //!
 //! Invariant: an operator or function that PostgreSQL has either returns PostgreSQL's result or is rejected,
-//! apart from the differences in `docs/postgres-dialect.md`. Where Flink's operator has the same result, the
+//! apart from the differences in `docs/guides/postgres-dialect.md`. Where Flink's operator has the same result, the
 //! bound expression uses it, so that the optimizer recognizes it. Calls that PostgreSQL would reject resolve
 //! to Flink's functions.
 //!

@@ -1,4 +1,4 @@
--- Statements, clauses and options that docs/sql.md lists: each is accepted. What would read a table is only explained.
+-- Statements, clauses and options that docs/sql/sql.md lists: each is accepted. What would read a table is only explained.
 
 SET 'pipeline.name' = 'everything';
 SET;
