@@ -98,6 +98,8 @@ def test_errors_permissions_and_cancellation(host):
         for statement, code in [
             ("SELECT * FROM nowhere", "42P01"), ("SELECT nothing FROM sales", "42703"), ("SELECT FROM WHERE", "42601"), ("SELEC 1", "42601"),
             ("COPY sales FROM STDIN", "0A000"), ("UPDATE sales SET n = 0", "0A000"), ("DELETE FROM sales", "0A000"), ("SELECT 1 / 0", "22012"),
+            # Quoted data does not change the code.
+            ("SELECT 'permission denied for table'::int", "22P02"), ("SELECT 'x [SQLSTATE 22012]'::date", "22007"),
             ("FETCH 1 FROM nothing", "34000"), ("SHOW nothing", "42704"),
         ]:
             expect(statement, outcome(connection, statement), code)

@@ -11,7 +11,7 @@
 //! - [`job`]: job execution; [`checkpoint`]: checkpointing; [`restart`]: restart strategies
 //! - [`interrupt`]: cancellation in the middle of a long step; `pacing`: slow operators and unaligned
 //!   checkpoints
-//! - [`notice`]: non-fatal warnings from a job to its user
+//! - [`notice`]: non-fatal warnings from a job to its user; [`sql_state`]: error codes
 //! - [`print`](mod@print): standard output, and a copy of it
 //! - [`results`]: query results that a client fetches; [`queryable`]: queryable state
 //! - [`live_config`]: configuration that changes at a barrier while the job runs
@@ -73,6 +73,7 @@ pub mod side_output;
 pub mod sink;
 pub mod source;
 pub mod spill;
+pub mod sql_state;
 #[doc(hidden)]
 pub mod stall;
 pub mod state;

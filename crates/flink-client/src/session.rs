@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use sqlparser::ast::{Ident, ObjectName};
 use streamkeeper_sql::catalog::CatalogObject;
 use streamkeeper_sql::config::dialect;
+use streamkeeper_sql::error::SqlState;
 use streamkeeper_sql::error::{ErrorKind, SqlError};
 use streamkeeper_sql::parser::{
     CreateView, DescribeObject, Drop, DropKind, ExplainDetail, Statement, parse_script_in, portable_text,
@@ -136,7 +137,11 @@ impl ProgramSession {
         let name = ObjectName::from(path.map(|part| Ident::with_quote('`', part)).to_vec());
         let object = match catalog.resolve(&name) {
             Ok((_, object)) => object,
-            Err(error) if error.message.contains("does not exist") => return Ok(Value::Null),
+            Err(error)
+                if matches!(error.state(), Some(SqlState::UndefinedTable | SqlState::UndefinedObject)) =>
+            {
+                return Ok(Value::Null);
+            }
             Err(error) => return Err(RequestError::sql(&error, "")),
         };
         Ok(match &*object {

@@ -1,5 +1,6 @@
 //! Maps errors to PostgreSQL's wording and to the SQLSTATE codes that client programs depend on.
 
+use streamkeeper_dataflow::sql_state::SqlState;
 pub use streamkeeper_pg_catalog::Error;
 use streamkeeper_sql::error::SqlError;
 
@@ -22,81 +23,40 @@ pub(crate) fn syntax(near: Option<&str>) -> Error {
     )
 }
 
-/// Fragments of the engine's error messages, with their SQLSTATE codes. The first match wins.
-const SQLSTATE_BY_MESSAGE: &[(&str, &str)] = &[
-    (streamkeeper_sql::session::DENIED, "42501"),
-    ("cannot be read: it has been dropped", "42P01"),
-    ("cannot be read: it has been altered", "0A000"),
-    ("` cannot be read: ", "55000"),
-    ("because other objects depend on", "2BP01"),
-    ("a materialized view cannot keep", "0A000"),
-    ("invalid input syntax for type date", "22007"),
-    ("invalid input syntax for type time", "22007"),
-    ("invalid input syntax for type interval", "22007"),
-    ("invalid input syntax for type", "22P02"),
-    ("malformed array literal", "22P02"),
-    ("date/time field value out of range", "22008"),
-    ("date out of range", "22008"),
-    ("timestamp out of range", "22008"),
-    ("zone out of range", "22008"),
-    ("interval out of range", "22008"),
-    ("integer out of range", "22003"),
-    ("int out of range", "22003"),
-    ("value out of range", "22003"),
-    ("is out of range for type", "22003"),
-    ("numeric field overflow", "22003"),
-    ("invalid regular expression", "2201B"),
-    ("must not be negative", "2201W"),
-    ("is not in select list", "42P10"),
-    ("there is no parameter", "42P02"),
-    ("operator does not exist", "42883"),
-    (") does not exist", "42883"),
-    ("cannot be matched", "42804"),
-    ("cannot cast type", "42846"),
-    ("is not allowed here", "42803"),
-    ("\" not recognized", "22023"),
-    ("division by zero", "22012"),
-    ("; use TRY_CAST", "22P02"),
-    ("out of memory", "53200"),
-    (", which exceeds the limit of ", "54000"),
-    ("cannot start a thread", "53000"),
-    ("is not being grouped", "42803"),
-    ("is ambiguous", "42702"),
-    ("No match found for function", "42883"),
-    ("Cannot apply", "42883"),
-    ("already exists", "42P07"),
-    ("is too large", "54001"),
-    ("is nested too deeply", "54001"),
-];
-
-/// A message of the engine, with the code that it has if none fits better.
+/// Converts an engine error message. Its code is the one that it is tagged with, or else `otherwise`.
 pub fn of_message(otherwise: &'static str, message: &str) -> Error {
-    let within = |mark: char| message.split(mark).nth(1).unwrap_or_default();
-    if message.starts_with("Column '") && message.contains("' not found") {
-        return error("42703", format!("column \"{}\" does not exist", within('\'')));
+    let Some(state) = SqlState::of(message) else { return error(otherwise, message) };
+    let code = match state {
+        SqlState::NotSupportedInBatchMode => "0A000",
+        SqlState::UnfinishedStatement => "42601",
+        _ => state.code(),
+    };
+
+    let text = SqlState::untagged(message);
+    error(code, postgres_wording(state, &text).unwrap_or_else(|| text.into_owned()))
+}
+
+/// Rewords the errors whose text some clients parse. The code never depends on this.
+fn postgres_wording(state: SqlState, text: &str) -> Option<String> {
+    match state {
+        SqlState::UndefinedColumn => {
+            let (name, _) = text.strip_prefix("Column '")?.split_once('\'')?;
+            Some(format!("column \"{name}\" does not exist"))
+        }
+        SqlState::UndefinedTable => {
+            let (_, path) = text.split_once("` does not exist")?.0.rsplit_once('`')?;
+            let name = path.trim_start_matches("default_catalog.").trim_start_matches("default_database.");
+            Some(format!("relation \"{name}\" does not exist"))
+        }
+        SqlState::UndefinedFunction => {
+            let call = text.strip_prefix("No match found for function signature ")?;
+            // The advice is about Flink's dialect.
+            let advice = ["; in Flink SQL", "; did you mean"].iter().find_map(|advice| call.find(advice));
+            let call = &call[..advice.unwrap_or(call.len())];
+            Some(format!("function {} does not exist", call.replace(['<', '>'], "").to_lowercase()))
+        }
+        _ => None,
     }
-    if (message.starts_with("table") || message.starts_with("materialized table `"))
-        && message.contains("` does not exist")
-    {
-        let name = within('`').trim_start_matches("default_catalog.").trim_start_matches("default_database.");
-        return error("42P01", format!("relation \"{name}\" does not exist"));
-    }
-    if let Some(call) = message.strip_prefix("No match found for function signature ") {
-        // The advice is about Flink's dialect.
-        let call = ["; in Flink SQL", "; did you mean"]
-            .iter()
-            .find_map(|advice| call.find(advice))
-            .map_or(call, |end| &call[..end]);
-        return error(
-            "42883",
-            format!("function {} does not exist", call.replace(['<', '>'], "").to_lowercase()),
-        );
-    }
-    let code = SQLSTATE_BY_MESSAGE
-        .iter()
-        .find(|(words, _)| message.contains(words))
-        .map_or(otherwise, |(_, code)| code);
-    error(code, message)
 }
 
 /// A statement that the engine has refused.

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use arrow::array::RecordBatch;
 use streamkeeper_connectors::collect::RowConsumer;
 use streamkeeper_dataflow::job::{JobHandle, JobStatus};
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_sql::config::RUNTIME_MODE;
 use streamkeeper_sql::error::SqlError;
@@ -41,8 +42,9 @@ fn in_either_mode<T: Send>(
         let before = session.config().get(RUNTIME_MODE).unwrap_or("streaming").to_owned();
         let mut attempt = |mode| session.set(RUNTIME_MODE, mode).and_then(|_| work(session, &query));
         let done = attempt("batch").or_else(|error| {
-            attempt("streaming")
-                .map_err(|other| if error.message.contains("in batch mode") { other } else { error })
+            attempt("streaming").map_err(|other| {
+                if error.state() == Some(SqlState::NotSupportedInBatchMode) { other } else { error }
+            })
         });
         session.set(RUNTIME_MODE, &before).and(done)
     };
@@ -234,9 +236,10 @@ impl RunningQuery {
                 Ok(JobStatus::Finished) => Ok(()),
                 Ok(_) => Err(error("57014", "canceling statement due to user request")),
                 // Tasks and attempts mean nothing to a client.
-                Err(failure) => {
-                    Err(of_message("22000", failure.to_string().splitn(2, "): ").last().unwrap_or_default()))
+                Err(streamkeeper_dataflow::Error::Task { source, .. }) => {
+                    Err(of_message("22000", &source.to_string()))
                 }
+                Err(failure) => Err(of_message("22000", &failure.to_string())),
             });
         };
         std::thread::Builder::new()

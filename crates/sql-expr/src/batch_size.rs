@@ -12,6 +12,7 @@ use arrow::array::{Array, ArrayRef, AsArray};
 use arrow::datatypes::DataType;
 pub use streamkeeper_dataflow::batch::MAX_BATCH_BYTES;
 use streamkeeper_dataflow::spill::reservation::Reservation;
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 const MAX_BATCH_ROWS: usize = 8192;
@@ -140,10 +141,10 @@ pub fn ranges_of(bytes: &[usize]) -> impl Iterator<Item = Range<usize>> {
 /// When a batch cannot be that large, or memory is short.
 pub fn reserve(bytes: usize, purpose: &str) -> OperatorResult<Reservation> {
     if bytes > MAX_ALLOCATION_BYTES {
-        return Err(OperatorError::fatal(format!(
+        return Err(OperatorError::fatal(SqlState::ProgramLimitExceeded.tag(format!(
             "{purpose} needs {} MiB, which exceeds the limit of 2 GiB per batch. Use fewer or shorter values",
             bytes >> 20
-        )));
+        ))));
     }
     Reservation::new(bytes.saturating_mul(2), purpose)
 }

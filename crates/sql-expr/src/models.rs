@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use sqlparser::ast::{ObjectName, Spanned};
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_openai as openai;
 use streamkeeper_types::schema::Field;
 
@@ -76,7 +77,9 @@ impl Models {
     pub fn create(&mut self, create: &CreateModel) -> Result<(), SqlError> {
         let (name, span) = (last(&create.name), create.name.span());
         if self.named.contains_key(&name) {
-            let refused = SqlError::catalog(format!("model `{name}` already exists")).at(span);
+            let refused =
+                SqlError::catalog(SqlState::DuplicateTable.tag(format!("model `{name}` already exists")))
+                    .at(span);
             return if create.if_not_exists { Ok(()) } else { Err(refused) };
         }
         let column = |column: &ColumnDef| {

@@ -9,6 +9,7 @@ use std::ops::Range;
 use sqlparser::parser::ParserError;
 use sqlparser::tokenizer::Span;
 use streamkeeper_dataflow::config::secret::{HIDDEN, hidden, secrets};
+pub use streamkeeper_dataflow::sql_state::SqlState;
 
 /// Maximum nesting depth (parentheses, subqueries, prefix operators) in `sqlparser`. Each level costs several
 /// stack frames; this many fit in a 2 MiB stack in a debug build.
@@ -86,6 +87,22 @@ impl SqlError {
         Self::new(ErrorKind::Catalog, message)
     }
 
+    /// The error's SQLSTATE, if it has one that is more specific than its kind.
+    pub fn state(&self) -> Option<SqlState> {
+        SqlState::of(&self.message)
+    }
+
+    /// Edits the text of the message, and preserves its SQLSTATE.
+    #[doc(hidden)]
+    pub fn edit_message(&mut self, edit: impl FnOnce(&mut String)) {
+        let mut text = SqlState::untagged(&self.message).into_owned();
+        edit(&mut text);
+        self.message = match self.state() {
+            Some(state) => state.tag(text),
+            None => text,
+        };
+    }
+
     /// The same error at a place; the first place given wins.
     #[must_use]
     pub fn at(mut self, span: Span) -> Self {
@@ -103,7 +120,8 @@ impl SqlError {
     /// `file:line:column: message`, the line of the text, and carets under the construct. Secrets of the text are not shown.
     pub fn render(&self, text: &str, file: Option<&str>) -> String {
         let secrets = secrets(text);
-        let message = without(&self.message, secrets.iter().map(|secret| &text[secret.clone()]));
+        let message =
+            without(&SqlState::untagged(&self.message), secrets.iter().map(|secret| &text[secret.clone()]));
         let mut out = String::new();
         if let Some(file) = file {
             let _ = write!(out, "{file}:");
@@ -245,10 +263,10 @@ impl From<ParserError> for SqlError {
             ParserError::RecursionLimitExceeded => {
                 return Self::new(
                     ErrorKind::Parse,
-                    format!(
+                    SqlState::StatementTooComplex.tag(format!(
                         "the statement is nested too deeply: more than {MAX_NESTING} levels of \
                          parentheses, subqueries or function calls; split it with views or WITH"
-                    ),
+                    )),
                 );
             }
             ParserError::TokenizerError(message) | ParserError::ParserError(message) => message,

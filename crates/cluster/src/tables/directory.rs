@@ -15,6 +15,7 @@ use streamkeeper_dataflow::queryable::versions::TableVersion;
 use streamkeeper_dataflow::queryable::{
     self, Request, Shard, ShardError, ShardResponse, TableLocation, TableName,
 };
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_zookeeper::{State, block_on};
 
 use super::job_of;
@@ -81,7 +82,7 @@ impl TableDirectory {
             self.cluster.sync().await?;
             let object = CatalogStore::new(self.cluster.clone()).get(&table.database, &table.name).await?;
             let Some(id) = object.and_then(|object| job_of(&object.value)) else {
-                return Ok(Err(ShardError::Gone("it has been dropped".into())));
+                return Ok(Err(ShardError::Gone(SqlState::UndefinedTable.tag("it has been dropped"))));
             };
             match JobStore::new(self.cluster.clone()).get(&id.to_string()).await {
                 Err(Error::NoJob { .. }) => Ok(Err(ShardError::Gone(format!(

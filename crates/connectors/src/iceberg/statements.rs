@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use streamkeeper_dataflow::OperatorError;
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::ConnectorError;
 
 use super::catalog::{self, Catalog, History, MetadataChange, is_of_catalog};
@@ -88,7 +89,9 @@ impl IcebergCatalog {
         }
         match self.catalog.create(database, name, &new).map_err(told)? {
             true => Ok(()),
-            false => Err(ConnectorError::invalid(format!("the table `{database}.{name}` already exists"))),
+            false => Err(ConnectorError::invalid(
+                SqlState::DuplicateTable.tag(format!("the table `{database}.{name}` already exists")),
+            )),
         }
     }
 

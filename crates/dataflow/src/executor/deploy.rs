@@ -26,6 +26,7 @@ use crate::key_group::range_of;
 use crate::mailbox::{Mail, Mailbox};
 use crate::network::EdgeId;
 use crate::pacing::stored::IN_FLIGHT;
+use crate::sql_state::SqlState;
 use crate::state::{StateKind, StateSegment};
 use crate::task::driver::{Schedule, TaskDriver};
 use crate::task::{PacingSetup, Reassignment, TaskEvent, TaskId, TaskSetup};
@@ -352,10 +353,11 @@ impl ExecutorLoop {
             send_event(TaskEvent::Exited { task, failure });
         };
 
-        std::thread::Builder::new()
-            .name(thread_name)
-            .spawn(run)
-            .map_err(|e| Error::InvalidJob(format!("cannot start a thread for `{name}`: {e}")))
+        std::thread::Builder::new().name(thread_name).spawn(run).map_err(|e| {
+            Error::InvalidJob(
+                SqlState::InsufficientResources.tag(format!("cannot start a thread for `{name}`: {e}")),
+            )
+        })
     }
 }
 

@@ -10,6 +10,7 @@ use std::sync::{Arc, Once, OnceLock};
 
 use super::machine::{self, MemoryLimit, part_of_machine};
 use crate::error::{OperatorError, OperatorResult};
+use crate::sql_state::SqlState;
 
 /// The default fraction of the machine's memory that state may use, as in Flink.
 pub const DEFAULT_FRACTION: f64 = 0.4;
@@ -242,14 +243,14 @@ impl MemoryShare {
                 memory.directory.display()
             ),
         };
-        Err(OperatorError::fatal(format!(
+        Err(OperatorError::fatal(SqlState::OutOfMemory.tag(format!(
             "out of memory: this operator holds {} MiB of state and needs more, but only {} of {} \
              MiB are free. {advice}, bound the state with table.exec.state.ttl, or give the process \
              more memory",
             used >> 20,
             free >> 20,
             all >> 20
-        )))
+        ))))
     }
 
     /// The fair share of the budget per holder, divided among this holder's parts.

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::machine::{self, MemoryLimit};
 use crate::error::{OperatorError, OperatorResult};
+use crate::sql_state::SqlState;
 
 /// Smaller reservations are granted without reading the system's limits: ordinary batches pay nothing.
 const MIN_CHECKED_BYTES: usize = 32 << 20;
@@ -40,13 +41,13 @@ impl Reservation {
         let (limits, address_space) = machine::all_limits();
         match exceeded(&limits, address_space, total, can_allocate) {
             None => Ok(reservation),
-            Some(MemoryLimit { all, free }) => Err(OperatorError::fatal(format!(
+            Some(MemoryLimit { all, free }) => Err(OperatorError::fatal(SqlState::OutOfMemory.tag(format!(
                 "out of memory: {purpose} needs {} MiB, but only {} of {} MiB are free. Use fewer or \
                  shorter values, or give the process more memory",
                 bytes >> 20,
                 free.saturating_sub((total - reservation.0) as u64) >> 20,
                 all >> 20
-            ))),
+            )))),
         }
     }
 }

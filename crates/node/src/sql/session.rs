@@ -13,6 +13,7 @@ use streamkeeper_coordination::catalog::{Catalog, Change};
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::config::secret::shown;
 use streamkeeper_dataflow::results::Results;
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_sql::config::{dialect, time_zone};
 use streamkeeper_sql::error::{ErrorKind, SqlError};
 use streamkeeper_sql::parser::{
@@ -269,8 +270,7 @@ impl console::Session for ClientSession {
             message: error.told(text),
             place: error.location.as_ref().map(|location| (location.line, location.column)),
             // Only a statement set can continue past a `;`.
-            is_unfinished: error.kind == ErrorKind::Parse
-                && error.message.contains("in the statement set, found the end"),
+            is_unfinished: error.state() == Some(SqlState::UnfinishedStatement),
         };
         let dialect = settings
             .get(DIALECT_KEY)

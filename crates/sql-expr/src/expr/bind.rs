@@ -14,6 +14,7 @@ use sqlparser::ast::{
     FunctionArgExpr, FunctionArguments, Ident, Spanned, Subscript, TrimWhereField, UnaryOperator,
 };
 use sqlparser::tokenizer::Span;
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::TypeKind;
 
 #[doc(hidden)]
@@ -385,7 +386,8 @@ impl Binder<'_> {
         }
         if function.filter.is_some() || !function.within_group.is_empty() {
             return Err(SqlError::validation(
-                format!("{name} is not an aggregate function, or is not allowed here"),
+                SqlState::GroupingError
+                    .tag(format!("{name} is not an aggregate function, or is not allowed here")),
                 span,
             ));
         }

@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::spill::reservation::Reservation;
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_dataflow::{OperatorResult, interrupt};
 
 use super::EvalError;
@@ -79,11 +80,11 @@ impl Budget {
             return Err(StopReason::Split);
         }
         if self.peak > MAX_BYTES {
-            return Err(StopReason::Failed(EvalError(format!(
+            return Err(StopReason::Failed(EvalError(SqlState::ProgramLimitExceeded.tag(format!(
                 "the expression needs at least {} MiB, which exceeds the limit of {} MiB. Use shorter values",
                 self.peak >> 20,
                 MAX_BYTES >> 20
-            ))));
+            )))));
         }
         // With slack, so that a growing value does not read the system's limits at every step.
         let granted = MAX_BYTES.min(self.peak + self.peak / 4);

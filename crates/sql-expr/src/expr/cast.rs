@@ -18,6 +18,7 @@ use arrow::datatypes::{
     DataType as ArrowType, Decimal128Type, Float64Type, Int8Type, Int16Type, Int32Type, Int64Type,
 };
 use chrono::{DateTime, NaiveDate, NaiveDateTime, TimeDelta};
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_formats::decode::time_of_program;
 use streamkeeper_types::schema::{DataType, MAX_LENGTH, TypeKind, time_unit};
 use streamkeeper_types::text::number::{write_decimal_plain, write_i64};
@@ -193,7 +194,9 @@ fn wrong_text(text: &str, to: &DataType) -> EvalError {
         Some(pattern) => format!("parse it with TO_DATE(text, '{pattern}')"),
         None => "use TRY_CAST to get NULL instead".to_owned(),
     };
-    EvalError(format!("CAST: '{text}' is not a {}; {advice}", to.kind))
+    EvalError(
+        SqlState::InvalidTextRepresentation.tag(format!("CAST: '{text}' is not a {}; {advice}", to.kind)),
+    )
 }
 
 /// How a date is written that SQL does not read by itself, if that is clear.

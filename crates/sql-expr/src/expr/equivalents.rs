@@ -3,6 +3,7 @@
 //!
 //! Invariant: no name in the table is a built-in function, and every replacement is valid Flink SQL.
 
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_text::nearest;
 
 use super::aggregate::TABLE as AGGREGATES;
@@ -75,7 +76,7 @@ pub(crate) fn foreign_function(name: &str) -> Option<String> {
 
 /// The error message for an unknown function, in Flink's words. `name` is in upper case.
 pub fn unknown_function(name: &str) -> String {
-    format!("No match found for function signature {name}{}", advice(name))
+    SqlState::UndefinedFunction.tag(format!("No match found for function signature {name}{}", advice(name)))
 }
 
 /// The end of the error message for an unknown function; empty if there is nothing to propose.

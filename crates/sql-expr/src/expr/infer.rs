@@ -3,6 +3,7 @@
 //! Invariant: in a resolved call, both operands of `=` have the same type, and both operands of decimal
 //! arithmetic are DECIMAL.
 
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::{DataType, MAX_LENGTH, TypeKind};
 
 use super::cast::can_cast;
@@ -18,7 +19,7 @@ use super::{ScalarExpr, coercion, literal_null};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FunctionError {
     /// No such function.
-    #[error("No match found for function signature {0}")]
+    #[error("No match found for function signature {}", SqlState::UndefinedFunction.tag(.0))]
     Unknown(String),
     /// Too few or too many arguments.
     #[error(
@@ -33,7 +34,7 @@ pub enum FunctionError {
         got: usize,
     },
     /// Arguments of types it does not take.
-    #[error("Cannot apply '{function}' to arguments of type '{function}({types})'{}{}", supported(.function), of_text(.function, .types))]
+    #[error("Cannot apply '{function}' to arguments of type '{function}({types})'{}{}", supported(.function), SqlState::UndefinedFunction.tag(of_text(.function, .types)))]
     Types {
         /// Which function.
         function: String,

@@ -17,6 +17,7 @@ use arrow::datatypes::{
     ArrowNativeTypeOp, DataType as ArrowType, Decimal128Type, Float32Type, Float64Type, Int8Type, Int16Type,
     Int32Type, Int64Type,
 };
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::map_entries::EntryRange;
 use streamkeeper_types::schema::TypeKind;
 
@@ -125,7 +126,9 @@ fn primitive<T: ArrowPrimitiveType>(a: &Args<'_>, op: char, integer: bool) -> Re
     let one = |i| {
         let (Some(x), Some(y)) = (left.get(i), right.get(i)) else { return Ok(None) };
         if integer && y == zero {
-            return Err(EvalError(format!("division by zero in {x:?} {op} {y:?}")));
+            return Err(EvalError(
+                SqlState::DivisionByZero.tag(format!("division by zero in {x:?} {op} {y:?}")),
+            ));
         }
         Ok(Some(run(x, y)))
     };
@@ -170,10 +173,10 @@ fn decimal(a: &Args<'_>, op: char, precision: u8, scale: u8) -> Result<ArrayRef,
     let (left, right) = (a.prim::<Decimal128Type>(0), a.prim::<Decimal128Type>(1));
     let one = |x: i128, y: i128| -> Result<Option<i128>, EvalError> {
         if y == 0 && matches!(op, '/' | '%') {
-            return Err(EvalError(format!(
-                "division by zero in {} {op} 0",
-                super::cast_text::decimal_text(x, s1)
-            )));
+            return Err(EvalError(
+                SqlState::DivisionByZero
+                    .tag(format!("division by zero in {} {op} 0", super::cast_text::decimal_text(x, s1))),
+            ));
         }
         Ok(super::decimal::apply(op, (x, s1), (y, s2), (precision, scale)))
     };

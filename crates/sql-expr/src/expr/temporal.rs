@@ -13,6 +13,7 @@ use arrow::datatypes::{
     TimestampMillisecondType, TimestampNanosecondType,
 };
 use chrono::{DateTime, NaiveDateTime};
+use streamkeeper_dataflow::sql_state::SqlState;
 pub(crate) use streamkeeper_text::calendar::{civil_from_days, days_from_civil};
 use streamkeeper_types::schema::TypeKind;
 
@@ -91,10 +92,10 @@ fn per_day(data_type: &ArrowType) -> i64 {
 
 /// The error for a time that 64 bits of nanoseconds cannot hold.
 pub(crate) fn out_of_range(time: impl std::fmt::Display) -> EvalError {
-    EvalError(format!(
+    EvalError(SqlState::DatetimeFieldOverflow.tag(format!(
         "{time} is out of range: a timestamp with a precision of 7 to 9 covers the years 1678 to 2261; \
          use a precision of 6 or less"
-    ))
+    )))
 }
 
 /// Milliseconds as an array of a date, time or timestamp type.

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use sqlparser::ast::{ObjectName, Spanned};
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_formats::warnings::Warnings;
 
 use super::UserFunction;
@@ -140,7 +141,8 @@ impl UserFunctions {
         if_not_exists: bool,
     ) -> Result<(), SqlError> {
         if self.named.contains_key(&name) {
-            let refused = SqlError::catalog(format!("function `{name}` already exists"));
+            let refused =
+                SqlError::catalog(SqlState::DuplicateTable.tag(format!("function `{name}` already exists")));
             return if if_not_exists { Ok(()) } else { Err(refused) };
         }
         Arc::make_mut(&mut self.named).insert(name, function);

@@ -11,6 +11,7 @@ use std::hint::black_box;
 
 use arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
 use streamkeeper_dataflow::spill::reservation::Reservation;
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::{Aggregates, BOX_OVERHEAD_BYTES, TREE_ENTRY_BYTES};
@@ -58,11 +59,11 @@ pub(crate) fn reserve_doubling(bytes: usize) -> OperatorResult<Reservation> {
 }
 
 fn allocation_failure(bytes: usize) -> OperatorError {
-    OperatorError::fatal(format!(
+    OperatorError::fatal(SqlState::OutOfMemory.tag(format!(
         "out of memory: {STATE} cannot allocate {} MiB. Use fewer or shorter values, or give the process \
          more memory",
         bytes.div_ceil(1 << 20)
-    ))
+    )))
 }
 
 #[cold]

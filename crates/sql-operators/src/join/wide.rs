@@ -14,6 +14,7 @@ use streamkeeper_dataflow::batch::Rows;
 use streamkeeper_dataflow::spill::machine::{self, MemoryLimit};
 use streamkeeper_dataflow::spill::wide::{WideKeyBudget, WideKeyStore};
 use streamkeeper_dataflow::spill::{RETRY_INTERVAL, RowBytes, is_spill_failure};
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_dataflow::store::ChunkReader;
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt, notice};
@@ -199,11 +200,11 @@ impl WideRows {
 fn check_memory(limit: Option<MemoryLimit>, cause: &OperatorError) -> OperatorResult<()> {
     match limit {
         Some(MemoryLimit { all, free }) if free < all / FREE_MEMORY_DIVISOR => {
-            Err(OperatorError::fatal(format!(
+            Err(OperatorError::fatal(SqlState::OutOfMemory.tag(format!(
                 "out of memory: only {} of {} MiB are free for the rows of one join key, and {cause}",
                 free >> 20,
                 all >> 20
-            )))
+            ))))
         }
         _ => Ok(()),
     }

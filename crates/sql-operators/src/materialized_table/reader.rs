@@ -17,6 +17,7 @@ use streamkeeper_dataflow::queryable::{
     ExpectedSchema, ShardChunk, ShardError, ShardHeader, ShardQuery, ShardResponse, TableLocation, TableName,
     directory,
 };
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_net::backoff::Backoff;
 use streamkeeper_types::schema::{Field, to_arrow_schema};
@@ -120,7 +121,11 @@ impl Reader {
 
     /// Converts a shard error to an operator error that names the table.
     pub(super) fn failure(&self, trouble: &ShardError) -> OperatorError {
-        let message = format!("materialized table `{}` cannot be read: {trouble}", self.name);
+        let mut message = format!("materialized table `{}` cannot be read: {trouble}", self.name);
+        if SqlState::of(&message).is_none() {
+            message = SqlState::ObjectNotInPrerequisiteState.tag(message);
+        }
+
         if matches!(trouble, ShardError::Unfit(_)) {
             OperatorError::fatal(message)
         } else {

@@ -18,6 +18,7 @@ use streamkeeper_dataflow::queryable::versions::{JobProgress, Provenance, ShardD
 use streamkeeper_dataflow::queryable::{
     self, ExpectedSchema, Request, ShardChunk, ShardError, ShardHeader, ShardQuery, Version,
 };
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::history::{Barrier, FollowerStep, History};
@@ -126,7 +127,10 @@ impl Shard {
     fn positions(&self, wanted: &ExpectedSchema) -> Result<Vec<usize>, ShardError> {
         let ExpectedSchema { columns, key } = &self.columns;
         let other = |what: String| {
-            ShardError::Unfit(format!("it has been altered, and {what}: run the statement again"))
+            ShardError::Unfit(
+                SqlState::FeatureNotSupported
+                    .tag(format!("it has been altered, and {what}: run the statement again")),
+            )
         };
         if !wanted.key.is_empty() && wanted.key != *key {
             return Err(other(format!("its key is no longer ({})", wanted.key.join(", "))));

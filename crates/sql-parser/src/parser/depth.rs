@@ -2,6 +2,7 @@
 //! b OR c …`) produce deep trees without any parentheses, and every tree traversal is recursive.
 
 use sqlparser::tokenizer::{Token, TokenWithSpan, Word};
+use streamkeeper_dataflow::sql_state::SqlState;
 
 use crate::error::SqlError;
 
@@ -63,10 +64,10 @@ pub(crate) fn check(tokens: &[TokenWithSpan]) -> Result<(), SqlError> {
             _ => level.others += 1,
         }
         if outer_depth + level.depth() > MAX_DEPTH {
-            let message = format!(
+            let message = SqlState::StatementTooComplex.tag(format!(
                 "the statement is nested too deeply: more than {MAX_DEPTH} parentheses and operators \
                  in one expression; split it with views or WITH"
-            );
+            ));
             return Err(SqlError::parse(message, token.span));
         }
         if level.ors.max(level.ands) > MAX_CHAIN_LENGTH {

@@ -3,6 +3,7 @@
 use std::ops::ControlFlow;
 
 use sqlparser::tokenizer::Token;
+use streamkeeper_dataflow::sql_state::SqlState;
 
 use super::ast::*;
 use super::cursor::{Cursor, Result};
@@ -217,7 +218,11 @@ pub(crate) fn inserts(c: &mut Cursor) -> Result<Statement> {
             break;
         }
         if !c.peek(&["INSERT"]) {
-            return Err(c.expected("INSERT or END in the statement set"));
+            let mut error = c.expected("INSERT or END in the statement set");
+            if c.peek_token(&Token::EOF) {
+                error.message = SqlState::UnfinishedStatement.tag(error.message);
+            }
+            return Err(error);
         }
         inserts.push(insert(c)?);
         c.expect_token(&Token::SemiColon)?;

@@ -11,6 +11,8 @@ use std::cell::Cell;
 use std::panic::resume_unwind;
 use std::sync::{Mutex, PoisonError};
 
+use streamkeeper_dataflow::sql_state::SqlState;
+
 use self::spare_stack::SpareStack;
 use crate::error::{ErrorKind, SqlError};
 
@@ -57,7 +59,10 @@ pub fn bounded<T: Send>(work: impl FnOnce() -> T + Send) -> Result<T, SqlError> 
     std::thread::scope(|scope| {
         let builder = || std::thread::Builder::new().name("planner".into()).stack_size(STACK_BYTES);
         let thread = SPARE_STACK.spawn(|| builder().spawn_scoped(scope, run)).map_err(|e| {
-            SqlError::new(ErrorKind::Configuration, format!("cannot start a thread for planning: {e}"))
+            SqlError::new(
+                ErrorKind::Configuration,
+                SqlState::InsufficientResources.tag(format!("cannot start a thread for planning: {e}")),
+            )
         })?;
         let joined = thread.join();
         SPARE_STACK.replenish();
@@ -65,11 +70,11 @@ pub fn bounded<T: Send>(work: impl FnOnce() -> T + Send) -> Result<T, SqlError> 
             Ok(done) => Ok(done),
             Err(panic) if panic.is::<StepLimitExceeded>() => Err(SqlError::new(
                 ErrorKind::Validation,
-                format!(
+                SqlState::StatementTooComplex.tag(format!(
                     "the statement is too large: with its views, subqueries and functions expanded, \
                      it has more than {MAX_STEPS} nodes, or constants of equivalent size; split it \
                      into several jobs, or use smaller views"
-                ),
+                )),
             )),
             Err(panic) => resume_unwind(panic),
         }

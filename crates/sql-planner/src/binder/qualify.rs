@@ -3,6 +3,7 @@
 use std::ops::ControlFlow;
 
 use sqlparser::ast::{Expr, Spanned};
+use streamkeeper_dataflow::sql_state::SqlState;
 
 use super::extraction::{Order, visit_own_expressions};
 use super::select::{SelectListExpr, SelectListItem};
@@ -21,7 +22,10 @@ pub(super) fn item(condition: &Expr, items: &[SelectListItem]) -> Result<SelectL
         });
         match (named.next(), named.next()) {
             (Some(_), Some(_)) => ControlFlow::Break(SqlError::validation(
-                format!("Column '{}' is ambiguous: it appears more than once in the select list", name.value),
+                SqlState::AmbiguousColumn.tag(format!(
+                    "Column '{}' is ambiguous: it appears more than once in the select list",
+                    name.value
+                )),
                 name.span,
             )),
             (Some(named), None) => {

@@ -4,6 +4,7 @@
 
 use sqlparser::ast::Ident;
 use sqlparser::tokenizer::Span;
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use crate::error::SqlError;
@@ -78,9 +79,10 @@ impl Scope {
         let mut found = self.relations.iter().filter(|r| r.name.ends_with(name));
         match (found.next(), found.next()) {
             (Some(relation), None) => Ok(relation),
-            (Some(_), Some(_)) => {
-                Err(SqlError::validation(format!("Table '{}' is ambiguous", name.join(".")), span))
-            }
+            (Some(_), Some(_)) => Err(SqlError::validation(
+                SqlState::AmbiguousAlias.tag(format!("Table '{}' is ambiguous", name.join("."))),
+                span,
+            )),
             (None, _) => Err(SqlError::validation(format!("Table '{}' not found", name.join(".")), span)),
         }
     }
@@ -104,7 +106,10 @@ impl Scope {
             if let Some(index) = found.next() {
                 if found.next().is_some() {
                     return Err(SqlError::validation(
-                        format!("Column '{}' is ambiguous; qualify it with a table name", names[qualifier]),
+                        SqlState::AmbiguousColumn.tag(format!(
+                            "Column '{}' is ambiguous; qualify it with a table name",
+                            names[qualifier]
+                        )),
                         span,
                     ));
                 }
@@ -150,11 +155,11 @@ impl Scope {
                     (None, _) => {}
                     (Some(_), Some(_)) => {
                         let span = Span::union_iter(parts.iter().map(|part| part.span));
-                        let message = format!(
+                        let message = SqlState::AmbiguousColumn.tag(format!(
                             "Column '{}' is ambiguous: several ROW columns have a field of that \
                              name; qualify it with the name of the ROW column",
                             path[0]
-                        );
+                        ));
                         return Some(Err(SqlError::validation(message, span)));
                     }
                     (Some((at, fields, _)), None) => {
@@ -177,7 +182,10 @@ impl Scope {
             relations.iter().flat_map(|r| r.start..r.start + r.len).map(|i| self.schema[i].name.as_str());
         let place = table.map_or("any table".to_owned(), |t| format!("table '{}'", t.join(".")));
         let hint = suggestion(name, names).map_or(String::new(), |s| format!("; did you mean '{s}'?"));
-        SqlError::validation(format!("Column '{name}' not found in {place}{hint}"), span)
+        SqlError::validation(
+            SqlState::UndefinedColumn.tag(format!("Column '{name}' not found in {place}{hint}")),
+            span,
+        )
     }
 }
 

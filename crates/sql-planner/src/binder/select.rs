@@ -8,6 +8,7 @@ use std::ops::ControlFlow;
 
 use sqlparser::ast::{self, Expr, Ident, Select, SelectItem, SelectItemQualifiedWildcardKind, Spanned};
 use sqlparser::tokenizer::Span;
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::{Field, TypeKind};
 
 use super::aggregate::{AggregationPlan, BoundAggregate, aggregate_plan, grouping_input, is_aggregate};
@@ -416,7 +417,10 @@ fn fields(scope: &Scope, name: &ast::ObjectName) -> Option<Vec<SelectListItem>> 
 }
 
 fn not_grouped(expr: &str, span: Span) -> SqlError {
-    SqlError::validation(format!("Expression '{expr}' is not being grouped"), span)
+    SqlError::validation(
+        SqlState::GroupingError.tag(format!("Expression '{expr}' is not being grouped")),
+        span,
+    )
 }
 
 pub(super) fn has_aggregate(expr: &Expr) -> bool {

@@ -7,6 +7,7 @@ use std::ops::ControlFlow;
 
 use sqlparser::ast::{Expr, GroupByExpr, Select, SelectItem, Spanned, Value};
 use sqlparser::tokenizer::Span;
+use streamkeeper_dataflow::sql_state::SqlState;
 
 use crate::error::SqlError;
 use crate::parser::{to_sql, walk};
@@ -14,14 +15,16 @@ use crate::parser::{to_sql, walk};
 /// The error of binding `select`, with the remedy if there is one.
 pub(super) fn with_advice(mut error: SqlError, select: &Select) -> SqlError {
     let Some(span) = error.location.as_ref().map(|location| location.span) else { return error };
-    if error.message.ends_with("is not being grouped") {
-        error.message.extend(position_advice(select, span));
-    } else if error.message.starts_with("Column '")
+    if error.state() == Some(SqlState::GroupingError) {
+        error.edit_message(|text| text.extend(position_advice(select, span)));
+    } else if matches!(error.state(), Some(SqlState::UndefinedColumn | SqlState::AmbiguousColumn))
         && let Some(advice) = alias_advice(select, span)
     {
-        // The advice replaces a suggestion of a similar column.
-        error.message.truncate(error.message.find("; did you mean").unwrap_or(error.message.len()));
-        error.message.push_str(&advice);
+        error.edit_message(|text| {
+            // The advice replaces a suggestion of a similar column.
+            text.truncate(text.find("; did you mean").unwrap_or(text.len()));
+            text.push_str(&advice);
+        });
     }
     error
 }

@@ -1,6 +1,7 @@
 //! Executes `ALTER TABLE` and `ALTER VIEW`: changes to options, names, columns, keys and watermarks.
 
 use sqlparser::ast::{Ident, ObjectName, Spanned as _};
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::Field;
 
 use super::table::{CatalogTable, Column, set_options};
@@ -26,10 +27,10 @@ impl Catalog {
             if if_exists {
                 return Ok(());
             }
-            let message = format!(
+            let message = SqlState::UndefinedTable.tag(format!(
                 "table `{path}` does not exist or is temporary; ALTER TABLE applies only to \
                  permanent tables"
-            );
+            ));
             return Err(SqlError::catalog(message).at(name.span()));
         }
         match operation {
@@ -64,7 +65,10 @@ impl Catalog {
         let database = self.current.clone();
         let is_temporary = self.is_temporary(&path);
         let Some(CatalogObject::View(view)) = self.object_mut(&path) else {
-            return Err(SqlError::catalog(format!("view `{path}` does not exist")).at(name.span()));
+            return Err(SqlError::catalog(
+                SqlState::UndefinedTable.tag(format!("view `{path}` does not exist")),
+            )
+            .at(name.span()));
         };
         match operation {
             AlterView::As(query) => {
@@ -96,7 +100,10 @@ impl Catalog {
         }
         let Some(database) = self.database_mut(&path.parent()) else { return Ok(()) };
         if database.objects.contains_key(&new_path.object) {
-            return Err(SqlError::catalog(format!("`{new_path}` already exists")).at(new.span()));
+            return Err(SqlError::catalog(
+                SqlState::DuplicateTable.tag(format!("`{new_path}` already exists")),
+            )
+            .at(new.span()));
         }
         if let Some(mut object) = database.objects.remove(&path.object) {
             // Its statement has the other name. It was read when it was looked up.
@@ -234,7 +241,10 @@ fn drop_column(table: &mut CatalogTable, column: &Ident) -> Result<()> {
 
 fn rename_column(table: &mut CatalogTable, from: &Ident, to: &Ident) -> Result<()> {
     if table.column(&to.value).is_some() {
-        return Err(SqlError::validation(format!("column `{}` already exists", to.value), to.span));
+        return Err(SqlError::validation(
+            SqlState::DuplicateColumn.tag(format!("column `{}` already exists", to.value)),
+            to.span,
+        ));
     }
     let Some(at) = table.columns.iter().position(|c| c.name == from.value) else { return Err(unknown(from)) };
     check_unused(table, from)?;

@@ -8,6 +8,7 @@ use std::path::Path;
 use sqlparser::ast::{Ident, ObjectName, Spanned as _};
 use sqlparser::tokenizer::Span;
 use streamkeeper_connectors::catalog::{self, IN_MEMORY};
+use streamkeeper_dataflow::sql_state::SqlState;
 
 use super::external::CachedExternalCatalog;
 use super::table::set_options;
@@ -153,7 +154,11 @@ impl Catalog {
         self.catalogs.get(catalog).ok_or_else(|| {
             let known = self.catalogs().join("`, `");
             let there = if self.catalogs.len() == 1 { "is only" } else { "are" };
-            SqlError::catalog(format!("catalog `{catalog}` does not exist; there {there} `{known}`")).at(span)
+            SqlError::catalog(
+                SqlState::UndefinedObject
+                    .tag(format!("catalog `{catalog}` does not exist; there {there} `{known}`")),
+            )
+            .at(span)
         })
     }
 
@@ -185,8 +190,8 @@ impl Catalog {
                 CatalogEntry::open(name, comment.cloned(), options.to_vec(), base_dir)?,
             );
         } else if !if_not_exists {
-            let message =
-                format!("catalog `{}` already exists; drop it first, or use IF NOT EXISTS", name.value);
+            let message = SqlState::DuplicateTable
+                .tag(format!("catalog `{}` already exists; drop it first, or use IF NOT EXISTS", name.value));
             return Err(SqlError::catalog(message).at(name.span));
         }
         Ok(())

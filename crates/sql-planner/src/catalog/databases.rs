@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use sqlparser::ast::{ObjectName, Spanned as _};
 use sqlparser::tokenizer::Span;
 use streamkeeper_connectors::catalog::Change;
+use streamkeeper_dataflow::sql_state::SqlState;
 
 use super::lazy_entry::LazyEntry;
 use super::{Catalog, DatabasePath, ExternalChanges, Result, parts, table};
@@ -74,7 +75,8 @@ impl Catalog {
             return Ok(());
         }
         if self.has_database(&path, span)? {
-            let message = format!("database `{}` already exists in `{}`", path.database, path.catalog);
+            let message = SqlState::DuplicateTable
+                .tag(format!("database `{}` already exists in `{}`", path.database, path.catalog));
             return if if_not_exists { Ok(()) } else { Err(SqlError::catalog(message).at(span)) };
         }
         if let Some(external) = self.external(&path.catalog) {
@@ -125,7 +127,8 @@ impl Catalog {
         if self.has_database(path, span)? {
             return Ok(());
         }
-        let message = format!("database `{}` does not exist in `{}`", path.database, path.catalog);
+        let message = SqlState::UndefinedObject
+            .tag(format!("database `{}` does not exist in `{}`", path.database, path.catalog));
         Err(SqlError::catalog(message).at(span))
     }
 

@@ -11,6 +11,7 @@ use sqlparser::tokenizer::Span;
 use streamkeeper_connectors::catalog::{
     Change, ColumnChange, ExternalCatalog, ExternalTable, ProcedureArguments, ProcedureResult,
 };
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::Field;
 
@@ -132,7 +133,8 @@ impl CachedExternalCatalog {
             return Err(self.wrong("views are not supported: use CREATE TEMPORARY VIEW", span));
         };
         if how != ExternalChanges::Skipped && self.has_table(path, span)? {
-            let message = format!("the table `{path}` already exists; drop it first, or use IF NOT EXISTS");
+            let message = SqlState::DuplicateTable
+                .tag(format!("the table `{path}` already exists; drop it first, or use IF NOT EXISTS"));
             return if if_not_exists {
                 Ok(CreateOutcome::Before)
             } else {

@@ -3,6 +3,7 @@
 
 use sqlparser::ast::Spanned as _;
 use sqlparser::tokenizer::Span;
+use streamkeeper_dataflow::sql_state::SqlState;
 
 use super::table::{CatalogTable, Column, ColumnSource, set_options};
 use crate::error::SqlError;
@@ -92,14 +93,15 @@ fn merge_columns(
                 (LikeFeature::Metadata, "METADATA")
             }
             _ => {
-                let message = format!("a column `{name}` already exists in the base table");
+                let message = SqlState::DuplicateColumn
+                    .tag(format!("a column `{name}` already exists in the base table"));
                 return Err(SqlError::validation(message, def.name.span));
             }
         };
         if strategies.of(feature) != LikeStrategy::Overwriting {
-            let message = format!(
+            let message = SqlState::DuplicateColumn.tag(format!(
                 "a column `{name}` already exists in the base table; you might want EXCLUDING {word} or OVERWRITING {word}"
-            );
+            ));
             return Err(SqlError::validation(message, def.name.span));
         }
         *existing = Column::new(def);

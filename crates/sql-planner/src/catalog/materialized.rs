@@ -6,6 +6,7 @@
 use std::fmt::Write as _;
 
 use sqlparser::ast::{Expr, ObjectName, Query, Spanned as _};
+use streamkeeper_dataflow::sql_state::SqlState;
 pub use streamkeeper_sql_expr::shape::Shape;
 
 use super::lazy_entry::LazyEntry;
@@ -145,9 +146,10 @@ impl Catalog {
         if self.is_materialized(&path) {
             self.forget_object(&path);
         } else if !drop.if_exists {
-            return Err(
-                SqlError::catalog(format!("materialized table `{path}` does not exist")).at(drop.name.span())
-            );
+            return Err(SqlError::catalog(
+                SqlState::UndefinedTable.tag(format!("materialized table `{path}` does not exist")),
+            )
+            .at(drop.name.span()));
         }
         Ok(())
     }

@@ -34,6 +34,7 @@ use std::fmt;
 
 use sqlparser::ast::{ObjectName, Query, Spanned as _};
 use sqlparser::tokenizer::Span;
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::Field;
 
 use self::catalogs::CatalogEntry;
@@ -250,7 +251,11 @@ impl Catalog {
             return Ok(Cow::Borrowed(object));
         }
         if let Some(Err(reason)) = self.read(path) {
-            return Err(SqlError::catalog(format!("`{path}` cannot be used: {}", reason.message)).at(span));
+            return Err(SqlError::catalog(format!(
+                "`{path}` cannot be used: {}",
+                SqlState::untagged(&reason.message)
+            ))
+            .at(span));
         }
         let table = self.external(&path.catalog).map(|external| external.table(path, span)).transpose()?;
         table
@@ -259,17 +264,26 @@ impl Catalog {
             .ok_or_else(|| self.not_found(path, span))
     }
 
-    fn not_found(&self, path: &ObjectPath, span: Span) -> SqlError {
+    /// Advice for a missing table whose name differs only in case from another, or looks like a file name.
+    #[doc(hidden)]
+    pub fn spelling_hint(&self, path: &ObjectPath) -> Option<String> {
         let wanted = path.object.to_lowercase();
         let similar = self.names(&path.parent()).into_iter().find(|(name, _)| name.to_lowercase() == wanted);
-        let hint = match similar {
-            Some((name, _)) => format!("; names are case-sensitive: did you mean `{name}`?"),
+        match similar {
+            Some((name, _)) => Some(format!("; names are case-sensitive: did you mean `{name}`?")),
             None if FILE_EXTENSIONS.contains(&wanted.as_str()) => {
-                format!("; to read a file, quote its path: '{}.{}'", path.database, path.object)
+                Some(format!("; to read a file, quote its path: '{}.{}'", path.database, path.object))
             }
-            None => String::new(),
-        };
-        SqlError::catalog(format!("table or view `{path}` does not exist{hint}")).at(span)
+            None => None,
+        }
+    }
+
+    fn not_found(&self, path: &ObjectPath, span: Span) -> SqlError {
+        let hint = self.spelling_hint(path).unwrap_or_default();
+        SqlError::catalog(
+            SqlState::UndefinedTable.tag(format!("table or view `{path}` does not exist{hint}")),
+        )
+        .at(span)
     }
 
     /// The names of the tables and views that the session keeps of a database, sorted, temporary ones included; true for views.
@@ -392,7 +406,8 @@ impl Catalog {
                     false => {}
                 }
             }
-            let message = format!("the {kind} `{path}` already exists; drop it first, or use IF NOT EXISTS");
+            let message = SqlState::DuplicateTable
+                .tag(format!("the {kind} `{path}` already exists; drop it first, or use IF NOT EXISTS"));
             return Err(SqlError::catalog(message).at(name.span()));
         }
         if temporary {
@@ -444,7 +459,10 @@ impl Catalog {
             return Ok(());
         }
         let temporary = if drop.temporary { "temporary " } else { "" };
-        Err(SqlError::catalog(format!("{temporary}{kind} `{path}` does not exist")).at(span))
+        Err(SqlError::catalog(
+            SqlState::UndefinedTable.tag(format!("{temporary}{kind} `{path}` does not exist")),
+        )
+        .at(span))
     }
 }
 

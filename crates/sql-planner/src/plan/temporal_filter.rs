@@ -5,6 +5,7 @@
 //! of the clock alone. Any other use of the clock is rejected.
 
 use sqlparser::tokenizer::Span;
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::TypeKind;
 
 use super::spec::JoinKind;
@@ -79,11 +80,11 @@ fn has_temporal_filter(plan: &Plan) -> bool {
 }
 
 fn unsupported(expr: &ScalarExpr) -> SqlError {
-    let message = format!(
+    let message = SqlState::FeatureNotSupported.tag(format!(
         "a materialized view cannot keep `{expr}` up to date. The current time is supported in WHERE, HAVING \
          and the ON of an inner join, in conditions that are joined by AND and compare a timestamp or date of \
          the row with one that only grows with the clock, such as `ts > now() - interval '1 hour'`"
-    );
+    ));
     SqlError::validation(message, Span::empty())
 }
 

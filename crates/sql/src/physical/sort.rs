@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use sqlparser::tokenizer::Span;
 use streamkeeper_connectors::table::{ScanRequest, create_source};
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_formats::file::files::local_path;
 use streamkeeper_types::ConnectorError;
 
@@ -78,18 +79,18 @@ pub(crate) fn keep_first_rows(plan: Plan, base_dir: &std::path::Path) -> Plan {
 pub(super) fn refuse_in_batch(plan: &Plan, base_dir: &std::path::Path) -> Result<(), SqlError> {
     for table in tables(plan) {
         if table.is_changelog() {
-            let message = format!(
+            let message = SqlState::NotSupportedInBatchMode.tag(format!(
                 "Querying a table in batch mode is currently only possible for INSERT-only table sources. But the source for table '{}' \
                  produces other changelog messages than just INSERT.",
                 table.name()
-            );
+            ));
             return Err(SqlError::validation(message, Span::empty()));
         }
         if !is_bounded(table, base_dir)? {
-            let message = format!(
+            let message = SqlState::NotSupportedInBatchMode.tag(format!(
                 "Querying an unbounded table '{}' in batch mode is not allowed. The table source is unbounded.",
                 table.name()
-            );
+            ));
             return Err(SqlError::validation(message, Span::empty()));
         }
     }

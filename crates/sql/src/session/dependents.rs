@@ -8,6 +8,7 @@ use std::sync::Mutex;
 
 use sqlparser::ast::{ObjectName, Query, Spanned};
 use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_dataflow::sql_state::SqlState;
 
 use super::tables::CatalogResolver;
 use super::{Result, Session};
@@ -148,7 +149,8 @@ impl Session {
         }
         let own = self.catalog.object(path).and_then(kind_of);
         if broken().map(|of| of.kind).chain(own).any(|kind| kind == DependentKind::MaterializedView) {
-            let message = format!("{rejection}: {}. Use DROP … CASCADE to drop them too", names(broken()));
+            let message = SqlState::DependentObjectsStillExist
+                .tag(format!("{rejection}: {}. Use DROP … CASCADE to drop them too", names(broken())));
             return Err(SqlError::catalog(message).at(name.span()));
         }
         // A job keeps its own copy of any other definition.

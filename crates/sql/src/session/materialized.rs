@@ -12,6 +12,7 @@ use arrow::array::AsArray;
 use arrow::datatypes::Int64Type;
 use sqlparser::ast::{Expr, ObjectName, Query, Spanned};
 use streamkeeper_dataflow::config::CHECKPOINT_INTERVAL;
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_flink_connectors::JarConnectors;
 use streamkeeper_types::schema::TypeKind;
 
@@ -188,10 +189,10 @@ impl Session {
                 return Ok(StatementResult::Ok("OK".to_owned()));
             }
             if !create.or_alter {
-                let message = format!(
+                let message = SqlState::DuplicateTable.tag(format!(
                     "the materialized table `{path}` already exists; use CREATE OR ALTER to redefine \
                      and recompute it"
-                );
+                ));
                 return Err(SqlError::catalog(message).at(name.span()));
             }
         }

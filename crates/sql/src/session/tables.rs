@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use sqlparser::ast::{Ident, ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
 use streamkeeper_connectors::table::{metadata_keys, metadata_type};
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_flink_connectors::{JarConnectors, JarTable, TableDefinition, is_built_in};
 use streamkeeper_text::nearest;
 use streamkeeper_types::schema::{DataType, Field, MetadataColumn, TypeKind};
@@ -136,16 +137,19 @@ impl CatalogResolver<'_> {
     fn with_suggestion(&self, mut error: SqlError, path: &ObjectPath) -> SqlError {
         let name = &path.object;
         // A confined session must not learn which files exist.
-        if self.is_confined || !error.message.ends_with("does not exist") {
+        if self.is_confined
+            || error.state() != Some(SqlState::UndefinedTable)
+            || self.catalog.spelling_hint(path).is_some()
+        {
             return error;
         }
         let files = ["", ".csv", ".parquet", ".json", ".jsonl", ".tsv", ".xlsx", ".arrow", ".csv.gz"];
         let mut files = files.iter().map(|extension| format!("{name}{extension}"));
         let tables = self.catalog.names(&path.parent());
         if let Some(file) = files.find(|file| self.base_dir.join(file).is_file()) {
-            error.message += &format!("; to read the file, quote its path: '{file}'");
+            error.edit_message(|text| *text += &format!("; to read the file, quote its path: '{file}'"));
         } else if let Some(near) = nearest(name, tables.iter().map(|(table, _)| &**table), name.len() / 4) {
-            error.message += &format!("; did you mean `{near}`?");
+            error.edit_message(|text| *text += &format!("; did you mean `{near}`?"));
         }
         error
     }
@@ -155,7 +159,11 @@ impl CatalogResolver<'_> {
 pub const DENIED: &str = "permission denied for table";
 
 pub(super) fn denied(table: &str, span: Span) -> SqlError {
-    SqlError::validation(format!("{DENIED} {table}: this user may read materialized tables only"), span)
+    SqlError::validation(
+        SqlState::InsufficientPrivilege
+            .tag(format!("{DENIED} {table}: this user may read materialized tables only")),
+        span,
+    )
 }
 
 /// A resolver without tables, for the expressions in CREATE TABLE.

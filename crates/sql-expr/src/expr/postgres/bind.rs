@@ -8,6 +8,7 @@ use sqlparser::ast::{
     FunctionArg, FunctionArgExpr, FunctionArguments, Ident, Spanned, Subscript, TrimWhereField,
     UnaryOperator, Value,
 };
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::casts::{cast_to, evaluate, folded, narrowed_interval};
@@ -219,7 +220,9 @@ impl Expressions<'_> {
                 let index =
                     name.strip_prefix('$').and_then(|number| number.parse::<u16>().ok()?.checked_sub(1));
                 let index = index.filter(|_| self.ctx.parameters.is_some());
-                let index = index.ok_or_else(|| invalid(format!("there is no parameter {name}")))?;
+                let index = index.ok_or_else(|| {
+                    invalid(SqlState::UndefinedParameter.tag(format!("there is no parameter {name}")))
+                })?;
                 Some(built(PARAMETER, vec![literal_int(index.into())], DataType::string()))
             }
             _ => None,
@@ -401,7 +404,10 @@ impl Expressions<'_> {
     fn function(&self, function: &ast::Function) -> Result<Option<ScalarExpr>, SqlError> {
         let name = function.name.to_string().to_lowercase();
         if let Some(name) = name.strip_prefix("pg_catalog.") {
-            return Err(invalid(format!("the aggregate or window function {name} is not allowed here")));
+            return Err(invalid(
+                SqlState::GroupingError
+                    .tag(format!("the aggregate or window function {name} is not allowed here")),
+            ));
         }
         let list = match &function.args {
             _ if function.over.is_some()
@@ -459,7 +465,12 @@ impl Expressions<'_> {
             };
             match (at.and_then(|at| parts.get_mut(at)), value) {
                 (Some(part), FunctionArgExpr::Expr(value)) => *part = self.bind(value)?,
-                _ => return Err(invalid(format!("function make_interval({arg}) does not exist"))),
+                _ => {
+                    return Err(invalid(
+                        SqlState::UndefinedFunction
+                            .tag(format!("function make_interval({arg}) does not exist")),
+                    ));
+                }
             }
         }
         call("make_interval", parts, self.ctx)

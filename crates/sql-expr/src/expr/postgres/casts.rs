@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, RecordBatch, RecordBatchOptions, StringArray};
 use arrow::datatypes::Schema;
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::{DataType, MAX_LENGTH, TypeKind};
 
 use super::datetime::{Unit, instant, local};
@@ -157,7 +158,9 @@ pub fn cast_to(expr: ScalarExpr, target: &Target, ctx: &EvalContext) -> Bound {
         _ if *kind_of(&expr) == TypeKind::Null => Ok(literal_null(to)),
         _ if !can_cast(kind_of(&expr), &to.kind) => {
             let (from, name) = (PgType::of_expr(&expr).name(), PgType::of(&to.kind).name());
-            cast(expr, to, false).map_err(|_| invalid(format!("cannot cast type {from} to {name}")))
+            cast(expr, to, false).map_err(|_| {
+                invalid(SqlState::CannotCoerce.tag(format!("cannot cast type {from} to {name}")))
+            })
         }
         ScalarExpr::Literal { value, data_type } => match convert(value, data_type, &to, ctx.time_zone) {
             Ok(value) => Ok(literal(value, to)),
@@ -189,7 +192,11 @@ pub fn unify(
     ctx: &EvalContext,
 ) -> std::result::Result<Vec<ScalarExpr>, SqlError> {
     let mismatch = |a: PgType, b: PgType| {
-        invalid(format!("{construct} types {} and {} cannot be matched", a.name(), b.name()))
+        invalid(SqlState::DatatypeMismatch.tag(format!(
+            "{construct} types {} and {} cannot be matched",
+            a.name(),
+            b.name()
+        )))
     };
     let widest = exprs.iter().max_by_key(|expr| PgType::of_expr(expr));
     let Some((common, target)) = widest.map(|expr| (PgType::of_expr(expr), Target::like(kind_of(expr))))
@@ -269,7 +276,7 @@ fn convert(array: &ArrayRef, from: &DataType, to: &DataType, zone: Zone) -> Resu
         (from, target) => each(array, to, |value: i64| {
             let wall = match from {
                 _ if from == target => return Ok(value),
-                P::Date => value.checked_mul(DAY).ok_or_else(|| out_of_range("timestamp"))?,
+                P::Date => value.checked_mul(DAY).ok_or_else(|| out_of_range(PgType::Timestamp))?,
                 P::TimestampTz => local(zone, value),
                 _ => value,
             };
@@ -311,7 +318,7 @@ fn convert_number(array: &ArrayRef, from: PgType, to: &DataType) -> Result<Array
         (true, PgType::Numeric) => each(array, to, |value: f64| float_to_numeric(value, from, scale_of(to))),
         (true, _) => each(array, to, |value: f64| match value.round_ties_even() {
             whole if (i64::MIN as f64..i64::MAX as f64).contains(&whole) => Ok(whole as i64),
-            _ => Err(out_of_range(target.name())),
+            _ => Err(out_of_range(target)),
         }),
         (false, PgType::Real | PgType::Double) => each(array, to, |value: Numeric| match value {
             // The quotient of two exact floats is rounded correctly.

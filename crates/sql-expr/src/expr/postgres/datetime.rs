@@ -4,6 +4,7 @@
 //! twice means the later instant, and one that is skipped is read with the offset before the change.
 
 use arrow::array::ArrayRef;
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::TypeKind;
 
 use super::input::{self, date_of, span};
@@ -139,7 +140,8 @@ pub(super) const TABLE: &[Overload] = &[
         TIMESTAMPTZ,
         // PostgreSQL rounds relative to its own epoch.
         strict!(|a, seconds: f64| {
-            let since = whole((seconds - 946_684_800.0) * 1e6).map_err(|_| out_of_range("timestamp"))?;
+            let since =
+                whole((seconds - 946_684_800.0) * 1e6).map_err(|_| out_of_range(PgType::Timestamp))?;
             since.saturating_add(946_684_800 * SECOND)
         }),
     ),
@@ -227,7 +229,7 @@ impl Unit {
             "timezone" => Self::Timezone,
             "timezone_hour" => Self::TimezoneHour,
             "timezone_minute" => Self::TimezoneMinute,
-            _ => return fail(format!("unit \"{name}\" not recognized")),
+            _ => return fail(SqlState::InvalidParameterValue.tag(format!("unit \"{name}\" not recognized"))),
         })
     }
 
@@ -297,7 +299,9 @@ pub(super) fn zone_named(name: &str) -> Result<Zone> {
         }
         None => iana().and_then(|zone| zone.name().parse().ok()),
     };
-    zone.ok_or_else(|| EvalError(format!("time zone \"{name}\" not recognized")))
+    zone.ok_or_else(|| {
+        EvalError(SqlState::InvalidParameterValue.tag(format!("time zone \"{name}\" not recognized")))
+    })
 }
 
 pub(super) fn offset_at(zone: Zone, instant: i64) -> i64 {
@@ -331,7 +335,7 @@ fn shift(zone: Zone, at: i64, by: Interval) -> Result<i64> {
         let at = if by.days == 0 { at } else { on_calendar(at, &|days| days + i64::from(by.days))? };
         at.checked_add(by.micros)
     };
-    shifted().ok_or_else(|| out_of_range("timestamp"))
+    shifted().ok_or_else(|| out_of_range(PgType::Timestamp))
 }
 
 fn difference(x: i64, y: i64) -> Result<Interval> {
@@ -403,7 +407,7 @@ fn bin(stride: Interval, at: i64, origin: i64) -> Result<i64> {
         ..=0 => fail("stride must be greater than zero"),
         length => {
             let start = i128::from(at) - (i128::from(at) - i128::from(origin)).rem_euclid(length);
-            start.try_into().map_err(|_| out_of_range("timestamp"))
+            start.try_into().map_err(|_| out_of_range(PgType::Timestamp))
         }
     }
 }

@@ -2,6 +2,8 @@
 //!
 //! Invariant: a text is either read as PostgreSQL reads it, or rejected. Dates with month names are rejected.
 
+use streamkeeper_dataflow::sql_state::SqlState;
+
 use super::datetime::{Unit, instant, zone_named};
 use super::interval::{Interval, whole};
 use super::kernel::{DAY, HOUR, MINUTE, Numeric, Result, SECOND, fail, overflow};
@@ -12,15 +14,23 @@ use crate::expr::temporal::{days_from_civil, days_in_month};
 use crate::zone::Zone;
 
 fn malformed(text: &str, pg_type: PgType) -> EvalError {
-    EvalError(format!("invalid input syntax for type {}: \"{text}\"", pg_type.name()))
+    let state = if pg_type.is_datetime_or_interval() {
+        SqlState::InvalidDatetimeFormat
+    } else {
+        SqlState::InvalidTextRepresentation
+    };
+    EvalError(state.tag(format!("invalid input syntax for type {}: \"{text}\"", pg_type.name())))
 }
 
 fn too_large<T>(text: &str, pg_type: PgType) -> Result<T> {
-    fail(format!("value \"{text}\" is out of range for type {}", pg_type.name()))
+    fail(
+        SqlState::NumericValueOutOfRange
+            .tag(format!("value \"{text}\" is out of range for type {}", pg_type.name())),
+    )
 }
 
 pub(super) fn field_out_of_range(text: &str) -> EvalError {
-    EvalError(format!("date/time field value out of range: \"{text}\""))
+    EvalError(SqlState::DatetimeFieldOverflow.tag(format!("date/time field value out of range: \"{text}\"")))
 }
 
 fn is_digits(text: &str) -> bool {
@@ -120,7 +130,8 @@ pub(super) fn bytea(text: &str) -> Result<Vec<u8>> {
 
 /// The elements of a one-dimensional array.
 pub(super) fn array(text: &str) -> Result<Vec<Option<String>>> {
-    let malformed = || EvalError(format!("malformed array literal: \"{text}\""));
+    let malformed =
+        || EvalError(SqlState::InvalidTextRepresentation.tag(format!("malformed array literal: \"{text}\"")));
     let body = text.trim().strip_prefix('{').and_then(|rest| rest.strip_suffix('}')).ok_or_else(malformed)?;
     let (mut elements, mut chars) = (Vec::new(), body.trim().chars().peekable());
     while chars.peek().is_some() {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use arrow::array::{Array, ArrayRef, AsArray, Int32Array, Int64Array, StructArray};
 use arrow::buffer::NullBuffer;
 use arrow::datatypes::{DataType as ArrowType, Int32Type, Int64Type};
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::kernel::{DAY, HOUR, Input, MINUTE, Output, Result, SECOND, fail, out_of_range};
@@ -103,7 +104,7 @@ pub fn intervals(array: &ArrayRef) -> Vec<Option<Interval>> {
 }
 
 fn too_long() -> EvalError {
-    out_of_range("interval")
+    out_of_range(PgType::Interval)
 }
 
 /// The nearest integer.
@@ -149,7 +150,11 @@ impl Interval {
     }
 
     fn divided(self, by: f64) -> Result<Self> {
-        if by == 0.0 { fail("division by zero") } else { self.scaled(|part| part / by) }
+        if by == 0.0 {
+            fail(SqlState::DivisionByZero.tag("division by zero"))
+        } else {
+            self.scaled(|part| part / by)
+        }
     }
 
     /// Scales each part. The fraction of a part cascades to the smaller ones, but nothing is carried upward.

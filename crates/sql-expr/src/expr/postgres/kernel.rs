@@ -16,6 +16,7 @@ use arrow::datatypes::{
     Int32Type, Int64Type, Time32MillisecondType, TimeUnit, TimestampMicrosecondType,
     TimestampMillisecondType, TimestampNanosecondType,
 };
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::types::PgType;
@@ -58,13 +59,22 @@ pub(super) fn fail<T>(message: impl Into<String>) -> Result<T> {
     Err(EvalError(message.into()))
 }
 
-pub(super) fn out_of_range(type_name: &str) -> EvalError {
-    EvalError(format!("{type_name} out of range"))
+pub(super) fn out_of_range(pg_type: PgType) -> EvalError {
+    let state = if pg_type.is_datetime_or_interval() {
+        SqlState::DatetimeFieldOverflow
+    } else {
+        SqlState::NumericValueOutOfRange
+    };
+    let type_name = match pg_type {
+        PgType::Timestamp | PgType::TimestampTz => "timestamp",
+        other => other.name(),
+    };
+    EvalError(state.tag(format!("{type_name} out of range")))
 }
 
 /// The value of a kernel that has asked the memory budget or polled for cancellation. The budget reports the cause.
 pub(super) fn granted<T>(value: Option<T>) -> Result<T> {
-    value.ok_or_else(|| EvalError("the result is too large".to_owned()))
+    value.ok_or_else(|| EvalError(SqlState::ProgramLimitExceeded.tag("the result is too large")))
 }
 
 /// A type of argument values.
@@ -180,7 +190,7 @@ impl Numeric {
 }
 
 pub(super) fn overflow() -> EvalError {
-    EvalError("numeric field overflow".to_owned())
+    EvalError(SqlState::NumericValueOutOfRange.tag("numeric field overflow"))
 }
 
 impl Input<'_> for Numeric {
@@ -199,7 +209,7 @@ fn narrowed<T: ArrowPrimitiveType>(
 ) -> Result<ArrayRef> {
     let one = |value: Option<i64>| value.map_or(Some(None), |value| narrow(value).map(Some));
     let array: Option<PrimitiveArray<T>> = values.into_iter().map(one).collect();
-    let array = array.ok_or_else(|| out_of_range(PgType::of(&data_type.kind).name()))?;
+    let array = array.ok_or_else(|| out_of_range(PgType::of(&data_type.kind)))?;
     Ok(Arc::new(array.with_data_type(data_type.to_arrow())))
 }
 
@@ -252,8 +262,12 @@ impl Output for f64 {
             return Ok(Arc::new(Float64Array::from(values)));
         }
         let narrow = |wide: Self| match wide as f32 {
-            real if real.is_infinite() && wide.is_finite() => fail("value out of range: overflow"),
-            real if real == 0.0 && wide != 0.0 => fail("value out of range: underflow"),
+            real if real.is_infinite() && wide.is_finite() => {
+                fail(SqlState::NumericValueOutOfRange.tag("value out of range: overflow"))
+            }
+            real if real == 0.0 && wide != 0.0 => {
+                fail(SqlState::NumericValueOutOfRange.tag("value out of range: underflow"))
+            }
             real => Ok(real),
         };
         let values = values.into_iter().map(|value| value.map(narrow).transpose());
@@ -265,8 +279,7 @@ impl Output for Numeric {
     fn finish(values: Vec<Option<Self>>, to: &DataType) -> Result<ArrayRef> {
         let TypeKind::Decimal { precision, scale } = to.kind else {
             let whole = |value: Self| {
-                i64::try_from(value.rescaled(0)?.unscaled)
-                    .map_err(|_| out_of_range(PgType::of(&to.kind).name()))
+                i64::try_from(value.rescaled(0)?.unscaled).map_err(|_| out_of_range(PgType::of(&to.kind)))
             };
             let values = values.into_iter().map(|value| value.map(whole).transpose());
             return i64::finish(values.collect::<Result<_>>()?, to);

@@ -5,6 +5,7 @@
 use std::cmp::Ordering;
 
 use arrow::array::ArrayRef;
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::TypeKind;
 
 use super::kernel::{Numeric, Result, fail, out_of_range, overflow};
@@ -146,11 +147,11 @@ fn of_operands(args: &[ScalarExpr], result: fn(Digits, Digits) -> Digits) -> Typ
 }
 
 fn bigint(value: Option<i64>) -> Result<i64> {
-    value.ok_or_else(|| out_of_range("bigint"))
+    value.ok_or_else(|| out_of_range(PgType::BigInt))
 }
 
 fn divisor<T: Default + PartialEq>(value: T) -> Result<T> {
-    if value == T::default() { fail("division by zero") } else { Ok(value) }
+    if value == T::default() { fail(SqlState::DivisionByZero.tag("division by zero")) } else { Ok(value) }
 }
 
 fn exact(a: &Args<'_>, operator: char) -> Result<ArrayRef> {
@@ -207,11 +208,19 @@ fn round(x: Numeric, places: i64, is_to_nearest: bool) -> Result<Numeric> {
 
 fn finite(result: f64, operands: [f64; 2]) -> Result<f64> {
     let overflows = result.is_infinite() && operands.iter().all(|operand| operand.is_finite());
-    if overflows { fail("value out of range: overflow") } else { Ok(result) }
+    if overflows {
+        fail(SqlState::NumericValueOutOfRange.tag("value out of range: overflow"))
+    } else {
+        Ok(result)
+    }
 }
 
 fn nonzero(result: f64, must_be: bool) -> Result<f64> {
-    if result == 0.0 && must_be { fail("value out of range: underflow") } else { Ok(result) }
+    if result == 0.0 && must_be {
+        fail(SqlState::NumericValueOutOfRange.tag("value out of range: underflow"))
+    } else {
+        Ok(result)
+    }
 }
 
 fn add(a: &Args<'_>) -> Result<ArrayRef> {

@@ -1,6 +1,7 @@
 //! Resolves PostgreSQL's operators on bound operands.
 
 use arrow::array::AsArray;
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::TypeKind;
 
 use super::casts::{cast_to, constant_interval, folded, narrowed_interval, unify};
@@ -74,8 +75,12 @@ pub(super) fn compare(operator: &str, left: ScalarExpr, right: ScalarExpr, ctx: 
     if both(PgType::Numeric) && a.0.max(b.0) + a.1.max(b.1) > MAX_PRECISION.into() {
         return compare_wide(operator, left, right, ctx);
     }
-    flink(operator, vec![left, right])
-        .map_err(|_| invalid(format!("operator does not exist: {left_type} {operator} {right_type}")))
+    flink(operator, vec![left, right]).map_err(|_| {
+        invalid(
+            SqlState::UndefinedFunction
+                .tag(format!("operator does not exist: {left_type} {operator} {right_type}")),
+        )
+    })
 }
 
 /// Flink would round numbers whose common type needs more than 38 digits.

@@ -7,6 +7,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use regex::{Captures, Regex, RegexBuilder};
+use streamkeeper_dataflow::sql_state::SqlState;
 
 use super::kernel::{Result, fail, granted};
 use super::strings::{TEXTS, escape_character, length, split};
@@ -142,7 +143,10 @@ fn compiled(pattern: &str, flags: &str) -> Result<Rc<Regex>> {
 }
 
 fn invalid(reason: &str) -> EvalError {
-    EvalError(format!("invalid regular expression: {}", reason.trim_start_matches("error: ")))
+    EvalError(
+        SqlState::InvalidRegularExpression
+            .tag(format!("invalid regular expression: {}", reason.trim_start_matches("error: "))),
+    )
 }
 
 fn translated(pattern: &str, is_multiline: bool) -> Result<String> {

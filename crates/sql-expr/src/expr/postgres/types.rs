@@ -5,6 +5,7 @@
 
 use arrow::array::{Array, AsArray};
 use sqlparser::ast;
+use streamkeeper_dataflow::sql_state::SqlState;
 use streamkeeper_types::schema::{DataType, MAX_LENGTH, TypeKind};
 
 use super::interval::{interval_kind, is_interval};
@@ -45,6 +46,10 @@ pub enum PgType {
 }
 
 impl PgType {
+    pub(super) fn is_datetime_or_interval(self) -> bool {
+        matches!(self, Self::Date | Self::Timestamp | Self::TimestampTz | Self::Time | Self::Interval)
+    }
+
     pub fn of(kind: &TypeKind) -> Self {
         use TypeKind as T;
         match kind {
@@ -260,9 +265,11 @@ pub(super) fn no_match(what: &str, args: &[ScalarExpr]) -> SqlError {
     let names: Vec<_> = args.iter().map(|arg| PgType::of_expr(arg).name()).collect();
     invalid(match &names[..] {
         _ if what.starts_with(char::is_alphabetic) => {
-            format!("function {what}({}) does not exist", names.join(", "))
+            SqlState::UndefinedFunction.tag(format!("function {what}({}) does not exist", names.join(", ")))
         }
-        [left, right] => format!("operator does not exist: {left} {what} {right}"),
-        _ => format!("operator does not exist: {what} {}", names.join(", ")),
+        [left, right] => {
+            SqlState::UndefinedFunction.tag(format!("operator does not exist: {left} {what} {right}"))
+        }
+        _ => SqlState::UndefinedFunction.tag(format!("operator does not exist: {what} {}", names.join(", "))),
     })
 }

@@ -11,6 +11,7 @@ use sqlparser::ast::{
     FunctionArguments, Ident, ObjectName, OrderByExpr, OrderBySort, Spanned, WindowType,
     helpers::attached_token::AttachedToken,
 };
+use streamkeeper_dataflow::sql_state::SqlState;
 
 use super::{Result, binary, call, cast, number, sort_key, text, unnamed};
 use crate::binder::Binder;
@@ -271,8 +272,13 @@ impl Binder<'_> {
         }
         let value = value.map(|value| self.scalar(value, scope)).transpose()?;
         let pg_type = value.map_or(PgType::Unknown, |value| PgType::of(&value.data_type().kind));
-        let missing =
-            || SqlError::validation(format!("function {name}({}) does not exist", pg_type.name()), span);
+        let missing = || {
+            SqlError::validation(
+                SqlState::UndefinedFunction
+                    .tag(format!("function {name}({}) does not exist", pg_type.name())),
+                span,
+            )
+        };
         *expr = call.rewritten(name, pg_type).ok_or_else(missing)?;
         Ok(())
     }

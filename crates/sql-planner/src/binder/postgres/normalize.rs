@@ -11,6 +11,7 @@ use sqlparser::ast::{
     ObjectName, ObjectNamePart, OrderByExpr, OrderBySort, Query, Select, SelectItem, SetExpr, Spanned,
     TableAlias, TableFactor, Value, VisitorMut, WindowFrameBound, WindowSpec, WindowType,
 };
+use streamkeeper_dataflow::sql_state::SqlState;
 
 use super::aggregates::{self, SCHEMA};
 use super::names::{column_name, folded};
@@ -53,7 +54,10 @@ impl Normalizer<'_, '_> {
         let count = cast_to(count, &Target::Plain(PgType::BigInt), binder.ctx).map_err(at)?;
         let value = evaluate(&count, binder.ctx).map_err(at)?;
         match widen(&value).filter(|_| value.null_count() == 0).map(|counts| counts[0]) {
-            Some(..0) => Err(SqlError::validation("LIMIT and OFFSET must not be negative", expr.span())),
+            Some(..0) => Err(SqlError::validation(
+                SqlState::InvalidRowCountInLimitClause.tag("LIMIT and OFFSET must not be negative"),
+                expr.span(),
+            )),
             count => Ok(count.map(number)),
         }
     }

@@ -10,6 +10,7 @@ use sqlparser::ast::{
     Select, SelectItem, SelectItemQualifiedWildcardKind, Spanned, TableAlias, TableAliasColumnDef, Value,
     WindowSpec, WindowType,
 };
+use streamkeeper_dataflow::sql_state::SqlState;
 
 use super::aggregates::inherit_order;
 use super::names::spelled;
@@ -70,7 +71,8 @@ impl ResultColumns<'_> {
                     value.to_string().parse::<usize>().ok().and_then(|at| self.items.get(at.checked_sub(1)?));
                 let missing = || {
                     SqlError::validation(
-                        format!("{clause} position {value} is not in select list"),
+                        SqlState::InvalidColumnReference
+                            .tag(format!("{clause} position {value} is not in select list")),
                         value.span,
                     )
                 };
