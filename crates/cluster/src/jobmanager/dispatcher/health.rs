@@ -4,9 +4,9 @@
 //! checkpoint, and at intervals while a TaskManager does not share it. Invariant: at most one probe of a directory
 //! runs at a time.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{self, Sender};
+use std::sync::mpsc;
 
 use streamkeeper_dataflow::executor::order::WorkerId;
 
@@ -27,36 +27,6 @@ const MAX_OFFER_DELAY_MS: u64 = 2_000;
 
 /// How many other TaskManagers each end of a broken pair probes.
 const MAX_PROBED_PEERS: usize = 4;
-
-/// The dispatcher's health checks.
-#[derive(Default)]
-pub(super) struct HealthChecks {
-    epoch: u64,
-    /// The default checkpoint directory; `None` disables storage probes.
-    default_directory: Option<PathBuf>,
-    directories: BTreeMap<PathBuf, DirectoryProbes>,
-    /// When waiting jobs are offered the new TaskManagers at the latest.
-    offer_at: Option<u64>,
-    /// The live TaskManagers that report that they cannot reach the leader.
-    cut_off: BTreeSet<WorkerId>,
-}
-
-#[derive(Default)]
-struct DirectoryProbes {
-    /// The TaskManagers of the next probe.
-    waiting: BTreeSet<WorkerId>,
-    /// Passes responses to the running probe.
-    running: Option<Sender<ProbeResponse>>,
-    reprobe_at: Option<u64>,
-    has_run: bool,
-}
-
-impl HealthChecks {
-    /// The time of the next timer.
-    pub(super) fn next_tick(&self) -> Option<u64> {
-        self.directories.values().filter_map(|probes| probes.reprobe_at).chain(self.offer_at).min()
-    }
-}
 
 impl Dispatcher {
     /// Sets the leader's epoch, and the default checkpoint directory if storage is to be probed.

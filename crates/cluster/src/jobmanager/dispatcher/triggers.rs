@@ -11,29 +11,11 @@ use streamkeeper_dataflow::job::JobStatus;
 use streamkeeper_dataflow::job::trigger::Trigger;
 
 use super::operations::OperationKind;
+use super::pending_trigger::{PendingTrigger, TriggerStep};
 use super::{Dispatcher, Effect};
 use crate::job_id::JobId;
-use crate::jobmanager::job::messages::{MasterCommand, MasterId, TriggerPurpose};
+use crate::jobmanager::job::messages::{MasterCommand, TriggerPurpose};
 use crate::jobmanager::job::phase::Phase;
-
-/// A request without an outcome. Each belongs to a running operation, which bounds their number.
-pub(super) struct PendingTrigger {
-    operation: String,
-    job: JobId,
-    trigger: Trigger,
-    step: TriggerStep,
-    /// Whether tasks may have written to the savepoint's directory.
-    is_directory_used: bool,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum TriggerStep {
-    /// The request waits for the job to have a master.
-    Queued,
-    Sent(MasterId),
-    /// A replaced master has completed the savepoint of a stop, and its successor finishes the job.
-    Stopping(CheckpointId),
-}
 
 impl Dispatcher {
     /// Queues a request as the operation `id`. Returns `false` if it is rejected.
