@@ -1,6 +1,8 @@
-//! The digest of a tree (version 2, ZooKeeper's `DigestCalculator`): the wrapping sum over all znodes of CRC32(path, data, stat).
+//! The digest of a tree (version 2, ZooKeeper's `DigestCalculator`): the wrapping sum over all znodes of
+//! CRC32(path, data, stat).
 //!
-//! Znodes below `/zookeeper/` count 0, since quota statistics change without a transaction. The root's path is the empty string.
+//! Znodes below `/zookeeper/` count 0, since quota statistics change without a transaction. The root's path
+//! is the empty string.
 //!
 //! The CRC of path and data is kept with the znode, so that a change of its stat alone costs 60 bytes of CRC.
 

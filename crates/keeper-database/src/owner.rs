@@ -14,7 +14,7 @@ const RESERVED_MASK: u64 = 0x00ff_ff00_0000_0000;
 /// Kinds of owners.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Owner {
-    /// Nobody: a persistent znode.
+    /// No owner: a persistent znode.
     None,
     /// A container.
     Container,
@@ -27,8 +27,8 @@ pub enum Owner {
 impl Owner {
     /// The owner of a znode whose `ephemeralOwner` is `value`.
     ///
-    /// `extended`: whether TTL nodes are enabled. An extended value of a kind that ZooKeeper does not define counts as a session that no
-    /// client can have.
+    /// `extended`: whether TTL nodes are enabled. An extended value of a kind that ZooKeeper does not define
+    /// counts as a session that no client can have.
     pub fn of(value: i64, extended: bool) -> Owner {
         let bits = value as u64;
         if extended && bits & EXTENDED_MASK == EXTENDED_MASK && bits & RESERVED_MASK == 0 {

@@ -10,22 +10,22 @@ use streamkeeper_zk_client::proto::op;
 /// The session, cxid, zxid and time of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TxnHeader {
-    /// The session that asked for it.
+    /// The id of the session that sent the request.
     pub client_id: i64,
-    /// The client's number of the request.
+    /// The request's xid.
     pub cxid: i32,
-    /// The transaction's number: epoch in the upper 32 bits, a counter in the lower.
+    /// The transaction id: the epoch in the upper 32 bits, a counter in the lower.
     pub zxid: i64,
     /// Time of the request, ms since 1970.
     pub time_ms: i64,
 }
 
-/// Forms of a create.
+/// The kind of a create transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CreateKind {
     /// Persistent or ephemeral, by `create`.
     Plain,
-    /// Persistent or ephemeral, by `create2`, which answers with the stat.
+    /// Persistent or ephemeral, by `create2`, whose response includes the stat.
     Plain2,
     /// A container: removed by the server once its last child is gone.
     Container,
@@ -33,16 +33,16 @@ pub enum CreateKind {
     Ttl(i64),
 }
 
-/// A create's result.
+/// A transaction that creates a znode.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CreateTxn {
-    /// Which form.
+    /// The kind of create.
     pub kind: CreateKind,
-    /// The znode, with its sequence number.
+    /// The znode's path, including any sequence number.
     pub path: Box<str>,
-    /// Its data.
+    /// The znode's data.
     pub data: Option<Box<[u8]>>,
-    /// Its permissions.
+    /// The znode's ACL.
     pub acl: Acls,
     /// Whether the session owns it.
     pub ephemeral: bool,
@@ -55,7 +55,7 @@ pub struct CreateTxn {
 #[allow(missing_docs)]
 pub enum Txn {
     Create(CreateTxn),
-    /// `container`: by the server, for a container or a TTL node.
+    /// `container` is set when the server itself deletes a container or a TTL node.
     Delete {
         path: Box<str>,
         container: bool,
@@ -83,7 +83,7 @@ pub enum Txn {
     CreateSession {
         timeout_ms: i32,
     },
-    /// The ephemerals that go with the session; `None` in logs that do not name them.
+    /// `paths` lists the session's ephemerals. It is `None` in logs that do not record them.
     CloseSession {
         paths: Option<Vec<Box<str>>>,
     },
@@ -116,7 +116,7 @@ impl Txn {
         }
     }
 
-    /// About how long the body is: what a client decides about it is in this.
+    /// The approximate size of the body. It covers every field whose size the client controls.
     pub fn approximate_bytes(&self) -> usize {
         let acl_bytes =
             |acl: &Acls| acl.iter().map(|acl| acl.id.scheme.len() + acl.id.id.len() + 12).sum::<usize>();
@@ -265,7 +265,7 @@ fn read_create(kind: CreateKind, reader: &mut Reader) -> Result<CreateTxn> {
     Ok(CreateTxn { kind, path, data, acl, ephemeral, parent_cversion })
 }
 
-/// The digest of the tree after a transaction, as ZooKeeper logs it behind the transaction's body.
+/// The tree's digest after a transaction. ZooKeeper logs it after the transaction's body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TxnDigest {
     /// Version of the digest's definition: 2.
@@ -277,9 +277,9 @@ pub struct TxnDigest {
 /// A transaction as logged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LoggedTxn {
-    /// Who, which, when.
+    /// The session, cxid, zxid and time.
     pub header: TxnHeader,
-    /// What.
+    /// The transaction's body.
     pub txn: Txn,
     /// The tree's digest after it; absent in logs of ZooKeeper before 3.6.
     pub digest: Option<TxnDigest>,
@@ -302,8 +302,8 @@ impl LoggedTxn {
 
     /// Reads header, body and, if there is one, digest.
     ///
-    /// A `closeSession` without paths cannot be told from one with paths by its type. Without paths, nothing follows or a digest: 12
-    /// bytes that begin with its version, where two paths would take more.
+    /// The type of a `closeSession` does not show whether it has paths. Without paths, the rest is empty or a
+    /// digest: 12 bytes that start with version 2. A list of two paths would be longer.
     pub fn read(bytes: &[u8]) -> Result<LoggedTxn> {
         let mut reader = Reader::new(bytes);
         let header = TxnHeader {
@@ -334,7 +334,7 @@ mod tests {
     use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
 
     #[test]
-    fn transactions_come_back_as_written() {
+    fn transactions_round_trip() {
         let create = |kind, ephemeral| {
             Txn::Create(CreateTxn {
                 kind,

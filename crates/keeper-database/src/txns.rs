@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-/// Transactions, one after the other: each one's zxid and the end of its bytes in `bytes`.
+/// A batch of encoded transactions, with each one's zxid and end offset in `bytes`.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct Proposals {
     /// The encoded transactions.
@@ -28,7 +28,7 @@ impl Proposals {
     }
 }
 
-/// Some transactions of a shared batch. There is at least one.
+/// A non-empty slice of a shared batch of transactions.
 #[derive(Debug, Clone)]
 pub struct Txns {
     all: Arc<Proposals>,
@@ -53,7 +53,7 @@ impl Txns {
         self.all.ends[self.to - 1].0
     }
 
-    /// How many there are: never 0.
+    /// The number of transactions, which is never 0.
     #[expect(clippy::len_without_is_empty, reason = "it is never empty")]
     pub fn len(&self) -> usize {
         self.to - self.from
@@ -71,15 +71,17 @@ impl Txns {
         ends.iter().zip(starts).map(|((zxid, end), start)| (*zxid, &self.all.bytes[start..*end]))
     }
 
-    /// Those with a zxid above `zxid`.
+    /// The transactions after `zxid`.
     pub fn after(&self, zxid: i64) -> Option<Txns> {
-        let from = self.from + self.all.ends[self.from..self.to].partition_point(|(of, _)| *of <= zxid);
+        let from =
+            self.from + self.all.ends[self.from..self.to].partition_point(|(txn_zxid, _)| *txn_zxid <= zxid);
         (from < self.to).then(|| Txns { from, ..self.clone() })
     }
 
-    /// Those with a zxid of at most `zxid`.
+    /// The transactions up to and including `zxid`.
     pub fn up_to(&self, zxid: i64) -> Option<Txns> {
-        let to = self.from + self.all.ends[self.from..self.to].partition_point(|(of, _)| *of <= zxid);
+        let to =
+            self.from + self.all.ends[self.from..self.to].partition_point(|(txn_zxid, _)| *txn_zxid <= zxid);
         (to > self.from).then(|| Txns { to, ..self.clone() })
     }
 
@@ -99,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_batch_is_cut_without_copying() {
+    fn batch_is_sliced_by_zxid() {
         let mut batch = Proposals::default();
         for (zxid, txn) in [(3, "a"), (4, "bc"), (7, "d")] {
             batch.push(zxid, txn.as_bytes());

@@ -11,7 +11,7 @@ pub fn counter(zxid: i64) -> u32 {
     zxid as u32
 }
 
-/// Where an epoch begins.
+/// The zxid at the start of an epoch, with counter 0.
 pub fn first_of(epoch: i64) -> i64 {
     epoch << 32
 }

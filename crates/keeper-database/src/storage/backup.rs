@@ -20,10 +20,10 @@ use super::snapshot::{self, Compression};
 use super::{DataDirs, LogRange, RealDisk, StorageError, names};
 
 /// The file name of a backup's manifest.
-const CONTENTS: &str = "backup.json";
-const MAX_CONTENTS_BYTES: u64 = 64 << 10;
+const MANIFEST_FILE: &str = "backup.json";
+const MAX_MANIFEST_BYTES: u64 = 64 << 10;
 /// The byte range of the time in a logged transaction, after the zxid.
-const TIME_AT: std::ops::Range<usize> = 20..28;
+const TIME_RANGE: std::ops::Range<usize> = 20..28;
 /// Number of log bytes that are written per sync.
 const SYNC_BYTES: usize = 16 << 20;
 const MAX_LOG_BYTES: u64 = 1 << 30;
@@ -53,22 +53,22 @@ type Result<T> = std::result::Result<T, BackupError>;
 pub struct BackupManifest {
     /// The last transaction.
     pub zxid: i64,
-    /// The digest of all znodes as of then.
+    /// The tree's digest as of `zxid`.
     pub digest: i64,
     /// When the backup was made, in ms since 1970.
     pub made_ms: i64,
-    /// The earliest state that can be had, as a zxid.
+    /// The zxid of the earliest state that can be restored.
     pub since: i64,
-    /// The time of the first transaction behind `since`; `None`: there is none.
+    /// The time of the first transaction after `since`, if there is one.
     pub since_ms: Option<i64>,
-    /// How many digests in the log were not those of the znodes, already when the backup was made.
+    /// The number of digest mismatches that the log already had when the backup was made.
     pub mismatches: usize,
 }
 
 /// The point in a backup's history to restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RestorePoint {
-    /// The last one.
+    /// The latest state.
     End,
     /// As of a transaction.
     Zxid(i64),
@@ -84,19 +84,20 @@ pub struct Backup {
     contents: BackupManifest,
 }
 
-/// Makes a backup in the new directory `to` of a server's `dataDir` and, if it is another one, `dataLogDir`.
+/// Backs up a server's `dataDir`, and its `dataLogDir` if that is separate, into the new directory `to`.
 pub fn of_directory(
     data_dir: &Path,
     data_log_dir: Option<&Path>,
     to: &Path,
     now_ms: i64,
 ) -> Result<BackupManifest> {
-    let source = existing(data_dir, data_log_dir)?;
+    let source = existing_dirs(data_dir, data_log_dir)?;
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     let snapshots = names::snapshots(&*disk, &source.snapshots)?;
     let Some((newest, _)) = snapshots.first() else {
         return Err(BackupError::NoData { path: source.snapshots, what: "there is no snapshot" });
     };
+
     let files = disk.list(&source.snapshots).context("list the directory", &source.snapshots)?;
     if files.iter().any(|name| name.starts_with(names::INSTALLED_PREFIX)) {
         let what = "a snapshot is being installed to replace all other files; retry when the server is up";
@@ -107,11 +108,13 @@ pub fn of_directory(
          there are none";
         return Err(BackupError::NoData { path: source.logs, what });
     }
+
     let options = RecoverOptions::default();
-    let state = read_while_written(|| load(disk.clone(), &source, &options, i64::MAX))?.recovered;
+    let state = read_with_retries(|| load(disk.clone(), &source, &options, i64::MAX))?.recovered;
     let (zxid, digest) = (state.tree.last_zxid(), state.tree.digest());
-    make(to, |dirs| {
-        // As much of the log as there is.
+
+    create_backup(to, |dirs| {
+        // Try the oldest snapshot first, to include as much of the log as possible.
         for (since, path) in snapshots.iter().rev().filter(|(since, _)| *since < zxid) {
             let since_ms = match copy(&disk, &source, dirs, (*since, path), zxid) {
                 Ok(since_ms) => since_ms,
@@ -123,7 +126,8 @@ pub fn of_directory(
             };
             match load(disk.clone(), dirs, &options, i64::MAX) {
                 Ok(copied)
-                    if is(&copied.recovered, zxid, digest) && copied.recovered.digest_mismatches == 0 =>
+                    if has_zxid_and_digest(&copied.recovered, zxid, digest)
+                        && copied.recovered.digest_mismatches == 0 =>
                 {
                     write_state(dirs, &state)?;
                     return Ok(BackupManifest {
@@ -145,17 +149,17 @@ pub fn of_directory(
     })
 }
 
-/// Makes a backup in the new directory `to` of a snapshot as of `zxid`, of which the contents come as a stream.
+/// Creates a backup in the new directory `to` from the stream of a snapshot as of `zxid`.
 pub fn of_snapshot(mut stream: impl Read, zxid: i64, to: &Path, now_ms: i64) -> Result<BackupManifest> {
-    make(to, |dirs| {
+    create_backup(to, |dirs| {
         let receive = |source| StorageError::Io { action: "receive a snapshot for", path: to.into(), source };
-        let mut begin = Vec::new();
-        (&mut stream).take(8).read_to_end(&mut begin).map_err(receive)?;
+        let mut prefix = Vec::new();
+        (&mut stream).take(8).read_to_end(&mut prefix).map_err(receive)?;
         let all = [Compression::Gzip, Compression::Snappy];
-        let compression = all.into_iter().find(|compression| begin.starts_with(compression.magic()));
+        let compression = all.into_iter().find(|compression| prefix.starts_with(compression.magic()));
         let name = names::snapshot_name(zxid, compression.unwrap_or_default());
         let path = dirs.snapshots.join(name);
-        snapshot::copy(&RealDisk, &mut begin.chain(stream), &path).map_err(receive)?;
+        snapshot::copy(&RealDisk, &mut prefix.chain(stream), &path).map_err(receive)?;
         let state = load(Arc::new(RealDisk), dirs, &RecoverOptions::default(), i64::MAX)?.recovered;
         if state.digest_mismatches > 0 {
             let what = "its znodes do not match its recorded digest".to_owned();
@@ -169,24 +173,23 @@ pub fn of_snapshot(mut stream: impl Read, zxid: i64, to: &Path, now_ms: i64) -> 
 impl Backup {
     /// Opens a backup.
     pub fn open(path: &Path) -> Result<Backup> {
-        let contents = path.join(CONTENTS);
-        let damaged = |what: String| BackupError::Damaged { path: path.into(), what };
-        let text =
-            streamkeeper_text::read_file(&contents, MAX_CONTENTS_BYTES).map_err(|error| {
-                match error.kind() {
-                    io::ErrorKind::NotFound => damaged(format!(
-                        "it has no {CONTENTS}, which is written last; to use a copied dataDir, first make a \
+        let contents = path.join(MANIFEST_FILE);
+        let corrupt = |what: String| BackupError::Damaged { path: path.into(), what };
+        let text = streamkeeper_text::read_file(&contents, MAX_MANIFEST_BYTES).map_err(
+            |error| match error.kind() {
+                io::ErrorKind::NotFound => corrupt(format!(
+                    "it has no {MANIFEST_FILE}, which is written last; to use a copied dataDir, first make a \
                  backup of it with --data-dir"
-                    )),
-                    _ => damaged(format!("cannot read {CONTENTS}: {error}")),
-                }
-            })?;
+                )),
+                _ => corrupt(format!("cannot read {MANIFEST_FILE}: {error}")),
+            },
+        )?;
         let contents = serde_json::from_str(&text).ok().as_ref().and_then(BackupManifest::from_json);
-        let contents = contents.ok_or_else(|| damaged(format!("{CONTENTS} is malformed")))?;
-        Ok(Backup { path: path.into(), dirs: existing(path, None)?, contents })
+        let contents = contents.ok_or_else(|| corrupt(format!("{MANIFEST_FILE} is malformed")))?;
+        Ok(Backup { path: path.into(), dirs: existing_dirs(path, None)?, contents })
     }
 
-    /// What is in it.
+    /// The backup's manifest.
     pub fn contents(&self) -> BackupManifest {
         self.contents
     }
@@ -203,10 +206,10 @@ impl Backup {
                     false => format!("it covers transactions 0x{since:x} to 0x{zxid:x}"),
                 }));
             }
-            RestorePoint::TimeMs(time_ms) => self.last_before(time_ms)?,
+            RestorePoint::TimeMs(time_ms) => self.last_zxid_before(time_ms)?,
         };
         let state = load(Arc::new(RealDisk), &self.dirs, &RecoverOptions::default(), up_to)?.recovered;
-        let differs = up_to == zxid && !is(&state, zxid, digest);
+        let differs = up_to == zxid && !has_zxid_and_digest(&state, zxid, digest);
         if differs || state.digest_mismatches > self.contents.mismatches {
             let what =
                 format!("its znodes as of transaction 0x{up_to:x} differ from those that were backed up");
@@ -215,8 +218,8 @@ impl Backup {
         Ok(state)
     }
 
-    /// The transaction before the first one that is later.
-    fn last_before(&self, time_ms: i64) -> Result<i64> {
+    /// The zxid that precedes the first transaction later than `time_ms`.
+    fn last_zxid_before(&self, time_ms: i64) -> Result<i64> {
         let BackupManifest { zxid, made_ms, since, since_ms, .. } = self.contents;
         let second = |ms: i64| crate::time::second(ms.div_euclid(1000));
         let Some(since_ms) = since_ms else {
@@ -230,7 +233,7 @@ impl Backup {
         let mut last = since;
         for batch in LogRange::open(Arc::new(RealDisk), &self.dirs, since, zxid)? {
             for (zxid, txn) in batch?.iter() {
-                if time_of(txn).is_some_and(|of_txn| of_txn > time_ms) {
+                if time_of(txn).is_some_and(|txn_time_ms| txn_time_ms > time_ms) {
                     return Ok(last);
                 }
                 last = zxid;
@@ -240,7 +243,7 @@ impl Backup {
     }
 }
 
-/// Makes a state the first one of a server, whose directories are empty or not there yet.
+/// Writes a server's initial state. Its directories must be empty or absent.
 pub fn install(state: &RecoveredState, data_dir: &Path, data_log_dir: Option<&Path>) -> Result<()> {
     let dirs = DataDirs::open(data_dir, data_log_dir, true)?;
     for dir in [&dirs.snapshots, &dirs.logs] {
@@ -276,7 +279,7 @@ impl BackupManifest {
 }
 
 /// The directories of a server that may be running, or of a backup.
-fn existing(data_dir: &Path, data_log_dir: Option<&Path>) -> Result<DataDirs> {
+fn existing_dirs(data_dir: &Path, data_log_dir: Option<&Path>) -> Result<DataDirs> {
     let dirs = DataDirs::unlocked_in(data_dir, data_log_dir);
     for path in [&dirs.snapshots, &dirs.logs] {
         if !path.is_dir() {
@@ -286,8 +289,11 @@ fn existing(data_dir: &Path, data_log_dir: Option<&Path>) -> Result<DataDirs> {
     Ok(dirs)
 }
 
-/// Fills a new directory, and writes what is in it when all is there. If that fails, nothing is left.
-fn make(to: &Path, fill: impl FnOnce(&DataDirs) -> Result<BackupManifest>) -> Result<BackupManifest> {
+/// Fills a new backup directory, and writes the manifest last. Removes the data on failure.
+fn create_backup(
+    to: &Path,
+    fill: impl FnOnce(&DataDirs) -> Result<BackupManifest>,
+) -> Result<BackupManifest> {
     let io = |action| move |source| StorageError::Io { action, path: to.into(), source };
     create_private(to).map_err(io("create the directory"))?;
     if fs::read_dir(to).map_err(io("list the directory"))?.next().is_some() {
@@ -297,20 +303,20 @@ fn make(to: &Path, fill: impl FnOnce(&DataDirs) -> Result<BackupManifest>) -> Re
     fs::create_dir(&dirs.snapshots).map_err(io("create a directory in"))?;
     let made = fill(&dirs).and_then(|contents| {
         let text = format!("{:#}\n", contents.to_json());
-        let path = to.join(CONTENTS);
+        let path = to.join(MANIFEST_FILE);
         snapshot::copy(&RealDisk, &mut text.as_bytes(), &path).context("write", &path)?;
         RealDisk.sync_dir(&dirs.snapshots).context("sync the directory", &dirs.snapshots)?;
         RealDisk.sync_dir(to).context("sync the directory", to)?;
         Ok(contents)
     });
     if made.is_err() {
-        // The directory was empty. What cannot be removed is no backup without the file that is missing.
+        // The directory was empty before. Without a manifest, leftovers cannot be mistaken for a backup.
         let _ = fs::remove_dir_all(&dirs.snapshots);
     }
     made
 }
 
-/// Copies a snapshot, and the log behind it up to `zxid`. The first transaction's time.
+/// Copies a snapshot and the log after it, up to `zxid`. Returns the first transaction's time.
 fn copy(
     disk: &Arc<dyn Disk>,
     from: &DataDirs,
@@ -353,16 +359,16 @@ fn write_state(dirs: &DataDirs, state: &RecoveredState) -> Result<()> {
     Ok(())
 }
 
-fn is(state: &RecoveredState, zxid: i64, digest: i64) -> bool {
+fn has_zxid_and_digest(state: &RecoveredState, zxid: i64, digest: i64) -> bool {
     (state.tree.last_zxid(), state.tree.digest()) == (zxid, digest)
 }
 
 fn time_of(txn: &[u8]) -> Option<i64> {
-    Some(i64::from_be_bytes(txn.get(TIME_AT)?.try_into().ok()?))
+    Some(i64::from_be_bytes(txn.get(TIME_RANGE)?.try_into().ok()?))
 }
 
-/// Reads again what a server may just have been writing to, or removing.
-fn read_while_written<T>(
+/// Retries a read that can fail because a running server writes or removes the files.
+fn read_with_retries<T>(
     read: impl Fn() -> std::result::Result<T, StorageError>,
 ) -> std::result::Result<T, StorageError> {
     for _ in 1..MAX_READ_ATTEMPTS {

@@ -10,7 +10,7 @@ use flate2::write::GzEncoder;
 /// How a snapshot is compressed: `snapshot.compression.method`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Compression {
-    /// Not at all.
+    /// No compression.
     #[default]
     None,
     /// `gz`.
@@ -28,7 +28,7 @@ const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
 const BUFFER_BYTES: usize = 128 << 10;
 
 impl Compression {
-    /// The end of the name of a snapshot that is compressed so.
+    /// The file name suffix for this compression.
     pub fn suffix(self) -> &'static str {
         match self {
             Compression::None => "",
@@ -47,7 +47,7 @@ impl Compression {
         }
     }
 
-    /// What every file begins with that is compressed so.
+    /// The magic bytes at the start of a file with this compression.
     pub(super) fn magic(self) -> &'static [u8] {
         match self {
             Compression::None => b"ZKSN",
@@ -56,20 +56,24 @@ impl Compression {
         }
     }
 
-    /// A stream of what is compressed in `file`.
+    /// Wraps `file` in a decompressing reader.
     pub(super) fn reader<'a>(self, file: Box<dyn Read + Send + 'a>) -> Box<dyn Read + Send + 'a> {
         let file = BufReader::with_capacity(BUFFER_BYTES, file);
         match self {
             Compression::None => Box::new(file),
             Compression::Gzip => Box::new(BufReader::with_capacity(BUFFER_BYTES, MultiGzDecoder::new(file))),
-            Compression::Snappy => {
-                Box::new(SnappyReader { file, begun: false, packed: Vec::new(), plain: Vec::new(), at: 0 })
-            }
+            Compression::Snappy => Box::new(SnappyReader {
+                file,
+                is_past_header: false,
+                compressed: Vec::new(),
+                uncompressed: Vec::new(),
+                position: 0,
+            }),
         }
     }
 }
 
-/// Compresses what is written.
+/// A compressing writer.
 pub(super) enum Compressor<W: Write> {
     None(BufWriter<W>),
     Gzip(Box<BufWriter<GzEncoder<W>>>),
@@ -86,15 +90,15 @@ impl<W: Write> Compressor<W> {
             ))),
             Compression::Snappy => Compressor::Snappy(Box::new(SnappyWriter {
                 file: BufWriter::with_capacity(BUFFER_BYTES, file),
-                begun: false,
-                plain: Vec::with_capacity(SNAPPY_BLOCK_BYTES),
-                packed: vec![0; snap::raw::max_compress_len(SNAPPY_BLOCK_BYTES)],
+                is_past_header: false,
+                uncompressed: Vec::with_capacity(SNAPPY_BLOCK_BYTES),
+                compressed: vec![0; snap::raw::max_compress_len(SNAPPY_BLOCK_BYTES)],
                 encoder: snap::raw::Encoder::new(),
             })),
         }
     }
 
-    /// Writes the end, and hands back what it was written to.
+    /// Finishes the stream, and returns the underlying writer.
     pub(super) fn finish(self) -> io::Result<W> {
         match self {
             Compressor::None(file) => file.into_inner().map_err(io::IntoInnerError::into_error),
@@ -123,34 +127,34 @@ impl<W: Write> Write for Compressor<W> {
 
 pub(super) struct SnappyWriter<W: Write> {
     file: BufWriter<W>,
-    begun: bool,
-    plain: Vec<u8>,
-    packed: Vec<u8>,
+    is_past_header: bool,
+    uncompressed: Vec<u8>,
+    compressed: Vec<u8>,
     encoder: snap::raw::Encoder,
 }
 
 impl<W: Write> SnappyWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let taken = bytes.len().min(SNAPPY_BLOCK_BYTES - self.plain.len());
-        self.plain.extend_from_slice(&bytes[..taken]);
-        if self.plain.len() == SNAPPY_BLOCK_BYTES {
+        let taken = bytes.len().min(SNAPPY_BLOCK_BYTES - self.uncompressed.len());
+        self.uncompressed.extend_from_slice(&bytes[..taken]);
+        if self.uncompressed.len() == SNAPPY_BLOCK_BYTES {
             self.block()?;
         }
         Ok(taken)
     }
 
     fn block(&mut self) -> io::Result<()> {
-        if !self.begun {
-            self.begun = true;
+        if !self.is_past_header {
+            self.is_past_header = true;
             self.file.write_all(SNAPPY_MAGIC)?;
             self.file.write_all(&SNAPPY_VERSIONS)?;
         }
-        if !self.plain.is_empty() {
-            let length = self.encoder.compress(&self.plain, &mut self.packed)?;
+        if !self.uncompressed.is_empty() {
+            let length = self.encoder.compress(&self.uncompressed, &mut self.compressed)?;
             // A block is far below 4 GiB.
             self.file.write_all(&(length as u32).to_be_bytes())?;
-            self.file.write_all(&self.packed[..length])?;
-            self.plain.clear();
+            self.file.write_all(&self.compressed[..length])?;
+            self.uncompressed.clear();
         }
         Ok(())
     }
@@ -158,13 +162,13 @@ impl<W: Write> SnappyWriter<W> {
 
 struct SnappyReader<R: Read> {
     file: R,
-    begun: bool,
-    packed: Vec<u8>,
-    plain: Vec<u8>,
-    at: usize,
+    is_past_header: bool,
+    compressed: Vec<u8>,
+    uncompressed: Vec<u8>,
+    position: usize,
 }
 
-fn broken(what: impl Into<String>) -> io::Error {
+fn invalid_data(what: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what.into())
 }
 
@@ -173,25 +177,26 @@ impl<R: Read> SnappyReader<R> {
         let mut versions = [0; 8];
         self.file.read_exact(&mut versions)?;
         match versions[4..] {
-            // The version that a reader must at least have.
+            // The minimum version that a reader must support.
             [0, 0, 0, 0 | 1] => Ok(()),
-            _ => Err(broken("it uses a newer version of the Snappy stream format")),
+            _ => Err(invalid_data("it uses a newer version of the Snappy stream format")),
         }
     }
 
     /// Reads the next block; false at the end.
     fn block(&mut self) -> io::Result<bool> {
-        self.plain.clear();
-        self.at = 0;
-        if !self.begun {
+        self.uncompressed.clear();
+        self.position = 0;
+        if !self.is_past_header {
             let mut magic = [0; 8];
             self.file.read_exact(&mut magic)?;
             if magic != *SNAPPY_MAGIC {
-                return Err(broken("it has no Snappy stream header"));
+                return Err(invalid_data("it has no Snappy stream header"));
             }
             self.versions()?;
-            self.begun = true;
+            self.is_past_header = true;
         }
+
         let mut length = [0; 4];
         match super::log_reader::read_up_to(&mut self.file, &mut length)? {
             0 => return Ok(false),
@@ -199,41 +204,44 @@ impl<R: Read> SnappyReader<R> {
             _ => return Err(io::ErrorKind::UnexpectedEof.into()),
         }
         if length == SNAPPY_MAGIC[..4] {
-            // Streams may be put one behind the other.
+            // Streams may be concatenated.
             self.file.read_exact(&mut [0; 4])?;
             self.versions()?;
             return Ok(true);
         }
+
         let length = u32::from_be_bytes(length) as usize;
         if length > MAX_SNAPPY_BLOCK_BYTES {
-            return Err(broken(format!("invalid compressed block length {length}")));
+            return Err(invalid_data(format!("invalid compressed block length {length}")));
         }
-        self.packed.clear();
-        if (&mut self.file).take(length as u64).read_to_end(&mut self.packed)? < length {
+        self.compressed.clear();
+        if (&mut self.file).take(length as u64).read_to_end(&mut self.compressed)? < length {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        let plain = snap::raw::decompress_len(&self.packed).map_err(|error| broken(error.to_string()))?;
-        if plain > MAX_SNAPPY_BLOCK_BYTES {
-            return Err(broken(format!("invalid uncompressed block length {plain}")));
+
+        let uncompressed =
+            snap::raw::decompress_len(&self.compressed).map_err(|error| invalid_data(error.to_string()))?;
+        if uncompressed > MAX_SNAPPY_BLOCK_BYTES {
+            return Err(invalid_data(format!("invalid uncompressed block length {uncompressed}")));
         }
-        self.plain.resize(plain, 0);
+        self.uncompressed.resize(uncompressed, 0);
         snap::raw::Decoder::new()
-            .decompress(&self.packed, &mut self.plain)
-            .map_err(|error| broken(error.to_string()))?;
+            .decompress(&self.compressed, &mut self.uncompressed)
+            .map_err(|error| invalid_data(error.to_string()))?;
         Ok(true)
     }
 }
 
 impl<R: Read> Read for SnappyReader<R> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        while self.at == self.plain.len() {
+        while self.position == self.uncompressed.len() {
             if out.is_empty() || !self.block()? {
                 return Ok(0);
             }
         }
-        let length = out.len().min(self.plain.len() - self.at);
-        out[..length].copy_from_slice(&self.plain[self.at..self.at + length]);
-        self.at += length;
+        let length = out.len().min(self.uncompressed.len() - self.position);
+        out[..length].copy_from_slice(&self.uncompressed[self.position..self.position + length]);
+        self.position += length;
         Ok(length)
     }
 }
@@ -243,20 +251,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_compressed_comes_back() {
+    fn compression_round_trips() {
         for compression in [Compression::None, Compression::Gzip, Compression::Snappy] {
             for length in [0, 1, SNAPPY_BLOCK_BYTES, 100_000] {
-                let plain: Vec<u8> = (0..length).map(|i| (i * i / 7) as u8).collect();
+                let uncompressed: Vec<u8> = (0..length).map(|i| (i * i / 7) as u8).collect();
                 let mut compressor = Compressor::new(compression, Vec::new());
-                compressor.write_all(&plain).unwrap();
-                let packed = compressor.finish().unwrap();
-                let mut back = Vec::new();
-                compression.reader(Box::new(&*packed)).read_to_end(&mut back).unwrap();
-                assert_eq!(back, plain, "{compression:?} {length}");
+                compressor.write_all(&uncompressed).unwrap();
+                let compressed = compressor.finish().unwrap();
+                let mut decompressed = Vec::new();
+                compression.reader(Box::new(&*compressed)).read_to_end(&mut decompressed).unwrap();
+                assert_eq!(decompressed, uncompressed, "{compression:?} {length}");
                 if length > 0 && compression != Compression::None {
-                    assert!(packed.starts_with(compression.magic()));
-                    let cut = &packed[..packed.len() - 1];
-                    assert!(compression.reader(Box::new(cut)).read_to_end(&mut back).is_err());
+                    assert!(compressed.starts_with(compression.magic()));
+                    let cut = &compressed[..compressed.len() - 1];
+                    assert!(compression.reader(Box::new(cut)).read_to_end(&mut decompressed).is_err());
                 }
             }
         }

@@ -8,12 +8,12 @@ use super::disk::Disk;
 use super::error::{Context, Result, StorageError};
 use super::{install, names};
 
-/// Name of the directory in which ZooKeeper's files of format version 2 are.
+/// The directory for ZooKeeper's files of format version 2.
 const VERSION_DIR: &str = "version-2";
 /// An empty lock file. It is next to `version-2`, because ZooKeeper's tools inspect every file inside that
 /// directory.
 const LOCK_FILE: &str = ".streamkeeper.lock";
-/// Permits an empty database once, as `zookeeper-server-initialize` makes it.
+/// A marker file that permits an empty database once. `zookeeper-server-initialize` creates it.
 const INITIALIZE_FILE: &str = "initialize";
 
 /// The snapshot and log directories. They stay locked until this is dropped.
@@ -28,7 +28,8 @@ pub struct DataDirs {
 }
 
 impl DataDirs {
-    /// Opens `dataDir` and, if it is another one, `dataLogDir`. `create`: makes what is missing.
+    /// Opens and locks `dataDir`, and `dataLogDir` if it is separate. With `create`, creates missing
+    /// directories.
     pub fn open(data_dir: &Path, data_log_dir: Option<&Path>, create: bool) -> Result<Self> {
         let log_dir = data_log_dir.unwrap_or(data_dir);
         let snapshots = version_dir(data_dir, create)?;
@@ -42,20 +43,20 @@ impl DataDirs {
         Ok(DataDirs { snapshots, logs, initialize: log_dir.join(INITIALIZE_FILE), _locks: locks })
     }
 
-    /// The directories of a server that may be running, to be read only, or of nobody.
+    /// Takes no lock: for reading a running server's directories, or for directories that no server uses.
     pub(super) fn unlocked_in(data_dir: &Path, data_log_dir: Option<&Path>) -> Self {
         let logs = data_log_dir.unwrap_or(data_dir);
         DataDirs::unlocked(&data_dir.join(VERSION_DIR), &logs.join(VERSION_DIR))
     }
 
-    /// Directories of a disk that is not the operating system's.
+    /// Takes no lock, for directories on a simulated disk.
     pub fn unlocked(snapshots: &Path, logs: &Path) -> Self {
         let initialize = logs.parent().unwrap_or(logs).join(INITIALIZE_FILE);
         DataDirs { snapshots: snapshots.into(), logs: logs.into(), initialize, _locks: Vec::new() }
     }
 
-    /// Refuses directories whose files were swapped, removes what was left of unfinished snapshots, and ends an installation.
-    pub(super) fn tidy(&self, disk: &dyn Disk) -> Result<()> {
+    /// Rejects swapped directories, removes unfinished snapshots, and completes an interrupted installation.
+    pub(super) fn check_and_clean_up(&self, disk: &dyn Disk) -> Result<()> {
         let names = disk.list(&self.snapshots).context("list the directory", &self.snapshots)?;
         if self.snapshots != self.logs {
             let logs = disk.list(&self.logs).context("list the directory", &self.logs)?;
@@ -73,7 +74,7 @@ impl DataDirs {
         install::finish(disk, self)
     }
 
-    /// Removes the file `initialize`; whether it was there.
+    /// Removes the file `initialize`. Returns whether it existed.
     pub(super) fn take_initialize(&self, disk: &dyn Disk) -> Result<bool> {
         let path = &self.initialize;
         match disk.remove(path) {
@@ -99,7 +100,7 @@ fn version_dir(dir: &Path, create: bool) -> Result<PathBuf> {
     // The names of all directories that may be new must be durable before a file in them is.
     if cfg!(unix) {
         for parent in version.ancestors().skip(1).take_while(|parent| !parent.as_os_str().is_empty()) {
-            // Those above may not be ours to open; then they are not new.
+            // An ancestor that this process cannot open was not created by it, and needs no sync.
             if let Ok(parent) = File::open(parent) {
                 let _ = parent.sync_all();
             }
@@ -108,7 +109,7 @@ fn version_dir(dir: &Path, create: bool) -> Result<PathBuf> {
     Ok(version)
 }
 
-/// Makes directories that only their owner can look into: what is in a database is not for other users of the machine.
+/// Creates directories that only their owner can access, to protect the database from other local users.
 pub(super) fn create_private(path: &Path) -> std::io::Result<()> {
     let mut builder = fs::DirBuilder::new();
     #[cfg(unix)]
@@ -155,7 +156,7 @@ mod tests {
     use crate::storage::RealDisk;
 
     #[test]
-    fn one_server_at_a_time() {
+    fn locked_directory_cannot_be_opened_twice() {
         let dir = tempfile::tempdir().unwrap();
         let (data, logs) = (dir.path().join("data"), dir.path().join("logs"));
         assert!(matches!(DataDirs::open(&data, None, false), Err(StorageError::MissingDirectory(_))));
@@ -168,15 +169,15 @@ mod tests {
     }
 
     #[test]
-    fn swapped_directories_are_refused() {
+    fn swapped_directories_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let (data, logs) = (dir.path().join("data"), dir.path().join("logs"));
         let open = DataDirs::open(&data, Some(&logs), true).unwrap();
-        open.tidy(&RealDisk).unwrap();
+        open.check_and_clean_up(&RealDisk).unwrap();
         fs::write(open.logs.join("snapshot.5"), "").unwrap();
-        assert!(matches!(open.tidy(&RealDisk), Err(StorageError::Misplaced(_))));
+        assert!(matches!(open.check_and_clean_up(&RealDisk), Err(StorageError::Misplaced(_))));
         fs::rename(open.logs.join("snapshot.5"), open.snapshots.join("log.5")).unwrap();
-        assert!(matches!(open.tidy(&RealDisk), Err(StorageError::Misplaced(_))));
+        assert!(matches!(open.check_and_clean_up(&RealDisk), Err(StorageError::Misplaced(_))));
         fs::rename(open.snapshots.join("log.5"), data.join("initialize")).unwrap();
         assert!(!open.take_initialize(&RealDisk).unwrap());
         fs::write(logs.join("initialize"), "").unwrap();

@@ -8,7 +8,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::Path;
 
-/// Files and directories.
+/// The file system operations that the storage layer uses.
 pub trait Disk: Send + Sync {
     /// Names of the files in a directory, in no particular order.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
@@ -16,30 +16,30 @@ pub trait Disk: Send + Sync {
     fn len(&self, path: &Path) -> io::Result<u64>;
     /// Reads a file from `offset` on.
     fn read(&self, path: &Path, offset: u64) -> io::Result<Box<dyn Read + Send>>;
-    /// Offset of the first byte at or after `offset` that was ever written, if the system knows; `offset` otherwise.
-    /// None if there is nothing but a hole.
+    /// Offset of the first byte at or after `offset` that was ever written, if the system knows; `offset`
+    /// otherwise. None if there is nothing but a hole.
     fn next_data(&self, path: &Path, offset: u64) -> io::Result<Option<u64>>;
-    /// A new file, or an old one emptied.
+    /// Creates a file, or truncates an existing one.
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>>;
-    /// An existing file, to be changed.
+    /// Opens an existing file for writing.
     fn modify(&self, path: &Path) -> io::Result<Box<dyn DiskFile>>;
-    /// Gives a file another name; a file of that name is replaced, at once.
+    /// Renames a file, atomically replacing any file at `to`.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file.
     fn remove(&self, path: &Path) -> io::Result<()>;
-    /// Makes durable which names are in a directory.
+    /// Makes a directory's entries durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
     /// Bytes that can still be written below a directory.
     fn free_space(&self, dir: &Path) -> io::Result<u64>;
 }
 
-/// A file that is written to.
+/// A file that is open for writing.
 pub trait DiskFile: Send {
     /// Writes all of `bytes` at `offset`. After an error any part of them may be there.
     fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()>;
     /// Makes contents and length durable.
     fn sync_data(&mut self) -> io::Result<()>;
-    /// Cuts the file, or extends it with zeros.
+    /// Truncates the file, or extends it with zeros.
     fn set_len(&mut self, length: u64) -> io::Result<()>;
 }
 
@@ -49,12 +49,12 @@ pub struct RealDisk;
 
 struct RealFile {
     file: File,
-    at: u64,
+    position: u64,
 }
 
 impl Disk for RealDisk {
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        // A name that is not UTF-8 is not ours.
+        // A lossy conversion is enough, because the names of all data files are UTF-8.
         fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
     }
 
@@ -75,11 +75,11 @@ impl Disk for RealDisk {
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
-        Ok(Box::new(RealFile { file: File::create(path)?, at: 0 }))
+        Ok(Box::new(RealFile { file: File::create(path)?, position: 0 }))
     }
 
     fn modify(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
-        Ok(Box::new(RealFile { file: OpenOptions::new().write(true).open(path)?, at: 0 }))
+        Ok(Box::new(RealFile { file: OpenOptions::new().write(true).open(path)?, position: 0 }))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -91,7 +91,7 @@ impl Disk for RealDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        // Elsewhere directories cannot be opened, and names are the file system's own concern.
+        // Other systems cannot open a directory, and leave the durability of its entries to the file system.
         if cfg!(unix) { File::open(dir)?.sync_all() } else { Ok(()) }
     }
 
@@ -127,13 +127,13 @@ fn free_space(_: &Path) -> io::Result<u64> {
 
 impl DiskFile for RealFile {
     fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        if self.at != offset {
+        if self.position != offset {
             self.file.seek(SeekFrom::Start(offset))?;
         }
-        // Where a failed write leaves the file's position is not known.
-        self.at = u64::MAX;
+        // The file position is unknown after a failed write.
+        self.position = u64::MAX;
         self.file.write_all(bytes)?;
-        self.at = offset + bytes.len() as u64;
+        self.position = offset + bytes.len() as u64;
         Ok(())
     }
 

@@ -10,65 +10,73 @@ use super::error::{Context, Result, StorageError};
 use super::log_reader::make_durable;
 use crate::zxid;
 
-const ACCEPTED: &str = "acceptedEpoch";
-const CURRENT: &str = "currentEpoch";
+const ACCEPTED_EPOCH_FILE: &str = "acceptedEpoch";
+const CURRENT_EPOCH_FILE: &str = "currentEpoch";
 /// The suffix of a file that is being written. Apache's servers use the same names.
 const TEMPORARY_SUFFIX: &str = ".tmp";
-/// An empty file of ZooKeeper 3.4: `currentEpoch` may be behind.
-const UPDATING: &str = "updatingEpoch";
+/// A marker file by which ZooKeeper 3.4 indicates that `currentEpoch` may be stale.
+const UPDATING_EPOCH_FILE: &str = "updatingEpoch";
 /// Maximum size of an epoch file.
 const MAX_BYTES: u64 = 64;
 
 /// A server's persistent epochs: the files `acceptedEpoch` and `currentEpoch`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Epochs {
-    /// It follows no leader of an older epoch.
+    /// The server has promised not to follow a leader of an older epoch.
     pub accepted: i64,
-    /// It has the history with which this epoch began.
+    /// The latest epoch whose initial history the server has.
     pub current: i64,
 }
 
-/// Reads the promises of a server whose newest transaction is `last_zxid`, and writes those that are missing or were not written any more.
+/// Reads the epochs of a server whose newest transaction is `last_zxid`, and rewrites missing or stale files.
 ///
-/// A server that has never been a member has promised what its transactions tell. One that died after it had stored the first transaction
-/// of an epoch, and before it had noted that epoch, has everything that came before it as well, since transactions are stored in order.
+/// A server that has never been an ensemble member takes its epochs from `last_zxid`. A server may also have
+/// crashed after logging an epoch's first transaction, but before recording the epoch. It has that epoch's
+/// initial history, because transactions are logged in order.
 pub fn read(disk: &dyn Disk, dirs: &DataDirs, last_zxid: i64) -> Result<Epochs> {
     let dir = &dirs.snapshots;
-    let of_log = zxid::epoch(last_zxid);
-    let (accepted, current) = (read_file(disk, &dir.join(ACCEPTED))?, read_file(disk, &dir.join(CURRENT))?);
-    let found = Epochs {
-        accepted: accepted.unwrap_or(of_log.max(current.unwrap_or_default())),
-        current: current.unwrap_or(of_log),
+    let log_epoch = zxid::epoch(last_zxid);
+    let (accepted, current) =
+        (read_file(disk, &dir.join(ACCEPTED_EPOCH_FILE))?, read_file(disk, &dir.join(CURRENT_EPOCH_FILE))?);
+    let stored = Epochs {
+        accepted: accepted.unwrap_or(log_epoch.max(current.unwrap_or_default())),
+        current: current.unwrap_or(log_epoch),
     };
-    if of_log > found.accepted {
-        let path = dir.join(ACCEPTED);
-        return Err(StorageError::UnknownEpoch { path, accepted: found.accepted, zxid: last_zxid });
+
+    if log_epoch > stored.accepted {
+        let path = dir.join(ACCEPTED_EPOCH_FILE);
+        return Err(StorageError::UnknownEpoch { path, accepted: stored.accepted, zxid: last_zxid });
     }
-    if found.current > found.accepted {
-        let what = format!("holds {}, which is less than {} in {CURRENT}", found.accepted, found.current);
-        return Err(StorageError::BadEpoch { path: dir.join(ACCEPTED), what });
+    if stored.current > stored.accepted {
+        let what = format!(
+            "holds {}, which is less than {} in {CURRENT_EPOCH_FILE}",
+            stored.accepted, stored.current
+        );
+        return Err(StorageError::BadEpoch { path: dir.join(ACCEPTED_EPOCH_FILE), what });
     }
-    let epochs = Epochs { current: found.current.max(of_log), ..found };
-    if epochs != found {
+
+    let epochs = Epochs { current: stored.current.max(log_epoch), ..stored };
+    if epochs != stored {
         tracing::warn!(
-            from = found.current,
+            from = stored.current,
             to = epochs.current,
             "the server stopped before it recorded the epoch of its newest transaction"
         );
     }
+
     write(disk, dirs, epochs)?;
     remove_leftovers(disk, dir)?;
     Ok(epochs)
 }
 
-/// Writes the promises. When this returns, they are on the disk.
+/// Writes the epochs durably.
 pub fn write(disk: &dyn Disk, dirs: &DataDirs, epochs: Epochs) -> Result<()> {
     // In this order, so that no crash leaves a current epoch that was never accepted.
-    for (name, epoch) in [(ACCEPTED, epochs.accepted), (CURRENT, epochs.current)] {
+    for (name, epoch) in [(ACCEPTED_EPOCH_FILE, epochs.accepted), (CURRENT_EPOCH_FILE, epochs.current)] {
         let path = dirs.snapshots.join(name);
         match read_file(disk, &path) {
-            // Whoever wrote it may have died before it was durable.
-            Ok(Some(found)) if found == epoch => make_durable(disk, &path)?,
+            // The process that wrote the file may have crashed before syncing it.
+            Ok(Some(recovered)) if recovered == epoch => make_durable(disk, &path)?,
             _ => write_file(disk, &dirs.snapshots, name, epoch)?,
         }
     }
@@ -82,7 +90,7 @@ fn write_file(disk: &dyn Disk, dir: &Path, name: &str, epoch: i64) -> Result<()>
         file.sync_data()
     });
     if let Err(source) = written {
-        // Apache's servers would take what is left of it for an epoch.
+        // Apache ZooKeeper would read the partial file as an epoch.
         let _ = disk.remove(&temporary);
         return Err(StorageError::Io { action: "write", path: temporary, source });
     }
@@ -110,11 +118,11 @@ fn read_file(disk: &dyn Disk, path: &Path) -> Result<Option<i64>> {
 
 fn remove_leftovers(disk: &dyn Disk, dir: &Path) -> Result<()> {
     let names = disk.list(dir).context("list the directory", dir)?;
-    let is_left = |name: &&String| match name.strip_suffix(TEMPORARY_SUFFIX) {
-        Some(name) => name == ACCEPTED || name == CURRENT,
-        None => *name == UPDATING,
+    let is_leftover = |name: &&String| match name.strip_suffix(TEMPORARY_SUFFIX) {
+        Some(name) => name == ACCEPTED_EPOCH_FILE || name == CURRENT_EPOCH_FILE,
+        None => *name == UPDATING_EPOCH_FILE,
     };
-    names.iter().filter(is_left).try_for_each(|name| {
+    names.iter().filter(is_leftover).try_for_each(|name| {
         let path = dir.join(name);
         disk.remove(&path).context("remove", &path)
     })
@@ -128,8 +136,8 @@ mod tests {
 
     const LAST: i64 = (4 << 32) + 9;
 
-    /// What is read from these files; none: they are refused.
-    fn found(files: &[(&str, &str)], last_zxid: i64) -> Option<(i64, i64)> {
+    /// The accepted and current epoch that are read from these files, or `None` on an error.
+    fn recovered(files: &[(&str, &str)], last_zxid: i64) -> Option<(i64, i64)> {
         let disk = SimDisk::new();
         files.iter().for_each(|(name, text)| disk.put(&Path::new(DIR).join(name), text.as_bytes()));
         let epochs = read(&disk, &dirs(), last_zxid);
@@ -137,9 +145,9 @@ mod tests {
             assert!(error.to_string().contains("Epoch"), "{error}");
         }
         let epochs = epochs.ok()?;
-        // They are on the disk.
+        // The epochs are durable.
         let disk = disk.power_loss(0);
-        for (name, epoch) in [(ACCEPTED, epochs.accepted), (CURRENT, epochs.current)] {
+        for (name, epoch) in [(ACCEPTED_EPOCH_FILE, epochs.accepted), (CURRENT_EPOCH_FILE, epochs.current)] {
             assert_eq!(read_file(&disk, &Path::new(DIR).join(name)).unwrap(), Some(epoch));
         }
         assert_eq!(read(&disk, &dirs(), last_zxid).unwrap(), epochs);
@@ -147,28 +155,37 @@ mod tests {
     }
 
     #[test]
-    fn what_apaches_servers_leave_is_understood() {
-        assert_eq!(found(&[], 0), Some((0, 0)));
-        assert_eq!(found(&[], LAST), Some((4, 4)));
-        assert_eq!(found(&[(ACCEPTED, "6"), (CURRENT, "5\n")], LAST), Some((6, 5)));
-        assert_eq!(found(&[(CURRENT, "5")], LAST), Some((5, 5)));
-        // It died while it noted the epoch.
-        assert_eq!(found(&[(ACCEPTED, "4"), (CURRENT, "3"), ("currentEpoch.tmp", "4")], LAST), Some((4, 4)));
-        assert_eq!(found(&[(ACCEPTED, "4"), (CURRENT, "3"), ("updatingEpoch", "")], LAST), Some((4, 4)));
-        assert_eq!(found(&[(ACCEPTED, "5"), (CURRENT, "3")], LAST), Some((5, 4)));
+    fn epoch_files_left_by_apache_are_read() {
+        assert_eq!(recovered(&[], 0), Some((0, 0)));
+        assert_eq!(recovered(&[], LAST), Some((4, 4)));
+        assert_eq!(recovered(&[(ACCEPTED_EPOCH_FILE, "6"), (CURRENT_EPOCH_FILE, "5\n")], LAST), Some((6, 5)));
+        assert_eq!(recovered(&[(CURRENT_EPOCH_FILE, "5")], LAST), Some((5, 5)));
+        // The server crashed while recording the epoch.
+        assert_eq!(
+            recovered(
+                &[(ACCEPTED_EPOCH_FILE, "4"), (CURRENT_EPOCH_FILE, "3"), ("currentEpoch.tmp", "4")],
+                LAST
+            ),
+            Some((4, 4))
+        );
+        assert_eq!(
+            recovered(&[(ACCEPTED_EPOCH_FILE, "4"), (CURRENT_EPOCH_FILE, "3"), ("updatingEpoch", "")], LAST),
+            Some((4, 4))
+        );
+        assert_eq!(recovered(&[(ACCEPTED_EPOCH_FILE, "5"), (CURRENT_EPOCH_FILE, "3")], LAST), Some((5, 4)));
     }
 
     #[test]
-    fn what_cannot_be_is_refused() {
+    fn invalid_epochs_are_rejected() {
         for text in ["", "four", "-1", "99999999999", "4 4"] {
-            assert_eq!(found(&[(ACCEPTED, text)], LAST), None, "{text:?}");
+            assert_eq!(recovered(&[(ACCEPTED_EPOCH_FILE, text)], LAST), None, "{text:?}");
         }
-        assert_eq!(found(&[(ACCEPTED, "4"), (CURRENT, "5")], LAST), None);
-        assert_eq!(found(&[(ACCEPTED, "3"), (CURRENT, "3")], LAST), None);
+        assert_eq!(recovered(&[(ACCEPTED_EPOCH_FILE, "4"), (CURRENT_EPOCH_FILE, "5")], LAST), None);
+        assert_eq!(recovered(&[(ACCEPTED_EPOCH_FILE, "3"), (CURRENT_EPOCH_FILE, "3")], LAST), None);
     }
 
     #[test]
-    fn a_promise_outlives_a_power_loss() {
+    fn written_epochs_survive_a_power_loss() {
         for seed in 0..40 {
             for stop_at in 0.. {
                 let disk = SimDisk::new();
@@ -177,9 +194,12 @@ mod tests {
                 disk.stop_at(disk.operations() + stop_at);
                 let new = Epochs { accepted: 12, current: 11 };
                 let written = write(&disk, &dirs(), new).is_ok();
-                let found = read(&disk.power_loss(seed), &dirs(), 0).unwrap();
+                let recovered = read(&disk.power_loss(seed), &dirs(), 0).unwrap();
                 let half = Epochs { accepted: 12, current: 7 };
-                assert!(found == new || !written && (found == old || found == half), "{found:?}");
+                assert!(
+                    recovered == new || !written && (recovered == old || recovered == half),
+                    "{recovered:?}"
+                );
                 if written {
                     break;
                 }
@@ -188,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_changes_no_promise() {
+    fn full_disk_leaves_the_epochs_unchanged() {
         let disk = SimDisk::new();
         let old = Epochs { accepted: 3, current: 3 };
         write(&disk, &dirs(), old).unwrap();

@@ -3,20 +3,20 @@
 use std::io;
 use std::path::PathBuf;
 
-/// An error of the storage.
+/// A storage error.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
-    /// The operating system refused.
+    /// An I/O operation failed.
     #[error("cannot {action} {}: {source}", .path.display())]
     Io {
-        /// What was being done.
+        /// The operation that failed.
         action: &'static str,
-        /// To which file or directory.
+        /// The file or directory.
         path: PathBuf,
-        /// Why not.
+        /// The underlying error.
         source: io::Error,
     },
-    /// A transaction log that is not merely torn at its end.
+    /// A transaction log is corrupt, as opposed to torn at its end.
     #[error(
         "the transaction log {} is corrupt at offset {offset}: {what}; restore this file from a \
          backup. If there is none, and losing every transaction from that offset on is acceptable: \
@@ -29,10 +29,10 @@ pub enum StorageError {
         path: PathBuf,
         /// Where the first bad entry begins.
         offset: u64,
-        /// What is wrong.
+        /// A description of the corruption.
         what: String,
     },
-    /// A snapshot that cannot be read whole.
+    /// A snapshot is corrupt or truncated.
     #[error(
         "the snapshot {} is corrupt at offset {offset} of its contents: {what}; restore it from a \
          copy, or move it away to start from an older one",
@@ -41,22 +41,22 @@ pub enum StorageError {
     DamagedSnapshot {
         /// The file.
         path: PathBuf,
-        /// Where it was noticed, in the uncompressed contents.
+        /// The offset in the uncompressed contents at which the corruption was detected.
         offset: u64,
-        /// What is wrong.
+        /// A description of the corruption.
         what: String,
     },
-    /// The newest snapshot is damaged, and an older one with the logs since does not lead as far.
+    /// The newest snapshot is corrupt, and an older one plus the logs does not reach the same state.
     #[error(
         "{damaged}; the older snapshot {} cannot replace it, since the transaction logs {what}",
         .older.display()
     )]
     NoWayAround {
-        /// What is wrong with the newest.
+        /// The newest snapshot's error.
         damaged: Box<StorageError>,
-        /// The newest that can be read.
+        /// The newest readable snapshot.
         older: PathBuf,
-        /// What is missing.
+        /// Why the logs are insufficient.
         what: String,
     },
     /// There are logs, but no snapshot that they follow.
@@ -84,15 +84,15 @@ pub enum StorageError {
         /// Directory of the snapshots.
         snapshots: PathBuf,
     },
-    /// The logs leave transactions out, or no longer have them.
+    /// The logs have a gap, or the transactions were purged.
     #[error("the transactions after 0x{after:x} are not in {}: a snapshot is needed instead", .logs.display())]
     MissingTxns {
         /// Directory of the logs.
         logs: PathBuf,
-        /// The one before them.
+        /// The last zxid before the missing transactions.
         after: i64,
     },
-    /// A file that tells an epoch does not.
+    /// An epoch file has invalid contents.
     #[error(
         "{} should hold an epoch number, but {what}: write the epoch of the newest transaction into \
          it, or a later one from the same file on another member of the ensemble",
@@ -101,10 +101,10 @@ pub enum StorageError {
     BadEpoch {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// Why the contents are invalid.
         what: String,
     },
-    /// There are transactions of an epoch that this server never agreed to.
+    /// There are transactions from an epoch that this server never accepted.
     #[error(
         "the newest transaction, 0x{zxid:x}, has a later epoch than the one in {}, which is \
          {accepted}: if this directory was restored or copied from another server, remove \
@@ -114,22 +114,22 @@ pub enum StorageError {
     UnknownEpoch {
         /// The file.
         path: PathBuf,
-        /// What it says.
+        /// The epoch in the file.
         accepted: i64,
         /// The newest transaction.
         zxid: i64,
     },
-    /// Nothing is there, and nothing may be made.
+    /// The database is empty, and automatic creation is disabled.
     #[error(
         "{} is empty and zookeeper.db.autocreate is false: restore the data, or create the file `initialize` in it to \
          begin with an empty database",
         .0.display()
     )]
     Empty(PathBuf),
-    /// Directories may not be made.
+    /// A directory is missing, and automatic creation is disabled.
     #[error("{} does not exist and zookeeper.datadir.autocreate is false: create it", .0.display())]
     MissingDirectory(PathBuf),
-    /// A file lies in the other kind's directory.
+    /// A snapshot is in the log directory, or a log is in the snapshot directory.
     #[error("{} does not belong there: check whether dataDir and dataLogDir were swapped", .0.display())]
     Misplaced(PathBuf),
     /// Another server has the directory open.
@@ -138,9 +138,9 @@ pub enum StorageError {
     /// A transaction cannot be logged as it is.
     #[error("transaction 0x{zxid:x} cannot be logged: {what}")]
     BadTxn {
-        /// Its number.
+        /// The transaction's zxid.
         zxid: i64,
-        /// Why not.
+        /// Why the transaction was rejected.
         what: String,
     },
 }
@@ -149,7 +149,7 @@ pub enum StorageError {
 pub type Result<T> = std::result::Result<T, StorageError>;
 
 impl StorageError {
-    /// Whether room on the disk would help.
+    /// Whether the cause is a full disk or an exceeded quota.
     pub fn is_disk_full(&self) -> bool {
         match self {
             StorageError::Io { source, .. } => {

@@ -24,10 +24,11 @@ use crate::tree::FrozenTree;
 /// A second prefix, for a snapshot whose installation removes the other files instead of setting them aside.
 const AGAIN_PREFIX: &str = "again.";
 
-/// Replaces all that is stored by a snapshot; `sessions`: ids and timeouts in ms. What follows goes to the log that this returns. An
-/// older log must no longer be written to, nor another snapshot be on its way.
+/// Replaces all stored data with a snapshot, and returns the log for later transactions. `sessions` holds ids
+/// and timeouts in ms. The caller must have stopped writing the old log and any other snapshot.
 ///
-/// After an error the state is the old one or the new one: [`recover`](super::recover()) tells. A full disk leaves the old one.
+/// After an error, [`recover`](super::recover()) yields either the old or the new state. A full disk leaves
+/// the old one.
 pub fn install(
     disk: Arc<dyn Disk>,
     dirs: &DataDirs,
@@ -39,30 +40,31 @@ pub fn install(
     let name = names::snapshot_name(frozen.zxid(), options.compression);
     let again = if has_replaced(&*disk, dirs)? { AGAIN_PREFIX } else { "" };
     let path = dirs.snapshots.join(format!("{}{again}{name}", names::INSTALLED_PREFIX));
-    // Apache's leaders go on while they send their znodes: parts of the transactions that follow may be there already.
+    // An Apache leader sends a fuzzy snapshot, which may already contain parts of later transactions.
     snapshot::write_as(&*disk, &path, frozen, sessions, options.compression, false)?;
     finish(&*disk, dirs)?;
     Ok(TxnLog::new(disk, &dirs.logs, frozen.zxid(), options.log.clone()))
 }
 
-/// Ends an installation that has been decided on, if there is one.
+/// Completes an installation that has passed its commit point, if there is one.
 pub(super) fn finish(disk: &dyn Disk, dirs: &DataDirs) -> Result<()> {
     let dir = &dirs.snapshots;
     let names = disk.list(dir).context("list the directory", dir)?;
     let installed = names.iter().find_map(|name| {
-        let last_name = name.strip_prefix(names::INSTALLED_PREFIX)?;
-        let (last_name, again) = match last_name.strip_prefix(AGAIN_PREFIX) {
-            Some(last_name) => (last_name, true),
-            None => (last_name, false),
+        let final_name = name.strip_prefix(names::INSTALLED_PREFIX)?;
+        let (final_name, remove_old_files) = match final_name.strip_prefix(AGAIN_PREFIX) {
+            Some(final_name) => (final_name, true),
+            None => (final_name, false),
         };
-        names::snapshot_zxid(last_name).map(|_| (dir.join(name), dir.join(last_name), again))
+        names::snapshot_zxid(final_name).map(|_| (dir.join(name), dir.join(final_name), remove_old_files))
     });
-    let Some((path, last_path, again)) = installed else { return Ok(()) };
-    tracing::info!(path = %last_path.display(), "installing a snapshot that replaces all other files");
+    let Some((path, final_path, remove_old_files)) = installed else { return Ok(()) };
+
+    tracing::info!(path = %final_path.display(), "installing a snapshot that replaces all other files");
     let old = names::logs(disk, &dirs.logs)?.into_iter().chain(names::snapshots(disk, dir)?);
     for (_, path) in old {
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        match again {
+        match remove_old_files {
             true => disk.remove(&path).context("remove", &path)?,
             false => {
                 let aside = path.with_file_name(format!("{}{name}", names::REPLACED_PREFIX));
@@ -70,10 +72,11 @@ pub(super) fn finish(disk: &dyn Disk, dirs: &DataDirs) -> Result<()> {
             }
         }
     }
+
     disk.sync_dir(&dirs.logs).context("sync the directory", &dirs.logs)?;
-    // Before the snapshot has its name: a newer one that came back would hide it.
+    // Sync before the final rename: a newer snapshot that reappeared after a crash would hide this one.
     disk.sync_dir(dir).context("sync the directory", dir)?;
-    disk.rename(&path, &last_path).context("rename the snapshot to", &last_path)?;
+    disk.rename(&path, &final_path).context("rename the snapshot to", &final_path)?;
     disk.sync_dir(dir).context("sync the directory", dir)
 }
 
@@ -81,7 +84,7 @@ fn has_replaced(disk: &dyn Disk, dirs: &DataDirs) -> Result<bool> {
     Ok(!replaced(disk, &dirs.logs)?.is_empty() || !replaced(disk, &dirs.snapshots)?.is_empty())
 }
 
-/// The files in a directory that were put aside.
+/// The files in `dir` that an installation has set aside.
 pub(super) fn replaced(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>> {
     let names = disk.list(dir).context("list the directory", dir)?;
     let replaced = names.iter().filter(|name| name.starts_with(names::REPLACED_PREFIX));
@@ -98,7 +101,7 @@ mod tests {
     #[test]
     fn a_power_loss_leaves_the_old_state_or_the_new_one() {
         let old: Vec<i64> = (1..=9).map(|counter| zxid(1, counter)).collect();
-        // Newer than all that is there, or older than most.
+        // The snapshot is newer than all local transactions, or older than most.
         for last in [zxid(2, 3), zxid(1, 4)] {
             for stop_at in 0.. {
                 let mut new = Server::start(&SimDisk::new()).unwrap();
@@ -116,7 +119,7 @@ mod tests {
                 let done = installed.is_ok();
                 disk.stop_at(u64::MAX);
                 if let Ok(log) = installed {
-                    // What follows is not lost either.
+                    // Later transactions are not lost either.
                     (server.tree, server.log) = (new.tree, log);
                     server.create(&[last + 1]);
                 }
@@ -138,14 +141,15 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_may_have_parts_of_what_follows() {
+    fn installed_snapshot_may_be_fuzzy() {
         let mut busy = Server::start(&SimDisk::new()).unwrap();
         busy.create(&[zxid(1, 1), zxid(1, 2)]);
         let disk = SimDisk::new();
         let mut server = Server::start(&disk).unwrap();
         server.log =
             install(server.disk.clone(), &server.dirs, &options(), &busy.tree.freeze(), &[]).unwrap();
-        // Its digest is that of other znodes. A start that finds fault with it fails.
+        // The logged digest is that of a different tree. `Server::start` panics if recovery counts a
+        // mismatch.
         server.create(&[zxid(1, 3)]);
         assert_eq!(Server::start(&disk).unwrap().created(), [zxid(1, 1), zxid(1, 2), zxid(1, 3)]);
     }
@@ -162,7 +166,7 @@ mod tests {
             let installed = install(server.disk.clone(), &server.dirs, &options(), &new.tree.freeze(), &[]);
             assert!(installed.unwrap_err().is_disk_full());
             disk.set_room(None);
-            // Nothing takes up room any more, and the log goes on.
+            // No temporary file is left, and the log is still writable.
             assert_eq!(disk.list(&server.dirs.snapshots).unwrap().len(), 2);
             server.create(&[server.tree.last_zxid() + 1]);
             assert_eq!(Server::start(&disk).unwrap().created(), server.created());
@@ -170,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_replaced_first_is_kept_until_it_is_old() {
+    fn first_replaced_files_are_retained_until_purged() {
         let disk = SimDisk::new();
         let mut server = Server::start(&disk).unwrap();
         server.create(&[zxid(1, 1), zxid(1, 2)]);
@@ -190,7 +194,7 @@ mod tests {
         }
         assert_eq!(Server::start(&again).unwrap().created(), [zxid(1, 1), zxid(1, 2)]);
 
-        // With the installed one these are three.
+        // With the installed snapshot, this makes three.
         for counter in 3..=4 {
             assert_eq!(replaced(&disk, &server.dirs.logs).unwrap().len(), aside.len());
             server.create(&[zxid(4, counter)]);

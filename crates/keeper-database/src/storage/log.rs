@@ -34,14 +34,14 @@ pub(super) const MAX_TXN_BYTES: usize = 256 << 20;
 /// More space is preallocated when less than this remains. The value is ZooKeeper's.
 const PREALLOCATE_AHEAD_BYTES: u64 = 4096;
 
-/// How the log is written.
+/// Options for writing the transaction log.
 #[derive(Debug, Clone)]
 pub struct LogOptions {
     /// `preAllocSize`, in bytes; 0 preallocates nothing.
     pub preallocate_bytes: u64,
-    /// `txnLogSizeLimitInKb`, in bytes: a file that has grown beyond is not continued.
+    /// `txnLogSizeLimitInKb`, in bytes: the log is rolled when a file exceeds this size.
     pub size_limit_bytes: Option<u64>,
-    /// `forceSync`: whether a commit waits until the disk has it.
+    /// `forceSync`: whether a commit syncs the file.
     pub force_sync: bool,
 }
 
@@ -57,15 +57,15 @@ pub struct TxnLog {
     dir: PathBuf,
     options: LogOptions,
     file: Option<OpenFile>,
-    /// A file that could not be cut after a failed commit; nothing may be written before it is.
-    doubtful: Option<FailedWrite>,
+    /// A failed commit that is not rolled back yet. Nothing may be written until its file is truncated.
+    failed_write: Option<FailedWrite>,
     /// Entries that are not committed.
     buffer: Vec<u8>,
-    /// The first of them.
-    buffer_zxid: i64,
+    /// The zxid of the first entry in `buffer`.
+    first_buffered_zxid: i64,
     /// The newest transaction in log and buffer.
     last_zxid: i64,
-    /// The newest in the log.
+    /// The newest transaction that is written to the log.
     committed_zxid: i64,
     last_sync: Duration,
     written_bytes: u64,
@@ -76,13 +76,13 @@ struct OpenFile {
     path: PathBuf,
     /// Where the next entry begins.
     end: u64,
-    /// The file's length, with what is preallocated.
+    /// The file's length, including preallocated space.
     length: u64,
 }
 
 struct FailedWrite {
     path: PathBuf,
-    /// Where its last good entry ends; none if it has none.
+    /// The end offset of the file's last valid entry, if it has one.
     good_end: Option<u64>,
 }
 
@@ -104,9 +104,9 @@ impl TxnLog {
             dir: dir.into(),
             options,
             file: None,
-            doubtful: None,
+            failed_write: None,
             buffer: Vec::new(),
-            buffer_zxid: 0,
+            first_buffered_zxid: 0,
             last_zxid,
             committed_zxid: last_zxid,
             last_sync: Duration::ZERO,
@@ -114,7 +114,7 @@ impl TxnLog {
         }
     }
 
-    /// Adds a transaction (a [`LoggedTxn`](crate::txn::LoggedTxn), encoded) to what the next commit writes.
+    /// Buffers an encoded [`LoggedTxn`](crate::txn::LoggedTxn) for the next commit.
     pub fn append(&mut self, zxid: i64, txn: &[u8]) -> Result<()> {
         let bad = |what| Err(StorageError::BadTxn { zxid, what });
         if zxid <= self.last_zxid {
@@ -124,7 +124,7 @@ impl TxnLog {
             return bad(format!("it has {} bytes, and must have between 1 and {MAX_TXN_BYTES}", txn.len()));
         }
         if self.buffer.is_empty() {
-            self.buffer_zxid = zxid;
+            self.first_buffered_zxid = zxid;
         }
         let mut sum = Adler32::new();
         sum.write_slice(txn);
@@ -135,19 +135,19 @@ impl TxnLog {
         Ok(())
     }
 
-    /// Writes all that was appended, and waits until the disk has it. After an error, what was appended is gone, also from the disk,
-    /// and the log can go on (see [`StorageError::is_disk_full`]).
+    /// Writes and syncs the appended transactions. After an error they are discarded, from the disk too, and
+    /// the log remains usable (see [`StorageError::is_disk_full`]).
     pub fn commit(&mut self) -> Result<()> {
         if self.buffer.is_empty() {
             return Ok(());
         }
-        let written = self.settle_doubts().and_then(|()| self.write_buffer());
+        let written = self.roll_back_failed_write().and_then(|()| self.write_buffer());
         self.buffer.clear();
-        // A burst of large transactions should not be kept in memory for ever.
+        // Release the memory after a burst of large transactions.
         self.buffer.shrink_to(1 << 20);
         if let Err(error) = written {
             self.last_zxid = self.committed_zxid;
-            if let Err(again) = self.settle_doubts() {
+            if let Err(again) = self.roll_back_failed_write() {
                 tracing::error!(%again, "cannot roll back a failed write to the transaction log yet");
             }
             return Err(error);
@@ -160,11 +160,11 @@ impl TxnLog {
         Ok(())
     }
 
-    /// Commits what is appended; what follows goes to a new file.
+    /// Commits the appended transactions. Later ones go to a new file.
     pub fn roll(&mut self) -> Result<()> {
         self.commit()?;
         if let Some(mut open) = self.file.take() {
-            // Only zeros are behind the end: whether the disk learns of the cut does not matter.
+            // Only zeros follow the last entry, so the truncation needs no sync.
             if let Err(error) = open.file.set_len(open.end) {
                 tracing::warn!(path = %open.path.display(), %error, "cannot release the preallocated space");
             }
@@ -177,7 +177,7 @@ impl TxnLog {
         self.committed_zxid
     }
 
-    /// Whether something is appended that is not committed.
+    /// Whether there are appended transactions that are not committed.
     pub fn is_dirty(&self) -> bool {
         !self.buffer.is_empty()
     }
@@ -187,7 +187,7 @@ impl TxnLog {
         self.buffer.len()
     }
 
-    /// Length of the current file, without what is preallocated.
+    /// The length of the current file, excluding preallocated space.
     pub fn file_bytes(&self) -> u64 {
         self.file.as_ref().map_or(0, |open| open.end)
     }
@@ -197,7 +197,7 @@ impl TxnLog {
         self.written_bytes
     }
 
-    /// How long the disk took for the last commit.
+    /// The duration of the last commit's sync.
     pub fn last_sync(&self) -> Duration {
         self.last_sync
     }
@@ -221,7 +221,7 @@ impl TxnLog {
             }
             Err(error) => {
                 let good_end = (!new).then_some(open.end);
-                self.doubtful = Some(FailedWrite { path: open.path, good_end });
+                self.failed_write = Some(FailedWrite { path: open.path, good_end });
                 Err(error)
             }
         }
@@ -229,7 +229,7 @@ impl TxnLog {
 
     /// Creates a file with its header. Its name is not durable yet.
     fn create(&mut self) -> Result<OpenFile> {
-        let path = self.dir.join(names::log_name(self.buffer_zxid));
+        let path = self.dir.join(names::log_name(self.first_buffered_zxid));
         let mut header = Vec::with_capacity(HEADER_BYTES as usize);
         header.extend_from_slice(MAGIC);
         header.int(VERSION);
@@ -238,7 +238,7 @@ impl TxnLog {
         if let Err(error) =
             file.write_at(0, &header).context("write the header of the transaction log", &path)
         {
-            self.doubtful = Some(FailedWrite { path, good_end: None });
+            self.failed_write = Some(FailedWrite { path, good_end: None });
             return Err(error);
         }
         Ok(OpenFile { file, path, end: HEADER_BYTES, length: HEADER_BYTES })
@@ -254,12 +254,12 @@ impl TxnLog {
         }
         open.file.write_at(open.end, &self.buffer).context("write to the transaction log", path)?;
         if self.options.force_sync {
-            let begin = Instant::now();
+            let started = Instant::now();
             open.file.sync_data().context("sync the transaction log", path)?;
             if open.end == HEADER_BYTES {
                 self.disk.sync_dir(&self.dir).context("sync the directory", &self.dir)?;
             }
-            self.last_sync = begin.elapsed();
+            self.last_sync = started.elapsed();
         }
         self.written_bytes += self.buffer.len() as u64;
         open.end = end;
@@ -267,18 +267,18 @@ impl TxnLog {
         Ok(())
     }
 
-    /// Takes back what a failed commit may have left.
-    fn settle_doubts(&mut self) -> Result<()> {
-        if let Some(doubtful) = &self.doubtful {
-            cut(&*self.disk, &self.dir, &doubtful.path, doubtful.good_end)?;
-            self.doubtful = None;
+    /// Removes any data that a failed commit has left on disk.
+    fn roll_back_failed_write(&mut self) -> Result<()> {
+        if let Some(failed_write) = &self.failed_write {
+            truncate_file(&*self.disk, &self.dir, &failed_write.path, failed_write.good_end)?;
+            self.failed_write = None;
         }
         Ok(())
     }
 }
 
-/// Cuts a log behind its last good entry, durably; removes it if it has none.
-pub(super) fn cut(disk: &dyn Disk, dir: &Path, path: &Path, good_end: Option<u64>) -> Result<()> {
+/// Durably truncates a log after its last valid entry, or removes the log if it has none.
+pub(super) fn truncate_file(disk: &dyn Disk, dir: &Path, path: &Path, good_end: Option<u64>) -> Result<()> {
     match good_end {
         Some(end) => {
             let mut file = disk.modify(path).context("open the transaction log", path)?;

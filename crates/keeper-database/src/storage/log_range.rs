@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::dirs::DataDirs;
 use super::disk::Disk;
 use super::error::{Context, Result, StorageError};
-use super::log_reader::{LogFile, Step, follows};
+use super::log_reader::{LogFile, ReadOutcome, follows};
 use super::names;
 use crate::txns::{Proposals, Txns};
 use crate::zxid;
@@ -16,7 +16,7 @@ use crate::zxid;
 /// Approximate size of one batch of transactions.
 const BATCH_BYTES: usize = 256 << 10;
 /// The byte range of the zxid in a transaction, after the client id and the cxid.
-const ZXID_AT: std::ops::Range<usize> = 12..20;
+const ZXID_RANGE: std::ops::Range<usize> = 12..20;
 
 /// The logged transactions after one zxid and up to another. The log may be appended to, and old files
 /// removed, while it is read.
@@ -29,11 +29,11 @@ pub struct LogRange {
     files: VecDeque<(i64, PathBuf)>,
     file: Option<LogFile>,
     entry: Vec<u8>,
-    /// The newest that was read, or that is not wanted.
+    /// The newest zxid that was read, or the exclusive start of the range.
     last: i64,
     up_to: i64,
-    /// Whether the log is known to hold what came right behind `last`.
-    complete: bool,
+    /// Whether the log is known to contain the transaction right after `last`.
+    is_contiguous: bool,
     done: bool,
 }
 
@@ -47,10 +47,11 @@ impl std::fmt::Debug for LogRange {
 }
 
 impl LogRange {
-    /// The transactions behind `after`, up to `up_to`, which is on the disk.
+    /// Opens the range of transactions after `after` and up to `up_to`, which must be on disk.
     pub fn open(disk: Arc<dyn Disk>, dirs: &DataDirs, after: i64, up_to: i64) -> Result<Self> {
         let files = names::logs_after(names::logs(&*disk, &dirs.logs)?, after.saturating_add(1)).into();
-        // Logs go after the snapshots that need them. Thus one that is here after the logs were listed tells that they are complete.
+        // Logs are purged after the snapshots that need them. So a snapshot that still exists after the logs
+        // were listed proves that the list is complete from that snapshot on.
         let oldest = names::snapshots(&*disk, &dirs.snapshots)?.pop();
         Ok(LogRange {
             disk,
@@ -60,7 +61,7 @@ impl LogRange {
             entry: Vec::new(),
             last: after,
             up_to,
-            complete: oldest.is_some_and(|(zxid, _)| zxid <= after),
+            is_contiguous: oldest.is_some_and(|(zxid, _)| zxid <= after),
             done: after >= up_to,
         })
     }
@@ -75,10 +76,10 @@ impl LogRange {
                 }
                 continue;
             };
-            match file.step(&mut self.entry).context("read the transaction log", &file.path)? {
-                Step::Entry => self.entry(&mut batch)?,
-                Step::End => self.file = None,
-                Step::Broken(what) => {
+            match file.read_entry(&mut self.entry).context("read the transaction log", &file.path)? {
+                ReadOutcome::Entry => self.entry(&mut batch)?,
+                ReadOutcome::End => self.file = None,
+                ReadOutcome::Broken(what) => {
                     let broken = StorageError::DamagedLog { path: file.path.clone(), offset: file.at, what };
                     match self.files.is_empty() {
                         true => self.end(Some(broken))?,
@@ -92,54 +93,56 @@ impl LogRange {
 
     fn open_file(&self, path: PathBuf) -> Result<Option<LogFile>> {
         match LogFile::open(&*self.disk, path) {
-            // It has no header: nothing was ever committed to it.
+            // A file without a header has no committed entries.
             Ok(file) => Ok((file.at > 0).then_some(file)),
             Err(StorageError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
-                Err(self.missing())
+                Err(self.missing_txns_error())
             }
             Err(error) => Err(error),
         }
     }
 
-    /// Takes the entry that was read.
+    /// Adds the entry that was just read to `batch`, if it is in the range.
     fn entry(&mut self, batch: &mut Proposals) -> Result<()> {
         let Some(file) = &mut self.file else { return Ok(()) };
-        let Some(zxid) = self.entry.get(ZXID_AT).and_then(|bytes| bytes.try_into().ok()) else {
+        let Some(zxid) = self.entry.get(ZXID_RANGE).and_then(|bytes| bytes.try_into().ok()) else {
             let what = "the entry contains no transaction".into();
             return Err(StorageError::DamagedLog { path: file.path.clone(), offset: file.at, what });
         };
         let zxid = i64::from_be_bytes(zxid);
-        file.take(&self.entry);
+        file.advance(&self.entry);
+
         if zxid <= self.last {
-            // Whatever is behind a transaction in a log has come right after it.
-            self.complete = true;
+            // The next entry in the log is this transaction's direct successor.
+            self.is_contiguous = true;
             return Ok(());
         }
-        if zxid != self.last + 1 && !(self.complete && follows(self.last, zxid)) {
-            return Err(self.missing());
+        if zxid != self.last + 1 && !(self.is_contiguous && follows(self.last, zxid)) {
+            return Err(self.missing_txns_error());
         }
         if zxid > self.up_to {
             self.done = true;
             return Ok(());
         }
+
         batch.push(zxid, &self.entry);
         self.last = zxid;
-        self.complete = true;
+        self.is_contiguous = true;
         self.done = zxid == self.up_to;
         Ok(())
     }
 
-    /// The log ends, or is just being written to.
+    /// Handles the end of the log, or an entry that is still being written.
     fn end(&mut self, broken: Option<StorageError>) -> Result<()> {
         self.done = true;
-        // No transaction has the number with which an epoch begins: then the last one before it was the end.
+        // No transaction has counter 0. Such a range ends with the last transaction before that epoch.
         match zxid::counter(self.up_to) {
-            0 if self.complete => Ok(()),
-            _ => Err(broken.unwrap_or_else(|| self.missing())),
+            0 if self.is_contiguous => Ok(()),
+            _ => Err(broken.unwrap_or_else(|| self.missing_txns_error())),
         }
     }
 
-    fn missing(&self) -> StorageError {
+    fn missing_txns_error(&self) -> StorageError {
         StorageError::MissingTxns { logs: self.logs.clone(), after: self.last }
     }
 }
@@ -150,7 +153,7 @@ impl Iterator for LogRange {
     /// The next batch.
     fn next(&mut self) -> Option<Result<Txns>> {
         let batch = self.batch();
-        // After an error nothing more comes.
+        // An error ends the iteration.
         self.done |= batch.is_err();
         batch.transpose()
     }
@@ -163,7 +166,7 @@ mod tests {
     use crate::storage::sim::SimDisk;
     use crate::storage::testing::{Server, zxid};
 
-    /// The zxids behind `after` up to `up_to`; none if the log does not have them all.
+    /// The zxids after `after` and up to `up_to`, or `None` if the log lacks some.
     fn read(server: &Server, after: i64, up_to: i64) -> Option<Vec<i64>> {
         let mut zxids = Vec::new();
         for batch in LogRange::open(server.disk.clone(), &server.dirs, after, up_to).unwrap() {
@@ -177,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn exactly_what_is_asked_for_comes() {
+    fn range_yields_exactly_the_requested_transactions() {
         let zxids: Vec<i64> = (1..=7).map(|n| zxid(1, n)).chain((1..=5).map(|n| zxid(3, n))).collect();
         let mut server = Server::start(&SimDisk::new()).unwrap();
         for file in zxids.chunks(4) {
@@ -194,7 +197,7 @@ mod tests {
         assert_eq!(read(&server, zxids[2], zxid(3, 6)), None);
         assert_eq!(read(&server, zxid(1, 4), zxid(2, 0)).unwrap().len(), 3);
 
-        // The same bytes as were logged, and nothing of what is being written.
+        // The range yields the logged bytes, and ignores a partially written entry.
         let path = server.dirs.logs.join(format!("log.{:x}", zxids[8]));
         let mut bytes = server.sim.bytes(&path).unwrap();
         let end = bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1;
@@ -208,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_longer_there_is_not_left_out() {
+    fn purged_transactions_are_reported_as_missing() {
         let mut server = Server::start(&SimDisk::new()).unwrap();
         for epoch in 1..=6 {
             server.create(&[zxid(epoch, 1), zxid(epoch, 2)]);

@@ -25,20 +25,20 @@ pub struct LogReader {
     disk: Arc<dyn Disk>,
     files: VecDeque<(i64, PathBuf)>,
     file: Option<LogFile>,
-    /// Transactions up to this one are not handed out.
+    /// Transactions up to this zxid are skipped.
     after: i64,
-    /// Nor are those behind this one.
+    /// Reading stops after this zxid.
     up_to: i64,
-    beyond: Option<RangeEnd>,
+    range_end: Option<RangeEnd>,
     /// The entry that was read last.
     entry: Vec<u8>,
-    /// The newest that was read.
+    /// The newest zxid that was read.
     last_zxid: i64,
     torn: Vec<TornTail>,
     /// The last file that has entries.
     last_file: Option<PathBuf>,
-    /// How many of them the next transaction must show to be no loss.
-    unproven: usize,
+    /// The number of torn tails for which the next zxid has yet to prove that no transaction was lost.
+    unverified_tails: usize,
     gaps: usize,
 }
 
@@ -51,18 +51,18 @@ pub struct TornTail {
     pub good_end: Option<u64>,
     /// Where the tail begins.
     pub offset: u64,
-    /// What is wrong with it.
+    /// Why the tail is invalid.
     pub what: String,
 }
 
 /// The position of the first transaction after the requested range.
 #[derive(Debug)]
 pub(super) struct RangeEnd {
-    /// The first of them.
+    /// The first zxid after the range.
     pub(super) zxid: i64,
-    /// The file that it is in.
+    /// The file that contains that transaction.
     pub(super) path: PathBuf,
-    /// Where the entry in front of it ends; none if it is the file's first.
+    /// The end offset of the previous entry, or `None` if this entry is the file's first.
     pub(super) good_end: Option<u64>,
     /// All later files, in order.
     pub(super) later: Vec<PathBuf>,
@@ -78,17 +78,17 @@ pub(super) struct LogFile {
     entries: u64,
 }
 
-/// What comes next in a log.
-pub(super) enum Step {
+/// The result of reading a log's next entry.
+pub(super) enum ReadOutcome {
     /// A whole entry is in the buffer.
     Entry,
-    /// Zeros or nothing.
+    /// Zero padding, or the end of the file.
     End,
-    /// Not an entry.
+    /// An invalid entry, with the reason.
     Broken(String),
 }
 
-/// Whether `next` is the number that a server gives out after `last`: the following one, or the first of a later epoch.
+/// Whether `next` directly follows `last`: it is the next zxid, or the first of a later epoch.
 pub(super) fn follows(last: i64, next: i64) -> bool {
     next == last.wrapping_add(1) || next >> 32 > last >> 32 && next & 0xffff_ffff == 1
 }
@@ -103,12 +103,12 @@ impl std::fmt::Debug for LogReader {
 }
 
 impl LogReader {
-    /// Opens the logs in `dir`, to read what came after `zxid`.
+    /// Opens the logs in `dir`, to read the transactions after `zxid`.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, zxid: i64) -> Result<Self> {
         LogReader::open_range(disk, dir, zxid, i64::MAX)
     }
 
-    /// The same, but only up to the transaction `up_to`.
+    /// Like [`LogReader::open`], but stops after the transaction `up_to`.
     pub(super) fn open_range(disk: Arc<dyn Disk>, dir: &Path, zxid: i64, up_to: i64) -> Result<Self> {
         let files = names::logs_after(names::logs(&*disk, dir)?, zxid).into();
         Ok(LogReader {
@@ -117,12 +117,12 @@ impl LogReader {
             file: None,
             after: zxid,
             up_to,
-            beyond: None,
+            range_end: None,
             entry: Vec::new(),
             last_zxid: i64::MIN,
             torn: Vec::new(),
             last_file: None,
-            unproven: 0,
+            unverified_tails: 0,
             gaps: 0,
         })
     }
@@ -130,28 +130,29 @@ impl LogReader {
     /// The next transaction; none at the end.
     #[allow(clippy::should_implement_trait)]
     pub fn next(&mut self) -> Result<Option<LoggedTxn>> {
-        while self.beyond.is_none() {
+        while self.range_end.is_none() {
             let Some(file) = &mut self.file else {
                 let Some((_, path)) = self.files.pop_front() else { return Ok(None) };
                 self.open_file(path)?;
                 continue;
             };
-            match file.step(&mut self.entry).context("read the transaction log", &file.path)? {
-                Step::Entry => {
+            match file.read_entry(&mut self.entry).context("read the transaction log", &file.path)? {
+                ReadOutcome::Entry => {
                     if let Some(txn) = self.entry()? {
                         return Ok(Some(txn));
                     }
                 }
-                Step::End => self.end(None)?,
-                Step::Broken(what) => self.end(Some(what))?,
+                ReadOutcome::End => self.finish_file(None)?,
+                ReadOutcome::Broken(what) => self.finish_file(Some(what))?,
             }
         }
         Ok(None)
     }
 
-    /// Where the transactions begin that were not to be read; known once [`LogReader::next`] has returned none.
-    pub(super) fn beyond(&self) -> Option<&RangeEnd> {
-        self.beyond.as_ref()
+    /// The position of the first transaction after the range. Set once [`LogReader::next`] has returned
+    /// `None`.
+    pub(super) fn range_end(&self) -> Option<&RangeEnd> {
+        self.range_end.as_ref()
     }
 
     /// The tails that were dropped; complete once [`LogReader::next`] has returned none.
@@ -159,21 +160,21 @@ impl LogReader {
         &self.torn
     }
 
-    /// How often a number was left out. The server that wrote the log had failed to write some, or files are missing.
+    /// The number of gaps between zxids. Either the server failed to log transactions, or files are missing.
     pub fn gaps(&self) -> usize {
         self.gaps
     }
 
-    /// Cuts the dropped tails off, and makes durable what was read: a server that was killed between write and sync has left entries
-    /// that only the system's memory holds, and that nobody may see before a power loss cannot take them back. Must come before
-    /// anything is written to the directory.
+    /// Truncates torn tails, and syncs the entries that were read. A server that was killed between write and
+    /// sync leaves entries in the page cache only, and no client may see them before they are durable. Must
+    /// be called before anything is written to the directory.
     pub fn repair(&self) -> Result<()> {
         for TornTail { path, good_end, offset, what } in &self.torn {
             tracing::warn!(
                 path = %path.display(), offset, what,
                 "the transaction log ends in an entry that was never committed; truncating it"
             );
-            log::cut(&*self.disk, path.parent().unwrap_or(Path::new(".")), path, *good_end)?;
+            log::truncate_file(&*self.disk, path.parent().unwrap_or(Path::new(".")), path, *good_end)?;
         }
         match &self.last_file {
             Some(path) => make_durable(&*self.disk, path),
@@ -184,28 +185,30 @@ impl LogReader {
     fn open_file(&mut self, path: PathBuf) -> Result<()> {
         let file = self.file.insert(LogFile::open(&*self.disk, path)?);
         if file.at == 0 {
-            return self.end(Some("it has no header".into()));
+            return self.finish_file(Some("it has no header".into()));
         }
         Ok(())
     }
 
-    /// Takes the entry that was read; none if it is not wanted.
+    /// Decodes the entry that was just read. Returns `None` if it is outside the range or a duplicate.
     fn entry(&mut self) -> Result<Option<LoggedTxn>> {
         let Some(file) = &mut self.file else { return Ok(None) };
         let at = file.at;
-        let damaged = |what| StorageError::DamagedLog { path: file.path.clone(), offset: at, what };
+        let corrupt = |what| StorageError::DamagedLog { path: file.path.clone(), offset: at, what };
         let txn = LoggedTxn::read(&self.entry)
-            .map_err(|error| damaged(format!("the entry contains no valid transaction: {error}")))?;
+            .map_err(|error| corrupt(format!("the entry contains no valid transaction: {error}")))?;
+
         let zxid = txn.header.zxid;
         let first = self.last_zxid == i64::MIN;
         if zxid < self.last_zxid {
             let last = self.last_zxid;
-            return Err(damaged(format!("transaction 0x{zxid:x} comes after 0x{last:x}")));
+            return Err(corrupt(format!("transaction 0x{zxid:x} comes after 0x{last:x}")));
         }
+
         // A snapshot that came from a leader may hold more than the logs before it.
         let last = self.last_zxid.max(self.after);
         let continues = zxid <= last || follows(last, zxid);
-        if self.unproven > 0 {
+        if self.unverified_tails > 0 {
             if let (false, Some(torn)) = (continues, self.torn.last()) {
                 return Err(StorageError::DamagedLog {
                     path: torn.path.clone(),
@@ -213,30 +216,33 @@ impl LogReader {
                     what: format!("{}, and later files continue with transaction 0x{zxid:x}", torn.what),
                 });
             }
-            self.unproven = 0;
+            self.unverified_tails = 0;
         }
+
         if zxid > self.up_to {
             let good_end = (file.entries > 0).then_some(at);
             let later = self.files.drain(..).map(|(_, path)| path).collect();
             if good_end.is_some() {
                 self.last_file = Some(file.path.clone());
             }
-            self.beyond = Some(RangeEnd { zxid, path: file.path.clone(), good_end, later });
+            self.range_end = Some(RangeEnd { zxid, path: file.path.clone(), good_end, later });
             return Ok(None);
         }
+
         if !continues {
             self.gaps += 1;
             tracing::warn!(path = %file.path.display(), offset = at, "transaction 0x{zxid:x} comes after 0x{last:x}");
         }
-        // A follower of ZooKeeper may log a transaction twice.
+        // A ZooKeeper follower may log a transaction twice.
         let wanted = zxid > self.after && (first || zxid > self.last_zxid);
         self.last_zxid = zxid;
-        file.take(&self.entry);
+        file.advance(&self.entry);
         Ok(wanted.then_some(txn))
     }
 
-    /// Closes the file whose next entry is zeros, or broken; finds out whether that is its end.
-    fn end(&mut self, broken: Option<String>) -> Result<()> {
+    /// Closes a file whose next entry is zeros or invalid. Fails if the rest of the file indicates
+    /// corruption.
+    fn finish_file(&mut self, broken: Option<String>) -> Result<()> {
         let Some(file) = self.file.take() else { return Ok(()) };
         let LogFile { path, length, at, entries, .. } = file;
         if entries > 0 {
@@ -245,32 +251,32 @@ impl LogReader {
         let tail = log_tail::inspect(&*self.disk, &path, at, length, self.last_zxid)
             .context("read the transaction log", &path)?;
         let what = match (tail, broken) {
-            // Also when the file's end cuts the zeros short.
+            // This includes padding that is shorter than an entry header.
             (Tail::Zeros, _) if at > 0 => return Ok(()),
             (Tail::Zeros, broken) => broken.unwrap_or_default(),
             (Tail::Torn, broken) => broken.unwrap_or_else(|| "there is data after a gap".into()),
-            (Tail::Middle(found), broken) => {
+            (Tail::Corrupt(found), broken) => {
                 let broken = broken.unwrap_or_else(|| "the entry is missing".into());
                 let what = format!("{broken}, and {found}");
                 return Err(StorageError::DamagedLog { path, offset: at, what });
             }
         };
         self.torn.push(TornTail { path, good_end: (entries > 0).then_some(at), offset: at, what });
-        self.unproven += 1;
+        self.unverified_tails += 1;
         Ok(())
     }
 }
 
 impl LogFile {
-    /// Opens a log. It begins at 0 if it has no header yet.
+    /// Opens a log. The read offset is 0 if the file has no header yet.
     pub(super) fn open(disk: &dyn Disk, path: PathBuf) -> Result<Self> {
         let length = disk.len(&path).context("find the length of", &path)?;
         let stream = disk.read(&path, 0).context("open the transaction log", &path)?;
         let mut reader = BufReader::with_capacity(128 << 10, stream);
         let mut header = [0; HEADER_BYTES as usize];
-        let got = read_up_to(&mut reader, &mut header).context("read the transaction log", &path)?;
+        let bytes_read = read_up_to(&mut reader, &mut header).context("read the transaction log", &path)?;
         // A file's length may have become durable before its first bytes, or before some of them.
-        if got < header.len() || is_begun(&header) {
+        if bytes_read < header.len() || is_partial_header(&header) {
             return Ok(LogFile { path, reader, length, at: 0, entries: 0 });
         }
         if !header.starts_with(MAGIC) {
@@ -287,56 +293,58 @@ impl LogFile {
         Ok(LogFile { path, reader, length, at: HEADER_BYTES, entries: 0 })
     }
 
-    /// Reads the next entry into `bytes`. Whoever takes it says so by [`LogFile::take`].
-    pub(super) fn step(&mut self, bytes: &mut Vec<u8>) -> io::Result<Step> {
+    /// Reads the next entry into `bytes`. The caller accepts it with [`LogFile::advance`].
+    pub(super) fn read_entry(&mut self, bytes: &mut Vec<u8>) -> io::Result<ReadOutcome> {
         let mut head = [0; ENTRY_HEAD_BYTES];
-        let got = read_up_to(&mut self.reader, &mut head)?;
+        let bytes_read = read_up_to(&mut self.reader, &mut head)?;
         if head == [0; ENTRY_HEAD_BYTES] {
-            return Ok(Step::End);
+            return Ok(ReadOutcome::End);
         }
-        if got < head.len() {
-            return Ok(Step::Broken("the file ends within an entry".into()));
+        if bytes_read < head.len() {
+            return Ok(ReadOutcome::Broken("the file ends within an entry".into()));
         }
+
         let mut fields = Reader::new(&head);
         let (Ok(sum), Ok(length)) = (fields.long(), fields.int()) else {
-            return Ok(Step::Broken("the file ends within an entry".into()));
+            return Ok(ReadOutcome::Broken("the file ends within an entry".into()));
         };
-        let left = self.length.saturating_sub(self.at + ENTRY_HEAD_BYTES as u64);
+        let remaining_bytes = self.length.saturating_sub(self.at + ENTRY_HEAD_BYTES as u64);
         let length = match usize::try_from(length) {
             Ok(length) if length > 0 && length <= MAX_TXN_BYTES => length,
-            _ => return Ok(Step::Broken(format!("invalid entry length {length}"))),
+            _ => return Ok(ReadOutcome::Broken(format!("invalid entry length {length}"))),
         };
-        if length as u64 >= left {
-            return Ok(Step::Broken(format!("an entry of {length} bytes does not fit into the file")));
+        if length as u64 >= remaining_bytes {
+            return Ok(ReadOutcome::Broken(format!("an entry of {length} bytes does not fit into the file")));
         }
+
         bytes.resize(length + 1, 0);
         if read_up_to(&mut self.reader, bytes)? < bytes.len() {
-            return Ok(Step::Broken("the file ends within an entry".into()));
+            return Ok(ReadOutcome::Broken("the file ends within an entry".into()));
         }
         if bytes.pop() != Some(ENTRY_END) {
-            return Ok(Step::Broken("the entry's end marker is missing".into()));
+            return Ok(ReadOutcome::Broken("the entry's end marker is missing".into()));
         }
         if checksum(bytes) != sum {
-            return Ok(Step::Broken("the entry's checksum is wrong".into()));
+            return Ok(ReadOutcome::Broken("the entry's checksum is wrong".into()));
         }
-        Ok(Step::Entry)
+        Ok(ReadOutcome::Entry)
     }
 
-    /// The entry that was read is good: the next one begins behind it.
-    pub(super) fn take(&mut self, bytes: &[u8]) {
+    /// Accepts the entry that was just read, and advances the offset past it.
+    pub(super) fn advance(&mut self, bytes: &[u8]) {
         self.at += (ENTRY_HEAD_BYTES + bytes.len() + 1) as u64;
         self.entries += 1;
     }
 }
 
-/// Whether a part of the header is there, and zeros behind it.
-fn is_begun(header: &[u8; HEADER_BYTES as usize]) -> bool {
+/// Whether the header is partially written and followed by zeros.
+fn is_partial_header(header: &[u8; HEADER_BYTES as usize]) -> bool {
     let whole = [MAGIC.as_slice(), &VERSION.to_be_bytes()].concat();
     let written = header.iter().zip(&whole).take_while(|(found, wanted)| found == wanted).count();
     written < whole.len() && header[written..].iter().all(|byte| *byte == 0)
 }
 
-/// Makes a file durable that another process may have written, and its name.
+/// Syncs a file that another process may have written, and its directory.
 pub(super) fn make_durable(disk: &dyn Disk, path: &Path) -> Result<()> {
     let mut file = disk.modify(path).context("open for syncing", path)?;
     file.sync_data().context("sync", path)?;
@@ -351,16 +359,16 @@ pub(super) fn checksum(bytes: &[u8]) -> i64 {
     sum.checksum().into()
 }
 
-/// Fills `buffer` as far as the stream goes.
+/// Reads until `buffer` is full or the stream ends. Returns the number of bytes read.
 pub(super) fn read_up_to(reader: &mut impl Read, buffer: &mut [u8]) -> io::Result<usize> {
-    let mut got = 0;
-    while got < buffer.len() {
-        match reader.read(&mut buffer[got..]) {
+    let mut bytes_read = 0;
+    while bytes_read < buffer.len() {
+        match reader.read(&mut buffer[bytes_read..]) {
             Ok(0) => break,
-            Ok(more) => got += more,
+            Ok(more) => bytes_read += more,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }
     }
-    Ok(got)
+    Ok(bytes_read)
 }

@@ -19,10 +19,10 @@ use streamkeeper_zk_client::jute::Reader;
 pub(super) enum Tail {
     /// Nothing but zeros.
     Zeros,
-    /// What a write leaves that did not finish.
+    /// The remains of an interrupted write.
     Torn,
-    /// Something valid, described: what is in front of it was damaged later.
-    Middle(String),
+    /// Valid data follows, so the middle of the file is corrupt. The text describes that data.
+    Corrupt(String),
 }
 
 /// Maximum size of a commit. A longer tail is not a torn write.
@@ -30,12 +30,12 @@ const MAX_COMMIT_BYTES: u64 = 64 << 20;
 /// Maximum number of bytes that are checksummed in search of a valid entry before the file is rejected. Only
 /// a forged file needs more.
 const MAX_SCAN_BYTES: usize = 1 << 30;
-/// Pages of memory, as the system writes them out.
+/// The size of the memory pages that the system writes to disk.
 const PAGE_BYTES: u64 = 4096;
 /// An entry may begin with four zeros, but not with more.
 const MIN_HOLE_BYTES: u64 = 8;
 
-/// Looks at a file of `length` bytes from `at` on, behind the entry of transaction `last_zxid`.
+/// Classifies the tail of a file of `length` bytes. It starts at `at`, after transaction `last_zxid`.
 pub(super) fn inspect(
     disk: &dyn Disk,
     path: &Path,
@@ -45,7 +45,7 @@ pub(super) fn inspect(
 ) -> io::Result<Tail> {
     let Some(end) = end_of_data(disk, path, at)? else { return Ok(Tail::Zeros) };
     if end - at > MAX_COMMIT_BYTES {
-        return Ok(Tail::Middle(format!("{} more bytes follow it", end - at)));
+        return Ok(Tail::Corrupt(format!("{} more bytes follow it", end - at)));
     }
     let mut bytes = Vec::new();
     disk.read(path, at)?.take(end.min(length) - at).read_to_end(&mut bytes)?;
@@ -54,14 +54,14 @@ pub(super) fn inspect(
         return Ok(Tail::Torn);
     }
     let offset = at + offset as u64;
-    Ok(Tail::Middle(match zxid {
+    Ok(Tail::Corrupt(match zxid {
         Some(zxid) => format!("a complete transaction 0x{zxid:x} follows it at offset {offset}"),
         None => format!("too many possible entries follow it, up to offset {offset}"),
     }))
 }
 
-/// Where the last byte ends that is not zero. What was preallocated and never written is not read: that would take longer than all else
-/// that a start does.
+/// The offset after the last non-zero byte. Skips preallocated space that was never written, because reading
+/// it would dominate the startup time.
 fn end_of_data(disk: &dyn Disk, path: &Path, at: u64) -> io::Result<Option<u64>> {
     let mut end = None;
     let Some(mut position) = disk.next_data(path, at)? else { return Ok(None) };
@@ -74,6 +74,7 @@ fn end_of_data(disk: &dyn Disk, path: &Path, at: u64) -> io::Result<Option<u64>>
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             Err(error) => return Err(error),
         };
+
         let last = chunk[..got].iter().rposition(|byte| *byte != 0);
         let begin = position;
         position += got as u64;
@@ -92,9 +93,10 @@ fn end_of_data(disk: &dyn Disk, path: &Path, at: u64) -> io::Result<Option<u64>>
     }
 }
 
-/// The first valid entry behind the first byte: its offset and zxid. No zxid: more than `max_effort` bytes had to be checksummed.
-fn find_entry(bytes: &[u8], last_zxid: i64, max_effort: usize) -> Option<(usize, Option<i64>)> {
-    let mut effort = 0;
+/// The offset and zxid of the first valid entry after the first byte. The zxid is `None` if the search
+/// stopped after checksumming more than `max_scan_bytes` bytes.
+fn find_entry(bytes: &[u8], last_zxid: i64, max_scan_bytes: usize) -> Option<(usize, Option<i64>)> {
+    let mut scanned_bytes = 0;
     for offset in 1..bytes.len() {
         let mut fields = Reader::new(&bytes[offset..]);
         // The checksum's upper half is zero, the lower is not.
@@ -104,14 +106,16 @@ fn find_entry(bytes: &[u8], last_zxid: i64, max_effort: usize) -> Option<(usize,
         if length == 0 || length > MAX_TXN_BYTES {
             continue;
         }
+
         let begin = offset + ENTRY_HEAD_BYTES;
         if bytes.get(begin + length) != Some(&ENTRY_END) {
             continue;
         }
-        effort += length;
-        if effort > max_effort {
+        scanned_bytes += length;
+        if scanned_bytes > max_scan_bytes {
             return Some((offset, None));
         }
+
         let txn = &bytes[begin..begin + length];
         if checksum(txn) != sum {
             continue;
@@ -175,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_that_never_arrived_is_no_damage() {
+    fn unwritten_page_is_a_torn_write_and_not_corruption() {
         let (disk, ends) = log(40);
         let whole = disk.bytes(Path::new("/log.1")).unwrap();
         assert_eq!(tail(&disk, &whole, ends[40]), Tail::Zeros);
@@ -192,38 +196,38 @@ mod tests {
         assert_eq!(tail(&disk, &lost, ends[5]), Tail::Torn);
 
         // The same zeros, but not up to the page's end.
-        let mut damaged = whole.clone();
-        damaged[ends[5] as usize..3000].fill(0);
+        let mut corrupt = whole.clone();
+        corrupt[ends[5] as usize..3000].fill(0);
         assert!(
-            matches!(tail(&disk, &damaged, ends[5]), Tail::Middle(what) if what.contains("a complete transaction"))
+            matches!(tail(&disk, &corrupt, ends[5]), Tail::Corrupt(what) if what.contains("a complete transaction"))
         );
 
-        // The last entry, in part.
+        // The last entry is partially written.
         let cut = &whole[..ends[40] as usize - 100];
         assert_eq!(tail(&disk, cut, ends[39]), Tail::Torn);
     }
 
     #[test]
-    fn what_was_preallocated_is_not_read() {
+    fn preallocated_space_is_not_read() {
         let (disk, ends) = log(40);
         let mut whole = disk.bytes(Path::new("/log.1")).unwrap();
         whole.resize(8 << 20, 0);
         assert_eq!(tail(&disk, &whole, ends[40]), Tail::Zeros);
         assert!(disk.bytes_read() < 1 << 20, "{} bytes were read", disk.bytes_read());
 
-        // Whatever is behind the hole is found.
+        // Data after the hole is still found.
         whole[6 << 20] = 1;
         assert_eq!(tail(&disk, &whole, ends[40]), Tail::Torn);
         let entry = whole[ends[39] as usize..ends[40] as usize].to_vec();
         whole[7 << 20..(7 << 20) + entry.len()].copy_from_slice(&entry);
         whole[6 << 20] = 0;
         whole[ends[38] as usize] = 1;
-        assert!(matches!(tail(&disk, &whole, ends[38]), Tail::Middle(_)));
+        assert!(matches!(tail(&disk, &whole, ends[38]), Tail::Corrupt(_)));
         assert!(disk.bytes_read() < 16 << 20, "{} bytes were read", disk.bytes_read());
     }
 
     #[test]
-    fn a_search_among_forged_entries_comes_to_an_end() {
+    fn scan_of_forged_entries_is_bounded() {
         let mut forged = vec![b'B'; 3 << 20];
         for at in (0..forged.len() - 16).step_by(13) {
             let length = (forged.len() - at - 14) as u32;

@@ -67,7 +67,7 @@ pub(super) fn snapshots(disk: &dyn Disk, dir: &Path) -> Result<Vec<(i64, PathBuf
     Ok(snapshots)
 }
 
-/// The logs that hold what came after `zxid`: the newest that begins at or before it, and all later ones.
+/// The logs with the transactions after `zxid`: the newest that starts at or before it, and all later ones.
 pub(super) fn logs_after(logs: Vec<(i64, PathBuf)>, zxid: i64) -> Vec<(i64, PathBuf)> {
     let begin = logs.iter().rposition(|(first, _)| *first <= zxid).unwrap_or(0);
     logs.into_iter().skip(begin).collect()
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_zookeepers_names_are_taken() {
+    fn only_zookeeper_file_names_are_recognized() {
         assert_eq!(log_zxid("log.1f"), Some(31));
         assert_eq!(log_zxid("log.100000001"), Some(0x1_0000_0001));
         for name in ["log.", "log.-1", "log.+1", "log.1.gz", "log.xyz", "logs.1", "log.10000000000000000"] {

@@ -12,15 +12,15 @@ use super::{install, names};
 /// The minimum number of snapshots that ZooKeeper retains.
 pub const MIN_RETAINED_SNAPSHOTS: usize = 3;
 
-/// Keeps the newest `keep` snapshots (at least [`MIN_RETAINED_SNAPSHOTS`]) and the logs since the oldest of them, with the log that begins before it.
-/// Hands back what was removed.
+/// Retains the newest `keep` snapshots (at least [`MIN_RETAINED_SNAPSHOTS`]) and the logs since the oldest of
+/// them, including the log that starts before it. Returns the removed paths.
 pub fn purge(disk: &dyn Disk, dirs: &DataDirs, keep: usize) -> Result<Vec<PathBuf>> {
     let snapshots = names::snapshots(disk, &dirs.snapshots)?;
     let mut valid = Vec::new();
     for (zxid, path) in &snapshots {
-        // One that was cut short must not count.
+        // A truncated snapshot must not count.
         if valid.len() < keep.max(MIN_RETAINED_SNAPSHOTS)
-            && looks_whole(disk, path).context("read the snapshot", path)?
+            && appears_complete(disk, path).context("read the snapshot", path)?
         {
             valid.push(*zxid);
         }
@@ -28,7 +28,7 @@ pub fn purge(disk: &dyn Disk, dirs: &DataDirs, keep: usize) -> Result<Vec<PathBu
     let Some(&oldest) = valid.last() else { return Ok(Vec::new()) };
     let mut removed = Vec::new();
     if valid.len() >= MIN_RETAINED_SNAPSHOTS {
-        // What a leader's snapshot has replaced is older than all of these.
+        // The files that a leader's snapshot has replaced are older than all retained snapshots.
         for dir in [&dirs.logs, &dirs.snapshots] {
             removed.extend(remove_all(disk, dir, install::replaced(disk, dir)?)?);
         }
@@ -37,19 +37,19 @@ pub fn purge(disk: &dyn Disk, dirs: &DataDirs, keep: usize) -> Result<Vec<PathBu
     removed.extend(remove_all(disk, &dirs.snapshots, old_snapshots.collect())?);
 
     let logs = names::logs(disk, &dirs.logs)?;
-    let kept = names::logs_after(logs.clone(), oldest);
-    let old_logs = logs.into_iter().filter(|log| log.0 < oldest && !kept.contains(log)).map(|(_, path)| path);
+    let retained = names::logs_after(logs.clone(), oldest);
+    let old_logs =
+        logs.into_iter().filter(|log| log.0 < oldest && !retained.contains(log)).map(|(_, path)| path);
     removed.extend(remove_all(disk, &dirs.logs, old_logs.collect())?);
     Ok(removed)
 }
 
-/// All transactions behind this one are in the logs, whatever [`purge`] has removed: what
-/// `Event::Forgotten` tells.
+/// The zxid after which all transactions are still in the logs despite [`purge`], for `Event::Forgotten`.
 pub fn kept_since(disk: &dyn Disk, dirs: &DataDirs) -> Result<i64> {
     Ok(names::snapshots(disk, &dirs.snapshots)?.last().map_or(0, |(oldest, _)| *oldest))
 }
 
-/// Removes files, oldest first, durably: the logs must not go before the snapshots that need them.
+/// Removes files durably, oldest first. Logs must not disappear before the snapshots that need them.
 fn remove_all(disk: &dyn Disk, dir: &Path, paths: Vec<PathBuf>) -> Result<Vec<PathBuf>> {
     for path in &paths {
         tracing::info!(path = %path.display(), "removing an old file");
@@ -61,20 +61,20 @@ fn remove_all(disk: &dyn Disk, dir: &Path, paths: Vec<PathBuf>) -> Result<Vec<Pa
     Ok(paths)
 }
 
-/// Whether a snapshot begins as it should and, if that can be seen, ends so.
-fn looks_whole(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
+/// Whether a snapshot starts with its magic bytes and, if it is uncompressed, ends with the end marker.
+fn appears_complete(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     let Some((_, compression)) = names::snapshot_zxid(name) else { return Ok(false) };
     let length = disk.len(path)?;
-    let part = |offset, length| -> io::Result<Vec<u8>> {
+    let read_range = |offset, length| -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         disk.read(path, offset)?.take(length).read_to_end(&mut bytes)?;
         Ok(bytes)
     };
     let magic = compression.magic();
     Ok(length >= 10
-        && part(0, magic.len() as u64)? == magic
-        && (compression != Compression::None || part(length - 5, 5)? == b"\0\0\0\x01/"))
+        && read_range(0, magic.len() as u64)? == magic
+        && (compression != Compression::None || read_range(length - 5, 5)? == b"\0\0\0\x01/"))
 }
 
 #[deprecated(note = "renamed to `MIN_RETAINED_SNAPSHOTS`")]

@@ -16,18 +16,18 @@ use crate::digest;
 use crate::tree::Tree;
 use crate::txn::{LoggedTxn, Txn};
 
-/// How to recover.
+/// Recovery options.
 #[derive(Debug, Clone)]
 pub struct RecoverOptions {
     /// `zookeeper.extendedTypesEnabled`, see [`Tree::new`].
     pub extended_types: bool,
-    /// `zookeeper.snapshot.trust.empty`: logs without a snapshot are taken from an empty tree on.
+    /// `zookeeper.snapshot.trust.empty`: whether logs without a snapshot are replayed on an empty tree.
     pub trust_empty_snapshot: bool,
-    /// `zookeeper.db.autocreate`: nothing at all is taken for an empty database.
+    /// `zookeeper.db.autocreate`: whether an empty directory counts as an empty database.
     pub autocreate: bool,
     /// `zookeeper.digest.enabled`: whether logged digests are compared.
     pub check_digest: bool,
-    /// `snapshot.compression.method`, of the first snapshot of an empty database.
+    /// `snapshot.compression.method`, for the first snapshot of an empty database.
     pub compression: Compression,
     /// How the log is written.
     pub log: LogOptions,
@@ -53,31 +53,32 @@ pub struct RecoveredState {
     pub tree: Tree,
     /// The sessions that were open, with their timeouts in ms.
     pub sessions: BTreeMap<i64, i32>,
-    /// The log, ready for what comes next.
+    /// The log, open for new transactions.
     pub log: TxnLog,
-    /// All transactions above this one are in the log: that of the snapshot, if no number was left out since.
+    /// All transactions after this zxid are in the log. It is the snapshot's zxid, unless the log has a gap.
     pub since: i64,
-    /// Those above `since`: the first and the last of each epoch.
+    /// The first and last zxid of each epoch after `since`.
     pub ranges: Vec<(i64, i64)>,
     /// How many transactions came from the log.
     pub replayed: usize,
-    /// The snapshot that it began with; none if it began with nothing.
+    /// The snapshot that recovery started from, if any.
     pub snapshot: Option<PathBuf>,
     /// How long reading the snapshot took, and how long the replay of the log.
     pub took: (Duration, Duration),
-    /// How many digests were not as logged. Each is a defect, here or in the server that wrote the log.
+    /// The number of digest mismatches. Each is a bug, in this server or in the one that wrote the log.
     pub digest_mismatches: usize,
 }
 
-/// Recovers from the files in `dirs`. Writes only what the next start needs: it cuts off what was never committed, removes unfinished
-/// snapshots, and makes the first snapshot of an empty database.
+/// Recovers from the files in `dirs`. The only writes are to truncate uncommitted tails, remove unfinished
+/// snapshots, and create the first snapshot of an empty database.
 pub fn recover(disk: Arc<dyn Disk>, dirs: &DataDirs, options: &RecoverOptions) -> Result<RecoveredState> {
-    dirs.tidy(&*disk)?;
+    dirs.check_and_clean_up(&*disk)?;
     let may_be_empty = dirs.take_initialize(&*disk)? || options.autocreate;
+
     let started = Instant::now();
-    let Some(begin) = ReplayBase::find(&*disk, dirs, options, i64::MAX)? else {
+    let Some(base) = ReplayBase::find(&*disk, dirs, options, i64::MAX)? else {
         if !names::logs(&*disk, &dirs.logs)?.is_empty() {
-            return without_snapshot(disk, dirs, options);
+            return recover_without_snapshot(disk, dirs, options);
         }
         if !may_be_empty {
             return Err(StorageError::Empty(dirs.snapshots.clone()));
@@ -96,23 +97,25 @@ pub fn recover(disk: Arc<dyn Disk>, dirs: &DataDirs, options: &RecoverOptions) -
             digest_mismatches: 0,
         });
     };
+
     let snapshot_took = started.elapsed();
-    let mut recovered = replay(disk.clone(), dirs, options, begin, i64::MAX)?.settle(&*disk)?;
+    let mut recovered = replay(disk.clone(), dirs, options, base, i64::MAX)?.repair_and_sync(&*disk)?;
     recovered.took = (snapshot_took, started.elapsed().saturating_sub(snapshot_took));
     Ok(recovered)
 }
 
-/// Logs, but no snapshot: ZooKeeper 3.4 did not always write one; later it means that it was lost.
-fn without_snapshot(
+/// Recovers from logs without a snapshot. ZooKeeper 3.4 did not always write one. With later versions, the
+/// snapshot must have been lost.
+fn recover_without_snapshot(
     disk: Arc<dyn Disk>,
     dirs: &DataDirs,
     options: &RecoverOptions,
 ) -> Result<RecoveredState> {
     let tree = Tree::new(options.extended_types);
     let snapshot = Snapshot { tree, sessions: BTreeMap::new(), digest: None, last_zxid: None };
-    let begin = ReplayBase { snapshot, path: None, newer_damaged: None, above: Vec::new() };
+    let base = ReplayBase { snapshot, path: None, newer_corrupt: None, newer_snapshots: Vec::new() };
     if !options.trust_empty_snapshot {
-        // A log into which nothing was ever committed is as good as none.
+        // A log without committed entries counts as absent.
         let mut reader = LogReader::open(disk.clone(), &dirs.logs, 0)?;
         if reader.next()?.is_some() {
             return Err(StorageError::NoSnapshot {
@@ -121,11 +124,11 @@ fn without_snapshot(
             });
         }
         reader.repair()?;
-        snapshot::write(&*disk, &dirs.snapshots, &begin.snapshot.tree.freeze(), &[], options.compression)?;
+        snapshot::write(&*disk, &dirs.snapshots, &base.snapshot.tree.freeze(), &[], options.compression)?;
     } else {
         tracing::warn!("there are transaction logs and no snapshot: snapshot.trust.empty permits it");
     }
-    replay(disk.clone(), dirs, options, begin, i64::MAX)?.settle(&*disk)
+    replay(disk.clone(), dirs, options, base, i64::MAX)?.repair_and_sync(&*disk)
 }
 
 /// The state as of the transaction `up_to`, or of the last one before it. Nothing is written.
@@ -135,16 +138,16 @@ pub(super) fn load(
     options: &RecoverOptions,
     up_to: i64,
 ) -> Result<LoadedState> {
-    let Some(begin) = ReplayBase::find(&*disk, dirs, options, up_to)? else {
+    let Some(base) = ReplayBase::find(&*disk, dirs, options, up_to)? else {
         return Err(StorageError::NoSnapshotBefore { zxid: up_to, snapshots: dirs.snapshots.clone() });
     };
-    let loaded = replay(disk, dirs, options, begin, up_to)?;
+    let loaded = replay(disk, dirs, options, base, up_to)?;
     let last = loaded.recovered.tree.last_zxid();
     let reached = last == up_to
-        || match loaded.reader.beyond() {
-            Some(beyond) => follows(last, beyond.zxid),
-            // It is all there is, unless a snapshot has more.
-            None => loaded.above.is_empty(),
+        || match loaded.reader.range_end() {
+            Some(range_end) => follows(last, range_end.zxid),
+            // The log has ended, so the state is complete unless a newer snapshot exists.
+            None => loaded.newer_snapshots.is_empty(),
         };
     match reached {
         true => Ok(loaded),
@@ -155,17 +158,18 @@ pub(super) fn load(
 /// The state that recovery has read, before anything is written.
 pub(super) struct LoadedState {
     pub(super) recovered: RecoveredState,
-    /// At its end.
+    /// The log reader, positioned after the last replayed transaction.
     pub(super) reader: LogReader,
-    /// Snapshots that hold more than was asked for.
-    pub(super) above: Vec<PathBuf>,
+    /// Snapshots that contain transactions after the requested zxid.
+    pub(super) newer_snapshots: Vec<PathBuf>,
 }
 
 impl LoadedState {
-    /// Makes durable what was read, and cuts off what was never committed.
-    pub(super) fn settle(self, disk: &dyn Disk) -> Result<RecoveredState> {
+    /// Truncates uncommitted tails, and syncs the files that were read.
+    pub(super) fn repair_and_sync(self, disk: &dyn Disk) -> Result<RecoveredState> {
         self.reader.repair()?;
-        // Apache ZooKeeper does not sync its snapshots, and both may die before the name is durable.
+        // Apache ZooKeeper does not sync its snapshots, and either server may crash before syncing the
+        // directory.
         if let Some(path) = &self.recovered.snapshot {
             make_durable(disk, path)?;
         }
@@ -177,40 +181,45 @@ impl LoadedState {
 struct ReplayBase {
     snapshot: Snapshot,
     path: Option<PathBuf>,
-    /// Newer than that, but damaged: what is wrong, and the transaction that the log must reach without a gap.
-    newer_damaged: Option<(StorageError, i64)>,
-    /// See [`LoadedState::above`].
-    above: Vec<PathBuf>,
+    /// The error and zxid of a newer, corrupt snapshot. The log must reach that zxid without a gap.
+    newer_corrupt: Option<(StorageError, i64)>,
+    /// Snapshots that contain transactions after the requested zxid.
+    newer_snapshots: Vec<PathBuf>,
 }
 
 impl ReplayBase {
-    /// The newest snapshot that holds nothing of what came after `up_to`.
+    /// Finds the newest snapshot that contains no change after `up_to`.
     fn find(
         disk: &dyn Disk,
         dirs: &DataDirs,
         options: &RecoverOptions,
         up_to: i64,
     ) -> Result<Option<ReplayBase>> {
-        let mut newer_damaged = None;
-        let mut above = Vec::new();
+        let mut newer_corrupt = None;
+        let mut newer_snapshots = Vec::new();
         for (zxid, path) in names::snapshots(disk, &dirs.snapshots)? {
             if zxid > up_to {
-                above.push(path);
+                newer_snapshots.push(path);
                 continue;
             }
             match snapshot::read(disk, &path, options.extended_types) {
-                Ok(snapshot) if snapshot.newest_zxid() > up_to => above.push(path),
+                Ok(snapshot) if snapshot.newest_zxid() > up_to => newer_snapshots.push(path),
                 Ok(snapshot) => {
-                    return Ok(Some(ReplayBase { snapshot, path: Some(path), newer_damaged, above }));
+                    return Ok(Some(ReplayBase {
+                        snapshot,
+                        path: Some(path),
+                        newer_corrupt,
+                        newer_snapshots,
+                    }));
                 }
                 Err(error @ StorageError::DamagedSnapshot { .. }) => {
                     tracing::error!(%error, "cannot read a snapshot; trying an older one");
-                    newer_damaged.get_or_insert((error, zxid));
+                    newer_corrupt.get_or_insert((error, zxid));
                 }
                 Err(error) => return Err(error),
             }
         }
-        newer_damaged.map_or(Ok(None), |(error, _)| Err(error))
+        newer_corrupt.map_or(Ok(None), |(error, _)| Err(error))
     }
 }
 
@@ -218,40 +227,46 @@ fn replay(
     disk: Arc<dyn Disk>,
     dirs: &DataDirs,
     options: &RecoverOptions,
-    begin: ReplayBase,
+    base: ReplayBase,
     up_to: i64,
 ) -> Result<LoadedState> {
-    let ReplayBase { snapshot, path, newer_damaged, above } = begin;
+    let ReplayBase { snapshot, path, newer_corrupt, newer_snapshots } = base;
     let Snapshot { mut tree, mut sessions, digest, .. } = snapshot;
     let mut check = DigestCheck::new(options.check_digest, digest, path.is_none());
     check.snapshot(&tree);
+
     let (mut since, mut ranges) = (tree.last_zxid(), Vec::new());
     let mut reader = LogReader::open_range(disk.clone(), &dirs.logs, since, up_to)?;
     let mut replayed = 0;
     let mut complete = true;
+
     while let Some(LoggedTxn { header, txn, digest: logged }) = reader.next()? {
         let last = tree.last_zxid();
-        complete &= match &newer_damaged {
-            // A later epoch may have begun after transactions that only the damaged snapshot holds, got from a leader.
+        complete &= match &newer_corrupt {
+            // An epoch change could hide transactions that came from a leader and are only in the corrupt
+            // snapshot.
             Some((_, zxid)) if last < *zxid => header.zxid == last + 1,
             _ => follows(last, header.zxid),
         };
-        extend(&mut since, &mut ranges, last, header.zxid);
+        extend_ranges(&mut since, &mut ranges, last, header.zxid);
+
         match txn {
             Txn::CreateSession { timeout_ms } => drop(sessions.insert(header.client_id, timeout_ms)),
             Txn::CloseSession { .. } => drop(sessions.remove(&header.client_id)),
             _ => {}
         }
-        // That it fails is expected over a fuzzy snapshot, and is the result of it otherwise.
+        // A failure is expected over a fuzzy snapshot. Otherwise it is the transaction's own result.
         tree.apply(&header, txn, |_| {});
         replayed += 1;
+
         check.snapshot(&tree);
         if let Some(logged) = logged {
             check.logged(&tree, logged.version, logged.tree_digest);
         }
     }
     check.end(&tree);
-    if let Some((damaged, zxid)) = newer_damaged {
+
+    if let Some((damaged, zxid)) = newer_corrupt {
         let what = match complete {
             false => Some("have a gap".to_string()),
             true if tree.last_zxid() < zxid => Some(format!("end with 0x{:x}", tree.last_zxid())),
@@ -263,6 +278,7 @@ fn replay(
         }
         tracing::error!(older = %older.display(), "recovered from an older snapshot and the later logs, because a newer snapshot is corrupt");
     }
+
     let log = TxnLog::new(disk, &dirs.logs, tree.last_zxid(), options.log.clone());
     let recovered = RecoveredState {
         tree,
@@ -275,15 +291,15 @@ fn replay(
         took: Default::default(),
         digest_mismatches: check.mismatches,
     };
-    Ok(LoadedState { recovered, reader, above })
+    Ok(LoadedState { recovered, reader, newer_snapshots })
 }
 
-/// Adds a transaction that came after `last` to the ranges of those behind `since`.
-fn extend(since: &mut i64, ranges: &mut Vec<(i64, i64)>, last: i64, zxid: i64) {
+/// Adds `zxid`, which was logged after `last`, to the ranges after `since`.
+fn extend_ranges(since: &mut i64, ranges: &mut Vec<(i64, i64)>, last: i64, zxid: i64) {
     match ranges.last_mut() {
         Some(range) if range.1 + 1 == zxid => range.1 = zxid,
         _ if follows(last, zxid) => ranges.push((zxid, zxid)),
-        // What is missing cannot be given to others.
+        // The log cannot synchronize a learner across a gap.
         _ => {
             *since = zxid - 1;
             *ranges = vec![(zxid, zxid)];
@@ -296,21 +312,22 @@ fn extend(since: &mut i64, ranges: &mut Vec<(i64, i64)>, last: i64, zxid: i64) {
 struct DigestCheck {
     enabled: bool,
     snapshot: Option<SnapshotDigest>,
-    /// Nothing is known of how fuzzy the snapshot is.
+    /// Whether the snapshot may be fuzzy up to an unknown zxid.
     fuzzy: bool,
-    /// The snapshot's digest differs: the transaction, what was found and what was written. ZooKeeper may write a part of the next
-    /// transaction into a snapshot and the digest from before it; then the digest in the log is right after that transaction.
-    doubt: Option<(i64, i64, i64)>,
+    /// An unconfirmed mismatch of the snapshot's digest: the zxid, the computed and the recorded digest.
+    /// ZooKeeper may write part of the next transaction into a snapshot, with the digest from before it. In
+    /// that case the logged digest matches again after that transaction.
+    suspected_mismatch: Option<(i64, i64, i64)>,
     mismatches: usize,
 }
 
 impl DigestCheck {
-    fn new(enabled: bool, snapshot: Option<SnapshotDigest>, from_nothing: bool) -> Self {
+    fn new(enabled: bool, snapshot: Option<SnapshotDigest>, from_empty_tree: bool) -> Self {
         DigestCheck {
             enabled,
             snapshot,
-            fuzzy: !from_nothing && snapshot.is_none(),
-            doubt: None,
+            fuzzy: !from_empty_tree && snapshot.is_none(),
+            suspected_mismatch: None,
             mismatches: 0,
         }
     }
@@ -321,9 +338,9 @@ impl DigestCheck {
             return;
         }
         self.snapshot = None;
-        // As of an earlier one than the snapshot, or of 0, it is not the snapshot's.
+        // A digest as of an earlier zxid, or of zxid 0, does not describe this snapshot.
         if tree.last_zxid() == zxid && zxid > 0 && self.differs(tree, version, digest) {
-            self.doubt = Some((zxid, tree.digest(), digest));
+            self.suspected_mismatch = Some((zxid, tree.digest(), digest));
         }
     }
 
@@ -331,10 +348,11 @@ impl DigestCheck {
         if self.snapshot.is_some() || self.fuzzy || version != digest::VERSION {
             return;
         }
-        let doubt = self.doubt.take();
+        let suspected_mismatch = self.suspected_mismatch.take();
         if self.differs(tree, version, digest) {
-            let (zxid, found, written) = doubt.unwrap_or((tree.last_zxid(), tree.digest(), digest));
-            self.mismatch(zxid, found, written);
+            let (zxid, found, written) =
+                suspected_mismatch.unwrap_or((tree.last_zxid(), tree.digest(), digest));
+            self.record_mismatch(zxid, found, written);
         }
     }
 
@@ -342,7 +360,7 @@ impl DigestCheck {
         self.enabled && version == digest::VERSION && tree.digest() != digest
     }
 
-    fn mismatch(&mut self, zxid: i64, found: i64, written: i64) {
+    fn record_mismatch(&mut self, zxid: i64, found: i64, written: i64) {
         self.mismatches += 1;
         if self.mismatches == 1 {
             tracing::error!(
@@ -353,8 +371,8 @@ impl DigestCheck {
     }
 
     fn end(&mut self, tree: &Tree) {
-        if let Some((zxid, found, written)) = self.doubt.take() {
-            self.mismatch(zxid, found, written);
+        if let Some((zxid, found, written)) = self.suspected_mismatch.take() {
+            self.record_mismatch(zxid, found, written);
         }
         if self.mismatches > 0 {
             tracing::error!(
@@ -384,7 +402,7 @@ mod tests {
     use crate::storage::testing::{Server, zxid};
 
     #[test]
-    fn it_is_known_what_the_log_can_give_to_others() {
+    fn recovery_reports_the_contiguous_zxid_ranges_of_the_log() {
         let disk = SimDisk::new();
         let found = || Server::start(&disk).map(|server| (server.since, server.ranges)).unwrap();
         assert_eq!(found(), (0, vec![]));
@@ -395,7 +413,7 @@ mod tests {
         assert_eq!(found(), (zxid(2, 1), vec![]));
         server.create(&[zxid(2, 2), zxid(2, 3), zxid(5, 1)]);
         assert_eq!(found(), (zxid(2, 1), vec![(zxid(2, 2), zxid(2, 3)), (zxid(5, 1), zxid(5, 1))]));
-        // One is missing.
+        // Leave a gap.
         server.create(&[zxid(5, 3), zxid(5, 4)]);
         assert_eq!(found(), (zxid(5, 2), vec![(zxid(5, 3), zxid(5, 4))]));
     }

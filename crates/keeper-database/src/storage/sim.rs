@@ -24,12 +24,12 @@ struct State {
     next_file: u64,
     names: BTreeMap<PathBuf, u64>,
     durable_names: BTreeMap<PathBuf, u64>,
-    /// Changes of names that are not durable, in order.
-    renames: Vec<NameChange>,
+    /// Directory changes that are not synced yet, in order.
+    unsynced_name_changes: Vec<NameChange>,
     operations: u64,
     bytes_read: u64,
     stop_at: Option<u64>,
-    room: Option<u64>,
+    free_bytes: Option<u64>,
 }
 
 #[derive(Clone)]
@@ -57,20 +57,20 @@ impl NameChange {
 struct Contents {
     current: Vec<u8>,
     durable: Vec<u8>,
-    /// What was done since the last sync.
-    pending: Vec<Pending>,
+    /// The changes since the last sync.
+    pending: Vec<UnsyncedChange>,
 }
 
 #[derive(Clone)]
-enum Pending {
+enum UnsyncedChange {
     Write(usize, Vec<u8>),
     SetLen(usize),
 }
 
-impl Pending {
+impl UnsyncedChange {
     fn apply(&self, bytes: &mut Vec<u8>, at_most: usize) {
         match self {
-            Pending::Write(offset, written) => {
+            UnsyncedChange::Write(offset, written) => {
                 let written = &written[..written.len().min(at_most)];
                 let end = offset + written.len();
                 if bytes.len() < end {
@@ -78,12 +78,12 @@ impl Pending {
                 }
                 bytes[*offset..end].copy_from_slice(written);
             }
-            Pending::SetLen(length) => bytes.resize(*length, 0),
+            UnsyncedChange::SetLen(length) => bytes.resize(*length, 0),
         }
     }
 }
 
-/// A small generator of random numbers (SplitMix64).
+/// A small random number generator (SplitMix64).
 struct Random(u64);
 
 impl Random {
@@ -122,37 +122,41 @@ impl SimDisk {
         self.lock().bytes_read
     }
 
-    /// The power goes instead of change number `operation`: it and all after it fail.
+    /// Cuts the power just before change number `operation`, so that it and all later changes fail.
     pub fn stop_at(&self, operation: u64) {
         self.lock().stop_at = Some(operation);
     }
 
-    /// How many bytes can be written before the disk is full; none: any number.
-    pub fn set_room(&self, room: Option<u64>) {
-        self.lock().room = room;
+    /// Sets the free space in bytes. `None` means unlimited.
+    pub fn set_room(&self, free_bytes: Option<u64>) {
+        self.lock().free_bytes = free_bytes;
     }
 
-    /// What is on the disk after the power went.
+    /// Returns a disk with the contents that survive a power loss.
     pub fn power_loss(&self, seed: u64) -> SimDisk {
         let state = self.lock();
         let random = &mut Random(seed);
+
         let mut names = state.durable_names.clone();
         let in_order = random.below(2) == 0;
-        let first_lost = random.below(state.renames.len() + 1);
-        for (at, change) in state.renames.iter().enumerate() {
-            if if in_order { at < first_lost } else { random.below(2) == 0 } {
+        let first_lost = random.below(state.unsynced_name_changes.len() + 1);
+        for (at, change) in state.unsynced_name_changes.iter().enumerate() {
+            let survives = if in_order { at < first_lost } else { random.below(2) == 0 };
+            if survives {
                 change.apply(&mut names);
             }
         }
+
         let mut files: Vec<_> = state.files.iter().collect();
         files.sort_by_key(|(file, _)| **file);
         let files = files
             .into_iter()
             .map(|(file, contents)| {
-                let left = contents.after_power_loss(random);
-                (*file, Contents { current: left.clone(), durable: left, pending: Vec::new() })
+                let surviving = contents.after_power_loss(random);
+                (*file, Contents { current: surviving.clone(), durable: surviving, pending: Vec::new() })
             })
             .collect();
+
         let state = State {
             files,
             next_file: state.next_file,
@@ -169,7 +173,7 @@ impl SimDisk {
         state.files.get(state.names.get(path)?).map(|file| file.current.clone())
     }
 
-    /// Puts a file there, durably.
+    /// Creates a file durably.
     pub fn put(&self, path: &Path, bytes: &[u8]) {
         let mut state = self.lock();
         let file = state.next_file;
@@ -184,7 +188,7 @@ impl SimDisk {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins a change.
+    /// Counts a change and locks the state, or fails if the power is cut.
     fn change(&self) -> io::Result<MutexGuard<'_, State>> {
         let mut state = self.lock();
         if state.stop_at.is_some_and(|stop_at| state.operations >= stop_at) {
@@ -197,31 +201,31 @@ impl SimDisk {
 
 impl Contents {
     fn after_power_loss(&self, random: &mut Random) -> Vec<u8> {
-        let mut left = self.durable.clone();
+        let mut surviving = self.durable.clone();
         match random.below(4) {
             0 => {}
-            1 => left.clone_from(&self.current),
+            1 => surviving.clone_from(&self.current),
             2 => {
                 let whole = random.below(self.pending.len() + 1);
                 for pending in &self.pending[..whole] {
-                    pending.apply(&mut left, usize::MAX);
+                    pending.apply(&mut surviving, usize::MAX);
                 }
-                if let Some(torn @ Pending::Write(_, bytes)) = self.pending.get(whole) {
-                    torn.apply(&mut left, random.below(bytes.len()));
+                if let Some(torn @ UnsyncedChange::Write(_, bytes)) = self.pending.get(whole) {
+                    torn.apply(&mut surviving, random.below(bytes.len()));
                 }
             }
             _ => {
                 let length = if random.below(2) == 0 { self.durable.len() } else { self.current.len() };
-                left.resize(length, 0);
+                surviving.resize(length, 0);
                 for begin in (0..length).step_by(PAGE_BYTES) {
                     let end = length.min(begin + PAGE_BYTES).min(self.current.len());
                     if begin < end && random.below(2) == 0 {
-                        left[begin..end].copy_from_slice(&self.current[begin..end]);
+                        surviving[begin..end].copy_from_slice(&self.current[begin..end]);
                     }
                 }
             }
         }
-        left
+        surviving
     }
 }
 
@@ -263,14 +267,16 @@ impl Disk for SimDisk {
                 let file = state.next_file;
                 state.next_file += 1;
                 state.names.insert(path.into(), file);
-                state.renames.push(NameChange { removed: None, added: Some((path.into(), file)) });
+                state
+                    .unsynced_name_changes
+                    .push(NameChange { removed: None, added: Some((path.into(), file)) });
                 file
             }
         };
         let contents = state.files.entry(file).or_default();
         if !contents.current.is_empty() {
             contents.current.clear();
-            contents.pending.push(Pending::SetLen(0));
+            contents.pending.push(UnsyncedChange::SetLen(0));
         }
         Ok(Box::new(SimFile { disk: self.clone(), file }))
     }
@@ -284,7 +290,9 @@ impl Disk for SimDisk {
         let mut state = self.change()?;
         let file = state.names.remove(from).ok_or_else(not_found)?;
         state.names.insert(to.into(), file);
-        state.renames.push(NameChange { removed: Some(from.into()), added: Some((to.into(), file)) });
+        state
+            .unsynced_name_changes
+            .push(NameChange { removed: Some(from.into()), added: Some((to.into(), file)) });
         Ok(())
     }
 
@@ -294,14 +302,14 @@ impl Disk for SimDisk {
         }
         let mut state = self.change()?;
         state.names.remove(path).ok_or_else(not_found)?;
-        state.renames.push(NameChange { removed: Some(path.into()), added: None });
+        state.unsynced_name_changes.push(NameChange { removed: Some(path.into()), added: None });
         Ok(())
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let mut state = self.change()?;
-        let State { renames, durable_names, .. } = &mut *state;
-        renames.retain(|change| {
+        let State { unsynced_name_changes, durable_names, .. } = &mut *state;
+        unsynced_name_changes.retain(|change| {
             let now = change.is_in(dir);
             if now {
                 change.apply(durable_names);
@@ -312,7 +320,7 @@ impl Disk for SimDisk {
     }
 
     fn free_space(&self, _: &Path) -> io::Result<u64> {
-        Ok(self.lock().room.unwrap_or(u64::MAX))
+        Ok(self.lock().free_bytes.unwrap_or(u64::MAX))
     }
 }
 
@@ -324,9 +332,9 @@ struct CountingReader {
 
 impl Read for CountingReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let got = self.bytes.read(buffer)?;
-        self.disk.lock().bytes_read += got as u64;
-        Ok(got)
+        let count = self.bytes.read(buffer)?;
+        self.disk.lock().bytes_read += count as u64;
+        Ok(count)
     }
 }
 
@@ -336,7 +344,7 @@ struct SimFile {
 }
 
 impl SimFile {
-    fn pending(&self, state: &mut State, pending: Pending) {
+    fn pending(&self, state: &mut State, pending: UnsyncedChange) {
         let contents = state.files.entry(self.file).or_default();
         pending.apply(&mut contents.current, usize::MAX);
         contents.pending.push(pending);
@@ -346,12 +354,12 @@ impl SimFile {
 impl DiskFile for SimFile {
     fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let mut state = self.disk.change()?;
-        let room = state.room.unwrap_or(u64::MAX);
-        let fits = bytes.len().min(usize::try_from(room).unwrap_or(usize::MAX));
-        if state.room.is_some() {
-            state.room = Some(room - fits as u64);
+        let free_bytes = state.free_bytes.unwrap_or(u64::MAX);
+        let fits = bytes.len().min(usize::try_from(free_bytes).unwrap_or(usize::MAX));
+        if state.free_bytes.is_some() {
+            state.free_bytes = Some(free_bytes - fits as u64);
         }
-        self.pending(&mut state, Pending::Write(offset as usize, bytes[..fits].into()));
+        self.pending(&mut state, UnsyncedChange::Write(offset as usize, bytes[..fits].into()));
         if fits < bytes.len() { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 
@@ -365,7 +373,7 @@ impl DiskFile for SimFile {
 
     fn set_len(&mut self, length: u64) -> io::Result<()> {
         let mut state = self.disk.change()?;
-        self.pending(&mut state, Pending::SetLen(length as usize));
+        self.pending(&mut state, UnsyncedChange::SetLen(length as usize));
         Ok(())
     }
 }

@@ -33,7 +33,7 @@ pub(super) const VERSION: i32 = 2;
 /// The signature that a leader sends after a snapshot.
 pub(super) const SIGNATURE: &str = "BenWasHere";
 
-/// Writes a snapshot into `dir` and hands back its path. `sessions`: ids and timeouts in ms.
+/// Writes a snapshot into `dir` and returns its path. `sessions` holds ids and timeouts in ms.
 ///
 /// When this returns, the snapshot is on the disk; when it fails, there is none.
 pub fn write(
@@ -48,8 +48,8 @@ pub fn write(
     Ok(path)
 }
 
-/// Writes a snapshot that gets this path, durably, once all of it is on the disk. `exact`: whether it has nothing of what came later;
-/// otherwise it gets no digest.
+/// Writes a snapshot to `path`, atomically and durably. `exact` means that the tree is not fuzzy. A fuzzy
+/// snapshot gets no digest.
 pub(super) fn write_as(
     disk: &dyn Disk,
     path: &Path,
@@ -62,7 +62,7 @@ pub(super) fn write_as(
     let temporary = dir.join(format!("{}{:x}", names::TEMPORARY_PREFIX, frozen.zxid()));
     let written = write_file(disk, &temporary, frozen, sessions, compression, exact);
     if let Err(source) = written {
-        // What is left of it goes with the next start at the latest.
+        // If this fails, the next startup removes the file.
         let _ = disk.remove(&temporary);
         return Err(StorageError::Io { action: "write the snapshot", path: temporary, source });
     }
@@ -70,7 +70,7 @@ pub(super) fn write_as(
     disk.sync_dir(dir).context("sync the directory", dir)
 }
 
-/// Writes a snapshot to a stream, as for `snapshot` of the admin server.
+/// Writes a snapshot to a stream, for example for the admin server's `snapshot` command.
 pub fn write_to(
     out: impl io::Write,
     frozen: &FrozenTree,
@@ -80,7 +80,7 @@ pub fn write_to(
     write_compressed(out, frozen, sessions, compression, true).map(drop)
 }
 
-/// Writes a snapshot as a leader sends it to a learner, behind `Packet::Snap`.
+/// Writes a snapshot as a leader sends it to a learner, after `Packet::Snap`.
 pub fn write_stream(frozen: &FrozenTree, sessions: &[(i64, i32)], out: impl io::Write) -> io::Result<()> {
     let mut out = ChecksumWriter::new(Compression::None, out);
     write_contents(&mut out, frozen, sessions)?;
@@ -97,13 +97,13 @@ fn write_file(
     compression: Compression,
     exact: bool,
 ) -> io::Result<()> {
-    let file = FileAppender { file: disk.create(path)?, at: 0 };
+    let file = FileAppender { file: disk.create(path)?, offset: 0 };
     write_compressed(file, frozen, sessions, compression, exact)?.file.sync_data()
 }
 
-/// Writes a new file, durably but for its name.
+/// Copies a stream to a new file, and syncs the file but not its directory.
 pub(super) fn copy(disk: &dyn Disk, from: &mut dyn io::Read, path: &Path) -> io::Result<()> {
-    let mut out = io::BufWriter::with_capacity(1 << 20, FileAppender { file: disk.create(path)?, at: 0 });
+    let mut out = io::BufWriter::with_capacity(1 << 20, FileAppender { file: disk.create(path)?, offset: 0 });
     io::copy(from, &mut out)?;
     out.into_inner()?.file.sync_data()
 }
@@ -111,13 +111,13 @@ pub(super) fn copy(disk: &dyn Disk, from: &mut dyn io::Read, path: &Path) -> io:
 /// Appends to a file.
 struct FileAppender {
     file: Box<dyn DiskFile>,
-    at: u64,
+    offset: u64,
 }
 
 impl io::Write for FileAppender {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.file.write_at(self.at, bytes)?;
-        self.at += bytes.len() as u64;
+        self.file.write_at(self.offset, bytes)?;
+        self.offset += bytes.len() as u64;
         Ok(bytes.len())
     }
 
@@ -140,7 +140,7 @@ fn write_compressed<W: io::Write>(
     write_contents(&mut out, frozen, sessions)?;
     out.seal()?;
     if exact {
-        // ZooKeeper takes a digest as of transaction 0 for none.
+        // ZooKeeper treats a digest as of zxid 0 as absent.
         out.buffer.long(frozen.zxid());
         out.buffer.int(digest::VERSION);
         out.buffer.long(if frozen.zxid() > 0 { frozen.digest() } else { 0 });

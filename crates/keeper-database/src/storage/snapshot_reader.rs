@@ -29,15 +29,15 @@ pub struct ReceivedSnapshot {
 /// The digest in a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SnapshotDigest {
-    /// As of which transaction: in ZooKeeper's fuzzy snapshots the newest that may be in it.
+    /// The zxid that the digest refers to. In a fuzzy snapshot, this is the newest that may be included.
     pub zxid: i64,
     /// Version of the digest's definition.
     pub version: i32,
-    /// Its value.
+    /// The tree's digest.
     pub digest: i64,
 }
 
-/// What is in a snapshot.
+/// The contents of a snapshot.
 #[derive(Debug)]
 pub struct Snapshot {
     /// The znodes. [`Tree::last_zxid`] is the number in the file's name: later transactions must be replayed.
@@ -46,15 +46,15 @@ pub struct Snapshot {
     pub sessions: BTreeMap<i64, i32>,
     /// The digest; none in files of ZooKeeper before 3.6, or with digests turned off.
     pub digest: Option<SnapshotDigest>,
-    /// The newest transaction that may be in it; none in files of ZooKeeper before 3.9.
+    /// The newest zxid that may be included. `None` in files from ZooKeeper before 3.9.
     pub last_zxid: Option<i64>,
 }
 
 impl Snapshot {
-    /// The newest transaction of which something may be in it, as far as it says.
+    /// The newest zxid whose changes may be in the snapshot, according to its metadata.
     pub(super) fn newest_zxid(&self) -> i64 {
-        let of_digest = self.digest.map_or(0, |digest| digest.zxid);
-        self.tree.last_zxid().max(of_digest).max(self.last_zxid.unwrap_or_default())
+        let digest_zxid = self.digest.map_or(0, |digest| digest.zxid);
+        self.tree.last_zxid().max(digest_zxid).max(self.last_zxid.unwrap_or_default())
     }
 }
 
@@ -64,7 +64,7 @@ const MAX_TRAILER_BYTES: usize = 4096;
 const ZXID_TRAILER_BYTES: usize = 8 + SEAL_BYTES;
 const SEAL_BYTES: usize = 8 + 4 + 1;
 
-/// Reads a snapshot; its name tells the transaction and the compression. `extended_types`: see [`Tree::new`].
+/// Reads a snapshot, taking the zxid and compression from its name. For `extended_types`, see [`Tree::new`].
 pub fn read(disk: &dyn Disk, path: &Path, extended_types: bool) -> Result<Snapshot> {
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     let Some((zxid, compression)) = names::snapshot_zxid(name) else {
@@ -84,7 +84,7 @@ pub fn read_from(stream: impl Read, path: &Path, zxid: i64, extended_types: bool
                 StorageError::DamagedSnapshot { path, offset: input.at, what }
             }
             SnapshotReadError::Io(source) => match source.kind() {
-                // Decompressors say so of contents.
+                // Decompressors report corrupt input with these kinds.
                 io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput | io::ErrorKind::UnexpectedEof => {
                     StorageError::DamagedSnapshot { path, offset: input.at, what: source.to_string() }
                 }
@@ -94,8 +94,8 @@ pub fn read_from(stream: impl Read, path: &Path, zxid: i64, extended_types: bool
     })
 }
 
-/// Reads a snapshot as of `zxid` that a leader sends, and nothing of what follows it. It is read in small pieces: `stream` should have a
-/// buffer.
+/// Reads a leader's snapshot as of `zxid`, without reading past its end. `stream` should be buffered, because
+/// the reads are small.
 pub fn read_stream(stream: impl Read, zxid: i64, extended_types: bool) -> io::Result<ReceivedSnapshot> {
     let mut input = ChecksumReader { stream, sum: Adler32::new(), at: 0 };
     parse_stream(&mut input, zxid, extended_types).map_err(|broken| match broken {
@@ -142,9 +142,9 @@ fn parse(input: &mut ChecksumReader<impl Read>, zxid: i64, extended_types: bool)
         version => return broken(format!("it has an unknown version, {version}")),
     }
     input.long()?;
-    let (sessions, loader) = contents(input, extended_types)?;
-    input.seal()?;
-    let (digest, last_zxid) = trailer(input)?;
+    let (sessions, loader) = read_contents(input, extended_types)?;
+    input.verify_seal()?;
+    let (digest, last_zxid) = read_trailer(input)?;
     Ok(Snapshot { tree: loader.finish(zxid)?, sessions, digest, last_zxid })
 }
 
@@ -153,15 +153,15 @@ fn parse_stream(
     zxid: i64,
     extended_types: bool,
 ) -> ParseResult<ReceivedSnapshot> {
-    let (sessions, loader) = contents(input, extended_types)?;
+    let (sessions, loader) = read_contents(input, extended_types)?;
     match &*input.text()? {
         SIGNATURE => Ok(ReceivedSnapshot { tree: loader.finish(zxid)?, sessions }),
         other => broken(format!("it ends with {other:?} instead of {SIGNATURE:?}")),
     }
 }
 
-/// The sessions and the tree, up to its end mark.
-fn contents(
+/// Reads the sessions and the tree, up to the end marker.
+fn read_contents(
     input: &mut ChecksumReader<impl Read>,
     extended_types: bool,
 ) -> ParseResult<(BTreeMap<i64, i32>, Loader)> {
@@ -169,11 +169,13 @@ fn contents(
     for _ in 0..input.count("sessions")? {
         sessions.insert(input.long()?, input.int()?);
     }
+
     let mut loader = Loader::new(extended_types);
     for _ in 0..input.count("ACLs")? {
         let number = input.long()?;
         loader.acl(number, input.acls()?);
     }
+
     let mut undefined = 0;
     let (mut path, mut data) = (Vec::new(), Vec::new());
     loop {
@@ -188,8 +190,9 @@ fn contents(
         let stat =
             StatPersisted::read(&mut jute::Reader::new(&stat)).or_else(|error| broken(error.to_string()))?;
         match loader.node(&path, data, acl, stat) {
-            // Made while ZooKeeper wrote the snapshot, with a list that came after the lists. The transaction that made it is in the
-            // log, and sets the list again; until then, and if it is not, nobody gets anything.
+            // The znode and its ACL were created after ZooKeeper had written the snapshot's ACL table.
+            // Replaying the transaction sets the ACL again. Until then, or if it is not in the log, deny all
+            // access.
             Err(LoadError::NoAcl(..)) => {
                 undefined += 1;
                 loader.acl(acl, Acls::from([Acl { perms: 0, id: Id::new("world", "anyone") }]));
@@ -198,19 +201,21 @@ fn contents(
             loaded => loaded?,
         }
     }
+
     if undefined > 0 {
         tracing::warn!(undefined, "the snapshot has znodes whose ACLs are defined only in the log");
     }
     Ok((sessions, loader))
 }
 
-/// What is behind the first seal: nothing, a digest, a zxid, or both, each with its seal.
-fn trailer(input: &mut ChecksumReader<impl Read>) -> ParseResult<(Option<SnapshotDigest>, Option<i64>)> {
+/// Reads the optional digest and the optional zxid after the first seal. Each has its own seal.
+fn read_trailer(input: &mut ChecksumReader<impl Read>) -> ParseResult<(Option<SnapshotDigest>, Option<i64>)> {
     let mut rest = Vec::new();
     (&mut input.stream).take(MAX_TRAILER_BYTES as u64 + 1).read_to_end(&mut rest)?;
     if rest.len() > MAX_TRAILER_BYTES {
         return broken("too much data follows its end");
     }
+
     let mut input = ChecksumReader { stream: &*rest, sum: input.sum, at: input.at };
     let mut digest = None;
     if !rest.is_empty() && rest.len() != ZXID_TRAILER_BYTES {
@@ -224,13 +229,14 @@ fn trailer(input: &mut ChecksumReader<impl Read>) -> ParseResult<(Option<Snapsho
             }
             _ => input.long()?,
         };
-        input.seal()?;
+        input.verify_seal()?;
         digest = Some(SnapshotDigest { zxid, version, digest: value });
     }
+
     let mut last_zxid = None;
     if !input.stream.is_empty() {
         last_zxid = Some(input.long()?);
-        input.seal()?;
+        input.verify_seal()?;
     }
     match input.stream.is_empty() {
         true => Ok((digest, last_zxid)),
@@ -249,7 +255,7 @@ impl<R: Read> ChecksumReader<R> {
     fn array<const N: usize>(&mut self) -> io::Result<[u8; N]> {
         let mut array = [0; N];
         self.stream.read_exact(&mut array).map_err(|error| match error.kind() {
-            io::ErrorKind::UnexpectedEof => ends_early(),
+            io::ErrorKind::UnexpectedEof => unexpected_eof(),
             _ => error,
         })?;
         self.sum.write_slice(&array);
@@ -276,13 +282,13 @@ impl<R: Read> ChecksumReader<R> {
         let length = match self.int()? {
             -1 => return Ok(false),
             length => match u64::try_from(length) {
-                // Whatever is in a tree came with a transaction.
+                // No field can be larger than the transaction that wrote it.
                 Ok(length) if length <= MAX_TXN_BYTES as u64 => length,
                 _ => return broken(format!("invalid field length {length}")),
             },
         };
         if (&mut self.stream).take(length).read_to_end(out)? < length as usize {
-            return Err(ends_early().into());
+            return Err(unexpected_eof().into());
         }
         self.sum.write_slice(out);
         self.at += length;
@@ -304,7 +310,7 @@ impl<R: Read> ChecksumReader<R> {
         Ok(acls.into())
     }
 
-    fn seal(&mut self) -> ParseResult<()> {
+    fn verify_seal(&mut self) -> ParseResult<()> {
         let sum = i64::from(self.sum.checksum());
         let sealed = self.long()?;
         let mut end = Vec::new();
@@ -316,7 +322,7 @@ impl<R: Read> ChecksumReader<R> {
     }
 }
 
-fn ends_early() -> io::Error {
+fn unexpected_eof() -> io::Error {
     io::Error::new(io::ErrorKind::UnexpectedEof, "it ends before its end marker")
 }
 
@@ -325,8 +331,8 @@ mod tests {
     use super::*;
     use crate::storage::snapshot::write_stream;
 
-    /// What leaders of ZooKeeper 3.9.4 have sent.
-    const OF_APACHE: [(i64, &[u8]); 2] = [
+    /// Snapshots recorded from ZooKeeper 3.9.4 leaders.
+    const APACHE_SNAPSHOTS: [(i64, &[u8]); 2] = [
         (
             0x1_0000_0004,
             include_bytes!("../../../keeper/tests/data/apache-3.9-sync/snapshot.100000004.stream"),
@@ -338,8 +344,8 @@ mod tests {
     ];
 
     #[test]
-    fn a_leaders_snapshot_is_taken_and_given() {
-        for (zxid, bytes) in OF_APACHE {
+    fn apache_leader_snapshot_round_trips() {
+        for (zxid, bytes) in APACHE_SNAPSHOTS {
             let mut stream = bytes.chain(&b"the next packet"[..]);
             let snapshot = read_stream(&mut stream, zxid, true).unwrap();
             let mut rest = String::new();
@@ -365,12 +371,12 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_instead_of_a_snapshot_is_refused() {
-        let (zxid, bytes) = OF_APACHE[0];
+    fn malformed_snapshot_stream_is_rejected() {
+        let (zxid, bytes) = APACHE_SNAPSHOTS[0];
         for end in 0..bytes.len() {
             assert!(read_stream(&bytes[..end], zxid, true).is_err(), "{end}");
         }
-        // A length that nothing can have, and another word at the end.
+        // An impossible field length, and a wrong signature.
         let data = bytes.windows(2).position(|path| path == b"/a").unwrap() + 2;
         for (at, expected) in [(data, "invalid field length"), (bytes.len() - 1, "BenWasHer?")] {
             let mut wrong = bytes.to_vec();

@@ -81,7 +81,7 @@ impl Server {
         snapshot::write(&*self.disk, &self.dirs.snapshots, &frozen, &sessions, Compression::None).unwrap();
     }
 
-    /// The transactions whose znodes are there.
+    /// The zxids whose znodes exist.
     pub(super) fn created(&self) -> Vec<i64> {
         let nodes = self.tree.get("/").into_iter().flat_map(|root| root.subtree());
         let mut zxids: Vec<i64> =

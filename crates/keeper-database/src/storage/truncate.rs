@@ -9,33 +9,34 @@ use super::error::{Context, Result};
 use super::log;
 use super::recover::{LoadedState, RecoverOptions, RecoveredState, load};
 
-/// Removes every transaction behind `zxid`, and every snapshot that may hold something of them. When this returns, they are gone for good;
-/// after a power loss in between some of them may still be there, without a gap. The log must not be written to at the same time.
+/// Durably removes every transaction after `zxid`, and every snapshot that may contain their changes. After a
+/// power loss during the call some of them may remain, but without a gap. The log must not be written
+/// concurrently.
 ///
-/// Nothing is changed if the state as of `zxid` cannot be had from what is there.
+/// Changes nothing if the state as of `zxid` cannot be recovered.
 pub fn truncate(
     disk: Arc<dyn Disk>,
     dirs: &DataDirs,
     options: &RecoverOptions,
     zxid: i64,
 ) -> Result<RecoveredState> {
-    dirs.tidy(&*disk)?;
+    dirs.check_and_clean_up(&*disk)?;
     let loaded = load(disk.clone(), dirs, options, zxid)?;
-    cut(&*disk, dirs, &loaded)?;
-    loaded.settle(&*disk)
+    remove_newer_data(&*disk, dirs, &loaded)?;
+    loaded.repair_and_sync(&*disk)
 }
 
-fn cut(disk: &dyn Disk, dirs: &DataDirs, loaded: &LoadedState) -> Result<()> {
+fn remove_newer_data(disk: &dyn Disk, dirs: &DataDirs, loaded: &LoadedState) -> Result<()> {
     let remove = |path: &Path, dir: &Path| {
         disk.remove(path).context("remove", path)?;
         disk.sync_dir(dir).context("sync the directory", dir)
     };
-    // A snapshot may hold parts of transactions that only the log has whole: it goes first.
-    loaded.above.iter().try_for_each(|path| remove(path, &dirs.snapshots))?;
-    let Some(beyond) = loaded.reader.beyond() else { return Ok(()) };
-    // The newest first, each for good before the next: otherwise a gap could be left.
-    beyond.later.iter().rev().try_for_each(|path| remove(path, &dirs.logs))?;
-    log::cut(disk, &dirs.logs, &beyond.path, beyond.good_end)
+    // Remove snapshots first: they may contain parts of transactions that are complete only in the log.
+    loaded.newer_snapshots.iter().try_for_each(|path| remove(path, &dirs.snapshots))?;
+    let Some(range_end) = loaded.reader.range_end() else { return Ok(()) };
+    // Remove the newest log first, and sync after each, so that a crash leaves no gap.
+    range_end.later.iter().rev().try_for_each(|path| remove(path, &dirs.logs))?;
+    log::truncate_file(disk, &dirs.logs, &range_end.path, range_end.good_end)
 }
 
 #[cfg(test)]
@@ -45,7 +46,8 @@ mod tests {
     use crate::storage::sim::SimDisk;
     use crate::storage::testing::{Server, options, zxid};
 
-    /// Four files of three transactions each, the last two of epoch 2; snapshots behind the first and the third.
+    /// Four logs of three transactions each, the last two in epoch 2, with snapshots after the first and
+    /// third.
     fn server(disk: &SimDisk) -> (Server, Vec<i64>) {
         let zxids: Vec<i64> = (1..=6).map(|n| zxid(1, n)).chain((1..=6).map(|n| zxid(2, n))).collect();
         let mut server = Server::start(disk).unwrap();
@@ -60,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn what_follows_is_gone_for_good() {
+    fn truncation_survives_a_power_loss_without_gaps() {
         for kept in 0..=12 {
             for stop_at in 0.. {
                 let disk = SimDisk::new();
@@ -74,7 +76,7 @@ mod tests {
                     assert_eq!(recovered.tree.last_zxid(), last);
                     let mut server = Server::of(&disk, recovered);
                     assert_eq!(server.created(), zxids[..kept]);
-                    // Others take their place.
+                    // A new transaction replaces the truncated ones.
                     server.create(&[zxid(3, 1)]);
                 }
                 for seed in 0..8 {

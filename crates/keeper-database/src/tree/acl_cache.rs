@@ -8,13 +8,13 @@ use std::collections::HashMap;
 
 use streamkeeper_zk_client::acl::{Acls, OPEN_ACL_UNSAFE};
 
-/// The number of `OPEN_ACL_UNSAFE` among znodes.
+/// The number by which znodes refer to `OPEN_ACL_UNSAFE`.
 pub(super) const OPEN: u32 = 0;
 
 #[derive(Debug, Clone)]
 struct Entry {
     acls: Acls,
-    znodes: u64,
+    ref_count: u64,
 }
 
 /// The ACLs in use, with their reference counts.
@@ -22,28 +22,29 @@ struct Entry {
 pub(super) struct AclCache {
     entries: HashMap<u32, Entry>,
     numbers: HashMap<Acls, u32>,
-    last: u32,
+    last_number: u32,
 }
 
 impl AclCache {
-    /// The number of a list, for one znode more.
+    /// Adds a reference to an ACL, and returns the ACL's number.
     pub(super) fn add(&mut self, acls: &Acls) -> u32 {
         if *acls == *OPEN_ACL_UNSAFE {
             return OPEN;
         }
         let number = *self.numbers.entry(acls.clone()).or_insert_with(|| {
-            self.last += 1;
-            self.last
+            self.last_number += 1;
+            self.last_number
         });
-        self.entries.entry(number).or_insert_with(|| Entry { acls: acls.clone(), znodes: 0 }).znodes += 1;
+        self.entries.entry(number).or_insert_with(|| Entry { acls: acls.clone(), ref_count: 0 }).ref_count +=
+            1;
         number
     }
 
-    /// One znode less has this list.
+    /// Releases a reference to an ACL.
     pub(super) fn remove(&mut self, number: u32) {
         if let Some(entry) = self.entries.get_mut(&number) {
-            entry.znodes -= 1;
-            if entry.znodes == 0 {
+            entry.ref_count -= 1;
+            if entry.ref_count == 0 {
                 self.numbers.remove(&entry.acls);
                 self.entries.remove(&number);
             }
@@ -57,13 +58,13 @@ impl AclCache {
         }
     }
 
-    /// The lists, as snapshots number them.
+    /// The ACLs, with their numbers in snapshots.
     pub(super) fn iter(&self) -> impl Iterator<Item = (i64, &Acls)> {
         self.entries.iter().map(|(number, entry)| (i64::from(*number), &entry.acls))
     }
 }
 
-/// How snapshots number a list.
+/// Converts an ACL's number to the one that snapshots use.
 pub(super) fn in_snapshot(number: u32) -> i64 {
     if number == OPEN { -1 } else { number.into() }
 }

@@ -11,11 +11,11 @@ use streamkeeper_zk_client::proto::{Code, EventType, Stat, StatPersisted, op};
 /// A transaction's change to a znode, which triggers watches.
 #[derive(Debug, Clone, Copy)]
 pub struct Change<'a> {
-    /// What happened.
+    /// The type of the watch event.
     pub event: EventType,
     /// The znode.
     pub path: &'a str,
-    /// The znode's permissions: who may not read it is not told.
+    /// The znode's ACL. Clients without read permission are not notified.
     pub acls: &'a Acls,
     /// Length of the data that was written to it.
     pub data_bytes: usize,
@@ -24,13 +24,13 @@ pub struct Change<'a> {
 /// The result of applying a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TxnResult {
-    /// The transaction's type, which decides the form of the answer.
+    /// The transaction's opcode, which determines the response format.
     pub op: i32,
     /// A [`Code`].
     pub err: i32,
-    /// The znode that it was about.
+    /// The affected znode.
     pub path: Option<Box<str>>,
-    /// The znode's stat behind it.
+    /// The znode's stat after the transaction.
     pub stat: Option<Stat>,
     /// The parts of a multi.
     pub parts: Vec<TxnResult>,
@@ -47,7 +47,7 @@ impl TxnResult {
 }
 
 impl Tree {
-    /// Applies a transaction, and tells each change of a znode, in order.
+    /// Applies a transaction, and calls `changes` for each znode change, in order.
     pub fn apply(&mut self, header: &TxnHeader, txn: Txn, mut changes: impl FnMut(Change)) -> TxnResult {
         let applied = match txn {
             Txn::Multi(parts) => self.apply_multi(header, parts, &mut changes),
@@ -98,7 +98,7 @@ impl Tree {
                 Ok((None, None))
             }
             Txn::Error(err) => return TxnResult { err, ..TxnResult::new(op, Ok((None, None))) },
-            // The decoder refuses a multi within a multi.
+            // The decoder rejects a nested multi.
             Txn::Multi(_) => Err(Code::MarshallingError),
         };
         TxnResult::new(op, result)
@@ -117,7 +117,8 @@ impl Tree {
             -1 => self.nodes[parent].stat.cversion.wrapping_add(1),
             version => version,
         };
-        // Replaying over a fuzzy snapshot must not take the parent back.
+
+        // A replay over a fuzzy snapshot must not decrease the parent's `cversion`.
         let advance = |stat: &mut StatPersisted| {
             if parent_cversion > stat.cversion {
                 stat.cversion = parent_cversion;
@@ -126,11 +127,12 @@ impl Tree {
         };
         if let Some(existing) = self.nodes.find(&path) {
             let acl = self.acls.add(&acl);
-            let before = std::mem::replace(&mut self.nodes.get_mut(existing).acl, acl);
-            self.acls.remove(before);
+            let old_acl = std::mem::replace(&mut self.nodes.get_mut(existing).acl, acl);
+            self.acls.remove(old_acl);
             self.update_stat(parent, advance);
             return Err(Code::NodeExists);
         }
+
         let ephemeral_owner = match kind {
             CreateKind::Container => owner::CONTAINER,
             CreateKind::Ttl(ttl_ms) => Owner::encode_ttl(ttl_ms).ok_or(Code::BadArguments)?,
@@ -146,12 +148,14 @@ impl Tree {
             ephemeral_owner,
             ..Default::default()
         };
+
         self.update_stat(parent, advance);
         let bytes = data.as_ref().map_or(0, |data| data.len() as i64);
         let number = self.acls.add(&acl);
         let id = self.insert(&path, data, number, stat);
         self.quota_node_created(parent_path, name);
         self.count_for_quota(&path, bytes, 1);
+
         let data_bytes = bytes as usize;
         changes(Change { event: EventType::NodeCreated, path: &path, acls: &acl, data_bytes });
         changes(Change {
@@ -172,6 +176,7 @@ impl Tree {
         if self.nodes[id].children > 0 {
             return Err(Code::NotEmpty);
         }
+
         let node = self.remove(id);
         let acls = self.acls.get(node.acl).clone();
         self.acls.remove(node.acl);
@@ -181,6 +186,7 @@ impl Tree {
             self.quotas.remove(limited);
         }
         self.count_for_quota(path, -node.data.as_ref().map_or(0, |data| data.len() as i64), -1);
+
         changes(Change { event: EventType::NodeDeleted, path, acls: &acls, data_bytes: 0 });
         changes(Change {
             event: EventType::NodeChildrenChanged,
@@ -202,14 +208,14 @@ impl Tree {
         let id = self.nodes.find(path).ok_or(Code::NoNode)?;
         let length = |data: &Option<Box<[u8]>>| data.as_ref().map_or(0, |data| data.len() as i64);
         let data_bytes = length(&data);
-        let more = data_bytes - length(&self.nodes[id].data);
+        let bytes_delta = data_bytes - length(&self.nodes[id].data);
         self.update_data(id, data);
         self.update_stat(id, |stat| {
             stat.mtime = header.time_ms;
             stat.mzxid = header.zxid;
             stat.version = version;
         });
-        self.count_for_quota(path, more, 0);
+        self.count_for_quota(path, bytes_delta, 0);
         let node = super::NodeRef { tree: self, id };
         changes(Change {
             event: EventType::NodeDataChanged,
@@ -223,16 +229,16 @@ impl Tree {
     fn set_acl(&mut self, path: &str, acl: &Acls, version: i32) -> Result<Stat, Code> {
         let id = self.nodes.find(path).ok_or(Code::NoNode)?;
         let number = self.acls.add(acl);
-        let before = std::mem::replace(&mut self.nodes.get_mut(id).acl, number);
-        self.acls.remove(before);
+        let old_acl = std::mem::replace(&mut self.nodes.get_mut(id).acl, number);
+        self.acls.remove(old_acl);
         self.update_stat(id, |stat| stat.aversion = version);
         Ok(super::NodeRef { tree: self, id }.stat())
     }
 
-    /// Removes the znodes that the transaction names, then what the session owns besides (in logs that name none).
+    /// Deletes the listed znodes, and then the session's other ephemerals, because some logs list none.
     fn close_session(&mut self, header: &TxnHeader, named: Vec<Box<str>>, changes: &mut impl FnMut(Change)) {
         for path in named {
-            // A replay over a fuzzy snapshot may find it gone.
+            // In a replay over a fuzzy snapshot, the znode may already be deleted.
             let _ = self.delete(header.zxid, &path, changes);
         }
         let rest: Vec<Box<str>> = self.ephemerals_of(header.client_id).into_iter().map(Box::from).collect();

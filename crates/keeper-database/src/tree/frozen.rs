@@ -30,12 +30,12 @@ impl FrozenTree {
         }
     }
 
-    /// The newest transaction in it.
+    /// The newest transaction in the tree.
     pub fn zxid(&self) -> i64 {
         self.zxid
     }
 
-    /// Its digest.
+    /// The tree's digest.
     pub fn digest(&self) -> i64 {
         self.digest
     }
@@ -45,17 +45,17 @@ impl FrozenTree {
         self.len
     }
 
-    /// Whether there are none.
+    /// Whether the tree has no znodes.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// The lists of permissions and their numbers.
+    /// The ACLs and their numbers.
     pub fn acls(&self) -> impl Iterator<Item = (i64, &Acls)> {
         self.acls.iter()
     }
 
-    /// All znodes, parents before children: path (empty for the root), data, number of the list of permissions, stat.
+    /// All znodes, parents before children, as path (empty for the root), data, ACL number and stat.
     pub fn nodes(&self) -> impl Iterator<Item = (&str, Option<&[u8]>, i64, &StatPersisted)> {
         self.slab.subtree(Nodes::ROOT).map(|id| {
             let node = &self.slab[id];
@@ -68,13 +68,13 @@ impl FrozenTree {
 /// Why a snapshot's contents do not form a valid tree.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LoadError {
-    /// A znode comes before its parent, or without.
+    /// A znode precedes its parent, or has none.
     #[error("znode {0:?} has no parent")]
     NoParent(String),
-    /// A znode comes twice.
+    /// A znode occurs twice.
     #[error("duplicate znode {0:?}")]
     Twice(String),
-    /// A znode's number of its list of permissions is not defined.
+    /// A znode refers to an undefined ACL number.
     #[error("znode {0:?} has an undefined access control list {1}")]
     NoAcl(String, i64),
     /// There is no root.
@@ -82,7 +82,7 @@ pub enum LoadError {
     NoRoot,
 }
 
-/// Makes a tree from what a snapshot holds.
+/// Builds a tree from a snapshot's contents.
 #[derive(Debug)]
 pub struct Loader {
     tree: Tree,
@@ -90,13 +90,13 @@ pub struct Loader {
 }
 
 impl Loader {
-    /// Begins with nothing.
+    /// Starts with an empty tree.
     pub fn new(extended_types: bool) -> Self {
         let acls = HashMap::from([(-1, OPEN_ACL_UNSAFE.clone())]);
         Loader { tree: Tree::empty(extended_types), acls }
     }
 
-    /// Defines a list of permissions.
+    /// Defines an ACL.
     pub fn acl(&mut self, number: i64, acls: Acls) {
         self.acls.insert(number, acls);
     }
@@ -123,7 +123,7 @@ impl Loader {
         Ok(())
     }
 
-    /// The tree, as of transaction `zxid`. Quotas are counted anew, as ZooKeeper does.
+    /// Returns the tree as of transaction `zxid`. Quota usage is recomputed, as in ZooKeeper.
     pub fn finish(mut self, zxid: i64) -> Result<Tree, LoadError> {
         if self.tree.is_empty() {
             return Err(LoadError::NoRoot);
@@ -135,7 +135,7 @@ impl Loader {
 }
 
 impl<'a> NodeRef<'a> {
-    /// The znode and all below it, parents first.
+    /// The znode and its descendants, parents first.
     pub fn subtree(self) -> impl Iterator<Item = NodeRef<'a>> {
         let tree = self.tree;
         tree.nodes.subtree(self.id).map(move |id| NodeRef { tree, id })

@@ -24,7 +24,7 @@ use nodes::{Node, NodeId, Nodes};
 use streamkeeper_zk_client::acl::{Acl, Acls, OPEN_ACL_UNSAFE, READ_ACL_UNSAFE, perms};
 use streamkeeper_zk_client::proto::{Stat, StatPersisted};
 
-/// A znode, for reading.
+/// A read-only reference to a znode.
 #[derive(Debug, Clone, Copy)]
 pub struct NodeRef<'a> {
     tree: &'a Tree,
@@ -47,9 +47,10 @@ pub struct Tree {
 }
 
 impl Tree {
-    /// A tree with the znodes that every ZooKeeper has: `/`, `/zookeeper`, `/zookeeper/quota`, `/zookeeper/config`.
+    /// A tree with the znodes that every ZooKeeper has: `/`, `/zookeeper`, `/zookeeper/quota`,
+    /// `/zookeeper/config`.
     ///
-    /// `extended_types`: whether TTL nodes are told from ephemerals.
+    /// `extended_types`: whether TTL nodes are distinguished from ephemerals.
     pub fn new(extended_types: bool) -> Self {
         let mut tree = Tree::empty(extended_types);
         for path in ["/", "/zookeeper", "/zookeeper/quota", "/zookeeper/config"] {
@@ -116,12 +117,12 @@ impl Tree {
         self.data_bytes
     }
 
-    /// Whether TTL nodes are told from ephemerals.
+    /// Whether TTL nodes are distinguished from ephemerals.
     pub fn extended_types(&self) -> bool {
         self.extended_types
     }
 
-    /// Whether a znode's list of permissions names somebody, or keeps the data from everybody.
+    /// Whether any ACL names a specific identity, or does not let `world:anyone` read.
     pub fn has_private_znodes(&self) -> bool {
         let is_private = |acls: &Acls| {
             let is_readable = |acl: &Acl| acl.id.is_anyone() && acl.perms & perms::READ != 0;
@@ -148,8 +149,9 @@ impl Tree {
         self.ephemerals.values().map(HashSet::len).sum()
     }
 
-    /// Containers whose children are gone, or that have had none for longer than `never_used_ms` (0: for ever), and TTL nodes without
-    /// children that are older than their time, sorted.
+    /// The sorted paths of the childless containers and TTL nodes that are due for deletion. A container is
+    /// due if it once had children, or has been unused for `never_used_ms` (0 disables this). A TTL node is
+    /// due when its TTL has elapsed.
     pub fn removable(&self, now_ms: i64, never_used_ms: i64) -> Vec<&str> {
         let elapsed = |node: &Node| now_ms.saturating_sub(node.stat.mtime);
         let childless = |id: &&NodeId| self.nodes[**id].children == 0;
@@ -167,7 +169,7 @@ impl Tree {
         paths
     }
 
-    /// Number of znodes below `path`, in its whole subtree. Costs a visit of each.
+    /// The number of descendants of `node`. Takes linear time.
     pub fn descendants(&self, node: NodeRef) -> usize {
         if self.nodes[node.id].parent == NodeId::NONE {
             return self.len() - 1;
@@ -175,20 +177,20 @@ impl Tree {
         self.nodes.subtree(node.id).count() - 1
     }
 
-    /// All znodes as of now, for a snapshot. Later changes copy what they touch.
+    /// Returns a copy-on-write copy of the tree, for a snapshot.
     pub fn freeze(&self) -> FrozenTree {
         FrozenTree::new(self)
     }
 
-    /// Writes the members of an ensemble into `/zookeeper/config`, as of the transaction that made them so. No log has this: each server
-    /// does it for itself, from its configuration.
+    /// Writes the ensemble's membership to `/zookeeper/config`, with the zxid that established it. This
+    /// change is not logged: each server makes it from its own configuration.
     pub fn set_config(&mut self, members: &str, zxid: i64, now_ms: i64) {
         let Some(id) = self.nodes.find("/zookeeper/config") else { return };
         self.update_data(id, Some(members.as_bytes().into()));
         self.update_stat(id, |stat| (stat.mzxid, stat.mtime, stat.version) = (zxid, now_ms, -1));
     }
 
-    /// Adds a znode whose parent is there (or the root), and files it under its owner.
+    /// Adds the root or a znode whose parent exists, and indexes it by owner.
     fn insert(&mut self, path: &str, data: Option<Box<[u8]>>, acl: u32, stat: StatPersisted) -> NodeId {
         let content_crc = digest::content_crc(path, data.as_deref());
         self.digest = self.digest.wrapping_add(digest::node_digest(path, content_crc, &stat));
@@ -203,7 +205,7 @@ impl Tree {
         id
     }
 
-    /// Takes a znode out, and out of its owner's list.
+    /// Removes a znode from the tree and from its owner's index.
     fn remove(&mut self, id: NodeId) -> Node {
         let node = self.nodes.remove(id);
         self.digest = self.digest.wrapping_sub(digest::node_digest(&node.path, node.content_crc, &node.stat));
@@ -261,7 +263,7 @@ impl<'a> NodeRef<'a> {
         self.node().data.as_deref()
     }
 
-    /// Its permissions.
+    /// The znode's ACL.
     pub fn acls(self) -> &'a Acls {
         self.tree.acls.get(self.node().acl)
     }
@@ -285,12 +287,12 @@ impl<'a> NodeRef<'a> {
         })
     }
 
-    /// What transactions set.
+    /// The stat as transactions set it.
     pub fn stat_persisted(self) -> &'a StatPersisted {
         &self.node().stat
     }
 
-    /// What clients see.
+    /// The stat as clients see it.
     pub fn stat(self) -> Stat {
         let node = self.node();
         let StatPersisted { czxid, mzxid, ctime, mtime, version, cversion, aversion, ephemeral_owner, pzxid } =

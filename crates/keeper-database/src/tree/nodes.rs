@@ -24,7 +24,7 @@ impl NodeId {
     /// No znode.
     pub(super) const NONE: NodeId = NodeId(u32::MAX);
 
-    fn some(self) -> Option<NodeId> {
+    fn to_option(self) -> Option<NodeId> {
         (self != NodeId::NONE).then_some(self)
     }
 }
@@ -83,20 +83,20 @@ impl Slab {
         &mut Arc::make_mut(&mut self.pages[id.0 as usize / PAGE_NODES])[id.0 as usize % PAGE_NODES]
     }
 
-    /// The znode and all below it, parents before their children.
+    /// The znode and its descendants, parents first.
     pub(super) fn subtree(&self, root: NodeId) -> impl Iterator<Item = NodeId> + '_ {
         let mut upcoming = Some(root);
         std::iter::from_fn(move || {
             let id = upcoming?;
-            upcoming = self[id].first_child.some().or_else(|| self.after_subtree(id, root));
+            upcoming = self[id].first_child.to_option().or_else(|| self.after_subtree(id, root));
             Some(id)
         })
     }
 
-    /// The znode that follows on the whole subtree of `id`, within that of `root`.
+    /// The next znode in a pre-order traversal of `root` after the subtree of `id`.
     fn after_subtree(&self, mut id: NodeId, root: NodeId) -> Option<NodeId> {
         while id != root {
-            match self[id].next.some() {
+            match self[id].next.to_option() {
                 Some(next) => return Some(next),
                 None => id = self[id].parent,
             }
@@ -111,9 +111,9 @@ pub(super) struct Nodes {
     slab: Slab,
     index: HashTable<NodeId>,
     hasher: RandomState,
-    /// Places that have never been used begin here.
-    end: u32,
-    free: NodeId,
+    /// The first slot that has never been used.
+    first_unused: u32,
+    first_free: NodeId,
 }
 
 impl Default for Nodes {
@@ -122,8 +122,8 @@ impl Default for Nodes {
             slab: Slab::default(),
             index: HashTable::new(),
             hasher: RandomState::default(),
-            end: 0,
-            free: NodeId::NONE,
+            first_unused: 0,
+            first_free: NodeId::NONE,
         }
     }
 }
@@ -173,6 +173,7 @@ impl Nodes {
             }
             _ => NodeId::NONE,
         };
+
         let id = self.allocate();
         let mut next = NodeId::NONE;
         if parent != NodeId::NONE {
@@ -183,6 +184,7 @@ impl Nodes {
         if next != NodeId::NONE {
             self.slab.get_mut(next).previous = id;
         }
+
         let hash = self.hasher.hash_one(&*path);
         *self.slab.get_mut(id) = Node { path, data, stat, acl, content_crc, parent, next, ..Node::default() };
         let (slab, hasher) = (&self.slab, &self.hasher);
@@ -190,17 +192,19 @@ impl Nodes {
         id
     }
 
-    /// Takes out a znode that has no children.
+    /// Removes a znode that has no children.
     pub(super) fn remove(&mut self, id: NodeId) -> Node {
-        let place = self.slab.get_mut(id);
-        debug_assert_eq!(place.children, 0, "{} has children", place.path);
-        let node = std::mem::take(place);
-        place.next = self.free;
-        self.free = id;
+        let slot = self.slab.get_mut(id);
+        debug_assert_eq!(slot.children, 0, "{} has children", slot.path);
+        let node = std::mem::take(slot);
+        slot.next = self.first_free;
+        self.first_free = id;
+
         let hash = self.hasher.hash_one(&*node.path);
         if let Ok(entry) = self.index.find_entry(hash, |other| *other == id) {
             entry.remove();
         }
+
         if node.next != NodeId::NONE {
             self.slab.get_mut(node.next).previous = node.previous;
         }
@@ -219,22 +223,22 @@ impl Nodes {
 
     /// The children of a znode.
     pub(super) fn children(&self, id: NodeId) -> impl Iterator<Item = NodeId> + '_ {
-        std::iter::successors(self.slab[id].first_child.some(), |id| self.slab[*id].next.some())
+        std::iter::successors(self.slab[id].first_child.to_option(), |id| self.slab[*id].next.to_option())
     }
 
-    /// The znode and all below it, parents before their children.
+    /// The znode and its descendants, parents first.
     pub(super) fn subtree(&self, root: NodeId) -> impl Iterator<Item = NodeId> + '_ {
         self.slab.subtree(root)
     }
 
     fn allocate(&mut self) -> NodeId {
-        if let Some(id) = self.free.some() {
-            self.free = self.slab[id].next;
+        if let Some(id) = self.first_free.to_option() {
+            self.first_free = self.slab[id].next;
             return id;
         }
-        let id = NodeId(self.end);
+        let id = NodeId(self.first_unused);
         assert!(id != NodeId::NONE, "a tree holds at most {} znodes", u32::MAX);
-        self.end += 1;
+        self.first_unused += 1;
         if id.0 as usize / PAGE_NODES == self.slab.pages.len() {
             self.slab.pages.push(Arc::new(std::array::from_fn(|_| Node::default())));
         }

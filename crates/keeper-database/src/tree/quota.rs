@@ -19,17 +19,18 @@ const QUOTA_ROOT: &str = "/zookeeper/quota";
 /// text would slow writes down.
 const MAX_TRACK_BYTES: usize = 1024;
 
-/// The subtree that a znode below `/zookeeper/quota` is about.
+/// The path of the subtree that a znode below `/zookeeper/quota` applies to.
 pub(super) fn limited_path(quota_node: &str) -> Option<&str> {
     quota_node.strip_prefix(QUOTA_ROOT)
 }
 
-/// Limits or counts of a subtree, in ZooKeeper's text: `count=1,bytes=2=;byteHardLimit=3;countHardLimit=4`; -1 is no limit.
+/// Limits or counts of a subtree, in ZooKeeper's text: `count=1,bytes=2=;byteHardLimit=3;countHardLimit=4`;
+/// -1 is no limit.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StatsTrack(BTreeMap<String, i64>);
 
 impl StatsTrack {
-    /// Reads the text; what is not `key=number` is passed over.
+    /// Parses the text, ignoring anything that is not `key=number`.
     pub fn parse(text: &[u8]) -> Self {
         let text = String::from_utf8_lossy(&text[..text.len().min(MAX_TRACK_BYTES)]);
         let pairs = text.split([',', ';']).filter_map(|pair| {
@@ -58,7 +59,7 @@ impl fmt::Display for StatsTrack {
         let more: Vec<_> =
             self.0.iter().filter(|(key, _)| !matches!(key.as_str(), "count" | "bytes")).collect();
         if !more.is_empty() {
-            // The additional `=` makes clients before 3.7 pass over what follows.
+            // The extra `=` makes clients before 3.7 ignore the remaining fields.
             f.write_str("=")?;
         }
         more.iter().try_for_each(|(key, value)| write!(f, ";{key}={value}"))
@@ -77,17 +78,18 @@ impl Tree {
         prefixes.into_iter().find(|prefix| *prefix != "/zookeeper" && self.quotas.contains(*prefix))
     }
 
-    /// Whether a change of `bytes` and `count` below `path` would pass a hard limit, when limits are enforced.
+    /// Fails if adding `bytes` and `count` at `path` would exceed a hard limit. Used when quotas are
+    /// enforced.
     pub fn check_quota(&self, path: &str, bytes: i64, count: i64) -> Result<(), Code> {
         let Some(limited) = self.quota_around(path) else { return Ok(()) };
-        let (Some(limits), Some(counted)) = (self.track(limited, LIMIT_NODE), self.track(limited, STAT_NODE))
+        let (Some(limits), Some(usage)) = (self.track(limited, LIMIT_NODE), self.track(limited, STAT_NODE))
         else {
             return Ok(());
         };
-        let passes = |more: i64, key: &str, hard: &str| {
-            more != 0 && limits.get(hard) > -1 && counted.get(key).saturating_add(more) > limits.get(hard)
+        let exceeds = |delta: i64, key: &str, hard: &str| {
+            delta != 0 && limits.get(hard) > -1 && usage.get(key).saturating_add(delta) > limits.get(hard)
         };
-        match passes(count, "count", "countHardLimit") || passes(bytes, "bytes", "byteHardLimit") {
+        match exceeds(count, "count", "countHardLimit") || exceeds(bytes, "bytes", "byteHardLimit") {
             true => Err(Code::QuotaExceeded),
             false => Ok(()),
         }
@@ -105,7 +107,7 @@ impl Tree {
             .map(|node| StatsTrack::parse(node.data().unwrap_or_default()))
     }
 
-    /// Takes note of a new znode below `/zookeeper/quota`.
+    /// Registers a new znode if it is below `/zookeeper/quota`.
     pub(super) fn quota_node_created(&mut self, parent_path: &str, name: &str) {
         let Some(limited) = limited_path(parent_path) else { return };
         match name {
@@ -115,7 +117,7 @@ impl Tree {
         }
     }
 
-    /// Adds to the counts of the subtree around `path`.
+    /// Adds to the usage of the quota that covers `path`.
     pub(super) fn count_for_quota(&mut self, path: &str, bytes: i64, count: i64) {
         let Some(limited) = self.quota_around(path) else { return };
         let stat_path = format!("{QUOTA_ROOT}{limited}/{STAT_NODE}");
@@ -125,7 +127,7 @@ impl Tree {
         self.write_track(&stat_path, &track);
     }
 
-    /// Counts a subtree anew.
+    /// Recomputes a subtree's usage.
     fn recount(&mut self, limited: &str) {
         let (mut count, mut bytes) = (0, 0);
         if let Some(root) = self.nodes.find(limited) {
@@ -146,7 +148,7 @@ impl Tree {
         }
     }
 
-    /// Finds the limits in a tree that was loaded, and counts anew.
+    /// Finds the quotas in a loaded tree, and recomputes their usage.
     pub(super) fn load_quotas(&mut self) {
         let Some(root) = self.get(QUOTA_ROOT) else { return };
         let limited: Vec<Box<str>> = root

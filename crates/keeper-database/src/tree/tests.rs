@@ -22,7 +22,7 @@ fn create_as(kind: CreateKind, path: &str, data: &[u8], parent_cversion: i32, ep
     })
 }
 
-/// Applies, and returns the error and the changes.
+/// Applies a transaction, and returns its error code and changes.
 fn apply(tree: &mut Tree, zxid: i64, txn: Txn) -> (i32, Vec<(EventType, String)>) {
     let mut seen = Vec::new();
     let applied = tree.apply(&header(zxid), txn, |change| seen.push((change.event, change.path.to_owned())));
@@ -38,7 +38,7 @@ fn recomputed_digest(tree: &Tree) -> i64 {
 }
 
 #[test]
-fn changes_are_told_in_order_and_stats_follow() {
+fn transactions_report_changes_in_order_and_update_stats() {
     let mut tree = Tree::new(true);
     let (err, seen) = apply(&mut tree, 1, create("/a", b"x", 1));
     assert_eq!(err, 0);
@@ -76,7 +76,7 @@ fn a_failed_multi_changes_nothing() {
 }
 
 #[test]
-fn applying_twice_is_applying_once() {
+fn applying_transactions_is_idempotent() {
     let log = [
         create("/a", b"1", 1),
         create_as(CreateKind::Plain, "/a/e", b"", 1, true),
@@ -98,7 +98,7 @@ fn applying_twice_is_applying_once() {
 }
 
 #[test]
-fn applying_an_old_transaction_takes_nothing_back() {
+fn replaying_an_old_transaction_reverts_nothing() {
     let mut tree = Tree::new(true);
     for (at, path) in ["/a", "/b", "/c"].into_iter().enumerate() {
         apply(&mut tree, at as i64 + 1, create(path, b"", at as i32 + 1));
@@ -109,7 +109,7 @@ fn applying_an_old_transaction_takes_nothing_back() {
 }
 
 #[test]
-fn owners_are_filed() {
+fn ephemerals_containers_and_ttl_nodes_are_indexed() {
     let mut tree = Tree::new(true);
     apply(&mut tree, 1, create_as(CreateKind::Plain2, "/e", b"", 1, true));
     apply(&mut tree, 2, create_as(CreateKind::Container, "/c", b"", 2, false));
@@ -126,7 +126,7 @@ fn owners_are_filed() {
 }
 
 #[test]
-fn a_frozen_tree_stays_as_it_was_and_loads_as_it_was() {
+fn frozen_tree_ignores_later_changes_and_can_be_loaded() {
     let mut tree = Tree::new(true);
     let private: Acls = [Acl { perms: perms::READ, id: Id::new("digest", "u:x") }].into();
     for at in 0..200 {
@@ -153,7 +153,7 @@ fn a_frozen_tree_stays_as_it_was_and_loads_as_it_was() {
 }
 
 #[test]
-fn a_snapshot_that_is_no_tree_is_refused() {
+fn loader_rejects_an_invalid_tree() {
     let stat = StatPersisted::default();
     let mut loader = Loader::new(true);
     assert_eq!(loader.node("/a", None, -1, stat), Err(LoadError::NoParent("/a".into())));
@@ -164,7 +164,7 @@ fn a_snapshot_that_is_no_tree_is_refused() {
 }
 
 #[test]
-fn quotas_count_and_refuse() {
+fn quotas_track_usage_and_enforce_hard_limits() {
     let mut tree = Tree::new(true);
     let quota = "/zookeeper/quota/q";
     apply(&mut tree, 1, create("/q", b"12", 1));
@@ -196,7 +196,7 @@ fn quotas_count_and_refuse() {
 }
 
 #[test]
-fn statistics_keep_zookeepers_text() {
+fn quota_stats_use_zookeepers_text_format() {
     let text = "count=1,bytes=-1=;byteHardLimit=7;countHardLimit=4";
     assert_eq!(StatsTrack::parse(text.as_bytes()).to_string(), text);
     assert_eq!(StatsTrack::parse(b"count=,x,=3,bytes=q").to_string(), "count=-1,bytes=-1");
