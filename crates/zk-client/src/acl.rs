@@ -16,11 +16,11 @@ pub mod perms {
     pub const DELETE: i32 = 1 << 3;
     /// Set the access control list.
     pub const ADMIN: i32 = 1 << 4;
-    /// All of them.
+    /// All permissions.
     pub const ALL: i32 = READ | WRITE | CREATE | DELETE | ADMIN;
 }
 
-/// An identity: a scheme and what the scheme identifies by.
+/// An identity: an authentication scheme, and an id within it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Id {
     /// `world`, `auth`, `ip`, `digest`, `x509`, `sasl`, `super`.
@@ -59,7 +59,7 @@ impl Id {
 pub struct Acl {
     /// Bits of [`perms`].
     pub perms: i32,
-    /// To whom they are given.
+    /// The identity that has the permissions.
     pub id: Id,
 }
 
@@ -74,10 +74,11 @@ pub static OPEN_ACL_UNSAFE: LazyLock<Acls> =
 pub static READ_ACL_UNSAFE: LazyLock<Acls> =
     LazyLock::new(|| Arc::new([Acl { perms: perms::READ, id: Id::new("world", "anyone") }]));
 
-/// The encoding of [`OPEN_ACL_UNSAFE`]: nearly every create carries it, so it is recognised without decoding it.
+/// The encoding of [`OPEN_ACL_UNSAFE`]: nearly every create carries it, so it is recognised without decoding
+/// it.
 const OPEN_ACL_BYTES: &[u8] = b"\0\0\0\x01\0\0\0\x1f\0\0\0\x05world\0\0\0\x06anyone";
 
-/// Reads a list of permissions; a null list counts as empty.
+/// Reads an ACL. A null list counts as empty.
 pub fn read_acls(reader: &mut Reader) -> Result<Acls> {
     if reader.rest().starts_with(OPEN_ACL_BYTES) {
         reader.take(OPEN_ACL_BYTES.len())?;
@@ -87,7 +88,7 @@ pub fn read_acls(reader: &mut Reader) -> Result<Acls> {
     (0..count).map(|_| Ok(Acl { perms: reader.int()?, id: Id::read(reader)? })).collect()
 }
 
-/// Writes a list of permissions.
+/// Writes an ACL.
 pub fn write_acls(acls: &[Acl], out: &mut Vec<u8>) {
     out.int(length_as_int(acls.len()));
     for acl in acls {

@@ -1,8 +1,8 @@
 //! Jute, ZooKeeper's wire and file encoding: big-endian integers, one-byte booleans, length-prefixed buffers,
 //! UTF-8 strings and vectors, where length -1 means null.
 //!
-//! [`Reader`] borrows from the frame that it reads and never trusts a length: each is checked against what is left of the
-//! frame before anything is allocated.
+//! [`Reader`] borrows from the frame that it reads and never trusts a length: each is checked against what is
+//! left of the frame before anything is allocated.
 
 use std::borrow::Cow;
 
@@ -34,11 +34,11 @@ pub enum JuteError {
     /// A value that no field of this type has.
     #[error("unexpected {what} {value} at offset {at}")]
     Value {
-        /// What was read.
+        /// The name of the field.
         what: &'static str,
         /// The value.
         value: i64,
-        /// Offset behind the field.
+        /// The offset after the field.
         at: usize,
     },
 }
@@ -66,7 +66,7 @@ impl<'a> Reader<'a> {
         self.at
     }
 
-    /// What has not been read.
+    /// The unread bytes.
     #[inline]
     pub fn rest(&self) -> &'a [u8] {
         &self.bytes[self.at..]
@@ -146,8 +146,8 @@ impl<'a> Reader<'a> {
         self.string_or_null()?.ok_or(JuteError::Null { at })
     }
 
-    /// The number of elements of a vector, or null; a negative number counts as none, as in Java. Each element takes at least one byte,
-    /// which bounds the number.
+    /// The number of elements of a vector, or null; a negative number counts as none, as in Java. Each
+    /// element takes at least one byte, which bounds the number.
     #[inline]
     pub fn vector(&mut self) -> Result<Option<usize>> {
         let at = self.at;
@@ -223,7 +223,8 @@ impl Write for Vec<u8> {
     }
 }
 
-/// A length as jute writes it. Frames are bounded far below 2 GiB; a longer one would be a defect of the caller.
+/// A length as jute writes it. Frames are bounded far below 2 GiB; a longer one would be a defect of the
+/// caller.
 #[inline]
 pub fn length_as_int(length: usize) -> i32 {
     i32::try_from(length).expect("records are bounded far below 2 GiB")
@@ -234,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_come_back_as_written() {
+    fn fields_round_trip() {
         let mut bytes = Vec::new();
         bytes.boolean(true);
         bytes.int(-7);
@@ -253,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn lengths_are_checked_before_anything_is_taken() {
+    fn invalid_lengths_are_rejected() {
         assert_eq!(Reader::new(&[0, 0]).int(), Err(JuteError::Truncated { at: 0, wanted: 4 }));
         assert_eq!(
             Reader::new(&(-2i32).to_be_bytes()).buffer(),

@@ -1,7 +1,8 @@
 //! Validates znode paths, like ZooKeeper's `PathUtils.validatePath`.
 
-/// Whether `path` names a znode: absolute, no empty, `.` or `..` component, no trailing slash, no control characters and none of the
-/// code points that Java's UTF-16 keeps for surrogates (so none beyond U+FFFF), private use or specials.
+/// Whether `path` names a znode: absolute, no empty, `.` or `..` component, no trailing slash, no control
+/// characters and none of the code points that Java's UTF-16 keeps for surrogates (so none beyond U+FFFF),
+/// private use or specials.
 #[inline]
 pub fn is_valid(path: &str) -> bool {
     let Some(rest) = path.strip_prefix('/') else { return false };
@@ -19,7 +20,7 @@ fn is_valid_char(c: char) -> bool {
     }
 }
 
-/// The path up to its last slash (empty for children of the root) and the name behind it.
+/// Splits a path into its parent (empty for children of the root) and its last component.
 #[inline]
 pub fn split(path: &str) -> Option<(&str, &str)> {
     path.rsplit_once('/')
@@ -30,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn valid_and_invalid_paths() {
+    fn paths_are_validated_as_in_zookeeper() {
         for path in ["/", "/a", "/a/b.c", "/...", "/a/..b", "/ä ö", "/\u{fff}"] {
             assert!(is_valid(path), "{path:?}");
         }

@@ -35,21 +35,21 @@ impl Service {
 /// Why the authentication of a client or a server failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SaslError {
-    /// A side speaks after it is done, or a client checks what it has not asked for.
+    /// A token arrived after the exchange ended, or before the client had responded to a challenge.
     #[error("unexpected SASL token: each connection has one exchange, with two tokens in each direction")]
     OutOfTurn,
     /// The token cannot be read.
     #[error("malformed SASL token: {0}")]
     Malformed(&'static str),
-    /// Something is missing from the token.
+    /// A required directive is missing from the token.
     #[error("a SASL token has no `{0}`")]
     Missing(&'static str),
-    /// Something in the token is not what it must be.
+    /// A directive has an unexpected value.
     #[error("a SASL token has {key}=`{value}`, which was not offered")]
     Mismatch {
-        /// What is wrong.
+        /// The directive's name.
         key: &'static str,
-        /// What the token says.
+        /// The directive's value.
         value: String,
     },
     /// There is no such user, or the password is wrong.
@@ -62,24 +62,25 @@ pub enum SaslError {
 pub struct SaslResponse {
     /// The token for the client.
     pub token: Vec<u8>,
-    /// Who the client is, when it has proved it.
+    /// The user name, once the client is authenticated.
     pub user: Option<String>,
 }
 
 /// The server's side of one exchange.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum SaslServer {
-    /// Nothing has come.
+    /// No token has arrived yet.
     #[default]
     New,
-    /// The client was given this nonce.
+    /// The server has sent a challenge with this nonce.
     Challenged(String),
-    /// It has succeeded or failed. There is no second try.
+    /// The exchange has succeeded or failed. It cannot be retried.
     Done,
 }
 
 impl SaslServer {
-    /// A client's token has come. `nonce` is used when it is the first: it must be one that nobody can guess, and new each time.
+    /// Handles a client's token. `nonce` is called for the first token, and must return a fresh,
+    /// unpredictable value.
     pub fn step(
         &mut self,
         token: &[u8],
@@ -89,7 +90,7 @@ impl SaslServer {
         self.step_for(Service::CLIENTS, token, users, nonce)
     }
 
-    /// The same for a service.
+    /// Like [`SaslServer::step`], for the given service.
     pub fn step_for(
         &mut self,
         service: Service,
@@ -98,7 +99,7 @@ impl SaslServer {
         nonce: impl FnOnce() -> String,
     ) -> Result<SaslResponse, SaslError> {
         match std::mem::replace(self, SaslServer::Done) {
-            // What a client sends before it is asked counts for nothing, as with Java.
+            // The client's initial token is ignored, as in Java.
             SaslServer::New => {
                 let nonce = nonce();
                 let challenge =
@@ -126,36 +127,40 @@ fn verify(
         return Err(directives.mismatch("charset"));
     }
     let utf8 = directives.get("charset").is_some();
-    let user = decode(directives.need("username")?, utf8);
+    let user = decode(directives.require("username")?, utf8);
+
     for (key, wanted) in [("realm", service.realm), ("nonce", nonce), ("nc", "00000001")] {
-        if directives.need(key)? != wanted.as_bytes() {
+        if directives.require(key)? != wanted.as_bytes() {
             return Err(directives.mismatch(key));
         }
     }
     if directives.get("qop").is_some_and(|qop| qop != b"auth") {
         return Err(directives.mismatch("qop"));
     }
-    let uri = directives.need("digest-uri")?;
+    let uri = directives.require("digest-uri")?;
     if !uri.eq_ignore_ascii_case(service.uri.as_bytes()) {
         return Err(directives.mismatch("digest-uri"));
     }
-    let response = directives.need("response")?;
-    // Without such a user, the same is computed all the same, so that nothing tells how far it came.
-    let (known, password) = users.get(&user).map_or((false, ""), |password| (true, password.0.as_str()));
-    let exchange = Exchange {
+    let response = directives.require("response")?;
+
+    // Compute the hash for an unknown user too, so that the timing does not reveal whether the user exists.
+    let (is_known_user, password) =
+        users.get(&user).map_or((false, ""), |password| (true, password.0.as_str()));
+    let inputs = DigestInputs {
         user: &user,
         realm: service.realm,
         password,
         nonce: nonce.as_bytes(),
-        cnonce: directives.need("cnonce")?,
+        cnonce: directives.require("cnonce")?,
         authzid: directives.get("authzid"),
         uri,
         utf8,
     };
-    if !equal(exchange.response("AUTHENTICATE").as_bytes(), response) || !known {
+
+    if !equal(inputs.response("AUTHENTICATE").as_bytes(), response) || !is_known_user {
         return Err(SaslError::Refused(user));
     }
-    Ok(SaslResponse { token: format!("rspauth={}", exchange.response("")).into_bytes(), user: Some(user) })
+    Ok(SaslResponse { token: format!("rspauth={}", inputs.response("")).into_bytes(), user: Some(user) })
 }
 
 /// The client's side of an exchange, used by the shell and by a server that connects to another server.
@@ -168,23 +173,24 @@ pub struct SaslClient {
 }
 
 impl SaslClient {
-    /// A client that is going to prove that it is `user`. Its first token is empty.
+    /// Creates a client that authenticates as `user`. Its first token is empty.
     pub fn new(user: &str, password: &str) -> Self {
         SaslClient::of(Service::CLIENTS, user, password)
     }
 
-    /// The same for a service.
+    /// Like [`SaslClient::new`], for the given service.
     pub fn of(service: Service, user: &str, password: &str) -> Self {
         SaslClient { service, user: user.to_owned(), password: Secret(password.to_owned()), expected: None }
     }
 
-    /// The answer to the server's challenge. `cnonce` must be one that nobody can guess.
+    /// Computes the response to the server's challenge. `cnonce` must be unpredictable.
     pub fn respond(&mut self, challenge: &[u8], cnonce: &str) -> Result<Vec<u8>, SaslError> {
         let directives = Directives::parse(challenge)?;
-        let nonce = directives.need("nonce")?;
+        let nonce = directives.require("nonce")?;
         let utf8 = directives.get("charset").is_some();
         let realm = directives.get("realm").map_or_else(String::new, |realm| decode(realm, utf8));
-        let exchange = Exchange {
+
+        let inputs = DigestInputs {
             user: &self.user,
             realm: &realm,
             password: &self.password.0,
@@ -194,8 +200,9 @@ impl SaslClient {
             uri: self.service.uri.as_bytes(),
             utf8,
         };
-        self.expected = Some(exchange.response(""));
-        let response = exchange.response("AUTHENTICATE");
+        self.expected = Some(inputs.response(""));
+        let response = inputs.response("AUTHENTICATE");
+
         let charset = if utf8 { "charset=utf-8," } else { "" };
         let token = format!(
             "{charset}username=\"{}\",realm=\"{}\",nonce=\"{}\",nc=00000001,cnonce=\"{}\",\
@@ -209,10 +216,10 @@ impl SaslClient {
         Ok(token.into_bytes())
     }
 
-    /// Checks the server's last token: that it knows the password as well.
+    /// Verifies the server's last token, which proves that the server knows the password too.
     pub fn finish(&self, token: &[u8]) -> Result<(), SaslError> {
         let directives = Directives::parse(token)?;
-        let proof = directives.need("rspauth")?;
+        let proof = directives.require("rspauth")?;
         match &self.expected {
             Some(expected) if equal(expected.as_bytes(), proof) => Ok(()),
             Some(_) => Err(directives.mismatch("rspauth")),
@@ -222,7 +229,7 @@ impl SaslClient {
 }
 
 /// The inputs that both sides hash.
-struct Exchange<'a> {
+struct DigestInputs<'a> {
     user: &'a str,
     realm: &'a str,
     password: &'a str,
@@ -233,7 +240,7 @@ struct Exchange<'a> {
     utf8: bool,
 }
 
-impl Exchange<'_> {
+impl DigestInputs<'_> {
     /// RFC 2831, 2.1.2.1. `method` is `AUTHENTICATE` for the client's hash and nothing for the server's.
     fn response(&self, method: &str) -> String {
         let encode = |text| encode(text, self.utf8);
@@ -256,7 +263,7 @@ fn md5(parts: &[&[u8]]) -> [u8; 16] {
     hash.finalize().into()
 }
 
-/// As it is hashed: Latin-1 when all of it is Latin-1, even if it came as UTF-8.
+/// Encodes text for hashing. Uses Latin-1 whenever possible, even if the text arrived as UTF-8.
 fn encode(text: &str, utf8: bool) -> Vec<u8> {
     let latin1: Option<Vec<u8>> = text.chars().map(|char| u8::try_from(u32::from(char)).ok()).collect();
     match latin1 {
@@ -277,13 +284,13 @@ fn quoted(text: &str) -> String {
     text.replace('\\', "\\\\").replace('"', "\\\"")
 }
 
-/// Compares in a time that does not tell where the first difference is.
+/// Compares in constant time, which does not reveal the position of the first difference.
 #[doc(hidden)]
 pub fn equal(left: &[u8], right: &[u8]) -> bool {
     left.len() == right.len() && left.iter().zip(right).fold(0, |bits, (l, r)| bits | (l ^ r)) == 0
 }
 
-/// `key=value,key="value"`.
+/// The directives of a token: `key=value,key="value"`.
 struct Directives(BTreeMap<String, Vec<u8>>);
 
 impl Directives {
@@ -296,6 +303,7 @@ impl Directives {
             if bytes.peek().is_none() {
                 return Ok(Directives(directives));
             }
+
             let mut key = String::new();
             while let Some(byte) = bytes.next_if(|byte| !matches!(byte, b'=' | b',')) {
                 key.push(byte.into());
@@ -303,6 +311,7 @@ impl Directives {
             if bytes.next() != Some(b'=') {
                 return Err(SaslError::Malformed("a directive has no value"));
             }
+
             while bytes.next_if(|byte| is_blank(*byte)).is_some() {}
             let mut value = Vec::new();
             if bytes.next_if_eq(&b'"').is_some() {
@@ -326,6 +335,7 @@ impl Directives {
             if bytes.peek().is_some_and(|byte| *byte != b',') {
                 return Err(SaslError::Malformed("expected a comma after a value"));
             }
+
             let key = key.trim().to_ascii_lowercase();
             if directives.insert(key, value).is_some() {
                 return Err(SaslError::Malformed("duplicate directive"));
@@ -337,7 +347,7 @@ impl Directives {
         self.0.get(key).map(Vec::as_slice)
     }
 
-    fn need(&self, key: &'static str) -> Result<&[u8], SaslError> {
+    fn require(&self, key: &'static str) -> Result<&[u8], SaslError> {
         self.get(key).ok_or(SaslError::Missing(key))
     }
 
@@ -360,9 +370,9 @@ mod tests {
     }
 
     #[test]
-    fn the_worked_example_of_rfc_2831() {
+    fn digests_match_the_example_in_rfc_2831() {
         // Section 4: an IMAP server.
-        let exchange = Exchange {
+        let inputs = DigestInputs {
             user: "chris",
             realm: "elwood.innosoft.com",
             password: "secret",
@@ -372,12 +382,12 @@ mod tests {
             uri: b"imap/elwood.innosoft.com",
             utf8: true,
         };
-        assert_eq!(exchange.response("AUTHENTICATE"), "d388dad90d4bbd760a152321f2143af7");
-        assert_eq!(exchange.response(""), "ea40f60335c427b5527b84dbabcdfffd");
+        assert_eq!(inputs.response("AUTHENTICATE"), "d388dad90d4bbd760a152321f2143af7");
+        assert_eq!(inputs.response(""), "ea40f60335c427b5527b84dbabcdfffd");
     }
 
     #[test]
-    fn exchanges_recorded_from_java() {
+    fn tokens_match_exchanges_recorded_from_java() {
         // Java 17's SaslClient and SaslServer, over a password with umlauts.
         for (user, nonce, cnonce, authzid, response, proof) in [
             (
@@ -440,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_refused_once_and_for_all() {
+    fn invalid_token_is_rejected_and_ends_the_exchange() {
         let users = users(&[("bob", "pw"), ("joe", "")]);
         let mut client = SaslClient::new("bob", "pw");
         let good = client.respond(b"realm=\"zk-sasl-md5\",nonce=\"N\",charset=utf-8", "c").unwrap();
@@ -478,8 +488,8 @@ mod tests {
             assert_eq!(run(&good.replacen(from, to, 1)), wanted, "{to}");
         }
         // An unknown user has no password: not even the empty one.
-        let mut nobody = SaslClient::new("eve", "");
-        let token = nobody.respond(b"realm=\"zk-sasl-md5\",nonce=\"N\",charset=utf-8", "c").unwrap();
+        let mut unknown_user = SaslClient::new("eve", "");
+        let token = unknown_user.respond(b"realm=\"zk-sasl-md5\",nonce=\"N\",charset=utf-8", "c").unwrap();
         assert_eq!(run(&String::from_utf8(token).unwrap()), Err(SaslError::Refused("eve".to_owned())));
         let mut server = SaslServer::default();
         assert_eq!(server.step(b"x", &users, || "N".to_owned()).unwrap().user, None);

@@ -20,7 +20,7 @@ impl Servers {
         &self.hosts
     }
 
-    /// The root's path; empty if it is the server's root.
+    /// The chroot path, or an empty string if there is none.
     pub fn chroot(&self) -> &str {
         &self.chroot
     }
@@ -30,29 +30,29 @@ impl FromStr for Servers {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Error> {
-        let refused = || Error::Address(text.to_owned());
+        let invalid = || Error::Address(text.to_owned());
         let (hosts, chroot) = match text.find('/') {
             Some(at) => text.split_at(at),
             None => (text, ""),
         };
         let chroot = if chroot == "/" { "" } else { chroot };
         if !chroot.is_empty() && !crate::path::is_valid(chroot) {
-            return Err(refused());
+            return Err(invalid());
         }
         let hosts: Vec<String> = hosts
             .split(',')
             .map(str::trim)
             .filter(|host| !host.is_empty())
-            .map(|host| with_port(host).ok_or_else(refused))
+            .map(|host| with_port(host).ok_or_else(invalid))
             .collect::<Result<_, _>>()?;
         if hosts.is_empty() {
-            return Err(refused());
+            return Err(invalid());
         }
         Ok(Servers { hosts, chroot: chroot.to_owned() })
     }
 }
 
-/// The host with its port, or with [`DEFAULT_PORT`]. An address of IPv6 with a port stands in brackets.
+/// Adds [`DEFAULT_PORT`] to a host without a port. An IPv6 address with a port is written in brackets.
 fn with_port(host: &str) -> Option<String> {
     let (name, port) = match host.rsplit_once(':') {
         Some((name, port)) if !name.contains(':') || name.ends_with(']') => (name, port.parse().ok()?),
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_of_servers() {
+    fn connect_strings_are_parsed_and_validated() {
         let servers: Servers = "a:1,b, [::1]:3 ,::1/x/y".parse().unwrap();
         assert_eq!(servers.hosts(), ["a:1", "b:2181", "[::1]:3", "[::1]:2181"]);
         assert_eq!(servers.chroot(), "/x/y");

@@ -17,9 +17,9 @@ impl Chroot {
         self.0.is_empty()
     }
 
-    /// The path as the server knows it.
+    /// Converts a client path to a server path.
     fn path<'a>(&self, path: &str) -> Cow<'a, str> {
-        // The configuration has one place, wherever the root is.
+        // The configuration znode has the same path under every chroot.
         Cow::Owned(match path {
             "/" => self.0.clone(),
             "/zookeeper/config" => path.to_owned(),
@@ -31,15 +31,15 @@ impl Chroot {
         paths.iter().map(|path| self.path(path)).collect()
     }
 
-    /// The path as the client knows it.
-    pub(super) fn leave(&self, path: &mut String) {
+    /// Converts a server path to a client path.
+    pub(super) fn strip(&self, path: &mut String) {
         if let Some(rest) = path.strip_prefix(self.0.as_str()) {
             *path = if rest.is_empty() { "/".to_owned() } else { rest.to_owned() };
         }
     }
 
-    /// The request with its paths as the server knows them.
-    pub(super) fn enter<'a>(&self, request: &Request<'a>) -> Request<'a> {
+    /// Returns the request with the chroot prepended to its paths.
+    pub(super) fn prepend<'a>(&self, request: &Request<'a>) -> Request<'a> {
         let mut request = request.clone();
         match &mut request {
             Request::Create(CreateRequest { path, .. })
@@ -62,7 +62,7 @@ impl Chroot {
             }
             Request::Multi(parts) | Request::MultiRead(parts) => {
                 for part in parts {
-                    *part = self.enter(part);
+                    *part = self.prepend(part);
                 }
             }
             Request::SetWatches(watches) => {

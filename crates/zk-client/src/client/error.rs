@@ -8,7 +8,7 @@ use crate::proto::{Code, op};
 /// Why a request could not be sent, or did not get the expected response.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A list of servers is not one.
+    /// The connect string is invalid.
     #[error("`{0}` is not a valid server list: expected host:port[,host:port…][/chroot]")]
     Address(String),
     /// No server could be reached.
@@ -16,15 +16,15 @@ pub enum Error {
     Connect {
         /// The last server tried.
         server: String,
-        /// Why.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// The server does not take the SASL login.
+    /// SASL authentication failed.
     #[error("SASL authentication failed for `{user}`: {problem}")]
     Login {
-        /// Whom the connection was to prove to be.
+        /// The user name.
         user: String,
-        /// Why not.
+        /// Why the authentication failed.
         problem: String,
     },
     /// The server does not know the session (any more).
@@ -33,24 +33,24 @@ pub enum Error {
     /// The server closed the connection.
     #[error("the server closed the connection")]
     Closed,
-    /// No answer came in time.
+    /// The response timed out.
     #[error("no response within {0:?}")]
     TimedOut(Duration),
     /// Sending or receiving failed.
     #[error("the connection failed: {0}")]
     Io(#[from] std::io::Error),
-    /// An answer is not what the protocol says.
+    /// A response cannot be decoded.
     #[error("cannot decode the server's response: {0}")]
     Malformed(#[from] JuteError),
-    /// An answer to another request than the next.
+    /// A response does not belong to the oldest pending request.
     #[error("the server responded to request {got}, expected {wanted}")]
     OutOfOrder {
-        /// The answer's number.
+        /// The response's xid.
         got: i32,
-        /// The number of the oldest request without an answer; `None` if there is none.
+        /// The xid of the oldest pending request, if any.
         wanted: OldestPendingRequest,
     },
-    /// The server answered with an error code.
+    /// The server returned an error code.
     #[error("{} {path}: {}", op::name(*.op), describe(*.err))]
     Refused {
         /// The request's type, one of [`op`].
@@ -60,18 +60,18 @@ pub enum Error {
         /// A [`Code`].
         err: i32,
     },
-    /// The answer has no such content.
+    /// The response lacks the expected content.
     #[error("the response to {} has no {wanted}", op::name(*.op))]
     Unexpected {
         /// The request's type, one of [`op`].
         op: i32,
-        /// What should be in it.
+        /// The expected content.
         wanted: &'static str,
     },
 }
 
 impl Error {
-    /// The code that the server answered with.
+    /// The error code that the server returned.
     pub fn code(&self) -> Option<Code> {
         match self {
             Error::Refused { err, .. } => Code::from_int(*err),
@@ -80,7 +80,7 @@ impl Error {
         }
     }
 
-    /// Whether the connection is of no more use.
+    /// Whether the connection is no longer usable.
     pub fn is_connection_loss(&self) -> bool {
         matches!(
             self,

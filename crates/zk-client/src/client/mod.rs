@@ -36,30 +36,30 @@ use keep_alive::KeepAlive;
 /// The id and password with which a session is resumed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Session {
-    /// Its number.
+    /// The session id.
     pub id: i64,
-    /// Its password.
+    /// The session password.
     pub passwd: Vec<u8>,
 }
 
-/// How to connect.
+/// Connection options.
 #[derive(Debug, Clone)]
 pub struct Options {
     /// Session timeout to ask for.
     pub timeout: Duration,
-    /// How long to wait for a connection and the answer to the first packet, each, per server.
+    /// The timeout for connecting to one server, and again for its connect response.
     pub connect_timeout: Duration,
-    /// How long to wait for an answer.
+    /// The timeout for a response.
     pub request_timeout: Duration,
     /// The session to re-attach to; `None` for a new one.
     pub session: Option<Session>,
-    /// The newest transaction known.
+    /// The newest zxid that the client has seen.
     pub last_zxid_seen: i64,
-    /// Whether a read-only server will do; `None` leaves the field out, as clients before 3.4 do.
+    /// Whether a read-only server is acceptable. `None` omits the field, as clients before 3.4 do.
     pub read_only: Option<bool>,
     /// Whether a thread pings when nothing is sent for a third of the session timeout.
     pub keep_alive: bool,
-    /// TLS and a login.
+    /// TLS settings and SASL credentials.
     pub security: Security,
 }
 
@@ -108,7 +108,7 @@ impl Client {
         Client::connect_with(servers, Options { timeout, ..Options::default() })
     }
 
-    /// Connects as `options` say.
+    /// Like [`Client::connect`], with explicit options.
     pub fn connect_with(servers: &str, options: Options) -> Result<Client> {
         let servers: Servers = servers.parse()?;
         let chroot = Chroot::new(servers.chroot());
@@ -131,8 +131,8 @@ impl Client {
         Ok(client)
     }
 
-    /// Connects again, to the same session. Requests without an answer stay without; the server has forgotten the watches and the
-    /// identities of the connection.
+    /// Reconnects to the same session. Pending requests get no response, and the old connection's watches and
+    /// identities are lost.
     pub fn reconnect(&mut self) -> Result<()> {
         self.pings = None;
         let options = Options {
@@ -172,63 +172,65 @@ impl Client {
         self.read_only
     }
 
-    /// The newest transaction that an answer has told of.
+    /// The newest zxid seen in a response.
     pub fn last_zxid(&self) -> i64 {
         self.last_zxid
     }
 
-    /// The servers asked for.
+    /// The servers of the connect string.
     pub fn servers(&self) -> &Servers {
         &self.servers
     }
 
-    /// The server connected to.
+    /// The address of the connected server.
     pub fn peer(&self) -> Result<std::net::SocketAddr> {
         Ok(self.wire.peer()?)
     }
 
-    /// The connection itself, to send what no client would. Answers read there are lost for [`Client::receive`].
+    /// The raw connection, for sending arbitrary bytes. [`Client::receive`] misses responses that are read
+    /// from it.
     pub fn wire(&mut self) -> &mut Wire {
         &mut self.wire
     }
 
-    /// How many requests have no answer yet.
+    /// The number of pending requests.
     pub fn unanswered(&self) -> usize {
         self.pending.len()
     }
 
-    /// Asks, and waits for the answer. The server's refusal is no error here, but [`Reply::err`].
+    /// Sends a request and waits for its response. A server error is returned in [`Reply::err`], not as
+    /// `Err`.
     pub fn request(&mut self, request: &Request) -> Result<Reply> {
-        let sent = self.send(request)?;
-        self.receive_until(sent)
+        let sent_xid = self.send(request)?;
+        self.receive_until(sent_xid)
     }
 
-    /// As [`Client::request`], with any type and any bytes for a body.
+    /// Like [`Client::request`], with an arbitrary opcode and body.
     pub fn request_raw(&mut self, op: i32, body: &[u8]) -> Result<Reply> {
-        let sent = self.send_raw(op, body)?;
-        self.receive_until(sent)
+        let sent_xid = self.send_raw(op, body)?;
+        self.receive_until(sent_xid)
     }
 
-    fn receive_until(&mut self, sent: i32) -> Result<Reply> {
+    fn receive_until(&mut self, sent_xid: i32) -> Result<Reply> {
         loop {
             let reply = self.receive()?;
-            if reply.xid == sent {
+            if reply.xid == sent_xid {
                 return Ok(reply);
             }
         }
     }
 
-    /// Asks without waiting; returns the request's number.
+    /// Sends a request without waiting, and returns its xid.
     pub fn send(&mut self, request: &Request) -> Result<i32> {
         let mut body = Vec::with_capacity(128);
         match self.chroot.is_empty() {
             true => request.write(&mut body),
-            false => self.chroot.enter(request).write(&mut body),
+            false => self.chroot.prepend(request).write(&mut body),
         }
         self.send_raw(request.op(), &body)
     }
 
-    /// As [`Client::send`], with any type and any bytes for a body.
+    /// Like [`Client::send`], with an arbitrary opcode and body.
     pub fn send_raw(&mut self, op: i32, body: &[u8]) -> Result<i32> {
         let xid = match op {
             op::PING => xid::PING,
@@ -244,7 +246,7 @@ impl Client {
         Ok(xid)
     }
 
-    /// As [`Client::send_raw`], with any number.
+    /// Like [`Client::send_raw`], with an arbitrary xid.
     pub fn send_with_xid(&mut self, xid: i32, op: i32, body: &[u8]) -> Result<()> {
         let mut frame = Vec::with_capacity(body.len() + 8);
         frame.int(xid);
@@ -255,60 +257,62 @@ impl Client {
         Ok(())
     }
 
-    /// The answer to the oldest request without one. Notifications that arrive before it are queued.
+    /// Waits for the response to the oldest pending request. Notifications that arrive before it are queued.
     pub fn receive(&mut self) -> Result<Reply> {
         let within = self.options.request_timeout;
         self.receive_within(within)?.ok_or(Error::TimedOut(within))
     }
 
-    /// As [`Client::receive`], and `None` if no answer comes in time.
+    /// Like [`Client::receive`], but returns `None` after the timeout.
     pub fn receive_within(&mut self, within: Duration) -> Result<Option<Reply>> {
         let deadline = Instant::now() + within;
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            let Some(frame) = self.wire.read_frame(left)? else { return Ok(None) };
-            if let Some(reply) = self.take(&frame)? {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let Some(frame) = self.wire.read_frame(remaining)? else { return Ok(None) };
+            if let Some(reply) = self.handle_frame(&frame)? {
                 return Ok(Some(reply));
             }
         }
     }
 
-    /// The oldest notification not yet taken, or the next that comes in time.
+    /// Returns the oldest queued notification, or waits up to `within` for the next one.
     pub fn notification(&mut self, within: Duration) -> Result<Option<Notification>> {
         let deadline = Instant::now() + within;
         loop {
             if let Some(first) = self.notifications.pop_front() {
                 return Ok(Some(first));
             }
-            let left = deadline.saturating_duration_since(Instant::now());
-            let Some(frame) = self.wire.read_frame(left)? else { return Ok(None) };
-            self.take(&frame)?;
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let Some(frame) = self.wire.read_frame(remaining)? else { return Ok(None) };
+            self.handle_frame(&frame)?;
         }
     }
 
-    /// The notifications that came before the last answer and have not been taken.
+    /// Drains the notifications that were queued before the last response.
     pub fn queued_notifications(&mut self) -> Vec<Notification> {
         self.notifications.drain(..).collect()
     }
 
-    /// Takes a frame: a notification is queued, an answer returned.
-    fn take(&mut self, frame: &[u8]) -> Result<Option<Reply>> {
+    /// Decodes a frame. Queues it if it is a notification, and returns it if it is a response.
+    fn handle_frame(&mut self, frame: &[u8]) -> Result<Option<Reply>> {
         let mut reader = Reader::new(frame);
         let header = ReplyHeader::read(&mut reader)?;
         if header.xid == xid::NOTIFICATION {
             let mut notification = Notification::read(header.zxid, &mut reader)?;
-            self.chroot.leave(&mut notification.path);
+            self.chroot.strip(&mut notification.path);
             self.notifications.push_back(notification);
             return Ok(None);
         }
+
         if header.zxid > 0 {
             self.last_zxid = header.zxid;
         }
-        // The server answers these as they come in, ahead of writes that are under way.
-        let ahead = |pending: &Pending| matches!(pending.op, op::AUTH | op::PING | op::SASL);
+
+        // The server responds to these immediately, ahead of writes in flight.
+        let may_overtake = |pending: &Pending| matches!(pending.op, op::AUTH | op::PING | op::SASL);
         let found = self.pending.iter().position(|pending| pending.xid == header.xid);
         let pending = match found {
-            Some(at) if at == 0 || ahead(&self.pending[at]) => self.pending.remove(at),
+            Some(at) if at == 0 || may_overtake(&self.pending[at]) => self.pending.remove(at),
             None if header.xid == xid::PING => return Ok(None),
             _ => None,
         };
@@ -316,9 +320,10 @@ impl Client {
             let wanted = OldestPendingRequest(self.pending.front().map(|pending| pending.xid));
             return Err(Error::OutOfOrder { got: header.xid, wanted });
         };
+
         let mut answer = ResponseBody::read(pending.op, &mut reader)?;
         if !self.chroot.is_empty() {
-            answer.for_each_path(&mut |path| self.chroot.leave(path));
+            answer.for_each_path(&mut |path| self.chroot.strip(path));
         }
         Ok(Some(Reply {
             xid: header.xid,
@@ -330,7 +335,7 @@ impl Client {
         }))
     }
 
-    /// Ends the session and waits for the server's word on it.
+    /// Closes the session, and waits for the server's confirmation.
     pub fn close(mut self) -> Result<()> {
         self.request(&Request::CloseSession)?;
         Ok(())
@@ -356,12 +361,12 @@ fn open(servers: &Servers, options: &Options) -> Result<(Wire, NegotiatedSession
     for server in servers.hosts() {
         match Wire::connect_by(server, options.connect_timeout, options.security.tls.as_ref()) {
             Ok(mut wire) => match greet(&mut wire, options).and_then(|granted| {
-                log_in(&mut wire, options)?;
+                authenticate(&mut wire, options)?;
                 Ok(granted)
             }) {
                 Ok(granted) => return Ok((wire, granted)),
                 Err(error @ (Error::SessionExpired | Error::Login { .. })) => return Err(error),
-                Err(error) if options.security.tls.is_none() && may_want_tls(&error) => {
+                Err(error) if options.security.tls.is_none() && suggests_tls_port(&error) => {
                     let why =
                         "the server does not respond; if the port uses TLS, set zookeeper.client.secure=true";
                     let source = std::io::Error::new(std::io::ErrorKind::ConnectionAborted, why);
@@ -375,8 +380,8 @@ fn open(servers: &Servers, options: &Options) -> Result<(Wire, NegotiatedSession
     Err(failure.unwrap_or_else(|| Error::Address(String::new())))
 }
 
-/// Whether a port with TLS may be at the other end: it closes the connection, with an alert or without a word.
-fn may_want_tls(error: &Error) -> bool {
+/// Whether the error suggests a TLS port, which sends an alert or silently closes the connection.
+fn suggests_tls_port(error: &Error) -> bool {
     const ALERT: i32 = 0x1503;
     match error {
         Error::Malformed(JuteError::Length { length, .. }) => length >> 16 == ALERT,
@@ -384,8 +389,8 @@ fn may_want_tls(error: &Error) -> bool {
     }
 }
 
-/// Proves to be the user that the options name, if they name one.
-fn log_in(wire: &mut Wire, options: &Options) -> Result<()> {
+/// Authenticates with SASL, if the options have credentials.
+fn authenticate(wire: &mut Wire, options: &Options) -> Result<()> {
     let Some(login) = &options.security.sasl else { return Ok(()) };
     let (mut exchange, first) = Exchange::begin(login);
     let (mut next, within) = (Some(first), options.connect_timeout);

@@ -12,17 +12,17 @@ use crate::proto::{Code, CreateRequest, Request, SetWatches, Stat, WatcherType, 
 pub enum Create {
     /// Stays until it is deleted.
     Persistent,
-    /// As `Persistent`, with a number behind its name.
+    /// Like `Persistent`, with a sequence number appended to the name.
     PersistentSequential,
     /// Is deleted with the session.
     Ephemeral,
-    /// As `Ephemeral`, with a number behind its name.
+    /// Like `Ephemeral`, with a sequence number appended to the name.
     EphemeralSequential,
     /// Is deleted after its last child.
     Container,
     /// Is deleted when it has no children and has not changed for this long, in ms.
     Ttl(i64),
-    /// As `Ttl`, with a number behind its name.
+    /// Like `Ttl`, with a sequence number appended to the name.
     TtlSequential(i64),
 }
 
@@ -34,7 +34,7 @@ pub enum AddWatchMode {
     PersistentRecursive = 1,
 }
 
-/// A create; `with_stat` asks by `create2`. (Containers and TTL nodes are always answered with the stat.)
+/// Builds a create request. `with_stat` selects `create2`. Containers and TTL nodes always return the stat.
 pub fn create_request<'a>(
     path: &'a str,
     data: Option<&'a [u8]>,
@@ -61,7 +61,7 @@ pub fn create_request<'a>(
 }
 
 impl Reply {
-    /// The answer, or the refusal as an error that names `path`.
+    /// Returns the response body, or the server's error code as an error that names `path`.
     pub fn done(self, path: &str) -> Result<ResponseBody> {
         match self.err {
             0 => Ok(self.answer),
@@ -70,8 +70,8 @@ impl Reply {
     }
 }
 
-/// Takes the content that is `wanted` out of an answer.
-macro_rules! content {
+/// Sends a request, and extracts the expected content from its response.
+macro_rules! request_and_extract {
     ($client:ident, $request:expr, $path:expr, $pattern:pat => $value:expr, $wanted:literal) => {{
         let request = $request;
         match $client.request(&request)?.done($path)? {
@@ -85,7 +85,7 @@ impl Client {
     /// Creates a znode; returns its path.
     pub fn create(&mut self, path: &str, data: Option<&[u8]>, acl: Acls, create: Create) -> Result<String> {
         let request = create_request(path, data, acl, create, false);
-        content!(self, request, path, ResponseBody::Path(path) | ResponseBody::Created(path, _) => path, "path")
+        request_and_extract!(self, request, path, ResponseBody::Path(path) | ResponseBody::Created(path, _) => path, "path")
     }
 
     /// Creates a znode; returns its path and stat.
@@ -97,7 +97,7 @@ impl Client {
         create: Create,
     ) -> Result<(String, Stat)> {
         let request = create_request(path, data, acl, create, true);
-        content!(self, request, path, ResponseBody::Created(path, stat) => (path, stat), "path and stat")
+        request_and_extract!(self, request, path, ResponseBody::Created(path, stat) => (path, stat), "path and stat")
     }
 
     /// Deletes a znode; version -1 is any.
@@ -107,7 +107,8 @@ impl Client {
         Ok(())
     }
 
-    /// The stat of a znode, or `None` if there is none. `watch`: for its creation, deletion and change of data.
+    /// The stat of a znode, or `None` if there is none. `watch`: for its creation, deletion and change of
+    /// data.
     pub fn exists(&mut self, path: &str, watch: bool) -> Result<Option<Stat>> {
         let request = Request::Exists { path: path.into(), watch };
         match self.request(&request)?.done(path) {
@@ -121,65 +122,66 @@ impl Client {
     /// A znode's data and stat.
     pub fn get_data(&mut self, path: &str, watch: bool) -> Result<(Option<Vec<u8>>, Stat)> {
         let request = Request::GetData { path: path.into(), watch };
-        content!(self, request, path, ResponseBody::Data(data, stat) => (data, stat), "data")
+        request_and_extract!(self, request, path, ResponseBody::Data(data, stat) => (data, stat), "data")
     }
 
     /// Sets a znode's data; version -1 is any.
     pub fn set_data(&mut self, path: &str, data: Option<&[u8]>, version: i32) -> Result<Stat> {
         let request = Request::SetData { path: path.into(), data, version };
-        content!(self, request, path, ResponseBody::Stat(stat) => stat, "stat")
+        request_and_extract!(self, request, path, ResponseBody::Stat(stat) => stat, "stat")
     }
 
-    /// A znode's permissions and stat.
+    /// A znode's ACL and stat.
     pub fn get_acl(&mut self, path: &str) -> Result<(Vec<Acl>, Stat)> {
         let request = Request::GetAcl { path: path.into() };
-        content!(self, request, path, ResponseBody::Acl(acl, stat) => (acl, stat), "permissions")
+        request_and_extract!(self, request, path, ResponseBody::Acl(acl, stat) => (acl, stat), "permissions")
     }
 
-    /// Sets a znode's permissions; version -1 is any version of them.
+    /// Sets a znode's ACL. Version -1 matches any ACL version.
     pub fn set_acl(&mut self, path: &str, acl: Acls, version: i32) -> Result<Stat> {
         let request = Request::SetAcl { path: path.into(), acl, version };
-        content!(self, request, path, ResponseBody::Stat(stat) => stat, "stat")
+        request_and_extract!(self, request, path, ResponseBody::Stat(stat) => stat, "stat")
     }
 
     /// The names of a znode's children, in the server's order.
     pub fn get_children(&mut self, path: &str, watch: bool) -> Result<Vec<String>> {
         let request = Request::GetChildren { path: path.into(), watch, with_stat: false };
-        content!(self, request, path, ResponseBody::Children(children) => children, "children")
+        request_and_extract!(self, request, path, ResponseBody::Children(children) => children, "children")
     }
 
     /// The names of a znode's children, in the server's order, and its stat.
     pub fn get_children2(&mut self, path: &str, watch: bool) -> Result<(Vec<String>, Stat)> {
         let request = Request::GetChildren { path: path.into(), watch, with_stat: true };
-        content!(self, request, path, ResponseBody::ChildrenAndStat(children, stat) => (children, stat), "children")
+        request_and_extract!(self, request, path, ResponseBody::ChildrenAndStat(children, stat) => (children, stat), "children")
     }
 
     /// How many znodes are below a znode.
     pub fn get_all_children_number(&mut self, path: &str) -> Result<i32> {
         let request = Request::GetAllChildrenNumber { path: path.into() };
-        content!(self, request, path, ResponseBody::Number(number) => number, "number")
+        request_and_extract!(self, request, path, ResponseBody::Number(number) => number, "number")
     }
 
     /// The session's ephemerals whose path begins with `prefix`.
     pub fn get_ephemerals(&mut self, prefix: &str) -> Result<Vec<String>> {
         let request = Request::GetEphemerals { prefix: Some(prefix.into()) };
-        content!(self, request, prefix, ResponseBody::Paths(paths) => paths, "paths")
+        request_and_extract!(self, request, prefix, ResponseBody::Paths(paths) => paths, "paths")
     }
 
-    /// Waits until the server knows of all that was written before.
+    /// Waits until the server has applied all earlier writes.
     pub fn sync(&mut self, path: &str) -> Result<String> {
         let request = Request::Sync { path: path.into() };
-        content!(self, request, path, ResponseBody::Path(path) => path, "path")
+        request_and_extract!(self, request, path, ResponseBody::Path(path) => path, "path")
     }
 
-    /// All of `parts` or none of them. What each part came to is in the answer, also of those that failed: see [`MultiResult::answer`].
+    /// Executes `parts` atomically. Returns each operation's result, even on failure: see
+    /// [`MultiResult::answer`].
     pub fn multi(&mut self, parts: Vec<Request<'_>>) -> Result<Vec<MultiResult>> {
-        content!(self, Request::Multi(parts), "", ResponseBody::Parts(parts) => parts, "parts")
+        request_and_extract!(self, Request::Multi(parts), "", ResponseBody::Parts(parts) => parts, "parts")
     }
 
     /// Several reads (`getData`, `getChildren`) in one.
     pub fn multi_read(&mut self, parts: Vec<Request<'_>>) -> Result<Vec<MultiResult>> {
-        content!(self, Request::MultiRead(parts), "", ResponseBody::Parts(parts) => parts, "parts")
+        request_and_extract!(self, Request::MultiRead(parts), "", ResponseBody::Parts(parts) => parts, "parts")
     }
 
     /// Sets watches again on a new connection.
@@ -188,25 +190,25 @@ impl Client {
         Ok(())
     }
 
-    /// Sets a watch that stays.
+    /// Sets a persistent watch.
     pub fn add_watch(&mut self, path: &str, mode: AddWatchMode) -> Result<()> {
         self.request(&Request::AddWatch { path: path.into(), mode: mode as i32 })?.done(path)?;
         Ok(())
     }
 
-    /// Whether there is such a watch: refused with [`Code::NoWatcher`] if not.
+    /// Checks that such a watch exists. Fails with [`Code::NoWatcher`] otherwise.
     pub fn check_watches(&mut self, path: &str, kind: WatcherType) -> Result<()> {
         self.request(&Request::CheckWatches { path: path.into(), kind: kind as i32 })?.done(path)?;
         Ok(())
     }
 
-    /// Removes watches: refused with [`Code::NoWatcher`] if there are none.
+    /// Removes watches. Fails with [`Code::NoWatcher`] if there are none.
     pub fn remove_watches(&mut self, path: &str, kind: WatcherType) -> Result<()> {
         self.request(&Request::RemoveWatches { path: path.into(), kind: kind as i32 })?.done(path)?;
         Ok(())
     }
 
-    /// Adds an identity to the connection. A server that refuses it closes the connection.
+    /// Adds an identity to the connection. If authentication fails, the server closes the connection.
     pub fn auth(&mut self, scheme: &str, auth: &[u8]) -> Result<()> {
         self.request(&Request::Auth { scheme: scheme.into(), auth })?.done("")?;
         Ok(())
@@ -214,10 +216,10 @@ impl Client {
 
     /// The connection's identities.
     pub fn who_am_i(&mut self) -> Result<Vec<Identity>> {
-        content!(self, Request::WhoAmI, "", ResponseBody::Identities(identities) => identities, "identities")
+        request_and_extract!(self, Request::WhoAmI, "", ResponseBody::Identities(identities) => identities, "identities")
     }
 
-    /// Asks for another configuration of the ensemble; returns the configuration's data and stat. Version -1 is any.
+    /// Reconfigures the ensemble, and returns the configuration's data and stat. Version -1 matches any.
     pub fn reconfig(
         &mut self,
         joining: Option<&str>,
@@ -236,13 +238,13 @@ impl Client {
         }
     }
 
-    /// Pings, and waits for the answer.
+    /// Sends a ping, and waits for the response.
     pub fn ping(&mut self) -> Result<()> {
         self.request(&Request::Ping)?.done("")?;
         Ok(())
     }
 
-    /// Creates a persistent znode, and all above it that are missing, open to all.
+    /// Creates a persistent znode and its missing ancestors, with the open ACL.
     pub fn create_all(&mut self, path: &str) -> Result<()> {
         let ends = path.match_indices('/').map(|(at, _)| at).filter(|at| *at > 0).chain([path.len()]);
         for end in ends {

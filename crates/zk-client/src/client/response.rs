@@ -7,13 +7,13 @@ use crate::proto::{EventType, MultiHeader, Stat, op};
 /// The server's response to one request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reply {
-    /// The request's number.
+    /// The request's xid.
     pub xid: i32,
     /// The request's type, one of [`op`].
     pub op: i32,
     /// The newest transaction that the server had applied.
     pub zxid: i64,
-    /// A [`Code`](crate::proto::Code): 0 if it was done.
+    /// A [`Code`](crate::proto::Code): 0 on success.
     pub err: i32,
     /// The body; [`ResponseBody::None`] if there is none.
     pub answer: ResponseBody,
@@ -24,7 +24,7 @@ pub struct Reply {
 /// The decoded body of a response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ResponseBody {
-    /// Nothing.
+    /// An empty body.
     None,
     /// `create`, `sync`.
     Path(String),
@@ -52,7 +52,7 @@ pub enum ResponseBody {
     Identities(Vec<Identity>),
     /// `sasl`.
     Token(Vec<u8>),
-    /// Of a request whose type is unknown.
+    /// The raw response to a request of an unknown type.
     Unknown(Vec<u8>),
 }
 
@@ -63,21 +63,21 @@ pub struct MultiResult {
     pub op: i32,
     /// The code in its header.
     pub err: i32,
-    /// What was answered: [`ResponseBody::Error`] for [`op::ERROR`].
+    /// The operation's response, which is [`ResponseBody::Error`] for [`op::ERROR`].
     pub answer: ResponseBody,
 }
 
 /// An identity that the server has authenticated for a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// How it authenticated.
+    /// The authentication scheme.
     pub scheme: String,
-    /// Its name.
+    /// The user name.
     pub user: String,
 }
 
 impl ResponseBody {
-    /// Reads the body of the answer to a request of type `op`.
+    /// Reads the response body for a request of type `op`.
     pub fn read(op: i32, reader: &mut Reader) -> Result<ResponseBody> {
         if reader.is_empty() {
             return Ok(ResponseBody::None);
@@ -109,7 +109,7 @@ impl ResponseBody {
         })
     }
 
-    /// Visits each path of a znode.
+    /// Visits each znode path in the response.
     pub(super) fn for_each_path(&mut self, visit: &mut impl FnMut(&mut String)) {
         match self {
             ResponseBody::Path(path) | ResponseBody::Created(path, _) => visit(path),

@@ -36,24 +36,24 @@ const CLIENT_SIDE_NAMES: SettingNames = SettingNames {
 /// The TLS and SASL settings for connections to servers.
 #[derive(Debug, Clone, Default)]
 pub struct Security {
-    /// `None`: connections are not encrypted.
+    /// The TLS configuration, or `None` for plaintext connections.
     pub tls: Option<Tls>,
-    /// Whom each connection proves to be by SASL; `None`: nobody.
+    /// The SASL credentials, or `None` to skip SASL authentication.
     pub sasl: Option<Login>,
 }
 
 impl Security {
-    /// As clients are configured.
+    /// Builds the security configuration from client settings.
     ///
     /// # Errors
-    /// When TLS is wanted, and a file or a setting does not do.
+    /// When TLS is enabled, and a file or a setting is invalid.
     pub fn of(settings: &ClientSettings) -> std::result::Result<Security, streamkeeper_tls::Error> {
         let tls = settings.secure.then(|| Tls::new(&settings.tls)).transpose()?;
         let sasl = settings.login.clone().map(|(user, password)| Login { user, password });
         Ok(Security { tls, sasl })
     }
 
-    /// Whether connections are plain, and nobody's.
+    /// Whether connections use neither TLS nor SASL.
     pub fn is_none(&self) -> bool {
         self.tls.is_none() && self.sasl.is_none()
     }
@@ -64,7 +64,7 @@ impl Security {
 pub struct Login {
     /// The user.
     pub user: String,
-    /// The password, which no log shows.
+    /// The password, which is redacted in logs.
     pub password: Secret,
 }
 
@@ -76,28 +76,28 @@ impl Tls {
     /// Reads keys and certificates.
     ///
     /// # Errors
-    /// When a file or a setting does not do.
+    /// When a file or a setting is invalid.
     pub fn new(settings: &TlsSettings) -> std::result::Result<Tls, streamkeeper_tls::Error> {
         let (files, settings) = (settings.files(), settings.clone());
         let read = move || tls_config(&settings);
         Ok(Tls(Arc::new(Reloadable::new("TLS with ZooKeeper", files, read)?)))
     }
 
-    /// What a new connection uses.
+    /// The configuration for a new connection.
     pub fn current(&self) -> Arc<ClientConfig> {
         self.0.current()
     }
 
-    /// Begins TLS with the server at `host:port`. The socket's timeouts hold.
+    /// Performs the TLS handshake with the server at `host:port`. The socket's timeouts apply.
     ///
     /// # Errors
-    /// When the two do not come to terms: what is wrong, and what to set.
+    /// When the handshake fails. The error names the cause and the setting to change.
     pub fn begin(&self, socket: TcpStream, server: &str) -> io::Result<Stream> {
         Stream::secure(socket, host(server), self.current()).map_err(|error| explained(without_tls(error)))
     }
 }
 
-/// A client's side, by the settings that ZooKeeper's clients have.
+/// Builds a rustls client configuration from ZooKeeper's client settings.
 #[doc(hidden)]
 pub fn tls_config(settings: &TlsSettings) -> std::result::Result<Arc<ClientConfig>, streamkeeper_tls::Error> {
     streamkeeper_tls::client(CLIENT_SIDE_NAMES, settings)
@@ -112,13 +112,13 @@ fn host(server: &str) -> &str {
 /// The name that the certificate of the server at `host:port` must have.
 ///
 /// # Errors
-/// When no certificate can have it.
+/// When the host is neither a valid DNS name nor an IP address.
 pub fn server_name(server: &str) -> io::Result<ServerName<'static>> {
-    let wrong = |error| io::Error::new(ErrorKind::InvalidInput, format!("{server}: {error}"));
-    ServerName::try_from(host(server).to_owned()).map_err(wrong)
+    let invalid = |error| io::Error::new(ErrorKind::InvalidInput, format!("{server}: {error}"));
+    ServerName::try_from(host(server).to_owned()).map_err(invalid)
 }
 
-/// What it means that TLS has not begun: a port without it closes the connection.
+/// Explains an I/O error during the handshake. A closed connection indicates a plaintext port.
 pub fn without_tls(error: io::Error) -> io::Error {
     match error.kind() {
         ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => {
@@ -131,7 +131,7 @@ pub fn without_tls(error: io::Error) -> io::Error {
     }
 }
 
-/// Why a connection with TLS has failed, and what to change, as far as it can be told.
+/// Adds the likely cause and remedy to a TLS error.
 pub fn explained(error: io::Error) -> io::Error {
     let text = match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
         Some(rustls::Error::InvalidMessage(_)) => PLAINTEXT_PORT_ERROR.to_owned(),
@@ -154,47 +154,50 @@ pub fn explained(error: io::Error) -> io::Error {
 pub struct Exchange<'a> {
     login: &'a Login,
     client: SaslClient,
-    answers: i32,
+    responses_received: i32,
 }
 
 impl<'a> Exchange<'a> {
-    /// Begins it; and the first frame to send.
+    /// Starts an exchange, and returns it with the first frame to send.
     pub fn begin(login: &'a Login) -> (Exchange<'a>, Vec<u8>) {
         let client = SaslClient::new(&login.user, &login.password.0);
-        (Exchange { login, client, answers: 0 }, frame(1, b""))
+        (Exchange { login, client, responses_received: 0 }, frame(1, b""))
     }
 
-    /// Takes the answer to the last frame; the next one to send, or `None`: both sides have proved who they are.
+    /// Handles a response. Returns the next frame to send, or `None` once both sides are authenticated.
     ///
     /// # Errors
     /// [`Error::Login`].
     pub fn answer(&mut self, answer: &[u8]) -> Result<Option<Vec<u8>>> {
         let mut reader = Reader::new(answer);
         let header = ReplyHeader::read(&mut reader)?;
-        let refused = |problem: String| Error::Login { user: self.login.user.clone(), problem };
+        let auth_error = |problem: String| Error::Login { user: self.login.user.clone(), problem };
         if header.err != 0 {
-            return Err(refused(match Code::from_int(header.err) {
+            return Err(auth_error(match Code::from_int(header.err) {
                 Some(Code::AuthFailed | Code::SessionClosedRequireSaslAuth) => {
                     "the user is unknown, or the password is wrong".to_owned()
                 }
                 _ => format!("error {}", header.err),
             }));
         }
+
         let token = reader.buffer()?.unwrap_or_default();
         if token.is_empty() {
-            return Err(refused("the server has no SASL DIGEST-MD5 users".to_owned()));
+            return Err(auth_error("the server has no SASL DIGEST-MD5 users".to_owned()));
         }
-        self.answers += 1;
-        let told = |error: crate::sasl::SaslError| refused(error.to_string());
-        if self.answers > 1 {
-            return self.client.finish(token).map(|()| None).map_err(told);
+
+        self.responses_received += 1;
+        let from_sasl_error = |error: crate::sasl::SaslError| auth_error(error.to_string());
+        if self.responses_received > 1 {
+            return self.client.finish(token).map(|()| None).map_err(from_sasl_error);
         }
+
         let mut random = [0; 16];
         SystemRandom::new()
             .fill(&mut random)
             .map_err(|_| io::Error::other("the system random number generator failed"))?;
         let nonce = hex::encode(random);
-        let response = self.client.respond(token, &nonce).map_err(told)?;
+        let response = self.client.respond(token, &nonce).map_err(from_sasl_error)?;
         Ok(Some(frame(2, &response)))
     }
 }
@@ -216,14 +219,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_without_tls_is_told_from_a_silent_one() {
+    fn plaintext_port_is_distinguished_from_a_silent_one() {
         let tls = Tls::new(&TlsSettings::default()).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let server = listener.local_addr().unwrap().to_string();
-        let fail = |patience| Wire::connect_by(&server, patience, Some(&tls)).unwrap_err().to_string();
+        let fail = |timeout| Wire::connect_by(&server, timeout, Some(&tls)).unwrap_err().to_string();
         assert_eq!(fail(Duration::from_millis(50)), "the TLS handshake timed out");
         let closing = std::thread::spawn(move || {
-            // The first one has been there since.
+            // The connection that timed out is still in the accept queue.
             for _ in 0..2 {
                 drop(listener.accept().unwrap());
             }
@@ -233,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_are_named_without_port_and_brackets() {
+    fn server_name_omits_port_and_brackets() {
         for (server, name) in [("zk1:2182", "zk1"), ("[::1]:2182", "::1"), ("10.0.0.1:1", "10.0.0.1")] {
             assert_eq!(server_name(server).unwrap().to_str(), name);
         }

@@ -9,13 +9,15 @@ use super::*;
 use crate::acl::OPEN_ACL_UNSAFE;
 use crate::proto::{Code, EventType};
 
-/// Answers the first packet, then calls `answer` with each frame for the frames to send back, until the client goes.
-fn server(mut answer: impl FnMut(&[u8]) -> Vec<Vec<u8>> + Send + 'static) -> (String, JoinHandle<()>) {
+/// Starts a server that accepts one session, and responds to each request with the frames from `answer`.
+fn scripted_server(
+    mut answer: impl FnMut(&[u8]) -> Vec<Vec<u8>> + Send + 'static,
+) -> (String, JoinHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let thread = std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
-        let mut greeted = false;
+        let mut has_session = false;
         loop {
             let mut length = [0; 4];
             if stream.read_exact(&mut length).is_err() {
@@ -23,7 +25,7 @@ fn server(mut answer: impl FnMut(&[u8]) -> Vec<Vec<u8>> + Send + 'static) -> (St
             }
             let mut frame = vec![0; u32::from_be_bytes(length) as usize];
             stream.read_exact(&mut frame).unwrap();
-            let answers = match greeted {
+            let answers = match has_session {
                 true => answer(&frame),
                 false => {
                     let mut out = Vec::new();
@@ -38,7 +40,7 @@ fn server(mut answer: impl FnMut(&[u8]) -> Vec<Vec<u8>> + Send + 'static) -> (St
                     vec![out]
                 }
             };
-            greeted = true;
+            has_session = true;
             for answer in answers {
                 let mut bytes = Vec::new();
                 bytes.buffer(Some(&answer));
@@ -67,8 +69,8 @@ fn connect(address: &str) -> Client {
 }
 
 #[test]
-fn notifications_before_an_answer_are_queued_and_chroots_taken_off() {
-    let (address, _thread) = server(|frame| {
+fn notifications_before_a_response_are_queued_and_the_chroot_is_stripped() {
+    let (address, _thread) = scripted_server(|frame| {
         let request = Request::read(op::CREATE, &mut Reader::new(&frame[8..])).unwrap().unwrap();
         let Request::Create(create) = request else { panic!("{request:?}") };
         assert_eq!(create.path, "/root/a");
@@ -90,8 +92,9 @@ fn notifications_before_an_answer_are_queued_and_chroots_taken_off() {
 }
 
 #[test]
-fn refusals_are_errors_of_the_helpers_only() {
-    let (address, _thread) = server(|frame| vec![reply(xid_of(frame), 9, Code::NoNode as i32, |_| {})]);
+fn only_typed_helpers_turn_error_codes_into_errors() {
+    let (address, _thread) =
+        scripted_server(|frame| vec![reply(xid_of(frame), 9, Code::NoNode as i32, |_| {})]);
     let mut client = connect(&address);
     let request = Request::GetData { path: "/a".into(), watch: false };
     assert_eq!(client.request(&request).unwrap().err, Code::NoNode as i32);
@@ -101,9 +104,9 @@ fn refusals_are_errors_of_the_helpers_only() {
 }
 
 #[test]
-fn answers_out_of_order_are_told() {
+fn out_of_order_response_is_an_error() {
     let mut held = Vec::new();
-    let (address, _thread) = server(move |frame| {
+    let (address, _thread) = scripted_server(move |frame| {
         held.insert(0, reply(xid_of(frame), 1, 0, |_| {}));
         if held.len() == 2 { std::mem::take(&mut held) } else { Vec::new() }
     });
@@ -115,8 +118,8 @@ fn answers_out_of_order_are_told() {
 }
 
 #[test]
-fn what_is_no_answer_is_told_and_a_closed_connection_seen() {
-    let (address, _thread) = server(|_| vec![vec![1, 2, 3]]);
+fn malformed_response_and_closed_connection_are_errors() {
+    let (address, _thread) = scripted_server(|_| vec![vec![1, 2, 3]]);
     let mut client = connect(&address);
     assert!(matches!(client.ping(), Err(Error::Malformed(_))));
 

@@ -21,18 +21,18 @@ const MAX_FRAME_BYTES: usize = 64 << 20;
 #[derive(Debug)]
 pub struct Wire {
     stream: TcpStream,
-    tls: Option<Session>,
+    tls: Option<TlsSession>,
     writer: Writer,
-    /// What has been read and not taken.
+    /// Received bytes that are not consumed yet.
     incoming: Vec<u8>,
 }
 
 /// The TLS state of a connection. It is locked while sending or receiving, but not while waiting for data.
-type Session = Arc<Mutex<ClientConnection>>;
+type TlsSession = Arc<Mutex<ClientConnection>>;
 
 /// The sending half.
 #[derive(Debug, Clone)]
-pub(super) struct Writer(Arc<Mutex<(TcpStream, Instant)>>, Option<Session>);
+pub(super) struct Writer(Arc<Mutex<(TcpStream, Instant)>>, Option<TlsSession>);
 
 impl Writer {
     /// Sends bytes.
@@ -41,10 +41,10 @@ impl Writer {
         locked.1 = Instant::now();
         let Some(session) = &self.1 else { return locked.0.write_all(bytes) };
         let mut session = session.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut left = bytes;
-        while !left.is_empty() {
-            let taken = session.writer().write(left)?;
-            left = &left[taken..];
+        let mut remaining = bytes;
+        while !remaining.is_empty() {
+            let taken = session.writer().write(remaining)?;
+            remaining = &remaining[taken..];
             flush(&mut session, &mut locked.0)?;
         }
         Ok(())
@@ -69,20 +69,20 @@ impl Wire {
         Self::connect_by(server, timeout, None)
     }
 
-    /// Connects to `host:port`, with TLS if there is one.
+    /// Connects to `host:port`, optionally with TLS.
     pub fn connect_by(server: &str, timeout: Duration, tls: Option<&Tls>) -> io::Result<Wire> {
         let mut failure = None;
         for address in server.to_socket_addrs()? {
             match TcpStream::connect_timeout(&address, timeout) {
                 Ok(stream) => {
-                    let Some(tls) = tls else { return Wire::over(stream, None) };
+                    let Some(tls) = tls else { return Wire::from_stream(stream, None) };
                     stream.set_read_timeout(Some(timeout))?;
                     return match tls.begin(stream, server)? {
                         Stream::Tls(stream) => {
                             let (session, stream) = stream.into_parts();
-                            Wire::over(stream, Some(Arc::new(Mutex::new(session))))
+                            Wire::from_stream(stream, Some(Arc::new(Mutex::new(session))))
                         }
-                        Stream::Plain(stream) => Wire::over(stream, None),
+                        Stream::Plain(stream) => Wire::from_stream(stream, None),
                     };
                 }
                 Err(error) => failure = Some(error),
@@ -93,7 +93,7 @@ impl Wire {
         }))
     }
 
-    fn over(stream: TcpStream, tls: Option<Session>) -> io::Result<Wire> {
+    fn from_stream(stream: TcpStream, tls: Option<TlsSession>) -> io::Result<Wire> {
         stream.set_nodelay(true)?;
         let writer = Writer(Arc::new(Mutex::new((stream.try_clone()?, Instant::now()))), tls.clone());
         Ok(Wire { stream, tls, writer, incoming: Vec::new() })
@@ -114,7 +114,7 @@ impl Wire {
         self.writer.send_frame(frame).map_err(closed_or_io)
     }
 
-    /// Sends the first packet; returns the frame that answers it.
+    /// Sends the connect request, and returns the response frame.
     pub fn greet(&mut self, request: &ConnectRequest, within: Duration) -> Result<Vec<u8>> {
         let mut frame = Vec::new();
         request.write(&mut frame);
@@ -122,7 +122,8 @@ impl Wire {
         self.read_frame(within)?.ok_or(Error::TimedOut(within))
     }
 
-    /// The next frame, or `None` if none is complete in time. [`Error::Closed`] once the server has closed the connection.
+    /// The next frame, or `None` if none is complete in time. [`Error::Closed`] once the server has closed
+    /// the connection.
     pub fn read_frame(&mut self, within: Duration) -> Result<Option<Vec<u8>>> {
         let deadline = Instant::now() + within;
         loop {
@@ -143,7 +144,8 @@ impl Wire {
         }
     }
 
-    /// All bytes that come until the server closes the connection, as of a four-letter word. [`Error::TimedOut`] if it does not in time.
+    /// Reads until the server closes the connection, as it does after a four-letter word. Fails with
+    /// [`Error::TimedOut`] after `within`.
     pub fn read_to_end(&mut self, within: Duration) -> Result<Vec<u8>> {
         let deadline = Instant::now() + within;
         loop {
@@ -161,13 +163,13 @@ impl Wire {
         !matches!(self.read_to_end(within), Err(Error::TimedOut(_)))
     }
 
-    /// Closes the connection without a word.
+    /// Closes the socket without sending anything.
     pub fn shut_down(&self) {
         // It may be closed already.
         let _ = self.stream.shutdown(Shutdown::Both);
     }
 
-    /// The socket of a connection without TLS, once all that has come is taken.
+    /// Returns the socket of a plaintext connection. All received data must have been consumed.
     #[doc(hidden)]
     pub fn into_stream(self) -> TcpStream {
         self.stream
@@ -177,10 +179,10 @@ impl Wire {
         self.writer.clone()
     }
 
-    /// Reads what there is; false if nothing comes in time.
+    /// Reads the available bytes. Returns false on a timeout.
     fn fill(&mut self, deadline: Instant) -> Result<bool> {
-        let left = deadline.saturating_duration_since(Instant::now()).max(Duration::from_micros(1));
-        self.stream.set_read_timeout(Some(left))?;
+        let remaining = deadline.saturating_duration_since(Instant::now()).max(Duration::from_micros(1));
+        self.stream.set_read_timeout(Some(remaining))?;
         let mut bytes = [0; 16 << 10];
         match self.stream.read(&mut bytes) {
             Ok(0) => Err(Error::Closed),
@@ -203,7 +205,8 @@ impl Wire {
     }
 }
 
-/// Takes what has come, appends what it says to `plain`, and sends what TLS has to answer. The end of TLS shows by that of the connection.
+/// Decrypts `bytes` into `plain`, and sends any pending TLS records. The caller detects the end of the TLS
+/// session when the connection closes.
 fn decrypt(
     session: &mut ClientConnection,
     mut bytes: &[u8],
@@ -213,7 +216,7 @@ fn decrypt(
     while !bytes.is_empty() {
         session.read_tls(&mut bytes)?;
         let state = session.process_new_packets();
-        // An error is told to the server as well, which may have gone.
+        // After an error, this sends an alert to the server, which may have disconnected.
         let sent = flush(session, socket);
         let state = state.map_err(|error| explained(io::Error::new(ErrorKind::InvalidData, error)))?;
         sent?;
@@ -228,7 +231,7 @@ fn decrypt(
     Ok(())
 }
 
-/// Sends all that is encrypted.
+/// Sends all pending TLS records.
 fn flush(session: &mut ClientConnection, socket: &mut TcpStream) -> io::Result<()> {
     while session.wants_write() {
         session.write_tls(socket)?;

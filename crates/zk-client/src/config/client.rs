@@ -10,24 +10,25 @@ use super::settings::{Origin, Setting, Settings};
 use super::{Result, Secret, read_file};
 
 /// The default JAAS section for clients.
-const SECTION: &str = "Client";
+const DEFAULT_JAAS_SECTION: &str = "Client";
 
 /// A client's TLS settings and SASL credentials.
 #[derive(Debug, Clone, Default)]
 pub struct ClientSettings {
-    /// Keys, certificates and choices. They count for AdminServers with HTTPS as well.
+    /// The TLS settings. They also apply to HTTPS requests to an AdminServer.
     pub tls: TlsSettings,
     /// Whether sessions are encrypted (`zookeeper.client.secure`).
     pub secure: bool,
-    /// User and password of SASL DIGEST-MD5.
+    /// The user name and password for SASL DIGEST-MD5.
     pub login: Option<(String, Secret)>,
 }
 
 impl ClientSettings {
-    /// Reads keys with their values, a file, and more keys: what comes later wins. Keys that are not a client's are passed over.
+    /// Reads the settings from `before`, `file` and `after`. Later values override earlier ones. Keys that do
+    /// not apply to clients are ignored.
     ///
     /// # Errors
-    /// When a value makes no sense, or a file cannot be read.
+    /// When a value is invalid, or a file cannot be read.
     pub fn read<'a>(
         before: impl IntoIterator<Item = (&'a str, &'a str)>,
         file: Option<&Path>,
@@ -43,36 +44,46 @@ impl ClientSettings {
             settings.add_file(file, &read_file("the client configuration", file)?)?;
         }
         after.into_iter().for_each(|pair| add(&mut settings, pair));
-        of(&mut settings)
+        parse_client_settings(&mut settings)
     }
 }
 
-fn of(s: &mut Settings) -> Result<ClientSettings> {
-    if let Some(setting) = s.take("ssl.context.supplier.class").filter(|setting| !setting.value.is_empty()) {
+fn parse_client_settings(settings: &mut Settings) -> Result<ClientSettings> {
+    if let Some(setting) =
+        settings.take("ssl.context.supplier.class").filter(|setting| !setting.value.is_empty())
+    {
         return Err(setting.wrong(
             "a Java class, which cannot be loaded here",
             "key stores configured with zookeeper.ssl.keyStore.location",
         ));
     }
-    let host =
-        if s.flag_or("ssl.hostnameVerification", true)? { HostCheck::Always } else { HostCheck::Never };
-    let protocol = s.text("ssl.protocol");
-    let stores = tls(s, "ssl.")?;
-    let mut tls = TlsSettings { host, fixed: !s.flag_or("client.certReload", true)?, ..stores };
+    let host = if settings.flag_or("ssl.hostnameVerification", true)? {
+        HostCheck::Always
+    } else {
+        HostCheck::Never
+    };
+    let protocol = settings.text("ssl.protocol");
+    let stores = tls(settings, "ssl.")?;
+    let mut tls = TlsSettings { host, fixed: !settings.flag_or("client.certReload", true)?, ..stores };
     if let Some(protocol) = protocol.filter(|name| tls.protocols.is_empty() && name != "TLS") {
         tls.protocols.push(protocol);
     }
-    Ok(ClientSettings { tls, secure: s.flag_or("client.secure", false)?, login: login(s)? })
+    Ok(ClientSettings { tls, secure: settings.flag_or("client.secure", false)?, login: login(settings)? })
 }
 
-/// The login of the JAAS file. One without a section for clients is for servers alone, and there is none.
-fn login(s: &mut Settings) -> Result<Option<(String, Secret)>> {
-    // The names of Apache's client, and Flink's for the same.
-    let is_on = s.flag_or("sasl.client", true)? && !s.flag_or("sasl.disable", false)?;
-    let named = s.text("sasl.clientconfig").or_else(|| s.text("sasl.login-context-name"));
-    let Some(login) = JaasConfig::take(s)?.filter(|_| is_on) else { return Ok(None) };
-    let section = named.as_deref().unwrap_or(SECTION);
-    if named.is_none() && !login.has(section) {
+/// Reads the credentials from the JAAS file. A file without a client section has none.
+fn login(settings: &mut Settings) -> Result<Option<(String, Secret)>> {
+    // Accept the keys of Apache's client, and Flink's equivalents.
+    let is_enabled = settings.flag_or("sasl.client", true)? && !settings.flag_or("sasl.disable", false)?;
+    let configured_section =
+        settings.text("sasl.clientconfig").or_else(|| settings.text("sasl.login-context-name"));
+    let Some(login) = JaasConfig::take(settings)? else { return Ok(None) };
+    if !is_enabled {
+        return Ok(None);
+    }
+
+    let section = configured_section.as_deref().unwrap_or(DEFAULT_JAAS_SECTION);
+    if configured_section.is_none() && !login.has(section) {
         return Ok(None);
     }
     let found = login.digest(section)?.login();
@@ -88,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn the_keys_of_apaches_client_count() {
+    fn apache_client_keys_are_read() {
         let settings = read(&[
             ("zookeeper.client.secure", "TRUE"),
             ("zookeeper.ssl.keyStore.location", "/k.jks"),
@@ -116,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_later_wins() {
+    fn later_settings_override_earlier_ones() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "zookeeper.client.secure=true\nzookeeper.ssl.protocol=TLSv1.3\n").unwrap();
         let with = |before, after| ClientSettings::read([before], Some(file.path()), [after]).unwrap();
@@ -125,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn the_login_stands_in_the_jaas_file() {
+    fn credentials_are_read_from_the_jaas_file() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let module = "org.apache.zookeeper.server.auth.DigestLoginModule required";
         let login = |text: String, more: &[(&str, &str)]| {

@@ -11,11 +11,11 @@ pub enum ConfigError {
     /// A file cannot be read.
     #[error("cannot read {what} {}: {source}", path.display())]
     Read {
-        /// What the file is.
+        /// A description of the file.
         what: &'static str,
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
     /// A broken escape sequence.
@@ -26,28 +26,28 @@ pub enum ConfigError {
         /// The line.
         line: usize,
     },
-    /// A value that makes no sense.
+    /// An invalid value.
     #[error(transparent)]
     Value(Box<InvalidValue>),
-    /// Something that must be set is not.
+    /// A required setting is missing.
     #[error("{key} is not set: {need}")]
     Missing {
         /// The key.
         key: &'static str,
-        /// What it is needed for.
+        /// Why the setting is required.
         need: &'static str,
     },
-    /// Settings that contradict each other, or that this server cannot do.
+    /// Contradictory or unsupported settings.
     #[error("{0}")]
     Refused(String),
-    /// A JAAS file cannot be understood.
+    /// A JAAS file has a syntax error.
     #[error("{file}:{line}: {problem}", file = path.display())]
     Jaas {
         /// The file.
         path: PathBuf,
         /// The line.
         line: usize,
-        /// What is wrong there.
+        /// A description of the syntax error.
         problem: String,
     },
 }
@@ -56,15 +56,15 @@ pub enum ConfigError {
 #[derive(Debug, thiserror::Error)]
 #[error("{origin}: {key}={value}: {problem}; allowed: {allowed}")]
 pub struct InvalidValue {
-    /// Where it stands.
+    /// Where the value was specified.
     pub origin: Origin,
     /// The key.
     pub key: String,
     /// The value.
     pub value: String,
-    /// What is wrong with it.
+    /// Why the value is invalid.
     pub problem: String,
-    /// What would be right.
+    /// A description of the allowed values.
     pub allowed: String,
 }
 
@@ -74,11 +74,11 @@ pub type Result<T> = std::result::Result<T, ConfigError>;
 /// A configuration problem that does not prevent the server from starting.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Warning {
-    /// Where the setting stands.
+    /// Where the setting was specified.
     pub origin: Option<Origin>,
     /// The key.
     pub key: String,
-    /// What there is to know.
+    /// The warning message.
     pub text: String,
 }
 

@@ -25,7 +25,7 @@ pub struct Module {
 pub struct JaasSyntaxError {
     /// The line, from 1.
     pub line: usize,
-    /// What is wrong there.
+    /// A description of the syntax error.
     pub text: String,
 }
 
@@ -64,21 +64,21 @@ pub fn users(modules: &[Module]) -> BTreeMap<String, Secret> {
 #[derive(Debug, Clone)]
 struct Token {
     line: usize,
-    kind: Kind,
+    kind: TokenKind,
 }
 
 #[derive(Debug, Clone, PartialEq)]
-enum Kind {
+enum TokenKind {
     Word(String),
-    Mark(char),
+    Punctuation(char),
 }
 
 impl Token {
-    fn word(self, wanted: &str) -> Result<String, JaasSyntaxError> {
+    fn word(self, expected: &str) -> Result<String, JaasSyntaxError> {
         match self.kind {
-            Kind::Word(word) => Ok(word),
-            Kind::Mark(mark) => {
-                Err(JaasSyntaxError { line: self.line, text: format!("expected {wanted}, found `{mark}`") })
+            TokenKind::Word(word) => Ok(word),
+            TokenKind::Punctuation(mark) => {
+                Err(JaasSyntaxError { line: self.line, text: format!("expected {expected}, found `{mark}`") })
             }
         }
     }
@@ -96,21 +96,21 @@ impl Tokens<'_> {
         Some(first.clone())
     }
 
-    fn word(&mut self, wanted: &str) -> Result<String, JaasSyntaxError> {
+    fn word(&mut self, expected: &str) -> Result<String, JaasSyntaxError> {
         let end = || JaasSyntaxError {
             line: self.last_line,
-            text: format!("expected {wanted}, found the end of the input"),
+            text: format!("expected {expected}, found the end of the input"),
         };
         let end = end();
-        self.next().ok_or(end)?.word(wanted)
+        self.next().ok_or(end)?.word(expected)
     }
 
     fn take(&mut self, mark: char) -> bool {
-        let there = self.tokens.first().is_some_and(|token| token.kind == Kind::Mark(mark));
-        if there {
+        let is_next = self.tokens.first().is_some_and(|token| token.kind == TokenKind::Punctuation(mark));
+        if is_next {
             self.tokens = &self.tokens[1..];
         }
-        there
+        is_next
     }
 
     fn expect(&mut self, mark: char) -> Result<(), JaasSyntaxError> {
@@ -161,7 +161,7 @@ fn tokens(text: &str) -> Result<Vec<Token>, JaasSyntaxError> {
                     }
                 }
             }
-            '{' | '}' | ';' | '=' => tokens.push(Token { line, kind: Kind::Mark(char) }),
+            '{' | '}' | ';' | '=' => tokens.push(Token { line, kind: TokenKind::Punctuation(char) }),
             quote @ ('"' | '\'') => {
                 let start = line;
                 let mut word = String::new();
@@ -178,7 +178,7 @@ fn tokens(text: &str) -> Result<Vec<Token>, JaasSyntaxError> {
                         }
                     }
                 }
-                tokens.push(Token { line: start, kind: Kind::Word(word) });
+                tokens.push(Token { line: start, kind: TokenKind::Word(word) });
             }
             char => {
                 let mut word = String::from(char);
@@ -187,7 +187,7 @@ fn tokens(text: &str) -> Result<Vec<Token>, JaasSyntaxError> {
                 {
                     word.push(char);
                 }
-                tokens.push(Token { line, kind: Kind::Word(word) });
+                tokens.push(Token { line, kind: TokenKind::Word(word) });
             }
         }
     }
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_told_with_its_line() {
+    fn syntax_errors_include_the_line_number() {
         for (text, line, problem) in [
             ("Server {\n a required", 2, "expected an option or `;`, found the end of the input"),
             ("Server {\n a required x;\n}", 2, "`=` is missing"),

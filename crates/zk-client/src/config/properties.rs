@@ -24,6 +24,7 @@ pub fn parse(bytes: &[u8]) -> Result<Vec<Entry>, BadEscape> {
         Err(_) => bytes.iter().map(|byte| char::from(*byte)).collect(),
     };
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
+
     let mut entries = Vec::new();
     let mut lines = text.split('\n').enumerate();
     while let Some((at, line)) = lines.next() {
@@ -38,6 +39,7 @@ pub fn parse(bytes: &[u8]) -> Result<Vec<Entry>, BadEscape> {
                 None => break,
             }
         }
+
         let (key, value) = split(&logical);
         let unescaped = |text| unescape(text).ok_or(BadEscape(at + 1));
         entries.push(Entry {
@@ -52,28 +54,28 @@ pub fn parse(bytes: &[u8]) -> Result<Vec<Entry>, BadEscape> {
 /// The replacement for a redacted secret.
 pub const HIDDEN: &str = "***";
 
-/// The text of a file as it is, but for the values of keys that are secret.
+/// Returns the file's text with the values of secret keys redacted.
 pub fn without_secrets(text: &str, is_secret: impl Fn(&str) -> bool) -> String {
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
-    let mut shown = String::with_capacity(text.len());
+    let mut redacted = String::with_capacity(text.len());
     let mut lines = text.split_inclusive('\n');
     while let Some(line) = lines.next() {
-        let (mut written, mut logical) =
+        let (mut original, mut logical) =
             (line.to_owned(), line.trim_matches(|c| is_blank(c) || c == '\n').to_owned());
         let is_entry = !logical.starts_with(['#', '!']);
         while is_entry && is_continued(&logical) {
             logical.pop();
             let Some(next) = lines.next() else { break };
-            written.push_str(next);
+            original.push_str(next);
             logical.push_str(next.trim_start_matches(is_blank).trim_end_matches('\n'));
         }
         let key = split(&logical).0;
         match is_entry && is_secret(unescape(key).as_deref().unwrap_or(key)) {
-            true => shown.push_str(&format!("{key}={HIDDEN}\n")),
-            false => shown.push_str(&written),
+            true => redacted.push_str(&format!("{key}={HIDDEN}\n")),
+            false => redacted.push_str(&original),
         }
     }
-    shown
+    redacted
 }
 
 fn is_blank(char: char) -> bool {
@@ -138,18 +140,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_are_not_shown() {
+    fn secrets_are_redacted() {
         let text = "a=1\n# password=kept\n  my.password : x\\\n  yz\nb=2\\\n password=3\r\npass\\u0077ord=x\npass\\\nword=x";
-        let shown = without_secrets(text, |key| key.ends_with("password"));
-        let wanted =
+        let redacted = without_secrets(text, |key| key.ends_with("password"));
+        let expected =
             "a=1\n# password=kept\nmy.password=***\nb=2\\\n password=3\npass\\u0077ord=***\npassword=***\n";
-        assert_eq!(shown, wanted);
+        assert_eq!(redacted, expected);
     }
 
     #[test]
     fn entries_are_read_as_java_reads_them() {
-        type Wanted<'a> = &'a [(&'a str, &'a str, usize)];
-        let cases: &[(&str, Wanted)] = &[
+        type ExpectedEntries<'a> = &'a [(&'a str, &'a str, usize)];
+        let cases: &[(&str, ExpectedEntries)] = &[
             ("dataDir=/var/zk\nclientPort = 2181\n", &[("dataDir", "/var/zk", 1), ("clientPort", "2181", 2)]),
             ("# no\n! no\n\n \t# no\n a:b", &[("a", "b", 5)]),
             ("key value with blanks", &[("key", "value with blanks", 1)]),
@@ -164,10 +166,10 @@ mod tests {
             ("a=b\\", &[("a", "b", 1)]),
             ("# comment \\\na=b", &[("a", "b", 2)]),
         ];
-        for (text, wanted) in cases {
+        for (text, expected) in cases {
             let entries = parse(text.as_bytes()).unwrap();
             let got: Vec<_> = entries.iter().map(|entry| (&*entry.key, &*entry.value, entry.line)).collect();
-            assert_eq!(got, *wanted, "{text:?}");
+            assert_eq!(got, *expected, "{text:?}");
         }
         assert_eq!(parse(b"a=1\nb=\\u12"), Err(BadEscape(2)));
         assert_eq!(parse(b"a=\\u00g0"), Err(BadEscape(1)));

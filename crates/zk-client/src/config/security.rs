@@ -8,27 +8,28 @@ use streamkeeper_tls::{ClientAuth, Settings as TlsSettings, Store, StoreKind};
 use super::settings::{Setting, Settings};
 use super::{ConfigError, Result, Secret, jaas, read_file};
 
-/// A JAAS configuration: the file that `java.security.auth.login.config` names, or the text of `sasl.jaas.config`.
+/// A JAAS configuration: the file that `java.security.auth.login.config` names, or the text of
+/// `sasl.jaas.config`.
 pub struct JaasConfig {
     /// The setting that names or contains the configuration.
     pub setting: Setting,
     /// The file, for messages.
     pub path: PathBuf,
     sections: BTreeMap<String, Vec<jaas::Module>>,
-    /// The modules of a text without sections, which stand for any.
-    only: Option<Vec<jaas::Module>>,
+    /// The modules of a configuration without sections. They apply to every section name.
+    sectionless_modules: Option<Vec<jaas::Module>>,
 }
 
 /// The modules of a section that are for DIGEST-MD5.
 pub struct DigestModules(Vec<jaas::Module>);
 
 impl DigestModules {
-    /// Who may prove to be whom.
+    /// The users that may authenticate, with their passwords.
     pub fn users(&self) -> BTreeMap<String, Secret> {
         jaas::users(&self.0)
     }
 
-    /// Whom to prove to be.
+    /// The user name and password to authenticate with.
     pub fn login(&self) -> Option<(String, Secret)> {
         let options = &self.0.first()?.options;
         Some((options.get("username")?.clone(), Secret(options.get("password")?.clone())))
@@ -36,9 +37,10 @@ impl DigestModules {
 }
 
 impl JaasConfig {
-    /// `None`: there is none.
-    pub fn take(s: &mut Settings) -> Result<Option<JaasConfig>> {
-        let Some(setting) = s.take("java.security.auth.login.config").or_else(|| s.take("sasl.jaas.config"))
+    /// Consumes the JAAS setting and parses the configuration. Returns `None` if it is not set.
+    pub fn take(settings: &mut Settings) -> Result<Option<JaasConfig>> {
+        let Some(setting) =
+            settings.take("java.security.auth.login.config").or_else(|| settings.take("sasl.jaas.config"))
         else {
             return Ok(None);
         };
@@ -48,17 +50,18 @@ impl JaasConfig {
             true => setting.value.clone(),
             false => String::from_utf8_lossy(&read_file("the JAAS configuration", &path)?).into_owned(),
         };
+
         let wrong = |problem: jaas::JaasSyntaxError| ConfigError::Jaas {
             path: path.clone(),
             line: problem.line,
             problem: problem.text,
         };
-        let (mut sections, mut only) = (BTreeMap::new(), None);
+        let (mut sections, mut sectionless_modules) = (BTreeMap::new(), None);
         match inline && !text.contains('{') {
-            true => only = Some(vec![jaas::parse_module(&text).map_err(wrong)?]),
+            true => sectionless_modules = Some(vec![jaas::parse_module(&text).map_err(wrong)?]),
             false => sections = jaas::parse(&text).map_err(wrong)?,
         }
-        Ok(Some(JaasConfig { setting, path, sections, only }))
+        Ok(Some(JaasConfig { setting, path, sections, sectionless_modules }))
     }
 
     /// Whether there is such a section.
@@ -68,15 +71,15 @@ impl JaasConfig {
 
     /// The login modules of a section.
     pub fn modules(&self, section: &str) -> Option<&Vec<jaas::Module>> {
-        self.only.as_ref().or_else(|| self.sections.get(section))
+        self.sectionless_modules.as_ref().or_else(|| self.sections.get(section))
     }
 
-    /// What is wrong with a section.
+    /// Builds an error about a section.
     pub fn wrong(&self, section: &str, problem: &str) -> ConfigError {
         ConfigError::Refused(format!("{}: section `{section}` {problem}", self.path.display()))
     }
 
-    /// A section that must be there, and for DIGEST-MD5.
+    /// The DIGEST-MD5 modules of a section. Fails if the section is missing or has none.
     pub fn digest(&self, section: &str) -> Result<DigestModules> {
         let modules = self.modules(section).ok_or_else(|| self.wrong(section, "is missing"))?;
         let digest: Vec<jaas::Module> =
@@ -92,19 +95,19 @@ impl JaasConfig {
     }
 }
 
-/// Keys and certificates. `prefix`: how their keys begin.
-pub fn tls(s: &mut Settings, prefix: &str) -> Result<TlsSettings> {
+/// Reads the TLS settings whose keys start with `prefix`.
+pub fn tls(settings: &mut Settings, prefix: &str) -> Result<TlsSettings> {
     for key in ["ocsp", "clientHostnameVerification"] {
-        if let Some(setting) = s.take(&format!("{prefix}{key}"))
+        if let Some(setting) = settings.take(&format!("{prefix}{key}"))
             && setting.flag()?
         {
             return Err(setting.wrong("this server cannot perform this check on peer certificates", "false"));
         }
     }
-    let lists = s.path(&format!("{prefix}crl.location"));
-    let revoked = match s.take(&format!("{prefix}crl")) {
-        None => lists,
-        Some(setting) => match (setting.flag()?, lists) {
+    let crl_path = settings.path(&format!("{prefix}crl.location"));
+    let revoked = match settings.take(&format!("{prefix}crl")) {
+        None => crl_path,
+        Some(setting) => match (setting.flag()?, crl_path) {
             (false, _) => None,
             (true, None) => {
                 let need = format!(
@@ -113,22 +116,22 @@ pub fn tls(s: &mut Settings, prefix: &str) -> Result<TlsSettings> {
                 );
                 return Err(setting.wrong(&need, "false"));
             }
-            (true, lists) => lists,
+            (true, crl_path) => crl_path,
         },
     };
     Ok(TlsSettings {
-        key_store: store(s, &format!("{prefix}keyStore"))?,
-        trust_store: store(s, &format!("{prefix}trustStore"))?,
+        key_store: store(settings, &format!("{prefix}keyStore"))?,
+        trust_store: store(settings, &format!("{prefix}trustStore"))?,
         revoked,
-        cipher_suites: s.list(&format!("{prefix}ciphersuites")).unwrap_or_default(),
-        protocols: s.list(&format!("{prefix}enabledProtocols")).unwrap_or_default(),
-        client_auth: client_auth(s, prefix)?,
+        cipher_suites: settings.list(&format!("{prefix}ciphersuites")).unwrap_or_default(),
+        protocols: settings.list(&format!("{prefix}enabledProtocols")).unwrap_or_default(),
+        client_auth: client_auth(settings, prefix)?,
         ..TlsSettings::default()
     })
 }
 
-fn client_auth(s: &mut Settings, prefix: &str) -> Result<ClientAuth> {
-    let Some(setting) = s.take(&format!("{prefix}clientAuth")) else { return Ok(ClientAuth::Need) };
+fn client_auth(settings: &mut Settings, prefix: &str) -> Result<ClientAuth> {
+    let Some(setting) = settings.take(&format!("{prefix}clientAuth")) else { return Ok(ClientAuth::Need) };
     match setting.value.to_ascii_lowercase().as_str() {
         "" | "need" => Ok(ClientAuth::Need),
         "want" => Ok(ClientAuth::Want),
@@ -137,8 +140,8 @@ fn client_auth(s: &mut Settings, prefix: &str) -> Result<ClientAuth> {
     }
 }
 
-fn store(s: &mut Settings, prefix: &str) -> Result<Option<Store>> {
-    let kind = match s.take(&format!("{prefix}.type")) {
+fn store(settings: &mut Settings, prefix: &str) -> Result<Option<Store>> {
+    let kind = match settings.take(&format!("{prefix}.type")) {
         None => None,
         Some(setting) => match setting.value.to_ascii_uppercase().as_str() {
             "" => None,
@@ -148,8 +151,8 @@ fn store(s: &mut Settings, prefix: &str) -> Result<Option<Store>> {
             _ => return Err(setting.wrong("unsupported format", "PEM, JKS, PKCS12")),
         },
     };
-    let password = s.text(&format!("{prefix}.password")).map(Secret);
-    let password_path = s.path(&format!("{prefix}.passwordPath"));
-    let location = s.path(&format!("{prefix}.location"));
+    let password = settings.text(&format!("{prefix}.password")).map(Secret);
+    let password_path = settings.path(&format!("{prefix}.passwordPath"));
+    let location = settings.path(&format!("{prefix}.location"));
     Ok(location.map(|location| Store { location, kind, password, password_path, ..Store::default() }))
 }

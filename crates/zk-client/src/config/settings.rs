@@ -11,14 +11,14 @@ use super::properties;
 use super::{ConfigError, InvalidValue, Result, Warning};
 
 /// The minimum value of a Java `int`.
-const MIN_32: i64 = i32::MIN as i64;
+const JAVA_INT_MIN: i64 = i32::MIN as i64;
 
 /// Where a setting was specified: a file and line, or an option.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Origin {
     /// A line of a file.
     File(PathBuf, usize),
-    /// An option that was given beside the file.
+    /// An option that was specified outside the file.
     Option,
 }
 
@@ -31,7 +31,7 @@ impl fmt::Display for Origin {
     }
 }
 
-/// A value as it is written.
+/// An unparsed key and value, with its origin.
 #[derive(Debug, Clone)]
 pub struct Setting {
     pub key: String,
@@ -40,7 +40,7 @@ pub struct Setting {
 }
 
 impl Setting {
-    /// The error that this value makes no sense.
+    /// Builds an invalid-value error for this setting.
     pub fn wrong(&self, problem: &str, allowed: impl Into<String>) -> ConfigError {
         ConfigError::Value(Box::new(InvalidValue {
             origin: self.origin.clone(),
@@ -59,10 +59,10 @@ impl Setting {
             Some(hex) => i64::from_str_radix(hex, 16),
             None => digits.parse(),
         };
-        let least = |bound| matches!(bound, MIN_32 | i64::MIN);
+        let is_type_minimum = |bound| matches!(bound, JAVA_INT_MIN | i64::MIN);
         let range = || match (*allowed.start(), *allowed.end()) {
-            (start, i64::MAX) if least(start) => "an integer; 0 or less: no limit".to_owned(),
-            (start, end) if least(start) => format!("an integer of at most {end}"),
+            (start, i64::MAX) if is_type_minimum(start) => "an integer; 0 or less: no limit".to_owned(),
+            (start, end) if is_type_minimum(start) => format!("an integer of at most {end}"),
             (start, i64::MAX) => format!("an integer of at least {start}"),
             (start, end) => format!("an integer from {start} to {end}"),
         };
@@ -88,8 +88,8 @@ impl Setting {
 /// The settings that have not been consumed yet.
 #[derive(Debug, Default)]
 pub struct Settings {
-    left: BTreeMap<String, Setting>,
-    /// Entries of files that were there before, and where.
+    unconsumed: BTreeMap<String, Setting>,
+    /// File entries with a duplicate key, each with the origin of the earlier entry.
     pub repeated: Vec<(Setting, Origin)>,
     pub warnings: Vec<Warning>,
 }
@@ -108,7 +108,7 @@ impl Settings {
 
     pub fn add(&mut self, setting: Setting) {
         let name = canonical(&setting.key);
-        if let Some(earlier) = self.left.insert(name.to_owned(), setting.clone())
+        if let Some(earlier) = self.unconsumed.insert(name.to_owned(), setting.clone())
             && earlier.origin != Origin::Option
             && setting.origin != Origin::Option
         {
@@ -125,40 +125,42 @@ impl Settings {
         self.warnings.push(Warning { origin: Some(origin), key, text: text.into() });
     }
 
-    /// Takes a setting out.
+    /// Consumes a setting.
     pub fn take(&mut self, key: &str) -> Option<Setting> {
-        self.left.remove(key)
+        self.unconsumed.remove(key)
     }
 
-    /// Takes out all whose key begins with `prefix`, with the rest of their keys.
+    /// Consumes all settings whose key starts with `prefix`, and returns each with the rest of its key.
     pub fn take_all(&mut self, prefix: &str) -> Vec<(String, Setting)> {
         let keys: Vec<String> = self
-            .left
+            .unconsumed
             .range(prefix.to_owned()..)
             .take_while(|(key, _)| key.starts_with(prefix))
             .map(|(key, _)| key.clone())
             .collect();
         keys.into_iter()
-            .filter_map(|key| self.left.remove(&key).map(|setting| (key[prefix.len()..].to_owned(), setting)))
+            .filter_map(|key| {
+                self.unconsumed.remove(&key).map(|setting| (key[prefix.len()..].to_owned(), setting))
+            })
             .collect()
     }
 
-    /// All that is left.
+    /// Iterates over the unconsumed settings.
     pub fn iter(&self) -> impl Iterator<Item = &Setting> {
-        self.left.values()
+        self.unconsumed.values()
     }
 
-    /// What nobody took.
+    /// Removes and returns the unconsumed settings.
     pub fn rest(&mut self) -> BTreeMap<String, Setting> {
-        std::mem::take(&mut self.left)
+        std::mem::take(&mut self.unconsumed)
     }
 
     /// Whether a key is set.
     pub fn has(&self, key: &str) -> bool {
-        self.left.contains_key(key)
+        self.unconsumed.contains_key(key)
     }
 
-    /// A value that is not empty.
+    /// Consumes a setting, and returns its value unless that is empty.
     pub fn text(&mut self, key: &str) -> Option<String> {
         self.take(key).map(|setting| setting.value).filter(|value| !value.is_empty())
     }
@@ -167,7 +169,7 @@ impl Settings {
         self.text(key).map(PathBuf::from)
     }
 
-    /// A switch that counts for clients.
+    /// Consumes a boolean client setting, or returns `default`.
     pub fn flag_or(&mut self, key: &str, default: bool) -> Result<bool> {
         self.take(key).map_or(Ok(default), |setting| setting.flag())
     }
@@ -176,15 +178,15 @@ impl Settings {
         self.take(key).map(|setting| setting.int(0..=65_535).map(|port| port as u16)).transpose()
     }
 
-    /// Values between commas.
+    /// Consumes a comma-separated list.
     pub fn list(&mut self, key: &str) -> Option<Vec<String>> {
         let text = self.text(key)?;
         Some(text.split(',').map(|item| item.trim().to_owned()).filter(|item| !item.is_empty()).collect())
     }
 }
 
-/// The name under which a key is looked up: without `zookeeper.`, and with the administrator's guide's name for what it calls otherwise
-/// than Apache's source does.
+/// Normalizes a key for lookup: strips `zookeeper.`, and maps names from Apache's source code to those in the
+/// administrator's guide.
 pub fn canonical(key: &str) -> &str {
     let key = key.strip_prefix("zookeeper.").unwrap_or(key);
     match key {

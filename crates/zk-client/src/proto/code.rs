@@ -107,7 +107,7 @@ const CODES: [Code; 31] = [
 ];
 
 impl Code {
-    /// The code of this number.
+    /// The code with this numeric value.
     pub fn from_int(value: i32) -> Option<Code> {
         CODES.into_iter().chain([Code::ThrottledOp]).find(|code| *code as i32 == value)
     }

@@ -5,17 +5,17 @@ use crate::jute::{Reader, Result, Write};
 /// The first packet of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConnectRequest<'a> {
-    /// 0.
+    /// The protocol version, which is 0.
     pub protocol_version: i32,
     /// The newest transaction that the client knows of.
     pub last_zxid_seen: i64,
     /// The session timeout asked for, in ms.
     pub timeout_ms: i32,
-    /// The session to go on with, or 0 for a new one.
+    /// The session to resume, or 0 for a new one.
     pub session_id: i64,
     /// The session's password.
     pub passwd: &'a [u8],
-    /// Whether a read-only server will do. Absent in packets of clients before 3.4.
+    /// Whether a read-only server is acceptable. Clients before 3.4 omit it.
     pub read_only: Option<bool>,
 }
 
@@ -48,11 +48,11 @@ impl<'a> ConnectRequest<'a> {
 /// The response to a connect request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConnectResponse<'a> {
-    /// 0.
+    /// The protocol version, which is 0.
     pub protocol_version: i32,
-    /// The session timeout granted, in ms; 0 when the session is no more.
+    /// The negotiated session timeout in ms, or 0 if the session has expired.
     pub timeout_ms: i32,
-    /// The session; 0 when it is no more.
+    /// The session id, or 0 if the session has expired.
     pub session_id: i64,
     /// The session's password.
     pub passwd: &'a [u8],
@@ -61,7 +61,7 @@ pub struct ConnectResponse<'a> {
 }
 
 impl<'a> ConnectResponse<'a> {
-    /// Reads the answer.
+    /// Reads the response.
     pub fn read(reader: &mut Reader<'a>) -> Result<Self> {
         Ok(ConnectResponse {
             protocol_version: reader.int()?,
@@ -72,7 +72,7 @@ impl<'a> ConnectResponse<'a> {
         })
     }
 
-    /// Writes the answer.
+    /// Writes the response.
     pub fn write(&self, out: &mut Vec<u8>) {
         out.int(self.protocol_version);
         out.int(self.timeout_ms);

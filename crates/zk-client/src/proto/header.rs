@@ -5,14 +5,14 @@ use crate::jute::{Reader, Result, Write};
 /// The header of each request after the connect request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RequestHeader {
-    /// The client's number of the request.
+    /// The request id, which the client assigns.
     pub xid: i32,
     /// One of [`op`](super::op).
     pub op: i32,
 }
 
 impl RequestHeader {
-    /// Its length.
+    /// The encoded size of the header.
     pub const BYTES: usize = 8;
 
     /// Reads a header.
@@ -25,7 +25,7 @@ impl RequestHeader {
 /// The header of each response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplyHeader {
-    /// The request's number.
+    /// The request's xid.
     pub xid: i32,
     /// The newest transaction that the server has applied.
     pub zxid: i64,
@@ -54,7 +54,7 @@ impl ReplyHeader {
 pub struct MultiHeader {
     /// One of [`op`](super::op).
     pub op: i32,
-    /// Whether this is the end.
+    /// Whether this header marks the end of the multi.
     pub done: bool,
     /// A [`Code`](super::Code); -1 in requests.
     pub err: i32,

@@ -78,14 +78,14 @@ pub mod op {
     }
 }
 
-/// Request ids (`xid`) that do not count requests.
+/// Reserved request ids (`xid`).
 pub mod xid {
     /// A watch's notification.
     pub const NOTIFICATION: i32 = -1;
-    /// A ping and its answer.
+    /// A ping and its response.
     pub const PING: i32 = -2;
-    /// An `auth` packet of most clients.
+    /// The xid that most clients use for `auth`.
     pub const AUTH: i32 = -4;
-    /// A `setWatches` of most clients.
+    /// The xid that most clients use for `setWatches`.
     pub const SET_WATCHES: i32 = -8;
 }

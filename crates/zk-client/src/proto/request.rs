@@ -6,7 +6,7 @@ use super::{MultiHeader, op};
 use crate::acl::{Acls, read_acls};
 use crate::jute::{JuteError, Reader, Result, Write, length_as_int};
 
-/// What a `create` asks for besides the path, as in `CreateMode`.
+/// The decoded flags of a create request, as in ZooKeeper's `CreateMode`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub struct CreateMode {
@@ -40,26 +40,26 @@ pub struct CreateRequest<'a> {
     pub op: i32,
     /// The znode, or the prefix of a sequential one.
     pub path: Cow<'a, str>,
-    /// Its data.
+    /// The znode's data.
     pub data: Option<&'a [u8]>,
-    /// Its permissions.
+    /// The znode's ACL.
     pub acl: Acls,
     /// See [`CreateMode`].
     pub flags: i32,
-    /// Time to live in ms; -1 but for `CREATE_TTL`.
+    /// The time to live in ms for `CREATE_TTL`, and -1 otherwise.
     pub ttl_ms: i64,
 }
 
 /// A `reconfig` request: either a complete new membership, or lists of joining and leaving servers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reconfiguration<'a> {
-    /// `server.N=…` of those who join, with commas.
+    /// The joining servers, as comma-separated `server.N=…` entries.
     pub joining: Option<Cow<'a, str>>,
-    /// The numbers of those who leave, with commas.
+    /// The comma-separated ids of the leaving servers.
     pub leaving: Option<Cow<'a, str>>,
-    /// All members, with commas or a line each.
+    /// The complete new membership, separated by commas or line breaks.
     pub members: Option<Cow<'a, str>>,
-    /// The version of the configuration that is to change; -1: any.
+    /// The expected version of the current configuration, or -1 for any.
     pub version: i64,
 }
 
@@ -109,7 +109,7 @@ pub enum Request<'a> {
     GetAcl {
         path: Cow<'a, str>,
     },
-    /// `with_stat`: `getChildren2`.
+    /// `with_stat` selects `getChildren2`.
     GetChildren {
         path: Cow<'a, str>,
         watch: bool,
@@ -153,7 +153,7 @@ pub enum Request<'a> {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[allow(missing_docs)]
 pub struct SetWatches<'a> {
-    /// The newest transaction that the client knows of: later changes are told at once.
+    /// The newest zxid that the client has seen. Later changes trigger the watches immediately.
     pub relative_zxid: i64,
     pub data: Vec<Cow<'a, str>>,
     pub exist: Vec<Cow<'a, str>>,
@@ -362,7 +362,7 @@ impl<'a> Request<'a> {
     }
 }
 
-/// Reads the parts of a multi, each of a type that `allowed` takes.
+/// Reads the operations of a multi, and rejects opcodes that are not `allowed`.
 fn read_multi<'a>(reader: &mut Reader<'a>, allowed: impl Fn(i32) -> bool) -> Result<Vec<Request<'a>>> {
     let mut parts = Vec::new();
     loop {
@@ -370,23 +370,24 @@ fn read_multi<'a>(reader: &mut Reader<'a>, allowed: impl Fn(i32) -> bool) -> Res
         if header.done {
             return Ok(parts);
         }
-        let refused = JuteError::Value {
+        let invalid_op = JuteError::Value {
             what: "request type in a multi",
             value: header.op.into(),
             at: reader.position(),
         };
         if !allowed(header.op) {
-            return Err(refused);
+            return Err(invalid_op);
         }
-        let mut part = Request::read(header.op, reader)?.ok_or(refused.clone())?;
+        let mut part = Request::read(header.op, reader)?.ok_or(invalid_op.clone())?;
         if let Request::Create(create) = &mut part {
-            create.op = create_op_in_multi(create).ok_or(refused)?;
+            create.op = create_op_in_multi(create).ok_or(invalid_op)?;
         }
         parts.push(part);
     }
 }
 
-/// Within a multi the flags decide which form of create it is, as in ZooKeeper's `Op.create`; `None` for flags that it cannot take.
+/// The opcode of a create within a multi, which depends on its flags, as in ZooKeeper's `Op.create`. Returns
+/// `None` for invalid flags.
 fn create_op_in_multi(create: &CreateRequest) -> Option<i32> {
     match (create.op, CreateMode::from_flags(create.flags)) {
         (op::CREATE_TTL, Some(mode)) if mode.ttl => Some(op::CREATE_TTL),

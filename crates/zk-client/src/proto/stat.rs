@@ -14,11 +14,11 @@ pub struct Stat {
     pub ctime: i64,
     /// Time of the last `setData`, ms since 1970.
     pub mtime: i64,
-    /// Number of `setData`.
+    /// The number of data changes.
     pub version: i32,
     /// Number of changes of the children.
     pub cversion: i32,
-    /// Number of `setACL`.
+    /// The number of ACL changes.
     pub aversion: i32,
     /// The owning session of an ephemeral, else 0.
     pub ephemeral_owner: i64,
@@ -67,7 +67,8 @@ impl Stat {
     }
 }
 
-/// A znode's metadata as transactions set it and snapshots hold it. Packed, as it is most of what a znode takes in memory.
+/// A znode's metadata as transactions set it and snapshots hold it. Packed, as it is most of what a znode
+/// takes in memory.
 #[repr(C, packed(4))]
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[allow(missing_docs)]
@@ -80,11 +81,12 @@ pub struct StatPersisted {
     pub ctime: i64,
     /// Time of the last `setData`, ms since 1970.
     pub mtime: i64,
-    /// Number of `setData`.
+    /// The number of data changes.
     pub version: i32,
-    /// Number of children ever created. (Clients see the number of changes: twice this, less the children there are.)
+    /// Number of children ever created. (Clients see the number of changes: twice this, less the children
+    /// there are.)
     pub cversion: i32,
-    /// Number of `setACL`.
+    /// The number of ACL changes.
     pub aversion: i32,
     /// The owning session of an ephemeral; the encoding of a TTL or a container; else 0.
     pub ephemeral_owner: i64,

@@ -26,7 +26,7 @@ pub enum WatcherType {
 }
 
 impl WatcherType {
-    /// The kind of this number.
+    /// The watcher type with this numeric value.
     pub fn from_int(value: i32) -> Option<Self> {
         use WatcherType::*;
         [Children, Data, Any, Persistent, PersistentRecursive].into_iter().find(|kind| *kind as i32 == value)
