@@ -8,17 +8,17 @@ use crate::stale_server::StaleServer;
 /// Why an operation failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The connect string is not one.
+    /// The connect string is invalid.
     #[error(
         "{quorum:?} is not a valid ZooKeeper connect string: {reason}; expected host:port,host:port/chroot"
     )]
     Quorum {
-        /// What was given.
+        /// The connect string.
         quorum: String,
-        /// What is wrong with it.
+        /// Why it is invalid.
         reason: String,
     },
-    /// No server took the session in time.
+    /// No server established a session before the timeout.
     #[error(
         "cannot establish a session with any server of {quorum} within {} ms; check that one is \
          running and reachable, and set zookeeper.client.secure=true if its port uses TLS",
@@ -27,97 +27,98 @@ pub enum Error {
     NoServer {
         /// The connect string.
         quorum: String,
-        /// How long was waited.
+        /// How long the client waited.
         waited: std::time::Duration,
     },
     /// There is no such znode, or, where one is created, its parent is missing.
     #[error("{path}: no such znode")]
     NoNode {
-        /// Its path.
+        /// The znode's path.
         path: String,
     },
-    /// There is one already.
+    /// The znode already exists.
     #[error("{path}: the znode exists")]
     NodeExists {
-        /// Its path.
+        /// The znode's path.
         path: String,
     },
-    /// Somebody else has written the znode since.
+    /// The znode's version differs from the expected one.
     #[error("{path}: the znode's version does not match")]
     BadVersion {
-        /// Its path.
+        /// The znode's path.
         path: String,
     },
     /// A znode that has children cannot be deleted.
     #[error("{path}: the znode has children")]
     NotEmpty {
-        /// Its path.
+        /// The znode's path.
         path: String,
     },
     /// The znode's ACL does not permit it.
     #[error("{path}: not permitted by the znode's ACL; provide credentials that it permits")]
     NoAuth {
-        /// Its path.
+        /// The znode's path.
         path: String,
     },
     /// There was no connection, so nothing was sent.
     #[error("{operation}: not connected to {quorum} within {} ms; nothing was sent", .waited.as_millis())]
     Suspended {
-        /// What was to be done.
+        /// The attempted operation.
         operation: String,
         /// The connect string.
         quorum: String,
-        /// How long was waited.
+        /// How long the client waited.
         waited: std::time::Duration,
     },
-    /// There was no connection with the TLS and the login that the options ask for, so nothing was sent.
+    /// No connection with the configured TLS and authentication could be established, so nothing was sent.
     #[error("{operation}: no session at {quorum}, nothing was sent: {reason}")]
     Unsecured {
-        /// What was to be done.
+        /// The attempted operation.
         operation: String,
         /// The connect string.
         quorum: String,
-        /// Which server was tried last, and what was wrong.
+        /// The last server that was tried, and its error.
         reason: String,
     },
     /// There was no connection, since the server has lost its data; nothing was sent.
     #[error("{operation}: {behind}")]
     Behind {
-        /// What was to be done.
+        /// The attempted operation.
         operation: String,
-        /// Which server, and how far it is.
+        /// The stale server and its last zxid.
         behind: StaleServer,
     },
-    /// It was sent, and no answer came: it may have happened or not. To know, `sync`, read, and compare.
+    /// The request was sent but got no response, so its outcome is unknown. To find out, `sync`, read and
+    /// compare.
     #[error("{operation}: the connection was lost, the outcome is unknown ({reason})")]
     ConnectionLost {
-        /// What was being done.
+        /// The attempted operation.
         operation: String,
-        /// What the connection died of.
+        /// Why the connection was lost.
         reason: String,
     },
     /// The server has ended the session; its ephemeral znodes are gone.
     #[error("the session has expired")]
     SessionExpired,
-    /// The server does not take the credentials.
+    /// The server rejected the credentials.
     #[error("authentication failed; check the user name and password")]
     AuthFailed,
     /// The handle was closed.
     #[error("the ZooKeeper handle is closed")]
     Closed,
-    /// The request is longer than a server takes. Nothing was sent.
+    /// The request exceeds the server's size limit. Nothing was sent.
     #[error(
         "{operation}: a request of {bytes} bytes is over the limit of {limit} (jute.maxbuffer); write less at once"
     )]
     TooLarge {
-        /// What was to be done.
+        /// The attempted operation.
         operation: String,
-        /// How long the request would have been.
+        /// The size of the request.
         bytes: usize,
         /// The limit, [`crate::Options::max_request_bytes`].
         limit: usize,
     },
-    /// More znodes below a recursive watch than one-shot watches are set for.
+    /// A subtree has too many znodes to emulate a recursive watch with one-shot watches.
     #[error(
         "{path}: more than {limit} znodes, too many to watch on a server before ZooKeeper 3.6; watch a smaller subtree"
     )]
@@ -130,23 +131,24 @@ pub enum Error {
     /// The server does not know the operation (it is older than 3.6).
     #[error("{operation}: the server does not support this operation")]
     Unimplemented {
-        /// What was to be done.
+        /// The attempted operation.
         operation: String,
     },
-    /// The server does not do it just now, and nothing happened: its disk is full, it has no quorum, or it has too much to do.
+    /// The server temporarily rejects the operation, which had no effect. Its disk is full, it has no quorum,
+    /// or it is overloaded.
     #[error("{operation}: temporarily rejected, and nothing was written: {reason}")]
     Unavailable {
-        /// What was to be done.
+        /// The attempted operation.
         operation: String,
-        /// Why not.
+        /// Why the server is unavailable.
         reason: &'static str,
     },
-    /// The server refused it, and nothing happened.
+    /// The server rejected the operation, which had no effect.
     #[error("{operation}: {reason}")]
     Refused {
-        /// What was to be done.
+        /// The attempted operation.
         operation: String,
-        /// What the server said.
+        /// The server's error.
         reason: String,
     },
     /// One operation of a `multi` failed, so none of them happened.
@@ -157,19 +159,20 @@ pub enum Error {
         /// Why it failed.
         source: Box<Error>,
     },
-    /// The thread for I/O cannot be started.
+    /// The I/O thread cannot be started.
     #[error("cannot start the ZooKeeper I/O thread: {reason}")]
     Runtime {
-        /// What the system said.
+        /// The operating system's error.
         reason: String,
     },
 }
 
 impl Error {
-    /// What `error` means for `operation` on `path`: the one place where ZooKeeper's codes are judged.
+    /// Converts the client crate's error for `operation` on `path`. All ZooKeeper error codes are classified
+    /// here.
     ///
-    /// `SessionExpired` is not taken at its word here: the client says so by itself, too, when it has had no connection for 7/5 of
-    /// the timeout. For the operation it means that no answer came.
+    /// `SessionExpired` counts as a lost connection, because the client crate also raises it by itself, after
+    /// being disconnected for 7/5 of the session timeout.
     pub(crate) fn of(operation: &str, path: &str, error: zk::Error) -> Self {
         let path = path.to_owned();
         let operation = format!("{operation} {path}");
@@ -197,7 +200,8 @@ impl Error {
             | zk::Error::MarshallingError
             | zk::Error::ReconfigDisabled
             | zk::Error::BadArguments(_) => Self::Refused { operation, reason: error.to_string() },
-            // Codes up to -100 answer the request; but for -122, by which a server gives up waiting for the others.
+            // Codes of -100 and below are definite results, except -122, a timeout while waiting for other
+            // servers.
             zk::Error::UnexpectedErrorCode(code) if code <= -100 && code != -122 => {
                 Self::Refused { operation, reason: error.to_string() }
             }
@@ -210,7 +214,8 @@ impl Error {
         matches!(self, Self::ConnectionLost { .. })
     }
 
-    /// Whether the server refuses this whatever the znodes hold: for want of a permission, a login or room. Who tries again should say why.
+    /// Whether the operation is rejected regardless of the znodes' contents, for lack of permission,
+    /// credentials or space. A caller that retries should report the error.
     pub fn is_refusal(&self) -> bool {
         match self {
             Self::NoAuth { .. }
@@ -229,8 +234,8 @@ impl Error {
         matches!(self, Self::Suspended { .. } | Self::Unsecured { .. } | Self::Behind { .. })
     }
 
-    /// Whether the same may succeed later without anybody changing a permission, a quota or the request: once there is a connection (or
-    /// a session) again, or the server has room.
+    /// Whether a retry can succeed without a change to permissions, quotas or the request: after a reconnect,
+    /// with a new session, or once the server has capacity.
     pub fn is_transient(&self) -> bool {
         match self {
             Self::ConnectionLost { .. }
@@ -251,9 +256,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_code_of_zookeeper_passes_or_does_not() {
-        // May it have happened, and is it worth another try?
-        let judged = |error: zk::Error| {
+    fn error_codes_are_classified_as_transient_or_permanent() {
+        // Returns whether the outcome is unknown, and whether the error is transient.
+        let classify = |error: zk::Error| {
             let error = Error::of("set", "/a", error);
             let multi = Error::Multi { index: 1, source: Box::new(error.clone()) };
             assert_eq!(multi.is_transient(), error.is_transient(), "{multi}");
@@ -261,7 +266,7 @@ mod tests {
             (error.is_outcome_unknown(), error.is_transient())
         };
         for error in [zk::Error::NotReadOnly, zk::Error::Throttled, zk::Error::UnexpectedErrorCode(-14)] {
-            assert_eq!(judged(error.clone()), (false, true), "{error}");
+            assert_eq!(classify(error.clone()), (false, true), "{error}");
         }
         for error in [
             zk::Error::ConnectionLoss,
@@ -272,7 +277,7 @@ mod tests {
             zk::Error::UnexpectedErrorCode(-7),
             zk::Error::UnexpectedErrorCode(-122),
         ] {
-            assert_eq!(judged(error.clone()), (true, true), "{error}");
+            assert_eq!(classify(error.clone()), (true, true), "{error}");
         }
         for error in [
             zk::Error::NoNode,
@@ -287,7 +292,7 @@ mod tests {
             zk::Error::Unimplemented,
             zk::Error::UnexpectedErrorCode(-120),
         ] {
-            assert_eq!(judged(error.clone()), (false, false), "{error}");
+            assert_eq!(classify(error.clone()), (false, false), "{error}");
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Metrics of a ZooKeeper handle.
 //!
-//! As in Flink's histograms, latencies cover only the latest [`SAMPLES`] requests, so old outliers age out.
+//! As in Flink's histograms, latencies cover only the latest [`MAX_LATENCY_SAMPLES`] requests, so old
+//! outliers age out.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -10,24 +11,24 @@ use std::time::Duration;
 use crate::error::Error;
 
 /// Number of most recent requests whose latencies are retained.
-const SAMPLES: usize = 1_024;
+const MAX_LATENCY_SAMPLES: usize = 1_024;
 
 /// The metrics since the handle was created.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Metrics {
-    /// Requests that have ended, well or not. Those that ask for many znodes count once.
+    /// Completed requests, including failed ones. A request for many znodes counts once.
     pub requests: u64,
-    /// Of these, those that failed for want of a connection: their outcome may be unknown.
+    /// Requests that failed for lack of a connection. Their outcome may be unknown.
     pub connection_losses: u64,
-    /// Of these, those that the server refused, such as a version that has passed.
+    /// Requests that the server rejected, for example because of a version mismatch.
     pub refused: u64,
-    /// Requests on their way, and those that wait for a connection.
+    /// Requests that are in flight or waiting for a connection.
     pub outstanding: u64,
-    /// The watches that are followed.
+    /// The number of active watches.
     pub watches: u64,
-    /// The changes of znodes that watches have told.
+    /// The number of znode changes that watches have delivered.
     pub watch_events: u64,
-    /// The shortest, the middle, 95 and 99 of 100, and the longest of the latest latencies, in milliseconds; `None` before the first.
+    /// The minimum, median, p95, p99 and maximum of recent latencies in ms. `None` before the first request.
     pub latency_ms: Option<[f64; 5]>,
 }
 
@@ -43,11 +44,11 @@ pub(crate) struct Counters {
 }
 
 impl Counters {
-    pub(crate) fn request_begins(&self) {
+    pub(crate) fn record_request_start(&self) {
         self.outstanding.fetch_add(1, Relaxed);
     }
 
-    pub(crate) fn request_ends<T>(&self, took: Duration, outcome: &Result<T, Error>) {
+    pub(crate) fn record_request_end<T>(&self, took: Duration, outcome: &Result<T, Error>) {
         self.outstanding.fetch_sub(1, Relaxed);
         self.requests.fetch_add(1, Relaxed);
         match outcome {
@@ -58,24 +59,24 @@ impl Counters {
         }
         let mut latencies = self.latencies.lock().unwrap_or_else(PoisonError::into_inner);
         latencies.push_back(took);
-        if latencies.len() > SAMPLES {
+        if latencies.len() > MAX_LATENCY_SAMPLES {
             latencies.pop_front();
         }
     }
 
-    pub(crate) fn watch_begins(&self) {
+    pub(crate) fn record_watch_start(&self) {
         self.watches.fetch_add(1, Relaxed);
     }
 
-    pub(crate) fn watch_ends(&self) {
+    pub(crate) fn record_watch_end(&self) {
         self.watches.fetch_sub(1, Relaxed);
     }
 
-    pub(crate) fn watch_tells(&self) {
+    pub(crate) fn record_watch_event(&self) {
         self.watch_events.fetch_add(1, Relaxed);
     }
 
-    pub(crate) fn now(&self) -> Metrics {
+    pub(crate) fn snapshot(&self) -> Metrics {
         let mut sorted: Vec<Duration> =
             self.latencies.lock().unwrap_or_else(PoisonError::into_inner).iter().copied().collect();
         sorted.sort_unstable();
@@ -86,15 +87,16 @@ impl Counters {
             outstanding: self.outstanding.load(Relaxed),
             watches: self.watches.load(Relaxed),
             watch_events: self.watch_events.load(Relaxed),
-            latency_ms: (!sorted.is_empty())
-                .then(|| [0.0, 0.5, 0.95, 0.99, 1.0].map(|part| at(&sorted, part).as_secs_f64() * 1000.0)),
+            latency_ms: (!sorted.is_empty()).then(|| {
+                [0.0, 0.5, 0.95, 0.99, 1.0].map(|fraction| quantile(&sorted, fraction).as_secs_f64() * 1000.0)
+            }),
         }
     }
 }
 
-/// The value below which this part of the sorted ones is.
-fn at(sorted: &[Duration], part: f64) -> Duration {
-    let index = (part * (sorted.len() - 1) as f64).round() as usize;
+/// The given quantile of sorted values.
+fn quantile(sorted: &[Duration], fraction: f64) -> Duration {
+    let index = (fraction * (sorted.len() - 1) as f64).round() as usize;
     sorted[index.min(sorted.len() - 1)]
 }
 
@@ -103,23 +105,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_are_counted_by_how_they_end_and_latencies_are_the_latest() {
+    fn requests_are_counted_by_outcome_and_old_latencies_age_out() {
         let counters = Counters::default();
-        assert_eq!(counters.now(), Metrics::default());
+        assert_eq!(counters.snapshot(), Metrics::default());
         let lost = || Error::ConnectionLost { operation: "get".into(), reason: "closed".into() };
         let long_ago = Duration::from_secs(9);
         for outcome in [Ok(()), Err(lost()), Err(Error::NoNode { path: "/a".into() })] {
-            counters.request_begins();
-            counters.request_ends(long_ago, &outcome);
+            counters.record_request_start();
+            counters.record_request_end(long_ago, &outcome);
         }
-        counters.request_begins();
-        let told = counters.now();
-        assert_eq!((told.requests, told.connection_losses, told.refused, told.outstanding), (3, 1, 1, 1));
-        for ms in 1..=SAMPLES as u64 {
-            counters.request_begins();
-            counters.request_ends(Duration::from_millis(ms), &Ok(()));
+        counters.record_request_start();
+        let metrics = counters.snapshot();
+        assert_eq!(
+            (metrics.requests, metrics.connection_losses, metrics.refused, metrics.outstanding),
+            (3, 1, 1, 1)
+        );
+        for ms in 1..=MAX_LATENCY_SAMPLES as u64 {
+            counters.record_request_start();
+            counters.record_request_end(Duration::from_millis(ms), &Ok(()));
         }
-        let latencies = counters.now().latency_ms.expect("there are some");
+        let latencies = counters.snapshot().latency_ms.expect("there are some");
         assert_eq!((latencies[0], latencies[1], latencies[4]), (1.0, 513.0, 1024.0));
     }
 }

@@ -10,7 +10,7 @@ use crate::session::ZooKeeper;
 /// Size of an operation in addition to its path and data.
 const OPERATION_OVERHEAD: usize = 128;
 
-/// Writes that happen together, in their order: each sees what those before it did.
+/// Writes that are applied atomically and in order. Each sees the effects of the earlier ones.
 #[derive(Debug, Clone, Default)]
 pub struct Multi {
     operations: Vec<Operation>,
@@ -28,18 +28,18 @@ enum Operation {
 /// The result of one operation of a [`Multi`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// The znode had the version.
+    /// The version check succeeded.
     Checked,
-    /// The znode's path, with its number if it is a sequential one.
+    /// The created znode's path, including any sequence number.
     Created(String),
     /// The znode's stat.
     Set(Stat),
-    /// It is gone.
+    /// The znode was deleted.
     Deleted,
 }
 
 impl Multi {
-    /// No operation yet.
+    /// Creates an empty multi.
     pub fn new() -> Self {
         Self::default()
     }
@@ -49,7 +49,7 @@ impl Multi {
         self.operations.len()
     }
 
-    /// Whether there are none.
+    /// Whether the multi has no operations.
     pub fn is_empty(&self) -> bool {
         self.operations.is_empty()
     }
@@ -59,12 +59,12 @@ impl Multi {
         self.bytes + OPERATION_OVERHEAD
     }
 
-    /// By how much a request grows with an operation on this path, with so many bytes of data.
+    /// The size that an operation with this path and `data` bytes adds to the request.
     pub fn operation_bytes(path: &str, data: usize) -> usize {
         path.len() + data + OPERATION_OVERHEAD
     }
 
-    /// All fails unless the znode has this version.
+    /// Makes the multi fail unless the znode has this version.
     pub fn check(mut self, path: &str, version: i32) -> Self {
         self.push(Self::operation_bytes(path, 0), Operation::Check { path: path.to_owned(), version });
         self
@@ -121,10 +121,10 @@ impl Operation {
 }
 
 impl ZooKeeper {
-    /// Does all of it or nothing.
+    /// Executes all operations atomically.
     ///
     /// # Errors
-    /// [`Error::Multi`] names the operation that failed; [`Error::TooLarge`] if the request is over the limit.
+    /// [`Error::Multi`] names the operation that failed; [`Error::TooLarge`] if the request is too large.
     pub async fn multi(&self, multi: Multi) -> Result<Vec<Outcome>, Error> {
         let path = multi.operations.first().map_or("", Operation::path).to_owned();
         self.check_request_size("multi", &path, multi.request_bytes())?;
@@ -165,7 +165,7 @@ fn outcome(result: zk::MultiWriteResult) -> Outcome {
         zk::MultiWriteResult::Create { path, .. } => Outcome::Created(path),
         zk::MultiWriteResult::SetData { stat } => Outcome::Set(stat),
         zk::MultiWriteResult::Delete => Outcome::Deleted,
-        // The enum may grow; what we send gives no other answers.
+        // The enum is non-exhaustive, but a check is the only other operation that is sent.
         _ => Outcome::Checked,
     }
 }

@@ -31,7 +31,7 @@ struct OneShotWatches<'a> {
     pending: JoinSet<(bool, String, zk::WatchedEvent)>,
 }
 
-/// Follows `root` until the session or the connection fails.
+/// Watches `root` until the session or the connection fails.
 pub(crate) async fn follow(
     inner: &Weak<Inner>,
     root: &str,
@@ -41,7 +41,7 @@ pub(crate) async fn follow(
     let mut watches =
         OneShotWatches { inner, root: root.to_owned(), mode, armed: HashMap::new(), pending: JoinSet::new() };
     match watches.run(events).await {
-        Ok(()) => WatchEnd::Gone,
+        Ok(()) => WatchEnd::Abandoned,
         Err(ended) => ended,
     }
 }
@@ -49,34 +49,39 @@ pub(crate) async fn follow(
 impl OneShotWatches<'_> {
     async fn run(&mut self, events: &EventSender<'_>) -> Result<(), WatchEnd> {
         self.arm(vec![self.root.clone()]).await?;
-        events.send_all(WatchEvent::Watching).await?;
+        events.send_or_wait(WatchEvent::Watching).await?;
         loop {
             let fired = tokio::select! {
                 fired = self.pending.join_next() => fired,
                 () = events.closed() => return Ok(()),
             };
-            let Some(Ok((children, path, event))) = fired else { return Err(WatchEnd::Again) };
+            let Some(Ok((children, path, event))) = fired else { return Err(WatchEnd::Retry) };
             if event.event_type == EventType::Session {
-                return Err(WatchEnd::Again);
+                return Err(WatchEnd::Retry);
             }
+
             if let Some(armed) = self.armed.get_mut(&path) {
                 if children { armed.children = false } else { armed.data = false }
             }
             let created = self.arm(vec![path.clone()]).await?;
-            // A deletion fires both watches of a znode; once is enough.
-            let twice = children && event.event_type == EventType::NodeDeleted;
-            // Below a recursive watch, children show by their own creation.
-            let shown = self.mode == WatchMode::Node || event.event_type != EventType::NodeChildrenChanged;
-            if shown && !twice {
-                events.send_all(WatchEvent::Changed { path: path.clone(), event: event.event_type }).await?;
+
+            // A deletion fires both watches of a znode. Report it only once.
+            let is_duplicate = children && event.event_type == EventType::NodeDeleted;
+            // A recursive watch reports a new child by the child's own creation event.
+            let is_reported =
+                self.mode == WatchMode::Node || event.event_type != EventType::NodeChildrenChanged;
+            if is_reported && !is_duplicate {
+                events
+                    .send_or_wait(WatchEvent::Changed { path: path.clone(), event: event.event_type })
+                    .await?;
             }
             for new in created.into_iter().filter(|new| *new != path) {
-                events.send_all(WatchEvent::Changed { path: new, event: EventType::NodeCreated }).await?;
+                events.send_or_wait(WatchEvent::Changed { path: new, event: EventType::NodeCreated }).await?;
             }
         }
     }
 
-    /// Sets what is missing on these znodes, and on those below them. Gives those that were not known.
+    /// Sets the missing watches on these znodes and their descendants. Returns the newly discovered paths.
     async fn arm(&mut self, mut paths: Vec<String>) -> Result<Vec<String>, WatchEnd> {
         let mut created = Vec::new();
         while let Some(path) = paths.pop() {
@@ -104,12 +109,12 @@ impl OneShotWatches<'_> {
         Ok(created)
     }
 
-    /// Not kept: whoever holds the client keeps the session.
+    /// The current client. It is not stored, because holding a client keeps the session open.
     fn client(&self) -> Result<zk::Client, WatchEnd> {
-        self.inner.upgrade().and_then(|inner| inner.peek_client()).ok_or(WatchEnd::Again)
+        self.inner.upgrade().and_then(|inner| inner.peek_client()).ok_or(WatchEnd::Retry)
     }
 
-    /// Whether the znode exists. Only the root is watched while it does not.
+    /// Sets a data watch, and returns whether the znode exists. Only the root is watched while it is absent.
     async fn arm_data(&mut self, path: &str) -> Result<bool, WatchEnd> {
         let client = self.client()?;
         let watched = client.check_and_watch_stat(path).await;
@@ -118,8 +123,8 @@ impl OneShotWatches<'_> {
             self.armed.remove(path);
             return Ok(false);
         }
-        let owned = path.to_owned();
-        self.pending.spawn(async move { (false, owned, watcher.changed().await) });
+        let owned_path = path.to_owned();
+        self.pending.spawn(async move { (false, owned_path, watcher.changed().await) });
         self.armed.entry(path.to_owned()).or_default().data = true;
         Ok(stat.is_some())
     }
@@ -128,12 +133,12 @@ impl OneShotWatches<'_> {
         let client = self.client()?;
         match client.list_and_watch_children(path).await {
             Ok((children, watcher)) => {
-                let owned = path.to_owned();
-                self.pending.spawn(async move { (true, owned, watcher.changed().await) });
+                let owned_path = path.to_owned();
+                self.pending.spawn(async move { (true, owned_path, watcher.changed().await) });
                 self.armed.entry(path.to_owned()).or_default().children = true;
                 Ok(children)
             }
-            // Its other watch fires.
+            // The znode's data watch reports the deletion.
             Err(zk::Error::NoNode) => Ok(Vec::new()),
             Err(error) => Err(ended(path, error)),
         }
@@ -142,7 +147,7 @@ impl OneShotWatches<'_> {
 
 fn ended(path: &str, error: zk::Error) -> WatchEnd {
     match Error::of("watch", path, error) {
-        error if error.is_transient() => WatchEnd::Again,
+        error if error.is_transient() => WatchEnd::Retry,
         error => WatchEnd::Failed(error),
     }
 }
@@ -165,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn one_shot_watches_tell_what_persistent_ones_do() {
+    fn one_shot_watches_emit_the_same_events_as_persistent_watches() {
         let keeper = Keeper::start(ServerOptions::default()).unwrap();
         let quorum = keeper.client_address().unwrap().to_string();
         let zookeeper = block_on(ZooKeeper::connect(Options::new(quorum))).unwrap();

@@ -9,7 +9,7 @@ use crate::session::ZooKeeper;
 const REQUEST_OVERHEAD: usize = 128;
 
 impl ZooKeeper {
-    /// Creates a znode with the handle's [`crate::Access`]; gives its path, which has a number at its end if the mode is sequential,
+    /// Creates a znode with the handle's [`crate::Access`]. Returns its path, including any sequence number,
     /// and its stat.
     ///
     /// # Errors
@@ -22,31 +22,31 @@ impl ZooKeeper {
     ) -> Result<(String, Stat), Error> {
         let data = data.into();
         self.check_size("create", path, data.len())?;
-        let (owned, acls) = (path.to_owned(), self.access.acls());
+        let (owned_path, acls) = (path.to_owned(), self.access.acls());
         self.perform("create", path, move |client| async move {
-            let created = client.create(&owned, &data, &mode.with_acls(acls)).await;
-            let (stat, sequence) = created.map_err(|error| Error::of("create", &owned, error))?;
+            let created = client.create(&owned_path, &data, &mode.with_acls(acls)).await;
+            let (stat, sequence) = created.map_err(|error| Error::of("create", &owned_path, error))?;
             let sequential =
                 matches!(mode, CreateMode::PersistentSequential | CreateMode::EphemeralSequential);
-            Ok((if sequential { format!("{owned}{sequence}") } else { owned }, stat))
+            Ok((if sequential { format!("{owned_path}{sequence}") } else { owned_path }, stat))
         })
         .await
-        .inspect(|(_, stat)| self.inner.seen.add(stat))
+        .inspect(|(_, stat)| self.inner.zxid_tracker.add(stat))
     }
 
-    /// Creates a persistent znode without data and all that is missing above it, the chroot of the connect string included; no error if
-    /// it is there. With `/`, only the chroot.
+    /// Creates an empty persistent znode and its missing ancestors, including the chroot. Succeeds if it
+    /// already exists. For `/`, creates only the chroot.
     pub async fn create_all(&self, path: &str) -> Result<(), Error> {
-        let (owned, acls) = (path.to_owned(), self.access.acls());
+        let (owned_path, acls) = (path.to_owned(), self.access.acls());
         let chroot = self.options().chroot().to_owned();
         self.perform("create", path, move |client| async move {
             let options = CreateMode::Persistent.with_acls(acls);
             let failed = |path: &str, error| Error::of("create", path, error);
-            if owned != "/" {
-                match client.mkdir(&owned, &options).await {
+            if owned_path != "/" {
+                match client.mkdir(&owned_path, &options).await {
                     // Only the chroot can be missing then.
                     Err(zk::Error::NoNode) if !chroot.is_empty() => {}
-                    made => return made.map_err(|error| failed(&owned, error)),
+                    result => return result.map_err(|error| failed(&owned_path, error)),
                 }
             }
             if !chroot.is_empty() {
@@ -56,10 +56,10 @@ impl ZooKeeper {
                     "created the chroot {chroot} of the connect string, which was missing or incomplete"
                 );
             }
-            if owned == "/" {
+            if owned_path == "/" {
                 return Ok(());
             }
-            client.mkdir(&owned, &options).await.map_err(|error| failed(&owned, error))
+            client.mkdir(&owned_path, &options).await.map_err(|error| failed(&owned_path, error))
         })
         .await
     }
@@ -69,9 +69,9 @@ impl ZooKeeper {
     /// # Errors
     /// [`Error::NoNode`], [`Error::BadVersion`], [`Error::NotEmpty`].
     pub async fn delete(&self, path: &str, version: Option<i32>) -> Result<(), Error> {
-        let owned = path.to_owned();
+        let owned_path = path.to_owned();
         self.perform("delete", path, move |client| async move {
-            client.delete(&owned, version).await.map_err(|error| Error::of("delete", &owned, error))
+            client.delete(&owned_path, version).await.map_err(|error| Error::of("delete", &owned_path, error))
         })
         .await
     }
@@ -81,41 +81,42 @@ impl ZooKeeper {
     /// # Errors
     /// [`Error::NoNode`].
     pub async fn get(&self, path: &str) -> Result<(Vec<u8>, Stat), Error> {
-        let owned = path.to_owned();
+        let owned_path = path.to_owned();
         self.perform("get", path, move |client| async move {
-            client.get_data(&owned).await.map_err(|error| Error::of("get", &owned, error))
+            client.get_data(&owned_path).await.map_err(|error| Error::of("get", &owned_path, error))
         })
         .await
-        .inspect(|(_, stat)| self.inner.seen.add(stat))
+        .inspect(|(_, stat)| self.inner.zxid_tracker.add(stat))
     }
 
-    /// Data and stat of many znodes, asked for all at once; `None` for one that does not exist. No snapshot: each is read for itself.
+    /// Reads the data and stat of many znodes with pipelined requests, with `None` for a missing znode. The
+    /// reads are not atomic.
     ///
     /// # Errors
-    /// The first that is none of these.
+    /// The first error other than [`Error::NoNode`].
     pub async fn get_many(&self, paths: Vec<String>) -> Result<Vec<Option<(Vec<u8>, Stat)>>, Error> {
         self.perform("get", "many", move |client| async move {
-            let asked: Vec<_> = paths.iter().map(|path| client.get_data(path)).collect();
+            let requests: Vec<_> = paths.iter().map(|path| client.get_data(path)).collect();
             let mut read = Vec::with_capacity(paths.len());
-            for (path, answer) in paths.iter().zip(asked) {
-                read.push(present(path, answer.await)?);
+            for (path, response) in paths.iter().zip(requests) {
+                read.push(none_if_missing(path, response.await)?);
             }
             Ok(read)
         })
         .await
-        .inspect(|found| found.iter().flatten().for_each(|(_, stat)| self.inner.seen.add(stat)))
+        .inspect(|found| found.iter().flatten().for_each(|(_, stat)| self.inner.zxid_tracker.add(stat)))
     }
 
-    /// The names of the children of many znodes, asked for all at once; `None` for one that does not exist.
+    /// Lists the children of many znodes with pipelined requests, with `None` for a missing znode.
     ///
     /// # Errors
-    /// The first that is none of these.
+    /// The first error other than [`Error::NoNode`].
     pub async fn children_many(&self, paths: Vec<String>) -> Result<Vec<Option<Vec<String>>>, Error> {
         self.perform("children", "many", move |client| async move {
-            let asked: Vec<_> = paths.iter().map(|path| client.list_children(path)).collect();
+            let requests: Vec<_> = paths.iter().map(|path| client.list_children(path)).collect();
             let mut read = Vec::with_capacity(paths.len());
-            for (path, answer) in paths.iter().zip(asked) {
-                read.push(present(path, answer.await)?);
+            for (path, response) in paths.iter().zip(requests) {
+                read.push(none_if_missing(path, response.await)?);
             }
             Ok(read)
         })
@@ -124,12 +125,12 @@ impl ZooKeeper {
 
     /// A znode's stat, if it exists.
     pub async fn exists(&self, path: &str) -> Result<Option<Stat>, Error> {
-        let owned = path.to_owned();
+        let owned_path = path.to_owned();
         self.perform("exists", path, move |client| async move {
-            client.check_stat(&owned).await.map_err(|error| Error::of("exists", &owned, error))
+            client.check_stat(&owned_path).await.map_err(|error| Error::of("exists", &owned_path, error))
         })
         .await
-        .inspect(|found| found.iter().for_each(|stat| self.inner.seen.add(stat)))
+        .inspect(|found| found.iter().for_each(|stat| self.inner.zxid_tracker.add(stat)))
     }
 
     /// The names of a znode's children, in no order, and its stat.
@@ -137,12 +138,12 @@ impl ZooKeeper {
     /// # Errors
     /// [`Error::NoNode`].
     pub async fn children(&self, path: &str) -> Result<(Vec<String>, Stat), Error> {
-        let owned = path.to_owned();
+        let owned_path = path.to_owned();
         self.perform("children", path, move |client| async move {
-            client.get_children(&owned).await.map_err(|error| Error::of("children", &owned, error))
+            client.get_children(&owned_path).await.map_err(|error| Error::of("children", &owned_path, error))
         })
         .await
-        .inspect(|(_, stat)| self.inner.seen.add(stat))
+        .inspect(|(_, stat)| self.inner.zxid_tracker.add(stat))
     }
 
     /// Replaces a znode's data; with a version, only if it still has this one.
@@ -157,19 +158,22 @@ impl ZooKeeper {
     ) -> Result<Stat, Error> {
         let data = data.into();
         self.check_size("set", path, data.len())?;
-        let owned = path.to_owned();
+        let owned_path = path.to_owned();
         self.perform("set", path, move |client| async move {
-            client.set_data(&owned, &data, version).await.map_err(|error| Error::of("set", &owned, error))
+            client
+                .set_data(&owned_path, &data, version)
+                .await
+                .map_err(|error| Error::of("set", &owned_path, error))
         })
         .await
-        .inspect(|stat| self.inner.seen.add(stat))
+        .inspect(|stat| self.inner.zxid_tracker.add(stat))
     }
 
-    /// Waits until the server that this session is at has all that was committed before the call.
+    /// Waits until the session's server has applied everything that was committed before the call.
     pub async fn sync(&self, path: &str) -> Result<(), Error> {
-        let owned = path.to_owned();
+        let owned_path = path.to_owned();
         self.perform("sync", path, move |client| async move {
-            client.sync(&owned).await.map_err(|error| Error::of("sync", &owned, error))
+            client.sync(&owned_path).await.map_err(|error| Error::of("sync", &owned_path, error))
         })
         .await
     }
@@ -179,9 +183,9 @@ impl ZooKeeper {
     /// # Errors
     /// [`Error::NoNode`].
     pub async fn acl(&self, path: &str) -> Result<(Vec<Acl>, Stat), Error> {
-        let owned = path.to_owned();
+        let owned_path = path.to_owned();
         self.perform("acl", path, move |client| async move {
-            client.get_acl(&owned).await.map_err(|error| Error::of("acl", &owned, error))
+            client.get_acl(&owned_path).await.map_err(|error| Error::of("acl", &owned_path, error))
         })
         .await
     }
@@ -199,8 +203,8 @@ impl ZooKeeper {
     }
 }
 
-/// `None` where there is no such znode.
-fn present<T>(path: &str, read: Result<T, zk::Error>) -> Result<Option<T>, Error> {
+/// Maps a missing znode to `None`.
+fn none_if_missing<T>(path: &str, read: Result<T, zk::Error>) -> Result<Option<T>, Error> {
     match read {
         Ok(value) => Ok(Some(value)),
         Err(zk::Error::NoNode) => Ok(None),

@@ -12,10 +12,11 @@ use crate::relay::{self, Relay};
 /// The ACL of the znodes that a handle creates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Access {
-    /// Everybody everything (`world:anyone:cdrwa`).
+    /// Grants all permissions to every client (`world:anyone:cdrwa`).
     #[default]
     Open,
-    /// Only those who have authenticated as the creator has; needs [`Options::digest`], or SASL or a certificate in [`Options::security`].
+    /// Grants access only to the creator's identities. Requires [`Options::digest`], or SASL or a certificate
+    /// in [`Options::security`].
     Creator,
 }
 
@@ -28,35 +29,37 @@ impl Access {
     }
 }
 
-/// How a [`crate::ZooKeeper`] behaves.
+/// The options of a [`crate::ZooKeeper`] handle.
 #[derive(Clone)]
 pub struct Options {
-    /// `host:port,host:port/chroot`. A port left out is 2181; paths are below the chroot, which [`crate::ZooKeeper::create_all`] makes
-    /// if it is missing.
+    /// The connect string: `host:port,host:port/chroot`. The default port is 2181. Paths are relative to the
+    /// chroot, which [`crate::ZooKeeper::create_all`] creates if it is missing.
     pub quorum: String,
-    /// How long the server keeps the session without hearing of this process. The server may make it longer or shorter.
+    /// The requested session timeout. The server may negotiate a longer or shorter one.
     pub session_timeout: Duration,
-    /// How long a connection may be silent before it counts as lost, and how long connecting to one server may take. At most 3/5
-    /// of the session timeout is in force.
+    /// How long a connection may be silent before it counts as lost, and how long connecting to one server
+    /// may take. At most 3/5 of the session timeout is in force.
     pub connection_timeout: Duration,
-    /// How long an operation waits for a connection, and then again for its answer.
+    /// How long an operation waits for a connection, and then again for its response.
     pub operation_timeout: Duration,
     /// User and password of the `digest` scheme.
     pub digest: Option<(String, String)>,
-    /// TLS, and a login by SASL.
+    /// TLS settings and SASL credentials.
     pub security: Security,
     /// The ACL of created znodes.
     pub access: Access,
     /// Whether a new session begins when the server has ended the old one.
     pub renew: bool,
-    /// The longest pause between two attempts to connect. The first is a twentieth, each pause may be twice the one before.
+    /// The maximum backoff between connection attempts. The backoff starts at a twentieth of this, and
+    /// doubles.
     pub max_backoff: Duration,
-    /// The longest request in bytes: what the servers' `jute.maxbuffer` says, 1 MiB less one byte unless it was changed.
+    /// The maximum request size in bytes. It should match the servers' `jute.maxbuffer`, by default 1 MiB -
+    /// 1.
     pub max_request_bytes: usize,
 }
 
 impl Options {
-    /// Flink's timeouts: 60 s for the session, 15 s for a connection.
+    /// Creates options with Flink's default timeouts: 60 s for the session, 15 s for a connection.
     pub fn new(quorum: impl Into<String>) -> Self {
         Self {
             quorum: quorum.into(),
@@ -72,7 +75,7 @@ impl Options {
         }
     }
 
-    /// The client crate's connector. With a relay it is that which logs in.
+    /// Builds the client crate's connector. If there is a relay, the relay authenticates to the servers.
     pub(crate) fn connector(&self, relay: Option<&Relay>) -> zk::Connector {
         let connector = zk::Client::connector()
             .with_session_timeout(self.session_timeout)
@@ -87,10 +90,11 @@ impl Options {
         }
     }
 
-    /// The quorum as the client crate is to have it: the relay, or IPv4 addresses in a spelling that needs a resolver (`0x7f.0.0.1`, see `inet_aton(3)`).
+    /// The connect string for the client crate. It names the relay, or spells IPv4 addresses in a form that
+    /// needs a resolver (`0x7f.0.0.1`, see `inet_aton(3)`).
     ///
-    /// The crate notices that it has tried for long enough only by a timer that it polls after the connection; one that is refused at
-    /// once, as on the same host, it would try again and again without a pause. Looking a name up takes another turn.
+    /// The crate polls its timeout only after the connection attempt. If the attempt is refused immediately,
+    /// as on the same host, it would retry in a busy loop. A name lookup makes the attempt yield first.
     pub(crate) fn hosts(&self, relay: Option<&Relay>) -> String {
         if let Some(relay) = relay {
             return relay.hosts(self.chroot());
@@ -109,21 +113,22 @@ impl Options {
         spelled.collect::<Vec<_>>().join(",") + chroot
     }
 
-    /// What the connect string ends in: `/a/b`, or nothing.
+    /// The chroot of the connect string, such as `/a/b`, or an empty string.
     pub(crate) fn chroot(&self) -> &str {
         self.quorum.find('/').map_or("", |slash| self.quorum[slash..].trim_end_matches('/'))
     }
 
-    /// Refuses what can be seen to be wrong without connecting.
+    /// Validates the options without connecting.
     ///
     /// # Errors
-    /// Says what is wrong.
+    /// When the connect string or the session timeout is invalid.
     pub fn validate(&self) -> Result<(), Error> {
         let quorum_error = |reason: String| Error::Quorum { quorum: self.quorum.clone(), reason };
         let (hosts, chroot) = match self.quorum.find('/') {
             Some(slash) => self.quorum.split_at(slash),
             None => (self.quorum.as_str(), ""),
         };
+
         for host in hosts.split(',') {
             let port = match host.rsplit_once(']') {
                 Some((_, rest)) => rest.strip_prefix(':'),
@@ -138,6 +143,7 @@ impl Options {
             }
             return Err(quorum_error(format!("{host:?} has no port between 1 and 65535")));
         }
+
         if chroot.len() > 1 && (chroot.ends_with('/') || chroot.contains("//")) {
             return Err(quorum_error(format!("{chroot:?} is not a valid path")));
         }
@@ -151,7 +157,7 @@ impl Options {
     }
 }
 
-/// Without the password.
+/// Omits the password.
 impl std::fmt::Debug for Options {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Options")
@@ -168,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connect_strings_are_judged_before_anything_is_sent() {
+    fn invalid_connect_strings_are_rejected() {
         for good in ["a", "a:2181", "a:1,b,c:65535", "[::1]:2181/x", "a/x/y", "127.0.0.1:2181/"] {
             assert_eq!(Options::new(good).validate(), Ok(()), "{good}");
         }
@@ -178,14 +184,14 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_spelled_so_that_a_refusal_takes_a_turn() {
+    fn ipv4_addresses_are_rewritten_to_require_a_resolver() {
         let hosts = |quorum: &str| Options::new(quorum).hosts(None);
         assert_eq!(hosts("127.0.0.1:2181,zk2,10.1.2.3/a/b"), "0x7f.0.0.1:2181,zk2,0xa.1.2.3/a/b");
         assert_eq!(hosts("[::1]:2181"), "[::1]:2181");
     }
 
     #[test]
-    fn the_password_is_not_shown() {
+    fn debug_output_omits_the_password() {
         let options = Options { digest: Some(("ann".into(), "secret".into())), ..Options::new("a") };
         let shown = format!("{options:?}");
         assert!(shown.contains("ann") && !shown.contains("secret"), "{shown}");

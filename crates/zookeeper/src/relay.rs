@@ -44,8 +44,8 @@ const MAX_FIRST_PACKET_BYTES: usize = 4 << 10;
 /// A loopback port that forwards to the servers. Open connections outlive it, so that sessions can be closed.
 pub(crate) struct Relay {
     port: u16,
-    way: Arc<Upstream>,
-    _accepting: SpawnedTask,
+    upstream: Arc<Upstream>,
+    _accept_task: SpawnedTask,
 }
 
 /// The upstream servers, and the credentials for them.
@@ -55,7 +55,7 @@ struct Upstream {
     security: Security,
     digest: Option<(String, String)>,
     token: String,
-    patience: Duration,
+    server_timeout: Duration,
     failure: Mutex<Option<String>>,
 }
 
@@ -64,7 +64,7 @@ trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 impl Relay {
-    /// `None`: the options ask for nothing that needs one.
+    /// Starts a relay, or returns `None` if the options require neither TLS nor SASL.
     pub(crate) fn open(options: &Options) -> Result<Option<Relay>, Error> {
         if options.security.is_none() {
             return Ok(None);
@@ -74,48 +74,52 @@ impl Relay {
             .quorum
             .parse()
             .map_err(|error| Error::Quorum { quorum: options.quorum.clone(), reason: format!("{error}") })?;
+
         let listener =
             std::net::TcpListener::bind("127.0.0.1:0").map_err(|error| failed(error.to_string()))?;
         listener.set_nonblocking(true).map_err(|error| failed(error.to_string()))?;
         let port = listener.local_addr().map_err(|error| failed(error.to_string()))?.port();
-        let way = Arc::new(Upstream {
+
+        let upstream = Arc::new(Upstream {
             next: AtomicUsize::new(fastrand::usize(..servers.hosts().len())),
             servers: servers.hosts().to_vec(),
             security: options.security.clone(),
             digest: options.digest.clone(),
             token: token().map_err(failed)?,
-            patience: patience(options),
+            server_timeout: server_timeout(options),
             failure: Mutex::default(),
         });
-        let accepting = spawn(accept(listener, way.clone()))?;
-        Ok(Some(Relay { port, way, _accepting: accepting }))
+        let accept_task = spawn(accept(listener, upstream.clone()))?;
+        Ok(Some(Relay { port, upstream, _accept_task: accept_task }))
     }
 
-    /// The quorum as the client crate is to have it: it gives each server a try.
+    /// The connect string for the client crate. It lists the relay once per server, so that each gets an
+    /// attempt.
     pub(crate) fn hosts(&self, chroot: &str) -> String {
         // See `Options::hosts` for the spelling.
-        vec![format!("0x7f.0.0.1:{}", self.port); self.way.servers.len()].join(",") + chroot
+        vec![format!("0x7f.0.0.1:{}", self.port); self.upstream.servers.len()].join(",") + chroot
     }
 
-    /// What the crate has to show.
+    /// The token that the client crate must present.
     pub(crate) fn token(&self) -> &str {
-        &self.way.token
+        &self.upstream.token
     }
 
     /// Why there is no connection, if the last attempt has failed.
     pub(crate) fn failure(&self) -> Option<String> {
-        self.way.failure.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.upstream.failure.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
-/// How long a server may take: a little less than the client crate waits, so that what is said of a server is said before the next is tried.
-fn patience(options: &Options) -> Duration {
+/// The timeout for one server. It is slightly shorter than the client crate's, so that a server's failure is
+/// recorded before the next server is tried.
+fn server_timeout(options: &Options) -> Duration {
     let (session, connection) = (options.session_timeout, options.connection_timeout);
-    let waits = if connection > session * 3 / 5 { session * 2 / 5 } else { connection };
-    waits * 9 / 10
+    let client_timeout = if connection > session * 3 / 5 { session * 2 / 5 } else { connection };
+    client_timeout * 9 / 10
 }
 
-/// 128 bits that nobody can guess.
+/// Generates an unpredictable 128-bit token.
 fn token() -> Result<String, String> {
     let mut bytes = [0; 16];
     let random = ring::rand::SystemRandom::new();
@@ -124,71 +128,81 @@ fn token() -> Result<String, String> {
     Ok(hex::encode(bytes))
 }
 
-async fn accept(listener: std::net::TcpListener, way: Arc<Upstream>) {
+async fn accept(listener: std::net::TcpListener, upstream: Arc<Upstream>) {
     let listener = match TcpListener::from_std(listener) {
         Ok(listener) => listener,
-        Err(error) => return way.failed(error.to_string()),
+        Err(error) => return upstream.record_failure(error.to_string()),
     };
-    let mut strangers: VecDeque<AbortHandle> = VecDeque::new();
+    let mut unauthenticated: VecDeque<AbortHandle> = VecDeque::new();
     loop {
         let Ok((mut stream, _)) = listener.accept().await else {
-            // Too many files are open: some will be closed.
+            // The process is out of file descriptors. Wait for some to be closed.
             tokio::time::sleep(Duration::from_millis(100)).await;
             continue;
         };
-        strangers.retain(|stranger| !stranger.is_finished());
-        if strangers.len() >= MAX_UNAUTHENTICATED_CONNECTIONS
-            && let Some(silent) = strangers.pop_front()
+
+        unauthenticated.retain(|pending| !pending.is_finished());
+        if unauthenticated.len() >= MAX_UNAUTHENTICATED_CONNECTIONS
+            && let Some(oldest) = unauthenticated.pop_front()
         {
-            silent.abort();
+            oldest.abort();
         }
-        let way = way.clone();
-        let greeting = tokio::spawn(async move {
-            if let Ok(Ok(Some((first, xid)))) = timeout(TOKEN_TIMEOUT, way.greeting(&mut stream)).await {
-                tokio::spawn(async move { way.lead(stream, &first, xid).await });
+
+        let upstream = upstream.clone();
+        let handshake = tokio::spawn(async move {
+            if let Ok(Ok(Some((first, xid)))) =
+                timeout(TOKEN_TIMEOUT, upstream.authenticate_client(&mut stream)).await
+            {
+                tokio::spawn(async move { upstream.proxy(stream, &first, xid).await });
             }
         });
-        strangers.push_back(greeting.abort_handle());
+        unauthenticated.push_back(handshake.abort_handle());
     }
 }
 
 impl Upstream {
-    fn failed(&self, reason: String) {
+    fn record_failure(&self, reason: String) {
         *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = Some(reason);
     }
 
-    /// The first packet of whoever has the token, and the number of the request with it.
-    async fn greeting(&self, stream: &mut TcpStream) -> io::Result<Option<(Vec<u8>, i32)>> {
+    /// Reads the connect request and the `auth` packet. If the token is valid, returns the former and the
+    /// latter's xid.
+    async fn authenticate_client(&self, stream: &mut TcpStream) -> io::Result<Option<(Vec<u8>, i32)>> {
         stream.set_nodelay(true)?;
         let first = read_frame(stream, MAX_FIRST_PACKET_BYTES).await?;
         let second = read_frame(stream, MAX_FIRST_PACKET_BYTES).await?;
-        Ok(self.admits(&second).ok().flatten().map(|xid| (first, xid)))
+        Ok(self.verify_token(&second).ok().flatten().map(|xid| (first, xid)))
     }
 
-    fn admits(&self, frame: &[u8]) -> streamkeeper_zk_client::jute::Result<Option<i32>> {
+    fn verify_token(&self, frame: &[u8]) -> streamkeeper_zk_client::jute::Result<Option<i32>> {
         let mut reader = Reader::new(frame);
         let (xid, op, _) = (reader.int()?, reader.int()?, reader.int()?);
-        let (scheme, shown) = (reader.string()?, reader.buffer()?.unwrap_or_default());
-        // In a time that does not tell where the first difference is.
+        let (scheme, presented) = (reader.string()?, reader.buffer()?.unwrap_or_default());
+        // Compare in constant time.
         let token = self.token.as_bytes();
-        let same =
-            token.len() == shown.len() && token.iter().zip(shown).fold(0, |bits, (a, b)| bits | (a ^ b)) == 0;
+        let same = token.len() == presented.len()
+            && token.iter().zip(presented).fold(0, |bits, (a, b)| bits | (a ^ b)) == 0;
         Ok((op == op::AUTH && scheme == SCHEME && same).then_some(xid))
     }
 
-    /// Leads a connection to the next server, until one side ends it.
-    async fn lead(&self, mut client: TcpStream, first: &[u8], xid: i32) {
+    /// Proxies a connection to the next server, until one side closes it.
+    async fn proxy(&self, mut client: TcpStream, first: &[u8], xid: i32) {
         let name = &self.servers[self.next.fetch_add(1, Ordering::Relaxed) % self.servers.len()];
-        let (server, answer) = match timeout(self.patience, self.reach(name, first, xid)).await {
-            Ok(Ok(reached)) => reached,
-            Ok(Err(error)) => return self.failed(format!("{name}: {error}")),
-            Err(_) => {
-                return self.failed(format!("{name}: no response within {} ms", self.patience.as_millis()));
-            }
-        };
+        let (server, answer) =
+            match timeout(self.server_timeout, self.connect_to_server(name, first, xid)).await {
+                Ok(Ok(reached)) => reached,
+                Ok(Err(error)) => return self.record_failure(format!("{name}: {error}")),
+                Err(_) => {
+                    return self.record_failure(format!(
+                        "{name}: no response within {} ms",
+                        self.server_timeout.as_millis()
+                    ));
+                }
+            };
         if client.write_all(&answer).await.is_err() {
             return;
         }
+
         info!("relaying the connection to {name}");
         let (mut from_client, mut to_client) = client.split();
         let (mut from_server, mut to_server) = tokio::io::split(server);
@@ -197,68 +211,72 @@ impl Upstream {
             ended = tokio::io::copy(&mut from_server, &mut to_client) => ended,
         };
         debug!(?ended, "a relayed connection has ended");
-        // The server may have gone.
+        // The server may have disconnected.
         let _ = timeout(TOKEN_TIMEOUT, to_server.shutdown()).await;
     }
 
-    /// Connects, and logs in: the connection, and what the client is answered to its first packets, of which the second is request `xid`.
-    async fn reach(
+    /// Connects and authenticates. Returns the connection, and the responses to the client's connect request
+    /// and to its `auth` request `xid`.
+    async fn connect_to_server(
         &self,
         server: &str,
         first: &[u8],
         xid: i32,
     ) -> Result<(Box<dyn Stream>, Vec<u8>), String> {
-        let told = |error: io::Error| explained(error).to_string();
+        let describe = |error: io::Error| explained(error).to_string();
         let socket = TcpStream::connect(server).await.map_err(|error| error.to_string())?;
-        socket.set_nodelay(true).map_err(told)?;
+        socket.set_nodelay(true).map_err(describe)?;
         let mut stream: Box<dyn Stream> = match &self.security.tls {
             None => Box::new(socket),
             Some(tls) => {
-                let name = server_name(server).map_err(told)?;
+                let name = server_name(server).map_err(describe)?;
                 Box::new(
                     TlsConnector::from(tls.current())
                         .connect(name, socket)
                         .await
-                        .map_err(|error| told(without_tls(error)))?,
+                        .map_err(|error| describe(without_tls(error)))?,
                 )
             }
         };
-        let greeted = ask(&mut stream, first).await.map_err(told)?;
+
+        let connect_response = round_trip(&mut stream, first).await.map_err(describe)?;
         let mut answer = Vec::new();
-        answer.buffer(Some(&greeted));
+        answer.buffer(Some(&connect_response));
         let response =
-            ConnectResponse::read(&mut Reader::new(&greeted)).map_err(|error| error.to_string())?;
-        // Of a session that has expired nothing more is to be heard.
+            ConnectResponse::read(&mut Reader::new(&connect_response)).map_err(|error| error.to_string())?;
+
+        // An expired session gets no further response.
         if response.timeout_ms > 0 {
-            let refusal = self.log_in(&mut stream).await.map_err(told)?;
+            let rejection = self.authenticate(&mut stream).await.map_err(describe)?;
             let mut reply = Vec::new();
-            let err = if refusal.is_some() { Code::AuthFailed as i32 } else { 0 };
+            let err = if rejection.is_some() { Code::AuthFailed as i32 } else { 0 };
             ReplyHeader { xid, zxid: 0, err }.write(&mut reply);
             answer.buffer(Some(&reply));
-            *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = refusal;
+            *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = rejection;
         }
         Ok((stream, answer))
     }
 
-    /// Logs in by SASL and by `digest`, as far as it is wanted; why the server does not let this user in.
-    async fn log_in(&self, stream: &mut Box<dyn Stream>) -> io::Result<Option<String>> {
+    /// Authenticates with SASL and `digest`, as configured. Returns the reason if the server rejects the
+    /// user.
+    async fn authenticate(&self, stream: &mut Box<dyn Stream>) -> io::Result<Option<String>> {
         if let Some(login) = &self.security.sasl {
             let (mut exchange, first) = Exchange::begin(login);
             let mut next = Some(first);
             while let Some(frame) = next {
-                next = match exchange.answer(&ask(stream, &frame).await?) {
+                next = match exchange.answer(&round_trip(stream, &frame).await?) {
                     Ok(next) => next,
                     Err(error) => return Ok(Some(error.to_string())),
                 };
             }
         }
         if let Some((user, password)) = &self.digest {
-            let proof = format!("{user}:{password}");
+            let credentials = format!("{user}:{password}");
             let mut frame = Vec::new();
             frame.int(xid::AUTH);
             frame.int(op::AUTH);
-            Request::Auth { scheme: "digest".into(), auth: proof.as_bytes() }.write(&mut frame);
-            let answer = ask(stream, &frame).await?;
+            Request::Auth { scheme: "digest".into(), auth: credentials.as_bytes() }.write(&mut frame);
+            let answer = round_trip(stream, &frame).await?;
             let header = ReplyHeader::read(&mut Reader::new(&answer)).map_err(io::Error::other)?;
             if header.err != 0 {
                 return Ok(Some(format!("the server rejected the digest credentials of `{user}`")));
@@ -269,7 +287,7 @@ impl Upstream {
 }
 
 /// Sends a frame, and reads the next.
-async fn ask(stream: &mut Box<dyn Stream>, frame: &[u8]) -> io::Result<Vec<u8>> {
+async fn round_trip(stream: &mut Box<dyn Stream>, frame: &[u8]) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::with_capacity(frame.len() + 4);
     bytes.buffer(Some(frame));
     stream.write_all(&bytes).await?;
@@ -298,7 +316,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_has_no_token_gets_nowhere() {
+    fn relay_rejects_connections_without_the_token() {
         let keeper = Keeper::start(ServerOptions::default()).expect("a keeper");
         let login = Login { user: "ann".into(), password: Secret("x".into()) };
         let options = Options {
@@ -321,11 +339,11 @@ mod tests {
         for bytes in [frame(SCHEME, &wrong), frame("digest", relay.token()), frame(SCHEME, ""), long] {
             let mut stream = std::net::TcpStream::connect(("127.0.0.1", relay.port)).expect("connected");
             stream.write_all(&bytes).expect("sent");
-            // Closed, whether or not all that was sent had been read.
+            // The relay closes the connection, possibly with a reset if data is unread.
             let _ = stream.read_to_end(&mut Vec::new()).map(|read| assert_eq!(read, 0));
             assert_eq!(relay.failure(), None, "no server was asked");
         }
-        // Nor does he keep others out.
+        // Unauthenticated connections cannot lock out a client that has the token.
         let connect = || std::net::TcpStream::connect(("127.0.0.1", relay.port)).expect("connected");
         let _silent: Vec<_> = (0..2 * MAX_UNAUTHENTICATED_CONNECTIONS).map(|_| connect()).collect();
         let mut stream = connect();

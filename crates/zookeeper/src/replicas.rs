@@ -7,27 +7,27 @@ use std::collections::HashMap;
 /// all match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DigestComparison {
-    /// Transactions that more than one server told of.
+    /// The number of transactions that more than one server reported.
     pub zxids: u64,
-    /// Those with the same digest everywhere.
+    /// The number of those transactions whose digests all match.
     pub equal: u64,
 }
 
 impl DigestComparison {
-    /// The equal ones in a hundred; `None`: nothing could be compared.
+    /// The percentage of matching digests, or `None` if nothing could be compared.
     pub fn percent(self) -> Option<f64> {
         (self.zxids > 0).then(|| 100.0 * self.equal as f64 / self.zxids as f64)
     }
 }
 
-/// Compares what servers say: each its zxids with their digests.
-pub fn compare_digests(told: &[HashMap<u64, i64>]) -> DigestComparison {
+/// Compares the servers' digests, given as one map from zxid to digest per server.
+pub fn compare_digests(servers: &[HashMap<u64, i64>]) -> DigestComparison {
     let mut compared = DigestComparison { zxids: 0, equal: 0 };
-    let mut all: Vec<u64> = told.iter().flat_map(|server| server.keys().copied()).collect();
+    let mut all: Vec<u64> = servers.iter().flat_map(|server| server.keys().copied()).collect();
     all.sort_unstable();
     all.dedup();
     for zxid in all {
-        let digests: Vec<i64> = told.iter().filter_map(|server| server.get(&zxid).copied()).collect();
+        let digests: Vec<i64> = servers.iter().filter_map(|server| server.get(&zxid).copied()).collect();
         if digests.len() > 1 {
             compared.zxids += 1;
             compared.equal += u64::from(digests.iter().all(|digest| *digest == digests[0]));
@@ -36,14 +36,14 @@ pub fn compare_digests(told: &[HashMap<u64, i64>]) -> DigestComparison {
     compared
 }
 
-/// The answer to `hash`: a line `zxid: digest` for each of the last transactions whose number is a multiple of 128; the zxid in hexadecimal,
-/// the digest a signed number.
-pub fn read_digests(answer: &str) -> Option<HashMap<u64, i64>> {
+/// Parses the response to `hash`. It has a line `zxid: digest` for each recent zxid that is a multiple of
+/// 128, with the zxid in hexadecimal and the digest as a signed decimal.
+pub fn read_digests(response: &str) -> Option<HashMap<u64, i64>> {
     let line = |line: &str| {
         let (zxid, digest) = line.split_once(':')?;
         Some((u64::from_str_radix(zxid.trim(), 16).ok()?, digest.trim().parse().ok()?))
     };
-    answer.lines().filter(|text| !text.trim().is_empty()).map(line).collect()
+    response.lines().filter(|text| !text.trim().is_empty()).map(line).collect()
 }
 
 #[cfg(test)]
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replicas_are_equal_where_they_can_be_compared() {
+    fn only_zxids_reported_by_several_servers_are_compared() {
         let server = |pairs: &[(u64, i64)]| pairs.iter().copied().collect::<HashMap<_, _>>();
         let two = [server(&[(1, 5), (2, 6), (3, 7)]), server(&[(2, 6), (3, 8), (4, 9)])];
         let compared = compare_digests(&two);
@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_read() {
+    fn hash_response_is_parsed() {
         assert_eq!(read_digests("10: 255\n1f: -7\n"), Some(HashMap::from([(16, 255), (31, -7)])));
         assert_eq!(read_digests("hash is not executed because it is not in the whitelist."), None);
     }

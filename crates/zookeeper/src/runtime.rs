@@ -10,7 +10,7 @@ use tokio::task::AbortHandle;
 
 use crate::error::Error;
 
-/// The runtime; an error only where the system gives no more threads.
+/// Returns the I/O runtime. Fails only if the system cannot start another thread.
 pub(crate) fn runtime() -> Result<&'static Runtime, Error> {
     static RUNTIME: OnceLock<Result<Runtime, String>> = OnceLock::new();
     let made = RUNTIME.get_or_init(|| {
@@ -24,7 +24,7 @@ pub(crate) fn runtime() -> Result<&'static Runtime, Error> {
     made.as_ref().map_err(|reason| Error::Runtime { reason: reason.clone() })
 }
 
-/// Runs `task` on the thread for I/O until it is done, or until the returned guard is dropped. It must not block.
+/// Runs `task` on the I/O thread until it completes or the returned guard is dropped. It must not block.
 pub fn spawn(task: impl Future<Output = ()> + Send + 'static) -> Result<SpawnedTask, Error> {
     Ok(SpawnedTask(runtime()?.spawn(task).abort_handle()))
 }
@@ -46,7 +46,7 @@ impl Drop for SpawnedTask {
 pub fn block_on<F: Future>(future: F) -> F::Output {
     match runtime() {
         Ok(runtime) => runtime.block_on(future),
-        // Without our runtime every operation fails at once, so nothing of it is needed.
+        // Without the I/O runtime every operation fails immediately, so plain polling is enough.
         Err(_) => without_runtime(future),
     }
 }

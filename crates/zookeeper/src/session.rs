@@ -27,7 +27,8 @@ const STALE_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 /// Maximum number of operations in flight per handle. Further operations wait.
 const MAX_OPERATIONS: usize = 1024;
 
-/// A handle to one session. Clones share it; when the last is dropped, the session is closed in the background.
+/// A handle to one session. Clones share it; when the last is dropped, the session is closed in the
+/// background.
 #[derive(Clone)]
 pub struct ZooKeeper {
     pub(crate) inner: Arc<Inner>,
@@ -42,11 +43,12 @@ pub(crate) struct Inner {
     closing: watch::Sender<bool>,
     operations: Semaphore,
     pub(crate) counters: Arc<Counters>,
-    pub(crate) seen: Arc<ZxidTracker>,
+    pub(crate) zxid_tracker: Arc<ZxidTracker>,
 }
 
 impl ZooKeeper {
-    /// A handle whose session is still to be established: it starts [`State::Suspended`], and tries until it is dropped.
+    /// Creates a handle that connects in the background. It starts [`State::Suspended`], and retries until it
+    /// is dropped.
     pub fn open(options: Options) -> Result<Self, Error> {
         options.validate()?;
         let machine = SessionMachine::new(options.renew, options.max_backoff);
@@ -59,15 +61,15 @@ impl ZooKeeper {
             closing: watch::Sender::new(false),
             operations: Semaphore::new(MAX_OPERATIONS),
             counters: Arc::default(),
-            seen: Arc::default(),
+            zxid_tracker: Arc::default(),
             options,
         });
-        let keeper = SessionTask { inner: Arc::downgrade(&inner), machine, session: None, relay };
-        runtime()?.spawn(keeper.run(inner.options.clone(), inner.closing.subscribe()));
+        let session_task = SessionTask { inner: Arc::downgrade(&inner), machine, session: None, relay };
+        runtime()?.spawn(session_task.run(inner.options.clone(), inner.closing.subscribe()));
         Ok(Self { inner, access })
     }
 
-    /// A handle with a session, or an error when no server gives one within the operation timeout.
+    /// Creates a handle, and waits up to the operation timeout for its session.
     pub async fn connect(options: Options) -> Result<Self, Error> {
         let waited = options.operation_timeout;
         let quorum = options.quorum.clone();
@@ -79,70 +81,71 @@ impl ZooKeeper {
         }
     }
 
-    /// Waits at most so long until there is a connection.
-    pub async fn connected(&self, at_most: Duration) -> Result<(), Error> {
+    /// Waits up to `max_wait` for a connection.
+    pub async fn connected(&self, max_wait: Duration) -> Result<(), Error> {
         let inner = self.inner.clone();
-        on_runtime("connect", async move { inner.client(at_most, "connect").await.map(drop) }).await
+        on_runtime("connect", async move { inner.client(max_wait, "connect").await.map(drop) }).await
     }
 
-    /// The same session, but znodes created through this handle are for `access`.
+    /// Returns a handle to the same session that creates znodes with `access`.
     pub fn with_access(&self, access: Access) -> Self {
         Self { inner: self.inner.clone(), access }
     }
 
-    /// Where the session stands at this moment.
+    /// The current session status.
     pub fn status(&self) -> Status {
         *self.inner.status.borrow()
     }
 
-    /// The server that gives no session since it has lost its data, if that was found out.
+    /// The server that rejects the session because it has lost its data, if one was detected.
     pub fn behind(&self) -> Option<StaleServer> {
-        self.inner.seen.behind()
+        self.inner.zxid_tracker.behind()
     }
 
-    /// Tells of each change of the status. Quick changes coalesce: compare generation and number of connections, too.
+    /// Subscribes to status changes. Quick changes coalesce, so also compare the generation and connection
+    /// count.
     pub fn watch_status(&self) -> watch::Receiver<Status> {
         self.inner.status.subscribe()
     }
 
-    /// What was counted since the handle was made.
+    /// The metrics since the handle was created.
     pub fn metrics(&self) -> Metrics {
-        self.inner.counters.now()
+        self.inner.counters.snapshot()
     }
 
-    /// How the handle was made.
+    /// The options that the handle was created with.
     pub fn options(&self) -> &Options {
         &self.inner.options
     }
 
-    /// Closes the session at the server, so that its ephemeral znodes go at once, and waits until it is done, at most for the
-    /// operation timeout. All clones of the handle are of no use after that.
+    /// Closes the session, which deletes its ephemeral znodes immediately. Waits up to the operation timeout.
+    /// All clones of the handle are unusable afterwards.
     pub async fn close(&self) {
         self.inner.closing.send_replace(true);
         drop(self.inner.take_client());
         let mut status = self.watch_status();
-        let at_most = self.inner.options.operation_timeout;
+        let max_wait = self.inner.options.operation_timeout;
         let ended = async move {
             let ended = status.wait_for(|status| status.state == State::Closed);
-            timeout(at_most, ended).await.map(drop).map_err(|_| Error::Closed)
+            timeout(max_wait, ended).await.map(drop).map_err(|_| Error::Closed)
         };
         if on_runtime("close", ended).await.is_err() {
             warn!("timed out closing the session; it will expire");
         }
     }
 
-    /// Ends the session at the server as though it had expired, for tests of what comes then. Waits until the handle has noticed.
+    /// Simulates a session expiry for tests, and waits until the handle has noticed it.
     pub async fn expire_session(&self) -> Result<(), Error> {
         let inner = self.inner.clone();
         on_runtime("expire", async move {
             let before = *inner.status.borrow();
-            let at_most = inner.options.operation_timeout;
-            let session = inner.client(at_most, "expire").await?.session().clone();
+            let max_wait = inner.options.operation_timeout;
+            let session = inner.client(max_wait, "expire").await?.session().clone();
             let mut status = inner.status.subscribe();
             let relay = inner.relay.as_deref();
             let quorum = inner.options.hosts(relay);
             let lost = |now: &Status| now.state == State::Lost || now.generation != before.generation;
-            // Our own client may take its session back before it is closed: then once more.
+            // The handle's own client may resume the session before it is closed. Retry in that case.
             while !lost(&status.borrow()) {
                 let connector = inner.options.connector(relay).with_session(session.clone());
                 if let Ok(client) = connector.connect(&quorum).await {
@@ -155,7 +158,7 @@ impl ZooKeeper {
         .await
     }
 
-    /// Runs one operation: waits for a connection, then for the answer.
+    /// Runs one operation: waits for a connection, then for the response.
     pub(crate) async fn perform<T, F, A>(
         &self,
         operation: &'static str,
@@ -170,27 +173,27 @@ impl ZooKeeper {
         let inner = self.inner.clone();
         let name = format!("{operation} {path}");
         let (counters, began) = (inner.counters.clone(), Instant::now());
-        counters.request_begins();
+        counters.record_request_start();
         let outcome = on_runtime(operation, async move {
-            let at_most = inner.options.operation_timeout;
-            // Never closed.
+            let max_wait = inner.options.operation_timeout;
+            // The semaphore is never closed.
             let _permit = inner.operations.acquire().await.map_err(|_| Error::Closed)?;
-            let client = inner.client(at_most, &name).await?;
-            match timeout(at_most, run(client)).await {
+            let client = inner.client(max_wait, &name).await?;
+            match timeout(max_wait, run(client)).await {
                 Ok(result) => result,
                 Err(_) => {
-                    let reason = format!("no response within {} ms", at_most.as_millis());
+                    let reason = format!("no response within {} ms", max_wait.as_millis());
                     Err(Error::ConnectionLost { operation: name, reason })
                 }
             }
         })
         .await;
-        counters.request_ends(began.elapsed(), &outcome);
+        counters.record_request_end(began.elapsed(), &outcome);
         outcome
     }
 }
 
-/// Runs `future` on the thread for I/O; what was begun there is finished even if nobody waits for it any more.
+/// Runs `future` on the I/O thread. It runs to completion even if the caller stops waiting.
 async fn on_runtime<T: Send + 'static>(
     operation: &str,
     future: impl Future<Output = Result<T, Error>> + Send + 'static,
@@ -205,10 +208,10 @@ async fn on_runtime<T: Send + 'static>(
 
 impl Inner {
     /// The client, once it is connected.
-    pub(crate) async fn client(&self, at_most: Duration, operation: &str) -> Result<zk::Client, Error> {
+    pub(crate) async fn client(&self, max_wait: Duration, operation: &str) -> Result<zk::Client, Error> {
         let mut status = self.status.subscribe();
         let usable = timeout(
-            at_most,
+            max_wait,
             status.wait_for(|status| match status.state {
                 State::Connected | State::Closed => true,
                 State::Lost => !self.options.renew,
@@ -219,23 +222,23 @@ impl Inner {
             Ok(Ok(status)) => match status.state {
                 State::Lost => Err(Error::SessionExpired),
                 State::Connected => self.peek_client().ok_or(Error::Closed),
-                State::Closed | State::Suspended => Err(self.end()),
+                State::Closed | State::Suspended => Err(self.closed_error()),
             },
             Ok(Err(_)) => Err(Error::Closed),
             Err(_) => {
                 let (operation, quorum) = (operation.to_owned(), self.options.quorum.clone());
-                if let Some(behind) = self.seen.behind() {
+                if let Some(behind) = self.zxid_tracker.behind() {
                     return Err(Error::Behind { operation, behind });
                 }
                 if let Some(reason) = self.relay.as_ref().and_then(|relay| relay.failure()) {
                     return Err(Error::Unsecured { operation, quorum, reason });
                 }
-                Err(Error::Suspended { operation, quorum, waited: at_most })
+                Err(Error::Suspended { operation, quorum, waited: max_wait })
             }
         }
     }
 
-    fn end(&self) -> Error {
+    fn closed_error(&self) -> Error {
         if *self.closing.borrow() { Error::Closed } else { Error::AuthFailed }
     }
 
@@ -257,7 +260,7 @@ impl Inner {
 struct SessionTask {
     inner: Weak<Inner>,
     machine: SessionMachine,
-    /// What the server must deny before there is a new session.
+    /// The session to resume. A new one is started only after a server has rejected this one.
     session: Option<zk::SessionInfo>,
     relay: Option<Arc<Relay>>,
 }
@@ -275,7 +278,7 @@ impl SessionTask {
                 },
                 NextAction::Begin | NextAction::Attach(_) => {
                     if let NextAction::Attach(pause) = next {
-                        // Half of it at random, so that those who lost the same server do not come back all at once.
+                        // Add jitter, so that the clients of a failed server do not all reconnect at once.
                         let jittered = pause.mul_f64(0.5 + fastrand::f64() / 2.0);
                         let _ = timeout(jittered, closing.wait_for(|closing| *closing)).await;
                     } else {
@@ -294,7 +297,7 @@ impl SessionTask {
         }
     }
 
-    /// Takes a step, and tells everybody; there is nobody to tell once the last handle is gone.
+    /// Advances the state machine and publishes the status. Ends the task if the last handle was dropped.
     fn publish(&mut self, event: Event) -> NextAction {
         let next = self.machine.step(event);
         debug!(?event, ?next, status = ?self.machine.status(), "session");
@@ -307,7 +310,7 @@ impl SessionTask {
         }
     }
 
-    /// One attempt to take up the session, or to begin one.
+    /// Makes one attempt to resume the session, or to start one.
     async fn attach(&mut self, options: &Options, states: &mut Option<zk::StateWatcher>) -> NextAction {
         let relay = self.relay.clone();
         let mut connector = options.connector(relay.as_deref());
@@ -320,10 +323,10 @@ impl SessionTask {
                 let id = session.id().0;
                 self.session = Some(session);
                 let watcher = client.state_watcher();
-                let already = watcher.peek_state();
+                let initial_state = watcher.peek_state();
                 *states = Some(watcher);
                 let Some(inner) = self.inner.upgrade() else { return NextAction::End };
-                if let Some(behind) = inner.seen.begin() {
+                if let Some(behind) = inner.zxid_tracker.reset() {
                     error!("starting a new session although data was lost: {behind}");
                 }
                 inner.put_client(client);
@@ -332,17 +335,17 @@ impl SessionTask {
                 }
                 info!(session = format_args!("{id:#x}"), "connected to {}", options.quorum);
                 let next = self.publish(Event::Attached(id));
-                // It may have been lost before anybody watched.
-                if already == zk::SessionState::SyncConnected {
+                // The connection may have been lost before the state watcher was created.
+                if initial_state == zk::SessionState::SyncConnected {
                     next
                 } else {
-                    self.publish(Event::Client(already))
+                    self.publish(Event::Client(initial_state))
                 }
             }
             Err(zk::Error::SessionExpired) if self.session.is_some() => {
                 warn!("the session at {} has expired", options.quorum);
-                // A server without its data says so as well.
-                self.ask().await;
+                // A server that has lost its data also reports the session as expired.
+                self.detect_stale_server().await;
                 self.publish(Event::Expired)
             }
             Err(zk::Error::AuthFailed) => {
@@ -366,36 +369,38 @@ impl SessionTask {
         }
     }
 
-    /// Asks the servers why there is no session.
-    async fn ask(&self) {
+    /// Checks whether a server has lost its data, and logs an error when that is first detected.
+    async fn detect_stale_server(&self) {
         let Some(inner) = self.inner.upgrade() else { return };
-        let (seen, options) = (inner.seen.clone(), inner.options.clone());
+        let (zxid_tracker, options) = (inner.zxid_tracker.clone(), inner.options.clone());
         drop(inner);
-        let asked = tokio::task::spawn_blocking(move || {
-            let behind = seen.ask(&options.quorum, options.security.tls.as_ref());
-            let is_news = seen.set(behind.clone());
-            behind.filter(|_| is_news)
+        let detection = tokio::task::spawn_blocking(move || {
+            let behind = zxid_tracker.detect_stale_server(&options.quorum, options.security.tls.as_ref());
+            let is_newly_stale = zxid_tracker.set(behind.clone());
+            if is_newly_stale { behind } else { None }
         });
-        if let Ok(Some(behind)) = asked.await {
+        if let Ok(Some(behind)) = detection.await {
             error!("{behind}");
         }
     }
 
-    /// Waits for what the client says next.
+    /// Waits for the client's next state change.
     async fn follow(&mut self, states: &mut zk::StateWatcher) -> NextAction {
         let mut state = None;
         while self.machine.status().state == State::Suspended && state.is_none() {
             state = timeout(STALE_CHECK_INTERVAL, states.changed()).await.ok();
             if state.is_none() {
-                self.ask().await;
+                self.detect_stale_server().await;
             }
         }
         let state = match state {
             Some(state) => state,
             None => states.changed().await,
         };
-        if let Some(inner) = self.inner.upgrade().filter(|_| state == zk::SessionState::SyncConnected) {
-            inner.seen.set(None);
+        if let Some(inner) = self.inner.upgrade()
+            && state == zk::SessionState::SyncConnected
+        {
+            inner.zxid_tracker.set(None);
         }
         let closing = self.inner.upgrade().is_none_or(|inner| *inner.closing.borrow());
         if closing && state.is_terminated() {
@@ -405,7 +410,7 @@ impl SessionTask {
     }
 }
 
-/// A pause that is bounded, for those who retry.
+/// Sleeps between retries.
 pub(crate) async fn pause(duration: Duration) {
     sleep(duration).await;
 }

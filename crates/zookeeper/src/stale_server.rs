@@ -22,9 +22,9 @@ const ZXID_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct StaleServer {
     /// `host:port`.
     pub server: String,
-    /// Its last change.
+    /// The server's last zxid.
     pub zxid: i64,
-    /// The last that was seen.
+    /// The highest zxid that this client has seen.
     pub seen: i64,
 }
 
@@ -57,30 +57,31 @@ impl ZxidTracker {
         self.behind.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns whether that is news.
+    /// Sets or clears the stale server. Returns whether one is newly detected.
     pub(crate) fn set(&self, behind: Option<StaleServer>) -> bool {
         let mut known = self.behind.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_news = known.is_none() && behind.is_some();
+        let is_newly_stale = known.is_none() && behind.is_some();
         *known = behind;
-        is_news
+        is_newly_stale
     }
 
-    /// There is a new session. Returns the server that is behind, if it was that which gave it. From now on its changes count.
-    pub(crate) fn begin(&self) -> Option<StaleServer> {
+    /// Restarts tracking for a new session. Returns the stale server, if one had been detected.
+    pub(crate) fn reset(&self) -> Option<StaleServer> {
         self.zxid.store(0, Ordering::Relaxed);
         self.behind.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
-    /// Asks the servers of `host:port,host:port` how far they are. Blocks. `None`: one is as far, or none says anything.
-    pub(crate) fn ask(&self, quorum: &str, tls: Option<&Tls>) -> Option<StaleServer> {
+    /// Queries the last zxid of each server in `quorum`, blocking. Returns `None` if one of them is up to
+    /// date, or if none responds.
+    pub(crate) fn detect_stale_server(&self, quorum: &str, tls: Option<&Tls>) -> Option<StaleServer> {
         let seen = self.zxid.load(Ordering::Relaxed);
         if seen == 0 {
             return None;
         }
         let mut found = None;
         for server in quorum.parse::<Servers>().ok()?.hosts() {
-            let Ok(answer) = four_letter_word_by(server, "srvr", ZXID_QUERY_TIMEOUT, tls) else { continue };
-            match zxid(&answer) {
+            let Ok(response) = four_letter_word_by(server, "srvr", ZXID_QUERY_TIMEOUT, tls) else { continue };
+            match zxid(&response) {
                 Some(zxid) if zxid < seen => found = Some(StaleServer { server: server.clone(), zxid, seen }),
                 Some(_) => return None,
                 None => {}
@@ -90,9 +91,9 @@ impl ZxidTracker {
     }
 }
 
-/// From a server's answer to `srvr`.
-fn zxid(answer: &str) -> Option<i64> {
-    let zxid = answer.lines().find_map(|line| line.strip_prefix("Zxid: 0x"))?;
+/// Parses the last zxid from a response to `srvr`.
+fn zxid(response: &str) -> Option<i64> {
+    let zxid = response.lines().find_map(|line| line.strip_prefix("Zxid: 0x"))?;
     i64::from_str_radix(zxid.trim(), 16).ok()
 }
 
@@ -101,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_says_how_far_it_is() {
+    fn last_zxid_is_parsed_from_the_srvr_response() {
         assert_eq!(zxid("Zookeeper version: 3.9\nZxid: 0x10000002a\nMode: leader\n"), Some(0x1_0000_002a));
         assert_eq!(zxid("srvr is not executed because it is not in the whitelist.\n"), None);
     }

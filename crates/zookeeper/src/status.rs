@@ -11,23 +11,24 @@ use zookeeper_client::SessionState;
 /// The state of a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum State {
-    /// There is no connection. The session may go on, and its ephemeral znodes with it. Also before the first session.
+    /// There is no connection, but the session and its ephemeral znodes may still exist. This is the initial
+    /// state.
     Suspended,
-    /// A server answers.
+    /// The handle is connected to a server.
     Connected,
-    /// The server has said that the session is gone, and its ephemeral znodes with it.
+    /// The server has reported that the session expired. Its ephemeral znodes are deleted.
     Lost,
-    /// The handle is of no more use: it was closed, or the credentials were refused.
+    /// The handle is unusable: it was closed, or the credentials were rejected.
     Closed,
 }
 
 /// The state, generation and id of a handle's session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Status {
-    /// Where the session stands.
+    /// The session state.
     pub state: State,
-    /// How many sessions the handle has had; 0 before the first. A higher one means that the ephemeral znodes of the one before are
-    /// gone.
+    /// The number of sessions that the handle has had. An increase means that the previous session's
+    /// ephemeral znodes are gone.
     pub generation: u64,
     /// How often a connection was made, over all sessions.
     pub connections: u64,
@@ -38,15 +39,15 @@ pub struct Status {
 /// An input of the session state machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Event {
-    /// A server took up the session with this id, new or not.
+    /// A server created or resumed the session with this id.
     Attached(i64),
     /// No server could be reached, or none answered.
     Unreachable,
-    /// A server answered that the session is gone.
+    /// A server reported that the session has expired.
     Expired,
-    /// A server does not take the credentials.
+    /// A server rejected the credentials.
     Refused,
-    /// What the client says of its session.
+    /// The client crate reported a state change.
     Client(SessionState),
     /// The handle is being closed.
     Closing,
@@ -55,13 +56,13 @@ pub(crate) enum Event {
 /// The next action of the session task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NextAction {
-    /// Follow the client's states.
+    /// Wait for the client's next state change.
     Follow,
-    /// Try, after a pause, to take up the session.
+    /// Try to resume the session after this delay.
     Attach(Duration),
     /// Begin a new session.
     Begin,
-    /// Nothing more.
+    /// End the task.
     End,
 }
 
@@ -84,7 +85,7 @@ impl SessionMachine {
         self.status
     }
 
-    /// Attempts in vain since the last connection.
+    /// The number of failed attempts since the last connection.
     pub(crate) fn failures(&self) -> u32 {
         self.failures
     }
@@ -103,14 +104,14 @@ impl SessionMachine {
                 self.status.state = State::Suspended;
                 NextAction::Follow
             }
-            // Its own word: the server has to say so.
+            // This is only the client's assumption, which a server has to confirm.
             Event::Client(SessionState::Expired | SessionState::Closed) => {
                 self.status.state = State::Suspended;
                 NextAction::Attach(Duration::ZERO)
             }
             Event::Unreachable => {
                 self.failures = self.failures.saturating_add(1);
-                NextAction::Attach(self.pause())
+                NextAction::Attach(self.backoff_delay())
             }
             Event::Expired => {
                 self.status.state = State::Lost;
@@ -130,8 +131,8 @@ impl SessionMachine {
         NextAction::Follow
     }
 
-    /// A twentieth of the longest pause, then twice as long after each failure.
-    fn pause(&self) -> Duration {
+    /// The backoff starts at a twentieth of the maximum, and doubles after each failure.
+    fn backoff_delay(&self) -> Duration {
         Backoff::new(self.max_backoff / 20, self.max_backoff).delay(self.failures.saturating_sub(1))
     }
 }
@@ -145,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_servers_word_ends_a_session() {
+    fn session_is_lost_only_when_the_server_reports_expiry() {
         let mut machine = machine();
         assert_eq!(machine.step(Event::Attached(7)), NextAction::Follow);
         assert_eq!(machine.step(Event::Client(SessionState::Disconnected)), NextAction::Follow);
@@ -162,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn without_renewal_a_lost_session_is_the_end() {
+    fn without_renewal_expiry_ends_the_session_task() {
         let mut machine = SessionMachine::new(false, Duration::from_secs(1));
         machine.step(Event::Attached(7));
         assert_eq!(machine.step(Event::Expired), NextAction::End);
@@ -170,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn pauses_double_up_to_a_bound_and_begin_anew_after_a_connection() {
+    fn backoff_doubles_up_to_the_maximum_and_resets_on_connect() {
         let mut machine = machine();
         let pauses: Vec<_> = (0..7).map(|_| machine.step(Event::Unreachable)).collect();
         let expected = [100, 200, 400, 800, 1600, 2000, 2000];
@@ -180,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn refused_credentials_end_it() {
+    fn rejected_credentials_close_the_handle() {
         let mut machine = machine();
         assert_eq!(machine.step(Event::Refused), NextAction::End);
         assert_eq!(machine.status().state, State::Closed);

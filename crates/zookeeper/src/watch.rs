@@ -29,22 +29,24 @@ const RECEIVER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Whether a watch covers one znode or a subtree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WatchMode {
-    /// One znode, there or not: its creation, its deletion, its data, and which children it has.
+    /// Watches one znode, which need not exist, for creation, deletion, data changes and child changes.
     Node,
-    /// A znode and all below it: creations, deletions and data. A new child shows by its own creation.
+    /// Watches a subtree for creations, deletions and data changes. A new child is reported as its own
+    /// creation.
     Recursive,
 }
 
 /// An event of a watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WatchEvent {
-    /// The watch is in place, for the first time or again: read everything, after a `sync` if others' writes must be seen.
+    /// The watch was set, or set again. Read everything, after a `sync` if other clients' writes must be
+    /// visible.
     Watching,
-    /// Something happened to a znode.
+    /// A znode has changed.
     Changed {
-        /// Its path.
+        /// The znode's path.
         path: String,
-        /// What happened.
+        /// The kind of change.
         event: zk::EventType,
     },
 }
@@ -73,36 +75,37 @@ impl Watch {
 
     fn count(&self, event: Option<&Result<WatchEvent, Error>>) {
         if matches!(event, Some(Ok(WatchEvent::Changed { .. }))) {
-            self.counters.watch_tells();
+            self.counters.record_watch_event();
         }
     }
 }
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        self.counters.watch_ends();
+        self.counters.record_watch_end();
     }
 }
 
 impl ZooKeeper {
-    /// Watches `path` until the stream is dropped. Where the server knows no persistent watches, one-shot watches stand in.
+    /// Watches `path` until the stream is dropped. Falls back to one-shot watches on a server without
+    /// persistent watches.
     pub fn watch(&self, path: &str, mode: WatchMode) -> Result<Watch, Error> {
         let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
-        let follower = WatchTask { inner: Arc::downgrade(&self.inner), path: path.to_owned(), mode, sender };
-        runtime()?.spawn(follower.run());
+        let task = WatchTask { inner: Arc::downgrade(&self.inner), path: path.to_owned(), mode, sender };
+        runtime()?.spawn(task.run());
         let counters = self.inner.counters.clone();
-        counters.watch_begins();
+        counters.record_watch_start();
         Ok(Watch { receiver, counters })
     }
 }
 
 /// Why a watch loop ended.
 pub(crate) enum WatchEnd {
-    /// Nobody listens, or the handle is gone.
-    Gone,
-    /// Set it again.
-    Again,
-    /// It cannot be set.
+    /// The receiver or the handle was dropped.
+    Abandoned,
+    /// The watch must be set again.
+    Retry,
+    /// The watch cannot be set.
     Failed(Error),
 }
 
@@ -125,8 +128,8 @@ impl WatchTask {
                 one_shot::follow(&self.inner, &self.path, self.mode, &EventSender(&self.sender)).await
             };
             match ended {
-                WatchEnd::Gone => return,
-                WatchEnd::Again => pause(Duration::from_millis(20)).await,
+                WatchEnd::Abandoned => return,
+                WatchEnd::Retry => pause(Duration::from_millis(20)).await,
                 WatchEnd::Failed(Error::Unimplemented { .. }) if persistent => {
                     debug!(
                         "{}: the server has no persistent watches; falling back to one-shot watches",
@@ -142,15 +145,15 @@ impl WatchTask {
         }
     }
 
-    /// The client, when it is connected; `None` once nobody listens.
+    /// Waits for a connected client. Returns `None` if the watch has to end, as when its receiver is dropped.
     async fn client(&self) -> Option<zk::Client> {
         loop {
             if self.sender.is_closed() {
                 return None;
             }
             let inner = self.inner.upgrade()?;
-            let asked = inner.client(RECEIVER_CHECK_INTERVAL, "watch");
-            match asked.await {
+            let connecting = inner.client(RECEIVER_CHECK_INTERVAL, "watch");
+            match connecting.await {
                 Ok(client) => return Some(client),
                 Err(error) if error.is_unconnected() => {}
                 Err(error) => {
@@ -174,24 +177,26 @@ impl WatchTask {
             Ok(watcher) => watcher,
             Err(error) => {
                 return match Error::of("watch", &self.path, error) {
-                    error if error.is_transient() => WatchEnd::Again,
+                    error if error.is_transient() => WatchEnd::Retry,
                     error => WatchEnd::Failed(error),
                 };
             }
         };
-        // Whoever holds the client keeps the session.
+
+        // Holding the client would keep the session open.
         drop(client);
         let events = EventSender(&self.sender);
         if events.send(WatchEvent::Watching, &mut watcher).await.is_err() {
-            return WatchEnd::Gone;
+            return WatchEnd::Abandoned;
         }
+
         loop {
             let event = tokio::select! {
                 event = watcher.changed() => event,
-                () = self.sender.closed() => return WatchEnd::Gone,
+                () = self.sender.closed() => return WatchEnd::Abandoned,
             };
             if event.event_type == zk::EventType::Session {
-                return WatchEnd::Again;
+                return WatchEnd::Retry;
             }
             let event = WatchEvent::Changed { path: event.path, event: event.event_type };
             match events.send(event, &mut watcher).await {
@@ -202,36 +207,36 @@ impl WatchTask {
     }
 }
 
-/// The sending half, which never lets events pile up.
+/// The sending half of a watch's bounded event queue.
 pub(crate) struct EventSender<'a>(pub(crate) &'a mpsc::Sender<Result<WatchEvent, Error>>);
 
 impl EventSender<'_> {
-    /// Queues `event`. If there is no room, drops what comes until there is, and says to read everything again.
+    /// Queues `event`. If the queue is full, drops events until it has capacity, and then sends `Watching`.
     async fn send(&self, event: WatchEvent, watcher: &mut zk::PersistentWatcher) -> Result<(), WatchEnd> {
         match self.0.try_send(Ok(event)) {
             Ok(()) => return Ok(()),
-            Err(mpsc::error::TrySendError::Closed(_)) => return Err(WatchEnd::Gone),
+            Err(mpsc::error::TrySendError::Closed(_)) => return Err(WatchEnd::Abandoned),
             Err(mpsc::error::TrySendError::Full(_)) => {}
         }
         loop {
             tokio::select! {
                 permit = self.0.reserve() => {
-                    permit.map_err(|_| WatchEnd::Gone)?.send(Ok(WatchEvent::Watching));
+                    permit.map_err(|_| WatchEnd::Abandoned)?.send(Ok(WatchEvent::Watching));
                     return Ok(());
                 }
                 event = watcher.changed() => if event.event_type == zk::EventType::Session {
-                    return Err(WatchEnd::Again);
+                    return Err(WatchEnd::Retry);
                 },
             }
         }
     }
 
-    /// Queues `event`, waiting for room.
-    pub(crate) async fn send_all(&self, event: WatchEvent) -> Result<(), WatchEnd> {
-        self.0.send(Ok(event)).await.map_err(|_| WatchEnd::Gone)
+    /// Queues `event`, waiting for capacity.
+    pub(crate) async fn send_or_wait(&self, event: WatchEvent) -> Result<(), WatchEnd> {
+        self.0.send(Ok(event)).await.map_err(|_| WatchEnd::Abandoned)
     }
 
-    /// Until nobody listens.
+    /// Waits until the receiver is dropped.
     pub(crate) async fn closed(&self) {
         self.0.closed().await;
     }

@@ -27,7 +27,7 @@ fn address(keeper: &Keeper) -> SocketAddr {
     keeper.client_address().unwrap()
 }
 
-/// Options with timeouts that no stall of the machine reaches.
+/// Options with timeouts that are long enough for a stalled machine.
 fn options(address: SocketAddr) -> Options {
     Options {
         session_timeout: Duration::from_secs(20),

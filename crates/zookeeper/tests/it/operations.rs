@@ -1,4 +1,4 @@
-//! What can be asked, and how failures are told apart.
+//! Tests of the operations and their errors.
 
 use streamkeeper_zookeeper::{Access, CreateMode, Error, Multi, Options, Outcome, ZooKeeper, block_on};
 
@@ -32,7 +32,7 @@ fn znodes_are_written_and_read() {
 }
 
 #[test]
-fn a_multi_happens_whole_or_not_at_all() {
+fn multi_is_atomic() {
     let keeper = server(None, None);
     let zookeeper = connect(&keeper);
     block_on(async {
@@ -55,7 +55,7 @@ fn a_multi_happens_whole_or_not_at_all() {
 }
 
 #[test]
-fn what_no_server_takes_is_not_sent() {
+fn oversized_request_is_rejected_before_it_is_sent() {
     let keeper = server(None, None);
     let zookeeper = connect(&keeper);
     block_on(async {
@@ -66,13 +66,13 @@ fn what_no_server_takes_is_not_sent() {
         let half = vec![0; 1 << 19];
         let both = Multi::new().set("/l", half.clone(), None).set("/l", half, None);
         assert!(matches!(zookeeper.multi(both).await.unwrap_err(), Error::TooLarge { .. }));
-        // The connection is as it was: a server would have closed it.
+        // The connection is intact. A server would have closed it after an oversized request.
         assert_eq!(zookeeper.status().connections, 1);
     });
 }
 
 #[test]
-fn secrets_are_for_their_creator() {
+fn creator_acl_denies_other_clients() {
     let keeper = server(None, None);
     let quorum = address(&keeper).to_string();
     let digest = Some(("ann".to_owned(), "secret".to_owned()));
@@ -94,7 +94,7 @@ fn paths_are_below_the_chroot() {
         let quorum = format!("{}/of/tenant", address(&keeper));
         let tenant = ZooKeeper::connect(Options::new(quorum)).await.unwrap();
         assert_eq!(tenant.exists("/").await.unwrap(), None);
-        // It is made with what is to be below it.
+        // `create_all` creates the chroot too.
         tenant.create_all("/a/b").await.unwrap();
         tenant.create_all("/").await.unwrap();
         assert!(root.exists("/of/tenant/a/b").await.unwrap().is_some());

@@ -1,4 +1,4 @@
-//! Servers that want TLS, or a login by SASL.
+//! Tests against servers that require TLS or SASL authentication.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,29 +13,29 @@ use streamkeeper_zookeeper::{
 
 use super::{connected, wait_for};
 
-type Authority = CertifiedIssuer<'static, KeyPair>;
+type CertificateAuthority = CertifiedIssuer<'static, KeyPair>;
 
-/// An authority, whose certificate is in `<name>.pem`.
-fn authority(directory: &Path, name: &str) -> Authority {
+/// Creates a CA, and writes its certificate to `<name>.pem`.
+fn authority(directory: &Path, name: &str) -> CertificateAuthority {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, name);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let made = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-    std::fs::write(directory.join(format!("{name}.pem")), made.pem()).unwrap();
-    made
+    let cert = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+    std::fs::write(directory.join(format!("{name}.pem")), cert.pem()).unwrap();
+    cert
 }
 
 /// A certificate for `host` with its key, in `<name>.pem`.
-fn certificate(directory: &Path, name: &str, host: &str, authority: &Authority) {
+fn certificate(directory: &Path, name: &str, host: &str, authority: &CertificateAuthority) {
     let mut params = CertificateParams::new([host.to_owned()]).unwrap();
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
     let key = KeyPair::generate().unwrap();
-    let made = params.signed_by(&key, authority).unwrap();
-    std::fs::write(directory.join(format!("{name}.pem")), key.serialize_pem() + &made.pem()).unwrap();
+    let cert = params.signed_by(&key, authority).unwrap();
+    std::fs::write(directory.join(format!("{name}.pem")), key.serialize_pem() + &cert.pem()).unwrap();
 }
 
-/// A keeper that is configured by a file, as users have it.
+/// Starts a keeper from `zoo.cfg` keys, as users do.
 fn keeper(directory: &Path, more: &[(&str, &str)]) -> Keeper {
     let data = directory.join("data").display().to_string();
     let common =
@@ -51,11 +51,12 @@ fn keeper(directory: &Path, more: &[(&str, &str)]) -> Keeper {
 }
 
 fn settings(directory: &Path, pairs: &[(&str, &str)]) -> ClientSettings {
-    let place = |file: &str| match file.ends_with(".pem") {
+    let resolve = |file: &str| match file.ends_with(".pem") {
         true => directory.join(file).display().to_string(),
         false => file.to_owned(),
     };
-    let pairs: Vec<_> = pairs.iter().map(|(key, value)| (format!("zookeeper.{key}"), place(value))).collect();
+    let pairs: Vec<_> =
+        pairs.iter().map(|(key, value)| (format!("zookeeper.{key}"), resolve(value))).collect();
     ClientSettings::read(pairs.iter().map(|(key, value)| (&**key, &**value)), None, []).unwrap()
 }
 
@@ -63,19 +64,19 @@ fn options(quorum: String, security: Security) -> Options {
     Options { security, max_backoff: Duration::from_millis(200), ..Options::new(quorum) }
 }
 
-const OWN: [(&str, &str); 3] = [
+const CLIENT_TLS_SETTINGS: [(&str, &str); 3] = [
     ("client.secure", "true"),
     ("ssl.keyStore.location", "client.pem"),
     ("ssl.trustStore.location", "authority.pem"),
 ];
 
 #[test]
-fn sessions_go_through_tls_and_are_whom_the_certificate_names() {
+fn tls_session_has_the_identity_of_its_certificate() {
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name).display().to_string();
-    let ours = authority(directory.path(), "authority");
-    certificate(directory.path(), "server", "localhost", &ours);
-    certificate(directory.path(), "client", "client", &ours);
+    let trusted_ca = authority(directory.path(), "authority");
+    certificate(directory.path(), "server", "localhost", &trusted_ca);
+    certificate(directory.path(), "client", "client", &trusted_ca);
     let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port().to_string();
     let secure = [
         ("secureClientPort", port.as_str()),
@@ -83,22 +84,22 @@ fn sessions_go_through_tls_and_are_whom_the_certificate_names() {
         ("ssl.trustStore.location", &path("authority.pem")),
     ];
     let server = keeper(directory.path(), &secure);
-    // The second server is not there: the next is tried.
+    // The second server is down, so the client has to skip it.
     let quorum = format!("localhost:{port},127.0.0.1:1/app");
-    let security = Security::of(&settings(directory.path(), &OWN)).unwrap();
-    let us = block_on(ZooKeeper::connect(options(quorum.clone(), security.clone()))).unwrap();
+    let security = Security::of(&settings(directory.path(), &CLIENT_TLS_SETTINGS)).unwrap();
+    let client = block_on(ZooKeeper::connect(options(quorum.clone(), security.clone()))).unwrap();
     block_on(async {
-        us.create_all("/").await.unwrap();
-        let own = us.with_access(Access::Creator);
+        client.create_all("/").await.unwrap();
+        let own = client.with_access(Access::Creator);
         own.create("/own", vec![b'x'; 900_000], CreateMode::Persistent).await.unwrap();
-        let acl = us.acl("/own").await.unwrap().0;
+        let acl = client.acl("/own").await.unwrap().0;
         assert_eq!((acl[0].scheme(), acl[0].id()), ("x509", "CN=client"));
-        assert_eq!(us.get("/own").await.unwrap().0.len(), 900_000);
-        us.create("/here", "", CreateMode::Ephemeral).await.unwrap();
-        us.expire_session().await.unwrap();
+        assert_eq!(client.get("/own").await.unwrap().0.len(), 900_000);
+        client.create("/here", "", CreateMode::Ephemeral).await.unwrap();
+        client.expire_session().await.unwrap();
     });
-    let later = wait_for(&us, |status| connected(status) && status.generation == 2);
-    assert_eq!(block_on(us.exists("/here")).unwrap(), None);
+    let later = wait_for(&client, |status| connected(status) && status.generation == 2);
+    assert_eq!(block_on(client.exists("/here")).unwrap(), None);
     let word = four_letter_word_by(
         &format!("localhost:{port}"),
         "srvr",
@@ -107,28 +108,28 @@ fn sessions_go_through_tls_and_are_whom_the_certificate_names() {
     );
     assert!(word.unwrap().contains("Mode: standalone"));
 
-    // The session outlives the server.
-    block_on(us.create("/here", "", CreateMode::Ephemeral)).unwrap();
-    let mut watcher = us.watch("/here", WatchMode::Node).unwrap();
+    // The session survives a server restart.
+    block_on(client.create("/here", "", CreateMode::Ephemeral)).unwrap();
+    let mut watcher = client.watch("/here", WatchMode::Node).unwrap();
     let mut next = || block_on(watcher.next()).unwrap().unwrap();
     assert_eq!(next(), WatchEvent::Watching);
     server.stop().unwrap();
-    wait_for(&us, |status| status.state == State::Suspended);
-    // For longer than a watch asks at a time.
+    wait_for(&client, |status| status.state == State::Suspended);
+    // Wait longer than a watch's `RECEIVER_CHECK_INTERVAL`.
     std::thread::sleep(Duration::from_millis(2_500));
     let server = keeper(directory.path(), &secure);
-    let back = wait_for(&us, connected);
+    let back = wait_for(&client, connected);
     assert_eq!(next(), WatchEvent::Watching);
     assert_eq!((back.session_id, back.generation), (later.session_id, 2));
-    assert!(block_on(us.exists("/here")).unwrap().is_some());
+    assert!(block_on(client.exists("/here")).unwrap().is_some());
     let observer = block_on(ZooKeeper::connect(options(quorum, security))).unwrap();
-    block_on(us.close());
+    block_on(client.close());
     assert_eq!(block_on(observer.exists("/here")).unwrap(), None);
     server.stop().unwrap();
 }
 
-/// Why there is no session.
-fn refusal(quorum: String, security: Security) -> String {
+/// Expects the connection to fail, and returns the error message.
+fn connect_error(quorum: String, security: Security) -> String {
     let short = Options { operation_timeout: Duration::from_secs(3), ..options(quorum, security) };
     let error = block_on(ZooKeeper::connect(short)).err().unwrap();
     assert!(matches!(error, Error::Unsecured { .. }) && error.is_transient(), "{error}");
@@ -136,13 +137,14 @@ fn refusal(quorum: String, security: Security) -> String {
 }
 
 #[test]
-fn what_is_wrong_with_tls_is_told_with_what_to_change() {
+fn tls_errors_name_the_setting_to_change() {
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name).display().to_string();
-    let (ours, theirs) = (authority(directory.path(), "authority"), authority(directory.path(), "other"));
-    certificate(directory.path(), "server", "localhost", &ours);
-    certificate(directory.path(), "client", "client", &ours);
-    certificate(directory.path(), "stranger", "client", &theirs);
+    let (trusted_ca, untrusted_ca) =
+        (authority(directory.path(), "authority"), authority(directory.path(), "other"));
+    certificate(directory.path(), "server", "localhost", &trusted_ca);
+    certificate(directory.path(), "client", "client", &trusted_ca);
+    certificate(directory.path(), "stranger", "client", &untrusted_ca);
     let server = keeper(
         directory.path(),
         &[
@@ -154,20 +156,25 @@ fn what_is_wrong_with_tls_is_told_with_what_to_change() {
     );
     let secure = server.secure_client_address().unwrap().port();
     let with = |change: (&str, &str)| {
-        let pairs: Vec<_> =
-            OWN.iter().map(|(key, value)| (*key, if *key == change.0 { change.1 } else { value })).collect();
+        let pairs: Vec<_> = CLIENT_TLS_SETTINGS
+            .iter()
+            .map(|(key, value)| (*key, if *key == change.0 { change.1 } else { value }))
+            .collect();
         let pairs = [&pairs[..], &[change]].concat();
         Security::of(&settings(directory.path(), &pairs)).unwrap()
     };
     let localhost = format!("localhost:{secure}");
-    for (quorum, change, told) in [
+    for (quorum, change, expected_hint) in [
         (localhost.clone(), ("ssl.trustStore.location", "other.pem"), "zookeeper.ssl.trustStore.location"),
         (localhost.clone(), ("ssl.keyStore.location", "stranger.pem"), "zookeeper.ssl.keyStore.location"),
         (format!("127.0.0.1:{secure}"), ("", ""), "zookeeper.ssl.hostnameVerification=false"),
         (server.client_address().unwrap().to_string(), ("", ""), "zookeeper.client.secure=false"),
     ] {
-        let refusal = refusal(quorum.clone(), with(change));
-        assert!(refusal.contains(told) && refusal.contains(&quorum), "{change:?}: {refusal}");
+        let connect_error = connect_error(quorum.clone(), with(change));
+        assert!(
+            connect_error.contains(expected_hint) && connect_error.contains(&quorum),
+            "{change:?}: {connect_error}"
+        );
     }
     let any_host = with(("ssl.hostnameVerification", "false"));
     block_on(ZooKeeper::connect(options(format!("127.0.0.1:{secure}"), any_host))).unwrap();
@@ -175,7 +182,7 @@ fn what_is_wrong_with_tls_is_told_with_what_to_change() {
 }
 
 #[test]
-fn a_login_by_sasl_opens_what_wants_one() {
+fn sasl_credentials_authenticate_to_a_server_that_requires_them() {
     let directory = tempfile::tempdir().unwrap();
     let jaas = directory.path().join("jaas.conf");
     let module = "org.apache.zookeeper.server.auth.DigestLoginModule required";
@@ -188,7 +195,7 @@ fn a_login_by_sasl_opens_what_wants_one() {
         let login = Login { user: "ann".into(), password: Secret(password.into()) };
         Security { sasl: Some(login), ..Security::default() }
     };
-    // With a digest login as well: it is one more identity.
+    // Digest credentials add a second identity.
     let digest = Some(("eve".to_owned(), "x".to_owned()));
     let ann =
         block_on(ZooKeeper::connect(Options { digest, ..options(quorum.clone(), login("secret")) })).unwrap();

@@ -11,7 +11,7 @@ use self::port::free_address;
 use crate::{address, connect, connected, options, server, wait_for};
 
 #[test]
-fn a_restarted_server_has_the_same_session() {
+fn session_survives_a_server_restart() {
     let directory = tempfile::tempdir().unwrap();
     let keeper = server(None, Some(directory.path()));
     let at = address(&keeper);
@@ -30,7 +30,7 @@ fn a_restarted_server_has_the_same_session() {
 }
 
 #[test]
-fn being_away_for_longer_than_the_timeout_is_no_expiry() {
+fn server_outage_longer_than_the_timeout_does_not_expire_the_session() {
     let directory = tempfile::tempdir().unwrap();
     let at = free_address();
     let keeper = server(Some(at), Some(directory.path()));
@@ -39,7 +39,7 @@ fn being_away_for_longer_than_the_timeout_is_no_expiry() {
     block_on(zookeeper.create("/e", "", CreateMode::Ephemeral)).unwrap();
     let before = zookeeper.status();
     keeper.stop().unwrap();
-    // The client declares the session expired after 7/5 of its 4 s. Nothing shows from outside that it has: so wait.
+    // The client crate declares the session expired after 7/5 of 4 s. That is not observable, so sleep.
     std::thread::sleep(Duration::from_secs(7));
     assert_eq!(zookeeper.status().state, State::Suspended);
     let _keeper = server(Some(at), Some(directory.path()));
@@ -71,7 +71,7 @@ fn without_renewal_a_lost_session_stays_lost() {
 }
 
 #[test]
-fn closing_and_dropping_take_the_ephemerals_along() {
+fn closing_or_dropping_the_handle_deletes_its_ephemerals() {
     let keeper = server(None, None);
     let observer = connect(&keeper);
     let closed = connect(&keeper);
@@ -97,13 +97,13 @@ fn without_a_server_nothing_is_sent_and_the_error_says_so() {
     let zookeeper = ZooKeeper::open(short).unwrap();
     let suspended = block_on(zookeeper.get("/a")).unwrap_err();
     assert!(matches!(suspended, Error::Suspended { .. }) && suspended.is_transient(), "{suspended}");
-    // It comes up later.
+    // The server starts later.
     let _keeper = server(Some(at), None);
     wait_for(&zookeeper, connected);
 }
 
 #[test]
-fn a_server_that_has_lost_its_data_is_named() {
+fn server_that_lost_its_data_is_reported() {
     let directory = tempfile::tempdir().unwrap();
     let at = free_address();
     let keeper = server(Some(at), Some(directory.path()));

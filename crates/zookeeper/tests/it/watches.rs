@@ -1,4 +1,4 @@
-//! Watches: whoever reads when told to ends with the last state.
+//! Tests that a reader that rereads on every watch event sees the latest state.
 
 use streamkeeper_zookeeper::{CreateMode, EventType, Watch, WatchEvent, WatchMode, ZooKeeper, block_on};
 
@@ -17,7 +17,7 @@ fn create(zookeeper: &ZooKeeper, path: &str) {
 }
 
 #[test]
-fn one_znode_and_its_children() {
+fn node_watch_reports_data_and_child_changes() {
     let keeper = server(None, None);
     let zookeeper = connect(&keeper);
     let mut watch = zookeeper.watch("/a", WatchMode::Node).unwrap();
@@ -35,7 +35,7 @@ fn one_znode_and_its_children() {
 }
 
 #[test]
-fn a_subtree() {
+fn recursive_watch_reports_changes_in_the_subtree() {
     let keeper = server(None, None);
     let zookeeper = connect(&keeper);
     let mut watch = zookeeper.watch("/t", WatchMode::Recursive).unwrap();
@@ -48,7 +48,7 @@ fn a_subtree() {
     assert_eq!(next(&mut watch), changed("/t/a/b", EventType::NodeDeleted));
 }
 
-/// The client's own watches are gone after a reconnect: a change after `Watching` must be told all the same.
+/// The client crate loses its watches on a reconnect. A change after `Watching` must still be delivered.
 #[test]
 fn a_watch_is_set_again_after_a_restart() {
     let directory = tempfile::tempdir().unwrap();
@@ -86,7 +86,7 @@ fn a_watch_is_set_again_in_a_new_session() {
 }
 
 #[test]
-fn a_slow_reader_is_told_to_read_everything() {
+fn queue_overflow_asks_the_reader_to_read_everything() {
     let keeper = server(None, None);
     let zookeeper = connect(&keeper);
     let mut watch = zookeeper.watch("/", WatchMode::Recursive).unwrap();
