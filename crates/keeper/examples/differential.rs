@@ -1,10 +1,11 @@
-//! Drives two ZooKeeper servers with the same seeded random operations from several sessions, and stops at the first difference in a
-//! result, a stat (but for times), an error code, a zxid or an event.
+//! Drives two ZooKeeper servers with the same seeded random operations from several sessions, and stops at
+//! the first difference in a result, a stat (but for times), an error code, a zxid or an event.
 //!
 //!     differential --ours 127.0.0.1:2181 --theirs 127.0.0.1:2182 [--seed N] [--steps N] [--version 3.9]
 //!
-//! Both must be fresh. After each step every session is pinged, so that the step's notifications are all in. Exit code 1: they differ.
-//! `tests/foreign/differential.sh` starts the keeper and Apache ZooKeeper and runs this.
+//! Both servers must be empty. After each step every session is pinged, to collect all of the step's
+//! notifications. Exit code 1 means that they differ. `tests/foreign/differential.sh` starts the keeper and
+//! Apache ZooKeeper, and runs this.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -59,13 +60,13 @@ impl Random {
     }
 }
 
-/// What is done in one step.
+/// One random action of a session.
 #[derive(Debug, Clone)]
 enum Step {
     Ask(Request<'static>),
-    /// A type and a body that no client sends.
+    /// A malformed request, as opcode and body.
     Raw(i32, Vec<u8>),
-    /// The connection is lost, and the session goes on over a new one.
+    /// The session is resumed on a new connection.
     Reconnect,
     /// The session is closed, and a new one takes its place.
     Close,
@@ -77,7 +78,7 @@ enum Step {
 
 struct Generator {
     random: Random,
-    /// Newest zxid that some watch may be set again from.
+    /// The newest zxid, from which the relative zxid of `setWatches` is derived.
     zxid: i64,
     version_39: bool,
 }
@@ -97,7 +98,7 @@ impl Generator {
 
     fn acls(&mut self) -> Acls {
         let list: &[(i32, &str, &str)] = match self.random.below(30) {
-            // Before 3.9 `exists` did not ask for the right to read (ZOOKEEPER-2590), so all may.
+            // Before 3.9 `exists` did not check the read permission (ZOOKEEPER-2590), so grant it to all.
             0 if !self.version_39 => &[(perms::ALL, "auth", ""), (perms::READ, "world", "anyone")],
             0 => &[(perms::ALL, "auth", "")],
             1 => &[(perms::READ, "world", "anyone"), (perms::ALL, "digest", "u0:aaa=")],
@@ -143,7 +144,7 @@ impl Generator {
         }
     }
 
-    /// A part of a multi. Before 3.9 a multi knew plain creates only.
+    /// An operation of a multi. Before 3.9 a multi supported only plain creates.
     fn part(&mut self) -> Request<'static> {
         loop {
             match self.write() {
@@ -162,7 +163,7 @@ impl Generator {
         let watch = self.random.one_in(3);
         let path: Cow<str> = self.path().into();
         Step::Ask(match self.random.below(100) {
-            // By itself a check that succeeds makes Apache drop the connection; no client sends one.
+            // Outside a multi, a successful check makes Apache drop the connection. No real client sends one.
             0..38 => loop {
                 match self.write() {
                     Request::Check { .. } => {}
@@ -192,7 +193,7 @@ impl Generator {
             78 => Request::Sync { path },
             // Before 3.9 a path could have only one kind of watch of a connection (ZOOKEEPER-4466).
             79..84 if self.version_39 => Request::AddWatch { path, mode: self.random.of(&[0, 1, 1, 0, 2]) },
-            // Before 3.9 it was enough that anybody watched the path.
+            // Before 3.9 the check succeeded if any client watched the path.
             84..86 if self.version_39 => {
                 Request::CheckWatches { path, kind: self.random.of(&[1, 2, 3, 4, 5, 6]) }
             }
@@ -223,7 +224,7 @@ impl Generator {
         })
     }
 
-    /// Bodies that end too soon, and types that there are not.
+    /// A request with a truncated body or an unknown opcode.
     fn raw(&mut self) -> Step {
         let mut body = Vec::new();
         match self.random.below(6) {
@@ -257,7 +258,7 @@ impl Generator {
     }
 }
 
-/// What a step led to, with sessions by number and without times.
+/// A step's response and events, normalized to omit times and to use session indexes.
 #[derive(Debug, PartialEq, Eq)]
 struct Outcome {
     reply: String,
@@ -269,7 +270,7 @@ struct Server {
     address: String,
     version_39: bool,
     clients: Vec<Client>,
-    /// Numbers of all sessions there have been.
+    /// The index of every session so far, by session id.
     sessions: BTreeMap<i64, usize>,
 }
 
@@ -298,55 +299,55 @@ impl Server {
         Ok(client)
     }
 
-    fn run(&mut self, who: usize, step: &Step) -> Result<Outcome> {
+    fn run(&mut self, session_index: usize, step: &Step) -> Result<Outcome> {
         let reply = match step {
             Step::Ask(request) => {
-                let reply = self.clients[who].request(request);
-                self.describe(who, reply)?
+                let reply = self.clients[session_index].request(request);
+                self.describe(session_index, reply)?
             }
             Step::Raw(op, body) => {
-                let reply = self.clients[who].request_raw(*op, body);
-                self.describe(who, reply)?
+                let reply = self.clients[session_index].request_raw(*op, body);
+                self.describe(session_index, reply)?
             }
             Step::Reconnect => {
-                self.clients[who].reconnect()?;
+                self.clients[session_index].reconnect()?;
                 "reconnected".into()
             }
             Step::Close => {
-                self.clients[who].request(&Request::CloseSession)?;
-                self.clients[who] = self.open()?;
+                self.clients[session_index].request(&Request::CloseSession)?;
+                self.clients[session_index] = self.open()?;
                 "closed".into()
             }
             Step::Expire => {
-                let mut thief = Client::connect_with(
+                let mut takeover = Client::connect_with(
                     &self.address,
                     Options {
-                        session: Some(self.clients[who].session().clone()),
+                        session: Some(self.clients[session_index].session().clone()),
                         keep_alive: false,
                         ..Options::default()
                     },
                 )?;
-                thief.request(&Request::CloseSession)?;
-                let robbed = self.clients[who].reconnect().map_err(|error| error.to_string());
-                self.clients[who] = self.open()?;
-                format!("{robbed:?}")
+                takeover.request(&Request::CloseSession)?;
+                let resumed = self.clients[session_index].reconnect().map_err(|error| error.to_string());
+                self.clients[session_index] = self.open()?;
+                format!("{resumed:?}")
             }
             Step::Silence => {
-                let id = self.clients[who].session().id;
+                let id = self.clients[session_index].session().id;
                 let short = Client::connect_with(
                     &self.address,
                     Options {
                         timeout: Duration::from_millis(1),
-                        session: Some(self.clients[who].session().clone()),
+                        session: Some(self.clients[session_index].session().clone()),
                         keep_alive: false,
                         ..Options::default()
                     },
                 )?;
                 drop(short);
                 std::thread::sleep(Duration::from_millis(2500));
-                let expired = self.clients[who].reconnect().map_err(|error| error.to_string());
+                let expired = self.clients[session_index].reconnect().map_err(|error| error.to_string());
                 let _ = id;
-                self.clients[who] = self.open()?;
+                self.clients[session_index] = self.open()?;
                 format!("{expired:?}")
             }
         };
@@ -367,7 +368,7 @@ impl Server {
     /// A reply as text. A connection that the server closed is opened again.
     fn describe(
         &mut self,
-        who: usize,
+        session_index: usize,
         reply: streamkeeper_zk_client::client::Result<Reply>,
     ) -> Result<String> {
         match reply {
@@ -375,12 +376,12 @@ impl Server {
                 let closes = matches!(reply.err, -6 | -115) && matches!(reply.op, 77 | op::AUTH);
                 let text = format!("zxid {:x} err {} {}", reply.zxid, reply.err, self.answer(&reply.answer));
                 if closes {
-                    self.clients[who].reconnect()?;
+                    self.clients[session_index].reconnect()?;
                 }
                 Ok(text)
             }
             Err(error) if error.is_connection_loss() => {
-                self.clients[who].reconnect()?;
+                self.clients[session_index].reconnect()?;
                 Ok("connection lost".into())
             }
             Err(error) => Ok(format!("{error}")),
@@ -452,14 +453,15 @@ fn run() -> Result<bool> {
     let mut recent: Vec<String> = Vec::new();
     let mut counts: BTreeMap<String, usize> = BTreeMap::new();
     for at in 0..steps {
-        let who = generator.random.below(SESSIONS);
+        let session_index = generator.random.below(SESSIONS);
         let step = generator.step();
-        let failed = |whose: &str, error| format!("{whose}: step {at} of session {who}, {step:?}: {error}");
-        let mut our = ours.run(who, &step).map_err(|error| failed("ours", error))?;
-        let mut their = theirs.run(who, &step).map_err(|error| failed("theirs", error))?;
-        generator.zxid = ours.clients[who].last_zxid();
+        let failed =
+            |whose: &str, error| format!("{whose}: step {at} of session {session_index}, {step:?}: {error}");
+        let mut our = ours.run(session_index, &step).map_err(|error| failed("ours", error))?;
+        let mut their = theirs.run(session_index, &step).map_err(|error| failed("theirs", error))?;
+        generator.zxid = ours.clients[session_index].last_zxid();
         if matches!(step, Step::Close | Step::Expire | Step::Silence) {
-            // A session's ephemerals go in no particular order.
+            // A session's ephemerals are deleted in no particular order.
             our.events.iter_mut().chain(&mut their.events).for_each(|events| events.sort_unstable());
         }
         let name = match &step {
@@ -467,7 +469,7 @@ fn run() -> Result<bool> {
             other => format!("{other:?}").split('(').next().unwrap_or_default().to_owned(),
         };
         *counts.entry(name).or_default() += 1;
-        recent.push(format!("{at}: session {who}: {step:?}"));
+        recent.push(format!("{at}: session {session_index}: {step:?}"));
         if recent.len() > 12 {
             recent.remove(0);
         }

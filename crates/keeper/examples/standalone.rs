@@ -1,5 +1,5 @@
-//! The keeper without the rest of Streamkeeper, for those who work on it: it builds in seconds, and takes the flags of
-//! `streamkeeper keeper` that tests need.
+//! The keeper without the rest of Streamkeeper, for those who work on it: it builds in seconds, and takes the
+//! flags of `streamkeeper keeper` that tests need.
 //!
 //!     standalone keeper [--config zoo.cfg] [--data-dir DIR] [--client-port PORT] [--admin-port PORT] [--set key=value]...
 

@@ -13,13 +13,13 @@ const MAX_AUTH_EXPANSION_BYTES: usize = 1 << 20;
 /// The settings for ACL checks.
 #[derive(Debug, Clone, Default)]
 pub struct Access {
-    /// Nothing is checked (`skipACL`).
+    /// Disables all ACL checks (`skipACL`).
     pub skip_acl: bool,
     /// The schemes that are switched off, such as `digest`.
     pub disabled_schemes: Vec<String>,
-    /// Who has every permission that any certificate has (`X509AuthenticationProvider.superUser`).
+    /// The certificate subject that matches every `x509` entry (`X509AuthenticationProvider.superUser`).
     pub x509_super_user: Option<String>,
-    /// What is given to this SASL user is given to all of them (`letAnySaslUserDoX`).
+    /// A SASL user whose permissions are granted to every SASL user (`letAnySaslUserDoX`).
     pub any_sasl_user: Option<String>,
 }
 
@@ -38,13 +38,15 @@ impl Access {
         acls.iter().any(allows).then_some(()).ok_or(Code::NoAuth)
     }
 
-    /// The list that a znode gets when a client asks for `acls`: without duplicates, `auth` replaced by whom the client has proved to be.
+    /// Validates and normalizes a requested ACL: removes duplicates, and expands `auth` to the client's
+    /// authenticated identities.
     pub fn fixup(&self, acls: &Acls, ids: &[Id]) -> Result<Acls, Code> {
         if *acls == *OPEN_ACL_UNSAFE {
             return Ok(acls.clone());
         }
+
         let mut fixed: Vec<Acl> = Vec::with_capacity(acls.len());
-        let mut proved_bytes = 0;
+        let mut expanded_bytes = 0;
         let mut seen = HashSet::with_capacity(acls.len());
         for acl in acls.iter() {
             if !seen.insert(acl) {
@@ -53,13 +55,16 @@ impl Access {
             if acl.id.is_anyone() {
                 fixed.push(acl.clone());
             } else if &*acl.id.scheme == "auth" {
-                let proved: Vec<&Id> =
-                    ids.iter().filter(|id| self.is_known(&id.scheme) && is_proof(&id.scheme)).collect();
-                proved_bytes += proved.iter().map(|id| id.scheme.len() + id.id.len() + 12).sum::<usize>();
-                if proved.is_empty() || proved_bytes > MAX_AUTH_EXPANSION_BYTES {
+                let authenticated: Vec<&Id> = ids
+                    .iter()
+                    .filter(|id| self.is_known(&id.scheme) && is_authenticated_scheme(&id.scheme))
+                    .collect();
+                expanded_bytes +=
+                    authenticated.iter().map(|id| id.scheme.len() + id.id.len() + 12).sum::<usize>();
+                if authenticated.is_empty() || expanded_bytes > MAX_AUTH_EXPANSION_BYTES {
                     return Err(Code::InvalidAcl);
                 }
-                fixed.extend(proved.into_iter().map(|id| Acl { perms: acl.perms, id: id.clone() }));
+                fixed.extend(authenticated.into_iter().map(|id| Acl { perms: acl.perms, id: id.clone() }));
             } else if self.is_known(&acl.id.scheme) && is_valid(&acl.id) {
                 fixed.push(acl.clone());
             } else {
@@ -75,24 +80,25 @@ impl Access {
             && !self.disabled_schemes.iter().any(|disabled| disabled == scheme)
     }
 
-    /// Whether an identity is the one that a list names, of the same scheme.
-    fn matches(&self, have: &Id, wanted: &Id) -> bool {
-        match &*wanted.scheme {
-            "ip" => is_in(&have.id, &wanted.id),
+    /// Whether a client's identity matches an ACL entry's identity of the same scheme.
+    fn matches(&self, client_id: &Id, acl_id: &Id) -> bool {
+        match &*acl_id.scheme {
+            "ip" => is_in_network(&client_id.id, &acl_id.id),
             "sasl" => {
-                have.id == wanted.id
-                    || &*have.id == "super"
-                    || self.any_sasl_user.as_deref().is_some_and(|any| *any == *wanted.id)
+                client_id.id == acl_id.id
+                    || &*client_id.id == "super"
+                    || self.any_sasl_user.as_deref().is_some_and(|any| *any == *acl_id.id)
             }
             "x509" => {
-                have.id == wanted.id || self.x509_super_user.as_deref().is_some_and(|user| *user == *have.id)
+                client_id.id == acl_id.id
+                    || self.x509_super_user.as_deref().is_some_and(|user| *user == *client_id.id)
             }
-            _ => have.id == wanted.id,
+            _ => client_id.id == acl_id.id,
         }
     }
 }
 
-/// The name that `whoAmI` and the audit log show: without a password's hash. `super` is a power, not a name.
+/// The user name for `whoAmI` and the audit log, without the password hash. The `super` identity has none.
 pub fn user_of(id: &Id) -> &str {
     match &*id.scheme {
         "super" => "",
@@ -101,16 +107,16 @@ pub fn user_of(id: &Id) -> &str {
     }
 }
 
-/// Whether being such an identity was proved, rather than observed.
-fn is_proof(scheme: &str) -> bool {
+/// Whether identities of this scheme are authenticated, rather than merely observed like an IP address.
+fn is_authenticated_scheme(scheme: &str) -> bool {
     scheme != "ip"
 }
 
-/// Whether an identity can stand in a list: `isValid` of Apache's authentication providers.
+/// Whether an identity is valid in an ACL, like `isValid` of Apache's authentication providers.
 fn is_valid(id: &Id) -> bool {
     match &*id.scheme {
         "ip" => Network::parse(&id.id).is_some(),
-        // Java's `split` drops what is empty at the end.
+        // Java's `split` drops trailing empty strings.
         "digest" => id.id.trim_end_matches(':').split(':').count() == 2,
         "sasl" => is_principal(&id.id),
         "x509" => crate::tls::is_name(&id.id),
@@ -126,15 +132,15 @@ fn is_principal(id: &str) -> bool {
     }
 }
 
-/// Whether the IP address of a client is one, or in the block, that a list names.
-fn is_in(address: &str, network: &str) -> bool {
+/// Whether a client's IP address matches the address or CIDR block of an ACL entry.
+fn is_in_network(address: &str, network: &str) -> bool {
     match (Address::parse(address), Network::parse(network)) {
         (Some(address), Some(network)) => network.contains(address),
         _ => false,
     }
 }
 
-/// The identity of a client at this address, as Java writes addresses: `0:0:0:0:0:0:0:1`, and IPv4 as IPv4 wherever it came in.
+/// The `ip` identity of a client, in Java's notation (`0:0:0:0:0:0:0:1`). IPv4-mapped addresses become IPv4.
 pub fn ip_identity(address: IpAddr) -> Id {
     match address.to_canonical() {
         IpAddr::V4(address) => Id::new("ip", &address.to_string()),
@@ -197,7 +203,7 @@ impl Address {
     }
 }
 
-/// An address, or a block of them: `10.0.0.0/8`.
+/// An address or a CIDR block, such as `10.0.0.0/8`.
 #[derive(Debug, Clone, Copy)]
 struct Network {
     address: Address,
@@ -233,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn permissions_by_scheme() {
+    fn permissions_are_checked_per_scheme() {
         let access = Access::default();
         let list = acls(&[
             (perms::READ, "ip", "10.1.0.0/16"),
@@ -251,7 +257,7 @@ mod tests {
         assert_eq!(access.check(&acls(&[]), perms::CREATE, &inside), Ok(()));
     }
 
-    /// What `isValid` of Apache's providers says.
+    /// Scheme, id, and the result of `isValid` in Apache's providers.
     const VALIDITY: &[(&str, &str, bool)] = &[
         ("world", "x", false),
         ("foo", "x", false),
@@ -299,7 +305,7 @@ mod tests {
     ];
 
     #[test]
-    fn addresses_match_by_their_first_bits() {
+    fn ip_addresses_match_by_network_prefix() {
         for (address, network, wanted) in [
             ("10.1.2.3", "10.1.2.3", true),
             ("10.1.2.3", "10.1.2.4/31", false),
@@ -315,7 +321,7 @@ mod tests {
             ("0:0:0:0:0:0:0:1", "0.0.0.0/0", false),
             ("1.2.3.4", "1.2.3.4/x", false),
         ] {
-            assert_eq!(is_in(address, network), wanted, "{address} in {network}");
+            assert_eq!(is_in_network(address, network), wanted, "{address} in {network}");
         }
         for (address, id) in [
             ("::1", "0:0:0:0:0:0:0:1"),
@@ -352,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_are_checked_and_completed() {
+    fn fixup_validates_acls_and_expands_auth() {
         let access = Access::default();
         let ids = [Id::new("ip", "::1"), Id::new("digest", "u:h"), Id::new("digest", "v:i")];
         let fixup = |list: &[(i32, &str, &str)]| access.fixup(&acls(list), &ids);
@@ -368,7 +374,7 @@ mod tests {
         }
         assert_eq!(fixup(&[]), Err(Code::InvalidAcl));
         assert_eq!(access.fixup(&acls(&[(31, "auth", "")]), &ids[..1]), Err(Code::InvalidAcl));
-        // `super` is above lists, and does not stand in them.
+        // `super` bypasses ACLs, and never appears in them.
         let super_ids = [Id::new("super", ""), Id::new("digest", "u:h")];
         let fixed = access.fixup(&acls(&[(31, "auth", "")]), &super_ids);
         assert_eq!(fixed, Ok(acls(&[(31, "digest", "u:h")])));

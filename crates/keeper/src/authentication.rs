@@ -14,19 +14,22 @@ use crate::proto::Code;
 /// The server's client authentication settings.
 #[derive(Debug, Clone, Default)]
 pub struct Authentication {
-    /// `super:<hash>`: who proves to be this is above all permissions (`DigestAuthenticationProvider.superDigest`).
+    /// The super user's `super:<hash>`. That user bypasses all ACLs
+    /// (`DigestAuthenticationProvider.superDigest`).
     pub super_digest: Option<String>,
     /// How passwords are hashed (`DigestAuthenticationProvider.digestAlg`).
     pub digest_algorithm: DigestAlgorithm,
     /// The schemes that are switched off, such as `digest`.
     pub disabled_schemes: Vec<String>,
-    /// A client must have proved to be somebody of one of these schemes before it may ask anything (`enforce.auth.schemes`).
+    /// A client must authenticate with one of these schemes before any other request
+    /// (`enforce.auth.schemes`).
     pub enforced_schemes: Vec<String>,
-    /// Names under which the scheme `ensemble` knows this server (`ensembleAuthName`); empty: all. `None`: there is no such scheme.
+    /// The names that the `ensemble` scheme accepts (`ensembleAuthName`). An empty list accepts any name, and
+    /// `None` disables the scheme.
     pub ensemble_names: Option<Vec<String>>,
-    /// SASL DIGEST-MD5; `None`: it is off.
+    /// The SASL DIGEST-MD5 settings, or `None` if SASL is disabled.
     pub sasl: Option<SaslSettings>,
-    /// What nobody can guess: challenges are made of it. The shell fills it with random bytes at each start.
+    /// The secret seed of SASL nonces. The server fills it with random bytes at each start.
     pub nonce_seed: [u8; 32],
 }
 
@@ -35,14 +38,14 @@ pub struct Authentication {
 pub struct SaslSettings {
     /// Users and their passwords.
     pub users: BTreeMap<String, Secret>,
-    /// The users that are above all permissions (`superUser`).
+    /// The users that bypass all ACLs (`superUser`).
     pub super_users: Vec<String>,
-    /// Whether a client that fails stays connected, as nobody (`allowSaslFailedClients`).
+    /// Whether a client stays connected, unauthenticated, after SASL fails (`allowSaslFailedClients`).
     pub allow_failed: bool,
 }
 
 impl Authentication {
-    /// Who a client is that sends `auth` under `scheme`, as Apache's authentication providers answer.
+    /// Returns the identities that `auth` proves under `scheme`, like Apache's authentication providers.
     pub fn authenticate(&self, scheme: &str, auth: &[u8], ids: &[Id]) -> Result<Vec<Id>, Code> {
         if self.disabled_schemes.iter().any(|disabled| disabled == scheme) {
             return Err(Code::AuthFailed);
@@ -57,14 +60,14 @@ impl Authentication {
                 proved.push(Id::new("digest", &digest));
                 Ok(proved)
             }
-            // The connection's address is its proof already.
+            // The connection's address needs no credentials.
             "ip" => Ok(ids.iter().filter(|id| &*id.scheme == "ip").cloned().collect()),
-            // As is the certificate that it came with.
+            // The certificate was verified in the TLS handshake.
             "x509" => {
                 let proved: Vec<Id> = ids.iter().filter(|id| &*id.scheme == "x509").cloned().collect();
                 if proved.is_empty() { Err(Code::AuthFailed) } else { Ok(proved) }
             }
-            // Not an identity: a client makes sure that it speaks to the right ensemble.
+            // This scheme adds no identity. The client only checks that it has reached the right ensemble.
             "ensemble" => match &self.ensemble_names {
                 Some(names) if auth.is_empty() || names.is_empty() => Ok(Vec::new()),
                 Some(names) if names.iter().any(|name| name.as_bytes() == auth) => Ok(Vec::new()),
@@ -74,7 +77,7 @@ impl Authentication {
         }
     }
 
-    /// Whether a client with these identities may ask.
+    /// Checks that the client has authenticated with one of the enforced schemes, if there are any.
     pub fn enforce(&self, ids: &[Id]) -> Result<(), Code> {
         let proved = |scheme: &String| ids.iter().any(|id| *id.scheme == **scheme);
         match self.enforced_schemes.is_empty() || self.enforced_schemes.iter().any(proved) {
@@ -83,12 +86,12 @@ impl Authentication {
         }
     }
 
-    /// Whether clients must come with SASL: then nobody that fails stays connected.
+    /// Whether clients must authenticate with SASL. If so, a failure always closes the connection.
     pub fn requires_sasl(&self) -> bool {
         self.enforced_schemes.iter().any(|scheme| scheme == "sasl")
     }
 
-    /// A challenge for a connection that nobody can guess: a hash of the seed and the connection's number.
+    /// An unpredictable SASL nonce for a connection: a hash of the seed and the connection id.
     pub fn nonce(&self, connection: u64) -> String {
         let hash =
             Sha256::new().chain_update(self.nonce_seed).chain_update(connection.to_be_bytes()).finalize();
@@ -130,7 +133,8 @@ impl DigestAlgorithm {
         })
     }
 
-    /// `user:base64(hash(user:password))` of `user:password`, as in ZooKeeper's `DigestAuthenticationProvider`.
+    /// `user:base64(hash(user:password))` of `user:password`, as in ZooKeeper's
+    /// `DigestAuthenticationProvider`.
     pub fn digest_of(self, user_and_password: &[u8]) -> String {
         let text = String::from_utf8_lossy(user_and_password);
         let bytes = text.as_bytes();
@@ -153,8 +157,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn digests_are_zookeepers() {
-        // The first is from ZooKeeper's documentation, the others are what its DigestAuthenticationProvider prints.
+    fn password_digests_match_zookeeper() {
+        // The first is from ZooKeeper's documentation, the others are what its DigestAuthenticationProvider
+        // prints.
         for (name, text, digest) in [
             ("SHA1", &b"super:superpw"[..], "super:g9oN2HttPfn8MMWJZ2r45Np/LIA="),
             ("SHA1", b"a:b:c", "a:cLzgnoJ6mP5qz3w+mwvPE2vDgu0="),
@@ -174,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn who_clients_are() {
+    fn each_scheme_yields_its_identities_or_fails() {
         let digest = "super:g9oN2HttPfn8MMWJZ2r45Np/LIA=";
         let mut authentication = Authentication {
             super_digest: Some(digest.to_owned()),

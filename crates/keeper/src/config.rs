@@ -25,7 +25,7 @@ pub use ensemble::Ensemble;
 pub use ignored_keys::{FIXED_FLAGS, IGNORED_KEYS};
 pub use listen::{ListenAddress, Server};
 pub use quorum::{QuorumSasl, QuorumTls};
-pub(crate) use read::shown;
+pub(crate) use read::redact;
 pub use security::Security;
 pub use streamkeeper_tls::{ClientAuth, Secret, Settings as TlsSettings, Store, StoreKind};
 pub use streamkeeper_zk_client::config::{
@@ -43,14 +43,14 @@ use crate::authentication::{Authentication, SaslSettings};
 use crate::core::{self, CoreOptions, PrepOptions};
 pub use crate::storage::Compression;
 
-/// The configuration of a server. What is not set has ZooKeeper's default unless its description says otherwise.
+/// The configuration of a server. Unset keys have ZooKeeper's defaults, unless a field says otherwise.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Where snapshots are (`dataDir`).
+    /// The snapshot directory (`dataDir`).
     pub data_dir: PathBuf,
-    /// Where the transaction log is (`dataLogDir`, or `dataDir`).
+    /// The transaction log directory (`dataLogDir`, or `dataDir`).
     pub data_log_dir: PathBuf,
-    /// Whether these are made when they are not there (`datadir.autocreate`).
+    /// Whether missing directories are created (`datadir.autocreate`).
     pub create_dirs: bool,
     /// Whether an empty `dataDir` counts as a new server even without a file `initialize` (`db.autocreate`).
     pub create_database: bool,
@@ -70,33 +70,33 @@ pub struct Config {
     pub min_session_timeout: Duration,
     /// `maxSessionTimeout`, or 20 ticks.
     pub max_session_timeout: Duration,
-    /// What one client or all may take.
+    /// Resource limits, per client and in total.
     pub limits: Limits,
     /// Containers and TTL nodes.
     pub containers: Containers,
-    /// The files.
+    /// The settings of the transaction log and snapshots.
     pub storage: Storage,
-    /// Which four-letter words are answered.
+    /// The enabled four-letter words.
     pub four_letter_words: FourLetterWords,
     /// The AdminServer, if it runs.
     pub admin: Option<Admin>,
     /// The Prometheus endpoint, if it runs.
     pub metrics: Option<Metrics>,
-    /// Who may do what, and how clients prove who they are.
+    /// The authorization and authentication settings.
     pub security: Security,
     /// Keys and certificates (`ssl.*`).
     pub tls: TlsSettings,
-    /// Whether `clientPort` takes TLS as well (`client.portUnification`).
+    /// Whether `clientPort` also accepts TLS (`client.portUnification`).
     pub port_unification: bool,
     /// Whether changes are written to the audit log (`audit.enable`).
     pub audit: bool,
     /// Whether `reconfig` is on (`reconfigEnabled`).
     pub reconfig_enabled: bool,
-    /// Whether hard quotas refuse writes (`enforceQuota`).
+    /// Whether writes that exceed a hard quota are rejected (`enforceQuota`).
     pub enforce_quota: bool,
     /// The `server.N` lines.
     pub servers: Vec<Server>,
-    /// The ensemble that they make; `None`: the server stands alone.
+    /// The ensemble that the `server.N` lines define, or `None` for a standalone server.
     pub ensemble: Option<Ensemble>,
     /// The settings as they are written, for the commands `conf` and `configuration`.
     pub written: BTreeMap<String, String>,
@@ -105,23 +105,23 @@ pub struct Config {
 /// Resource limits, per client and in total.
 #[derive(Debug, Clone)]
 pub struct Limits {
-    /// Connections from one address (`maxClientCnxns`); `None`: any number.
+    /// The maximum number of connections from one address (`maxClientCnxns`), or `None` for no limit.
     pub max_client_cnxns: Option<u32>,
-    /// Connections to each port (`maxCnxns`); `None`: any number.
+    /// The maximum number of connections to each port (`maxCnxns`), or `None` for no limit.
     pub max_cnxns: Option<u32>,
-    /// The longest packet in bytes (`jute.maxbuffer`).
+    /// The maximum packet size in bytes (`jute.maxbuffer`).
     pub max_packet_bytes: u32,
-    /// Unanswered requests of each connection (`globalOutstandingLimit`; Apache counts all connections').
+    /// The maximum outstanding requests per connection (`globalOutstandingLimit`). Apache limits their total.
     pub global_outstanding: u32,
-    /// Bytes of all large requests at work (`largeRequestMaxBytes`).
+    /// The maximum total size of the large requests in progress (`largeRequestMaxBytes`).
     pub large_request_max_bytes: u64,
-    /// From how many bytes a request is large (`largeRequestThreshold`); `None`: none is.
+    /// The size from which a request counts as large (`largeRequestThreshold`). With `None`, no request does.
     pub large_request_threshold: Option<u64>,
     /// How long a connection may stay without a session (`nio.sessionlessCnxnTimeout`).
     pub sessionless_timeout: Duration,
-    /// New connections.
+    /// The throttle for new connections.
     pub connections: ConnectionThrottle,
-    /// Requests at work (`requestThrottleLimit`); `None`: any number.
+    /// The maximum number of requests in progress (`requestThrottleLimit`), or `None` for no limit.
     pub request_throttle: Option<u32>,
 }
 
@@ -134,7 +134,7 @@ pub struct ConnectionThrottle {
     pub fill_time: Duration,
     /// `connectionTokenFillCount`.
     pub fill_count: u32,
-    /// `connectionFreezeTime`; `None`: none is dropped by chance.
+    /// `connectionFreezeTime`. `None` disables random drops.
     pub freeze_time: Option<Duration>,
     /// `connectionDropIncrease`.
     pub drop_increase: f64,
@@ -142,41 +142,43 @@ pub struct ConnectionThrottle {
     pub drop_decrease: f64,
     /// `connectionDecreaseRatio`.
     pub decrease_ratio: f64,
-    /// What a new session and a renewed one cost (`connection_throttle_…_session_weight`).
+    /// The token costs of a new and a renewed session (`connection_throttle_…_session_weight`).
     pub weights: Option<(u32, u32)>,
 }
 
 /// Containers and TTL nodes.
 #[derive(Debug, Clone)]
 pub struct Containers {
-    /// Whether TTL nodes can be created (`extendedTypesEnabled`). On, where Apache has it off.
+    /// Whether TTL nodes can be created (`extendedTypesEnabled`). Unlike in Apache, this is on by default.
     pub extended_types: bool,
-    /// How often they are looked at (`znode.container.checkIntervalMs`).
+    /// How often containers and TTL nodes are checked for expiry (`znode.container.checkIntervalMs`).
     pub check_interval: Duration,
-    /// How many go a minute at most (`znode.container.maxPerMinute`).
+    /// The maximum number of deletions per minute (`znode.container.maxPerMinute`).
     pub max_per_minute: u32,
-    /// When a container goes that never had a child (`znode.container.maxNeverUsedIntervalMs`); `None`: never. 3.9 has never.
+    /// How long until a container that never had a child is deleted
+    /// (`znode.container.maxNeverUsedIntervalMs`). `None` means never, which is the default of ZooKeeper 3.9.
     pub max_never_used: Option<Duration>,
 }
 
 /// The settings of the transaction log and snapshots.
 #[derive(Debug, Clone)]
 pub struct Storage {
-    /// By how much a log file is extended ahead (`preAllocSize`).
+    /// The preallocation step of a log file (`preAllocSize`).
     pub pre_alloc_bytes: u64,
     /// Transactions between snapshots (`snapCount`).
     pub snap_count: u32,
     /// Bytes of transactions between snapshots (`snapSizeLimitInKb`).
     pub snap_size_limit_bytes: Option<u64>,
-    /// The longest log file (`txnLogSizeLimitInKb`).
+    /// The maximum size of a log file (`txnLogSizeLimitInKb`).
     pub txn_log_size_limit_bytes: Option<u64>,
-    /// How often old files are removed (`autopurge.purgeInterval`). Every hour, where Apache never does; `None`: never.
+    /// How often old files are purged (`autopurge.purgeInterval`), or `None` for never. The default is
+    /// hourly, whereas Apache's is never.
     pub purge_interval: Option<Duration>,
-    /// How many snapshots stay (`autopurge.snapRetainCount`).
+    /// The number of snapshots to retain (`autopurge.snapRetainCount`).
     pub snap_retain_count: u32,
-    /// Whether a write waits for the disk (`forceSync`).
+    /// Whether a write is synced before it is acknowledged (`forceSync`).
     pub force_sync: bool,
-    /// After how long a slow disk is worth a warning (`fsync.warningthresholdms`).
+    /// A sync that takes longer than this logs a warning (`fsync.warningthresholdms`).
     pub fsync_warning: Duration,
     /// How snapshots are compressed (`snapshot.compression.method`).
     pub compression: Compression,
@@ -184,16 +186,16 @@ pub struct Storage {
     pub trust_empty: bool,
     /// Whether transactions and snapshots carry the tree's digest (`digest.enabled`).
     pub digest: bool,
-    /// Whether `closeSession` names the ephemerals that go (`closeSessionTxn.enabled`).
+    /// Whether `closeSession` lists the ephemerals that it deletes (`closeSessionTxn.enabled`).
     pub close_session_paths: bool,
 }
 
-/// Which four-letter words are answered (`4lw.commands.whitelist`).
+/// The enabled four-letter words (`4lw.commands.whitelist`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FourLetterWords {
-    /// All.
+    /// All words are enabled.
     All,
-    /// These.
+    /// Only these words are enabled.
     These(BTreeSet<String>),
 }
 
@@ -208,7 +210,7 @@ impl FourLetterWords {
     pub const HARMLESS: &[&str] =
         &["conf", "dirs", "envi", "hash", "isro", "mntr", "ruok", "srvr", "stat", "wchs"];
 
-    /// Whether a word is answered.
+    /// Whether a word is enabled.
     pub fn allows(&self, word: &str) -> bool {
         match self {
             FourLetterWords::All => Self::KNOWN.contains(&word),
@@ -217,24 +219,24 @@ impl FourLetterWords {
     }
 }
 
-/// The AdminServer.
+/// The AdminServer's settings.
 #[derive(Debug, Clone)]
 pub struct Admin {
     /// `admin.serverAddress`, `admin.serverPort`.
     pub listen: ListenAddress,
-    /// Where the commands are (`admin.commandURL`).
+    /// The path prefix of the commands (`admin.commandURL`).
     pub command_url: String,
     /// `admin.snapshot.enabled`.
     pub snapshot: bool,
     /// `admin.restore.enabled`.
     pub restore: bool,
-    /// How often each of these two may run (`admin.rateLimiterIntervalInMS`).
+    /// The rate limit of the `snapshot` and `restore` commands (`admin.rateLimiterIntervalInMS`).
     pub rate_limit_interval: Duration,
     /// HTTPS, with the keys of `ssl.quorum.*`.
     pub https: Option<Https>,
 }
 
-/// HTTPS at the AdminServer.
+/// The AdminServer's HTTPS settings.
 #[derive(Debug, Clone)]
 pub struct Https {
     /// Keys and certificates; `admin.needClientAuth`.
@@ -258,14 +260,14 @@ impl Config {
         Config::from_sources(Some(path), std::iter::empty::<(&str, &str)>())
     }
 
-    /// A configuration of keys and values alone.
+    /// Builds a configuration from keys and values, without a file.
     pub fn from_pairs<K: AsRef<str>, V: AsRef<str>>(
         pairs: impl IntoIterator<Item = (K, V)>,
     ) -> Result<(Config, Vec<Warning>)> {
         Config::from_sources(None, pairs)
     }
 
-    /// Reads a `zoo.cfg`, with options that win over what stands in it.
+    /// Reads a `zoo.cfg`. The options in `pairs` override its values.
     pub fn from_sources<K: AsRef<str>, V: AsRef<str>>(
         path: Option<&Path>,
         pairs: impl IntoIterator<Item = (K, V)>,
@@ -284,7 +286,7 @@ impl Config {
         read::config(settings, path)
     }
 
-    /// The core's part of it. The shell adds `authentication.nonce_seed`.
+    /// The options for the core. The caller must still set `authentication.nonce_seed`.
     pub fn core_options(&self) -> CoreOptions {
         let millis = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
         let millis_i32 = |time| i32::try_from(millis(time)).unwrap_or(i32::MAX);
@@ -293,8 +295,9 @@ impl Config {
         let disabled = [("digest", security.digest), ("x509", security.x509), ("sasl", security.sasl_acls)];
         let disabled_schemes: Vec<String> =
             disabled.iter().filter(|(_, on)| !on).map(|(scheme, _)| (*scheme).to_owned()).collect();
+
         CoreOptions {
-            // A standalone server of Apache's begins its sessions' ids with 1 as well.
+            // A standalone Apache server also starts its session ids with 1.
             server_id: self.my_id.unwrap_or(1),
             tick_ms: millis_i32(self.tick),
             min_session_timeout_ms: millis_i32(self.min_session_timeout),

@@ -22,8 +22,8 @@ pub const VERSION: &str = concat!("3.9.4-streamkeeper-", env!("CARGO_PKG_VERSION
 /// a clock or git, so that builds are reproducible.
 const RELEASED: (&str, i64) = ("0.2.0", 1_798_416_000);
 
-/// [`VERSION`], and when it was built, as ZooKeeper tells it. `SOURCE_DATE_EPOCH`, which packagers set while they build, says it better than
-/// the sources.
+/// [`VERSION`] and the build date, in ZooKeeper's format. `SOURCE_DATE_EPOCH`, which packagers set at build
+/// time, overrides the release date.
 pub fn full_version() -> &'static str {
     static FULL_VERSION: LazyLock<String> = LazyLock::new(|| {
         let packaged = option_env!("SOURCE_DATE_EPOCH").and_then(|seconds| seconds.parse().ok());
@@ -35,7 +35,7 @@ pub fn full_version() -> &'static str {
 /// The response of an ensemble member that has no leader, and therefore serves no clients.
 pub(crate) const NOT_SERVING: &str = "This ZooKeeper instance is not currently serving requests";
 
-/// The server's id: 0 if it belongs to no ensemble. The number that its sessions' ids begin with is another then.
+/// The server id to report. It is 0 for a standalone server, whose session ids have a different prefix.
 pub(crate) fn server_id(core: &Core) -> i64 {
     core.standing().map_or(0, |standing| standing.id)
 }
@@ -47,11 +47,11 @@ pub struct ServerInfo {
     pub client_port: i32,
     /// Port for clients over TLS, or -1.
     pub secure_client_port: i32,
-    /// Where snapshots are; `None`: in memory.
+    /// The snapshot directory, or `None` for an in-memory server.
     pub data_dir: Option<PathBuf>,
-    /// Where the log is.
+    /// The transaction log directory.
     pub data_log_dir: Option<PathBuf>,
-    /// Connections from one address at most.
+    /// The maximum number of connections from one address.
     pub max_connections_per_address: usize,
     /// The settings as they are written.
     pub settings: BTreeMap<String, String>,
@@ -64,7 +64,7 @@ pub fn is_command(word: &[u8; 4]) -> bool {
     FourLetterWords::KNOWN.iter().any(|command| command.as_bytes() == word)
 }
 
-/// Answers a command on a connection, and closes it. `rest`: what came behind the command.
+/// Responds to a command, and closes the connection. `rest` holds the bytes after the command.
 pub fn answer(
     core: &mut Core,
     id: ConnectionId,
@@ -82,7 +82,7 @@ pub fn answer(
             {
                 core.set_trace_mask(i64::from_be_bytes(*mask));
             }
-            text_for(core, &word, info, Some(id))
+            response_text(core, &word, info, Some(id))
         }
         false => format!("{word} is not executed because it is not in the whitelist.\n"),
     };
@@ -92,23 +92,23 @@ pub fn answer(
     core.close(id);
 }
 
-/// The answer to a command.
+/// Runs a command, and returns its response.
 pub fn text_of(core: &mut Core, word: &str, info: &ServerInfo) -> String {
-    text_for(core, word, info, None)
+    response_text(core, word, info, None)
 }
 
-fn text_for(core: &mut Core, word: &str, info: &ServerInfo, asker: Option<ConnectionId>) -> String {
+fn response_text(core: &mut Core, word: &str, info: &ServerInfo, requester: Option<ConnectionId>) -> String {
     let mut text = String::new();
     // Writing to a string does not fail.
-    let _ = write_answer(core, word, info, asker, &mut text);
+    let _ = write_response(core, word, info, requester, &mut text);
     text
 }
 
-fn write_answer(
+fn write_response(
     core: &mut Core,
     word: &str,
     info: &ServerInfo,
-    asker: Option<ConnectionId>,
+    requester: Option<ConnectionId>,
     out: &mut String,
 ) -> fmt::Result {
     match word {
@@ -121,7 +121,7 @@ fn write_answer(
     match word {
         "ruok" => out.write_str("imok"),
         "isro" => out.write_str(if core.read_only() || core.serves_readers() { "ro" } else { "rw" }),
-        // Nothing is traced by the mask.
+        // The trace mask has no effect.
         "gtmk" | "stmk" => write!(out, "{}", core.trace_mask()),
         "srst" => {
             core.reset_counters();
@@ -132,10 +132,10 @@ fn write_answer(
             out.write_str("Connection stats reset.\n")
         }
         "srvr" => write_server(core, out, None),
-        "stat" => write_server(core, out, Some(asker)),
+        "stat" => write_server(core, out, Some(requester)),
         "cons" => {
             for (id, connection) in sorted_connections(core) {
-                write_connection(connection, false, asker == Some(id), out)?;
+                write_connection(connection, false, requester == Some(id), out)?;
             }
             out.write_str("\n")
         }
@@ -180,7 +180,8 @@ fn write_answer(
     }
 }
 
-/// `clients`: the clients are listed, and who of them asks.
+/// Writes the server statistics. If `clients` is `Some`, also lists the clients, and marks the requester in
+/// it.
 fn write_server(core: &Core, out: &mut String, clients: Option<Option<ConnectionId>>) -> fmt::Result {
     writeln!(out, "Zookeeper version: {}", full_version())?;
     if core.read_only() {
@@ -189,13 +190,14 @@ fn write_server(core: &Core, out: &mut String, clients: Option<Option<Connection
             "READ-ONLY mode; the disk is full: reads are served, writes are refused until there is room"
         )?;
     }
-    if let Some(asker) = clients {
+    if let Some(requester) = clients {
         writeln!(out, "Clients:")?;
         for (id, connection) in sorted_connections(core) {
-            write_connection(connection, true, asker == Some(id), out)?;
+            write_connection(connection, true, requester == Some(id), out)?;
         }
         writeln!(out)?;
     }
+
     let Traffic { received, sent, .. } = core.counters().traffic;
     writeln!(out, "Latency min/avg/max: {}", latencies(&core.counters().traffic))?;
     writeln!(out, "Received: {received}")?;
@@ -214,7 +216,7 @@ fn write_server(core: &Core, out: &mut String, clients: Option<Option<Connection
     }
 }
 
-/// What the server is in its ensemble, in ZooKeeper's words.
+/// The server's mode, as ZooKeeper names it.
 pub(crate) fn mode(core: &Core) -> &'static str {
     match core.standing().map(|standing| standing.state) {
         None => "standalone",
@@ -226,7 +228,7 @@ pub(crate) fn mode(core: &Core) -> &'static str {
     }
 }
 
-/// What `mntr` and `monitor` tell of a member that is no number to be measured.
+/// The entries of `mntr` and `monitor` that describe a member's state, as opposed to measurements.
 pub(crate) fn standing(core: &Core) -> Vec<(&'static str, String)> {
     let Some(standing) = core.standing().filter(|standing| standing.leader.is_some()) else {
         return Vec::new();
@@ -252,10 +254,15 @@ fn sorted_connections(core: &Core) -> Vec<(ConnectionId, &Connection)> {
     connections
 }
 
-fn write_connection(connection: &Connection, brief: bool, asks: bool, out: &mut String) -> fmt::Result {
+fn write_connection(
+    connection: &Connection,
+    brief: bool,
+    is_requester: bool,
+    out: &mut String,
+) -> fmt::Result {
     let Connection { peer, peer_port, traffic, .. } = connection;
-    // 1: the server waits for the client to send, as ZooKeeper's selector does but for the client whose command it answers.
-    let interest = u8::from(!asks);
+    // Java NIO's interest set: 1 (read) for every connection except the one that sent this command.
+    let interest = u8::from(!is_requester);
     write!(out, " /{}[{interest}]", std::net::SocketAddr::new(*peer, *peer_port))?;
     write!(out, "(queued={},recved={},sent={}", connection.outstanding(), traffic.received, traffic.sent)?;
     if !brief && connection.session_id != 0 {
@@ -329,7 +336,7 @@ fn write_membership(standing: &MemberStatus, out: &mut String) -> fmt::Result {
     };
     writeln!(out, "initLimit={}", standing.settings.init_limit)?;
     writeln!(out, "syncLimit={}", standing.settings.sync_limit)?;
-    // Fast leader election: there is no other one.
+    // Fast leader election, the only supported algorithm.
     writeln!(out, "electionAlg=3")?;
     writeln!(out, "electionPort={}", ports(|address| address.election_port))?;
     writeln!(out, "quorumPort={}", ports(|address| address.quorum_port))?;
@@ -344,14 +351,14 @@ pub(crate) fn directory_bytes(directory: Option<&Path>) -> u64 {
     lengths.filter(|metadata| metadata.is_file()).map(|metadata| metadata.len()).sum()
 }
 
-/// Whether the leader knows when sessions end, and not this server.
-pub(crate) fn learns(core: &Core) -> bool {
+/// Whether this server is a member other than the leader, and so does not track session expiry.
+pub(crate) fn is_learner(core: &Core) -> bool {
     core.standing().is_some_and(|standing| standing.state != State::Leading)
 }
 
 fn write_dump(core: &Core, out: &mut String) -> fmt::Result {
     writeln!(out, "SessionTracker dump:")?;
-    if learns(core) {
+    if is_learner(core) {
         writeln!(out, "Global Sessions({}):", core.global_sessions().len())?;
         for (id, timeout_ms) in core.global_sessions() {
             writeln!(out, "0x{id:x}\t{timeout_ms}ms")?;
@@ -365,6 +372,7 @@ fn write_dump(core: &Core, out: &mut String) -> fmt::Result {
             ids.iter().try_for_each(|id| writeln!(out, "\t0x{id:x}"))?;
         }
     }
+
     writeln!(out, "ephemeral nodes dump:")?;
     let mut owners: Vec<i64> = core.tree().sessions_with_ephemerals().collect();
     owners.sort_unstable();
@@ -373,13 +381,14 @@ fn write_dump(core: &Core, out: &mut String) -> fmt::Result {
         writeln!(out, "0x{owner:x}:")?;
         core.tree().ephemerals_of(owner).iter().try_for_each(|path| writeln!(out, "\t{path}"))?;
     }
+
     writeln!(out, "Connections dump:")?;
     write_connection_deadlines(core, out)
 }
 
-/// Connections by when they end if nothing comes, which is when their session does.
+/// Lists the connections by expiry time, which is that of their sessions.
 fn write_connection_deadlines(core: &Core, out: &mut String) -> fmt::Result {
-    let of_session: HashMap<i64, &Connection> = core
+    let by_session_id: HashMap<i64, &Connection> = core
         .connections()
         .filter(|(_, connection)| connection.session_id != 0)
         .map(|(_, connection)| (connection.session_id, connection))
@@ -388,10 +397,11 @@ fn write_connection_deadlines(core: &Core, out: &mut String) -> fmt::Result {
         .sessions()
         .deadlines()
         .map(|(deadline_ms, ids)| {
-            (deadline_ms, ids.iter().filter_map(|id| of_session.get(id).copied()).collect())
+            (deadline_ms, ids.iter().filter_map(|id| by_session_id.get(id).copied()).collect())
         })
         .filter(|(_, connections): &(i64, Vec<_>)| !connections.is_empty())
         .collect();
+
     writeln!(out, "Connections Sets ({})/({}):", sets.len(), core.connections().count())?;
     let write = |connection: &Connection, out: &mut String| {
         let address = std::net::SocketAddr::new(connection.peer, connection.peer_port);
@@ -401,7 +411,8 @@ fn write_connection_deadlines(core: &Core, out: &mut String) -> fmt::Result {
         writeln!(out, "{} expire at {}:", connections.len(), core.wall_time_of(deadline_ms))?;
         connections.into_iter().try_for_each(|connection| write(connection, out))?;
     }
-    // Whoever has no session yet, such as who asks for this.
+
+    // Connections without a session, such as the one that sent this command.
     sorted_connections(core)
         .into_iter()
         .filter(|(_, connection)| connection.session_id == 0)
@@ -429,7 +440,7 @@ fn session_of(core: &Core, id: ConnectionId) -> i64 {
     core.connection(id).map_or(0, |connection| connection.session_id)
 }
 
-/// Paths with watches of the data side, by session.
+/// The paths with data watches, by session.
 pub(crate) fn watches_by_session(core: &Core) -> BTreeMap<i64, Vec<&str>> {
     let mut by_session: BTreeMap<i64, Vec<&str>> = BTreeMap::new();
     for (path, watchers) in core.watches().data_watchers() {
@@ -447,7 +458,7 @@ pub(crate) mod tests {
     use crate::ensemble::{Members, Settings};
     use crate::tree::Tree;
 
-    /// What Apache's members have answered, with ports in place of those of the recording.
+    /// The recorded responses of Apache's members, with numbers substituted for the port placeholders.
     pub(crate) fn recorded() -> serde_json::Value {
         let mut text = include_str!("../tests/foreign/fixtures/ensemble-3.9.json").to_owned();
         for (port, first) in [("client-port-", "1000"), ("quorum-port-", "2000"), ("election-port-", "3000")]
@@ -457,7 +468,7 @@ pub(crate) mod tests {
         serde_json::from_str(&text).unwrap()
     }
 
-    /// One of ours in the place of the one that has answered as `role`.
+    /// A core in the same state as the recorded member with this `role`.
     pub(crate) fn member(recorded: &serde_json::Value, role: &str) -> Core {
         let (id, state) = match role {
             "leader" => (2, State::Leading),
@@ -472,7 +483,7 @@ pub(crate) mod tests {
             id,
             state,
             leader: Some(2),
-            source: Some(2).filter(|_| role != "leader"),
+            source: (role != "leader").then_some(2),
             since_ms: 0,
             learners: Vec::new(),
             pending_syncs: 0,
@@ -483,14 +494,14 @@ pub(crate) mod tests {
         core
     }
 
-    /// It has lost its leader.
-    pub(crate) fn lose(core: &mut Core) {
+    /// Makes the member lose its leader.
+    pub(crate) fn lose_leader(core: &mut Core) {
         let standing = core.standing().unwrap().clone();
         core.set_standing(MemberStatus { leader: None, state: State::Looking, ..standing });
     }
 
     #[test]
-    fn members_tell_what_apaches_tell() {
+    fn member_responses_match_apaches() {
         let (recorded, info) = (recorded(), ServerInfo::default());
         let names = |text: &str| -> Vec<String> {
             text.lines().filter_map(|line| Some(line.split_once([':', '='])?.0.to_owned())).collect()
@@ -501,10 +512,10 @@ pub(crate) mod tests {
             for word in ["conf", "srvr"] {
                 assert_eq!(names(&text_of(&mut core, word, &info)), names(theirs(word)), "{role}: {word}");
             }
-            let of_ensemble = |conf: &str| conf.split_once("serverId=").unwrap().1.to_owned();
+            let ensemble_part = |conf: &str| conf.split_once("serverId=").unwrap().1.to_owned();
             assert_eq!(
-                of_ensemble(&text_of(&mut core, "conf", &info)),
-                of_ensemble(theirs("conf")),
+                ensemble_part(&text_of(&mut core, "conf", &info)),
+                ensemble_part(theirs("conf")),
                 "{role}"
             );
             assert_eq!(text_of(&mut core, "isro", &info), "rw");
@@ -512,7 +523,7 @@ pub(crate) mod tests {
                 assert_eq!(recorded[role]["mntr"][format!("zk_{name}")], value, "{role}");
             }
 
-            lose(&mut core);
+            lose_leader(&mut core);
             for word in "srvr stat conf cons dump isro hash wchs dirs srst crst ruok".split(' ') {
                 assert_eq!(text_of(&mut core, word, &info), recorded["looking"][word], "{word}");
             }
@@ -520,7 +531,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_version_names_the_day_on_which_it_was_released() {
+    fn version_includes_the_release_date() {
         assert_eq!(RELEASED.0, env!("CARGO_PKG_VERSION"), "another version has another date");
         let (version, built) = full_version().split_once(", built on ").expect("as ZooKeeper writes it");
         assert_eq!(version, VERSION);

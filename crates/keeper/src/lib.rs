@@ -1,7 +1,7 @@
 //! The keeper: a ZooKeeper-compatible server.
 //!
-//! A request of a client ([`proto`], encoded as [`jute`]) that writes becomes a transaction ([`txn`]), is logged, and is applied to the
-//! [`tree`] of znodes.
+//! A request of a client ([`proto`], encoded as [`jute`]) that writes becomes a transaction ([`txn`]), is
+//! logged, and is applied to the [`tree`] of znodes.
 //!
 //! To run it inside another process, in memory and on a free port of this machine:
 //!

@@ -14,14 +14,14 @@ use crate::watch::ConnectionId;
 pub struct Session {
     /// The timeout granted, in ms.
     pub timeout_ms: i32,
-    /// The connection that speaks for it.
+    /// The connection that the session is attached to.
     pub owner: Option<ConnectionId>,
-    /// Whether its `closeSession` is on the way.
+    /// Whether the session's `closeSession` is in progress.
     pub closing: bool,
-    /// Whether no other server knows it.
+    /// Whether this is a local session, which no other server knows.
     pub local: bool,
-    /// Whether it is among those heard of.
-    heard: bool,
+    /// Whether the session is in the list of touched sessions for the leader.
+    touched: bool,
     deadline_ms: i64,
 }
 
@@ -30,47 +30,48 @@ pub struct Session {
 pub struct Sessions {
     sessions: HashMap<i64, Session>,
     buckets: BTreeMap<i64, HashSet<i64>>,
-    /// Sessions that were heard of, for a leader to be told.
-    heard: Vec<i64>,
+    /// The sessions that were touched since the last report to the leader.
+    touched: Vec<i64>,
     tick_ms: i64,
     next_id: i64,
 }
 
 impl Sessions {
-    /// No sessions yet. `now_wall_ms` (since 1970) and the server's id make the ids of sessions unique over servers and restarts.
+    /// Creates an empty tracker. The server id and `now_wall_ms` (since 1970) make session ids unique across
+    /// servers and restarts.
     pub fn new(tick_ms: i64, server_id: i64, now_wall_ms: i64) -> Self {
         let next_id = (((now_wall_ms as u64) << 24) >> 8) as i64 | (server_id << 56);
-        let (sessions, buckets, heard) = (HashMap::new(), BTreeMap::new(), Vec::new());
-        Sessions { sessions, buckets, heard, tick_ms: tick_ms.max(1), next_id }
+        let (sessions, buckets, touched) = (HashMap::new(), BTreeMap::new(), Vec::new());
+        Sessions { sessions, buckets, touched, tick_ms: tick_ms.max(1), next_id }
     }
 
-    /// Forgets all sessions, but not which ids were given out.
+    /// Removes all sessions, but does not reset the id counter.
     pub fn clear(&mut self) {
         self.sessions.clear();
         self.buckets.clear();
-        self.heard.clear();
+        self.touched.clear();
     }
 
-    /// A client has spoken for the session, of which another server decides, unless it is local.
+    /// Records client activity on a learner. Touches a local session, and queues any other for the leader.
     pub fn hear(&mut self, id: i64, now_ms: i64) {
         let Some(session) = self.sessions.get_mut(&id) else { return };
         if session.local {
             self.touch(id, now_ms);
-        } else if !std::mem::replace(&mut session.heard, true) {
-            self.heard.push(id);
+        } else if !std::mem::replace(&mut session.touched, true) {
+            self.touched.push(id);
         }
     }
 
-    /// The sessions that were heard of since the last call, with their timeouts in ms.
+    /// Takes the sessions that were active since the last call, with their timeouts in ms.
     pub fn take_heard(&mut self) -> Vec<(i64, i32)> {
-        let mut heard = Vec::with_capacity(self.heard.len());
-        for id in self.heard.drain(..) {
+        let mut touched = Vec::with_capacity(self.touched.len());
+        for id in self.touched.drain(..) {
             if let Some(session) = self.sessions.get_mut(&id) {
-                session.heard = false;
-                heard.push((id, session.timeout_ms));
+                session.touched = false;
+                touched.push((id, session.timeout_ms));
             }
         }
-        heard
+        touched
     }
 
     /// A new session's id.
@@ -78,27 +79,27 @@ impl Sessions {
         loop {
             let id = self.next_id;
             self.next_id = self.next_id.wrapping_add(1);
-            // 0 and the container's mark are no sessions.
+            // 0 and the container marker are not valid session ids.
             if !matches!(id, 0 | i64::MIN) && !self.sessions.contains_key(&id) {
                 return id;
             }
         }
     }
 
-    /// Follows a session from now on: a new one, or one that a snapshot or log holds.
+    /// Starts tracking a new or recovered session.
     pub fn track(&mut self, id: i64, timeout_ms: i32, now_ms: i64) {
         self.sessions.entry(id).or_insert(Session {
             timeout_ms,
             owner: None,
             closing: false,
             local: false,
-            heard: false,
+            touched: false,
             deadline_ms: i64::MIN,
         });
         self.touch(id, now_ms);
     }
 
-    /// Follows a new session that no other server knows.
+    /// Starts tracking a new local session.
     pub fn track_local(&mut self, id: i64, timeout_ms: i32, now_ms: i64) {
         self.track(id, timeout_ms, now_ms);
         if let Some(session) = self.sessions.get_mut(&id) {
@@ -106,14 +107,14 @@ impl Sessions {
         }
     }
 
-    /// Others know the session from now on. Its timeout, if it was local.
+    /// Upgrades a local session to a global one, and returns its timeout. Returns `None` if it was not local.
     pub fn make_global(&mut self, id: i64) -> Option<i32> {
         let session = self.sessions.get_mut(&id).filter(|session| session.local)?;
         session.local = false;
         Some(session.timeout_ms)
     }
 
-    /// The session was heard of. Whether it is there and not closing.
+    /// Extends a session's deadline. Returns false if the session is unknown or closing.
     pub fn touch(&mut self, id: i64, now_ms: i64) -> bool {
         let Some(session) = self.sessions.get_mut(&id).filter(|session| !session.closing) else {
             return false;
@@ -144,7 +145,8 @@ impl Sessions {
         self.sessions.get(&id)
     }
 
-    /// Attaches the session to a connection (or none), with a timeout that may be new. Returns the connection that it had.
+    /// Attaches the session to a connection (or none), with a timeout that may be new. Returns the connection
+    /// that it had.
     pub fn attach(
         &mut self,
         id: i64,
@@ -156,7 +158,7 @@ impl Sessions {
         std::mem::replace(&mut session.owner, connection)
     }
 
-    /// The connection of the session is gone.
+    /// Detaches the session from `connection`, if that still owns it.
     pub fn detach(&mut self, id: i64, connection: ConnectionId) {
         if let Some(session) = self.sessions.get_mut(&id).filter(|session| session.owner == Some(connection))
         {
@@ -164,14 +166,14 @@ impl Sessions {
         }
     }
 
-    /// The session's end is on the way.
+    /// Marks the session as closing.
     pub fn set_closing(&mut self, id: i64) {
         if let Some(session) = self.sessions.get_mut(&id) {
             session.closing = true;
         }
     }
 
-    /// No session is closing any more, and each has a whole timeout from now on.
+    /// Clears every session's closing mark, and restarts its timeout.
     pub fn reopen_all(&mut self, now_ms: i64) {
         let ids: Vec<i64> = self.sessions.keys().copied().collect();
         for id in ids {
@@ -182,14 +184,14 @@ impl Sessions {
         }
     }
 
-    /// The session is no more.
+    /// Removes a session.
     pub fn remove(&mut self, id: i64) -> Option<Session> {
         let session = self.sessions.remove(&id)?;
         remove_from(&mut self.buckets, session.deadline_ms, id);
         Some(session)
     }
 
-    /// The sessions whose time is over, now closing; sorted.
+    /// Marks the expired sessions as closing, and returns their sorted ids.
     pub fn expire(&mut self, now_ms: i64) -> Vec<i64> {
         let mut expired = Vec::new();
         while let Some(bucket) = self.buckets.first_entry().filter(|bucket| *bucket.key() <= now_ms) {
@@ -204,7 +206,7 @@ impl Sessions {
         expired
     }
 
-    /// The same of local sessions, where another server decides of the others.
+    /// Returns the sorted ids of the expired local sessions. The leader expires the global ones.
     pub fn expire_local(&mut self, now_ms: i64) -> Vec<i64> {
         let mut expired = Vec::new();
         while let Some(bucket) = self.buckets.first_entry().filter(|bucket| *bucket.key() <= now_ms) {
@@ -230,7 +232,7 @@ impl Sessions {
         self.sessions.len()
     }
 
-    /// Whether there are none.
+    /// Whether there are no sessions.
     pub fn is_empty(&self) -> bool {
         self.sessions.is_empty()
     }
@@ -264,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn silence_expires_a_session_at_a_tick() {
+    fn idle_session_expires_at_the_next_tick() {
         let mut sessions = Sessions::new(1000, 0, 5);
         let (a, b) = (sessions.next_id(), sessions.next_id());
         sessions.track(a, 4000, 0);

@@ -47,15 +47,15 @@ const METRICS: SettingNames = SettingNames {
 pub struct ServerTls(Arc<Reloadable<Arc<ServerConfig>>>);
 
 impl ServerTls {
-    /// With ZooKeeper's clients.
+    /// Builds the configuration for client connections.
     ///
     /// # Errors
-    /// When a file or a setting does not do.
+    /// When a file or a setting is invalid.
     pub fn of_clients(settings: &Settings) -> Result<ServerTls, Error> {
         Self::new("TLS with clients", CLIENTS, settings)
     }
 
-    /// At the AdminServer.
+    /// Builds the configuration for the AdminServer.
     ///
     /// # Errors
     /// As [`Self::of_clients`].
@@ -63,7 +63,7 @@ impl ServerTls {
         Self::new("TLS of the AdminServer", ADMIN, settings)
     }
 
-    /// At the endpoint for Prometheus.
+    /// Builds the configuration for the Prometheus endpoint.
     ///
     /// # Errors
     /// As [`Self::of_clients`].
@@ -74,33 +74,33 @@ impl ServerTls {
     fn new(what: &str, names: SettingNames, settings: &Settings) -> Result<ServerTls, Error> {
         let (files, settings) = (settings.files(), settings.clone());
         let read = move || streamkeeper_tls::server(names, &settings);
-        Reloadable::new(what, files, read).map(|renewed| ServerTls(Arc::new(renewed)))
+        Reloadable::new(what, files, read).map(|reloadable| ServerTls(Arc::new(reloadable)))
     }
 
-    /// What a new connection uses.
+    /// The configuration for a new connection.
     pub fn current(&self) -> Arc<ServerConfig> {
         self.0.current()
     }
 
-    /// The same for a port of HTTP.
+    /// Adapts the configuration for an HTTP listener.
     pub fn secured(&self, takes_plain: bool) -> ListenerTls {
-        let renewed = self.0.clone();
-        ListenerTls { config: Arc::new(move || renewed.current()), takes_plain }
+        let reloadable = self.0.clone();
+        ListenerTls { config: Arc::new(move || reloadable.current()), takes_plain }
     }
 }
 
-/// The identities of a client that has shown these certificates, which the handshake has verified.
+/// The identities of a client whose certificates the handshake has verified.
 pub fn identities(certificates: Option<&[CertificateDer]>, super_user: Option<&str>) -> Vec<Id> {
-    let own = certificates.and_then(|certificates| certificates.first());
-    let Some(subject) = own.and_then(|own| subject_name(own)) else { return Vec::new() };
+    let leaf = certificates.and_then(|certificates| certificates.first());
+    let Some(subject) = leaf.and_then(|leaf| subject_name(leaf)) else { return Vec::new() };
     let is_super = super_user == Some(&subject);
     let super_user = is_super.then(|| Id::new("super", &subject));
     super_user.into_iter().chain([Id::new("x509", &subject)]).collect()
 }
 
-/// Whether a connection that begins with these bytes speaks TLS; `None`: more bytes will tell.
+/// Whether a connection that starts with these bytes uses TLS, or `None` if more bytes are needed.
 ///
-/// A packet of ZooKeeper's that began so would be 350 MiB long.
+/// A ZooKeeper packet with the same first bytes would be 350 MiB long.
 pub fn is_tls_client_hello(first_bytes: &[u8]) -> Option<bool> {
     const HANDSHAKE: u8 = 22;
     const MAJOR_VERSION: u8 = 3;

@@ -9,14 +9,14 @@ use std::sync::Arc;
 
 use crate::proto::{EventType, WatcherType};
 
-/// A connection, as the server numbers them.
+/// The server's id for a client connection.
 pub type ConnectionId = u64;
 
 /// One-shot: data changed, created or deleted (`getData`, `exists`).
 pub const DATA: u8 = 1;
 /// One-shot: children changed, or the znode deleted (`getChildren`).
 pub const CHILD: u8 = 1 << 1;
-/// All of these, until removed.
+/// Persistent: all data and child events of the znode, until the watch is removed.
 pub const PERSISTENT: u8 = 1 << 2;
 /// Creation, change and deletion here and in the whole subtree, until removed.
 pub const RECURSIVE: u8 = 1 << 3;
@@ -29,18 +29,18 @@ const IN_DATA_TABLE: u8 = DATA | PERSISTENT | RECURSIVE;
 pub struct Watches {
     by_path: HashMap<Arc<str>, HashMap<ConnectionId, u8>>,
     by_connection: HashMap<ConnectionId, ConnectionWatches>,
-    recursive: usize,
+    recursive_count: usize,
 }
 
 /// What a connection watches.
 #[derive(Debug, Default)]
 struct ConnectionWatches {
     paths: HashSet<Arc<str>>,
-    /// What they cost, see [`cost_bytes`].
+    /// The estimated memory use of these watches, see [`cost_bytes`].
     bytes: usize,
 }
 
-/// What a watch of this path costs, in both tables.
+/// The estimated memory use of a watch on this path, in both indexes.
 fn cost_bytes(path: &str) -> usize {
     path.len() + 128
 }
@@ -52,7 +52,7 @@ pub struct WatchesSummary {
     pub connections: usize,
     /// Paths with a watch.
     pub paths: usize,
-    /// Pairs of both.
+    /// The number of watched pairs of connection and path.
     pub watches: usize,
 }
 
@@ -62,11 +62,12 @@ impl Watches {
         self.add_within(path, connection, bits, usize::MAX);
     }
 
-    /// Adds watches of the kinds `bits`, unless all that the connection watches would then cost more than `limit_bytes`. Whether it did.
+    /// Adds watches of the kinds `bits`. Returns false instead if the connection's watches would exceed
+    /// `limit_bytes`.
     pub fn add_within(&mut self, path: &str, connection: ConnectionId, bits: u8, limit_bytes: usize) -> bool {
-        let have = self.by_connection.get(&connection);
-        if have.is_some_and(|have| have.bytes.saturating_add(cost_bytes(path)) > limit_bytes)
-            && !have.is_some_and(|have| have.paths.contains(path))
+        let existing = self.by_connection.get(&connection);
+        if existing.is_some_and(|existing| existing.bytes.saturating_add(cost_bytes(path)) > limit_bytes)
+            && !existing.is_some_and(|existing| existing.paths.contains(path))
         {
             return false;
         }
@@ -76,7 +77,7 @@ impl Watches {
         };
         let before = self.by_path.entry(path.clone()).or_default().entry(connection).or_default();
         if bits & RECURSIVE != 0 && *before & RECURSIVE == 0 {
-            self.recursive += 1;
+            self.recursive_count += 1;
         }
         *before |= bits;
         let watched = self.by_connection.entry(connection).or_default();
@@ -103,7 +104,7 @@ impl Watches {
         for path in self.by_connection.remove(&connection).unwrap_or_default().paths {
             if let Some(watchers) = self.by_path.get_mut(&path) {
                 if watchers.remove(&connection).is_some_and(|bits| bits & RECURSIVE != 0) {
-                    self.recursive -= 1;
+                    self.recursive_count -= 1;
                 }
                 if watchers.is_empty() {
                     self.by_path.remove(&path);
@@ -112,10 +113,10 @@ impl Watches {
         }
     }
 
-    /// The connections that a change concerns; each once. Its one-shot watches are gone then.
+    /// Returns the connections to notify of a change, each once, and removes the one-shot watches that fired.
     pub fn trigger(&mut self, event: EventType, path: &str) -> Vec<ConnectionId> {
-        let mut told = Vec::new();
-        let (one_shot, wanted) = match event {
+        let mut notified = Vec::new();
+        let (one_shot, matching) = match event {
             EventType::NodeCreated | EventType::NodeDataChanged => (DATA, IN_DATA_TABLE),
             EventType::NodeDeleted => (DATA | CHILD, IN_DATA_TABLE | CHILD),
             EventType::NodeChildrenChanged => (CHILD, CHILD | PERSISTENT),
@@ -123,13 +124,13 @@ impl Watches {
         if let Some(watchers) = self.by_path.get_mut(path) {
             let by_connection = &mut self.by_connection;
             watchers.retain(|connection, bits| {
-                if *bits & wanted == 0 {
+                if *bits & matching == 0 {
                     return true;
                 }
-                told.push(*connection);
+                notified.push(*connection);
                 *bits &= !one_shot;
                 if *bits == 0 {
-                    forget(by_connection, *connection, path);
+                    remove_watched_path(by_connection, *connection, path);
                 }
                 *bits != 0
             });
@@ -137,24 +138,24 @@ impl Watches {
                 self.by_path.remove(path);
             }
         }
-        if self.recursive > 0 && event != EventType::NodeChildrenChanged {
-            let at_path = told.len();
+        if self.recursive_count > 0 && event != EventType::NodeChildrenChanged {
+            let direct_count = notified.len();
             for parent in parents(path) {
                 for (connection, bits) in self.by_path.get(parent).into_iter().flatten() {
                     if bits & RECURSIVE != 0 {
-                        told.push(*connection);
+                        notified.push(*connection);
                     }
                 }
             }
-            if told.len() > at_path {
-                told.sort_unstable();
-                told.dedup();
+            if notified.len() > direct_count {
+                notified.sort_unstable();
+                notified.dedup();
             }
         }
-        told
+        notified
     }
 
-    /// Totals of the data side.
+    /// The totals of the data watches.
     pub fn summary(&self) -> WatchesSummary {
         let mut connections = HashSet::new();
         let (mut paths, mut watches) = (0, 0);
@@ -166,7 +167,7 @@ impl Watches {
         WatchesSummary { connections: connections.len(), paths, watches }
     }
 
-    /// Paths with watches of the data side, and their connections; sorted.
+    /// The paths with data watches, and their connections, sorted.
     pub fn data_watchers(&self) -> Vec<(&str, Vec<ConnectionId>)> {
         let mut all: Vec<_> = self
             .by_path
@@ -185,7 +186,7 @@ impl Watches {
         all
     }
 
-    /// Number of watches, of both sides.
+    /// The number of data and child watches.
     pub fn len(&self) -> usize {
         self.by_path
             .values()
@@ -196,31 +197,31 @@ impl Watches {
             .sum()
     }
 
-    /// Whether nobody watches anything.
+    /// Whether there are no watches.
     pub fn is_empty(&self) -> bool {
         self.by_path.is_empty()
     }
 
     fn clear(&mut self, path: &str, connection: ConnectionId, bits: u8) -> bool {
         let Some(watchers) = self.by_path.get_mut(path) else { return false };
-        let Some(have) = watchers.get_mut(&connection) else { return false };
-        let cleared = *have & bits;
-        *have &= !bits;
+        let Some(existing) = watchers.get_mut(&connection) else { return false };
+        let cleared = *existing & bits;
+        *existing &= !bits;
         if cleared & RECURSIVE != 0 {
-            self.recursive -= 1;
+            self.recursive_count -= 1;
         }
-        if *have == 0 {
+        if *existing == 0 {
             watchers.remove(&connection);
             if watchers.is_empty() {
                 self.by_path.remove(path);
             }
-            forget(&mut self.by_connection, connection, path);
+            remove_watched_path(&mut self.by_connection, connection, path);
         }
         cleared != 0
     }
 }
 
-fn forget(
+fn remove_watched_path(
     by_connection: &mut HashMap<ConnectionId, ConnectionWatches>,
     connection: ConnectionId,
     path: &str,
@@ -264,14 +265,14 @@ mod tests {
         let mut watches = Watches::default();
         watches.add("/a", 1, DATA | CHILD);
         watches.add("/a", 2, PERSISTENT);
-        let mut told = watches.trigger(EventType::NodeDataChanged, "/a");
-        told.sort_unstable();
-        assert_eq!(told, [1, 2]);
+        let mut notified = watches.trigger(EventType::NodeDataChanged, "/a");
+        notified.sort_unstable();
+        assert_eq!(notified, [1, 2]);
         assert_eq!(watches.trigger(EventType::NodeDataChanged, "/a"), [2]);
         assert!(watches.contains("/a", 1, WatcherType::Children));
-        let mut told = watches.trigger(EventType::NodeDeleted, "/a");
-        told.sort_unstable();
-        assert_eq!(told, [1, 2]);
+        let mut notified = watches.trigger(EventType::NodeDeleted, "/a");
+        notified.sort_unstable();
+        assert_eq!(notified, [1, 2]);
         assert_eq!(watches.trigger(EventType::NodeChildrenChanged, "/a"), [2]);
         assert!(!watches.contains("/a", 1, WatcherType::Any));
     }
@@ -288,7 +289,7 @@ mod tests {
         assert!(!watches.remove("/", 1, WatcherType::PersistentRecursive));
         assert_eq!(watches.trigger(EventType::NodeCreated, "/ab"), [0; 0]);
         watches.remove_connection(1);
-        assert!(watches.is_empty() && watches.recursive == 0 && watches.by_connection.is_empty());
+        assert!(watches.is_empty() && watches.recursive_count == 0 && watches.by_connection.is_empty());
     }
 
     #[test]

@@ -1,12 +1,13 @@
-//! Kills a server again and again under load, and checks that nothing that it had answered is lost.
+//! Kills a server repeatedly under load, and checks that no acknowledged write is lost.
 //!
 //!     durability --server 'streamkeeper keeper --data-dir {data} --client-port {port}' [--kills 100] [--seed N]
 //!                [--check durable|linearizable|both] [--writers 6] [--racers 5] [--life-ms 20-600] [--expiry-every 25] [--data DIR]
 //!
-//! Checked are (`durable`): each answer is the one that is due; answered writes are there, unanswered ones wholly or not at all and in
-//! order; zxids only grow; sessions live on with their ephemerals, or end with them. (`linearizable`): writes and reads after `sync` of
-//! shared znodes are linearizable over all kills. Exit code 1: something is not as it must be; the seed replays the load and the times of
-//! the kills, not the kernel's timing. The data directory is left then.
+//! `durable` checks that each response is the expected one, that acknowledged writes survive, that the others
+//! apply atomically and in order or not at all, that zxids only increase, and that sessions survive or end
+//! together with their ephemerals. `linearizable` checks that writes and reads after `sync` on shared znodes
+//! are linearizable across kills. Exit code 1 means a violation, and the data directory is retained. The seed
+//! replays the load and the kill times, but not the kernel's timing.
 
 mod driver;
 
@@ -48,7 +49,7 @@ fn options() -> Result<Options> {
         racers: if linearizable { u32::try_from(number("--racers", 5)?)?.clamp(1, 200) } else { 0 },
         life,
         expiry_every: number("--expiry-every", 25)?.max(1),
-        back_within: Duration::from_secs(60),
+        restart_timeout: Duration::from_secs(60),
     })
 }
 
@@ -60,7 +61,7 @@ fn start(command: &str, data: &Path, port: u16) -> Result<Start> {
     Ok(Box::new(move || {
         let mut command = Command::new("sh");
         command.arg("-c").arg(&line);
-        // Without a copy of the file its words are seen on the terminal.
+        // If the log's handle cannot be cloned, the server's output goes to the terminal.
         if let (Ok(out), Ok(err)) = (log.try_clone(), log.try_clone()) {
             command.stdout(out).stderr(err);
         }

@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use streamkeeper_zk_client::client::{Client, Options, ResponseBody};
 use streamkeeper_zk_client::proto::{Request, Stat};
 
-use super::visitor::BACK_WITHIN;
-use super::world::{Stop, World, wrong};
+use super::visitor::RECOVERY_TIMEOUT;
+use super::world::{Stop, World, violation};
 
 type Znodes = BTreeMap<String, (Option<Vec<u8>>, Stat)>;
 
-/// All of a member's znodes but its own below `/zookeeper`.
+/// All of a member's znodes, except those below `/zookeeper`.
 fn znodes(member: &str) -> Result<Znodes, Stop> {
     let options = Options { timeout: Duration::from_secs(20), ..Options::default() };
     let mut client = Client::connect_with(member, options)?;
@@ -24,7 +24,7 @@ fn znodes(member: &str) -> Result<Znodes, Stop> {
         client.send(&list)?;
         let (data, children) = (client.receive()?.answer, client.receive()?.answer);
         let (ResponseBody::Data(data, stat), ResponseBody::Children(children)) = (data, children) else {
-            return wrong(format!("{path} goes away at {member}, and nobody is at work"));
+            return violation(format!("{path} goes away at {member}, and nobody is at work"));
         };
         found.insert(path.clone(), (data, stat));
         let base = if path == "/" { "" } else { &path };
@@ -36,16 +36,16 @@ fn znodes(member: &str) -> Result<Znodes, Stop> {
     Ok(found)
 }
 
-/// Compares them; returns how many there are.
+/// Compares the znodes of all members, and returns their number.
 pub(crate) fn all_members(world: &World) -> Result<usize, Stop> {
     let mut first: Option<(&String, Znodes)> = None;
     for member in &world.members {
-        let until = Instant::now() + BACK_WITHIN;
+        let until = Instant::now() + RECOVERY_TIMEOUT;
         let there = loop {
             match znodes(member) {
-                // A cut may show late, in a new election.
+                // An earlier partition may still cause a new election.
                 Err(Stop::Lost) if Instant::now() < until => thread::sleep(Duration::from_millis(500)),
-                Err(Stop::Lost) => return wrong(format!("{member} does not serve")),
+                Err(Stop::Lost) => return violation(format!("{member} does not serve")),
                 there => break there?,
             }
         };
@@ -55,7 +55,7 @@ pub(crate) fn all_members(world: &World) -> Result<usize, Stop> {
         };
         for path in wanted.keys().chain(there.keys()) {
             if wanted.get(path) != there.get(path) {
-                return wrong(format!(
+                return violation(format!(
                     "{path} is {:?} at {other} and {:?} at {member}",
                     wanted.get(path),
                     there.get(path)

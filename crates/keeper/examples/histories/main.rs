@@ -1,19 +1,20 @@
-//! Many clients that go from member to member of an ensemble, and a judgement of all that they saw.
+//! Runs many clients that move between the members of an ensemble, and checks all that they observed.
 //!
 //!     histories --servers HOST:PORT,HOST:PORT,... [--apache HOST:PORT,...] [--clients 8] [--seed N] [--pause-ms 5] [--plant stale]
 //!
-//! The clients work until the standard input ends; whoever starts this does to the members what he likes meanwhile, and has all of them
-//! serve at the end. Exit code 1: something is not as it must be. Judged are
-//! - all writes: each gets a newer zxid than anything seen before it was asked, and no two the same
-//! - registers (module [`registers`]): writes, and reads after `sync`, are linearizable; any read tells the state at its zxid
-//! - counters, sets, locks and queues (modules of these names): nothing acknowledged is lost or done twice
-//! - sessions: they outlive every member, and never see an older state than before
-//! - the members: at the end all have the same znodes
+//! The clients run until standard input closes. The caller injects faults meanwhile, and must have all
+//! members serving at the end. Exit code 1 means that one of these checks failed:
+//! - writes: each gets a unique zxid that is higher than any seen before it was sent
+//! - [`registers`]: writes, and reads after `sync`, are linearizable; any read returns the state at its zxid
+//! - counters, sets, locks and queues (modules of these names): nothing acknowledged is lost or applied twice
+//! - sessions: they survive the loss of any member, and never see an older state than before
+//! - members: all have the same znodes at the end
 //!
-//! `--apache` names those of the members that are Apache's. When they lead, they answer their own clients' `sync` at once, also while
-//! followers have applied more than they have; so their reads after it are only judged as other reads are.
+//! `--apache` lists the members that run Apache ZooKeeper. An Apache leader responds to its own clients'
+//! `sync` immediately, even if followers have applied more. Reads after such a `sync` are checked as ordinary
+//! reads.
 //!
-//! `--plant stale` takes reads without `sync` for reads with it, which must be found out.
+//! `--plant stale` injects a bug that the checker must detect: it omits the `sync` before reads.
 
 mod compare;
 mod counter;
@@ -50,7 +51,7 @@ fn number(name: &str, default: u64) -> Result<u64> {
     Ok(argument(name).map_or(Ok(default), |text| text.parse()).map_err(|error| format!("{name}: {error}"))?)
 }
 
-/// One client's work, until the end.
+/// Runs one client until the test ends.
 fn work(world: &World, number: u32, records: &Mutex<Records>) -> std::result::Result<(), Stop> {
     let mut visitor = Visitor::connect(world, number)?;
     let mut own = Records::default();
@@ -59,9 +60,9 @@ fn work(world: &World, number: u32, records: &Mutex<Records>) -> std::result::Re
             0..12 => registers::race(&mut visitor, &mut own),
             12..14 => counter::count(&mut visitor),
             14..16 => set::change(&mut visitor),
-            16..18 => queue::use_it(&mut visitor),
+            16..18 => queue::put_or_take(&mut visitor),
             18 => lock::hold(&mut visitor),
-            _ => visitor.move_on(),
+            _ => visitor.switch_member(),
         };
         match done {
             Err(Stop::Lost) => visitor.recover()?,
@@ -89,7 +90,7 @@ fn run() -> Result<bool> {
     );
     let clients = u32::try_from(number("--clients", 8)?)?.clamp(1, 200);
     let records = Mutex::default();
-    let judge = || -> std::result::Result<String, Stop> {
+    let verify = || -> std::result::Result<String, Stop> {
         world.set_up()?;
         println!("at work");
         thread::scope(|scope| {
@@ -102,40 +103,40 @@ fn run() -> Result<bool> {
                 });
             }
             scope.spawn(|| {
-                // What is sent is of no interest, only its end.
+                // Only the end of the input matters.
                 let _ = std::io::stdin().read_to_end(&mut Vec::new());
                 world.end();
             });
             while !world.is_over() {
                 thread::sleep(Duration::from_millis(20));
             }
-            // A failure ends the work before the input does.
+            // After a failure, exit without waiting for the input to end.
             if let Some(what) = world.failure() {
                 println!("{what}\nseed {}: wrong", world.seed);
                 std::process::exit(1);
             }
         });
         if let Some(what) = world.failure() {
-            return world::wrong(what);
+            return world::violation(what);
         }
         let znodes = compare::all_members(&world)?;
         let mut visitor = Visitor::connect(&world, 0)?;
-        let judges = [counter::judge, set::judge, queue::judge, lock::judge];
-        let sums = judges
-            .map(|judge| visitor.patiently(judge))
+        let verifiers = [counter::verify, set::verify, queue::verify, lock::verify];
+        let sums = verifiers
+            .map(|verify| visitor.with_retries(verify))
             .into_iter()
             .collect::<std::result::Result<Vec<_>, _>>()?;
         visitor.leave()?;
         let records = std::mem::take(&mut *records.lock().unwrap_or_else(PoisonError::into_inner));
         Ok(format!(
             "{}; {}; {znodes} znodes equal on {} members; {}",
-            records.judge()?,
+            records.verify()?,
             sums.join("; "),
             world.members.len(),
             world.describe()
         ))
     };
-    match judge() {
+    match verify() {
         Ok(summary) => println!("seed {}: {summary}", world.seed),
         Err(stop) => {
             println!("{stop}\nseed {}: wrong", world.seed);

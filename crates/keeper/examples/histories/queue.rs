@@ -1,4 +1,4 @@
-//! A queue of sequential znodes: whoever deletes an item has taken it.
+//! A queue of sequential znodes. A client dequeues an item by deleting it.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use streamkeeper_zk_client::proto::Request;
 
 use super::set::is_missing;
 use super::visitor::Visitor;
-use super::world::{Stop, lock, wrong};
+use super::world::{Stop, lock, violation};
 
 /// The queue's znode.
 pub(crate) const BASE: &str = "/queue";
@@ -16,11 +16,11 @@ pub(crate) const BASE: &str = "/queue";
 /// What is known of an item.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Item {
-    /// Its number in the queue and its zxid, if putting it there was answered.
+    /// The item's sequence number and zxid, if the enqueue was acknowledged.
     put: Option<(u32, i64)>,
-    /// Who took it was told so.
+    /// Whether a dequeue was acknowledged.
     taken: bool,
-    /// Somebody who tried to take it was told nothing.
+    /// Whether a dequeue got no response.
     maybe_taken: bool,
 }
 
@@ -28,7 +28,7 @@ pub(crate) struct Item {
 pub(crate) type Items = BTreeMap<u32, Item>;
 
 /// Puts an item into the queue, or takes the first.
-pub(crate) fn use_it(visitor: &mut Visitor) -> Result<(), Stop> {
+pub(crate) fn put_or_take(visitor: &mut Visitor) -> Result<(), Stop> {
     match visitor.random.one_in(2) {
         true => put(visitor),
         false => take(visitor),
@@ -47,7 +47,7 @@ fn put(visitor: &mut Visitor) -> Result<(), Stop> {
         ResponseBody::Path(path) => path.strip_prefix(&prefix).and_then(|number| number.parse().ok()),
         _ => None,
     };
-    let Some(number) = number else { return wrong(format!("{prefix} was answered {reply:?}")) };
+    let Some(number) = number else { return violation(format!("{prefix} was answered {reply:?}")) };
     lock(items).entry(item).or_default().put = Some((number, reply.zxid));
     Ok(())
 }
@@ -55,17 +55,17 @@ fn put(visitor: &mut Visitor) -> Result<(), Stop> {
 fn first(visitor: &mut Visitor) -> Result<Option<(String, u32)>, Stop> {
     let list = Request::GetChildren { path: BASE.into(), watch: false, with_stat: false };
     let ResponseBody::Children(names) = visitor.read(&list)?.answer else {
-        return wrong(format!("{BASE} is not there"));
+        return violation(format!("{BASE} is not there"));
     };
     let Some(path) = names.iter().min().map(|name| format!("{BASE}/{name}")) else { return Ok(None) };
     let reply = visitor.read(&Request::GetData { path: path.as_str().into(), watch: false })?;
     match &reply.answer {
         ResponseBody::Data(Some(data), _) => match std::str::from_utf8(data).map(str::parse) {
             Ok(Ok(item)) => Ok(Some((path, item))),
-            _ => wrong(format!("nobody put {data:?} into {path}")),
+            _ => violation(format!("nobody put {data:?} into {path}")),
         },
         _ if is_missing(reply.err) => Ok(None),
-        _ => wrong(format!("{path} was answered {reply:?}")),
+        _ => violation(format!("{path} was answered {reply:?}")),
     }
 }
 
@@ -73,19 +73,19 @@ fn take(visitor: &mut Visitor) -> Result<(), Stop> {
     let items = &visitor.world.items;
     let Some((path, item)) = first(visitor)? else { return Ok(()) };
     if !lock(items).contains_key(&item) {
-        return wrong(format!("nobody put {item} into {path}"));
+        return violation(format!("nobody put {item} into {path}"));
     }
     let taken = visitor.write(&Request::Delete { path: path.as_str().into(), version: 0 });
     let mut items = lock(items);
     let known = items.entry(item).or_default();
     match taken {
-        Ok(reply) if reply.err == 0 && known.taken => wrong(format!("{path} ({item}) was taken twice")),
+        Ok(reply) if reply.err == 0 && known.taken => violation(format!("{path} ({item}) was taken twice")),
         Ok(reply) if reply.err == 0 => {
             known.taken = true;
             Ok(())
         }
         Ok(reply) if is_missing(reply.err) => Ok(()),
-        Ok(reply) => wrong(format!("taking {path} was answered {reply:?}")),
+        Ok(reply) => violation(format!("taking {path} was answered {reply:?}")),
         Err(stop) => {
             known.maybe_taken = true;
             Err(stop)
@@ -93,12 +93,12 @@ fn take(visitor: &mut Visitor) -> Result<(), Stop> {
     }
 }
 
-/// Whether each item was taken once or is still there, in the order in which they came.
-pub(crate) fn judge(visitor: &mut Visitor) -> Result<String, Stop> {
+/// Checks that each item was dequeued once or is still queued, and that the items are in zxid order.
+pub(crate) fn verify(visitor: &mut Visitor) -> Result<String, Stop> {
     let mut left = 0;
     while let Some((path, item)) = first(visitor)? {
         if lock(&visitor.world.items).get(&item).is_none_or(|item| item.taken) {
-            return wrong(format!("{path} ({item}) was taken, and is still there"));
+            return violation(format!("{path} ({item}) was taken, and is still there"));
         }
         take(visitor)?;
         left += 1;
@@ -107,13 +107,13 @@ pub(crate) fn judge(visitor: &mut Visitor) -> Result<String, Stop> {
     let mut numbers: Vec<(u32, i64)> = Vec::new();
     for (item, known) in &*items {
         if known.put.is_some() && !known.taken && !known.maybe_taken {
-            return wrong(format!("item {item} is lost: {known:?}"));
+            return violation(format!("item {item} is lost: {known:?}"));
         }
         numbers.extend(known.put);
     }
     numbers.sort_unstable();
     match numbers.windows(2).find(|two| two[0].0 == two[1].0 || two[0].1 >= two[1].1) {
-        Some(two) => wrong(format!("items of {BASE} are out of order: {two:x?}")),
+        Some(two) => violation(format!("items of {BASE} are out of order: {two:x?}")),
         None => Ok(format!("a queue of {} items ({left} left)", items.len())),
     }
 }

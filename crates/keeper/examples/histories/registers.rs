@@ -6,17 +6,17 @@ use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
 use streamkeeper_zk_client::client::{Create, Reply, ResponseBody, create_request};
 use streamkeeper_zk_client::proto::{Code, Request, Stat};
 
-use super::register::{Ask, Event, Told, check_register};
+use super::register::{Event, OpResult, RegisterOp, check_register};
 use super::visitor::Visitor;
-use super::wgl::{Operation, Stuck};
-use super::world::{Stop, wrong};
+use super::wgl::{CheckFailure, Operation};
+use super::world::{Stop, violation};
 
-/// The registers are below this one.
+/// The parent of the registers.
 pub(crate) const BASE: &str = "/registers";
 /// Registers in use at once.
 const REGISTERS: u64 = 2;
-/// After so many answers others are in use: a history of any length could not be checked.
-const ANSWERS: u64 = 4000;
+/// Clients switch to new registers after this many responses, to keep the histories short enough to check.
+const RESPONSES_PER_ROUND: u64 = 4000;
 
 /// What clients saw of registers.
 #[derive(Default)]
@@ -25,19 +25,19 @@ pub(crate) struct Records {
     histories: BTreeMap<u64, Vec<Operation<Event>>>,
     /// The zxids of acknowledged writes.
     written: BTreeMap<u64, Vec<i64>>,
-    /// Reads of any kind: the zxid of the write that it saw, and that of the state.
+    /// For every read: the register, the zxid of the write that it saw, and the server's zxid.
     read: Vec<(u64, i64, i64)>,
 }
 
-/// Asks for one thing of a register.
+/// Performs one random operation on a register.
 pub(crate) fn race(visitor: &mut Visitor, records: &mut Records) -> Result<(), Stop> {
     let world = visitor.world;
-    let round = world.counts.operations.load(std::sync::atomic::Ordering::Relaxed) / ANSWERS;
+    let round = world.counts.operations.load(std::sync::atomic::Ordering::Relaxed) / RESPONSES_PER_ROUND;
     let number = round * REGISTERS + visitor.random.next() % REGISTERS;
     let path = format!("{BASE}/{number}");
     let data = visitor.unique();
     let get = Request::GetData { path: path.as_str().into(), watch: false };
-    // Half of the writes compare the version, with what this member knows of it.
+    // Read the version from this member first, for a conditional write.
     let mut version = -1;
     let choice = visitor.random.below(20);
     if choice < 12 {
@@ -47,74 +47,74 @@ pub(crate) fn race(visitor: &mut Visitor, records: &mut Records) -> Result<(), S
             version = if visitor.random.one_in(4) { -1 } else { stat.version };
         }
     }
-    let ask = match choice {
-        0..8 => Ask::Set(data, version),
-        8..10 => Ask::Create(data),
-        10 => Ask::Delete(version),
+    let register_op = match choice {
+        0..8 => RegisterOp::Set(data, version),
+        8..10 => RegisterOp::Create(data),
+        10 => RegisterOp::Delete(version),
         11 => return Ok(()),
-        _ => Ask::Get,
+        _ => RegisterOp::Get,
     };
     let text = data.to_string();
-    let request = match ask {
-        Ask::Create(_) => {
+    let request = match register_op {
+        RegisterOp::Create(_) => {
             let acl = OPEN_ACL_UNSAFE.clone();
             create_request(&path, Some(text.as_bytes()), acl, Create::Persistent, false)
         }
-        Ask::Set(_, version) => {
+        RegisterOp::Set(_, version) => {
             Request::SetData { path: path.as_str().into(), data: Some(text.as_bytes()), version }
         }
-        Ask::Delete(version) => Request::Delete { path: path.as_str().into(), version },
-        Ask::Get => get,
+        RegisterOp::Delete(version) => Request::Delete { path: path.as_str().into(), version },
+        RegisterOp::Get => get,
     };
     let called = world.now();
-    let answered = match ask {
-        Ask::Get => visitor.read_newest(&request),
+    let answered = match register_op {
+        RegisterOp::Get => visitor.read_newest(&request),
         _ => visitor.write(&request).map(|reply| (reply, true)),
     };
-    let told = match answered {
+    let op_result = match answered {
         Ok((reply, newest)) => {
-            let told = told(ask, &reply)?;
-            match (&told, &reply.answer) {
-                (Told::Saw(_), ResponseBody::Data(_, Stat { mzxid, .. })) => {
+            let op_result = parse_result(register_op, &reply)?;
+            match (&op_result, &reply.answer) {
+                (OpResult::Saw(_), ResponseBody::Data(_, Stat { mzxid, .. })) => {
                     records.read.push((number, *mzxid, reply.zxid));
                 }
-                (Told::Done(_), _) => records.written.entry(number).or_default().push(reply.zxid),
+                (OpResult::Done(_), _) => records.written.entry(number).or_default().push(reply.zxid),
                 _ => {}
             }
             if !newest {
                 return Ok(());
             }
-            told
+            op_result
         }
-        Err(Stop::Lost) if ask == Ask::Get => return Err(Stop::Lost),
+        Err(Stop::Lost) if register_op == RegisterOp::Get => return Err(Stop::Lost),
         Err(Stop::Lost) => {
             visitor.recover()?;
-            Told::Nothing
+            OpResult::Nothing
         }
         Err(stop) => return Err(stop),
     };
-    let operation = Operation { called, returned: world.now(), what: (ask, told) };
+    let operation = Operation { called, returned: world.now(), what: (register_op, op_result) };
     records.histories.entry(number).or_default().push(operation);
     Ok(())
 }
 
-fn told(ask: Ask, reply: &Reply) -> Result<Told, Stop> {
-    Ok(match (Code::from_int(reply.err), &reply.answer, ask) {
-        (Some(Code::Ok), ResponseBody::Stat(stat), Ask::Set(..)) => Told::Done(stat.version),
-        (Some(Code::Ok), ResponseBody::Path(_), Ask::Create(_))
-        | (Some(Code::Ok), ResponseBody::None, Ask::Delete(_)) => Told::Done(0),
-        (Some(Code::Ok), ResponseBody::Data(data, stat), Ask::Get) => {
+fn parse_result(register_op: RegisterOp, reply: &Reply) -> Result<OpResult, Stop> {
+    Ok(match (Code::from_int(reply.err), &reply.answer, register_op) {
+        (Some(Code::Ok), ResponseBody::Stat(stat), RegisterOp::Set(..)) => OpResult::Done(stat.version),
+        (Some(Code::Ok), ResponseBody::Path(_), RegisterOp::Create(_))
+        | (Some(Code::Ok), ResponseBody::None, RegisterOp::Delete(_)) => OpResult::Done(0),
+        (Some(Code::Ok), ResponseBody::Data(data, stat), RegisterOp::Get) => {
             let text = std::str::from_utf8(data.as_deref().unwrap_or_default());
             match text.map(str::parse) {
-                Ok(Ok(number)) => Told::Saw(Some((number, stat.version))),
-                _ => return wrong(format!("nobody wrote {data:?}")),
+                Ok(Ok(number)) => OpResult::Saw(Some((number, stat.version))),
+                _ => return violation(format!("nobody wrote {data:?}")),
             }
         }
-        (Some(Code::NoNode), _, Ask::Get) => Told::Saw(None),
-        (Some(Code::NoNode), _, Ask::Set(..) | Ask::Delete(_)) => Told::Missing,
-        (Some(Code::NodeExists), _, Ask::Create(_)) => Told::Exists,
-        (Some(Code::BadVersion), _, Ask::Set(..) | Ask::Delete(_)) => Told::OtherVersion,
-        _ => return wrong(format!("{ask:?} was answered {reply:?}")),
+        (Some(Code::NoNode), _, RegisterOp::Get) => OpResult::Saw(None),
+        (Some(Code::NoNode), _, RegisterOp::Set(..) | RegisterOp::Delete(_)) => OpResult::Missing,
+        (Some(Code::NodeExists), _, RegisterOp::Create(_)) => OpResult::Exists,
+        (Some(Code::BadVersion), _, RegisterOp::Set(..) | RegisterOp::Delete(_)) => OpResult::OtherVersion,
+        _ => return violation(format!("{register_op:?} was answered {reply:?}")),
     })
 }
 
@@ -129,15 +129,15 @@ impl Records {
         self.read.extend(other.read);
     }
 
-    /// Judges all histories, and says how many there were.
-    pub(crate) fn judge(mut self) -> Result<String, Stop> {
+    /// Checks all histories, and returns a summary.
+    pub(crate) fn verify(mut self) -> Result<String, Stop> {
         self.written.values_mut().for_each(|zxids| zxids.sort_unstable());
         for (number, saw, at) in &self.read {
             let written = self.written.get(number).map_or(&[][..], Vec::as_slice);
             if let Some(missed) =
                 written.get(written.partition_point(|zxid| zxid <= saw)).filter(|next| *next <= at)
             {
-                return wrong(format!(
+                return violation(format!(
                     "a read of {BASE}/{number} at 0x{at:x} saw the write of 0x{saw:x}, and not that of 0x{missed:x}"
                 ));
             }
@@ -146,18 +146,18 @@ impl Records {
         for (number, history) in &mut self.histories {
             history.sort_by_key(|operation| operation.called);
             operations += history.len();
-            unanswered += history.iter().filter(|operation| operation.what.1 == Told::Nothing).count();
+            unanswered += history.iter().filter(|operation| operation.what.1 == OpResult::Nothing).count();
             match check_register(history) {
                 Ok(()) => {}
-                Err(Stuck::TooLong(steps)) => {
-                    return wrong(format!(
+                Err(CheckFailure::TooLong(steps)) => {
+                    return violation(format!(
                         "the history of {BASE}/{number} is still open after {steps} steps"
                     ));
                 }
-                Err(Stuck::NotLinearizable { ordered, at }) => {
+                Err(CheckFailure::NotLinearizable { ordered, at }) => {
                     let around = &history[at.saturating_sub(20)..history.len().min(at + 10)];
                     let around: Vec<String> = around.iter().map(|one| format!("  {one:?}\n")).collect();
-                    return wrong(format!(
+                    return violation(format!(
                         "the history of {BASE}/{number} is not linearizable: {ordered} of {} operations in order; then there is no \
                          place for {:?}\n{}",
                         history.len(),

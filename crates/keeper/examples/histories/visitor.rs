@@ -1,4 +1,4 @@
-//! A client whose session goes from member to member, and sees to it that time only goes forward there.
+//! A client whose session moves between members, and which checks that its zxids never decrease.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
@@ -9,16 +9,16 @@ use streamkeeper_zk_client::client::{Client, Create, Error, Options, Reply, Sess
 use streamkeeper_zk_client::proto::{Code, Request};
 
 use super::random::Random;
-use super::world::{Stop, World, wrong};
+use super::world::{Stop, World, violation};
 
-/// Longer than any fault lasts: no session may expire while its client is there.
-const TIMEOUT: Duration = Duration::from_secs(40);
-/// After this a member is given up.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// The session timeout. It is longer than any fault, so a live client's session must not expire.
+const SESSION_TIMEOUT: Duration = Duration::from_secs(40);
+/// The connect and request timeout, after which the client tries another member.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
 /// An ensemble that has a quorum must serve again in this time.
-pub(crate) const BACK_WITHIN: Duration = Duration::from_secs(60);
+pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// See the module's page.
+/// A client whose session moves between the members of an ensemble.
 pub(crate) struct Visitor<'a> {
     pub(crate) world: &'a World,
     pub(crate) number: u32,
@@ -26,18 +26,18 @@ pub(crate) struct Visitor<'a> {
     /// A number that was never used before.
     unique: u32,
     client: Client,
-    /// When a quorum last answered.
-    heard: Instant,
+    /// When a write was last acknowledged.
+    last_ack: Instant,
 }
 
 impl<'a> Visitor<'a> {
-    /// With a new session.
+    /// Connects with a new session.
     pub(crate) fn connect(world: &'a World, number: u32) -> Result<Self, Stop> {
         let mut random = Random::of_parts(world.seed, 1000 + u64::from(number));
         let (client, _) = connect(world, &mut random, None, 0, Instant::now())?;
         let mut visitor =
-            Visitor { world, number, random, unique: number << 22, client, heard: Instant::now() };
-        if visitor.settle().is_err() {
+            Visitor { world, number, random, unique: number << 22, client, last_ack: Instant::now() };
+        if visitor.write_barrier().is_err() {
             visitor.recover()?;
         }
         Ok(visitor)
@@ -52,25 +52,27 @@ impl<'a> Visitor<'a> {
         self.client.session().id
     }
 
-    /// Goes on with the session at whatever member serves. When this returns, a request that was not answered has taken effect or never will.
+    /// Resumes the session on any serving member. Afterwards, an unacknowledged request either has taken
+    /// effect or never will.
     pub(crate) fn recover(&mut self) -> Result<(), Stop> {
         self.world.counts.losses.fetch_add(1, Relaxed);
         loop {
             let (session, zxid) = (self.client.session().clone(), self.client.last_zxid());
-            let (client, expired) = connect(self.world, &mut self.random, Some(session), zxid, self.heard)?;
+            let (client, expired) =
+                connect(self.world, &mut self.random, Some(session), zxid, self.last_ack)?;
             self.client = client;
             if expired {
                 self.world.counts.expired.fetch_add(1, Relaxed);
             }
-            match self.settle() {
+            match self.write_barrier() {
                 Err(Stop::Lost) => {}
                 settled => return settled,
             }
         }
     }
 
-    /// Does something until it is done, however often the connection is lost.
-    pub(crate) fn patiently<T>(&mut self, work: fn(&mut Self) -> Result<T, Stop>) -> Result<T, Stop> {
+    /// Runs `work`, and retries after each lost connection.
+    pub(crate) fn with_retries<T>(&mut self, work: fn(&mut Self) -> Result<T, Stop>) -> Result<T, Stop> {
         loop {
             match work(self) {
                 Err(Stop::Lost) => self.recover()?,
@@ -79,41 +81,42 @@ impl<'a> Visitor<'a> {
         }
     }
 
-    /// Leaves a member that serves for another.
-    pub(crate) fn move_on(&mut self) -> Result<(), Stop> {
+    /// Moves the session to a random member.
+    pub(crate) fn switch_member(&mut self) -> Result<(), Stop> {
         self.world.counts.moves.fetch_add(1, Relaxed);
         let (session, zxid) = (self.client.session().clone(), self.client.last_zxid());
-        self.client = connect(self.world, &mut self.random, Some(session), zxid, self.heard)?.0;
+        self.client = connect(self.world, &mut self.random, Some(session), zxid, self.last_ack)?.0;
         Ok(())
     }
 
-    /// Has a quorum agree on something that changes nothing. All that the session asked before is behind it then.
-    fn settle(&mut self) -> Result<(), Stop> {
+    /// Commits a no-op write as a barrier after all of the session's earlier requests.
+    fn write_barrier(&mut self) -> Result<(), Stop> {
         let path = "/there-is-no-such-znode".into();
         match self.write(&Request::Delete { path, version: -1 })? {
             Reply { err, .. } if err == Code::NoNode as i32 => Ok(()),
-            reply => wrong(format!("deleting nothing was answered {reply:?}")),
+            reply => violation(format!("deleting nothing was answered {reply:?}")),
         }
     }
 
-    /// A write, on which a quorum agrees.
+    /// Sends a write, and checks its zxid.
     pub(crate) fn write(&mut self, request: &Request) -> Result<Reply, Stop> {
         let newest_before = self.world.newest_zxid();
         self.client.send(request)?;
         let reply = self.receive()?;
         self.world.wrote(reply.zxid, newest_before)?;
-        self.heard = Instant::now();
+        self.last_ack = Instant::now();
         Ok(reply)
     }
 
-    /// A read of what the member has.
+    /// Reads from the member's local state.
     pub(crate) fn read(&mut self, request: &Request) -> Result<Reply, Stop> {
         self.client.send(request)?;
         self.receive()
     }
 
-    /// A read after `sync`: `true` if it tells of all that was acknowledged before. A leader that is cut off does not know for a while that it
-    /// is none any more, and `sync` asks nobody else; its zxids are of an older epoch.
+    /// Reads after a `sync`, and returns whether the result includes all earlier acknowledged writes. It may
+    /// not on a partitioned leader that has not noticed its deposal, because `sync` needs no quorum. Such a
+    /// leader's zxids have an older epoch.
     pub(crate) fn read_newest(&mut self, request: &Request) -> Result<(Reply, bool), Stop> {
         let newest_before = self.world.newest_zxid();
         if !self.world.stale {
@@ -129,7 +132,7 @@ impl<'a> Visitor<'a> {
         }
         let member = self.client.peer().map(|peer| peer.to_string()).unwrap_or_default();
         if reply.zxid >> 32 == newest_before >> 32 && !self.world.apache.contains(&member) {
-            return wrong(format!(
+            return violation(format!(
                 "a read after sync at {member} saw 0x{:x}, when 0x{newest_before:x} was known",
                 reply.zxid
             ));
@@ -148,7 +151,7 @@ impl<'a> Visitor<'a> {
             return Err(Stop::Lost);
         }
         if reply.zxid < before {
-            return wrong(format!(
+            return violation(format!(
                 "session 0x{:x} saw 0x{before:x}, and now 0x{:x} at {:?}: time goes back",
                 self.session(),
                 reply.zxid,
@@ -161,13 +164,13 @@ impl<'a> Visitor<'a> {
     }
 
     /// Creates a znode unless it is there.
-    pub(crate) fn make_sure_of(&mut self, path: &str) -> Result<(), Stop> {
+    pub(crate) fn ensure_exists(&mut self, path: &str) -> Result<(), Stop> {
         let request = create_request(path, Some(b"0"), OPEN_ACL_UNSAFE.clone(), Create::Persistent, false);
         loop {
             match self.write(&request) {
                 Err(Stop::Lost) => self.recover()?,
                 Ok(reply) if [0, Code::NodeExists as i32].contains(&reply.err) => return Ok(()),
-                Ok(reply) => return wrong(format!("{path} is not there, and cannot be: {reply:?}")),
+                Ok(reply) => return violation(format!("{path} is not there, and cannot be: {reply:?}")),
                 Err(stop) => return Err(stop),
             }
         }
@@ -178,7 +181,8 @@ impl<'a> Visitor<'a> {
         while let Err(stop) = self.write(&Request::CloseSession) {
             let Stop::Lost = stop else { return Err(stop) };
             let (session, zxid) = (self.client.session().clone(), self.client.last_zxid());
-            let (client, expired) = connect(self.world, &mut self.random, Some(session), zxid, self.heard)?;
+            let (client, expired) =
+                connect(self.world, &mut self.random, Some(session), zxid, self.last_ack)?;
             self.client = client;
             if expired {
                 break;
@@ -188,21 +192,21 @@ impl<'a> Visitor<'a> {
     }
 }
 
-/// Connects to any member; `true`: the session had ended, and there is a new one.
+/// Connects to any member. The flag is true if the session had expired and a new one was opened.
 fn connect(
     world: &World,
     random: &mut Random,
     mut session: Option<Session>,
     last_zxid_seen: i64,
-    heard: Instant,
+    last_ack: Instant,
 ) -> Result<(Client, bool), Stop> {
-    let until = Instant::now() + BACK_WITHIN;
+    let until = Instant::now() + RECOVERY_TIMEOUT;
     let mut expired = false;
     loop {
         let options = Options {
-            timeout: TIMEOUT,
-            connect_timeout: PATIENCE,
-            request_timeout: PATIENCE,
+            timeout: SESSION_TIMEOUT,
+            connect_timeout: MEMBER_TIMEOUT,
+            request_timeout: MEMBER_TIMEOUT,
             session: session.clone(),
             last_zxid_seen,
             keep_alive: false,
@@ -214,21 +218,23 @@ fn connect(
                 if let Some(Session { id, passwd }) = &session
                     && (client.session().id != *id || client.session().passwd != *passwd)
                 {
-                    return wrong(format!("session 0x{id:x} came back as another at {member}"));
+                    return violation(format!("session 0x{id:x} came back as another at {member}"));
                 }
                 return Ok((client, expired));
             }
             Err(Error::SessionExpired) => {
-                let (silent, id) = (heard.elapsed(), session.map_or(0, |session| session.id));
-                if silent < TIMEOUT / 2 {
-                    return wrong(format!(
-                        "{member} does not know session 0x{id:x}, which was silent for {silent:?} of {TIMEOUT:?}"
+                let (silent, id) = (last_ack.elapsed(), session.map_or(0, |session| session.id));
+                if silent < SESSION_TIMEOUT / 2 {
+                    return violation(format!(
+                        "{member} does not know session 0x{id:x}, which was silent for {silent:?} of {SESSION_TIMEOUT:?}"
                     ));
                 }
                 (session, expired) = (None, true);
             }
             Err(error) if Instant::now() > until => {
-                return wrong(format!("cannot connect for {BACK_WITHIN:?}, last to {member}: {error}"));
+                return violation(format!(
+                    "cannot connect for {RECOVERY_TIMEOUT:?}, last to {member}: {error}"
+                ));
             }
             Err(_) => thread::sleep(Duration::from_millis(20)),
         }

@@ -15,9 +15,9 @@ use super::visitor::Visitor;
 /// Why a client's work is interrupted.
 #[derive(Debug)]
 pub(crate) enum Stop {
-    /// The connection is lost, and with it the answer.
+    /// The connection was lost before the response.
     Lost,
-    /// Something is not as it must be.
+    /// An invariant is violated.
     Wrong(String),
 }
 
@@ -39,23 +39,23 @@ impl fmt::Display for Stop {
     }
 }
 
-/// A finding that ends the run.
-pub(crate) fn wrong<T>(what: impl Into<String>) -> Result<T, Stop> {
+/// Reports a violation, which ends the run.
+pub(crate) fn violation<T>(what: impl Into<String>) -> Result<T, Stop> {
     Err(Stop::Wrong(what.into()))
 }
 
-/// Locks, also after another thread's panic, which is reported by itself.
+/// Locks a mutex, ignoring poisoning. The panic is reported separately.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Numbers for the last line.
+/// Counts for the final summary.
 #[derive(Debug, Default)]
 pub(crate) struct Counts {
     pub(crate) moves: AtomicU64,
     pub(crate) losses: AtomicU64,
     pub(crate) expired: AtomicU64,
-    /// Reads after `sync` that were behind: of a leader who was none any more, or of one of Apache's.
+    /// Stale reads after `sync`, from a deposed leader or an Apache server.
     pub(crate) deposed: AtomicU64,
     pub(crate) increments: AtomicU64,
     pub(crate) increments_unanswered: AtomicU64,
@@ -63,18 +63,18 @@ pub(crate) struct Counts {
     pub(crate) operations: AtomicU64,
 }
 
-/// See the module's page.
+/// The state that all clients of a run share.
 #[derive(Debug)]
 pub(crate) struct World {
-    /// Their addresses.
+    /// The members' addresses.
     pub(crate) members: Vec<String>,
-    /// Those of Apache's servers.
+    /// The addresses of the members that run Apache ZooKeeper.
     pub(crate) apache: Vec<String>,
     pub(crate) seed: u64,
     pub(crate) began: Instant,
-    /// Between two requests of a client.
+    /// The delay between a client's operations.
     pub(crate) pause: Duration,
-    /// Whether `sync` is left out where it is needed.
+    /// Whether to inject stale reads by omitting `sync`.
     pub(crate) stale: bool,
     pub(crate) counts: Counts,
     pub(crate) elements: Mutex<Elements>,
@@ -82,7 +82,7 @@ pub(crate) struct World {
     over: AtomicBool,
     failed: Mutex<Option<String>>,
     newest_zxid: AtomicI64,
-    /// Those of answered writes.
+    /// The zxids of acknowledged writes.
     zxids: Mutex<HashSet<i64>>,
 }
 
@@ -122,12 +122,12 @@ impl World {
             super::lock::BASE,
             super::lock::GUARDED,
         ] {
-            visitor.make_sure_of(path)?;
+            visitor.ensure_exists(path)?;
         }
         visitor.leave()
     }
 
-    /// Now, in ns.
+    /// The time since the start of the run, in ns.
     pub(crate) fn now(&self) -> u64 {
         u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
@@ -150,7 +150,7 @@ impl World {
         lock(&self.failed).clone()
     }
 
-    /// The newest zxid seen anywhere: every write that is asked from now on must get a newer one.
+    /// The newest zxid that any client has seen. Every later write must get a higher one.
     pub(crate) fn newest_zxid(&self) -> i64 {
         self.newest_zxid.load(Relaxed)
     }
@@ -159,14 +159,17 @@ impl World {
         self.newest_zxid.fetch_max(zxid, Relaxed);
     }
 
-    /// A write was answered. `newest_before`: the newest zxid that had been seen when it was asked.
+    /// Checks an acknowledged write's zxid. It must be unique, and above `newest_before`, the newest at send
+    /// time.
     pub(crate) fn wrote(&self, zxid: i64, newest_before: i64) -> Result<(), Stop> {
         if zxid <= newest_before {
-            return wrong(format!("a write got zxid 0x{zxid:x}, and 0x{newest_before:x} was seen before it"));
+            return violation(format!(
+                "a write got zxid 0x{zxid:x}, and 0x{newest_before:x} was seen before it"
+            ));
         }
         match lock(&self.zxids).insert(zxid) {
             true => Ok(()),
-            false => wrong(format!("two writes got zxid 0x{zxid:x}")),
+            false => violation(format!("two writes got zxid 0x{zxid:x}")),
         }
     }
 

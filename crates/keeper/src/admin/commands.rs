@@ -11,7 +11,7 @@ use crate::four_letter::{self, ServerInfo, full_version};
 use crate::metrics::measurements::ResponseSizes;
 use crate::metrics::{self, Number};
 
-/// A command's names, the first one its primary name.
+/// The names of each command, with the primary name first.
 #[rustfmt::skip]
 pub const COMMANDS: [&[&str]; 28] = [
     &["connection_stat_reset", "crst"],
@@ -53,7 +53,7 @@ pub fn primary_name(name: &str) -> Option<&'static str> {
     COMMANDS.iter().find(|names| names.contains(&name)).map(|names| names[0])
 }
 
-/// The answer to a command that is neither `snapshot` nor `restore`, by its primary name.
+/// Runs a command, given by its primary name, and returns its response. Excludes `snapshot` and `restore`.
 pub fn run(
     core: &mut Core,
     info: &ServerInfo,
@@ -63,12 +63,13 @@ pub fn run(
     if !core.is_serving() && !ALWAYS_AVAILABLE_COMMANDS.contains(&command) {
         return failure(command, four_letter::NOT_SERVING);
     }
+
     let mut fields = Map::new();
     let mut error = Value::Null;
     match command {
         "leader" => {
-            let led = ensemble::leader(core, &mut fields);
-            error = led.err().map_or(Value::Null, Value::from);
+            let result = ensemble::leader(core, &mut fields);
+            error = result.err().map_or(Value::Null, Value::from);
         }
         "observers" => ensemble::observers(core, &mut fields),
         "observer_connection_stat_reset" => ensemble::reset_observers(core),
@@ -76,6 +77,7 @@ pub fn run(
         "zabstate" => ensemble::zab_state(core, info, &mut fields),
         _ => {}
     }
+
     let mut put = |key: &str, value: Value| drop(fields.insert(key.to_owned(), value));
     match command {
         "connection_stat_reset" => core.reset_connection_counters(),
@@ -112,9 +114,14 @@ pub fn run(
             put("logdir_size", four_letter::directory_bytes(info.data_log_dir.as_deref()).into());
         }
         "dump" => {
-            let deadlines = core.sessions().deadlines().filter(|_| !four_letter::learns(core));
-            let deadlines = deadlines.map(|(deadline_ms, ids)| (deadline_ms.to_string(), json!(ids)));
-            put("expiry_time_to_session_ids", Value::Object(deadlines.collect()));
+            let mut deadlines = Map::new();
+            if !four_letter::is_learner(core) {
+                for (deadline_ms, ids) in core.sessions().deadlines() {
+                    deadlines.insert(deadline_ms.to_string(), json!(ids));
+                }
+            }
+            put("expiry_time_to_session_ids", Value::Object(deadlines));
+
             let tree = core.tree();
             let owned =
                 tree.sessions_with_ephemerals().map(|id| (id.to_string(), json!(tree.ephemerals_of(id))));
@@ -128,7 +135,7 @@ pub fn run(
         }
         "get_trace_mask" => put("tracemask", core.trace_mask().into()),
         "set_trace_mask" => match arguments.get("traceMask").map(|mask| mask.parse::<i64>()) {
-            // Nothing is traced by it; one is taken, as tools expect, and told again.
+            // The mask has no effect. It is only stored and returned, because tools expect that.
             Some(Ok(mask)) => {
                 core.set_trace_mask(mask);
                 put("tracemask", mask.into());
@@ -193,15 +200,16 @@ pub fn run(
             put("num_paths", summary.paths.into());
             put("num_total_watches", summary.watches.into());
         }
-        // `ruok`, and what was told above.
+        // `ruok`, and the commands that were handled above.
         _ => {}
     }
+
     fields.insert("command".into(), command.into());
     fields.insert("error".into(), error);
     fields
 }
 
-/// An error as the commands answer it.
+/// Builds a command's error response.
 pub fn failure(command: &str, error: &str) -> Map<String, Value> {
     Map::from_iter([("command".to_owned(), command.into()), ("error".to_owned(), error.into())])
 }
@@ -234,10 +242,10 @@ fn server_stats(core: &Core, info: &ServerInfo) -> Value {
 fn connections(core: &Core, secure: bool, brief: bool) -> Value {
     let mut all: Vec<_> = core.connections().filter(|(_, connection)| connection.secure == secure).collect();
     all.sort_unstable_by_key(|(id, _)| *id);
-    all.into_iter().map(|(_, connection)| describe(connection, brief)).collect()
+    all.into_iter().map(|(_, connection)| describe_connection(connection, brief)).collect()
 }
 
-fn describe(connection: &Connection, brief: bool) -> Value {
+fn describe_connection(connection: &Connection, brief: bool) -> Value {
     let traffic = &connection.traffic;
     let mut info = json!({
         "remote_socket_address": std::net::SocketAddr::new(connection.peer, connection.peer_port).to_string(),
@@ -247,7 +255,7 @@ fn describe(connection: &Connection, brief: bool) -> Value {
         "packets_sent": traffic.sent,
     });
     if !brief && let Value::Object(fields) = &mut info {
-        let more = json!({
+        let details = json!({
             "session_id": connection.session_id,
             "last_operation": four_letter::short_name(connection.last_op),
             "established": connection.established_ms,
@@ -260,8 +268,8 @@ fn describe(connection: &Connection, brief: bool) -> Value {
             "avg_latency": traffic.latency_avg_ms() as i64,
             "max_latency": traffic.latency_max_ms,
         });
-        if let Value::Object(more) = more {
-            fields.extend(more);
+        if let Value::Object(details) = details {
+            fields.extend(details);
         }
     }
     info

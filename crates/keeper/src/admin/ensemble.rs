@@ -10,8 +10,8 @@ use crate::four_letter::ServerInfo;
 
 type Fields = Map<String, Value>;
 
-/// How this member stands, if it serves clients.
-fn serving(core: &Core) -> Option<&MemberStatus> {
+/// This member's status, if it is serving clients.
+fn serving_status(core: &Core) -> Option<&MemberStatus> {
     core.standing().filter(|standing| standing.leader.is_some())
 }
 
@@ -19,9 +19,9 @@ fn put(fields: &mut Fields, pairs: impl IntoIterator<Item = (&'static str, Value
     fields.extend(pairs.into_iter().map(|(key, value)| (key.to_owned(), value)));
 }
 
-/// Who leads. An error if nobody can.
+/// Reports the current leader. Fails if there is none.
 pub(super) fn leader(core: &Core, fields: &mut Fields) -> Result<(), &'static str> {
-    let standing = serving(core).ok_or("server is not initialized")?;
+    let standing = serving_status(core).ok_or("server is not initialized")?;
     let addresses = standing.leader.and_then(|id| standing.members.get(id)).map(|leader| &leader.addresses);
     let hosts: Vec<&str> = addresses.into_iter().flatten().map(|address| &*address.host).collect();
     put(
@@ -35,7 +35,7 @@ pub(super) fn leader(core: &Core, fields: &mut Fields) -> Result<(), &'static st
     Ok(())
 }
 
-/// Where a member's clients connect. What this server listens on may stand in its configuration only.
+/// A member's client address. This server's own port may be configured outside its `server.N` line.
 fn client_address(member: &Member, own_port: Option<i32>) -> String {
     match (&member.client, own_port) {
         ([Some(client), _], _) if client.contains(':') => client.clone(),
@@ -45,13 +45,13 @@ fn client_address(member: &Member, own_port: Option<i32>) -> String {
     }
 }
 
-/// The members that have a vote.
+/// Reports the voting members.
 pub(super) fn voting_view(core: &Core, info: &ServerInfo, fields: &mut Fields) {
-    let view = serving(core).into_iter().flat_map(|standing| {
+    let view = serving_status(core).into_iter().flat_map(|standing| {
         let voters = standing.members.iter().filter(|(_, member)| !member.observer);
         voters.map(|(id, member)| {
             let addresses = |port: fn(&Address) -> u16| -> Value {
-                member.addresses.iter().map(|address| at(address, port(address))).collect()
+                member.addresses.iter().map(|address| host_and_port(address, port(address))).collect()
             };
             let own_port = (id == standing.id).then_some(info.client_port);
             let view = json!({
@@ -66,16 +66,17 @@ pub(super) fn voting_view(core: &Core, info: &ServerInfo, fields: &mut Fields) {
     put(fields, [("current_config", Value::Object(view.collect()))]);
 }
 
-fn at(address: &Address, port: u16) -> String {
+fn host_and_port(address: &Address, port: u16) -> String {
     match address.host.contains(':') {
         true => format!("[{}]:{port}", address.host),
         false => format!("{}:{port}", address.host),
     }
 }
 
-/// A server's addresses for one purpose, in all the forms in which ZooKeeper has them.
+/// A member's quorum or election addresses, in all the forms that ZooKeeper reports.
 fn addresses(member: &Member, port: fn(&Address) -> u16) -> Value {
-    let all: Vec<String> = member.addresses.iter().map(|address| at(address, port(address))).collect();
+    let all: Vec<String> =
+        member.addresses.iter().map(|address| host_and_port(address, port(address))).collect();
     let ports: Vec<u16> = member.addresses.iter().map(port).collect();
     let wildcards: Vec<String> = ports.iter().map(|port| format!("0.0.0.0:{port}")).collect();
     let hosts: Vec<&str> = member.addresses.iter().map(|address| &*address.host).collect();
@@ -94,9 +95,9 @@ fn addresses(member: &Member, port: fn(&Address) -> u16) -> Value {
     })
 }
 
-/// What this server does in its ensemble.
+/// Reports this server's role and Zab state.
 pub(super) fn zab_state(core: &Core, info: &ServerInfo, fields: &mut Fields) {
-    let own = serving(core).and_then(|standing| Some((standing, standing.members.get(standing.id)?)));
+    let own = serving_status(core).and_then(|standing| Some((standing, standing.members.get(standing.id)?)));
     let Some((standing, own)) = own else {
         return put(fields, [("voting", false.into()), ("zabstate", "".into())]);
     };
@@ -118,13 +119,13 @@ pub(super) fn zab_state(core: &Core, info: &ServerInfo, fields: &mut Fields) {
     );
 }
 
-/// The observers that learn from this leader.
-fn observing(core: &Core) -> impl Iterator<Item = &Learner> {
+/// The observers that are synchronized with this server.
+fn synced_observers(core: &Core) -> impl Iterator<Item = &Learner> {
     let learners = core.standing().into_iter().flat_map(|standing| &standing.learners);
     learners.filter(|learner| learner.observer && learner.synchronized)
 }
 
-/// The observers, and what goes over their connections.
+/// Reports the observers and their connection statistics.
 pub(super) fn observers(core: &Core, fields: &mut Fields) {
     let describe = |learner: &Learner| {
         let traffic = &learner.traffic;
@@ -143,15 +144,15 @@ pub(super) fn observers(core: &Core, fields: &mut Fields) {
     put(
         fields,
         [
-            ("synced_observers", observing(core).count().into()),
-            ("observers", observing(core).map(describe).collect()),
+            ("synced_observers", synced_observers(core).count().into()),
+            ("observers", synced_observers(core).map(describe).collect()),
         ],
     );
 }
 
-/// Counts the packets of observers anew.
+/// Resets the observers' connection statistics.
 pub(super) fn reset_observers(core: &Core) {
-    observing(core).for_each(|learner| learner.traffic.reset());
+    synced_observers(core).for_each(|learner| learner.traffic.reset());
 }
 
 #[cfg(test)]
@@ -160,12 +161,12 @@ mod tests {
 
     use super::*;
     use crate::admin::commands::run;
-    use crate::four_letter::tests::{lose, member, recorded};
+    use crate::four_letter::tests::{lose_leader, member, recorded};
 
     #[test]
-    fn members_tell_what_apaches_tell() {
+    fn ensemble_commands_match_apaches_responses() {
         let (recorded, info) = (recorded(), ServerInfo::default());
-        // The recording has ports as texts.
+        // The recording stores ports as strings.
         let text = |value: Value| value.to_string().replace('"', "");
         for role in ["leader", "follower", "observer"] {
             let mut core = member(&recorded, role);
@@ -175,7 +176,7 @@ mod tests {
             }
         }
         let mut core = member(&recorded, "leader");
-        lose(&mut core);
+        lose_leader(&mut core);
         for command in ["leader", "voting_view", "zabstate", "stats", "configuration", "dump", "ruok"] {
             let ours = text(run(&mut core, &info, command, &BTreeMap::new()).into());
             assert_eq!(ours, text(recorded["looking"][format!("http {command}")].clone()));

@@ -45,24 +45,25 @@ const RESTORE_ON_MEMBER_ERROR: &str = "this server is a member of an ensemble, a
 /// Limits HTTP connections, so that file descriptors remain for ZooKeeper clients.
 const LIMITS: http::Limits = http::Limits { connections: 100, idleness: None, body: None, always: &[] };
 
-/// How to run the admin server.
+/// The options of the AdminServer.
 #[derive(Debug, Clone)]
 pub struct AdminOptions {
-    /// Where to listen: the first of these that can be.
+    /// The listen addresses. The first that can be bound is used.
     pub addresses: Vec<SocketAddr>,
-    /// What the commands' paths begin with: `/commands`.
+    /// The path prefix of the commands, such as `/commands`.
     pub command_url: String,
-    /// Whether `snapshot` is answered.
+    /// Whether the `snapshot` command is enabled.
     pub snapshot: bool,
-    /// Whether `restore` is answered.
+    /// Whether the `restore` command is enabled.
     pub restore: bool,
-    /// A restore at most this often, and a snapshot a thousand times as often.
+    /// The minimum interval between restores. The interval between snapshots is a thousandth of it.
     pub restore_interval: Duration,
-    /// The longest snapshot that `restore` takes: all of it is held in memory, beside what is served.
+    /// The maximum snapshot size for `restore`. The restored tree is held in memory alongside the current
+    /// one.
     pub max_restore_bytes: u64,
     /// How snapshots are compressed.
     pub compression: Compression,
-    /// HTTPS; `None`: there is none.
+    /// The HTTPS settings, or `None` for plain HTTP.
     pub secured: Option<ListenerTls>,
 }
 
@@ -74,9 +75,9 @@ impl AdminOptions {
 /// The options of the Prometheus endpoint.
 #[derive(Debug, Clone)]
 pub struct MetricsOptions {
-    /// Where to listen: the first of these that can be.
+    /// The listen addresses. The first that can be bound is used.
     pub addresses: Vec<SocketAddr>,
-    /// HTTPS; `None`: plain HTTP.
+    /// The HTTPS settings, or `None` for plain HTTP.
     pub secured: Option<ListenerTls>,
 }
 
@@ -89,7 +90,7 @@ pub struct HttpServer {
 }
 
 impl HttpServer {
-    /// Where it listens.
+    /// The listen address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -108,8 +109,10 @@ impl HttpServer {
         let system = |doing| move |source| ServerError::System { doing, source };
         listener.set_nonblocking(true).map_err(system("listen for HTTP"))?;
         let address = listener.local_addr().map_err(system("listen for HTTP"))?;
-        let pages = Arc::new(OriginPolicy::new(None, address.port()));
-        let router = router.layer(from_fn_with_state(pages, refuse_others));
+
+        let origin_policy = Arc::new(OriginPolicy::new(None, address.port()));
+        let router = router.layer(from_fn_with_state(origin_policy, reject_cross_origin));
+
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
@@ -145,9 +148,13 @@ impl Drop for HttpServer {
     }
 }
 
-/// Answers requests but those of other servers' web pages: some commands change something.
-async fn refuse_others(State(pages): State<Arc<OriginPolicy>>, request: Request, next: Next) -> Response {
-    match pages.refusal(request.method(), request.headers(), request.extensions()) {
+/// Rejects cross-origin browser requests, because some commands have side effects.
+async fn reject_cross_origin(
+    State(origin_policy): State<Arc<OriginPolicy>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    match origin_policy.refusal(request.method(), request.headers(), request.extensions()) {
         None => next.run(request).await,
         Some(reason) => (StatusCode::FORBIDDEN, reason).into_response(),
     }
@@ -159,7 +166,7 @@ async fn refuse_others(State(pages): State<Arc<OriginPolicy>>, request: Request,
 /// The address cannot be listened on.
 pub fn serve_metrics(options: &MetricsOptions, core: CoreHandle) -> Result<HttpServer, ServerError> {
     let answer = move || async move {
-        match ask(move || core.ask(|core| metrics::of(core))).await {
+        match run_blocking(move || core.ask(|core| metrics::of(core))).await {
             Some(figures) => (
                 [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")],
                 metrics::prometheus(&figures),
@@ -188,12 +195,12 @@ pub fn serve_admin(
 ) -> Result<HttpServer, ServerError> {
     let (addresses, secured) = (options.addresses.clone(), options.secured.clone());
     let root = format!("/{}", options.command_url.trim_matches('/'));
-    let one = format!("{root}/{{command}}");
+    let command_route = format!("{root}/{{command}}");
     let state = Arc::new(Admin { options, core, info, limits: Mutex::default() });
     let router = Router::new()
         .route(&root, get(list))
         .route(&format!("{root}/"), get(list))
-        .route(&one, get(run_get).post(run_post))
+        .route(&command_route, get(run_get).post(run_post))
         .with_state(state);
     HttpServer::start("keeper-admin", "admin.serverPort", &addresses, secured, router)
 }
@@ -232,22 +239,26 @@ async fn run_get(
 ) -> Response {
     let Some(command) = commands::primary_name(&name) else {
         // Apache answers 200 here.
-        return json_answer((StatusCode::OK, commands::failure(&name, &format!("Unknown command: {name}"))));
+        return json_response((
+            StatusCode::OK,
+            commands::failure(&name, &format!("Unknown command: {name}")),
+        ));
     };
     match command {
         "snapshot" => match admin.authorize(command, client, &headers).await {
             Ok(()) => admin.snapshot(arguments.get("streaming").is_none_or(|value| value == "true")).await,
-            Err(answer) => json_answer(answer),
+            Err(answer) => json_response(answer),
         },
-        "restore" => json_answer((
+        "restore" => json_response((
             StatusCode::METHOD_NOT_ALLOWED,
             commands::failure(command, "restore requires a POST request with a snapshot"),
         )),
         command => {
             let (core, info) = (admin.core.clone(), admin.info.clone());
             let answered =
-                ask(move || core.ask(move |core| commands::run(core, &info, command, &arguments))).await;
-            json_answer(match answered {
+                run_blocking(move || core.ask(move |core| commands::run(core, &info, command, &arguments)))
+                    .await;
+            json_response(match answered {
                 Some(fields) => (StatusCode::OK, fields),
                 None => (
                     StatusCode::OK,
@@ -267,84 +278,95 @@ async fn run_post(
 ) -> Response {
     match commands::primary_name(&name) {
         Some("restore") => match admin.authorize("restore", client, &headers).await {
-            Ok(()) => json_answer(admin.restore(body).await),
-            Err(answer) => json_answer(answer),
+            Ok(()) => json_response(admin.restore(body).await),
+            Err(answer) => json_response(answer),
         },
-        Some(command) => json_answer((
+        Some(command) => json_response((
             StatusCode::METHOD_NOT_ALLOWED,
             commands::failure(command, &format!("{command} requires a GET request")),
         )),
-        None => json_answer((StatusCode::OK, commands::failure(&name, &format!("Unknown command: {name}")))),
+        None => {
+            json_response((StatusCode::OK, commands::failure(&name, &format!("Unknown command: {name}"))))
+        }
     }
 }
 
 impl Admin {
-    /// Whether whoever sent `Authorization: <scheme> <what proves it>` may have everything.
+    /// Checks that the `Authorization: <scheme> <credentials>` header grants access to all znodes.
     async fn authorize(
         &self,
         command: &'static str,
         client: Client,
         headers: &HeaderMap,
     ) -> Result<(), CommandResponse> {
-        let refused = |status, why: &str| Err((status, commands::failure(command, why)));
+        let reject = |status, why: &str| Err((status, commands::failure(command, why)));
         let Some(authorization) = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok())
         else {
-            return refused(StatusCode::UNAUTHORIZED, "Auth info is missing for the command");
+            return reject(StatusCode::UNAUTHORIZED, "Auth info is missing for the command");
         };
         let (core, authorization) = (self.core.clone(), authorization.to_owned());
-        match ask(move || core.ask(move |core| login::judge(core, &client, &authorization))).await {
+        match run_blocking(move || core.ask(move |core| login::authorize(core, &client, &authorization)))
+            .await
+        {
             Some(Ok(())) => Ok(()),
-            Some(Err(AuthFailure::Unknown(why))) => refused(StatusCode::FORBIDDEN, &why),
-            Some(Err(AuthFailure::Unproved)) | None => refused(StatusCode::UNAUTHORIZED, "Not authenticated"),
+            Some(Err(AuthFailure::Unauthorized(why))) => reject(StatusCode::FORBIDDEN, &why),
+            Some(Err(AuthFailure::Unauthenticated)) | None => {
+                reject(StatusCode::UNAUTHORIZED, "Not authenticated")
+            }
         }
     }
 
-    /// Takes a snapshot, and streams it unless told otherwise.
+    /// Takes a snapshot. With `streaming`, also sends it as the response body.
     async fn snapshot(&self, streaming: bool) -> Response {
         if !self.options.snapshot {
-            return json_answer((
+            return json_response((
                 StatusCode::SERVICE_UNAVAILABLE,
                 commands::failure("snapshot", "snapshot is disabled"),
             ));
         }
-        if !self.may_run(|limits| &mut limits.snapshot, self.options.restore_interval / SNAPSHOT_RATE_FACTOR)
-        {
+        if !self.try_acquire_rate_limit(
+            |limits| &mut limits.snapshot,
+            self.options.restore_interval / SNAPSHOT_RATE_FACTOR,
+        ) {
             self.count(|figures| figures.snapshots_rate_limited += 1).await;
-            return json_answer((
+            return json_response((
                 StatusCode::TOO_MANY_REQUESTS,
                 commands::failure("snapshot", "rate limited"),
             ));
         }
+
         let (core, info, compression) = (self.core.clone(), self.info.clone(), self.options.compression);
-        let taken = ask(move || Some(take_snapshot(&core, &info, compression))).await;
+        let taken = run_blocking(move || Some(take_snapshot(&core, &info, compression))).await;
         let (zxid, path) = match taken {
             Some(Ok(taken)) => taken,
             Some(Err(error)) => {
-                return json_answer((
+                return json_response((
                     StatusCode::INTERNAL_SERVER_ERROR,
                     commands::failure("snapshot", &error),
                 ));
             }
             None => return StatusCode::SERVICE_UNAVAILABLE.into_response(),
         };
+
         let file = match tokio::fs::File::open(&path).await {
             Ok(file) => file,
             Err(error) => {
                 let error = format!("cannot read the snapshot {}: {error}", path.display());
-                return json_answer((
+                return json_response((
                     StatusCode::INTERNAL_SERVER_ERROR,
                     commands::failure("snapshot", &error),
                 ));
             }
         };
         let bytes = file.metadata().await.map_or(0, |metadata| metadata.len());
+
         let mut response = match streaming {
             true => (
                 [(header::CONTENT_TYPE, "application/octet-stream")],
                 Body::from_stream(ReaderStream::new(file)),
             )
                 .into_response(),
-            false => json_answer((
+            false => json_response((
                 StatusCode::OK,
                 Map::from_iter([
                     ("command".to_owned(), "snapshot".into()),
@@ -360,27 +382,29 @@ impl Admin {
         response
     }
 
-    /// Replaces everything by the snapshot that the client sends.
+    /// Replaces all data with the snapshot in the request body.
     async fn restore(&self, body: Body) -> CommandResponse {
         if !self.options.restore {
             return (StatusCode::SERVICE_UNAVAILABLE, commands::failure("restore", "restore is disabled"));
         }
+
         let core = self.core.clone();
-        if ask(move || core.ask(|core| core.standing().is_some())).await == Some(true) {
+        if run_blocking(move || core.ask(|core| core.standing().is_some())).await == Some(true) {
             return (StatusCode::CONFLICT, commands::failure("restore", RESTORE_ON_MEMBER_ERROR));
         }
-        if !self.may_run(|limits| &mut limits.restore, self.options.restore_interval) {
+        if !self.try_acquire_rate_limit(|limits| &mut limits.restore, self.options.restore_interval) {
             self.count(|figures| figures.restores_rate_limited += 1).await;
             return (StatusCode::TOO_MANY_REQUESTS, commands::failure("restore", "rate limited"));
         }
+
         let stream = StreamReader::new(body.into_data_stream().map_err(std::io::Error::other));
         let mut reader = SyncIoBridge::new(stream).take(self.options.max_restore_bytes);
         let core = self.core.clone();
-        let restored = ask(move || {
+        let restored = run_blocking(move || {
             let name = std::path::Path::new("sent with the request");
             let (extended_types, figures) =
                 core.ask(|core| (core.tree().extended_types(), core.counters().figures.storage.clone()))?;
-            let begin = Instant::now();
+            let started = Instant::now();
             let restored = match storage::snapshot_reader::read_from(&mut reader, name, 0, extended_types) {
                 Ok(snapshot) => {
                     core.restore(snapshot.tree, snapshot.sessions)?.map_err(|error| error.to_string())
@@ -390,12 +414,13 @@ impl Admin {
             };
             let mut figures = metrics::measurements::lock(&figures);
             match &restored {
-                Ok(_) => figures.restore.add(begin.elapsed().as_millis() as u64),
+                Ok(_) => figures.restore.add(started.elapsed().as_millis() as u64),
                 Err(_) => figures.restore_errors += 1,
             }
             Some(restored)
         })
         .await;
+
         match restored {
             Some(Ok(zxid)) => {
                 let fields =
@@ -409,11 +434,12 @@ impl Admin {
 
     async fn count(&self, count: fn(&mut StorageMetrics)) {
         let core = self.core.clone();
-        ask(move || core.ask(move |core| count(&mut core.counters().figures.storage()))).await;
+        run_blocking(move || core.ask(move |core| count(&mut core.counters().figures.storage()))).await;
     }
 
-    /// Whether a command that ran last at `which` may run again.
-    fn may_run(
+    /// Applies a command's rate limit, and records the run if it is allowed. `which` selects the last run's
+    /// time.
+    fn try_acquire_rate_limit(
         &self,
         which: impl FnOnce(&mut RateLimits) -> &mut Option<Instant>,
         interval: Duration,
@@ -421,15 +447,15 @@ impl Admin {
         let mut limits = self.limits.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
         let last = which(&mut limits);
         let now = Instant::now();
-        let may = last.is_none_or(|last| now.duration_since(last) >= interval);
-        if may {
+        let is_allowed = last.is_none_or(|last| now.duration_since(last) >= interval);
+        if is_allowed {
             *last = Some(now);
         }
-        may
+        is_allowed
     }
 }
 
-/// Writes a snapshot of now to the directory of snapshots.
+/// Writes a snapshot of the current state to the snapshot directory.
 fn take_snapshot(
     core: &CoreHandle,
     info: &ServerInfo,
@@ -439,20 +465,20 @@ fn take_snapshot(
     let ((frozen, sessions), figures) = core
         .ask(|core| (core.freeze(), core.counters().figures.storage.clone()))
         .ok_or("the server has stopped")?;
-    let begin = Instant::now();
+    let started = Instant::now();
     let written = storage::snapshot::write(&RealDisk, directory, &frozen, &sessions, compression);
     let mut figures = metrics::measurements::lock(&figures);
-    figures.snapshot.add(begin.elapsed().as_millis() as u64);
+    figures.snapshot.add(started.elapsed().as_millis() as u64);
     figures.snapshot_errors += u64::from(written.is_err());
     Ok((frozen.zxid(), written.map_err(|error| error.to_string())?))
 }
 
-/// Runs what blocks beside the HTTP server.
-async fn ask<T: Send + 'static>(question: impl FnOnce() -> Option<T> + Send + 'static) -> Option<T> {
-    tokio::task::spawn_blocking(question).await.ok().flatten()
+/// Runs a blocking call outside the HTTP server's thread.
+async fn run_blocking<T: Send + 'static>(call: impl FnOnce() -> Option<T> + Send + 'static) -> Option<T> {
+    tokio::task::spawn_blocking(call).await.ok().flatten()
 }
 
-fn json_answer((status, fields): CommandResponse) -> Response {
+fn json_response((status, fields): CommandResponse) -> Response {
     let text = json::to_text(&Value::Object(fields));
     (status, [(header::CONTENT_TYPE, "application/json")], text).into_response()
 }

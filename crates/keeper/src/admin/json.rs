@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-/// A value as text.
+/// Pretty-prints a value.
 pub(super) fn to_text(value: &Value) -> String {
     let mut text = String::new();
     write(value, 0, &mut text);
@@ -49,7 +49,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn laid_out_as_zookeeper_does() {
+    fn json_layout_matches_zookeeper() {
         let value = json!({"a": [{"b": "\"", "c": []}, 2], "d": {}, "e": null, "f": 0.0});
         let expected = r#"{
   "a" : [ {

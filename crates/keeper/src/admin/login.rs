@@ -28,9 +28,9 @@ const ALL_PERMISSIONS: [i32; 5] = [perms::READ, perms::WRITE, perms::CREATE, per
 
 /// The identities that a client has through its connection.
 pub(super) struct Client {
-    /// Its address, and whom its certificate names.
+    /// The client's IP address and certificate subject.
     ids: Vec<Id>,
-    /// Whether it is on this machine.
+    /// Whether the client is on this machine.
     is_local: bool,
 }
 
@@ -38,7 +38,7 @@ impl Client {
     fn new(address: Option<IpAddr>, certificate: Option<&ClientCertificate>, headers: &HeaderMap) -> Self {
         let named = certificate
             .map(|ClientCertificate(own)| crate::tls::identities(Some(std::slice::from_ref(own)), None));
-        // A proxy here may speak for somebody elsewhere.
+        // A local proxy may be forwarding a remote client's request.
         let is_proxy = headers.contains_key(header::FORWARDED) || headers.contains_key("x-forwarded-for");
         let address = address.map(|address| address.to_canonical());
         Client {
@@ -65,58 +65,62 @@ impl<S: Sync> FromRequestParts<S> for Client {
 /// Why a request was not authenticated or authorized.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum AuthFailure {
-    /// The login is wrong, or there is no such way to log in.
-    Unproved,
-    /// What he has proved to be does not do.
-    Unknown(String),
+    /// The credentials are wrong, or the scheme is unavailable.
+    Unauthenticated,
+    /// The client's identities lack the required permissions.
+    Unauthorized(String),
 }
 
-/// Judges whoever sent `Authorization: <authorization>`.
-pub(super) fn judge(core: &Core, client: &Client, authorization: &str) -> Result<(), AuthFailure> {
+/// Authenticates and authorizes the client that sent `Authorization: <authorization>`.
+pub(super) fn authorize(core: &Core, client: &Client, authorization: &str) -> Result<(), AuthFailure> {
     let Access { skip_acl, .. } = core.options().access;
     let mut words = authorization.split(' ');
-    let (scheme, proof) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
-    let ids = authenticate(&core.options().authentication, scheme, proof, &client.ids)?;
-    let root = core.tree().get("/").ok_or(AuthFailure::Unproved)?;
+    let (scheme, credentials) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+    let ids = authenticate(&core.options().authentication, scheme, credentials, &client.ids)?;
+
+    let root = core.tree().get("/").ok_or(AuthFailure::Unauthenticated)?;
     let access = &core.options().access;
-    let may_all =
+    let grants_all =
         |acls: &Acls| ALL_PERMISSIONS.into_iter().all(|perm| access.check(acls, perm, &ids).is_ok());
-    let refused = |why: &str| Err(AuthFailure::Unknown(format!("Not authorized{why}")));
-    if !may_all(root.acls()) {
-        return refused("");
+    let reject = |why: &str| Err(AuthFailure::Unauthorized(format!("Not authorized{why}")));
+    if !grants_all(root.acls()) {
+        return reject("");
     }
+
     let named: Acls = root.acls().iter().filter(|acl| !acl.id.is_anyone()).cloned().collect();
-    let is_named = !named.is_empty() && may_all(&named);
-    // A certificate has been verified, whether or not it is the login.
+    let is_named = !named.is_empty() && grants_all(&named);
+    // A verified certificate counts, even if the header uses another scheme.
     let is_known = ids.iter().chain(&client.ids).any(|id| matches!(&*id.scheme, "super" | "sasl" | "x509"));
     match skip_acl || is_named || is_known {
         true => Ok(()),
-        false if !client.is_local => refused(&format!(": remote clients must {AUTHENTICATION_HINT}")),
+        false if !client.is_local => reject(&format!(": remote clients must {AUTHENTICATION_HINT}")),
         false if core.tree().has_private_znodes() => {
-            refused(&format!(": some znodes have restrictive ACLs; {AUTHENTICATION_HINT}"))
+            reject(&format!(": some znodes have restrictive ACLs; {AUTHENTICATION_HINT}"))
         }
         false => Ok(()),
     }
 }
 
-/// Who it is: as on connections of clients, and by SASL's users, whose password comes as it is.
+/// Authenticates as on client connections. For `sasl`, the credentials are a user and a plaintext password.
 fn authenticate(
-    with: &Authentication,
+    settings: &Authentication,
     scheme: &str,
-    proof: &str,
+    credentials: &str,
     ids: &[Id],
 ) -> Result<Vec<Id>, AuthFailure> {
     if scheme != "sasl" {
-        return with.authenticate(scheme, proof.as_bytes(), ids).map_err(|_: Code| AuthFailure::Unproved);
+        return settings
+            .authenticate(scheme, credentials.as_bytes(), ids)
+            .map_err(|_: Code| AuthFailure::Unauthenticated);
     }
-    let (user, given) = proof.split_once(':').ok_or(AuthFailure::Unproved)?;
-    let sasl = with.sasl.as_ref().ok_or(AuthFailure::Unproved)?;
-    let known = sasl.users.get(user).ok_or(AuthFailure::Unproved)?;
-    if !crate::sasl::equal(known.0.as_bytes(), given.as_bytes()) {
-        return Err(AuthFailure::Unproved);
+    let (user, password) = credentials.split_once(':').ok_or(AuthFailure::Unauthenticated)?;
+    let sasl = settings.sasl.as_ref().ok_or(AuthFailure::Unauthenticated)?;
+    let known = sasl.users.get(user).ok_or(AuthFailure::Unauthenticated)?;
+    if !crate::sasl::equal(known.0.as_bytes(), password.as_bytes()) {
+        return Err(AuthFailure::Unauthenticated);
     }
-    let above = sasl.super_users.iter().any(|above| above == user).then(|| Id::new("super", ""));
-    Ok(above.into_iter().chain([Id::new("sasl", user)]).collect())
+    let super_id = sasl.super_users.iter().any(|super_user| super_user == user).then(|| Id::new("super", ""));
+    Ok(super_id.into_iter().chain([Id::new("sasl", user)]).collect())
 }
 
 #[cfg(test)]
@@ -131,7 +135,7 @@ mod tests {
     use crate::tree::Tree;
     use crate::txn::{CreateKind, CreateTxn, Txn, TxnHeader};
 
-    /// Whether whoever logs in so from here, and from elsewhere, gets all znodes; one has this list of permissions.
+    /// Whether a local and a remote client with this header are authorized, if one znode has this ACL.
     fn admitted(acls: &Acls, authorization: &str) -> (bool, bool) {
         let authentication = Authentication {
             super_digest: Some("super:g9oN2HttPfn8MMWJZ2r45Np/LIA=".to_owned()),
@@ -158,22 +162,22 @@ mod tests {
             if let Some(name) = header {
                 headers.insert(name, "1.2.3.4".parse().unwrap());
             }
-            judge(&core, &Client::new(Some(address.into()), None, &headers), authorization).is_ok()
+            authorize(&core, &Client::new(Some(address.into()), None, &headers), authorization).is_ok()
         };
         assert_eq!(from([127, 0, 0, 1], Some("x-forwarded-for")), from([10, 0, 0, 1], None));
         (from([127, 0, 0, 1], None), from([10, 0, 0, 1], None))
     }
 
     #[test]
-    fn any_name_does_only_here_and_while_nothing_is_private() {
+    fn unverified_user_is_authorized_only_locally_and_without_private_znodes() {
         let private: Acls = [Acl { perms: 31, id: Id::new("digest", "bob:x") }].into_iter().collect();
         let hidden: Acls =
             [Acl { perms: perms::WRITE, id: Id::new("world", "anyone") }].into_iter().collect();
-        for anybody in ["digest a:b", "ip -"] {
-            assert_eq!(admitted(&OPEN_ACL_UNSAFE, anybody), (true, false), "{anybody}");
-            assert_eq!(admitted(&READ_ACL_UNSAFE, anybody), (true, false), "{anybody}");
-            assert_eq!(admitted(&private, anybody), (false, false), "{anybody}");
-            assert_eq!(admitted(&hidden, anybody), (false, false), "{anybody}");
+        for unverified in ["digest a:b", "ip -"] {
+            assert_eq!(admitted(&OPEN_ACL_UNSAFE, unverified), (true, false), "{unverified}");
+            assert_eq!(admitted(&READ_ACL_UNSAFE, unverified), (true, false), "{unverified}");
+            assert_eq!(admitted(&private, unverified), (false, false), "{unverified}");
+            assert_eq!(admitted(&hidden, unverified), (false, false), "{unverified}");
         }
         for known in ["digest super:superpw", "sasl ann:pw"] {
             assert_eq!(admitted(&private, known), (true, true), "{known}");

@@ -22,7 +22,7 @@ static DATA: [u8; DATA_BYTES] = [b'x'; DATA_BYTES];
 /// A benchmark case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Case {
-    /// Persistent znodes.
+    /// Creates persistent znodes.
     Create,
     /// `setData` on one of 1000 znodes.
     Set,
@@ -34,7 +34,8 @@ pub enum Case {
     Multi,
     /// An ephemeral sequential znode is created, then deleted.
     Ephemeral,
-    /// One znode is set, and persistent watches on all connections tell of it; an operation is one notification.
+    /// One znode is set, which triggers a persistent watch on every connection. An operation is one
+    /// notification.
     Watch,
     /// A session is opened and closed.
     Connect,
@@ -72,8 +73,8 @@ impl Case {
         Case::ALL.into_iter().find(|case| case.name() == name)
     }
 
-    /// Whether several requests can be under way on a connection.
-    pub(super) fn has_depth(self) -> bool {
+    /// Whether a connection can have several requests in flight.
+    pub(super) fn supports_pipelining(self) -> bool {
         !matches!(self, Case::Watch | Case::Connect)
     }
 }
@@ -131,7 +132,7 @@ pub(super) fn measure(
     Ok(measured)
 }
 
-/// Deletes what the case of creates has left, so that a faster server does not end up with more znodes.
+/// Deletes the znodes of the create case, so that a faster server does not end up with a larger tree.
 fn clean_up(server: &str, created: &[u64]) -> Result<()> {
     let mut client = Client::connect_with(server, Options { keep_alive: false, ..Options::default() })?;
     let paths = created.iter().enumerate().flat_map(|(connection, count)| {
@@ -208,12 +209,12 @@ impl Load for CaseRequests {
         request.op()
     }
 
-    fn has_steps(&self) -> bool {
+    fn is_multi_step(&self) -> bool {
         self.case == Case::Ephemeral
     }
 
-    fn answered(&mut self, _connection: usize, body: &[u8], out: &mut Vec<u8>) -> Option<i32> {
-        // The create is answered with a path, the delete with nothing.
+    fn on_response(&mut self, _connection: usize, body: &[u8], out: &mut Vec<u8>) -> Option<i32> {
+        // The create's response has a path. The delete's is empty, which ends the operation.
         let path = Reader::new(body).string().ok()?;
         let request = Request::Delete { path, version: -1 };
         request.write(out);
@@ -221,7 +222,7 @@ impl Load for CaseRequests {
     }
 }
 
-/// One znode is set again and again, each time as soon as all connections have been told of the last.
+/// Sets one znode repeatedly, each time as soon as all connections have received the previous notification.
 fn watch(server: &str, count: usize, seconds: f64, mark: &mut dyn FnMut()) -> Result<Measurements> {
     const PATH: &str = "/bench/watch";
     let mut connections = Connections::open(server, count)?;
@@ -233,16 +234,17 @@ fn watch(server: &str, count: usize, seconds: f64, mark: &mut dyn FnMut()) -> Re
         });
     }
     connections.flush()?;
+
     let mut refused = None;
-    let mut left = count;
+    let mut remaining = count;
     let deadline = Instant::now() + Duration::from_secs(20);
-    while left > 0 {
+    while remaining > 0 {
         if Instant::now() > deadline {
-            return Err(Failure::Silent(left));
+            return Err(Failure::Silent(remaining));
         }
-        connections.turn(Duration::from_millis(20), |_, frame, _| {
+        connections.poll_responses(Duration::from_millis(20), |_, frame, _| {
             if let Ok(header) = ReplyHeader::read(&mut Reader::new(frame)) {
-                left -= 1;
+                remaining -= 1;
                 refused = refused.or((header.err != 0).then_some(header.err));
             }
         })?;
@@ -250,30 +252,33 @@ fn watch(server: &str, count: usize, seconds: f64, mark: &mut dyn FnMut()) -> Re
     if let Some(err) = refused {
         return Err(Failure::Refused { op: op::ADD_WATCH, err });
     }
+
     let mut clock = Clock::new(seconds, mark);
     while clock.is_running() {
-        let since = Instant::now();
+        let started_at = Instant::now();
         writer.outbox(0).request(|out| {
             Request::SetData { path: PATH.into(), data: Some(&DATA), version: -1 }.write(out);
             op::SET_DATA
         });
         writer.flush()?;
-        let mut left = count;
-        while left > 0 {
-            if since.elapsed() > Duration::from_secs(20) {
-                return Err(Failure::Silent(left));
+
+        let mut remaining = count;
+        while remaining > 0 {
+            if started_at.elapsed() > Duration::from_secs(20) {
+                return Err(Failure::Silent(remaining));
             }
-            connections.turn(Duration::from_millis(20), |_, frame, _| {
+            connections.poll_responses(Duration::from_millis(20), |_, frame, _| {
                 if frame.first_chunk() == Some(&xid::NOTIFICATION.to_be_bytes()) {
-                    left -= 1;
-                    clock.done(since, Instant::now());
+                    remaining -= 1;
+                    clock.done(started_at, Instant::now());
                 }
             })?;
         }
+
         let mut answered = false;
         while !answered {
-            writer.turn(Duration::from_millis(20), |_, _, _| answered = true)?;
-            if since.elapsed() > Duration::from_secs(20) {
+            writer.poll_responses(Duration::from_millis(20), |_, _, _| answered = true)?;
+            if started_at.elapsed() > Duration::from_secs(20) {
                 return Err(Failure::Silent(1));
             }
         }

@@ -15,23 +15,23 @@ struct Slot {
     stream: TcpStream,
     inbox: Inbox,
     outbox: Outbox,
-    since: Instant,
-    /// Frames received: the answer to the first packet, then that to `closeSession`.
+    started_at: Instant,
+    /// The number of frames received: first the connect response, then the response to `closeSession`.
     frames: u32,
 }
 
 impl Slot {
     fn open(address: SocketAddr, poll: &Poll, index: usize) -> Result<Slot> {
-        let since = Instant::now();
+        let started_at = Instant::now();
         let mut stream = TcpStream::connect(address)?;
         poll.registry().register(&mut stream, Token(index), Interest::READABLE | Interest::WRITABLE)?;
         stream.set_nodelay(true)?;
         let mut outbox = Outbox::default();
         outbox.greet();
-        Ok(Slot { stream, inbox: Inbox::default(), outbox, since, frames: 0 })
+        Ok(Slot { stream, inbox: Inbox::default(), outbox, started_at, frames: 0 })
     }
 
-    /// Goes on with what can be done; true once the session is closed.
+    /// Reads and writes as much as possible. Returns true once the session is closed.
     fn step(&mut self, readable: bool) -> Result<bool> {
         let mut open = true;
         if readable {
@@ -67,6 +67,7 @@ pub(super) fn measure(
     for index in 0..count {
         slots.push(Slot::open(address, &poll, index)?);
     }
+
     let mut clock = Clock::new(seconds, mark);
     let mut last = Instant::now();
     while clock.is_running() {
@@ -80,13 +81,13 @@ pub(super) fn measure(
             if let Some(error) = slot.stream.take_error()? {
                 return Err(error.into());
             }
-            // Writable before it is connected: the event tells again once it is.
+            // The socket is not connected yet. Another event arrives once it is.
             if slot.stream.peer_addr().is_err() {
                 continue;
             }
             if slot.step(event.is_readable())? {
                 last = Instant::now();
-                clock.done(slot.since, last);
+                clock.done(slot.started_at, last);
                 *slot = Slot::open(address, &poll, index)?;
             }
         }

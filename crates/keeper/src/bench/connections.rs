@@ -24,7 +24,7 @@ pub(super) struct Outbox {
 }
 
 impl Outbox {
-    /// Queues a request, whose type `write` returns after appending its body; returns its number.
+    /// Queues a request and returns its xid. `write` appends the body and returns the opcode.
     pub(super) fn request(&mut self, write: impl FnOnce(&mut Vec<u8>) -> i32) -> i32 {
         self.last_xid += 1;
         let start = self.bytes.len();
@@ -37,11 +37,11 @@ impl Outbox {
         self.last_xid
     }
 
-    /// Queues the first packet of a connection.
+    /// Queues the connect request.
     pub(super) fn greet(&mut self) {
         let start = self.bytes.len();
         self.bytes.int(0);
-        greeting().write(&mut self.bytes);
+        connect_request().write(&mut self.bytes);
         self.end_frame(start);
     }
 
@@ -74,7 +74,8 @@ pub(super) struct Inbox {
 }
 
 impl Inbox {
-    /// Reads what there is and hands on each whole frame; false once the server has closed the connection.
+    /// Reads the available bytes, and calls `frame` for each complete frame. Returns false once the server
+    /// has closed the connection.
     pub(super) fn read(&mut self, mut stream: &TcpStream, mut frame: impl FnMut(&[u8])) -> io::Result<bool> {
         loop {
             if self.bytes.len() < self.filled + (16 << 10) {
@@ -89,6 +90,7 @@ impl Inbox {
                 Err(error) => return Err(error),
             };
             self.filled += count;
+
             let mut at = 0;
             while let Some(length) = self.bytes[at..self.filled].first_chunk() {
                 let length = usize::try_from(i32::from_be_bytes(*length))
@@ -99,7 +101,8 @@ impl Inbox {
             }
             self.bytes.copy_within(at..self.filled, 0);
             self.filled -= at;
-            // A read that leaves room has emptied the socket; should more have come since, the next event tells.
+
+            // A short read has drained the socket. Data that arrives later raises another event.
             if count < room {
                 return Ok(true);
             }
@@ -129,7 +132,7 @@ impl Connections {
         let mut connections = Vec::with_capacity(count);
         for index in 0..count {
             let mut wire = Wire::connect(server, Duration::from_secs(10))?;
-            wire.greet(&greeting(), Duration::from_secs(10))?;
+            wire.greet(&connect_request(), Duration::from_secs(10))?;
             let stream = wire.into_stream();
             stream.set_nonblocking(true)?;
             let mut stream = TcpStream::from_std(stream);
@@ -139,17 +142,17 @@ impl Connections {
         Ok(Connections { poll, events: Events::with_capacity(1024), connections })
     }
 
-    /// How many there are.
+    /// The number of connections.
     pub(super) fn len(&self) -> usize {
         self.connections.len()
     }
 
-    /// Where connection `index` queues its requests.
+    /// The request queue of connection `index`.
     pub(super) fn outbox(&mut self, index: usize) -> &mut Outbox {
         &mut self.connections[index].outbox
     }
 
-    /// Sends what is queued.
+    /// Sends the queued requests.
     pub(super) fn flush(&mut self) -> Result<()> {
         for connection in &mut self.connections {
             connection.outbox.flush(&connection.stream)?;
@@ -157,8 +160,9 @@ impl Connections {
         Ok(())
     }
 
-    /// Waits for answers, hands on each frame with the connection's number and its outbox, and sends what that queues.
-    pub(super) fn turn(
+    /// Waits for responses, calls `frame` with each one's connection index and outbox, and flushes that
+    /// outbox.
+    pub(super) fn poll_responses(
         &mut self,
         wait: Duration,
         mut frame: impl FnMut(usize, &[u8], &mut Outbox),
@@ -183,8 +187,8 @@ impl Connections {
     }
 }
 
-/// The first packet: a new session.
-pub(super) fn greeting() -> ConnectRequest<'static> {
+/// The connect request for a new session.
+pub(super) fn connect_request() -> ConnectRequest<'static> {
     ConnectRequest {
         protocol_version: 0,
         last_zxid_seen: 0,

@@ -13,18 +13,18 @@ const WARMUP_TIME: Duration = Duration::from_millis(500);
 /// How long to wait for the last responses.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Requests of a case.
+/// Generates the requests of a case.
 pub(super) trait Load {
     /// Appends the next request of a connection; returns its type.
     fn next(&mut self, connection: usize, out: &mut Vec<u8>) -> i32;
 
-    /// Takes the answer. An operation that needs one more request appends it and returns its type.
-    fn answered(&mut self, _connection: usize, _body: &[u8], _out: &mut Vec<u8>) -> Option<i32> {
+    /// Handles a response. If the operation needs another request, appends it and returns its opcode.
+    fn on_response(&mut self, _connection: usize, _body: &[u8], _out: &mut Vec<u8>) -> Option<i32> {
         None
     }
 
-    /// Whether an operation takes several requests, so that [`Load::answered`] is to be asked.
-    fn has_steps(&self) -> bool {
+    /// Whether an operation has several requests, so that [`Load::on_response`] must be called.
+    fn is_multi_step(&self) -> bool {
         false
     }
 }
@@ -32,17 +32,17 @@ pub(super) trait Load {
 /// The measurements of one case.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Measurements {
-    /// Operations done.
+    /// The number of completed operations.
     pub(super) operations: u64,
-    /// Time measured.
+    /// The duration of the measurement.
     pub(super) elapsed: Duration,
     /// Latency of each operation, in ns.
     pub(super) latencies: Vec<u64>,
-    /// Operations that the server refused, and the code of the last.
+    /// The number of rejected operations, and the last error code.
     pub(super) refused: (u64, i32),
 }
 
-/// Keeps the times of a measurement.
+/// Tracks the warm-up and measurement periods, and collects the results.
 pub(super) struct Clock<'a> {
     start: Instant,
     end: Instant,
@@ -66,7 +66,7 @@ impl<'a> Clock<'a> {
         }
     }
 
-    /// Whether to go on.
+    /// Starts or ends the measurement when it is due. Returns false once it has ended.
     pub(super) fn is_running(&mut self) -> bool {
         let now = Instant::now();
         if !self.started && now >= self.start {
@@ -83,15 +83,15 @@ impl<'a> Clock<'a> {
     }
 
     /// Counts an operation.
-    pub(super) fn done(&mut self, since: Instant, now: Instant) {
+    pub(super) fn done(&mut self, started_at: Instant, now: Instant) {
         if self.started && !self.ended {
             self.measured.operations += 1;
-            let nanoseconds = now.duration_since(since).as_nanos();
+            let nanoseconds = now.duration_since(started_at).as_nanos();
             self.measured.latencies.push(u64::try_from(nanoseconds).unwrap_or(u64::MAX));
         }
     }
 
-    /// Counts a refusal.
+    /// Counts a rejected operation.
     pub(super) fn refused(&mut self, err: i32) {
         self.measured.refused = (self.measured.refused.0 + 1, err);
     }
@@ -100,7 +100,7 @@ impl<'a> Clock<'a> {
 /// An operation in flight.
 struct Pending {
     xid: i32,
-    since: Instant,
+    started_at: Instant,
 }
 
 /// Runs `load` over `connections`.
@@ -115,64 +115,66 @@ pub(super) fn drive(
     let mut clock = Clock::new(seconds, mark);
     for (index, queue) in pending.iter_mut().enumerate() {
         for _ in 0..depth {
-            let since = Instant::now();
+            let started_at = Instant::now();
             let xid = connections.outbox(index).request(|out| load.next(index, out));
-            queue.push_back(Pending { xid, since });
+            queue.push_back(Pending { xid, started_at });
         }
     }
     connections.flush()?;
-    let mut under_way = connections.len() * depth;
-    let mut disorder = None;
-    let mut drained_by = None;
+
+    let mut in_flight = connections.len() * depth;
+    let mut out_of_order = None;
+    let mut drain_deadline = None;
     loop {
         let running = clock.is_running();
         if !running {
-            let by = *drained_by.get_or_insert_with(|| Instant::now() + DRAIN_TIMEOUT);
-            if under_way == 0 {
+            let deadline = *drain_deadline.get_or_insert_with(|| Instant::now() + DRAIN_TIMEOUT);
+            if in_flight == 0 {
                 return Ok(clock.measured);
             }
-            if Instant::now() > by {
-                return Err(Failure::Silent(under_way));
+            if Instant::now() > deadline {
+                return Err(Failure::Silent(in_flight));
             }
         }
-        connections.turn(Duration::from_millis(20), |index, frame, outbox| {
+
+        connections.poll_responses(Duration::from_millis(20), |index, frame, outbox| {
             let mut reader = Reader::new(frame);
             let Ok(header) = ReplyHeader::read(&mut reader) else {
-                disorder = Some((0, 0));
+                out_of_order = Some((0, 0));
                 return;
             };
             if header.xid < 0 {
                 return;
             }
-            let Some(Pending { xid, since }) = pending[index].pop_front() else { return };
+            let Some(Pending { xid, started_at }) = pending[index].pop_front() else { return };
             if xid != header.xid {
-                disorder = Some((header.xid, xid));
+                out_of_order = Some((header.xid, xid));
             }
             if header.err != 0 {
                 clock.refused(header.err);
-            } else if load.has_steps() {
+            } else if load.is_multi_step() {
                 let mut body = Vec::new();
-                if let Some(op) = load.answered(index, reader.rest(), &mut body) {
+                if let Some(op) = load.on_response(index, reader.rest(), &mut body) {
                     let xid = outbox.request(|out| {
                         out.extend_from_slice(&body);
                         op
                     });
-                    pending[index].push_back(Pending { xid, since });
+                    pending[index].push_back(Pending { xid, started_at });
                     return;
                 }
             }
             let now = Instant::now();
             if header.err == 0 {
-                clock.done(since, now);
+                clock.done(started_at, now);
             }
             if running {
                 let xid = outbox.request(|out| load.next(index, out));
-                pending[index].push_back(Pending { xid, since: now });
+                pending[index].push_back(Pending { xid, started_at: now });
             } else {
-                under_way -= 1;
+                in_flight -= 1;
             }
         })?;
-        if let Some((got, wanted)) = disorder {
+        if let Some((got, wanted)) = out_of_order {
             return Err(Failure::Disorder { got, wanted });
         }
     }

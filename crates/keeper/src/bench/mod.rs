@@ -21,26 +21,26 @@ pub use cases::Case;
 use drive::Measurements;
 use server::Server;
 
-/// What to measure.
+/// The benchmark options.
 #[derive(Debug, Clone)]
 pub struct Options {
     /// Command of the server to measure, with `{port}` and `{data}` in it.
     pub server: String,
     /// Command of the server to compare with.
     pub against: Option<String>,
-    /// Port of the first; the other has the next.
+    /// The first server's port. The second server uses the next one.
     pub port: u16,
-    /// Where the servers keep their data; emptied before.
+    /// The servers' data directory, which is emptied before the run.
     pub data: PathBuf,
-    /// Cases.
+    /// The cases to run.
     pub cases: Vec<Case>,
     /// Numbers of connections.
     pub connections: Vec<usize>,
-    /// Requests under way on each connection.
+    /// The pipeline depths: requests in flight per connection.
     pub depths: Vec<usize>,
     /// Seconds per case.
     pub seconds: f64,
-    /// Measure the memory of so many znodes as well.
+    /// If set, also measures the memory use with this many znodes.
     pub znodes: Option<usize>,
 }
 
@@ -50,42 +50,42 @@ pub enum Failure {
     /// A file or a socket failed.
     #[error("{0}")]
     Io(#[from] std::io::Error),
-    /// The server's answer is none.
+    /// A client request failed.
     #[error("{0}")]
     Client(#[from] crate::client::Error),
     /// The server does not start.
     #[error("the server failed to start: {reason}\n  command: {command}\n  its output: {}", log.display())]
     Start {
-        /// What was run.
+        /// The command line.
         command: String,
-        /// Where its output is.
+        /// The file with the server's output.
         log: PathBuf,
-        /// Why.
+        /// The cause of the failure.
         reason: String,
     },
-    /// The server has ended.
+    /// The server process exited.
     #[error("it exited with {0}")]
     Ended(std::process::ExitStatus),
     /// The server closed a connection.
     #[error("the server closed a connection in the middle of a case")]
     Closed,
-    /// Requests stayed without an answer.
+    /// This many requests got no response.
     #[error("{0} requests got no response within 20 s")]
     Silent(usize),
-    /// An answer to another request than the oldest.
+    /// A response does not belong to the oldest pending request.
     #[error("the server responded to request {got}, expected {wanted}")]
     Disorder {
-        /// The answer's number.
+        /// The response's xid.
         got: i32,
-        /// The number that was due.
+        /// The expected xid.
         wanted: i32,
     },
-    /// The server refused what a case needs.
+    /// The server rejected a request that a case depends on.
     #[error("{} failed with error {err}", crate::proto::op::name(*.op))]
     Refused {
         /// The request's type.
         op: i32,
-        /// The code.
+        /// The error code.
         err: i32,
     },
 }
@@ -113,6 +113,7 @@ pub fn run(options: &Options, out: &mut dyn Write) -> Result<()> {
     if let Some(against) = &options.against {
         servers.push(start(against, options.port + 1, options, "server-b", out)?);
     }
+
     let versions: Vec<&str> = servers.iter().map(|(server, _)| server.version.as_str()).collect();
     report::heading(out, &machine::describe(&options.data)?, &versions, options)?;
     for (server, started) in &mut servers {
@@ -120,10 +121,11 @@ pub fn run(options: &Options, out: &mut dyn Write) -> Result<()> {
         started.idle_mib = server.rss_mib();
         cases::prepare(&server.address)?;
     }
+
     report::columns(out)?;
     for case in &options.cases {
         for connections in &options.connections {
-            let depths = if case.has_depth() { options.depths.as_slice() } else { &[1] };
+            let depths = if case.supports_pipelining() { options.depths.as_slice() } else { &[1] };
             for depth in depths {
                 let mut rows = Vec::new();
                 for (server, _) in &servers {
@@ -133,14 +135,16 @@ pub fn run(options: &Options, out: &mut dyn Write) -> Result<()> {
             }
         }
     }
+
     for (server, started) in &mut servers {
         started.after_mib = server.rss_mib();
     }
     let started: Vec<&StartupStats> = servers.iter().map(|(_, started)| started).collect();
-    report::footing(out, &started)?;
+    report::footer(out, &started)?;
+
     if let Some(znodes) = options.znodes {
         let mut filled = Vec::new();
-        // On servers of their own: the heap of one that has run all cases says nothing.
+        // Use fresh servers, because the heap size after running all cases is not meaningful.
         drop(servers);
         for (index, command) in
             [Some(&options.server), options.against.as_ref()].into_iter().flatten().enumerate()

@@ -7,7 +7,7 @@ use super::cases::DATA_BYTES;
 use super::{Case, Options, Row, StartupStats};
 use crate::proto::Code;
 
-/// What was measured, on what.
+/// Prints the machine, the server versions and the benchmark settings.
 pub(super) fn heading(
     out: &mut dyn Write,
     machine: &str,
@@ -32,7 +32,7 @@ pub(super) fn heading(
     Ok(())
 }
 
-/// The table's head.
+/// Prints the table's header.
 pub(super) fn columns(out: &mut dyn Write) -> Result<()> {
     writeln!(
         out,
@@ -54,7 +54,7 @@ pub(super) fn columns(out: &mut dyn Write) -> Result<()> {
     )
 }
 
-/// One case, on one server or both.
+/// Prints the results of one case, with one line per server.
 pub(super) fn row(
     out: &mut dyn Write,
     case: Case,
@@ -65,18 +65,18 @@ pub(super) fn row(
     let other = rows.get(1).map(CaseStats::of);
     for (index, row) in rows.iter().enumerate() {
         let own = CaseStats::of(row);
-        // The ratios stand in A's line.
+        // The ratios are printed on A's line.
         let ratio = |value: fn(&CaseStats, &CaseStats) -> f64| match (&other, index) {
             (Some(other), 0) => format!("{:.2}", value(&own, other)),
             _ => String::new(),
         };
-        let place = match index {
+        let label = match index {
             0 => format!("{:<10} {connections:>5} {depth:>5}  A", case.name()),
             _ => format!("{:<22}  B", ""),
         };
         writeln!(
             out,
-            "{place} {:>9.0} {:>6}  {:>10.1} {:>6}  {:>9.3} {:>6}  {:>9.3} {:>6}  {:>9.3}  {:>7.0}  {:>5.0}",
+            "{label} {:>9.0} {:>6}  {:>10.1} {:>6}  {:>9.3} {:>6}  {:>9.3} {:>6}  {:>9.3}  {:>7.0}  {:>5.0}",
             own.per_second,
             ratio(|a, b| a.per_second / b.per_second),
             own.cpu_us,
@@ -98,28 +98,28 @@ pub(super) fn row(
     out.flush()
 }
 
-/// What is not of one case.
-pub(super) fn footing(out: &mut dyn Write, servers: &[&StartupStats]) -> Result<()> {
+/// Prints the startup time and memory use.
+pub(super) fn footer(out: &mut dyn Write, servers: &[&StartupStats]) -> Result<()> {
     writeln!(out)?;
     let line = |out: &mut dyn Write, what: &str, unit: &str, value: fn(&StartupStats) -> f64| -> Result<()> {
         let values: Vec<f64> = servers.iter().map(|server| value(server)).collect();
-        compared(out, what, unit, &values)
+        write_comparison(out, what, unit, &values)
     };
     line(out, "exec to first create", "ms", |server| server.first_create.as_secs_f64() * 1e3)?;
     line(out, "memory, idle", "MiB", |server| server.idle_mib)?;
     line(out, "memory, after the run", "MiB", |server| server.after_mib)
 }
 
-/// Memory of many znodes.
+/// Prints the memory, time and CPU needed to create `count` znodes.
 pub(super) fn znodes(out: &mut dyn Write, count: usize, filled: &[(f64, Duration, Duration)]) -> Result<()> {
     let values =
         |value: fn(&(f64, Duration, Duration)) -> f64| filled.iter().map(value).collect::<Vec<f64>>();
-    compared(out, &format!("memory of {count} znodes"), "MiB", &values(|filled| filled.0))?;
-    compared(out, "time to create them", "s", &values(|filled| filled.1.as_secs_f64()))?;
-    compared(out, "CPU to create them", "s", &values(|filled| filled.2.as_secs_f64()))
+    write_comparison(out, &format!("memory of {count} znodes"), "MiB", &values(|filled| filled.0))?;
+    write_comparison(out, "time to create them", "s", &values(|filled| filled.1.as_secs_f64()))?;
+    write_comparison(out, "CPU to create them", "s", &values(|filled| filled.2.as_secs_f64()))
 }
 
-fn compared(out: &mut dyn Write, what: &str, unit: &str, values: &[f64]) -> Result<()> {
+fn write_comparison(out: &mut dyn Write, what: &str, unit: &str, values: &[f64]) -> Result<()> {
     write!(out, "{what:<28} ")?;
     match values {
         [a, b] => writeln!(out, "A {a:>9.1} {unit:<4} B {b:>9.1} {unit:<4} x {:.2}", b / a),
@@ -151,7 +151,7 @@ impl CaseStats {
     }
 }
 
-/// Of sorted latencies in ns.
+/// The nearest-rank percentile, in ms, of sorted latencies in ns.
 fn percentile_ms(sorted: &[u64], percent: usize) -> f64 {
     let rank = (sorted.len() * percent).div_ceil(100).saturating_sub(1);
     sorted.get(rank).map_or(f64::NAN, |ns| *ns as f64 / 1e6)

@@ -19,9 +19,9 @@ pub(super) struct Server {
     child: Child,
     /// `host:port`.
     pub(super) address: String,
-    /// From exec to the answer to the first create.
+    /// The time from exec to the response to the first create.
     pub(super) first_create: Duration,
-    /// What it says it is.
+    /// The version that the server reports.
     pub(super) version: String,
 }
 
@@ -32,10 +32,12 @@ impl Server {
             std::fs::remove_dir_all(data)?;
         }
         std::fs::create_dir_all(data)?;
+
         let line = command
             .replace("{port}", &port.to_string())
             .replace("{data}", &shell_quoted(&data.to_string_lossy()));
         let log = std::fs::File::create(log_path(data))?;
+
         let start = Instant::now();
         let child = Command::new("sh")
             .arg("-c")
@@ -51,12 +53,13 @@ impl Server {
             first_create: Duration::ZERO,
             version: String::new(),
         };
+
         server.wait_for_create(start).map_err(|error| Failure::Start {
             command: line,
             log: log_path(data),
             reason: error.to_string(),
         })?;
-        server.version = server.ask_version().unwrap_or_else(|_| "of unknown version".to_owned());
+        server.version = server.query_version().unwrap_or_else(|_| "of unknown version".to_owned());
         Ok(server)
     }
 
@@ -67,7 +70,7 @@ impl Server {
             }
             let options = Options {
                 keep_alive: false,
-                // A server that is only half up may take a connection and never answer.
+                // A server that is still starting may accept a connection and never respond.
                 connect_timeout: Duration::from_millis(250),
                 request_timeout: Duration::from_secs(10),
                 ..Options::default()
@@ -88,7 +91,7 @@ impl Server {
         }
     }
 
-    fn ask_version(&self) -> Result<String> {
+    fn query_version(&self) -> Result<String> {
         let mut wire = Wire::connect(&self.address, Duration::from_secs(2))?;
         wire.send_bytes(b"srvr")?;
         let answer = wire.read_to_end(Duration::from_secs(2))?;
@@ -116,7 +119,7 @@ impl Drop for Server {
         if !matches!(self.child.try_wait(), Ok(None)) {
             return;
         }
-        // TERM, and KILL for what does not heed it; `kill` is told only the process that was started.
+        // Send SIGTERM, and SIGKILL if that is ignored. Only the child process itself is signalled.
         let id = self.child.id().to_string();
         let _ = Command::new("kill").args(["-TERM", &id]).status();
         let deadline = Instant::now() + Duration::from_secs(5);
@@ -131,13 +134,14 @@ impl Drop for Server {
     }
 }
 
-/// The fields of `/proc/PID/stat` behind the state, of each process of a group. (Field 11 is `utime`, 12 `stime`, 21 `rss`.)
+/// The fields of `/proc/PID/stat` after the name, for each process in a group. Field 11 is `utime`, 12 is
+/// `stime`, and 21 is `rss`.
 fn processes(group: u32) -> impl Iterator<Item = Vec<u64>> {
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     entries.filter_map(move |entry| {
         entry.file_name().to_str()?.parse::<u32>().ok()?;
         let stat = std::fs::read_to_string(entry.path().join("stat")).ok()?;
-        // The name stands in parentheses, and may hold some itself.
+        // The process name is in parentheses, and may itself contain some.
         let fields: Vec<u64> =
             stat.rsplit_once(')')?.1.split_whitespace().map(|field| field.parse().unwrap_or(0)).collect();
         (fields.get(2) == Some(&u64::from(group))).then_some(fields)

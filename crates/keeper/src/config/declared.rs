@@ -1,59 +1,59 @@
 //! Declares the keys of `zoo.cfg`: their allowed values, defaults and descriptions.
 //!
 //! The parser, `streamkeeper config keys` and the tables in the manual are derived from these declarations.
-//! Keys that have no effect are in `idle`.
+//! Keys that have no effect are in `ignored_keys`.
 
 /// The declaration of a `zoo.cfg` key.
 #[derive(Debug, Clone, Copy)]
 pub struct KeyDeclaration {
-    /// Its name. An `N` or a `*` at its end stands for anything.
+    /// The key's name. A trailing `N` or `*` is a wildcard.
     pub name: &'static str,
-    /// What its value has to be, and its default.
+    /// The value's type, range and default.
     pub kind: Kind,
-    /// What it does, for people. It may have code in backquotes, and links to places of the manual's page.
+    /// A human-readable description. It may contain inline code and links into the manual.
     pub help: &'static str,
 }
 
 /// The type, range and default of a key's value.
 #[derive(Debug, Clone, Copy)]
 pub enum Kind {
-    /// `true` or `false`.
+    /// A boolean, with its default.
     Flag(bool),
-    /// A whole number from the second to the third.
+    /// An integer, with its default, minimum and maximum.
     Number(i64, i64, i64),
-    /// A whole number; 0 or less: no limit.
+    /// An integer limit, with its default. 0 or less means unlimited.
     Limit(i64),
     /// A number from 0 to 1.
     Share(f64),
-    /// What the function accepts that reads it; its default is for people.
+    /// A value with its own parser, and a human-readable description of its default.
     Other(&'static str),
 }
 
 use Kind::{Flag, Limit, Number, Other, Share};
 
-const NONE: Kind = Other("none");
-const INT: i64 = i32::MAX as i64;
-const LONG: i64 = i64::MAX;
+const NO_DEFAULT: Kind = Other("none");
+const MAX_INT: i64 = i32::MAX as i64;
+const MAX_LONG: i64 = i64::MAX;
 
 const fn key(name: &'static str, kind: Kind, help: &'static str) -> KeyDeclaration {
     KeyDeclaration { name, kind, help }
 }
 
-/// A port.
+/// Declares a port key.
 const fn port(name: &'static str, default: &'static str, help: &'static str) -> KeyDeclaration {
     key(name, Other(default), help)
 }
 
 impl KeyDeclaration {
-    /// Whether a key is this one.
-    pub(super) fn is(&self, key: &str) -> bool {
+    /// Whether `key` matches this declaration.
+    pub(super) fn matches(&self, key: &str) -> bool {
         match self.name.strip_suffix(['*', 'N']) {
-            Some(begin) => key.starts_with(begin),
+            Some(prefix) => key.starts_with(prefix),
             None => key == self.name,
         }
     }
 
-    /// Its default, for people.
+    /// The default as human-readable text.
     pub fn default(&self) -> String {
         match self.kind {
             Flag(on) => on.to_string(),
@@ -91,11 +91,11 @@ const SERVER: &[KeyDeclaration] = &[
     key("clientTcpKeepAlive", Flag(false), "enable TCP keep-alive on client sockets"),
     key(
         "tickTime",
-        Number(3000, 1, INT / 20),
+        Number(3000, 1, MAX_INT / 20),
         "ms; the unit of session timeouts, `initLimit` and `syncLimit`",
     ),
-    key("minSessionTimeout", Number(-1, -1, INT), "minimum session timeout in ms; -1: 2 ticks"),
-    key("maxSessionTimeout", Number(-1, -1, INT), "maximum session timeout in ms; -1: 20 ticks"),
+    key("minSessionTimeout", Number(-1, -1, MAX_INT), "minimum session timeout in ms; -1: 2 ticks"),
+    key("maxSessionTimeout", Number(-1, -1, MAX_INT), "maximum session timeout in ms; -1: 20 ticks"),
     key(
         "4lw.commands.whitelist",
         Other("[these](keeper-monitoring.md#four-letter-words)"),
@@ -109,12 +109,12 @@ const SERVER: &[KeyDeclaration] = &[
     ),
     key(
         "znode.container.checkIntervalMs",
-        Number(60_000, 1, INT),
+        Number(60_000, 1, MAX_INT),
         "how often containers and TTL nodes are checked for expiry",
     ),
     key(
         "znode.container.maxPerMinute",
-        Number(10_000, 1, INT),
+        Number(10_000, 1, MAX_INT),
         "maximum number of containers and TTL nodes deleted per minute",
     ),
     key(
@@ -130,10 +130,10 @@ const SERVER: &[KeyDeclaration] = &[
 const LIMITS: &[KeyDeclaration] = &[
     key("maxClientCnxns", Limit(60), "connections from one address; 0: no limit"),
     key("maxCnxns", Limit(0), "connections to each port; 0: no limit"),
-    key("jute.maxbuffer", Number(0xf_ffff, 1, INT), "maximum size of a request in bytes"),
+    key("jute.maxbuffer", Number(0xf_ffff, 1, MAX_INT), "maximum size of a request in bytes"),
     key(
         "globalOutstandingLimit",
-        Number(1000, 1, INT),
+        Number(1000, 1, MAX_INT),
         "maximum outstanding requests **per connection** (Apache counts all connections together); \
          the server stops reading from a client at this limit",
     ),
@@ -144,7 +144,7 @@ const LIMITS: &[KeyDeclaration] = &[
     ),
     key(
         "largeRequestMaxBytes",
-        Number(100 << 20, 1, LONG),
+        Number(100 << 20, 1, MAX_LONG),
         "maximum total bytes of large requests in progress",
     ),
     key(
@@ -154,7 +154,7 @@ const LIMITS: &[KeyDeclaration] = &[
     ),
     key(
         "nio.sessionlessCnxnTimeout",
-        Number(10_000, 0, LONG),
+        Number(10_000, 0, MAX_LONG),
         "ms that a connection may stay without a session",
     ),
     key(
@@ -162,11 +162,11 @@ const LIMITS: &[KeyDeclaration] = &[
         Limit(0),
         "size of the token bucket that throttles new sessions; 0: no throttling",
     ),
-    key("connectionTokenFillTime", Number(1, 0, LONG), "ms between refills of the token bucket"),
-    key("connectionTokenFillCount", Number(1, 0, INT), "number of tokens added per refill"),
+    key("connectionTokenFillTime", Number(1, 0, MAX_LONG), "ms between refills of the token bucket"),
+    key("connectionTokenFillCount", Number(1, 0, MAX_INT), "number of tokens added per refill"),
     key(
         "connectionFreezeTime",
-        Number(-1, -1, LONG),
+        Number(-1, -1, MAX_LONG),
         "ms between adjustments of the probability of dropping a new session; -1: no random drops",
     ),
     key("connectionDropIncrease", Share(0.02), "step by which the drop probability increases"),
@@ -177,24 +177,24 @@ const LIMITS: &[KeyDeclaration] = &[
         "fraction of the tokens that must be available for a decrease",
     ),
     key("connection_throttle_weight_enabled", Flag(false), "sessions cost different numbers of tokens"),
-    key("connection_throttle_global_session_weight", Number(3, 0, INT), "token cost of a new session"),
-    key("connection_throttle_renew_session_weight", Number(2, 0, INT), "token cost of a renewed session"),
-    key("connection_throttle_local_session_weight", Number(1, 0, INT), "token cost of a local session"),
+    key("connection_throttle_global_session_weight", Number(3, 0, MAX_INT), "token cost of a new session"),
+    key("connection_throttle_renew_session_weight", Number(2, 0, MAX_INT), "token cost of a renewed session"),
+    key("connection_throttle_local_session_weight", Number(1, 0, MAX_INT), "token cost of a local session"),
 ];
 
 /// Log and snapshots.
 const FILES: &[KeyDeclaration] = &[
     key(
         "snapCount",
-        Number(100_000, i32::MIN as i64, INT),
+        Number(100_000, i32::MIN as i64, MAX_INT),
         "transactions between snapshots; not randomized, and at least 2",
     ),
     key("snapSizeLimitInKb", Limit(4_194_304), "KiB of log between snapshots"),
     key("txnLogSizeLimitInKb", Limit(-1), "maximum size of a log file in KiB; -1: no limit"),
-    key("preAllocSize", Number(65_536, 0, LONG >> 10), "KiB preallocated at a time for a log file"),
+    key("preAllocSize", Number(65_536, 0, MAX_LONG >> 10), "KiB preallocated at a time for a log file"),
     key(
         "autopurge.snapRetainCount",
-        Number(3, i32::MIN as i64, INT),
+        Number(3, i32::MIN as i64, MAX_INT),
         "number of snapshots to retain, at least 3",
     ),
     key(
@@ -204,7 +204,7 @@ const FILES: &[KeyDeclaration] = &[
          Apache's default",
     ),
     key("forceSync", Other("yes"), "only `no` lets writes be acknowledged before they are synced to disk"),
-    key("fsync.warningthresholdms", Number(1000, 0, LONG), "a slower sync is logged"),
+    key("fsync.warningthresholdms", Number(1000, 0, MAX_LONG), "a slower sync is logged"),
     key("snapshot.compression.method", Other("none"), "`gz` or `snappy`"),
     key("snapshot.trust.empty", Flag(false), "accept a transaction log without a snapshot"),
     key("digest.enabled", Flag(true), "store the tree's digest in the log and in snapshots"),
@@ -225,12 +225,12 @@ const FILES: &[KeyDeclaration] = &[
 pub(super) const ENSEMBLES: &[KeyDeclaration] = &[
     key(
         "server.N",
-        NONE,
+        NO_DEFAULT,
         "a member. A single line is a standalone server, whose client port is used if `clientPort` \
          is not set. An even number of voters causes a warning; duplicate ids or ports, and a list \
          without this server's `myid`, are rejected",
     ),
-    key("group.N", NONE, "a group of members in a hierarchical quorum"),
+    key("group.N", NO_DEFAULT, "a group of members in a hierarchical quorum"),
     key("weight.N", Other("1"), "the weight of a member's vote in its group"),
     key("standaloneEnabled", Flag(true), "`false`: a single `server.N` line is an ensemble of one"),
     key(
@@ -240,18 +240,18 @@ pub(super) const ENSEMBLES: &[KeyDeclaration] = &[
     ),
     key(
         "dynamicConfigFile",
-        NONE,
+        NO_DEFAULT,
         "a file with the `server.N` lines. With `reconfigEnabled=true` they are written to \
          `zoo.cfg.dynamic.<version>`, to which `zoo.cfg` then refers",
     ),
     key(
         "initLimit",
-        Number(10, 1, INT),
+        Number(10, 1, MAX_INT),
         "ticks allowed for a member to synchronize with the leader. Apache requires it to be set",
     ),
     key(
         "syncLimit",
-        Number(5, 1, INT),
+        Number(5, 1, MAX_INT),
         "ticks after which an unresponsive member or leader is dropped. Apache requires it to be set",
     ),
     key(
@@ -261,16 +261,16 @@ pub(super) const ENSEMBLES: &[KeyDeclaration] = &[
     ),
     key(
         "maxConcurrentSnapSyncs",
-        Number(10, 1, INT),
+        Number(10, 1, MAX_INT),
         "maximum number of members that receive a snapshot concurrently",
     ),
     key(
         "maxConcurrentDiffSyncs",
-        Number(100, 1, INT),
+        Number(100, 1, MAX_INT),
         "maximum number of members that receive transactions from the log concurrently",
     ),
     key("electionAlg", Other("3"), "other values are rejected, as in Apache"),
-    key("cnxTimeout", Number(5000, 1, INT), "connect timeout for election connections, in ms"),
+    key("cnxTimeout", Number(5000, 1, MAX_INT), "connect timeout for election connections, in ms"),
     key(
         "quorumCnxnTimeoutMs",
         Limit(-1),
@@ -278,7 +278,7 @@ pub(super) const ENSEMBLES: &[KeyDeclaration] = &[
     ),
     key(
         "electionPortBindRetry",
-        Number(3, 0, INT),
+        Number(3, 0, MAX_INT),
         "attempts to bind an election port whose address is not available yet; 0: unlimited",
     ),
     key("tcpKeepAlive", Flag(false), "enable TCP keep-alive on election connections"),
@@ -288,7 +288,7 @@ pub(super) const ENSEMBLES: &[KeyDeclaration] = &[
         Flag(false),
         "members may have several addresses, separated by a vertical bar",
     ),
-    key("peerType", NONE, "the `server.N` line takes precedence; a different value causes a warning"),
+    key("peerType", NO_DEFAULT, "the `server.N` line takes precedence; a different value causes a warning"),
     key("leaderServes", Other("yes"), "only `no` stops the leader from serving clients"),
     key("localSessionsEnabled", Flag(false), "a new session is known only to its server"),
     key(
@@ -313,14 +313,14 @@ pub(super) const ENSEMBLES: &[KeyDeclaration] = &[
     ),
     key(
         "observer.election.DelayMs",
-        Number(200, 0, LONG),
+        Number(200, 0, MAX_LONG),
         "an observer that has lost its leader waits for a staggered delay of up to this plus \
          `observer.reconnectDelayMs` before it looks for another",
     ),
-    key("observer.reconnectDelayMs", Number(0, 0, LONG), "see `observer.election.DelayMs`"),
+    key("observer.reconnectDelayMs", Number(0, 0, MAX_LONG), "see `observer.election.DelayMs`"),
     key(
         "oraclePath",
-        NONE,
+        NO_DEFAULT,
         "see [two servers](keeper-ensembles.md#two-servers-and-an-oracle); cannot be combined with `group.N`",
     ),
     key("sslQuorum", Flag(false), "use [TLS](keeper-security.md) for connections to other members"),
@@ -335,7 +335,7 @@ pub(super) const ENSEMBLES: &[KeyDeclaration] = &[
         Flag(true),
         "verify the host names in the certificates of members that connect to this server",
     ),
-    key("ssl.quorum.*", NONE, "the other keys of `ssl.*`, for the ports between members"),
+    key("ssl.quorum.*", NO_DEFAULT, "the other keys of `ssl.*`, for the ports between members"),
     key("sslQuorumReloadCertFiles", Flag(true), "reload changed `ssl.quorum.*` files for new connections"),
     key("quorum.auth.enableSasl", Flag(false), "members may authenticate with SASL DIGEST-MD5"),
     key("quorum.auth.learnerRequireSasl", Flag(false), "this member authenticates to other members"),
@@ -358,7 +358,7 @@ const SECURITY: &[KeyDeclaration] = &[
     key("DigestAuthenticationProvider.enabled", Flag(true), "enable the `digest` scheme in ACLs"),
     key(
         "DigestAuthenticationProvider.superDigest",
-        NONE,
+        NO_DEFAULT,
         "`super:HASH`: the [super user](keeper-security.md)",
     ),
     key(
@@ -366,18 +366,18 @@ const SECURITY: &[KeyDeclaration] = &[
         Other("SHA1"),
         "or SHA-224, SHA-256, SHA-384, SHA-512, SHA-512/224, SHA-512/256, MD5",
     ),
-    key("X509AuthenticationProvider.superUser", NONE, "the certificate subject that is a super user"),
-    key("superUser", NONE, "a SASL user that is a super user; also as `superUser.N`"),
-    key("letAnySaslUserDoX", NONE, "a SASL user name whose permissions are granted to every SASL user"),
+    key("X509AuthenticationProvider.superUser", NO_DEFAULT, "the certificate subject that is a super user"),
+    key("superUser", NO_DEFAULT, "a SASL user that is a super user; also as `superUser.N`"),
+    key("letAnySaslUserDoX", NO_DEFAULT, "a SASL user name whose permissions are granted to every SASL user"),
     key(
         "authProvider.N",
-        NONE,
+        NO_DEFAULT,
         "`SASL…`, `X509…`, `Ensemble…`, `Digest…` and `IPAuthenticationProvider` are supported; \
          other classes cause a warning",
     ),
     key(
         "ensembleAuthName",
-        NONE,
+        NO_DEFAULT,
         "comma-separated ensemble names, one of which a client must send with the `ensemble` scheme",
     ),
     key("sessionRequireClientSASLAuth", Flag(false), "clients must authenticate with SASL"),
@@ -387,20 +387,20 @@ const SECURITY: &[KeyDeclaration] = &[
         "a client whose SASL authentication fails stays connected, unauthenticated",
     ),
     key("enforce.auth.enabled", Flag(false), "clients must authenticate with one of `enforce.auth.schemes`"),
-    key("enforce.auth.schemes", NONE, "such as `sasl,digest`. An unavailable scheme is rejected"),
-    key("java.security.auth.login.config", NONE, "a JAAS file with the DIGEST-MD5 users"),
-    key("sasl.jaas.config", NONE, "the JAAS configuration, inline"),
+    key("enforce.auth.schemes", NO_DEFAULT, "such as `sasl,digest`. An unavailable scheme is rejected"),
+    key("java.security.auth.login.config", NO_DEFAULT, "a JAAS file with the DIGEST-MD5 users"),
+    key("sasl.jaas.config", NO_DEFAULT, "the JAAS configuration, inline"),
     key("sasl.serverconfig", Other("`Server`"), "the section of the JAAS file with the users"),
     key(
         "SASLAuthenticationProvider.superPassword",
-        NONE,
+        NO_DEFAULT,
         "the password of the user `super`; overrides the JAAS file",
     ),
-    key("ssl.keyStore.location", NONE, "the server's key and certificates"),
-    key("ssl.keyStore.password", NONE, "the password of the key store"),
-    key("ssl.keyStore.passwordPath", NONE, "a file with the password of the key store"),
+    key("ssl.keyStore.location", NO_DEFAULT, "the server's key and certificates"),
+    key("ssl.keyStore.password", NO_DEFAULT, "the password of the key store"),
+    key("ssl.keyStore.passwordPath", NO_DEFAULT, "a file with the password of the key store"),
     key("ssl.keyStore.type", Other("detected from the file"), "PEM, JKS or PKCS12; BCFKS is not supported"),
-    key("ssl.trustStore.*", NONE, "like `ssl.keyStore.*`, for the CAs of client certificates"),
+    key("ssl.trustStore.*", NO_DEFAULT, "like `ssl.keyStore.*`, for the CAs of client certificates"),
     key(
         "ssl.clientAuth",
         Other("`need`"),
@@ -412,7 +412,7 @@ const SECURITY: &[KeyDeclaration] = &[
         Other("all supported suites"),
         "those of TLS 1.3, and ECDHE with AES-GCM or ChaCha20 for 1.2. Others cause a warning",
     ),
-    key("ssl.crl.location", NONE, "an extension: a PEM file with certificate revocation lists"),
+    key("ssl.crl.location", NO_DEFAULT, "an extension: a PEM file with certificate revocation lists"),
     key(
         "ssl.crl",
         Other("true with `ssl.crl.location`"),
@@ -439,7 +439,7 @@ const ADMIN: &[KeyDeclaration] = &[
     key("admin.restore.enabled", Flag(true), "enable the `restore` command"),
     key(
         "admin.rateLimiterIntervalInMS",
-        Number(300_000, 0, LONG),
+        Number(300_000, 0, MAX_LONG),
         "minimum interval between `restore` commands; `snapshot` runs at most every 300 ms, which is \
          the effective limit in 3.9",
     ),
@@ -456,7 +456,7 @@ const ADMIN: &[KeyDeclaration] = &[
 pub(super) const PROMETHEUS: &[KeyDeclaration] = &[
     key(
         "metricsProvider.className",
-        NONE,
+        NO_DEFAULT,
         "`…PrometheusMetricsProvider` enables the endpoint, and the other keys require it; \
          `Default…` and `Null…` are silently ignored; others cause a warning",
     ),
@@ -474,10 +474,10 @@ pub(super) const PROMETHEUS: &[KeyDeclaration] = &[
         Flag(true),
         "reload changed `metricsProvider.ssl.*` files for new connections",
     ),
-    key("metricsProvider.ssl.*", NONE, "the other keys of `ssl.*`, for `metricsProvider.httpsPort`"),
+    key("metricsProvider.ssl.*", NO_DEFAULT, "the other keys of `ssl.*`, for `metricsProvider.httpsPort`"),
 ];
 
-/// What is declared of a key.
+/// Looks up a key's declaration.
 pub(super) fn declared(name: &str) -> Option<&'static KeyDeclaration> {
     DECLARED.iter().flat_map(|(_, list)| *list).find(|declared| declared.name == name)
 }

@@ -20,19 +20,19 @@ pub(super) fn version_of(path: &Path) -> i64 {
 }
 
 impl DynamicFiles {
-    /// `path`: the `zoo.cfg`.
+    /// The dynamic files of the `zoo.cfg` at `path`.
     pub(super) fn of(path: &Path) -> DynamicFiles {
         DynamicFiles(path.to_owned())
     }
 
-    fn beside(&self, suffix: &str) -> PathBuf {
+    fn path_with_suffix(&self, suffix: &str) -> PathBuf {
         let mut name = self.0.as_os_str().to_owned();
         name.push(suffix);
         name.into()
     }
 
     fn next(&self) -> PathBuf {
-        self.beside(".dynamic.next")
+        self.path_with_suffix(".dynamic.next")
     }
 
     /// The members that were proposed when the server stopped.
@@ -40,15 +40,15 @@ impl DynamicFiles {
         Members::parse(&fs::read_to_string(self.next()).ok()?).ok()
     }
 
-    /// Stores who the members are, and who is proposed to be. `id`: this server.
+    /// Persists the current and the proposed membership. `id` is this server's id.
     ///
     /// # Errors
     /// Which file cannot be written, and why.
     pub fn store(&self, id: ServerId, current: &Members, proposed: Option<&Members>) -> io::Result<()> {
         if current.version > 0 {
-            let path = self.beside(&format!(".dynamic.{:x}", current.version));
+            let path = self.path_with_suffix(&format!(".dynamic.{:x}", current.version));
             if !path.exists() {
-                // The name has the version.
+                // The version is in the file name, so omit it from the contents.
                 let text = current.to_string();
                 let mut lines: Vec<&str> =
                     text.lines().filter(|line| !line.starts_with("version=")).collect();
@@ -66,46 +66,52 @@ impl DynamicFiles {
         }
     }
 
-    /// Has `zoo.cfg` name a dynamic file, in place of what stands there of the members. All else stays as it is.
+    /// Rewrites `zoo.cfg` to refer to a dynamic file instead of listing the members. Other lines are
+    /// preserved.
     fn point_to(&self, dynamic: &Path, names_client_port: bool) -> io::Result<()> {
-        let before = String::from_utf8_lossy(&streamkeeper_text::to_utf8(fs::read(&self.0)?)).into_owned();
+        let original = String::from_utf8_lossy(&streamkeeper_text::to_utf8(fs::read(&self.0)?)).into_owned();
         let dynamic = fs::canonicalize(dynamic)?;
         let pointer = format!("dynamicConfigFile={}", dynamic.display().to_string().replace('\\', "/"));
-        if before.lines().any(|line| line == pointer) {
+        if original.lines().any(|line| line == pointer) {
             return Ok(());
         }
+
         let is_outdated = |line: &str| {
             let key = canonical(line.trim_start().split(['=', ':', ' ', '\t']).next().unwrap_or_default());
-            let of_members = ["server.", "group.", "weight."].iter().any(|prefix| key.starts_with(prefix));
-            of_members
+            let is_membership_key =
+                ["server.", "group.", "weight."].iter().any(|prefix| key.starts_with(prefix));
+            is_membership_key
                 || matches!(key, "dynamicConfigFile" | "peerType")
                 || names_client_port && matches!(key, "clientPort" | "clientPortAddress")
         };
-        let (mut text, mut continues, mut drops) = (String::new(), false, false);
-        for line in before.lines() {
-            drops = if continues { drops } else { is_outdated(line) };
+
+        let (mut text, mut is_continuation, mut is_dropped) = (String::new(), false, false);
+        for line in original.lines() {
+            is_dropped = if is_continuation { is_dropped } else { is_outdated(line) };
             let slashes = line.len() - line.trim_end_matches('\\').len();
-            continues = slashes % 2 == 1 && (continues || !line.trim_start().starts_with(['#', '!']));
-            if !drops {
+            is_continuation =
+                slashes % 2 == 1 && (is_continuation || !line.trim_start().starts_with(['#', '!']));
+            if !is_dropped {
                 text += line;
                 text.push('\n');
             }
         }
-        if !before.contains("dynamicConfigFile") {
-            replace(&self.beside(".bak"), &before, &self.0)?;
+
+        if !original.contains("dynamicConfigFile") {
+            replace(&self.path_with_suffix(".bak"), &original, &self.0)?;
         }
         replace(&self.0, &format!("{text}{pointer}\n"), &self.0)
     }
 }
 
-/// Writes a file durably in place of what was there: after a crash it is the one or the other. Who may read it does not change; `like` is the file that a
-/// new one is like, since `zoo.cfg` may hold passwords, and a copy of it does as well.
-fn replace(path: &Path, text: &str, like: &Path) -> io::Result<()> {
+/// Replaces a file atomically and durably, and preserves its permissions. A new file gets the permissions of
+/// `template`, because `zoo.cfg` and its copies may contain passwords.
+fn replace(path: &Path, text: &str, template: &Path) -> io::Result<()> {
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(".tmp");
     let write = || {
         let mut file = File::create(&temporary)?;
-        if let Ok(old) = fs::metadata(path).or_else(|_| fs::metadata(like)) {
+        if let Ok(old) = fs::metadata(path).or_else(|_| fs::metadata(template)) {
             file.set_permissions(old.permissions())?;
         }
         file.write_all(text.as_bytes())?;
@@ -125,7 +131,7 @@ mod tests {
     use crate::config::Config;
 
     #[test]
-    fn members_are_found_again_as_they_were_stored() {
+    fn stored_membership_is_read_back() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("zoo.cfg");
         std::fs::write(dir.path().join("myid"), "1").unwrap();

@@ -12,19 +12,19 @@ use crate::ensemble::{Members, ServerId};
 /// The ensemble that a server belongs to.
 #[derive(Debug, Clone)]
 pub struct Ensemble {
-    /// The server's own number (`myid`).
+    /// This server's id (`myid`).
     pub id: ServerId,
     /// The `server.N`, `group.N` and `weight.N` lines.
     pub members: Members,
-    /// The members that are proposed in place of these (`zoo.cfg.dynamic.next`).
+    /// The proposed next membership (`zoo.cfg.dynamic.next`).
     pub proposed: Option<Members>,
-    /// Where members are stored that change while the ensemble runs; `None`: there is no `zoo.cfg`.
+    /// The files that persist membership changes, or `None` without a `zoo.cfg`.
     pub files: Option<DynamicFiles>,
-    /// So many voters must be left when they change.
+    /// The minimum number of voters after a reconfiguration.
     pub min_voters: usize,
-    /// How many ticks a learner has to connect to the leader and to get what it lacks (`initLimit`).
+    /// The ticks allowed for a learner to connect to the leader and synchronize (`initLimit`).
     pub init_limit: u32,
-    /// After how many silent ticks the other side is taken for dead (`syncLimit`).
+    /// The ticks of silence after which a peer is considered dead (`syncLimit`).
     pub sync_limit: u32,
     /// Whether to listen for other servers on all of the machine's addresses (`quorumListenOnAllIPs`).
     pub listen_on_all: bool,
@@ -32,51 +32,54 @@ pub struct Ensemble {
     pub multi_address: bool,
     /// How many ticks a learner has to connect to the leader (`connectToLearnerMasterLimit`, or `initLimit`).
     pub connect_limit: u32,
-    /// How long a connection for elections may take to come to be (`cnxTimeout`).
+    /// The connect timeout of election connections (`cnxTimeout`).
     pub connect_time: Duration,
-    /// How long a server that has connected for elections has to say who it is (`quorumCnxnTimeoutMs`).
+    /// The time within which a server must identify itself on an election connection (`quorumCnxnTimeoutMs`).
     pub greeting_time: Duration,
-    /// How often an election port is tried whose address is not there yet (`electionPortBindRetry`); 0: until it is.
+    /// The attempts to bind an election address that is not available yet (`electionPortBindRetry`). 0 is
+    /// unlimited.
     pub bind_tries: u32,
     /// Whether connections for elections have TCP keep-alive (`tcpKeepAlive`).
     pub tcp_keep_alive: bool,
     /// Whether a new session is known to its server alone (`localSessionsEnabled`).
     pub local_sessions: bool,
-    /// Whether such a session becomes one like others when it makes an ephemeral (`localSessionsUpgradingEnabled`).
+    /// Whether a local session becomes global when it creates an ephemeral (`localSessionsUpgradingEnabled`).
     pub upgrade_sessions: bool,
-    /// Whether a server without a leader serves those who only want to read (`readonlymode.enabled`).
+    /// Whether a server without a leader serves read-only clients (`readonlymode.enabled`).
     pub read_only_mode: bool,
     /// Whether a leader serves clients (`leaderServes`).
     pub leader_serves: bool,
-    /// How many learners get a snapshot at once (`maxConcurrentSnapSyncs`), and how many transactions from the log
+    /// The maximum numbers of concurrent snapshot syncs (`maxConcurrentSnapSyncs`) and diff syncs
     /// (`maxConcurrentDiffSyncs`).
     pub max_syncs: [u32; 2],
-    /// On which port followers take observers (`observerMasterPort`), the same on all servers; `None`: observers learn from the leader.
+    /// The port on which every follower accepts observers (`observerMasterPort`). With `None`, observers
+    /// connect to the leader.
     pub observer_port: Option<u16>,
-    /// Whether an observer stores what it learns (`syncEnabled`).
+    /// Whether an observer persists its data (`syncEnabled`).
     pub observers_store: bool,
-    /// Within which time an observer looks for another leader (`observer.election.DelayMs` and `observer.reconnectDelayMs`).
+    /// The maximum delay before an observer looks for a new leader (`observer.election.DelayMs` plus
+    /// `observer.reconnectDelayMs`).
     pub observer_delay: Duration,
-    /// The file that says whether one of two voters may go on alone (`oraclePath`).
+    /// The file that decides whether one of two voters may continue alone (`oraclePath`).
     pub oracle: Option<PathBuf>,
-    /// TLS between the servers; `None`: they do not encrypt.
+    /// The TLS settings between servers, or `None` for plaintext.
     pub tls: Option<QuorumTls>,
-    /// How the servers prove to each other who they are; `None`: they do not.
+    /// The SASL settings between servers, or `None` without authentication.
     pub sasl: Option<QuorumSasl>,
 }
 
-/// Refuses what a configuration file cannot mean.
-fn refuse<T>(line: &Setting, problem: impl std::fmt::Display) -> Result<T> {
+/// Returns an error about an invalid line of the configuration.
+fn reject<T>(line: &Setting, problem: impl std::fmt::Display) -> Result<T> {
     Err(ConfigError::Refused(format!("{}: {}: {problem}", line.origin, line.key)))
 }
 
 impl Ensemble {
-    /// Whether the `server.N` lines make an ensemble; otherwise the server stands alone.
-    pub(super) fn is_one(servers: &[Server], standalone_enabled: bool) -> bool {
+    /// Whether the `server.N` lines define an ensemble, rather than a standalone server.
+    pub(super) fn is_defined_by(servers: &[Server], standalone_enabled: bool) -> bool {
         servers.len() > 1 || !standalone_enabled && !servers.is_empty()
     }
 
-    /// Takes out the settings of the ensemble that the `lines` make.
+    /// Consumes and validates the settings of the ensemble that `lines` define.
     pub(super) fn take(
         s: &mut Settings,
         lines: &[(String, Setting)],
@@ -87,6 +90,7 @@ impl Ensemble {
         let Some((_, first)) = lines.first() else {
             return Err(ConfigError::Refused("an ensemble needs `server.` lines".to_owned()));
         };
+
         let mut pairs: Vec<(String, String)> =
             lines.iter().map(|(id, line)| (format!("server.{id}"), line.value.clone())).collect();
         for prefix in ["group.", "weight."] {
@@ -99,12 +103,13 @@ impl Ensemble {
             let line = lines.iter().map(|(_, line)| line).find(|line| line.key.ends_with(&error.key));
             ConfigError::Refused(format!("{}: {error}", line.unwrap_or(first).origin))
         })?;
+
         let (multi_address, listen_on_all) =
             (s.flag("multiAddress.enabled")?, s.flag("quorumListenOnAllIPs")?);
         let mut seen: Vec<(&str, u16, ServerId)> = Vec::new();
         for (id, member) in members.iter() {
             if member.addresses.len() > 1 && !multi_address {
-                return refuse(
+                return reject(
                     first,
                     format!(
                         "server {id} has several addresses: set multiAddress.enabled=true on all servers"
@@ -114,9 +119,9 @@ impl Ensemble {
             for address in &member.addresses {
                 for port in [address.quorum_port, address.election_port] {
                     if let Some((host, port, other)) =
-                        seen.iter().find(|(host, of, _)| *host == address.host && *of == port)
+                        seen.iter().find(|(host, used_port, _)| *host == address.host && *used_port == port)
                     {
-                        return refuse(
+                        return reject(
                             first,
                             format!(
                                 "servers {other} and {id} both use {host}:{port}; each server needs \
@@ -128,12 +133,15 @@ impl Ensemble {
                 }
             }
         }
+
         let voters = members.voters().count();
         if voters == 0 {
-            return refuse(first, "there is no voting server");
+            return reject(first, "there is no voting server");
         }
-        let only = members.iter().map(|(id, _)| id).next().filter(|_| members.iter().count() == 1);
-        let id = id.or(only).ok_or_else(|| {
+
+        let sole_member =
+            if members.iter().count() == 1 { members.iter().map(|(id, _)| id).next() } else { None };
+        let id = id.or(sole_member).ok_or_else(|| {
             let path = data_dir.join("myid");
             ConfigError::Refused(format!(
                 "{} is missing; it identifies this server, and must contain the N of its `server.N` line",
@@ -142,7 +150,7 @@ impl Ensemble {
         })?;
         let Some(own) = members.get(id) else {
             let ids: Vec<String> = members.iter().map(|(id, _)| id.to_string()).collect();
-            return refuse(
+            return reject(
                 first,
                 format!(
                     "{} identifies this as server {id}, but the configured servers are {}",
@@ -151,6 +159,7 @@ impl Ensemble {
                 ),
             );
         };
+
         if let Some(kind) = s.take("peerType")
             && (kind.value.eq_ignore_ascii_case("observer")) != own.observer
         {
@@ -159,10 +168,11 @@ impl Ensemble {
         if let Some(algorithm) = s.take("electionAlg").filter(|algorithm| algorithm.value.trim() != "3") {
             return Err(algorithm.wrong("only fast leader election is supported", "3"));
         }
+
         let oracle = s.take("oraclePath").filter(|path| !path.value.is_empty());
         if let Some(oracle) = &oracle {
             if members.has_groups() {
-                return refuse(
+                return reject(
                     oracle,
                     "an oracle decides between two servers, and cannot be combined with groups",
                 );
@@ -174,8 +184,9 @@ impl Ensemble {
                 );
             }
         }
+
         if voters == 2 && oracle.is_some() {
-            // One of them is enough if the oracle says so.
+            // With an oracle, two voters tolerate one failure, so there is no warning.
         } else if voters == 2 {
             s.warn(first, "two voting servers tolerate no failure, just like one; use three");
         } else if voters % 2 == 0 {
@@ -187,6 +198,7 @@ impl Ensemble {
                 ),
             );
         }
+
         let (init_limit, sync_limit) = (s.u32("initLimit")?, s.u32("syncLimit")?);
         let connect_limit = s.limit("connectToLearnerMasterLimit")?.and_then(|limit| limit.try_into().ok());
         let connect_time = s.int("cnxTimeout")? as u64;
@@ -195,6 +207,7 @@ impl Ensemble {
         let observers_store = s.flag("syncEnabled")?;
         let observer_delay =
             s.millis("observer.election.DelayMs")? + s.millis("observer.reconnectDelayMs")?;
+
         Ok(Ensemble {
             id,
             proposed: None,
@@ -210,7 +223,7 @@ impl Ensemble {
             local_sessions: s.flag("localSessionsEnabled")?,
             upgrade_sessions: s.flag("localSessionsUpgradingEnabled")?,
             read_only_mode: s.flag("readonlymode.enabled")?,
-            // Only `no` keeps clients away, as with Apache.
+            // Only `no` disables it, as in Apache.
             leader_serves: s.text("leaderServes").is_none_or(|serves| serves != "no"),
             max_syncs: [s.int("maxConcurrentSnapSyncs")? as u32, s.int("maxConcurrentDiffSyncs")? as u32],
             observer_port: u16::try_from(observer_port).ok().filter(|port| *port > 0),

@@ -2,18 +2,18 @@
 
 use super::declared::{ENSEMBLES, PROMETHEUS};
 
-/// What a key would do in Apache ZooKeeper, that nobody here has taken. `None`: it is not one of its keys. `member`: the server belongs to an
-/// ensemble.
-pub(super) fn effect_elsewhere(key: &str, member: bool) -> Option<&'static str> {
-    let is = |name: &str| name.strip_suffix('*').map_or(name == key, |begin| key.starts_with(begin));
-    let idle = || IGNORED_KEYS.iter().find(|(names, _)| names.iter().any(|name| is(name)));
-    match () {
-        () if PROMETHEUS.iter().any(|declared| declared.is(key)) => Some(PROMETHEUS_DISABLED),
-        () => match idle() {
-            Some((_, effect)) => Some(effect),
-            None => (!member && ENSEMBLES.iter().any(|declared| declared.is(key))).then_some(ENSEMBLE_ONLY),
-        },
+/// Describes what an unconsumed key would do in Apache ZooKeeper, or returns `None` for an unknown key.
+/// `is_member` is whether this server belongs to an ensemble.
+pub(super) fn effect_elsewhere(key: &str, is_member: bool) -> Option<&'static str> {
+    let matches = |name: &str| name.strip_suffix('*').map_or(name == key, |prefix| key.starts_with(prefix));
+
+    if PROMETHEUS.iter().any(|declared| declared.matches(key)) {
+        return Some(PROMETHEUS_DISABLED);
     }
+    if let Some((_, effect)) = IGNORED_KEYS.iter().find(|(names, _)| names.iter().any(|name| matches(name))) {
+        return Some(effect);
+    }
+    (!is_member && ENSEMBLES.iter().any(|declared| declared.matches(key))).then_some(ENSEMBLE_ONLY)
 }
 
 const PROMETHEUS_DISABLED: &str = "configures Prometheus metrics, which are disabled: to enable them, set \

@@ -16,7 +16,7 @@ pub struct ListenAddress {
 }
 
 impl ListenAddress {
-    /// The addresses to try, in this order: for all of the machine's, IPv6 (which takes IPv4 as well on most systems) before IPv4.
+    /// The addresses to try, in order. The IPv6 wildcard comes first, because it usually accepts IPv4 too.
     pub fn resolve(&self) -> io::Result<Vec<SocketAddr>> {
         match &self.host {
             None => Ok([IpAddr::from(Ipv6Addr::UNSPECIFIED), Ipv4Addr::UNSPECIFIED.into()]
@@ -26,10 +26,10 @@ impl ListenAddress {
         }
     }
 
-    /// Reads `[host:]port`, as a `server.N` line has it that was checked before.
+    /// Parses `[host:]port` from an already validated `server.N` line.
     pub(crate) fn parse(text: &str) -> ListenAddress {
         let (host, port) = text.rsplit_once(':').map_or((None, text), |(host, port)| (Some(host), port));
-        // Apache's servers write it so when no host is named.
+        // Apache writes `0.0.0.0` when no host is configured.
         let host = host.filter(|host| *host != "0.0.0.0").map(strip_brackets);
         ListenAddress { host, port: port.parse().unwrap_or_default() }
     }
@@ -62,13 +62,13 @@ fn strip_brackets(host: &str) -> String {
 /// A `server.N` line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Server {
-    /// N.
+    /// The server id, which is the `N` of the key.
     pub id: i64,
     /// The line's value as it is written.
     pub text: String,
     /// Whether it is an observer, without a vote.
     pub observer: bool,
-    /// Where it serves clients, when the line says so (`…;2181`).
+    /// The client address, if the line has one (`…;2181`).
     pub client: Option<ListenAddress>,
 }
 
@@ -77,6 +77,7 @@ impl Server {
         const SERVER_LINE_SYNTAX: &str = "server.N=host:port:port[:participant|observer][;[host:]port]";
         let wrong = |problem: &str| setting.wrong(problem, SERVER_LINE_SYNTAX);
         let id = id.parse().map_err(|_| wrong("the id after `server.` is not a number"))?;
+
         let mut parts = setting.value.split(';');
         let addresses = parts.next().unwrap_or_default();
         let client = parts.next().map(str::trim).filter(|client| !client.is_empty());
@@ -88,6 +89,7 @@ impl Server {
                 Some(ListenAddress { host: host.map(strip_brackets), port })
             }
         };
+
         let mut observer = false;
         for address in addresses.split('|') {
             // The address may be IPv6, in brackets.

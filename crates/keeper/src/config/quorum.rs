@@ -7,7 +7,7 @@ use super::settings::Settings;
 use super::{ConfigError, Result, Secret, TlsSettings};
 
 /// The key that enables reloading of changed certificate files.
-pub(super) const RELOAD: &str = "sslQuorumReloadCertFiles";
+pub(super) const RELOAD_CERTS_KEY: &str = "sslQuorumReloadCertFiles";
 
 /// TLS between servers.
 #[derive(Debug, Clone)]
@@ -16,38 +16,38 @@ pub struct QuorumTls {
     pub settings: TlsSettings,
     /// Whether connections to other servers are encrypted (`sslQuorum`).
     pub dials: bool,
-    /// Whether connections from other servers need not be (`portUnification`).
+    /// Whether plaintext connections from other servers are accepted too (`portUnification`).
     pub port_unification: bool,
-    /// Whether the certificate of a server that is connected to must be for its host (`ssl.quorum.hostnameVerification`).
+    /// Whether host names are verified on outgoing connections (`ssl.quorum.hostnameVerification`).
     pub verify_servers: bool,
-    /// Whether the certificate of a server that connects must be for its host (`ssl.quorum.clientHostnameVerification`).
+    /// Whether host names are verified on incoming connections (`ssl.quorum.clientHostnameVerification`).
     pub verify_clients: bool,
 }
 
 /// SASL DIGEST-MD5 between servers.
 #[derive(Debug, Clone)]
 pub struct QuorumSasl {
-    /// Who may connect, with their passwords.
+    /// The users that may connect, with their passwords.
     pub users: BTreeMap<String, Secret>,
-    /// Whether who connects must prove who it is (`quorum.auth.serverRequireSasl`).
+    /// Whether connecting servers must authenticate (`quorum.auth.serverRequireSasl`).
     pub required: bool,
-    /// As whom this server connects to others, if it proves who it is (`quorum.auth.learnerRequireSasl`).
+    /// This server's credentials, if it authenticates to others (`quorum.auth.learnerRequireSasl`).
     pub login: Option<(String, Secret)>,
 }
 
 impl QuorumTls {
-    /// `None`: nothing is encrypted, nor may be.
+    /// Consumes the quorum TLS settings. Returns `None` if TLS is neither used nor accepted.
     pub(super) fn take(s: &mut Settings) -> Result<Option<QuorumTls>> {
         let (dials, port_unification) = (s.flag("sslQuorum")?, s.flag("portUnification")?);
         if !dials && !port_unification {
-            // Keys may be there before they are used.
+            // The stores may be configured before TLS is enabled, so consume their keys without a warning.
             s.take_all("ssl.quorum.");
-            s.take(RELOAD);
+            s.take(RELOAD_CERTS_KEY);
             return Ok(None);
         }
         let verify_servers = s.flag("ssl.quorum.hostnameVerification")?;
         let verify_clients = s.flag("ssl.quorum.clientHostnameVerification")? && verify_servers;
-        let settings = security::tls(s, "ssl.quorum.", RELOAD)?;
+        let settings = security::tls(s, "ssl.quorum.", RELOAD_CERTS_KEY)?;
         for (key, store) in [
             ("ssl.quorum.keyStore.location", &settings.key_store),
             ("ssl.quorum.trustStore.location", &settings.trust_store),
@@ -62,29 +62,32 @@ impl QuorumTls {
     }
 }
 
-const ENABLE: &str = "quorum.auth.enableSasl";
-const SERVER: &str = "quorum.auth.serverRequireSasl";
-const LEARNER: &str = "quorum.auth.learnerRequireSasl";
+const ENABLE_SASL_KEY: &str = "quorum.auth.enableSasl";
+const SERVER_REQUIRE_SASL_KEY: &str = "quorum.auth.serverRequireSasl";
+const LEARNER_REQUIRE_SASL_KEY: &str = "quorum.auth.learnerRequireSasl";
 
 impl QuorumSasl {
-    /// `None`: it is off.
+    /// Consumes the quorum SASL settings. Returns `None` if SASL is disabled.
     pub(super) fn take(s: &mut Settings, login: Option<&JaasConfig>) -> Result<Option<QuorumSasl>> {
-        let (enabled, required, proves) = (s.flag(ENABLE)?, s.flag(SERVER)?, s.flag(LEARNER)?);
+        let (enabled, required, authenticates) =
+            (s.flag(ENABLE_SASL_KEY)?, s.flag(SERVER_REQUIRE_SASL_KEY)?, s.flag(LEARNER_REQUIRE_SASL_KEY)?);
         let section = |setting: Option<String>, default: &str| setting.unwrap_or_else(|| default.to_owned());
         let server = section(s.text("quorum.auth.server.saslLoginContext"), "QuorumServer");
         let learner = section(s.text("quorum.auth.learner.saslLoginContext"), "QuorumLearner");
-        for (on, key, needed, needs) in [
-            (required, SERVER, enabled, ENABLE),
-            (proves, LEARNER, enabled, ENABLE),
-            (required, SERVER, proves, LEARNER),
+
+        for (on, key, has_prerequisite, prerequisite_key) in [
+            (required, SERVER_REQUIRE_SASL_KEY, enabled, ENABLE_SASL_KEY),
+            (authenticates, LEARNER_REQUIRE_SASL_KEY, enabled, ENABLE_SASL_KEY),
+            (required, SERVER_REQUIRE_SASL_KEY, authenticates, LEARNER_REQUIRE_SASL_KEY),
         ] {
-            if on && !needed {
-                return Err(ConfigError::Refused(format!("{key}=true needs {needs}=true")));
+            if on && !has_prerequisite {
+                return Err(ConfigError::Refused(format!("{key}=true needs {prerequisite_key}=true")));
             }
         }
         if !enabled {
             return Ok(None);
         }
+
         let login = login.ok_or(ConfigError::Missing {
             key: "java.security.auth.login.config",
             need: "quorum.auth.enableSasl=true needs a JAAS file with the sections QuorumServer and QuorumLearner",
@@ -93,7 +96,8 @@ impl QuorumSasl {
         if users.is_empty() {
             return Err(login.wrong(&server, "has no user: it needs user_<name>=\"<password>\""));
         }
-        let login = match proves {
+
+        let login = match authenticates {
             false => None,
             true => Some(login.digest(&learner)?.login().ok_or_else(|| {
                 login.wrong(&learner, "needs username=\"<name>\" and password=\"<password>\"")

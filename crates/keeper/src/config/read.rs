@@ -11,20 +11,22 @@ use super::security::JaasConfig;
 use super::settings::{Setting, Settings};
 use super::*;
 
-/// The configuration that the settings make. `path`: the `zoo.cfg` that they are from.
+/// Builds the configuration from raw settings. `path` is the `zoo.cfg` that they were read from.
 pub(super) fn config(mut settings: Settings, path: Option<&Path>) -> Result<(Config, Vec<Warning>)> {
     let s = &mut settings;
-    let version = add_dynamic(s)?;
+    let version = add_dynamic_file(s)?;
     let written = s.written();
-    flags_without_effect(s)?;
+    consume_fixed_flags(s)?;
+
     let data_dir = s.path("dataDir").ok_or(ConfigError::Missing {
         key: "dataDir",
         need: "set it to the data directory, such as dataDir=/var/lib/zookeeper",
     })?;
     let data_log_dir = s.path("dataLogDir").unwrap_or_else(|| data_dir.clone());
     let my_id = my_id(&data_dir)?;
+
     let login = JaasConfig::take(s)?;
-    // Before the ensemble takes its keys, which are the same.
+    // Read this first: it uses the `ssl.quorum.*` keys, which the ensemble consumes.
     let admin = admin(s)?;
     let (servers, ensemble) = servers(s, my_id, &data_dir, login.as_ref())?;
     let ensemble = ensemble.map(|mut ensemble| {
@@ -32,22 +34,23 @@ pub(super) fn config(mut settings: Settings, path: Option<&Path>) -> Result<(Con
         ensemble.files = path.map(DynamicFiles::of);
         ensemble
     });
+
     let mut client = ListenAddress::take(s, "clientPort", "clientPortAddress")?;
     let own = |server: &&Server| my_id.is_none_or(|id| id == server.id);
-    let of_line = servers.iter().find(own).and_then(|server| server.client.clone());
-    if let (Some(client), Some(of_line), true) = (&client, &of_line, ensemble.is_some())
-        && client.port != of_line.port
+    let advertised = servers.iter().find(own).and_then(|server| server.client.clone());
+    if let (Some(client), Some(advertised), true) = (&client, &advertised, ensemble.is_some())
+        && client.port != advertised.port
     {
         return Err(ConfigError::Refused(format!(
             "clientPort={} conflicts with {} in this server's `server.` line, which the other \
              servers advertise to clients",
-            client.port, of_line.port
+            client.port, advertised.port
         )));
     }
-    client = client.or(of_line);
+    client = client.or(advertised);
     let secure_client = ListenAddress::take(s, "secureClientPort", "secureClientPortAddress")?;
     if let Some(ensemble) = &ensemble {
-        ports_twice(ensemble, [("clientPort", &client), ("secureClientPort", &secure_client)])?;
+        check_port_conflicts(ensemble, [("clientPort", &client), ("secureClientPort", &secure_client)])?;
     }
     if client.is_none() && secure_client.is_none() {
         return Err(ConfigError::Missing {
@@ -55,8 +58,10 @@ pub(super) fn config(mut settings: Settings, path: Option<&Path>) -> Result<(Con
             need: "clients need a port to connect to, such as clientPort=2181; use secureClientPort for TLS",
         });
     }
+
     let (tick, min_session_timeout, max_session_timeout) = timeouts(s)?;
     let containers = containers(s, my_id)?;
+
     let port_unification = s.flag("client.portUnification")?;
     let secure = secure_client.is_some() || port_unification;
     let quorum_sasl = ensemble.as_ref().is_some_and(|ensemble| ensemble.sasl.is_some());
@@ -68,6 +73,7 @@ pub(super) fn config(mut settings: Settings, path: Option<&Path>) -> Result<(Con
             need: "TLS needs the server's key and certificates: a file in PEM format with both",
         });
     }
+
     let mut config = Config {
         data_dir,
         data_log_dir,
@@ -99,13 +105,17 @@ pub(super) fn config(mut settings: Settings, path: Option<&Path>) -> Result<(Con
         ensemble,
         written,
     };
-    if let Some(ensemble) = config.ensemble.as_mut().filter(|_| config.reconfig_enabled) {
+
+    if config.reconfig_enabled
+        && let Some(ensemble) = &mut config.ensemble
+    {
         ensemble.proposed = ensemble.files.as_ref().and_then(DynamicFiles::proposed);
     }
     if config.admin.as_ref().is_some_and(|admin| admin.https.is_some()) {
         s.take_all("ssl.quorum.");
-        s.take(quorum::RELOAD);
+        s.take(quorum::RELOAD_CERTS_KEY);
     }
+
     for (key, setting) in s.rest() {
         match effect_elsewhere(&key, config.ensemble.is_some()) {
             _ if SILENTLY_IGNORED_KEYS.contains(&key.as_str()) => {}
@@ -116,8 +126,8 @@ pub(super) fn config(mut settings: Settings, path: Option<&Path>) -> Result<(Con
     Ok((config, std::mem::take(&mut settings.warnings)))
 }
 
-/// Adds the servers' lines of a dynamic configuration file: their version.
-fn add_dynamic(s: &mut Settings) -> Result<i64> {
+/// Adds the entries of the dynamic configuration file, if there is one, and returns its version.
+fn add_dynamic_file(s: &mut Settings) -> Result<i64> {
     let Some(setting) = s.take("dynamicConfigFile") else { return Ok(0) };
     let path = PathBuf::from(&setting.value);
     s.add_file(&path, &read_file("the dynamic configuration", &path)?)?;
@@ -125,11 +135,11 @@ fn add_dynamic(s: &mut Settings) -> Result<i64> {
     Ok(version_of(&path))
 }
 
-/// Takes out the switches that are as they must be here, and warns of others.
-fn flags_without_effect(s: &mut Settings) -> Result<()> {
-    for (key, here, effect) in FIXED_FLAGS {
+/// Consumes the flags whose value is fixed here, and warns about those that are set otherwise.
+fn consume_fixed_flags(s: &mut Settings) -> Result<()> {
+    for (key, fixed_value, effect) in FIXED_FLAGS {
         if let Some(setting) = s.take(key)
-            && setting.flag()? != *here
+            && setting.flag()? != *fixed_value
         {
             s.warn(&setting, format!("has no effect here: {effect}"));
         }
@@ -137,7 +147,7 @@ fn flags_without_effect(s: &mut Settings) -> Result<()> {
     Ok(())
 }
 
-/// The servers, and the ensemble if they are one.
+/// Reads the `server.N` lines, and the ensemble's settings if they define one.
 fn servers(
     s: &mut Settings,
     my_id: Option<i64>,
@@ -146,13 +156,14 @@ fn servers(
 ) -> Result<(Vec<Server>, Option<Ensemble>)> {
     let standalone = s.flag("standaloneEnabled")?;
     let mut lines = s.take_all("server.");
-    // Kerberos has keys of the same beginning.
+    // These Kerberos keys share the `server.` prefix.
     for at in (0..lines.len()).rev() {
         if matches!(&*lines[at].0, "principal" | "realm") {
             let (_, setting) = lines.remove(at);
             s.add(setting);
         }
     }
+
     if let Some((line, earlier)) = s.repeated.iter().find(|(line, _)| line.key.starts_with("server.")) {
         return Err(ConfigError::Refused(format!(
             "{}: {} is already defined ({earlier}); each server needs a unique id",
@@ -167,7 +178,8 @@ fn servers(
             lines[0].1.origin, server.id
         )));
     }
-    if Ensemble::is_one(&servers, standalone) {
+
+    if Ensemble::is_defined_by(&servers, standalone) {
         let mut ensemble = Ensemble::take(s, &lines, my_id, data_dir, login)?;
         ensemble.min_voters = if standalone { 2 } else { 1 };
         return Ok((servers, Some(ensemble)));
@@ -180,15 +192,15 @@ fn servers(
     Ok((servers, None))
 }
 
-/// Refuses ports for clients that this server has for the others already.
-fn ports_twice<const N: usize>(
+/// Rejects client and observer ports that conflict with each other or with the quorum and election ports.
+fn check_port_conflicts<const N: usize>(
     ensemble: &Ensemble,
     clients: [(&str, &Option<ListenAddress>); N],
 ) -> Result<()> {
     let own = ensemble.members.get(ensemble.id).into_iter().flat_map(|member| &member.addresses);
     for address in own {
-        let of_members = [address.quorum_port, address.election_port];
-        if let Some(port) = ensemble.observer_port.filter(|port| of_members.contains(port)) {
+        let member_ports = [address.quorum_port, address.election_port];
+        if let Some(port) = ensemble.observer_port.filter(|port| member_ports.contains(port)) {
             return Err(ConfigError::Refused(format!(
                 "observerMasterPort={port}: server.{}={address} already uses this port; observers \
                  need a different one",
@@ -197,14 +209,14 @@ fn ports_twice<const N: usize>(
         }
         for (key, listen) in &clients {
             let Some(ListenAddress { host, port }) = listen else { continue };
-            let is_same = host.as_ref().is_none_or(|host| *host == address.host);
-            if is_same && ensemble.observer_port == Some(*port) {
+            let is_same_host = host.as_ref().is_none_or(|host| *host == address.host);
+            if is_same_host && ensemble.observer_port == Some(*port) {
                 return Err(ConfigError::Refused(format!(
                     "{key}={port}: observerMasterPort already uses this port; clients need a \
                      different one"
                 )));
             }
-            if is_same && of_members.contains(port) {
+            if is_same_host && member_ports.contains(port) {
                 return Err(ConfigError::Refused(format!(
                     "{key}={port}: server.{}={address} already uses this port; clients need a \
                      different one",
@@ -256,6 +268,7 @@ fn limits(s: &mut Settings) -> Result<Limits> {
     let renewed = s.u32("connection_throttle_renew_session_weight")?;
     let _local = s.u32("connection_throttle_local_session_weight")?;
     let freeze = s.int("connectionFreezeTime")?;
+
     Ok(Limits {
         max_client_cnxns: count(s.limit("maxClientCnxns")?),
         max_cnxns: count(s.limit("maxCnxns")?),
@@ -284,10 +297,10 @@ fn containers(s: &mut Settings, my_id: Option<i64>) -> Result<Containers> {
     {
         return Err(setting.wrong("the TTL node format of ZooKeeper 3.5.3 is not supported", "false"));
     }
-    let asked = s.has("extendedTypesEnabled");
+    let is_explicit = s.has("extendedTypesEnabled");
     let mut extended_types = s.flag("extendedTypesEnabled")?;
     if extended_types && my_id == Some(255) {
-        if asked {
+        if is_explicit {
             return Err(ConfigError::Refused(
                 "extendedTypesEnabled=true does not allow server id 255, because its session ids \
                  would be mistaken for TTLs"
@@ -322,7 +335,7 @@ fn storage(s: &mut Settings) -> Result<Storage> {
     })
 }
 
-/// Apache raises a smaller number to 2 as well.
+/// Reads `snapCount`, with a minimum of 2 as in Apache.
 fn snap_count(s: &mut Settings) -> Result<u32> {
     Ok(s.int("snapCount")?.max(2) as u32)
 }
@@ -338,7 +351,7 @@ fn snap_retain_count(s: &mut Settings) -> Result<u32> {
     Ok(count.max(3) as u32)
 }
 
-/// In hours, or with a unit: `ms`, `s`, `m`, `h`, `d`.
+/// Reads the purge interval, in hours or with a unit: `ms`, `s`, `m`, `h`, `d`.
 fn purge_interval(s: &mut Settings) -> Result<Option<Duration>> {
     let Some(setting) = s.take("autopurge.purgeInterval") else { return Ok(Some(Duration::from_secs(3600))) };
     let value = setting.value.as_str();
@@ -358,7 +371,7 @@ fn purge_interval(s: &mut Settings) -> Result<Option<Duration>> {
     }
 }
 
-/// Only `no` switches it off, as in Apache.
+/// Reads `forceSync`. Only `no` disables it, as in Apache.
 fn force_sync(s: &mut Settings) -> bool {
     let Some(setting) = s.take("forceSync") else { return true };
     match setting.value.as_str() {
@@ -407,7 +420,7 @@ fn four_letter_words(s: &mut Settings) -> FourLetterWords {
 }
 
 fn admin(s: &mut Settings) -> Result<Option<Admin>> {
-    let on = s.flag("admin.enableServer")?;
+    let is_admin_enabled = s.flag("admin.enableServer")?;
     let admin = Admin {
         listen: ListenAddress {
             host: Some(s.text("admin.serverAddress").unwrap_or_else(|| "0.0.0.0".to_owned())),
@@ -417,28 +430,30 @@ fn admin(s: &mut Settings) -> Result<Option<Admin>> {
         snapshot: s.flag("admin.snapshot.enabled")?,
         restore: s.flag("admin.restore.enabled")?,
         rate_limit_interval: s.millis("admin.rateLimiterIntervalInMS")?,
-        https: https(s, on)?,
+        https: https(s, is_admin_enabled)?,
     };
-    Ok(on.then_some(admin))
+    Ok(is_admin_enabled.then_some(admin))
 }
 
-/// `None`: plain HTTP. `on`: there is an AdminServer.
-fn https(s: &mut Settings, on: bool) -> Result<Option<Https>> {
+/// Reads the AdminServer's HTTPS settings, or returns `None` for plain HTTP.
+fn https(s: &mut Settings, is_admin_enabled: bool) -> Result<Option<Https>> {
     let (forced, unified) = (s.flag("admin.forceHttps")?, s.flag("admin.portUnification")?);
     let needs_certificate = s.take("admin.needClientAuth");
     let needs_certificate = needs_certificate.map(|setting| Ok((setting.flag()?, setting))).transpose()?;
-    let needs_certificate = needs_certificate.filter(|(flag, _)| *flag && on).map(|(_, setting)| setting);
-    if !on || !forced && !unified {
+    let needs_certificate =
+        needs_certificate.filter(|(flag, _)| *flag && is_admin_enabled).map(|(_, setting)| setting);
+    if !is_admin_enabled || !forced && !unified {
         return match needs_certificate {
             Some(setting) => Err(setting.wrong("it needs admin.forceHttps=true", "false")),
             None => Ok(None),
         };
     }
-    let mut of_quorum = Settings::default();
+
+    let mut quorum_settings = Settings::default();
     s.iter()
         .filter(|setting| setting.key.to_ascii_lowercase().contains("ssl"))
-        .for_each(|setting| of_quorum.add(setting.clone()));
-    let mut tls = security::tls(&mut of_quorum, "ssl.quorum.", quorum::RELOAD)?;
+        .for_each(|setting| quorum_settings.add(setting.clone()));
+    let mut tls = security::tls(&mut quorum_settings, "ssl.quorum.", quorum::RELOAD_CERTS_KEY)?;
     if tls.key_store.is_none() {
         return Err(ConfigError::Missing {
             key: "ssl.quorum.keyStore.location",
@@ -467,8 +482,10 @@ fn metrics(s: &mut Settings) -> Result<Option<Metrics>> {
         }
         return Ok(None);
     }
+
     let host = Some(s.text("metricsProvider.httpHost").unwrap_or_else(|| "0.0.0.0".to_owned()));
     let (plain, secure) = (s.port("metricsProvider.httpPort")?, s.port("metricsProvider.httpsPort")?);
+
     let mut tls = security::tls(s, "metricsProvider.ssl.", "metricsProvider.ssl.certReload")?;
     let needs = s.flag("metricsProvider.ssl.need.client.auth")?;
     let wants = s.flag("metricsProvider.ssl.want.client.auth")?;
@@ -483,29 +500,30 @@ fn metrics(s: &mut Settings) -> Result<Option<Metrics>> {
             need: "metricsProvider.httpsPort needs the server's key and certificates",
         });
     }
+
     let plain = plain.or_else(|| secure.is_none().then_some(7000));
     let listen = |port| ListenAddress { host: host.clone(), port };
     Ok(Some(Metrics { listen: plain.map(listen), https: secure.map(|port| (listen(port), tls)) }))
 }
 
-/// The text of a file of settings, but for secrets.
-pub(crate) fn shown(text: &str) -> String {
+/// Returns a configuration file's text with secrets redacted.
+pub(crate) fn redact(text: &str) -> String {
     super::properties::without_secrets(text, is_secret)
 }
 
-/// Whether a setting is not shown to anybody.
+/// Whether a setting's value must be redacted.
 fn is_secret(key: &str) -> bool {
     let key = key.to_ascii_lowercase();
     key.ends_with("password") || key.ends_with("superdigest") || key.contains("jaas")
 }
 
 impl Settings {
-    /// All settings as they are written, but for secrets.
+    /// All settings as written, with secrets redacted.
     fn written(&self) -> BTreeMap<String, String> {
-        let shown = |setting: &Setting| match is_secret(&setting.key) {
+        let redact = |setting: &Setting| match is_secret(&setting.key) {
             true => super::properties::HIDDEN.to_owned(),
             false => setting.value.clone(),
         };
-        self.iter().map(|setting| (setting.key.clone(), shown(setting))).collect()
+        self.iter().map(|setting| (setting.key.clone(), redact(setting))).collect()
     }
 }

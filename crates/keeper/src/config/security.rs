@@ -12,7 +12,7 @@ use crate::authentication::DigestAlgorithm;
 /// The authorization and authentication settings.
 #[derive(Debug, Clone)]
 pub struct Security {
-    /// Nothing is checked (`skipACL`).
+    /// Disables all ACL checks (`skipACL`).
     pub skip_acl: bool,
     /// `DigestAuthenticationProvider.superDigest`.
     pub super_digest: Option<String>,
@@ -22,26 +22,29 @@ pub struct Security {
     pub digest_algorithm: DigestAlgorithm,
     /// `X509AuthenticationProvider.superUser`.
     pub x509_super_user: Option<String>,
-    /// Whether lists of permissions may name certificates: with TLS, or `authProvider.x509`.
+    /// Whether ACLs may use the `x509` scheme: with TLS, or with `authProvider.x509`.
     pub x509: bool,
-    /// Whether lists of permissions may name SASL's users: with users, or `authProvider.…=…SASLAuthenticationProvider`.
+    /// Whether ACLs may use the `sasl` scheme: with SASL users, or
+    /// `authProvider.…=…SASLAuthenticationProvider`.
     pub sasl_acls: bool,
-    /// The users of SASL DIGEST-MD5; `None`: it is off.
+    /// The SASL DIGEST-MD5 users, or `None` if SASL is disabled.
     pub sasl_users: Option<BTreeMap<String, Secret>>,
     /// `superUser`, `superUser.…`.
     pub sasl_super_users: Vec<String>,
-    /// What every SASL user may do (`letAnySaslUserDoX`).
+    /// A SASL user whose permissions are granted to every SASL user (`letAnySaslUserDoX`).
     pub any_sasl_user: Option<String>,
     /// `allowSaslFailedClients`.
     pub allow_sasl_failed_clients: bool,
-    /// `enforce.auth.schemes` when `enforce.auth.enabled`, or `sasl` when `sessionRequireClientSASLAuth`; empty: nobody must.
+    /// `enforce.auth.schemes` with `enforce.auth.enabled`, or `sasl` with `sessionRequireClientSASLAuth`.
+    /// Empty if authentication is optional.
     pub enforced_schemes: Vec<String>,
     /// `ensembleAuthName`.
     pub ensemble_names: Option<Vec<String>>,
 }
 
 impl Security {
-    /// `secure`: there is TLS. `login`: the JAAS configuration, which may be there for the ensemble alone (`quorum_sasl`).
+    /// Consumes the security settings. `secure` is whether clients can use TLS. With `quorum_sasl`, the JAAS
+    /// configuration `login` need not have a section for clients.
     pub(super) fn take(
         s: &mut Settings,
         secure: bool,
@@ -61,6 +64,7 @@ impl Security {
                 ),
             }
         }
+
         let sasl_users = sasl_users(s, login, quorum_sasl)?;
         sasl_acls |= sasl_users.is_some();
         let ensemble_names = s.list("ensembleAuthName");
@@ -72,10 +76,12 @@ impl Security {
             "ip" => true,
             _ => false,
         };
+
         let mut super_users: Vec<String> =
             s.take_all("superUser.").into_iter().map(|(_, user)| user.value).collect();
         super_users.extend(s.text("superUser"));
         super_users.retain(|user| !user.is_empty());
+
         Ok(Security {
             skip_acl: skip_acl(s),
             super_digest: s.text("DigestAuthenticationProvider.superDigest"),
@@ -94,7 +100,7 @@ impl Security {
     }
 }
 
-/// Only `yes` switches checks off, as in Apache.
+/// Reads `skipACL`. Only `yes` disables the checks, as in Apache.
 fn skip_acl(s: &mut Settings) -> bool {
     let Some(setting) = s.take("skipACL") else { return false };
     match setting.value.as_str() {
@@ -139,6 +145,7 @@ fn enforced_schemes(s: &mut Settings, available: impl Fn(&str) -> bool) -> Resul
             .filter(|s| !s.is_empty())
             .collect(),
     };
+
     let names =
         "whichever of ip, digest, x509 (with TLS) and sasl (with users or authProvider.1) are enabled";
     match schemes.iter().find(|scheme| !available(scheme)) {
@@ -162,6 +169,7 @@ fn sasl_users(
     let section = s.take("sasl.serverconfig");
     let name = section.as_ref().map_or("Server", |section| section.value.as_str());
     let super_password = s.text("SASLAuthenticationProvider.superPassword");
+
     let Some(login) = login else { return Ok(None) };
     let setting = &login.setting;
     let Some(modules) = login.modules(name) else {
@@ -174,6 +182,7 @@ fn sasl_users(
         }
         return Ok(None);
     };
+
     if let Some(module) = modules.iter().find(|module| !module.class.ends_with("DigestLoginModule")) {
         s.warn(
             setting,
@@ -183,6 +192,7 @@ fn sasl_users(
             return Ok(None);
         }
     }
+
     let mut users = jaas::users(modules);
     if let (Some(password), Some(user)) = (super_password, users.get_mut("super")) {
         *user = Secret(password);
@@ -190,7 +200,8 @@ fn sasl_users(
     Ok(Some(users))
 }
 
-/// Keys and certificates. `prefix`: how their keys begin; `reload`: the key that says whether files are read again when they change.
+/// Reads the TLS settings whose keys start with `prefix`. The key `reload` enables reloading of changed
+/// files.
 pub(super) fn tls(s: &mut Settings, prefix: &str, reload: &str) -> Result<TlsSettings> {
     let tls = streamkeeper_zk_client::config::security::tls(s, prefix)?;
     Ok(TlsSettings { fixed: !s.flag(reload)?, ..tls })

@@ -28,21 +28,21 @@ impl DerefMut for Settings {
 }
 
 impl Settings {
-    /// A switch that is declared.
+    /// Consumes a declared boolean key.
     pub(super) fn flag(&mut self, key: &str) -> Result<bool> {
         let Kind::Flag(default) = kind(key) else { unreachable!("{key} is not declared as a flag") };
         self.flag_or(key, default)
     }
 
-    /// A whole number that is declared.
+    /// Consumes a declared integer key.
     pub(super) fn int(&mut self, key: &str) -> Result<i64> {
-        let Kind::Number(default, least, most) = kind(key) else {
+        let Kind::Number(default, min, max) = kind(key) else {
             unreachable!("{key} is not declared as a number")
         };
-        self.take(key).map_or(Ok(default), |setting| setting.int(least..=most))
+        self.take(key).map_or(Ok(default), |setting| setting.int(min..=max))
     }
 
-    /// One that is declared to be from 0 on, and to have no more than 32 bits.
+    /// Consumes an integer key whose declared range fits in a `u32`.
     pub(super) fn u32(&mut self, key: &str) -> Result<u32> {
         self.int(key).map(|value| value as u32)
     }
@@ -68,7 +68,8 @@ impl Settings {
     }
 }
 
-/// Each key that is read by its kind is declared: the tests read them all.
+/// The kind of a declared key. Panics for an undeclared one, which the tests catch because they read all
+/// keys.
 fn kind(key: &str) -> Kind {
     declared(key).unwrap_or_else(|| unreachable!("{key} is not declared")).kind
 }

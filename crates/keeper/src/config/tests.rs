@@ -3,25 +3,25 @@ use crate::authentication::DigestAlgorithm;
 
 const BASE: [(&str, &str); 2] = [("dataDir", "/nowhere/zk"), ("clientPort", "2181")];
 
-fn with(pairs: &[(&str, &str)]) -> Result<(Config, Vec<Warning>)> {
+fn parse_with(pairs: &[(&str, &str)]) -> Result<(Config, Vec<Warning>)> {
     Config::from_pairs(BASE.iter().chain(pairs).copied())
 }
 
-fn good(pairs: &[(&str, &str)]) -> Config {
-    with(pairs).unwrap().0
+fn valid_config(pairs: &[(&str, &str)]) -> Config {
+    parse_with(pairs).unwrap().0
 }
 
-fn bad(pairs: &[(&str, &str)]) -> String {
-    with(pairs).unwrap_err().to_string()
+fn error_message(pairs: &[(&str, &str)]) -> String {
+    parse_with(pairs).unwrap_err().to_string()
 }
 
 fn warnings(pairs: &[(&str, &str)]) -> Vec<String> {
-    with(pairs).unwrap().1.iter().map(ToString::to_string).collect()
+    parse_with(pairs).unwrap().1.iter().map(ToString::to_string).collect()
 }
 
 #[test]
-fn the_defaults_are_zookeepers() {
-    let (config, warnings) = with(&[]).unwrap();
+fn defaults_match_zookeeper() {
+    let (config, warnings) = parse_with(&[]).unwrap();
     assert_eq!(warnings, []);
     let ms = Duration::from_millis;
     assert_eq!(config.data_log_dir, Path::new("/nowhere/zk"));
@@ -45,7 +45,7 @@ fn the_defaults_are_zookeepers() {
     assert_eq!(admin.listen, ListenAddress { host: Some("0.0.0.0".to_owned()), port: 8080 });
     assert_eq!((&*admin.command_url, admin.rate_limit_interval), ("/commands", ms(300_000)));
     assert!(config.metrics.is_none());
-    // What differs from Apache.
+    // These defaults differ from Apache's.
     assert_eq!(config.storage.purge_interval, Some(Duration::from_secs(3600)));
     assert_eq!(config.storage.snap_retain_count, 3);
     assert!(config.containers.extended_types);
@@ -61,10 +61,10 @@ fn the_defaults_are_zookeepers() {
 }
 
 #[test]
-fn an_embedded_server_is_as_one_whose_configuration_sets_nothing() {
+fn default_core_options_match_a_minimal_configuration() {
     let defaults = CoreOptions::default();
-    let mut configured = good(&[]).core_options();
-    // Lists of permissions may name schemes where there is something that proves them; a program adds that by itself.
+    let mut configured = valid_config(&[]).core_options();
+    // A configuration disables the schemes that have no provider. An embedding program has to do that itself.
     configured.access.disabled_schemes.clone_from(&defaults.access.disabled_schemes);
     configured.authentication.disabled_schemes.clone_from(&defaults.authentication.disabled_schemes);
     assert_eq!(format!("{configured:#?}"), format!("{defaults:#?}"));
@@ -72,7 +72,7 @@ fn an_embedded_server_is_as_one_whose_configuration_sets_nothing() {
 
 #[test]
 fn values_are_read_with_their_units() {
-    let config = good(&[
+    let config = valid_config(&[
         ("tickTime", "2000"),
         ("minSessionTimeout", "4000"),
         ("zookeeper.preAllocSize", "100"),
@@ -111,17 +111,17 @@ fn values_are_read_with_their_units() {
     for (text, interval) in
         [("10m", Some(600)), ("5h", Some(18_000)), ("1d", Some(86_400)), ("0", None), ("-1", None)]
     {
-        let config = good(&[("autopurge.purgeInterval", text)]);
+        let config = valid_config(&[("autopurge.purgeInterval", text)]);
         assert_eq!(config.storage.purge_interval, interval.map(Duration::from_secs), "{text}");
     }
-    assert_eq!(good(&[("4lw.commands.whitelist", "*")]).four_letter_words, FourLetterWords::All);
-    assert!(good(&[("admin.enableServer", "false")]).admin.is_none());
+    assert_eq!(valid_config(&[("4lw.commands.whitelist", "*")]).four_letter_words, FourLetterWords::All);
+    assert!(valid_config(&[("admin.enableServer", "false")]).admin.is_none());
 }
 
 #[test]
-fn what_makes_no_sense_is_refused_in_words() {
+fn invalid_values_are_rejected_with_an_explanation() {
     let option = "given as an option: ";
-    for (pairs, wanted) in [
+    for (pairs, expected) in [
         (&[("clientPort", "x")][..], "clientPort=x: not an integer; allowed: an integer from 0 to 65535"),
         (&[("clientPort", "70000")], "clientPort=70000: out of range; allowed: an integer from 0 to 65535"),
         (
@@ -154,9 +154,9 @@ fn what_makes_no_sense_is_refused_in_words() {
             "server.1=a: no port; allowed: server.N=host:port:port[:participant|observer][;[host:]port]",
         ),
     ] {
-        assert_eq!(bad(pairs), format!("{option}{wanted}"));
+        assert_eq!(error_message(pairs), format!("{option}{expected}"));
     }
-    for (pairs, wanted) in [
+    for (pairs, expected) in [
         (&[("tickTime", "0")][..], "out of range"),
         (&[("minSessionTimeout", "7000"), ("maxSessionTimeout", "6000")], "must not be longer"),
         (&[("server.1", "a:1:2"), ("server.2", "b:1:2")], "myid is missing; it identifies this server"),
@@ -177,12 +177,12 @@ fn what_makes_no_sense_is_refused_in_words() {
         ),
         (&[("dynamicConfigFile", "/nowhere/dynamic")], "cannot read the dynamic configuration"),
     ] {
-        let told = bad(pairs);
-        assert!(told.contains(wanted), "{pairs:?}: {told}");
+        let reported = error_message(pairs);
+        assert!(reported.contains(expected), "{pairs:?}: {reported}");
     }
-    // Who asks for encryption or certificates gets no server without them.
+    // A server must not start without the encryption or certificates that were requested.
     let prometheus = ("metricsProvider.className", "x.PrometheusMetricsProvider");
-    for (pairs, wanted) in [
+    for (pairs, expected) in [
         (&[("admin.forceHttps", "true")][..], "ssl.quorum.keyStore.location is not set"),
         (&[("admin.portUnification", "true")], "ssl.quorum.keyStore.location is not set"),
         (&[("admin.needClientAuth", "true")], "needs admin.forceHttps=true"),
@@ -191,12 +191,12 @@ fn what_makes_no_sense_is_refused_in_words() {
             "metricsProvider.ssl.keyStore.location is not set",
         ),
     ] {
-        let told = bad(pairs);
-        assert!(told.contains(wanted), "{pairs:?}: {told}");
+        let reported = error_message(pairs);
+        assert!(reported.contains(expected), "{pairs:?}: {reported}");
     }
-    // Nothing is served that would have to be encrypted.
-    good(&[("admin.enableServer", "false"), ("admin.forceHttps", "true")]);
-    good(&[("admin.forceHttps", "false"), ("admin.needClientAuth", "false")]);
+    // These settings need no certificates, because nothing is served over HTTPS.
+    valid_config(&[("admin.enableServer", "false"), ("admin.forceHttps", "true")]);
+    valid_config(&[("admin.forceHttps", "false"), ("admin.needClientAuth", "false")]);
     let none: [(&str, &str); 0] = [];
     assert!(Config::from_pairs(none).unwrap_err().to_string().starts_with("dataDir is not set"));
     assert!(
@@ -205,9 +205,9 @@ fn what_makes_no_sense_is_refused_in_words() {
 }
 
 #[test]
-fn keys_without_effect_say_what_they_would_do() {
+fn ignored_keys_warn_with_their_effect_in_apache() {
     let option = "given as an option: ";
-    for (key, value, wanted) in [
+    for (key, value, expected) in [
         (
             "nio.numSelectorThreads",
             "2",
@@ -256,11 +256,11 @@ fn keys_without_effect_say_what_they_would_do() {
             "unknown metrics provider; metrics are available through the four-letter word `mntr` and the AdminServer",
         ),
     ] {
-        assert_eq!(warnings(&[(key, value)]), [format!("{option}{key}: {wanted}")]);
+        assert_eq!(warnings(&[(key, value)]), [format!("{option}{key}: {expected}")]);
     }
     let sample = [("initLimit", "10"), ("syncLimit", "5"), ("serverCnxnFactory", "x.NettyServerCnxnFactory")];
     assert_eq!(warnings(&sample), Vec::<String>::new());
-    // Set to what is so here in any case.
+    // These values match the server's behaviour, so there is no warning.
     let usual = [
         ("serializeLastProcessedZxid.enabled", "true"),
         ("client.certReload", "false"),
@@ -278,24 +278,24 @@ fn keys_without_effect_say_what_they_would_do() {
         "metricsProvider.exportJvmInfo",
         "requestThrottleStallTime",
     ] {
-        let told = warnings(&[(key, "1")]);
-        assert!(told.len() == 1 && told[0].contains("has no effect here"), "{key}: {told:?}");
+        let reported = warnings(&[(key, "1")]);
+        assert!(reported.len() == 1 && reported[0].contains("has no effect here"), "{key}: {reported:?}");
     }
     assert_eq!(warnings(&[("IPAuthenticationProvider.usexforwardedfor", "true")]).len(), 1);
 }
 
 #[test]
-fn what_is_declared_is_read() {
+fn declared_keys_are_not_reported_as_unknown() {
     for declared in DECLARED.iter().flat_map(|(_, list)| *list) {
         if !matches!(declared.kind, declared::Kind::Other(_) | declared::Kind::Limit(_)) {
-            let told = warnings(&[(declared.name, &*declared.default())]);
-            assert!(!told.iter().any(|line| line.contains("unknown key")), "{told:?}");
+            let reported = warnings(&[(declared.name, &*declared.default())]);
+            assert!(!reported.iter().any(|line| line.contains("unknown key")), "{reported:?}");
         }
     }
 }
 
 #[test]
-fn a_file_and_what_it_names() {
+fn config_file_is_read_with_the_files_it_refers_to() {
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str, text: &str| {
         let path = dir.path().join(name);
@@ -324,16 +324,16 @@ fn a_file_and_what_it_names() {
     assert_eq!(config.core_options().access.disabled_schemes, ["x509"]);
     assert!(!format!("{config:?}").contains("\"b\""));
     assert_eq!(config.written["SASLAuthenticationProvider.superPassword"], "***");
-    let told: Vec<String> = warnings.iter().map(ToString::to_string).collect();
+    let reported: Vec<String> = warnings.iter().map(ToString::to_string).collect();
     let at = path.display();
     assert_eq!(
-        told,
+        reported,
         [
             format!("{at}:4: tickTime: duplicate key (previous value: {at}:3); the last value is used"),
             format!("{at}:6: bogus: unknown key; it has no effect"),
         ]
     );
-    // As Notepad and PowerShell save it.
+    // UTF-16 with a byte order mark, as Notepad and PowerShell save it.
     let utf16: Vec<u8> = format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();
     std::fs::write(&path, utf16).unwrap();
     let (config, warnings) = Config::from_file(&path).unwrap();
@@ -342,18 +342,18 @@ fn a_file_and_what_it_names() {
     assert_eq!((config.client.unwrap().port, config.tick), (0, Duration::from_millis(500)));
 
     let path = file("bad.cfg", "dataDir=/x\n\nclientPort=many\n");
-    let told = Config::from_file(&path).unwrap_err().to_string();
+    let reported = Config::from_file(&path).unwrap_err().to_string();
     assert_eq!(
-        told,
+        reported,
         format!("{}:3: clientPort=many: not an integer; allowed: an integer from 0 to 65535", path.display())
     );
     file("myid", "three");
-    let told = Config::from_pairs([("dataDir", dir.path().to_str().unwrap()), ("clientPort", "0")]);
-    assert!(told.unwrap_err().to_string().contains("`three` is not a valid server id"));
+    let reported = Config::from_pairs([("dataDir", dir.path().to_str().unwrap()), ("clientPort", "0")]);
+    assert!(reported.unwrap_err().to_string().contains("`three` is not a valid server id"));
 }
 
 #[test]
-fn servers_make_an_ensemble() {
+fn server_lines_define_a_validated_ensemble() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("myid"), "2\n").unwrap();
     let read = |more: &str| {
@@ -373,12 +373,12 @@ fn servers_make_an_ensemble() {
 
     let (_, warnings) = read("server.1=a:2888:3888\nserver.2=b:2888:3888\n").unwrap();
     assert!(warnings.len() == 1 && warnings[0].contains("tolerate no failure"), "{warnings:?}");
-    // One server stands alone, unless it is told to be an ensemble that others can join.
+    // A single server is standalone, unless it is configured as an ensemble that others can join.
     let one = "server.2=b:2888:3888\n";
     assert!(read(one).unwrap().0.is_none());
     assert!(read(&format!("{one}standaloneEnabled=false\n")).unwrap().0.is_some());
 
-    for (more, wanted) in [
+    for (more, expected) in [
         (
             "server.1=a:1:2\nserver.3=c:1:2\n",
             "identifies this as server 2, but the configured servers are 1, 3",
@@ -388,13 +388,13 @@ fn servers_make_an_ensemble() {
         ("server.1=a:1:2\nserver.2=b:2181:2\n", "clientPort=2181: server.2=b:2181:2 already uses this port"),
         ("server.1=a:1:2\nserver.2=b:1:2;2182\n", "conflicts with 2182 in this server's `server.` line"),
     ] {
-        let told = read(more).unwrap_err().to_string();
-        assert!(told.contains(wanted), "{told}");
+        let reported = read(more).unwrap_err().to_string();
+        assert!(reported.contains(expected), "{reported}");
     }
 }
 
 #[test]
-fn members_secure_what_they_say_to_each_other() {
+fn quorum_tls_and_sasl_settings_are_read_and_validated() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("myid"), "1\n").unwrap();
     let jaas = dir.path().join("jaas.conf");
@@ -407,8 +407,8 @@ fn members_secure_what_they_say_to_each_other() {
         let servers = "server.1=a:2888:3888\nserver.2=b:2888:3888\nserver.3=c:2888:3888";
         let text = format!("dataDir={}\nclientPort=2181\n{servers}\n{more}", dir.path().display());
         std::fs::write(&path, text).unwrap();
-        let told = |warnings: Vec<Warning>| warnings.iter().map(ToString::to_string).collect::<Vec<_>>();
-        Config::from_file(&path).map(|(config, warnings)| (config.ensemble.unwrap(), told(warnings)))
+        let reported = |warnings: Vec<Warning>| warnings.iter().map(ToString::to_string).collect::<Vec<_>>();
+        Config::from_file(&path).map(|(config, warnings)| (config.ensemble.unwrap(), reported(warnings)))
     };
     // As in Apache's guide.
     let stores = "ssl.quorum.keyStore.location=/k.jks\nssl.quorum.keyStore.password=p\n\
@@ -441,7 +441,7 @@ fn members_secure_what_they_say_to_each_other() {
     let sasl = read(&login).unwrap().0.sasl.unwrap();
     assert!(!sasl.required && sasl.login.is_none());
 
-    for (more, wanted) in [
+    for (more, expected) in [
         ("sslQuorum=true\n", "ssl.quorum.keyStore.location is not set"),
         ("sslQuorum=true\nssl.quorum.keyStore.location=/k\n", "ssl.quorum.trustStore.location is not set"),
         (&format!("sslQuorum=true\n{stores}ssl.quorum.crl=true\n"), "set ssl.quorum.crl.location to a file"),
@@ -458,8 +458,8 @@ fn members_secure_what_they_say_to_each_other() {
         ),
         (&format!("{login}quorum.auth.server.saslLoginContext=QuorumLearner\n"), "has no user"),
     ] {
-        let told = read(more).unwrap_err().to_string();
-        assert!(told.contains(wanted), "{more}: {told}");
+        let reported = read(more).unwrap_err().to_string();
+        assert!(reported.contains(expected), "{more}: {reported}");
     }
     let more = "observerMasterPort=9\nsyncEnabled=false\nobserver.reconnectDelayMs=300\n";
     let (ensemble, warnings) = read(more).unwrap();

@@ -6,17 +6,17 @@
 
 /// Counters.
 pub(super) const COUNTERS: &[&str] = &[
-    // Ways of ZooKeeper's between the threads of an ensemble's servers, and a leader that distrusts its voters.
+    // ZooKeeper's internal request routing, and a leader that resigns because of a disloyal voter.
     "quit_leading_due_to_disloyal_voter",
     "requests_not_forwarded_to_commit_processor",
     "skip_learner_request_to_next_processor_count",
-    // Threads with queues between them: a request becomes a transaction as soon as it is read.
+    // Queues between processor threads. Here a request becomes a transaction as soon as it is read.
     "prep_processor_request_queued",
-    // A cleaner of dead watchers: watches go with their connection.
+    // The dead watcher cleaner. Here watches are removed with their connection.
     "add_dead_watcher_stall_time",
     "dead_watchers_cleared",
     "dead_watchers_queued",
-    // Caches of encoded answers: there are none, and so neither hits nor misses.
+    // Response caches, which this server does not have.
     "response_packet_cache_hits",
     "response_packet_cache_misses",
     "response_packet_get_children_cache_hits",
@@ -30,9 +30,9 @@ pub(super) const COUNTERS: &[&str] = &[
     // Connections that come before the server is up, or that linger in a handshake.
     "cnxn_closed_without_zk_server_running",
     "tls_handshake_exceeded",
-    // An admin server with TLS and without on one port.
+    // Port unification on the AdminServer.
     "insecure_admin_count",
-    // A server that goes on after an error that it cannot recover from: ours stops.
+    // Unrecoverable errors, after which this server stops.
     "unrecoverable_error_count",
 ];
 
@@ -42,7 +42,7 @@ pub(super) const GAUGES: &[&str] =
 
 /// Summaries that report only their median.
 pub(super) const SUMMARIES: &[&str] = &[
-    // An ensemble.
+    // Ensemble internals.
     "commit_commit_proc_req_queued",
     "commit_process_time",
     "inflight_diff_count",
@@ -61,22 +61,22 @@ pub(super) const SUMMARIES: &[&str] = &[
     "write_batch_time_in_commit_processor",
     "write_commit_proc_issued",
     "write_commit_proc_req_queued",
-    // Threads with queues between them, and the time of each: there is one thread, which does not look at the clock between its steps.
+    // Queue sizes and times of processor threads. Here one thread runs all stages, without timing them.
     "prep_process_time",
     "prep_processor_queue_size",
     "proposal_process_time",
     "sync_process_time",
     "sync_processor_queue_size",
-    // What the throttle of new connections lacks in tokens: it counts whom it refuses instead.
+    // The connection throttle's token deficit. This server counts throttled connections instead.
     "connection_token_deficit",
-    // Buffers of Netty, and sockets that are closed by a thread of their own.
+    // Netty's buffers, and asynchronous socket closing.
     "netty_queued_buffer_capacity",
     "socket_closing_time",
 ];
 
 /// Summaries that report their percentiles.
 pub(super) const DETAILED_SUMMARIES: &[&str] = &[
-    // An ensemble.
+    // Ensemble internals.
     "om_commit_process_time_ms",
     "om_proposal_process_time_ms",
     "proposal_ack_creation_latency",
@@ -88,12 +88,12 @@ pub(super) const DETAILED_SUMMARIES: &[&str] = &[
     "server_write_committed_time_ms",
     "write_commitproc_time_ms",
     "write_final_proc_time_ms",
-    // Threads with queues between them.
+    // Queues between processor threads.
     "close_session_prep_time",
     "prep_processor_queue_time_ms",
     "sync_processor_queue_and_flush_time_ms",
     "sync_processor_queue_time_ms",
-    // A cleaner of dead watchers; throttling; pauses of Java's virtual machine.
+    // The dead watcher cleaner, JVM pauses and request throttling.
     "dead_watchers_cleaner_latency",
     "jvm_pause_time_ms",
     "request_throttle_queue_time_ms",

@@ -13,32 +13,33 @@ use crate::ensemble::{ServerId, State};
 #[derive(Debug, Clone)]
 #[allow(missing_docs)]
 pub struct EnsembleMetrics {
-    /// How often it has begun to look for a leader.
+    /// The number of times that the member has started looking for a leader.
     pub looked: u64,
-    /// From then on until it knew whom to follow, or that it leads.
+    /// The time from the start of an election until the member knew its result.
     pub election: Summary,
-    /// How long it served nobody, each time; and, of these, those after which it led.
+    /// The duration of each period without service. `leader_unavailable` has those after which this member
+    /// led.
     pub unavailable: Summary,
     pub leader_unavailable: Summary,
-    /// From the election to having all that the leader has.
+    /// The time from the election until the member was synchronized with the leader.
     pub follower_sync: Summary,
     pub observer_sync: Summary,
-    /// Transactions of the leader that this learner was given; and, of these, those that were committed already.
+    /// Transactions received from the leader. `informed` counts those that were already committed.
     learned: u64,
     informed: u64,
-    /// Those that it has applied.
+    /// Transactions that this learner has applied.
     pub learner_commits: u64,
-    /// Learners that got what they lacked as transactions, or as a snapshot.
+    /// The number of learners that were synchronized with a diff. `snapshots` counts the others.
     pub diffs: u64,
     pub snapshots: u64,
-    /// Sessions that have come to another server.
+    /// Sessions that were revalidated after moving to another server.
     pub revalidated: u64,
     /// From a transaction's proposal to a quorum's acknowledgement, and to its application by a learner.
     pub quorum_ack: Summary,
     pub commit_propagation: Summary,
     /// Lengths of this leader's proposals.
     pub proposal_sizes: ResponseSizes,
-    /// Packets that wait for each learner, and for how long.
+    /// The length and waiting time of each learner's packet queue.
     queues: BTreeMap<ServerId, (Summary, Summary)>,
 }
 
@@ -66,7 +67,7 @@ impl Default for EnsembleMetrics {
 }
 
 impl EnsembleMetrics {
-    /// The leader has sent transactions. `observes`: to an observer, which gets what is committed.
+    /// Counts transactions received from the leader. An observer (`observes`) receives only committed ones.
     pub fn learned(&mut self, txns: u64, observes: bool) {
         self.learned += txns;
         self.informed += if observes { txns } else { 0 };
@@ -77,9 +78,9 @@ impl EnsembleMetrics {
         self.learned
     }
 
-    /// Takes the length of each learner's queue.
+    /// Samples each learner's queue.
     pub fn look_at(&mut self, learners: &[Learner]) {
-        // Who learns is a member, of which there are few, or somebody whom nobody knows.
+        // Drop disconnected learners, so that servers outside the membership cannot grow the map.
         self.queues.retain(|id, _| learners.iter().any(|learner| learner.id == *id));
         for learner in learners {
             let (lengths, times) =
@@ -93,8 +94,8 @@ impl EnsembleMetrics {
 /// Tracks a member's role changes, and measures the duration of each election.
 #[derive(Debug, Default)]
 pub struct RoleTracker {
-    /// What it did when it was looked at last.
-    before: Option<(State, bool)>,
+    /// The state at the last observation, and whether the member was serving.
+    previous: Option<(State, bool)>,
     looking_since_ms: i64,
     unavailable_since_ms: i64,
     elected_ms: i64,
@@ -107,34 +108,36 @@ impl RoleTracker {
         self.serving_since_ms
     }
 
-    /// The member may do something else than before.
+    /// Records the member's current state, and updates the metrics if it has changed.
     pub fn observe(&mut self, state: State, serves: bool, now_ms: i64, figures: &mut EnsembleMetrics) {
         let now = (state, serves);
-        let (before, served) = match self.before.replace(now) {
-            Some(before) if before == now => return,
-            Some(before) => before,
+        let (previous, was_serving) = match self.previous.replace(now) {
+            Some(previous) if previous == now => return,
+            Some(previous) => previous,
             None => {
                 (self.looking_since_ms, self.unavailable_since_ms) = (now_ms, now_ms);
                 (State::Looking, false)
             }
         };
+
         let since = |ms: i64| (now_ms - ms).max(0) as u64;
-        if served && !serves {
+        if was_serving && !serves {
             self.unavailable_since_ms = now_ms;
         }
-        match (before, state) {
+        match (previous, state) {
             (State::Looking, State::Looking) => {}
             (_, State::Looking) => self.looking_since_ms = now_ms,
             (State::Looking, _) => {
                 self.elected_ms = now_ms;
-                // An observer is told who leads: it has no part in the election.
+                // An observer takes no part in the election. It only learns the result.
                 if state != State::Observing {
                     figures.election.add(since(self.looking_since_ms));
                 }
             }
             _ => {}
         }
-        if serves && !served {
+
+        if serves && !was_serving {
             self.serving_since_ms = now_ms;
             figures.unavailable.add(since(self.unavailable_since_ms));
             match state {
@@ -150,7 +153,7 @@ impl RoleTracker {
     }
 }
 
-/// How this member stands, in gauges that only members have, and some only while they lead.
+/// The gauges of an ensemble member. Some exist only on the leader.
 pub(super) fn gauges(core: &Core) -> Vec<Metric> {
     let Some(standing) = core.standing().filter(|standing| standing.leader.is_some()) else {
         return Vec::new();
@@ -162,6 +165,7 @@ pub(super) fn gauges(core: &Core) -> Vec<Metric> {
     if standing.state == State::Following && standing.settings.relays {
         gauges.push(count("synced_observers", observers.count()));
     }
+
     if standing.state == State::Leading {
         let synced = |wanted: &dyn Fn(&Learner) -> bool| {
             standing.learners.iter().filter(|learner| learner.synchronized && wanted(learner)).count()
@@ -183,7 +187,7 @@ pub(super) fn gauges(core: &Core) -> Vec<Metric> {
     gauges
 }
 
-/// What was counted.
+/// The ensemble counters.
 pub(super) fn counters(core: &Core) -> Vec<Metric> {
     let figures = &core.counters().figures.ensemble;
     let committed = if core.standing().is_some() { core.counters().transactions } else { 0 };
@@ -199,7 +203,7 @@ pub(super) fn counters(core: &Core) -> Vec<Metric> {
     all.into_iter().map(|(name, value)| Metric { name, value: Value::Counter(value) }).collect()
 }
 
-/// What was measured.
+/// The ensemble summaries.
 pub(super) fn summaries(core: &Core) -> Vec<Metric> {
     let figures = &core.counters().figures.ensemble;
     let all = [
@@ -223,16 +227,17 @@ pub(super) fn summaries(core: &Core) -> Vec<Metric> {
 }
 
 impl super::measurements::CoreMetrics {
-    /// A transaction of this many bytes was proposed.
+    /// Records a proposal of this size.
     pub(crate) fn proposed(&mut self, bytes: usize) {
         self.proposals += 1;
         self.ensemble.proposal_sizes.add(bytes as i64);
     }
 
-    /// A transaction was applied this long after its proposal. `part`: what this server does in its ensemble, if it belongs to one.
-    pub(crate) fn applied(&mut self, latency_ms: u64, part: Option<WriteRole>) {
+    /// Records the latency from a transaction's proposal to its application. `role` is `None` when
+    /// standalone.
+    pub(crate) fn applied(&mut self, latency_ms: u64, role: Option<WriteRole>) {
         self.propagation_latency.add(latency_ms);
-        match part {
+        match role {
             Some(WriteRole::Makes) => self.ensemble.quorum_ack.add(latency_ms),
             Some(WriteRole::Learns) => self.ensemble.commit_propagation.add(latency_ms),
             Some(WriteRole::Waits) | None => {}

@@ -20,12 +20,12 @@ const MAX_DIGESTS: usize = 1024;
 #[derive(Debug, Clone)]
 #[allow(missing_docs)]
 pub struct CoreMetrics {
-    /// From receipt to answer, in ms.
+    /// The time from a request's receipt to its response, in ms.
     pub read_latency: Summary,
     pub update_latency: Summary,
     /// From proposal to application, in ms.
     pub propagation_latency: Summary,
-    /// Watchers told at once, by event.
+    /// The number of watchers notified per event, for each event type.
     pub created_watchers: Summary,
     pub deleted_watchers: Summary,
     pub changed_watchers: Summary,
@@ -44,9 +44,9 @@ pub struct CoreMetrics {
     pub proposals: u64,
     pub reads: Namespaces,
     pub writes: Namespaces,
-    /// What a member of an ensemble measures.
+    /// The metrics of an ensemble member.
     pub ensemble: EnsembleMetrics,
-    /// What the threads of the storage measure.
+    /// The metrics of the storage threads.
     pub storage: Arc<Mutex<StorageMetrics>>,
 }
 
@@ -80,7 +80,7 @@ impl Default for CoreMetrics {
 }
 
 impl CoreMetrics {
-    /// A request was answered after this time.
+    /// Records a request's latency.
     pub fn answered(&mut self, op: i32, latency_ms: u64) {
         if is_update(op) {
             self.update_latency.add(latency_ms);
@@ -89,20 +89,20 @@ impl CoreMetrics {
         }
     }
 
-    /// An answer of so many bytes goes out. Its length's own four do not count, as in ZooKeeper.
+    /// Records a response's size, which excludes the length prefix, as in ZooKeeper.
     pub fn response(&mut self, bytes: usize) {
         self.response_bytes += bytes as u64;
         self.client_responses.add(bytes as i64);
     }
 
-    /// A notification of so many bytes goes out, those of its length among them.
+    /// Records a notification's size. `bytes` includes the length prefix.
     pub fn notification(&mut self, bytes: usize) {
         let bytes = bytes.saturating_sub(4);
         self.watch_bytes += bytes as u64;
         self.client_responses.add(bytes as i64);
     }
 
-    /// A client has named the ensemble that it looks for. `skipped`: any name would do.
+    /// Counts an authentication with the `ensemble` scheme. `skipped` means that no name was checked.
     pub fn ensemble_auth(&mut self, success: bool, skipped: bool) {
         let count = match (success, skipped) {
             (true, true) => &mut self.ensemble_auth_skip,
@@ -112,7 +112,7 @@ impl CoreMetrics {
         *count += 1;
     }
 
-    /// Watchers are told of an event.
+    /// Records the number of watchers that an event notified.
     pub fn triggered(&mut self, event: EventType, watchers: usize) {
         let summary = match event {
             EventType::NodeCreated => &mut self.created_watchers,
@@ -123,22 +123,22 @@ impl CoreMetrics {
         summary.add(watchers as u64);
     }
 
-    /// A znode was read, with so many bytes of data or of children's names.
+    /// Records a znode read. `bytes` is the size of the data or of the children's names.
     pub fn read(&mut self, path: &str, bytes: usize) {
         self.reads.add(path, path.len() + bytes + STAT_BYTES);
     }
 
-    /// A znode was written, with so many bytes of data.
+    /// Records a znode write with `bytes` of data.
     pub fn written(&mut self, path: &str, bytes: usize) {
         self.writes.add(path, path.len() + bytes);
     }
 
-    /// What the threads of the storage measure.
+    /// Locks the metrics of the storage threads.
     pub fn storage(&self) -> MutexGuard<'_, StorageMetrics> {
         lock(&self.storage)
     }
 
-    /// As if nothing had happened yet; namespaces stay known.
+    /// Resets all metrics, but retains the namespace names.
     pub fn reset(&mut self) {
         let (mut reads, mut writes) = (std::mem::take(&mut self.reads), std::mem::take(&mut self.writes));
         reads.reset();
@@ -173,7 +173,7 @@ pub struct StorageMetrics {
     pub sync: Summary,
     /// Syncs that took longer than `fsync.warningthresholdms`.
     pub slow_syncs: u64,
-    /// Writing and syncing of a batch.
+    /// The time to write and sync a batch.
     pub flush: Summary,
     /// Transactions in a batch.
     pub batch: Summary,
@@ -183,7 +183,8 @@ pub struct StorageMetrics {
     pub restore: Summary,
     pub restore_errors: u64,
     pub restores_rate_limited: u64,
-    /// The start: all of it, reading the snapshot, the transactions since and the time they took.
+    /// The total startup time. The next fields hold the snapshot load time, the number of replayed
+    /// transactions, and the replay time.
     pub start: Summary,
     pub start_snapshot: Summary,
     pub start_transactions: Summary,
@@ -211,7 +212,7 @@ impl Default for StorageMetrics {
     }
 }
 
-/// Takes the storage's figures. A thread that panicked with them leaves numbers that are right enough.
+/// Locks the storage metrics. Poisoning is ignored, because slightly wrong metrics are harmless.
 pub fn lock(figures: &Mutex<StorageMetrics>) -> MutexGuard<'_, StorageMetrics> {
     figures.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
 }
@@ -257,7 +258,7 @@ impl Namespaces {
         self.0.values_mut().for_each(Summary::reset);
     }
 
-    /// Each namespace's figures, by name.
+    /// Each namespace's name and summary.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &Summary)> {
         self.0.iter().map(|(name, summary)| (&**name, summary))
     }
@@ -268,7 +269,7 @@ impl Namespaces {
 pub struct DigestLog(VecDeque<(i64, i64)>);
 
 impl DigestLog {
-    /// The tree's digest behind a transaction; `digest` is asked for where one is noted.
+    /// Records the tree's digest after a transaction. `digest` is called only for the zxids that are sampled.
     pub fn note(&mut self, zxid: i64, digest: impl FnOnce() -> i64) {
         if zxid % DIGEST_INTERVAL == 0 {
             if self.0.len() >= MAX_DIGESTS {
@@ -278,12 +279,12 @@ impl DigestLog {
         }
     }
 
-    /// Zxid and digest of each, in order.
+    /// The recorded zxids and digests, in order.
     pub fn iter(&self) -> impl Iterator<Item = (i64, i64)> {
         self.0.iter().copied()
     }
 
-    /// Forgets everything.
+    /// Removes all recorded digests.
     pub fn clear(&mut self) {
         self.0.clear();
     }

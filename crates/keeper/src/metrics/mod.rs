@@ -26,13 +26,13 @@ pub struct Metric {
 /// A metric's type and value.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Value {
-    /// What goes up and down.
+    /// A value that can rise and fall.
     Gauge(Number),
-    /// What only grows.
+    /// A value that only increases.
     Counter(u64),
-    /// Many measurements.
+    /// A distribution of measurements.
     Summary(SummarySnapshot),
-    /// Many measurements by a key.
+    /// One distribution per key.
     SummarySet(Vec<(String, SummarySnapshot)>),
 }
 
@@ -53,7 +53,7 @@ impl std::fmt::Display for Number {
     }
 }
 
-/// All figures of a server.
+/// Collects all metrics of a server.
 pub fn of(core: &Core) -> Vec<Metric> {
     let mut metrics = gauges(core);
     metrics.extend(counters(core));
@@ -66,7 +66,7 @@ pub fn node_count(core: &Core) -> usize {
     core.tree().len() + 1
 }
 
-/// Sessions: a learner tracks its own clients only, and knows of all.
+/// The number of global sessions. A learner's session tracker has only its own clients, so it cannot be used.
 fn global_sessions(core: &Core) -> usize {
     if core.standing().is_some() { core.global_sessions().len() } else { core.sessions().len() }
 }
@@ -79,6 +79,7 @@ fn gauges(core: &Core) -> Vec<Metric> {
     let traffic = &counters.traffic;
     let responses = &counters.figures.client_responses;
     let files = open_files();
+
     let mut metrics = vec![
         gauge("avg_latency", Number::Fraction(traffic.latency_rounded_ms())),
         whole("max_latency", traffic.latency_max_ms as usize),
@@ -101,7 +102,7 @@ fn gauges(core: &Core) -> Vec<Metric> {
         gauge("max_client_response_size", Number::Whole(responses.max)),
         gauge("min_client_response_size", Number::Whole(responses.min)),
         whole("auth_failed_count", counters.auth_failed as usize),
-        // Not of ZooKeeper's: whether writes are refused for want of disk.
+        // Not in ZooKeeper: whether writes are rejected because the disk is full.
         whole("readonly_mode", core.read_only().into()),
     ];
     metrics.extend(ensemble::gauges(core));
@@ -134,7 +135,7 @@ fn counters(core: &Core) -> Vec<Metric> {
         counter("outstanding_changes_removed", changes_removed),
         counter("proposal_count", figures.proposals),
         counter("sync_processor_request_queued", figures.proposals + figures.ensemble.logged()),
-        // Of a leader, or a server that stands alone.
+        // Only commits as a leader or a standalone server count.
         counter("commit_count", counters.transactions.saturating_sub(figures.ensemble.learner_commits)),
         counter("snapshot_error_count", storage.snapshot_errors),
         counter("snapshot_rate_limited_count", storage.snapshots_rate_limited),
@@ -142,7 +143,7 @@ fn counters(core: &Core) -> Vec<Metric> {
         counter("restore_rate_limited_count", storage.restores_rate_limited),
         counter("sessionless_connections_expired", counters.sessionless_expired),
         counter("large_requests_rejected", counters.large_requests_rejected),
-        // Not of ZooKeeper's.
+        // ZooKeeper does not have these metrics.
         counter("connection_throttled", counters.connections_throttled),
         counter("slow_clients_closed", counters.slow_clients_closed),
         counter("watches_refused", counters.watches_refused),
@@ -152,6 +153,7 @@ fn counters(core: &Core) -> Vec<Metric> {
     ];
     metrics.extend(ensemble::counters(core));
     metrics.extend(absent::COUNTERS.iter().map(|name| counter(name, 0)));
+
     let by_op: [(&'static str, &[i32]); 23] = [
         ("op_count_ping", &[op::PING]),
         ("op_count_create_session", &[op::CREATE_SESSION]),
@@ -185,6 +187,7 @@ fn summaries(core: &Core) -> Vec<Metric> {
     let summary = |name, summary: &Summary| Metric { name, value: Value::Summary(summary.figures()) };
     let figures = &core.counters().figures;
     let storage = figures.storage();
+
     let mut metrics = vec![
         summary("readlatency", &figures.read_latency),
         summary("updatelatency", &figures.update_latency),
@@ -204,10 +207,12 @@ fn summaries(core: &Core) -> Vec<Metric> {
         summary("startup_txns_load_time", &storage.start_replay),
     ];
     drop(storage);
+
     metrics.extend(ensemble::summaries(core));
     let (basic, detailed) = (Summary::default(), Summary::detailed());
     metrics.extend(absent::SUMMARIES.iter().map(|name| summary(name, &basic)));
     metrics.extend(absent::DETAILED_SUMMARIES.iter().map(|name| summary(name, &detailed)));
+
     for (name, set) in [("read_per_namespace", &figures.reads), ("write_per_namespace", &figures.writes)] {
         let mut set: Vec<_> = set.iter().map(|(key, summary)| (key.to_owned(), summary.figures())).collect();
         set.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
@@ -216,7 +221,7 @@ fn summaries(core: &Core) -> Vec<Metric> {
     metrics
 }
 
-/// The figures one by one, named as in `mntr` and `monitor`.
+/// Flattens the metrics into the names and values of `mntr` and `monitor`.
 pub fn lines(metrics: &[Metric]) -> Vec<(String, Number)> {
     let mut lines = Vec::new();
     for Metric { name, value } in metrics {
@@ -240,13 +245,13 @@ fn summary_lines(name: &str, figures: &SummarySnapshot, lines: &mut Vec<(String,
     line("cnt", Number::Whole(figures.count as i64));
     line("sum", Number::Whole(figures.sum as i64));
     if figures.detailed {
-        for (prefix, part) in [("p50", 0.5), ("p95", 0.95), ("p99", 0.99), ("p999", 0.999)] {
-            line(prefix, Number::Whole(figures.quantile(part).unwrap_or(0.0).round() as i64));
+        for (prefix, fraction) in [("p50", 0.5), ("p95", 0.95), ("p99", 0.99), ("p999", 0.999)] {
+            line(prefix, Number::Whole(figures.quantile(fraction).unwrap_or(0.0).round() as i64));
         }
     }
 }
 
-/// The figures in Prometheus' text format, named as ZooKeeper's provider for Prometheus names them.
+/// Formats the metrics in the Prometheus text format, with the names of ZooKeeper's Prometheus provider.
 pub fn prometheus(metrics: &[Metric]) -> String {
     use std::fmt::Write;
     let mut text = String::new();
@@ -272,21 +277,21 @@ pub fn prometheus(metrics: &[Metric]) -> String {
     text
 }
 
-/// A summary's quantiles (without a number before the first measurement), count and sum.
+/// Writes a summary's quantiles, count and sum. The quantiles are NaN before the first measurement.
 fn write_summary(text: &mut String, name: &str, label: &str, figures: &SummarySnapshot) -> std::fmt::Result {
     use std::fmt::Write;
     let quantiles: &[f64] = if figures.detailed { &[0.5, 0.9, 0.99] } else { &[0.5] };
     let comma = if label.is_empty() { "" } else { "," };
-    for part in quantiles {
-        let value = figures.quantile(*part).unwrap_or(f64::NAN);
-        writeln!(text, "{name}{{{label}{comma}quantile=\"{part}\"}} {value:?}")?;
+    for fraction in quantiles {
+        let value = figures.quantile(*fraction).unwrap_or(f64::NAN);
+        writeln!(text, "{name}{{{label}{comma}quantile=\"{fraction}\"}} {value:?}")?;
     }
     let label = if label.is_empty() { String::new() } else { format!("{{{label}}}") };
     writeln!(text, "{name}_count{label} {:?}", figures.count as f64)?;
     writeln!(text, "{name}_sum{label} {:?}", figures.sum as f64)
 }
 
-/// Open and allowed file descriptors of this process; -1 where the system does not tell.
+/// The open and maximum file descriptors of this process, or -1 if unknown.
 fn open_files() -> (i64, i64) {
     let open = std::fs::read_dir("/proc/self/fd").map_or(-1, |entries| entries.count() as i64);
     let limits = std::fs::read_to_string("/proc/self/limits").unwrap_or_default();
@@ -306,7 +311,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn prometheus_names_and_kinds() {
+    fn metrics_are_formatted_for_prometheus() {
         let mut summary = Summary::default();
         summary.add(7);
         let metrics = [

@@ -26,19 +26,19 @@ pub struct SummarySnapshot {
     pub sum: u64,
     pub min: u64,
     pub max: u64,
-    /// Whether its percentiles are told, and not its median only.
+    /// Whether percentiles are reported, rather than only the median.
     pub detailed: bool,
     /// The sample, in order.
     pub samples: Vec<u32>,
 }
 
 impl Summary {
-    /// One whose percentiles are told.
+    /// Creates a summary that reports percentiles.
     pub fn detailed() -> Self {
         Summary { detailed: true, ..Summary::default() }
     }
 
-    /// A measurement.
+    /// Records a measurement.
     pub fn add(&mut self, value: u64) {
         self.min = if self.count == 0 { value } else { self.min.min(value) };
         self.max = self.max.max(value);
@@ -55,18 +55,18 @@ impl Summary {
         let mixed = u128::from(self.random) * u128::from(self.random ^ 0xe703_7ed1_a0b4_28db);
         let random = (mixed >> 64) as u64 ^ mixed as u64;
         if let Ok(at) = usize::try_from(random % self.count)
-            && let Some(place) = self.samples.get_mut(at)
+            && let Some(slot) = self.samples.get_mut(at)
         {
-            *place = sample;
+            *slot = sample;
         }
     }
 
-    /// Forgets everything.
+    /// Discards all measurements.
     pub fn reset(&mut self) {
         *self = Summary { detailed: self.detailed, ..Summary::default() };
     }
 
-    /// As of now.
+    /// Takes a snapshot of the summary.
     pub fn figures(&self) -> SummarySnapshot {
         let mut samples = self.samples.clone();
         samples.sort_unstable();
@@ -84,10 +84,10 @@ impl SummarySnapshot {
         }
     }
 
-    /// The value below which a part of all lies, between two measurements in proportion; `None` without any.
-    pub fn quantile(&self, part: f64) -> Option<f64> {
+    /// The quantile at `fraction`, interpolated linearly between samples, or `None` without measurements.
+    pub fn quantile(&self, fraction: f64) -> Option<f64> {
         let (first, last) = (*self.samples.first()?, *self.samples.last()?);
-        let position = part * (self.samples.len() + 1) as f64;
+        let position = fraction * (self.samples.len() + 1) as f64;
         let below = position.floor() as usize;
         if below < 1 {
             return Some(first.into());
@@ -111,14 +111,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_all_zero() {
+    fn empty_summary_reports_zeros() {
         let figures = Summary::detailed().figures();
         assert_eq!((figures.count, figures.sum, figures.min, figures.max, figures.avg()), (0, 0, 0, 0, 0.0));
         assert_eq!(figures.quantile(0.5), None);
     }
 
     #[test]
-    fn extremes_and_means() {
+    fn summary_reports_min_max_mean_and_quantiles() {
         let mut summary = Summary::default();
         [5, 3, 9].into_iter().for_each(|value| summary.add(value));
         let figures = summary.figures();
@@ -136,9 +136,9 @@ mod tests {
         (0..100_000).for_each(|value| summary.add(value));
         let figures = summary.figures();
         assert_eq!(figures.samples.len(), DETAILED_SAMPLES);
-        for part in [0.5, 0.95, 0.99] {
-            let found = figures.quantile(part).unwrap();
-            assert!((found - part * 100_000.0).abs() < 4_000.0, "{part}: {found}");
+        for fraction in [0.5, 0.95, 0.99] {
+            let found = figures.quantile(fraction).unwrap();
+            assert!((found - fraction * 100_000.0).abs() < 4_000.0, "{fraction}: {found}");
         }
     }
 }

@@ -15,12 +15,12 @@ use crate::txns::Txns;
 /// A transaction log on disk, or its in-memory substitute.
 pub(super) enum AnyLog {
     Disk(Box<DurableLog>),
-    /// The newest transaction that has not been told of.
+    /// Holds the newest zxid that has not been reported as committed yet.
     Memory(Option<i64>),
 }
 
 impl AnyLog {
-    /// What has become of transactions.
+    /// Polls for the next result of appending transactions.
     pub(super) fn outcome(&mut self) -> Result<Option<Outcome>, ServerError> {
         match self {
             AnyLog::Memory(logged) => Ok(logged.take().map(Outcome::Committed)),
@@ -62,7 +62,7 @@ impl Log for AnyLog {
     fn truncate(&mut self, zxid: i64) -> Result<(Tree, BTreeMap<i64, i32>), StorageError> {
         match self {
             AnyLog::Disk(durability) => durability.truncate(zxid),
-            // A member has a directory: without one there is nobody to tell it to forget something.
+            // Only ensemble members truncate, and they always have a data directory.
             AnyLog::Memory(_) => Ok((Tree::new(true), BTreeMap::new())),
         }
     }

@@ -15,24 +15,24 @@ pub(super) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub(super) struct Deadlines {
     /// How long a connection may stay without a session.
-    sessionless_time: Duration,
+    sessionless_timeout: Duration,
     sessionless: VecDeque<(Instant, ConnectionId)>,
     closing: VecDeque<(Instant, ConnectionId)>,
 }
 
 impl Deadlines {
-    pub(super) fn new(sessionless_time: Duration) -> Self {
-        Deadlines { sessionless_time, sessionless: VecDeque::new(), closing: VecDeque::new() }
+    pub(super) fn new(sessionless_timeout: Duration) -> Self {
+        Deadlines { sessionless_timeout, sessionless: VecDeque::new(), closing: VecDeque::new() }
     }
 
-    /// A connection is new. Zero means that it has all the time that it wants.
+    /// Starts a new connection's sessionless timeout, unless that is zero, which disables it.
     pub(super) fn opened(&mut self, id: ConnectionId) {
-        if !self.sessionless_time.is_zero() {
-            self.sessionless.push_back((Instant::now() + self.sessionless_time, id));
+        if !self.sessionless_timeout.is_zero() {
+            self.sessionless.push_back((Instant::now() + self.sessionless_timeout, id));
         }
     }
 
-    /// A connection closes when what is on its way to it has gone.
+    /// Starts the timeout of a connection that closes once its output is sent.
     pub(super) fn closing(&mut self, id: ConnectionId) {
         self.closing.push_back((Instant::now() + CLOSE_TIMEOUT, id));
     }
@@ -47,7 +47,7 @@ impl Deadlines {
         pop_due(&mut self.closing, now)
     }
 
-    /// When there is something to do.
+    /// The earliest deadline.
     pub(super) fn next(&self) -> Option<Instant> {
         let first = |queue: &VecDeque<(Instant, ConnectionId)>| queue.front().map(|(due, _)| *due);
         first(&self.sessionless).into_iter().chain(first(&self.closing)).min()

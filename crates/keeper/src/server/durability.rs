@@ -38,27 +38,27 @@ const MIN_FREE_BYTES: u64 = 1 << 20;
 pub struct StorageOptions {
     /// Directory of the snapshots (`dataDir`).
     pub data_dir: std::path::PathBuf,
-    /// Directory of the log, if another (`dataLogDir`).
+    /// The transaction log directory, if it is separate (`dataLogDir`).
     pub data_log_dir: Option<std::path::PathBuf>,
     /// How to recover, and how to write the log.
     pub recover: RecoverOptions,
-    /// Whether directories are made that are not there (`datadir.autocreate`).
+    /// Whether missing directories are created (`datadir.autocreate`).
     pub create_dirs: bool,
     /// A snapshot is taken after this many transactions (`snapCount`).
     pub snapshot_transactions: u64,
-    /// Or after this many bytes of log (`snapSizeLimitInKb`); 0: no limit.
+    /// A snapshot is also taken after this many bytes of log (`snapSizeLimitInKb`). 0 disables this.
     pub snapshot_log_bytes: u64,
     /// How snapshots are compressed.
     pub compression: Compression,
-    /// Snapshots kept, and how often others are removed; `None`: never (`autopurge`).
+    /// The number of snapshots to retain, and the purge interval (`autopurge`). `None` disables purging.
     pub purge: Option<(usize, Duration)>,
-    /// A sync that takes longer is told of (`fsync.warningthresholdms`).
+    /// A sync that takes longer than this logs a warning (`fsync.warningthresholdms`).
     pub slow_sync: Duration,
-    /// Where the files are: the operating system's disk, unless a test takes another. The directories are the operating system's.
+    /// The disk for the files, which tests can replace. The directories are always on the real file system.
     pub disk: AnyDisk,
 }
 
-/// A disk of whatever kind.
+/// A real or simulated disk.
 #[derive(Clone)]
 pub struct AnyDisk(pub Arc<dyn Disk>);
 
@@ -69,7 +69,7 @@ impl std::fmt::Debug for AnyDisk {
 }
 
 impl StorageOptions {
-    /// ZooKeeper's defaults, but that old files are removed every hour.
+    /// ZooKeeper's defaults, except that old files are purged every hour.
     pub fn new(data_dir: impl Into<std::path::PathBuf>) -> Self {
         StorageOptions {
             data_dir: data_dir.into(),
@@ -88,11 +88,12 @@ impl StorageOptions {
 
 enum Request {
     Append(Txns),
-    /// What could not be logged is known to the event loop.
+    /// The event loop has acknowledged a write failure, so appends are accepted again.
     Resume,
     /// The next transaction begins a new file.
     Roll,
-    /// The files change under the log: it is closed, the sender is dropped to tell so, and another one takes its place.
+    /// Closes the log so that its files can be changed, and signals that by dropping the sender. `Open`
+    /// follows.
     Close(Sender<()>),
     Open(Box<TxnLog>),
     Stop,
@@ -106,10 +107,10 @@ pub(super) struct DurableLog {
     snapshots: Snapshots,
     disk: Arc<dyn Disk>,
     dirs: Arc<DataDirs>,
-    next_room_check: Option<Instant>,
-    /// Written by the thread that removes old files; 0: nothing new.
+    next_free_space_check: Option<Instant>,
+    /// The zxid up to which the purge thread has removed the log, or 0 if there was no new purge.
     kept_since: Arc<AtomicI64>,
-    figures: Arc<Mutex<StorageMetrics>>,
+    metrics: Arc<Mutex<StorageMetrics>>,
 }
 
 /// When the next snapshot is due, and the one being written.
@@ -122,7 +123,7 @@ struct Snapshots {
 }
 
 impl DurableLog {
-    /// Recovers what the directories hold, and starts the log's thread.
+    /// Recovers the state from disk, and starts the log thread.
     pub(super) fn start(
         options: StorageOptions,
         waker: Arc<Waker>,
@@ -138,21 +139,23 @@ impl DurableLog {
             replayed = recovered.replayed,
             "recovered"
         );
+
         let log = std::mem::replace(
             &mut recovered.log,
             TxnLog::new(disk.clone(), &dirs.logs, 0, options.recover.log.clone()),
         );
-        let figures = Arc::new(Mutex::new(start_figures(&recovered, started.elapsed())));
+        let metrics = Arc::new(Mutex::new(startup_metrics(&recovered, started.elapsed())));
         let (requests, requests_in) = mpsc::channel();
         let (outcomes_out, outcomes) = mpsc::channel();
-        let (slow_sync, figures_of_log) = (options.slow_sync, figures.clone());
+        let (slow_sync, log_metrics) = (options.slow_sync, metrics.clone());
         let thread = std::thread::Builder::new()
             .name("keeper-log".into())
-            .spawn(move || write_log(log, &requests_in, &outcomes_out, &waker, slow_sync, &figures_of_log))
+            .spawn(move || write_log(log, &requests_in, &outcomes_out, &waker, slow_sync, &log_metrics))
             .map_err(|source| ServerError::System { doing: "start the transaction log thread", source })?;
+
         let snapshots = Snapshots {
             next_purge: options.purge.map(|(_, interval)| Instant::now() + interval),
-            // What was replayed counts, so that a server that is restarted often takes snapshots as well.
+            // Count the replayed transactions, so that a frequently restarted server still takes snapshots.
             transactions: recovered.replayed as u64,
             log_bytes: 0,
             writing: None,
@@ -165,117 +168,127 @@ impl DurableLog {
             snapshots,
             disk,
             dirs: Arc::new(dirs),
-            next_room_check: None,
+            next_free_space_check: None,
             kept_since: Arc::default(),
-            figures,
+            metrics,
         };
         Ok((durability, recovered))
     }
 
-    /// What a member of an ensemble finds on its disk.
+    /// Reads an ensemble member's persistent state: its epochs and logged zxid ranges.
     pub(super) fn stored(&self, recovered: &RecoveredState) -> Result<Stored, StorageError> {
         let epochs = epochs::read(&*self.disk, &self.dirs, recovered.tree.last_zxid())?;
         Ok(Stored { epochs, since: recovered.since, ranges: recovered.ranges.clone() })
     }
 
-    /// Has `change` work on the files while nobody writes to them. It returns the log that is written to from then on.
+    /// Runs `change` on the files while no thread writes to them. `change` returns the new log.
     fn replace_log(
         &mut self,
         change: impl FnOnce(&Self) -> Result<TxnLog, StorageError>,
     ) -> Result<(), StorageError> {
         let (closed, is_closed) = mpsc::channel();
-        self.tell(Request::Close(closed));
-        // Nothing is ever sent: the thread lets go of its end when the log is closed.
+        self.send_request(Request::Close(closed));
+        // Nothing is ever sent. The log thread drops the sender once the log is closed.
         let _ = is_closed.recv();
         if let Some(writing) = self.snapshots.writing.take()
             && writing.join().is_err()
         {
             tracing::error!("the snapshot thread panicked");
         }
-        // What these tell of is gone, or is as the change leaves it.
+        // Discard pending outcomes, which refer to the log that is being replaced.
         while self.outcomes.try_recv().is_ok() {}
         let log = change(self)?;
         (self.snapshots.transactions, self.snapshots.log_bytes) = (0, 0);
-        self.tell(Request::Open(Box::new(log)));
+        self.send_request(Request::Open(Box::new(log)));
         Ok(())
     }
 
-    /// What the threads of the storage measure.
-    pub(super) fn figures(&self) -> Arc<Mutex<StorageMetrics>> {
-        self.figures.clone()
+    /// The metrics of the storage threads.
+    pub(super) fn metrics(&self) -> Arc<Mutex<StorageMetrics>> {
+        self.metrics.clone()
     }
 
-    /// Where the files are.
+    /// The location of the log files.
     pub(super) fn files(&self) -> LogFiles {
         LogFiles { disk: self.disk.clone(), dirs: self.dirs.clone() }
     }
 
-    /// Does what is due: snapshots, removal of old files, a look whether a full disk has room again. Whether it has.
+    /// Runs the snapshots, purges and free space checks that are due. Returns whether a full disk has space
+    /// again.
     pub(super) fn tick(&mut self, core: &Core) -> bool {
         let now = Instant::now();
         let mut has_room = false;
-        if self.next_room_check.is_some_and(|due| due <= now) {
-            let room = self.disk.free_space(&self.dirs.logs).unwrap_or(0);
-            self.next_room_check = (room < MIN_FREE_BYTES).then_some(now + FREE_SPACE_CHECK_INTERVAL);
-            if room >= MIN_FREE_BYTES {
-                tracing::info!(room_bytes = room, "disk space is available again; accepting writes");
+        if self.next_free_space_check.is_some_and(|due| due <= now) {
+            let free_bytes = self.disk.free_space(&self.dirs.logs).unwrap_or(0);
+            self.next_free_space_check =
+                (free_bytes < MIN_FREE_BYTES).then_some(now + FREE_SPACE_CHECK_INTERVAL);
+            if free_bytes >= MIN_FREE_BYTES {
+                tracing::info!(room_bytes = free_bytes, "disk space is available again; accepting writes");
                 has_room = true;
             }
         }
-        // Who has no leader may hold transactions that will have to be forgotten: no snapshot may have them.
+
+        // A member without a leader may hold transactions that will be truncated, so it must not snapshot.
         if self.snapshots.is_due() && !core.read_only() && core.part() != WriteRole::Waits {
             self.take_snapshot(core);
         }
+
         if let Some((keep, interval)) = self.snapshots.options.purge
             && self.snapshots.next_purge.is_some_and(|due| due <= now)
         {
             self.snapshots.next_purge = Some(now + interval);
-            let (disk, dirs, kept_since) = (self.disk.clone(), self.dirs.clone(), self.kept_since.clone());
-            let spawned = std::thread::Builder::new().name("keeper-purge".into()).spawn(move || {
-                let purged = purge(&*disk, &dirs, keep)
-                    .and_then(|removed| Ok((removed.len(), purge::kept_since(&*disk, &dirs)?)));
-                match purged {
-                    Ok((0, _)) => {}
-                    Ok((files, since)) => {
-                        kept_since.store(since, Ordering::Relaxed);
-                        tracing::info!(files, "removed old snapshots and logs");
-                    }
-                    Err(error) => tracing::warn!(%error, "cannot remove old snapshots and logs"),
-                }
-            });
-            if let Err(error) = spawned {
-                tracing::warn!(%error, "cannot start a thread to remove old files");
-            }
+            self.start_purge(keep);
         }
         has_room
     }
 
-    /// The transaction up to which the log has been removed, once each time.
-    pub(super) fn take_removed(&self) -> Option<i64> {
+    /// Purges old files in the background, retaining the newest `keep` snapshots.
+    fn start_purge(&self, keep: usize) {
+        let (disk, dirs, kept_since) = (self.disk.clone(), self.dirs.clone(), self.kept_since.clone());
+        let spawned = std::thread::Builder::new().name("keeper-purge".into()).spawn(move || {
+            let purged = purge(&*disk, &dirs, keep)
+                .and_then(|removed| Ok((removed.len(), purge::kept_since(&*disk, &dirs)?)));
+            match purged {
+                Ok((0, _)) => {}
+                Ok((files, since)) => {
+                    kept_since.store(since, Ordering::Relaxed);
+                    tracing::info!(files, "removed old snapshots and logs");
+                }
+                Err(error) => tracing::warn!(%error, "cannot remove old snapshots and logs"),
+            }
+        });
+        if let Err(error) = spawned {
+            tracing::warn!(%error, "cannot start a thread to remove old files");
+        }
+    }
+
+    /// The zxid up to which the log was purged. It is returned once per purge.
+    pub(super) fn take_purged_zxid(&self) -> Option<i64> {
         Some(self.kept_since.swap(0, Ordering::Relaxed)).filter(|zxid| *zxid > 0)
     }
 
     /// When [`DurableLog::tick`] is due next.
     pub(super) fn next_tick(&self) -> Option<Instant> {
-        self.next_room_check.into_iter().chain(self.snapshots.next_purge).min()
+        self.next_free_space_check.into_iter().chain(self.snapshots.next_purge).min()
     }
 
-    /// Begins a snapshot of all that is applied.
+    /// Starts a background snapshot of the applied state.
     fn take_snapshot(&mut self, core: &Core) {
-        self.tell(Request::Roll);
+        self.send_request(Request::Roll);
         self.snapshots.transactions = 0;
         self.snapshots.log_bytes = 0;
+
         let (frozen, sessions) = core.freeze();
         let (disk, dirs, compression) =
             (self.disk.clone(), self.dirs.clone(), self.snapshots.options.compression);
-        let figures = self.figures.clone();
+        let metrics = self.metrics.clone();
         let spawned = std::thread::Builder::new().name("keeper-snapshot".into()).spawn(move || {
             let (zxid, begin) = (frozen.zxid(), Instant::now());
             let written = snapshot::write(&*disk, &dirs.snapshots, &frozen, &sessions, compression);
-            measurements::lock(&figures).snapshot.add(begin.elapsed().as_millis() as u64);
+            measurements::lock(&metrics).snapshot.add(begin.elapsed().as_millis() as u64);
             match written {
                 Ok(path) => tracing::info!(path = %path.display(), znodes = frozen.len(), "took a snapshot"),
-                // The log since the last one is still there: nothing is lost.
+                // Nothing is lost, because the log since the last snapshot is retained.
                 Err(error) => {
                     tracing::error!(zxid = format_args!("0x{zxid:x}"), %error, "cannot take a snapshot")
                 }
@@ -287,9 +300,9 @@ impl DurableLog {
         }
     }
 
-    fn tell(&self, request: Request) {
+    fn send_request(&self, request: Request) {
         if self.requests.send(request).is_err() {
-            // The thread has panicked; the event loop learns of it by the closed channel of outcomes.
+            // The thread has panicked. The event loop notices that when the outcome channel closes.
             tracing::error!("the transaction log thread has stopped");
         }
     }
@@ -299,12 +312,12 @@ impl Log for DurableLog {
     fn append(&mut self, txns: Txns) {
         self.snapshots.transactions += txns.len() as u64;
         self.snapshots.log_bytes += txns.byte_len() as u64;
-        self.tell(Request::Append(txns));
+        self.send_request(Request::Append(txns));
     }
 
     fn resume(&mut self) {
-        self.next_room_check = Some(Instant::now() + FREE_SPACE_CHECK_INTERVAL);
-        self.tell(Request::Resume);
+        self.next_free_space_check = Some(Instant::now() + FREE_SPACE_CHECK_INTERVAL);
+        self.send_request(Request::Resume);
     }
 
     fn save(&mut self, epochs: Epochs) -> Result<(), StorageError> {
@@ -312,26 +325,26 @@ impl Log for DurableLog {
     }
 
     fn truncate(&mut self, zxid: i64) -> Result<(Tree, BTreeMap<i64, i32>), StorageError> {
-        let mut left = None;
-        self.replace_log(|of| {
-            let recovered = truncate(of.disk.clone(), &of.dirs, &of.snapshots.options.recover, zxid)?;
-            left = Some((recovered.tree, recovered.sessions));
+        let mut remaining = None;
+        self.replace_log(|this| {
+            let recovered = truncate(this.disk.clone(), &this.dirs, &this.snapshots.options.recover, zxid)?;
+            remaining = Some((recovered.tree, recovered.sessions));
             Ok(recovered.log)
         })?;
-        Ok(left.unwrap_or_else(|| (Tree::new(true), BTreeMap::new())))
+        Ok(remaining.unwrap_or_else(|| (Tree::new(true), BTreeMap::new())))
     }
 
     fn install(&mut self, tree: &Tree, sessions: &BTreeMap<i64, i32>) -> Result<(), StorageError> {
         let sessions: Vec<(i64, i32)> = sessions.iter().map(|(id, timeout_ms)| (*id, *timeout_ms)).collect();
-        self.replace_log(|of| {
-            install(of.disk.clone(), &of.dirs, &of.snapshots.options.recover, &tree.freeze(), &sessions)
+        self.replace_log(|this| {
+            install(this.disk.clone(), &this.dirs, &this.snapshots.options.recover, &tree.freeze(), &sessions)
         })
     }
 }
 
 impl Drop for DurableLog {
     fn drop(&mut self) {
-        self.tell(Request::Stop);
+        self.send_request(Request::Stop);
         let snapshot = self.snapshots.writing.take();
         for thread in self.thread.take().into_iter().chain(snapshot) {
             if thread.join().is_err() {
@@ -344,30 +357,30 @@ impl Drop for DurableLog {
 impl Snapshots {
     fn is_due(&self) -> bool {
         let limit = self.options.snapshot_log_bytes;
-        let enough =
+        let has_reached_threshold =
             self.transactions >= self.options.snapshot_transactions || limit > 0 && self.log_bytes >= limit;
-        enough && self.writing.as_ref().is_none_or(JoinHandle::is_finished)
+        has_reached_threshold && self.writing.as_ref().is_none_or(JoinHandle::is_finished)
     }
 }
 
-/// What the start took.
-fn start_figures(recovered: &RecoveredState, took: Duration) -> StorageMetrics {
-    let mut figures = StorageMetrics::default();
-    figures.start.add(took.as_millis() as u64);
-    figures.start_snapshot.add(recovered.took.0.as_millis() as u64);
-    figures.start_replay.add(recovered.took.1.as_millis() as u64);
-    figures.start_transactions.add(recovered.replayed as u64);
-    figures
+/// Creates the storage metrics, with the recovery times filled in.
+fn startup_metrics(recovered: &RecoveredState, took: Duration) -> StorageMetrics {
+    let mut metrics = StorageMetrics::default();
+    metrics.start.add(took.as_millis() as u64);
+    metrics.start_snapshot.add(recovered.took.0.as_millis() as u64);
+    metrics.start_replay.add(recovered.took.1.as_millis() as u64);
+    metrics.start_transactions.add(recovered.replayed as u64);
+    metrics
 }
 
-/// The log's thread.
+/// The main loop of the log thread.
 fn write_log(
     mut log: TxnLog,
     requests: &Receiver<Request>,
     outcomes: &Sender<Outcome>,
     waker: &Waker,
     slow_sync: Duration,
-    figures: &Mutex<StorageMetrics>,
+    metrics: &Mutex<StorageMetrics>,
 ) {
     let mut failed = false;
     while let Ok(first) = requests.recv() {
@@ -394,16 +407,17 @@ fn write_log(
                 next = requests.try_recv().ok();
             }
         }
+
         let before = log.committed_zxid();
         let begin = Instant::now();
         let result = result.and_then(|()| log.commit());
         let slow = log.last_sync() > slow_sync;
         if result.is_ok() && transactions > 0 {
-            let mut figures = measurements::lock(figures);
-            figures.batch.add(transactions);
-            figures.flush.add(begin.elapsed().as_millis() as u64);
-            figures.sync.add(log.last_sync().as_millis() as u64);
-            figures.slow_syncs += u64::from(slow);
+            let mut metrics = measurements::lock(metrics);
+            metrics.batch.add(transactions);
+            metrics.flush.add(begin.elapsed().as_millis() as u64);
+            metrics.sync.add(log.last_sync().as_millis() as u64);
+            metrics.slow_syncs += u64::from(slow);
         }
         if slow {
             tracing::warn!(
@@ -411,20 +425,22 @@ fn write_log(
                 "slow fsync of the transaction log is delaying clients"
             );
         }
+
         let outcome = match result {
             Ok(()) => Outcome::Committed(log.committed_zxid()),
             Err(error) => {
                 failed = true;
                 if log.committed_zxid() > before {
-                    // A roll had committed what came before.
+                    // A roll has already committed the earlier transactions.
                     let _ = outcomes.send(Outcome::Committed(log.committed_zxid()));
                 }
                 Outcome::Failed(log.committed_zxid(), error)
             }
         };
-        // Nobody listens any more when the server is stopping.
+        // The receiver is gone if the server is stopping.
         let _ = outcomes.send(outcome);
         let _ = waker.wake();
+
         if stop {
             return;
         }

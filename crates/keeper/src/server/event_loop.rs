@@ -21,7 +21,7 @@ use super::any_log::AnyLog;
 use super::deadlines::Deadlines;
 use super::durability::DurableLog;
 use super::ensemble::{EventSender, Network, Ports};
-use super::listen::{listen, listen_elsewhere};
+use super::listen::{listen, rebind};
 use super::replica::{Log, NetworkAction, Replica};
 use super::sockets::Socket;
 use super::{Command, EnsembleOptions, ServerError, ServerOptions};
@@ -40,7 +40,7 @@ const WAKER: Token = Token(2);
 /// server's addresses.
 const FIRST_MEMBER_TOKEN: usize = 3;
 /// The first token of the client sockets.
-const FIRST_SOCKET: usize = 256;
+const FIRST_SOCKET_TOKEN: usize = 256;
 /// Bytes read at once.
 const READ_BYTES: usize = 64 * 1024;
 /// Maximum time for which the loop waits before it checks the clock.
@@ -56,25 +56,25 @@ pub(super) struct EventLoop {
     secure_listener: Option<TcpListener>,
     commands: Receiver<Command>,
     sockets: Vec<Option<Socket>>,
-    free: Vec<usize>,
+    free_slots: Vec<usize>,
     slots: HashMap<ConnectionId, usize>,
     per_address: HashMap<IpAddr, usize>,
     /// Connections of `listener` and of `secure_listener`.
     per_listener: [usize; 2],
-    /// Sockets to read in the next turn without an event: more was there.
-    again: Vec<usize>,
+    /// Sockets that may have unread data, and are read in the next iteration without an event.
+    pending_reads: Vec<usize>,
     deadlines: Deadlines,
-    /// When clients are accepted without an event, as the system had refused it.
-    accept_again: Option<Instant>,
+    /// When to retry a failed `accept`.
+    accept_retry_at: Option<Instant>,
     replica: Replica<AnyLog>,
-    /// The other servers, if there are any, and what comes from them.
+    /// The connections to other servers and their event queue, in an ensemble.
     network: Option<(Network, Receiver<Event>)>,
     options: ServerOptions,
     info: ServerInfo,
     started: Instant,
     buffer: Box<[u8]>,
-    /// What TLS decrypted.
-    plain: Vec<u8>,
+    /// A buffer for decrypted TLS input.
+    plaintext: Vec<u8>,
     stopping: bool,
 }
 
@@ -83,6 +83,7 @@ impl EventLoop {
         let system = |doing| move |source| ServerError::System { doing, source };
         let poll = Poll::new().map_err(system("create an event queue"))?;
         let waker = Arc::new(Waker::new(poll.registry(), WAKER).map_err(system("create a waker"))?);
+
         let mut listener = listen(&options.client_addresses, options.listen_backlog)?;
         let mut secure_listener = listen(&options.secure_client_addresses, options.listen_backlog)?;
         for (listener, token) in [(&mut listener, LISTENER), (&mut secure_listener, SECURE_LISTENER)] {
@@ -98,12 +99,14 @@ impl EventLoop {
                 .and_then(|listener| listener.local_addr().ok())
                 .map_or(-1, |address| address.port().into())
         };
-        // What is wrong with the ensemble is told before anything is written.
+
+        // Report ensemble misconfigurations before anything is written.
         let ports = options
             .ensemble
             .as_ref()
             .map(|ensemble| Ports::open(&ensemble.network, options.storage.as_ref()));
         let ports = ports.transpose()?;
+
         let (log, recovered, stored) = match options.storage.clone() {
             None => (AnyLog::Memory(None), None, None),
             Some(storage) => {
@@ -113,6 +116,7 @@ impl EventLoop {
             }
         };
         let mut log = log;
+
         let files = log.durability().map(|durability| durability.files());
         let info = ServerInfo {
             client_port: port(&listener),
@@ -123,6 +127,7 @@ impl EventLoop {
             settings: options.settings.clone(),
             initial_configuration: options.initial_configuration.clone(),
         };
+
         let started = Instant::now();
         let now = now(started);
         let (tree, sessions, mismatches) = match recovered {
@@ -132,8 +137,9 @@ impl EventLoop {
         let mut core = Core::new(tree, sessions, options.core.clone(), now);
         core.counters_mut().digest_mismatches += mismatches as u64;
         if let Some(durability) = log.durability() {
-            core.counters_mut().figures.storage = durability.figures();
+            core.counters_mut().figures.storage = durability.metrics();
         }
+
         let (mut peer, mut network, mut oracle) = (None, None, None);
         if let (Some(ensemble), Some(ports)) = (&options.ensemble, ports) {
             let EnsembleOptions { network: others, settings, oracle: file, .. } = ensemble.clone();
@@ -148,6 +154,7 @@ impl EventLoop {
             let started = Network::start(others, ports, registry, FIRST_MEMBER_TOKEN, events, files)?;
             network = Some((started, events_in));
         }
+
         Ok(EventLoop {
             poll,
             waker,
@@ -155,20 +162,20 @@ impl EventLoop {
             secure_listener,
             commands,
             sockets: Vec::new(),
-            free: Vec::new(),
+            free_slots: Vec::new(),
             slots: HashMap::new(),
             per_address: HashMap::new(),
             per_listener: [0; 2],
-            again: Vec::new(),
+            pending_reads: Vec::new(),
             deadlines: Deadlines::new(options.sessionless_timeout),
-            accept_again: None,
+            accept_retry_at: None,
             replica: Replica::new(core, log, peer, oracle),
             network,
             options,
             info,
             started,
             buffer: vec![0; READ_BYTES].into(),
-            plain: Vec::new(),
+            plaintext: Vec::new(),
             stopping: false,
         })
     }
@@ -192,8 +199,9 @@ impl EventLoop {
     pub(super) fn run(mut self) -> Result<(), ServerError> {
         let mut events = mio::Events::with_capacity(MAX_EVENTS_PER_ITERATION);
         self.replica.set_now(now(self.started).monotonic_ms);
-        self.replica.hear(Event::Start)?;
-        self.tell_standing();
+        self.replica.handle_event(Event::Start)?;
+        self.publish_status();
+
         while !self.stopping {
             let timeout = self.timeout();
             match self.poll.poll(&mut events, Some(timeout)) {
@@ -202,25 +210,27 @@ impl EventLoop {
                     result.map_err(|source| ServerError::System { doing: "wait for events", source })?
                 }
             }
+
             let now = now(self.started);
             self.replica.core.set_now(now);
             self.replica.set_now(now.monotonic_ms);
+
             for event in &events {
                 match event.token() {
                     LISTENER => self.accept(false),
                     SECURE_LISTENER => self.accept(true),
                     WAKER => {
-                        self.take_commands()?;
-                        self.take_outcomes()?;
-                        self.take_events()?;
+                        self.process_commands()?;
+                        self.process_outcomes()?;
+                        self.process_events()?;
                     }
-                    Token(token) if token < FIRST_SOCKET => {
+                    Token(token) if token < FIRST_SOCKET_TOKEN => {
                         if let Some((network, _)) = &self.network {
                             network.accept(token - FIRST_MEMBER_TOKEN);
                         }
                     }
                     Token(token) => {
-                        let slot = token - FIRST_SOCKET;
+                        let slot = token - FIRST_SOCKET_TOKEN;
                         if event.is_readable() {
                             self.read(slot, event.is_read_closed());
                         }
@@ -230,31 +240,35 @@ impl EventLoop {
                     }
                 }
             }
-            for slot in std::mem::take(&mut self.again) {
+
+            for slot in std::mem::take(&mut self.pending_reads) {
                 if let Some(socket) = self.sockets.get_mut(slot).and_then(Option::as_mut) {
                     socket.read_again = false;
                     self.read(slot, true);
                 }
             }
-            self.meet_deadlines();
+
+            self.handle_deadlines();
             if let Some((network, _)) = &mut self.network {
                 network.tick();
             }
             self.replica.tick()?;
-            self.tell_standing();
+            self.publish_status();
+
             if let Some(durability) = self.replica.log.durability() {
                 let has_room = durability.tick(&self.replica.core);
-                let removed = durability.take_removed();
+                let removed = durability.take_purged_zxid();
                 if has_room {
-                    self.replica.has_room()?;
+                    self.replica.on_space_available()?;
                 }
                 if let Some(zxid) = removed {
-                    self.replica.hear(Event::Forgotten(zxid))?;
+                    self.replica.handle_event(Event::Forgotten(zxid))?;
                 }
             }
+
             self.replica.propose()?;
             if let AnyLog::Memory(Some(_)) = self.replica.log {
-                self.take_outcomes()?;
+                self.process_outcomes()?;
             }
             self.send_to_members();
             self.flush_all();
@@ -263,20 +277,20 @@ impl EventLoop {
     }
 
     fn timeout(&mut self) -> Duration {
-        if !self.again.is_empty() || self.replica.core.has_dirty() {
+        if !self.pending_reads.is_empty() || self.replica.core.has_dirty() {
             return Duration::ZERO;
         }
         let due_ms = self.replica.next_tick_ms().saturating_sub(self.started.elapsed().as_millis() as i64);
-        let of_core = Duration::from_millis(due_ms.clamp(0, MAX_POLL_WAIT_MS) as u64);
-        let of_storage = self.replica.log.durability().and_then(|durability| durability.next_tick());
-        let of_network = self.network.as_ref().and_then(|(network, _)| network.next_tick());
-        let others = [of_storage, of_network, self.deadlines.next(), self.accept_again];
+        let core_timeout = Duration::from_millis(due_ms.clamp(0, MAX_POLL_WAIT_MS) as u64);
+        let storage_deadline = self.replica.log.durability().and_then(|durability| durability.next_tick());
+        let network_deadline = self.network.as_ref().and_then(|(network, _)| network.next_tick());
+        let others = [storage_deadline, network_deadline, self.deadlines.next(), self.accept_retry_at];
         let due = others.into_iter().flatten().min();
-        due.map_or(of_core, |due| of_core.min(due.saturating_duration_since(Instant::now())))
+        due.map_or(core_timeout, |due| core_timeout.min(due.saturating_duration_since(Instant::now())))
     }
 
-    /// Closes connections that had their time, and accepts clients where the system had refused it.
-    fn meet_deadlines(&mut self) {
+    /// Closes connections that have timed out, and retries a failed `accept`.
+    fn handle_deadlines(&mut self) {
         let now = Instant::now();
         while let Some(id) = self.deadlines.next_sessionless(now) {
             if self.replica.core.connection(id).is_some_and(|connection| connection.phase == Phase::New) {
@@ -289,20 +303,20 @@ impl EventLoop {
                 self.remove(*slot);
             }
         }
-        if self.accept_again.is_some_and(|due| due <= now) {
-            self.accept_again = None;
+        if self.accept_retry_at.is_some_and(|due| due <= now) {
+            self.accept_retry_at = None;
             self.accept(false);
             self.accept(true);
         }
     }
 
-    fn take_commands(&mut self) -> Result<(), ServerError> {
+    fn process_commands(&mut self) -> Result<(), ServerError> {
         while let Ok(command) = self.commands.try_recv() {
             match command {
-                Command::Ask(question) => question(&mut self.replica.core),
+                Command::Query(query) => query(&mut self.replica.core),
                 Command::Restore(tree, sessions, answer) => {
                     let restored = self.restore(*tree, sessions);
-                    // Nobody listens any more when the asking thread is gone.
+                    // The requesting thread may have exited.
                     let _ = answer.send(restored);
                 }
                 Command::Stop => self.stopping = true,
@@ -333,37 +347,37 @@ impl EventLoop {
         Ok(zxid)
     }
 
-    /// Hears from the log.
-    fn take_outcomes(&mut self) -> Result<(), ServerError> {
+    /// Processes the log's outcomes.
+    fn process_outcomes(&mut self) -> Result<(), ServerError> {
         while let Some(outcome) = self.replica.log.outcome()? {
             self.replica.logged(outcome)?;
         }
         Ok(())
     }
 
-    /// Hears from the other servers.
-    fn take_events(&mut self) -> Result<(), ServerError> {
+    /// Processes the events from other servers.
+    fn process_events(&mut self) -> Result<(), ServerError> {
         let Some((network, events)) = &self.network else { return Ok(()) };
         while let Ok(event) = events.try_recv() {
             if let Event::Closed(link) = event {
                 network.closed(link);
             }
-            self.replica.hear(event)?;
+            self.replica.handle_event(event)?;
         }
         Ok(())
     }
 
-    /// Tells the core how this server stands in its ensemble.
-    fn tell_standing(&mut self) {
+    /// Publishes this server's ensemble status to the core.
+    fn publish_status(&mut self) {
         if let (Some((network, _)), Some(ensemble)) = (&self.network, &self.options.ensemble) {
-            self.replica.tell_standing(&ensemble.settings, |link| network.traffic(link));
+            self.replica.publish_status(&ensemble.settings, |link| network.traffic(link));
         }
     }
 
     fn send_to_members(&mut self) {
-        for out in self.replica.take_out() {
+        for out in self.replica.take_network_actions() {
             if let NetworkAction::Members(members) = &out {
-                self.serve_elsewhere(&members.current);
+                self.rebind_client_ports(&members.current);
             }
             if let Some((network, _)) = &mut self.network {
                 network.send(out);
@@ -371,8 +385,8 @@ impl EventLoop {
         }
     }
 
-    /// Takes clients where this server's line says, if that has changed.
-    fn serve_elsewhere(&mut self, members: &Members) {
+    /// Rebinds the client ports if this server's `server.N` line has changed them.
+    fn rebind_client_ports(&mut self, members: &Members) {
         let Some(ensemble) = &mut self.options.ensemble else { return };
         let Some(own) = members.get(ensemble.network.id) else { return };
         let listeners = [(&mut self.listener, LISTENER), (&mut self.secure_listener, SECURE_LISTENER)];
@@ -384,7 +398,7 @@ impl EventLoop {
             else {
                 continue;
             };
-            match listen_elsewhere(listener, &now, self.options.listen_backlog, self.poll.registry(), token) {
+            match rebind(listener, &now, self.options.listen_backlog, self.poll.registry(), token) {
                 Ok(()) => tracing::info!(?now, "listening for clients on a new address"),
                 Err(error) => {
                     tracing::error!(%error, "this server's line in the configuration has changed, but it cannot listen for \
@@ -393,6 +407,7 @@ impl EventLoop {
             }
             *before = Some(now);
         }
+
         let port =
             |listener: &Option<TcpListener>| listener.as_ref()?.local_addr().ok().map(|at| at.port().into());
         self.info.client_port = port(&self.listener).unwrap_or(-1);

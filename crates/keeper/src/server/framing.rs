@@ -17,27 +17,28 @@ pub const MAX_FIRST_PACKET_BYTES: usize = 1024;
 pub enum Item<'a> {
     /// A packet, without its length.
     Packet(&'a [u8]),
-    /// The beginning of a packet that is too long, and how many bytes all of it has.
+    /// The header of an oversized packet, and the packet's full length.
     Oversized(&'a [u8], usize),
-    /// A four-letter command in place of a first packet, and what has come behind it.
+    /// A four-letter command instead of a first packet, and the bytes after it.
     Command([u8; 4], &'a [u8]),
-    /// A length that is negative or absurd: this is no client of ours.
+    /// A negative or implausible length, which no ZooKeeper client sends.
     Garbage,
 }
 
 /// Splits a byte stream into packets.
 #[derive(Debug, Default)]
 pub struct Input {
-    /// The beginning of a packet whose rest has not come.
+    /// The received part of an incomplete packet.
     partial: Vec<u8>,
     /// Bytes of an oversized packet that are still to come.
     skip: usize,
-    /// Whether anything but the first packet is next.
-    begun: bool,
+    /// Whether the first packet has been received.
+    is_past_first_packet: bool,
 }
 
 impl Input {
-    /// Takes `bytes` and hands out what they complete. `limit_bytes` is the longest packet; `is_command` knows four-letter commands.
+    /// Consumes `bytes`, and calls `each` for every complete item. `limit_bytes` is the maximum packet size,
+    /// and `is_command` recognizes four-letter commands.
     pub fn feed(
         &mut self,
         bytes: &[u8],
@@ -46,46 +47,46 @@ impl Input {
         mut each: impl FnMut(Item),
     ) {
         if self.partial.is_empty() {
-            let used = self.cut(bytes, limit_bytes, &is_command, &mut each);
+            let used = self.split_items(bytes, limit_bytes, &is_command, &mut each);
             self.partial.extend_from_slice(&bytes[used..]);
             return;
         }
-        let mut held = std::mem::take(&mut self.partial);
-        held.extend_from_slice(bytes);
-        let used = self.cut(&held, limit_bytes, &is_command, &mut each);
+        let mut buffered = std::mem::take(&mut self.partial);
+        buffered.extend_from_slice(bytes);
+        let used = self.split_items(&buffered, limit_bytes, &is_command, &mut each);
         self.partial = match used {
-            0 => held,
-            // Nothing of a long packet's buffer stays.
-            used => held[used..].to_vec(),
+            0 => buffered,
+            // Copy the remainder, to free a large packet's buffer.
+            used => buffered[used..].to_vec(),
         };
     }
 
-    /// Bytes that are held.
+    /// The number of buffered bytes.
     pub fn held_bytes(&self) -> usize {
         self.partial.len()
     }
 
-    /// Hands out the packets in `bytes`, and returns how many bytes they took.
-    fn cut(
+    /// Calls `each` for the complete items in `bytes`, and returns the number of bytes consumed.
+    fn split_items(
         &mut self,
         bytes: &[u8],
         limit_bytes: usize,
         is_command: &impl Fn(&[u8; 4]) -> bool,
         each: &mut impl FnMut(Item),
     ) -> usize {
-        let mut at = 0;
+        let mut offset = 0;
         loop {
-            let skipped = self.skip.min(bytes.len() - at);
+            let skipped = self.skip.min(bytes.len() - offset);
             self.skip -= skipped;
-            at += skipped;
-            let Some(prefix) = bytes[at..].first_chunk::<4>() else { return at };
-            if !self.begun && is_command(prefix) {
-                let rest = &bytes[at + 4..];
-                // `stmk` is followed by its mask; no other command by anything.
+            offset += skipped;
+            let Some(prefix) = bytes[offset..].first_chunk::<4>() else { return offset };
+            if !self.is_past_first_packet && is_command(prefix) {
+                let rest = &bytes[offset + 4..];
+                // `stmk` is the only command with an argument, its 8-byte mask.
                 if prefix == b"stmk" && rest.len() < 8 {
-                    return at;
+                    return offset;
                 }
-                self.begun = true;
+                self.is_past_first_packet = true;
                 each(Item::Command(*prefix, rest));
                 return bytes.len();
             }
@@ -94,24 +95,25 @@ impl Input {
                 each(Item::Garbage);
                 return bytes.len();
             }
-            let rest = &bytes[at + 4..];
-            let limit_bytes = if self.begun { limit_bytes } else { limit_bytes.min(MAX_FIRST_PACKET_BYTES) };
+            let rest = &bytes[offset + 4..];
+            let limit_bytes =
+                if self.is_past_first_packet { limit_bytes } else { limit_bytes.min(MAX_FIRST_PACKET_BYTES) };
             if length > limit_bytes {
                 let header = HEADER_BYTES.min(length);
                 if rest.len() < header {
-                    return at;
+                    return offset;
                 }
                 each(Item::Oversized(&rest[..header], length));
-                at += 4 + header;
+                offset += 4 + header;
                 self.skip = length - header;
             } else {
                 if rest.len() < length {
-                    return at;
+                    return offset;
                 }
                 each(Item::Packet(&rest[..length]));
-                at += 4 + length;
+                offset += 4 + length;
             }
-            self.begun = true;
+            self.is_past_first_packet = true;
         }
     }
 }
@@ -120,8 +122,8 @@ impl Input {
 mod tests {
     use super::*;
 
-    /// Feeds `bytes` in pieces of `step`, and writes what comes out.
-    fn cut(bytes: &[u8], step: usize) -> Vec<String> {
+    /// Feeds `bytes` in chunks of `step`, and describes the resulting items.
+    fn split_items(bytes: &[u8], step: usize) -> Vec<String> {
         let mut input = Input::default();
         let mut seen = Vec::new();
         for piece in bytes.chunks(step) {
@@ -143,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn packets_come_out_whole_however_they_come_in() {
+    fn packets_are_reassembled_from_chunks_of_any_size() {
         let mut bytes = Vec::new();
         for packet in [&[1, 2, 3][..], &[], &[9; 12], &[4; 10]] {
             bytes.extend_from_slice(&(packet.len() as u32).to_be_bytes());
@@ -156,20 +158,20 @@ mod tests {
             "packet [4, 4, 4, 4, 4, 4, 4, 4, 4, 4]",
         ];
         for step in 1..=bytes.len() {
-            assert_eq!(cut(&bytes, step), expected, "in pieces of {step}");
+            assert_eq!(split_items(&bytes, step), expected, "in pieces of {step}");
         }
     }
 
     #[test]
-    fn commands_come_first_only() {
-        assert_eq!(cut(b"ruok", 4), ["ruok"]);
-        // Behind a packet the same bytes are a length that nobody means.
-        assert_eq!(cut(b"\0\0\0\x01xruok12345678", 32), ["packet [120]", "garbage"]);
-        assert_eq!(cut(&[0xff, 0xff, 0xff, 0xff], 4), ["garbage"]);
+    fn commands_are_recognized_only_at_the_start() {
+        assert_eq!(split_items(b"ruok", 4), ["ruok"]);
+        // After a packet, the same bytes are an implausible length.
+        assert_eq!(split_items(b"\0\0\0\x01xruok12345678", 32), ["packet [120]", "garbage"]);
+        assert_eq!(split_items(&[0xff, 0xff, 0xff, 0xff], 4), ["garbage"]);
     }
 
     #[test]
-    fn a_first_packet_is_short() {
+    fn only_the_first_packet_has_the_small_size_limit() {
         let mut input = Input::default();
         let mut seen = Vec::new();
         let mut bytes = 1_000_000u32.to_be_bytes().to_vec();

@@ -13,7 +13,8 @@ use crate::tls::ServerTls;
 use crate::tls::peers::PeerTls;
 
 impl Keeper {
-    /// Starts a server as a configuration says. `text`: the configuration file's text, which the admin server shows.
+    /// Starts a server from a configuration. `text` is the configuration file's text, which the admin server
+    /// shows.
     ///
     /// # Errors
     /// See [`Keeper::start`]; or an address cannot be resolved.
@@ -22,7 +23,7 @@ impl Keeper {
     }
 }
 
-/// The options that a configuration comes to.
+/// Converts a configuration to server options.
 fn options(config: &Config, text: &str) -> Result<ServerOptions, ServerError> {
     let mut core = config.core_options();
     core.authentication.nonce_seed = random_bytes()?;
@@ -30,6 +31,7 @@ fn options(config: &Config, text: &str) -> Result<ServerOptions, ServerError> {
         Some(listen) => resolve(listen),
         None => Ok(Vec::new()),
     };
+
     let admin = config.admin.as_ref().map(|admin| -> Result<_, ServerError> {
         Ok(AdminOptions {
             addresses: resolve(&admin.listen)?,
@@ -45,6 +47,7 @@ fn options(config: &Config, text: &str) -> Result<ServerOptions, ServerError> {
             },
         })
     });
+
     let metrics = config.metrics.as_ref().and_then(|metrics| metrics.listen.as_ref()).map(|listen| {
         let addresses = resolve(listen)?;
         Ok::<_, ServerError>(MetricsOptions { addresses, secured: None })
@@ -54,9 +57,11 @@ fn options(config: &Config, text: &str) -> Result<ServerOptions, ServerError> {
         let secured = Some(ServerTls::of_metrics(tls)?.secured(false));
         Ok::<_, ServerError>(MetricsOptions { addresses: resolve(listen)?, secured })
     });
+
     let tls = config.secure_client.is_some() || config.port_unification;
     let tls = tls.then(|| ServerTls::of_clients(&config.tls)).transpose()?;
     let ensemble = config.ensemble.as_ref().map(|ensemble| self::ensemble(config, ensemble));
+
     Ok(ServerOptions {
         ensemble: ensemble.transpose()?,
         client_addresses: addresses(&config.client)?,
@@ -76,7 +81,7 @@ fn options(config: &Config, text: &str) -> Result<ServerOptions, ServerError> {
         metrics: metrics.transpose()?,
         secure_metrics: secure_metrics.transpose()?,
         settings: config.written.clone(),
-        initial_configuration: crate::config::shown(text),
+        initial_configuration: crate::config::redact(text),
         core,
     })
 }
@@ -103,8 +108,8 @@ fn ensemble(config: &Config, ensemble: &Ensemble) -> Result<EnsembleOptions, Ser
                 keep_alive: ensemble.tcp_keep_alive,
             },
             bind_tries: ensemble.bind_tries,
-            max_syncs: ensemble.max_syncs.map(|most| most as usize),
-            patience: config.tick * ensemble.connect_limit,
+            max_syncs: ensemble.max_syncs.map(|max| max as usize),
+            connect_timeout: config.tick * ensemble.connect_limit,
             extended_types: config.containers.extended_types,
         },
         settings: Settings {
@@ -159,7 +164,7 @@ fn resolve(listen: &ListenAddress) -> Result<Vec<std::net::SocketAddr>, ServerEr
         .map_err(|source| ServerError::Resolve { host: listen.host.clone().unwrap_or_default(), source })
 }
 
-/// Bytes that nobody can guess.
+/// Cryptographically secure random bytes.
 fn random_bytes() -> Result<[u8; 32], ServerError> {
     let mut bytes = [0; 32];
     let read = std::fs::File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut bytes));

@@ -8,7 +8,7 @@ use mio::{Interest, Registry, Token};
 use super::ServerError;
 use crate::config::ListenAddress;
 
-/// Listens on the first of `addresses` that can be; none of them is no error.
+/// Listens on the first of `addresses` that can be bound. Returns `None` if the list is empty.
 pub(super) fn listen(
     addresses: &[SocketAddr],
     backlog: Option<u32>,
@@ -25,8 +25,9 @@ pub(super) fn listen(
     failure.map_or(Ok(None), Err)
 }
 
-/// Listens elsewhere from now on . Clients that are connected stay. If it cannot, it listens where it did before.
-pub(super) fn listen_elsewhere(
+/// Moves a listener to a new address, or leaves it on the old one if that fails. Existing connections stay
+/// open.
+pub(super) fn rebind(
     listener: &mut Option<TcpListener>,
     at: &ListenAddress,
     backlog: Option<u32>,
@@ -36,7 +37,7 @@ pub(super) fn listen_elsewhere(
     let resolve = |source| ServerError::Resolve { host: at.host.clone().unwrap_or_default(), source };
     let addresses = at.resolve().map_err(resolve)?;
     let before = listener.as_ref().and_then(|listener| listener.local_addr().ok());
-    // The new address may take in the old one.
+    // Close the old listener first, because the addresses may overlap.
     *listener = None;
     let result = listen(&addresses, backlog);
     let (found, result) = match result {
@@ -52,7 +53,7 @@ pub(super) fn listen_elsewhere(
     result
 }
 
-/// Sets how many connections may wait: a socket that listens already takes another number.
+/// Sets the accept backlog, by calling `listen` again on the listening socket.
 #[cfg(unix)]
 fn set_backlog(listener: &TcpListener, backlog: Option<u32>) -> std::io::Result<()> {
     let Some(backlog) = backlog else { return Ok(()) };
@@ -64,7 +65,7 @@ fn set_backlog(_: &TcpListener, _: Option<u32>) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Has the system find out when a silent client is gone.
+/// Enables TCP keep-alive.
 pub(super) fn keep_alive(stream: &mio::net::TcpStream) {
     #[cfg(unix)]
     if let Err(error) = rustix::net::sockopt::set_socket_keepalive(stream, true) {

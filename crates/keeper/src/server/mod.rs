@@ -38,48 +38,49 @@ use event_loop::EventLoop;
 pub struct EnsembleOptions {
     network: ensemble::NetworkOptions,
     settings: crate::ensemble::Settings,
-    /// The file by which one of two voters may go on alone (`oraclePath`).
+    /// The file that decides whether one of two voters may continue alone (`oraclePath`).
     oracle: Option<std::path::PathBuf>,
-    /// Where this server takes clients, and where over TLS, as its `server.N` line says.
+    /// The plaintext and TLS client addresses from this server's `server.N` line.
     clients: [Option<crate::config::ListenAddress>; 2],
 }
 
 /// The addresses and options of a server.
 #[derive(Debug, Clone)]
 pub struct ServerOptions {
-    /// Where clients connect: the first of these that can be; port 0 takes a free one.
+    /// The client addresses. The first that can be bound is used. Port 0 selects a free port.
     pub client_addresses: Vec<SocketAddr>,
     /// Where clients connect over TLS.
     pub secure_client_addresses: Vec<SocketAddr>,
-    /// How many connections may wait to be accepted (`clientPortListenBacklog`); `None`: as many as the system's libraries like.
+    /// The accept backlog (`clientPortListenBacklog`), or `None` for the socket library's default.
     pub listen_backlog: Option<u32>,
     /// Whether clients' sockets have TCP keep-alive (`clientTcpKeepAlive`).
     pub tcp_keep_alive: bool,
     /// Keys and certificates; needed for `secure_client_addresses` and `port_unification`.
     pub tls: Option<crate::tls::ServerTls>,
-    /// Whether `client_addresses` take TLS as well.
+    /// Whether `client_addresses` also accept TLS.
     pub port_unification: bool,
-    /// The subject of the client certificate that is above all permissions.
+    /// The subject of the client certificate that bypasses all ACLs.
     pub x509_super_user: Option<String>,
-    /// Longest packet in bytes (`jute.maxbuffer`).
+    /// The maximum packet size in bytes (`jute.maxbuffer`).
     pub max_packet_bytes: usize,
-    /// Connections from one address at most; 0: no limit (`maxClientCnxns`).
+    /// The maximum number of connections from one address (`maxClientCnxns`), or 0 for no limit.
     pub max_connections_per_address: usize,
-    /// Connections to each port at most; 0: no limit (`maxCnxns`).
+    /// The maximum number of connections to each port (`maxCnxns`), or 0 for no limit.
     pub max_connections: usize,
-    /// How long a connection may stay without a session (`zookeeper.nio.sessionlessCnxnTimeout`); zero: for ever.
+    /// How long a connection may stay without a session (`zookeeper.nio.sessionlessCnxnTimeout`); zero: for
+    /// ever.
     pub sessionless_timeout: Duration,
-    /// Four-letter commands that are answered.
+    /// The enabled four-letter commands.
     pub commands: Vec<String>,
-    /// Where transactions are kept; `None`: nowhere but in memory.
+    /// The storage options, or `None` for an in-memory server.
     pub storage: Option<StorageOptions>,
-    /// The ensemble that the server belongs to; `None`: it stands alone.
+    /// The ensemble options, or `None` for a standalone server.
     pub ensemble: Option<EnsembleOptions>,
     /// The admin server, if it runs.
     pub admin: Option<AdminOptions>,
     /// The endpoint for Prometheus, if it runs.
     pub metrics: Option<MetricsOptions>,
-    /// The same over HTTPS.
+    /// The HTTPS endpoint for Prometheus, if it runs.
     pub secure_metrics: Option<MetricsOptions>,
     /// The settings as they are written, for the commands that show them.
     pub settings: BTreeMap<String, String>,
@@ -124,7 +125,7 @@ pub enum ServerError {
     Listen {
         /// The address.
         address: SocketAddr,
-        /// The system's reason.
+        /// The underlying error.
         source: io::Error,
     },
     /// An address for other servers cannot be listened on.
@@ -136,10 +137,10 @@ pub enum ServerError {
     ListenQuorum {
         /// The address.
         address: SocketAddr,
-        /// The system's reason.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The data are another server's, or another ensemble's.
+    /// The data directory belongs to another server or ensemble.
     #[error(
         "the data in {} belongs to {whose}; one server's log and epochs must not count as another's. \
          Start with an empty dataDir, and the leader sends all data; or, to continue with this data \
@@ -149,9 +150,9 @@ pub enum ServerError {
     OfAnother {
         /// `dataDir`.
         dir: std::path::PathBuf,
-        /// Whose data they are.
+        /// A description of the data's owner.
         whose: String,
-        /// The file that says so.
+        /// The file that records the owner.
         path: std::path::PathBuf,
     },
     /// An HTTP server's address cannot be listened on.
@@ -164,7 +165,7 @@ pub enum ServerError {
         key: &'static str,
         /// The address.
         address: SocketAddr,
-        /// The system's reason.
+        /// The underlying error.
         source: io::Error,
     },
     /// A configured host name has no address.
@@ -172,26 +173,26 @@ pub enum ServerError {
     Resolve {
         /// The name.
         host: String,
-        /// The system's reason.
+        /// The underlying error.
         source: io::Error,
     },
     /// Keys or certificates cannot be used.
     #[error(transparent)]
     Tls(#[from] streamkeeper_tls::Error),
-    /// What is on the disk cannot be read or written.
+    /// The data files cannot be read or written.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// A defect of ours.
+    /// The log thread has panicked, which is a bug.
     #[error(
         "the transaction log thread stopped unexpectedly; see its panic above, and please report this bug"
     )]
     LogStopped,
-    /// The operating system refused something that no server can do without.
+    /// An essential system call failed.
     #[error("cannot {doing}: {source}")]
     System {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
-        /// The system's reason.
+        /// The underlying error.
         source: io::Error,
     },
 }
@@ -201,8 +202,8 @@ type CoreQuery = Box<dyn FnOnce(&mut Core) + Send>;
 
 /// A command from another thread to the event loop.
 pub(crate) enum Command {
-    Ask(CoreQuery),
-    /// Everything is replaced by this tree and these sessions; the answer is the zxid that it has from then on.
+    Query(CoreQuery),
+    /// Replaces all data with this tree and these sessions, and responds with the new zxid.
     Restore(Box<Tree>, BTreeMap<i64, i32>, SyncSender<Result<i64, StorageError>>),
     Stop,
 }
@@ -215,38 +216,35 @@ pub struct CoreHandle {
 }
 
 impl CoreHandle {
-    /// Runs `question` on the core's thread and returns its answer; `None` once the server has stopped.
-    pub fn ask<T: Send + 'static>(
-        &self,
-        question: impl FnOnce(&mut Core) -> T + Send + 'static,
-    ) -> Option<T> {
-        let (answer, answered) = mpsc::sync_channel(1);
-        let question: CoreQuery = Box::new(move |core| {
-            // Nobody listens any more when the asking thread is gone.
-            let _ = answer.send(question(core));
+    /// Runs `query` on the core's thread and returns its result, or `None` once the server has stopped.
+    pub fn ask<T: Send + 'static>(&self, query: impl FnOnce(&mut Core) -> T + Send + 'static) -> Option<T> {
+        let (result_sender, result_receiver) = mpsc::sync_channel(1);
+        let query: CoreQuery = Box::new(move |core| {
+            // The requesting thread may have exited.
+            let _ = result_sender.send(query(core));
         });
-        self.tell(Command::Ask(question))?;
-        answered.recv().ok()
+        self.send_command(Command::Query(query))?;
+        result_receiver.recv().ok()
     }
 
-    /// Replaces all znodes and sessions, durably, and returns the zxid that they count as from then on: one above all before, so that no
-    /// client sees time go back. All connections are closed. `None` once the server has stopped.
+    /// Durably replaces all znodes and sessions, and closes all connections. Returns the new zxid, which is
+    /// above all earlier ones so that no client sees it decrease. Returns `None` once the server has stopped.
     ///
     /// # Errors
     /// The new state cannot be written to the disk; nothing has changed then.
     pub fn restore(&self, tree: Tree, sessions: BTreeMap<i64, i32>) -> Option<Result<i64, StorageError>> {
-        let (answer, answered) = mpsc::sync_channel(1);
-        self.tell(Command::Restore(Box::new(tree), sessions, answer))?;
-        answered.recv().ok()
+        let (result_sender, result_receiver) = mpsc::sync_channel(1);
+        self.send_command(Command::Restore(Box::new(tree), sessions, result_sender))?;
+        result_receiver.recv().ok()
     }
 
-    /// Lets the server stop. [`Keeper::wait`] returns when it has.
+    /// Asks the server to stop. [`Keeper::wait`] returns once it has.
     pub fn stop(&self) {
-        // A loop that is gone already has nothing to be told.
-        let _ = self.tell(Command::Stop);
+        // The event loop may have stopped already.
+        let _ = self.send_command(Command::Stop);
     }
 
-    fn tell(&self, command: Command) -> Option<()> {
+    fn send_command(&self, command: Command) -> Option<()> {
         self.commands.send(command).ok()?;
         self.waker.wake().ok()
     }
@@ -264,10 +262,10 @@ pub struct Keeper {
 }
 
 impl Keeper {
-    /// Starts a server, and returns when it takes clients.
+    /// Starts a server, and returns once it accepts clients.
     ///
     /// # Errors
-    /// An address cannot be listened on, the directories are another server's or damaged, or the system gives no thread.
+    /// An address cannot be bound, the data is corrupt or another server's, or a thread cannot be started.
     pub fn start(options: ServerOptions) -> Result<Keeper, ServerError> {
         let (commands, commands_in) = mpsc::channel();
         let admin = options.admin.clone();
@@ -278,17 +276,20 @@ impl Keeper {
                 audit_server("serverStart", "failure");
             }
         })?;
+
         let core = CoreHandle { commands, waker: event_loop.waker() };
         let client_address = event_loop.client_address();
         let secure_client_address = event_loop.secure_client_address();
         let info: ServerInfo = event_loop.info().clone();
-        // As with Apache, clients are served even if these cannot be.
-        let told = |result: Result<HttpServer, ServerError>| {
+
+        // As in Apache, clients are served even if an HTTP server fails to start.
+        let log_failure = |result: Result<HttpServer, ServerError>| {
             result.inspect_err(|error| tracing::error!(%error, "an HTTP server failed to start")).ok()
         };
-        let admin = admin.and_then(|admin| told(serve_admin(admin, core.clone(), info)));
-        let serve = |metrics: Option<MetricsOptions>| told(serve_metrics(&metrics?, core.clone()));
+        let admin = admin.and_then(|admin| log_failure(serve_admin(admin, core.clone(), info)));
+        let serve = |metrics: Option<MetricsOptions>| log_failure(serve_metrics(&metrics?, core.clone()));
         let (metrics, secure_metrics) = (serve(metrics), serve(secure_metrics));
+
         let thread = std::thread::Builder::new()
             .name("keeper".into())
             .spawn(move || {
@@ -302,6 +303,7 @@ impl Keeper {
                 result
             })
             .map_err(|source| ServerError::System { doing: "start the server's thread", source })?;
+
         Ok(Keeper {
             core,
             client_address,
@@ -328,22 +330,22 @@ impl Keeper {
         self.admin.as_ref().map(HttpServer::address)
     }
 
-    /// Where Prometheus can ask.
+    /// The address of the Prometheus endpoint.
     pub fn metrics_address(&self) -> Option<SocketAddr> {
         self.metrics.as_ref().map(HttpServer::address)
     }
 
-    /// Where Prometheus can ask over HTTPS.
+    /// The address of the HTTPS Prometheus endpoint.
     pub fn secure_metrics_address(&self) -> Option<SocketAddr> {
         self.secure_metrics.as_ref().map(HttpServer::address)
     }
 
-    /// A way to the core.
+    /// A handle to the core.
     pub fn core(&self) -> &CoreHandle {
         &self.core
     }
 
-    /// Stops the server, and returns once everything that was answered is on disk and all sockets are closed.
+    /// Stops the server, and returns once all acknowledged writes are on disk and all sockets are closed.
     ///
     /// # Errors
     /// Why the server had stopped by itself.

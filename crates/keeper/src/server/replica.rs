@@ -2,7 +2,7 @@
 //!
 //! A standalone server commits a transaction once it is on disk. In an ensemble that is only an
 //! acknowledgement, and the peer decides what is committed. Nothing here blocks on a socket: the caller
-//! collects the messages for other servers ([`Replica::take_out`]).
+//! collects the messages for other servers ([`Replica::take_network_actions`]).
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -22,15 +22,15 @@ use crate::txns::Txns;
 
 /// The storage interface for transactions.
 pub(super) trait Log {
-    /// Writes transactions behind all before them. How that went is told later: see [`Outcome`].
+    /// Appends transactions asynchronously. The result arrives later as an [`Outcome`].
     fn append(&mut self, txns: Txns);
-    /// What could not be logged is known: later transactions are logged again once there is room.
+    /// Acknowledges a write failure, so that later transactions are logged again once there is space.
     fn resume(&mut self);
-    /// Stores the promises of a member, durably.
+    /// Stores a member's epochs durably.
     fn save(&mut self, epochs: Epochs) -> Result<(), StorageError>;
-    /// Removes all transactions behind this one, durably: what is left.
+    /// Durably removes all transactions after `zxid`, and returns the remaining state.
     fn truncate(&mut self, zxid: i64) -> Result<(Tree, BTreeMap<i64, i32>), StorageError>;
-    /// Takes these znodes and sessions in place of everything, durably.
+    /// Durably replaces all data with these znodes and sessions.
     fn install(&mut self, tree: &Tree, sessions: &BTreeMap<i64, i32>) -> Result<(), StorageError>;
 }
 
@@ -39,14 +39,14 @@ pub(super) trait Log {
 pub(super) enum Outcome {
     /// All transactions up to this one are durable.
     Committed(i64),
-    /// Only the transactions up to this one are durable, and none behind it will be.
+    /// Only the transactions up to this one are durable. Later ones were discarded.
     Failed(i64, StorageError),
 }
 
 /// An outgoing network action for other servers.
 #[derive(Debug)]
 pub(super) enum NetworkAction {
-    /// Nothing, but these are the servers from now on.
+    /// Updates the membership. Nothing is sent.
     Members(Box<Configuration>),
     Notify(ServerId, Notification),
     Dial(ServerId),
@@ -54,7 +54,7 @@ pub(super) enum NetworkAction {
     DialRelay(ServerId),
     HangUp(LinkId),
     Send(LinkId, Packet),
-    /// Transactions from the disk: behind the first zxid, up to the second.
+    /// Sends the logged transactions after the first zxid and up to the second.
     Logged(LinkId, i64, i64),
     Snapshot(LinkId, Box<FrozenTree>, Vec<(i64, i32)>),
 }
@@ -64,30 +64,30 @@ pub(super) struct Replica<L> {
     pub(super) core: Core,
     pub(super) log: L,
     peer: Option<Peer>,
-    /// The file that says whether one of two may go on alone.
+    /// The file that decides whether one of two voters may continue alone.
     oracle: Option<PathBuf>,
     /// The link to the leader, while it has one.
     leader: Option<LinkId>,
     now_ms: i64,
     /// All transactions up to this one are in the log, durably.
-    durable: i64,
-    /// Whether it is being told that its disk is full.
-    failing: bool,
-    /// Whether the server may stand otherwise in its ensemble than it was last told.
-    moved: bool,
+    durable_zxid: i64,
+    /// Whether the peer is currently handling a full disk. A second failure during that is fatal.
+    is_handling_full_disk: bool,
+    /// Whether the ensemble status may have changed since it was last published.
+    is_status_stale: bool,
     roles: RoleTracker,
     effects: Vec<Effect>,
-    out: Vec<NetworkAction>,
+    network_actions: Vec<NetworkAction>,
 }
 
 impl<L: Log> Replica<L> {
-    /// `oracle`: see [`Peer::asks_oracle`].
+    /// Creates a replica. For `oracle`, see [`Peer::asks_oracle`].
     pub(super) fn new(mut core: Core, log: L, peer: Option<Peer>, oracle: Option<PathBuf>) -> Self {
         if let Some(peer) = &peer {
             core.set_members(peer.members());
         }
         // All that was recovered came from the disk.
-        let durable = core.tree().last_zxid();
+        let durable_zxid = core.tree().last_zxid();
         Replica {
             core,
             log,
@@ -95,12 +95,12 @@ impl<L: Log> Replica<L> {
             oracle,
             leader: None,
             now_ms: 0,
-            durable,
-            failing: false,
-            moved: false,
+            durable_zxid,
+            is_handling_full_disk: false,
+            is_status_stale: false,
             roles: RoleTracker::default(),
             effects: Vec::new(),
-            out: Vec::new(),
+            network_actions: Vec::new(),
         }
     }
 
@@ -109,9 +109,9 @@ impl<L: Log> Replica<L> {
         self.now_ms = now_ms;
     }
 
-    /// What other servers are to get, in order.
-    pub(super) fn take_out(&mut self) -> Vec<NetworkAction> {
-        std::mem::take(&mut self.out)
+    /// Takes the pending network actions, in order.
+    pub(super) fn take_network_actions(&mut self) -> Vec<NetworkAction> {
+        std::mem::take(&mut self.network_actions)
     }
 
     /// When [`Replica::tick`] is due.
@@ -119,28 +119,33 @@ impl<L: Log> Replica<L> {
         self.core.next_tick_ms().min(self.peer.as_ref().map_or(i64::MAX, Peer::next_tick_ms))
     }
 
-    /// Time has passed.
+    /// Runs the core's and the peer's timers.
     pub(super) fn tick(&mut self) -> Result<(), StorageError> {
         self.core.tick();
         match self.peer.as_ref().is_some_and(|peer| peer.next_tick_ms() <= self.now_ms) {
-            true => self.hear(Event::Tick),
+            true => self.handle_event(Event::Tick),
             false => Ok(()),
         }
     }
 
-    /// Tells the core how it stands in its ensemble, if that may have changed. `traffic`: what goes over a link.
-    pub(super) fn tell_standing(
+    /// Publishes the ensemble status to the core, if it may have changed. `traffic` looks up a link's
+    /// counters.
+    pub(super) fn publish_status(
         &mut self,
         settings: &Settings,
         traffic: impl Fn(LinkId) -> Option<Arc<LinkTraffic>>,
     ) {
-        let Some(peer) = self.peer.as_ref().filter(|_| std::mem::take(&mut self.moved)) else { return };
-        let standing = standing(peer, self.roles.serving_since_ms(), settings, traffic);
-        self.core.counters_mut().figures.ensemble.look_at(&standing.learners);
-        self.core.set_standing(standing);
+        let Some(peer) = &self.peer else { return };
+        if !std::mem::take(&mut self.is_status_stale) {
+            return;
+        }
+
+        let member_status = member_status(peer, self.roles.serving_since_ms(), settings, traffic);
+        self.core.counters_mut().figures.ensemble.look_at(&member_status.learners);
+        self.core.set_standing(member_status);
     }
 
-    /// Passes on what the core has proposed, or has for the leader.
+    /// Passes the core's proposals to the log or the peer, and its forwarded packets to the leader.
     pub(super) fn propose(&mut self) -> Result<(), StorageError> {
         if let Some(txns) = self.core.take_proposals().and_then(Txns::new) {
             match &self.peer {
@@ -149,52 +154,55 @@ impl<L: Log> Replica<L> {
             }
         }
         if let Some(leader) = self.leader {
-            self.out.extend(
+            self.network_actions.extend(
                 self.core.take_packets().into_iter().map(|packet| NetworkAction::Send(leader, packet)),
             );
         }
         Ok(())
     }
 
-    /// The log tells how it went. Only a full disk can be lived with: after any other failure nobody knows what the disk holds.
+    /// Handles an outcome of the log. Only a full disk is recoverable: after any other failure, the disk's
+    /// contents are unknown.
     pub(super) fn logged(&mut self, outcome: Outcome) -> Result<(), StorageError> {
-        let (Outcome::Committed(durable) | Outcome::Failed(durable, _)) = &outcome;
-        self.durable = *durable;
+        let (Outcome::Committed(durable_zxid) | Outcome::Failed(durable_zxid, _)) = &outcome;
+        self.durable_zxid = *durable_zxid;
         match (outcome, &self.peer) {
             (Outcome::Committed(zxid), None) => self.core.committed(zxid),
-            (Outcome::Committed(zxid), Some(_)) => return self.hear(Event::Logged(zxid)),
+            (Outcome::Committed(zxid), Some(_)) => return self.handle_event(Event::Logged(zxid)),
             (Outcome::Failed(_, error), _) if !error.is_disk_full() => return Err(error),
             (Outcome::Failed(_, error), None) => {
                 tracing::error!(%error, "the disk is full; rejecting writes until space is freed");
                 self.core.log_failed();
                 self.log.resume();
             }
-            (Outcome::Failed(durable, error), Some(_)) => return self.fail(durable, &error),
+            (Outcome::Failed(durable_zxid, error), Some(_)) => {
+                return self.on_disk_full(durable_zxid, &error);
+            }
         }
         Ok(())
     }
 
-    /// There is room on the disk again.
-    pub(super) fn has_room(&mut self) -> Result<(), StorageError> {
+    /// Resumes writes after a full disk has space again.
+    pub(super) fn on_space_available(&mut self) -> Result<(), StorageError> {
         match &self.peer {
             None => self.core.set_read_only(false),
-            Some(_) => return self.hear(Event::Room),
+            Some(_) => return self.handle_event(Event::Room),
         }
         Ok(())
     }
 
-    fn fail(&mut self, durable: i64, error: &StorageError) -> Result<(), StorageError> {
+    fn on_disk_full(&mut self, durable_zxid: i64, error: &StorageError) -> Result<(), StorageError> {
         tracing::error!(%error, "the disk is full; the ensemble continues without this server until space is freed");
         self.log.resume();
-        self.failing = true;
-        let told = self.step(Event::LogFailed(durable));
-        self.failing = false;
-        told
+        self.is_handling_full_disk = true;
+        let result = self.step(Event::LogFailed(durable_zxid));
+        self.is_handling_full_disk = false;
+        result
     }
 
-    /// Something has come from another server, or become of it.
-    pub(super) fn hear(&mut self, event: Event) -> Result<(), StorageError> {
-        // A request's transaction only has to come before what is not a request.
+    /// Passes an event to the peer, after any pending proposals.
+    pub(super) fn handle_event(&mut self, event: Event) -> Result<(), StorageError> {
+        // Proposals can accumulate across forwarded writes, but must precede any other event.
         let is_write = |request: &ForwardedRequest| request.op != op::SYNC;
         if !matches!(&event, Event::Packet(_, Packet::Request(request)) if is_write(request)) {
             self.propose()?;
@@ -204,7 +212,7 @@ impl<L: Log> Replica<L> {
 
     fn step(&mut self, event: Event) -> Result<(), StorageError> {
         let Some(peer) = &mut self.peer else { return Ok(()) };
-        self.moved |= match &event {
+        self.is_status_stale |= match &event {
             Event::Proposed(_) | Event::Logged(_) => false,
             Event::Packet(_, Packet::Acks { last, .. }) => zxid::counter(*last) == 0,
             Event::Packet(_, packet) => !matches!(
@@ -213,18 +221,20 @@ impl<L: Log> Replica<L> {
             ),
             _ => true,
         };
+
         if let Some(oracle) = &self.oracle {
-            let permits = peer.asks_oracle() && permits(oracle);
-            peer.hear_oracle(permits);
+            let oracle_permits = peer.asks_oracle() && oracle_permits(oracle);
+            peer.hear_oracle(oracle_permits);
         }
+
         let mut effects = std::mem::take(&mut self.effects);
         peer.step(event, self.now_ms, &mut effects);
         let mut failed = None;
         for effect in effects.drain(..) {
-            match self.carry_out(effect) {
+            match self.execute(effect) {
                 Ok(()) => {}
-                // What follows counts on what could not be stored.
-                Err(error) if error.is_disk_full() && !self.failing => {
+                // The remaining effects depend on the failed write.
+                Err(error) if error.is_disk_full() && !self.is_handling_full_disk => {
                     failed = Some(error);
                     break;
                 }
@@ -232,35 +242,40 @@ impl<L: Log> Replica<L> {
             }
         }
         self.effects = effects;
-        if let Some(peer) = self.peer.as_ref().filter(|_| self.moved) {
+
+        if self.is_status_stale
+            && let Some(peer) = &self.peer
+        {
             let figures = &mut self.core.counters_mut().figures.ensemble;
             self.roles.observe(peer.state(), peer.leader().is_some(), self.now_ms, figures);
         }
         match failed {
             None => Ok(()),
-            Some(error) => self.fail(self.durable, &error),
+            Some(error) => self.on_disk_full(self.durable_zxid, &error),
         }
     }
 
-    fn carry_out(&mut self, effect: Effect) -> Result<(), StorageError> {
+    fn execute(&mut self, effect: Effect) -> Result<(), StorageError> {
         match effect {
-            Effect::Notify(to, notification) => self.out.push(NetworkAction::Notify(to, notification)),
-            Effect::Dial(to) => self.out.push(NetworkAction::Dial(to)),
-            Effect::DialRelay(to) => self.out.push(NetworkAction::DialRelay(to)),
-            Effect::HangUp(link) => self.out.push(NetworkAction::HangUp(link)),
+            Effect::Notify(to, notification) => {
+                self.network_actions.push(NetworkAction::Notify(to, notification))
+            }
+            Effect::Dial(to) => self.network_actions.push(NetworkAction::Dial(to)),
+            Effect::DialRelay(to) => self.network_actions.push(NetworkAction::DialRelay(to)),
+            Effect::HangUp(link) => self.network_actions.push(NetworkAction::HangUp(link)),
             Effect::Send(link, packet) => {
                 if let Packet::Diff(_) | Packet::Trunc(_) = packet {
                     self.core.counters_mut().figures.ensemble.diffs += 1;
                 }
-                self.out.push(NetworkAction::Send(link, packet));
+                self.network_actions.push(NetworkAction::Send(link, packet));
             }
             Effect::SendLogged(link, after, up_to) => {
-                self.out.push(NetworkAction::Logged(link, after, up_to))
+                self.network_actions.push(NetworkAction::Logged(link, after, up_to))
             }
             Effect::SendSnapshot(link) => {
                 self.core.counters_mut().figures.ensemble.snapshots += 1;
                 let (frozen, sessions) = self.core.freeze();
-                self.out.push(NetworkAction::Snapshot(link, Box::new(frozen), sessions));
+                self.network_actions.push(NetworkAction::Snapshot(link, Box::new(frozen), sessions));
             }
             Effect::Save(epochs) => self.log.save(epochs)?,
             Effect::Log(txns) => self.log.append(txns),
@@ -294,59 +309,60 @@ impl<L: Log> Replica<L> {
             }
             Effect::Adopt(snapshot) => {
                 let Snapshot { tree, sessions } = *snapshot;
-                self.renew(tree, sessions);
+                self.replace_in_memory(tree, sessions);
             }
             Effect::Store => {
                 self.log.install(self.core.tree(), self.core.global_sessions())?;
-                self.durable = self.core.tree().last_zxid();
+                self.durable_zxid = self.core.tree().last_zxid();
             }
             Effect::Members(members) => {
                 self.core.set_members(&members.current);
-                self.moved = true;
-                self.out.push(NetworkAction::Members(members));
+                self.is_status_stale = true;
+                self.network_actions.push(NetworkAction::Members(members));
             }
-            Effect::Role(role) => self.play(role),
+            Effect::Role(role) => self.change_role(role),
             Effect::Request(link, request) => self.core.requested(link, &request),
             Effect::Revalidate(link, session_id, timeout_ms) => {
                 self.core.counters_mut().figures.ensemble.revalidated += 1;
                 if let Some(valid) = self.core.revalidate(link, session_id, timeout_ms) {
-                    self.out.push(NetworkAction::Send(link, Packet::Revalidated { session_id, valid }));
+                    self.network_actions
+                        .push(NetworkAction::Send(link, Packet::Revalidated { session_id, valid }));
                 }
             }
             Effect::Touch(sessions) => self.core.touch_all(&sessions),
             Effect::TellTouched(link, zxid) => {
                 let touched = Some(self.core.take_touched());
-                self.out.push(NetworkAction::Send(link, Packet::Ping { zxid, touched }));
+                self.network_actions.push(NetworkAction::Send(link, Packet::Ping { zxid, touched }));
             }
             Effect::Synced => {
                 let observer = self.core.synced();
-                self.out.extend(observer.map(|link| NetworkAction::Send(link, Packet::Sync)));
+                self.network_actions.extend(observer.map(|link| NetworkAction::Send(link, Packet::Sync)));
             }
             Effect::Revalidated(session_id, valid) => {
                 let observer = self.core.revalidated(session_id, valid);
-                let answer = Packet::Revalidated { session_id, valid };
-                self.out.extend(observer.map(|link| NetworkAction::Send(link, answer)));
+                let response = Packet::Revalidated { session_id, valid };
+                self.network_actions.extend(observer.map(|link| NetworkAction::Send(link, response)));
             }
         }
         Ok(())
     }
 
-    /// Takes what the log has been brought to.
+    /// Adopts the state that results from truncating or replacing the log.
     fn replace(&mut self, tree: Tree, sessions: BTreeMap<i64, i32>) {
-        self.durable = tree.last_zxid();
-        self.renew(tree, sessions);
+        self.durable_zxid = tree.last_zxid();
+        self.replace_in_memory(tree, sessions);
     }
 
-    fn renew(&mut self, tree: Tree, sessions: BTreeMap<i64, i32>) {
+    fn replace_in_memory(&mut self, tree: Tree, sessions: BTreeMap<i64, i32>) {
         self.core.replace(tree, sessions);
         if let Some(peer) = &self.peer {
             self.core.set_members(peer.members());
         }
     }
 
-    fn play(&mut self, role: Role) {
+    fn change_role(&mut self, role: Role) {
         self.leader = None;
-        self.moved = true;
+        self.is_status_stale = true;
         self.core.counters_mut().figures.ensemble.looked += u64::from(role == Role::Looking);
         match role {
             Role::Looking if self.core.part() == WriteRole::Waits => {}
@@ -360,15 +376,15 @@ impl<L: Log> Replica<L> {
     }
 }
 
-/// What an oracle's file says: `1` permits, and all else forbids, as with Apache.
-fn permits(oracle: &Path) -> bool {
+/// Reads the oracle file. As in Apache, only `1` permits this server to continue alone.
+fn oracle_permits(oracle: &Path) -> bool {
     let mut word = [0];
     let read = std::fs::File::open(oracle).and_then(|mut file| file.read_exact(&mut word));
     read.is_ok() && word == *b"1"
 }
 
-/// How a peer stands in its ensemble.
-fn standing(
+/// Builds a peer's ensemble status.
+fn member_status(
     peer: &Peer,
     since_ms: i64,
     settings: &Settings,

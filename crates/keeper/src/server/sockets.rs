@@ -12,19 +12,19 @@ pub(super) struct Socket {
     pub(super) stream: TcpStream,
     pub(super) id: ConnectionId,
     pub(super) transport: Transport,
-    /// Whether it came in by the port that is for TLS only.
-    pub(super) of_secure_port: bool,
+    /// Whether the client connected to the TLS-only port.
+    pub(super) is_on_secure_port: bool,
     pub(super) input: Input,
-    /// Whether it is not read from until what it waits for has gone out.
-    pub(super) waits: bool,
-    /// Whether it is read in the next turn in any case.
+    /// Whether reading is paused until pending responses have been sent.
+    pub(super) is_throttled: bool,
+    /// Whether the socket is scheduled for a read in the next iteration.
     pub(super) read_again: bool,
-    /// Whether it has a deadline for what is on its way to it, as it is closing.
+    /// Whether the socket is closing, and has a deadline for its remaining output.
     pub(super) closing: bool,
-    /// Whether the client sends nothing more.
+    /// Whether the client has closed its sending side.
     pub(super) ended: bool,
-    /// Whether all has gone out, and only the client's own end is waited for.
-    pub(super) lingers: bool,
+    /// Whether all output is sent, and the server only waits for the client to close.
+    pub(super) is_lingering: bool,
 }
 
 /// Whether a socket uses plaintext or TLS.
@@ -32,7 +32,7 @@ pub(super) struct Socket {
 pub(super) enum Transport {
     Plain,
     Tls(Box<TlsSession>),
-    /// The first bytes, which are here, will tell.
+    /// Not known yet. Holds the first bytes until there are enough to detect TLS.
     Undecided(Vec<u8>),
 }
 
@@ -41,19 +41,19 @@ impl Socket {
         stream: TcpStream,
         id: ConnectionId,
         transport: Transport,
-        of_secure_port: bool,
+        is_on_secure_port: bool,
     ) -> Self {
         Socket {
             stream,
             id,
             transport,
-            of_secure_port,
+            is_on_secure_port,
             input: Input::default(),
-            waits: false,
+            is_throttled: false,
             read_again: false,
             closing: false,
             ended: false,
-            lingers: false,
+            is_lingering: false,
         }
     }
 }

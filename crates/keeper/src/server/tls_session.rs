@@ -10,9 +10,9 @@ use rustls::{ServerConfig, ServerConnection};
 #[derive(Debug)]
 pub(super) struct TlsSession {
     connection: ServerConnection,
-    /// Whether the client's certificate has been looked at.
+    /// Whether the client's certificates have already been returned.
     identified: bool,
-    /// Whether the client has said that nothing more follows.
+    /// Whether the client has sent `close_notify`.
     ended: bool,
 }
 
@@ -21,9 +21,9 @@ impl TlsSession {
         Ok(TlsSession { connection: ServerConnection::new(config)?, identified: false, ended: false })
     }
 
-    /// Takes what came from the socket, and appends what it says to `plain`.
+    /// Decrypts bytes from the socket, and appends the plaintext to `plain`.
     pub(super) fn decrypt(&mut self, mut bytes: &[u8], plain: &mut Vec<u8>) -> io::Result<()> {
-        // Behind the client's goodbye nothing is read any more, and nothing counts.
+        // Data after the client's `close_notify` is ignored.
         while !bytes.is_empty() && !self.ended {
             self.connection.read_tls(&mut bytes)?;
             self.ended = self.connection.process_new_packets().map_err(io::Error::other)?.peer_has_closed();
@@ -35,7 +35,7 @@ impl TlsSession {
         Ok(())
     }
 
-    /// Whether the client has said that nothing more follows.
+    /// Whether the client has sent `close_notify`.
     pub(super) fn has_ended(&self) -> bool {
         self.ended
     }
@@ -45,7 +45,7 @@ impl TlsSession {
         self.connection.is_handshaking()
     }
 
-    /// The certificates of the client, once, when the handshake is done. Empty: it has none.
+    /// Returns the client's certificates once, after the handshake. The list is empty if it presented none.
     pub(super) fn new_certificates(&mut self) -> Option<Vec<rustls::pki_types::CertificateDer<'static>>> {
         if self.identified || self.connection.is_handshaking() {
             return None;
@@ -54,7 +54,7 @@ impl TlsSession {
         Some(self.connection.peer_certificates().unwrap_or_default().to_vec())
     }
 
-    /// Sends what comes in `plain` behind what was `sent`. Whether that is all.
+    /// Encrypts and sends `plain` from offset `sent` on. Returns whether everything was sent.
     pub(super) fn send(
         &mut self,
         plain: &[u8],
@@ -72,7 +72,7 @@ impl TlsSession {
         }
     }
 
-    /// Sends what is encrypted, alerts included. Whether that is all.
+    /// Sends pending TLS records, including alerts. Returns whether everything was sent.
     pub(super) fn flush(&mut self, socket: &mut impl Write) -> io::Result<bool> {
         while self.connection.wants_write() {
             match self.connection.write_tls(socket) {
@@ -85,8 +85,8 @@ impl TlsSession {
         Ok(true)
     }
 
-    /// Tells the client that nothing more follows.
-    pub(super) fn say_goodbye(&mut self, socket: &mut impl Write) {
+    /// Notifies the client that no more data follows.
+    pub(super) fn send_close_notify(&mut self, socket: &mut impl Write) {
         self.connection.send_close_notify();
         // The socket is closed next in any case.
         let _ = self.connection.write_tls(socket);

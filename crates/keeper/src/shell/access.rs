@@ -38,16 +38,16 @@ pub(super) fn set_acl(context: &mut Context, arguments: &Arguments) -> Result<()
     let version = arguments.number("v")?.unwrap_or(-1);
     let client = context.link.client()?;
     if arguments.has("R") {
-        let mut refused = None;
+        let mut last_error = None;
         subtree(client, path, false, &mut |client, path| {
             match client.set_acl(path, acls.clone(), version) {
                 Err(error) if error.code().is_none() => return Err(error.into()),
-                Err(error) => refused = Some(CommandError::from(error)),
+                Err(error) => last_error = Some(CommandError::from(error)),
                 Ok(_) => {}
             }
             Ok(())
         })?;
-        return refused.map_or(Ok(()), Err);
+        return last_error.map_or(Ok(()), Err);
     }
     let stat = client.set_acl(path, acls, version)?;
     if arguments.has("s") {
@@ -57,13 +57,13 @@ pub(super) fn set_acl(context: &mut Context, arguments: &Arguments) -> Result<()
 }
 
 /// The znode with the ensemble's configuration.
-const CONFIG: &str = "/zookeeper/config";
+const CONFIG_PATH: &str = "/zookeeper/config";
 
 pub(super) fn config(context: &mut Context, arguments: &Arguments) -> Result<(), CommandError> {
     let watch = arguments.has("w");
-    let (data, stat) = context.link.client()?.get_data(CONFIG, watch)?;
+    let (data, stat) = context.link.client()?.get_data(CONFIG_PATH, watch)?;
     if watch {
-        context.link.watches.data.push(CONFIG.into());
+        context.link.watches.data.push(CONFIG_PATH.into());
     }
     let text = String::from_utf8_lossy(data.as_deref().unwrap_or_default()).into_owned();
     match arguments.has("c") {
@@ -76,7 +76,7 @@ pub(super) fn config(context: &mut Context, arguments: &Arguments) -> Result<(),
     Ok(())
 }
 
-/// The configuration's version, and the servers as a client connects to them.
+/// Formats the configuration's version and the servers' client addresses.
 fn client_addresses(config: &str) -> String {
     let mut version = "";
     let mut servers = Vec::new();
@@ -101,13 +101,14 @@ pub(super) fn reconfig(context: &mut Context, arguments: &Arguments) -> Result<(
     let usage = |text: &str| Err(CommandError::Usage(text.to_owned()));
     let (file, members) = (arguments.value("file"), arguments.value("members"));
     let (add, remove) = (arguments.value("add"), arguments.value("remove"));
-    let whole = file.is_some() || members.is_some();
-    match (whole, add.is_some() || remove.is_some()) {
+    let replaces_membership = file.is_some() || members.is_some();
+    match (replaces_membership, add.is_some() || remove.is_some()) {
         (false, false) => return usage("one of -file, -members, -add or -remove is required"),
         (true, true) => return usage("-file and -members cannot be combined with -add and -remove"),
         _ if file.is_some() && members.is_some() => return usage("-file cannot be combined with -members"),
         _ => {}
     }
+
     let version = match arguments.value("v") {
         Some(text) => i64::from_str_radix(text, 16)
             .map_err(|_| CommandError::Usage(format!("-v needs a version in hexadecimal, not `{text}`")))?,
@@ -124,6 +125,7 @@ pub(super) fn reconfig(context: &mut Context, arguments: &Arguments) -> Result<(
     };
     let lower = |text: Option<&str>| text.map(str::to_lowercase);
     let (add, remove, members) = (lower(add), lower(remove), lower(members.as_deref()));
+
     let (data, stat) =
         context.link.client()?.reconfig(add.as_deref(), remove.as_deref(), members.as_deref(), version)?;
     let text = String::from_utf8_lossy(data.as_deref().unwrap_or_default()).into_owned();
@@ -148,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_configuration_as_addresses() {
+    fn client_addresses_are_extracted_from_the_configuration() {
         let config = "server.1=a:1:2:participant;0.0.0.0:2181\nserver.2=b:1:2;2182\nversion=100000000";
         assert_eq!(client_addresses(config), "100000000 0.0.0.0:2181,b:2182");
     }

@@ -11,11 +11,11 @@ pub(super) struct Command {
     pub(super) name: &'static str,
     pub(super) usage: &'static str,
     options: &'static [OptionSpec],
-    /// How many operands at least and at most.
+    /// The minimum and maximum number of operands.
     operands: (usize, usize),
-    /// `None`: the shell's own.
+    /// The handler, or `None` for a built-in command of the shell.
     pub(super) run: Option<CommandHandler>,
-    /// Whether it needs no session.
+    /// Whether the command runs without a session.
     pub(super) offline: bool,
 }
 
@@ -25,14 +25,14 @@ impl Command {
         COMMANDS.iter().find(|command| command.name == name)
     }
 
-    /// Takes the command's words apart.
+    /// Parses the command's options and operands.
     pub(super) fn parse(&self, words: &[String]) -> Result<Arguments, CommandError> {
         let arguments = Arguments::parse(self.options, words)?;
-        let (least, most) = self.operands;
-        if let Some(one_too_many) = arguments.operand(most) {
+        let (min, max) = self.operands;
+        if let Some(one_too_many) = arguments.operand(max) {
             return Err(CommandError::Usage(format!("Unexpected argument: {one_too_many}")));
         }
-        if arguments.operands.len() < least {
+        if arguments.operands.len() < min {
             return Err(CommandError::Usage("Arguments are missing".to_owned()));
         }
         Ok(arguments)
@@ -49,7 +49,7 @@ const fn command(
     Command { name, usage, options, operands, run: Some(run), offline: false }
 }
 
-const fn own(name: &'static str, usage: &'static str, operands: (usize, usize)) -> Command {
+const fn builtin(name: &'static str, usage: &'static str, operands: (usize, usize)) -> Command {
     Command { name, usage, options: &[], operands, run: None, offline: false }
 }
 
@@ -75,26 +75,26 @@ pub(super) const COMMANDS: &[Command] = &[
     command("addWatch", "[-m persistent|persistent_recursive] path", &[("m", true)], (1, 1), watching::add_watch),
     command("addauth", "scheme [auth]", &[], (1, 2), access::add_auth),
     offline("backup", "[--admin host:port] [--auth scheme:proof] | --data-dir dir [--data-log-dir dir] new_directory", backup::BACKUP, backup::backup),
-    own("close", "", (0, 0)),
+    builtin("close", "", (0, 0)),
     command("config", "[-c] [-w] [-s]", &[("c", false), ("w", false), ("s", false)], (0, 0), access::config),
-    own("connect", "[host:port]", (0, 1)),
+    builtin("connect", "[host:port]", (0, 1)),
     command("create", "[-s] [-e] [-c] [-t ttl_ms] path [data] [acl]", &[("s", false), ("e", false), ("c", false), ("t", true)], (1, 3), znodes::create),
     command("delete", "[-v version] path", &[("v", true)], (1, 2), znodes::delete),
     command("deleteall", "[-b batch_size] path", &[("b", true)], (1, 1), znodes::delete_all),
     command("delquota", "[-n|-b|-N|-B] path", LIMIT_NAMES, (1, 1), quota::delete),
-    own("exit", "", (0, 0)),
+    builtin("exit", "", (0, 0)),
     command("get", "[-s] [-w] [-b] [-x] path", &[("s", false), ("w", false), ("b", false), ("x", false)], (1, 2), znodes::get),
     command("getAcl", "[-s] path", &[("s", false)], (1, 1), access::get_acl),
     command("getAllChildrenNumber", "path", &[], (1, 1), znodes::all_children_number),
     command("getEphemerals", "[path]", &[], (0, 1), znodes::ephemerals),
-    own("help", "", (0, 1)),
-    own("history", "", (0, 0)),
+    builtin("help", "", (0, 1)),
+    builtin("history", "", (0, 0)),
     command("listquota", "path", &[], (1, 1), quota::list),
     command("ls", "[-s] [-w] [-R] path", &[("s", false), ("w", false), ("R", false)], (1, 2), znodes::ls),
-    own("printwatches", "[on|off]", (0, 1)),
-    own("quit", "", (0, 0)),
+    builtin("printwatches", "[on|off]", (0, 1)),
+    builtin("quit", "", (0, 0)),
     command("reconfig", "[-s] [-v version] ([-file path] | [-members server.N=host:port:port;port[,…]] | [-add server.N=…[,…]] [-remove N[,…]])", RECONFIG, (0, 0), access::reconfig),
-    own("redo", "number", (1, 1)),
+    builtin("redo", "number", (1, 1)),
     command("removewatches", "path [-c|-d|-p|-r|-a] [-l]", REMOVE_WATCHES, (1, 1), watching::remove_watches),
     offline("restore", "[--to zxid|time] (--admin host:port [--auth scheme:proof] | --data-dir dir [--data-log-dir dir]) backup", backup::RESTORE, backup::restore),
     command("set", "[-s] [-v version] [-b] path data", &[("s", false), ("v", true), ("b", false)], (2, 2), znodes::set),
@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_are_in_order_and_told_what_they_take() {
+    fn commands_are_sorted_and_validate_their_arguments() {
         assert!(COMMANDS.is_sorted_by_key(|command| command.name));
         let get = COMMANDS.iter().find(|command| command.name == "get").unwrap();
         let words = |text: &str| super::super::words::split(text);

@@ -6,7 +6,7 @@ use crate::acl::{Acl, Acls, Id, perms};
 use crate::client::Notification;
 use crate::proto::{Code, EventType, Stat};
 
-/// A stat, one field a line.
+/// Formats a stat, with one field per line.
 pub(super) fn stat(stat: &Stat) -> String {
     format!(
         "cZxid = 0x{:x}\nctime = {}\nmZxid = 0x{:x}\nmtime = {}\npZxid = 0x{:x}\ncversion = {}\ndataVersion = {}\n\
@@ -25,7 +25,7 @@ pub(super) fn stat(stat: &Stat) -> String {
     )
 }
 
-/// Letters of permissions.
+/// The letter of each permission.
 const LETTERS: [(char, i32); 5] = [
     ('c', perms::CREATE),
     ('d', perms::DELETE),
@@ -40,7 +40,7 @@ pub(super) fn acl(acl: &Acl) -> String {
     format!("'{},'{}\n: {}\n", acl.id.scheme, acl.id.id, letters.collect::<String>())
 }
 
-/// An access control list: `scheme:id:perms,…`. The id may hold colons.
+/// Parses an ACL of the form `scheme:id:perms,…`. The id may contain colons.
 pub(super) fn parse_acls(text: &str) -> Result<Acls, String> {
     let parse = |entry: &str| {
         let (scheme, rest) = entry.split_once(':')?;
@@ -96,8 +96,8 @@ const AUTHENTICATION_HINT: &str = "Authenticate with `addauth digest USER:PASSWO
  location in high-availability.zookeeper.client.digest, or in the file zookeeper-login in the data \
  directory of `standalone`";
 
-/// A server's refusal.
-pub(super) fn refusal(err: i32, path: &str) -> String {
+/// Formats a server's error code like zkCli.
+pub(super) fn server_error(err: i32, path: &str) -> String {
     let code = Code::from_int(err);
     let known = match code {
         Some(Code::NoNode) => "Node does not exist: ",
@@ -124,7 +124,7 @@ pub(super) fn refusal(err: i32, path: &str) -> String {
     format!("{known}{path}")
 }
 
-/// Bytes as offset, hexadecimal and text, 16 a line, in a frame.
+/// Formats bytes as a framed hex dump, with 16 bytes per line.
 pub(super) fn hex_dump(bytes: &[u8]) -> String {
     let rule = format!("+--------+{}+{}+\n", "-".repeat(49), "-".repeat(16));
     let mut text = format!("         +{}+\n         |", "-".repeat(49));
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn access_control_lists() {
+    fn acls_are_parsed_and_formatted() {
         let acls = parse_acls("world:anyone:r,digest:u:hash=:cdrwa").unwrap();
         assert_eq!(acls.len(), 2);
         assert_eq!(&*acls[1].id.id, "u:hash=");

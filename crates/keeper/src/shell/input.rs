@@ -19,51 +19,51 @@ use super::link::Link;
 
 /// A request to the input thread.
 enum InputRequest {
-    /// A line, with this prompt.
+    /// Read a line, with this prompt.
     Line(String),
-    /// The Enter key.
+    /// Wait for the Enter key.
     Enter,
 }
 
 /// Standard input.
 pub(super) struct Input {
-    asks: Sender<InputRequest>,
+    requests: Sender<InputRequest>,
     lines: Receiver<Option<String>>,
     is_terminal: bool,
     /// The prompt of the line that is being edited.
     prompt: Option<String>,
     /// Whether the thread waits for Enter.
-    entering: bool,
+    is_waiting_for_enter: bool,
 }
 
 impl Input {
-    /// Standard input; on a terminal lines can be edited, and znodes of `link` are completed.
+    /// Opens standard input. A terminal gets line editing, and path completion through `link`.
     pub(super) fn open(link: Arc<Mutex<Link>>) -> Input {
-        let (asks, asked) = channel();
+        let (requests, request_receiver) = channel();
         let (send, lines) = channel();
         let is_terminal = std::io::stdin().is_terminal();
         let editor = if is_terminal { Editor::new().ok() } else { None };
         match editor {
             Some(mut editor) => {
                 editor.set_helper(Some(Completion { link }));
-                std::thread::spawn(move || edit_lines(editor, &asked, &send));
+                std::thread::spawn(move || edit_lines(editor, &request_receiver, &send));
             }
-            None => drop(std::thread::spawn(move || read_lines(&asked, &send))),
+            None => drop(std::thread::spawn(move || read_lines(&request_receiver, &send))),
         }
-        Input { asks, lines, is_terminal, prompt: None, entering: false }
+        Input { requests, lines, is_terminal, prompt: None, is_waiting_for_enter: false }
     }
 
     /// Asks for a line.
-    pub(super) fn ask(&mut self, prompt: String) {
+    pub(super) fn request_line(&mut self, prompt: String) {
         // A line that was begun while `watch` waited for Enter is the next.
-        if !std::mem::take(&mut self.entering) {
+        if !std::mem::take(&mut self.is_waiting_for_enter) {
             self.prompt = self.is_terminal.then(|| prompt.clone());
-            // A thread that has ended gives no line: see `line`.
-            let _ = self.asks.send(InputRequest::Line(prompt));
+            // If the thread has exited, `line` reports the end of the input.
+            let _ = self.requests.send(InputRequest::Line(prompt));
         }
     }
 
-    /// The line asked for, if it comes in time; `Some(None)` at the end of the input.
+    /// Waits up to `within` for the requested line. Returns `Some(None)` at the end of the input.
     pub(super) fn line(&mut self, within: Duration) -> Option<Option<String>> {
         let line = match self.lines.recv_timeout(within) {
             Ok(line) => line,
@@ -74,26 +74,26 @@ impl Input {
         Some(line)
     }
 
-    /// Whether Enter was pressed since this was first asked. Never, if the input is no terminal.
+    /// Whether Enter was pressed since the first call. Always false if the input is not a terminal.
     pub(super) fn enter_was_pressed(&mut self) -> bool {
         if !self.is_terminal {
             return false;
         }
-        if !self.entering {
-            self.entering = true;
-            let _ = self.asks.send(InputRequest::Enter);
+        if !self.is_waiting_for_enter {
+            self.is_waiting_for_enter = true;
+            let _ = self.requests.send(InputRequest::Enter);
         }
         match self.line(Duration::ZERO) {
             Some(_) => {
-                self.entering = false;
+                self.is_waiting_for_enter = false;
                 true
             }
             None => false,
         }
     }
 
-    /// Shows text; in the place of a line that is being edited, whose prompt then comes again. (rustyline's own way to print meanwhile
-    /// holds back what was pasted until the next key.)
+    /// Prints text. If a line is being edited, overwrites it and repeats the prompt. rustyline's external
+    /// printer is not used, because it delays pasted input until the next key press.
     pub(super) fn print(&mut self, text: &str) {
         if text.is_empty() {
             return;
@@ -103,25 +103,26 @@ impl Input {
             None => text.to_owned(),
         };
         let mut out = std::io::stdout();
-        // A terminal that has gone ends the input as well.
+        // If the terminal is closed, the input ends too.
         let _ = out.write_all(shown.as_bytes()).and_then(|()| out.flush());
     }
 
-    /// Whether there is somebody to press a key.
+    /// Whether the input is a terminal.
     pub(super) fn is_terminal(&self) -> bool {
         self.is_terminal
     }
 }
 
-fn read_lines(asked: &Receiver<InputRequest>, send: &Sender<Option<String>>) {
+fn read_lines(request_receiver: &Receiver<InputRequest>, send: &Sender<Option<String>>) {
     let mut lines = std::io::stdin().lock().lines();
     let mut is_first = true;
-    while asked.recv().is_ok() {
-        let mark = std::mem::take(&mut is_first).then_some('\u{feff}');
-        let line = lines.next().and_then(Result::ok).map(|line| match mark {
-            Some(mark) => line.trim_start_matches(mark).to_owned(),
-            None => line,
-        });
+    while request_receiver.recv().is_ok() {
+        let mut line = lines.next().and_then(Result::ok);
+        if std::mem::take(&mut is_first) {
+            // Strip a byte order mark.
+            line = line.map(|line| line.trim_start_matches('\u{feff}').to_owned());
+        }
+
         let ended = line.is_none();
         if send.send(line).is_err() || ended {
             return;
@@ -131,18 +132,18 @@ fn read_lines(asked: &Receiver<InputRequest>, send: &Sender<Option<String>>) {
 
 fn edit_lines(
     mut editor: Editor<Completion, DefaultHistory>,
-    asked: &Receiver<InputRequest>,
+    request_receiver: &Receiver<InputRequest>,
     send: &Sender<Option<String>>,
 ) {
-    while let Ok(ask) = asked.recv() {
-        let line = match ask {
+    while let Ok(request) = request_receiver.recv() {
+        let line = match request {
             InputRequest::Enter => {
                 let mut line = String::new();
                 std::io::stdin().read_line(&mut line).ok().filter(|count| *count > 0).map(|_| line)
             }
             InputRequest::Line(prompt) => match editor.readline(&prompt) {
                 Ok(line) => {
-                    // The history is of this run only.
+                    // The history is not persisted.
                     let _ = editor.add_history_entry(&line);
                     Some(line)
                 }

@@ -11,7 +11,7 @@ pub(super) struct Link {
     servers: String,
     options: Options,
     client: Option<Client>,
-    lost: bool,
+    is_disconnected: bool,
     identities: Vec<(String, Vec<u8>)>,
     /// The watches that are set.
     pub(super) watches: SetWatches<'static>,
@@ -23,14 +23,14 @@ impl Link {
             servers: servers.to_owned(),
             options,
             client: None,
-            lost: false,
+            is_disconnected: false,
             identities: Vec::new(),
             watches: SetWatches::default(),
         }
     }
 
-    /// Opens a session; `patient`: tries until the timeout is over.
-    pub(super) fn connect(&mut self, servers: Option<&str>, patient: bool) -> Result<(), CommandError> {
+    /// Opens a session. With `retry`, retries until the timeout.
+    pub(super) fn connect(&mut self, servers: Option<&str>, retry: bool) -> Result<(), CommandError> {
         self.close();
         if let Some(servers) = servers {
             self.servers = servers.to_owned();
@@ -40,11 +40,11 @@ impl Link {
             match Client::connect_with(&self.servers, self.options.clone()) {
                 Ok(client) => {
                     self.client = Some(client);
-                    self.lost = false;
+                    self.is_disconnected = false;
                     return Ok(());
                 }
                 Err(error @ Error::Address(_)) => return Err(error.into()),
-                Err(_) if patient && Instant::now() < deadline => {
+                Err(_) if retry && Instant::now() < deadline => {
                     std::thread::sleep(Duration::from_millis(100));
                 }
                 Err(error) => return Err(error.into()),
@@ -55,18 +55,18 @@ impl Link {
     /// Ends the session, if there is one.
     pub(super) fn close(&mut self) {
         if let Some(client) = self.client.take()
-            && !self.lost
+            && !self.is_disconnected
         {
-            // The session expires if the server does not hear of it.
+            // If the request is lost, the session expires.
             let _ = client.close();
         }
         self.identities.clear();
         self.watches = SetWatches::default();
     }
 
-    /// The connection; one that was lost is made again.
+    /// Returns the client, after reconnecting if the connection was lost.
     pub(super) fn client(&mut self) -> Result<&mut Client, CommandError> {
-        if self.lost {
+        if self.is_disconnected {
             self.restore()?;
         }
         self.client.as_mut().ok_or(CommandError::NotConnected)
@@ -77,11 +77,11 @@ impl Link {
         if let Err(error) = client.reconnect() {
             if matches!(error, Error::SessionExpired) {
                 self.client = None;
-                self.lost = false;
+                self.is_disconnected = false;
             }
             return Err(error.into());
         }
-        self.lost = false;
+        self.is_disconnected = false;
         for (scheme, auth) in &self.identities {
             client.auth(scheme, auth)?;
         }
@@ -92,38 +92,39 @@ impl Link {
         Ok(())
     }
 
-    /// Takes note of an identity, to be added again.
+    /// Stores credentials, to send them again after a reconnect.
     pub(super) fn add_identity(&mut self, scheme: &str, auth: &[u8]) {
         self.identities.push((scheme.to_owned(), auth.to_vec()));
     }
 
-    /// Takes note that the connection is lost, if the error says so.
-    pub(super) fn note(&mut self, problem: &CommandError) {
+    /// Marks the connection as lost if the error indicates that.
+    pub(super) fn record_error(&mut self, problem: &CommandError) {
         if let CommandError::Client(error) = problem {
-            self.lost |= error.is_connection_loss();
+            self.is_disconnected |= error.is_connection_loss();
         }
     }
 
-    /// Notifications that come in time; none while there is no connection.
+    /// Waits up to `within` for notifications. Returns none while disconnected.
     pub(super) fn notifications(&mut self, within: Duration) -> Vec<Notification> {
-        let Some(client) = self.client.as_mut().filter(|_| !self.lost) else {
+        let connected = if self.is_disconnected { None } else { self.client.as_mut() };
+        let Some(client) = connected else {
             std::thread::sleep(within);
             return Vec::new();
         };
         let mut all = Vec::new();
         match client.notification(within) {
             Ok(first) => all.extend(first),
-            Err(_) => self.lost = true,
+            Err(_) => self.is_disconnected = true,
         }
         all.extend(client.queued_notifications());
         for notification in &all {
-            self.forget_fired(notification);
+            self.remove_fired_watches(notification);
         }
         all
     }
 
-    /// Watches but for the persistent ones are gone once they have told.
-    fn forget_fired(&mut self, notification: &Notification) {
+    /// Removes the one-shot watches that this notification has consumed.
+    fn remove_fired_watches(&mut self, notification: &Notification) {
         let path = notification.path.as_str();
         let children = notification.event_type() == Some(EventType::NodeChildrenChanged);
         let deleted = notification.event_type() == Some(EventType::NodeDeleted);
@@ -136,17 +137,17 @@ impl Link {
         }
     }
 
-    /// As zkCli's prompt says it.
+    /// The connection state, as zkCli's prompt shows it.
     pub(super) fn state(&self) -> &'static str {
         match &self.client {
             None => "CLOSED",
-            Some(_) if self.lost => "CONNECTING",
+            Some(_) if self.is_disconnected => "CONNECTING",
             Some(client) if client.is_read_only() => "CONNECTEDREADONLY",
             Some(_) => "CONNECTED",
         }
     }
 
-    /// The servers asked for.
+    /// The connect string.
     pub(super) fn servers(&self) -> &str {
         &self.servers
     }

@@ -34,19 +34,19 @@ use words::Arguments;
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
 enum CommandError {
-    /// The command is not used as it should be; its usage is told as well.
+    /// The arguments are invalid. The command's usage is printed too.
     #[error("{0}")]
     Usage(String),
     /// There is no such command.
     #[error("Command not found: {0}; `help` lists the commands")]
     Unknown(String),
-    /// A path names no znode.
+    /// A path is invalid.
     #[error("{0}")]
     Path(String),
     /// There is no session.
     #[error("Not connected")]
     NotConnected,
-    /// Asking failed.
+    /// A request failed.
     #[error("{}", explain(.0))]
     Client(#[from] Error),
     /// Anything else.
@@ -59,12 +59,12 @@ enum CommandError {
 
 fn explain(error: &Error) -> String {
     match error {
-        Error::Refused { err, path, .. } => format::refusal(*err, path),
+        Error::Refused { err, path, .. } => format::server_error(*err, path),
         error => error.to_string(),
     }
 }
 
-/// How to get to servers: what counts for AdminServers, and what for sessions, which commands without one do not need.
+/// Builds the TLS settings for AdminServers, and the session security, which offline commands do not need.
 fn security(options: &Options, is_offline: bool) -> Result<(TlsSettings, Security), String> {
     let flags = std::env::var("CLIENT_JVMFLAGS").unwrap_or_default();
     let settings = options.client_settings(&flags).map_err(|error| error.to_string())?;
@@ -78,14 +78,14 @@ fn security(options: &Options, is_offline: bool) -> Result<(TlsSettings, Securit
 /// Where a command's output goes, and what it works on.
 struct Context<'a> {
     link: &'a mut Link,
-    /// Of connections to AdminServers.
+    /// The TLS settings for connections to AdminServers.
     tls: &'a TlsSettings,
     out: &'a mut dyn Write,
     err: &'a mut dyn Write,
-    /// Ends `watch`: asked between events.
-    ended: &'a mut dyn FnMut() -> bool,
-    /// Whether the Enter key ends it.
-    by_key: bool,
+    /// Polled between events. Returns true when `watch` should stop.
+    should_stop: &'a mut dyn FnMut() -> bool,
+    /// Whether the Enter key stops `watch`.
+    stops_on_enter: bool,
 }
 
 /// The shell.
@@ -98,7 +98,7 @@ pub struct Shell {
     print_watches: bool,
 }
 
-/// Standard output. Others have written what znodes hold, and a terminal would obey it.
+/// Standard output. On a terminal, control characters are escaped, because znode data is untrusted.
 fn output() -> Box<dyn Write> {
     let out = std::io::stdout();
     if out.is_terminal() { Box::new(Visible(out)) } else { Box::new(out) }
@@ -112,7 +112,7 @@ enum Outcome {
 }
 
 impl Shell {
-    /// Runs as `options` say, over this process's input and output; whether it (in the end) succeeded.
+    /// Runs the shell on standard input and output. Returns whether the last command succeeded.
     pub fn run(options: Options) -> bool {
         let command = options.command.first().and_then(|name| Command::named(name));
         let is_offline = command.is_some_and(|command| command.offline);
@@ -123,6 +123,7 @@ impl Shell {
                 return false;
             }
         };
+
         let client_options = crate::client::Options {
             timeout: options.timeout,
             connect_timeout: options.timeout.min(Duration::from_secs(10)),
@@ -138,9 +139,10 @@ impl Shell {
             history: Vec::new(),
             print_watches: true,
         };
+
         let interactive = options.command.is_empty();
         if interactive {
-            shell.say(&format!("Connecting to {}", options.servers));
+            shell.print_line(&format!("Connecting to {}", options.servers));
         }
         let connected = match is_offline {
             true => Ok(()),
@@ -148,10 +150,11 @@ impl Shell {
         };
         let failed = connected.is_err();
         if let Err(problem) = connected {
-            shell.complain(&problem.to_string());
+            shell.print_error(&problem.to_string());
         }
+
         match (interactive, failed) {
-            // `connect` may still help.
+            // After a failed connection attempt, the user can still run `connect`.
             (true, _) => shell.interact(),
             (false, true) => false,
             (false, false) => {
@@ -166,17 +169,17 @@ impl Shell {
         self.link.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn say(&mut self, text: &str) {
-        // A reader that has gone is told nothing; the next command's output fails.
+    fn print_line(&mut self, text: &str) {
+        // Ignore a closed pipe here. The next command's output reports it.
         let _ = writeln!(self.out, "{text}").and_then(|()| self.out.flush());
     }
 
-    fn complain(&mut self, text: &str) {
+    fn print_error(&mut self, text: &str) {
         let _ = writeln!(self.err, "{text}");
     }
 
     fn interact(&mut self) -> bool {
-        self.say("Welcome to ZooKeeper!");
+        self.print_line("Welcome to ZooKeeper!");
         let mut input = Input::open(self.link.clone());
         let mut succeeded = true;
         loop {
@@ -184,7 +187,7 @@ impl Shell {
                 let link = self.link();
                 format!("[zk: {}({}) {}] ", link.servers(), link.state(), self.history.len())
             };
-            input.ask(prompt);
+            input.request_line(prompt);
             let line = loop {
                 if let Some(line) = input.line(Duration::from_millis(10)) {
                     break line;
@@ -199,6 +202,7 @@ impl Shell {
             if line.is_empty() {
                 continue;
             }
+
             let outcome = self.execute_line(line, &mut input);
             let shown = self.notifications(Duration::ZERO);
             input.print(&shown);
@@ -208,11 +212,12 @@ impl Shell {
                 Outcome::Quit => break,
             }
         }
+
         self.link().close();
         succeeded
     }
 
-    /// What notifications there are, as text.
+    /// Waits for notifications, and formats them.
     fn notifications(&mut self, within: Duration) -> String {
         let all = self.link().notifications(within);
         match self.print_watches {
@@ -221,7 +226,7 @@ impl Shell {
         }
     }
 
-    /// Runs a line and takes it into the history. `redo` runs an earlier line, which is what the history gets.
+    /// Runs a line and adds it to the history. For `redo`, the repeated line is added.
     fn execute_line(&mut self, line: &str, input: &mut Input) -> Outcome {
         let mut line = line.to_owned();
         let mut words = words::split(&line);
@@ -243,9 +248,9 @@ impl Shell {
     }
 
     fn fail(&mut self, problem: &CommandError, command: Option<&Command>) -> Outcome {
-        self.complain(&problem.to_string());
+        self.print_error(&problem.to_string());
         if let (CommandError::Usage(_), Some(command)) = (problem, command) {
-            self.complain(&format!("usage: {} {}", command.name, command.usage));
+            self.print_error(&format!("usage: {} {}", command.name, command.usage));
         }
         Outcome::Failed
     }
@@ -260,7 +265,7 @@ impl Shell {
         };
         let result = command.parse(words).and_then(|arguments| match command.run {
             Some(run) => self.run_command(run, &arguments, input),
-            None => self.run_own(command.name, &arguments),
+            None => self.run_builtin(command.name, &arguments),
         });
         match result {
             Ok(()) => Outcome::Done,
@@ -277,26 +282,26 @@ impl Shell {
     ) -> Result<(), CommandError> {
         let mut link = self.link.lock().unwrap_or_else(PoisonError::into_inner);
         let mut input = input;
-        let by_key = input.as_ref().is_some_and(|input| input.is_terminal());
-        let mut ended = || input.as_mut().is_some_and(|input| input.enter_was_pressed());
+        let stops_on_enter = input.as_ref().is_some_and(|input| input.is_terminal());
+        let mut should_stop = || input.as_mut().is_some_and(|input| input.enter_was_pressed());
         let mut context = Context {
             link: &mut link,
             tls: &self.tls,
             out: &mut self.out,
             err: &mut self.err,
-            ended: &mut ended,
-            by_key,
+            should_stop: &mut should_stop,
+            stops_on_enter,
         };
         let result = run(&mut context, arguments);
         if let Err(problem) = &result {
-            link.note(problem);
+            link.record_error(problem);
         }
         self.out.flush()?;
         result
     }
 
-    /// Commands about the shell itself.
-    fn run_own(&mut self, name: &str, arguments: &Arguments) -> Result<(), CommandError> {
+    /// Runs a built-in command.
+    fn run_builtin(&mut self, name: &str, arguments: &Arguments) -> Result<(), CommandError> {
         match (name, arguments.operand(0)) {
             ("connect", servers) => return self.link().connect(servers, false),
             ("close", _) => self.link().close(),

@@ -9,21 +9,21 @@ use crate::config::{self, ClientSettings};
 /// The shell's command-line options.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Options {
-    /// `host:port,…/chroot`; empty: none was named.
+    /// The connect string, `host:port,…/chroot`, or empty if none was given.
     pub servers: String,
-    /// What counts where nobody says anything else: settings of ZooKeeper's clients.
+    /// ZooKeeper client settings with the lowest precedence.
     pub defaults: Vec<(String, String)>,
-    /// Whom to prove to be by SASL if the settings name nobody.
+    /// The SASL credentials to use if the settings have none.
     pub login: Option<Login>,
-    /// A file with the settings of ZooKeeper's clients.
+    /// A file with ZooKeeper client settings.
     pub client_configuration: Option<PathBuf>,
-    /// More of them (`-Dkey=value`), which win.
+    /// Client settings from `-Dkey=value`, which have the highest precedence.
     pub settings: Vec<(String, String)>,
     /// Session timeout to ask for.
     pub timeout: Duration,
-    /// Whether a read-only server will do.
+    /// Whether a read-only server is acceptable.
     pub read_only: bool,
-    /// Whether to go on trying to connect until the timeout is over.
+    /// Whether to retry connecting until the timeout.
     pub wait_for_connection: bool,
     /// A command to run; empty for an interactive shell.
     pub command: Vec<String>,
@@ -33,7 +33,7 @@ impl Options {
     /// The usage line of the shell.
     pub const USAGE: &str = "streamkeeper zk [-server host:port[,host:port…][/chroot]] [-client-configuration file] [-Dkey=value…] [-timeout ms] [-r] [-waitforconnection] [COMMAND…]";
 
-    /// Reads the options (with one dash or two) and the command behind them.
+    /// Parses the options, with one or two dashes, and the command after them.
     pub fn parse(words: &[String]) -> Result<Options, String> {
         let mut options = Options {
             servers: String::new(),
@@ -46,6 +46,7 @@ impl Options {
             wait_for_connection: false,
             command: Vec::new(),
         };
+
         let mut words = words.iter();
         while let Some(word) = words.next() {
             let Some(name) = word.strip_prefix('-') else {
@@ -81,7 +82,8 @@ impl Options {
         Ok(options)
     }
 
-    /// How to get to servers. `flags`: what zkCli's JVM is started with, in which the same settings may stand.
+    /// Merges the client settings from all sources. `flags` are zkCli's JVM flags, which can also contain
+    /// settings.
     pub(super) fn client_settings(&self, flags: &str) -> config::Result<ClientSettings> {
         let flags: Vec<_> = flags.split_whitespace().filter_map(property).collect();
         let pairs = |list: &[(String, String)]| {
@@ -113,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn options_stand_before_the_command() {
+    fn options_are_parsed_up_to_the_command() {
         let options = parse(
             "-server a:1/x -client-configuration c.properties --timeout 5000 -r -waitforconnection ls -R /",
         )
@@ -131,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_are_those_of_zkcli() {
+    fn command_line_settings_override_jvm_flags() {
         let mut options = parse("-Dzookeeper.client.secure=true -server a ls /").unwrap();
         assert_eq!((options.servers.as_str(), options.command.len()), ("a", 2));
         let flags = "-Xmx1g -Dzookeeper.client.secure=false -Dzookeeper.ssl.protocol=TLSv1.2";

@@ -8,7 +8,7 @@ use crate::client::{Client, Create};
 use crate::proto::Code;
 use crate::tree::StatsTrack;
 
-const ROOT: &str = "/zookeeper/quota";
+const QUOTA_ROOT: &str = "/zookeeper/quota";
 const LIMITS: &str = "zookeeper_limits";
 const STATS: &str = "zookeeper_stats";
 
@@ -16,7 +16,7 @@ const STATS: &str = "zookeeper_stats";
 const KEYS: [(&str, &str); 4] =
     [("n", "count"), ("b", "bytes"), ("N", "countHardLimit"), ("B", "byteHardLimit")];
 
-fn one_of(arguments: &Arguments) -> Result<Option<(&'static str, &'static str, &str)>, CommandError> {
+fn selected_limit(arguments: &Arguments) -> Result<Option<(&'static str, &'static str, &str)>, CommandError> {
     let mut given = KEYS.iter().filter_map(|(option, key)| Some((*option, *key, arguments.value(option)?)));
     let first = given.next();
     match given.next() {
@@ -38,11 +38,11 @@ fn is_missing(problem: &CommandError) -> bool {
 
 pub(super) fn list(context: &mut Context, arguments: &Arguments) -> Result<(), CommandError> {
     let path = arguments.path()?;
-    let limits = format!("{ROOT}{path}/{LIMITS}");
+    let limits = format!("{QUOTA_ROOT}{path}/{LIMITS}");
     writeln!(context.err, "absolute path is {limits}")?;
     let client = context.link.client()?;
     let both = read(client, &limits)
-        .and_then(|limits| Ok((limits, read(client, &format!("{ROOT}{path}/{STATS}"))?)));
+        .and_then(|limits| Ok((limits, read(client, &format!("{QUOTA_ROOT}{path}/{STATS}"))?)));
     match both {
         Ok((limits, stats)) => {
             writeln!(context.out, "Output quota for {path} {limits}")?;
@@ -56,23 +56,26 @@ pub(super) fn list(context: &mut Context, arguments: &Arguments) -> Result<(), C
 
 pub(super) fn set(context: &mut Context, arguments: &Arguments) -> Result<(), CommandError> {
     let path = arguments.path()?;
-    if path.starts_with(ROOT) {
-        return Err(CommandError::Other(format!("cannot set a quota under the path: {ROOT}")));
+    if path.starts_with(QUOTA_ROOT) {
+        return Err(CommandError::Other(format!("cannot set a quota under the path: {QUOTA_ROOT}")));
     }
-    let Some((option, key, value)) = one_of(arguments)? else {
+    let Some((option, key, value)) = selected_limit(arguments)? else {
         return Err(CommandError::Usage("one of -n, -b, -N, -B is required".to_owned()));
     };
-    let least = i64::from(key.starts_with("count"));
-    let value: i64 = value.parse().ok().filter(|value| *value >= least).ok_or_else(|| {
-        CommandError::Usage(format!("-{option} needs a number of at least {least}, not `{value}`"))
+    let min = i64::from(key.starts_with("count"));
+    let value: i64 = value.parse().ok().filter(|value| *value >= min).ok_or_else(|| {
+        CommandError::Usage(format!("-{option} needs a number of at least {min}, not `{value}`"))
     })?;
+
     let client = context.link.client()?;
     if client.exists(path, false)?.is_none() {
         return Err(CommandError::Other(format!("{path} does not exist.")));
     }
-    refuse_nested(client, path)?;
-    client.create_all(&format!("{ROOT}{path}"))?;
-    let (limits_path, stats_path) = (format!("{ROOT}{path}/{LIMITS}"), format!("{ROOT}{path}/{STATS}"));
+    reject_nested(client, path)?;
+
+    client.create_all(&format!("{QUOTA_ROOT}{path}"))?;
+    let (limits_path, stats_path) =
+        (format!("{QUOTA_ROOT}{path}/{LIMITS}"), format!("{QUOTA_ROOT}{path}/{STATS}"));
     let mut limits = StatsTrack::default();
     for (_, key) in KEYS {
         limits.set(key, -1);
@@ -90,30 +93,34 @@ pub(super) fn set(context: &mut Context, arguments: &Arguments) -> Result<(), Co
         }
         Err(problem) => return Err(problem),
     }
+
     let stats = read(client, &stats_path)?;
-    let has = stats.get(if key.starts_with("count") { "count" } else { "bytes" });
-    if value < has {
+    let usage = stats.get(if key.starts_with("count") { "count" } else { "bytes" });
+    if value < usage {
         let what = if key.starts_with("count") { "count" } else { "bytes" };
-        writeln!(context.out, "[Warning]: the {what} quota is less than the current usage of {path}: {has}")?;
+        writeln!(
+            context.out,
+            "[Warning]: the {what} quota is less than the current usage of {path}: {usage}"
+        )?;
     }
     Ok(())
 }
 
-/// One subtree with a quota must not lie within another.
-fn refuse_nested(client: &mut Client, path: &str) -> Result<(), CommandError> {
+/// Rejects a quota whose subtree is inside, or contains, another quota's subtree.
+fn reject_nested(client: &mut Client, path: &str) -> Result<(), CommandError> {
     let ends = path.match_indices('/').map(|(at, _)| at).filter(|at| *at > 0);
     for parent in ends.map(|end| &path[..end]) {
-        if client.exists(&format!("{ROOT}{parent}/{LIMITS}"), false)?.is_some() {
+        if client.exists(&format!("{QUOTA_ROOT}{parent}/{LIMITS}"), false)?.is_some() {
             return Err(CommandError::Other(format!("{path} has a parent {parent} which has a quota")));
         }
     }
-    let own = format!("{ROOT}{path}");
-    let visited = super::znodes::subtree(client, &own, false, &mut |_, below| match below
+    let quota_path = format!("{QUOTA_ROOT}{path}");
+    let visited = super::znodes::subtree(client, &quota_path, false, &mut |_, descendant| match descendant
         .strip_suffix(LIMITS)
-        .and_then(|below| below.strip_suffix('/'))
+        .and_then(|descendant| descendant.strip_suffix('/'))
     {
-        Some(limited) if limited != own => {
-            let child = limited.strip_prefix(ROOT).unwrap_or(limited);
+        Some(limited) if limited != quota_path => {
+            let child = limited.strip_prefix(QUOTA_ROOT).unwrap_or(limited);
             Err(CommandError::Other(format!("{path} has a child {child} which has a quota")))
         }
         _ => Ok(()),
@@ -126,10 +133,10 @@ fn refuse_nested(client: &mut Client, path: &str) -> Result<(), CommandError> {
 
 pub(super) fn delete(context: &mut Context, arguments: &Arguments) -> Result<(), CommandError> {
     let path = arguments.path()?;
-    let limit = one_of(arguments)?;
+    let limit = selected_limit(arguments)?;
     let client = context.link.client()?;
-    let own = format!("{ROOT}{path}");
-    let limits_path = format!("{own}/{LIMITS}");
+    let quota_path = format!("{QUOTA_ROOT}{path}");
+    let limits_path = format!("{quota_path}/{LIMITS}");
     let mut limits = match read(client, &limits_path) {
         Err(problem) if is_missing(&problem) => {
             writeln!(context.out, "Quota does not exist for {path}")?;
@@ -137,19 +144,21 @@ pub(super) fn delete(context: &mut Context, arguments: &Arguments) -> Result<(),
         }
         limits => limits?,
     };
+
     if let Some((_, key, _)) = limit {
         limits.set(key, -1);
         client.set_data(&limits_path, Some(limits.to_string().as_bytes()), -1)?;
         return Ok(());
     }
+
     for name in [LIMITS, STATS] {
-        client.delete(&format!("{own}/{name}"), -1)?;
+        client.delete(&format!("{quota_path}/{name}"), -1)?;
     }
-    // The znodes above that were only there for this quota.
-    let mut above = own.as_str();
-    while above != ROOT && client.get_children(above, false)?.is_empty() {
-        client.delete(above, -1)?;
-        above = above.rsplit_once('/').map_or(ROOT, |(parent, _)| parent);
+    // Delete the ancestors that existed only for this quota.
+    let mut ancestor = quota_path.as_str();
+    while ancestor != QUOTA_ROOT && client.get_children(ancestor, false)?.is_empty() {
+        client.delete(ancestor, -1)?;
+        ancestor = ancestor.rsplit_once('/').map_or(QUOTA_ROOT, |(parent, _)| parent);
     }
     Ok(())
 }

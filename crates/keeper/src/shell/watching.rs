@@ -40,15 +40,17 @@ pub(super) fn remove_watches(context: &mut Context, arguments: &Arguments) -> Re
     ];
     let given = kinds.into_iter().find(|(option, _)| arguments.has(option));
     let kind = given.map_or(WatcherType::Any, |(_, kind)| kind);
-    let asked = context.link.client().and_then(|client| Ok(client.remove_watches(path, kind)?));
-    if let Err(problem) = asked {
+
+    let removal = context.link.client().and_then(|client| Ok(client.remove_watches(path, kind)?));
+    if let Err(problem) = removal {
         let lost = matches!(&problem, CommandError::NotConnected)
             || matches!(&problem, CommandError::Client(error) if error.code().is_none());
-        // -l: without a connection, forgetting them is enough.
+        // With `-l` and no connection, removing the watches locally is enough.
         if !(arguments.has("l") && lost) {
             return Err(problem);
         }
     }
+
     let watches = &mut context.link.watches;
     let lists = [
         (WatcherType::Children, &mut watches.child),
@@ -57,28 +59,30 @@ pub(super) fn remove_watches(context: &mut Context, arguments: &Arguments) -> Re
         (WatcherType::Persistent, &mut watches.persistent),
         (WatcherType::PersistentRecursive, &mut watches.persistent_recursive),
     ];
-    for (of, list) in lists {
-        if kind == WatcherType::Any || kind == of {
+    for (list_kind, list) in lists {
+        if kind == WatcherType::Any || kind == list_kind {
             list.retain(|watched| watched != path);
         }
     }
     Ok(())
 }
 
-/// Follows all changes at and below a path, one line each, until interrupted (in the interactive shell: until Enter).
+/// Follows all changes at and below a path, one line each, until interrupted (in the interactive shell: until
+/// Enter).
 pub(super) fn watch(context: &mut Context, arguments: &Arguments) -> Result<(), CommandError> {
     let path = arguments.path()?;
     set(context, path, AddWatchMode::PersistentRecursive)?;
-    if context.by_key {
+    if context.stops_on_enter {
         writeln!(context.err, "following {path}; press Enter to stop")?;
     }
-    while !(context.ended)() {
+
+    while !(context.should_stop)() {
         for notification in context.link.notifications(Duration::from_millis(100)) {
             let event = format::event(notification.event_type());
             writeln!(context.out, "{event} {}", notification.path)?;
         }
         context.out.flush()?;
-        // A lost connection comes back with the watch, unless its session is gone.
+        // Reconnecting restores the watch, unless the session has expired.
         match context.link.client() {
             Ok(_) => {}
             Err(problem @ (CommandError::Client(Error::SessionExpired) | CommandError::NotConnected)) => {
@@ -87,8 +91,9 @@ pub(super) fn watch(context: &mut Context, arguments: &Arguments) -> Result<(), 
             Err(_) => std::thread::sleep(Duration::from_millis(500)),
         }
     }
+
     let client = context.link.client()?;
-    // Before 3.9 a server knows persistent watches only to set them: there all watches of the path go.
+    // Servers before 3.9 cannot remove persistent watches by type, so remove all watches of the path.
     if client.remove_watches(path, WatcherType::PersistentRecursive).is_err() {
         client.remove_watches(path, WatcherType::Any)?;
     }

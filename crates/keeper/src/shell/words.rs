@@ -2,7 +2,7 @@
 
 use super::CommandError;
 
-/// The words of a line. `'…'` and `"…"` are one word where a word may begin; inside of a word quotes are plain characters.
+/// Splits a line into words. `'…'` and `"…"` quote only at the start of a word, and are literal inside one.
 pub(super) fn split(line: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut rest = line.trim_start();
@@ -11,11 +11,11 @@ pub(super) fn split(line: &str) -> Vec<String> {
             '"' | '\'' => rest[1..].split_once(first),
             _ => None,
         };
-        if let Some((word, behind)) = quoted {
+        if let Some((word, after)) = quoted {
             words.push(word.to_owned());
-            rest = behind.trim_start();
+            rest = after.trim_start();
         } else if matches!(first, '"' | '\'') {
-            // A quote that nothing closes is passed over.
+            // Skip an unterminated quote.
             rest = rest[1..].trim_start();
         } else {
             let end = rest.find(char::is_whitespace).unwrap_or(rest.len());
@@ -33,12 +33,13 @@ pub(super) type OptionSpec = (&'static str, bool);
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Arguments {
     options: Vec<(&'static str, String)>,
-    /// The words that are no options, without the command.
+    /// The positional arguments, without the command name.
     pub(super) operands: Vec<String>,
 }
 
 impl Arguments {
-    /// Options stand anywhere: `-s -v 5`, `-v5`, `-v=5`, `-sv5`. `--` ends them; a negative number is none.
+    /// Parses options in any position: `-s -v 5`, `-v5`, `-v=5`, `-sv5`. `--` ends the options, and a
+    /// negative number is an operand.
     pub(super) fn parse(specs: &[OptionSpec], words: &[String]) -> Result<Arguments, CommandError> {
         let mut arguments = Arguments::default();
         let mut words = words.iter();
@@ -71,6 +72,7 @@ impl Arguments {
             Some((name, value)) => (name, Some(value)),
             None => (name, None),
         };
+
         if let Some((name, takes_value)) = specs.iter().find(|(spec, _)| *spec == name) {
             let value = match (takes_value, value.take()) {
                 (false, None) => String::new(),
@@ -81,7 +83,8 @@ impl Arguments {
             self.options.push((name, value));
             return Ok(());
         }
-        // Several of one letter, the last perhaps with its value.
+
+        // Combined single-letter options, the last of which may have a value.
         let letters = word.trim_start_matches('-');
         for (at, letter) in letters.char_indices() {
             let spec = specs.iter().find(|(spec, _)| spec.len() == 1 && spec.starts_with(letter));
@@ -140,7 +143,7 @@ impl Arguments {
     }
 }
 
-/// Refuses what names no znode, before a server does.
+/// Validates a path on the client side.
 pub(super) fn check_path(path: &str) -> Result<(), CommandError> {
     if crate::path::is_valid(path) {
         return Ok(());
@@ -172,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn options_stand_anywhere() {
+    fn options_are_accepted_in_any_position() {
         let specs: &[OptionSpec] = &[("s", false), ("R", false), ("v", true), ("file", true)];
         let parsed = |text: &str| Arguments::parse(specs, &split(text));
         let arguments = parsed("/a -sR -v 5 x").unwrap();

@@ -9,7 +9,7 @@ use crate::client::{Client, Create};
 use crate::owner::MAX_TTL_MS;
 use crate::proto::{Code, Request};
 
-/// Whether to set a watch: `-w`, or what zkCli once took, any word behind the path.
+/// Whether to set a watch: with `-w`, or with zkCli's deprecated extra word after the path.
 fn wants_watch(context: &mut Context, name: &str, arguments: &Arguments) -> Result<bool, CommandError> {
     if arguments.operand(1).is_some() {
         writeln!(context.err, "'{name} path [watch]' is deprecated; use '{name} -w path'")?;
@@ -39,18 +39,20 @@ pub(super) fn create(context: &mut Context, arguments: &Arguments) -> Result<(),
         (.., Some(ttl)) => Create::Ttl(ttl),
         _ => Create::Persistent,
     };
+
     let path = arguments.required(0, "path")?;
     let sequential = matches!(
         create,
         Create::EphemeralSequential | Create::PersistentSequential | Create::TtlSequential(_)
     );
-    // The number that a sequential znode gets may be all of its name.
+    // A sequential znode's name may consist of only its sequence number.
     super::words::check_path(&if sequential { format!("{path}1") } else { path.to_owned() })?;
     let data = arguments.operand(1).map(str::as_bytes);
     let acl = match arguments.operand(2) {
         Some(text) => format::parse_acls(text).map_err(CommandError::Usage)?,
         None => OPEN_ACL_UNSAFE.clone(),
     };
+
     let created = context.link.client()?.create(path, data, acl, create)?;
     writeln!(context.err, "Created {created}")?;
     Ok(())
@@ -70,7 +72,8 @@ pub(super) fn delete(context: &mut Context, arguments: &Arguments) -> Result<(),
     Ok(())
 }
 
-/// The znodes of a subtree, each before its children, which are sorted. What is deleted meanwhile is left out.
+/// Visits a subtree in pre-order with sorted children, and skips concurrently deleted znodes. Returns the
+/// paths that were watched.
 pub(super) fn subtree(
     client: &mut Client,
     root: &str,
@@ -102,12 +105,14 @@ pub(super) fn delete_all(context: &mut Context, arguments: &Arguments) -> Result
     if batch == 0 {
         return Err(CommandError::Usage("-b must be at least 1".to_owned()));
     }
+
     let client = context.link.client()?;
     let mut all = Vec::new();
     subtree(client, path, false, &mut |_, path| {
         all.push(path.to_owned());
         Ok(())
     })?;
+
     // Children first; the root itself cannot be deleted.
     all.retain(|path| path != "/");
     all.reverse();
@@ -117,9 +122,10 @@ pub(super) fn delete_all(context: &mut Context, arguments: &Arguments) -> Result
         let parts = client.multi(batch.iter().map(delete).collect())?;
         refused = refused.or_else(|| {
             let failed = parts.iter().position(|part| !matches!(part.err, 0 | -2))?;
-            Some(format::refusal(parts[failed].err, batch.get(failed).map_or("", String::as_str)))
+            Some(format::server_error(parts[failed].err, batch.get(failed).map_or("", String::as_str)))
         });
     }
+
     match refused {
         Some(reason) => {
             Err(CommandError::Other(format!("Failed to delete some node(s) in the subtree! {reason}")))
@@ -202,7 +208,7 @@ pub(super) fn stat(context: &mut Context, arguments: &Arguments) -> Result<(), C
         let list = if stat.is_some() { &mut watches.data } else { &mut watches.exist };
         list.push(path.to_owned().into());
     }
-    let stat = stat.ok_or_else(|| CommandError::Other(format::refusal(Code::NoNode as i32, path)))?;
+    let stat = stat.ok_or_else(|| CommandError::Other(format::server_error(Code::NoNode as i32, path)))?;
     write!(context.out, "{}", format::stat(&stat))?;
     Ok(())
 }

@@ -35,15 +35,15 @@ pub(crate) struct PeerTls {
     settings: QuorumTls,
     /// The hosts of the members.
     members: Vec<String>,
-    sides: Reloadable<TlsConfigPair>,
+    configs: Reloadable<TlsConfigPair>,
 }
 
 impl PeerTls {
     /// Reads keys and certificates. `members`: the hosts of the ensemble.
     pub(crate) fn new(settings: &QuorumTls, members: Vec<String>) -> Result<PeerTls, Error> {
         let (files, quorum) = (settings.settings.files(), settings.clone());
-        let sides = Reloadable::new("TLS between servers", files, move || read(&quorum))?;
-        Ok(PeerTls { settings: settings.clone(), members, sides })
+        let configs = Reloadable::new("TLS between servers", files, move || load_configs(&quorum))?;
+        Ok(PeerTls { settings: settings.clone(), members, configs })
     }
 
     /// Whether connections to other servers are encrypted (`sslQuorum`).
@@ -51,7 +51,7 @@ impl PeerTls {
         self.settings.dials
     }
 
-    /// Whether connections from other servers need not be (`portUnification`).
+    /// Whether plaintext connections from other servers are accepted too (`portUnification`).
     pub(crate) fn takes_plain(&self) -> bool {
         self.settings.port_unification
     }
@@ -61,17 +61,25 @@ impl PeerTls {
         let name = ServerName::try_from(host.to_owned()).map_err(|_| {
             rustls::Error::General(format!("`{host}` is not a valid host name for a certificate"))
         })?;
-        ClientConnection::new(self.sides.current().0, name)
+        ClientConnection::new(self.configs.current().0, name)
     }
 
     /// This server's end of a connection from another one.
     pub(crate) fn server(&self) -> Result<ServerConnection, rustls::Error> {
-        ServerConnection::new(self.sides.current().1)
+        ServerConnection::new(self.configs.current().1)
     }
 
-    /// Whether a server may come from this address with this certificate.
-    pub(crate) fn admits(&self, certificate: Option<&CertificateDer>, from: IpAddr) -> Result<(), String> {
-        let Some(certificate) = certificate.filter(|_| self.settings.verify_clients) else { return Ok(()) };
+    /// Verifies that a connecting server's certificate matches its address or a member's host.
+    pub(crate) fn verify_client_host(
+        &self,
+        certificate: Option<&CertificateDer>,
+        from: IpAddr,
+    ) -> Result<(), String> {
+        if !self.settings.verify_clients {
+            return Ok(());
+        }
+        let Some(certificate) = certificate else { return Ok(()) };
+
         let (hosts, from) = (Hosts::of(certificate), from.to_canonical());
         match self.members.iter().any(|member| hosts.include(member)) || hosts.resolve_to(from) {
             true => Ok(()),
@@ -83,7 +91,7 @@ impl PeerTls {
     }
 }
 
-fn read(quorum: &QuorumTls) -> Result<TlsConfigPair, Error> {
+fn load_configs(quorum: &QuorumTls) -> Result<TlsConfigPair, Error> {
     let host = if quorum.verify_servers { quorum.settings.host } else { HostCheck::Never };
     let client = streamkeeper_tls::client(SERVERS, &Settings { host, ..quorum.settings.clone() })?;
     Ok((client, streamkeeper_tls::server(SERVERS, &quorum.settings)?))

@@ -46,22 +46,22 @@ fn own(name: &str, names: &[&str], issuer: Option<&Issuer>) -> TestIdentity {
     }
 }
 
-struct World {
+struct Fixture {
     dir: tempfile::TempDir,
     authority: Issuer,
     settings: TlsSettings,
 }
 
-impl World {
-    fn new() -> World {
+impl Fixture {
+    fn new() -> Fixture {
         let dir = tempfile::tempdir().unwrap();
         let authority = authority("authority");
         let server = own("server", &["localhost"], Some(&authority));
-        let mut world = World { settings: TlsSettings::default(), dir, authority };
-        world.settings.key_store =
-            Some(world.file("key.pem", (server.key_pem + &server.certificate_pem).as_bytes()));
-        world.settings.trust_store = Some(world.file("trust.pem", world.authority.pem().as_bytes()));
-        world
+        let mut fixture = Fixture { settings: TlsSettings::default(), dir, authority };
+        fixture.settings.key_store =
+            Some(fixture.file("key.pem", (server.key_pem + &server.certificate_pem).as_bytes()));
+        fixture.settings.trust_store = Some(fixture.file("trust.pem", fixture.authority.pem().as_bytes()));
+        fixture
     }
 
     fn file(&self, name: &str, bytes: &[u8]) -> Store {
@@ -70,7 +70,7 @@ impl World {
         Store { location, ..Store::default() }
     }
 
-    /// Shakes hands in memory, with a client that has this certificate. The server's connection, or its error.
+    /// Performs an in-memory handshake with a client that has this certificate. Returns the server's result.
     fn connect(&self, client: Option<&TestIdentity>) -> Result<ServerConnection, rustls::Error> {
         let mut roots = RootCertStore::empty();
         roots.add(self.authority.der().clone()).unwrap();
@@ -85,10 +85,10 @@ impl World {
             }
             None => builder.with_no_client_auth(),
         };
-        self.shake_hands(config)
+        self.handshake(config)
     }
 
-    fn shake_hands(&self, client: ClientConfig) -> Result<ServerConnection, rustls::Error> {
+    fn handshake(&self, client: ClientConfig) -> Result<ServerConnection, rustls::Error> {
         let name = ServerName::try_from("localhost").unwrap();
         let mut client = ClientConnection::new(Arc::new(client), name).unwrap();
         let mut server = ServerConnection::new(server(CLIENTS, &self.settings).unwrap()).unwrap();
@@ -118,9 +118,9 @@ impl World {
 
 #[test]
 fn a_clients_certificate_is_its_identity() {
-    let world = World::new();
-    let client = own("client", &[], Some(&world.authority));
-    let server = world.connect(Some(&client)).unwrap();
+    let fixture = Fixture::new();
+    let client = own("client", &[], Some(&fixture.authority));
+    let server = fixture.connect(Some(&client)).unwrap();
     let certificates = server.peer_certificates();
     assert_eq!(identities(certificates, None), [Id::new("x509", "CN=client,C=DE")]);
     assert_eq!(identities(certificates, Some("CN=other")), [Id::new("x509", "CN=client,C=DE")]);
@@ -132,13 +132,14 @@ fn a_clients_certificate_is_its_identity() {
 }
 
 #[test]
-fn certificates_of_version_1_are_shown_and_accepted() {
+fn x509_v1_certificates_are_presented_and_accepted() {
     // As `openssl x509 -req` makes them.
     let data = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../net/tests/data");
     let read = |name: &str| std::fs::read(data.join(name)).unwrap();
-    let mut world = World::new();
-    world.settings.key_store = Some(world.file("v1.pem", &[read("server.key"), read("server.pem")].concat()));
-    world.settings.trust_store = Some(world.file("authority.pem", &read("authority.pem")));
+    let mut fixture = Fixture::new();
+    fixture.settings.key_store =
+        Some(fixture.file("v1.pem", &[read("server.key"), read("server.pem")].concat()));
+    fixture.settings.trust_store = Some(fixture.file("authority.pem", &read("authority.pem")));
     let provider = Arc::new(ring::default_provider());
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(&read("authority.pem")).unwrap()).unwrap();
@@ -153,45 +154,45 @@ fn certificates_of_version_1_are_shown_and_accepted() {
             .dangerous()
             .with_custom_certificate_verifier(servers.clone())
             .with_client_cert_resolver(own.clone());
-        let server = world.shake_hands(client).unwrap();
+        let server = fixture.handshake(client).unwrap();
         let ids = identities(server.peer_certificates(), None);
         assert_eq!(ids, [Id::new("x509", "CN=client,O=Streamkeeper")]);
     }
-    // A certificate that is trusted itself vouches for whoever has it, though it could sign others.
-    world.settings.trust_store = Some(world.file("client.pem", &read("client.pem")));
+    // A certificate that is itself in the trust store authenticates its holder, even if it could sign others.
+    fixture.settings.trust_store = Some(fixture.file("client.pem", &read("client.pem")));
     let client = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()
         .dangerous()
         .with_custom_certificate_verifier(servers)
         .with_client_cert_resolver(own);
-    world.shake_hands(client).unwrap();
+    fixture.handshake(client).unwrap();
 }
 
 #[test]
-fn who_must_show_a_certificate_and_whose_counts() {
-    let mut world = World::new();
-    let known = own("known", &[], Some(&world.authority));
-    let alien = own("alien", &[], Some(&authority("elsewhere")));
+fn client_auth_mode_and_trust_store_decide_who_can_connect() {
+    let mut fixture = Fixture::new();
+    let known = own("known", &[], Some(&fixture.authority));
+    let untrusted = own("alien", &[], Some(&authority("elsewhere")));
     let alone = own("alone", &[], None);
-    for (auth, nobody, known_is_shown) in
+    for (auth, accepts_anonymous, known_is_shown) in
         [(ClientAuth::Need, false, true), (ClientAuth::Want, true, true), (ClientAuth::None, true, false)]
     {
-        world.settings.client_auth = auth;
-        assert_eq!(world.connect(None).is_ok(), nobody, "{auth:?}");
-        let server = world.connect(Some(&known)).unwrap();
+        fixture.settings.client_auth = auth;
+        assert_eq!(fixture.connect(None).is_ok(), accepts_anonymous, "{auth:?}");
+        let server = fixture.connect(Some(&known)).unwrap();
         assert_eq!(server.peer_certificates().is_some(), known_is_shown, "{auth:?}");
-        let stranger = auth == ClientAuth::None;
-        assert_eq!(world.connect(Some(&alien)).is_ok(), stranger, "{auth:?}");
-        assert_eq!(world.connect(Some(&alone)).is_ok(), stranger, "{auth:?}");
+        let accepts_untrusted = auth == ClientAuth::None;
+        assert_eq!(fixture.connect(Some(&untrusted)).is_ok(), accepts_untrusted, "{auth:?}");
+        assert_eq!(fixture.connect(Some(&alone)).is_ok(), accepts_untrusted, "{auth:?}");
     }
-    // A certificate that signs itself counts when it is in the trust store itself.
-    world.settings.client_auth = ClientAuth::Need;
-    world.settings.trust_store = Some(world.file("alone.pem", alone.certificate_pem.as_bytes()));
-    let server = world.connect(Some(&alone)).unwrap();
+    // A self-signed certificate is accepted if it is in the trust store.
+    fixture.settings.client_auth = ClientAuth::Need;
+    fixture.settings.trust_store = Some(fixture.file("alone.pem", alone.certificate_pem.as_bytes()));
+    let server = fixture.connect(Some(&alone)).unwrap();
     assert_eq!(identities(server.peer_certificates(), None), [Id::new("x509", "CN=alone,C=DE")]);
-    assert!(world.connect(Some(&known)).is_err());
-    // Also when it says of itself that it is an authority, as those of `openssl req -x509` do; but not when its time is over.
+    assert!(fixture.connect(Some(&known)).is_err());
+    // This includes one that is marked as a CA, as by `openssl req -x509`, but not an expired one.
     for (year, accepted) in [(4000, true), (2001, false)] {
         let mut params = params("alone", &[]);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -204,66 +205,71 @@ fn who_must_show_a_certificate_and_whose_counts() {
             certificate_pem: certificate.pem(),
             key_pem: key.serialize_pem(),
         };
-        world.settings.trust_store = Some(world.file("authority.pem", alone.certificate_pem.as_bytes()));
-        assert_eq!(world.connect(Some(&alone)).is_ok(), accepted, "{year}");
+        fixture.settings.trust_store = Some(fixture.file("authority.pem", alone.certificate_pem.as_bytes()));
+        assert_eq!(fixture.connect(Some(&alone)).is_ok(), accepted, "{year}");
     }
 }
 
 #[test]
 fn versions_and_suites_are_chosen_by_javas_names() {
-    let mut world = World::new();
-    world.settings.client_auth = ClientAuth::None;
-    world.settings.protocols = vec!["TLSv1.2".to_owned()];
-    world.settings.cipher_suites =
+    let mut fixture = Fixture::new();
+    fixture.settings.client_auth = ClientAuth::None;
+    fixture.settings.protocols = vec!["TLSv1.2".to_owned()];
+    fixture.settings.cipher_suites =
         vec!["TLS_RSA_WITH_AES_128_CBC_SHA".to_owned(), "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256".to_owned()];
-    let server = world.connect(None).unwrap();
+    let server = fixture.connect(None).unwrap();
     assert_eq!(server.protocol_version(), Some(rustls::ProtocolVersion::TLSv1_2));
     let suite = server.negotiated_cipher_suite().unwrap().suite();
     assert_eq!(java_name(suite), "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256");
-    world.settings.protocols = vec!["TLSv1.3".to_owned()];
-    world.settings.cipher_suites = vec!["TLS_AES_256_GCM_SHA384".to_owned()];
-    let server = world.connect(None).unwrap();
+    fixture.settings.protocols = vec!["TLSv1.3".to_owned()];
+    fixture.settings.cipher_suites = vec!["TLS_AES_256_GCM_SHA384".to_owned()];
+    let server = fixture.connect(None).unwrap();
     assert_eq!(server.protocol_version(), Some(rustls::ProtocolVersion::TLSv1_3));
-    world.settings.protocols = vec!["TLSv1.1".to_owned()];
-    assert_eq!(world.error(), "ssl.enabledProtocols: `TLSv1.1` is not available; allowed: TLSv1.2, TLSv1.3");
-    world.settings.cipher_suites = vec!["TLS_RSA_WITH_AES_128_CBC_SHA".to_owned()];
-    assert!(world.error().starts_with("ssl.ciphersuites lists no supported cipher suite; allowed: TLS_AES_"));
-}
-
-#[test]
-fn files_that_do_not_do_are_refused_in_words() {
-    let mut world = World::new();
-    world.settings.key_store = Some(world.file("server.jks", b"\xfe\xed\xfe\xed\0\0\0\x02"));
-    assert!(
-        world.error().ends_with("server.jks: the key store is truncated or corrupt"),
-        "{}",
-        world.error()
+    fixture.settings.protocols = vec!["TLSv1.1".to_owned()];
+    assert_eq!(
+        fixture.error(),
+        "ssl.enabledProtocols: `TLSv1.1` is not available; allowed: TLSv1.2, TLSv1.3"
     );
-    world.settings.key_store = Some(world.file("key.pem", b"-----BEGIN CERTIFICATE-----\n"));
-    assert!(world.error().contains("malformed PEM"), "{}", world.error());
-    let server = own("server", &["localhost"], Some(&world.authority));
-    world.settings.key_store = Some(world.file("key.pem", server.certificate_pem.as_bytes()));
-    assert!(world.error().ends_with("it contains no private key"));
-    let encrypted = "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n";
-    world.settings.key_store =
-        Some(world.file("key.pem", (encrypted.to_owned() + &server.certificate_pem).as_bytes()));
-    assert!(world.error().ends_with("an encrypted section is corrupt"), "{}", world.error());
-    let other = own("other", &[], None);
-    world.settings.key_store =
-        Some(world.file("key.pem", (other.key_pem + &server.certificate_pem).as_bytes()));
-    assert!(world.error().contains("does not match its first certificate"), "{}", world.error());
-    world.settings.key_store =
-        Some(world.file("key.pem", (server.key_pem + &server.certificate_pem).as_bytes()));
-    world.settings.trust_store = Some(world.file("trust.p12", b"\x30\x82"));
-    assert!(world.error().ends_with("the file is not PKCS #12, or is corrupt"), "{}", world.error());
-    world.settings.trust_store = None;
-    assert!(world.error().starts_with("ssl.trustStore.location is not set"));
-    world.settings.key_store = None;
-    assert!(world.error().starts_with("ssl.keyStore.location is not set"));
+    fixture.settings.cipher_suites = vec!["TLS_RSA_WITH_AES_128_CBC_SHA".to_owned()];
+    assert!(
+        fixture.error().starts_with("ssl.ciphersuites lists no supported cipher suite; allowed: TLS_AES_")
+    );
 }
 
 #[test]
-fn tls_is_told_from_zookeepers_packets_by_its_first_bytes() {
+fn invalid_stores_are_rejected_with_an_explanation() {
+    let mut fixture = Fixture::new();
+    fixture.settings.key_store = Some(fixture.file("server.jks", b"\xfe\xed\xfe\xed\0\0\0\x02"));
+    assert!(
+        fixture.error().ends_with("server.jks: the key store is truncated or corrupt"),
+        "{}",
+        fixture.error()
+    );
+    fixture.settings.key_store = Some(fixture.file("key.pem", b"-----BEGIN CERTIFICATE-----\n"));
+    assert!(fixture.error().contains("malformed PEM"), "{}", fixture.error());
+    let server = own("server", &["localhost"], Some(&fixture.authority));
+    fixture.settings.key_store = Some(fixture.file("key.pem", server.certificate_pem.as_bytes()));
+    assert!(fixture.error().ends_with("it contains no private key"));
+    let encrypted = "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n";
+    fixture.settings.key_store =
+        Some(fixture.file("key.pem", (encrypted.to_owned() + &server.certificate_pem).as_bytes()));
+    assert!(fixture.error().ends_with("an encrypted section is corrupt"), "{}", fixture.error());
+    let other = own("other", &[], None);
+    fixture.settings.key_store =
+        Some(fixture.file("key.pem", (other.key_pem + &server.certificate_pem).as_bytes()));
+    assert!(fixture.error().contains("does not match its first certificate"), "{}", fixture.error());
+    fixture.settings.key_store =
+        Some(fixture.file("key.pem", (server.key_pem + &server.certificate_pem).as_bytes()));
+    fixture.settings.trust_store = Some(fixture.file("trust.p12", b"\x30\x82"));
+    assert!(fixture.error().ends_with("the file is not PKCS #12, or is corrupt"), "{}", fixture.error());
+    fixture.settings.trust_store = None;
+    assert!(fixture.error().starts_with("ssl.trustStore.location is not set"));
+    fixture.settings.key_store = None;
+    assert!(fixture.error().starts_with("ssl.keyStore.location is not set"));
+}
+
+#[test]
+fn tls_is_detected_by_the_first_bytes() {
     for (bytes, tls) in [
         (&b""[..], None),
         (b"\x16", None),

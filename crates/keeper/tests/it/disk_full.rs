@@ -11,7 +11,7 @@ use streamkeeper_zk_client::client::{Client, Create, Options};
 use streamkeeper_zk_client::proto::Code;
 
 #[test]
-fn writes_are_refused_until_there_is_room_reads_are_served_and_no_session_expires() {
+fn full_disk_rejects_writes_but_serves_reads_and_expires_no_session() {
     let dir = tempfile::tempdir().unwrap();
     let disk = SimDisk::new();
     let options = || ServerOptions {
@@ -64,7 +64,7 @@ fn writes_are_refused_until_there_is_room_reads_are_served_and_no_session_expire
         std::thread::sleep(Duration::from_millis(20));
     }
     keeper.stop().unwrap();
-    // What was acknowledged is there, and nothing else.
+    // Exactly the acknowledged writes have survived.
     let keeper = Keeper::start(options()).unwrap();
     let found = keeper.core().ask(|core| {
         let version = core.tree().get("/a").map(|node| node.stat().version);

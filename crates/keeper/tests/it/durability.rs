@@ -1,4 +1,5 @@
-//! A server that is killed under load, as by `examples/durability`, in short. This binary is the server as well.
+//! A short run of `examples/durability`, which kills a server under load. This test binary is also the
+//! server.
 
 use std::io::Read;
 use std::net::SocketAddr;
@@ -38,11 +39,11 @@ fn server() {
         ..ServerOptions::default()
     });
     let _keeper = keeper.unwrap();
-    // The test has ended when nobody holds the other end any more.
+    // Standard input closes when the parent test exits.
     let _ = std::io::stdin().read_to_end(&mut Vec::new());
 }
 
-/// `before_start` may do something to the directory.
+/// Runs the kill test. `before_start` may modify the data directory before each server start.
 fn kill_under_load(
     options: &Options,
     snapshot: u64,
@@ -68,11 +69,11 @@ const OPTIONS: Options = Options {
     racers: 3,
     life: (Duration::from_millis(100), Duration::from_millis(500)),
     expiry_every: 3,
-    back_within: Duration::from_secs(20),
+    restart_timeout: Duration::from_secs(20),
 };
 
 #[test]
-fn nothing_answered_is_lost_when_the_server_is_killed() {
+fn acknowledged_writes_survive_when_the_server_is_killed() {
     // Many snapshots, and old files are removed while others are written.
     let summary = kill_under_load(&OPTIONS, 400, |_| {}).unwrap_or_else(|what| panic!("{what}"));
     println!("{summary}");
@@ -82,7 +83,7 @@ fn nothing_answered_is_lost_when_the_server_is_killed() {
     assert!(summary.operations_overlapping * 4 > summary.operations, "{summary}");
 }
 
-/// Leaves of the newest log what a server would leave that answers before all is written.
+/// Truncates the newest log, to simulate a server that acknowledges writes before they are durable.
 fn cut_newest_log(dir: &Path) {
     let files = std::fs::read_dir(dir.join("version-2")).into_iter().flatten().flatten();
     let logs = files.filter_map(|file| {
@@ -97,14 +98,14 @@ fn cut_newest_log(dir: &Path) {
 }
 
 #[test]
-fn a_server_that_forgets_is_caught() {
+fn checker_detects_a_server_that_loses_writes() {
     let options = Options {
         kills: 1,
         life: (Duration::from_millis(400), Duration::from_millis(800)),
-        back_within: Duration::from_millis(1500),
+        restart_timeout: Duration::from_millis(1500),
         ..OPTIONS
     };
-    // Both parts must see it: here clients of one kind only.
+    // Both checkers must detect the loss, so run each kind of client on its own.
     for options in [Options { racers: 0, ..options.clone() }, Options { writers: 0, ..options }] {
         let caught = kill_under_load(&options, 1_000_000, cut_newest_log);
         println!("{caught:?}");

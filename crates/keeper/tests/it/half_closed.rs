@@ -1,4 +1,5 @@
-//! Clients that send, say that nothing follows, and then listen: `echo ruok | nc`, and most health checks.
+//! Clients that half-close the connection and then read the response: `echo ruok | nc`, and most health
+//! checks.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -16,19 +17,20 @@ use streamkeeper_keeper::storage::Compression;
 use streamkeeper_keeper::tls;
 use streamkeeper_zk_client::proto::{ConnectRequest, op};
 
-/// How often each is tried: without an answer before the end, four of five fail.
-const TIMES: usize = 20;
-const ANY: [SocketAddr; 1] = [SocketAddr::V4(std::net::SocketAddrV4::new(std::net::Ipv4Addr::LOCALHOST, 0))];
+/// Repetitions per case. A server that closes before it responds fails only four attempts in five.
+const REPETITIONS: usize = 20;
+const ANY_LOOPBACK_PORT: [SocketAddr; 1] =
+    [SocketAddr::V4(std::net::SocketAddrV4::new(std::net::Ipv4Addr::LOCALHOST, 0))];
 
-/// All that comes after `request` and the end of sending.
-fn ask(address: Option<SocketAddr>, request: &[u8]) -> Vec<u8> {
+/// Sends `request`, shuts down the sending side, and reads the whole response.
+fn send_and_half_close(address: Option<SocketAddr>, request: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(address.unwrap()).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     stream.write_all(request).unwrap();
     stream.shutdown(Shutdown::Write).unwrap();
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).unwrap();
-    answer
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).unwrap();
+    response
 }
 
 fn frame(body: &[u8]) -> Vec<u8> {
@@ -37,9 +39,9 @@ fn frame(body: &[u8]) -> Vec<u8> {
 
 /// A keeper with all its ports, which writes to a disk.
 fn keeper(dir: &Path) -> Keeper {
-    let own = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-    std::fs::write(dir.join("key.pem"), own.signing_key.serialize_pem() + &own.cert.pem()).unwrap();
-    std::fs::write(dir.join("own.pem"), own.cert.pem()).unwrap();
+    let identity = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+    std::fs::write(dir.join("key.pem"), identity.signing_key.serialize_pem() + &identity.cert.pem()).unwrap();
+    std::fs::write(dir.join("own.pem"), identity.cert.pem()).unwrap();
     let (config, _) = Config::from_pairs([
         ("dataDir", dir.display().to_string()),
         ("secureClientPort", "0".to_owned()),
@@ -48,12 +50,12 @@ fn keeper(dir: &Path) -> Keeper {
     ])
     .unwrap();
     Keeper::start(ServerOptions {
-        secure_client_addresses: ANY.to_vec(),
+        secure_client_addresses: ANY_LOOPBACK_PORT.to_vec(),
         tls: Some(tls::ServerTls::of_clients(&config.tls).unwrap()),
         storage: Some(StorageOptions::new(dir.join("data"))),
         commands: vec!["*".into()],
         admin: Some(AdminOptions {
-            addresses: ANY.to_vec(),
+            addresses: ANY_LOOPBACK_PORT.to_vec(),
             command_url: "/commands".into(),
             snapshot: true,
             restore: false,
@@ -62,26 +64,26 @@ fn keeper(dir: &Path) -> Keeper {
             compression: Compression::default(),
             secured: None,
         }),
-        metrics: Some(MetricsOptions { addresses: ANY.to_vec(), secured: None }),
+        metrics: Some(MetricsOptions { addresses: ANY_LOOPBACK_PORT.to_vec(), secured: None }),
         ..ServerOptions::default()
     })
     .unwrap()
 }
 
 #[test]
-fn who_sends_nothing_more_is_answered_on_every_port() {
+fn half_closed_client_gets_a_response_on_every_port() {
     let dir = tempfile::tempdir().unwrap();
     let keeper = keeper(dir.path());
-    for _ in 0..TIMES {
-        assert_eq!(ask(keeper.client_address(), b"ruok\n"), b"imok");
-        assert!(ask(keeper.client_address(), b"mntr").starts_with(b"zk_version"));
+    for _ in 0..REPETITIONS {
+        assert_eq!(send_and_half_close(keeper.client_address(), b"ruok\n"), b"imok");
+        assert!(send_and_half_close(keeper.client_address(), b"mntr").starts_with(b"zk_version"));
         for (address, path) in
             [(keeper.admin_address(), "/commands/ruok"), (keeper.metrics_address(), "/metrics")]
         {
             for version in ["1.0", "1.1"] {
                 let request = format!("GET {path} HTTP/{version}\r\nHost: localhost\r\n\r\n");
-                let answer = String::from_utf8(ask(address, request.as_bytes())).unwrap();
-                assert!(answer.contains(" 200 OK\r\n"), "{path}: {answer:?}");
+                let response = String::from_utf8(send_and_half_close(address, request.as_bytes())).unwrap();
+                assert!(response.contains(" 200 OK\r\n"), "{path}: {response:?}");
             }
         }
     }
@@ -89,7 +91,7 @@ fn who_sends_nothing_more_is_answered_on_every_port() {
 }
 
 #[test]
-fn requests_of_a_client_that_sends_nothing_more_are_answered() {
+fn pipelined_requests_are_served_after_a_half_close() {
     let dir = tempfile::tempdir().unwrap();
     let keeper = keeper(dir.path());
     let mut connect = Vec::new();
@@ -102,7 +104,7 @@ fn requests_of_a_client_that_sends_nothing_more_are_answered() {
         read_only: Some(false),
     };
     request.write(&mut connect);
-    // `create` with an open ACL, and `exists` behind it.
+    // A `create` with the open ACL, followed by an `exists`.
     let create = |path: &str| {
         let mut body = [1i32.to_be_bytes(), op::CREATE.to_be_bytes()].concat();
         body.extend(frame(path.as_bytes()));
@@ -116,15 +118,15 @@ fn requests_of_a_client_that_sends_nothing_more_are_answered() {
         let head = [2i32.to_be_bytes(), op::EXISTS.to_be_bytes()].concat();
         [head, frame(path.as_bytes()), vec![0]].concat()
     };
-    for n in 0..TIMES {
+    for n in 0..REPETITIONS {
         let path = format!("/n{n}");
         let all = [frame(&connect), frame(&create(&path)), frame(&exists(&path))].concat();
-        let mut answers = &ask(keeper.client_address(), &all)[..];
+        let mut responses = &send_and_half_close(keeper.client_address(), &all)[..];
         let mut heads = Vec::new();
-        while let Some((length, rest)) = answers.split_first_chunk::<4>() {
-            let (answer, rest) = rest.split_at(u32::from_be_bytes(*length) as usize);
-            heads.push((answer[..4].to_vec(), answer[12..16].to_vec()));
-            answers = rest;
+        while let Some((length, rest)) = responses.split_first_chunk::<4>() {
+            let (response, rest) = rest.split_at(u32::from_be_bytes(*length) as usize);
+            heads.push((response[..4].to_vec(), response[12..16].to_vec()));
+            responses = rest;
         }
         assert_eq!(heads.len(), 3, "{n}");
         for (at, xid) in [(1, 1i32), (2, 2)] {
@@ -135,7 +137,7 @@ fn requests_of_a_client_that_sends_nothing_more_are_answered() {
 }
 
 #[test]
-fn within_tls_the_goodbye_is_an_end_as_well() {
+fn tls_close_notify_is_treated_as_a_half_close() {
     let dir = tempfile::tempdir().unwrap();
     let keeper = keeper(dir.path());
     let mut roots = RootCertStore::empty();
@@ -147,7 +149,7 @@ fn within_tls_the_goodbye_is_an_end_as_well() {
         .with_no_client_auth();
     let config = Arc::new(config);
     for also_closes in [false, true] {
-        for _ in 0..TIMES {
+        for _ in 0..REPETITIONS {
             let client =
                 ClientConnection::new(config.clone(), ServerName::try_from("localhost").unwrap()).unwrap();
             let stream = TcpStream::connect(keeper.secure_client_address().unwrap()).unwrap();
@@ -159,12 +161,12 @@ fn within_tls_the_goodbye_is_an_end_as_well() {
             if also_closes {
                 stream.sock.shutdown(Shutdown::Write).unwrap();
             }
-            let mut answer = Vec::new();
-            stream.read_to_end(&mut answer).unwrap();
-            assert_eq!(answer, b"imok");
+            let mut response = Vec::new();
+            stream.read_to_end(&mut response).unwrap();
+            assert_eq!(response, b"imok");
         }
     }
-    // What comes behind a goodbye holds up nobody.
+    // Data after `close_notify` does not stall other clients.
     let client = ClientConnection::new(config, ServerName::try_from("localhost").unwrap()).unwrap();
     let stream = TcpStream::connect(keeper.secure_client_address().unwrap()).unwrap();
     let mut stream = StreamOwned::new(client, stream);
@@ -173,6 +175,6 @@ fn within_tls_the_goodbye_is_an_end_as_well() {
     stream.conn.write_tls(&mut stream.sock).unwrap();
     // The server may have closed it by then.
     let _ = stream.sock.write_all(&[0; 100]);
-    assert_eq!(ask(keeper.client_address(), b"ruok"), b"imok");
+    assert_eq!(send_and_half_close(keeper.client_address(), b"ruok"), b"imok");
     keeper.stop().unwrap();
 }

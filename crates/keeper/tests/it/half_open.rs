@@ -1,4 +1,4 @@
-//! Thousands of connections that have begun and do not go on.
+//! Thousands of connections that stall before their first packet is complete.
 
 use std::io::{BufRead, BufReader, Write as _};
 use std::net::TcpStream;
@@ -10,10 +10,10 @@ use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
 use streamkeeper_zk_client::client::{Client, Create, Wire};
 use streamkeeper_zk_client::proto::ConnectRequest;
 
-const SERVES: &str = "KEEPER_TEST_SERVES";
-const WAIT: Duration = Duration::from_secs(60);
+const RUN_SERVER_ENV: &str = "KEEPER_TEST_SERVES";
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Takes as many file descriptors as the system lets it; how many these are.
+/// Raises the open file limit to its maximum, and returns it.
 fn raise_open_files() -> u64 {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limits = getrlimit(Resource::Nofile);
@@ -21,10 +21,10 @@ fn raise_open_files() -> u64 {
     limits.maximum.unwrap_or(u64::MAX)
 }
 
-/// The server of the test below, in a process of its own. By itself this is no test.
+/// Runs the server for the test below, in a child process. It does nothing in a normal test run.
 #[test]
 fn serves_for_another_process() {
-    if std::env::var_os(SERVES).is_none() {
+    if std::env::var_os(RUN_SERVER_ENV).is_none() {
         return;
     }
     raise_open_files();
@@ -35,7 +35,7 @@ fn serves_for_another_process() {
     })
     .unwrap();
     println!("\nserving {}", keeper.client_address().unwrap());
-    // Until the other process is gone.
+    // Block until the parent process exits.
     let _ = std::io::stdin().read_line(&mut String::new());
 }
 
@@ -48,7 +48,7 @@ impl Server {
     fn start() -> Server {
         let mut process = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "half_open::serves_for_another_process", "--nocapture"])
-            .env(SERVES, "1")
+            .env(RUN_SERVER_ENV, "1")
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
@@ -78,7 +78,7 @@ fn ten_thousand_half_open_connections_cost_little_and_others_are_served() {
     let count = raise_open_files().saturating_sub(500).min(10_000);
     assert!(count > 1000, "the system allows too few open files");
     let server = Server::start();
-    let mut client = Client::connect(&server.address, WAIT).unwrap();
+    let mut client = Client::connect(&server.address, TIMEOUT).unwrap();
     client.create("/a", None, OPEN_ACL_UNSAFE.clone(), Create::Persistent).unwrap();
     let before = server.memory_bytes();
     let mut connections = Vec::new();
@@ -86,7 +86,7 @@ fn ten_thousand_half_open_connections_cost_little_and_others_are_served() {
     for at in 0..count {
         let mut stream = TcpStream::connect(&server.address).unwrap();
         match at % 5 {
-            // Half of a first packet that is as long as can be, and more than that.
+            // An incomplete first packet of the maximum size.
             4 => {
                 stream.write_all(&[0, 0, 4, 0]).unwrap();
                 stream.write_all(&[0; 1000]).unwrap();
@@ -98,21 +98,21 @@ fn ten_thousand_half_open_connections_cost_little_and_others_are_served() {
             client.set_data("/a", Some(b"x"), -1).unwrap();
         }
     }
-    // All have been taken note of.
-    let mut wire = Wire::connect(&server.address, WAIT).unwrap();
+    // The server has accepted all connections.
+    let mut wire = Wire::connect(&server.address, TIMEOUT).unwrap();
     wire.send_bytes(b"mntr").unwrap();
-    let text = String::from_utf8(wire.read_to_end(WAIT).unwrap()).unwrap();
+    let text = String::from_utf8(wire.read_to_end(TIMEOUT).unwrap()).unwrap();
     let alive = text.lines().find_map(|line| line.strip_prefix("zk_num_alive_connections\t")).unwrap();
     assert_eq!(alive.parse::<u64>().unwrap(), count + 2);
-    let each = server.memory_bytes().saturating_sub(before) / count;
-    assert!(each < 3000, "{each} bytes for each connection");
+    let bytes_per_connection = server.memory_bytes().saturating_sub(before) / count;
+    assert!(bytes_per_connection < 3000, "{bytes_per_connection} bytes for each connection");
 
-    // Clients with a session may hold half a packet, but no more than one.
+    // The server buffers at most one partial packet for a client with a session.
     drop(connections);
     let mut clients = Vec::new();
     let before = server.memory_bytes();
     for _ in 0..50 {
-        let mut wire = Wire::connect(&server.address, WAIT).unwrap();
+        let mut wire = Wire::connect(&server.address, TIMEOUT).unwrap();
         let request = ConnectRequest {
             protocol_version: 0,
             last_zxid_seen: 0,
@@ -121,14 +121,14 @@ fn ten_thousand_half_open_connections_cost_little_and_others_are_served() {
             passwd: &[0; 16],
             read_only: Some(false),
         };
-        wire.greet(&request, WAIT).unwrap();
+        wire.greet(&request, TIMEOUT).unwrap();
         wire.send_bytes(&1_000_000u32.to_be_bytes()).unwrap();
         wire.send_bytes(&[0; 200_000]).unwrap();
         clients.push(wire);
     }
     client.set_data("/a", Some(b"y"), -1).unwrap();
-    let each = server.memory_bytes().saturating_sub(before) / 50;
-    assert!(each < 600_000, "{each} bytes for half a packet of 200 kB");
+    let bytes_per_connection = server.memory_bytes().saturating_sub(before) / 50;
+    assert!(bytes_per_connection < 600_000, "{bytes_per_connection} bytes for half a packet of 200 kB");
     clients.iter().for_each(Wire::shut_down);
     assert_eq!(client.get_data("/a", false).unwrap().0.as_deref(), Some(&b"y"[..]));
 }

@@ -1,4 +1,4 @@
-//! Bytes that no honest client, file or configuration holds: a short, seeded run of the fuzz targets' functions.
+//! A short, seeded run of the fuzz targets on malformed requests, files and configurations.
 
 #[path = "../../../fuzz/src/keeper.rs"]
 mod entries;
@@ -16,7 +16,7 @@ use streamkeeper_zk_client::jute::Write;
 use streamkeeper_zk_client::proto::{CreateRequest, Request, SetWatches, op};
 
 /// How many mutated inputs each function is fed.
-const COUNT: usize = 2000;
+const MUTATION_COUNT: usize = 2000;
 
 /// A small generator of random numbers (SplitMix64).
 struct Random(u64);
@@ -35,7 +35,7 @@ impl Random {
     }
 }
 
-/// Changes some of the bytes: flips, lengths that lie, parts left out, doubled, or taken from another input.
+/// Mutates the input: flips bits, writes extreme lengths, and deletes, duplicates or splices in ranges.
 fn mutate(bytes: &mut Vec<u8>, other: &[u8], random: &mut Random) {
     for _ in 0..=random.below(4) {
         let at = random.below(bytes.len());
@@ -77,7 +77,7 @@ fn feed(target: &str, function: fn(&[u8]), valid: &[Vec<u8>]) {
     let inputs = [valid, &corpus(target)].concat();
     inputs.iter().for_each(|input| function(input));
     let mut random = Random(7);
-    for _ in 0..COUNT {
+    for _ in 0..MUTATION_COUNT {
         let mut input = inputs[random.below(inputs.len())].clone();
         mutate(&mut input, &inputs[random.below(inputs.len())], &mut random);
         function(&input);
@@ -167,7 +167,7 @@ fn requests() -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn requests_and_sequences_of_packets() {
+fn mutated_packet_sequences_do_not_panic() {
     let frames = requests();
     let packet =
         |control: u8, frame: &[u8]| [&[control], &(frame.len() as u16).to_be_bytes()[..], frame].concat();
@@ -211,7 +211,7 @@ fn transactions() -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn requests_and_transactions_alone() {
+fn mutated_requests_and_transactions_do_not_panic() {
     let with_op = |op: i32, bytes: &[u8]| [&[op as u8], bytes].concat();
     let mut inputs: Vec<Vec<u8>> = transactions().iter().map(|bytes| with_op(0, bytes)).collect();
     inputs.extend(requests().iter().map(|frame| [&frame[7..8], &frame[8..]].concat()));
@@ -219,7 +219,7 @@ fn requests_and_transactions_alone() {
 }
 
 #[test]
-fn logs() {
+fn mutated_logs_do_not_panic() {
     let disk = SimDisk::new();
     let mut log = TxnLog::new(std::sync::Arc::new(disk.clone()), Path::new("/"), 0, Default::default());
     for (zxid, txn) in (1..).zip(transactions()) {
@@ -227,7 +227,7 @@ fn logs() {
     }
     log.roll().unwrap();
     let whole = disk.bytes(Path::new("/log.1")).unwrap();
-    // The second reading makes a sound log of short parts, each with a number in front.
+    // The target also interprets its input as short, numbered parts, from which it builds a valid log.
     let parts = transactions().into_iter().flat_map(|txn| {
         let body = &txn[28..];
         [&[1, body.len() as u8][..], body].concat()
@@ -236,7 +236,7 @@ fn logs() {
 }
 
 #[test]
-fn snapshots() {
+fn mutated_snapshots_do_not_panic() {
     let mut tree = Tree::new(true);
     for bytes in transactions() {
         let LoggedTxn { header, txn, .. } = LoggedTxn::read(&bytes).unwrap();
@@ -255,7 +255,7 @@ fn snapshots() {
 }
 
 #[test]
-fn snapshots_of_a_leader() {
+fn mutated_leader_snapshots_do_not_panic() {
     let inputs = [
         include_bytes!("../data/apache-3.9-sync/snapshot.100000004.stream").to_vec(),
         include_bytes!("../data/apache-3.9-sync/snapshot.300000002.stream").to_vec(),
@@ -264,14 +264,14 @@ fn snapshots_of_a_leader() {
 }
 
 #[test]
-fn configurations() {
+fn mutated_configurations_do_not_panic() {
     let text = "tickTime=2000\nclientPort=2181\nserver.1=a:1:2;3\n4lw.commands.whitelist=*\n\
                 autopurge.purgeInterval=3m\nmaxClientCnxns = 0\n# c\nssl.clientAuth:need\nzookeeper.x\\u0041=\\\n b\n";
     feed("zoo_cfg", entries::zoo_cfg, &[text.into()]);
 }
 
 #[test]
-fn first_bytes_of_a_connection() {
+fn mutated_first_bytes_do_not_panic() {
     let mut bytes = vec![3];
     bytes.buffer(Some(&entries::connect_frame()));
     bytes.buffer(Some(&[0; 80]));
@@ -279,14 +279,14 @@ fn first_bytes_of_a_connection() {
 }
 
 #[test]
-fn sasl_tokens() {
+fn mutated_sasl_tokens_do_not_panic() {
     let token = "charset=utf-8,username=\"bob\",realm=\"zk-sasl-md5\",nonce=\"nonce\",nc=00000001,cnonce=\"c\",\
                  digest-uri=\"zookeeper/zk-sasl-md5\",maxbuf=65536,response=0,qop=auth,authzid=\"x\"";
     feed("sasl", entries::sasl, &[token.into()]);
 }
 
 #[test]
-fn certificates() {
+fn mutated_certificates_do_not_panic() {
     let key = rcgen::KeyPair::generate().unwrap();
     let params = rcgen::CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
     let certificate = params.self_signed(&key).unwrap().der().to_vec();

@@ -1,4 +1,4 @@
-//! HTTPS at the AdminServer and for Prometheus, as `zoo.cfg` has it.
+//! HTTPS for the AdminServer and Prometheus, configured through `zoo.cfg`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ const NAMES: SettingNames = SettingNames {
     any_host: "",
 };
 
-/// An answer's status; `None`: there is none.
+/// The status of a GET request, or `None` if there is no response.
 fn ask(url: &str, trusted: &std::path::Path) -> Option<u16> {
     let store = Store { location: trusted.to_owned(), ..Store::default() };
     let tls = streamkeeper_tls::client(NAMES, &Settings { trust_store: Some(store), ..Settings::default() });
@@ -30,7 +30,7 @@ fn ask(url: &str, trusted: &std::path::Path) -> Option<u16> {
 }
 
 #[test]
-fn the_admin_server_and_the_figures_are_served_over_https() {
+fn admin_server_and_metrics_are_served_over_https() {
     let directory = tempfile::tempdir().unwrap();
     let own = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let (key, trusted) = (directory.path().join("key.pem"), directory.path().join("own.pem"));

@@ -19,8 +19,8 @@ use streamkeeper_zk_client::proto::{
 
 struct Server(Core);
 
-/// An answer's request and error.
-type Answers = Vec<(i32, i32)>;
+/// The xid and error code of each response.
+type Responses = Vec<(i32, i32)>;
 
 fn create<'a>(path: &str, data: &'a [u8], flags: i32) -> Request<'a> {
     create_with(path, data, flags, OPEN_ACL_UNSAFE.clone())
@@ -70,28 +70,28 @@ impl Server {
         self.0.packet(id, &frame);
     }
 
-    /// Makes durable all that is proposed; the bytes of that.
+    /// Commits all proposals, and returns their encoded bytes.
     fn commit(&mut self) -> Vec<u8> {
         let Some(proposals) = self.0.take_proposals() else { return Vec::new() };
         self.0.committed(i64::MAX);
         proposals.bytes
     }
 
-    /// What has come for a client.
-    fn take(&mut self, id: ConnectionId) -> Answers {
+    /// Takes a client's pending responses.
+    fn take(&mut self, id: ConnectionId) -> Responses {
         let out = std::mem::take(self.0.output(id).unwrap());
         let mut rest = &out[..];
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         while let Some((length, more)) = rest.split_first_chunk() {
             let (frame, more) = more.split_at(i32::from_be_bytes(*length) as usize);
             let header = ReplyHeader::read(&mut Reader::new(frame)).unwrap();
-            answers.push((header.xid, header.err));
+            responses.push((header.xid, header.err));
             rest = more;
         }
-        answers
+        responses
     }
 
-    fn ask(&mut self, id: ConnectionId, xid: i32, request: &Request) -> Answers {
+    fn round_trip(&mut self, id: ConnectionId, xid: i32, request: &Request) -> Responses {
         self.send(id, xid, request);
         self.commit();
         self.take(id)
@@ -105,50 +105,50 @@ impl Server {
 const BAD_ARGUMENTS: i32 = Code::BadArguments as i32;
 
 #[test]
-fn answers_are_not_endless() {
+fn response_over_the_size_limit_is_rejected() {
     let mut server = Server::with_limits(Limits { answer_bytes: 10_000, ..Limits::default() });
     let id = server.connect();
-    assert_eq!(server.ask(id, 1, &create("/a", &[7; 1000], 0)), [(1, 0)]);
+    assert_eq!(server.round_trip(id, 1, &create("/a", &[7; 1000], 0)), [(1, 0)]);
     let many = |count| Request::MultiRead((0..count).map(|_| get("/a")).collect());
-    assert_eq!(server.ask(id, 2, &many(9)), [(2, 0)]);
-    assert_eq!(server.ask(id, 3, &many(10_000)), [(3, BAD_ARGUMENTS)]);
+    assert_eq!(server.round_trip(id, 2, &many(9)), [(2, 0)]);
+    assert_eq!(server.round_trip(id, 3, &many(10_000)), [(3, BAD_ARGUMENTS)]);
     for at in 0..11 {
         let path = format!("/a/{at}{}", "x".repeat(1000));
-        assert_eq!(server.ask(id, 4, &create(&path, b"", 1)), [(4, 0)]);
+        assert_eq!(server.round_trip(id, 4, &create(&path, b"", 1)), [(4, 0)]);
     }
     let children = Request::GetChildren { path: "/a".into(), watch: true, with_stat: false };
-    assert_eq!(server.ask(id, 5, &children), [(5, BAD_ARGUMENTS)]);
+    assert_eq!(server.round_trip(id, 5, &children), [(5, BAD_ARGUMENTS)]);
     assert!(server.0.watches().is_empty());
-    assert_eq!(server.ask(id, 6, &Request::GetEphemerals { prefix: None }), [(6, BAD_ARGUMENTS)]);
-    assert_eq!(server.ask(id, 7, &get("/a")), [(7, 0)]);
+    assert_eq!(server.round_trip(id, 6, &Request::GetEphemerals { prefix: None }), [(6, BAD_ARGUMENTS)]);
+    assert_eq!(server.round_trip(id, 7, &get("/a")), [(7, 0)]);
 }
 
 #[test]
 fn a_client_that_reads_no_notifications_is_closed() {
     let mut server = Server::with_limits(Limits { unread_notification_bytes: 2000, ..Limits::default() });
     let (slow, other) = (server.connect(), server.connect());
-    assert_eq!(server.ask(slow, 1, &Request::AddWatch { path: "/".into(), mode: 1 }), [(1, 0)]);
-    // One that reads gets any number of them.
+    assert_eq!(server.round_trip(slow, 1, &Request::AddWatch { path: "/".into(), mode: 1 }), [(1, 0)]);
+    // A client that reads can receive any number of notifications.
     for at in 0..100 {
-        assert_eq!(server.ask(other, at, &create(&format!("/r{at}"), b"", 0)), [(at, 0)]);
+        assert_eq!(server.round_trip(other, at, &create(&format!("/r{at}"), b"", 0)), [(at, 0)]);
         assert_eq!(server.take(slow), [(xid::NOTIFICATION, 0)]);
     }
     for at in 0..100 {
-        assert_eq!(server.ask(other, at, &create(&format!("/s{at}"), b"", 0)), [(at, 0)]);
+        assert_eq!(server.round_trip(other, at, &create(&format!("/s{at}"), b"", 0)), [(at, 0)]);
         assert!(server.0.connection(slow).unwrap().out.len() < 2100);
     }
     assert!(!server.is_open(slow) && server.0.connection(slow).unwrap().out.is_empty());
     assert_eq!(server.0.counters().slow_clients_closed, 1);
     assert!(server.0.watches().is_empty());
-    // Its session lives on, for when it comes back.
+    // The session survives, so the client can reconnect.
     assert_eq!(server.0.sessions().len(), 2);
 }
 
 #[test]
-fn reads_wait_until_their_answers_are_taken_and_nothing_overtakes_them() {
+fn reads_are_backpressured_and_stay_in_order() {
     let mut server = Server::new(CoreOptions { max_queued_bytes: 2000, ..CoreOptions::default() });
     let id = server.connect();
-    assert_eq!(server.ask(id, 0, &create("/a", &[7; 1000], 0)), [(0, 0)]);
+    assert_eq!(server.round_trip(id, 0, &create("/a", &[7; 1000], 0)), [(0, 0)]);
     for xid in 1..=6 {
         server.send(id, xid, &get("/a"));
     }
@@ -158,19 +158,19 @@ fn reads_wait_until_their_answers_are_taken_and_nothing_overtakes_them() {
     assert!(server.0.throttled(id));
     server.commit();
     assert!(server.0.connection(id).unwrap().out.len() < 4000);
-    let mut answers = server.take(id);
+    let mut responses = server.take(id);
     while server.0.connection(id).unwrap().outstanding() > 0 {
         server.0.resume(id);
         assert!(server.0.connection(id).unwrap().out.len() < 4000);
-        answers.extend(server.take(id));
+        responses.extend(server.take(id));
     }
-    let expected: Answers = (1..=9).map(|xid| (xid, if xid == 8 { BAD_ARGUMENTS } else { 0 })).collect();
-    assert_eq!(answers, expected);
+    let expected: Responses = (1..=9).map(|xid| (xid, if xid == 8 { BAD_ARGUMENTS } else { 0 })).collect();
+    assert_eq!(responses, expected);
     assert!(!server.0.throttled(id));
 }
 
 #[test]
-fn an_oversized_packet_is_answered_in_its_turn() {
+fn oversized_packet_is_rejected_in_request_order() {
     let mut server = Server::new(CoreOptions::default());
     let id = server.connect();
     server.send(id, 1, &create("/a", b"", 0));
@@ -178,7 +178,7 @@ fn an_oversized_packet_is_answered_in_its_turn() {
     assert_eq!(server.take(id), []);
     server.commit();
     assert_eq!(server.take(id), [(1, 0), (2, BAD_ARGUMENTS)]);
-    // Types that are none are counted as one.
+    // Unknown opcodes share one counter.
     for op in 1000..2000i32 {
         server.0.oversized_packet(id, &[&[0, 0, 0, 3], &op.to_be_bytes()[..]].concat());
     }
@@ -187,7 +187,7 @@ fn an_oversized_packet_is_answered_in_its_turn() {
 }
 
 #[test]
-fn a_connection_is_not_everybody() {
+fn identities_per_connection_are_limited() {
     let mut server = Server::new(CoreOptions::default());
     let id = server.connect();
     let mut accepted = 0;
@@ -204,7 +204,7 @@ fn a_connection_is_not_everybody() {
 }
 
 #[test]
-fn what_auth_stands_for_makes_no_endless_transaction() {
+fn auth_acl_expansion_is_limited() {
     let mut server = Server::new(CoreOptions::default());
     let id = server.connect();
     for user in 0..15 {
@@ -214,10 +214,10 @@ fn what_auth_stands_for_makes_no_endless_transaction() {
     server.take(id);
     let list =
         |length: i32| -> Acls { (1..=length).map(|perms| Acl { perms, id: Id::new("auth", "") }).collect() };
-    assert_eq!(server.ask(id, 1, &create_with("/a", b"", 0, list(50))), [(1, 0)]);
+    assert_eq!(server.round_trip(id, 1, &create_with("/a", b"", 0, list(50))), [(1, 0)]);
     let too_long = create_with("/b", b"", 0, list(10_000));
-    assert_eq!(server.ask(id, 2, &too_long), [(2, Code::InvalidAcl as i32)]);
-    // Each part is short enough, but not all of them.
+    assert_eq!(server.round_trip(id, 2, &too_long), [(2, Code::InvalidAcl as i32)]);
+    // Each operation is within the limit, but their sum is not.
     let part = |at: usize| create_with(&format!("/m{at}"), b"", 0, list(50));
     server.send(id, 3, &Request::Multi((0..300).map(part).collect()));
     assert!(server.commit().len() < 100_000, "the multi has failed");
@@ -231,12 +231,12 @@ fn watches_have_a_limit() {
     let mut server = Server::with_limits(Limits { watch_bytes: 10_000, ..Limits::default() });
     let id = server.connect();
     let exists = |at: i32| Request::Exists { path: format!("/{at}").into(), watch: true };
-    let answers: Vec<i32> = (0..100).map(|at| server.ask(id, at, &exists(at))[0].1).collect();
-    let refused = answers.iter().filter(|err| **err == Code::ThrottledOp as i32).count();
+    let responses: Vec<i32> = (0..100).map(|at| server.round_trip(id, at, &exists(at))[0].1).collect();
+    let refused = responses.iter().filter(|err| **err == Code::ThrottledOp as i32).count();
     assert!((20..=30).contains(&refused), "{refused}");
     assert_eq!(server.0.counters().watches_refused, refused as u64);
-    // Those that are there can be set again, and go with the connection.
-    assert_eq!(server.ask(id, 1, &exists(1)), [(1, Code::NoNode as i32)]);
+    // Existing watches can be set again, and are removed with the connection.
+    assert_eq!(server.round_trip(id, 1, &exists(1)), [(1, Code::NoNode as i32)]);
     let paths: Vec<_> = (0..100).map(|at| format!("/{at}").into()).collect();
     let many = SetWatches { relative_zxid: 0, exist: paths, ..SetWatches::default() };
     server.send(id, xid::SET_WATCHES, &Request::SetWatches(many));
@@ -244,19 +244,19 @@ fn watches_have_a_limit() {
     // A removed watch makes room for another.
     let id = server.connect();
     for at in 0..1000 {
-        assert_eq!(server.ask(id, at, &exists(at)), [(at, Code::NoNode as i32)]);
+        assert_eq!(server.round_trip(id, at, &exists(at)), [(at, Code::NoNode as i32)]);
         let remove = Request::RemoveWatches { path: format!("/{at}").into(), kind: 3 };
-        assert_eq!(server.ask(id, at, &remove), [(at, 0)]);
+        assert_eq!(server.round_trip(id, at, &remove), [(at, 0)]);
     }
 }
 
 #[test]
-fn a_session_with_long_ephemerals_ends_in_a_short_transaction() {
+fn closing_a_session_with_long_ephemeral_paths_logs_a_small_transaction() {
     let mut server = Server::new(CoreOptions::default());
     let (id, other) = (server.connect(), server.connect());
     for at in 0..3 {
         let path = format!("/{at}{}", "x".repeat(500_000));
-        assert_eq!(server.ask(id, at, &create(&path, b"", 1)), [(at, 0)]);
+        assert_eq!(server.round_trip(id, at, &create(&path, b"", 1)), [(at, 0)]);
     }
     assert_eq!(server.0.tree().ephemerals_count(), 3);
     server.send(id, 9, &Request::CloseSession);
@@ -265,11 +265,11 @@ fn a_session_with_long_ephemerals_ends_in_a_short_transaction() {
     LoggedTxn::read(&logged).unwrap();
     assert_eq!(server.0.tree().ephemerals_count(), 0);
     assert_eq!(server.0.counters().digest_mismatches, 0);
-    assert_eq!(server.ask(other, 1, &create("/a", b"", 0)), [(1, 0)]);
+    assert_eq!(server.round_trip(other, 1, &create("/a", b"", 0)), [(1, 0)]);
 }
 
 #[test]
-fn large_requests_at_work_have_a_limit() {
+fn large_requests_in_progress_are_limited() {
     let limits =
         Limits { large_request_threshold: Some(1000), large_request_bytes: 5000, ..Limits::default() };
     let mut server = Server::with_limits(limits);
@@ -284,11 +284,11 @@ fn large_requests_at_work_have_a_limit() {
     assert_eq!(server.0.counters().large_requests_rejected, 1);
     server.commit();
     assert_eq!(server.take(id).len(), 5);
-    assert_eq!(server.ask(id, 6, &create("/again", &[0; 1100], 0)), [(6, 0)]);
+    assert_eq!(server.round_trip(id, 6, &create("/again", &[0; 1100], 0)), [(6, 0)]);
 }
 
 #[test]
-fn clients_with_unanswered_requests_wait_while_too_much_is_at_work() {
+fn clients_with_pending_requests_are_throttled_under_load() {
     let limits = Limits { outstanding_bytes: 10_000, ..Limits::default() };
     for (options, data) in [
         (CoreOptions { limits, ..CoreOptions::default() }, &[0; 5000][..]),
@@ -307,7 +307,7 @@ fn clients_with_unanswered_requests_wait_while_too_much_is_at_work() {
 }
 
 #[test]
-fn sessions_come_as_fast_as_there_are_tokens() {
+fn new_sessions_are_limited_by_the_token_bucket() {
     let connection_throttle =
         ConnectionThrottle { max_tokens: 3, fill_time_ms: 1000, fill_count: 1, ..Default::default() };
     let mut server = Server::new(CoreOptions { connection_throttle, ..CoreOptions::default() });
@@ -333,7 +333,7 @@ fn restores_and_http_connections_have_a_limit() {
     };
     let keeper = Keeper::start(ServerOptions { admin: Some(admin), ..ServerOptions::default() }).unwrap();
     let address = keeper.admin_address().unwrap();
-    // A snapshot with a list of permissions of 1 MB.
+    // A snapshot with a 1 MB ACL.
     let mut snapshot = b"ZKSN\0\0\0\x02\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x01".to_vec();
     snapshot.int(1);
     snapshot.int(1);
@@ -346,15 +346,15 @@ fn restores_and_http_connections_have_a_limit() {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.write_all(head.as_bytes()).unwrap();
     stream.write_all(&snapshot[..150_000]).unwrap();
-    let mut told = [0; 4096];
-    let length = stream.read(&mut told).unwrap();
-    let answer = String::from_utf8_lossy(&told[..length]);
+    let mut received = [0; 4096];
+    let length = stream.read(&mut received).unwrap();
+    let answer = String::from_utf8_lossy(&received[..length]);
     assert!(answer.contains("the snapshot is too large"), "{answer}");
     drop(stream);
-    // As many silent clients as there may be: the one that has been silent for longest gives way to one that asks.
+    // At the connection limit, the connection that has been idle longest is evicted for a new one.
     let mut silent: Vec<TcpStream> = (0..100).map(|_| TcpStream::connect(address).unwrap()).collect();
     let mut late = TcpStream::connect(address).unwrap();
     late.write_all(b"GET /commands/ruok HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n").unwrap();
-    assert!(late.read(&mut told).unwrap() > 0);
-    assert_eq!(silent[0].read(&mut told).unwrap(), 0);
+    assert!(late.read(&mut received).unwrap() > 0);
+    assert_eq!(silent[0].read(&mut received).unwrap(), 0);
 }

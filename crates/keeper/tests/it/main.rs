@@ -1,7 +1,7 @@
 //! Tests of the keeper as its users see it.
 
 mod disk_full;
-// Shared with the example; without its path there is no such module.
+// The driver is shared with the `durability` example.
 #[path = "../../examples/durability/driver/mod.rs"]
 mod driver;
 mod durability;

@@ -1,12 +1,12 @@
-//! Addresses of servers that are away at times.
+//! Addresses for test servers that are stopped and restarted.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::{Mutex, PoisonError};
 
-/// An address of this host at which nobody listens; never the same one twice. Its port is below those that the system gives out by
-/// itself: while the server is away, nobody else gets it.
+/// A free loopback address, which is never returned twice. Its port is below the ephemeral range, so the
+/// system does not assign it to another socket while the server is down.
 pub(crate) fn free_address() -> SocketAddr {
     static GIVEN_OUT: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
     let mut given_out = GIVEN_OUT.lock().unwrap_or_else(PoisonError::into_inner);

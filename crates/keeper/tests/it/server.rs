@@ -1,4 +1,4 @@
-//! What a server's sockets do that is no answer to a request.
+//! Tests of the server's listeners and connection limits.
 
 use std::io::Read;
 use std::net::{SocketAddr, TcpStream};
@@ -9,15 +9,15 @@ use streamkeeper_keeper::config::Config;
 use streamkeeper_keeper::server::{Keeper, ServerOptions};
 use streamkeeper_keeper::tls;
 
-/// A connection, and whether the server keeps it.
+/// Connects, and returns whether the server leaves the connection open.
 fn connect(address: Option<SocketAddr>) -> (TcpStream, bool) {
     let mut stream = TcpStream::connect(address.unwrap()).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
-    let kept = match stream.read(&mut [0]) {
+    let is_open = match stream.read(&mut [0]) {
         Ok(_) => false,
         Err(error) => error.kind() == std::io::ErrorKind::WouldBlock,
     };
-    (stream, kept)
+    (stream, is_open)
 }
 
 #[test]
@@ -44,20 +44,23 @@ fn each_port_has_its_own_count_of_connections() {
     .unwrap();
     let (client, secure) = (keeper.client_address(), keeper.secure_client_address());
     let first = connect(client);
-    let of_secure = connect(secure);
-    assert_eq!((first.1, of_secure.1), (true, true));
+    let first_secure = connect(secure);
+    assert_eq!((first.1, first_secure.1), (true, true));
     assert_eq!((connect(client).1, connect(secure).1), (false, false));
     drop(first);
-    // The server may not have seen the end of the first one at once.
+    // The server may not notice immediately that the first connection is closed.
     assert!((0..50).any(|_| connect(client).1));
     keeper.stop().unwrap();
 }
 
 #[test]
-fn a_port_that_is_taken_is_told_with_its_key() {
+fn bind_error_names_the_ports_configuration_key() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let keeper = Keeper::start(ServerOptions::default()).unwrap();
     let options = MetricsOptions { addresses: vec![taken.local_addr().unwrap()], secured: None };
-    let told = serve_metrics(&options, keeper.core().clone()).unwrap_err().to_string();
-    assert!(told.contains("(metricsProvider.httpPort)") && told.contains("clients are served"), "{told}");
+    let message = serve_metrics(&options, keeper.core().clone()).unwrap_err().to_string();
+    assert!(
+        message.contains("(metricsProvider.httpPort)") && message.contains("clients are served"),
+        "{message}"
+    );
 }

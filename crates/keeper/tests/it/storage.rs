@@ -1,4 +1,4 @@
-//! The files: what goes in comes out, whatever happens to the disk.
+//! Tests that logs and snapshots round-trip, and survive disk faults.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use streamkeeper_zk_client::acl::{Acl, Id, OPEN_ACL_UNSAFE};
 
 const DIR: &str = "/data/version-2";
 
-/// A server's storage, reduced to what this is about.
+/// A server's tree, sessions and log, without the core.
 struct Store {
     tree: Tree,
     sessions: BTreeMap<i64, i32>,
@@ -27,7 +27,7 @@ fn options() -> RecoverOptions {
     RecoverOptions { log, ..RecoverOptions::default() }
 }
 
-/// Data and all else of each znode.
+/// Each znode's data, and its stat and ACL as text.
 type Contents = BTreeMap<String, (Option<Vec<u8>>, String)>;
 
 /// What a tree holds, for comparing.
@@ -70,8 +70,9 @@ impl Store {
         self.log.append(zxid, &bytes).unwrap();
     }
 
-    /// One of many kinds of transactions, always the same for a number. One takes several pages, and is committed with others.
-    fn append_some(&mut self) {
+    /// Appends a transaction whose kind depends only on its zxid. One spans several pages, and is committed
+    /// in a batch.
+    fn append_next(&mut self) {
         let n = self.tree.last_zxid() + 1;
         let session = 0x100 + n / 10;
         let txn = match n % 10 {
@@ -119,11 +120,11 @@ fn create(path: &str, data: &[u8], ephemeral: bool) -> Txn {
     })
 }
 
-/// The tree after so many of the transactions.
+/// The expected tree and sessions after `upto` transactions.
 fn reference(upto: i64) -> (Contents, BTreeMap<i64, i32>) {
     let mut store = Store::open(&SimDisk::new()).unwrap();
     for _ in 0..upto {
-        store.append_some();
+        store.append_next();
     }
     (contents(&store.tree), store.sessions)
 }
@@ -142,12 +143,12 @@ fn an_empty_directory_becomes_a_database() {
 }
 
 #[test]
-fn what_was_committed_comes_back_from_log_and_snapshot() {
+fn committed_state_is_recovered_from_log_and_snapshot() {
     for compression in [Compression::None, Compression::Gzip, Compression::Snappy] {
         let disk = SimDisk::new();
         let mut store = Store::open(&disk).unwrap();
         for n in 1..=100 {
-            store.append_some();
+            store.append_next();
             if n % 7 == 0 {
                 store.log.commit().unwrap();
             }
@@ -165,7 +166,7 @@ fn what_was_committed_comes_back_from_log_and_snapshot() {
 }
 
 #[test]
-fn real_files_are_as_the_simulated_ones() {
+fn recovery_works_on_the_real_file_system() {
     let dir = tempfile::tempdir().unwrap();
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     let options = RecoverOptions::default();
@@ -176,7 +177,7 @@ fn real_files_are_as_the_simulated_ones() {
     };
     let mut store = open();
     for _ in 0..50 {
-        store.append_some();
+        store.append_next();
         store.log.commit().unwrap();
     }
     let log = store.dirs.logs.join("log.1");
@@ -185,7 +186,7 @@ fn real_files_are_as_the_simulated_ones() {
     drop(store);
     let mut store = open();
     assert_eq!((contents(&store.tree), store.sessions.clone()), reference(50));
-    store.append_some();
+    store.append_next();
     store.log.roll().unwrap();
     assert!(std::fs::metadata(store.dirs.logs.join("log.33")).unwrap().len() < 4096);
     drop(store);
@@ -204,8 +205,8 @@ fn apache(name: &str) -> SimDisk {
     disk
 }
 
-/// What kazoo read from the server before it was killed: a line with the session that was open, then for each znode its path, its data in
-/// hexadecimal and its stat.
+/// What kazoo read from the server before it was killed: a line with the session that was open, then for each
+/// znode its path, its data in hexadecimal and its stat.
 fn expected(name: &str) -> (String, BTreeMap<String, String>) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data").join(name).join("expected");
     let text = std::fs::read_to_string(path).unwrap();
@@ -215,13 +216,13 @@ fn expected(name: &str) -> (String, BTreeMap<String, String>) {
 }
 
 #[test]
-fn directories_of_apache_zookeeper_open() {
+fn apache_zookeeper_directories_are_recovered() {
     for name in ["apache-3.8", "apache-3.9", "apache-3.9-gz", "apache-3.9-snappy"] {
         let disk = apache(name);
         let mut oldest_first = disk.list(Path::new(DIR)).unwrap();
         oldest_first.retain(|file| file.starts_with("snapshot."));
         oldest_first.sort_by_key(|file| file.len());
-        // From each of the snapshots, also the fuzzy ones.
+        // Recover from each snapshot, including the fuzzy ones.
         while !oldest_first.is_empty() {
             let Store { tree, sessions, .. } = Store::open(&disk).unwrap();
             let mut found = BTreeMap::new();
@@ -267,7 +268,7 @@ fn a_flipped_byte_in_the_log_costs_at_most_the_tail() {
     let mut store = Store::open(&disk).unwrap();
     let mut ends = vec![16];
     for _ in 0..22 {
-        store.append_some();
+        store.append_next();
         store.log.commit().unwrap();
         ends.push(store.log.file_bytes());
     }
@@ -285,7 +286,8 @@ fn a_flipped_byte_in_the_log_costs_at_most_the_tail() {
                 Ok(store) => {
                     let read = store.tree.last_zxid() as usize;
                     assert_eq!((contents(&store.tree), store.sessions), prefixes[read]);
-                    // The database id means nothing; the last entry may look torn.
+                    // The database id is ignored, and a corrupt last entry is indistinguishable from a torn
+                    // one.
                     assert!((8..16).contains(&at) || read >= 21 && at as u64 >= ends[21], "offset {at}");
                     assert!(read == 22 || disk.bytes(&path).unwrap().len() as u64 == ends[21]);
                 }
@@ -308,7 +310,7 @@ fn a_flipped_byte_in_a_snapshot_is_noticed() {
         let disk = SimDisk::new();
         let mut store = Store::open(&disk).unwrap();
         for _ in 0..15 {
-            store.append_some();
+            store.append_next();
         }
         let path = store.snapshot(compression).unwrap();
         let (whole, expected) = (disk.bytes(&path).unwrap(), contents(&store.tree));
@@ -319,7 +321,7 @@ fn a_flipped_byte_in_a_snapshot_is_noticed() {
             match snapshot::read(&disk, &path, true) {
                 Err(StorageError::DamagedSnapshot { path: named, .. }) => assert_eq!(named, path),
                 Err(error) => panic!("{compression:?}, offset {at}: {error}"),
-                // Not every bit of a compressed stream means something; nor does the database id.
+                // Some bits of a compressed stream are ignored, and so is the database id.
                 Ok(read) => {
                     assert!(compression != Compression::None || (8..16).contains(&at));
                     assert_eq!(contents(&read.tree), expected);
@@ -339,12 +341,12 @@ fn a_flipped_byte_in_a_snapshot_is_noticed() {
     }
 }
 
-/// Some transactions are appended and committed, the log is rolled, snapshots are written, old files purged; hands back how many
-/// transactions were acknowledged.
-fn scripted(disk: &SimDisk, acknowledged: &mut i64) -> Result<()> {
+/// Runs a fixed workload of commits, rolls, snapshots and purges. Sets `acknowledged` to the last durable
+/// zxid.
+fn run_workload(disk: &SimDisk, acknowledged: &mut i64) -> Result<()> {
     let mut store = Store::open(disk)?;
     for n in 1..=60 {
-        store.append_some();
+        store.append_next();
         if n % 3 == 0 || n > 50 {
             store.log.commit()?;
             *acknowledged = n;
@@ -363,10 +365,10 @@ fn scripted(disk: &SimDisk, acknowledged: &mut i64) -> Result<()> {
 }
 
 #[test]
-fn no_acknowledged_transaction_is_lost_when_the_power_goes() {
+fn acknowledged_transactions_survive_a_power_loss() {
     let whole = SimDisk::new();
     let mut acknowledged = 0;
-    scripted(&whole, &mut acknowledged).unwrap();
+    run_workload(&whole, &mut acknowledged).unwrap();
     assert_eq!(acknowledged, 60);
     assert!(whole.bytes(&Path::new(DIR).join("snapshot.c")).is_none());
     let references: Vec<_> = (0..=60).map(reference).collect();
@@ -376,7 +378,7 @@ fn no_acknowledged_transaction_is_lost_when_the_power_goes() {
         let disk = SimDisk::new();
         disk.stop_at(stop_at);
         let mut acknowledged = 0;
-        scripted(&disk, &mut acknowledged).unwrap_err();
+        run_workload(&disk, &mut acknowledged).unwrap_err();
         for seed in 0..seeds {
             let left = disk.power_loss(seed * 1000 + stop_at);
             let what = format!("stopped at operation {stop_at}, seed {seed}");
@@ -386,9 +388,9 @@ fn no_acknowledged_transaction_is_lost_when_the_power_goes() {
             assert!((contents(&store.tree), store.sessions.clone()) == references[found as usize], "{what}");
             torn += usize::from(found > acknowledged);
             if seed % 4 == 0 {
-                // And again, while the first recovery has not synced more than it must.
+                // A second power loss checks that the first recovery has synced enough.
                 let mut store = store;
-                store.append_some();
+                store.append_next();
                 store.log.commit().unwrap();
                 let again =
                     Store::open(&left.power_loss(seed)).unwrap_or_else(|error| panic!("{what}: {error}"));
@@ -400,27 +402,27 @@ fn no_acknowledged_transaction_is_lost_when_the_power_goes() {
 }
 
 #[test]
-fn a_full_disk_takes_nothing_half() {
+fn full_disk_leaves_no_partial_transaction() {
     let references: Vec<_> = (0..=40).map(reference).collect();
     for room in (0..4000).step_by(if cfg!(debug_assertions) { 61 } else { 7 }) {
         let disk = SimDisk::new();
         let mut store = Store::open(&disk).unwrap();
         disk.set_room(Some(room));
         for n in 1..=40 {
-            store.append_some();
+            store.append_next();
             match store.log.commit() {
                 Ok(()) => {}
                 Err(error) => {
                     assert!(error.is_disk_full(), "{error}");
                     let again = Store::open(&disk.power_loss(room)).unwrap();
                     assert!(contents(&again.tree) == references[n - 1].0, "room {room}");
-                    // The server takes back what was not logged, and has room again.
+                    // The server rolls back the failed transaction, and the disk has space again.
                     disk.set_room(Some(1 << 20));
                     let dirs = DataDirs::unlocked(Path::new(DIR), Path::new(DIR));
                     let recovered = recover(store.disk.clone(), &dirs, &options()).unwrap();
                     (store.tree, store.sessions) = (recovered.tree, recovered.sessions);
                     assert_eq!(store.log.committed_zxid(), n as i64 - 1);
-                    store.append_some();
+                    store.append_next();
                     store.log.commit().unwrap();
                 }
             }
@@ -435,7 +437,7 @@ fn three_logs() -> SimDisk {
     let disk = SimDisk::new();
     let mut store = Store::open(&disk).unwrap();
     for n in 1..=30 {
-        store.append_some();
+        store.append_next();
         store.log.commit().unwrap();
         if n % 10 == 0 {
             store.snapshot(Compression::None).unwrap();
@@ -449,7 +451,7 @@ fn at(name: &str) -> PathBuf {
 }
 
 #[test]
-fn a_torn_tail_before_the_last_log_is_dropped_only_if_its_number_was_given_out_again() {
+fn torn_tail_of_an_earlier_log_is_dropped_only_if_its_zxid_was_reused() {
     let torn = b"\0\0\0\0\x12\x34\x56\x78\0\0\0\x20partly written";
     let disk = three_logs();
     for name in ["snapshot.a", "snapshot.14", "snapshot.1e"] {
@@ -460,7 +462,7 @@ fn a_torn_tail_before_the_last_log_is_dropped_only_if_its_number_was_given_out_a
     assert_eq!(contents(&Store::open(&disk).unwrap().tree), reference(30).0);
     assert_eq!(disk.bytes(&at("log.1")).unwrap(), log);
 
-    // Without its last transaction the next file no longer goes on where this one ends.
+    // Without this log's last transaction, there is a gap before the next log.
     let cut = log.len() - 40;
     disk.put(&at("log.1"), &log[..cut]);
     match Store::open(&disk) {
@@ -483,7 +485,7 @@ fn a_last_log_without_a_header_is_removed() {
 }
 
 #[test]
-fn numbers_that_go_back_are_refused() {
+fn decreasing_zxids_are_rejected() {
     let disk = three_logs();
     let (first, second) = (disk.bytes(&at("log.1")).unwrap(), disk.bytes(&at("log.b")).unwrap());
     disk.put(&at("log.15"), &[&second, &first[16..]].concat());
@@ -492,14 +494,14 @@ fn numbers_that_go_back_are_refused() {
 }
 
 #[test]
-fn a_damaged_snapshot_is_replaced_by_an_older_one_only_if_the_logs_are_all_there() {
+fn corrupt_snapshot_falls_back_to_an_older_one_only_with_complete_logs() {
     let disk = three_logs();
     disk.put(&at("snapshot.1e"), b"ZKSN");
     assert_eq!(contents(&Store::open(&disk).unwrap().tree), reference(30).0);
     disk.put(&at("snapshot.14"), b"");
     assert_eq!(contents(&Store::open(&disk).unwrap().tree), reference(30).0);
 
-    // In the middle, and at the end.
+    // Remove a log from the middle, and one from the end.
     for missing in ["log.b", "log.15"] {
         let disk = disk.power_loss(0);
         disk.remove(&at(missing)).unwrap();
@@ -512,7 +514,7 @@ fn a_damaged_snapshot_is_replaced_by_an_older_one_only_if_the_logs_are_all_there
 }
 
 #[test]
-fn logs_without_a_snapshot_need_a_word_from_the_administrator() {
+fn logs_without_a_snapshot_require_trust_empty() {
     let disk = three_logs();
     for name in ["snapshot.0", "snapshot.a", "snapshot.14", "snapshot.1e"] {
         disk.remove(&at(name)).unwrap();
@@ -523,7 +525,7 @@ fn logs_without_a_snapshot_need_a_word_from_the_administrator() {
 }
 
 #[test]
-fn old_files_go_and_what_the_kept_snapshots_need_stays() {
+fn purge_retains_the_logs_that_retained_snapshots_need() {
     let disk = three_logs();
     let dirs = DataDirs::unlocked(Path::new(DIR), Path::new(DIR));
     disk.put(&at("snapshot.1f"), b"");
@@ -532,7 +534,7 @@ fn old_files_go_and_what_the_kept_snapshots_need_stays() {
     disk.remove(&at("snapshot.1f")).unwrap();
     let mut store = Store::open(&disk).unwrap();
     for n in 31..=50 {
-        store.append_some();
+        store.append_next();
         if n == 45 {
             store.log.commit().unwrap();
             // ZooKeeper's followers take snapshots without beginning a new log.
@@ -553,13 +555,13 @@ fn old_files_go_and_what_the_kept_snapshots_need_stays() {
 }
 
 #[test]
-fn a_log_that_has_grown_beyond_its_limit_is_followed_by_another() {
+fn log_is_rolled_at_its_size_limit() {
     let disk = SimDisk::new();
     let log = LogOptions { size_limit_bytes: Some(1000), preallocate_bytes: 4096, force_sync: false };
     let options = RecoverOptions { log, ..options() };
     let mut store = Store::open_with(&disk, &options).unwrap();
     for _ in 0..20 {
-        store.append_some();
+        store.append_next();
         store.log.commit().unwrap();
     }
     assert!(store.log.append(20, b"x").is_err());

@@ -1,4 +1,4 @@
-//! A server that was killed, directories of members of an ensemble, and files for Apache ZooKeeper's own tools.
+//! Recovery after a kill and from ensemble members' directories, and files for Apache ZooKeeper's tools.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -21,7 +21,7 @@ struct Server {
     dirs: DataDirs,
 }
 
-/// Paths and data: transaction n creates `/n`, with data that tells whether all of it is there.
+/// Paths and data. Transaction n creates `/n`, with data derived from n so that it can be verified.
 type Znodes = BTreeMap<String, Vec<u8>>;
 
 fn data(n: i64) -> Vec<u8> {
@@ -67,8 +67,8 @@ impl Server {
         self.log.append(zxid, &bytes).unwrap();
     }
 
-    /// A while in a server's life: groups of transactions, files rolled, snapshots, old files removed. Stops at the first error.
-    fn live(&mut self, acknowledged: &mut i64) -> Result<()> {
+    /// Runs a workload of commits, rolls, snapshots and purges, until the first error.
+    fn run_workload(&mut self, acknowledged: &mut i64) -> Result<()> {
         for step in 0..14i64 {
             for _ in 0..=(step * 5 % 4) {
                 self.append();
@@ -97,26 +97,26 @@ fn check(disk: &SimDisk, acknowledged: i64, appended: i64, what: &str) -> Server
     server
 }
 
-/// Changes that a life without a fault makes.
-fn changes() -> u64 {
+/// The number of disk operations in a run without faults.
+fn disk_operations() -> u64 {
     let disk = SimDisk::new();
-    start(&disk).unwrap().live(&mut 0).unwrap();
+    start(&disk).unwrap().run_workload(&mut 0).unwrap();
     disk.operations()
 }
 
 #[test]
-fn what_a_killed_server_left_is_durable_once_it_was_read() {
-    // The kill leaves in the system's memory what was written and not synced. The next server reads it, answers reads from it, and then the
-    // power goes.
+fn recovery_makes_unsynced_entries_durable() {
+    // A kill leaves unsynced writes in the page cache. The next server recovers them and serves reads from
+    // them, and then the power fails.
     let seeds = if cfg!(debug_assertions) { 3 } else { 60 };
-    for stop in 0..changes() {
+    for stop in 0..disk_operations() {
         for seed in 0..seeds {
             let what = format!("change {stop}, seed {seed}");
             let disk = SimDisk::new();
             disk.stop_at(stop);
             let (mut acknowledged, mut appended) = (0, 0);
             if let Ok(mut server) = start(&disk) {
-                let _ = server.live(&mut acknowledged);
+                let _ = server.run_workload(&mut acknowledged);
                 appended = server.tree.last_zxid();
             }
             disk.stop_at(u64::MAX);
@@ -131,7 +131,7 @@ fn what_a_killed_server_left_is_durable_once_it_was_read() {
 }
 
 #[test]
-fn a_log_that_ends_anywhere_is_cut_behind_its_last_whole_entry() {
+fn log_cut_at_any_offset_is_truncated_after_its_last_complete_entry() {
     let disk = SimDisk::new();
     let mut server = start(&disk).unwrap();
     for _ in 1..=4 {
@@ -141,7 +141,7 @@ fn a_log_that_ends_anywhere_is_cut_behind_its_last_whole_entry() {
     let path = Path::new(DIR).join("log.1");
     let whole = disk.bytes(&path).unwrap();
     let mut last = 0;
-    // Also within the header.
+    // The lengths include truncations within the header.
     for length in 0..=whole.len() {
         for padding in [0, 7, 600] {
             let copy = disk.power_loss(0);
@@ -160,7 +160,7 @@ fn a_log_that_ends_anywhere_is_cut_behind_its_last_whole_entry() {
 
 const EPOCH: i64 = 1 << 32;
 
-/// A log file's bytes with the transactions of these numbers.
+/// The bytes of a log with these zxids.
 fn log_of(zxids: impl Iterator<Item = i64>) -> Vec<u8> {
     let disk = SimDisk::new();
     let options = LogOptions { preallocate_bytes: 0, ..LogOptions::default() };
@@ -194,29 +194,29 @@ fn directory(files: &[(&str, &[u8])]) -> SimDisk {
 }
 
 #[test]
-fn a_snapshot_from_a_leader_makes_up_for_the_torn_end_of_the_log_before_it() {
-    for leaders in [0x50, EPOCH + 0x50] {
+fn leader_snapshot_covers_the_torn_tail_of_an_earlier_log() {
+    for snapshot_zxid in [0x50, EPOCH + 0x50] {
         let torn = log_of(1..=5);
         let disk = directory(&[
             ("snapshot.0", &snapshot_of(0)),
             ("log.1", &torn[..torn.len() - 3]),
-            (&format!("snapshot.{leaders:x}"), &snapshot_of(leaders)),
-            (&format!("log.{:x}", leaders + 1), &log_of(leaders + 1..leaders + 4)),
+            (&format!("snapshot.{snapshot_zxid:x}"), &snapshot_of(snapshot_zxid)),
+            (&format!("log.{:x}", snapshot_zxid + 1), &log_of(snapshot_zxid + 1..snapshot_zxid + 4)),
         ]);
-        assert_eq!(start(&disk).unwrap().tree.last_zxid(), leaders + 3);
+        assert_eq!(start(&disk).unwrap().tree.last_zxid(), snapshot_zxid + 3);
     }
 }
 
 #[test]
-fn a_damaged_snapshot_from_a_leader_is_not_made_up_for_by_a_change_of_the_epoch() {
-    // What the epochs held after 4 and before 0x100000006, only the damaged snapshot knew.
-    for leaders in [EPOCH + 5, EPOCH] {
-        let logs = log_of(leaders + 1..leaders + 4);
+fn corrupt_leader_snapshot_fails_recovery_across_an_epoch_change() {
+    // The transactions between zxid 4 and the second log are only in the corrupt snapshot.
+    for snapshot_zxid in [EPOCH + 5, EPOCH] {
+        let logs = log_of(snapshot_zxid + 1..snapshot_zxid + 4);
         let disk = directory(&[
             ("snapshot.0", &snapshot_of(0)),
             ("log.1", &log_of(1..=4)),
-            (&format!("snapshot.{leaders:x}"), b"ZKSN"),
-            (&format!("log.{:x}", leaders + 1), &logs),
+            (&format!("snapshot.{snapshot_zxid:x}"), b"ZKSN"),
+            (&format!("log.{:x}", snapshot_zxid + 1), &logs),
         ]);
         let error = start(&disk).map(|server| server.tree.last_zxid()).unwrap_err();
         assert!(matches!(error, StorageError::NoWayAround { .. }), "{error}");
@@ -224,7 +224,7 @@ fn a_damaged_snapshot_from_a_leader_is_not_made_up_for_by_a_change_of_the_epoch(
 }
 
 #[test]
-fn an_epoch_begins_with_its_first_transaction() {
+fn epoch_that_does_not_start_at_counter_1_is_a_gap() {
     let disk = |second: i64| {
         directory(&[
             ("snapshot.0", &snapshot_of(0)),
@@ -240,7 +240,7 @@ fn an_epoch_begins_with_its_first_transaction() {
 
 #[test]
 fn a_digest_from_before_the_last_transaction_in_a_fuzzy_snapshot_is_no_mismatch() {
-    // ZooKeeper 3.8 wrote a part of transaction 0x2e into snapshot.2d, and the digest of 0x2d behind it.
+    // ZooKeeper 3.8 wrote part of transaction 0x2e into snapshot.2d, followed by the digest of 0x2d.
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/apache-3.8-fuzzy/version-2");
     let disk = SimDisk::new();
     for entry in std::fs::read_dir(dir).unwrap() {
@@ -260,7 +260,7 @@ fn a_digest_from_before_the_last_transaction_in_a_fuzzy_snapshot_is_no_mismatch(
 }
 
 #[test]
-fn digests_that_differ_at_the_start_are_in_the_figures() {
+fn digest_mismatches_at_startup_are_counted_in_the_metrics() {
     let from =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/apache-3.8-fuzzy/version-2/snapshot.2d");
     let data = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! A tour by the client that Streamkeeper's own control plane uses: `zookeeper-client`.
+//! A conformance suite with `zookeeper-client`, the crate that Streamkeeper's control plane uses.
 
 use std::time::Duration;
 
@@ -11,18 +11,18 @@ const SEQUENTIAL: &zk::CreateOptions<'static> =
     &zk::CreateMode::EphemeralSequential.with_acls(zk::Acls::anyone_all());
 
 #[test]
-fn the_clients_tour() {
+fn zookeeper_client_crate_works_against_the_keeper() {
     let keeper = Keeper::start(ServerOptions::default()).unwrap();
     let cluster = keeper.client_address().unwrap().to_string();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let tour = async {
+    let suite = async {
         znodes(&cluster).await;
         multis(&cluster).await;
         watches(&cluster).await;
         permissions(&cluster).await;
         sessions(&cluster).await;
     };
-    runtime.block_on(async { tokio::time::timeout(Duration::from_secs(60), tour).await.unwrap() });
+    runtime.block_on(async { tokio::time::timeout(Duration::from_secs(60), suite).await.unwrap() });
     keeper.stop().unwrap();
 }
 
@@ -45,8 +45,8 @@ async fn znodes(cluster: &str) {
     assert_eq!(client.list_ephemerals("/z").await.unwrap().len(), 3);
     assert_eq!(client.delete("/z", None).await.unwrap_err(), zk::Error::NotEmpty);
     client.create("/c", b"", &zk::CreateMode::Container.with_acls(zk::Acls::anyone_all())).await.unwrap();
-    let lives = PERSISTENT.clone().with_ttl(Duration::from_secs(60));
-    client.create("/t", b"", &lives).await.unwrap();
+    let with_ttl_options = PERSISTENT.clone().with_ttl(Duration::from_secs(60));
+    client.create("/t", b"", &with_ttl_options).await.unwrap();
     client.sync("/").await.unwrap();
     assert_eq!(client.check_stat("/nope").await.unwrap(), None);
 }

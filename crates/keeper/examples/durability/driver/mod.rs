@@ -1,9 +1,9 @@
-//! The proof of durability: clients under load, a server that is killed again and again, and a look at what is there.
+//! The durability test: kills a server repeatedly under load, and verifies its data after each restart.
 //!
 //! - [`process`] and [`world`]: the server, and what all clients share
-//! - [`writer`]: writes of its own znodes, with the [`model`] of what is due
+//! - [`writer`]: writes of its own znodes, with the [`model`] of the expected state
 //! - [`sessions`]: sessions that end and sessions that live on
-//! - [`racer`]: writes of shared znodes, with histories of [`register`]s that are judged by [`wgl`]
+//! - [`racer`]: writes of shared znodes, with histories of [`register`]s that are checked by [`wgl`]
 
 pub(crate) mod model;
 pub(crate) mod process;
@@ -25,36 +25,36 @@ use std::time::{Duration, Instant};
 use process::{Process, Start};
 use racer::Record;
 use random::Random;
-use register::{Told, check_register};
+use register::{OpResult, check_register};
 pub(crate) use summary::Summary;
-use wgl::Stuck;
+use wgl::CheckFailure;
 use world::{Stop, World, client_options};
 
-/// What is done, and how long.
+/// The workload and kill schedule.
 #[derive(Debug, Clone)]
 pub(crate) struct Options {
     /// Decides the load, and when the server is killed.
     pub(crate) seed: u64,
-    /// How often it is killed.
+    /// The number of kills.
     pub(crate) kills: u64,
-    /// Clients with znodes of their own; with them come the sessions that end.
+    /// The number of clients with private znodes. If it is not 0, the session checks run too.
     pub(crate) writers: u64,
     /// Clients that share znodes.
     pub(crate) racers: u32,
-    /// How long a server lives, at least and at most.
+    /// The minimum and maximum time between a server's start and its kill.
     pub(crate) life: (Duration, Duration),
-    /// Every so many kills, the server lives until sessions have expired.
+    /// Once per this many kills, the server runs until sessions have expired.
     pub(crate) expiry_every: u64,
     /// A server must serve again in this time after it was killed.
-    pub(crate) back_within: Duration,
+    pub(crate) restart_timeout: Duration,
 }
 
 /// How long it may take until sessions have expired.
-const EXPIRY_WITHIN: Duration = Duration::from_secs(90);
+const EXPIRY_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Runs it all. The error says what is wrong.
+/// Runs the test. The error describes the violation.
 pub(crate) fn run(options: &Options, address: &str, start: &Start) -> Result<Summary, String> {
-    let world = World::new(address.to_owned(), options.seed, options.back_within);
+    let world = World::new(address.to_owned(), options.seed, options.restart_timeout);
     let failed: Mutex<Option<String>> = Mutex::default();
     let summary: Mutex<Summary> = Mutex::default();
     let records: Mutex<Vec<Record>> = Mutex::default();
@@ -62,12 +62,12 @@ pub(crate) fn run(options: &Options, address: &str, start: &Start) -> Result<Sum
     let mut process = Process::start(start).map_err(|error| format!("cannot start the server: {error}"))?;
     let began = Instant::now();
     thread::scope(|scope| -> Result<(), String> {
-        let at_work = AtWork { scope, world: &world, failed: &failed };
+        let workers = Workers { scope, world: &world, failed: &failed };
         let set_up = set_up(&world, options.writers);
         set_up.map_err(|stop| format!("cannot make the first znodes: {}", describe(stop)))?;
         for number in 0..options.writers {
             let summary = &summary;
-            at_work.go(move |world| {
+            workers.start_worker(move |world| {
                 let written = writer::run(world, number)?;
                 lock(summary).add_written(written);
                 Ok(())
@@ -76,7 +76,7 @@ pub(crate) fn run(options: &Options, address: &str, start: &Start) -> Result<Sum
         if options.writers > 0 {
             for work in [sessions::close, sessions::fall_silent] {
                 let summary = &summary;
-                at_work.go(move |world| {
+                workers.start_worker(move |world| {
                     let seen = work(world)?;
                     lock(summary).add_seen(seen);
                     Ok(())
@@ -85,7 +85,7 @@ pub(crate) fn run(options: &Options, address: &str, start: &Start) -> Result<Sum
         }
         for number in 0..options.racers {
             let (records, operations) = (&records, &operations);
-            at_work.go(move |world| {
+            workers.start_worker(move |world| {
                 let mut raced = racer::run(world, number, operations)?;
                 lock(records).append(&mut raced);
                 Ok(())
@@ -127,11 +127,11 @@ fn kill_and_start(
     let spread_ms = (longest - shortest).as_millis() as usize + 1;
     for kill in 1..=options.kills {
         let life = shortest + Duration::from_millis(random.below(spread_ms) as u64);
-        // Some do not even come to serve anybody.
+        // Some servers are killed during startup.
         let at_start = random.one_in(8).then(|| Duration::from_millis(random.below(30) as u64));
         world.pause(at_start.unwrap_or(life));
         if kill % options.expiry_every == 0 && options.writers > 0 {
-            let (due, until) = (world.expired_so_far() + 2, Instant::now() + EXPIRY_WITHIN);
+            let (due, until) = (world.expired_so_far() + 2, Instant::now() + EXPIRY_TIMEOUT);
             while world.expired_so_far() < due && !world.is_over() && Instant::now() < until {
                 world.pause(Duration::from_millis(20));
             }
@@ -149,7 +149,7 @@ fn kill_and_start(
         summary.kills += 1;
         summary.kills_at_start += u64::from(at_start.is_some());
     }
-    // What the last kill left is looked at as well.
+    // Let the clients verify the state after the last kill too.
     world.pause(longest);
     process.check()
 }
@@ -159,7 +159,7 @@ fn check_histories(records: Vec<Record>, summary: &mut Summary) -> Result<(), St
     let mut histories: BTreeMap<u64, Vec<_>> = BTreeMap::new();
     for (znode, operation) in records {
         summary.operations += 1;
-        summary.operations_unanswered += u64::from(operation.what.1 == Told::Nothing);
+        summary.operations_unanswered += u64::from(operation.what.1 == OpResult::Nothing);
         histories.entry(znode).or_default().push(operation);
     }
     for (znode, history) in &mut histories {
@@ -172,13 +172,13 @@ fn check_histories(records: Vec<Record>, summary: &mut Summary) -> Result<(), St
         }
         match check_register(history) {
             Ok(()) => {}
-            Err(Stuck::TooLong(steps)) => {
+            Err(CheckFailure::TooLong(steps)) => {
                 return Err(format!(
                     "the history of {}/{znode} is still open after {steps} steps",
                     racer::BASE
                 ));
             }
-            Err(Stuck::NotLinearizable { ordered, at }) => {
+            Err(CheckFailure::NotLinearizable { ordered, at }) => {
                 let begin = at.saturating_sub(20);
                 let end = history.len().min(at + 10);
                 let around: Vec<String> =
@@ -197,15 +197,15 @@ fn check_histories(records: Vec<Record>, summary: &mut Summary) -> Result<(), St
     Ok(())
 }
 
-/// Starts the clients' threads. The first that finds something wrong ends the run.
-struct AtWork<'scope, 'env> {
+/// Starts the client threads. The first violation ends the run.
+struct Workers<'scope, 'env> {
     scope: &'scope Scope<'scope, 'env>,
     world: &'env World,
     failed: &'env Mutex<Option<String>>,
 }
 
-impl<'scope, 'env> AtWork<'scope, 'env> {
-    fn go(&self, work: impl FnOnce(&World) -> Result<(), Stop> + Send + 'scope) {
+impl<'scope, 'env> Workers<'scope, 'env> {
+    fn start_worker(&self, work: impl FnOnce(&World) -> Result<(), Stop> + Send + 'scope) {
         let (world, failed) = (self.world, self.failed);
         self.scope.spawn(move || {
             if let Err(stop) = work(world) {

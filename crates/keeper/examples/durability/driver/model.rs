@@ -1,8 +1,8 @@
-//! What one writer's znodes are by what it wrote, and what each of its writes must be answered.
+//! A model of one writer's znodes, and of the expected response to each write.
 //!
-//! A writer has a znode of its own and nobody else writes below it, so that everything about it is known beforehand: the answers, and,
-//! when the server died with some writes unanswered, all states that it may be found in. One session's writes take effect in order; so
-//! these are the answered writes and any number of the others, from the first on.
+//! No other client writes below a writer's znode, so every response is predictable. So are the possible
+//! states after a kill with writes in flight: a session's writes take effect in order, so the state is the
+//! acknowledged writes plus any prefix of the others.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ pub(crate) enum Write {
     Multi(Vec<Write>),
 }
 
-/// The answer to a write.
+/// The expected response to a write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Created(String),
@@ -42,7 +42,7 @@ pub(crate) struct Node {
     pub(crate) data: Arc<[u8]>,
     pub(crate) version: i32,
     pub(crate) ephemeral: bool,
-    /// The transaction that changed it last; 0: not known.
+    /// The zxid of the last change, or 0 if it is unknown.
     pub(crate) mzxid: i64,
 }
 
@@ -71,7 +71,7 @@ impl Write {
         }
     }
 
-    /// In few words.
+    /// A short description, for failure messages.
     pub(crate) fn describe(&self) -> String {
         match self {
             Write::Create(path, data, kind) => format!("create {path} {kind:?} ({} bytes)", data.len()),
@@ -87,7 +87,7 @@ impl Write {
 }
 
 impl Outcome {
-    /// Whether the server's answer is this one.
+    /// Whether the server's response matches this outcome.
     pub(crate) fn is(&self, reply: &Reply) -> bool {
         match self {
             Outcome::Refused(code) => reply.err == *code,
@@ -121,7 +121,7 @@ impl Model {
         Model { base, ..Model::default() }
     }
 
-    /// Lets a write take effect, as transaction `zxid` (0: not known yet).
+    /// Applies a write as transaction `zxid`, which is 0 if it is not known yet.
     pub(crate) fn apply(&mut self, write: &Write, zxid: i64) -> Outcome {
         match write {
             Write::Multi(parts) => self.apply_multi(parts, zxid),
@@ -184,11 +184,11 @@ impl Model {
         if version == -1 || version == node.version { Ok(node) } else { Err(Code::BadVersion) }
     }
 
-    /// A write that mostly succeeds; `unique` makes its data unlike all other.
+    /// Generates a write that usually succeeds. `unique` makes its data distinct.
     pub(crate) fn next_write(&self, random: &mut Random, unique: u64) -> Write {
         if !random.one_in(4) {
             loop {
-                // By itself a check is asked by no client.
+                // No real client sends a check outside a multi.
                 match self.next_single(random, unique) {
                     Write::Check(..) => {}
                     write => return write,
@@ -207,7 +207,7 @@ impl Model {
     fn next_single(&self, random: &mut Random, unique: u64) -> Write {
         let named = |name: &&str| format!("{}/{name}", self.base);
         let free = NAMES.iter().map(named).find(|path| !self.nodes.contains_key(path));
-        // Mostly one that is there, or to create one that is not there.
+        // Usually pick an existing znode, or a free name for a create.
         let any = random.one_in(8).then(|| named(&random.of(&NAMES)));
         let there = self.nodes.keys().nth(random.below(self.nodes.len())).cloned();
         let path = any.clone().or(there).unwrap_or_else(|| named(&NAMES[0]));
@@ -231,8 +231,8 @@ impl Model {
         }
     }
 
-    /// Whether the znodes found are these. A zxid that is not known fits any.
-    pub(crate) fn is_found(&self, found: &Model) -> bool {
+    /// Whether the server's znodes match this model. An unknown zxid matches any.
+    pub(crate) fn matches_state(&self, found: &Model) -> bool {
         self.created == found.created
             && self.nodes.len() == found.nodes.len()
             && self.nodes.iter().zip(&found.nodes).all(|((path, node), (found_path, found))| {
@@ -244,7 +244,7 @@ impl Model {
             })
     }
 
-    /// The znodes in a few lines.
+    /// Describes the znodes, one per line.
     pub(crate) fn describe(&self) -> String {
         let nodes = self.nodes.iter().map(|(path, node)| {
             let begin = String::from_utf8_lossy(&node.data[..node.data.len().min(20)]);
@@ -261,16 +261,16 @@ fn payload(random: &mut Random, unique: u64) -> Arc<[u8]> {
     format!("{unique:016x}.").into_bytes().into_iter().cycle().take(length).collect()
 }
 
-/// How many of the unanswered writes took effect, if any number explains what was found.
+/// The length of the prefix of unacknowledged writes that explains the state found, if there is one.
 pub(crate) fn explain(answered: &Model, unanswered: &[Write], found: &Model) -> Option<usize> {
     let mut state = answered.clone();
     for (at, write) in unanswered.iter().enumerate() {
-        if state.is_found(found) {
+        if state.matches_state(found) {
             return Some(at);
         }
         state.apply(write, 0);
     }
-    state.is_found(found).then_some(unanswered.len())
+    state.matches_state(found).then_some(unanswered.len())
 }
 
 #[cfg(test)]
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn only_whole_writes_in_order_explain_what_is_found() {
+    fn recovered_state_must_be_a_prefix_of_whole_writes() {
         let answered = after(&[create("a"), create("b")]);
         let multi = Write::Multi(vec![set("a", "1"), set("b", "1")]);
         let unanswered = [set("a", "x"), multi, set("b", "y")];
@@ -301,16 +301,16 @@ mod tests {
             unanswered[..count].iter().for_each(|write| drop(found.apply(write, 9)));
             assert_eq!(explain(&answered, &unanswered, &found), Some(count));
         }
-        let wrong: [&[Write]; 5] = [
-            // An answered one is lost, or all are.
+        let violation: [&[Write]; 5] = [
+            // One acknowledged write is lost, or all are.
             &[create("a")],
             &[],
-            // Half of the multi; the first is left out; one happened twice.
+            // A partial multi, a skipped write, and a duplicated write.
             &[create("a"), create("b"), set("a", "x"), set("a", "1")],
             &[create("a"), create("b"), set("a", "1"), set("b", "1")],
             &[create("a"), create("b"), set("a", "x"), set("a", "x")],
         ];
-        for found in wrong {
+        for found in violation {
             assert_eq!(explain(&answered, &unanswered, &after(found)), None, "{found:?}");
         }
     }
@@ -324,7 +324,7 @@ mod tests {
         let refused = |code: Code| Outcome::Refused(code as i32);
         let parts = [Code::Ok, Code::NoNode, Code::RuntimeInconsistency].map(refused);
         assert_eq!(outcome, Outcome::Parts(parts.into()));
-        assert!(model.is_found(&before));
+        assert!(model.matches_state(&before));
         let outcome = model.apply(&Write::Multi(vec![set("a", "1"), create("b"), set("b", "2")]), 0);
         let created = Outcome::Created("/w/b".into());
         assert_eq!(outcome, Outcome::Parts(vec![Outcome::Version(1), created, Outcome::Version(1)]));

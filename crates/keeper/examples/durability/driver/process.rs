@@ -6,12 +6,12 @@ use std::process::{Child, Command, Stdio};
 /// How to start the server; the same directory and port each time.
 pub(crate) type Start = Box<dyn Fn() -> Command + Send + Sync>;
 
-/// A running server. It is killed with the value.
+/// A running server, which is killed on drop.
 pub(crate) struct Process(Child);
 
 impl Process {
     pub(crate) fn start(start: &Start) -> io::Result<Self> {
-        // A server may take the end of its input as the end of whoever started it.
+        // The pipe lets the server detect that its parent has exited.
         start().stdin(Stdio::piped()).spawn().map(Process)
     }
 
@@ -23,7 +23,7 @@ impl Process {
         }
     }
 
-    /// `kill -9`. Returns once the process is no more.
+    /// Sends SIGKILL, and waits for the process to exit.
     pub(crate) fn kill(&mut self) -> io::Result<()> {
         self.check()?;
         self.0.kill()?;

@@ -1,29 +1,29 @@
-//! A znode as an object of which histories are checked: its data and version, or nothing.
+//! The register model of a znode for linearizability checks: its data and version, or its absence.
 
-use super::wgl::{Operation, Stuck, check};
+use super::wgl::{CheckFailure, Operation, check};
 
 /// Data and version; `None`: there is no znode.
 pub(crate) type State = Option<(u32, i32)>;
 
-/// What was asked.
+/// An operation on the register.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Ask {
+pub(crate) enum RegisterOp {
     /// Create with this data.
     Create(u32),
-    /// Set this data if the version is this; -1: in any case.
+    /// Sets the data if the version matches. -1 matches any.
     Set(u32, i32),
-    /// Delete if the version is this; -1: in any case.
+    /// Deletes the znode if the version matches. -1 matches any.
     Delete(i32),
     /// `sync`, then read.
     Get,
 }
 
-/// What was answered.
+/// The result of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Told {
-    /// Done; of a set: the new version.
+pub(crate) enum OpResult {
+    /// Success, with the new version for a set.
     Done(i32),
-    /// What a read saw.
+    /// The state that a read returned.
     Saw(State),
     /// `NodeExists`.
     Exists,
@@ -31,42 +31,44 @@ pub(crate) enum Told {
     Missing,
     /// `BadVersion`.
     OtherVersion,
-    /// Nothing: the server died.
+    /// No response, because the server died.
     Nothing,
 }
 
-/// A request with its answer.
-pub(crate) type Event = (Ask, Told);
+/// An operation with its result.
+pub(crate) type Event = (RegisterOp, OpResult);
 
-/// What a request does to a znode, and the answer to it.
-fn run(state: State, ask: Ask) -> (State, Told) {
+/// Applies an operation, and returns the new state and the result.
+fn run(state: State, register_op: RegisterOp) -> (State, OpResult) {
     let matches = |version: i32, expected: i32| expected == -1 || expected == version;
-    match (ask, state) {
-        (Ask::Get, state) => (state, Told::Saw(state)),
-        (Ask::Create(data), None) => (Some((data, 0)), Told::Done(0)),
-        (Ask::Create(_), some) => (some, Told::Exists),
-        (Ask::Set(..) | Ask::Delete(_), None) => (None, Told::Missing),
-        (Ask::Set(data, expected), Some((_, version))) if matches(version, expected) => {
-            (Some((data, version + 1)), Told::Done(version + 1))
+    match (register_op, state) {
+        (RegisterOp::Get, state) => (state, OpResult::Saw(state)),
+        (RegisterOp::Create(data), None) => (Some((data, 0)), OpResult::Done(0)),
+        (RegisterOp::Create(_), some) => (some, OpResult::Exists),
+        (RegisterOp::Set(..) | RegisterOp::Delete(_), None) => (None, OpResult::Missing),
+        (RegisterOp::Set(data, expected), Some((_, version))) if matches(version, expected) => {
+            (Some((data, version + 1)), OpResult::Done(version + 1))
         }
-        (Ask::Delete(expected), Some((_, version))) if matches(version, expected) => (None, Told::Done(0)),
-        (Ask::Set(..) | Ask::Delete(_), some) => (some, Told::OtherVersion),
+        (RegisterOp::Delete(expected), Some((_, version))) if matches(version, expected) => {
+            (None, OpResult::Done(0))
+        }
+        (RegisterOp::Set(..) | RegisterOp::Delete(_), some) => (some, OpResult::OtherVersion),
     }
 }
 
-/// The states that a request with its answer may lead to.
-fn step(state: &State, (ask, told): &Event) -> Vec<State> {
-    let (after, answer) = run(*state, *ask);
-    match told {
-        Told::Nothing if after == *state => vec![after],
-        Told::Nothing => vec![after, *state],
-        told if *told == answer => vec![after],
+/// The possible states after an operation with this result.
+fn step(state: &State, (register_op, op_result): &Event) -> Vec<State> {
+    let (after, answer) = run(*state, *register_op);
+    match op_result {
+        OpResult::Nothing if after == *state => vec![after],
+        OpResult::Nothing => vec![after, *state],
+        op_result if *op_result == answer => vec![after],
         _ => Vec::new(),
     }
 }
 
-/// Whether one znode's history, from its absence on, is linearizable.
-pub(crate) fn check_register(history: &[Operation<Event>]) -> Result<(), Stuck> {
+/// Checks that the history of an initially absent znode is linearizable.
+pub(crate) fn check_register(history: &[Operation<Event>]) -> Result<(), CheckFailure> {
     check(None, history, step)
 }
 
@@ -74,23 +76,28 @@ pub(crate) fn check_register(history: &[Operation<Event>]) -> Result<(), Stuck> 
 mod tests {
     use super::*;
 
-    fn operation(called: u64, returned: u64, ask: Ask, told: Told) -> Operation<Event> {
-        Operation { called, returned, what: (ask, told) }
+    fn operation(
+        called: u64,
+        returned: u64,
+        register_op: RegisterOp,
+        op_result: OpResult,
+    ) -> Operation<Event> {
+        Operation { called, returned, what: (register_op, op_result) }
     }
 
     fn is_linearizable(history: &[Operation<Event>]) -> bool {
         match check_register(history) {
             Ok(()) => true,
-            Err(Stuck::NotLinearizable { .. }) => false,
+            Err(CheckFailure::NotLinearizable { .. }) => false,
             Err(stuck) => panic!("{stuck:?}"),
         }
     }
 
-    use Ask::{Create, Delete, Get, Set};
-    use Told::{Done, Exists, Missing, Nothing, OtherVersion, Saw};
+    use OpResult::{Done, Exists, Missing, Nothing, OtherVersion, Saw};
+    use RegisterOp::{Create, Delete, Get, Set};
 
     #[test]
-    fn one_after_the_other() {
+    fn sequential_history_is_linearizable() {
         let history = [
             operation(0, 1, Get, Saw(None)),
             operation(2, 3, Create(1), Done(0)),
@@ -104,16 +111,16 @@ mod tests {
         ];
         assert!(is_linearizable(&history));
         assert!(is_linearizable(&[]));
-        // And every answer matters.
+        // Changing any one result makes the history invalid.
         for at in 0..history.len() {
-            let mut wrong = history.to_vec();
-            wrong[at].what.1 = if wrong[at].what.1 == Missing { Done(7) } else { Missing };
-            assert!(!is_linearizable(&wrong), "{at}");
+            let mut violation = history.to_vec();
+            violation[at].what.1 = if violation[at].what.1 == Missing { Done(7) } else { Missing };
+            assert!(!is_linearizable(&violation), "{at}");
         }
     }
 
     #[test]
-    fn at_the_same_time_either_order_will_do() {
+    fn concurrent_operations_may_take_effect_in_either_order() {
         let both = |first: State, second: State| {
             is_linearizable(&[
                 operation(0, 1, Create(1), Done(0)),
@@ -130,13 +137,13 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_write() {
+    fn lost_write_is_not_linearizable() {
         assert!(!is_linearizable(&[
             operation(0, 1, Create(1), Done(0)),
             operation(2, 3, Set(2, -1), Done(1)),
             operation(4, 5, Get, Saw(Some((1, 0)))),
         ]));
-        // Nobody reads it, but the next write gets its version.
+        // No client reads the lost write, but the next write reuses its version.
         assert!(!is_linearizable(&[
             operation(0, 1, Create(1), Done(0)),
             operation(2, 3, Set(2, -1), Done(1)),
@@ -145,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_read_after_sync() {
+    fn stale_read_after_sync_is_not_linearizable() {
         let stale = |called| {
             [
                 operation(0, 1, Create(1), Done(0)),
@@ -154,7 +161,7 @@ mod tests {
                 operation(called, 8, Get, Saw(Some((1, 0)))),
             ]
         };
-        // While the set has not returned, one that read its data has.
+        // The set is still pending, but a read has already returned its data.
         assert!(!is_linearizable(&stale(6)));
         assert!(is_linearizable(&stale(4)));
     }
@@ -196,7 +203,7 @@ mod tests {
         assert!(!late(None, Some((1, 0))), "it was seen and then lost");
     }
 
-    /// All orders that the times permit, one by one.
+    /// Tries every order that the call and return times permit.
     fn by_brute_force(state: State, left: &[Operation<Event>]) -> bool {
         left.is_empty()
             || (0..left.len()).any(|at| {
@@ -209,17 +216,17 @@ mod tests {
     }
 
     #[test]
-    fn the_search_finds_what_trying_all_orders_finds() {
+    fn search_agrees_with_brute_force() {
         let random = &mut super::super::random::Random(1);
         let mut counts = [0; 2];
         for _ in 0..4000 {
-            // Answers from one order, with one of them changed in half of the histories.
+            // Take the results from one valid order, and change one of them in half of the histories.
             let mut state = None;
             let mut history: Vec<Operation<Event>> = (0..6u64)
                 .map(|at| {
                     let (data, version) = (random.below(3) as u32, random.of(&[-1, 0, 1]));
-                    let ask = random.of(&[Create(data), Set(data, version), Delete(version), Get]);
-                    let (after, told) = run(state, ask);
+                    let register_op = random.of(&[Create(data), Set(data, version), Delete(version), Get]);
+                    let (after, op_result) = run(state, register_op);
                     let lost = random.one_in(5);
                     if !(lost && random.one_in(2)) {
                         state = after;
@@ -228,14 +235,15 @@ mod tests {
                     Operation {
                         called: moment - random.below(40) as u64,
                         returned: moment + random.below(40) as u64,
-                        what: (ask, if lost { Nothing } else { told }),
+                        what: (register_op, if lost { Nothing } else { op_result }),
                     }
                 })
                 .collect();
             if random.one_in(2) {
                 let at = random.below(history.len());
-                let told = [Done(0), Done(1), Saw(None), Saw(Some((1, 1))), Exists, Missing, OtherVersion];
-                history[at].what.1 = random.of(&told);
+                let op_result =
+                    [Done(0), Done(1), Saw(None), Saw(Some((1, 1))), Exists, Missing, OtherVersion];
+                history[at].what.1 = random.of(&op_result);
             }
             let found = is_linearizable(&history);
             assert_eq!(found, by_brute_force(None, &history), "{history:?}");

@@ -1,8 +1,8 @@
-//! Sessions that end: closed ones take their ephemerals with them for good, silent ones when their time is over and not before. Those
-//! that live are there again after the server died.
+//! Checks sessions across kills. A closed session's ephemerals stay deleted, a silent session expires after
+//! its timeout and not before, and a live session survives.
 //!
-//! One thread ([`close`]) opens and closes sessions as fast as it can, so that the server dies in the middle of that; another
-//! ([`fall_silent`]) has clients go away without a word.
+//! One thread ([`close`]) opens and closes sessions as fast as it can, so that kills interrupt it. Another
+//! ([`fall_silent`]) abandons sessions without closing them.
 
 use std::time::{Duration, Instant};
 
@@ -11,42 +11,42 @@ use streamkeeper_zk_client::client::{Client, Create, Session, create_request};
 use streamkeeper_zk_client::proto::Request;
 
 use super::random::Random;
-use super::world::{Stop, World, client_options, wrong};
+use super::world::{Stop, World, client_options, violation};
 
-/// The sessions' ephemerals are below this one; it must be there.
+/// The parent of the sessions' ephemerals. It must exist.
 pub(crate) const BASE: &str = "/sessions";
 /// Ephemerals of each session.
 const EPHEMERALS: usize = 3;
 /// Silent sessions at a time.
-const SILENT: usize = 3;
-/// Of sessions that do not expire in a run.
-const LONG: Duration = Duration::from_secs(40);
-/// A silent session must have expired so long after its timeout. (Timeouts are rounded up to ticks, and are two of them at least.)
-const LATE: Duration = Duration::from_secs(6);
+const MAX_SILENT_SESSIONS: usize = 3;
+/// The timeout of sessions that must not expire during a run.
+const LONG_TIMEOUT: Duration = Duration::from_secs(40);
+/// The slack after which a silent session must have expired. Timeouts are rounded up to at least two ticks.
+const EXPIRY_SLACK: Duration = Duration::from_secs(6);
 
-/// What was seen of sessions.
+/// Counts of the session checks.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct Seen {
     /// Sessions that ended, and were found to be gone after the server died.
     pub(crate) ended: u64,
-    /// Sessions whose `closeSession` was not answered, and those of them that went on.
+    /// Sessions whose `closeSession` got no response. `close_lost` counts those that stayed open.
     pub(crate) close_unanswered: u64,
     pub(crate) close_lost: u64,
-    /// Silent sessions that were gone when their time was over.
+    /// Silent sessions that expired on time.
     pub(crate) expired: u64,
-    /// Silent sessions that were there again after the server died.
+    /// Silent sessions that survived a kill.
     pub(crate) survived: u64,
-    /// Of these, those to which a client came back.
+    /// Surviving sessions that a client resumed.
     pub(crate) reattached: u64,
 }
 
-/// A session whose client went away without a word.
-struct Silent {
+/// A session that its client has abandoned.
+struct SilentSession {
     session: Session,
     name: String,
     timeout: Duration,
-    /// When the server heard of it last: not before and not after.
-    heard: (Instant, Instant),
+    /// The lower and upper bound of the time at which the server last touched the session.
+    last_touch: (Instant, Instant),
     /// It may have expired before the server died.
     may_be_gone: bool,
     gone: bool,
@@ -54,21 +54,21 @@ struct Silent {
 }
 
 /// A session that has ended: its name, and the number of the server that ended it.
-struct Ended(Session, String, usize);
+struct EndedSession(Session, String, usize);
 
 struct Sessions<'a> {
     world: &'a World,
     random: Random,
-    /// Looks at what is there.
+    /// The client that inspects the ephemerals.
     watcher: Client,
     life: usize,
-    /// Begins the names of the ephemerals.
+    /// The name prefix of the ephemerals.
     prefix: &'static str,
     next_name: u64,
-    /// The life in which a client came back to a silent session last.
-    came_back_in: usize,
-    silent: Vec<Silent>,
-    ended: Vec<Ended>,
+    /// The server incarnation in which a silent session was last resumed.
+    last_resumed_in: usize,
+    silent: Vec<SilentSession>,
+    ended: Vec<EndedSession>,
     seen: Seen,
 }
 
@@ -76,21 +76,21 @@ struct Sessions<'a> {
 pub(crate) fn close(world: &World) -> Result<Seen, Stop> {
     Sessions::new(world, "c")?.run(|sessions| {
         sessions.open_and_close()?;
-        sessions.look_at_ended()
+        sessions.check_ended()
     })
 }
 
 /// Opens sessions and lets them fall silent until the end.
 pub(crate) fn fall_silent(world: &World) -> Result<Seen, Stop> {
     Sessions::new(world, "s")?.run(|sessions| {
-        if sessions.silent.len() < SILENT {
+        if sessions.silent.len() < MAX_SILENT_SESSIONS {
             sessions.open_and_fall_silent()?;
         }
-        sessions.look_at_silent()?;
-        sessions.look_at_ended()?;
-        if sessions.came_back_in < sessions.life {
-            sessions.came_back_in = sessions.life;
-            sessions.come_back()?;
+        sessions.check_silent()?;
+        sessions.check_ended()?;
+        if sessions.last_resumed_in < sessions.life {
+            sessions.last_resumed_in = sessions.life;
+            sessions.resume_silent()?;
         }
         sessions.world.pause(Duration::from_millis(10));
         Ok(())
@@ -99,7 +99,7 @@ pub(crate) fn fall_silent(world: &World) -> Result<Seen, Stop> {
 
 impl<'a> Sessions<'a> {
     fn new(world: &'a World, prefix: &'static str) -> Result<Self, Stop> {
-        let (watcher, life) = world.connect(None, &client_options(LONG, None, 0))?;
+        let (watcher, life) = world.connect(None, &client_options(LONG_TIMEOUT, None, 0))?;
         let random = Random::of_parts(world.seed, 2000);
         let (silent, ended, seen) = Default::default();
         Ok(Sessions {
@@ -109,7 +109,7 @@ impl<'a> Sessions<'a> {
             life,
             prefix,
             next_name: 0,
-            came_back_in: 0,
+            last_resumed_in: 0,
             silent,
             ended,
             seen,
@@ -130,14 +130,16 @@ impl<'a> Sessions<'a> {
         Ok(self.seen)
     }
 
-    /// The watcher's connection is lost: goes on with its session.
+    /// Resumes the watcher's session after a lost connection.
     fn reconnect(&mut self) -> Result<(), Stop> {
-        let options = client_options(LONG, Some(self.watcher.session().clone()), self.watcher.last_zxid());
+        let options =
+            client_options(LONG_TIMEOUT, Some(self.watcher.session().clone()), self.watcher.last_zxid());
         (self.watcher, self.life) = self.world.connect(Some(self.life), &options)?;
         Ok(())
     }
 
-    /// Opens a session with its ephemerals. `None` if the server died meanwhile: such a session is forgotten.
+    /// Opens a session with its ephemerals. Returns `None`, and ignores the session, if the server died
+    /// meanwhile.
     fn open(&mut self, timeout: Duration) -> Result<Option<(Client, String, usize)>, Stop> {
         let (mut client, life) =
             self.world.connect(None, &client_options(timeout, None, self.watcher.last_zxid()))?;
@@ -150,34 +152,34 @@ impl<'a> Sessions<'a> {
     }
 
     fn open_and_close(&mut self) -> Result<(), Stop> {
-        let Some((mut client, name, life)) = self.open(LONG)? else { return Ok(()) };
+        let Some((mut client, name, life)) = self.open(LONG_TIMEOUT)? else { return Ok(()) };
         let session = client.session().clone();
         match client.request(&Request::CloseSession).map_err(Stop::from) {
             Ok(_) => {
-                self.ended.push(Ended(session, name, life));
+                self.ended.push(EndedSession(session, name, life));
                 return Ok(());
             }
             Err(Stop::Lost) => {}
             Err(stop) => return Err(stop),
         }
-        // It is closed or it is not, with all that belongs to it.
+        // Either the session and all its ephemerals are gone, or none of them.
         self.seen.close_unanswered += 1;
-        let there =
-            self.world.connect_if_there(Some(life), &client_options(LONG, Some(session.clone()), 0))?;
+        let resumed =
+            self.world.try_connect(Some(life), &client_options(LONG_TIMEOUT, Some(session.clone()), 0))?;
         let count = loop {
             match self.count(&name) {
                 Err(Stop::Lost) => self.reconnect()?,
                 count => break count?,
             }
         };
-        if count != if there.is_some() { EPHEMERALS } else { 0 } {
-            return wrong(format!(
+        if count != if resumed.is_some() { EPHEMERALS } else { 0 } {
+            return violation(format!(
                 "session 0x{:x} was closed without an answer; that it is there now is {}, with {count} of {EPHEMERALS} ephemerals",
                 session.id,
-                there.is_some(),
+                resumed.is_some(),
             ));
         }
-        if let Some((mut client, _)) = there {
+        if let Some((mut client, _)) = resumed {
             self.seen.close_lost += 1;
             client.request(&Request::CloseSession)?;
         }
@@ -185,13 +187,21 @@ impl<'a> Sessions<'a> {
     }
 
     fn open_and_fall_silent(&mut self) -> Result<(), Stop> {
-        // The shortest timeout that there is.
+        // Request the minimum timeout.
         let Some((mut client, name, life)) = self.open(Duration::from_millis(1))? else { return Ok(()) };
         let (timeout, before) = (client.session_timeout(), Instant::now());
         client.ping()?;
         let session = client.abandon();
-        let heard = (before, Instant::now());
-        self.silent.push(Silent { session, name, timeout, heard, may_be_gone: false, gone: false, life });
+        let last_touch = (before, Instant::now());
+        self.silent.push(SilentSession {
+            session,
+            name,
+            timeout,
+            last_touch,
+            may_be_gone: false,
+            gone: false,
+            life,
+        });
         Ok(())
     }
 
@@ -202,37 +212,38 @@ impl<'a> Sessions<'a> {
         Ok(children.iter().filter(|child| child.starts_with(name)).count())
     }
 
-    /// What has ended is looked at once more after the server died. Only the last few before that: there may be thousands.
-    fn look_at_ended(&mut self) -> Result<(), Stop> {
+    /// After a kill, checks that ended sessions stay ended. Covers only the last few, as there may be
+    /// thousands.
+    fn check_ended(&mut self) -> Result<(), Stop> {
         let life = self.life;
-        if self.ended.last().is_none_or(|Ended(_, _, ended_in)| *ended_in >= life) {
+        if self.ended.last().is_none_or(|EndedSession(_, _, ended_in)| *ended_in >= life) {
             let excess = self.ended.len().saturating_sub(5);
             self.ended.drain(..excess);
             return Ok(());
         }
-        for Ended(session, name, ended_in) in std::mem::take(&mut self.ended) {
-            let options = client_options(LONG, Some(session), 0);
-            if self.count(&name)? > 0 || self.world.connect_if_there(None, &options)?.is_some() {
-                return wrong(format!("session {name} ended in life {ended_in} and is there in {life}"));
+        for EndedSession(session, name, ended_in) in std::mem::take(&mut self.ended) {
+            let options = client_options(LONG_TIMEOUT, Some(session), 0);
+            if self.count(&name)? > 0 || self.world.try_connect(None, &options)?.is_some() {
+                return violation(format!("session {name} ended in life {ended_in} and is there in {life}"));
             }
             self.seen.ended += 1;
         }
         Ok(())
     }
 
-    fn look_at_silent(&mut self) -> Result<(), Stop> {
+    fn check_silent(&mut self) -> Result<(), Stop> {
         for at in 0..self.silent.len() {
-            let survived = self.silent[at].go_on(self.life, self.world);
+            let survived = self.silent[at].account_for_restarts(self.life, self.world);
             let name = self.silent[at].name.clone();
             let before = Instant::now();
             let count = self.count(&name)?;
-            let seen = self.silent[at].judge(count, before, Instant::now())?;
+            let seen = self.silent[at].verify(count, before, Instant::now())?;
             self.seen.survived += u64::from(survived && count > 0);
             if seen {
                 let session = Some(self.silent[at].session.clone());
-                let options = client_options(LONG, session, 0);
-                if self.world.connect_if_there(None, &options)?.is_some() {
-                    return wrong(format!("session {name} is there, and its ephemerals have gone"));
+                let options = client_options(LONG_TIMEOUT, session, 0);
+                if self.world.try_connect(None, &options)?.is_some() {
+                    return violation(format!("session {name} is there, and its ephemerals have gone"));
                 }
                 self.seen.expired += 1;
                 self.world.expired();
@@ -240,32 +251,32 @@ impl<'a> Sessions<'a> {
         }
         let life = self.life;
         let gone = self.silent.iter().filter(|silent| silent.gone);
-        self.ended.extend(gone.map(|silent| Ended(silent.session.clone(), silent.name.clone(), life)));
+        self.ended.extend(gone.map(|silent| EndedSession(silent.session.clone(), silent.name.clone(), life)));
         self.silent.retain(|silent| !silent.gone);
         Ok(())
     }
 
-    /// A client comes back to a silent session.
-    fn come_back(&mut self) -> Result<(), Stop> {
+    /// Resumes a random silent session.
+    fn resume_silent(&mut self) -> Result<(), Stop> {
         if self.silent.is_empty() {
             return Ok(());
         }
         let at = self.random.below(self.silent.len());
         let options = client_options(Duration::from_millis(1), Some(self.silent[at].session.clone()), 0);
         let before = Instant::now();
-        let there = self.world.connect_if_there(None, &options)?;
+        let resumed = self.world.try_connect(None, &options)?;
         let silent = &mut self.silent[at];
-        match there {
+        match resumed {
             Some((client, life)) => {
-                silent.go_on(life, self.world);
-                silent.heard = (before.max(silent.heard.0), Instant::now());
+                silent.account_for_restarts(life, self.world);
+                silent.last_touch = (before.max(silent.last_touch.0), Instant::now());
                 silent.may_be_gone = false;
                 client.abandon();
                 self.seen.reattached += 1;
             }
             None => {
-                silent.go_on(self.world.life(), self.world);
-                silent.judge(0, before, Instant::now())?;
+                silent.account_for_restarts(self.world.life(), self.world);
+                silent.verify(0, before, Instant::now())?;
                 silent.gone = false;
                 silent.may_be_gone = true;
             }
@@ -274,40 +285,41 @@ impl<'a> Sessions<'a> {
     }
 }
 
-impl Silent {
-    /// Whether other servers than before may have heard of it, up to number `life`.
-    fn go_on(&mut self, life: usize, world: &World) -> bool {
+impl SilentSession {
+    /// Accounts for the restarts up to server number `life`. Returns whether there were any.
+    fn account_for_restarts(&mut self, life: usize, world: &World) -> bool {
         let survived = self.life < life;
         while self.life < life {
             let Some(died) = world.death_of(self.life) else { break };
-            self.may_be_gone |= died.saturating_duration_since(self.heard.0) >= self.timeout;
-            // The next server gives it a whole timeout, from its start on.
-            self.heard = (died, Instant::now());
+            self.may_be_gone |= died.saturating_duration_since(self.last_touch.0) >= self.timeout;
+            // A restarted server restarts the session's timeout.
+            self.last_touch = (died, Instant::now());
             self.life += 1;
         }
         survived
     }
 
-    /// Judges what was seen between two moments. Whether it was gone.
-    fn judge(&mut self, count: usize, before: Instant, after: Instant) -> Result<bool, Stop> {
-        let Silent { session: Session { id, .. }, timeout, heard, .. } = self;
+    /// Checks the number of ephemerals that was observed between two instants. Returns whether the session is
+    /// gone.
+    fn verify(&mut self, count: usize, before: Instant, after: Instant) -> Result<bool, Stop> {
+        let SilentSession { session: Session { id, .. }, timeout, last_touch, .. } = self;
         match count {
-            EPHEMERALS if before > heard.1 + *timeout * 2 + LATE => {
-                wrong(format!("session 0x{id:x} with timeout {timeout:?} does not expire"))
+            EPHEMERALS if before > last_touch.1 + *timeout * 2 + EXPIRY_SLACK => {
+                violation(format!("session 0x{id:x} with timeout {timeout:?} does not expire"))
             }
             EPHEMERALS => {
                 self.may_be_gone = false;
                 Ok(false)
             }
-            0 if self.may_be_gone || after >= heard.0 + *timeout => {
+            0 if self.may_be_gone || after >= last_touch.0 + *timeout => {
                 self.gone = true;
                 Ok(true)
             }
-            0 => wrong(format!(
+            0 => violation(format!(
                 "session 0x{id:x} with timeout {timeout:?} is gone {:?} after it was heard of",
-                after - heard.0
+                after - last_touch.0
             )),
-            count => wrong(format!("of session 0x{id:x} there are {count} of {EPHEMERALS} ephemerals")),
+            count => violation(format!("of session 0x{id:x} there are {count} of {EPHEMERALS} ephemerals")),
         }
     }
 }
@@ -320,7 +332,7 @@ fn create_ephemerals(client: &mut Client, name: &str) -> Result<(), Stop> {
     for at in 0..EPHEMERALS {
         let reply = client.receive()?;
         if reply.err != 0 {
-            return wrong(format!("{BASE}/{name}{at} cannot be created: error {}", reply.err));
+            return violation(format!("{BASE}/{name}{at} cannot be created: error {}", reply.err));
         }
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! What a run has seen.
+//! The summary of a run.
 
 use std::fmt;
 

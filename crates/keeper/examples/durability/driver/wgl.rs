@@ -1,8 +1,10 @@
-//! Is a history of concurrent operations linearizable? (Wing & Gong's search, with Lowe's cache of what was tried.)
+//! Is a history of concurrent operations linearizable? (Wing & Gong's search, with Lowe's cache of what was
+//! tried.)
 //!
-//! A history is linearizable if each operation can be given a moment between its call and its return so that, in the order of these
-//! moments, every answer is the one that a sequential object would give. The search takes operations in an order that the times permit,
-//! and goes back where an answer does not fit; it never tries the same set of operations with the same state twice.
+//! A history is linearizable if each operation can be assigned an instant between its call and its return,
+//! such that a sequential object gives the same results in that order. The search tries the orders that the
+//! times permit, and backtracks when a result does not match. It never tries the same set of operations with
+//! the same state twice.
 
 use std::collections::HashSet;
 use std::hash::Hash;
@@ -12,26 +14,26 @@ use std::hash::Hash;
 pub(crate) struct Operation<O> {
     /// When it was called.
     pub(crate) called: u64,
-    /// When it returned. If nobody knows what became of it: when it could no longer take effect.
+    /// When it returned. If its outcome is unknown, the latest time at which it could take effect.
     pub(crate) returned: u64,
-    /// What was asked and answered.
+    /// The request and its result.
     pub(crate) what: O,
 }
 
 /// Why a history is not known to be linearizable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Stuck {
-    /// It is not. Where the search came farthest, it had put `ordered` operations in order, and this one (by its place in the history) had
-    /// returned with an answer that nothing explains.
+pub(crate) enum CheckFailure {
+    /// The search got no further than `ordered` operations. No order explains the result of the one at index
+    /// `at`.
     NotLinearizable { ordered: usize, at: usize },
-    /// The search was given up after so many steps.
+    /// The search was aborted after this many steps.
     TooLong(usize),
 }
 
-/// Steps after which a search is given up.
+/// The maximum number of search steps.
 const MAX_TRIED: usize = 20_000_000;
 
-/// One end of an operation in the list of those not yet in order.
+/// The call or return of an operation that is not linearized yet.
 #[derive(Debug, Clone, Copy)]
 struct Event {
     operation: usize,
@@ -40,37 +42,37 @@ struct Event {
     next: usize,
 }
 
-/// The list of events in order of time, from which operations are taken and put back.
+/// A doubly linked list of events by time, from which operations are unlinked and relinked.
 struct Events {
-    /// The first and the last entry stand for the ends of the list.
+    /// The first and the last entry are sentinels.
     events: Vec<Event>,
-    /// The places of each operation's call and return.
-    places: Vec<(usize, usize)>,
+    /// The indexes of each operation's call and return.
+    positions: Vec<(usize, usize)>,
 }
 
 impl Events {
     fn new<O>(history: &[Operation<O>]) -> Self {
         let mut order: Vec<(u64, bool, usize)> = Vec::with_capacity(history.len() * 2);
         for (at, operation) in history.iter().enumerate() {
-            // At the same time, calls come first: then both may have overlapped.
+            // At equal times calls sort first, so that the operations count as overlapping.
             order.push((operation.called, false, at));
             order.push((operation.returned.max(operation.called), true, at));
         }
         order.sort_unstable();
         let end = Event { operation: usize::MAX, is_call: false, previous: 0, next: 0 };
-        let mut places = vec![(0, 0); history.len()];
+        let mut positions = vec![(0, 0); history.len()];
         let mut events = vec![end];
         for (_, is_return, operation) in order {
             let at = events.len();
             match is_return {
-                false => places[operation].0 = at,
-                true => places[operation].1 = at,
+                false => positions[operation].0 = at,
+                true => positions[operation].1 = at,
             }
             events.push(Event { operation, is_call: !is_return, previous: at - 1, next: at + 1 });
         }
         events[0].next = 1;
         events.push(Event { previous: events.len() - 1, ..end });
-        Events { events, places }
+        Events { events, positions }
     }
 
     fn first(&self) -> usize {
@@ -82,7 +84,7 @@ impl Events {
     }
 
     fn take(&mut self, operation: usize) {
-        let (call, returned) = self.places[operation];
+        let (call, returned) = self.positions[operation];
         for at in [call, returned] {
             let Event { previous, next, .. } = self.events[at];
             self.events[previous].next = next;
@@ -91,7 +93,7 @@ impl Events {
     }
 
     fn put_back(&mut self, operation: usize) {
-        let (call, returned) = self.places[operation];
+        let (call, returned) = self.positions[operation];
         for at in [returned, call] {
             let Event { previous, next, .. } = self.events[at];
             self.events[previous].next = at;
@@ -114,7 +116,7 @@ impl Bits {
     }
 }
 
-/// An operation that was put in order.
+/// A linearized operation, with the data for backtracking.
 struct Choice<S> {
     operation: usize,
     before: S,
@@ -122,13 +124,13 @@ struct Choice<S> {
     others: Vec<S>,
 }
 
-/// Judges a history of one object. `step` gives the states that an operation with its answer may lead to from a state: none if the answer
-/// does not fit, several if it is not known what the operation did.
+/// Checks one object's history. `step` returns the possible states after an operation: none if its result
+/// does not match, and several if its outcome is unknown.
 pub(crate) fn check<S: Clone + Eq + Hash, O>(
     initial: S,
     history: &[Operation<O>],
     step: impl Fn(&S, &O) -> Vec<S>,
-) -> Result<(), Stuck> {
+) -> Result<(), CheckFailure> {
     let mut events = Events::new(history);
     let mut state = initial;
     let mut ordered = Bits::new(history.len());
@@ -141,17 +143,17 @@ pub(crate) fn check<S: Clone + Eq + Hash, O>(
         let (operation, mut states, otherwise) = if is_call {
             (operation, step(&state, &history[operation].what), next)
         } else {
-            // It has returned and is not in order: an earlier choice was wrong.
+            // An operation has returned without being linearized, so backtrack.
             if choices.len() >= farthest.0 {
                 farthest = (choices.len(), operation);
             }
             let Some(Choice { operation, before, others }) = choices.pop() else {
-                return Err(Stuck::NotLinearizable { ordered: farthest.0, at: farthest.1 });
+                return Err(CheckFailure::NotLinearizable { ordered: farthest.0, at: farthest.1 });
             };
             ordered.flip(operation);
             events.put_back(operation);
             state = before;
-            (operation, others, events.events[events.places[operation].0].next)
+            (operation, others, events.events[events.positions[operation].0].next)
         };
         at = otherwise;
         while let Some(new) = states.pop() {
@@ -166,7 +168,7 @@ pub(crate) fn check<S: Clone + Eq + Hash, O>(
             ordered.flip(operation);
         }
         if tried.len() > MAX_TRIED {
-            return Err(Stuck::TooLong(tried.len()));
+            return Err(CheckFailure::TooLong(tried.len()));
         }
     }
     Ok(())

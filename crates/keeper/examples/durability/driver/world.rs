@@ -1,4 +1,4 @@
-//! What all threads share: where the server is, when it died, and what was seen of its zxids.
+//! The state that all threads share: the server's address, its kill times, and the observed zxids.
 
 use std::collections::HashSet;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
@@ -11,7 +11,7 @@ use streamkeeper_zk_client::client::{Client, Error, Options, Session};
 pub(crate) enum Stop {
     /// The connection is lost.
     Lost,
-    /// Something is not as it must be.
+    /// An invariant is violated.
     Wrong(String),
 }
 
@@ -24,62 +24,62 @@ impl From<Error> for Stop {
     }
 }
 
-/// A finding that ends the run.
-pub(crate) fn wrong<T>(what: impl Into<String>) -> Result<T, Stop> {
+/// Reports a violation, which ends the run.
+pub(crate) fn violation<T>(what: impl Into<String>) -> Result<T, Stop> {
     Err(Stop::Wrong(what.into()))
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// When each server so far was dead.
+    /// The time at which each killed server was confirmed dead.
     deaths: Vec<Instant>,
     over: bool,
     /// How many sessions expired as they should.
     expired: u64,
-    /// Zxids of answered writes.
+    /// The zxids of acknowledged writes.
     zxids: HashSet<i64>,
     newest_zxid: i64,
 }
 
-/// See the module's page.
+/// The state that all threads of a run share.
 #[derive(Debug)]
 pub(crate) struct World {
     pub(crate) address: String,
     pub(crate) seed: u64,
     pub(crate) began: Instant,
-    /// A server must be back in this time.
-    back_within: Duration,
+    /// The time within which a restarted server must serve again.
+    restart_timeout: Duration,
     state: Mutex<State>,
     changed: Condvar,
 }
 
 impl World {
-    pub(crate) fn new(address: String, seed: u64, back_within: Duration) -> Self {
+    pub(crate) fn new(address: String, seed: u64, restart_timeout: Duration) -> Self {
         let (state, changed) = Default::default();
-        World { address, seed, began: Instant::now(), back_within, state, changed }
+        World { address, seed, began: Instant::now(), restart_timeout, state, changed }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The server is dead, and the next one is not started yet.
+    /// Records a kill. Must be called before the next server starts.
     pub(crate) fn died(&self) {
         self.lock().deaths.push(Instant::now());
         self.changed.notify_all();
     }
 
-    /// The number of the server that runs, from 0 on.
+    /// The incarnation number of the running server, from 0.
     pub(crate) fn life(&self) -> usize {
         self.lock().deaths.len()
     }
 
-    /// When server number `life` was dead.
+    /// When server number `life` was confirmed dead.
     pub(crate) fn death_of(&self, life: usize) -> Option<Instant> {
         self.lock().deaths.get(life).copied()
     }
 
-    /// All threads come to their end.
+    /// Signals all threads to stop.
     pub(crate) fn end(&self) {
         self.lock().over = true;
         self.changed.notify_all();
@@ -89,7 +89,7 @@ impl World {
         self.lock().over
     }
 
-    /// Waits so long, or until the end.
+    /// Sleeps for `at_most`, or until the run ends.
     pub(crate) fn pause(&self, at_most: Duration) {
         let until = Instant::now() + at_most;
         let mut state = self.lock();
@@ -102,29 +102,29 @@ impl World {
         }
     }
 
-    /// Connects, for a new session or one that must be there, to whatever server runs; hands back the server's number. `lost`: the number
-    /// of the server to which there was a connection that is lost, which must be because it died.
+    /// Opens a new session or resumes one that must exist, and returns the server's incarnation number too.
+    /// `lost` is the incarnation to which a connection was lost, which must have been killed.
     pub(crate) fn connect(&self, lost: Option<usize>, options: &Options) -> Result<(Client, usize), Stop> {
         let id = options.session.as_ref().map_or(0, |session| session.id);
-        match self.connect_if_there(lost, options)? {
+        match self.try_connect(lost, options)? {
             Some(connected) => Ok(connected),
-            None => wrong(format!("the server does not know session 0x{id:x}")),
+            None => violation(format!("the server does not know session 0x{id:x}")),
         }
     }
 
     /// As [`World::connect`], and `None` if the server does not know the session.
-    pub(crate) fn connect_if_there(
+    pub(crate) fn try_connect(
         &self,
         lost: Option<usize>,
         options: &Options,
     ) -> Result<Option<(Client, usize)>, Stop> {
-        let deadline = Instant::now() + self.back_within;
+        let deadline = Instant::now() + self.restart_timeout;
         while let Some(lost) = lost {
             if self.death_of(lost).is_some() {
                 break;
             }
             if Instant::now() > deadline {
-                return wrong("the server closed a connection, and was not killed");
+                return violation("the server closed a connection, and was not killed");
             }
             std::thread::sleep(Duration::from_millis(1));
         }
@@ -135,7 +135,7 @@ impl World {
                     if let Some(Session { id, passwd }) = &options.session
                         && (client.session().id != *id || client.session().passwd != *passwd)
                     {
-                        return wrong(format!("session 0x{id:x} came back as another"));
+                        return violation(format!("session 0x{id:x} came back as another"));
                     }
                     if self.life() == before {
                         return Ok(Some((client, before)));
@@ -146,43 +146,46 @@ impl World {
                 Err(error) => error,
             };
             if Instant::now() > deadline {
-                return wrong(format!("cannot connect for {:?}: {failure}", self.back_within));
+                return violation(format!("cannot connect for {:?}: {failure}", self.restart_timeout));
             }
             std::thread::sleep(Duration::from_millis(3));
         }
     }
 
-    /// A session that fell silent has expired.
+    /// Counts the expiry of a silent session.
     pub(crate) fn expired(&self) {
         self.lock().expired += 1;
     }
 
-    /// How many did so far.
+    /// The number of expired sessions.
     pub(crate) fn expired_so_far(&self) -> u64 {
         self.lock().expired
     }
 
-    /// The newest zxid seen anywhere: every write that is asked from now on must get a newer one.
+    /// The newest zxid that any client has seen. Every later write must get a higher one.
     pub(crate) fn newest_zxid(&self) -> i64 {
         self.lock().newest_zxid
     }
 
-    /// A zxid was seen.
+    /// Records an observed zxid.
     pub(crate) fn saw_zxid(&self, zxid: i64) {
         let mut state = self.lock();
         state.newest_zxid = state.newest_zxid.max(zxid);
     }
 
-    /// A write was answered. `newest_before`: the newest zxid that had been seen when it was asked.
+    /// Checks an acknowledged write's zxid. It must be unique, and above `newest_before`, the newest at send
+    /// time.
     pub(crate) fn wrote(&self, zxid: i64, newest_before: i64) -> Result<(), Stop> {
         if zxid <= newest_before {
-            return wrong(format!("a write got zxid 0x{zxid:x}, and 0x{newest_before:x} was seen before it"));
+            return violation(format!(
+                "a write got zxid 0x{zxid:x}, and 0x{newest_before:x} was seen before it"
+            ));
         }
         let mut state = self.lock();
         state.newest_zxid = state.newest_zxid.max(zxid);
         match state.zxids.insert(zxid) {
             true => Ok(()),
-            false => wrong(format!("two writes got zxid 0x{zxid:x}")),
+            false => violation(format!("two writes got zxid 0x{zxid:x}")),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! A client that keeps many writes under way, knows what each must be answered, and after each death of the server looks what is there.
+//! A client that pipelines writes, checks each response against its model, and verifies its znodes after each
+//! kill.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,30 +10,30 @@ use streamkeeper_zk_client::proto::Request;
 
 use super::model::{Model, Node, Outcome, Write, explain};
 use super::random::Random;
-use super::world::{Stop, World, client_options, wrong};
+use super::world::{Stop, World, client_options, violation};
 
-/// Writes under way at once, at most.
+/// The maximum number of writes in flight.
 const DEPTH: usize = 8;
 const TIMEOUT: Duration = Duration::from_secs(40);
 
-/// What a writer saw.
+/// A writer's counts.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct Written {
-    /// Answered writes, of which were multis, and of which were refused.
+    /// Writes that got a response. `multis` and `refused` are subsets of these.
     pub(crate) answered: u64,
     pub(crate) multis: u64,
     pub(crate) refused: u64,
-    /// Writes without an answer, and those of them that took effect.
+    /// Writes that got no response. `took_effect` counts those that were applied.
     pub(crate) unanswered: u64,
     pub(crate) took_effect: u64,
-    /// How often all znodes were compared after a death.
+    /// How often the znodes were verified after a kill.
     pub(crate) compared: u64,
 }
 
-struct UnderWay {
+struct PendingWrite {
     write: Write,
     outcome: Outcome,
-    /// The newest zxid when it was asked.
+    /// The newest observed zxid when the write was sent.
     newest_before: i64,
 }
 
@@ -42,15 +43,15 @@ struct Writer<'a> {
     random: Random,
     client: Client,
     life: usize,
-    /// As the answered writes have it, and as it is when those under way are done.
+    /// The state after the acknowledged writes. `ahead` also includes the writes in flight.
     answered: Model,
     ahead: Model,
-    under_way: VecDeque<UnderWay>,
+    in_flight: VecDeque<PendingWrite>,
     unique: u64,
     written: Written,
 }
 
-/// The znode of a writer; it must be there.
+/// A writer's base znode, which must exist.
 pub(crate) fn base(number: u64) -> String {
     format!("/writers/{number}")
 }
@@ -67,11 +68,11 @@ pub(crate) fn run(world: &World, number: u64) -> Result<Written, Stop> {
         life,
         answered: model.clone(),
         ahead: model,
-        under_way: VecDeque::new(),
+        in_flight: VecDeque::new(),
         unique: 0,
         written: Written::default(),
     };
-    while !world.is_over() || !writer.under_way.is_empty() {
+    while !world.is_over() || !writer.in_flight.is_empty() {
         match writer.turn() {
             Err(Stop::Lost) => writer.recover()?,
             result => result?,
@@ -82,26 +83,26 @@ pub(crate) fn run(world: &World, number: u64) -> Result<Written, Stop> {
 
 impl Writer<'_> {
     fn turn(&mut self) -> Result<(), Stop> {
-        while self.under_way.len() < DEPTH && !self.world.is_over() {
+        while self.in_flight.len() < DEPTH && !self.world.is_over() {
             self.unique += 16;
             let unique = self.number << 48 | self.unique;
             let write = self.ahead.next_write(&mut self.random, unique);
             let outcome = self.ahead.apply(&write, 0);
             let newest_before = self.world.newest_zxid();
-            // Before it is sent: if sending fails, nobody knows whether it came to the server.
-            self.under_way.push_back(UnderWay { write, outcome, newest_before });
-            let Some(UnderWay { write, .. }) = self.under_way.back() else { return Ok(()) };
+            // Record the write before sending it, because it may reach the server even if sending fails.
+            self.in_flight.push_back(PendingWrite { write, outcome, newest_before });
+            let Some(PendingWrite { write, .. }) = self.in_flight.back() else { return Ok(()) };
             self.client.send(&write.request())?;
         }
-        if self.under_way.is_empty() {
+        if self.in_flight.is_empty() {
             return Ok(());
         }
         let reply = self.client.receive()?;
-        let Some(UnderWay { write, outcome, newest_before }) = self.under_way.pop_front() else {
+        let Some(PendingWrite { write, outcome, newest_before }) = self.in_flight.pop_front() else {
             return Ok(());
         };
         if !outcome.is(&reply) {
-            return wrong(format!("{}: {outcome:?} was due, and came {reply:?}", write.describe()));
+            return violation(format!("{}: {outcome:?} was due, and came {reply:?}", write.describe()));
         }
         self.world.wrote(reply.zxid, newest_before)?;
         self.answered.apply(&write, reply.zxid);
@@ -115,7 +116,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// The server has died: goes on with the session, and compares what is there with what must be.
+    /// Resumes the session after a kill, and checks the znodes against the model.
     fn recover(&mut self) -> Result<(), Stop> {
         let found = loop {
             let options =
@@ -126,9 +127,9 @@ impl Writer<'_> {
                 result => break result?,
             }
         };
-        let unanswered: Vec<Write> = self.under_way.drain(..).map(|under_way| under_way.write).collect();
+        let unanswered: Vec<Write> = self.in_flight.drain(..).map(|in_flight| in_flight.write).collect();
         let Some(took_effect) = explain(&self.answered, &unanswered, &found) else {
-            return wrong(unexplained(&self.answered, &unanswered, &found, self.life));
+            return violation(unexplained(&self.answered, &unanswered, &found, self.life));
         };
         found.nodes.values().for_each(|node| self.world.saw_zxid(node.mzxid));
         self.written.unanswered += unanswered.len() as u64;
@@ -159,7 +160,7 @@ fn read_back(client: &mut Client, base: &str) -> Result<Model, Stop> {
     let listed =
         client.request(&Request::GetChildren { path: base.into(), watch: false, with_stat: true })?;
     let ResponseBody::ChildrenAndStat(names, stat) = listed.answer else {
-        return wrong(format!("{base} is not there: error {}", listed.err));
+        return violation(format!("{base} is not there: error {}", listed.err));
     };
     let mut found = Model::new(base.to_owned());
     // The version of the children counts creations and deletions.
@@ -171,10 +172,10 @@ fn read_back(client: &mut Client, base: &str) -> Result<Model, Stop> {
     for name in names {
         let reply = client.receive()?;
         let ResponseBody::Data(data, stat) = reply.answer else {
-            return wrong(format!("{base}/{name} was listed, and is not there: error {}", reply.err));
+            return violation(format!("{base}/{name} was listed, and is not there: error {}", reply.err));
         };
         if stat.ephemeral_owner != 0 && stat.ephemeral_owner != client.session().id {
-            return wrong(format!("{base}/{name} belongs to session 0x{:x}", stat.ephemeral_owner));
+            return violation(format!("{base}/{name} belongs to session 0x{:x}", stat.ephemeral_owner));
         }
         let node = Node {
             data: Arc::from(data.unwrap_or_default()),

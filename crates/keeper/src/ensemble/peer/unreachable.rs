@@ -1,11 +1,13 @@
 //! Lets the other voters elect a new leader when the elected one's quorum port is unreachable.
 //!
-//! Such a server still votes, and often has the longest log, so it would win every election. A follower that fails
-//! to connect therefore ignores all votes for it for a while. That is safe: it equals the loss of those messages.
+//! Such a server still votes, and often has the longest log, so it would win every election. A follower that
+//! fails to connect therefore ignores all votes for it for a while. That is safe: it equals the loss of those
+//! messages.
 
 use super::super::members::ServerId;
 
-/// How long a follower first tries to connect, in ms. It doubles with each failure, for slow DNS or handshakes.
+/// How long a follower first tries to connect, in ms. It doubles with each failure, for slow DNS or
+/// handshakes.
 const DIAL_TIMEOUT_MS: i64 = 4_000;
 
 /// Maximum number of times that the timeout doubles. `initLimit` also bounds it.

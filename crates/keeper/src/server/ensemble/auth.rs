@@ -24,37 +24,37 @@ const ERROR: i32 = -1;
 /// Maximum size of a DIGEST-MD5 token (RFC 2831).
 const MAX_TOKEN_BYTES: i32 = 4096;
 
-/// Proves to the server at the other end who this one is, if that is wanted.
-pub(super) fn prove(stream: &mut Stream, sasl: Option<&QuorumSasl>) -> io::Result<()> {
+/// Authenticates this server to its peer, if it has credentials.
+pub(super) fn authenticate_to_peer(stream: &mut Stream, sasl: Option<&QuorumSasl>) -> io::Result<()> {
     let Some((user, password)) = sasl.and_then(|sasl| sasl.login.as_ref()) else { return Ok(()) };
     let mut client = SaslClient::of(Service::QUORUM, user, &password.0);
     send(stream, IN_PROGRESS, b"")?;
     let challenge = match receive(stream)? {
         (IN_PROGRESS, token) => token,
-        _ => return Err(refused(user)),
+        _ => return Err(rejected_error(user)),
     };
     let response = client.respond(&challenge, &nonce()?).map_err(io::Error::other)?;
     send(stream, IN_PROGRESS, &response)?;
     match receive(stream)? {
         (SUCCESS, token) => client.finish(&token).map_err(io::Error::other),
-        _ => Err(refused(user)),
+        _ => Err(rejected_error(user)),
     }
 }
 
-fn refused(user: &str) -> io::Error {
+fn rejected_error(user: &str) -> io::Error {
     io::Error::other(format!(
         "the server rejected the user `{user}`: its JAAS section QuorumServer needs user_{user} with \
          the password of this server's QuorumLearner"
     ))
 }
 
-/// Has the server at the other end prove who it is. If it need not, it may fail, or say something else.
-pub(super) fn demand(stream: &mut Stream, sasl: Option<&QuorumSasl>) -> io::Result<()> {
+/// Authenticates the connecting server. Unless authentication is required, it may fail or be skipped.
+pub(super) fn authenticate_peer(stream: &mut Stream, sasl: Option<&QuorumSasl>) -> io::Result<()> {
     let Some(sasl) = sasl else { return Ok(()) };
     let mut first = Vec::with_capacity(8);
     (&mut *stream).take(8).read_to_end(&mut first)?;
     if first != MAGIC.to_be_bytes() {
-        stream.give_back(&first);
+        stream.unread(&first);
         return match sasl.required {
             true => Err(io::Error::other(
                 "the other server did not authenticate, which quorum.auth.serverRequireSasl=true \
@@ -63,11 +63,12 @@ pub(super) fn demand(stream: &mut Stream, sasl: Option<&QuorumSasl>) -> io::Resu
             false => Ok(()),
         };
     }
-    stream.give_back(&first);
-    match examine(stream, sasl) {
+
+    stream.unread(&first);
+    match run_server_exchange(stream, sasl) {
         Ok(user) => tracing::debug!(user, "another server authenticated"),
         Err(error) => {
-            // Why it failed counts more than whether it can be told.
+            // Ignore a send error, because the authentication error is more informative.
             let _ = send(stream, ERROR, b"");
             if sasl.required {
                 return Err(error);
@@ -78,8 +79,8 @@ pub(super) fn demand(stream: &mut Stream, sasl: Option<&QuorumSasl>) -> io::Resu
     Ok(())
 }
 
-/// Goes through an exchange: who the other server is.
-fn examine(stream: &mut Stream, sasl: &QuorumSasl) -> io::Result<String> {
+/// Runs the server side of the SASL exchange, and returns the authenticated user.
+fn run_server_exchange(stream: &mut Stream, sasl: &QuorumSasl) -> io::Result<String> {
     let mut server = SaslServer::default();
     let nonce = nonce()?;
     loop {
@@ -117,7 +118,7 @@ fn receive(stream: &mut Stream) -> io::Result<(i32, Vec<u8>)> {
     Ok((i32::from_be_bytes(status), token))
 }
 
-/// What nobody can guess.
+/// Generates an unpredictable nonce.
 fn nonce() -> io::Result<String> {
     let mut bytes = [0; 32];
     SystemRandom::new()

@@ -37,18 +37,18 @@ struct Shared {
 #[derive(Default)]
 struct State {
     members: Members,
-    /// What was told already of servers whose configuration is another one.
-    told: HashSet<(ServerId, String)>,
-    /// What waits for a connection.
+    /// The warnings about other servers that were already logged.
+    logged_warnings: HashSet<(ServerId, String)>,
+    /// The newest encoded notification for each server that has no connection yet.
     waiting: BTreeMap<ServerId, Vec<u8>>,
     connections: BTreeMap<ServerId, Connection>,
     dialling: HashSet<ServerId>,
     opened: u64,
 }
 
-/// A connection, as its owner and its writer see it.
+/// An open election connection.
 struct Connection {
-    /// Tells it from one that came before it.
+    /// Distinguishes this connection from earlier ones to the same server.
     number: u64,
     stream: Stream,
     next: Arc<NextNotification>,
@@ -57,7 +57,7 @@ struct Connection {
 /// The notification that is written next.
 #[derive(Default)]
 struct NextNotification {
-    /// `None` at the end.
+    /// Empty while nothing is pending, and `None` once the connection is closed.
     bytes: Mutex<Option<Vec<u8>>>,
     changed: Condvar,
 }
@@ -68,7 +68,7 @@ impl NextNotification {
         self.changed.notify_one();
     }
 
-    /// Waits for it; `None` at the end.
+    /// Waits for the next notification. Returns `None` once the connection is closed.
     fn take(&self) -> Option<Vec<u8>> {
         let bytes = self.bytes.lock().unwrap_or_else(PoisonError::into_inner);
         let is_idle = |bytes: &mut Option<Vec<u8>>| bytes.as_ref().is_some_and(Vec::is_empty);
@@ -95,17 +95,17 @@ impl ElectionConnections {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Where the servers are from now on.
+    /// Updates the servers' addresses.
     pub(super) fn set_members(&self, members: &Members) {
         self.state().members = members.clone();
     }
 
-    /// Where a server is.
-    pub(super) fn addresses(&self, of: ServerId) -> Option<Vec<Address>> {
-        self.state().members.get(of).map(|member| member.addresses.clone())
+    /// A server's addresses.
+    pub(super) fn addresses(&self, server_id: ServerId) -> Option<Vec<Address>> {
+        self.state().members.get(server_id).map(|member| member.addresses.clone())
     }
 
-    /// Tells a server something, and nothing of what still waited for it.
+    /// Sends a notification to a server, replacing any that is still queued for it.
     pub(super) fn notify(&self, to: ServerId, notification: &Notification) {
         let mut bytes = Vec::new();
         notification.write(&mut bytes);
@@ -120,7 +120,7 @@ impl ElectionConnections {
         }
     }
 
-    /// Opens a connection to a server, unless that is being done.
+    /// Opens a connection to a server, unless an attempt is in progress.
     fn dial(&self, to: ServerId) {
         let Some(addresses) = self.addresses(to) else { return };
         if !self.state().dialling.insert(to) {
@@ -131,9 +131,9 @@ impl ElectionConnections {
             let opened = elections.open(to, &addresses);
             elections.state().dialling.remove(&to);
             match opened {
-                Ok(Some(stream)) => elections.begin(to, stream),
+                Ok(Some(stream)) => elections.register(to, stream),
                 Ok(None) => {}
-                // It will be tried again with the next notification.
+                // The next notification triggers a retry.
                 Err(error) => tracing::debug!(server = to, %error, "cannot open an election connection"),
             }
         });
@@ -143,10 +143,10 @@ impl ElectionConnections {
         }
     }
 
-    /// The connection, if it is this server's to open.
+    /// Connects and identifies this server. Returns the connection only if this server has the higher id.
     fn open(&self, to: ServerId, addresses: &[Address]) -> io::Result<Option<Stream>> {
         let Shared { id, multi_address, security, .. } = &*self.0;
-        // Its own address may have changed since it spoke last.
+        // A reconfiguration may have changed this server's address since the last connection.
         let own = self.addresses(*id).unwrap_or_default();
         let own = own.iter().map(|address| match address.host.contains(':') {
             true => format!("[{}]:{}", address.host, address.election_port),
@@ -157,19 +157,20 @@ impl ElectionConnections {
         let mut bytes = Vec::new();
         greeting.write(*multi_address, &mut bytes);
         stream.write_all(&bytes)?;
-        auth::prove(&mut stream, security.sasl.as_deref())?;
+        auth::authenticate_to_peer(&mut stream, security.sasl.as_deref())?;
         if to < *id {
             return Ok(Some(stream));
         }
-        // The other one comes itself.
+        // The other server has the higher id, and connects back.
         stream.finish();
         Ok(None)
     }
 
-    /// Another server has connected.
+    /// Handles an incoming election connection.
     pub(super) fn accepted(&self, socket: TcpStream) -> io::Result<()> {
         let security = &self.0.security;
         let mut stream = Stream::accepted(socket, security.tls.as_deref(), security.greeting_time)?;
+
         let mut bytes = Vec::new();
         let greeting = loop {
             if let Some((greeting, length)) = Greeting::read(&bytes).map_err(io::Error::other)?
@@ -181,7 +182,8 @@ impl ElectionConnections {
             stream.read_exact(&mut byte)?;
             bytes.push(byte[0]);
         };
-        auth::demand(&mut stream, security.sasl.as_deref())?;
+        auth::authenticate_peer(&mut stream, security.sasl.as_deref())?;
+
         if greeting.addresses.is_empty() {
             self.warn_once(
                 greeting.id,
@@ -194,82 +196,87 @@ impl ElectionConnections {
                 "is not a member of this ensemble; it needs the same `server.` line on all servers",
             );
         }
+
         let own = self.0.id;
         if greeting.id == own {
             tracing::warn!(peer = %stream.peer()?, id = own, "another server has the same id as this one; each needs a unique `myid`");
             stream.shut_down();
         } else if greeting.id < own {
             stream.shut_down();
-            // It believes that there is no connection: then there is none.
+            // The other server dials only if it has no connection, so any existing one is stale.
             if let Some(old) = self.state().connections.remove(&greeting.id) {
-                old.end();
+                old.close();
             }
             self.dial(greeting.id);
         } else {
-            self.begin(greeting.id, stream);
+            self.register(greeting.id, stream);
         }
         Ok(())
     }
 
-    /// There is a connection to a server, in place of any that was.
-    fn begin(&self, with: ServerId, stream: Stream) {
+    /// Registers a connection, replacing any earlier one to that server, and starts its threads.
+    fn register(&self, peer_id: ServerId, stream: Stream) {
         if self.0.security.keep_alive
             && let Err(error) = stream.keep_alive()
         {
-            tracing::warn!(server = with, %error, "cannot set tcpKeepAlive on an election connection");
+            tracing::warn!(server = peer_id, %error, "cannot set tcpKeepAlive on an election connection");
         }
-        if let Err(error) = stream.give_up_after(DEAD_CONNECTION_TIMEOUT) {
-            tracing::warn!(server = with, %error, "cannot set the TCP timeout of an election connection");
+        if let Err(error) = stream.set_tcp_user_timeout(DEAD_CONNECTION_TIMEOUT) {
+            tracing::warn!(server = peer_id, %error, "cannot set the TCP timeout of an election connection");
         }
+
         let next = Arc::new(NextNotification::default());
         let number = {
             let mut state = self.state();
             state.opened += 1;
             let number = state.opened;
-            next.put(Some(state.waiting.remove(&with).unwrap_or_default()));
+            next.put(Some(state.waiting.remove(&peer_id).unwrap_or_default()));
             let connection = Connection { number, stream: stream.clone(), next: next.clone() };
-            if let Some(old) = state.connections.insert(with, connection) {
-                old.end();
+            if let Some(old) = state.connections.insert(peer_id, connection) {
+                old.close();
             }
             number
         };
-        self.0.events.send(Event::Reachable(with, true));
+        self.0.events.send(Event::Reachable(peer_id, true));
+
         let (elections, mut reading, mut writing) = (self.clone(), stream.clone(), stream);
         let threads = super::spawn("keeper-election-in", move || {
-            let result = elections.read(with, &mut reading);
+            let result = elections.read(peer_id, &mut reading);
             tracing::debug!(
-                server = with,
+                server = peer_id,
                 error = result.err().map(tracing::field::display),
                 "an election connection was closed"
             );
-            elections.end(with, number);
+            elections.close(peer_id, number);
         })
         .and_then(|()| {
             super::spawn("keeper-election-out", move || {
                 while let Some(bytes) = next.take() {
                     if writing.write_all(&bytes).is_err() {
-                        // The reader tells of it.
+                        // The reader thread reports the closed connection.
                         return writing.shut_down();
                     }
                 }
             })
         });
         if let Err(error) = threads {
-            tracing::warn!(server = with, %error, "cannot serve an election connection");
-            self.end(with, number);
+            tracing::warn!(server = peer_id, %error, "cannot serve an election connection");
+            self.close(peer_id, number);
         }
     }
 
-    /// Says once what is wrong with another server.
+    /// Logs a warning about another server, at most once.
     fn warn_once(&self, server: ServerId, problem: &str) {
         let mut state = self.state();
-        if state.told.len() < MAX_WARNINGS && state.told.insert((server, problem.to_owned())) {
+        if state.logged_warnings.len() < MAX_WARNINGS
+            && state.logged_warnings.insert((server, problem.to_owned()))
+        {
             tracing::warn!(server, "another server {problem}");
         }
     }
 
-    /// Says where another server's configuration is not this one's, unless one of them is only newer.
-    fn compare(&self, server: ServerId, config: Option<&str>) {
+    /// Warns if another server has a different configuration of the same version.
+    fn warn_on_config_mismatch(&self, server: ServerId, config: Option<&str>) {
         let Some(other) = config.and_then(|text| Members::parse(text).ok()) else { return };
         let difference = {
             let own = &self.state().members;
@@ -287,7 +294,7 @@ impl ElectionConnections {
     }
 
     fn read(&self, from: ServerId, stream: &mut Stream) -> io::Result<()> {
-        stream.set_patience(None)?;
+        stream.set_read_timeout(None)?;
         let mut bytes = Vec::new();
         loop {
             let mut length = [0; 4];
@@ -300,7 +307,7 @@ impl ElectionConnections {
             stream.read_exact(&mut bytes)?;
             match Notification::read(from, &bytes) {
                 Ok(notification) => {
-                    self.compare(from, notification.config.as_deref());
+                    self.warn_on_config_mismatch(from, notification.config.as_deref());
                     self.0.events.send(Event::Notification(notification));
                 }
                 Err(error) => tracing::warn!(server = from, %error, "cannot decode a notification"),
@@ -308,34 +315,35 @@ impl ElectionConnections {
         }
     }
 
-    fn end(&self, with: ServerId, number: u64) {
+    fn close(&self, peer_id: ServerId, number: u64) {
         let mut state = self.state();
-        if state.connections.get(&with).is_some_and(|connection| connection.number == number)
-            && let Some(connection) = state.connections.remove(&with)
+        if state.connections.get(&peer_id).is_some_and(|connection| connection.number == number)
+            && let Some(connection) = state.connections.remove(&peer_id)
         {
-            connection.end();
+            connection.close();
             drop(state);
-            self.0.events.send(Event::Reachable(with, false));
+            self.0.events.send(Event::Reachable(peer_id, false));
         }
     }
 
-    /// Ends all connections.
+    /// Closes all connections.
     pub(super) fn stop(&self) {
         let mut state = self.state();
         state.members = Members::default();
-        std::mem::take(&mut state.connections).into_values().for_each(|connection| connection.end());
+        std::mem::take(&mut state.connections).into_values().for_each(|connection| connection.close());
     }
 }
 
-/// The first thing in which two configurations differ that must be the same. A host may have several names.
+/// Describes the first conflict between two configurations. Host names are ignored, since a host can have
+/// several.
 fn difference(own: &Members, other: &Members) -> Option<String> {
     for (id, member) in own.iter() {
-        let Some(there) = other.get(id) else { return Some(format!("server.{id} is missing there")) };
+        let Some(other_member) = other.get(id) else { return Some(format!("server.{id} is missing there")) };
         let ports = |member: &Member| -> BTreeSet<(u16, u16)> {
             member.addresses.iter().map(|address| (address.quorum_port, address.election_port)).collect()
         };
-        if (ports(member), member.observer) != (ports(there), there.observer) {
-            return Some(format!("server.{id}={there} there, and server.{id}={member} here"));
+        if (ports(member), member.observer) != (ports(other_member), other_member.observer) {
+            return Some(format!("server.{id}={other_member} there, and server.{id}={member} here"));
         }
         if own.weight(id) != other.weight(id) {
             return Some(format!(
@@ -345,12 +353,12 @@ fn difference(own: &Members, other: &Members) -> Option<String> {
             ));
         }
     }
-    let more = other.iter().find(|(id, _)| own.get(*id).is_none());
-    more.map(|(id, _)| format!("server.{id} is configured there, but not here"))
+    let extra = other.iter().find(|(id, _)| own.get(*id).is_none());
+    extra.map(|(id, _)| format!("server.{id} is configured there, but not here"))
 }
 
 impl Connection {
-    fn end(&self) {
+    fn close(&self) {
         self.next.put(None);
         self.stream.shut_down();
     }
@@ -361,7 +369,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_members_disagree_about_is_named() {
+    fn configuration_differences_are_described() {
         let own = Members::parse("server.1=a:1:2\nserver.2=b:1:2").unwrap();
         for (text, wanted) in [
             ("server.1=127.0.0.1:1:2:participant;0.0.0.0:2181\nserver.2=b.example.com:1:2", None),

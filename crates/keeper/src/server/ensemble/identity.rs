@@ -11,14 +11,14 @@ use crate::ensemble::{Members, ServerId};
 use crate::server::ServerError;
 use crate::storage::{Disk, StorageError};
 
-const NAME: &str = ".streamkeeper.member";
-const TEMPORARY: &str = ".streamkeeper.member.tmp";
-const DATA: &str = "version-2";
-const ID: &str = "myid=";
+const OWNER_FILE: &str = ".streamkeeper.member";
+const TEMPORARY_FILE: &str = ".streamkeeper.member.tmp";
+const VERSION_DIR: &str = "version-2";
+const ID_PREFIX: &str = "myid=";
 /// Maximum size of the file.
 const MAX_BYTES: u64 = 1 << 20;
 
-fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StorageError {
+fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StorageError {
     let path = path.to_owned();
     move |source| StorageError::Io { action, path, source }
 }
@@ -26,34 +26,35 @@ fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Storag
 fn read(disk: &dyn Disk, path: &Path) -> Result<Option<String>, StorageError> {
     let file = match disk.read(path, 0) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        file => file.map_err(failed("open", path))?,
+        file => file.map_err(io_error("open", path))?,
     };
     let mut bytes = Vec::new();
-    file.take(MAX_BYTES).read_to_end(&mut bytes).map_err(failed("read", path))?;
+    file.take(MAX_BYTES).read_to_end(&mut bytes).map_err(io_error("read", path))?;
     Ok(Some(String::from_utf8_lossy(&bytes).into_owned()))
 }
 
-/// Refuses the data of another server or ensemble. `dir`: `dataDir`.
+/// Rejects a `dataDir` whose data belongs to another server or ensemble.
 pub(super) fn check(disk: &dyn Disk, dir: &Path, id: ServerId, members: &Members) -> Result<(), ServerError> {
-    let path = dir.join(NAME);
-    // Where nothing is, nothing is another's.
-    if !disk.list(&dir.join(DATA)).is_ok_and(|names| !names.is_empty()) {
+    let path = dir.join(OWNER_FILE);
+    // A directory without data has no owner.
+    if !disk.list(&dir.join(VERSION_DIR)).is_ok_and(|names| !names.is_empty()) {
         return Ok(());
     }
     let Some(text) = read(disk, &path)? else { return Ok(()) };
-    match stranger(&text, id, members) {
+    match other_owner(&text, id, members) {
         None => Ok(()),
         Some(whose) => Err(ServerError::OfAnother { dir: dir.to_owned(), whose, path }),
     }
 }
 
-/// Whose data it is, if not this server's.
-fn stranger(text: &str, id: ServerId, members: &Members) -> Option<String> {
-    let found: Option<ServerId> = text.lines().find_map(|line| line.strip_prefix(ID)?.trim().parse().ok());
-    if let Some(found) = found.filter(|found| *found != id) {
-        return Some(format!("server {found}, but this is server {id} (myid)"));
+/// Describes the data's owner, unless it is this server.
+fn other_owner(text: &str, id: ServerId, members: &Members) -> Option<String> {
+    let stored_id: Option<ServerId> =
+        text.lines().find_map(|line| line.strip_prefix(ID_PREFIX)?.trim().parse().ok());
+    if let Some(stored_id) = stored_id.filter(|stored_id| *stored_id != id) {
+        return Some(format!("server {stored_id}, but this is server {id} (myid)"));
     }
-    // An address may change, and servers come and go; but not all of them at once.
+    // Addresses and members may change, but not all of them at once.
     let before = Members::parse(text).ok().filter(|before| before.iter().next().is_some())?;
     let addresses = |members: &Members| -> Vec<String> {
         members.iter().flat_map(|(_, member)| &member.addresses).map(ToString::to_string).collect()
@@ -65,23 +66,23 @@ fn stranger(text: &str, id: ServerId, members: &Members) -> Option<String> {
     })
 }
 
-/// Notes whose data it is from now on.
+/// Records this server and ensemble as the owner of the data.
 pub(super) fn write(
     disk: &dyn Disk,
     dir: &Path,
     id: ServerId,
     members: &Members,
 ) -> Result<(), StorageError> {
-    let (path, temporary): (PathBuf, PathBuf) = (dir.join(NAME), dir.join(TEMPORARY));
-    let text = format!("{ID}{id}\n{members}\n");
+    let (path, temporary): (PathBuf, PathBuf) = (dir.join(OWNER_FILE), dir.join(TEMPORARY_FILE));
+    let text = format!("{ID_PREFIX}{id}\n{members}\n");
     if read(disk, &path)?.as_deref() == Some(&text) {
         return Ok(());
     }
-    let mut file = disk.create(&temporary).map_err(failed("create", &temporary))?;
-    file.write_at(0, text.as_bytes()).map_err(failed("write to", &temporary))?;
-    file.sync_data().map_err(failed("sync", &temporary))?;
-    disk.rename(&temporary, &path).map_err(failed("replace", &path))?;
-    disk.sync_dir(dir).map_err(failed("sync the directory", dir))
+    let mut file = disk.create(&temporary).map_err(io_error("create", &temporary))?;
+    file.write_at(0, text.as_bytes()).map_err(io_error("write to", &temporary))?;
+    file.sync_data().map_err(io_error("sync", &temporary))?;
+    disk.rename(&temporary, &path).map_err(io_error("replace", &path))?;
+    disk.sync_dir(dir).map_err(io_error("sync the directory", dir))
 }
 
 #[cfg(test)]
@@ -100,23 +101,23 @@ mod tests {
                 .collect();
             Members::parse(&lines.join("\n")).unwrap()
         };
-        std::fs::create_dir(dir.path().join(DATA)).unwrap();
-        std::fs::write(dir.path().join(DATA).join("log.1"), "").unwrap();
-        let look = |id, hosts: &[&str]| check(&RealDisk, dir.path(), id, &members(hosts));
-        look(2, &["a", "b", "c"]).unwrap();
+        std::fs::create_dir(dir.path().join(VERSION_DIR)).unwrap();
+        std::fs::write(dir.path().join(VERSION_DIR).join("log.1"), "").unwrap();
+        let check_as = |id, hosts: &[&str]| check(&RealDisk, dir.path(), id, &members(hosts));
+        check_as(2, &["a", "b", "c"]).unwrap();
         write(&RealDisk, dir.path(), 2, &members(&["a", "b", "c"])).unwrap();
-        look(2, &["a", "b", "c"]).unwrap();
-        look(2, &["a", "new", "newer", "d"]).unwrap();
-        let told = look(3, &["a", "b", "c"]).unwrap_err().to_string();
-        assert!(told.contains("server 2, but this is server 3"), "{told}");
-        let told = look(2, &["x", "y", "z"]).unwrap_err().to_string();
+        check_as(2, &["a", "b", "c"]).unwrap();
+        check_as(2, &["a", "new", "newer", "d"]).unwrap();
+        let message = check_as(3, &["a", "b", "c"]).unwrap_err().to_string();
+        assert!(message.contains("server 2, but this is server 3"), "{message}");
+        let message = check_as(2, &["x", "y", "z"]).unwrap_err().to_string();
         assert!(
-            told.contains("an ensemble of a:2888:3888, b:2888:3888, c:2888:3888, none of which"),
-            "{told}"
+            message.contains("an ensemble of a:2888:3888, b:2888:3888, c:2888:3888, none of which"),
+            "{message}"
         );
-        // As the message says.
-        assert!(told.contains(&format!("remove {}", dir.path().join(NAME).display())), "{told}");
-        std::fs::remove_file(dir.path().join(NAME)).unwrap();
-        look(3, &["x", "y", "z"]).unwrap();
+        // The remedy in the message works.
+        assert!(message.contains(&format!("remove {}", dir.path().join(OWNER_FILE).display())), "{message}");
+        std::fs::remove_file(dir.path().join(OWNER_FILE)).unwrap();
+        check_as(3, &["x", "y", "z"]).unwrap();
     }
 }

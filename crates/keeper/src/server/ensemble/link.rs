@@ -23,16 +23,17 @@ const READ_BYTES: usize = 64 * 1024;
 const WRITE_BYTES: usize = 64 * 1024;
 /// A learner with more queued bytes than this is too slow. It is disconnected, and synchronizes when it
 /// reconnects.
-const MAX_WAITING_BYTES: usize = 256 << 20;
+const MAX_QUEUED_BYTES: usize = 256 << 20;
 
 /// An item in a link's send queue.
 pub(super) enum Outgoing {
     Packet(Packet),
-    /// Transactions from the log, behind the first zxid and up to the second. What comes last is held until they have gone.
+    /// The logged transactions after the first zxid and up to the second, with a sync permit that is held
+    /// until they are sent.
     Logged(i64, i64, Arc<()>),
     Snapshot(Box<FrozenTree>, Vec<(i64, i32)>, Arc<()>),
-    /// Nothing: it was put into the queue at this time, and tells how long the queue takes.
-    Mark(Instant),
+    /// A marker with its enqueue time, which measures the queue's latency. Nothing is sent.
+    LatencyMarker(Instant),
     HangUp,
 }
 
@@ -47,9 +48,9 @@ fn send_logged(log: &LogFiles, after: i64, up_to: i64, out: &mut impl Write) -> 
     Ok(())
 }
 
-/// Tells how far back the log goes if it no longer has what was to be sent, whoever removed it. Otherwise the learner would be promised the
-/// same ones again.
-fn forgotten(error: &io::Error, log: &LogFiles) -> Option<Event> {
+/// If the transactions to send were purged, returns an event with the log's new start. Without it, the leader
+/// would offer the learner the same range again.
+fn purged_log_event(error: &io::Error, log: &LogFiles) -> Option<Event> {
     match error.get_ref()?.downcast_ref() {
         Some(StorageError::MissingTxns { .. }) => {
             kept_since(&*log.disk, &log.dirs).ok().map(Event::Forgotten)
@@ -73,7 +74,7 @@ pub(in crate::server) struct LogFiles {
 }
 
 impl Link {
-    /// Starts both threads. The event loop hears `first`, if there is something, before all that comes over the link.
+    /// Starts the reader and writer threads. The event loop receives `first` before any packet from the link.
     pub(super) fn start(
         id: LinkId,
         stream: Stream,
@@ -82,12 +83,13 @@ impl Link {
         log: Option<LogFiles>,
         extended_types: bool,
     ) -> io::Result<Link> {
-        // Whether the other side is alive is for the protocol to say.
-        stream.set_patience(None)?;
+        // The protocol detects dead peers, so reads need no timeout.
+        stream.set_read_timeout(None)?;
         let (outgoing, queue) = channel();
         let established = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let traffic = Arc::new(LinkTraffic::new(stream.peer().ok(), established.as_millis() as i64));
-        let events_of_writer = events.clone();
+
+        let writer_events = events.clone();
         let (mut reading, events, received) = (stream.clone(), events.clone(), traffic.clone());
         super::spawn("keeper-link-in", move || {
             first.into_iter().for_each(|first| events.send(first));
@@ -97,41 +99,42 @@ impl Link {
             reading.shut_down();
             events.send(Event::Closed(id));
         })?;
-        let (writing, sent, events) = (stream.clone(), traffic.clone(), events_of_writer);
+
+        let (writing, sent, events) = (stream.clone(), traffic.clone(), writer_events);
         super::spawn("keeper-link-out", move || {
             if let Err(error) = write(&writing, &queue, &sent, log.as_ref()) {
                 tracing::info!(peer = writing.peer().ok().map(tracing::field::display), %error, "cannot write to another server");
-                if let Some(forgotten) = log.as_ref().and_then(|log| forgotten(&error, log)) {
-                    events.send(forgotten);
+                if let Some(purged_log_event) = log.as_ref().and_then(|log| purged_log_event(&error, log)) {
+                    events.send(purged_log_event);
                 }
             }
-            // The reader tells of it.
+            // The reader thread reports the closed connection.
             writing.shut_down();
         })?;
         Ok(Link { outgoing, traffic, stream })
     }
 
-    /// What goes over it. How long its queue takes is measured anew.
+    /// Returns the link's traffic counters, and starts a new measurement of the queue latency.
     pub(super) fn traffic(&self) -> &Arc<LinkTraffic> {
-        let _ = self.outgoing.send(Outgoing::Mark(Instant::now()));
+        let _ = self.outgoing.send(Outgoing::LatencyMarker(Instant::now()));
         &self.traffic
     }
 
-    /// Has something written, in order.
+    /// Queues an item for the writer thread.
     pub(super) fn send(&self, outgoing: Outgoing) {
         let bytes = match &outgoing {
             Outgoing::Packet(packet) => length(packet),
             _ => 0,
         };
         self.traffic.waiting.fetch_add(1, Ordering::Relaxed);
-        if self.traffic.waiting_bytes.fetch_add(bytes, Ordering::Relaxed) > MAX_WAITING_BYTES {
+        if self.traffic.waiting_bytes.fetch_add(bytes, Ordering::Relaxed) > MAX_QUEUED_BYTES {
             tracing::warn!(
                 peer = self.stream.peer().ok().map(tracing::field::display),
                 "another server is reading too slowly"
             );
             return self.stream.shut_down();
         }
-        // A writer that has ended has closed the connection, of which the event loop hears.
+        // If the writer has exited, it has closed the connection, and the event loop is notified of that.
         let _ = self.outgoing.send(outgoing);
     }
 }
@@ -143,8 +146,8 @@ fn length(packet: &Packet) -> usize {
     }
 }
 
-/// The newest transaction that a packet is about.
-fn newest(packet: &Packet) -> Option<i64> {
+/// The newest zxid that a packet refers to.
+fn newest_zxid(packet: &Packet) -> Option<i64> {
     match packet {
         Packet::Proposals(txns) | Packet::Committed(txns) | Packet::Informs(txns) => Some(txns.last_zxid()),
         Packet::Commits { last, .. } => Some(*last),
@@ -170,13 +173,13 @@ fn read(
             events.post(Event::Packet(id, packet));
             if let Some(zxid) = snapshot_zxid {
                 events.wake();
-                let before = io::Cursor::new(decoder.take_rest());
-                let mut source = io::BufReader::with_capacity(READ_BYTES, before.chain(&mut *stream));
+                let buffered = io::Cursor::new(decoder.take_rest());
+                let mut source = io::BufReader::with_capacity(READ_BYTES, buffered.chain(&mut *stream));
                 let snapshot = snapshot::read_stream(&mut source, zxid, extended_types)?;
-                // What follows the snapshot is packets again.
+                // The bytes after the snapshot are packets again.
                 decoder.feed(source.buffer());
-                let (before, _) = source.into_inner().into_inner();
-                decoder.feed(&before.get_ref()[before.position() as usize..]);
+                let (buffered, _) = source.into_inner().into_inner();
+                decoder.feed(&buffered.get_ref()[buffered.position() as usize..]);
                 events.post(Event::Snapshot(id, Box::new(snapshot)));
             }
         }
@@ -201,7 +204,7 @@ fn write(
     while let Ok(first) = queue.recv() {
         let mut next = Some(first);
         while let Some(outgoing) = next.take() {
-            if let Outgoing::Mark(since) = outgoing {
+            if let Outgoing::LatencyMarker(since) = outgoing {
                 traffic.waited_ms.store(since.elapsed().as_millis() as u64, Ordering::Relaxed);
                 next = queue.try_recv().ok();
                 continue;
@@ -211,24 +214,24 @@ fn write(
             match outgoing {
                 Outgoing::Packet(packet) => {
                     traffic.waiting_bytes.fetch_sub(length(&packet), Ordering::Relaxed);
-                    if let Some(zxid) = newest(&packet) {
+                    if let Some(zxid) = newest_zxid(&packet) {
                         traffic.last_zxid.store(zxid, Ordering::Relaxed);
                     }
                     packet.write(&mut bytes);
                     out.write_all(&bytes)?;
                     bytes.clear();
                 }
-                Outgoing::Logged(after, up_to, _turn) => {
+                Outgoing::Logged(after, up_to, _permit) => {
                     let log = log.ok_or_else(|| io::Error::other("there is no log to send from"))?;
                     send_logged(log, after, up_to, &mut out)?;
                 }
-                Outgoing::Snapshot(frozen, sessions, _turn) => {
+                Outgoing::Snapshot(frozen, sessions, _permit) => {
                     Packet::Snap(frozen.zxid()).write(&mut bytes);
                     out.write_all(&bytes)?;
                     bytes.clear();
                     snapshot::write_stream(&frozen, &sessions, &mut out)?;
                 }
-                Outgoing::Mark(_) => {}
+                Outgoing::LatencyMarker(_) => {}
                 Outgoing::HangUp => return out.flush(),
             }
             next = queue.try_recv().ok();
@@ -246,13 +249,13 @@ mod tests {
     use crate::storage::sim::SimDisk;
 
     #[test]
-    fn a_leader_learns_what_its_log_no_longer_has() {
+    fn sending_purged_transactions_reports_the_start_of_the_log() {
         let disk = SimDisk::new();
         disk.put(Path::new("/v/snapshot.100000007"), b"");
         let dirs = DataDirs::unlocked(Path::new("/v"), Path::new("/v"));
         let log = LogFiles { disk: Arc::new(disk), dirs: Arc::new(dirs) };
         let error = send_logged(&log, 0x1_0000_0003, 0x1_0000_0009, &mut Vec::new()).unwrap_err();
-        assert!(matches!(forgotten(&error, &log), Some(Event::Forgotten(0x1_0000_0007))), "{error}");
-        assert!(forgotten(&io::ErrorKind::BrokenPipe.into(), &log).is_none());
+        assert!(matches!(purged_log_event(&error, &log), Some(Event::Forgotten(0x1_0000_0007))), "{error}");
+        assert!(purged_log_event(&io::ErrorKind::BrokenPipe.into(), &log).is_none());
     }
 }

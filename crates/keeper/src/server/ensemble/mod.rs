@@ -53,37 +53,37 @@ const RELAY_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct NetworkOptions {
     pub(super) id: ServerId,
     pub(super) members: Members,
-    /// The members that were proposed in place of these when the server stopped.
+    /// The membership that was proposed but not committed when the server stopped.
     pub(super) proposed: Option<Members>,
-    /// Where other members are stored.
+    /// The files that persist membership changes.
     pub(super) files: Option<DynamicFiles>,
-    /// On which port followers take observers, if they do (`observerMasterPort`).
+    /// The port on which followers accept observers, if any (`observerMasterPort`).
     pub(super) observer_port: Option<u16>,
     /// Whether to listen on all of the machine's addresses (`quorumListenOnAllIPs`).
     pub(super) listen_on_all: bool,
     /// Whether servers may have several addresses (`multiAddress.enabled`).
     pub(super) multi_address: bool,
     pub(super) security: Security,
-    /// How often an election port is tried whose address is not there yet; 0: until it is.
+    /// The attempts to bind an election address that is not available yet. 0 is unlimited.
     pub(super) bind_tries: u32,
-    /// How many learners get a snapshot at once, and how many transactions from the log.
+    /// The maximum numbers of concurrent snapshot syncs and diff syncs.
     pub(super) max_syncs: [usize; 2],
-    /// How long a leader has to answer a connection.
-    pub(super) patience: Duration,
-    /// Whether TTL nodes are told from ephemerals, see [`Tree::new`](crate::tree::Tree::new).
+    /// The timeout for establishing a connection between a learner and the leader.
+    pub(super) connect_timeout: Duration,
+    /// Whether TTL nodes are distinguished from ephemerals, see [`Tree::new`](crate::tree::Tree::new).
     pub(super) extended_types: bool,
 }
 
 /// The TLS, SASL and timeout settings of connections to other servers.
 #[derive(Debug, Clone)]
 pub(super) struct Security {
-    /// `None`: nothing is encrypted.
+    /// The TLS configuration, or `None` for plaintext.
     pub(super) tls: Option<Arc<PeerTls>>,
-    /// `None`: nobody proves who it is.
+    /// The SASL settings, or `None` without authentication.
     pub(super) sasl: Option<Arc<QuorumSasl>>,
-    /// How long a connection for elections may take to come to be.
+    /// The connect timeout of election connections.
     pub(super) connect_time: Duration,
-    /// How long a server that has connected for elections has to say who it is.
+    /// The time within which a server must identify itself on an election connection.
     pub(super) greeting_time: Duration,
     /// Whether connections for elections have TCP keep-alive.
     pub(super) keep_alive: bool,
@@ -102,11 +102,11 @@ impl EventSender {
         (EventSender { sender, waker }, receiver)
     }
 
-    /// Hands over an event, of which the event loop learns at the next [`EventSender::wake`] at the latest.
+    /// Queues an event. The event loop sees it by the next [`EventSender::wake`] at the latest.
     fn post(&self, event: Event) {
         if let Err(TrySendError::Full(event)) = self.sender.try_send(event) {
             self.wake();
-            // An event loop that has ended takes no more, and needs none.
+            // This fails only if the event loop has stopped.
             let _ = self.sender.send(event);
         }
     }
@@ -129,9 +129,9 @@ pub(super) struct Network {
     elections: ElectionConnections,
     links: Arc<Links>,
     ports: Ports,
-    arriving: Arc<AtomicUsize>,
-    /// Held by each learner that gets a snapshot, or transactions from the log.
-    syncs: [Arc<()>; 2],
+    pending_handshakes: Arc<AtomicUsize>,
+    /// The permits for snapshot syncs and diff syncs. Each sync in progress holds a clone.
+    sync_permits: [Arc<()>; 2],
 }
 
 /// The links, which are opened by threads.
@@ -141,12 +141,13 @@ struct Links {
     events: EventSender,
     log: Option<LogFiles>,
     security: Security,
-    patience: Duration,
+    connect_timeout: Duration,
     extended_types: bool,
 }
 
 impl Network {
-    /// Begins to talk to the others. The event loop hears of who comes by the tokens from `first_token` on.
+    /// Starts networking, and registers the listeners with the event loop under the tokens from `first_token`
+    /// on.
     pub(super) fn start(
         options: NetworkOptions,
         mut ports: Ports,
@@ -164,7 +165,7 @@ impl Network {
         let elections = ElectionConnections::new(
             options.id,
             options.multi_address,
-            &all(&options.members, options.proposed.as_ref()),
+            &merged_members(&options.members, options.proposed.as_ref()),
             options.security.clone(),
             events.clone(),
         );
@@ -174,10 +175,17 @@ impl Network {
             events,
             log,
             security: options.security.clone(),
-            patience: options.patience,
+            connect_timeout: options.connect_timeout,
             extended_types: options.extended_types,
         });
-        Ok(Network { options, elections, links, ports, arriving: Arc::default(), syncs: Default::default() })
+        Ok(Network {
+            options,
+            elections,
+            links,
+            ports,
+            pending_handshakes: Arc::default(),
+            sync_permits: Default::default(),
+        })
     }
 
     /// When [`Network::tick`] is due.
@@ -185,22 +193,22 @@ impl Network {
         self.ports.next_tick()
     }
 
-    /// Time has passed.
+    /// Retries failed binds that are due.
     pub(super) fn tick(&mut self) {
         self.ports.tick();
     }
 
-    /// Others have come to a port: the one at this place among the listeners.
+    /// Accepts the pending connections of the listener with this index.
     pub(super) fn accept(&self, listener: usize) {
         let Some((listener, port)) = self.ports.get(listener) else { return };
         while let Ok((socket, peer)) = listener.accept() {
-            if self.arriving.fetch_add(1, Ordering::Relaxed) >= MAX_PENDING_HANDSHAKES {
+            if self.pending_handshakes.fetch_add(1, Ordering::Relaxed) >= MAX_PENDING_HANDSHAKES {
                 tracing::warn!(%peer, "rejected a connection to a quorum or election port: too many handshakes are in progress");
-                self.arriving.fetch_sub(1, Ordering::Relaxed);
+                self.pending_handshakes.fetch_sub(1, Ordering::Relaxed);
                 continue;
             }
-            let (elections, links, arriving) =
-                (self.elections.clone(), self.links.clone(), self.arriving.clone());
+            let (elections, links, pending_handshakes) =
+                (self.elections.clone(), self.links.clone(), self.pending_handshakes.clone());
             let spawned = spawn("keeper-arrival", move || {
                 let socket = TcpStream::from(socket);
                 let served = socket.set_nonblocking(false).and_then(|()| match port {
@@ -211,24 +219,26 @@ impl Network {
                 if let Err(error) = served {
                     tracing::info!(%peer, %error, "rejected a connection to a quorum or election port");
                 }
-                arriving.fetch_sub(1, Ordering::Relaxed);
+                pending_handshakes.fetch_sub(1, Ordering::Relaxed);
             });
             if let Err(error) = spawned {
                 tracing::warn!(%peer, %error, "cannot serve another server");
-                self.arriving.fetch_sub(1, Ordering::Relaxed);
+                self.pending_handshakes.fetch_sub(1, Ordering::Relaxed);
             }
         }
     }
 
-    /// Sends what is for others.
-    pub(super) fn send(&mut self, out: NetworkAction) {
-        match out {
+    /// Executes a network action.
+    pub(super) fn send(&mut self, action: NetworkAction) {
+        match action {
             NetworkAction::Members(members) => self.set_members(&members),
             NetworkAction::Notify(to, notification) => self.elections.notify(to, &notification),
-            NetworkAction::Dial(to) => self.dial(to, self.links.patience, |address| address.quorum_port),
+            NetworkAction::Dial(to) => {
+                self.dial(to, self.links.connect_timeout, |address| address.quorum_port)
+            }
             NetworkAction::DialRelay(to) => {
                 let port = self.options.observer_port.unwrap_or_default();
-                self.dial(to, self.links.patience.min(RELAY_CONNECT_TIMEOUT), move |_| port);
+                self.dial(to, self.links.connect_timeout.min(RELAY_CONNECT_TIMEOUT), move |_| port);
             }
             NetworkAction::HangUp(link) => {
                 if let Some(link) = self.links.open().remove(&link) {
@@ -237,18 +247,18 @@ impl Network {
             }
             NetworkAction::Send(link, packet) => self.links.send(link, Outgoing::Packet(packet)),
             NetworkAction::Logged(link, after, up_to) => {
-                self.synchronize(link, 1, |turn| Outgoing::Logged(after, up_to, turn));
+                self.synchronize(link, 1, |permit| Outgoing::Logged(after, up_to, permit));
             }
             NetworkAction::Snapshot(link, frozen, sessions) => {
-                self.synchronize(link, 0, |turn| Outgoing::Snapshot(frozen, sessions, turn));
+                self.synchronize(link, 0, |permit| Outgoing::Snapshot(frozen, sessions, permit));
             }
         }
     }
 
-    /// Sends a learner what it lacks, unless that is being done for too many. It comes again then.
+    /// Synchronizes a learner. If too many syncs are in progress, disconnects it instead, and it retries.
     fn synchronize(&self, link: LinkId, kind: usize, outgoing: impl FnOnce(Arc<()>) -> Outgoing) {
-        let (turns, most) = (&self.syncs[kind], self.options.max_syncs[kind]);
-        if Arc::strong_count(turns) > most {
+        let (permits, most) = (&self.sync_permits[kind], self.options.max_syncs[kind]);
+        if Arc::strong_count(permits) > most {
             tracing::warn!(
                 most,
                 "rejected a learner: too many others are synchronizing (maxConcurrent…Syncs)"
@@ -258,10 +268,10 @@ impl Network {
             }
             return;
         }
-        self.links.send(link, outgoing(turns.clone()));
+        self.links.send(link, outgoing(permits.clone()));
     }
 
-    /// Stores who the servers are, and reaches them all from now on.
+    /// Persists a new membership, and updates the listeners and election addresses.
     fn set_members(&mut self, configuration: &Configuration) {
         let (id, current, next) = (self.options.id, &configuration.current, configuration.next.as_ref());
         if let Some(files) = &self.options.files
@@ -274,18 +284,18 @@ impl Network {
         {
             tracing::error!(%error, "cannot record which ensemble owns the data directory");
         }
-        self.ports.follow(current);
-        self.elections.set_members(&all(current, next));
+        self.ports.apply_members(current);
+        self.elections.set_members(&merged_members(current, next));
     }
 
-    /// Connects to a server from which this one is to learn.
-    fn dial(&self, to: ServerId, time: Duration, port: impl Fn(&Address) -> u16 + Send + 'static) {
+    /// Connects to the leader or an observer master.
+    fn dial(&self, to: ServerId, timeout: Duration, port: impl Fn(&Address) -> u16 + Send + 'static) {
         let addresses = self.elections.addresses(to).unwrap_or_default();
         let links = self.links.clone();
         let spawned = spawn("keeper-link-dial", move || {
-            let opened = dial(&addresses, port, &links.security, time).and_then(|mut stream| {
-                auth::prove(&mut stream, links.security.sasl.as_deref())?;
-                links.begin(stream, |link| Some(Event::Dialled(to, Some(link))))
+            let opened = dial(&addresses, port, &links.security, timeout).and_then(|mut stream| {
+                auth::authenticate_to_peer(&mut stream, links.security.sasl.as_deref())?;
+                links.start_link(stream, |link| Some(Event::Dialled(to, Some(link))))
             });
             if let Err(error) = opened {
                 tracing::info!(server = to, %error, "cannot connect to the leader or observer master");
@@ -298,12 +308,12 @@ impl Network {
         }
     }
 
-    /// What goes over a link.
+    /// A link's traffic counters.
     pub(super) fn traffic(&self, link: LinkId) -> Option<Arc<LinkTraffic>> {
         self.links.open().get(&link).map(|link| link.traffic().clone())
     }
 
-    /// A link is gone.
+    /// Removes a closed link.
     pub(super) fn closed(&self, link: LinkId) {
         self.links.open().remove(&link);
     }
@@ -324,22 +334,22 @@ impl Links {
     }
 
     fn send(&self, link: LinkId, outgoing: Outgoing) {
-        // One that is gone was told of, or will be.
+        // If the link is closed, the event loop has been or will be notified.
         if let Some(link) = self.open().get(&link) {
             link.send(outgoing);
         }
     }
 
-    /// Another server has come to learn.
+    /// Handles an incoming connection from a learner.
     fn accepted(&self, socket: TcpStream, first: impl Fn(LinkId) -> Option<Event>) -> io::Result<()> {
-        let mut stream = Stream::accepted(socket, self.security.tls.as_deref(), self.patience)?;
-        auth::demand(&mut stream, self.security.sasl.as_deref())?;
-        self.begin(stream, first)
+        let mut stream = Stream::accepted(socket, self.security.tls.as_deref(), self.connect_timeout)?;
+        auth::authenticate_peer(&mut stream, self.security.sasl.as_deref())?;
+        self.start_link(stream, first)
     }
 
-    fn begin(&self, stream: Stream, first: impl Fn(LinkId) -> Option<Event>) -> io::Result<()> {
+    fn start_link(&self, stream: Stream, first: impl Fn(LinkId) -> Option<Event>) -> io::Result<()> {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
-        // Held until the link is there: nothing that comes over it is answered before.
+        // Hold the lock until the link is inserted, so that a response to its first packet finds it.
         let mut open = self.open();
         open.insert(
             id,
@@ -349,29 +359,29 @@ impl Links {
     }
 }
 
-/// The servers, and those who are to come.
-fn all(current: &Members, next: Option<&Members>) -> Members {
-    let mut all = current.clone();
+/// The union of the current and the proposed members.
+fn merged_members(current: &Members, next: Option<&Members>) -> Members {
+    let mut merged_members = current.clone();
     for (id, member) in next.into_iter().flat_map(Members::iter) {
-        if all.get(id).is_none() {
-            all.insert(id, member.clone());
+        if merged_members.get(id).is_none() {
+            merged_members.insert(id, member.clone());
         }
     }
-    all
+    merged_members
 }
 
-/// Connects to the first of a server's addresses that answers within this time.
+/// Connects to the first of a server's addresses that responds before the timeout.
 fn dial(
     addresses: &[Address],
     port: impl Fn(&Address) -> u16,
     security: &Security,
-    time: Duration,
+    timeout: Duration,
 ) -> io::Result<Stream> {
-    let end = Instant::now() + time;
+    let deadline = Instant::now() + timeout;
     loop {
-        let (mut failure, mut is_silent) = (io::Error::other("the server has no address"), false);
+        let (mut failure, mut has_timed_out) = (io::Error::other("the server has no address"), false);
         for address in addresses {
-            // Looked up anew each time: a server may have moved.
+            // Resolve on every attempt, because the server's address may have changed.
             let resolved = match (&*address.host, port(address)).to_socket_addrs() {
                 Ok(resolved) => resolved,
                 Err(error) => {
@@ -380,20 +390,21 @@ fn dial(
                 }
             };
             for socket_address in resolved {
-                let left = end.saturating_duration_since(Instant::now());
-                let attempt = left.clamp(Duration::from_millis(1), CONNECT_RETRY_INTERVAL);
-                let opened = TcpStream::connect_timeout(&socket_address, attempt)
-                    .and_then(|socket| Stream::dialled(socket, &address.host, security.tls.as_deref(), time));
+                let remaining = deadline.saturating_duration_since(Instant::now());
+                let attempt = remaining.clamp(Duration::from_millis(1), CONNECT_RETRY_INTERVAL);
+                let opened = TcpStream::connect_timeout(&socket_address, attempt).and_then(|socket| {
+                    Stream::dialled(socket, &address.host, security.tls.as_deref(), timeout)
+                });
                 match opened {
                     Ok(stream) => return Ok(stream),
                     Err(error) => {
-                        is_silent |= error.kind() == io::ErrorKind::TimedOut;
+                        has_timed_out |= error.kind() == io::ErrorKind::TimedOut;
                         failure = error;
                     }
                 }
             }
         }
-        if !is_silent || Instant::now() >= end {
+        if !has_timed_out || Instant::now() >= deadline {
             return Err(failure);
         }
     }

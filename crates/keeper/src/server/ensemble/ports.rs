@@ -30,7 +30,7 @@ pub(super) enum Port {
 /// An address on which this server listens, and its purpose.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Binding {
-    /// `None`: on all of the machine's addresses.
+    /// The host, or `None` for all of the machine's addresses.
     host: Option<String>,
     port: u16,
     of: Port,
@@ -42,18 +42,18 @@ pub(in crate::server) struct Ports {
     listen_on_all: bool,
     observer_port: Option<u16>,
     wanted: Vec<Binding>,
-    /// One for each token.
+    /// The listeners, indexed by their token's offset from the first.
     listeners: Vec<Option<(Binding, TcpListener)>>,
-    /// Where the event loop waits for them, and the first one's token.
+    /// The event loop's registry, and the first listener's token.
     registry: Option<(Registry, usize)>,
-    /// When those are tried again that could not be had.
-    again: Option<Instant>,
-    /// Where it is noted whose data they are, if there are any.
+    /// When failed binds are retried.
+    retry_at: Option<Instant>,
+    /// The disk and data directory in which the data's owner is recorded, if the server has storage.
     pub(super) data: Option<(Arc<dyn Disk>, PathBuf)>,
 }
 
 impl Ports {
-    /// Listens on them, if the data are this server's.
+    /// Checks that the data belongs to this server, and binds the ports.
     pub(in crate::server) fn open(
         options: &NetworkOptions,
         storage: Option<&StorageOptions>,
@@ -70,115 +70,115 @@ impl Ports {
             wanted: Vec::new(),
             listeners: Vec::new(),
             registry: None,
-            again: None,
+            retry_at: None,
             data,
         };
-        ports.wanted = ports.places(members);
-        for place in ports.wanted.clone() {
-            let listener = listen(&place, *bind_tries)?;
-            ports.listeners.push(Some((place, listener)));
+        ports.wanted = ports.bindings(members);
+        for binding in ports.wanted.clone() {
+            let listener = listen(&binding, *bind_tries)?;
+            ports.listeners.push(Some((binding, listener)));
         }
         Ok(ports)
     }
 
-    /// Where this server is to listen. Who is no member stays where it is.
-    fn places(&self, members: &Members) -> Vec<Binding> {
+    /// The addresses that this server should listen on. A removed member retains its current ones.
+    fn bindings(&self, members: &Members) -> Vec<Binding> {
         let Some(own) = members.get(self.id) else { return self.wanted.clone() };
-        let observers = self.observer_port.filter(|_| !own.observer);
-        let mut places = Vec::new();
+        let observers = if own.observer { None } else { self.observer_port };
+        let mut bindings = Vec::new();
         for address in &own.addresses {
-            let host = Some(address.host.clone()).filter(|_| !self.listen_on_all);
+            let host = if self.listen_on_all { None } else { Some(address.host.clone()) };
             let ports = [(address.election_port, Port::Election), (address.quorum_port, Port::Quorum)];
             let all = ports.into_iter().chain(observers.map(|port| (port, Port::Observer)));
-            places.extend(all.map(|(port, of)| Binding { host: host.clone(), port, of }));
+            bindings.extend(all.map(|(port, of)| Binding { host: host.clone(), port, of }));
             if self.listen_on_all {
                 break;
             }
         }
-        places
+        bindings
     }
 
-    /// Has the event loop wait for who comes. `first`: the token of the first one.
+    /// Registers the listeners with the event loop, under the tokens from `first` on.
     pub(super) fn register(&mut self, registry: Registry, first: usize) -> io::Result<()> {
-        for (at, listener) in self.listeners.iter_mut().enumerate() {
+        for (index, listener) in self.listeners.iter_mut().enumerate() {
             if let Some((_, listener)) = listener {
-                registry.register(listener, Token(first + at), Interest::READABLE)?;
+                registry.register(listener, Token(first + index), Interest::READABLE)?;
             }
         }
         self.registry = Some((registry, first));
         Ok(())
     }
 
-    /// The listener at this place among the tokens.
-    pub(super) fn get(&self, at: usize) -> Option<(&TcpListener, Port)> {
-        self.listeners.get(at)?.as_ref().map(|(place, listener)| (listener, place.of))
+    /// The listener with this index.
+    pub(super) fn get(&self, index: usize) -> Option<(&TcpListener, Port)> {
+        self.listeners.get(index)?.as_ref().map(|(binding, listener)| (listener, binding.of))
     }
 
-    /// Listens where these members say.
-    pub(super) fn follow(&mut self, members: &Members) {
-        let wanted = self.places(members);
+    /// Rebinds the listeners to match this server's line in `members`.
+    pub(super) fn apply_members(&mut self, members: &Members) {
+        let wanted = self.bindings(members);
         if wanted != self.wanted {
             self.wanted = wanted;
-            self.settle();
+            self.reconcile();
         }
     }
 
     /// When [`Ports::tick`] is due.
     pub(super) fn next_tick(&self) -> Option<Instant> {
-        self.again
+        self.retry_at
     }
 
-    /// Time has passed.
+    /// Retries failed binds that are due.
     pub(super) fn tick(&mut self) {
-        if self.again.is_some_and(|due| due <= Instant::now()) {
-            self.settle();
+        if self.retry_at.is_some_and(|due| due <= Instant::now()) {
+            self.reconcile();
         }
     }
 
-    /// Closes what is not wanted any more, and opens what is.
-    fn settle(&mut self) {
+    /// Closes obsolete listeners, and opens missing ones.
+    fn reconcile(&mut self) {
         let wanted = &self.wanted;
         for listener in &mut self.listeners {
-            *listener = listener.take().filter(|(place, _)| wanted.contains(place));
+            *listener = listener.take().filter(|(binding, _)| wanted.contains(binding));
         }
-        self.again = None;
-        for place in self.wanted.clone() {
-            if self.listeners.iter().flatten().any(|(of, _)| *of == place) {
+        self.retry_at = None;
+        for binding in self.wanted.clone() {
+            if self.listeners.iter().flatten().any(|(of, _)| *of == binding) {
                 continue;
             }
-            match self.add(&place) {
-                Ok(()) => tracing::info!(?place, "listening for other servers on a new address"),
+            match self.add(&binding) {
+                Ok(()) => tracing::info!(place = ?binding, "listening for other servers on a new address"),
                 Err(error) => {
                     tracing::error!(%error, "this server's line in the configuration has changed, but it cannot listen on \
                      the new address yet");
-                    self.again = Some(Instant::now() + BIND_RETRY_DELAY);
+                    self.retry_at = Some(Instant::now() + BIND_RETRY_DELAY);
                 }
             }
         }
     }
 
-    fn add(&mut self, place: &Binding) -> Result<(), ServerError> {
-        let mut listener = listen(place, 1)?;
-        let at = self.listeners.iter().position(Option::is_none).unwrap_or(self.listeners.len());
+    fn add(&mut self, binding: &Binding) -> Result<(), ServerError> {
+        let mut listener = listen(binding, 1)?;
+        let index = self.listeners.iter().position(Option::is_none).unwrap_or(self.listeners.len());
         if let Some((registry, first)) = &self.registry {
             registry
-                .register(&mut listener, Token(first + at), Interest::READABLE)
+                .register(&mut listener, Token(first + index), Interest::READABLE)
                 .map_err(|source| ServerError::System { doing: "wait for other servers", source })?;
         }
-        if at == self.listeners.len() {
+        if index == self.listeners.len() {
             self.listeners.push(None);
         }
-        self.listeners[at] = Some((place.clone(), listener));
+        self.listeners[index] = Some((binding.clone(), listener));
         Ok(())
     }
 }
 
-/// Listens in one place. An address that the machine or its name server does not know yet may come: it is tried so often; 0: until it is there.
-fn listen(place: &Binding, tries: u32) -> Result<TcpListener, ServerError> {
+/// Binds an address. If it is not available yet, makes up to `tries` attempts, where 0 is unlimited.
+fn listen(binding: &Binding, tries: u32) -> Result<TcpListener, ServerError> {
     let mut tried = 1;
     loop {
-        match listen_once(place) {
-            Err(error) if may_come(&error) && (tries == 0 || tried < tries) => {
+        match listen_once(binding) {
+            Err(error) if is_transient(&error) && (tries == 0 || tried < tries) => {
                 tracing::warn!(%error, "cannot bind the port; retrying in a second");
                 std::thread::sleep(BIND_RETRY_DELAY);
                 tried = tried.saturating_add(1);
@@ -188,10 +188,10 @@ fn listen(place: &Binding, tries: u32) -> Result<TcpListener, ServerError> {
     }
 }
 
-fn may_come(error: &ServerError) -> bool {
+fn is_transient(error: &ServerError) -> bool {
     match error {
         ServerError::Resolve { .. } => true,
-        // The server that was there may be about to end.
+        // The previous process on this port may be about to exit.
         ServerError::ListenQuorum { source, .. } => {
             matches!(source.kind(), io::ErrorKind::AddrNotAvailable | io::ErrorKind::AddrInUse)
         }
@@ -199,11 +199,11 @@ fn may_come(error: &ServerError) -> bool {
     }
 }
 
-fn listen_once(place: &Binding) -> Result<TcpListener, ServerError> {
-    let (host, port) = (place.host.as_deref().unwrap_or("::"), place.port);
+fn listen_once(binding: &Binding) -> Result<TcpListener, ServerError> {
+    let (host, port) = (binding.host.as_deref().unwrap_or("::"), binding.port);
     let resolve = |source| ServerError::Resolve { host: host.to_owned(), source };
     let mut addresses: Vec<SocketAddr> = (host, port).to_socket_addrs().map_err(resolve)?.collect();
-    if place.host.is_none() {
+    if binding.host.is_none() {
         addresses.push(SocketAddr::from(([0, 0, 0, 0], port)));
     }
     let mut failure = io::Error::other("the host name resolves to no address");
@@ -239,27 +239,27 @@ mod tests {
             wanted: Vec::new(),
             listeners: Vec::new(),
             registry: None,
-            again: None,
+            retry_at: None,
             data: None,
         };
-        let answers = |port: u16| TcpStream::connect(("127.0.0.1", port)).is_ok();
-        ports.follow(&first);
-        assert_eq!([quorum, election, observers, other].map(answers), [true, true, true, false]);
-        ports.follow(&members(&format!("127.0.0.1:{other}:{election}:observer")));
-        assert_eq!([quorum, election, observers, other].map(answers), [false, true, false, true]);
+        let is_listening = |port: u16| TcpStream::connect(("127.0.0.1", port)).is_ok();
+        ports.apply_members(&first);
+        assert_eq!([quorum, election, observers, other].map(is_listening), [true, true, true, false]);
+        ports.apply_members(&members(&format!("127.0.0.1:{other}:{election}:observer")));
+        assert_eq!([quorum, election, observers, other].map(is_listening), [false, true, false, true]);
         assert_eq!(ports.listeners.len(), 3, "places are taken again");
-        // Who is no member stays, and may come back.
-        ports.follow(&Members::parse("server.2=b:1:2").unwrap());
-        assert!(answers(election));
+        // A removed member keeps listening, and can rejoin.
+        ports.apply_members(&Members::parse("server.2=b:1:2").unwrap());
+        assert!(is_listening(election));
 
-        // A port that another one has is tried again.
+        // A port that is in use is retried.
         let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let port = taken.local_addr().unwrap().port();
-        ports.follow(&members(&format!("127.0.0.1:{port}:{election}")));
-        assert!(ports.next_tick().is_some() && answers(election));
+        ports.apply_members(&members(&format!("127.0.0.1:{port}:{election}")));
+        assert!(ports.next_tick().is_some() && is_listening(election));
         drop(taken);
-        ports.again = Some(Instant::now());
+        ports.retry_at = Some(Instant::now());
         ports.tick();
-        assert!(ports.next_tick().is_none() && answers(port));
+        assert!(ports.next_tick().is_none() && is_listening(port));
     }
 }

@@ -12,7 +12,7 @@ use super::super::framing::MAX_FIRST_PACKET_BYTES;
 use super::super::listen::keep_alive;
 use super::super::sockets::{Input, Item, Socket, Transport};
 use super::super::tls_session::TlsSession;
-use super::{EventLoop, FIRST_SOCKET};
+use super::{EventLoop, FIRST_SOCKET_TOKEN};
 use crate::core::{Connection, Core, Phase};
 use crate::four_letter::ServerInfo;
 use crate::watch::ConnectionId;
@@ -30,10 +30,11 @@ impl EventLoop {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,
                 Err(error) if error.kind() == ErrorKind::Interrupted => continue,
                 Err(error) => {
-                    // Out of file descriptors, or the client is gone already: the others are served on.
+                    // The process is out of file descriptors, or the client has disconnected. Keep serving
+                    // the others.
                     tracing::warn!(%error, "cannot accept a client");
-                    // Those that wait already cause no event.
-                    self.accept_again = Some(Instant::now() + ACCEPT_RETRY_DELAY);
+                    // Connections that are already queued raise no new event.
+                    self.accept_retry_at = Some(Instant::now() + ACCEPT_RETRY_DELAY);
                     return;
                 }
             };
@@ -43,9 +44,9 @@ impl EventLoop {
 
     fn add(&mut self, mut stream: mio::net::TcpStream, peer: SocketAddr, secure: bool) {
         let address = peer.ip().to_canonical();
-        let from_there = self.per_address.get(&address).copied().unwrap_or(0);
+        let connections_from_address = self.per_address.get(&address).copied().unwrap_or(0);
         for (key, limit, connections) in [
-            ("maxClientCnxns", self.options.max_connections_per_address, from_there),
+            ("maxClientCnxns", self.options.max_connections_per_address, connections_from_address),
             ("maxCnxns", self.options.max_connections, self.per_listener[usize::from(secure)]),
         ] {
             if limit > 0 && connections >= limit {
@@ -53,6 +54,7 @@ impl EventLoop {
                 return self.replica.core.count_rejected();
             }
         }
+
         let transport = match &self.options.tls {
             Some(tls) if secure => match TlsSession::new(tls.current()) {
                 Ok(session) => Transport::Tls(Box::new(session)),
@@ -61,18 +63,22 @@ impl EventLoop {
             Some(_) if self.options.port_unification => Transport::Undecided(Vec::new()),
             _ => Transport::Plain,
         };
-        // Answers are small and waited for.
+        // Responses are small and latency-sensitive.
         let _ = stream.set_nodelay(true);
         if self.options.tcp_keep_alive {
             keep_alive(&stream);
         }
-        let slot = self.free.pop().unwrap_or(self.sockets.len());
+
+        let slot = self.free_slots.pop().unwrap_or(self.sockets.len());
         let interest = Interest::READABLE | Interest::WRITABLE;
-        if let Err(error) = self.poll.registry().register(&mut stream, Token(FIRST_SOCKET + slot), interest) {
+        if let Err(error) =
+            self.poll.registry().register(&mut stream, Token(FIRST_SOCKET_TOKEN + slot), interest)
+        {
             tracing::warn!(%error, "cannot register a client's socket for polling");
-            self.free.push(slot);
+            self.free_slots.push(slot);
             return;
         }
+
         let id = self.replica.core.open(address, peer.port(), secure, &[]);
         if slot == self.sockets.len() {
             self.sockets.push(None);
@@ -84,34 +90,37 @@ impl EventLoop {
         self.per_listener[usize::from(secure)] += 1;
     }
 
-    /// Reads what a socket has, and lets the core work on it. A read that fills less than the buffer took all there was, and spares the one
-    /// that would say so; but where the end of the stream may be next (`to_end`), only that one tells, since no event follows.
+    /// Reads from a socket, and passes the data to the core. A short read means that the socket is drained,
+    /// which saves a system call. With `to_end`, reading continues anyway, because the end of the stream may
+    /// be next, and no further event would report it.
     pub(super) fn read(&mut self, slot: usize, to_end: bool) {
         for _ in 0..MAX_READS_PER_ITERATION {
             let Some(socket) = self.sockets.get_mut(slot).and_then(Option::as_mut) else { return };
             let id = socket.id;
-            if socket.lingers {
+            if socket.is_lingering {
                 return match socket.stream.read(&mut self.buffer) {
                     Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                     Ok(1..) => self.read_again(slot),
                     Ok(0) | Err(_) => self.remove(slot),
                 };
             }
-            socket.waits = self.replica.core.throttled(id);
-            if socket.waits {
-                // When something has gone out to it, this is looked at again.
+
+            socket.is_throttled = self.replica.core.throttled(id);
+            if socket.is_throttled {
+                // `flush` checks again once output has been sent.
                 return;
             }
+
             let length = match socket.stream.read(&mut self.buffer) {
-                Ok(0) => return self.ended(slot),
+                Ok(0) => return self.on_end_of_input(slot),
                 Ok(length) => length,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,
                 Err(error) if error.kind() == ErrorKind::Interrupted => continue,
-                Err(_) => return self.dropped(slot),
+                Err(_) => return self.on_disconnect(slot),
             };
-            match self.take(slot, length) {
+            match self.process_input(slot, length) {
                 Ok(false) => {}
-                Ok(true) => return self.ended(slot),
+                Ok(true) => return self.on_end_of_input(slot),
                 Err(_) => return self.remove(slot),
             }
             if length < self.buffer.len() && !to_end {
@@ -121,28 +130,29 @@ impl EventLoop {
         self.read_again(slot);
     }
 
-    /// Has a socket read in the next turn.
+    /// Schedules a socket to be read in the next iteration.
     fn read_again(&mut self, slot: usize) {
         if let Some(socket) = self.sockets.get_mut(slot).and_then(Option::as_mut)
             && !std::mem::replace(&mut socket.read_again, true)
         {
-            self.again.push(slot);
+            self.pending_reads.push(slot);
         }
     }
 
-    /// Takes `length` bytes that came from a socket into the buffer. Whether the client has said that nothing more follows.
-    fn take(&mut self, slot: usize, length: usize) -> std::io::Result<bool> {
+    /// Processes the first `length` bytes of the read buffer. Returns whether the client has closed its TLS
+    /// session.
+    fn process_input(&mut self, slot: usize, length: usize) -> std::io::Result<bool> {
         let Some(socket) = self.sockets.get_mut(slot).and_then(Option::as_mut) else { return Ok(false) };
         let mut bytes = &self.buffer[..length];
-        let held;
+        let buffered;
         if let Transport::Undecided(first) = &mut socket.transport {
             first.extend_from_slice(bytes);
             let (Some(is_tls), Some(tls)) = (crate::tls::is_tls_client_hello(first), &self.options.tls)
             else {
                 return Ok(false);
             };
-            held = std::mem::take(first);
-            bytes = &held;
+            buffered = std::mem::take(first);
+            bytes = &buffered;
             socket.transport = match is_tls {
                 true => {
                     Transport::Tls(Box::new(TlsSession::new(tls.current()).map_err(std::io::Error::other)?))
@@ -154,14 +164,16 @@ impl EventLoop {
             feed(&mut socket.input, bytes, socket.id, &mut self.replica.core, &self.options, &self.info);
             return Ok(false);
         };
-        self.plain.clear();
-        let decrypted = session.decrypt(bytes, &mut self.plain);
+
+        self.plaintext.clear();
+        let decrypted = session.decrypt(bytes, &mut self.plaintext);
         if let Some(certificates) = session.new_certificates() {
             let identities =
                 crate::tls::identities(Some(&certificates), self.options.x509_super_user.as_deref());
             self.replica.core.secured(socket.id, identities);
         }
-        // The handshake's own answers, or why it failed.
+
+        // Send the handshake messages, or the alert if it failed.
         session.flush(&mut socket.stream)?;
         if let Err(error) = decrypted {
             if session.is_handshaking() {
@@ -171,7 +183,15 @@ impl EventLoop {
             tracing::info!(client = client.map(tracing::field::display), %error, "TLS with a client failed");
             return Err(error);
         }
-        feed(&mut socket.input, &self.plain, socket.id, &mut self.replica.core, &self.options, &self.info);
+
+        feed(
+            &mut socket.input,
+            &self.plaintext,
+            socket.id,
+            &mut self.replica.core,
+            &self.options,
+            &self.info,
+        );
         Ok(session.has_ended())
     }
 
@@ -183,13 +203,14 @@ impl EventLoop {
         }
     }
 
-    /// Sends what the core has for a socket, and closes it if the core has done with it.
+    /// Sends a socket's pending output, and closes the socket if the core has closed the connection.
     pub(super) fn flush(&mut self, slot: usize) {
         let Some(socket) = self.sockets.get_mut(slot).and_then(Option::as_mut) else { return };
         let id = socket.id;
-        if socket.lingers {
+        if socket.is_lingering {
             return;
         }
+
         let Some((out, sent)) = self.replica.core.outgoing(id) else { return };
         let all_sent = match &mut socket.transport {
             Transport::Tls(session) => session.send(out, sent, &mut socket.stream),
@@ -200,20 +221,21 @@ impl EventLoop {
             *sent = 0;
             if out.capacity() > MAX_RETAINED_OUTPUT_BYTES { *out = Vec::new() } else { out.clear() }
         } else if *sent > out.len() / 2 {
-            // Seldom enough that a client that reads little by little costs little.
+            // Compact only when half is sent, so that a slow reader causes little copying.
             out.drain(..*sent);
             *sent = 0;
         }
+
         let closing =
             self.replica.core.connection(id).is_some_and(|connection| connection.phase == Phase::Closing);
         match (closing, all_sent) {
             (true, true) => {
                 if let Transport::Tls(session) = &mut socket.transport {
-                    session.say_goodbye(&mut socket.stream);
-                    // A client says goodbye as well. If the socket were closed by then, the system would answer that with a reset, and
-                    // the client might lose what it has not read yet.
+                    session.send_close_notify(&mut socket.stream);
+                    // Wait for the client's own `close_notify`. If it arrived at a closed socket, the system
+                    // would send a reset, and the client could lose unread data.
                     if !socket.ended && socket.stream.shutdown(Shutdown::Write).is_ok() {
-                        socket.lingers = true;
+                        socket.is_lingering = true;
                         return self.deadlines.closing(id);
                     }
                 }
@@ -226,32 +248,33 @@ impl EventLoop {
             }
             (false, _) => {
                 self.replica.core.resume(id);
-                if socket.ended && is_answered(&self.replica.core, id) {
+                if socket.ended && is_idle(&self.replica.core, id) {
                     if let Transport::Tls(session) = &mut socket.transport {
-                        session.say_goodbye(&mut socket.stream);
+                        session.send_close_notify(&mut socket.stream);
                     }
-                    self.dropped(slot);
-                } else if socket.waits && !self.replica.core.throttled(id) {
+                    self.on_disconnect(slot);
+                } else if socket.is_throttled && !self.replica.core.throttled(id) {
                     self.read_again(slot);
                 }
             }
         }
     }
 
-    /// The client sends nothing more. It may still listen, as `echo ruok | nc` does: what it has asked for is answered first.
-    fn ended(&mut self, slot: usize) {
+    /// Handles the end of a client's input. The client may still be reading, as with `echo ruok | nc`, so its
+    /// pending responses are sent first.
+    fn on_end_of_input(&mut self, slot: usize) {
         let Some(socket) = self.sockets.get_mut(slot).and_then(Option::as_mut) else { return };
         let id = socket.id;
         socket.ended = true;
-        if is_answered(&self.replica.core, id) {
-            self.dropped(slot);
+        if is_idle(&self.replica.core, id) {
+            self.on_disconnect(slot);
         } else if !std::mem::replace(&mut socket.closing, true) {
             self.deadlines.closing(id);
         }
     }
 
-    /// Removes a socket that the client has closed, or its network.
-    fn dropped(&mut self, slot: usize) {
+    /// Removes a socket that was closed by the client or by a network error.
+    fn on_disconnect(&mut self, slot: usize) {
         self.replica.core.counters_mut().figures.connections_dropped += 1;
         self.remove(slot);
     }
@@ -268,20 +291,20 @@ impl EventLoop {
                 self.per_address.remove(&connection.peer);
             }
         }
-        self.per_listener[usize::from(socket.of_secure_port)] -= 1;
+        self.per_listener[usize::from(socket.is_on_secure_port)] -= 1;
         self.replica.core.closed(socket.id);
         self.slots.remove(&socket.id);
-        self.free.push(slot);
+        self.free_slots.push(slot);
     }
 }
 
-/// Whether nothing is on its way to a client, nor will be unless it asks or a watch fires.
-fn is_answered(core: &Core, id: ConnectionId) -> bool {
+/// Whether a client has neither outstanding requests nor unsent output.
+fn is_idle(core: &Core, id: ConnectionId) -> bool {
     core.connection(id)
         .is_none_or(|connection| connection.outstanding() == 0 && connection.unsent_bytes() == 0)
 }
 
-/// Cuts what came from a client into packets for the core.
+/// Splits a client's input into packets, and passes them to the core.
 fn feed(
     input: &mut Input,
     bytes: &[u8],
@@ -297,7 +320,7 @@ fn feed(
     input.feed(bytes, options.max_packet_bytes, is_command, |item| match item {
         Item::Packet(packet) => core.packet(id, packet),
         Item::Oversized(beginning, bytes) => {
-            tell_of_oversized(core.connection(id), bytes, options.max_packet_bytes);
+            log_oversized_packet(core.connection(id), bytes, options.max_packet_bytes);
             core.oversized_packet(id, beginning);
         }
         Item::Command(word, rest) => {
@@ -307,8 +330,8 @@ fn feed(
     });
 }
 
-/// Says who sent a packet that is too long, and what would let it through.
-fn tell_of_oversized(connection: Option<&Connection>, bytes: usize, limit_bytes: usize) {
+/// Logs the sender of an oversized packet, and the limit that it exceeds.
+fn log_oversized_packet(connection: Option<&Connection>, bytes: usize, limit_bytes: usize) {
     match connection {
         Some(connection) if connection.phase == Phase::New => tracing::info!(
             client = %connection.address(),
@@ -327,7 +350,7 @@ fn tell_of_oversized(connection: Option<&Connection>, bytes: usize, limit_bytes:
     }
 }
 
-/// Sends what comes in `out` behind what was `sent`. Whether that is all.
+/// Writes `out` from offset `sent` on. Returns whether everything was written.
 fn send(out: &[u8], sent: &mut usize, stream: &mut mio::net::TcpStream) -> std::io::Result<bool> {
     while *sent < out.len() {
         match stream.write(&out[*sent..]) {

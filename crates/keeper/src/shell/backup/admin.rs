@@ -29,7 +29,7 @@ const MAX_TEXT_BYTES: usize = 64 << 10;
 /// A client for a running server's AdminServer.
 pub(super) struct Admin {
     client: Client,
-    /// What the commands' addresses begin with, for each server that may be asked.
+    /// The base URL of the commands on each candidate server.
     urls: Vec<String>,
     authorization: String,
 }
@@ -41,8 +41,8 @@ impl fmt::Display for Admin {
 }
 
 impl Admin {
-    /// The AdminServer at `address`, or else that of any of the ZooKeeper `servers`, on its usual port.
-    /// `tls` is for addresses that begin with `https`.
+    /// Creates a client for the AdminServer at `address`, or else for the `servers` on the default admin
+    /// port. `tls` applies to `https` addresses.
     pub(super) fn find(
         address: Option<&str>,
         servers: &str,
@@ -60,12 +60,13 @@ impl Admin {
         let settings =
             ClientSettings { idleness: RESPONSE_TIMEOUT, ..ClientSettings::new(CONNECT_TIMEOUT, tls) };
         let client = Client::new(settings, MAX_TEXT_BYTES);
+
         let authorization = match auth {
-            // Who may do all from this address needs no other proof.
+            // Without credentials, authenticate by IP address.
             None => "ip -".to_owned(),
             Some(auth) => match auth.split_once(':') {
-                Some((scheme, proof)) if !scheme.is_empty() && !auth.contains(['\r', '\n']) => {
-                    format!("{scheme} {proof}")
+                Some((scheme, credentials)) if !scheme.is_empty() && !auth.contains(['\r', '\n']) => {
+                    format!("{scheme} {credentials}")
                 }
                 _ => {
                     return Err(CommandError::Usage(
@@ -77,20 +78,22 @@ impl Admin {
         Ok(Admin { client, urls, authorization })
     }
 
-    /// Takes a snapshot: its transaction, and its contents.
+    /// Takes a snapshot, and returns its zxid and contents.
     pub(super) fn snapshot(&self) -> Result<(i64, impl Read + use<>), CommandError> {
         let mut failures = Vec::new();
         for url in &self.urls {
             let url = format!("{url}/snapshot?streaming=true");
             let request = Request::get(&url).header("Authorization", &self.authorization).body(Body::empty());
-            let (head, body) = match self.client.open(request.map_err(|error| unasked(&url, &error))?) {
-                Ok(answer) => answer,
+            let (head, body) = match self.client.open(request.map_err(|error| invalid_request(&url, &error))?)
+            {
+                Ok(response) => response,
                 Err(error) => {
-                    failures.push(unanswered(&url, &error));
+                    failures.push(describe_failure(&url, &error));
                     continue;
                 }
             };
-            let stream = refused(&url, &head, body)?;
+
+            let stream = check_status(&url, &head, body)?;
             let header = |name: &str| head.headers.get(name)?.to_str().ok();
             let zxid =
                 header("last_zxid").and_then(|text| i64::from_str_radix(text.strip_prefix("0x")?, 16).ok());
@@ -100,41 +103,44 @@ impl Admin {
                     "{url} did not respond with a snapshot; is it an AdminServer?"
                 )));
             };
-            return Ok((zxid, ExactLengthReader { stream, left: bytes }));
+            return Ok((zxid, ExactLengthReader { stream, remaining: bytes }));
         }
         Err(CommandError::Other(failures.join("; ")))
     }
 
-    /// Whether the server is a member of an ensemble, and which part it has there. Who does not tell may still take a snapshot.
-    fn part_in_ensemble(&self, url: &str) -> Option<String> {
+    /// The server's role, if it is an ensemble member. A server that does not report it may still accept a
+    /// restore.
+    fn ensemble_role(&self, url: &str) -> Option<String> {
         let request = Request::get(format!("{url}/server_stats")).body(Body::empty());
-        let answer: Value = serde_json::from_slice(&self.client.ask(request.ok()?).ok()?.body).ok()?;
-        let state = answer.get("server_stats")?.get("server_state")?.as_str()?;
+        let response: Value = serde_json::from_slice(&self.client.ask(request.ok()?).ok()?.body).ok()?;
+        let state = response.get("server_stats")?.get("server_state")?.as_str()?;
         (state != "standalone").then(|| state.to_owned())
     }
 
-    /// Replaces everything that the server has.
+    /// Replaces all of the server's data.
     pub(super) fn restore(&self, state: &RecoveredState) -> Result<(), CommandError> {
         let url = self.urls.first().map_or("", String::as_str);
-        if let Some(part) = self.part_in_ensemble(url) {
+        if let Some(role) = self.ensemble_role(url) {
             return Err(CommandError::Other(format!(
-                "{url} is a {part} in an ensemble, and the other members would keep their data: stop \
+                "{url} is a {role} in an ensemble, and the other members would keep their data: stop \
                  all members, and restore the backup into the empty directories of each, with \
                  --data-dir"
             )));
         }
+
         let url = format!("{url}/restore");
         let request = Request::post(&url)
             .header("Authorization", &self.authorization)
             .header("Content-Type", "application/octet-stream")
             .body(());
-        // A server that refuses says so before it gets anything.
-        let (request, out) = written(request.map_err(|error| unasked(&url, &error))?);
+        // A server that rejects the request does so before the body is sent.
+        let (request, out) = written(request.map_err(|error| invalid_request(&url, &error))?);
+
         let (frozen, sessions) =
             (state.tree.freeze(), state.sessions.clone().into_iter().collect::<Vec<_>>());
         std::thread::scope(|scope| {
-            // If the server does not take all, this fails, and what the server has said is told. If this fails, the server gets a part,
-            // which it refuses.
+            // The writer's error can be ignored. If the server stops reading, its response is reported. If
+            // the writer fails by itself, the server rejects the partial snapshot.
             scope.spawn(move || snapshot::write_to(out, &frozen, &sessions, Compression::None));
             let (head, body) = self.client.open(request).map_err(|error| {
                 CommandError::Other(format!(
@@ -142,12 +148,12 @@ impl Admin {
                     error.reason
                 ))
             })?;
-            refused(&url, &head, body).map(drop)
+            check_status(&url, &head, body).map(drop)
         })
     }
 }
 
-/// What the commands' addresses begin with.
+/// The base URLs of the commands.
 fn urls(address: Option<&str>, servers: &str) -> Vec<String> {
     let url = |address: &str| match address.split_once("://") {
         Some((_, rest)) if rest.trim_end_matches('/').contains('/') => {
@@ -168,20 +174,20 @@ fn urls(address: Option<&str>, servers: &str) -> Vec<String> {
     }
 }
 
-/// A request that cannot be made.
-fn unasked(url: &str, error: &dyn fmt::Display) -> CommandError {
+/// The error for a request that cannot be built.
+fn invalid_request(url: &str, error: &dyn fmt::Display) -> CommandError {
     CommandError::Usage(format!("cannot send a request to {url}: {error}"))
 }
 
-/// Why there is no answer, and what may help.
-fn unanswered(url: &str, error: &RequestError) -> String {
+/// Describes a failed request, with a hint if there is one.
+fn describe_failure(url: &str, error: &RequestError) -> String {
     let text = error.reason.to_string();
     let help = match error.reason.kind() {
         _ if url.starts_with("https:") && text.contains("certificate") => {
             "; set the trusted CAs with zookeeper.ssl.trustStore.location, in the \
              -client-configuration file"
         }
-        // Somebody is there, but does not answer by HTTP.
+        // The server accepted the request, but did not respond in plain HTTP.
         kind if url.starts_with("http:") && error.is_sent && kind != ErrorKind::TimedOut => {
             &format!("; {HTTPS_HINT}")
         }
@@ -190,17 +196,19 @@ fn unanswered(url: &str, error: &RequestError) -> String {
     format!("cannot send a request to {url}: {text}{help}")
 }
 
-/// The answer's body, unless it is a refusal.
-fn refused(url: &str, head: &Parts, body: Reader) -> Result<Reader, CommandError> {
+/// Returns the body of a successful response, or an error with a hint.
+fn check_status(url: &str, head: &Parts, body: Reader) -> Result<Reader, CommandError> {
     let status = head.status;
     if status == StatusCode::OK {
         return Ok(body);
     }
+
     let mut text = String::new();
-    // What it says beside the status may be missing.
+    // The body is optional detail, so ignore a read error.
     let _ = body.take(MAX_TEXT_BYTES as u64).read_to_string(&mut text);
     let error = serde_json::from_str::<Value>(&text).ok();
-    let error = error.as_ref().and_then(|answer| answer.get("error")?.as_str()).unwrap_or_default();
+    let error = error.as_ref().and_then(|response| response.get("error")?.as_str()).unwrap_or_default();
+
     let help = match status {
         StatusCode::BAD_REQUEST if url.starts_with("http:") => HTTPS_HINT,
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
@@ -221,16 +229,16 @@ fn refused(url: &str, head: &Parts, body: Reader) -> Result<Reader, CommandError
 /// A reader that fails if the stream ends before its declared length.
 struct ExactLengthReader<R> {
     stream: R,
-    left: u64,
+    remaining: u64,
 }
 
 impl<R: Read> Read for ExactLengthReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
-        let got = self.stream.read(buffer)?;
-        self.left = self.left.saturating_sub(got as u64);
-        match got {
-            0 if self.left > 0 && !buffer.is_empty() => Err(std::io::ErrorKind::UnexpectedEof.into()),
-            got => Ok(got),
+        let count = self.stream.read(buffer)?;
+        self.remaining = self.remaining.saturating_sub(count as u64);
+        match count {
+            0 if self.remaining > 0 && !buffer.is_empty() => Err(std::io::ErrorKind::UnexpectedEof.into()),
+            count => Ok(count),
         }
     }
 }
@@ -240,13 +248,13 @@ mod tests {
     use super::urls;
 
     #[test]
-    fn the_admin_server_is_where_zookeeper_is() {
+    fn admin_urls_default_to_the_zookeeper_hosts() {
         assert_eq!(urls(Some("zk1:8081"), "other:1"), ["http://zk1:8081/commands"]);
         assert_eq!(urls(Some("http://zk1:8081/"), ""), ["http://zk1:8081/commands"]);
         assert_eq!(urls(Some("https://zk1/admin/cmd/"), ""), ["https://zk1/admin/cmd"]);
-        let of_servers =
+        let default_urls =
             ["http://zk1:8080/commands", "http://[::1]:8080/commands", "http://zk3:8080/commands"];
-        assert_eq!(urls(None, "zk1:2181,[::1]:2182,zk3/app"), of_servers);
+        assert_eq!(urls(None, "zk1:2181,[::1]:2182,zk3/app"), default_urls);
         assert_eq!(urls(None, "[::1]"), ["http://[::1]:8080/commands"]);
     }
 }

@@ -49,10 +49,10 @@ impl<'a> BackupEndpoint<'a> {
 pub(super) fn backup(context: &mut Context, arguments: &Arguments) -> Result<(), CommandError> {
     let to = arguments.operand(0).unwrap_or_default();
     let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as i64);
-    let (contents, from) = match BackupEndpoint::of(arguments)? {
+    let (manifest, from) = match BackupEndpoint::of(arguments)? {
         BackupEndpoint::Directories(data_dir, data_log_dir) => {
-            let contents = backup::of_directory(data_dir, data_log_dir, Path::new(to), now_ms)?;
-            (contents, data_dir.display().to_string())
+            let manifest = backup::of_directory(data_dir, data_log_dir, Path::new(to), now_ms)?;
+            (manifest, data_dir.display().to_string())
         }
         BackupEndpoint::Server(address) => {
             let admin = Admin::find(address, context.link.servers(), arguments.value("auth"), context.tls)?;
@@ -60,7 +60,8 @@ pub(super) fn backup(context: &mut Context, arguments: &Arguments) -> Result<(),
             (backup::of_snapshot(snapshot, zxid, Path::new(to), now_ms)?, admin.to_string())
         }
     };
-    let BackupManifest { zxid, since, since_ms, mismatches, .. } = contents;
+
+    let BackupManifest { zxid, since, since_ms, mismatches, .. } = manifest;
     writeln!(context.out, "{to} has all znodes of {from} as of transaction 0x{zxid:x}")?;
     if let Some(since_ms) = since_ms {
         let time = crate::time::second(since_ms.div_euclid(1000));
@@ -78,24 +79,26 @@ pub(super) fn backup(context: &mut Context, arguments: &Arguments) -> Result<(),
 
 /// Restores a backup.
 pub(super) fn restore(context: &mut Context, arguments: &Arguments) -> Result<(), CommandError> {
-    let place = BackupEndpoint::of(arguments)?;
-    if let BackupEndpoint::Server(None) = place {
+    let target = BackupEndpoint::of(arguments)?;
+    if let BackupEndpoint::Server(None) = target {
         return Err(CommandError::Usage(
             "--admin or --data-dir is required, to specify where to restore".to_owned(),
         ));
     }
-    let moment = match arguments.value("to") {
+
+    let restore_point = match arguments.value("to") {
         None => RestorePoint::End,
-        Some(text) => moment(text).ok_or_else(|| {
+        Some(text) => parse_restore_point(text).ok_or_else(|| {
             CommandError::Usage(format!(
                 "--to needs a zxid, such as 0x1f, or a time in UTC, such as 2026-12-24T18:00:00Z, \
                  not `{text}`"
             ))
         })?,
     };
-    let state = Backup::open(Path::new(arguments.operand(0).unwrap_or_default()))?.state(moment)?;
+    let state = Backup::open(Path::new(arguments.operand(0).unwrap_or_default()))?.state(restore_point)?;
     let (zxid, znodes) = (state.tree.last_zxid(), state.tree.len());
-    let to = match place {
+
+    let to = match target {
         BackupEndpoint::Directories(data_dir, data_log_dir) => {
             backup::install(&state, data_dir, data_log_dir)?;
             data_dir.display().to_string()
@@ -110,7 +113,7 @@ pub(super) fn restore(context: &mut Context, arguments: &Arguments) -> Result<()
     Ok(())
 }
 
-fn moment(text: &str) -> Option<RestorePoint> {
+fn parse_restore_point(text: &str) -> Option<RestorePoint> {
     match text.strip_prefix("0x") {
         Some(hex) if !hex.starts_with(['+', '-']) => {
             i64::from_str_radix(hex, 16).ok().map(RestorePoint::Zxid)

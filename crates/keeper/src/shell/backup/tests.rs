@@ -21,7 +21,7 @@ use crate::storage::backup::{Backup, RestorePoint};
 use crate::storage::{Compression, LogOptions, RecoverOptions};
 use crate::tls::ServerTls;
 
-/// Runs a command: what it prints, or why it fails.
+/// Runs a command, and returns its output or its error message.
 fn run(line: &str) -> Result<String, String> {
     run_trusting(&TlsSettings::default(), line)
 }
@@ -35,8 +35,8 @@ fn run_trusting(tls: &TlsSettings, line: &str) -> Result<String, String> {
         tls,
         out: &mut out,
         err: &mut err,
-        ended: &mut || false,
-        by_key: false,
+        should_stop: &mut || false,
+        stops_on_enter: false,
     };
     let done =
         command.parse(&words[1..]).and_then(|arguments| command.run.unwrap()(&mut context, &arguments));
@@ -75,7 +75,7 @@ fn create(client: &mut Client, path: &str) {
     client.create(path, Some(path.as_bytes()), OPEN_ACL_UNSAFE.clone(), Create::Persistent).unwrap();
 }
 
-/// The names at the root, but for ZooKeeper's own.
+/// The root's children, except `zookeeper`.
 fn names(client: &mut Client) -> Vec<String> {
     let mut names = client.get_children("/", false).unwrap();
     names.retain(|name| name != "zookeeper");
@@ -84,7 +84,7 @@ fn names(client: &mut Client) -> Vec<String> {
 }
 
 #[test]
-fn a_running_server_goes_back_to_what_was_backed_up() {
+fn running_server_is_restored_from_its_backup() {
     for compression in [Compression::None, Compression::Gzip, Compression::Snappy] {
         let dir = tempfile::tempdir().unwrap();
         let (keeper, mut client) = keeper(&dir.path().join("data"), compression);
@@ -92,21 +92,21 @@ fn a_running_server_goes_back_to_what_was_backed_up() {
         let backup = backup.display();
         create(&mut client, "/a");
         create(&mut client, "/b");
-        let said = run(&format!("backup --admin {admin} {backup}")).unwrap();
+        let output = run(&format!("backup --admin {admin} {backup}")).unwrap();
         assert_eq!(
-            said,
+            output,
             format!("{backup} has all znodes of http://{admin}/commands as of transaction 0x3\n")
         );
         client.delete("/a", -1).unwrap();
         create(&mut client, "/c");
-        let said = run(&format!("restore --admin {admin} {backup}")).unwrap();
-        assert_eq!(said, format!("http://{admin}/commands has the 6 znodes as of transaction 0x3\n"));
-        // The connections of before are closed.
+        let output = run(&format!("restore --admin {admin} {backup}")).unwrap();
+        assert_eq!(output, format!("http://{admin}/commands has the 6 znodes as of transaction 0x3\n"));
+        // The restore has closed the existing connections.
         let address = keeper.client_address().unwrap().to_string();
         let mut client = Client::connect(&address, Duration::from_secs(10)).unwrap();
         assert_eq!(names(&mut client), ["a", "b"]);
 
-        // Whoever has no permission is told how to get it.
+        // An authentication error explains how to authenticate.
         let error = run(&format!("restore --admin {admin} --auth digest {backup}")).unwrap_err();
         assert!(error.contains("scheme:credentials"), "{error}");
         let error = run(&format!("restore --admin {admin} --auth none:x {backup}")).unwrap_err();
@@ -117,15 +117,15 @@ fn a_running_server_goes_back_to_what_was_backed_up() {
 }
 
 #[test]
-fn a_server_with_https_alone_is_backed_up_by_who_trusts_it() {
+fn https_backup_requires_a_trusted_certificate() {
     let dir = tempfile::tempdir().unwrap();
     let location = dir.path().join("server.pem");
     let own = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]).unwrap();
     fs::write(&location, own.signing_key.serialize_pem() + &own.cert.pem()).unwrap();
     let store = Some(Store { location, ..Store::default() });
-    let of_server =
+    let server_tls =
         TlsSettings { key_store: store.clone(), client_auth: ClientAuth::None, ..TlsSettings::default() };
-    let secured = ServerTls::of_admin(&of_server).unwrap().secured(false);
+    let secured = ServerTls::of_admin(&server_tls).unwrap().secured(false);
     let (keeper, _client) = keeper_with(&dir.path().join("data"), Compression::None, Some(secured));
     let (admin, backup) = (keeper.admin_address().unwrap(), dir.path().join("backup"));
     let backup = backup.display();
@@ -135,13 +135,13 @@ fn a_server_with_https_alone_is_backed_up_by_who_trusts_it() {
     let error = run(&format!("backup --admin https://{admin} {backup}")).unwrap_err();
     assert!(error.contains("zookeeper.ssl.trustStore.location"), "{error}");
     let trusting = TlsSettings { trust_store: store, ..TlsSettings::default() };
-    let said = run_trusting(&trusting, &format!("backup --admin https://{admin} {backup}")).unwrap();
-    assert!(said.contains(&format!("has all znodes of https://{admin}/commands")), "{said}");
+    let output = run_trusting(&trusting, &format!("backup --admin https://{admin} {backup}")).unwrap();
+    assert!(output.contains(&format!("has all znodes of https://{admin}/commands")), "{output}");
     keeper.stop().unwrap();
 }
 
 #[test]
-fn any_state_comes_back_from_files() {
+fn directory_backup_supports_point_in_time_restore() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name);
     let (running, mut client) = keeper(&path("data"), Compression::None);
@@ -154,8 +154,8 @@ fn any_state_comes_back_from_files() {
     std::thread::sleep(Duration::from_millis(5));
     create(&mut client, "/c");
     let backup = path("backup");
-    let said = run(&format!("backup --data-dir {} {}", path("data").display(), backup.display())).unwrap();
-    assert!(said.contains("as of transaction 0x4\nand its log since transaction 0x0, "), "{said}");
+    let output = run(&format!("backup --data-dir {} {}", path("data").display(), backup.display())).unwrap();
+    assert!(output.contains("as of transaction 0x4\nand its log since transaction 0x0, "), "{output}");
     drop(client);
     running.stop().unwrap();
 
@@ -168,7 +168,7 @@ fn any_state_comes_back_from_files() {
         assert_eq!(names(&mut client), expected);
         drop(client);
         keeper.stop().unwrap();
-        // There is a server's data now.
+        // The directory now contains data, so a second restore fails.
         let error =
             run(&format!("restore --data-dir {} {}", restored.display(), backup.display())).unwrap_err();
         assert!(error.contains("is not empty"), "{error}");
@@ -186,7 +186,7 @@ fn any_state_comes_back_from_files() {
 }
 
 #[test]
-fn what_is_no_whole_backup_changes_nothing() {
+fn incomplete_backup_never_restores_a_wrong_state() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name);
     let (running, mut client) = keeper(&path("data"), Compression::None);
@@ -198,7 +198,7 @@ fn what_is_no_whole_backup_changes_nothing() {
         assert!(!path("new").exists());
         restored.unwrap_err()
     };
-    // The server's own directory, one that does not exist, and one that is full already.
+    // Try the server's own directory, a missing one, and a target that is not empty.
     for from in [path("data"), path("nothing")] {
         assert!(restore(&from).contains("it has no backup.json"));
     }
@@ -208,7 +208,7 @@ fn what_is_no_whole_backup_changes_nothing() {
     assert!(empty.unwrap_err().contains("there is no such directory"));
     assert!(!path("other").exists());
 
-    // One file after the other is damaged.
+    // Corrupt each file in turn.
     let files: Vec<PathBuf> =
         fs::read_dir(backup.join("version-2")).unwrap().map(|file| file.unwrap().path()).collect();
     assert_eq!(files.len(), 3, "{files:?}");
@@ -216,17 +216,18 @@ fn what_is_no_whole_backup_changes_nothing() {
         let bytes = fs::read(&file).unwrap();
         let mut wrong = bytes.clone();
         wrong[bytes.len() / 2] ^= 4;
-        // Whether the last state can still be had, and the one before it, once the file is cut short, wrong, or gone.
+        // Whether the last and the previous state can be restored if the file is truncated, corrupt or
+        // missing.
         let expected = match file.file_name().and_then(|name| name.to_str()) {
             Some("log.1") => [(true, true), (false, false), (true, false)],
             Some("snapshot.0") => [(true, false); 3],
             _ => [(true, true); 3],
         };
-        for (damaged, expected) in
+        for (corrupt, expected) in
             [Some(&bytes[..bytes.len() - 9]), Some(&wrong), None].into_iter().zip(expected)
         {
-            match damaged {
-                Some(damaged) => fs::write(&file, damaged).unwrap(),
+            match corrupt {
+                Some(corrupt) => fs::write(&file, corrupt).unwrap(),
                 None => fs::remove_file(&file).unwrap(),
             }
             let state = |moment, zxid| match Backup::open(&backup).unwrap().state(moment) {
@@ -246,7 +247,7 @@ fn what_is_no_whole_backup_changes_nothing() {
 }
 
 #[test]
-fn a_member_alone_is_not_restored() {
+fn restore_to_an_ensemble_member_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let backup = dir.path().join("backup");
     let (keeper, _) = keeper(&dir.path().join("data"), Compression::None);
@@ -254,7 +255,7 @@ fn a_member_alone_is_not_restored() {
     // An AdminServer that answers one request.
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
-    let asked = std::thread::spawn(move || {
+    let mock_server = std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
         let mut request = vec![0; 4096];
         let length = stream.read(&mut request).unwrap();
@@ -264,6 +265,6 @@ fn a_member_alone_is_not_restored() {
     });
     let error = run(&format!("restore --admin {address} {}", backup.display())).unwrap_err();
     assert!(error.contains("is a follower in an ensemble"), "{error}");
-    assert!(asked.join().unwrap().starts_with("GET /commands/server_stats "));
+    assert!(mock_server.join().unwrap().starts_with("GET /commands/server_stats "));
     keeper.stop().unwrap();
 }

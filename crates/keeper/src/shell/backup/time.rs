@@ -1,7 +1,7 @@
 //! Parses the UTC timestamps that `restore --to` accepts.
 
-/// `2026-12-24T18:00:00Z`, in ms since 1970. Seconds, their fraction and `Z` may be left out, and a space may be written for `T`; it is UTC
-/// in any case.
+/// Parses a UTC time such as `2026-12-24T18:00:00Z` into ms since 1970. The seconds, their fraction and `Z`
+/// are optional, and a space may replace `T`.
 pub(super) fn parse(text: &str) -> Option<i64> {
     let (date, time) = text.split_once(['T', ' '])?;
     let [year, month, day] = numbers(date, '-')?;
@@ -11,16 +11,20 @@ pub(super) fn parse(text: &str) -> Option<i64> {
         let [hour, minute] = numbers(time, ':')?;
         Some([hour, minute, 0])
     })?;
-    let fits = (1970..=9999).contains(&year)
+    let is_valid = (1970..=9999).contains(&year)
         && (1..=12).contains(&month)
         && (1..=days_of_month(year, month)).contains(&day)
         && hour < 24
         && minute < 60
         && second < 60
         && (1..=9).contains(&fraction.len());
-    let milliseconds = format!("{fraction:0<3}").get(..3).filter(|_| fits)?.parse::<u16>().ok()?;
+    if !is_valid {
+        return None;
+    }
+
+    let milliseconds = format!("{fraction:0<3}").get(..3)?.parse::<u16>().ok()?;
     let years = year - 1970;
-    // Those before this one, since 1970.
+    // The leap days from 1970 to the end of the previous year.
     let leap_days = (year - 1) / 4 - (year - 1) / 100 + (year - 1) / 400 - 477;
     let days =
         years * 365 + leap_days + (1..month).map(|month| days_of_month(year, month)).sum::<i64>() + day - 1;
@@ -28,7 +32,8 @@ pub(super) fn parse(text: &str) -> Option<i64> {
 }
 
 fn numbers<const N: usize>(text: &str, separator: char) -> Option<[i64; N]> {
-    let number = |part: &str| part.parse::<u16>().ok().filter(|_| !part.starts_with('+')).map(i64::from);
+    let number =
+        |part: &str| if part.starts_with('+') { None } else { part.parse::<u16>().ok().map(i64::from) };
     let numbers: Option<Vec<i64>> = text.split(separator).map(number).collect();
     numbers?.try_into().ok()
 }
@@ -47,7 +52,7 @@ mod tests {
     use super::parse;
 
     #[test]
-    fn times_are_utc() {
+    fn timestamps_are_parsed_as_utc() {
         assert_eq!(parse("1970-01-01T00:00:00Z"), Some(0));
         assert_eq!(parse("2000-02-29 11:59:59.999"), Some(951_825_599_999));
         assert_eq!(parse("2026-11-24T16:57:28.025Z"), Some(1_795_539_448_025));

@@ -1,4 +1,4 @@
-//! A server's life on a simulated disk, with clients: packets in, transactions to the log, answers out, until the power goes.
+//! Runs a server and its clients on a simulated disk until the power fails.
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr};
@@ -22,39 +22,39 @@ const DIR: &str = "/data/version-2";
 pub(crate) const CLIENTS: usize = 4;
 const TURN_MS: i64 = 500;
 
-/// Why a life ends.
+/// Why a server run ends.
 #[derive(Debug)]
-pub(crate) enum End {
-    /// The power is gone.
+pub(crate) enum StopReason {
+    /// The simulated power loss.
     Power,
-    /// Something is not as it must be.
+    /// An invariant is violated.
     Wrong(String),
 }
 
-impl From<StorageError> for End {
+impl From<StorageError> for StopReason {
     fn from(error: StorageError) -> Self {
         match error {
-            StorageError::Io { .. } => End::Power,
-            error => End::Wrong(error.to_string()),
+            StorageError::Io { .. } => StopReason::Power,
+            error => StopReason::Wrong(error.to_string()),
         }
     }
 }
 
-fn wrong<T>(what: String) -> Result<T, End> {
-    Err(End::Wrong(what))
+fn violation<T>(what: String) -> Result<T, StopReason> {
+    Err(StopReason::Wrong(what))
 }
 
-/// The server, as its event loop and its log's thread have it.
+/// A core and a log, driven as the event loop and the log thread would drive them.
 pub(crate) struct Server {
     core: Core,
     log: TxnLog,
     disk: Arc<dyn Disk>,
     dirs: DataDirs,
-    /// A defect: transactions count as durable as soon as they are handed over.
+    /// An injected bug: transactions count as durable as soon as they are appended.
     answers_early: bool,
 }
 
-struct Sent {
+struct PendingRequest {
     xid: i32,
     op: i32,
     zxid: i64,
@@ -64,25 +64,26 @@ struct Sent {
 #[derive(Default)]
 struct Client {
     connection: Option<u64>,
-    /// Its first packet has no answer yet; the zxid of its new session, if it is one.
+    /// Set while the connect request is pending. Holds the zxid that creates the session, or 0 for a resumed
+    /// one.
     connecting: Option<i64>,
     session: Option<(i64, Vec<u8>)>,
     silent: bool,
-    sent: VecDeque<Sent>,
+    sent: VecDeque<PendingRequest>,
     next_xid: i32,
     last_zxid: i64,
 }
 
-/// What has happened, so that a test can tell that it has.
+/// Event counts, by which a test checks that it has covered every case.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct Counts {
     pub(crate) recoveries: u64,
-    /// Transactions that were recovered, though no client was told of them; and those that were lost.
+    /// Unacknowledged transactions that were recovered. `lost` counts those that were not.
     pub(crate) unanswered: u64,
     pub(crate) lost: u64,
     pub(crate) answers: u64,
     pub(crate) expired: u64,
-    /// Sessions found again after a power loss, and ended ones that were looked for.
+    /// Sessions that were resumed after a power loss. `ended` counts the checks of closed sessions.
     pub(crate) survived: u64,
     pub(crate) ended: u64,
     pub(crate) snapshots: u64,
@@ -95,8 +96,8 @@ pub(crate) struct Clients {
     pub(crate) oracle: Oracle,
     random: Random,
     now_ms: i64,
-    /// Sessions that are over, with their passwords.
-    past: Vec<(i64, Vec<u8>)>,
+    /// Closed and expired sessions, with their passwords.
+    ended_sessions: Vec<(i64, Vec<u8>)>,
     pub(crate) counts: Counts,
 }
 
@@ -111,7 +112,7 @@ impl Counts {
         self.all().into_iter().zip(other.all()).for_each(|(sum, more)| *sum += *more);
     }
 
-    /// Whether all of it has happened.
+    /// Whether every kind of event has occurred.
     pub(crate) fn are_complete(mut self) -> bool {
         self.all().iter().all(|count| **count > 0)
     }
@@ -123,7 +124,7 @@ impl Server {
         disk: Arc<dyn Disk>,
         clients: &mut Clients,
         answers_early: bool,
-    ) -> Result<Server, End> {
+    ) -> Result<Server, StopReason> {
         let dirs = DataDirs::unlocked(Path::new(DIR), Path::new(DIR));
         let log = LogOptions { preallocate_bytes: 8 << 10, ..LogOptions::default() };
         let recovered = recover(disk.clone(), &dirs, &RecoverOptions { log, ..RecoverOptions::default() })?;
@@ -131,27 +132,27 @@ impl Server {
         let oracle = &mut clients.oracle;
         let (answered, proposed) = (oracle.answered, oracle.proposed());
         if !(answered..=proposed.max(answered)).contains(&last) {
-            return wrong(format!(
+            return violation(format!(
                 "0x{last:x} was recovered, 0x{answered:x} answered, 0x{proposed:x} proposed"
             ));
         }
         clients.counts.recoveries += 1;
         clients.counts.unanswered += (last - answered) as u64;
         clients.counts.lost += (proposed - last).max(0) as u64;
-        oracle.cut(last);
+        oracle.truncate(last);
         oracle.answered(last);
-        if let Err(what) = oracle.ahead.compare(&recovered.tree, &recovered.sessions) {
-            return wrong(format!("after transaction 0x{last:x}: {what}"));
+        if let Err(what) = oracle.proposed_state.compare(&recovered.tree, &recovered.sessions) {
+            return violation(format!("after transaction 0x{last:x}: {what}"));
         }
         if recovered.digest_mismatches > 0 {
-            return wrong(format!("{} digests differ", recovered.digest_mismatches));
+            return violation(format!("{} digests differ", recovered.digest_mismatches));
         }
         let core = Core::new(recovered.tree, recovered.sessions, CoreOptions::default(), clients.now());
         Ok(Server { core, log: recovered.log, disk, dirs, answers_early })
     }
 
-    /// Hands what was proposed to the log's buffer.
-    fn hand_over(&mut self) -> Result<(), End> {
+    /// Appends the core's proposals to the log's buffer.
+    fn append_proposals(&mut self) -> Result<(), StopReason> {
         let Some(proposals) = self.core.take_proposals() else { return Ok(()) };
         proposals.iter().try_for_each(|(zxid, bytes)| self.log.append(zxid, bytes))?;
         if let (true, Some((zxid, _))) = (self.answers_early, proposals.ends.last()) {
@@ -160,13 +161,13 @@ impl Server {
         Ok(())
     }
 
-    fn commit(&mut self) -> Result<(), End> {
+    fn commit(&mut self) -> Result<(), StopReason> {
         self.log.commit()?;
         self.core.committed(self.log.committed_zxid());
         Ok(())
     }
 
-    fn snapshot(&mut self, after_roll: bool) -> Result<(), End> {
+    fn snapshot(&mut self, after_roll: bool) -> Result<(), StopReason> {
         let (frozen, sessions) = self.core.freeze();
         if after_roll {
             self.log.roll()?;
@@ -185,7 +186,7 @@ impl Clients {
             oracle: Oracle::new(models),
             random: Random(seed),
             now_ms: 1_000_000,
-            past: Vec::new(),
+            ended_sessions: Vec::new(),
             counts: Counts::default(),
         }
     }
@@ -194,9 +195,9 @@ impl Clients {
         Now { monotonic_ms: self.now_ms, wall_ms: self.now_ms + 1_600_000_000_000 }
     }
 
-    /// So many turns of a server's life.
-    pub(crate) fn live(&mut self, server: &mut Server, turns: usize) -> Result<(), End> {
-        self.come_back(server)?;
+    /// Runs the server and the clients for `turns` steps.
+    pub(crate) fn run(&mut self, server: &mut Server, turns: usize) -> Result<(), StopReason> {
+        self.reconnect_all(server)?;
         for turn in 1..=turns {
             self.now_ms += TURN_MS;
             server.core.set_now(self.now());
@@ -204,12 +205,12 @@ impl Clients {
                 self.act(server, client)?;
             }
             self.expire(server)?;
-            server.hand_over()?;
-            // Transactions gather while the log is busy.
+            server.append_proposals()?;
+            // Sometimes skip the commit, so that transactions accumulate as they do while the log is busy.
             if !self.random.one_in(3) {
                 server.commit()?;
             }
-            self.listen(server)?;
+            self.receive_responses(server)?;
             if turn % 7 == 0 {
                 let after_roll = self.random.one_in(2);
                 server.snapshot(after_roll)?;
@@ -220,42 +221,42 @@ impl Clients {
             }
         }
         server.commit()?;
-        self.listen(server)
+        self.receive_responses(server)
     }
 
-    /// After a power loss: whoever had a session has it still, and nobody has one that was over.
-    fn come_back(&mut self, server: &mut Server) -> Result<(), End> {
+    /// Reconnects after a power loss, and checks that live sessions survived and ended ones stay ended.
+    fn reconnect_all(&mut self, server: &mut Server) -> Result<(), StopReason> {
         server.core.set_now(self.now());
         for client in 0..CLIENTS {
             let at = &mut self.clients[client];
             (at.connection, at.connecting) = (None, None);
             at.sent.clear();
             let Some((id, passwd)) = at.session.clone() else { continue };
-            if self.oracle.ahead.sessions.contains_key(&id) {
+            if self.oracle.proposed_state.sessions.contains_key(&id) {
                 self.connect(server, client)?;
                 self.counts.survived += 1;
             } else {
                 self.clients[client].session = None;
-                self.past.push((id, passwd));
+                self.ended_sessions.push((id, passwd));
             }
         }
-        for (id, passwd) in self.past.clone() {
+        for (id, passwd) in self.ended_sessions.clone() {
             let connection = open(&mut server.core, Some((id, &passwd)), 0);
             let answer = server.core.output(connection).map(std::mem::take).unwrap_or_default();
-            let there = ConnectResponse::read(&mut Reader::new(&answer[4..]))
+            let is_alive = ConnectResponse::read(&mut Reader::new(&answer[4..]))
                 .is_ok_and(|answer| answer.timeout_ms > 0);
             server.core.closed(connection);
             self.counts.ended += 1;
-            if there != self.oracle.ahead.sessions.contains_key(&id) {
-                return wrong(format!("session 0x{id:x}, which was over, is there: {there}"));
+            if is_alive != self.oracle.proposed_state.sessions.contains_key(&id) {
+                return violation(format!("session 0x{id:x}, which was over, is there: {is_alive}"));
             }
         }
-        self.listen(server)?;
-        self.make_bases(server)
+        self.receive_responses(server)?;
+        self.create_base_znodes(server)
     }
 
-    /// The clients' own znodes, so far as they are not there.
-    fn make_bases(&mut self, server: &mut Server) -> Result<(), End> {
+    /// Creates each client's base znode, if it is missing.
+    fn create_base_znodes(&mut self, server: &mut Server) -> Result<(), StopReason> {
         let bases = ["/w".to_owned()].into_iter().chain((0..CLIENTS).map(|client| format!("/w/{client}")));
         for path in bases.filter(|path| server.core.tree().get(path).is_none()).collect::<Vec<_>>() {
             if self.clients[0].connection.is_none() {
@@ -263,17 +264,17 @@ impl Clients {
             }
             let request = create_request(&path, None, OPEN_ACL_UNSAFE.clone(), Create::Persistent, false);
             self.send(server, 0, &request, Outcome::Created(path.clone()), Effect::Base(path.clone()))?;
-            server.hand_over()?;
+            server.append_proposals()?;
             server.commit()?;
-            self.listen(server)?;
+            self.receive_responses(server)?;
         }
         Ok(())
     }
 
-    /// What a client does in a turn.
-    fn act(&mut self, server: &mut Server, client: usize) -> Result<(), End> {
+    /// Performs one client's random action for this step.
+    fn act(&mut self, server: &mut Server, client: usize) -> Result<(), StopReason> {
         let at = &mut self.clients[client];
-        // Behind the end of a session nothing is asked.
+        // No request may follow `closeSession`.
         if at.connecting.is_some() || at.sent.back().is_some_and(|sent| sent.op == op::CLOSE_SESSION) {
             return Ok(());
         }
@@ -302,8 +303,9 @@ impl Clients {
                 server.core.packet(connection, &ping);
                 for _ in 0..self.random.below(3) {
                     let unique = self.oracle.proposed() as u64;
-                    let write = self.oracle.ahead.models[client].next_write(&mut self.random, unique << 8);
-                    let outcome = self.oracle.ahead.models[client].clone().apply(&write, 0);
+                    let write =
+                        self.oracle.proposed_state.models[client].next_write(&mut self.random, unique << 8);
+                    let outcome = self.oracle.proposed_state.models[client].clone().apply(&write, 0);
                     let effect = Effect::Write { client, write: write.clone() };
                     self.send(server, client, &write.request(), outcome, effect)?;
                 }
@@ -312,7 +314,7 @@ impl Clients {
         Ok(())
     }
 
-    fn connect(&mut self, server: &mut Server, client: usize) -> Result<(), End> {
+    fn connect(&mut self, server: &mut Server, client: usize) -> Result<(), StopReason> {
         let at = &mut self.clients[client];
         let before = server.core.last_proposed_zxid();
         let session = at.session.as_ref().map(|(id, passwd)| (*id, passwd.as_slice()));
@@ -321,7 +323,7 @@ impl Clients {
         at.connecting = Some(0);
         at.silent = false;
         if at.session.is_none() {
-            let zxid = one_more(server, before)?;
+            let zxid = expect_next_zxid(server, before)?;
             let session = server.core.connection(connection).map_or(0, |connection| connection.session_id);
             at.connecting = Some(zxid);
             self.oracle.propose(zxid, Effect::Open { client, session });
@@ -337,10 +339,10 @@ impl Clients {
         request: &Request,
         outcome: Outcome,
         effect: Effect,
-    ) -> Result<(), End> {
+    ) -> Result<(), StopReason> {
         let at = &mut self.clients[client];
         let Some(connection) = at.connection else {
-            return wrong(format!("client {client} is not connected"));
+            return violation(format!("client {client} is not connected"));
         };
         at.next_xid += 1;
         let mut frame = Vec::new();
@@ -349,17 +351,17 @@ impl Clients {
         request.write(&mut frame);
         let before = server.core.last_proposed_zxid();
         server.core.packet(connection, &frame);
-        let zxid = one_more(server, before)?;
-        at.sent.push_back(Sent { xid: at.next_xid, op: request.op(), zxid, outcome });
+        let zxid = expect_next_zxid(server, before)?;
+        at.sent.push_back(PendingRequest { xid: at.next_xid, op: request.op(), zxid, outcome });
         self.oracle.propose(zxid, effect);
         Ok(())
     }
 
     /// Lets sessions expire.
-    fn expire(&mut self, server: &mut Server) -> Result<(), End> {
+    fn expire(&mut self, server: &mut Server) -> Result<(), StopReason> {
         let mut zxid = server.core.last_proposed_zxid();
         server.core.tick();
-        for (session, client) in self.oracle.ahead.sessions.clone() {
+        for (session, client) in self.oracle.proposed_state.sessions.clone() {
             if server.core.sessions().get(session).is_none_or(|session| session.closing) {
                 zxid += 1;
                 self.counts.expired += 1;
@@ -367,19 +369,20 @@ impl Clients {
             }
         }
         if zxid != server.core.last_proposed_zxid() {
-            return wrong("something other than sessions has ended".to_owned());
+            return violation("something other than sessions has ended".to_owned());
         }
         for at in &mut self.clients {
-            let over = |(id, _): &mut (i64, Vec<u8>)| !self.oracle.ahead.sessions.contains_key(id);
+            let has_ended =
+                |(id, _): &mut (i64, Vec<u8>)| !self.oracle.proposed_state.sessions.contains_key(id);
             if at.connection.is_none() {
-                self.past.extend(at.session.take_if(over));
+                self.ended_sessions.extend(at.session.take_if(has_ended));
             }
         }
         Ok(())
     }
 
-    /// Takes what the server sends.
-    fn listen(&mut self, server: &mut Server) -> Result<(), End> {
+    /// Receives and checks the server's responses.
+    fn receive_responses(&mut self, server: &mut Server) -> Result<(), StopReason> {
         for connection in server.core.take_dirty() {
             let out = server.core.output(connection).map(std::mem::take).unwrap_or_default();
             let at = self.clients.iter().position(|client| client.connection == Some(connection));
@@ -396,22 +399,22 @@ impl Clients {
                     let at = &mut self.clients[client];
                     at.connection = None;
                     at.sent.clear();
-                    self.past.extend(at.session.take());
+                    self.ended_sessions.extend(at.session.take());
                 }
             }
         }
         Ok(())
     }
 
-    fn take(&mut self, client: usize, frame: &[u8]) -> Result<(), End> {
-        let unreadable = |error| End::Wrong(format!("cannot read an answer: {error}"));
+    fn take(&mut self, client: usize, frame: &[u8]) -> Result<(), StopReason> {
+        let unreadable = |error| StopReason::Wrong(format!("cannot read an answer: {error}"));
         let at = &mut self.clients[client];
         let reader = &mut Reader::new(frame);
         if let Some(zxid) = at.connecting.take() {
             let answer = ConnectResponse::read(reader).map_err(unreadable)?;
             let known = at.session.as_ref().map(|(id, _)| *id);
             if answer.timeout_ms == 0 || known.is_some_and(|id| id != answer.session_id) {
-                return wrong(format!("session {known:x?} came back as {answer:x?}"));
+                return violation(format!("session {known:x?} came back as {answer:x?}"));
             }
             at.session = Some((answer.session_id, answer.passwd.to_vec()));
             self.oracle.answered(zxid);
@@ -423,21 +426,21 @@ impl Clients {
         if header.xid == xid::PING {
             return Ok(());
         }
-        let Some(Sent { xid, op, zxid, outcome }) = at.sent.pop_front() else {
-            return wrong(format!("an answer to nothing: {header:?}"));
+        let Some(PendingRequest { xid, op, zxid, outcome }) = at.sent.pop_front() else {
+            return violation(format!("an answer to nothing: {header:?}"));
         };
         let answer = ResponseBody::read(op, reader).map_err(unreadable)?;
         let reply =
             Reply { xid: header.xid, op, zxid: header.zxid, err: header.err, answer, body: Vec::new() };
         if (header.xid, header.zxid) != (xid, zxid) || !outcome.is(&reply) {
-            return wrong(format!("{outcome:?} was due as 0x{zxid:x}, and came {reply:?}"));
+            return violation(format!("{outcome:?} was due as 0x{zxid:x}, and came {reply:?}"));
         }
         self.counts.answers += 1;
         Ok(())
     }
 }
 
-/// A connection with its first packet.
+/// Opens a connection, and sends the connect request.
 fn open(core: &mut Core, session: Option<(i64, &[u8])>, last_zxid_seen: i64) -> u64 {
     let connection = core.open(IpAddr::V4(Ipv4Addr::LOCALHOST), 1, false, &[]);
     let (session_id, passwd) = session.unwrap_or((0, &[0; 16]));
@@ -455,10 +458,10 @@ fn open(core: &mut Core, session: Option<(i64, &[u8])>, last_zxid_seen: i64) -> 
     connection
 }
 
-/// Every write takes one zxid, whatever comes of it.
-fn one_more(server: &Server, before: i64) -> Result<i64, End> {
+/// Checks that a write has consumed exactly one zxid, even if it failed, and returns that zxid.
+fn expect_next_zxid(server: &Server, before: i64) -> Result<i64, StopReason> {
     match server.core.last_proposed_zxid() {
         zxid if zxid == before + 1 => Ok(zxid),
-        zxid => wrong(format!("after a write the zxid is 0x{zxid:x}, and was 0x{before:x}")),
+        zxid => violation(format!("after a write the zxid is 0x{zxid:x}, and was 0x{before:x}")),
     }
 }

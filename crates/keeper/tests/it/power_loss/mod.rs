@@ -1,8 +1,8 @@
-//! The power is taken from a whole server: core, log, snapshots and recovery over a simulated disk.
+//! Power loss tests of a whole server: core, log, snapshots and recovery on a simulated disk.
 //!
-//! For each change that the server makes to its disk (each write, sync, creation, renaming and removal) one life ends there. What was not
-//! synced is there afterwards or not, as a seed decides. The next server must hold exactly the transactions up to one that is not older
-//! than any that a client was told of, with the sessions as of that transaction.
+//! The power is cut once at each disk operation: write, sync, create, rename and remove. A seed decides which
+//! unsynced changes survive. The restarted server must hold a prefix of the transactions that includes every
+//! acknowledged one, with the sessions as of that prefix.
 
 mod life;
 mod oracle;
@@ -14,16 +14,16 @@ use std::sync::Arc;
 use streamkeeper_keeper::storage::sim::SimDisk;
 use streamkeeper_keeper::storage::{Disk, DiskFile};
 
-use life::{Clients, Counts, End, Server};
+use life::{Clients, Counts, Server, StopReason};
 
 const TURNS: usize = 36;
-/// Of the life after the power loss.
-const MORE_TURNS: usize = 4;
+/// The number of steps after a restart.
+const TURNS_AFTER_RESTART: usize = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Defect {
     None,
-    /// Answers before the log is synced.
+    /// Acknowledges writes before the log is synced.
     AnswersEarly,
     /// Does not sync directories.
     ForgetsNames,
@@ -65,7 +65,7 @@ impl Disk for ForgetsNames {
     }
 }
 
-fn start(disk: &SimDisk, clients: &mut Clients, defect: Defect) -> Result<Server, End> {
+fn start(disk: &SimDisk, clients: &mut Clients, defect: Defect) -> Result<Server, StopReason> {
     let disk: Arc<dyn Disk> = match defect {
         Defect::ForgetsNames => Arc::new(ForgetsNames(disk.clone())),
         _ => Arc::new(disk.clone()),
@@ -73,44 +73,46 @@ fn start(disk: &SimDisk, clients: &mut Clients, defect: Defect) -> Result<Server
     Server::start(disk, clients, defect == Defect::AnswersEarly)
 }
 
-/// A life, its end at change number `stop`, and what comes after it.
-fn stop_and_go_on(load: u64, stop: u64, loss: u64, defect: Defect) -> Result<Counts, String> {
-    let only_power = |end| match end {
-        End::Power => Ok(()),
-        End::Wrong(what) => Err(what),
+/// Runs a server until the power fails at disk operation `stop`, and checks the following restarts.
+fn crash_and_recover(load: u64, stop: u64, loss: u64, defect: Defect) -> Result<Counts, String> {
+    let ignore_power_loss = |end| match end {
+        StopReason::Power => Ok(()),
+        StopReason::Wrong(what) => Err(what),
     };
     let disk = SimDisk::new();
     disk.stop_at(stop);
     let clients = &mut Clients::new(load);
-    let lived = start(&disk, clients, defect).and_then(|mut server| clients.live(&mut server, TURNS));
-    lived.or_else(only_power)?;
+    let result = start(&disk, clients, defect).and_then(|mut server| clients.run(&mut server, TURNS));
+    result.or_else(ignore_power_loss)?;
 
-    // The next life may end early, even before the server is up.
+    // The power may fail again, even during recovery.
     let disk = disk.power_loss(loss);
     disk.stop_at(stop.wrapping_mul(7).wrapping_add(loss) % 40);
-    let lived = start(&disk, clients, defect).and_then(|mut server| clients.live(&mut server, MORE_TURNS));
-    lived.or_else(only_power)?;
+    let result =
+        start(&disk, clients, defect).and_then(|mut server| clients.run(&mut server, TURNS_AFTER_RESTART));
+    result.or_else(ignore_power_loss)?;
 
     let disk = disk.power_loss(loss + 1);
-    let lived = start(&disk, clients, defect).and_then(|mut server| clients.live(&mut server, MORE_TURNS));
-    lived.map_err(|end| format!("{end:?}"))?;
+    let result =
+        start(&disk, clients, defect).and_then(|mut server| clients.run(&mut server, TURNS_AFTER_RESTART));
+    result.map_err(|end| format!("{end:?}"))?;
     start(&disk.power_loss(loss + 2), clients, defect).map_err(|end| format!("{end:?}"))?;
     Ok(clients.counts)
 }
 
-/// The number of changes in a whole life.
-fn changes(load: u64) -> u64 {
+/// The number of disk operations in an uninterrupted run.
+fn disk_operations(load: u64) -> u64 {
     let (disk, clients) = (SimDisk::new(), &mut Clients::new(load));
-    let lived = start(&disk, clients, Defect::None).and_then(|mut server| clients.live(&mut server, TURNS));
-    lived.unwrap_or_else(|end| panic!("load {load}: {end:?}"));
+    let result = start(&disk, clients, Defect::None).and_then(|mut server| clients.run(&mut server, TURNS));
+    result.unwrap_or_else(|end| panic!("load {load}: {end:?}"));
     disk.operations()
 }
 
-fn stop_everywhere(load: u64, losses: u64, defect: Defect) -> Result<Counts, String> {
+fn crash_at_every_operation(load: u64, losses: u64, defect: Defect) -> Result<Counts, String> {
     let mut counts = Counts::default();
-    for stop in 0..=changes(load) {
+    for stop in 0..=disk_operations(load) {
         for loss in 0..losses {
-            let counted = stop_and_go_on(load, stop, loss, defect)
+            let counted = crash_and_recover(load, stop, loss, defect)
                 .map_err(|what| format!("load {load}, stopped at {stop}, loss {loss}: {what}"))?;
             counts.add(counted);
         }
@@ -119,19 +121,20 @@ fn stop_everywhere(load: u64, losses: u64, defect: Defect) -> Result<Counts, Str
 }
 
 #[test]
-fn no_answered_write_is_lost_with_the_power() {
+fn acknowledged_writes_survive_a_power_loss() {
     let (loads, losses) = if streamkeeper_test_rounds::is_long() { (10, 10) } else { (1, 3) };
     for load in 1..=loads {
-        let counts = stop_everywhere(load, losses, Defect::None).unwrap_or_else(|what| panic!("{what}"));
+        let counts =
+            crash_at_every_operation(load, losses, Defect::None).unwrap_or_else(|what| panic!("{what}"));
         println!("load {load}: {counts:?}");
         assert!(counts.are_complete(), "{counts:?}");
     }
 }
 
 #[test]
-fn servers_that_lose_something_are_caught() {
+fn injected_durability_bugs_are_detected() {
     for defect in [Defect::AnswersEarly, Defect::ForgetsNames] {
-        let caught = stop_everywhere(1, 3, defect);
+        let caught = crash_at_every_operation(1, 3, defect);
         let lost = |what: &String| what.contains("was recovered");
         assert!(caught.as_ref().is_err_and(lost), "{defect:?}: {caught:?}");
     }

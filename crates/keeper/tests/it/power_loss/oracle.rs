@@ -9,13 +9,13 @@ use crate::driver::model::{Model, Write};
 /// What a transaction does.
 #[derive(Debug, Clone)]
 pub(crate) enum Effect {
-    /// A znode for clients' own ones.
+    /// Creates a base znode, below which clients write.
     Base(String),
     Open {
         client: usize,
         session: i64,
     },
-    /// Takes the session's ephemerals with it.
+    /// Closes a session, and deletes its ephemerals.
     Close {
         client: usize,
         session: i64,
@@ -26,7 +26,7 @@ pub(crate) enum Effect {
     },
 }
 
-/// All that the server holds, as far as clients can tell.
+/// The expected server state, as far as clients can observe it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Expected {
     /// Each session's client.
@@ -40,23 +40,23 @@ pub(crate) struct Expected {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Oracle {
     transactions: Vec<(i64, Effect)>,
-    /// As it will be when all of them are applied.
-    pub(crate) ahead: Expected,
-    /// The newest transaction that a client was told of.
+    /// The state after all proposed transactions.
+    pub(crate) proposed_state: Expected,
+    /// The newest zxid that a client has seen in a response.
     pub(crate) answered: i64,
 }
 
 impl Oracle {
     pub(crate) fn new(models: Vec<Model>) -> Self {
-        Oracle { ahead: Expected { models, ..Expected::default() }, ..Oracle::default() }
+        Oracle { proposed_state: Expected { models, ..Expected::default() }, ..Oracle::default() }
     }
 
     pub(crate) fn propose(&mut self, zxid: i64, effect: Effect) {
-        self.ahead.apply(zxid, &effect);
+        self.proposed_state.apply(zxid, &effect);
         self.transactions.push((zxid, effect));
     }
 
-    /// A client was told of this transaction.
+    /// Records that a client has seen this zxid.
     pub(crate) fn answered(&mut self, zxid: i64) {
         self.answered = self.answered.max(zxid);
     }
@@ -65,13 +65,13 @@ impl Oracle {
         self.transactions.last().map_or(0, |(zxid, _)| *zxid)
     }
 
-    /// The transactions after this one have never been.
-    pub(crate) fn cut(&mut self, zxid: i64) {
+    /// Discards the transactions after `zxid`.
+    pub(crate) fn truncate(&mut self, zxid: i64) {
         self.transactions.retain(|(proposed, _)| *proposed <= zxid);
-        let bases = self.ahead.models.iter().map(|model| Model::new(model.base.clone()));
-        self.ahead = Expected { models: bases.collect(), ..Expected::default() };
+        let bases = self.proposed_state.models.iter().map(|model| Model::new(model.base.clone()));
+        self.proposed_state = Expected { models: bases.collect(), ..Expected::default() };
         for (zxid, effect) in &self.transactions {
-            self.ahead.apply(*zxid, effect);
+            self.proposed_state.apply(*zxid, effect);
         }
     }
 }
@@ -89,19 +89,19 @@ impl Expected {
         }
     }
 
-    /// Whether this is what was recovered.
+    /// Checks that the recovered state equals this one.
     pub(crate) fn compare(&self, tree: &Tree, sessions: &BTreeMap<i64, i32>) -> Result<(), String> {
         if !self.sessions.keys().eq(sessions.keys()) {
             return Err(format!("there are the sessions {sessions:?} and not {:?}", self.sessions));
         }
-        let mut due: BTreeSet<&str> = self.bases.iter().map(String::as_str).collect();
+        let mut expected_paths: BTreeSet<&str> = self.bases.iter().map(String::as_str).collect();
         for (client, model) in self.models.iter().enumerate() {
             let created = tree.get(&model.base).map_or(0, |base| base.stat_persisted().cversion);
             if created != model.created {
                 return Err(format!("{}: {created} were created and not {}", model.base, model.created));
             }
             for (path, node) in &model.nodes {
-                due.insert(path);
+                expected_paths.insert(path);
                 let Some(found) = tree.get(path) else { return Err(format!("{path} is not there")) };
                 let stat = found.stat();
                 let owner = self.sessions.get(&stat.ephemeral_owner).copied();
@@ -115,7 +115,8 @@ impl Expected {
             }
         }
         let nodes = tree.get("/").into_iter().flat_map(|root| root.subtree()).map(|node| node.path());
-        let more = |path: &&str| !due.contains(path) && *path != "/" && !path.starts_with("/zookeeper");
+        let more =
+            |path: &&str| !expected_paths.contains(path) && *path != "/" && !path.starts_with("/zookeeper");
         nodes.into_iter().find(more).map_or(Ok(()), |path| Err(format!("{path} should not be there")))
     }
 }
