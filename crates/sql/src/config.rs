@@ -62,7 +62,7 @@ const EXCLUDE_ALIASED_METADATA: &str = "EXCLUDE_ALIASED_VIRTUAL_METADATA_COLUMNS
 /// The key that selects the version of the planner's rules.
 #[doc(hidden)]
 pub const PLAN_VERSION: &str = "table.plan.version";
-/// The key behind `--resnapshot`.
+/// The key that `--resnapshot` sets.
 pub const RESNAPSHOT: &str = "execution.resnapshot";
 const FORCE_RECOMPILE: &str = "table.plan.force-recompile";
 /// Maximum number of rows that are buffered for the result of an updating query.
@@ -111,7 +111,7 @@ pub const SETTINGS: &[Setting] = &[
          the shell exits",
     )
     .otherwise("true"),
-    // Any text is taken: scripts have had this key since before it did anything.
+    // Any value is accepted, because scripts set this key before it had an effect.
     setting(
         RESULT_MODE,
         Kind::Text,
@@ -322,7 +322,7 @@ pub const SETTINGS: &[Setting] = &[
         "3 min",
         "timeout of ML_PREDICT for one row, including all retries",
     ),
-    // Its rows stay in order.
+    // ML_PREDICT always preserves the order of rows.
     ignored("table.exec.async-ml-predict.output-mode"),
     setting(
         MINI_BATCH,
@@ -330,12 +330,12 @@ pub const SETTINGS: &[Setting] = &[
         "false",
         "`GROUP BY` emits [one change per key and batch](sql-changelogs.md#mini-batch), instead of one per row",
     ),
-    // A mini-batch is the batch that arrives.
+    // Each input batch is one mini-batch, so its latency and size are not configurable.
     ignored("table.exec.mini-batch.allow-latency"),
     ignored("table.exec.mini-batch.size"),
 ];
 
-/// An empty configuration that knows the keys of SQL.
+/// Creates an empty configuration that accepts the SQL keys.
 pub fn new() -> Config {
     Config::with_keys(&[SETTINGS])
 }
@@ -363,24 +363,24 @@ fn check_time_zone(value: &str) -> Result<(), String> {
     value.parse::<Zone>().map(|_| ()).map_err(|error| error.to_string())
 }
 
-/// `table.local-time-zone`.
+/// The session time zone (`table.local-time-zone`).
 pub fn time_zone(config: &Config) -> Zone {
     config.get("table.local-time-zone").and_then(|zone| zone.parse().ok()).unwrap_or(Zone::UTC)
 }
 
-/// `execution.runtime-mode` is BATCH: a result is given when all of its input is there.
+/// Whether `execution.runtime-mode` is BATCH, in which results are emitted after all input has been read.
 pub fn is_batch(config: &Config) -> bool {
     config.get(RUNTIME_MODE).is_some_and(|mode| mode.eq_ignore_ascii_case("batch"))
 }
 
-/// `table.exec.deferred-errors.timeout`.
+/// How long a failed row may wait for its retraction (`table.exec.deferred-errors.timeout`).
 pub(crate) fn deferred_errors_timeout(config: &Config) -> Duration {
     config.duration(DEFERRED_ERRORS_TIMEOUT)
 }
 
-/// `table.exec.mini-batch.enabled`.
+/// Whether `table.exec.mini-batch.enabled` is true.
 pub(crate) fn is_mini_batch(config: &Config) -> bool {
-    is(config, MINI_BATCH, "true")
+    has_value(config, MINI_BATCH, "true")
 }
 
 /// The dialect in which a session's statements are read.
@@ -389,54 +389,57 @@ pub fn dialect(config: &Config) -> crate::parser::Dialect {
     config.get(crate::parser::DIALECT_KEY).map(crate::parser::Dialect::named).unwrap_or_default()
 }
 
-/// `table.exec.resource.default-parallelism`, or `parallelism.default`.
+/// The parallelism of SQL jobs: `table.exec.resource.default-parallelism`, or else `parallelism.default`.
 pub fn parallelism(config: &Config) -> usize {
     match usize::try_from(config.integer("table.exec.resource.default-parallelism")) {
-        Ok(of_tables) if of_tables > 0 => of_tables,
+        Ok(table_parallelism) if table_parallelism > 0 => table_parallelism,
         _ => config.parallelism(),
     }
 }
 
-/// `table.exec.state.ttl`; 0: state is kept for good.
+/// The state TTL (`table.exec.state.ttl`). Zero means that state never expires.
 pub fn state_ttl(config: &Config) -> Duration {
     config.duration(STATE_TTL)
 }
 
-/// How Python functions run. Modules are looked for in `base_dir`, and where `python.files` says: in directories and archives, and beside
-/// files of Python.
+/// The settings of Python UDFs. The module search path consists of the entries of `python.files` (for a `.py`
+/// file, its directory) and `base_dir`.
 pub(crate) fn python(config: &Config, base_dir: &Path) -> python::Settings {
     let files = config.get(PYTHON_FILES).unwrap_or_default().split(',').map(str::trim);
-    let place = |file: &str| {
+    let search_path = |file: &str| {
         let path = base_dir.join(file.strip_prefix("file://").unwrap_or(file));
         match path.parent() {
             Some(parent) if path.extension().is_some_and(|extension| extension == "py") => parent.to_owned(),
             _ => path,
         }
     };
-    let paths = files.filter(|file| !file.is_empty()).map(place).chain([base_dir.to_owned()]);
-    let here = |path: PathBuf| if path.as_os_str().is_empty() { PathBuf::from(".") } else { path };
+
+    let paths = files.filter(|file| !file.is_empty()).map(search_path).chain([base_dir.to_owned()]);
+    let or_current_dir = |path: PathBuf| if path.as_os_str().is_empty() { PathBuf::from(".") } else { path };
+
     python::Settings {
         executable: config.get(PYTHON_EXECUTABLE).unwrap_or("python3").to_owned(),
-        paths: paths.map(here).collect(),
+        paths: paths.map(or_current_dir).collect(),
         timeout: config.duration(PYTHON_TIMEOUT).max(Duration::from_millis(1)),
         parameters: job_parameters(config),
     }
 }
 
-/// The keys and values of `pipeline.global-job-parameters`, in turn.
+/// The entries of `pipeline.global-job-parameters`, as alternating keys and values.
 fn job_parameters(config: &Config) -> Vec<String> {
     let parameters = separated(config.get(JOB_PARAMETERS).unwrap_or_default(), ',');
     let pairs = parameters.iter().filter_map(|pair| pair.split_once(':'));
     pairs.flat_map(|(key, value)| [key, value].map(|part| part.trim().to_owned())).collect()
 }
 
-/// How functions of Java run; paths may be relative to `base_dir`.
+/// The settings of Java UDFs. Relative paths are resolved against `base_dir`.
 pub(crate) fn java(config: &Config, base_dir: &Path) -> java::Settings {
     let text = |key| config.get(key).filter(|text| !text.is_empty());
     let path = |file: &str| {
         base_dir.join(file.strip_prefix("file://").or(file.strip_prefix("file:")).unwrap_or(file))
     };
     let jars = separated(text(JARS).unwrap_or_default(), ';');
+
     java::Settings {
         executable: text(JAVA_EXECUTABLE).map(str::to_owned),
         options: text(JAVA_OPTIONS).unwrap_or_default().split_whitespace().map(str::to_owned).collect(),
@@ -456,7 +459,7 @@ pub(crate) fn java(config: &Config, base_dir: &Path) -> java::Settings {
     }
 }
 
-/// How connector JARs run: as Java UDFs do, with the jars that the session has `added`.
+/// The settings of connector JARs: those of Java UDFs, plus the jars that the session has `added`.
 pub(crate) fn jar_connectors(config: &Config, java: &java::Settings, added: &[String]) -> JarSettings {
     // Flink's connectors read these keys. Others may have values that Flink does not parse.
     const VISIBLE: [&str; 2] = ["table.local-time-zone", "execution.checkpointing.interval"];
@@ -466,6 +469,7 @@ pub(crate) fn jar_connectors(config: &Config, java: &java::Settings, added: &[St
     });
     let visible =
         VISIBLE.iter().filter_map(|key| Some(((*key).to_owned(), config.entries().get(*key)?.clone())));
+
     JarSettings {
         executable: java.executable.clone(),
         options: java.options.clone(),
@@ -476,13 +480,13 @@ pub(crate) fn jar_connectors(config: &Config, java: &java::Settings, added: &[St
     }
 }
 
-/// How models are asked.
-pub(crate) fn asking(config: &Config) -> PredictOptions {
+/// The concurrency and timeout of ML_PREDICT requests.
+pub(crate) fn predict_options(config: &Config) -> PredictOptions {
     let concurrency = usize::try_from(config.integer(PREDICT_CONCURRENCY)).unwrap_or(1);
     PredictOptions { concurrency, timeout: config.duration(PREDICT_TIMEOUT) }
 }
 
-/// The parts of a list. Quotes keep the separator in a part, and go.
+/// Splits a list at each `separator` outside quotes, and removes the quotes.
 #[doc(hidden)]
 pub fn separated(list: &str, separator: char) -> Vec<String> {
     let (mut parts, mut part, mut quote) = (Vec::new(), String::new(), None);
@@ -503,7 +507,7 @@ pub fn source_idle_timeout(config: &Config) -> Option<Duration> {
     Some(config.duration("table.exec.source.idle-timeout")).filter(|timeout| !timeout.is_zero())
 }
 
-/// `pipeline.auto-watermark-interval`.
+/// The watermark interval (`pipeline.auto-watermark-interval`).
 pub fn watermark_interval(config: &Config) -> Duration {
     config.duration("pipeline.auto-watermark-interval")
 }
@@ -513,13 +517,13 @@ pub(crate) fn checkpoint_interval(config: &Config) -> Option<Duration> {
     config.get(CHECKPOINT_INTERVAL).map(|_| config.duration(CHECKPOINT_INTERVAL))
 }
 
-/// `table.exec.sink.not-null-enforcer` is DROP.
+/// Whether `table.exec.sink.not-null-enforcer` is DROP.
 pub fn drops_null_for_not_null(config: &Config) -> bool {
-    is(config, NOT_NULL_ENFORCER, "DROP")
+    has_value(config, NOT_NULL_ENFORCER, "DROP")
 }
 
-/// Whether a key has this value, in any case.
-fn is(config: &Config, key: &str, value: &str) -> bool {
+/// Whether a key has this value, ignoring case.
+fn has_value(config: &Config, key: &str, value: &str) -> bool {
     config.get(key).is_some_and(|set| set.trim().eq_ignore_ascii_case(value))
 }
 
@@ -548,7 +552,7 @@ pub(crate) fn sink_settings(config: &Config) -> SinkSettings {
             "FORCE" => Some(UpsertMaterialize::Force),
             _ => None,
         },
-        requires_on_conflict: is(config, REQUIRE_ON_CONFLICT, "true"),
+        requires_on_conflict: has_value(config, REQUIRE_ON_CONFLICT, "true"),
     }
 }
 
@@ -570,13 +574,16 @@ pub(crate) fn write_ahead_settings(config: &Config) -> WriteAheadSettings {
 pub(crate) fn query_settings(config: &Config, features: PlanFeatures) -> QuerySettings {
     let duration = |key| config.get(key).map(|_| config.duration(key));
     let phase = |enabled, delay| FirePhase {
-        enabled: is(config, enabled, "true") && !is_batch(config) && features.has(Feature::WindowFiring),
+        enabled: has_value(config, enabled, "true")
+            && !is_batch(config)
+            && features.has(Feature::WindowFiring),
         delay: duration(delay),
     };
     let excludes = |strategy: &str| {
-        let mut set = strategies(config.get(COLUMN_EXPANSION).unwrap_or_default());
+        let mut set = list_items(config.get(COLUMN_EXPANSION).unwrap_or_default());
         set.any(|set| set.eq_ignore_ascii_case(strategy))
     };
+
     QuerySettings {
         features,
         emit: EmitStrategy {
@@ -584,29 +591,29 @@ pub(crate) fn query_settings(config: &Config, features: PlanFeatures) -> QuerySe
             late: phase(LATE_FIRE_ENABLED, LATE_FIRE_DELAY),
             allowed_lateness: duration(ALLOW_LATENESS).unwrap_or_else(|| state_ttl(config)),
         },
-        legacy_casts: is(config, LEGACY_CAST, "ENABLED"),
-        resolves_updates: is(config, NON_DETERMINISTIC_UPDATES, "TRY_RESOLVE") && !is_batch(config),
+        legacy_casts: has_value(config, LEGACY_CAST, "ENABLED"),
+        resolves_updates: has_value(config, NON_DETERMINISTIC_UPDATES, "TRY_RESOLVE") && !is_batch(config),
         excludes_default_metadata: excludes(EXCLUDE_DEFAULT_METADATA),
         excludes_aliased_metadata: excludes(EXCLUDE_ALIASED_METADATA),
     }
 }
 
 /// The items of a list in either of Flink's forms: `a;b` and `[a, b]`.
-fn strategies(list: &str) -> impl Iterator<Item = &str> {
+fn list_items(list: &str) -> impl Iterator<Item = &str> {
     list.split([';', ',', '[', ']']).map(str::trim).filter(|item| !item.is_empty())
 }
 
 fn check_column_expansion(value: &str) -> Result<(), String> {
     let known = [EXCLUDE_DEFAULT_METADATA, EXCLUDE_ALIASED_METADATA];
-    match strategies(value).find(|item| !known.iter().any(|known| known.eq_ignore_ascii_case(item))) {
+    match list_items(value).find(|item| !known.iter().any(|known| known.eq_ignore_ascii_case(item))) {
         Some(unknown) => Err(format!("expected {}, but found {unknown}", known.join(" or "))),
         None => Ok(()),
     }
 }
 
-/// `table.exec.source.cdc-events-duplicate`.
+/// Whether `table.exec.source.cdc-events-duplicate` is true.
 pub(crate) fn has_duplicate_cdc_events(config: &Config) -> bool {
-    is(config, CDC_EVENTS_DUPLICATE, "true")
+    has_value(config, CDC_EVENTS_DUPLICATE, "true")
 }
 
 /// `table.exec.sort.default-limit`, if it is positive.
@@ -620,32 +627,32 @@ pub(crate) fn explicit_plan_version(config: &Config) -> Option<u32> {
     u32::try_from(plan_version(config)).ok()
 }
 
-/// `table.plan.version`.
+/// The value of `table.plan.version`, or its default.
 #[doc(hidden)]
 pub fn plan_version(config: &Config) -> i64 {
     config.integer(PLAN_VERSION)
 }
 
-/// `table.plan.force-recompile`.
+/// Whether `table.plan.force-recompile` is true.
 pub(crate) fn forces_recompile(config: &Config) -> bool {
-    is(config, FORCE_RECOMPILE, "true")
+    has_value(config, FORCE_RECOMPILE, "true")
 }
 
 pub(crate) fn is_resnapshot(config: &Config) -> bool {
-    is(config, RESNAPSHOT, "true")
+    has_value(config, RESNAPSHOT, "true")
 }
 
 #[cfg(test)]
 mod tests {
     #[test]
-    fn parameters_of_a_job_may_be_in_quotes() {
+    fn job_parameters_can_be_quoted() {
         let mut config = super::new();
         config.set(super::JOB_PARAMETERS, "a: 1, url:'http://h:1/x,y',").expect("valid");
         assert_eq!(super::java(&config, "".as_ref()).parameters, ["a", "1", "url", "http://h:1/x,y"]);
     }
 
     #[test]
-    fn keys_of_sql_are_checked_and_take_part() {
+    fn sql_keys_are_validated_and_override_common_keys() {
         let mut config = super::new();
         assert!(config.set("table.local-time-zone", "Mars/Phobos").is_err());
         config.set("parallelism.default", "4").expect("valid");

@@ -40,9 +40,12 @@ fn write_node(plan: &Plan, indent: &str, text: &mut String) {
         _ => String::new(),
     };
     let keys = Keys::of(plan);
-    let unique = listed(plan, keys.unique());
-    let _ =
-        writeln!(text, "{name}({table}uniqueKeys=[{unique}], upsertKeys=[{}])", listed(plan, keys.upsert()));
+    let unique = format_keys(plan, keys.unique());
+    let _ = writeln!(
+        text,
+        "{name}({table}uniqueKeys=[{unique}], upsertKeys=[{}])",
+        format_keys(plan, keys.upsert())
+    );
 
     let partitions = match plan.node {
         Node::Join { .. } => partition_columns(plan).into(),
@@ -54,14 +57,14 @@ fn write_node(plan: &Plan, indent: &str, text: &mut String) {
         let _ = write!(text, "{indent}{branch}");
         let mut indent = format!("{indent}{rest}");
         if let Some(partition) = partitions.get(side) {
-            let _ = write!(text, "{}\n{indent}+- ", exchange(input, partition));
+            let _ = write!(text, "{}\n{indent}+- ", describe_exchange(input, partition));
             indent.push_str("   ");
         }
         write_node(input, &indent, text);
     }
 }
 
-fn exchange(input: &Plan, partition: &[usize]) -> String {
+fn describe_exchange(input: &Plan, partition: &[usize]) -> String {
     let before = Keys::of(input);
     let after = before.clone().exchanged(partition);
     let order = match before.upsert() {
@@ -69,10 +72,10 @@ fn exchange(input: &Plan, partition: &[usize]) -> String {
         keys => format!(", preservesOrder=[{}]", keys == after.upsert()),
     };
     let by = at(&input.schema, partition);
-    format!("Exchange(by=[{by}], upsertKeys=[{}]{order})", listed(input, after.upsert()))
+    format!("Exchange(by=[{by}], upsertKeys=[{}]{order})", format_keys(input, after.upsert()))
 }
 
-fn listed(plan: &Plan, keys: &[Key]) -> String {
+fn format_keys(plan: &Plan, keys: &[Key]) -> String {
     let names = |key: &Key| format!("[{}]", at(&plan.schema, &Vec::from_iter(key.iter().copied())));
     keys.iter().map(names).collect::<Vec<_>>().join(", ")
 }

@@ -18,43 +18,44 @@ use crate::plan::{Plan, changelog};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum PlanAnnotation {
     Nothing,
-    /// How their inputs are distributed.
+    /// The partitioning of the operator's inputs.
     Exchanges,
-    /// Which changes they give; `before`: to whom needs the old rows of updates.
+    /// The operator's changelog mode. `before` is set if its consumer needs the old rows of updates.
     Changes {
         before: bool,
     },
 }
 
 /// Writes `plan` and its inputs.
-fn write_tree(plan: &Plan, beside: PlanAnnotation, own: &str, below: &str, text: &mut String) {
+fn write_tree(plan: &Plan, annotation: PlanAnnotation, prefix: &str, indent: &str, text: &mut String) {
     let mut description = describe(plan);
-    let mut of_inputs = beside;
-    if let PlanAnnotation::Changes { before } = beside {
+    let mut input_annotation = annotation;
+    if let PlanAnnotation::Changes { before } = annotation {
         let _ = description.pop();
         let _ = write!(description, ", changelogMode=[{}])", changelog::mode(plan, before));
-        of_inputs = PlanAnnotation::Changes { before: changelog::needs_before(plan, before) };
+        input_annotation = PlanAnnotation::Changes { before: changelog::needs_before(plan, before) };
     }
-    let exchanges = beside == PlanAnnotation::Exchanges;
+    let exchanges = annotation == PlanAnnotation::Exchanges;
     if exchanges && is_nested_loop(plan) {
         let _ = description.pop();
         description.push_str(", equiJoinKeys=[none], algorithm=[NestedLoop])");
     }
-    let _ = writeln!(text, "{own}{description}");
+    let _ = writeln!(text, "{prefix}{description}");
+
     let inputs = plan.inputs();
     let last = inputs.len().saturating_sub(1);
     let keys = if exchanges { exchange_keys(plan) } else { None };
     for (i, input) in inputs.into_iter().enumerate() {
         let (branch, rest) = if i == last { ("+- ", "   ") } else { (":- ", ":  ") };
-        let (own, mut below) = (format!("{below}{branch}"), format!("{below}{rest}"));
+        let (prefix, mut indent) = (format!("{indent}{branch}"), format!("{indent}{rest}"));
         match keys.as_ref().and_then(|keys| keys.get(i)) {
             Some(keys) => {
-                let _ = writeln!(text, "{own}{}", exchange(keys));
-                let own = format!("{below}+- ");
-                below.push_str("   ");
-                write_tree(input, of_inputs, &own, &below, text);
+                let _ = writeln!(text, "{prefix}{}", exchange(keys));
+                let prefix = format!("{indent}+- ");
+                indent.push_str("   ");
+                write_tree(input, input_annotation, &prefix, &indent, text);
             }
-            None => write_tree(input, of_inputs, &own, &below, text),
+            None => write_tree(input, input_annotation, &prefix, &indent, text),
         }
     }
 }
@@ -62,9 +63,10 @@ fn write_tree(plan: &Plan, beside: PlanAnnotation, own: &str, below: &str, text:
 /// The keys by which each input of `plan` is distributed, as text.
 fn exchange_keys(plan: &Plan) -> Option<Vec<String>> {
     let columns = distribution(plan)?;
-    let listed = |keys: &Vec<ScalarExpr>| keys.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    let format_keys =
+        |keys: &Vec<ScalarExpr>| keys.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     Some(match computed_keys(plan) {
-        Some(computed) => computed.keys.iter().map(listed).collect(),
+        Some(computed) => computed.keys.iter().map(format_keys).collect(),
         None => {
             plan.inputs().into_iter().zip(columns).map(|(input, keys)| at(&input.schema, &keys)).collect()
         }
@@ -110,7 +112,7 @@ pub(crate) fn tasks(graph: &JobGraph) -> String {
     format!("{:#}", serde_json::json!({ "nodes": nodes }))
 }
 
-/// The text of EXPLAIN for the plans of one job, each with its sink, and what else is asked for.
+/// Renders EXPLAIN for the plans of one job and their sinks, with the requested `details`.
 pub(crate) fn explain(
     plans: &[(Option<std::sync::Arc<crate::plan::Table>>, Plan)],
     optimize: impl Fn(Plan) -> Plan,
@@ -130,7 +132,7 @@ pub(crate) fn explain(
         let before = sink.as_ref().is_some_and(|table| table.needs_update_before());
         let changes =
             if shows_changes { PlanAnnotation::Changes { before } } else { PlanAnnotation::Nothing };
-        for (text, plan, beside) in [
+        for (text, plan, annotation) in [
             (ast, plan, PlanAnnotation::Nothing),
             (physical, &optimized, changes),
             (execution, &optimized, PlanAnnotation::Exchanges),
@@ -138,22 +140,23 @@ pub(crate) fn explain(
             match &head {
                 Some(head) => {
                     text.push_str(head);
-                    write_tree(plan, beside, "+- ", "   ", text);
+                    write_tree(plan, annotation, "+- ", "   ", text);
                 }
-                None => write_tree(plan, beside, "", "", text),
+                None => write_tree(plan, annotation, "", "", text),
             }
             text.push('\n');
         }
     }
+
     let [ast, physical, execution] = texts;
-    let (with, advice) = if details.contains(&ExplainDetail::PlanAdvice) {
+    let (heading_suffix, advice) = if details.contains(&ExplainDetail::PlanAdvice) {
         let lines = if advice.is_empty() { "No available advice...\n".to_owned() } else { advice.concat() };
         (" With Advice", lines + "\n")
     } else {
         ("", String::new())
     };
     format!(
-        "== Abstract Syntax Tree ==\n{ast}== Optimized Physical Plan{with} ==\n{physical}{advice}{keys_section}== Optimized Execution Plan ==\n{}",
+        "== Abstract Syntax Tree ==\n{ast}== Optimized Physical Plan{heading_suffix} ==\n{physical}{advice}{keys_section}== Optimized Execution Plan ==\n{}",
         execution.trim_end()
     )
 }

@@ -68,7 +68,8 @@ fn copies_verified_column(plan: &Plan, column: usize) -> bool {
 }
 
 impl Builder<'_> {
-    /// `read` has the scanned columns that `fields` describes.
+    /// Declares the narrower layouts from which a normalizer can restore its state. `read` lists the scanned
+    /// columns that `fields` describes.
     pub(super) fn declare_narrower_normalizers(
         &mut self,
         uid: &str,

@@ -25,15 +25,16 @@ pub(super) enum SinkKind {
     InsertOnly,
     /// A new row replaces the row with its key.
     Upsert,
-    /// It applies changes by key, but needs the old row of each update, as Iceberg does without upserts.
+    /// The sink applies changes by key, but needs the old row of each update, as Iceberg does without
+    /// upserts.
     KeyedRetract,
     /// A materialized table. Without a key, it counts equal rows.
     Table,
-    /// It passes the changes on, as `print` and a SELECT do.
+    /// The sink forwards the changes, as `print` and a SELECT do.
     Changelog,
 }
 
-/// What stands between a query and its sink.
+/// Describes how a query's changes are delivered to its sink.
 #[derive(Debug, Clone)]
 pub(crate) struct Delivery {
     pub(super) kind: SinkKind,
@@ -62,6 +63,8 @@ pub(super) fn make_retractions_match(sink: &mut SinkPlan, config: &PhysicalConfi
 }
 
 impl Delivery {
+    /// Decides how the changes of the query are delivered to `sink`.
+    ///
     /// # Errors
     /// When the table cannot be written, or the configuration requires a missing `ON CONFLICT`.
     pub(crate) fn of(sink: &SinkPlan, config: &PhysicalConfig) -> Result<Self, SqlError> {
@@ -106,7 +109,7 @@ impl Delivery {
 
     /// Whether the sink's users can see changes that later ones undo.
     pub(super) fn shows_intermediate_changes(&self, sink: &SinkPlan) -> bool {
-        self.kind == SinkKind::Changelog && !takes_rows(sink)
+        self.kind == SinkKind::Changelog && !is_shown_as_table(sink)
     }
 
     fn can_match(&self, sink: &SinkPlan, retractions: &Retractions) -> bool {
@@ -118,7 +121,7 @@ impl Delivery {
         }
         match self.kind {
             SinkKind::InsertOnly => true,
-            SinkKind::Changelog if takes_rows(sink) => false,
+            SinkKind::Changelog if is_shown_as_table(sink) => false,
             // As in Flink, a changelog shows the metadata and the lookup results of each change.
             SinkKind::Changelog => retractions.is_external || !self.needs_before,
             _ if self.key.is_empty() => false,
@@ -142,6 +145,7 @@ fn kind_and_key(sink: &SinkPlan, config: &PhysicalConfig) -> Result<(SinkKind, V
         !descriptor.primary_key.is_empty() && (sink.table.jar.is_some() || sink_keys(&descriptor).is_some());
     let moves_rows =
         sink.table.jar.is_none() && sink_moves_rows(&descriptor) && config.features.has(Feature::UpsertKeys);
+
     let kind = match accepts {
         ChangelogSupport::InsertOnly => SinkKind::InsertOnly,
         ChangelogSupport::Upsert if moves_rows => SinkKind::KeyedRetract,
@@ -153,14 +157,15 @@ fn kind_and_key(sink: &SinkPlan, config: &PhysicalConfig) -> Result<(SinkKind, V
 }
 
 /// Whether the rows of a SELECT are shown as a table, not as changes.
-fn takes_rows(sink: &SinkPlan) -> bool {
+fn is_shown_as_table(sink: &SinkPlan) -> bool {
     matches!(sink.collect, Some(ResultDestination::Reader(_)))
 }
 
 fn needs_before(sink: &SinkPlan, kind: SinkKind, key: &[usize]) -> bool {
     // A new row replaces the old one only if no update can change the sink's key.
-    let is_updated_in_place = |own: Option<Vec<usize>>| {
-        own.is_some_and(|own| includes(key, &own) && includes(&own, key)) && !key.is_empty()
+    let is_updated_in_place = |query_key: Option<Vec<usize>>| {
+        query_key.is_some_and(|query_key| includes(key, &query_key) && includes(&query_key, key))
+            && !key.is_empty()
     };
     match kind {
         SinkKind::InsertOnly => false,
@@ -185,7 +190,7 @@ fn omits_old_rows(plan: &Plan) -> bool {
 /// The check of `table.exec.sink.require-on-conflict`.
 fn require_unique_rows(sink: &SinkPlan, key: &[usize]) -> Result<(), SqlError> {
     if Keys::of(&sink.plan).is_ordered_by(key)
-        || update_key(&sink.plan).is_some_and(|own| includes(key, &own))
+        || update_key(&sink.plan).is_some_and(|query_key| includes(key, &query_key))
     {
         return Ok(());
     }
@@ -199,8 +204,9 @@ fn require_unique_rows(sink: &SinkPlan, key: &[usize]) -> Result<(), SqlError> {
 
 /// Whether a plan without [`Feature::UpsertKeys`] has a materializer. Released state depends on this.
 fn had_materializer(sink: &SinkPlan, kind: SinkKind, key: &[usize], mode: Option<UpsertMaterialize>) -> bool {
-    let may_conflict =
-        |own: Option<Vec<usize>>| is_changelog(&sink.plan) && !own.is_some_and(|own| includes(key, &own));
+    let may_conflict = |query_key: Option<Vec<usize>>| {
+        is_changelog(&sink.plan) && !query_key.is_some_and(|query_key| includes(key, &query_key))
+    };
     match (kind, mode) {
         (SinkKind::Table, _) => !sink.table.primary_key.is_empty() && may_conflict(row_key(&sink.plan)),
         (SinkKind::Upsert, Some(UpsertMaterialize::Auto)) => may_conflict(update_key(&sink.plan)),

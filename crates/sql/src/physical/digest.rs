@@ -22,13 +22,13 @@ use crate::plan::pattern::{
 use crate::plan::spec::{AggregateCall, Bound, Frame, JoinKind, SortKey, WindowKind, WindowProperty};
 use crate::plan::{Node, Plan, Table, Window, WindowSource};
 
-/// Everything that the rows of `plan` depend on.
+/// Returns a canonical text of everything that the rows of `plan` depend on.
 pub(super) fn digest(plan: &Plan) -> String {
     let inputs: Vec<String> = plan.inputs().into_iter().map(digest).collect();
-    format!("{}({})", own(&plan.node), inputs.join(", "))
+    format!("{}({})", node_text(&plan.node), inputs.join(", "))
 }
 
-fn own(node: &Node) -> String {
+fn node_text(node: &Node) -> String {
     match node {
         Node::Scan { table, columns: read } => format!("Scan {} {}", table_text(table), columns(read)),
         Node::Values { rows } => format!("Values {}", list(rows.iter().map(|row| expressions(row)))),
@@ -110,12 +110,12 @@ fn own(node: &Node) -> String {
     }
 }
 
-/// How long state is kept, where a hint says so.
+/// The digest of the `STATE_TTL` hints. It is empty if there are none.
 fn ttl_text(ttl: &[Option<Duration>]) -> String {
     if ttl.iter().all(Option::is_none) { String::new() } else { format!(" ttl {ttl:?}") }
 }
 
-/// A table and its options: which rows it has.
+/// The digest of a table: its name and options, which determine its rows.
 pub(super) fn table_text(table: &Table) -> String {
     // The catalog derives this option from `schema-id`, and earlier releases lack it.
     let options =
@@ -153,7 +153,7 @@ pub(super) fn list(items: impl Iterator<Item = String>) -> String {
     format!("[{}]", items.collect::<Vec<_>>().join(", "))
 }
 
-/// Its length tells where it ends, whatever is in it.
+/// Quotes `text` with a length prefix, which makes the result unambiguous without escaping.
 pub(super) fn quoted(text: &str) -> String {
     format!("{}'{text}'", text.len())
 }
@@ -183,8 +183,8 @@ fn aggregates(calls: &[AggregateCall]) -> String {
 pub(super) fn pattern_text(pattern: &Pattern) -> String {
     let element = |element: &PatternElement| {
         let most = element.most.map_or(String::new(), |most| most.to_string());
-        let taste = if element.greedy { "greedy" } else { "reluctant" };
-        format!("{} {}..{most} {taste}", quoted(&element.name), element.least)
+        let greediness = if element.greedy { "greedy" } else { "reluctant" };
+        format!("{} {}..{most} {greediness}", quoted(&element.name), element.least)
     };
     let condition = |condition: &Option<Condition>| match condition {
         None => "any".to_owned(),
@@ -266,7 +266,8 @@ pub(super) fn expression(expr: &ScalarExpr) -> String {
     text
 }
 
-/// All parts go into one text: a chain of thousands of them would be copied once for each otherwise.
+/// Appends the digest of `expr` to `text`. A shared buffer avoids quadratic copying in deeply nested
+/// expressions.
 fn write_expression(expr: &ScalarExpr, text: &mut String) {
     let data_type = match expr {
         ScalarExpr::Column { index, data_type, .. } => {
@@ -278,7 +279,7 @@ fn write_expression(expr: &ScalarExpr, text: &mut String) {
             data_type
         }
         ScalarExpr::Literal { value, data_type } => {
-            literal(value.as_ref(), 0, text);
+            write_literal(value.as_ref(), 0, text);
             data_type
         }
         ScalarExpr::Call { function, args, data_type } => {
@@ -321,8 +322,9 @@ fn write_call(function: &str, args: &[ScalarExpr], text: &mut String) {
 /// that of the expression it used to equal, and is removed before a uid is derived.
 pub(super) const NOT_IN_UIDS: &str = "\0corrected\0";
 
-/// A value by what it is made of: bits of floating-point numbers, units of decimals and times.
-fn literal(array: &dyn Array, row: usize, text: &mut String) {
+/// Appends the exact representation of a value: the bits of a float, or the unscaled integer of a decimal or
+/// time.
+fn write_literal(array: &dyn Array, row: usize, text: &mut String) {
     if array.is_null(row) {
         text.push_str("null");
         return;
@@ -345,17 +347,17 @@ fn literal(array: &dyn Array, row: usize, text: &mut String) {
             write!(text, "{:016x}", array.as_primitive::<Float64Type>().value(row).to_bits())
         }
         ArrowType::List(_) => {
-            elements(array.as_list::<i32>().value(row).as_ref(), text);
+            write_elements(array.as_list::<i32>().value(row).as_ref(), text);
             Ok(())
         }
         ArrowType::Map(..) => {
-            elements(&array.as_map().value(row), text);
+            write_elements(&array.as_map().value(row), text);
             Ok(())
         }
         ArrowType::Struct(_) => {
             text.push('(');
             for column in array.as_struct().columns() {
-                literal(column.as_ref(), row, text);
+                write_literal(column.as_ref(), row, text);
                 text.push(' ');
             }
             text.push(')');
@@ -366,10 +368,10 @@ fn literal(array: &dyn Array, row: usize, text: &mut String) {
     };
 }
 
-fn elements(values: &dyn Array, text: &mut String) {
+fn write_elements(values: &dyn Array, text: &mut String) {
     text.push('[');
     for row in 0..values.len() {
-        literal(values, row, text);
+        write_literal(values, row, text);
         text.push(' ');
     }
     text.push(']');

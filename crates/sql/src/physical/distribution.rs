@@ -8,10 +8,11 @@ use crate::plan::columns::RowDependency;
 use crate::plan::join::{JoinStrategy, classify, equalities};
 use crate::plan::{Node, Plan, WindowSource};
 
-/// The columns by whose hash each input of `plan` is distributed; none of them: all rows go to one subtask. `None`: the
-/// operator takes its rows where they are. A join may have [computed keys](crate::plan::join_keys) as well.
+/// The columns by which each input of `plan` is hash-partitioned. An empty list sends all rows to one
+/// subtask. Returns `None` if the operator needs no exchange. A join may have [computed
+/// keys](crate::plan::join_keys) as well.
 pub(crate) fn distribution(plan: &Plan) -> Option<Vec<Vec<usize>>> {
-    // Windows spread the rows of what has no key.
+    // Rows without a key are partitioned by their window.
     let or_window = |keys: &[usize], window: Option<(usize, usize)>| match window {
         Some((start, end)) if keys.is_empty() => vec![start, end],
         _ => keys.to_vec(),
@@ -41,7 +42,7 @@ pub(crate) fn distribution(plan: &Plan) -> Option<Vec<Vec<usize>>> {
             let (left, right) = equal.into_iter().unzip();
             Some(vec![left, right])
         }
-        // Only event time waits, in each subtask for itself.
+        // This node only holds back the watermark, which each subtask can do independently.
         Node::Sort { input, order, offset: 0, fetch: None } if order.is_empty() && !is_changelog(input) => {
             None
         }
@@ -56,7 +57,8 @@ pub(crate) fn distribution(plan: &Plan) -> Option<Vec<Vec<usize>>> {
     }
 }
 
-/// The columns by whose hash the inputs of a join are distributed. Windows spread a join without keys.
+/// The columns by which the inputs of a join are hash-partitioned. A window join without keys is partitioned
+/// by window.
 pub(super) fn join_partitioning(strategy: JoinStrategy, keys: [&[usize]; 2]) -> [Vec<usize>; 2] {
     match strategy {
         JoinStrategy::Window { left, right } if keys[0].is_empty() => {

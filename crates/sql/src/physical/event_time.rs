@@ -19,35 +19,38 @@ use crate::plan::{Node, Plan};
 /// The rows for which it matters whether a watermark comes before or after them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum EventTimeUse {
-    /// For none.
+    /// No row depends on the position of a watermark.
     #[default]
     None,
-    /// For none, but late rows find more partners the longer these are held: see [`EventTimeUse::STEP_ROWS`].
+    /// No row is dropped, but a late row finds more join matches the later the watermark evicts them. See
+    /// [`EventTimeUse::STEP_ROWS`].
     Partners,
-    /// For `rows`, if it is the first at or behind the end of a window: all windows end at multiples of `step_ms`.
+    /// The first watermark at or after a window end must precede the given `rows`. All windows end at
+    /// multiples of `step_ms`.
     Late { step_ms: i64, rows: LateRows },
-    /// For all, since they show it.
+    /// Every row depends on the watermark, because the query calls CURRENT_WATERMARK.
     Shown,
 }
 
 /// The rows of a table that can be late for a watermark, or can make other rows late.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum LateRows {
-    /// Those that delete others.
+    /// DELETE rows only.
     Deletions,
-    /// As [`LateRows::Touched`], if anybody looks for them at all: too little to cut batches into single rows.
+    /// Like [`LateRows::Touched`], but the consumer is unknown and may ignore lateness. That does not justify
+    /// splitting batches into single rows.
     Unknown,
-    /// Those that are not after it.
+    /// Rows at or before the watermark.
     Reached,
-    /// Also those a millisecond after it, since a session goes on with a row at its very end.
+    /// Rows up to a millisecond after the watermark, since a row at the very end of a session extends it.
     Touched,
-    /// All: a row may be answered with older ones, such as the one that it replaces.
+    /// All rows: a row can make an operator emit older rows, such as the one that it replaces.
     Any,
 }
 
 /// Since 1973, all time zone offsets are multiples of 15 minutes.
 const YEAR_1973: Timestamp = 1_096 * 86_400_000;
-const QUARTER_MS: i64 = 15 * 60_000;
+const QUARTER_HOUR_MS: i64 = 15 * 60_000;
 
 impl EventTimeUse {
     /// Any watermark may make rows late.
@@ -60,7 +63,7 @@ impl EventTimeUse {
     /// among that many rows, regardless of the batch size.
     pub(super) const STEP_ROWS: usize = 8_192;
 
-    /// Both.
+    /// Combines the requirements of two consumers.
     #[must_use]
     pub(super) fn and(self, other: Self) -> Self {
         match (self, other) {
@@ -73,8 +76,8 @@ impl EventTimeUse {
         }
     }
 
-    /// The same below an operator that may answer any row with older ones.
-    fn below_older_rows(self) -> Self {
+    /// The requirement upstream of an operator that may emit older rows for any input row.
+    fn upstream_of_older_rows(self) -> Self {
         match self {
             Self::Late { step_ms, rows } if rows > LateRows::Unknown => {
                 Self::Late { step_ms, rows: LateRows::Any }
@@ -83,7 +86,7 @@ impl EventTimeUse {
         }
     }
 
-    /// The smallest watermark after `known` that has to come before such a row.
+    /// The smallest watermark after `known` that must be emitted before an affected row.
     pub(super) fn next_after(self, known: Timestamp) -> Timestamp {
         match self {
             Self::None | Self::Partners => Timestamp::MAX,
@@ -94,7 +97,7 @@ impl EventTimeUse {
         }
     }
 
-    /// How far after the watermark such rows may be; `None`: anywhere.
+    /// The maximum distance of an affected row after the watermark, in milliseconds. `None` means unlimited.
     pub(super) fn reach(self) -> Option<i64> {
         match self {
             Self::Late { rows: LateRows::Deletions | LateRows::Reached, .. } => Some(0),
@@ -112,8 +115,8 @@ impl EventTimeUse {
             WindowKind::Cumulate { step_ms, offset_ms, .. } => (step_ms, offset_ms),
             WindowKind::Session { .. } => return Self::ANY,
         };
-        // Of a TIMESTAMP_LTZ they end by the clocks of a time zone.
-        let offset_ms = if ltz { common_divisor(offset_ms, QUARTER_MS) } else { offset_ms };
+        // TIMESTAMP_LTZ windows are aligned to the local time of the session's time zone.
+        let offset_ms = if ltz { common_divisor(offset_ms, QUARTER_HOUR_MS) } else { offset_ms };
         Self::Late { step_ms: common_divisor(step_ms, offset_ms).max(1), rows: LateRows::Reached }
     }
 }
@@ -126,30 +129,32 @@ fn common_divisor(a: i64, b: i64) -> i64 {
     a
 }
 
-/// What the plans do with the watermarks of each table, by its text; `behind`: what is done with those of their results.
+/// How the plans use the watermarks of each table, by table digest. `downstream` describes how the watermarks
+/// of their results are used.
 pub(super) fn uses<'a>(
     plans: impl IntoIterator<Item = &'a Plan>,
-    behind: EventTimeUse,
+    downstream: EventTimeUse,
 ) -> BTreeMap<String, EventTimeUse> {
     let mut uses = BTreeMap::new();
-    plans.into_iter().for_each(|plan| visit(plan, behind, &mut uses));
+    plans.into_iter().for_each(|plan| visit(plan, downstream, &mut uses));
     uses
 }
 
-/// Whether there are results that wait for event time though nothing is ever late for them.
-pub(super) fn waits(plan: &Plan) -> bool {
+/// Whether the plan has an operator that waits for watermarks, but never treats a row as late.
+pub(super) fn waits_for_watermarks(plan: &Plan) -> bool {
     let waits_itself = match &plan.node {
         Node::TemporalJoin { .. } => true,
         Node::Sort { order, .. } => !order.is_empty(),
         _ => false,
     };
-    waits_itself || plan.inputs().into_iter().any(waits)
+    waits_itself || plan.inputs().into_iter().any(waits_for_watermarks)
 }
 
-/// Whether the node may answer a row with older ones: with the row that it replaces, or one that takes the place of a deleted one.
+/// Whether an input row can make the node emit older rows: the row that it replaces, or the successor of a
+/// deleted row.
 ///
-/// An aggregation gives only times by which it groups, which are those of the row that has come.
-fn gives_older_rows(plan: &Plan) -> bool {
+/// An aggregation emits only the times in its grouping key, which are those of the input row.
+fn emits_older_rows(plan: &Plan) -> bool {
     match &plan.node {
         Node::Scan { table, .. } => table.gives_upserts(),
         Node::Deduplicate { first, .. } => !first,
@@ -158,17 +163,18 @@ fn gives_older_rows(plan: &Plan) -> bool {
     }
 }
 
-fn visit(plan: &Plan, behind: EventTimeUse, uses: &mut BTreeMap<String, EventTimeUse>) {
+fn visit(plan: &Plan, downstream: EventTimeUse, uses: &mut BTreeMap<String, EventTimeUse>) {
     let any_late = EventTimeUse::Late { step_ms: 1, rows: LateRows::Reached };
-    let behind = if gives_older_rows(plan) { behind.below_older_rows() } else { behind };
+    let downstream = if emits_older_rows(plan) { downstream.upstream_of_older_rows() } else { downstream };
     let of_column = |plan: &Plan, column: usize| {
         let window = plan.schema.get(column).and_then(|column| column.window);
         window.map_or(any_late, |(_, window)| EventTimeUse::of_windows(window.kind, window.ltz))
     };
+
     let own = match &plan.node {
         Node::Scan { table, .. } => {
             let all = uses.entry(table_text(table)).or_default();
-            *all = all.and(behind);
+            *all = all.and(downstream);
             return;
         }
         Node::Calc { filter, projection, .. } => {
@@ -190,17 +196,17 @@ fn visit(plan: &Plan, behind: EventTimeUse, uses: &mut BTreeMap<String, EventTim
             Some(JoinStrategy::Regular) | None => EventTimeUse::None,
         },
         Node::TemporalJoin { left, right, left_time, .. } if left.schema[*left_time].proctime => {
-            visit(left, behind, uses);
+            visit(left, downstream, uses);
             visit(right, EventTimeUse::None, uses);
             return;
         }
         Node::TemporalJoin { left, right, .. } => {
-            // Versions that come late count for all rows that still wait: a watermark behind the batch loses the fewest. But a deletion
-            // counts for those behind the watermark.
+            // A late version applies to all probe rows that are still buffered, so a watermark after the
+            // batch misses the fewest versions. A deletion, however, applies to the rows after the watermark.
             let (versions, _) = rows_of_versions(right);
             let deletions = EventTimeUse::Late { step_ms: 1, rows: LateRows::Deletions };
             let of_right = if is_changelog(&versions) { deletions } else { EventTimeUse::None };
-            visit(left, behind.and(any_late), uses);
+            visit(left, downstream.and(any_late), uses);
             visit(&versions, of_right, uses);
             return;
         }
@@ -209,7 +215,7 @@ fn visit(plan: &Plan, behind: EventTimeUse, uses: &mut BTreeMap<String, EventTim
         }
         Node::Deduplicate { first: true, .. } => any_late,
         Node::Sort { input, order, fetch: None, .. } if !order.is_empty() => {
-            // All that is told behind it is that the rows have ended.
+            // A sort forwards only the final watermark, at the end of its input.
             visit(input, EventTimeUse::None, uses);
             return;
         }
@@ -219,14 +225,15 @@ fn visit(plan: &Plan, behind: EventTimeUse, uses: &mut BTreeMap<String, EventTim
         | Node::Over { .. }
         | Node::Rank { .. }
         | Node::Deduplicate { .. } => EventTimeUse::None,
-        // No row is late for what takes each by itself.
+        // No row is late for an operator that processes rows independently.
         node => match node.reach() {
             RowDependency::Itself | RowDependency::Row => EventTimeUse::None,
             RowDependency::Group(_) | RowDependency::Any => any_late,
         },
     };
+
     for input in plan.inputs() {
-        visit(input, behind.and(own), uses);
+        visit(input, downstream.and(own), uses);
     }
 }
 
@@ -235,7 +242,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn windows_of_one_table_end_at_the_multiples_that_they_have_in_common() {
+    fn combined_window_step_is_the_greatest_common_divisor() {
         let tumble = |size_ms, offset_ms| WindowKind::Tumble { size_ms, offset_ms };
         let late = |step_ms| EventTimeUse::Late { step_ms, rows: LateRows::Reached };
         let hour = EventTimeUse::of_windows(tumble(3_600_000, 0), false);

@@ -51,13 +51,16 @@ impl Builder<'_> {
         if self.config.batch {
             return;
         }
+
         let exposure = self.check_hazards(&sink.plan);
         if delivery.materializer.is_some() {
             self.check_materializer(sink, delivery, exposure);
         }
 
         if sink.table.is_materialized() {
-            if let Some(table) = exposure.growing.filter(|_| !materialized::has_key(&sink.table)) {
+            if let Some(table) = exposure.growing
+                && !materialized::has_key(&sink.table)
+            {
                 self.config.warnings.add(format!(
                     "materialized table `{}` has no key, and grows without bound with the rows of `{}`: \
                      declare a PRIMARY KEY, aggregate, or use a materialized view with a temporal filter",
@@ -166,7 +169,7 @@ impl Builder<'_> {
 
     fn table_exposure<'p>(&self, table: &'p Table) -> Exposure<'p> {
         // A registered stream may be bounded: the planner cannot tell.
-        let is_unbounded = self.endless.contains(&table_text(table));
+        let is_unbounded = self.unbounded_tables.contains(&table_text(table));
         let is_growing = is_unbounded && !table.is_changelog() && table.stream.is_none();
         let has_change_events = table.connector() == "kafka" && table.is_changelog();
         Exposure {
@@ -296,7 +299,9 @@ impl Builder<'_> {
                  when the input ends: use event time",
             );
         }
-        if let Some(table) = exposure.redelivered.filter(|_| counts_rows(&plan.node)) {
+        if let Some(table) = exposure.redelivered
+            && counts_rows(&plan.node)
+        {
             warnings.add(redelivery_warning(table));
         }
 

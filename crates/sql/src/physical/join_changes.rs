@@ -16,7 +16,7 @@ use crate::plan::{Node, Plan};
 /// What the consumers of a job's joins do with intermediate changes.
 #[derive(Debug, Default)]
 pub(super) struct JoinConsumers {
-    /// By the digest of a join: whether any consumer shows them.
+    /// Whether any consumer exposes a join's intermediate changes, by the digest of the join.
     is_visible: BTreeMap<String, bool>,
     pub(super) has_ttl_hints: bool,
 }

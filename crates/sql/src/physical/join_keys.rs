@@ -27,8 +27,8 @@ pub(super) struct KeyedJoin {
     pub(super) spec: JoinSpec,
     /// The expressions of the columns that are appended to each input.
     computed: [Vec<ScalarExpr>; 2],
-    /// The columns of the operator's output that the plan has.
-    visible: Vec<usize>,
+    /// The positions of the plan's columns in the operator's output.
+    visible_columns: Vec<usize>,
     /// How long an error in a computed key may be deferred.
     error_timeout: Option<ErrorTimeout>,
 }
@@ -37,7 +37,7 @@ impl KeyedJoin {
     /// A join whose keys are all columns of its inputs.
     pub(super) fn by_columns(spec: JoinSpec) -> Self {
         Self {
-            visible: (0..spec.output.len()).collect(),
+            visible_columns: (0..spec.output.len()).collect(),
             computed: Default::default(),
             error_timeout: None,
             spec,
@@ -48,7 +48,8 @@ impl KeyedJoin {
 impl Builder<'_> {
     /// The keys of a join, if any is computed and the plan version has such keys.
     pub(super) fn computed_keys(&self, plan: &Plan) -> Option<JoinKeys> {
-        computed_keys(plan).filter(|_| self.config.features.has(Feature::ComputedJoinKeys))
+        let keys = computed_keys(plan)?;
+        self.config.features.has(Feature::ComputedJoinKeys).then_some(keys)
     }
 
     pub(super) fn keyed_join(
@@ -72,11 +73,13 @@ impl Builder<'_> {
             };
             keys[side].iter().map(position).collect::<Vec<_>>()
         });
+
         let [left, right] = columns;
         let (width, added) = (inputs[0].schema.len(), computed[0].len());
         let shifted = |at: usize| if at < width { at } else { at + added };
         let condition = (!residual.is_empty()).then(|| and_all(residual).remap_columns(&shifted));
         let condition = condition.map(|condition| self.compile_condition(&condition)).transpose()?;
+
         let mut output = fields(&plan.schema);
         output.splice(width..width, left[width..].iter().cloned());
         if !matches!(kind, JoinKind::Semi | JoinKind::Anti) {
@@ -87,7 +90,7 @@ impl Builder<'_> {
             spec,
             computed,
             error_timeout: self.error_timeout(plan),
-            visible: (0..plan.schema.len()).map(shifted).collect(),
+            visible_columns: (0..plan.schema.len()).map(shifted).collect(),
         })
     }
 
@@ -128,25 +131,27 @@ impl Builder<'_> {
 
         let matching = spec.changelog.then(|| match_by_retraction(join.computed[side].iter()));
         let calc = move || Calc::new(spec.clone()).with_failed_row_match(matching.clone());
-        let timeout = join.error_timeout.filter(|_| need_before);
+        let timeout = if need_before { join.error_timeout } else { None };
         Ok(self.chain(stream, BatchNode::deferring_errors(uid, "Calc", timeout, move || Box::new(calc()))))
     }
 
     /// Removes the computed keys from the output of the join `plan`.
     pub(super) fn join_output(&mut self, join: &KeyedJoin, plan: &Plan, stream: Stream) -> Stream {
-        let (mut columns, width) = (join.visible.clone(), join.spec.output.len());
+        let (mut columns, width) = (join.visible_columns.clone(), join.spec.output.len());
         if columns.len() == width {
             return stream;
         }
         columns.extend(is_changelog(plan).then_some(width));
         // The uid of a sink is derived from that of its input.
         let uid = stream.uid.clone();
-        let own = self.uid("WithoutJoinKeys", &digest(plan), &[]);
-        let node = BatchNode::new(own, "Project", move || Box::new(Project { columns: columns.clone() }));
+        let projection_uid = self.uid("WithoutJoinKeys", &digest(plan), &[]);
+        let node =
+            BatchNode::new(projection_uid, "Project", move || Box::new(Project { columns: columns.clone() }));
         Stream { uid, ..self.chain(stream, node) }
     }
 
-    /// Describes the keys to checkpoints. `partitioning`: the columns by which each input is distributed.
+    /// Describes the join keys for checkpoints. `partitioning` lists the columns by which each input is
+    /// partitioned.
     pub(super) fn stored_keys(
         &self,
         join: &KeyedJoin,

@@ -51,7 +51,7 @@ impl Builder<'_> {
 
         let ttl = self.config.ttl(if let Node::Aggregate { ttl, .. } = &input.node { *ttl } else { None });
         let uid = self.uid("PinConfig", &digest(plan), &[&stream.uid]);
-        self.merging.note("ChangelogNormalize", &uid);
+        self.merging.register("ChangelogNormalize", &uid);
         self.graph.meanings.insert(uid.clone(), meaning::of_pinned_config(input, &columns));
         let partitioning = HashPartitioning(keys.clone());
         let store = move || -> Box<dyn SqlOperator> {

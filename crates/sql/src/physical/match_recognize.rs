@@ -3,7 +3,7 @@
 use sqlparser::tokenizer::Span;
 
 use super::Builder;
-use super::operators::refuse_changes;
+use super::operators::reject_updating_input;
 use super::stream::Stream;
 use crate::error::SqlError;
 use crate::operators::match_recognize::row_condition::RowCondition;
@@ -21,21 +21,22 @@ impl Builder<'_> {
         (partition, order): (&[usize], &[SortKey]),
         pattern: &Pattern,
     ) -> Result<Stream, SqlError> {
-        refuse_changes(input, plan)?;
-        let refused = |message| Err(SqlError::validation(message, Span::empty()));
+        reject_updating_input(input, plan)?;
+        let reject = |message| Err(SqlError::validation(message, Span::empty()));
         let is_time = |key: &&SortKey| input.schema[key.column].rowtime || input.schema[key.column].proctime;
         let Some(first) = order.first().filter(is_time) else {
-            return refused("You must specify either rowtime or proctime for order by as the first one.");
+            return reject("You must specify either rowtime or proctime for order by as the first one.");
         };
         if first.descending {
-            return refused("Primary sort order of a streaming table must be ascending on time.");
+            return reject("Primary sort order of a streaming table must be ascending on time.");
         }
         let proctime = input.schema[first.column].proctime;
         if proctime && order.len() > 1 {
-            return refused(
+            return reject(
                 "Secondary sort keys are not supported when MATCH_RECOGNIZE is ordered by processing time",
             );
         }
+
         let compiled = |expression: &Expression| {
             Ok::<_, SqlError>(MatchExpr {
                 expr: self.compile(&expression.expr)?,
@@ -49,6 +50,7 @@ impl Builder<'_> {
                 Some(PlannedCondition::Of(expression)) => Condition::Computed(compiled(expression)?),
             })
         };
+
         let spec = MatchSpec {
             input: fields(&input.schema),
             partition: partition.to_vec(),
@@ -61,6 +63,7 @@ impl Builder<'_> {
             measures: pattern.measures.iter().map(compiled).collect::<Result<_, _>>()?,
             output: fields(&plan.schema),
         };
+
         let row_condition = |condition: &Option<PlannedCondition>| match condition {
             Some(PlannedCondition::Of(expression)) => {
                 RowCondition::compile(&expression.expr, &expression.reads)
@@ -68,6 +71,7 @@ impl Builder<'_> {
             _ => None,
         };
         let row_conditions: Vec<_> = pattern.conditions.iter().map(row_condition).collect();
+
         let stream = self.build(input, false)?;
         let node = self.node(plan, "Match", move || {
             Box::new(MatchRecognize::new(spec.clone()).with_row_conditions(row_conditions.clone()))

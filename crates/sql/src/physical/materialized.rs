@@ -52,21 +52,24 @@ fn reader(table: &Table, shape: &Shape, columns: &[usize]) -> Reader {
     Reader::new(TableName { database: table.path[1].clone(), name: table.path[2].clone() }, shape, columns)
 }
 
-/// All keys that rows can have whose columns have one of the listed values; `None`: any.
-fn keys(shape: &Shape, listed: &[InListPredicate]) -> Option<Vec<ArrayRef>> {
-    let of =
-        |column: &usize| listed.iter().find(|listed| listed.column == *column).map(|listed| &listed.values);
-    let lists: Vec<_> = shape.key.iter().map(of).collect::<Option<_>>()?;
+/// Enumerates the keys that satisfy the IN-list predicates. Returns `None` if the whole table must be
+/// scanned.
+fn keys(shape: &Shape, in_lists: &[InListPredicate]) -> Option<Vec<ArrayRef>> {
+    let values_of = |column: &usize| {
+        in_lists.iter().find(|in_lists| in_lists.column == *column).map(|in_lists| &in_lists.values)
+    };
+    let lists: Vec<_> = shape.key.iter().map(values_of).collect::<Option<_>>()?;
     let count = lists.iter().try_fold(1, |count: usize, values| {
         Some(count * values.len()).filter(|count| *count <= MAX_LOOKUP_KEYS)
     })?;
-    let mut run = count;
+
+    let mut run_length = count;
     let column = |values: &Vec<ArrayRef>| {
         let all = concat(&values.iter().map(AsRef::as_ref).collect::<Vec<&dyn Array>>()).ok()?;
-        run /= values.len();
+        run_length /= values.len();
         take(
             &all,
-            &UInt32Array::from_iter_values((0..count).map(|key| (key / run % values.len()) as u32)),
+            &UInt32Array::from_iter_values((0..count).map(|key| (key / run_length % values.len()) as u32)),
             None,
         )
         .ok()
@@ -75,8 +78,9 @@ fn keys(shape: &Shape, listed: &[InListPredicate]) -> Option<Vec<ArrayRef>> {
 }
 
 impl Builder<'_> {
-    /// An operator whose state is these rows of a table, whatever query they come from or go to.
-    fn of_rows<O: SqlOperator + 'static>(
+    /// Creates an operator that stores rows of `table`. Its state is identified by the table and shape,
+    /// independently of the query.
+    fn table_state_node<O: SqlOperator + 'static>(
         &mut self,
         kind: &str,
         table: &Table,
@@ -97,17 +101,24 @@ impl Builder<'_> {
         BatchNode::new(uid, format!("{}[{kind}]", table.path[2]), move || Box::new(make()))
     }
 
-    /// Ends a stream in the table. `is_by_key`: its rows are in the subtasks of their keys already.
-    pub(super) fn keep_rows(&mut self, table: &Table, plan: &Plan, stream: Stream, is_by_key: bool) {
-        let (shape, kept) = (shape(table), shape(table));
+    /// Writes a stream to the table. `is_by_key` is set if the stream is already partitioned by the table's
+    /// key.
+    pub(super) fn write_materialized_table(
+        &mut self,
+        table: &Table,
+        plan: &Plan,
+        stream: Stream,
+        is_by_key: bool,
+    ) {
+        let (shape, writer_shape) = (shape(table), shape(table));
         let followed = self.table_reads.followed.clone();
         let ttl_options = self.config.ttl_options(plan);
         let make = move || {
-            let mut writer = ShardWriter::new(kept.clone(), followed.clone());
+            let mut writer = ShardWriter::new(writer_shape.clone(), followed.clone());
             writer.set_ttl_options(ttl_options);
             writer
         };
-        let node = self.of_rows("MaterializedTable", table, &shape, make);
+        let node = self.table_state_node("MaterializedTable", table, &shape, make);
         let stream = if is_by_key {
             self.chain(stream, node)
         } else {
@@ -118,13 +129,18 @@ impl Builder<'_> {
     }
 
     /// Reads these columns of a table.
-    pub(super) fn read_rows(&mut self, plan: &Plan, table: &Table, columns: &[usize]) -> Stream {
-        let (shape, listed) = (shape(table), std::mem::take(&mut self.listed));
+    pub(super) fn scan_materialized_table(
+        &mut self,
+        plan: &Plan,
+        table: &Table,
+        columns: &[usize],
+    ) -> Stream {
+        let (shape, in_lists) = (shape(table), std::mem::take(&mut self.in_lists));
         let mut read = columns.to_vec();
         if table.is_changelog() {
             read.extend(shape.kept_by().into_iter().filter(|key| !columns.contains(key)));
-            self.merging.endless = true;
-            self.endless.insert(super::table_text(table));
+            self.merging.has_unbounded_table = true;
+            self.unbounded_tables.insert(super::table_text(table));
         }
         let fields: Vec<_> = read.iter().map(|at| shape.columns[*at].clone()).collect();
         let (mut reader, TableReads { snapshot, followed }) =
@@ -134,8 +150,9 @@ impl Builder<'_> {
             ReadMode::Changes { schema: TableChangelogOperator::input(&fields), followed }
         } else {
             reader.join_snapshot(snapshot);
-            keys(&shape, &listed).map_or(ReadMode::All, ReadMode::Keys)
+            keys(&shape, &in_lists).map_or(ReadMode::All, ReadMode::Keys)
         };
+
         let uid = self.uid("Source", &digest(plan), &[]);
         self.graph.meanings.insert(uid.clone(), meaning::of_source(table));
         self.graph.descriptions.insert(uid.clone(), meaning::description(plan));
@@ -154,26 +171,28 @@ impl Builder<'_> {
         if !table.is_changelog() {
             return stream;
         }
+
         let key = shape.kept_by().iter().filter_map(|key| read.iter().position(|at| at == key)).collect();
-        let (followed, given) = (Shape { columns: fields, key }, columns.len());
+        let (followed, output_width) = (Shape { columns: fields, key }, columns.len());
         let Shape { columns, key } = followed.clone();
-        let node = self.of_rows("Changes", table, &followed, move || {
-            TableChangelogOperator::new(columns.clone(), key.clone(), given)
+        let node = self.table_state_node("Changes", table, &followed, move || {
+            TableChangelogOperator::new(columns.clone(), key.clone(), output_width)
         });
         self.chain(stream, node)
     }
 }
 
-/// A table of which a lookup join reads `columns`, and asks `by` those at some places among them.
-pub(super) fn looked_up(
+/// Creates the lookup source that reads `columns` of a table. `lookup_key` lists the positions in `columns`
+/// by which the join looks up rows.
+pub(super) fn lookup_source(
     table: &Table,
     columns: &[usize],
-    by: Option<&[usize]>,
+    lookup_key: Option<&[usize]>,
     reads: &TableReads,
 ) -> Result<MaterializedLookupTable, SqlError> {
     let shape = shape(table);
-    let place = |key: &usize| by?.iter().position(|at| columns[*at] == *key);
-    match shape.key.iter().map(place).collect::<Option<Vec<_>>>().filter(|key| !key.is_empty()) {
+    let key_position = |key: &usize| lookup_key?.iter().position(|at| columns[*at] == *key);
+    match shape.key.iter().map(key_position).collect::<Option<Vec<_>>>().filter(|key| !key.is_empty()) {
         Some(key) => {
             let mut reader = reader(table, &shape, columns);
             // A lookup that stands in for a scan must agree with the query's other reads.

@@ -26,19 +26,20 @@ use crate::plan::{Node, Plan, Table, WindowSource, changelog, fields};
 
 /// Maximum length of an operator's description. It is truncated because every checkpoint and every leader
 /// stores it.
-const MAX_DESCRIPTION: usize = 300;
+const MAX_DESCRIPTION_CHARS: usize = 300;
 
 /// The provenance of a plan's rows.
 struct Relation {
-    /// Of each column, what it is computed from.
+    /// The lineage of each column.
     columns: Vec<String>,
-    /// With all filters and conditions.
+    /// Identifies the rows, including all filters and conditions.
     exact: String,
-    /// Tables and keys only: this stays when a filter of rows is changed that are never taken back.
-    place: String,
+    /// Identifies the rows by tables and keys only. Changing a filter on insert-only input does not change
+    /// it.
+    coarse: String,
 }
 
-/// Of a source of the table.
+/// The semantics of a table source's state.
 pub(super) fn of_source(table: &Table) -> StateSemantics {
     let id = hash("Source", &[super::digest::connector_text(table), quoted(&table.name())]);
     StateSemantics {
@@ -50,10 +51,10 @@ pub(super) fn of_source(table: &Table) -> StateSemantics {
 
 /// The semantics of the rows of `input`, stored with values of the live configuration as these `columns`.
 pub(super) fn of_pinned_config(input: &Plan, columns: &[Field]) -> StateSemantics {
-    let Relation { exact, place, columns: origins, .. } = relation(input);
+    let Relation { exact, coarse, columns: origins, .. } = relation(input);
     let layout = format!("{} {}", list(origins.into_iter()), fields_text(columns));
-    let ids = [exact, place].map(|rows| hash("PinConfig", &[layout.clone(), rows])).into();
-    let what = short(format!("CONFIG values of {}", describe(input)));
+    let ids = [exact, coarse].map(|rows| hash("PinConfig", &[layout.clone(), rows])).into();
+    let what = truncate_description(format!("CONFIG values of {}", describe(input)));
     StateSemantics { ids, what, ..StateSemantics::default() }
 }
 
@@ -127,7 +128,7 @@ pub(super) fn of_materializer(
     primary_key: &[usize],
     match_columns: Option<&[usize]>,
 ) -> StateSemantics {
-    let Relation { columns, exact, place } = relation(&sink.plan);
+    let Relation { columns, exact, coarse } = relation(&sink.plan);
     let all: Vec<usize> = (0..columns.len()).collect();
     let origins = |indices: &[usize]| list(indices.iter().map(|at| format!("{at} {}", columns[*at])));
     let layout = format!("{on_conflict:?} {} {}", types(&sink.plan, &all), origins(primary_key));
@@ -135,9 +136,10 @@ pub(super) fn of_materializer(
     let matched = origins(match_columns.unwrap_or(&all));
 
     let name = quoted(&sink.table.name());
+
     let levels = [
         format!("{whole_rows} {name} {exact}"),
-        format!("{whole_rows} {name} {place}"),
+        format!("{whole_rows} {name} {coarse}"),
         format!("{matched} {name}"),
         matched,
     ];
@@ -153,19 +155,20 @@ pub(super) fn sink_id(table: &Table) -> String {
     hash("Sink", &[super::digest::connector_text(table), quoted(&table.name())])
 }
 
-/// Of constant rows.
+/// The semantics of a VALUES source's state.
 pub(super) fn of_values(plan: &Plan) -> StateSemantics {
     StateSemantics { ids: vec![relation(plan).exact], what: description(plan), ..StateSemantics::default() }
 }
 
-/// Of the sink of `plan`. What it has written and not committed can be committed by any sink of the same connector.
+/// The semantics of the state of the sink of `plan`. Any sink of the same connector can commit its pending
+/// writes.
 pub(super) fn of_sink(table: &Table, plan: &Plan) -> StateSemantics {
-    let Relation { exact, place, .. } = relation(plan);
+    let Relation { exact, coarse, .. } = relation(plan);
     let (connector, name) = (super::digest::connector_text(table), quoted(&table.name()));
     let of = |parts: &[&String]| hash("Sink", &parts.iter().map(|part| (*part).clone()).collect::<Vec<_>>());
     let ids = vec![
         of(&[&connector, &name, &exact]),
-        of(&[&connector, &name, &place]),
+        of(&[&connector, &name, &coarse]),
         of(&[&connector, &name]),
         of(&[&connector]),
     ];
@@ -174,9 +177,9 @@ pub(super) fn of_sink(table: &Table, plan: &Plan) -> StateSemantics {
 
 /// The semantics of a sink's write-ahead buffer. Its changes fit any columns, if the primary key is the same.
 pub(super) fn of_write_ahead(sink: &SinkPlan, key_text: &str) -> StateSemantics {
-    let Relation { exact, place, .. } = relation(&sink.plan);
+    let Relation { exact, coarse, .. } = relation(&sink.plan);
     let name = quoted(&sink.table.name());
-    let scopes = [format!("{name} {exact}"), format!("{name} {place}"), name, place];
+    let scopes = [format!("{name} {exact}"), format!("{name} {coarse}"), name, coarse];
     let ids = scopes.map(|scope| hash("WriteAhead", &[key_text.to_owned(), scope])).into();
     StateSemantics {
         ids,
@@ -185,7 +188,8 @@ pub(super) fn of_write_ahead(sink: &SinkPlan, key_text: &str) -> StateSemantics 
     }
 }
 
-/// Of the operator `kind` of `plan`, which works for the table `sink`; `None`: it has no state.
+/// The semantics of the state of the operator `kind` of `plan`, upstream of the table `sink`. Returns `None`
+/// for a stateless operator.
 pub(super) fn of_operator(plan: &Plan, kind: &str, sink: &str) -> Option<StateSemantics> {
     if matches!(
         kind,
@@ -193,52 +197,57 @@ pub(super) fn of_operator(plan: &Plan, kind: &str, sink: &str) -> Option<StateSe
     ) {
         return None;
     }
+
     let inputs: Vec<Relation> = plan.inputs().into_iter().map(relation).collect();
-    let state = match state(plan, &inputs) {
+    let state = match state_text(plan, &inputs) {
         Some(state) => state,
-        // It stores the output rows of a stateless node.
-        None if kind == "ChangelogNormalize" => rows(plan, &over(plan, &inputs)),
+        // This normalizer stores the output rows of a stateless node.
+        None if kind == "ChangelogNormalize" => stored_rows_text(plan, &derive_relation(plan, &inputs)),
         None => return None,
     };
-    let places = list(inputs.iter().map(|input| input.place.clone()));
+
+    let coarse_inputs = list(inputs.iter().map(|input| input.coarse.clone()));
     let mut ids = vec![
-        hash(kind, &[state.clone(), over(plan, &inputs).exact]),
-        hash(kind, &[state.clone(), places.clone(), quoted(sink)]),
-        hash(kind, &[state, places.clone()]),
+        hash(kind, &[state.clone(), derive_relation(plan, &inputs).exact]),
+        hash(kind, &[state.clone(), coarse_inputs.clone(), quoted(sink)]),
+        hash(kind, &[state, coarse_inputs.clone()]),
     ];
+
     let mut functions = BTreeMap::new();
     if let Node::Aggregate { input, calls, .. } | Node::WindowAggregate { input, calls, .. } = &plan.node
         && !changelog::is_changelog(input)
         // With early or late firing, the state also holds results that were emitted.
         && !matches!(plan.node, Node::WindowAggregate { window, .. } if window.firing.is_some())
     {
-        // Each function has a state of its own, so that others may come and go. One that is to take rows back needs to have had them.
-        let groups = groups(plan, &inputs).unwrap_or_default();
-        ids.push(hash(kind, &[groups.clone(), places.clone(), quoted(sink)]));
-        ids.push(hash(kind, &[groups, places]));
-        let of = |call: AggregateCall| (call.origin.clone(), short(function(&input.schema, &call)));
+        // Each aggregate function has its own state, so functions can be added and removed. That needs
+        // insert-only input: a new function cannot retract rows that it never accumulated.
+        let groups = grouping_text(plan, &inputs).unwrap_or_default();
+        ids.push(hash(kind, &[groups.clone(), coarse_inputs.clone(), quoted(sink)]));
+        ids.push(hash(kind, &[groups, coarse_inputs]));
+        let of =
+            |call: AggregateCall| (call.origin.clone(), truncate_description(function(&input.schema, &call)));
         functions = with_origins(input, calls).into_iter().map(of).collect();
     }
     Some(StateSemantics { ids, what: description(plan), functions })
 }
 
-/// What the operator of `plan` does, with or without state.
+/// A human-readable description of the operator of `plan`, truncated for storage.
 pub(super) fn description(plan: &Plan) -> String {
-    short(describe(plan))
+    truncate_description(describe(plan))
 }
 
-/// The functions over `input`, each with what it is computed from.
+/// Copies the aggregate calls over `input`, and sets the `origin` of each to the hash of its lineage.
 pub(super) fn with_origins(input: &Plan, calls: &[AggregateCall]) -> Vec<AggregateCall> {
     let Relation { columns, .. } = relation(input);
-    calls.iter().map(|call| AggregateCall { origin: of_function(&columns, call), ..call.clone() }).collect()
+    calls.iter().map(|call| AggregateCall { origin: function_id(&columns, call), ..call.clone() }).collect()
 }
 
-fn of_function(columns: &[String], call: &AggregateCall) -> String {
+fn function_id(columns: &[String], call: &AggregateCall) -> String {
     hash("Function", &[aggregates(columns, std::slice::from_ref(call))])
 }
 
-fn short(mut text: String) -> String {
-    if let Some((end, _)) = text.char_indices().nth(MAX_DESCRIPTION) {
+fn truncate_description(mut text: String) -> String {
+    if let Some((end, _)) = text.char_indices().nth(MAX_DESCRIPTION_CHARS) {
         text.truncate(end);
         text.push('…');
     }
@@ -249,40 +258,44 @@ fn hash(kind: &str, parts: &[String]) -> String {
     fingerprint(&format!("{kind}\n{}", parts.join("\n")))
 }
 
-/// What the operator of `plan` keeps, in which layout.
-fn state(plan: &Plan, inputs: &[Relation]) -> Option<String> {
+/// Describes the contents and layout of the state of the operator of `plan`.
+fn state_text(plan: &Plan, inputs: &[Relation]) -> Option<String> {
     match &plan.node {
         Node::Aggregate { calls, .. } | Node::WindowAggregate { calls, .. } => {
-            Some(format!("{} {}", groups(plan, inputs)?, aggregates(&inputs[0].columns, calls)))
+            Some(format!("{} {}", grouping_text(plan, inputs)?, aggregates(&inputs[0].columns, calls)))
         }
         Node::WindowTvf { input, time, window, keys } => {
             let is_session = matches!(window.kind, WindowKind::Session { .. });
             let names = fields_text(&fields(&input.schema));
-            let rows = rows(input, &inputs[0]);
+            let rows = stored_rows_text(input, &inputs[0]);
             is_session.then(|| format!("{names} {rows} {time} {} {}", positions(keys), window_text(*window)))
         }
         Node::Rank { input, partition, order, newest_first, rank_end, .. } => {
             let (partition, order) = (positions(partition), sort_keys(order));
-            let (rows, changelog) = (rows(input, &inputs[0]), changelog::is_changelog(input));
+            let (rows, changelog) = (stored_rows_text(input, &inputs[0]), changelog::is_changelog(input));
             Some(format!("{rows} {partition} {order} {newest_first} {rank_end} {changelog}"))
         }
         Node::Deduplicate { input, keys, time, first } => {
             let first = if *first { " first" } else { "" };
-            Some(format!("{} {} {time}{first}", rows(input, &inputs[0]), positions(keys)))
+            Some(format!("{} {} {time}{first}", stored_rows_text(input, &inputs[0]), positions(keys)))
         }
         Node::Match { input, partition, order, pattern } => {
             let (partition, order) = (positions(partition), sort_keys(order));
-            Some(format!("{} {partition} {order} {}", rows(input, &inputs[0]), pattern_text(pattern)))
+            Some(format!(
+                "{} {partition} {order} {}",
+                stored_rows_text(input, &inputs[0]),
+                pattern_text(pattern)
+            ))
         }
         Node::Over { input, partition, order, frame, calls, .. } => {
             let (partition, order, frame) = (positions(partition), sort_keys(order), frame_text(*frame));
-            let (rows, changelog) = (rows(input, &inputs[0]), changelog::is_changelog(input));
+            let (rows, changelog) = (stored_rows_text(input, &inputs[0]), changelog::is_changelog(input));
             let calls = aggregates(&inputs[0].columns, calls);
             Some(format!("{rows} {partition} {order} {frame} {calls} {changelog}"))
         }
         Node::WindowRank { input, partition, start, end, order, rank_start, rank_end, .. } => {
             let (partition, order) = (positions(partition), sort_keys(order));
-            let rows = rows(input, &inputs[0]);
+            let rows = stored_rows_text(input, &inputs[0]);
             Some(format!("{rows} {partition} {start} {end} {order} {rank_start} {rank_end}"))
         }
         Node::Join { left, right, kind, condition, .. } => {
@@ -296,35 +309,41 @@ fn state(plan: &Plan, inputs: &[Relation]) -> Option<String> {
                 }
                 JoinStrategy::Regular => "regular".to_owned(),
             };
-            // Which rows have found a partner is state as well, but of an inner join.
+            // Except in an inner join, the state also records which rows have matched, so it depends on the
+            // condition.
             let condition = if *kind == JoinKind::Inner { &[][..] } else { condition };
             let keys = format!("{} {}", positions(&join.left_keys), positions(&join.right_keys));
-            let both = both(left, right, inputs);
+            let both = join_inputs_text(left, right, inputs);
             Some(format!("{strategy} {} {keys} {} {both}", kind_name(*kind), expressions(condition)))
         }
         Node::TemporalJoin { left, right, kind, condition, left_time, right_time, key } => {
             let (kind, condition) = (kind_name(*kind), expressions(condition));
-            let both = both(left, right, inputs);
+            let both = join_inputs_text(left, right, inputs);
             Some(format!("{kind} {condition} {left_time} {right_time} {} {both}", positions(key)))
         }
         Node::Sort { input, order, offset, fetch } => {
-            let (order, rows) = (sort_keys(order), rows(input, &inputs[0]));
+            let (order, rows) = (sort_keys(order), stored_rows_text(input, &inputs[0]));
             Some(format!("{rows} {} {order} {offset} {fetch:?}", changelog::is_changelog(input)))
         }
         Node::TemporalFilter { input, condition } => {
             let bound = expressions(std::slice::from_ref(&condition.bound));
-            Some(format!("{} {} {} {bound}", rows(input, &inputs[0]), condition.column, condition.operator))
+            Some(format!(
+                "{} {} {} {bound}",
+                stored_rows_text(input, &inputs[0]),
+                condition.column,
+                condition.operator
+            ))
         }
         Node::ExactRetractions { input, identity } => {
-            Some(format!("{} {}", rows(input, &inputs[0]), positions(&identity.columns)))
+            Some(format!("{} {}", stored_rows_text(input, &inputs[0]), positions(&identity.columns)))
         }
         Node::Predict { how, .. } => Some(quoted(&how.model.name)),
         _ => None,
     }
 }
 
-/// What an aggregation groups by.
-fn groups(plan: &Plan, inputs: &[Relation]) -> Option<String> {
+/// Describes the grouping keys and the window of an aggregation.
+fn grouping_text(plan: &Plan, inputs: &[Relation]) -> Option<String> {
     let of = |keys: &[usize]| list(keys.iter().map(|key| inputs[0].columns[*key].clone()));
     match &plan.node {
         Node::Aggregate { input, keys, .. } => {
@@ -342,13 +361,14 @@ fn groups(plan: &Plan, inputs: &[Relation]) -> Option<String> {
 }
 
 /// The rows of both sides of a join.
-fn both(left: &Plan, right: &Plan, inputs: &[Relation]) -> String {
-    let side = |plan, relation| format!("{} {}", rows(plan, relation), changelog::is_changelog(plan));
+fn join_inputs_text(left: &Plan, right: &Plan, inputs: &[Relation]) -> String {
+    let side =
+        |plan, relation| format!("{} {}", stored_rows_text(plan, relation), changelog::is_changelog(plan));
     format!("{} {}", side(left, &inputs[0]), side(right, &inputs[1]))
 }
 
-/// Rows that are kept whole: what their columns are, and of which types.
-fn rows(plan: &Plan, relation: &Relation) -> String {
+/// Describes rows that are stored in full: the lineage and type of each column.
+fn stored_rows_text(plan: &Plan, relation: &Relation) -> String {
     let types = plan.schema.iter().map(|column| column.data_type.clone().with_nullable(true));
     list(relation.columns.iter().zip(types).map(|(column, data_type)| format!("{column} {data_type}")))
 }
@@ -371,15 +391,17 @@ fn aggregates(columns: &[String], calls: &[AggregateCall]) -> String {
 
 fn relation(plan: &Plan) -> Relation {
     let inputs: Vec<Relation> = plan.inputs().into_iter().map(relation).collect();
-    over(plan, &inputs)
+    derive_relation(plan, &inputs)
 }
 
-/// The rows of a plan over those of its inputs.
-fn over(plan: &Plan, inputs: &[Relation]) -> Relation {
+/// Derives the provenance of a plan's rows from that of its inputs.
+fn derive_relation(plan: &Plan, inputs: &[Relation]) -> Relation {
     let mut columns: Vec<String> = inputs.first().map(|input| input.columns.clone()).unwrap_or_default();
-    let terms = |columns: &[String], exprs: &[ScalarExpr]| list(exprs.iter().map(|expr| term(expr, columns)));
-    // What the node itself adds: in full, and what of it stays with another filter.
-    let (exact, place) = match &plan.node {
+    let expression_ids = |columns: &[String], exprs: &[ScalarExpr]| {
+        list(exprs.iter().map(|expr| expression_id(expr, columns)))
+    };
+    // The node's own contribution: the exact description, and the part that survives a changed filter.
+    let (exact, coarse) = match &plan.node {
         Node::Scan { table, columns: read } => {
             let name = quoted(&table.name());
             let fields: Vec<_> = table.scanned().collect();
@@ -392,16 +414,16 @@ fn over(plan: &Plan, inputs: &[Relation]) -> Relation {
             (rows.clone(), rows)
         }
         Node::Calc { input, filter, projection } => {
-            let filter = filter.as_ref().map(|filter| term(filter, &columns));
-            columns = projection.iter().map(|expr| term(expr, &columns)).collect();
-            let Relation { exact, place, .. } = &inputs[0];
+            let filter = filter.as_ref().map(|filter| expression_id(filter, &columns));
+            columns = projection.iter().map(|expr| expression_id(expr, &columns)).collect();
+            let Relation { exact, coarse, .. } = &inputs[0];
             let filtered = |input: &String| match &filter {
                 Some(filter) => hash("Filter", &[filter.clone(), input.clone()]),
                 None => input.clone(),
             };
-            // Rows that the old filter let through could not be taken back through another one.
-            let place = if changelog::is_changelog(input) { filtered(place) } else { place.clone() };
-            return Relation { columns, exact: filtered(exact), place };
+            // On updating input, a new filter could drop the retractions of rows that passed the old one.
+            let coarse = if changelog::is_changelog(input) { filtered(coarse) } else { coarse.clone() };
+            return Relation { columns, exact: filtered(exact), coarse };
         }
         Node::WindowTvf { time, window, .. } => {
             (format!("{} {}", columns[*time], window_text(*window)), String::new())
@@ -409,74 +431,79 @@ fn over(plan: &Plan, inputs: &[Relation]) -> Relation {
         Node::WindowAggregate { keys, calls, source, window, properties, .. } => {
             let (WindowSource::Attached { end: time, .. } | WindowSource::Time { column: time }) = source;
             let window = format!("{} {}", columns[*time], window_text(*window));
-            let mut by: Vec<String> = keys.iter().map(|key| columns[*key].clone()).collect();
-            let place = format!("{window} {}", list(by.iter().cloned()));
-            let exact = format!("{place} {}", aggregates(&columns, calls));
-            by.extend(calls.iter().map(|call| of_function(&columns, call)));
+            let mut key_lineage: Vec<String> = keys.iter().map(|key| columns[*key].clone()).collect();
+            let coarse = format!("{window} {}", list(key_lineage.iter().cloned()));
+            let exact = format!("{coarse} {}", aggregates(&columns, calls));
+            key_lineage.extend(calls.iter().map(|call| function_id(&columns, call)));
             let property = |property| hash("Window", &[window.clone(), property_name(property).to_owned()]);
-            by.extend(properties.iter().copied().map(property));
-            columns = by;
-            (exact, place)
+            key_lineage.extend(properties.iter().copied().map(property));
+            columns = key_lineage;
+            (exact, coarse)
         }
         Node::Aggregate { keys, calls, .. } => {
-            let by: Vec<String> = keys.iter().map(|key| columns[*key].clone()).collect();
-            let results: Vec<String> = calls.iter().map(|call| of_function(&columns, call)).collect();
-            let place = list(by.iter().cloned());
-            let exact = format!("{place} {}", aggregates(&columns, calls));
-            columns = by.into_iter().chain(results).collect();
-            (exact, place)
+            let key_lineage: Vec<String> = keys.iter().map(|key| columns[*key].clone()).collect();
+            let results: Vec<String> = calls.iter().map(|call| function_id(&columns, call)).collect();
+            let coarse = list(key_lineage.iter().cloned());
+            let exact = format!("{coarse} {}", aggregates(&columns, calls));
+            columns = key_lineage.into_iter().chain(results).collect();
+            (exact, coarse)
         }
         Node::Match { partition, order, pattern, .. } => {
-            let by: Vec<String> = partition.iter().map(|key| columns[*key].clone()).collect();
-            let order = order.iter().map(|key| format!("{} {}", columns[key.column], key.descending));
-            let exact = format!("{} {} {}", list(by.iter().cloned()), list(order), pattern_text(pattern));
-            let place = list(by.iter().cloned());
-            columns = by;
-            (exact, place)
-        }
-        Node::Over { partition, order, frame, calls, .. } => {
-            let by = list(partition.iter().map(|key| columns[*key].clone()));
+            let key_lineage: Vec<String> = partition.iter().map(|key| columns[*key].clone()).collect();
             let order = order.iter().map(|key| format!("{} {}", columns[key.column], key.descending));
             let exact =
-                format!("{by} {} {} {}", list(order), frame_text(*frame), aggregates(&columns, calls));
+                format!("{} {} {}", list(key_lineage.iter().cloned()), list(order), pattern_text(pattern));
+            let coarse = list(key_lineage.iter().cloned());
+            columns = key_lineage;
+            (exact, coarse)
+        }
+        Node::Over { partition, order, frame, calls, .. } => {
+            let key_lineage = list(partition.iter().map(|key| columns[*key].clone()));
+            let order = order.iter().map(|key| format!("{} {}", columns[key.column], key.descending));
+            let exact = format!(
+                "{key_lineage} {} {} {}",
+                list(order),
+                frame_text(*frame),
+                aggregates(&columns, calls)
+            );
             columns.extend(
                 calls
                     .iter()
-                    .map(|call| hash("Over", &[exact.clone(), of_function(&columns, call)]))
+                    .map(|call| hash("Over", &[exact.clone(), function_id(&columns, call)]))
                     .collect::<Vec<_>>(),
             );
-            (exact, by)
+            (exact, key_lineage)
         }
         Node::RowNumber { partition, order, .. }
         | Node::Rank { partition, order, .. }
         | Node::WindowRank { partition, order, .. } => {
-            let by = list(partition.iter().map(|key| columns[*key].clone()));
+            let key_lineage = list(partition.iter().map(|key| columns[*key].clone()));
             let order = order.iter().map(|key| format!("{} {}", columns[key.column], key.descending));
-            (format!("{by} {}", list(order)), by)
+            (format!("{key_lineage} {}", list(order)), key_lineage)
         }
         Node::Join { kind, condition, .. } | Node::TemporalJoin { kind, condition, .. } => {
-            // A column of the right side is another one than that of the left, also of the same table.
+            // Right columns are distinct from left columns, even in a self-join.
             columns
                 .extend(inputs[1].columns.iter().map(|column| hash("Right", std::slice::from_ref(column))));
             let kind = kind_name(*kind).to_owned();
-            let exact = format!("{kind} {}", terms(&columns, condition));
-            let place = if changelog::is_changelog(plan) { exact.clone() } else { kind };
-            (exact, place)
+            let exact = format!("{kind} {}", expression_ids(&columns, condition));
+            let coarse = if changelog::is_changelog(plan) { exact.clone() } else { kind };
+            (exact, coarse)
         }
         Node::LookupJoin { table, kind, condition, .. } => {
             let table = relation(table);
             columns.extend(table.columns.iter().map(|column| hash("Right", std::slice::from_ref(column))));
             let kind = kind_name(*kind);
-            (format!("{kind} {} {}", table.exact, terms(&columns, condition)), String::new())
+            (format!("{kind} {} {}", table.exact, expression_ids(&columns, condition)), String::new())
         }
         Node::Deduplicate { keys, time, .. } => {
-            let by = list(keys.iter().chain([time]).map(|key| columns[*key].clone()));
-            (by.clone(), by)
+            let key_lineage = list(keys.iter().chain([time]).map(|key| columns[*key].clone()));
+            (key_lineage.clone(), key_lineage)
         }
         Node::Sort { order, offset, fetch, .. } => {
             (format!("{} {offset} {fetch:?}", sort_keys(order)), String::new())
         }
-        Node::Unnest { collection, .. } => (term(collection, &columns), String::new()),
+        Node::Unnest { collection, .. } => (expression_id(collection, &columns), String::new()),
         Node::Predict { text, how, .. } => {
             (format!("{} {}", quoted(&how.model.name), columns[*text]), String::new())
         }
@@ -488,7 +515,7 @@ fn over(plan: &Plan, inputs: &[Relation]) -> Relation {
             (format!("{read:?} {codes:?}"), String::new())
         }
         Node::TemporalFilter { condition, .. } => {
-            let bound = term(&condition.bound, &columns);
+            let bound = expression_id(&condition.bound, &columns);
             (format!("{} {} {bound}", columns[condition.column], condition.operator), String::new())
         }
         Node::Shared { .. } | Node::ExactRetractions { .. } => (String::new(), String::new()),
@@ -498,15 +525,18 @@ fn over(plan: &Plan, inputs: &[Relation]) -> Relation {
             (String::new(), String::new())
         }
     };
+
     let kind = kind(&plan.node);
     // Columns that the node appends, in order.
     columns.truncate(plan.schema.len());
     for at in columns.len()..plan.schema.len() {
         columns.push(hash(kind, &[exact.clone(), (plan.schema.len() - at).to_string()]));
     }
-    let (exacts, places) = inputs.iter().map(|input| (input.exact.clone(), input.place.clone())).unzip();
+
+    let (exacts, coarse_inputs) =
+        inputs.iter().map(|input| (input.exact.clone(), input.coarse.clone())).unzip();
     let with = |own: String, inputs: Vec<String>| hash(kind, &[own, list(inputs.into_iter())]);
-    Relation { columns, exact: with(exact, exacts), place: with(place, places) }
+    Relation { columns, exact: with(exact, exacts), coarse: with(coarse, coarse_inputs) }
 }
 
 fn kind(node: &Node) -> &'static str {
@@ -537,8 +567,8 @@ fn kind(node: &Node) -> &'static str {
     }
 }
 
-/// An expression by what its columns are, wherever they stand.
-fn term(expr: &ScalarExpr, columns: &[String]) -> String {
+/// Identifies an expression by the lineage of its columns, independently of their positions.
+fn expression_id(expr: &ScalarExpr, columns: &[String]) -> String {
     if let ScalarExpr::Column { index, .. } = expr {
         return columns[*index].clone();
     }

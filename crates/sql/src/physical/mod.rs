@@ -68,7 +68,9 @@ pub(crate) use self::materialized::key_reads::read_by_key;
 use self::node::BatchNode;
 pub(crate) use self::over::prefers_batch_over;
 pub(crate) use self::sink::{SinkSettings, UpsertMaterialize};
-pub(crate) use self::sort::{input_paths, keep_first_rows, reads_only_files, reads_only_moments};
+pub(crate) use self::sort::{
+    input_paths, reads_only_files, reads_only_table_snapshots, unbounded_limits_to_top_n,
+};
 use self::stream::{ChainHead, HashPartitioning, Stream};
 pub(crate) use self::write_ahead::{WriteAheadMode, WriteAheadSettings};
 use crate::error::{ErrorKind, SqlError};
@@ -91,9 +93,9 @@ use crate::plan::{Plan, Table, changelog};
 /// Properties of a job that the planner has derived.
 #[derive(Debug)]
 pub(crate) struct PlannedSinks {
-    /// The configuration documents that it reads.
+    /// The live configuration documents that the job reads.
     pub(crate) config_documents: BTreeSet<String>,
-    /// All that it reads ends.
+    /// Whether all sources of the job are bounded.
     pub(crate) bounded: bool,
     /// The rows of the first sink are updated or deleted.
     pub(crate) changelog: bool,
@@ -106,7 +108,7 @@ pub(crate) struct PhysicalConfig {
     pub(crate) idle_timeout: Option<Duration>,
     /// `execution.checkpointing.interval`, if the session sets it.
     pub(crate) checkpoint_interval: Option<Duration>,
-    /// A watermark follows a row that moves it on by more than this.
+    /// A watermark is emitted after a row that advances it by more than this.
     pub(crate) watermark_interval: Duration,
     pub(crate) sinks: SinkSettings,
     pub(crate) write_ahead: WriteAheadSettings,
@@ -119,19 +121,20 @@ pub(crate) struct PhysicalConfig {
     pub(crate) deferred_errors_timeout: Duration,
     /// Early or late firing is enabled, which only some windows support.
     pub(crate) fires_early_or_late: bool,
-    /// What relative paths of tables are relative to.
+    /// The directory against which relative table paths are resolved.
     pub(crate) base_dir: PathBuf,
-    /// Results are given when all of their input is there.
+    /// Batch mode: results are emitted after all input has been read.
     pub(crate) batch: bool,
     /// `table.exec.state.ttl`. Operators take theirs from [`PhysicalConfig::ttl`].
     pub(crate) state_ttl: Duration,
-    /// A change to the graph or the state of a query that a release could plan needs a feature.
+    /// The enabled planner features. Any change to the graph or state of a query that a release could plan
+    /// must be gated by a feature.
     pub(crate) features: PlanFeatures,
     /// The version of `features`, and the decisions to replay.
     pub(crate) plan_record: PlanRecord,
-    /// Takes what a person should know of the tables that are used.
+    /// Collects the planner's warnings for the user.
     pub(crate) warnings: Warnings,
-    /// The servers of `zookeeper` tables that name none. They are no part of any uid.
+    /// The default quorum of `zookeeper` tables. It does not affect any uid.
     pub(crate) zookeeper_quorum: Option<String>,
     /// `execution.resnapshot`.
     pub(crate) resnapshot: bool,
@@ -183,19 +186,19 @@ pub(crate) fn prepare_sinks(
 ) -> Result<Vec<(SinkPlan, Delivery)>, SqlError> {
     for sink in &mut sinks {
         if config.batch {
-            sort::refuse_in_batch(&sink.plan, &config.base_dir).map_err(|e| e.at(sink.span))?;
+            sort::check_batch_sources(&sink.plan, &config.base_dir).map_err(|e| e.at(sink.span))?;
             continue;
         }
         let materialized = times::materialize(sink.plan.clone(), false).or_else(|error| {
-            // Where the rows end, event time can wait for that.
-            if sort::ends(&sink.plan, &config.base_dir)? {
+            // With bounded input, the time attribute stays valid if the watermark is held back until the end.
+            if sort::has_bounded_input(&sink.plan, &config.base_dir)? {
                 times::materialize(sink.plan.clone(), true)
             } else {
                 Err(error)
             }
         });
         sink.plan = materialized.map_err(|e| e.at(sink.span))?.0;
-        if takes_final_rows(sink, config) {
+        if receives_final_rows(sink, config) {
             sink.plan = final_rows(sink.plan.clone());
         }
     }
@@ -206,10 +209,10 @@ pub(crate) fn prepare_sinks(
     sinks.into_iter().map(|sink| Delivery::of(&sink, config).map(|delivery| (sink, delivery))).collect()
 }
 
-/// Adds what runs all of `sinks` to a graph.
+/// Adds the operators of all `sinks` to a graph.
 ///
 /// # Errors
-/// When a plan cannot be executed, or a connector refuses its options; the graph is of no use then.
+/// When a plan cannot be executed, or a connector rejects its options. The graph must then be discarded.
 pub(crate) fn plan_sinks(
     sinks: Vec<SinkPlan>,
     graph: &mut JobGraph,
@@ -219,33 +222,39 @@ pub(crate) fn plan_sinks(
     let (sinks, deliveries): (Vec<_>, Vec<_>) = prepare_sinks(sinks, config)?.into_iter().unzip();
     let uses = share::count_uses(sinks.iter().map(|sink| &sink.plan));
     let event_time = event_time::uses(sinks.iter().map(|sink| &sink.plan), EventTimeUse::None);
-    let late_rows = event_time.values().any(|used_for| *used_for != EventTimeUse::None);
+    let late_rows = event_time.values().any(|event_time_use| *event_time_use != EventTimeUse::None);
+
     let mut builder = Builder::new(graph, config, ctx, uses, event_time);
     builder.amplified_aggregations = coalesce::amplified_aggregations(sinks.iter().map(|sink| &sink.plan));
     builder.visible_history =
         deferred_errors::nodes_with_visible_history(sinks.iter().map(|sink| &sink.plan));
     // A sink may commit partitions by their time.
-    let commits = |sink: &SinkPlan| {
+    let commits_by_partition_time = |sink: &SinkPlan| {
         sink.table
             .options
             .get("sink.partition-commit.trigger")
             .is_some_and(|trigger| trigger == "partition-time")
     };
-    builder.waits = sinks.iter().any(|sink| event_time::waits(&sink.plan) || commits(sink));
+    builder.waits_for_watermarks = sinks
+        .iter()
+        .any(|sink| event_time::waits_for_watermarks(&sink.plan) || commits_by_partition_time(sink));
+
     for (sink, delivery) in sinks.iter().zip(&deliveries) {
         builder.join_consumers.add(&sink.plan, delivery.shows_intermediate_changes(sink));
     }
     for (sink, delivery) in sinks.iter().zip(&deliveries) {
         builder.sink(sink, delivery)?;
     }
+
     builder.enable_write_ahead();
     builder.check_resnapshot(&sinks)?;
     sinks.iter().zip(&deliveries).for_each(|(sink, delivery)| builder.warn_of_hazards(sink, delivery));
     builder.describe_plan(&sinks);
     builder.finish_pacing(sinks.iter().map(|sink| &sink.plan));
+
     let (config_documents, merging) = (builder.config_documents, builder.merging);
     let changelog = sinks.first().is_some_and(|sink| changelog::is_changelog(&sink.plan));
-    let planned = PlannedSinks { config_documents, bounded: builder.endless.is_empty(), changelog };
+    let planned = PlannedSinks { config_documents, bounded: builder.unbounded_tables.is_empty(), changelog };
     merging.mark(graph, late_rows);
     // A process of an earlier release would read the slot that the table declares, so it must not share the job.
     if config.features.has(Feature::ExclusiveSlots)
@@ -257,23 +266,24 @@ pub(crate) fn plan_sinks(
     Ok(planned)
 }
 
-/// Whether a sink that takes no updates can have the final rows: all input ends, so there are some. Whoever reads the totals of files that nobody has
-/// declared takes none either.
-fn takes_final_rows(sink: &SinkPlan, config: &PhysicalConfig) -> bool {
+/// Whether the sink receives only the final rows of a bounded, updating query. This applies to insert-only
+/// sinks, and to a displayed SELECT that reads only files by path.
+fn receives_final_rows(sink: &SinkPlan, config: &PhysicalConfig) -> bool {
     if sink.on_conflict.is_some() || !changelog::is_changelog(&sink.plan) {
         return false;
     }
     match &sink.collect {
         Some(ResultDestination::Reader(_)) => {
-            return reads_only_files(&sink.plan) && sort::ends(&sink.plan, &config.base_dir) == Ok(true);
+            return reads_only_files(&sink.plan)
+                && sort::has_bounded_input(&sink.plan, &config.base_dir) == Ok(true);
         }
         Some(_) => return false,
         None => {}
     }
-    // What is wrong with a table is said when it is planned.
+    // An invalid table is reported later, when its sink is planned.
     let accepts = sink_accepts(&sink.table, &descriptor(&sink.table, &config.base_dir));
     matches!(accepts, Ok(ChangelogSupport::InsertOnly))
-        && sort::ends(&sink.plan, &config.base_dir) == Ok(true)
+        && sort::has_bounded_input(&sink.plan, &config.base_dir) == Ok(true)
 }
 
 /// The changes that a table's sink accepts.
@@ -289,22 +299,22 @@ fn sink_accepts(
 
 /// A query that has been added to a job graph.
 pub(crate) struct PlannedQuery {
-    /// Its rows come out here.
+    /// The output port of the query.
     pub(crate) port: Port<RecordBatch>,
-    /// Uid of its last operator.
+    /// The uid of the query's last operator.
     pub(crate) uid: String,
-    /// The configuration documents that it reads.
+    /// The live configuration documents that the query reads.
     pub(crate) config_documents: BTreeSet<String>,
-    /// It updates or deletes rows.
+    /// Whether the query updates or deletes rows.
     pub(crate) changelog: bool,
-    /// Which columns are no event times any more.
+    /// For each column, whether it has lost its event-time attribute.
     pub(crate) lost_times: Vec<bool>,
 }
 
-/// Adds what computes `plan` to a graph.
+/// Adds the operators of `plan` to a graph.
 ///
 /// # Errors
-/// As [`plan_sinks`].
+/// As for [`plan_sinks`].
 pub(crate) fn plan_query(
     plan: Plan,
     graph: &mut JobGraph,
@@ -319,8 +329,9 @@ pub(crate) fn plan_query(
     let event_time = event_time::uses([&plan], EventTimeUse::UNKNOWN);
     let mut builder = Builder::new(graph, config, ctx, share::count_uses([&plan]), event_time);
     builder.visible_history = deferred_errors::nodes_with_visible_history([&plan]);
-    builder.waits = event_time::waits(&plan);
+    builder.waits_for_watermarks = event_time::waits_for_watermarks(&plan);
     builder.join_consumers.add(&plan, true);
+
     let stream = builder.build(&plan, true)?;
     let uid = stream.uid.clone();
     let port = builder.close(stream);
@@ -331,8 +342,8 @@ pub(crate) fn plan_query(
     Ok(PlannedQuery { port, uid, config_documents, changelog: changelog::is_changelog(&plan), lost_times })
 }
 
-/// A query that updates its rows, for a sink that does not take that.
-pub(crate) fn refuse_updates(sink: &str, plan: &Plan, span: Span) -> SqlError {
+/// The error for an updating query whose sink accepts only inserts.
+pub(crate) fn unsupported_updates_error(sink: &str, plan: &Plan, span: Span) -> SqlError {
     let producer = changelog::update_producer(plan);
     let kinds = changelog::changes_of(producer);
     SqlError::validation(
@@ -354,7 +365,7 @@ pub(crate) fn descriptor(table: &Table, base_dir: &std::path::Path) -> TableDesc
         options: table
             .options
             .iter()
-            .filter(|(key, _)| !watermark_options::is_of_watermarks(key))
+            .filter(|(key, _)| !watermark_options::is_watermark_option(key))
             .map(|(key, value)| (key.clone(), value.clone()))
             .collect(),
         primary_key: table.primary_key.iter().filter_map(physical).collect(),
@@ -379,24 +390,24 @@ pub(crate) struct Builder<'a> {
     /// Describes the whole graph, including the statements that were added to it before.
     plan_info: PlanInfo,
     pacing: PacingPlan,
-    /// How often each part is used, by its digest.
+    /// The number of consumers of each subplan, by digest.
     uses: BTreeMap<String, usize>,
-    /// What is done with the watermarks of each table, by its text.
+    /// How the watermarks of each table are used, by table digest.
     event_time: BTreeMap<String, EventTimeUse>,
-    /// There are results that wait for event time.
-    waits: bool,
-    /// The ports of parts that are used more than once.
+    /// Whether any operator or sink waits for watermarks.
+    waits_for_watermarks: bool,
+    /// The output port, parallelism and uid of each reused subplan, by digest.
     shared: HashMap<String, (Port<RecordBatch>, usize, String)>,
-    /// How often each uid was given, to tell identical siblings apart.
+    /// How often each uid has been derived, to distinguish identical operators.
     uids: HashMap<String, usize>,
     /// The documents that CONFIG names.
     config_documents: BTreeSet<String>,
-    /// The tables whose rows never end, or of which nobody knows that they do, by their text.
-    endless: BTreeSet<String>,
+    /// The digests of the tables that are unbounded, or not known to be bounded.
+    unbounded_tables: BTreeSet<String>,
     /// The uids that were in the graph before.
-    taken: HashSet<String>,
-    /// The table of the INSERT that is planned.
-    inserts_into: String,
+    existing_uids: HashSet<String>,
+    /// The target table of the INSERT that is being planned.
+    current_sink_name: String,
     join_consumers: join_changes::JoinConsumers,
     merging: MergingOperators,
     table_reads: materialized::TableReads,
@@ -405,15 +416,15 @@ pub(crate) struct Builder<'a> {
     stored_keys: HashMap<String, Arc<StoredKeys>>,
     /// The uids of the joins that are partitioned by computed keys.
     joins_by_computed_keys: HashSet<String>,
-    /// What the rows have to fulfil that are wanted of the table that is planned next.
-    wanted: Vec<Filter>,
-    /// Which values some of their columns may have.
-    listed: Vec<pushdown::InListPredicate>,
-    /// How many of its rows are needed at most.
+    /// The filters to push down into the next scan.
+    pushed_filters: Vec<Filter>,
+    /// The IN-list predicates to push down into the next scan.
+    in_lists: Vec<pushdown::InListPredicate>,
+    /// The row limit to push down into the next scan.
     limit: Option<u64>,
     /// See [`deferred_errors::nodes_with_visible_history`].
     visible_history: BTreeSet<String>,
-    /// The limit on the rank of the operator that is planned next, which takes it.
+    /// The rank limit to push down into the next operator.
     rank_limit: Option<rank_limit::RankLimit>,
     /// See [`coalesce::amplified_aggregations`].
     amplified_aggregations: BTreeSet<String>,
@@ -427,7 +438,7 @@ impl<'a> Builder<'a> {
         uses: BTreeMap<String, usize>,
         event_time: BTreeMap<String, EventTimeUse>,
     ) -> Self {
-        let taken = graph.vertices.iter().flat_map(|v| v.operators.iter().cloned()).collect();
+        let existing_uids = graph.vertices.iter().flat_map(|v| v.operators.iter().cloned()).collect();
         Self {
             plan_info: restore::initial_plan_info(graph, config),
             pacing: graph.pacing().cloned().unwrap_or_default(),
@@ -436,21 +447,24 @@ impl<'a> Builder<'a> {
             ctx,
             uses,
             event_time,
-            waits: false,
+            waits_for_watermarks: false,
             shared: HashMap::new(),
             uids: HashMap::new(),
             config_documents: BTreeSet::new(),
-            endless: BTreeSet::new(),
-            taken,
-            inserts_into: String::new(),
+            unbounded_tables: BTreeSet::new(),
+            existing_uids,
+            current_sink_name: String::new(),
             join_consumers: join_changes::JoinConsumers::default(),
-            merging: MergingOperators { idles: config.idle_timeout.is_some(), ..MergingOperators::default() },
+            merging: MergingOperators {
+                has_idle_timeout: config.idle_timeout.is_some(),
+                ..MergingOperators::default()
+            },
             table_reads: materialized::TableReads::default(),
             write_ahead: write_ahead::WriteAheadSinks::default(),
             stored_keys: HashMap::new(),
             joins_by_computed_keys: HashSet::new(),
-            wanted: Vec::new(),
-            listed: Vec::new(),
+            pushed_filters: Vec::new(),
+            in_lists: Vec::new(),
             limit: None,
             visible_history: BTreeSet::new(),
             rank_limit: None,
@@ -460,7 +474,7 @@ impl<'a> Builder<'a> {
 }
 
 impl Builder<'_> {
-    /// As [`descriptor`], of a table that the job uses.
+    /// Like [`descriptor`], but with the job's time zone, warnings and default ZooKeeper quorum.
     fn descriptor(&self, table: &Table) -> TableDescriptor {
         let warnings = self.config.warnings.clone();
         let mut descriptor = descriptor(table, &self.config.base_dir);
@@ -470,7 +484,7 @@ impl Builder<'_> {
         TableDescriptor { warnings, time_zone: self.ctx.time_zone, ..descriptor }
     }
 
-    /// The stream of `plan`; `need_before`: its consumer needs the old rows of updates.
+    /// Builds the stream of `plan`. `need_before` is set if its consumer needs the old rows of updates.
     pub(crate) fn build(&mut self, plan: &Plan, need_before: bool) -> Result<Stream, SqlError> {
         let digest = digest(plan);
         if let Some((port, parallelism, uid)) = self.shared.get(&digest) {
@@ -484,6 +498,7 @@ impl Builder<'_> {
         if self.is_used_once(&digest) {
             return self.operator(plan, need_before);
         }
+
         let stream = self.operator(plan, true)?;
         let (uid, parallelism) = (stream.uid.clone(), stream.parallelism);
         let port = self.close(stream);
@@ -491,39 +506,43 @@ impl Builder<'_> {
         Ok(Stream { head: ChainHead::Port(port), rest: vec![], parallelism, uid })
     }
 
-    /// Whether the part of this digest is.
+    /// Whether the subplan with this digest has a single consumer.
     fn is_used_once(&self, digest: &str) -> bool {
         self.uses.get(digest).is_none_or(|uses| *uses < 2)
     }
 
     fn source(&mut self, plan: &Plan, table: &Table, columns: &[usize]) -> Result<Stream, SqlError> {
         if let Some(stream) = table.stream {
-            self.merging.endless = true;
+            self.merging.has_unbounded_table = true;
             return self.stream(plan, table, columns, stream);
         }
         if table.is_materialized() {
-            return Ok(self.read_rows(plan, table, columns));
+            return Ok(self.scan_materialized_table(plan, table, columns));
         }
-        let used_for = self.event_time.get(&table_text(table)).copied().unwrap_or(EventTimeUse::ANY);
+
+        let event_time_use = self.event_time.get(&table_text(table)).copied().unwrap_or(EventTimeUse::ANY);
         let mut descriptor = TableDescriptor {
-            in_order: table.watermark.is_some() && used_for != EventTimeUse::None,
+            in_order: table.watermark.is_some() && event_time_use != EventTimeUse::None,
             ..self.descriptor(table)
         };
         if let Some(job) = &self.config.refresh_job {
             job.adapt(&mut descriptor.options);
         }
+
         // Normalization needs the primary key.
         let upserts = table.gives_upserts() || self.has_duplicate_events(table);
         let mut read = columns.to_vec();
         read.extend(descriptor.primary_key.iter().filter(|key| upserts && !columns.contains(key)));
-        // Rows that nobody wants may still say how far event time is.
-        let filters =
-            match (table.watermark.is_none() || self.config.batch || used_for == EventTimeUse::None, upserts)
-            {
-                (true, false) => std::mem::take(&mut self.wanted),
-                _ => Vec::new(),
-            };
+        // Filters are not pushed down if the rows that they drop could advance a watermark that is used.
+        let ignores_watermarks =
+            table.watermark.is_none() || self.config.batch || event_time_use == EventTimeUse::None;
+        let filters = if ignores_watermarks && !upserts {
+            std::mem::take(&mut self.pushed_filters)
+        } else {
+            Vec::new()
+        };
         let request = ScanRequest { projection: read.clone(), filters, limit: self.limit.take() };
+
         // A connector JAR reads in one subtask. The order of a changelog's splits matters, so it is not spread.
         let parallelism = if table.jar.is_some() || self.reads_files_in_sequence(plan, table) {
             1
@@ -536,16 +555,17 @@ impl Builder<'_> {
             None => self.built_in_source(&descriptor, &request),
         };
         let scan = scan.map_err(|e| SqlError::new(ErrorKind::Configuration, e.to_string()))?;
-        self.merging.endless |= !scan.source.is_bounded();
+        self.merging.has_unbounded_table |= !scan.source.is_bounded();
         if !scan.source.is_bounded() {
-            self.endless.insert(table_text(table));
+            self.unbounded_tables.insert(table_text(table));
         }
+
         let watermarks: Option<Arc<dyn WatermarkStrategy<RecordBatch>>> = match &table.watermark {
             None => {
-                watermark_options::ignore(table, &self.config.warnings);
+                watermark_options::warn_of_ignored_options(table, &self.config.warnings);
                 None
             }
-            // Nothing is late: the only watermark is that of the end.
+            // No row is late in batch mode, where only the final watermark is emitted.
             Some(_) if self.config.batch => None,
             Some(watermark) => {
                 let at = |physical: usize| read.iter().position(|c| *c == physical).unwrap_or(0);
@@ -554,14 +574,15 @@ impl Builder<'_> {
                 let is_read = time.columns().iter().all(|column| columns.contains(column));
                 let time = is_read.then(|| self.compile(&time.remap_columns(&at))).transpose()?;
                 let options = watermark_options::read(table, &self.config.warnings)?;
-                self.merging.idles |= options.idle_timeout.is_some();
+                self.merging.has_idle_timeout |= options.idle_timeout.is_some();
                 Some(Arc::new(watermark::ExpressionWatermark {
                     expression,
                     time,
                     row_kind: table.is_changelog().then_some(read.len()),
-                    used_for,
-                    is_waited_for: self.waits || used_for != EventTimeUse::None,
-                    // A table that may fall silent has no next row that would bring what is missing of its watermark.
+                    event_time_use,
+                    is_waited_for: self.waits_for_watermarks || event_time_use != EventTimeUse::None,
+                    // An unbounded table may go idle, so a small advance cannot be deferred until its next
+                    // row.
                     interval: if scan.source.is_bounded() && !options.on_event {
                         self.config.watermark_interval
                     } else {
@@ -572,6 +593,7 @@ impl Builder<'_> {
                 }))
             }
         };
+
         self.plan_info.has_cdc_source |= added_columns::is_cdc(table);
         let uid = self.uid("Source", &digest(plan), &[]);
         self.graph.meanings.insert(uid.clone(), meaning::of_source(table));
@@ -646,9 +668,10 @@ table.name()));
         let fields: Vec<Field> = read.iter().map(|column| scanned[*column].clone()).collect();
         let (ttl, count) = (self.config.ttl(None), read.len());
         let uid = self.uid("ChangelogNormalize", &digest(plan), &[&stream.uid]);
-        self.merging.note("ChangelogNormalize", &uid);
+        self.merging.register("ChangelogNormalize", &uid);
         self.graph.meanings.insert(uid.clone(), meaning::of_normalized_source(table, &fields, &keys));
         self.declare_narrower_normalizers(&uid, table, read, &fields, &keys);
+
         let make = {
             let (keys, deduplicates) = (keys.clone(), !table.gives_upserts());
             let has_placeholders = table.resumes_without_old_rows();
@@ -665,13 +688,14 @@ table.name()));
         if count == width {
             return Ok(stream);
         }
+
         let columns: Vec<usize> = (0..width).chain([count]).collect();
         let uid = self.uid("Project", &digest(plan), &[&stream.uid]);
         let make = move || -> Box<dyn SqlOperator> { Box::new(Project { columns: columns.clone() }) };
         Ok(self.chain(stream, BatchNode::new(uid, "Project", make)))
     }
 
-    /// The columns of a stream that is in the graph.
+    /// Reads `columns` of a registered DataStream, which is already in the graph.
     fn stream(
         &mut self,
         plan: &Plan,
@@ -689,7 +713,7 @@ table.name()));
             )));
         };
         let parallelism = *parallelism;
-        self.endless.insert(table_text(table));
+        self.unbounded_tables.insert(table_text(table));
         let uid = self.uid("Stream", &table_text(table), &[]);
         let input = Stream { head: ChainHead::Port(stream.port), rest: vec![], parallelism, uid };
         if columns.iter().copied().eq(0..table.physical.len()) {
@@ -727,7 +751,7 @@ table.name()));
         loop {
             *count += 1;
             let uid = if *count == 1 { base.clone() } else { fingerprint(&format!("{text}\n#{count}")) };
-            if !self.taken.contains(&uid) {
+            if !self.existing_uids.contains(&uid) {
                 return uid;
             }
         }

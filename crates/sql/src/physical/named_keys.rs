@@ -30,7 +30,7 @@ impl KeySelector<RecordBatch> for NamedKeys {
             value => format!("{name} = {value}"),
         });
         let text = shown.collect::<Vec<_>>().join(", ");
-        // It is on the page and in alerts.
+        // The key appears in the web UI and in alerts, so secrets are redacted.
         Some(hidden(&text).into_owned())
     }
 }

@@ -53,25 +53,28 @@ impl Builder<'_> {
             Node::Scan { table, columns } => self.source(plan, table, columns),
             Node::Values { rows } => self.values(plan, rows),
             Node::Calc { input, filter, projection } => {
-                // A filter may hide one half of an update: then the other half must come as a row of its own.
+                // A filter may drop one half of an update, so the other half must arrive as a separate row.
                 let need_before =
                     need_before || (filter.is_some() && changes) || self.errors_need_before(plan);
-                (self.wanted, self.listed) = match (&input.node, filter) {
-                    // A part that others use as well is read whole.
+                (self.pushed_filters, self.in_lists) = match (&input.node, filter) {
+                    // Filters are not pushed down into a scan that has other consumers.
                     (Node::Scan { columns, .. }, Some(filter)) if self.is_used_once(&digest(input)) => {
-                        (pushdown::filters(filter, columns), pushdown::listed(filter, columns))
+                        (pushdown::filters(filter, columns), pushdown::in_lists(filter, columns))
                     }
                     _ => Default::default(),
                 };
                 let rank_limit = filter.as_ref().and_then(|filter| RankLimit::of(input, filter));
-                self.rank_limit = rank_limit.filter(|_| self.is_used_once(&digest(input)));
+                self.rank_limit = match rank_limit {
+                    Some(limit) if self.is_used_once(&digest(input)) => Some(limit),
+                    _ => None,
+                };
                 let stream = self.build(input, need_before)?;
-                (self.wanted, self.listed, self.rank_limit) = Default::default();
+                (self.pushed_filters, self.in_lists, self.rank_limit) = Default::default();
                 self.calc(plan, input, stream, filter.clone(), projection, need_before)
             }
             Node::WindowTvf { input, time, window, keys } => {
                 if let WindowKind::Session { .. } = window.kind {
-                    refuse_changes(input, plan)?;
+                    reject_updating_input(input, plan)?;
                 }
                 let stream = self.build(input, need_before)?;
                 let spec = WindowTableFunctionSpec {
@@ -82,13 +85,13 @@ impl Builder<'_> {
                 };
                 let clock = window_clock(&WindowSource::Time { column: *time }, *window);
                 let node = self.node(plan, "WindowTableFunction", move || {
-                    by_clock(Box::new(WindowTableFunction::new(spec.clone())), clock.as_ref())
+                    with_processing_time(Box::new(WindowTableFunction::new(spec.clone())), clock.as_ref())
                 });
                 Ok(self.distribute(plan, vec![stream], node))
             }
             Node::WindowAggregate { .. } => self.window_aggregate(plan, need_before),
             Node::WindowRank { input, partition, start, end, order, rank_start, rank_end, output_rank } => {
-                refuse_changes(input, plan)?;
+                reject_updating_input(input, plan)?;
                 let stream = self.build(input, false)?;
                 let spec = WindowRankSpec {
                     input: fields(&input.schema),
@@ -102,9 +105,9 @@ impl Builder<'_> {
                     output: fields(&plan.schema),
                 };
                 let window = input.schema[*start].window.map(|(_, w)| w);
-                let (zone, clock) = (self.window_zone(window), clock_of(window));
+                let (zone, clock) = (self.window_zone(window), attached_window_clock(window));
                 let node = self.node(plan, "WindowRank", move || {
-                    by_clock(
+                    with_processing_time(
                         Box::new(WindowRank::new(spec.clone()).with_time_zone(zone.clone())),
                         clock.as_ref(),
                     )
@@ -136,11 +139,13 @@ impl Builder<'_> {
                 let stream = self.build(input, codes.iter().any(|(_, kind)| *kind == UPDATE_BEFORE))?;
                 let (output, codes, read) = (fields(&plan.schema), codes.clone(), *read);
                 if read.is_some() {
-                    refuse_changes(input, plan)?;
+                    reject_updating_input(input, plan)?;
                 }
-                let all_new = !changes && read.is_some();
+                let is_insert_only = !changes && read.is_some();
                 let node = self.node(plan, "ProcessTableFunction", move || match read {
-                    Some(column) => Box::new(FromChangelog::new(&output, column, codes.clone(), !all_new)),
+                    Some(column) => {
+                        Box::new(FromChangelog::new(&output, column, codes.clone(), !is_insert_only))
+                    }
                     None => Box::new(ToChangelog::new(&output, codes.clone())),
                 });
                 Ok(self.chain(stream, node))
@@ -197,16 +202,20 @@ impl Builder<'_> {
         let watermark = expressions().any(reads_watermark);
         let (changes, mut is_live) = (changelog::is_changelog(plan), watermark || !reads.is_empty());
         self.config_documents.extend(reads);
+
         let mut projection = projection.to_vec();
-        let mut as_is = projection == all_columns(&input.schema);
+        let mut is_identity = projection == all_columns(&input.schema);
         if is_live && changes {
-            let keys =
-                row_key(input).filter(|_| !watermark).ok_or_else(|| not_on_updates(plan, watermark))?;
+            let keys = match row_key(input) {
+                Some(keys) if !watermark => keys,
+                _ => return Err(updating_input_error(plan, watermark)),
+            };
             stream = self.pin_config((plan, input), stream, keys, projection.iter_mut().chain(&mut filter));
-            (is_live, as_is) = (false, false);
+            (is_live, is_identity) = (false, false);
         }
+
         let matching = self.failed_row_match(input, filter.as_ref(), &projection, has_before)?;
-        let (projection, output) = ((!as_is).then_some(projection), fields(&plan.schema));
+        let (projection, output) = ((!is_identity).then_some(projection), fields(&plan.schema));
         let mut spec = CalcSpec { live: None, filter: None, projection: None, output, changelog: changes };
         let program = if is_live {
             spec.live = Some(Arc::new(LiveCalc { filter, projection, context: self.ctx.clone() }));
@@ -215,6 +224,7 @@ impl Builder<'_> {
             FilteredProjection::compile(filter.as_ref(), projection.as_deref(), self.ctx)
                 .map_err(|error| SqlError::new(ErrorKind::Validation, error.to_string()))?
         };
+
         let calc = move || -> BoxedOperator {
             Box::new(
                 Calc::with_program(spec.clone(), program.clone()).with_failed_row_match(matching.clone()),
@@ -231,7 +241,7 @@ impl Builder<'_> {
         make: impl Fn() -> BoxedOperator + Send + Sync + 'static,
     ) -> BatchNode {
         let uid = self.uid(kind, &digest(plan), &[]);
-        self.merging.note(kind, &uid);
+        self.merging.register(kind, &uid);
         self.declare_operator(&uid, plan, kind);
         self.pace_operator(&uid, plan, kind);
         self.graph.descriptions.insert(uid.clone(), meaning::description(plan));
@@ -265,10 +275,11 @@ impl Builder<'_> {
         if let Some(advice) = nested_loop_advice(plan) {
             self.config.warnings.add(advice);
         }
+
         let computed_keys = self.computed_keys(plan);
         let has_computed_keys = computed_keys.is_some();
         let has_no_keys = join.left_keys.is_empty() && !has_computed_keys;
-        let not_in = not_in_columns(&join.residual, left.schema.len()).filter(|_| has_no_keys);
+        let not_in = if has_no_keys { not_in_columns(&join.residual, left.schema.len()) } else { None };
         let keyed = match computed_keys {
             Some(keys) => self.keyed_join(plan, [left, right], kind, keys)?,
             None => {
@@ -276,6 +287,7 @@ impl Builder<'_> {
                 KeyedJoin::by_columns(self.join_spec(plan, (left, right), kind, keys, join.residual)?)
             }
         };
+
         let spec = keyed.spec.clone();
         let partitioning = join_partitioning(join.strategy, [&spec.left_keys, &spec.right_keys]);
         let stored = self.stored_keys(&keyed, &partitioning)?;
@@ -284,23 +296,24 @@ impl Builder<'_> {
         } else {
             stored
         });
+
         let streams = [self.join_input(&keyed, 0, left, true)?, self.join_input(&keyed, 1, right, true)?];
         let keys = Arc::clone(&stored);
         let node = match join.strategy {
             JoinStrategy::Window { left: left_window, right: right_window } => {
                 let window = left.schema[left_window.0].window.map(|(_, w)| w);
-                let (zone, clock) = (self.window_zone(window), clock_of(window));
+                let (zone, clock) = (self.window_zone(window), attached_window_clock(window));
                 let spec = WindowJoinSpec { join: spec, left_window, right_window };
                 self.node(plan, "WindowJoin", move || {
                     let join = WindowJoin::new(spec.clone()).with_time_zone(zone.clone());
-                    by_clock(Box::new(join.with_stored_keys(&keys)), clock.as_ref())
+                    with_processing_time(Box::new(join.with_stored_keys(&keys)), clock.as_ref())
                 })
             }
             JoinStrategy::Interval { left_time, right_time, lower_ms, upper_ms } => {
                 let clock = left.schema[left_time].proctime.then(|| vec![Some(left_time), Some(right_time)]);
                 let spec = IntervalJoinSpec { join: spec, left_time, right_time, lower_ms, upper_ms };
                 self.node(plan, "IntervalJoin", move || {
-                    by_clock(
+                    with_processing_time(
                         Box::new(IntervalJoin::new(spec.clone()).with_stored_keys(&keys)),
                         clock.as_ref(),
                     )
@@ -323,6 +336,7 @@ impl Builder<'_> {
                 })
             }
         };
+
         self.stored_keys.insert(node.uid.clone(), stored);
         self.joins_by_computed_keys.extend(has_computed_keys.then(|| node.uid.clone()));
         let stream =
@@ -360,30 +374,33 @@ impl Builder<'_> {
     }
 
     fn values(&mut self, plan: &Plan, rows: &[Vec<ScalarExpr>]) -> Result<Stream, SqlError> {
-        let one = RecordBatch::try_new_with_options(
+        let single_row = RecordBatch::try_new_with_options(
             Arc::new(arrow::datatypes::Schema::empty()),
             vec![],
             &RecordBatchOptions::new().with_row_count(Some(1)),
         );
-        let wrong = |e: &dyn std::fmt::Display| SqlError::new(ErrorKind::Validation, e.to_string());
-        let one = one.map_err(|e| wrong(&e))?;
+        let validation_error =
+            |e: &dyn std::fmt::Display| SqlError::new(ErrorKind::Validation, e.to_string());
+        let single_row = single_row.map_err(|e| validation_error(&e))?;
+
         let mut columns: Vec<ArrayRef> = Vec::new();
         for i in 0..plan.schema.len() {
             let mut values: Vec<ArrayRef> = Vec::new();
             for row in rows {
-                match self.compile(&row[i])?.eval(&one).map_err(|e| wrong(&e))? {
+                match self.compile(&row[i])?.eval(&single_row).map_err(|e| validation_error(&e))? {
                     ColumnarValue::Array(value) | ColumnarValue::Scalar(value) => values.push(value),
                 }
             }
             let parts: Vec<&dyn arrow::array::Array> = values.iter().map(|v| &**v).collect();
-            columns.push(concat(&parts).map_err(|e| wrong(&e))?);
+            columns.push(concat(&parts).map_err(|e| validation_error(&e))?);
         }
         let rows = RecordBatch::try_new_with_options(
             to_arrow_schema(&fields(&plan.schema)),
             columns,
             &RecordBatchOptions::new().with_row_count(Some(rows.len())),
         )
-        .map_err(|e| wrong(&e))?;
+        .map_err(|e| validation_error(&e))?;
+
         let uid = self.uid("Values", &digest(plan), &[]);
         self.graph.meanings.insert(uid.clone(), meaning::of_values(plan));
         self.graph.descriptions.insert(uid.clone(), meaning::description(plan));
@@ -398,7 +415,7 @@ impl Builder<'_> {
 }
 
 /// The error for a Calc on updating input that reads the watermark, or else the live configuration.
-fn not_on_updates(plan: &Plan, watermark: bool) -> SqlError {
+fn updating_input_error(plan: &Plan, watermark: bool) -> SqlError {
     let what = match watermark {
         true => "CURRENT_WATERMARK is not allowed on updating input",
         false => "CONFIG is not allowed on updating input without a unique key",
@@ -411,16 +428,20 @@ fn not_on_updates(plan: &Plan, watermark: bool) -> SqlError {
     SqlError::new(ErrorKind::Validation, message)
 }
 
-/// The operator, by processing time if `times` says where that is looked for.
-pub(super) fn by_clock(operator: BoxedOperator, times: Option<&Vec<Option<usize>>>) -> BoxedOperator {
+/// Wraps the operator to run on processing time if `times` is set. `times` holds the time column of each
+/// input.
+pub(super) fn with_processing_time(
+    operator: BoxedOperator,
+    times: Option<&Vec<Option<usize>>>,
+) -> BoxedOperator {
     match times {
         None => operator,
         Some(times) => Box::new(ProcessingTimeAdapter::new(operator, times.clone())),
     }
 }
 
-/// For operators that only look at the windows of their rows.
-fn clock_of(window: Option<Window>) -> Option<Vec<Option<usize>>> {
+/// The argument of [`with_processing_time`] for operators that read only the window bounds of their rows.
+fn attached_window_clock(window: Option<Window>) -> Option<Vec<Option<usize>>> {
     window.filter(|window| window.proctime).map(|_| Vec::new())
 }
 
@@ -432,7 +453,7 @@ pub(super) fn window_clock(source: &WindowSource, window: Window) -> Option<Vec<
     window.proctime.then_some(times)
 }
 
-pub(super) fn refuse_changes(input: &Plan, plan: &Plan) -> Result<(), SqlError> {
+pub(super) fn reject_updating_input(input: &Plan, plan: &Plan) -> Result<(), SqlError> {
     if !changelog::is_changelog(input) {
         return Ok(());
     }

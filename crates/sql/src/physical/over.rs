@@ -4,7 +4,7 @@
 use sqlparser::tokenizer::Span;
 
 use super::Builder;
-use super::operators::refuse_changes;
+use super::operators::reject_updating_input;
 use super::rank_limit::RankLimit;
 use super::stream::Stream;
 use crate::error::SqlError;
@@ -35,7 +35,7 @@ fn running_order(order: &[SortKey], frame: Frame, calls: &[AggregateCall]) -> Re
 
 /// The sort key of a window that is no time window, and whose results can be updated incrementally.
 fn incremental_order(order: &[SortKey], frame: Frame, calls: &[AggregateCall]) -> Option<SortKey> {
-    running_order(order, frame, calls).ok().filter(|_| frame.start == Bound::Unbounded)
+    if frame.start == Bound::Unbounded { running_order(order, frame, calls).ok() } else { None }
 }
 
 /// Whether running aggregates give the standard results of a window. They do not for the ranks and the LAG of ties.
@@ -59,7 +59,7 @@ pub(crate) fn prefers_batch_over(plan: &Plan) -> bool {
 }
 
 impl Builder<'_> {
-    /// `window`: partition, order, frame, and the scale of its offsets.
+    /// Plans a streaming OVER aggregation. `frame_scale` is the scale of the frame's offsets.
     pub(super) fn over(
         &mut self,
         plan: &Plan,
@@ -79,17 +79,19 @@ impl Builder<'_> {
             aggregates: self.aggregate_calls(input, calls),
             output: fields(&plan.schema),
         };
+
         let ttl = self.config.ttl(None);
         if changelog::is_timed(input, order, frame) {
             let time = running_order(order, frame, calls)
                 .map_err(|message| SqlError::validation(message, Span::empty()))?;
-            refuse_changes(input, plan)?;
+            reject_updating_input(input, plan)?;
             spec.order = (!input.schema[time.column].proctime).then_some(time);
             let stream = self.build(input, false)?;
             let node = self
                 .node(plan, "OverAggregate", move || Box::new(TimedOver::new(spec.clone()).with_ttl(ttl)));
             return Ok(self.distribute(plan, vec![stream], node));
         }
+
         let is_running =
             incremental_order(order, frame, calls).is_some() || is_standard_when_running(frame, calls);
         // Descending orders usually receive their new rows at the start.
@@ -114,8 +116,8 @@ impl Builder<'_> {
         Ok(self.distribute(plan, vec![stream], node))
     }
 
-    /// Over partitions of which all rows are there.
-    pub(super) fn whole_over(
+    /// Plans an OVER aggregation that evaluates complete partitions at the end of the input.
+    pub(super) fn batch_over(
         &mut self,
         plan: &Plan,
         input: &Plan,
@@ -131,7 +133,7 @@ impl Builder<'_> {
             aggregates: self.aggregate_calls(input, calls),
             output: fields(&plan.schema),
         };
-        // Rows in the order of processing time are in that in which they come.
+        // Processing-time order is arrival order, so it needs no sort key.
         let order: Vec<SortKey> =
             order.iter().take_while(|key| !input.schema[key.column].proctime).copied().collect();
         let node = self.node(plan, "OverAggregate", move || {

@@ -59,7 +59,8 @@ fn input_type(operator: &str, inputs: &[&Plan]) -> String {
 }
 
 impl Builder<'_> {
-    /// Considers the operator `uid`, which is of this `kind` and implements `plan` or a part of it.
+    /// Decides whether to pace the operator `uid`, which is of this `kind` and implements `plan` or a part of
+    /// it.
     pub(super) fn pace_operator(&mut self, uid: &str, plan: &Plan, kind: &str) {
         let mut operator = PacedOperator::default();
         let mut is_plain_calc = false;
@@ -95,13 +96,13 @@ impl Builder<'_> {
             return;
         }
 
-        // The others can have additional input columns, such as computed keys.
+        // Operators other than a plain Calc can have additional input columns, such as computed keys.
         let identity = if is_plain_calc { kind.to_owned() } else { describe(plan) };
         operator.input_type = input_type(&identity, &plan.inputs());
         self.pacing.operators.insert(uid.to_owned(), operator);
     }
 
-    /// Considers the operator `uid`, which computes the `keys` of a join's `input`.
+    /// Decides whether to pace the operator `uid`, which computes the `keys` of a join's `input`.
     pub(super) fn pace_join_keys(&mut self, uid: &str, input: &Plan, keys: &[ScalarExpr]) {
         if keys.iter().any(calls_udf) {
             let operator =
@@ -111,7 +112,8 @@ impl Builder<'_> {
         }
     }
 
-    /// Considers the operator `uid`, which writes the rows of `sink`. `has_changes`: they have a row kind.
+    /// Decides whether to pace the operator `uid`, which writes to `sink`. `has_changes` is set if the rows
+    /// have a row kind.
     pub(super) fn pace_sink(&mut self, uid: &str, sink: &SinkPlan, has_changes: bool) {
         let table = &sink.table;
         let is_unordered = matches!(connector(table), "filesystem" | "jdbc" | "blackhole");
@@ -137,7 +139,7 @@ impl Builder<'_> {
             || plans.any(|plan| scans(plan, aligns_transactions));
 
         let uids = self.graph.vertices.iter().flat_map(|vertex| &vertex.operators);
-        pacing.planned.extend(uids.filter(|uid| !self.taken.contains(*uid)).cloned());
+        pacing.planned.extend(uids.filter(|uid| !self.existing_uids.contains(*uid)).cloned());
         self.graph.set_pacing(pacing);
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use streamkeeper_types::schema::to_arrow_schema;
 
 use super::Builder;
-use super::operators::refuse_changes;
+use super::operators::reject_updating_input;
 use super::stream::{ChainHead, Stream};
 use crate::error::SqlError;
 use crate::models::Prediction;
@@ -18,16 +18,16 @@ impl Builder<'_> {
         plan: &Plan,
         input: &Plan,
         text: usize,
-        how: &Prediction,
+        prediction: &Prediction,
     ) -> Result<Stream, SqlError> {
-        // A row could not be taken back: the model may answer otherwise the second time.
-        refuse_changes(input, plan)?;
+        // A row cannot be retracted, because the model may return a different result the second time.
+        reject_updating_input(input, plan)?;
         let spec = PredictSpec {
-            name: how.model.name.clone(),
-            model: how.model.provided.clone(),
+            name: prediction.model.name.clone(),
+            model: prediction.model.provided.clone(),
             text,
-            concurrency: how.asking.concurrency,
-            timeout: how.asking.timeout,
+            concurrency: prediction.asking.concurrency,
+            timeout: prediction.asking.timeout,
             output: to_arrow_schema(&fields(&plan.schema)),
             used: Arc::default(),
         };
@@ -35,10 +35,10 @@ impl Builder<'_> {
         let stream = self.build(input, false)?;
         let node = self.node(plan, "MLPredict", move || Box::new(Predict::new(spec.clone())));
         if has_budget {
-            // One subtask knows all that was used.
+            // A single subtask makes all requests, so that it can enforce the budget.
             return Ok(self.gather(stream, node));
         }
-        // A task of its own: the operator says when it wants input.
+        // The operator starts a new task, so that it can control when it receives input.
         let (parallelism, uid) = (stream.parallelism, stream.uid.clone());
         let port = self.close(stream);
         Ok(self.chain(Stream { head: ChainHead::Port(port), rest: vec![], parallelism, uid }, node))

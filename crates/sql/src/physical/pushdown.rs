@@ -8,7 +8,7 @@ use streamkeeper_types::schema::{DataType, TypeKind};
 
 use crate::expr::{ScalarExpr, conjuncts};
 
-/// The comparisons that all rows fulfil which `condition` lets pass. `columns`: what the source reads.
+/// Extracts the comparisons that `condition` implies. `columns` lists the columns that the source reads.
 pub(super) fn filters(condition: &ScalarExpr, columns: &[usize]) -> Vec<Filter> {
     conjuncts(condition).iter().filter_map(|condition| comparison(condition, columns)).collect()
 }
@@ -16,25 +16,25 @@ pub(super) fn filters(condition: &ScalarExpr, columns: &[usize]) -> Vec<Filter> 
 /// A predicate that restricts a column to a list of values.
 pub(super) struct InListPredicate {
     pub(super) column: usize,
-    /// Each an array of one.
+    /// The allowed values, each as a single-element array.
     pub(super) values: Vec<ArrayRef>,
 }
 
-/// What `=` and `IN` say of all rows that `condition` lets pass.
-pub(super) fn listed(condition: &ScalarExpr, columns: &[usize]) -> Vec<InListPredicate> {
+/// Extracts the `=` and `IN` predicates that `condition` implies.
+pub(super) fn in_lists(condition: &ScalarExpr, columns: &[usize]) -> Vec<InListPredicate> {
     match condition {
         ScalarExpr::Call { function: "AND", args, .. } => {
-            args.iter().flat_map(|arg| listed(arg, columns)).collect()
+            args.iter().flat_map(|arg| in_lists(arg, columns)).collect()
         }
         ScalarExpr::Call { function: "OR", args, .. } => {
-            args.iter().map(|arg| listed(arg, columns)).reduce(either).unwrap_or_default()
+            args.iter().map(|arg| in_lists(arg, columns)).reduce(union_of_lists).unwrap_or_default()
         }
-        _ => one_of(condition, columns).into_iter().collect(),
+        _ => in_list(condition, columns).into_iter().collect(),
     }
 }
 
-/// The lists that hold if either side's do: those of the columns that both sides restrict.
-fn either(mut left: Vec<InListPredicate>, right: Vec<InListPredicate>) -> Vec<InListPredicate> {
+/// Combines the predicates of the two sides of an OR. Only columns that both sides restrict remain.
+fn union_of_lists(mut left: Vec<InListPredicate>, right: Vec<InListPredicate>) -> Vec<InListPredicate> {
     left.retain_mut(|list| {
         let other = right.iter().find(|other| other.column == list.column);
         other.map(|other| list.values.extend_from_slice(&other.values)).is_some()
@@ -42,12 +42,12 @@ fn either(mut left: Vec<InListPredicate>, right: Vec<InListPredicate>) -> Vec<In
     left
 }
 
-fn one_of(condition: &ScalarExpr, columns: &[usize]) -> Option<InListPredicate> {
+fn in_list(condition: &ScalarExpr, columns: &[usize]) -> Option<InListPredicate> {
     match condition {
         ScalarExpr::Call { function: "IN", args, .. } if args.len() > 1 => {
             let (index, data_type) = column_of(&args[0])?;
             let value = |arg: &ScalarExpr| match arg {
-                ScalarExpr::Literal { value, .. } => exactly(value, data_type),
+                ScalarExpr::Literal { value, .. } => cast_losslessly(value, data_type),
                 _ => None,
             };
             Some(InListPredicate {
@@ -81,17 +81,17 @@ fn comparison(condition: &ScalarExpr, columns: &[usize]) -> Option<Filter> {
     };
     let ScalarExpr::Literal { value, .. } = value else { return None };
     let (index, data_type) = column;
-    Some(Filter { column: *columns.get(index)?, comparison, value: exactly(value, data_type)? })
+    Some(Filter { column: *columns.get(index)?, comparison, value: cast_losslessly(value, data_type)? })
 }
 
-/// A column, also if it is compared as a type that holds all its values in the same order.
+/// The column that `expr` reads, looking through widening casts that preserve values and order.
 pub(super) fn column_of(expr: &ScalarExpr) -> Option<(usize, &DataType)> {
     match expr {
         ScalarExpr::Column { index, data_type, .. } => Some((*index, data_type)),
         ScalarExpr::Cast { input, data_type, .. } => {
             let column = column_of(input)?;
             let (from, to) = (&column.1.kind, &data_type.kind);
-            let is_wider = match (bytes(from), bytes(to)) {
+            let is_wider = match (integer_width(from), integer_width(to)) {
                 (Some(from), Some(to)) => from <= to,
                 _ => false,
             };
@@ -101,8 +101,8 @@ pub(super) fn column_of(expr: &ScalarExpr) -> Option<(usize, &DataType)> {
     }
 }
 
-/// Of an integer type.
-fn bytes(kind: &TypeKind) -> Option<u8> {
+/// The width of an integer type in bytes.
+fn integer_width(kind: &TypeKind) -> Option<u8> {
     match kind {
         TypeKind::TinyInt => Some(1),
         TypeKind::SmallInt => Some(2),
@@ -112,18 +112,18 @@ fn bytes(kind: &TypeKind) -> Option<u8> {
     }
 }
 
-/// A constant as a value of the column's type, if that has it.
-fn exactly(value: &ArrayRef, data_type: &DataType) -> Option<ArrayRef> {
-    let wanted = data_type.to_arrow();
+/// Casts a constant to the column's type. Returns `None` if it is NULL or the cast is lossy.
+fn cast_losslessly(value: &ArrayRef, data_type: &DataType) -> Option<ArrayRef> {
+    let target_type = data_type.to_arrow();
     if value.is_null(0) {
         return None;
     }
-    if *value.data_type() == wanted {
+    if *value.data_type() == target_type {
         return Some(value.clone());
     }
-    let fitted = cast(value, &wanted).ok()?;
-    let again = cast(&fitted, value.data_type()).ok()?;
-    (again.to_data() == value.to_data()).then_some(fitted)
+    let fitted = cast(value, &target_type).ok()?;
+    let round_trip = cast(&fitted, value.data_type()).ok()?;
+    (round_trip.to_data() == value.to_data()).then_some(fitted)
 }
 
 #[cfg(test)]
@@ -132,7 +132,7 @@ mod tests {
     use crate::expr::{call, literal_bigint};
 
     #[test]
-    fn comparisons_with_constants_are_passed_on() {
+    fn comparisons_with_constants_are_pushed_down() {
         let column =
             |kind: TypeKind| ScalarExpr::Column { index: 1, name: "a".into(), data_type: kind.into() };
         let found = |function, args| {

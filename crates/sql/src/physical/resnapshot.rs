@@ -101,7 +101,8 @@ impl Builder<'_> {
         Ok(if is_mirror(sink) { resnapshot::warning_of_stale_rows(table, created) } else { created })
     }
 
-    /// Called after all sinks are planned.
+    /// Rejects a resnapshot that cannot safely replace a sink's contents. Call it after all sinks are
+    /// planned.
     pub(super) fn check_resnapshot(&self, sinks: &[SinkPlan]) -> Result<(), SqlError> {
         let mut targets = HashSet::new();
         let all_targets = sinks.iter().map(|sink| target_of(&sink.table));
@@ -124,7 +125,7 @@ impl Builder<'_> {
                 )
             } else if shared_targets.contains(&target_of(&sink.table)) {
                 "several INSERTs write to it. Combine them with UNION ALL".to_owned()
-            } else if !self.endless.is_empty() && !self.has_periodic_checkpoints() {
+            } else if !self.unbounded_tables.is_empty() && !self.has_periodic_checkpoints() {
                 "that happens at the first checkpoint, and the job takes none. Set 'execution.checkpointing.interval'".to_owned()
             } else {
                 continue;

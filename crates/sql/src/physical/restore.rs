@@ -58,7 +58,7 @@ impl Builder<'_> {
 
     /// Declares the state, if any, of the operator `kind` of a plan node.
     pub(super) fn declare_operator(&mut self, uid: &str, plan: &Plan, kind: &str) {
-        let Some(semantics) = meaning::of_operator(plan, kind, &self.inserts_into) else { return };
+        let Some(semantics) = meaning::of_operator(plan, kind, &self.current_sink_name) else { return };
         self.graph.meanings.insert(uid.to_owned(), semantics);
         if plan.inputs().into_iter().any(is_changelog) {
             self.plan_info.changelog_consumers.insert(uid.to_owned(), ChangelogConsumer::Explicit);

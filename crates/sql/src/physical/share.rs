@@ -64,7 +64,7 @@ fn widen(plan: Plan, needed: &BTreeMap<String, BTreeSet<usize>>) -> Plan {
     }
 }
 
-/// How often each part is used. What is inside of a shared part counts once.
+/// Counts the consumers of each subplan, by digest. The inputs of a shared subplan count once.
 pub(super) fn count_uses<'a>(plans: impl IntoIterator<Item = &'a Plan>) -> BTreeMap<String, usize> {
     let mut uses = BTreeMap::new();
     for plan in plans {

@@ -11,7 +11,7 @@ use super::delivery::{Delivery, SinkKind};
 use super::digest::{fields_text, table_text};
 use super::node::BatchNode;
 use super::stream::{HashPartitioning, Stream};
-use super::{Builder, meaning, metadata_column, refuse_updates};
+use super::{Builder, meaning, metadata_column, unsupported_updates_error};
 use crate::error::{ErrorKind, SqlError};
 use crate::operators::account::SqlOperator;
 use crate::operators::conflict::{ConflictResolver, MaterializerOptions};
@@ -43,8 +43,8 @@ pub(crate) enum UpsertMaterialize {
     Force,
 }
 
-/// Whether the query only projects and filters external changes that declare no key. The sink's key is then the only
-/// one by which their old rows may be meant.
+/// Whether the query only projects and filters an external changelog that declares no key. Its retractions
+/// can then identify their rows only by the sink's key.
 fn copies_keyless_changelog(plan: &Plan) -> bool {
     match &plan.node {
         Node::Calc { input, .. } | Node::ExactRetractions { input, .. } => copies_keyless_changelog(input),
@@ -89,6 +89,7 @@ impl Builder<'_> {
         if has_upsert_keys {
             return;
         }
+
         let mut exposed = Vec::new();
         self.config.retraction_analysis().find_exposed_operators(&sink.plan, &mut exposed);
         if !exposed.is_empty() || (delivery.may_retain_rows && delivery.kind != SinkKind::Changelog) {
@@ -118,17 +119,17 @@ impl Builder<'_> {
         &mut self,
         sink: &SinkPlan,
         delivery: &Delivery,
-        does: OnConflict,
+        on_conflict: OnConflict,
         stream: Stream,
     ) -> Stream {
-        let mut specification = format!("{does:?}");
+        let mut specification = format!("{on_conflict:?}");
         if self.config.features.has(Feature::UpsertKeys) {
             // A sink with another primary key must not inherit the state.
             specification += &format!(" {:?}", delivery.key);
         }
         let uid = self.uid("OnConflict", &specification, &[&stream.uid]);
         let match_columns = delivery.identity.as_ref().map(|identity| identity.columns.as_slice());
-        self.declare_materializer(&uid, sink, does, &delivery.key, match_columns);
+        self.declare_materializer(&uid, sink, on_conflict, &delivery.key, match_columns);
 
         let columns = fields(&sink.plan.schema);
         let key = delivery.key.clone();
@@ -137,10 +138,15 @@ impl Builder<'_> {
             identity: delivery.identity.clone(),
             emits_update_before: delivery.kind == SinkKind::KeyedRetract,
             falls_back_to_key: sink.on_conflict.is_none() && copies_keyless_changelog(&sink.plan),
-            deletes_unknown_keys: does == OnConflict::Deduplicate && delivery.kind != SinkKind::Changelog,
+            deletes_unknown_keys: on_conflict == OnConflict::Deduplicate
+                && delivery.kind != SinkKind::Changelog,
         };
         let make = move || -> Box<dyn SqlOperator> {
-            Box::new(ConflictResolver::new(&columns, &key, does).with_ttl(ttl).with_options(options.clone()))
+            Box::new(
+                ConflictResolver::new(&columns, &key, on_conflict)
+                    .with_ttl(ttl)
+                    .with_options(options.clone()),
+            )
         };
         let node = BatchNode::new(uid, "SinkMaterializer", self.config.with_ttl_options(&sink.plan, make));
         self.connect(vec![(stream, HashPartitioning(delivery.key.clone()))], node)
@@ -154,6 +160,7 @@ impl Builder<'_> {
             (Some(_), Some(_)) => UpdateHalves::AdjacentDeleteAndInsert,
             (None, _) => UpdateHalves::Apart,
         };
+
         let columns = fields(&sink.plan.schema);
         let key = delivery.key.clone();
         let make = move || -> Box<dyn SqlOperator> { Box::new(ToUpserts::new(&columns, &key, halves)) };
@@ -178,7 +185,7 @@ impl Builder<'_> {
             ));
         }
         let columns = sink.table.physical.clone();
-        // A source's NOT NULL is a promise that its data can break, so the query's types are not asked.
+        // A source's data can violate its NOT NULL declaration, so the query's nullability is not trusted.
         if !nested.has_constraints(&columns, type_length) {
             return Ok(stream);
         }
@@ -200,7 +207,7 @@ impl Builder<'_> {
                 .entry("isolation-level".to_owned())
                 .or_insert_with(|| "serializable".to_owned());
         }
-        let wrong =
+        let configuration_error =
             |e: &dyn std::fmt::Display| SqlError::new(ErrorKind::Configuration, e.to_string()).at(sink.span);
         if sink.overwrites && !self.config.batch {
             return Err(SqlError::validation(
@@ -210,27 +217,29 @@ impl Builder<'_> {
         }
         let changes = changelog::is_changelog(&sink.plan) || delivery.materializer.is_some();
         if changes && delivery.kind == SinkKind::InsertOnly {
-            return Err(refuse_updates(
+            return Err(unsupported_updates_error(
                 &format!("Table sink '{}'", sink.table.name()),
                 &sink.plan,
                 sink.span,
             ));
         }
+
         self.report_risks(sink, delivery);
 
-        self.inserts_into = sink.table.name();
+        self.current_sink_name = sink.table.name();
         let stream = self.build(&sink.plan, delivery.needs_before).map_err(|e| e.at(sink.span))?;
         let query_uid = stream.uid.clone();
         let mut stream = self.enforce_constraints(sink, stream)?;
         if !sink.may_be_null {
-            // The sink's state is known by the query where its types promise that no NULL comes.
+            // If the query's types exclude NULL, the sink's uid is derived from the query's, not the
+            // enforcer's.
             stream.uid = query_uid;
         }
-        if let Some(does) = delivery.materializer {
-            stream = self.materialize(sink, delivery, does, stream);
+        if let Some(on_conflict) = delivery.materializer {
+            stream = self.materialize(sink, delivery, on_conflict, stream);
         }
         if delivery.kind == SinkKind::Table {
-            self.keep_rows(&sink.table, &sink.plan, stream, delivery.materializer.is_some());
+            self.write_materialized_table(&sink.table, &sink.plan, stream, delivery.materializer.is_some());
             return Ok(());
         }
         // Changes that are out of order must not be delayed further.
@@ -257,15 +266,16 @@ impl Builder<'_> {
                     overwrites: sink.overwrites,
                     unnamed: sink.unnamed.clone(),
                 };
-                let made = match &sink.table.jar {
+                let created = match &sink.table.jar {
                     Some(jar) => jar.create_sink(&request, self.config.batch),
                     None => self.built_in_sink(sink, &descriptor, &request),
                 };
-                let made = made.map_err(|e| wrong(&e))?;
-                writers = made.writers;
-                made.sink
+                let created = created.map_err(|e| configuration_error(&e))?;
+                writers = created.writers;
+                created.sink
             }
         };
+
         let name = format!("{}[{}]", sink.table.path[2], "Sink");
         self.graph.descriptions.insert(uid.clone(), format!("Sink(table=[{}])", sink.table.name()));
         let node = BatchNode::sink(uid, name, connector);
@@ -278,6 +288,7 @@ impl Builder<'_> {
             self.close(stream);
             return Ok(());
         }
+
         let (first, committer) = match writers {
             Some(writers) => {
                 let uid = self.uid("Writer", &table_text(&sink.table), &[&stream.uid]);
@@ -287,6 +298,7 @@ impl Builder<'_> {
             None => (node, None),
         };
         self.pace_sink(&first.uid, sink, changes);
+
         let mut keys =
             sink.table.jar.as_ref().map_or_else(|| sink_keys(&descriptor), |jar| jar.sink_keys(&descriptor));
         if committer.is_none() && self.replaces_contents(sink) {

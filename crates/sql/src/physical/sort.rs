@@ -15,11 +15,11 @@ use crate::operators::sort::{Sort, SortSpec};
 use crate::plan::spec::SortKey;
 use crate::plan::{Node, Plan, Table, changelog, fields};
 
-/// Whether all tables of the plan end.
+/// Whether all tables of the plan are bounded.
 ///
 /// # Errors
-/// When one cannot be read.
-pub(super) fn ends(plan: &Plan, base_dir: &std::path::Path) -> Result<bool, SqlError> {
+/// When the source of a table cannot be created.
+pub(super) fn has_bounded_input(plan: &Plan, base_dir: &std::path::Path) -> Result<bool, SqlError> {
     for table in tables(plan) {
         if !is_bounded(table, base_dir)? {
             return Ok(false);
@@ -28,7 +28,7 @@ pub(super) fn ends(plan: &Plan, base_dir: &std::path::Path) -> Result<bool, SqlE
     Ok(true)
 }
 
-/// Whether all tables of the plan are files that nobody has declared, and there are some.
+/// Whether the plan reads at least one table, and all of them are files with an inferred schema.
 pub(crate) fn reads_only_files(plan: &Plan) -> bool {
     let tables = tables(plan);
     !tables.is_empty() && tables.iter().all(|table| table.inferred)
@@ -40,24 +40,24 @@ pub(crate) fn input_paths(plan: &Plan, base_dir: &std::path::Path) -> Vec<std::p
         return plan.node.operands().into_iter().flat_map(|operand| input_paths(operand, base_dir)).collect();
     };
     let is_files = table.options.get("connector").is_some_and(|name| name == "filesystem");
-    let path = table.options.get("path").filter(|_| is_files);
+    let path = if is_files { table.options.get("path") } else { None };
     // An invalid path is reported when its source is created.
     path.and_then(|path| local_path(path, base_dir).ok()).into_iter().collect()
 }
 
-/// Whether all tables of the plan are materialized ones that are read as they are at one moment, and there are some.
-pub(crate) fn reads_only_moments(plan: &Plan) -> bool {
+/// Whether the plan reads at least one table, and all of them are snapshots of materialized tables.
+pub(crate) fn reads_only_table_snapshots(plan: &Plan) -> bool {
     let tables = tables(plan);
     !tables.is_empty() && tables.iter().all(|table| table.is_materialized() && !table.is_changelog())
 }
 
-/// Keeps the first rows up to date where rows do not end, and later ones may come before them.
-pub(crate) fn keep_first_rows(plan: Plan, base_dir: &std::path::Path) -> Plan {
-    let Plan { node, schema } = plan.map_inputs(&mut |input| keep_first_rows(input, base_dir));
+/// Rewrites a LIMIT on unbounded input as a Top-N, if later changes can displace the first rows.
+pub(crate) fn unbounded_limits_to_top_n(plan: Plan, base_dir: &std::path::Path) -> Plan {
+    let Plan { node, schema } = plan.map_inputs(&mut |input| unbounded_limits_to_top_n(input, base_dir));
     let node = match node {
         Node::Sort { input, order, offset, fetch: Some(fetch @ 1..) }
             if (!order.is_empty() || changelog::is_changelog(&input))
-                && ends(&input, base_dir) == Ok(false) =>
+                && has_bounded_input(&input, base_dir) == Ok(false) =>
         {
             Node::Rank {
                 input,
@@ -74,8 +74,8 @@ pub(crate) fn keep_first_rows(plan: Plan, base_dir: &std::path::Path) -> Plan {
     Plan { node, schema }
 }
 
-/// Refuses tables that do not end, which batch mode would wait for, and those whose rows are changes.
-pub(super) fn refuse_in_batch(plan: &Plan, base_dir: &std::path::Path) -> Result<(), SqlError> {
+/// Rejects the sources that batch mode cannot read: unbounded tables and changelogs.
+pub(super) fn check_batch_sources(plan: &Plan, base_dir: &std::path::Path) -> Result<(), SqlError> {
     for table in tables(plan) {
         if table.is_changelog() {
             let message = format!(
@@ -104,8 +104,8 @@ fn is_bounded(table: &Table, base_dir: &std::path::Path) -> Result<bool, SqlErro
         Some(jar) => jar.create_source(&descriptor(table, base_dir), &[], 1, false),
         None => create_source(&descriptor(table, base_dir), &ScanRequest::default()),
     };
-    let wrong = |e: ConnectorError| SqlError::new(ErrorKind::Configuration, e.to_string());
-    Ok(table.stream.is_none() && scan().map_err(wrong)?.source.is_bounded())
+    let configuration_error = |e: ConnectorError| SqlError::new(ErrorKind::Configuration, e.to_string());
+    Ok(table.stream.is_none() && scan().map_err(configuration_error)?.source.is_bounded())
 }
 
 pub(super) fn tables(plan: &Plan) -> Vec<&Table> {
@@ -116,12 +116,12 @@ pub(super) fn tables(plan: &Plan) -> Vec<&Table> {
 }
 
 impl Builder<'_> {
-    /// Whether each row of a table is one of `plan`, and nobody else reads them.
-    fn is_alone(&self, plan: &Plan) -> bool {
+    /// Whether `plan` only projects a scan that has no other consumer.
+    fn allows_limit_pushdown(&self, plan: &Plan) -> bool {
         self.is_used_once(&digest(plan))
             && match &plan.node {
                 Node::Scan { .. } => true,
-                Node::Calc { input, filter: None, .. } => self.is_alone(input),
+                Node::Calc { input, filter: None, .. } => self.allows_limit_pushdown(input),
                 _ => false,
             }
     }
@@ -135,31 +135,42 @@ impl Builder<'_> {
         fetch: Option<u64>,
     ) -> Result<Stream, SqlError> {
         if order.is_empty() && offset == 0 && fetch.is_none() {
-            let forgets = |ttl: &Option<Duration>| !self.config.ttl(*ttl).is_zero();
+            let expires = |ttl: &Option<Duration>| !self.config.ttl(*ttl).is_zero();
             match &input.node {
                 Node::Over { input: rows, partition, order, frame, frame_scale, calls }
                     if self.config.batch =>
                 {
-                    return self.whole_over(input, rows, (partition, order, *frame, *frame_scale), calls);
+                    return self.batch_over(input, rows, (partition, order, *frame, *frame_scale), calls);
                 }
                 Node::Aggregate { input: rows, keys, calls, ttl }
-                    if !changelog::is_changelog(rows) && !forgets(ttl) =>
+                    if !changelog::is_changelog(rows) && !expires(ttl) =>
                 {
-                    return self.whole_aggregate(input, rows, keys, calls);
+                    return self.batch_aggregate(input, rows, keys, calls);
                 }
                 _ => {}
             }
         }
-        let limit = fetch.filter(|_| order.is_empty() && self.is_alone(input));
-        self.limit = limit.map(|fetch| fetch.saturating_add(offset));
+
+        self.limit = match fetch {
+            Some(fetch) if order.is_empty() && self.allows_limit_pushdown(input) => {
+                Some(fetch.saturating_add(offset))
+            }
+            _ => None,
+        };
         let stream = self.build(input, true)?;
         self.limit = None;
+
         let changelog = changelog::is_changelog(input);
-        let endless = tables(input).into_iter().find(|table| self.endless.contains(&table_text(table)));
+        let unbounded_table =
+            tables(input).into_iter().find(|table| self.unbounded_tables.contains(&table_text(table)));
         let first_is_time =
             order.first().is_some_and(|key| !key.descending && input.schema[key.column].rowtime);
-        let by_time = endless.is_some() && first_is_time && !changelog && offset == 0 && fetch.is_none();
-        if let Some(table) = endless.filter(|_| !by_time && (changelog || !order.is_empty())) {
+        let by_time =
+            unbounded_table.is_some() && first_is_time && !changelog && offset == 0 && fetch.is_none();
+        if let Some(table) = unbounded_table
+            && !by_time
+            && (changelog || !order.is_empty())
+        {
             let clause = if order.is_empty() { "OFFSET on updating input" } else { "ORDER BY" };
             let message = format!(
                 "{clause}: table '{}' is unbounded, so the first rows are never final. Add a LIMIT \
@@ -169,6 +180,7 @@ impl Builder<'_> {
             );
             return Err(SqlError::validation(message, Span::empty()));
         }
+
         let spec = SortSpec {
             input: fields(&input.schema),
             changelog,

@@ -26,7 +26,7 @@ pub(crate) enum ChainHead {
         source: Arc<dyn Source<RecordBatch>>,
         watermarks: Option<Arc<dyn WatermarkStrategy<RecordBatch>>>,
     },
-    /// An operator behind an exchange.
+    /// An operator downstream of an exchange.
     Operator { inputs: Vec<Input<RecordBatch>>, node: BatchNode },
 }
 
@@ -35,7 +35,7 @@ pub(crate) struct Stream {
     pub(crate) head: ChainHead,
     pub(crate) rest: Vec<BatchNode>,
     pub(crate) parallelism: usize,
-    /// Of the last operator.
+    /// The uid of the last operator.
     pub(crate) uid: String,
 }
 
@@ -86,7 +86,7 @@ impl Builder<'_> {
         }
     }
 
-    /// The operator of `plan` over its inputs, each distributed as it needs.
+    /// Connects the operator of `plan` to its inputs, with the partitioning that it requires.
     pub(crate) fn distribute(&mut self, plan: &Plan, inputs: Vec<Stream>, node: BatchNode) -> Stream {
         match distribution(plan) {
             Some(keys) => {
@@ -96,7 +96,7 @@ impl Builder<'_> {
         }
     }
 
-    /// An operator over its inputs, each distributed by its keys.
+    /// Connects an operator to its inputs, each hash-partitioned by its keys.
     pub(crate) fn connect(&mut self, inputs: Vec<(Stream, HashPartitioning)>, node: BatchNode) -> Stream {
         let gathered = inputs.iter().any(|(_, HashPartitioning(keys))| keys.is_empty());
         let parallelism = if gathered { 1 } else { self.config.parallelism };
@@ -126,7 +126,7 @@ impl Builder<'_> {
         Stream { head: ChainHead::Operator { inputs, node }, rest: vec![], parallelism, uid }
     }
 
-    /// An operator of one subtask that has a task of its own: it can have the job wait.
+    /// Sends all rows to a single subtask. The operator starts a new task, so it can apply backpressure.
     pub(crate) fn gather(&mut self, stream: Stream, node: BatchNode) -> Stream {
         let exchange = if stream.parallelism == 1 { Exchange::Forward } else { Exchange::Rebalance };
         let uid = node.uid.clone();
@@ -134,16 +134,19 @@ impl Builder<'_> {
         Stream { head: ChainHead::Operator { inputs, node }, rest: vec![], parallelism: 1, uid }
     }
 
-    /// All rows of all inputs, in one operator that takes them as they come. `changes`: they can be taken back, which has to come after
-    /// them; so the rows of one subtask are not spread over several.
+    /// Merges all inputs into one operator, in arrival order. With `changes`, a retraction must follow its
+    /// row, so the output of one subtask is not spread over several.
     pub(crate) fn merge(&mut self, mut inputs: Vec<Stream>, node: BatchNode, changes: bool) -> Stream {
         if inputs.len() == 1
             && let Some(only) = inputs.pop()
         {
             return self.chain(only, node);
         }
-        let least = inputs.iter().map(|stream| stream.parallelism).min();
-        let parallelism = least.filter(|_| changes).unwrap_or(self.config.parallelism);
+        let min_parallelism = inputs.iter().map(|stream| stream.parallelism).min();
+        let parallelism = match min_parallelism {
+            Some(parallelism) if changes => parallelism,
+            _ => self.config.parallelism,
+        };
         let uid = node.uid.clone();
         let inputs = inputs
             .into_iter()

@@ -4,8 +4,8 @@ use streamkeeper_connectors::table::{ScanRequest, create_lookup};
 
 use super::Builder;
 use super::join_keys::KeyedJoin;
-use super::operators::refuse_changes;
-use super::sort::ends;
+use super::operators::reject_updating_input;
+use super::sort::has_bounded_input;
 use super::stream::{ChainHead, HashPartitioning, Stream};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::{ScalarExpr, and_all, call};
@@ -19,7 +19,7 @@ use crate::plan::spec::{CalcSpec, JoinKind, JoinSpec, LookupJoinSpec, TemporalJo
 use crate::plan::versions::rows_of_versions;
 use crate::plan::{Column, Node, Plan, changelog, fields};
 
-/// Which of the columns read of a table a column is, if it is one as it was read.
+/// The scanned column that an output column copies. Returns `None` for a computed column.
 fn read_column(plan: &Plan, column: usize) -> Option<usize> {
     match &plan.node {
         Node::Scan { .. } => Some(column),
@@ -44,7 +44,7 @@ impl Builder<'_> {
         } else {
             rows_of_versions(right)
         };
-        // Which row is the last of its key must be known where the row is.
+        // All versions of a key must reach the same subtask, which determines the latest one.
         let is_of_key = |time| time == *right_time && equal.iter().all(|(_, right)| key.contains(right));
         if last_by.is_some_and(|time| !is_of_key(time)) {
             return Err(SqlError::new(
@@ -57,6 +57,7 @@ impl Builder<'_> {
                 ),
             ));
         }
+
         let join = self.join_spec(plan, (left, right), *kind, equal.into_iter().unzip(), residual)?;
         let spec = TemporalJoinSpec {
             join,
@@ -66,6 +67,7 @@ impl Builder<'_> {
             right_time: *right_time,
             last_rows: last_by.is_some(),
         };
+
         // In an inner join, only the old row of an update may have a match.
         let need_before = need_before || *kind == JoinKind::Inner;
         let streams = vec![self.build(left, need_before)?, self.build(&rows, false)?];
@@ -81,8 +83,8 @@ impl Builder<'_> {
     /// The right input of a processing-time temporal join. With an unbounded view, the result would depend on
     /// which input is faster, which is why Flink rejects these joins altogether.
     fn final_rows_of_view(&self, join: &Plan, left: &Plan, view: &Plan) -> Result<Plan, SqlError> {
-        refuse_changes(left, join)?;
-        if !ends(view, &self.config.base_dir)? {
+        reject_updating_input(left, join)?;
+        if !has_bounded_input(view, &self.config.base_dir)? {
             let message = "A processing-time temporal join with a view of unbounded input is not supported: \
                            join by event time, or store the view as a materialized table and look that up";
             return Err(SqlError::new(ErrorKind::Unsupported, message));
@@ -102,26 +104,32 @@ impl Builder<'_> {
                 KeyedJoin::by_columns(self.join_spec(plan, (input, table), *kind, keys, residual)?)
             }
         };
+
         let mut join = keyed.spec.clone();
         // A retraction must reach the stored result even if it finds no match any more.
-        let match_marker =
-            join.right_keys.first().filter(|_| *kind == JoinKind::Inner).map(|key| input.schema.len() + key);
+        let match_marker = if *kind == JoinKind::Inner {
+            join.right_keys.first().map(|key| input.schema.len() + key)
+        } else {
+            None
+        };
         if !stored_by.is_empty() {
             join.kind = JoinKind::Left;
         }
+
         let mut calcs = Vec::new();
         let asks_by: Option<Vec<usize>> = join
             .right_keys
             .iter()
-            .map(|key| read_column(table, *key).filter(|_| *key < table.schema.len()))
+            .map(|key| if *key < table.schema.len() { read_column(table, *key) } else { None })
             .collect();
-        let source = self.looked_up(table, asks_by.as_deref(), &mut calcs)?;
+        let source = self.lookup_source(table, asks_by.as_deref(), &mut calcs)?;
         calcs.extend(self.key_projection(&keyed, 1, table, true)?);
         let spec = LookupJoinSpec { join, table: source, calcs, asks_by };
+
         // Only one half of an update may find a match, so the old row is always needed.
         let stream = self.join_input(&keyed, 0, input, changelog::is_changelog(input))?;
         let node = self.node(plan, "LookupJoin", move || Box::new(LookupJoin::new(spec.clone())));
-        // A task of its own: the operator says when it wants input.
+        // The operator starts a new task, so that it can control when it receives input.
         let (parallelism, uid) = (stream.parallelism, stream.uid.clone());
         let port = self.close(stream);
         let stream = self.chain(Stream { head: ChainHead::Port(port), rest: vec![], parallelism, uid }, node);
@@ -145,6 +153,7 @@ impl Builder<'_> {
             Box::new(Normalize::new(columns.clone(), keys.clone(), ttl).deduplicating(false))
         });
         let stream = self.connect(vec![(stream, HashPartitioning(key.to_vec()))], node);
+
         let Some(index) = match_marker else { return Ok(stream) };
         let Column { name, data_type, .. } = plan.schema[index].clone();
         let marker = ScalarExpr::Column { index, name, data_type: data_type.with_nullable(true) };
@@ -157,8 +166,9 @@ impl Builder<'_> {
         Ok(self.chain(stream, node))
     }
 
-    /// The source below the projections and filters of `plan`, which go to `calcs`, the lowest first.
-    fn looked_up(
+    /// Creates the lookup source of `plan`, and appends its projections and filters to `calcs`, innermost
+    /// first.
+    fn lookup_source(
         &mut self,
         plan: &Plan,
         asks_by: Option<&[usize]>,
@@ -166,7 +176,7 @@ impl Builder<'_> {
     ) -> Result<std::sync::Arc<dyn streamkeeper_connectors::lookup::LookupSource>, SqlError> {
         match &plan.node {
             Node::Calc { input, filter, projection } => {
-                let source = self.looked_up(input, asks_by, calcs)?;
+                let source = self.lookup_source(input, asks_by, calcs)?;
                 calcs.push(CalcSpec {
                     live: None,
                     filter: filter.as_ref().map(|f| self.compile(f)).transpose()?,
@@ -177,7 +187,7 @@ impl Builder<'_> {
                 Ok(source)
             }
             Node::Scan { table, columns } if table.is_materialized() => Ok(std::sync::Arc::new(
-                super::materialized::looked_up(table, columns, asks_by, &self.table_reads)?,
+                super::materialized::lookup_source(table, columns, asks_by, &self.table_reads)?,
             )),
             Node::Scan { table, columns } => {
                 let request = ScanRequest { projection: columns.clone(), ..ScanRequest::default() };

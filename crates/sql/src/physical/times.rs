@@ -10,27 +10,29 @@ use crate::error::SqlError;
 use crate::plan::join::{JoinStrategy, classify};
 use crate::plan::{Node, Plan};
 
-/// The plan with the times of regular joins as plain columns, and which of its columns these are. `waits`: they stay event times instead, and
-/// no watermark goes on before the rows of the join have ended.
+/// Turns the time attributes that pass through a regular join into plain columns. Returns the plan, and for
+/// each column whether it lost its attribute. With `holds_watermarks`, the attributes are preserved instead,
+/// and watermarks are held back until the join's input ends.
 ///
 /// # Errors
-/// When windows, or the versions of a table, are made by such a time.
-pub(super) fn materialize(plan: Plan, waits: bool) -> Result<(Plan, Vec<bool>), SqlError> {
-    let (mut inputs, mut failed) = (Vec::new(), None);
-    let mut plan = plan.map_inputs(&mut |input| match materialize(input, waits) {
+/// When a window or a versioned table depends on a lost attribute.
+pub(super) fn materialize(plan: Plan, holds_watermarks: bool) -> Result<(Plan, Vec<bool>), SqlError> {
+    let (mut lost_in_inputs, mut first_error) = (Vec::new(), None);
+    let mut plan = plan.map_inputs(&mut |input| match materialize(input, holds_watermarks) {
         Ok((input, lost)) => {
-            inputs.extend(lost);
+            lost_in_inputs.extend(lost);
             input
         }
         Err(error) => {
-            failed.get_or_insert(error);
+            first_error.get_or_insert(error);
             Plan { node: Node::Values { rows: Vec::new() }, schema: Vec::new() }
         }
     });
-    if let Some(error) = failed {
+    if let Some(error) = first_error {
         return Err(error);
     }
-    let is_lost = |column: usize| inputs.get(column).copied().unwrap_or(false);
+
+    let is_lost = |column: usize| lost_in_inputs.get(column).copied().unwrap_or(false);
     if plan.node.waits_for().is_some_and(is_lost) {
         return Err(SqlError::validation(
             "A regular join of unbounded inputs does not preserve event-time (rowtime) attributes: \
@@ -38,16 +40,18 @@ pub(super) fn materialize(plan: Plan, waits: bool) -> Result<(Plan, Vec<bool>), 
             Span::empty(),
         ));
     }
+
     let is_regular = classify(&plan).is_some_and(|join| join.strategy == JoinStrategy::Regular);
     let columns = plan.schema.iter().zip(plan.origins());
     let lost: Vec<bool> = columns
         .map(|(column, origins)| (is_regular && column.is_event_time()) || origins.into_iter().any(is_lost))
         .collect();
-    if waits && is_regular && lost.contains(&true) {
+    if holds_watermarks && is_regular && lost.contains(&true) {
         let (schema, none) = (plan.schema.clone(), vec![false; lost.len()]);
         let node = Node::Sort { input: Box::new(plan), order: Vec::new(), offset: 0, fetch: None };
         return Ok((Plan { node, schema }, none));
     }
+
     for (column, lost) in plan.schema.iter_mut().zip(&lost) {
         column.rowtime &= !lost;
         column.grouped_time &= !lost;

@@ -53,8 +53,8 @@ impl Builder<'_> {
         Ok(self.distribute(plan, vec![stream], node))
     }
 
-    /// Each result once, when the input has ended.
-    pub(super) fn whole_aggregate(
+    /// Plans an aggregation that emits each result once, at the end of the input.
+    pub(super) fn batch_aggregate(
         &mut self,
         plan: &Plan,
         input: &Plan,
@@ -76,13 +76,14 @@ impl Builder<'_> {
         Ok(self.distribute(plan, vec![stream], node))
     }
 
-    /// `by`: partition, order, and whether the newest of equal rows comes first. `ranks`: the first and the last one, and whether it is a column.
+    /// Plans a Top-N. `newest_first` breaks ties in favour of the newest row, and `output_rank` appends the
+    /// rank as a column.
     pub(super) fn rank(
         &mut self,
         plan: &Plan,
         input: &Plan,
-        by: (&[usize], &[SortKey], bool),
-        ranks: (u64, u64, bool),
+        (partition, order, newest_first): (&[usize], &[SortKey], bool),
+        (rank_start, rank_end, output_rank): (u64, u64, bool),
         need_before: bool,
     ) -> Result<Stream, SqlError> {
         let limit_column = match self.rank_limit.take() {
@@ -92,12 +93,12 @@ impl Builder<'_> {
         let stream = self.build(input, true)?;
         let spec = RankSpec {
             input: fields(&input.schema),
-            partition: by.0.to_vec(),
-            order: by.1.to_vec(),
-            newest_first: by.2,
-            rank_start: ranks.0,
-            rank_end: ranks.1,
-            output_rank: ranks.2,
+            partition: partition.to_vec(),
+            order: order.to_vec(),
+            newest_first,
+            rank_start,
+            rank_end,
+            output_rank,
             input_changelog: changelog::is_changelog(input),
             emit_update_before: need_before,
             output: fields(&plan.schema),

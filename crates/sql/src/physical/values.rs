@@ -36,7 +36,7 @@ impl Source<RecordBatch> for ValuesSource {
 
 enum State {
     Empty,
-    /// The split, and whether its rows are out.
+    /// The split, and whether its rows have been emitted.
     Reading(Split, bool),
 }
 

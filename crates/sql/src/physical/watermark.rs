@@ -30,12 +30,12 @@ use crate::operators::calc::missing_row_kind;
 #[derive(Debug, Clone)]
 pub(crate) struct ExpressionWatermark {
     pub(crate) expression: ExprRef,
-    /// The event time of a row; `None`: no operator looks at it.
+    /// Computes the event time of a row. `None` if no operator reads it.
     pub(crate) time: Option<ExprRef>,
-    /// Where the kind of a row is, if it has one.
+    /// The position of the row kind column, if the table is a changelog.
     pub(crate) row_kind: Option<usize>,
-    pub(crate) used_for: EventTimeUse,
-    /// There are results that depend on it.
+    pub(crate) event_time_use: EventTimeUse,
+    /// Whether any result depends on the watermark.
     pub(crate) is_waited_for: bool,
     pub(crate) interval: Duration,
     pub(crate) idle_timeout: Option<Duration>,
@@ -45,12 +45,15 @@ pub(crate) struct ExpressionWatermark {
 impl WatermarkStrategy<RecordBatch> for ExpressionWatermark {
     fn generator(&self, restored: Timestamp) -> Box<dyn WatermarkGenerator<RecordBatch>> {
         let interval_ms = i64::try_from(self.interval.as_millis()).unwrap_or(i64::MAX);
-        let running = WatermarkTracker { watermark: restored, interval_ms, used_for: self.used_for };
-        let steps = (self.used_for == EventTimeUse::Partners && interval_ms > 0).then_some((0, restored));
-        let only_deletions = matches!(self.used_for, EventTimeUse::Late { rows: LateRows::Deletions, .. });
-        let deletions = self.row_kind.filter(|_| only_deletions);
+        let tracker =
+            WatermarkTracker { watermark: restored, interval_ms, event_time_use: self.event_time_use };
+        let steps =
+            (self.event_time_use == EventTimeUse::Partners && interval_ms > 0).then_some((0, restored));
+        let only_deletions =
+            matches!(self.event_time_use, EventTimeUse::Late { rows: LateRows::Deletions, .. });
+        let row_kind_column = if only_deletions { self.row_kind } else { None };
         let (expression, time) = (self.expression.clone(), self.time.clone());
-        Box::new(Generator { expression, time, deletions, running, steps })
+        Box::new(Generator { expression, time, row_kind_column, tracker, steps })
     }
 
     fn idle_timeout(&self) -> Option<Duration> {
@@ -70,10 +73,11 @@ impl WatermarkStrategy<RecordBatch> for ExpressionWatermark {
 struct Generator {
     expression: ExprRef,
     time: Option<ExprRef>,
-    /// Only those can be late, by this column with the kinds of rows.
-    deletions: Option<usize>,
-    running: WatermarkTracker,
-    /// Watermarks come every [`EventTimeUse::STEP_ROWS`] rows: how many there were since the last one, and that one.
+    /// The position of the row kind column, if only deletions can be late.
+    row_kind_column: Option<usize>,
+    tracker: WatermarkTracker,
+    /// Set if a watermark is emitted every [`EventTimeUse::STEP_ROWS`] rows. Holds the number of rows since
+    /// the last emitted watermark, and that watermark.
     steps: Option<(usize, Timestamp)>,
 }
 
@@ -90,19 +94,19 @@ impl WatermarkGenerator<RecordBatch> for Generator {
         let rows = batch.num_rows();
         let watermarks = evaluate(&self.expression, batch)?;
         let watermarks = millis(&watermarks, rows)?;
-        if let Some((since, told)) = &mut self.steps {
-            self.running.advance_in_steps(&watermarks, since, told, cuts);
-            return Ok(Some(*told).filter(|watermark| *watermark > MIN_WATERMARK));
+        if let Some((rows_in_step, emitted)) = &mut self.steps {
+            self.tracker.advance_in_steps(&watermarks, rows_in_step, emitted, cuts);
+            return Ok(Some(*emitted).filter(|watermark| *watermark > MIN_WATERMARK));
         }
-        if let Some(column) = self.deletions {
+        if let Some(column) = self.row_kind_column {
             let times = deletions_as_late(batch, column)?;
-            self.running.advance(&watermarks, Some(&times), cuts);
-            return Ok(Some(self.running.watermark).filter(|watermark| *watermark > MIN_WATERMARK));
+            self.tracker.advance(&watermarks, Some(&times), cuts);
+            return Ok(Some(self.tracker.watermark).filter(|watermark| *watermark > MIN_WATERMARK));
         }
         let times = self.time.as_ref().map(|time| evaluate(time, batch)).transpose()?;
         let times = times.as_ref().map(|times| millis(times, rows)).transpose()?;
-        self.running.advance(&watermarks, times.as_deref(), cuts);
-        Ok(Some(self.running.watermark).filter(|watermark| *watermark > MIN_WATERMARK))
+        self.tracker.advance(&watermarks, times.as_deref(), cuts);
+        Ok(Some(self.tracker.watermark).filter(|watermark| *watermark > MIN_WATERMARK))
     }
 }
 
@@ -115,14 +119,14 @@ fn evaluate(expression: &ExprRef, batch: &RecordBatch) -> OperatorResult<ArrayRe
     })
 }
 
-/// Times by which rows are late that delete others, and no other rows are.
+/// Returns substitute event times that make every DELETE row late, and no other row.
 fn deletions_as_late(batch: &RecordBatch, column: usize) -> OperatorResult<Vec<i64>> {
     let kinds = batch.columns().get(column).and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
     let kinds = kinds.ok_or_else(|| missing_row_kind("a changelog source"))?;
     Ok(kinds.values().iter().map(|kind| if *kind == DELETE { MIN_WATERMARK } else { i64::MAX }).collect())
 }
 
-/// Timestamps in milliseconds, one per row; NULL is before all others.
+/// Converts timestamps to milliseconds, one per row. NULL becomes the minimum.
 fn millis(array: &ArrayRef, rows: usize) -> OperatorResult<Cow<'_, [i64]>> {
     let (values, unit): (&[i64], i64) = match array.data_type() {
         ArrowType::Timestamp(TimeUnit::Millisecond, _) => {
@@ -148,41 +152,42 @@ fn millis(array: &ArrayRef, rows: usize) -> OperatorResult<Cow<'_, [i64]>> {
 struct WatermarkTracker {
     watermark: Timestamp,
     interval_ms: i64,
-    used_for: EventTimeUse,
+    event_time_use: EventTimeUse,
 }
 
 impl WatermarkTracker {
-    /// Adds rows, of which `since` came after the watermark `told`, and tells the next one behind [`EventTimeUse::STEP_ROWS`] rows.
+    /// Advances over a batch, and emits a watermark every [`EventTimeUse::STEP_ROWS`] rows. `rows_in_step`
+    /// counts the rows since the last watermark, `emitted`.
     fn advance_in_steps(
         &mut self,
         mut watermarks: &[i64],
-        since: &mut usize,
-        told: &mut Timestamp,
+        rows_in_step: &mut usize,
+        emitted: &mut Timestamp,
         cuts: &mut Vec<WatermarkCut>,
     ) {
         let rows = watermarks.len();
-        while let Some((step, rest)) = watermarks.split_at_checked(EventTimeUse::STEP_ROWS - *since) {
+        while let Some((step, rest)) = watermarks.split_at_checked(EventTimeUse::STEP_ROWS - *rows_in_step) {
             self.advance(step, None, cuts);
-            (*since, *told, watermarks) = (0, self.watermark, rest);
+            (*rows_in_step, *emitted, watermarks) = (0, self.watermark, rest);
             if !rest.is_empty() {
-                cuts.push(WatermarkCut { row: rows - rest.len(), watermark: *told });
+                cuts.push(WatermarkCut { row: rows - rest.len(), watermark: *emitted });
             }
         }
         self.advance(watermarks, None, cuts);
-        *since += watermarks.len();
+        *rows_in_step += watermarks.len();
     }
 
-    /// Adds rows by the watermark that each stands for, and its event time. Adds a cut to `cuts` before each row for which it
-    /// matters that the watermark has moved since the last cut, or since the rows that were added before.
+    /// Advances over a batch, given the watermark expression and the event time of each row. Adds a cut
+    /// before each row that is affected by the watermark's advance since the last cut or batch.
     fn advance(&mut self, watermarks: &[i64], times: Option<&[i64]>, cuts: &mut Vec<WatermarkCut>) {
         let (mut watermark, interval_ms) = (self.watermark, self.interval_ms);
-        let mut due = self.used_for.next_after(watermark);
-        match (self.used_for.reach(), times) {
+        let mut due = self.event_time_use.next_after(watermark);
+        match (self.event_time_use.reach(), times) {
             (Some(reach), Some(times)) => {
                 for (row, (next, time)) in watermarks.iter().zip(times).enumerate() {
                     if watermark >= due && *time <= watermark.saturating_add(reach) {
                         cuts.push(WatermarkCut { row, watermark });
-                        due = self.used_for.next_after(watermark);
+                        due = self.event_time_use.next_after(watermark);
                     }
                     if next.saturating_sub(watermark) > interval_ms {
                         watermark = *next;
@@ -193,7 +198,7 @@ impl WatermarkTracker {
                 for (row, next) in watermarks.iter().enumerate() {
                     if watermark >= due {
                         cuts.push(WatermarkCut { row, watermark });
-                        due = self.used_for.next_after(watermark);
+                        due = self.event_time_use.next_after(watermark);
                     }
                     if next.saturating_sub(watermark) > interval_ms {
                         watermark = *next;
@@ -213,25 +218,27 @@ mod tests {
     /// 2024-01-01.
     const START: i64 = 19_723 * DAY;
 
-    /// Cuts of rows whose watermark is 10 behind their time, as (row, watermark), and the last watermark; all after [`START`].
-    fn run(used_for: EventTimeUse, times: &[i64], batch: usize) -> (Vec<(usize, i64)>, i64) {
-        let mut running = WatermarkTracker { watermark: MIN_WATERMARK, interval_ms: 2, used_for };
+    /// Runs a tracker whose watermark lags event time by 10 ms. Returns the cuts as (row, watermark), and the
+    /// final watermark. All times are relative to [`START`].
+    fn run(event_time_use: EventTimeUse, times: &[i64], batch: usize) -> (Vec<(usize, i64)>, i64) {
+        let mut tracker = WatermarkTracker { watermark: MIN_WATERMARK, interval_ms: 2, event_time_use };
         let mut all = Vec::new();
         for (i, times) in times.chunks(batch).enumerate() {
             let times: Vec<i64> = times.iter().map(|time| time + START).collect();
             let watermarks: Vec<i64> = times.iter().map(|time| time - 10).collect();
             let mut cuts = Vec::new();
-            running.advance(&watermarks, Some(&times), &mut cuts);
+            tracker.advance(&watermarks, Some(&times), &mut cuts);
             all.extend(cuts.into_iter().map(|cut| (i * batch + cut.row, cut.watermark - START)));
         }
-        (all, running.watermark - START)
+        (all, tracker.watermark - START)
     }
 
     #[test]
-    fn only_a_row_behind_the_watermark_cuts_a_batch_and_none_cuts_it_twice() {
+    fn batch_is_cut_only_before_late_rows_and_once_per_watermark() {
         let late = EventTimeUse::Late { step_ms: 1, rows: LateRows::Reached };
         assert_eq!(run(late, &[0, 30, 21, 50, 45, 60], 100), (vec![], 50));
-        // 20 is behind; 19 and 20 are so by the same watermark; 39 is by the next, which 42 does not move by more than 2.
+        // The times 20, 19 and 20 are late for watermark 20, and 40 and 39 for watermark 40. The advance to
+        // 42 does not exceed the interval of 2.
         assert_eq!(run(late, &[0, 30, 20, 19, 20, 50, 52, 41, 40, 39], 100), (vec![(2, 20), (8, 40)], 40));
         let touching = EventTimeUse::Late { step_ms: 1, rows: LateRows::Touched };
         assert_eq!(run(touching, &[0, 30, 21], 100).0, [(2, 20)]);
@@ -242,28 +249,28 @@ mod tests {
     }
 
     #[test]
-    fn joins_are_told_every_so_many_rows_whatever_the_batches_are() {
+    fn joins_receive_watermarks_at_fixed_row_counts_for_any_batch_size() {
         let watermarks: Vec<i64> = (0..20_000).map(|row| START + row / 7 * 10).collect();
-        let told = |batch: usize| {
-            let mut running = WatermarkTracker {
+        let emitted = |batch: usize| {
+            let mut tracker = WatermarkTracker {
                 watermark: MIN_WATERMARK,
                 interval_ms: 2,
-                used_for: EventTimeUse::Partners,
+                event_time_use: EventTimeUse::Partners,
             };
-            let (mut since, mut told, mut all) = (0, MIN_WATERMARK, Vec::new());
+            let (mut rows_in_step, mut emitted, mut all) = (0, MIN_WATERMARK, Vec::new());
             for (i, part) in watermarks.chunks(batch).enumerate() {
                 let mut cuts = Vec::new();
-                running.advance_in_steps(part, &mut since, &mut told, &mut cuts);
+                tracker.advance_in_steps(part, &mut rows_in_step, &mut emitted, &mut cuts);
                 all.extend(cuts.into_iter().map(|cut| (i * batch + cut.row, cut.watermark)));
-                // Behind the batch, as sources do.
-                all.push((i * batch + part.len(), told));
+                // Sources also emit the watermark after each batch.
+                all.push((i * batch + part.len(), emitted));
             }
             all.retain(|(_, watermark)| *watermark > MIN_WATERMARK);
             all.dedup_by_key(|(_, watermark)| *watermark);
             all
         };
         let steps = [8_192, 16_384].map(|rows| (rows, watermarks[rows - 1]));
-        assert!([1, 100, 8_192, 20_000].into_iter().all(|batch| told(batch) == steps));
+        assert!([1, 100, 8_192, 20_000].into_iter().all(|batch| emitted(batch) == steps));
     }
 
     #[test]
@@ -274,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_late_does_not_depend_on_where_batches_end() {
+    fn lateness_does_not_depend_on_batch_boundaries() {
         let mut random = 7u64;
         let times: Vec<i64> = (0..3_000)
             .map(|i| {
@@ -283,25 +290,26 @@ mod tests {
             })
             .collect();
         for step_ms in [1, 7, 100] {
-            let used_for = EventTimeUse::Late { step_ms, rows: LateRows::Reached };
-            // Windows of `step_ms` that are over when the row comes, as operators find out.
+            let event_time_use = EventTimeUse::Late { step_ms, rows: LateRows::Reached };
+            // For each row, whether an operator would find its window of `step_ms` already closed.
             let late = |batch: usize| {
-                let (cuts, last) = run(used_for, &times, batch);
+                let (cuts, last) = run(event_time_use, &times, batch);
                 let mut known = i64::MIN;
                 let mut cuts = cuts.into_iter().peekable();
-                let mut running = WatermarkTracker { watermark: MIN_WATERMARK, interval_ms: 2, used_for };
+                let mut tracker =
+                    WatermarkTracker { watermark: MIN_WATERMARK, interval_ms: 2, event_time_use };
                 let mut late = Vec::new();
                 for (row, time) in times.iter().enumerate() {
                     if let Some((_, watermark)) = cuts.next_if(|(at, _)| *at == row) {
                         known = watermark;
                     } else if row % batch == 0 && row > 0 {
-                        known = running.watermark - START;
+                        known = tracker.watermark - START;
                     }
                     let end = (time + START).div_euclid(step_ms) * step_ms + step_ms - START;
                     late.push(end - 1 <= known);
-                    running.advance(&[time + START - 10], None, &mut Vec::new());
+                    tracker.advance(&[time + START - 10], None, &mut Vec::new());
                 }
-                assert_eq!(last, running.watermark - START);
+                assert_eq!(last, tracker.watermark - START);
                 late
             };
             let one_by_one = late(1);

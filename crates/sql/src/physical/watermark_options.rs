@@ -14,63 +14,64 @@ const OPTION_PREFIX: &str = "scan.watermark.";
 /// A table's watermark options. Unset options fall back to the session configuration.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct WatermarkOptions {
-    /// Every row that moves the watermark tells it.
+    /// Whether a watermark is emitted after every row that advances it.
     pub(super) on_event: bool,
     pub(super) idle_timeout: Option<Duration>,
     pub(super) alignment: Option<WatermarkAlignment>,
 }
 
-/// Whether the option is one of these, which no connector knows.
-pub(super) fn is_of_watermarks(key: &str) -> bool {
+/// Whether `key` is a watermark option. The planner handles these, and connectors never see them.
+pub(super) fn is_watermark_option(key: &str) -> bool {
     key.starts_with(OPTION_PREFIX)
 }
 
-/// Tells which options of a table without watermarks change nothing.
-pub(super) fn ignore(table: &Table, warnings: &Warnings) {
-    let ignored = table.options.keys().filter(|key| is_of_watermarks(key));
+/// Warns that the watermark options of a table without a watermark have no effect.
+pub(super) fn warn_of_ignored_options(table: &Table, warnings: &Warnings) {
+    let ignored = table.options.keys().filter(|key| is_watermark_option(key));
     ignored.for_each(|key| warnings.add_ignored(&table.name(), key));
 }
 
-/// Reads the options of a table.
+/// Parses the watermark options of a table.
 ///
 /// # Errors
-/// When one is unknown, or has a value that it cannot have.
+/// When an option is unknown, or its value is invalid.
 pub(super) fn read(table: &Table, warnings: &Warnings) -> Result<WatermarkOptions, SqlError> {
     let mut options = WatermarkOptions::default();
     let (mut group, mut max_drift, mut update_interval) = (None, None, Duration::from_secs(1));
     for (key, value) in &table.options {
         let Some(name) = key.strip_prefix(OPTION_PREFIX) else { continue };
-        let wrong = |why: &str| {
-            let message = format!("table `{}`: '{key}' = '{value}': {why}", table.name());
+        let invalid = |reason: &str| {
+            let message = format!("table `{}`: '{key}' = '{value}': {reason}", table.name());
             SqlError::new(ErrorKind::Configuration, message)
         };
-        let duration = || parse_duration(value).map_err(|e| wrong(&e));
+        let duration = || parse_duration(value).map_err(|e| invalid(&e));
         match name {
             "emit.strategy" => {
                 options.on_event = match value.to_ascii_lowercase().as_str() {
                     "on-event" => true,
                     "on-periodic" => false,
-                    _ => return Err(wrong("expected on-event or on-periodic")),
+                    _ => return Err(invalid("expected on-event or on-periodic")),
                 }
             }
-            // Fewer watermarks would only make operators wait.
+            // A gap is ignored, because fewer watermarks would only delay results.
             "emit.on-event.gap" => match value.parse::<u32>() {
                 Ok(1) => {}
                 Ok(2..) => warnings.add_ignored(&table.name(), key),
-                _ => return Err(wrong("expected a number of rows")),
+                _ => return Err(invalid("expected a number of rows")),
             },
             "idle-timeout" => options.idle_timeout = Some(duration()?).filter(|timeout| !timeout.is_zero()),
             "alignment.group" => group = Some(value.clone()),
             "alignment.max-drift" => max_drift = Some(duration()?),
             "alignment.update-interval" => update_interval = duration()?,
             _ => {
-                return Err(wrong(
+                return Err(invalid(
                     "unknown option; supported options are emit.strategy, emit.on-event.gap, \
                      idle-timeout, alignment.group, alignment.max-drift and alignment.update-interval",
                 ));
             }
         }
     }
+
     options.alignment = match (group, max_drift) {
         (Some(group), Some(max_drift)) => Some(WatermarkAlignment { group, max_drift, update_interval }),
         (None, None) => None,

@@ -1,7 +1,7 @@
 //! Translates window aggregations to operators: in one phase, in two phases, or with early and late firing.
 
 use super::Builder;
-use super::operators::{by_clock, window_clock};
+use super::operators::{window_clock, with_processing_time};
 use super::stream::{HashPartitioning, Stream};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::call;
@@ -19,6 +19,7 @@ impl Builder<'_> {
         if let (true, WindowSource::Time { column }) = (self.config.batch, *source) {
             stream = self.without_null_times(plan, input, column, stream)?;
         }
+
         let (time_zone, clock) = (self.window_zone(Some(*window)), window_clock(source, *window));
         let mut spec = WindowAggregateSpec {
             input: fields(&input.schema),
@@ -32,6 +33,7 @@ impl Builder<'_> {
             properties: properties.clone(),
             output: fields(&plan.schema),
         };
+
         if let (Some(firing), WindowSource::Attached { start, end }) = (window.firing, *source) {
             let spec = FiringSpec {
                 aggregate: spec,
@@ -41,7 +43,7 @@ impl Builder<'_> {
                 emit_update_before: need_before,
             };
             let node = self.node(plan, "WindowAggregate", move || {
-                by_clock(Box::new(FiringWindowAggregate::new(spec.clone())), clock.as_ref())
+                with_processing_time(Box::new(FiringWindowAggregate::new(spec.clone())), clock.as_ref())
             });
             return Ok(self.distribute(plan, vec![stream], node));
         }
@@ -51,6 +53,7 @@ impl Builder<'_> {
                  table functions emit each window once, and drop late rows",
             );
         }
+
         spec.aggregates.extend(spec.changelog.then(count_call));
         let is_sliced = match spec.window {
             WindowInput::TimeColumn { kind: WindowKind::Hop { slide_ms, size_ms, .. }, .. } => {
@@ -64,7 +67,7 @@ impl Builder<'_> {
         }
         let node = self.node(plan, "WindowAggregate", move || {
             let aggregate = WindowAggregate::new(spec.clone()).with_time_zone(time_zone.clone());
-            by_clock(Box::new(aggregate), clock.as_ref())
+            with_processing_time(Box::new(aggregate), clock.as_ref())
         });
         Ok(self.distribute(plan, vec![stream], node))
     }

@@ -13,13 +13,13 @@ use crate::parser::map_elements;
 impl Session {
     pub(super) fn call(&self, call: &Expr) -> Result<StatementResult> {
         let span = call.span();
-        let (Expr::Function(function), Some(given)) = (call, call_arguments(call)) else {
+        let (Expr::Function(function), Some(supplied)) = (call, call_arguments(call)) else {
             return Err(SqlError::validation("expected CALL procedure(argument, name => argument, …)", span));
         };
         let mut path = self.catalog.path(&function.name)?;
         path.object.make_ascii_lowercase();
         if self.is_confined {
-            return Err(tables::denied(&path.object, span));
+            return Err(tables::permission_denied(&path.object, span));
         }
 
         let procedures = self.catalog.procedures(&path.catalog, &path.database);
@@ -32,7 +32,7 @@ impl Session {
         };
 
         let mut arguments = ProcedureArguments::new();
-        for (position, (name, value)) in given.into_iter().enumerate() {
+        for (position, (name, value)) in supplied.into_iter().enumerate() {
             let parameter = match name {
                 Some(name) => parameters.iter().find(|parameter| parameter.eq_ignore_ascii_case(name)),
                 None => parameters.get(position),
@@ -76,7 +76,7 @@ impl Session {
         }
 
         let context = self.context();
-        let names = self.names(&context);
+        let names = self.resolver(&context);
         Binder::new(&names, &context)
             .evaluate_time(value)
             .map(ProcedureArgument::Timestamp)

@@ -18,20 +18,20 @@ use crate::parser::{Statement, parse_script};
 /// Format version of the plan file.
 const VERSION: u32 = 1;
 /// Maximum size of a plan file.
-const MAX_BYTES: u64 = 16 << 20;
+const MAX_PLAN_FILE_BYTES: u64 = 16 << 20;
 
 #[derive(Serialize, Deserialize)]
 struct CompiledPlan {
     #[serde(rename = "streamkeeperPlan")]
     version: u32,
-    /// Statements that make the tables and views, in order.
+    /// The statements that create the tables and views, in dependency order.
     definitions: Vec<String>,
     statement: String,
     /// Missing in the files of earlier releases.
     plan: Option<PlanRecord>,
 }
 
-fn wrong(message: String) -> SqlError {
+fn validation_error(message: String) -> SqlError {
     SqlError::new(ErrorKind::Validation, message)
 }
 
@@ -49,14 +49,15 @@ impl Session {
         }
         let overwrites = file.exists();
         if overwrites && !forces_recompile(&self.config) {
-            return Err(wrong(format!(
+            return Err(validation_error(format!(
                 "Cannot overwrite the plan file '{path}'. Either manually remove the file or write COMPILE PLAN '{path}' IF NOT EXISTS"
             )));
         }
+
         if !matches!(statement, Statement::Insert(_) | Statement::StatementSet(_)) {
             return Err(unsupported(statement));
         }
-        let StatementResult::Job(job) = self.execute_here(statement)? else {
+        let StatementResult::Job(job) = self.execute_on_current_thread(statement)? else {
             return Err(unsupported(statement));
         };
         let plan = CompiledPlan {
@@ -65,52 +66,56 @@ impl Session {
             statement: statement.to_string(),
             plan: job.graph.plan_info().map(|info| info.record.clone()),
         };
-        let text = serde_json::to_string_pretty(&plan).map_err(|e| wrong(e.to_string()))?;
+
+        let text = serde_json::to_string_pretty(&plan).map_err(|e| validation_error(e.to_string()))?;
         if overwrites {
             std::fs::remove_file(&file)
-                .map_err(|e| wrong(format!("cannot replace the plan file '{path}': {e}")))?;
+                .map_err(|e| validation_error(format!("cannot replace the plan file '{path}': {e}")))?;
         }
         match private::write_new_for_all(&file, (text + "\n").as_bytes()) {
             Ok(true) => Ok(()),
-            Ok(false) => Err(wrong(format!(
+            Ok(false) => Err(validation_error(format!(
                 "cannot write the plan file '{path}': another file was created there concurrently"
             ))),
-            Err(e) => Err(wrong(format!("cannot write the plan file '{path}': {e}"))),
+            Err(e) => Err(validation_error(format!("cannot write the plan file '{path}': {e}"))),
         }
     }
 
-    /// Plans the job of a file, whatever tables the session has.
+    /// Plans the job of a plan file, independently of the session's catalog.
     pub(super) fn execute_plan(&mut self, path: &str) -> Result<StatementResult> {
         let file = self.plan_file(path);
-        let read = std::fs::metadata(&file).and_then(|about| match about.len() {
-            0..=MAX_BYTES => std::fs::read_to_string(&file),
+        let read = std::fs::metadata(&file).and_then(|metadata| match metadata.len() {
+            0..=MAX_PLAN_FILE_BYTES => std::fs::read_to_string(&file),
             length => Err(std::io::Error::other(format!("its size of {length} bytes exceeds the limit"))),
         });
-        let text = read.map_err(|e| wrong(format!("cannot read the plan file '{path}': {e}")))?;
+        let text = read.map_err(|e| validation_error(format!("cannot read the plan file '{path}': {e}")))?;
         let plan: CompiledPlan = serde_json::from_str(&text).map_err(|e| {
-            wrong(format!(
+            validation_error(format!(
                 "'{path}' is not a plan file written by Streamkeeper's COMPILE PLAN: {e}. Flink's plan \
              files are not supported: compile the statement with Streamkeeper"
             ))
         })?;
         if plan.version != VERSION {
-            return Err(wrong(format!(
+            return Err(validation_error(format!(
                 "plan file '{path}' has an unsupported format version ({}); it was written by a later release",
                 plan.version
             )));
         }
+
         let mut session = Self::new(self.config.clone());
         session.plan_choice = self.plan_choice.for_compiled(plan.plan)?;
         session.set_base_directory(self.base_dir.clone());
         session.set_external_changes(super::ExternalChanges::Refused);
+
         let script = format!("{};\n{}", plan.definitions.join(";\n"), plan.statement);
-        let statements = parse_script(&script).map_err(|e| wrong(format!("'{path}': {}", e.message)))?;
+        let statements =
+            parse_script(&script).map_err(|e| validation_error(format!("'{path}': {}", e.message)))?;
         let mut result = None;
         for statement in &statements {
-            result = Some(session.execute_here(&statement.node)?);
+            result = Some(session.execute_on_current_thread(&statement.node)?);
         }
         self.warnings.append(&mut session.take_warnings());
-        result.ok_or_else(|| wrong(format!("plan file '{path}' contains no statement")))
+        result.ok_or_else(|| validation_error(format!("plan file '{path}' contains no statement")))
     }
 
     fn plan_file(&self, path: &str) -> PathBuf {

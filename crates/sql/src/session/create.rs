@@ -28,18 +28,18 @@ impl Session {
     pub(super) fn create_table(&mut self, create: &CreateTable) -> Result<CreateOutcome> {
         let table = tables::table_of(&self.catalog, create, &self.context(), &self.jar_connectors())?;
         let created = self.catalog.add_table(create, table)?;
-        self.tell_of_another(&created);
+        self.warn_of_different_definition(&created);
         Ok(created)
     }
 
     pub(super) fn create_view(&mut self, create: &CreateView) -> Result<()> {
         let ctx = self.context();
-        let names = self.names(&ctx);
+        let names = self.resolver(&ctx);
         let fields = view_fields(create, &names, &ctx)?;
         let view = CatalogView::new(create, self.catalog.current(), Some(fields));
-        let view = CatalogView { needs_session: self.has_needed_session(), ..view };
+        let view = CatalogView { needs_session: self.depends_on_session_catalog(), ..view };
         let created = self.catalog.add_view(create, view)?;
-        self.tell_of_another(&created);
+        self.warn_of_different_definition(&created);
         Ok(())
     }
 
@@ -48,7 +48,7 @@ impl Session {
             AlterView::As(query) => Some(fields(&self.bind_query(query)?.schema)),
             AlterView::RenameTo(_) => None,
         };
-        let needs_session = schema.is_some().then(|| self.has_needed_session());
+        let needs_session = schema.is_some().then(|| self.depends_on_session_catalog());
         self.catalog.alter_view(name, operation, schema)?;
         let path = self.catalog.path(name)?;
         if let Some(needs_session) = needs_session
@@ -59,19 +59,20 @@ impl Session {
         Ok(())
     }
 
-    /// Whether the statement has looked into a catalog that other sessions do not have.
-    fn has_needed_session(&self) -> bool {
-        let is_of_session = |path: &ObjectPath| {
-            let is_such_view =
+    /// Whether the statement has used a catalog that other sessions do not have.
+    fn depends_on_session_catalog(&self) -> bool {
+        let is_session_specific = |path: &ObjectPath| {
+            let is_session_view =
                 matches!(self.catalog.object(path), Some(CatalogObject::View(view)) if view.needs_session);
-            path.catalog != DEFAULT_CATALOG || is_such_view && !self.catalog.is_temporary(path)
+            path.catalog != DEFAULT_CATALOG || is_session_view && !self.catalog.is_temporary(path)
         };
         self.catalog.current().catalog != DEFAULT_CATALOG
-            || super::found(&self.found).lookups.iter().any(is_of_session)
+            || super::lock_lookups(&self.lookups).object_paths.iter().any(is_session_specific)
     }
 
-    /// IF NOT EXISTS is no error; but what follows may need what the statement says.
-    fn tell_of_another(&mut self, created: &CreateOutcome) {
+    /// Warns if IF NOT EXISTS skipped an object with a different definition. That is no error, but later
+    /// statements may rely on the new definition.
+    fn warn_of_different_definition(&mut self, created: &CreateOutcome) {
         if let CreateOutcome::BeforeAsAnother(path) = created {
             let kind = self.catalog.object(path).map_or("object", CatalogObject::kind);
             let statement = kind.to_uppercase();

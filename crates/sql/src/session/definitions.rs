@@ -40,32 +40,34 @@ impl Session {
             .collect()
     }
 
-    /// Forgets the databases, and the permanent tables and views: others are defined in their place.
+    /// Removes all databases, permanent tables and views, so that new definitions can be loaded.
     pub fn forget_definitions(&mut self) {
         self.catalog.forget();
         self.table_jobs.clear();
     }
 
-    /// Makes a database, or gives it another comment and options.
+    /// Creates a database, or replaces its comment and options.
     pub fn define_database(&mut self, name: &str, database: Database) {
         self.catalog.put_database(name, database);
     }
 
-    /// Takes permanent tables and views, in any order. Each is read when a statement needs it; one that is not valid cannot be used then.
+    /// Declares permanent tables and views, in any order. Each definition is parsed when a statement first
+    /// uses it, and an invalid one fails only then.
     pub fn declare<'a>(&mut self, definitions: impl IntoIterator<Item = ((String, String), &'a Definition)>) {
-        let by: Arc<dyn DefinitionParser> = Arc::new(DefinitionReader {
+        let parser: Arc<dyn DefinitionParser> = Arc::new(DefinitionReader {
             ctx: self.context(),
             jars: self.jar_connectors(),
             settings: query_settings(&self.config, self.features()),
             base_dir: self.base_dir.clone(),
         });
         for ((database, object), definition) in definitions {
-            self.catalog.tell((&database, &object), definition.clone(), by.clone());
+            self.catalog.tell((&database, &object), definition.clone(), parser.clone());
         }
     }
 
-    /// The same, and reads all of them; gives those that are not valid, with the reason. A view of tables that are not there is taken all the
-    /// same, since they may come; `strict` ones are not.
+    /// Like [`Self::declare`], but parses all definitions at once. Returns the invalid ones with their
+    /// errors. A view over missing tables is accepted, since they may be created later, unless `strict`
+    /// selects it.
     pub fn define<'a>(
         &mut self,
         definitions: impl IntoIterator<Item = ((String, String), &'a Definition)>,
@@ -73,19 +75,19 @@ impl Session {
     ) -> BTreeMap<(String, String), SqlError> {
         let definitions: BTreeMap<_, _> = definitions.into_iter().collect();
         self.declare(definitions.iter().map(|(name, definition)| (name.clone(), *definition)));
-        let wrong = |name: &(String, String)| self.examine(name, strict(name)).err();
+        let error_of = |name: &(String, String)| self.examine(name, strict(name)).err();
         let problems: BTreeMap<_, _> =
-            definitions.into_keys().filter_map(|name| Some((name.clone(), wrong(&name)?))).collect();
+            definitions.into_keys().filter_map(|name| Some((name.clone(), error_of(&name)?))).collect();
         for (database, object) in problems.keys() {
             self.catalog.forget_object(&permanent_path(database, object));
         }
         problems
     }
 
-    /// Reads a permanent table or view that was declared. Gives the names of what it needs, and of what that needs in turn.
+    /// Parses a declared table or view, and returns the names of its transitive dependencies.
     ///
     /// # Errors
-    /// What is wrong with it; also with what it needs, if `strict`.
+    /// When the definition is invalid. With `strict`, also when a dependency is missing or invalid.
     pub fn examine(
         &self,
         (database, object): &(String, String),
@@ -100,32 +102,35 @@ impl Session {
         }
     }
 
-    /// What makes the tables and views that were looked up since the lookups were cleared, temporary ones included, each after what
-    /// it needs; and what leads to the current database.
-    pub(super) fn looked_up(&self) -> Vec<String> {
-        let found = super::found(&self.found);
-        let lookups = &found.lookups;
+    /// The statements that recreate the tables and views that the current statement has resolved, including
+    /// temporary ones, in dependency order. They end by selecting the current database.
+    pub(super) fn required_definitions(&self) -> Vec<String> {
+        let lookups = super::lock_lookups(&self.lookups);
+        let object_paths = &lookups.object_paths;
         let mut seen = BTreeSet::new();
-        // What a view names is looked up after the view, each time: so the last look at it comes after the last one at the view.
-        let last = lookups.iter().rev().filter(|path| seen.insert(*path));
-        let files: BTreeMap<_, _> = found
+        // A view's dependencies are always resolved after the view, so the reverse order of last lookups is a
+        // dependency order.
+        let in_dependency_order = object_paths.iter().rev().filter(|path| seen.insert(*path));
+        let files: BTreeMap<_, _> = lookups
             .files
             .iter()
             .map(|(path, (table, _))| (path, CatalogObject::Table(table.clone())))
             .collect();
         let object =
             |path| files.get(path).map(Cow::Borrowed).or_else(|| self.catalog.find(path, Span::empty()).ok());
-        let objects: Vec<_> = last.filter_map(|path| Some((path, object(path)?))).collect();
-        let here = self.catalog.current();
+        let objects: Vec<_> = in_dependency_order.filter_map(|path| Some((path, object(path)?))).collect();
+
+        let current_database = self.catalog.current();
         let mut databases: BTreeSet<DatabasePath> = objects.iter().map(|(path, _)| path.parent()).collect();
-        databases.insert(here.clone());
-        let first = DatabasePath::of_default(DEFAULT_DATABASE);
-        let mut current = first.clone();
+        databases.insert(current_database.clone());
+        let default_database = DatabasePath::of_default(DEFAULT_DATABASE);
+
+        let mut current = default_database.clone();
         let mut body = Vec::new();
         for (path, object) in objects {
             if let CatalogObject::View(view) = &*object {
                 databases.insert(view.database.clone());
-                enter(&mut current, &view.database, &mut body);
+                push_use_statement(&mut current, &view.database, &mut body);
             }
             let temporary = files.contains_key(path) || self.catalog.is_temporary(path);
             body.push(match &*object {
@@ -133,13 +138,16 @@ impl Session {
                 CatalogObject::View(view) => view.show_create(path, temporary),
             });
         }
-        enter(&mut current, here, &mut body);
+        push_use_statement(&mut current, current_database, &mut body);
+
         let functions = self.context().functions;
         let connectors = self.jar_connectors();
         let connector_jars =
             if connectors.is_used() { Some(connectors.settings().jars.as_slice()) } else { None };
-        databases.remove(&first);
-        // Whoever keeps a catalog, the job has one in memory of its name, with the tables as they are now.
+        databases.remove(&default_database);
+
+        // The job replaces each catalog with an in-memory one of the same name, which holds the current table
+        // definitions.
         let catalogs: BTreeSet<&str> = databases
             .iter()
             .map(|path| path.catalog.as_str())
@@ -164,7 +172,7 @@ struct DefinitionReader {
     ctx: EvalContext,
     jars: Arc<JarConnectors>,
     settings: QuerySettings,
-    /// What relative paths are relative to.
+    /// The directory against which relative paths are resolved.
     base_dir: PathBuf,
 }
 
@@ -187,7 +195,7 @@ impl DefinitionReader {
         definition: &Definition,
     ) -> Result<ParsedDefinition> {
         let statement = parse_statement(&definition.statement)?.node;
-        let (is_view, found, temporary) = match &statement {
+        let (is_view, declared_name, temporary) = match &statement {
             Statement::CreateTable(create) if create.like.is_some() => {
                 return Err(SqlError::catalog(
                     "a stored table definition must list all its columns and cannot use LIKE",
@@ -198,17 +206,22 @@ impl DefinitionReader {
             Statement::CreateView(create) => (true, &create.name, create.temporary),
             _ => return Err(SqlError::catalog("the stored statement is not CREATE TABLE or CREATE VIEW")),
         };
+
         if is_view != definition.is_view || temporary {
             let kind = if definition.is_view { "CREATE VIEW" } else { "CREATE TABLE" };
             return Err(SqlError::catalog(format!(
                 "the stored statement is not a {kind} for a permanent object"
             )));
         }
-        let of = catalog.path_in(&path.parent(), found)?;
-        if of != *path {
-            let message = format!("the stored statement defines {of}, not {}.{}", path.database, path.object);
-            return Err(SqlError::catalog(message).at(found.span()));
+        let declared_path = catalog.path_in(&path.parent(), declared_name)?;
+        if declared_path != *path {
+            let message = format!(
+                "the stored statement defines {declared_path}, not {}.{}",
+                path.database, path.object
+            );
+            return Err(SqlError::catalog(message).at(declared_name.span()));
         }
+
         let ctx = EvalContext { database: definition.database.clone(), ..self.ctx.clone() };
         match &statement {
             Statement::CreateTable(create) => {
@@ -231,16 +244,16 @@ impl DefinitionReader {
     }
 
     fn view(&self, catalog: &Catalog, create: &CreateView, ctx: &EvalContext) -> ParsedDefinition {
-        let (found, here) = (Mutex::default(), DatabasePath::of_default(&ctx.database));
+        let (lookups, base_database) = (Mutex::default(), DatabasePath::of_default(&ctx.database));
         let names = CatalogResolver {
             catalog,
             ctx,
             jars: Arc::clone(&self.jars),
             streams: &[],
-            found: &found,
+            lookups: &lookups,
             base_dir: &self.base_dir,
-            here: Some(&here),
-            follows: false,
+            base_database: Some(&base_database),
+            reads_changelogs: false,
             is_confined: false,
             settings: self.settings,
         };
@@ -248,17 +261,18 @@ impl DefinitionReader {
             Ok(fields) => (Some(fields), None),
             Err(reason) => (None, Some(reason)),
         };
-        let object = CatalogObject::View(CatalogView::new(create, &here, schema));
-        let uses = std::mem::take(&mut super::found(&found).lookups);
+        let object = CatalogObject::View(CatalogView::new(create, &base_database, schema));
+        let uses = std::mem::take(&mut super::lock_lookups(&lookups).object_paths);
         ParsedDefinition { object, unbound, uses }
     }
 }
 
-/// Goes to a database if it is not the current one.
-fn enter(current: &mut DatabasePath, database: &DatabasePath, statements: &mut Vec<String>) {
+/// Appends a USE statement, unless `database` is already current.
+fn push_use_statement(current: &mut DatabasePath, database: &DatabasePath, statements: &mut Vec<String>) {
     if current != database {
-        let is_near = current.catalog == database.catalog;
-        let name = if is_near { ObjectPath::quoted_database(&database.database) } else { database.quoted() };
+        let is_same_catalog = current.catalog == database.catalog;
+        let name =
+            if is_same_catalog { ObjectPath::quoted_database(&database.database) } else { database.quoted() };
         statements.push(format!("USE {name}"));
         current.clone_from(database);
     }
@@ -290,7 +304,7 @@ mod tests {
         CREATE VIEW aa AS SELECT n FROM u";
 
     #[test]
-    fn what_a_session_gives_another_takes() {
+    fn exported_definitions_round_trip_through_another_session() {
         let mut first = Session::new(config::new());
         run(&mut first, OBJECTS);
         let (databases, definitions) = (first.databases(), first.definitions());
@@ -307,14 +321,16 @@ mod tests {
         databases.iter().for_each(|(name, database)| second.define_database(name, database.clone()));
         assert!(second.define(by_name, |_| true).is_empty());
         assert_eq!((second.databases(), second.definitions()), (databases, definitions.clone()));
-        // A script may make what another session has kept of it.
+        // A script may recreate an identical table that another session has persisted.
         run(&mut second, "CREATE TABLE c (n INT) WITH ('connector' = 'blackhole')");
         let twice =
             parse_statement("CREATE TABLE c (n INT) WITH ('connector' = 'blackhole')").expect("valid");
         assert!(second.execute(&twice.node).is_err(), "within one session it is a mistake");
-        let kept = second.definitions();
+        let stored = second.definitions();
         let mut third = Session::new(config::new());
-        third.declare(kept.iter().filter(|(name, _)| name.1 == "c").map(|(name, kept)| (name.clone(), kept)));
+        third.declare(
+            stored.iter().filter(|(name, _)| name.1 == "c").map(|(name, stored)| (name.clone(), stored)),
+        );
         run(&mut third, "CREATE TABLE c (n INT) WITH ('connector' = 'blackhole')");
         let another =
             parse_statement("CREATE TABLE c (n STRING) WITH ('connector' = 'blackhole')").expect("valid");
@@ -355,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_declared_is_read_when_a_statement_names_it_and_given_back_as_it_was() {
+    fn declared_definitions_are_parsed_lazily_and_exported_unchanged() {
         let definition = |is_view, statement: &str| Definition {
             is_view,
             statement: statement.into(),
@@ -370,18 +386,18 @@ mod tests {
         ]);
         let mut session = Session::new(config::new());
         session.declare(definitions.iter().map(|(name, definition)| (name.clone(), definition)));
-        let told = |session: &mut Session, statement: &str| {
+        let execute = |session: &mut Session, statement: &str| {
             let statement = parse_script(statement).expect("SQL").remove(0);
             session.execute(&statement.node).map(drop).map_err(|error| error.message)
         };
-        assert_eq!(told(&mut session, "DESCRIBE v"), Ok(()));
+        assert_eq!(execute(&mut session, "DESCRIBE v"), Ok(()));
         assert_eq!(session.definitions(), definitions, "read or not");
-        let error = told(&mut session, "SELECT * FROM garbage").expect_err("it is not valid");
+        let error = execute(&mut session, "SELECT * FROM garbage").expect_err("it is not valid");
         assert!(error.contains("garbage") && error.contains("cannot be used"), "{error}");
-        assert!(told(&mut session, "SELECT * FROM itself").is_err());
-        assert!(told(&mut session, "CREATE TABLE v (a INT) WITH ('connector' = 'print')").is_err());
-        assert_eq!(told(&mut session, "ALTER TABLE t RENAME TO s"), Ok(()));
-        assert_eq!(told(&mut session, "DROP TABLE garbage"), Ok(()));
+        assert!(execute(&mut session, "SELECT * FROM itself").is_err());
+        assert!(execute(&mut session, "CREATE TABLE v (a INT) WITH ('connector' = 'print')").is_err());
+        assert_eq!(execute(&mut session, "ALTER TABLE t RENAME TO s"), Ok(()));
+        assert_eq!(execute(&mut session, "DROP TABLE garbage"), Ok(()));
         let now = session.definitions();
         assert!(now[&name("s")].statement.contains("`s`") && !now.contains_key(&name("garbage")), "{now:?}");
         assert_eq!(now[&name("v")], definitions[&name("v")]);
@@ -389,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_valid_is_named_and_a_view_may_be_there_before_its_tables() {
+    fn invalid_definitions_are_reported_and_a_view_may_precede_its_tables() {
         let definition = |is_view, statement: &str| Definition {
             is_view,
             statement: statement.into(),
@@ -407,8 +423,8 @@ mod tests {
         let mut session = Session::new(config::new());
         let by_name = definitions.iter().map(|(name, definition)| (name.clone(), definition));
         let problems = session.define(by_name, |name| name.1 == "checked");
-        let wrong: Vec<&str> = problems.keys().map(|(_, name)| name.as_str()).collect();
-        assert_eq!(wrong, ["checked", "drop", "garbage", "kind", "other"]);
+        let invalid: Vec<&str> = problems.keys().map(|(_, name)| name.as_str()).collect();
+        assert_eq!(invalid, ["checked", "drop", "garbage", "kind", "other"]);
         assert_eq!(session.definitions().len(), 1);
     }
 }

@@ -44,13 +44,13 @@ pub(super) fn is_materialized_view(query: &Query) -> bool {
 /// The materialized tables that a job reads, given the statements of its spec.
 #[doc(hidden)]
 pub fn materialized_inputs(statements: &[String]) -> Vec<TableName> {
-    let of = |statement: &String| {
+    let input_name = |statement: &String| {
         let Statement::CreateTable(create) = parse_statement(statement).ok()?.node else { return None };
         create.options.iter().find(|(key, value)| key == "connector" && value == CONNECTOR)?;
         let [.., database, name] = create.name.0.0.as_slice() else { return None };
         Some(TableName { database: database.as_ident()?.value.clone(), name: name.as_ident()?.value.clone() })
     };
-    statements.iter().filter(|statement| statement.contains(CONNECTOR)).filter_map(of).collect()
+    statements.iter().filter(|statement| statement.contains(CONNECTOR)).filter_map(input_name).collect()
 }
 
 impl Session {
@@ -69,9 +69,10 @@ impl Session {
     /// Warns of the stale tables that the current statement reads.
     pub(super) fn warn_of_stale_tables(&mut self) {
         let read = |table: &&TableName| {
-            let found = super::found(&self.found);
-            let is_it = |path: &&ObjectPath| path.database == table.database && path.object == table.name;
-            found.lookups.iter().filter(is_it).any(|path| self.catalog.is_materialized(path))
+            let lookups = super::lock_lookups(&self.lookups);
+            let is_same_table =
+                |path: &&ObjectPath| path.database == table.database && path.object == table.name;
+            lookups.object_paths.iter().filter(is_same_table).any(|path| self.catalog.is_materialized(path))
         };
         let notices = self.stale_tables.keys().filter(read).filter_map(|table| self.stale_notice(table));
         let notices: Vec<String> = notices.collect();
@@ -91,6 +92,7 @@ impl Session {
             }
             CatalogObject::Table(_) => drop.kind == DropKind::Table,
         };
+
         let may_have_dependents = (drop.cascade || self.catalog.has_materialized())
             && !self.catalog.is_temporary(&path)
             && self.catalog.object(&path).is_some_and(is_dropped);
@@ -99,13 +101,18 @@ impl Session {
             let rejection = format!("cannot drop `{path}` because other objects depend on it");
             self.check_broken(&drop.name, &path, &dependents, &rejection)?;
         }
+
         self.catalog.drop(drop)?;
         if drop.cascade && !dependents.is_empty() {
             dependents.iter().for_each(|dependent| self.catalog.forget_object(&dependent.path));
             self.table_jobs.retain(|(database, name), _| {
-                dependents.iter().all(|of| of.path.database != *database || of.path.object != *name)
+                dependents
+                    .iter()
+                    .all(|dependent| dependent.path.database != *database || dependent.path.object != *name)
             });
-            super::found(&self.found).notes.push(format!("drop cascades to {}", names(dependents.iter())));
+            super::lock_lookups(&self.lookups)
+                .notes
+                .push(format!("drop cascades to {}", names(dependents.iter())));
         }
         Ok(())
     }
@@ -122,7 +129,9 @@ impl Session {
             return Ok(());
         };
         let mut broken = Vec::new();
-        for mut dependent in self.dependents(path).into_iter().filter(|of| of.kind != DependentKind::View) {
+        for mut dependent in
+            self.dependents(path).into_iter().filter(|dependent| dependent.kind != DependentKind::View)
+        {
             let plan = dependent.plan.take().map(|plan| self.optimized(plan));
             if plan.is_some_and(|plan| reads_changed_columns(&plan, path, &old, &new)) {
                 broken.extend(self.dependents(&dependent.path));
@@ -146,13 +155,18 @@ impl Session {
         if broken().next().is_none() {
             return Ok(());
         }
-        let own = self.catalog.object(path).and_then(kind_of);
-        if broken().map(|of| of.kind).chain(own).any(|kind| kind == DependentKind::MaterializedView) {
+        let object_kind = self.catalog.object(path).and_then(kind_of);
+        if broken()
+            .map(|dependent| dependent.kind)
+            .chain(object_kind)
+            .any(|kind| kind == DependentKind::MaterializedView)
+        {
             let message = format!("{rejection}: {}. Use DROP … CASCADE to drop them too", names(broken()));
             return Err(SqlError::catalog(message).at(name.span()));
         }
-        // A job keeps its own copy of any other definition.
-        if own == Some(DependentKind::MaterializedTable) {
+        // Dropping any other kind of object needs no warning, because a job has its own copy of the
+        // definition.
+        if object_kind == Some(DependentKind::MaterializedTable) {
             self.warnings.push(format!(
                 "materialized tables that depend on `{}` become stale: {}. They keep their rows, but are not \
                  updated until they can read it again",
@@ -194,19 +208,21 @@ impl Session {
         let object = self.catalog.object(path)?;
         let (query, database) = match object {
             CatalogObject::View(view) => (&view.query, &view.database),
-            CatalogObject::Table(table) => table.materialized.as_ref().map(|of| (&of.query, &of.database))?,
+            CatalogObject::Table(table) => {
+                table.materialized.as_ref().map(|definition| (&definition.query, &definition.database))?
+            }
         };
-        let (mut ctx, found) = (self.context(), Mutex::default());
+        let (mut ctx, lookups) = (self.context(), Mutex::default());
         ctx.streaming = true;
         let names = CatalogResolver {
-            found: &found,
-            here: Some(database),
-            follows: true,
+            lookups: &lookups,
+            base_database: Some(database),
+            reads_changelogs: true,
             is_confined: false,
-            ..self.names(&ctx)
+            ..self.resolver(&ctx)
         };
         let plan = Binder::new(&names, &ctx).query(query).ok();
-        let reads = super::found(&found).lookups.contains(input);
+        let reads = super::lock_lookups(&lookups).object_paths.contains(input);
         reads.then_some(Dependent { path: path.clone(), kind: kind_of(object)?, plan })
     }
 }
@@ -226,13 +242,15 @@ fn reads_changed_columns(plan: &Plan, path: &ObjectPath, old: &Shape, new: &Shap
     let Node::Scan { table, columns } = &plan.node else {
         return plan.node.operands().into_iter().any(|input| reads_changed_columns(input, path, old, new));
     };
-    let is_it = table.path[1] == path.database && table.path[2] == path.object && table.is_materialized();
-    is_it && !new.serves(old, columns)
+    let is_same_table =
+        table.path[1] == path.database && table.path[2] == path.object && table.is_materialized();
+    is_same_table && !new.serves(old, columns)
 }
 
 fn names<'a>(dependents: impl Iterator<Item = &'a Dependent>) -> String {
-    let mut names: Vec<String> =
-        dependents.map(|of| format!("`{}.{}`", of.path.database, of.path.object)).collect();
+    let mut names: Vec<String> = dependents
+        .map(|dependent| format!("`{}.{}`", dependent.path.database, dependent.path.object))
+        .collect();
     names.sort();
     names.dedup();
     let more = names.len().saturating_sub(MAX_NAMED_DEPENDENTS);

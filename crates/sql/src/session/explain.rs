@@ -35,10 +35,13 @@ impl Session {
         if let Err(error) = self.plan(sinks.clone(), &mut graph) {
             graph = query.and_then(|query| self.select_from_files(query)).ok_or(error)?.graph;
         }
+
         let optimized =
             sinks.iter().cloned().map(|sink| SinkPlan { plan: self.optimized(sink.plan), ..sink });
         // This fails only for a query that has fallen back to batch mode, where nothing is updated.
-        let keys = keys_section(&prepare_sinks(optimized.collect(), &self.physical()).unwrap_or_default());
+        let keys =
+            keys_section(&prepare_sinks(optimized.collect(), &self.physical_config()).unwrap_or_default());
+
         let shown = |sink: SinkPlan| (query.is_none().then_some(sink.table), sink.plan);
         let plans: Vec<_> = sinks.into_iter().map(shown).collect();
         let mut text = explain(&plans, |plan| self.optimized(plan), details, &keys);
@@ -48,7 +51,7 @@ impl Session {
         if let Some(info) = graph.plan_info().filter(|info| !info.withheld_features.is_empty()) {
             text += &old_plan_section(info);
         }
-        // What would become of the state with which jobs are to begin.
+        // Show how the state at the recovery path would be restored.
         if let (Some(path), None) = (self.config.job().recovery_path, query) {
             let fit =
                 fit(&graph, &path).map_err(|e| SqlError::new(ErrorKind::Configuration, e.to_string()))?;
@@ -69,7 +72,7 @@ impl Session {
             other @ (Statement::Delete { .. } | Statement::Update { .. }) => return Err(unsupported(other)),
             _ => return Err(unsupported_explain()),
         };
-        sinks.iter_mut().for_each(|sink| need_no_input(&mut sink.plan));
+        sinks.iter_mut().for_each(|sink| allow_missing_input(&mut sink.plan));
         Ok(sinks)
     }
 }
@@ -91,9 +94,9 @@ fn unsupported_explain() -> SqlError {
     SqlError::new(ErrorKind::Unsupported, message)
 }
 
-fn need_no_input(plan: &mut Plan) {
+fn allow_missing_input(plan: &mut Plan) {
     if let Node::Scan { table, .. } = &mut plan.node {
         Arc::make_mut(table).may_be_absent = true;
     }
-    plan.node.operands_mut().into_iter().for_each(need_no_input);
+    plan.node.operands_mut().into_iter().for_each(allow_missing_input);
 }

@@ -23,10 +23,11 @@ use crate::parser::{Watermark, parse_expression};
 /// Maximum number of directory entries that are searched for a "did you mean" suggestion.
 const MAX_SUGGESTION_CANDIDATES: usize = 10_000;
 
-/// The table of the files at `path`, and its name in the catalog; no table: the catalog has another one of this name.
+/// Returns the catalog name and the inferred table for the files at `path`. The table is `None` if the
+/// catalog has a different object of that name.
 pub(super) fn find(
     catalog: &Catalog,
-    found: &Mutex<StatementLookups>,
+    lookups: &Mutex<StatementLookups>,
     database: Option<&DatabasePath>,
     path: &str,
     hints: &BTreeMap<String, String>,
@@ -43,51 +44,53 @@ pub(super) fn find(
         Some(_) => return Ok((name, None)),
         None => {}
     }
-    let known = super::found(found).files.get(&name).cloned();
+
+    let known = super::lock_lookups(lookups).files.get(&name).cloned();
     if let Some((table, known)) = &known
         && known == hints
     {
         return Ok((name, Some(table.clone())));
     }
-    let warnings = super::found(found).warnings.clone();
+
+    let warnings = super::lock_lookups(lookups).warnings.clone();
     let inferred = infer_table_with_warnings(path, base_dir, hints, &warnings).map_err(|error| {
         let missing = matches!(&error, ConnectorError::Io { reason, .. } if reason.kind() == std::io::ErrorKind::NotFound);
-        let message = if missing { not_there(catalog, &name, path, base_dir) } else { error.to_string() };
+        let message = if missing { file_not_found_message(catalog, &name, path, base_dir) } else { error.to_string() };
         SqlError::new(ErrorKind::Validation, message).at(span)
     })?;
     let message = format!(
         "'{path}' is referenced twice, with OPTIONS that define different tables: use the same \
          OPTIONS for both, or declare a table for one of them"
     );
-    let mut found = super::found(found);
-    if found.told.insert(inferred.summary.clone()) {
-        found.notes.push(inferred.summary.clone());
+    let mut lookups = super::lock_lookups(lookups);
+    if lookups.reported_notes.insert(inferred.summary.clone()) {
+        lookups.notes.push(inferred.summary.clone());
     }
-    let table = table(inferred);
-    // The job takes the table along, under its one name.
+    let table = to_catalog_table(inferred);
+    // The job carries one definition per path, so all references must agree.
     if known.is_some_and(|(known, _)| known != table) {
         return Err(SqlError::new(ErrorKind::Validation, message).at(span));
     }
-    found.files.insert(name.clone(), (table.clone(), hints.clone()));
+    lookups.files.insert(name.clone(), (table.clone(), hints.clone()));
     Ok((name, Some(table)))
 }
 
-/// Makes a column the time attribute of files, which counts milliseconds. Its watermark stays behind all rows until they have been read, in
-/// whatever order.
+/// Makes `column` the rowtime attribute, with at most millisecond precision. The watermark does not advance
+/// until all rows have been read, so they may be in any order.
 pub(super) fn make_rowtime(table: &mut CatalogTable, column: &str) {
-    let found = table.columns.iter_mut().find(|known| known.name == column);
-    let Some(data_type) = found.and_then(|found| found.data_type.as_mut()) else { return };
+    let time_column = table.columns.iter_mut().find(|known| known.name == column);
+    let Some(data_type) = time_column.and_then(|time_column| time_column.data_type.as_mut()) else { return };
     match &mut data_type.kind {
         TypeKind::Timestamp(precision) | TypeKind::TimestampLtz(precision) => {
             *precision = (*precision).min(3)
         }
         _ => return,
     }
-    let never = parse_expression(&format!("CAST(NULL AS {data_type})")).ok();
-    table.watermark = never.map(|expr| Watermark { column: vec![Ident::new(column)], expr });
+    let null_watermark = parse_expression(&format!("CAST(NULL AS {data_type})")).ok();
+    table.watermark = null_watermark.map(|expr| Watermark { column: vec![Ident::new(column)], expr });
 }
 
-fn table(inferred: InferredTable) -> CatalogTable {
+fn to_catalog_table(inferred: InferredTable) -> CatalogTable {
     let column = |field: Field| Column {
         name: field.name,
         data_type: Some(field.data_type),
@@ -103,43 +106,46 @@ fn table(inferred: InferredTable) -> CatalogTable {
     }
 }
 
-/// What may have been meant: a file beside it, or a table.
-fn not_there(catalog: &Catalog, name: &ObjectPath, path: &str, base_dir: &Path) -> String {
+/// The message for a missing file. It suggests a similar file in the same directory, or a table.
+fn file_not_found_message(catalog: &Catalog, name: &ObjectPath, path: &str, base_dir: &Path) -> String {
     let (directory, file) = path.rsplit_once('/').map_or(("", path), |(directory, file)| (directory, file));
-    let listed =
+    let search_dir =
         base_dir.join(if path.starts_with('/') { format!("{directory}/") } else { directory.to_owned() });
-    let listed = if listed.as_os_str().is_empty() { Path::new(".") } else { &listed };
-    let files: Vec<String> = std::fs::read_dir(listed)
+    let search_dir = if search_dir.as_os_str().is_empty() { Path::new(".") } else { &search_dir };
+    let files: Vec<String> = std::fs::read_dir(search_dir)
         .into_iter()
         .flatten()
         .take(MAX_SUGGESTION_CANDIDATES)
         .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
         .collect();
-    let with_another_end =
-        || files.iter().find(|found| found.starts_with(&format!("{file}."))).map(String::as_str);
-    if let Some(near) = suggestion(file, files.iter().map(String::as_str)).or_else(with_another_end) {
+
+    let with_extension =
+        || files.iter().find(|candidate| candidate.starts_with(&format!("{file}."))).map(String::as_str);
+    if let Some(near) = suggestion(file, files.iter().map(String::as_str)).or_else(with_extension) {
         let directory = if path.contains('/') { format!("{directory}/") } else { String::new() };
         return format!("File '{path}' not found; did you mean '{directory}{near}'?");
     }
+
     let tables = catalog.names(&name.parent());
     if let Some(near) = suggestion(path, tables.iter().map(|(table, _)| table.as_str())) {
         return format!("File '{path}' not found; did you mean the table {near}, without quotes?");
     }
-    let place = std::path::absolute(listed).unwrap_or_else(|_| listed.to_owned());
-    format!("File '{path}' not found (relative paths are resolved against {})", place.display())
+    let absolute_dir = std::path::absolute(search_dir).unwrap_or_else(|_| search_dir.to_owned());
+    format!("File '{path}' not found (relative paths are resolved against {})", absolute_dir.display())
 }
 
 impl Session {
-    /// The catalog with the table of the files that a quoted name stands for, and that table's own name; `None`: it is no such name.
+    /// If `name` is a quoted path, returns a copy of the catalog with the inferred table, and the file's
+    /// stem.
     pub(super) fn with_files(&self, name: Option<&ObjectName>) -> Result<Option<(Catalog, String)>> {
         let Some((name, path)) = name.and_then(|name| Some((name, quoted(name)?))) else { return Ok(None) };
         if self.is_confined {
-            return Err(super::tables::denied(path, name.span()));
+            return Err(super::tables::permission_denied(path, name.span()));
         }
         let (_, table) =
-            find(&self.catalog, &self.found, None, path, &BTreeMap::new(), &self.base_dir, name.span())?;
-        // What is shown says it all.
-        super::found(&self.found).notes.clear();
+            find(&self.catalog, &self.lookups, None, path, &BTreeMap::new(), &self.base_dir, name.span())?;
+        // The statement's result already shows the inferred schema.
+        super::lock_lookups(&self.lookups).notes.clear();
         let mut catalog = self.catalog.clone();
         let Some(table) = table else { return Ok(None) };
         if catalog.object(&catalog.path(name)?).is_none() {

@@ -10,7 +10,7 @@ use crate::expr::functions::signature::{Function, Volatility};
 use crate::expr::functions::{lookup, named};
 use crate::udf::UserFunctions;
 
-/// Names of all built-in functions in upper case, in order.
+/// The names of all built-in functions, in upper case and sorted.
 pub fn function_names() -> Vec<&'static str> {
     let aggregates = AGGREGATES.iter().flat_map(|aggregate| aggregate.names).copied();
     let mut names: Vec<_> = named().map(|function| function.name).chain(aggregates).collect();
@@ -19,22 +19,22 @@ pub fn function_names() -> Vec<&'static str> {
     names
 }
 
-/// `DESCRIBE FUNCTION [EXTENDED] name`: Flink's rows, and what the function gives.
+/// Executes `DESCRIBE FUNCTION [EXTENDED] name`. Returns Flink's rows, and a description of the result.
 pub(super) fn describe(
     name: &ObjectName,
     extended: bool,
-    of_user: &UserFunctions,
+    user_functions: &UserFunctions,
 ) -> Result<StatementResult, SqlError> {
-    if let Some(rows) = of_user.describe(name) {
-        return Ok(info(rows));
+    if let Some(rows) = user_functions.describe(name) {
+        return Ok(info_table(rows));
     }
-    let known = name.to_string().replace('`', "").to_uppercase();
-    let scalar = lookup(&known).filter(|function| function.is_named());
-    let (kind, about, constant, usage) = match (scalar, aggregate(&known)) {
+    let upper_name = name.to_string().replace('`', "").to_uppercase();
+    let scalar = lookup(&upper_name).filter(|function| function.is_named());
+    let (kind, about, constant, usage) = match (scalar, aggregate(&upper_name)) {
         (Some(function @ Function { about, varies, .. }), _) => {
             ("SCALAR", *about, *varies == Volatility::Never, function.usage())
         }
-        (None, Some(function)) => ("AGGREGATE", function.about, true, function.usage(&known)),
+        (None, Some(function)) => ("AGGREGATE", function.about, true, function.usage(&upper_name)),
         _ => {
             let message = format!("Function with the identifier '{name}' doesn't exist.");
             return Err(SqlError::validation(message, name.span()));
@@ -51,10 +51,10 @@ pub(super) fn describe(
         ]);
     }
     rows.push(("gives", about.to_owned()));
-    Ok(info(rows))
+    Ok(info_table(rows))
 }
 
-fn info(rows: Vec<(&str, String)>) -> StatementResult {
+fn info_table(rows: Vec<(&str, String)>) -> StatementResult {
     let rows = rows.into_iter().map(|(name, value)| vec![name.to_owned(), value]).collect();
     table(&["info name", "info value"], rows)
 }

@@ -42,42 +42,42 @@ const CHECKPOINT_INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_secs(1)
 /// How a session handles CREATE MATERIALIZED TABLE.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum MaterializedTableMode {
-    /// It has no cluster that would keep the table.
+    /// The statement is rejected, because there is no cluster to store the table.
     #[default]
     Refused,
-    /// It changes the catalog, and has a [`TableJob`] for the cluster.
+    /// The statement changes the catalog, and records a [`TableJob`] for the cluster.
     Kept,
-    /// It gives the job.
+    /// The statement returns the planned refresh job.
     Planned,
 }
 
 /// The action that a statement requests for a materialized table's job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TableJobAction {
-    /// It begins from nothing, with the session's settings.
+    /// Start the job without state, with the session's settings.
     Create,
-    /// The same with those that it has.
+    /// Restart the job without state, with its existing settings.
     Refresh,
-    /// It reads no more.
+    /// Stop reading the sources.
     Suspend,
-    /// It goes on.
+    /// Resume a suspended job.
     Resume,
 }
 
 /// The job of a materialized table, and the action requested for it.
 #[derive(Debug, Clone)]
 pub struct TableJob {
-    /// What is wanted.
+    /// The requested action.
     pub wish: TableJobAction,
-    /// Its name.
+    /// The name of the job.
     pub name: String,
-    /// What it is planned from; none: what it was planned from before.
+    /// The statements from which the job is planned. If empty, the job retains its previous statements.
     pub statements: Vec<String>,
-    /// The session's.
+    /// The session's configuration.
     pub config: Config,
-    /// Settings that hold whatever others it has.
+    /// Settings that override the rest of the job's configuration.
     pub settings: BTreeMap<String, String>,
-    /// What its relative paths are relative to.
+    /// The directory against which the job's relative paths are resolved.
     pub directory: PathBuf,
 }
 
@@ -85,7 +85,7 @@ pub struct TableJob {
 pub(super) fn scan_hints(
     path: &ObjectPath,
     hints: &BTreeMap<String, String>,
-    follows: bool,
+    reads_changelogs: bool,
 ) -> Result<BTreeMap<String, String>> {
     if let Some((key, value)) =
         hints.iter().find(|(key, value)| *key != SCAN_MODE || ![SNAPSHOT, CHANGES].contains(&value.as_str()))
@@ -96,11 +96,11 @@ pub(super) fn scan_hints(
         );
         return Err(SqlError::new(ErrorKind::Configuration, message));
     }
-    let mode = hints.get(SCAN_MODE).map_or(if follows { CHANGES } else { SNAPSHOT }, String::as_str);
+    let mode = hints.get(SCAN_MODE).map_or(if reads_changelogs { CHANGES } else { SNAPSHOT }, String::as_str);
     Ok(BTreeMap::from([(SCAN_MODE.to_owned(), mode.to_owned())]))
 }
 
-/// The table of a statement that has all its columns.
+/// Builds the catalog table of a statement that lists all its columns.
 pub(super) fn table_of(
     catalog: &Catalog,
     create: &CreateMaterializedTable,
@@ -109,7 +109,7 @@ pub(super) fn table_of(
     jars: &Arc<JarConnectors>,
 ) -> Result<CatalogTable> {
     let span = create.table.name.span();
-    let refused = |message: &str| Err(SqlError::validation(message, span));
+    let reject = |message: &str| Err(SqlError::validation(message, span));
     if create.refresh_mode.as_deref() == Some("FULL") {
         return Err(SqlError::unsupported(
             "REFRESH_MODE = FULL (use ALTER MATERIALIZED TABLE … REFRESH to recompute a table)",
@@ -117,23 +117,24 @@ pub(super) fn table_of(
         ));
     }
     if create.table.watermark.is_some() {
-        return refused("a materialized table cannot have a WATERMARK: its rows are not read in time order");
+        return reject("a materialized table cannot have a WATERMARK: its rows are not read in time order");
     }
     if let Some((key, _)) = create.table.options.iter().find(|(key, _)| key != KEY && key != DIRECTORY) {
-        return refused(&format!(
+        return reject(&format!(
             "option '{key}' is not supported for a materialized table, whose rows are stored in its \
              job's state. To write them to external storage, use CREATE TABLE … WITH (…) AS SELECT …"
         ));
     }
     let Some(query) = create.table.as_query.clone() else {
-        return refused("a materialized table requires a query");
+        return reject("a materialized table requires a query");
     };
+
     let materialized =
         Some(MaterializedTableDefinition { query, freshness: create.freshness.clone(), database });
     let table = CatalogTable { materialized, ..tables::table_of(catalog, &create.table, ctx, jars)? };
-    let kept = table.columns.iter().filter(|column| column.is_persisted()).count();
-    match table.option(KEY).filter(|key| key_positions(key, kept).is_none()) {
-        Some(key) => refused(&format!(
+    let persisted_columns = table.columns.iter().filter(|column| column.is_persisted()).count();
+    match table.option(KEY).filter(|key| key_positions(key, persisted_columns).is_none()) {
+        Some(key) => reject(&format!(
             "'{KEY}' = '{key}' is not a list of valid column positions; declare a PRIMARY KEY instead"
         )),
         None => Ok(table),
@@ -141,22 +142,23 @@ pub(super) fn table_of(
 }
 
 impl Session {
-    /// Says what becomes of CREATE MATERIALIZED TABLE from now on.
-    pub fn set_materializing(&mut self, how: MaterializedTableMode) {
-        self.materializing = how;
+    /// Sets how the session handles CREATE MATERIALIZED TABLE.
+    pub fn set_materializing(&mut self, mode: MaterializedTableMode) {
+        self.materialized_table_mode = mode;
     }
 
-    /// What is wanted of the jobs of materialized tables since the definitions were last [forgotten](Session::forget_definitions), by database and name.
+    /// The job actions requested since the definitions were last [cleared](Session::forget_definitions), by
+    /// database and table name.
     pub fn table_jobs(&self) -> &BTreeMap<(String, String), TableJob> {
         &self.table_jobs
     }
 
-    /// The same for who sees to them by himself.
+    /// Removes and returns the requested job actions, for a caller that applies them itself.
     pub fn take_table_jobs(&mut self) -> BTreeMap<(String, String), TableJob> {
         std::mem::take(&mut self.table_jobs)
     }
 
-    /// Lets queries read materialized tables only, or all again.
+    /// Restricts queries to materialized tables, or lifts that restriction.
     pub fn confine(&mut self, is_confined: bool) {
         self.is_confined = is_confined;
     }
@@ -166,24 +168,26 @@ impl Session {
         create: &CreateMaterializedTable,
     ) -> Result<StatementResult> {
         let name = &create.table.name.0;
-        if self.materializing == MaterializedTableMode::Refused {
+        if self.materialized_table_mode == MaterializedTableMode::Refused {
             let message = "a materialized table requires a cluster: start one with `streamkeeper standalone`, and \
              submit the statement with `streamkeeper sql -m localhost:8081`";
             return Err(SqlError::validation(message, name.span()));
         }
+
         let path = self.catalog.place_for_materialized(name)?;
         if create.table.if_not_exists && self.catalog.is_materialized(&path) {
             self.warnings.push(format!("`{path}` already exists, skipping"));
             return Ok(StatementResult::Ok("OK".to_owned()));
         }
-        let (table, job) = self.table_and_job(&path, create, self.catalog.current().clone())?;
-        if self.materializing == MaterializedTableMode::Planned {
+
+        let (table, job) = self.plan_materialized(&path, create, self.catalog.current().clone())?;
+        if self.materialized_table_mode == MaterializedTableMode::Planned {
             return Ok(StatementResult::Job(Box::new(job)));
         }
         if self.catalog.is_materialized(&path) {
             let is_same =
                 |known: &CatalogObject| known.show_create(&path, false) == table.show_create(&path, false);
-            // A script may run again.
+            // An identical definition is accepted, so that a script can be rerun.
             if self.catalog.object(&path).is_some_and(is_same) {
                 return Ok(StatementResult::Ok("OK".to_owned()));
             }
@@ -195,7 +199,7 @@ impl Session {
                 return Err(SqlError::catalog(message).at(name.span()));
             }
         }
-        self.keep(name, table, job, TableJobAction::Create)
+        self.store_table_and_job(name, table, job, TableJobAction::Create)
     }
 
     pub(super) fn alter_materialized(
@@ -203,12 +207,13 @@ impl Session {
         name: &ObjectName,
         operation: &AlterMaterializedTable,
     ) -> Result<StatementResult> {
-        let (path, table, how) = self.catalog.materialized(name)?;
+        let (path, table, definition) = self.catalog.materialized(name)?;
         let Statement::CreateMaterializedTable(mut create) =
             parse_statement(&table.show_create(&path, false))?.node
         else {
             return Err(SqlError::catalog(format!("the definition of `{path}` cannot be read")));
         };
+
         let (wish, options) = match operation {
             AlterMaterializedTable::As(query) => {
                 create.table = CreateTable {
@@ -217,10 +222,10 @@ impl Session {
                     as_query: Some(query.clone()),
                     ..create.table
                 };
-                // Places in the text that was kept are none in the user's.
+                // Source locations must refer to the user's statement, not to the stored definition.
                 create.table.name.0 = name.clone();
-                let (table, job) = self.table_and_job(&path, &create, self.catalog.current().clone())?;
-                return self.keep(name, table, job, TableJobAction::Create);
+                let (table, job) = self.plan_materialized(&path, &create, self.catalog.current().clone())?;
+                return self.store_table_and_job(name, table, job, TableJobAction::Create);
             }
             AlterMaterializedTable::Refresh(partition) if !partition.is_empty() => {
                 return Err(SqlError::unsupported(
@@ -232,6 +237,7 @@ impl Session {
             AlterMaterializedTable::Suspend => (TableJobAction::Suspend, &[][..]),
             AlterMaterializedTable::Resume(options) => (TableJobAction::Resume, &options[..]),
         };
+
         let key = (path.database.clone(), path.object.clone());
         if self.table_jobs.contains_key(&key) {
             let message = format!(
@@ -240,31 +246,34 @@ impl Session {
             );
             return Err(SqlError::validation(message, name.span()));
         }
-        let mut wanted = self.wanted(&path, &table, wish)?;
+
+        let mut table_job = self.new_table_job(&path, &table, wish)?;
         for (key, value) in options {
             let key = if key == "sink.parallelism" { "parallelism.default" } else { key };
-            let warning = wanted
+            let warning = table_job
                 .config
                 .set(key, value)
                 .map_err(|reason| SqlError::new(ErrorKind::Configuration, reason))?;
             self.warnings.extend(warning);
-            wanted.settings.insert(key.to_owned(), value.clone());
+            table_job.settings.insert(key.to_owned(), value.clone());
         }
-        // As in Flink, the tables that it reads count as they are now.
-        match (wish != TableJobAction::Suspend).then(|| self.table_and_job(&path, &create, how.database)) {
-            Some(Ok((table, job))) => wanted.statements = statements(&path, &table, job),
+        // As in Flink, the job is replanned with the current definitions of its input tables.
+        match (wish != TableJobAction::Suspend)
+            .then(|| self.plan_materialized(&path, &create, definition.database))
+        {
+            Some(Ok((table, job))) => table_job.statements = job_statements(&path, &table, job),
             Some(Err(error)) => self.warnings.push(format!(
                 "the job of `{path}` keeps its previous table and function definitions: {}",
                 error.message
             )),
             None => {}
         }
-        self.table_jobs.insert(key, wanted);
+        self.table_jobs.insert(key, table_job);
         Ok(StatementResult::Ok("OK".to_owned()))
     }
 
-    /// Puts a table into the catalog, with the wish for its job.
-    fn keep(
+    /// Stores a table in the catalog, and records the action for its job.
+    fn store_table_and_job(
         &mut self,
         name: &ObjectName,
         table: CatalogTable,
@@ -274,21 +283,28 @@ impl Session {
         let path = self.catalog.path(name)?;
         self.check_redefinition(name, &path, &table)?;
         if !job.graph.vertices.iter().any(|vertex| vertex.unbounded) {
-            super::found(&self.found).notes.push(format!(
+            super::lock_lookups(&self.lookups).notes.push(format!(
                 "All inputs of `{}` are bounded, so they are read once: ALTER MATERIALIZED TABLE … \
                  REFRESH reads them again. To monitor a directory, set 'source.monitor-interval'",
                 path.object
             ));
         }
-        let wanted =
-            TableJob { statements: statements(&path, &table, job), ..self.wanted(&path, &table, wish)? };
+        let table_job = TableJob {
+            statements: job_statements(&path, &table, job),
+            ..self.new_table_job(&path, &table, wish)?
+        };
         self.catalog.put_materialized(name, table)?;
-        self.table_jobs.insert((path.database, path.object), wanted);
+        self.table_jobs.insert((path.database, path.object), table_job);
         Ok(StatementResult::Ok("OK".to_owned()))
     }
 
-    fn wanted(&self, path: &ObjectPath, table: &CatalogTable, wish: TableJobAction) -> Result<TableJob> {
-        let freshness = table.materialized.as_ref().and_then(|how| how.freshness.as_ref());
+    fn new_table_job(
+        &self,
+        path: &ObjectPath,
+        table: &CatalogTable,
+        wish: TableJobAction,
+    ) -> Result<TableJob> {
+        let freshness = table.materialized.as_ref().and_then(|definition| definition.freshness.as_ref());
         let interval = freshness
             .map(|freshness| self.freshness(freshness))
             .transpose()?
@@ -296,7 +312,7 @@ impl Session {
             .min(CHECKPOINT_INTERVAL_BOUNDS.1);
         let settings = [
             (CHECKPOINT_INTERVAL, format!("{} ms", interval.as_millis())),
-            // Only DROP takes the rows away.
+            // The checkpoints hold the table's rows, which only DROP may delete.
             (
                 "execution.checkpointing.externalized-checkpoint-retention",
                 "RETAIN_ON_CANCELLATION".to_owned(),
@@ -315,23 +331,24 @@ impl Session {
 
     fn freshness(&self, interval: &Expr) -> Result<Duration> {
         let ctx = self.context();
-        let ms = match Binder::new(&self.names(&ctx), &ctx).scalar(interval, &Scope::default())? {
+        let ms = match Binder::new(&self.resolver(&ctx), &ctx).scalar(interval, &Scope::default())? {
             ScalarExpr::Literal { value, data_type } if data_type.kind == TypeKind::IntervalDayTime => {
                 value.as_primitive::<Int64Type>().value(0)
             }
             _ => 0,
         };
-        let wrong = || {
+        let invalid = || {
             SqlError::validation(
                 "FRESHNESS must be a positive interval of seconds, minutes, hours or days",
                 interval.span(),
             )
         };
-        u64::try_from(ms).ok().filter(|ms| *ms > 0).map(Duration::from_millis).ok_or_else(wrong)
+        u64::try_from(ms).ok().filter(|ms| *ms > 0).map(Duration::from_millis).ok_or_else(invalid)
     }
 
-    /// The table that a statement makes, and its job: planned as a stream, in this database and in the table's own directory.
-    fn table_and_job(
+    /// Builds the table of a statement, and plans its job in streaming mode, in `database` and the table's
+    /// own directory.
+    fn plan_materialized(
         &mut self,
         path: &ObjectPath,
         create: &CreateMaterializedTable,
@@ -343,13 +360,13 @@ impl Session {
         if let Some((_, directory)) = create.table.options.iter().find(|(key, _)| key == DIRECTORY) {
             self.base_dir = base_dir.join(directory);
         }
-        let planned = self.table_and_job_here(path, create);
+        let planned = self.plan_materialized_in_current_context(path, create);
         (self.config, self.base_dir) = (config, base_dir);
         self.catalog.enter(current);
         planned
     }
 
-    fn table_and_job_here(
+    fn plan_materialized_in_current_context(
         &mut self,
         path: &ObjectPath,
         create: &CreateMaterializedTable,
@@ -361,23 +378,23 @@ impl Session {
             .as_deref()
             .ok_or_else(|| SqlError::validation("a materialized table requires a query", name.span()))?;
         let ctx = self.context();
-        let names = self.names_for_writing(&ctx);
+        let names = self.resolver_for_writing(&ctx);
         let plan = Binder::new(&names, &ctx).query(query)?;
-        if super::found(&self.found).lookups.contains(path) {
+        if super::lock_lookups(&self.lookups).object_paths.contains(path) {
             return Err(SqlError::validation(
                 format!("the query of materialized table `{path}` cannot read the table itself"),
                 name.span(),
             ));
         }
         super::postgres::check_column_names(query, &plan)?;
+
         let mut declared = CreateTable {
             as_query: create.table.as_query.clone(),
             ..super::table_as::with_columns_of(&create.table, &plan, query.span())?
         };
-        let is_complete = plan
-            .schema
-            .iter()
-            .all(|column| create.table.columns.iter().any(|of| of.name.value == column.name));
+        let is_complete = plan.schema.iter().all(|column| {
+            create.table.columns.iter().any(|declared_column| declared_column.name.value == column.name)
+        });
         if is_complete {
             declared.columns.clone_from(&create.table.columns);
         }
@@ -390,6 +407,7 @@ impl Session {
             &ctx,
             &names.jars,
         )?;
+
         let sink = |table: &CatalogTable| {
             let resolved = tables::resolve(path, &table.for_readers(), &BTreeMap::new(), &ctx, &names.jars)?;
             let mut sink =
@@ -399,13 +417,15 @@ impl Session {
             }
             Ok::<_, SqlError>(sink)
         };
-        // A definition that was kept has its key, or has none, whatever a later planner would find.
+        // A stored definition retains its key, or its lack of one, even if a newer planner would derive
+        // another.
         if table.primary_key.is_none() && !is_complete {
             let key = row_key(&self.optimized(sink(&table)?.plan)).unwrap_or_default();
             let key: Vec<String> = key.iter().map(|at| (at + 1).to_string()).collect();
             table.options.retain(|(option, _)| option != KEY);
             table.options.extend((!key.is_empty()).then(|| (KEY.to_owned(), key.join(","))));
         }
+
         let sink = sink(&table)?;
         if let Some(expr) = time_dependent_expression(&sink.plan) {
             self.warnings.push(format!(
@@ -419,6 +439,6 @@ impl Session {
     }
 }
 
-fn statements(path: &ObjectPath, table: &CatalogTable, job: PlannedJob) -> Vec<String> {
+fn job_statements(path: &ObjectPath, table: &CatalogTable, job: PlannedJob) -> Vec<String> {
     job.definitions.into_iter().chain([table.show_create(path, false)]).collect()
 }

@@ -71,7 +71,7 @@ use crate::expr::EvalContext;
 use crate::models::Models;
 use crate::optimizer::{optimize, rank_by_variable_bounds};
 use crate::parser::{DescribeObject, DropKind, ExplainDetail, Insert, ShowKind, Statement};
-use crate::physical::{PhysicalConfig, PlannedSinks, descriptor, keep_first_rows, plan_sinks};
+use crate::physical::{PhysicalConfig, PlannedSinks, descriptor, plan_sinks, unbounded_limits_to_top_n};
 use crate::plan::Plan;
 use crate::plan::batch::{finalize, limit_sorts, scan_snapshots};
 use crate::plan::features::Feature;
@@ -85,16 +85,16 @@ use crate::udf::{LanguageRuntimes, UserFunctions};
 /// The result of executing a statement.
 #[derive(Debug)]
 pub enum StatementResult {
-    /// Done; a line for a person.
+    /// The statement succeeded, with a one-line message for the user.
     Ok(String),
     /// Rows to show.
     Table {
         /// Names of the columns.
         columns: Vec<String>,
-        /// A text per column.
+        /// The rows, with each value formatted as text.
         rows: Vec<Vec<String>>,
     },
-    /// A text of many lines.
+    /// Multi-line text, such as the output of EXPLAIN.
     Text(String),
     /// A job to run.
     Job(Box<PlannedJob>),
@@ -102,25 +102,26 @@ pub enum StatementResult {
 
 /// A job that is ready to run.
 pub struct PlannedJob {
-    /// `pipeline.name`, or what the job inserts into.
+    /// The job name: `pipeline.name`, or a name derived from the sink tables.
     pub name: String,
-    /// Its tasks.
+    /// The job graph.
     pub graph: JobGraph,
-    /// The tables that it writes to, in order.
+    /// The names of the sink tables, in statement order.
     pub sinks: Vec<String>,
-    /// Their definitions, for [`PlannedJob::earlier_output`].
+    /// The descriptors of the sink tables, for [`PlannedJob::earlier_output`].
     outputs: Vec<TableDescriptor>,
     /// The paths of the `filesystem` tables that it reads.
     input_paths: Vec<PathBuf>,
-    /// The configuration documents that it reads, by the names that CONFIG gives them.
+    /// The live configuration documents that the job reads, as named in CONFIG calls.
     pub config_documents: BTreeSet<String>,
-    /// The statements that make, in an empty catalog, the tables and views that it needs, in an order in which they can be executed.
+    /// The statements that create the job's tables and views in an empty catalog, in dependency order.
     pub definitions: Vec<String>,
-    /// What makes the job behind these, if not the statement that was executed: the INSERT of a CREATE TABLE … AS, whose table is made.
+    /// The statement that recreates the job after `definitions`, if it differs from the executed one. For
+    /// CREATE TABLE … AS, this is the INSERT.
     pub statement: Option<String>,
-    /// What a SELECT gives; `None`: the job only writes to tables.
+    /// The result of a SELECT. `None` if the job only writes to tables.
     pub query: Option<QueryRows>,
-    /// `EXPLAIN ANALYZE`: the job keeps no rows, and is to be run for what it takes.
+    /// Set for `EXPLAIN ANALYZE`: the job discards its rows, and is run only for its metrics.
     pub analyzes: bool,
     changelog_sample: Option<u64>,
 }
@@ -130,16 +131,18 @@ pub struct PlannedJob {
 pub struct QueryRows {
     /// Names and types of the columns.
     pub columns: Vec<Field>,
-    /// Rows are updated and deleted, so that batches have the row kind behind the columns.
+    /// Whether rows are updated or deleted. If so, each batch has the row kind as its last column.
     pub changelog: bool,
-    /// The rows end.
+    /// Whether the result is bounded.
     pub bounded: bool,
-    /// The rows end after this many, although the input may go on: the job can be cancelled then.
+    /// The number of rows after which the result is complete, and the job can be cancelled even if input
+    /// remains.
     pub limit: Option<u64>,
 }
 
 impl PlannedJob {
-    /// What a person should know before the job is begun anew: each place that has rows already, in a line.
+    /// Describes each sink that already has rows, in one line, to warn the user before the job starts without
+    /// state.
     pub fn earlier_output(&self) -> BTreeSet<String> {
         self.outputs.iter().filter_map(earlier_output).collect()
     }
@@ -162,29 +165,29 @@ impl std::fmt::Debug for PlannedJob {
 #[derive(Debug)]
 pub struct Session {
     config: Config,
-    initial: Config,
+    initial_config: Config,
     catalog: Catalog,
     streams: Vec<RegisteredStream>,
     warnings: Vec<String>,
     refresh_job: Option<crate::physical::RefreshJobSources>,
-    /// The same, of the tables that statements use.
-    of_tables: Warnings,
+    /// Warnings from the planner and from the connectors of the tables that statements use.
+    planner_warnings: Warnings,
     /// The INSERTs since BEGIN STATEMENT SET.
-    open_set: Option<Vec<Insert>>,
-    found: Mutex<StatementLookups>,
+    open_statement_set: Option<Vec<Insert>>,
+    lookups: Mutex<StatementLookups>,
     functions: UserFunctions,
     models: Models,
     modules: modules::Modules,
-    /// Those of the statement before: their workers go on while the configuration is the same.
+    /// The UDF runtimes of the previous statement. Their workers are reused until the configuration changes.
     languages: Mutex<LanguageRuntimes>,
     jar_connectors: Mutex<Arc<JarConnectors>>,
-    /// What relative paths are relative to.
+    /// The directory against which relative paths are resolved.
     base_dir: PathBuf,
-    /// Where the script is: modules of Python stand beside it.
+    /// The script's directory, which is searched for Python modules.
     script_dir: Option<PathBuf>,
-    /// Takes the rows of SELECTs; `None`: they are printed.
+    /// The destination of SELECT results. If `None`, they are printed.
     collect: Option<ResultDestination>,
-    materializing: MaterializedTableMode,
+    materialized_table_mode: MaterializedTableMode,
     table_jobs: BTreeMap<(String, String), TableJob>,
     /// The cluster's stale materialized tables, each with the reason.
     stale_tables: BTreeMap<TableName, String>,
@@ -198,13 +201,14 @@ pub struct Session {
 /// The catalog objects and files that the binder has resolved for the current statement.
 #[derive(Debug, Default)]
 struct StatementLookups {
-    /// In order.
-    lookups: Vec<ObjectPath>,
-    /// The tables that are files, by the names that they would have in the catalog, each with the options that were given for it.
+    /// The paths of the resolved objects, in lookup order.
+    object_paths: Vec<ObjectPath>,
+    /// The tables inferred from files, by their catalog path, each with its `OPTIONS` hint.
     files: BTreeMap<ObjectPath, (CatalogTable, BTreeMap<String, String>)>,
-    /// What a person has not been told yet, and what was.
+    /// The notes that have not been returned to the user yet.
     notes: Vec<String>,
-    told: BTreeSet<String>,
+    /// All inference notes so far, so that each is reported once.
+    reported_notes: BTreeSet<String>,
     /// The warnings of schema inference.
     warnings: Warnings,
 }
@@ -214,17 +218,17 @@ type Result<T> = std::result::Result<T, SqlError>;
 impl Session {
     /// A session with an empty catalog.
     pub fn new(config: Config) -> Self {
-        let initial = config.clone();
+        let initial_config = config.clone();
         Self {
             config,
-            initial,
+            initial_config,
             catalog: Catalog::new(),
             streams: Vec::new(),
             warnings: Vec::new(),
             refresh_job: None,
-            of_tables: Warnings::default(),
-            open_set: None,
-            found: Mutex::default(),
+            planner_warnings: Warnings::default(),
+            open_statement_set: None,
+            lookups: Mutex::default(),
             functions: UserFunctions::default(),
             models: Models::default(),
             modules: modules::Modules::default(),
@@ -233,7 +237,7 @@ impl Session {
             base_dir: PathBuf::new(),
             script_dir: None,
             collect: None,
-            materializing: MaterializedTableMode::default(),
+            materialized_table_mode: MaterializedTableMode::default(),
             table_jobs: BTreeMap::new(),
             stale_tables: BTreeMap::new(),
             is_confined: false,
@@ -242,12 +246,13 @@ impl Session {
         }
     }
 
-    /// Makes the paths of tables that are relative be relative to `directory`; otherwise they are to the process's.
+    /// Sets the directory against which relative table paths are resolved. The default is the working
+    /// directory.
     pub fn set_base_directory(&mut self, directory: PathBuf) {
         self.base_dir = directory;
     }
 
-    /// Says where the script is whose statements are executed: functions of Python are looked for there, too.
+    /// Sets the script's directory, which is also searched for the modules of Python UDFs.
     pub fn set_script_directory(&mut self, directory: PathBuf) {
         self.script_dir = Some(directory);
     }
@@ -258,23 +263,24 @@ impl Session {
         self.script_dir.as_deref()
     }
 
-    /// Says what becomes of statements that change a catalog which somebody else keeps, from now on.
+    /// Sets how the session handles statements that change an external catalog.
     pub fn set_external_changes(&mut self, changes: ExternalChanges) {
         self.catalog.set_external_changes(changes);
     }
 
-    /// Gives the rows of the SELECTs that are executed from now on to `consumer`; `None`: they are printed, in the form of the print
-    /// connector. [`PlannedJob::query`] says which columns they have.
+    /// Sends the rows of subsequent SELECTs to `consumer`. With `None`, they are printed in the format of the
+    /// print connector. [`PlannedJob::query`] describes their columns.
     pub fn collect_into(&mut self, consumer: Option<Arc<dyn RowConsumer>>) {
         self.collect = consumer.map(|consumer| ResultDestination::Consumer(CollectSink::new(consumer)));
     }
 
-    /// As [`Session::collect_into`], for who has no use for changes: the totals of files that nobody has declared come once, when they are final.
+    /// Like [`Session::collect_into`], for a consumer that does not need a changelog. An updating query that
+    /// reads only files by path emits just its final rows.
     pub fn collect_final_rows_into(&mut self, consumer: Arc<dyn RowConsumer>) {
         self.collect = Some(ResultDestination::Reader(CollectSink::new(consumer)));
     }
 
-    /// Keeps the rows of the SELECTs that are executed from now on in `results`, from where a client fetches them.
+    /// Buffers the rows of subsequent SELECTs in `results`, from which a client fetches them.
     pub fn keep_results(&mut self, results: Results) {
         self.collect = Some(ResultDestination::Client(results));
     }
@@ -295,7 +301,7 @@ impl Session {
         Ok(warning)
     }
 
-    /// The configuration, with all that SET changed.
+    /// The current configuration, including the changes made by SET.
     pub fn config(&self) -> &Config {
         &self.config
     }
@@ -305,42 +311,42 @@ impl Session {
         &self.catalog
     }
 
-    /// What a person should know of the statements since the last call.
+    /// Returns the warnings raised since the last call.
     pub fn take_warnings(&mut self) -> Vec<String> {
         let mut warnings = std::mem::take(&mut self.warnings);
-        warnings.append(&mut found(&self.found).warnings.take());
-        warnings.append(&mut self.of_tables.take());
+        warnings.append(&mut lock_lookups(&self.lookups).warnings.take());
+        warnings.append(&mut self.planner_warnings.take());
         warnings
     }
 
-    /// What was inferred since the last call, in a line each.
+    /// Returns the one-line notes, such as inferred schemas, added since the last call.
     pub fn take_notes(&mut self) -> Vec<String> {
-        std::mem::take(&mut found(&self.found).notes)
+        std::mem::take(&mut lock_lookups(&self.lookups).notes)
     }
 
     /// Executes a statement.
     ///
     /// # Errors
-    /// When it means nothing, or is not supported; with its place in the text.
+    /// When the statement is invalid or unsupported. The error has the source location.
     pub fn execute(&mut self, statement: &Statement) -> Result<StatementResult> {
-        bounded(|| self.execute_here(statement))?
+        bounded(|| self.execute_on_current_thread(statement))?
     }
 
-    fn execute_here(&mut self, statement: &Statement) -> Result<StatementResult> {
-        self.forget_found();
+    fn execute_on_current_thread(&mut self, statement: &Statement) -> Result<StatementResult> {
+        self.reset_statement_state();
         let done = || Ok(StatementResult::Ok("OK".to_owned()));
         match statement {
             Statement::Query(query) => Ok(StatementResult::Job(Box::new(self.query_job(query)?))),
             Statement::Insert(insert) => {
-                if let Some(set) = &mut self.open_set {
+                if let Some(set) = &mut self.open_statement_set {
                     set.push((**insert).clone());
                     return Ok(StatementResult::Ok("Added to the statement set".to_owned()));
                 }
-                self.inserts(std::slice::from_ref(&**insert))
+                self.execute_inserts(std::slice::from_ref(&**insert))
             }
-            Statement::StatementSet(inserts) => self.inserts(inserts),
+            Statement::StatementSet(inserts) => self.execute_inserts(inserts),
             Statement::BeginStatementSet => {
-                if self.open_set.replace(Vec::new()).is_some() {
+                if self.open_statement_set.replace(Vec::new()).is_some() {
                     return Err(SqlError::new(
                         ErrorKind::Validation,
                         "A statement set is already open; END it first",
@@ -348,14 +354,14 @@ impl Session {
                 }
                 Ok(StatementResult::Ok("Begin a statement set".to_owned()))
             }
-            Statement::EndStatementSet => match self.open_set.take() {
-                Some(inserts) if !inserts.is_empty() => self.inserts(&inserts),
+            Statement::EndStatementSet => match self.open_statement_set.take() {
+                Some(inserts) if !inserts.is_empty() => self.execute_inserts(&inserts),
                 _ => Err(SqlError::new(
                     ErrorKind::Validation,
                     "Cannot END the statement set: there is no INSERT in it",
                 )),
             },
-            Statement::Execute(statement) => self.execute_here(statement),
+            Statement::Execute(statement) => self.execute_on_current_thread(statement),
             Statement::Explain { details, statement } if details.contains(&ExplainDetail::Analyze) => {
                 self.analyze(statement)
             }
@@ -482,12 +488,12 @@ impl Session {
         }
     }
 
-    /// Each statement sees files, and the tables that others keep, as they are.
-    fn forget_found(&self) {
+    /// Clears the per-statement caches, so that each statement sees the current files and external tables.
+    fn reset_statement_state(&self) {
         self.catalog.forget_seen();
-        let mut found = found(&self.found);
-        found.lookups.clear();
-        found.files.clear();
+        let mut lookups = lock_lookups(&self.lookups);
+        lookups.object_paths.clear();
+        lookups.files.clear();
         self.models.forget_used();
         self.plan_choice.reset();
     }
@@ -495,10 +501,10 @@ impl Session {
     fn context(&self) -> EvalContext {
         let streaming = !config::is_batch(&self.config);
         let mut functions = self.functions.running_in(self.languages());
-        functions.warnings = self.of_tables.clone();
+        functions.warnings = self.planner_warnings.clone();
         functions.parses_only_millis = !self.features().has(Feature::ParsedTimestampPrecision);
         let database = self.catalog.current().database.clone();
-        let models = self.models.asked(config::asking(&self.config));
+        let models = self.models.asked(config::predict_options(&self.config));
         EvalContext {
             streaming,
             functions,
@@ -553,33 +559,34 @@ impl Session {
         self.functions.add(name, function)
     }
 
-    fn names<'a>(&'a self, ctx: &'a EvalContext) -> CatalogResolver<'a> {
+    fn resolver<'a>(&'a self, ctx: &'a EvalContext) -> CatalogResolver<'a> {
         CatalogResolver {
             catalog: &self.catalog,
             ctx,
             jars: self.jar_connectors(),
             streams: &self.streams,
-            found: &self.found,
+            lookups: &self.lookups,
             base_dir: &self.base_dir,
-            here: None,
-            follows: self.follows_tables,
+            base_database: None,
+            reads_changelogs: self.follows_tables,
             is_confined: self.is_confined,
             settings: config::query_settings(&self.config, self.features()),
         }
     }
 
-    /// The same for a job that writes: a stream follows materialized tables.
-    fn names_for_writing<'a>(&'a self, ctx: &'a EvalContext) -> CatalogResolver<'a> {
-        CatalogResolver { follows: ctx.streaming, ..self.names(ctx) }
+    /// The resolver for a job that writes to tables. In streaming mode, it reads materialized tables as
+    /// changelogs.
+    fn resolver_for_writing<'a>(&'a self, ctx: &'a EvalContext) -> CatalogResolver<'a> {
+        CatalogResolver { reads_changelogs: ctx.streaming, ..self.resolver(ctx) }
     }
 
-    /// RESET goes back to what the session began with.
+    /// Executes RESET: restores the session's initial value of one key, or of all keys.
     fn reset(&mut self, key: Option<&str>) -> Result<()> {
         match key {
-            None => self.config = self.initial.clone(),
+            None => self.config = self.initial_config.clone(),
             Some(key) => {
                 self.config.reset(Some(key));
-                if let Some(value) = self.initial.entries().get(key).cloned() {
+                if let Some(value) = self.initial_config.entries().get(key).cloned() {
                     self.set(key, &value)?;
                 }
             }
@@ -592,17 +599,17 @@ impl Session {
 
     fn bind(&self, inserts: &[Insert]) -> Result<Vec<SinkPlan>> {
         let ctx = self.context();
-        let names = self.names_for_writing(&ctx);
+        let names = self.resolver_for_writing(&ctx);
         inserts.iter().map(|insert| Binder::new(&names, &ctx).insert(insert)).collect()
     }
 
     fn bind_query(&self, query: &Query) -> Result<Plan> {
         let ctx = self.context();
-        let names = self.names(&ctx);
+        let names = self.resolver(&ctx);
         Binder::new(&names, &ctx).query(query)
     }
 
-    fn inserts(&mut self, inserts: &[Insert]) -> Result<StatementResult> {
+    fn execute_inserts(&mut self, inserts: &[Insert]) -> Result<StatementResult> {
         if config::is_resnapshot(&self.config) && self.config.job().recovery_path.is_some() {
             self.warnings.push(
                 "--resnapshot has no effect, because 'execution.state-recovery.path' is set".to_owned(),
@@ -615,7 +622,7 @@ impl Session {
         Ok(StatementResult::Job(Box::new(job)))
     }
 
-    /// A job, and what is known of its sinks.
+    /// Plans a job. Also returns the properties that the planner has derived for it.
     fn job(&mut self, sinks: Vec<SinkPlan>, name: &str) -> Result<(PlannedJob, PlannedSinks)> {
         let names = sinks.iter().map(|s| s.table.name()).collect();
         let outputs = sinks
@@ -625,14 +632,17 @@ impl Session {
             .collect();
         let input_paths =
             sinks.iter().flat_map(|sink| crate::physical::input_paths(&sink.plan, &self.base_dir)).collect();
+
         let mut graph = JobGraph::new(max_parallelism::for_planning(&self.config));
         let planned = self.plan(sinks, &mut graph)?;
         max_parallelism::resolve(&mut graph, &self.config, None);
+
         let config_documents = planned.config_documents.clone();
         let name = self.config.get("pipeline.name").unwrap_or(name).to_owned();
-        let definitions = self.looked_up();
+        let definitions = self.required_definitions();
         self.warn_of_stale_tables();
         self.warn_of_old_plan(&graph);
+
         let job = PlannedJob {
             name,
             graph,
@@ -657,23 +667,24 @@ impl Session {
         };
         let mut sinks: Vec<SinkPlan> = sinks.into_iter().map(optimized).collect::<Result<_>>()?;
         let truncation = crate::plan::truncation::warning(sinks.iter_mut().map(|sink| &mut sink.plan));
-        let physical = self.physical().for_sinks(&sinks);
+        let physical = self.physical_config().for_sinks(&sinks);
         let planned = plan_sinks(sinks, graph, &physical, &self.context())?;
         if let Some(warning) = truncation {
-            self.of_tables.add(warning);
+            self.planner_warnings.add(warning);
         }
         Ok(planned)
     }
 
     fn optimized(&self, plan: Plan) -> Plan {
         let plan = if config::is_batch(&self.config) { scan_snapshots(plan) } else { plan };
-        // Before the optimizer, which pushes filters below a sort without a limit.
+        // The default limit is applied first, because the optimizer pushes filters below a sort without a
+        // limit.
         let plan = optimize(match config::default_sort_limit(&self.config) {
             Some(limit) if config::is_batch(&self.config) => limit_sorts(plan, limit),
             _ => plan,
         });
         if !config::is_batch(&self.config) {
-            return keep_first_rows(rank_by_variable_bounds(plan), &self.base_dir);
+            return unbounded_limits_to_top_n(rank_by_variable_bounds(plan), &self.base_dir);
         }
         finalize(if self.features().has(Feature::TableReadsByKey) {
             crate::physical::read_by_key(plan)
@@ -682,7 +693,7 @@ impl Session {
         })
     }
 
-    fn physical(&self) -> PhysicalConfig {
+    fn physical_config(&self) -> PhysicalConfig {
         PhysicalConfig {
             parallelism: config::parallelism(&self.config),
             idle_timeout: config::source_idle_timeout(&self.config),
@@ -700,7 +711,7 @@ impl Session {
             state_ttl: config::state_ttl(&self.config),
             features: self.features(),
             plan_record: self.plan_record(),
-            warnings: self.of_tables.clone(),
+            warnings: self.planner_warnings.clone(),
             zookeeper_quorum: self.config.get(ZOOKEEPER_QUORUM).map(str::to_owned),
             resnapshot: config::is_resnapshot(&self.config),
             refresh_job: self.refresh_job.clone(),
@@ -708,12 +719,13 @@ impl Session {
     }
 }
 
-/// What the binder has asked for; it is added to one by one, so a panic leaves it whole.
-fn found(found: &Mutex<StatementLookups>) -> MutexGuard<'_, StatementLookups> {
-    found.lock().unwrap_or_else(PoisonError::into_inner)
+/// Locks the lookups. Poisoning is ignored: entries are added one at a time, so a panic leaves them
+/// consistent.
+fn lock_lookups(lookups: &Mutex<StatementLookups>) -> MutexGuard<'_, StatementLookups> {
+    lookups.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Names a statement that Flink has and Streamkeeper has not.
+/// The error for a Flink statement that Streamkeeper does not support.
 fn unsupported(statement: &Statement) -> SqlError {
     let with_advice = |construct: &str, span, advice: &str| {
         let mut error = SqlError::unsupported(construct, span);

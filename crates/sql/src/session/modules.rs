@@ -36,7 +36,7 @@ impl Modules {
         Ok(())
     }
 
-    /// USE MODULES.
+    /// Executes USE MODULES.
     pub(super) fn enable(&self, names: &[Ident]) -> Result<()> {
         names.iter().try_for_each(|name| self.check_loaded(name))?;
         match names.get(1) {

@@ -26,16 +26,16 @@ pub(super) struct PlanChoice {
     is_fixed: bool,
     /// The cluster will make the choice. This process may have no access to the state.
     is_provisional: bool,
-    /// Takes the place of `execution.state-recovery.path`.
+    /// Overrides `execution.state-recovery.path`.
     restore_path: Option<PathBuf>,
-    /// The plan that the state has chosen for the current statement.
+    /// The plan that the restored state requires for the current statement.
     restored: Mutex<Option<PlanRecord>>,
 }
 
 impl PlanChoice {
     /// The choice of the session that executes a plan file with this record.
     pub(super) fn for_compiled(&self, compiled: Option<PlanRecord>) -> Result<Self> {
-        let default = match compiled.map(supported).transpose()? {
+        let default = match compiled.map(check_supported).transpose()? {
             Some(compiled) if compiled.version <= self.default.version => compiled,
             _ => self.default.clone(),
         };
@@ -59,7 +59,7 @@ impl PlanChoice {
     }
 }
 
-fn supported(record: PlanRecord) -> Result<PlanRecord> {
+fn check_supported(record: PlanRecord) -> Result<PlanRecord> {
     if record.version <= LATEST_VERSION {
         return Ok(record);
     }
@@ -78,7 +78,7 @@ impl Session {
     /// If the record is from a later release.
     #[doc(hidden)]
     pub fn fix_plan(&mut self, record: PlanRecord) -> Result<()> {
-        self.plan_choice.default = supported(record)?;
+        self.plan_choice.default = check_supported(record)?;
         self.plan_choice.is_fixed = true;
         Ok(())
     }
@@ -95,7 +95,7 @@ impl Session {
         self.plan_choice.restore_path = path;
     }
 
-    /// What the current statement is planned with.
+    /// The plan version and decisions with which the current statement is planned.
     pub(super) fn plan_record(&self) -> PlanRecord {
         let chosen = self.plan_choice.restored().clone().unwrap_or_else(|| self.plan_choice.default.clone());
         match config::explicit_plan_version(&self.config) {
@@ -118,7 +118,10 @@ impl Session {
         let choice = &self.plan_choice;
         choice.reset();
         let path = choice.restore_path.clone().or_else(|| self.config.job().recovery_path);
-        let Some(path) = path.filter(|_| !choice.is_fixed) else { return Ok(()) };
+        let Some(path) = path else { return Ok(()) };
+        if choice.is_fixed {
+            return Ok(());
+        }
 
         let chosen = choose_plan(&path, choice.default.version, |version| {
             *choice.restored() = Some(PlanRecord::of_version(version));
@@ -133,7 +136,7 @@ impl Session {
             }
             chosen => chosen.unwrap_or_default(),
         };
-        *choice.restored() = chosen.map(supported).transpose()?;
+        *choice.restored() = chosen.map(check_supported).transpose()?;
         Ok(())
     }
 
@@ -146,14 +149,14 @@ impl Session {
     /// Warns if the graph's plan version can lose rows, or lacks corrections of results.
     pub(super) fn warn_of_old_plan(&self, graph: &JobGraph) {
         if let Some(warning) = graph.plan_info().and_then(|info| info.loss_warning()) {
-            self.of_tables.add(warning);
+            self.planner_warnings.add(warning);
         }
 
         let features = self.features();
         let corrections = features.withheld().filter(|feature| feature.is_correction());
         let corrections: Vec<&str> = corrections.map(Feature::description).collect();
         if !corrections.is_empty() {
-            self.of_tables.add(format!(
+            self.planner_warnings.add(format!(
                 "the job has plan version {}, so it keeps the results of an earlier release, without: {}. For the \
                  corrected results, set '{}' to {LATEST_VERSION} and use --allow-non-restored-state",
                 features.version(),

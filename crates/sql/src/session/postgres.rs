@@ -1,4 +1,4 @@
-//! What a session does for the PostgreSQL dialect and for its clients.
+//! Session support for the PostgreSQL dialect and its clients.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ use crate::planning::bounded;
 
 /// Changes the unquoted parts of a table's name, which are in lower case, to the case that the catalog has. A
 /// first part of three that names no catalog is the database that the client has connected to.
-pub(super) fn respell(catalog: &Catalog, here: &DatabasePath, name: &mut ObjectName) {
+pub(super) fn respell(catalog: &Catalog, base_database: &DatabasePath, name: &mut ObjectName) {
     let respelled = |part: &mut ObjectNamePart, known: Vec<String>| {
         if let ObjectNamePart::Identifier(part) = part
             && part.quote_style.is_none()
@@ -30,28 +30,28 @@ pub(super) fn respell(catalog: &Catalog, here: &DatabasePath, name: &mut ObjectN
             part.value = other;
         }
     };
-    if name.0.len() == 3 && catalog.path_in(here, name).is_err() {
+    if name.0.len() == 3 && catalog.path_in(base_database, name).is_err() {
         name.0.remove(0);
     }
     if let [.., database, _] = &mut name.0[..] {
         respelled(database, catalog.bare_databases().map(|(name, _)| name.to_owned()).collect());
     }
-    if let Some(path) = catalog.path_in(here, name).ok().filter(|path| catalog.object(path).is_none())
+    if let Some(path) =
+        catalog.path_in(base_database, name).ok().filter(|path| catalog.object(path).is_none())
         && let Some(table) = name.0.last_mut()
     {
         respelled(table, catalog.names(&path.parent()).into_iter().map(|(name, _)| name).collect());
     }
 }
 
-/// Rejects a materialized view whose columns do not have distinct names, as two calls of `count` have not.
+/// Rejects a materialized view with duplicate column names, such as those of two `count` calls.
 pub(super) fn check_column_names(query: &Query, plan: &Plan) -> Result<()> {
+    if postgres_source(query).is_none() {
+        return Ok(());
+    }
+
     let mut seen = BTreeSet::new();
-    match plan
-        .schema
-        .iter()
-        .find(|column| !seen.insert(&column.name))
-        .filter(|_| postgres_source(query).is_some())
-    {
+    match plan.schema.iter().find(|column| !seen.insert(&column.name)) {
         Some(column) => {
             let message = format!("column \"{}\" specified more than once; name it with AS", column.name);
             Err(SqlError::validation(message, query.span()))
@@ -92,10 +92,10 @@ impl Session {
     #[doc(hidden)]
     pub fn describe_parameters(&mut self, statement: &Statement) -> Result<BTreeMap<usize, DataType>> {
         bounded(|| {
-            self.forget_found();
+            self.reset_statement_state();
             let parameters = Parameters::default();
             let ctx = EvalContext { parameters: Some(parameters.clone()), ..self.context() };
-            let names = self.names(&ctx);
+            let names = self.resolver(&ctx);
             let mut binder = Binder::new(&names, &ctx);
             let statement =
                 if let Statement::Explain { statement, .. } = statement { statement } else { statement };
@@ -113,15 +113,16 @@ impl Session {
     #[doc(hidden)]
     pub fn dialect_notice(&mut self, statement: &Statement) -> Option<String> {
         let query = stored_query(statement).filter(|query| postgres_source(query).is_none())?;
-        self.forget_found();
-        let found = bounded(|| self.bind_query(query).map(|plan| differences(&plan))).ok()?.ok()?;
+        self.reset_statement_state();
+        let dialect_differences =
+            bounded(|| self.bind_query(query).map(|plan| differences(&plan))).ok()?.ok()?;
         let remedy = match statement {
             Statement::CreateMaterializedTable(_) => {
                 ". CREATE MATERIALIZED VIEW computes PostgreSQL's results"
             }
             _ => "",
         };
-        let listed = found.into_iter().collect::<Vec<_>>().join("; ");
-        (!listed.is_empty()).then(|| format!("this query is read as Flink SQL, in which {listed}{remedy}"))
+        let summary = dialect_differences.into_iter().collect::<Vec<_>>().join("; ");
+        (!summary.is_empty()).then(|| format!("this query is read as Flink SQL, in which {summary}{remedy}"))
     }
 }

@@ -13,7 +13,7 @@ use crate::error::{ErrorKind, SqlError};
 use crate::expr::parameter::Parameters;
 use crate::expr::{EvalContext, ScalarExpr};
 use crate::parser::Statement;
-use crate::physical::{PlannedSinks, prefers_batch_over, reads_only_files, reads_only_moments};
+use crate::physical::{PlannedSinks, prefers_batch_over, reads_only_files, reads_only_table_snapshots};
 use crate::plan::sink::{ResultDestination, SinkPlan};
 use crate::plan::table::{Table, TableColumn};
 use crate::plan::{Node, Plan, fields};
@@ -31,7 +31,7 @@ impl PlannedJob {
 /// See [`PlannedJob::changelog_sample`]. `limit` is the LIMIT that was found above `plan`.
 fn changelog_sample(plan: &Plan, limit: Option<u64>) -> Option<u64> {
     match &plan.node {
-        Node::Scan { table, .. } => limit.filter(|_| table.is_changelog()),
+        Node::Scan { table, .. } if table.is_changelog() => limit,
         Node::Calc { input, .. } => changelog_sample(input, limit),
         Node::Sort { input, order, offset: 0, fetch: Some(fetch) } if order.is_empty() => {
             changelog_sample(input, Some(limit.map_or(*fetch, |limit| limit.min(*fetch))))
@@ -43,8 +43,8 @@ fn changelog_sample(plan: &Plan, limit: Option<u64>) -> Option<u64> {
 impl Session {
     /// Makes queries read materialized tables as changelogs, or as snapshots again.
     #[doc(hidden)]
-    pub fn follow_tables(&mut self, follows: bool) {
-        self.follows_tables = follows;
+    pub fn follow_tables(&mut self, reads_changelogs: bool) {
+        self.follows_tables = reads_changelogs;
     }
 
     pub(super) fn query_job(&mut self, query: &Query) -> Result<PlannedJob> {
@@ -61,61 +61,64 @@ impl Session {
         {
             return Ok(job);
         }
+
         let columns = sink.table.physical.clone();
         let (limit, sample) = (sink.plan.ends_after(), changelog_sample(&sink.plan, None));
         let (mut job, PlannedSinks { bounded, changelog, .. }) = self.job(vec![sink], "collect")?;
         job.query = Some(QueryRows { columns, changelog, bounded: bounded || limit.is_some(), limit });
-        job.changelog_sample = sample.filter(|_| changelog);
+        job.changelog_sample = if changelog { sample } else { None };
         Ok(job)
     }
 
-    /// The same in batch mode, which knows more, such as a rank among all rows: for who reads nothing but files that nobody has declared.
+    /// Plans a displayed SELECT that reads only files by path in batch mode, which supports more queries,
+    /// such as a rank over all rows.
     pub(super) fn select_from_files(&mut self, query: &Query) -> Option<PlannedJob> {
         if !matches!(self.collect, Some(ResultDestination::Reader(_))) || config::is_batch(&self.config) {
             return None;
         }
         self.in_batch_mode(|session| {
-            let is_of_files = session.bind_query(query).is_ok_and(|plan| reads_only_files(&plan));
-            if is_of_files { session.select(query).ok() } else { None }
+            let reads_files = session.bind_query(query).is_ok_and(|plan| reads_only_files(&plan));
+            if reads_files { session.select(query).ok() } else { None }
         })
     }
 
     fn in_batch_mode<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> T {
         let before = self.config.clone();
         self.config.set(RUNTIME_MODE, "batch").expect("it is a runtime mode");
-        let done = work(self);
+        let result = work(self);
         self.config = before;
-        done
+        result
     }
 
-    /// Does something in the mode that a query runs in. One that reads nothing but moments of materialized tables has final rows, as in batch mode.
+    /// Calls `work` in the query's runtime mode. A query that reads only snapshots of materialized tables
+    /// runs in batch mode.
     pub(super) fn in_mode_of<T>(&mut self, query: &Query, work: impl FnOnce(&mut Self) -> T) -> T {
-        let is_of_moments = !config::is_batch(&self.config)
+        let reads_snapshots = !config::is_batch(&self.config)
             && self.catalog.has_materialized()
             && self.in_batch_mode(|session| {
-                session.bind_query(query).is_ok_and(|plan| reads_only_moments(&plan))
+                session.bind_query(query).is_ok_and(|plan| reads_only_table_snapshots(&plan))
             });
-        if is_of_moments { self.in_batch_mode(work) } else { work(self) }
+        if reads_snapshots { self.in_batch_mode(work) } else { work(self) }
     }
 
-    /// The columns of a query, and the types that its [parameters](crate::expr::parameter) would have by what stands beside them.
+    /// Returns the columns of a query, and the types inferred for its [parameters](crate::expr::parameter).
     ///
     /// # Errors
-    /// When it means nothing.
+    /// When the query is invalid.
     pub fn describe_query(&mut self, query: &Query) -> Result<(Vec<Field>, BTreeMap<usize, DataType>)> {
         bounded(|| {
-            self.forget_found();
+            self.reset_statement_state();
             let parameters = Parameters::default();
             let ctx = EvalContext { parameters: Some(parameters.clone()), ..self.context() };
-            let plan = self.for_client(Binder::new(&self.names(&ctx), &ctx).query(query)?)?;
+            let plan = self.for_client(Binder::new(&self.resolver(&ctx), &ctx).query(query)?)?;
             Ok((fields(&plan.schema), parameters.types()))
         })?
     }
 
-    /// A query whose rows go to the consumer, or are shown as the print connector shows them.
+    /// Binds a query to a sink that sends its rows to the session's consumer, or else prints them.
     pub(super) fn collect(&self, query: &Query) -> Result<SinkPlan> {
         let plan = self.for_client(self.bind_query(query)?)?;
-        // Whoever looks is shown what is there, also a NULL where the source has promised none.
+        // All result columns are nullable, so that a NULL is shown even if the source declares NOT NULL.
         let mut physical = fields(&plan.schema);
         physical.iter_mut().for_each(|column| column.data_type.nullable = true);
         let columns = physical
@@ -131,6 +134,7 @@ impl Session {
                 is_physical: true,
             })
             .collect();
+
         let table = Table {
             path: ["default_catalog", "default_database", "collect"].map(str::to_owned),
             columns,
@@ -157,7 +161,7 @@ impl Session {
         })
     }
 
-    /// A job that computes a query and drops its rows. Of an INSERT that is its query: nothing is written.
+    /// Plans EXPLAIN ANALYZE: a job that runs a query and discards its rows. An INSERT writes nothing.
     pub(super) fn analyze(&mut self, statement: &Statement) -> Result<StatementResult> {
         let query = match statement {
             Statement::Query(query) => query,

@@ -27,9 +27,9 @@ pub(super) fn table(columns: &[&str], rows: Vec<Vec<String>>) -> StatementResult
     StatementResult::Table { columns: columns.iter().map(|c| (*c).to_owned()).collect(), rows }
 }
 
-/// `SHOW [USER] FUNCTIONS`, of which the user has made `of_user`.
-pub(super) fn functions(show: &Show, of_user: impl Iterator<Item = String>) -> StatementResult {
-    let mut names: BTreeSet<String> = of_user.collect();
+/// Executes `SHOW [USER] FUNCTIONS`, given the names of the session's UDFs.
+pub(super) fn functions(show: &Show, user_functions: impl Iterator<Item = String>) -> StatementResult {
+    let mut names: BTreeSet<String> = user_functions.collect();
     if show.kind == ShowKind::Functions {
         names.extend(super::functions::function_names().into_iter().map(str::to_lowercase));
     }
@@ -81,9 +81,10 @@ pub(super) fn show(show: &Show, catalog: &Catalog) -> Result<StatementResult> {
         }
         ShowKind::CurrentCatalog => list("current catalog name", vec![catalog.current().catalog.clone()]),
         ShowKind::Databases => {
-            let of = show.name.as_ref().map(|name| catalog.named_catalog(name)).transpose()?;
-            let of = of.map_or_else(|| catalog.current().catalog.clone(), |(name, _)| name);
-            list("database name", catalog.all_databases(&of, span)?)
+            let catalog_name = show.name.as_ref().map(|name| catalog.named_catalog(name)).transpose()?;
+            let catalog_name =
+                catalog_name.map_or_else(|| catalog.current().catalog.clone(), |(name, _)| name);
+            list("database name", catalog.all_databases(&catalog_name, span)?)
         }
         ShowKind::CurrentDatabase => list("current database name", vec![catalog.current().database.clone()]),
         ShowKind::CreateCatalog => {
@@ -167,7 +168,7 @@ pub(super) fn show(show: &Show, catalog: &Catalog) -> Result<StatementResult> {
     }
 }
 
-/// Passwords are not for everybody who can look at a table.
+/// Copies a table with its secrets redacted, since users who can see a table must not learn its passwords.
 fn without_secrets(table: &CatalogTable) -> CatalogTable {
     let mut table = table.clone();
     let connector = table.option("connector").unwrap_or_default().to_owned();
@@ -177,7 +178,8 @@ fn without_secrets(table: &CatalogTable) -> CatalogTable {
     table
 }
 
-/// The same of files that are a table by their name. It is declared under one that needs no quotes, ready to be changed.
+/// Executes SHOW for files that are queried by path. SHOW CREATE TABLE uses the plain name `declared`, so the
+/// DDL is ready to edit.
 pub(super) fn show_files(show: &Show, catalog: &Catalog, declared: &str) -> Result<StatementResult> {
     let object = show.name.as_ref().map(|name| catalog.resolve(name)).transpose()?;
     match (show.kind, object.as_ref().map(|(_, object)| &**object)) {
@@ -214,7 +216,8 @@ pub(super) fn describe(catalog: &Catalog, name: &ObjectName) -> Result<Statement
 }
 
 impl Session {
-    /// Marks the time attributes in the description of a view's columns, which only its query can tell.
+    /// Marks the time attributes in the description of a view's columns. Finding them requires binding its
+    /// query.
     pub(super) fn with_time_attributes(
         &self,
         mut described: StatementResult,
@@ -224,7 +227,7 @@ impl Session {
             self.catalog.resolve(name).is_ok_and(|(_, object)| matches!(*object, CatalogObject::View(_)))
         };
         let ctx = self.context();
-        let names = self.names(&ctx);
+        let names = self.resolver(&ctx);
         // A view whose tables are gone can still be described.
         let bind = |name| Binder::new(&names, &ctx).named(name, &BTreeMap::new(), None).ok();
         if let (Some((plan, _)), StatementResult::Table { rows, .. }) =
@@ -253,8 +256,9 @@ pub(super) fn describe_catalog(
     let mut rows = vec![vec!["name".to_owned(), name]];
     rows.extend(kind.into_iter().map(|(key, value)| vec![key.clone(), value.clone()]));
     rows.push(vec!["comment".to_owned(), entry.comment.clone().unwrap_or_default()]);
-    let others = others.into_iter().filter(|_| extended);
-    rows.extend(others.map(|(key, value)| vec![format!("option:{key}"), shown(key, value)]));
+    if extended {
+        rows.extend(others.into_iter().map(|(key, value)| vec![format!("option:{key}"), shown(key, value)]));
+    }
     Ok(table(&["info name", "info value"], rows))
 }
 
@@ -263,20 +267,23 @@ fn matches(like: &ShowLike, name: &str) -> bool {
     let fold = |text: &str| if like.ignore_case { text.to_lowercase() } else { text.to_owned() };
     let (pattern, name): (Vec<char>, Vec<char>) =
         (fold(&like.pattern).chars().collect(), fold(name).chars().collect());
-    // Where the last `%` was, to come back to.
-    let (mut p, mut n, mut star) = (0, 0, None);
+    // `star` holds the pattern and name positions at the last `%`, for backtracking.
+    let (mut pattern_pos, mut name_pos, mut star) = (0, 0, None);
     let matched = loop {
-        if p < pattern.len() && pattern[p] == '%' {
-            star = Some((p, n));
-            p += 1;
-        } else if n < name.len() && p < pattern.len() && (pattern[p] == '_' || pattern[p] == name[n]) {
-            p += 1;
-            n += 1;
-        } else if n == name.len() && p == pattern.len() {
+        if pattern_pos < pattern.len() && pattern[pattern_pos] == '%' {
+            star = Some((pattern_pos, name_pos));
+            pattern_pos += 1;
+        } else if name_pos < name.len()
+            && pattern_pos < pattern.len()
+            && (pattern[pattern_pos] == '_' || pattern[pattern_pos] == name[name_pos])
+        {
+            pattern_pos += 1;
+            name_pos += 1;
+        } else if name_pos == name.len() && pattern_pos == pattern.len() {
             break true;
         } else if let Some((at, from)) = star.filter(|(_, from)| *from < name.len()) {
             star = Some((at, from + 1));
-            (p, n) = (at + 1, from + 1);
+            (pattern_pos, name_pos) = (at + 1, from + 1);
         } else {
             break false;
         }

@@ -18,7 +18,7 @@ use crate::catalog::{CatalogTable, Column, ColumnSource, UniqueKey};
 use crate::error::{ErrorKind, SqlError};
 use crate::optimizer::optimize;
 use crate::parser::{Insert, Statement, Watermark, plain_call};
-use crate::physical::{PlannedQuery, plan_query, refuse_updates};
+use crate::physical::{PlannedQuery, plan_query, unsupported_updates_error};
 use crate::plan::features::Feature;
 use crate::plan::table::StreamInput;
 use crate::plan::{Plan, changelog, fields};
@@ -27,17 +27,17 @@ use crate::planning::bounded;
 /// A stream to be registered as a table.
 #[derive(Debug, Clone)]
 pub struct StreamTable {
-    /// The columns of its batches. A changelog has the row kind behind them.
+    /// The columns of the stream's batches. A changelog has the row kind after them.
     pub columns: Vec<Field>,
-    /// The column that the stream's watermarks speak of: a TIMESTAMP(3) or TIMESTAMP_LTZ(3).
+    /// The event-time column to which the stream's watermarks apply: a TIMESTAMP(3) or TIMESTAMP_LTZ(3).
     pub rowtime: Option<usize>,
-    /// The columns that tell its rows apart; empty: none.
+    /// The primary key columns. Empty if there is no key.
     pub primary_key: Vec<usize>,
-    /// Its rows come with row kinds, and each `+U` comes after its `-U`.
+    /// Whether the rows have row kinds. Each `+U` must follow its `-U`.
     pub changelog: bool,
-    /// Where its batches come from.
+    /// The port that emits the stream's batches.
     pub port: Port<RecordBatch>,
-    /// Uid of the operator that they come from.
+    /// The uid of the operator that emits the batches.
     pub uid: String,
 }
 
@@ -56,12 +56,12 @@ pub struct BoundQuery {
 }
 
 impl BoundQuery {
-    /// Its columns.
+    /// The result columns.
     pub fn columns(&self) -> Vec<Field> {
         fields(&self.plan.schema)
     }
 
-    /// Whether it updates or deletes rows that it gave before.
+    /// Whether the query updates or deletes rows that it has emitted.
     pub fn is_changelog(&self) -> bool {
         changelog::is_changelog(&self.plan)
     }
@@ -70,27 +70,28 @@ impl BoundQuery {
 /// The output stream of a query.
 #[derive(Debug, Clone)]
 pub struct QueryStream {
-    /// The batches. Those of a changelog have the row kind behind the columns.
+    /// The port that emits the batches. A changelog has the row kind after the columns.
     pub port: Port<RecordBatch>,
     /// The columns.
     pub columns: Vec<Field>,
-    /// The column that the watermarks speak of.
+    /// The event-time column to which the watermarks apply.
     pub rowtime: Option<usize>,
-    /// There is a row kind.
+    /// Whether the batches have a row kind column.
     pub changelog: bool,
     /// Uid of the last operator.
     pub uid: String,
 }
 
 impl Session {
-    /// Registers a stream as a temporary table of the current database; `name` is taken as it is, without dots and quotes.
+    /// Registers a stream as a temporary table of the current database. `name` is used literally: dots and
+    /// quotes are not parsed.
     ///
     /// # Errors
     /// When the name is taken, or the table is not valid.
     pub fn create_temporary_table(&mut self, name: &str, table: StreamTable) -> Result<()> {
         let column = |at: usize| {
-            let found = table.columns.get(at).map(|field| field.name.clone());
-            found.ok_or_else(|| {
+            let column_name = table.columns.get(at).map(|field| field.name.clone());
+            column_name.ok_or_else(|| {
                 SqlError::new(ErrorKind::Validation, format!("The stream `{name}` has no column {at}"))
             })
         };
@@ -107,6 +108,7 @@ impl Session {
         let key: Vec<String> = table.primary_key.iter().map(|at| column(*at)).collect::<Result<_>>()?;
         let primary_key =
             (!key.is_empty()).then(|| UniqueKey { name: format!("PK_{}", key.join("_")), columns: key });
+
         let catalog_table = CatalogTable {
             columns: columns.collect(),
             watermark,
@@ -133,22 +135,23 @@ impl Session {
         self.catalog.add_temporary_view(name, query.query.clone(), query.columns())
     }
 
-    /// Finds out what a query means.
+    /// Binds a query: resolves its names and derives its types.
     ///
     /// # Errors
-    /// When it means nothing, or is not supported; with its place in the text.
+    /// When the query is invalid or unsupported. The error has the source location.
     pub fn query(&self, query: &Query) -> Result<BoundQuery> {
-        self.forget_found();
+        self.reset_statement_state();
         let plan = bounded(|| self.bind_query(query))??;
         Ok(BoundQuery { query: Box::new(query.clone()), plan })
     }
 
-    /// Adds a query to a graph. `record`: it must have these columns, which it is cast to where Flink casts an INSERT's.
-    /// `updates`: it may update and delete rows.
+    /// Adds a query to a graph. If `record` is set, the result is cast to these columns by Flink's rules for
+    /// INSERT. `updates` allows the query to update and delete rows.
     ///
     /// # Errors
-    /// When its columns are others, when it updates rows although it may not, or has two event times; the graph is as it was
-    /// then. Also when it cannot be executed; the graph is of no use then.
+    /// When the columns do not match, the query updates rows without `updates`, or it has two rowtime
+    /// attributes. The graph is then unchanged. Also when the query cannot be executed, in which case the
+    /// graph must be discarded.
     pub fn add_query(
         &self,
         query: &BoundQuery,
@@ -158,11 +161,11 @@ impl Session {
     ) -> Result<QueryStream> {
         let add = |graph: &mut JobGraph| {
             if !self.features().withheld().any(Feature::is_correction) {
-                return self.add_query_here(query, record, updates, graph);
+                return self.add_bound_query(query, record, updates, graph);
             }
-            // The query was bound before the state chose the plan.
+            // Bind again: the query was bound before the restored state determined the plan version.
             let rebound = BoundQuery { query: query.query.clone(), plan: self.bind_query(&query.query)? };
-            self.add_query_here(&rebound, record, updates, graph)
+            self.add_bound_query(&rebound, record, updates, graph)
         };
         self.add_to_graph(graph, add)
     }
@@ -181,7 +184,7 @@ impl Session {
         })?
     }
 
-    fn add_query_here(
+    fn add_bound_query(
         &self,
         query: &BoundQuery,
         record: Option<&[Field]>,
@@ -191,8 +194,9 @@ impl Session {
         let span = query.query.span();
         let changelog = query.is_changelog();
         if changelog && !updates {
-            return Err(refuse_updates("An insert-only stream", &query.plan, span));
+            return Err(unsupported_updates_error("An insert-only stream", &query.plan, span));
         }
+
         let plan = match record {
             Some(record) => to_record(query.plan.clone(), record, span)?,
             None => query.plan.clone(),
@@ -209,11 +213,12 @@ impl Session {
                 span,
             ));
         }
+
         let columns = fields(&plan.schema);
         let plan = optimize(plan);
         plan.check_height()?;
-        let planned = plan_query(plan, graph, &self.physical(), &self.context())?;
-        refuse_config(&planned.config_documents, span)?;
+        let planned = plan_query(plan, graph, &self.physical_config(), &self.context())?;
+        reject_config_calls(&planned.config_documents, span)?;
         let PlannedQuery { port, uid, changelog, lost_times, .. } = planned;
         let rowtime = rowtime.filter(|at| lost_times.get(*at) != Some(&true));
         if changelog && !updates {
@@ -222,10 +227,10 @@ impl Session {
         Ok(QueryStream { port, columns, rowtime, changelog, uid })
     }
 
-    /// Adds what an INSERT or a statement set writes to a graph; false for any other statement.
+    /// Adds an INSERT or a statement set to a graph. Returns false for any other statement.
     ///
     /// # Errors
-    /// As [`Session::execute`]; the graph is of no use then.
+    /// As for [`Session::execute`]. The graph must then be discarded.
     pub fn add_inserts(&mut self, statement: &Statement, graph: &mut JobGraph) -> Result<bool> {
         let inserts: &[Insert] = match statement {
             Statement::Insert(insert) => std::slice::from_ref(&**insert),
@@ -234,13 +239,14 @@ impl Session {
             _ => return Ok(false),
         };
         let documents = self.add_to_graph(graph, |graph| self.plan(self.bind(inserts)?, graph))?;
-        refuse_config(&documents.config_documents, Span::empty())?;
+        reject_config_calls(&documents.config_documents, Span::empty())?;
         Ok(true)
     }
 }
 
-/// Nobody follows the documents for a graph that is built by others.
-fn refuse_config(documents: &BTreeSet<String>, span: Span) -> Result<()> {
+/// Rejects CONFIG calls, because nothing watches the configuration documents for a graph that a program
+/// builds.
+fn reject_config_calls(documents: &BTreeSet<String>, span: Span) -> Result<()> {
     match documents.first() {
         None => Ok(()),
         Some(name) => Err(SqlError::unsupported(

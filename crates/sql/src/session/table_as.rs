@@ -18,12 +18,12 @@ use crate::plan::sink::SinkPlan;
 use crate::plan::{Column, Plan, fields};
 
 impl Session {
-    /// A table with the columns of a query, which is inserted into it.
+    /// Creates a table with the columns of a query, and plans the INSERT that populates it.
     pub(super) fn create_table_as(&mut self, create: &CreateTable, query: &Query) -> Result<StatementResult> {
         let plan = self.bind_query(query)?;
         let target = with_columns_of(create, &plan, query.span())?;
         if create.or_replace {
-            // The old rows would be gone before the job has read or written any.
+            // Replacing an external table would delete its rows before the job has read or written any.
             let path = self.catalog.path(&create.name)?;
             if self.catalog.is_external(&path.catalog) && self.catalog.resolve(&create.name).is_ok() {
                 let message = format!(
@@ -32,19 +32,21 @@ impl Session {
                 );
                 return Err(SqlError::validation(message, create.name.span()));
             }
-            self.catalog.drop(&table(&create.name))?;
+            self.catalog.drop(&drop_table_if_exists(&create.name))?;
         }
+
         let exists = self.create_table(&target)? != CreateOutcome::Now;
         if exists && create.if_not_exists {
             return Ok(StatementResult::Ok("OK".to_owned()));
         }
+
         let insert = Statement::Insert(Box::new(insert_of(&create.name, query, &plan)));
-        let mut result = self.execute_here(&insert);
+        let mut result = self.execute_on_current_thread(&insert);
         match &mut result {
             Ok(StatementResult::Job(job)) => job.statement = Some(insert.to_string()),
-            Err(_) if !exists => {
-                self.catalog.drop(&DropObject { temporary: create.temporary, ..table(&create.name) })?
-            }
+            Err(_) if !exists => self
+                .catalog
+                .drop(&DropObject { temporary: create.temporary, ..drop_table_if_exists(&create.name) })?,
             _ => {}
         }
         result
@@ -67,7 +69,7 @@ impl Session {
             table.jar = None;
         }
         let insert = insert_of(&create.name, query, &plan);
-        Binder::new(&self.names_for_writing(&ctx), &ctx).insert_into(Arc::new(table), &insert)
+        Binder::new(&self.resolver_for_writing(&ctx), &ctx).insert_into(Arc::new(table), &insert)
     }
 }
 
@@ -85,7 +87,8 @@ pub(super) fn insert_of(table: &ObjectName, query: &Query, plan: &Plan) -> Inser
     }
 }
 
-/// The same table with the columns of a query, and without the query. What is declared comes first; of a column that the query has too it says the type.
+/// Copies `table` without its query, and adds the query's columns after the declared ones. If a column is in
+/// both, the declared type applies.
 pub(super) fn with_columns_of(table: &CreateTable, plan: &Plan, span: Span) -> Result<CreateTable> {
     let mut target = CreateTable { as_query: None, ..table.clone() };
     for column in fields(&plan.schema) {
@@ -99,7 +102,7 @@ pub(super) fn with_columns_of(table: &CreateTable, plan: &Plan, span: Span) -> R
     Ok(target)
 }
 
-/// Puts the columns in the order that is asked for.
+/// Reorders the columns to follow the statement's column list.
 fn order_columns(table: &mut CreateTable) -> Result<()> {
     let mut ordered = Vec::with_capacity(table.columns.len());
     for Ident { value: name, span, .. } in std::mem::take(&mut table.order) {
@@ -107,8 +110,10 @@ fn order_columns(table: &mut CreateTable) -> Result<()> {
         let missing = || format!("Column '{name}' is not in the query, or is listed twice");
         ordered.push(table.columns.remove(at.ok_or_else(|| SqlError::validation(missing(), span))?));
     }
-    if let Some(left) = table.columns.first().filter(|_| !ordered.is_empty()) {
-        let name = &left.name.value;
+    if let Some(unlisted) = table.columns.first()
+        && !ordered.is_empty()
+    {
+        let name = &unlisted.name.value;
         let message =
             format!("Column '{name}' of the query is missing from the column list: list all columns or none");
         return Err(SqlError::validation(message, table.name.span()));
@@ -119,7 +124,7 @@ fn order_columns(table: &mut CreateTable) -> Result<()> {
 }
 
 /// `DROP TABLE IF EXISTS name`.
-fn table(name: &ObjectName) -> DropObject {
+fn drop_table_if_exists(name: &ObjectName) -> DropObject {
     DropObject {
         kind: DropKind::Table,
         temporary: false,

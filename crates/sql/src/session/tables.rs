@@ -32,15 +32,15 @@ pub(super) struct CatalogResolver<'a> {
     pub(super) ctx: &'a EvalContext,
     pub(super) jars: Arc<JarConnectors>,
     pub(super) streams: &'a [RegisteredStream],
-    /// Takes what is found.
-    pub(super) found: &'a Mutex<StatementLookups>,
-    /// What relative paths are relative to.
+    /// Records the objects and files that are resolved.
+    pub(super) lookups: &'a Mutex<StatementLookups>,
+    /// The directory against which relative paths are resolved.
     pub(super) base_dir: &'a Path,
     /// Where unqualified names are looked up, if not in the current database.
-    pub(super) here: Option<&'a DatabasePath>,
+    pub(super) base_database: Option<&'a DatabasePath>,
     /// Materialized tables are read as changelogs, unless a hint says otherwise.
-    pub(super) follows: bool,
-    /// No other tables may be read.
+    pub(super) reads_changelogs: bool,
+    /// Whether only materialized tables may be read.
     pub(super) is_confined: bool,
     pub(super) settings: QuerySettings,
 }
@@ -53,7 +53,7 @@ impl RelationResolver for CatalogResolver<'_> {
     fn respell(&self, database: Option<&DatabasePath>, name: &mut ObjectName) {
         super::postgres::respell(
             self.catalog,
-            database.or(self.here).unwrap_or(self.catalog.current()),
+            database.or(self.base_database).unwrap_or(self.catalog.current()),
             name,
         );
     }
@@ -66,16 +66,17 @@ impl RelationResolver for CatalogResolver<'_> {
         span: Span,
     ) -> Result<ResolvedRelation, SqlError> {
         let parts: Vec<Ident> = name.iter().map(|part| Ident::with_span(span, part)).collect();
-        let here = database.or(self.here).unwrap_or(self.catalog.current());
-        let path = self.catalog.path_in(here, &ObjectName::from(parts))?;
+        let base_database = database.or(self.base_database).unwrap_or(self.catalog.current());
+        let path = self.catalog.path_in(base_database, &ObjectName::from(parts))?;
         let object = self.catalog.find(&path, span).map_err(|error| self.with_suggestion(error, &path))?;
-        super::found(self.found).lookups.push(path.clone());
+        super::lock_lookups(self.lookups).object_paths.push(path.clone());
         let names = [path.catalog.clone(), path.database.clone(), path.object.clone()];
         match &*object {
             CatalogObject::Table(table)
                 if table.materialized.is_some() || table.option("connector") == Some(CONNECTOR) =>
             {
-                let hints = scan_hints(&path, hints, self.follows).map_err(|error| error.at(span))?;
+                let hints =
+                    scan_hints(&path, hints, self.reads_changelogs).map_err(|error| error.at(span))?;
                 Ok(ResolvedRelation::Table(Arc::new(resolve(
                     &path,
                     &table.for_readers(),
@@ -84,12 +85,12 @@ impl RelationResolver for CatalogResolver<'_> {
                     &self.jars,
                 )?)))
             }
-            CatalogObject::Table(_) if self.is_confined => Err(denied(&path.object, span)),
+            CatalogObject::Table(_) if self.is_confined => Err(permission_denied(&path.object, span)),
             CatalogObject::Table(table) => {
                 let mut resolved = resolve(&path, table, hints, self.ctx, &self.jars)?;
                 if let Some(stream) = table.stream.and_then(|number| self.streams.get(number)) {
                     resolved.stream = Some(stream.input);
-                    // What comes of these rows depends on where they come from.
+                    // The option makes the stream's uid part of the digests of downstream operators.
                     resolved.options.insert("stream".to_owned(), stream.uid.clone());
                 }
                 Ok(ResolvedRelation::Table(Arc::new(resolved)))
@@ -112,14 +113,14 @@ impl RelationResolver for CatalogResolver<'_> {
         span: Span,
     ) -> Result<ResolvedRelation, SqlError> {
         if self.is_confined {
-            return Err(denied(path, span));
+            return Err(permission_denied(path, span));
         }
-        let database = database.or(self.here);
+        let database = database.or(self.base_database);
         let (name, table) =
-            files::find(self.catalog, self.found, database, path, hints, self.base_dir, span)?;
+            files::find(self.catalog, self.lookups, database, path, hints, self.base_dir, span)?;
         match table {
             Some(mut table) => {
-                super::found(self.found).lookups.push(name.clone());
+                super::lock_lookups(self.lookups).object_paths.push(name.clone());
                 if let Some(column) = rowtime {
                     files::make_rowtime(&mut table, column);
                 }
@@ -154,7 +155,7 @@ impl CatalogResolver<'_> {
 /// Prefix of the permission error that a [confined](super::Session::confine) session returns.
 pub const DENIED: &str = "permission denied for table";
 
-pub(super) fn denied(table: &str, span: Span) -> SqlError {
+pub(super) fn permission_denied(table: &str, span: Span) -> SqlError {
     SqlError::validation(format!("{DENIED} {table}: this user may read materialized tables only"), span)
 }
 
@@ -208,12 +209,12 @@ fn set_computed_types(
     // Creating a table starts no JVM, and its JAR may be added later.
     let is_deferred = jars.reason(&options).is_some() || connector.is_some_and(needs_jar);
     let metadata =
-        metadata(table, if is_deferred { MetadataTypes::Declared } else { MetadataTypes::BuiltIn })?;
+        resolve_metadata(table, if is_deferred { MetadataTypes::Declared } else { MetadataTypes::BuiltIn })?;
     let columns = columns(table, &metadata, ctx)?;
     for column in &columns {
         table.set_type(&column.field.name, column.field.data_type.clone());
     }
-    watermark(table, &columns, ctx).map(|_| ())
+    resolve_watermark(table, &columns, ctx).map(|_| ())
 }
 
 pub(super) fn resolve(
@@ -232,9 +233,10 @@ pub(super) fn resolve(
         None if table.option("connector").is_some_and(needs_jar) => MetadataTypes::Declared,
         None => MetadataTypes::BuiltIn,
     };
-    let metadata = metadata(table, types)?;
+    let metadata = resolve_metadata(table, types)?;
     let columns = columns(table, &metadata, ctx)?;
-    let watermark = watermark(table, &columns, ctx)?;
+    let watermark = resolve_watermark(table, &columns, ctx)?;
+
     let position = |name: &String| columns.iter().position(|c| c.field.name == *name);
     let primary_key = table.primary_key.iter().flat_map(|k| &k.columns).filter_map(position).collect();
     let physical: Vec<Field> = columns.iter().filter(|c| c.is_physical).map(|c| c.field.clone()).collect();
@@ -281,7 +283,7 @@ fn jar_table(
         columns: physical
             .map(|column| Field::new(&column.name, type_of(column.data_type.as_ref())))
             .collect(),
-        metadata: metadata(table, MetadataTypes::Declared)?.into_iter().map(declared).collect(),
+        metadata: resolve_metadata(table, MetadataTypes::Declared)?.into_iter().map(declared).collect(),
         primary_key: table.primary_key.iter().flat_map(|key| key.columns.clone()).collect(),
         partition_keys: table.partition_keys.iter().map(|key| key.value.clone()).collect(),
         options: options.clone(),
@@ -301,57 +303,57 @@ enum MetadataTypes<'a> {
 }
 
 /// The columns of the connector's metadata, in the order of the DDL.
-fn metadata(table: &CatalogTable, types: MetadataTypes<'_>) -> Result<Vec<Metadata>, SqlError> {
+fn resolve_metadata(table: &CatalogTable, types: MetadataTypes<'_>) -> Result<Vec<Metadata>, SqlError> {
     let connector = table.option("connector").unwrap_or_default();
-    let mut found = Vec::new();
+    let mut resolved = Vec::new();
     for column in &table.columns {
         let ColumnSource::Metadata { key, is_virtual } = &column.source else { continue };
         let key = key.clone().unwrap_or_else(|| column.name.clone());
-        let wrong = |what: String| {
-            let message = format!("Invalid metadata key '{key}' in column '{}': {what}", column.name);
+        let invalid = |detail: String| {
+            let message = format!("Invalid metadata key '{key}' in column '{}': {detail}", column.name);
             SqlError::validation(message, Span::empty())
         };
         let declared = type_of(column.data_type.as_ref());
-        let given = match types {
+        let provided = match types {
             MetadataTypes::BuiltIn => {
                 let Some(keys) = metadata_keys(connector) else {
-                    let what = format!("The METADATA column '{}'", column.name);
-                    return Err(SqlError::unsupported(what, Span::empty()));
+                    let detail = format!("The METADATA column '{}'", column.name);
+                    return Err(SqlError::unsupported(detail, Span::empty()));
                 };
                 metadata_type(connector, &key)
-                    .ok_or_else(|| wrong(format!("connector '{connector}' has {keys}")))?
+                    .ok_or_else(|| invalid(format!("connector '{connector}' has {keys}")))?
             }
             MetadataTypes::Jar(readable) => match readable.iter().find(|(known, _)| *known == key) {
-                Some((_, text)) => crate::udf::type_of(text).map_err(wrong)?,
+                Some((_, text)) => crate::udf::type_of(text).map_err(invalid)?,
                 None => declared.clone(),
             },
             MetadataTypes::Declared => declared.clone(),
         };
         // For a JAR, as in Flink, any valid cast will do.
-        if matches!(types, MetadataTypes::BuiltIn) && !is_castable(&given.kind, &declared.kind) {
-            return Err(wrong(format!("its type is {}, not {}", given.kind, declared.kind)));
+        if matches!(types, MetadataTypes::BuiltIn) && !is_castable(&provided.kind, &declared.kind) {
+            return Err(invalid(format!("its type is {}, not {}", provided.kind, declared.kind)));
         }
-        let data_type = if declared.kind == given.kind { declared } else { given };
-        found.push(Metadata {
+        let data_type = if declared.kind == provided.kind { declared } else { provided };
+        resolved.push(Metadata {
             field: Field::new(column.name.clone(), data_type),
             key,
             is_virtual: *is_virtual,
         });
     }
-    Ok(found)
+    Ok(resolved)
 }
 
-/// Whether a metadata column may be declared with another type than it has, as in Flink: one that holds all its values, or the local time of
-/// an instant.
-fn is_castable(given: &TypeKind, declared: &TypeKind) -> bool {
-    match (given, declared) {
+/// Whether a metadata column may be declared with this type. As in Flink, it may be a wider type, or the
+/// local time of an instant.
+fn is_castable(provided: &TypeKind, declared: &TypeKind) -> bool {
+    match (provided, declared) {
         (TypeKind::Int, TypeKind::BigInt)
         | (TypeKind::TimestampLtz(_), TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_)) => true,
-        _ => given == declared,
+        _ => provided == declared,
     }
 }
 
-/// The columns; computed ones are bound over the physical ones and the metadata.
+/// Resolves the table's columns. Computed columns are bound over the physical and metadata columns.
 fn columns(
     table: &CatalogTable,
     metadata: &[Metadata],
@@ -365,7 +367,7 @@ fn columns(
         .collect();
     let physical = scanned.len();
     scanned.extend(metadata.iter().map(|m| Column::new(m.field.name.clone(), m.field.data_type.clone())));
-    // Metadata of another type than is declared is cast, for computed columns too.
+    // Metadata is cast to its declared type, which computed columns see too.
     let mut values: Vec<ScalarExpr> = (0..scanned.len()).map(|at| column(&scanned, at)).collect();
     let mut declared = scanned.clone();
     let types = table.columns.iter().filter(|c| matches!(c.source, ColumnSource::Metadata { .. }));
@@ -376,6 +378,7 @@ fn columns(
             declared[at].data_type = data_type;
         }
     }
+
     let scope = Scope::of(declared, Vec::new());
     let (mut next, mut next_metadata) = (0, physical);
     let mut columns = Vec::new();
@@ -430,7 +433,7 @@ fn type_of(data_type: Option<&DataType>) -> DataType {
     data_type.cloned().unwrap_or_else(|| TypeKind::Null.into())
 }
 
-fn watermark(
+fn resolve_watermark(
     table: &CatalogTable,
     columns: &[TableColumn],
     ctx: &EvalContext,
@@ -447,9 +450,10 @@ fn watermark(
         ));
     };
     if table.stream.is_some() {
-        // The stream's own watermarks speak of the column.
+        // A registered stream has its own watermarks for this column.
         return Ok(Some(Watermark { column: at, expression: columns[at].value.clone() }));
     }
+
     let schema: Vec<Column> =
         columns.iter().map(|c| Column::new(c.field.name.clone(), c.field.data_type.clone())).collect();
     let values: Vec<ScalarExpr> = columns.iter().map(|c| c.value.clone()).collect();
@@ -460,6 +464,7 @@ fn watermark(
             watermark.expr.span(),
         ));
     }
+
     let kind = &columns[at].field.data_type.kind;
     if !matches!(kind, TypeKind::Timestamp(0..=3) | TypeKind::TimestampLtz(0..=3)) {
         return Err(SqlError::validation(

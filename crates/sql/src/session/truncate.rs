@@ -15,7 +15,7 @@ impl Session {
         let span = name.span();
         let path = self.catalog.path(name)?;
         if self.is_confined {
-            return Err(tables::denied(&path.object, span));
+            return Err(tables::permission_denied(&path.object, span));
         }
 
         let object = self.catalog.find(&path, span)?;

@@ -45,7 +45,7 @@ fn run(spec: GroupAggregateSpec, lines: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn every_row_changes_its_group() {
+fn each_input_row_emits_an_update_of_its_group() {
     use AggregateFunction::{Avg, Count, Max, Sum};
     let input = input();
     let calls = || {
@@ -81,7 +81,7 @@ fn a_row_that_changes_no_result_emits_nothing() {
 }
 
 #[test]
-fn retractions_go_back_and_delete_the_group_with_its_last_row() {
+fn retractions_revert_results_and_the_last_one_deletes_the_group() {
     use AggregateFunction::{Count, FirstValue, LastValue, ListAgg, Max, Min, Sum};
     let input = input();
     let calls = || {
@@ -115,7 +115,7 @@ fn retractions_go_back_and_delete_the_group_with_its_last_row() {
         "+I[1, 9, 9, 9, 9, 9, 1, d]",
     ];
     assert_eq!(run(spec(&[0], calls(), true), &rows), expected);
-    // One row at a time gives the same.
+    // Single-row batches produce the same changelog.
     let mut op = Harness::open(GroupAggregate::new(spec(&[0], calls(), true))).unwrap();
     for row in rows {
         op.push(0, batch(&input, true, &[row]).unwrap()).unwrap();
@@ -124,7 +124,7 @@ fn retractions_go_back_and_delete_the_group_with_its_last_row() {
 }
 
 #[test]
-fn counts_of_the_same_distinct_values_have_filters_of_their_own() {
+fn distinct_counts_of_the_same_column_apply_their_own_filters() {
     let input = input();
     let count = || call(&input, AggregateFunction::Count, &[2], true);
     let calls = || vec![AggregateCall { filter: Some(3), ..count() }, count()];
@@ -134,8 +134,8 @@ fn counts_of_the_same_distinct_values_have_filters_of_their_own() {
     let mut changes = rows.map(|row| format!("+I|{row}")).to_vec();
     changes.extend(["-D|1|5|a|true|1", "-D|1|5|a|false|1"].map(str::to_owned));
     let changes = changes.iter().map(String::as_str).collect::<Vec<_>>();
-    let goes = ["-U[1, 2, 2]", "+U[1, 1, 2]", "-U[1, 1, 2]", "+U[1, 1, 1]"];
-    assert_eq!(run(spec(&[0], calls(), true), &changes), [&expected[..], &goes].concat());
+    let retractions = ["-U[1, 2, 2]", "+U[1, 1, 2]", "-U[1, 1, 2]", "+U[1, 1, 1]"];
+    assert_eq!(run(spec(&[0], calls(), true), &changes), [&expected[..], &retractions].concat());
 }
 
 #[test]
@@ -175,25 +175,25 @@ fn a_decimal_sum_of_too_many_digits_is_an_error() {
 
 /// Rows with few different values. In a changelog, about half of them retract an earlier row.
 fn random_rows(random: &mut Random, changelog: bool) -> Vec<String> {
-    let mut held: Vec<String> = Vec::new();
+    let mut live_rows: Vec<String> = Vec::new();
     let mut lines = Vec::new();
     for _ in 0..120 {
-        if changelog && random.below(2) == 0 && !held.is_empty() {
-            let row = held.swap_remove(random.below(held.len() as u64) as usize);
+        if changelog && random.below(2) == 0 && !live_rows.is_empty() {
+            let row = live_rows.swap_remove(random.below(live_rows.len() as u64) as usize);
             lines.push(format!("-D|{row}"));
             continue;
         }
         let value = if random.below(5) == 0 { "null".into() } else { random.below(4).to_string() };
         let text = ["x", "y", "null"][random.below(3) as usize];
         let row = format!("{}|{value}|{text}|{}|1", random.below(3), random.below(2) == 0);
-        held.push(row.clone());
+        live_rows.push(row.clone());
         lines.push(if changelog { format!("+I|{row}") } else { row });
     }
     lines
 }
 
 #[test]
-fn batches_and_restores_change_nothing() {
+fn results_do_not_depend_on_batch_boundaries_or_restores() {
     use AggregateFunction::*;
     let input = input();
     let mut calls = [Sum, Avg, Min, Max, FirstValue, LastValue, Count]
@@ -317,7 +317,7 @@ fn an_aggregation_over_an_aggregation_agrees_with_flink() {
 }
 
 #[test]
-fn a_checkpoint_leaves_out_groups_that_went_to_disk_unchanged() {
+fn incremental_checkpoint_omits_unchanged_spilled_groups() {
     let input = input();
     let memory = Arc::new(StateMemory::new(256 << 10, std::env::temp_dir()));
     let open = |state: &[_]| {
@@ -345,11 +345,12 @@ fn a_checkpoint_leaves_out_groups_that_went_to_disk_unchanged() {
 }
 
 #[test]
-fn groups_without_room_in_memory_change_as_all_others() {
+fn spilled_groups_emit_the_same_changes_as_groups_in_memory() {
     use AggregateFunction::*;
     let input = input();
     let calls = [Sum, Avg, Min, Max, Count, VarPop].map(|function| call(&input, function, &[1], false));
-    let [none, plenty] = [1, usize::MAX].map(|limit| Arc::new(StateMemory::new(limit, std::env::temp_dir())));
+    let [tiny, unlimited] =
+        [1, usize::MAX].map(|limit| Arc::new(StateMemory::new(limit, std::env::temp_dir())));
     for (seed, keys) in (0..).zip([&[0][..], &[2], &[0, 1], &[0, 2], &[4, 0]]) {
         for changelog in [false, true] {
             let make = || GroupAggregate::new(spec(keys, calls.to_vec(), changelog));
@@ -368,24 +369,24 @@ fn groups_without_room_in_memory_change_as_all_others() {
             let open = |memory: &Arc<StateMemory>, state: &[_]| {
                 Harness::restore_within(memory.clone(), make(), state, 0, 1).unwrap()
             };
-            let mut both = [open(&plenty, &[]), open(&none, &[])];
+            let mut both = [open(&unlimited, &[]), open(&tiny, &[])];
             for round in 0..200 {
                 let lines: Vec<String> = (0..1 + round % 7).map(|_| next()).collect();
                 let lines: Vec<&str> = lines.iter().map(String::as_str).collect();
                 let batch = batch(&input, changelog, &lines).unwrap();
-                let [expected, given] = both.each_mut().map(|op| {
+                let [expected, actual] = both.each_mut().map(|op| {
                     op.push(0, batch.clone()).unwrap();
                     op.take()
                 });
-                assert_eq!(given, expected, "{keys:?}, changelog {changelog}, round {round}");
+                assert_eq!(actual, expected, "{keys:?}, changelog {changelog}, round {round}");
                 if round % 40 == 39 {
-                    // Each goes on with what the other one has written.
+                    // Each operator restores the other's snapshot.
                     let [one, other] = both.each_mut().map(|op| op.snapshot().unwrap());
-                    both = [open(&plenty, &other), open(&none, &one)];
+                    both = [open(&unlimited, &other), open(&tiny, &one)];
                 }
             }
         }
-        let results = [&none, &plenty].map(|memory| {
+        let results = [&tiny, &unlimited].map(|memory| {
             let spec = GroupAggregateSpec { output_changelog: false, ..spec(keys, calls.to_vec(), false) };
             let at_end = GroupAggregate::new(spec).at_end();
             let mut op = Harness::restore_within(memory.clone(), at_end, &[], 0, 1).unwrap();

@@ -28,7 +28,7 @@ fn sorted(rows: impl Iterator<Item = String>) -> Vec<String> {
     rows
 }
 
-/// The SQL for a bound that is so many quarters away; `None`: unbounded.
+/// The SQL of a frame bound whose offset is given in multiples of 0.25. `None` means unbounded.
 fn bound(quarters: Option<i64>, unbounded: &str, distance: fn(i64) -> String) -> String {
     match quarters {
         None => format!("UNBOUNDED {unbounded}"),
@@ -40,7 +40,7 @@ fn bound(quarters: Option<i64>, unbounded: &str, distance: fn(i64) -> String) ->
 }
 
 #[test]
-fn a_range_frame_holds_the_rows_within_its_offsets_and_null_is_near_only_itself() {
+fn range_frame_holds_rows_within_its_offsets_and_null_keys_match_only_nulls() {
     const FRAMES: [(Option<i64>, Option<i64>); 6] = [
         (Some(-6), Some(0)),
         (Some(-4), Some(9)),
@@ -102,7 +102,7 @@ fn lag_and_lead_use_the_offset_of_each_row() {
 }
 
 #[test]
-fn a_fraction_is_an_offset_only_in_a_range_of_numbers() {
+fn fractional_offset_is_allowed_only_in_a_numeric_range_frame() {
     let (mut scripts, ..) = table(1);
     let count = |start: &str| {
         format!("SELECT id, COUNT(*) OVER (ORDER BY k RANGE BETWEEN {start} AND 1 FOLLOWING) FROM t")
@@ -116,7 +116,7 @@ fn a_fraction_is_an_offset_only_in_a_range_of_numbers() {
 }
 
 #[test]
-fn a_streaming_top_n_whose_n_is_a_column_ends_with_the_rows_of_batch_mode() {
+fn streaming_top_n_with_a_column_limit_matches_batch_mode() {
     let (mut scripts, ..) = table(3);
     for (order, bound) in [("id DESC", "n <= back"), ("k, id", "back > n"), ("k DESC, id", "n = back")] {
         let query = format!(

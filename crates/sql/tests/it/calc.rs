@@ -10,9 +10,9 @@ use streamkeeper_types::schema::DataType;
 use crate::join_support::{Column, Less, bigint, string};
 
 #[derive(Debug)]
-struct Seven(DataType);
+struct ConstantSeven(DataType);
 
-impl Expr for Seven {
+impl Expr for ConstantSeven {
     fn eval(&self, _batch: &RecordBatch) -> Result<ColumnarValue, EvalError> {
         Ok(ColumnarValue::Scalar(Arc::new(Int64Array::from(vec![7]))))
     }
@@ -23,14 +23,14 @@ impl Expr for Seven {
 }
 
 #[test]
-fn calc_keeps_row_kinds_drops_unknown_and_repeats_constants() {
+fn calc_preserves_row_kinds_drops_null_conditions_and_broadcasts_constants() {
     let input = [bigint("a"), bigint("b"), string("c")];
     let spec = CalcSpec {
         live: None,
         filter: Some(Arc::new(Less::new(0, 1))),
         projection: Some(vec![
             Arc::new(Column(2, DataType::string())) as ExprRef,
-            Arc::new(Seven(bigint("").data_type)),
+            Arc::new(ConstantSeven(bigint("").data_type)),
         ]),
         output: vec![string("c"), bigint("seven")],
         changelog: true,

@@ -23,7 +23,7 @@ fn enforce(
 }
 
 #[test]
-fn not_null_is_enforced_or_drops() {
+fn null_in_a_not_null_column_fails_or_drops_the_row() {
     let rows = ["+I|1|null|x", "-U|null|abc|y", "+U|2|abc|null"];
     let error = enforce(NotNullEnforcer::Error, TypeLengthEnforcer::Ignore, &rows).unwrap_err();
     assert_eq!(
@@ -37,7 +37,7 @@ fn not_null_is_enforced_or_drops() {
 }
 
 #[test]
-fn lengths_are_ignored_fitted_or_enforced() {
+fn length_violations_are_ignored_trimmed_and_padded_or_rejected() {
     let rows = ["+I|1|é|über", "+I|2|abcd|x"];
     let (ignored, _) = enforce(NotNullEnforcer::Error, TypeLengthEnforcer::Ignore, &rows).unwrap();
     assert_eq!(ignored, ["+I[1, é, über]", "+I[2, abcd, x]"]);
@@ -52,7 +52,7 @@ fn lengths_are_ignored_fitted_or_enforced() {
 }
 
 #[test]
-fn the_enforcer_is_left_out_where_nothing_can_be_violated() {
+fn enforcer_is_omitted_if_no_constraint_can_be_violated() {
     let free = vec![bigint("id"), string("c")];
     let not_null = vec![Field::new("id", bigint("").data_type.not_null()), string("c")];
     assert!(!ConstraintEnforcer::is_needed(&free, TypeLengthEnforcer::Error));

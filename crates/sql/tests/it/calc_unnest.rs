@@ -81,7 +81,7 @@ fn unnest_of_an_array_keeps_order_row_kind_and_null_elements() {
 }
 
 #[test]
-fn unnest_of_rows_gives_their_fields() {
+fn unnest_of_a_row_array_emits_the_row_fields() {
     let fields = vec![bigint("x"), string("y")];
     let row = DataType::from(TypeKind::Row(fields.clone()));
     let data_type = DataType::from(TypeKind::Array(Box::new(row.clone())));
@@ -102,7 +102,7 @@ fn unnest_of_rows_gives_their_fields() {
 }
 
 #[test]
-fn unnest_of_a_map_gives_entries_and_of_a_multiset_each_element_as_often_as_it_is_in_it() {
+fn unnest_emits_map_entries_and_repeats_multiset_elements_by_count() {
     let int = || DataType::from(TypeKind::Int);
     let key = || Box::new(DataType::string());
     let entries: [Option<&[(&str, i32)]>; 3] = [Some(&[("a", 2), ("b", 1)]), None, Some(&[("c", 1)])];

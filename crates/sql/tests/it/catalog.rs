@@ -1,4 +1,4 @@
-//! The catalog against what Flink 2.3 answers to the same statements.
+//! Compares the catalog's behaviour with that of Flink 2.3 for the same statements.
 
 use expect_test::{Expect, expect};
 use streamkeeper_sql::catalog::{Catalog, CatalogObject, Database, DatabasePath};
@@ -23,7 +23,7 @@ fn execute(catalog: &mut Catalog, statement: &Statement) -> Result<(), SqlError>
     }
 }
 
-/// Runs a script; the rendered error of the first statement that fails.
+/// Runs a script. Returns the rendered error of the first statement that fails.
 fn run(catalog: &mut Catalog, script: &str) -> Result<(), String> {
     let statements = parse_script(script).map_err(|e| e.render(script, None))?;
     statements.iter().try_for_each(|s| execute(catalog, &s.node)).map_err(|e| e.render(script, None))
@@ -64,21 +64,21 @@ fn describe(catalog: &Catalog, name: &str) -> String {
     rows.collect()
 }
 
-const T: &str = "CREATE TABLE t (a BIGINT, b STRING COMMENT 'it''s', ts TIMESTAMP(3), c AS a + 1 COMMENT 'cc',
+const TABLE_DDL: &str = "CREATE TABLE t (a BIGINT, b STRING COMMENT 'it''s', ts TIMESTAMP(3), c AS a + 1 COMMENT 'cc',
     m TIMESTAMP_LTZ(3) METADATA FROM 'timestamp' VIRTUAL, v VARCHAR, d DECIMAL, ch CHAR, bi BINARY, vb VARBINARY, ti TIME,
     tt TIMESTAMP, tl TIMESTAMP_LTZ, r ROW<x INT, y STRING NOT NULL>, nn INT NOT NULL,
     WATERMARK FOR ts AS ts - INTERVAL '5' SECOND, PRIMARY KEY (a, b) NOT ENFORCED)
     COMMENT 'tbl''x' DISTRIBUTED BY HASH(a) INTO 4 BUCKETS PARTITIONED BY (b)
     WITH ('connector'='datagen', 'a' = 'it''s');";
 
-fn with_t() -> Catalog {
+fn catalog_with_table() -> Catalog {
     let mut catalog = Catalog::new();
-    run(&mut catalog, T).unwrap();
+    run(&mut catalog, TABLE_DDL).unwrap();
     catalog
 }
 
 #[test]
-fn show_create_table_is_flinks_text() {
+fn show_create_table_matches_flink() {
     // Word for word what Flink 2.3.0 prints.
     let flink = expect![[r#"
         CREATE TABLE `default_catalog`.`default_database`.`t` (
@@ -108,20 +108,20 @@ fn show_create_table_is_flinks_text() {
           'connector' = 'datagen'
         )
     "#]];
-    flink.assert_eq(&show(&with_t(), "t"));
+    flink.assert_eq(&show(&catalog_with_table(), "t"));
 }
 
 #[test]
 fn show_create_table_can_be_run_again() {
-    let catalog = with_t();
+    let catalog = catalog_with_table();
     let mut again = Catalog::new();
     run(&mut again, &show(&catalog, "t")).unwrap();
     assert_eq!(show(&again, "t"), show(&catalog, "t"));
 }
 
 #[test]
-fn describe_is_flinks_rows() {
-    let mut catalog = with_t();
+fn describe_matches_flink() {
+    let mut catalog = catalog_with_table();
     run(&mut catalog, "CREATE TABLE p (x BIGINT, pt AS PROCTIME())").unwrap();
     let flink = expect![[r#"
         x | BIGINT | true | null | null | null
@@ -137,8 +137,8 @@ fn describe_is_flinks_rows() {
 }
 
 #[test]
-fn like_takes_over_as_flink_does() {
-    let mut catalog = with_t();
+fn create_table_like_inherits_the_same_features_as_in_flink() {
+    let mut catalog = catalog_with_table();
     run(&mut catalog, "CREATE TABLE l2 (z INT) WITH ('connector'='print') LIKE t").unwrap();
     let text = show(&catalog, "l2");
     assert!(text.contains("  `nn` INT NOT NULL,\n  `z` INT,\n  WATERMARK FOR `ts`"), "{text}");
@@ -153,13 +153,13 @@ fn like_takes_over_as_flink_does() {
     assert!(!text.contains("WITH (") && !text.contains("METADATA") && !text.contains("PRIMARY"), "{text}");
 }
 
-fn refused(script: &str, expected: &Expect) {
-    let error = run(&mut with_t(), script).expect_err(script);
+fn assert_rejected(script: &str, expected: &Expect) {
+    let error = run(&mut catalog_with_table(), script).expect_err(script);
     expected.assert_eq(&error);
 }
 
 #[test]
-fn like_refuses_what_flink_refuses() {
+fn create_table_like_rejects_the_same_conflicts_as_flink() {
     for (script, hint) in [
         ("CREATE TABLE l (z INT, c AS z * 2) LIKE t", "OVERWRITING GENERATED"),
         ("CREATE TABLE l (WATERMARK FOR ts AS ts) LIKE t", "OVERWRITING WATERMARKS"),
@@ -169,14 +169,14 @@ fn like_refuses_what_flink_refuses() {
         ("CREATE TABLE l PARTITIONED BY (a) LIKE t", "EXCLUDING PARTITIONS"),
         ("CREATE TABLE l LIKE nope", "`default_catalog.default_database.nope` does not exist"),
     ] {
-        let error = run(&mut with_t(), script).expect_err(script);
+        let error = run(&mut catalog_with_table(), script).expect_err(script);
         assert!(error.contains(hint), "{script}\n{error}");
     }
 }
 
 #[test]
-fn invalid_tables_are_refused_with_their_place() {
-    refused(
+fn invalid_tables_are_rejected_with_a_source_location() {
+    assert_rejected(
         "CREATE TABLE e (a INT, a STRING)",
         &expect![[r#"
             1:24: column `a` is defined twice
@@ -184,7 +184,7 @@ fn invalid_tables_are_refused_with_their_place() {
              1 | CREATE TABLE e (a INT, a STRING)
                |                        ^"#]],
     );
-    refused(
+    assert_rejected(
         "CREATE TABLE e (a INT, WATERMARK FOR zz AS zz)",
         &expect![[r#"
             1:38: the rowtime column `zz` of the watermark is not defined in the table, which has `a`
@@ -207,13 +207,13 @@ fn invalid_tables_are_refused_with_their_place() {
         ("CREATE TABLE nocat.db.t (a INT)", "catalog `nocat` does not exist"),
         ("CREATE VIEW t AS SELECT 1", "the table `default_catalog.default_database.t` already exists"),
     ] {
-        let error = run(&mut with_t(), script).expect_err(script);
+        let error = run(&mut catalog_with_table(), script).expect_err(script);
         assert!(error.contains(hint), "{script}\n{error}");
     }
 }
 
 #[test]
-fn dropping_follows_flink() {
+fn drop_statements_behave_as_in_flink() {
     for (script, hint) in [
         ("DROP TABLE zz", "table `default_catalog.default_database.zz` does not exist"),
         ("DROP VIEW t", "view `default_catalog.default_database.t` does not exist"),
@@ -225,13 +225,13 @@ fn dropping_follows_flink() {
         ("USE nope", "database `nope` does not exist"),
         ("USE CATALOG nope", "catalog `nope` does not exist"),
     ] {
-        let error = run(&mut with_t(), script).expect_err(script);
+        let error = run(&mut catalog_with_table(), script).expect_err(script);
         assert!(error.contains(hint), "{script}\n{error}");
     }
-    let mut catalog = with_t();
-    let fine = "DROP TABLE IF EXISTS zz; CREATE DATABASE d; CREATE TABLE d.x (a INT); DROP DATABASE d CASCADE;
+    let mut catalog = catalog_with_table();
+    let valid_script = "DROP TABLE IF EXISTS zz; CREATE DATABASE d; CREATE TABLE d.x (a INT); DROP DATABASE d CASCADE;
         DROP DATABASE IF EXISTS d; CREATE TABLE IF NOT EXISTS t (other INT); CREATE TEMPORARY TABLE t (hides INT);";
-    run(&mut catalog, fine).unwrap();
+    run(&mut catalog, valid_script).unwrap();
     assert!(
         show(&catalog, "t")
             .starts_with("CREATE TEMPORARY TABLE `default_catalog`.`default_database`.`t` (\n  `hides`")
@@ -243,7 +243,7 @@ fn dropping_follows_flink() {
 
 #[test]
 fn names_have_one_to_three_parts() {
-    let mut catalog = with_t();
+    let mut catalog = catalog_with_table();
     run(&mut catalog, "CREATE DATABASE d; USE d; CREATE TABLE u (a INT); CREATE VIEW v AS SELECT 1 AS x")
         .unwrap();
     for name in ["u", "d.u", "`default_catalog`.d.`u`", "default_database.t"] {
@@ -258,13 +258,13 @@ fn names_have_one_to_three_parts() {
 }
 
 #[test]
-fn altering_keeps_a_valid_table() {
-    let mut catalog = with_t();
-    let fine = "ALTER TABLE t SET ('connector'='print', 'x'='y'); ALTER TABLE t RESET ('a');
+fn alter_table_applies_valid_changes_and_rejects_invalid_ones_atomically() {
+    let mut catalog = catalog_with_table();
+    let valid_script = "ALTER TABLE t SET ('connector'='print', 'x'='y'); ALTER TABLE t RESET ('a');
         ALTER TABLE t ADD (first_one INT FIRST, after_v INT AFTER v); ALTER TABLE t MODIFY (nn STRING);
         ALTER TABLE t DROP (ti, tt); ALTER TABLE t RENAME tl TO renamed; ALTER TABLE t DROP WATERMARK;
         ALTER TABLE t RENAME TO t2; ALTER TABLE IF EXISTS nope SET ('a'='b')";
-    run(&mut catalog, fine).unwrap();
+    run(&mut catalog, valid_script).unwrap();
     let flink = expect![[r#"
         CREATE TABLE `default_catalog`.`default_database`.`t2` (
           `first_one` INT,

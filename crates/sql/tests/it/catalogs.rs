@@ -1,10 +1,10 @@
-//! Several catalogs in a session, and what a job takes along of them.
+//! Tests of sessions with several catalogs, and of the definitions that a job carries.
 
 use streamkeeper_sql::config;
 use streamkeeper_sql::parser::parse_script;
 use streamkeeper_sql::session::{ExternalChanges, PlannedJob, Session, StatementResult};
 
-/// What the last statement gives.
+/// Runs a script, and returns the result of its last statement.
 fn run(session: &mut Session, script: &str) -> Result<StatementResult, String> {
     let mut last = Err("no statement".to_owned());
     for statement in parse_script(script).map_err(|error| error.message)? {
@@ -13,7 +13,7 @@ fn run(session: &mut Session, script: &str) -> Result<StatementResult, String> {
     last
 }
 
-fn shown(session: &mut Session, script: &str) -> String {
+fn result_text(session: &mut Session, script: &str) -> String {
     match run(session, script) {
         Ok(StatementResult::Table { rows, .. }) => rows.concat().join(" "),
         Ok(StatementResult::Text(text) | StatementResult::Ok(text)) | Err(text) => text,
@@ -21,9 +21,12 @@ fn shown(session: &mut Session, script: &str) -> String {
     }
 }
 
-/// The job of a script, which another process plans the same without changing anything.
-fn planned_elsewhere(session: &mut Session, script: &str, then: impl FnOnce()) -> Box<PlannedJob> {
-    let Ok(StatementResult::Job(job)) = run(session, script) else { panic!("{}", shown(session, script)) };
+/// Plans a script's job, and asserts that another session plans the same operators without changing any
+/// external catalog.
+fn plan_in_two_sessions(session: &mut Session, script: &str, then: impl FnOnce()) -> Box<PlannedJob> {
+    let Ok(StatementResult::Job(job)) = run(session, script) else {
+        panic!("{}", result_text(session, script))
+    };
     then();
     let mut other = Session::new(config::new());
     other.set_external_changes(ExternalChanges::Refused);
@@ -37,7 +40,7 @@ fn planned_elsewhere(session: &mut Session, script: &str, then: impl FnOnce()) -
 }
 
 #[test]
-fn names_are_of_the_current_catalog_and_those_in_a_view_of_its_own() {
+fn names_resolve_in_the_current_catalog_or_in_that_of_their_view() {
     let mut session = Session::new(config::new());
     let script = "CREATE TABLE t (outer_one INT) WITH ('connector' = 'datagen');
         CREATE CATALOG c COMMENT 'mine' WITH ('type' = 'generic_in_memory'); USE CATALOG c;
@@ -58,17 +61,17 @@ fn names_are_of_the_current_catalog_and_those_in_a_view_of_its_own() {
         ("SELECT * FROM e.d.v", "catalog `e` does not exist; there are `c`, `default_catalog`"),
         ("CREATE VIEW x AS SELECT * FROM w; CREATE VIEW y AS SELECT * FROM t", "OK"),
     ] {
-        assert_eq!(shown(&mut session, script), expected);
+        assert_eq!(result_text(&mut session, script), expected);
     }
-    let kept: Vec<String> = session.definitions().into_keys().map(|(_, name)| name).collect();
-    assert_eq!(kept, ["t", "y"], "a cluster keeps no view that needs a catalog of the session");
-    planned_elsewhere(&mut session, "SELECT v.inner_one, x.inner_one, outer_one FROM c.d.v, x, t", || {});
+    let persisted: Vec<String> = session.definitions().into_keys().map(|(_, name)| name).collect();
+    assert_eq!(persisted, ["t", "y"], "a cluster keeps no view that needs a catalog of the session");
+    plan_in_two_sessions(&mut session, "SELECT v.inner_one, x.inner_one, outer_one FROM c.d.v, x, t", || {});
     session.forget_definitions();
-    assert_eq!(shown(&mut session, "DROP CATALOG c; SHOW TABLES"), "w x");
+    assert_eq!(result_text(&mut session, "DROP CATALOG c; SHOW TABLES"), "w x");
 }
 
 #[test]
-fn a_job_is_planned_without_the_catalog_that_has_its_tables() {
+fn job_is_replanned_without_access_to_its_external_catalog() {
     let directory = tempfile::tempdir().expect("a directory");
     let mut session = Session::new(config::new());
     session.set_base_directory(directory.path().to_owned());
@@ -76,14 +79,18 @@ fn a_job_is_planned_without_the_catalog_that_has_its_tables() {
         's3.secret-access-key' = 'hush', 'header.Authorization' = 'hush'); USE CATALOG lake; CREATE TABLE t (`a b` INT)";
     run(&mut session, script).expect("valid");
     for script in ["SHOW CREATE CATALOG lake", "DESCRIBE CATALOG EXTENDED lake", "SHOW CREATE TABLE t"] {
-        let text = shown(&mut session, script);
+        let text = result_text(&mut session, script);
         assert!(text.contains("******") && !text.contains("hush"), "{text}");
     }
     session.set_external_changes(ExternalChanges::Refused);
-    assert!(shown(&mut session, "DROP TABLE t").contains("only being planned"));
-    assert_eq!(shown(&mut session, "CREATE TABLE IF NOT EXISTS t (a INT)"), "OK");
+    assert!(result_text(&mut session, "DROP TABLE t").contains("only being planned"));
+    assert_eq!(result_text(&mut session, "CREATE TABLE IF NOT EXISTS t (a INT)"), "OK");
     session.set_external_changes(ExternalChanges::Made);
-    let gone = || std::fs::remove_dir_all(directory.path().join("w")).expect("the warehouse");
-    let job = planned_elsewhere(&mut session, "CREATE TABLE IF NOT EXISTS u AS SELECT * FROM t", gone);
+    let delete_warehouse = || std::fs::remove_dir_all(directory.path().join("w")).expect("the warehouse");
+    let job = plan_in_two_sessions(
+        &mut session,
+        "CREATE TABLE IF NOT EXISTS u AS SELECT * FROM t",
+        delete_warehouse,
+    );
     assert_eq!(job.sinks, ["lake.default.u"]);
 }

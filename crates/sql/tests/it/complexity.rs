@@ -12,9 +12,9 @@ use streamkeeper_sql::work::steps;
 use crate::join_support::{Random, at};
 use crate::session::run;
 
-const CHILD: &str = "STREAMKEEPER_COUNTS_STEPS";
+const CHILD_PROCESS_VARIABLE: &str = "STREAMKEEPER_COUNTS_STEPS";
 const ROWS: u64 = 300;
-const FACTOR: u64 = 4;
+const GROWTH_FACTOR: u64 = 4;
 
 /// Each query emits a bounded number of rows per input row. `{size}` is a window that grows with the input.
 const QUERIES: &[&str] = &[
@@ -60,7 +60,7 @@ const COALESCED_QUERIES: &[&str] = &[
     "SELECT id, (SELECT COUNT(*) FROM t b WHERE b.few = a.few) v FROM t a",
     "SELECT id FROM t WHERE k >= ALL (SELECT k FROM t)",
 ];
-/// A repetition for each row of the subquery would take thousands.
+/// Repeating the outer rows for each row of the subquery would take thousands of steps per row.
 const MAX_COALESCED_STEPS_PER_ROW: u64 = 300;
 
 /// These run on many small batches, which exposes work that is repeated for each batch.
@@ -108,15 +108,16 @@ fn steps_of(path: &Path, rows: u64, query: &str) -> u64 {
 
 fn check_growth(queries: &[&str], rows_per_file: u64) {
     let directory = tempfile::tempdir().unwrap();
-    let tables = [ROWS, FACTOR * ROWS].map(|rows| (directory.path().join(rows.to_string()), rows));
+    let tables = [ROWS, GROWTH_FACTOR * ROWS].map(|rows| (directory.path().join(rows.to_string()), rows));
     tables.iter().for_each(|(path, rows)| write_table(path, *rows, rows_per_file));
     let mut superlinear = String::new();
     for query in queries {
         let [small, large] = tables.each_ref().map(|(path, rows)| steps_of(path, *rows, query));
         assert!(small >= ROWS / 2, "only {small} steps were counted in {query}");
-        // A logarithmic factor passes.
-        if 2 * large > 3 * FACTOR * small {
-            writeln!(superlinear, "{small} steps, and {large} for {FACTOR} times the rows: {query}").unwrap();
+        // The bound allows for a logarithmic factor.
+        if 2 * large > 3 * GROWTH_FACTOR * small {
+            writeln!(superlinear, "{small} steps, and {large} for {GROWTH_FACTOR} times the rows: {query}")
+                .unwrap();
         }
     }
     assert!(superlinear.is_empty(), "{superlinear}");
@@ -128,7 +129,7 @@ fn check_all() {
 
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("t");
-    let rows = FACTOR * ROWS;
+    let rows = GROWTH_FACTOR * ROWS;
     write_table(&path, rows, u64::MAX);
     for query in COALESCED_QUERIES {
         let steps = steps_of(&path, rows, query);
@@ -141,12 +142,12 @@ fn check_all() {
 
 #[test]
 fn steps_grow_linearly_with_the_rows() {
-    if std::env::var_os(CHILD).is_some() {
+    if std::env::var_os(CHILD_PROCESS_VARIABLE).is_some() {
         return check_all();
     }
     let child = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "complexity::steps_grow_linearly_with_the_rows"])
-        .env(CHILD, "1")
+        .env(CHILD_PROCESS_VARIABLE, "1")
         .output()
         .unwrap();
     let report = String::from_utf8_lossy(&child.stdout);

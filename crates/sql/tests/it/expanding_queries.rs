@@ -129,7 +129,7 @@ fn operators_that_repeat_a_wide_row_emit_bounded_batches() {
         ("SELECT e FROM t, UNNEST(ARRAY[REPEAT(x, n)]) AS u (e)".to_owned(), same.clone()),
         (format!("{BATCH_MODE} SELECT MAX(REPEAT(x, n)) FROM t GROUP BY id"), same.clone()),
         (format!("{BATCH_MODE} SELECT REPEAT(x, n), COUNT(*) FROM t GROUP BY id, REPEAT(x, n)"), same),
-        // An update is the old result and then the new one.
+        // Each update emits two rows: the old result and the new one.
         ("SELECT MAX(IF(id = 1, REPEAT(x, n), '')), COUNT(*) FROM t".to_owned(), vec![100_000; 599]),
         ("SELECT LISTAGG(REPEAT(x, 500), '') FROM t".to_owned(), (2..=600).map(|at| at / 2 * 500).collect()),
     ];

@@ -1,4 +1,4 @@
-//! Files as tables by their names, and what a session says of the files that a job writes.
+//! Tests of querying files by path, and of the session's notices about a job's output files.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::session::{lines, run_job};
 const ORDERS: &str = "id,customer,amount,at\n1,7,9.5,2024-01-01 10:00:00\n2,8,,2024-01-01 11:00:00\n";
 
 /// A directory with files, and a session in it.
-fn folder(files: &[(&str, &str)]) -> (tempfile::TempDir, Session) {
+fn session_with_files(files: &[(&str, &str)]) -> (tempfile::TempDir, Session) {
     let directory = tempfile::tempdir().expect("a directory");
     for (name, text) in files {
         std::fs::write(directory.path().join(name), text).expect("written");
@@ -47,7 +47,8 @@ fn output(directory: &Path) -> Vec<String> {
 #[test]
 fn files_are_tables_in_joins_views_and_inserts() {
     let customers = "{\"id\": 7, \"name\": \"Ann\"}\n{\"id\": 8, \"name\": \"Bob\"}\n";
-    let (directory, mut session) = folder(&[("orders.csv", ORDERS), ("customers.json", customers)]);
+    let (directory, mut session) =
+        session_with_files(&[("orders.csv", ORDERS), ("customers.json", customers)]);
     let script = format!(
         "{}; CREATE VIEW named AS SELECT o.id, c.name, amount FROM 'orders.csv' AS o JOIN 'customers.json' c ON o.customer = c.id;
          INSERT INTO out SELECT orders.id, name, named.amount FROM 'orders.csv' JOIN named ON orders.id = named.id",
@@ -61,7 +62,7 @@ fn files_are_tables_in_joins_views_and_inserts() {
     run_job(planned);
     assert_eq!(output(directory.path()), ["1,Ann,9.5", "2,Bob,"]);
 
-    // Where the job is planned again, the files need not be looked at.
+    // Replanning the job from its definitions does not read the files.
     for file in ["orders.csv", "customers.json"] {
         std::fs::write(directory.path().join(file), "").expect("written");
     }
@@ -72,7 +73,7 @@ fn files_are_tables_in_joins_views_and_inserts() {
 }
 
 #[test]
-fn files_are_read_as_people_save_them() {
+fn schema_inference_handles_common_real_world_file_layouts() {
     let german = b"sep=;\r\nUmsatz 2025;;;\r\n;;;\r\nNr;Ort;am;Betrag;\r\n1;K\xf6ln;31.12.2025;1.234,50 \x80;\r\n\r\n2;Ulm;1.1.2026;0,50 \x80;\r\nSumme;;;1.235,00 \x80;\r\n";
     let files: [(&str, &[u8], &str, &str); 9] = [
         ("sales.csv", german, "Ort, MONTH(am), Betrag", "Köln,12,1234.5|Ulm,1,0.5"),
@@ -96,14 +97,14 @@ fn files_are_read_as_people_save_them() {
         ),
     ];
     for (name, bytes, columns, expected) in files {
-        let (directory, mut session) = folder(&[]);
+        let (directory, mut session) = session_with_files(&[]);
         std::fs::write(directory.path().join(name), bytes).expect("written");
         let script = format!(
             "CREATE TABLE out WITH ('connector' = 'filesystem', 'path' = 'out', 'format' = 'csv') AS SELECT {columns} FROM '{name}'"
         );
         run_job(job(&mut session, &script));
         assert_eq!(output(directory.path()).join("|"), expected, "{name}: {:?}", session.take_notes());
-        // The statement that says the same reads the same.
+        // The DDL from SHOW CREATE TABLE reads the same rows.
         let shown = execute(&mut session, &format!("SHOW CREATE TABLE '{name}'")).expect("inferred");
         let [StatementResult::Text(statement)] = shown.as_slice() else { panic!("{shown:?}") };
         let table = name.split('.').next().unwrap_or_default();
@@ -116,14 +117,14 @@ fn files_are_read_as_people_save_them() {
 }
 
 #[test]
-fn a_folder_is_one_table() {
+fn directory_is_read_as_one_table() {
     let files = [
         ("months/1.csv", "id,n\n1,5\n"),
         ("months/2.csv", "n,id,note\n6,2,late\n"),
         ("parts/year=2025/city=Ulm/a.json", "{\"n\": 1}\n"),
         ("parts/year=2026/city=Rom/a.json", "{\"n\": 2}\n"),
     ];
-    let (directory, mut session) = folder(&[]);
+    let (directory, mut session) = session_with_files(&[]);
     for (path, text) in files {
         let path = directory.path().join(path);
         std::fs::create_dir_all(path.parent().expect("a directory")).expect("made");
@@ -142,8 +143,8 @@ fn a_folder_is_one_table() {
 }
 
 #[test]
-fn the_statement_that_is_shown_declares_the_same_table() {
-    let (directory, mut session) = folder(&[("my orders.csv", ORDERS)]);
+fn show_create_table_of_a_file_declares_an_equivalent_table() {
+    let (directory, mut session) = session_with_files(&[("my orders.csv", ORDERS)]);
     let shown = execute(&mut session, "SHOW CREATE TABLE 'my orders.csv'").expect("inferred");
     let [StatementResult::Text(statement)] = shown.as_slice() else { panic!("{shown:?}") };
     let expected = "\
@@ -173,8 +174,8 @@ WITH (
 }
 
 #[test]
-fn a_name_that_is_no_file_is_answered_with_near_ones() {
-    let (_directory, mut session) = folder(&[("orders.csv", ORDERS), ("log.json.gz", "")]);
+fn missing_file_error_suggests_similar_names() {
+    let (_directory, mut session) = session_with_files(&[("orders.csv", ORDERS), ("log.json.gz", "")]);
     execute(&mut session, "CREATE TABLE customers (a INT) WITH ('connector' = 'datagen')").expect("valid");
     for (name, expected) in [
         ("order.csv", "File 'order.csv' not found; did you mean 'orders.csv'?"),
@@ -192,14 +193,14 @@ fn a_name_that_is_no_file_is_answered_with_near_ones() {
     assert!(error.starts_with("Table 'out.csv' not found. To write files, declare a table"), "{error}");
     let error = execute(&mut session, "SELECT * FROM 'nothing/like/it'").expect_err("no file");
     assert!(error.contains("relative paths are resolved against /"), "{error}");
-    // A table by this name is meant, as before.
+    // A quoted name still resolves to an existing table of that name.
     job(&mut session, "SELECT * FROM 'customers'");
 }
 
 #[test]
-fn what_is_written_only_with_checkpoints_gets_them() {
+fn unbounded_job_with_a_file_sink_gets_a_default_checkpoint_interval() {
     let interval = |rows: &str, set: &str| {
-        let (_directory, mut session) = folder(&[]);
+        let (_directory, mut session) = session_with_files(&[]);
         let script = format!(
             "{set}; {}; CREATE TABLE s (a INT) WITH ('connector' = 'datagen' {rows}); INSERT INTO out SELECT a FROM s",
             sink("a INT")
@@ -220,22 +221,22 @@ fn what_is_written_only_with_checkpoints_gets_them() {
 }
 
 #[test]
-fn rows_of_an_earlier_run_are_told() {
-    let (directory, mut session) = folder(&[("orders.csv", ORDERS)]);
+fn output_of_an_earlier_run_is_reported() {
+    let (directory, mut session) = session_with_files(&[("orders.csv", ORDERS)]);
     execute(&mut session, &sink("id BIGINT")).expect("valid");
     let insert = "INSERT INTO out SELECT id FROM 'orders.csv'";
     let first = job(&mut session, insert);
     assert!(first.earlier_output().is_empty());
     run_job(first);
-    let told: Vec<String> = job(&mut session, insert).earlier_output().into_iter().collect();
-    let [told] = told.as_slice() else { panic!("{told:?}") };
-    let place = directory.path().join("out");
-    assert!(told.starts_with(&format!("{} has 1 file already (part-", place.display())), "{told}");
+    let notice: Vec<String> = job(&mut session, insert).earlier_output().into_iter().collect();
+    let [notice] = notice.as_slice() else { panic!("{notice:?}") };
+    let output_dir = directory.path().join("out");
+    assert!(notice.starts_with(&format!("{} has 1 file already (part-", output_dir.display())), "{notice}");
 }
 
 #[test]
-fn options_that_change_nothing_are_told_once_for_each_statement() {
-    let (_directory, mut session) = folder(&[("orders.csv", ORDERS)]);
+fn ignored_options_warn_once_per_statement() {
+    let (_directory, mut session) = session_with_files(&[("orders.csv", ORDERS)]);
     let with = "'path' = 'orders.csv', 'source.report-statistics' = 'NONE', 'sink.parallelism' = '1')";
     let script = format!(
         "CREATE TABLE orders (id BIGINT) WITH ('connector' = 'filesystem', 'format' = 'csv', 'csv.ignore-first-line' = 'true', {with};
@@ -254,25 +255,28 @@ fn options_that_change_nothing_are_told_once_for_each_statement() {
 }
 
 #[test]
-fn an_overwrite_takes_the_place_of_what_is_there() {
-    let (directory, mut session) = folder(&[("orders.csv", ORDERS)]);
+fn insert_overwrite_replaces_the_written_partitions() {
+    let (directory, mut session) = session_with_files(&[("orders.csv", ORDERS)]);
     let partitioned = sink("id BIGINT, k BIGINT").replace(") WITH", ") PARTITIONED BY (k) WITH");
     execute(&mut session, &partitioned).expect("valid");
     run_job(job(&mut session, "INSERT INTO out SELECT id, customer FROM 'orders.csv'"));
     let overwrite = "INSERT OVERWRITE out SELECT id + 100, 7 FROM 'orders.csv'";
-    let refused = execute(&mut session, overwrite).expect_err("not while it streams");
-    assert!(refused.starts_with("Streaming mode not support overwrite"), "{refused}");
+    let error = execute(&mut session, overwrite).expect_err("not while it streams");
+    assert!(error.starts_with("Streaming mode not support overwrite"), "{error}");
     execute(&mut session, "SET 'execution.runtime-mode' = 'batch'").expect("valid");
     let planned = job(&mut session, overwrite);
     assert!(planned.earlier_output().is_empty(), "nobody has to be told");
     run_job(planned);
-    let of = |k: i32| lines(&directory.path().join(format!("out/k={k}")));
-    assert_eq!((of(7), of(8)), (vec!["101".to_owned(), "102".into()], vec!["2".to_owned()]));
+    let partition_lines = |k: i32| lines(&directory.path().join(format!("out/k={k}")));
+    assert_eq!(
+        (partition_lines(7), partition_lines(8)),
+        (vec!["101".to_owned(), "102".into()], vec!["2".to_owned()])
+    );
 }
 
 #[test]
 fn a_compiled_plan_runs_in_another_session() {
-    let (directory, mut session) = folder(&[("orders.csv", ORDERS)]);
+    let (directory, mut session) = session_with_files(&[("orders.csv", ORDERS)]);
     let orders = "CREATE TABLE orders (id BIGINT, customer BIGINT, amount DOUBLE, at TIMESTAMP(3)) WITH \
                   ('connector' = 'filesystem', 'path' = 'orders.csv', 'format' = 'csv', 'csv.ignore-first-line' = 'true')";
     let compile = "COMPILE PLAN 'plan.json' FOR INSERT INTO out SELECT id + 1 FROM orders";
@@ -282,6 +286,6 @@ fn a_compiled_plan_runs_in_another_session() {
     other.set_base_directory(directory.path().to_owned());
     run_job(job(&mut other, "EXECUTE PLAN 'plan.json'"));
     assert_eq!(output(directory.path()), ["2", "3"]);
-    let foreign = execute(&mut other, "EXECUTE PLAN 'orders.csv'").expect_err("no plan");
-    assert!(foreign.contains("is not a plan file written by Streamkeeper's"), "{foreign}");
+    let error = execute(&mut other, "EXECUTE PLAN 'orders.csv'").expect_err("no plan");
+    assert!(error.contains("is not a plan file written by Streamkeeper's"), "{error}");
 }

@@ -31,7 +31,7 @@ impl Scope for NoColumns {
 }
 
 /// `TYPE => text`, or `error: …`; in the text backslashes and ends of lines are escaped.
-fn answer(expression: &str, ctx: &EvalContext) -> String {
+fn evaluate_to_text(expression: &str, ctx: &EvalContext) -> String {
     let evaluate = || -> Result<String, String> {
         let ast = parse_expression(expression).map_err(|e| e.to_string())?;
         let bound = bind_expr(&ast, &NoColumns, ctx).map_err(|e| e.to_string())?;
@@ -51,16 +51,16 @@ fn answer(expression: &str, ctx: &EvalContext) -> String {
     evaluate().unwrap_or_else(|error| format!("error: {error}"))
 }
 
-/// Errors are compared by their being errors: the words are ours. NULL of a NOT NULL decimal that overflows prints as
-/// nothing in Flink.
-fn agrees(ours: &str, flink: &str) -> bool {
+/// Compares a result with Flink's. Any two errors match, because the messages differ. Flink prints the NULL
+/// of an overflowing NOT NULL decimal as an empty string.
+fn matches_flink(ours: &str, flink: &str) -> bool {
     ours == flink
         || (ours.starts_with("error:") && flink.starts_with("error:"))
         || (flink.ends_with("=> ") && ours.ends_with("=> NULL"))
 }
 
 #[test]
-fn functions_answer_as_flink() {
+fn function_results_match_flink() {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cases/functions");
     let mut files: Vec<_> =
         std::fs::read_dir(&directory).expect("cases").map(|e| e.expect("readable").path()).collect();
@@ -72,9 +72,9 @@ fn functions_answer_as_flink() {
         let text = std::fs::read_to_string(path).expect("text");
         for line in text.lines().filter(|line| !line.starts_with('#') && !line.trim().is_empty()) {
             let (expression, flink) = line.split_once(" => ").expect("expression => answer");
-            let ours = answer(expression, &ctx);
+            let ours = evaluate_to_text(expression, &ctx);
             cases += 1;
-            if !agrees(&ours, flink) {
+            if !matches_flink(&ours, flink) {
                 let _ = writeln!(differences, "{expression} => {flink}\n    ours: {ours}");
             }
         }
@@ -83,9 +83,10 @@ fn functions_answer_as_flink() {
     expect_test::expect_file![directory.join("differences.txt")].assert_eq(&differences);
 }
 
-/// What Flink means by forms that are rewritten before they are evaluated: all ends, orders and negations of them.
+/// These forms are rewritten before evaluation. The cases cover their boundaries, operand orders and
+/// negations.
 #[test]
-fn overlaps_and_symmetric_bounds() {
+fn overlaps_and_between_symmetric_match_flink() {
     let ctx = EvalContext::new(chrono_tz::Tz::UTC);
     let cases = [
         ("(DATE '2024-02-01', DATE '2024-01-01') OVERLAPS (DATE '2024-03-01', DATE '2024-01-15')", "TRUE"),
@@ -100,19 +101,23 @@ fn overlaps_and_symmetric_bounds() {
         ("2 NOT BETWEEN ASYMMETRIC 1 AND 3", "FALSE"),
     ];
     for (expression, expected) in cases {
-        assert_eq!(answer(expression, &ctx), format!("BOOLEAN NOT NULL => {expected}"), "{expression}");
+        assert_eq!(
+            evaluate_to_text(expression, &ctx),
+            format!("BOOLEAN NOT NULL => {expected}"),
+            "{expression}"
+        );
         let text = parse_expression(expression).expect("valid").to_string();
-        assert_eq!(answer(&text, &ctx), format!("BOOLEAN NOT NULL => {expected}"), "{text}");
+        assert_eq!(evaluate_to_text(&text, &ctx), format!("BOOLEAN NOT NULL => {expected}"), "{text}");
     }
     let trim = parse_expression("TRIM(LEADING FROM '  a ')").expect("valid").to_string();
     assert_eq!(trim, "TRIM(LEADING ' ' FROM '  a ')");
     assert!(parse_expression("2 BETWEEN SYMMETRIC 3").is_err());
-    assert!(answer("DATE '2024-01-01' OVERLAPS DATE '2024-01-01'", &ctx).starts_with("error:"));
+    assert!(evaluate_to_text("DATE '2024-01-01' OVERLAPS DATE '2024-01-01'", &ctx).starts_with("error:"));
 }
 
-/// Elements behind NULLs and outside of a slice are not looked at: a text there may be no number.
+/// Elements under a NULL or outside a slice must not be cast, because they may be invalid.
 #[test]
-fn casts_of_arrays_and_rows_look_at_what_is_there() {
+fn array_cast_skips_null_and_sliced_out_elements() {
     use arrow::array::{ArrayRef, ListBuilder, StringBuilder};
     let ctx = EvalContext::new(chrono_tz::Tz::UTC);
     let mut lists = ListBuilder::new(StringBuilder::new());
@@ -134,18 +139,18 @@ fn casts_of_arrays_and_rows_look_at_what_is_there() {
     };
     let column = ScalarExpr::Column { index: 0, name: "c".into(), data_type: array("STRING") };
     let expr = compile(&cast(column, array("INT"), false).expect("castable"), &ctx).expect("compiled");
-    let of = |rows: ArrayRef| {
+    let evaluate_cast = |rows: ArrayRef| {
         let batch = RecordBatch::try_from_iter([("c", rows)]).expect("one column");
         expr.eval(&batch).map(|value| value.into_array(batch.num_rows()).expect("an array"))
     };
-    let numbers = of(texts.slice(1, 4)).expect("all that is seen are numbers");
+    let numbers = evaluate_cast(texts.slice(1, 4)).expect("all that is seen are numbers");
     let numbers = numbers.as_list::<i32>();
     let lists: Vec<_> = numbers
         .iter()
         .map(|l| l.map(|l| l.as_primitive::<arrow::datatypes::Int32Type>().iter().collect::<Vec<_>>()))
         .collect();
     assert_eq!(lists, [Some(vec![Some(1), None]), None, Some(vec![]), Some(vec![Some(3)])]);
-    assert!(of(texts).is_err());
+    assert!(evaluate_cast(texts).is_err());
 }
 
 #[test]

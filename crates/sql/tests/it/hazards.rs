@@ -238,7 +238,7 @@ fn warnings_of(script: &str) -> Result<Vec<String>, String> {
 }
 
 #[test]
-fn only_exposed_jobs_warn() {
+fn only_jobs_exposed_to_a_hazard_get_its_warning() {
     let mut failures = Vec::new();
     for hazard in HAZARDS {
         for variant in hazard.exposed.iter().chain(hazard.safe) {

@@ -9,7 +9,7 @@ use streamkeeper_types::schema::Field;
 
 use crate::join_support::{Cluster, Less, Random, at, bigint, lines, sorted, string, timestamp};
 
-fn side(prefix: &str) -> Vec<Field> {
+fn side_fields(prefix: &str) -> Vec<Field> {
     vec![string(&format!("{prefix}k")), timestamp(&format!("{prefix}t")), bigint(&format!("{prefix}v"))]
 }
 
@@ -17,12 +17,12 @@ fn spec(kind: JoinKind, lower_ms: i64, upper_ms: i64, condition: bool) -> Interv
     IntervalJoinSpec {
         join: JoinSpec {
             kind,
-            left: side("l"),
-            right: side("r"),
+            left: side_fields("l"),
+            right: side_fields("r"),
             left_keys: vec![0],
             right_keys: vec![0],
             condition: condition.then(|| Arc::new(Less::new(2, 5)) as _),
-            output: [side("l"), side("r")].concat(),
+            output: [side_fields("l"), side_fields("r")].concat(),
         },
         left_time: 1,
         right_time: 1,
@@ -35,7 +35,7 @@ fn row(key: &str, time: i64, value: u64) -> String {
     format!("{key}|{}|{value}", at(time))
 }
 
-fn shown(row: Option<&(String, i64, u64)>) -> String {
+fn format_row(row: Option<&(String, i64, u64)>) -> String {
     match row {
         None => "null, null, null".into(),
         Some((key, time, value)) => {
@@ -46,47 +46,51 @@ fn shown(row: Option<&(String, i64, u64)>) -> String {
 }
 
 #[test]
-fn left_interval_join_waits_until_no_partner_can_come() {
+fn left_interval_join_pads_a_row_once_no_match_can_arrive() {
     let spec = spec(JoinKind::Left, -100, 50, false);
     let mut join = Harness::open(IntervalJoin::new(spec.clone())).unwrap();
     let left = [row("a", 1000, 1), row("b", 1000, 2), row("null", 1000, 3)];
     join.push(0, batch(&spec.join.left, false, &lines(&left)).unwrap()).unwrap();
     let null = ("null".to_owned(), 1000, 3);
-    assert_eq!(join.take(), [format!("+I[{}, null, null, null]", shown(Some(&null)))]);
+    assert_eq!(join.take(), [format!("+I[{}, null, null, null]", format_row(Some(&null)))]);
     let right =
         [row("a", 950, 4), row("a", 949, 5), row("a", 1100, 6), row("a", 1101, 7), row("null", 1000, 8)];
     join.push(1, batch(&spec.join.right, false, &lines(&right)).unwrap()).unwrap();
     let a = ("a".to_owned(), 1000, 1);
     let partners = [("a".to_owned(), 950, 4), ("a".to_owned(), 1100, 6)];
-    let expected = partners.map(|r| format!("+I[{}, {}]", shown(Some(&a)), shown(Some(&r))));
+    let expected = partners.map(|r| format!("+I[{}, {}]", format_row(Some(&a)), format_row(Some(&r))));
     assert_eq!(sorted(join.take()), sorted(expected.to_vec()));
     assert_eq!(join.watermark(1099).unwrap(), 999);
     assert!(join.take().is_empty());
     assert_eq!(join.watermark(1100).unwrap(), 1000);
-    assert_eq!(join.take(), [format!("+I[{}, null, null, null]", shown(Some(&("b".to_owned(), 1000, 2))))]);
-    // Late: a partner that is still held is found, and nothing waits for it but what is as late.
+    assert_eq!(
+        join.take(),
+        [format!("+I[{}, null, null, null]", format_row(Some(&("b".to_owned(), 1000, 2))))]
+    );
+    // A late row matches the rows that are still stored. If it has no match, it is emitted at the next
+    // watermark.
     let late = [row("a", 1055, 9), row("c", 1000, 10)];
     join.push(0, batch(&spec.join.left, false, &lines(&late)).unwrap()).unwrap();
     let found = format!(
         "+I[{}, {}]",
-        shown(Some(&("a".to_owned(), 1055, 9))),
-        shown(Some(&("a".to_owned(), 1101, 7)))
+        format_row(Some(&("a".to_owned(), 1055, 9))),
+        format_row(Some(&("a".to_owned(), 1101, 7)))
     );
     let found_too = format!(
         "+I[{}, {}]",
-        shown(Some(&("a".to_owned(), 1055, 9))),
-        shown(Some(&("a".to_owned(), 1100, 6)))
+        format_row(Some(&("a".to_owned(), 1055, 9))),
+        format_row(Some(&("a".to_owned(), 1100, 6)))
     );
-    let alone = format!("+I[{}, null, null, null]", shown(Some(&("c".to_owned(), 1000, 10))));
+    let unmatched = format!("+I[{}, null, null, null]", format_row(Some(&("c".to_owned(), 1000, 10))));
     assert_eq!(sorted(join.take()), sorted(vec![found, found_too]));
     assert_eq!(join.watermark(1101).unwrap(), 1001);
-    assert_eq!(join.take(), [alone]);
+    assert_eq!(join.take(), [unmatched]);
     assert_eq!(join.watermark(i64::MAX).unwrap(), i64::MAX);
     assert!(join.take().is_empty());
 }
 
 #[test]
-fn interval_join_equals_nested_loops_whatever_happens_in_between() {
+fn interval_join_matches_nested_loops_across_rescaling() {
     let kinds = [JoinKind::Inner, JoinKind::Left, JoinKind::Right, JoinKind::Full];
     for seed in 0..32u64 {
         let mut random = Random(seed);
@@ -133,14 +137,16 @@ fn interval_join_equals_nested_loops_whatever_happens_in_between() {
         let mut expected = Vec::new();
         for l in left {
             let partners = right.iter().filter(|r| matches(l, r)).collect::<Vec<_>>();
-            expected.extend(partners.iter().map(|r| format!("+I[{}, {}]", shown(Some(l)), shown(Some(r)))));
+            expected.extend(
+                partners.iter().map(|r| format!("+I[{}, {}]", format_row(Some(l)), format_row(Some(r)))),
+            );
             if partners.is_empty() && matches!(spec.join.kind, JoinKind::Left | JoinKind::Full) {
-                expected.push(format!("+I[{}, {}]", shown(Some(l)), shown(None)));
+                expected.push(format!("+I[{}, {}]", format_row(Some(l)), format_row(None)));
             }
         }
         if matches!(spec.join.kind, JoinKind::Right | JoinKind::Full) {
-            let alone = right.iter().filter(|r| !left.iter().any(|l| matches(l, r)));
-            expected.extend(alone.map(|r| format!("+I[{}, {}]", shown(None), shown(Some(r)))));
+            let unmatched = right.iter().filter(|r| !left.iter().any(|l| matches(l, r)));
+            expected.extend(unmatched.map(|r| format!("+I[{}, {}]", format_row(None), format_row(Some(r)))));
         }
         assert_eq!(sorted(emitted), sorted(expected), "seed {seed}");
     }

@@ -13,12 +13,12 @@ use streamkeeper_types::schema::Field;
 
 use crate::join_support::{Column, Less, bigint, string};
 
-/// What the test has said of the table: its changes, and whether it is complete.
+/// A lookup table that the test controls: its pending changes, and whether it is fully loaded.
 #[derive(Clone, Default)]
-struct Script(Arc<Mutex<(VecDeque<RecordBatch>, bool)>>);
+struct ScriptedTable(Arc<Mutex<(VecDeque<RecordBatch>, bool)>>);
 
-impl Script {
-    fn say(&self, changes: &[&str]) {
+impl ScriptedTable {
+    fn push_changes(&self, changes: &[&str]) {
         let batch = batch(&table(), true, changes).unwrap();
         self.0.lock().unwrap().0.push_back(batch);
     }
@@ -28,13 +28,13 @@ impl Script {
     }
 }
 
-impl LookupSource for Script {
+impl LookupSource for ScriptedTable {
     fn follow(&self, _: &OperatorContext) -> OperatorResult<Box<dyn LookupTable>> {
         Ok(Box::new(self.clone()))
     }
 }
 
-impl LookupTable for Script {
+impl LookupTable for ScriptedTable {
     fn changes(&mut self) -> OperatorResult<Option<RecordBatch>> {
         Ok(self.0.lock().unwrap().0.pop_front())
     }
@@ -56,7 +56,7 @@ fn input() -> Vec<Field> {
     vec![string("k"), bigint("v")]
 }
 
-fn spec(kind: JoinKind, script: &Script, by_key: bool) -> LookupJoinSpec {
+fn spec(kind: JoinKind, script: &ScriptedTable, by_key: bool) -> LookupJoinSpec {
     let keys = if by_key { vec![0] } else { vec![] };
     LookupJoinSpec {
         join: JoinSpec {
@@ -80,12 +80,12 @@ fn look_up(join: &mut Harness, rows: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn rows_meet_the_table_as_it_is_when_they_come() {
-    let script = Script::default();
+fn rows_join_the_table_contents_at_their_arrival() {
+    let script = ScriptedTable::default();
     script.complete();
     let mut join = Harness::open(LookupJoin::new(spec(JoinKind::Left, &script, true))).unwrap();
     assert_eq!(look_up(&mut join, &["a | 1"]), ["+I[a, 1, null, null]"]);
-    script.say(&["+I | a | 10", "+I | b | 20", "+I | a | 11"]);
+    script.push_changes(&["+I | a | 10", "+I | b | 20", "+I | a | 11"]);
     assert_eq!(
         look_up(&mut join, &["b | 2", "a | 3", "null | 4", "c | 5"]),
         [
@@ -96,8 +96,8 @@ fn rows_meet_the_table_as_it_is_when_they_come() {
             "+I[c, 5, null, null]"
         ]
     );
-    script.say(&["-U | b | 20", "+U | b | 21", "-D | a | 10"]);
-    script.say(&["-D | a | 11", "+I | null | 7"]);
+    script.push_changes(&["-U | b | 20", "+U | b | 21", "-D | a | 10"]);
+    script.push_changes(&["-D | a | 11", "+I | null | 7"]);
     assert_eq!(
         look_up(&mut join, &["a | 6", "b | 7", "null | 8"]),
         ["+I[a, 6, null, null]", "+I[b, 7, b, 21]", "+I[null, 8, null, null]"]
@@ -105,17 +105,17 @@ fn rows_meet_the_table_as_it_is_when_they_come() {
 }
 
 #[test]
-fn no_row_comes_in_before_the_whole_table_was_read() {
-    let script = Script::default();
+fn join_accepts_no_input_until_the_table_is_loaded() {
+    let script = ScriptedTable::default();
     let mut join = Harness::open(LookupJoin::new(spec(JoinKind::Inner, &script, true))).unwrap();
     assert!(!join.wants_input());
     assert_eq!(join.next_processing_time(), None);
-    script.say(&["+I | a | 1"]);
+    script.push_changes(&["+I | a | 1"]);
     assert!(join.next_processing_time().is_some());
     join.processing_time(0).unwrap();
     assert!(!join.wants_input());
     script.complete();
-    script.say(&["+I | b | 2"]);
+    script.push_changes(&["+I | b | 2"]);
     join.processing_time(0).unwrap();
     assert!(join.wants_input());
     assert_eq!(join.next_processing_time(), None);
@@ -123,10 +123,10 @@ fn no_row_comes_in_before_the_whole_table_was_read() {
 }
 
 #[test]
-fn other_conditions_decide_among_the_rows_found() {
-    let script = Script::default();
+fn residual_condition_filters_the_looked_up_rows() {
+    let script = ScriptedTable::default();
     script.complete();
-    script.say(&["+I | a | 1", "+I | a | 5", "+I | b | 9"]);
+    script.push_changes(&["+I | a | 1", "+I | a | 5", "+I | b | 9"]);
     for (by_key, expected) in [
         (true, vec!["+I[a, 3, a, 5]", "+I[a, 7, null, null]", "+I[c, 3, null, null]"]),
         (
@@ -134,7 +134,7 @@ fn other_conditions_decide_among_the_rows_found() {
             vec!["+I[a, 3, a, 5]", "+I[a, 3, b, 9]", "+I[a, 7, b, 9]", "+I[c, 3, a, 5]", "+I[c, 3, b, 9]"],
         ),
     ] {
-        let again = Script::default();
+        let again = ScriptedTable::default();
         again.0.lock().unwrap().clone_from(&script.0.lock().unwrap());
         let mut spec = spec(JoinKind::Left, &again, by_key);
         spec.join.condition = Some(Arc::new(Less::new(1, 3)));
@@ -145,15 +145,15 @@ fn other_conditions_decide_among_the_rows_found() {
     }
 }
 
-/// A table that is asked, with what it was asked for.
+/// A table that is queried by key, and records the requested keys.
 #[derive(Clone, Default)]
-struct Oracle {
+struct RecordingTable {
     rows: Arc<Mutex<Vec<&'static str>>>,
-    asked: Arc<Mutex<Vec<String>>>,
+    requests: Arc<Mutex<Vec<String>>>,
     cache: Cache,
 }
 
-impl LookupSource for Oracle {
+impl LookupSource for RecordingTable {
     fn follow(&self, _: &OperatorContext) -> OperatorResult<Box<dyn LookupTable>> {
         panic!("it is to be asked")
     }
@@ -164,11 +164,11 @@ impl LookupSource for Oracle {
     }
 }
 
-impl KeyLookupTable for Oracle {
+impl KeyLookupTable for RecordingTable {
     fn rows(&mut self, keys: &RecordBatch) -> OperatorResult<Vec<RecordBatch>> {
         let keys: Vec<&str> = keys.column(0).as_string::<i32>().iter().flatten().collect();
-        self.asked.lock().unwrap().push(keys.join(" "));
-        // It finds more equal than the join does.
+        self.requests.lock().unwrap().push(keys.join(" "));
+        // The table matches keys case-insensitively, so it returns more rows than the join accepts.
         let rows = self.rows.lock().unwrap().clone();
         let is_equal = |row: &&str| keys.iter().any(|key| row.to_lowercase().starts_with(&format!("{key} ")));
         let found: Vec<&str> = rows.into_iter().filter(is_equal).collect();
@@ -176,17 +176,17 @@ impl KeyLookupTable for Oracle {
     }
 }
 
-fn asking(cache: Cache) -> (Oracle, Harness) {
-    let oracle = Oracle { cache, ..Oracle::default() };
-    *oracle.rows.lock().unwrap() = vec!["a | 1", "a | 2", "A | 3", "b | 4"];
-    let table: Arc<dyn LookupSource> = Arc::new(oracle.clone());
-    let spec = LookupJoinSpec { table, ..spec(JoinKind::Left, &Script::default(), true) };
-    (oracle, Harness::open(LookupJoin::new(spec)).unwrap())
+fn join_with_cache(cache: Cache) -> (RecordingTable, Harness) {
+    let recorder = RecordingTable { cache, ..RecordingTable::default() };
+    *recorder.rows.lock().unwrap() = vec!["a | 1", "a | 2", "A | 3", "b | 4"];
+    let table: Arc<dyn LookupSource> = Arc::new(recorder.clone());
+    let spec = LookupJoinSpec { table, ..spec(JoinKind::Left, &ScriptedTable::default(), true) };
+    (recorder, Harness::open(LookupJoin::new(spec)).unwrap())
 }
 
 #[test]
-fn a_table_is_asked_once_for_all_keys_of_a_batch() {
-    let (oracle, mut join) = asking(Cache::default());
+fn all_keys_of_a_batch_are_looked_up_in_one_request() {
+    let (recorder, mut join) = join_with_cache(Cache::default());
     assert!(join.wants_input());
     let rows = ["b | 1", "a | 2", "null | 3", "x | 4", "a | 5"];
     let expected = [
@@ -199,45 +199,46 @@ fn a_table_is_asked_once_for_all_keys_of_a_batch() {
         "+I[a, 5, a, 2]",
     ];
     assert_eq!(look_up(&mut join, &rows), expected);
-    oracle.rows.lock().unwrap().remove(0);
+    recorder.rows.lock().unwrap().remove(0);
     assert_eq!(look_up(&mut join, &["a | 6"]), ["+I[a, 6, a, 2]"]);
     assert_eq!(look_up(&mut join, &["null | 7"]), ["+I[null, 7, null, null]"]);
-    assert_eq!(*oracle.asked.lock().unwrap(), ["b a x", "a"]);
+    assert_eq!(*recorder.requests.lock().unwrap(), ["b a x", "a"]);
 }
 
 #[test]
-fn answers_hold_as_long_as_the_cache_says() {
+fn lookup_results_are_cached_according_to_the_cache_options() {
     let all = Cache { max_keys: 2, missing: true, ..Cache::default() };
-    let (oracle, mut join) = asking(all.clone());
+    let (recorder, mut join) = join_with_cache(all.clone());
     for key in ["a", "x", "a", "x", "b", "a"] {
         look_up(&mut join, &[&format!("{key} | 1")]);
     }
-    // The third key has pushed out one of the others.
-    let asked = oracle.asked.lock().unwrap().clone();
-    assert_eq!(asked[..3], ["a", "x", "b"]);
-    let (oracle, mut join) = asking(Cache { missing: false, ..all });
+    // The third key has evicted one of the others.
+    let requests = recorder.requests.lock().unwrap().clone();
+    assert_eq!(requests[..3], ["a", "x", "b"]);
+    let (recorder, mut join) = join_with_cache(Cache { missing: false, ..all });
     for key in ["x", "a", "x", "a"] {
         look_up(&mut join, &[&format!("{key} | 1")]);
     }
-    assert_eq!(*oracle.asked.lock().unwrap(), ["x", "a", "x"]);
-    // The clock stands still.
+    assert_eq!(*recorder.requests.lock().unwrap(), ["x", "a", "x"]);
+    // The harness's clock does not advance.
     for (limit, expected) in [(Duration::ZERO, vec!["a", "a"]), (Duration::from_millis(1), vec!["a"])] {
         for (after_write, after_access) in [(Some(limit), None), (None, Some(limit))] {
-            let (oracle, mut join) = asking(Cache { max_keys: 9, after_write, after_access, missing: true });
+            let (recorder, mut join) =
+                join_with_cache(Cache { max_keys: 9, after_write, after_access, missing: true });
             look_up(&mut join, &["a | 1"]);
             look_up(&mut join, &["a | 1", "a | 2"]);
-            assert_eq!(*oracle.asked.lock().unwrap(), expected);
+            assert_eq!(*recorder.requests.lock().unwrap(), expected);
         }
     }
 }
 
 #[test]
-fn what_is_computed_of_the_table_is_looked_up() {
-    let script = Script::default();
+fn table_projections_and_filters_apply_before_the_lookup() {
+    let script = ScriptedTable::default();
     script.complete();
-    // Rows that the filter hides are not found, and are not missed when they go.
-    script.say(&["+I | a | 1", "+I | b | 5"]);
-    script.say(&["-U | a | 1", "+U | a | 7", "-U | b | 5", "+U | b | 0"]);
+    // Filtered-out rows never match, and their retractions are ignored.
+    script.push_changes(&["+I | a | 1", "+I | b | 5"]);
+    script.push_changes(&["-U | a | 1", "+U | a | 7", "-U | b | 5", "+U | b | 0"]);
     let mut spec = spec(JoinKind::Left, &script, true);
     let small = Field::new("small", bigint("small").data_type);
     let column = |at: usize| Arc::new(Column(at, table()[at].data_type.clone())) as _;
@@ -250,7 +251,7 @@ fn what_is_computed_of_the_table_is_looked_up() {
     };
     let filtered = CalcSpec {
         live: None,
-        filter: Some(Arc::new(Positive)),
+        filter: Some(Arc::new(GreaterThanOne)),
         projection: Some(vec![column(0), column(1)]),
         output: table(),
         changelog: true,
@@ -260,11 +261,11 @@ fn what_is_computed_of_the_table_is_looked_up() {
     assert_eq!(look_up(&mut join, &["a | 1", "b | 2"]), ["+I[a, 1, a, 7]", "+I[b, 2, null, null]"]);
 }
 
-/// `n > 1`.
+/// The predicate `n > 1`.
 #[derive(Debug)]
-struct Positive;
+struct GreaterThanOne;
 
-impl streamkeeper_sql::expr::Expr for Positive {
+impl streamkeeper_sql::expr::Expr for GreaterThanOne {
     fn eval(
         &self,
         batch: &RecordBatch,

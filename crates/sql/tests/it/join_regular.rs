@@ -8,21 +8,21 @@ use streamkeeper_types::schema::Field;
 
 use crate::join_support::{Cluster, Less, Random, bigint, lines, sorted, string};
 
-fn side(prefix: &str) -> Vec<Field> {
+fn side_fields(prefix: &str) -> Vec<Field> {
     vec![bigint(&format!("{prefix}v")), bigint(&format!("{prefix}k")), string(&format!("{prefix}s"))]
 }
 
 fn spec(kind: JoinKind, condition: bool, changelog: [bool; 3]) -> RegularJoinSpec {
     let output = if matches!(kind, JoinKind::Semi | JoinKind::Anti) {
-        side("l")
+        side_fields("l")
     } else {
-        [side("l"), side("r")].concat()
+        [side_fields("l"), side_fields("r")].concat()
     };
     RegularJoinSpec {
         join: JoinSpec {
             kind,
-            left: side("l"),
-            right: side("r"),
+            left: side_fields("l"),
+            right: side_fields("r"),
             left_keys: vec![1],
             right_keys: vec![1],
             condition: condition.then(|| Arc::new(Less::new(0, 3)) as _),
@@ -34,7 +34,7 @@ fn spec(kind: JoinKind, condition: bool, changelog: [bool; 3]) -> RegularJoinSpe
     }
 }
 
-/// Hands rows over one after the other: `0 +I|…` to the left, `1 +I|…` to the right.
+/// Pushes the changes one at a time: `0 +I|…` to the left input, `1 +I|…` to the right.
 fn run(spec: &RegularJoinSpec, changes: &[&str]) -> Vec<String> {
     let mut join = Harness::open(RegularJoin::new(spec.clone())).unwrap();
     let mut emitted = Vec::new();
@@ -106,7 +106,7 @@ fn retraction_of_a_row_that_is_not_stored_does_not_affect_later_matches() {
 }
 
 #[test]
-fn inner_join_passes_the_kind_of_the_change_on() {
+fn inner_join_preserves_the_row_kind() {
     let spec = spec(JoinKind::Inner, false, [true, false, true]);
     let emitted = run(&spec, &["1 5|7|x", "0 +I|1|7|a", "0 -U|1|7|a", "0 +U|2|7|b", "0 -D|2|7|b"]);
     expect_test::expect![[r#"
@@ -123,7 +123,7 @@ fn inner_join_passes_the_kind_of_the_change_on() {
 }
 
 #[test]
-fn semi_and_anti_join_follow_the_first_and_the_last_partner() {
+fn semi_and_anti_joins_emit_changes_on_the_first_and_last_match() {
     let changes = ["0 +I|1|7|a", "1 +I|5|7|x", "1 +I|5|7|x", "1 -D|5|7|x", "1 -U|5|7|x", "0 -D|1|7|a"];
     let semi = run(&spec(JoinKind::Semi, false, [true, true, true]), &changes);
     expect_test::expect![[r#"
@@ -191,14 +191,14 @@ fn batch_join(spec: &RegularJoinSpec, [left, right]: &[Vec<Row>; 2]) -> Vec<Stri
         }
     }
     if matches!(kind, JoinKind::Right | JoinKind::Full) {
-        let alone = right.iter().filter(|r| !left.iter().any(|l| matches(l, r)));
-        expected.extend(alone.map(|r| format!("[{}, {}]", show(None, ", "), show(Some(r), ", "))));
+        let unmatched = right.iter().filter(|r| !left.iter().any(|l| matches(l, r)));
+        expected.extend(unmatched.map(|r| format!("[{}, {}]", show(None, ", "), show(Some(r), ", "))));
     }
     expected
 }
 
 #[test]
-fn regular_join_adds_up_to_the_batch_join_whatever_happens_in_between() {
+fn regular_join_matches_the_batch_join_across_rescaling() {
     let kinds =
         [JoinKind::Inner, JoinKind::Left, JoinKind::Right, JoinKind::Full, JoinKind::Semi, JoinKind::Anti];
     for seed in streamkeeper_test_rounds::seeds(24, 120) {
@@ -206,23 +206,23 @@ fn regular_join_adds_up_to_the_batch_join_whatever_happens_in_between() {
         let changelog = [random.below(3) > 0, random.below(3) > 0, true];
         let spec = spec(kinds[seed as usize % 6], seed % 12 >= 6, changelog);
         let mut cluster = Cluster::new(|| RegularJoin::new(spec.clone()), &[&[1], &[1]], 1);
-        let mut held: [Vec<Row>; 2] = [Vec::new(), Vec::new()];
+        let mut live_rows: [Vec<Row>; 2] = [Vec::new(), Vec::new()];
         let mut emitted = Vec::new();
         let keys = 1 + random.below(8);
         for step in 0..25 {
             let input = random.below(2) as usize;
             let mut text = Vec::new();
             for _ in 0..1 + random.below(40) {
-                let retract = changelog[input] && !held[input].is_empty() && random.below(5) < 2;
+                let retract = changelog[input] && !live_rows[input].is_empty() && random.below(5) < 2;
                 let kind = ["+I", "+U", "-U", "-D"][2 * usize::from(retract) + random.below(2) as usize];
                 let row = if retract {
-                    let index = random.below(held[input].len() as u64) as usize;
-                    held[input].swap_remove(index)
+                    let index = random.below(live_rows[input].len() as u64) as usize;
+                    live_rows[input].swap_remove(index)
                 } else {
                     // Few distinct rows, so that equal ones are held more than once.
                     let key = (random.below(10) > 0).then(|| random.below(keys) + step as u64 / 8);
                     let row = (random.below(4), key, random.below(2));
-                    held[input].push(row);
+                    live_rows[input].push(row);
                     row
                 };
                 let row = show(Some(&row), "|");
@@ -240,7 +240,7 @@ fn regular_join_adds_up_to_the_batch_join_whatever_happens_in_between() {
         }
         let state = materialise(&emitted);
         let state = state.into_iter().flat_map(|(row, count)| vec![row; count as usize]).collect();
-        assert_eq!(sorted(state), sorted(batch_join(&spec, &held)), "seed {seed}");
+        assert_eq!(sorted(state), sorted(batch_join(&spec, &live_rows)), "seed {seed}");
     }
 }
 
@@ -256,8 +256,9 @@ fn insert_only_join_of_hot_keys_comes_in_bounded_batches() {
     assert_eq!(rows(&batches).len(), 90_000);
 }
 
-/// The changes of a step by partner, in order for each; the partners' order is that of a hash map in Flink.
-fn by_partner<'a>(input: usize, emitted: &[&'a str]) -> BTreeMap<Vec<&'a str>, Vec<&'a str>> {
+/// Groups the changes of a step by matching row, preserving their order. Flink emits the matches in hash map
+/// order.
+fn group_by_match<'a>(input: usize, emitted: &[&'a str]) -> BTreeMap<Vec<&'a str>, Vec<&'a str>> {
     let mut partners: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for row in emitted {
         let values = row[3..row.len() - 1].split(", ").collect::<Vec<_>>();
@@ -300,7 +301,7 @@ fn regular_join_emits_what_flink_emits() {
             join.push(input, batch(fields, true, &[change]).unwrap()).unwrap();
             let emitted = join.take();
             let emitted = emitted.iter().map(String::as_str).collect::<Vec<_>>();
-            let (emitted, expected) = (by_partner(input, &emitted), by_partner(input, &expected));
+            let (emitted, expected) = (group_by_match(input, &emitted), group_by_match(input, &expected));
             assert_eq!(emitted, expected, "{query}: after change {next}, {}", lines[next]);
             next = end;
         }

@@ -1,5 +1,5 @@
-//! What the tests of joins and ranks share: expressions made by hand, a seeded generator, and an operator that runs at
-//! several subtasks with its input partitioned by key.
+//! Helpers for join and rank tests: simple expressions, a seeded random generator, and a harness that runs an
+//! operator in several subtasks with its input partitioned by key.
 
 use arrow::array::{AsArray, BooleanArray, RecordBatch};
 use arrow::compute::kernels::cmp;
@@ -88,7 +88,7 @@ impl Random {
     }
 }
 
-/// An operator at some parallelism.
+/// Runs an operator in several subtasks, with its inputs partitioned by key.
 pub(crate) struct Cluster<F> {
     make: F,
     keys: Vec<HashKeys>,
@@ -122,8 +122,8 @@ impl<F: Fn() -> O, O: Operator<RecordBatch, RecordBatch> + 'static> Cluster<F> {
         self.subtasks.iter_mut().map(|s| s.watermark(watermark).unwrap()).min().unwrap()
     }
 
-    /// Takes a checkpoint, throws the subtasks away and restores at another parallelism. The answer is what had been
-    /// emitted.
+    /// Takes a checkpoint, and restores it into new subtasks at another parallelism. Returns the rows that
+    /// the old subtasks had emitted.
     pub(crate) fn rescale(&mut self, parallelism: usize) -> Vec<String> {
         let mut segments = Vec::new();
         for subtask in &mut self.subtasks {

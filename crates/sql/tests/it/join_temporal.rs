@@ -7,7 +7,7 @@ use streamkeeper_types::schema::Field;
 
 use crate::join_support::{Cluster, Less, Random, at, bigint, lines, sorted, string, timestamp};
 
-fn side(prefix: &str) -> Vec<Field> {
+fn side_fields(prefix: &str) -> Vec<Field> {
     vec![string(&format!("{prefix}k")), timestamp(&format!("{prefix}t")), bigint(&format!("{prefix}v"))]
 }
 
@@ -15,12 +15,12 @@ fn spec(kind: JoinKind, right_changelog: bool) -> TemporalJoinSpec {
     TemporalJoinSpec {
         join: JoinSpec {
             kind,
-            left: side("l"),
-            right: side("r"),
+            left: side_fields("l"),
+            right: side_fields("r"),
             left_keys: vec![0],
             right_keys: vec![0],
             condition: None,
-            output: [side("l"), side("r")].concat(),
+            output: [side_fields("l"), side_fields("r")].concat(),
         },
         left_changelog: false,
         right_changelog,
@@ -30,7 +30,7 @@ fn spec(kind: JoinKind, right_changelog: bool) -> TemporalJoinSpec {
     }
 }
 
-fn shown(key: &str, time: i64, value: u64) -> String {
+fn format_row(key: &str, time: i64, value: u64) -> String {
     let time = at(time);
     format!("{key}, {}, {value}", time.strip_suffix(".000").unwrap_or(&time))
 }
@@ -41,26 +41,26 @@ fn row(kind: &str, key: &str, time: i64, value: u64) -> String {
     format!("{kind}{key}|{}|{value}", at(time))
 }
 
-fn left(join: &mut Harness, rows: &[(&str, i64, u64)]) {
+fn push_left(join: &mut Harness, rows: &[(&str, i64, u64)]) {
     let text = rows.iter().map(|(key, time, value)| row("", key, *time, *value)).collect::<Vec<_>>();
-    join.push(0, batch(&side("l"), false, &lines(&text)).unwrap()).unwrap();
+    join.push(0, batch(&side_fields("l"), false, &lines(&text)).unwrap()).unwrap();
 }
 
-fn right(join: &mut Harness, rows: &[(&str, &str, i64, u64)]) {
+fn push_right(join: &mut Harness, rows: &[(&str, &str, i64, u64)]) {
     let text = rows.iter().map(|(kind, key, time, value)| row(kind, key, *time, *value)).collect::<Vec<_>>();
-    join.push(1, batch(&side("r"), true, &lines(&text)).unwrap()).unwrap();
+    join.push(1, batch(&side_fields("r"), true, &lines(&text)).unwrap()).unwrap();
 }
 
 fn joined(l: (&str, i64, u64), r: Option<(&str, i64, u64)>) -> String {
-    let r = r.map_or("null, null, null".to_owned(), |r| shown(r.0, r.1, r.2));
-    format!("+I[{}, {r}]", shown(l.0, l.1, l.2))
+    let r = r.map_or("null, null, null".to_owned(), |r| format_row(r.0, r.1, r.2));
+    format!("+I[{}, {r}]", format_row(l.0, l.1, l.2))
 }
 
 #[test]
-fn a_row_waits_for_the_watermark_and_meets_the_version_of_its_time() {
+fn row_waits_for_the_watermark_and_joins_the_version_valid_at_its_time() {
     let mut join = Harness::open(TemporalJoin::new(spec(JoinKind::Left, true))).unwrap();
-    left(&mut join, &[("a", 15, 1), ("a", 5, 2), ("b", 10, 3), ("null", 10, 4), ("a", 25, 5)]);
-    right(&mut join, &[("+I", "a", 10, 100), ("-U", "a", 10, 100), ("+U", "a", 20, 200)]);
+    push_left(&mut join, &[("a", 15, 1), ("a", 5, 2), ("b", 10, 3), ("null", 10, 4), ("a", 25, 5)]);
+    push_right(&mut join, &[("+I", "a", 10, 100), ("-U", "a", 10, 100), ("+U", "a", 20, 200)]);
     assert!(join.take().is_empty());
     assert_eq!(join.watermark(9).unwrap(), 9);
     assert_eq!(join.take(), [joined(("a", 5, 2), None)]);
@@ -78,28 +78,29 @@ fn a_row_waits_for_the_watermark_and_meets_the_version_of_its_time() {
 #[test]
 fn a_deletion_ends_a_version_and_a_version_of_the_same_time_replaces_it() {
     let mut join = Harness::open(TemporalJoin::new(spec(JoinKind::Inner, true))).unwrap();
-    right(&mut join, &[("+I", "a", 10, 1), ("-D", "a", 20, 1), ("+I", "a", 30, 2), ("+U", "a", 30, 3)]);
-    left(&mut join, &[("a", 9, 1), ("a", 19, 2), ("a", 20, 3), ("a", 29, 4), ("a", 30, 5)]);
+    push_right(&mut join, &[("+I", "a", 10, 1), ("-D", "a", 20, 1), ("+I", "a", 30, 2), ("+U", "a", 30, 3)]);
+    push_left(&mut join, &[("a", 9, 1), ("a", 19, 2), ("a", 20, 3), ("a", 29, 4), ("a", 30, 5)]);
     join.watermark(50).unwrap();
     let expected = [joined(("a", 19, 2), Some(("a", 10, 1))), joined(("a", 30, 5), Some(("a", 30, 3)))];
     assert_eq!(join.take(), expected);
 }
 
 #[test]
-fn a_deletion_takes_nothing_from_rows_before_it_however_long_they_wait() {
-    // The old row of a deletion says when the version began, not when it ended: that was behind the watermark of the right.
+fn deletion_does_not_affect_earlier_rows_that_are_still_buffered() {
+    // A DELETE row carries the start time of its version, not the end. The version ends after the right
+    // input's watermark.
     let changes = |join: &mut Harness| {
-        right(join, &[("+I", "a", 10, 1), ("+I", "b", 10, 2)]);
+        push_right(join, &[("+I", "a", 10, 1), ("+I", "b", 10, 2)]);
         join.input_watermark(1, 20);
-        right(join, &[("-D", "a", 10, 1), ("-U", "b", 10, 2), ("+U", "b", 30, 3)]);
+        push_right(join, &[("-D", "a", 10, 1), ("-U", "b", 10, 2), ("+U", "b", 30, 3)]);
         join.input_watermark(1, 40);
-        right(join, &[("+I", "a", 10, 4), ("-D", "b", 30, 3)]);
+        push_right(join, &[("+I", "a", 10, 4), ("-D", "b", 30, 3)]);
     };
     let rows = [("a", 15, 1), ("a", 20, 2), ("a", 21, 3), ("b", 25, 4), ("b", 40, 5), ("b", 41, 6)];
     let expected = sorted(vec![
         joined(rows[0], Some(("a", 10, 1))),
         joined(rows[1], Some(("a", 10, 1))),
-        // It is there again, with the time that it had.
+        // The key was reinserted with its original timestamp.
         joined(rows[2], Some(("a", 10, 4))),
         joined(rows[3], Some(("b", 10, 2))),
         joined(rows[4], Some(("b", 30, 3))),
@@ -110,11 +111,11 @@ fn a_deletion_takes_nothing_from_rows_before_it_however_long_they_wait() {
     changes(&mut join);
     let state = join.snapshot().unwrap();
     for mut join in [join, Harness::restore(open(), &state, 0, 1).unwrap()] {
-        left(&mut join, &rows);
+        push_left(&mut join, &rows);
         join.watermark(50).unwrap();
         assert_eq!(sorted(join.take()), expected);
-        // What nobody can ask for any more is forgotten.
-        left(&mut join, &[("a", 55, 7), ("b", 55, 8)]);
+        // Versions that no future row can match have been evicted.
+        push_left(&mut join, &[("a", 55, 7), ("b", 55, 8)]);
         join.watermark(60).unwrap();
         assert_eq!(
             sorted(join.take()),
@@ -124,53 +125,53 @@ fn a_deletion_takes_nothing_from_rows_before_it_however_long_they_wait() {
 }
 
 #[test]
-fn a_late_row_is_joined_at_the_next_watermark_with_what_is_there() {
+fn late_row_joins_the_retained_versions_at_the_next_watermark() {
     let mut join = Harness::open(TemporalJoin::new(spec(JoinKind::Left, true))).unwrap();
-    right(&mut join, &[("+I", "a", 10, 1), ("+U", "a", 20, 2)]);
+    push_right(&mut join, &[("+I", "a", 10, 1), ("+U", "a", 20, 2)]);
     join.watermark(30).unwrap();
-    left(&mut join, &[("a", 12, 7), ("a", 22, 8)]);
+    push_left(&mut join, &[("a", 12, 7), ("a", 22, 8)]);
     assert!(join.take().is_empty());
     join.watermark(31).unwrap();
-    // The version of 10 went when the watermark passed 20.
+    // The version at time 10 was evicted when the watermark passed 20.
     assert_eq!(join.take(), [joined(("a", 12, 7), None), joined(("a", 22, 8), Some(("a", 20, 2)))]);
-    // A late version is one nevertheless.
-    right(&mut join, &[("+U", "a", 25, 3)]);
-    left(&mut join, &[("a", 26, 9)]);
+    // A late version is still applied.
+    push_right(&mut join, &[("+U", "a", 25, 3)]);
+    push_left(&mut join, &[("a", 26, 9)]);
     join.watermark(32).unwrap();
     assert_eq!(join.take(), [joined(("a", 26, 9), Some(("a", 25, 3)))]);
 }
 
 #[test]
-fn of_last_rows_an_older_one_is_no_version() {
+fn deduplicated_input_ignores_a_version_older_than_the_latest() {
     let spec = TemporalJoinSpec { last_rows: true, right_changelog: false, ..spec(JoinKind::Left, false) };
     let mut join = Harness::open(TemporalJoin::new(spec)).unwrap();
     let text = [row("", "a", 20, 1), row("", "a", 10, 2), row("", "a", 20, 3)];
-    join.push(1, batch(&side("r"), false, &lines(&text)).unwrap()).unwrap();
-    left(&mut join, &[("a", 15, 1), ("a", 25, 2)]);
+    join.push(1, batch(&side_fields("r"), false, &lines(&text)).unwrap()).unwrap();
+    push_left(&mut join, &[("a", 15, 1), ("a", 25, 2)]);
     join.watermark(30).unwrap();
     assert_eq!(join.take(), [joined(("a", 15, 1), None), joined(("a", 25, 2), Some(("a", 20, 3)))]);
 }
 
 #[test]
-fn rows_of_the_left_keep_their_kinds() {
+fn left_row_kinds_are_preserved() {
     let spec = TemporalJoinSpec { left_changelog: true, ..spec(JoinKind::Left, true) };
     let mut join = Harness::open(TemporalJoin::new(spec)).unwrap();
-    right(&mut join, &[("+I", "a", 10, 1)]);
+    push_right(&mut join, &[("+I", "a", 10, 1)]);
     let text = [row("+I", "a", 11, 1), row("-U", "a", 11, 1), row("+U", "a", 12, 2), row("-D", "b", 12, 3)];
-    join.push(0, batch(&side("l"), true, &lines(&text)).unwrap()).unwrap();
+    join.push(0, batch(&side_fields("l"), true, &lines(&text)).unwrap()).unwrap();
     join.watermark(30).unwrap();
-    let version = shown("a", 10, 1);
+    let version = format_row("a", 10, 1);
     let expected = [
-        format!("+I[{}, {version}]", shown("a", 11, 1)),
-        format!("-U[{}, {version}]", shown("a", 11, 1)),
-        format!("+U[{}, {version}]", shown("a", 12, 2)),
-        format!("-D[{}, null, null, null]", shown("b", 12, 3)),
+        format!("+I[{}, {version}]", format_row("a", 11, 1)),
+        format!("-U[{}, {version}]", format_row("a", 11, 1)),
+        format!("+U[{}, {version}]", format_row("a", 12, 2)),
+        format!("-D[{}, null, null, null]", format_row("b", 12, 3)),
     ];
     assert_eq!(sorted(join.take()), sorted(expected.to_vec()));
 }
 
 #[test]
-fn what_is_taken_back_is_what_was_given_however_late() {
+fn late_retractions_match_the_rows_that_were_emitted() {
     for seed in streamkeeper_test_rounds::seeds(8, 60) {
         let mut random = Random(seed);
         let kind = [JoinKind::Inner, JoinKind::Left][seed as usize % 2];
@@ -178,7 +179,7 @@ fn what_is_taken_back_is_what_was_given_however_late() {
         let mut cluster = Cluster::new(|| TemporalJoin::new(spec.clone()), &[&[0], &[0]], 1);
         let (mut live, mut emitted, mut value) = (Vec::<Row>::new(), Vec::new(), 0);
         for step in 0..60i64 {
-            // In the end all go.
+            // The last step deletes all remaining rows.
             let is_end = step == 59;
             let (mut lefts, mut rights) = (Vec::new(), Vec::new());
             let mut time = || (step * 10 + random.below(60) as i64 - 30).max(0);
@@ -195,12 +196,12 @@ fn what_is_taken_back_is_what_was_given_however_late() {
                 }
             }
             for _ in 0..if is_end { live.len() } else { random.below(3) as usize } {
-                if let Some(gone) = (!live.is_empty()).then(|| random.below(live.len() as u64)) {
-                    let gone = live.swap_remove(gone as usize);
-                    lefts.push(row("-D", &gone.0, gone.1, gone.2));
+                if let Some(removed) = (!live.is_empty()).then(|| random.below(live.len() as u64)) {
+                    let removed = live.swap_remove(removed as usize);
+                    lefts.push(row("-D", &removed.0, removed.1, removed.2));
                 }
             }
-            for (input, text, fields) in [(0, lefts, side("l")), (1, rights, side("r"))] {
+            for (input, text, fields) in [(0, lefts, side_fields("l")), (1, rights, side_fields("r"))] {
                 cluster.push(input, batch(&fields, true, &lines(&text)).unwrap());
             }
             cluster.watermark(step * 10);
@@ -230,7 +231,7 @@ impl Row {
 }
 
 #[test]
-fn temporal_join_equals_a_search_in_all_versions_whatever_happens_in_between() {
+fn temporal_join_matches_a_search_of_all_versions_across_rescaling() {
     for seed in 0..32u64 {
         let mut random = Random(seed);
         let kind = [JoinKind::Inner, JoinKind::Left][seed as usize % 2];
@@ -258,7 +259,7 @@ fn temporal_join_equals_a_search_in_all_versions_whatever_happens_in_between() {
                 text.push(row(kind, &next.0, time, shuffled));
                 if is_left { lefts.push(next) } else { rights.push((next, deleted)) }
             }
-            let (input, fields) = if is_left { (0, side("l")) } else { (1, side("r")) };
+            let (input, fields) = if is_left { (0, side_fields("l")) } else { (1, side_fields("r")) };
             let changelog = !is_left && spec.right_changelog;
             cluster.push(input, batch(&fields, changelog, &lines(&text)).unwrap());
             cluster.watermark((step + 1) * 10 - 1);
@@ -271,7 +272,7 @@ fn temporal_join_equals_a_search_in_all_versions_whatever_happens_in_between() {
         emitted.extend(cluster.take());
         let version = |l: &Row| {
             let of_key = rights.iter().filter(|(r, _)| r.0 == l.0 && r.1 <= l.1);
-            // The last of those with the greatest time.
+            // Among versions with the same latest time, the last to arrive wins.
             let newest = of_key.max_by_key(|(r, _)| r.1)?;
             (!newest.1 && (!condition || l.2 < newest.0.2)).then_some(&newest.0)
         };
@@ -284,15 +285,15 @@ fn temporal_join_equals_a_search_in_all_versions_whatever_happens_in_between() {
 }
 
 #[test]
-fn rows_of_a_key_go_out_in_their_order_of_arrival_also_after_a_restore() {
+fn rows_of_a_key_are_emitted_in_arrival_order_after_a_restore() {
     let spec = spec(JoinKind::Left, true);
     let mut cluster = Cluster::new(|| TemporalJoin::new(spec.clone()), &[&[0], &[0]], 1);
     let push = |cluster: &mut Cluster<_>, time: i64, value: i64| {
         let text = [row("", "a", time, value as u64)];
-        cluster.push(0, batch(&side("l"), false, &lines(&text)).unwrap());
+        cluster.push(0, batch(&side_fields("l"), false, &lines(&text)).unwrap());
     };
     for round in 0..10i64 {
-        // The row that goes leaves room, which the last takes.
+        // The emitted row frees a storage slot, which the last row reuses.
         push(&mut cluster, round, 0);
         push(&mut cluster, 1000 - 2 * round, 2 * round);
         cluster.watermark(round);

@@ -7,7 +7,7 @@ use streamkeeper_types::schema::Field;
 
 use crate::join_support::{Cluster, Less, Random, at, bigint, lines, sorted, string, timestamp};
 
-fn side(prefix: &str) -> Vec<Field> {
+fn side_fields(prefix: &str) -> Vec<Field> {
     let name = |suffix: &str| format!("{prefix}{suffix}");
     vec![
         bigint(&name("v")),
@@ -20,15 +20,15 @@ fn side(prefix: &str) -> Vec<Field> {
 
 fn spec(kind: JoinKind, condition: bool) -> WindowJoinSpec {
     let output = if matches!(kind, JoinKind::Semi | JoinKind::Anti) {
-        side("l")
+        side_fields("l")
     } else {
-        [side("l"), side("r")].concat()
+        [side_fields("l"), side_fields("r")].concat()
     };
     WindowJoinSpec {
         join: JoinSpec {
             kind,
-            left: side("l"),
-            right: side("r"),
+            left: side_fields("l"),
+            right: side_fields("r"),
             left_keys: vec![1, 2],
             right_keys: vec![1, 2],
             condition: condition.then(|| Arc::new(Less::new(0, 5)) as _),
@@ -58,7 +58,7 @@ impl Row {
 const NULLS: &str = "null, null, null, null, null";
 
 #[test]
-fn window_join_equals_nested_loops_whatever_happens_in_between() {
+fn window_join_matches_nested_loops_across_rescaling() {
     let kinds =
         [JoinKind::Inner, JoinKind::Left, JoinKind::Right, JoinKind::Full, JoinKind::Semi, JoinKind::Anti];
     for seed in 0..36u64 {
@@ -76,11 +76,11 @@ fn window_join_equals_nested_loops_whatever_happens_in_between() {
         let mut sides: [Vec<Row>; 2] = [Vec::new(), Vec::new()];
         let mut emitted = Vec::new();
         // The last seeds have windows with more matches than a batch holds.
-        let (keys, most) = if seed >= 30 { (1, 200) } else { (4, 30) };
+        let (keys, max_rows) = if seed >= 30 { (1, 200) } else { (4, 30) };
         for step in 0..16i64 {
             let input = random.below(2) as usize;
             let mut rows = Vec::new();
-            for _ in 0..1 + random.below(most) {
+            for _ in 0..1 + random.below(max_rows) {
                 let key = (random.below(12) > 0).then(|| (random.below(keys), random.below(2)));
                 let window = (step / 4 + random.below(2) as i64) * 1000;
                 rows.push(Row { value: random.below(1000), key, window });
@@ -127,8 +127,8 @@ fn nested_loops(spec: &WindowJoinSpec, [left, right]: &[Vec<Row>; 2]) -> Vec<Str
         }
     }
     if matches!(kind, JoinKind::Right | JoinKind::Full) {
-        let alone = right.iter().filter(|r| !left.iter().any(|l| matches(l, r)));
-        expected.extend(alone.map(|r| format!("+I[{NULLS}, {}]", r.text(", "))));
+        let unmatched = right.iter().filter(|r| !left.iter().any(|l| matches(l, r)));
+        expected.extend(unmatched.map(|r| format!("+I[{NULLS}, {}]", r.text(", "))));
     }
     expected
 }
@@ -149,7 +149,7 @@ fn window_join_drops_and_counts_rows_of_closed_windows() {
 }
 
 #[test]
-fn window_join_closes_windows_of_local_time_at_their_instant() {
+fn window_join_closes_local_time_windows_in_their_time_zone() {
     let spec = spec(JoinKind::Left, false);
     let berlin = WindowJoin::new(spec.clone()).with_time_zone(Some("Europe/Berlin".into()));
     let mut join = Harness::open(berlin).unwrap();

@@ -1,12 +1,13 @@
-//! Long and deep statements run, or are refused by the name of the limit. Tests run on threads of 2 MiB, as tasks do.
+//! Long and deeply nested statements either run, or are rejected with the name of the limit. Tests run on 2
+//! MiB stacks, as tasks do.
 
 use crate::session::{lines, run};
 use streamkeeper_sql::config;
 use streamkeeper_sql::parser::parse_script;
 use streamkeeper_sql::session::{Session, StatementResult};
 
-/// The ids from 1 to 9, and one that is NULL, for which a condition is true.
-fn ids(condition: &str) -> String {
+/// Filters a table of the ids 1 to 9 and a NULL, and returns the ids that satisfy `condition`.
+fn matching_ids(condition: &str) -> String {
     let directory = tempfile::tempdir().expect("a directory");
     let (input, output) = (directory.path().join("ids.csv"), directory.path().join("out"));
     std::fs::write(&input, "1\n2\n3\n4\n5\n6\n7\n8\n9\n\n").expect("written");
@@ -26,32 +27,35 @@ fn joined(range: std::ops::Range<i32>, by: &str, one: impl Fn(i32) -> String) ->
 }
 
 #[test]
-fn a_list_may_be_long() {
+fn long_in_lists_are_evaluated() {
     let list = |range| joined(range, ", ", |i| i.to_string());
-    assert_eq!(ids(&format!("id IN ({})", list(5..3_300))), "5 6 7 8 9");
+    assert_eq!(matching_ids(&format!("id IN ({})", list(5..3_300))), "5 6 7 8 9");
     let long = list(5..20_000);
-    assert_eq!(ids(&format!("id IN ({long})")), "5 6 7 8 9");
-    assert_eq!(ids(&format!("id NOT IN ({long}, 2.0, CAST('3' AS BIGINT), id + 3 - 2)")), "1 4");
-    assert_eq!(ids(&format!("id NOT IN ({long}, NULL)")), "");
+    assert_eq!(matching_ids(&format!("id IN ({long})")), "5 6 7 8 9");
+    assert_eq!(matching_ids(&format!("id NOT IN ({long}, 2.0, CAST('3' AS BIGINT), id + 3 - 2)")), "1 4");
+    assert_eq!(matching_ids(&format!("id NOT IN ({long}, NULL)")), "");
 }
 
 #[test]
-fn chains_may_be_long() {
-    assert_eq!(ids(&format!("({})", joined(5..3_000, " OR ", |i| format!("id = {i}")))), "5 6 7 8 9");
-    assert_eq!(ids(&joined(5..3_000, " AND ", |i| format!("id <> {i}"))), "1 2 3 4");
-    assert_eq!(ids(&format!("id + {} < 603", joined(0..600, " + ", |_| "1".into()))), "1 2");
+fn long_operator_chains_are_evaluated() {
     assert_eq!(
-        ids(&format!(
+        matching_ids(&format!("({})", joined(5..3_000, " OR ", |i| format!("id = {i}")))),
+        "5 6 7 8 9"
+    );
+    assert_eq!(matching_ids(&joined(5..3_000, " AND ", |i| format!("id <> {i}"))), "1 2 3 4");
+    assert_eq!(matching_ids(&format!("id + {} < 603", joined(0..600, " + ", |_| "1".into()))), "1 2");
+    assert_eq!(
+        matching_ids(&format!(
             "CHAR_LENGTH('' || {}) > 300 + id",
             joined(0..303, " || ", |_| "CAST(id AS STRING)".into())
         )),
         "1 2"
     );
     let cases = joined(0..1_000, " ", |i| format!("WHEN {i} THEN {}", i % 2));
-    assert_eq!(ids(&format!("CASE id {cases} END = 1")), "1 3 5 7 9");
+    assert_eq!(matching_ids(&format!("CASE id {cases} END = 1")), "1 3 5 7 9");
 }
 
-fn planned(script: &str) -> Result<Option<usize>, String> {
+fn planned_task_count(script: &str) -> Result<Option<usize>, String> {
     let mut session = Session::new(config::new());
     let mut tasks = None;
     for statement in parse_script(script).map_err(|e| e.message)? {
@@ -63,32 +67,35 @@ fn planned(script: &str) -> Result<Option<usize>, String> {
 }
 
 #[test]
-fn many_rows_and_parts_are_planned() {
+fn large_values_unions_and_cte_chains_are_planned() {
     let rows = joined(0..20_000, ", ", |i| format!("({i}, 'a{i}')"));
-    assert_eq!(planned(&format!("SELECT * FROM (VALUES {rows})")), Ok(Some(1)));
+    assert_eq!(planned_task_count(&format!("SELECT * FROM (VALUES {rows})")), Ok(Some(1)));
     let parts = joined(0..200, " UNION ALL ", |i| format!("SELECT {i}"));
-    assert!(planned(&parts).is_ok());
+    assert!(planned_task_count(&parts).is_ok());
     let steps =
         joined(1..100, ", ", |i| format!("c{i} AS (SELECT a + 1 AS a FROM c{} WHERE a > {i})", i - 1));
-    assert_eq!(planned(&format!("WITH c0 AS (SELECT 1 AS a), {steps} SELECT * FROM c99")), Ok(Some(1)));
+    assert_eq!(
+        planned_task_count(&format!("WITH c0 AS (SELECT 1 AS a), {steps} SELECT * FROM c99")),
+        Ok(Some(1))
+    );
 }
 
 /// Each of these would take all memory, all time or all of the stack.
 #[test]
-fn what_grows_without_end_is_refused() {
-    let refused = |script: &str, limit: &str| {
-        let error = planned(script).expect_err("it is refused");
+fn statements_that_exceed_plan_size_limits_are_rejected() {
+    let assert_rejected = |script: &str, limit: &str| {
+        let error = planned_task_count(script).expect_err("it is refused");
         assert!(error.contains(limit), "{error}");
     };
     let mut calls = "a".to_owned();
     (0..40).for_each(|i| calls = format!("COALESCE({calls}, {i})"));
-    refused(&format!("SELECT {calls} FROM (VALUES (1)) AS t (a)"), "4000000 nodes");
+    assert_rejected(&format!("SELECT {calls} FROM (VALUES (1)) AS t (a)"), "4000000 nodes");
     let steps = joined(1..700, ", ", |i| format!("c{i} AS (SELECT a + RAND() AS a FROM c{})", i - 1));
-    refused(
+    assert_rejected(
         &format!("WITH c0 AS (SELECT 1 AS a), {steps} SELECT * FROM c699"),
         "more than 500 consecutive operators",
     );
     let long = joined(0..40, " || ", |_| "REPEAT('x', 16000000)".into());
-    refused(&format!("SELECT * FROM (VALUES ({long}))"), "4000000 nodes");
-    refused(&format!("SELECT REPLACE('{0}', 'a', '{0}')", "a".repeat(100_000)), "4000000 nodes");
+    assert_rejected(&format!("SELECT * FROM (VALUES ({long}))"), "4000000 nodes");
+    assert_rejected(&format!("SELECT REPLACE('{0}', 'a', '{0}')", "a".repeat(100_000)), "4000000 nodes");
 }

@@ -6,13 +6,14 @@ use std::path::Path;
 
 use crate::session::{lines, run};
 
-/// Of the watermark, in seconds.
+/// The watermark delay of table `t`, in seconds.
 const DELAY: i64 = 30;
 
-/// Of the other table's.
+/// The watermark delay of table `u`, in seconds.
 const OTHER_DELAY: i64 = 300;
 
-/// Seconds of 3,000 rows, 4 a minute. Every other row is up to two minutes out of order, and a few are half an hour.
+/// The event times of 3,000 rows in seconds, 4 per minute. About half are up to two minutes out of order, and
+/// a few by half an hour.
 fn times() -> Vec<i64> {
     let mut random = 0x2545_F491_4F6C_DD1D_u64;
     (0..3_000)
@@ -28,9 +29,9 @@ fn times() -> Vec<i64> {
         .collect()
 }
 
-/// The lines of a query over the table `t (id, k, ts)`, read at one pace by so many subtasks. `u` has the same rows, is read at another pace,
-/// and has another watermark; `both` are all rows of both.
-fn answer(
+/// Runs a query over the table `t (id, k, ts)` at the given parallelism and read rate. `u` has the same rows,
+/// with another rate and watermark delay, and `both` is their union.
+fn run_query(
     directory: &Path,
     query: &str,
     columns: &str,
@@ -66,26 +67,26 @@ fn answer(
     lines(output.path())
 }
 
-/// The answer, which has to be the same at any speed and parallelism.
-fn same_answer(query: &str, columns: &str) -> Vec<String> {
+/// Returns a query's result, and asserts that it is the same at several read rates and parallelisms.
+fn deterministic_result(query: &str, columns: &str) -> Vec<String> {
     let directory = tempfile::tempdir().expect("a directory");
-    let expected = answer(directory.path(), query, columns, 1, None);
+    let expected = run_query(directory.path(), query, columns, 1, None);
     for (parallelism, pace) in [(1, Some(20_000)), (2, None), (4, Some(80_000))] {
-        let found = answer(directory.path(), query, columns, parallelism, pace);
+        let found = run_query(directory.path(), query, columns, parallelism, pace);
         assert_eq!(found, expected, "{query} with parallelism {parallelism}, at {pace:?} rows/s");
     }
     expected
 }
 
-/// The watermark that rows see, in seconds: each follows the row that moves it.
+/// The watermark that each row sees, in seconds. It reflects only the preceding rows.
 fn watermarks(delay: i64) -> Vec<Option<i64>> {
     let mut watermark = None;
     let next = |time: i64| watermark.replace(watermark.unwrap_or(i64::MIN).max(time - delay));
     times().into_iter().map(next).collect()
 }
 
-/// Rows in windows of ten minutes that were in time for them, by the start of the window.
-fn in_time(delay: i64) -> BTreeMap<i64, i64> {
+/// The number of on-time rows in each ten-minute window, by window start.
+fn on_time_counts(delay: i64) -> BTreeMap<i64, i64> {
     let mut counts = BTreeMap::new();
     for (time, watermark) in times().into_iter().zip(watermarks(delay)) {
         let start = time / 600 * 600;
@@ -106,23 +107,23 @@ fn check_windows(table: &str, counts: &BTreeMap<i64, i64>) {
         "SELECT window_start, COUNT(*) FROM TABLE(TUMBLE(TABLE {table}, DESCRIPTOR(ts), INTERVAL '10' MINUTE))
                  GROUP BY window_start, window_end"
     );
-    assert_eq!(same_answer(&query, "w TIMESTAMP(3), n BIGINT"), expected);
+    assert_eq!(deterministic_result(&query, "w TIMESTAMP(3), n BIGINT"), expected);
 }
 
 #[test]
-fn windows_are_over_when_the_rows_before_say_so() {
-    check_windows("t", &in_time(DELAY));
+fn window_closing_depends_only_on_the_preceding_rows() {
+    check_windows("t", &on_time_counts(DELAY));
 }
 
 #[test]
-fn a_row_is_late_by_its_own_table_whatever_is_read_beside_it() {
-    let mut counts = in_time(DELAY);
-    in_time(OTHER_DELAY).into_iter().for_each(|(start, n)| *counts.entry(start).or_default() += n);
+fn lateness_in_a_union_depends_only_on_the_rows_own_table() {
+    let mut counts = on_time_counts(DELAY);
+    on_time_counts(OTHER_DELAY).into_iter().for_each(|(start, n)| *counts.entry(start).or_default() += n);
     check_windows("both", &counts);
 }
 
 #[test]
-fn two_tables_give_the_same_answer_however_fast_each_is_read() {
+fn results_over_two_tables_do_not_depend_on_their_read_rates() {
     let windows = |function: &str| {
         format!(
             "SELECT k, window_start, window_end, COUNT(*), SUM(id) FROM TABLE({function}) GROUP BY k, window_start, window_end"
@@ -133,19 +134,19 @@ fn two_tables_give_the_same_answer_however_fast_each_is_read() {
         "HOP(TABLE both, DESCRIPTOR(ts), INTERVAL '2' MINUTE, INTERVAL '10' MINUTE)",
         "SESSION(TABLE both PARTITION BY k, DESCRIPTOR(ts), INTERVAL '80' SECOND)",
     ] {
-        assert!(same_answer(&windows(function), columns).len() > 100, "{function}");
+        assert!(deterministic_result(&windows(function), columns).len() > 100, "{function}");
     }
     for other in ["u", "t"] {
         let join = format!(
             "SELECT a.id, b.id FROM t AS a LEFT JOIN {other} AS b ON a.k = b.k
              AND b.ts BETWEEN a.ts - INTERVAL '1' MINUTE AND a.ts + INTERVAL '2' MINUTE"
         );
-        assert!(same_answer(&join, "a INT, b INT").len() > 3_000, "{other}");
+        assert!(deterministic_result(&join, "a INT, b INT").len() > 3_000, "{other}");
     }
 }
 
 #[test]
-fn every_operator_on_event_time_gives_the_same_answer() {
+fn event_time_operators_do_not_depend_on_read_rate_or_parallelism() {
     let windows = |function: &str| {
         format!(
             "SELECT k, window_start, window_end, COUNT(*), SUM(id) FROM TABLE({function}) GROUP BY k, window_start, window_end"
@@ -157,16 +158,16 @@ fn every_operator_on_event_time_gives_the_same_answer() {
         "CUMULATE(TABLE t, DESCRIPTOR(ts), INTERVAL '2' MINUTE, INTERVAL '1' HOUR)",
         "SESSION(TABLE t PARTITION BY k, DESCRIPTOR(ts), INTERVAL '80' SECOND)",
     ] {
-        assert!(same_answer(&windows(function), columns).len() > 100, "{function}");
+        assert!(deterministic_result(&windows(function), columns).len() > 100, "{function}");
     }
     let ranked = "SELECT window_start, k, id FROM (
         SELECT *, ROW_NUMBER() OVER (PARTITION BY window_start, window_end, k ORDER BY id DESC) AS rn
         FROM TABLE(TUMBLE(TABLE t, DESCRIPTOR(ts), INTERVAL '5' MINUTE))) WHERE rn <= 2";
-    assert!(same_answer(ranked, "w TIMESTAMP(3), k INT, id INT").len() > 100);
+    assert!(deterministic_result(ranked, "w TIMESTAMP(3), k INT, id INT").len() > 100);
 }
 
 #[test]
-fn each_row_is_shown_the_watermark_of_the_rows_before_it() {
+fn current_watermark_reflects_the_preceding_rows() {
     let query =
         "SELECT id, TIMESTAMPDIFF(SECOND, TIMESTAMP '2024-03-01 00:00:00', CURRENT_WATERMARK(ts)) FROM t";
     let mut expected: Vec<String> = watermarks(DELAY)
@@ -175,5 +176,5 @@ fn each_row_is_shown_the_watermark_of_the_rows_before_it() {
         .map(|(id, watermark)| format!("{id},{}", watermark.map_or(String::new(), |w| w.to_string())))
         .collect();
     expected.sort();
-    assert_eq!(same_answer(query, "id INT, w BIGINT"), expected);
+    assert_eq!(deterministic_result(query, "id INT, w BIGINT"), expected);
 }

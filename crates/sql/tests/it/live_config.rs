@@ -1,4 +1,5 @@
-//! CONFIG: which documents a job reads, where it is refused, and what a row sees when the configuration changes.
+//! Tests of CONFIG: which documents a job reads, where it is rejected, and how rows see a configuration
+//! change.
 
 use std::sync::Arc;
 
@@ -46,7 +47,7 @@ fn documents(query: &str) -> Result<Vec<String>, String> {
 }
 
 #[test]
-fn a_job_knows_the_documents_that_it_reads() {
+fn planned_job_lists_its_config_documents() {
     let query = "SELECT auction, CAST(CONFIG('limits', 'deep.x') AS BIGINT) FROM bid \
                  WHERE price > CAST(CONFIG('rules', '/threshold') AS BIGINT) AND CONFIG_REVISION('rules') > 0";
     assert_eq!(documents(query), Ok(vec!["limits".to_owned(), "rules".to_owned()]));
@@ -62,7 +63,7 @@ fn a_job_knows_the_documents_that_it_reads() {
 }
 
 #[test]
-fn config_is_refused_where_it_has_no_single_value() {
+fn config_is_rejected_where_it_has_no_single_value() {
     for (query, reason) in [
         (
             "SELECT auction, CAST(CONFIG('rules', channel) AS BIGINT) FROM bid",
@@ -87,9 +88,10 @@ fn config_is_refused_where_it_has_no_single_value() {
     }
 }
 
-/// Rows above the threshold, with its revision: as constants from one configuration to the next.
+/// The Calc emits the rows above a configured threshold with its revision. Both are constant until the
+/// configuration changes.
 #[test]
-fn rows_see_the_configuration_in_force() {
+fn rows_are_evaluated_with_the_current_configuration() {
     let bigint = || DataType::from(TypeKind::BigInt);
     let field = |name: &str| Field { name: name.into(), data_type: bigint() };
     let price = ScalarExpr::Column { index: 0, name: "price".into(), data_type: bigint() };

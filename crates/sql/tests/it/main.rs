@@ -1,4 +1,4 @@
-//! The parts of the crate from outside: operators one at a time without a runtime, statements, functions.
+//! Integration tests of statements, functions, and individual operators without a runtime.
 
 mod aggregate;
 mod batch_frames;

@@ -1,4 +1,5 @@
-//! MATCH_RECOGNIZE, whatever happens between its rows. Which matches there are is compared with Flink's answers elsewhere.
+//! Tests of MATCH_RECOGNIZE across batch boundaries and restores. Other tests compare its matches with
+//! Flink's.
 
 use std::sync::Arc;
 
@@ -25,7 +26,7 @@ pub(crate) fn row(random: &mut Random, now: i64) -> String {
     format!("k{}|{time}|{}|{}|{}", random.below(25), accepts[0], accepts[1], accepts[2])
 }
 
-/// `A B+ C`, told by the key alone.
+/// The pattern `A B+ C`. A match emits only its key.
 pub(crate) fn spec() -> MatchSpec {
     let element = |(name, most): (&str, Option<u32>)| {
         let greedy = most.is_none();
@@ -46,37 +47,37 @@ pub(crate) fn spec() -> MatchSpec {
 }
 
 #[test]
-fn restores_and_other_borders_of_batches_change_nothing() {
+fn matches_do_not_depend_on_restores_or_batch_boundaries() {
     for seed in streamkeeper_test_rounds::seeds(10, 100) {
         let mut random = Random(seed);
         let mut cluster = Cluster::new(|| MatchRecognize::new(spec()), &[&[0]], 1);
-        let mut alone = Harness::open(MatchRecognize::new(spec())).unwrap();
+        let mut reference = Harness::open(MatchRecognize::new(spec())).unwrap();
         let mut emitted = Vec::new();
         for step in 0..20 {
             let rows: Vec<String> = (0..random.below(60)).map(|_| row(&mut random, step * 1_000)).collect();
             if !rows.is_empty() {
-                alone.push(0, batch(&columns(), false, &lines(&rows)).unwrap()).unwrap();
+                reference.push(0, batch(&columns(), false, &lines(&rows)).unwrap()).unwrap();
                 for part in rows.chunks(1 + random.below(20) as usize) {
                     cluster.push(0, batch(&columns(), false, &lines(part)).unwrap());
                 }
             }
             cluster.watermark(step * 1_000);
-            alone.watermark(step * 1_000).unwrap();
+            reference.watermark(step * 1_000).unwrap();
             if random.below(3) == 0 {
                 emitted.extend(cluster.rescale(1 + random.below(4) as usize));
             }
         }
         cluster.watermark(i64::MAX);
-        alone.watermark(i64::MAX).unwrap();
+        reference.watermark(i64::MAX).unwrap();
         emitted.extend(cluster.take());
-        let expected = sorted(alone.take());
+        let expected = sorted(reference.take());
         assert!(expected.len() > 20, "seed {seed}: {} matches", expected.len());
         assert_eq!(sorted(emitted), expected, "seed {seed}");
     }
 }
 
 #[test]
-fn the_deadline_of_a_match_that_was_found_before_joins_no_others() {
+fn stale_deadline_of_a_completed_match_does_not_mix_up_other_keys() {
     let mut matches = Harness::open(MatchRecognize::new(spec())).unwrap();
     let mut push = |rows: &[(&str, i64, usize)], watermark: i64| {
         let accepted = |which| [0, 1, 2].map(|variable| (variable == which).to_string()).join("|");
@@ -89,13 +90,13 @@ fn the_deadline_of_a_match_that_was_found_before_joins_no_others() {
     };
     assert_eq!(push(&[("old", 1, 0), ("old", 2, 1)], 2), Vec::<String>::new());
     assert_eq!(push(&[("old", 3, 2)], 30_000), ["+I[old]"]);
-    // Each has a part of the pattern.
+    // Each key has only a part of the pattern, so neither matches.
     let rows = [("one", 30_001, 0), ("two", 30_002, 1), ("two", 30_003, 2)];
     assert_eq!(push(&rows, 40_000), Vec::<String>::new());
 }
 
 #[test]
-fn attempts_without_end_are_refused() {
+fn too_many_partial_matches_fail_with_advice_to_add_within() {
     let element = |name: &str| PatternElement { name: name.to_owned(), least: 1, most: None, greedy: false };
     let elements = vec![element("A"), element("B"), PatternElement { most: Some(1), ..element("C") }];
     let matches = MatchRecognize::new(MatchSpec { elements, within_ms: None, ..spec() });
@@ -107,7 +108,7 @@ fn attempts_without_end_are_refused() {
 }
 
 #[test]
-fn by_processing_time_an_attempt_goes_on_after_a_restore_until_its_time_is_over() {
+fn processing_time_partial_match_survives_a_restore_until_its_deadline() {
     let rows = |lines: &[&str]| {
         let lines: Vec<String> = lines.iter().map(|accepts| format!("k|{}|{accepts}", at(0))).collect();
         batch(&columns(), false, &self::lines(&lines)).unwrap()

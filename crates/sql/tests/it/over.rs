@@ -48,11 +48,11 @@ pub(crate) fn spec(order: Option<usize>, frame: Frame) -> OverSpec {
     }
 }
 
-/// Key, what it is ordered by, value and id.
+/// The key, the sort value, the aggregated value and the id.
 type Row = (u64, i64, i64, u64);
 
-/// A row with what a frame of `values` gives.
-fn shown(row: &Row, values: &[i64]) -> String {
+/// Formats a row with the aggregates over a frame of `values`.
+fn format_result(row: &Row, values: &[i64]) -> String {
     let time = at(row.1).trim_end_matches(".000").to_owned();
     let (sum, min) = (values.iter().sum::<i64>(), values.iter().min().unwrap());
     format!("[k{}, {time}, {}, {}, {sum}, {min}, {}]", row.0, row.2, row.3, values.len())
@@ -63,7 +63,7 @@ fn text(row: &Row) -> String {
 }
 
 #[test]
-fn frames_in_the_order_of_time_equal_a_sort_whatever_happens_in_between() {
+fn time_ordered_frames_match_a_sorted_reference_across_rescaling() {
     let frames =
         [(true, None), (false, None), (true, Some(0)), (true, Some(3)), (false, Some(0)), (false, Some(40))];
     for seed in streamkeeper_test_rounds::seeds(24, 120) {
@@ -93,27 +93,29 @@ fn frames_in_the_order_of_time_equal_a_sort_whatever_happens_in_between() {
         emitted.extend(cluster.take());
         all.sort_by_key(|row| (row.0, row.1));
         let mut expected = Vec::new();
-        for (place, row) in all.iter().enumerate() {
-            let own: Vec<(usize, &Row)> =
+        for (position, row) in all.iter().enumerate() {
+            let partition_rows: Vec<(usize, &Row)> =
                 all.iter().enumerate().filter(|(_, other)| other.0 == row.0).collect();
             let in_frame = |(at, other): &(usize, &Row)| match (rows_clause, before) {
-                (true, None) => *at <= place,
+                (true, None) => *at <= position,
                 (false, None) => other.1 <= row.1,
                 (true, Some(before)) => {
-                    *at <= place
-                        && own.iter().filter(|(i, _)| *i > *at && *i <= place).count() as i64 <= before
+                    *at <= position
+                        && partition_rows.iter().filter(|(i, _)| *i > *at && *i <= position).count() as i64
+                            <= before
                 }
                 (false, Some(before)) => other.1 <= row.1 && row.1 - other.1 <= before,
             };
-            let values: Vec<i64> = own.iter().copied().filter(in_frame).map(|(_, other)| other.2).collect();
-            expected.push(format!("+I{}", shown(row, &values)));
+            let values: Vec<i64> =
+                partition_rows.iter().copied().filter(in_frame).map(|(_, other)| other.2).collect();
+            expected.push(format!("+I{}", format_result(row, &values)));
         }
         assert_eq!(sorted(emitted), sorted(expected), "seed {seed}");
     }
 }
 
 #[test]
-fn late_rows_are_those_that_come_after_a_later_one_was_given() {
+fn row_is_late_only_if_its_key_has_emitted_the_same_or_a_later_time() {
     let frame = Frame { rows: true, start: Bound::Offset(-1), end: Bound::Offset(0) };
     let mut over = Harness::open(TimedOver::new(spec(Some(1), frame))).unwrap();
     let mut push = |rows: &[Row]| {
@@ -123,12 +125,12 @@ fn late_rows_are_those_that_come_after_a_later_one_was_given() {
         (over.take().len(), over.metrics.num_late_records_dropped.get())
     };
     assert_eq!(push(&[(1, 1000, 5, 1)]), (1, 0));
-    // The watermark has passed this one, but nothing of its key was given yet.
+    // The row of key 2 is behind the watermark, but is accepted because its key has emitted nothing yet.
     assert_eq!(push(&[(2, 1050, 5, 2), (1, 1000, 6, 3), (1, 900, 7, 4)]), (1, 2));
 }
 
 #[test]
-fn results_in_another_order_are_updated_until_they_equal_a_sort() {
+fn non_time_ordered_results_converge_to_a_sorted_reference() {
     for seed in 0..40 {
         let mut random = Random(seed);
         let (rows_clause, changelog) = (seed % 2 == 0, seed % 4 < 2);
@@ -163,21 +165,21 @@ fn results_in_another_order_are_updated_until_they_equal_a_sort() {
         }
         rows.retain(|_, count| *count > 0);
         live.sort_by_key(|row| (row.0, row.1));
-        let of = |(place, row): (usize, &Row)| {
+        let expected_row = |(position, row): (usize, &Row)| {
             let in_frame = |(at, other): &(usize, &Row)| {
-                other.0 == row.0 && if rows_clause { *at <= place } else { other.1 <= row.1 }
+                other.0 == row.0 && if rows_clause { *at <= position } else { other.1 <= row.1 }
             };
             let values: Vec<i64> =
                 live.iter().enumerate().filter(in_frame).map(|(_, other)| other.2).collect();
-            shown(row, &values)
+            format_result(row, &values)
         };
-        let expected = live.iter().enumerate().map(of).collect();
+        let expected = live.iter().enumerate().map(expected_row).collect();
         assert_eq!(rows.into_keys().collect::<Vec<_>>(), sorted(expected), "seed {seed}");
     }
 }
 
 #[test]
-fn the_first_row_of_a_key_is_given_once_when_no_earlier_one_can_come() {
+fn first_row_of_a_key_is_emitted_once_no_earlier_row_can_arrive() {
     for seed in 0..20 {
         let mut random = Random(seed);
         let mut cluster = Cluster::new(|| FirstRows::new(columns(), vec![0], 1), &[&[0]], 1);
@@ -188,9 +190,9 @@ fn the_first_row_of_a_key_is_given_once_when_no_earlier_one_can_come() {
                 let row = (random.below(30), step * 20 + random.below(60) as i64, 7, id);
                 id += 1;
                 rows.push(text(&row));
-                let kept = first.entry(row.0).or_insert(row);
-                if row.1 < kept.1 {
-                    *kept = row;
+                let earliest = first.entry(row.0).or_insert(row);
+                if row.1 < earliest.1 {
+                    *earliest = row;
                 }
             }
             cluster.push(0, batch(&columns(), false, &lines(&rows)).unwrap());

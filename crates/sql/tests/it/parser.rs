@@ -58,8 +58,8 @@ fn every_statement_parses_and_its_text_is_stable() {
 }
 
 #[test]
-fn the_whole_file_is_one_script_with_places() {
-    // The statement set that the file leaves open would take in what follows it.
+fn script_statements_have_correct_source_locations() {
+    // The file's unterminated statement set would absorb the statements after it.
     let text = STATEMENTS.replace("BEGIN STATEMENT SET;", "");
     let script = parse_script(&text).unwrap();
     assert_eq!(script.len(), blocks().len() - 1);
@@ -72,8 +72,8 @@ fn the_whole_file_is_one_script_with_places() {
     }
 }
 
-/// The expression without brackets.
-fn bare(text: &str) -> Expr {
+/// Parses an expression, and removes its parentheses.
+fn parse_without_parentheses(text: &str) -> Expr {
     let mut expr = parse_expression(text).unwrap_or_else(|e| panic!("{}", e.render(text, None)));
     let _ = visit_expressions_mut(&mut expr, |expr| {
         while let Expr::Nested(inner) = expr {
@@ -85,7 +85,7 @@ fn bare(text: &str) -> Expr {
 }
 
 #[test]
-fn operators_bind_as_in_flink() {
+fn operator_precedence_matches_flink() {
     for (text, meaning) in [
         ("a + b * c - d", "(a + (b * c)) - d"),
         ("a + b || c", "a + (b || c)"),
@@ -108,6 +108,6 @@ fn operators_bind_as_in_flink() {
         ("a < b + INTERVAL '1' DAY AND c", "(a < (b + (INTERVAL '1' DAY))) AND c"),
         ("a NOT IN (1) AND NOT b LIKE 'x'", "(a NOT IN (1)) AND (NOT (b LIKE 'x'))"),
     ] {
-        assert_eq!(bare(text), bare(meaning), "{text}");
+        assert_eq!(parse_without_parentheses(text), parse_without_parentheses(meaning), "{text}");
     }
 }

@@ -1,15 +1,16 @@
-//! Hostile statements: an error, never an overflow of the stack. What is accepted is worked on where sessions do it.
+//! Deeply nested statements fail with an error, never with a stack overflow. Accepted ones are processed on a
+//! planner thread, as in a session.
 
 use streamkeeper_sql::parser::parse_script;
 use streamkeeper_sql::planning::bounded;
 
-fn refused(what: &str, text: &str) {
+fn assert_rejected(what: &str, text: &str) {
     let error = parse_script(text).err().unwrap_or_else(|| panic!("{what} is accepted"));
     let _ = error.render(text, None);
 }
 
 /// Parses, prints, parses again, compares and drops.
-fn accepted(what: &str, text: &str) {
+fn assert_accepted(what: &str, text: &str) {
     let work = || {
         let first = parse_script(text).unwrap_or_else(|e| panic!("{what}: {e}"));
         let second =
@@ -51,7 +52,10 @@ fn deep_nesting_is_an_error() {
             ("{", "a", "}"),
             ("IF(a, ROW(", "a", "), b)"),
         ] {
-            refused(&format!("{levels} x {open}"), &format!("SELECT {}", nest(open, inner, close, levels)));
+            assert_rejected(
+                &format!("{levels} x {open}"),
+                &format!("SELECT {}", nest(open, inner, close, levels)),
+            );
         }
         for (open, inner, close) in [
             ("(", "t", ")"),
@@ -59,7 +63,7 @@ fn deep_nesting_is_an_error() {
             ("TABLE(f(TABLE ", "t", "))"),
             ("(t JOIN ", "u", " ON TRUE)"),
         ] {
-            refused(
+            assert_rejected(
                 &format!("{levels} x FROM {open}"),
                 &format!("SELECT * FROM {}", nest(open, inner, close, levels)),
             );
@@ -81,9 +85,9 @@ fn long_chains_are_an_error() {
         " LIKE 'x'",
         "(1)",
     ] {
-        refused(link, &format!("SELECT a{}", link.repeat(20_000)));
+        assert_rejected(link, &format!("SELECT a{}", link.repeat(20_000)));
     }
-    refused("ORs", &format!("SELECT a{}", " OR a".repeat(100_001)));
+    assert_rejected("ORs", &format!("SELECT a{}", " OR a".repeat(100_001)));
 }
 
 #[test]
@@ -93,25 +97,25 @@ fn deep_types_are_an_error() {
             [("ARRAY<", "INT", ">"), ("ROW<a ", "INT", ">"), ("MAP<INT, ", "INT", ">"), ("", "INT", " ARRAY")]
         {
             let data_type = nest(open, inner, close, levels);
-            refused(open, &format!("CREATE TABLE t (a {data_type})"));
-            refused(open, &format!("SELECT CAST(a AS {data_type})"));
+            assert_rejected(open, &format!("CREATE TABLE t (a {data_type})"));
+            assert_rejected(open, &format!("SELECT CAST(a AS {data_type})"));
         }
     }
 }
 
 #[test]
-fn what_people_write_is_accepted() {
-    accepted("400 ORs", &format!("SELECT a{} FROM t", " OR a = 1 AND b = 2".repeat(400)));
-    accepted("20,000 ORs", &format!("SELECT a{} FROM t", " OR a = 1 AND b = 2".repeat(20_000)));
-    accepted("600 additions", &format!("SELECT a{} FROM t", " + 1".repeat(600)));
-    accepted("20 brackets", &format!("SELECT {}", nest("(", "1", ")", 20)));
-    accepted("15 CASEs", &format!("SELECT {}", nest("CASE WHEN a THEN 1 ELSE ", "1", " END", 15)));
-    accepted("15 subqueries", &format!("SELECT * FROM {}", nest("(SELECT * FROM ", "t", ")", 15)));
-    accepted("30 calls", &format!("SELECT {}", nest("f(", "a", ")", 30)));
-    accepted("100 UNIONs", &format!("SELECT 1{}", " UNION ALL SELECT 1".repeat(100)));
-    accepted("20,000 values", &format!("SELECT a IN (1{})", ", -1".repeat(20_000)));
-    accepted("5,000 rows", &format!("INSERT INTO t VALUES (1, -1){}", ", (1, 2 + 3)".repeat(5_000)));
+fn large_but_realistic_statements_are_accepted() {
+    assert_accepted("400 ORs", &format!("SELECT a{} FROM t", " OR a = 1 AND b = 2".repeat(400)));
+    assert_accepted("20,000 ORs", &format!("SELECT a{} FROM t", " OR a = 1 AND b = 2".repeat(20_000)));
+    assert_accepted("600 additions", &format!("SELECT a{} FROM t", " + 1".repeat(600)));
+    assert_accepted("20 brackets", &format!("SELECT {}", nest("(", "1", ")", 20)));
+    assert_accepted("15 CASEs", &format!("SELECT {}", nest("CASE WHEN a THEN 1 ELSE ", "1", " END", 15)));
+    assert_accepted("15 subqueries", &format!("SELECT * FROM {}", nest("(SELECT * FROM ", "t", ")", 15)));
+    assert_accepted("30 calls", &format!("SELECT {}", nest("f(", "a", ")", 30)));
+    assert_accepted("100 UNIONs", &format!("SELECT 1{}", " UNION ALL SELECT 1".repeat(100)));
+    assert_accepted("20,000 values", &format!("SELECT a IN (1{})", ", -1".repeat(20_000)));
+    assert_accepted("5,000 rows", &format!("INSERT INTO t VALUES (1, -1){}", ", (1, 2 + 3)".repeat(5_000)));
     let columns: Vec<String> = (0..2000).map(|i| format!("c{i} AS a + {i} * 2")).collect();
-    accepted("2,000 columns", &format!("CREATE TABLE t (a INT, {})", columns.join(", ")));
-    accepted("20 arrays", &format!("CREATE TABLE t (a {})", nest("ARRAY<", "INT", ">", 20)));
+    assert_accepted("2,000 columns", &format!("CREATE TABLE t (a INT, {})", columns.join(", ")));
+    assert_accepted("20 arrays", &format!("CREATE TABLE t (a {})", nest("ARRAY<", "INT", ">", 20)));
 }

@@ -1,4 +1,4 @@
-//! What people see when they mistype: the place, the line, a caret, and what to do.
+//! Syntax errors show the source location, the line with a caret, and a remedy.
 
 use expect_test::{Expect, expect};
 use streamkeeper_sql::parser::parse_script;
@@ -9,7 +9,7 @@ fn check(text: &str, expected: &Expect) {
 }
 
 #[test]
-fn characters_of_word_processors_are_named() {
+fn typographic_and_invisible_characters_are_named_in_errors() {
     check(
         "SELECT 1 WHERE 'a' = ‘a’",
         &expect![[r#"
@@ -32,7 +32,7 @@ fn characters_of_word_processors_are_named() {
 }
 
 #[test]
-fn typos_are_pointed_at() {
+fn syntax_errors_point_at_the_offending_token() {
     check(
         "SELEC 1",
         &expect![[r#"
@@ -284,7 +284,7 @@ fn typos_are_pointed_at() {
 }
 
 #[test]
-fn clauses_of_other_databases_are_refused() {
+fn clauses_of_other_sql_dialects_are_rejected() {
     for text in [
         "SELECT TOP 5 a FROM t",
         "SELECT a FROM t LIMIT 5, 10",

@@ -100,12 +100,12 @@ fn numbers(inputs: u64) -> Input {
 }
 
 #[test]
-fn first_row_deduplication() {
+fn first_row_deduplication_spills_pending_rows() {
     assert_spills(&numbers(1), || FirstRows::new(over::columns(), vec![0], 1).with_ttl(TTL));
 }
 
 #[test]
-fn over_by_event_time() {
+fn event_time_over_spills_pending_rows() {
     for (rows, start) in
         [(false, Bound::Unbounded), (true, Bound::Offset(-2)), (false, Bound::Offset(-15_000))]
     {
@@ -115,7 +115,7 @@ fn over_by_event_time() {
 }
 
 #[test]
-fn temporal_join() {
+fn temporal_join_spills_pending_rows() {
     let join = JoinSpec {
         kind: JoinKind::Left,
         left: over::columns(),
@@ -139,7 +139,7 @@ fn temporal_join() {
 }
 
 #[test]
-fn patterns() {
+fn match_recognize_spills_pending_rows() {
     let values = |random: &mut Random| [(); 3].map(|()| (random.below(9) > 0).to_string()).join("|");
     let input = Input { columns: match_recognize::columns(), inputs: 1, values };
     assert_spills(&input, || MatchRecognize::new(match_recognize::spec()));

@@ -1,4 +1,4 @@
-//! Plans of queries, as EXPLAIN shows them, and the refusals.
+//! Tests of query plans as EXPLAIN shows them, and of planning errors.
 
 use streamkeeper_sql::config;
 use streamkeeper_sql::error::SqlError;
@@ -59,7 +59,7 @@ fn check(query: &str, expected: expect_test::Expect) {
 }
 
 #[test]
-fn window_aggregation_takes_over_its_window_function() {
+fn window_aggregation_absorbs_its_window_table_function() {
     check(
         "SELECT auction, count(*) AS num, window_start FROM TABLE(HOP(TABLE bid, DESCRIPTOR(`dateTime`), \
          INTERVAL '2' SECOND, INTERVAL '10' SECOND)) WHERE price > 10 GROUP BY auction, window_start, window_end",
@@ -71,7 +71,7 @@ fn window_aggregation_takes_over_its_window_function() {
 }
 
 #[test]
-fn hop_aggregates_that_are_equal_are_one() {
+fn equal_hop_aggregations_are_shared() {
     check(
         Q5,
         expect_test::expect![[r#"
@@ -105,7 +105,7 @@ ON AuctionBids.starttime = MaxBids.starttime AND AuctionBids.endtime = MaxBids.e
    AND AuctionBids.num >= MaxBids.maxn";
 
 #[test]
-fn window_join() {
+fn join_on_window_bounds_becomes_a_window_join() {
     check(
         "SELECT B.auction, B.price FROM (SELECT * FROM TABLE(TUMBLE(TABLE bid, DESCRIPTOR(`dateTime`), INTERVAL '10' \
          SECOND))) B JOIN (SELECT MAX(price) AS maxprice, window_start, window_end FROM TABLE(TUMBLE(TABLE bid, \
@@ -124,7 +124,7 @@ fn window_join() {
 }
 
 #[test]
-fn regular_join_with_filters_below() {
+fn filters_are_pushed_below_a_regular_join() {
     check(
         "SELECT P.name, P.state, A.id FROM auction AS A INNER JOIN person AS P ON A.seller = P.id WHERE A.category = \
          10 AND (P.state = 'or' OR P.state = 'id' OR P.state = 'ca')",
@@ -139,7 +139,7 @@ fn regular_join_with_filters_below() {
 }
 
 #[test]
-fn interval_join_with_bounds_from_where() {
+fn time_bounds_in_where_produce_an_interval_join() {
     check(
         "SELECT a.id, p.name FROM auction a, person p WHERE a.seller = p.id AND a.`dateTime` BETWEEN p.`dateTime` - \
          INTERVAL '4' HOUR AND p.`dateTime` + INTERVAL '1' MINUTE - INTERVAL '1' SECOND",
@@ -152,7 +152,7 @@ fn interval_join_with_bounds_from_where() {
 }
 
 #[test]
-fn window_rank_through_projections() {
+fn window_rank_is_recognized_through_projections() {
     check(
         "SELECT auction, window_start, rn FROM (SELECT *, ROW_NUMBER() OVER (PARTITION BY ws, we, bidder ORDER BY num \
          DESC) AS rn FROM (SELECT bidder, auction, COUNT(*) AS num, window_start AS ws, window_end AS we, window_start \
@@ -169,7 +169,7 @@ fn window_rank_through_projections() {
 }
 
 #[test]
-fn unbounded_group_by_and_unnest() {
+fn group_by_over_unnest_becomes_a_group_aggregate() {
     check(
         "SELECT word, COUNT(*) FROM words CROSS JOIN UNNEST(SPLIT(line, ' ')) AS T(word) GROUP BY word",
         expect_test::expect![[r#"
@@ -181,7 +181,7 @@ fn unbounded_group_by_and_unnest() {
 }
 
 #[test]
-fn grouping_and_having_are_found_by_meaning() {
+fn group_by_and_having_expressions_match_after_name_resolution() {
     check(
         "SELECT b.auction + 1, SUM(price) / COUNT(price) AS x FROM bid b GROUP BY auction HAVING SUM(b.price) > 10 AND \
          bid.auction > 1",
@@ -202,7 +202,7 @@ fn grouping_and_having_are_found_by_meaning() {
 }
 
 #[test]
-fn a_result_has_the_order_that_its_query_asks_for() {
+fn plans_preserve_the_requested_row_and_column_order() {
     let mut text = String::new();
     for query in [
         "SELECT auction AS a, price AS auction FROM bid ORDER BY auction DESC, 1, bidder + a NULLS LAST LIMIT 5 OFFSET 2",
@@ -253,7 +253,7 @@ fn a_result_has_the_order_that_its_query_asks_for() {
 }
 
 #[test]
-fn refusals_name_the_construct_and_its_place() {
+fn planning_errors_name_the_construct_and_its_location() {
     let mut text = String::new();
     for query in [
         "SELECT nope FROM bid",
@@ -457,17 +457,18 @@ fn uids(statement: &str) -> String {
         CREATE TABLE texts (a BIGINT, b STRING, c BIGINT) WITH ('connector' = 'print');";
     match run(&format!("{TABLES}{statement}")) {
         Ok(StatementResult::Job(job)) => {
-            let of_task =
+            let describe_task =
                 |v: &streamkeeper_dataflow::graph::Vertex| format!("{}: {}\n", v.name, v.operators.join(" "));
-            job.graph.vertices.iter().map(of_task).collect()
+            job.graph.vertices.iter().map(describe_task).collect()
         }
         other => panic!("{other:?}"),
     }
 }
 
-/// A checkpoint is restored by these: another uid for the same statement makes every checkpoint of it useless.
+/// Checkpoints are restored by these uids. Changing the uid of a statement invalidates its existing
+/// checkpoints.
 #[test]
-fn known_uids() {
+fn operator_uids_are_stable() {
     expect_test::expect![[r#"
         generated[Source] -> Calc -> WindowAggregate -> counts[Sink]: 15127921a44d45de667dfa84b6f92f16 00e9d8e56497339aea9437946df87c5a c465e207024d634f9245c21d2cf8a22e e40e69ad3b469a8be4618ac8dbc1fd3f
     "#]].assert_eq(&uids(
@@ -484,7 +485,7 @@ fn known_uids() {
     ));
 }
 
-/// The sink's state is found whether its NOT NULL is enforced or the source's was believed.
+/// The sink's state is restorable with or without an enforcer for its NOT NULL constraint.
 #[test]
 fn a_sink_keeps_its_uid_when_its_constraint_is_enforced() {
     let sink = |constraint: &str| {
@@ -498,7 +499,7 @@ fn a_sink_keeps_its_uid_when_its_constraint_is_enforced() {
 }
 
 #[test]
-fn a_uid_depends_on_what_is_done_and_not_on_aliases() {
+fn uid_depends_on_operator_logic_and_not_on_aliases() {
     let renamed = |name: &str| {
         uids(&format!("INSERT INTO counts SELECT {name} + 1, 1 FROM (SELECT k AS {name} FROM generated)"))
     };
@@ -512,7 +513,7 @@ fn a_uid_depends_on_what_is_done_and_not_on_aliases() {
 }
 
 #[test]
-fn rows_that_are_taken_back_are_not_spread_over_tasks() {
+fn union_does_not_rebalance_updating_input() {
     let parallelism = |query: &str| {
         let job = run(&format!("SET 'parallelism.default' = '3'; {query}"));
         let Ok(StatementResult::Job(job)) = job else { panic!("no job: {job:?}") };
@@ -522,14 +523,15 @@ fn rows_that_are_taken_back_are_not_spread_over_tasks() {
             .find(|vertex| vertex.name.contains("Union"))
             .map(|vertex| vertex.parallelism)
     };
-    // One task finds these rows, and takes some back: of two tasks behind it, the one with the deletion could be ahead.
+    // One subtask emits and retracts these rows. With two downstream subtasks, a retraction could overtake
+    // its row.
     let missing = "SELECT id FROM clicks WHERE id NOT IN (SELECT id FROM clicks)";
     assert_eq!(parallelism(&format!("{missing} UNION ALL SELECT id FROM clicks")), Some(1));
     assert_eq!(parallelism("SELECT id FROM clicks UNION ALL SELECT id FROM clicks"), Some(3));
 }
 
 #[test]
-fn a_group_window_tells_the_processing_time() {
+fn group_window_proctime_is_planned_as_proctime() {
     let plan = plan(
         "SELECT COUNT(*) AS n, TUMBLE_PROCTIME(`dateTime`, INTERVAL '1' MINUTE) AS at FROM bid
          GROUP BY TUMBLE(`dateTime`, INTERVAL '1' MINUTE)",
@@ -538,22 +540,22 @@ fn a_group_window_tells_the_processing_time() {
 }
 
 #[test]
-fn the_first_rows_of_what_does_not_end_are_kept_up_to_date() {
-    let kept = |query: &str| match run(&format!("EXPLAIN {query}")) {
+fn limit_on_sorted_or_updating_unbounded_input_becomes_a_top_n() {
+    let uses_top_n = |query: &str| match run(&format!("EXPLAIN {query}")) {
         Ok(StatementResult::Text(text)) => text.contains("Rank(") && run(query).is_ok(),
         other => panic!("{other:?}"),
     };
-    assert!(kept("SELECT id FROM clicks ORDER BY id DESC LIMIT 3"));
-    assert!(kept("SELECT id, COUNT(*) AS n FROM clicks GROUP BY id LIMIT 3"));
-    assert!(!kept("SELECT id FROM clicks LIMIT 3"));
+    assert!(uses_top_n("SELECT id FROM clicks ORDER BY id DESC LIMIT 3"));
+    assert!(uses_top_n("SELECT id, COUNT(*) AS n FROM clicks GROUP BY id LIMIT 3"));
+    assert!(!uses_top_n("SELECT id FROM clicks LIMIT 3"));
 }
 
-fn refusal(text: &str) -> String {
+fn error_message(text: &str) -> String {
     run(text).expect_err(text).message
 }
 
 #[test]
-fn explain_refuses_what_a_run_refuses_but_that_files_are_not_there() {
+fn explain_rejects_the_same_statements_as_execution_except_for_missing_files() {
     let table = "CREATE TABLE t (a INT) WITH ('connector' = 'filesystem', 'path' = 'a', 'format' = 'csv', 'pth' = 'b');";
     for (before, statement) in [
         ("", "SELECT * FROM clicks ORDER BY id"),
@@ -562,8 +564,8 @@ fn explain_refuses_what_a_run_refuses_but_that_files_are_not_there() {
         (table, "SELECT * FROM t"),
     ] {
         assert_eq!(
-            refusal(&format!("{before} EXPLAIN {statement}")),
-            refusal(&format!("{before} {statement}"))
+            error_message(&format!("{before} EXPLAIN {statement}")),
+            error_message(&format!("{before} {statement}"))
         );
     }
     let totals = "INSERT INTO files SELECT auction, COUNT(*) FROM bid GROUP BY auction";
@@ -571,29 +573,29 @@ fn explain_refuses_what_a_run_refuses_but_that_files_are_not_there() {
 }
 
 #[test]
-fn a_function_that_is_not_there_is_named_also_where_it_would_aggregate() {
+fn unknown_function_is_reported_instead_of_a_grouping_error() {
     for call in ["mean(price)", "mean(DISTINCT price) FILTER (WHERE price > 1)", "ABS(mean(ABS(price)))"] {
-        let told = refusal(&format!("SELECT auction, {call} FROM bid GROUP BY auction"));
+        let message = error_message(&format!("SELECT auction, {call} FROM bid GROUP BY auction"));
         assert_eq!(
-            told,
+            message,
             "No match found for function signature MEAN; in Flink SQL, use AVG(CAST(x AS DOUBLE))"
         );
     }
-    assert!(refusal("SELECT ABS(price) FROM bid GROUP BY auction").contains("is not being grouped"));
+    assert!(error_message("SELECT ABS(price) FROM bid GROUP BY auction").contains("is not being grouped"));
 }
 
 #[test]
-fn top_is_a_name() {
+fn top_and_user_are_valid_identifiers() {
     assert!(run("SELECT top, user FROM (SELECT DISTINCT top FROM (VALUES (1)) AS t (top)), (VALUES (2)) AS u (user)").is_ok());
 }
 
 #[test]
-fn the_time_of_a_regular_join_is_lost_behind_groups_too() {
-    let told = refusal(
+fn time_attribute_lost_in_a_regular_join_stays_lost_after_grouping() {
+    let message = error_message(
         "SELECT COUNT(*) FROM (SELECT DISTINCT a.id, a.`dateTime` FROM clicks AS a JOIN clicks AS b ON a.id = b.id)
          GROUP BY TUMBLE(`dateTime`, INTERVAL '1' SECOND)",
     );
-    assert!(told.contains("A regular join of unbounded inputs"), "{told}");
+    assert!(message.contains("A regular join of unbounded inputs"), "{message}");
 }
 
 const MODEL: &str =
@@ -601,7 +603,7 @@ const MODEL: &str =
     'endpoint' = 'http://127.0.0.1:1/v1/chat/completions', 'api-key' = 'sk-secret');";
 
 #[test]
-fn a_model_is_asked_for_the_rows_and_with_the_columns_that_are_needed() {
+fn filters_and_projections_are_pushed_below_ml_predict() {
     let query =
         "SELECT url0 FROM ML_PREDICT(TABLE bid, MODEL m, DESCRIPTOR(extra)) WHERE price > 1 AND url0 <> 'no'";
     let Ok(StatementResult::Text(text)) = run(&format!("{MODEL} EXPLAIN {query}")) else { panic!("no plan") };
@@ -614,8 +616,8 @@ fn a_model_is_asked_for_the_rows_and_with_the_columns_that_are_needed() {
 }
 
 #[test]
-fn what_is_wrong_with_a_model_is_said_before_it_is_asked() {
-    for (right, wrong, told) in [
+fn invalid_models_and_ml_predict_calls_are_rejected_during_planning() {
+    for (valid, invalid, expected) in [
         ("'openai'", "'other'", "the only supported provider"),
         ("/chat/completions", "", "a URL that ends with"),
         ("/chat/completions", "/embeddings", "of the type ARRAY<FLOAT>"),
@@ -626,24 +628,24 @@ fn what_is_wrong_with_a_model_is_said_before_it_is_asked() {
         ("'model' = 'small'", "'model' = 's', 'max-context-size' = '9'", "tokens are not counted"),
         ("'model' = 'small',", "", "missing for model `m`"),
     ] {
-        let refusal = refusal(&MODEL.replace(right, wrong));
-        assert!(refusal.contains(told) && !refusal.contains("sk-secret"), "{refusal}");
+        let message = error_message(&MODEL.replace(valid, invalid));
+        assert!(message.contains(expected) && !message.contains("sk-secret"), "{message}");
     }
     let totals = "CREATE VIEW v AS SELECT CAST(COUNT(*) AS STRING) AS n FROM clicks;";
-    for (arguments, told) in [
+    for (arguments, expected) in [
         ("TABLE bid, MODEL other, DESCRIPTOR(url)", "model `other` does not exist"),
         ("TABLE bid, MODEL m, DESCRIPTOR(price)", "expects a STRING"),
         ("TABLE bid, MODEL m", "DESCRIPTOR(column)"),
         ("TABLE bid, MODEL m, DESCRIPTOR(url), MAP['max-concurrent-operations', '0']", "expected 1 to 1000"),
         ("TABLE v, MODEL m, DESCRIPTOR(n)", "doesn't support consuming update"),
     ] {
-        let refusal = refusal(&format!("{MODEL} {totals} SELECT * FROM ML_PREDICT({arguments})"));
-        assert!(refusal.contains(told), "{refusal}");
+        let message = error_message(&format!("{MODEL} {totals} SELECT * FROM ML_PREDICT({arguments})"));
+        assert!(message.contains(expected), "{message}");
     }
 }
 
 #[test]
-fn the_key_of_a_model_is_not_shown_and_goes_only_with_jobs_that_ask_it() {
+fn model_api_key_is_redacted_and_included_only_in_jobs_that_use_it() {
     let shown = run(&format!("{MODEL} SHOW CREATE MODEL m"));
     assert!(
         matches!(&shown, Ok(StatementResult::Text(text)) if text.contains("'api-key' = '******'")),
@@ -653,6 +655,6 @@ fn the_key_of_a_model_is_not_shown_and_goes_only_with_jobs_that_ask_it() {
         Ok(StatementResult::Job(job)) => job.definitions.concat().contains("sk-secret"),
         other => panic!("{other:?}"),
     };
-    let asks = "CREATE VIEW v AS SELECT * FROM ML_PREDICT((SELECT 'a' AS s), MODEL m, DESCRIPTOR(s)); SELECT * FROM v;";
-    assert!(has_key(asks) && !has_key(&format!("{asks} SELECT 1")));
+    let uses_model = "CREATE VIEW v AS SELECT * FROM ML_PREDICT((SELECT 'a' AS s), MODEL m, DESCRIPTOR(s)); SELECT * FROM v;";
+    assert!(has_key(uses_model) && !has_key(&format!("{uses_model} SELECT 1")));
 }

@@ -1,4 +1,4 @@
-//! Every statement of the parser's cases through a session: its plan, its answer, or the refusal.
+//! Executes every statement of the parser's cases in a session, and snapshots its plan, result or error.
 
 use std::fmt::Write as _;
 
@@ -23,7 +23,7 @@ CREATE TABLE sink (a BIGINT, b STRING) WITH ('connector' = 'print');
 ";
 
 #[test]
-fn every_statement_has_a_plan_or_a_refusal() {
+fn every_statement_matches_its_plan_or_error_snapshot() {
     let cases = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cases/statements/statements.sql");
     let text = std::fs::read_to_string(cases).expect("the parser's cases");
     let mut out = String::new();
@@ -32,10 +32,12 @@ fn every_statement_has_a_plan_or_a_refusal() {
         let [statement] = parsed.as_slice() else { continue };
         let mut session = Session::new(config::new());
         let source = &block[statement.span.clone()];
-        // A statement that declares `t` or `v` itself finds no other.
+        // A statement that declares `t` or `v` itself must not collide with the fixture.
         let declares = source.starts_with("CREATE TABLE t (");
-        for ddl in parse_script(DDL).expect("valid DDL").iter().filter(|_| !declares) {
-            session.execute(&ddl.node).expect("valid DDL");
+        if !declares {
+            for ddl in parse_script(DDL).expect("valid DDL") {
+                session.execute(&ddl.node).expect("valid DDL");
+            }
         }
         if source.starts_with("CREATE VIEW v") {
             let drop = parse_script("DROP TABLE v").expect("valid DDL");

@@ -1,4 +1,4 @@
-//! Plans of temporal and lookup joins, as EXPLAIN shows them, and what is refused of them.
+//! Tests of the plans of temporal and lookup joins as EXPLAIN shows them, and of their planning errors.
 
 use streamkeeper_sql::config;
 use streamkeeper_sql::parser::parse_script;
@@ -46,7 +46,7 @@ fn session() -> Session {
     session
 }
 
-/// What EXPLAIN says under a heading, or the error in its place.
+/// The section of EXPLAIN under `heading`, or the rendered error.
 fn explained(query: &str, heading: &str) -> String {
     let mut session = session();
     let text = format!("EXPLAIN {query}");
@@ -66,7 +66,7 @@ fn check(query: &str, expected: expect_test::Expect) {
 }
 
 #[test]
-fn a_versioned_table() {
+fn join_with_a_versioned_table_becomes_a_temporal_join() {
     check(
         "SELECT id, amount * rate, p FROM orders AS o LEFT JOIN rates FOR SYSTEM_TIME AS OF o.ts AS r ON o.currency = \
          r.currency AND r.active WHERE amount > 3",
@@ -82,7 +82,7 @@ fn a_versioned_table() {
 }
 
 #[test]
-fn a_view_of_the_last_rows_is_versioned() {
+fn keep_last_deduplication_view_is_a_versioned_table() {
     check(
         "SELECT id, rate, since FROM orders JOIN last_rates FOR SYSTEM_TIME AS OF orders.ts ON orders.currency = \
          last_rates.currency WHERE rate < 10 AND id > 1",
@@ -101,7 +101,7 @@ fn a_view_of_the_last_rows_is_versioned() {
 }
 
 #[test]
-fn a_key_of_several_columns_in_any_order_and_a_computed_one() {
+fn temporal_join_accepts_reordered_and_computed_key_columns() {
     check(
         "SELECT id FROM orders AS o JOIN pairs FOR SYSTEM_TIME AS OF o.ts AS r ON r.b = CAST(o.amount AS INT) AND \
          UPPER(o.currency) = r.a",
@@ -117,7 +117,7 @@ fn a_key_of_several_columns_in_any_order_and_a_computed_one() {
 }
 
 #[test]
-fn lookups_by_key_and_by_other_columns() {
+fn lookup_join_accepts_key_and_non_key_columns() {
     check(
         "SELECT o.id, r.rate, n.v FROM orders AS o JOIN rates FOR SYSTEM_TIME AS OF o.p AS r ON o.currency = r.currency AND \
          r.rate > o.amount AND r.active LEFT JOIN node FOR SYSTEM_TIME AS OF o.p AS n ON n.`path` = '/node'",
@@ -139,7 +139,7 @@ fn lookups_by_key_and_by_other_columns() {
 }
 
 #[test]
-fn refusals_name_what_is_missing_and_its_place() {
+fn invalid_temporal_joins_report_the_cause_and_location() {
     let mut text = String::new();
     for query in [
         "SELECT * FROM orders AS o JOIN history FOR SYSTEM_TIME AS OF o.ts AS r ON o.currency = r.currency",
@@ -255,9 +255,10 @@ fn refusals_name_what_is_missing_and_its_place() {
     "#]].assert_eq(&text);
 }
 
-/// A checkpoint is restored by these: another uid for the same statement makes every checkpoint of it useless.
+/// Checkpoints are restored by these uids. Changing the uid of a statement invalidates its existing
+/// checkpoints.
 #[test]
-fn known_uids() {
+fn temporal_and_lookup_join_uids_are_stable() {
     let uids = |query: &str| {
         let text = format!("INSERT INTO printed {query}");
         match session().execute(&parse_script(&text).expect("SQL")[0].node) {

@@ -73,7 +73,7 @@ fn window_rank_can_prefer_the_last_of_equal_rows() {
 }
 
 #[test]
-fn window_rank_equals_a_sort_whatever_happens_in_between() {
+fn window_rank_matches_a_sorted_reference_across_rescaling() {
     for seed in 0..24 {
         let mut random = Random(seed);
         let mut spec = spec(1 + random.below(2), 2 + random.below(3));
@@ -123,12 +123,12 @@ fn window_rank_equals_a_sort_whatever_happens_in_between() {
     }
 }
 
-/// Key, value and id.
+/// The input columns: key, value and id.
 pub(crate) fn columns() -> Vec<Field> {
     vec![string("k"), bigint("v"), bigint("id")]
 }
 
-/// The rows with the greatest values of each key.
+/// The spec of a Top-N by descending value for each key.
 pub(crate) fn top(first: u64, last: u64, changelog: bool, newest_first: bool, output_rank: bool) -> RankSpec {
     let mut output = columns();
     output.extend(output_rank.then(|| bigint("rownum")));
@@ -148,7 +148,7 @@ pub(crate) fn top(first: u64, last: u64, changelog: bool, newest_first: bool, ou
 }
 
 #[test]
-fn the_changes_of_a_top_n_add_up_to_a_sort() {
+fn materialized_top_n_changelog_matches_a_sorted_reference() {
     for seed in 0..40 {
         let mut random = Random(seed);
         let (changelog, newest_first, output_rank) = (seed % 2 == 0, seed % 4 < 2, seed % 3 > 0);
@@ -202,7 +202,7 @@ fn the_changes_of_a_top_n_add_up_to_a_sort() {
 }
 
 #[test]
-fn old_rows_are_left_out_where_nobody_needs_them() {
+fn update_before_rows_are_omitted_when_not_requested() {
     for (last, output_rank) in [(1, false), (2, true)] {
         let changes = |emit_update_before| {
             let spec = RankSpec { emit_update_before, ..top(1, last, false, false, output_rank) };

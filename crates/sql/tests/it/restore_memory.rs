@@ -53,7 +53,7 @@ where
 }
 
 #[test]
-fn over() {
+fn over_restores_within_its_memory_budget() {
     let spec = over::spec(Some(1), Frame { rows: true, start: Bound::Offset(-1), end: Bound::Offset(0) });
     for ttl in [Duration::ZERO, Duration::from_secs(60)] {
         check(&over::columns(), ["1|1", "2|2", "4|3"], || TimedOver::new(spec.clone()).with_ttl(ttl));
@@ -61,7 +61,7 @@ fn over() {
 }
 
 #[test]
-fn match_recognize() {
+fn match_recognize_restores_within_its_memory_budget() {
     let values = ["true|false|false", "false|true|false", "false|false|true"];
     check(&match_recognize::columns(), values, || MatchRecognize::new(match_recognize::spec()));
 }

@@ -1,4 +1,4 @@
-//! Scripts from text to rows in files, through the runtime.
+//! End-to-end tests that run SQL scripts through the runtime, and check their output files.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ pub(crate) fn run_job_on(job: PlannedJob, storage: CheckpointStorage, lineage: S
     try_job_on(job, storage, lineage).expect("the job runs");
 }
 
-/// The same for a job that may fail.
+/// Like [`run_job_on`], but returns the job's failure.
 pub(crate) fn try_job_on(job: PlannedJob, storage: CheckpointStorage, lineage: String) -> Result<(), String> {
     let config = JobConfig {
         name: job.name,
@@ -77,8 +77,8 @@ pub(crate) fn lines(directory: &Path) -> Vec<String> {
     lines
 }
 
-/// One query over a small file of bids, at both parallelisms.
-fn bids(schema: &str, query: &str) -> String {
+/// Runs a query over a small file of bids, and asserts that parallelisms 1 and 3 produce the same rows.
+fn query_bids(schema: &str, query: &str) -> String {
     let mut results = Vec::new();
     for parallelism in [1, 3] {
         let directory = tempfile::tempdir().expect("a directory");
@@ -103,7 +103,7 @@ fn bids(schema: &str, query: &str) -> String {
 }
 
 #[test]
-fn a_null_for_a_not_null_column_is_found_whatever_the_source_declares() {
+fn sink_enforces_not_null_even_if_the_source_declares_it() {
     let directory = tempfile::tempdir().expect("a directory");
     let (input, output) = (directory.path().join("guests.json"), directory.path().join("out"));
     std::fs::write(&input, "{\"id\": 1, \"room\": 12}\n{\"id\": 2}\n{\"id\": 3, \"room\": null}\n")
@@ -121,9 +121,9 @@ fn a_null_for_a_not_null_column_is_found_whatever_the_source_declares() {
     assert_eq!(lines(&output), ["{\"id\":1,\"room\":12}"]);
 }
 
-/// The answers are those of Flink 2.3.0 at parallelism 1.
+/// The expected rows are those of Flink 2.3.0 at parallelism 1.
 #[test]
-fn temporal_joins_of_files() {
+fn temporal_joins_of_files_match_flink() {
     let directory = tempfile::tempdir().expect("a directory");
     let file = |name: &str, text: &str| {
         let path = directory.path().join(name);
@@ -185,7 +185,7 @@ fn temporal_joins_of_files() {
 }
 
 #[test]
-fn windows_of_what_a_temporal_join_gives() {
+fn temporal_join_output_can_be_windowed() {
     let directory = tempfile::tempdir().expect("a directory");
     let file = |name: &str, text: &str| {
         let path = directory.path().join(name);
@@ -238,15 +238,17 @@ fn processing_time_is_the_time_at_which_a_row_is_projected() {
 }
 
 #[test]
-fn projection_filter_and_computed_columns() {
-    let rows =
-        bids("a BIGINT, p BIGINT, d BIGINT", "SELECT auction, price * 3, twice FROM bid WHERE price >= 5");
+fn projections_filters_and_computed_columns_are_evaluated() {
+    let rows = query_bids(
+        "a BIGINT, p BIGINT, d BIGINT",
+        "SELECT auction, price * 3, twice FROM bid WHERE price >= 5",
+    );
     assert_eq!(rows, "1,15,10\n1,21,14\n2,27,18");
 }
 
 #[test]
-fn tumbling_windows() {
-    let rows = bids(
+fn tumbling_windows_count_rows_per_key() {
+    let rows = query_bids(
         "a BIGINT, n BIGINT, s TIMESTAMP(3)",
         "SELECT auction, COUNT(*), window_start FROM TABLE(TUMBLE(TABLE bid, DESCRIPTOR(ts), INTERVAL '10' SECOND)) \
          WHERE auction IS NOT NULL GROUP BY auction, window_start, window_end",
@@ -257,8 +259,8 @@ fn tumbling_windows() {
 }
 
 #[test]
-fn windows_without_keys_meet_in_one_place() {
-    let rows = bids(
+fn window_aggregation_without_keys_combines_all_subtasks() {
+    let rows = query_bids(
         "m BIGINT, e TIMESTAMP(3)",
         "SELECT MAX(n), window_end FROM (SELECT bidder, COUNT(*) AS n, window_start, window_end FROM TABLE(TUMBLE(TABLE \
          bid, DESCRIPTOR(ts), INTERVAL '1' MINUTE)) GROUP BY bidder, window_start, window_end) GROUP BY window_start, \
@@ -268,14 +270,14 @@ fn windows_without_keys_meet_in_one_place() {
 }
 
 #[test]
-fn window_rank_and_join_of_equal_windows() {
-    let rows = bids(
+fn window_rank_and_window_join_find_the_same_maximum() {
+    let rows = query_bids(
         "a BIGINT, p BIGINT, rn BIGINT",
         "SELECT auction, price, rn FROM (SELECT *, ROW_NUMBER() OVER (PARTITION BY window_start, window_end, auction \
          ORDER BY price DESC) AS rn FROM TABLE(TUMBLE(TABLE bid, DESCRIPTOR(ts), INTERVAL '1' MINUTE))) WHERE rn <= 1",
     );
     assert_eq!(rows, ",4,1\n1,7,1\n2,9,1");
-    let rows = bids(
+    let rows = query_bids(
         "a BIGINT, p BIGINT",
         "SELECT b.auction, b.price FROM (SELECT * FROM TABLE(TUMBLE(TABLE bid, DESCRIPTOR(ts), INTERVAL '10' SECOND))) b \
          JOIN (SELECT MAX(price) AS top, window_start, window_end FROM TABLE(TUMBLE(TABLE bid, DESCRIPTOR(ts), INTERVAL \
@@ -286,8 +288,8 @@ fn window_rank_and_join_of_equal_windows() {
 }
 
 #[test]
-fn interval_join_and_union() {
-    let rows = bids(
+fn union_includes_the_matched_and_padded_rows_of_an_interval_join() {
+    let rows = query_bids(
         "a BIGINT, b BIGINT",
         "SELECT l.price, r.price FROM bid l LEFT JOIN bid r ON l.auction = r.auction AND r.ts BETWEEN l.ts + INTERVAL \
          '1' SECOND AND l.ts + INTERVAL '2' SECOND UNION ALL SELECT 100, 200",
@@ -296,12 +298,12 @@ fn interval_join_and_union() {
 }
 
 #[test]
-fn values_and_columns_by_name() {
-    assert_eq!(bids("a BIGINT, b STRING, c INT", "(b, a) VALUES ('x', 1), ('y', 2)"), "1,x,\n2,y,");
+fn insert_with_a_column_list_assigns_values_by_name() {
+    assert_eq!(query_bids("a BIGINT, b STRING, c INT", "(b, a) VALUES ('x', 1), ('y', 2)"), "1,x,\n2,y,");
 }
 
 #[test]
-fn rows_near_each_other_have_dates_of_their_own() {
+fn date_format_distinguishes_adjacent_timestamps() {
     let times = [
         "1969-12-31 23:59:59.999",
         "1970-01-01 00:00:00.000",
@@ -317,22 +319,22 @@ fn rows_near_each_other_have_dates_of_their_own() {
     let mut expected =
         times.map(|time| format!("{},{},{},{}", &time[..10], &time[11..13], &time[11..16], &time[17..]));
     expected.sort();
-    assert_eq!(bids("a STRING, b STRING, c STRING, d STRING", &query), expected.join("\n"));
+    assert_eq!(query_bids("a STRING, b STRING, c STRING, d STRING", &query), expected.join("\n"));
 }
 
 #[test]
-fn select_distinct_and_regular_joins_of_inserts() {
-    assert_eq!(bids("a BIGINT", "SELECT DISTINCT bidder FROM bid"), "10\n11\n12\n13");
-    let rows = bids(
+fn distinct_and_inner_joins_of_insert_only_input_can_write_to_files() {
+    assert_eq!(query_bids("a BIGINT", "SELECT DISTINCT bidder FROM bid"), "10\n11\n12\n13");
+    let rows = query_bids(
         "a BIGINT, b BIGINT",
         "SELECT l.bidder, r.price FROM bid l JOIN bid r ON l.auction = r.auction AND l.price < r.price",
     );
     assert_eq!(rows, "10,7\n10,9\n12,5\n12,7");
 }
 
-/// Flink's answers to the queries over the departures of January 2013.
+/// The expected rows are Flink's results for the departures of January 2013.
 #[test]
-fn flights_are_as_flink_sees_them() {
+fn flight_queries_match_flink() {
     let cases = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cases/flights"));
     let input = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/flights/data");
     let ddl = std::fs::read_to_string(cases.join("ddl.sql")).expect("the DDL");
@@ -358,7 +360,7 @@ fn flights_are_as_flink_sees_them() {
 }
 
 #[test]
-fn tables_and_views_are_described_as_they_are_now() {
+fn describe_shows_the_current_definition_of_tables_and_views() {
     let text = "CREATE TABLE t (a INT COMMENT 'the first', b STRING) WITH ('connector'='datagen');
          DESC t;
          CREATE VIEW v (x, y) AS SELECT a, b FROM t;

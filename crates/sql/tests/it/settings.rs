@@ -22,7 +22,7 @@ fn duplicate_change_events_count_once() {
 }
 
 #[test]
-fn scripts_that_flink_rejects_but_a_release_ran_only_warn() {
+fn scripts_accepted_by_an_earlier_release_warn_instead_of_failing() {
     let mut scripts = Scripts::new("CREATE VIEW v AS SELECT 1 AS n");
     for (script, warning) in [
         ("SELECT n FROM v /*+ OPTIONS('path' = 'other') */", "can only be applied to tables"),

@@ -13,7 +13,7 @@ fn spec(input: Vec<Field>) -> SortSpec {
 }
 
 #[test]
-fn rows_come_in_order_whatever_was_restored_in_between() {
+fn sort_order_is_correct_across_restores() {
     for seed in 0..6 {
         let mut random = Random(seed);
         let mut spec = spec(vec![bigint("v"), bigint("id")]);
@@ -60,7 +60,7 @@ fn rows_come_in_order_whatever_was_restored_in_between() {
 }
 
 #[test]
-fn a_limit_without_an_order_lets_the_first_rows_pass_at_once() {
+fn limit_without_order_by_emits_rows_immediately() {
     let spec = SortSpec { order: vec![], offset: 2, fetch: Some(3), ..spec(vec![string("k")]) };
     let made = spec.clone();
     let mut limit = Cluster::new(move || Sort::new(made.clone()), &[&[]], 1);
@@ -73,7 +73,7 @@ fn a_limit_without_an_order_lets_the_first_rows_pass_at_once() {
 }
 
 #[test]
-fn rows_that_do_not_end_are_sorted_by_their_time_up_to_the_watermark() {
+fn unbounded_input_is_sorted_by_event_time_up_to_the_watermark() {
     let spec = SortSpec { by_time: true, ..spec(vec![timestamp("t"), string("k")]) };
     let mut sort = Harness::open(Sort::new(spec.clone())).unwrap();
     let row = |ms: i64, k: &str| format!("{}|{k}", at(ms));

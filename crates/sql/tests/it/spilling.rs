@@ -25,7 +25,7 @@ use crate::window::call;
 
 const BUDGET: usize = 256 << 10;
 
-/// Every batch spills; several batches make a run; nothing spills.
+/// Memory budgets with which every batch spills, several batches form one spilled run, and nothing spills.
 const BUDGETS: [usize; 3] = [1, BUDGET, usize::MAX];
 
 fn memory(budget: usize) -> Arc<StateMemory> {
@@ -107,7 +107,7 @@ fn a_sort_keeps_its_rows_in_memory_while_the_disk_is_unusable() {
 }
 
 #[test]
-fn a_sorted_changelog_adds_up_to_the_same_rows_on_disk() {
+fn changelog_sort_emits_the_same_rows_when_spilled() {
     for (seed, budget) in (0..6).zip(BUDGETS.into_iter().cycle()) {
         let (mut random, memory) = (Random(seed), memory(budget));
         let mut spec = SortSpec { changelog: true, ..sort_spec(false) };
@@ -137,7 +137,7 @@ fn a_sorted_changelog_adds_up_to_the_same_rows_on_disk() {
             }
             assert!(budget != BUDGET || memory.used() <= BUDGET, "seed {seed}: {} bytes", memory.used());
             if round == 30 {
-                // A spilled checkpoint also opens where all rows fit in memory.
+                // A checkpoint of spilled state can also be restored with unlimited memory.
                 restart(&mut sort, &self::memory(usize::MAX), Sort::new(spec.clone()));
             }
             if round == 30 || round == 45 {
@@ -229,7 +229,7 @@ fn batch_over_sees_whole_partitions_across_runs_and_batches() {
 }
 
 /// A budget on a machine that has no free memory.
-fn exhausted() -> Arc<StateMemory> {
+fn exhausted_memory() -> Arc<StateMemory> {
     Arc::new(
         StateMemory::new(BUDGET, std::env::temp_dir()).on(|| Some(MemoryLimit { all: 1 << 30, free: 0 })),
     )
@@ -239,7 +239,7 @@ fn exhausted() -> Arc<StateMemory> {
 fn batch_over_fails_clearly_only_for_a_partition_that_does_not_fit() {
     let (spec, make) = remaining_sums();
     let run = |partitions: u64| {
-        let mut over = open(&exhausted(), make());
+        let mut over = open(&exhausted_memory(), make());
         for n in 0..100 {
             let row = format!("{}|1|{}", n % partitions, "x".repeat(100_000));
             over.push(0, batch(&spec.input, false, &[&row]).unwrap()).unwrap();
@@ -256,7 +256,7 @@ fn by_time(kind: WindowKind) -> WindowInput {
 }
 
 /// The rows that an operator emits for 60 seconds of distinct keys, and the most memory that it has charged.
-fn windowed<O: Operator<RecordBatch, RecordBatch> + 'static>(
+fn run_windowed<O: Operator<RecordBatch, RecordBatch> + 'static>(
     budget: usize,
     make: impl Fn() -> O,
 ) -> (Vec<String>, usize) {
@@ -282,7 +282,7 @@ fn windowed<O: Operator<RecordBatch, RecordBatch> + 'static>(
 
 fn assert_spills<O: Operator<RecordBatch, RecordBatch> + 'static>(rows: usize, make: impl Fn() -> O) {
     let [(expected, unlimited), (spilled, limited)] =
-        [usize::MAX, BUDGET].map(|budget| windowed(budget, &make));
+        [usize::MAX, BUDGET].map(|budget| run_windowed(budget, &make));
     assert!(expected.len() == rows && spilled == expected);
     assert!(unlimited > 60 * 100 * 300 && limited < 2 * BUDGET, "{limited} bytes in place of {unlimited}");
 }
@@ -352,7 +352,7 @@ fn a_window_without_a_key_cannot_spill_but_is_charged() {
         output_rank: false,
         output: input.clone(),
     };
-    let mut rank = open(&exhausted(), WindowRank::new(spec));
+    let mut rank = open(&exhausted_memory(), WindowRank::new(spec));
     let rows = batch(&input, false, &[&format!("{}|{}|{}", at(0), at(1000), "x".repeat(1 << 20))]).unwrap();
     let error = (0..10).try_for_each(|_| rank.push(0, rows.clone())).unwrap_err();
     assert!(error.to_string().contains("out of memory"), "{error}");

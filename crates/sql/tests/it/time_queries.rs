@@ -10,7 +10,7 @@ fn with_events(scripts: &mut Scripts, name: &str, rows: &[(&str, i32, i32)]) {
 }
 
 #[test]
-fn a_deduplicated_view_has_the_versions_that_it_keeps() {
+fn temporal_join_sees_only_the_versions_that_deduplication_emits() {
     let mut scripts = Scripts::new("");
     with_events(&mut scripts, "orders", &[("a", 1, 1), ("a", 2, 5), ("b", 3, 6), ("a", 4, 9)]);
     with_events(&mut scripts, "rates", &[("a", 10, 2), ("a", 20, 4), ("b", 30, 6), ("a", 40, 8)]);
@@ -57,7 +57,8 @@ fn a_lookup_join_takes_changelogs_on_both_sides() {
 #[test]
 fn a_lookup_join_retracts_its_stored_results_on_request() {
     let mut scripts = Scripts::new("SET 'table.optimizer.non-deterministic-update.strategy' = 'TRY_RESOLVE'");
-    // The old rows look up something else than the rows that they retract, as if the table had changed.
+    // The retractions have different lookup keys from the rows that they retract, which simulates a changed
+    // table.
     let orders =
         [[None, Some((7, 1))], [None, Some((8, 1))], [Some((7, 2)), Some((7, 2))], [Some((8, 9)), None]];
     let keyed = "id INT, n INT, p AS PROCTIME(), PRIMARY KEY (id) NOT ENFORCED";
@@ -99,7 +100,7 @@ fn a_hop_of_any_size_counts_the_rows_in_each_window() {
 }
 
 #[test]
-fn windows_of_instants_are_aggregated_again_in_any_time_zone() {
+fn cascaded_timestamp_ltz_windows_work_in_any_time_zone() {
     let mut scripts = Scripts::new("");
     let columns = "k STRING, s BIGINT, ts AS TO_TIMESTAMP_LTZ(1767225600 + s, 0), WATERMARK FOR ts AS ts";
     scripts.table("events", columns, "csv", "a,1\nb,2\na,3\na,11\na,21\nb,22\nc,23\na,40000\n");
@@ -171,7 +172,7 @@ fn group_windows_fire_early_and_late() {
 }
 
 #[test]
-fn window_time_of_processing_time_is_no_grouping_key_and_can_be_windowed_again() {
+fn processing_time_window_time_is_not_a_grouping_key_and_can_be_windowed_again() {
     let mut scripts = Scripts::new("");
     scripts.table("t", "a INT, p AS PROCTIME()", "csv", "1\n");
     let plan = scripts.changes(

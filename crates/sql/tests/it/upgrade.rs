@@ -1,4 +1,4 @@
-//! Changed queries and the state of those before: what is kept of it, and jobs that really go on with it.
+//! Tests of which state a modified query can restore, and of jobs that resume from it.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -36,7 +36,7 @@ fn plan(session: &mut Session, script: &str) -> PlannedJob {
     job.expect("a job")
 }
 
-/// A checkpoint in which each operator that says what its state means has some.
+/// A checkpoint with a state entry for each operator that declares state semantics.
 fn checkpoint(graph: &JobGraph) -> Manifest {
     let state = |uid: &String| StateEntry {
         uid: uid.clone(),
@@ -80,8 +80,8 @@ CREATE TABLE b (x STRING) WITH ('connector' = 'filesystem', 'path' = 'b', 'forma
 CREATE TABLE p (x STRING) WITH ('connector' = 'print');
 ";
 
-/// What becomes of the state, with the tables' options changed as well or not.
-fn fit(before: &str, after: &str, changes: &[(&str, &str)]) -> String {
+/// The state compatibility report for a modified query. `changes` are text replacements in the tables' DDL.
+fn compatibility_report(before: &str, after: &str, changes: &[(&str, &str)]) -> String {
     let directory = tempfile::tempdir().expect("a directory");
     for folder in ["orders", "customers", "archive", "1", "2", "3", "4"] {
         std::fs::create_dir(directory.path().join(folder)).expect("a directory");
@@ -96,9 +96,9 @@ fn fit(before: &str, after: &str, changes: &[(&str, &str)]) -> String {
     StateCompatibility::of(&graph(after, changes), &checkpoint(&graph(before, &[]))).to_string()
 }
 
-/// Each case: what is changed, the query before and after, the tables' changes; then the outcome.
+/// Each case has a description, the old and the new query, and the changes to the tables.
 #[test]
-fn what_is_kept_of_a_changed_query() {
+fn modified_queries_restore_only_compatible_state() {
     const COUNT: &str = "INSERT INTO p SELECT CAST(COUNT(*) AS STRING) FROM orders GROUP BY customer";
     const WINDOWS: &str = "INSERT INTO a SELECT CAST(SUM(price) AS STRING) FROM TABLE(TUMBLE(TABLE orders, DESCRIPTOR(ts), INTERVAL '10' \
                            SECOND)) WHERE price > 1 GROUP BY customer, window_start, window_end";
@@ -159,9 +159,10 @@ fn what_is_kept_of_a_changed_query() {
             &[][..],
         ),
     ]);
-    let told = cases.map(|(case, before, after, changes)| {
-        let fit = fit(before, &after, changes).replace("default_catalog.default_database.", "");
-        format!("# {case}\n{fit}")
+    let reports = cases.map(|(case, before, after, changes)| {
+        let report =
+            compatibility_report(before, &after, changes).replace("default_catalog.default_database.", "");
+        format!("# {case}\n{report}")
     });
     expect_test::expect![[r#"
         # nothing
@@ -298,10 +299,10 @@ fn what_is_kept_of_a_changed_query() {
         lost: GroupAggregate(groupBy=[c], select=[c, COUNT(*) AS EXPR$0]) (`s`)
         begins without state: GroupAggregate(groupBy=[c], select=[c, COUNT(*) AS EXPR$0])
     "#]]
-    .assert_eq(&told.collect::<Vec<_>>().join("\n"));
+    .assert_eq(&reports.collect::<Vec<_>>().join("\n"));
 }
 
-/// A job over 6000 numbers, 100 a second of event time.
+/// A job over 6000 numbers, at 100 per second of event time.
 const JOB: &str = "
 SET 'parallelism.default' = '1';
 CREATE TABLE numbers (a BIGINT, n BIGINT, k BIGINT, ts TIMESTAMP(3), WATERMARK FOR ts AS ts)
@@ -323,11 +324,12 @@ fn write(directory: &Path, name: &str, numbers: std::ops::Range<u64>) {
     std::fs::write(directory.join(name), numbers.map(row).collect::<String>()).expect("writable");
 }
 
-/// What the job writes of so many numbers.
+/// The job's expected output for this count of numbers.
 fn expected(numbers: u64) -> [Vec<String>; 2] {
     let mut sums: BTreeMap<(u64, u64), (u64, u64)> = BTreeMap::new();
     for n in 0..numbers {
-        // Windows begin at the epoch, of which this is second 1767225600 = 252460800 * 7.
+        // Windows are aligned to the epoch, and the data starts on a boundary: second 1767225600 = 252460800
+        // * 7.
         let sum = sums.entry((n / 700, n % 3)).or_default();
         *sum = (sum.0 + 1, sum.1 + n);
     }
@@ -359,9 +361,9 @@ fn savepoint(directory: &Path, stop: bool) -> PathBuf {
         true => Trigger::Stop { savepoint: savepoint.clone(), drain: false },
         false => Trigger::Savepoint(savepoint.clone()),
     };
-    let (tell, told) = mpsc::channel();
-    job.trigger(trigger, Reply::new(move |answer| drop(tell.send(answer))));
-    told.recv().expect("each request is answered").expect("a savepoint");
+    let (sender, receiver) = mpsc::channel();
+    job.trigger(trigger, Reply::new(move |result| drop(sender.send(result))));
+    receiver.recv().expect("each request is answered").expect("a savepoint");
     job.cancel();
     job.wait().expect("no failure");
     savepoint
@@ -383,7 +385,7 @@ fn finish(job: Result<JobHandle, String>) {
 }
 
 #[test]
-fn a_job_goes_on_when_its_tables_have_moved() {
+fn job_resumes_after_its_table_paths_change() {
     for stop in [true, false] {
         let directory = tempfile::tempdir().expect("a directory");
         let at = directory.path();
@@ -404,17 +406,17 @@ fn a_job_goes_on_when_its_tables_have_moved() {
 }
 
 #[test]
-fn a_job_goes_on_with_another_filter_and_another_column() {
+fn job_resumes_with_a_new_filter_on_a_previously_unread_column() {
     let directory = tempfile::tempdir().expect("a directory");
     let at = directory.path();
     let savepoint = savepoint(at, true);
-    // It reads a column before the others, which all are in another place by that.
+    // The query now also reads the first column, which shifts the positions of all others.
     let changed = JOB.replace("GROUP BY k", "WHERE a < 1 GROUP BY k");
     finish(start(at, &changed, Some(&savepoint)));
     assert!([rows(at, &["plain"]), rows(at, &["sums"])] == expected(6000));
 }
 
-/// Without the last column.
+/// The sorted rows without their last column.
 fn counts(rows: &[String]) -> Vec<&str> {
     let mut counts: Vec<&str> = rows.iter().map(|row| row.rsplit_once(',').expect("columns").0).collect();
     counts.sort_unstable();
@@ -422,7 +424,7 @@ fn counts(rows: &[String]) -> Vec<&str> {
 }
 
 #[test]
-fn an_aggregation_keeps_the_functions_that_it_still_has() {
+fn modified_aggregation_restores_the_state_of_its_remaining_functions() {
     for (function, gained) in [("COUNT(*)", false), ("MAX(a)", true)] {
         let directory = tempfile::tempdir().expect("a directory");
         let at = directory.path();
@@ -445,7 +447,7 @@ fn an_aggregation_keeps_the_functions_that_it_still_has() {
 }
 
 #[test]
-fn state_that_means_something_else_is_refused_and_named() {
+fn incompatible_state_is_rejected_and_named() {
     let directory = tempfile::tempdir().expect("a directory");
     let at = directory.path();
     let savepoint = savepoint(at, true);

@@ -1,4 +1,5 @@
-//! A few keys that keep many times what memory has room for: their operators give what they give with all in memory, and stay within their room.
+//! Tests of a few keys whose state far exceeds the memory budget. The operators must emit the same rows as
+//! with unlimited memory, and stay within the budget.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,44 +18,44 @@ use streamkeeper_types::schema::Field;
 use crate::join_support::{Less, Random, bigint, lines, sorted, string};
 use crate::window::call;
 
-const ROOM: usize = 96 << 10;
+const MEMORY_BUDGET: usize = 96 << 10;
 
-/// An operator with plenty of memory, and one with little.
-struct Both<F> {
+/// Two instances of an operator: one with unlimited memory, and one with a small budget.
+struct OperatorPair<F> {
     make: F,
     memories: [Arc<StateMemory>; 2],
     tasks: [Harness; 2],
-    /// The most memory that each has had.
+    /// The peak memory usage of each instance.
     peaks: [usize; 2],
     /// Contains the spill directory.
-    home: tempfile::TempDir,
+    temp_dir: tempfile::TempDir,
 }
 
-impl<F: Fn() -> O, O: Operator<RecordBatch, RecordBatch> + 'static> Both<F> {
+impl<F: Fn() -> O, O: Operator<RecordBatch, RecordBatch> + 'static> OperatorPair<F> {
     fn new(make: F) -> Self {
-        let home = tempfile::tempdir().unwrap();
-        let memories =
-            [usize::MAX, ROOM].map(|limit| Arc::new(StateMemory::new(limit, home.path().join("spill"))));
+        let temp_dir = tempfile::tempdir().unwrap();
+        let memories = [usize::MAX, MEMORY_BUDGET]
+            .map(|limit| Arc::new(StateMemory::new(limit, temp_dir.path().join("spill"))));
         let tasks =
             memories.clone().map(|memory| Harness::restore_within(memory, make(), &[], 0, 1).unwrap());
-        Self { make, memories, tasks, peaks: [0; 2], home }
+        Self { make, memories, tasks, peaks: [0; 2], temp_dir }
     }
 
     /// Replaces the spill directory, which must have been used, by a file.
     fn break_directory(&self) {
-        let directory = self.home.path().join("spill");
+        let directory = self.temp_dir.path().join("spill");
         std::fs::remove_dir(&directory).unwrap();
         std::fs::write(&directory, "").unwrap();
     }
 
-    /// What each gives for a batch.
+    /// Pushes a batch to both instances, and returns their outputs.
     fn push(&mut self, input: usize, batch: &RecordBatch) -> [Vec<String>; 2] {
         self.tasks.iter_mut().for_each(|task| task.push(input, batch.clone()).unwrap());
         self.peaks = [0, 1].map(|at| self.peaks[at].max(self.memories[at].used()));
         self.tasks.each_mut().map(Harness::take)
     }
 
-    /// Both go on from a checkpoint of the one with little memory.
+    /// Restores both instances from a checkpoint of the one with the small budget.
     fn restart(&mut self) {
         let state = self.tasks[1].checkpoint(true).unwrap();
         self.tasks = self
@@ -64,8 +65,11 @@ impl<F: Fn() -> O, O: Operator<RecordBatch, RecordBatch> + 'static> Both<F> {
     }
 
     fn assert_bounded(&self, what: &str) {
-        let [plenty, little] = self.peaks;
-        assert!(plenty > 4 * ROOM && little < 2 * ROOM, "{what}: {little} bytes in place of {plenty}");
+        let [unlimited, limited] = self.peaks;
+        assert!(
+            unlimited > 4 * MEMORY_BUDGET && limited < 2 * MEMORY_BUDGET,
+            "{what}: {limited} bytes in place of {unlimited}"
+        );
     }
 }
 
@@ -89,7 +93,7 @@ fn wide_keys_stay_in_memory_when_the_spill_directory_breaks() {
     join(Some(30));
 }
 
-/// `breaks_at`: the round in which the spill directory becomes unusable.
+/// Checks an aggregation. The spill directory becomes unusable in round `breaks_at`.
 fn aggregate(breaks_at: Option<u64>) {
     use AggregateFunction::{Count, Max, Min, Sum};
     let input = columns("");
@@ -108,9 +112,10 @@ fn aggregate(breaks_at: Option<u64>) {
             output: keys.iter().map(|key| input[*key].clone()).chain(results).collect(),
             aggregates: calls.clone(),
         };
-        let (mut both, mut random) = (Both::new(|| GroupAggregate::new(spec.clone())), Random(3));
+        let (mut both, mut random) = (OperatorPair::new(|| GroupAggregate::new(spec.clone())), Random(3));
         let mut live = VecDeque::new();
-        // The oldest rows are the least, and go first: the minimum is on disk again and again.
+        // The oldest rows have the smallest values and are retracted first, so the new minimum is repeatedly
+        // a spilled value.
         for round in 0..150 {
             if breaks_at == Some(round) {
                 both.break_directory();
@@ -128,8 +133,8 @@ fn aggregate(breaks_at: Option<u64>) {
             if changes.is_empty() {
                 break;
             }
-            let [expected, given] = both.push(0, &batch(&input, true, &lines(&changes)).unwrap());
-            assert_eq!(given, expected, "by {keys:?}, round {round}");
+            let [expected, actual] = both.push(0, &batch(&input, true, &lines(&changes)).unwrap());
+            assert_eq!(actual, expected, "by {keys:?}, round {round}");
             match round % 25 {
                 10 => drop(both.tasks[1].checkpoint(true).unwrap()),
                 24 => both.restart(),
@@ -143,7 +148,7 @@ fn aggregate(breaks_at: Option<u64>) {
     }
 }
 
-/// `breaks_at`: the round in which the spill directory becomes unusable.
+/// Checks a regular join. The spill directory becomes unusable in round `breaks_at`.
 fn join(breaks_at: Option<u64>) {
     let sides = [columns("l"), columns("r")];
     for (kind, changelog) in
@@ -164,7 +169,7 @@ fn join(breaks_at: Option<u64>) {
             right_changelog: changelog,
             output_changelog: true,
         };
-        let (mut both, mut random) = (Both::new(|| RegularJoin::new(spec.clone())), Random(5));
+        let (mut both, mut random) = (OperatorPair::new(|| RegularJoin::new(spec.clone())), Random(5));
         let mut live = [Vec::new(), Vec::new()];
         for round in 0..60 {
             if breaks_at == Some(round) {
@@ -183,10 +188,10 @@ fn join(breaks_at: Option<u64>) {
                 if changelog { format!("+I|{row}") } else { row }
             };
             let changes: Vec<String> = (0..rows).map(change).collect();
-            let given = both.push(input, &batch(&sides[input], changelog, &lines(&changes)).unwrap());
-            // Rows that can be taken back are partners in any order.
-            let [expected, given] = given.map(|rows| if changelog { sorted(rows) } else { rows });
-            assert_eq!(given, expected, "{kind:?}, round {round}");
+            let actual = both.push(input, &batch(&sides[input], changelog, &lines(&changes)).unwrap());
+            // With updating input, the order of matches is unspecified.
+            let [expected, actual] = actual.map(|rows| if changelog { sorted(rows) } else { rows });
+            assert_eq!(actual, expected, "{kind:?}, round {round}");
             if round % 20 == 17 {
                 both.restart();
             }

@@ -70,7 +70,7 @@ const HOP: WindowKind = WindowKind::Hop { slide_ms: 2000, size_ms: 6000, offset_
 const CUMULATE: WindowKind = WindowKind::Cumulate { step_ms: 2000, max_size_ms: 6000, offset_ms: 0 };
 const SESSION: WindowKind = WindowKind::Session { gap_ms: 2000 };
 
-fn many(input: &[Field]) -> Vec<AggregateCall> {
+fn mixed_aggregates(input: &[Field]) -> Vec<AggregateCall> {
     use AggregateFunction::*;
     let mut calls = vec![call(input, Count, &[], false), call(input, Count, &[1], false)];
     for function in [Sum, Avg, Min, Max, FirstValue, LastValue] {
@@ -85,7 +85,8 @@ fn many(input: &[Field]) -> Vec<AggregateCall> {
 #[test]
 fn a_window_fires_when_the_watermark_reaches_its_last_millisecond() {
     let input = input();
-    let mut op = Harness::open(WindowAggregate::new(spec(tumble(1000), &[0], many(&input)))).unwrap();
+    let mut op =
+        Harness::open(WindowAggregate::new(spec(tumble(1000), &[0], mixed_aggregates(&input)))).unwrap();
     let rows = [
         "1 | 5    | 0.5  | 1970-01-01T00:00:00.999 | true",
         "1 | null | 1.5  | 1970-01-01T00:00:00.000 | false",
@@ -157,7 +158,7 @@ fn hop_and_cumulate_merge_slices_and_take_rows_that_are_late_for_some_windows_on
 }
 
 #[test]
-fn a_session_grows_by_rows_within_its_gap_and_may_join_two() {
+fn rows_within_the_gap_extend_and_merge_sessions() {
     let input = input();
     let calls = vec![call(&input, AggregateFunction::Sum, &[1], false)];
     let mut op = Harness::open(WindowAggregate::new(spec(SESSION, &[0], calls))).unwrap();
@@ -183,7 +184,7 @@ fn a_session_grows_by_rows_within_its_gap_and_may_join_two() {
 }
 
 #[test]
-fn windows_that_rows_carry_fire_by_their_end() {
+fn attached_windows_fire_at_their_end() {
     let input = vec![
         field("n", TypeKind::BigInt),
         field("s", TypeKind::Timestamp(3)),
@@ -213,7 +214,7 @@ fn windows_that_rows_carry_fire_by_their_end() {
 }
 
 #[test]
-fn a_null_time_fails_the_job_with_its_column() {
+fn null_time_fails_the_job_and_names_the_column() {
     let mut op = Harness::open(WindowAggregate::new(spec(tumble(1000), &[0], vec![]))).unwrap();
     let error = op.push(0, batch(&input(), false, &["1|1|1|null|true"]).unwrap()).unwrap_err();
     assert!(error.to_string().contains("`ts` is NULL") && !error.is_recoverable(), "{error}");
@@ -251,7 +252,7 @@ fn table_functions_append_the_windows() {
     );
 }
 
-/// A small generator of its own, so that a seed names a run for ever.
+/// A self-contained random generator, so that a seed always reproduces the same run.
 pub(crate) struct Random(pub(crate) u64);
 
 impl Random {
@@ -272,7 +273,7 @@ fn steps(random: &mut Random) -> Vec<Step> {
     for _ in 0..30 {
         let lines = (0..random.below(12)).map(|_| {
             let time = now + random.below(6000) as i64 - 1500;
-            let seconds = chrono_text(time);
+            let seconds = timestamp_text(time);
             let value = if random.below(6) == 0 { "null".into() } else { random.below(5).to_string() };
             let keep = ["true", "false", "null"][random.below(3) as usize];
             format!("{}|{value}|{}|{seconds}|{keep}", random.below(6), random.below(9))
@@ -285,7 +286,7 @@ fn steps(random: &mut Random) -> Vec<Step> {
     steps
 }
 
-fn chrono_text(millis: i64) -> String {
+fn timestamp_text(millis: i64) -> String {
     let (day, time) = if millis < 0 { ("1969-12-31", millis + 86_400_000) } else { ("1970-01-01", millis) };
     let (seconds, rest) = (time / 1000, time % 1000);
     format!("{day}T{:02}:{:02}:{:02}.{rest:03}", seconds / 3600, seconds / 60 % 60, seconds % 60)
@@ -349,7 +350,7 @@ fn a_restore_at_another_parallelism_changes_no_row() {
                 call(&input, AggregateFunction::Count, &[1], true),
             ]
         } else {
-            many(&input)
+            mixed_aggregates(&input)
         };
         let make = || WindowAggregate::new(spec(kind, &[0], calls.clone()));
         for seed in streamkeeper_test_rounds::seeds(8, 60) {
@@ -372,7 +373,7 @@ fn a_restore_at_another_parallelism_changes_no_row() {
 }
 
 #[test]
-fn state_of_another_aggregation_is_refused() {
+fn state_of_another_aggregation_is_rejected() {
     let input = input();
     let count = vec![call(&input, AggregateFunction::Count, &[], false)];
     let mut op = Harness::open(WindowAggregate::new(spec(tumble(1000), &[0], count))).unwrap();
@@ -386,19 +387,19 @@ fn state_of_another_aggregation_is_refused() {
 #[test]
 fn result_types_are_those_of_flink() {
     let decimal = |precision, scale| DataType::from(TypeKind::Decimal { precision, scale });
-    let of =
+    let result_type =
         |function: AggregateFunction, arg: DataType| function.return_type(&[arg], false).unwrap().to_string();
-    assert_eq!(of(AggregateFunction::Sum, TypeKind::Int.into()), "INT");
-    assert_eq!(of(AggregateFunction::Sum, decimal(10, 2)), "DECIMAL(38, 2)");
-    assert_eq!(of(AggregateFunction::Avg, decimal(10, 2)), "DECIMAL(38, 6)");
-    assert_eq!(of(AggregateFunction::Avg, TypeKind::BigInt.into()), "BIGINT");
-    assert_eq!(of(AggregateFunction::Count, TypeKind::BigInt.into()), "BIGINT NOT NULL");
-    let refused = AggregateFunction::Sum.return_type(&[DataType::string()], false).unwrap_err();
-    assert!(refused.contains("SUM") && refused.contains("STRING"));
+    assert_eq!(result_type(AggregateFunction::Sum, TypeKind::Int.into()), "INT");
+    assert_eq!(result_type(AggregateFunction::Sum, decimal(10, 2)), "DECIMAL(38, 2)");
+    assert_eq!(result_type(AggregateFunction::Avg, decimal(10, 2)), "DECIMAL(38, 6)");
+    assert_eq!(result_type(AggregateFunction::Avg, TypeKind::BigInt.into()), "BIGINT");
+    assert_eq!(result_type(AggregateFunction::Count, TypeKind::BigInt.into()), "BIGINT NOT NULL");
+    let message = AggregateFunction::Sum.return_type(&[DataType::string()], false).unwrap_err();
+    assert!(message.contains("SUM") && message.contains("STRING"));
 }
 
 #[test]
-fn two_phases_give_the_rows_of_one() {
+fn two_phase_aggregation_matches_one_phase() {
     let input = input();
     for (number, kind) in [tumble(2000), HOP, CUMULATE].into_iter().enumerate() {
         use AggregateFunction::*;

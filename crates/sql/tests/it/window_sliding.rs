@@ -28,14 +28,27 @@ fn columns() -> Vec<Field> {
 
 fn operator(kind: WindowKind, changelog: bool) -> WindowAggregate {
     let input = columns();
-    let of = |function, column, distinct| call(&input, function, &[column], distinct);
-    let mut aggregates = vec![AggregateCall { filter: Some(5), ..of(Count, 4, true) }, of(Sum, 1, true)];
+    let aggregate_call = |function, column, distinct| call(&input, function, &[column], distinct);
+    let mut aggregates = vec![
+        AggregateCall { filter: Some(5), ..aggregate_call(Count, 4, true) },
+        aggregate_call(Sum, 1, true),
+    ];
     aggregates.extend(
-        [Sum, Avg, Min, Max].into_iter().flat_map(|f| (1..4).map(move |column| of(f, column, false))),
+        [Sum, Avg, Min, Max]
+            .into_iter()
+            .flat_map(|f| (1..4).map(move |column| aggregate_call(f, column, false))),
     );
-    aggregates.extend([of(Count, 1, false), of(Count, 4, true), of(Max, 4, false)]);
+    aggregates.extend([
+        aggregate_call(Count, 1, false),
+        aggregate_call(Count, 4, true),
+        aggregate_call(Max, 4, false),
+    ]);
     if !changelog {
-        aggregates.extend([of(FirstValue, 1, false), of(LastValue, 4, false), of(ListAgg, 4, false)]);
+        aggregates.extend([
+            aggregate_call(FirstValue, 1, false),
+            aggregate_call(LastValue, 4, false),
+            aggregate_call(ListAgg, 4, false),
+        ]);
     }
     let mut output = vec![input[0].clone()];
     output.extend(aggregates.iter().map(|call| Field::new(call.name.clone(), call.data_type.clone())));
@@ -59,7 +72,7 @@ fn push(operator: &mut Harness, changelog: bool, rows: &[(i64, String)]) {
     operator.push(0, batch(&columns(), changelog, &lines(&rows)).unwrap()).unwrap();
 }
 
-/// The window that ends at `end`, from all rows that have arrived.
+/// Recomputes the window that ends at `end` from all rows that have arrived.
 fn window(end: i64, changelog: bool, rows: &[(i64, String)]) -> Vec<String> {
     let mut rows: Vec<_> =
         rows.iter().filter(|(time, _)| (end - SIZE..end).contains(time)).cloned().collect();
@@ -85,7 +98,7 @@ fn row(random: &mut Random, time: i64) -> String {
 }
 
 #[test]
-fn late_rows_gaps_retractions_and_restores_give_the_windows_of_the_rows() {
+fn incremental_hop_matches_recomputation_with_late_rows_retractions_and_restores() {
     for seed in streamkeeper_test_rounds::seeds(4, 40) {
         let (mut random, changelog) = (Random(seed), seed % 2 == 1);
         let make = || operator(WindowKind::Hop { slide_ms: SLIDE, size_ms: SIZE, offset_ms: 0 }, changelog);

@@ -12,7 +12,7 @@ use super::{MAX_LOOKUP_KEYS, keys, shape};
 use crate::expr::live_config::documents;
 use crate::expr::{ScalarExpr, call};
 use crate::optimizer::calc_over;
-use crate::physical::pushdown::{column_of, listed};
+use crate::physical::pushdown::{column_of, in_lists};
 use crate::plan::join::equalities;
 use crate::plan::join_keys::lookup_keys;
 use crate::plan::spec::JoinKind;
@@ -34,19 +34,19 @@ fn rewrite(plan: Plan, references: &mut usize) -> Plan {
     }
     let mut plan = plan.map_inputs(&mut |input| rewrite(input, references));
     if TableAccess::of(&plan).is_some_and(|access| access.lists_keys()) {
-        mark(&mut plan, references);
+        mark_as_key_read(&mut plan, references);
         return plan;
     }
     join_by_key(&plan, references).unwrap_or(plan)
 }
 
-fn mark(plan: &mut Plan, references: &mut usize) {
+fn mark_as_key_read(plan: &mut Plan, references: &mut usize) {
     match &mut plan.node {
         Node::Scan { table, .. } => {
             *references += 1;
             Arc::make_mut(table).options.insert(KEY_READ.to_owned(), references.to_string());
         }
-        node => node.operands_mut().into_iter().for_each(|input| mark(input, references)),
+        node => node.operands_mut().into_iter().for_each(|input| mark_as_key_read(input, references)),
     }
 }
 
@@ -73,7 +73,7 @@ impl<'a> TableAccess<'a> {
     }
 
     fn lists_keys(&self) -> bool {
-        self.filter.is_some_and(|filter| keys(&shape(self.table), &listed(filter, self.columns)).is_some())
+        self.filter.is_some_and(|filter| keys(&shape(self.table), &in_lists(filter, self.columns)).is_some())
     }
 
     /// The scanned column that an output column copies.
@@ -89,12 +89,13 @@ impl<'a> TableAccess<'a> {
     fn key_value(&self, key: usize, condition: &[ScalarExpr], width: usize) -> Option<ScalarExpr> {
         let joined = |conjunct: &ScalarExpr| {
             // A key that can fail is evaluated only for some rows.
-            let [probe, own] = lookup_keys(vec![conjunct.clone()], width)?.keys.map(|mut keys| keys.pop());
-            let (probe, ScalarExpr::Column { index, .. }) = (probe?, own?) else { return None };
+            let [probe, table_column] =
+                lookup_keys(vec![conjunct.clone()], width)?.keys.map(|mut keys| keys.pop());
+            let (probe, ScalarExpr::Column { index, .. }) = (probe?, table_column?) else { return None };
             (self.scanned(index) == Some(key) && !probe.can_fail()).then_some(probe)
         };
         let constant = || {
-            let mut lists = listed(self.filter?, self.columns).into_iter();
+            let mut lists = in_lists(self.filter?, self.columns).into_iter();
             let value = lists
                 .find(|list| list.column == self.columns[key] && list.values.len() == 1)?
                 .values
@@ -135,6 +136,7 @@ fn join_by_key(plan: &Plan, references: &mut usize) -> Option<Plan> {
         (false, true, JoinKind::Inner | JoinKind::Right | JoinKind::Semi) => true,
         _ => return None,
     };
+
     let (probe, table) = if is_swapped { (right, left) } else { (left, right) };
     let access = TableAccess::of(table)?;
     let moved = |at: usize| {
@@ -151,6 +153,7 @@ fn join_by_key(plan: &Plan, references: &mut usize) -> Option<Plan> {
         JoinKind::Semi if is_swapped => distinct_keys(probe, &condition)?,
         _ => (**probe).clone(),
     };
+
     let is_outer = !matches!(kind, JoinKind::Inner | JoinKind::Semi);
     let KeyJoin { joined, positions, marker } =
         key_join(probe, table, &access, &condition, is_outer, references)?;
@@ -204,11 +207,16 @@ fn key_join(
     let is_pure = |expr: &ScalarExpr| expr.is_deterministic() && documents(expr).is_empty();
     // The lookup operator compares only columns that it has read, not computed ones.
     let is_supported = access.projection.iter().chain(access.filter).chain(condition).all(is_pure)
-        && equalities(condition, width).0.iter().all(|(_, own)| access.scanned(*own).is_some());
-    let scanned = |key: &usize| access.columns.iter().position(|read| read == key).filter(|_| is_supported);
+        && equalities(condition, width)
+            .0
+            .iter()
+            .all(|(_, table_column)| access.scanned(*table_column).is_some());
+    let scanned =
+        |key: &usize| if is_supported { access.columns.iter().position(|read| read == key) } else { None };
     let key: Vec<usize> = shape(access.table).key.iter().map(scanned).collect::<Option<_>>()?;
     let values: Vec<_> =
         key.iter().map(|key| access.key_value(*key, condition, width)).collect::<Option<_>>()?;
+
     let (probe, probe_keys) = probe.with_columns(&values);
 
     let (mut projection, mut schema) = (access.projection.clone(), table.schema.clone());
@@ -216,23 +224,29 @@ fn key_join(
     schema.extend(key.iter().map(|key| access.scan.schema[*key].clone()));
     let (input, filter) = (Box::new(access.scan.clone()), access.filter.cloned());
     let mut keyed = Plan { node: Node::Calc { input, filter, projection }, schema };
-    mark(&mut keyed, references);
+    mark_as_key_read(&mut keyed, references);
 
-    let padded = |own: &Column| {
-        let data_type = own.data_type.clone().with_nullable(is_outer || own.data_type.nullable);
-        Column { data_type, ..own.clone() }
+    let padded = |table_column: &Column| {
+        let data_type =
+            table_column.data_type.clone().with_nullable(is_outer || table_column.data_type.nullable);
+        Column { data_type, ..table_column.clone() }
     };
     let schema: Vec<Column> = probe.schema.iter().cloned().chain(keyed.schema.iter().map(padded)).collect();
-    let first_own = probe.schema.len();
-    let marker = first_own + table.schema.len();
-    let positions: Vec<usize> = (0..width).chain(first_own..marker).collect();
+    let first_table_column = probe.schema.len();
+    let marker = first_table_column + table.schema.len();
+    let positions: Vec<usize> = (0..width).chain(first_table_column..marker).collect();
+
     let mut condition: Vec<_> =
         condition.iter().map(|conjunct| conjunct.remap_columns(&|at| positions[at])).collect();
-    for (own, probe_key) in (marker..).zip(probe_keys) {
-        let equal = call("=", vec![column(&schema, probe_key), column(&schema, own)]).ok()?;
+    for (table_column, probe_key) in (marker..).zip(probe_keys) {
+        let equal = call("=", vec![column(&schema, probe_key), column(&schema, table_column)]).ok()?;
         // A comparison that needs a cast is not a key of the operator.
-        (!equalities(std::slice::from_ref(&equal), first_own).0.is_empty()).then(|| condition.push(equal))?;
+        if equalities(std::slice::from_ref(&equal), first_table_column).0.is_empty() {
+            return None;
+        }
+        condition.push(equal);
     }
+
     let kind = if is_outer { JoinKind::Left } else { JoinKind::Inner };
     let (input, table) = (Box::new(probe), Box::new(keyed));
     let node = Node::LookupJoin { input, table, kind, condition, stored_by: Vec::new() };

@@ -6,7 +6,7 @@ use super::{COLUMNS, cdc_table, explain_keys, random_table};
 use crate::join_support::Random;
 use crate::script_support::Scripts;
 
-/// Each takes relations `$L` and `$R` with the columns `x`, `y` and `z`, and has those columns.
+/// Query templates over the relations `$L` and `$R`. Inputs and results have the columns `x`, `y` and `z`.
 const OPERATORS: &[&str] = &[
     "SELECT l.x, r.y, l.z + r.z AS z FROM $L l $JOIN $R r ON l.x = r.x",
     "SELECT l.x, l.y, r.z FROM $L l $JOIN $R r ON l.y = r.x",
@@ -61,7 +61,7 @@ fn alternates(changes: &[String], key: &[usize]) -> bool {
 }
 
 #[test]
-fn random_changelogs_are_right_and_in_the_order_of_their_upsert_keys() {
+fn random_changelogs_are_correct_and_ordered_by_their_upsert_keys() {
     for seed in streamkeeper_test_rounds::seeds(24, 1500) {
         let mut random = Random(seed);
         let mut settled = Scripts::new("SET 'execution.runtime-mode' = 'batch'");
@@ -77,7 +77,7 @@ fn random_changelogs_are_right_and_in_the_order_of_their_upsert_keys() {
         }
         let query = random_query(&mut random, 1 + seed as u32 % 3);
 
-        // A changelog shows the metadata of each change, so an aggregation applies it.
+        // A changelog shows the metadata of each change, so it is aggregated before the results are compared.
         let counted = format!("SELECT x, y, z, COUNT(*) FROM ({query}) GROUP BY x, y, z");
         assert_eq!(changing.rows(&counted), settled.rows(&counted), "seed {seed}: {query}");
 
@@ -111,7 +111,8 @@ fn non_deterministic_values_are_retracted_as_they_were_added() {
 #[test]
 fn a_lookup_is_retracted_although_its_matches_have_changed() {
     let mut scripts = Scripts::new("");
-    // The old rows look up something else than the rows that they retract, as if the table had changed.
+    // The retractions have different lookup keys from the rows that they retract, which simulates a changed
+    // table.
     let events =
         [[None, Some((7, 1))], [None, Some((8, 1))], [Some((7, 2)), Some((7, 2))], [Some((8, 9)), None]];
     cdc_table(&mut scripts, "a", &[&events]);

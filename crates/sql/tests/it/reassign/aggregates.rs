@@ -1,4 +1,4 @@
-//! Unbounded aggregation.
+//! Key group reassignment of unbounded aggregations.
 
 use std::ops::Range;
 
@@ -67,8 +67,8 @@ fn spec(keys: &[usize], aggregates: Vec<AggregateCall>, changelog: bool) -> Grou
 }
 
 #[test]
-fn group_aggregates_keep_their_groups() {
-    // One integer, two of them, text, any others, none.
+fn group_aggregate_state_survives_reassignment() {
+    // The key layouts: one integer, two integers, a string, mixed types, and no key.
     for (keys, changelog) in
         streamkeeper_test_rounds::pairs(&[&[0][..], &[0, 1], &[2], &[2, 3], &[]], &[true, false])
     {
@@ -79,13 +79,13 @@ fn group_aggregates_keep_their_groups() {
 }
 
 #[test]
-fn distinct_rows_stay_known() {
+fn select_distinct_state_survives_reassignment() {
     let case = Case::new(vec![Input::new(fields(), false, &[0, 2], row)]);
     check("SELECT DISTINCT", &case, || GroupAggregate::new(spec(&[0, 2], Vec::new(), false)));
 }
 
 #[test]
-fn a_checkpoint_behind_a_restore_has_what_has_changed_since() {
+fn first_checkpoint_after_a_restore_is_incremental_unless_rescaled() {
     let counts = vec![call(&fields(), AggregateFunction::Count, &[], false)];
     let make = || GroupAggregate::new(spec(&[0], counts.clone(), false));
     let push = |task: &mut Harness, keys: Range<i32>| {
@@ -93,10 +93,10 @@ fn a_checkpoint_behind_a_restore_has_what_has_changed_since() {
         let rows: Vec<&str> = rows.iter().map(String::as_str).collect();
         task.push(0, batch(&fields(), false, &rows).unwrap()).unwrap();
     };
-    // How many rows are in the part that was written whole, and in layers.
+    // Counts the rows in the full snapshot and in the deltas.
     let rows = |segments: &[StateSegment]| {
-        let (layers, whole): (Vec<_>, Vec<_>) = segments.iter().partition(|segment| segment.layer > 0);
-        [whole, layers].map(|parts| parts.iter().flat_map(|part| part.rows.values()).sum::<u64>())
+        let (deltas, full): (Vec<_>, Vec<_>) = segments.iter().partition(|segment| segment.layer > 0);
+        [full, deltas].map(|parts| parts.iter().flat_map(|part| part.rows.values()).sum::<u64>())
     };
     let mut first = Harness::open(make()).unwrap();
     push(&mut first, 0..100);
@@ -105,8 +105,8 @@ fn a_checkpoint_behind_a_restore_has_what_has_changed_since() {
     let mut same = Harness::restore(make(), &stored, 0, 1).unwrap();
     push(&mut same, 98..103);
     assert_eq!(rows(&same.checkpoint(true).unwrap()), [100, 5]);
-    // Others have something in what was written.
+    // After scaling out, the checkpoint also holds other subtasks' keys, so a full snapshot is written.
     let mut half = Harness::restore(make(), &stored, 0, 2).unwrap();
-    let [whole, layers] = rows(&half.checkpoint(true).unwrap());
-    assert!((20..80).contains(&whole) && layers == 0, "{whole} and {layers}");
+    let [full, deltas] = rows(&half.checkpoint(true).unwrap());
+    assert!((20..80).contains(&full) && deltas == 0, "{full} and {deltas}");
 }

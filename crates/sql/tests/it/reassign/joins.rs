@@ -1,4 +1,4 @@
-//! Joins.
+//! Key group reassignment of joins.
 
 use std::sync::Arc;
 
@@ -8,11 +8,11 @@ use streamkeeper_sql::operators::spec::{
 };
 use streamkeeper_types::schema::Field;
 
-use super::{BEHIND_MS, Case, Input, check};
+use super::{Case, Input, WATERMARK_LAG_MS, check};
 use crate::join_support::{Less, Random, at, bigint, string, timestamp};
 
-/// Key, event time, value, window.
-fn side(prefix: &str) -> Vec<Field> {
+/// The columns of one input: key, event time, value and window bounds.
+fn side_fields(prefix: &str) -> Vec<Field> {
     let name = |suffix: &str| format!("{prefix}{suffix}");
     vec![
         string(&name("k")),
@@ -23,7 +23,7 @@ fn side(prefix: &str) -> Vec<Field> {
     ]
 }
 
-/// A row that is `early` ms before now at most.
+/// Generates rows whose event time is at most `early` ms before the current time.
 fn row(early: i64) -> impl Fn(&mut Random, i64) -> String {
     move |random, now| {
         let time = now + random.below(1500 + early as u64) as i64 - early;
@@ -37,27 +37,27 @@ fn join(kind: JoinKind, condition: bool) -> JoinSpec {
     let semi = matches!(kind, JoinKind::Semi | JoinKind::Anti);
     JoinSpec {
         kind,
-        left: side("l"),
-        right: side("r"),
+        left: side_fields("l"),
+        right: side_fields("r"),
         left_keys: vec![0],
         right_keys: vec![0],
         condition: condition.then(|| Arc::new(Less::new(2, 7)) as _),
-        output: if semi { side("l") } else { [side("l"), side("r")].concat() },
+        output: if semi { side_fields("l") } else { [side_fields("l"), side_fields("r")].concat() },
     }
 }
 
 fn case(changelog: [bool; 2], early: i64, keys: &[usize]) -> Case {
-    let input = |index: usize| Input::new(side(["l", "r"][index]), changelog[index], keys, row(early));
+    let input = |index: usize| Input::new(side_fields(["l", "r"][index]), changelog[index], keys, row(early));
     Case::new(vec![input(0), input(1)])
 }
 
-const ALL: [JoinKind; 6] =
+const JOIN_KINDS: [JoinKind; 6] =
     [JoinKind::Inner, JoinKind::Left, JoinKind::Right, JoinKind::Full, JoinKind::Semi, JoinKind::Anti];
 
 #[test]
-fn regular_joins_keep_their_rows() {
+fn regular_join_state_survives_reassignment() {
     for (kind, changelog) in
-        streamkeeper_test_rounds::pairs(&ALL, &[[true, true], [false, true], [false, false]])
+        streamkeeper_test_rounds::pairs(&JOIN_KINDS, &[[true, true], [false, true], [false, false]])
     {
         let spec = RegularJoinSpec {
             join: join(kind, changelog[0]),
@@ -71,7 +71,7 @@ fn regular_joins_keep_their_rows() {
 }
 
 #[test]
-fn interval_joins_keep_their_rows() {
+fn interval_join_state_survives_reassignment() {
     for kind in [JoinKind::Inner, JoinKind::Left, JoinKind::Full] {
         let spec = IntervalJoinSpec {
             join: join(kind, kind == JoinKind::Left),
@@ -85,8 +85,8 @@ fn interval_joins_keep_their_rows() {
 }
 
 #[test]
-fn window_joins_keep_their_rows() {
-    for kind in ALL {
+fn window_join_state_survives_reassignment() {
+    for kind in JOIN_KINDS {
         for keys in [&[0][..], &[]] {
             let (left_keys, right_keys) = (keys.to_vec(), keys.to_vec());
             let join = JoinSpec { left_keys, right_keys, ..join(kind, kind == JoinKind::Full) };
@@ -99,7 +99,7 @@ fn window_joins_keep_their_rows() {
 }
 
 #[test]
-fn temporal_joins_keep_what_waits_and_its_versions() {
+fn temporal_join_pending_rows_and_versions_survive_reassignment() {
     for (kind, left, right) in
         [(JoinKind::Inner, false, true), (JoinKind::Left, true, true), (JoinKind::Left, false, false)]
     {
@@ -111,12 +111,12 @@ fn temporal_joins_keep_what_waits_and_its_versions() {
             right_time: 1,
             last_rows: false,
         };
-        // A late row is joined with what is there then, which a restore may change.
+        // A late row joins the versions that are still stored, which a restore may change.
         let case = Case {
-            in_time: true,
-            uneven: false,
-            numbered: Some("left"),
-            ..case([left, right], BEHIND_MS - 600, &[0])
+            retracts_on_time: true,
+            uneven_watermarks: false,
+            sequenced_state: Some("left"),
+            ..case([left, right], WATERMARK_LAG_MS - 600, &[0])
         };
         check(&format!("{kind:?}, changelogs {left} {right}"), &case, || TemporalJoin::new(spec.clone()));
     }

@@ -1,8 +1,8 @@
-//! A subtask that keeps state is as one that restored it.
+//! A subtask that retains its state through a rescale behaves like one that restored it.
 //!
-//! Subtasks get seeded input, and are snapshotted together; then some of them go on as subtasks of another parallelism, in any
-//! order. Each has to be as a new one that was opened with the whole of its state: in what it holds, in what it emits for
-//! whatever comes next, and in what it drops as late.
+//! Subtasks receive seeded input, and are snapshotted together. Some of them then continue as subtasks of
+//! another parallelism, in any order. Each must match a new subtask that was restored from the snapshot: in
+//! its state, its later output, and the rows that it drops as late.
 
 mod aggregates;
 mod joins;
@@ -30,8 +30,8 @@ use crate::join_support::{Random, lines, sorted};
 const GENERATIONS: usize = 3;
 /// Event time that passes between watermarks, in milliseconds.
 const STEP_MS: i64 = 500;
-/// How far watermarks stay behind.
-const BEHIND_MS: i64 = 700;
+/// The lag of watermarks behind event time.
+const WATERMARK_LAG_MS: i64 = 700;
 
 /// A row of an input, without its row kind, at about this event time.
 type MakeRow = Box<dyn Fn(&mut Random, i64) -> String>;
@@ -39,12 +39,12 @@ type MakeRow = Box<dyn Fn(&mut Random, i64) -> String>;
 /// An input of an operator.
 struct Input {
     fields: Vec<Field>,
-    /// Rows are also taken back.
+    /// Whether the input has retractions.
     changelog: bool,
     keys: Vec<usize>,
     row: MakeRow,
-    /// What comes between the rows and the operator.
-    before: fn(RecordBatch) -> Vec<RecordBatch>,
+    /// Transforms each batch before it reaches the operator.
+    preprocess: fn(RecordBatch) -> Vec<RecordBatch>,
 }
 
 impl Input {
@@ -54,10 +54,10 @@ impl Input {
         keys: &[usize],
         row: impl Fn(&mut Random, i64) -> String + 'static,
     ) -> Self {
-        Self { fields, changelog, keys: keys.to_vec(), row: Box::new(row), before: |batch| vec![batch] }
+        Self { fields, changelog, keys: keys.to_vec(), row: Box::new(row), preprocess: |batch| vec![batch] }
     }
 
-    /// Some rows; in a changelog, now and then one of `live` is taken back.
+    /// Generates random rows. A changelog also retracts some of the `live` rows.
     fn batches(&self, random: &mut Random, live: &mut Vec<String>, now: i64) -> Vec<RecordBatch> {
         let count = random.below(24);
         let mut rows = Vec::new();
@@ -78,52 +78,57 @@ impl Input {
         if rows.is_empty() {
             return Vec::new();
         }
-        (self.before)(batch(&self.fields, self.changelog, &lines(&rows)).unwrap())
+        (self.preprocess)(batch(&self.fields, self.changelog, &lines(&rows)).unwrap())
     }
 }
 
 /// An operator's inputs.
 struct Case {
     inputs: Vec<Input>,
-    /// No row is taken back when its time has passed.
-    in_time: bool,
+    /// Whether rows are retracted only within their own step, so that no retraction is late.
+    retracts_on_time: bool,
     /// Subtasks may be at different watermarks when they are snapshotted.
-    uneven: bool,
-    /// The state whose rows carry a number that only orders the rows of a key.
-    numbered: Option<&'static str>,
+    uneven_watermarks: bool,
+    /// The name of the state whose rows have a sequence number, of which only the order within a key matters.
+    sequenced_state: Option<&'static str>,
 }
 
 impl Case {
     fn new(inputs: Vec<Input>) -> Self {
-        Self { inputs, in_time: false, uneven: true, numbered: None }
+        Self { inputs, retracts_on_time: false, uneven_watermarks: true, sequenced_state: None }
     }
 }
 
-/// Subtasks of an operator, and others that are told the same.
-struct Pairs {
+/// The subtasks under test, and reference subtasks that receive the same input.
+struct SubtaskPairs {
     tasks: Vec<Harness>,
-    others: Vec<Harness>,
+    references: Vec<Harness>,
 }
 
-impl Pairs {
-    /// Hands rows to whom they belong, then a watermark to all; both of a pair have to do the same.
-    fn step(&mut self, case: &Case, random: &mut Random, live: &mut [Vec<String>], now: i64, what: &str) {
+impl SubtaskPairs {
+    /// Routes rows to their subtasks, then broadcasts a watermark. Each subtask must behave like its
+    /// reference.
+    fn step(&mut self, case: &Case, random: &mut Random, live: &mut [Vec<String>], now: i64, label: &str) {
         for (index, input) in case.inputs.iter().enumerate() {
-            if case.in_time {
+            if case.retracts_on_time {
                 live[index].clear();
             }
             for batch in input.batches(random, &mut live[index], now) {
                 self.push(index, &input.keys, &batch);
-                self.compare(what);
+                self.compare(label);
             }
         }
         for (subtask, task) in self.tasks.iter_mut().enumerate() {
-            let forward = task.watermark(now - BEHIND_MS).unwrap();
-            if let Some(other) = self.others.get_mut(subtask) {
-                assert_eq!(forward, other.watermark(now - BEHIND_MS).unwrap(), "{what}: watermark");
+            let forward = task.watermark(now - WATERMARK_LAG_MS).unwrap();
+            if let Some(reference) = self.references.get_mut(subtask) {
+                assert_eq!(
+                    forward,
+                    reference.watermark(now - WATERMARK_LAG_MS).unwrap(),
+                    "{label}: watermark"
+                );
             }
         }
-        self.compare(what);
+        self.compare(label);
     }
 
     fn push(&mut self, input: usize, keys: &[usize], batch: &RecordBatch) {
@@ -137,20 +142,20 @@ impl Pairs {
         let targets = hashes.iter().map(target).collect::<Vec<_>>();
         for (subtask, part) in batch.clone().partition(&targets, parallelism).into_iter().enumerate() {
             let Some(part) = part else { continue };
-            if let Some(other) = self.others.get_mut(subtask) {
-                other.push(input, part.clone()).unwrap();
+            if let Some(reference) = self.references.get_mut(subtask) {
+                reference.push(input, part.clone()).unwrap();
             }
             self.tasks[subtask].push(input, part).unwrap();
         }
     }
 
-    fn compare(&mut self, what: &str) {
+    fn compare(&mut self, label: &str) {
         for (subtask, task) in self.tasks.iter_mut().enumerate() {
             let rows = sorted(task.take());
-            if let Some(other) = self.others.get_mut(subtask) {
-                assert_eq!(rows, sorted(other.take()), "{what}: what subtask {subtask} emits");
+            if let Some(reference) = self.references.get_mut(subtask) {
+                assert_eq!(rows, sorted(reference.take()), "{label}: what subtask {subtask} emits");
                 let late = |task: &Harness| task.metrics.num_late_records_dropped.get();
-                assert_eq!(late(task), late(other), "{what}: what is late in subtask {subtask}");
+                assert_eq!(late(task), late(reference), "{label}: what is late in subtask {subtask}");
             }
         }
     }
@@ -160,20 +165,21 @@ fn check<O>(name: &str, case: &Case, make: impl Fn() -> O)
 where
     O: Operator<RecordBatch, RecordBatch> + 'static,
 {
-    let mut kept = 0;
-    // Half of the runs have room for all state, the others for next to nothing: there keys go to disk whenever they can.
+    let mut reassigned = 0;
+    // Half of the runs have unlimited memory. The others have one byte, so keys are spilled whenever
+    // possible.
     let memories = [usize::MAX, 1].map(|limit| Arc::new(StateMemory::new(limit, std::env::temp_dir())));
     let seeds = streamkeeper_test_rounds::seeds(2, 20);
     for seed in seeds.clone() {
         let memory = &memories[seed as usize % 2];
-        kept += run(&format!("{name}, seed {seed}"), seed, case, &make, memory);
+        reassigned += run(&format!("{name}, seed {seed}"), seed, case, &make, memory);
     }
     restart(&format!("{name}, restarted"), case, &make, &memories[1]);
-    assert!(kept >= seeds.end - seeds.start, "{name}: there was state to keep {kept} times");
+    assert!(reassigned >= seeds.end - seeds.start, "{name}: there was state to keep {reassigned} times");
 }
 
-/// The answer is how many subtasks kept some of their key groups.
-fn run<O>(what: &str, seed: u64, case: &Case, make: impl Fn() -> O, memory: &Arc<StateMemory>) -> u64
+/// Runs one seed. Returns how many subtasks were reassigned instead of restored.
+fn run<O>(label: &str, seed: u64, case: &Case, make: impl Fn() -> O, memory: &Arc<StateMemory>) -> u64
 where
     O: Operator<RecordBatch, RecordBatch> + 'static,
 {
@@ -185,13 +191,13 @@ where
         Harness::restore_within(memory.clone(), make(), state, subtask, parallelism).unwrap()
     };
     let tasks = (0..parallelism).map(|subtask| open(&[], subtask, parallelism));
-    let mut pairs = Pairs { tasks: tasks.collect(), others: Vec::new() };
-    let mut kept = 0;
+    let mut pairs = SubtaskPairs { tasks: tasks.collect(), references: Vec::new() };
+    let mut reassigned = 0;
     for generation in 0..GENERATIONS {
-        let what = &format!("{what}, generation {generation}");
+        let label = &format!("{label}, generation {generation}");
         for _ in 0..random.below(8) {
             now += STEP_MS;
-            pairs.step(case, random, &mut live, now, what);
+            pairs.step(case, random, &mut live, now, label);
             for task in &mut pairs.tasks {
                 if random.below(2) == 0 {
                     task.checkpoint(random.below(3) > 0).unwrap();
@@ -199,33 +205,35 @@ where
             }
         }
         for task in &mut pairs.tasks {
-            if case.uneven && random.below(3) == 0 {
-                task.watermark(now - BEHIND_MS + random.below(600) as i64).unwrap();
+            if case.uneven_watermarks && random.below(3) == 0 {
+                task.watermark(now - WATERMARK_LAG_MS + random.below(600) as i64).unwrap();
                 task.take();
             }
         }
         let segments = pairs.tasks.iter_mut().flat_map(|task| task.snapshot().unwrap()).collect::<Vec<_>>();
-        let layers =
+        let incremental =
             pairs.tasks.iter_mut().flat_map(|task| task.checkpoint(true).unwrap()).collect::<Vec<_>>();
         let mut old = std::mem::take(&mut pairs.tasks).into_iter().map(Some).collect::<Vec<_>>();
-        pairs.others.clear();
+        pairs.references.clear();
         let parallelism = 1 + random.below(4) as usize;
         let shift = random.below(3) as usize / 2;
         for subtask in 0..parallelism {
             let mut fresh = Harness::restore(make(), &segments, subtask, parallelism).unwrap();
-            let before = old.get_mut(subtask + shift).and_then(Option::take);
-            let mut task = match before {
+            let previous = old.get_mut(subtask + shift).and_then(Option::take);
+            let mut task = match previous {
                 Some(mut task) => {
                     task.reassign(&segments, subtask, parallelism).unwrap();
-                    kept += 1;
+                    reassigned += 1;
                     task
                 }
-                // Its next checkpoint builds on this one, if it has the key groups that a task had.
-                None => open(&layers, subtask, parallelism),
+                // The next checkpoint is a delta on this one, if the subtask has the key groups of a previous
+                // subtask.
+                None => open(&incremental, subtask, parallelism),
             };
-            let mut of_layers = open(&layers, subtask, parallelism);
-            // A group with values on disk is written as several rows, which are one again in memory.
-            let in_one_piece = |task: &mut Harness| {
+            let mut from_incremental = open(&incremental, subtask, parallelism);
+            // A group with spilled values is written as several rows. Restoring it in memory merges them
+            // again.
+            let merged_state = |task: &mut Harness| {
                 let written = task.snapshot().unwrap();
                 if memory.limit() == usize::MAX {
                     return state(&written, case);
@@ -235,84 +243,89 @@ where
                     case,
                 )
             };
-            let [held, layered] = [&mut task, &mut of_layers].map(in_one_piece);
+            let [actual, incremental_state] = [&mut task, &mut from_incremental].map(merged_state);
             let expected = state(&fresh.snapshot().unwrap(), case);
-            same(&held, &expected, &format!("{what}: what subtask {subtask} of {parallelism} holds"));
-            same(
-                &layered,
+            assert_same_state(
+                &actual,
                 &expected,
-                &format!("{what}: what subtask {subtask} has of a checkpoint in layers"),
+                &format!("{label}: what subtask {subtask} of {parallelism} holds"),
+            );
+            assert_same_state(
+                &incremental_state,
+                &expected,
+                &format!("{label}: what subtask {subtask} has of a checkpoint in layers"),
             );
             pairs.tasks.push(task);
-            pairs.others.push(fresh);
+            pairs.references.push(fresh);
         }
         for _ in 0..6 {
             now += STEP_MS;
-            pairs.step(case, random, &mut live, now, what);
+            pairs.step(case, random, &mut live, now, label);
         }
         if generation + 1 == GENERATIONS {
-            for task in pairs.tasks.iter_mut().chain(&mut pairs.others) {
+            for task in pairs.tasks.iter_mut().chain(&mut pairs.references) {
                 task.watermark(MAX_WATERMARK).unwrap();
                 task.finish().unwrap();
             }
-            pairs.compare(what);
+            pairs.compare(label);
         }
     }
-    kept
+    reassigned
 }
 
-/// A subtask begins with its own checkpoint again and again. With so little memory it takes rows before it has read all of it, if it can, and builds the next
-/// one on it all the same.
-fn restart<O>(what: &str, case: &Case, make: impl Fn() -> O, memory: &Arc<StateMemory>)
+/// Restarts a subtask repeatedly from its own checkpoint. With little memory it restores lazily where it can,
+/// and still bases the next checkpoint on the restored one.
+fn restart<O>(label: &str, case: &Case, make: impl Fn() -> O, memory: &Arc<StateMemory>)
 where
     O: Operator<RecordBatch, RecordBatch> + 'static,
 {
     let random = &mut Random(4);
     let (mut live, mut now) = (vec![Vec::new(); case.inputs.len()], 0);
-    let (mut layers, mut whole) = (Vec::new(), Vec::new());
+    let (mut incremental, mut full) = (Vec::new(), Vec::new());
     for generation in 0..2 * GENERATIONS {
-        let what = &format!("{what}, generation {generation}");
-        let task = Harness::restore_within(memory.clone(), make(), &layers, 0, 1).unwrap();
-        let other = Harness::restore(make(), &whole, 0, 1).unwrap();
-        let mut pairs = Pairs { tasks: vec![task], others: vec![other] };
+        let label = &format!("{label}, generation {generation}");
+        let task = Harness::restore_within(memory.clone(), make(), &incremental, 0, 1).unwrap();
+        let reference = Harness::restore(make(), &full, 0, 1).unwrap();
+        let mut pairs = SubtaskPairs { tasks: vec![task], references: vec![reference] };
         for _ in 0..1 + random.below(3) {
             now += STEP_MS;
-            pairs.step(case, random, &mut live, now, what);
+            pairs.step(case, random, &mut live, now, label);
             if pairs.tasks[0].next_processing_time().is_some_and(|due| due < 0) {
                 pairs.tasks[0].processing_time(0).unwrap();
             }
         }
-        (layers, whole) = (pairs.tasks[0].checkpoint(true).unwrap(), pairs.others[0].snapshot().unwrap());
-        let [held, expected] = [&layers, &whole].map(|written| {
+        (incremental, full) =
+            (pairs.tasks[0].checkpoint(true).unwrap(), pairs.references[0].snapshot().unwrap());
+        let [actual, expected] = [&incremental, &full].map(|written| {
             state(&Harness::restore(make(), written, 0, 1).unwrap().snapshot().unwrap(), case)
         });
-        same(&held, &expected, what);
+        assert_same_state(&actual, &expected, label);
     }
 }
 
 /// Name and fingerprint of a state, and its rows with their key groups.
 type State = BTreeMap<(String, String), Vec<(u16, String)>>;
 
-fn same(held: &State, expected: &State, what: &str) {
-    let differ = held.keys().chain(expected.keys()).find(|name| held.get(*name) != expected.get(*name));
-    let [held, expected] = [held, expected].map(|state| {
+fn assert_same_state(actual: &State, expected: &State, label: &str) {
+    let differ = actual.keys().chain(expected.keys()).find(|name| actual.get(*name) != expected.get(*name));
+    let [actual, expected] = [actual, expected].map(|state| {
         let rows = differ.and_then(|name| state.get(name)).into_iter().flatten();
         rows.cloned().collect::<BTreeSet<_>>()
     });
-    let missing = expected.difference(&held).collect::<Vec<_>>();
-    let foreign = held.difference(&expected).collect::<Vec<_>>();
-    assert_eq!((differ, foreign, missing), (None, Vec::new(), Vec::new()), "{what}");
+    let missing = expected.difference(&actual).collect::<Vec<_>>();
+    let unexpected = actual.difference(&expected).collect::<Vec<_>>();
+    assert_eq!((differ, unexpected, missing), (None, Vec::new(), Vec::new()), "{label}");
 }
 
-/// What a snapshot holds, whatever the order.
+/// The contents of a snapshot, in a canonical order.
 fn state(segments: &[StateSegment], case: &Case) -> State {
     let mut state = State::new();
     for segment in segments {
         let rows = state.entry((segment.name.clone(), segment.fingerprint.clone())).or_default();
         if segment.name == "watermark" {
             rows.extend(segment.frames.iter().map(|(group, bytes)| (*group, format!("{bytes:?}"))));
-        } else if case.numbered == Some(&segment.name) {
-            rows.extend(in_order(segment, &case.inputs[0].keys));
+        } else if case.sequenced_state == Some(&segment.name) {
+            rows.extend(renumbered_rows(segment, &case.inputs[0].keys));
         } else {
             for (group, bytes) in &segment.frames {
                 rows.extend(cells(bytes).into_iter().map(|row| (*group, row.join(", "))));
@@ -323,8 +336,8 @@ fn state(segments: &[StateSegment], case: &Case) -> State {
     state
 }
 
-/// Rows whose last column orders those of a key, with their place in that order instead.
-fn in_order(segment: &StateSegment, keys: &[usize]) -> Vec<(u16, String)> {
+/// The rows of a segment, with each sequence number replaced by the row's position within its key.
+fn renumbered_rows(segment: &StateSegment, keys: &[usize]) -> Vec<(u16, String)> {
     type Numbered = (i32, u16, Vec<String>);
     let mut by_key: BTreeMap<Vec<String>, Vec<Numbered>> = BTreeMap::new();
     for (group, bytes) in &segment.frames {
@@ -347,7 +360,8 @@ fn in_order(segment: &StateSegment, keys: &[usize]) -> Vec<(u16, String)> {
 fn cells(bytes: &[u8]) -> Vec<Vec<String>> {
     let rows = RecordBatch::decode(bytes).unwrap();
     let cell = |text: String| match text.strip_prefix('[').and_then(|items| items.strip_suffix(']')) {
-        // Values that are counted are in any order; where the order counts, it is seen in the output.
+        // Counted values are stored in arbitrary order. Where the order matters, the output comparison covers
+        // it.
         Some(items) => sorted(items.split(", ").map(str::to_owned).collect()).join(", "),
         None => text,
     };

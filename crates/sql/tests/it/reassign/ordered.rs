@@ -1,4 +1,5 @@
-//! Operators that keep rows in an order: OVER, the first rows of keys, patterns, and rows of one primary key.
+//! Key group reassignment of operators that store ordered rows: OVER, deduplication, MATCH_RECOGNIZE and the
+//! sink materializer.
 
 use std::time::Duration;
 
@@ -25,40 +26,42 @@ fn input(changelog: bool) -> Input {
 }
 
 #[test]
-fn frames_keep_their_rows() {
+fn over_state_survives_reassignment() {
     for (name, start) in [("all rows", Bound::Unbounded), ("some rows", Bound::Offset(-3))] {
         let spec = over::spec(Some(1), Frame { rows: true, start, end: Bound::Offset(0) });
-        let case = Case { numbered: Some("over-rows"), ..Case::new(vec![input(false)]) };
+        let case = Case { sequenced_state: Some("over-rows"), ..Case::new(vec![input(false)]) };
         check(name, &case, || TimedOver::new(spec.clone()));
     }
     let spec = over::spec(None, Frame { rows: false, start: Bound::Unbounded, end: Bound::Offset(0) });
     let order = SortKey { column: 2, descending: false, nulls_first: true };
-    let case = Case { numbered: Some("over-sorted"), ..Case::new(vec![input(true)]) };
+    let case = Case { sequenced_state: Some("over-sorted"), ..Case::new(vec![input(true)]) };
     check("by a value", &case, || SortedOver::new(&spec, order, true));
 }
 
 #[test]
-fn first_rows_stay_the_first() {
+fn first_row_deduplication_state_survives_reassignment() {
     check("first rows", &Case::new(vec![input(false)]), || FirstRows::new(over::columns(), vec![0], 1));
 }
 
 #[test]
-fn last_rows_stay_the_last() {
+fn changelog_normalize_state_survives_reassignment() {
     let make = || Normalize::new(over::columns(), vec![0], Duration::ZERO);
     check("last rows", &Case::new(vec![input(true)]), make);
 }
 
 #[test]
-fn rows_of_one_primary_key_keep_their_order() {
-    for does in [OnConflict::Deduplicate, OnConflict::Nothing] {
-        let case = Case { numbered: Some("on-conflict"), ..Case::new(vec![input(true)]) };
-        check(&format!("{does:?}"), &case, || ConflictResolver::new(&over::columns(), &[0], does));
+fn materializer_row_order_survives_reassignment() {
+    for on_conflict in [OnConflict::Deduplicate, OnConflict::Nothing] {
+        let case = Case { sequenced_state: Some("on-conflict"), ..Case::new(vec![input(true)]) };
+        check(&format!("{on_conflict:?}"), &case, || {
+            ConflictResolver::new(&over::columns(), &[0], on_conflict)
+        });
     }
 }
 
 #[test]
-fn unfinished_matches_go_on() {
+fn partial_matches_survive_reassignment() {
     let input = Input::new(match_recognize::columns(), false, &[0], match_recognize::row);
-    let case = Case { numbered: Some("match-rows"), ..Case::new(vec![input]) };
+    let case = Case { sequenced_state: Some("match-rows"), ..Case::new(vec![input]) };
     check("patterns", &case, || MatchRecognize::new(match_recognize::spec()));
 }

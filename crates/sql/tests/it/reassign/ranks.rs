@@ -1,4 +1,4 @@
-//! Top-N of all rows.
+//! Key group reassignment of Top-N.
 
 use streamkeeper_sql::operators::rank::Rank;
 
@@ -7,7 +7,7 @@ use crate::join_support::Random;
 use crate::rank::{columns, top};
 
 #[test]
-fn a_top_n_keeps_its_rows() {
+fn top_n_state_survives_reassignment() {
     for changelog in [false, true] {
         for (newest_first, output_rank) in [(false, true), (true, false)] {
             let spec = top(1, 3, changelog, newest_first, output_rank);
@@ -15,7 +15,7 @@ fn a_top_n_keeps_its_rows() {
                 format!("k{}|{}|{}", random.below(25), random.below(5), random.below(1000))
             };
             let inputs = vec![Input::new(columns(), changelog, &[0], row)];
-            let case = Case { numbered: Some("rank"), ..Case::new(inputs) };
+            let case = Case { sequenced_state: Some("rank"), ..Case::new(inputs) };
             let name = format!("changelog {changelog}, newest first {newest_first}, ranks {output_rank}");
             check(&name, &case, || Rank::new(spec.clone()));
         }

@@ -1,4 +1,4 @@
-//! Windows: aggregated, cut by table functions, ranked.
+//! Key group reassignment of window aggregations, window table functions and window ranks.
 
 use arrow::array::RecordBatch;
 use streamkeeper_sql::operators::harness::Harness;
@@ -25,7 +25,7 @@ fn fields() -> Vec<Field> {
     ]
 }
 
-/// Some rows are late.
+/// Generates a row near the current time. Some rows are late.
 fn row(random: &mut Random, now: i64) -> String {
     let time = now + random.below(3000) as i64 - 1500;
     let start = time.div_euclid(1000) * 1000;
@@ -78,21 +78,22 @@ fn case(keys: &[usize]) -> Case {
 }
 
 #[test]
-fn window_aggregates_keep_their_panes() {
+fn window_aggregate_panes_survive_reassignment() {
     let attached = WindowInput::Attached { start: 4, end: 5 };
     let windows = [by_time(TUMBLE), by_time(HOP), by_time(CUMULATE), attached];
     for (window, keys) in streamkeeper_test_rounds::pairs(&windows, &[&[0][..], &[0, 2]]) {
         let make = || WindowAggregate::new(spec(window.clone(), keys, calls(&fields(), true)));
-        // How far a window was cumulated has to be the same for all keys.
-        let uneven = window != by_time(CUMULATE);
-        check(&format!("{window:?} by {keys:?}"), &Case { uneven, ..case(keys) }, make);
+        // All keys of a CUMULATE window must be at the same step, so the watermarks must be equal.
+        let uneven_watermarks = window != by_time(CUMULATE);
+        check(&format!("{window:?} by {keys:?}"), &Case { uneven_watermarks, ..case(keys) }, make);
     }
 }
 
 #[test]
-fn sessions_keep_their_rows() {
+fn session_window_state_survives_reassignment() {
     for keys in [&[0][..], &[0, 2]] {
-        // Which of two sessions that become one is the first may change with any restore.
+        // Order-sensitive functions are omitted, because a restore may change the order in which sessions
+        // merge.
         let make = || WindowAggregate::new(spec(by_time(SESSION), keys, calls(&fields(), false)));
         check(&format!("sessions by {keys:?}"), &case(keys), make);
     }
@@ -110,10 +111,10 @@ fn two_phase() -> WindowAggregateSpec {
 }
 
 #[test]
-fn the_global_side_of_two_phases_keeps_its_panes() {
+fn global_window_aggregate_panes_survive_reassignment() {
     let input = Input {
         keys: LocalWindowAggregate::output_keys(&two_phase()),
-        before: partials,
+        preprocess: partials,
         ..Input::new(fields(), false, &[], row)
     };
     let case = Case::new(vec![input]);
@@ -121,7 +122,7 @@ fn the_global_side_of_two_phases_keeps_its_panes() {
 }
 
 #[test]
-fn window_table_functions_keep_the_rows_of_open_sessions() {
+fn window_table_function_state_survives_reassignment() {
     for (kind, keys) in [(SESSION, &[0][..]), (SESSION, &[0, 2]), (HOP, &[0])] {
         let mut output = fields();
         output.extend([timestamp("start"), timestamp("end"), timestamp("time")]);
@@ -132,7 +133,7 @@ fn window_table_functions_keep_the_rows_of_open_sessions() {
 }
 
 #[test]
-fn window_ranks_keep_their_rows() {
+fn window_rank_state_survives_reassignment() {
     for (partition, last) in [(&[2][..], false), (&[2], true), (&[], false)] {
         let input =
             vec![timestamp("window_start"), timestamp("window_end"), string("k"), bigint("v"), bigint("id")];

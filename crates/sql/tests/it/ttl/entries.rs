@@ -59,7 +59,7 @@ pub(super) fn top_3(changelog: bool, output_rank: bool, ttl: Duration) -> Rank {
         .with_ttl(ttl)
 }
 
-/// MAX, or other functions with DISTINCT.
+/// An aggregation of `functions`. All except MAX are DISTINCT.
 pub(super) fn aggregate(functions: &[F], changelog: bool, ttl: Duration) -> GroupAggregate {
     let call = |function: &F| {
         let mut call = window::call(&columns(2), *function, &[1], *function != F::Max);
@@ -263,7 +263,8 @@ fn join_model(kind: JoinKind, states: &mut [State; 2], change: Change) -> Emitte
     right.apply(change, 0);
     let mut emitted = Vec::new();
     for entry in &mut left.entries {
-        // A row without matches never met the expired row that is retracted. An inner join has no counts.
+        // A row with a match count of zero never joined the expired row that is retracted. An inner join has
+        // no counts.
         if kind != JoinKind::Inner && change.sign < 0 && entry.count == 0 {
             continue;
         }

@@ -108,7 +108,7 @@ fn a_restore_applies_the_current_ttl_to_the_stored_access_times() {
 
 #[test]
 fn state_without_access_times_counts_as_written_at_its_first_restore() {
-    // Older releases wrote the same with a TTL as without.
+    // Older releases stored no access times, even with a TTL.
     let mut old = open_at(0, counts(Duration::ZERO), &[]);
     old.push(0, row(0)).unwrap();
     let upgraded = open_at(90_000, counts(TTL), &old.checkpoint(true).unwrap()).checkpoint(true).unwrap();

@@ -40,12 +40,12 @@ pub(super) fn cutoff(now: i64, ttl_ms: i64) -> i64 {
     exact - exact % (ttl_ms / 8)
 }
 
-/// Which rows renew the TTL of what.
+/// Which input rows renew the TTL, and of which state.
 #[derive(Clone, Copy, PartialEq)]
 enum Renewal {
     /// Every row renews all state of its key.
     EveryRow,
-    /// Only a row that is emitted does.
+    /// Only an emitted row renews the state of its key.
     EmittedRows,
     /// Every row renews its input's side of the key, and expires by itself. The second input has twice the
     /// TTL of the first.
@@ -186,7 +186,7 @@ fn check<O: Operator<RecordBatch, RecordBatch> + 'static>(case: Case, make: impl
         job.restart(&[], 1, false);
         let mut logs = BTreeMap::<u64, Log>::new();
         for step in 1..=STEPS {
-            // Multiples of 100 often hit the very millisecond of an expiry.
+            // With multiples of 100, the clock often lands exactly on an expiry time.
             let now = clock.now_ms() + 100 * random.below(7) as i64;
             clock.set(now);
             if random.below(2) == 0 {
@@ -225,12 +225,12 @@ fn check<O: Operator<RecordBatch, RecordBatch> + 'static>(case: Case, make: impl
 }
 
 #[test]
-fn aggregation() {
+fn aggregation_state_expires_as_in_the_model() {
     check(PLAIN, counts);
 }
 
 #[test]
-fn regular_join() {
+fn regular_join_state_expires_as_in_the_model() {
     let (join, changelog) = (join(JoinKind::Inner), false);
     let spec = RegularJoinSpec {
         join,
@@ -243,13 +243,13 @@ fn regular_join() {
 }
 
 #[test]
-fn temporal_join_versions() {
+fn temporal_join_versions_expire_as_in_the_model() {
     check(Case { inputs: 2, ..PLAIN }, temporal_join);
 }
 
 /// Partitions of several rows are modelled in [`super::entries`].
 #[test]
-fn top_1_and_deduplication() {
+fn top_1_and_deduplication_state_expires_as_in_the_model() {
     let by_value = vec![SortKey { column: 2, descending: true, nulls_first: false }];
     for (order, last, newest_first) in [(by_value, 1, false), (Vec::new(), 1, false), (Vec::new(), 1, true)] {
         let top = rank::top(1, last, false, newest_first, false);
@@ -259,13 +259,13 @@ fn top_1_and_deduplication() {
 }
 
 #[test]
-fn first_row_by_event_time() {
+fn event_time_first_row_state_expires_as_in_the_model() {
     let case = Case { renewal: Renewal::EmittedRows, ..PLAIN };
     check(case, |ttl| FirstRows::new(columns(), vec![0], 1).with_ttl(ttl));
 }
 
 #[test]
-fn over_by_time() {
+fn time_ordered_over_state_expires_as_in_the_model() {
     for by_event_time in [true, false] {
         for start in [Bound::Unbounded, Bound::Offset(-2)] {
             check(PLAIN, |ttl| timed_over(by_event_time, true, start, ttl));
@@ -274,20 +274,20 @@ fn over_by_time() {
 }
 
 #[test]
-fn over_by_another_column() {
+fn value_ordered_over_state_expires_as_in_the_model() {
     let spec = over::spec(None, Frame { rows: false, start: Bound::Unbounded, end: Bound::Offset(0) });
     let order = SortKey { column: 2, descending: false, nulls_first: true };
     check(PLAIN, |ttl| SortedOver::new(&spec, order, false).with_ttl(ttl));
 }
 
 #[test]
-fn changelog_normalize() {
+fn changelog_normalize_state_expires_as_in_the_model() {
     check(Case { changelog: true, ..PLAIN }, |ttl| Normalize::new(columns(), vec![0], ttl));
 }
 
 #[test]
-fn sink_materializer() {
-    for does in [OnConflict::Deduplicate, OnConflict::Nothing] {
-        check(PLAIN, |ttl| ConflictResolver::new(&columns(), &[0], does).with_ttl(ttl));
+fn sink_materializer_state_expires_as_in_the_model() {
+    for on_conflict in [OnConflict::Deduplicate, OnConflict::Nothing] {
+        check(PLAIN, |ttl| ConflictResolver::new(&columns(), &[0], on_conflict).with_ttl(ttl));
     }
 }
