@@ -59,7 +59,7 @@ impl ClientState {
 
     fn terminate(&self) {
         self.interrupt.cancel();
-        // It may be closed already.
+        // The socket may be closed already.
         let _ = self.interrupt.socket.shutdown(Shutdown::Both);
     }
 }

@@ -14,7 +14,8 @@ pub(crate) enum Command {
     Savepoint,
     Release,
     RollbackTo,
-    /// `None`: as it was at first. `is_local`: until the transaction ends.
+    /// `SET` or `RESET`. A `value` of `None` restores the initial value. With `is_local`, the change lasts
+    /// until the transaction ends.
     Set {
         name: String,
         value: Option<String>,
@@ -28,7 +29,7 @@ pub(crate) enum Command {
         is_held: bool,
         query: String,
     },
-    /// `None`: all rows. `is_move`: they are skipped.
+    /// `FETCH`, or `MOVE` if `is_move`, which skips the rows. A `rows` of `None` means all rows.
     Fetch {
         cursor: String,
         rows: Option<u64>,
@@ -36,12 +37,12 @@ pub(crate) enum Command {
         /// How long to wait for the rows of a subscription.
         timeout: Option<Duration>,
     },
-    /// `None`: all.
+    /// Closes the named cursor, or all cursors if `None`.
     Close(Option<String>),
     Deallocate(Option<String>),
     Discard,
-    /// It has nothing to do here; its tag.
-    Nothing(&'static str),
+    /// A command that has no effect in this server, with its command tag.
+    NoOp(&'static str),
 }
 
 /// Leading keywords of the PostgreSQL statements that are not supported.
@@ -73,34 +74,35 @@ const UNSUPPORTED_STATEMENTS: &[&str] = &[
     "CREATE TYPE",
 ];
 
-fn name(c: &mut Cursor<'_, '_>) -> Result<String> {
-    c.name().map(|name| name.value().into_owned()).ok_or_else(|| c.unexpected())
+fn name(tokens: &mut Cursor<'_, '_>) -> Result<String> {
+    tokens.name().map(|name| name.value().into_owned()).ok_or_else(|| tokens.unexpected())
 }
 
-fn name_or_all(c: &mut Cursor<'_, '_>) -> Result<Option<String>> {
-    if c.take(&["all"]) { Ok(None) } else { name(c).map(Some) }
+fn name_or_all(tokens: &mut Cursor<'_, '_>) -> Result<Option<String>> {
+    if tokens.take(&["all"]) { Ok(None) } else { name(tokens).map(Some) }
 }
 
-/// The command that a text of these tokens is; `None`: it is a query, or Flink's.
+/// Parses a session command. Returns `None` for a query or a Flink SQL statement.
 pub(crate) fn parse(text: &str, mut cursor: Cursor<'_, '_>) -> Result<Option<Command>> {
-    let c = &mut cursor;
-    let Some(first) = c.clone().of(&[TokenKind::Word]) else { return Ok(None) };
+    let tokens = &mut cursor;
+    let Some(first) = tokens.clone().take_kind(&[TokenKind::Word]) else { return Ok(None) };
     if first.is("select") {
         return Ok(None);
     }
     if let Some(words) =
-        UNSUPPORTED_STATEMENTS.iter().find(|words| c.clone().take(&words.split(' ').collect::<Vec<_>>()))
+        UNSUPPORTED_STATEMENTS.iter().find(|words| tokens.clone().take(&words.split(' ').collect::<Vec<_>>()))
     {
         return Err(unsupported(words));
     }
-    c.0 = &c.0[1..];
+
+    tokens.0 = &tokens.0[1..];
     let command = match &*first.value() {
-        "begin" | "start" if c.0.first().is_none_or(|next| !next.is("statement")) => {
+        "begin" | "start" if tokens.0.first().is_none_or(|next| !next.is("statement")) => {
             return Ok(Some(Command::Begin));
         }
         word @ ("commit" | "end" | "rollback" | "abort") => {
-            c.any(&["work", "transaction"]);
-            match (c.take(&["to"]), matches!(word, "commit" | "end")) {
+            tokens.any(&["work", "transaction"]);
+            match (tokens.take(&["to"]), matches!(word, "commit" | "end")) {
                 (true, false) => return Ok(Some(Command::RollbackTo)),
                 (_, true) => Command::Commit,
                 (_, false) => Command::Rollback,
@@ -108,33 +110,40 @@ pub(crate) fn parse(text: &str, mut cursor: Cursor<'_, '_>) -> Result<Option<Com
         }
         "savepoint" => return Ok(Some(Command::Savepoint)),
         "release" => return Ok(Some(Command::Release)),
-        "unlisten" => return Ok(Some(Command::Nothing("UNLISTEN"))),
-        "discard" if c.take(&["all"]) => Command::Discard,
-        "discard" => return Ok(Some(Command::Nothing("DISCARD"))),
-        "close" => Command::Close(name_or_all(c)?),
+        "unlisten" => return Ok(Some(Command::NoOp("UNLISTEN"))),
+        "discard" if tokens.take(&["all"]) => Command::Discard,
+        "discard" => return Ok(Some(Command::NoOp("DISCARD"))),
+        "close" => Command::Close(name_or_all(tokens)?),
         "deallocate" => {
-            c.take(&["prepare"]);
-            Command::Deallocate(name_or_all(c)?)
+            tokens.take(&["prepare"]);
+            Command::Deallocate(name_or_all(tokens)?)
         }
-        "declare" => return declare(text, c).map(Some),
-        word @ ("fetch" | "move") => fetch(c, word == "move")?,
-        "set" => return set(c),
-        "reset" if c.take(&["all"]) => Command::ResetAll,
-        "reset" if c.take(&["role"]) || c.take(&["session", "authorization"]) => Command::Nothing("RESET"),
+        "declare" => return parse_declare(text, tokens).map(Some),
+        word @ ("fetch" | "move") => parse_fetch(tokens, word == "move")?,
+        "set" => return parse_set(tokens),
+        "reset" if tokens.take(&["all"]) => Command::ResetAll,
+        "reset" if tokens.take(&["role"]) || tokens.take(&["session", "authorization"]) => {
+            Command::NoOp("RESET")
+        }
         "reset" => {
-            return Ok(setting(c).filter(|_| c.0.is_empty()).map(|name| Command::Set {
-                name,
-                value: None,
-                is_local: false,
-            }));
+            return Ok(match parse_setting_name(tokens) {
+                Some(name) if tokens.0.is_empty() => {
+                    Some(Command::Set { name, value: None, is_local: false })
+                }
+                _ => None,
+            });
         }
-        "show" => return Ok(setting(c).filter(|name| c.0.is_empty() && !is_flinks(name)).map(Command::Show)),
+        "show" => {
+            return Ok(parse_setting_name(tokens)
+                .filter(|name| tokens.0.is_empty() && !is_flink_show_target(name))
+                .map(Command::Show));
+        }
         _ => return Ok(None),
     };
-    if c.0.is_empty() { Ok(Some(command)) } else { Err(c.unexpected()) }
+    if tokens.0.is_empty() { Ok(Some(command)) } else { Err(tokens.unexpected()) }
 }
 
-fn is_flinks(shown: &str) -> bool {
+fn is_flink_show_target(shown: &str) -> bool {
     [
         "catalogs",
         "databases",
@@ -151,40 +160,42 @@ fn is_flinks(shown: &str) -> bool {
 }
 
 /// The name of a setting.
-fn setting(c: &mut Cursor<'_, '_>) -> Option<String> {
-    if c.take(&["time", "zone"]) {
+fn parse_setting_name(tokens: &mut Cursor<'_, '_>) -> Option<String> {
+    if tokens.take(&["time", "zone"]) {
         return Some(settings::TIME_ZONE.to_owned());
     }
-    if c.take(&["transaction", "isolation", "level"]) {
+    if tokens.take(&["transaction", "isolation", "level"]) {
         return Some("transaction_isolation".to_owned());
     }
-    let mut name = c.name()?.value().to_lowercase();
-    while c.take(&["."]) {
-        name = format!("{name}.{}", c.name()?.value());
+    let mut name = tokens.name()?.value().to_lowercase();
+    while tokens.take(&["."]) {
+        name = format!("{name}.{}", tokens.name()?.value());
     }
     Some(name)
 }
 
-/// Flink's has its key in single quotes.
-fn set(c: &mut Cursor<'_, '_>) -> Result<Option<Command>> {
-    let is_local = c.any(&["session", "local"]) == Some("local");
-    if c.any(&["transaction", "characteristics", "constraints"]).is_some() {
-        return Ok(Some(Command::Nothing("SET")));
+/// Parses PostgreSQL's SET. Returns `None` for Flink's SET, whose key is in single quotes.
+fn parse_set(tokens: &mut Cursor<'_, '_>) -> Result<Option<Command>> {
+    let is_local = tokens.any(&["session", "local"]) == Some("local");
+    if tokens.any(&["transaction", "characteristics", "constraints"]).is_some() {
+        return Ok(Some(Command::NoOp("SET")));
     }
-    if c.any(&["role", "authorization"]).is_some() {
+    if tokens.any(&["role", "authorization"]).is_some() {
         // Connection pools reset the role, which never changes here.
-        let is_reset = c.any(&["none", "default"]).is_some();
-        return if is_reset { Ok(Some(Command::Nothing("SET"))) } else { Err(unsupported("SET ROLE")) };
+        let is_reset = tokens.any(&["none", "default"]).is_some();
+        return if is_reset { Ok(Some(Command::NoOp("SET"))) } else { Err(unsupported("SET ROLE")) };
     }
-    let name = match c.any(&["names", "schema"]) {
+
+    let name = match tokens.any(&["names", "schema"]) {
         Some("names") => Some("client_encoding".to_owned()),
         Some(_) => Some(settings::SEARCH_PATH.to_owned()),
-        None => setting(c),
+        None => parse_setting_name(tokens),
     };
     let Some(name) = name else { return Ok(None) };
-    c.any(&["=", "to"]);
-    let value = match c.0 {
-        [] => return Err(c.unexpected()),
+
+    tokens.any(&["=", "to"]);
+    let value = match tokens.0 {
+        [] => return Err(tokens.unexpected()),
         [only] if only.is("default") || only.is("local") => None,
         all => {
             Some(all.iter().map(|token| if token.is(",") { ", ".into() } else { token.value() }).collect())
@@ -193,41 +204,45 @@ fn set(c: &mut Cursor<'_, '_>) -> Result<Option<Command>> {
     Ok(Some(Command::Set { name, value, is_local }))
 }
 
-fn declare(text: &str, c: &mut Cursor<'_, '_>) -> Result<Command> {
-    let (cursor, is_binary) = (name(c)?, c.take(&["binary"]));
-    c.any(&["asensitive", "insensitive"]);
-    if !c.take(&["no", "scroll"]) && c.take(&["scroll"]) {
+fn parse_declare(text: &str, tokens: &mut Cursor<'_, '_>) -> Result<Command> {
+    let (cursor, is_binary) = (name(tokens)?, tokens.take(&["binary"]));
+    tokens.any(&["asensitive", "insensitive"]);
+    if !tokens.take(&["no", "scroll"]) && tokens.take(&["scroll"]) {
         return Err(unsupported("DECLARE SCROLL CURSOR"));
     }
-    let is_cursor = c.take(&["cursor"]);
-    let is_held = !c.take(&["without", "hold"]) && c.take(&["with", "hold"]);
-    match (is_cursor && c.take(&["for"]), c.0.first()) {
+    let is_cursor = tokens.take(&["cursor"]);
+    let is_held = !tokens.take(&["without", "hold"]) && tokens.take(&["with", "hold"]);
+    match (is_cursor && tokens.take(&["for"]), tokens.0.first()) {
         (true, Some(query)) => {
             Ok(Command::Declare { cursor, is_binary, is_held, query: text[query.at..].to_owned() })
         }
-        _ => Err(c.unexpected()),
+        _ => Err(tokens.unexpected()),
     }
 }
 
-fn fetch(c: &mut Cursor<'_, '_>, is_move: bool) -> Result<Command> {
-    c.any(&["next", "forward"]);
-    if c.any(&["prior", "first", "last", "absolute", "relative", "backward", "-"]).is_some() {
+fn parse_fetch(tokens: &mut Cursor<'_, '_>, is_move: bool) -> Result<Command> {
+    tokens.any(&["next", "forward"]);
+    if tokens.any(&["prior", "first", "last", "absolute", "relative", "backward", "-"]).is_some() {
         return Err(Error { code: "55000", message: "cursor can only scan forward".into() });
     }
-    let count = c
-        .of(&[TokenKind::Number])
+
+    let count = tokens
+        .take_kind(&[TokenKind::Number])
         .map(|count| count.text.parse().map_err(|_| syntax(Some(count.text))))
         .transpose()?;
-    let rows = if c.take(&["all"]) { None } else { count.or(Some(1)) };
-    c.any(&["from", "in"]);
-    let cursor = name(c)?;
-    let timeout = c.take(&["with", "(", "timeout"]).then(|| fetch_timeout(c)).transpose()?;
+    let rows = if tokens.take(&["all"]) { None } else { count.or(Some(1)) };
+    tokens.any(&["from", "in"]);
+    let cursor = name(tokens)?;
+    let timeout = tokens.take(&["with", "(", "timeout"]).then(|| fetch_timeout(tokens)).transpose()?;
     Ok(Command::Fetch { cursor, rows, is_move, timeout })
 }
 
-fn fetch_timeout(c: &mut Cursor<'_, '_>) -> Result<Duration> {
-    c.take(&["="]);
-    let text = c.of(&[TokenKind::Text]).filter(|_| c.take(&[")"])).ok_or_else(|| c.unexpected())?.value();
+fn fetch_timeout(tokens: &mut Cursor<'_, '_>) -> Result<Duration> {
+    tokens.take(&["="]);
+    let text = match tokens.take_kind(&[TokenKind::Text]) {
+        Some(token) if tokens.take(&[")"]) => token.value(),
+        _ => return Err(tokens.unexpected()),
+    };
     let message = || format!("invalid FETCH timeout \"{text}\": use a duration such as '500ms' or '2s'");
     settings::duration(&text).ok_or_else(|| Error { code: "22023", message: message() })
 }

@@ -25,24 +25,25 @@ const MAX_MESSAGE_BYTES: usize = 2 << 20;
 pub(crate) struct Connection {
     wire: MessageStream,
     session: Session,
-    /// The settings that the client knows.
-    told: Option<Settings>,
+    /// The settings that were last reported to the client.
+    reported: Option<Settings>,
 }
 
 impl Connection {
     pub(crate) fn new(wire: MessageStream, session: Session) -> Self {
-        Self { wire, session, told: None }
+        Self { wire, session, reported: None }
     }
 
-    /// Until the client leaves. `key`: by which he cancels.
+    /// Serves the client until it disconnects. `key` is its key for cancel requests.
     pub(crate) fn serve(mut self, key: [u8; 8]) -> io::Result<()> {
         let [id, secret] =
             [0, 4].map(|at| i32::from_be_bytes([key[at], key[at + 1], key[at + 2], key[at + 3]]));
-        self.wire.wait_for_ever()?;
+        self.wire.clear_deadline()?;
         self.wire.put(&Authentication::Ok)?;
         self.wire.put(&BackendKeyData::new(id, SecretKey::I32(secret)))?;
-        self.ready()?;
-        let mut skips = false;
+        self.send_ready_for_query()?;
+
+        let mut skips_until_sync = false;
         loop {
             let received = match self.wire.receive(MAX_MESSAGE_BYTES) {
                 Err(reason) if reason.kind() == io::ErrorKind::InvalidData => {
@@ -51,40 +52,44 @@ impl Connection {
                 }
                 received => received?,
             };
-            let (done, is_last) = match received {
+
+            let (outcome, is_last) = match received {
                 IncomingMessage::Message(Frontend::Terminate(_)) => return Ok(()),
                 IncomingMessage::Message(Frontend::Sync(_)) => (Ok(()), true),
-                _ if skips => continue,
-                IncomingMessage::Message(Frontend::Query(query)) => (self.simple(&query.query), true),
-                IncomingMessage::Message(message) => (self.extended(message), false),
-                IncomingMessage::Refused(kind, refusal) => (Err(refusal.into()), kind == b'Q'),
+                _ if skips_until_sync => continue,
+                IncomingMessage::Message(Frontend::Query(query)) => {
+                    (self.handle_simple_query(&query.query), true)
+                }
+                IncomingMessage::Message(message) => (self.handle_extended_message(message), false),
+                IncomingMessage::Rejected(kind, rejection) => (Err(rejection.into()), kind == b'Q'),
             };
-            match done {
+
+            match outcome {
                 Ok(()) => {}
                 Err(Failure::Connection(reason)) => return Err(reason),
-                Err(Failure::Statement(refusal)) => {
-                    self.session.fail(&refusal);
-                    self.wire.put_error("ERROR", &refusal)?;
-                    // A client may wait for it before he sends `Sync`.
+                Err(Failure::Statement(rejection)) => {
+                    self.session.fail(&rejection);
+                    self.wire.put_error("ERROR", &rejection)?;
+                    // Flush now: the client may wait for the error before it sends `Sync`.
                     self.wire.send()?;
-                    skips = true;
+                    skips_until_sync = true;
                 }
             }
             if is_last {
-                skips = false;
-                self.ready()?;
+                skips_until_sync = false;
+                self.send_ready_for_query()?;
             }
         }
     }
 
-    fn ready(&mut self) -> io::Result<()> {
+    fn send_ready_for_query(&mut self) -> io::Result<()> {
         self.session.sync();
         self.session.set_idle();
-        if self.told.as_ref() != Some(self.session.settings()) {
-            for (name, value) in self.session.settings().news(self.told.as_ref()) {
+        if self.reported.as_ref() != Some(self.session.settings()) {
+            for (name, value) in self.session.settings().changes_to_report(self.reported.as_ref()) {
                 self.wire.put(&ParameterStatus::new(name, value))?;
             }
-            self.told = Some(self.session.settings().clone());
+            self.reported = Some(self.session.settings().clone());
         }
         self.wire.put(&ReadyForQuery::new(match self.session.has_failed() {
             None => TransactionStatus::Idle,
@@ -94,7 +99,7 @@ impl Connection {
         self.wire.send()
     }
 
-    fn simple(&mut self, text: &str) -> Result<(), Failure> {
+    fn handle_simple_query(&mut self, text: &str) -> Result<(), Failure> {
         let mut statements = lexer::statements(text);
         statements.resize(statements.len().max(1), "");
         for text in statements {
@@ -106,31 +111,31 @@ impl Connection {
             let formats = self.session.formats(&statement);
             self.session.bind(String::new(), Portal::new(statement, Vec::new(), formats))?;
             if let Some((columns, formats)) = self.session.describe("")? {
-                self.wire.put(&description(columns, formats))?;
+                self.wire.put(&row_description(columns, formats))?;
             }
             self.execute("", u64::MAX)?;
         }
         Ok(())
     }
 
-    fn execute(&mut self, portal: &str, most: u64) -> Result<(), Failure> {
-        Ok(match self.session.execute(portal, most, &mut self.wire)? {
+    fn execute(&mut self, portal: &str, max_rows: u64) -> Result<(), Failure> {
+        Ok(match self.session.execute(portal, max_rows, &mut self.wire)? {
             ExecuteOutcome::Empty => self.wire.put(&EmptyQueryResponse::new()),
             ExecuteOutcome::Complete(tag) => self.wire.put(&CommandComplete::new(tag)),
             ExecuteOutcome::Suspended => self.wire.put(&PortalSuspended::new()),
         }?)
     }
 
-    fn extended(&mut self, message: Frontend) -> Result<(), Failure> {
+    fn handle_extended_message(&mut self, message: Frontend) -> Result<(), Failure> {
         match message {
             Frontend::Parse(parse) => {
                 self.session.begin_statement(&parse.query);
-                let given: Vec<Type> = parse
+                let declared_types: Vec<Type> = parse
                     .type_oids
                     .iter()
                     .map(|oid| if *oid == 0 { Type::UNKNOWN } else { Type(*oid) })
                     .collect();
-                self.session.parse(parse.name.unwrap_or_default(), &parse.query, &given)?;
+                self.session.parse(parse.name.unwrap_or_default(), &parse.query, &declared_types)?;
                 self.wire.put(&ParseComplete::new())?;
             }
             Frontend::Bind(bind) => self.bind(bind)?,
@@ -141,9 +146,11 @@ impl Connection {
                     self.wire.put(&ParameterDescription::new(
                         statement.parameters.iter().map(|data_type| data_type.0).collect(),
                     ))?;
-                    self.session.columns(&statement).map(|columns| description(columns, &Formats::default()))
+                    self.session
+                        .columns(&statement)
+                        .map(|columns| row_description(columns, &Formats::default()))
                 } else {
-                    self.session.describe(&name)?.map(|(columns, formats)| description(columns, formats))
+                    self.session.describe(&name)?.map(|(columns, formats)| row_description(columns, formats))
                 };
                 match described {
                     Some(described) => self.wire.put(&described)?,
@@ -155,13 +162,13 @@ impl Connection {
                 self.session.begin_portal(&portal);
                 self.execute(
                     &portal,
-                    u64::try_from(execute.max_rows).ok().filter(|most| *most > 0).unwrap_or(u64::MAX),
+                    u64::try_from(execute.max_rows).ok().filter(|max_rows| *max_rows > 0).unwrap_or(u64::MAX),
                 )?;
             }
             Frontend::Close(close) => {
-                // It is no error that there is none.
+                // Closing a statement or portal that does not exist is not an error.
                 match (close.target_type, close.name.unwrap_or_default()) {
-                    (b'S', name) => _ = self.session.forget_statement(&name),
+                    (b'S', name) => _ = self.session.deallocate(&name),
                     (_, name) => _ = self.session.close(&name),
                 }
                 self.wire.put(&CloseComplete::new())?;
@@ -176,17 +183,18 @@ impl Connection {
 
     fn bind(&mut self, bind: Bind) -> Result<(), Failure> {
         let statement = self.session.statement(&bind.statement_name.unwrap_or_default())?;
-        let (given, needed, formats) =
+        let (supplied, required, formats) =
             (bind.parameters.len(), statement.parameters.len(), Formats(bind.parameter_format_codes));
-        if given != needed {
+        if supplied != required {
             return Err(error(
                 "08P01",
                 format!(
-                    "bind message supplies {given} parameters, but the prepared statement requires {needed}"
+                    "bind message supplies {supplied} parameters, but the prepared statement requires {required}"
                 ),
             )
             .into());
         }
+
         let values = bind.parameters.iter().zip(&statement.parameters).enumerate();
         let values = values.map(|(at, (value, data_type))| {
             value.as_ref().map(|value| text_of(value, *data_type, formats.is_binary(at))).transpose()
@@ -201,7 +209,7 @@ impl Connection {
     }
 }
 
-fn description(columns: &[Column], formats: &Formats) -> RowDescription {
+fn row_description(columns: &[Column], formats: &Formats) -> RowDescription {
     let field = |(at, Column { name, data_type, modifier }): (usize, &Column)| {
         FieldDescription::new(
             name.replace('\0', ""),

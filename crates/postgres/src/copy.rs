@@ -43,7 +43,7 @@ pub(crate) struct CopyEncoder {
     null: String,
     quote: u8,
     escape: u8,
-    /// By column.
+    /// For each column, whether FORCE_QUOTE applies.
     is_always_quoted: Vec<bool>,
 }
 
@@ -52,34 +52,36 @@ fn invalid(message: impl Into<String>) -> Error {
 }
 
 /// Parses what follows the keyword COPY in `text`.
-pub(crate) fn parse(text: &str, c: &mut Cursor<'_, '_>) -> Result<CopyCommand> {
-    let query = match c.parenthesized(text) {
+pub(crate) fn parse(text: &str, cursor: &mut Cursor<'_, '_>) -> Result<CopyCommand> {
+    let query = match cursor.parenthesized(text) {
         Some(query) => query.to_owned(),
         None => {
-            let table = c.qualified_name(text).ok_or_else(|| c.unexpected())?;
-            format!("SELECT {} FROM {table}", c.parenthesized(text).unwrap_or("*"))
+            let table = cursor.qualified_name(text).ok_or_else(|| cursor.unexpected())?;
+            format!("SELECT {} FROM {table}", cursor.parenthesized(text).unwrap_or("*"))
         }
     };
-    if c.take(&["from"]) {
+
+    if cursor.take(&["from"]) {
         return Err(error(
             "0A000",
             "COPY FROM is not supported: load data with INSERT, or from a source table",
         ));
     }
-    if !c.take(&["to"]) {
-        return Err(c.unexpected());
+    if !cursor.take(&["to"]) {
+        return Err(cursor.unexpected());
     }
-    if !c.take(&["stdout"]) {
+    if !cursor.take(&["stdout"]) {
         let message = "COPY to a file or program is not supported: use COPY … TO STDOUT, or psql's \\copy";
         return Err(error("0A000", message));
     }
-    c.take(&["with"]);
-    let (mut options, is_list) = (Options::default(), c.take(&["("]));
-    while !c.0.is_empty() || is_list {
-        options.parse_one(c)?;
-        if is_list && !c.take(&[","]) {
-            if !c.take(&[")"]) || !c.0.is_empty() {
-                return Err(c.unexpected());
+
+    cursor.take(&["with"]);
+    let (mut options, is_list) = (Options::default(), cursor.take(&["("]));
+    while !cursor.0.is_empty() || is_list {
+        options.parse_one(cursor)?;
+        if is_list && !cursor.take(&[","]) {
+            if !cursor.take(&[")"]) || !cursor.0.is_empty() {
+                return Err(cursor.unexpected());
             }
             break;
         }
@@ -89,11 +91,11 @@ pub(crate) fn parse(text: &str, c: &mut Cursor<'_, '_>) -> Result<CopyCommand> {
 
 impl Options {
     /// Parses one option, in the current syntax or in that from before PostgreSQL 9.0.
-    fn parse_one(&mut self, c: &mut Cursor<'_, '_>) -> Result<()> {
-        let name = c.name().ok_or_else(|| c.unexpected())?.value();
+    fn parse_one(&mut self, cursor: &mut Cursor<'_, '_>) -> Result<()> {
+        let name = cursor.name().ok_or_else(|| cursor.unexpected())?.value();
         match &*name {
             "format" => {
-                self.format = match &*string(c)? {
+                self.format = match &*parse_string(cursor)? {
                     "text" => Format::Text,
                     "csv" => Format::Csv,
                     "binary" => Format::Binary,
@@ -102,15 +104,15 @@ impl Options {
             }
             "csv" => self.format = Format::Csv,
             "binary" => self.format = Format::Binary,
-            "header" => self.has_header = c.boolean().unwrap_or(true),
-            "delimiter" => self.delimiter = Some(character(c, &name)?),
-            "quote" => self.quote = Some(character(c, &name)?),
-            "escape" => self.escape = Some(character(c, &name)?),
-            "null" => self.null = Some(string(c)?),
-            "force_quote" => self.force_quote = Some(column_list(c)?),
-            "force" if c.take(&["quote"]) => self.force_quote = Some(column_list(c)?),
+            "header" => self.has_header = cursor.boolean().unwrap_or(true),
+            "delimiter" => self.delimiter = Some(parse_character(cursor, &name)?),
+            "quote" => self.quote = Some(parse_character(cursor, &name)?),
+            "escape" => self.escape = Some(parse_character(cursor, &name)?),
+            "null" => self.null = Some(parse_string(cursor)?),
+            "force_quote" => self.force_quote = Some(column_list(cursor)?),
+            "force" if cursor.take(&["quote"]) => self.force_quote = Some(column_list(cursor)?),
             "encoding" => {
-                let encoding = string(c)?;
+                let encoding = parse_string(cursor)?;
                 if !["utf8", "utf-8", "unicode"].contains(&&*encoding.to_lowercase()) {
                     return Err(unsupported(format_args!("COPY with the encoding {encoding}")));
                 }
@@ -121,10 +123,10 @@ impl Options {
     }
 }
 
-fn string(c: &mut Cursor<'_, '_>) -> Result<String> {
-    c.take(&["as"]);
+fn parse_string(cursor: &mut Cursor<'_, '_>) -> Result<String> {
+    cursor.take(&["as"]);
     let kinds = [TokenKind::Text, TokenKind::Word, TokenKind::Quoted, TokenKind::Other];
-    match c.of(&kinds).ok_or_else(|| c.unexpected())? {
+    match cursor.take_kind(&kinds).ok_or_else(|| cursor.unexpected())? {
         token if token.kind == TokenKind::Other => unescaped(token).ok_or_else(|| syntax(Some(token.text))),
         token => Ok(token.value().into_owned()),
     }
@@ -152,24 +154,24 @@ fn unescaped(token: Token<'_>) -> Option<String> {
     Some(value)
 }
 
-fn character(c: &mut Cursor<'_, '_>, option: &str) -> Result<u8> {
-    match string(c)?.as_bytes() {
+fn parse_character(cursor: &mut Cursor<'_, '_>, option: &str) -> Result<u8> {
+    match parse_string(cursor)?.as_bytes() {
         [b'\n' | b'\r'] => Err(invalid(format!("COPY {option} cannot be newline or carriage return"))),
         [byte] => Ok(*byte),
         _ => Err(error("0A000", format!("COPY {option} must be a single one-byte character"))),
     }
 }
 
-fn column_list(c: &mut Cursor<'_, '_>) -> Result<Vec<String>> {
+fn column_list(cursor: &mut Cursor<'_, '_>) -> Result<Vec<String>> {
     let mut names = Vec::new();
-    if c.take(&["*"]) {
+    if cursor.take(&["*"]) {
         return Ok(names);
     }
-    let is_enclosed = c.take(&["("]);
-    while names.is_empty() || c.take(&[","]) {
-        names.push(c.name().ok_or_else(|| c.unexpected())?.value().into_owned());
+    let is_enclosed = cursor.take(&["("]);
+    while names.is_empty() || cursor.take(&[","]) {
+        names.push(cursor.name().ok_or_else(|| cursor.unexpected())?.value().into_owned());
     }
-    if is_enclosed && !c.take(&[")"]) { Err(c.unexpected()) } else { Ok(names) }
+    if is_enclosed && !cursor.take(&[")"]) { Err(cursor.unexpected()) } else { Ok(names) }
 }
 
 impl CopyCommand {
@@ -183,16 +185,19 @@ impl CopyCommand {
         if !is_csv && (quote.or(escape).is_some() || force_quote.is_some()) {
             return Err(error("0A000", "COPY QUOTE, ESCAPE and FORCE_QUOTE are available only in CSV mode"));
         }
+
         let (delimiter, quote) =
             (delimiter.unwrap_or(if is_csv { b',' } else { b'\t' }), quote.unwrap_or(b'"'));
         let null = null.unwrap_or_else(|| if is_csv { "" } else { "\\N" }.to_owned());
         let starts_escape = matches!(delimiter, b'\\' | b'.' | b'a'..=b'z' | b'0'..=b'9');
-        if if is_csv { delimiter == quote } else { starts_escape } {
+        let is_ambiguous = if is_csv { delimiter == quote } else { starts_escape };
+        if is_ambiguous {
             return Err(invalid(format!("COPY delimiter cannot be \"{}\"", char::from(delimiter))));
         }
         if null.bytes().any(|byte| [delimiter, b'\n', b'\r'].contains(&byte) || is_csv && byte == quote) {
             return Err(invalid("COPY NULL must not contain the delimiter, the quote or a line break"));
         }
+
         let is_column = |name: &&String| columns.iter().any(|column| column.name == **name);
         if let Some(name) = force_quote.iter().flatten().find(|name| !is_column(name)) {
             return Err(error("42703", format!("column \"{name}\" does not exist")));

@@ -16,9 +16,9 @@ use crate::tables::Tables;
 /// How a client is authenticated.
 #[derive(Debug)]
 pub enum AuthMethod {
-    /// Without more ado, as the user of this name.
+    /// The client is accepted without a password, as the named user.
     Trusted(String),
-    /// By a password.
+    /// The client must prove that it knows the user's password.
     Password(Verifier),
 }
 
@@ -35,19 +35,19 @@ pub enum Role {
 
 /// The cluster's services that all connections share: TLS settings, authentication, and opening sessions.
 pub trait Cluster: Send + Sync {
-    /// What the next client has to connect with; `None`: there is no TLS.
+    /// The TLS settings for the next connection, or `None` if TLS is disabled.
     fn tls(&self) -> Option<Arc<ServerConfig>>;
 
-    /// How this user gets in, who may have shown a certificate.
+    /// Selects the authentication method for a user, who may have presented a client certificate.
     fn login(&self, user: &str, certificate: Option<&CertificateDer<'_>>) -> AuthMethod;
 
-    /// His password was wrong.
+    /// Reports a failed password authentication.
     fn refused(&self, user: &str, from: SocketAddr);
 
-    /// A session for somebody who has got in.
+    /// Opens a session for an authenticated user.
     ///
     /// # Errors
-    /// When there can be none.
+    /// When the session cannot be created.
     fn open(&self, user: &str, from: SocketAddr) -> Result<Box<dyn Engine>, Error>;
 
     /// The current role of an authenticated user, or `None` if the user has been removed.
@@ -69,22 +69,22 @@ type Row = Vec<Option<String>>;
 /// The result of a Flink SQL statement.
 #[derive(Debug, Default)]
 pub struct StatementOutput {
-    /// The names of its columns and its rows, if it shows something.
+    /// The column names and rows, if the statement has a result.
     pub table: Option<(Vec<String>, Vec<Row>)>,
-    /// For a person.
+    /// Notices for the user.
     pub notes: Vec<String>,
 }
 
 /// One client's SQL session. Each call checks the user's current permissions.
 #[allow(clippy::missing_errors_doc, reason = "each gives what the client is to be told")]
 pub trait Engine: Send {
-    /// The tables as they are: the same value for as long as they stay so.
+    /// A snapshot of the cluster's tables. The same `Arc` is returned until they change.
     fn tables(&mut self) -> Result<Arc<Tables>, Error>;
 
     /// The session, for its settings. It need not have the cluster's tables.
     fn session(&mut self) -> &mut Session;
 
-    /// Does something with the session while it has them.
+    /// Calls `work` with the session, while it has the cluster's tables loaded.
     fn with_tables(&mut self, work: &mut dyn FnMut(&mut Session)) -> Result<(), Error>;
 
     /// Runs a query in this process, without checkpoints and restarts.

@@ -69,7 +69,8 @@ const SQLSTATE_BY_MESSAGE: &[(&str, &str)] = &[
     ("is nested too deeply", "54001"),
 ];
 
-/// A message of the engine, with the code that it has if none fits better.
+/// Converts an engine error message to a PostgreSQL error. `otherwise` is the SQLSTATE if no more specific
+/// one matches.
 pub fn of_message(otherwise: &'static str, message: &str) -> Error {
     let within = |mark: char| message.split(mark).nth(1).unwrap_or_default();
     if message.starts_with("Column '") && message.contains("' not found") {
@@ -82,7 +83,7 @@ pub fn of_message(otherwise: &'static str, message: &str) -> Error {
         return error("42P01", format!("relation \"{name}\" does not exist"));
     }
     if let Some(call) = message.strip_prefix("No match found for function signature ") {
-        // The advice is about Flink's dialect.
+        // Remove the advice, which applies only to Flink's dialect.
         let call = ["; in Flink SQL", "; did you mean"]
             .iter()
             .find_map(|advice| call.find(advice))
@@ -99,15 +100,15 @@ pub fn of_message(otherwise: &'static str, message: &str) -> Error {
     error(code, message)
 }
 
-/// A statement that the engine has refused.
-pub fn of_sql(refused: &SqlError) -> Error {
+/// Converts the engine's error for a rejected statement to a PostgreSQL error.
+pub fn of_sql(cause: &SqlError) -> Error {
     use streamkeeper_sql::error::ErrorKind::{Catalog, Configuration, Parse, Unsupported, Validation};
-    let code = match refused.kind {
+    let code = match cause.kind {
         Parse => "42601",
         Validation => "42000",
         Unsupported => "0A000",
         Catalog => "42704",
         Configuration => "22023",
     };
-    of_message(code, &streamkeeper_dataflow::config::secret::hidden(&refused.message))
+    of_message(code, &streamkeeper_dataflow::config::secret::hidden(&cause.message))
 }

@@ -13,10 +13,10 @@ const OPTIONS: &[&str] =
     &["analyze", "buffers", "costs", "format", "settings", "summary", "timing", "verbose", "wal"];
 
 /// The heading of the section of the engine's EXPLAIN that is rendered.
-const SECTION: &str = "== Optimized Physical Plan ==";
+const PLAN_SECTION_HEADING: &str = "== Optimized Physical Plan ==";
 
 /// The engine indents each level of a plan by this many characters.
-const INDENT: usize = 3;
+const INDENT_WIDTH: usize = 3;
 
 #[derive(Debug, Clone, Copy, Default)]
 enum Format {
@@ -33,32 +33,32 @@ pub(crate) struct ExplainOptions {
 }
 
 /// Whether PostgreSQL's option list comes next, rather than a query in parentheses.
-pub(crate) fn has_options(mut c: Cursor<'_, '_>) -> bool {
-    c.take(&["("]) && c.any(OPTIONS).is_some()
+pub(crate) fn has_options(mut cursor: Cursor<'_, '_>) -> bool {
+    cursor.take(&["("]) && cursor.any(OPTIONS).is_some()
 }
 
 /// Parses the option list, and the query that follows it in `text`. Options for statistics are ignored.
-pub(crate) fn parse<'s>(text: &'s str, mut c: Cursor<'_, '_>) -> Result<(ExplainOptions, &'s str)> {
+pub(crate) fn parse<'s>(text: &'s str, mut cursor: Cursor<'_, '_>) -> Result<(ExplainOptions, &'s str)> {
     let mut options = ExplainOptions::default();
-    let mut has_more = c.take(&["("]);
+    let mut has_more = cursor.take(&["("]);
     while has_more {
-        match c.any(OPTIONS).ok_or_else(|| c.unexpected())? {
+        match cursor.any(OPTIONS).ok_or_else(|| cursor.unexpected())? {
             "format" => {
-                options.format = match &*c.name().ok_or_else(|| c.unexpected())?.value() {
+                options.format = match &*cursor.name().ok_or_else(|| cursor.unexpected())?.value() {
                     "text" => Format::Text,
                     "json" => Format::Json,
                     "xml" => Format::Xml,
                     other => return Err(unsupported(format_args!("EXPLAIN in the format {other}"))),
                 }
             }
-            "analyze" => options.analyzes = c.boolean().unwrap_or(true),
-            _ => _ = c.boolean(),
+            "analyze" => options.analyzes = cursor.boolean().unwrap_or(true),
+            _ => _ = cursor.boolean(),
         }
-        has_more = c.take(&[","]);
+        has_more = cursor.take(&[","]);
     }
-    match (c.take(&[")"]), c.0.first()) {
+    match (cursor.take(&[")"]), cursor.0.first()) {
         (true, Some(query)) => Ok((options, &text[query.at..])),
-        _ => Err(c.unexpected()),
+        _ => Err(cursor.unexpected()),
     }
 }
 
@@ -69,7 +69,10 @@ impl ExplainOptions {
 
     /// The result rows, given the lines of the engine's EXPLAIN.
     pub(crate) fn render<'a>(self, lines: impl Iterator<Item = &'a str>) -> Vec<String> {
-        let lines = lines.skip_while(|line| *line != SECTION).skip(1).take_while(|line| !line.is_empty());
+        let lines = lines
+            .skip_while(|line| *line != PLAN_SECTION_HEADING)
+            .skip(1)
+            .take_while(|line| !line.is_empty());
         let (mut out, nodes) = (
             String::new(),
             match self.format {
@@ -122,7 +125,7 @@ impl<'a> PlanNode<'a> {
         let text = line.trim_start_matches([' ', ':', '+', '-']);
         let (kind, details) = text.split_once('(')?;
         let details = details.strip_suffix(')').unwrap_or(details);
-        Some(Self { depth: (line.len() - text.len()) / INDENT, kind, details })
+        Some(Self { depth: (line.len() - text.len()) / INDENT_WIDTH, kind, details })
     }
 }
 
@@ -139,8 +142,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_tree_is_nested_as_it_is_indented() {
-        let plan = [SECTION, "Join(on=[\"a\"])", ":- Calc()", ":  +- Scan(a)", "+- Scan(b)", "", "Other()"];
+    fn json_plan_nesting_follows_the_indentation() {
+        let plan = [
+            PLAN_SECTION_HEADING,
+            "Join(on=[\"a\"])",
+            ":- Calc()",
+            ":  +- Scan(a)",
+            "+- Scan(b)",
+            "",
+            "Other()",
+        ];
         let node = |kind: &str, details: &str, inputs: &[String]| {
             format!(r#"{{"Node Type": "{kind}", "Details": "{details}", "Plans": [{}]}}"#, inputs.join(", "))
         };

@@ -13,13 +13,13 @@ pub(crate) enum TokenKind {
     /// A string in single quotes.
     Text,
     Number,
-    /// `$1`.
+    /// A parameter such as `$1`.
     Parameter,
-    /// One character.
-    Sign,
-    /// What only Flink has: a name in backticks, or a hint.
+    /// A single operator or punctuation character.
+    Symbol,
+    /// Flink-specific syntax: a name in backticks, or a hint.
     Flink,
-    /// A string of another form, or something that does not end.
+    /// An escape string, a dollar-quoted string, or an unterminated token.
     Other,
 }
 
@@ -27,17 +27,17 @@ pub(crate) enum TokenKind {
 pub(crate) struct Token<'a> {
     pub(crate) kind: TokenKind,
     pub(crate) text: &'a str,
-    /// Where it begins, in bytes.
+    /// The token's byte offset in the text.
     pub(crate) at: usize,
 }
 
 impl<'a> Token<'a> {
-    /// Whether it is this word or sign.
+    /// Whether the token is this keyword or symbol, ignoring case.
     pub(crate) fn is(&self, what: &str) -> bool {
-        matches!(self.kind, TokenKind::Word | TokenKind::Sign) && self.text.eq_ignore_ascii_case(what)
+        matches!(self.kind, TokenKind::Word | TokenKind::Symbol) && self.text.eq_ignore_ascii_case(what)
     }
 
-    /// What it stands for: without its quotes, and a word in lower case.
+    /// The token's value: quotes are removed, and an unquoted word is folded to lower case.
     pub(crate) fn value(&self) -> Cow<'a, str> {
         let inner = || &self.text[1..self.text.len() - 1];
         match self.kind {
@@ -51,12 +51,12 @@ impl<'a> Token<'a> {
     }
 }
 
-fn is_of_word(byte: u8) -> bool {
+fn is_word_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || byte == b'_' || byte >= 0x80
 }
 
-/// The length of what `rest` begins with, up to its closing quote. `escapes`: a backslash takes the next byte along.
-fn quoted(rest: &[u8], escapes: bool) -> Option<usize> {
+/// The length of the quoted token at the start of `rest`. With `escapes`, a backslash escapes the next byte.
+fn quoted_length(rest: &[u8], escapes: bool) -> Option<usize> {
     let mut at = 1;
     loop {
         match (*rest.get(at)?, rest.get(at + 1)) {
@@ -68,8 +68,8 @@ fn quoted(rest: &[u8], escapes: bool) -> Option<usize> {
     }
 }
 
-/// Comments nest.
-fn comment(rest: &[u8]) -> Option<usize> {
+/// The length of the block comment at the start of `rest`. Comments can be nested.
+fn comment_length(rest: &[u8]) -> Option<usize> {
     let (mut at, mut depth) = (2, 1);
     while depth > 0 {
         (at, depth) = match rest.get(at..at + 2)? {
@@ -81,29 +81,32 @@ fn comment(rest: &[u8]) -> Option<usize> {
     Some(at)
 }
 
-/// What a text begins with, and its length; no kind: it says nothing. `None`: it does not end.
-fn first(text: &str) -> Option<(Option<TokenKind>, usize)> {
+/// The kind and length of the first token of `text`. Whitespace and comments have no kind. Returns `None` if
+/// the token is unterminated.
+fn scan_token(text: &str) -> Option<(Option<TokenKind>, usize)> {
     let rest = text.as_bytes();
-    let run =
+    let end_of_run =
         |from: usize, is: fn(u8) -> bool| from + rest[from..].iter().take_while(|byte| is(**byte)).count();
     Some(match rest {
-        [b'-', b'-', ..] => (None, run(0, |byte| byte != b'\n')),
-        [b'/', b'*', next, ..] => ((*next == b'+').then_some(TokenKind::Flink), comment(rest)?),
-        [b'\'', ..] => (Some(TokenKind::Text), quoted(rest, false)?),
-        [b'"', ..] => (Some(TokenKind::Quoted), quoted(rest, false)?),
-        [b'`', ..] => (Some(TokenKind::Flink), quoted(rest, false)?),
-        [b'e' | b'E', b'\'', ..] => (Some(TokenKind::Other), 1 + quoted(&rest[1..], true)?),
-        [b'$', b'0'..=b'9', ..] => (Some(TokenKind::Parameter), run(1, |byte| byte.is_ascii_digit())),
-        [b'$', ..] if rest.get(run(1, is_of_word)) == Some(&b'$') => {
-            let (tag, body) = text.split_at(run(1, is_of_word) + 1);
+        [b'-', b'-', ..] => (None, end_of_run(0, |byte| byte != b'\n')),
+        [b'/', b'*', next, ..] => ((*next == b'+').then_some(TokenKind::Flink), comment_length(rest)?),
+        [b'\'', ..] => (Some(TokenKind::Text), quoted_length(rest, false)?),
+        [b'"', ..] => (Some(TokenKind::Quoted), quoted_length(rest, false)?),
+        [b'`', ..] => (Some(TokenKind::Flink), quoted_length(rest, false)?),
+        [b'e' | b'E', b'\'', ..] => (Some(TokenKind::Other), 1 + quoted_length(&rest[1..], true)?),
+        [b'$', b'0'..=b'9', ..] => (Some(TokenKind::Parameter), end_of_run(1, |byte| byte.is_ascii_digit())),
+        [b'$', ..] if rest.get(end_of_run(1, is_word_byte)) == Some(&b'$') => {
+            let (tag, body) = text.split_at(end_of_run(1, is_word_byte) + 1);
             (Some(TokenKind::Other), body.find(tag)? + 2 * tag.len())
         }
-        [b'0'..=b'9', ..] => (Some(TokenKind::Number), run(0, |byte| is_of_word(byte) || byte == b'.')),
-        [byte, ..] if is_of_word(*byte) => {
-            (Some(TokenKind::Word), run(0, |byte| is_of_word(byte) || byte == b'$'))
+        [b'0'..=b'9', ..] => {
+            (Some(TokenKind::Number), end_of_run(0, |byte| is_word_byte(byte) || byte == b'.'))
+        }
+        [byte, ..] if is_word_byte(*byte) => {
+            (Some(TokenKind::Word), end_of_run(0, |byte| is_word_byte(byte) || byte == b'$'))
         }
         [byte, ..] if byte.is_ascii_whitespace() => (None, 1),
-        _ => (Some(TokenKind::Sign), 1),
+        _ => (Some(TokenKind::Symbol), 1),
     })
 }
 
@@ -112,7 +115,7 @@ pub(crate) fn tokens(text: &str) -> impl Iterator<Item = Token<'_>> {
     std::iter::from_fn(move || {
         while next < text.len() {
             let at = next;
-            let (kind, length) = first(&text[at..]).unwrap_or((Some(TokenKind::Other), text.len() - at));
+            let (kind, length) = scan_token(&text[at..]).unwrap_or((Some(TokenKind::Other), text.len() - at));
             next += length;
             if let Some(kind) = kind {
                 return Some(Token { kind, text: &text[at..next], at });
@@ -122,9 +125,10 @@ pub(crate) fn tokens(text: &str) -> impl Iterator<Item = Token<'_>> {
     })
 }
 
-/// The statements of a text, without empty ones. Flink's `EXECUTE STATEMENT SET BEGIN …; END` is one.
+/// Splits a text into its non-empty statements. Flink's `EXECUTE STATEMENT SET BEGIN …; END` counts as one.
 pub(crate) fn statements(text: &str) -> Vec<&str> {
-    let (mut all, mut span, mut is_set, mut before) = (Vec::new(), None, false, [None::<Token<'_>>; 2]);
+    let (mut all, mut span, mut in_statement_set, mut before) =
+        (Vec::new(), None, false, [None::<Token<'_>>; 2]);
     for token in tokens(text) {
         let follows = |words: [&str; 2]| {
             before
@@ -132,12 +136,12 @@ pub(crate) fn statements(text: &str) -> Vec<&str> {
                 .zip(words)
                 .all(|(token, word)| word.is_empty() || token.is_some_and(|token| token.is(word)))
         };
-        is_set = if is_set {
+        in_statement_set = if in_statement_set {
             !(token.is("end") && follows(["", ";"]))
         } else {
             token.is("begin") && follows(["statement", "set"])
         };
-        if token.is(";") && !is_set {
+        if token.is(";") && !in_statement_set {
             all.extend(span.take().map(|(from, to)| &text[from..to]));
         } else {
             span = Some((span.map_or(token.at, |(from, _)| from), token.at + token.text.len()));
@@ -153,37 +157,37 @@ pub(crate) fn statements(text: &str) -> Vec<&str> {
 pub(crate) struct Cursor<'t, 'a>(pub(crate) &'t [Token<'a>]);
 
 impl<'a> Cursor<'_, 'a> {
-    /// Takes these words and signs, if they come next.
+    /// Consumes this sequence of keywords and symbols, if it comes next.
     pub(crate) fn take(&mut self, words: &[&str]) -> bool {
-        let fits =
+        let is_match =
             self.0.len() >= words.len() && self.0.iter().zip(words).all(|(token, word)| token.is(word));
-        self.0 = &self.0[if fits { words.len() } else { 0 }..];
-        fits
+        self.0 = &self.0[if is_match { words.len() } else { 0 }..];
+        is_match
     }
 
-    /// Takes the first of these that comes next.
+    /// Consumes the next token if it is one of `words`, and returns that word.
     pub(crate) fn any<'w>(&mut self, words: &[&'w str]) -> Option<&'w str> {
         words.iter().copied().find(|word| self.take(&[word]))
     }
 
     /// Takes the next token, if it is of one of these kinds.
-    pub(crate) fn of(&mut self, kinds: &[TokenKind]) -> Option<Token<'a>> {
+    pub(crate) fn take_kind(&mut self, kinds: &[TokenKind]) -> Option<Token<'a>> {
         let (token, rest) = self.0.split_first().filter(|(token, _)| kinds.contains(&token.kind))?;
         self.0 = rest;
         Some(*token)
     }
 
     pub(crate) fn name(&mut self) -> Option<Token<'a>> {
-        self.of(&[TokenKind::Word, TokenKind::Quoted])
+        self.take_kind(&[TokenKind::Word, TokenKind::Quoted])
     }
 
     /// Takes a name such as `schema."table"`, and returns its part of `text`.
     pub(crate) fn qualified_name<'s>(&mut self, text: &'s str) -> Option<&'s str> {
         let kinds = [TokenKind::Word, TokenKind::Quoted, TokenKind::Flink];
-        let first = self.of(&kinds)?;
+        let first = self.take_kind(&kinds)?;
         let mut last = first;
         while self.take(&["."]) {
-            last = self.of(&kinds)?;
+            last = self.take_kind(&kinds)?;
         }
         Some(&text[first.at..last.at + last.text.len()])
     }

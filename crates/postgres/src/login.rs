@@ -21,10 +21,10 @@ use crate::engine::{AuthMethod, Cluster};
 use crate::error::{Result, error};
 use crate::wire::{IncomingMessage, MessageStream, Socket, Stream, malformed};
 
-const MECHANISM: &str = "SCRAM-SHA-256";
+const SASL_MECHANISM: &str = "SCRAM-SHA-256";
 
 /// Maximum message size before authentication, as in PostgreSQL.
-const MAX_BYTES: usize = 10_000;
+const MAX_STARTUP_MESSAGE_BYTES: usize = 10_000;
 
 /// Request code that a cancel request sends instead of a protocol version.
 const CANCEL_REQUEST_CODE: u32 = 80_877_102;
@@ -36,7 +36,7 @@ const AUTH_FAILURE_DELAY: Duration = Duration::from_millis(300);
 
 /// The purpose of a new connection: a cancel request or a session.
 pub(crate) enum StartupRequest {
-    /// To cancel the statement of the connection with this id and secret.
+    /// Cancels the statement of the connection with this process id and secret.
     Cancel([u8; 8]),
     Client(Box<Client>),
 }
@@ -44,7 +44,7 @@ pub(crate) enum StartupRequest {
 pub(crate) struct Client {
     pub(crate) wire: MessageStream,
     pub(crate) parameters: BTreeMap<String, String>,
-    /// How he gets in, or why he does not.
+    /// The authentication method, or the error with which the client is rejected.
     login: Result<AuthMethod>,
 }
 
@@ -56,14 +56,14 @@ pub(crate) fn random<const N: usize>() -> io::Result<[u8; N]> {
     Ok(bytes)
 }
 
-pub(crate) fn greet(socket: Socket, cluster: &dyn Cluster) -> io::Result<StartupRequest> {
+pub(crate) fn read_startup(socket: Socket, cluster: &dyn Cluster) -> io::Result<StartupRequest> {
     let (mut stream, tls) = (Stream::Plain(socket), cluster.tls());
     let (code, mut frame) = loop {
         let mut head = [0; 8];
         stream.read_exact(&mut head)?;
         let [length, code] =
             [0, 4].map(|at| u32::from_be_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]));
-        if !(8..=MAX_BYTES).contains(&(length as usize)) {
+        if !(8..=MAX_STARTUP_MESSAGE_BYTES).contains(&(length as usize)) {
             return Err(malformed("invalid length of startup packet"));
         }
         let mut frame = BytesMut::from(&head[..]);
@@ -87,10 +87,12 @@ pub(crate) fn greet(socket: Socket, cluster: &dyn Cluster) -> io::Result<Startup
             }
         };
     };
-    let startup =
-        Startup::decode(&mut frame, &DecodeContext::default()).ok().flatten().filter(|_| code >> 16 == 3);
-    let parameters = startup.map(|startup| startup.parameters);
-    let login = match (parameters.as_ref().map(|given| given.get("user")), &stream) {
+
+    let parameters = match Startup::decode(&mut frame, &DecodeContext::default()) {
+        Ok(Some(startup)) if code >> 16 == 3 => Some(startup.parameters),
+        _ => None,
+    };
+    let login = match (parameters.as_ref().map(|supplied| supplied.get("user")), &stream) {
         (None, _) => Err(error(
             "0A000",
             format!("unsupported frontend protocol {}.{}: server supports 3.0", code >> 16, code & 0xffff),
@@ -104,6 +106,7 @@ pub(crate) fn greet(socket: Socket, cluster: &dyn Cluster) -> io::Result<Startup
             Ok(cluster.login(user, tls.conn.peer_certificates().and_then(<[_]>::first)))
         }
     };
+
     let (mut wire, parameters) = (MessageStream::new(stream), parameters.unwrap_or_default());
     let unknown: Vec<String> = parameters.keys().filter(|name| name.starts_with("_pq_.")).cloned().collect();
     if login.is_ok() && (code & 0xffff != 0 || !unknown.is_empty()) {
@@ -113,13 +116,17 @@ pub(crate) fn greet(socket: Socket, cluster: &dyn Cluster) -> io::Result<Startup
 }
 
 impl Client {
-    /// Who he is, or what he is told.
-    pub(crate) fn log_in(&mut self, cluster: &dyn Cluster, from: SocketAddr) -> io::Result<Result<String>> {
+    /// Authenticates the client. Returns the user name, or the error to send to the client.
+    pub(crate) fn authenticate(
+        &mut self,
+        cluster: &dyn Cluster,
+        from: SocketAddr,
+    ) -> io::Result<Result<String>> {
         let user = self.parameters.get("user").cloned().unwrap_or_default();
         Ok(match &self.login {
-            Err(refusal) => Err(refusal.clone()),
+            Err(rejection) => Err(rejection.clone()),
             Ok(AuthMethod::Trusted(user)) => Ok(user.clone()),
-            Ok(AuthMethod::Password(verifier)) if has_password(&mut self.wire, verifier)? => Ok(user),
+            Ok(AuthMethod::Password(verifier)) if verify_password(&mut self.wire, verifier)? => Ok(user),
             Ok(AuthMethod::Password(_)) => {
                 cluster.refused(&user, from);
                 std::thread::sleep(AUTH_FAILURE_DELAY);
@@ -129,29 +136,33 @@ impl Client {
     }
 }
 
-fn has_password(wire: &mut MessageStream, verifier: &Verifier) -> io::Result<bool> {
+fn verify_password(wire: &mut MessageStream, verifier: &Verifier) -> io::Result<bool> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let first = ask(wire, &Authentication::SASL(vec![MECHANISM.to_owned()]))?
+    let first = send_auth_request(wire, &Authentication::SASL(vec![SASL_MECHANISM.to_owned()]))?
         .into_sasl_initial_response()
         .map_err(malformed)?;
     let nonce = STANDARD.encode(random::<18>()?);
-    let exchange = first
-        .data
-        .filter(|_| first.auth_method == MECHANISM)
-        .and_then(|first| verifier.begin(&text(&first), &nonce));
+    if first.auth_method != SASL_MECHANISM {
+        return Ok(false);
+    }
+    let exchange = first.data.and_then(|data| verifier.begin(&text(&data), &nonce));
     let Some(exchange) = exchange else { return Ok(false) };
-    let last = ask(wire, &Authentication::SASLContinue(exchange.challenge.clone().into()))?
+
+    let last = send_auth_request(wire, &Authentication::SASLContinue(exchange.challenge.clone().into()))?
         .into_sasl_response()
         .map_err(malformed)?;
     let Some(signature) = verifier.finish(&exchange, &text(&last.data)) else { return Ok(false) };
     wire.put(&Authentication::SASLFinal(signature.into())).map(|()| true)
 }
 
-fn ask(wire: &mut MessageStream, question: &Authentication) -> io::Result<PasswordMessageFamily> {
-    wire.put(question)?;
+fn send_auth_request(
+    wire: &mut MessageStream,
+    request: &Authentication,
+) -> io::Result<PasswordMessageFamily> {
+    wire.put(request)?;
     wire.send()?;
-    match wire.receive(MAX_BYTES)? {
-        IncomingMessage::Message(PgWireFrontendMessage::PasswordMessageFamily(answer)) => Ok(answer),
+    match wire.receive(MAX_STARTUP_MESSAGE_BYTES)? {
+        IncomingMessage::Message(PgWireFrontendMessage::PasswordMessageFamily(response)) => Ok(response),
         _ => Err(malformed("expected SASL response")),
     }
 }

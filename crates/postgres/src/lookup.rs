@@ -18,7 +18,7 @@ use crate::tables::{Table, Tables};
 use crate::values::{integer, type_named, type_of};
 
 /// Keywords that are never treated as column names or aliases, even if a table has such a column.
-const RESERVED: &[&str] = &[
+const RESERVED_WORDS: &[&str] = &[
     "all",
     "current_date",
     "current_time",
@@ -37,7 +37,7 @@ const RESERVED: &[&str] = &[
 #[derive(Debug)]
 enum Value {
     Literal(String),
-    /// From 0.
+    /// A zero-based parameter index.
     Parameter(usize),
 }
 
@@ -47,55 +47,74 @@ pub(crate) struct Lookup {
     pub(crate) columns: Vec<Field>,
     pub(crate) parameters: Vec<Type>,
     pub(crate) stale_notice: Option<String>,
-    /// In the order of the table's key.
+    /// The type and value of each key column, in key order.
     key: Vec<(TypeKind, Value)>,
 }
 
 /// `[table.]name`.
 type Name<'a> = (Option<Token<'a>>, Token<'a>);
 
-fn word<'a>(c: &mut Cursor<'_, 'a>) -> Option<Token<'a>> {
-    c.0.first().filter(|next| !RESERVED.iter().any(|word| next.is(word)))?;
-    c.name()
+fn parse_identifier<'a>(tokens: &mut Cursor<'_, 'a>) -> Option<Token<'a>> {
+    tokens.0.first().filter(|next| !RESERVED_WORDS.iter().any(|word| next.is(word)))?;
+    tokens.name()
 }
 
-fn name<'a>(c: &mut Cursor<'_, 'a>) -> Option<Name<'a>> {
-    let first = word(c)?;
-    Some(if c.take(&["."]) { (Some(first), word(c)?) } else { (None, first) })
+fn name<'a>(tokens: &mut Cursor<'_, 'a>) -> Option<Name<'a>> {
+    let first = parse_identifier(tokens)?;
+    Some(if tokens.take(&["."]) { (Some(first), parse_identifier(tokens)?) } else { (None, first) })
 }
 
 impl Lookup {
-    /// The lookup that these tokens are. `find` gives the table of a database, if there is one, and a name.
-    pub(crate) fn of<'t>(
+    /// Parses the tokens as a point lookup, if they are one. `find` resolves an optional database and a name
+    /// to a table.
+    pub(crate) fn parse<'t>(
         mut cursor: Cursor<'_, '_>,
-        given: &[Type],
+        declared_types: &[Type],
         tables: &'t Tables,
         mut find: impl FnMut(Option<&str>, &str) -> Option<&'t Table>,
     ) -> Option<Self> {
-        let c = &mut cursor;
-        c.take(&["select"]).then_some(())?;
-        let mut items = Vec::new();
-        while items.is_empty() && !c.take(&["*"]) || !items.is_empty() && c.take(&[","]) {
-            items.push((name(c)?, if c.take(&["as"]) { Some(c.name()?) } else { None }));
+        let tokens = &mut cursor;
+        if !tokens.take(&["select"]) {
+            return None;
         }
-        c.take(&["from"]).then_some(())?;
-        let (schema, called) = name(c)?;
+        let mut items = Vec::new();
+        while items.is_empty() && !tokens.take(&["*"]) || !items.is_empty() && tokens.take(&[","]) {
+            items.push((name(tokens)?, if tokens.take(&["as"]) { Some(tokens.name()?) } else { None }));
+        }
+
+        if !tokens.take(&["from"]) {
+            return None;
+        }
+        let (schema, table_name) = name(tokens)?;
         let database = match schema {
             Some(schema) => Some(tables.database(&schema.value())?),
             None => None,
         };
-        let table = find(database, &called.value())?;
+        let table = find(database, &table_name.value())?;
         let shape = table.shape.as_ref().filter(|shape| !shape.key.is_empty())?;
-        let alias = if c.take(&["as"]) { word(c)? } else { word(c).unwrap_or(called) };
-        let position = |(of, name): Name<'_>| {
-            of.is_none_or(|of| of.value() == alias.value()).then_some(())?;
+        let alias = if tokens.take(&["as"]) {
+            parse_identifier(tokens)?
+        } else {
+            parse_identifier(tokens).unwrap_or(table_name)
+        };
+
+        let position = |(qualifier, name): Name<'_>| {
+            if qualifier.is_some_and(|qualifier| qualifier.value() != alias.value()) {
+                return None;
+            }
             shape.columns.iter().position(|column| column.name == name.value())
         };
-        let (key, parameters) = key(c, shape, given, &position)?;
-        let has_rows = !c.take(&["limit"]) || c.of(&[TokenKind::Number])?.text.parse::<u32>().ok()? > 0;
-        (has_rows && c.0.is_empty()).then_some(())?;
+        let (key, parameters) = parse_key(tokens, shape, declared_types, &position)?;
+        let has_rows =
+            !tokens.take(&["limit"]) || tokens.take_kind(&[TokenKind::Number])?.text.parse::<u32>().ok()? > 0;
+        if !has_rows || !tokens.0.is_empty() {
+            return None;
+        }
+
         let mut read: Vec<usize> = items.iter().map(|(name, _)| position(*name)).collect::<Option<_>>()?;
-        read.extend((0..shape.columns.len()).filter(|_| items.is_empty()));
+        if items.is_empty() {
+            read.extend(0..shape.columns.len());
+        }
         let mut columns: Vec<Field> = read.iter().map(|at| shape.columns[*at].clone()).collect();
         for (column, alias) in
             columns.iter_mut().zip(&items).filter_map(|(column, item)| Some((column, item.1?)))
@@ -117,7 +136,7 @@ impl Lookup {
                 Value::Literal(text) => Some(text),
                 Value::Parameter(at) => parameters[*at].as_ref(),
             };
-            match text.map(|text| array(kind, text)).transpose()?.flatten() {
+            match text.map(|text| key_array(kind, text)).transpose()?.flatten() {
                 Some(key) => keys.push(key),
                 None => return Ok(Vec::new()),
             }
@@ -131,31 +150,40 @@ impl Lookup {
 
 type Key = Vec<(TypeKind, Value)>;
 
-/// The conditions, if they give each column of the key one value and say nothing else; and the types of the parameters.
-fn key(
-    c: &mut Cursor<'_, '_>,
+/// Parses a WHERE clause that consists of exactly one equality per key column. Returns the key and the
+/// parameter types.
+fn parse_key(
+    tokens: &mut Cursor<'_, '_>,
     shape: &Shape,
-    given: &[Type],
+    declared_types: &[Type],
     position: &dyn Fn(Name<'_>) -> Option<usize>,
 ) -> Option<(Key, Vec<Type>)> {
     let (mut values, mut parameters): (Vec<Option<_>>, _) =
-        (shape.key.iter().map(|_| None).collect(), given.to_vec());
+        (shape.key.iter().map(|_| None).collect(), declared_types.to_vec());
     for at in 0..shape.key.len() {
-        c.take(&[if at == 0 { "where" } else { "and" }]).then_some(())?;
-        let column = position(name(c)?)?;
-        let (kind, place) =
+        let keyword = if at == 0 { "where" } else { "and" };
+        if !tokens.take(&[keyword]) {
+            return None;
+        }
+        let column = position(name(tokens)?)?;
+        let (kind, key_position) =
             (&shape.columns[column].data_type.kind, shape.key.iter().position(|key| *key == column)?);
-        let fitting: &[Type] = match kind {
+        let compatible_types: &[Type] = match kind {
             TypeKind::TinyInt | TypeKind::SmallInt | TypeKind::Int | TypeKind::BigInt => {
                 &[Type::INT2, Type::INT4, Type::INT8]
             }
             TypeKind::Varchar(_) => &[Type::TEXT, Type::VARCHAR],
             _ => return None,
         };
-        let token =
-            c.take(&["="]).then(|| c.of(&[TokenKind::Number, TokenKind::Text, TokenKind::Parameter]))??;
-        let cast =
-            if c.take(&[":", ":"]) { Some(type_named(c.of(&[TokenKind::Word])?.text)?.0) } else { None };
+
+        let token = tokens
+            .take(&["="])
+            .then(|| tokens.take_kind(&[TokenKind::Number, TokenKind::Text, TokenKind::Parameter]))??;
+        let cast = if tokens.take(&[":", ":"]) {
+            Some(type_named(tokens.take_kind(&[TokenKind::Word])?.text)?.0)
+        } else {
+            None
+        };
         let mut data_type = cast.unwrap_or(type_of(kind));
         let value = match token.kind {
             TokenKind::Parameter => {
@@ -164,23 +192,29 @@ fn key(
                 if parameters[number] == Type::UNKNOWN {
                     parameters[number] = data_type;
                 }
-                fitting.contains(&data_type).then_some(())?;
+                if !compatible_types.contains(&data_type) {
+                    return None;
+                }
                 data_type = parameters[number];
                 Value::Parameter(number)
             }
-            TokenKind::Number if fitting.contains(&Type::TEXT) || token.text.parse::<i64>().is_err() => {
+            TokenKind::Number
+                if compatible_types.contains(&Type::TEXT) || token.text.parse::<i64>().is_err() =>
+            {
                 return None;
             }
             _ => Value::Literal(token.value().into_owned()),
         };
-        (fitting.contains(&data_type) && values[place].replace((kind.clone(), value)).is_none())
-            .then_some(())?;
+        if !compatible_types.contains(&data_type) || values[key_position].is_some() {
+            return None;
+        }
+        values[key_position] = Some((kind.clone(), value));
     }
     (!parameters.contains(&Type::UNKNOWN)).then_some((values.into_iter().flatten().collect(), parameters))
 }
 
-/// A key as its column has it; `None`: no row can have it.
-fn array(kind: &TypeKind, text: &str) -> Result<Option<ArrayRef>> {
+/// Converts a key value to its column's type. Returns `None` if it is out of range, so that no row can match.
+fn key_array(kind: &TypeKind, text: &str) -> Result<Option<ArrayRef>> {
     if matches!(kind, TypeKind::Varchar(_)) {
         return Ok(Some(Arc::new(StringArray::from(vec![text]))));
     }

@@ -26,11 +26,11 @@ const IDLE_DIVISOR: u32 = 5;
 pub(crate) struct Preview {
     /// `None` once the preview has ended.
     query: Option<RunningQuery>,
-    /// Zero disables it.
+    /// How long to wait for rows in total. Zero disables the timeout.
     timeout: Duration,
     /// The total time in which the client waited and no rows arrived.
     waited: Duration,
-    /// The same since the latest row; `None` before the first.
+    /// The time waited since the latest row. `None` before the first row.
     idle: Option<Duration>,
     sample: Option<ChangelogSample>,
     /// The batches to return after the query has been stopped.
@@ -128,7 +128,7 @@ impl ChangelogSample {
         Ok(self.count >= self.limit)
     }
 
-    /// Removes the rows. The first to arrive is last.
+    /// Removes the rows, and returns them in reverse arrival order.
     fn take_rows(&mut self) -> Vec<RecordBatch> {
         let mut rows: Vec<_> = std::mem::take(&mut self.rows).into_values().flatten().collect();
         rows.sort_unstable_by_key(|(arrival, _)| *arrival);

@@ -24,14 +24,17 @@ use crate::interrupt::Interrupt;
 use crate::lock;
 use crate::query_limit::{Admission, QueryLimiter, QueryPermit};
 
-/// How long a client may stop reading rows: while other queries are queued, and otherwise.
-const STALL_TIMEOUTS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(600));
+/// How long a client may stop reading rows.
+const STALL_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long a client may stop reading rows while other queries are queued.
+const CONTENDED_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How often a job that waits for its client checks the stall timeouts.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Does something with a query in batch mode, which gives final rows; or else as a stream, which may read what does not end.
-fn in_either_mode<T: Send>(
+/// Calls `work` for a query in batch mode, which produces final rows. If that fails, retries in streaming
+/// mode, which allows unbounded sources.
+fn in_batch_or_streaming_mode<T: Send>(
     engine: &mut dyn Engine,
     text: &str,
     work: impl Fn(&mut Session, &Statement) -> Result<T, SqlError> + Sync,
@@ -40,17 +43,18 @@ fn in_either_mode<T: Send>(
         let query = Statement::Query(parse_query(text)?);
         let before = session.config().get(RUNTIME_MODE).unwrap_or("streaming").to_owned();
         let mut attempt = |mode| session.set(RUNTIME_MODE, mode).and_then(|_| work(session, &query));
-        let done = attempt("batch").or_else(|error| {
+        let result = attempt("batch").or_else(|error| {
             attempt("streaming")
                 .map_err(|other| if error.message.contains("in batch mode") { other } else { error })
         });
-        session.set(RUNTIME_MODE, &before).and(done)
+        session.set(RUNTIME_MODE, &before).and(result)
     };
-    let mut done = Err(error("XX000", "the query was not planned"));
+
+    let mut result = Err(error("XX000", "the query was not planned"));
     engine.with_tables(&mut |session| {
-        done = bounded(|| attempts(session)).and_then(|done| done).map_err(|refused| of_sql(&refused))
+        result = bounded(|| attempts(session)).and_then(|result| result).map_err(|cause| of_sql(&cause))
     })?;
-    done
+    result
 }
 
 /// The columns of a query in Flink SQL, and the types of its parameters.
@@ -58,7 +62,7 @@ pub(crate) fn describe(
     engine: &mut dyn Engine,
     text: &str,
 ) -> Result<(Vec<Field>, BTreeMap<usize, DataType>)> {
-    in_either_mode(engine, text, |session, statement| match statement {
+    in_batch_or_streaming_mode(engine, text, |session, statement| match statement {
         Statement::Query(query) => session.describe_query(query),
         _ => Ok(Default::default()),
     })
@@ -68,21 +72,21 @@ pub(crate) fn describe(
 #[derive(Default)]
 struct ResultChannelState {
     batch: Option<RecordBatch>,
-    /// The first reason counts.
+    /// The final status. Only the first one that is reported is stored.
     end: Option<Result<()>>,
 }
 
 struct ResultChannel {
-    passing: Mutex<ResultChannelState>,
+    state: Mutex<ResultChannelState>,
     changed: Condvar,
     limiter: Arc<QueryLimiter>,
 }
 
 impl ResultChannel {
-    fn end(&self, how: Result<()>) {
-        let mut passing = lock(&self.passing);
-        if passing.end.get_or_insert(how).is_err() {
-            passing.batch = None;
+    fn end(&self, status: Result<()>) {
+        let mut state = lock(&self.state);
+        if state.end.get_or_insert(status).is_err() {
+            state.batch = None;
         }
         self.changed.notify_all();
     }
@@ -90,11 +94,11 @@ impl ResultChannel {
 
 impl RowConsumer for ResultChannel {
     fn rows(&self, batch: RecordBatch) -> OperatorResult<()> {
-        let (began, mut passing) = (Instant::now(), lock(&self.passing));
-        while passing.end.is_none() && passing.batch.is_some() {
+        let (began, mut state) = (Instant::now(), lock(&self.state));
+        while state.end.is_none() && state.batch.is_some() {
             let waited = began.elapsed();
-            if waited > STALL_TIMEOUTS.1 || waited > STALL_TIMEOUTS.0 && self.limiter.has_waiters() {
-                let why = if waited > STALL_TIMEOUTS.1 {
+            if waited > STALL_TIMEOUT || waited > CONTENDED_STALL_TIMEOUT && self.limiter.has_waiters() {
+                let why = if waited > STALL_TIMEOUT {
                     ""
                 } else {
                     ", and other queries are queued (sql.postgres.max-queries)"
@@ -103,17 +107,17 @@ impl RowConsumer for ResultChannel {
                     "canceling statement: the client has not read any rows for {} s{why}",
                     waited.as_secs()
                 );
-                *passing = ResultChannelState { batch: None, end: Some(Err(error("57014", &message))) };
+                *state = ResultChannelState { batch: None, end: Some(Err(error("57014", &message))) };
                 return Err(OperatorError::fatal(message));
             }
-            passing = self
+            state = self
                 .changed
-                .wait_timeout(passing, STALL_CHECK_INTERVAL)
+                .wait_timeout(state, STALL_CHECK_INTERVAL)
                 .unwrap_or_else(PoisonError::into_inner)
                 .0;
         }
-        if passing.end.is_none() {
-            passing.batch = Some(batch);
+        if state.end.is_none() {
+            state.batch = Some(batch);
             self.changed.notify_all();
         }
         Ok(())
@@ -122,9 +126,9 @@ impl RowConsumer for ResultChannel {
 
 /// A running query. Dropping it cancels the query.
 pub(crate) struct RunningQuery {
-    passage: Arc<ResultChannel>,
-    /// Rows that are still wanted of a job that does not end by itself.
-    left: Option<u64>,
+    channel: Arc<ResultChannel>,
+    /// The number of rows that remain until the query's LIMIT, for a job that may be unbounded.
+    remaining_rows: Option<u64>,
     cancel: Box<dyn Fn() + Send + Sync>,
 }
 
@@ -139,7 +143,7 @@ pub(crate) enum Poll {
 /// The kind of rows that a started query produces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ResultKind {
-    /// Final rows, which end.
+    /// A bounded result without updates.
     Final,
     /// The first rows of an unbounded, insert-only source.
     Preview,
@@ -160,16 +164,16 @@ pub(crate) struct StartedQuery {
 /// A query's job, and the planner's warnings.
 type JobWithWarnings = (Box<PlannedJob>, Vec<String>);
 
-/// Plans a query whose rows go to `passage`.
+/// Plans a query whose rows go to `channel`.
 fn plan(
     session: &mut Session,
     query: &Statement,
-    passage: Arc<ResultChannel>,
+    channel: Arc<ResultChannel>,
     is_subscription: bool,
 ) -> Result<Option<JobWithWarnings>, SqlError> {
-    // Describing the query has left the same warnings.
+    // Discard the warnings from describing the query: planning raises them again.
     session.take_warnings();
-    session.collect_into(Some(passage));
+    session.collect_into(Some(channel));
     session.follow_tables(is_subscription);
     let planned = session.execute(query);
     session.follow_tables(false);
@@ -189,19 +193,21 @@ pub(crate) fn start(
 ) -> Result<StartedQuery> {
     let limiter = if is_subscription { &admission.subscriptions } else { &admission.queries };
     let permit = limiter.take(interrupt)?;
-    let passage = Arc::new(ResultChannel {
-        passing: Mutex::default(),
+    let channel = Arc::new(ResultChannel {
+        state: Mutex::default(),
         changed: Condvar::new(),
         limiter: limiter.clone(),
     });
+
     let planner = admission.planners.take(interrupt)?;
-    let planned = in_either_mode(engine, text, |session, query| {
-        plan(session, query, passage.clone(), is_subscription)
+    let planned = in_batch_or_streaming_mode(engine, text, |session, query| {
+        plan(session, query, channel.clone(), is_subscription)
     })?;
     drop(planner);
     let (rows, job, warnings) = planned
         .and_then(|(mut job, warnings)| Some((job.query.take()?, job, warnings)))
         .ok_or_else(|| error("XX000", "the statement is not a query"))?;
+
     let is_unbounded = job.graph.vertices.iter().any(|vertex| vertex.unbounded);
     let kind = match job.changelog_sample() {
         _ if is_subscription => ResultKind::Subscription,
@@ -214,7 +220,8 @@ pub(crate) fn start(
         None if is_unbounded => ResultKind::Preview,
         None => ResultKind::Final,
     };
-    let running = RunningQuery::watch(engine.start(*job)?, passage, rows.limit, permit)?;
+
+    let running = RunningQuery::watch(engine.start(*job)?, channel, rows.limit, permit)?;
     Ok(StartedQuery { fields: rows.columns, kind, warnings, running })
 }
 
@@ -222,18 +229,19 @@ impl RunningQuery {
     /// Starts the thread that reports the job's end and then releases its permit.
     fn watch(
         job: JobHandle,
-        passage: Arc<ResultChannel>,
+        channel: Arc<ResultChannel>,
         limit: Option<u64>,
         permit: QueryPermit,
     ) -> Result<Self> {
-        let running = Self { passage: passage.clone(), left: limit, cancel: Box::new(job.canceller()) };
+        let running =
+            Self { channel: channel.clone(), remaining_rows: limit, cancel: Box::new(job.canceller()) };
         let wait = move || {
             let ended = job.wait();
             drop(permit);
-            passage.end(match ended {
+            channel.end(match ended {
                 Ok(JobStatus::Finished) => Ok(()),
                 Ok(_) => Err(error("57014", "canceling statement due to user request")),
-                // Tasks and attempts mean nothing to a client.
+                // Strip the task and attempt prefix, which means nothing to a client.
                 Err(failure) => {
                     Err(of_message("22000", failure.to_string().splitn(2, "): ").last().unwrap_or_default()))
                 }
@@ -248,25 +256,26 @@ impl RunningQuery {
 
     /// Waits at most `wait` for the next batch.
     pub(crate) fn poll(&mut self, wait: Duration) -> Result<Poll> {
-        if self.left == Some(0) {
+        if self.remaining_rows == Some(0) {
             return Ok(Poll::End(None));
         }
-        let is_empty = |passing: &mut ResultChannelState| passing.batch.is_none() && passing.end.is_none();
-        let waited = self.passage.changed.wait_timeout_while(lock(&self.passage.passing), wait, is_empty);
-        let mut passing = waited.unwrap_or_else(PoisonError::into_inner).0;
-        if let Some(batch) = passing.batch.take() {
-            self.passage.changed.notify_all();
-            let count = self.left.unwrap_or(u64::MAX).min(batch.num_rows() as u64);
-            self.left = self.left.map(|left| left - count);
+
+        let is_empty = |state: &mut ResultChannelState| state.batch.is_none() && state.end.is_none();
+        let waited = self.channel.changed.wait_timeout_while(lock(&self.channel.state), wait, is_empty);
+        let mut state = waited.unwrap_or_else(PoisonError::into_inner).0;
+        if let Some(batch) = state.batch.take() {
+            self.channel.changed.notify_all();
+            let count = self.remaining_rows.unwrap_or(u64::MAX).min(batch.num_rows() as u64);
+            self.remaining_rows = self.remaining_rows.map(|remaining_rows| remaining_rows - count);
             return Ok(Poll::Batch(batch.slice(0, count as usize)));
         }
-        passing.end.clone().map_or(Ok(Poll::Pending), |end| end.map(|()| Poll::End(None)))
+        state.end.clone().map_or(Ok(Poll::Pending), |end| end.map(|()| Poll::End(None)))
     }
 }
 
 impl Drop for RunningQuery {
     fn drop(&mut self) {
         (self.cancel)();
-        self.passage.end(Ok(()));
+        self.channel.end(Ok(()));
     }
 }

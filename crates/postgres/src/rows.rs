@@ -60,7 +60,7 @@ impl Formats {
 
 /// A statement error or a connection error.
 pub(crate) enum Failure {
-    /// The client is told, and goes on.
+    /// The error is sent to the client, and the session continues.
     Statement(Error),
     Connection(std::io::Error),
 }
@@ -78,13 +78,13 @@ impl From<std::io::Error> for Failure {
 }
 
 /// A job that produces result batches.
-pub(crate) enum Feed {
+pub(crate) enum BatchProducer {
     Query(RunningQuery),
     Preview(Box<Preview>),
     Subscription(Box<Subscription>),
 }
 
-impl Feed {
+impl BatchProducer {
     fn poll(&mut self, wait: Duration) -> Result<Poll> {
         match self {
             Self::Query(query) => query.poll(wait),
@@ -99,7 +99,7 @@ pub(crate) struct Rows {
     source: RowSource,
     /// The role with which the query was planned. The user must still have it to get more rows.
     pub(crate) planned_as: Role,
-    /// Sent before the next row.
+    /// The notices to send before the next row.
     pub(crate) notices: Vec<String>,
 }
 
@@ -115,9 +115,9 @@ enum RowSource {
 
 struct Batches {
     fields: Vec<Field>,
-    /// The next batch is the last.
+    /// The buffered batches in reverse order, so that the next one can be popped.
     ready: Vec<RecordBatch>,
-    feed: Option<Feed>,
+    producer: Option<BatchProducer>,
 }
 
 /// How long to wait for the rows of a subscription. Other results are always awaited.
@@ -143,13 +143,13 @@ pub(crate) struct SendContext<'a> {
 pub(crate) enum Encoding<'a> {
     DataRows(&'a Formats),
     Copy(&'a CopyEncoder),
-    /// None: the rows are skipped.
+    /// The rows are skipped without being sent.
     Discard,
 }
 
 /// Writes rows to the client, and counts them.
 struct RowWriter<'a> {
-    to: SendContext<'a>,
+    context: SendContext<'a>,
     sent: u64,
     /// The fields of one row of a COPY.
     scratch: Vec<u8>,
@@ -157,7 +157,7 @@ struct RowWriter<'a> {
 
 impl RowWriter<'_> {
     fn is_binary(&self, column: usize) -> bool {
-        match self.to.encoding {
+        match self.context.encoding {
             Encoding::DataRows(formats) => formats.is_binary(column),
             Encoding::Copy(copy) => copy.is_binary(),
             Encoding::Discard => false,
@@ -167,12 +167,12 @@ impl RowWriter<'_> {
     /// Writes a row of `width` length-prefixed values, which `fields` appends.
     fn row(&mut self, width: usize, fields: impl FnOnce(&mut Vec<u8>)) -> std::io::Result<()> {
         self.sent += 1;
-        match self.to.encoding {
-            Encoding::DataRows(_) => self.to.wire.put_row(width, fields),
+        match self.context.encoding {
+            Encoding::DataRows(_) => self.context.wire.put_row(width, fields),
             Encoding::Copy(copy) => {
                 self.scratch.clear();
                 fields(&mut self.scratch);
-                self.to.wire.put_copy_data(|out| copy.row(&self.scratch, self.sent == 1, out))
+                self.context.wire.put_copy_data(|out| copy.row(&self.scratch, self.sent == 1, out))
             }
             Encoding::Discard => Ok(()),
         }
@@ -180,7 +180,7 @@ impl RowWriter<'_> {
 
     fn batch(&mut self, fields: &[Field], batch: &RecordBatch) -> Result<(), Failure> {
         let writers = fields.iter().zip(batch.columns()).enumerate().map(|(at, (field, array))| {
-            Writer::new(&field.data_type.kind, array, self.is_binary(at), self.to.zone)
+            Writer::new(&field.data_type.kind, array, self.is_binary(at), self.context.zone)
         });
         let writers = writers.collect::<Result<Vec<_>>>()?;
         for row in 0..batch.num_rows() {
@@ -201,7 +201,7 @@ impl RowWriter<'_> {
                 }
             })?;
             if self.sent.is_multiple_of(VALUE_CHUNK_ROWS) {
-                self.to.interrupt.check()?;
+                self.context.interrupt.check()?;
             }
         }
         Ok(())
@@ -214,11 +214,11 @@ impl Rows {
     }
 
     pub(crate) fn of_batches(fields: Vec<Field>, ready: Vec<RecordBatch>) -> Self {
-        Self::new(RowSource::Batches(Batches { fields, ready, feed: None }))
+        Self::new(RowSource::Batches(Batches { fields, ready, producer: None }))
     }
 
-    pub(crate) fn of_feed(fields: Vec<Field>, feed: Feed) -> Self {
-        Self::new(RowSource::Batches(Batches { fields, ready: Vec::new(), feed: Some(feed) }))
+    pub(crate) fn from_producer(fields: Vec<Field>, producer: BatchProducer) -> Self {
+        Self::new(RowSource::Batches(Batches { fields, ready: Vec::new(), producer: Some(producer) }))
     }
 
     /// The result of a catalog query, which stays charged to `memory` until it is dropped.
@@ -247,7 +247,7 @@ impl Rows {
     pub(crate) fn buffered_bytes(&self) -> usize {
         match &self.source {
             RowSource::Values { bytes, .. } => *bytes,
-            RowSource::Batches(Batches { feed: Some(_), .. }) => 0,
+            RowSource::Batches(Batches { producer: Some(_), .. }) => 0,
             RowSource::Batches(batches) => batches.ready.iter().map(RecordBatch::get_array_memory_size).sum(),
         }
     }
@@ -257,16 +257,16 @@ impl Rows {
         matches!(&self.source, RowSource::Batches(batches) if batches.is_live())
     }
 
-    /// Sends at most `most` rows, and returns their number.
-    pub(crate) fn send(&mut self, most: u64, to: SendContext<'_>) -> Result<u64, Failure> {
-        to.interrupt.require(self.planned_as)?;
-        self.notices.drain(..).try_for_each(|notice| to.wire.put_notice(&notice))?;
-        let mut writer = RowWriter { to, sent: 0, scratch: Vec::new() };
+    /// Sends at most `max_rows` rows, and returns their number.
+    pub(crate) fn send(&mut self, max_rows: u64, context: SendContext<'_>) -> Result<u64, Failure> {
+        context.interrupt.require(self.planned_as)?;
+        self.notices.drain(..).try_for_each(|notice| context.wire.put_notice(&notice))?;
+        let mut writer = RowWriter { context, sent: 0, scratch: Vec::new() };
         match &mut self.source {
             RowSource::Values { types, rows, .. } => {
-                writer.values(types, rows.take(usize::try_from(most).unwrap_or(usize::MAX)))?
+                writer.values(types, rows.take(usize::try_from(max_rows).unwrap_or(usize::MAX)))?
             }
-            RowSource::Batches(batches) => batches.send(most, self.planned_as, &mut writer)?,
+            RowSource::Batches(batches) => batches.send(max_rows, self.planned_as, &mut writer)?,
         }
         Ok(writer.sent)
     }
@@ -274,26 +274,30 @@ impl Rows {
 
 impl Batches {
     fn is_live(&self) -> bool {
-        matches!(self.feed, Some(Feed::Subscription(_)))
+        matches!(self.producer, Some(BatchProducer::Subscription(_)))
     }
 
-    fn send(&mut self, most: u64, planned_as: Role, writer: &mut RowWriter<'_>) -> Result<(), Failure> {
+    fn send(&mut self, max_rows: u64, planned_as: Role, writer: &mut RowWriter<'_>) -> Result<(), Failure> {
         let (is_live, mut is_overdue) = (self.is_live(), false);
-        let wait = if is_live { writer.to.wait } else { Wait::Forever };
-        while writer.sent < most {
+        let wait = if is_live { writer.context.wait } else { Wait::Forever };
+        while writer.sent < max_rows {
             if let Some(batch) = self.ready.pop() {
-                let (rows, wanted) =
-                    (batch.num_rows(), usize::try_from(most - writer.sent).unwrap_or(usize::MAX));
-                self.ready.extend((wanted < rows).then(|| batch.slice(wanted, rows - wanted)));
-                writer.batch(&self.fields, &batch.slice(0, wanted.min(rows)))?;
+                let (rows, remaining) =
+                    (batch.num_rows(), usize::try_from(max_rows - writer.sent).unwrap_or(usize::MAX));
+                self.ready.extend((remaining < rows).then(|| batch.slice(remaining, rows - remaining)));
+                writer.batch(&self.fields, &batch.slice(0, remaining.min(rows)))?;
                 if is_live {
-                    writer.to.wire.send()?;
+                    writer.context.wire.send()?;
                 }
                 continue;
             }
-            let Some(feed) = self.feed.as_mut().filter(|_| !is_overdue) else { break };
-            writer.to.interrupt.check()?;
-            writer.to.interrupt.require(planned_as)?;
+
+            if is_overdue {
+                break;
+            }
+            let Some(producer) = self.producer.as_mut() else { break };
+            writer.context.interrupt.check()?;
+            writer.context.interrupt.require(planned_as)?;
             let timeout = match wait {
                 Wait::FirstRow if writer.sent > 0 => Duration::ZERO,
                 Wait::Until(deadline) => {
@@ -303,14 +307,14 @@ impl Batches {
             };
             // One last poll takes what is available.
             is_overdue = timeout.is_zero();
-            match feed.poll(timeout)? {
+            match producer.poll(timeout)? {
                 Poll::Batch(batch) => self.ready.push(batch),
                 // A client must see the start of a COPY although no row has come.
-                Poll::Pending if is_live => writer.to.wire.send()?,
+                Poll::Pending if is_live => writer.context.wire.send()?,
                 Poll::Pending => {}
                 Poll::End(notice) => {
-                    self.feed = None;
-                    notice.into_iter().try_for_each(|notice| writer.to.wire.put_notice(&notice))?;
+                    self.producer = None;
+                    notice.into_iter().try_for_each(|notice| writer.context.wire.put_notice(&notice))?;
                 }
             }
         }

@@ -16,13 +16,15 @@ use crate::engine::Cluster;
 use crate::error::Result;
 use crate::interrupt::Interrupt;
 use crate::lock;
-use crate::login::{Client, StartupRequest, greet, random};
+use crate::login::{Client, StartupRequest, random, read_startup};
 use crate::query_limit::Admission;
 use crate::session::{Session, SharedState};
 use crate::wire::Socket;
 
-/// The authentication timeout, and the timeout for a write to the client to make progress.
-const AUTH_AND_WRITE_TIMEOUTS: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(600));
+/// How long a client may take to authenticate.
+const AUTH_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a write to the client may make no progress.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Lower bound on the limit for unauthenticated connections, which otherwise equals the connection limit.
 const MIN_UNAUTHENTICATED_LIMIT: usize = 128;
@@ -33,9 +35,9 @@ const STACK_BYTES: usize = 512 << 10;
 /// Limits on concurrent connections and queries.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// `sql.postgres.max-connections`.
+    /// The maximum number of connections (`sql.postgres.max-connections`).
     pub connections: usize,
-    /// `sql.postgres.max-queries`.
+    /// The maximum number of concurrent queries (`sql.postgres.max-queries`).
     pub queries: usize,
 }
 
@@ -43,9 +45,9 @@ struct ServerState {
     cluster: Arc<dyn Cluster>,
     limits: Limits,
     sessions: Arc<SharedState>,
-    /// By their numbers, which count up.
-    arriving: Mutex<BTreeMap<u64, Arc<TcpStream>>>,
-    has_ended: AtomicBool,
+    /// The connections that have not authenticated yet, by ascending connection number.
+    unauthenticated: Mutex<BTreeMap<u64, Arc<TcpStream>>>,
+    is_stopped: AtomicBool,
 }
 
 /// A running server. Dropping it closes its connections.
@@ -55,10 +57,10 @@ pub struct Server {
 }
 
 impl Server {
-    /// Serves a cluster.
+    /// Starts accepting the cluster's clients on `listener`.
     ///
     /// # Errors
-    /// When the system gives no thread.
+    /// When the listener thread cannot be started.
     pub fn start(listener: TcpListener, cluster: Arc<dyn Cluster>, limits: Limits) -> io::Result<Self> {
         let address = listener.local_addr()?;
         let (admission, clients) = (Admission::new(limits.queries), Clients::new(limits.connections));
@@ -66,15 +68,15 @@ impl Server {
             cluster,
             limits,
             sessions: Arc::new(SharedState { admission, clients }),
-            arriving: Mutex::default(),
-            has_ended: false.into(),
+            unauthenticated: Mutex::default(),
+            is_stopped: false.into(),
         });
         let accepting = shared.clone();
         std::thread::Builder::new().name("postgres".into()).spawn(move || accepting.accept(&listener))?;
         Ok(Self { address, shared })
     }
 
-    /// Where it listens.
+    /// The address on which the server listens.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -82,46 +84,47 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        self.shared.has_ended.store(true, Ordering::Relaxed);
+        self.shared.is_stopped.store(true, Ordering::Relaxed);
         // Wakes the thread that accepts.
         drop(TcpStream::connect_timeout(&self.address, Duration::from_secs(1)));
-        lock(&self.shared.arriving).values().for_each(|socket| close(socket));
+        lock(&self.shared.unauthenticated).values().for_each(|socket| close(socket));
         self.shared.sessions.clients.terminate_all();
     }
 }
 
 fn close(socket: &TcpStream) {
-    // It may be closed already.
+    // The socket may be closed already.
     let _ = socket.shutdown(Shutdown::Both);
 }
 
 impl ServerState {
     fn accept(self: &Arc<Self>, listener: &TcpListener) {
         for (number, stream) in (1..).zip(listener.incoming()) {
-            if self.has_ended.load(Ordering::Relaxed) {
+            if self.is_stopped.load(Ordering::Relaxed) {
                 return;
             }
-            if let Err(error) = stream.and_then(|stream| self.welcome(number, Arc::new(stream))) {
+            if let Err(error) = stream.and_then(|stream| self.spawn_client_thread(number, Arc::new(stream))) {
                 tracing::warn!(%error, "cannot accept a PostgreSQL client connection");
-                lock(&self.arriving).remove(&number);
+                lock(&self.unauthenticated).remove(&number);
                 std::thread::sleep(Duration::from_millis(100));
             }
         }
     }
 
-    fn welcome(self: &Arc<Self>, number: u64, stream: Arc<TcpStream>) -> io::Result<()> {
-        let mut arriving = lock(&self.arriving);
-        arriving.insert(number, stream.clone());
-        if arriving.len() > self.limits.connections.max(MIN_UNAUTHENTICATED_LIMIT) {
-            arriving.pop_first().into_iter().for_each(|(_, oldest)| close(&oldest));
+    fn spawn_client_thread(self: &Arc<Self>, number: u64, stream: Arc<TcpStream>) -> io::Result<()> {
+        let mut unauthenticated = lock(&self.unauthenticated);
+        unauthenticated.insert(number, stream.clone());
+        if unauthenticated.len() > self.limits.connections.max(MIN_UNAUTHENTICATED_LIMIT) {
+            unauthenticated.pop_first().into_iter().for_each(|(_, oldest)| close(&oldest));
         }
-        drop(arriving);
+        drop(unauthenticated);
+
         let shared = self.clone();
         let serve = move || {
             if let Err(error) = shared.serve(number, stream) {
                 tracing::debug!(%error, "PostgreSQL client disconnected");
             }
-            lock(&shared.arriving).remove(&number);
+            lock(&shared.unauthenticated).remove(&number);
         };
         std::thread::Builder::new()
             .name("postgres-client".into())
@@ -133,23 +136,24 @@ impl ServerState {
     fn serve(&self, number: u64, stream: Arc<TcpStream>) -> io::Result<()> {
         let from = stream.peer_addr()?;
         stream.set_nodelay(true)?;
-        stream.set_write_timeout(Some(AUTH_AND_WRITE_TIMEOUTS.1))?;
-        let socket =
-            Socket { stream: stream.clone(), deadline: Some(Instant::now() + AUTH_AND_WRITE_TIMEOUTS.0) };
-        let mut client = match greet(socket, &*self.cluster)? {
+        stream.set_write_timeout(Some(WRITE_TIMEOUT))?;
+        let socket = Socket { stream: stream.clone(), deadline: Some(Instant::now() + AUTH_TIMEOUT) };
+
+        let mut client = match read_startup(socket, &*self.cluster)? {
             StartupRequest::Client(client) => client,
             StartupRequest::Cancel(key) => {
                 self.sessions.clients.cancel(&key);
                 return Ok(());
             }
         };
+
         let (id, mut key) = ((number % i32::MAX as u64) as i32, random::<8>()?);
         key[..4].copy_from_slice(&id.to_be_bytes());
-        let user = client.log_in(&*self.cluster, from)?;
-        lock(&self.arriving).remove(&number);
+        let user = client.authenticate(&*self.cluster, from)?;
+        lock(&self.unauthenticated).remove(&number);
         match user.and_then(|user| self.admit(&client, &user, from, key, stream)) {
             Ok((_registration, session)) => Connection::new(client.wire, session).serve(key),
-            Err(refusal) => client.wire.put_error("FATAL", &refusal).and_then(|()| client.wire.send()),
+            Err(rejection) => client.wire.put_error("FATAL", &rejection).and_then(|()| client.wire.send()),
         }
     }
 

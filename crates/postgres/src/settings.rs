@@ -13,46 +13,47 @@ pub(crate) const SEARCH_PATH: &str = "search_path";
 /// How long a query with LIMIT waits for the rows of an unbounded source.
 pub(crate) const PREVIEW_TIMEOUT: &str = "streamkeeper.preview_timeout";
 
-/// Maximum number of custom settings (those with a dot in their name), and maximum bytes of any name and
-/// value.
-const SETTING_LIMITS: (usize, usize) = (100, 1024);
+/// Maximum number of settings that a session can change, including custom ones (with a dot in their name).
+const MAX_SETTINGS: usize = 100;
+/// Maximum size of a setting's name or value.
+const MAX_SETTING_BYTES: usize = 1024;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum AllowedValues {
     Anything,
-    /// Nothing but what it is.
-    Itself,
+    /// Only the default value.
+    DefaultOnly,
 }
 
-use AllowedValues::{Anything, Itself};
+use AllowedValues::{Anything, DefaultOnly};
 
 /// Name, default value, allowed values, and whether changes are reported to the client.
 const BUILT_IN_SETTINGS: &[(&str, &str, AllowedValues, bool)] = &[
     ("application_name", "", Anything, true),
-    ("bytea_output", "hex", Itself, false),
-    ("client_encoding", "UTF8", Itself, true),
+    ("bytea_output", "hex", DefaultOnly, false),
+    ("client_encoding", "UTF8", DefaultOnly, true),
     ("client_min_messages", "notice", Anything, false),
-    ("DateStyle", "ISO, MDY", Itself, true),
+    ("DateStyle", "ISO, MDY", DefaultOnly, true),
     ("default_transaction_isolation", "read committed", Anything, false),
     ("default_transaction_read_only", "off", Anything, true),
     ("extra_float_digits", "1", Anything, false),
     ("idle_in_transaction_session_timeout", "0", Anything, false),
-    ("in_hot_standby", "off", Itself, true),
-    ("integer_datetimes", "on", Itself, true),
-    ("IntervalStyle", "postgres", Itself, true),
-    ("is_superuser", "off", Itself, true),
+    ("in_hot_standby", "off", DefaultOnly, true),
+    ("integer_datetimes", "on", DefaultOnly, true),
+    ("IntervalStyle", "postgres", DefaultOnly, true),
+    ("is_superuser", "off", DefaultOnly, true),
     ("jit", "off", Anything, false),
-    ("lc_collate", "C", Itself, false),
-    ("lc_ctype", "C", Itself, false),
+    ("lc_collate", "C", DefaultOnly, false),
+    ("lc_ctype", "C", DefaultOnly, false),
     ("lock_timeout", "0", Anything, false),
-    ("max_identifier_length", "63", Itself, false),
-    ("max_index_keys", "32", Itself, false),
+    ("max_identifier_length", "63", DefaultOnly, false),
+    ("max_index_keys", "32", DefaultOnly, false),
     ("row_security", "on", Anything, false),
     (SEARCH_PATH, "\"$user\", public", Anything, false),
-    ("server_encoding", "UTF8", Itself, true),
-    ("server_version", "15.0", Itself, true),
-    ("server_version_num", "150000", Itself, false),
-    ("standard_conforming_strings", "on", Itself, true),
+    ("server_encoding", "UTF8", DefaultOnly, true),
+    ("server_version", "15.0", DefaultOnly, true),
+    ("server_version_num", "150000", DefaultOnly, false),
+    ("standard_conforming_strings", "on", DefaultOnly, true),
     ("statement_timeout", "0", Anything, false),
     (PREVIEW_TIMEOUT, "10s", Anything, false),
     ("synchronous_commit", "on", Anything, false),
@@ -61,13 +62,13 @@ const BUILT_IN_SETTINGS: &[(&str, &str, AllowedValues, bool)] = &[
     ("transaction_read_only", "off", Anything, false),
     ("work_mem", "4MB", Anything, false),
     // Tools read these.
-    ("array_nulls", "on", Itself, false),
-    ("block_size", "8192", Itself, false),
-    ("lc_monetary", "C", Itself, false),
-    ("lc_numeric", "C", Itself, false),
-    ("lc_time", "C", Itself, false),
-    ("password_encryption", "scram-sha-256", Itself, false),
-    ("role", "none", Itself, false),
+    ("array_nulls", "on", DefaultOnly, false),
+    ("block_size", "8192", DefaultOnly, false),
+    ("lc_monetary", "C", DefaultOnly, false),
+    ("lc_numeric", "C", DefaultOnly, false),
+    ("lc_time", "C", DefaultOnly, false),
+    ("password_encryption", "scram-sha-256", DefaultOnly, false),
+    ("role", "none", DefaultOnly, false),
     // Tools set these, which cannot change a result here.
     ("backslash_quote", "safe_encoding", Anything, false),
     ("check_function_bodies", "on", Anything, false),
@@ -110,8 +111,8 @@ const BUILT_IN_SETTINGS: &[(&str, &str, AllowedValues, bool)] = &[
     ("xmloption", "content", Anything, false),
 ];
 
-fn known(name: &str) -> Option<&'static (&'static str, &'static str, AllowedValues, bool)> {
-    BUILT_IN_SETTINGS.iter().find(|known| known.0.eq_ignore_ascii_case(name))
+fn built_in_setting(name: &str) -> Option<&'static (&'static str, &'static str, AllowedValues, bool)> {
+    BUILT_IN_SETTINGS.iter().find(|setting| setting.0.eq_ignore_ascii_case(name))
 }
 
 /// The settings that the session has changed, by lower-case name.
@@ -120,29 +121,32 @@ pub(crate) struct Settings(BTreeMap<String, String>);
 
 impl Settings {
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
-        self.0.get(name).map(String::as_str).or_else(|| Some(known(name)?.1))
+        self.0.get(name).map(String::as_str).or_else(|| Some(built_in_setting(name)?.1))
     }
 
-    /// A name as PostgreSQL writes it.
-    pub(crate) fn title(name: &str) -> &str {
-        known(name).map_or(name, |known| known.0)
+    /// The canonical spelling of a setting's name.
+    pub(crate) fn canonical_name(name: &str) -> &str {
+        built_in_setting(name).map_or(name, |setting| setting.0)
     }
 
     pub(crate) fn all(&self) -> Vec<(String, String)> {
         let names = BUILT_IN_SETTINGS
             .iter()
-            .map(|known| known.0)
-            .chain(self.0.keys().map(String::as_str).filter(|name| known(name).is_none()));
+            .map(|setting| setting.0)
+            .chain(self.0.keys().map(String::as_str).filter(|name| built_in_setting(name).is_none()));
         names.filter_map(|name| Some((name.to_owned(), self.get(&name.to_lowercase())?.to_owned()))).collect()
     }
 
-    /// Those that a client is told of, unless he knows them from `told`.
-    pub(crate) fn news(&self, told: Option<&Self>) -> Vec<(String, String)> {
-        let is_new =
-            |name: &str, value: &str| told.is_none_or(|told| told.get(&name.to_lowercase()) != Some(value));
+    /// The settings to report in ParameterStatus messages: those that differ from `reported`.
+    pub(crate) fn changes_to_report(&self, reported: Option<&Self>) -> Vec<(String, String)> {
+        let is_new = |name: &str, value: &str| {
+            reported.is_none_or(|reported| reported.get(&name.to_lowercase()) != Some(value))
+        };
         self.all()
             .into_iter()
-            .filter(|(name, value)| known(name).is_some_and(|known| known.3) && is_new(name, value))
+            .filter(|(name, value)| {
+                built_in_setting(name).is_some_and(|setting| setting.3) && is_new(name, value)
+            })
             .collect()
     }
 
@@ -150,33 +154,34 @@ impl Settings {
         let invalid = |hint: &str| {
             Err(error(
                 "22023",
-                format!("invalid value for parameter \"{}\": \"{value}\"{hint}", Self::title(name)),
+                format!("invalid value for parameter \"{}\": \"{value}\"{hint}", Self::canonical_name(name)),
             ))
         };
-        let plain = |text: &str| text.replace(|letter: char| !letter.is_alphanumeric(), "").to_lowercase();
-        let value = match (name, known(name)) {
-            _ if name.len().max(value.len()) > SETTING_LIMITS.1
-                || self.0.len() >= SETTING_LIMITS.0 && !self.0.contains_key(name) =>
+        let normalized =
+            |text: &str| text.replace(|letter: char| !letter.is_alphanumeric(), "").to_lowercase();
+        let value = match (name, built_in_setting(name)) {
+            _ if name.len().max(value.len()) > MAX_SETTING_BYTES
+                || self.0.len() >= MAX_SETTINGS && !self.0.contains_key(name) =>
             {
                 return Err(error(
                     "54000",
                     format!(
                         "a session can have at most {} settings, each of at most {} bytes",
-                        SETTING_LIMITS.0, SETTING_LIMITS.1
+                        MAX_SETTINGS, MAX_SETTING_BYTES
                     ),
                 ));
             }
             (_, None) if !name.contains('.') => {
                 return Err(error("42704", format!("unrecognized configuration parameter \"{name}\"")));
             }
-            ("datestyle", _) if plain(value).contains("iso") => return Ok(()),
-            // Who says so takes the bytes as they come.
-            ("client_encoding", _) if ["unicode", "sqlascii"].contains(&&*plain(value)) => return Ok(()),
-            (_, Some((_, own, Itself, _))) => {
-                return if plain(value) == plain(own) {
+            ("datestyle", _) if normalized(value).contains("iso") => return Ok(()),
+            // UNICODE is an alias of UTF8, and a SQL_ASCII client accepts bytes without conversion.
+            ("client_encoding", _) if ["unicode", "sqlascii"].contains(&&*normalized(value)) => return Ok(()),
+            (_, Some((_, default_value, DefaultOnly, _))) => {
+                return if normalized(value) == normalized(default_value) {
                     Ok(())
                 } else {
-                    invalid(&format!("; only {own} is supported"))
+                    invalid(&format!("; only {default_value} is supported"))
                 };
             }
             (TIME_ZONE, _) if zone_name(value).parse::<Zone>().is_err() => return invalid(""),
@@ -188,7 +193,7 @@ impl Settings {
         Ok(())
     }
 
-    /// Takes over what a setting is in others.
+    /// Resets a setting to its value in `to`.
     pub(crate) fn reset(&mut self, name: &str, to: &Self) {
         self.0.remove(name);
         self.0.extend(to.0.get_key_value(name).map(|(name, value)| (name.clone(), value.clone())));
@@ -202,7 +207,7 @@ impl Settings {
         self.get(PREVIEW_TIMEOUT).and_then(duration).unwrap_or_default()
     }
 
-    /// The time zone, as Flink calls it.
+    /// The time zone, in Flink's notation.
     pub(crate) fn zone(&self) -> String {
         zone_name(self.get(TIME_ZONE).unwrap_or_default())
     }
@@ -213,7 +218,8 @@ impl Settings {
     }
 }
 
-/// PostgreSQL counts hours to the east, but the offsets of POSIX, as in `GMT-02:00`, to the west.
+/// Converts a time zone to Flink's notation. PostgreSQL counts a plain number of hours eastward, but a POSIX
+/// offset such as `GMT-02:00` westward.
 fn zone_name(value: &str) -> String {
     if let Ok(hours) = value.parse::<i8>() {
         return format!("GMT{hours:+03}:00");
@@ -227,9 +233,9 @@ fn zone_name(value: &str) -> String {
     }
 }
 
-/// A zone of Flink's as a value of the setting.
+/// Converts a Flink time zone to a value of the `TimeZone` setting.
 pub(crate) fn zone_value(zone: Zone) -> String {
-    // Turning the sign round goes both ways.
+    // Flipping the sign of the offset is its own inverse.
     zone_name(&zone.to_string())
 }
 
@@ -237,6 +243,6 @@ pub(crate) fn duration(value: &str) -> Option<Duration> {
     let (number, unit) =
         value.split_at(value.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(value.len()));
     let units = [("", 1), ("ms", 1), ("s", 1_000), ("min", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
-    let each = units.iter().find(|(name, _)| *name == unit.trim())?.1;
-    Some(Duration::from_millis(u64::from(number.parse::<u32>().ok()?) * each))
+    let unit_ms = units.iter().find(|(name, _)| *name == unit.trim())?.1;
+    Some(Duration::from_millis(u64::from(number.parse::<u32>().ok()?) * unit_ms))
 }

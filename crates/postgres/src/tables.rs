@@ -21,7 +21,7 @@ pub(crate) const PUBLIC: &str = "public";
 pub(crate) struct Table {
     pub(crate) name: TableName,
     pub(crate) columns: Vec<Field>,
-    /// Of a materialized table.
+    /// The columns and key, if this is a materialized table that supports point lookups.
     pub(crate) shape: Option<Shape>,
     /// The notice for a read, if it is a stale materialized table.
     pub(crate) stale_notice: Option<String>,
@@ -31,17 +31,17 @@ pub(crate) struct Table {
 #[derive(Debug)]
 pub struct Tables {
     pub(crate) catalog: Catalog,
-    /// The databases by their schemas.
+    /// The database name of each schema.
     databases: BTreeMap<String, String>,
-    /// By their names in lower case.
+    /// The tables and views, by lower-case name.
     tables: BTreeMap<String, Vec<Table>>,
 }
 
 impl Tables {
-    /// Those that a session has. What it cannot read is left out.
+    /// Takes a snapshot of a session's tables and views. Invalid definitions are omitted.
     pub fn of(session: &Session) -> Self {
         let all = session.databases();
-        // A database that is called so keeps its name.
+        // If a database is actually named `public`, it retains that name.
         let schema = |database: &str| {
             if database == DEFAULT_DATABASE && !all.contains_key(PUBLIC) { PUBLIC } else { database }
                 .to_owned()
@@ -52,12 +52,13 @@ impl Tables {
             .chain([DEFAULT_DATABASE])
             .map(|name| (schema(name), name.to_owned()))
             .collect();
+
         let (mut relations, mut tables) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
         let mut materialized = BTreeMap::new();
         for (database, name) in session.definitions().into_keys() {
             let path = DatabasePath::of_default(&database).object(name.clone());
             let Some(object) = session.catalog().object(&path) else { continue };
-            let (relation, columns, shape) = shown(schema(&database), name.clone(), object);
+            let (relation, columns, shape) = to_relation(schema(&database), name.clone(), object);
             if let CatalogObject::Table(table) = object
                 && let Some(definition) = &table.materialized
             {
@@ -73,27 +74,32 @@ impl Tables {
                 shape,
             });
         }
+
         let catalog = Catalog::new(databases.keys().cloned().collect(), relations);
         Self { catalog: catalog.with_materialized(materialized), databases, tables }
     }
 
-    /// The database that a schema is.
+    /// Maps a schema name to its database.
     pub(crate) fn database(&self, schema: &str) -> Option<&str> {
         self.databases.get(schema).map(String::as_str)
     }
 
-    /// The schema that a database is.
+    /// Maps a database name to its schema.
     pub(crate) fn schema<'a>(&self, database: &'a str) -> &'a str {
         if self.database(PUBLIC) == Some(database) { PUBLIC } else { database }
     }
 
-    /// Those that have a name in any case and any database.
-    pub(crate) fn called(&self, name: &str) -> &[Table] {
+    /// The tables with this name in all databases, ignoring case.
+    pub(crate) fn by_name(&self, name: &str) -> &[Table] {
         self.tables.get(&name.to_lowercase()).map_or(&[], Vec::as_slice)
     }
 }
 
-fn shown(schema: String, name: String, object: &CatalogObject) -> (Relation, Vec<Field>, Option<Shape>) {
+fn to_relation(
+    schema: String,
+    name: String,
+    object: &CatalogObject,
+) -> (Relation, Vec<Field>, Option<Shape>) {
     let column = |field: &Field, comment| Column {
         name: field.name.clone(),
         data_type: type_of(&field.data_type.kind),
@@ -103,16 +109,18 @@ fn shown(schema: String, name: String, object: &CatalogObject) -> (Relation, Vec
     };
     match object {
         CatalogObject::Table(table) => {
-            let typed = table
-                .columns
-                .iter()
-                .filter_map(|of| Some((Field::new(&of.name, of.data_type.clone()?), of.comment.clone())));
+            let typed = table.columns.iter().filter_map(|declared_column| {
+                Some((
+                    Field::new(&declared_column.name, declared_column.data_type.clone()?),
+                    declared_column.comment.clone(),
+                ))
+            });
             let (fields, columns): (Vec<_>, Vec<_>) =
                 typed.map(|(field, comment)| (field.clone(), column(&field, comment))).unzip();
             let declared = table.primary_key.iter().flat_map(|key| &key.columns);
             let primary_key =
                 declared.filter_map(|name| fields.iter().position(|field| field.name == *name)).collect();
-            // Columns that are computed when they are read are the engine's business.
+            // A table with computed columns has no point lookups, because only the engine can evaluate them.
             let shape = table.shape().filter(|shape| shape.columns.len() == table.columns.len());
             (
                 Relation { schema, name, columns, primary_key, comment: table.comment.clone(), view: None },

@@ -21,7 +21,7 @@ pub(crate) struct Template {
     text: String,
     /// For a statement that is not a query: the tables that it names and their columns, by their names in lower case.
     spellings: Option<BTreeMap<String, String>>,
-    /// As the client has declared them, or as they were inferred.
+    /// The parameter types, as declared by the client or else inferred.
     pub(crate) parameters: Vec<Type>,
 }
 
@@ -39,21 +39,22 @@ fn index(token: &Token<'_>) -> Result<usize> {
 }
 
 impl Template {
-    /// A query. `given` has the types of the parameters that the client has declared.
-    pub(crate) fn query(text: String, given: &[Type]) -> Result<Self> {
-        let mut parameters = given.to_vec();
+    /// Creates the template of a query. `declared_types` holds the parameter types that the client has
+    /// specified.
+    pub(crate) fn query(text: String, declared_types: &[Type]) -> Result<Self> {
+        let mut parameters = declared_types.to_vec();
         for token in lexer::tokens(&text).filter(|token| token.kind == TokenKind::Parameter) {
             parameters.resize(parameters.len().max(index(&token)? + 1), Type::UNKNOWN);
         }
         Ok(Self { text, spellings: None, parameters })
     }
 
-    /// Any other statement.
-    pub(crate) fn statement(text: String, given: &[Type], tables: &Tables) -> Result<Self> {
+    /// Creates the template of a statement that is not a query.
+    pub(crate) fn statement(text: String, declared_types: &[Type], tables: &Tables) -> Result<Self> {
         let mut spellings = BTreeMap::new();
         // The name of the statement's table is among its first tokens. Only INSERT names columns.
         let is_insert = lexer::tokens(&text).next().is_some_and(|first| first.is("insert"));
-        for table in lexer::tokens(&text).take(12).flat_map(|token| tables.called(&token.value())) {
+        for table in lexer::tokens(&text).take(12).flat_map(|token| tables.by_name(&token.value())) {
             let is_named = |name: &&String| is_insert && !name.eq_ignore_ascii_case(&table.name.name);
             let columns = table.columns.iter().map(|column| &column.name).filter(is_named);
             for name in columns.chain([&table.name.name]) {
@@ -63,16 +64,16 @@ impl Template {
                 }
             }
         }
-        Ok(Self { spellings: Some(spellings), ..Self::query(text, given)? })
+        Ok(Self { spellings: Some(spellings), ..Self::query(text, declared_types)? })
     }
 
-    /// The memory that it takes, roughly.
+    /// The approximate memory usage in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.text.len() + self.spellings.iter().flatten().map(|(name, _)| 2 * name.len()).sum::<usize>()
     }
 
-    /// Takes the types that the engine has inferred. Any other parameter is text.
-    pub(crate) fn learn(&mut self, inferred: &BTreeMap<usize, DataType>) {
+    /// Sets the undeclared parameter types to those that the engine has inferred, or else to text.
+    pub(crate) fn set_inferred_types(&mut self, inferred: &BTreeMap<usize, DataType>) {
         for (at, parameter) in
             self.parameters.iter_mut().enumerate().filter(|(_, known)| **known == Type::UNKNOWN)
         {
@@ -106,12 +107,13 @@ impl Template {
         text += &self.text[end..];
         let Some(spellings) = &self.spellings else { return Ok(canonical_query(&text)) };
         canonical_statement(&text, &|name| spellings.get(&name.to_lowercase()).cloned())
-            .map_err(|refused| of_sql(&refused))
+            .map_err(|cause| of_sql(&cause))
     }
 }
 
 impl SessionValues<'_> {
-    /// The text with the value of each such function as its argument, so that a result column keeps its name.
+    /// Rewrites each session function in `text` to take its value as an argument, which preserves the name of
+    /// its result column.
     pub(crate) fn fill(&self, text: &str, tokens: &[Token<'_>]) -> String {
         let (mut filled, mut end) = (String::with_capacity(text.len()), 0);
         for (at, token) in tokens.iter().enumerate().filter(|(_, token)| token.kind == TokenKind::Word) {

@@ -76,8 +76,8 @@ pub(crate) fn malformed(what: impl ToString) -> io::Error {
 /// A message from the client, or the error for a rejected one.
 pub(crate) enum IncomingMessage {
     Message(PgWireFrontendMessage),
-    /// A message of this type that cannot be taken.
-    Refused(u8, Error),
+    /// The type byte of a rejected message, and the error.
+    Rejected(u8, Error),
 }
 
 pub(crate) struct MessageStream {
@@ -88,15 +88,15 @@ pub(crate) struct MessageStream {
 }
 
 impl MessageStream {
-    /// Once the client has said who he is.
+    /// Wraps a stream whose startup message has been read.
     pub(crate) fn new(stream: Stream) -> Self {
         let mut context = DecodeContext::new(ProtocolVersion::PROTOCOL3_0);
         (context.awaiting_frontend_ssl, context.awaiting_frontend_startup) = (false, false);
         Self { stream: BufReader::new(stream), context, unsent: Vec::new(), scratch: BytesMut::new() }
     }
 
-    /// He has logged in, and may be silent for as long as he likes.
-    pub(crate) fn wait_for_ever(&mut self) -> io::Result<()> {
+    /// Removes the authentication deadline: an authenticated client may be idle indefinitely.
+    pub(crate) fn clear_deadline(&mut self) -> io::Result<()> {
         let socket = match self.stream.get_mut() {
             Stream::Plain(socket) => socket,
             Stream::Tls(tls) => &mut tls.sock,
@@ -116,19 +116,18 @@ impl MessageStream {
         if length > limit {
             io::copy(&mut self.stream.by_ref().take(length as u64), &mut io::sink())?;
             let message = format!("message size of {length} bytes exceeds the limit of {limit}");
-            return Ok(IncomingMessage::Refused(kind, Error { code: "54000", message }));
+            return Ok(IncomingMessage::Rejected(kind, Error { code: "54000", message }));
         }
+
         let mut frame = BytesMut::zeroed(5 + length);
         frame[..5].copy_from_slice(&head);
         self.stream.read_exact(&mut frame[5..])?;
-        // The text of a statement would be mended without a word.
-        let text = frame[5..]
-            .split(|byte| *byte == 0)
-            .nth(usize::from(kind == b'P'))
-            .filter(|_| matches!(kind, b'P' | b'Q'));
-        if text.is_some_and(|text| std::str::from_utf8(text).is_err()) {
-            return Ok(IncomingMessage::Refused(kind, crate::values::not_utf8()));
+        // Validate the statement text here, because the decoder would silently replace invalid UTF-8.
+        let text = frame[5..].split(|byte| *byte == 0).nth(usize::from(kind == b'P'));
+        if matches!(kind, b'P' | b'Q') && text.is_some_and(|text| std::str::from_utf8(text).is_err()) {
+            return Ok(IncomingMessage::Rejected(kind, crate::values::not_utf8()));
         }
+
         let message = PgWireFrontendMessage::decode(&mut frame, &self.context).map_err(malformed)?;
         message.map(IncomingMessage::Message).ok_or_else(|| malformed("invalid message format"))
     }
@@ -137,27 +136,28 @@ impl MessageStream {
         self.scratch.clear();
         message.encode(&mut self.scratch).map_err(malformed)?;
         self.unsent.extend_from_slice(&self.scratch);
-        self.send_if_much()
+        self.flush_if_full()
     }
 
-    /// Puts a row of so many values, which `write` appends: rows are too many to be made as messages first.
+    /// Buffers a `DataRow` with this number of `values`, which `write` appends. Building a message object per
+    /// row would be too slow.
     pub(crate) fn put_row(&mut self, values: usize, write: impl FnOnce(&mut Vec<u8>)) -> io::Result<()> {
         self.unsent.push(b'D');
         crate::values::with_length(&mut self.unsent, 4, |out| {
             out.extend((values as u16).to_be_bytes());
             write(out);
         });
-        self.send_if_much()
+        self.flush_if_full()
     }
 
-    /// Puts a `CopyData` message with the content that `write` appends.
+    /// Buffers a `CopyData` message with the content that `write` appends.
     pub(crate) fn put_copy_data(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> io::Result<()> {
         self.unsent.push(b'd');
         crate::values::with_length(&mut self.unsent, 4, write);
-        self.send_if_much()
+        self.flush_if_full()
     }
 
-    /// `severity`: `ERROR`, or `FATAL` before the connection is closed.
+    /// Buffers an error. `severity` is `ERROR`, or `FATAL` if the connection is about to be closed.
     pub(crate) fn put_error(&mut self, severity: &str, error: &Error) -> io::Result<()> {
         self.put(&ErrorResponse::new(fields(severity, error.code, &error.message)))
     }
@@ -166,7 +166,7 @@ impl MessageStream {
         self.put(&NoticeResponse::new(fields("NOTICE", "00000", message)))
     }
 
-    fn send_if_much(&mut self) -> io::Result<()> {
+    fn flush_if_full(&mut self) -> io::Result<()> {
         if self.unsent.len() >= FLUSH_THRESHOLD_BYTES { self.send() } else { Ok(()) }
     }
 

@@ -15,7 +15,7 @@ use crate::engine::Engine;
 use crate::error::{Result, error, of_message};
 use crate::rows::Rows;
 use crate::settings::Settings;
-use crate::statement::{Statement, deep};
+use crate::statement::{Statement, on_planner_thread};
 use crate::tables::Tables;
 
 /// The steps and bytes that a query may use without a permit.
@@ -68,7 +68,7 @@ impl catalog::Session for CatalogQueryContext<'_> {
     }
 
     fn size(&self, relation: &Relation) -> Option<(u64, u64)> {
-        // It waits for other processes, which a query without a permit must not do.
+        // Reading a table's size waits for other processes, which a query without a permit must not do.
         if self.memory.borrow().is_none() {
             self.exceeds_allowance.set(true);
             return None;
@@ -121,7 +121,7 @@ enum FirstAttempt {
 }
 
 impl Session {
-    pub(super) fn ask_catalog(
+    pub(super) fn run_catalog_query(
         &mut self,
         statement: &Statement,
         parameters: &[Option<String>],
@@ -140,8 +140,9 @@ impl Session {
             memory: RefCell::default(),
             exceeds_allowance: false.into(),
         };
+
         let planner = admission.planners.take(interrupt)?;
-        let first = deep(|| context.attempt(statement, parameters))?;
+        let first = on_planner_thread(|| context.attempt(statement, parameters))?;
         drop(planner);
         let rows = match first {
             FirstAttempt::Done(rows) => rows,
@@ -152,8 +153,9 @@ impl Session {
                 on_large_stack(|| permit.and_then(|_permit| context.run_admitted(prepared, parameters)))?
             }
         };
+
         let (settings, memory) = (context.settings.into_inner(), context.memory.into_inner());
-        self.take_settings(settings)?;
+        self.apply_settings(settings)?;
         Ok(Rows::of_values(super::types(statement.columns.as_deref()).collect(), rows, memory))
     }
 }

@@ -18,17 +18,22 @@ use crate::statement::Action;
 use crate::wire::MessageStream;
 
 impl Session {
-    /// Takes the settings of a client's first message, also those in its `options`.
-    pub(super) fn begin_with(&mut self, given: &BTreeMap<String, String>) -> Result<()> {
-        self.follow_engine(None)?;
-        let options = given.get("options").into_iter().flat_map(|options| options.split_whitespace());
+    /// Applies the settings in the client's startup message, including those in its `options`.
+    pub(super) fn apply_startup_parameters(
+        &mut self,
+        startup_parameters: &BTreeMap<String, String>,
+    ) -> Result<()> {
+        self.sync_settings_from_engine(None)?;
+        let options =
+            startup_parameters.get("options").into_iter().flat_map(|options| options.split_whitespace());
         let options = options
             .filter_map(|option| option.trim_start_matches("-c").trim_start_matches("--").split_once('='));
         let is_setting = |name: &str| {
             !["user", "database", "options", "replication"].contains(&name) && !name.starts_with("_pq_.")
         };
+
         let mut settings = self.settings.clone();
-        for (name, value) in given
+        for (name, value) in startup_parameters
             .iter()
             .map(|(name, value)| (&**name, &**value))
             .filter(|(name, _)| is_setting(name))
@@ -36,12 +41,12 @@ impl Session {
         {
             settings.set(&name.to_lowercase(), value)?;
         }
-        self.first = settings.clone();
-        self.take_settings(settings)
+        self.initial_settings = settings.clone();
+        self.apply_settings(settings)
     }
 
-    /// Puts settings in force.
-    pub(super) fn take_settings(&mut self, settings: Settings) -> Result<()> {
+    /// Replaces the settings, and propagates the search path and time zone to the engine.
+    pub(super) fn apply_settings(&mut self, settings: Settings) -> Result<()> {
         if settings.get(SEARCH_PATH) != self.settings.get(SEARCH_PATH) {
             let tables = self.engine.tables()?;
             if let Some(database) = settings.schemas().find_map(|schema| tables.database(schema)) {
@@ -53,15 +58,16 @@ impl Session {
             self.engine
                 .session()
                 .set("table.local-time-zone", &settings.zone())
-                .map_err(|refused| of_sql(&refused))?;
+                .map_err(|cause| of_sql(&cause))?;
             self.zone = time_zone(self.engine.session().config());
         }
         self.settings = settings;
         Ok(())
     }
 
-    /// Takes over what a statement of Flink SQL may have changed. `before`: the database that was the current one.
-    pub(super) fn follow_engine(&mut self, before: Option<&DatabasePath>) -> Result<()> {
+    /// Updates the settings that a Flink SQL statement may have changed. `before` is the previously current
+    /// database.
+    pub(super) fn sync_settings_from_engine(&mut self, before: Option<&DatabasePath>) -> Result<()> {
         let (zone, now) =
             (time_zone(self.engine.session().config()), self.engine.session().catalog().current().clone());
         if std::mem::replace(&mut self.zone, zone) != zone {
@@ -89,61 +95,65 @@ impl Session {
     }
 
     fn end_transaction(&mut self, commits: bool, wire: &mut MessageStream) -> Result<&'static str, Failure> {
-        let Some(Transaction { before, local, has_failed, has_changed }) = self.transaction.take() else {
+        let Some(Transaction { settings_at_start, local_settings, has_failed, has_irreversible_changes }) =
+            self.transaction.take()
+        else {
             return Ok(if commits { "COMMIT" } else { "ROLLBACK" });
         };
         self.sync();
         if commits && !has_failed {
             let mut settings = self.settings.clone();
-            local.iter().for_each(|name| settings.reset(name, &before));
-            return Ok(self.take_settings(settings).map(|()| "COMMIT")?);
+            local_settings.iter().for_each(|name| settings.reset(name, &settings_at_start));
+            return Ok(self.apply_settings(settings).map(|()| "COMMIT")?);
         }
-        if has_changed {
+        if has_irreversible_changes {
             wire.put_notice(
                 "ROLLBACK has no effect: table changes and job submissions are applied immediately",
             )?;
         }
-        Ok(self.take_settings(before).map(|()| "ROLLBACK")?)
+        Ok(self.apply_settings(settings_at_start).map(|()| "ROLLBACK")?)
     }
 
     fn set(&mut self, name: &str, value: Option<&str>, is_local: bool) -> Result<()> {
         let mut settings = self.settings.clone();
         match value {
             Some(value) => settings.set(name, value)?,
-            None => settings.reset(name, &self.first),
+            None => settings.reset(name, &self.initial_settings),
         }
         match &mut self.transaction {
             Some(transaction) => {
-                transaction.local.retain(|other| other != name);
-                transaction.local.extend((is_local && settings.get(name).is_some()).then(|| name.to_owned()));
+                transaction.local_settings.retain(|other| other != name);
+                transaction
+                    .local_settings
+                    .extend((is_local && settings.get(name).is_some()).then(|| name.to_owned()));
             }
             None if is_local => return Ok(()),
             None => {}
         }
-        self.take_settings(settings)
+        self.apply_settings(settings)
     }
 
-    fn transaction_for(&mut self, what: &str) -> Result<&mut Transaction> {
+    fn require_transaction(&mut self, what: &str) -> Result<&mut Transaction> {
         self.transaction
             .as_mut()
             .ok_or_else(|| error("25P01", format!("{what} can only be used in transaction blocks")))
     }
 
-    fn forget_statements(&mut self) {
+    fn deallocate_all(&mut self) {
         (self.statements, self.statement_bytes) = (BTreeMap::new(), 0);
     }
 
-    /// `most`: the rows that the client takes at once.
+    /// Executes a session command. `max_rows` is the row limit of the client's Execute message.
     pub(super) fn command(
         &mut self,
         portal: &Portal,
-        most: u64,
+        max_rows: u64,
         wire: &mut MessageStream,
     ) -> Result<ExecuteOutcome, Failure> {
         let command = match &portal.statement.action {
             Action::Declare(Command::Declare { cursor, is_binary, is_held, .. }, query) => {
                 if !is_held {
-                    self.transaction_for("DECLARE CURSOR")?;
+                    self.require_transaction("DECLARE CURSOR")?;
                 }
                 let declared =
                     Portal::new(query.clone(), portal.parameters.clone(), Formats(vec![(*is_binary).into()]));
@@ -154,32 +164,33 @@ impl Session {
             Action::Command(command) => command,
             _ => return Ok(ExecuteOutcome::Empty),
         };
+
         let tag = match command {
             Command::Begin => {
-                let before = self.settings.clone();
+                let settings_at_start = self.settings.clone();
                 self.transaction.get_or_insert(Transaction {
-                    before,
-                    local: Vec::new(),
+                    settings_at_start,
+                    local_settings: Vec::new(),
                     has_failed: false,
-                    has_changed: false,
+                    has_irreversible_changes: false,
                 });
                 "BEGIN"
             }
             Command::Commit | Command::Rollback => self.end_transaction(*command == Command::Commit, wire)?,
-            Command::Savepoint => self.transaction_for("SAVEPOINT").map(|_| "SAVEPOINT")?,
-            Command::Release => self.transaction_for("RELEASE SAVEPOINT").map(|_| "RELEASE")?,
+            Command::Savepoint => self.require_transaction("SAVEPOINT").map(|_| "SAVEPOINT")?,
+            Command::Release => self.require_transaction("RELEASE SAVEPOINT").map(|_| "RELEASE")?,
             Command::RollbackTo => {
-                self.transaction_for("ROLLBACK TO SAVEPOINT")?.has_failed = false;
+                self.require_transaction("ROLLBACK TO SAVEPOINT")?.has_failed = false;
                 "ROLLBACK"
             }
             Command::Set { name, value, is_local } => {
                 self.set(name, value.as_deref(), *is_local)?;
-                return Ok(ExecuteOutcome::Complete(super::tag(&portal.statement.text)));
+                return Ok(ExecuteOutcome::Complete(super::command_tag(&portal.statement.text)));
             }
-            Command::ResetAll => self.take_settings(self.first.clone()).map(|()| "RESET")?,
+            Command::ResetAll => self.apply_settings(self.initial_settings.clone()).map(|()| "RESET")?,
             Command::Fetch { cursor, rows, is_move, timeout } => {
-                let (mut open, wanted) = (self.close(cursor)?, rows.unwrap_or(u64::MAX));
-                if wanted > most {
+                let (mut open, requested) = (self.close(cursor)?, rows.unwrap_or(u64::MAX));
+                if requested > max_rows {
                     self.portals.insert(cursor.clone(), open);
                     return Err(error(
                         "0A000",
@@ -190,7 +201,7 @@ impl Session {
                 let mut rows = open.rows.take().map_or_else(|| self.start(&open), Ok)?;
                 let encoding = if *is_move { Encoding::Discard } else { Encoding::DataRows(&portal.formats) };
                 let wait = timeout.map_or(Wait::FirstRow, |timeout| Wait::Until(Instant::now() + timeout));
-                let sent = rows.send(wanted, self.send_context(wire, encoding, wait))?;
+                let sent = rows.send(requested, self.send_context(wire, encoding, wait))?;
                 self.portals.insert(cursor.clone(), Portal { rows: Some(rows), ..open });
                 return Ok(ExecuteOutcome::Complete(format!(
                     "{} {sent}",
@@ -202,20 +213,20 @@ impl Session {
                 self.portals.clear();
                 "CLOSE CURSOR ALL"
             }
-            Command::Deallocate(Some(name)) if self.forget_statement(name) => "DEALLOCATE",
+            Command::Deallocate(Some(name)) if self.deallocate(name) => "DEALLOCATE",
             Command::Deallocate(Some(name)) => {
                 return Err(error("26000", format!("prepared statement \"{name}\" does not exist")).into());
             }
             Command::Deallocate(None) => {
-                self.forget_statements();
+                self.deallocate_all();
                 "DEALLOCATE ALL"
             }
             Command::Discard => {
-                self.forget_statements();
+                self.deallocate_all();
                 self.portals.clear();
-                self.take_settings(self.first.clone()).map(|()| "DISCARD ALL")?
+                self.apply_settings(self.initial_settings.clone()).map(|()| "DISCARD ALL")?
             }
-            Command::Nothing(tag) => tag,
+            Command::NoOp(tag) => tag,
             Command::Show(_) | Command::Declare { .. } => return Ok(ExecuteOutcome::Empty),
         };
         Ok(ExecuteOutcome::Complete(tag.to_owned()))

@@ -40,9 +40,9 @@ pub(crate) struct Portal {
     statement: Arc<Statement>,
     parameters: Vec<Option<String>>,
     formats: Formats,
-    /// Once it has begun.
+    /// The remaining rows, once execution has started.
     rows: Option<Rows>,
-    /// It outlives its transaction.
+    /// Whether the cursor is declared WITH HOLD, and outlives its transaction.
     is_held: bool,
 }
 
@@ -63,18 +63,19 @@ impl Portal {
 }
 
 struct Transaction {
-    /// The settings as they were when it began, and the names of those that are to be so again however it ends.
-    before: Settings,
-    local: Vec<String>,
+    /// The settings at the start of the transaction.
+    settings_at_start: Settings,
+    /// The names set by SET LOCAL, which are restored on commit too.
+    local_settings: Vec<String>,
     has_failed: bool,
-    /// It has done what a rollback does not undo.
-    has_changed: bool,
+    /// Whether the transaction has made changes that ROLLBACK cannot undo.
+    has_irreversible_changes: bool,
 }
 
 /// The outcome of executing a portal.
 pub(crate) enum ExecuteOutcome {
     Empty,
-    /// With this tag.
+    /// The statement has completed, with this command tag.
     Complete(String),
     /// There may be more rows.
     Suspended,
@@ -92,24 +93,24 @@ pub(crate) struct Session {
     client: Arc<ClientState>,
     shared: Arc<SharedState>,
     settings: Settings,
-    /// Those with which it began.
-    first: Settings,
+    /// The settings at connection startup, which RESET restores.
+    initial_settings: Settings,
     zone: Zone,
-    /// Counts what may change the meaning of names.
+    /// Incremented by each change that can affect name resolution, to invalidate prepared statements.
     generation: u64,
     transaction: Option<Transaction>,
-    /// Flink's BEGIN STATEMENT SET waits for its END.
-    is_in_set: bool,
+    /// Whether Flink's BEGIN STATEMENT SET is open.
+    in_statement_set: bool,
     statements: BTreeMap<String, Arc<Statement>>,
     statement_bytes: usize,
     portals: BTreeMap<String, Portal>,
 }
 
-fn too_many(what: &str, (count, bytes): (usize, usize)) -> Error {
+fn limit_error(what: &str, (count, bytes): (usize, usize)) -> Error {
     error("54000", format!("a session can hold at most {count} {what}, totaling {bytes} bytes: close some"))
 }
 
-fn changed() -> Error {
+fn result_type_changed() -> Error {
     error("0A000", "cached plan must not change result type")
 }
 
@@ -118,10 +119,10 @@ fn types(columns: Option<&[Column]>) -> impl Iterator<Item = Type> {
 }
 
 impl Session {
-    /// `given`: the parameters of the client's first message.
+    /// Creates a session with the parameters of the client's startup message.
     pub(crate) fn new(
         engine: Box<dyn Engine>,
-        given: &BTreeMap<String, String>,
+        startup_parameters: &BTreeMap<String, String>,
         client: Arc<ClientState>,
         shared: Arc<SharedState>,
     ) -> Result<Self> {
@@ -131,16 +132,16 @@ impl Session {
             client,
             shared,
             settings: Settings::default(),
-            first: Settings::default(),
+            initial_settings: Settings::default(),
             zone: Zone::UTC,
             generation: 0,
             transaction: None,
-            is_in_set: false,
+            in_statement_set: false,
             statements: BTreeMap::new(),
             statement_bytes: 0,
             portals: BTreeMap::new(),
         };
-        session.begin_with(given)?;
+        session.apply_startup_parameters(startup_parameters)?;
         Ok(session)
     }
 
@@ -148,7 +149,7 @@ impl Session {
         &self.settings
     }
 
-    /// Whether there is a transaction, and then whether it has failed.
+    /// Whether the current transaction has failed. `None` outside a transaction.
     pub(crate) fn has_failed(&self) -> Option<bool> {
         self.transaction.as_ref().map(|transaction| transaction.has_failed)
     }
@@ -183,7 +184,7 @@ impl Session {
         self.transaction.iter_mut().for_each(|transaction| transaction.has_failed = true);
     }
 
-    /// The client has all answers: what was begun outside of a transaction is over.
+    /// Ends the implicit transaction: outside a transaction block, closes all portals that are not held.
     pub(crate) fn sync(&mut self) {
         if self.transaction.is_none() {
             self.portals.retain(|_, portal| portal.is_held);
@@ -200,8 +201,8 @@ impl Session {
         }
     }
 
-    /// Of a text that is one statement.
-    pub(crate) fn prepare(&mut self, text: &str, given: &[Type]) -> Result<Arc<Statement>> {
+    /// Prepares a text that holds a single statement.
+    pub(crate) fn prepare(&mut self, text: &str, declared_types: &[Type]) -> Result<Arc<Statement>> {
         let (tables, generation) = (self.engine.tables()?, self.generation);
         let current = self.engine.session().catalog().current().database.clone();
         let prepared = Preparer {
@@ -214,62 +215,63 @@ impl Session {
             admit: &|| self.shared.admission.planners.take(&self.client.interrupt),
             needs_job: false,
         }
-        .prepare(text, given);
+        .prepare(text, declared_types);
         self.check_transaction(prepared.as_ref().ok())?;
         prepared.map(Arc::new)
     }
 
-    /// The same for later, under a name.
-    pub(crate) fn parse(&mut self, name: String, text: &str, given: &[Type]) -> Result<()> {
+    /// Handles a Parse message: prepares a statement, and stores it under `name`.
+    pub(crate) fn parse(&mut self, name: String, text: &str, declared_types: &[Type]) -> Result<()> {
         if name.is_empty() {
-            self.forget_statement("");
+            self.deallocate("");
         } else if self.statements.contains_key(&name) {
             return Err(error("42P05", format!("prepared statement \"{name}\" already exists")));
         }
         let statement = match lexer::statements(text)[..] {
-            [] => self.prepare("", given)?,
-            [text] => self.prepare(text, given)?,
+            [] => self.prepare("", declared_types)?,
+            [text] => self.prepare(text, declared_types)?,
             _ => return Err(error("42601", "cannot insert multiple commands into a prepared statement")),
         };
-        self.keep_statement(name, statement)
+        self.store_statement(name, statement)
     }
 
-    fn keep_statement(&mut self, name: String, statement: Arc<Statement>) -> Result<()> {
+    fn store_statement(&mut self, name: String, statement: Arc<Statement>) -> Result<()> {
         let bytes = self.statement_bytes + name.len() + statement.bytes();
         if self.statements.len() >= MAX_STATEMENTS.0 || bytes > MAX_STATEMENTS.1 {
-            return Err(too_many("prepared statements", MAX_STATEMENTS));
+            return Err(limit_error("prepared statements", MAX_STATEMENTS));
         }
         self.statement_bytes = bytes;
         self.statements.insert(name, statement);
         Ok(())
     }
 
-    /// Whether there was one.
-    pub(crate) fn forget_statement(&mut self, name: &str) -> bool {
+    /// Removes a prepared statement. Returns whether it existed.
+    pub(crate) fn deallocate(&mut self, name: &str) -> bool {
         self.statements
             .remove(name)
             .map(|statement| self.statement_bytes -= name.len() + statement.bytes())
             .is_some()
     }
 
-    /// A prepared statement, as it is with the tables of now.
+    /// Returns a prepared statement. It is prepared again if the tables or the session have changed.
     pub(crate) fn statement(&mut self, name: &str) -> Result<Arc<Statement>> {
-        let known = self
+        let cached = self
             .statements
             .get(name)
             .ok_or_else(|| error("26000", format!("prepared statement \"{name}\" does not exist")))?
             .clone();
-        if std::ptr::eq(known.valid.0.as_ptr(), Arc::as_ptr(&self.engine.tables()?))
-            && known.valid.1 == self.generation
+        if std::ptr::eq(cached.prepared_for.0.as_ptr(), Arc::as_ptr(&self.engine.tables()?))
+            && cached.prepared_for.1 == self.generation
         {
-            return Ok(known);
+            return Ok(cached);
         }
-        let again = self.prepare(&known.text, &known.parameters)?;
-        if !types(again.columns.as_deref()).eq(types(known.columns.as_deref())) {
-            return Err(changed());
+
+        let reprepared = self.prepare(&cached.text, &cached.parameters)?;
+        if !types(reprepared.columns.as_deref()).eq(types(cached.columns.as_deref())) {
+            return Err(result_type_changed());
         }
-        self.forget_statement(name);
-        self.keep_statement(name.to_owned(), again.clone()).map(|()| again)
+        self.deallocate(name);
+        self.store_statement(name.to_owned(), reprepared.clone()).map(|()| reprepared)
     }
 
     pub(crate) fn bind(&mut self, name: String, portal: Portal) -> Result<()> {
@@ -279,7 +281,7 @@ impl Session {
         } else if self.portals.contains_key(&name) {
             return Err(error("42P03", format!("cursor \"{name}\" already exists")));
         }
-        // The one without a name is how others are closed.
+        // The unnamed portal is exempt from the limit, because the client needs it to close the others.
         let bytes = || {
             self.portals
                 .iter()
@@ -288,7 +290,7 @@ impl Session {
                 .sum::<usize>()
         };
         if !name.is_empty() && (self.portals.len() >= MAX_PORTALS.0 || bytes() > MAX_PORTALS.1) {
-            return Err(too_many("cursors and portals", MAX_PORTALS));
+            return Err(limit_error("cursors and portals", MAX_PORTALS));
         }
         self.portals.insert(name, portal);
         Ok(())
@@ -298,7 +300,7 @@ impl Session {
         self.portals.remove(name).ok_or_else(|| no_portal(name))
     }
 
-    /// The columns that a statement gives; those of a FETCH are its cursor's.
+    /// The result columns of a statement. Those of a FETCH are its cursor's.
     pub(crate) fn columns<'a>(&'a self, statement: &'a Statement) -> Option<&'a [Column]> {
         match &statement.action {
             Action::Command(Command::Fetch { cursor, is_move: false, .. }) => {
@@ -308,7 +310,7 @@ impl Session {
         }
     }
 
-    /// The same of a portal, with their formats.
+    /// The result columns of a portal, with their formats.
     pub(crate) fn describe(&self, name: &str) -> Result<Option<(&[Column], &Formats)>> {
         let portal = self.portals.get(name).ok_or_else(|| no_portal(name))?;
         Ok(self.columns(&portal.statement).map(|columns| (columns, &portal.formats)))
@@ -324,47 +326,55 @@ impl Session {
         }
     }
 
-    /// Sends at most so many rows of a portal. One that fails is gone.
+    /// Executes a portal, and sends at most `max_rows` rows. A portal that fails is closed.
     pub(crate) fn execute(
         &mut self,
         name: &str,
-        most: u64,
+        max_rows: u64,
         wire: &mut MessageStream,
     ) -> Result<ExecuteOutcome, Failure> {
         let mut portal = self.close(name)?;
         self.check_transaction(Some(&portal.statement))?;
+
         let statement = portal.statement.clone();
-        let ended = match &statement.action {
+        let outcome = match &statement.action {
             Action::Empty => ExecuteOutcome::Empty,
-            Action::Command(Command::Commit) if self.is_in_set => self.change(&statement.text, wire)?,
-            Action::Flink(None) if statement.columns.is_none() => self.change(&statement.text, wire)?,
+            Action::Command(Command::Commit) if self.in_statement_set => {
+                self.execute_without_rows(&statement.text, wire)?
+            }
+            Action::Flink(None) if statement.columns.is_none() => {
+                self.execute_without_rows(&statement.text, wire)?
+            }
             Action::Flink(Some(template)) if statement.columns.is_none() => {
-                self.change(&template.filled(&portal.parameters)?, wire)?;
-                ExecuteOutcome::Complete(tag(&statement.text))
+                self.execute_without_rows(&template.filled(&portal.parameters)?, wire)?;
+                ExecuteOutcome::Complete(command_tag(&statement.text))
             }
             Action::Copy(encoder, query) => self.copy(encoder, query, &portal.parameters, wire)?,
             Action::Declare(..) | Action::Command(_) if statement.columns.is_none() => {
-                self.command(&portal, most, wire)?
+                self.command(&portal, max_rows, wire)?
             }
             action => {
                 let mut rows = portal.rows.take().map_or_else(|| self.start(&portal), Ok)?;
-                let wait = if most == u64::MAX { Wait::Forever } else { Wait::FirstRow };
+                let wait = if max_rows == u64::MAX { Wait::Forever } else { Wait::FirstRow };
                 let sent =
-                    rows.send(most, self.send_context(wire, Encoding::DataRows(&portal.formats), wait))?;
-                let has_more = sent == most || rows.is_live();
+                    rows.send(max_rows, self.send_context(wire, Encoding::DataRows(&portal.formats), wait))?;
+                let has_more = sent == max_rows || rows.is_live();
                 portal.rows = Some(rows);
                 match action {
                     _ if has_more => ExecuteOutcome::Suspended,
-                    Action::Command(_) | Action::Flink(_) => ExecuteOutcome::Complete(tag(&statement.text)),
+                    Action::Command(_) | Action::Flink(_) => {
+                        ExecuteOutcome::Complete(command_tag(&statement.text))
+                    }
                     _ => ExecuteOutcome::Complete(format!("SELECT {sent}")),
                 }
             }
         };
-        // What gives no rows is not done a second time.
+
+        // A portal without result rows is closed, so that it cannot be executed twice.
         if portal.rows.is_some() {
             self.portals.insert(name.to_owned(), portal);
         }
-        Ok(ended)
+        Ok(outcome)
     }
 
     /// Executes a statement in the engine, with a permit while it is planned.
@@ -377,23 +387,29 @@ impl Session {
         })
     }
 
-    /// Executes a statement of Flink SQL that shows nothing.
-    fn change(&mut self, text: &str, wire: &mut MessageStream) -> Result<ExecuteOutcome, Failure> {
-        let (tag, before) = (tag(text), self.engine.session().catalog().current().clone());
-        self.is_in_set &= !matches!(&*tag, "END" | "COMMIT");
+    /// Executes a Flink SQL statement that returns no rows.
+    fn execute_without_rows(
+        &mut self,
+        text: &str,
+        wire: &mut MessageStream,
+    ) -> Result<ExecuteOutcome, Failure> {
+        let (tag, before) = (command_tag(text), self.engine.session().catalog().current().clone());
+        self.in_statement_set &= !matches!(&*tag, "END" | "COMMIT");
         let notice = self.dialect_notice(text, &tag)?;
-        let done = self.run_statement(text)?;
-        self.is_in_set |= tag == "BEGIN";
+        let output = self.run_statement(text)?;
+        self.in_statement_set |= tag == "BEGIN";
         self.generation += 1;
         if let Some(transaction) = &mut self.transaction {
-            transaction.has_changed |= !matches!(&*tag, "SET" | "RESET" | "USE");
+            transaction.has_irreversible_changes |= !matches!(&*tag, "SET" | "RESET" | "USE");
         }
-        self.follow_engine(Some(&before))?;
-        notice.iter().chain(&done.notes).try_for_each(|note| wire.put_notice(note))?;
+
+        self.sync_settings_from_engine(Some(&before))?;
+        notice.iter().chain(&output.notes).try_for_each(|note| wire.put_notice(note))?;
         Ok(ExecuteOutcome::Complete(tag))
     }
 
-    /// Says where a query that the statement stores in Flink SQL has other results than the same SELECT.
+    /// Returns a notice if the statement stores a Flink SQL query whose results can differ from the same
+    /// SELECT's.
     fn dialect_notice(&mut self, text: &str, tag: &str) -> Result<Option<String>> {
         let mut notice = None;
         if ["CREATE", "ALTER", "INSERT"].iter().any(|verb| tag.starts_with(verb))
@@ -413,8 +429,9 @@ fn no_portal(name: &str) -> Error {
     error("34000", format!("cursor \"{name}\" does not exist"))
 }
 
-/// What a client is told has been done: the first words of the statement. How many rows a job will write is not known.
-fn tag(text: &str) -> String {
+/// The command tag of a statement: its first words. An INSERT reports 0 rows, because its job's row count is
+/// unknown.
+fn command_tag(text: &str) -> String {
     let mut words = lexer::tokens(text).map(|token| token.text.to_uppercase());
     let first = words.next().unwrap_or_default();
     match &*first {
@@ -423,9 +440,9 @@ fn tag(text: &str) -> String {
             let mut words = words.skip_while(|word| {
                 ["OR", "ALTER", "REPLACE", "TEMPORARY", "TEMP", "SYSTEM"].contains(&&**word)
             });
-            let what = words.next().unwrap_or_default();
-            let kind = words.next().filter(|_| what == "MATERIALIZED");
-            [first, what].into_iter().chain(kind).collect::<Vec<_>>().join(" ")
+            let object_type = words.next().unwrap_or_default();
+            let kind = if object_type == "MATERIALIZED" { words.next() } else { None };
+            [first, object_type].into_iter().chain(kind).collect::<Vec<_>>().join(" ")
         }
         _ => first,
     }

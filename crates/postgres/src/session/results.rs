@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use pgwire::messages::copy::{CopyDone, CopyOutResponse};
 
-use super::{ExecuteOutcome, Portal, Session, changed, types};
+use super::{ExecuteOutcome, Portal, Session, result_type_changed, types};
 use crate::command::Command;
 use crate::copy::CopyEncoder;
 use crate::error::Result;
 use crate::explain::ExplainOptions;
 use crate::preview::{ChangelogSample, Preview};
 use crate::query::{self, ResultKind, StartedQuery};
-use crate::rows::{Column, Encoding, Failure, Feed, Formats, Rows, SendContext, Wait};
+use crate::rows::{BatchProducer, Column, Encoding, Failure, Formats, Rows, SendContext, Wait};
 use crate::statement::{Action, Statement};
 use crate::subscribe::{SubscribeOptions, Subscription};
 use crate::wire::MessageStream;
@@ -35,16 +35,18 @@ impl Session {
                 rows.notices.extend(lookup.stale_notice.clone());
                 Ok(rows)
             }
-            Action::Catalog => self.ask_catalog(statement, parameters),
+            Action::Catalog => self.run_catalog_query(statement, parameters),
             Action::Command(Command::Show(name)) => self.show(name),
             Action::Subscribe(options, query) => {
-                self.planned(|session| session.start_job(query, parameters, Some(*options)))
+                self.start_with_role(|session| session.start_job(query, parameters, Some(*options)))
             }
             Action::Explain(options, query) => {
-                self.planned(|session| session.explain(*options, query, parameters))
+                self.start_with_role(|session| session.explain(*options, query, parameters))
             }
-            Action::Query(_) => self.planned(|session| session.start_job(statement, parameters, None)),
-            _ => self.planned(|session| {
+            Action::Query(_) => {
+                self.start_with_role(|session| session.start_job(statement, parameters, None))
+            }
+            _ => self.start_with_role(|session| {
                 let canonical = match &statement.action {
                     Action::Flink(Some(template)) => Some(template.filled(parameters)?),
                     _ => None,
@@ -56,14 +58,14 @@ impl Session {
                 if names.len() == types(statement.columns.as_deref()).count() {
                     Rows::of_texts(&names, &rows)
                 } else {
-                    Err(changed())
+                    Err(result_type_changed())
                 }
             }),
         }
     }
 
     /// Starts a statement whose rows depend on the user's role, and records that role.
-    fn planned(&mut self, start: impl FnOnce(&mut Self) -> Result<Rows>) -> Result<Rows> {
+    fn start_with_role(&mut self, start: impl FnOnce(&mut Self) -> Result<Rows>) -> Result<Rows> {
         let before = self.client.interrupt.role()?;
         let mut rows = start(self)?;
         // The role may have changed in between, in either direction.
@@ -71,7 +73,7 @@ impl Session {
         Ok(rows)
     }
 
-    /// A query with its parameters, as the engine takes it.
+    /// The text of a query for the engine, with its parameter values filled in.
     fn engine_text(&self, query: &Statement, parameters: &[Option<String>]) -> Result<String> {
         match &query.action {
             Action::Query(Some(template)) => template.filled(parameters),
@@ -105,22 +107,22 @@ impl Session {
         let StartedQuery { mut fields, kind, warnings, running } =
             query::start(&mut *self.engine, &text, subscription.is_some(), admission, interrupt)?;
         if !fields.iter().map(|field| Column::of(field).data_type).eq(types(statement.columns.as_deref())) {
-            return Err(changed());
+            return Err(result_type_changed());
         }
         let timeout = self.settings.preview_timeout();
-        let feed = match kind {
-            ResultKind::Final => Feed::Query(running),
-            ResultKind::Preview => Feed::Preview(Box::new(Preview::new(running, timeout, None))),
+        let producer = match kind {
+            ResultKind::Final => BatchProducer::Query(running),
+            ResultKind::Preview => BatchProducer::Preview(Box::new(Preview::new(running, timeout, None))),
             ResultKind::ChangelogPreview(limit) => {
                 let sample = ChangelogSample::new(fields.clone(), limit);
-                Feed::Preview(Box::new(Preview::new(running, timeout, Some(sample))))
+                BatchProducer::Preview(Box::new(Preview::new(running, timeout, Some(sample))))
             }
             ResultKind::Subscription => {
                 let options = subscription.unwrap_or_default();
-                Feed::Subscription(Box::new(Subscription::new(running, options, &mut fields)))
+                BatchProducer::Subscription(Box::new(Subscription::new(running, options, &mut fields)))
             }
         };
-        let mut rows = Rows::of_feed(fields, feed);
+        let mut rows = Rows::from_producer(fields, producer);
         rows.notices = warnings;
         Ok(rows)
     }

@@ -22,8 +22,8 @@ pub(crate) fn text_of(bytes: &[u8], data_type: Type, is_binary: bool) -> Result<
     String::from_utf8(text).ok().filter(|text| !text.contains('\0')).ok_or_else(not_utf8)
 }
 
-/// Takes a signed number of so many bytes.
-fn take(bytes: &mut &[u8], width: usize) -> Option<i64> {
+/// Reads a signed big-endian integer of `width` bytes.
+fn read_int(bytes: &mut &[u8], width: usize) -> Option<i64> {
     let number = bytes.split_off(..width)?;
     Some(number[1..].iter().fold(i64::from(number[0] as i8), |sum, byte| sum << 8 | i64::from(*byte)))
 }
@@ -35,12 +35,12 @@ fn write(mut bytes: &[u8], data_type: Type, out: &mut Vec<u8>) -> Option<()> {
             out.extend(std::mem::take(rest))
         }
         Type::JSONB => out.extend(std::mem::take(rest).strip_prefix(&[1])?),
-        Type::BOOL => out.push(if take(rest, 1)? == 0 { b'f' } else { b't' }),
-        Type::INT2 | Type::INT4 | Type::INT8 => put!(out, "{}", take(rest, data_type.size() as usize)?),
-        Type::OID => put!(out, "{}", take(rest, 4)? as u32),
-        Type::FLOAT4 => put!(out, "{:e}", f32::from_bits(take(rest, 4)? as u32)),
-        Type::FLOAT8 => put!(out, "{:e}", f64::from_bits(take(rest, 8)? as u64)),
-        Type::NUMERIC => numeric(rest, out)?,
+        Type::BOOL => out.push(if read_int(rest, 1)? == 0 { b'f' } else { b't' }),
+        Type::INT2 | Type::INT4 | Type::INT8 => put!(out, "{}", read_int(rest, data_type.size() as usize)?),
+        Type::OID => put!(out, "{}", read_int(rest, 4)? as u32),
+        Type::FLOAT4 => put!(out, "{:e}", f32::from_bits(read_int(rest, 4)? as u32)),
+        Type::FLOAT8 => put!(out, "{:e}", f64::from_bits(read_int(rest, 8)? as u64)),
+        Type::NUMERIC => write_numeric(rest, out)?,
         Type::BYTEA => {
             out.extend(b"\\x");
             std::mem::take(rest).iter().for_each(|byte| put!(out, "{byte:02x}"));
@@ -50,30 +50,34 @@ fn write(mut bytes: &[u8], data_type: Type, out: &mut Vec<u8>) -> Option<()> {
                 put!(out, "{}{byte:02x}", if matches!(at, 4 | 6 | 8 | 10) { "-" } else { "" });
             }
         }
-        Type::DATE => write_date(take(rest, 4)? + EPOCH_DAYS, out, |_| {}),
-        Type::TIME => write_time(take(rest, 8)?.try_into().ok()?, out),
+        Type::DATE => write_date(read_int(rest, 4)? + EPOCH_DAYS, out, |_| {}),
+        Type::TIME => write_time(read_int(rest, 8)?.try_into().ok()?, out),
         Type::TIMESTAMP | Type::TIMESTAMPTZ => {
             write_timestamp(
-                take(rest, 8)?.saturating_add(EPOCH_DAYS * DAY_MICROS),
+                read_int(rest, 8)?.saturating_add(EPOCH_DAYS * DAY_MICROS),
                 (data_type == Type::TIMESTAMPTZ).then_some(0),
                 out,
             );
         }
         Type::INTERVAL => {
-            let (micros, days, months) = (take(rest, 8)?, take(rest, 4)?, take(rest, 4)?);
+            let (micros, days, months) = (read_int(rest, 8)?, read_int(rest, 4)?, read_int(rest, 4)?);
             put!(out, "{months} mons {days} days {micros} microseconds");
         }
-        other => array(rest, other.element()?, out)?,
+        other => write_array(rest, other.element()?, out)?,
     }
     rest.is_empty().then_some(())
 }
 
-/// Digits to the base of 10,000, of which the first has a weight.
-fn numeric(rest: &mut &[u8], out: &mut Vec<u8>) -> Option<()> {
-    let (count, weight, sign, scale) = (take(rest, 2)?, take(rest, 2)?, take(rest, 2)?, take(rest, 2)?);
-    (matches!(sign, 0 | 0x4000) && weight < 100 && (0..400).contains(&scale)).then_some(())?;
+/// Converts a binary NUMERIC: base-10,000 digits, where `weight` is the exponent of the first.
+fn write_numeric(rest: &mut &[u8], out: &mut Vec<u8>) -> Option<()> {
+    let (count, weight, sign, scale) =
+        (read_int(rest, 2)?, read_int(rest, 2)?, read_int(rest, 2)?, read_int(rest, 2)?);
+    if !matches!(sign, 0 | 0x4000) || weight >= 100 || !(0..400).contains(&scale) {
+        return None;
+    }
+
     let digits: Vec<i64> = (0..count)
-        .map(|_| take(rest, 2).filter(|digit| (0..10_000).contains(digit)))
+        .map(|_| read_int(rest, 2).filter(|digit| (0..10_000).contains(digit)))
         .collect::<Option<_>>()?;
     let digit = |power: i64| usize::try_from(weight - power).ok().and_then(|at| digits.get(at)).unwrap_or(&0);
     put!(out, "{}{}", if sign == 0 { "" } else { "-" }, digit(weight.max(0)));
@@ -87,14 +91,14 @@ fn numeric(rest: &mut &[u8], out: &mut Vec<u8>) -> Option<()> {
     Some(())
 }
 
-/// Of one dimension at most.
-fn array(rest: &mut &[u8], element: Type, out: &mut Vec<u8>) -> Option<()> {
-    let (dimensions, _has_nulls, _element) = (take(rest, 4)?, take(rest, 4)?, take(rest, 4)?);
-    let (count, _first) = if dimensions == 1 { (take(rest, 4)?, take(rest, 4)?) } else { (0, 0) };
+/// Converts a binary array of at most one dimension.
+fn write_array(rest: &mut &[u8], element: Type, out: &mut Vec<u8>) -> Option<()> {
+    let (dimensions, _has_nulls, _element) = (read_int(rest, 4)?, read_int(rest, 4)?, read_int(rest, 4)?);
+    let (count, _first) = if dimensions == 1 { (read_int(rest, 4)?, read_int(rest, 4)?) } else { (0, 0) };
     out.push(b'{');
     for at in 0..count {
         out.extend((at > 0).then_some(b','));
-        let Ok(length) = usize::try_from(take(rest, 4)?) else {
+        let Ok(length) = usize::try_from(read_int(rest, 4)?) else {
             out.extend(b"NULL");
             continue;
         };

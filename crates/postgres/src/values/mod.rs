@@ -19,7 +19,7 @@ use crate::error::{Error, error};
 const EPOCH_DAYS: i64 = 10_957;
 const DAY_MICROS: i64 = 86_400_000_000;
 
-/// What a client is told that a column is. What PostgreSQL has no type for is JSON.
+/// The PostgreSQL type that is reported for a column. Types without an equivalent are reported as JSON.
 pub(crate) fn type_of(kind: &TypeKind) -> Type {
     use TypeKind as T;
     match kind {
@@ -46,7 +46,7 @@ pub(crate) fn type_of(kind: &TypeKind) -> Type {
     }
 }
 
-/// `atttypmod`.
+/// The type modifier (`atttypmod`) of a column, or -1 if it has none.
 pub(crate) fn modifier(kind: &TypeKind) -> i32 {
     match kind {
         TypeKind::Decimal { precision, scale } => (i32::from(*precision) << 16 | i32::from(*scale)) + 4,
@@ -57,7 +57,7 @@ pub(crate) fn modifier(kind: &TypeKind) -> i32 {
     }
 }
 
-/// What a value of a client's type is here.
+/// The Flink type that represents a PostgreSQL type.
 pub(crate) fn kind_of(data_type: Type) -> Option<TypeKind> {
     use TypeKind as T;
     Some(match data_type {
@@ -86,7 +86,7 @@ pub(crate) fn kind_of(data_type: Type) -> Option<TypeKind> {
     })
 }
 
-/// The type that a cast names; and what it is here, if the name says more than the type does.
+/// Parses the type name of a cast. Also returns the exact Flink type if the name has a length or precision.
 pub(crate) fn type_named(name: &str) -> Option<(Type, Option<TypeKind>)> {
     let name = name.replace('`', "").to_lowercase();
     if let Some(element) = name.strip_suffix("[]") {
@@ -117,24 +117,24 @@ pub(crate) fn type_named(name: &str) -> Option<(Type, Option<TypeKind>)> {
         "interval" => Type::INTERVAL,
         _ => return None,
     };
-    let small = |at: usize| u8::try_from(numbers.get(at).copied().unwrap_or(0)).ok();
-    let exactly = match data_type {
+    let argument = |at: usize| u8::try_from(numbers.get(at).copied().unwrap_or(0)).ok();
+    let exact_kind = match data_type {
         _ if numbers.is_empty() => None,
         Type::VARCHAR => Some(TypeKind::Varchar(numbers[0])),
-        Type::NUMERIC => Some(TypeKind::Decimal { precision: small(0)?, scale: small(1)? }),
-        Type::TIMESTAMP => Some(TypeKind::Timestamp(small(0)?)),
-        Type::TIMESTAMPTZ => Some(TypeKind::TimestampLtz(small(0)?)),
+        Type::NUMERIC => Some(TypeKind::Decimal { precision: argument(0)?, scale: argument(1)? }),
+        Type::TIMESTAMP => Some(TypeKind::Timestamp(argument(0)?)),
+        Type::TIMESTAMPTZ => Some(TypeKind::TimestampLtz(argument(0)?)),
         _ => None,
     };
-    Some((data_type, exactly))
+    Some((data_type, exact_kind))
 }
 
-/// Appends what `write` does behind its length, which is so much `more`.
-pub(crate) fn with_length(out: &mut Vec<u8>, more: usize, write: impl FnOnce(&mut Vec<u8>)) {
+/// Appends the output of `write` with a 4-byte length prefix, to which `extra_length` is added.
+pub(crate) fn with_length(out: &mut Vec<u8>, extra_length: usize, write: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     out.extend([0; 4]);
     write(out);
-    let length = (out.len() - start - 4 + more) as u32;
+    let length = (out.len() - start - 4 + extra_length) as u32;
     out[start..start + 4].copy_from_slice(&length.to_be_bytes());
 }
 

@@ -14,17 +14,17 @@ macro_rules! put {
 }
 pub(super) use put;
 
-/// Of days since 1970, with what `time` puts behind it.
+/// Writes a date, given in days since 1970. `time` appends the text between the date and the era.
 pub(super) fn write_date(days: i64, out: &mut Vec<u8>, time: impl FnOnce(&mut Vec<u8>)) {
     let Some(date) =
         i32::try_from(days + DAYS_BEFORE_1970).ok().and_then(NaiveDate::from_num_days_from_ce_opt)
     else {
         return out.extend(if days < 0 { "-infinity" } else { "infinity" }.as_bytes());
     };
-    let (is_ours, year) = date.year_ce();
+    let (is_common_era, year) = date.year_ce();
     put!(out, "{year:04}-{:02}-{:02}", date.month(), date.day());
     time(out);
-    out.extend(if is_ours { "" } else { " BC" }.as_bytes());
+    out.extend(if is_common_era { "" } else { " BC" }.as_bytes());
 }
 
 pub(super) fn write_time(micros: u64, out: &mut Vec<u8>) {
@@ -36,7 +36,7 @@ pub(super) fn write_time(micros: u64, out: &mut Vec<u8>) {
     }
 }
 
-/// `offset`: of an instant's zone, in seconds.
+/// Writes a timestamp. For an instant, `offset` is its UTC offset in seconds.
 pub(super) fn write_timestamp(micros: i64, offset: Option<i64>, out: &mut Vec<u8>) {
     let local = micros.saturating_add(offset.unwrap_or(0) * 1_000_000);
     write_date(local.div_euclid(DAY_MICROS), out, |out| {

@@ -22,11 +22,11 @@ use crate::error::{Result, error};
 enum Values<'a> {
     Nulls,
     Booleans(&'a BooleanArray),
-    /// Of so many bytes.
+    /// The values, and their width in bytes.
     Integers(Vec<i64>, usize),
     Floats(&'a [f32]),
     Doubles(&'a [f64]),
-    /// With their scale.
+    /// The unscaled values, and their scale.
     Decimals(&'a [i128], u32),
     Texts(&'a StringArray),
     Bytes(&'a BinaryArray),
@@ -38,7 +38,7 @@ enum Values<'a> {
     Milliseconds(&'a [i64]),
     Intervals(Vec<Option<Interval>>),
     Arrays(&'a ListArray, Box<Writer<'a>>, Type),
-    /// Arrays of one value each, and where each begins.
+    /// The concatenated values, each wrapped in a JSON array, and their start offsets.
     Json(Vec<u8>, Vec<usize>),
 }
 
@@ -54,9 +54,9 @@ impl<'a> Writer<'a> {
         let failed = |reason: &dyn ToString| {
             error("0A000", format!("cannot send a value of type {kind}: {}", reason.to_string()))
         };
-        let numbers = |each: fn(i64) -> i64| -> Result<Vec<i64>> {
+        let numbers = |convert: fn(i64) -> i64| -> Result<Vec<i64>> {
             let numbers = cast(array, &ArrowType::Int64).map_err(|reason| failed(&reason))?;
-            Ok(numbers.as_primitive::<Int64Type>().values().iter().copied().map(each).collect())
+            Ok(numbers.as_primitive::<Int64Type>().values().iter().copied().map(convert).collect())
         };
         let micros = |digits: u8| match digits {
             0..=3 => numbers(|ms| ms.saturating_mul(1000)),
@@ -111,7 +111,7 @@ impl<'a> Writer<'a> {
         self.nulls.as_ref().is_some_and(|nulls| nulls.is_null(row))
     }
 
-    /// Appends a value behind its length.
+    /// Appends a length-prefixed value.
     pub(crate) fn field(&self, row: usize, out: &mut Vec<u8>) {
         match self.is_null(row) {
             true => out.extend((-1i32).to_be_bytes()),
@@ -130,8 +130,8 @@ impl<'a> Writer<'a> {
             Values::Nulls => {}
             Values::Booleans(values) => out.push(if values.value(row) { b't' } else { b'f' }),
             Values::Integers(values, _) => put!(out, "{}", values[row]),
-            Values::Floats(values) => float(values[row], 1e6, out),
-            Values::Doubles(values) => float(values[row], 1e15, out),
+            Values::Floats(values) => write_float(values[row], 1e6, out),
+            Values::Doubles(values) => write_float(values[row], 1e15, out),
             Values::Decimals(values, scale) => {
                 let (number, one) = (values[row].unsigned_abs(), 10u128.pow(*scale));
                 put!(out, "{}{}", if values[row] < 0 { "-" } else { "" }, number / one);
@@ -179,7 +179,7 @@ impl<'a> Writer<'a> {
             Values::Integers(values, bytes) => out.extend(&values[row].to_be_bytes()[8 - bytes..]),
             Values::Floats(values) => out.extend(values[row].to_be_bytes()),
             Values::Doubles(values) => out.extend(values[row].to_be_bytes()),
-            Values::Decimals(values, scale) => numeric(values[row], *scale, out),
+            Values::Decimals(values, scale) => write_numeric(values[row], *scale, out),
             Values::Bytes(values) => out.extend(values.value(row)),
             Values::Dates(values) => out.extend(values[row].saturating_sub(EPOCH_DAYS as i32).to_be_bytes()),
             Values::Times(values) => out.extend((i64::from(values[row]) * 1000).to_be_bytes()),
@@ -221,7 +221,7 @@ fn items_of(lists: &ListArray, row: usize) -> std::ops::Range<usize> {
     lists.value_offsets()[row] as usize..lists.value_offsets()[row + 1] as usize
 }
 
-/// Quotes what was appended from `start` on, if an array's text needs that.
+/// Quotes the array element at `out[start..]`, if the text format requires it.
 pub(super) fn quote_element(start: usize, out: &mut Vec<u8>) {
     let is_special = |byte: &u8| b"{},\"\\ \t\n\r\x0b\x0c".contains(byte);
     let (text, end) = (&out[start..], out.len());
@@ -236,8 +236,9 @@ pub(super) fn quote_element(start: usize, out: &mut Vec<u8>) {
     }
 }
 
-/// The fewest digits that give the number again; with an exponent from `large` on, and for small ones.
-fn float<F: Into<f64> + Copy + std::fmt::Display + std::fmt::LowerExp>(
+/// Writes the shortest text that round-trips. Scientific notation is used below 1e-4, and from `large`
+/// upward.
+fn write_float<F: Into<f64> + Copy + std::fmt::Display + std::fmt::LowerExp>(
     number: F,
     large: f64,
     out: &mut Vec<u8>,
@@ -256,8 +257,8 @@ fn float<F: Into<f64> + Copy + std::fmt::Display + std::fmt::LowerExp>(
     }
 }
 
-/// Digits to the base of 10,000, counted from the point.
-fn numeric(number: i128, scale: u32, out: &mut Vec<u8>) {
+/// Writes a binary NUMERIC: base-10,000 digits, aligned at the decimal point.
+fn write_numeric(number: i128, scale: u32, out: &mut Vec<u8>) {
     let (mut rest, mut digits, mut count) = (number.unsigned_abs(), [0u16; 12], 0);
     let mut base = 10u128.pow((scale + 3) % 4 + 1);
     while rest > 0 {

@@ -1,4 +1,5 @@
-//! The server in front of a session of this process, asked by a client that shows what it is sent. The tests of the binary have clusters and real drivers.
+//! Tests the server over an in-process session, with a minimal client that records its responses. The
+//! binary's tests cover clusters and real drivers.
 
 mod answers;
 mod protocol;

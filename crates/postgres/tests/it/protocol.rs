@@ -1,14 +1,14 @@
-//! Parameters, cursors, transactions and limits, also on bad days.
+//! Tests of parameters, cursors, transactions and limits, including their error cases.
 
 use crate::support::{Client, server};
 
-const NOTHING: [&str; 0] = [];
+const NO_OUTPUT: [&str; 0] = [];
 
 /// Far more rows than buffers hold.
-const MANY: &str = "CREATE TABLE many (n BIGINT) WITH ('connector' = 'datagen', 'rows-per-second' = '100000000', 'number-of-rows' = '100000000000')";
+const LARGE_TABLE_DDL: &str = "CREATE TABLE many (n BIGINT) WITH ('connector' = 'datagen', 'rows-per-second' = '100000000', 'number-of-rows' = '100000000000')";
 
 #[test]
-fn parameters_have_the_types_of_their_neighbours_and_stay_values() {
+fn parameter_types_are_inferred_and_values_cannot_inject_sql() {
     let server = server(1, 1);
     let mut client = Client::new(&server);
     client.parse("s", "SELECT id FROM things WHERE (note = $1 OR price > $2 OR id = ANY ($3)) AND at < $4 ORDER BY id LIMIT $5");
@@ -26,7 +26,7 @@ fn parameters_have_the_types_of_their_neighbours_and_stay_values() {
 }
 
 /// Values at the edges of their types, as PostgreSQL 15 sends them.
-const BINARY: &[(&str, &str)] = &[
+const BINARY_VALUES: &[(&str, &str)] = &[
     ("bool", "01"),
     ("int2", "fffe"),
     ("int4", "80000000"),
@@ -53,10 +53,10 @@ const BINARY: &[(&str, &str)] = &[
 ];
 
 #[test]
-fn values_come_back_in_binary_form_as_they_were_sent() {
+fn binary_values_round_trip() {
     let server = server(1, 1);
     let mut client = Client::new(&server);
-    for (data_type, digits) in BINARY {
+    for (data_type, digits) in BINARY_VALUES {
         let bytes: Vec<u8> = (0..digits.len())
             .step_by(2)
             .map(|at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap())
@@ -75,7 +75,7 @@ fn values_come_back_in_binary_form_as_they_were_sent() {
 }
 
 #[test]
-fn rows_come_in_parts_and_an_error_ends_a_transaction_but_not_the_session() {
+fn rows_are_fetched_in_parts_and_an_error_aborts_only_the_transaction() {
     let server = server(1, 4);
     let mut client = Client::new(&server);
     client.parse("", "SELECT id FROM things ORDER BY id");
@@ -104,7 +104,7 @@ fn rows_come_in_parts_and_an_error_ends_a_transaction_but_not_the_session() {
 fn a_statement_ends_when_it_is_cancelled_or_takes_too_long() {
     let server = server(1, 1);
     let mut client = Client::new(&server);
-    assert_eq!(client.query(MANY), NOTHING);
+    assert_eq!(client.query(LARGE_TABLE_DDL), NO_OUTPUT);
     assert_eq!(
         client.query("SET statement_timeout = '100ms'; SELECT max(n) FROM many"),
         ["max", "ERROR 57014"]
@@ -112,9 +112,9 @@ fn a_statement_ends_when_it_is_cancelled_or_takes_too_long() {
     client.send(b'Q', b"RESET statement_timeout; SELECT max(n) FROM many\0");
     let cancel = [&80_877_102u32.to_be_bytes()[..], &client.key].concat();
     std::thread::scope(|scope| {
-        let waiting = scope.spawn(|| client.answers());
+        let waiting = scope.spawn(|| client.read_responses());
         while !waiting.is_finished() {
-            Client::saying(&server, &cancel).answers();
+            Client::with_startup_packet(&server, &cancel).read_responses();
         }
         assert_eq!(waiting.join().unwrap(), ["max", "ERROR 57014"]);
     });
@@ -122,20 +122,20 @@ fn a_statement_ends_when_it_is_cancelled_or_takes_too_long() {
 }
 
 #[test]
-fn who_takes_no_rows_makes_room_and_is_told_so() {
+fn stalled_client_is_cancelled_when_another_query_is_queued() {
     let server = server(2, 1);
     let (mut slow, mut other) = (Client::new(&server), Client::new(&server));
-    assert_eq!(Client::arriving(&server).answers(), ["ERROR 53300"]);
+    assert_eq!(Client::connect(&server).read_responses(), ["ERROR 53300"]);
     assert_eq!(
-        slow.query(&format!("{MANY}; BEGIN; DECLARE c CURSOR FOR SELECT n FROM many; MOVE 1 c")),
-        NOTHING
+        slow.query(&format!("{LARGE_TABLE_DDL}; BEGIN; DECLARE c CURSOR FOR SELECT n FROM many; MOVE 1 c")),
+        NO_OUTPUT
     );
     assert_eq!(other.query("SELECT count(*) FROM things"), ["count", "5"]);
     assert_eq!(slow.query("MOVE ALL c"), ["ERROR 57014"]);
 }
 
 #[test]
-fn what_is_too_large_or_malformed_is_refused() {
+fn oversized_and_malformed_messages_are_rejected() {
     let server = server(4, 1);
     let mut client = Client::new(&server);
     let sum = |terms: usize| format!("SELECT id{} AS n FROM things WHERE id = 1", " + 1".repeat(terms));
@@ -148,14 +148,20 @@ fn what_is_too_large_or_malformed_is_refused() {
     );
     assert_eq!(client.query(&" ".repeat(3 << 20)), ["ERROR 54000"]);
     client.send(b'Q', b"SELECT '\xff'\0");
-    assert_eq!(client.answers(), ["ERROR 22021"]);
+    assert_eq!(client.read_responses(), ["ERROR 22021"]);
     assert_eq!(client.query("COPY things FROM STDIN"), ["ERROR 0A000"]);
     let declared: String =
         (0..70).map(|at| format!("DECLARE c{at} CURSOR WITH HOLD FOR SELECT 1;")).collect();
     assert_eq!(client.query(&declared), ["ERROR 54000"]);
     assert_eq!(client.query("CLOSE ALL; SELECT 1 AS one"), ["one", "1"]);
     client.send(b'B', b"\0\0\x7f");
-    assert_eq!(client.answers(), ["ERROR 08P01"]);
-    assert_eq!(Client::saying(&server, b"\0\x02\0\0user\0me\0\0").answers(), ["ERROR 0A000"]);
-    assert_eq!(Client::saying(&server, b"\0\x03\0\0user\0me\0TimeZone\0Mars\0\0").answers(), ["ERROR 22023"]);
+    assert_eq!(client.read_responses(), ["ERROR 08P01"]);
+    assert_eq!(
+        Client::with_startup_packet(&server, b"\0\x02\0\0user\0me\0\0").read_responses(),
+        ["ERROR 0A000"]
+    );
+    assert_eq!(
+        Client::with_startup_packet(&server, b"\0\x03\0\0user\0me\0TimeZone\0Mars\0\0").read_responses(),
+        ["ERROR 22023"]
+    );
 }

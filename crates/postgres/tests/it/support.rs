@@ -16,16 +16,16 @@ use streamkeeper_sql::parser::parse_statement;
 use streamkeeper_sql::planning::bounded;
 use streamkeeper_sql::session::{PlannedJob, Session};
 
-const THINGS: &str = concat!(
+const THINGS_DDL: &str = concat!(
     "CREATE TABLE things (id INT, name STRING, n INT, big BIGINT, price DECIMAL(10, 2), x DOUBLE, ok BOOLEAN, `day` DATE, `at` TIMESTAMP(3), note STRING) ",
     "WITH ('connector' = 'filesystem', 'format' = 'csv', 'csv.null-literal' = '', 'path' = '",
     env!("CARGO_MANIFEST_DIR"),
     "/tests/it/things.csv')"
 );
 
-struct Local;
+struct LocalCluster;
 
-impl Cluster for Local {
+impl Cluster for LocalCluster {
     fn tls(&self) -> Option<Arc<ServerConfig>> {
         None
     }
@@ -37,15 +37,15 @@ impl Cluster for Local {
     fn refused(&self, _: &str, _: SocketAddr) {}
 
     fn open(&self, _: &str, _: SocketAddr) -> Result<Box<dyn Engine>, Error> {
-        let mut engine = Own(Session::new(streamkeeper_sql::config::new()), None);
-        engine.execute(THINGS, &|| Ok(()))?;
+        let mut engine = LocalEngine(Session::new(streamkeeper_sql::config::new()), None);
+        engine.execute(THINGS_DDL, &|| Ok(()))?;
         Ok(Box::new(engine))
     }
 }
 
-struct Own(Session, Option<Arc<Tables>>);
+struct LocalEngine(Session, Option<Arc<Tables>>);
 
-impl Engine for Own {
+impl Engine for LocalEngine {
     fn tables(&mut self) -> Result<Arc<Tables>, Error> {
         Ok(self.1.get_or_insert_with(|| Arc::new(Tables::of(&self.0))).clone())
     }
@@ -82,28 +82,32 @@ impl Engine for Own {
 }
 
 pub(crate) fn server(connections: usize, queries: usize) -> Server {
-    Server::start(TcpListener::bind("127.0.0.1:0").unwrap(), Arc::new(Local), Limits { connections, queries })
-        .unwrap()
+    Server::start(
+        TcpListener::bind("127.0.0.1:0").unwrap(),
+        Arc::new(LocalCluster),
+        Limits { connections, queries },
+    )
+    .unwrap()
 }
 
 pub(crate) struct Client {
     stream: TcpStream,
-    /// What cancels its statement.
+    /// The key for cancel requests.
     pub(crate) key: Vec<u8>,
 }
 
-fn number(bytes: &mut &[u8], width: usize) -> usize {
+fn read_integer(bytes: &mut &[u8], width: usize) -> usize {
     bytes.split_off(..width).unwrap().iter().fold(0, |sum, byte| sum << 8 | usize::from(*byte))
 }
 
-fn text(bytes: &mut &[u8]) -> String {
+fn read_string(bytes: &mut &[u8]) -> String {
     let end = bytes.iter().position(|byte| *byte == 0).unwrap();
     String::from_utf8(bytes.split_off(..=end).unwrap()[..end].to_vec()).unwrap()
 }
 
 impl Client {
-    /// One that has sent this first message.
-    pub(crate) fn saying(server: &Server, first: &[u8]) -> Self {
+    /// Connects, and sends `first` as the startup packet.
+    pub(crate) fn with_startup_packet(server: &Server, first: &[u8]) -> Self {
         let mut stream = TcpStream::connect(server.address()).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(120))).unwrap();
         stream.set_nodelay(true).unwrap();
@@ -111,13 +115,13 @@ impl Client {
         Self { stream, key: Vec::new() }
     }
 
-    pub(crate) fn arriving(server: &Server) -> Self {
-        Self::saying(server, b"\0\x03\0\0user\0me\0TimeZone\0Europe/Berlin\0\0")
+    pub(crate) fn connect(server: &Server) -> Self {
+        Self::with_startup_packet(server, b"\0\x03\0\0user\0me\0TimeZone\0Europe/Berlin\0\0")
     }
 
     pub(crate) fn new(server: &Server) -> Self {
-        let mut client = Self::arriving(server);
-        assert_eq!(client.answers(), [""; 0]);
+        let mut client = Self::connect(server);
+        assert_eq!(client.read_responses(), [""; 0]);
         client
     }
 
@@ -125,34 +129,38 @@ impl Client {
         self.stream.write_all(&[&[kind][..], &(body.len() as u32 + 4).to_be_bytes(), body].concat()).unwrap();
     }
 
-    /// A line for the names of columns, each row and each error, until the server is ready or has gone. Values that are no text are in hexadecimal.
-    pub(crate) fn answers(&mut self) -> Vec<String> {
+    /// Reads responses until the server is ready or disconnects. Returns a line for the column names, each
+    /// row and each error. Binary values are in hexadecimal.
+    pub(crate) fn read_responses(&mut self) -> Vec<String> {
         let (mut lines, mut head, mut is_binary) = (Vec::new(), [0; 5], false);
         while self.stream.read_exact(&mut head).is_ok() {
-            let mut body = vec![0; number(&mut &head[1..], 4) - 4];
+            let mut body = vec![0; read_integer(&mut &head[1..], 4) - 4];
             self.stream.read_exact(&mut body).unwrap();
             let rest = &mut &body[..];
             let mut cells = |cell: &mut dyn FnMut(&mut &[u8]) -> String| {
-                (0..number(rest, 2)).map(|_| cell(rest)).collect::<Vec<_>>().join("|")
+                (0..read_integer(rest, 2)).map(|_| cell(rest)).collect::<Vec<_>>().join("|")
             };
             match head[0] {
                 b'Z' => break,
                 b'K' => self.key.clone_from(&body),
                 b's' => lines.push("…".to_owned()),
-                b't' => lines.push(cells(&mut |rest| number(rest, 4).to_string())),
+                b't' => lines.push(cells(&mut |rest| read_integer(rest, 4).to_string())),
                 b'T' => lines.push(cells(&mut |rest| {
-                    let name = text(rest);
+                    let name = read_string(rest);
                     is_binary = rest.split_off(..18).unwrap()[17] == 1;
                     name
                 })),
-                b'D' => lines.push(cells(&mut |rest| match number(rest, 4) {
+                b'D' => lines.push(cells(&mut |rest| match read_integer(rest, 4) {
                     0xffff_ffff => "∅".to_owned(),
                     length if is_binary => {
                         rest.split_off(..length).unwrap().iter().map(|byte| format!("{byte:02x}")).collect()
                     }
                     length => String::from_utf8(rest.split_off(..length).unwrap().to_vec()).unwrap(),
                 })),
-                b'E' => lines.push(format!("ERROR {}", &[text(rest), text(rest), text(rest)][2][1..])),
+                b'E' => lines.push(format!(
+                    "ERROR {}",
+                    &[read_string(rest), read_string(rest), read_string(rest)][2][1..]
+                )),
                 _ => {}
             }
         }
@@ -161,7 +169,7 @@ impl Client {
 
     pub(crate) fn query(&mut self, text: &str) -> Vec<String> {
         self.send(b'Q', format!("{text}\0").as_bytes());
-        self.answers()
+        self.read_responses()
     }
 
     pub(crate) fn parse(&mut self, name: &str, text: &str) {
@@ -169,7 +177,7 @@ impl Client {
     }
 
     /// Binds, describes and executes; values and results are all text or all binary.
-    pub(crate) fn execute(&mut self, name: &str, values: &[Option<&[u8]>], is_binary: bool, most: u32) {
+    pub(crate) fn execute(&mut self, name: &str, values: &[Option<&[u8]>], is_binary: bool, max_rows: u32) {
         let mut body =
             [format!("\0{name}\0").as_bytes(), &[0, 1, 0, is_binary.into(), 0, values.len() as u8]].concat();
         for value in values {
@@ -183,11 +191,11 @@ impl Client {
         }
         self.send(b'B', &[&body[..], &[0, 1, 0, is_binary.into()]].concat());
         self.send(b'D', b"P\0");
-        self.send(b'E', &[&[0][..], &most.to_be_bytes()].concat());
+        self.send(b'E', &[&[0][..], &max_rows.to_be_bytes()].concat());
     }
 
     pub(crate) fn sync(&mut self) -> Vec<String> {
         self.send(b'S', b"");
-        self.answers()
+        self.read_responses()
     }
 }
