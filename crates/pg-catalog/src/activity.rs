@@ -10,7 +10,7 @@ use crate::{Value, time};
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Activity {
-    /// The number by which clients know the connection.
+    /// The process id that identifies the connection to clients.
     pub process_id: i32,
     /// The authenticated user.
     pub user: String,
@@ -26,7 +26,7 @@ pub struct Activity {
     pub query_start: Option<SystemTime>,
     /// When the state last changed.
     pub state_change: SystemTime,
-    /// Such as `active` or `idle`, or `None` if the viewer may not see it.
+    /// The connection's state, such as `active` or `idle`. `None` if the viewer may not see it.
     pub state: Option<&'static str>,
     /// The latest statement.
     pub query: String,

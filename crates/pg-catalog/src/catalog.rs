@@ -9,36 +9,36 @@ use std::sync::{Arc, OnceLock};
 use crate::names::{KEYWORDS, quote};
 use crate::plan::{Row, Rows};
 use crate::tables::{self, Store};
-use crate::types::BASES;
+use crate::types::BASE_TYPES;
 use crate::{Type, Value};
 
 /// A column of a table or view.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Column {
-    /// Its name.
+    /// The column's name.
     pub name: String,
-    /// Its type.
+    /// The column's type.
     pub data_type: Type,
     /// The type's `atttypmod`, or -1.
     pub modifier: i32,
-    /// Whether it is never NULL.
+    /// Whether the column is NOT NULL.
     pub not_null: bool,
-    /// Its comment.
+    /// The column's comment.
     pub comment: Option<String>,
 }
 
 /// A table or view.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Relation {
-    /// The schema that it is in.
+    /// The name of the relation's schema.
     pub schema: String,
-    /// Its name.
+    /// The relation's name.
     pub name: String,
-    /// Its columns.
+    /// The relation's columns.
     pub columns: Vec<Column>,
-    /// The places in `columns` of its primary key.
+    /// The positions of the primary key in `columns`.
     pub primary_key: Vec<usize>,
-    /// Its comment.
+    /// The relation's comment.
     pub comment: Option<String>,
     /// The query, if it is a view.
     pub view: Option<String>,
@@ -57,7 +57,7 @@ impl Class {
     pub(crate) fn columns(&self) -> Vec<&Column> {
         let Relation { columns, primary_key, .. } = &*self.relation;
         match self.table {
-            Some(_) => primary_key.iter().filter_map(|place| columns.get(*place)).collect(),
+            Some(_) => primary_key.iter().filter_map(|position| columns.get(*position)).collect(),
             None => columns.iter().collect(),
         }
     }
@@ -99,19 +99,20 @@ macro_rules! row {
 }
 
 impl Catalog {
-    /// The catalog of these schemas and relations, and of its own tables.
+    /// Creates a catalog of these schemas and relations, plus the system tables.
     pub fn new(schemas: Vec<String>, mut relations: Vec<Relation>) -> Self {
-        let own = [("pg_catalog", 11), ("public", 2200), ("information_schema", 13_000)];
+        let built_in_schemas = [("pg_catalog", 11), ("public", 2200), ("information_schema", 13_000)];
         let mut catalog = Catalog {
-            schemas: own.map(|(name, oid)| (name.to_owned(), oid)).into(),
+            schemas: built_in_schemas.map(|(name, oid)| (name.to_owned(), oid)).into(),
             classes: HashMap::new(),
             by_name: BTreeMap::new(),
             materialized: BTreeMap::new(),
             rows: Default::default(),
         };
-        let mut taken = HashSet::new();
+
+        let mut used_oids = HashSet::new();
         let mut new_oid =
-            |name: &str| (hash(name)..u32::MAX).find(|oid| taken.insert(*oid)).unwrap_or_default();
+            |name: &str| (hash(name)..u32::MAX).find(|oid| used_oids.insert(*oid)).unwrap_or_default();
         relations.retain(|relation| !tables::is_system(&relation.schema));
         relations.sort_by(|a, b| (&a.schema, &a.name).cmp(&(&b.schema, &b.name)));
         for name in schemas.iter().chain(relations.iter().map(|relation| &relation.schema)) {
@@ -120,6 +121,7 @@ impl Catalog {
         for table in tables::all() {
             catalog.add(table.oid, &table.relation.name, &table.relation, None);
         }
+
         let mut keyed = Vec::new();
         for relation in relations.into_iter().map(Arc::new) {
             let oid = new_oid(&format!("{}\0{}", relation.schema, relation.name));
@@ -128,6 +130,7 @@ impl Catalog {
                 keyed.push((oid, relation));
             }
         }
+
         for (table, relation) in keyed {
             let mut name = format!("{}_pkey", relation.name);
             while catalog.by_name.contains_key(&(relation.schema.clone(), name.clone())) {
@@ -152,10 +155,10 @@ impl Catalog {
 
     /// The rows, with the columns that [`Store::columns`] names.
     pub(crate) fn rows(&self, store: Store) -> Rows {
-        self.rows[store as usize].get_or_init(|| self.make(store).into()).clone()
+        self.rows[store as usize].get_or_init(|| self.build_rows(store).into()).clone()
     }
 
-    fn make(&self, store: Store) -> Vec<Row> {
+    fn build_rows(&self, store: Store) -> Vec<Row> {
         let of_kinds = |store, kinds: &str| {
             self.rows(store).iter().filter(|row| kinds.contains(row[0].str())).cloned().collect()
         };
@@ -221,7 +224,7 @@ impl Catalog {
                 })
                 .collect(),
             (Store::Keys, Some(table_oid)) => {
-                let numbers = || relation.primary_key.iter().map(|place| Value::Int(*place as i64 + 1));
+                let numbers = || relation.primary_key.iter().map(|position| Value::Int(*position as i64 + 1));
                 let zeros = Value::Array(0, numbers().map(|_| Value::Int(0)).collect());
                 let (vector, array) = (Value::Array(0, numbers().collect()), Value::array(numbers()));
                 vec![row![oid, name, namespace, schema, table_oid, table, count, vector, array, zeros]]
@@ -236,24 +239,32 @@ impl Catalog {
 }
 
 fn type_rows() -> Vec<Row> {
-    let arrays = BASES.iter().filter_map(|base| Some((base.data_type.array()?, "A")));
+    let arrays = BASE_TYPES.iter().filter_map(|base| Some((base.data_type.array()?, "A")));
     let oid = |data_type: Option<Type>| data_type.map_or(0, |data_type| data_type.0);
-    BASES
+    BASE_TYPES
         .iter()
         .map(|base| (base.data_type, base.category))
         .chain(arrays)
-        .map(|(it, category)| {
+        .map(|(listed_type, category)| {
             let kind = if "PX".contains(category) { "p" } else { "b" };
-            row![it.0, it.typname(), kind, category, oid(it.element()), oid(it.array()), it.function_prefix()]
+            row![
+                listed_type.0,
+                listed_type.typname(),
+                kind,
+                category,
+                oid(listed_type.element()),
+                oid(listed_type.array()),
+                listed_type.function_prefix()
+            ]
         })
         .collect()
 }
 
 /// The binary I/O functions of all types. Npgsql finds its types by joining `pg_type` with them.
 fn function_rows() -> Vec<Row> {
-    let types = BASES.iter().map(|base| (base.data_type.function_prefix(), base.data_type));
-    let functions = types.chain([("array_".to_owned(), Type::ANYARRAY)]).flat_map(|(prefix, of)| {
-        [(format!("{prefix}recv"), Type::BYTEA, of), (format!("{prefix}send"), of, Type::BYTEA)]
+    let types = BASE_TYPES.iter().map(|base| (base.data_type.function_prefix(), base.data_type));
+    let functions = types.chain([("array_".to_owned(), Type::ANYARRAY)]).flat_map(|(prefix, data_type)| {
+        [(format!("{prefix}recv"), Type::BYTEA, data_type), (format!("{prefix}send"), data_type, Type::BYTEA)]
     });
     functions
         .map(|(name, argument, result)| {

@@ -31,7 +31,7 @@ pub use value::{Value, parse_array};
 pub struct Error {
     /// The SQLSTATE.
     pub code: &'static str,
-    /// What is wrong.
+    /// The error message.
     pub message: String,
 }
 
@@ -55,13 +55,13 @@ fn unsupported(what: impl std::fmt::Display) -> Error {
 
 /// The session information that a query can access.
 pub trait Session {
-    /// Who has logged in.
+    /// The authenticated user.
     fn user(&self) -> &str;
     /// The database that the client has named.
     fn database(&self) -> &str;
     /// The current schema.
     fn schema(&self) -> &str;
-    /// The number by which the client knows its connection.
+    /// The process id that identifies the connection to its client.
     fn process_id(&self) -> i32;
     /// A setting, by its name in lower case.
     fn setting(&self, name: &str) -> Option<String>;
@@ -69,7 +69,8 @@ pub trait Session {
     fn settings(&self) -> Vec<(String, String)>;
     /// Changes a setting, for `set_config`.
     fn set(&self, name: &str, value: &str) -> Result<(), Error>;
-    /// The rows and bytes of a table. It may be slow, so only `pg_table_size` and its kin ask.
+    /// The row count and byte size of a table. This may be slow, so only `pg_table_size` and related
+    /// functions call it.
     fn size(&self, relation: &Relation) -> Option<(u64, u64)>;
     /// Called regularly with the steps and bytes that the query has used so far. An error ends the query.
     #[doc(hidden)]
@@ -99,10 +100,11 @@ pub struct PreparedQuery {
     ids: usize,
 }
 
-/// Binds a query. `given` has the types of parameters that the client has named; those that are
+/// Binds a query. `given` holds the parameter types that the client has declared; those that are
 /// [`Type::UNKNOWN`] or missing are inferred.
 ///
-/// The codes `0A000` and `42883` say that the query may be right, but cannot be computed here.
+/// The error codes `0A000` and `42883` mean that the query may be valid, but this interpreter does not
+/// support it.
 pub fn prepare(query: &sqlparser::ast::Query, given: &[Type]) -> Result<PreparedQuery, Error> {
     bind::prepare(query, given)
 }

@@ -8,9 +8,9 @@ use sqlparser::ast::{AccessExpr, Expr, Ident, ObjectName, SelectItem, SetExpr, T
 use crate::{Result, Type, error};
 
 /// Keywords that must be quoted to be used as an identifier in at least one context.
-pub(crate) static KEYWORDS: LazyLock<BTreeSet<&str>> = LazyLock::new(|| WORDS.split(' ').collect());
+pub(crate) static KEYWORDS: LazyLock<BTreeSet<&str>> = LazyLock::new(|| KEYWORD_LIST.split(' ').collect());
 
-const WORDS: &str = "\
+const KEYWORD_LIST: &str = "\
     all analyse analyze and any array as asc asymmetric authorization between bigint binary bit boolean \
     both case cast char character check coalesce collate collation column concurrently constraint create \
     cross current_catalog current_date current_role current_schema current_time current_timestamp \
@@ -28,7 +28,7 @@ pub(crate) fn fold(ident: &Ident) -> String {
     if ident.quote_style.is_some() { ident.value.clone() } else { ident.value.to_ascii_lowercase() }
 }
 
-/// The last part of a name, and the one before it.
+/// Splits a qualified name into its optional schema and its last part.
 pub(crate) fn split(name: &ObjectName) -> (Option<String>, String) {
     let mut parts = name.0.iter().rev().map(|part| part.as_ident().map(fold).unwrap_or_default());
     let last = parts.next().unwrap_or_default();
@@ -78,11 +78,11 @@ pub(crate) fn parts(text: &str) -> Result<Vec<String>> {
 
 /// The name that PostgreSQL gives a result column without an alias: `count`, `?column?`.
 pub fn column_name(expr: &Expr) -> String {
-    own_name(expr).or_else(|| weak_name(expr)).unwrap_or_else(|| "?column?".to_owned())
+    strong_name(expr).or_else(|| weak_name(expr)).unwrap_or_else(|| "?column?".to_owned())
 }
 
-/// A name that lasts through casts.
-fn own_name(expr: &Expr) -> Option<String> {
+/// The name that an expression has by itself, which an enclosing cast preserves.
+fn strong_name(expr: &Expr) -> Option<String> {
     let word = match expr {
         Expr::Identifier(ident) => return Some(fold(ident)),
         Expr::CompoundIdentifier(idents) => return idents.last().map(fold),
@@ -91,11 +91,13 @@ fn own_name(expr: &Expr) -> Option<String> {
                 AccessExpr::Dot(field) => Some(field),
                 AccessExpr::Subscript(_) => None,
             });
-            return own_name(field.unwrap_or(root));
+            return strong_name(field.unwrap_or(root));
         }
         Expr::Function(function) => return Some(split(&function.name).1),
-        Expr::Nested(expr) | Expr::Cast { expr, .. } | Expr::Collate { expr, .. } => return own_name(expr),
-        Expr::Case { else_result, .. } => return own_name(else_result.as_ref()?),
+        Expr::Nested(expr) | Expr::Cast { expr, .. } | Expr::Collate { expr, .. } => {
+            return strong_name(expr);
+        }
+        Expr::Case { else_result, .. } => return strong_name(else_result.as_ref()?),
         Expr::Subquery(query) => {
             let SetExpr::Select(select) = &*query.body else { return None };
             return match select.projection.first()? {

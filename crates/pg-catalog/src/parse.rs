@@ -18,17 +18,17 @@ pub fn parse(text: &str) -> Result<Box<Query>, Error> {
         .tokenize()
         .map_err(|cause| error("42601", format!("syntax error: {}", cause.message)))?;
     tokens.retain(|token| !matches!(token, Token::Whitespace(_)));
-    let mut parser = Parser::new(&dialect).with_tokens(mend(&tokens));
+    let mut parser = Parser::new(&dialect).with_tokens(unqualify_operators(&tokens));
     let query = parser.parse_query().map_err(|cause| match cause {
         ParserError::RecursionLimitExceeded => error("54001", "the statement is nested too deeply"),
         ParserError::ParserError(message) | ParserError::TokenizerError(message) => message
             .rsplit_once("found: ")
-            .map_or(error("42601", format!("syntax error: {message}")), |(_, at)| near(at)),
+            .map_or(error("42601", format!("syntax error: {message}")), |(_, at)| syntax_error_near(at)),
     })?;
     while parser.consume_token(&Token::SemiColon) {}
     match parser.peek_token().token {
         Token::EOF => Ok(query),
-        token => Err(near(&token.to_string())),
+        token => Err(syntax_error_near(&token.to_string())),
     }
 }
 
@@ -38,16 +38,16 @@ pub(crate) fn expression(text: &str) -> Result<Expr, Error> {
     parsed.map_err(|cause| error("42601", cause.to_string()))
 }
 
-fn near(token: &str) -> Error {
+fn syntax_error_near(token: &str) -> Error {
     match token {
         "EOF" => error("42601", "syntax error at end of input"),
         _ => error("42601", format!("syntax error at or near \"{token}\"")),
     }
 }
 
-/// Writes `OPERATOR(pg_catalog.=)` as `=`: the parser does not take `ANY` after the long form.
-fn mend(mut tokens: &[Token]) -> Vec<Token> {
-    let mut mended = Vec::with_capacity(tokens.len());
+/// Rewrites `OPERATOR(pg_catalog.=)` as `=`, because the parser does not accept `ANY` after the long form.
+fn unqualify_operators(mut tokens: &[Token]) -> Vec<Token> {
+    let mut rewritten = Vec::with_capacity(tokens.len());
     loop {
         let (token, rest) = match tokens {
             [
@@ -62,9 +62,9 @@ fn mend(mut tokens: &[Token]) -> Vec<Token> {
                 (operator, rest)
             }
             [token, rest @ ..] => (token, rest),
-            [] => return mended,
+            [] => return rewritten,
         };
-        mended.push(token.clone());
+        rewritten.push(token.clone());
         tokens = rest;
     }
 }
@@ -72,11 +72,11 @@ fn mend(mut tokens: &[Token]) -> Vec<Token> {
 /// The kind of tables that a query references, ignoring its own common table expressions and table functions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReferencedTables {
-    /// None.
+    /// No tables.
     Nothing,
-    /// Only those of `pg_catalog` and `information_schema`.
+    /// Only tables of `pg_catalog` and `information_schema`.
     Catalog,
-    /// Any other.
+    /// At least one user table.
     Users,
 }
 
@@ -92,8 +92,9 @@ pub fn reads(query: &Query) -> ReferencedTables {
 
 #[derive(Default)]
 struct TableFinder {
-    /// For each query around: its `WITH` names, and how many of them can be seen. One is seen after its own query.
-    withs: Vec<(Vec<String>, usize)>,
+    /// For each enclosing query, its CTE names and how many of them are in scope. A CTE comes into scope
+    /// after its own query.
+    ctes: Vec<(Vec<String>, usize)>,
     has_catalog: bool,
 }
 
@@ -103,8 +104,8 @@ impl Visitor for TableFinder {
     fn pre_visit_query(&mut self, query: &Query) -> ControlFlow<()> {
         let names: Vec<_> =
             query.with.iter().flat_map(|with| &with.cte_tables).map(|cte| fold(&cte.alias.name)).collect();
-        let seen = if query.with.as_ref().is_some_and(|with| with.recursive) { names.len() } else { 0 };
-        self.withs.push((names, seen));
+        let in_scope = if query.with.as_ref().is_some_and(|with| with.recursive) { names.len() } else { 0 };
+        self.ctes.push((names, in_scope));
         if matches!(*query.body, SetExpr::Table(_)) {
             ControlFlow::Break(())
         } else {
@@ -113,10 +114,10 @@ impl Visitor for TableFinder {
     }
 
     fn post_visit_query(&mut self, _: &Query) -> ControlFlow<()> {
-        self.withs.pop();
-        // Of a query's parts, those of `WITH` are visited first.
-        if let Some((_, seen)) = self.withs.last_mut() {
-            *seen += 1;
+        self.ctes.pop();
+        // The CTEs of a query are visited before its other parts.
+        if let Some((_, in_scope)) = self.ctes.last_mut() {
+            *in_scope += 1;
         }
         ControlFlow::Continue(())
     }
@@ -126,9 +127,9 @@ impl Visitor for TableFinder {
             TableFactor::Table { name, args: None, .. } => match split(name) {
                 (None, name)
                     if self
-                        .withs
+                        .ctes
                         .iter()
-                        .any(|(names, seen)| names.iter().take(*seen).any(|n| *n == name)) => {}
+                        .any(|(names, in_scope)| names.iter().take(*in_scope).any(|n| *n == name)) => {}
                 (None, name) if tables::find("pg_catalog", &name).is_some() => self.has_catalog = true,
                 (Some(schema), _) if tables::is_system(&schema) => self.has_catalog = true,
                 _ => return ControlFlow::Break(()),

@@ -30,7 +30,7 @@ pub(crate) struct Expr {
 pub(crate) enum ExprKind {
     Constant(Value),
     Parameter(usize),
-    /// A register, and a place in its row.
+    /// A register, and a column position in its row.
     Column(usize, usize),
     /// The argument, or NULL where an outer join has found no row for the register.
     IfRow(usize),
@@ -40,14 +40,15 @@ pub(crate) enum ExprKind {
     Or,
     Not,
     IsNull,
-    /// True if the left is less, equal or greater, in this order.
+    /// A comparison. The flags are its results if the left operand is less, equal or greater.
     Compare([bool; 3]),
     Arithmetic(char),
-    /// Conditions and their results in turn, and last the result if none holds.
+    /// The arguments are alternating conditions and results, followed by the ELSE result.
     Case,
     Coalesce,
     Array,
-    /// Whether the second argument, an array, has the first. With an id the array never changes, and is hashed once.
+    /// Whether the array in the second argument contains the first. With an id, the array is constant and
+    /// hashed once.
     In(Option<usize>),
     /// Whether the second argument holds for any element of the first, which is put into this register.
     Any(usize),
@@ -65,8 +66,8 @@ impl Expr {
         Expr::new(ExprKind::Constant(value.into()), [], data_type)
     }
 
-    pub(crate) fn column(id: usize, place: usize, data_type: Type) -> Expr {
-        Expr::new(ExprKind::Column(id, place), [], data_type)
+    pub(crate) fn column(id: usize, position: usize, data_type: Type) -> Expr {
+        Expr::new(ExprKind::Column(id, position), [], data_type)
     }
 
     pub(crate) fn negated_if(self, is_negated: bool) -> Expr {
@@ -77,7 +78,7 @@ impl Expr {
         1 + self.args.iter().map(Expr::size).sum::<usize>()
     }
 
-    /// The registers that it reads.
+    /// The registers that the expression reads.
     pub(crate) fn reads(&self) -> Ids {
         let mut ids: Ids = self.args.iter().flat_map(Expr::reads).collect();
         match &self.kind {
@@ -95,7 +96,7 @@ impl Expr {
 #[derive(Debug)]
 pub(crate) struct Query {
     pub(crate) id: usize,
-    /// The registers of queries around it that it reads. Without any, its rows are computed once.
+    /// The registers of enclosing queries that this query reads. An uncorrelated query is evaluated once.
     pub(crate) outer: Ids,
     pub(crate) columns: Columns,
     pub(crate) body: QueryBody,
@@ -111,7 +112,8 @@ impl PartialEq for Query {
 pub(crate) enum QueryBody {
     Select(Box<Select>),
     Values(Vec<Vec<Expr>>),
-    /// With `work` it is recursive: the right side reads there what the last round has added.
+    /// A set operation. With `work` it is recursive: the right side reads the previous iteration's rows from
+    /// that working table.
     Set {
         operator: SetOperator,
         is_all: bool,
@@ -124,16 +126,16 @@ pub(crate) enum QueryBody {
 /// The clauses of a `SELECT`, in evaluation order.
 #[derive(Debug, Default)]
 pub(crate) struct Select {
-    /// Conditions that read none of its tables.
+    /// The conditions that read none of the query's tables.
     pub(crate) guards: Vec<Expr>,
     pub(crate) steps: Vec<JoinStep>,
     pub(crate) group_by: Option<Vec<Expr>>,
     pub(crate) computed: PrecomputedCalls,
     pub(crate) having: Option<Expr>,
-    /// The result's columns, and after them what is only sorted by.
+    /// The result columns, followed by the expressions that are needed only as sort keys.
     pub(crate) outputs: Vec<Expr>,
     pub(crate) order: Vec<(usize, Direction)>,
-    /// Of rows that are equal in these outputs, the first stays.
+    /// The outputs by which rows are deduplicated. The first of equal rows is retained.
     pub(crate) distinct: Option<Vec<usize>>,
     pub(crate) offset: Option<Expr>,
     pub(crate) limit: Option<Expr>,
@@ -147,7 +149,7 @@ pub(crate) struct PrecomputedCalls {
     pub(crate) aggregates: Vec<Aggregate>,
     /// The partition and the order of each `row_number()`.
     pub(crate) windows: Vec<(Vec<Expr>, Order)>,
-    /// Arrays, of which each row of the result gets one element.
+    /// The set-returning calls, as arrays. Each result row takes one element of each.
     pub(crate) sets: Vec<Expr>,
 }
 
@@ -170,8 +172,8 @@ pub(crate) struct Aggregate {
 pub(crate) enum Source {
     Store(Store),
     Query(Arc<Query>),
-    /// The rows of a recursive query's last round.
-    Work(usize),
+    /// The working table of a recursive query: the rows of its previous iteration.
+    WorkingTable(usize),
     /// A row for each element of an array: its value or its fields, and its number.
     Elements(Expr),
 }
@@ -181,15 +183,15 @@ pub(crate) enum Source {
 pub(crate) struct JoinStep {
     pub(crate) id: usize,
     pub(crate) source: Source,
-    /// Whether its rows are the same each time, so that they are filtered and hashed once.
-    pub(crate) is_stable: bool,
+    /// Whether the table's rows are uncorrelated, so that they are filtered and hashed only once.
+    pub(crate) is_uncorrelated: bool,
     pub(crate) is_outer: bool,
-    /// Conditions on its row alone.
+    /// The conditions that read only this table.
     pub(crate) filters: Vec<Expr>,
-    /// Expressions of its row, each with one of earlier rows that it must equal.
+    /// The equi-join keys: pairs of an expression over this table and one over the earlier tables.
     pub(crate) keys: Vec<(Expr, Expr)>,
-    /// What else a row needs to match.
+    /// The remaining join conditions.
     pub(crate) conditions: Vec<Expr>,
-    /// What is checked after an outer join has added its row of NULLs.
-    pub(crate) afterwards: Vec<Expr>,
+    /// The conditions that are checked after an outer join has padded unmatched rows with NULLs.
+    pub(crate) post_join_conditions: Vec<Expr>,
 }

@@ -32,7 +32,7 @@ pub(crate) enum Store {
     Materialized,
     /// The server's connections.
     Activity,
-    /// These are the session's. It is the last of the stores.
+    /// The session's settings. This variant must stay last, because it determines the number of stores.
     Settings,
 }
 

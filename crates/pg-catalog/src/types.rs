@@ -7,7 +7,7 @@ pub struct Type(pub u32);
 /// The `pg_type` entry of a non-array type.
 pub(crate) struct BaseType {
     pub(crate) data_type: Type,
-    /// The OID of its array, or 0.
+    /// The OID of the corresponding array type, or 0.
     pub(crate) array: u32,
     pub(crate) typname: &'static str,
     name: &'static str,
@@ -21,7 +21,7 @@ macro_rules! types {
         impl Type {
             $(#[doc = concat!("`", $name, "`")] pub const $constant: Type = Type($oid);)*
         }
-        pub(crate) const BASES: &[BaseType] = &[$(BaseType {
+        pub(crate) const BASE_TYPES: &[BaseType] = &[$(BaseType {
             data_type: Type($oid),
             array: $array,
             typname: $typname,
@@ -73,15 +73,15 @@ types! {
 }
 
 impl Type {
-    pub(crate) const TEXTS: Type = Type(1009);
-    pub(crate) const NAMES: Type = Type(1003);
+    pub(crate) const TEXT_ARRAY: Type = Type(1009);
+    pub(crate) const NAME_ARRAY: Type = Type(1003);
 
     fn base(self) -> Option<&'static BaseType> {
-        BASES.iter().find(|base| base.data_type == self)
+        BASE_TYPES.iter().find(|base| base.data_type == self)
     }
 
     fn base_of_array(self) -> Option<&'static BaseType> {
-        BASES.iter().find(|base| base.array == self.0 && self.0 != 0)
+        BASE_TYPES.iter().find(|base| base.array == self.0 && self.0 != 0)
     }
 
     /// The name as `format_type` gives it.
@@ -92,7 +92,7 @@ impl Type {
             .unwrap_or("???")
     }
 
-    /// The bytes of a value, or a negative number where they vary.
+    /// The size of a value in bytes. It is negative for variable-length types.
     pub fn size(self) -> i16 {
         self.base().map_or(-1, |base| base.size)
     }
@@ -131,7 +131,7 @@ impl Type {
         }
     }
 
-    /// The type that SQL calls so, whatever its modifiers are.
+    /// Resolves a SQL type name, ignoring its modifiers.
     pub(crate) fn named(text: &str) -> Option<Type> {
         let text = text.trim().to_lowercase();
         let text = text.strip_prefix("pg_catalog.").unwrap_or(&text);
@@ -146,11 +146,11 @@ impl Type {
             other => other.trim_matches('"'),
         };
         let (name, is_array) = name.strip_prefix('_').map_or((name, is_array), |element| (element, true));
-        let found = BASES.iter().find(|base| base.typname == name || base.name == name)?.data_type;
+        let found = BASE_TYPES.iter().find(|base| base.typname == name || base.name == name)?.data_type;
         if is_array { found.array() } else { Some(found) }
     }
 
-    /// The name with what `atttypmod` adds to it.
+    /// The type's name with its modifier (`atttypmod`), such as `numeric(10,2)`.
     pub(crate) fn format(self, modifier: i32) -> String {
         if let Some(base) = self.base_of_array() {
             return base.data_type.format(modifier) + "[]";
@@ -209,17 +209,17 @@ impl Type {
         self == Type::OID || self.is_reg()
     }
 
-    /// Whether there are values of it here, other than NULL.
-    pub(crate) fn is_computed(self) -> bool {
+    /// Whether the interpreter supports non-NULL values of this type.
+    pub(crate) fn is_supported(self) -> bool {
         let one = self.element().unwrap_or(self);
         one.is_integer() || one.is_float() || one.is_string() || one.is_oid() || one == Type::BOOL
     }
 
-    /// Whether it becomes `to` without a cast.
-    pub(crate) fn fits(self, to: Type) -> bool {
+    /// Whether this type can be implicitly cast to `to`.
+    pub(crate) fn coerces_to(self, to: Type) -> bool {
         match (self.element(), to.element()) {
             _ if self == to || self == Type::UNKNOWN => true,
-            (Some(from), Some(element)) => from.fits(element) && !to.is_vector(),
+            (Some(from), Some(element)) => from.coerces_to(element) && !to.is_vector(),
             _ if self.is_integer() => {
                 to.is_oid() || to.is_float() || (to.is_integer() && to.size() > self.size())
             }
@@ -229,7 +229,7 @@ impl Type {
         }
     }
 
-    /// The type in which values of both are compared, or stand in one column.
+    /// The common type to which both types are cast for a comparison, or within one column.
     pub(crate) fn common(self, other: Type) -> Option<Type> {
         match (self.element(), other.element()) {
             _ if self == other || other == Type::UNKNOWN => Some(self),
@@ -239,8 +239,8 @@ impl Type {
                 (self.is_string() == other.is_string()).then_some(Type::TEXT)
             }
             _ if self.is_oid() && other.is_oid() => Some(Type::OID),
-            _ if self.fits(other) => Some(other),
-            _ => other.fits(self).then_some(self),
+            _ if self.coerces_to(other) => Some(other),
+            _ => other.coerces_to(self).then_some(self),
         }
     }
 }

@@ -99,12 +99,12 @@ impl Value {
         matches!(self, Value::Bool(true))
     }
 
-    // The binder has checked the types, so these three need not fail.
+    // The binder has checked the types, so `int`, `str` and `items` are infallible.
     pub(crate) fn int(&self) -> i64 {
         match self {
             Value::Int(number) => *number,
             Value::Reg(oid, _) => i64::from(*oid),
-            Value::Bool(is) => i64::from(*is),
+            Value::Bool(flag) => i64::from(*flag),
             Value::Float(number) => *number as i64,
             _ => 0,
         }
@@ -126,16 +126,16 @@ impl Value {
         if let Value::Array(lower, _) = self { i64::from(*lower) } else { 1 }
     }
 
-    /// The bytes that it would take if it shared nothing.
+    /// The value's size in bytes, counting shared data in full.
     #[doc(hidden)]
     pub fn bytes(&self) -> usize {
         size_of::<Value>() + self.str().len() + self.items().iter().map(Value::bytes).sum::<usize>()
     }
 
-    /// Appends it as a field of `DataRow`, without the length. NULL appends nothing.
+    /// Appends the value as a `DataRow` field, without the length prefix. NULL appends nothing.
     pub fn write(&self, data_type: Type, is_binary: bool, out: &mut Vec<u8>) {
         match self {
-            Value::Bool(is) if is_binary => out.push(u8::from(*is)),
+            Value::Bool(flag) if is_binary => out.push(u8::from(*flag)),
             Value::Int(micros) if is_binary && data_type == Type::INTERVAL => {
                 time::write_interval(*micros, out)
             }
@@ -188,7 +188,7 @@ impl Value {
         };
         match self {
             Value::Null => String::new(),
-            Value::Bool(is) => (if *is { "t" } else { "f" }).to_owned(),
+            Value::Bool(flag) => (if *flag { "t" } else { "f" }).to_owned(),
             Value::Int(micros) if data_type == Type::TIMESTAMPTZ => time::instant_text(*micros),
             Value::Int(micros) if data_type == Type::INTERVAL => time::interval_text(*micros),
             Value::Int(number) => number.to_string(),
@@ -246,7 +246,7 @@ impl Value {
         }
     }
 
-    /// The number, if there is one and the type has it.
+    /// Converts `number` to an integer type. Fails if it is `None` or out of range.
     pub(crate) fn integer(number: Option<i64>, data_type: Type) -> Result<Value> {
         let checked = number.and_then(|number| match data_type {
             Type::INT2 => i16::try_from(number).ok().map(Value::from),
@@ -297,28 +297,29 @@ pub fn parse_array(text: &str) -> Result<Vec<Option<String>>, Error> {
     while has_more {
         while chars.next_if(char::is_ascii_whitespace).is_some() {}
         let is_quoted = chars.next_if_eq(&'"').is_some();
-        // `kept` is the length without the spaces that follow an element.
-        let (mut item, mut kept, mut is_open, mut is_escaped) = (String::new(), 0, is_quoted, false);
+        // `trimmed_length` is the length of the element without trailing whitespace.
+        let (mut item, mut trimmed_length, mut in_quotes, mut is_escaped) =
+            (String::new(), 0, is_quoted, false);
         loop {
             match chars.next() {
-                Some('"') if is_open => is_open = false,
-                next @ (None | Some(',')) if !is_open => {
+                Some('"') if in_quotes => in_quotes = false,
+                next @ (None | Some(',')) if !in_quotes => {
                     has_more = next.is_some();
                     break;
                 }
-                Some(c) if !is_open && c.is_ascii_whitespace() => item.push(c),
+                Some(c) if !in_quotes && c.is_ascii_whitespace() => item.push(c),
                 Some('{') if !is_quoted => {
                     return Err(error("0A000", "multidimensional arrays are not supported"));
                 }
-                Some(c) if is_open || !(is_quoted || "}\"".contains(c)) => {
+                Some(c) if in_quotes || !(is_quoted || "}\"".contains(c)) => {
                     is_escaped |= c == '\\';
                     item.push(if c == '\\' { chars.next().ok_or_else(malformed)? } else { c });
-                    kept = item.len();
+                    trimmed_length = item.len();
                 }
                 _ => return Err(malformed()),
             }
         }
-        item.truncate(kept);
+        item.truncate(trimmed_length);
         if item.is_empty() && !is_quoted {
             return Err(malformed());
         }

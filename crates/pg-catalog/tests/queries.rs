@@ -1,13 +1,14 @@
-//! Queries and their answers, which are PostgreSQL 15's unless they are refusals with the code 0A000 or 54000.
+//! Queries with their expected results, which are PostgreSQL 15's except for errors with the code 0A000 or
+//! 54000.
 
 use streamkeeper_pg_catalog::{
     Catalog, Column, Error, ReferencedTables, Relation, Session, Type, Value, parse, parse_array, prepare,
     reads,
 };
 
-struct Ada;
+struct TestSession;
 
-impl Session for Ada {
+impl Session for TestSession {
     fn user(&self) -> &str {
         "ada"
     }
@@ -53,14 +54,14 @@ fn table(schema: &str, name: &str) -> Relation {
     Relation { schema, name, columns, primary_key: vec![0], comment: Some("Sales".to_owned()), view: None }
 }
 
-fn shop() -> Catalog {
+fn sample_catalog() -> Catalog {
     Catalog::new(Vec::new(), vec![table("public", "sales"), table("old", "Order")])
 }
 
 /// The rows with `;` between them and `|` between their values, or the code of the error.
-fn ask(catalog: &Catalog, query: &str, parameters: &[&str]) -> String {
+fn run_query(catalog: &Catalog, query: &str, parameters: &[&str]) -> String {
     let parameters: Vec<_> = parameters.iter().map(|text| Some(text.to_string())).collect();
-    let answer = || {
+    let result = || {
         let prepared = prepare(&*parse(query)?, &[])?;
         let text = |(value, column): (&Value, &(String, Type))| {
             let mut bytes = if *value == Value::Null { b"NULL".to_vec() } else { Vec::new() };
@@ -69,30 +70,30 @@ fn ask(catalog: &Catalog, query: &str, parameters: &[&str]) -> String {
         };
         let row =
             |row: &Vec<Value>| row.iter().zip(&prepared.columns).map(text).collect::<Vec<_>>().join("|");
-        Ok(prepared.run(catalog, &Ada, &parameters)?.iter().map(row).collect::<Vec<_>>().join(";"))
+        Ok(prepared.run(catalog, &TestSession, &parameters)?.iter().map(row).collect::<Vec<_>>().join(";"))
     };
-    answer().unwrap_or_else(|error: Error| error.code.to_owned())
+    result().unwrap_or_else(|error: Error| error.code.to_owned())
 }
 
 #[test]
-fn queries_have_the_answers_in_the_file() {
-    let catalog = shop();
+fn query_results_match_the_expected_results_file() {
+    let catalog = sample_catalog();
     let cases = include_str!("answers.txt").lines().filter_map(|line| line.split_once(" ==>"));
-    let answers: Vec<_> =
-        cases.map(|(query, expected)| (query, expected.trim(), ask(&catalog, query, &[]))).collect();
-    let wrong: Vec<_> = answers.iter().filter(|(_, expected, answer)| expected != answer).collect();
-    assert!(answers.len() > 50 && wrong.is_empty(), "{wrong:#?}");
+    let results: Vec<_> =
+        cases.map(|(query, expected)| (query, expected.trim(), run_query(&catalog, query, &[]))).collect();
+    let mismatches: Vec<_> = results.iter().filter(|(_, expected, result)| expected != result).collect();
+    assert!(results.len() > 50 && mismatches.is_empty(), "{mismatches:#?}");
 }
 
 #[test]
-fn parameters_and_columns_get_their_types() {
+fn parameter_and_column_types_are_inferred() {
     let query = "SELECT relname, relnatts + $3, $4::int2 FROM pg_class WHERE oid = $1::regclass AND relkind = ANY($2) LIMIT $5";
     let prepared = prepare(&parse(query).unwrap(), &[Type::UNKNOWN, Type::UNKNOWN, Type::INT8]).unwrap();
     assert_eq!(prepared.parameters, [Type::REGCLASS, Type(1002), Type::INT8, Type::INT2, Type::INT8]);
     let columns = [("relname", Type::NAME), ("?column?", Type::INT8), ("int2", Type::INT2)];
-    assert_eq!(prepared.columns, columns.map(|(name, of)| (name.to_owned(), of)));
-    assert_eq!(ask(&shop(), query, &["sales", "{r,v}", "1", "2", "9"]), "sales|6|2");
-    assert_eq!(ask(&shop(), query, &["sales"]), "08P01");
+    assert_eq!(prepared.columns, columns.map(|(name, data_type)| (name.to_owned(), data_type)));
+    assert_eq!(run_query(&sample_catalog(), query, &["sales", "{r,v}", "1", "2", "9"]), "sales|6|2");
+    assert_eq!(run_query(&sample_catalog(), query, &["sales"]), "08P01");
 }
 
 #[test]
@@ -111,7 +112,7 @@ fn arrays_are_read_as_text_and_written_in_binary() {
 }
 
 #[test]
-fn a_query_says_whose_tables_it_reads() {
+fn referenced_tables_are_classified_as_none_system_or_user() {
     for (query, expected) in [
         (
             "WITH a AS (SELECT 1), b AS (SELECT * FROM a) SELECT * FROM b, generate_series(1, 2)",
@@ -126,24 +127,24 @@ fn a_query_says_whose_tables_it_reads() {
 }
 
 #[test]
-fn ten_thousand_tables_are_joined_within_the_bounds_and_keep_an_oid() {
+fn join_of_ten_thousand_tables_stays_within_limits_and_oids_are_stable() {
     let tables = (0..10_000).map(|number| table("public", &format!("t{number}")));
     let many = Catalog::new(Vec::new(), tables.chain([table("public", "sales")]).collect());
     let joined = "SELECT count(*) FROM pg_class c, pg_index i, pg_attribute a
         LEFT JOIN pg_description d ON d.objoid = a.attrelid AND d.objsubid = a.attnum
         WHERE a.attrelid = c.oid AND i.indrelid = c.oid AND EXISTS (SELECT 1 FROM pg_constraint WHERE conrelid = c.oid)";
-    assert_eq!(ask(&many, joined, &[]), "50005");
+    assert_eq!(run_query(&many, joined, &[]), "50005");
     let oid = "SELECT 'sales'::regclass::oid";
-    assert_eq!(ask(&many, oid, &[]), ask(&shop(), oid, &[]));
+    assert_eq!(run_query(&many, oid, &[]), run_query(&sample_catalog(), oid, &[]));
 }
 
 #[test]
 fn each_table_of_the_catalog_can_be_read() {
-    let catalog = shop();
-    let names = ask(&catalog, "SELECT oid::regclass FROM pg_class WHERE oid < 16384", &[]);
+    let catalog = sample_catalog();
+    let names = run_query(&catalog, "SELECT oid::regclass FROM pg_class WHERE oid < 16384", &[]);
     assert!(names.split(';').count() > 40);
     for name in names.split(';') {
-        let answer = ask(&catalog, &format!("SELECT count(*) >= 0 FROM (SELECT * FROM {name}) t"), &[]);
-        assert_eq!(answer, "t", "{name}");
+        let result = run_query(&catalog, &format!("SELECT count(*) >= 0 FROM (SELECT * FROM {name}) t"), &[]);
+        assert_eq!(result, "t", "{name}");
     }
 }

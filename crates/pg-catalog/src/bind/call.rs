@@ -37,12 +37,12 @@ pub(super) fn function_name(name: &ast::ObjectName) -> Result<String> {
     }
 }
 
-pub(super) fn direction(by: &ast::OrderByExpr) -> Result<Direction> {
-    let is_descending = match by.options.sort {
+pub(super) fn direction(sort_key: &ast::OrderByExpr) -> Result<Direction> {
+    let is_descending = match sort_key.options.sort {
         Some(ast::OrderBySort::Using(_)) => return Err(unsupported("ORDER BY with USING")),
         ref sort => matches!(sort, Some(ast::OrderBySort::Desc)),
     };
-    Ok(Direction { is_descending, nulls_first: by.options.nulls_first.unwrap_or(is_descending) })
+    Ok(Direction { is_descending, nulls_first: sort_key.options.nulls_first.unwrap_or(is_descending) })
 }
 
 impl Binder {
@@ -65,7 +65,7 @@ impl Binder {
         match &function.over {
             Some(ast::WindowType::WindowSpec(window)) if name == "row_number" && list.args.is_empty() => {
                 let window = (self.exprs(&window.partition_by)?, self.order(&window.order_by)?);
-                let computed = self.computed("window functions")?;
+                let computed = self.precomputed_calls("window functions")?;
                 computed.windows.push(window);
                 return Ok(Expr::column(computed.id + 1, computed.windows.len() - 1, Type::INT8));
             }
@@ -75,25 +75,31 @@ impl Binder {
                 && list.duplicate_treatment.is_none() => {}
             _ => return Err(unsupported(function)),
         }
+
         let args = self.arguments(&list.args)?;
         match (name.as_str(), &args[..]) {
-            ("coalesce", [_, ..]) => {
-                self.unify("COALESCE", args).map(|(args, of)| Expr::new(ExprKind::Coalesce, args, of))
-            }
+            ("coalesce", [_, ..]) => self
+                .unify("COALESCE", args)
+                .map(|(args, value_type)| Expr::new(ExprKind::Coalesce, args, value_type)),
             ("greatest" | "least", [_, ..]) => {
-                let (args, of) = self.unify(&name.to_uppercase(), args)?;
-                Ok(Expr { data_type: of, ..self.call(&name, args)? })
+                let (args, value_type) = self.unify(&name.to_uppercase(), args)?;
+                Ok(Expr { data_type: value_type, ..self.call(&name, args)? })
             }
             ("nullif", [value, other]) => {
-                let (again, value) = (self.copy(value)?, value.clone());
-                let (test, value) = (self.operator(again, "=", other.clone())?, self.settle(value)?);
-                let of = value.data_type;
-                Ok(Expr::new(ExprKind::Case, [test, Expr::constant(Value::Null, of), value], of))
+                let (copied, value) = (self.copy(value)?, value.clone());
+                let (test, value) =
+                    (self.operator(copied, "=", other.clone())?, self.resolve_unknown(value)?);
+                let value_type = value.data_type;
+                Ok(Expr::new(
+                    ExprKind::Case,
+                    [test, Expr::constant(Value::Null, value_type), value],
+                    value_type,
+                ))
             }
             ("pg_typeof", [value]) => self.cast(Expr::constant(value.data_type.0, Type::OID), Type::REGTYPE),
             _ if SET_RETURNING_FUNCTIONS.contains(&name.as_str()) => {
                 let (array, element) = self.elements(&name, args)?;
-                let computed = self.computed("set-returning functions")?;
+                let computed = self.precomputed_calls("set-returning functions")?;
                 if array.reads().contains(&(computed.id + 2)) {
                     return Err(unsupported("a nested set-returning function"));
                 }
@@ -107,21 +113,21 @@ impl Binder {
     /// The rows of a function as an array, and the type of its elements. A plain function has one row.
     pub(super) fn elements(&mut self, name: &str, args: Vec<Expr>) -> Result<(Expr, Type)> {
         let call = self.call(name, args)?;
-        let of = call.data_type;
+        let value_type = call.data_type;
         Ok(if SET_RETURNING_FUNCTIONS.contains(&name) {
-            (call, of)
+            (call, value_type)
         } else {
-            (Expr::new(ExprKind::Array, [call], Type::ANYARRAY), of)
+            (Expr::new(ExprKind::Array, [call], Type::ANYARRAY), value_type)
         })
     }
 
-    fn computed(&mut self, what: &str) -> Result<&mut PrecomputedCalls> {
+    fn precomputed_calls(&mut self, what: &str) -> Result<&mut PrecomputedCalls> {
         let computed = self.scopes.last_mut().and_then(|scope| scope.computed.as_mut());
         computed.ok_or_else(|| error("42803", format!("{what} are not allowed here")))
     }
 
     fn order(&mut self, order: &[ast::OrderByExpr]) -> Result<Vec<(Expr, Direction)>> {
-        order.iter().map(|by| Ok((self.expr(&by.expr)?, direction(by)?))).collect()
+        order.iter().map(|sort_key| Ok((self.expr(&sort_key.expr)?, direction(sort_key)?))).collect()
     }
 
     fn aggregate(
@@ -130,39 +136,54 @@ impl Binder {
         function: &ast::Function,
         list: &ast::FunctionArgumentList,
     ) -> Result<Expr> {
-        // It is taken out of the scope meanwhile, so that an aggregate within this one is refused.
-        let mut computed = std::mem::take(self.computed("aggregate functions")?);
+        // Remove the call list from the scope while the arguments are bound, so that a nested aggregate is
+        // rejected.
+        let mut computed = std::mem::take(self.precomputed_calls("aggregate functions")?);
         if let Some(scope) = self.scopes.last_mut() {
             scope.computed = None;
         }
+
         let args = match &list.args[..] {
             [FunctionArg::Unnamed(FunctionArgExpr::Wildcard)] if name == "count" => {
                 vec![Expr::constant(1, Type::INT4)]
             }
-            args => self.arguments(args)?.into_iter().map(|arg| self.settle(arg)).collect::<Result<_>>()?,
+            args => self
+                .arguments(args)?
+                .into_iter()
+                .map(|arg| self.resolve_unknown(arg))
+                .collect::<Result<_>>()?,
         };
         let data_type = match (name.as_str(), &args.iter().map(|arg| arg.data_type).collect::<Vec<_>>()[..]) {
             ("count", [_]) | ("sum", [Type::INT2 | Type::INT4]) => Some(Type::INT8),
-            ("min" | "max", [of]) => Some(if of.is_string() { Type::TEXT } else { *of }),
+            ("min" | "max", [value_type]) => {
+                Some(if value_type.is_string() { Type::TEXT } else { *value_type })
+            }
             ("bool_and" | "every" | "bool_or", [Type::BOOL]) => Some(Type::BOOL),
-            ("array_agg", [of]) => of.array(),
-            ("string_agg", [of, separator]) if of.is_string() && separator.is_string() => Some(Type::TEXT),
+            ("array_agg", [value_type]) => value_type.array(),
+            ("string_agg", [value_type, separator]) if value_type.is_string() && separator.is_string() => {
+                Some(Type::TEXT)
+            }
             _ => None,
         };
         let data_type = data_type.ok_or_else(|| no_function(&name, &args))?;
-        // In PostgreSQL such an aggregate belongs to the query around this one.
+
+        // In PostgreSQL, an aggregate that reads only outer columns belongs to the enclosing query.
         let reads: Ids = args.iter().flat_map(Expr::reads).collect();
-        let mut own = self.tables().iter().flat_map(|table| &table.columns);
-        if !reads.is_empty() && own.all(|(_, column)| column.reads().is_disjoint(&reads)) {
+        let mut local_columns = self.tables().iter().flat_map(|table| &table.columns);
+        if !reads.is_empty() && local_columns.all(|(_, column)| column.reads().is_disjoint(&reads)) {
             return Err(unsupported("an aggregate over columns of an outer query"));
         }
+
         let order = match &list.clauses[..] {
             [] => Vec::new(),
             [FunctionArgumentClause::OrderBy(order)] => self.order(order)?,
             _ => return Err(unsupported(function)),
         };
-        let filter =
-            function.filter.as_ref().map(|filter| self.typed("FILTER", filter, Type::BOOL)).transpose()?;
+        let filter = function
+            .filter
+            .as_ref()
+            .map(|filter| self.expr_of_type("FILTER", filter, Type::BOOL))
+            .transpose()?;
         let is_distinct = list.duplicate_treatment == Some(DuplicateTreatment::Distinct);
         let column = Expr::column(computed.id, computed.aggregates.len(), data_type);
         computed.aggregates.push(Aggregate { name, args, is_distinct, filter, order });
@@ -172,26 +193,27 @@ impl Binder {
         Ok(column)
     }
 
-    /// Calls the first function of that name that takes the arguments.
+    /// Binds a call to the first overload of `name` that accepts the arguments.
     pub(super) fn call(&mut self, name: &str, args: Vec<Expr>) -> Result<Expr> {
-        let takes = |function: &&Function| {
-            let fits = |(place, arg): (usize, &Expr)| match function.argument(place) {
+        let accepts_arguments = |function: &&Function| {
+            let fits = |(position, arg): (usize, &Expr)| match function.argument(position) {
                 Some(Type::ANY) => true,
                 Some(Type::ANYARRAY) => arg.data_type.element().is_some(),
-                to => to.is_some_and(|to| arg.data_type.fits(to)),
+                to => to.is_some_and(|to| arg.data_type.coerces_to(to)),
             };
-            function.is_called(name) && args.len() >= function.required && args.iter().enumerate().all(fits)
+            function.has_name(name) && args.len() >= function.required && args.iter().enumerate().all(fits)
         };
-        let function = functions().find(takes).ok_or_else(|| no_function(name, &args))?;
+        let function = functions().find(accepts_arguments).ok_or_else(|| no_function(name, &args))?;
         self.needs_table |= function.result == Type::TIMESTAMPTZ;
+
         let first = args.first().map_or(Type::TEXT, |arg| arg.data_type);
         let data_type = match function.result {
             Type::ANYARRAY => first,
             Type::ANYELEMENT => first.element().unwrap_or(first),
             result => result,
         };
-        let convert = |(place, arg)| match function.argument(place) {
-            Some(Type::ANY | Type::ANYARRAY) | None => self.settle(arg),
+        let convert = |(position, arg)| match function.argument(position) {
+            Some(Type::ANY | Type::ANYARRAY) | None => self.resolve_unknown(arg),
             Some(to) => self.cast(arg, to),
         };
         Ok(Expr::new(

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use sqlparser::ast::{self, AccessExpr, BinaryOperator, CastKind, Expr as Ast, Subscript, UnaryOperator};
 
-use super::{Binder, computed};
+use super::{Binder, check_supported};
 use crate::names::{column_name, fold, split};
 use crate::plan::{Expr, ExprKind, Query};
 use crate::{Error, Result, Type, Value, error, unsupported};
@@ -31,21 +31,24 @@ fn number(digits: &str) -> Result<Expr> {
 
 impl Binder {
     pub(super) fn expr(&mut self, expr: &Ast) -> Result<Expr> {
-        // Chains of operators are the deep trees, so they pass by the large frame of `other`.
+        // Operator chains form the deepest trees, so they bypass the large stack frame of `non_binary_expr`.
         self.nested(|binder| match expr {
             Ast::BinaryOp { left, op: op @ (BinaryOperator::And | BinaryOperator::Or), right } => {
                 let (name, kind) =
                     if *op == BinaryOperator::And { ("AND", ExprKind::And) } else { ("OR", ExprKind::Or) };
                 Ok(boolean(
                     kind,
-                    [binder.typed(name, left, Type::BOOL)?, binder.typed(name, right, Type::BOOL)?],
+                    [
+                        binder.expr_of_type(name, left, Type::BOOL)?,
+                        binder.expr_of_type(name, right, Type::BOOL)?,
+                    ],
                 ))
             }
             Ast::BinaryOp { left, op, right } => {
                 let (left, right) = (binder.expr(left)?, binder.expr(right)?);
                 binder.operator(left, &op.to_string(), right)
             }
-            _ => binder.other(expr),
+            _ => binder.non_binary_expr(expr),
         })
     }
 
@@ -53,7 +56,7 @@ impl Binder {
         exprs.into_iter().map(|expr| self.expr(expr)).collect()
     }
 
-    fn other(&mut self, whole: &Ast) -> Result<Expr> {
+    fn non_binary_expr(&mut self, whole: &Ast) -> Result<Expr> {
         match whole {
             Ast::Identifier(ident) => match fold(ident).as_str() {
                 name @ ("current_schema" | "current_role") if ident.quote_style.is_none() => {
@@ -72,15 +75,15 @@ impl Binder {
                 }
             },
             Ast::Cast { kind: CastKind::Cast | CastKind::DoubleColon, expr, data_type, format: None } => {
-                self.written_cast(expr, data_type)
+                self.explicit_cast(expr, data_type)
             }
-            Ast::TypedString(typed) => self.written_cast(&Ast::Value(typed.value.clone()), &typed.data_type),
+            Ast::TypedString(typed) => self.explicit_cast(&Ast::Value(typed.value.clone()), &typed.data_type),
             Ast::Interval(ast::Interval { value, leading_field: None, .. }) => {
                 let text = self.expr(value)?;
                 self.cast(text, Type::INTERVAL)
             }
             Ast::UnaryOp { op: UnaryOperator::Not, expr } => {
-                Ok(self.typed("NOT", expr, Type::BOOL)?.negated_if(true))
+                Ok(self.expr_of_type("NOT", expr, Type::BOOL)?.negated_if(true))
             }
             Ast::UnaryOp { op: op @ (UnaryOperator::Minus | UnaryOperator::Plus), expr } => match &**expr {
                 Ast::Value(ast::ValueWithSpan { value: ast::Value::Number(digits, _), .. }) => {
@@ -97,7 +100,7 @@ impl Binder {
             }
             Ast::IsTrue(expr) | Ast::IsNotTrue(expr) | Ast::IsFalse(expr) | Ast::IsNotFalse(expr) => {
                 let test = self
-                    .typed("IS", expr, Type::BOOL)?
+                    .expr_of_type("IS", expr, Type::BOOL)?
                     .negated_if(matches!(whole, Ast::IsFalse(_) | Ast::IsNotFalse(_)));
                 let holds = boolean(ExprKind::Coalesce, [test, Expr::constant(false, Type::BOOL)]);
                 Ok(holds.negated_if(matches!(whole, Ast::IsNotTrue(_) | Ast::IsNotFalse(_))))
@@ -109,8 +112,8 @@ impl Binder {
             }
             Ast::Between { expr, negated, low, high } => {
                 let (value, low, high) = (self.expr(expr)?, self.expr(low)?, self.expr(high)?);
-                let again = self.copy(&value)?;
-                let both = [self.operator(value, ">=", low)?, self.operator(again, "<=", high)?];
+                let copied = self.copy(&value)?;
+                let both = [self.operator(value, ">=", low)?, self.operator(copied, "<=", high)?];
                 Ok(boolean(ExprKind::And, both).negated_if(*negated))
             }
             Ast::InList { expr, list, negated } => {
@@ -155,30 +158,28 @@ impl Binder {
             Ast::Exists { subquery, negated } => {
                 Ok(boolean(ExprKind::Exists(self.query(subquery)?), []).negated_if(*negated))
             }
-            Ast::Subquery(query) => {
-                self.one_column(query).map(|(query, of)| Expr::new(ExprKind::Scalar(query), [], of))
-            }
+            Ast::Subquery(query) => self
+                .single_column_subquery(query)
+                .map(|(query, value_type)| Expr::new(ExprKind::Scalar(query), [], value_type)),
             Ast::Function(function) => self.function(function),
-            Ast::Position { expr, r#in } => self.written_call("strpos", [&**r#in, expr]),
-            Ast::Substring { expr, substring_from: Some(from), substring_for, .. } => self.written_call(
-                &column_name(whole),
-                [&**expr, from].into_iter().chain(substring_for.as_deref()),
-            ),
+            Ast::Position { expr, r#in } => self.bind_call("strpos", [&**r#in, expr]),
+            Ast::Substring { expr, substring_from: Some(from), substring_for, .. } => self
+                .bind_call(&column_name(whole), [&**expr, from].into_iter().chain(substring_for.as_deref())),
             Ast::Trim { expr, trim_what, trim_characters, .. } => {
                 let args =
                     [&**expr].into_iter().chain(trim_what.as_deref()).chain(trim_characters.iter().flatten());
-                self.written_call(&column_name(whole), args)
+                self.bind_call(&column_name(whole), args)
             }
             _ => Err(unsupported(whole)),
         }
     }
 
-    fn written_call<'a>(&mut self, name: &str, args: impl IntoIterator<Item = &'a Ast>) -> Result<Expr> {
+    fn bind_call<'a>(&mut self, name: &str, args: impl IntoIterator<Item = &'a Ast>) -> Result<Expr> {
         let args = self.exprs(args)?;
         self.call(name, args)
     }
 
-    fn written_cast(&mut self, expr: &Ast, data_type: &ast::DataType) -> Result<Expr> {
+    fn explicit_cast(&mut self, expr: &Ast, data_type: &ast::DataType) -> Result<Expr> {
         let name = data_type.to_string();
         if name.eq_ignore_ascii_case("char") {
             // Metabase compares `"char"` columns with such a value.
@@ -186,7 +187,7 @@ impl Binder {
             self.needs_table = true;
             return self.call("_first_character", vec![text]);
         }
-        let to = Type::named(&name).filter(|_| !name.contains('('));
+        let to = if name.contains('(') { None } else { Type::named(&name) };
         let to = to.ok_or_else(|| unsupported(format_args!("type {name}")))?;
         let expr = match (expr, to.element()) {
             (Ast::Array(array), Some(element)) => {
@@ -201,7 +202,7 @@ impl Binder {
     fn literal(&mut self, value: &ast::Value) -> Result<Expr> {
         match value {
             ast::Value::Null => Ok(Expr::constant(Value::Null, Type::UNKNOWN)),
-            ast::Value::Boolean(is) => Ok(Expr::constant(*is, Type::BOOL)),
+            ast::Value::Boolean(flag) => Ok(Expr::constant(*flag, Type::BOOL)),
             ast::Value::Number(digits, _) => number(digits),
             ast::Value::SingleQuotedString(text)
             | ast::Value::EscapedStringLiteral(text)
@@ -214,7 +215,11 @@ impl Binder {
                 let number = number.filter(|number| (1..=MAX_PARAMETERS).contains(number));
                 let number = number.ok_or_else(|| error("42P02", format!("there is no parameter {name}")))?;
                 self.parameters.resize(self.parameters.len().max(number), Type::UNKNOWN);
-                Ok(Expr::new(ExprKind::Parameter(number - 1), [], computed(self.parameters[number - 1])?))
+                Ok(Expr::new(
+                    ExprKind::Parameter(number - 1),
+                    [],
+                    check_supported(self.parameters[number - 1])?,
+                ))
             }
             _ => Err(unsupported(value)),
         }
@@ -226,7 +231,7 @@ impl Binder {
     }
 
     fn access(&mut self, root: &Ast, mut chain: &[AccessExpr]) -> Result<Expr> {
-        self.count(chain.len() * 1_000)?;
+        self.charge_nodes(chain.len() * 1_000)?;
         let mut expr = if let Ast::Identifier(first) = root {
             let mut parts = vec![fold(first)];
             while let [AccessExpr::Dot(Ast::Identifier(next)), rest @ ..] = chain {
@@ -237,10 +242,11 @@ impl Binder {
         } else {
             self.expr(root)?
         };
+
         for access in chain {
             expr = match access {
                 AccessExpr::Subscript(Subscript::Index { index }) => {
-                    let index = self.typed("a subscript", index, Type::INT8)?;
+                    let index = self.expr_of_type("a subscript", index, Type::INT8)?;
                     self.call("_element", vec![expr, index])?
                 }
                 // The only records are those of `_pg_expandarray`, which takes arrays of integers here.
@@ -272,14 +278,17 @@ impl Binder {
         let mut results = self.exprs(whens.iter().map(|when| &when.result).chain(otherwise))?;
         results.resize(whens.len() + 1, Expr::constant(Value::Null, Type::UNKNOWN));
         let (results, data_type) = self.unify("CASE", results)?;
+
         let mut args = Vec::new();
-        for (place, result) in results.into_iter().enumerate() {
-            match (whens.get(place), &operand) {
+        for (position, result) in results.into_iter().enumerate() {
+            match (whens.get(position), &operand) {
                 (Some(when), Some(operand)) => {
                     let (left, right) = (self.copy(operand)?, self.expr(&when.condition)?);
                     args.push(self.operator(left, "=", right)?);
                 }
-                (Some(when), None) => args.push(self.typed("CASE/WHEN", &when.condition, Type::BOOL)?),
+                (Some(when), None) => {
+                    args.push(self.expr_of_type("CASE/WHEN", &when.condition, Type::BOOL)?)
+                }
                 (None, _) => {}
             }
             args.push(result);
@@ -287,7 +296,7 @@ impl Binder {
         Ok(Expr::new(ExprKind::Case, args, data_type))
     }
 
-    fn one_column(&mut self, query: &ast::Query) -> Result<(Arc<Query>, Type)> {
+    fn single_column_subquery(&mut self, query: &ast::Query) -> Result<(Arc<Query>, Type)> {
         let query = self.query(query)?;
         let [(_, data_type)] = query.columns[..] else {
             return Err(error("42601", "subquery must return only one column"));
@@ -295,9 +304,9 @@ impl Binder {
         Ok((query, data_type))
     }
 
-    /// `ARRAY(SELECT …)`
+    /// Binds `ARRAY(SELECT …)`.
     pub(super) fn collect(&mut self, query: &ast::Query) -> Result<Expr> {
-        let (query, element) = self.one_column(query)?;
+        let (query, element) = self.single_column_subquery(query)?;
         Ok(Expr::new(ExprKind::Collect(query), [], array_of(element)?))
     }
 
@@ -308,7 +317,8 @@ impl Binder {
                 .element()
                 .ok_or_else(|| error("42809", "op ANY/ALL (array) requires array on right side"))?,
         };
-        let id = self.id();
+
+        let id = self.next_id();
         if operator == if is_all { "<>" } else { "=" } {
             let to = value
                 .data_type
@@ -326,7 +336,7 @@ impl Binder {
     fn comparable(&mut self, left: Expr, operator: &str, right: Expr) -> Result<[Expr; 2]> {
         let to = left.data_type.common(right.data_type).filter(|to| *to != Type::JSON);
         let to = super::or_text(to.ok_or_else(|| no_operator(left.data_type, operator, right.data_type))?);
-        // Values of one family compare as they are, and a cast for each row would cost time.
+        // Values of the same type family compare directly, which saves a cast per row.
         let mut side = |expr: Expr| {
             let from = expr.data_type;
             let is_alike = (from.is_string() && to.is_string()) || (from.is_integer() && to.is_integer());
@@ -336,35 +346,40 @@ impl Binder {
     }
 
     pub(super) fn operator(&mut self, left: Expr, operator: &str, right: Expr) -> Result<Expr> {
-        let (a, b) = (left.data_type, right.data_type);
-        let missing = || no_operator(a, operator, b);
+        let (left_type, right_type) = (left.data_type, right.data_type);
+        let missing = || no_operator(left_type, operator, right_type);
         match operator {
             "=" | "<>" | "<" | "<=" | ">" | ">=" => {
                 let outcomes = ['<', '=', '>'].map(|sign| operator.contains(sign));
                 Ok(boolean(ExprKind::Compare(outcomes), self.comparable(left, operator, right)?))
             }
-            "+" | "-" if a == Type::TIMESTAMPTZ && (b == Type::INTERVAL || b == a && operator == "-") => {
-                let (sign, to) =
-                    (if operator == "+" { '+' } else { '-' }, if b == a { Type::INTERVAL } else { a });
+            "+" | "-"
+                if left_type == Type::TIMESTAMPTZ
+                    && (right_type == Type::INTERVAL || right_type == left_type && operator == "-") =>
+            {
+                let (sign, to) = (
+                    if operator == "+" { '+' } else { '-' },
+                    if right_type == left_type { Type::INTERVAL } else { left_type },
+                );
                 Ok(Expr::new(ExprKind::Arithmetic(sign), [left, right], to))
             }
             "+" | "-" | "*" | "/" | "%" | "&" | "|" => {
-                let to = a.common(b).filter(|to| to.is_integer()).ok_or_else(missing)?;
+                let to = left_type.common(right_type).filter(|to| to.is_integer()).ok_or_else(missing)?;
                 let sign = operator.chars().next().unwrap_or_default();
                 Ok(Expr::new(ExprKind::Arithmetic(sign), [self.cast(left, to)?, self.cast(right, to)?], to))
             }
-            "||" if a.element().or(b.element()).is_some() => {
+            "||" if left_type.element().or(right_type.element()).is_some() => {
                 let as_array = |expr: Expr| match expr.data_type {
-                    of if of == Type::UNKNOWN || of.element().is_some() => Ok(expr),
-                    of => Ok(Expr::new(ExprKind::Array, [expr], array_of(of)?)),
+                    value_type if value_type == Type::UNKNOWN || value_type.element().is_some() => Ok(expr),
+                    value_type => Ok(Expr::new(ExprKind::Array, [expr], array_of(value_type)?)),
                 };
-                let (both, _) =
+                let (operands, _) =
                     self.unify("||", vec![as_array(left)?, as_array(right)?]).map_err(|_| missing())?;
-                self.call("array_cat", both)
+                self.call("array_cat", operands)
             }
-            "||" if a.fits(Type::TEXT) || b.fits(Type::TEXT) => {
-                let both = vec![self.cast(left, Type::TEXT)?, self.cast(right, Type::TEXT)?];
-                self.call("textcat", both)
+            "||" if left_type.coerces_to(Type::TEXT) || right_type.coerces_to(Type::TEXT) => {
+                let operands = vec![self.cast(left, Type::TEXT)?, self.cast(right, Type::TEXT)?];
+                self.call("textcat", operands)
             }
             "~" | "~*" | "~~" | "~~*" | "!~" | "!~*" | "!~~" | "!~~*" => {
                 let matches =

@@ -15,9 +15,9 @@ const MAX_TABLES: usize = 64;
 pub(super) struct FromItem {
     pub(super) id: usize,
     pub(super) source: Source,
-    /// The registers that its rows depend on.
-    pub(super) needs: Ids,
-    /// The conditions of its left join.
+    /// The registers on which the table's rows depend.
+    pub(super) dependencies: Ids,
+    /// The ON conditions, if the table is the right side of a left join.
     pub(super) on: Option<Vec<Expr>>,
 }
 
@@ -27,14 +27,14 @@ pub(super) struct FromList {
     pub(super) conditions: Vec<Expr>,
 }
 
-/// Makes a column of a table's definition read this register.
-fn moved(expr: &Expr, id: usize) -> Expr {
-    let kind = if let ExprKind::Column(_, place) = expr.kind {
-        ExprKind::Column(id, place)
+/// Rebinds a column expression of a table definition to the register `id`.
+fn with_register(expr: &Expr, id: usize) -> Expr {
+    let kind = if let ExprKind::Column(_, position) = expr.kind {
+        ExprKind::Column(id, position)
     } else {
         expr.kind.clone()
     };
-    Expr::new(kind, expr.args.iter().map(|arg| moved(arg, id)).collect::<Vec<_>>(), expr.data_type)
+    Expr::new(kind, expr.args.iter().map(|arg| with_register(arg, id)).collect::<Vec<_>>(), expr.data_type)
 }
 
 pub(super) fn rename<T>(columns: &mut [(String, T)], alias: &TableAlias) -> Result<()> {
@@ -59,7 +59,7 @@ impl Binder {
     ) -> Result<()> {
         let name = alias.as_ref().map_or(name.to_owned(), |alias| fold(&alias.name));
         alias.iter().try_for_each(|alias| rename(&mut columns, alias))?;
-        self.count(columns.len())?;
+        self.charge_nodes(columns.len())?;
         if !name.is_empty() && self.tables().iter().any(|table| table.name == name) {
             return Err(error("42712", format!("table name \"{name}\" specified more than once")));
         }
@@ -83,7 +83,7 @@ impl Binder {
             let is_single = joined.items.len() == before + 1;
             let conditions = match constraint {
                 JoinConstraint::None => Vec::new(),
-                JoinConstraint::On(on) => vec![self.typed("JOIN/ON", on, Type::BOOL)?],
+                JoinConstraint::On(on) => vec![self.expr_of_type("JOIN/ON", on, Type::BOOL)?],
                 JoinConstraint::Using(names) if is_single => {
                     names.iter().map(|name| self.using(first, split(name).1)).collect::<Result<_>>()?
                 }
@@ -98,7 +98,7 @@ impl Binder {
         Ok(())
     }
 
-    /// Compares a column of the last table with that of the tables from `first` on.
+    /// Binds a USING column: equates it in the last table and in the tables from `first` onward.
     fn using(&mut self, first: usize, name: String) -> Result<Expr> {
         let find = |tables: &[ScopeTable]| {
             let found = tables.iter().flat_map(|table| &table.columns).find(|(column, _)| *column == name);
@@ -121,7 +121,8 @@ impl Binder {
                 format!("a system catalog query can join at most {MAX_TABLES} tables"),
             ));
         }
-        let id = self.id();
+
+        let id = self.next_id();
         let source = match factor {
             TableFactor::NestedJoin { table_with_joins, alias: None } => {
                 return self.joins(table_with_joins, joined);
@@ -160,14 +161,15 @@ impl Binder {
             }
             _ => return Err(unsupported(factor)),
         };
-        let needs = match &source {
+
+        let dependencies = match &source {
             Source::Store(_) => Ids::new(),
             Source::Query(query) => query.outer.clone(),
-            Source::Work(work) => Ids::from([*work]),
+            Source::WorkingTable(work) => Ids::from([*work]),
             Source::Elements(array) => array.reads(),
         };
-        self.read.extend(&needs);
-        joined.items.push(FromItem { id, source, needs, on: None });
+        self.read.extend(&dependencies);
+        joined.items.push(FromItem { id, source, dependencies, on: None });
         Ok(())
     }
 
@@ -178,12 +180,12 @@ impl Binder {
         alias: &Option<TableAlias>,
     ) -> Result<Source> {
         if let Some((_, columns, with)) =
-            self.withs.iter().rev().find(|with| schema.is_none() && with.0 == name).cloned()
+            self.ctes.iter().rev().find(|with| schema.is_none() && with.0 == name).cloned()
         {
             self.declare(&name, alias, columns_of(id, &columns))?;
             return Ok(match with {
                 CteBinding::Query(query) => Source::Query(query),
-                CteBinding::Work(work) => Source::Work(work),
+                CteBinding::WorkingTable(work) => Source::WorkingTable(work),
             });
         }
         let Some(table) = tables::find(schema.as_deref().unwrap_or("pg_catalog"), &name) else {
@@ -192,8 +194,8 @@ impl Binder {
         };
         self.reads_table = true;
         let column = |(name, expr): &(String, Expr)| match expr.kind {
-            ExprKind::Column(..) => (name.clone(), moved(expr, id)),
-            _ => (name.clone(), Expr::new(ExprKind::IfRow(id), [moved(expr, id)], expr.data_type)),
+            ExprKind::Column(..) => (name.clone(), with_register(expr, id)),
+            _ => (name.clone(), Expr::new(ExprKind::IfRow(id), [with_register(expr, id)], expr.data_type)),
         };
         self.declare(
             &name,

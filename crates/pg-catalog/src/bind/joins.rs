@@ -10,12 +10,12 @@ use crate::plan::{Expr, ExprKind, Ids, JoinStep};
 struct Conjunct {
     expr: Expr,
     reads: Ids,
-    /// What the two sides read, if it is an equation.
+    /// The registers that each operand reads, if the conjunct is an equality.
     sides: Option<[Ids; 2]>,
 }
 
 impl Conjunct {
-    /// The side of the equation that reads this table alone, while the other does not read it.
+    /// The operand of the equality that reads only the table `id`, provided that the other does not read it.
     fn key_side(&self, id: usize) -> Option<usize> {
         let sides = self.sides.as_ref()?;
         (0..2).find(|&side| sides[side].iter().eq([&id]) && !sides[1 - side].contains(&id))
@@ -45,47 +45,77 @@ fn conjuncts(mut exprs: Vec<Expr>) -> Vec<Conjunct> {
     found
 }
 
+/// The priority of joining `item` next. `None` if it depends on a table that is not joined yet.
+fn join_priority(
+    item: &FromItem,
+    on: Option<&Vec<Conjunct>>,
+    pending: &[Conjunct],
+    unjoined: &Ids,
+) -> Option<u8> {
+    let is_ready = |reads: &Ids| reads.iter().all(|id| *id == item.id || !unjoined.contains(id));
+    if !is_ready(&item.dependencies) || !on.into_iter().flatten().all(|conjunct| is_ready(&conjunct.reads)) {
+        return None;
+    }
+
+    let usable = pending.iter().filter(|conjunct| on.is_none() && is_ready(&conjunct.reads));
+    let score = |conjunct: &Conjunct| match (conjunct.key_side(item.id), conjunct.is_local(item.id)) {
+        (Some(_), false) => 4,
+        (Some(_), true) => 3,
+        (None, _) => 2,
+    };
+    Some(usable.map(score).max().unwrap_or(u8::from(on.is_none())))
+}
+
 /// The conditions that read no table, and the steps of the nested loop.
 pub(super) fn plan(FromList { items, conditions }: FromList) -> (Vec<Expr>, Vec<JoinStep>) {
-    let mut open = conjuncts(conditions);
-    let mut waiting: Ids = items.iter().map(|item| item.id).collect();
+    let mut pending = conjuncts(conditions);
+    let mut unjoined: Ids = items.iter().map(|item| item.id).collect();
     let with_conjuncts = |mut item: FromItem| (item.on.take().map(conjuncts), item);
     let mut items: Vec<_> = items.into_iter().map(with_conjuncts).collect();
-    let guards = open.extract_if(.., |it| it.reads.is_disjoint(&waiting)).map(|it| it.expr).collect();
+    let guards = pending
+        .extract_if(.., |conjunct| conjunct.reads.is_disjoint(&unjoined))
+        .map(|conjunct| conjunct.expr)
+        .collect();
+
     let mut steps = Vec::new();
     while !items.is_empty() {
-        // Best is a table that is looked up by a key, then one that a constant or a filter makes small.
-        let merit = |(on, item): &(Option<Vec<Conjunct>>, FromItem)| {
-            let is_ready = |reads: &Ids| reads.iter().all(|id| *id == item.id || !waiting.contains(id));
-            let can_come = is_ready(&item.needs) && on.iter().flatten().all(|it| is_ready(&it.reads));
-            let usable = open.iter().filter(|it| on.is_none() && is_ready(&it.reads));
-            let worth = |it: &Conjunct| match (it.key_side(item.id), it.is_local(item.id)) {
-                (Some(_), false) => 4,
-                (Some(_), true) => 3,
-                (None, _) => 2,
-            };
-            can_come.then(|| usable.map(worth).max().unwrap_or(u8::from(on.is_none())))
+        // Prefer a table that can be looked up by a join key, then one that a constant or a filter restricts.
+        let priority = |(on, item): &(Option<Vec<Conjunct>>, FromItem)| {
+            join_priority(item, on.as_ref(), &pending, &unjoined)
         };
-        let best = (0..items.len()).rev().max_by_key(|&place| merit(&items[place])).unwrap_or_default();
-        let (on, FromItem { id, source, needs, .. }) = items.remove(best);
-        waiting.remove(&id);
-        let ready: Vec<_> = open.extract_if(.., |it| it.reads.is_disjoint(&waiting)).collect();
-        let (is_stable, is_outer) = (needs.is_empty(), on.is_some());
-        let (own, afterwards) = match on {
-            Some(on) => (on, ready.into_iter().map(|it| it.expr).collect()),
+        let best =
+            (0..items.len()).rev().max_by_key(|&position| priority(&items[position])).unwrap_or_default();
+        let (on, FromItem { id, source, dependencies, .. }) = items.remove(best);
+        unjoined.remove(&id);
+
+        let ready: Vec<_> =
+            pending.extract_if(.., |conjunct| conjunct.reads.is_disjoint(&unjoined)).collect();
+        let (is_uncorrelated, is_outer) = (dependencies.is_empty(), on.is_some());
+        let (join_conjuncts, post_join_conditions) = match on {
+            Some(on) => (on, ready.into_iter().map(|conjunct| conjunct.expr).collect()),
             None => (ready, Vec::new()),
         };
+
         let (mut filters, mut keys, mut conditions) = (Vec::new(), Vec::new(), Vec::new());
-        for it in own {
-            match it.key_side(id) {
-                _ if is_stable && it.is_local(id) => filters.push(it.expr),
-                Some(side) if is_stable => {
-                    keys.push((it.expr.args[side].clone(), it.expr.args[1 - side].clone()))
+        for conjunct in join_conjuncts {
+            match conjunct.key_side(id) {
+                _ if is_uncorrelated && conjunct.is_local(id) => filters.push(conjunct.expr),
+                Some(side) if is_uncorrelated => {
+                    keys.push((conjunct.expr.args[side].clone(), conjunct.expr.args[1 - side].clone()))
                 }
-                _ => conditions.push(it.expr),
+                _ => conditions.push(conjunct.expr),
             }
         }
-        steps.push(JoinStep { id, source, is_stable, is_outer, filters, keys, conditions, afterwards });
+        steps.push(JoinStep {
+            id,
+            source,
+            is_uncorrelated,
+            is_outer,
+            filters,
+            keys,
+            conditions,
+            post_join_conditions,
+        });
     }
     (guards, steps)
 }

@@ -30,7 +30,7 @@ struct ScopeTable {
 #[derive(Default)]
 struct Scope {
     tables: Vec<ScopeTable>,
-    /// There while the clauses are bound that may have aggregates.
+    /// Set while binding the clauses that may contain aggregates.
     computed: Option<PrecomputedCalls>,
 }
 
@@ -38,7 +38,7 @@ struct Scope {
 #[derive(Clone)]
 enum CteBinding {
     Query(Arc<Query>),
-    Work(usize),
+    WorkingTable(usize),
 }
 
 #[derive(Default)]
@@ -48,8 +48,8 @@ struct Binder {
     copied: usize,
     parameters: Vec<Type>,
     scopes: Vec<Scope>,
-    withs: Vec<(String, Columns, CteBinding)>,
-    /// Each register that was read so far. It tells which of them a subquery depends on.
+    ctes: Vec<(String, Columns, CteBinding)>,
+    /// The registers read so far, from which the outer references of a subquery are derived.
     read: Vec<usize>,
     reads_table: bool,
     /// The query uses times or `char`, which only the engine implements in full.
@@ -92,7 +92,7 @@ fn columns_of(id: usize, columns: &[(String, Type)]) -> Vec<(String, Expr)> {
     columns
         .iter()
         .enumerate()
-        .map(|(place, (name, of))| (name.clone(), Expr::column(id, place, *of)))
+        .map(|(position, (name, data_type))| (name.clone(), Expr::column(id, position, *data_type)))
         .collect()
 }
 
@@ -110,7 +110,7 @@ fn common(what: &str, types: impl IntoIterator<Item = Type>) -> Result<Type> {
 }
 
 impl Binder {
-    fn id(&mut self) -> usize {
+    fn next_id(&mut self) -> usize {
         self.ids += 1;
         self.ids - 1
     }
@@ -125,7 +125,7 @@ impl Binder {
         bound
     }
 
-    fn count(&mut self, nodes: usize) -> Result<()> {
+    fn charge_nodes(&mut self, nodes: usize) -> Result<()> {
         self.copied += nodes;
         if self.copied > MAX_COPIED_NODES {
             Err(error("54001", "the statement is too complex"))
@@ -135,7 +135,7 @@ impl Binder {
     }
 
     fn copy(&mut self, expr: &Expr) -> Result<Expr> {
-        self.count(expr.size())?;
+        self.charge_nodes(expr.size())?;
         self.read.extend(expr.reads());
         Ok(expr.clone())
     }
@@ -165,14 +165,14 @@ impl Binder {
         Err(table.map_or_else(|| error("42703", format!("column \"{name}\" does not exist")), missing_table))
     }
 
-    /// Converts as `CAST` does. A literal or a parameter of no type yet takes this one.
+    /// Converts as `CAST` does. An untyped literal or parameter takes the type `to`.
     fn cast(&mut self, mut expr: Expr, to: Type) -> Result<Expr> {
-        if let (ExprKind::Parameter(place), Type::UNKNOWN) = (&expr.kind, expr.data_type) {
-            let parameter = &mut self.parameters[*place];
+        if let (ExprKind::Parameter(position), Type::UNKNOWN) = (&expr.kind, expr.data_type) {
+            let parameter = &mut self.parameters[*position];
             if *parameter == Type::UNKNOWN {
                 *parameter = to;
             }
-            expr.data_type = computed(*parameter)?;
+            expr.data_type = check_supported(*parameter)?;
         }
         let from = expr.data_type;
         match &expr.kind {
@@ -184,27 +184,27 @@ impl Binder {
                 self.needs_table |= to == Type::INTERVAL;
                 Ok(Expr::constant(Value::read(text, to)?, to))
             }
-            _ if can_cast(from, computed(to)?) => Ok(Expr::new(ExprKind::Cast, [expr], to)),
+            _ if can_cast(from, check_supported(to)?) => Ok(Expr::new(ExprKind::Cast, [expr], to)),
             _ => Err(error("42846", format!("cannot cast type {} to {}", from.name(), to.name()))),
         }
     }
 
-    /// Makes text of what has no type yet.
-    fn settle(&mut self, expr: Expr) -> Result<Expr> {
+    /// Resolves an untyped expression to `text`.
+    fn resolve_unknown(&mut self, expr: Expr) -> Result<Expr> {
         let data_type = or_text(expr.data_type);
         self.cast(expr, data_type)
     }
 
-    /// Converts all to their common type.
+    /// Casts the expressions to their common type.
     fn unify(&mut self, what: &str, exprs: Vec<Expr>) -> Result<(Vec<Expr>, Type)> {
         let to = or_text(common(what, exprs.iter().map(|expr| expr.data_type))?);
         Ok((exprs.into_iter().map(|expr| self.cast(expr, to)).collect::<Result<_>>()?, to))
     }
 
-    /// Binds the argument of a clause that takes one type.
-    fn typed(&mut self, what: &str, expr: &ast::Expr, to: Type) -> Result<Expr> {
+    /// Binds the argument of a clause that requires the type `to`.
+    fn expr_of_type(&mut self, what: &str, expr: &ast::Expr, to: Type) -> Result<Expr> {
         let expr = self.expr(expr)?;
-        if !expr.data_type.fits(to) {
+        if !expr.data_type.coerces_to(to) {
             let (to, from) = (to.name(), expr.data_type.name());
             return Err(error("42804", format!("argument of {what} must be type {to}, not type {from}")));
         }
@@ -216,9 +216,9 @@ fn missing_table(name: &str) -> crate::Error {
     error("42P01", format!("missing FROM-clause entry for table \"{name}\""))
 }
 
-fn computed(data_type: Type) -> Result<Type> {
-    let is_computed = data_type.is_computed() || data_type == Type::UNKNOWN;
-    if is_computed {
+fn check_supported(data_type: Type) -> Result<Type> {
+    let is_supported = data_type.is_supported() || data_type == Type::UNKNOWN;
+    if is_supported {
         Ok(data_type)
     } else {
         Err(unsupported(format_args!("a value of type {}", data_type.name())))
@@ -226,10 +226,10 @@ fn computed(data_type: Type) -> Result<Type> {
 }
 
 fn can_cast(from: Type, to: Type) -> bool {
-    let is_number = |it: Type| it.is_integer() || it.is_float();
+    let is_number = |data_type: Type| data_type.is_integer() || data_type.is_float();
     match (from.element(), to.element()) {
         (Some(from), Some(to)) => can_cast(from, to),
-        _ if from.fits(to) || from.is_string() || to.is_string() => true,
+        _ if from.coerces_to(to) || from.is_string() || to.is_string() => true,
         _ if is_number(from) && is_number(to) || from.is_oid() && to.is_integer() => true,
         _ => matches!((from, to), (Type::BOOL, Type::INT4) | (Type::INT4, Type::BOOL)),
     }

@@ -25,26 +25,27 @@ struct OrderAndLimit<'a> {
 
 impl Binder {
     pub(super) fn query(&mut self, query: &ast::Query) -> Result<Arc<Query>> {
-        let query = self.untyped(query)?;
-        self.settled(query)
+        let query = self.untyped_query(query)?;
+        self.resolve_unknown_columns(query)
     }
 
-    fn settled(&mut self, query: Query) -> Result<Arc<Query>> {
+    fn resolve_unknown_columns(&mut self, query: Query) -> Result<Arc<Query>> {
         let types: Vec<_> = query.columns.iter().map(|column| or_text(column.1)).collect();
-        self.converted(query, &types)
+        self.cast_columns(query, &types)
     }
 
-    /// Gives a body its id, and notes which registers from before it reads.
+    /// Assigns an id to a query body, and records the outer registers that it reads.
     fn finish(&mut self, bind: impl FnOnce(&mut Self) -> Result<(Columns, QueryBody)>) -> Result<Query> {
-        let (id, mark) = (self.id(), self.read.len());
+        let (id, mark) = (self.next_id(), self.read.len());
         let (columns, body) = self.nested(bind)?;
         let outer: Ids = self.read.drain(mark..).filter(|read| *read < id).collect();
         self.read.extend(&outer);
         Ok(Query { id, outer, columns, body })
     }
 
-    /// A query whose literals may have no type yet, since the other side of a `UNION` can give them one.
-    fn untyped(&mut self, query: &ast::Query) -> Result<Query> {
+    /// Binds a query, but leaves its literals untyped, since the other side of a `UNION` can determine their
+    /// types.
+    fn untyped_query(&mut self, query: &ast::Query) -> Result<Query> {
         let mut tail = OrderAndLimit::default();
         match &query.order_by {
             Some(ast::OrderBy { kind: ast::OrderByKind::Expressions(order), .. }) => tail.order = order,
@@ -64,16 +65,17 @@ impl Binder {
             Some(fetch) => tail.limit = fetch.quantity.as_ref().or(Some(&one)),
             None => {}
         }
-        let withs = self.withs.len();
+
+        let ctes = self.ctes.len();
         if let Some(with) = &query.with {
-            with.cte_tables.iter().try_for_each(|cte| self.with(cte, with.recursive))?;
+            with.cte_tables.iter().try_for_each(|cte| self.bind_cte(cte, with.recursive))?;
         }
         let bound = self.body(&query.body, tail);
-        self.withs.truncate(withs);
+        self.ctes.truncate(ctes);
         bound
     }
 
-    fn with(&mut self, cte: &ast::Cte, is_recursive: bool) -> Result<()> {
+    fn bind_cte(&mut self, cte: &ast::Cte, is_recursive: bool) -> Result<()> {
         let ast::Query { with, order_by, limit_clause, fetch, .. } = &*cte.query;
         let is_bare = with.is_none() && order_by.is_none() && limit_clause.is_none() && fetch.is_none();
         let query = match &*cte.query.body {
@@ -81,22 +83,26 @@ impl Binder {
                 if is_recursive && is_bare =>
             {
                 Arc::new(self.finish(|binder| {
-                    let (work, left) = (binder.id(), binder.body(left, OrderAndLimit::default())?);
-                    let left = binder.settled(left)?;
+                    let (work, left) = (binder.next_id(), binder.body(left, OrderAndLimit::default())?);
+                    let left = binder.resolve_unknown_columns(left)?;
                     let mut columns = left.columns.clone();
                     rename(&mut columns, &cte.alias)?;
-                    binder.withs.push((fold(&cte.alias.name), columns.clone(), CteBinding::Work(work)));
+                    binder.ctes.push((
+                        fold(&cte.alias.name),
+                        columns.clone(),
+                        CteBinding::WorkingTable(work),
+                    ));
                     let right = binder.body(right, OrderAndLimit::default())?;
-                    binder.withs.pop();
+                    binder.ctes.pop();
                     let types = set_types("UNION", &columns, &right.columns)?;
-                    if !types.iter().zip(&columns).all(|(overall, column)| overall.fits(column.1)) {
+                    if !types.iter().zip(&columns).all(|(overall, column)| overall.coerces_to(column.1)) {
                         return Err(error(
                             "42804",
                             "the terms of a recursive query have columns of different types",
                         ));
                     }
                     let right = binder
-                        .converted(right, &columns.iter().map(|column| column.1).collect::<Vec<_>>())?;
+                        .cast_columns(right, &columns.iter().map(|column| column.1).collect::<Vec<_>>())?;
                     let (is_all, work) = (
                         *set_quantifier == SetQuantifier::All,
                         Some(work).filter(|id| right.outer.contains(id)),
@@ -108,14 +114,14 @@ impl Binder {
         };
         let mut columns = query.columns.clone();
         rename(&mut columns, &cte.alias)?;
-        self.withs.push((fold(&cte.alias.name), columns, CteBinding::Query(query)));
+        self.ctes.push((fold(&cte.alias.name), columns, CteBinding::Query(query)));
         Ok(())
     }
 
     fn body(&mut self, body: &SetExpr, tail: OrderAndLimit) -> Result<Query> {
         let query = match body {
             SetExpr::Select(select) => return self.finish(|binder| binder.select(select, tail)),
-            SetExpr::Query(query) => self.untyped(query)?,
+            SetExpr::Query(query) => self.untyped_query(query)?,
             SetExpr::Values(values) => self.finish(|binder| binder.values(values))?,
             SetExpr::SetOperation { left, op, set_quantifier, right } => self.finish(|binder| {
                 let (left, right) = (
@@ -127,7 +133,7 @@ impl Binder {
                     return Err(unsupported(format_args!("{op} ALL")));
                 }
                 let types = set_types(&op.to_string(), &left.columns, &right.columns)?;
-                let (left, right) = (binder.converted(left, &types)?, binder.converted(right, &types)?);
+                let (left, right) = (binder.cast_columns(left, &types)?, binder.cast_columns(right, &types)?);
                 Ok((left.columns.clone(), QueryBody::Set { operator: *op, is_all, left, right, work: None }))
             })?,
             _ => return Err(unsupported("a statement other than a query")),
@@ -135,32 +141,33 @@ impl Binder {
         if tail.order.is_empty() && tail.limit.or(tail.offset).is_none() {
             return Ok(query);
         }
-        let query = self.settled(query)?;
-        self.around(query, tail)
+        let query = self.resolve_unknown_columns(query)?;
+        self.wrap_in_select(query, tail)
     }
 
-    /// `SELECT * FROM query`, with the clauses that follow.
-    fn around(&mut self, query: Arc<Query>, tail: OrderAndLimit) -> Result<Query> {
+    /// Wraps a query in `SELECT * FROM query`, with the given ORDER BY, OFFSET and LIMIT.
+    fn wrap_in_select(&mut self, query: Arc<Query>, tail: OrderAndLimit) -> Result<Query> {
         self.finish(|binder| {
-            let id = binder.id();
+            let id = binder.next_id();
             let outputs = columns_of(id, &query.columns);
             binder.read.extend(&query.outer);
             binder.scopes.push(Scope::default());
             binder.declare("", &None, outputs.clone())?;
-            let item = FromItem { id, needs: query.outer.clone(), source: Source::Query(query), on: None };
+            let item =
+                FromItem { id, dependencies: query.outer.clone(), source: Source::Query(query), on: None };
             let (_, steps) = joins::plan(FromList { items: vec![item], conditions: Vec::new() });
-            binder.start_computed();
+            binder.begin_precomputed_calls();
             binder.end_select(Select { steps, ..Select::default() }, outputs, None, tail)
         })
     }
 
-    fn converted(&mut self, mut query: Query, types: &[Type]) -> Result<Arc<Query>> {
+    fn cast_columns(&mut self, mut query: Query, types: &[Type]) -> Result<Arc<Query>> {
         let differing = || query.columns.iter().zip(types).filter(|(column, to)| column.1 != **to);
         if differing().next().is_none() {
             return Ok(Arc::new(query));
         }
         if !matches!(query.body, QueryBody::Select(_)) {
-            query = self.around(Arc::new(query), OrderAndLimit::default())?;
+            query = self.wrap_in_select(Arc::new(query), OrderAndLimit::default())?;
         }
         if let QueryBody::Select(select) = &mut query.body {
             for ((output, column), to) in select.outputs.iter_mut().zip(&mut query.columns).zip(types) {
@@ -174,15 +181,17 @@ impl Binder {
         self.scopes.push(Scope::default());
         let rows = values.rows.iter().map(|row| self.exprs(&row.content)).collect::<Result<Vec<_>>>()?;
         self.scopes.pop();
+
         let width = rows.first().map_or(0, Vec::len);
         if rows.iter().any(|row| row.len() != width) {
             return Err(error("42601", "VALUES lists must all be the same length"));
         }
         check_width(width)?;
-        let column = |place: usize| {
+
+        let column = |position: usize| {
             Ok((
-                format!("column{}", place + 1),
-                or_text(common("VALUES", rows.iter().map(|row| row[place].data_type))?),
+                format!("column{}", position + 1),
+                or_text(common("VALUES", rows.iter().map(|row| row[position].data_type))?),
             ))
         };
         let columns = (0..width).map(column).collect::<Result<Columns>>()?;
@@ -192,7 +201,7 @@ impl Binder {
         Ok((columns, QueryBody::Values(rows)))
     }
 
-    fn start_computed(&mut self) {
+    fn begin_precomputed_calls(&mut self) {
         if let Some(scope) = self.scopes.last_mut() {
             scope.computed = Some(PrecomputedCalls { id: self.ids, ..PrecomputedCalls::default() });
         }
@@ -205,31 +214,38 @@ impl Binder {
             GroupByExpr::Expressions(keys, modifiers) if is_plain && modifiers.is_empty() => keys,
             _ => return Err(unsupported("this form of SELECT")),
         };
+
         self.scopes.push(Scope::default());
         let mut joined = FromList::default();
         select.from.iter().try_for_each(|table| self.joins(table, &mut joined))?;
         if let Some(condition) = &select.selection {
-            joined.conditions.push(self.typed("WHERE", condition, Type::BOOL)?);
+            joined.conditions.push(self.expr_of_type("WHERE", condition, Type::BOOL)?);
         }
-        self.start_computed();
+
+        self.begin_precomputed_calls();
         let mut outputs = Vec::new();
         for item in &select.projection {
             self.output(item, &mut outputs)?;
             check_width(outputs.len())?;
         }
+
         let mut group_by = Vec::new();
         for key in keys {
-            // Here a column of a table comes before an output of the same name.
+            // In GROUP BY, an input column takes precedence over an output column of the same name.
             let is_input =
                 matches!(key, ast::Expr::Identifier(name) if self.column(None, &fold(name)).is_ok());
-            group_by.push(match output_place("GROUP BY", key, &outputs)? {
-                Some(place) if !is_input => self.copy(&outputs[place].1)?,
+            group_by.push(match output_position("GROUP BY", key, &outputs)? {
+                Some(position) if !is_input => self.copy(&outputs[position].1)?,
                 _ => self.expr(key)?,
             });
         }
-        let having =
-            select.having.as_ref().map(|having| self.typed("HAVING", having, Type::BOOL)).transpose()?;
+        let having = select
+            .having
+            .as_ref()
+            .map(|having| self.expr_of_type("HAVING", having, Type::BOOL))
+            .transpose()?;
         joined.items.extend(self.grouped_set(&group_by));
+
         let (guards, steps) = joins::plan(joined);
         let group_by = (!group_by.is_empty() || having.is_some()).then_some(group_by);
         self.end_select(
@@ -250,7 +266,7 @@ impl Binder {
                 && array.data_type != Type::RECORD
                 && array.reads().is_disjoint(&(computed.id..id).collect())
         })?;
-        Some(FromItem { id, needs: array.reads(), source: Source::Elements(array), on: None })
+        Some(FromItem { id, dependencies: array.reads(), source: Source::Elements(array), on: None })
     }
 
     fn output(&mut self, item: &SelectItem, outputs: &mut Vec<(String, Expr)>) -> Result<()> {
@@ -281,10 +297,10 @@ impl Binder {
                 .as_deref()
                 .map_or(error("42601", "SELECT * with no tables specified is not valid"), missing_table));
         }
-        self.count(outputs.len() - before)
+        self.charge_nodes(outputs.len() - before)
     }
 
-    /// Binds what follows the outputs, and leaves the scope.
+    /// Binds ORDER BY, DISTINCT, OFFSET and LIMIT, validates the grouping, and leaves the scope.
     fn end_select(
         &mut self,
         mut select: Select,
@@ -294,20 +310,20 @@ impl Binder {
     ) -> Result<(Columns, QueryBody)> {
         let width = outputs.len();
         let mut all: Vec<_> = outputs.iter().map(|(_, expr)| expr.clone()).collect();
-        let mut place = |binder: &mut Self, what: &str, key: &ast::Expr| {
-            if let Some(place) = output_place(what, key, &outputs)? {
-                return Ok(place);
+        let mut position = |binder: &mut Self, what: &str, key: &ast::Expr| {
+            if let Some(position) = output_position(what, key, &outputs)? {
+                return Ok(position);
             }
             let expr = binder.expr(key)?;
-            let place = all.iter().position(|output| *output == expr).unwrap_or(all.len());
-            all.extend((place == all.len()).then_some(expr));
-            check_width(all.len()).map(|()| place)
+            let position = all.iter().position(|output| *output == expr).unwrap_or(all.len());
+            all.extend((position == all.len()).then_some(expr));
+            check_width(all.len()).map(|()| position)
         };
         for by in tail.order {
-            select.order.push((place(self, "ORDER BY", &by.expr)?, direction(by)?));
+            select.order.push((position(self, "ORDER BY", &by.expr)?, direction(by)?));
         }
         select.distinct = match distinct {
-            Some(Distinct::Distinct) if select.order.iter().any(|(place, _)| *place >= width) => {
+            Some(Distinct::Distinct) if select.order.iter().any(|(position, _)| *position >= width) => {
                 return Err(error(
                     "42P10",
                     "for SELECT DISTINCT, ORDER BY expressions must appear in select list",
@@ -315,37 +331,36 @@ impl Binder {
             }
             Some(Distinct::Distinct) => Some((0..width).collect()),
             Some(Distinct::On(keys)) => {
-                Some(keys.iter().map(|key| place(self, "DISTINCT ON", key)).collect::<Result<_>>()?)
+                Some(keys.iter().map(|key| position(self, "DISTINCT ON", key)).collect::<Result<_>>()?)
             }
             Some(Distinct::All) | None => None,
         };
         select.outputs = all;
+
         let scope = self.scopes.pop().unwrap_or_default();
         select.computed = scope.computed.unwrap_or_default();
         if !select.computed.aggregates.is_empty() {
             select.group_by.get_or_insert_default();
         }
         if let Some(keys) = &select.group_by {
-            let own: Ids = select.steps.iter().map(|step| step.id).collect();
-            if keys
-                .iter()
-                .flat_map(Expr::reads)
-                .any(|id| (select.computed.id..select.computed.id + 3).contains(&id) && !own.contains(&id))
-            {
+            let local_ids: Ids = select.steps.iter().map(|step| step.id).collect();
+            if keys.iter().flat_map(Expr::reads).any(|id| {
+                (select.computed.id..select.computed.id + 3).contains(&id) && !local_ids.contains(&id)
+            }) {
                 return Err(error(
                     "42803",
                     "aggregate, window and set-returning functions are not allowed in GROUP BY",
                 ));
             }
-            if let Some(loose) =
-                select.outputs.iter().chain(&select.having).find_map(|expr| ungrouped(expr, keys, &own))
+            if let Some(ungrouped_column) =
+                select.outputs.iter().chain(&select.having).find_map(|expr| ungrouped(expr, keys, &local_ids))
             {
                 let mut columns = scope
                     .tables
                     .iter()
                     .flat_map(|table| table.columns.iter().map(move |column| (table, column)));
                 let name = columns
-                    .find(|(_, column)| column.1 == *loose)
+                    .find(|(_, column)| column.1 == *ungrouped_column)
                     .map(|(table, column)| format!("{}.{}", table.name, column.0));
                 let name = name.unwrap_or_default();
                 let message = format!(
@@ -354,9 +369,11 @@ impl Binder {
                 return Err(error("42803", message));
             }
         }
+
         self.scopes.push(Scope::default());
-        select.offset = tail.offset.map(|offset| self.typed("OFFSET", offset, Type::INT8)).transpose()?;
-        select.limit = tail.limit.map(|limit| self.typed("LIMIT", limit, Type::INT8)).transpose()?;
+        select.offset =
+            tail.offset.map(|offset| self.expr_of_type("OFFSET", offset, Type::INT8)).transpose()?;
+        select.limit = tail.limit.map(|limit| self.expr_of_type("LIMIT", limit, Type::INT8)).transpose()?;
         self.scopes.pop();
         Ok((
             outputs.into_iter().map(|(name, expr)| (name, expr.data_type)).collect(),
@@ -379,8 +396,8 @@ fn set_types(what: &str, left: &Columns, right: &Columns) -> Result<Vec<Type>> {
     left.iter().zip(right).map(|(left, right)| common(what, [left.1, right.1]).map(or_text)).collect()
 }
 
-/// The output that a key names by its number or its name.
-fn output_place(what: &str, key: &ast::Expr, outputs: &[(String, Expr)]) -> Result<Option<usize>> {
+/// The output column to which a key refers by position or name.
+fn output_position(what: &str, key: &ast::Expr, outputs: &[(String, Expr)]) -> Result<Option<usize>> {
     match key {
         ast::Expr::Value(ast::ValueWithSpan { value: ast::Value::Number(digits, _), .. }) => {
             match digits.parse::<usize>() {
@@ -393,11 +410,11 @@ fn output_place(what: &str, key: &ast::Expr, outputs: &[(String, Expr)]) -> Resu
     }
 }
 
-/// A column that may differ within a group.
-fn ungrouped<'a>(expr: &'a Expr, keys: &[Expr], own: &Ids) -> Option<&'a Expr> {
+/// Finds a column that `expr` reads but that is not grouped.
+fn ungrouped<'a>(expr: &'a Expr, keys: &[Expr], local_ids: &Ids) -> Option<&'a Expr> {
     match expr.kind {
         _ if keys.contains(expr) => None,
-        ExprKind::Column(id, _) | ExprKind::IfRow(id) => own.contains(&id).then_some(expr),
-        _ => expr.args.iter().find_map(|arg| ungrouped(arg, keys, own)),
+        ExprKind::Column(id, _) | ExprKind::IfRow(id) => local_ids.contains(&id).then_some(expr),
+        _ => expr.args.iter().find_map(|arg| ungrouped(arg, keys, local_ids)),
     }
 }

@@ -5,35 +5,35 @@ use crate::{Result, Type as T, Value, error};
 
 #[rustfmt::skip]
 pub(super) static FUNCTIONS: &[Function] = &[
-    function("_is_same", &[T::ANY, T::ANY], T::BOOL, |c| Ok((c.get(0) == c.get(1)).into())).taking_nulls(),
-    function("greatest", &[T::ANY], T::ANY, |c| Ok(c.args.iter().filter(|arg| !arg.is_null()).max().cloned().into())).taking_nulls(),
-    function("least", &[T::ANY], T::ANY, |c| Ok(c.args.iter().min().cloned().into())).taking_nulls(),
+    function("_is_same", &[T::ANY, T::ANY], T::BOOL, |c| Ok((c.get(0) == c.get(1)).into())).non_strict(),
+    function("greatest", &[T::ANY], T::ANY, |c| Ok(c.args.iter().filter(|arg| !arg.is_null()).max().cloned().into())).non_strict(),
+    function("least", &[T::ANY], T::ANY, |c| Ok(c.args.iter().min().cloned().into())).non_strict(),
     function("_element", &[T::ANYARRAY, T::INT8], T::ANYELEMENT, |c| {
-        let place = usize::try_from(c.int(1).saturating_sub(c.get(0).lower())).ok();
-        Ok(place.and_then(|place| c.get(0).items().get(place)).cloned().into())
+        let position = usize::try_from(c.int(1).saturating_sub(c.get(0).lower())).ok();
+        Ok(position.and_then(|position| c.get(0).items().get(position)).cloned().into())
     }),
     function("cardinality", &[T::ANYARRAY], T::INT4, |c| Ok((c.get(0).items().len() as i64).into())),
     function("array_length", &[T::ANYARRAY, T::INT4], T::INT4, |c| Ok(bounds(c).map(|(low, high)| high - low + 1).into())),
     function("array_lower", &[T::ANYARRAY, T::INT4], T::INT4, |c| Ok(bounds(c).map(|(low, _)| low).into())),
     function("array_upper", &[T::ANYARRAY, T::INT4], T::INT4, |c| Ok(bounds(c).map(|(_, high)| high).into())),
     function("array_position", &[T::ANYARRAY, T::ANY], T::INT4, |c| {
-        check_alike(c.data_type(0).element(), c.data_type(1))?;
-        Ok(c.get(0).items().iter().position(|item| item == c.get(1)).map(|place| place as i64 + c.get(0).lower()).into())
-    }).taking_nulls(),
+        check_comparable(c.data_type(0).element(), c.data_type(1))?;
+        Ok(c.get(0).items().iter().position(|item| item == c.get(1)).map(|position| position as i64 + c.get(0).lower()).into())
+    }).non_strict(),
     function("array_cat", &[T::ANYARRAY, T::ANYARRAY], T::ANYARRAY, |c| {
-        check_alike(Some(c.data_type(0)), c.data_type(1))?;
+        check_comparable(Some(c.data_type(0)), c.data_type(1))?;
         Ok(match (c.get(0), c.get(1)) {
             (Value::Array(lower, left), Value::Array(_, right)) => Value::Array(*lower, [&**left, right].concat().into()),
             (Value::Null, other) | (other, _) => other.clone(),
         })
-    }).taking_nulls(),
+    }).non_strict(),
     function("array_to_string", &[T::ANYARRAY, T::TEXT], T::TEXT, |c| {
         c.run.allocate(c.get(0).bytes() + c.get(0).items().len().saturating_mul(c.str(1).len()))?;
         let element = c.data_type(0).element().unwrap_or(T::TEXT);
         let items = c.get(0).items().iter().filter(|item| !item.is_null());
         Ok(items.map(|item| item.text(element)).collect::<Vec<_>>().join(c.str(1)).into())
     }),
-    function("string_to_array", &[T::TEXT, T::TEXT], T::TEXTS, |c| {
+    function("string_to_array", &[T::TEXT, T::TEXT], T::TEXT_ARRAY, |c| {
         c.run.allocate(c.str(0).matches(c.str(1)).count() * 64)?;
         Ok(match (c.str(0), c.str(1)) {
             ("", _) => Value::array([""; 0]),
@@ -47,13 +47,13 @@ pub(super) static FUNCTIONS: &[Function] = &[
         c.run.allocate(length.saturating_mul(64 * c.args.len()))?;
         let row = |at: usize| Value::Record(c.args.iter().map(|array| array.items().get(at).cloned().into()).collect());
         Ok(Value::array((0..length).map(row)))
-    }).taking_nulls(),
+    }).non_strict(),
     function("generate_series", &[T::INT4, T::INT4, T::INT4], T::INT4, series).requiring(2),
     function("generate_series", &[T::INT8, T::INT8, T::INT8], T::INT8, series).requiring(2),
     function("generate_subscripts", &[T::ANYARRAY, T::INT4], T::INT4, |c| {
         Ok(bounds(c).map(|(low, high)| Value::array(low..=high)).into())
     }),
-    function("_pg_expandarray", &[INT8S], T::RECORD, |c| {
+    function("_pg_expandarray", &[INT8_ARRAY], T::RECORD, |c| {
         c.run.allocate(c.get(0).items().len() * 64)?;
         Ok(Value::array(c.get(0).items().iter().zip(1_i64..).map(|(x, n)| Value::Record([x.clone(), n.into()].into()))))
     }),
@@ -61,14 +61,14 @@ pub(super) static FUNCTIONS: &[Function] = &[
     function("_number", &[T::RECORD], T::INT4, |c| Ok(c.get(0).items().last().cloned().into())),
 ];
 
-const INT8S: T = T(1016);
+const INT8_ARRAY: T = T(1016);
 
-/// Values of different kinds must not meet, since nothing compares them.
-fn check_alike(expected: Option<T>, given: T) -> Result<()> {
+/// Rejects an argument of another type family, because such values cannot be compared.
+fn check_comparable(expected: Option<T>, given: T) -> Result<()> {
     match expected {
         Some(to)
             if given == to
-                || (given.fits(to)
+                || (given.coerces_to(to)
                     && (given.is_string() == to.is_string())
                     && !to.is_float()
                     && to.element().is_none()) =>
@@ -96,5 +96,5 @@ fn series(call: &mut Call) -> Result<Value> {
     }
     let count = ((last - first + step) / step).max(0);
     call.run.allocate(usize::try_from(count * size_of::<Value>() as i128).unwrap_or(usize::MAX))?;
-    Ok(Value::array((0..count).map(|place| (first + place * step) as i64)))
+    Ok(Value::array((0..count).map(|position| (first + position * step) as i64)))
 }

@@ -30,20 +30,20 @@ pub(crate) struct Call<'a, 'b> {
 }
 
 impl Call<'_, '_> {
-    fn get(&self, place: usize) -> &Value {
-        self.args.get(place).unwrap_or(&Value::Null)
+    fn get(&self, position: usize) -> &Value {
+        self.args.get(position).unwrap_or(&Value::Null)
     }
 
-    fn str(&self, place: usize) -> &str {
-        self.get(place).str()
+    fn str(&self, position: usize) -> &str {
+        self.get(position).str()
     }
 
-    fn int(&self, place: usize) -> i64 {
-        self.get(place).int()
+    fn int(&self, position: usize) -> i64 {
+        self.get(position).int()
     }
 
-    fn data_type(&self, place: usize) -> Type {
-        self.exprs.get(place).map_or(Type::TEXT, |expr| expr.data_type)
+    fn data_type(&self, position: usize) -> Type {
+        self.exprs.get(position).map_or(Type::TEXT, |expr| expr.data_type)
     }
 }
 
@@ -52,13 +52,13 @@ type FunctionImpl = fn(&mut Call) -> Result<Value>;
 /// A built-in SQL function. It is variadic if its last argument is [`Type::ANY`].
 #[derive(Debug)]
 pub(crate) struct Function {
-    /// Its names, with spaces between them.
+    /// The function's names, separated by spaces.
     names: &'static str,
     args: &'static [Type],
     pub(crate) required: usize,
-    /// For a function that gives rows, the type of each.
+    /// The result type. For a set-returning function, the type of each row.
     pub(crate) result: Type,
-    /// Whether it is NULL if any argument is.
+    /// Whether the result is NULL if any argument is NULL.
     is_strict: bool,
     compute: FunctionImpl,
 }
@@ -77,16 +77,16 @@ impl Function {
         Function { required, ..self }
     }
 
-    const fn taking_nulls(self) -> Function {
+    const fn non_strict(self) -> Function {
         Function { is_strict: false, ..self }
     }
 
-    pub(crate) fn is_called(&self, name: &str) -> bool {
+    pub(crate) fn has_name(&self, name: &str) -> bool {
         self.names.split(' ').any(|own| own == name)
     }
 
-    pub(crate) fn argument(&self, place: usize) -> Option<Type> {
-        self.args.get(place).or(self.args.last().filter(|last| **last == Type::ANY)).copied()
+    pub(crate) fn argument(&self, position: usize) -> Option<Type> {
+        self.args.get(position).or(self.args.last().filter(|last| **last == Type::ANY)).copied()
     }
 }
 
@@ -105,7 +105,7 @@ struct Executor<'a> {
     session: &'a dyn Session,
     parameters: Vec<Value>,
     registers: Vec<Row>,
-    /// By id: the rows of queries that are computed once, and of the last round of recursive ones.
+    /// The cached rows of uncorrelated queries and the working tables of recursive ones, by id.
     results: Vec<Option<Rows>>,
     indexes: Vec<Option<Rc<select::Index>>>,
     sets: HashMap<usize, HashSet<Value>>,
@@ -113,7 +113,7 @@ struct Executor<'a> {
     steps: usize,
     bytes: usize,
     /// The steps and bytes when the session was last consulted.
-    checked: (usize, usize),
+    last_check: (usize, usize),
     /// When the statement started, for `now()`.
     started: i64,
     depth: usize,
@@ -132,6 +132,7 @@ pub(crate) fn run(
             format!("bind message supplies {given} parameters, but the statement requires {needed}"),
         ));
     }
+
     let mut run = Executor {
         catalog,
         session,
@@ -143,24 +144,25 @@ pub(crate) fn run(
         patterns: HashMap::new(),
         steps: 0,
         bytes: 0,
-        checked: (0, 0),
+        last_check: (0, 0),
         started: crate::time::micros(std::time::SystemTime::now()),
         depth: 0,
     };
     for (text, data_type) in parameters.iter().zip(&prepared.parameters) {
-        // A parameter of another type is one that the query does not read.
-        let text = text.as_ref().filter(|_| data_type.is_computed());
+        // A parameter of an unsupported type is never read by the query, so it is not parsed.
+        let text = if data_type.is_supported() { text.as_ref() } else { None };
         let value = text.map_or(Ok(Value::Null), |text| run.read(text, *data_type))?;
         run.parameters.push(value);
     }
+
     let rows = run.rows(&prepared.query)?;
-    // Values share their strings here, but not once they are written.
+    // Charge the full size of the result: strings are shared here, but not once they are encoded.
     rows.iter().flat_map(|row| row.iter()).try_for_each(|value| run.allocate(value.bytes()))?;
     Ok(rows.iter().map(|row| row.to_vec()).collect())
 }
 
 impl Executor<'_> {
-    fn work(&mut self, steps: usize) -> Result<()> {
+    fn charge_steps(&mut self, steps: usize) -> Result<()> {
         self.steps = self.steps.saturating_add(steps);
         if self.steps > MAX_STEPS {
             return Err(error(
@@ -168,11 +170,11 @@ impl Executor<'_> {
                 format!("the query exceeds the limit of {MAX_STEPS} steps: select fewer objects"),
             ));
         }
-        if self.steps - self.checked.0 >= CHECK_INTERVAL_STEPS { self.check() } else { Ok(()) }
+        if self.steps - self.last_check.0 >= CHECK_INTERVAL_STEPS { self.check() } else { Ok(()) }
     }
 
     fn check(&mut self) -> Result<()> {
-        self.checked = (self.steps, self.bytes);
+        self.last_check = (self.steps, self.bytes);
         self.session.check(self.steps, self.bytes)
     }
 
@@ -187,13 +189,13 @@ impl Executor<'_> {
                 ),
             ));
         }
-        if self.bytes - self.checked.1 >= CHECK_INTERVAL_BYTES { self.check() } else { Ok(()) }
+        if self.bytes - self.last_check.1 >= CHECK_INTERVAL_BYTES { self.check() } else { Ok(()) }
     }
 
-    /// Counts what it takes to compare or to hash the value.
-    fn pass(&mut self, value: &Value) -> Result<()> {
-        self.work(1 + value.str().len() / 64)?;
-        value.items().iter().try_for_each(|item| self.pass(item))
+    /// Charges the steps needed to compare or hash the value.
+    fn charge_comparison(&mut self, value: &Value) -> Result<()> {
+        self.charge_steps(1 + value.str().len() / 64)?;
+        value.items().iter().try_for_each(|item| self.charge_comparison(item))
     }
 
     fn values<'e>(&mut self, exprs: impl IntoIterator<Item = &'e Expr>) -> Result<Vec<Value>> {
@@ -216,12 +218,14 @@ impl Executor<'_> {
         }
         let value = match &expr.kind {
             ExprKind::Constant(value) => value.clone(),
-            ExprKind::Parameter(place) => self.parameters[*place].clone(),
-            ExprKind::Column(id, place) => self.registers[*id].get(*place).cloned().unwrap_or(Value::Null),
+            ExprKind::Parameter(position) => self.parameters[*position].clone(),
+            ExprKind::Column(id, position) => {
+                self.registers[*id].get(*position).cloned().unwrap_or(Value::Null)
+            }
             _ => self.compute(expr)?,
         };
         self.depth -= 1;
-        self.pass(&value)?;
+        self.charge_comparison(&value)?;
         Ok(value)
     }
 
@@ -251,7 +255,7 @@ impl Executor<'_> {
                 if right == decisive || !left.is_null() { right } else { left }
             }
             (ExprKind::Not, [value]) => match self.eval(value)? {
-                Value::Bool(is) => Value::Bool(!is),
+                Value::Bool(flag) => Value::Bool(!flag),
                 null => null,
             },
             (ExprKind::IsNull, [value]) => self.eval(value)?.is_null().into(),
@@ -317,11 +321,16 @@ impl Executor<'_> {
 
     fn is_in(&mut self, id: Option<usize>, value: &Expr, array: &Expr) -> Result<Value> {
         let value = self.eval(value)?;
-        let outcome = |is_empty: bool, has: &dyn Fn(&Value) -> bool| match () {
-            () if is_empty => false.into(),
-            () if !value.is_null() && has(&value) => true.into(),
-            () if value.is_null() || has(&Value::Null) => Value::Null,
-            () => false.into(),
+        let outcome = |is_empty: bool, contains: &dyn Fn(&Value) -> bool| {
+            if is_empty {
+                false.into()
+            } else if !value.is_null() && contains(&value) {
+                true.into()
+            } else if value.is_null() || contains(&Value::Null) {
+                Value::Null
+            } else {
+                false.into()
+            }
         };
         if let Some(set) = id.and_then(|id| self.sets.get(&id)) {
             return Ok(outcome(set.is_empty(), &|value| set.contains(value)));
@@ -361,7 +370,7 @@ impl Executor<'_> {
                     items.iter().map(|item| self.cast(item.clone(), from, to)).collect::<Result<_>>()?,
                 ))
             }
-            (Value::Bool(is), _) if to.is_string() => Value::read(&is.to_string(), to),
+            (Value::Bool(flag), _) if to.is_string() => Value::read(&flag.to_string(), to),
             _ if to.is_string() => {
                 self.allocate(value.bytes())?;
                 Value::read(&value.text(from), to)
@@ -378,7 +387,7 @@ impl Executor<'_> {
             _ if to == Type::FLOAT4 => Ok(Value::Float((value.int() as f32).into())),
             _ if to == Type::FLOAT8 => Ok(Value::Float(value.int() as f64)),
             _ if to == Type::BOOL => Ok((value.int() != 0).into()),
-            _ if to.is_reg() => Ok(self.named(Value::integer(Some(value.int()), Type::OID)?.oid(), to)),
+            _ if to.is_reg() => Ok(self.reg_value(Value::integer(Some(value.int()), Type::OID)?.oid(), to)),
             _ => Value::integer(Some(value.int()), to),
         }
     }

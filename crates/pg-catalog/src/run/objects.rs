@@ -8,7 +8,7 @@ use crate::names::{parts, quote};
 use crate::{Result, Type, Type as T, Value, error, tables};
 
 /// Default values of settings that clients query. The session's own values take precedence.
-const SETTINGS: &[(&str, &str)] = &[
+const DEFAULT_SETTINGS: &[(&str, &str)] = &[
     ("default_table_access_method", "heap"),
     ("jit", "off"),
     ("max_identifier_length", "63"),
@@ -36,7 +36,7 @@ pub(super) static FUNCTIONS: &[Function] = &[
     function("current_user session_user user current_role", &[], T::NAME, |c| Ok(c.run.session.user().into())),
     function("current_database current_catalog", &[], T::NAME, |c| Ok(c.run.session.database().into())),
     function("current_schema", &[], T::NAME, |c| Ok(c.run.session.schema().into())),
-    function("current_schemas", &[T::BOOL], T::NAMES, |c| {
+    function("current_schemas", &[T::BOOL], T::NAME_ARRAY, |c| {
         Ok(Value::array(c.get(0).is_true().then_some("pg_catalog").into_iter().chain([c.run.session.schema()])))
     }),
     function("pg_backend_pid", &[], T::INT4, |c| Ok(c.run.session.process_id().into())),
@@ -85,7 +85,7 @@ pub(super) static FUNCTIONS: &[Function] = &[
     }).requiring(1),
     function("col_description", &[T::OID, T::INT4], T::TEXT, |c| {
         let class = c.class().filter(|class| class.table.is_none());
-        Ok(class.and_then(|class| class.relation.columns.get(place(c.int(1))?)?.comment.as_deref()).into())
+        Ok(class.and_then(|class| class.relation.columns.get(zero_based(c.int(1))?)?.comment.as_deref()).into())
     }),
     function("pg_get_viewdef", &[T::REGCLASS, T::ANY], T::TEXT, |c| {
         Ok(c.class().and_then(|class| class.relation.view.as_deref()).into())
@@ -103,27 +103,27 @@ pub(super) static FUNCTIONS: &[Function] = &[
     function("format_type", &[T::OID, T::INT4], T::TEXT, |c| Ok(match c.get(0) {
         Value::Null => Value::Null,
         Value::Int(0) => "-".into(),
-        _ => c.of().format(if c.get(1).is_null() { -1 } else { c.int(1) as i32 }).into(),
-    })).taking_nulls(),
-    function("_type_name", &[T::OID], T::NAME, |c| Ok(c.of().typname().into())),
-    function("_type_size", &[T::OID], T::INT2, |c| Ok(c.of().size().into())),
-    function("_type_storage", &[T::OID], T::CHAR, |c| Ok(c.of().storage().into())),
-    function("_type_collation", &[T::OID], T::OID, |c| Ok(c.of().collation().into())),
-    function("_type_element", &[T::OID], T::OID, |c| Ok(c.of().element().map_or(0, |element| element.0).into())),
+        _ => c.type_argument().format(if c.get(1).is_null() { -1 } else { c.int(1) as i32 }).into(),
+    })).non_strict(),
+    function("_type_name", &[T::OID], T::NAME, |c| Ok(c.type_argument().typname().into())),
+    function("_type_size", &[T::OID], T::INT2, |c| Ok(c.type_argument().size().into())),
+    function("_type_storage", &[T::OID], T::CHAR, |c| Ok(c.type_argument().storage().into())),
+    function("_type_collation", &[T::OID], T::OID, |c| Ok(c.type_argument().collation().into())),
+    function("_type_element", &[T::OID], T::OID, |c| Ok(c.type_argument().element().map_or(0, |element| element.0).into())),
     function("_pg_char_max_length", &[T::OID, T::INT4], T::INT4, |c| {
-        Ok((matches!(c.of(), T::VARCHAR | T::BPCHAR) && c.int(1) >= 4).then(|| c.int(1) - 4).into())
+        Ok((matches!(c.type_argument(), T::VARCHAR | T::BPCHAR) && c.int(1) >= 4).then(|| c.int(1) - 4).into())
     }),
-    function("_pg_numeric_precision", &[T::OID, T::INT4], T::INT4, |c| Ok(match c.of() {
+    function("_pg_numeric_precision", &[T::OID, T::INT4], T::INT4, |c| Ok(match c.type_argument() {
         T::NUMERIC if c.int(1) >= 4 => ((c.int(1) - 4) >> 16).into(),
         T::FLOAT4 => 24.into(),
         T::FLOAT8 => 53.into(),
-        of => of.is_integer().then(|| of.size() * 8).into(),
+        data_type => data_type.is_integer().then(|| data_type.size() * 8).into(),
     })),
-    function("_pg_numeric_scale", &[T::OID, T::INT4], T::INT4, |c| Ok(match c.of() {
+    function("_pg_numeric_scale", &[T::OID, T::INT4], T::INT4, |c| Ok(match c.type_argument() {
         T::NUMERIC if c.int(1) >= 4 => ((c.int(1) - 4) & 0xffff).into(),
-        of => of.is_integer().then_some(0).into(),
+        data_type => data_type.is_integer().then_some(0).into(),
     })),
-    function("_pg_datetime_precision", &[T::OID, T::INT4], T::INT4, |c| Ok(match c.of() {
+    function("_pg_datetime_precision", &[T::OID, T::INT4], T::INT4, |c| Ok(match c.type_argument() {
         T::DATE => 0.into(),
         T::TIME | T::TIMESTAMP | T::TIMESTAMPTZ if c.int(1) >= 0 => c.int(1).into(),
         T::TIME | T::TIMESTAMP | T::TIMESTAMPTZ | T::INTERVAL => 6.into(),
@@ -131,7 +131,7 @@ pub(super) static FUNCTIONS: &[Function] = &[
     })),
 ];
 
-fn place(number: i64) -> Option<usize> {
+fn zero_based(number: i64) -> Option<usize> {
     usize::try_from(number).ok()?.checked_sub(1)
 }
 
@@ -145,15 +145,15 @@ impl<'b> Call<'_, 'b> {
         self.class().filter(|class| class.table.is_some())
     }
 
-    fn of(&self) -> Type {
+    fn type_argument(&self) -> Type {
         Type(self.get(0).oid())
     }
 }
 
 fn index_definition(call: &mut Call) -> Result<Value> {
     let Some(index) = call.index() else { return Ok(Value::Null) };
-    if let Some(place) = place(call.int(1)) {
-        return Ok(index.columns().get(place).map_or(String::new(), |column| quote(&column.name)).into());
+    if let Some(position) = zero_based(call.int(1)) {
+        return Ok(index.columns().get(position).map_or(String::new(), |column| quote(&column.name)).into());
     }
     let is_short = call.get(2).is_true() && call.run.is_visible(index);
     let schema = if is_short { String::new() } else { quote(&index.relation.schema) + "." };
@@ -167,8 +167,8 @@ fn table_size(call: &mut Call) -> Result<Option<(u64, u64)>> {
     if class.table.is_some() || class.relation.view.is_some() || tables::is_system(&class.relation.schema) {
         return Ok(Some((0, 0)));
     }
-    // The session asks other processes, which is slow.
-    call.run.work(2_000)?;
+    // Reading the size queries other processes, which is slow.
+    call.run.charge_steps(2_000)?;
     call.run.check()?;
     Ok(call.run.session.size(&class.relation))
 }
@@ -184,13 +184,14 @@ fn pretty_size(bytes: i64) -> String {
 impl Executor<'_> {
     fn setting(&self, name: &str) -> Option<String> {
         let name = name.to_lowercase();
-        let fixed = || SETTINGS.iter().find(|setting| setting.0 == name).map(|setting| setting.1.to_owned());
+        let fixed =
+            || DEFAULT_SETTINGS.iter().find(|setting| setting.0 == name).map(|setting| setting.1.to_owned());
         let path = || (name == "search_path").then(|| quote(self.session.schema()));
         self.session.setting(&name).or_else(fixed).or_else(path)
     }
 
     pub(super) fn settings(&self) -> BTreeMap<String, String> {
-        SETTINGS
+        DEFAULT_SETTINGS
             .iter()
             .map(|&(name, value)| (name.to_owned(), value.to_owned()))
             .chain(self.session.settings())
@@ -201,8 +202,8 @@ impl Executor<'_> {
         class.relation.schema == "pg_catalog" || class.relation.schema == self.session.schema()
     }
 
-    /// An OID as a value of one of the types that show a name.
-    pub(super) fn named(&self, oid: u32, kind: Type) -> Value {
+    /// Converts an OID to a value of an OID alias type such as `regclass`, which is displayed as a name.
+    pub(super) fn reg_value(&self, oid: u32, kind: Type) -> Value {
         let name = match kind {
             _ if oid == 0 => Some("-".to_owned()),
             Type::REGCLASS => self.catalog.classes.get(&oid).map(|class| match self.is_visible(class) {
@@ -219,14 +220,14 @@ impl Executor<'_> {
         Value::Reg(oid, name.unwrap_or_else(|| oid.to_string()).into())
     }
 
-    /// The object of that name or number.
+    /// Resolves an object's name or numeric OID to a value of the OID alias type `kind`.
     pub(super) fn object(&self, text: &str, kind: Type) -> Result<Value> {
         let missing = |code, what: &str| error(code, format!("{what} \"{text}\" does not exist"));
         if let Ok(oid) = text.parse() {
-            return Ok(self.named(oid, kind));
+            return Ok(self.reg_value(oid, kind));
         }
         if kind == Type::REGTYPE {
-            return Ok(self.named(Type::named(text).ok_or_else(|| missing("42704", "type"))?.0, kind));
+            return Ok(self.reg_value(Type::named(text).ok_or_else(|| missing("42704", "type"))?.0, kind));
         }
         let mut parts = parts(text).map_err(|_| error("42602", "invalid name syntax"))?;
         let (name, schema) = (parts.pop().unwrap_or_default(), parts.pop());
@@ -246,6 +247,6 @@ impl Executor<'_> {
             // Few functions are listed. Clients only compare their names, such as that of `array_in`.
             _ => return Ok(Value::Reg(hash(&name), name.into())),
         };
-        Ok(self.named(oid, kind))
+        Ok(self.reg_value(oid, kind))
     }
 }

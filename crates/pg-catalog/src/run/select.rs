@@ -43,14 +43,14 @@ impl Executor<'_> {
         if self.depth > MAX_DEPTH {
             return Err(error("54001", "stack depth limit exceeded"));
         }
-        self.work(10)?;
+        self.charge_steps(10)?;
         let rows = Rows::from(match &query.body {
             QueryBody::Select(select) => self.select(select, query.columns.len())?,
             QueryBody::Values(rows) => {
-                rows.iter().map(|row| self.kept(row).map(Row::from)).collect::<Result<_>>()?
+                rows.iter().map(|row| self.eval_retained(row).map(Row::from)).collect::<Result<_>>()?
             }
             QueryBody::Set { operator, is_all, left, right, work } => {
-                self.set(*operator, *is_all, left, right, *work)?
+                self.set_operation(*operator, *is_all, left, right, *work)?
             }
         });
         self.depth -= 1;
@@ -60,14 +60,14 @@ impl Executor<'_> {
         Ok(rows)
     }
 
-    /// Evaluates values that are kept for a while.
-    fn kept<'e>(&mut self, exprs: impl IntoIterator<Item = &'e Expr>) -> Result<Vec<Value>> {
+    /// Evaluates expressions whose values are retained, and charges their memory.
+    fn eval_retained<'e>(&mut self, exprs: impl IntoIterator<Item = &'e Expr>) -> Result<Vec<Value>> {
         let values = self.values(exprs)?;
         self.allocate(ALLOCATION_OVERHEAD_BYTES + size_of_val(&*values))?;
         Ok(values)
     }
 
-    fn set(
+    fn set_operation(
         &mut self,
         operator: SetOperator,
         is_all: bool,
@@ -76,28 +76,28 @@ impl Executor<'_> {
         work: Option<usize>,
     ) -> Result<Vec<Row>> {
         let mut seen = HashSet::new();
-        let mut fresh = |run: &mut Self, query: &Query| -> Result<Vec<Row>> {
+        let mut new_rows = |run: &mut Self, query: &Query| -> Result<Vec<Row>> {
             let rows = run.rows(query)?;
             run.allocate(rows.len() * ALLOCATION_OVERHEAD_BYTES)?;
-            rows.iter()
-                .filter(|_| !is_all)
-                .flat_map(|row| row.iter())
-                .try_for_each(|value| run.pass(value))?;
+            if !is_all {
+                rows.iter().flat_map(|row| row.iter()).try_for_each(|value| run.charge_comparison(value))?;
+            }
             Ok(rows.iter().filter(|row| is_all || seen.insert(Row::clone(row))).cloned().collect())
         };
-        let mut rows = fresh(self, left)?;
+
+        let mut rows = new_rows(self, left)?;
         if let Some(work) = work {
             let mut done = 0;
             while done < rows.len() {
                 self.results[work] = Some(rows[done..].into());
                 done = rows.len();
-                rows.extend(fresh(self, right)?);
+                rows.extend(new_rows(self, right)?);
             }
         } else if operator == SetOperator::Union {
-            rows.extend(fresh(self, right)?);
+            rows.extend(new_rows(self, right)?);
         } else {
             let others = self.rows(right)?;
-            others.iter().flat_map(|row| row.iter()).try_for_each(|value| self.pass(value))?;
+            others.iter().flat_map(|row| row.iter()).try_for_each(|value| self.charge_comparison(value))?;
             let others: HashSet<_> = others.iter().collect();
             rows.retain(|row| others.contains(row) == (operator == SetOperator::Intersect));
         }
@@ -118,7 +118,7 @@ impl Executor<'_> {
             }
             Source::Store(store) => self.catalog.rows(*store),
             Source::Query(query) => self.rows(query)?,
-            Source::Work(id) => self.results[*id].clone().unwrap_or_default(),
+            Source::WorkingTable(id) => self.results[*id].clone().unwrap_or_default(),
             Source::Elements(array) => {
                 let array = self.eval(array)?;
                 self.allocate(array.items().len() * 2 * ALLOCATION_OVERHEAD_BYTES)?;
@@ -135,11 +135,12 @@ impl Executor<'_> {
         if let Some(index) = &self.indexes[step.id] {
             return Ok(index.clone());
         }
+
         let mut index = Index::new();
         for row in self.source(&step.source)?.iter() {
             self.registers[step.id] = row.clone();
             if self.holds(&step.filters)? {
-                let key = self.kept(step.keys.iter().map(|key| &key.0))?;
+                let key = self.eval_retained(step.keys.iter().map(|key| &key.0))?;
                 if !key.iter().any(Value::is_null) {
                     index.entry(key).or_default().push(row.clone());
                 }
@@ -148,43 +149,45 @@ impl Executor<'_> {
         Ok(self.indexes[step.id].insert(Rc::new(index)).clone())
     }
 
-    fn join(&mut self, steps: &[JoinStep], place: usize, frames: &mut Vec<Frame>) -> Result<()> {
-        let Some(step) = steps.get(place) else {
+    fn join(&mut self, steps: &[JoinStep], position: usize, frames: &mut Vec<Frame>) -> Result<()> {
+        let Some(step) = steps.get(position) else {
             self.allocate(ALLOCATION_OVERHEAD_BYTES + steps.len() * size_of::<Row>())?;
             frames.push(steps.iter().map(|step| self.registers[step.id].clone()).collect());
             return Ok(());
         };
+
         let (index, all);
-        let rows = if step.is_stable {
+        let rows = if step.is_uncorrelated {
             index = self.index(step)?;
             index.get(&self.values(step.keys.iter().map(|key| &key.1))?).map_or(&[][..], Vec::as_slice)
         } else {
             all = self.source(&step.source)?;
             &all
         };
-        self.work(1 + rows.len())?;
+        self.charge_steps(1 + rows.len())?;
+
         self.depth += 1;
         let mut has_match = false;
         for row in rows {
             self.registers[step.id] = row.clone();
             if self.holds(&step.conditions)? {
                 has_match = true;
-                if self.holds(&step.afterwards)? {
-                    self.join(steps, place + 1, frames)?;
+                if self.holds(&step.post_join_conditions)? {
+                    self.join(steps, position + 1, frames)?;
                 }
             }
         }
         if step.is_outer && !has_match {
             self.registers[step.id] = Row::default();
-            if self.holds(&step.afterwards)? {
-                self.join(steps, place + 1, frames)?;
+            if self.holds(&step.post_join_conditions)? {
+                self.join(steps, position + 1, frames)?;
             }
         }
         self.depth -= 1;
         Ok(())
     }
 
-    fn enter(&mut self, select: &Select, frame: &Frame) {
+    fn load_frame(&mut self, select: &Select, frame: &Frame) {
         for (id, row) in select.steps.iter().map(|step| step.id).chain(select.computed.id..).zip(frame) {
             self.registers[id] = row.clone();
         }
@@ -192,45 +195,48 @@ impl Executor<'_> {
 
     fn select(&mut self, select: &Select, width: usize) -> Result<Vec<Row>> {
         let mut frames = Vec::new();
-        // An empty table ends the join before the others are multiplied.
+        // Skip the join if any inner table is empty, before the other tables are combined.
         let mut has_rows = self.holds(&select.guards)?;
-        for step in select.steps.iter().filter(|step| step.is_stable && !step.is_outer) {
+        for step in select.steps.iter().filter(|step| step.is_uncorrelated && !step.is_outer) {
             has_rows = has_rows && !self.index(step)?.is_empty();
         }
         if has_rows {
             self.join(&select.steps, 0, &mut frames)?;
         }
+
         if let Some(keys) = &select.group_by {
             frames = self.group(select, keys, frames)?;
         }
         if !select.computed.windows.is_empty() {
-            self.number(select, &mut frames)?;
+            self.assign_row_numbers(select, &mut frames)?;
         }
+
         let mut rows = Vec::new();
         for frame in frames {
-            self.enter(select, &frame);
+            self.load_frame(select, &frame);
             if select.computed.sets.is_empty() {
-                rows.push(self.kept(&select.outputs)?);
+                rows.push(self.eval_retained(&select.outputs)?);
                 continue;
             }
             let sets = self.values(&select.computed.sets)?;
-            for place in 0..sets.iter().map(|set| set.items().len()).max().unwrap_or(0) {
+            for position in 0..sets.iter().map(|set| set.items().len()).max().unwrap_or(0) {
                 self.registers[select.computed.id + 2] =
-                    sets.iter().map(|set| set.items().get(place).cloned().into()).collect();
-                rows.push(self.kept(&select.outputs)?);
+                    sets.iter().map(|set| set.items().get(position).cloned().into()).collect();
+                rows.push(self.eval_retained(&select.outputs)?);
             }
         }
+
         rows.sort_by(|a, b| {
-            compare(select.order.iter().map(|&(place, direction)| (&a[place], &b[place], direction)))
+            compare(select.order.iter().map(|&(position, direction)| (&a[position], &b[position], direction)))
         });
-        if let Some(places) = &select.distinct {
+        if let Some(positions) = &select.distinct {
             let mut seen = HashSet::new();
             rows.retain(|row| {
-                seen.insert(places.iter().map(|place| row[*place].clone()).collect::<Vec<_>>())
+                seen.insert(positions.iter().map(|position| row[*position].clone()).collect::<Vec<_>>())
             });
         }
-        let offset = self.count(&select.offset, "OFFSET", "2201X")?.unwrap_or(0);
-        let limit = self.count(&select.limit, "LIMIT", "2201W")?.unwrap_or(usize::MAX);
+        let offset = self.eval_row_count(&select.offset, "OFFSET", "2201X")?.unwrap_or(0);
+        let limit = self.eval_row_count(&select.limit, "LIMIT", "2201W")?.unwrap_or(usize::MAX);
         Ok(rows
             .into_iter()
             .skip(offset)
@@ -239,24 +245,30 @@ impl Executor<'_> {
             .collect())
     }
 
-    fn count(&mut self, expr: &Option<Expr>, what: &str, code: &'static str) -> Result<Option<usize>> {
+    fn eval_row_count(
+        &mut self,
+        expr: &Option<Expr>,
+        what: &str,
+        code: &'static str,
+    ) -> Result<Option<usize>> {
         let Some(Value::Int(count)) = expr.as_ref().map(|expr| self.eval(expr)).transpose()? else {
             return Ok(None);
         };
         usize::try_from(count).map(Some).map_err(|_| error(code, format!("{what} must not be negative")))
     }
 
-    /// A frame for each group: its first, with the aggregates.
+    /// Returns one frame per group: the group's first frame, extended with the aggregate results.
     fn group(&mut self, select: &Select, keys: &[Expr], frames: Vec<Frame>) -> Result<Vec<Frame>> {
         let mut groups: Vec<Vec<Frame>> = if keys.is_empty() { vec![Vec::new()] } else { Vec::new() };
-        let mut places = HashMap::new();
+        let mut positions = HashMap::new();
         for frame in frames {
-            self.enter(select, &frame);
-            let next = places.len();
-            let place = *places.entry(self.kept(keys)?).or_insert(next);
-            groups.resize_with(groups.len().max(place + 1), Vec::new);
-            groups[place].push(frame);
+            self.load_frame(select, &frame);
+            let next = positions.len();
+            let position = *positions.entry(self.eval_retained(keys)?).or_insert(next);
+            groups.resize_with(groups.len().max(position + 1), Vec::new);
+            groups[position].push(frame);
         }
+
         let mut frames = Vec::new();
         for group in groups {
             self.allocate(select.computed.aggregates.len() * size_of::<Value>())?;
@@ -266,7 +278,7 @@ impl Executor<'_> {
             let mut frame =
                 group.into_iter().next().unwrap_or_else(|| vec![Row::default(); select.steps.len()]);
             frame.push(aggregates);
-            self.enter(select, &frame);
+            self.load_frame(select, &frame);
             if self.holds(&select.having)? {
                 frames.push(frame);
             }
@@ -278,20 +290,22 @@ impl Executor<'_> {
         let name = aggregate.name.as_str();
         let mut inputs = Vec::new();
         for frame in group {
-            self.enter(select, frame);
+            self.load_frame(select, frame);
             if self.holds(&aggregate.filter)? {
                 inputs.push((
-                    self.kept(aggregate.order.iter().map(|by| &by.0))?,
+                    self.eval_retained(aggregate.order.iter().map(|by| &by.0))?,
                     self.values(&aggregate.args)?,
                 ));
             }
         }
+
         inputs.retain(|(_, args)| name == "array_agg" || !args[0].is_null());
         if aggregate.is_distinct {
             inputs.sort_by(|a, b| a.1.cmp(&b.1));
             inputs.dedup_by(|a, b| a.1 == b.1);
         }
         sort(&mut inputs, &aggregate.order);
+
         let values = inputs.iter().map(|(_, args)| &args[0]);
         Ok(match name {
             "count" => (inputs.len() as i64).into(),
@@ -309,18 +323,21 @@ impl Executor<'_> {
     }
 
     /// Adds the values of `row_number()` to each frame.
-    fn number(&mut self, select: &Select, frames: &mut [Frame]) -> Result<()> {
+    fn assign_row_numbers(&mut self, select: &Select, frames: &mut [Frame]) -> Result<()> {
         let mut numbers = vec![Vec::new(); frames.len()];
         for (partition, order) in &select.computed.windows {
             let mut keyed = Vec::new();
-            for (place, frame) in frames.iter().enumerate() {
-                self.enter(select, frame);
-                keyed.push((self.kept(order.iter().map(|by| &by.0))?, (self.kept(partition)?, place)));
+            for (position, frame) in frames.iter().enumerate() {
+                self.load_frame(select, frame);
+                keyed.push((
+                    self.eval_retained(order.iter().map(|by| &by.0))?,
+                    (self.eval_retained(partition)?, position),
+                ));
             }
             sort(&mut keyed, order);
             let mut counts = HashMap::new();
-            for (_, (partition, place)) in keyed {
-                numbers[place]
+            for (_, (partition, position)) in keyed {
+                numbers[position]
                     .push(Value::Int(*counts.entry(partition).and_modify(|count| *count += 1).or_insert(1)));
             }
         }

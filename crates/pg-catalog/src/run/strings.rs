@@ -14,11 +14,11 @@ const MAX_PATTERN_BYTES: usize = 1 << 18;
 #[rustfmt::skip]
 pub(super) static FUNCTIONS: &[Function] = &[
     function("textcat", &[T::TEXT, T::TEXT], T::TEXT, |c| Ok([c.str(0), c.str(1)].concat().into())),
-    function("concat", &[T::ANY], T::TEXT, |c| join(c, 0, "")).taking_nulls(),
+    function("concat", &[T::ANY], T::TEXT, |c| join(c, 0, "")).non_strict(),
     function("concat_ws", &[T::TEXT, T::ANY], T::TEXT, |c| match c.get(0).clone() {
         Value::Text(separator) => join(c, 1, &separator),
         _ => Ok(Value::Null),
-    }).taking_nulls(),
+    }).non_strict(),
     function("lower", &[T::TEXT], T::TEXT, |c| Ok(c.str(0).to_lowercase().into())),
     function("upper", &[T::TEXT], T::TEXT, |c| Ok(c.str(0).to_uppercase().into())),
     function("length char_length character_length", &[T::TEXT], T::INT4, |c| Ok((c.str(0).chars().count() as i64).into())),
@@ -32,11 +32,11 @@ pub(super) static FUNCTIONS: &[Function] = &[
     }),
     function("substr substring", &[T::TEXT, T::INT4, T::INT4], T::TEXT, |c| match c.get(2) {
         Value::Int(..0) => Err(error("22011", "negative substring length not allowed")),
-        Value::Int(length) => Ok(between(c.str(0), c.int(1) - 1, c.int(1) - 1 + length)),
-        _ => Ok(between(c.str(0), c.int(1) - 1, i64::MAX)),
+        Value::Int(length) => Ok(char_range(c.str(0), c.int(1) - 1, c.int(1) - 1 + length)),
+        _ => Ok(char_range(c.str(0), c.int(1) - 1, i64::MAX)),
     }).requiring(2),
     function("left", &[T::TEXT, T::INT4], T::TEXT, |c| {
-        Ok(between(c.str(0), 0, c.int(1) + if c.int(1) < 0 { c.str(0).chars().count() as i64 } else { 0 }))
+        Ok(char_range(c.str(0), 0, c.int(1) + if c.int(1) < 0 { c.str(0).chars().count() as i64 } else { 0 }))
     }),
     function("replace", &[T::TEXT, T::TEXT, T::TEXT], T::TEXT, |c| {
         if c.str(1).is_empty() {
@@ -47,8 +47,8 @@ pub(super) static FUNCTIONS: &[Function] = &[
     }),
     function("quote_ident", &[T::TEXT], T::TEXT, |c| Ok(quote(c.str(0)).into())),
     function("quote_literal", &[T::TEXT], T::TEXT, |c| Ok(quote_literal(c.str(0)).into())),
-    function("format", &[T::TEXT, T::ANY], T::TEXT, format).requiring(1).taking_nulls(),
-    function("_first_character", &[T::TEXT], T::TEXT, |c| Ok(between(c.str(0), 0, 1))),
+    function("format", &[T::TEXT, T::ANY], T::TEXT, format).requiring(1).non_strict(),
+    function("_first_character", &[T::TEXT], T::TEXT, |c| Ok(char_range(c.str(0), 0, 1))),
     function("split_part", &[T::TEXT, T::TEXT, T::INT4], T::TEXT, |c| {
         let (text, separator, skipped) = (c.str(0), c.str(1), c.int(2).unsigned_abs().saturating_sub(1) as usize);
         let part = match c.int(2) {
@@ -60,8 +60,8 @@ pub(super) static FUNCTIONS: &[Function] = &[
         Ok(part.unwrap_or_default().into())
     }),
     function("regexp_split_to_table", &[T::TEXT, T::TEXT], T::TEXT, regexp_split),
-    function("regexp_split_to_array", &[T::TEXT, T::TEXT], T::TEXTS, regexp_split),
-    function("parse_ident", &[T::TEXT], T::TEXTS, |c| {
+    function("regexp_split_to_array", &[T::TEXT, T::TEXT], T::TEXT_ARRAY, regexp_split),
+    function("parse_ident", &[T::TEXT], T::TEXT_ARRAY, |c| {
         c.run.allocate(c.str(0).matches('.').count() * 64)?;
         Ok(Value::array(parts(c.str(0))?))
     }),
@@ -69,14 +69,14 @@ pub(super) static FUNCTIONS: &[Function] = &[
     function("~*", &[T::TEXT, T::TEXT], T::BOOL, |c| matches(c, format!("(?si){}", c.str(1)))),
     function("~~", &[T::TEXT, T::TEXT, T::TEXT], T::BOOL, |c| like(c, "(?s)^")).requiring(2),
     function("~~*", &[T::TEXT, T::TEXT, T::TEXT], T::BOOL, |c| like(c, "(?si)^")).requiring(2),
-    function("json_build_object", &[T::ANY], T::JSON, json_object).requiring(0).taking_nulls(),
+    function("json_build_object", &[T::ANY], T::JSON, json_object).requiring(0).non_strict(),
 ];
 
 fn join(call: &mut Call, first: usize, separator: &str) -> Result<Value> {
     call.run.allocate(call.args.iter().map(|arg| arg.bytes() + separator.len()).sum())?;
-    let given = (first..call.args.len()).filter(|place| !call.get(*place).is_null());
-    Ok(given
-        .map(|place| call.get(place).text(call.data_type(place)))
+    let non_null = (first..call.args.len()).filter(|position| !call.get(*position).is_null());
+    Ok(non_null
+        .map(|position| call.get(position).text(call.data_type(position)))
         .collect::<Vec<_>>()
         .join(separator)
         .into())
@@ -93,9 +93,9 @@ fn format(call: &mut Call) -> Result<Value> {
     let (mut out, mut rest, mut next) = (String::new(), &*pattern, 1);
     while let Some((before, specifier)) = rest.split_once('%') {
         out += before;
-        let position =
+        let explicit_position =
             specifier.split_once('$').and_then(|(digits, rest)| Some((digits.parse().ok()?, rest)));
-        let (place, specifier) = position.unwrap_or((next, specifier));
+        let (position, specifier) = explicit_position.unwrap_or((next, specifier));
         let mut chars = specifier.chars();
         let kind = chars.next().ok_or_else(|| error("22023", "unterminated format() type specifier"))?;
         rest = chars.as_str();
@@ -103,10 +103,10 @@ fn format(call: &mut Call) -> Result<Value> {
             out.push('%');
             continue;
         }
-        let value = call.args.get(place).filter(|_| place > 0);
+        let value = if position > 0 { call.args.get(position) } else { None };
         let value = value.ok_or_else(|| error("22023", "too few arguments for format()"))?;
         call.run.allocate(2 * value.bytes())?;
-        let text = value.text(call.data_type(place));
+        let text = value.text(call.data_type(position));
         out += &match (kind, value.is_null()) {
             ('s', _) => text,
             ('I', true) => {
@@ -117,7 +117,7 @@ fn format(call: &mut Call) -> Result<Value> {
             ('L', false) => quote_literal(&text),
             _ => return Err(unsupported("a format() specifier other than %s, %I and %L")),
         };
-        next = place + 1;
+        next = position + 1;
     }
     Ok((out + rest).into())
 }
@@ -132,14 +132,14 @@ fn regexp_split(call: &mut Call) -> Result<Value> {
 }
 
 fn trim(call: &mut Call, at_start: bool, at_end: bool) -> Result<Value> {
-    call.run.work(call.str(0).len().saturating_mul(call.str(1).len()) / 64)?;
+    call.run.charge_steps(call.str(0).len().saturating_mul(call.str(1).len()) / 64)?;
     let characters = call.args.get(1).map_or(" ", Value::str);
     let text = call.str(0).trim_start_matches(|c| at_start && characters.contains(c));
     Ok(text.trim_end_matches(|c| at_end && characters.contains(c)).into())
 }
 
 /// The characters from `start` to before `end`, counted from 0.
-fn between(text: &str, start: i64, end: i64) -> Value {
+fn char_range(text: &str, start: i64, end: i64) -> Value {
     text.chars().take(end.max(0) as usize).skip(start.max(0) as usize).collect::<String>().into()
 }
 
@@ -172,7 +172,7 @@ fn matches(call: &mut Call, pattern: String) -> Result<Value> {
 
 /// Compiles a pattern once per query, and charges for matching it with the first argument.
 fn regex(call: &mut Call, pattern: String) -> Result<Rc<Regex>> {
-    call.run.work(pattern.len().saturating_mul(call.str(0).len() + 16) / 64)?;
+    call.run.charge_steps(pattern.len().saturating_mul(call.str(0).len() + 16) / 64)?;
     let regex = match call.run.patterns.get(&pattern) {
         Some(regex) => regex.clone(),
         None => {
@@ -186,7 +186,7 @@ fn regex(call: &mut Call, pattern: String) -> Result<Rc<Regex>> {
 }
 
 fn compile(pattern: &str) -> Result<Regex> {
-    // These escapes mean something else in PostgreSQL than in the library.
+    // These escapes have different meanings in PostgreSQL and in the `regex` crate.
     if ["\\b", "\\B", "\\<", "\\>"].iter().any(|escape| pattern.replace("\\\\", "").contains(escape)) {
         return Err(unsupported("this regular expression escape"));
     }
@@ -205,13 +205,13 @@ fn json_object(call: &mut Call) -> Result<Value> {
     if call.args.len() % 2 == 1 {
         return Err(error("22023", "argument list must have even number of elements"));
     }
-    // An escape takes six bytes.
+    // In the worst case, each byte becomes a six-byte JSON escape.
     call.run.allocate(call.args.iter().map(|arg| 6 * arg.bytes()).sum())?;
-    let member = |place: usize| match call.get(place) {
-        Value::Null => Err(error("22023", format!("argument {} cannot be null", place + 1))),
+    let member = |position: usize| match call.get(position) {
+        Value::Null => Err(error("22023", format!("argument {} cannot be null", position + 1))),
         key => {
-            let key = json_string(&key.text(call.data_type(place)));
-            Ok(format!("{key} : {}", json(call.get(place + 1), call.data_type(place + 1))))
+            let key = json_string(&key.text(call.data_type(position)));
+            Ok(format!("{key} : {}", json(call.get(position + 1), call.data_type(position + 1))))
         }
     };
     Ok(format!("{{{}}}", (0..call.args.len()).step_by(2).map(member).collect::<Result<Vec<_>>>()?.join(", "))
@@ -221,7 +221,7 @@ fn json_object(call: &mut Call) -> Result<Value> {
 fn json(value: &Value, data_type: Type) -> String {
     match (value, data_type.element()) {
         (Value::Null, _) => "null".to_owned(),
-        (Value::Bool(is), _) => is.to_string(),
+        (Value::Bool(flag), _) => flag.to_string(),
         (Value::Array(_, items), Some(element)) => {
             format!("[{}]", items.iter().map(|item| json(item, element)).collect::<Vec<_>>().join(","))
         }
