@@ -23,11 +23,11 @@ pub struct JobStatus {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SavepointKind {
-    /// It keeps running.
+    /// The job keeps running.
     Continue,
-    /// It stops.
+    /// The job stops.
     Stop,
-    /// It stops, after the maximum watermark has closed its windows.
+    /// The job stops, after the maximum watermark has closed its windows.
     Drain,
 }
 

@@ -21,7 +21,7 @@ pub(crate) struct Dispatcher<'a> {
     cluster: &'a mut dyn Cluster,
     sessions: BTreeMap<u64, ProgramSession>,
     last_session: u64,
-    /// By job id.
+    /// The open queries, by job id.
     queries: BTreeMap<String, Query>,
 }
 
@@ -71,7 +71,7 @@ impl<'a> Dispatcher<'a> {
     }
 
     fn session(&mut self, id: u64) -> Result<&mut ProgramSession, String> {
-        self.sessions.get_mut(&id).ok_or_else(|| closed(id))
+        self.sessions.get_mut(&id).ok_or_else(|| session_closed_error(id))
     }
 
     fn execute_sql(&mut self, id: u64, sql: &str) -> Result<Value, RequestError> {
@@ -87,7 +87,7 @@ impl<'a> Dispatcher<'a> {
     }
 
     fn submit(&mut self, id: u64, job: PlannedJob, text: &str) -> Result<Value, String> {
-        let session = self.sessions.get(&id).ok_or_else(|| closed(id))?.sql_session();
+        let session = self.sessions.get(&id).ok_or_else(|| session_closed_error(id))?.sql_session();
         let Some(rows) = job.query.clone() else {
             return Ok(json!({ "job": self.cluster.submit(job, text, session)? }));
         };
@@ -112,6 +112,6 @@ impl<'a> Dispatcher<'a> {
     }
 }
 
-fn closed(session: u64) -> String {
+fn session_closed_error(session: u64) -> String {
     format!("the session {session} is closed")
 }

@@ -188,8 +188,8 @@ impl Launch {
         Ok(command)
     }
 
-    /// PyFlink starts the JVM itself, as its environment variables say. It has its own main class there, so
-    /// the planner JAR is also an agent.
+    /// PyFlink starts the JVM itself, configured by environment variables. It uses its own main class, so the
+    /// planner JAR is also loaded as a Java agent.
     fn python_command(&self, script: &Path, interpreter: Option<&str>) -> io::Result<Command> {
         let lib = self.files.path().join("lib");
         std::fs::create_dir(&lib)?;

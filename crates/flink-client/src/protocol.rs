@@ -41,7 +41,7 @@ pub(crate) enum Request {
     Fetch { job: String },
     /// Returns the state of a job.
     Status { job: String },
-    /// Cancels a job. Of a query, it also discards the rows.
+    /// Cancels a job. For a query, also discards its buffered rows.
     Cancel { job: String },
     /// Takes a savepoint.
     Savepoint { job: String, directory: Option<PathBuf>, kind: SavepointKind },

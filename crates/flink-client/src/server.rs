@@ -111,7 +111,7 @@ fn serve(stream: &TcpStream, token: &str, calls: &Sender<Call>) -> io::Result<()
     }
 }
 
-/// Compares in constant time.
+/// Compares the received bytes with the token in constant time.
 fn is_token(received: &[u8], token: &str) -> bool {
     received.len() == token.len() && received.iter().zip(token.bytes()).fold(0, |d, (a, b)| d | (a ^ b)) == 0
 }
