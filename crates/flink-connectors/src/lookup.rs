@@ -8,7 +8,7 @@ use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use crate::protocol::{Payload, tag};
-use crate::table::Blueprint;
+use crate::table::ConnectorSpec;
 use crate::worker::Worker;
 
 /// Maximum size of the rows that match the keys of one batch.
@@ -16,7 +16,7 @@ const MAX_MATCHED_BYTES: usize = 1 << 30;
 
 #[derive(Clone)]
 pub(crate) struct JarLookup {
-    pub(crate) blueprint: Blueprint,
+    pub(crate) spec: ConnectorSpec,
     /// The projected columns, followed by the index of each row's key.
     pub(crate) schema: SchemaRef,
 }
@@ -42,12 +42,10 @@ impl KeyLookupTable for OpenLookup {
     }
 
     fn matches(&mut self, keys: &RecordBatch) -> OperatorResult<Vec<Matches>> {
-        let JarLookup { blueprint, schema } = &self.table;
+        let JarLookup { spec, schema } = &self.table;
         let worker = match &mut self.worker {
             Some(worker) => worker,
-            empty => {
-                empty.insert(blueprint.open(blueprint.connectors.start(None)?, tag::OPEN_LOOKUP, |p| p)?)
-            }
+            empty => empty.insert(spec.open(spec.connectors.start(None)?, tag::OPEN_LOOKUP, |p| p)?),
         };
         worker.send(tag::ROWS, &Payload::default().batch(keys))?;
         let (mut matches, mut bytes) = (Vec::new(), 0);

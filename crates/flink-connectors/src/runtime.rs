@@ -32,7 +32,7 @@ const JVM_OPTIONS: [&str; 6] = [
 ];
 /// A JVM that only plans or commits runs too little code to repay the optimizing compiler.
 const SHORT_LIVED_OPTION: &str = "-XX:TieredStopAtLevel=1";
-/// The limit of each request to such a JVM, including its start.
+/// The timeout of each request to a planning or committing JVM, including its startup.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(180);
 /// The planning JVM exits after being idle for this long.
 const PLANNER_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -48,11 +48,11 @@ pub fn is_built_in(connector: &str) -> bool {
 /// How JVMs are started, and where they find connectors.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct JarSettings {
-    /// `java.executable`.
+    /// The JVM executable (`java.executable`).
     pub executable: Option<String>,
-    /// `java.options`.
+    /// Additional JVM options (`java.options`).
     pub options: Vec<String>,
-    /// `java.flink-jars`.
+    /// The directory with Flink's JARs (`java.flink-jars`).
     pub flink_jars: Option<PathBuf>,
     /// The JARs of `ADD JAR` and `pipeline.jars`.
     pub jars: Vec<String>,
@@ -86,12 +86,12 @@ impl std::fmt::Debug for JarConnectors {
 }
 
 impl JarConnectors {
-    /// Starts nothing yet.
+    /// Creates the connectors. No JVM is started until a table needs one.
     pub fn new(settings: JarSettings) -> Self {
         Self { settings, ..Self::default() }
     }
 
-    /// The settings that it was created with.
+    /// The settings with which the connectors were created.
     pub fn settings(&self) -> &JarSettings {
         &self.settings
     }
@@ -178,7 +178,8 @@ impl JarConnectors {
         let mut command = Command::new(&executable);
         command.args(JVM_OPTIONS).args(OPEN_PACKAGES).args(more_options).args(options);
         command.arg("-cp").arg(self.class_path().map_err(OperatorError::recoverable)?);
-        // Ctrl-C at a terminal is for the query, which then closes its connectors.
+        // A separate process group keeps Ctrl-C from the JVM. The signal cancels the query, which then closes
+        // its connectors.
         command.arg(MAIN_CLASS).args(jars).process_group(0);
         Worker::start(command, waker).map_err(|error| {
             OperatorError::recoverable(format!(

@@ -9,7 +9,7 @@ use streamkeeper_dataflow::config::secret::{HIDDEN, hidden, with_passwords};
 
 use crate::worker::locked;
 
-/// A shorter value would match all over an ordinary message.
+/// Shorter secrets are not redacted, because they would match ordinary text.
 const MIN_SECRET_BYTES: usize = 3;
 
 /// The secrets that a JVM has received.
@@ -26,7 +26,7 @@ impl Secrets {
             None
         };
         for (key, value) in options {
-            // A log is read line by line.
+            // Logs are redacted line by line, so each line of a secret is added separately.
             if is_secret(connector, key) {
                 value.lines().for_each(|line| drop(add(line.trim())));
             }
@@ -35,7 +35,7 @@ impl Secrets {
     }
 
     pub(crate) fn redact(&self, text: &str) -> String {
-        // In reverse order, a secret precedes those that are its prefixes.
+        // Reverse order replaces a secret before any shorter secret that is its prefix.
         let secrets = locked(&self.0);
         let text = secrets.iter().rev().fold(text.to_owned(), |text, secret| text.replace(secret, HIDDEN));
         hidden(&text).into_owned()

@@ -23,10 +23,11 @@ use streamkeeper_types::map_entries::reject_null_keys;
 
 use crate::protocol::{Frame, Payload, tag};
 use crate::stored::{decode, encode};
-use crate::table::Blueprint;
+use crate::table::ConnectorSpec;
 use crate::worker::Worker;
 
-/// With more than one, the task prepares the next batch while the connector writes.
+/// Maximum number of in-flight requests. With more than one, the task prepares the next batch while the
+/// connector writes.
 const MAX_OPEN_REQUESTS: usize = 4;
 
 /// A connector that takes longer per row gets one request at a time. A barrier waits for all open requests, and
@@ -44,7 +45,7 @@ struct WriterState {
     subtask: usize,
     /// The id that the connector knows the checkpoint by.
     checkpoint: i64,
-    /// In the JVM's encoding.
+    /// The connector's writer state, in the JVM's encoding.
     state: Vec<u8>,
 }
 
@@ -52,7 +53,7 @@ struct WriterState {
 #[derive(Serialize, Deserialize)]
 struct PendingCommit {
     checkpoint: i64,
-    /// Each in the connector's own versioned encoding.
+    /// The committables, each in the connector's own versioned encoding.
     committables: Vec<Vec<u8>>,
 }
 
@@ -69,8 +70,8 @@ pub(crate) struct JarSink {
 }
 
 impl JarSink {
-    pub(crate) fn new(blueprint: Blueprint, commits: bool) -> Self {
-        Self { committer: Arc::new(JarCommitter { blueprint }), commits }
+    pub(crate) fn new(spec: ConnectorSpec, commits: bool) -> Self {
+        Self { committer: Arc::new(JarCommitter { spec }), commits }
     }
 }
 
@@ -78,9 +79,9 @@ impl Sink<RecordBatch> for JarSink {
     fn writer(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<RecordBatch>>> {
         let restored = all_writer_states(context)?;
         let checkpoint = restored.iter().map(|state| state.checkpoint).max().unwrap_or(0);
-        let blueprint = &self.committer.blueprint;
-        let worker = blueprint.connectors.start(Some(context.waker.clone()))?;
-        let worker = blueprint.open(worker, tag::OPEN_WRITER, |payload| {
+        let spec = &self.committer.spec;
+        let worker = spec.connectors.start(Some(context.waker.clone()))?;
+        let worker = spec.open(worker, tag::OPEN_WRITER, |payload| {
             let task = payload.bytes(&context.lineage).count(context.subtask).count(context.parallelism);
             let task = task.count(context.max_parallelism.into()).count(context.attempt as usize);
             task.long(checkpoint)
@@ -112,8 +113,11 @@ impl Sink<RecordBatch> for JarSink {
 fn all_writer_states(context: &OperatorContext) -> OperatorResult<Vec<WriterState>> {
     // Claims this subtask's share.
     restored_state(context)?;
-    let alone = OperatorContext { subtask: 0, parallelism: 1, ..context.clone() };
-    restored_state(&alone.part(&context.uid, &context.name)?)?.iter().map(|bytes| decode(bytes)).collect()
+    let single_subtask = OperatorContext { subtask: 0, parallelism: 1, ..context.clone() };
+    restored_state(&single_subtask.part(&context.uid, &context.name)?)?
+        .iter()
+        .map(|bytes| decode(bytes))
+        .collect()
 }
 
 /// A writer's JVM. It responds to requests in their order.
@@ -124,19 +128,19 @@ struct Connection {
 
 impl Connection {
     fn send(&mut self, tag: u8, payload: &Payload) -> OperatorResult<()> {
-        self.wait_until_open(MAX_OPEN_REQUESTS - 1)?;
+        self.wait_for_open_requests_at_most(MAX_OPEN_REQUESTS - 1)?;
         self.open_requests += 1;
         self.worker.send(tag, payload)
     }
 
     fn call(&mut self, tag: u8, payload: &Payload) -> OperatorResult<Frame> {
         self.send(tag, payload)?;
-        self.wait_until_open(1)?;
+        self.wait_for_open_requests_at_most(1)?;
         self.open_requests = 0;
         self.worker.response()
     }
 
-    fn wait_until_open(&mut self, requests: usize) -> OperatorResult<()> {
+    fn wait_for_open_requests_at_most(&mut self, requests: usize) -> OperatorResult<()> {
         while self.open_requests > requests {
             self.worker.response()?;
             self.open_requests -= 1;
@@ -152,7 +156,7 @@ struct JarWriter {
     /// The connector's id of the latest checkpoint, and the encoded [`WriterState`] in it.
     checkpoint: i64,
     state: Vec<u8>,
-    /// Sent with the next request.
+    /// The current watermark, which is sent with the next request.
     watermark: Timestamp,
     has_input_ended: bool,
     /// The latest write was fast, so the next one does not wait for its response.
@@ -169,7 +173,7 @@ impl SinkWriter<RecordBatch> for JarWriter {
         let mut connection = self.connection.borrow_mut();
         connection.send(tag::ROWS, &Payload::default().long(self.watermark).batch(&batch))?;
         if !self.is_pipelined {
-            connection.wait_until_open(0)?;
+            connection.wait_for_open_requests_at_most(0)?;
         }
         self.is_pipelined = started.elapsed() < MAX_PIPELINED_ROW_TIME.mul_f64(batch.num_rows() as f64);
         Ok(())
@@ -215,7 +219,7 @@ impl SinkWriter<RecordBatch> for JarWriter {
 }
 
 struct JarCommitter {
-    blueprint: Blueprint,
+    spec: ConnectorSpec,
 }
 
 impl JarCommitter {
@@ -224,8 +228,8 @@ impl JarCommitter {
         if commits.is_empty() {
             return Ok(());
         }
-        let worker = self.blueprint.connectors.start_short_lived()?;
-        let worker = self.blueprint.open(worker, tag::OPEN_COMMITTER, |payload| payload)?;
+        let worker = self.spec.connectors.start_short_lived()?;
+        let worker = self.spec.open(worker, tag::OPEN_COMMITTER, |payload| payload)?;
         Connection { worker, open_requests: 1 }.call(tag::COMMIT, &commit_request(&commits)).map(drop)
     }
 }
@@ -248,7 +252,7 @@ impl Committer for JarCommitter {
         self.commit_in_new_jvm(decode_all(committables)?)
     }
 
-    /// The external system may time out a transaction, for all that is known here.
+    /// The external system is unknown, so assume that its transactions can time out.
     fn expires(&self) -> bool {
         true
     }

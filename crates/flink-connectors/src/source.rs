@@ -22,7 +22,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use crate::protocol::{Frame, Payload, tag};
 use crate::stored::{decode, encode};
-use crate::table::Blueprint;
+use crate::table::ConnectorSpec;
 use crate::worker::Worker;
 
 const STATE_SPLIT: &str = "$flink-source";
@@ -50,8 +50,8 @@ fn split(id: &str, payload: Vec<u8>) -> Split {
 
 #[derive(Clone)]
 pub(crate) struct JarSource {
-    pub(crate) blueprint: Blueprint,
-    /// Of the JVM's batches.
+    pub(crate) spec: ConnectorSpec,
+    /// The schema of the JVM's batches.
     pub(crate) schema: SchemaRef,
     pub(crate) is_bounded: bool,
     pub(crate) readers: usize,
@@ -70,8 +70,8 @@ impl Source<RecordBatch> for JarSource {
     fn reader(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SourceReader<RecordBatch>>> {
         let (source, parallelism) = (self.clone(), self.readers);
         let start = move |state: &[u8], waker| {
-            let worker = source.blueprint.connectors.start(Some(waker))?;
-            source.blueprint.open(worker, tag::OPEN_SOURCE, |payload| payload.count(parallelism).bytes(state))
+            let worker = source.spec.connectors.start(Some(waker))?;
+            source.spec.open(worker, tag::OPEN_SOURCE, |payload| payload.count(parallelism).bytes(state))
         };
         Ok(Box::new(JarReader::new(Box::new(start), &self.schema, self.tags_splits, context.waker.clone())))
     }
@@ -182,7 +182,10 @@ impl JarReader {
 
     /// Calls the worker, if there is one and it has not failed. Its error is returned by the next poll.
     fn with_worker<T>(&mut self, call: impl FnOnce(&mut Worker) -> OperatorResult<T>) -> Option<T> {
-        let worker = self.worker.as_mut().filter(|_| self.failure.is_none())?;
+        if self.failure.is_some() {
+            return None;
+        }
+        let worker = self.worker.as_mut()?;
         call(worker).map_err(|error| self.failure = Some(error)).ok()
     }
 
@@ -202,7 +205,7 @@ impl JarReader {
         }
     }
 
-    /// Returns to the task, which calls again at once.
+    /// Yields to the task, which polls again immediately.
     fn yield_now(&self, now_ms: Timestamp) -> Poll<RecordBatch> {
         self.waker.notify();
         Poll::WaitUntil(now_ms)
@@ -360,7 +363,7 @@ mod tests {
         let escaped: String = framed.flatten().map(|byte| format!("\\{byte:03o}")).collect();
         let start = move |_: &[u8], waker| {
             let mut command = Command::new("sh");
-            // It exits at the frame that closes a worker.
+            // The script exits when it receives the CLOSE frame.
             let script =
                 format!("printf '{escaped}' >&0; until [ \"$(head -c 1 | tr -d '\\0')\" = x ]; do :; done");
             command.args(["-c", &script]);

@@ -77,14 +77,14 @@ impl Changes {
 
 /// What a JVM needs to create a table's source, sink or lookup function.
 #[derive(Clone)]
-pub(crate) struct Blueprint {
+pub(crate) struct ConnectorSpec {
     pub(crate) connectors: Arc<JarConnectors>,
     options: BTreeMap<String, String>,
     /// The table's definition, followed by what the statement requests of it.
     request: Payload,
 }
 
-impl Blueprint {
+impl ConnectorSpec {
     fn with(&self, extend: impl FnOnce(Payload) -> Payload) -> Self {
         Self { request: extend(self.request.clone()), ..self.clone() }
     }
@@ -108,15 +108,16 @@ impl Blueprint {
 
 /// A table whose connector runs in a JVM.
 pub struct JarTable {
-    blueprint: Blueprint,
+    spec: ConnectorSpec,
     /// Names the table, and says why it needs a JVM.
     subject: String,
-    /// Positions among the physical columns.
+    /// The positions of the primary key among the physical columns.
     primary_key: Vec<usize>,
-    /// `None` if the table cannot be read; creating its source says why.
+    /// The keys and SQL types of the readable metadata. `None` if the table cannot be read; creating its
+    /// source reports why.
     readable_metadata: Option<Vec<(String, String)>>,
     produces: Changes,
-    /// The error is the reason why the table cannot be written.
+    /// The changes that the sink accepts, or the reason why the table cannot be written.
     consumes: Result<Changes, String>,
 }
 
@@ -138,9 +139,9 @@ impl JarTable {
         let Some(reason) = connectors.reason(&definition.options) else { return Ok(None) };
         let subject = format!("table `{}` from Flink's JARs ({reason})", definition.path.join("."));
         let request = definition.encode(&connectors.settings().configuration);
-        let blueprint = Blueprint { connectors: connectors.clone(), options: definition.options, request };
+        let spec = ConnectorSpec { connectors: connectors.clone(), options: definition.options, request };
         let describe = || {
-            let response = blueprint.plan(tag::DESCRIBE)?;
+            let response = spec.plan(tag::DESCRIBE)?;
             let mut fields = response.fields();
             let (mut readable_metadata, mut produces) = (None, Changes::default());
             if fields.flag()? {
@@ -155,12 +156,12 @@ impl JarTable {
         })?;
         let position = |name: &String| definition.columns.iter().position(|column| column.name == *name);
         let primary_key = definition.primary_key.iter().filter_map(position).collect();
-        Ok(Some(Self { blueprint, subject, primary_key, readable_metadata, produces, consumes }))
+        Ok(Some(Self { spec, subject, primary_key, readable_metadata, produces, consumes }))
     }
 
     fn error(&self, action: &str, cause: impl std::fmt::Display) -> ConnectorError {
         let secrets = Secrets::default();
-        secrets.add(&self.blueprint.options);
+        secrets.add(&self.spec.options);
         let cause = secrets.redact(&cause.to_string());
         ConnectorError::invalid(format!("cannot {action} {}: {cause}", self.subject))
     }
@@ -216,11 +217,10 @@ impl JarTable {
         tags_splits: bool,
     ) -> Result<ScanTable, ConnectorError> {
         let schema = projected(table, projection, self.produces.any.then(row_kind))?;
-        let blueprint =
-            self.blueprint.with(|request| request.list(projection.iter().copied(), Payload::count));
-        let is_bounded = blueprint.plan(tag::CHECK_SOURCE).and_then(|response| response.fields().flag());
+        let spec = self.spec.with(|request| request.list(projection.iter().copied(), Payload::count));
+        let is_bounded = spec.plan(tag::CHECK_SOURCE).and_then(|response| response.fields().flag());
         let is_bounded = is_bounded.map_err(|cause| self.error("read", cause))?;
-        let source = JarSource { blueprint, schema, is_bounded, readers, tags_splits };
+        let source = JarSource { spec, schema, is_bounded, readers, tags_splits };
         Ok(ScanTable { source: Arc::new(source), description: self.subject.clone() })
     }
 
@@ -240,14 +240,14 @@ impl JarTable {
                 "the join's keys must be columns of the table, without casts; cast the other side instead",
             )
         })?;
-        let blueprint = self.blueprint.with(|request| {
+        let spec = self.spec.with(|request| {
             request
                 .list(projection.iter().copied(), Payload::count)
                 .list(keys.iter().copied(), Payload::count)
         });
-        blueprint.plan(tag::CHECK_LOOKUP).map_err(|cause| self.error("look up rows in", cause))?;
+        spec.plan(tag::CHECK_LOOKUP).map_err(|cause| self.error("look up rows in", cause))?;
         let schema = projected(table, projection, Some(Field::new("$key", TypeKind::Int.into())))?;
-        Ok(Arc::new(JarLookup { blueprint, schema }))
+        Ok(Arc::new(JarLookup { spec, schema }))
     }
 
     /// Creates the sink. `is_batch`: the job runs in batch mode.
@@ -256,12 +256,12 @@ impl JarTable {
     /// As for [`JarTable::create_source`].
     pub fn create_sink(&self, request: &SinkRequest, is_batch: bool) -> Result<SinkTable, ConnectorError> {
         let accepts = self.sink_accepts()?;
-        let blueprint = self.blueprint.with(|payload| {
+        let spec = self.spec.with(|payload| {
             let payload = payload.flag(request.changelog).flag(request.overwrites).flag(is_batch);
             payload.list(request.unnamed.iter().copied(), Payload::count)
         });
-        let commits = blueprint.plan(tag::CHECK_SINK).and_then(|response| response.fields().flag());
-        let sink = JarSink::new(blueprint, commits.map_err(|cause| self.error("write", cause))?);
+        let commits = spec.plan(tag::CHECK_SINK).and_then(|response| response.fields().flag());
+        let sink = JarSink::new(spec, commits.map_err(|cause| self.error("write", cause))?);
         let sink = match accepts {
             ChangelogSupport::Upsert => merging_updates(Arc::new(sink), &self.primary_key, request),
             ChangelogSupport::InsertOnly | ChangelogSupport::All => Arc::new(sink),

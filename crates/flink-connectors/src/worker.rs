@@ -41,7 +41,7 @@ pub(crate) struct Worker {
     frames: Receiver<Frame>,
     has_failed: Arc<AtomicBool>,
     pub(crate) secrets: Arc<Secrets>,
-    /// The limit of each wait for a frame. A task has none: the checkpoint timeout applies.
+    /// The timeout of each wait for a frame. A task has none, because the checkpoint timeout applies.
     pub(crate) timeout: Option<Duration>,
 }
 
