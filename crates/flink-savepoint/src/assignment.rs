@@ -14,11 +14,11 @@ use crate::savepoint::{FlinkSavepoint, NonRestoredState, StateContent};
 
 /// A Kafka source of the job that starts from the savepoint.
 pub struct JobSource<'a> {
-    /// Its name, such as `orders[Source]`.
+    /// The source's name, such as `orders[Source]`.
     pub name: &'a str,
-    /// Its uid.
+    /// The source's uid.
     pub uid: &'a str,
-    /// Whether it subscribes to a topic.
+    /// Tests whether the source subscribes to a topic.
     pub reads: Box<dyn Fn(&str) -> bool + 'a>,
 }
 

@@ -21,7 +21,7 @@ pub struct StateFile {
 
 /// The location of serialized state.
 pub(crate) enum Stream<'a> {
-    /// In `_metadata` itself.
+    /// The state is stored inline in `_metadata`.
     Inline(&'a [u8]),
     File(StateFile),
 }

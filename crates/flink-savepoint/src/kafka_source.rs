@@ -137,7 +137,7 @@ fn enumerator(input: &mut Input<'_>, version: i32) -> Result<Vec<PartitionOffset
     }
 }
 
-/// Each partition once, in order: at its reader's offset, or else as the enumerator has it.
+/// Merges the offsets into one sorted entry per partition. A reader's offset overrides the enumerator's.
 pub(crate) fn merge(
     readers: Vec<PartitionOffset>,
     enumerator: Vec<PartitionOffset>,

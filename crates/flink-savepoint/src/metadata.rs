@@ -36,7 +36,7 @@ pub enum SnapshotKind {
     Stop,
     /// The savepoint of `flink stop --drain`.
     Drain,
-    /// The metadata does not say, as in version 3.
+    /// The kind is not recorded, as in metadata version 3.
     Unknown,
 }
 
@@ -84,7 +84,8 @@ pub(crate) struct Metadata<'a> {
 /// The state of all subtasks of one operator.
 pub(crate) struct Operator<'a> {
     pub(crate) name: OperatorName,
-    /// Empty if it has no coordinator. That of a source holds the split enumerator.
+    /// The coordinator's state, or empty if there is no coordinator. For a source, it holds the split
+    /// enumerator.
     pub(crate) coordinator: &'a [u8],
     pub(crate) subtasks: Vec<OperatorState<'a>>,
     pub(crate) is_finished: bool,
@@ -155,7 +156,7 @@ fn kind(properties: &[u8]) -> SnapshotKind {
 }
 
 impl<'a> Operator<'a> {
-    /// `subtasks` counts the subtasks of all operators so far.
+    /// Parses an operator. `subtasks` counts the subtasks of all operators so far.
     fn read(input: &mut Input<'a>, version: i32, subtasks: &mut usize) -> Result<Self> {
         let mut optional_text = || match version {
             5.. => input.text().map(|text| Some(text).filter(|text| !text.is_empty())),

@@ -21,7 +21,7 @@ pub struct FlinkSavepoint {
     pub version: i32,
     /// Flink's checkpoint id.
     pub checkpoint: u64,
-    /// How it was taken.
+    /// How the snapshot was taken.
     pub kind: SnapshotKind,
     /// The Kafka sources that have partitions.
     pub kafka_sources: Vec<KafkaSourceState>,
@@ -49,9 +49,9 @@ impl KafkaSourceState {
 /// State that a job loses when it starts from the savepoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NonRestoredState {
-    /// The operator that has it; `None` for the JobManager.
+    /// The operator that owns the state, or `None` for the JobManager.
     pub operator: Option<OperatorName>,
-    /// What it is.
+    /// The kind of state that is lost.
     pub content: StateContent,
 }
 

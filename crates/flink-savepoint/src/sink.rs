@@ -75,7 +75,7 @@ fn checkpoint(version: i32, input: &mut Input<'_>, pending: &mut Vec<PendingComm
 fn committable(version: i32, bytes: &[u8]) -> PendingCommit {
     // A Kafka committable has the producer's epoch and id, and then the transactional id.
     let id = Input::parse(bytes, |input| input.skip(10).and_then(|()| input.text()));
-    PendingCommit { transactional_id: id.ok().filter(|_| version == 1) }
+    PendingCommit { transactional_id: if version == 1 { id.ok() } else { None } }
 }
 
 /// Parses an element of [`WRITER_STATE`] that a Kafka sink has written. It holds only the transactional ids

@@ -108,7 +108,7 @@ fn a_truncated_file_never_changes_the_offsets() {
 }
 
 #[test]
-fn corrupt_metadata_is_an_error_and_no_panic() {
+fn corrupt_metadata_fails_without_a_panic() {
     for name in ["1.15-legacy-consumer", "1.20-compressed", "2.3-exactly-once", "2.3-unaligned-changelog"] {
         let metadata = std::fs::read(fixture(name).join("_metadata")).expect(name);
         let is_rejected = |at: &usize| {
@@ -127,7 +127,7 @@ fn strings_are_in_modified_utf8() {
 }
 
 #[test]
-fn unassigned_partitions_keep_what_the_enumerator_knows() {
+fn unassigned_partitions_use_the_enumerator_offsets() {
     let int = |value: i32| value.to_be_bytes().to_vec();
     let sized = |bytes: Vec<u8>| [int(bytes.len() as i32), bytes].concat();
     let partition = |number| [b"\0\x01t".to_vec(), int(number)].concat();
@@ -148,8 +148,8 @@ fn unassigned_partitions_keep_what_the_enumerator_knows() {
     }
 }
 
-/// Flink's sources as name, topics and offset; the job's as name and topics. Returns each source's offsets, and
-/// then what is lost.
+/// Matches Flink's sources (name, topics, offset) with a job's (name, topics). Returns the offsets of each
+/// job source, followed by the state that is lost.
 fn assign(flink: &[(Option<&str>, &str, i64)], job: &[(&str, &str)]) -> Result<Vec<String>> {
     let source = |(name, topics, offset): &(Option<&str>, &str, i64)| {
         let partition = |topic: &str| PartitionOffset::new(topic.into(), 0, StartOffset::At(*offset));
