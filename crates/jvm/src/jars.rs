@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use crate::path_variable;
 
 /// The environment variable that overrides the search.
-const OVERRIDE: &str = "STREAMKEEPER_JARS";
+const JARS_DIRECTORY_VARIABLE: &str = "STREAMKEEPER_JARS";
 
 /// The path of `streamkeeper-MODULE.jar`, which is built from `java/MODULE`.
 ///
@@ -19,16 +19,17 @@ const OVERRIDE: &str = "STREAMKEEPER_JARS";
 pub fn bundled_jar(module: &str) -> Result<PathBuf, String> {
     let binary =
         std::env::current_exe().map_err(|error| format!("cannot locate the running binary: {error}"))?;
-    find(module, path_variable(OVERRIDE).as_deref(), &binary)
+    find(module, path_variable(JARS_DIRECTORY_VARIABLE).as_deref(), &binary)
 }
 
 fn find(module: &str, named: Option<&Path>, binary: &Path) -> Result<PathBuf, String> {
     let name = format!("streamkeeper-{module}.jar");
     let built = |project: &Path| project.join(module).join("target").join(&name);
     let (candidates, searched) = match named {
-        Some(directory) => {
-            (vec![directory.join(&name), built(directory)], format!("{} ({OVERRIDE})", directory.display()))
-        }
+        Some(directory) => (
+            vec![directory.join(&name), built(directory)],
+            format!("{} ({JARS_DIRECTORY_VARIABLE})", directory.display()),
+        ),
         None => {
             let installed = binary.ancestors().nth(2).unwrap_or(binary).join("lib/streamkeeper");
             let checkouts = binary.ancestors().filter(|directory| directory.join("Cargo.toml").is_file());
@@ -40,7 +41,7 @@ fn find(module: &str, named: Option<&Path>, binary: &Path) -> Result<PathBuf, St
     let jar = candidates.into_iter().find(|jar| jar.is_file()).ok_or_else(|| {
         format!(
             "cannot find {name} in {searched}. Release packages include it. In a checkout, build it with \
-             `mvn -f java package`; if the binary is outside the checkout, also set {OVERRIDE} to the \
+             `mvn -f java package`; if the binary is outside the checkout, also set {JARS_DIRECTORY_VARIABLE} to the \
              `java` directory"
         )
     })?;

@@ -10,12 +10,12 @@ use arrow::buffer::{BooleanBuffer, Buffer};
 use arrow::datatypes::DataType as ArrowType;
 use arrow::error::ArrowError;
 
-/// Appends a count or a length. If it is too large, so is its frame, which is then rejected.
+/// Appends a count or a length. A value that overflows implies an oversized frame, which is rejected later.
 pub fn number(number: usize, out: &mut Vec<u8>) {
     out.extend(i32::try_from(number).unwrap_or(i32::MAX).to_le_bytes());
 }
 
-/// Appends a number of texts, each with its length.
+/// Appends a count, followed by that many length-prefixed strings.
 pub fn texts(texts: &[impl AsRef<str>], out: &mut Vec<u8>) {
     number(texts.len(), out);
     for text in texts {
@@ -64,7 +64,7 @@ pub fn write(array: &dyn Array, out: &mut Vec<u8>) {
     }
 }
 
-/// Takes a column from the beginning of `bytes`.
+/// Reads a column from the start of `bytes`, and advances past it.
 ///
 /// # Errors
 /// When the bytes are not a valid column of this type.
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn any_part_of_an_array_comes_back_as_it_was() {
+    fn any_array_slice_round_trips() {
         for (from, count) in [(0, 20), (3, 9), (8, 12), (7, 0)] {
             let (part, mut bytes) = (rows().slice(from, count), Vec::new());
             write(&part, &mut bytes);
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_is_cut_or_damaged_is_no_crash() {
+    fn truncated_or_corrupt_column_does_not_panic() {
         let (rows, mut bytes) = (rows(), Vec::new());
         write(&rows, &mut bytes);
         for at in 0..bytes.len() {
