@@ -59,15 +59,15 @@ fn postgres_wording(state: SqlState, text: &str) -> Option<String> {
     }
 }
 
-/// A statement that the engine has refused.
-pub fn of_sql(refused: &SqlError) -> Error {
+/// Converts the engine's error for a rejected statement to a PostgreSQL error.
+pub fn of_sql(cause: &SqlError) -> Error {
     use streamkeeper_sql::error::ErrorKind::{Catalog, Configuration, Parse, Unsupported, Validation};
-    let code = match refused.kind {
+    let code = match cause.kind {
         Parse => "42601",
         Validation => "42000",
         Unsupported => "0A000",
         Catalog => "42704",
         Configuration => "22023",
     };
-    of_message(code, &streamkeeper_dataflow::config::secret::hidden(&refused.message))
+    of_message(code, &streamkeeper_dataflow::config::secret::hidden(&cause.message))
 }
