@@ -389,6 +389,7 @@ fn write_log(
         let mut stop = false;
         let mut closing = None;
         let mut transactions = 0;
+        let mut reported_zxid = log.committed_zxid();
         while let Some(request) = next.take() {
             match request {
                 Request::Append(_) if failed => {}
@@ -400,7 +401,11 @@ fn write_log(
                 Request::Roll if failed => {}
                 Request::Roll => result = log.roll(),
                 Request::Close(closed) => closing = Some(closed),
-                Request::Open(other) => (log, failed) = (*other, false),
+                Request::Open(other) => {
+                    log = *other;
+                    failed = false;
+                    reported_zxid = log.committed_zxid();
+                }
                 Request::Stop => stop = true,
             }
             if result.is_ok() && !stop && closing.is_none() && log.buffered_bytes() < BATCH_BYTES {
@@ -408,7 +413,6 @@ fn write_log(
             }
         }
 
-        let before = log.committed_zxid();
         let begin = Instant::now();
         let result = result.and_then(|()| log.commit());
         let slow = log.last_sync() > slow_sync;
@@ -430,7 +434,7 @@ fn write_log(
             Ok(()) => Outcome::Committed(log.committed_zxid()),
             Err(error) => {
                 failed = true;
-                if log.committed_zxid() > before {
+                if log.committed_zxid() > reported_zxid {
                     // A roll has already committed the earlier transactions.
                     let _ = outcomes.send(Outcome::Committed(log.committed_zxid()));
                 }
@@ -449,5 +453,53 @@ fn write_log(
         {
             tracing::warn!(%error, "cannot close the transaction log");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+    use crate::storage::LogOptions;
+    use crate::storage::sim::SimDisk;
+    use crate::txns::Proposals;
+
+    fn append(zxid: i64) -> Request {
+        let mut proposals = Proposals::default();
+        proposals.push(zxid, b"transaction");
+        Request::Append(Txns::new(proposals).unwrap())
+    }
+
+    #[test]
+    fn commit_by_a_roll_is_reported_before_a_later_failure() {
+        let poll = mio::Poll::new().unwrap();
+        let waker = Waker::new(poll.registry(), mio::Token(0)).unwrap();
+        let mut failures_after_the_roll = 0;
+
+        for failing_operation in 0..40 {
+            let disk = SimDisk::new();
+            disk.stop_at(failing_operation);
+            let log = TxnLog::new(Arc::new(disk), Path::new("/log"), 0, LogOptions::default());
+            let (request_sender, requests) = mpsc::channel();
+            for request in [append(1), Request::Roll, append(2), Request::Stop] {
+                request_sender.send(request).unwrap();
+            }
+
+            let (outcome_sender, outcomes) = mpsc::channel();
+            write_log(log, &requests, &outcome_sender, &waker, Duration::MAX, &Mutex::default());
+
+            let mut reported = 0;
+            for outcome in outcomes.try_iter() {
+                match outcome {
+                    Outcome::Committed(zxid) => reported = zxid,
+                    Outcome::Failed(durable, _) => {
+                        assert_eq!(reported, durable, "operation {failing_operation}");
+                        failures_after_the_roll += usize::from(durable == 1);
+                    }
+                }
+            }
+        }
+        assert!(failures_after_the_roll > 0);
     }
 }
