@@ -290,6 +290,7 @@ impl DurableLog {
                 Ok(path) => tracing::info!(path = %path.display(), znodes = frozen.len(), "took a snapshot"),
                 // Nothing is lost, because the log since the last snapshot is retained.
                 Err(error) => {
+                    measurements::lock(&metrics).snapshot_errors += 1;
                     tracing::error!(zxid = format_args!("0x{zxid:x}"), %error, "cannot take a snapshot")
                 }
             }
