@@ -453,6 +453,8 @@ fn https(s: &mut Settings, is_admin_enabled: bool) -> Result<Option<Https>> {
     s.iter()
         .filter(|setting| setting.key.to_ascii_lowercase().contains("ssl"))
         .for_each(|setting| quorum_settings.add(setting.clone()));
+    // This key applies only between servers.
+    quorum_settings.take("ssl.quorum.clientHostnameVerification");
     let mut tls = security::tls(&mut quorum_settings, "ssl.quorum.", quorum::RELOAD_CERTS_KEY)?;
     if tls.key_store.is_none() {
         return Err(ConfigError::Missing {

@@ -185,6 +185,10 @@ fn invalid_values_are_rejected_with_an_explanation() {
     for (pairs, expected) in [
         (&[("admin.forceHttps", "true")][..], "ssl.quorum.keyStore.location is not set"),
         (&[("admin.portUnification", "true")], "ssl.quorum.keyStore.location is not set"),
+        (
+            &[("admin.forceHttps", "true"), ("ssl.quorum.clientHostnameVerification", "true")],
+            "ssl.quorum.keyStore.location is not set",
+        ),
         (&[("admin.needClientAuth", "true")], "needs admin.forceHttps=true"),
         (
             &[prometheus, ("metricsProvider.httpsPort", "7443")],
