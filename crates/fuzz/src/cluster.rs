@@ -4,22 +4,26 @@ use bytes::Bytes;
 use streamkeeper_cluster::reencode_frame;
 use streamkeeper_dataflow::checkpoint::manifest::{Manifest, decode_frames};
 
-/// A manifest as it is, and with a valid checksum; and the frames of a state object.
+/// Decodes the input as a manifest, both unchanged and with a valid checksum appended. Also decodes it as the
+/// frames of a state object.
 pub(crate) fn manifest(data: &[u8]) {
     let _ = Manifest::decode(data);
     let checksum = format!("\ncrc32 {:08x}\n", crc32fast::hash(data));
     if let Ok(manifest) = Manifest::decode([data, checksum.as_bytes()].concat()) {
-        let again = Manifest::decode(manifest.encode().expect("a decoded manifest can be encoded"));
+        let round_tripped = Manifest::decode(manifest.encode().expect("a decoded manifest can be encoded"));
         // Floats in the configuration may change in their last digit.
-        let again = again.map(|again| Manifest { config: manifest.config.clone(), ..again });
-        assert_eq!(again, Ok(manifest));
+        let round_tripped =
+            round_tripped.map(|round_tripped| Manifest { config: manifest.config.clone(), ..round_tripped });
+        assert_eq!(round_tripped, Ok(manifest));
     }
+
     if let Ok(frames) = decode_frames(&Bytes::copy_from_slice(data)) {
         assert_eq!(frames.iter().map(|(_, frame)| 6 + frame.len()).sum::<usize>(), data.len());
     }
 }
 
-/// A frame as it is, and with a valid length. Whatever is decoded must decode again after being encoded.
+/// Decodes the input as an RPC frame, both unchanged and with a valid length prefix. Every decoded message
+/// must decode again after it is encoded.
 pub(crate) fn rpc(data: &[u8]) {
     let framed = [&(data.len() as u32).to_be_bytes(), data].concat();
     for frame in [data, &framed] {

@@ -17,12 +17,12 @@ pub(crate) fn map(value: TypeKind) -> TypeKind {
     TypeKind::Map(Box::new(DataType::string()), Box::new(value.into()))
 }
 
-pub(crate) fn pair() -> TypeKind {
+pub(crate) fn pair_row() -> TypeKind {
     TypeKind::Row(fields([("a", TypeKind::Int), ("b", STRING)]))
 }
 
 /// The types that CSV supports.
-pub(crate) fn flat() -> Vec<Field> {
+pub(crate) fn csv_columns() -> Vec<Field> {
     fields([
         ("s", STRING),
         ("i", TypeKind::TinyInt),
@@ -36,17 +36,17 @@ pub(crate) fn flat() -> Vec<Field> {
         ("ts", TypeKind::Timestamp(6)),
         ("tz", TypeKind::TimestampLtz(3)),
         ("a", array(TypeKind::Int)),
-        ("r", pair()),
+        ("r", pair_row()),
     ])
 }
 
 /// The types that Avro supports.
-pub(crate) fn nested() -> Vec<Field> {
-    [flat(), fields([("m", map(array(pair()))), ("g", TypeKind::Float)])].concat()
+pub(crate) fn avro_columns() -> Vec<Field> {
+    [csv_columns(), fields([("m", map(array(pair_row()))), ("g", TypeKind::Float)])].concat()
 }
 
 /// The types that JSON supports.
-pub(crate) fn all() -> Vec<Field> {
+pub(crate) fn json_columns() -> Vec<Field> {
     let multiset = TypeKind::Multiset(Box::new(DataType::string()));
-    [nested(), fields([("ns", TypeKind::Timestamp(9)), ("ms", multiset)])].concat()
+    [avro_columns(), fields([("ns", TypeKind::Timestamp(9)), ("ms", multiset)])].concat()
 }

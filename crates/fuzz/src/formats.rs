@@ -14,8 +14,8 @@ use streamkeeper_formats::format::Format;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::schema::{Field, TypeKind};
 
-use crate::columns::{self, BYTES, STRING, array, fields, map, pair};
-use crate::{assert_valid, messages, temporary_file};
+use crate::columns::{self, BYTES, STRING, array, fields, map, pair_row};
+use crate::{assert_valid, split_messages, temporary_file};
 
 /// A format with its options and columns.
 struct Table {
@@ -26,8 +26,8 @@ struct Table {
 impl Table {
     fn new(name: &str, options: &[(&str, &str)], columns: Vec<Field>) -> Self {
         let options = options.iter().map(|(key, value)| (format!("{name}.{key}"), (*value).to_owned()));
-        let given: BTreeMap<_, _> = options.chain([("format".to_owned(), name.to_owned())]).collect();
-        let format = Format::from_options(&Options::new("t", "kafka", &given)).expect("valid options");
+        let entries: BTreeMap<_, _> = options.chain([("format".to_owned(), name.to_owned())]).collect();
+        let format = Format::from_options(&Options::new("t", "kafka", &entries)).expect("valid options");
         format.check(&columns).expect("supported columns");
         Self { format, columns }
     }
@@ -37,16 +37,17 @@ impl Table {
         Self { format: self.format.exact(true), ..self }
     }
 
-    /// Decodes a file that arrives `step` bytes at a time. Returns `None` if it is malformed.
-    fn read_file(&self, projection: &[usize], file: &[u8], step: usize) -> Option<RecordBatch> {
+    /// Decodes a file that arrives `chunk_size` bytes at a time. Returns `None` if it is malformed.
+    fn read_file(&self, projection: &[usize], file: &[u8], chunk_size: usize) -> Option<RecordBatch> {
         let mut decoder = self.format.decoder(&self.columns, projection);
         decoder.start_file();
         let (mut start, mut end) = (0, 0);
         while end < file.len() {
-            end = file.len().min(end + step);
+            end = file.len().min(end + chunk_size);
             start += decoder.decode(&file[start..end], end == file.len(), end - start, usize::MAX).ok()?;
             assert!(start <= end);
         }
+
         let rows = decoder.rows();
         let batch = decoder.finish().ok()?;
         assert_valid(batch.columns(), rows);
@@ -64,10 +65,11 @@ impl Table {
     }
 
     /// Encodes decoded rows. An error is acceptable, because not every value has a representation.
-    fn write(&self, projection: &[usize], columns: &[ArrayRef]) {
+    fn encode_rows(&self, projection: &[usize], columns: &[ArrayRef]) {
         // A changelog has an additional column of row kinds.
-        let is_whole = projection.len() == self.columns.len() && columns.len() == projection.len();
-        if is_whole && self.format.check_written().is_ok() {
+        let matches_table_schema =
+            projection.len() == self.columns.len() && columns.len() == projection.len();
+        if matches_table_schema && self.format.check_written().is_ok() {
             let batch = RecordBatch::try_new(projected_schema(&self.columns, projection), columns.to_vec());
             let batch = batch.expect("columns of the declared types");
             let _ = self.format.encoder(&self.columns).encode(&batch, &mut Vec::new());
@@ -75,39 +77,41 @@ impl Table {
     }
 }
 
-/// The table that the low bits of a selector choose. With the high bit, every other column is projected.
-fn select(tables: &[Table], selector: u8) -> (&Table, Vec<usize>) {
+/// Returns the table that the selector's low bits choose, and a projection. If the high bit is set, the
+/// projection has only every second column.
+fn select_table(tables: &[Table], selector: u8) -> (&Table, Vec<usize>) {
     let table = &tables[usize::from(selector & 0x7f) % tables.len()];
     (table, (0..table.columns.len()).step_by(1 + usize::from(selector >> 7)).collect())
 }
 
-/// The second byte is the size of the pieces in which the file arrives.
+/// Checks that a file decodes to the same rows at once and in chunks. The second input byte is the chunk
+/// size.
 fn check_file(tables: &[Table], data: &[u8]) {
-    let [selector, step, file @ ..] = data else { return };
-    let (table, projection) = select(tables, *selector);
-    let whole = table.read_file(&projection, file, file.len());
-    // Each piece makes the decoder rescan the incomplete record, so their number is limited.
-    let step = usize::from(*step).max(file.len() / 16 + 1);
-    assert_eq!(table.read_file(&projection, file, step), whole, "in pieces of {step} bytes");
-    if let Some(batch) = whole {
-        table.write(&projection, batch.columns());
+    let [selector, chunk_size, file @ ..] = data else { return };
+    let (table, projection) = select_table(tables, *selector);
+    let unchunked = table.read_file(&projection, file, file.len());
+    // Each chunk makes the decoder rescan the incomplete record, so the number of chunks is limited.
+    let chunk_size = usize::from(*chunk_size).max(file.len() / 16 + 1);
+    assert_eq!(table.read_file(&projection, file, chunk_size), unchunked, "in pieces of {chunk_size} bytes");
+    if let Some(batch) = unchunked {
+        table.encode_rows(&projection, batch.columns());
     }
 }
 
 fn check_messages(tables: &[Table], data: &[u8]) {
     let [selector, data @ ..] = data else { return };
-    let (table, projection) = select(tables, *selector);
-    let mut messages = messages(data);
+    let (table, projection) = select_table(tables, *selector);
+    let mut messages = split_messages(data);
     let columns = table.read_messages(&projection, &mut messages);
     assert_eq!(table.read_messages(&projection, &mut messages), columns, "without the malformed messages");
-    table.write(&projection, &columns);
+    table.encode_rows(&projection, &columns);
 }
 
 const IGNORE_ERRORS: (&str, &str) = ("ignore-parse-errors", "true");
 
 pub(crate) fn csv(data: &[u8]) {
     static TABLES: LazyLock<[Table; 8]> = LazyLock::new(|| {
-        let table = |options: &[(&str, &str)]| Table::new("csv", options, columns::flat());
+        let table = |options: &[(&str, &str)]| Table::new("csv", options, columns::csv_columns());
         let strings = |options| Table::new("csv", options, fields([("s", STRING), ("u", STRING)]));
         [
             table(&[]),
@@ -125,7 +129,7 @@ pub(crate) fn csv(data: &[u8]) {
 
 pub(crate) fn json(data: &[u8]) {
     static TABLES: LazyLock<[Table; 5]> = LazyLock::new(|| {
-        let table = |options: &[(&str, &str)]| Table::new("json", options, columns::all());
+        let table = |options: &[(&str, &str)]| Table::new("json", options, columns::json_columns());
         [
             table(&[]),
             table(&[IGNORE_ERRORS, ("timestamp-format.standard", "ISO-8601")]),
@@ -140,7 +144,7 @@ pub(crate) fn json(data: &[u8]) {
 pub(crate) fn json_changelog(data: &[u8]) {
     static TABLES: LazyLock<[Table; 6]> = LazyLock::new(|| {
         let table = |name, options: &[(&str, &str)]| {
-            Table::new(name, options, fields([("i", TypeKind::Int), ("s", STRING), ("r", pair())]))
+            Table::new(name, options, fields([("i", TypeKind::Int), ("s", STRING), ("r", pair_row())]))
         };
         [
             table("debezium-json", &[]),
@@ -155,11 +159,13 @@ pub(crate) fn json_changelog(data: &[u8]) {
 }
 
 pub(crate) fn avro(data: &[u8]) {
-    static TABLES: LazyLock<[Table; 1]> = LazyLock::new(|| [Table::new("avro", &[], columns::nested())]);
+    static TABLES: LazyLock<[Table; 1]> =
+        LazyLock::new(|| [Table::new("avro", &[], columns::avro_columns())]);
     check_messages(&*TABLES, data);
 }
 
-/// An object container file, which brings its own schema: as an Iceberg manifest, and as a table.
+/// Reads the input as an Avro object container file, which embeds its schema: first with the reader for
+/// Iceberg manifests, then as a table.
 pub(crate) fn avro_file(data: &[u8]) {
     let _ = container::read(data, |_| Ok(()));
     let file = temporary_file(data);
@@ -192,12 +198,12 @@ pub(crate) fn protobuf(data: &[u8]) {
                 ("b", TypeKind::Boolean),
                 ("y", BYTES),
                 ("e", STRING),
-                ("r", pair()),
+                ("r", pair_row()),
                 ("a", array(TypeKind::Int)),
-                ("rs", array(pair())),
-                ("m", map(pair())),
+                ("rs", array(pair_row())),
+                ("m", map(pair_row())),
                 ("g", TypeKind::Float),
-                ("o", pair()),
+                ("o", pair_row()),
             ]);
             Table::new("protobuf", &[("schema", &schema), ("message-class-name", "M"), option], columns)
         };

@@ -19,8 +19,8 @@ use streamkeeper_keeper::storage::{DataDirs, LogRange, LogReader, snapshot_reade
 use streamkeeper_keeper::tree::Tree;
 use streamkeeper_keeper::txn::LoggedTxn;
 
-/// A server in memory, with SASL and quotas on.
-fn server() -> Core {
+/// Creates an in-memory server with SASL and quotas enabled.
+fn in_memory_server() -> Core {
     let users = BTreeMap::from([("bob".to_owned(), Secret("pw".to_owned()))]);
     let sasl = SaslSettings { users, super_users: vec!["bob".to_owned()], allow_failed: true };
     let mut options = CoreOptions {
@@ -36,7 +36,7 @@ fn server() -> Core {
     Core::new(Tree::new(true), BTreeMap::new(), options, Now { monotonic_ms: 1, wall_ms: 1 })
 }
 
-/// A first packet that asks for a new session.
+/// Encodes a connect request for a new session.
 pub(crate) fn connect_frame() -> Vec<u8> {
     let request = ConnectRequest {
         protocol_version: 0,
@@ -51,23 +51,26 @@ pub(crate) fn connect_frame() -> Vec<u8> {
     frame
 }
 
-/// Packets of clients. Each is preceded by a byte that says whose it is and what else happens, and two of its length; the input's
-/// first byte says whether clients have sessions already.
+/// Sends packets from three clients to a server, then checks that no session state is left after expiry.
+///
+/// The first input byte selects the clients that start with a session. Each packet follows a control byte and
+/// a two-byte length. The control byte selects the client and events such as a reconnect or a log failure.
 pub(crate) fn requests(data: &[u8]) {
-    let Some((first, mut rest)) = data.split_first() else { return };
-    let mut core = server();
+    let Some((no_session_mask, mut rest)) = data.split_first() else { return };
+    let mut core = in_memory_server();
     let mut clients = [0; 3];
-    for (at, client) in clients.iter_mut().enumerate() {
+    for (index, client) in clients.iter_mut().enumerate() {
         *client = core.open([127, 0, 0, 1].into(), 1, false, &[]);
-        if first >> at & 1 == 0 {
+        if no_session_mask >> index & 1 == 0 {
             core.packet(*client, &connect_frame());
         }
     }
+
     let mut now = Now { monotonic_ms: 1, wall_ms: 1 };
-    while let Some(([control, high, low], more)) = rest.split_first_chunk() {
-        let length = usize::from(u16::from_be_bytes([*high, *low])).min(more.len());
-        let (frame, more) = more.split_at(length);
-        rest = more;
+    while let Some(([control, high, low], tail)) = rest.split_first_chunk() {
+        let length = usize::from(u16::from_be_bytes([*high, *low])).min(tail.len());
+        let (frame, tail) = tail.split_at(length);
+        rest = tail;
         let client = &mut clients[usize::from(control & 3).min(2)];
         match control >> 2 & 7 {
             0 => core.oversized_packet(*client, &frame[..frame.len().min(8)]),
@@ -78,7 +81,8 @@ pub(crate) fn requests(data: &[u8]) {
             }
             _ => core.packet(*client, frame),
         }
-        // Sometimes several requests are on their way at once.
+
+        // Skipping the commit leaves several requests in flight.
         if control & 0x20 == 0 {
             commit(&mut core, control & 0x40 != 0);
         }
@@ -89,6 +93,7 @@ pub(crate) fn requests(data: &[u8]) {
             core.tick();
         }
     }
+
     commit(&mut core, false);
     core.close_session(1);
     for id in clients {
@@ -98,17 +103,18 @@ pub(crate) fn requests(data: &[u8]) {
     core.set_now(now);
     core.tick();
     commit(&mut core, false);
+
     assert_eq!(core.sessions().len(), 0, "all sessions have expired");
     assert!(core.watches().is_empty(), "no client is left to own a watch");
     assert_eq!(core.tree().ephemerals_count(), 0, "no session is there that owns them");
     assert_eq!(core.counters().digest_mismatches, 0);
-    let known: BTreeSet<&i32> = core.counters().requests_by_op.keys().collect();
-    assert!(known.len() < 50, "requests are counted by types that are none: {known:?}");
+    let opcodes: BTreeSet<&i32> = core.counters().requests_by_op.keys().collect();
+    assert!(opcodes.len() < 50, "requests are counted by types that are none: {opcodes:?}");
 }
 
-fn commit(core: &mut Core, fails: bool) {
+fn commit(core: &mut Core, log_write_fails: bool) {
     if let Some(proposals) = core.take_proposals() {
-        if fails {
+        if log_write_fails {
             core.log_failed();
             return core.set_read_only(false);
         }
@@ -117,12 +123,13 @@ fn commit(core: &mut Core, fails: bool) {
             core.committed(zxid);
         }
     }
+
     for id in core.take_dirty() {
         if let Some(out) = core.output(id) {
-            // As a client sees it.
+            // Split the output into length-prefixed frames, as a client does.
             let mut rest = &out[..];
-            while let Some((length, more)) = rest.split_first_chunk() {
-                rest = &more[i32::from_be_bytes(*length) as usize..];
+            while let Some((length, tail)) = rest.split_first_chunk() {
+                rest = &tail[i32::from_be_bytes(*length) as usize..];
             }
             assert!(rest.is_empty(), "answers are whole");
             out.clear();
@@ -134,20 +141,21 @@ fn commit(core: &mut Core, fails: bool) {
     }
 }
 
-/// A request's body, and a transaction of the log.
+/// Decodes the input as a request body and as a logged transaction. The first byte is the request's opcode.
 pub(crate) fn transactions(data: &[u8]) {
     let Some((op, body)) = data.split_first() else { return };
     if let Ok(Some(request)) = Request::read(i32::from(*op as i8), &mut Reader::new(body)) {
         let mut bytes = Vec::new();
         request.write(&mut bytes);
-        let again = Request::read(request.op(), &mut Reader::new(&bytes));
-        // Within a multi the flags decide what a create is, and some of it cannot be said again.
-        assert!(matches!(request, Request::Multi(_)) || matches!(again, Ok(Some(_))), "{request:?}");
+        let round_tripped = Request::read(request.op(), &mut Reader::new(&bytes));
+        // In a multi, the flags determine the kind of a create, so not every multi survives a round trip.
+        assert!(matches!(request, Request::Multi(_)) || matches!(round_tripped, Ok(Some(_))), "{request:?}");
     }
+
     if let Ok(logged) = LoggedTxn::read(body) {
         let mut bytes = Vec::new();
         logged.write(&mut bytes);
-        // A closeSession's rest may read as a digest or as paths: there is no telling.
+        // The trailing bytes of a closeSession are ambiguous: they can decode as a digest or as paths.
         let _ = LoggedTxn::read(&bytes);
         let mut tree = Tree::new(true);
         tree.apply(&logged.header, logged.txn.clone(), |_| {});
@@ -157,7 +165,7 @@ pub(crate) fn transactions(data: &[u8]) {
 }
 
 /// The checksum of a transaction's bytes in a log (Adler-32).
-fn adler(bytes: &[u8]) -> i64 {
+fn adler32(bytes: &[u8]) -> i64 {
     let step = |(low, high): (u32, u32), byte: &u8| {
         let low = (low + u32::from(*byte)) % 65_521;
         (low, (high + low) % 65_521)
@@ -166,9 +174,10 @@ fn adler(bytes: &[u8]) -> i64 {
     i64::from(high << 16 | low)
 }
 
-/// A log, and another one whose checksums are right: its entries' lengths are taken as they come.
+/// Reads the input as a transaction log. Then splits it into length-prefixed entries, and reads a log of
+/// these entries with valid checksums.
 pub(crate) fn log_file(data: &[u8]) {
-    let read = |bytes: &[u8]| {
+    let check_log = |bytes: &[u8]| {
         let disk = SimDisk::new();
         disk.put(Path::new("/log.1"), bytes);
         let disk = Arc::new(disk);
@@ -180,23 +189,25 @@ pub(crate) fn log_file(data: &[u8]) {
             tree.apply(&logged.header, logged.txn, |_| {});
         }
         let _ = log.repair();
-        // For another server come the same transactions, or an error.
+
+        // The range that is read to sync another server must hold the same transactions, or fail.
         let Some(last) = zxids.last().copied() else { return };
         let dirs = DataDirs::unlocked(Path::new("/"), Path::new("/"));
         let range = LogRange::open(disk, &dirs, 0, last).expect("a log on a disk in memory");
         if let Ok(batches) = range.collect::<Result<Vec<_>, _>>() {
-            let of_range: Vec<i64> =
+            let range_zxids: Vec<i64> =
                 batches.iter().flat_map(|batch| batch.iter().map(|(zxid, _)| zxid)).collect();
-            assert_eq!(of_range, zxids);
+            assert_eq!(range_zxids, zxids);
         }
     };
-    read(data);
-    let mut sound = b"ZKLG\0\0\0\x02\0\0\0\0\0\0\0\0".to_vec();
+    check_log(data);
+
+    let mut valid_log = b"ZKLG\0\0\0\x02\0\0\0\0\0\0\0\0".to_vec();
     let mut rest = data;
     let mut zxid = 0;
-    while let Some(([control, length], more)) = rest.split_first_chunk() {
-        let (body, more) = more.split_at(usize::from(*length).min(more.len()));
-        rest = more;
+    while let Some(([control, length], tail)) = rest.split_first_chunk() {
+        let (body, tail) = tail.split_at(usize::from(*length).min(tail.len()));
+        rest = tail;
         zxid += i64::from(control & 3);
         let mut txn = Vec::new();
         txn.long(i64::from(control >> 6));
@@ -204,20 +215,20 @@ pub(crate) fn log_file(data: &[u8]) {
         txn.long(zxid);
         txn.long(0);
         txn.extend_from_slice(body);
-        sound.long(adler(&txn));
-        sound.buffer(Some(&txn));
-        sound.push(b'B');
+        valid_log.long(adler32(&txn));
+        valid_log.buffer(Some(&txn));
+        valid_log.push(b'B');
     }
-    read(&sound);
+    check_log(&valid_log);
 }
 
-/// A snapshot, as it is and in both compressed forms.
+/// Reads the input as a snapshot file. The first byte selects no compression, gzip or Snappy.
 pub(crate) fn snapshot(data: &[u8]) {
-    let Some((form, data)) = data.split_first() else { return };
-    let path = Path::new(["/snapshot.1", "/snapshot.1.gz", "/snapshot.1.snappy"][usize::from(form % 3)]);
+    let Some((selector, data)) = data.split_first() else { return };
+    let path = Path::new(["/snapshot.1", "/snapshot.1.gz", "/snapshot.1.snappy"][usize::from(selector % 3)]);
     let disk = SimDisk::new();
     disk.put(path, data);
-    if let Ok(snapshot) = snapshot_reader::read(&disk, path, form & 0x10 == 0) {
+    if let Ok(snapshot) = snapshot_reader::read(&disk, path, selector & 0x10 == 0) {
         let _ = snapshot.tree.removable(i64::MAX, 1);
         let _ = snapshot.tree.quotas().count();
         let sessions: Vec<_> = snapshot.sessions.into_iter().collect();
@@ -228,39 +239,40 @@ pub(crate) fn snapshot(data: &[u8]) {
     }
 }
 
-/// A snapshot that a leader sends.
+/// Reads the input as a snapshot stream from a leader. The tree's digest must survive a round trip.
 pub(crate) fn snapshot_stream(data: &[u8]) {
-    let Ok(read) = snapshot_reader::read_stream(data, 1, true) else { return };
-    let sessions: Vec<_> = read.sessions.into_iter().collect();
+    let Ok(snapshot) = snapshot_reader::read_stream(data, 1, true) else { return };
+    let sessions: Vec<_> = snapshot.sessions.into_iter().collect();
     let mut written = Vec::new();
-    write_stream(&read.tree.freeze(), &sessions, &mut written).expect("what was read can be written");
-    let again = snapshot_reader::read_stream(&*written, 1, true).expect("what was written can be read");
-    assert_eq!(again.tree.digest(), read.tree.digest());
+    write_stream(&snapshot.tree.freeze(), &sessions, &mut written).expect("what was read can be written");
+    let round_tripped =
+        snapshot_reader::read_stream(&*written, 1, true).expect("what was written can be read");
+    assert_eq!(round_tripped.tree.digest(), snapshot.tree.digest());
 }
 
-/// A configuration. Names of files are left out: these are read.
+/// Parses the input as a `zoo.cfg`. Keys that name files are skipped, because those files would be read.
 pub(crate) fn zoo_cfg(data: &[u8]) {
     let Ok(entries) = properties::parse(data) else { return };
     let pairs = entries.iter().map(|entry| (entry.key.as_str(), entry.value.as_str()));
-    let no_file = |key: &str| {
+    let is_not_file_key = |key: &str| {
         let key = key.to_ascii_lowercase();
         !["dir", "file", "location", "path", "jaas", "config"].iter().any(|part| key.contains(part))
     };
-    let pairs = pairs.filter(|(key, _)| no_file(key));
+    let pairs = pairs.filter(|(key, _)| is_not_file_key(key));
     if let Ok((config, warnings)) = Config::from_pairs(pairs.chain([("dataDir", "/nonexistent")])) {
         let _ = config.core_options();
         warnings.iter().for_each(|warning| drop(warning.to_string()));
     }
 }
 
-/// The bytes of a connection, in pieces; the first byte is the pieces' length.
+/// Feeds the input in chunks to a connection's frame decoder. The first byte is the chunk size.
 pub(crate) fn first_bytes(data: &[u8]) {
     const LIMIT_BYTES: usize = 64;
-    let Some((step, data)) = data.split_first() else { return };
-    let step = usize::from(*step).max(1);
+    let Some((chunk_size, data)) = data.split_first() else { return };
+    let chunk_size = usize::from(*chunk_size).max(1);
     let mut input = Input::default();
-    for piece in data.chunks(step) {
-        input.feed(piece, LIMIT_BYTES, streamkeeper_keeper::four_letter::is_command, |item| match item {
+    for chunk in data.chunks(chunk_size) {
+        input.feed(chunk, LIMIT_BYTES, streamkeeper_keeper::four_letter::is_command, |item| match item {
             Item::Packet(packet) => assert!(packet.len() <= LIMIT_BYTES),
             Item::Oversized(header, length) => assert!(header.len() <= 8 && length > header.len()),
             Item::Command(..) | Item::Garbage => {}
@@ -270,7 +282,7 @@ pub(crate) fn first_bytes(data: &[u8]) {
     let _ = streamkeeper_keeper::tls::is_tls_client_hello(data);
 }
 
-/// A SASL token of a client, and a challenge of a server.
+/// Passes the input to a SASL server as a client's token, and to a SASL client as a server's challenge.
 pub(crate) fn sasl(data: &[u8]) {
     let users = BTreeMap::from([("bob".to_owned(), Secret("pw".to_owned()))]);
     let mut server = SaslServer::default();
@@ -282,7 +294,7 @@ pub(crate) fn sasl(data: &[u8]) {
     assert!(client.finish(data).is_err(), "a proof that was made up");
 }
 
-/// A client's certificate.
+/// Parses the input as a client certificate and as a distinguished name.
 pub(crate) fn certificate(data: &[u8]) {
     let _ = streamkeeper_keeper::tls::identities(Some(&[data.to_vec().into()]), Some("CN=super"));
     let _ = streamkeeper_keeper::tls::is_name(&String::from_utf8_lossy(data));

@@ -49,7 +49,7 @@ pub const TARGETS: [(&str, Target); 23] = [
 ];
 
 /// Splits an input into messages. A separator survives insertions and deletions, which a length would not.
-fn messages(mut data: &[u8]) -> Vec<&[u8]> {
+fn split_messages(mut data: &[u8]) -> Vec<&[u8]> {
     const SEPARATOR: &[u8] = b"<|>";
     let mut messages = Vec::new();
     while let Some(end) = data.windows(SEPARATOR.len()).position(|window| window == SEPARATOR) {

@@ -5,12 +5,13 @@ use streamkeeper_kafka::records::{self, Batch, Builder, Compression, ProducerId,
 use streamkeeper_types::schema::TypeKind;
 
 use crate::columns::{BYTES, STRING, array, fields};
-use crate::{assert_valid, messages};
+use crate::{assert_valid, split_messages};
 
-/// A fetch response as it is, and one whose batches are the input's messages with valid lengths and checksums.
+/// Decodes the input as the record batches of a fetch response. Then repeats this with each of the input's
+/// messages as a batch, with its length and checksum repaired.
 pub(crate) fn kafka_records(data: &[u8]) {
     let mut repaired = Vec::new();
-    for batch in messages(data) {
+    for batch in split_messages(data) {
         let Some((header, checksummed)) = batch.split_first_chunk::<21>() else { continue };
         repaired.extend(&header[..8]);
         repaired.extend((batch.len() as u32 - 12).to_be_bytes());
@@ -18,6 +19,7 @@ pub(crate) fn kafka_records(data: &[u8]) {
         repaired.extend(crc32c::crc32c(checksummed).to_be_bytes());
         repaired.extend(checksummed);
     }
+
     for fetched in [data, &repaired] {
         let _ = records::next_offset(fetched);
         let mut filter = ReadCommittedFilter::new(vec![(1, 0), (2, 5)]);
@@ -34,21 +36,26 @@ fn check_round_trip(batch: &Batch<'_>) {
     let Ok(payload) = batch.payload() else { return };
     let contents = |batch: &Batch<'_>, payload| -> Vec<_> {
         let records = batch.records(payload).map_while(Result::ok);
-        records.map_while(|read| Some((read.timestamp, read.key, read.value, read.headers().ok()?))).collect()
+        records
+            .map_while(|record| Some((record.timestamp, record.key, record.value, record.headers().ok()?)))
+            .collect()
     };
     let original = contents(batch, &payload);
+
     let mut builder = Builder::default();
     for (timestamp, key, value, headers) in &original {
         builder.push(*timestamp, *key, *value, headers);
     }
     let written =
         builder.finish(Compression::None, ProducerId { id: 1, epoch: 0 }, 0, false).expect("a batch");
-    let again = records::batches(&written).next().expect("a whole batch").expect("a valid batch");
-    let payload = again.payload().expect("no compression");
-    assert_eq!(contents(&again, &payload), original);
+
+    let round_tripped = records::batches(&written).next().expect("a whole batch").expect("a valid batch");
+    let payload = round_tripped.payload().expect("no compression");
+    assert_eq!(contents(&round_tripped, &payload), original);
 }
 
-/// Binlog events. The first byte selects the table's columns; the events' DDL gives their MySQL types.
+/// Decodes the input's messages as binlog events. The first byte selects the table's columns; the DDL in the
+/// events determines their MySQL types.
 pub(crate) fn mysql_binlog(data: &[u8]) {
     let [selector, data @ ..] = data else { return };
     let kinds = [
@@ -60,7 +67,7 @@ pub(crate) fn mysql_binlog(data: &[u8]) {
         [BYTES, array(STRING)],
     ];
     let [a, b] = kinds[usize::from(*selector) % kinds.len()].clone();
-    if let Ok(batch) = decode_binlog(&fields([("a", a), ("b", b)]), &messages(data)) {
+    if let Ok(batch) = decode_binlog(&fields([("a", a), ("b", b)]), &split_messages(data)) {
         assert_valid(batch.columns(), batch.num_rows());
     }
 }

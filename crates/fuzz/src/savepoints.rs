@@ -2,19 +2,21 @@
 
 use streamkeeper_flink_savepoint::{FlinkSavepoint, JobSource, StateFile};
 
-use crate::messages;
+use crate::split_messages;
 
-/// The first message is `_metadata`. The others are state files, which are found by their size.
+/// Parses a savepoint whose `_metadata` is the first message. The other messages are state files, which are
+/// matched by size.
 pub(crate) fn flink_savepoint(data: &[u8]) {
-    let messages = messages(data);
+    let messages = split_messages(data);
     let mut read_file = |file: &StateFile| {
-        let found = messages[1..].iter().find(|message| message.len() as u64 == file.length);
-        found.map(|message| message.to_vec()).ok_or_else(|| "the file is missing".to_owned())
+        let same_size = messages[1..].iter().find(|message| message.len() as u64 == file.length);
+        same_size.map(|message| message.to_vec()).ok_or_else(|| "the file is missing".to_owned())
     };
     let Ok(savepoint) = FlinkSavepoint::parse(messages[0], &mut read_file) else { return };
     for state in &savepoint.non_restored {
         assert!(!state.to_string().contains(char::is_control));
     }
+
     // A job that reads all topics loses no offsets.
     let source = JobSource { name: "all", uid: "all", reads: Box::new(|_| true) };
     if let (Ok(assignment), [only]) = (savepoint.assign(&[source]), savepoint.kafka_sources.as_slice()) {
