@@ -56,14 +56,14 @@ impl FromArgs for StreamExecutionEnvironment {
             )));
         }
         crate::interrupt::cancel_jobs_on_signal();
-        let env = Self::with_config(known_keys());
+        let env = Self::with_config(config_with_all_keys());
         let rest = env.configure(arguments)?;
         Ok((env, rest))
     }
 }
 
 /// A configuration that accepts all keys, because cluster processes, SQL and this program may share one file.
-fn known_keys() -> Config {
+fn config_with_all_keys() -> Config {
     #[cfg(feature = "sql")]
     let config = streamkeeper_sql::config::new();
     #[cfg(not(feature = "sql"))]

@@ -9,23 +9,23 @@ use streamkeeper_dataflow::config::{ZOOKEEPER_ACL, ZOOKEEPER_DIGEST};
 use streamkeeper_files::private::is_open_to_others;
 
 /// Logs the warnings and returns them, one per line.
-pub(crate) fn tell(warnings: impl IntoIterator<Item = Option<String>>) -> Option<String> {
+pub(crate) fn log_and_join(warnings: impl IntoIterator<Item = Option<String>>) -> Option<String> {
     let warnings: Vec<String> = warnings.into_iter().flatten().collect();
     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     (!warnings.is_empty()).then(|| warnings.join("\n"))
 }
 
 /// Whether the host name resolves only to loopback addresses.
-pub(crate) fn is_for_itself(host: &str) -> bool {
+pub(crate) fn is_loopback_host(host: &str) -> bool {
     (host, 0).to_socket_addrs().is_ok_and(|mut addresses| addresses.all(|address| address.ip().is_loopback()))
 }
 
 /// The warning for a REST API that is exposed without TLS or authentication.
-pub(crate) fn rest(address: SocketAddr, has_tls: bool, has_login: bool) -> Option<String> {
-    if address.ip().is_loopback() || has_tls && has_login {
+pub(crate) fn for_rest_api(address: SocketAddr, has_tls: bool, has_auth: bool) -> Option<String> {
+    if address.ip().is_loopback() || has_tls && has_auth {
         return None;
     }
-    Some(match has_login {
+    Some(match has_auth {
         false => format!(
             "The REST API listens on {address} without authentication: anyone who can reach it can \
              run jobs with this process's privileges. See docs/security.md (Authentication) to set up \
@@ -39,11 +39,11 @@ pub(crate) fn rest(address: SocketAddr, has_tls: bool, has_login: bool) -> Optio
 }
 
 /// The warning for an internal port that is exposed without TLS.
-pub(crate) fn between_processes(port: InternalPort, host: &str, has_tls: bool) -> Option<String> {
-    if has_tls || is_for_itself(host) {
+pub(crate) fn for_internal_port(port: InternalPort, host: &str, has_tls: bool) -> Option<String> {
+    if has_tls || is_loopback_host(host) {
         return None;
     }
-    let (what, danger) = match port {
+    let (port_name, danger) = match port {
         InternalPort::Rpc => (
             "The JobManager's RPC port",
             "anyone who can reach it can obtain the jobs, including their passwords",
@@ -53,12 +53,12 @@ pub(crate) fn between_processes(port: InternalPort, host: &str, has_tls: bool) -
         }
     };
     Some(format!(
-        "{what} listens on {host} without TLS: {danger}. Set security.ssl.internal.enabled, and certificates (docs/security.md, Mutual TLS between processes)."
+        "{port_name} listens on {host} without TLS: {danger}. Set security.ssl.internal.enabled, and certificates (docs/security.md, Mutual TLS between processes)."
     ))
 }
 
 /// The warning for open znodes in an external ZooKeeper, when users must otherwise authenticate.
-pub(crate) fn znodes(quorum: &str, is_open: bool) -> Option<String> {
+pub(crate) fn for_open_znodes(quorum: &str, is_open: bool) -> Option<String> {
     is_open.then(|| {
         format!(
             "Users are configured, but anyone who can reach ZooKeeper at {quorum} can read and \
@@ -79,13 +79,14 @@ pub(crate) enum InternalPort {
 
 /// The warning for data directories that other users can access. The process creates private directories, but
 /// an existing one keeps its permissions.
-pub(crate) fn directories(all: &[&Path]) -> Option<String> {
-    let open = all.iter().filter(|path| is_open_to_others(path));
+pub(crate) fn for_directories(paths: &[&Path]) -> Option<String> {
+    let open = paths.iter().filter(|path| is_open_to_others(path));
     // Use absolute paths, so that the suggested command works from any directory.
     let mut open: Vec<PathBuf> = open.filter_map(|path| path.canonicalize().ok()).collect();
     open.sort_unstable();
     // A directory covers its subdirectories.
     open.dedup_by(|inner, outer| inner.starts_with(outer));
+
     let names: Vec<String> = open.iter().map(|path| path.display().to_string()).collect();
     (!names.is_empty()).then(|| {
         let names = names.join(" ");
@@ -97,8 +98,8 @@ pub(crate) fn directories(all: &[&Path]) -> Option<String> {
 }
 
 /// The warning for a keeper ensemble without a shared secret. `host` is this keeper's bind address.
-pub(crate) fn keepers(host: &str, has_secret: bool) -> Option<String> {
-    (!has_secret && !is_for_itself(host)).then(|| {
+pub(crate) fn for_ensemble(host: &str, has_secret: bool) -> Option<String> {
+    (!has_secret && !is_loopback_host(host)).then(|| {
         format!(
             "The keeper listens on {host} without authentication: other hosts can join the ensemble, \
              and change the cluster's znodes. Set {HOSTS_SECRET} to a file with the same secret on \
@@ -113,39 +114,49 @@ mod tests {
 
     #[test]
     fn only_externally_reachable_ports_cause_warnings() {
-        let told = |address: &str, has_tls, has_login| {
-            rest(address.parse().expect("an address"), has_tls, has_login)
+        let warning_for = |address: &str, has_tls, has_auth| {
+            for_rest_api(address.parse().expect("an address"), has_tls, has_auth)
         };
-        assert_eq!(told("127.0.0.1:8081", false, false), None);
-        assert_eq!(told("[::1]:8081", false, false), None);
-        assert_eq!(told("0.0.0.0:8081", true, true), None);
+        assert_eq!(warning_for("127.0.0.1:8081", false, false), None);
+        assert_eq!(warning_for("[::1]:8081", false, false), None);
+        assert_eq!(warning_for("0.0.0.0:8081", true, true), None);
         assert!(
-            told("0.0.0.0:8081", true, false).is_some_and(|told| told.contains("without authentication"))
+            warning_for("0.0.0.0:8081", true, false)
+                .is_some_and(|warning| warning.contains("without authentication"))
         );
-        assert!(told("10.0.0.1:8081", false, true).is_some_and(|told| told.contains("without TLS")));
+        assert!(
+            warning_for("10.0.0.1:8081", false, true).is_some_and(|warning| warning.contains("without TLS"))
+        );
         for port in [InternalPort::Rpc, InternalPort::Exchange] {
             assert!(
-                between_processes(port, "0.0.0.0", false).is_some_and(|told| told.contains("without TLS"))
+                for_internal_port(port, "0.0.0.0", false)
+                    .is_some_and(|warning| warning.contains("without TLS"))
             );
             assert_eq!(
-                (between_processes(port, "::1", false), between_processes(port, "0.0.0.0", true)),
+                (for_internal_port(port, "::1", false), for_internal_port(port, "0.0.0.0", true)),
                 (None, None)
             );
         }
-        assert!(znodes("zk:2181", true).is_some_and(|told| told.contains("client.acl: creator")));
         assert!(
-            keepers("0.0.0.0", false).is_some()
-                && keepers("0.0.0.0", true).or(keepers("127.0.0.3", false)).is_none()
+            for_open_znodes("zk:2181", true).is_some_and(|warning| warning.contains("client.acl: creator"))
+        );
+        assert!(
+            for_ensemble("0.0.0.0", false).is_some()
+                && for_ensemble("0.0.0.0", true).or(for_ensemble("127.0.0.3", false)).is_none()
         );
     }
+
     #[test]
     fn directories_are_named_once() {
         let usr = Path::new("/usr");
-        assert_eq!(directories(&[Path::new("/usr/bin"), usr, Path::new("/none")]), directories(&[usr]));
-        assert!(directories(&[usr]).is_some_and(|told| told.contains("chmod 700 /usr to prevent")));
-        let own = tempfile::tempdir().expect("a directory");
-        let closed = own.path().join("closed");
-        streamkeeper_files::private::create_dir_all(&closed).expect("made");
-        assert_eq!(directories(&[&closed]), None);
+        assert_eq!(
+            for_directories(&[Path::new("/usr/bin"), usr, Path::new("/none")]),
+            for_directories(&[usr])
+        );
+        assert!(for_directories(&[usr]).is_some_and(|warning| warning.contains("chmod 700 /usr to prevent")));
+        let parent = tempfile::tempdir().expect("a directory");
+        let private_dir = parent.path().join("closed");
+        streamkeeper_files::private::create_dir_all(&private_dir).expect("made");
+        assert_eq!(for_directories(&[&private_dir]), None);
     }
 }

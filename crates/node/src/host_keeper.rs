@@ -18,7 +18,7 @@ use streamkeeper_zk_client::client::{Client, Error as ClientError, Options};
 
 use crate::hosts::Hosts;
 use crate::roles::Error;
-use crate::znode_acls::secret;
+use crate::znode_acls::random_secret;
 
 /// Delay between a new host's attempts to join the ensemble.
 const JOIN_RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -26,16 +26,17 @@ const JOIN_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// A keeper that keeps trying to join the ensemble until this is dropped.
 pub(crate) struct HostKeeper {
     pub(crate) keeper: Keeper,
-    pub(crate) joins: Arc<()>,
+    /// Background retry loops hold a weak reference to this, and exit when it is dropped.
+    pub(crate) liveness_token: Arc<()>,
     /// The keeper's superuser credentials.
-    pub(crate) administrator: String,
+    pub(crate) superuser_credentials: String,
 }
 
 /// Generates superuser credentials for this process, and the setting that makes its own keeper accept them.
-pub(crate) fn administrator() -> Result<(String, (String, String)), Error> {
-    let login = format!("super:{}", secret()?);
-    let digest = DigestAlgorithm::Sha1.digest_of(login.as_bytes());
-    Ok((login, ("DigestAuthenticationProvider.superDigest".to_owned(), digest)))
+pub(crate) fn generate_superuser() -> Result<(String, (String, String)), Error> {
+    let credentials = format!("super:{}", random_secret()?);
+    let digest = DigestAlgorithm::Sha1.digest_of(credentials.as_bytes());
+    Ok((credentials, ("DigestAuthenticationProvider.superDigest".to_owned(), digest)))
 }
 
 /// The shared secret and TLS settings with which the hosts' keepers authenticate each other.
@@ -48,20 +49,21 @@ pub(crate) struct EnsembleCredentials {
 
 impl EnsembleCredentials {
     /// Makes the ensemble authenticate peers by the secret, over TLS if certificates are configured.
-    fn stand(self, ensemble: &mut Ensemble) {
+    fn apply_to(self, ensemble: &mut Ensemble) {
         let (user, password) =
             ("streamkeeper".to_owned(), Secret(self.secret.derived("keepers").expose().to_owned()));
         let users = [(user.clone(), password.clone())].into();
         ensemble.sasl = Some(QuorumSasl { users, required: true, login: Some((user, password)) });
+
         // The members do not know a new host's name, so the secret authenticates it instead.
-        let of = |settings| QuorumTls {
+        let quorum_tls = |settings| QuorumTls {
             settings,
             dials: true,
             port_unification: false,
             verify_servers: true,
             verify_clients: false,
         };
-        ensemble.tls = self.tls.map(of);
+        ensemble.tls = self.tls.map(quorum_tls);
     }
 }
 
@@ -70,14 +72,15 @@ pub(crate) fn start(
     directory: &Path,
     settings: Vec<(String, String)>,
     hosts: &Hosts,
-    guard: Option<EnsembleCredentials>,
+    ensemble_credentials: Option<EnsembleCredentials>,
 ) -> Result<HostKeeper, Error> {
     let (servers, id) = hosts.ensemble();
-    number(directory, id)?;
+    write_server_id(directory, id)?;
     let path = directory.join("zoo.cfg");
     write_members(&path, &servers)?;
+
     // Reconfiguring the ensemble requires superuser credentials.
-    let (login, digest) = administrator()?;
+    let (credentials, digest) = generate_superuser()?;
     let mut pairs = settings;
     pairs.push(digest);
     for (key, value) in [
@@ -89,31 +92,33 @@ pub(crate) fn start(
     ] {
         pairs.push((key.to_owned(), value.to_owned()));
     }
+
     let (mut config, warnings) =
         Config::from_sources(Some(&path), pairs).map_err(|e| Error::Configuration(e.to_string()))?;
-    if let (Some(guard), Some(ensemble)) = (guard, &mut config.ensemble) {
-        guard.stand(ensemble);
+    if let (Some(ensemble_credentials), Some(ensemble)) = (ensemble_credentials, &mut config.ensemble) {
+        ensemble_credentials.apply_to(ensemble);
     }
     for warning in &warnings {
         tracing::warn!("{warning}");
     }
+
     let keeper = Keeper::from_config(&config, "").map_err(|error| Error::Failed(error.to_string()))?;
-    let joins = Arc::new(());
+    let liveness_token = Arc::new(());
     if let Some(address) = keeper.client_address() {
-        let own = format!("{};0.0.0.0:{}", servers[id - 1].1, address.port());
-        let (alive, name) = (Arc::downgrade(&joins), servers[id - 1].0.clone());
-        let address = hosts.keeper(address.port());
-        let login = login.clone();
+        let server_spec = format!("{};0.0.0.0:{}", servers[id - 1].1, address.port());
+        let (alive, name) = (Arc::downgrade(&liveness_token), servers[id - 1].0.clone());
+        let address = hosts.keeper_address(address.port());
+        let credentials = credentials.clone();
         std::thread::Builder::new()
             .name("join".into())
-            .spawn(move || join(&alive, &address, &login, &name, &own))
+            .spawn(move || join_ensemble(&alive, &address, &credentials, &name, &server_spec))
             .map_err(|error| Error::Failed(format!("cannot start a thread: {error}")))?;
     }
-    Ok(HostKeeper { keeper, joins, administrator: login })
+    Ok(HostKeeper { keeper, liveness_token, superuser_credentials: credentials })
 }
 
 /// Writes the keeper's server id to `myid`. A directory with a different id belongs to another host list.
-fn number(directory: &Path, id: usize) -> Result<(), Error> {
+fn write_server_id(directory: &Path, id: usize) -> Result<(), Error> {
     let path = directory.join("myid");
     let failed = |error| Error::Failed(format!("{}: {error}", path.display()));
     match std::fs::read_to_string(&path) {
@@ -139,8 +144,8 @@ fn write_members(path: &Path, servers: &[(String, String)]) -> Result<(), Error>
         Some(dynamic) if dynamic.exists() => return Ok(()),
         // The directory was moved, and the file with it.
         Some(dynamic) => {
-            let beside = path.with_file_name(dynamic.file_name().unwrap_or_default());
-            text.replace(&*dynamic.to_string_lossy(), &beside.to_string_lossy())
+            let moved = path.with_file_name(dynamic.file_name().unwrap_or_default());
+            text.replace(&*dynamic.to_string_lossy(), &moved.to_string_lossy())
         }
         None => {
             let lines: Vec<String> = servers.iter().map(|(key, value)| format!("{key}={value}\n")).collect();
@@ -152,11 +157,11 @@ fn write_members(path: &Path, servers: &[(String, String)]) -> Result<(), Error>
 }
 
 /// Retries joining the ensemble until this host is a member.
-fn join(alive: &Weak<()>, keeper: &str, login: &str, name: &str, own: &str) {
+fn join_ensemble(alive: &Weak<()>, keeper: &str, credentials: &str, name: &str, server_spec: &str) {
     while alive.upgrade().is_some() {
-        match is_member(keeper, login, name, own) {
+        match check_or_request_membership(keeper, credentials, name, server_spec) {
             Ok(true) => return,
-            Ok(false) => tracing::info!("{name}={own} has joined the ensemble"),
+            Ok(false) => tracing::info!("{name}={server_spec} has joined the ensemble"),
             // There may be no quorum yet, or another change under way.
             Err(error) => tracing::debug!(%error, "cannot join the ensemble yet"),
         }
@@ -165,17 +170,22 @@ fn join(alive: &Weak<()>, keeper: &str, login: &str, name: &str, own: &str) {
 }
 
 /// Returns whether this host is an ensemble member, and requests to join if it is not.
-fn is_member(keeper: &str, login: &str, name: &str, own: &str) -> Result<bool, ClientError> {
+fn check_or_request_membership(
+    keeper: &str,
+    credentials: &str,
+    name: &str,
+    server_spec: &str,
+) -> Result<bool, ClientError> {
     let mut client = Client::connect_with(keeper, Options { keep_alive: false, ..Options::default() })?;
     let (members, _) = client.get_data("/zookeeper/config", false)?;
     let members = String::from_utf8_lossy(&members.unwrap_or_default()).into_owned();
-    let is_there = members.lines().any(|line| line.starts_with(&format!("{name}=")));
-    if !is_there {
-        client.auth("digest", login.as_bytes())?;
-        client.reconfig(Some(&format!("{name}={own}")), None, None, -1)?;
+    let is_member = members.lines().any(|line| line.starts_with(&format!("{name}=")));
+    if !is_member {
+        client.auth("digest", credentials.as_bytes())?;
+        client.reconfig(Some(&format!("{name}={server_spec}")), None, None, -1)?;
     }
     client.close()?;
-    Ok(is_there)
+    Ok(is_member)
 }
 
 #[cfg(test)]
@@ -185,9 +195,11 @@ mod tests {
     #[test]
     fn keeper_retains_its_id_and_persisted_membership() {
         let dir = tempfile::tempdir().unwrap();
-        number(dir.path(), 2).unwrap();
-        number(dir.path(), 2).unwrap();
-        assert!(number(dir.path(), 3).unwrap_err().to_string().contains("in the same order as before"));
+        write_server_id(dir.path(), 2).unwrap();
+        write_server_id(dir.path(), 2).unwrap();
+        assert!(
+            write_server_id(dir.path(), 3).unwrap_err().to_string().contains("in the same order as before")
+        );
         let path = dir.path().join("zoo.cfg");
         write_members(&path, &[("server.1".into(), "a:1:2".into())]).unwrap();
         assert!(std::fs::read_to_string(&path).unwrap().ends_with("\nserver.1=a:1:2\n"));
@@ -199,6 +211,6 @@ mod tests {
             let pointer = format!("dynamicConfigFile={}\n", dynamic.display());
             assert_eq!(std::fs::read_to_string(&path).unwrap(), pointer);
         }
-        assert_ne!(secret().unwrap(), secret().unwrap());
+        assert_ne!(random_secret().unwrap(), random_secret().unwrap());
     }
 }

@@ -7,7 +7,7 @@ use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
 
 use streamkeeper_dataflow::config::Config;
 
-use crate::exposure_warnings::is_for_itself;
+use crate::exposure_warnings::is_loopback_host;
 use crate::roles::Error;
 
 /// ZooKeeper's default port for communication between the ensemble's servers.
@@ -19,7 +19,7 @@ const ELECTION_PORT: u16 = 3888;
 pub struct Hosts {
     names: Vec<String>,
     /// This host's index in the list.
-    own: usize,
+    own_index: usize,
 }
 
 impl Hosts {
@@ -31,36 +31,41 @@ impl Hosts {
     pub fn new(names: &[String], own: Option<&str>) -> Result<Self, Error> {
         let names: Vec<String> =
             names.iter().map(|name| name.trim().to_owned()).filter(|name| !name.is_empty()).collect();
-        let wrong = |problem: String| Error::Configuration(format!("--hosts {}: {problem}", names.join(",")));
-        if let Some((at, name)) = names.iter().enumerate().find(|(at, name)| names[..*at].contains(name)) {
-            return Err(wrong(format!("{name} is listed twice, also as host {}", at + 1)));
+        let invalid =
+            |problem: String| Error::Configuration(format!("--hosts {}: {problem}", names.join(",")));
+        if let Some((index, name)) =
+            names.iter().enumerate().find(|(index, name)| names[..*index].contains(name))
+        {
+            return Err(invalid(format!("{name} is listed twice, also as host {}", index + 1)));
         }
         if names.len() < 2 {
-            return Err(wrong(
+            return Err(invalid(
                 "list all hosts of the cluster, including this one; omit --hosts to run on a single host"
                     .into(),
             ));
         }
+
         if let Some(own) = own {
-            let place = names.iter().position(|name| name == own);
-            let own = place.ok_or_else(|| wrong(format!("--host {own} is not in the list")))?;
-            return Ok(Self { names, own });
+            let position = names.iter().position(|name| name == own);
+            let own_index = position.ok_or_else(|| invalid(format!("--host {own} is not in the list")))?;
+            return Ok(Self { names, own_index });
         }
+
         let mut local = Vec::new();
-        for (at, name) in names.iter().enumerate() {
+        for (index, name) in names.iter().enumerate() {
             // Other hosts' names may not resolve yet, but this host's name must.
-            if addresses(name).is_ok_and(|addresses| addresses.into_iter().any(is_local)) {
-                local.push(at);
+            if resolve_host(name).is_ok_and(|addresses| addresses.into_iter().any(is_local)) {
+                local.push(index);
             }
         }
         match local[..] {
-            [own] => Ok(Self { names, own }),
-            [] => Err(wrong(
+            [own_index] => Ok(Self { names, own_index }),
+            [] => Err(invalid(
                 "this host is not in the list: add it under the name that the others use, or \
                  identify it with --host"
                     .into(),
             )),
-            [one, other, ..] => Err(wrong(format!(
+            [one, other, ..] => Err(invalid(format!(
                 "{} and {} both refer to this host: choose one with --host",
                 names[one], names[other]
             ))),
@@ -69,31 +74,31 @@ impl Hosts {
 
     /// This host's name.
     pub fn own(&self) -> &str {
-        &self.names[self.own]
+        &self.names[self.own_index]
     }
 
     /// The client address of this host's keeper.
-    pub(crate) fn keeper(&self, port: u16) -> String {
-        format!("{}:{port}", bracketed(self.own()))
+    pub(crate) fn keeper_address(&self, port: u16) -> String {
+        format!("{}:{port}", bracket_ipv6(self.own()))
     }
 
     /// The ensemble's connect string.
     pub fn quorum(&self, port: u16) -> String {
-        self.names.iter().map(|name| format!("{}:{port}", bracketed(name))).collect::<Vec<_>>().join(",")
+        self.names.iter().map(|name| format!("{}:{port}", bracket_ipv6(name))).collect::<Vec<_>>().join(",")
     }
 
     /// The `zoo.cfg` entries and the server id of this host's keeper.
     pub fn ensemble(&self) -> (Vec<(String, String)>, usize) {
-        let server = |(at, name): (usize, &String)| {
-            let address = format!("{}:{QUORUM_PORT}:{ELECTION_PORT}", bracketed(name));
-            (format!("server.{}", at + 1), address)
+        let server = |(index, name): (usize, &String)| {
+            let address = format!("{}:{QUORUM_PORT}:{ELECTION_PORT}", bracket_ipv6(name));
+            (format!("server.{}", index + 1), address)
         };
-        (self.names.iter().enumerate().map(server).collect(), self.own + 1)
+        (self.names.iter().enumerate().map(server).collect(), self.own_index + 1)
     }
 
     /// The bind address: all interfaces, unless this host's name is a loopback address.
     pub fn bind(&self) -> String {
-        if is_for_itself(self.own()) { self.own().to_owned() } else { "0.0.0.0".to_owned() }
+        if is_loopback_host(self.own()) { self.own().to_owned() } else { "0.0.0.0".to_owned() }
     }
 
     /// Sets the bind and advertised addresses for other hosts to use, unless they are already configured.
@@ -118,7 +123,7 @@ impl Hosts {
     }
 }
 
-fn addresses(host: &str) -> std::io::Result<Vec<IpAddr>> {
+fn resolve_host(host: &str) -> std::io::Result<Vec<IpAddr>> {
     Ok((host, 0).to_socket_addrs()?.map(|address| address.ip()).collect())
 }
 
@@ -127,7 +132,7 @@ fn is_local(address: IpAddr) -> bool {
     UdpSocket::bind((address, 0)).is_ok()
 }
 
-fn bracketed(host: &str) -> String {
+fn bracket_ipv6(host: &str) -> String {
     if host.contains(':') { format!("[{host}]") } else { host.to_owned() }
 }
 
@@ -160,15 +165,15 @@ mod tests {
 
     #[test]
     fn failure_to_identify_own_host_is_explained() {
-        for (names, own, wanted) in [
+        for (names, own, expected) in [
             ("127.0.0.1,127.0.0.2", None, "127.0.0.1 and 127.0.0.2 both refer to this host"),
             ("203.0.113.1,203.0.113.2", None, "this host is not in the list"),
             ("127.0.0.1", None, "list all hosts of the cluster"),
             ("127.0.0.1,b,127.0.0.1", None, "127.0.0.1 is listed twice, also as host 3"),
             ("127.0.0.1,127.0.0.2", Some("127.0.0.3"), "--host 127.0.0.3 is not in the list"),
         ] {
-            let told = hosts(names, own).unwrap_err();
-            assert!(told.contains(wanted), "{told}");
+            let message = hosts(names, own).unwrap_err();
+            assert!(message.contains(expected), "{message}");
         }
         assert_eq!(hosts("127.0.0.1,127.0.0.2", Some("127.0.0.2")).unwrap().own(), "127.0.0.2");
     }

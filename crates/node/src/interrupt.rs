@@ -20,7 +20,7 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(60);
 const EXIT_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// The signal that was received, or 0 if none.
-static INTERRUPTED: AtomicI32 = AtomicI32::new(0);
+static RECEIVED_SIGNAL: AtomicI32 = AtomicI32::new(0);
 
 /// Makes termination signals cancel this process's jobs, once the first job starts. The program's own signal
 /// handlers are preserved.
@@ -37,9 +37,9 @@ pub fn cancel_jobs_on_signal() {
 
 /// Terminates the process with the signal that interrupted it, if any. Call this after the final output.
 pub fn end_if_interrupted() {
-    match INTERRUPTED.load(Ordering::Relaxed) {
+    match RECEIVED_SIGNAL.load(Ordering::Relaxed) {
         0 => {}
-        signal => end(signal),
+        signal => exit_with_signal(signal),
     }
 }
 
@@ -60,7 +60,7 @@ pub fn when_stdin_closes() -> std::io::Result<()> {
     std::thread::Builder::new().name("stdin".into()).spawn(wait).map(drop)
 }
 
-fn end(signal: i32) {
+fn exit_with_signal(signal: i32) {
     // This returns only on failure.
     let refused = emulate_default_handler(signal);
     tracing::debug!(?refused, "the signal did not terminate the process");
@@ -68,18 +68,19 @@ fn end(signal: i32) {
 }
 
 fn on_signal(signal: i32) {
-    if INTERRUPTED.swap(signal, Ordering::Relaxed) != 0 || cancel_all() == 0 {
-        end(signal);
+    if RECEIVED_SIGNAL.swap(signal, Ordering::Relaxed) != 0 || cancel_all() == 0 {
+        exit_with_signal(signal);
     }
+
     let wait = move || {
-        let until = Instant::now() + CANCEL_TIMEOUT;
-        while cancel_all() > 0 && Instant::now() < until {
+        let deadline = Instant::now() + CANCEL_TIMEOUT;
+        while cancel_all() > 0 && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(50));
         }
         std::thread::sleep(EXIT_GRACE_PERIOD);
-        end(signal);
+        exit_with_signal(signal);
     };
     if std::thread::Builder::new().name("interrupted".into()).spawn(wait).is_err() {
-        end(signal);
+        exit_with_signal(signal);
     }
 }

@@ -80,8 +80,8 @@ impl ConfigSource for ZooKeeperConfig {
         config: &Config,
     ) -> streamkeeper_datastream::Result<(Arc<ConfigSnapshot>, Follow)> {
         let live = LiveConfig::open(config, job, documents)?;
-        let first = live.snapshot()?;
-        Ok((first, Box::new(|job| Ok(Box::new(live.follow(job)?)))))
+        let initial = live.snapshot()?;
+        Ok((initial, Box::new(|job| Ok(Box::new(live.follow(job)?)))))
     }
 }
 
@@ -116,8 +116,9 @@ impl LiveConfig {
     /// # Errors
     /// When ZooKeeper does not respond, or a document name is invalid.
     pub fn open(config: &Config, job: &str, documents: &BTreeSet<String>) -> Result<Self, Error> {
-        let named = |name: &String| Ok((name.clone(), Scope::of_job(job, name)?));
-        let names: BTreeMap<String, Scope> = documents.iter().map(named).collect::<Result<_, Error>>()?;
+        let with_scope = |name: &String| Ok((name.clone(), Scope::of_job(job, name)?));
+        let names: BTreeMap<String, Scope> =
+            documents.iter().map(with_scope).collect::<Result<_, Error>>()?;
         let store = connect(config)?;
         let zookeeper = store.zookeeper().clone();
         let watcher = block_on(Watcher::start(store, names.values().cloned().collect()))?;
@@ -132,7 +133,7 @@ impl LiveConfig {
     /// # Errors
     /// When the snapshot is too large for a checkpoint.
     pub fn snapshot(&self) -> Result<Arc<ConfigSnapshot>, Error> {
-        let snapshot = snapshot(&self.watcher, &self.names);
+        let snapshot = build_snapshot(&self.watcher, &self.names);
         snapshot.check_size().map_err(Error::TooLarge)?;
         Ok(Arc::new(snapshot))
     }
@@ -145,20 +146,20 @@ impl LiveConfig {
         self.follow_and_tell(job, |_, _| ())
     }
 
-    /// Like [`Self::follow`], and calls `tell` with the outcome of each new revision, or why it is ignored.
+    /// Like [`Self::follow`], and calls `report` with the outcome of each new revision, or why it is ignored.
     ///
     /// # Errors
     /// When the forwarding thread cannot be spawned.
     pub fn follow_and_tell(
         self,
         job: Reconfigurer,
-        tell: impl Fn(&str, Result<String, &str>) + Send + 'static,
+        report: impl Fn(&str, Result<String, &str>) + Send + 'static,
     ) -> Result<ConfigSubscription, Error> {
         let Self { zookeeper, mut watcher, names } = self;
         let follow = move || {
             loop {
-                let verdicts = match block_on(watcher.changed()) {
-                    Ok(verdicts) => verdicts,
+                let outcomes = match block_on(watcher.changed()) {
+                    Ok(outcomes) => outcomes,
                     Err(streamkeeper_coordination::Error::ZooKeeper(
                         streamkeeper_zookeeper::Error::Closed,
                     )) => return,
@@ -169,28 +170,39 @@ impl LiveConfig {
                         return;
                     }
                 };
-                for (scope, verdict) in &verdicts {
-                    if let UpdateOutcome::Ignored(reason) = verdict {
+
+                for (scope, outcome) in &outcomes {
+                    if let UpdateOutcome::Ignored(reason) = outcome {
                         tracing::warn!("configuration document {scope}: {reason}");
-                        tell(&scope.to_string(), Err(reason));
+                        report(&scope.to_string(), Err(reason));
                     }
                 }
+
                 let mut changed =
-                    verdicts.iter().filter(|(_, verdict)| *verdict == UpdateOutcome::Changed).peekable();
+                    outcomes.iter().filter(|(_, outcome)| *outcome == UpdateOutcome::Changed).peekable();
                 if changed.peek().is_none() {
                     continue;
                 }
-                let given = job.reconfigure(Arc::new(snapshot(&watcher, &names))).map_err(|e| e.to_string());
-                if let Err(error) = &given {
+                let applied =
+                    job.reconfigure(Arc::new(build_snapshot(&watcher, &names))).map_err(|e| e.to_string());
+                if let Err(error) = &applied {
                     tracing::warn!("ignoring a configuration change: {error}");
                 }
+
                 for (scope, _) in changed {
-                    let revision = watcher.in_force().find(|(of, _)| *of == scope).map(|(_, d)| d.revision);
-                    let how = format!("revision {}, with a checkpoint", revision.unwrap_or_default());
-                    tell(&scope.to_string(), given.as_ref().map(|()| how).map_err(String::as_str));
+                    let revision = watcher
+                        .in_force()
+                        .find(|(candidate, _)| *candidate == scope)
+                        .map(|(_, document)| document.revision);
+                    let description = format!("revision {}, with a checkpoint", revision.unwrap_or_default());
+                    report(
+                        &scope.to_string(),
+                        applied.as_ref().map(|()| description).map_err(String::as_str),
+                    );
                 }
             }
         };
+
         // The thread exits when the ZooKeeper handle is closed.
         std::thread::Builder::new().name("live-config".into()).spawn(follow).map_err(Error::Thread)?;
         Ok(ConfigSubscription(zookeeper))
@@ -220,14 +232,14 @@ pub fn close(zookeeper: &ZooKeeper) {
     }
 }
 
-fn snapshot(watcher: &Watcher, names: &BTreeMap<String, Scope>) -> ConfigSnapshot {
-    let in_force: BTreeMap<_, _> = watcher.in_force().collect();
-    let of_job = names.iter().filter_map(|(name, scope)| {
-        let document = in_force.get(scope)?;
+fn build_snapshot(watcher: &Watcher, names: &BTreeMap<String, Scope>) -> ConfigSnapshot {
+    let current: BTreeMap<_, _> = watcher.in_force().collect();
+    let documents = names.iter().filter_map(|(name, scope)| {
+        let document = current.get(scope)?;
         let data = if document.is_deleted() { serde_json::Value::Null } else { document.data.clone() };
         Some((name.clone(), ConfigDocument { revision: document.revision, data }))
     });
-    of_job.collect()
+    documents.collect()
 }
 
 #[deprecated(note = "renamed to `ConfigSubscription`")]

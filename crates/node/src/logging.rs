@@ -26,9 +26,9 @@ use tracing_subscriber::{EnvFilter, Layer};
 const MAX_LINE_BYTES: usize = 64 << 10;
 
 /// The log file, once one is configured.
-static FILE: Mutex<Option<RotatingFile>> = Mutex::new(None);
+static LOG_FILE: Mutex<Option<RotatingFile>> = Mutex::new(None);
 
-static JSON: AtomicBool = AtomicBool::new(false);
+static USE_JSON: AtomicBool = AtomicBool::new(false);
 
 /// Starts logging at the level in `STREAMKEEPER_LOG` (default `info`), unless the program has installed its
 /// own subscriber.
@@ -40,12 +40,12 @@ pub fn start() {
 
 /// Logs to this file as well from now on.
 pub fn to_file(file: RotatingFile) {
-    *FILE.lock().unwrap_or_else(PoisonError::into_inner) = Some(file);
+    *LOG_FILE.lock().unwrap_or_else(PoisonError::into_inner) = Some(file);
 }
 
 /// Switches JSON log lines on or off.
 pub fn set_json(json: bool) {
-    JSON.store(json, Ordering::Relaxed);
+    USE_JSON.store(json, Ordering::Relaxed);
 }
 
 /// Formats each event as one line.
@@ -62,14 +62,14 @@ impl Fields {
     fn add(&mut self, field: &Field, value: Value) {
         match (field.name(), value) {
             ("message", Value::String(message)) => self.message = hidden(&message).into_owned(),
-            (name, Value::String(text)) => self.put(name, hidden(&text).into_owned().into()),
-            (name, value) => self.put(name, value),
+            (name, Value::String(text)) => self.insert_if_absent(name, hidden(&text).into_owned().into()),
+            (name, value) => self.insert_if_absent(name, value),
         }
     }
 
     /// Adds a field, unless one with this name already exists.
-    fn put(&mut self, name: &'static str, value: Value) {
-        if !self.named.iter().any(|(known, _)| *known == name) {
+    fn insert_if_absent(&mut self, name: &'static str, value: Value) {
+        if !self.named.iter().any(|(existing, _)| *existing == name) {
             self.named.push((name, value));
         }
     }
@@ -121,25 +121,30 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LineFormatter {
         let mut fields = Fields::default();
         event.record(&mut fields);
         for span in context.event_scope(event).into_iter().flatten() {
-            if let Some(of_span) = span.extensions().get::<Fields>() {
-                of_span.named.iter().for_each(|(name, value)| fields.put(name, value.clone()));
+            if let Some(span_fields) = span.extensions().get::<Fields>() {
+                span_fields
+                    .named
+                    .iter()
+                    .for_each(|(name, value)| fields.insert_if_absent(name, value.clone()));
             }
         }
+
         let (time, meta) =
             (chrono::Utc::now().format("%Y-%m-%dT%H:%M:%S%.6fZ").to_string(), event.metadata());
-        let line = match JSON.load(Ordering::Relaxed) {
-            true => json(&time, meta.level().as_str(), meta.target(), fields),
-            false => text(&time, meta.level().as_str(), meta.target(), &fields),
+        let line = match USE_JSON.load(Ordering::Relaxed) {
+            true => format_json(&time, meta.level().as_str(), meta.target(), fields),
+            false => format_text(&time, meta.level().as_str(), meta.target(), &fields),
         };
+
         // A failure to write the log cannot be reported anywhere.
         let _ = std::io::stderr().lock().write_all(line.as_bytes());
-        if let Some(file) = FILE.lock().unwrap_or_else(PoisonError::into_inner).as_mut() {
+        if let Some(file) = LOG_FILE.lock().unwrap_or_else(PoisonError::into_inner).as_mut() {
             let _ = file.append(line.as_bytes());
         }
     }
 }
 
-fn text(time: &str, level: &str, target: &str, fields: &Fields) -> String {
+fn format_text(time: &str, level: &str, target: &str, fields: &Fields) -> String {
     let mut line = format!("{time} {level:>5} {target}: {}", fields.message);
     for (name, value) in &fields.named {
         // Writing to a string does not fail.
@@ -150,10 +155,10 @@ fn text(time: &str, level: &str, target: &str, fields: &Fields) -> String {
             other => write!(line, " {name}={other}"),
         };
     }
-    ended(one_line(&line).into_owned())
+    finish_line(one_line(&line).into_owned())
 }
 
-fn json(time: &str, level: &str, target: &str, fields: Fields) -> String {
+fn format_json(time: &str, level: &str, target: &str, fields: Fields) -> String {
     let mut object = Map::new();
     for (name, value) in
         [("timestamp", time), ("level", level), ("target", target), ("message", fields.message.as_str())]
@@ -163,10 +168,12 @@ fn json(time: &str, level: &str, target: &str, fields: Fields) -> String {
     for (name, value) in fields.named {
         object.entry(name).or_insert(value);
     }
+
     let line = one_line(&Value::Object(object.clone()).to_string()).into_owned();
     if line.len() < MAX_LINE_BYTES {
         return line + "\n";
     }
+
     // Truncated JSON would be invalid, so truncate the message and drop the fields.
     object.retain(|name, _| matches!(name.as_str(), "timestamp" | "level" | "target"));
     object.insert(
@@ -177,7 +184,7 @@ fn json(time: &str, level: &str, target: &str, fields: Fields) -> String {
 }
 
 /// Truncates the line to the maximum length and appends a newline.
-fn ended(mut line: String) -> String {
+fn finish_line(mut line: String) -> String {
     if line.len() >= MAX_LINE_BYTES {
         let end = (0..MAX_LINE_BYTES).rev().find(|end| line.is_char_boundary(*end)).unwrap_or(0);
         line.truncate(end);
@@ -198,13 +205,13 @@ mod tests {
             ("job", Value::from("ab")),
             ("subtask", Value::from(2)),
         ];
-        named.into_iter().for_each(|(name, value)| fields.put(name, value));
+        named.into_iter().for_each(|(name, value)| fields.insert_if_absent(name, value));
         fields
     }
 
     #[test]
     fn text_line_has_no_duplicate_fields() {
-        let line = text("T", "WARN", "a::b", &fields());
+        let line = format_text("T", "WARN", "a::b", &fields());
         assert_eq!(
             line,
             "T  WARN a::b: it failed:\\nthe disk is full subtask=1 operator=\"a -> b\" job=ab\n"
@@ -214,10 +221,10 @@ mod tests {
     #[test]
     fn oversized_json_line_stays_valid_json() {
         let parse = |line: String| serde_json::from_str::<Value>(&line).expect("JSON");
-        let line = parse(json("T", "WARN", "a::b", fields()));
+        let line = parse(format_json("T", "WARN", "a::b", fields()));
         assert_eq!((&line["message"], &line["subtask"]), (&"it failed:\nthe disk is full".into(), &1.into()));
         let long = Fields { message: "\n".repeat(MAX_LINE_BYTES), named: fields().named };
-        assert!(parse(json("T", "WARN", "a::b", long.clone()))["message"].is_string());
-        assert_eq!(text("T", "WARN", "a::b", &long).len(), MAX_LINE_BYTES);
+        assert!(parse(format_json("T", "WARN", "a::b", long.clone()))["message"].is_string());
+        assert_eq!(format_text("T", "WARN", "a::b", &long).len(), MAX_LINE_BYTES);
     }
 }

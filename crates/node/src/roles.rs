@@ -75,7 +75,7 @@ pub struct ClusterProcess {
 }
 
 /// Logs once which JVM settings are ignored.
-fn tell_ignored(config: &Config) {
+fn warn_about_jvm_options(config: &Config) {
     let ignored: Vec<&str> =
         config.entries().keys().map(String::as_str).filter(|key| is_of_jvm(key)).collect();
     if !ignored.is_empty() {
@@ -89,10 +89,10 @@ impl ClusterProcess {
     /// # Errors
     /// When the configuration is incomplete, or a port cannot be bound.
     pub fn job_manager(config: &Config, planner: PlannerFactory<'_>) -> Result<Self, Error> {
-        let logs = LogDestination::begin(config, "jobmanager", Path::new(LOG_DIRECTORY))?;
-        tell_ignored(config);
-        let warning = secret_key::of_process(config)?;
-        exposure_warnings::tell([logs.open_directories(config, None)]);
+        let logs = LogDestination::open(config, "jobmanager", Path::new(LOG_DIRECTORY))?;
+        warn_about_jvm_options(config);
+        let warning = secret_key::init_from_config(config)?;
+        exposure_warnings::log_and_join([logs.permissions_warning(config, None)]);
         let (job_manager, rest) = start_job_manager(config, None, None, &logs, warning, planner)?;
         let announcement = format!("jobmanager {}; REST API on {}", job_manager.handle().id(), rest.url());
         let job_manager = Some((job_manager, rest));
@@ -111,9 +111,9 @@ impl ClusterProcess {
     /// # Errors
     /// As [`Self::job_manager`].
     pub fn task_manager(config: &Config, planner: PlannerFactory<'_>) -> Result<Self, Error> {
-        let logs = LogDestination::begin(config, "taskmanager", Path::new(LOG_DIRECTORY))?;
-        tell_ignored(config);
-        let warning = secret_key::of_process(config)?;
+        let logs = LogDestination::open(config, "taskmanager", Path::new(LOG_DIRECTORY))?;
+        warn_about_jvm_options(config);
+        let warning = secret_key::init_from_config(config)?;
         let worker = start_task_manager(config, None, &logs, warning, planner)?;
         let announcement = format!(
             "taskmanager {}; {} slots; exchange on {}",
@@ -142,7 +142,7 @@ impl ClusterProcess {
         zookeeper_port: u16,
         planner: PlannerFactory<'_>,
     ) -> Result<Self, Error> {
-        Self::begin(config, directory, zookeeper_port, None, planner)
+        Self::start_standalone(config, directory, zookeeper_port, None, planner)
     }
 
     /// Starts one host of a multi-host cluster. Like [`Self::standalone`], but the keeper joins an ensemble.
@@ -158,10 +158,10 @@ impl ClusterProcess {
         planner: PlannerFactory<'_>,
     ) -> Result<Self, Error> {
         hosts.configure(&mut config)?;
-        Self::begin(config, directory, zookeeper_port, Some(hosts), planner)
+        Self::start_standalone(config, directory, zookeeper_port, Some(hosts), planner)
     }
 
-    fn begin(
+    fn start_standalone(
         mut config: Config,
         directory: &Path,
         zookeeper_port: u16,
@@ -170,37 +170,46 @@ impl ClusterProcess {
     ) -> Result<Self, Error> {
         let directory = std::path::absolute(directory)
             .map_err(|e| Error::configuration(format!("--data-dir {}: {e}", directory.display())))?;
-        let logs = LogDestination::begin(&config, "standalone", &directory.join("log"))?;
-        tell_ignored(&config);
-        let mut zookeeper = String::new();
+        let logs = LogDestination::open(&config, "standalone", &directory.join("log"))?;
+        warn_about_jvm_options(&config);
+
+        let mut keeper_note = String::new();
         let warning;
         let keeper = match ClusterConfig::new(config.clone()).quorum() {
             Some(_) => {
-                warning = secret_key::of_process(&config)?;
+                warning = secret_key::init_from_config(&config)?;
                 None
             }
             None => {
-                let kept =
+                let data_dir_error =
                     |error| Error::configuration(format!("--data-dir {}: {error}", directory.display()));
-                private::create_dir_all(&directory).map_err(kept)?;
-                let shared = hosts_secret(&config).map_err(Error::configuration)?;
+                private::create_dir_all(&directory).map_err(data_dir_error)?;
+                let shared_secret = hosts_secret(&config).map_err(Error::configuration)?;
                 warning = match hosts {
                     Some(hosts) => {
-                        let key = if shared.is_some() { None } else { secret_key::of_process(&config)? };
-                        let told = exposure_warnings::keepers(&hosts.bind(), shared.is_some())
-                            .into_iter()
-                            .chain(key);
-                        Some(told.collect::<Vec<_>>().join("\n")).filter(|told| !told.is_empty())
+                        let key_warning = if shared_secret.is_some() {
+                            None
+                        } else {
+                            secret_key::init_from_config(&config)?
+                        };
+                        let warnings =
+                            exposure_warnings::for_ensemble(&hosts.bind(), shared_secret.is_some())
+                                .into_iter()
+                                .chain(key_warning);
+                        Some(warnings.collect::<Vec<_>>().join("\n")).filter(|warnings| !warnings.is_empty())
                     }
                     None => None,
                 };
+
                 // Once the keeper runs, this process has exclusive use of the directory.
-                let keeper = start_keeper(&config, &directory, zookeeper_port, hosts, shared.clone())?;
-                secret_key::of_directory(&directory, shared.as_ref(), hosts.is_none())?;
-                let is_told = znode_acls::is_told(&config);
-                let logs_in = hosts.is_none() && znode_acls::log_in(&mut config, &directory)?;
+                let keeper = start_keeper(&config, &directory, zookeeper_port, hosts, shared_secret.clone())?;
+                secret_key::init_from_directory(&directory, shared_secret.as_ref(), hosts.is_none())?;
+                let has_explicit_credentials = znode_acls::is_configured_explicitly(&config);
+                let uses_credentials =
+                    hosts.is_none() && znode_acls::configure_credentials(&mut config, &directory)?;
                 // A cluster that no longer authenticates reopens the znodes that it had protected.
-                let is_owner = logs_in || shared.is_some() || !is_told;
+                let manages_acls = uses_credentials || shared_secret.is_some() || !has_explicit_credentials;
+
                 let address = keeper
                     .keeper
                     .client_address()
@@ -209,32 +218,35 @@ impl ClusterProcess {
                 config.set(ZOOKEEPER_QUORUM, &quorum).map_err(Error::failed)?;
                 config.set(HA_TYPE, "zookeeper").map_err(Error::failed)?;
                 config.reset_zookeeper_client();
-                if is_owner {
-                    let server =
-                        hosts.map_or_else(|| address.to_string(), |hosts| hosts.keeper(address.port()));
-                    let owner = ZnodeOwner::new(&config, server, keeper.administrator.clone())?;
+
+                if manages_acls {
+                    let server = hosts
+                        .map_or_else(|| address.to_string(), |hosts| hosts.keeper_address(address.port()));
+                    let owner = ZnodeOwner::new(&config, server, keeper.superuser_credentials.clone())?;
                     match hosts {
-                        None => owner.take_over(&keeper.joins)?,
-                        Some(_) => owner.take_over_later(Arc::downgrade(&keeper.joins))?,
+                        None => owner.take_over(&keeper.liveness_token)?,
+                        Some(_) => owner.take_over_later(Arc::downgrade(&keeper.liveness_token))?,
                     }
                 }
-                zookeeper = format!("; ZooKeeper on {address}");
+                keeper_note = format!("; ZooKeeper on {address}");
                 Some(keeper)
             }
         };
+
         // Other hosts could not read checkpoints in this host's data directory.
         let own_directory = hosts.is_none().then_some(&*directory);
         let (job_manager, rest) = start_job_manager(
             &config,
             own_directory,
-            keeper.as_ref().map(|of| &of.keeper),
+            keeper.as_ref().map(|host_keeper| &host_keeper.keeper),
             &logs,
             warning,
             planner,
         )?;
         let worker = start_task_manager(&config, Some(&directory), &logs, None, planner)?;
+
         let announcement = format!(
-            "standalone: data in {}; REST API on {}{zookeeper}; {} slots",
+            "standalone: data in {}; REST API on {}{keeper_note}; {} slots",
             directory.display(),
             rest.url(),
             worker.slots
@@ -275,9 +287,13 @@ impl ClusterProcess {
     /// When the keeper cannot persist its data.
     pub fn stop(self) -> Result<(), Error> {
         let timeout = ClusterConfig::new(self.config).drain_timeout();
-        if let Some(worker) = self.worker.as_ref().filter(|_| signals::should_drain() && !timeout.is_zero()) {
+        if let Some(worker) = &self.worker
+            && signals::should_drain()
+            && !timeout.is_zero()
+        {
             worker.task_manager.drain(timeout, || !signals::should_drain());
         }
+
         // Stop the JobManager first. If it saw its own TaskManager leave, it would fail the jobs that have no
         // restart strategy.
         if let Some((job_manager, rest)) = self.job_manager {
@@ -287,8 +303,8 @@ impl ClusterProcess {
         if let Some(worker) = self.worker {
             worker.task_manager.stop();
         }
-        let Some(HostKeeper { keeper, joins, .. }) = self.keeper else { return Ok(()) };
-        drop(joins);
+        let Some(HostKeeper { keeper, liveness_token, .. }) = self.keeper else { return Ok(()) };
+        drop(liveness_token);
         keeper.stop().map_err(Error::failed)
     }
 }
@@ -298,11 +314,11 @@ fn start_keeper(
     directory: &Path,
     port: u16,
     hosts: Option<&Hosts>,
-    shared: Option<Plain>,
+    shared_secret: Option<Plain>,
 ) -> Result<HostKeeper, Error> {
-    let data = directory.join("zookeeper");
+    let data_dir = directory.join("zookeeper");
     let pairs = [
-        ("dataDir", data.display().to_string()),
+        ("dataDir", data_dir.display().to_string()),
         ("clientPort", port.to_string()),
         ("clientPortAddress", hosts.map_or_else(|| "127.0.0.1".into(), Hosts::bind)),
         ("admin.enableServer", "false".into()),
@@ -312,16 +328,18 @@ fn start_keeper(
         ("maxCnxns", "4000".into()),
     ];
     let mut pairs = pairs.map(|(key, value)| (key.to_owned(), value)).to_vec();
+
     if let Some(hosts) = hosts {
         let tls = ClusterConfig::new(config.clone()).tls().map_err(Error::configuration)?;
         return host_keeper::start(
-            &data,
+            &data_dir,
             pairs,
             hosts,
-            shared.map(|secret| EnsembleCredentials { secret, tls }),
+            shared_secret.map(|secret| EnsembleCredentials { secret, tls }),
         );
     }
-    let (administrator, digest) = host_keeper::administrator()?;
+
+    let (superuser_credentials, digest) = host_keeper::generate_superuser()?;
     pairs.push(digest);
     let (config, warnings) =
         streamkeeper_keeper::config::Config::from_sources(None, pairs).map_err(Error::configuration)?;
@@ -334,19 +352,19 @@ fn start_keeper(
          high-availability.zookeeper.quorum"
         ))
     })?;
-    Ok(HostKeeper { keeper, joins: Arc::default(), administrator })
+    Ok(HostKeeper { keeper, liveness_token: Arc::default(), superuser_credentials })
 }
 
 fn start_job_manager(
     config: &Config,
-    data: Option<&Path>,
+    data_dir: Option<&Path>,
     keeper: Option<&Keeper>,
     logs: &LogDestination,
     warning: Option<String>,
     planner: PlannerFactory<'_>,
 ) -> Result<(JobManager, RestServer), Error> {
     let cluster = ClusterConfig::new(config.clone());
-    let checkpoints = cluster.checkpoint_directory().or_else(|| Some(data?.join("checkpoints")));
+    let checkpoints = cluster.checkpoint_directory().or_else(|| Some(data_dir?.join("checkpoints")));
     let Some(checkpoints) = checkpoints else {
         return Err(Error::configuration(
             "set execution.checkpointing.dir (or high-availability.storageDir) to a directory that \
@@ -356,40 +374,44 @@ fn start_job_manager(
     let checkpoints = streamkeeper_files::path::absolute(&checkpoints).map_err(|e| {
         Error::configuration(format!("execution.checkpointing.dir {}: {e}", checkpoints.display()))
     })?;
+
     let rest_tls = cluster.rest_server_tls().map_err(Error::configuration)?;
     let tls = rest_tls.as_ref().map(RestTls::new).transpose().map_err(Error::configuration)?;
     let access = Authenticator::new(cluster.access()).map_err(Error::configuration)?.map(Arc::new);
     let rest = RestListener::bind_first(&cluster.rest_bind()).map_err(Error::failed)?;
-    let internal = cluster.tls().map_err(Error::configuration)?;
+    let internal_tls = cluster.tls().map_err(Error::configuration)?;
     let rpc_host = config.get("jobmanager.bind-host").unwrap_or_default();
     let zookeeper = cluster.zookeeper().map_err(Error::configuration)?;
+
     // With an embedded keeper, the cluster sets the ACLs itself.
     let is_open = keeper.is_none() && matches!(zookeeper.access, streamkeeper_zookeeper::Access::Open);
-    let own = [
-        exposure_warnings::rest(rest.address(), tls.is_some(), cluster.has_rest_login()),
-        exposure_warnings::between_processes(InternalPort::Rpc, rpc_host, internal.is_some()),
-        exposure_warnings::znodes(&zookeeper.quorum, cluster.has_rest_login() && is_open),
+    let own_warnings = [
+        exposure_warnings::for_rest_api(rest.address(), tls.is_some(), cluster.has_rest_login()),
+        exposure_warnings::for_internal_port(InternalPort::Rpc, rpc_host, internal_tls.is_some()),
+        exposure_warnings::for_open_znodes(&zookeeper.quorum, cluster.has_rest_login() && is_open),
     ];
-    let warning = exposure_warnings::tell(own.into_iter().chain([warning]));
-    let of_both = internal.iter().chain(&rest_tls).flat_map(|tls| [&tls.key_store, &tls.trust_store]);
-    let files = of_both.flatten().map(|store| store.location.clone());
-    let page = format!("{}:{}", cluster.rest_host(), rest.address().port());
-    let watched = AlertOptions {
+    let warning = exposure_warnings::log_and_join(own_warnings.into_iter().chain([warning]));
+
+    let stores = internal_tls.iter().chain(&rest_tls).flat_map(|tls| [&tls.key_store, &tls.trust_store]);
+    let files = stores.flatten().map(|store| store.location.clone());
+    let rest_address = format!("{}:{}", cluster.rest_host(), rest.address().port());
+    let alert_options = AlertOptions {
         certificates: files.collect(),
         checkpoints: Some(checkpoints.clone()),
-        page: page.clone(),
+        page: rest_address.clone(),
         tls: tls.clone(),
     };
+
     let options = JobManagerOptions {
         bind: cluster.rpc_bind(),
         host: cluster.rpc_host(),
-        rest_address: page,
+        rest_address,
         heartbeat: cluster.heartbeat(),
-        tls: internal,
+        tls: internal_tls,
         has_login: cluster.has_rest_login(),
         stabilization: cluster.stabilization(),
         gc_interval: cluster.gc_interval(),
-        journal: logs.0.as_ref().map(|place| cluster.journal(place.file("events.jsonl"))),
+        journal: logs.0.as_ref().map(|lease| cluster.journal(lease.file("events.jsonl"))),
         ..JobManagerOptions::new(
             "jobmanager",
             cluster.layout().map_err(Error::configuration)?,
@@ -397,23 +419,25 @@ fn start_job_manager(
             checkpoints.clone(),
         )
     };
+
     let planner = planner(config, true);
     let console = planner.console();
     let job_manager = JobManager::start_with(options, cluster.placement(), planner).map_err(Error::failed)?;
-    let alerts = Alerts::start(job_manager.handle(), watched).map_err(Error::failed)?;
+    let alerts = Alerts::start(job_manager.handle(), alert_options).map_err(Error::failed)?;
+
     let (sessions, idleness) = cluster.gateway_limits();
-    let shown = RestOptions {
+    let rest_options = RestOptions {
         configuration: config.entries().clone(),
         log_files: logs.files(),
         alerts: Some(alerts),
         tls,
         access,
-        audit: cluster.audit_log(logs.0.as_ref().map(|place| place.file("audit.jsonl"))),
+        audit: cluster.audit_log(logs.0.as_ref().map(|lease| lease.file("audit.jsonl"))),
         warning,
         console,
         gateway: GatewayLimits { sessions, idleness },
         checkpoints: Some(checkpoints),
-        savepoints: config.job().savepoint_directory.or_else(|| Some(data?.join("savepoints"))),
+        savepoints: config.job().savepoint_directory.or_else(|| Some(data_dir?.join("savepoints"))),
         keeper_metrics: keeper.map(|keeper| {
             let core = keeper.core().clone();
             // A stopped keeper has no metrics.
@@ -421,7 +445,7 @@ fn start_job_manager(
         }),
         ..RestOptions::default()
     };
-    let rest = rest.serve(job_manager.handle(), shown).map_err(Error::failed)?;
+    let rest = rest.serve(job_manager.handle(), rest_options).map_err(Error::failed)?;
     Ok((job_manager, rest))
 }
 
@@ -430,32 +454,34 @@ struct LogDestination(Option<LogNameLease>);
 
 impl LogDestination {
     /// Starts logging to a file, unless that is disabled. An unusable default directory is not an error.
-    fn begin(config: &Config, kind: &str, default: &Path) -> Result<Self, Error> {
+    fn open(config: &Config, kind: &str, default: &Path) -> Result<Self, Error> {
         let cluster = ClusterConfig::new(config.clone());
         logging::set_json(cluster.log_json());
-        let said = cluster.log_directory();
-        let directory = match &said {
+        let configured = cluster.log_directory();
+        let directory = match &configured {
             Some(None) => return Ok(Self(None)),
             Some(Some(directory)) => directory.as_path(),
             None => default,
         };
-        let (max_bytes, kept) = cluster.log_size();
-        let begun = LogNameLease::take(directory, kind).and_then(|place| {
-            let out = Mutex::new(RotatingFile::open(&place.file("out"), max_bytes, kept)?);
-            logging::to_file(RotatingFile::open(&place.file("log"), max_bytes, kept)?);
-            let printed = Mutex::new(JobOutputFiles::new(place.clone()));
+
+        let (max_bytes, max_files) = cluster.log_size();
+        let opened = LogNameLease::take(directory, kind).and_then(|lease| {
+            let out = Mutex::new(RotatingFile::open(&lease.file("out"), max_bytes, max_files)?);
+            logging::to_file(RotatingFile::open(&lease.file("log"), max_bytes, max_files)?);
+            let job_output = Mutex::new(JobOutputFiles::new(lease.clone()));
             print::copy_to(move |job, lines| {
                 // If the append fails, the lines still go to standard output.
                 let _ = out.lock().unwrap_or_else(PoisonError::into_inner).append(lines);
                 if !job.is_empty() {
-                    let _ = printed.lock().unwrap_or_else(PoisonError::into_inner).append(job, lines);
+                    let _ = job_output.lock().unwrap_or_else(PoisonError::into_inner).append(job, lines);
                 }
             });
-            Ok(place)
+            Ok(lease)
         });
-        match begun {
-            Ok(place) => Ok(Self(Some(place))),
-            Err(error) if said.is_none() => {
+
+        match opened {
+            Ok(lease) => Ok(Self(Some(lease))),
+            Err(error) if configured.is_none() => {
                 tracing::warn!(
                     "cannot create a log file in {}: {error}; set env.log.dir to another directory",
                     directory.display()
@@ -466,13 +492,13 @@ impl LogDestination {
         }
     }
 
-    /// The permissions warning for the log directory, a local checkpoint directory, and `data`.
-    fn open_directories(&self, config: &Config, data: Option<&Path>) -> Option<String> {
-        let logs = self.0.as_ref().map(|place| place.file("log"));
+    /// The permissions warning for the log directory, a local checkpoint directory, and `data_dir`.
+    fn permissions_warning(&self, config: &Config, data_dir: Option<&Path>) -> Option<String> {
+        let logs = self.0.as_ref().map(|lease| lease.file("log"));
         let checkpoints = ClusterConfig::new(config.clone()).checkpoint_directory();
         let checkpoints = checkpoints.filter(|path| !streamkeeper_files::path::is_remote(path));
-        let all = [logs.as_deref().and_then(Path::parent), checkpoints.as_deref(), data];
-        exposure_warnings::directories(&all.into_iter().flatten().collect::<Vec<_>>())
+        let all = [logs.as_deref().and_then(Path::parent), checkpoints.as_deref(), data_dir];
+        exposure_warnings::for_directories(&all.into_iter().flatten().collect::<Vec<_>>())
     }
 
     fn files(&self) -> Option<LogFiles> {
@@ -490,22 +516,24 @@ struct Worker {
 
 fn start_task_manager(
     config: &Config,
-    data: Option<&Path>,
+    data_dir: Option<&Path>,
     logs: &LogDestination,
     warning: Option<String>,
     planner: PlannerFactory<'_>,
 ) -> Result<Worker, Error> {
     let cluster = ClusterConfig::new(config.clone());
-    let memory = state_memory(config, data.map(Path::to_owned));
+    let memory = state_memory(config, data_dir.map(Path::to_owned));
     let host_options = cluster.host_options(memory.directory());
     memory.configure();
+
     let (bind_host, port, host) = cluster.exchange();
     let tls = cluster.tls().map_err(Error::configuration)?;
-    let own = [
-        exposure_warnings::between_processes(InternalPort::Exchange, &bind_host, tls.is_some()),
-        logs.open_directories(config, data),
+    let own_warnings = [
+        exposure_warnings::for_internal_port(InternalPort::Exchange, &bind_host, tls.is_some()),
+        logs.permissions_warning(config, data_dir),
     ];
-    let warning = exposure_warnings::tell(own.into_iter().chain([warning]));
+    let warning = exposure_warnings::log_and_join(own_warnings.into_iter().chain([warning]));
+
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(EXCHANGE_THREADS)
         .thread_name("exchange")
@@ -515,6 +543,7 @@ fn start_task_manager(
     let settings =
         NetworkSettings { bind_host, port, host, connect_timeout: CONNECT_TIMEOUT, tls: tls.clone() };
     let exchange = Arc::new(runtime.block_on(NetworkEnvironment::start(&settings)).map_err(Error::failed)?);
+
     let layout = cluster.layout().map_err(Error::configuration)?;
     let zookeeper = cluster.zookeeper().map_err(Error::configuration)?;
     let name = cluster.resource_id().unwrap_or_else(|| "taskmanager".into());
@@ -529,6 +558,7 @@ fn start_task_manager(
         warning,
         ..TaskManagerOptions::new(name, layout, zookeeper)
     };
+
     let task_manager =
         TaskManager::start_with(options, host_options, planner(config, false)).map_err(Error::failed)?;
     task_manager.monitor(&exchange);

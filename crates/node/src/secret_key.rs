@@ -13,19 +13,23 @@ use streamkeeper_dataflow::config::Config;
 use streamkeeper_files::private;
 
 use crate::roles::Error;
-use crate::znode_acls::secret;
+use crate::znode_acls::random_secret;
 
 /// The prefix of the warning from a process that has no key.
 pub const NO_SECRET_KEY: &str = "There is no key for passwords in SQL";
 
 /// The name of the key file in the data directory.
-const FILE: &str = "secret-key";
+const KEY_FILE_NAME: &str = "secret-key";
 
 /// Sets up the key of a process with its own data directory. Unless it is the whole cluster (`is_alone`),
 /// other hosts must be able to decrypt its data, so it encrypts nothing without a shared secret.
-pub(crate) fn of_directory(directory: &Path, shared: Option<&Plain>, is_alone: bool) -> Result<(), Error> {
-    let path = directory.join(FILE);
-    let wrong = |reason: &dyn std::fmt::Display| {
+pub(crate) fn init_from_directory(
+    directory: &Path,
+    shared_secret: Option<&Plain>,
+    is_alone: bool,
+) -> Result<(), Error> {
+    let path = directory.join(KEY_FILE_NAME);
+    let key_error = |reason: &dyn std::fmt::Display| {
         Error::Configuration(format!(
             "cannot use the key file for passwords in SQL, {}: {reason}",
             path.display()
@@ -34,40 +38,42 @@ pub(crate) fn of_directory(directory: &Path, shared: Option<&Plain>, is_alone: b
     let read = || match std::fs::read_to_string(&path) {
         Ok(keys) => Ok(Some(keys)),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(wrong(&error)),
+        Err(error) => Err(key_error(&error)),
     };
-    let keys = match (read()?, shared.map(derived)) {
-        (known, Some(key)) => {
-            let known = known.unwrap_or_default();
-            let is_first = known.split_whitespace().next() == Some(key.expose());
-            let keys = if is_first { known } else { format!("{}\n{known}", key.expose()) };
+
+    let keys = match (read()?, shared_secret.map(derive_key)) {
+        (stored, Some(key)) => {
+            let stored = stored.unwrap_or_default();
+            let is_first = stored.split_whitespace().next() == Some(key.expose());
+            let keys = if is_first { stored } else { format!("{}\n{stored}", key.expose()) };
             if !is_first {
-                private::write(&path, keys.as_bytes()).map_err(|error| wrong(&error))?;
+                private::write(&path, keys.as_bytes()).map_err(|error| key_error(&error))?;
             }
             keys
         }
-        (Some(known), None) => known,
+        (Some(stored), None) => stored,
         (None, None) if is_in_environment() || !is_alone => return Ok(()),
         (None, None) => {
-            let key = format!("{}{}\n", secret()?, secret()?);
-            private::write_new(&path, key.as_bytes()).map_err(|error| wrong(&error))?;
+            let key = format!("{}{}\n", random_secret()?, random_secret()?);
+            private::write_new(&path, key.as_bytes()).map_err(|error| key_error(&error))?;
             read()?.unwrap_or(key)
         }
     };
-    let sharing = match (shared, is_alone) {
+
+    let sharing = match (shared_secret, is_alone) {
         (Some(_), _) => Sharing::Shared,
         (None, true) => Sharing::Alone,
         (None, false) => Sharing::Unknown,
     };
-    Key::give(keys, sharing).map_err(|error| wrong(&error))
+    Key::give(keys, sharing).map_err(|error| key_error(&error))
 }
 
 /// Sets up the key that all processes of the cluster must share. Returns a warning if there is none.
-pub(crate) fn of_process(config: &Config) -> Result<Option<String>, Error> {
-    let wrong = |error: &dyn std::fmt::Display| Error::Configuration(error.to_string());
-    if let Some(shared) = hosts_secret(config).map_err(|error| wrong(&error))? {
-        let key = derived(&shared).expose().to_owned();
-        Key::give(key, Sharing::Shared).map_err(|error| wrong(&error))?;
+pub(crate) fn init_from_config(config: &Config) -> Result<Option<String>, Error> {
+    let key_error = |error: &dyn std::fmt::Display| Error::Configuration(error.to_string());
+    if let Some(shared_secret) = hosts_secret(config).map_err(|error| key_error(&error))? {
+        let key = derive_key(&shared_secret).expose().to_owned();
+        Key::give(key, Sharing::Shared).map_err(|error| key_error(&error))?;
         return Ok(None);
     }
     Ok((!is_in_environment()).then(|| {
@@ -79,8 +85,8 @@ pub(crate) fn of_process(config: &Config) -> Result<Option<String>, Error> {
     }))
 }
 
-fn derived(shared: &Plain) -> Plain {
-    shared.derived("key for passwords in SQL")
+fn derive_key(shared_secret: &Plain) -> Plain {
+    shared_secret.derived("key for passwords in SQL")
 }
 
 #[cfg(test)]
@@ -90,19 +96,21 @@ mod tests {
     #[test]
     fn key_is_generated_once_and_new_secret_takes_precedence() {
         let directory = tempfile::tempdir().expect("a directory");
-        let read = || std::fs::read_to_string(directory.path().join(FILE)).expect("there");
-        of_directory(directory.path(), None, false).expect("none");
-        assert!(!directory.path().join(FILE).exists(), "other hosts would not have it");
-        of_directory(directory.path(), None, true).expect("made");
+        let read = || std::fs::read_to_string(directory.path().join(KEY_FILE_NAME)).expect("there");
+        init_from_directory(directory.path(), None, false).expect("none");
+        assert!(!directory.path().join(KEY_FILE_NAME).exists(), "other hosts would not have it");
+        init_from_directory(directory.path(), None, true).expect("made");
         let first = read();
-        of_directory(directory.path(), None, true).expect("there");
+        init_from_directory(directory.path(), None, true).expect("there");
         assert_eq!((read(), first.trim().len()), (first.clone(), 64));
         for _ in 0..2 {
-            of_directory(directory.path(), Some(&Plain::new("a secret of all hosts")), false).expect("added");
+            init_from_directory(directory.path(), Some(&Plain::new("a secret of all hosts")), false)
+                .expect("added");
             assert!(read().ends_with(&format!("\n{first}")) && read().lines().count() == 2, "{}", read());
         }
-        std::fs::write(directory.path().join(FILE), "broken").expect("written");
-        let told = of_directory(directory.path(), None, true).expect_err("it is no key").to_string();
-        assert!(told.contains("secret-key") && !told.contains("broken"), "{told}");
+        std::fs::write(directory.path().join(KEY_FILE_NAME), "broken").expect("written");
+        let message =
+            init_from_directory(directory.path(), None, true).expect_err("it is no key").to_string();
+        assert!(message.contains("secret-key") && !message.contains("broken"), "{message}");
     }
 }

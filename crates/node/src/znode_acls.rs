@@ -24,10 +24,10 @@ use streamkeeper_zookeeper::Access;
 use crate::roles::Error;
 
 /// The default user name with which the cluster authenticates.
-const USER: &str = "streamkeeper";
+const DEFAULT_USER: &str = "streamkeeper";
 
 /// The name of the credentials file in the data directory.
-const FILE: &str = "zookeeper-login";
+const CREDENTIALS_FILE_NAME: &str = "zookeeper-login";
 
 /// Number of znode requests that are sent before their responses are read.
 const PIPELINE_DEPTH: usize = 500;
@@ -36,23 +36,23 @@ const PIPELINE_DEPTH: usize = 500;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Whether ZooKeeper credentials or ACLs are configured explicitly.
-pub(crate) fn is_told(config: &Config) -> bool {
+pub(crate) fn is_configured_explicitly(config: &Config) -> bool {
     [ZOOKEEPER_ACL, ZOOKEEPER_DIGEST].iter().any(|key| config.entries().contains_key(*key))
 }
 
 /// Sets up keeper credentials if the cluster has or had users, unless they are configured explicitly. Returns
 /// whether the znodes must be [taken over](ZnodeOwner::take_over).
-pub(crate) fn log_in(config: &mut Config, directory: &Path) -> Result<bool, Error> {
-    let path = directory.join(FILE);
-    let is_told = is_told(config);
+pub(crate) fn configure_credentials(config: &mut Config, directory: &Path) -> Result<bool, Error> {
+    let path = directory.join(CREDENTIALS_FILE_NAME);
+    let is_explicit = is_configured_explicitly(config);
     if !path.exists() {
-        if is_told || !ClusterConfig::new(config.clone()).has_rest_login() {
+        if is_explicit || !ClusterConfig::new(config.clone()).has_rest_login() {
             return Ok(false);
         }
         let failed = |error| {
             Error::Failed(format!("cannot store the ZooKeeper credentials in {}: {error}", path.display()))
         };
-        let line = format!("{USER}:{}\n", secret()?);
+        let line = format!("{DEFAULT_USER}:{}\n", random_secret()?);
         private::write_new(&path, line.as_bytes()).map_err(failed)?;
         tracing::info!(
             "the cluster has users, so its znodes are protected: direct access through ZooKeeper's \
@@ -60,10 +60,11 @@ pub(crate) fn log_in(config: &mut Config, directory: &Path) -> Result<bool, Erro
             path.display()
         );
     }
+
     let set = |config: &mut Config, key, value: &str| {
         config.set(key, value).map(drop).map_err(Error::Configuration)
     };
-    if !is_told {
+    if !is_explicit {
         set(config, ZOOKEEPER_ACL, "creator")?;
     }
     if !config.entries().contains_key(ZOOKEEPER_DIGEST) {
@@ -73,7 +74,7 @@ pub(crate) fn log_in(config: &mut Config, directory: &Path) -> Result<bool, Erro
 }
 
 /// Generates a random secret.
-pub(crate) fn secret() -> Result<String, Error> {
+pub(crate) fn random_secret() -> Result<String, Error> {
     let mut bytes = [0; 16];
     let failed = |error| Error::Failed(format!("the system's random number generator failed: {error}"));
     std::fs::File::open("/dev/urandom")
@@ -87,7 +88,7 @@ pub(crate) struct ZnodeOwner {
     /// The keeper's address.
     server: String,
     /// The keeper's superuser credentials.
-    administrator: String,
+    superuser_credentials: String,
     /// The root of the cluster's znode subtree.
     base: String,
     /// The identity that must have all permissions. The ACL is replaced on znodes where it does not.
@@ -97,26 +98,27 @@ pub(crate) struct ZnodeOwner {
 
 impl ZnodeOwner {
     /// Derives the owner and ACL from the configuration.
-    pub(crate) fn new(config: &Config, server: String, administrator: String) -> Result<Self, Error> {
-        let wrong = |error: streamkeeper_cluster::Error| Error::Configuration(error.to_string());
+    pub(crate) fn new(config: &Config, server: String, superuser_credentials: String) -> Result<Self, Error> {
+        let invalid = |error: streamkeeper_cluster::Error| Error::Configuration(error.to_string());
         let cluster = ClusterConfig::new(config.clone());
-        let base = cluster.layout().map_err(wrong)?.base().to_owned();
-        let options = cluster.zookeeper().map_err(wrong)?;
-        let login = options.digest.map(|(user, password)| {
+        let base = cluster.layout().map_err(invalid)?.base().to_owned();
+        let options = cluster.zookeeper().map_err(invalid)?;
+
+        let identity = options.digest.map(|(user, password)| {
             Id::new("digest", &DigestAlgorithm::default().digest_of(format!("{user}:{password}").as_bytes()))
         });
-        let (owner, acl): (_, Acls) = match login {
+        let (owner, acl): (_, Acls) = match identity {
             Some(owner) if options.access == Access::Creator => {
                 (owner.clone(), Arc::new([Acl { perms: perms::ALL, id: owner }]))
             }
-            login => (login.unwrap_or_else(|| Id::new("world", "anyone")), OPEN_ACL_UNSAFE.clone()),
+            identity => (identity.unwrap_or_else(|| Id::new("world", "anyone")), OPEN_ACL_UNSAFE.clone()),
         };
-        Ok(Self { server, administrator, base, owner, acl })
+        Ok(Self { server, superuser_credentials, base, owner, acl })
     }
 
     /// Applies the ACL to the cluster's znodes. On failure, retries for as long as the keeper runs.
     pub(crate) fn take_over(self, alive: &Arc<()>) -> Result<(), Error> {
-        if self.try_once() {
+        if self.try_update_acls() {
             return Ok(());
         }
         let alive = Arc::downgrade(alive);
@@ -125,17 +127,17 @@ impl ZnodeOwner {
 
     /// Takes over the znodes in the background, because the ensemble may have no quorum yet.
     pub(crate) fn take_over_later(self, alive: Weak<()>) -> Result<(), Error> {
-        let again = move || {
-            while alive.upgrade().is_some() && !self.try_once() {
+        let retry = move || {
+            while alive.upgrade().is_some() && !self.try_update_acls() {
                 std::thread::sleep(RETRY_DELAY);
             }
         };
-        let thread = std::thread::Builder::new().name("znodes".into()).spawn(again);
+        let thread = std::thread::Builder::new().name("znodes".into()).spawn(retry);
         thread.map(drop).map_err(|error| Error::Failed(format!("cannot start a thread: {error}")))
     }
 
-    fn try_once(&self) -> bool {
-        match self.change_all() {
+    fn try_update_acls(&self) -> bool {
+        match self.update_acls() {
             Ok(0) => true,
             Ok(changed) if *self.acl == **OPEN_ACL_UNSAFE => {
                 tracing::warn!(
@@ -166,30 +168,38 @@ impl ZnodeOwner {
 
     /// Updates the ACLs that need it, and returns their number. Parents come first, so that only the cluster
     /// can create further children.
-    fn change_all(&self) -> Result<usize, ClientError> {
+    fn update_acls(&self) -> Result<usize, ClientError> {
         let mut client = Client::connect(&self.server, Duration::from_secs(10))?;
-        client.auth("digest", self.administrator.as_bytes())?;
-        let (mut waiting, mut changed) = (vec![self.base.clone()], 0);
-        while !waiting.is_empty() {
-            let step = waiting.split_off(waiting.len().saturating_sub(PIPELINE_DEPTH));
-            let lists = ask(&mut client, &step, |path| Request::GetAcl { path: path.into() })?;
-            let needs = |answer: &Option<ResponseBody>| matches!(answer, Some(ResponseBody::Acl(acls, _)) if self.needs_change(acls));
-            let open =
-                step.iter().zip(&lists).filter(|(_, answer)| needs(answer)).map(|(path, _)| path.clone());
-            let open: Vec<String> = open.collect();
+        client.auth("digest", self.superuser_credentials.as_bytes())?;
+
+        let (mut pending, mut changed) = (vec![self.base.clone()], 0);
+        while !pending.is_empty() {
+            let paths = pending.split_off(pending.len().saturating_sub(PIPELINE_DEPTH));
+            let current_acls =
+                send_pipelined(&mut client, &paths, |path| Request::GetAcl { path: path.into() })?;
+            let needs_update = |response: &Option<ResponseBody>| matches!(response, Some(ResponseBody::Acl(acls, _)) if self.needs_change(acls));
+            let outdated = paths
+                .iter()
+                .zip(&current_acls)
+                .filter(|(_, response)| needs_update(response))
+                .map(|(path, _)| path.clone());
+            let outdated: Vec<String> = outdated.collect();
             let change = |path| Request::SetAcl { path, acl: self.acl.clone(), version: -1 };
-            changed += ask(&mut client, &open, |path| change(path.into()))?.iter().flatten().count();
+            changed +=
+                send_pipelined(&mut client, &outdated, |path| change(path.into()))?.iter().flatten().count();
+
             let children = |path: &str| Request::GetChildren {
                 path: path.to_owned().into(),
                 watch: false,
                 with_stat: false,
             };
-            for (path, answer) in step.iter().zip(ask(&mut client, &step, children)?) {
-                if let Some(ResponseBody::Children(names)) = answer {
-                    waiting.extend(names.iter().map(|name| format!("{path}/{name}")));
+            for (path, response) in paths.iter().zip(send_pipelined(&mut client, &paths, children)?) {
+                if let Some(ResponseBody::Children(names)) = response {
+                    pending.extend(names.iter().map(|name| format!("{path}/{name}")));
                 }
             }
         }
+
         client.close()?;
         Ok(changed)
     }
@@ -199,7 +209,7 @@ impl ZnodeOwner {
     /// other clients restricted.
     fn needs_change(&self, acls: &[Acl]) -> bool {
         if &*self.owner.scheme == "world" {
-            let is_own = |id: &Id| &*id.scheme == "digest" && id.id.starts_with(&format!("{USER}:"));
+            let is_own = |id: &Id| &*id.scheme == "digest" && id.id.starts_with(&format!("{DEFAULT_USER}:"));
             return matches!(acls, [only] if is_own(&only.id));
         }
         let is_owned = acls.iter().any(|acl| acl.perms == perms::ALL && acl.id == self.owner);
@@ -209,7 +219,7 @@ impl ZnodeOwner {
 }
 
 /// Pipelines the same request for several znodes. A response is `None` if its znode was deleted.
-fn ask<'a>(
+fn send_pipelined<'a>(
     client: &mut Client,
     paths: &'a [String],
     request: impl Fn(&'a str) -> Request<'a>,
@@ -217,10 +227,10 @@ fn ask<'a>(
     for path in paths {
         client.send(&request(path))?;
     }
-    let answer = |path: &String| match client.receive()?.done(path) {
-        Ok(answer) => Ok(Some(answer)),
+    let response = |path: &String| match client.receive()?.done(path) {
+        Ok(response) => Ok(Some(response)),
         Err(error) if error.code() == Some(Code::NoNode) => Ok(None),
         Err(error) => Err(error),
     };
-    paths.iter().map(answer).collect()
+    paths.iter().map(response).collect()
 }

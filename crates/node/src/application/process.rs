@@ -22,7 +22,7 @@ use streamkeeper_datastream::{Error, PipelineExecutor, StreamExecutionEnvironmen
 use streamkeeper_files::settings::{configure, is_setting};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{USAGE, known_keys, shutdown};
+use super::{USAGE, config_with_all_keys, shutdown};
 use crate::live_config::LiveConfig;
 use crate::roles::{ClusterProcess, on_signal, say};
 
@@ -36,7 +36,7 @@ pub(super) fn environment(
 ) -> Result<(StreamExecutionEnvironment, Vec<String>), Error> {
     let role = Role::take(&mut arguments)?.ok_or_else(|| Error::Configuration(format!("usage: {USAGE}")))?;
     crate::logging::start();
-    let env = StreamExecutionEnvironment::with_config(known_keys());
+    let env = StreamExecutionEnvironment::with_config(config_with_all_keys());
     let rest = env.configure(arguments)?;
     env.set_executor(Application { role, arguments: rest.clone() });
     Ok((env, rest))
@@ -57,8 +57,9 @@ impl Role {
             Some("jobmanager") => Self::JobManager,
             Some("taskmanager") => Self::TaskManager,
             Some("standalone") => {
-                let data = option(arguments, "--data-dir")?.unwrap_or_else(|| "streamkeeper-data".into());
-                let port = option(arguments, "--zookeeper-port")?.unwrap_or_else(|| "2181".into());
+                let data =
+                    take_option(arguments, "--data-dir")?.unwrap_or_else(|| "streamkeeper-data".into());
+                let port = take_option(arguments, "--zookeeper-port")?.unwrap_or_else(|| "2181".into());
                 let zookeeper_port = u16::from_str(&port).map_err(|_| {
                     Error::Configuration(format!("--zookeeper-port {port}: not a valid port"))
                 })?;
@@ -72,13 +73,13 @@ impl Role {
 }
 
 /// Takes an option and its value from the arguments.
-fn option(arguments: &mut Vec<String>, name: &str) -> Result<Option<String>, Error> {
-    let Some(at) = arguments.iter().position(|argument| argument == name) else { return Ok(None) };
-    if at + 1 == arguments.len() {
+fn take_option(arguments: &mut Vec<String>, name: &str) -> Result<Option<String>, Error> {
+    let Some(index) = arguments.iter().position(|argument| argument == name) else { return Ok(None) };
+    if index + 1 == arguments.len() {
         return Err(Error::Configuration(format!("`{name}` needs a value; usage: {USAGE}")));
     }
-    arguments.remove(at);
-    Ok(Some(arguments.remove(at)))
+    arguments.remove(index);
+    Ok(Some(arguments.remove(index)))
 }
 
 /// Turns a program into a cluster process when it calls `execute`.
@@ -92,19 +93,24 @@ impl PipelineExecutor for Application {
     /// suspended job continues elsewhere, or after a restart.
     fn execute(&self, job: StreamGraph) -> Result<JobStatus, Error> {
         let config = job.config.clone();
-        let spec = spec(&job, &self.arguments);
+        let spec = build_spec(&job, &self.arguments);
         let id = job_id(&spec, &config);
-        let described = Arc::new(ProgramJob {
+        let program_job = Arc::new(ProgramJob {
             graph: job.graph,
             arguments: self.arguments.clone(),
             documents: job.documents,
-            refusal: OnceLock::new(),
+            rejection: OnceLock::new(),
         });
-        let planner = |config: &Config, leads| -> Arc<dyn Planner> {
-            Arc::new(ProgramPlanner { described: described.clone(), config: config.clone(), leads })
+        let planner = |config: &Config, is_job_manager| -> Arc<dyn Planner> {
+            Arc::new(ProgramPlanner {
+                program_job: program_job.clone(),
+                config: config.clone(),
+                is_job_manager,
+            })
         };
-        let failed = |error: crate::roles::Error| Error::Configuration(error.to_string());
-        let stopped = on_signal().map_err(failed)?;
+
+        let configuration_error = |error: crate::roles::Error| Error::Configuration(error.to_string());
+        let stop_signal = on_signal().map_err(configuration_error)?;
         configure(config.entries());
         let process = match &self.role {
             Role::JobManager => ClusterProcess::job_manager(&config, &planner),
@@ -113,23 +119,27 @@ impl PipelineExecutor for Application {
                 ClusterProcess::standalone(config.clone(), data, *zookeeper_port, &planner)
             }
         };
-        let process = process.map_err(failed)?;
+        let process = process.map_err(configuration_error)?;
         say(process.announcement());
-        let submitted = process.handle().map_or(Ok(true), |handle| submit(&handle, id, &spec, &stopped));
-        let ended = match submitted {
-            Ok(true) => shutdown::wait(&process, &config, id, &stopped, &described.refusal),
+
+        let submitted = process.handle().map_or(Ok(true), |handle| submit(&handle, id, &spec, &stop_signal));
+        let job_result = match submitted {
+            Ok(true) => {
+                shutdown::wait_for_job_end(&process, &config, id, &stop_signal, &program_job.rejection)
+            }
             Ok(false) | Err(_) => None,
         };
-        process.stop().map_err(failed)?;
-        if let (None, Some(refusal)) = (&ended, described.refusal.get()) {
-            return Err(Error::Configuration(refusal.clone()));
+
+        process.stop().map_err(configuration_error)?;
+        if let (None, Some(rejection)) = (&job_result, program_job.rejection.get()) {
+            return Err(Error::Configuration(rejection.clone()));
         }
-        submitted.and_then(|_| shutdown::status(ended))
+        submitted.and_then(|_| shutdown::to_job_status(job_result))
     }
 }
 
 /// Builds the job spec, which must match in all processes. It excludes per-process settings such as ports.
-fn spec(job: &StreamGraph, arguments: &[String]) -> JobSpec {
+fn build_spec(job: &StreamGraph, arguments: &[String]) -> JobSpec {
     let entries = job
         .config
         .entries()
@@ -151,12 +161,12 @@ fn job_id(spec: &JobSpec, config: &Config) -> JobId {
     JobId(xxh3_128(text.as_bytes()).to_be_bytes())
 }
 
-/// Submits the job, as every JobManager of the cluster does; false when the process is to stop.
+/// Submits the job, as every JobManager of the cluster does. Returns `false` if a stop signal arrived first.
 fn submit(
     handle: &JobManagerHandle,
     id: JobId,
     spec: &JobSpec,
-    stopped: &mpsc::Receiver<()>,
+    stop_signal: &mpsc::Receiver<()>,
 ) -> Result<bool, Error> {
     loop {
         match handle.submit(id, spec.clone()) {
@@ -172,7 +182,7 @@ fn submit(
             Err(error @ ClusterError::InvalidJob { .. }) => return Err(Error::InvalidJob(error.to_string())),
             Err(error) => {
                 tracing::warn!("job {id} ({}) cannot be submitted yet: {error}", spec.name);
-                match stopped.recv_timeout(RETRY_DELAY) {
+                match stop_signal.recv_timeout(RETRY_DELAY) {
                     Err(mpsc::RecvTimeoutError::Timeout) => continue,
                     Ok(()) | Err(mpsc::RecvTimeoutError::Disconnected) => return Ok(false),
                 }
@@ -188,20 +198,20 @@ struct ProgramJob {
     arguments: Vec<String>,
     documents: BTreeSet<String>,
     /// The permanent reason why this TaskManager cannot run the cluster's job.
-    refusal: OnceLock<String>,
+    rejection: OnceLock<String>,
 }
 
 /// Plans the program's job.
 struct ProgramPlanner {
-    described: Arc<ProgramJob>,
+    program_job: Arc<ProgramJob>,
     config: Config,
-    /// Whether the job's configuration documents are read here.
-    leads: bool,
+    /// Whether this process is a JobManager, which reads the job's configuration documents.
+    is_job_manager: bool,
 }
 
 impl ProgramPlanner {
-    fn documents(&self, spec: &JobSpec) -> Result<LiveConfig, crate::live_config::Error> {
-        LiveConfig::open(&self.config, &spec.name, &self.described.documents)
+    fn open_documents(&self, spec: &JobSpec) -> Result<LiveConfig, crate::live_config::Error> {
+        LiveConfig::open(&self.config, &spec.name, &self.program_job.documents)
     }
 }
 
@@ -214,50 +224,53 @@ impl Planner for ProgramPlanner {
                     .into(),
             );
         }
-        if spec.statements != self.described.arguments {
+        if spec.statements != self.program_job.arguments {
             let reason = format!(
                 "the job has the arguments {:?}, but this process was started with {:?}: start all \
                  processes with the same arguments",
-                spec.statements, self.described.arguments
+                spec.statements, self.program_job.arguments
             );
-            if !self.leads {
-                self.described.refusal.get_or_init(|| reason.clone());
+            if !self.is_job_manager {
+                self.program_job.rejection.get_or_init(|| reason.clone());
             }
             return Err(reason.into());
         }
-        let mut config = known_keys();
+
+        let mut config = config_with_all_keys();
         for (key, value) in &spec.configuration {
             config.set(key, value)?;
         }
-        let first = if self.leads && !self.described.documents.is_empty() {
-            self.documents(spec).and_then(|live| live.snapshot())?
+        let initial_config = if self.is_job_manager && !self.program_job.documents.is_empty() {
+            self.open_documents(spec).and_then(|live| live.snapshot())?
         } else {
             Arc::default()
         };
-        let mut graph = self.described.graph.clone();
+
+        let mut graph = self.program_job.graph.clone();
         // The max parallelism was fixed at submission, and must not follow this process's parallelism.
         graph.max_parallelism = config.max_parallelism();
         if spec.parallelism > 0 {
             graph.rescale(spec.parallelism as usize)?;
         }
         let (settings, _) = config.job_of(&graph);
-        Ok(JobPlan { name: spec.name.clone(), graph, settings, config: first })
+        Ok(JobPlan { name: spec.name.clone(), graph, settings, config: initial_config })
     }
 
     fn follow(
         &self,
         spec: &JobSpec,
         reconfigurer: Reconfigurer,
-        notes: JobJournal,
+        journal: JobJournal,
     ) -> Option<Box<dyn Send + Sync>> {
-        if self.described.documents.is_empty() {
+        if self.program_job.documents.is_empty() {
             return None;
         }
-        match self
-            .documents(spec)
-            .and_then(|live| live.follow_and_tell(reconfigurer, move |d, o| notes.configuration(d, o)))
-        {
-            Ok(following) => Some(Box::new(following)),
+        match self.open_documents(spec).and_then(|live| {
+            live.follow_and_tell(reconfigurer, move |document, outcome| {
+                journal.configuration(document, outcome)
+            })
+        }) {
+            Ok(subscription) => Some(Box::new(subscription)),
             Err(error) => {
                 tracing::error!(job = spec.name, "cannot watch the job's configuration documents: {error}");
                 None
@@ -302,11 +315,15 @@ mod tests {
             StreamGraph { name: "j".into(), graph, config, documents }
         };
         let arguments = ["a".to_owned()];
-        let (one, two) = (spec(&job("1", "2"), &arguments), spec(&job("7", "2"), &arguments));
+        let (one, two) = (build_spec(&job("1", "2"), &arguments), build_spec(&job("7", "2"), &arguments));
         assert_eq!(one, two);
-        assert_ne!(one, spec(&job("1", "3"), &arguments));
+        assert_ne!(one, build_spec(&job("1", "3"), &arguments));
         let id = |spec: &JobSpec| job_id(spec, &Config::default());
-        assert_eq!(id(&one), id(&spec(&job("1", "3"), &arguments)), "configured anew, it is the same job");
-        assert_ne!(id(&one), id(&spec(&job("1", "2"), &[])));
+        assert_eq!(
+            id(&one),
+            id(&build_spec(&job("1", "3"), &arguments)),
+            "configured anew, it is the same job"
+        );
+        assert_ne!(id(&one), id(&build_spec(&job("1", "2"), &[])));
     }
 }

@@ -27,49 +27,55 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long clients have to fetch the job's result.
 const SHUTDOWN_DELAY: Duration = Duration::from_secs(3);
 
-/// Waits until the job ends, `told` signals a shutdown, or `refusal` is set. Returns the job's result, if
-/// any. The job's end is ignored if processes are configured to outlive their job.
-pub(super) fn wait(
+/// Waits until the job ends, a stop signal arrives, or `rejection` is set. Returns the job's result, if any.
+/// The job's end is ignored if processes are configured to outlive their job.
+pub(super) fn wait_for_job_end(
     process: &ClusterProcess,
     config: &Config,
     job: JobId,
-    told: &Receiver<()>,
-    refusal: &OnceLock<String>,
+    stop_signal: &Receiver<()>,
+    rejection: &OnceLock<String>,
 ) -> Option<JobResult> {
     let ends_with_job = ClusterConfig::new(config.clone()).ends_with_application();
     let id = job.to_string();
-    let result = |jobs: &JobsView| Some(jobs.job(&id)?.result.as_ref()?.value.clone());
+    let result_in = |jobs: &JobsView| Some(jobs.job(&id)?.result.as_ref()?.value.clone());
+
     let mut jobs = None;
     loop {
         if jobs.is_none() {
-            let followed = cluster(process, config).and_then(|cluster| Ok(block_on(cluster.watch_jobs())?));
-            jobs = followed
-                .inspect_err(|error| tracing::debug!("cannot determine the job's status: {error}"))
-                .ok();
+            let watch = open_cluster(process, config).and_then(|cluster| Ok(block_on(cluster.watch_jobs())?));
+            jobs =
+                watch.inspect_err(|error| tracing::debug!("cannot determine the job's status: {error}")).ok();
         }
-        let ended = jobs.as_ref().and_then(|jobs| result(&jobs.peek()));
-        if let Some(ended) = ended.as_ref().filter(|_| ends_with_job) {
-            tracing::info!("job {id} ({}) has ended ({}); shutting down", ended.name, name(ended.state));
+
+        let job_result = jobs.as_ref().and_then(|jobs| result_in(&jobs.peek()));
+        if ends_with_job && let Some(job_result) = &job_result {
+            tracing::info!(
+                "job {id} ({}) has ended ({}); shutting down",
+                job_result.name,
+                state_name(job_result.state)
+            );
             if process.handle().is_some() {
                 // A shutdown signal cuts the delay short.
-                let _ = told.recv_timeout(SHUTDOWN_DELAY);
+                let _ = stop_signal.recv_timeout(SHUTDOWN_DELAY);
             }
-            return Some(ended.clone());
+            return Some(job_result.clone());
         }
-        if refusal.get().is_some() {
+        if rejection.get().is_some() {
             // Allow time for the rejection to reach the JobManager.
-            let _ = told.recv_timeout(SHUTDOWN_DELAY);
+            let _ = stop_signal.recv_timeout(SHUTDOWN_DELAY);
             return None;
         }
-        match told.recv_timeout(if jobs.is_some() { POLL_INTERVAL } else { RETRY_DELAY }) {
+
+        match stop_signal.recv_timeout(if jobs.is_some() { POLL_INTERVAL } else { RETRY_DELAY }) {
             Err(RecvTimeoutError::Timeout) => {}
-            Ok(()) | Err(RecvTimeoutError::Disconnected) => return ended,
+            Ok(()) | Err(RecvTimeoutError::Disconnected) => return job_result,
         }
     }
 }
 
 /// Opens the cluster's metadata. A TaskManager uses a separate client for it.
-fn cluster(process: &ClusterProcess, config: &Config) -> Result<Cluster, Box<dyn std::error::Error>> {
+fn open_cluster(process: &ClusterProcess, config: &Config) -> Result<Cluster, Box<dyn std::error::Error>> {
     if let Some(handle) = process.handle() {
         return Ok(handle.cluster().clone());
     }
@@ -79,7 +85,7 @@ fn cluster(process: &ClusterProcess, config: &Config) -> Result<Cluster, Box<dyn
 }
 
 /// Converts the job's result to the return value of `execute`. A job without a result is suspended.
-pub(super) fn status(result: Option<JobResult>) -> Result<JobStatus, Error> {
+pub(super) fn to_job_status(result: Option<JobResult>) -> Result<JobStatus, Error> {
     let Some(result) = result else { return Ok(JobStatus::Suspended) };
     match result.state {
         JobState::Failed => {
@@ -92,7 +98,7 @@ pub(super) fn status(result: Option<JobResult>) -> Result<JobStatus, Error> {
     }
 }
 
-fn name(state: JobState) -> &'static str {
+fn state_name(state: JobState) -> &'static str {
     match state {
         JobState::Failed => "FAILED",
         JobState::Canceled => "CANCELED",

@@ -19,7 +19,7 @@ use super::job_spec;
 const VIEW_DATABASE: &str = "database";
 
 /// Converts a catalog object to a session's definition.
-pub(super) fn definition(database: &str, object: &CatalogObject) -> Definition {
+pub(super) fn to_definition(database: &str, object: &CatalogObject) -> Definition {
     let view_database = object.details.get(VIEW_DATABASE).and_then(Value::as_str);
     Definition {
         is_view: object.kind == ObjectKind::View,
@@ -29,19 +29,23 @@ pub(super) fn definition(database: &str, object: &CatalogObject) -> Definition {
 }
 
 /// Converts a stored database to a session's database.
-pub(super) fn database(content: &DatabaseContent) -> Database {
+pub(super) fn to_database(content: &DatabaseContent) -> Database {
     let mut database = Database::default();
     database.comment.clone_from(&content.comment);
     database.options = content.options.clone().into_iter().collect();
     database
 }
 
-fn object(database: &str, definition: &Definition) -> CatalogObject {
-    let elsewhere = definition.database != database;
+fn to_catalog_object(database: &str, definition: &Definition) -> CatalogObject {
+    let uses_other_database = definition.database != database;
     CatalogObject {
         kind: if definition.is_view { ObjectKind::View } else { ObjectKind::Table },
         statement: definition.statement.clone(),
-        details: if elsewhere { json!({ VIEW_DATABASE: definition.database }) } else { Value::Null },
+        details: if uses_other_database {
+            json!({ VIEW_DATABASE: definition.database })
+        } else {
+            Value::Null
+        },
     }
 }
 
@@ -56,9 +60,9 @@ pub struct LoadedCatalog {
 /// Replaces a session's databases, tables and views with those of `catalog`.
 pub(super) fn load_from(catalog: &Catalog, session: &mut Session) -> LoadedCatalog {
     let databases =
-        catalog.databases().map(|(name, known)| (name.to_owned(), known.value.clone(), known.version));
-    let objects = catalog.objects().map(|(database, name, known)| {
-        ((database.to_owned(), name.to_owned()), known.value.clone(), known.version)
+        catalog.databases().map(|(name, stored)| (name.to_owned(), stored.value.clone(), stored.version));
+    let objects = catalog.objects().map(|(database, name, stored)| {
+        ((database.to_owned(), name.to_owned()), stored.value.clone(), stored.version)
     });
     define(databases, objects, session)
 }
@@ -71,26 +75,30 @@ pub fn define(
 ) -> LoadedCatalog {
     session.forget_definitions();
     session.set_materializing(MaterializedTableMode::Kept);
-    let mut versions = (BTreeMap::new(), BTreeMap::new());
+
+    let mut database_versions = BTreeMap::new();
     for (name, content, version) in databases {
-        session.define_database(&name, database(&content));
-        versions.0.insert(name, version);
+        session.define_database(&name, to_database(&content));
+        database_versions.insert(name, version);
     }
+
     let objects: Vec<_> = objects.collect();
     session.set_stale_tables(stale_tables(
         objects.iter().map(|(name, content, _)| (&*name.0, &*name.1, content)),
     ));
+    let mut object_versions = BTreeMap::new();
     let mut definitions = BTreeMap::new();
     for (name, content, version) in objects {
-        let definition = definition(&name.0, &content);
-        versions.1.insert(name.clone(), version);
+        let definition = to_definition(&name.0, &content);
+        object_versions.insert(name.clone(), version);
         definitions.insert(name, definition);
     }
     let by_name = definitions.iter().map(|(name, definition)| (name.clone(), definition));
     session.declare(by_name);
+
     LoadedCatalog {
-        database_versions: versions.0,
-        object_versions: versions.1,
+        database_versions,
+        object_versions,
         databases: session.databases(),
         definitions: session.definitions(),
     }
@@ -99,11 +107,11 @@ pub fn define(
 impl LoadedCatalog {
     /// The session's changes since the catalog was loaded.
     pub fn changes_in(&self, session: &Session) -> Vec<Change> {
-        let order = |(name, job): (&ObjectName, _)| (name.clone(), job_spec::order(name, job));
+        let request = |(name, job): (&ObjectName, _)| (name.clone(), job_spec::refresh_request(name, job));
         self.changes(
             &session.databases(),
             &session.definitions(),
-            &session.table_jobs().iter().map(order).collect(),
+            &session.table_jobs().iter().map(request).collect(),
         )
     }
 
@@ -117,13 +125,13 @@ impl LoadedCatalog {
         session: &Session,
         prepare: impl Fn(&mut JobSpec) -> Result<(), E>,
     ) -> Result<Vec<Change>, E> {
-        let mut orders = BTreeMap::new();
+        let mut refresh_requests = BTreeMap::new();
         for (name, job) in session.table_jobs() {
-            let mut order = job_spec::order(name, job);
-            prepare(&mut order.spec)?;
-            orders.insert(name.clone(), order);
+            let mut request = job_spec::refresh_request(name, job);
+            prepare(&mut request.spec)?;
+            refresh_requests.insert(name.clone(), request);
         }
-        Ok(self.changes(&session.databases(), &session.definitions(), &orders))
+        Ok(self.changes(&session.databases(), &session.definitions(), &refresh_requests))
     }
 
     /// Lists creations, then drops. A database is created before its objects and dropped after them.
@@ -131,14 +139,14 @@ impl LoadedCatalog {
         &self,
         databases: &BTreeMap<String, Database>,
         definitions: &BTreeMap<ObjectName, Definition>,
-        orders: &BTreeMap<ObjectName, RefreshRequest>,
+        refresh_requests: &BTreeMap<ObjectName, RefreshRequest>,
     ) -> Vec<Change> {
         let mut changes = Vec::new();
         for (name, content) in databases {
             let version = self.database_versions.get(name).copied();
             // The default database needs no znode of its own.
-            let known = self.databases.get(name);
-            if known != Some(content) {
+            let stored = self.databases.get(name);
+            if stored != Some(content) {
                 let content = DatabaseContent {
                     comment: content.comment.clone(),
                     options: content.options.iter().cloned().collect(),
@@ -146,11 +154,12 @@ impl LoadedCatalog {
                 changes.push(Change::Database { database: name.clone(), content: Some(content), version });
             }
         }
+
         for (name, definition) in definitions {
-            if self.definitions.get(name) != Some(definition) || orders.contains_key(name) {
-                let mut object = object(&name.0, definition);
+            if self.definitions.get(name) != Some(definition) || refresh_requests.contains_key(name) {
+                let mut object = to_catalog_object(&name.0, definition);
                 if definition.is_materialized() {
-                    orders.get(name).unwrap_or(&RefreshRequest::default()).attach(&mut object);
+                    refresh_requests.get(name).unwrap_or(&RefreshRequest::default()).attach(&mut object);
                 }
                 changes.push(Change::Object {
                     database: name.0.clone(),
@@ -160,6 +169,7 @@ impl LoadedCatalog {
                 });
             }
         }
+
         for name in self.definitions.keys().filter(|name| !definitions.contains_key(*name)) {
             changes.push(Change::Object {
                 database: name.0.clone(),
@@ -208,7 +218,7 @@ mod tests {
         ]);
         let changes =
             loaded.changes(&BTreeMap::from([database("db"), database("fresh")]), &now, &BTreeMap::new());
-        let told: Vec<String> = changes
+        let summaries: Vec<String> = changes
             .iter()
             .map(|change| match change {
                 Change::Database { database, content, version } => {
@@ -226,6 +236,6 @@ mod tests {
             "gone false Some(3)",
             "old false Some(4)",
         ];
-        assert_eq!(told, expected);
+        assert_eq!(summaries, expected);
     }
 }

@@ -27,7 +27,8 @@ const KEYWORDS: &str = "\
     WATERMARK WHEN WHERE WITH YEAR";
 
 /// Keywords that are followed by a table name.
-const BEFORE_TABLES: &[&str] = &["FROM", "JOIN", "INTO", "TABLE", "VIEW", "DESCRIBE", "DESC", "UPDATE"];
+const KEYWORDS_BEFORE_TABLE_NAME: &[&str] =
+    &["FROM", "JOIN", "INTO", "TABLE", "VIEW", "DESCRIBE", "DESC", "UPDATE"];
 
 /// A name that no table has, which stands for all tables.
 const ANY_TABLE: &str = "";
@@ -48,16 +49,17 @@ pub fn complete(session: &Session, text: &str, cursor: usize) -> CompletionCandi
     // A comment may follow the last statement.
     let begin = rest.unwrap_or_else(|| complete.last().map_or(0, |statement| statement.end));
     let mut words: Vec<InputToken<'_>> = pieces(&before[begin..]).collect();
-    let of_last = |last: &InputToken<'_>| last.end() + begin == before.len();
-    let is_typed = |last: &&InputToken<'_>| {
-        last.is_open || matches!(last.kind, Kind::Word | Kind::Comment) && of_last(last)
+    let ends_at_cursor = |last: &InputToken<'_>| last.end() + begin == before.len();
+    let is_being_typed = |last: &&InputToken<'_>| {
+        last.is_open || matches!(last.kind, Kind::Word | Kind::Comment) && ends_at_cursor(last)
     };
-    let typed = words.last().filter(is_typed).copied();
-    if typed.is_some() {
+    let partial_token = words.last().filter(is_being_typed).copied();
+    if partial_token.is_some() {
         words.pop();
     }
     words.retain(|word| !matches!(word.kind, Kind::Comment | Kind::Semicolon | Kind::Vertical));
-    let (start, prefix) = match typed {
+
+    let (start, prefix) = match partial_token {
         Some(InputToken { kind: Kind::Comment, .. }) => {
             return CompletionCandidates::Words(cursor, Vec::new());
         }
@@ -65,20 +67,22 @@ pub fn complete(session: &Session, text: &str, cursor: usize) -> CompletionCandi
         Some(InputToken { start, text, .. }) => (begin + start, text),
         None => (before.len(), ""),
     };
-    let place = CursorContext { session, statement: &text[begin..], words: &words, prefix };
-    let mut found = match typed.map(|piece| piece.kind) {
-        Some(Kind::Quoted('\'')) => match place.setting().or_else(|| place.option()) {
-            Some(found) => found,
+
+    let context = CursorContext { session, statement: &text[begin..], words: &words, prefix };
+    let mut candidates = match partial_token.map(|token| token.kind) {
+        Some(Kind::Quoted('\'')) => match context.complete_setting().or_else(|| context.complete_option()) {
+            Some(candidates) => candidates,
             None => return CompletionCandidates::File(start),
         },
-        Some(Kind::Quoted(_)) => place.names(),
-        _ => place.words(),
+        Some(Kind::Quoted(_)) => context.complete_name(),
+        _ => context.complete_word(),
     };
+
     // Names are user data, so drop those with terminal control characters.
-    found.retain(|word| !word.chars().any(char::is_control));
-    found.sort_unstable();
-    found.dedup();
-    CompletionCandidates::Words(start, found)
+    candidates.retain(|word| !word.chars().any(char::is_control));
+    candidates.sort_unstable();
+    candidates.dedup();
+    CompletionCandidates::Words(start, candidates)
 }
 
 struct CursorContext<'a> {
@@ -91,39 +95,48 @@ struct CursorContext<'a> {
 }
 
 impl CursorContext<'_> {
-    fn begins(&self, name: &str) -> bool {
+    fn matches_prefix(&self, name: &str) -> bool {
         let head = name.get(..self.prefix.len());
         head.is_some_and(|head| head.eq_ignore_ascii_case(self.prefix))
     }
 
     /// Completes a key or value inside a string literal of SET or RESET.
-    fn setting(&self) -> Option<Vec<String>> {
+    fn complete_setting(&self) -> Option<Vec<String>> {
         let first = self.words.first().filter(|word| word.is("SET") || word.is("RESET"))?;
-        let [_, key, equals] = self.words else { return Some(self.keys("")) };
+        let [_, key, equals] = self.words else { return Some(self.complete_key("")) };
         if !first.is("SET") || equals.text != "=" {
             return Some(Vec::new());
         }
         let key = key.text.trim_matches('\'');
         let setting = self.session.config().settings().find(|setting| setting.is(key));
         let values = setting.map(Setting::choices).unwrap_or_default();
-        Some(values.iter().filter(|value| self.begins(value)).map(|value| format!("{value}'")).collect())
+        Some(
+            values
+                .iter()
+                .filter(|value| self.matches_prefix(value))
+                .map(|value| format!("{value}'"))
+                .collect(),
+        )
     }
 
     /// Completes an option or value inside a string literal of a WITH clause. Returns `None` elsewhere, and
     /// for free-form values.
-    fn option(&self) -> Option<Vec<String>> {
+    fn complete_option(&self) -> Option<Vec<String>> {
         let with = self.words.iter().rposition(|word| word.is("WITH"))?;
-        let [open, given @ ..] = &self.words[with + 1..] else { return None };
+        let [open, option_tokens @ ..] = &self.words[with + 1..] else { return None };
         if !self.words[0].is("CREATE") || open.text != "(" {
             return None;
         }
-        let bare = |piece: &InputToken<'_>| piece.text.trim_matches('\'').to_owned();
-        let connector =
-            given.windows(3).find(|three| bare(&three[0]) == "connector").map(|three| bare(&three[2]));
+
+        let unquote_string = |token: &InputToken<'_>| token.text.trim_matches('\'').to_owned();
+        let connector = option_tokens
+            .windows(3)
+            .find(|triple| unquote_string(&triple[0]) == "connector")
+            .map(|triple| unquote_string(&triple[2]));
         let options = connector::options(connector.as_deref());
-        let found: Vec<String> = match given {
+        let candidates: Vec<String> = match option_tokens {
             [.., key, equals] if equals.text == "=" => {
-                let key = bare(key);
+                let key = unquote_string(key);
                 let (connectors, formats) = connector::all_names();
                 let kind = options.into_iter().find(|(name, _)| *name == key).map(|(_, kind)| kind);
                 let values = match kind {
@@ -143,121 +156,141 @@ impl CursorContext<'_> {
                 known.map(|(name, _)| name).chain(["connector".to_owned()]).collect()
             }
         };
-        Some(found.iter().filter(|word| self.begins(word)).map(|word| format!("{word}'")).collect())
+        Some(
+            candidates
+                .iter()
+                .filter(|word| self.matches_prefix(word))
+                .map(|word| format!("{word}'"))
+                .collect(),
+        )
     }
 
-    fn keys(&self, quote: &str) -> Vec<String> {
+    fn complete_key(&self, quote: &str) -> Vec<String> {
         let settings =
             self.session.config().settings().filter(|setting| !matches!(setting.kind, SettingKind::Ignored));
-        let names = settings.map(|setting| setting.name).filter(|name| self.begins(name));
+        let names = settings.map(|setting| setting.name).filter(|name| self.matches_prefix(name));
         names.map(|name| format!("{quote}{name}'")).collect()
     }
 
     /// Completes an unquoted word.
-    fn words(&self) -> Vec<String> {
-        let Some(last) = self.words.last() else { return self.keywords(STATEMENT_KEYWORDS.split(' ')) };
+    fn complete_word(&self) -> Vec<String> {
+        let Some(last) = self.words.last() else {
+            return self.complete_keyword(STATEMENT_KEYWORDS.split(' '));
+        };
         if last.text == "." {
-            return self.names();
+            return self.complete_name();
         }
         if self.words.len() == 1 && (last.is("SET") || last.is("RESET")) {
-            return self.keys("'");
+            return self.complete_key("'");
         }
         if last.is("CATALOG") {
             let catalogs = self.session.catalog().catalogs();
-            return catalogs.into_iter().filter(|name| self.begins(name)).map(quoted).collect();
+            return catalogs
+                .into_iter()
+                .filter(|name| self.matches_prefix(name))
+                .map(quote_identifier)
+                .collect();
         }
         if last.is("USE") {
             let databases = self.session.catalog().databases();
-            return databases.into_iter().filter(|name| self.begins(name)).map(quoted).collect();
+            return databases
+                .into_iter()
+                .filter(|name| self.matches_prefix(name))
+                .map(quote_identifier)
+                .collect();
         }
-        if BEFORE_TABLES.iter().any(|word| last.is(word)) {
-            let mut tables = self.names();
+        if KEYWORDS_BEFORE_TABLE_NAME.iter().any(|word| last.is(word)) {
+            let mut tables = self.complete_name();
             // CREATE TABLE IF NOT EXISTS
-            tables.extend(self.keywords(["IF"]));
+            tables.extend(self.complete_keyword(["IF"]));
             return tables;
         }
-        let mut found = self.names();
-        if !self.prefix.is_empty() || found.is_empty() {
-            found.extend(self.keywords(KEYWORDS.split(' ')));
+
+        let mut candidates = self.complete_name();
+        if !self.prefix.is_empty() || candidates.is_empty() {
+            candidates.extend(self.complete_keyword(KEYWORDS.split(' ')));
         }
         if !self.prefix.is_empty() {
-            found.extend(self.keywords(function_names()));
+            candidates.extend(self.complete_keyword(function_names()));
         }
-        found
+        candidates
     }
 
     /// Converts keywords to the letter case of the typed prefix.
-    fn keywords<'w>(&self, words: impl IntoIterator<Item = &'w str>) -> Vec<String> {
+    fn complete_keyword<'w>(&self, words: impl IntoIterator<Item = &'w str>) -> Vec<String> {
         let is_lower = self.prefix.chars().next_back().is_some_and(char::is_lowercase);
-        let words = words.into_iter().filter(|word| self.begins(word));
+        let words = words.into_iter().filter(|word| self.matches_prefix(word));
         words.map(|word| if is_lower { word.to_lowercase() } else { word.to_owned() }).collect()
     }
 
     /// Table or column names, depending on the cursor position.
-    fn names(&self) -> Vec<String> {
+    fn complete_name(&self) -> Vec<String> {
         let catalog = self.session.catalog();
-        let here = catalog.current().database.as_str();
+        let current_database = catalog.current().database.as_str();
         let tables = |database: &str| -> Vec<String> {
             let database = DatabasePath { database: database.to_owned(), ..catalog.current().clone() };
             catalog.names(&database).into_iter().map(|(name, _)| name).collect()
         };
+
         let names = match self.words {
             [.., qualifier, dot] if dot.text == "." => {
-                let qualifier = bare(qualifier);
+                let qualifier = unquote_identifier(qualifier);
                 if catalog.databases().contains(&qualifier.as_str()) {
                     tables(&qualifier)
                 } else {
-                    let scope = self.scope().into_iter();
+                    let scope = self.tables_in_scope().into_iter();
                     scope
                         .filter(|(name, _)| *name == qualifier || name == ANY_TABLE)
                         .flat_map(|(_, columns)| columns)
                         .collect()
                 }
             }
-            [.., last] if BEFORE_TABLES.iter().any(|word| last.is(word)) => {
-                let databases = catalog.databases().into_iter().filter(|name| *name != here);
-                tables(here).into_iter().chain(databases.map(str::to_owned)).collect()
+            [.., last] if KEYWORDS_BEFORE_TABLE_NAME.iter().any(|word| last.is(word)) => {
+                let databases = catalog.databases().into_iter().filter(|name| *name != current_database);
+                tables(current_database).into_iter().chain(databases.map(str::to_owned)).collect()
             }
-            _ => self.scope().into_iter().flat_map(|(_, columns)| columns).collect::<Vec<_>>(),
+            _ => self.tables_in_scope().into_iter().flat_map(|(_, columns)| columns).collect::<Vec<_>>(),
         };
-        names.iter().filter(|name| self.begins(name)).map(|name| quoted(name)).collect()
+        names.iter().filter(|name| self.matches_prefix(name)).map(|name| quote_identifier(name)).collect()
     }
 
     /// The tables that the statement names, each by its name and its alias, with their columns.
-    fn scope(&self) -> Vec<(String, Vec<String>)> {
+    fn tables_in_scope(&self) -> Vec<(String, Vec<String>)> {
         let catalog = self.session.catalog();
         let words: Vec<InputToken<'_>> =
             pieces(self.statement).take_while(|p| p.kind != Kind::Semicolon).collect();
         let mut scope = Vec::new();
-        for (at, word) in words.iter().enumerate() {
+        for (index, word) in words.iter().enumerate() {
             if !matches!(word.kind, Kind::Word | Kind::Quoted('`')) {
                 continue;
             }
-            let database = match words[..at] {
-                [.., database, dot] if dot.text == "." => bare(&database),
+            let database = match words[..index] {
+                [.., database, dot] if dot.text == "." => unquote_identifier(&database),
                 _ => catalog.current().database.clone(),
             };
-            let path = DatabasePath { database, ..catalog.current().clone() }.object(bare(word));
+            let path =
+                DatabasePath { database, ..catalog.current().clone() }.object(unquote_identifier(word));
             let Some(object) = catalog.object(&path) else { continue };
-            let columns = columns(object);
-            let next = words[at + 1..].iter().find(|word| !word.is("AS"));
+            let columns = column_names(object);
+            let next = words[index + 1..].iter().find(|word| !word.is("AS"));
             if let Some(alias) = next.filter(|word| word.kind == Kind::Word && !is_keyword(word.text)) {
                 scope.push((alias.text.to_owned(), columns.clone()));
             }
             scope.push((path.object, columns));
         }
+
         if scope.is_empty() {
             // FROM may not be typed yet, so offer the columns of any table, under any alias.
             let all = catalog.names(catalog.current());
             let path = |(object, _): (String, bool)| catalog.current().object(object);
             let objects = all.into_iter().map(path).filter_map(|path| catalog.object(&path));
-            scope.push((ANY_TABLE.to_owned(), objects.flat_map(columns).collect()));
+            scope.push((ANY_TABLE.to_owned(), objects.flat_map(column_names).collect()));
         }
         scope
     }
 }
 
-fn columns(object: &CatalogObject) -> Vec<String> {
+fn column_names(object: &CatalogObject) -> Vec<String> {
     match object {
         CatalogObject::Table(table) => table.columns.iter().map(|column| column.name.clone()).collect(),
         CatalogObject::View(view) => view.schema.iter().flatten().map(|field| field.name.clone()).collect(),
@@ -269,7 +302,7 @@ fn is_keyword(word: &str) -> bool {
 }
 
 /// A name without its quotes.
-fn bare(name: &InputToken<'_>) -> String {
+fn unquote_identifier(name: &InputToken<'_>) -> String {
     match name.kind {
         Kind::Quoted(_) => name.text.trim_matches('`').replace("``", "`"),
         _ => name.text.to_owned(),
@@ -277,7 +310,7 @@ fn bare(name: &InputToken<'_>) -> String {
 }
 
 /// Quotes an identifier if necessary.
-fn quoted(name: &str) -> String {
+fn quote_identifier(name: &str) -> String {
     let plain = name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
         && !name.starts_with(|c: char| c.is_ascii_digit())
         && !is_keyword(name);
@@ -298,7 +331,7 @@ mod tests {
         CREATE DATABASE other";
 
     /// The completions at the `|` in the text.
-    fn words(text: &str) -> Vec<String> {
+    fn completions(text: &str) -> Vec<String> {
         let mut session = Session::new(config::new());
         for statement in parse_script(TABLES).expect("valid") {
             session.execute(&statement.node).expect("valid");
@@ -315,46 +348,46 @@ mod tests {
 
     #[test]
     fn statement_keywords_complete_in_the_typed_case() {
-        assert_eq!(words("SEL|"), ["SELECT"]);
-        assert_eq!(words("SELECT 1; des|"), ["describe"]);
-        assert_eq!(words("SELECT carrier fro|"), ["from", "from_base64", "from_unixtime"]);
-        assert_eq!(words("-- SEL|"), Vec::<String>::new());
-        assert_eq!(words("/* SEL|"), Vec::<String>::new());
+        assert_eq!(completions("SEL|"), ["SELECT"]);
+        assert_eq!(completions("SELECT 1; des|"), ["describe"]);
+        assert_eq!(completions("SELECT carrier fro|"), ["from", "from_base64", "from_unixtime"]);
+        assert_eq!(completions("-- SEL|"), Vec::<String>::new());
+        assert_eq!(completions("/* SEL|"), Vec::<String>::new());
     }
 
     #[test]
     fn tables_and_columns_complete_by_position() {
-        assert_eq!(words("SELECT * FROM w|"), ["weather", "windy"]);
-        assert_eq!(words("SELECT * FROM |"), ["IF", "flights", "other", "weather", "windy"]);
-        assert_eq!(words("SELECT | FROM flights"), ["`time`", "carrier", "dep_delay"]);
+        assert_eq!(completions("SELECT * FROM w|"), ["weather", "windy"]);
+        assert_eq!(completions("SELECT * FROM |"), ["IF", "flights", "other", "weather", "windy"]);
+        assert_eq!(completions("SELECT | FROM flights"), ["`time`", "carrier", "dep_delay"]);
         assert_eq!(
-            words("SELECT f.| FROM flights AS f JOIN weather w ON TRUE"),
+            completions("SELECT f.| FROM flights AS f JOIN weather w ON TRUE"),
             ["`time`", "carrier", "dep_delay"]
         );
-        assert_eq!(words("SELECT x.dep|"), ["dep_delay"]);
-        assert_eq!(words("SELECT w.w| FROM flights AS f JOIN weather w ON TRUE"), ["wind"]);
-        assert!(words("SELECT pl| FROM windy").contains(&"place".to_owned()));
-        assert_eq!(words("SELECT * FROM default_database.fl|"), ["flights"]);
-        assert_eq!(words("USE o|"), ["other"]);
+        assert_eq!(completions("SELECT x.dep|"), ["dep_delay"]);
+        assert_eq!(completions("SELECT w.w| FROM flights AS f JOIN weather w ON TRUE"), ["wind"]);
+        assert!(completions("SELECT pl| FROM windy").contains(&"place".to_owned()));
+        assert_eq!(completions("SELECT * FROM default_database.fl|"), ["flights"]);
+        assert_eq!(completions("USE o|"), ["other"]);
     }
 
     #[test]
     fn string_literals_complete_to_keys_values_or_files() {
-        assert_eq!(words("SET 'table.local|"), ["table.local-time-zone'"]);
-        assert_eq!(words("SET table.local|"), Vec::<String>::new());
-        assert_eq!(words("RESET 'parallelism.d|"), ["parallelism.default'"]);
-        assert_eq!(words("SET 'table.exec.sink.not-null-enforcer' = 'd|"), ["DROP'"]);
-        assert_eq!(words("CREATE TABLE t (a INT) WITH ('connector' = 'ups|"), ["upsert-kafka'"]);
+        assert_eq!(completions("SET 'table.local|"), ["table.local-time-zone'"]);
+        assert_eq!(completions("SET table.local|"), Vec::<String>::new());
+        assert_eq!(completions("RESET 'parallelism.d|"), ["parallelism.default'"]);
+        assert_eq!(completions("SET 'table.exec.sink.not-null-enforcer' = 'd|"), ["DROP'"]);
+        assert_eq!(completions("CREATE TABLE t (a INT) WITH ('connector' = 'ups|"), ["upsert-kafka'"]);
         assert_eq!(
-            words("CREATE TABLE t (a INT) WITH ('connector' = 'kafka', 'scan.st|"),
+            completions("CREATE TABLE t (a INT) WITH ('connector' = 'kafka', 'scan.st|"),
             ["scan.startup.mode'", "scan.startup.specific-offsets'", "scan.startup.timestamp-millis'"]
         );
         assert_eq!(
-            words("CREATE TABLE t (a INT) WITH ('connector' = 'kafka', 'scan.startup.mode' = 'ea|"),
+            completions("CREATE TABLE t (a INT) WITH ('connector' = 'kafka', 'scan.startup.mode' = 'ea|"),
             ["earliest-offset'"]
         );
-        assert_eq!(words("CREATE TABLE t (a INT) WITH ('path' = 'dat|"), ["a file from 39"]);
-        assert_eq!(words("SOURCE 'fi|"), ["a file from 8"]);
-        assert_eq!(words("SELECT * FROM 'dat|"), ["a file from 15"]);
+        assert_eq!(completions("CREATE TABLE t (a INT) WITH ('path' = 'dat|"), ["a file from 39"]);
+        assert_eq!(completions("SOURCE 'fi|"), ["a file from 8"]);
+        assert_eq!(completions("SELECT * FROM 'dat|"), ["a file from 15"]);
     }
 }

@@ -23,21 +23,26 @@ const ROW_PREFIXES: [&str; 4] = [
 /// Serializes the rows of one query.
 pub(super) struct GatewayRows {
     columns: Vec<Field>,
-    described: Value,
+    column_descriptions: Value,
     /// The statement's time zone, used for instants in plain text. JSON has the session zone's wall-clock
     /// time with a `Z` suffix, as clients expect.
-    of_statement: Zone,
-    of_session: Zone,
+    statement_zone: Zone,
+    session_zone: Zone,
 }
 
 impl GatewayRows {
-    pub(super) fn new(columns: Vec<Field>, of_statement: Zone, of_session: Zone) -> Self {
-        let column = |column: &Field| json!({ "name": column.name, "logicalType": described(&column.data_type), "comment": null });
-        Self { described: columns.iter().map(column).collect(), columns, of_statement, of_session }
+    pub(super) fn new(columns: Vec<Field>, statement_zone: Zone, session_zone: Zone) -> Self {
+        let column = |column: &Field| json!({ "name": column.name, "logicalType": describe_type(&column.data_type), "comment": null });
+        Self {
+            column_descriptions: columns.iter().map(column).collect(),
+            columns,
+            statement_zone,
+            session_zone,
+        }
     }
 
     /// Appends each row, followed by a comma.
-    fn batch(
+    fn write_batch(
         &self,
         batch: &RecordBatch,
         format: RowFormat,
@@ -48,20 +53,22 @@ impl GatewayRows {
             .split_at_checked(self.columns.len())
             .ok_or("a result batch has too few columns")?;
         let kinds = kinds.first().and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
-        let local = arrays.iter().map(|array| in_zone(array.to_data(), self.of_session).map(make_array));
+        let local =
+            arrays.iter().map(|array| to_wall_clock(array.to_data(), self.session_zone).map(make_array));
         let local: Vec<ArrayRef> =
             if format == RowFormat::Json { local.collect::<Result<_, _>>()? } else { Vec::new() };
         let (values, mut texts) = (JsonValues::new(&local)?, Vec::new());
+
         for row in 0..batch.num_rows() {
-            let beginning = ROW_PREFIXES.get(kinds.map_or(0, |kinds| kinds.value(row)) as usize);
-            out.extend_from_slice(beginning.ok_or("a result row has an invalid row kind")?.as_bytes());
+            let prefix = ROW_PREFIXES.get(kinds.map_or(0, |kinds| kinds.value(row)) as usize);
+            out.extend_from_slice(prefix.ok_or("a result row has an invalid row kind")?.as_bytes());
             if format == RowFormat::Json {
                 values.write(row, out)?;
             } else {
                 let cells = arrays.iter().zip(&self.columns);
                 texts.clear();
                 texts.extend(
-                    cells.map(|(array, column)| shown(array, &column.data_type, row, self.of_statement)),
+                    cells.map(|(array, column)| shown(array, &column.data_type, row, self.statement_zone)),
                 );
                 serde_json::to_writer(&mut *out, &texts)?;
             }
@@ -73,13 +80,13 @@ impl GatewayRows {
 
 impl RowSerializer for GatewayRows {
     fn columns(&self) -> &Value {
-        &self.described
+        &self.column_descriptions
     }
 
     fn write(
         &self,
         batches: &[Vec<u8>],
-        most: u64,
+        max_rows: u64,
         format: RowFormat,
         out: &mut Vec<u8>,
     ) -> Result<u64, String> {
@@ -88,22 +95,23 @@ impl RowSerializer for GatewayRows {
             JsonValues::check(&self.columns)
                 .map_err(|e| format!("Could not map response to JSON: {e}. Ask for rowFormat=PLAIN_TEXT."))?;
         }
-        let mut left = most;
+
+        let mut remaining = max_rows;
         out.push(b'[');
         for batch in batches {
             let batch = <RecordBatch as Batch>::decode(batch).map_err(|error| error.to_string())?;
-            let rows = batch.num_rows().min(usize::try_from(left).unwrap_or(usize::MAX));
-            self.batch(&batch.slice(0, rows), format, out).map_err(|error| error.to_string())?;
-            left -= rows as u64;
+            let rows = batch.num_rows().min(usize::try_from(remaining).unwrap_or(usize::MAX));
+            self.write_batch(&batch.slice(0, rows), format, out).map_err(|error| error.to_string())?;
+            remaining -= rows as u64;
         }
         out.pop_if(|last| *last == b',');
         out.push(b']');
-        Ok(most - left)
+        Ok(max_rows - remaining)
     }
 }
 
 /// Shifts each instant to its wall-clock time in `zone`.
-fn in_zone(data: ArrayData, zone: Zone) -> Result<ArrayData, ArrowError> {
+fn to_wall_clock(data: ArrayData, zone: Zone) -> Result<ArrayData, ArrowError> {
     if let ArrowType::Timestamp(unit, Some(_)) = data.data_type() {
         let per_ms = match unit {
             TimeUnit::Second | TimeUnit::Millisecond => 1,
@@ -112,29 +120,31 @@ fn in_zone(data: ArrayData, zone: Zone) -> Result<ArrayData, ArrowError> {
         };
         let offset = zone.offsets();
         let instants = data.buffer::<i64>(0).iter().take(data.len());
-        let local: Buffer =
-            instants.map(|at| at.saturating_add(offset(at.div_euclid(per_ms)) * per_ms)).collect();
+        let local: Buffer = instants
+            .map(|instant| instant.saturating_add(offset(instant.div_euclid(per_ms)) * per_ms))
+            .collect();
         return data.into_builder().offset(0).buffers(vec![local]).build();
     }
+
     if data.child_data().is_empty() {
         return Ok(data);
     }
     let children =
-        data.child_data().iter().map(|child| in_zone(child.clone(), zone)).collect::<Result<_, _>>()?;
+        data.child_data().iter().map(|child| to_wall_clock(child.clone(), zone)).collect::<Result<_, _>>()?;
     data.into_builder().child_data(children).build()
 }
 
 /// Describes a type as JSON. A type that Flink clients lack is described by its serialized form.
-fn described(data_type: &DataType) -> Value {
+fn describe_type(data_type: &DataType) -> Value {
     use TypeKind as T;
     let length = |length: &u32| json!({ "length": (*length).min(i32::MAX.unsigned_abs()) });
     let precision = |precision: &u8| json!({ "precision": precision });
-    let (name, mut more) = match &data_type.kind {
-        T::Char(most) => ("CHAR", length(most)),
-        T::Varchar(most) => ("VARCHAR", length(most)),
+    let (name, mut description) = match &data_type.kind {
+        T::Char(max_length) => ("CHAR", length(max_length)),
+        T::Varchar(max_length) => ("VARCHAR", length(max_length)),
         T::Variant => ("VARCHAR", length(&u32::MAX)),
-        T::Binary(most) => ("BINARY", length(most)),
-        T::Varbinary(most) => ("VARBINARY", length(most)),
+        T::Binary(max_length) => ("BINARY", length(max_length)),
+        T::Varbinary(max_length) => ("VARBINARY", length(max_length)),
         T::Bitmap => ("VARBINARY", length(&u32::MAX)),
         T::Boolean => ("BOOLEAN", json!({})),
         T::TinyInt => ("TINYINT", json!({})),
@@ -152,17 +162,20 @@ fn described(data_type: &DataType) -> Value {
         T::IntervalDayTime => {
             ("INTERVAL_DAY_TIME", json!({ "precision": 2, "fractionalPrecision": 3, "resolution": "SECOND" }))
         }
-        T::Array(element) => ("ARRAY", json!({ "elementType": described(element) })),
-        T::Multiset(element) => ("MULTISET", json!({ "elementType": described(element) })),
-        T::Map(key, value) => ("MAP", json!({ "keyType": described(key), "valueType": described(value) })),
+        T::Array(element) => ("ARRAY", json!({ "elementType": describe_type(element) })),
+        T::Multiset(element) => ("MULTISET", json!({ "elementType": describe_type(element) })),
+        T::Map(key, value) => {
+            ("MAP", json!({ "keyType": describe_type(key), "valueType": describe_type(value) }))
+        }
         T::Row(fields) => {
             let field =
-                |field: &Field| json!({ "name": field.name, "fieldType": described(&field.data_type) });
+                |field: &Field| json!({ "name": field.name, "fieldType": describe_type(&field.data_type) });
             ("ROW", json!({ "fields": fields.iter().map(field).collect::<Value>() }))
         }
         T::Null => ("NULL", json!({})),
     };
-    more["type"] = name.into();
-    more["nullable"] = data_type.nullable.into();
-    more
+
+    description["type"] = name.into();
+    description["nullable"] = data_type.nullable.into();
+    description
 }

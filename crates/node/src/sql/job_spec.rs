@@ -19,7 +19,7 @@ use streamkeeper_sql::session::{self, PlannedJob, TableJob};
 pub(super) const DIRECTORY: &str = "directory";
 
 /// The key of the timeout after which the cluster cancels a query whose client is gone.
-const CLIENT_TIMEOUT: &str = "client.heartbeat.timeout";
+const CLIENT_TIMEOUT_KEY: &str = "client.heartbeat.timeout";
 
 /// Maximum length of a job name that is derived from the query's text.
 const MAX_NAME_CHARS: usize = 80;
@@ -62,14 +62,15 @@ pub fn query(job: PlannedJob, text: &str, config: &Config, directory: &Path) -> 
     let mut spec = insert(job, vec![text.to_owned()], config, directory);
     spec.name = config.get("pipeline.name").map_or_else(|| query_name(text), str::to_owned);
     spec.details[QUERY] = Value::Bool(true);
-    let timeout = config.get(CLIENT_TIMEOUT).unwrap_or_default();
-    let fixed = [
+
+    let timeout = config.get(CLIENT_TIMEOUT_KEY).unwrap_or_default();
+    let overrides = [
         ("execution.checkpointing.interval", "0 ms"),
         ("restart-strategy.type", "none"),
         // Use this client's timeout, regardless of the cluster's configuration.
-        (CLIENT_TIMEOUT, timeout),
+        (CLIENT_TIMEOUT_KEY, timeout),
     ];
-    for (key, value) in fixed {
+    for (key, value) in overrides {
         spec.configuration.insert(key.to_owned(), value.to_owned());
     }
     spec
@@ -102,7 +103,7 @@ pub fn table((database, name): &ObjectName, job: &TableJob) -> JobSpec {
 }
 
 /// Builds the refresh request that is sent to the cluster.
-pub(super) fn order(name: &ObjectName, job: &TableJob) -> RefreshRequest {
+pub(super) fn refresh_request(name: &ObjectName, job: &TableJob) -> RefreshRequest {
     let wish = match job.wish {
         session::TableJobAction::Create => RefreshAction::Create,
         session::TableJobAction::Refresh => RefreshAction::Refresh,

@@ -39,23 +39,24 @@ use crate::live_config::LiveConfig;
 pub struct SqlPlanner {
     /// This process's configuration. The JobManager that accepts a job fills in unset keys from it.
     defaults: Config,
-    /// Whether the jobs' configuration documents are read here.
-    leads: bool,
+    /// Whether this process is a JobManager, which reads the jobs' configuration documents.
+    is_job_manager: bool,
     doctor: Doctor,
     /// The tables and views that passed the last validation.
-    valid: Mutex<BTreeMap<ObjectName, ValidatedObject>>,
+    validated: Mutex<BTreeMap<ObjectName, ValidatedObject>>,
 }
 
 /// A table or view that passed validation, with the definitions that it depends on.
 struct ValidatedObject {
     definition: Definition,
     /// The validation holds as long as these definitions are unchanged.
-    uses: Vec<(ObjectName, Definition)>,
+    dependencies: Vec<(ObjectName, Definition)>,
 }
 
 impl ValidatedObject {
-    fn is_still(&self, definition: &Definition, all: &BTreeMap<ObjectName, Definition>) -> bool {
-        self.definition == *definition && self.uses.iter().all(|(name, used)| all.get(name) == Some(used))
+    fn is_up_to_date(&self, definition: &Definition, all: &BTreeMap<ObjectName, Definition>) -> bool {
+        self.definition == *definition
+            && self.dependencies.iter().all(|(name, used)| all.get(name) == Some(used))
     }
 }
 
@@ -70,18 +71,18 @@ impl SqlPlanner {
         Self::new(defaults, false, doctor)
     }
 
-    fn new(defaults: Config, leads: bool, doctor: Doctor) -> Self {
+    fn new(defaults: Config, is_job_manager: bool, doctor: Doctor) -> Self {
         if crate::address_space::is_address_space_limited() {
             reserve_stack();
         }
-        Self { defaults, leads, doctor, valid: Mutex::default() }
+        Self { defaults, is_job_manager, doctor, validated: Mutex::default() }
     }
 
     /// Plans a job in a fresh session. All of its statements share one planning limit.
-    pub(super) fn session(spec: &JobSpec) -> Result<(Session, PlannedJob), PlanError> {
-        let copies = LocalCopies::of(spec)?;
+    pub(super) fn plan_in_new_session(spec: &JobSpec) -> Result<(Session, PlannedJob), PlanError> {
+        let copies = LocalCopies::for_job(spec)?;
         // `bounded` reports a thread that cannot be started as a configuration error. That is transient.
-        let planned = bounded(|| Self::session_here(spec, &copies)).map_err(|error| PlanError {
+        let planned = bounded(|| Self::plan_on_this_thread(spec, &copies)).map_err(|error| PlanError {
             may_pass: error.kind == ErrorKind::Configuration,
             reason: error.message,
         })?;
@@ -90,12 +91,13 @@ impl SqlPlanner {
         Ok((session, job))
     }
 
-    fn session_here(spec: &JobSpec, copies: &LocalCopies) -> Result<(Session, PlannedJob), String> {
+    fn plan_on_this_thread(spec: &JobSpec, copies: &LocalCopies) -> Result<(Session, PlannedJob), String> {
         if spec.kind != JobKind::Sql {
             return Err(
                 "the job is a compiled program: start the program itself as the cluster's processes".into()
             );
         }
+
         let mut config = streamkeeper_sql::config::new().and_keys(streamkeeper_cluster::config::KEYS);
         for (key, value) in &spec.configuration {
             config.set(key, value)?;
@@ -108,6 +110,7 @@ impl SqlPlanner {
         copies.configure(spec, &mut config)?;
         // The max parallelism was fixed at submission, and must not follow a later parallelism.
         config.set(max_parallelism::KEY, &config.max_parallelism().to_string())?;
+
         let mut session = Session::new(config);
         session.fix_plan(plan_record(spec)).map_err(|error| error.message)?;
         if let Some(directory) = spec.details[SCRIPT_DIRECTORY].as_str() {
@@ -125,6 +128,7 @@ impl SqlPlanner {
             session.set_refresh_job(&marker.table.name, generation::of(spec));
             session.set_materializing(MaterializedTableMode::Planned);
         }
+
         let mut job = None;
         for text in &spec.statements {
             for mut statement in parse_script(text).map_err(|error| error.render(text, None))? {
@@ -136,6 +140,7 @@ impl SqlPlanner {
                 }
             }
         }
+
         let mut job = job.ok_or("its statements define no job: there is no INSERT")?;
         job.graph.is_suspended = table.is_some_and(|table| table.is_suspended);
         Ok((session, job))
@@ -144,10 +149,11 @@ impl SqlPlanner {
 
 impl Planner for SqlPlanner {
     fn resolve(&self, mut spec: JobSpec) -> JobSpec {
-        let of_process = |key: &str| is_of_zookeeper_client(key) || is_setting(key) || is_own(key);
-        for (key, value) in self.defaults.entries().iter().filter(|(key, _)| !of_process(key)) {
+        let is_process_key = |key: &str| is_of_zookeeper_client(key) || is_setting(key) || is_own(key);
+        for (key, value) in self.defaults.entries().iter().filter(|(key, _)| !is_process_key(key)) {
             spec.configuration.entry(key.clone()).or_insert_with(|| value.clone());
         }
+
         // An invalid value is reported when the job is planned.
         let mut config = streamkeeper_sql::config::new();
         let is_valid = spec
@@ -175,10 +181,11 @@ impl Planner for SqlPlanner {
         let quorum = self.defaults.get(ZOOKEEPER_QUORUM);
         spec.configuration.extend(quorum.map(|quorum| (ZOOKEEPER_QUORUM.to_owned(), quorum.to_owned())));
         let spec = &spec;
-        let (session, job) = Self::session(spec)?;
+
+        let (session, job) = Self::plan_in_new_session(spec)?;
         let (settings, _) = session.config().job_of(&job.graph);
         let name = if spec.name.is_empty() { job.name } else { spec.name.clone() };
-        let config = if self.leads && !job.config_documents.is_empty() {
+        let config = if self.is_job_manager && !job.config_documents.is_empty() {
             let live = LiveConfig::open(&self.defaults, &name, &job.config_documents);
             live.and_then(|live| live.snapshot())?
         } else {
@@ -190,43 +197,51 @@ impl Planner for SqlPlanner {
     fn check_catalog(&self, catalog: &Catalog, complete: bool) -> BTreeMap<ObjectName, String> {
         let mut session = Session::new(self.defaults.clone());
         for (name, content) in catalog.databases() {
-            session.define_database(name, super::catalog::database(&content.value));
+            session.define_database(name, super::catalog::to_database(&content.value));
         }
         let definitions = catalog.objects().map(|(database, name, object)| {
-            ((database.to_owned(), name.to_owned()), super::catalog::definition(database, &object.value))
+            ((database.to_owned(), name.to_owned()), super::catalog::to_definition(database, &object.value))
         });
         let definitions: BTreeMap<ObjectName, Definition> = definitions.collect();
         session.declare(definitions.iter().map(|(name, definition)| (name.clone(), definition)));
-        let lock = || self.valid.lock().unwrap_or_else(PoisonError::into_inner);
+
+        let lock = || self.validated.lock().unwrap_or_else(PoisonError::into_inner);
         // A concurrent caller finds the cache empty and validates everything.
-        let mut valid = std::mem::take(&mut *lock());
-        valid
-            .retain(|name, known| definitions.get(name).is_some_and(|now| known.is_still(now, &definitions)));
-        let mut wrong = BTreeMap::new();
+        let mut validated = std::mem::take(&mut *lock());
+        validated.retain(|name, cached| {
+            definitions.get(name).is_some_and(|current| cached.is_up_to_date(current, &definitions))
+        });
+
+        let mut errors = BTreeMap::new();
         for (name, definition) in &definitions {
-            if valid.contains_key(name) {
+            if validated.contains_key(name) {
                 continue;
             }
             match session.examine(name, true) {
-                Ok(uses) => {
-                    let of = |name: ObjectName| Some((name.clone(), definitions.get(&name)?.clone()));
-                    let uses = uses.into_iter().filter_map(of).collect();
-                    valid.insert(name.clone(), ValidatedObject { definition: definition.clone(), uses });
+                Ok(dependencies) => {
+                    let with_definition =
+                        |name: ObjectName| Some((name.clone(), definitions.get(&name)?.clone()));
+                    let dependencies = dependencies.into_iter().filter_map(with_definition).collect();
+                    validated.insert(
+                        name.clone(),
+                        ValidatedObject { definition: definition.clone(), dependencies },
+                    );
                 }
                 Err(error) if complete || session.examine(name, false).is_err() => {
                     let message = error.told(&definition.statement);
-                    wrong.insert(name.clone(), hidden(&message).into_owned());
+                    errors.insert(name.clone(), hidden(&message).into_owned());
                 }
                 // The view's tables may be created later.
                 Err(_) => {}
             }
         }
-        *lock() = valid;
-        wrong
+
+        *lock() = validated;
+        errors
     }
 
     fn release(&self, spec: &JobSpec) -> Vec<String> {
-        match Self::session(spec) {
+        match Self::plan_in_new_session(spec) {
             Ok((session, _)) => session.release_sources(),
             Err(error) => vec![format!("cannot determine its replication slots: {}", error.reason)],
         }
@@ -244,18 +259,21 @@ impl Planner for SqlPlanner {
         &self,
         spec: &JobSpec,
         reconfigurer: Reconfigurer,
-        notes: JobJournal,
+        journal: JobJournal,
     ) -> Option<Box<dyn Send + Sync>> {
-        let (_, job) = Self::session(spec).ok()?;
+        let (_, job) = Self::plan_in_new_session(spec).ok()?;
         if job.config_documents.is_empty() {
             return None;
         }
         let name = if spec.name.is_empty() { &job.name } else { &spec.name };
         // Use this process's settings and credentials, because the job's configuration is untrusted.
         let live = LiveConfig::open(&self.defaults, name, &job.config_documents);
-        match live.and_then(|live| live.follow_and_tell(reconfigurer, move |d, o| notes.configuration(d, o)))
-        {
-            Ok(following) => Some(Box::new(following)),
+        match live.and_then(|live| {
+            live.follow_and_tell(reconfigurer, move |document, outcome| {
+                journal.configuration(document, outcome)
+            })
+        }) {
+            Ok(subscription) => Some(Box::new(subscription)),
             Err(error) => {
                 tracing::error!(job = name, "cannot watch the job's configuration documents: {error}");
                 None

@@ -32,7 +32,7 @@ use streamkeeper_sql::planning::bounded;
 use streamkeeper_sql::session::{PlannedJob, Session};
 
 use super::catalog;
-use super::scripts::beginning;
+use super::scripts::initial_config_and_directory;
 use super::session::ClientSession;
 use super::statement_summary::summary;
 use crate::live_config::LiveConfig;
@@ -50,10 +50,11 @@ pub fn serve(
 ) -> Result<Option<Server>, roles::Error> {
     let cluster = ClusterConfig::new(config.clone());
     let Some((host, port)) = cluster.postgres_bind() else { return Ok(None) };
-    let failed =
+    let listen_error =
         |reason| roles::Error::Failed(format!("sql.postgres.port: cannot listen on {host}:{port}: {reason}"));
-    let listener = TcpListener::bind((host.trim_matches(['[', ']']), port)).map_err(failed)?;
-    let address = listener.local_addr().map_err(failed)?;
+    let listener = TcpListener::bind((host.trim_matches(['[', ']']), port)).map_err(listen_error)?;
+    let address = listener.local_addr().map_err(listen_error)?;
+
     match (address.ip().is_loopback(), &security.access, &security.tls) {
         (false, None, _) => {
             return Err(roles::Error::Configuration(format!(
@@ -67,15 +68,20 @@ pub fn serve(
         ),
         _ => {}
     }
+
     if !StateMemory::is_configured() {
         state_memory(config, None).configure();
     }
     let (connections, queries) = cluster.postgres_limits();
-    let shared =
-        PostgresState { handle, security: security.clone(), config: config.clone(), shown: Mutex::default() };
+    let shared = PostgresState {
+        handle,
+        security: security.clone(),
+        config: config.clone(),
+        cached_tables: Mutex::default(),
+    };
     Server::start(listener, Arc::new(PostgresBackend(Arc::new(shared))), Limits { connections, queries })
         .map(Some)
-        .map_err(failed)
+        .map_err(listen_error)
 }
 
 struct PostgresState {
@@ -83,27 +89,30 @@ struct PostgresState {
     security: SecurityContext,
     config: Config,
     /// The cached tables of the most recently requested catalog.
-    shown: Mutex<Option<(Arc<Catalog>, Arc<Tables>)>>,
+    cached_tables: Mutex<Option<(Arc<Catalog>, Arc<Tables>)>>,
 }
 
-fn failed(reason: impl ToString) -> Error {
+fn system_error(reason: impl ToString) -> Error {
     of_message("58000", &streamkeeper_dataflow::config::secret::hidden(&reason.to_string()))
 }
 
 impl PostgresState {
     fn tables(&self) -> Result<Arc<Tables>, Error> {
-        let catalog = self.handle.catalog().map_err(failed)?;
-        let mut shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((_, tables)) = shown.as_ref().filter(|(known, _)| Arc::ptr_eq(known, &catalog)) {
+        let catalog = self.handle.catalog().map_err(system_error)?;
+        let mut cached_tables = self.cached_tables.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, tables)) =
+            cached_tables.as_ref().filter(|(cached_catalog, _)| Arc::ptr_eq(cached_catalog, &catalog))
+        {
             return Ok(tables.clone());
         }
+
         let read = || {
             let mut session = Session::new(self.config.clone());
             catalog::load_from(&catalog, &mut session);
             Tables::of(&session)
         };
-        let tables = Arc::new(bounded(read).map_err(|refused| of_sql(&refused))?);
-        *shown = Some((catalog, tables.clone()));
+        let tables = Arc::new(bounded(read).map_err(|error| of_sql(&error))?);
+        *cached_tables = Some((catalog, tables.clone()));
         Ok(tables)
     }
 
@@ -113,14 +122,15 @@ impl PostgresState {
     }
 
     fn new_session(&self) -> Result<ClientSession, Error> {
-        let (config, directory) = beginning(&self.config).map_err(failed)?;
-        ClientSession::new(config, &Settings::new(), directory).map_err(failed)
+        let (config, directory) = initial_config_and_directory(&self.config).map_err(system_error)?;
+        ClientSession::new(config, &Settings::new(), directory).map_err(system_error)
     }
 
     /// Writes an audit record. `status` is the equivalent HTTP status in the REST API.
-    fn audit(&self, user: &str, from: SocketAddr, what: &str, objects: &[String], status: u16) {
+    fn audit(&self, user: &str, from: SocketAddr, action: &str, objects: &[String], status: u16) {
         let Some(audit) = &self.security.audit else { return };
-        let role = self.role(user).filter(|_| status != 401);
+        let role = self.role(user);
+        let role = if status == 401 { None } else { role };
         let entry = AuditEntry {
             time_ms: chrono::Utc::now().timestamp_millis(),
             user: user.to_owned(),
@@ -129,7 +139,7 @@ impl PostgresState {
             forwarded_for: String::new(),
             agent: String::new(),
             method: "POSTGRES".to_owned(),
-            path: what.to_owned(),
+            path: action.to_owned(),
             status,
         };
         audit.write_with_objects(&entry, objects, matches!(status, 401 | 403));
@@ -165,8 +175,8 @@ impl Cluster for PostgresBackend {
             from,
             session: self.0.new_session()?,
             was_privileged: false,
-            unaudited: None,
-            affected: Vec::new(),
+            pending_audit: None,
+            affected_objects: Vec::new(),
         }))
     }
 
@@ -191,13 +201,13 @@ struct PostgresClient {
     /// Whether the session may hold what only the `operate` role can create.
     was_privileged: bool,
     /// The summary of the current statement, until its line is in the audit log.
-    unaudited: Option<String>,
+    pending_audit: Option<String>,
     /// The tables and jobs that the current statement has affected, for the audit log.
-    affected: Vec<String>,
+    affected_objects: Vec<String>,
 }
 
 /// Whether a statement only reads names and types, or only changes name resolution.
-fn only_looks(statement: &Statement) -> bool {
+fn is_read_only(statement: &Statement) -> bool {
     use ShowKind::{
         Catalogs, Columns, CurrentCatalog, CurrentDatabase, Databases, Functions, Jobs, MaterializedTables,
         Tables, Views,
@@ -230,6 +240,7 @@ impl PostgresClient {
             code: "28000",
             message: format!("role \"{}\" does not exist", self.user),
         })?;
+
         if self.was_privileged && role < Role::Operate {
             self.reset_session()?;
         }
@@ -243,9 +254,10 @@ impl PostgresClient {
     fn reset_session(&mut self) -> Result<(), Error> {
         let (old, mut new) = (self.session.session(), self.shared.new_session()?);
         let (zone, current) = (time_zone(old.config()).to_string(), old.catalog().current().clone());
-        new.session().set("table.local-time-zone", &zone).map_err(|refused| of_sql(&refused))?;
+        new.session().set("table.local-time-zone", &zone).map_err(|error| of_sql(&error))?;
+
         let text = format!("USE `{}`", current.database.replace('`', "``"));
-        let catalog = self.shared.handle.catalog().map_err(failed)?;
+        let catalog = self.shared.handle.catalog().map_err(system_error)?;
         if let Err(error) =
             parse_statement(&text).and_then(|parsed| new.run(&parsed.node, &text, &Settings::new(), &catalog))
         {
@@ -256,28 +268,29 @@ impl PostgresClient {
     }
 
     /// Changes the cluster, and records that in the journal and for the audit log.
-    fn change<T>(
+    fn change_cluster<T>(
         &mut self,
-        what: &str,
+        action: &str,
         job: Option<JobId>,
         work: impl FnOnce(&JobManagerHandle) -> streamkeeper_cluster::Result<T>,
     ) -> Result<(), Error> {
-        self.affected.extend(job.map(|job| format!("{what} job {job}")));
-        work(&self.shared.handle).map_err(failed)?;
-        let note = JournalEntry::new(Kind::Request)
+        self.affected_objects.extend(job.map(|job| format!("{action} job {job}")));
+        work(&self.shared.handle).map_err(system_error)?;
+
+        let entry = JournalEntry::new(Kind::Request)
             .actor(format!("{} at {}", self.user, self.from.ip()))
-            .subject(what)
+            .subject(action)
             .reason("through the PostgreSQL protocol");
-        self.shared.handle.journal().record(note.job(job.map(|job| job.to_string()).unwrap_or_default()));
+        self.shared.handle.journal().record(entry.job(job.map(|job| job.to_string()).unwrap_or_default()));
         Ok(())
     }
 
     /// Returns the cluster's notices about the change.
     fn change_catalog(&mut self, changes: &[Change]) -> Result<Vec<String>, Error> {
-        self.affected.extend(changes.iter().map(catalog_object));
+        self.affected_objects.extend(changes.iter().map(catalog_object));
         let mut notices = Vec::new();
         if !changes.is_empty() {
-            self.change("catalog change", None, |handle| {
+            self.change_cluster("catalog change", None, |handle| {
                 handle.change_catalog_with_notices(changes).map(|received| notices = received)
             })?;
         }
@@ -286,26 +299,26 @@ impl PostgresClient {
 
     /// Writes the current statement to the audit log, unless that is done or not needed.
     fn audit_statement(&mut self, status: u16) {
-        let affected = std::mem::take(&mut self.affected);
-        if let Some(summary) = self.unaudited.take() {
-            self.shared.audit(&self.user, self.from, &summary, &affected, status);
+        let affected_objects = std::mem::take(&mut self.affected_objects);
+        if let Some(summary) = self.pending_audit.take() {
+            self.shared.audit(&self.user, self.from, &summary, &affected_objects, status);
         }
     }
 
     /// Waits for the end of a job.
-    fn wait(
+    fn wait_for_job(
         &mut self,
         job: JobId,
-        check: &dyn Fn() -> Result<(), Error>,
+        check_cancelled: &dyn Fn() -> Result<(), Error>,
     ) -> Result<(JobState, String), Error> {
         self.audit_statement(200);
         loop {
             if let Some(view) =
-                self.shared.handle.job(job).map_err(failed)?.filter(|view| view.state.is_terminal())
+                self.shared.handle.job(job).map_err(system_error)?.filter(|view| view.state.is_terminal())
             {
                 return Ok((view.state, view.error.unwrap_or_default()));
             }
-            check().map_err(|error| Error {
+            check_cancelled().map_err(|error| Error {
                 message: format!("{}; job {job} keeps running", error.message),
                 ..error
             })?;
@@ -313,65 +326,69 @@ impl PostgresClient {
         }
     }
 
-    fn carry_out(
+    fn apply_outcome(
         &mut self,
         outcome: StatementOutcome,
         changes: &[Change],
-        check: &dyn Fn() -> Result<(), Error>,
+        check_cancelled: &dyn Fn() -> Result<(), Error>,
     ) -> Result<StatementOutput, Error> {
-        let (mut done, refused) = (StatementOutput::default(), |message: &str| {
+        let (mut output, unsupported) = (StatementOutput::default(), |message: &str| {
             Err(Error { code: "0A000", message: message.to_owned() })
         });
         match outcome {
-            StatementOutcome::Done => done.notes = self.change_catalog(changes)?,
-            StatementOutcome::Table(names, rows) => done.table = Some((names, rows)),
+            StatementOutcome::Done => output.notes = self.change_catalog(changes)?,
+            StatementOutcome::Table(names, rows) => output.table = Some((names, rows)),
             StatementOutcome::Text(text) => {
-                done.table = Some((
+                output.table = Some((
                     vec!["result".to_owned()],
                     text.lines().map(|line| vec![Some(line.to_owned())]).collect(),
                 ))
             }
             StatementOutcome::Jobs => {
-                let jobs = self.shared.handle.view().map_err(failed)?.jobs.into_iter();
+                let jobs = self.shared.handle.view().map_err(system_error)?.jobs.into_iter();
                 let rows = jobs.map(|job| {
                     [job.id, job.name, job.state.to_string(), time(job.started_ms as i64)].map(Some).to_vec()
                 });
-                done.table = Some((
+                output.table = Some((
                     ["job id", "job name", "status", "start time"].map(str::to_owned).to_vec(),
                     rows.collect(),
                 ));
             }
             StatementOutcome::Job { spec, is_awaited } => {
                 let job = JobId::random();
-                self.change("submit", Some(job), |handle| handle.submit(job, spec))?;
+                self.change_cluster("submit", Some(job), |handle| handle.submit(job, spec))?;
                 // A rejected job must leave no table, and a rejected table must leave no job.
                 if let Err(error) = self.change_catalog(changes) {
-                    return self.change("cancel", Some(job), |handle| handle.cancel(job)).and(Err(error));
+                    return self
+                        .change_cluster("cancel", Some(job), |handle| handle.cancel(job))
+                        .and(Err(error));
                 }
-                match is_awaited.then(|| self.wait(job, check)).transpose()? {
-                    None => done.notes.push(format!("job {job} has been submitted")),
+                match is_awaited.then(|| self.wait_for_job(job, check_cancelled)).transpose()? {
+                    None => output.notes.push(format!("job {job} has been submitted")),
                     Some((JobState::Finished, _)) => {}
                     Some((state, reason)) => {
-                        return Err(failed(format!("job {job} ended as {state}: {reason}")));
+                        return Err(system_error(format!("job {job} ended as {state}: {reason}")));
                     }
                 }
             }
             StatementOutcome::Cancel(job) => {
-                let job = job.parse().map_err(failed)?;
-                self.change("cancel", Some(job), |handle| handle.cancel(job))?;
-                self.wait(job, check)?;
+                let job = job.parse().map_err(system_error)?;
+                self.change_cluster("cancel", Some(job), |handle| handle.cancel(job))?;
+                self.wait_for_job(job, check_cancelled)?;
             }
             StatementOutcome::Stop { .. } => {
-                return refused("STOP JOB … WITH SAVEPOINT is not supported here: use `streamkeeper stop`");
+                return unsupported(
+                    "STOP JOB … WITH SAVEPOINT is not supported here: use `streamkeeper stop`",
+                );
             }
             StatementOutcome::Query { .. } => {
-                return refused(
+                return unsupported(
                     "changelogs cannot be streamed over the PostgreSQL protocol: follow a table with \
                      `streamkeeper sql -m`",
                 );
             }
         }
-        Ok(done)
+        Ok(output)
     }
 }
 
@@ -388,7 +405,7 @@ impl Engine for PostgresClient {
     fn with_tables(&mut self, work: &mut dyn FnMut(&mut Session)) -> Result<(), Error> {
         self.role()?;
         catalog::load_from(
-            &streamkeeper_cluster::open_catalog(&*self.shared.handle.catalog().map_err(failed)?),
+            &streamkeeper_cluster::open_catalog(&*self.shared.handle.catalog().map_err(system_error)?),
             self.session.session(),
         );
         work(self.session.session());
@@ -401,32 +418,34 @@ impl Engine for PostgresClient {
         (settings.checkpoint_interval, settings.checkpoint_directory, settings.recovery_path) =
             (None, None, None);
         settings.restart = streamkeeper_dataflow::restart::RestartStrategy::None;
+
         let documents = Some(&job.config_documents).filter(|documents| !documents.is_empty());
         let read = |documents| {
             LiveConfig::open(&self.shared.config, &job.name, documents).and_then(|live| live.snapshot())
         };
-        let config = documents.map(read).transpose().map_err(failed)?.unwrap_or_default();
-        launch(job.graph, "query", &settings, None, config).map_err(failed)
+        let config = documents.map(read).transpose().map_err(system_error)?.unwrap_or_default();
+        launch(job.graph, "query", &settings, None, config).map_err(system_error)
     }
 
     fn execute(
         &mut self,
         text: &str,
-        check: &dyn Fn() -> Result<(), Error>,
+        check_cancelled: &dyn Fn() -> Result<(), Error>,
     ) -> Result<StatementOutput, Error> {
         let (role, catalog, session) =
-            (self.role()?, self.shared.handle.catalog().map_err(failed)?, &mut self.session);
+            (self.role()?, self.shared.handle.catalog().map_err(system_error)?, &mut self.session);
         let plan = || {
             let statement = parse_statement(text)?.node;
-            let is_change = !only_looks(&statement);
+            let is_change = !is_read_only(&statement);
             let is_audited = is_change
                 && !matches!(statement, Statement::Set(_) | Statement::Reset(_) | Statement::Show(_));
             let planned = (role >= Role::Operate || !is_change)
                 .then(|| session.run(&statement, text, &Settings::new(), &catalog));
             planned.transpose().map(|planned| planned.map(|planned| (planned, is_audited)))
         };
+
         let Some(((outcome, changes), is_audited)) =
-            bounded(plan).and_then(|planned| planned).map_err(|refused| of_sql(&refused))?
+            bounded(plan).and_then(|planned| planned).map_err(|error| of_sql(&error))?
         else {
             let message = format!(
                 "permission denied for {}: {} has the role see, but this requires the role operate",
@@ -435,11 +454,12 @@ impl Engine for PostgresClient {
             );
             return Err(Error { code: "42501", message });
         };
+
         let notes = self.session.take_notes();
-        self.unaudited = is_audited.then(|| summary(text));
-        let done = check().and_then(|()| self.carry_out(outcome, &changes, check));
-        self.audit_statement(if done.is_ok() { 200 } else { 400 });
-        done.map(|done| StatementOutput { notes: [notes, done.notes].concat(), ..done })
+        self.pending_audit = is_audited.then(|| summary(text));
+        let output = check_cancelled().and_then(|()| self.apply_outcome(outcome, &changes, check_cancelled));
+        self.audit_statement(if output.is_ok() { 200 } else { 400 });
+        output.map(|output| StatementOutput { notes: [notes, output.notes].concat(), ..output })
     }
 
     fn audit(&self, action: &str, is_denied: bool) {

@@ -48,32 +48,32 @@ impl InputToken<'_> {
 
 /// Splits a text into tokens.
 pub fn pieces(text: &str) -> impl Iterator<Item = InputToken<'_>> {
-    let mut at = 0;
+    let mut offset = 0;
     std::iter::from_fn(move || {
-        at += text[at..].len() - text[at..].trim_start().len();
-        let rest = &text[at..];
-        let (kind, length, is_open) = first(rest)?;
-        let piece = InputToken { kind, start: at, text: &rest[..length], is_open };
-        at += length;
-        Some(piece)
+        offset += text[offset..].len() - text[offset..].trim_start().len();
+        let rest = &text[offset..];
+        let (kind, length, is_open) = scan_token(rest)?;
+        let token = InputToken { kind, start: offset, text: &rest[..length], is_open };
+        offset += length;
+        Some(token)
     })
 }
 
 /// Returns the first token's kind and length, and whether it is unterminated.
-fn first(text: &str) -> Option<(Kind, usize, bool)> {
+fn scan_token(text: &str) -> Option<(Kind, usize, bool)> {
     let until = |kind, from: usize, end: &str| match text[from..].find(end) {
-        Some(found) => (kind, from + found + end.len(), false),
+        Some(index) => (kind, from + index + end.len(), false),
         None => (kind, text.len(), true),
     };
     let character = text.chars().next()?;
     Some(match character {
         ';' => (Kind::Semicolon, 1, false),
         '\'' | '"' | '`' => {
-            let (length, is_open) = quoted(text, character);
+            let (length, is_open) = scan_quoted(text, character);
             (Kind::Quoted(character), length, is_open)
         }
         'e' | 'E' if text[1..].starts_with('\'') => {
-            let (length, is_open) = escaped(text.as_bytes());
+            let (length, is_open) = scan_escape_string(text.as_bytes());
             (Kind::Other, length, is_open)
         }
         '-' if text.starts_with("--") => {
@@ -82,39 +82,39 @@ fn first(text: &str) -> Option<(Kind, usize, bool)> {
         }
         '/' if text.starts_with("/*") => until(Kind::Comment, 2, "*/"),
         '\\' if text.starts_with("\\G") => (Kind::Vertical, 2, false),
-        character if is_word(character) => {
-            let length = text.find(|c| !is_word(c)).unwrap_or(text.len());
+        character if is_word_char(character) => {
+            let length = text.find(|c| !is_word_char(c)).unwrap_or(text.len());
             (Kind::Word, length, false)
         }
         character => (Kind::Other, character.len_utf8(), false),
     })
 }
 
-fn is_word(character: char) -> bool {
+fn is_word_char(character: char) -> bool {
     character.is_alphanumeric() || matches!(character, '_' | '$')
 }
 
 /// Returns the length of a quoted token, and whether it is unterminated. A doubled quote is an escape.
-fn quoted(text: &str, quote: char) -> (usize, bool) {
-    let mut at = 1;
-    while let Some(found) = text[at..].find(quote) {
-        at += found + 1;
-        if !text[at..].starts_with(quote) {
-            return (at, false);
+fn scan_quoted(text: &str, quote: char) -> (usize, bool) {
+    let mut offset = 1;
+    while let Some(index) = text[offset..].find(quote) {
+        offset += index + 1;
+        if !text[offset..].starts_with(quote) {
+            return (offset, false);
         }
-        at += 1;
+        offset += 1;
     }
     (text.len(), true)
 }
 
 /// The length of an `E'…'` literal, in which a backslash also escapes a quote, and whether it is open.
-fn escaped(text: &[u8]) -> (usize, bool) {
-    let mut at = 2;
-    while let Some(rest) = text.get(at..) {
+fn scan_escape_string(text: &[u8]) -> (usize, bool) {
+    let mut offset = 2;
+    while let Some(rest) = text.get(offset..) {
         match rest {
-            [b'\\', _, ..] | [b'\'', b'\'', ..] => at += 2,
-            [b'\'', ..] => return (at + 1, false),
-            _ => at += 1,
+            [b'\\', _, ..] | [b'\'', b'\'', ..] => offset += 2,
+            [b'\'', ..] => return (offset + 1, false),
+            _ => offset += 1,
         }
     }
     (text.len(), true)
@@ -127,16 +127,16 @@ mod tests {
     #[test]
     fn quoted_text_and_comments_are_single_tokens() {
         let text = "a_1 'it''s;' `b``;` -- x;\n/* ; */ 1.5;\\G 'open";
-        let found: Vec<_> = pieces(text).map(|piece| (piece.text, piece.is_open)).collect();
+        let found: Vec<_> = pieces(text).map(|token| (token.text, token.is_open)).collect();
         let closed = ["a_1", "'it''s;'", "`b``;`", "-- x;", "/* ; */", "1", ".", "5", ";", "\\G"];
         let expected: Vec<_> =
             closed.map(|text| (text, false)).into_iter().chain([("'open", true)]).collect();
         assert_eq!(found, expected);
-        assert!(pieces("/* open").all(|piece| piece.is_open) && pieces(" \n").next().is_none());
+        assert!(pieces("/* open").all(|token| token.is_open) && pieces(" \n").next().is_none());
         let escapes: Vec<_> = pieces(r"E'\';''\\' else'\';e'\'").map(|p| (p.text, p.is_open)).collect();
         let expected =
             [(r"E'\';''\\'", false), ("else", false), (r"'\'", false), (";", false), (r"e'\'", true)];
         assert_eq!(escapes, expected);
-        assert_eq!(pieces("é—'ü'").map(|piece| piece.end()).collect::<Vec<_>>(), [2, 5, 9]);
+        assert_eq!(pieces("é—'ü'").map(|token| token.end()).collect::<Vec<_>>(), [2, 5, 9]);
     }
 }

@@ -31,11 +31,11 @@ use streamkeeper_sql::zone::Zone;
 use streamkeeper_types::schema::Field;
 
 use super::planner::SqlPlanner;
-use super::session::{ANALYZE_UNSUPPORTED, ClientSession, forbidden, is_of_process};
+use super::session::{ANALYZE_UNSUPPORTED, ClientSession, forbidden_reason, is_process_wide_key};
 use super::{Doctor, catalog, job_spec};
 
 /// Number of queries whose columns are cached.
-const MAX_QUERIES: usize = 16;
+const MAX_CACHED_SCHEMAS: usize = 16;
 
 /// Plans scripts in this process.
 #[derive(Debug)]
@@ -43,7 +43,7 @@ pub(super) struct ScriptPlanner {
     /// The configuration of this process.
     config: Config,
     doctor: Doctor,
-    queries: Mutex<VecDeque<(String, Arc<ResultSchema>)>>,
+    result_schemas: Mutex<VecDeque<(String, Arc<ResultSchema>)>>,
 }
 
 /// The columns and time zone with which a query's rows are formatted.
@@ -55,56 +55,61 @@ struct ResultSchema {
 
 impl SqlConsole for ScriptPlanner {
     fn plan(&self, script: &str, catalog: &Catalog) -> Result<PlannedScript, ScriptError> {
-        let refuse = |error: SqlError| refusal(&error, script);
-        let other = |message: String| ScriptError { message, place: None };
-        let (config, directory) = beginning(&self.config).map_err(other)?;
+        let located_error = |error: SqlError| to_script_error(&error, script);
+        let plain_error = |message: String| ScriptError { message, place: None };
+        let (config, directory) = initial_config_and_directory(&self.config).map_err(plain_error)?;
         let mut session = Session::new(config);
         session.set_base_directory(directory.clone());
         session.set_external_changes(ExternalChanges::Refused);
         let loaded = catalog::load_from(catalog, &mut session);
+
         let (mut planned, mut inserts) = (PlannedScript::default(), Vec::new());
         let statements = parse_script_in(script, streamkeeper_sql::config::dialect(session.config()), None)
-            .map_err(refuse)?;
+            .map_err(located_error)?;
         if statements.is_empty() {
-            return Err(other("the script has no statement: there is nothing to run".into()));
+            return Err(plain_error("the script has no statement: there is nothing to run".into()));
         }
+
         for statement in &statements {
             let resets = matches!(statement.node, Statement::Reset(_));
             let resets = resets
                 .then_some("There is nothing to RESET: each script starts with the cluster's configuration");
-            if let Some(message) = resets.or(forbidden(&statement.node)) {
+            if let Some(message) = resets.or(forbidden_reason(&statement.node)) {
                 let place = [statement.line, statement.column, statement.line, statement.column + 1];
                 return Err(ScriptError { message: message.into(), place: Some(place) });
             }
+
             // A SELECT's rows go to the client, and an INSERT's rows go to its table.
             session.keep_results(Results::default());
-            let result = session.execute(&statement.node).map_err(refuse)?;
+            let result = session.execute(&statement.node).map_err(located_error)?;
             planned.notes.extend(session.take_warnings());
             planned.notes.extend(session.take_notes());
             let source =
                 portable_text(&statement.node, script.get(statement.span.clone()).unwrap_or_default());
             match result {
                 StatementResult::Job(job) if job.analyzes => {
-                    return Err(other(ANALYZE_UNSUPPORTED.into()));
+                    return Err(plain_error(ANALYZE_UNSUPPORTED.into()));
                 }
                 StatementResult::Job(job) => {
                     inserts.push(source);
                     let statements = std::mem::take(&mut inserts);
-                    let step = self.step(*job, statements, session.config(), &directory, &mut planned.notes);
+                    let step =
+                        self.job_step(*job, statements, session.config(), &directory, &mut planned.notes);
                     planned.steps.push(step);
                 }
                 StatementResult::Table { columns, rows } => planned.steps.push(Step::Table { columns, rows }),
                 StatementResult::Text(text) => planned.steps.push(Step::Text { text }),
-                StatementResult::Ok(_) if is_of_set(statement) => inserts.push(source),
+                StatementResult::Ok(_) if is_in_statement_set(statement) => inserts.push(source),
                 StatementResult::Ok(_) => {}
             }
         }
+
         planned.changes = loaded.changes_in(&session);
         Ok(planned)
     }
 
     fn session(&self, settings: &Settings) -> Result<Box<dyn console::Session>, String> {
-        let (config, directory) = beginning(&self.config)?;
+        let (config, directory) = initial_config_and_directory(&self.config)?;
         Ok(Box::new(ClientSession::new(config, settings, directory)?))
     }
 
@@ -114,27 +119,29 @@ impl SqlConsole for ScriptPlanner {
         spec: &dyn Fn() -> Result<JobSpec, String>,
         batches: &[Vec<u8>],
     ) -> Result<Vec<Row>, String> {
-        let shown = self.shown(job, spec)?;
+        let schema = self.result_schema(job, spec)?;
         let mut rows = Vec::new();
         for batch in batches {
             let batch = <RecordBatch as Batch>::decode(batch).map_err(|error| error.to_string())?;
-            shown.rows(&batch, &mut rows);
+            schema.format_rows(&batch, &mut rows);
         }
         Ok(rows)
     }
 
     fn script_of(&self, spec: &JobSpec, configuration: &BTreeMap<String, String>) -> String {
-        let own = spec.configuration.iter().filter(|(key, value)| configuration.get(*key) != Some(*value));
+        let overrides =
+            spec.configuration.iter().filter(|(key, value)| configuration.get(*key) != Some(*value));
         // The recovery settings applied only to the job's original start.
-        let own = own.filter(|(key, _)| !key.starts_with("execution.state-recovery."));
+        let overrides = overrides.filter(|(key, _)| !key.starts_with("execution.state-recovery."));
         let quote = |text: &str| text.replace('\'', "''");
         let mut script = String::new();
-        for (key, value) in own {
+        for (key, value) in overrides {
             script.push_str(&format!("SET '{}' = '{}';\n", quote(key), quote(value)));
         }
+
         let mut session = Session::new(streamkeeper_sql::config::new());
         for statement in &spec.statements {
-            let shown = definition(&mut session, statement).unwrap_or_else(|| statement.clone());
+            let shown = readable_ddl(&mut session, statement).unwrap_or_else(|| statement.clone());
             script.push_str(shown.trim_end().trim_end_matches(';'));
             script.push_str(";\n");
         }
@@ -148,19 +155,21 @@ impl SqlConsole for ScriptPlanner {
     fn connectors(&self) -> Value {
         let (connectors, formats) = describe();
         json!({
-            "connectors": connectors.iter().map(described).collect::<Vec<_>>(),
-            "formats": formats.iter().map(described).collect::<Vec<_>>(),
+            "connectors": connectors.iter().map(describe_connector).collect::<Vec<_>>(),
+            "formats": formats.iter().map(describe_connector).collect::<Vec<_>>(),
         })
     }
 }
 
 /// The initial configuration and working directory of scripts and sessions. Settings that are private to this
 /// process are excluded.
-pub(super) fn beginning(process: &Config) -> Result<(Config, std::path::PathBuf), String> {
+pub(super) fn initial_config_and_directory(process: &Config) -> Result<(Config, std::path::PathBuf), String> {
     let directory =
         std::env::current_dir().map_err(|e| format!("cannot determine the current directory: {e}"))?;
     let mut config = streamkeeper_sql::config::new().and_keys(streamkeeper_cluster::config::KEYS);
-    for (key, value) in process.entries().iter().filter(|(key, _)| !is_of_process(key) && !is_secret(key)) {
+    for (key, value) in
+        process.entries().iter().filter(|(key, _)| !is_process_wide_key(key) && !is_secret(key))
+    {
         config.set(key, value)?;
     }
     Ok((config, directory))
@@ -168,10 +177,10 @@ pub(super) fn beginning(process: &Config) -> Result<(Config, std::path::PathBuf)
 
 impl ScriptPlanner {
     pub(super) fn new(config: Config, doctor: Doctor) -> Self {
-        Self { config, doctor, queries: Mutex::default() }
+        Self { config, doctor, result_schemas: Mutex::default() }
     }
 
-    fn step(
+    fn job_step(
         &self,
         mut job: PlannedJob,
         statements: Vec<String>,
@@ -196,30 +205,31 @@ impl ScriptPlanner {
 
     /// Returns a query's result schema. The client may fetch rows from any leader, so a cache miss replans
     /// the query.
-    fn shown(
+    fn result_schema(
         &self,
         job: &str,
         spec: &dyn Fn() -> Result<JobSpec, String>,
     ) -> Result<Arc<ResultSchema>, String> {
-        let known = || self.queries.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((_, shown)) = known().iter().find(|(id, _)| id == job) {
-            return Ok(shown.clone());
+        let lock_cache = || self.result_schemas.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, schema)) = lock_cache().iter().find(|(id, _)| id == job) {
+            return Ok(schema.clone());
         }
-        let (session, planned) = SqlPlanner::session(&spec()?)?;
+
+        let (session, planned) = SqlPlanner::plan_in_new_session(&spec()?)?;
         let query = planned.query.ok_or("the job does not retain rows for a client")?;
-        let shown = Arc::new(ResultSchema { columns: query.columns, zone: time_zone(session.config()) });
-        let mut queries = known();
-        queries.push_back((job.to_owned(), shown.clone()));
-        if queries.len() > MAX_QUERIES {
-            queries.pop_front();
+        let schema = Arc::new(ResultSchema { columns: query.columns, zone: time_zone(session.config()) });
+        let mut result_schemas = lock_cache();
+        result_schemas.push_back((job.to_owned(), schema.clone()));
+        if result_schemas.len() > MAX_CACHED_SCHEMAS {
+            result_schemas.pop_front();
         }
-        Ok(shown)
+        Ok(schema)
     }
 }
 
 impl ResultSchema {
     /// Formats a batch's rows. In a changelog, the row kind follows the last column.
-    fn rows(&self, batch: &RecordBatch, rows: &mut Vec<Row>) {
+    fn format_rows(&self, batch: &RecordBatch, rows: &mut Vec<Row>) {
         let kinds =
             batch.columns().get(self.columns.len()).and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
         for row in 0..batch.num_rows() {
@@ -233,7 +243,7 @@ impl ResultSchema {
 
 /// Returns readable DDL for a job's table or view, or `None` if the statement creates neither. The object is
 /// local to the script, because the cluster's object of that name may have changed.
-fn definition(session: &mut Session, text: &str) -> Option<String> {
+fn readable_ddl(session: &mut Session, text: &str) -> Option<String> {
     let statement = parse_script(text).ok()?.pop()?.node;
     let name = match &statement {
         Statement::CreateTable(create) => &create.name.0,
@@ -244,27 +254,28 @@ fn definition(session: &mut Session, text: &str) -> Option<String> {
         }
         _ => return None,
     };
+
     session.execute(&statement).ok()?;
     let (path, object) = session.catalog().resolve(name).ok()?;
-    let is_short = path.catalog == DEFAULT_CATALOG && path.database == DEFAULT_DATABASE;
+    let is_in_default_database = path.catalog == DEFAULT_CATALOG && path.database == DEFAULT_DATABASE;
     Some(match &*object {
-        CatalogObject::Table(table) if is_short => {
+        CatalogObject::Table(table) if is_in_default_database => {
             table.declaration(&path.object).replacen("CREATE TABLE", "CREATE TEMPORARY TABLE", 1)
         }
-        object if is_short => {
-            let place = format!("`{DEFAULT_CATALOG}`.`{DEFAULT_DATABASE}`.");
-            object.show_create(&path, true).replacen(&place, "", 1)
+        object if is_in_default_database => {
+            let qualifier = format!("`{DEFAULT_CATALOG}`.`{DEFAULT_DATABASE}`.");
+            object.show_create(&path, true).replacen(&qualifier, "", 1)
         }
         object => object.show_create(&path, true),
     })
 }
 
 /// Whether a statement belongs to a statement set that a later statement closes.
-fn is_of_set(statement: &Spanned<Statement>) -> bool {
+fn is_in_statement_set(statement: &Spanned<Statement>) -> bool {
     matches!(statement.node, Statement::BeginStatementSet | Statement::Insert(_))
 }
 
-fn refusal(error: &SqlError, script: &str) -> ScriptError {
+fn to_script_error(error: &SqlError, script: &str) -> ScriptError {
     let place = error.location.as_ref().map(|location| {
         let end = location.span.end;
         [location.line, location.column, end.line, end.column]
@@ -272,7 +283,7 @@ fn refusal(error: &SqlError, script: &str) -> ScriptError {
     ScriptError { message: error.render(script, None), place }
 }
 
-fn described(known: &ConnectorDescription) -> Value {
+fn describe_connector(description: &ConnectorDescription) -> Value {
     let option = |OptionSpec { name, kind, default, help }: &OptionSpec| {
         let values: &[&str] = match kind {
             Kind::OneOf(values) => values,
@@ -281,8 +292,8 @@ fn described(known: &ConnectorDescription) -> Value {
         };
         json!({ "name": name, "default": default, "help": help, "values": values, "is_secret": *kind == Kind::Secret })
     };
-    let options = known.options.iter().map(|known| option(known)).collect::<Vec<_>>();
-    json!({ "name": known.name, "can": known.can, "options": options })
+    let options = description.options.iter().map(|spec| option(spec)).collect::<Vec<_>>();
+    json!({ "name": description.name, "can": description.can, "options": options })
 }
 
 #[cfg(test)]

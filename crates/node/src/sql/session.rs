@@ -34,22 +34,22 @@ pub(super) const ANALYZE_UNSUPPORTED: &str = "EXPLAIN ANALYZE is supported only 
  shows the rows, time and state of each operator";
 
 /// Whether a key is process-wide, so that setting it would affect more than one session.
-pub(super) fn is_of_process(key: &str) -> bool {
+pub(super) fn is_process_wide_key(key: &str) -> bool {
     streamkeeper_files::settings::is_setting(key)
         || streamkeeper_dataflow::config::is_of_zookeeper_client(key)
 }
 
 /// Returns the reason if a statement is not allowed in a shared server process.
-pub(super) fn forbidden(statement: &Statement) -> Option<&'static str> {
+pub(super) fn forbidden_reason(statement: &Statement) -> Option<&'static str> {
     match statement {
-        Statement::Set(Some((key, _))) | Statement::Reset(Some(key)) if is_of_process(key) => Some(
+        Statement::Set(Some((key, _))) | Statement::Reset(Some(key)) if is_process_wide_key(key) => Some(
             "This key cannot be set in a script: the cluster's processes take their credentials from \
              their own configuration",
         ),
         Statement::CompilePlan { .. } => {
             Some("COMPILE PLAN writes a file: use `streamkeeper sql`, where you can read it")
         }
-        Statement::Execute(inner) => forbidden(inner),
+        Statement::Execute(inner) => forbidden_reason(inner),
         _ => None,
     }
 }
@@ -61,7 +61,7 @@ pub(super) struct ClientSession {
     /// The INSERTs of an open statement set.
     inserts: Vec<String>,
     /// The size in bytes of the statement that created each session object, by object name.
-    kept: BTreeMap<String, usize>,
+    object_sizes: BTreeMap<String, usize>,
     /// The last statement's notices for the user.
     notes: Vec<String>,
 }
@@ -69,17 +69,19 @@ pub(super) struct ClientSession {
 impl ClientSession {
     /// Creates a session from `config` and `settings`. Relative paths resolve against `directory`.
     pub(super) fn new(mut config: Config, settings: &Settings, directory: PathBuf) -> Result<Self, String> {
-        let is_of_cluster =
-            |key: &str| is_of_process(key) || is_of_processes(key) || key.starts_with("high-availability");
+        let is_cluster_key = |key: &str| {
+            is_process_wide_key(key) || is_of_processes(key) || key.starts_with("high-availability")
+        };
         if settings.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() > MAX_SESSION_BYTES {
-            return Err(too_much());
+            return Err(size_limit_message());
         }
-        for (key, value) in settings.iter().filter(|(key, _)| !is_of_cluster(key)) {
+        for (key, value) in settings.iter().filter(|(key, _)| !is_cluster_key(key)) {
             config.set(key, value)?;
         }
+
         let mut session = Session::new(config);
         session.set_base_directory(directory.clone());
-        Ok(Self { session, directory, inserts: Vec::new(), kept: BTreeMap::new(), notes: Vec::new() })
+        Ok(Self { session, directory, inserts: Vec::new(), object_sizes: BTreeMap::new(), notes: Vec::new() })
     }
 
     pub(super) fn session(&mut self) -> &mut Session {
@@ -91,10 +93,10 @@ impl ClientSession {
     }
 
     /// The name of the session object that a statement creates or drops.
-    fn own_name(&self, statement: &Statement) -> Option<String> {
+    fn session_object_name(&self, statement: &Statement) -> Option<String> {
         let catalog = self.session.catalog();
         // The cluster does not store objects that are in, or depend on, other catalogs.
-        let has_others = catalog.catalogs().len() > 1;
+        let has_other_catalogs = catalog.catalogs().len() > 1;
         let name = match statement {
             Statement::CreateCatalog { name, .. } => return Some(format!("catalog {}", name.value)),
             Statement::Drop(drop) if drop.kind == DropKind::Catalog => {
@@ -102,11 +104,11 @@ impl ClientSession {
             }
             // These statements accumulate, so each counts separately.
             Statement::AlterCatalog { .. } => return Some(statement.to_string()),
-            Statement::CreateDatabase { name, .. } if has_others => name,
+            Statement::CreateDatabase { name, .. } if has_other_catalogs => name,
             Statement::Set(Some((key, _))) | Statement::Reset(Some(key)) => return Some(format!("'{key}")),
             Statement::AddJar(jar) | Statement::RemoveJar(jar) => return Some(format!("jar {jar}")),
-            Statement::CreateTable(create) if create.temporary || has_others => &create.name.0,
-            Statement::CreateView(create) if create.temporary || has_others => &create.name,
+            Statement::CreateTable(create) if create.temporary || has_other_catalogs => &create.name.0,
+            Statement::CreateView(create) if create.temporary || has_other_catalogs => &create.name,
             Statement::CreateFunction(create) => &create.name,
             Statement::CreateModel(create) => &create.name,
             Statement::Drop(drop) => &drop.name,
@@ -130,20 +132,24 @@ impl ClientSession {
         settings: &Settings,
         catalog: &Catalog,
     ) -> Result<(StatementOutcome, Vec<Change>), SqlError> {
-        let of_settings = settings.keys().find_map(|key| forbidden(&Statement::Reset(Some(key.clone()))));
-        if let Some(message) = forbidden(statement).or(of_settings) {
+        let settings_error =
+            settings.keys().find_map(|key| forbidden_reason(&Statement::Reset(Some(key.clone()))));
+        if let Some(message) = forbidden_reason(statement).or(settings_error) {
             return Err(SqlError::new(ErrorKind::Unsupported, message));
         }
+
         let (name, removes) = (
-            self.own_name(statement),
+            self.session_object_name(statement),
             matches!(statement, Statement::Drop(_) | Statement::Reset(_) | Statement::RemoveJar(_)),
         );
         let adds = name.is_some() && !removes
             || !self.inserts.is_empty() && matches!(statement, Statement::Insert(_));
-        let kept = self.kept.values().copied().chain(self.inserts.iter().map(String::len)).sum::<usize>();
-        if adds && kept + source.len() > MAX_SESSION_BYTES {
-            return Err(SqlError::new(ErrorKind::Configuration, too_much()));
+        let retained_bytes =
+            self.object_sizes.values().copied().chain(self.inserts.iter().map(String::len)).sum::<usize>();
+        if adds && retained_bytes + source.len() > MAX_SESSION_BYTES {
+            return Err(SqlError::new(ErrorKind::Configuration, size_limit_message()));
         }
+
         // Do not undo the effect of SET or RESET after the statement.
         let settings = if matches!(statement, Statement::Set(Some(_)) | Statement::Reset(_)) {
             &Settings::new()
@@ -152,19 +158,24 @@ impl ClientSession {
         };
         let loaded = catalog::load_from(catalog, &mut self.session);
         let planned = self
-            .plan_with(statement, source, settings)
+            .plan_with_settings(statement, source, settings)
             .map(|outcome| (outcome, loaded.changes_in(&self.session)));
         self.session.forget_definitions();
-        match name.filter(|_| planned.is_ok()) {
-            Some(name) if removes => drop(self.kept.remove(&name)),
-            Some(name) => drop(self.kept.insert(name, source.len())),
-            None => {}
+
+        if planned.is_ok()
+            && let Some(name) = name
+        {
+            if removes {
+                self.object_sizes.remove(&name);
+            } else {
+                self.object_sizes.insert(name, source.len());
+            }
         }
         planned
     }
 
     /// Plans a statement with settings that hold for it alone.
-    fn plan_with(
+    fn plan_with_settings(
         &mut self,
         statement: &Statement,
         source: &str,
@@ -200,11 +211,12 @@ impl ClientSession {
             }
             Statement::Reset(None) => {
                 self.reset(self.session.config().entries().keys().cloned().collect())?;
-                self.kept.retain(|name, _| !name.starts_with('\''));
+                self.object_sizes.retain(|name, _| !name.starts_with('\''));
                 return Ok(StatementOutcome::Done);
             }
             _ => {}
         }
+
         // Close the statement set even if its job is rejected.
         let mut statements = match statement {
             Statement::EndStatementSet => std::mem::take(&mut self.inserts),
@@ -213,6 +225,7 @@ impl ClientSession {
         self.session.keep_results(Results::default());
         let result = self.session.execute(statement);
         self.notes = [self.session.take_warnings(), self.session.take_notes()].concat();
+
         let config = self.session.config();
         Ok(match result? {
             StatementResult::Job(job) if job.analyzes => {
@@ -227,7 +240,7 @@ impl ClientSession {
                 None => {
                     statements.push(source.to_owned());
                     let is_awaited =
-                        config.get("table.dml-sync").is_some_and(|is| is.eq_ignore_ascii_case("true"));
+                        config.get("table.dml-sync").is_some_and(|value| value.eq_ignore_ascii_case("true"));
                     StatementOutcome::Job {
                         spec: job_spec::insert(*job, statements, config, &self.directory),
                         is_awaited,
@@ -251,7 +264,7 @@ impl ClientSession {
     }
 }
 
-fn too_much() -> String {
+fn size_limit_message() -> String {
     format!(
         "A session can hold at most {MAX_SESSION_BYTES} bytes of settings, temporary tables and \
          statement set entries: drop some, or create non-temporary tables"
@@ -265,17 +278,18 @@ impl console::Session for ClientSession {
         settings: &Settings,
         catalog: &Catalog,
     ) -> Result<(StatementOutcome, Vec<Change>), StatementError> {
-        let refused = |error: SqlError| StatementError {
+        let to_statement_error = |error: SqlError| StatementError {
             message: error.told(text),
             place: error.location.as_ref().map(|location| (location.line, location.column)),
             // Only a statement set can continue past a `;`.
             is_unfinished: error.kind == ErrorKind::Parse
                 && error.message.contains("in the statement set, found the end"),
         };
+
         let dialect = settings
             .get(DIALECT_KEY)
             .map_or_else(|| dialect(self.session.config()), |name| Dialect::named(name));
-        let statements = parse_script_in(text, dialect, None).map_err(refused)?;
+        let statements = parse_script_in(text, dialect, None).map_err(to_statement_error)?;
         let [statement] = &statements[..] else {
             return Err(format!(
                 "A request must contain one statement, but this one has {}",
@@ -284,7 +298,7 @@ impl console::Session for ClientSession {
             .into());
         };
         let (source, statement) = (text.get(statement.span.clone()).unwrap_or_default(), &statement.node);
-        self.run(statement, &portable_text(statement, source), settings, catalog).map_err(refused)
+        self.run(statement, &portable_text(statement, source), settings, catalog).map_err(to_statement_error)
     }
 
     fn settings(&self) -> Settings {
@@ -292,11 +306,11 @@ impl console::Session for ClientSession {
     }
 
     fn complete(&mut self, text: &str, position: usize, catalog: &Catalog) -> Vec<String> {
-        let cursor = text.char_indices().nth(position).map_or(text.len(), |(at, _)| at);
+        let cursor = text.char_indices().nth(position).map_or(text.len(), |(offset, _)| offset);
         catalog::load_from(catalog, &mut self.session);
-        let found = complete(&self.session, text, cursor);
+        let candidates = complete(&self.session, text, cursor);
         self.session.forget_definitions();
-        match found {
+        match candidates {
             CompletionCandidates::Words(_, words) => words,
             CompletionCandidates::File(_) => Vec::new(),
         }
@@ -321,17 +335,20 @@ mod tests {
     fn run(
         session: &mut ClientSession,
         text: &str,
-        with: &[(&str, &str)],
+        overrides: &[(&str, &str)],
     ) -> Result<StatementOutcome, StatementError> {
-        session.execute(text, &settings(with), &Catalog::default()).map(|(outcome, _)| outcome)
+        session.execute(text, &settings(overrides), &Catalog::default()).map(|(outcome, _)| outcome)
     }
 
     #[test]
     fn settings_apply_to_session_or_statement_but_never_to_the_process() {
         let mut session = session(&[("pipeline.name", "first"), ("rest.port", "x"), ("s3.endpoint", "x")]);
         assert_eq!(session.settings(), settings(&[("pipeline.name", "first")]));
-        let name = |session: &mut ClientSession, with: &[(&str, &str)]| match run(session, "SELECT 1;", with)
-        {
+        let name = |session: &mut ClientSession, overrides: &[(&str, &str)]| match run(
+            session,
+            "SELECT 1;",
+            overrides,
+        ) {
             Ok(StatementOutcome::Query { spec, .. }) => spec.name,
             _ => "refused".into(),
         };
@@ -369,8 +386,8 @@ mod tests {
         assert_eq!(spec.statements.len(), 5, "{:?}", spec.statements);
         let mut is_unfinished = |text| run(&mut session, text, &[]).err().map(|error| error.is_unfinished);
         assert_eq!(is_unfinished("EXECUTE STATEMENT SET BEGIN INSERT INTO s VALUES (1);"), Some(true));
-        for wrong in ["SELECT x", "SELECT 1; SELECT 2", "", "SELECT 1 +;"] {
-            assert_eq!(is_unfinished(wrong), Some(false), "{wrong}");
+        for invalid in ["SELECT x", "SELECT 1; SELECT 2", "", "SELECT 1 +;"] {
+            assert_eq!(is_unfinished(invalid), Some(false), "{invalid}");
         }
     }
 
@@ -381,7 +398,8 @@ mod tests {
             let Ok(StatementOutcome::Job { spec, .. }) = run(&mut session(&[]), &text, &[]) else {
                 panic!("{create}: no job")
             };
-            let planned = super::super::planner::SqlPlanner::session(&spec).map(|(_, job)| job.sinks.len());
+            let planned =
+                super::super::planner::SqlPlanner::plan_in_new_session(&spec).map(|(_, job)| job.sinks.len());
             assert_eq!(planned, Ok(1), "{create}");
         }
     }

@@ -28,36 +28,36 @@ pub fn split(text: &str) -> (Vec<CompleteStatement>, Option<usize>) {
     let mut complete = Vec::new();
     let mut statement: Vec<InputToken<'_>> = Vec::new();
     let mut comment = None;
-    for piece in pieces(text) {
-        let shape = match piece.kind {
+    for token in pieces(text) {
+        let shape = match token.kind {
             Kind::Comment => {
                 // An unterminated comment continues on the next line.
-                comment = piece.is_open.then_some(piece.start);
+                comment = token.is_open.then_some(token.start);
                 continue;
             }
-            Kind::Semicolon if is_within_set(&statement) => {
-                statement.push(piece);
+            Kind::Semicolon if is_within_statement_set(&statement) => {
+                statement.push(token);
                 continue;
             }
             Kind::Semicolon => ResultLayout::Usual,
             Kind::Vertical => ResultLayout::Vertical,
             _ => {
-                statement.push(piece);
+                statement.push(token);
                 continue;
             }
         };
         if let Some(first) = statement.first() {
-            complete.push(CompleteStatement { start: first.start, end: piece.start, shape });
+            complete.push(CompleteStatement { start: first.start, end: token.start, shape });
         }
         statement.clear();
     }
-    (complete, statement.first().map(|piece| piece.start).or(comment))
+    (complete, statement.first().map(|token| token.start).or(comment))
 }
 
 /// Whether a `;` here only ends an INSERT within `STATEMENT SET BEGIN … END`.
-fn is_within_set(statement: &[InputToken<'_>]) -> bool {
+fn is_within_statement_set(statement: &[InputToken<'_>]) -> bool {
     let begins =
-        |three: &[InputToken<'_>]| three[0].is("STATEMENT") && three[1].is("SET") && three[2].is("BEGIN");
+        |tokens: &[InputToken<'_>]| tokens[0].is("STATEMENT") && tokens[1].is("SET") && tokens[2].is("BEGIN");
     // Check only the leading tokens: EXECUTE STATEMENT SET BEGIN, possibly after EXPLAIN.
     let head = &statement[..statement.len().min(8)];
     let Some(begin) = head.windows(3).position(begins) else { return false };

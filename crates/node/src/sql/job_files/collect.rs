@@ -13,8 +13,8 @@ use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_sql::parser::{Statement, parse_script};
 use streamkeeper_sql::planning::bounded;
 
-use super::imports::{imports, is_module_name};
-use super::{PYTHON_FILES, configured_jars, resolve};
+use super::imports::{imported_modules, is_module_name};
+use super::{PYTHON_FILES, configured_jars, resolve_path};
 
 /// Each file and directory counts as at least this size, which bounds their number.
 const MIN_ENTRY_BYTES: u64 = 1 << 10;
@@ -24,15 +24,15 @@ const MAX_DEPTH: usize = 32;
 
 /// The UDF dependencies that a job's statements declare.
 #[derive(Debug, Default)]
-struct Functions {
+struct UdfDependencies {
     jars: Vec<String>,
     has_java: bool,
     python_modules: Vec<String>,
 }
 
-impl Functions {
-    fn of(spec: &JobSpec) -> Self {
-        let mut found = Self::default();
+impl UdfDependencies {
+    fn from_spec(spec: &JobSpec) -> Self {
+        let mut dependencies = Self::default();
         let is_relevant = |text: &&String| {
             let text = text.to_ascii_uppercase();
             text.contains("FUNCTION") || text.contains("JAR")
@@ -40,10 +40,10 @@ impl Functions {
         for text in spec.statements.iter().filter(is_relevant) {
             // Planning reports the errors.
             let _ = bounded(|| {
-                parse_script(text).into_iter().flatten().for_each(|parsed| found.add(parsed.node))
+                parse_script(text).into_iter().flatten().for_each(|parsed| dependencies.add(parsed.node))
             });
         }
-        found
+        dependencies
     }
 
     fn add(&mut self, statement: Statement) {
@@ -68,14 +68,17 @@ impl Functions {
 
 /// Whether a job has Java or Python UDFs, or connector JARs.
 pub fn uses_files(spec: &JobSpec) -> bool {
-    let functions = Functions::of(spec);
+    let functions = UdfDependencies::from_spec(spec);
     functions.has_java || !functions.python_modules.is_empty()
 }
 
 /// Records the script's directory in the spec of a job with Python UDFs, whose modules may be there.
 pub fn set_script_directory(spec: &mut JobSpec, directory: Option<&Path>) {
-    if let Some(directory) = directory.filter(|_| !Functions::of(spec).python_modules.is_empty()) {
-        spec.details[SCRIPT_DIRECTORY] = resolve(&directory.to_string_lossy(), spec).to_string_lossy().into();
+    if let Some(directory) = directory
+        && !UdfDependencies::from_spec(spec).python_modules.is_empty()
+    {
+        spec.details[SCRIPT_DIRECTORY] =
+            resolve_path(&directory.to_string_lossy(), spec).to_string_lossy().into();
     }
 }
 
@@ -84,25 +87,26 @@ pub fn set_script_directory(spec: &mut JobSpec, directory: Option<&Path>) {
 /// # Errors
 /// When one cannot be read, or they exceed `max_bytes` together.
 pub fn collect(spec: &JobSpec, max_bytes: u64) -> Result<Vec<PackedFile>, String> {
-    let Functions { mut jars, has_java, python_modules } = Functions::of(spec);
-    let mut reader = BoundedReader { left: max_bytes, max_bytes };
+    let UdfDependencies { mut jars, has_java, python_modules } = UdfDependencies::from_spec(spec);
+    let mut reader = BoundedReader { remaining_bytes: max_bytes, max_bytes };
     let mut files = Vec::new();
     if has_java {
         jars.extend(configured_jars(spec));
-        let paths: BTreeSet<PathBuf> = jars.iter().map(|jar| resolve(jar, spec)).collect();
+        let paths: BTreeSet<PathBuf> = jars.iter().map(|jar| resolve_path(jar, spec)).collect();
         for path in paths.into_iter().filter(|path| path.is_file()) {
             let content = reader.read(&path)?;
             files.push(PackedFile::new(FileKind::Jar, path, content));
         }
     }
+
     if !python_modules.is_empty() {
-        let mut modules = ModulePath { entries: Vec::new(), wanted: python_modules, reader };
+        let mut modules = ModulePath { entries: Vec::new(), pending_imports: python_modules, reader };
         modules.load(spec)?;
         for entry in modules.entries {
             match entry {
                 PathEntry::Archive(archive) => files.push(archive),
-                PathEntry::Directory(_, found) if found.is_empty() => {}
-                PathEntry::Directory(path, found) => files.push(PackedFile::modules(path, &found)?),
+                PathEntry::Directory(_, contents) if contents.is_empty() => {}
+                PathEntry::Directory(path, contents) => files.push(PackedFile::modules(path, &contents)?),
             }
         }
     }
@@ -110,29 +114,29 @@ pub fn collect(spec: &JobSpec, max_bytes: u64) -> Result<Vec<PackedFile>, String
 }
 
 struct BoundedReader {
-    left: u64,
+    remaining_bytes: u64,
     max_bytes: u64,
 }
 
 impl BoundedReader {
     fn charge(&mut self, bytes: u64, path: &Path) -> Result<(), String> {
-        let left = self.left.checked_sub(bytes.max(MIN_ENTRY_BYTES));
-        self.left =
-            left.ok_or_else(|| format!("cannot add {}: {}", path.display(), too_large(self.max_bytes)))?;
+        let remaining_bytes = self.remaining_bytes.checked_sub(bytes.max(MIN_ENTRY_BYTES));
+        self.remaining_bytes = remaining_bytes
+            .ok_or_else(|| format!("cannot add {}: {}", path.display(), too_large(self.max_bytes)))?;
         Ok(())
     }
 
     fn read(&mut self, path: &Path) -> Result<Vec<u8>, String> {
-        let file = std::fs::File::open(path).map_err(|error| unreadable(path, &error))?;
-        let length = file.metadata().map_err(|error| unreadable(path, &error))?.len();
+        let file = std::fs::File::open(path).map_err(|error| read_error(path, &error))?;
+        let length = file.metadata().map_err(|error| read_error(path, &error))?.len();
         self.charge(length, path)?;
         let mut content = Vec::new();
-        file.take(length).read_to_end(&mut content).map_err(|error| unreadable(path, &error))?;
+        file.take(length).read_to_end(&mut content).map_err(|error| read_error(path, &error))?;
         Ok(content)
     }
 }
 
-fn unreadable(path: &Path, error: &std::io::Error) -> String {
+fn read_error(path: &Path, error: &std::io::Error) -> String {
     format!("cannot read {}: {error}", path.display())
 }
 
@@ -147,7 +151,7 @@ enum PathEntry {
 struct ModulePath {
     entries: Vec<PathEntry>,
     /// Modules that are imported, and have not been looked up yet.
-    wanted: Vec<String>,
+    pending_imports: Vec<String>,
     reader: BoundedReader,
 }
 
@@ -155,13 +159,14 @@ impl ModulePath {
     fn load(&mut self, spec: &JobSpec) -> Result<(), String> {
         let configured = spec.configuration.get(PYTHON_FILES).map_or("", String::as_str);
         for name in configured.split(',').map(str::trim).filter(|name| !name.is_empty()) {
-            self.add_configured(resolve(name, spec))?;
+            self.add_configured(resolve_path(name, spec))?;
         }
         for directory in [Some("."), spec.details[SCRIPT_DIRECTORY].as_str()].into_iter().flatten() {
-            self.directory(resolve(directory, spec));
+            self.directory_index(resolve_path(directory, spec));
         }
+
         let mut seen = BTreeSet::new();
-        while let Some(module) = self.wanted.pop() {
+        while let Some(module) = self.pending_imports.pop() {
             if seen.insert(module.clone()) {
                 self.add_module(&module)?;
             }
@@ -172,10 +177,10 @@ impl ModulePath {
     fn add_configured(&mut self, path: PathBuf) -> Result<(), String> {
         let name = path.file_name().and_then(|name| name.to_str()).filter(|name| name.ends_with(".py"));
         if path.is_dir() {
-            let entry = self.directory(path);
+            let entry = self.directory_index(path);
             self.add_tree(entry, "", 0)
         } else if let Some((name, parent)) = name.zip(path.parent()) {
-            let entry = self.directory(parent.to_owned());
+            let entry = self.directory_index(parent.to_owned());
             self.add_tree(entry, name, 0)
         } else if path.is_file() {
             let content = self.reader.read(&path)?;
@@ -187,9 +192,10 @@ impl ModulePath {
     }
 
     /// The index of a directory's entry, which is appended if it is new.
-    fn directory(&mut self, path: PathBuf) -> usize {
-        let is_it = |entry: &PathEntry| matches!(entry, PathEntry::Directory(known, _) if *known == path);
-        self.entries.iter().position(is_it).unwrap_or_else(|| {
+    fn directory_index(&mut self, path: PathBuf) -> usize {
+        let is_same_directory =
+            |entry: &PathEntry| matches!(entry, PathEntry::Directory(existing, _) if *existing == path);
+        self.entries.iter().position(is_same_directory).unwrap_or_else(|| {
             self.entries.push(PathEntry::Directory(path, BTreeMap::new()));
             self.entries.len() - 1
         })
@@ -198,7 +204,7 @@ impl ModulePath {
     /// Adds a module, or the whole package that contains it, from the first directory that has it.
     fn add_module(&mut self, module: &str) -> Result<(), String> {
         let found = self.entries.iter().enumerate().find_map(|(index, entry)| match entry {
-            PathEntry::Directory(root, _) => Some((index, locate(root, module)?)),
+            PathEntry::Directory(root, _) => Some((index, locate_module(root, module)?)),
             PathEntry::Archive(_) => None,
         });
         found.map_or(Ok(()), |(entry, relative)| self.add_tree(entry, &relative, 0))
@@ -212,10 +218,12 @@ impl ModulePath {
             let content = self.reader.read(&path)?;
             if relative.ends_with(".py") {
                 let parts: Vec<&str> = relative.split('/').collect();
-                self.wanted.extend(imports(&String::from_utf8_lossy(&content), &parts[..parts.len() - 1]));
+                self.pending_imports
+                    .extend(imported_modules(&String::from_utf8_lossy(&content), &parts[..parts.len() - 1]));
             }
             files.insert(relative.to_owned(), content);
         }
+
         let prefix = if relative.is_empty() { String::new() } else { format!("{relative}/") };
         let is_added = !prefix.is_empty() && files.contains_key(&format!("{prefix}__init__.py"));
         if !path.is_dir() || is_added {
@@ -224,9 +232,10 @@ impl ModulePath {
         if depth == MAX_DEPTH {
             return Err(format!("{} is nested more than {MAX_DEPTH} directories deep", path.display()));
         }
+
         self.reader.charge(0, &path)?;
-        for child in std::fs::read_dir(&path).map_err(|error| unreadable(&path, &error))? {
-            let name = child.map_err(|error| unreadable(&path, &error))?.file_name();
+        for child in std::fs::read_dir(&path).map_err(|error| read_error(&path, &error))? {
+            let name = child.map_err(|error| read_error(&path, &error))?.file_name();
             let name =
                 name.to_str().ok_or_else(|| format!("a file name in {} is not UTF-8", path.display()))?;
             if !name.starts_with('.') && name != "__pycache__" {
@@ -239,7 +248,7 @@ impl ModulePath {
 
 /// The relative path of a module's file, or of the outermost package that contains it. A directory without
 /// `__init__.py` is a namespace package, which may just as well hold data, so only its modules count.
-fn locate(root: &Path, module: &str) -> Option<String> {
+fn locate_module(root: &Path, module: &str) -> Option<String> {
     let mut prefix = String::new();
     for part in module.split('.') {
         let name = format!("{prefix}{part}");
@@ -261,7 +270,7 @@ mod tests {
     use super::*;
 
     /// Collects the files of a job in a directory with these files, and lists their copies.
-    fn collected(
+    fn collect_and_list(
         files: &[(&str, &str)],
         function: &str,
         python_files: &str,
@@ -312,7 +321,7 @@ mod tests {
             ("jobs/tax/__pycache__/x.pyc", ""),
         ];
         assert_eq!(
-            collected(&files, "'shop.f' LANGUAGE PYTHON", "lib, w.whl, missing.zip", 1 << 20).unwrap(),
+            collect_and_list(&files, "'shop.f' LANGUAGE PYTHON", "lib, w.whl, missing.zip", 1 << 20).unwrap(),
             "lib/data.csv lib/listed.py w.whl common.py jobs/shop.py jobs/space/used.py jobs/tax/__init__.py \
              jobs/tax/rates.txt"
         );
@@ -321,8 +330,8 @@ mod tests {
     #[test]
     fn the_size_limit_names_the_file_and_the_key() {
         let (content, function) = ("x".repeat(2_000), "'a.B' USING JAR 'a.jar'");
-        assert_eq!(collected(&[("a.jar", &content)], function, "", 2_000).unwrap(), "a.jar");
-        let error = collected(&[("a.jar", &content)], function, "", 1_999).unwrap_err();
+        assert_eq!(collect_and_list(&[("a.jar", &content)], function, "", 2_000).unwrap(), "a.jar");
+        let error = collect_and_list(&[("a.jar", &content)], function, "", 1_999).unwrap_err();
         assert!(error.contains("a.jar") && error.contains("streamkeeper.job-files.max-size"), "{error}");
     }
 }

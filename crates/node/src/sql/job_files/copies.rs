@@ -18,9 +18,9 @@ use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_sql::parser::Statement;
 use tempfile::TempDir;
 
-use super::{JARS, PYTHON_FILES, configured_jars, resolve};
+use super::{JARS, PYTHON_FILES, configured_jars, resolve_path};
 
-const PREFIX: &str = "streamkeeper-job-files-";
+const DIRECTORY_PREFIX: &str = "streamkeeper-job-files-";
 
 /// A younger directory may be about to be locked by its owner.
 const MIN_ABANDONED_AGE: Duration = Duration::from_secs(5);
@@ -39,7 +39,7 @@ struct LocalCopy {
 }
 
 impl LocalCopy {
-    fn of(file: JobFile, store: &Path) -> io::Result<Arc<Self>> {
+    fn get_or_extract(file: JobFile, store: &Path) -> io::Result<Arc<Self>> {
         let copies = || COPIES.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(copy) = copies().get(&file).and_then(Weak::upgrade) {
             return Ok(copy);
@@ -56,10 +56,12 @@ impl LocalCopy {
         let parent = std::path::absolute(StateMemory::of_process().directory())?;
         std::fs::create_dir_all(&parent)?;
         CLEAN_UP.call_once(|| remove_abandoned(&parent));
-        let directory = tempfile::Builder::new().prefix(PREFIX).tempdir_in(parent)?;
+
+        let directory = tempfile::Builder::new().prefix(DIRECTORY_PREFIX).tempdir_in(parent)?;
         let lock = File::open(directory.path())?;
         // On a file system without locks, no other process gets the lock either, so it removes nothing.
         let _ = lock.try_lock();
+
         // The directory has the default permissions, but the files are the submitter's.
         let private = directory.path().join("files");
         streamkeeper_files::private::create_dir_all(&private)?;
@@ -73,9 +75,12 @@ impl LocalCopy {
 
 fn remove_abandoned(parent: &Path) {
     for entry in std::fs::read_dir(parent).into_iter().flatten().flatten() {
-        let age =
-            entry.metadata().ok().filter(|about| about.is_dir()).and_then(|about| about.modified().ok());
-        let is_abandoned = entry.file_name().to_string_lossy().starts_with(PREFIX)
+        let age = entry
+            .metadata()
+            .ok()
+            .filter(|metadata| metadata.is_dir())
+            .and_then(|metadata| metadata.modified().ok());
+        let is_abandoned = entry.file_name().to_string_lossy().starts_with(DIRECTORY_PREFIX)
             && age.and_then(|at| at.elapsed().ok()).is_some_and(|age| age > MIN_ABANDONED_AGE)
             && File::open(entry.path()).is_ok_and(|directory| directory.try_lock().is_ok());
         if is_abandoned && let Err(error) = std::fs::remove_dir_all(entry.path()) {
@@ -102,12 +107,12 @@ fn link_data_files(original: &Path, copy: &Path) -> io::Result<()> {
 pub(in crate::sql) struct LocalCopies(Vec<Arc<LocalCopy>>);
 
 impl LocalCopies {
-    pub(in crate::sql) fn of(spec: &JobSpec) -> Result<Self, PlanError> {
+    pub(in crate::sql) fn for_job(spec: &JobSpec) -> Result<Self, PlanError> {
         // A leader of the previous release records no store. The files are then read from their own paths.
         let Some(store) = store_of(spec) else { return Ok(Self(Vec::new())) };
         let copy = |file: JobFile| {
             let name = file.path.display().to_string();
-            LocalCopy::of(file, store).map_err(|error| PlanError {
+            LocalCopy::get_or_extract(file, store).map_err(|error| PlanError {
                 reason: format!("cannot copy the job's file {name} from the checkpoint directory: {error}"),
                 may_pass: true,
             })
@@ -124,6 +129,7 @@ impl LocalCopies {
         let python = python.map(|copy| copy.path.to_string_lossy().into_owned());
         let python: Vec<String> = python.chain(spec.configuration.get(PYTHON_FILES).cloned()).collect();
         config.set(PYTHON_FILES, &python.join(","))?;
+
         let mut jars = configured_jars(spec);
         jars.iter_mut().for_each(|jar| self.replace_jar(spec, jar));
         let quoted: Vec<String> = jars.iter().map(|jar| format!("\"{jar}\"")).collect();
@@ -142,7 +148,7 @@ impl LocalCopies {
     }
 
     fn replace_jar(&self, spec: &JobSpec, jar: &mut String) {
-        let path = resolve(jar, spec);
+        let path = resolve_path(jar, spec);
         if let Some(copy) =
             self.0.iter().find(|copy| copy.file.kind == FileKind::Jar && copy.file.path == path)
         {

@@ -3,7 +3,7 @@
 //! Invariant: the result may name too much, such as text in a docstring. Only modules that exist are uploaded.
 
 /// The dotted names that `source` may import. `package` holds the parts of its own package's name.
-pub(super) fn imports(source: &str, package: &[&str]) -> Vec<String> {
+pub(super) fn imported_modules(source: &str, package: &[&str]) -> Vec<String> {
     let source = source.replace("\\\r\n", " ").replace("\\\n", " ");
     let mut lines = source.lines().map(|line| line.split('#').next().unwrap_or_default());
     let mut names = Vec::new();
@@ -13,7 +13,7 @@ pub(super) fn imports(source: &str, package: &[&str]) -> Vec<String> {
         }
         for statement in line.split([';', ':']).map(str::trim) {
             if let Some(list) = statement.strip_prefix("import ") {
-                names.extend(items(list).map(str::to_owned));
+                names.extend(listed_names(list).map(str::to_owned));
             } else if let Some((module, list)) =
                 statement.strip_prefix("from ").and_then(|s| s.split_once(" import"))
             {
@@ -22,10 +22,11 @@ pub(super) fn imports(source: &str, package: &[&str]) -> Vec<String> {
                     let Some(line) = lines.next() else { break };
                     list = format!("{list} {line}");
                 }
-                let module = absolute(module.trim(), package);
+                let module = resolve_relative_import(module.trim(), package);
                 // An imported name may be a submodule.
                 names.extend(
-                    items(&list).map(|item| format!("{module}.{item}").trim_start_matches('.').to_owned()),
+                    listed_names(&list)
+                        .map(|item| format!("{module}.{item}").trim_start_matches('.').to_owned()),
                 );
                 names.push(module);
             }
@@ -36,12 +37,12 @@ pub(super) fn imports(source: &str, package: &[&str]) -> Vec<String> {
 }
 
 /// The names in `a, b as c`, with or without parentheses.
-fn items(list: &str) -> impl Iterator<Item = &str> {
+fn listed_names(list: &str) -> impl Iterator<Item = &str> {
     list.split([',', '(', ')']).filter_map(|item| item.split_whitespace().next())
 }
 
 /// Resolves the leading dots of a relative import.
-fn absolute(module: &str, package: &[&str]) -> String {
+fn resolve_relative_import(module: &str, package: &[&str]) -> String {
     let name = module.trim_start_matches('.');
     let Some(levels) = (module.len() - name.len()).checked_sub(1) else { return name.to_owned() };
     let mut parts = package[..package.len().saturating_sub(levels)].to_vec();
@@ -74,6 +75,6 @@ def run():
     __import__(\"../m\")
 import \\
     n";
-        assert_eq!(imports(source, &["p", "q"]).join(" "), "a b.c e.f e.g e i p.q.j p.q p.k l n");
+        assert_eq!(imported_modules(source, &["p", "q"]).join(" "), "a b.c e.f e.g e i p.q.j p.q p.k l n");
     }
 }

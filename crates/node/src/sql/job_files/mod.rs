@@ -24,7 +24,7 @@ fn base_directory(spec: &JobSpec) -> &Path {
 }
 
 /// The absolute path of a file that a statement or a configuration value names.
-fn resolve(name: &str, spec: &JobSpec) -> PathBuf {
+fn resolve_path(name: &str, spec: &JobSpec) -> PathBuf {
     let file = name.strip_prefix("file://").or(name.strip_prefix("file:")).unwrap_or(name);
     let path = base_directory(spec).join(file);
     std::path::absolute(&path).unwrap_or(path)
