@@ -8,7 +8,7 @@ use std::ffi::{c_int, c_long};
 use streamkeeper_dataflow::spill::memory::when_scarce;
 
 /// `mi_option_purge_delay` of mimalloc.h.
-const PURGE_DELAY: c_int = 15;
+const PURGE_DELAY_OPTION: c_int = 15;
 
 /// The purge delay when memory is scarce: long enough for the next batch to reuse the previous one's memory.
 const LOW_MEMORY_PURGE_DELAY_MS: c_long = 50;
@@ -21,14 +21,16 @@ unsafe extern "C" {
 }
 
 /// Shortens the purge delay once state memory becomes scarce.
-pub(crate) fn follow_state() {
+pub(crate) fn purge_sooner_when_memory_is_low() {
     // MIMALLOC_PURGE_DELAY may set a shorter delay, or -1 to disable purging.
-    when_scarce(|| mi_option_set(PURGE_DELAY, mi_option_get(PURGE_DELAY).min(LOW_MEMORY_PURGE_DELAY_MS)));
+    when_scarce(|| {
+        mi_option_set(PURGE_DELAY_OPTION, mi_option_get(PURGE_DELAY_OPTION).min(LOW_MEMORY_PURGE_DELAY_MS))
+    });
 }
 
 /// Limits glibc's allocator to one arena. It serves only the C library here, but maps 64 MiB of address space
 /// for each of up to eight threads per core. Call this before threads are started.
-pub(crate) fn save_address_space() {
+pub(crate) fn limit_glibc_arenas() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     {
         /// From malloc.h.
@@ -49,6 +51,6 @@ mod tests {
 
     #[test]
     fn purge_delay_option_number_matches_the_linked_mimalloc() {
-        assert_eq!(mi_option_get(PURGE_DELAY), 1000, "no other option has this default");
+        assert_eq!(mi_option_get(PURGE_DELAY_OPTION), 1000, "no other option has this default");
     }
 }

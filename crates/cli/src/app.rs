@@ -104,7 +104,7 @@ enum Command<X: Subcommand> {
 /// Raises the open file limit. Each connection and state file needs a descriptor, and many systems default to
 /// 1,024 for programs that use `select`.
 #[cfg(unix)]
-fn allow_many_files() {
+fn raise_open_file_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limits = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limits.maximum, ..limits }) {
@@ -113,7 +113,7 @@ fn allow_many_files() {
 }
 
 #[cfg(not(unix))]
-fn allow_many_files() {}
+fn raise_open_file_limit() {}
 
 /// The definition of the command line, with its subcommands grouped under headings in `--help`.
 pub fn command_line<X: ExtraCommands>() -> clap::Command {
@@ -122,7 +122,7 @@ pub fn command_line<X: ExtraCommands>() -> clap::Command {
 
 /// Runs the command that the process's arguments name, and returns the exit code.
 pub fn main<X: ExtraCommands>() -> ExitCode {
-    explain_panics();
+    install_panic_hook();
     let arguments = program_arguments::normalize(std::env::args_os().collect());
     let matches = match command_line::<X>().try_get_matches_from(arguments).map_err(usage_hints::with_hint) {
         Ok(matches) => matches,
@@ -134,16 +134,18 @@ pub fn main<X: ExtraCommands>() -> ExitCode {
         Err(error) => error.exit(),
     };
     let command = Cli::<X>::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()).command;
-    let server = matches!(
+
+    let is_server = matches!(
         command,
         Command::Keeper(_) | Command::Standalone(_) | Command::Jobmanager(_) | Command::Taskmanager(_)
     );
-    if server && is_address_space_limited() {
-        allocator::save_address_space();
+    if is_server && is_address_space_limited() {
+        allocator::limit_glibc_arenas();
     }
-    start_logging(server);
-    allow_many_files();
-    allocator::follow_state();
+    start_logging(is_server);
+    raise_open_file_limit();
+    allocator::purge_sooner_when_memory_is_low();
+
     let outcome = match command {
         Command::Sql(args) => sql::sql(&args),
         Command::Example => example::run(),
@@ -176,6 +178,7 @@ pub fn main<X: ExtraCommands>() -> ExitCode {
         Command::User(args) => user::run(&args),
         Command::Keeper(args) => keeper::run(&args),
     };
+
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
@@ -187,10 +190,11 @@ pub fn main<X: ExtraCommands>() -> ExitCode {
 }
 
 /// Logs to standard error: timestamped events for a server, and only problems for other commands.
-fn start_logging(server: bool) {
-    if server {
+fn start_logging(is_server: bool) {
+    if is_server {
         return streamkeeper_node::logging::start();
     }
+
     let filter = tracing_subscriber::EnvFilter::try_from_env("STREAMKEEPER_LOG")
         // A task failure is reported on restart, or when the command exits.
         .unwrap_or_else(|_| {
@@ -204,14 +208,15 @@ fn start_logging(server: bool) {
             .with_writer(JsonLogWriter(tracing::Level::INFO))
             .init();
     }
+
     // Use colors only on a terminal; see no-color.org.
     let coloured =
-        std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|no| no.is_empty());
+        std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
     log.with_ansi(coloured).with_writer(|| screen::StderrWriter).init();
 }
 
 /// Installs a panic hook that adds to Rust's default message that this is a Streamkeeper bug.
-fn explain_panics() {
+fn install_panic_hook() {
     let default = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         default(panic);

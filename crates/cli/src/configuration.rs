@@ -31,7 +31,9 @@ pub fn load_configuration_into(mut config: Config, pairs: &[String]) -> Result<C
 pub(crate) fn set(config: &mut Config, key: &str, value: &str) -> Result<(), Failure> {
     let warning = config.set(key, value).map_err(Failure::usage)?;
     // Do not warn about cluster process keys, because clients and servers may share a file.
-    if let Some(warning) = warning.filter(|_| !is_of_processes(key)) {
+    if let Some(warning) = warning
+        && !is_of_processes(key)
+    {
         tracing::warn!("{warning}");
     }
     Ok(())

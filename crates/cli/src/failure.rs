@@ -48,7 +48,7 @@ impl Failure {
     pub fn live_config(error: live_config::Error) -> Self {
         match error {
             live_config::Error::NoZooKeeper | live_config::Error::Login(_) => Self::usage(error),
-            live_config::Error::Coordination(error) => config::failure(error),
+            live_config::Error::Coordination(error) => config::to_failure(error),
             live_config::Error::TooLarge(_) | live_config::Error::Thread(_) => Self::job(error),
         }
     }

@@ -43,6 +43,7 @@ pub(crate) fn normalize(arguments: Vec<OsString>) -> Vec<OsString> {
     if arguments.get(1).is_none_or(|command| command != "run") {
         return arguments;
     }
+
     let (mut normalized, mut has_program) = (arguments[..2].to_vec(), false);
     let mut rest = arguments[2..].iter().cloned();
     while let Some(argument) = rest.next() {
@@ -50,6 +51,7 @@ pub(crate) fn normalize(arguments: Vec<OsString>) -> Vec<OsString> {
         let text = ALIASES.iter().find(|(alias, _)| *alias == text).map_or(text, |(_, option)| *option);
         let (name, value) = text.split_once('=').map_or((text, None), |(name, value)| (name, Some(value)));
         let is_program = !has_program && PROGRAM_OPTIONS.contains(&name);
+
         if is_program || VALUE_OPTIONS.contains(&name) || (!has_program && SCRIPT_OPTIONS.contains(&name)) {
             has_program |= is_program;
             normalized.push(if text == "-D" { "--set" } else { text }.into());
@@ -68,6 +70,7 @@ pub(crate) fn normalize(arguments: Vec<OsString>) -> Vec<OsString> {
             normalized.extend(rest.by_ref());
         }
     }
+
     if has_program { normalized } else { arguments }
 }
 

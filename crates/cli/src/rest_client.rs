@@ -52,8 +52,10 @@ impl RestClient {
         address: Option<&str>,
     ) -> Result<Self, Failure> {
         let cluster = ClusterConfig::new(config.clone());
-        let headers = headers(&cluster)?;
-        let is_secure = cluster.rest_is_secure() || address.is_some_and(|at| at.starts_with("https://"));
+        let headers = default_headers(&cluster)?;
+
+        let is_secure =
+            cluster.rest_is_secure() || address.is_some_and(|address| address.starts_with("https://"));
         let tls: Tls = if is_secure {
             let settings = cluster.rest_certificates();
             let tls = streamkeeper_tls::client(streamkeeper_cluster::rest::names(&settings), &settings);
@@ -63,6 +65,7 @@ impl RestClient {
         } else {
             trusting(None)
         };
+
         let settings = ClientSettings {
             patience: CONNECT_TIMEOUT.min(time),
             idleness: time,
@@ -86,15 +89,16 @@ impl RestClient {
             headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         }
         let body = body.map(Value::to_string).unwrap_or_default();
+
         for _ in 0..MAX_REDIRECTS {
             let request = Request::builder().method(method).uri(&url).body(Body::from(body.clone()));
             let mut request =
                 request.map_err(|_| RequestError::wrong(format!("`{url}` is not a valid URL")))?;
             *request.headers_mut() = headers.clone();
-            let answer = self.client.ask(request)?;
-            match there(&url, method, &answer) {
-                Some(there) => url = there,
-                None => return Ok(answer),
+            let response = self.client.ask(request)?;
+            match redirect_target(&url, method, &response) {
+                Some(location) => url = location,
+                None => return Ok(response),
             }
             // Credentials are only for the original server.
             headers.remove(AUTHORIZATION);
@@ -112,33 +116,35 @@ impl RestClient {
 }
 
 /// The redirect target to follow, if any.
-fn there(url: &str, method: &Method, answer: &BufferedResponse) -> Option<String> {
-    match answer.status.as_u16() {
+fn redirect_target(url: &str, method: &Method, response: &BufferedResponse) -> Option<String> {
+    match response.status.as_u16() {
         307 | 308 => {}
         301..=303 if *method == Method::GET => {}
         _ => return None,
     }
-    let there = answer.headers.get(LOCATION)?.to_str().ok()?;
-    match there.starts_with('/') {
-        true => Some(url.splitn(4, '/').take(3).collect::<Vec<_>>().join("/") + there),
-        false => Some(there.to_owned()),
+    let location = response.headers.get(LOCATION)?.to_str().ok()?;
+    match location.starts_with('/') {
+        true => Some(url.splitn(4, '/').take(3).collect::<Vec<_>>().join("/") + location),
+        false => Some(location.to_owned()),
     }
 }
 
 /// The headers that are sent with each request.
-fn headers(cluster: &ClusterConfig) -> Result<HeaderMap, Failure> {
-    let of_flink = std::env::var(HEADERS_ENV).unwrap_or_default();
-    let mut headers = parse_headers(&of_flink).map_err(Failure::usage)?;
+fn default_headers(cluster: &ClusterConfig) -> Result<HeaderMap, Failure> {
+    let extra_headers = std::env::var(HEADERS_ENV).unwrap_or_default();
+    let mut headers = parse_headers(&extra_headers).map_err(Failure::usage)?;
+
     let login = match cluster.login().map_err(Failure::usage)? {
         Some(login) => Some(login),
         None => match std::env::var(LOGIN_ENV) {
             Ok(text) if !text.is_empty() => {
-                let named = |error| Failure::usage(format!("${LOGIN_ENV}: {error}"));
-                Some(ClusterConfig::login_of(&text).map_err(named)?)
+                let invalid_login = |error| Failure::usage(format!("${LOGIN_ENV}: {error}"));
+                Some(ClusterConfig::login_of(&text).map_err(invalid_login)?)
             }
             _ => None,
         },
     };
+
     if let Some(login) = login {
         let value = HeaderValue::from_str(login.header());
         let mut value = value.map_err(|_| {
@@ -150,19 +156,21 @@ fn headers(cluster: &ClusterConfig) -> Result<HeaderMap, Failure> {
         headers.retain(|(name, _)| *name != AUTHORIZATION);
         headers.push((AUTHORIZATION, value));
     }
-    let mut all = HeaderMap::new();
-    all.extend(headers);
-    Ok(all)
+
+    let mut header_map = HeaderMap::new();
+    header_map.extend(headers);
+    Ok(header_map)
 }
 
 fn parse_headers(text: &str) -> Result<Vec<(HeaderName, HeaderValue)>, String> {
     let lines = text.split(['\n', '\r']).enumerate().filter(|(_, line)| !line.trim().is_empty());
-    let header = |(at, line): (usize, &str)| {
+    let header = |(index, line): (usize, &str)| {
         // Do not quote the line, because it may contain a secret.
-        let wrong = || format!("${HEADERS_ENV}: line {} is not a valid header: expected name:value", at + 1);
-        let (name, value) = line.split_once(':').ok_or_else(wrong)?;
-        let name = name.trim().parse::<HeaderName>().map_err(|_| wrong())?;
-        let mut value = value.trim().parse::<HeaderValue>().map_err(|_| wrong())?;
+        let invalid_line =
+            || format!("${HEADERS_ENV}: line {} is not a valid header: expected name:value", index + 1);
+        let (name, value) = line.split_once(':').ok_or_else(invalid_line)?;
+        let name = name.trim().parse::<HeaderName>().map_err(|_| invalid_line())?;
+        let mut value = value.trim().parse::<HeaderValue>().map_err(|_| invalid_line())?;
         value.set_sensitive(true);
         Ok((name, value))
     };
@@ -176,11 +184,11 @@ mod tests {
     #[test]
     fn flinks_headers_are_read_and_never_shown() {
         let headers = parse_headers("Authorization: Basic abc:d\n\nx-a:b\n").expect("headers");
-        let text = |at: usize| (headers[at].0.as_str(), headers[at].1.to_str().expect("text"));
+        let text = |index: usize| (headers[index].0.as_str(), headers[index].1.to_str().expect("text"));
         assert_eq!((headers.len(), text(0), text(1)), (2, ("authorization", "Basic abc:d"), ("x-a", "b")));
         assert!(!format!("{headers:?}").contains("abc"));
-        let wrong = parse_headers("a:b\nhunter2").expect_err("no header");
-        assert!(wrong.contains("line 2") && !wrong.contains("hunter2"), "{wrong}");
+        let error = parse_headers("a:b\nhunter2").expect_err("no header");
+        assert!(error.contains("line 2") && !error.contains("hunter2"), "{error}");
     }
 
     #[test]
@@ -194,15 +202,19 @@ mod tests {
 
     #[test]
     fn redirect_targets_are_resolved() {
-        let sent = |method: Method, status: u16, location: &str| {
+        let target_of = |method: Method, status: u16, location: &str| {
             let headers = [(LOCATION, location.parse().expect("a header"))].into_iter().collect();
             let status = status.try_into().expect("a status");
-            there("http://a:1/b/c", &method, &BufferedResponse { status, headers, body: Default::default() })
+            redirect_target(
+                "http://a:1/b/c",
+                &method,
+                &BufferedResponse { status, headers, body: Default::default() },
+            )
         };
-        assert_eq!(sent(Method::GET, 307, "https://d:2/b").as_deref(), Some("https://d:2/b"));
-        assert_eq!(sent(Method::POST, 308, "/x/y").as_deref(), Some("http://a:1/x/y"));
-        assert_eq!(sent(Method::GET, 301, "/").as_deref(), Some("http://a:1/"));
+        assert_eq!(target_of(Method::GET, 307, "https://d:2/b").as_deref(), Some("https://d:2/b"));
+        assert_eq!(target_of(Method::POST, 308, "/x/y").as_deref(), Some("http://a:1/x/y"));
+        assert_eq!(target_of(Method::GET, 301, "/").as_deref(), Some("http://a:1/"));
         // A browser would follow a 302 with a GET, which would not perform the operation.
-        assert_eq!((sent(Method::POST, 302, "/x"), sent(Method::GET, 200, "/x")), (None, None));
+        assert_eq!((target_of(Method::POST, 302, "/x"), target_of(Method::GET, 200, "/x")), (None, None));
     }
 }

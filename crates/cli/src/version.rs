@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 /// The commit, set by `dist/build` or by the build script.
 const COMMIT: Option<&str> = option_env!("STREAMKEEPER_COMMIT");
 
-static TEXT: LazyLock<String> = LazyLock::new(|| {
+static VERSION_TEXT: LazyLock<String> = LazyLock::new(|| {
     let libc = match () {
         () if cfg!(target_env = "musl") => "-musl",
         () if cfg!(target_env = "gnu") => "-gnu",
@@ -17,7 +17,7 @@ static TEXT: LazyLock<String> = LazyLock::new(|| {
     format!("{} ({commit}{target})", env!("CARGO_PKG_VERSION"))
 });
 
-/// Such as `0.2.0 (commit 1a2b3c4d, x86_64-linux-musl)`.
+/// The text of `--version`, such as `0.2.0 (commit 1a2b3c4d, x86_64-linux-musl)`.
 pub(crate) fn text() -> &'static str {
-    &TEXT
+    &VERSION_TEXT
 }

@@ -33,7 +33,7 @@ pub fn connect_by(servers: &str, session_timeout: Duration, security: &Security)
     Client::connect_with(servers, options)
 }
 
-/// The answer to a four-letter word.
+/// Sends a four-letter word and returns the server's response.
 pub fn four_letter_word(server: &str, word: &str, tls: Option<&Tls>) -> io::Result<String> {
     streamkeeper_zookeeper::four_letter_word_by(server, word, REQUEST_TIMEOUT, tls)
 }
@@ -42,14 +42,14 @@ pub fn four_letter_word(server: &str, word: &str, tls: Option<&Tls>) -> io::Resu
 /// under `parent`.
 pub fn write_latencies(client: &mut Client, parent: &str) -> Result<Vec<f64>, Error> {
     let path = scratch(client, parent)?;
-    let measured = sorted(|| client.set_data(&path, Some(&PAYLOAD), -1).map(drop));
+    let measured = sample_latencies(|| client.set_data(&path, Some(&PAYLOAD), -1).map(drop));
     client.delete(&path, -1)?;
     measured
 }
 
 /// Sorted read latencies in milliseconds. Reads are served from memory, so this measures the round trip.
 pub fn read_latencies(client: &mut Client, path: &str) -> Result<Vec<f64>, Error> {
-    sorted(|| client.exists(path, false).map(drop))
+    sample_latencies(|| client.exists(path, false).map(drop))
 }
 
 /// Creates an ephemeral sequential znode and returns its path.
@@ -59,15 +59,15 @@ pub fn scratch(client: &mut Client, parent: &str) -> Result<String, Error> {
     client.create(&path, Some(&PAYLOAD), OPEN_ACL_UNSAFE.clone(), Create::EphemeralSequential)
 }
 
-fn sorted(mut once: impl FnMut() -> Result<(), Error>) -> Result<Vec<f64>, Error> {
-    let mut taken = Vec::with_capacity(SAMPLES);
+fn sample_latencies(mut request: impl FnMut() -> Result<(), Error>) -> Result<Vec<f64>, Error> {
+    let mut latencies = Vec::with_capacity(SAMPLES);
     for _ in 0..SAMPLES {
-        let begin = Instant::now();
-        once()?;
-        taken.push(begin.elapsed().as_secs_f64() * 1000.0);
+        let started_at = Instant::now();
+        request()?;
+        latencies.push(started_at.elapsed().as_secs_f64() * 1000.0);
     }
-    taken.sort_by(f64::total_cmp);
-    Ok(taken)
+    latencies.sort_by(f64::total_cmp);
+    Ok(latencies)
 }
 
 /// The median of sorted values, or 0 if there are none.
@@ -81,8 +81,8 @@ pub fn median(sorted: &[f64]) -> f64 {
 
 /// The session timeout that a server grants: between 2 and 20 ticks, unless `minSessionTimeout` and
 /// `maxSessionTimeout` override that.
-pub fn negotiated(asked: Duration, tick: Duration) -> Duration {
-    asked.clamp(tick * 2, tick * 20)
+pub fn negotiated(requested: Duration, tick: Duration) -> Duration {
+    requested.clamp(tick * 2, tick * 20)
 }
 
 #[cfg(test)]
@@ -90,15 +90,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn medians_are_in_the_middle() {
+    fn median_handles_empty_odd_and_even_lengths() {
         assert_eq!((median(&[]), median(&[3.0]), median(&[1.0, 2.0, 9.0])), (0.0, 3.0, 2.0));
         assert_eq!(median(&[1.0, 2.0, 4.0, 9.0]), 3.0);
     }
 
     #[test]
     fn session_timeouts_are_between_2_and_20_ticks() {
-        let of = |asked| negotiated(Duration::from_millis(asked), Duration::from_secs(2)).as_millis();
-        assert_eq!((of(100), of(10_000), of(60_000)), (4_000, 10_000, 40_000));
+        let granted_ms =
+            |requested| negotiated(Duration::from_millis(requested), Duration::from_secs(2)).as_millis();
+        assert_eq!((granted_ms(100), granted_ms(10_000), granted_ms(60_000)), (4_000, 10_000, 40_000));
     }
 
     #[test]

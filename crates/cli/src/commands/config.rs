@@ -19,7 +19,7 @@ use streamkeeper_text::one_line;
 use crate::Failure;
 use crate::commands::cluster::{ClusterTarget, DocumentListEntry, DocumentStore};
 use crate::output::print;
-use crate::output::screen::tell;
+use crate::output::screen::print_message;
 
 /// What `streamkeeper config` is asked to do.
 #[derive(Args, Debug)]
@@ -166,6 +166,7 @@ pub(crate) fn run(args: &ConfigArgs) -> Result<(), Failure> {
         ConfigCommand::Keys { word } => return crate::commands::config_keys::run(word, args.json),
         _ => {}
     }
+
     let target =
         ClusterTarget { jobmanager: args.jobmanager.clone(), set: args.set.clone(), json: args.json };
     let documents = DocumentStore::open(args.zookeeper.as_deref(), &target)?;
@@ -181,28 +182,29 @@ fn execute(args: &ConfigArgs, documents: &DocumentStore) -> Result<(), Failure> 
         ConfigCommand::Set { scope, data, file, schema, no_schema, expect, note } => {
             let data = match (data.as_slice(), file) {
                 ([], None) => None,
-                ([], Some(path)) => Some(read(path)?),
-                ([text], _) if assignment(text).is_none() => Some(parse("the content", text)?),
+                ([], Some(path)) => Some(read_document(path)?),
+                ([text], _) if parse_assignment(text).is_none() => Some(parse("the content", text)?),
                 _ if schema.is_some() || *no_schema => {
                     return Err(Failure::usage("change the schema and single keys in separate commands"));
                 }
                 (words, _) => {
-                    let set = words.iter().map(|word| assignment(word)).collect::<Option<_>>();
+                    let set = words.iter().map(|word| parse_assignment(word)).collect::<Option<_>>();
                     let set =
                         set.ok_or_else(|| Failure::usage("expected one object, or KEY=VALUE for each key"))?;
                     let written = documents.patch(scope, &DocumentPatch { set, ..note.patch(*expect) })?;
-                    return report(scope, note, written, json);
+                    return print_written_revision(scope, note, written, json);
                 }
             };
+
             let expected_revision = match data {
                 Some(_) => *expect,
-                None => Some(expect.unwrap_or(in_force(documents, scope)?.revision)),
+                None => Some(expect.unwrap_or(active_revision(documents, scope)?.revision)),
             };
             let schema = match schema {
-                Some(path) => Some(read(path)?),
+                Some(path) => Some(read_document(path)?),
                 None => no_schema.then_some(Value::Null),
             };
-            write(
+            write_revision(
                 documents,
                 scope,
                 note,
@@ -213,9 +215,9 @@ fn execute(args: &ConfigArgs, documents: &DocumentStore) -> Result<(), Failure> 
         ConfigCommand::Delete { scope, keys, expect, note } => {
             let written =
                 documents.patch(scope, &DocumentPatch { unset: keys.clone(), ..note.patch(*expect) })?;
-            report(scope, note, written, json)
+            print_written_revision(scope, note, written, json)
         }
-        ConfigCommand::Rollback { scope, revision, note } => write(
+        ConfigCommand::Rollback { scope, revision, note } => write_revision(
             documents,
             scope,
             note,
@@ -225,8 +227,8 @@ fn execute(args: &ConfigArgs, documents: &DocumentStore) -> Result<(), Failure> 
         ConfigCommand::Diff { scope, old, new } => show_diff(documents, scope, *old, *new, json),
         ConfigCommand::History { scope, limit } => {
             let lines = documents.history(scope, *limit)?.into_iter().map(|document| match json {
-                true => meta(scope, &document).to_string(),
-                false => line(&document),
+                true => revision_json(scope, &document).to_string(),
+                false => revision_line(&document),
             });
             print(&lines.map(|line| line + "\n").collect::<String>())
         }
@@ -238,33 +240,33 @@ fn execute(args: &ConfigArgs, documents: &DocumentStore) -> Result<(), Failure> 
 fn get(documents: &DocumentStore, scope: &Scope, revision: Option<u64>, json: bool) -> Result<(), Failure> {
     let document = match revision {
         Some(revision) => documents.revision(scope, revision)?,
-        None => in_force(documents, scope)?,
+        None => active_revision(documents, scope)?,
     };
     if json {
-        let mut shown = meta(scope, &document);
+        let mut shown = revision_json(scope, &document);
         shown["schema"] = document.schema.clone().unwrap_or(Value::Null);
-        shown["data"] = shown_of(scope, document.data);
+        shown["data"] = redact(scope, document.data);
         return print(&format!("{shown}\n"));
     }
-    tell(&line(&document));
-    print(&format!("{:#}\n", shown_of(scope, document.data)))
+    print_message(&revision_line(&document));
+    print(&format!("{:#}\n", redact(scope, document.data)))
 }
 
 /// A document's data, redacted for display.
-fn shown_of(scope: &Scope, data: Value) -> Value {
+fn redact(scope: &Scope, data: Value) -> Value {
     if *scope == Scope::Alerts { settings::shown(data) } else { data }
 }
 
 /// Returns the active revision, and warns if the znode's content is ignored.
-fn in_force(documents: &DocumentStore, scope: &Scope) -> Result<Document, Failure> {
-    let (document, problem) = documents.in_force(scope)?;
+fn active_revision(documents: &DocumentStore, scope: &Scope) -> Result<Document, Failure> {
+    let (document, problem) = documents.active_revision(scope)?;
     if let Some(problem) = problem {
-        tell(&format!("warning: {scope}: {problem}"));
+        print_message(&format!("warning: {scope}: {problem}"));
     }
     Ok(document)
 }
 
-fn write(
+fn write_revision(
     documents: &DocumentStore,
     scope: &Scope,
     note: &RevisionArgs,
@@ -273,24 +275,27 @@ fn write(
 ) -> Result<(), Failure> {
     let change =
         DocumentUpdate { author: Some(note.author()), comment: Some(note.comment.clone()), ..change };
-    report(scope, note, documents.write(scope, change)?, json)
+    print_written_revision(scope, note, documents.write(scope, change)?, json)
 }
 
 /// Prints the revision that was written, and its warning.
-fn report(
+fn print_written_revision(
     scope: &Scope,
     note: &RevisionArgs,
     (document, warning): (Document, Option<String>),
     json: bool,
 ) -> Result<(), Failure> {
     if let Some(warning) = warning {
-        tell(&format!("warning: {warning}"));
+        print_message(&format!("warning: {warning}"));
     }
     if note.author.as_ref().is_some_and(|author| *author != document.author) {
-        tell(&format!("warning: the author is recorded as {}, the authenticated user", document.author));
+        print_message(&format!(
+            "warning: the author is recorded as {}, the authenticated user",
+            document.author
+        ));
     }
     match json {
-        true => print(&format!("{}\n", meta(scope, &document))),
+        true => print(&format!("{}\n", revision_json(scope, &document))),
         false => print(&format!("{scope}: revision {}\n", document.revision)),
     }
 }
@@ -304,43 +309,49 @@ fn show_diff(
 ) -> Result<(), Failure> {
     let new = match new {
         Some(revision) => documents.revision(scope, revision)?,
-        None => in_force(documents, scope)?,
+        None => active_revision(documents, scope)?,
     };
-    let before = || -> Result<u64, Failure> {
-        let known = documents.history(scope, MAX_REVISIONS)?;
-        let before = known.iter().map(|document| document.revision).find(|revision| *revision < new.revision);
-        before.ok_or_else(|| {
-            failure(Error::NotFound(format!("{scope} has no revision before {}", new.revision)))
+
+    let previous_revision = || -> Result<u64, Failure> {
+        let history = documents.history(scope, MAX_REVISIONS)?;
+        let previous_revision =
+            history.iter().map(|document| document.revision).find(|revision| *revision < new.revision);
+        previous_revision.ok_or_else(|| {
+            to_failure(Error::NotFound(format!("{scope} has no revision before {}", new.revision)))
         })
     };
-    let old = documents.revision(scope, old.map_or_else(before, Ok)?)?;
-    let whole = |document: &Document| match &document.schema {
-        Some(schema) => json!({"data": shown_of(scope, document.data.clone()), "schema": schema}),
-        None => json!({"data": shown_of(scope, document.data.clone())}),
+    let old = documents.revision(scope, old.map_or_else(previous_revision, Ok)?)?;
+
+    let comparable = |document: &Document| match &document.schema {
+        Some(schema) => json!({"data": redact(scope, document.data.clone()), "schema": schema}),
+        None => json!({"data": redact(scope, document.data.clone())}),
     };
-    let changes = diff(&whole(&old), &whole(&new));
+    let changes = diff(&comparable(&old), &comparable(&new));
     if json {
-        let changes = changes.iter().map(|c| json!({"path": c.path, "old": c.old, "new": c.new}));
+        let changes =
+            changes.iter().map(|change| json!({"path": change.path, "old": change.old, "new": change.new}));
         let changes: Vec<Value> = changes.collect();
         return print(&format!(
             "{}\n",
             json!({"old": old.revision, "new": new.revision, "changes": changes})
         ));
     }
-    tell(&format!("{} -> {}", line(&old), line(&new)));
+    print_message(&format!("{} -> {}", revision_line(&old), revision_line(&new)));
     print(&changes.iter().map(|change| format!("{change}\n")).collect::<String>())
 }
 
 fn list(documents: &DocumentStore, json: bool) -> Result<(), Failure> {
     let mut text = String::new();
-    for DocumentListEntry { scope, in_force, problem } in documents.list()? {
+    for DocumentListEntry { scope, active, problem } in documents.list()? {
         if json {
-            let mut shown =
-                in_force.map_or_else(|| json!({"scope": scope.to_string()}), |d| meta(&scope, &d));
+            let mut shown = active.map_or_else(
+                || json!({"scope": scope.to_string()}),
+                |document| revision_json(&scope, &document),
+            );
             shown["problem"] = problem.into();
             text += &format!("{shown}\n");
         } else {
-            let revision = in_force.as_ref().map_or_else(|| "no valid revision".into(), line);
+            let revision = active.as_ref().map_or_else(|| "no valid revision".into(), revision_line);
             let problem = problem.map(|problem| format!("\n  problem: {problem}")).unwrap_or_default();
             text += &format!("{scope}: {revision}{problem}\n");
         }
@@ -362,7 +373,7 @@ fn seal() -> Result<(), Failure> {
 }
 
 /// A revision's metadata as JSON.
-fn meta(scope: &Scope, document: &Document) -> Value {
+fn revision_json(scope: &Scope, document: &Document) -> Value {
     json!({
         "scope": scope.to_string(), "revision": document.revision, "author": document.author,
         "time": document.time, "comment": document.comment,
@@ -370,7 +381,7 @@ fn meta(scope: &Scope, document: &Document) -> Value {
 }
 
 /// A revision's metadata as a human-readable line.
-fn line(document: &Document) -> String {
+fn revision_line(document: &Document) -> String {
     let author = if document.author.is_empty() { "unknown" } else { &one_line(&document.author) };
     let mut line = format!("revision {} by {author}", document.revision);
     if !document.time.is_empty() {
@@ -382,7 +393,7 @@ fn line(document: &Document) -> String {
     line
 }
 
-pub(crate) fn failure(error: Error) -> Failure {
+pub(crate) fn to_failure(error: Error) -> Failure {
     match error {
         Error::InvalidName { .. }
         | Error::InvalidDocument { .. }
@@ -394,25 +405,25 @@ pub(crate) fn failure(error: Error) -> Failure {
 }
 
 /// Splits `KEY=VALUE`. The value is JSON if it parses as such, and otherwise a string.
-fn assignment(word: &str) -> Option<(String, Value)> {
+fn parse_assignment(word: &str) -> Option<(String, Value)> {
     let (key, value) = word.split_once('=')?;
     let is_key = !key.contains(['{', '\n']) && !key.contains(": ");
     is_key.then(|| (key.to_owned(), serde_json::from_str(value).unwrap_or_else(|_| value.into())))
 }
 
 /// Parses JSON or YAML. Text that starts like JSON must be JSON, since YAML would accept many of its typos.
-fn parse(what: &str, text: &str) -> Result<Value, Failure> {
+fn parse(source_name: &str, text: &str) -> Result<Value, Failure> {
     serde_json::from_str(text).or_else(|error| match text.trim_start().starts_with(['{', '[']) {
-        true => Err(Failure::usage(format!("{what} is not valid JSON: {error}"))),
-        false => parse_yaml(what, text),
+        true => Err(Failure::usage(format!("{source_name} is not valid JSON: {error}"))),
+        false => parse_yaml(source_name, text),
     })
 }
 
-fn parse_yaml(what: &str, text: &str) -> Result<Value, Failure> {
-    yaml_as_json(text).map_err(|error| Failure::usage(format!("{what} is not valid YAML: {error}")))
+fn parse_yaml(source_name: &str, text: &str) -> Result<Value, Failure> {
+    yaml_as_json(text).map_err(|error| Failure::usage(format!("{source_name} is not valid YAML: {error}")))
 }
 
-pub(crate) fn read(path: &Path) -> Result<Value, Failure> {
+pub(crate) fn read_document(path: &Path) -> Result<Value, Failure> {
     let is_yaml = path.extension().is_some_and(|extension| extension == "yaml" || extension == "yml");
     (if is_yaml { parse_yaml } else { parse })(&path.display().to_string(), &read_text(path)?)
 }

@@ -26,7 +26,7 @@ struct SettingGroup {
 }
 
 /// The settings of `streamkeeper.yaml`.
-fn ours() -> Vec<SettingGroup> {
+fn streamkeeper_settings() -> Vec<SettingGroup> {
     let lists = [
         ("jobs", dataflow::JOBS),
         ("restarts", dataflow::RESTARTS),
@@ -41,8 +41,9 @@ fn ours() -> Vec<SettingGroup> {
         ("memory", dataflow::MEMORY),
         ("security", cluster::SECURITY),
     ];
-    let of = |list: &[dataflow::Setting]| list.iter().filter_map(row).collect();
-    let mut lists: Vec<SettingGroup> = lists.map(|(name, list)| SettingGroup { name, rows: of(list) }).into();
+    let rows_of = |list: &[dataflow::Setting]| list.iter().filter_map(row).collect();
+    let mut lists: Vec<SettingGroup> =
+        lists.map(|(name, list)| SettingGroup { name, rows: rows_of(list) }).into();
     for (name, prefix, settings) in
         [("s3", "s3.", S3_SETTINGS), ("gcs and azure", "", GCS_AND_AZURE_SETTINGS)]
     {
@@ -53,7 +54,7 @@ fn ours() -> Vec<SettingGroup> {
 }
 
 /// The settings of `zoo.cfg`.
-fn of_keeper() -> Vec<SettingGroup> {
+fn keeper_settings() -> Vec<SettingGroup> {
     let row = |key: &keeper::KeyDeclaration| SettingRow {
         name: key.name.to_owned(),
         default: key.default(),
@@ -70,12 +71,14 @@ fn row(setting: &dataflow::Setting) -> Option<SettingRow> {
         dataflow::Kind::OneOf([only]) => format!("only `{only}`"),
         dataflow::Kind::OneOf(values) => {
             // Flink accepts some values both with and without hyphens.
-            let is_double = |value: &str| values.iter().any(|v| *v != value && v.replace('-', "") == value);
-            let values = values.iter().filter(|value| !is_double(value));
+            let is_duplicate =
+                |value: &str| values.iter().any(|v| *v != value && v.replace('-', "") == value);
+            let values = values.iter().filter(|value| !is_duplicate(value));
             values.map(|value| format!("`{value}`")).collect::<Vec<_>>().join(", ")
         }
         _ => String::new(),
     };
+
     let older: Vec<String> = setting.older.iter().map(|name| format!("`{name}`")).collect();
     let older = if older.is_empty() { String::new() } else { format!("also as {}", older.join(", ")) };
     let parts = [values.as_str(), setting.help, older.as_str()].into_iter().filter(|part| !part.is_empty());
@@ -86,16 +89,16 @@ fn row(setting: &dataflow::Setting) -> Option<SettingRow> {
     })
 }
 
-fn object_store_row(prefix: &str, known: &S3Setting) -> SettingRow {
+fn object_store_row(prefix: &str, setting: &S3Setting) -> SettingRow {
     SettingRow {
-        name: format!("{prefix}{}", known.name),
-        default: known.default.to_owned(),
-        help: known.help.to_owned(),
+        name: format!("{prefix}{}", setting.name),
+        default: setting.default.to_owned(),
+        help: setting.help.to_owned(),
     }
 }
 
 /// A sentence of the manual without its links.
-fn plain(help: &str) -> String {
+fn strip_links(help: &str) -> String {
     let mut parts = help.split("](");
     let mut plain = parts.next().unwrap_or_default().to_owned();
     for part in parts {
@@ -108,7 +111,7 @@ fn plain(help: &str) -> String {
 }
 
 /// The common settings that `streamkeeper sql --help` lists, one per line.
-pub(crate) fn often_needed() -> String {
+pub(crate) fn common_keys_help() -> String {
     const COMMON_KEYS: [&str; 6] = [
         "parallelism.default",
         "execution.checkpointing.interval",
@@ -117,12 +120,15 @@ pub(crate) fn often_needed() -> String {
         "table.local-time-zone",
         "high-availability.zookeeper.quorum",
     ];
-    let rows = ours().into_iter().flat_map(|list| list.rows).filter(|row| COMMON_KEYS.contains(&&*row.name));
+    let rows = streamkeeper_settings()
+        .into_iter()
+        .flat_map(|list| list.rows)
+        .filter(|row| COMMON_KEYS.contains(&&*row.name));
     let line = |row: SettingRow| {
-        let help = plain(&row.help).replace(". ", "; ").replace(": ", "; ");
-        let begin = help.split("; ").next().unwrap_or_default();
+        let help = strip_links(&row.help).replace(". ", "; ").replace(": ", "; ");
+        let first_clause = help.split("; ").next().unwrap_or_default();
         let default = if row.default.len() < 20 { format!(" ({})", row.default) } else { String::new() };
-        format!("  {:<34}  {begin}{default}\n", row.name)
+        format!("  {:<34}  {first_clause}{default}\n", row.name)
     };
     rows.map(line).collect()
 }
@@ -131,15 +137,15 @@ pub(crate) fn often_needed() -> String {
 pub(crate) fn run(word: &str, json: bool) -> Result<(), Failure> {
     let word = word.to_lowercase();
     let mut text = String::new();
-    let lists = ours().into_iter().map(|list| ("streamkeeper.yaml", list));
-    for (file, list) in lists.chain(of_keeper().into_iter().map(|list| ("zoo.cfg", list))) {
-        let is_meant = |row: &SettingRow| format!("{} {}", row.name, row.help).to_lowercase().contains(&word);
-        let found: Vec<SettingRow> = list.rows.into_iter().filter(is_meant).collect();
-        if !found.is_empty() && !json {
+    let lists = streamkeeper_settings().into_iter().map(|list| ("streamkeeper.yaml", list));
+    for (file, list) in lists.chain(keeper_settings().into_iter().map(|list| ("zoo.cfg", list))) {
+        let is_match = |row: &SettingRow| format!("{} {}", row.name, row.help).to_lowercase().contains(&word);
+        let matching: Vec<SettingRow> = list.rows.into_iter().filter(is_match).collect();
+        if !matching.is_empty() && !json {
             text += &format!("{}# {file}: {}\n", if text.is_empty() { "" } else { "\n" }, list.name);
         }
-        for SettingRow { name, default, help } in found {
-            let (default, help) = (plain(&default), plain(&help));
+        for SettingRow { name, default, help } in matching {
+            let (default, help) = (strip_links(&default), strip_links(&help));
             text += &match json {
                 true => json!({"file": file, "key": name, "default": default, "help": help}).to_string(),
                 false if help.is_empty() => format!("{name} ({default})"),
@@ -148,6 +154,7 @@ pub(crate) fn run(word: &str, json: bool) -> Result<(), Failure> {
             text.push('\n');
         }
     }
+
     match text.is_empty() {
         true => Err(Failure::usage(format!("no setting has `{word}` in its name or description"))),
         false => print(&text),
@@ -163,8 +170,8 @@ mod tests {
 
     use super::*;
 
-    const BEGIN: &str = "<!-- settings: ";
-    const END: &str = "<!-- end of settings -->";
+    const BEGIN_MARKER: &str = "<!-- settings: ";
+    const END_MARKER: &str = "<!-- end of settings -->";
 
     fn table(rows: &[SettingRow]) -> String {
         let mut table = "| key | default | description |\n|---|---|---|\n".to_owned();
@@ -175,15 +182,15 @@ mod tests {
     }
 
     /// A table of the Apache ZooKeeper keys that have no effect, with the reasons.
-    fn idle() -> String {
+    fn ignored_keys_table() -> String {
         let mut table =
             "| key | purpose in Apache ZooKeeper; behavior of the keeper |\n|---|---|\n".to_owned();
         for (keys, effect) in keeper::IGNORED_KEYS {
             let keys: Vec<String> = keys.iter().map(|key| format!("`{key}`")).collect();
             let _ = writeln!(table, "| {} | {effect} |", keys.join(", "));
         }
-        for (key, here, effect) in keeper::FIXED_FLAGS {
-            let _ = writeln!(table, "| `{key}={}` | {effect} |", !here);
+        for (key, fixed_value, effect) in keeper::FIXED_FLAGS {
+            let _ = writeln!(table, "| `{key}={}` | {effect} |", !fixed_value);
         }
         table
     }
@@ -192,22 +199,22 @@ mod tests {
     #[test]
     fn the_manual_has_all_settings() {
         let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
-        for (page, lists, more) in [
-            ("reference/keys.md", ours(), None),
-            ("keeper/keeper-configuration.md", of_keeper(), Some(("idle", idle()))),
+        for (page, lists, extra) in [
+            ("reference/keys.md", streamkeeper_settings(), None),
+            ("keeper/keeper-configuration.md", keeper_settings(), Some(("idle", ignored_keys_table()))),
         ] {
             let tables = lists.iter().map(|list| (list.name, table(&list.rows)));
-            let mut tables: Vec<(&str, String)> = tables.chain(more).collect();
+            let mut tables: Vec<(&str, String)> = tables.chain(extra).collect();
             let old = std::fs::read_to_string(docs.join(page)).expect("a page of the manual");
-            let mut parts = old.split(BEGIN);
+            let mut parts = old.split(BEGIN_MARKER);
             let mut new = parts.next().unwrap_or_default().to_owned();
             for part in parts {
                 let (name, rest) = part.split_once(" -->\n").expect("the end of a marker");
-                let (_, rest) = rest.split_once(END).expect("the end of the settings");
-                let at = tables.iter().position(|(known, _)| *known == name);
+                let (_, rest) = rest.split_once(END_MARKER).expect("the end of the settings");
+                let index = tables.iter().position(|(known, _)| *known == name);
                 let (_, table) =
-                    tables.remove(at.unwrap_or_else(|| panic!("no list {name}, or it is there twice")));
-                let _ = write!(new, "{BEGIN}{name} -->\n{table}{END}{rest}");
+                    tables.remove(index.unwrap_or_else(|| panic!("no list {name}, or it is there twice")));
+                let _ = write!(new, "{BEGIN_MARKER}{name} -->\n{table}{END_MARKER}{rest}");
             }
             expect_file![docs.join(page)].assert_eq(&new);
             let missing: Vec<&str> = tables.iter().map(|(name, _)| *name).collect();
@@ -217,7 +224,7 @@ mod tests {
 
     #[test]
     fn plain_help_omits_manual_links() {
-        assert_eq!(plain("a [b c](d.md#e), [`f`](g): h"), "a b c, `f`: h");
-        assert_eq!(plain("x[1]"), "x[1]");
+        assert_eq!(strip_links("a [b c](d.md#e), [`f`](g): h"), "a b c, `f`: h");
+        assert_eq!(strip_links("x[1]"), "x[1]");
     }
 }

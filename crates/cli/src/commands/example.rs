@@ -42,14 +42,17 @@ pub(crate) fn run() -> Result<(), Failure> {
     let mut written = 0;
     for (path, bytes) in FILES {
         written += usize::from(
-            write(Path::new(path), bytes).map_err(|e| Failure::job(format!("cannot write {path}: {e}")))?,
+            write_if_missing(Path::new(path), bytes)
+                .map_err(|e| Failure::job(format!("cannot write {path}: {e}")))?,
         );
     }
     if written > 0 {
         eprintln!("The script is {SCRIPT}; its data files are next to it.");
     }
+
     eprintln!("$ streamkeeper sql -f {SCRIPT}");
     sql(&SqlCommand::parse_from(["sql", "-f", SCRIPT]).args)?;
+
     let query = format!(
         "SELECT origin, COUNT(*) AS flights, ROUND(AVG(CAST(delay AS DOUBLE)), 1) AS mean_delay \
          FROM '{SAMPLE}' GROUP BY origin ORDER BY origin"
@@ -69,7 +72,7 @@ pub(crate) fn run() -> Result<(), Failure> {
 }
 
 /// Writes a file unless it exists, because the user may have edited it.
-fn write(path: &Path, bytes: &[u8]) -> std::io::Result<bool> {
+fn write_if_missing(path: &Path, bytes: &[u8]) -> std::io::Result<bool> {
     if path.exists() {
         return Ok(false);
     }

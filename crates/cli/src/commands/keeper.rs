@@ -52,14 +52,15 @@ pub(crate) struct KeeperArgs {
 
 /// Runs the server until a termination signal arrives.
 pub(crate) fn run(args: &KeeperArgs) -> Result<(), Failure> {
-    let pairs = settings(args)?;
+    let pairs = config_entries(args)?;
     if let (Some(id), Some(directory)) = (args.my_id, &args.data_dir) {
-        keep_number(id, directory)?;
+        write_server_id(id, directory)?;
     }
     let (config, warnings) = Config::from_sources(args.config.as_deref(), pairs).map_err(Failure::usage)?;
     for warning in &warnings {
         tracing::warn!("{warning}");
     }
+
     // The file was just parsed. Only the admin server needs its raw text.
     let text = args
         .config
@@ -67,10 +68,12 @@ pub(crate) fn run(args: &KeeperArgs) -> Result<(), Failure> {
         .and_then(|path| streamkeeper_text::read_file(path, u64::MAX).ok())
         .unwrap_or_default();
     let keeper = Keeper::from_config(&config, &text).map_err(Failure::job)?;
-    open_ports(&keeper, &config).iter().for_each(|warning| tracing::warn!("{warning}"));
+    exposure_warnings(&keeper, &config).iter().for_each(|warning| tracing::warn!("{warning}"));
+
     let core = keeper.core().clone();
     streamkeeper_node::signals::on_end(move || core.stop())
         .map_err(|error| Failure::job(format!("cannot install signal handlers: {error}")))?;
+
     let mut out = std::io::stdout();
     // Ignore a closed standard output.
     let _ = writeln!(out, "{}", banner(&keeper, &config));
@@ -79,18 +82,18 @@ pub(crate) fn run(args: &KeeperArgs) -> Result<(), Failure> {
 }
 
 /// Writes `myid` unless it exists. A different id would assign the directory's data to another server.
-fn keep_number(id: u8, directory: &Path) -> Result<(), Failure> {
+fn write_server_id(id: u8, directory: &Path) -> Result<(), Failure> {
     let path = directory.join("myid");
-    let known = match std::fs::read_to_string(&path) {
+    let stored_id = match std::fs::read_to_string(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => None,
         read => Some(read.map_err(|e| Failure::usage(format!("cannot read {}: {e}", path.display())))?),
     };
-    match known {
-        Some(known) if known.trim() == id.to_string() => Ok(()),
-        Some(known) => Err(Failure::usage(format!(
+    match stored_id {
+        Some(stored_id) if stored_id.trim() == id.to_string() => Ok(()),
+        Some(stored_id) => Err(Failure::usage(format!(
             "--my-id {id}: {} belongs to server {}; use that id, or another directory",
             directory.display(),
-            known.trim()
+            stored_id.trim()
         ))),
         None => private::create_dir_all(directory)
             .and_then(|()| private::write(&path, format!("{id}\n").as_bytes()))
@@ -99,43 +102,46 @@ fn keep_number(id: u8, directory: &Path) -> Result<(), Failure> {
 }
 
 /// One warning for each unprotected port that other machines can reach.
-fn open_ports(keeper: &Keeper, config: &Config) -> Vec<String> {
-    let reached = |address: Option<SocketAddr>| address.filter(|address| !address.ip().is_loopback());
-    let figures = reached(keeper.metrics_address().or(keeper.secure_metrics_address())).map(|address| {
+fn exposure_warnings(keeper: &Keeper, config: &Config) -> Vec<String> {
+    let exposed = |address: Option<SocketAddr>| address.filter(|address| !address.ip().is_loopback());
+    let metrics = exposed(keeper.metrics_address().or(keeper.secure_metrics_address())).map(|address| {
         format!(
             "the metrics on {address} require no authentication: anyone who can reach the port sees the \
          server's status and client names"
         )
     });
-    let admin = reached(keeper.admin_address()).map(|address| {
+    let admin = exposed(keeper.admin_address()).map(|address| {
         format!(
             "the admin server on {address} exposes the server's status, configuration and clients to \
              anyone who can reach it; set admin.serverAddress=127.0.0.1 to restrict it to this \
              machine"
         )
     });
-    let is_closed = |ensemble: &Ensemble| {
+
+    let authenticates_peers = |ensemble: &Ensemble| {
         ensemble.tls.as_ref().is_some_and(|tls| tls.dials && !tls.port_unification)
             || ensemble.sasl.as_ref().is_some_and(|sasl| sasl.required)
     };
     let is_local = |ensemble: &Ensemble| {
-        let own = ensemble.members.get(ensemble.id);
+        let member = ensemble.members.get(ensemble.id);
         let is_loopback =
             |host: &str| host.parse().map_or(host == "localhost", |ip: IpAddr| ip.is_loopback());
-        own.is_some_and(|own| own.addresses.iter().all(|address| is_loopback(&address.host)))
+        member.is_some_and(|member| member.addresses.iter().all(|address| is_loopback(&address.host)))
     };
-    let open = config.ensemble.as_ref().filter(|ensemble| !is_closed(ensemble) && !is_local(ensemble));
-    let between = open.map(|_| {
+    let open =
+        config.ensemble.as_ref().filter(|ensemble| !authenticates_peers(ensemble) && !is_local(ensemble));
+    let quorum = open.map(|_| {
         "the quorum and election ports accept any peer as a server: let only the other servers reach \
          them, or set sslQuorum or quorum.auth.enableSasl"
             .to_owned()
     });
-    let clients = keeper.client_address().and_then(|address| open_port(address, config));
-    clients.into_iter().chain(admin).chain(figures).chain(between).collect()
+
+    let clients = keeper.client_address().and_then(|address| client_port_warning(address, config));
+    clients.into_iter().chain(admin).chain(metrics).chain(quorum).collect()
 }
 
 /// The warning for a client port that is exposed without authentication.
-fn open_port(address: SocketAddr, config: &Config) -> Option<String> {
+fn client_port_warning(address: SocketAddr, config: &Config) -> Option<String> {
     let is_open = !address.ip().is_loopback() && config.security.enforced_schemes.is_empty();
     is_open.then(|| {
         format!(
@@ -168,7 +174,7 @@ fn banner(keeper: &Keeper, config: &Config) -> String {
 }
 
 /// Converts the command-line flags to configuration entries.
-fn settings(args: &KeeperArgs) -> Result<Vec<(String, String)>, Failure> {
+fn config_entries(args: &KeeperArgs) -> Result<Vec<(String, String)>, Failure> {
     let mut pairs = Vec::new();
     let mut set = |key: &str, value: String| pairs.push((key.to_owned(), value));
     if args.config.is_none() {
@@ -186,6 +192,7 @@ fn settings(args: &KeeperArgs) -> Result<Vec<(String, String)>, Failure> {
     if let Some(port) = args.admin_port {
         set("admin.serverPort", port.to_string());
     }
+
     for pair in &args.set {
         let (key, value) = pair
             .split_once('=')

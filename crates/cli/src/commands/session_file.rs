@@ -17,13 +17,13 @@ use streamkeeper_text::one_line;
 
 use crate::Failure;
 use crate::output::messages::is_json;
-use crate::output::screen::tell;
+use crate::output::screen::print_message;
 
 /// Maximum size of a session file.
 const MAX_BYTES: u64 = 16 << 20;
 
 /// Reads `NAME=FILE`.
-pub(crate) fn table(text: &str) -> Result<(String, String), String> {
+pub(crate) fn parse_table_argument(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((name, file)) if !name.is_empty() && !file.is_empty() => Ok((name.to_owned(), file.to_owned())),
         _ => Err("expected NAME=FILE".to_owned()),
@@ -31,20 +31,24 @@ pub(crate) fn table(text: &str) -> Result<(String, String), String> {
 }
 
 /// Makes a temporary view of each file, by its name.
-pub(crate) fn name_tables(tables: &[(String, String)], session: &mut Session) -> Result<(), Failure> {
+pub(crate) fn register_tables(tables: &[(String, String)], session: &mut Session) -> Result<(), Failure> {
     for (name, file) in tables {
-        let text = format!("CREATE TEMPORARY VIEW {} AS SELECT * FROM {}", identifier(name), quote(file));
-        let refused = |error: SqlError| Failure::usage(format!("--table {name}: {}", error.message));
-        for statement in parse_script(&text).map_err(refused)? {
-            session.execute(&statement.node).map_err(refused)?;
+        let text =
+            format!("CREATE TEMPORARY VIEW {} AS SELECT * FROM {}", quote_identifier(name), quote(file));
+        let usage_error = |error: SqlError| Failure::usage(format!("--table {name}: {}", error.message));
+        for statement in parse_script(&text).map_err(usage_error)? {
+            session.execute(&statement.node).map_err(usage_error)?;
         }
         // A terminal needs no summary of a file that was named explicitly. A program picks what it shows.
-        session.take_notes().iter().filter(|_| is_json()).for_each(|note| tell(note));
+        let notes = session.take_notes();
+        if is_json() {
+            notes.iter().for_each(|note| print_message(note));
+        }
     }
     Ok(())
 }
 
-fn identifier(name: &str) -> String {
+fn quote_identifier(name: &str) -> String {
     format!("`{}`", name.replace('`', "``"))
 }
 
@@ -72,6 +76,7 @@ impl SessionFile {
         };
         let name = path.display().to_string();
         let statements = parse_script(&text).map_err(|error| Failure::sql(&error, &text, Some(&name)))?;
+
         // Do not replay external changes: a dropped table may have been recreated.
         session.set_external_changes(ExternalChanges::Skipped);
         for statement in statements {
@@ -138,18 +143,21 @@ impl SessionFile {
             *query = parse_query(&canonical_query(&format!("WITH {} ({text})", tables.join(", "))))?;
             return Ok(Some(statement.to_string()));
         }
-        let is_mentioned =
-            |name: &str| source.contains(&identifier(name)) || pieces(source).any(|piece| piece.text == name);
+
+        let is_mentioned = |name: &str| {
+            source.contains(&quote_identifier(name)) || pieces(source).any(|token| token.text == name)
+        };
         let tables = self.tables.iter().filter(|(name, _)| is_mentioned(name));
         let tables: Vec<String> = tables
-            .map(|(name, file)| format!("{} AS (SELECT * FROM {})", identifier(name), quote(file)))
+            .map(|(name, file)| format!("{} AS (SELECT * FROM {})", quote_identifier(name), quote(file)))
             .collect();
         if tables.is_empty() {
             return Ok(None);
         }
+
         let mut with = parse_query(&format!("WITH {} SELECT 1", tables.join(", ")))?.with;
-        if let (Some(with), Some(own)) = (&mut with, query.with.take()) {
-            with.cte_tables.extend(own.cte_tables);
+        if let (Some(with), Some(existing)) = (&mut with, query.with.take()) {
+            with.cte_tables.extend(existing.cte_tables);
         }
         query.with = with;
         Ok(Some(statement.to_string()))

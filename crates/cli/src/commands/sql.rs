@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use streamkeeper_dataflow::Error;
 use streamkeeper_dataflow::config::state_memory;
-use streamkeeper_dataflow::job::{JobHandle, JobStatus, launch};
+use streamkeeper_dataflow::job::{JobHandle, JobStatus, VertexProgress, launch};
 use streamkeeper_dataflow::max_parallelism;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_files::disk;
@@ -28,8 +28,8 @@ use crate::commands::{explain_analyze, parameters, session_file};
 use crate::configuration::{load_configuration, set};
 use crate::output::progress::Totals;
 use crate::output::results::file::OutputFile;
-use crate::output::results::{Format, Results, Settings, file as result_file, listed, terminal};
-use crate::output::screen::tell;
+use crate::output::results::{Format, Results, Settings, file as result_file, format_listing, terminal};
+use crate::output::screen::print_message;
 use crate::output::{print, print_as_arrow, progress};
 use crate::resource_usage::{Usage, process_start_ms};
 
@@ -44,7 +44,7 @@ Configuration keys are the same as in Flink. Common keys:
 --set, then from SET statements. Run `streamkeeper config keys` to list them all.
 
 Each INSERT or statement set is a job, and runs to completion. After a crash, run the same script with \
---from-checkpoint and the checkpoint directory: output resumes exactly after the last commit.", super::config_keys::often_needed()))]
+--from-checkpoint and the checkpoint directory: output resumes exactly after the last commit.", super::config_keys::common_keys_help()))]
 pub(crate) struct SqlArgs {
     /// Read SQL from a file, or from standard input with `-`. Without --file or --execute, an interactive
     /// shell starts.
@@ -86,7 +86,7 @@ pub(crate) struct SqlArgs {
     #[arg(short, long, value_name = "FILE")]
     pub(crate) output: Option<PathBuf>,
     /// Register a file as a table with the given name. May be repeated.
-    #[arg(long, value_name = "NAME=FILE", value_parser = session_file::table)]
+    #[arg(long, value_name = "NAME=FILE", value_parser = session_file::parse_table_argument)]
     pub(crate) table: Vec<(String, String)>,
     /// Load tables, views, functions and settings from this session file, and save new ones to it.
     #[arg(long, value_name = "FILE", conflicts_with = "jobmanager")]
@@ -140,40 +140,46 @@ pub(crate) fn sql(args: &SqlArgs) -> Result<(), Failure> {
     if args.end_with_stdin {
         streamkeeper_node::interrupt::when_stdin_closes().map_err(Failure::job)?;
     }
-    let is_typed = args.file.is_none() && args.execute.is_none() && std::io::stdin().is_terminal();
-    if is_typed || args.jobmanager.is_some() {
-        return crate::shell::run(args, is_typed);
+    let is_interactive = args.file.is_none() && args.execute.is_none() && std::io::stdin().is_terminal();
+    if is_interactive || args.jobmanager.is_some() {
+        return crate::shell::run(args, is_interactive);
     }
+
     streamkeeper_node::interrupt::cancel_jobs_on_signal();
     let mut session = script_session(configuration(args)?, args.file.as_deref());
     let open = |path| SessionFile::open(path, &args.table, &mut session);
-    let kept = args.session.as_deref().map(open).transpose()?;
+    let saved_session = args.session.as_deref().map(open).transpose()?;
     let dialect = streamkeeper_sql::config::dialect(session.config());
     let init = args.init.as_deref().map(|path| Script::init(path, dialect)).transpose()?;
-    let script = Script::of(args, init.as_ref().and_then(Script::last_dialect).unwrap_or(dialect))?;
-    session_file::name_tables(&args.table, &mut session)?;
-    let output = output(args, &script.statements)?;
+    let script = Script::from_args(args, init.as_ref().and_then(Script::last_dialect).unwrap_or(dialect))?;
+    session_file::register_tables(&args.table, &mut session)?;
+
+    let output = output_file(args, &script.statements)?;
     let results = Arc::new(Results::default());
     let mut from_checkpoint = args.from_checkpoint.clone();
     let mut jobs = 0;
     let scripts = init.iter().chain([&script]);
     for (script, statement) in scripts.flat_map(|script| script.statements.iter().map(move |s| (script, s))) {
-        match settings(args, output.as_ref(), session.config()) {
+        match display_settings(args, output.as_ref(), session.config()) {
             None => session.collect_into(None),
             Some(settings) if settings.changes => session.collect_into(Some(results.clone())),
             Some(_) => session.collect_final_rows_into(results.clone()),
         }
+
         let result = session.execute(&statement.node);
         for warning in session.take_warnings() {
             tracing::warn!("{warning}");
         }
-        session.take_notes().iter().filter(|_| !args.quiet).for_each(|line| tell(line));
+        let notes = session.take_notes();
+        if !args.quiet {
+            notes.iter().for_each(|line| print_message(line));
+        }
         // Notes from schema inference may explain why a statement is rejected.
-        match result.map_err(|error| script.rejected(&error))? {
+        match result.map_err(|error| script.to_failure(&error))? {
             StatementResult::Ok(message) => {
-                note(args, &message);
-                if let Some(kept) = &kept {
-                    kept.add(&statement.node, &script.source(statement))?;
+                print_status(args, &message);
+                if let Some(saved_session) = &saved_session {
+                    saved_session.add(&statement.node, &script.source(statement))?;
                 }
             }
             StatementResult::Text(text) if args.format == Some(Format::Arrow) => {
@@ -184,10 +190,10 @@ pub(crate) fn sql(args: &SqlArgs) -> Result<(), Failure> {
             }
             StatementResult::Text(text) => print(&format!("{text}\n"))?,
             StatementResult::Table { columns, rows } => {
-                print(&listed(&columns, &rows, args.format))?;
+                print(&format_listing(&columns, &rows, args.format))?;
             }
             StatementResult::Job(job) if job.analyzes => {
-                print(&explain_analyze::here(*job, session.config(), args.quiet, &|| false)?)?;
+                print(&explain_analyze::run_locally(*job, session.config(), args.quiet, &|| false)?)?;
             }
             StatementResult::Job(job) => {
                 jobs += 1;
@@ -199,8 +205,8 @@ pub(crate) fn sql(args: &SqlArgs) -> Result<(), Failure> {
                 }
                 let from = from_checkpoint.take().or(session.config().job().recovery_path);
                 run_job(args, *job, session.config(), from, &results, output.as_ref())?;
-                if let Some(kept) = &kept {
-                    kept.add_created_table(&statement.node, &session)?;
+                if let Some(saved_session) = &saved_session {
+                    saved_session.add_created_table(&statement.node, &session)?;
                 }
             }
         }
@@ -219,7 +225,7 @@ pub(crate) struct Script {
 
 impl Script {
     /// The script that the command line names, with its parameters bound.
-    pub(crate) fn of(args: &SqlArgs, dialect: Dialect) -> Result<Self, Failure> {
+    pub(crate) fn from_args(args: &SqlArgs, dialect: Dialect) -> Result<Self, Failure> {
         let values = args.parameters.as_deref().map(parameters::read).transpose()?;
         Self::parse(read_script(args.file.as_deref(), args.execute.as_deref())?, dialect, values.as_ref())
     }
@@ -231,13 +237,13 @@ impl Script {
     ) -> Result<Self, Failure> {
         let parsed = parse_script_in(&text, dialect, values);
         let mut script = Self { text, name, statements: Vec::new(), has_parameters: values.is_some() };
-        script.statements = parsed.map_err(|error| script.rejected(&error))?;
+        script.statements = parsed.map_err(|error| script.to_failure(&error))?;
         Ok(script)
     }
 
     /// A text that parses to the statement, for a session file or a cluster.
     pub(crate) fn source(&self, statement: &Spanned<Statement>) -> String {
-        let written = self.text.get(statement.span.clone()).filter(|_| !self.has_parameters);
+        let written = if self.has_parameters { None } else { self.text.get(statement.span.clone()) };
         written.map_or_else(|| statement.node.to_string(), |written| portable_text(&statement.node, written))
     }
 
@@ -249,7 +255,7 @@ impl Script {
         })
     }
 
-    pub(crate) fn rejected(&self, error: &SqlError) -> Failure {
+    pub(crate) fn to_failure(&self, error: &SqlError) -> Failure {
         Failure::sql(error, &self.text, self.name.as_deref())
     }
 
@@ -279,7 +285,10 @@ impl Script {
 }
 
 /// The result's output file and format.
-fn output(args: &SqlArgs, statements: &[Spanned<Statement>]) -> Result<Option<(PathBuf, Format)>, Failure> {
+fn output_file(
+    args: &SqlArgs,
+    statements: &[Spanned<Statement>],
+) -> Result<Option<(PathBuf, Format)>, Failure> {
     let Some(path) = &args.output else { return Ok(None) };
     let queries = statements.iter().filter(|statement| matches!(statement.node, Statement::Query(_))).count();
     if queries != 1 {
@@ -295,7 +304,7 @@ fn output(args: &SqlArgs, statements: &[Spanned<Statement>]) -> Result<Option<(P
 }
 
 /// The display settings, or `None` for the print connector's format.
-fn settings(args: &SqlArgs, output: Option<&(PathBuf, Format)>, config: &Config) -> Option<Settings> {
+fn display_settings(args: &SqlArgs, output: Option<&(PathBuf, Format)>, config: &Config) -> Option<Settings> {
     match output {
         Some((_, format)) => Some(Settings { is_file: true, ..Settings::new(*format, None, config) }),
         None => terminal::settings(args.format, config),
@@ -355,7 +364,7 @@ pub(crate) fn configuration(args: &SqlArgs) -> Result<Config, Failure> {
 }
 
 /// Starts a job with its configuration documents, and also returns its name. Prints notices unless `quiet`.
-pub(crate) fn start(
+pub(crate) fn start_job(
     planned: PlannedJob,
     config: &Config,
     from: Option<&Path>,
@@ -363,15 +372,17 @@ pub(crate) fn start(
 ) -> Result<(String, JobHandle), Failure> {
     let (settings, implied) = &config.job_of(&planned.graph);
     if !quiet {
-        let earlier = if from.is_none() { planned.earlier_output() } else { BTreeSet::new() };
-        earlier.iter().chain(implied).for_each(|line| tell(line));
+        let existing_output = if from.is_none() { planned.earlier_output() } else { BTreeSet::new() };
+        existing_output.iter().chain(implied).for_each(|line| print_message(line));
     }
+
     let name = settings.name.clone().unwrap_or(planned.name);
     let documents = Some(&planned.config_documents).filter(|documents| !documents.is_empty());
     let open = |documents| LiveConfig::open(config, &name, documents);
     let live = documents.map(open).transpose().map_err(Failure::live_config)?;
     let snapshot = live.as_ref().map(LiveConfig::snapshot).transpose().map_err(Failure::live_config)?;
     let snapshot = snapshot.unwrap_or_default();
+
     // The first job's memory settings apply to the whole process.
     if !StateMemory::is_configured() {
         state_memory(config, None).configure();
@@ -380,8 +391,8 @@ pub(crate) fn start(
     max_parallelism::resolve(&mut graph, config, from);
     let mut job = launch(graph, &name, settings, from, snapshot).map_err(Failure::job)?;
     if let Some(live) = live {
-        let following = live.follow(job.reconfigurer()).map_err(Failure::live_config)?;
-        job.keep(Box::new(following));
+        let subscription = live.follow(job.reconfigurer()).map_err(Failure::live_config)?;
+        job.keep(Box::new(subscription));
     }
     Ok((name, job))
 }
@@ -397,30 +408,22 @@ fn run_job(
     let started = Instant::now();
     let query = planned.query.as_ref();
     let is_query = query.is_some();
-    let shown = query.and_then(|query| Some((query, settings(args, output, config)?)));
-    if query.is_some_and(|query| query.changelog && query.bounded) && shown.is_none() && !args.quiet {
-        tell(
+    let display = query.and_then(|query| Some((query, display_settings(args, output, config)?)));
+    if query.is_some_and(|query| query.changelog && query.bounded) && display.is_none() && !args.quiet {
+        print_message(
             "The rows are a changelog, such as +I[…]. --format csv, json or table shows the final \
              rows, and --output FILE writes them",
         );
     }
-    let mut place = None;
+
+    let mut output_file = None;
     let limit = query.and_then(|query| query.limit);
     let mut config = config.clone();
-    if let Some((query, settings)) = &shown {
+    if let Some((query, settings)) = &display {
         let out = match output {
             Some((path, _)) => {
-                let mut inputs = planned.input_paths().iter().chain(&args.file).chain(&args.init);
-                if inputs.any(|input| result_file::is_among(path, input)) {
-                    return Err(Failure::usage(format!(
-                        "--output would overwrite {}, which this command reads: write to another file, \
-                         outside the queried directories and patterns",
-                        path.display()
-                    )));
-                }
-                let failed = |e| Failure::usage(format!("cannot write {}: {e}", path.display()));
-                let (created, out) = OutputFile::create(path, !query.bounded).map_err(failed)?;
-                place = Some(created);
+                let (created, out) = create_output_file(args, &planned, path, !query.bounded)?;
+                output_file = Some(created);
                 out
             }
             None => terminal::output(),
@@ -429,52 +432,79 @@ fn run_job(
         // A restart would print duplicate rows.
         set(&mut config, "restart-strategy.type", "none")?;
     }
-    let is_shown = shown.is_some();
+
+    let is_shown = display.is_some();
     if let Some(path) = &from {
-        note(args, &format!("Resuming from {}", path.display()));
+        print_status(args, &format!("Resuming from {}", path.display()));
     }
-    let (name, job) = start(planned, &config, from.as_deref(), args.quiet)?;
+    let (name, job) = start_job(planned, &config, from.as_deref(), args.quiet)?;
     if !args.quiet && !is_shown {
         progress::print_tasks(&name, &job.vertices());
     }
+
     let is_limit_reached = || limit.is_some_and(|limit| Totals::of(&job.vertices()).rows_out >= limit);
     let is_satisfied = || (is_shown && results.is_satisfied()) || is_limit_reached();
-    progress::follow(&job, args.quiet, is_satisfied);
+    progress::wait_with_progress(&job, args.quiet, is_satisfied);
     let is_satisfied = is_satisfied();
+
     let elapsed = started.elapsed();
     let usage = Usage::now();
     if !args.quiet && !is_shown {
         progress::print_summary(&name, &job, elapsed, usage);
     }
     if is_shown {
-        warn_of_gaps(&job);
+        warn_about_dropped_rows(&job);
     }
     if let Some(path) = &args.report {
-        report(path, &name, &job, elapsed, usage)
+        append_report(path, &name, &job, elapsed, usage)
             .map_err(|e| Failure::job(format!("cannot write the report {}: {e}", path.display())))?;
     }
+
     let checkpoints = job.checkpoints().map(Path::to_path_buf);
-    let ended = job.wait();
-    let is_over = match &ended {
+    let outcome = job.wait();
+    let is_complete = match &outcome {
         Ok(JobStatus::Finished) => true,
         Ok(JobStatus::Canceled) => is_satisfied,
         _ => false,
     };
     // The query is complete, so its checkpoints will never be restored.
-    if let (true, true, Some(checkpoints)) = (is_query, is_over, checkpoints) {
+    if is_query
+        && is_complete
+        && let Some(checkpoints) = checkpoints
+    {
         remove_checkpoints(&checkpoints);
     }
-    match ended {
-        Ok(_) if is_over => {
+    match outcome {
+        Ok(_) if is_complete => {
             results.finish().map_err(Failure::job)?;
-            place
-                .map_or(Ok(()), OutputFile::keep)
+            output_file
+                .map_or(Ok(()), OutputFile::commit)
                 .map_err(|e| Failure::job(format!("cannot write the result: {e}")))
         }
         Ok(JobStatus::Canceled) => Err(Failure::new(format!("Job {name} was cancelled"), 1)),
         Ok(status) => Err(Failure::job(format!("job {name} ended as {status:?}"))),
         Err(error) => Err(job_failure(&name, &error)),
     }
+}
+
+/// Creates the `--output` file, unless that would overwrite an input of this command.
+fn create_output_file(
+    args: &SqlArgs,
+    planned: &PlannedJob,
+    path: &Path,
+    is_streaming: bool,
+) -> Result<(OutputFile, Box<dyn Write + Send>), Failure> {
+    let mut inputs = planned.input_paths().iter().chain(&args.file).chain(&args.init);
+    if inputs.any(|input| result_file::overwrites_input(path, input)) {
+        return Err(Failure::usage(format!(
+            "--output would overwrite {}, which this command reads: write to another file, \
+             outside the queried directories and patterns",
+            path.display()
+        )));
+    }
+
+    OutputFile::create(path, is_streaming)
+        .map_err(|e| Failure::usage(format!("cannot write {}: {e}", path.display())))
 }
 
 /// Removes a run's checkpoints on a best-effort basis. Leftovers are harmless.
@@ -490,7 +520,7 @@ pub(crate) fn remove_checkpoints(run: &Path) {
 }
 
 /// Warns about late and malformed records, which the result alone does not reveal.
-fn warn_of_gaps(job: &JobHandle) {
+fn warn_about_dropped_rows(job: &JobHandle) {
     let (mut late, mut malformed) = (0, 0);
     for metrics in job.vertices().iter().flat_map(|vertex| &vertex.subtasks) {
         late += metrics.num_late_records_dropped.get();
@@ -508,7 +538,7 @@ fn job_failure(name: &str, error: &Error) -> Failure {
     Failure::job(format!("job {name} failed in {error}"))
 }
 
-fn report(
+fn append_report(
     path: &std::path::Path,
     name: &str,
     job: &JobHandle,
@@ -520,21 +550,8 @@ fn report(
     let first_rows =
         vertices.iter().flat_map(|v| &v.subtasks).map(|m| m.first_row_at.get()).filter(|at| *at > 0);
     let first_row = first_rows.min().zip(process_start_ms()).map(|(row, start)| row - start);
-    let tasks: Vec<serde_json::Value> = vertices
-        .iter()
-        .map(|vertex| {
-            let subtasks: Vec<serde_json::Value> = vertex
-                .subtasks
-                .iter()
-                .map(|metrics| {
-                    serde_json::Value::Object(
-                        metrics.snapshot().map(|(k, v)| (k.into(), v.into())).into_iter().collect(),
-                    )
-                })
-                .collect();
-            serde_json::json!({ "name": vertex.name, "subtasks": subtasks })
-        })
-        .collect();
+    let tasks: Vec<serde_json::Value> = vertices.iter().map(task_report).collect();
+
     let line = serde_json::json!({
         "job": name,
         "status": format!("{:?}", job.status()),
@@ -551,8 +568,18 @@ fn report(
     writeln!(file, "{line}")
 }
 
-fn note(args: &SqlArgs, message: &str) {
+/// A task's name and the metrics of its subtasks, for `--report`.
+fn task_report(vertex: &VertexProgress) -> serde_json::Value {
+    let mut subtasks = Vec::new();
+    for metrics in &vertex.subtasks {
+        let fields = metrics.snapshot().map(|(name, value)| (name.into(), value.into()));
+        subtasks.push(serde_json::Value::Object(fields.into_iter().collect()));
+    }
+    serde_json::json!({ "name": vertex.name, "subtasks": subtasks })
+}
+
+fn print_status(args: &SqlArgs, message: &str) {
     if !args.quiet && !message.is_empty() && std::io::stderr().is_terminal() {
-        tell(message);
+        print_message(message);
     }
 }

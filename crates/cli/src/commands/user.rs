@@ -81,8 +81,8 @@ impl UsersFileArgs {
             return Ok(file.clone());
         }
         let config = configuration(&self.set)?;
-        let named = config.get(USERS_FILE_KEY).map(PathBuf::from);
-        named.ok_or_else(|| {
+        let configured = config.get(USERS_FILE_KEY).map(PathBuf::from);
+        configured.ok_or_else(|| {
             Failure::usage(format!("no users file is configured: use --file, or set {USERS_FILE_KEY}"))
         })
     }
@@ -94,30 +94,31 @@ pub(crate) fn run(args: &UserArgs) -> Result<(), Failure> {
         Command::Add { name, role, certificate, place } => {
             let path = place.path()?;
             // Report an invalid file before prompting for a password.
-            read(&path, true)?;
-            let proof = match certificate {
+            read_users(&path, true)?;
+            let credential = match certificate {
                 true => UserCredential::Certificate,
                 false => {
-                    let hashed = PasswordHash::new(&password(name)?);
+                    let hashed = PasswordHash::new(&read_password(name)?);
                     UserCredential::Password(hashed.map_err(Failure::job)?)
                 }
             };
-            change(&path, true, |users| users.set(name, *role, proof).map_err(Failure::usage))?;
+            update_users(&path, true, |users| users.set(name, *role, credential).map_err(Failure::usage))?;
             print(&format!("{name} has the role `{role}` in {}\n", path.display()))
         }
         Command::Remove { name, place } => {
             let path = place.path()?;
-            change(&path, false, |users| match users.remove(name) {
+            update_users(&path, false, |users| match users.remove(name) {
                 true => Ok(()),
                 false => Err(Failure::usage(format!("there is no user {name} in {}", path.display()))),
             })?;
             print(&format!("{name} was removed from {}\n", path.display()))
         }
         Command::List { place } => {
-            let users = read(&place.path()?, false)?;
-            let line = |(name, role, proof): (&str, Role, &UserCredential)| {
-                let by = if *proof == UserCredential::Certificate { "certificate" } else { "password" };
-                format!("{:10}  {by:11}  {name}\n", role.name())
+            let users = read_users(&place.path()?, false)?;
+            let line = |(name, role, credential): (&str, Role, &UserCredential)| {
+                let method =
+                    if *credential == UserCredential::Certificate { "certificate" } else { "password" };
+                format!("{:10}  {method:11}  {name}\n", role.name())
             };
             print(&users.iter().map(line).collect::<String>())
         }
@@ -125,49 +126,50 @@ pub(crate) fn run(args: &UserArgs) -> Result<(), Failure> {
 }
 
 /// Reads, modifies and writes the users file under a lock.
-fn change(
+fn update_users(
     path: &Path,
-    new: bool,
+    allow_missing: bool,
     change: impl FnOnce(&mut Users) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let _turn = private::turn(private::directory(path));
-    let mut users = read(path, new)?;
+    let _lock = private::turn(private::directory(path));
+    let mut users = read_users(path, allow_missing)?;
     change(&mut users)?;
-    write(path, &users)
+    write_users(path, &users)
 }
 
-/// Reads the users file. With `new`, a missing file is allowed.
-fn read(path: &Path, new: bool) -> Result<Users, Failure> {
-    let wrong = |problem: &dyn std::fmt::Display| Failure::usage(format!("{}: {problem}", path.display()));
+/// Reads the users file. With `allow_missing`, a missing file is allowed.
+fn read_users(path: &Path, allow_missing: bool) -> Result<Users, Failure> {
+    let file_error =
+        |problem: &dyn std::fmt::Display| Failure::usage(format!("{}: {problem}", path.display()));
     match std::fs::read_to_string(path) {
-        Ok(text) => text.parse().map_err(|problem: String| wrong(&problem)),
-        Err(error) if new && error.kind() == std::io::ErrorKind::NotFound => Ok(Users::default()),
-        Err(error) => Err(wrong(&error)),
+        Ok(text) => text.parse().map_err(|problem: String| file_error(&problem)),
+        Err(error) if allow_missing && error.kind() == std::io::ErrorKind::NotFound => Ok(Users::default()),
+        Err(error) => Err(file_error(&error)),
     }
 }
 
-fn write(path: &Path, users: &Users) -> Result<(), Failure> {
-    let wrong = |error| Failure::job(format!("cannot write {}: {error}", path.display()));
-    private::write(path, users.to_string().as_bytes()).map_err(wrong)
+fn write_users(path: &Path, users: &Users) -> Result<(), Failure> {
+    let file_error = |error| Failure::job(format!("cannot write {}: {error}", path.display()));
+    private::write(path, users.to_string().as_bytes()).map_err(file_error)
 }
 
 /// Prompts for a password with echo disabled.
-fn password(name: &str) -> Result<String, Failure> {
+fn read_password(name: &str) -> Result<String, Failure> {
     if !std::io::stdin().is_terminal() {
-        return line().and_then(accept);
+        return read_line().and_then(reject_empty);
     }
-    let first = ask(&format!("Password for {name}: "))?;
-    match ask("Again: ")? == first {
-        true => accept(first),
+    let first = prompt_password(&format!("Password for {name}: "))?;
+    match prompt_password("Again: ")? == first {
+        true => reject_empty(first),
         false => Err(Failure::usage("the two passwords differ")),
     }
 }
 
-fn accept(password: String) -> Result<String, Failure> {
+fn reject_empty(password: String) -> Result<String, Failure> {
     if password.is_empty() { Err(Failure::usage("the password is empty")) } else { Ok(password) }
 }
 
-fn line() -> Result<String, Failure> {
+fn read_line() -> Result<String, Failure> {
     let mut line = String::new();
     let read = std::io::stdin().lock().read_line(&mut line);
     read.map_err(|error| Failure::job(format!("cannot read the password: {error}")))?;
@@ -175,22 +177,22 @@ fn line() -> Result<String, Failure> {
 }
 
 #[cfg(unix)]
-fn ask(question: &str) -> Result<String, Failure> {
+fn prompt_password(question: &str) -> Result<String, Failure> {
     use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
     let failed = |error: rustix::io::Errno| Failure::job(format!("cannot configure the terminal: {error}"));
-    crate::output::screen::tell(question);
+    crate::output::screen::print_message(question);
     let terminal = std::io::stdin();
-    let shown = tcgetattr(&terminal).map_err(failed)?;
-    let mut hidden = shown.clone();
-    hidden.local_modes.remove(LocalModes::ECHO);
-    tcsetattr(&terminal, OptionalActions::Flush, &hidden).map_err(failed)?;
-    let answer = line();
-    tcsetattr(&terminal, OptionalActions::Flush, &shown).map_err(failed)?;
-    answer
+    let original = tcgetattr(&terminal).map_err(failed)?;
+    let mut no_echo = original.clone();
+    no_echo.local_modes.remove(LocalModes::ECHO);
+    tcsetattr(&terminal, OptionalActions::Flush, &no_echo).map_err(failed)?;
+    let response = read_line();
+    tcsetattr(&terminal, OptionalActions::Flush, &original).map_err(failed)?;
+    response
 }
 
 #[cfg(not(unix))]
-fn ask(question: &str) -> Result<String, Failure> {
-    crate::output::screen::tell(question);
-    line()
+fn prompt_password(question: &str) -> Result<String, Failure> {
+    crate::output::screen::print_message(question);
+    read_line()
 }

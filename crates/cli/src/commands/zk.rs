@@ -49,22 +49,24 @@ pub(crate) struct ZkArgs {
 }
 
 /// Fills in unspecified servers and connection settings from the configured or local cluster.
-fn complete(options: &mut Options) -> Result<(), Failure> {
+fn apply_cluster_defaults(options: &mut Options) -> Result<(), Failure> {
     let config = if options.servers.is_empty() {
         let config = cluster::configuration(&[])?;
-        cluster::zookeeper_and_login(config, None, None).ok().map(|(config, _)| config)
+        cluster::zookeeper_with_credentials_source(config, None, None).ok().map(|(config, _)| config)
     } else {
         // An invalid configuration must not block access to explicit servers.
         cluster::configuration(&[]).ok()
     };
+
     let quorum = config.as_ref().and_then(|config| config.get(ZOOKEEPER_QUORUM));
     if options.servers.is_empty() {
         // Without a cluster, use zkCli's default.
         options.servers = quorum.unwrap_or("localhost:2181").to_owned();
     }
+
     // The cluster's connection settings apply only to its own ZooKeeper servers.
     if let Some((config, quorum)) = config.as_ref().zip(quorum)
-        && is_among(&options.servers, quorum)
+        && all_in_quorum(&options.servers, quorum)
     {
         let settings = config.entries().iter().filter(|(key, _)| is_of_zookeeper_client(key));
         options.defaults = settings.map(|(key, value)| (key.clone(), value.clone())).collect();
@@ -74,7 +76,7 @@ fn complete(options: &mut Options) -> Result<(), Failure> {
 }
 
 /// Whether all `servers` belong to the quorum.
-fn is_among(servers: &str, quorum: &str) -> bool {
+fn all_in_quorum(servers: &str, quorum: &str) -> bool {
     let (Ok(servers), Ok(quorum)) = (servers.parse::<Servers>(), quorum.parse::<Servers>()) else {
         return false;
     };
@@ -84,8 +86,8 @@ fn is_among(servers: &str, quorum: &str) -> bool {
 pub(crate) fn run(args: &ZkArgs) -> ExitCode {
     match Options::parse(&args.words) {
         Ok(mut options) => {
-            if let Err(failure) = complete(&mut options) {
-                screen::tell(&failure.message);
+            if let Err(failure) = apply_cluster_defaults(&mut options) {
+                screen::print_message(&failure.message);
                 return ExitCode::from(failure.code);
             }
             match Shell::run(options) {
@@ -106,7 +108,7 @@ mod tests {
 
     #[test]
     fn connection_settings_apply_only_to_the_configured_quorum() {
-        assert!(is_among("b:2181/x", "a,b,c/app") && is_among("a,c", "a:2181,b,c"));
-        assert!(!is_among("a:2182", "a") && !is_among("a,d", "a,b") && !is_among("", "a"));
+        assert!(all_in_quorum("b:2181/x", "a,b,c/app") && all_in_quorum("a,c", "a:2181,b,c"));
+        assert!(!all_in_quorum("a:2182", "a") && !all_in_quorum("a,d", "a,b") && !all_in_quorum("", "a"));
     }
 }

@@ -11,19 +11,20 @@ use super::finding::{Finding, Severity};
 const CHECKED_DIRECTLY: [Rule; 6] =
     [NO_LEADER, NO_STANDBY, ZOOKEEPER_DISK, ZOOKEEPER_LATENCY, ZOOKEEPER_QUORUM, ZOOKEEPER_REFUSES];
 
-pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
+pub(super) fn run_checks(facts: &Facts) -> Vec<Finding> {
     let Some(alerts) = facts.cluster.as_ref().ok().and_then(|cluster| cluster.alerts.as_ref()) else {
         return Vec::new();
     };
-    let found = alerts.iter().filter(|alert| !CHECKED_DIRECTLY.iter().any(|own| own.name == alert.rule));
+    let other_alerts =
+        alerts.iter().filter(|alert| !CHECKED_DIRECTLY.iter().any(|checked| checked.name == alert.rule));
     let finding = |alert: &AlertFacts| Finding {
         severity: if alert.is_error { Severity::Error } else { Severity::Warn },
         check: rule(&alert.rule).map_or("alert", |rule| rule.name),
-        seen: alert.text.clone(),
-        why: alert.means.clone(),
-        change: alert.change.clone(),
+        observation: alert.text.clone(),
+        impact: alert.impact.clone(),
+        remedy: alert.remedy.clone(),
     };
-    let mut findings: Vec<Finding> = found.map(finding).collect();
+    let mut findings: Vec<Finding> = other_alerts.map(finding).collect();
     if findings.is_empty() {
         findings.push(Finding::ok("jobs", "no alerts for jobs or TaskManagers"));
     }
@@ -37,15 +38,16 @@ mod tests {
 
     #[test]
     fn root_causes_are_reported_without_duplicates() {
-        let told = |alerts: Option<Vec<AlertFacts>>| {
+        let findings_for = |alerts: Option<Vec<AlertFacts>>| {
             let cluster = Ok(ClusterFacts { alerts, ..ClusterFacts::default() });
-            judge(&Facts { cluster, ..Facts::new("1") })
+            run_checks(&Facts { cluster, ..Facts::new("1") })
         };
         let alert = |rule: &str| AlertFacts { rule: rule.into(), is_error: true, ..AlertFacts::default() };
-        assert!(told(None).is_empty(), "an older leader does not tell");
-        assert_eq!(told(Some(vec![alert("no-standby")]))[0].severity, Severity::Ok);
-        let found = told(Some(vec![alert("task-hangs"), alert("certificate"), alert("of a later version")]));
-        let checks: Vec<_> = found.iter().map(|finding| (finding.severity, finding.check)).collect();
+        assert!(findings_for(None).is_empty(), "an older leader does not tell");
+        assert_eq!(findings_for(Some(vec![alert("no-standby")]))[0].severity, Severity::Ok);
+        let findings =
+            findings_for(Some(vec![alert("task-hangs"), alert("certificate"), alert("of a later version")]));
+        let checks: Vec<_> = findings.iter().map(|finding| (finding.severity, finding.check)).collect();
         assert_eq!(checks, ["task-hangs", "certificate", "alert"].map(|check| (Severity::Error, check)));
     }
 }

@@ -24,35 +24,37 @@ const MAX_RESPONSE_BYTES: usize = 16 << 20;
 const MAX_JOB_MANAGERS: usize = 32;
 
 /// Creates the REST client for JobManagers.
-pub(super) fn way(config: &Config) -> Result<RestClient, Failure> {
+pub(super) fn rest_client(config: &Config) -> Result<RestClient, Failure> {
     RestClient::new(config, REQUEST_TIMEOUT, MAX_RESPONSE_BYTES, None)
 }
 
 /// Returns the response to a GET, and its `Date` header in epoch milliseconds.
 fn get(rest: &RestClient, address: &str, path: &str) -> Result<(Value, Option<i64>), String> {
-    let answer = rest.ask(address, &Method::GET, path, None).map_err(|e| e.reason.to_string())?;
-    let date = answer.headers.get("date").and_then(|date| date.to_str().ok());
+    let response = rest.ask(address, &Method::GET, path, None).map_err(|e| e.reason.to_string())?;
+    let date = response.headers.get("date").and_then(|date| date.to_str().ok());
     let date = date.and_then(|date| chrono::DateTime::parse_from_rfc2822(date).ok());
     let date = date.map(|date| date.timestamp_millis());
-    let value: Value = serde_json::from_slice(&answer.body)
+
+    let value: Value = serde_json::from_slice(&response.body)
         .map_err(|_| "the server is not a JobManager's REST API".to_owned())?;
-    if !answer.status.is_success() {
-        let reason = value["errors"][0].as_str().map_or_else(|| answer.status.to_string(), str::to_owned);
+    if !response.status.is_success() {
+        let reason = value["errors"][0].as_str().map_or_else(|| response.status.to_string(), str::to_owned);
         return Err(reason);
     }
     Ok((value, date))
 }
 
 /// Collects the cluster's facts from a JobManager.
-pub(super) fn cluster(rest: &RestClient, address: &str) -> Result<ClusterFacts, String> {
-    let told = |path| {
+pub(super) fn collect_cluster_facts(rest: &RestClient, address: &str) -> Result<ClusterFacts, String> {
+    let fetch = |path| {
         get(rest, address, path).map(|(value, _)| value).map_err(|error| format!("{address}: {error}"))
     };
-    let entries = told("/jobmanager/config")?;
+    let entries = fetch("/jobmanager/config")?;
     let entry =
         |entry: &Value| Some((entry["key"].as_str()?.to_owned(), entry["value"].as_str()?.to_owned()));
-    let overview = told("/overview")?;
+    let overview = fetch("/overview")?;
     let number = |key: &str| overview[key].as_i64().unwrap_or_default();
+
     let mut facts = ClusterFacts {
         address: address.to_owned(),
         configuration: entries.as_array().into_iter().flatten().filter_map(entry).collect(),
@@ -62,11 +64,12 @@ pub(super) fn cluster(rest: &RestClient, address: &str) -> Result<ClusterFacts, 
         checkpoint_file_system: None,
         checkpoint_problem: None,
         // A JobManager of another version may lack these routes.
-        alerts: told("/v1/streamkeeper/alerts").ok().and_then(|told| alerts(&told)),
-        tables: told("/v1/streamkeeper/tables")
-            .map(|told| crate::commands::cluster::tables::of(&told))
+        alerts: fetch("/v1/streamkeeper/alerts").ok().and_then(|response| parse_alerts(&response)),
+        tables: fetch("/v1/streamkeeper/tables")
+            .map(|response| crate::commands::cluster::tables::parse_reports(&response))
             .unwrap_or_default(),
     };
+
     facts.checkpoint_file_system = facts.checkpoint_directory().and_then(file_system);
     let directory = facts.checkpoint_directory().filter(|directory| is_remote(directory));
     facts.checkpoint_problem = directory
@@ -76,26 +79,30 @@ pub(super) fn cluster(rest: &RestClient, address: &str) -> Result<ClusterFacts, 
 }
 
 /// Parses the root-cause alerts and their consequences.
-fn alerts(told: &Value) -> Option<Vec<AlertFacts>> {
+fn parse_alerts(response: &Value) -> Option<Vec<AlertFacts>> {
     let alert = |alert: &Value| {
         let text = |key: &str| alert[key].as_str().unwrap_or_default().to_owned();
-        let brings = alert["brings"].as_object().into_iter().flatten();
-        let brings: Vec<String> = brings.map(|(rule, count)| format!("{count} x {rule}")).collect();
-        let follows =
-            if brings.is_empty() { String::new() } else { format!("; also causing {}", brings.join(", ")) };
+        let consequences = alert["brings"].as_object().into_iter().flatten();
+        let consequences: Vec<String> =
+            consequences.map(|(rule, count)| format!("{count} x {rule}")).collect();
+        let suffix = if consequences.is_empty() {
+            String::new()
+        } else {
+            format!("; also causing {}", consequences.join(", "))
+        };
         AlertFacts {
             rule: text("rule"),
             is_error: alert["severity"] == "error",
-            text: text("text") + &follows,
-            means: text("means"),
-            change: text("change"),
+            text: text("text") + &suffix,
+            impact: text("means"),
+            remedy: text("change"),
         }
     };
-    Some(told["causes"].as_array()?.iter().map(alert).collect())
+    Some(response["causes"].as_array()?.iter().map(alert).collect())
 }
 
 /// Asks each JobManager for its version and its time.
-pub(super) fn job_managers(rest: &RestClient, facts: &mut Facts) {
+pub(super) fn query_job_managers(rest: &RestClient, facts: &mut Facts) {
     for manager in facts.job_managers.iter_mut().take(MAX_JOB_MANAGERS).filter(|m| !m.rest_address.is_empty())
     {
         let now = chrono::Utc::now().timestamp_millis();
@@ -129,21 +136,22 @@ fn file_system(directory: &str) -> Option<String> {
     }
     let mounts = std::fs::read_to_string("/proc/mounts").ok()?;
     std::path::Path::new(directory).exists().then_some(())?;
-    mounted(&mounts, directory)
+    mounted_file_system(&mounts, directory)
 }
 
-fn mounted(mounts: &str, directory: &str) -> Option<String> {
-    let parts = |line: &str| {
-        let mut words = line.split(' ').skip(1).map(str::to_owned);
-        Some((unescaped(&words.next()?), words.next()?))
+fn mounted_file_system(mounts: &str, directory: &str) -> Option<String> {
+    let parse_mount = |line: &str| {
+        let mut four_letter_responses = line.split(' ').skip(1).map(str::to_owned);
+        Some((unescape_mount_path(&four_letter_responses.next()?), four_letter_responses.next()?))
     };
-    let holds = |(place, _): &(String, String)| std::path::Path::new(directory).starts_with(place);
-    let found = mounts.lines().filter_map(parts).filter(holds);
-    found.max_by_key(|(place, _)| place.len()).map(|(_, kind)| kind)
+    let contains_directory =
+        |(mount_point, _): &(String, String)| std::path::Path::new(directory).starts_with(mount_point);
+    let found = mounts.lines().filter_map(parse_mount).filter(contains_directory);
+    found.max_by_key(|(mount_point, _)| mount_point.len()).map(|(_, kind)| kind)
 }
 
 /// Decodes the octal escapes that the mount table uses for spaces and other special characters.
-fn unescaped(text: &str) -> String {
+fn unescape_mount_path(text: &str) -> String {
     let special = [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\043", "#"), ("\\134", "\\")];
     special.iter().fold(text.to_owned(), |text, (code, character)| text.replace(code, character))
 }
@@ -155,10 +163,10 @@ mod tests {
     #[test]
     fn file_system_is_that_of_the_innermost_mount() {
         let mounts = "/dev/a / ext4 rw 0 0\nserver:/x /shared nfs4 rw 0 0\n";
-        assert_eq!(mounted(mounts, "/shared/checkpoints").as_deref(), Some("nfs4"));
-        assert_eq!(mounted(mounts, "/sharedx").as_deref(), Some("ext4"));
-        assert_eq!(mounted("", "/a"), None);
+        assert_eq!(mounted_file_system(mounts, "/shared/checkpoints").as_deref(), Some("nfs4"));
+        assert_eq!(mounted_file_system(mounts, "/sharedx").as_deref(), Some("ext4"));
+        assert_eq!(mounted_file_system("", "/a"), None);
         let blank = "/dev/a / ext4 rw 0 0\n/dev/b /my\\040disk xfs rw 0 0\n";
-        assert_eq!(mounted(blank, "/my disk/checkpoints").as_deref(), Some("xfs"));
+        assert_eq!(mounted_file_system(blank, "/my disk/checkpoints").as_deref(), Some("xfs"));
     }
 }

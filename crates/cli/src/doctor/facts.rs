@@ -54,7 +54,7 @@ pub(super) struct SlotFacts {
     /// The number of databases queried.
     pub(super) databases: usize,
     /// The slots without a consumer.
-    pub(super) unread: Vec<OrphanedSlot>,
+    pub(super) orphaned: Vec<OrphanedSlot>,
     /// The errors from querying the databases.
     pub(super) problems: Vec<String>,
 }
@@ -73,7 +73,7 @@ pub(super) struct ServerFacts {
     /// Why no session could be opened on this server.
     pub(super) unreachable: Option<String>,
     /// The response to each four-letter word, or `None` if it is not whitelisted or got no response.
-    pub(super) words: BTreeMap<&'static str, Option<String>>,
+    pub(super) four_letter_responses: BTreeMap<&'static str, Option<String>>,
     /// `autopurge.purgeInterval` in hours, or `None` if the admin server does not respond.
     pub(super) purge_interval: Option<i64>,
 }
@@ -81,7 +81,7 @@ pub(super) struct ServerFacts {
 /// Facts about a test session: its timeout, latencies and clock offset.
 #[derive(Debug, Clone)]
 pub(super) struct SessionFacts {
-    pub(super) asked: Duration,
+    pub(super) requested: Duration,
     pub(super) granted: Duration,
     /// Sorted read latencies in milliseconds.
     pub(super) reads: Vec<f64>,
@@ -95,21 +95,21 @@ pub(super) struct SessionFacts {
 pub(super) struct ZnodeFacts {
     pub(super) root: String,
     /// Whether the cluster's root znode exists.
-    pub(super) there: bool,
+    pub(super) exists: bool,
     pub(super) count: usize,
     /// Whether the scan stopped at its limit.
-    pub(super) more: bool,
+    pub(super) is_truncated: bool,
     /// The path and byte size of each large znode.
     pub(super) large: Vec<(String, i32)>,
     /// The path and child count of each znode with many children.
-    pub(super) wide: Vec<(String, usize)>,
+    pub(super) with_many_children: Vec<(String, usize)>,
     /// World-writable znodes, and world-readable secrets.
-    pub(super) open: Vec<String>,
+    pub(super) world_writable: Vec<String>,
     pub(super) readable_secrets: Vec<String>,
     /// Znodes that the current credentials cannot read.
-    pub(super) refused: Vec<String>,
+    pub(super) unreadable: Vec<String>,
     /// The error that interrupted the scan.
-    pub(super) unread: Option<String>,
+    pub(super) scan_error: Option<String>,
 }
 
 /// Facts about a JobManager that takes part in the election.
@@ -145,7 +145,7 @@ pub(super) struct TaskManagerFacts {
     /// The warnings that the TaskManager publishes.
     pub(super) warning: Option<String>,
     /// Tasks that were cancelled but have not stopped.
-    pub(super) left_behind: Vec<String>,
+    pub(super) stuck_tasks: Vec<String>,
 }
 
 /// Facts that the leader reports.
@@ -171,26 +171,29 @@ pub(super) struct AlertFacts {
     pub(super) rule: String,
     pub(super) is_error: bool,
     pub(super) text: String,
-    pub(super) means: String,
-    pub(super) change: String,
+    pub(super) impact: String,
+    pub(super) remedy: String,
 }
 
 impl ServerFacts {
     /// The response to a four-letter word.
-    pub(super) fn word(&self, word: &str) -> Option<&str> {
-        self.words.get(word)?.as_deref()
+    pub(super) fn four_letter_response(&self, word: &str) -> Option<&str> {
+        self.four_letter_responses.get(word)?.as_deref()
     }
 
     /// A value of `mntr` (without `zk_`) or `conf`.
     pub(super) fn value(&self, key: &str) -> Option<&str> {
-        let of_mntr = || {
-            self.word("mntr")?
+        let from_mntr = || {
+            self.four_letter_response("mntr")?
                 .lines()
                 .find_map(|line| line.strip_prefix("zk_")?.strip_prefix(key)?.strip_prefix('\t'))
         };
-        let of_conf =
-            || self.word("conf")?.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
-        of_mntr().or_else(of_conf).map(str::trim)
+        let from_conf = || {
+            self.four_letter_response("conf")?
+                .lines()
+                .find_map(|line| line.strip_prefix(key)?.strip_prefix('='))
+        };
+        from_mntr().or_else(from_conf).map(str::trim)
     }
 
     /// A numeric value of `mntr` or `conf`.
@@ -198,16 +201,23 @@ impl ServerFacts {
         self.value(key)?.parse().ok()
     }
 
-    /// Its version, such as `3.9.4`.
+    /// The server's version, such as `3.9.4`.
     pub(super) fn version(&self) -> Option<&str> {
-        let of_srvr = || self.word("srvr")?.lines().find_map(|line| line.strip_prefix("Zookeeper version: "));
-        of_srvr().or_else(|| self.value("version")).map(|text| text.split([',', ' ']).next().unwrap_or(text))
+        let from_srvr = || {
+            self.four_letter_response("srvr")?
+                .lines()
+                .find_map(|line| line.strip_prefix("Zookeeper version: "))
+        };
+        from_srvr()
+            .or_else(|| self.value("version"))
+            .map(|text| text.split([',', ' ']).next().unwrap_or(text))
     }
 
-    /// `standalone`, `leader`, `follower`, `observer`.
+    /// The server's mode: `standalone`, `leader`, `follower` or `observer`.
     pub(super) fn mode(&self) -> Option<&str> {
-        let of_srvr = || self.word("srvr")?.lines().find_map(|line| line.strip_prefix("Mode: "));
-        of_srvr().or_else(|| self.value("server_state"))
+        let from_srvr =
+            || self.four_letter_response("srvr")?.lines().find_map(|line| line.strip_prefix("Mode: "));
+        from_srvr().or_else(|| self.value("server_state"))
     }
 }
 
@@ -223,18 +233,20 @@ mod tests {
     #[test]
     fn values_are_parsed_from_available_four_letter_words() {
         let mut server = ServerFacts::default();
-        server.words.insert("srvr", None);
-        server.words.insert(
+        server.four_letter_responses.insert("srvr", None);
+        server.four_letter_responses.insert(
             "mntr",
             Some(
                 "zk_version\t3.8.0-abc, built on x\nzk_server_state\tleader\nzk_avg_fsynctime\t1.5\n".into(),
             ),
         );
-        server.words.insert("conf", Some("clientPort=2181\ntickTime=2000\n".into()));
+        server.four_letter_responses.insert("conf", Some("clientPort=2181\ntickTime=2000\n".into()));
         assert_eq!((server.version(), server.mode()), (Some("3.8.0-abc"), Some("leader")));
         assert_eq!((server.number("avg_fsynctime"), server.number("tickTime")), (Some(1.5), Some(2000.0)));
         assert_eq!((server.value("tick"), server.number("version")), (None, None));
-        server.words.insert("srvr", Some("Zookeeper version: 3.9.4-x, built\nMode: standalone\n".into()));
+        server
+            .four_letter_responses
+            .insert("srvr", Some("Zookeeper version: 3.9.4-x, built\nMode: standalone\n".into()));
         assert_eq!((server.version(), server.mode()), (Some("3.9.4-x"), Some("standalone")));
         assert_eq!((host("a:1"), host("[::1]:2"), host("a")), ("a", "[::1]", "a"));
     }

@@ -29,42 +29,48 @@ pub(super) struct Finding {
     pub(super) severity: Severity,
     /// The one-word name of the check.
     pub(super) check: &'static str,
-    pub(super) seen: String,
+    pub(super) observation: String,
     /// Why it matters, and what to change; empty when all is well.
-    pub(super) why: String,
-    pub(super) change: String,
+    pub(super) impact: String,
+    pub(super) remedy: String,
 }
 
 impl Finding {
     /// Creates a finding for a passed check.
-    pub(super) fn ok(check: &'static str, seen: impl Into<String>) -> Self {
-        Self { severity: Severity::Ok, check, seen: seen.into(), why: String::new(), change: String::new() }
+    pub(super) fn ok(check: &'static str, observation: impl Into<String>) -> Self {
+        Self {
+            severity: Severity::Ok,
+            check,
+            observation: observation.into(),
+            impact: String::new(),
+            remedy: String::new(),
+        }
     }
 
     /// Creates a warning.
     pub(super) fn warn(
         check: &'static str,
-        seen: impl Into<String>,
-        why: &str,
-        change: impl Into<String>,
+        observation: impl Into<String>,
+        impact: &str,
+        remedy: impl Into<String>,
     ) -> Self {
-        let (seen, change) = (seen.into(), change.into());
-        Self { severity: Severity::Warn, check, seen, why: why.to_owned(), change }
+        let (observation, remedy) = (observation.into(), remedy.into());
+        Self { severity: Severity::Warn, check, observation, impact: impact.to_owned(), remedy }
     }
 
     /// Creates an error.
     pub(super) fn error(
         check: &'static str,
-        seen: impl Into<String>,
-        why: &str,
-        change: impl Into<String>,
+        observation: impl Into<String>,
+        impact: &str,
+        remedy: impl Into<String>,
     ) -> Self {
-        Self { severity: Severity::Error, ..Self::warn(check, seen, why, change) }
+        Self { severity: Severity::Error, ..Self::warn(check, observation, impact, remedy) }
     }
 }
 
 /// Formats a count with its noun, which must have a regular plural: `1 error`, `2 errors`.
-pub(super) fn counted(count: impl std::fmt::Display, noun: &str) -> String {
+pub(super) fn count_with_noun(count: impl std::fmt::Display, noun: &str) -> String {
     let count = count.to_string();
     let suffix = if count == "1" { "" } else { "s" };
     format!("{count} {noun}{suffix}")
@@ -75,32 +81,37 @@ pub(super) fn as_text(findings: &[Finding]) -> String {
     let mut sorted: Vec<&Finding> = findings.iter().collect();
     sorted.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
     let mut text = String::new();
-    for Finding { severity, check, seen, why, change } in sorted {
-        text.push_str(&format!("{:5}  {check:12}  {seen}\n", severity.name()));
-        if !why.is_empty() {
-            text.push_str(&format!("         why     {why}\n"));
+    for Finding { severity, check, observation, impact, remedy } in sorted {
+        text.push_str(&format!("{:5}  {check:12}  {observation}\n", severity.name()));
+        if !impact.is_empty() {
+            text.push_str(&format!("         why     {impact}\n"));
         }
-        if !change.is_empty() {
-            text.push_str(&format!("         change  {change}\n"));
+        if !remedy.is_empty() {
+            text.push_str(&format!("         change  {remedy}\n"));
         }
     }
-    let of = |severity| findings.iter().filter(|finding| finding.severity == severity).count();
-    let [errors, warnings, ok] = [Severity::Error, Severity::Warn, Severity::Ok].map(of);
-    text + &format!("{}, {}, {ok} ok\n", counted(errors, "error"), counted(warnings, "warning"))
+
+    let count_with = |severity| findings.iter().filter(|finding| finding.severity == severity).count();
+    let [errors, warnings, ok] = [Severity::Error, Severity::Warn, Severity::Ok].map(count_with);
+    text + &format!(
+        "{}, {}, {ok} ok\n",
+        count_with_noun(errors, "error"),
+        count_with_noun(warnings, "warning")
+    )
 }
 
 /// Formats the findings as JSON.
 pub(super) fn as_json(findings: &[Finding]) -> String {
-    let of = |finding: &Finding| {
+    let to_json = |finding: &Finding| {
         json!({
             "severity": finding.severity.name(),
             "check": finding.check,
-            "seen": finding.seen,
-            "why": finding.why,
-            "change": finding.change,
+            "seen": finding.observation,
+            "why": finding.impact,
+            "change": finding.remedy,
         })
     };
-    format!("{}\n", json!({ "findings": findings.iter().map(of).collect::<Vec<_>>() }))
+    format!("{}\n", json!({ "findings": findings.iter().map(to_json).collect::<Vec<_>>() }))
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use streamkeeper_files::private::is_open_to_others;
 use streamkeeper_node::NO_SECRET_KEY;
 
 use super::facts::{ClusterFacts, Facts, JobManagerFacts, ServerFacts, host};
-use super::finding::counted;
+use super::finding::count_with_noun;
 
 /// The result of one checklist item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,21 +42,26 @@ pub(super) struct ChecklistItem {
     state: CheckStatus,
     /// The item's name in the manual.
     check: &'static str,
-    seen: String,
+    observation: String,
     /// What to do; empty when all is well.
-    change: String,
+    remedy: String,
 }
 
-fn ok(check: &'static str, seen: impl Into<String>) -> ChecklistItem {
-    ChecklistItem { state: CheckStatus::Ok, check, seen: seen.into(), change: String::new() }
+fn ok(check: &'static str, observation: impl Into<String>) -> ChecklistItem {
+    ChecklistItem { state: CheckStatus::Ok, check, observation: observation.into(), remedy: String::new() }
 }
 
-fn not_ok(check: &'static str, seen: impl Into<String>, change: &str) -> ChecklistItem {
-    ChecklistItem { state: CheckStatus::NotOk, check, seen: seen.into(), change: change.to_owned() }
+fn not_ok(check: &'static str, observation: impl Into<String>, remedy: &str) -> ChecklistItem {
+    ChecklistItem {
+        state: CheckStatus::NotOk,
+        check,
+        observation: observation.into(),
+        remedy: remedy.to_owned(),
+    }
 }
 
-fn unknown(check: &'static str, seen: impl Into<String>, change: &str) -> ChecklistItem {
-    ChecklistItem { state: CheckStatus::Unknown, ..not_ok(check, seen, change) }
+fn unknown(check: &'static str, observation: impl Into<String>, remedy: &str) -> ChecklistItem {
+    ChecklistItem { state: CheckStatus::Unknown, ..not_ok(check, observation, remedy) }
 }
 
 const LOGIN_REMEDY: &str =
@@ -75,9 +80,9 @@ const FILES_REMEDY: &str = "chmod 700, and UMask=0077 for the service";
 const AUDIT_REMEDY: &str = "set env.log.dir, or security.rest.audit-log: PATH";
 
 /// Evaluates the checklist in the manual's order.
-pub(super) fn go_through(facts: &Facts) -> Vec<ChecklistItem> {
+pub(super) fn evaluate_checklist(facts: &Facts) -> Vec<ChecklistItem> {
     let mut items = match &facts.cluster {
-        Ok(cluster) => of_cluster(cluster, facts),
+        Ok(cluster) => check_configuration(cluster, facts),
         Err(reason) => {
             let checks = [
                 ("login", LOGIN_REMEDY),
@@ -85,24 +90,24 @@ pub(super) fn go_through(facts: &Facts) -> Vec<ChecklistItem> {
                 ("processes", INTERNAL_TLS_REMEDY),
                 ("audit", AUDIT_REMEDY),
             ];
-            let seen = format!("the JobManager's configuration is unknown: {reason}");
-            checks.map(|(check, change)| unknown(check, seen.as_str(), change)).into()
+            let observation = format!("the JobManager's configuration is unknown: {reason}");
+            checks.map(|(check, remedy)| unknown(check, observation.as_str(), remedy)).into()
         }
     };
-    items.insert(items.len().min(3), znodes(facts));
-    items.insert(items.len().min(4), keepers(facts));
-    items.insert(items.len().min(5), passwords(facts));
-    items.insert(items.len().min(6), files(facts));
+    items.insert(items.len().min(3), check_znodes(facts));
+    items.insert(items.len().min(4), check_keepers(facts));
+    items.insert(items.len().min(5), check_passwords(facts));
+    items.insert(items.len().min(6), check_files(facts));
     items
 }
 
-fn of_cluster(cluster: &ClusterFacts, facts: &Facts) -> Vec<ChecklistItem> {
+fn check_configuration(cluster: &ClusterFacts, facts: &Facts) -> Vec<ChecklistItem> {
     let get = |key: &str| cluster.configuration.get(key).map(String::as_str);
     let is_true = |key| get(key).is_some_and(|value| value.eq_ignore_ascii_case("true"));
     let is_local =
         |key| get(key).is_none_or(|host| matches!(host, "localhost" | "::1") || host.starts_with("127."));
     let rest_tls = is_true("security.ssl.rest.enabled");
-    let has_login = get("security.rest.users").or(get("security.rest.oidc.issuer")).is_some()
+    let has_auth = get("security.rest.users").or(get("security.rest.oidc.issuer")).is_some()
         || rest_tls && is_true("security.ssl.rest.authentication-enabled");
     let local_workers = facts
         .task_managers
@@ -110,8 +115,9 @@ fn of_cluster(cluster: &ClusterFacts, facts: &Facts) -> Vec<ChecklistItem> {
         .all(|worker| matches!(host(&worker.address), "localhost" | "127.0.0.1" | "[::1]"));
     let has_log = get("env.log.dir").is_none_or(|directory| !directory.eq_ignore_ascii_case("none"));
     let audit = get("security.rest.audit-log").map_or(has_log, |path| !path.eq_ignore_ascii_case("none"));
+
     vec![
-        match has_login {
+        match has_auth {
             true => ok("login", "the REST API requires authentication"),
             false => not_ok(
                 "login",
@@ -138,7 +144,7 @@ fn of_cluster(cluster: &ClusterFacts, facts: &Facts) -> Vec<ChecklistItem> {
                 INTERNAL_TLS_REMEDY,
             ),
         },
-        match (has_login, audit) {
+        match (has_auth, audit) {
             (true, true) => ok("audit", "changes are in the audit log, with their users"),
             (false, true) => {
                 not_ok("audit", "without authentication, the audit log records no users", LOGIN_REMEDY)
@@ -148,25 +154,28 @@ fn of_cluster(cluster: &ClusterFacts, facts: &Facts) -> Vec<ChecklistItem> {
     ]
 }
 
-fn znodes(facts: &Facts) -> ChecklistItem {
+fn check_znodes(facts: &Facts) -> ChecklistItem {
     let znodes = &facts.znodes;
-    match (znodes.open.as_slice(), &facts.session) {
+    match (znodes.world_writable.as_slice(), &facts.session) {
         ([first, ..], _) => not_ok(
             "znodes",
-            format!("anyone can write to {}, such as {first}", counted(znodes.open.len(), "znode")),
+            format!(
+                "anyone can write to {}, such as {first}",
+                count_with_noun(znodes.world_writable.len(), "znode")
+            ),
             ZNODES_REMEDY,
         ),
-        ([], Some(Ok(_))) if znodes.there => {
+        ([], Some(Ok(_))) if znodes.exists => {
             ok("znodes", "the cluster's znodes are restricted to the cluster")
         }
-        _ if !znodes.refused.is_empty() => {
+        _ if !znodes.unreadable.is_empty() => {
             ok("znodes", "unauthenticated clients cannot read the cluster's znodes")
         }
         _ => unknown("znodes", "ZooKeeper, or the cluster's znodes, could not be found", ZNODES_REMEDY),
     }
 }
 
-fn keepers(facts: &Facts) -> ChecklistItem {
+fn check_keepers(facts: &Facts) -> ChecklistItem {
     let has = |key| facts.cluster.as_ref().is_ok_and(|cluster| cluster.configuration.contains_key(key));
     let is_local = |address: &str| matches!(host(address), "localhost" | "127.0.0.1" | "[::1]");
     match facts.servers.as_slice() {
@@ -175,7 +184,8 @@ fn keepers(facts: &Facts) -> ChecklistItem {
             ok("keepers", "ZooKeeper is used on localhost")
         }
         servers
-            if has("security.hosts.secret") && servers.iter().all(|server| is_of_hosts(facts, server)) =>
+            if has("security.hosts.secret")
+                && servers.iter().all(|server| is_embedded_keeper(facts, server)) =>
         {
             ok("keepers", "only hosts with the shared secret can join the ensemble")
         }
@@ -184,21 +194,21 @@ fn keepers(facts: &Facts) -> ChecklistItem {
 }
 
 /// Whether `--hosts` may have started this server: it is a keeper on a JobManager's host.
-fn is_of_hosts(facts: &Facts, server: &ServerFacts) -> bool {
-    let is_beside = |manager: &JobManagerFacts| host(&manager.rpc_address) == host(&server.address);
+fn is_embedded_keeper(facts: &Facts, server: &ServerFacts) -> bool {
+    let is_on_same_host = |manager: &JobManagerFacts| host(&manager.rpc_address) == host(&server.address);
     server.version().is_some_and(|version| version.contains("-streamkeeper-"))
-        && facts.job_managers.iter().any(is_beside)
+        && facts.job_managers.iter().any(is_on_same_host)
 }
 
-fn passwords(facts: &Facts) -> ChecklistItem {
+fn check_passwords(facts: &Facts) -> ChecklistItem {
     let plain = facts.statements.iter().filter(|statement| has_plain_passwords(statement)).count();
     let managers = facts.job_managers.iter().map(|manager| &manager.warning);
-    let mut told = managers.chain(facts.task_managers.iter().map(|worker| &worker.warning)).flatten();
+    let mut warnings = managers.chain(facts.task_managers.iter().map(|worker| &worker.warning)).flatten();
     match plain {
-        0 if told.any(|told| told.contains(NO_SECRET_KEY)) => {
+        0 if warnings.any(|warning| warning.contains(NO_SECRET_KEY)) => {
             not_ok("passwords", "the processes have no key to encrypt passwords in SQL", PASSWORDS_REMEDY)
         }
-        0 if facts.znodes.there => ok("passwords", "ZooKeeper holds no plaintext passwords in SQL"),
+        0 if facts.znodes.exists => ok("passwords", "ZooKeeper holds no plaintext passwords in SQL"),
         0 => unknown("passwords", "no statements were found", PASSWORDS_REMEDY),
         1 => not_ok("passwords", "1 statement in ZooKeeper has a plaintext password", PASSWORDS_REMEDY),
         plain => not_ok(
@@ -209,7 +219,7 @@ fn passwords(facts: &Facts) -> ChecklistItem {
     }
 }
 
-fn files(facts: &Facts) -> ChecklistItem {
+fn check_files(facts: &Facts) -> ChecklistItem {
     const DIRECTORY_KEYS: [&str; 4] = [
         "execution.checkpointing.dir",
         "execution.checkpointing.savepoint-dir",
@@ -224,13 +234,17 @@ fn files(facts: &Facts) -> ChecklistItem {
         .map(|path| without_scheme(path))
         .filter(|path| !is_remote(path) && Path::new(path).is_dir());
     let (open, closed): (Vec<&str>, Vec<&str>) = local.partition(|path| is_open_to_others(Path::new(path)));
-    let told =
-        facts.task_managers.iter().filter_map(|worker| worker.warning.as_ref()).flat_map(|told| told.lines());
-    match told.filter(|told| told.contains("chmod 700")).chain(open).next() {
+
+    let warnings = facts
+        .task_managers
+        .iter()
+        .filter_map(|worker| worker.warning.as_ref())
+        .flat_map(|warning| warning.lines());
+    match warnings.filter(|warning| warning.contains("chmod 700")).chain(open).next() {
         Some(open) if open.starts_with('/') => {
             not_ok("files", format!("other users of this machine can read {open}"), FILES_REMEDY)
         }
-        Some(told) => not_ok("files", told, FILES_REMEDY),
+        Some(warning) => not_ok("files", warning, FILES_REMEDY),
         None if !facts.task_managers.is_empty() || !closed.is_empty() => {
             ok("files", "no TaskManager has data that other users can read")
         }
@@ -243,27 +257,27 @@ fn files(facts: &Facts) -> ChecklistItem {
 }
 
 /// The number of failed items.
-pub(super) fn wrong(items: &[ChecklistItem]) -> usize {
+pub(super) fn failed_count(items: &[ChecklistItem]) -> usize {
     items.iter().filter(|item| item.state == CheckStatus::NotOk).count()
 }
 
 /// The checklist as a human-readable table.
 pub(super) fn as_text(items: &[ChecklistItem]) -> String {
     let line = |item: &ChecklistItem| {
-        let change = if item.change.is_empty() {
+        let remedy = if item.remedy.is_empty() {
             String::new()
         } else {
-            format!("{:20}change: {}\n", "", item.change)
+            format!("{:20}change: {}\n", "", item.remedy)
         };
-        format!("{:7}  {:9}  {}\n{change}", item.state.name(), item.check, item.seen)
+        format!("{:7}  {:9}  {}\n{remedy}", item.state.name(), item.check, item.observation)
     };
     items.iter().map(line).collect()
 }
 
 /// The checklist as JSON.
 pub(super) fn as_json(items: &[ChecklistItem]) -> String {
-    let of = |item: &ChecklistItem| json!({ "state": item.state.json_value(), "check": item.check, "seen": item.seen, "change": item.change });
-    format!("{}\n", json!({ "security": items.iter().map(of).collect::<Vec<_>>() }))
+    let to_json = |item: &ChecklistItem| json!({ "state": item.state.json_value(), "check": item.check, "seen": item.observation, "change": item.remedy });
+    format!("{}\n", json!({ "security": items.iter().map(to_json).collect::<Vec<_>>() }))
 }
 
 #[cfg(test)]
@@ -275,10 +289,10 @@ mod tests {
         ["login", "rest", "processes", "znodes", "keepers", "passwords", "files", "audit"];
 
     fn states(facts: &Facts) -> Vec<CheckStatus> {
-        let items = go_through(facts);
+        let items = evaluate_checklist(facts);
         assert_eq!(items.iter().map(|item| item.check).collect::<Vec<_>>(), CHECKS);
         assert!(
-            items.iter().all(|item| (item.state == CheckStatus::Ok) == item.change.is_empty()),
+            items.iter().all(|item| (item.state == CheckStatus::Ok) == item.remedy.is_empty()),
             "{items:?}"
         );
         items.into_iter().map(|item| item.state).collect()
@@ -291,7 +305,7 @@ mod tests {
             cluster: Ok(ClusterFacts { configuration, ..ClusterFacts::default() }),
             servers: vec![ServerFacts { address: "a:2181".into(), ..ServerFacts::default() }],
             task_managers: vec![TaskManagerFacts { address: "a:1".into(), ..TaskManagerFacts::default() }],
-            znodes: ZnodeFacts { there: true, open: vec!["/x".into()], ..ZnodeFacts::default() },
+            znodes: ZnodeFacts { exists: true, world_writable: vec!["/x".into()], ..ZnodeFacts::default() },
             ..Facts::new("1")
         }
     }
@@ -312,27 +326,27 @@ mod tests {
         assert_eq!(states(&open), [NotOk, NotOk, NotOk, NotOk, Unknown, NotOk, Fine, NotOk]);
         open.task_managers[0].warning = Some("Other users can look into /x: chmod 700 /x".into());
         assert_eq!(states(&open)[6], NotOk);
-        let mut closed = facts(&[
+        let mut hardened = facts(&[
             ("security.rest.users", "users"),
             ("security.ssl.rest.enabled", "true"),
             ("security.ssl.internal.enabled", "true"),
             ("security.hosts.secret", "******"),
         ]);
-        closed.znodes.open.clear();
-        closed.session = Some(Err("refused".into()));
-        closed.znodes.refused = vec!["/x".into()];
-        closed.job_managers =
+        hardened.znodes.world_writable.clear();
+        hardened.session = Some(Err("refused".into()));
+        hardened.znodes.unreadable = vec!["/x".into()];
+        hardened.job_managers =
             vec![JobManagerFacts { rpc_address: "a:6123".into(), ..JobManagerFacts::default() }];
         assert_eq!(
-            states(&closed)[4],
+            states(&hardened)[4],
             Unknown,
             "somebody else's servers have a secret of their own, or none"
         );
         let version = "Zookeeper version: 3.9.4-streamkeeper-1, built on a day\n";
-        closed.servers[0].words.insert("srvr", Some(version.into()));
-        assert_eq!(states(&closed), [Fine; 8]);
-        closed.job_managers[0].warning = Some(NO_SECRET_KEY.into());
-        assert_eq!((states(&closed)[5], wrong(&go_through(&closed))), (NotOk, 1));
+        hardened.servers[0].four_letter_responses.insert("srvr", Some(version.into()));
+        assert_eq!(states(&hardened), [Fine; 8]);
+        hardened.job_managers[0].warning = Some(NO_SECRET_KEY.into());
+        assert_eq!((states(&hardened)[5], failed_count(&evaluate_checklist(&hardened))), (NotOk, 1));
         assert_eq!(states(&Facts::new("1")), [Unknown; 8]);
     }
 }

@@ -34,7 +34,7 @@ use streamkeeper_cluster::config::ClusterConfig;
 use streamkeeper_cluster::{PROTOCOL, describe_release};
 use streamkeeper_dataflow::config::Config;
 
-use self::cluster_facts::way;
+use self::cluster_facts::rest_client;
 use self::facts::Facts;
 use self::finding::{Finding, Severity};
 pub(crate) use self::slots::slots_of;
@@ -73,17 +73,18 @@ pub(crate) struct DoctorArgs {
 /// Collects the facts, runs the checks and prints the findings.
 pub(crate) fn doctor(args: &DoctorArgs) -> Result<(), Failure> {
     let config = configuration(&args.set)?;
-    let facts = gather(args.zookeeper.as_deref(), args.jobmanager.clone(), config)?;
+    let facts = collect_facts(args.zookeeper.as_deref(), args.jobmanager.clone(), config)?;
     if args.security {
-        let items = hardening::go_through(&facts);
+        let items = hardening::evaluate_checklist(&facts);
         print(&if args.json { hardening::as_json(&items) } else { hardening::as_text(&items) })?;
-        return match hardening::wrong(&items) {
+        return match hardening::failed_count(&items) {
             0 => Ok(()),
             1 => Err(Failure::job(format!("1 of {} checks is not ok", items.len()))),
-            wrong => Err(Failure::job(format!("{wrong} of {} checks are not ok", items.len()))),
+            failed => Err(Failure::job(format!("{failed} of {} checks are not ok", items.len()))),
         };
     }
-    let findings = judge(&facts);
+
+    let findings = run_checks(&facts);
     print(&if args.json { finding::as_json(&findings) } else { finding::as_text(&findings) })?;
     let errors = findings.iter().filter(|finding| finding.severity == Severity::Error).count();
     match errors {
@@ -95,32 +96,37 @@ pub(crate) fn doctor(args: &DoctorArgs) -> Result<(), Failure> {
 
 /// Runs the checks on the cluster in a JobManager's configuration, and returns the findings as JSON.
 pub(crate) fn examine(config: Config) -> Result<Value, String> {
-    let facts = gather(None, None, config).map_err(|failure| failure.message)?;
-    serde_json::from_str(&finding::as_json(&judge(&facts))).map_err(|error| error.to_string())
+    let facts = collect_facts(None, None, config).map_err(|failure| failure.message)?;
+    serde_json::from_str(&finding::as_json(&run_checks(&facts))).map_err(|error| error.to_string())
 }
 
-fn judge(facts: &Facts) -> Vec<Finding> {
+fn run_checks(facts: &Facts) -> Vec<Finding> {
     let by_topic = [
-        servers::judge,
-        ensemble::judge,
-        znodes::judge,
-        processes::judge,
-        zones::judge,
-        alerts::judge,
-        stuck_tasks::judge,
-        slots::judge,
-        tables::judge,
+        servers::run_checks,
+        ensemble::run_checks,
+        znodes::run_checks,
+        processes::run_checks,
+        zones::run_checks,
+        alerts::run_checks,
+        stuck_tasks::run_checks,
+        slots::run_checks,
+        tables::run_checks,
     ];
-    by_topic.iter().flat_map(|judge| judge(facts)).collect()
+    by_topic.iter().flat_map(|run_checks| run_checks(facts)).collect()
 }
 
-fn gather(servers: Option<&str>, jobmanager: Option<String>, config: Config) -> Result<Facts, Failure> {
+fn collect_facts(
+    servers: Option<&str>,
+    jobmanager: Option<String>,
+    config: Config,
+) -> Result<Facts, Failure> {
     let release = serde_json::json!({
         "version": env!("CARGO_PKG_VERSION"),
         "protocol": PROTOCOL,
         "plan_version": streamkeeper_dataflow::plan::LATEST_VERSION,
     });
     let mut facts = Facts::new(&describe_release(&release).unwrap_or_default());
+
     let config = match zookeeper(config.clone(), servers, jobmanager.as_deref()) {
         Ok(config) => config,
         // An unresponsive JobManager is itself a finding.
@@ -131,13 +137,15 @@ fn gather(servers: Option<&str>, jobmanager: Option<String>, config: Config) -> 
     let layout = cluster.layout().map_err(Failure::usage)?;
     let options = cluster.zookeeper().map_err(Failure::usage)?;
     options.validate().map_err(Failure::usage)?;
-    zookeeper_facts::zookeeper(&mut facts, &options, &layout);
-    facts.slots = slots::look(&facts.statements);
+
+    zookeeper_facts::collect(&mut facts, &options, &layout);
+    facts.slots = slots::collect_slot_facts(&facts.statements);
     facts.cluster = match jobmanager.map_or_else(|| rest_address(&config), Ok) {
-        Ok(address) => cluster_facts::cluster(&way(&config)?, &address),
+        Ok(address) => cluster_facts::collect_cluster_facts(&rest_client(&config)?, &address),
         Err(failure) => Err(failure.message.trim_start_matches("error: ").to_owned()),
     };
-    facts.zookeeper_zones = cluster.zookeeper_zones(facts.cluster.as_ref().ok().map(|of| &of.configuration));
-    cluster_facts::job_managers(&way(&config)?, &mut facts);
+    facts.zookeeper_zones =
+        cluster.zookeeper_zones(facts.cluster.as_ref().ok().map(|leader| &leader.configuration));
+    cluster_facts::query_job_managers(&rest_client(&config)?, &mut facts);
     Ok(facts)
 }

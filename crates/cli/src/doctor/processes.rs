@@ -7,7 +7,7 @@ use streamkeeper_cluster::alerts::rules::{
 };
 
 use super::facts::{ClusterFacts, Facts, JobManagerFacts, TaskManagerFacts, host};
-use super::finding::{Finding, counted};
+use super::finding::{Finding, count_with_noun};
 
 /// A larger clock skew makes logs and events misleading. JobManagers report their time in whole seconds.
 const MAX_CLOCK_SKEW_MS: i64 = 2_000;
@@ -31,7 +31,7 @@ const SHARED_FILE_SYSTEMS: [&str; 12] = [
     "fuse.sshfs",
 ];
 
-pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
+pub(super) fn run_checks(facts: &Facts) -> Vec<Finding> {
     let mut findings = Vec::new();
     let cluster = match &facts.cluster {
         Ok(cluster) => {
@@ -40,13 +40,15 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
                 format!(
                     "the cluster responds at {}, with {}",
                     cluster.address,
-                    counted(cluster.running_jobs, "running job")
+                    count_with_noun(cluster.running_jobs, "running job")
                 ),
             ));
             Some(cluster)
         }
         Err(reason)
-            if facts.job_managers.is_empty() && !facts.znodes.there && facts.znodes.refused.is_empty() =>
+            if facts.job_managers.is_empty()
+                && !facts.znodes.exists
+                && facts.znodes.unreadable.is_empty() =>
         {
             findings.push(Finding::ok("jobmanager", format!("none was queried: {reason}")));
             None
@@ -56,73 +58,74 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
             None
         }
     };
+
     if cluster.is_some() || !facts.job_managers.is_empty() {
-        findings.push(standby(&facts.job_managers));
+        findings.push(check_standby(&facts.job_managers));
     }
-    findings.extend(problems(&facts.job_managers));
-    findings.extend(open_doors(facts));
-    findings.extend(versions(facts));
-    findings.extend(clocks(facts));
+    findings.extend(check_reported_problems(&facts.job_managers));
+    findings.extend(check_exposure(facts));
+    findings.extend(check_versions(facts));
+    findings.extend(check_clocks(facts));
     if let Some(cluster) = cluster {
-        findings.push(slots(cluster, &facts.task_managers));
-        findings.extend(checkpoints(facts, cluster));
+        findings.push(check_slots(cluster, &facts.task_managers));
+        findings.extend(check_checkpoint_directory(facts, cluster));
     }
     findings
 }
 
-fn standby(managers: &[JobManagerFacts]) -> Finding {
+fn check_standby(managers: &[JobManagerFacts]) -> Finding {
     let hosts: BTreeSet<&str> = managers.iter().map(|manager| host(&manager.rpc_address)).collect();
     match (managers.len(), hosts.len()) {
         (0 | 1, _) => {
             Finding::warn("standby", "1 JobManager and no standby", NO_STANDBY.means, NO_STANDBY.change)
         }
         (count, 1) => {
-            let seen =
+            let observation =
                 format!("{count} JobManagers, all on {}", hosts.into_iter().next().unwrap_or_default());
-            Finding::ok("standby", seen)
+            Finding::ok("standby", observation)
         }
         (count, hosts) => Finding::ok("standby", format!("{count} JobManagers on {hosts} hosts")),
     }
 }
 
-fn problems(managers: &[JobManagerFacts]) -> Vec<Finding> {
-    let told = managers.iter().filter_map(|manager| Some((&manager.id, manager.problem.as_ref()?)));
-    let of = |(id, problem): (&String, &String)| {
-        let (why, change) = (ZOOKEEPER_REFUSES.means, ZOOKEEPER_REFUSES.change);
-        Finding::error("jobmanager", format!("{id} {problem}"), why, change)
+fn check_reported_problems(managers: &[JobManagerFacts]) -> Vec<Finding> {
+    let problems = managers.iter().filter_map(|manager| Some((&manager.id, manager.problem.as_ref()?)));
+    let to_finding = |(id, problem): (&String, &String)| {
+        let (impact, remedy) = (ZOOKEEPER_REFUSES.means, ZOOKEEPER_REFUSES.change);
+        Finding::error("jobmanager", format!("{id} {problem}"), impact, remedy)
     };
-    told.map(of).collect()
+    problems.map(to_finding).collect()
 }
 
 /// Converts the warnings that processes publish to findings, one per line.
-fn open_doors(facts: &Facts) -> Vec<Finding> {
+fn check_exposure(facts: &Facts) -> Vec<Finding> {
     let managers = facts.job_managers.iter().map(|manager| (&manager.id, &manager.warning));
     let workers = facts.task_managers.iter().map(|worker| (&worker.id, &worker.warning));
-    let told = managers
-        .chain(workers)
-        .flat_map(|(id, told)| told.iter().flat_map(|told| told.lines()).map(move |line| (id, line)));
-    let of = |(id, warning): (&String, &str)| {
-        let why = "anyone who submits a job can read and write whatever the cluster's processes can";
-        let change = "follow the warning (streamkeeper doctor --security lists all checks), or restrict who can \
+    let warnings = managers.chain(workers).flat_map(|(id, warnings)| {
+        warnings.iter().flat_map(|warnings| warnings.lines()).map(move |line| (id, line))
+    });
+    let to_finding = |(id, warning): (&String, &str)| {
+        let impact = "anyone who submits a job can read and write whatever the cluster's processes can";
+        let remedy = "follow the warning (streamkeeper doctor --security lists all checks), or restrict who can \
          reach the port";
-        Finding::warn("open", format!("{id}: {warning}"), why, change)
+        Finding::warn("open", format!("{id}: {warning}"), impact, remedy)
     };
-    told.map(of).collect()
+    warnings.map(to_finding).collect()
 }
 
-fn versions(facts: &Facts) -> Vec<Finding> {
+fn check_versions(facts: &Facts) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut versions: BTreeSet<&str> = BTreeSet::new();
     for manager in &facts.job_managers {
         match &manager.version {
             Some(Ok(version)) => drop(versions.insert(version)),
             Some(Err(reason)) => {
-                let seen = format!("{} at {}: {reason}", manager.id, manager.rest_address);
-                let why = "it takes part in the election, but clients that are sent to it get no response";
+                let observation = format!("{} at {}: {reason}", manager.id, manager.rest_address);
+                let impact = "it takes part in the election, but clients that are sent to it get no response";
                 findings.push(Finding::warn(
                     "jobmanager",
-                    seen,
-                    why,
+                    observation,
+                    impact,
                     "set rest.address and rest.port to values that clients can reach; if its process is \
                  gone, its session will expire",
                 ));
@@ -130,25 +133,27 @@ fn versions(facts: &Facts) -> Vec<Finding> {
             None => {}
         }
     }
+
     for worker in &facts.task_managers {
         let Some(rejection) = &worker.rejection else { continue };
-        let (why, change) = (INCOMPATIBLE_RELEASE.means, INCOMPATIBLE_RELEASE.change);
-        findings.push(Finding::error("version", format!("{}: {rejection}", worker.id), why, change));
+        let (impact, remedy) = (INCOMPATIBLE_RELEASE.means, INCOMPATIBLE_RELEASE.change);
+        findings.push(Finding::error("version", format!("{}: {rejection}", worker.id), impact, remedy));
     }
-    let of_workers = facts.task_managers.iter().map(|worker| match worker.version.as_str() {
+
+    let worker_versions = facts.task_managers.iter().map(|worker| match worker.version.as_str() {
         "" => "an older version",
         version => version,
     });
-    versions.extend(of_workers);
+    versions.extend(worker_versions);
     if versions.iter().any(|version| *version != facts.version) {
-        let seen = format!(
+        let observation = format!(
             "the processes run {}; this command is {}",
             versions.into_iter().collect::<Vec<_>>().join(", "),
             facts.version
         );
-        let why =
+        let impact =
             "two consecutive releases work together, but new features may need the newer one everywhere";
-        findings.push(Finding::warn("version", seen, why, "complete the rolling upgrade"));
+        findings.push(Finding::warn("version", observation, impact, "complete the rolling upgrade"));
     } else if !versions.is_empty() {
         findings.push(Finding::ok(
             "version",
@@ -158,50 +163,51 @@ fn versions(facts: &Facts) -> Vec<Finding> {
     findings
 }
 
-fn clocks(facts: &Facts) -> Vec<Finding> {
-    let (why, change) = (
+fn check_clocks(facts: &Facts) -> Vec<Finding> {
+    let (impact, remedy) = (
         "processing time and the timestamps of logs and events differ between hosts",
         "synchronize all clocks with NTP",
     );
     // The reported time is truncated to seconds, so add half a second to center the error.
     let managers =
         facts.job_managers.iter().filter_map(|manager| Some((&manager.id, manager.clock_ms? + 500)));
-    let off = managers.filter(|(_, off)| off.abs() > MAX_CLOCK_SKEW_MS);
-    let mut findings: Vec<Finding> = off
-        .map(|(id, off)| {
+    let skew = managers.filter(|(_, skew)| skew.abs() > MAX_CLOCK_SKEW_MS);
+    let mut findings: Vec<Finding> = skew
+        .map(|(id, skew)| {
             Finding::warn(
                 "clock",
                 format!(
                     "{id}: {} ms {} this machine",
-                    off.abs(),
-                    if off < 0 { "behind" } else { "ahead of" }
+                    skew.abs(),
+                    if skew < 0 { "behind" } else { "ahead of" }
                 ),
-                why,
-                change,
+                impact,
+                remedy,
             )
         })
         .collect();
+
     let ahead = facts.task_managers.iter().filter(|worker| worker.ahead_ms > MAX_CLOCK_SKEW_MS);
     findings.extend(ahead.map(|worker| {
         Finding::warn(
             "clock",
             format!("{}: {} ms ahead of ZooKeeper", worker.id, worker.ahead_ms),
-            why,
-            change,
+            impact,
+            remedy,
         )
     }));
     findings
 }
 
-fn slots(cluster: &ClusterFacts, workers: &[TaskManagerFacts]) -> Finding {
+fn check_slots(cluster: &ClusterFacts, workers: &[TaskManagerFacts]) -> Finding {
     let used = cluster.slots - cluster.free_slots;
     let largest = workers.iter().map(|worker| worker.slots).max().unwrap_or(0);
-    let seen = format!(
+    let observation = format!(
         "{used} of {} in use, on {}",
-        counted(cluster.slots, "slot"),
-        counted(workers.len(), "TaskManager")
+        count_with_noun(cluster.slots, "slot"),
+        count_with_noun(workers.len(), "TaskManager")
     );
-    let change = SLOTS.change;
+    let remedy = SLOTS.change;
     if cluster.slots == 0 {
         return Finding::error(
             "slots",
@@ -211,34 +217,35 @@ fn slots(cluster: &ClusterFacts, workers: &[TaskManagerFacts]) -> Finding {
         );
     }
     if used > cluster.slots - largest {
-        let why = format!(
+        let impact = format!(
             "if the largest TaskManager dies, the cluster is {} short, and jobs wait",
-            counted(used - (cluster.slots - largest), "slot")
+            count_with_noun(used - (cluster.slots - largest), "slot")
         );
-        return Finding::warn("slots", seen, &why, change);
+        return Finding::warn("slots", observation, &impact, remedy);
     }
-    Finding::ok("slots", seen)
+    Finding::ok("slots", observation)
 }
 
-fn checkpoints(facts: &Facts, cluster: &ClusterFacts) -> Option<Finding> {
+fn check_checkpoint_directory(facts: &Facts, cluster: &ClusterFacts) -> Option<Finding> {
     let managers = facts.job_managers.iter().map(|manager| host(&manager.rpc_address));
     let hosts: BTreeSet<&str> =
         managers.chain(facts.task_managers.iter().map(|worker| host(&worker.address))).collect();
     let Some(directory) = cluster.checkpoint_directory() else {
         return Some(Finding::ok("checkpoints", "in the data directory of the process"));
     };
-    let seen = |kind: &str| {
+    let observation = |kind: &str| {
         format!(
             "{directory} ({kind}), used by {}: {}",
-            counted(hosts.len(), "host"),
+            count_with_noun(hosts.len(), "host"),
             hosts.iter().copied().collect::<Vec<_>>().join(", ")
         )
     };
-    let (why, change) = (
+    let (impact, remedy) = (
         "a TaskManager on another host cannot find the state to restore, so jobs fail at their first \
          restart",
         "use a directory that all hosts share (NFS, …), mounted at the same path everywhere",
     );
+
     if let Some(problem) = &cluster.checkpoint_problem {
         return Some(Finding::warn(
             "checkpoints",
@@ -250,9 +257,9 @@ fn checkpoints(facts: &Facts, cluster: &ClusterFacts) -> Option<Finding> {
     Some(match cluster.checkpoint_file_system.as_deref() {
         Some(S3) => Finding::ok("checkpoints", format!("{directory}, which all hosts share")),
         _ if hosts.len() < 2 => Finding::ok("checkpoints", format!("{directory}, used on one host")),
-        Some(kind) if SHARED_FILE_SYSTEMS.contains(&kind) => Finding::ok("checkpoints", seen(kind)),
-        Some(kind) => Finding::warn("checkpoints", seen(kind), why, change),
-        None => Finding::warn("checkpoints", seen("not on this machine"), why, change),
+        Some(kind) if SHARED_FILE_SYSTEMS.contains(&kind) => Finding::ok("checkpoints", observation(kind)),
+        Some(kind) => Finding::warn("checkpoints", observation(kind), impact, remedy),
+        None => Finding::warn("checkpoints", observation("not on this machine"), impact, remedy),
     })
 }
 
@@ -284,7 +291,7 @@ mod tests {
             zone: None,
             ahead_ms: -30,
             warning: None,
-            left_behind: Vec::new(),
+            stuck_tasks: Vec::new(),
         }
     }
 
@@ -309,18 +316,18 @@ mod tests {
         }
     }
 
-    fn told(facts: &Facts, check: &str) -> (Severity, String) {
-        let of = judge(facts).into_iter().filter(|finding| finding.check == check);
-        let worst = of.max_by_key(|finding| finding.severity).unwrap_or_else(|| panic!("no {check}"));
-        (worst.severity, format!("{}; {}", worst.seen, worst.why))
+    fn worst_finding(facts: &Facts, check: &str) -> (Severity, String) {
+        let matching = run_checks(facts).into_iter().filter(|finding| finding.check == check);
+        let worst = matching.max_by_key(|finding| finding.severity).unwrap_or_else(|| panic!("no {check}"));
+        (worst.severity, format!("{}; {}", worst.observation, worst.impact))
     }
 
     #[test]
     fn healthy_cluster_passes_the_checks() {
         assert!(
-            judge(&facts()).iter().all(|finding| finding.severity == Severity::Ok),
+            run_checks(&facts()).iter().all(|finding| finding.severity == Severity::Ok),
             "{:?}",
-            judge(&facts())
+            run_checks(&facts())
         );
     }
 
@@ -332,19 +339,19 @@ mod tests {
             cluster.free_slots = 0;
             cluster.checkpoint_file_system = Some("ext4".into());
         }
-        assert_eq!(told(&full, "standby").0, Severity::Warn);
-        let (severity, slots) = told(&full, "slots");
+        assert_eq!(worst_finding(&full, "standby").0, Severity::Warn);
+        let (severity, slots) = worst_finding(&full, "slots");
         assert!(severity == Severity::Warn && slots.contains("2 slots short"), "{slots}");
-        assert_eq!(told(&full, "checkpoints").0, Severity::Warn);
-        let mut away = facts();
-        if let Ok(cluster) = &mut away.cluster {
+        assert_eq!(worst_finding(&full, "checkpoints").0, Severity::Warn);
+        let mut remote = facts();
+        if let Ok(cluster) = &mut remote.cluster {
             cluster.checkpoint_file_system = Some(S3.into());
         }
-        assert_eq!(told(&away, "checkpoints").0, Severity::Ok);
-        if let Ok(cluster) = &mut away.cluster {
+        assert_eq!(worst_finding(&remote, "checkpoints").0, Severity::Ok);
+        if let Ok(cluster) = &mut remote.cluster {
             cluster.checkpoint_problem = Some("no such bucket".into());
         }
-        assert!(told(&away, "checkpoints").1.contains("no such bucket"));
+        assert!(worst_finding(&remote, "checkpoints").1.contains("no such bucket"));
     }
 
     #[test]
@@ -354,12 +361,12 @@ mod tests {
         mixed.task_managers[1].ahead_ms = 5_000;
         mixed.job_managers[0].clock_ms = Some(-9_000);
         mixed.job_managers[1].version = Some(Err("refused".into()));
-        assert!(told(&mixed, "version").1.contains("1, an older version"));
-        let clocks = judge(&mixed).iter().filter(|finding| finding.check == "clock").count();
-        assert_eq!((clocks, told(&mixed, "jobmanager").0), (2, Severity::Warn));
+        assert!(worst_finding(&mixed, "version").1.contains("1, an older version"));
+        let clocks = run_checks(&mixed).iter().filter(|finding| finding.check == "clock").count();
+        assert_eq!((clocks, worst_finding(&mixed, "jobmanager").0), (2, Severity::Warn));
         mixed.task_managers[1].rejection = Some("no common protocol".into());
-        assert_eq!(told(&mixed, "version").0, Severity::Error);
+        assert_eq!(worst_finding(&mixed, "version").0, Severity::Error);
         mixed.cluster = Err("nobody leads".into());
-        assert_eq!(told(&mixed, "jobmanager").0, Severity::Error);
+        assert_eq!(worst_finding(&mixed, "jobmanager").0, Severity::Error);
     }
 }

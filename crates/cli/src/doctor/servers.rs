@@ -7,7 +7,7 @@ use streamkeeper_cluster::alerts::rules::{ZOOKEEPER_DISK, ZOOKEEPER_LATENCY};
 
 use super::facts::{Facts, ServerFacts, SessionFacts};
 use super::finding::Finding;
-use super::zookeeper_facts::middle_and_worst;
+use super::zookeeper_facts::median_and_max;
 use crate::zookeeper_probe::negotiated;
 
 /// The first ZooKeeper version with persistent watches.
@@ -28,31 +28,33 @@ const MAX_CLOCK_SKEW_MS: i64 = 1_000;
 /// The size of `dataLogDir` above which a warning is reported.
 const MAX_LOG_DIR_BYTES: f64 = (10u64 << 30) as f64;
 
-pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
-    let mut findings = reach(facts);
+pub(super) fn run_checks(facts: &Facts) -> Vec<Finding> {
+    let mut findings = check_reachability(facts);
     for server in facts.servers.iter().filter(|server| server.unreachable.is_none()) {
-        findings.push(version(server));
-        findings.extend(words(server));
-        findings.extend(fsync(server));
-        findings.push(purge(server));
+        findings.push(check_version(server));
+        findings.extend(check_four_letter_words(server));
+        findings.extend(check_fsync(server));
+        findings.push(check_autopurge(server));
     }
+
     let versions: BTreeSet<&str> = facts.servers.iter().filter_map(ServerFacts::version).collect();
     if versions.len() > 1 {
-        let seen = format!(
+        let observation = format!(
             "the servers have different versions: {}",
             versions.into_iter().collect::<Vec<_>>().join(", ")
         );
-        let why = "mixed versions are meant only for the duration of an upgrade";
+        let impact = "mixed versions are meant only for the duration of an upgrade";
         findings.push(Finding::warn(
             "version",
-            seen,
-            why,
+            observation,
+            impact,
             "upgrade all servers to the newest of these versions",
         ));
     }
-    findings.extend(ensemble(facts));
+
+    findings.extend(check_ensemble_size(facts));
     match &facts.session {
-        Some(Ok(session)) => findings.extend(self::session(facts, session)),
+        Some(Ok(session)) => findings.extend(check_session(facts, session)),
         Some(Err(reason)) => findings.push(Finding::error(
             "session",
             reason.clone(),
@@ -64,8 +66,9 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     findings
 }
 
-fn reach(facts: &Facts) -> Vec<Finding> {
-    let (all, gone) = (facts.servers.len(), facts.servers.iter().filter(|s| s.unreachable.is_some()).count());
+fn check_reachability(facts: &Facts) -> Vec<Finding> {
+    let (total, unreachable) =
+        (facts.servers.len(), facts.servers.iter().filter(|s| s.unreachable.is_some()).count());
     let mut findings = Vec::new();
     for server in &facts.servers {
         match &server.unreachable {
@@ -74,22 +77,22 @@ fn reach(facts: &Facts) -> Vec<Finding> {
                 findings.push(Finding::ok("reach", format!("{}: {mode}", server.address)));
             }
             Some(reason) => {
-                let seen = format!("{}: {reason}", server.address);
-                let change = "start the server, or remove it from high-availability.zookeeper.quorum";
-                findings.push(if gone * 2 >= all {
+                let observation = format!("{}: {reason}", server.address);
+                let remedy = "start the server, or remove it from high-availability.zookeeper.quorum";
+                findings.push(if unreachable * 2 >= total {
                     Finding::error(
                         "reach",
-                        seen,
+                        observation,
                         "without a majority of its servers, ZooKeeper accepts no writes",
-                        change,
+                        remedy,
                     )
                 } else {
-                    Finding::warn("reach", seen, "one more failure may cost the quorum", change)
+                    Finding::warn("reach", observation, "one more failure may cost the quorum", remedy)
                 });
             }
         }
     }
-    if all == 0 {
+    if total == 0 {
         findings.push(Finding::error(
             "reach",
             "no server is configured",
@@ -101,74 +104,81 @@ fn reach(facts: &Facts) -> Vec<Finding> {
 }
 
 /// Parses the major and minor version.
-fn numbers(version: &str) -> Option<(u32, u32)> {
+fn major_and_minor(version: &str) -> Option<(u32, u32)> {
     let mut parts = version.split('.').map(str::parse);
     Some((parts.next()?.ok()?, parts.next()?.ok()?))
 }
 
-fn version(server: &ServerFacts) -> Finding {
+fn check_version(server: &ServerFacts) -> Finding {
     let Some(version) = server.version() else {
         return Finding::ok(
             "version",
             format!("{}: unknown, because the server does not respond to srvr and mntr", server.address),
         );
     };
-    let seen = format!("{}: ZooKeeper {version}", server.address);
-    match numbers(version) {
+    let observation = format!("{}: ZooKeeper {version}", server.address);
+    match major_and_minor(version) {
         Some(numbers) if numbers < MIN_VERSION => {
-            let why = "persistent watches (added in 3.6) are replaced by many one-time watches: more requests, \
+            let impact = "persistent watches (added in 3.6) are replaced by many one-time watches: more requests, \
              and slower notifications";
-            Finding::error("version", seen, why, "upgrade the server to 3.6 or later")
+            Finding::error("version", observation, impact, "upgrade the server to 3.6 or later")
         }
-        _ => Finding::ok("version", seen),
+        _ => Finding::ok("version", observation),
     }
 }
 
-fn words(server: &ServerFacts) -> Option<Finding> {
-    let silent: Vec<&str> =
-        server.words.iter().filter(|(_, answer)| answer.is_none()).map(|(word, _)| *word).collect();
+fn check_four_letter_words(server: &ServerFacts) -> Option<Finding> {
+    let silent: Vec<&str> = server
+        .four_letter_responses
+        .iter()
+        .filter(|(_, response)| response.is_none())
+        .map(|(word, _)| *word)
+        .collect();
     (!silent.is_empty()).then(|| {
-        let seen = format!("{}: no response to {}", server.address, silent.join(", "));
-        let why = "the mode, latencies and limits that these commands report were not checked";
+        let observation = format!("{}: no response to {}", server.address, silent.join(", "));
+        let impact = "the mode, latencies and limits that these commands report were not checked";
         Finding::warn(
             "words",
-            seen,
-            why,
+            observation,
+            impact,
             "set 4lw.commands.whitelist=srvr,mntr,conf,ruok in zoo.cfg, if the port is not publicly \
              reachable",
         )
     })
 }
 
-fn fsync(server: &ServerFacts) -> Option<Finding> {
+fn check_fsync(server: &ServerFacts) -> Option<Finding> {
     let (mean, worst) = (server.number("avg_fsynctime")?, server.number("max_fsynctime").unwrap_or(0.0));
-    let seen = format!(
+    let observation = format!(
         "{}: an fsync of the transaction log takes {mean:.1} ms on average, {worst:.0} ms at worst",
         server.address
     );
-    let (why, change) = (ZOOKEEPER_DISK.means, ZOOKEEPER_DISK.change);
+    let (impact, remedy) = (ZOOKEEPER_DISK.means, ZOOKEEPER_DISK.change);
     Some(if mean > SLOW_FSYNC_MS {
-        Finding::warn("fsync", seen, why, change)
+        Finding::warn("fsync", observation, impact, remedy)
     } else {
-        Finding::ok("fsync", seen)
+        Finding::ok("fsync", observation)
     })
 }
 
-fn purge(server: &ServerFacts) -> Finding {
+fn check_autopurge(server: &ServerFacts) -> Finding {
     let logs = server.number("dataLogSize").unwrap_or(0.0);
-    let change = "set autopurge.purgeInterval=1 and autopurge.snapRetainCount=3 in zoo.cfg";
-    let why = "snapshots and logs are never purged; once the disk is full, all writes fail";
+    let remedy = "set autopurge.purgeInterval=1 and autopurge.snapRetainCount=3 in zoo.cfg";
+    let impact = "snapshots and logs are never purged; once the disk is full, all writes fail";
     match server.purge_interval {
-        Some(0) => {
-            Finding::warn("purge", format!("{}: autopurge.purgeInterval is 0", server.address), why, change)
-        }
+        Some(0) => Finding::warn(
+            "purge",
+            format!("{}: autopurge.purgeInterval is 0", server.address),
+            impact,
+            remedy,
+        ),
         Some(1) => Finding::ok("purge", format!("{}: every hour", server.address)),
         Some(hours) => Finding::ok("purge", format!("{}: every {hours} hours", server.address)),
         None if logs > MAX_LOG_DIR_BYTES => Finding::warn(
             "purge",
             format!("{}: {:.1} GiB of logs", server.address, logs / f64::from(1 << 30)),
-            why,
-            change,
+            impact,
+            remedy,
         ),
         None => Finding::ok(
             "purge",
@@ -181,117 +191,125 @@ fn purge(server: &ServerFacts) -> Finding {
     }
 }
 
-fn ensemble(facts: &Facts) -> Vec<Finding> {
+fn check_ensemble_size(facts: &Facts) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let known = facts.ensemble.iter().filter(|member| !member.observer).count();
-    let voters = if known > 0 { known } else { facts.servers.len() };
+    let configured_voters = facts.ensemble.iter().filter(|member| !member.observer).count();
+    let voters = if configured_voters > 0 { configured_voters } else { facts.servers.len() };
     let standalone = facts.servers.iter().any(|server| server.mode() == Some("standalone"));
+
     if standalone && facts.servers.len() > 1 {
-        let seen = format!(
+        let observation = format!(
             "{} servers are configured, and at least one runs in standalone mode",
             facts.servers.len()
         );
-        let why = "each has its own data: clients of different servers see different clusters, and two \
+        let impact = "each has its own data: clients of different servers see different clusters, and two \
          JobManagers can lead";
         findings.push(Finding::error(
             "ensemble",
-            seen,
-            why,
+            observation,
+            impact,
             "configure only one server, or make them an ensemble (server.N in zoo.cfg)",
         ));
     } else if standalone || voters == 1 {
-        let seen = "1 server".to_owned();
+        let observation = "1 server".to_owned();
         findings.push(if facts.job_managers.len() > 1 {
-            let why =
+            let impact =
                 "the JobManagers are redundant, but ZooKeeper is not: while it is down, checkpoints wait";
-            Finding::warn("ensemble", seen, why, "run three servers on three hosts")
+            Finding::warn("ensemble", observation, impact, "run three servers on three hosts")
         } else {
-            Finding::ok("ensemble", seen)
+            Finding::ok("ensemble", observation)
         });
     } else if voters > 1 && voters % 2 == 0 {
-        let seen = format!("{voters} voting servers");
-        let why = "the ensemble tolerates no more failures than with one server less, and every write \
+        let observation = format!("{voters} voting servers");
+        let impact = "the ensemble tolerates no more failures than with one server less, and every write \
              waits for one more server";
         findings.push(Finding::warn(
             "ensemble",
-            seen,
-            why,
+            observation,
+            impact,
             format!("run {} servers, or make one an observer", voters + 1),
         ));
     } else if voters > 1 {
         findings.push(Finding::ok("ensemble", format!("{voters} voting servers")));
     }
-    if known > 0 && facts.ensemble.len() > facts.servers.len() {
+
+    if configured_voters > 0 && facts.ensemble.len() > facts.servers.len() {
         let verb = if facts.servers.len() == 1 { "is" } else { "are" };
-        let seen = format!(
+        let observation = format!(
             "the ensemble has {} servers, but {} {verb} configured",
             facts.ensemble.len(),
             facts.servers.len()
         );
-        let why = "if the configured servers are down, the others are not tried";
+        let impact = "if the configured servers are down, the others are not tried";
         findings.push(Finding::warn(
             "ensemble",
-            seen,
-            why,
+            observation,
+            impact,
             "list all of them in high-availability.zookeeper.quorum",
         ));
     }
     findings
 }
 
-fn session(facts: &Facts, session: &SessionFacts) -> Vec<Finding> {
-    let mut findings = vec![timeout(facts, session)];
-    let (read, _) = middle_and_worst(&session.reads);
+fn check_session(facts: &Facts, session: &SessionFacts) -> Vec<Finding> {
+    let mut findings = vec![check_session_timeout(facts, session)];
+    let (read, _) = median_and_max(&session.reads);
     match &session.writes {
         Ok(writes) => {
-            let (write, worst) = middle_and_worst(writes);
-            let seen = format!("a write takes {write:.1} ms ({worst:.1} ms at worst), a read {read:.1} ms");
-            let change = ZOOKEEPER_LATENCY.change;
+            let (write, worst) = median_and_max(writes);
+            let observation =
+                format!("a write takes {write:.1} ms ({worst:.1} ms at worst), a read {read:.1} ms");
+            let remedy = ZOOKEEPER_LATENCY.change;
             findings.push(if write > CRITICAL_WRITE_MS {
-                Finding::error("latency", seen, "sessions will expire, causing leader changes", change)
+                Finding::error("latency", observation, "sessions will expire, causing leader changes", remedy)
             } else if write > SLOW_WRITE_MS {
-                Finding::warn("latency", seen, ZOOKEEPER_LATENCY.means, change)
+                Finding::warn("latency", observation, ZOOKEEPER_LATENCY.means, remedy)
             } else {
-                Finding::ok("latency", seen)
+                Finding::ok("latency", observation)
             });
         }
         Err(reason) => {
-            let why = "a JobManager with the same permissions cannot work";
+            let impact = "a JobManager with the same permissions cannot work";
             findings.push(Finding::error(
                 "latency",
                 format!("cannot write to ZooKeeper: {reason}"),
-                why,
+                impact,
                 "check the ACLs and quotas, and the server's free disk space",
             ));
         }
     }
-    if let Some((off, within)) = session.clock {
-        let way = if off < 0 { "behind" } else { "ahead of" };
-        let seen = format!("the server's clock is {} ms {way} this machine's (± {within} ms)", off.abs());
-        findings.push(if off.abs() - within > MAX_CLOCK_SKEW_MS {
+
+    if let Some((skew, error_bound)) = session.clock {
+        let direction = if skew < 0 { "behind" } else { "ahead of" };
+        let observation = format!(
+            "the server's clock is {} ms {direction} this machine's (± {error_bound} ms)",
+            skew.abs()
+        );
+        findings.push(if skew.abs() - error_bound > MAX_CLOCK_SKEW_MS {
             Finding::warn(
                 "clock",
-                seen,
+                observation,
                 "the timestamps of logs, events and checkpoints are not comparable",
                 "synchronize all clocks with NTP",
             )
         } else {
-            Finding::ok("clock", seen)
+            Finding::ok("clock", observation)
         });
     }
     findings
 }
 
-fn timeout(facts: &Facts, session: &SessionFacts) -> Finding {
+fn check_session_timeout(facts: &Facts, session: &SessionFacts) -> Finding {
     let ms = |duration: Duration| duration.as_millis();
-    let (asked, granted) = (ms(session.asked), ms(session.granted));
+    let (requested, granted) = (ms(session.requested), ms(session.granted));
     let tick = facts.servers.iter().find_map(|server| server.number("tickTime"));
-    let seen = match tick {
-        Some(tick) => format!("{granted} ms granted of {asked} ms requested; tickTime {tick} ms"),
-        None => format!("{granted} ms granted of {asked} ms requested"),
+    let observation = match tick {
+        Some(tick) => format!("{granted} ms granted of {requested} ms requested; tickTime {tick} ms"),
+        None => format!("{granted} ms granted of {requested} ms requested"),
     };
-    if asked != granted {
-        let why = if granted < asked {
+
+    if requested != granted {
+        let impact = if granted < requested {
             "sessions expire sooner than configured, so a short outage causes a leader change"
         } else {
             "a partitioned host is detected later than configured"
@@ -304,23 +322,24 @@ fn timeout(facts: &Facts, session: &SessionFacts) -> Finding {
                 ms(negotiated(Duration::MAX, tick))
             )
         });
-        let change = format!(
+        let remedy = format!(
             "adjust the servers' minSessionTimeout and maxSessionTimeout{limits}, or \
              high-availability.zookeeper.client.session-timeout"
         );
-        return Finding::warn("session", seen, why, change);
+        return Finding::warn("session", observation, impact, remedy);
     }
+
     let short = tick.is_some_and(|tick| granted as f64 <= 2.0 * tick);
     if short {
-        let why = "with a timeout of two ticks or less, one late ping expires a session";
+        let impact = "with a timeout of two ticks or less, one late ping expires a session";
         return Finding::warn(
             "session",
-            seen,
-            why,
+            observation,
+            impact,
             "raise high-availability.zookeeper.client.session-timeout, or lower tickTime",
         );
     }
-    Finding::ok("session", seen)
+    Finding::ok("session", observation)
 }
 
 #[cfg(test)]
@@ -330,20 +349,21 @@ mod tests {
     use super::*;
 
     fn server(mntr: &str, conf: &str) -> ServerFacts {
-        let words = [("srvr", None), ("mntr", Some(mntr.to_owned())), ("conf", Some(conf.to_owned()))];
+        let four_letter_responses =
+            [("srvr", None), ("mntr", Some(mntr.to_owned())), ("conf", Some(conf.to_owned()))];
         ServerFacts {
             address: "a:1".into(),
-            words: words.into(),
+            four_letter_responses: four_letter_responses.into(),
             purge_interval: Some(1),
             ..ServerFacts::default()
         }
     }
 
-    const GOOD: &str = "zk_version\t3.8.0-x\nzk_server_state\tfollower\nzk_avg_fsynctime\t2.0\n";
+    const HEALTHY_MNTR: &str = "zk_version\t3.8.0-x\nzk_server_state\tfollower\nzk_avg_fsynctime\t2.0\n";
 
     fn facts(servers: Vec<ServerFacts>) -> Facts {
         let session = SessionFacts {
-            asked: Duration::from_secs(10),
+            requested: Duration::from_secs(10),
             granted: Duration::from_secs(10),
             reads: vec![1.0],
             writes: Ok(vec![2.0, 3.0]),
@@ -352,18 +372,18 @@ mod tests {
         Facts { servers, session: Some(Ok(session)), ..Facts::new("1") }
     }
 
-    fn worst(facts: &Facts, check: &str) -> Option<(Severity, String)> {
-        let of = judge(facts).into_iter().filter(|finding| finding.check == check);
-        of.max_by_key(|finding| finding.severity).map(|finding| (finding.severity, finding.seen))
+    fn worst_finding(facts: &Facts, check: &str) -> Option<(Severity, String)> {
+        let matching = run_checks(facts).into_iter().filter(|finding| finding.check == check);
+        matching.max_by_key(|finding| finding.severity).map(|finding| (finding.severity, finding.observation))
     }
 
     fn severity(facts: &Facts, check: &str) -> Severity {
-        worst(facts, check).unwrap_or_else(|| panic!("no {check}")).0
+        worst_finding(facts, check).unwrap_or_else(|| panic!("no {check}")).0
     }
 
     #[test]
     fn three_healthy_servers_pass_the_checks() {
-        let all = facts((0..3).map(|_| server(GOOD, "tickTime=2000")).collect());
+        let all = facts((0..3).map(|_| server(HEALTHY_MNTR, "tickTime=2000")).collect());
         for check in ["reach", "version", "fsync", "purge", "ensemble", "session", "latency", "clock"] {
             assert_eq!(severity(&all, check), Severity::Ok, "{check}");
         }
@@ -372,13 +392,13 @@ mod tests {
 
     #[test]
     fn even_incomplete_or_separate_ensembles_are_reported() {
-        let of = |count: usize| facts((0..count).map(|_| server(GOOD, "")).collect());
-        assert_eq!(severity(&of(4), "ensemble"), Severity::Warn);
-        let mut named = of(3);
+        let with_servers = |count: usize| facts((0..count).map(|_| server(HEALTHY_MNTR, "")).collect());
+        assert_eq!(severity(&with_servers(4), "ensemble"), Severity::Warn);
+        let mut named = with_servers(3);
         named.ensemble = (1..=5).map(|id| EnsembleMember { id: id.to_string(), observer: id > 3 }).collect();
         assert!(
-            worst(&named, "ensemble")
-                .is_some_and(|(_, seen)| seen.contains("5 servers, but 3 are configured"))
+            worst_finding(&named, "ensemble")
+                .is_some_and(|(_, observation)| observation.contains("5 servers, but 3 are configured"))
         );
         let alone = |count| facts((0..count).map(|_| server("zk_server_state\tstandalone\n", "")).collect());
         let mut one = alone(1);
@@ -394,30 +414,32 @@ mod tests {
     fn outdated_slow_or_unreachable_servers_are_reported() {
         let mut old = facts(vec![
             server("zk_version\t3.5.9\nzk_avg_fsynctime\t45\n", "tickTime=2000"),
-            server(GOOD, ""),
+            server(HEALTHY_MNTR, ""),
         ]);
         old.servers[1].purge_interval = Some(0);
         assert_eq!(severity(&old, "version"), Severity::Error);
         assert_eq!((severity(&old, "fsync"), severity(&old, "purge")), (Severity::Warn, Severity::Warn));
         old.servers[1].unreachable = Some("refused".into());
         assert_eq!(severity(&old, "reach"), Severity::Error, "one of two is no majority");
-        let mut three = facts((0..3).map(|_| server(GOOD, "")).collect());
+        let mut three = facts((0..3).map(|_| server(HEALTHY_MNTR, "")).collect());
         three.servers[0].unreachable = Some("refused".into());
         assert_eq!(severity(&three, "reach"), Severity::Warn);
     }
 
     #[test]
     fn session_timeout_write_latency_and_clock_skew_are_checked() {
-        let with = |change: fn(&mut SessionFacts)| {
-            let mut facts = facts(vec![server(GOOD, "tickTime=5000")]);
+        let with = |modify: fn(&mut SessionFacts)| {
+            let mut facts = facts(vec![server(HEALTHY_MNTR, "tickTime=5000")]);
             if let Some(Ok(session)) = &mut facts.session {
-                change(session);
+                modify(session);
             }
             facts
         };
         assert_eq!(severity(&with(|_| ()), "session"), Severity::Warn, "two ticks");
         let cut = with(|session| session.granted = Duration::from_secs(4));
-        assert!(judge(&cut).iter().any(|f| f.check == "session" && f.change.contains("10000 to 100000 ms")));
+        assert!(
+            run_checks(&cut).iter().any(|f| f.check == "session" && f.remedy.contains("10000 to 100000 ms"))
+        );
         assert_eq!(severity(&with(|session| session.writes = Ok(vec![30.0])), "latency"), Severity::Warn);
         assert_eq!(
             severity(&with(|session| session.writes = Err("NoAuth".into())), "latency"),

@@ -9,7 +9,7 @@ use streamkeeper_coordination::config::secret::KEY_FILE_ENV;
 use streamkeeper_sql::parser::{Statement, parse_script};
 
 use super::facts::{Facts, SlotFacts};
-use super::finding::{Finding, counted};
+use super::finding::{Finding, count_with_noun};
 
 /// Maximum number of databases that are queried.
 const MAX_DATABASES: usize = 20;
@@ -25,10 +25,11 @@ pub(crate) fn slots_of(script: &str) -> Vec<(Slot, BTreeMap<String, String>)> {
 }
 
 /// Queries the replication slots in the databases of the tables that these statements create.
-pub(super) fn look(statements: &[String]) -> SlotFacts {
+pub(super) fn collect_slot_facts(statements: &[String]) -> SlotFacts {
     let tables = statements.iter().filter(|statement| statement.contains("postgres-cdc"));
     let tables = tables.flat_map(|statement| slots_of(&opened(statement)));
     let databases: BTreeMap<String, _> = tables.map(|(slot, options)| (slot.place, options)).collect();
+
     let mut facts = SlotFacts::default();
     for (place, options) in databases.iter().take(MAX_DATABASES) {
         if options.values().any(|value| is_sealed(value)) {
@@ -41,7 +42,7 @@ pub(super) fn look(statements: &[String]) -> SlotFacts {
         match unread(options) {
             Ok(found) => {
                 facts.databases += 1;
-                facts.unread.extend(found);
+                facts.orphaned.extend(found);
             }
             Err(reason) => facts.problems.push(reason),
         }
@@ -49,32 +50,34 @@ pub(super) fn look(statements: &[String]) -> SlotFacts {
     facts
 }
 
-pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
-    let SlotFacts { databases, unread, problems } = &facts.slots;
-    let why = "the server retains WAL for each slot until it is consumed, and eventually fills its disk";
-    let left = unread.iter().map(|unread| {
-        let Slot { name, place, drop } = &unread.slot;
-        let seen = format!(
+pub(super) fn run_checks(facts: &Facts) -> Vec<Finding> {
+    let SlotFacts { databases, orphaned, problems } = &facts.slots;
+    let impact = "the server retains WAL for each slot until it is consumed, and eventually fills its disk";
+    let orphaned_findings = orphaned.iter().map(|orphaned| {
+        let Slot { name, place, drop } = &orphaned.slot;
+        let observation = format!(
             "replication slot '{name}' of {place} has no consumer, and retains {} MiB of WAL",
-            unread.bytes >> 20
+            orphaned.bytes >> 20
         );
         Finding::warn(
             "replication",
-            seen,
-            why,
+            observation,
+            impact,
             format!("restart the job that reads it, or run this on that database: {drop}"),
         )
     });
-    let unknown = problems.iter().map(|reason| {
-        let change =
+
+    let error_findings = problems.iter().map(|reason| {
+        let remedy =
             "make sure that the database is reachable from this machine with the table's credentials";
-        Finding::warn("replication", format!("cannot check the replication slots: {reason}"), why, change)
+        Finding::warn("replication", format!("cannot check the replication slots: {reason}"), impact, remedy)
     });
-    let mut findings: Vec<Finding> = left.chain(unknown).collect();
+
+    let mut findings: Vec<Finding> = orphaned_findings.chain(error_findings).collect();
     if *databases > 0 && findings.is_empty() {
         findings.push(Finding::ok(
             "replication",
-            format!("all replication slots of {} are in use", counted(databases, "database")),
+            format!("all replication slots of {} are in use", count_with_noun(databases, "database")),
         ));
     }
     findings
@@ -93,11 +96,18 @@ mod tests {
         let (slot, _) = slots_of(script).remove(0);
         assert_eq!(slot.place, "db:5432/shop");
         let mut facts = Facts::new("1");
-        assert!(judge(&facts).is_empty(), "no database is followed");
-        facts.slots =
-            SlotFacts { databases: 1, unread: vec![OrphanedSlot { slot, bytes: 3 << 20 }], problems: vec![] };
-        let found = judge(&facts).remove(0);
-        assert!(found.seen.contains("'a' of db:5432/shop") && found.seen.contains("3 MiB"), "{}", found.seen);
-        assert!(found.change.ends_with("SELECT pg_drop_replication_slot('a');"), "{}", found.change);
+        assert!(run_checks(&facts).is_empty(), "no database is followed");
+        facts.slots = SlotFacts {
+            databases: 1,
+            orphaned: vec![OrphanedSlot { slot, bytes: 3 << 20 }],
+            problems: vec![],
+        };
+        let found = run_checks(&facts).remove(0);
+        assert!(
+            found.observation.contains("'a' of db:5432/shop") && found.observation.contains("3 MiB"),
+            "{}",
+            found.observation
+        );
+        assert!(found.remedy.ends_with("SELECT pg_drop_replication_slot('a');"), "{}", found.remedy);
     }
 }

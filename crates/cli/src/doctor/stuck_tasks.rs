@@ -7,34 +7,34 @@ use super::facts::Facts;
 use super::finding::Finding;
 
 /// The tasks that a TaskManager's document names, each as a sentence.
-pub(super) fn of(details: &Value) -> Vec<String> {
+pub(super) fn describe_all(details: &Value) -> Vec<String> {
     let tasks = details["left_behind"].as_array().into_iter().flatten();
-    let told = |task: &Value| {
+    let describe = |task: &Value| {
         let since = task["since_ms"].as_i64().and_then(chrono::DateTime::from_timestamp_millis);
         let since =
             since.map_or_else(String::new, |at| format!(" since {} (UTC)", at.format("%Y-%m-%d %H:%M:%S")));
         let text = |key: &str| task[key].as_str().unwrap_or_default();
         format!("{} of job {} is stuck{since}", text("task"), text("job"))
     };
-    tasks.map(told).collect()
+    tasks.map(describe).collect()
 }
 
-pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
-    let workers = facts.task_managers.iter().filter(|worker| !worker.left_behind.is_empty());
-    let why = "the task was cancelled but does not stop: a database, file system or function that it called \
+pub(super) fn run_checks(facts: &Facts) -> Vec<Finding> {
+    let workers = facts.task_managers.iter().filter(|worker| !worker.stuck_tasks.is_empty());
+    let impact = "the task was cancelled but does not stop: a database, file system or function that it called \
      does not respond. Its job has continued or ended without it, but its memory and connections are \
      not released";
-    let told = workers.map(|worker| {
-        let seen = format!("{}: {}", worker.id, worker.left_behind.join("; "));
+    let findings = workers.map(|worker| {
+        let observation = format!("{}: {}", worker.id, worker.stuck_tasks.join("; "));
         Finding::warn(
             "hanging",
-            seen,
-            why,
+            observation,
+            impact,
             "fix the unresponsive system; if that is not enough, restart this TaskManager: jobs resume \
          from their checkpoints",
         )
     });
-    told.collect()
+    findings.collect()
 }
 
 #[cfg(test)]
@@ -47,11 +47,18 @@ mod tests {
     #[test]
     fn a_task_that_hangs_is_named_with_its_taskmanager() {
         let details = json!({ "version": "1", "left_behind": [{ "job": "ab", "task": "t[Sink] (subtask 1)", "since_ms": 1_000 }] });
-        assert!(of(&json!({ "version": "1" })).is_empty());
-        let worker =
-            TaskManagerFacts { id: "tm".into(), left_behind: of(&details), ..TaskManagerFacts::default() };
+        assert!(describe_all(&json!({ "version": "1" })).is_empty());
+        let worker = TaskManagerFacts {
+            id: "tm".into(),
+            stuck_tasks: describe_all(&details),
+            ..TaskManagerFacts::default()
+        };
         let facts = Facts { task_managers: vec![worker, TaskManagerFacts::default()], ..Facts::new("1") };
-        let seen: Vec<String> = judge(&facts).into_iter().map(|finding| finding.seen).collect();
-        assert_eq!(seen, ["tm: t[Sink] (subtask 1) of job ab is stuck since 1970-01-01 00:00:01 (UTC)"]);
+        let observation: Vec<String> =
+            run_checks(&facts).into_iter().map(|finding| finding.observation).collect();
+        assert_eq!(
+            observation,
+            ["tm: t[Sink] (subtask 1) of job ab is stuck since 1970-01-01 00:00:01 (UTC)"]
+        );
     }
 }

@@ -6,73 +6,97 @@ use super::finding::Finding;
 /// Maximum number of znodes that a finding lists.
 const MAX_LISTED: usize = 5;
 
-pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
-    let ZnodeFacts { root, there, count, more, large, wide, open, readable_secrets, refused, unread } =
-        &facts.znodes;
+pub(super) fn run_checks(facts: &Facts) -> Vec<Finding> {
+    let ZnodeFacts {
+        root,
+        exists,
+        count,
+        is_truncated,
+        large,
+        with_many_children,
+        world_writable,
+        readable_secrets,
+        unreadable,
+        scan_error,
+    } = &facts.znodes;
     let mut findings = Vec::new();
-    if !refused.is_empty() {
-        let seen = format!("these credentials cannot read {}", list(refused.iter().cloned()));
-        let why =
+    if !unreadable.is_empty() {
+        let observation =
+            format!("these credentials cannot read {}", abbreviated_list(unreadable.iter().cloned()));
+        let impact =
             "JobManagers and TaskManagers with the same credentials cannot work, so no leader is elected";
-        let change = "set high-availability.zookeeper.client.digest to the value with which the cluster was \
+        let remedy = "set high-availability.zookeeper.client.digest to the value with which the cluster was \
          created, or run streamkeeper zk setAcl -R";
-        findings.push(Finding::error("acl", seen, why, change));
+        findings.push(Finding::error("acl", observation, impact, remedy));
     }
-    if !matches!(facts.session, Some(Ok(_))) || (!there && !refused.is_empty()) {
+
+    if !matches!(facts.session, Some(Ok(_))) || (!exists && !unreadable.is_empty()) {
         return findings;
     }
-    if !there {
-        let why = "no JobManager has connected yet, the cluster uses another path or server, or ZooKeeper has \
+    if !exists {
+        let impact = "no JobManager has connected yet, the cluster uses another path or server, or ZooKeeper has \
          lost its data";
-        let change = "set high-availability.zookeeper.path.root and high-availability.cluster-id to the values \
+        let remedy = "set high-availability.zookeeper.path.root and high-availability.cluster-id to the values \
          that the JobManagers use";
-        return vec![Finding::warn("znodes", format!("{root} does not exist"), why, change)];
+        return vec![Finding::warn("znodes", format!("{root} does not exist"), impact, remedy)];
     }
+
     findings.push(Finding::ok(
         "znodes",
-        format!("{count}{} below {root}", if *more { " inspected (there are more)" } else { "" }),
+        format!("{count}{} below {root}", if *is_truncated { " inspected (there are more)" } else { "" }),
     ));
-    if let Some(reason) = unread {
-        let why = "not all znodes were inspected";
+    if let Some(reason) = scan_error {
+        let impact = "not all znodes were inspected";
         findings.push(Finding::warn(
             "znodes",
             reason.clone(),
-            why,
+            impact,
             "run the check again when the servers respond",
         ));
     }
+
     if !large.is_empty() {
-        let named = large.iter().map(|(path, bytes)| format!("{path} ({} KiB)", bytes >> 10));
-        let why = "documents over 256 KiB are rejected, ZooKeeper's own limit is 1 MiB, and large znodes are \
+        let entries = large.iter().map(|(path, bytes)| format!("{path} ({} KiB)", bytes >> 10));
+        let impact = "documents over 256 KiB are rejected, ZooKeeper's own limit is 1 MiB, and large znodes are \
          slow to read";
-        let change = "use shorter scripts, fewer retained checkpoints, or smaller configuration documents";
-        findings.push(Finding::warn("size", format!("over 64 KiB: {}", list(named)), why, change));
+        let remedy = "use shorter scripts, fewer retained checkpoints, or smaller configuration documents";
+        findings.push(Finding::warn(
+            "size",
+            format!("over 64 KiB: {}", abbreviated_list(entries)),
+            impact,
+            remedy,
+        ));
     }
-    if !wide.is_empty() {
-        let named = wide.iter().map(|(path, children)| format!("{path} ({children})"));
-        let why =
+    if !with_many_children.is_empty() {
+        let entries = with_many_children.iter().map(|(path, children)| format!("{path} ({children})"));
+        let impact =
             "the response that lists them approaches jute.maxbuffer, beyond which connections are closed";
         findings.push(Finding::warn(
             "size",
-            format!("many children: {}", list(named)),
-            why,
+            format!("many children: {}", abbreviated_list(entries)),
+            impact,
             "delete unneeded znodes",
         ));
     }
-    if !open.is_empty() {
-        let seen = format!("anyone may write to {} of {count}: {}", open.len(), list(open.iter().cloned()));
-        let why = "anyone who can reach the port can cancel jobs, change queries and take over leadership";
-        let change = "set high-availability.zookeeper.client.acl: creator, with credentials, before the cluster's \
+
+    if !world_writable.is_empty() {
+        let observation = format!(
+            "anyone may write to {} of {count}: {}",
+            world_writable.len(),
+            abbreviated_list(world_writable.iter().cloned())
+        );
+        let impact = "anyone who can reach the port can cancel jobs, change queries and take over leadership";
+        let remedy = "set high-availability.zookeeper.client.acl: creator, with credentials, before the cluster's \
          first start; or use a firewall that lets only the cluster's hosts reach the servers' ports";
-        findings.push(Finding::warn("acl", seen, why, change));
+        findings.push(Finding::warn("acl", observation, impact, remedy));
     } else {
         findings.push(Finding::ok("acl", "no world-writable znodes"));
     }
     if !readable_secrets.is_empty() {
-        let seen = format!("anyone may read {}", list(readable_secrets.iter().cloned()));
+        let observation = format!("anyone may read {}", abbreviated_list(readable_secrets.iter().cloned()));
         findings.push(Finding::error(
             "acl",
-            seen,
+            observation,
             "secrets are exposed",
             "restrict them to the cluster's own credentials with streamkeeper zk setAcl -R",
         ));
@@ -80,11 +104,11 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     findings
 }
 
-fn list(names: impl Iterator<Item = String>) -> String {
+fn abbreviated_list(names: impl Iterator<Item = String>) -> String {
     let names: Vec<String> = names.collect();
     let more = names.len().saturating_sub(MAX_LISTED);
-    let named = names.iter().take(MAX_LISTED).cloned().collect::<Vec<_>>().join(", ");
-    if more > 0 { format!("{named} and {more} more") } else { named }
+    let entries = names.iter().take(MAX_LISTED).cloned().collect::<Vec<_>>().join(", ");
+    if more > 0 { format!("{entries} and {more} more") } else { entries }
 }
 
 #[cfg(test)]
@@ -95,41 +119,45 @@ mod tests {
     use super::super::finding::Severity;
     use super::*;
 
-    fn judged(znodes: ZnodeFacts) -> Vec<(Severity, &'static str, String)> {
+    fn findings_for(znodes: ZnodeFacts) -> Vec<(Severity, &'static str, String)> {
         let session = SessionFacts {
-            asked: Duration::ZERO,
+            requested: Duration::ZERO,
             granted: Duration::ZERO,
             reads: Vec::new(),
             writes: Ok(Vec::new()),
             clock: None,
         };
         let facts = Facts { znodes, session: Some(Ok(session)), ..Facts::new("1") };
-        judge(&facts).into_iter().map(|finding| (finding.severity, finding.check, finding.seen)).collect()
+        run_checks(&facts)
+            .into_iter()
+            .map(|finding| (finding.severity, finding.check, finding.observation))
+            .collect()
     }
 
     #[test]
     fn large_or_open_znodes_are_listed_up_to_a_limit() {
-        let there = ZnodeFacts { root: "/s".into(), there: true, count: 9, ..ZnodeFacts::default() };
-        assert!(judged(there.clone()).iter().all(|(severity, ..)| *severity == Severity::Ok));
+        let exists = ZnodeFacts { root: "/s".into(), exists: true, count: 9, ..ZnodeFacts::default() };
+        assert!(findings_for(exists.clone()).iter().all(|(severity, ..)| *severity == Severity::Ok));
         let bad = ZnodeFacts {
             large: vec![("/s/a".into(), 70 << 10)],
-            open: (0..9).map(|n| format!("/s/{n}")).collect(),
+            world_writable: (0..9).map(|n| format!("/s/{n}")).collect(),
             readable_secrets: vec!["/s/secrets/x".into()],
-            ..there
+            ..exists
         };
-        let told = judged(bad);
-        let of = |check: &str| {
-            told.iter()
-                .filter(|(_, of, _)| *of == check)
-                .map(|(s, _, seen)| (*s, seen.as_str()))
+        let findings = findings_for(bad);
+        let for_check = |check: &str| {
+            findings
+                .iter()
+                .filter(|(_, name, _)| *name == check)
+                .map(|(s, _, observation)| (*s, observation.as_str()))
                 .collect::<Vec<_>>()
         };
-        assert_eq!(of("size"), [(Severity::Warn, "over 64 KiB: /s/a (70 KiB)")]);
-        let acl = of("acl");
+        assert_eq!(for_check("size"), [(Severity::Warn, "over 64 KiB: /s/a (70 KiB)")]);
+        let acl = for_check("acl");
         assert!(acl[0].1.ends_with("/s/4 and 4 more"), "{acl:?}");
         assert_eq!(acl[1], (Severity::Error, "anyone may read /s/secrets/x"));
-        assert_eq!(judged(ZnodeFacts::default())[0].0, Severity::Warn);
-        let refused = judged(ZnodeFacts { refused: vec!["/s".into()], ..ZnodeFacts::default() });
-        assert_eq!(refused, [(Severity::Error, "acl", "these credentials cannot read /s".into())]);
+        assert_eq!(findings_for(ZnodeFacts::default())[0].0, Severity::Warn);
+        let unreadable = findings_for(ZnodeFacts { unreadable: vec!["/s".into()], ..ZnodeFacts::default() });
+        assert_eq!(unreadable, [(Severity::Error, "acl", "these credentials cannot read /s".into())]);
     }
 }

@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use super::facts::{Facts, host};
 use super::finding::Finding;
 
-pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
+pub(super) fn run_checks(facts: &Facts) -> Vec<Finding> {
     let job_managers = facts.job_managers.iter().map(|manager| manager.zone.as_deref());
     let servers = facts.servers.iter().map(|server| server_zone(facts, host(&server.address)));
-    let job_managers = count(job_managers).map(|zones| of_job_managers(&zones));
-    job_managers.into_iter().chain(count(servers).map(|zones| of_servers(&zones))).collect()
+    let job_managers = count_by_zone(job_managers).map(|zones| check_job_manager_zones(&zones));
+    job_managers.into_iter().chain(count_by_zone(servers).map(|zones| check_server_zones(&zones))).collect()
 }
 
 /// The configured zone of a ZooKeeper server, or else that of a process on its host.
@@ -25,7 +25,7 @@ fn server_zone<'a>(facts: &'a Facts, server: &str) -> Option<&'a str> {
 
 /// The number of processes in each zone. `None`: one has no label, or there are fewer than two, which other
 /// checks report.
-fn count<'a>(zones: impl Iterator<Item = Option<&'a str>>) -> Option<BTreeMap<&'a str, usize>> {
+fn count_by_zone<'a>(zones: impl Iterator<Item = Option<&'a str>>) -> Option<BTreeMap<&'a str, usize>> {
     let mut counts = BTreeMap::new();
     for zone in zones {
         *counts.entry(zone?).or_default() += 1;
@@ -33,20 +33,20 @@ fn count<'a>(zones: impl Iterator<Item = Option<&'a str>>) -> Option<BTreeMap<&'
     (counts.values().sum::<usize>() > 1).then_some(counts)
 }
 
-fn of_job_managers(zones: &BTreeMap<&str, usize>) -> Finding {
+fn check_job_manager_zones(zones: &BTreeMap<&str, usize>) -> Finding {
     let total: usize = zones.values().sum();
-    match zones.keys().next().filter(|_| zones.len() == 1) {
-        Some(zone) => Finding::warn(
+    match zones.keys().next() {
+        Some(zone) if zones.len() == 1 => Finding::warn(
             "zones",
             format!("all {total} JobManagers are in zone `{zone}`"),
             "if that zone fails, there is no leader: no checkpoint completes, and no task restarts",
             "run a standby JobManager in another zone",
         ),
-        None => Finding::ok("zones", format!("{total} JobManagers in {} zones", zones.len())),
+        _ => Finding::ok("zones", format!("{total} JobManagers in {} zones", zones.len())),
     }
 }
 
-fn of_servers(zones: &BTreeMap<&str, usize>) -> Finding {
+fn check_server_zones(zones: &BTreeMap<&str, usize>) -> Finding {
     let total: usize = zones.values().sum();
     let Some((zone, count)) = zones.iter().find(|(_, count)| total - **count <= total / 2) else {
         return Finding::ok("zones", format!("{total} ZooKeeper servers in {} zones", zones.len()));
@@ -77,10 +77,10 @@ mod tests {
         }
         facts.zookeeper_zones =
             configured.iter().map(|(host, zone)| ((*host).into(), (*zone).into())).collect();
-        judge(&facts)
+        run_checks(&facts)
             .into_iter()
-            .filter(|found| found.severity == Severity::Warn)
-            .map(|found| found.seen)
+            .filter(|finding| finding.severity == Severity::Warn)
+            .map(|finding| finding.observation)
             .collect()
     }
 

@@ -38,20 +38,21 @@ const ADMIN_PORT: u16 = 8080;
 const FOUR_LETTER_WORDS: [&str; 3] = ["srvr", "mntr", "conf"];
 
 /// Collects all facts from ZooKeeper.
-pub(super) fn zookeeper(facts: &mut Facts, options: &Options, layout: &Layout) {
-    let (quorum, asked) = (options.quorum.as_str(), options.session_timeout);
+pub(super) fn collect(facts: &mut Facts, options: &Options, layout: &Layout) {
+    let (quorum, requested) = (options.quorum.as_str(), options.session_timeout);
     let (servers, chroot) = quorum.split_at(quorum.find('/').unwrap_or(quorum.len()));
     let addresses = servers.split(',').map(str::trim).filter(|server| !server.is_empty());
-    facts.servers = addresses.take(MAX_SERVERS).map(|address| server(address, options)).collect();
+    facts.servers = addresses.take(MAX_SERVERS).map(|address| probe_server(address, options)).collect();
     let Some(reachable) = facts.servers.iter().find(|server| server.unreachable.is_none()) else { return };
-    let login = |mut client: Client| {
+
+    let authenticate = |mut client: Client| {
         if let Some((user, password)) = &options.digest {
             client.auth("digest", format!("{user}:{password}").as_bytes())?;
         }
         Ok(client)
     };
-    let mut client = match connect_by(&format!("{}{chroot}", reachable.address), asked, &options.security)
-        .and_then(login)
+    let mut client = match connect_by(&format!("{}{chroot}", reachable.address), requested, &options.security)
+        .and_then(authenticate)
     {
         Ok(client) => client,
         Err(error) => {
@@ -59,17 +60,19 @@ pub(super) fn zookeeper(facts: &mut Facts, options: &Options, layout: &Layout) {
             return;
         }
     };
-    facts.ensemble = ensemble(&mut client);
-    facts.znodes = znodes(&mut client, layout);
-    facts.session = Some(session(&mut client, asked, layout, facts.znodes.there).map_err(|e| e.to_string()));
-    facts.job_managers = job_managers(&mut client, layout).unwrap_or_default();
-    facts.task_managers = task_managers(&mut client, layout).unwrap_or_default();
-    facts.statements = statements(&mut client, layout).unwrap_or_default();
+
+    facts.ensemble = read_ensemble(&mut client);
+    facts.znodes = scan_znodes(&mut client, layout);
+    facts.session =
+        Some(probe_session(&mut client, requested, layout, facts.znodes.exists).map_err(|e| e.to_string()));
+    facts.job_managers = read_job_managers(&mut client, layout).unwrap_or_default();
+    facts.task_managers = read_task_managers(&mut client, layout).unwrap_or_default();
+    facts.statements = read_statements(&mut client, layout).unwrap_or_default();
     // If closing fails, the session expires.
     let _ = client.close();
 }
 
-fn server(address: &str, options: &Options) -> ServerFacts {
+fn probe_server(address: &str, options: &Options) -> ServerFacts {
     let unreachable = match connect_by(address, options.session_timeout, &options.security) {
         Ok(client) => {
             let _ = client.close();
@@ -77,128 +80,148 @@ fn server(address: &str, options: &Options) -> ServerFacts {
         }
         Err(error) => Some(error.to_string()),
     };
-    let ask = |word| {
-        let answer = four_letter_word(address, word, options.security.tls.as_ref()).ok()?;
-        let known = answer.contains('\n') && !answer.contains("is not executed because");
-        known.then_some(answer)
+
+    let send_word = |word| {
+        let response = four_letter_word(address, word, options.security.tls.as_ref()).ok()?;
+        let is_valid = response.contains('\n') && !response.contains("is not executed because");
+        is_valid.then_some(response)
     };
-    let words = match unreachable {
-        None => FOUR_LETTER_WORDS.iter().map(|word| (*word, ask(word))).collect(),
+    let four_letter_responses = match unreachable {
+        None => FOUR_LETTER_WORDS.iter().map(|word| (*word, send_word(word))).collect(),
         // A member without a leader accepts no sessions, but `srvr` reports why.
-        Some(_) => [("srvr", ask("srvr"))].into(),
+        Some(_) => [("srvr", send_word("srvr"))].into(),
     };
-    ServerFacts { address: address.to_owned(), unreachable, words, purge_interval: purge_interval(address) }
+    ServerFacts {
+        address: address.to_owned(),
+        unreachable,
+        four_letter_responses,
+        purge_interval: purge_interval(address),
+    }
 }
 
 /// Reads `autopurge.purgeInterval` from the admin server. Apache ZooKeeper's default of 0 disables purging.
 fn purge_interval(address: &str) -> Option<i64> {
     let client = blocking::Client::new(ClientSettings::new(Duration::from_secs(2), trusting(None)), 1 << 20);
     let url = format!("http://{}:{ADMIN_PORT}/commands/initial_configuration", host(address));
-    let answer = client.ask(Request::get(url).body(Body::empty()).ok()?).ok()?;
-    let answer: Value = serde_json::from_slice(&answer.body).ok()?;
-    let written = answer["initial_configuration"].as_str()?;
-    let port = |line: &str| Some(line.strip_prefix("clientPort=")?.trim() == address.rsplit(':').next()?);
+    let response = client.ask(Request::get(url).body(Body::empty()).ok()?).ok()?;
+    let response: Value = serde_json::from_slice(&response.body).ok()?;
+    let configuration = response["initial_configuration"].as_str()?;
+
+    let has_same_port =
+        |line: &str| Some(line.strip_prefix("clientPort=")?.trim() == address.rsplit(':').next()?);
     // The admin server may belong to another ZooKeeper on the same host.
-    if written.lines().find_map(port) == Some(false) {
+    if configuration.lines().find_map(has_same_port) == Some(false) {
         return None;
     }
-    let said =
-        written.lines().find_map(|line| line.strip_prefix("autopurge.purgeInterval=")?.trim().parse().ok());
-    Some(said.unwrap_or(0))
+    let interval = configuration
+        .lines()
+        .find_map(|line| line.strip_prefix("autopurge.purgeInterval=")?.trim().parse().ok());
+    Some(interval.unwrap_or(0))
 }
 
-/// The servers of `/zookeeper/config`, as dynamic configuration writes them: `server.1=host:2888:3888:participant;2181`.
-fn ensemble(client: &mut Client) -> Vec<EnsembleMember> {
+/// Reads the members from `/zookeeper/config`, whose lines are like
+/// `server.1=host:2888:3888:participant;2181`.
+fn read_ensemble(client: &mut Client) -> Vec<EnsembleMember> {
     let Ok((Some(text), _)) = client.get_data("/zookeeper/config", false) else { return Vec::new() };
     let text = String::from_utf8_lossy(&text).into_owned();
-    members(&text)
+    parse_members(&text)
 }
 
-fn members(text: &str) -> Vec<EnsembleMember> {
+fn parse_members(text: &str) -> Vec<EnsembleMember> {
     let servers = text.lines().filter_map(|line| line.strip_prefix("server.")?.split_once('='));
     servers
         .map(|(id, spec)| EnsembleMember { id: id.to_owned(), observer: spec.contains(":observer") })
         .collect()
 }
 
-fn session(
+fn probe_session(
     client: &mut Client,
-    asked: Duration,
+    requested: Duration,
     layout: &Layout,
-    there: bool,
+    exists: bool,
 ) -> Result<SessionFacts, Error> {
-    let parent = if there { layout.base() } else { "/" };
+    let parent = if exists { layout.base() } else { "/" };
     let reads = read_latencies(client, "/")?;
     let writes = write_latencies(client, parent).map_err(|error| format!("below {parent}: {error}"));
-    Ok(SessionFacts { asked, granted: client.session_timeout(), clock: clock(client, parent), reads, writes })
+    Ok(SessionFacts {
+        requested,
+        granted: client.session_timeout(),
+        clock: measure_clock_skew(client, parent),
+        reads,
+        writes,
+    })
 }
 
 /// Measures the server's clock minus the local clock from a znode's timestamp. Also returns the error bound.
-fn clock(client: &mut Client, parent: &str) -> Option<(i64, i64)> {
-    let (before, began) = (chrono::Utc::now().timestamp_millis(), Instant::now());
+fn measure_clock_skew(client: &mut Client, parent: &str) -> Option<(i64, i64)> {
+    let (before, started_at) = (chrono::Utc::now().timestamp_millis(), Instant::now());
     let path = scratch(client, parent).ok()?;
-    let took = i64::try_from(began.elapsed().as_millis()).ok()?;
+    let elapsed = i64::try_from(started_at.elapsed().as_millis()).ok()?;
     let stat = client.exists(&path, false).ok()??;
     let _ = client.delete(&path, -1);
-    Some((stat.ctime - (before + took / 2), took / 2 + 1))
+    Some((stat.ctime - (before + elapsed / 2), elapsed / 2 + 1))
 }
 
 /// Every znode of the cluster, breadth first.
-fn znodes(client: &mut Client, layout: &Layout) -> ZnodeFacts {
+fn scan_znodes(client: &mut Client, layout: &Layout) -> ZnodeFacts {
     let root = layout.base().to_owned();
     let mut facts = ZnodeFacts { root: root.clone(), ..ZnodeFacts::default() };
-    let mut waiting = VecDeque::from([root.clone()]);
+    let mut queue = VecDeque::from([root.clone()]);
     let secrets = format!("{root}/secrets/");
+
     // A client that cannot read the parent cannot create the cluster's root either.
-    let above = root.rsplit_once('/').map_or("", |(above, _)| above);
-    if !above.is_empty()
-        && client.get_children2(above, false).is_err_and(|error| error.code() == Some(Code::NoAuth))
+    let parent = root.rsplit_once('/').map_or("", |(parent, _)| parent);
+    if !parent.is_empty()
+        && client.get_children2(parent, false).is_err_and(|error| error.code() == Some(Code::NoAuth))
     {
-        facts.refused.push(above.to_owned());
+        facts.unreadable.push(parent.to_owned());
     }
-    while let Some(path) = waiting.pop_front() {
+
+    while let Some(path) = queue.pop_front() {
         if facts.count >= MAX_ZNODES {
-            facts.more = true;
+            facts.is_truncated = true;
             break;
         }
         let (children, stat) = match client.get_children2(&path, false) {
             Ok(found) => found,
             Err(error) if error.code() == Some(Code::NoAuth) => {
-                facts.refused.push(path);
+                facts.unreadable.push(path);
                 continue;
             }
             // The znode was deleted during the scan, or never existed.
             Err(Error::Refused { .. }) => continue,
             Err(error) => {
-                facts.unread = Some(format!("{path}: {error}"));
+                facts.scan_error = Some(format!("{path}: {error}"));
                 break;
             }
         };
-        facts.there = true;
+
+        facts.exists = true;
         facts.count += 1;
         if stat.data_length > LARGE_ZNODE_BYTES {
             facts.large.push((path.clone(), stat.data_length));
         }
         if children.len() > MANY_CHILDREN {
-            facts.wide.push((path.clone(), children.len()));
+            facts.with_many_children.push((path.clone(), children.len()));
         }
+
         if let Ok((acls, _)) = client.get_acl(&path) {
             let anyone = acls.iter().filter(|acl| &*acl.id.scheme == "world" && &*acl.id.id == "anyone");
-            let may = anyone.fold(0, |all, acl| all | acl.perms);
-            if may & !perms::READ != 0 {
-                facts.open.push(path.clone());
+            let permissions = anyone.fold(0, |all, acl| all | acl.perms);
+            if permissions & !perms::READ != 0 {
+                facts.world_writable.push(path.clone());
             }
-            if may & perms::READ != 0 && path.starts_with(&secrets) {
+            if permissions & perms::READ != 0 && path.starts_with(&secrets) {
                 facts.readable_secrets.push(path.clone());
             }
         }
-        waiting.extend(children.into_iter().map(|child| format!("{path}/{child}")));
+        queue.extend(children.into_iter().map(|child| format!("{path}/{child}")));
     }
     facts
 }
 
 /// The JSON documents of a znode's children, with their creation times.
-fn documents(client: &mut Client, parent: &str) -> Result<Vec<(Value, i64)>, Error> {
+fn read_child_documents(client: &mut Client, parent: &str) -> Result<Vec<(Value, i64)>, Error> {
     let mut documents = Vec::new();
     for child in client.get_children(parent, false)?.iter().take(MAX_ZNODES) {
         let Ok((Some(text), stat)) = client.get_data(&format!("{parent}/{child}"), false) else { continue };
@@ -209,55 +232,55 @@ fn documents(client: &mut Client, parent: &str) -> Result<Vec<(Value, i64)>, Err
     Ok(documents)
 }
 
-fn text(document: &Value, key: &str) -> String {
+fn string_field(document: &Value, key: &str) -> String {
     document[key].as_str().unwrap_or_default().to_owned()
 }
 
-fn job_managers(client: &mut Client, layout: &Layout) -> Result<Vec<JobManagerFacts>, Error> {
-    let of = |(document, _): &(Value, i64)| JobManagerFacts {
-        id: text(document, "id"),
-        rpc_address: text(document, "rpc_address"),
-        rest_address: text(document, "rest_address"),
+fn read_job_managers(client: &mut Client, layout: &Layout) -> Result<Vec<JobManagerFacts>, Error> {
+    let to_facts = |(document, _): &(Value, i64)| JobManagerFacts {
+        id: string_field(document, "id"),
+        rpc_address: string_field(document, "rpc_address"),
+        rest_address: string_field(document, "rest_address"),
         ..JobManagerFacts::default()
     };
-    Ok(documents(client, &layout.latches())?.iter().map(of).collect())
+    Ok(read_child_documents(client, &layout.latches())?.iter().map(to_facts).collect())
 }
 
-fn task_managers(client: &mut Client, layout: &Layout) -> Result<Vec<TaskManagerFacts>, Error> {
-    let of = |(document, made): &(Value, i64)| TaskManagerFacts {
-        id: text(document, "id"),
-        address: text(document, "data_address"),
+fn read_task_managers(client: &mut Client, layout: &Layout) -> Result<Vec<TaskManagerFacts>, Error> {
+    let to_facts = |(document, created_ms): &(Value, i64)| TaskManagerFacts {
+        id: string_field(document, "id"),
+        address: string_field(document, "data_address"),
         zone: document["details"]["zone"].as_str().map(str::to_owned),
         slots: document["slots"].as_i64().unwrap_or_default(),
         version: streamkeeper_cluster::describe_release(&document["details"]).unwrap_or_default(),
         rejection: document["details"]["rejected"].as_str().map(str::to_owned),
-        ahead_ms: document["started_ms"].as_i64().unwrap_or_default() - made,
+        ahead_ms: document["started_ms"].as_i64().unwrap_or_default() - created_ms,
         warning: document["details"]["warning"].as_str().map(str::to_owned),
-        left_behind: super::stuck_tasks::of(&document["details"]),
+        stuck_tasks: super::stuck_tasks::describe_all(&document["details"]),
     };
-    Ok(documents(client, &layout.task_managers())?.iter().map(of).collect())
+    Ok(read_child_documents(client, &layout.task_managers())?.iter().map(to_facts).collect())
 }
 
 /// The statements of the catalog and of the jobs that have not ended.
-fn statements(client: &mut Client, layout: &Layout) -> Result<Vec<String>, Error> {
+fn read_statements(client: &mut Client, layout: &Layout) -> Result<Vec<String>, Error> {
     let mut statements = Vec::new();
     for database in client.get_children(&layout.catalog(), false)? {
-        let objects = documents(client, &layout.database(&database))?;
-        statements.extend(objects.iter().map(|(object, _)| text(object, "statement")));
+        let objects = read_child_documents(client, &layout.database(&database))?;
+        statements.extend(objects.iter().map(|(object, _)| string_field(object, "statement")));
     }
     for job in client.get_children(&layout.jobs(), false)?.iter().take(MAX_ZNODES) {
         let Ok((Some(spec), _)) = client.get_data(&layout.job_document(job, JobPart::Spec), false) else {
             continue;
         };
         let Ok(spec) = serde_json::from_slice::<Value>(&spec) else { continue };
-        let of_job = spec["statements"].as_array().into_iter().flatten();
-        statements.extend(of_job.filter_map(|statement| Some(statement.as_str()?.to_owned())));
+        let job_statements = spec["statements"].as_array().into_iter().flatten();
+        statements.extend(job_statements.filter_map(|statement| Some(statement.as_str()?.to_owned())));
     }
     Ok(statements)
 }
 
 /// The median and the maximum of sorted samples.
-pub(super) fn middle_and_worst(sorted: &[f64]) -> (f64, f64) {
+pub(super) fn median_and_max(sorted: &[f64]) -> (f64, f64) {
     (median(sorted), sorted.last().copied().unwrap_or(0.0))
 }
 
@@ -272,8 +295,8 @@ mod tests {
             "server.1=a:2888:3888:participant;0.0.0.0:2181\nserver.2=b:2888:3888:observer;2181\nversion=0";
         let expected = [("1", false), ("2", true)];
         let expected = expected.map(|(id, observer)| EnsembleMember { id: id.into(), observer });
-        assert_eq!(members(text), expected);
-        assert!(members("").is_empty());
+        assert_eq!(parse_members(text), expected);
+        assert!(parse_members("").is_empty());
     }
 
     #[test]
@@ -282,18 +305,19 @@ mod tests {
         let keeper = Keeper::start(ServerOptions::default()).expect("a keeper");
         let address = keeper.client_address().expect("an address").to_string();
         let (mut facts, layout) = (Facts::new("0"), Layout::default());
-        let asked = Duration::from_secs(10);
-        let options = Options { session_timeout: asked, ..Options::new(format!("{address},127.0.0.1:1")) };
-        zookeeper(&mut facts, &options, &layout);
+        let requested = Duration::from_secs(10);
+        let options =
+            Options { session_timeout: requested, ..Options::new(format!("{address},127.0.0.1:1")) };
+        collect(&mut facts, &options, &layout);
         let server = &facts.servers[0];
         assert_eq!((server.unreachable.as_deref(), server.mode()), (None, Some("standalone")));
         assert!(server.version().is_some_and(|version| version.starts_with("3.9")));
         assert!(facts.servers[1].unreachable.is_some());
         let session = facts.session.expect("one").expect("a session");
-        assert_eq!((session.granted, session.writes.map(|writes| writes.len())), (asked, Ok(20)));
-        assert!(session.clock.is_some_and(|(off, within)| off.abs() <= within + 1_000));
-        assert!(!facts.znodes.there && facts.job_managers.is_empty());
-        let mut client = connect(&address, asked).expect("a session");
+        assert_eq!((session.granted, session.writes.map(|writes| writes.len())), (requested, Ok(20)));
+        assert!(session.clock.is_some_and(|(skew, error_bound)| skew.abs() <= error_bound + 1_000));
+        assert!(!facts.znodes.exists && facts.job_managers.is_empty());
+        let mut client = connect(&address, requested).expect("a session");
         assert_eq!(client.get_children("/", false).expect("children"), ["zookeeper"]);
     }
 }

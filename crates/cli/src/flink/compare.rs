@@ -16,16 +16,16 @@ use streamkeeper_sql::session::{PlannedJob, Session};
 use streamkeeper_types::schema::Field;
 
 use super::difference::{self, Difference, Row};
-use super::gateway::{Error, ZONE};
+use super::gateway::{Error, TIME_ZONE_KEY};
 use super::http::FlinkHttpClient;
-use super::plan::{ComparisonPlanner, PlannedQuery, StatementAction, order, targets};
-use super::queries::only_queries;
-use super::report::{report, tell_of_types};
+use super::plan::{ComparisonPlanner, PlannedQuery, StatementAction, insert_targets, sort_columns};
+use super::queries::reduce_inserts_to_queries;
+use super::report::{report, report_type_mismatches};
 use super::rows::RowCollector;
 use super::script::TranslatedStatement;
-use super::session::{FlinkSession, Script, interruption};
+use super::session::{FlinkSession, Script, install_interrupt_handler};
 use crate::Failure;
-use crate::commands::sql::{read_script, start};
+use crate::commands::sql::{read_script, start_job};
 use crate::configuration::load_configuration;
 use crate::output::{print, progress};
 
@@ -65,63 +65,69 @@ pub(crate) fn compare(args: &CompareArgs) -> Result<(), Failure> {
     let parallelism = args.parallelism.map(|parallelism| format!("parallelism.default={parallelism}"));
     let set: Vec<String> = args.set.iter().cloned().chain(parallelism).collect();
     let config = load_configuration(&set)?;
-    let whole = Script::new(read_script(args.file.as_deref(), args.execute.as_deref())?)?;
-    let script = whole.with_text(only_queries(&whole.text, &whole.statements))?;
-    let translated = script.translated(&config)?;
+    let original = Script::new(read_script(args.file.as_deref(), args.execute.as_deref())?)?;
+    let script = original.with_text(reduce_inserts_to_queries(&original.text, &original.statements))?;
+    let translated = script.translate(&config)?;
     let http = FlinkHttpClient::new(&args.target, &config).map_err(Failure::usage)?;
+
     let mut session = script.session(config.clone());
-    let mut plan = ComparisonPlanner { script: &script, session: &mut session, written: HashMap::new() };
-    let targets = targets(&whole);
-    let parts: Vec<StatementAction> = script
+    let mut plan =
+        ComparisonPlanner { script: &script, session: &mut session, written_tables: HashMap::new() };
+    let targets = insert_targets(&original);
+    let actions: Vec<StatementAction> = script
         .statements
         .iter()
-        .map(|statement| plan.part(statement, targets.get(&statement.span.start)))
+        .map(|statement| plan.plan_statement(statement, targets.get(&statement.span.start)))
         .collect::<Result<_, _>>()
         .map_err(|error| script.reject(&error))?;
-    if !parts.iter().any(|part| matches!(part, StatementAction::Compare(_))) {
+    if !actions.iter().any(|action| matches!(action, StatementAction::Compare(_))) {
         return Err(Failure::usage(
             "the script has neither a SELECT nor an INSERT: there is nothing to compare",
         ));
     }
+
     let properties = script.properties(&config, &set)?;
-    let interrupted = interruption()?;
+    let interrupted = install_interrupt_handler()?;
     // Use a fresh session, so that settings change in script order.
     let mut session = script.session(config);
     let remote = FlinkSession::open(http, &properties, interrupted.clone())?;
+
     let (mut total, mut equal, mut failed) = (0, 0, 0);
-    for ((statement, translated), part) in script.statements.iter().zip(&translated).zip(parts) {
-        let mut both = EnginePair { remote: &remote, session: &mut session, interrupted: &interrupted };
-        let explain = |error| FlinkSession::explain(&script, statement, translated, error);
-        let query = match part {
+    for ((statement, translated), action) in script.statements.iter().zip(&translated).zip(actions) {
+        let mut engines = EnginePair { remote: &remote, session: &mut session, interrupted: &interrupted };
+        let explain = |error| FlinkSession::locate_error(&script, statement, translated, error);
+        let query = match action {
             StatementAction::Skip => continue,
-            StatementAction::Do => {
-                both.execute(&statement.node, translated).map_err(explain)?;
+            StatementAction::Execute => {
+                engines.execute(&statement.node, translated).map_err(explain)?;
                 continue;
             }
             StatementAction::Compare(query) => query,
         };
+
         total += 1;
-        let title = format!("{}: {}", script.place(statement.line), query.title);
+        let title = format!("{}: {}", script.location(statement.line), query.title);
         let order = match &statement.node {
-            Statement::Query(ast) => order(ast, &query.columns),
+            Statement::Query(ast) => sort_columns(ast, &query.columns),
             _ => Vec::new(),
         };
         let columns = query.columns.clone();
-        let compared = both.compare(*query, translated, &order);
+        let compared = engines.compare(*query, translated, &order);
         if interrupted.load(Ordering::Relaxed) {
             return Err(Error::Interrupted.into());
         }
         match compared.map_err(explain) {
             Ok(difference) => {
-                equal += usize::from(difference.is_none());
+                equal += usize::from(difference.is_empty());
                 print(&report(&title, &columns, &difference))?;
             }
             Err(failure) => {
                 failed += 1;
-                crate::output::screen::tell(&format!("{title}: not compared\n{}", failure.message));
+                crate::output::screen::print_message(&format!("{title}: not compared\n{}", failure.message));
             }
         }
     }
+
     if equal == total {
         return Ok(());
     }
@@ -147,7 +153,7 @@ impl EnginePair<'_> {
     fn execute(&mut self, statement: &Statement, translated: &TranslatedStatement) -> Result<(), Error> {
         match statement {
             // The time zone is sent with each statement instead.
-            Statement::Set(Some((key, value))) if key == ZONE => {
+            Statement::Set(Some((key, value))) if key == TIME_ZONE_KEY => {
                 self.session.set(key, value).map_err(Failure::usage)?;
                 return Ok(());
             }
@@ -156,10 +162,13 @@ impl EnginePair<'_> {
         }
         self.remote.prepare(translated, self.session)?;
         if let Some(text) = &translated.text {
-            self.remote.gateway.execute(text, &self.remote.settings(self.session))?.pages(|_| Ok(true))?;
+            self.remote
+                .gateway
+                .execute(text, &self.remote.settings(self.session))?
+                .for_each_page(|_| Ok(true))?;
         }
         if matches!(statement, Statement::Reset(_)) {
-            self.remote.gateway.give_instants()?;
+            self.remote.gateway.use_utc_instants()?;
         }
         Ok(())
     }
@@ -171,19 +180,19 @@ impl EnginePair<'_> {
         order: &[usize],
     ) -> Result<Difference, Error> {
         let PlannedQuery { columns, job, config, rows, .. } = query;
-        self.here(job, &config)?;
-        let (here, is_ordered) = rows.finish(&columns, &config)?;
-        let (there, is_ordered_there) = self.there(translated, &columns, &config)?;
-        let order = if is_ordered && is_ordered_there { order } else { &[] };
-        Ok(difference::compare(&columns, here, there, order))
+        self.run_locally(job, &config)?;
+        let (local_rows, is_ordered) = rows.finish(&columns, &config)?;
+        let (flink_rows, is_ordered_in_flink) = self.run_in_flink(translated, &columns, &config)?;
+        let order = if is_ordered && is_ordered_in_flink { order } else { &[] };
+        Ok(difference::compare(&columns, local_rows, flink_rows, order))
     }
 
-    fn here(&self, job: PlannedJob, config: &Config) -> Result<(), Failure> {
+    fn run_locally(&self, job: PlannedJob, config: &Config) -> Result<(), Failure> {
         let mut config = config.clone();
         // A restart would collect duplicate rows.
         config.set("restart-strategy.type", "none").map_err(Failure::usage)?;
-        let (_, job) = start(job, &config, None, true)?;
-        progress::follow(&job, true, || self.interrupted.load(Ordering::Relaxed));
+        let (_, job) = start_job(job, &config, None, true)?;
+        progress::wait_with_progress(&job, true, || self.interrupted.load(Ordering::Relaxed));
         match job.wait() {
             Ok(JobStatus::Finished) => Ok(()),
             Ok(status) => Err(Failure::job(format!("the query ended as {status:?} in Streamkeeper"))),
@@ -191,7 +200,7 @@ impl EnginePair<'_> {
         }
     }
 
-    fn there(
+    fn run_in_flink(
         &self,
         translated: &TranslatedStatement,
         columns: &[Field],
@@ -199,10 +208,12 @@ impl EnginePair<'_> {
     ) -> Result<(Vec<Row>, bool), Error> {
         self.remote.prepare(translated, self.session)?;
         let Some(text) = &translated.text else { return Ok((Vec::new(), true)) };
-        self.remote.run(self.session, |settings| self.rows(text, settings, columns, config))
+        self.remote.run_with_batch_fallback(self.session, |settings| {
+            self.fetch_rows(text, settings, columns, config)
+        })
     }
 
-    fn rows(
+    fn fetch_rows(
         &self,
         text: &str,
         settings: &BTreeMap<String, String>,
@@ -210,9 +221,9 @@ impl EnginePair<'_> {
         config: &Config,
     ) -> Result<(Vec<Row>, bool), Error> {
         let max_rows = usize::try_from(config.integer(MAX_RESULT_ROWS)).unwrap_or(usize::MAX);
-        let (rows, mut found) = (RowCollector::default(), None);
-        self.remote.gateway.execute(text, settings)?.pages(|page| {
-            if found.is_none() {
+        let (rows, mut flink_columns) = (RowCollector::default(), None);
+        self.remote.gateway.execute(text, settings)?.for_each_page(|page| {
+            if flink_columns.is_none() {
                 if page.columns.len() != columns.len() {
                     return Err(Failure::job(format!(
                         "Flink returns {} columns, but Streamkeeper returns {}",
@@ -220,13 +231,13 @@ impl EnginePair<'_> {
                         columns.len()
                     )));
                 }
-                tell_of_types(columns, &page.columns);
+                report_type_mismatches(columns, &page.columns);
                 rows.begin(&page.columns, max_rows).map_err(Failure::job)?;
-                found = Some(page.columns.clone());
+                flink_columns = Some(page.columns.clone());
             }
             rows.rows(page.rows).map_err(Failure::job)?;
             Ok(true)
         })?;
-        Ok(rows.finish(&found.unwrap_or_default(), config)?)
+        Ok(rows.finish(&flink_columns.unwrap_or_default(), config)?)
     }
 }

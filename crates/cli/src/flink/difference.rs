@@ -18,15 +18,15 @@ pub(super) type Row = Vec<Option<String>>;
 /// How the values of a column are compared.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum ColumnComparison {
-    Exactly,
+    Exact,
     /// Numerically, with this relative tolerance.
-    Nearly(f64),
+    Approximate(f64),
     /// Exactly, after sorting map entries.
-    Entries,
+    SortedEntries,
 }
 
 impl ColumnComparison {
-    fn of(column: &Field) -> Self {
+    fn for_column(column: &Field) -> Self {
         fn has_entries(kind: &TypeKind) -> bool {
             match kind {
                 TypeKind::Map(..) | TypeKind::Multiset(_) => true,
@@ -36,10 +36,10 @@ impl ColumnComparison {
             }
         }
         match &column.data_type.kind {
-            TypeKind::Double => Self::Nearly(DOUBLE_TOLERANCE),
-            TypeKind::Float => Self::Nearly(FLOAT_TOLERANCE),
-            kind if has_entries(kind) => Self::Entries,
-            _ => Self::Exactly,
+            TypeKind::Double => Self::Approximate(DOUBLE_TOLERANCE),
+            TypeKind::Float => Self::Approximate(FLOAT_TOLERANCE),
+            kind if has_entries(kind) => Self::SortedEntries,
+            _ => Self::Exact,
         }
     }
 }
@@ -49,131 +49,147 @@ impl ColumnComparison {
 pub(super) struct Difference {
     pub(super) equal: usize,
     /// The rows that only one engine returned, in their original order.
-    pub(super) only_here: Vec<Row>,
-    pub(super) only_there: Vec<Row>,
+    pub(super) only_local: Vec<Row>,
+    pub(super) only_in_flink: Vec<Row>,
     /// The index of the first row at which the sort orders differ.
-    pub(super) misplaced: Option<usize>,
+    pub(super) first_out_of_order: Option<usize>,
 }
 
 impl Difference {
-    pub(super) fn is_none(&self) -> bool {
-        self.only_here.is_empty() && self.only_there.is_empty() && self.misplaced.is_none()
+    pub(super) fn is_empty(&self) -> bool {
+        self.only_local.is_empty() && self.only_in_flink.is_empty() && self.first_out_of_order.is_none()
     }
 }
 
 /// Compares two final results. `order` lists their sort columns, and is empty if they are unordered.
-pub(super) fn compare(columns: &[Field], here: Vec<Row>, there: Vec<Row>, order: &[usize]) -> Difference {
-    let compared: Vec<ColumnComparison> = columns.iter().map(ColumnComparison::of).collect();
-    let [here, there] = [here, there].map(|mut rows| {
+pub(super) fn compare(columns: &[Field], local: Vec<Row>, flink: Vec<Row>, order: &[usize]) -> Difference {
+    let comparison: Vec<ColumnComparison> = columns.iter().map(ColumnComparison::for_column).collect();
+    let [local, flink] = [local, flink].map(|mut rows| {
         for row in &mut rows {
-            let maps =
-                compared.iter().zip(row).filter(|(compared, _)| **compared == ColumnComparison::Entries);
-            maps.for_each(|(_, value)| *value = value.as_deref().map(in_order));
+            let maps = comparison
+                .iter()
+                .zip(row)
+                .filter(|(comparison, _)| **comparison == ColumnComparison::SortedEntries);
+            maps.for_each(|(_, value)| *value = value.as_deref().map(sort_map_entries));
         }
         rows
     });
-    let misplaced = here.iter().zip(&there).position(|(here, there)| {
-        !order.iter().all(|column| are_equal(compared[*column], &here[*column], &there[*column]))
+
+    let first_out_of_order = local.iter().zip(&flink).position(|(local, flink)| {
+        !order.iter().all(|column| are_equal(comparison[*column], &local[*column], &flink[*column]))
     });
-    let total = here.len();
-    let (here, there) = without_equal(here, there);
-    let (only_here, only_there) = without_near(&compared, here, there);
-    let equal = total - only_here.len();
+
+    let total = local.len();
+    let (local, flink) = remove_exact_matches(local, flink);
+    let (only_local, only_in_flink) = remove_approximate_matches(&comparison, local, flink);
+    let equal = total - only_local.len();
     // Order is comparable only if both results have the same rows.
-    let misplaced = misplaced.filter(|_| only_here.is_empty() && only_there.is_empty());
-    Difference { equal, only_here, only_there, misplaced }
+    let first_out_of_order =
+        if only_local.is_empty() && only_in_flink.is_empty() { first_out_of_order } else { None };
+    Difference { equal, only_local, only_in_flink, first_out_of_order }
 }
 
-fn are_equal(compared: ColumnComparison, a: &Option<String>, b: &Option<String>) -> bool {
-    match (compared, a, b) {
-        (ColumnComparison::Nearly(tolerance), Some(a), Some(b)) => {
-            a == b || are_near(tolerance, number(a), number(b))
+fn are_equal(comparison: ColumnComparison, a: &Option<String>, b: &Option<String>) -> bool {
+    match (comparison, a, b) {
+        (ColumnComparison::Approximate(tolerance), Some(a), Some(b)) => {
+            a == b || within_tolerance(tolerance, parse_number(a), parse_number(b))
         }
         _ => a == b,
     }
 }
 
-fn are_near(tolerance: f64, a: f64, b: f64) -> bool {
+fn within_tolerance(tolerance: f64, a: f64, b: f64) -> bool {
     (a - b).abs() <= tolerance * a.abs().max(b.abs())
 }
 
-fn number(text: &str) -> f64 {
+fn parse_number(text: &str) -> f64 {
     text.parse().unwrap_or(f64::NAN)
 }
 
 /// Removes the rows that both results contain.
-fn without_equal(here: Vec<Row>, there: Vec<Row>) -> (Vec<Row>, Vec<Row>) {
+fn remove_exact_matches(local: Vec<Row>, flink: Vec<Row>) -> (Vec<Row>, Vec<Row>) {
     let count = |rows: &[Row]| {
         let mut counts: HashMap<Row, usize> = HashMap::new();
         rows.iter().for_each(|row| *counts.entry(row.clone()).or_default() += 1);
         counts
     };
-    let (mut of_here, mut of_there) = (count(&here), count(&there));
-    let rest = |rows: Vec<Row>, other: &mut HashMap<Row, usize>| {
-        let is_alone = |row: &Row| match other.get_mut(row) {
+    let (mut local_counts, mut flink_counts) = (count(&local), count(&flink));
+    let unmatched = |rows: Vec<Row>, other: &mut HashMap<Row, usize>| {
+        let is_unmatched = |row: &Row| match other.get_mut(row) {
             Some(left) if *left > 0 => {
                 *left -= 1;
                 false
             }
             _ => true,
         };
-        rows.into_iter().filter(is_alone).collect()
+        rows.into_iter().filter(is_unmatched).collect()
     };
-    (rest(here, &mut of_there), rest(there, &mut of_here))
+    (unmatched(local, &mut flink_counts), unmatched(flink, &mut local_counts))
 }
 
 /// Removes the rows that match within the floating-point tolerance.
-fn without_near(compared: &[ColumnComparison], here: Vec<Row>, there: Vec<Row>) -> (Vec<Row>, Vec<Row>) {
-    let near: Vec<(usize, f64)> = compared
+fn remove_approximate_matches(
+    comparison: &[ColumnComparison],
+    local: Vec<Row>,
+    flink: Vec<Row>,
+) -> (Vec<Row>, Vec<Row>) {
+    let tolerances: Vec<(usize, f64)> = comparison
         .iter()
         .enumerate()
-        .filter_map(|(at, compared)| {
-            if let ColumnComparison::Nearly(tolerance) = compared { Some((at, *tolerance)) } else { None }
+        .filter_map(|(index, comparison)| {
+            if let ColumnComparison::Approximate(tolerance) = comparison {
+                Some((index, *tolerance))
+            } else {
+                None
+            }
         })
         .collect();
-    if near.is_empty() || here.is_empty() || there.is_empty() {
-        return (here, there);
+    if tolerances.is_empty() || local.is_empty() || flink.is_empty() {
+        return (local, flink);
     }
+
     // Group rows that are equal in all other columns and have NULLs in the same columns.
     let mut groups: HashMap<Vec<Option<&str>>, [Vec<usize>; 2]> = HashMap::new();
-    for (side, rows) in [&here, &there].into_iter().enumerate() {
-        for (at, row) in rows.iter().enumerate() {
-            let value = |(compared, value): (&ColumnComparison, &'_ Option<String>)| match compared {
-                ColumnComparison::Nearly(_) => value.as_ref().map(|_| ""),
+    for (side, rows) in [&local, &flink].into_iter().enumerate() {
+        for (index, row) in rows.iter().enumerate() {
+            let value = |(comparison, value): (&ColumnComparison, &'_ Option<String>)| match comparison {
+                ColumnComparison::Approximate(_) => value.as_ref().map(|_| ""),
                 _ => None,
             };
-            let mut key: Vec<Option<&str>> = compared.iter().zip(row).map(value).collect();
-            let exact = compared
+            let mut key: Vec<Option<&str>> = comparison.iter().zip(row).map(value).collect();
+            let exact = comparison
                 .iter()
                 .zip(row)
-                .filter(|(compared, _)| !matches!(compared, ColumnComparison::Nearly(_)));
+                .filter(|(comparison, _)| !matches!(comparison, ColumnComparison::Approximate(_)));
             key.extend(exact.map(|(_, value)| value.as_deref()));
-            groups.entry(key).or_default()[side].push(at);
+            groups.entry(key).or_default()[side].push(index);
         }
     }
+
     let numbers = |row: &Row| -> Vec<f64> {
-        near.iter().map(|(at, _)| row[*at].as_deref().map_or(0.0, number)).collect()
+        tolerances.iter().map(|(index, _)| row[*index].as_deref().map_or(0.0, parse_number)).collect()
     };
     let by_numbers = |a: &Vec<f64>, b: &Vec<f64>| {
         a.iter().zip(b).map(|(a, b)| a.total_cmp(b)).find(|order| order.is_ne()).unwrap_or(Ordering::Equal)
     };
-    let (mut same_here, mut same_there) = (vec![false; here.len()], vec![false; there.len()]);
-    for [mine, theirs] in groups.into_values() {
-        let sorted = |rows: &[Row], which: Vec<usize>| {
+
+    let (mut local_matched, mut flink_matched) = (vec![false; local.len()], vec![false; flink.len()]);
+    for [local_group, flink_group] in groups.into_values() {
+        let sorted = |rows: &[Row], indexes: Vec<usize>| {
             let mut sorted: Vec<(Vec<f64>, usize)> =
-                which.into_iter().map(|at| (numbers(&rows[at]), at)).collect();
+                indexes.into_iter().map(|index| (numbers(&rows[index]), index)).collect();
             sorted.sort_by(|a, b| by_numbers(&a.0, &b.0));
             sorted
         };
-        let (mine, theirs) = (sorted(&here, mine), sorted(&there, theirs));
+        let (local_group, flink_group) = (sorted(&local, local_group), sorted(&flink, flink_group));
         let (mut i, mut j) = (0, 0);
-        while let (Some((a, at)), Some((b, other))) = (mine.get(i), theirs.get(j)) {
-            if near
+        while let (Some((a, index)), Some((b, other))) = (local_group.get(i), flink_group.get(j)) {
+            if tolerances
                 .iter()
                 .zip(a.iter().zip(b))
-                .all(|((_, tolerance), (a, b))| a == b || are_near(*tolerance, *a, *b))
+                .all(|((_, tolerance), (a, b))| a == b || within_tolerance(*tolerance, *a, *b))
             {
-                (same_here[*at], same_there[*other]) = (true, true);
+                (local_matched[*index], flink_matched[*other]) = (true, true);
                 (i, j) = (i + 1, j + 1);
             } else if by_numbers(a, b).is_lt() {
                 i += 1;
@@ -182,14 +198,15 @@ fn without_near(compared: &[ColumnComparison], here: Vec<Row>, there: Vec<Row>) 
             }
         }
     }
-    let rest = |rows: Vec<Row>, same: Vec<bool>| {
+
+    let unmatched = |rows: Vec<Row>, same: Vec<bool>| {
         rows.into_iter().zip(same).filter(|(_, same)| !same).map(|(row, _)| row).collect()
     };
-    (rest(here, same_here), rest(there, same_there))
+    (unmatched(local, local_matched), unmatched(flink, flink_matched))
 }
 
 /// The text of a value with the entries of each `{…}` sorted.
-fn in_order(text: &str) -> String {
+fn sort_map_entries(text: &str) -> String {
     let (mut open, mut levels): (Vec<char>, Vec<Vec<String>>) = (Vec::new(), vec![vec![String::new()]]);
     for character in text.chars() {
         match character {
@@ -203,12 +220,12 @@ fn in_order(text: &str) -> String {
                     parts.iter_mut().for_each(|part| *part = part.trim().to_owned());
                     parts.sort_unstable();
                 }
-                let whole = format!("{begin}{}{character}", parts.join(","));
+                let group = format!("{begin}{}{character}", parts.join(","));
                 levels
                     .last_mut()
                     .and_then(|parts| parts.last_mut())
                     .into_iter()
-                    .for_each(|part| part.push_str(&whole));
+                    .for_each(|part| part.push_str(&group));
             }
             ',' => levels.last_mut().into_iter().for_each(|parts| parts.push(String::new())),
             _ => levels
@@ -239,27 +256,27 @@ mod tests {
     #[test]
     fn equal_rows_are_counted_and_null_differs_from_any_string() {
         let columns = columns(TypeKind::Int);
-        let here = [["a", "1"], ["a", "1"], ["b", "-"], ["c", "3"]];
-        let found = compare(&columns, rows(&here), rows(&[["c", "3"], ["b", "NULL"], ["a", "1"]]), &[]);
+        let local = [["a", "1"], ["a", "1"], ["b", "-"], ["c", "3"]];
+        let difference = compare(&columns, rows(&local), rows(&[["c", "3"], ["b", "NULL"], ["a", "1"]]), &[]);
         let expected = Difference {
             equal: 2,
-            only_here: rows(&[["a", "1"], ["b", "-"]]),
-            only_there: rows(&[["b", "NULL"]]),
-            misplaced: None,
+            only_local: rows(&[["a", "1"], ["b", "-"]]),
+            only_in_flink: rows(&[["b", "NULL"]]),
+            first_out_of_order: None,
         };
-        assert_eq!(found, expected);
-        let reversed: Vec<_> = here.iter().rev().copied().collect();
-        assert!(compare(&columns, rows(&here), rows(&reversed), &[]).is_none());
+        assert_eq!(difference, expected);
+        let reversed: Vec<_> = local.iter().rev().copied().collect();
+        assert!(compare(&columns, rows(&local), rows(&reversed), &[]).is_empty());
     }
 
     #[test]
     fn sums_may_differ_in_their_last_digits() {
         let columns = columns(TypeKind::Double);
-        let here = [["a", "0.30000000000000004"], ["a", "5.0"], ["b", "1.0"], ["b", "-"]];
-        let there = [["a", "4.999999999999999"], ["a", "0.3"], ["b", "1.0001"], ["b", "-"]];
-        let found = compare(&columns, rows(&here), rows(&there), &[]);
+        let local = [["a", "0.30000000000000004"], ["a", "5.0"], ["b", "1.0"], ["b", "-"]];
+        let flink = [["a", "4.999999999999999"], ["a", "0.3"], ["b", "1.0001"], ["b", "-"]];
+        let difference = compare(&columns, rows(&local), rows(&flink), &[]);
         assert_eq!(
-            (found.equal, &found.only_here, &found.only_there),
+            (difference.equal, &difference.only_local, &difference.only_in_flink),
             (3, &rows(&[["b", "1.0"]]), &rows(&[["b", "1.0001"]]))
         );
     }
@@ -267,19 +284,26 @@ mod tests {
     #[test]
     fn rows_with_equal_sort_keys_may_be_in_any_order() {
         let columns = columns(TypeKind::Int);
-        let here = [["a", "1"], ["b", "1"], ["c", "2"]];
-        assert!(compare(&columns, rows(&here), rows(&[["b", "1"], ["a", "1"], ["c", "2"]]), &[1]).is_none());
-        let found = compare(&columns, rows(&here), rows(&[["a", "1"], ["c", "2"], ["b", "1"]]), &[1]);
-        assert_eq!((found.equal, found.misplaced), (3, Some(1)));
+        let local = [["a", "1"], ["b", "1"], ["c", "2"]];
+        assert!(
+            compare(&columns, rows(&local), rows(&[["b", "1"], ["a", "1"], ["c", "2"]]), &[1]).is_empty()
+        );
+        let difference = compare(&columns, rows(&local), rows(&[["a", "1"], ["c", "2"], ["b", "1"]]), &[1]);
+        assert_eq!((difference.equal, difference.first_out_of_order), (3, Some(1)));
     }
 
     #[test]
     fn map_entry_order_is_ignored() {
-        assert_eq!(in_order("[{b=2, a={d=1, c=(2, 1)}}, x]"), in_order("[{a={c=(2, 1), d=1}, b=2}, x]"));
-        assert_ne!(in_order("{a=1, b=2}"), in_order("{a=2, b=1}"));
-        assert_ne!(in_order("[1, 2]"), in_order("[2, 1]"));
-        assert_eq!(in_order("}{"), in_order("}{"));
+        assert_eq!(
+            sort_map_entries("[{b=2, a={d=1, c=(2, 1)}}, x]"),
+            sort_map_entries("[{a={c=(2, 1), d=1}, b=2}, x]")
+        );
+        assert_ne!(sort_map_entries("{a=1, b=2}"), sort_map_entries("{a=2, b=1}"));
+        assert_ne!(sort_map_entries("[1, 2]"), sort_map_entries("[2, 1]"));
+        assert_eq!(sort_map_entries("}{"), sort_map_entries("}{"));
         let columns = columns(TypeKind::Multiset(Box::new(DataType::string())));
-        assert!(compare(&columns, rows(&[["a", "{x=1, y=2}"]]), rows(&[["a", "{y=2, x=1}"]]), &[]).is_none());
+        assert!(
+            compare(&columns, rows(&[["a", "{x=1, y=2}"]]), rows(&[["a", "{y=2, x=1}"]]), &[]).is_empty()
+        );
     }
 }

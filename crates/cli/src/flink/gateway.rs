@@ -14,17 +14,17 @@ use serde_json::{Value, json};
 use streamkeeper_net::backoff::Backoff;
 
 use super::http::FlinkHttpClient;
-use super::response::{self, ResponseError, ResultPage, RootCause, page};
+use super::response::{self, ResponseError, ResultPage, RootCause, parse_page};
 use crate::Failure;
 
 /// The delay before a result is polled again.
 const POLL_BACKOFF: Backoff = Backoff::from_millis(10, 250);
 
 /// The supported API versions, in order of preference.
-const VERSIONS: [&str; 3] = ["V4", "V3", "V2"];
+const API_VERSIONS: [&str; 3] = ["V4", "V3", "V2"];
 
 /// The time zone key. It is sent with each statement, and is not set on the session.
-pub(super) const ZONE: &str = "table.local-time-zone";
+pub(super) const TIME_ZONE_KEY: &str = "table.local-time-zone";
 
 /// The gateway's error for a type that JSON cannot represent.
 const JSON_MAPPING_ERROR: &str = "Could not map response to JSON";
@@ -35,16 +35,16 @@ pub(super) enum Error {
     /// The user interrupted the wait.
     Interrupted,
     /// Flink rejected the statement, or its job failed.
-    Refused(RootCause),
+    Rejected(RootCause),
     /// Communication with the gateway failed.
     Gateway(String),
     /// A local failure, such as in the consumer of the rows.
-    Here(Failure),
+    Local(Failure),
 }
 
 impl From<Failure> for Error {
     fn from(failure: Failure) -> Self {
-        Self::Here(failure)
+        Self::Local(failure)
     }
 }
 
@@ -52,9 +52,9 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         match error {
             Error::Interrupted => Self::new("Interrupted".into(), 1),
-            Error::Refused(cause) => Self::job(format!("Flink: {}", cause.message)),
+            Error::Rejected(cause) => Self::job(format!("Flink: {}", cause.message)),
             Error::Gateway(reason) => Self::job(reason),
-            Error::Here(failure) => failure,
+            Error::Local(failure) => failure,
         }
     }
 }
@@ -83,28 +83,31 @@ impl GatewaySession {
         interrupted: Arc<AtomicBool>,
     ) -> Result<Self, Error> {
         let mut gateway = Self { http, session: String::new(), properties: BTreeMap::new(), interrupted };
-        let versions = match gateway.json(Method::GET, "/api_versions", None) {
+        let versions = match gateway.request_json(Method::GET, "/api_versions", None) {
             // This is not a SQL Gateway. It may be a Flink JobManager.
-            Err(Error::Refused(_)) => return Err(gateway.is_none()),
+            Err(Error::Rejected(_)) => return Err(gateway.not_a_gateway_error()),
             versions => versions?,
         };
-        let known = |version: &&&str| {
-            versions["versions"].as_array().into_iter().flatten().any(|known| known == **version)
+        let is_offered = |version: &&&str| {
+            versions["versions"].as_array().into_iter().flatten().any(|offered| offered == **version)
         };
-        let version = VERSIONS.iter().find(known).ok_or_else(|| gateway.is_none())?.to_lowercase();
+        let version =
+            API_VERSIONS.iter().find(is_offered).ok_or_else(|| gateway.not_a_gateway_error())?.to_lowercase();
+
         let body = json!({ "sessionName": "streamkeeper", "properties": properties });
-        let opened = gateway.json(Method::POST, &format!("/{version}/sessions"), Some(&body))?;
-        gateway.session = format!("/{version}/sessions/{}", gateway.handle(&opened, "sessionHandle")?);
-        let known = gateway.json(Method::GET, &gateway.session, None)?;
-        gateway.properties =
-            serde_json::from_value(known["properties"].clone()).map_err(|_| gateway.is_none())?;
-        gateway.give_instants()?;
+        let opened = gateway.request_json(Method::POST, &format!("/{version}/sessions"), Some(&body))?;
+        gateway.session =
+            format!("/{version}/sessions/{}", gateway.extract_handle(&opened, "sessionHandle")?);
+        let session_config = gateway.request_json(Method::GET, &gateway.session, None)?;
+        gateway.properties = serde_json::from_value(session_config["properties"].clone())
+            .map_err(|_| gateway.not_a_gateway_error())?;
+        gateway.use_utc_instants()?;
         Ok(gateway)
     }
 
     /// Makes the gateway return instants in UTC. `RESET` undoes this.
-    pub(super) fn give_instants(&self) -> Result<(), Error> {
-        self.execute(&format!("SET '{ZONE}' = 'UTC'"), &BTreeMap::new())?.pages(|_| Ok(true))
+    pub(super) fn use_utc_instants(&self) -> Result<(), Error> {
+        self.execute(&format!("SET '{TIME_ZONE_KEY}' = 'UTC'"), &BTreeMap::new())?.for_each_page(|_| Ok(true))
     }
 
     /// The server's host.
@@ -119,27 +122,29 @@ impl GatewaySession {
         settings: &BTreeMap<String, String>,
     ) -> Result<Operation<'_>, Error> {
         let body = json!({ "statement": statement, "executionConfig": settings });
-        let begun = self.json(Method::POST, &format!("{}/statements", self.session), Some(&body))?;
-        let path = format!("{}/operations/{}", self.session, self.handle(&begun, "operationHandle")?);
+        let response =
+            self.request_json(Method::POST, &format!("{}/statements", self.session), Some(&body))?;
+        let path =
+            format!("{}/operations/{}", self.session, self.extract_handle(&response, "operationHandle")?);
         Ok(Operation { gateway: self, path })
     }
 
     /// Sleeps for `time`, unless the user interrupts.
-    pub(super) fn pause(&self, time: Duration) -> Result<(), Error> {
-        let end = Instant::now() + time;
+    pub(super) fn sleep(&self, time: Duration) -> Result<(), Error> {
+        let deadline = Instant::now() + time;
         loop {
             if self.interrupted.load(Ordering::Relaxed) {
                 return Err(Error::Interrupted);
             }
-            let left = end.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 return Ok(());
             }
-            std::thread::sleep(left.min(Duration::from_millis(50)));
+            std::thread::sleep(remaining.min(Duration::from_millis(50)));
         }
     }
 
-    fn is_none(&self) -> Error {
+    fn not_a_gateway_error(&self) -> Error {
         Error::Gateway(format!(
             "the server at {} is not Flink's SQL Gateway REST API, version 2 or later",
             self.http
@@ -147,24 +152,24 @@ impl GatewaySession {
     }
 
     /// Extracts a handle from a response, and checks that it is safe in a URL path.
-    fn handle(&self, answer: &Value, name: &str) -> Result<String, Error> {
+    fn extract_handle(&self, response: &Value, name: &str) -> Result<String, Error> {
         let is_handle = |handle: &&str| {
             !handle.is_empty() && handle.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
         };
-        let handle = answer[name].as_str().filter(is_handle);
-        handle.map(str::to_owned).ok_or_else(|| self.is_none())
+        let handle = response[name].as_str().filter(is_handle);
+        handle.map(str::to_owned).ok_or_else(|| self.not_a_gateway_error())
     }
 
-    fn json(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value, Error> {
-        serde_json::from_str(&self.ask(method, path, body)?).map_err(|_| self.is_none())
+    fn request_json(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value, Error> {
+        serde_json::from_str(&self.request(method, path, body)?).map_err(|_| self.not_a_gateway_error())
     }
 
-    fn ask(&self, method: Method, path: &str, body: Option<&Value>) -> Result<String, Error> {
-        let (status, text) = self.http.ask(method, path, body).map_err(Error::Gateway)?;
+    fn request(&self, method: Method, path: &str, body: Option<&Value>) -> Result<String, Error> {
+        let (status, text) = self.http.request(method, path, body).map_err(Error::Gateway)?;
         if status.is_success() {
             return Ok(text);
         }
-        Err(response::cause(&text).map_or_else(|| self.is_none(), Error::Refused))
+        Err(response::parse_root_cause(&text).map_or_else(|| self.not_a_gateway_error(), Error::Rejected))
     }
 }
 
@@ -173,7 +178,7 @@ impl Drop for GatewaySession {
         if self.session.is_empty() {
             return;
         }
-        if let Err(error) = self.ask(Method::DELETE, &self.session, None) {
+        if let Err(error) = self.request(Method::DELETE, &self.session, None) {
             let reason = Failure::from(error).message;
             let reason = reason.trim_start_matches("error: ");
             tracing::warn!(
@@ -184,49 +189,51 @@ impl Drop for GatewaySession {
 }
 
 impl Operation<'_> {
-    /// Passes each result page to `take` until it returns false. Dropping the operation cancels a running
+    /// Passes each result page to `on_page` until it returns false. Dropping the operation cancels a running
     /// query.
-    pub(super) fn pages(
+    pub(super) fn for_each_page(
         self,
-        mut take: impl FnMut(ResultPage) -> Result<bool, Failure>,
+        mut on_page: impl FnMut(ResultPage) -> Result<bool, Failure>,
     ) -> Result<(), Error> {
-        let (mut next, mut types, mut backoff) = (Some(0), true, POLL_BACKOFF);
+        let (mut next, mut is_typed, mut backoff) = (Some(0), true, POLL_BACKOFF);
         while let Some(token) = next {
-            let format = if types { "JSON" } else { "PLAIN_TEXT" };
+            let format = if is_typed { "JSON" } else { "PLAIN_TEXT" };
             let path = format!("{}/result/{token}?rowFormat={format}", self.path);
-            let read = match self.gateway.ask(Method::GET, &path, None) {
-                Ok(text) => page(&text, types),
-                Err(Error::Refused(cause)) if types && cause.message.contains(JSON_MAPPING_ERROR) => {
+            let read = match self.gateway.request(Method::GET, &path, None) {
+                Ok(text) => parse_page(&text, is_typed),
+                Err(Error::Rejected(cause)) if is_typed && cause.message.contains(JSON_MAPPING_ERROR) => {
                     Err(ResponseError::Value(cause.message))
                 }
                 Err(error) => return Err(error),
             };
+
             let mut has_rows = false;
             match read {
                 Ok(None) => {}
                 Ok(Some(page)) => {
                     has_rows = page.rows.num_rows() > 0;
                     next = page.next;
-                    if !take(page)? {
+                    if !on_page(page)? {
                         return Ok(());
                     }
                 }
                 // If JSON cannot represent a type, fetch the same page as text. All pages have the first
                 // page's types.
-                Err(ResponseError::Value(_)) if types && token == 0 => {
-                    types = false;
+                Err(ResponseError::Value(_)) if is_typed && token == 0 => {
+                    is_typed = false;
                     continue;
                 }
                 Err(ResponseError::Value(reason)) => {
                     return Err(Error::Gateway(format!("cannot parse the SQL Gateway's rows: {reason}")));
                 }
-                Err(ResponseError::Answer) => return Err(self.gateway.is_none()),
+                Err(ResponseError::Malformed) => return Err(self.gateway.not_a_gateway_error()),
             }
+
             if has_rows {
                 backoff.reset();
             }
             if next.is_some() {
-                self.gateway.pause(if has_rows { Duration::ZERO } else { backoff.next_delay() })?;
+                self.gateway.sleep(if has_rows { Duration::ZERO } else { backoff.next_delay() })?;
             }
         }
         Ok(())
@@ -236,6 +243,6 @@ impl Operation<'_> {
 impl Drop for Operation<'_> {
     fn drop(&mut self) {
         // If this fails, the operation is closed with the session.
-        let _ = self.gateway.ask(Method::DELETE, &format!("{}/close", self.path), None);
+        let _ = self.gateway.request(Method::DELETE, &format!("{}/close", self.path), None);
     }
 }

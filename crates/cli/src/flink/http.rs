@@ -18,7 +18,7 @@ use streamkeeper_net::response::BufferedResponse;
 use crate::rest_client::{LOGIN_HINT, RestClient};
 
 /// Timeout of a whole request.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum size of a response.
@@ -30,17 +30,17 @@ pub(super) struct FlinkHttpClient {
     server: Server,
     config: Config,
     /// The authenticated client, created once the server asks for credentials.
-    with_login: Arc<OnceLock<RestClient>>,
+    authenticated_client: Arc<OnceLock<RestClient>>,
 }
 
 impl FlinkHttpClient {
     /// Creates a client for a URL. The `http://` prefix is optional.
     pub(super) fn new(url: &str, config: &Config) -> Result<Self, String> {
         let url = url.trim();
-        let wrong = |reason: &str| Err(format!("{url} is not a valid server URL: {reason}"));
+        let invalid = |reason: &str| Err(format!("{url} is not a valid server URL: {reason}"));
         let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
         if !["http", "https"].contains(&scheme) {
-            return wrong("expected http://HOST:PORT");
+            return invalid("expected http://HOST:PORT");
         }
         let rest = rest.trim_end_matches('/');
         let host = rest.split('/').next().unwrap_or_default();
@@ -48,13 +48,15 @@ impl FlinkHttpClient {
             || host.contains('@')
             || rest.contains(|c: char| c.is_whitespace() || "?#".contains(c))
         {
-            return wrong("expected http://HOST:PORT");
+            return invalid("expected http://HOST:PORT");
         }
+
         let settings = ClientSettings::new(CONNECT_TIMEOUT, trusting(None));
-        let client = Client::new(ClientSettings { idleness: TIMEOUT, ..settings }, MAX_RESPONSE_BYTES);
+        let client =
+            Client::new(ClientSettings { idleness: REQUEST_TIMEOUT, ..settings }, MAX_RESPONSE_BYTES);
         match Server::new(&format!("{scheme}://{rest}"), None, client) {
-            Some(server) => Ok(Self { server, config: config.clone(), with_login: Arc::default() }),
-            None => wrong("expected http://HOST:PORT"),
+            Some(server) => Ok(Self { server, config: config.clone(), authenticated_client: Arc::default() }),
+            None => invalid("expected http://HOST:PORT"),
         }
     }
 
@@ -68,14 +70,14 @@ impl FlinkHttpClient {
     }
 
     /// Sends a request without retries, and returns the buffered response.
-    pub(super) fn ask(
+    pub(super) fn request(
         &self,
         method: Method,
         path: &str,
         body: Option<&Value>,
     ) -> Result<(StatusCode, String), String> {
         let url = self.server.url();
-        let answer = match self.with_login.get() {
+        let response = match self.authenticated_client.get() {
             Some(rest) => rest.ask(url, &method, path, body),
             None => self.server.ask(
                 method.clone(),
@@ -84,24 +86,27 @@ impl FlinkHttpClient {
                 body.map(Value::to_string).unwrap_or_default(),
             ),
         };
-        let answer = answer.map_err(|error| format!("{self} does not respond: {}", error.reason))?;
-        if !wants_our_login(&answer) {
-            return Ok((answer.status, answer.text()));
+        let response = response.map_err(|error| format!("{self} does not respond: {}", error.reason))?;
+        if !requires_streamkeeper_auth(&response) {
+            return Ok((response.status, response.text()));
         }
-        let rest = RestClient::new(&self.config, TIMEOUT, MAX_RESPONSE_BYTES, Some(url));
+
+        let rest = RestClient::new(&self.config, REQUEST_TIMEOUT, MAX_RESPONSE_BYTES, Some(url));
         match self
-            .with_login
+            .authenticated_client
             .set(rest.map_err(|failure| failure.message.trim_start_matches("error: ").to_owned())?)
         {
-            Ok(()) => self.ask(method, path, body),
+            Ok(()) => self.request(method, path, body),
             Err(_) => Err(format!("{self} requires valid credentials: {LOGIN_HINT}")),
         }
     }
 }
 
-fn wants_our_login(answer: &BufferedResponse) -> bool {
-    let mut ways = answer.headers.get_all(WWW_AUTHENTICATE).iter().filter_map(|way| way.to_str().ok());
-    answer.status == StatusCode::UNAUTHORIZED && ways.any(|way| way.contains(r#"realm="Streamkeeper""#))
+fn requires_streamkeeper_auth(response: &BufferedResponse) -> bool {
+    let mut challenges =
+        response.headers.get_all(WWW_AUTHENTICATE).iter().filter_map(|challenge| challenge.to_str().ok());
+    response.status == StatusCode::UNAUTHORIZED
+        && challenges.any(|challenge| challenge.contains(r#"realm="Streamkeeper""#))
 }
 
 impl fmt::Display for FlinkHttpClient {
@@ -116,17 +121,17 @@ mod tests {
 
     #[test]
     fn server_address_is_parsed_from_its_url() {
-        let of = |url: &str| {
+        let parse = |url: &str| {
             FlinkHttpClient::new(url, &streamkeeper_sql::config::new())
                 .map(|http| (http.to_string(), http.host().to_owned()))
         };
         let expected = |url: &str, host: &str| Ok((url.to_owned(), host.to_owned()));
-        assert_eq!(of("http://flink:8083/"), expected("http://flink:8083", "flink"));
-        assert_eq!(of("flink:8083"), expected("http://flink:8083", "flink"));
-        assert_eq!(of("http://[::1]:8083/gateway/"), expected("http://[::1]:8083/gateway", "[::1]"));
-        assert_eq!(of("https://flink"), expected("https://flink", "flink"));
-        for wrong in ["", "http://", "ftp://a", "http://a b", "http://u:p@a", "http://a?b"] {
-            assert!(of(wrong).is_err(), "{wrong}");
+        assert_eq!(parse("http://flink:8083/"), expected("http://flink:8083", "flink"));
+        assert_eq!(parse("flink:8083"), expected("http://flink:8083", "flink"));
+        assert_eq!(parse("http://[::1]:8083/gateway/"), expected("http://[::1]:8083/gateway", "[::1]"));
+        assert_eq!(parse("https://flink"), expected("https://flink", "flink"));
+        for invalid in ["", "http://", "ftp://a", "http://a b", "http://u:p@a", "http://a?b"] {
+            assert!(parse(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -22,16 +22,16 @@ impl<'a> RawJson<'a> {
 
     /// The elements of an array. Empty for any other value.
     pub(super) fn elements(self) -> impl Iterator<Item = Self> {
-        parts(self.0, '[').map(Self)
+        split_top_level(self.0, '[').map(Self)
     }
 
     /// The member of an object.
     pub(super) fn get(self, name: &str) -> Option<Self> {
-        parts(self.0, '{').find_map(|member| {
-            let end = end_of_text(member)?;
-            let found: String = serde_json::from_str(&member[..end]).ok()?;
+        split_top_level(self.0, '{').find_map(|member| {
+            let end = end_of_string(member)?;
+            let key: String = serde_json::from_str(&member[..end]).ok()?;
             let value = member[end..].trim_start().strip_prefix(':')?;
-            (found == name).then(|| Self(value.trim()))
+            (key == name).then(|| Self(value.trim()))
         })
     }
 
@@ -42,14 +42,14 @@ impl<'a> RawJson<'a> {
 }
 
 /// Splits an array or object that starts with `open` at its top-level commas.
-fn parts(text: &str, open: char) -> impl Iterator<Item = &str> {
+fn split_top_level(text: &str, open: char) -> impl Iterator<Item = &str> {
     let inner = text.strip_prefix(open).and_then(|rest| rest.get(..rest.len().checked_sub(1)?));
     let mut rest = inner.unwrap_or_default().trim();
     std::iter::from_fn(move || {
         if rest.is_empty() {
             return None;
         }
-        let end = end_of_part(rest);
+        let end = end_of_element(rest);
         let part = rest[..end].trim();
         rest = rest.get(end + 1..).unwrap_or_default().trim_start();
         Some(part)
@@ -57,26 +57,26 @@ fn parts(text: &str, open: char) -> impl Iterator<Item = &str> {
 }
 
 /// The offset of the first comma outside strings and brackets.
-fn end_of_part(text: &str) -> usize {
-    let (mut depth, mut at) = (0usize, 0);
-    while let Some(byte) = text.as_bytes().get(at) {
+fn end_of_element(text: &str) -> usize {
+    let (mut depth, mut offset) = (0usize, 0);
+    while let Some(byte) = text.as_bytes().get(offset) {
         match byte {
             b'"' => {
-                at += end_of_text(&text[at..]).unwrap_or(text.len() - at);
+                offset += end_of_string(&text[offset..]).unwrap_or(text.len() - offset);
                 continue;
             }
             b'[' | b'{' => depth += 1,
             b']' | b'}' => depth = depth.saturating_sub(1),
-            b',' if depth == 0 => return at,
+            b',' if depth == 0 => return offset,
             _ => {}
         }
-        at += 1;
+        offset += 1;
     }
     text.len()
 }
 
 /// The end offset of the string literal at the start of `text`.
-fn end_of_text(text: &str) -> Option<usize> {
+fn end_of_string(text: &str) -> Option<usize> {
     let mut escaped = false;
     let end = text.bytes().skip(1).position(|byte| {
         let ends = byte == b'"' && !escaped;

@@ -10,7 +10,7 @@ use std::path::Path;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum OptionTranslation {
     /// Sent unchanged.
-    Kept,
+    Unchanged,
     /// Sent with a different value.
     Changed(String),
     /// Replaced by these options.
@@ -18,15 +18,15 @@ pub(super) enum OptionTranslation {
     /// Omitted, with a notice to the user.
     Dropped,
     /// Rejected for this reason, because omitting it would change Flink's result.
-    Refused(String),
+    Rejected(String),
 }
 
 /// Streamkeeper-only connector options that affect only random rows and unparsable rows.
-const ADDED_OPTIONS: [&str; 5] =
+const STREAMKEEPER_ONLY_OPTIONS: [&str; 5] =
     ["source.max-rows-per-second", "seed", "open-loop", "source.dead-letter.path", "scan.dead-letter.topic"];
 
 /// Configuration keys that Flink does not have.
-const ADDED_KEYS: [&str; 8] = [
+const STREAMKEEPER_ONLY_KEYS: [&str; 8] = [
     "env.log.format",
     "env.log.max-file-bytes",
     "high-availability.zookeeper.client.digest",
@@ -48,13 +48,18 @@ const DIRECTORY_KEYS: [&str; 5] = [
 
 /// Translates a table option. `connector` is the table's connector, if known. Relative paths resolve against
 /// `directory`.
-pub(super) fn option(connector: Option<&str>, key: &str, value: &str, directory: &Path) -> OptionTranslation {
-    let is_files = connector.is_none_or(|connector| connector == "filesystem");
+pub(super) fn translate_option(
+    connector: Option<&str>,
+    key: &str,
+    value: &str,
+    directory: &Path,
+) -> OptionTranslation {
+    let is_filesystem = connector.is_none_or(|connector| connector == "filesystem");
     match key {
         "connector" if value == "zookeeper" => {
-            OptionTranslation::Refused("Flink has no ZooKeeper connector".into())
+            OptionTranslation::Rejected("Flink has no ZooKeeper connector".into())
         }
-        "csv.ignore-first-line" if value.eq_ignore_ascii_case("true") => OptionTranslation::Refused(
+        "csv.ignore-first-line" if value.eq_ignore_ascii_case("true") => OptionTranslation::Rejected(
             "Flink would read the header of a CSV file as a row: use files without a header, and \
              remove this option"
                 .into(),
@@ -69,40 +74,47 @@ pub(super) fn option(connector: Option<&str>, key: &str, value: &str, directory:
         | "csv.missing-values"
         | "csv.charset"
         | "csv.sheet"
-        | "json.multi-line" => OptionTranslation::Refused(format!(
+        | "json.multi-line" => OptionTranslation::Rejected(format!(
             "Flink does not support '{key}': first convert the file to plain CSV or JSON with \
                  `streamkeeper sql` and --output"
         )),
-        "json.timestamp-format.standard" if value == "ANY" => OptionTranslation::Refused(
+        "json.timestamp-format.standard" if value == "ANY" => OptionTranslation::Rejected(
             "Flink reads timestamps only in SQL or ISO-8601 format, without an offset".into(),
         ),
         "format" if ["apache", "nginx", "syslog"].contains(&value) => {
-            OptionTranslation::Refused(format!("Flink has no format '{value}'"))
+            OptionTranslation::Rejected(format!("Flink has no format '{value}'"))
         }
-        _ if ADDED_OPTIONS.contains(&key) => OptionTranslation::Dropped,
-        "path" if is_files => path(value, directory),
-        _ => OptionTranslation::Kept,
+        _ if STREAMKEEPER_ONLY_OPTIONS.contains(&key) => OptionTranslation::Dropped,
+        "path" if is_filesystem => translate_path(value, directory),
+        _ => OptionTranslation::Unchanged,
     }
 }
 
-fn path(value: &str, directory: &Path) -> OptionTranslation {
+fn translate_path(value: &str, directory: &Path) -> OptionTranslation {
     if value.ends_with(".zip") {
-        return OptionTranslation::Refused(
+        return OptionTranslation::Rejected(
             "Flink cannot read .zip archives: unpack them, or compress the files with gzip".into(),
         );
     }
     if value.contains("://") || value.starts_with("file:") {
-        return OptionTranslation::Kept;
+        return OptionTranslation::Unchanged;
     }
-    let whole = absolute(value, directory);
+
+    let resolved = absolute_path(value, directory);
     // The name of an existing file is literal, even if it looks like a glob.
-    if !whole.contains(['*', '?']) || Path::new(&whole).exists() {
-        return if whole == value { OptionTranslation::Kept } else { OptionTranslation::Changed(whole) };
+    if !resolved.contains(['*', '?']) || Path::new(&resolved).exists() {
+        return if resolved == value {
+            OptionTranslation::Unchanged
+        } else {
+            OptionTranslation::Changed(resolved)
+        };
     }
-    let first = whole.find(['*', '?']).unwrap_or(whole.len());
-    let parent = whole[..first].rfind('/').map_or("/", |end| if end == 0 { "/" } else { &whole[..end] });
+
+    let first = resolved.find(['*', '?']).unwrap_or(resolved.len());
+    let parent =
+        resolved[..first].rfind('/').map_or("/", |end| if end == 0 { "/" } else { &resolved[..end] });
     // Files under a matching directory are read too.
-    let pattern = format!("{}(/.*)?", regular(&whole));
+    let pattern = format!("{}(/.*)?", glob_to_regex(&resolved));
     OptionTranslation::Replaced(vec![
         ("path".into(), parent.into()),
         ("source.path.regex-pattern".into(), pattern),
@@ -110,7 +122,7 @@ fn path(value: &str, directory: &Path) -> OptionTranslation {
 }
 
 /// Converts a glob with `*` and `?` to a Java regular expression.
-fn regular(pattern: &str) -> String {
+fn glob_to_regex(pattern: &str) -> String {
     let mut out = String::new();
     for character in pattern.chars() {
         match character {
@@ -124,30 +136,30 @@ fn regular(pattern: &str) -> String {
 }
 
 /// Translates a configuration entry.
-pub(super) fn key(key: &str, value: &str, directory: &Path) -> OptionTranslation {
-    let change = |whole: String| {
-        if whole == value { OptionTranslation::Kept } else { OptionTranslation::Changed(whole) }
+pub(super) fn translate_setting(key: &str, value: &str, directory: &Path) -> OptionTranslation {
+    let change = |resolved: String| {
+        if resolved == value { OptionTranslation::Unchanged } else { OptionTranslation::Changed(resolved) }
     };
-    if key.starts_with("streamkeeper.") || key.starts_with("java.") || ADDED_KEYS.contains(&key) {
+    if key.starts_with("streamkeeper.") || key.starts_with("java.") || STREAMKEEPER_ONLY_KEYS.contains(&key) {
         OptionTranslation::Dropped
     } else if DIRECTORY_KEYS.contains(&key) && !value.contains("://") && !value.starts_with("file:") {
-        change(format!("file://{}", absolute(value, directory)))
+        change(format!("file://{}", absolute_path(value, directory)))
     } else if key == "python.files" {
         let file = |file: &str| match file.trim() {
             file if file.is_empty() || file.contains("://") => file.to_owned(),
-            file => absolute(file, directory),
+            file => absolute_path(file, directory),
         };
         change(value.split(',').map(file).collect::<Vec<_>>().join(","))
     } else {
-        OptionTranslation::Kept
+        OptionTranslation::Unchanged
     }
 }
 
 /// Makes a path absolute. Removes `.`, and resolves `..` where it is known to mean the parent directory.
-pub(super) fn absolute(path: &str, directory: &Path) -> String {
+pub(super) fn absolute_path(path: &str, directory: &Path) -> String {
     let is_directory = path.ends_with('/') && path.len() > 1;
-    let whole: std::path::PathBuf = directory.join(path).components().collect();
-    format!("{}{}", whole.display(), if is_directory { "/" } else { "" })
+    let resolved: std::path::PathBuf = directory.join(path).components().collect();
+    format!("{}{}", resolved.display(), if is_directory { "/" } else { "" })
 }
 
 #[cfg(test)]
@@ -156,40 +168,47 @@ mod tests {
 
     #[test]
     fn file_paths_are_made_absolute_for_flink() {
-        let of = |value: &str| option(Some("filesystem"), "path", value, Path::new("/home/me"));
-        assert_eq!(of("data/./a.csv"), OptionTranslation::Changed("/home/me/data/a.csv".into()));
-        assert_eq!(of("/data"), OptionTranslation::Kept);
-        assert_eq!(of("s3://bucket/a"), OptionTranslation::Kept);
+        let translate =
+            |value: &str| translate_option(Some("filesystem"), "path", value, Path::new("/home/me"));
+        assert_eq!(translate("data/./a.csv"), OptionTranslation::Changed("/home/me/data/a.csv".into()));
+        assert_eq!(translate("/data"), OptionTranslation::Unchanged);
+        assert_eq!(translate("s3://bucket/a"), OptionTranslation::Unchanged);
         let pattern = |path: &str, pattern: &str| {
             OptionTranslation::Replaced(vec![
                 ("path".into(), path.into()),
                 ("source.path.regex-pattern".into(), pattern.into()),
             ])
         };
-        assert_eq!(of("in/*/a?.csv"), pattern("/home/me/in", r"/home/me/in/[^/]*/a[^/]\.csv(/.*)?"));
-        assert_eq!(of("/*.csv"), pattern("/", r"/[^/]*\.csv(/.*)?"));
-        assert!(matches!(of("a.zip"), OptionTranslation::Refused(_)));
-        assert_eq!(option(Some("jdbc"), "path", "a", Path::new("/")), OptionTranslation::Kept);
+        assert_eq!(translate("in/*/a?.csv"), pattern("/home/me/in", r"/home/me/in/[^/]*/a[^/]\.csv(/.*)?"));
+        assert_eq!(translate("/*.csv"), pattern("/", r"/[^/]*\.csv(/.*)?"));
+        assert!(matches!(translate("a.zip"), OptionTranslation::Rejected(_)));
+        assert_eq!(translate_option(Some("jdbc"), "path", "a", Path::new("/")), OptionTranslation::Unchanged);
     }
 
     #[test]
     fn streamkeeper_only_options_are_dropped_unless_they_affect_rows() {
-        let here = Path::new("/here");
-        let of = |key: &str, value: &str| option(None, key, value, here);
-        assert_eq!(of("seed", "1"), OptionTranslation::Dropped);
-        assert_eq!(of("csv.ignore-first-line", "false"), OptionTranslation::Dropped);
-        assert!(matches!(of("csv.ignore-first-line", "TRUE"), OptionTranslation::Refused(_)));
-        assert!(matches!(of("csv.decimal-separator", ","), OptionTranslation::Refused(_)));
-        assert!(matches!(of("connector", "zookeeper"), OptionTranslation::Refused(_)));
-        assert_eq!(of("csv.null-literal", ""), OptionTranslation::Kept);
-        assert_eq!(key("streamkeeper.data-plane-grace", "1 s", here), OptionTranslation::Dropped);
-        let directory = key("execution.checkpointing.dir", "chk", here);
-        assert_eq!(directory, OptionTranslation::Changed("file:///here/chk".into()));
-        assert_eq!(key("execution.checkpointing.dir", "hdfs:///chk", here), OptionTranslation::Kept);
+        let working_dir = Path::new("/here");
+        let translate = |key: &str, value: &str| translate_option(None, key, value, working_dir);
+        assert_eq!(translate("seed", "1"), OptionTranslation::Dropped);
+        assert_eq!(translate("csv.ignore-first-line", "false"), OptionTranslation::Dropped);
+        assert!(matches!(translate("csv.ignore-first-line", "TRUE"), OptionTranslation::Rejected(_)));
+        assert!(matches!(translate("csv.decimal-separator", ","), OptionTranslation::Rejected(_)));
+        assert!(matches!(translate("connector", "zookeeper"), OptionTranslation::Rejected(_)));
+        assert_eq!(translate("csv.null-literal", ""), OptionTranslation::Unchanged);
         assert_eq!(
-            key("python.files", "a.py, /b.zip", here),
+            translate_setting("streamkeeper.data-plane-grace", "1 s", working_dir),
+            OptionTranslation::Dropped
+        );
+        let directory = translate_setting("execution.checkpointing.dir", "chk", working_dir);
+        assert_eq!(directory, OptionTranslation::Changed("file:///here/chk".into()));
+        assert_eq!(
+            translate_setting("execution.checkpointing.dir", "hdfs:///chk", working_dir),
+            OptionTranslation::Unchanged
+        );
+        assert_eq!(
+            translate_setting("python.files", "a.py, /b.zip", working_dir),
             OptionTranslation::Changed("/here/a.py,/b.zip".into())
         );
-        assert_eq!(key("parallelism.default", "2", here), OptionTranslation::Kept);
+        assert_eq!(translate_setting("parallelism.default", "2", working_dir), OptionTranslation::Unchanged);
     }
 }

@@ -21,7 +21,7 @@ use super::session::Script;
 const MAX_TITLE_CHARS: usize = 60;
 
 /// The target table of each INSERT, by the offset of its query.
-pub(super) fn targets(script: &Script) -> HashMap<usize, ObjectName> {
+pub(super) fn insert_targets(script: &Script) -> HashMap<usize, ObjectName> {
     let mut targets = HashMap::new();
     for statement in &script.statements {
         let inserts = match &statement.node {
@@ -34,7 +34,7 @@ pub(super) fn targets(script: &Script) -> HashMap<usize, ObjectName> {
             _ => continue,
         };
         let source = &script.text[statement.span.clone()];
-        let queries = queries::queries(source);
+        let queries = queries::query_offsets(source);
         targets.extend(
             queries
                 .into_iter()
@@ -50,7 +50,7 @@ pub(super) enum StatementAction {
     /// Skip the statement, which only displays information.
     Skip,
     /// Execute the statement, because later statements depend on it.
-    Do,
+    Execute,
     Compare(Box<PlannedQuery>),
 }
 
@@ -68,17 +68,17 @@ pub(super) struct ComparisonPlanner<'a> {
     pub(super) script: &'a Script,
     pub(super) session: &'a mut Session,
     /// The tables that INSERTs would have written to, each with the start of its definition.
-    pub(super) written: HashMap<String, String>,
+    pub(super) written_tables: HashMap<String, String>,
 }
 
 impl ComparisonPlanner<'_> {
     /// Plans a statement. `target` is the target table if the statement is an INSERT's query.
-    pub(super) fn part(
+    pub(super) fn plan_statement(
         &mut self,
         statement: &Spanned<Statement>,
         target: Option<&ObjectName>,
     ) -> Result<StatementAction, SqlError> {
-        let refused = |reason: String| {
+        let unsupported = |reason: String| {
             let at = Location::new(statement.line, statement.column);
             SqlError::new(ErrorKind::Unsupported, reason).at(Span::new(at, at))
         };
@@ -91,35 +91,37 @@ impl ComparisonPlanner<'_> {
                 return Ok(StatementAction::Skip);
             }
             Statement::CreateTable(create) if create.as_query.is_some() => {
-                return Err(refused(
+                return Err(unsupported(
                     "CREATE TABLE … AS writes to a table: write it as CREATE TABLE and INSERT".into(),
                 ));
             }
             Statement::CompilePlan { .. } | Statement::ExecutePlan(_) | Statement::Execute(_) => {
-                return Err(refused("only SELECTs and INSERTs can be compared".into()));
+                return Err(unsupported("only SELECTs and INSERTs can be compared".into()));
             }
             other => {
                 self.session.execute(other)?;
-                self.tell();
-                return Ok(StatementAction::Do);
+                self.print_notices();
+                return Ok(StatementAction::Execute);
             }
         }
+
         let rows = Arc::new(RowCollector::default());
         self.session.collect_into(Some(rows.clone()));
         let StatementResult::Job(job) = self.session.execute(&statement.node)? else {
             return Ok(StatementAction::Skip);
         };
-        self.tell();
+        self.print_notices();
         let Some(query) = job.query.clone() else { return Ok(StatementAction::Skip) };
+
         if query.limit.is_some_and(|limit| limit > 0) {
-            return Err(refused(
+            return Err(unsupported(
                 "a LIMIT without ORDER BY returns arbitrary rows, which may differ in Flink: add an \
                  ORDER BY"
                     .into(),
             ));
         }
         if !query.bounded {
-            return Err(refused(
+            return Err(unsupported(
                 "this query's input is unbounded, so there are no final rows to compare: use bounded \
                  tables, for example with 'scan.bounded.mode', 'number-of-rows' or files"
                     .into(),
@@ -127,33 +129,35 @@ impl ComparisonPlanner<'_> {
         }
         for definition in &job.definitions {
             if let Some((name, _)) =
-                self.written.iter().find(|(_, begin)| definition.contains(begin.as_str()))
+                self.written_tables.iter().find(|(_, prefix)| definition.contains(prefix.as_str()))
             {
-                return Err(refused(format!(
+                return Err(unsupported(format!(
                     "this query reads {name}, which an earlier INSERT writes; compare writes \
                      nothing, so run the INSERT first, and compare this query in a separate script"
                 )));
             }
             if has_random_rows(definition) {
-                return Err(refused(
+                return Err(unsupported(
                     "this query reads a table with random rows ('connector' = 'datagen'), which \
                      differ in Flink; fields with 'kind' = 'sequence' are the same in both"
                         .into(),
                 ));
             }
         }
+
         let source = &self.script.text[statement.span.clone()];
         let title = match target {
             Some(table) => {
                 let (path, _) = self.session.catalog().resolve(table)?;
-                self.written.insert(table.to_string(), format!("TABLE {} (", path.quoted()));
+                self.written_tables.insert(table.to_string(), format!("TABLE {} (", path.quoted()));
                 format!("INSERT INTO {table}")
             }
             None => shorten(source),
         };
+
         let columns = query.columns;
         let max_rows = usize::try_from(self.session.config().integer(MAX_RESULT_ROWS)).unwrap_or(usize::MAX);
-        rows.begin(&columns, max_rows).map_err(|error| refused(error.to_string()))?;
+        rows.begin(&columns, max_rows).map_err(|error| unsupported(error.to_string()))?;
         Ok(StatementAction::Compare(Box::new(PlannedQuery {
             title,
             columns,
@@ -163,9 +167,9 @@ impl ComparisonPlanner<'_> {
         })))
     }
 
-    fn tell(&mut self) {
+    fn print_notices(&mut self) {
         self.session.take_warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
-        self.session.take_notes().iter().for_each(|note| crate::output::screen::tell(note));
+        self.session.take_notes().iter().for_each(|note| crate::output::screen::print_message(note));
     }
 }
 
@@ -191,7 +195,7 @@ fn shorten(query: &str) -> String {
 }
 
 /// The indexes of the ORDER BY columns, as far as the result includes them.
-pub(super) fn order(query: &Query, columns: &[Field]) -> Vec<usize> {
+pub(super) fn sort_columns(query: &Query, columns: &[Field]) -> Vec<usize> {
     let Some(OrderByKind::Expressions(keys)) = query.order_by.as_ref().map(|order| &order.kind) else {
         return Vec::new();
     };
@@ -218,9 +222,9 @@ mod tests {
     #[test]
     fn sort_order_uses_only_result_columns() {
         let columns = [Field::new("a", DataType::string()), Field::new("n", TypeKind::Int.into())];
-        let of = |query: &str| order(&parse_query(query).expect("SQL"), &columns);
-        assert_eq!(of("SELECT a, n FROM t ORDER BY n DESC, 1, b, a"), [1, 0]);
-        assert!(of("SELECT a, n FROM t").is_empty());
+        let sort_columns_of = |query: &str| sort_columns(&parse_query(query).expect("SQL"), &columns);
+        assert_eq!(sort_columns_of("SELECT a, n FROM t ORDER BY n DESC, 1, b, a"), [1, 0]);
+        assert!(sort_columns_of("SELECT a, n FROM t").is_empty());
     }
 
     #[test]

@@ -9,7 +9,7 @@ use streamkeeper_node::sql::scan::{InputToken, Kind, pieces};
 use streamkeeper_sql::parser::{Spanned, Statement};
 
 /// Reduces each INSERT in the script to its query, by blanking out the surrounding text.
-pub(super) fn only_queries(script: &str, statements: &[Spanned<Statement>]) -> String {
+pub(super) fn reduce_inserts_to_queries(script: &str, statements: &[Spanned<Statement>]) -> String {
     let mut text = script.to_owned();
     for statement in statements {
         let is_insert = match &statement.node {
@@ -21,7 +21,7 @@ pub(super) fn only_queries(script: &str, statements: &[Spanned<Statement>]) -> S
             continue;
         }
         let source = script.get(statement.span.clone()).unwrap_or_default();
-        for range in around_queries(source) {
+        for range in non_query_ranges(source) {
             let range = statement.span.start + range.start..statement.span.start + range.end;
             let blank: String =
                 text[range.clone()].bytes().map(|b| if b == b'\n' { '\n' } else { ' ' }).collect();
@@ -32,74 +32,83 @@ pub(super) fn only_queries(script: &str, statements: &[Spanned<Statement>]) -> S
 }
 
 /// The start offsets of the queries in a sequence of INSERTs.
-pub(super) fn queries(source: &str) -> Vec<usize> {
-    let mut ends: Vec<usize> = around_queries(source).into_iter().step_by(2).map(|range| range.end).collect();
+pub(super) fn query_offsets(source: &str) -> Vec<usize> {
+    let mut ends: Vec<usize> =
+        non_query_ranges(source).into_iter().step_by(2).map(|range| range.end).collect();
     ends.pop();
     ends
 }
 
 /// The non-query ranges in a sequence of INSERTs: before and after each query, and the rest. A query's
 /// closing `;` is excluded.
-fn around_queries(source: &str) -> Vec<Range<usize>> {
-    let pieces: Vec<InputToken<'_>> = pieces(source).filter(|piece| piece.kind != Kind::Comment).collect();
-    let (mut ranges, mut from, mut at) = (Vec::new(), 0, 0);
-    while let Some(insert) = (at..pieces.len()).find(|at| pieces[*at].is("INSERT")) {
-        let query = begin_of_query(&pieces, insert);
-        let start = pieces.get(query).map_or(source.len(), |piece| piece.start);
+fn non_query_ranges(source: &str) -> Vec<Range<usize>> {
+    let tokens: Vec<InputToken<'_>> = pieces(source).filter(|token| token.kind != Kind::Comment).collect();
+    let (mut ranges, mut from, mut index) = (Vec::new(), 0, 0);
+    while let Some(insert) = (index..tokens.len()).find(|index| tokens[*index].is("INSERT")) {
+        let query = start_of_query(&tokens, insert);
+        let start = tokens.get(query).map_or(source.len(), |token| token.start);
         ranges.push(from..start);
-        let end = end_of_query(&pieces, query);
-        let semicolon = (end..pieces.len()).find(|at| pieces[*at].kind == Kind::Semicolon);
+
+        let end = end_of_query(&tokens, query);
+        let semicolon = (end..tokens.len()).find(|index| tokens[*index].kind == Kind::Semicolon);
         // ON CONFLICT affects how rows are written, not which rows the query returns.
-        let behind = pieces.get(end).map_or(source.len(), |piece| piece.start);
-        let semicolon_at = semicolon.map_or(source.len(), |at| pieces[at].start);
-        ranges.push(behind..semicolon_at);
-        from = semicolon.map_or(source.len(), |at| pieces[at].end());
-        at = semicolon.map_or(pieces.len(), |at| at + 1);
+        let query_end = tokens.get(end).map_or(source.len(), |token| token.start);
+        let semicolon_at = semicolon.map_or(source.len(), |index| tokens[index].start);
+        ranges.push(query_end..semicolon_at);
+        from = semicolon.map_or(source.len(), |index| tokens[index].end());
+        index = semicolon.map_or(tokens.len(), |index| index + 1);
     }
     ranges.push(from..source.len());
     ranges
 }
 
 /// The index of the token after `INSERT INTO name [PARTITION (…)] [(columns)]`.
-fn begin_of_query(pieces: &[InputToken<'_>], insert: usize) -> usize {
+fn start_of_query(tokens: &[InputToken<'_>], insert: usize) -> usize {
     // Skip INTO or OVERWRITE, and the first part of the name.
-    let mut at = insert + 3;
-    while pieces.get(at).is_some_and(|piece| piece.text == ".") {
-        at += 2;
+    let mut index = insert + 3;
+    while tokens.get(index).is_some_and(|token| token.text == ".") {
+        index += 2;
     }
-    if pieces.get(at).is_some_and(|piece| piece.is("PARTITION")) {
-        at = behind_brackets(pieces, at + 1);
+    if tokens.get(index).is_some_and(|token| token.is("PARTITION")) {
+        index = skip_parentheses(tokens, index + 1);
     }
-    let mut inner = at;
-    while pieces.get(inner).is_some_and(|piece| piece.text == "(") {
+
+    let mut inner = index;
+    while tokens.get(inner).is_some_and(|token| token.text == "(") {
         inner += 1;
     }
-    let begins = |piece: &InputToken<'_>| ["SELECT", "WITH", "VALUES"].iter().any(|word| piece.is(word));
-    if inner > at && !pieces.get(inner).is_some_and(begins) { behind_brackets(pieces, at) } else { at }
+    let starts_query =
+        |token: &InputToken<'_>| ["SELECT", "WITH", "VALUES"].iter().any(|word| token.is(word));
+    if inner > index && !tokens.get(inner).is_some_and(starts_query) {
+        skip_parentheses(tokens, index)
+    } else {
+        index
+    }
 }
 
-fn behind_brackets(pieces: &[InputToken<'_>], open: usize) -> usize {
+fn skip_parentheses(tokens: &[InputToken<'_>], open: usize) -> usize {
     let mut depth = 0usize;
-    for (at, piece) in pieces.iter().enumerate().skip(open) {
-        match piece.text {
+    for (index, token) in tokens.iter().enumerate().skip(open) {
+        match token.text {
             "(" => depth += 1,
             ")" => depth = depth.saturating_sub(1),
             _ => {}
         }
         if depth == 0 {
-            return at + 1;
+            return index + 1;
         }
     }
-    pieces.len()
+    tokens.len()
 }
 
 /// The index of the token after a query: `;` or `ON CONFLICT`.
-fn end_of_query(pieces: &[InputToken<'_>], query: usize) -> usize {
-    let ends = |at: &usize| {
-        let is_conflict = pieces[*at].is("ON") && pieces.get(at + 1).is_some_and(|next| next.is("CONFLICT"));
-        pieces[*at].kind == Kind::Semicolon || is_conflict
+fn end_of_query(tokens: &[InputToken<'_>], query: usize) -> usize {
+    let ends_query = |index: &usize| {
+        let is_conflict =
+            tokens[*index].is("ON") && tokens.get(index + 1).is_some_and(|next| next.is("CONFLICT"));
+        tokens[*index].kind == Kind::Semicolon || is_conflict
     };
-    (query..pieces.len()).find(ends).unwrap_or(pieces.len())
+    (query..tokens.len()).find(ends_query).unwrap_or(tokens.len())
 }
 
 #[cfg(test)]
@@ -114,14 +123,14 @@ mod tests {
             EXECUTE STATEMENT SET BEGIN INSERT INTO a (SELECT 3); INSERT OVERWRITE b WITH t AS (SELECT 1) SELECT * FROM t; END;\n\
             BEGIN STATEMENT SET; INSERT INTO a VALUES (4); END; SELECT 'INSERT INTO'";
         let statements = parse_script(script).expect("SQL");
-        let text = only_queries(script, &statements);
+        let text = reduce_inserts_to_queries(script, &statements);
         assert_eq!(text.len(), script.len());
         let found: Vec<_> = parse_script(&text)
             .expect("SQL")
             .into_iter()
-            .map(|one| {
-                assert_eq!(text[one.span.clone()], script[one.span.clone()]);
-                text[one.span].to_owned()
+            .map(|statement| {
+                assert_eq!(text[statement.span.clone()], script[statement.span.clone()]);
+                text[statement.span].to_owned()
             })
             .collect();
         let expected = [

@@ -8,18 +8,18 @@ use crate::output::numbers::count;
 use crate::output::results::grid;
 
 /// Maximum number of differing rows that are shown per side.
-const SHOWN_ROWS: usize = 5;
+const MAX_SHOWN_ROWS: usize = 5;
 
 /// Reports columns whose types differ in Flink. If the types format differently, all rows will differ.
-pub(super) fn tell_of_types(here: &[Field], there: &[Field]) {
-    for (here, there) in here.iter().zip(there) {
-        let (mine, theirs) = (&here.data_type.kind, &there.data_type.kind);
+pub(super) fn report_type_mismatches(local: &[Field], flink: &[Field]) {
+    for (local, flink) in local.iter().zip(flink) {
+        let (local_type, flink_type) = (&local.data_type.kind, &flink.data_type.kind);
         let is_text = |kind: &TypeKind| matches!(kind, TypeKind::Char(_) | TypeKind::Varchar(_));
         // Types that JSON cannot represent arrive as text.
-        if mine.to_string() != theirs.to_string() && !is_text(theirs) {
-            crate::output::screen::tell(&format!(
-                "column `{}` is {mine} in Streamkeeper, and {theirs} in Flink",
-                here.name
+        if local_type.to_string() != flink_type.to_string() && !is_text(flink_type) {
+            crate::output::screen::print_message(&format!(
+                "column `{}` is {local_type} in Streamkeeper, and {flink_type} in Flink",
+                local.name
             ));
         }
     }
@@ -29,27 +29,29 @@ pub(super) fn tell_of_types(here: &[Field], there: &[Field]) {
 pub(super) fn report(title: &str, columns: &[Field], difference: &Difference) -> String {
     let rows =
         |number: usize| format!("{} {}", count(number as u64), if number == 1 { "row" } else { "rows" });
-    if difference.is_none() {
+    if difference.is_empty() {
         let verb = if difference.equal == 1 { "is" } else { "are" };
         return format!("{title}: {} {verb} equal\n", rows(difference.equal));
     }
-    if let Some(row) = difference.misplaced {
+    if let Some(row) = difference.first_out_of_order {
         return format!(
             "{title}: DIFFERENT: the same {}, in another order from row {} on\n",
             rows(difference.equal),
             row + 1
         );
     }
-    let (here, there) = (&difference.only_here, &difference.only_there);
+
+    let (local, flink) = (&difference.only_local, &difference.only_in_flink);
     let mut text = format!(
         "{title}: DIFFERENT: {} only here, {} only in Flink, {} equal\n",
-        rows(here.len()),
-        rows(there.len()),
+        rows(local.len()),
+        rows(flink.len()),
         count(difference.equal as u64)
     );
+
     let names: Vec<String> =
         ["only".to_owned()].into_iter().chain(columns.iter().map(|column| column.name.clone())).collect();
-    let sides = [("here", here), ("Flink", there)];
+    let sides = [("here", local), ("Flink", flink)];
     let line = |side: &str, row: &Row| -> Vec<String> {
         let cells = row.iter().map(|cell| {
             cell.clone().map_or_else(|| "<NULL>".to_owned(), |text| one_line(&text).into_owned())
@@ -58,7 +60,7 @@ pub(super) fn report(title: &str, columns: &[Field], difference: &Difference) ->
     };
     let lines: Vec<Vec<String>> = sides
         .iter()
-        .flat_map(|(side, rows)| rows.iter().take(SHOWN_ROWS).map(|row| line(side, row)))
+        .flat_map(|(side, rows)| rows.iter().take(MAX_SHOWN_ROWS).map(|row| line(side, row)))
         .collect();
     let table = grid::table(&names, &lines);
     // Drop the row count footer, which covers only the rows shown.
@@ -78,9 +80,9 @@ mod tests {
         let row = |text: &str| vec![Some(text.to_owned())];
         let mut difference = Difference {
             equal: 1_234,
-            only_here: vec![row("x"), vec![None]],
-            only_there: vec![row("y")],
-            misplaced: None,
+            only_local: vec![row("x"), vec![None]],
+            only_in_flink: vec![row("y")],
+            first_out_of_order: None,
         };
         let expected = "\
 t: DIFFERENT: 2 rows only here, 1 row only in Flink, 1,234 equal

@@ -12,7 +12,7 @@ use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
 use super::json::RawJson;
 
 /// Flink's row kinds, indexed by their numbers here.
-const KINDS: [&str; 4] = ["INSERT", "UPDATE_BEFORE", "UPDATE_AFTER", "DELETE"];
+const ROW_KINDS: [&str; 4] = ["INSERT", "UPDATE_BEFORE", "UPDATE_AFTER", "DELETE"];
 
 /// One page of a statement's result.
 #[derive(Debug, Clone, PartialEq)]
@@ -32,65 +32,71 @@ pub(super) struct ResultPage {
 #[derive(Debug, PartialEq)]
 pub(super) enum ResponseError {
     /// The response is not in the SQL Gateway's format.
-    Answer,
+    Malformed,
     /// A value is not of its column's type, for this reason.
     Value(String),
 }
 
-/// Parses a result page, or returns `None` if it is not ready. Without `types`, all values are strings as
+/// Parses a result page, or returns `None` if it is not ready. Unless `is_typed`, all values are strings as
 /// Flink formats them.
-pub(super) fn page(text: &str, types: bool) -> Result<Option<ResultPage>, ResponseError> {
-    let answer = RawJson::new(text).ok_or(ResponseError::Answer)?;
-    let state: String = answer.get("resultType").and_then(RawJson::read).ok_or(ResponseError::Answer)?;
+pub(super) fn parse_page(text: &str, is_typed: bool) -> Result<Option<ResultPage>, ResponseError> {
+    let response = RawJson::new(text).ok_or(ResponseError::Malformed)?;
+    let state: String = response.get("resultType").and_then(RawJson::read).ok_or(ResponseError::Malformed)?;
     if state == "NOT_READY" {
         return Ok(None);
     }
-    let results = answer.get("results").ok_or(ResponseError::Answer)?;
-    let columns: Vec<Value> = results.get("columns").and_then(RawJson::read).ok_or(ResponseError::Answer)?;
+
+    let results = response.get("results").ok_or(ResponseError::Malformed)?;
+    let columns: Vec<Value> =
+        results.get("columns").and_then(RawJson::read).ok_or(ResponseError::Malformed)?;
     let column = |column: &Value| {
-        let name = column["name"].as_str().ok_or(ResponseError::Answer)?;
-        let described = &column["logicalType"];
+        let name = column["name"].as_str().ok_or(ResponseError::Malformed)?;
+        let description = &column["logicalType"];
         let unknown =
-            || ResponseError::Value(format!("column `{name}` has the unsupported type {described}"));
-        let data_type = if types { data_type(described).ok_or_else(unknown)? } else { DataType::string() };
+            || ResponseError::Value(format!("column `{name}` has the unsupported type {description}"));
+        let data_type =
+            if is_typed { parse_data_type(description).ok_or_else(unknown)? } else { DataType::string() };
         Ok(Field::new(name, data_type))
     };
     let columns: Vec<Field> = columns.iter().map(column).collect::<Result<_, _>>()?;
-    let data = results.get("data").ok_or(ResponseError::Answer)?;
-    let next = answer.get("nextResultUri").and_then(RawJson::read::<Option<String>>).flatten();
+
+    let data = results.get("data").ok_or(ResponseError::Malformed)?;
+    let next = response.get("nextResultUri").and_then(RawJson::read::<Option<String>>).flatten();
     Ok(Some(ResultPage {
-        next: next.and_then(|next| token(&next)),
-        job: answer.get("jobID").and_then(RawJson::read),
-        is_query: answer.get("isQueryResult").and_then(RawJson::read).unwrap_or_default(),
-        rows: rows(data, &columns)?,
+        next: next.and_then(|next| page_token(&next)),
+        job: response.get("jobID").and_then(RawJson::read),
+        is_query: response.get("isQueryResult").and_then(RawJson::read).unwrap_or_default(),
+        rows: decode_rows(data, &columns)?,
         columns,
     }))
 }
 
 /// The token in `…/result/TOKEN?…`.
-fn token(uri: &str) -> Option<u64> {
+fn page_token(uri: &str) -> Option<u64> {
     let (_, rest) = uri.rsplit_once("/result/")?;
     rest.split('?').next()?.parse().ok()
 }
 
-fn rows(data: RawJson<'_>, columns: &[Field]) -> Result<RecordBatch, ResponseError> {
+fn decode_rows(data: RawJson<'_>, columns: &[Field]) -> Result<RecordBatch, ResponseError> {
     // Name the columns by index, because their names may not be unique.
     let numbered: Vec<Field> = (0..)
         .zip(columns)
         .map(|(number, column): (usize, &Field)| Field::new(number.to_string(), column.data_type.clone()))
         .collect();
+
     let (mut lines, mut kinds) = (String::new(), Vec::new());
     for row in data.elements() {
-        let kind: String = row.get("kind").and_then(RawJson::read).ok_or(ResponseError::Answer)?;
-        kinds.push(KINDS.iter().position(|known| *known == kind).ok_or(ResponseError::Answer)? as i8);
+        let kind: String = row.get("kind").and_then(RawJson::read).ok_or(ResponseError::Malformed)?;
+        kinds.push(ROW_KINDS.iter().position(|known| *known == kind).ok_or(ResponseError::Malformed)? as i8);
         lines.push('{');
-        let fields = row.get("fields").ok_or(ResponseError::Answer)?;
+        let fields = row.get("fields").ok_or(ResponseError::Malformed)?;
         for (number, value) in fields.elements().enumerate() {
             let comma = if number > 0 { "," } else { "" };
             lines.push_str(&format!("{comma}\"{number}\":{}", value.text()));
         }
         lines.push_str("}\n");
     }
+
     let mut decoder = RowDecoder::new(&numbered).map_err(|e| ResponseError::Value(e.to_string()))?;
     let decoded = decoder.decode(lines.as_bytes()).map_err(|e| ResponseError::Value(e.to_string()))?;
     let mut fields: Vec<_> = to_arrow_schema(columns).fields().iter().cloned().collect();
@@ -102,13 +108,13 @@ fn rows(data: RawJson<'_>, columns: &[Field]) -> Result<RecordBatch, ResponseErr
 }
 
 /// Converts Flink's type description, or returns `None` if there is no equivalent type.
-fn data_type(described: &Value) -> Option<DataType> {
+fn parse_data_type(description: &Value) -> Option<DataType> {
     use TypeKind as T;
-    let number = |key: &str| described[key].as_u64();
+    let number = |key: &str| description[key].as_u64();
     let digits = |key: &str| number(key).and_then(|digits| u8::try_from(digits).ok());
     let length = || number("length").and_then(|length| u32::try_from(length).ok());
-    let within = |key: &str| data_type(&described[key]).map(Box::new);
-    let kind = match described["type"].as_str()? {
+    let nested = |key: &str| parse_data_type(&description[key]).map(Box::new);
+    let kind = match description["type"].as_str()? {
         "CHAR" => T::Char(length()?),
         "VARCHAR" => T::Varchar(length()?),
         "BOOLEAN" => T::Boolean,
@@ -127,18 +133,19 @@ fn data_type(described: &Value) -> Option<DataType> {
         "TIMESTAMP_WITH_LOCAL_TIME_ZONE" => T::TimestampLtz(digits("precision")?),
         "INTERVAL_YEAR_MONTH" => T::IntervalYearMonth,
         "INTERVAL_DAY_TIME" => T::IntervalDayTime,
-        "ARRAY" => T::Array(within("elementType")?),
-        "MULTISET" => T::Multiset(within("elementType")?),
-        "MAP" => T::Map(within("keyType")?, within("valueType")?),
+        "ARRAY" => T::Array(nested("elementType")?),
+        "MULTISET" => T::Multiset(nested("elementType")?),
+        "MAP" => T::Map(nested("keyType")?, nested("valueType")?),
         "ROW" => {
-            let field =
-                |field: &Value| Some(Field::new(field["name"].as_str()?, data_type(&field["fieldType"])?));
-            T::Row(described["fields"].as_array()?.iter().map(field).collect::<Option<_>>()?)
+            let field = |field: &Value| {
+                Some(Field::new(field["name"].as_str()?, parse_data_type(&field["fieldType"])?))
+            };
+            T::Row(description["fields"].as_array()?.iter().map(field).collect::<Option<_>>()?)
         }
         "NULL" => T::Null,
         _ => return None,
     };
-    Some(DataType { kind, nullable: described["nullable"].as_bool().unwrap_or(true) })
+    Some(DataType { kind, nullable: description["nullable"].as_bool().unwrap_or(true) })
 }
 
 /// Why a request was rejected: the root cause in Flink's stack trace, and its location in the statement if
@@ -147,19 +154,19 @@ fn data_type(described: &Value) -> Option<DataType> {
 pub(super) struct RootCause {
     pub(super) message: String,
     /// Line and column, from 1.
-    pub(super) place: Option<(u64, u64)>,
+    pub(super) location: Option<(u64, u64)>,
 }
 
 /// Extracts the root cause from an error response.
-pub(super) fn cause(text: &str) -> Option<RootCause> {
-    let answer: Value = serde_json::from_str(text).ok()?;
-    let errors: Vec<&str> = answer["errors"].as_array()?.iter().filter_map(Value::as_str).collect();
-    let whole = errors.iter().rfind(|error| error.contains("\n\tat ")).or(errors.last())?;
-    Some(root(whole))
+pub(super) fn parse_root_cause(text: &str) -> Option<RootCause> {
+    let response: Value = serde_json::from_str(text).ok()?;
+    let errors: Vec<&str> = response["errors"].as_array()?.iter().filter_map(Value::as_str).collect();
+    let trace = errors.iter().rfind(|error| error.contains("\n\tat ")).or(errors.last())?;
+    Some(innermost_cause(trace))
 }
 
 /// The innermost cause in a Java stack trace.
-pub(super) fn root(trace: &str) -> RootCause {
+pub(super) fn innermost_cause(trace: &str) -> RootCause {
     // Other threads may have failed as well: their traces are indented.
     let last = trace.split("\nCaused by: ").last().unwrap_or(trace);
     // Drop the stack frames and the parser's list of expected tokens.
@@ -170,9 +177,9 @@ pub(super) fn root(trace: &str) -> RootCause {
         Some((class, message)) if is_class(class) => {
             let class = class.rsplit(['.', '$']).next().unwrap_or(class);
             // Flink's own exception messages are clear without the class name.
-            let is_known =
+            let flink_exceptions =
                 ["ValidationException", "TableException", "SqlValidatorException", "CalciteException"];
-            if is_known.contains(&class) || class.starts_with("Sql") || class.starts_with("Parse") {
+            if flink_exceptions.contains(&class) || class.starts_with("Sql") || class.starts_with("Parse") {
                 message.to_owned()
             } else {
                 format!("{class}: {message}")
@@ -180,18 +187,18 @@ pub(super) fn root(trace: &str) -> RootCause {
         }
         _ => message.to_owned(),
     };
-    RootCause { message, place: place(trace) }
+    RootCause { message, location: find_location(trace) }
 }
 
 /// Finds a source location such as `At line 1, column 18` in any of the messages.
-fn place(trace: &str) -> Option<(u64, u64)> {
-    let found = |start: &str| {
+fn find_location(trace: &str) -> Option<(u64, u64)> {
+    let location_after = |start: &str| {
         let (_, rest) = trace.split_once(start)?;
         let (line, rest) = rest.split_once(", column ")?;
         let column = rest.split(|c: char| !c.is_ascii_digit()).next()?;
         Some((line.parse().ok()?, column.parse().ok()?))
     };
-    ["At line ", "at line ", "From line "].into_iter().find_map(found)
+    ["At line ", "at line ", "From line "].into_iter().find_map(location_after)
 }
 
 #[cfg(test)]

@@ -26,48 +26,51 @@ struct CollectedRows {
     rows: MaterializedChangelog,
     max_rows: usize,
     /// Whether rows were retracted, which makes the arrival order meaningless.
-    is_changed: bool,
+    has_retractions: bool,
 }
 
 impl RowCollector {
     /// Initializes the collector. Call this before the first row.
     pub(super) fn begin(&self, columns: &[Field], max_rows: usize) -> OperatorResult<()> {
-        let held = CollectedRows { rows: MaterializedChangelog::new(columns)?, max_rows, is_changed: false };
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(held);
+        let collected =
+            CollectedRows { rows: MaterializedChangelog::new(columns)?, max_rows, has_retractions: false };
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(collected);
         Ok(())
     }
 
     /// Returns the final rows as text, and whether they are in arrival order.
     pub(super) fn finish(&self, columns: &[Field], config: &Config) -> Result<(Vec<Row>, bool), Failure> {
-        let held = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let Some(held) = held else { return Ok((Vec::new(), true)) };
-        let (zone, mut rows) = (time_zone(config), Vec::with_capacity(held.rows.len()));
-        for numbers in held.rows.in_order().chunks(CHUNK_ROWS) {
-            let batch = held.rows.gather(numbers).map_err(Failure::job)?;
+        let collected = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let Some(collected) = collected else { return Ok((Vec::new(), true)) };
+        let (zone, mut rows) = (time_zone(config), Vec::with_capacity(collected.rows.len()));
+        for indexes in collected.rows.in_order().chunks(CHUNK_ROWS) {
+            let batch = collected.rows.gather(indexes).map_err(Failure::job)?;
             for row in 0..batch.num_rows() {
                 let cells = columns.iter().zip(batch.columns());
                 rows.push(cells.map(|(column, array)| shown(array, &column.data_type, row, zone)).collect());
             }
         }
-        Ok((rows, !held.is_changed))
+        Ok((rows, !collected.has_retractions))
     }
 }
 
 impl RowConsumer for RowCollector {
     fn rows(&self, batch: RecordBatch) -> OperatorResult<()> {
-        let mut held = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let held = held.as_mut().ok_or_else(|| {
+        let mut collected = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let collected = collected.as_mut().ok_or_else(|| {
             OperatorError::fatal("rows arrived before the result collector was initialized")
         })?;
+
         let kinds = batch.columns().last().and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
         let has_kinds = batch.schema().fields().last().is_some_and(|last| last.name() == ROW_KIND_COLUMN);
-        held.is_changed |=
+        collected.has_retractions |=
             has_kinds && kinds.is_some_and(|kinds| kinds.values().iter().any(|kind| *kind != 0));
-        held.rows.apply(&batch)?;
-        if held.rows.len() > held.max_rows {
+
+        collected.rows.apply(&batch)?;
+        if collected.rows.len() > collected.max_rows {
             let message = format!(
                 "there are more than {} rows to compare: raise {MAX_RESULT_ROWS}, or compare an aggregation of them",
-                held.max_rows
+                collected.max_rows
             );
             return Err(OperatorError::fatal(message));
         }

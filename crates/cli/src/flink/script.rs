@@ -23,11 +23,11 @@ const CONFIG_FUNCTIONS: [&str; 2] = ["CONFIG", "CONFIG_REVISION"];
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct TranslatedStatement {
     /// The statements to run first, which declare tables for the referenced files.
-    pub(super) before: Vec<String>,
+    pub(super) prerequisites: Vec<String>,
     /// The translated text, or `None` if there is nothing to send.
     pub(super) text: Option<String>,
     /// Whether the text is unchanged, so that its source locations map to the script.
-    pub(super) is_as_written: bool,
+    pub(super) is_unchanged: bool,
     /// The options and keys that were omitted.
     pub(super) dropped: Vec<String>,
 }
@@ -54,21 +54,23 @@ pub(super) fn translate(
         dropped: Vec::new(),
     };
     if let Statement::Set(Some((key, value))) = &statement.node {
-        return edits.set(key, value, directory);
+        return edits.translate_set(key, value, directory);
     }
-    let pieces: Vec<InputToken<'_>> = code(source).collect();
-    edits.refuse_functions(&pieces)?;
-    edits.options(&pieces, 0, directory)?;
+
+    let tokens: Vec<InputToken<'_>> = code_tokens(source).collect();
+    edits.reject_config_functions(&tokens)?;
+    edits.translate_option_lists(&tokens, 0, directory)?;
     if matches!(statement.node, Statement::AddJar(_) | Statement::RemoveJar(_) | Statement::CreateFunction(_))
     {
-        edits.jars(&pieces, directory);
+        edits.resolve_jar_paths(&tokens, directory);
     }
     for hint in source_hints(source) {
-        let inner: Vec<InputToken<'_>> = code(&source[hint.clone()]).collect();
-        edits.options(&inner, hint.start, directory)?;
+        let inner: Vec<InputToken<'_>> = code_tokens(&source[hint.clone()]).collect();
+        edits.translate_option_lists(&inner, hint.start, directory)?;
     }
-    let before = edits.files(&statement.node, &pieces, declare)?;
-    if let [begin, statement_word, set, semicolon, ..] = pieces.as_slice()
+
+    let prerequisites = edits.replace_file_references(&statement.node, &tokens, declare)?;
+    if let [begin, statement_word, set, semicolon, ..] = tokens.as_slice()
         && begin.is("BEGIN")
         && statement_word.is("STATEMENT")
         && set.is("SET")
@@ -77,24 +79,24 @@ pub(super) fn translate(
         // The gateway expects a statement set as a single statement.
         edits.changes.push((begin.start..semicolon.end(), "EXECUTE STATEMENT SET BEGIN".into()));
     }
-    Ok(edits.done(before))
+    Ok(edits.finish(prerequisites))
 }
 
 /// The text's tokens, without comments.
-fn code(text: &str) -> impl Iterator<Item = InputToken<'_>> {
-    scan::pieces(text).filter(|piece| piece.kind != Kind::Comment)
+fn code_tokens(text: &str) -> impl Iterator<Item = InputToken<'_>> {
+    scan::pieces(text).filter(|token| token.kind != Kind::Comment)
 }
 
 /// The byte ranges inside the `/*+ … */` hints.
 fn source_hints(text: &str) -> impl Iterator<Item = Range<usize>> {
-    let is_hint = |piece: &InputToken<'_>| piece.kind == Kind::Comment && piece.text.starts_with("/*+");
-    scan::pieces(text).filter(is_hint).map(|piece| piece.start + 3..piece.end() - 2)
+    let is_hint = |token: &InputToken<'_>| token.kind == Kind::Comment && token.text.starts_with("/*+");
+    scan::pieces(text).filter(is_hint).map(|token| token.start + 3..token.end() - 2)
 }
 
 /// The value of a string literal.
-fn unquoted(piece: &InputToken<'_>) -> Option<String> {
-    let inner = piece.text.strip_prefix('\'')?.strip_suffix('\'')?;
-    (piece.kind == Kind::Quoted('\'')).then(|| inner.replace("''", "'"))
+fn unquoted(token: &InputToken<'_>) -> Option<String> {
+    let inner = token.text.strip_prefix('\'')?.strip_suffix('\'')?;
+    (token.kind == Kind::Quoted('\'')).then(|| inner.replace("''", "'"))
 }
 
 /// The edits to apply to a statement's text.
@@ -108,62 +110,70 @@ struct StatementEdits<'a> {
 }
 
 impl StatementEdits<'_> {
-    fn done(mut self, before: Vec<String>) -> TranslatedStatement {
+    fn finish(mut self, prerequisites: Vec<String>) -> TranslatedStatement {
         self.changes.sort_by_key(|(range, _)| range.start);
-        let is_as_written = self.changes.is_empty();
-        let (mut text, mut at) = (String::with_capacity(self.source.len()), 0);
+        let is_unchanged = self.changes.is_empty();
+        let (mut text, mut index) = (String::with_capacity(self.source.len()), 0);
         for (range, new) in &self.changes {
-            text.push_str(self.source.get(at..range.start).unwrap_or_default());
+            text.push_str(self.source.get(index..range.start).unwrap_or_default());
             text.push_str(new);
-            at = at.max(range.end);
+            index = index.max(range.end);
         }
-        text.push_str(&self.source[at..]);
+        text.push_str(&self.source[index..]);
         let text = Some(text).filter(|text| !text.trim().is_empty());
-        TranslatedStatement { before, text, is_as_written, dropped: self.dropped }
+        TranslatedStatement { prerequisites, text, is_unchanged, dropped: self.dropped }
     }
 
     /// Makes JAR paths absolute, because Flink has a different working directory.
-    fn jars(&mut self, pieces: &[InputToken<'_>], directory: &Path) {
-        for (word, path) in pieces.iter().zip(pieces.iter().skip(1)) {
+    fn resolve_jar_paths(&mut self, tokens: &[InputToken<'_>], directory: &Path) {
+        for (word, path) in tokens.iter().zip(tokens.iter().skip(1)) {
             if let Some(jar) =
                 unquoted(path).filter(|jar| word.is("JAR") && !jar.starts_with('/') && !jar.contains(':'))
             {
-                let whole = options::absolute(&jar, directory).replace('\'', "''");
-                self.changes.push((path.start..path.end(), format!("'{whole}'")));
+                let resolved = options::absolute_path(&jar, directory).replace('\'', "''");
+                self.changes.push((path.start..path.end(), format!("'{resolved}'")));
             }
         }
     }
 
-    fn set(self, key: &str, value: &str, directory: &Path) -> Result<TranslatedStatement, SqlError> {
-        let (text, is_as_written, dropped) = match options::key(key, value, directory) {
+    fn translate_set(
+        self,
+        key: &str,
+        value: &str,
+        directory: &Path,
+    ) -> Result<TranslatedStatement, SqlError> {
+        let (text, is_unchanged, dropped) = match options::translate_setting(key, value, directory) {
             OptionTranslation::Dropped => (None, false, vec![format!("the configuration key '{key}'")]),
             OptionTranslation::Changed(value) => {
                 (Some(format!("SET {} = {}", quote(key), quote(&value))), false, Vec::new())
             }
-            OptionTranslation::Refused(reason) => return Err(self.refused(reason, 0, self.source.len())),
-            OptionTranslation::Kept | OptionTranslation::Replaced(_) => {
+            OptionTranslation::Rejected(reason) => {
+                return Err(self.unsupported_at(reason, 0, self.source.len()));
+            }
+            OptionTranslation::Unchanged | OptionTranslation::Replaced(_) => {
                 (Some(self.source.to_owned()), true, Vec::new())
             }
         };
-        Ok(TranslatedStatement { before: Vec::new(), text, is_as_written, dropped })
+        Ok(TranslatedStatement { prerequisites: Vec::new(), text, is_unchanged, dropped })
     }
 
     /// Builds an error that points at a range of the statement.
-    fn refused(&self, reason: impl std::fmt::Display, from: usize, length: usize) -> SqlError {
-        let at = |offset: usize| {
+    fn unsupported_at(&self, reason: impl std::fmt::Display, from: usize, length: usize) -> SqlError {
+        let location = |offset: usize| {
             let before = self.script.get(..self.start + offset).unwrap_or(self.script);
             let line = before.matches('\n').count() as u64 + 1;
             let column = before.rsplit('\n').next().map_or(0, |line| line.chars().count()) as u64 + 1;
             Location::new(line, column)
         };
-        SqlError::new(ErrorKind::Unsupported, reason.to_string()).at(Span::new(at(from), at(from + length)))
+        SqlError::new(ErrorKind::Unsupported, reason.to_string())
+            .at(Span::new(location(from), location(from + length)))
     }
 
-    fn refuse_functions(&self, pieces: &[InputToken<'_>]) -> Result<(), SqlError> {
-        for pair in pieces.windows(2) {
+    fn reject_config_functions(&self, tokens: &[InputToken<'_>]) -> Result<(), SqlError> {
+        for pair in tokens.windows(2) {
             if CONFIG_FUNCTIONS.iter().any(|function| pair[0].is(function)) && pair[1].text == "(" {
                 let name = pair[0].text;
-                return Err(self.refused(
+                return Err(self.unsupported_at(
                     format!("Flink has no function {name}, which reads Streamkeeper's live configuration"),
                     pair[0].start,
                     name.len(),
@@ -174,78 +184,82 @@ impl StatementEdits<'_> {
     }
 
     /// Translates the option lists in the part of the statement that starts at `offset`.
-    fn options(
+    fn translate_option_lists(
         &mut self,
-        pieces: &[InputToken<'_>],
+        tokens: &[InputToken<'_>],
         offset: usize,
         directory: &Path,
     ) -> Result<(), SqlError> {
-        let begins = |at: &usize| {
-            let [word, open, key, equals] = &pieces[*at..at + 4] else { return false };
+        let starts_list = |index: &usize| {
+            let [word, open, key, equals] = &tokens[*index..index + 4] else { return false };
             ["WITH", "SET", "OPTIONS"].iter().any(|known| word.is(known))
                 && open.text == "("
                 && key.kind == Kind::Quoted('\'')
                 && equals.text == "="
         };
-        let lists: Vec<usize> = (0..pieces.len().saturating_sub(3)).filter(begins).collect();
-        lists.into_iter().try_for_each(|list| self.list(pieces, list, offset, directory))
+        let lists: Vec<usize> = (0..tokens.len().saturating_sub(3)).filter(starts_list).collect();
+        lists.into_iter().try_for_each(|list| self.translate_option_list(tokens, list, offset, directory))
     }
 
     /// Translates the `WITH ('key' = 'value', …)` list that starts at token `list`.
-    fn list(
+    fn translate_option_list(
         &mut self,
-        pieces: &[InputToken<'_>],
+        tokens: &[InputToken<'_>],
         list: usize,
         offset: usize,
         directory: &Path,
     ) -> Result<(), SqlError> {
         let mut pairs = Vec::new();
         let mut end = None;
-        for (number, group) in pieces[list + 2..].chunks(4).enumerate() {
-            let [key, _, value, behind] = group else { break };
+        for (number, group) in tokens[list + 2..].chunks(4).enumerate() {
+            let [key, _, value, after] = group else { break };
             let (Some(name), Some(text)) = (unquoted(key), unquoted(value)) else { break };
             pairs.push((name, text, key, value));
-            if behind.text != "," {
+            if after.text != "," {
                 end = Some(list + 2 + 4 * number + 3);
                 break;
             }
         }
         let Some(end) = end else { return Ok(()) };
+
         let connector =
             pairs.iter().find(|(name, ..)| name == "connector").map(|(_, value, ..)| value.clone());
-        let (mut kept, mut is_changed) = (Vec::new(), false);
+        let (mut translated, mut is_changed) = (Vec::new(), false);
         for (name, value, key, last) in &pairs {
-            let fate = options::option(connector.as_deref(), name, value, directory);
-            is_changed |= fate != OptionTranslation::Kept;
-            match fate {
-                OptionTranslation::Kept => kept.push((name.clone(), value.clone())),
-                OptionTranslation::Changed(value) => kept.push((name.clone(), value)),
-                OptionTranslation::Replaced(pairs) => kept.extend(pairs),
+            let translation = options::translate_option(connector.as_deref(), name, value, directory);
+            is_changed |= translation != OptionTranslation::Unchanged;
+            match translation {
+                OptionTranslation::Unchanged => translated.push((name.clone(), value.clone())),
+                OptionTranslation::Changed(value) => translated.push((name.clone(), value)),
+                OptionTranslation::Replaced(pairs) => translated.extend(pairs),
                 OptionTranslation::Dropped => self.dropped.push(format!("the option '{name}'")),
-                OptionTranslation::Refused(reason) => {
-                    return Err(self.refused(reason, offset + key.start, last.end() - key.start));
+                OptionTranslation::Rejected(reason) => {
+                    return Err(self.unsupported_at(reason, offset + key.start, last.end() - key.start));
                 }
             }
         }
+
         if is_changed {
             let pair = |(key, value): &(String, String)| format!("{} = {}", quote(key), quote(value));
-            let text = kept.iter().map(pair).collect::<Vec<_>>().join(", ");
-            self.changes.push((offset + pieces[list + 1].end()..offset + pieces[end].start, text));
+            let text = translated.iter().map(pair).collect::<Vec<_>>().join(", ");
+            self.changes.push((offset + tokens[list + 1].end()..offset + tokens[end].start, text));
         }
-        if kept.is_empty() {
+        if translated.is_empty() {
             // Flink rejects an empty list. Remove it, along with the enclosing syntax if that becomes empty.
-            let (before, behind) = (list.checked_sub(1).map(|at| &pieces[at]), pieces.get(end + 1));
+            let (before, after) = (list.checked_sub(1).map(|index| &tokens[index]), tokens.get(end + 1));
             self.changes.pop();
-            let range = match (before, behind) {
+            let range = match (before, after) {
                 _ if offset == 0 => 0..self.source.len(),
                 (None, None) => {
                     offset - 3
                         ..offset
-                            + pieces[end].end()
-                            + self.source[offset + pieces[end].end()..].find("*/").map_or(0, |at| at + 2)
+                            + tokens[end].end()
+                            + self.source[offset + tokens[end].end()..]
+                                .find("*/")
+                                .map_or(0, |index| index + 2)
                 }
-                (_, Some(behind)) => offset + pieces[list].start..offset + behind.end(),
-                (Some(before), None) => offset + before.start..offset + pieces[end].end(),
+                (_, Some(after)) => offset + tokens[list].start..offset + after.end(),
+                (Some(before), None) => offset + before.start..offset + tokens[end].end(),
             };
             self.changes.push((range, String::new()));
         }
@@ -253,61 +267,63 @@ impl StatementEdits<'_> {
     }
 
     /// Replaces file names in FROM with the names of tables that must be declared first.
-    fn files(
+    fn replace_file_references(
         &mut self,
         statement: &Statement,
-        pieces: &[InputToken<'_>],
+        tokens: &[InputToken<'_>],
         declare: &mut FileTableDdl<'_>,
     ) -> Result<Vec<String>, SqlError> {
-        for pair in pieces.windows(2) {
+        for pair in tokens.windows(2) {
             let is_table = ["TABLE", "DESCRIBE", "DESC"].iter().any(|word| pair[0].is(word));
             if is_table && pair[1].kind == Kind::Quoted('\'') {
                 let reason = "Flink cannot query files by path: declare the table, using the statement that SHOW \
                  CREATE TABLE prints in Streamkeeper";
-                return Err(self.refused(reason, pair[1].start, pair[1].text.len()));
+                return Err(self.unsupported_at(reason, pair[1].start, pair[1].text.len()));
             }
         }
-        let mut named = FileReferences::default();
+
+        let mut references = FileReferences::default();
         for query in queries(statement) {
-            let _ = query.visit(&mut named);
+            let _ = query.visit(&mut references);
         }
         // The AST has no source locations for them, so search the tokens.
-        let places = (1..pieces.len()).filter(|at| stands_for_a_table(pieces, *at));
-        let mut places = places.map(|at| &pieces[at]);
-        let mut before = Vec::new();
-        for (path, has_alias) in named.0 {
-            let is_it = |piece: &&InputToken<'_>| unquoted(piece).as_deref() == Some(path.as_str());
-            let Some(piece) = places.find(is_it) else { continue };
+        let candidates = (1..tokens.len()).filter(|index| is_table_reference(tokens, *index));
+        let mut candidates = candidates.map(|index| &tokens[index]);
+        let mut prerequisites = Vec::new();
+        for (path, has_alias) in references.0 {
+            let names_path = |token: &&InputToken<'_>| unquoted(token).as_deref() == Some(path.as_str());
+            let Some(token) = candidates.find(names_path) else { continue };
             let declaration = declare(&path).map_err(|mut error| {
                 error.location = None;
-                let at = self.refused("", piece.start, piece.text.len());
-                error.location = at.location;
+                let located = self.unsupported_at("", token.start, token.text.len());
+                error.location = located.location;
                 error
             })?;
-            if !before.contains(&declaration) {
-                before.push(declaration);
+            if !prerequisites.contains(&declaration) {
+                prerequisites.push(declaration);
             }
+
             let name = format!("`{}`", path.replace('`', "``"));
-            self.changes.push((piece.start..piece.end(), name));
+            self.changes.push((token.start..token.end(), name));
             if !has_alias {
                 // Insert after the hint, if there is one.
-                let rest = &self.source[piece.end()..];
+                let rest = &self.source[token.end()..];
                 let hint = scan::pieces(rest)
                     .next()
                     .filter(|next| next.text.starts_with("/*+"))
                     .map_or(0, |hint| hint.end());
                 let alias = format!(" AS `{}`", file_stem(&path).replace('`', "``"));
-                self.changes.push((piece.end() + hint..piece.end() + hint, alias));
+                self.changes.push((token.end() + hint..token.end() + hint, alias));
             }
         }
-        Ok(before)
+        Ok(prerequisites)
     }
 }
 
 /// Whether a quoted text is an element of FROM.
-fn stands_for_a_table(pieces: &[InputToken<'_>], at: usize) -> bool {
-    let before = &pieces[at - 1];
-    if pieces[at].kind != Kind::Quoted('\'') {
+fn is_table_reference(tokens: &[InputToken<'_>], index: usize) -> bool {
+    let before = &tokens[index - 1];
+    if tokens[index].kind != Kind::Quoted('\'') {
         return false;
     }
     if before.text != "," {
@@ -315,14 +331,14 @@ fn stands_for_a_table(pieces: &[InputToken<'_>], at: usize) -> bool {
     }
     // After a comma, it depends on the enclosing clause.
     let mut depth = 0usize;
-    for piece in pieces[..at].iter().rev() {
-        match piece.text {
+    for token in tokens[..index].iter().rev() {
+        match token.text {
             ")" => depth += 1,
             "(" if depth == 0 => return false,
             "(" => depth -= 1,
             _ if depth > 0 => {}
-            _ if piece.is("FROM") => return true,
-            _ if ["SELECT", "WHERE", "BY", "VALUES"].iter().any(|word| piece.is(word)) => return false,
+            _ if token.is("FROM") => return true,
+            _ if ["SELECT", "WHERE", "BY", "VALUES"].iter().any(|word| token.is(word)) => return false,
             _ => {}
         }
     }
@@ -377,25 +393,27 @@ mod tests {
     }
 
     fn texts(script: &str) -> Vec<String> {
-        translated(script).expect("for Flink").into_iter().filter_map(|one| one.text).collect()
+        translated(script).expect("for Flink").into_iter().filter_map(|statement| statement.text).collect()
     }
 
     #[test]
     fn statements_that_flink_supports_are_unchanged() {
         let script = "-- a\nSELECT  'with (''seed'' = 1)' /* ; */ FROM t WHERE `WITH` = 'a' ;\nSET 'a' = 'b'";
-        let found = translated(script).expect("for Flink");
-        assert!(found.iter().all(|one| one.is_as_written && one.before.is_empty() && one.dropped.is_empty()));
+        let result = translated(script).expect("for Flink");
+        assert!(result.iter().all(|statement| statement.is_unchanged
+            && statement.prerequisites.is_empty()
+            && statement.dropped.is_empty()));
         assert_eq!(texts(script), [&script[5..script.rfind(" ;").unwrap_or(0)], "SET 'a' = 'b'"]);
     }
 
     #[test]
     fn options_are_rewritten_in_place() {
         let create = "CREATE TABLE t (a INT) WITH (\n 'connector' = 'filesystem', -- c\n 'path' = 'it''s', 'format' = 'csv',\n 'source.max-rows-per-second' = '5')";
-        let found = translated(create).expect("for Flink").remove(0);
+        let result = translated(create).expect("for Flink").remove(0);
         let expected = "CREATE TABLE t (a INT) WITH ('connector' = 'filesystem', 'path' = '/here/it''s', 'format' = 'csv')";
-        assert_eq!(found.text.as_deref(), Some(expected));
-        assert_eq!(found.dropped, ["the option 'source.max-rows-per-second'"]);
-        assert!(!found.is_as_written);
+        assert_eq!(result.text.as_deref(), Some(expected));
+        assert_eq!(result.dropped, ["the option 'source.max-rows-per-second'"]);
+        assert!(!result.is_unchanged);
         let hint = "SELECT * FROM t /*+ OPTIONS('seed' = '1') */ AS u, t /*+ OPTIONS('path'='x') */";
         assert_eq!(texts(hint), ["SELECT * FROM t  AS u, t /*+ OPTIONS('path' = '/here/x') */"]);
         let several =
@@ -424,25 +442,26 @@ mod tests {
     #[test]
     fn files_become_tables() {
         let script = "SELECT 'a', 'b.json'\nFROM 'in/or.csv' JOIN 'b.json' AS c ON f(1), 'b.json' /*+ X(1) */ WHERE x = 'b.json'";
-        let found = translated(script).expect("for Flink").remove(0);
-        assert_eq!(found.before, ["declare in/or.csv", "declare b.json"]);
+        let result = translated(script).expect("for Flink").remove(0);
+        assert_eq!(result.prerequisites, ["declare in/or.csv", "declare b.json"]);
         let expected = "SELECT 'a', 'b.json'\nFROM `in/or.csv` AS `or` JOIN `b.json` AS c ON f(1), `b.json` /*+ X(1) */ AS `b` WHERE x = 'b.json'";
-        assert_eq!(found.text.as_deref(), Some(expected));
+        assert_eq!(result.text.as_deref(), Some(expected));
     }
 
     #[test]
     fn unsupported_features_are_rejected_with_their_location() {
-        let refused = |script: &str| translated(script).expect_err("not for Flink");
-        let function = refused("SELECT 1;\n SELECT config ('a', 'b')");
+        let error_for = |script: &str| translated(script).expect_err("not for Flink");
+        let function = error_for("SELECT 1;\n SELECT config ('a', 'b')");
         assert!(function.starts_with("2:9: Flink has no function config"), "{function}");
-        let header = refused(
+        let header = error_for(
             "CREATE TABLE t (a INT) WITH ('connector'='filesystem',\n'csv.ignore-first-line'='true')",
         );
         assert!(
             header.starts_with("2:1: ") && header.ends_with(&format!("\n   | {}", "^".repeat(30))),
             "{header}"
         );
-        let window = refused("SELECT * FROM TABLE(TUMBLE(TABLE 'a.csv', DESCRIPTOR(at), INTERVAL '1' HOUR))");
+        let window =
+            error_for("SELECT * FROM TABLE(TUMBLE(TABLE 'a.csv', DESCRIPTOR(at), INTERVAL '1' HOUR))");
         assert!(window.starts_with("1:34: "), "{window}");
     }
 }

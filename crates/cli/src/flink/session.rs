@@ -14,13 +14,13 @@ use streamkeeper_sql::error::{ErrorKind, SqlError};
 use streamkeeper_sql::parser::{Name, Spanned, Statement, parse_script, parse_statement, quote};
 use streamkeeper_sql::session::{ExternalChanges, Session, StatementResult};
 
-use super::gateway::{Error, GatewaySession, ZONE};
+use super::gateway::{Error, GatewaySession, TIME_ZONE_KEY};
 use super::http::FlinkHttpClient;
 use super::options::{self, OptionTranslation};
 use super::response::RootCause;
 use super::script::{TranslatedStatement, translate};
 use crate::Failure;
-use crate::output::screen::tell;
+use crate::output::screen::print_message;
 
 /// Prefixes of the keys that configure a cluster's processes rather than its jobs.
 const PROCESS_KEY_PREFIXES: [&str; 9] = [
@@ -42,7 +42,7 @@ const STREAMING_SORT_ERROR: &str = "Sort on a non-time-attribute field is not su
 pub(super) struct Script {
     pub(super) text: String,
     /// The original text, as the user wrote it.
-    shown: String,
+    original_text: String,
     /// The script's name in error messages.
     pub(super) name: Option<String>,
     pub(super) statements: Vec<Spanned<Statement>>,
@@ -57,23 +57,24 @@ impl Script {
         }
         let directory = std::env::current_dir()
             .map_err(|e| Failure::job(format!("cannot determine the current directory: {e}")))?;
-        Ok(Self { shown: text.clone(), text, name, statements, directory })
+        Ok(Self { original_text: text.clone(), text, name, statements, directory })
     }
 
     /// Reparses the script from an edited text that preserves source positions.
     pub(super) fn with_text(&self, text: String) -> Result<Self, Failure> {
         let statements = parse_script(&text).map_err(|error| self.reject(&error))?;
-        let (shown, name, directory) = (self.shown.clone(), self.name.clone(), self.directory.clone());
-        Ok(Self { text, shown, name, statements, directory })
+        let (original_text, name, directory) =
+            (self.original_text.clone(), self.name.clone(), self.directory.clone());
+        Ok(Self { text, original_text, name, statements, directory })
     }
 
     /// Formats a line number as a source location.
-    pub(super) fn place(&self, line: u64) -> String {
+    pub(super) fn location(&self, line: u64) -> String {
         self.name.as_ref().map_or_else(|| format!("line {line}"), |name| format!("{name}:{line}"))
     }
 
     pub(super) fn reject(&self, error: &SqlError) -> Failure {
-        Failure::sql(error, &self.shown, self.name.as_deref())
+        Failure::sql(error, &self.original_text, self.name.as_deref())
     }
 
     /// Creates a local session that resolves the script's files.
@@ -86,64 +87,67 @@ impl Script {
     }
 
     /// Translates all statements for Flink, and reports what is omitted.
-    pub(super) fn translated(&self, config: &Config) -> Result<Vec<TranslatedStatement>, Failure> {
+    pub(super) fn translate(&self, config: &Config) -> Result<Vec<TranslatedStatement>, Failure> {
         let mut files = self.session(config.clone());
-        let mut declare = |path: &str| declare(&mut files, path, &self.directory);
+        let mut declare = |path: &str| file_table_ddl(&mut files, path, &self.directory);
         let translate = |statement| translate(&self.text, statement, &self.directory, &mut declare);
         let translated: Result<Vec<_>, _> = self.statements.iter().map(translate).collect();
         let translated = translated.map_err(|error| self.reject(&error))?;
+
         for (statement, translated) in self.statements.iter().zip(&translated) {
             for dropped in &translated.dropped {
-                let place = self.place(statement.line);
-                tracing::warn!("{place}: {dropped} is omitted: Flink does not support it");
+                let location = self.location(statement.line);
+                tracing::warn!("{location}: {dropped} is omitted: Flink does not support it");
             }
         }
         Ok(translated)
     }
 
-    /// Converts the job settings to Flink session properties. `given` holds the command line's KEY=VALUE
+    /// Converts the job settings to Flink session properties. `overrides` holds the command line's KEY=VALUE
     /// pairs.
     pub(super) fn properties(
         &self,
         config: &Config,
-        given: &[String],
+        overrides: &[String],
     ) -> Result<BTreeMap<String, String>, Failure> {
         let mut properties: BTreeMap<String, String> = config
             .entries()
             .iter()
-            .filter(|(key, _)| !PROCESS_KEY_PREFIXES.iter().any(|of_process| key.starts_with(of_process)))
+            .filter(|(key, _)| !PROCESS_KEY_PREFIXES.iter().any(|prefix| key.starts_with(prefix)))
             .map(|(key, value)| (key.clone(), value.clone()))
             .collect();
-        for pair in given {
+        for pair in overrides {
             let (key, value) = pair
                 .split_once('=')
                 .ok_or_else(|| Failure::usage(format!("--set {pair}: expected --set key=value")))?;
             properties.insert(key.trim().into(), value.trim().into());
         }
+
         // The time zone is sent with each statement instead.
-        properties.remove(ZONE);
-        let mut kept = BTreeMap::new();
+        properties.remove(TIME_ZONE_KEY);
+        let mut translated = BTreeMap::new();
         for (key, value) in properties {
-            match options::key(&key, &value, &self.directory) {
-                OptionTranslation::Changed(value) => drop(kept.insert(key, value)),
+            match options::translate_setting(&key, &value, &self.directory) {
+                OptionTranslation::Changed(value) => drop(translated.insert(key, value)),
                 OptionTranslation::Dropped => {
                     tracing::warn!("the configuration key '{key}' is omitted: Flink does not support it")
                 }
-                _ => drop(kept.insert(key, value)),
+                _ => drop(translated.insert(key, value)),
             }
         }
-        Ok(kept)
+        Ok(translated)
     }
 }
 
 /// Builds Flink's CREATE TABLE statement for the files at `path`.
-fn declare(files: &mut Session, path: &str, directory: &Path) -> Result<String, SqlError> {
+fn file_table_ddl(files: &mut Session, path: &str, directory: &Path) -> Result<String, SqlError> {
     let shown = files.execute(&parse_statement(&format!("SHOW CREATE TABLE {}", quote(path)))?.node)?;
     let declaration = match shown {
         StatementResult::Text(text) => text,
         StatementResult::Table { rows, .. } => rows.into_iter().flatten().collect(),
         _ => String::new(),
     };
+
     let Statement::CreateTable(mut create) = parse_statement(&declaration)?.node else {
         return Err(SqlError::new(ErrorKind::Validation, format!("'{path}' cannot be declared as a table")));
     };
@@ -156,7 +160,7 @@ fn declare(files: &mut Session, path: &str, directory: &Path) -> Result<String, 
 }
 
 /// Returns a flag that the first termination signal sets. A second signal ends the process at once.
-pub(super) fn interruption() -> Result<Arc<AtomicBool>, Failure> {
+pub(super) fn install_interrupt_handler() -> Result<Arc<AtomicBool>, Failure> {
     let interrupted = Arc::new(AtomicBool::new(false));
     let handler = interrupted.clone();
     streamkeeper_node::signals::on_end(move || {
@@ -183,67 +187,77 @@ impl FlinkSession {
     }
 
     /// Applies the gateway's time zone to the local session, unless the user has set one.
-    pub(super) fn take_zone(&self, session: &mut Session) -> Result<(), Failure> {
-        let of_gateway = self.gateway.properties.get(ZONE).filter(|zone| *zone != "default");
-        if let Some(zone) = of_gateway.filter(|_| !session.config().entries().contains_key(ZONE)) {
-            session.set(ZONE, zone).map_err(|error| Failure::job(format!("the SQL Gateway: {error}")))?;
+    pub(super) fn adopt_time_zone(&self, session: &mut Session) -> Result<(), Failure> {
+        let gateway_zone = self.gateway.properties.get(TIME_ZONE_KEY).filter(|zone| *zone != "default");
+        if let Some(zone) = gateway_zone
+            && !session.config().entries().contains_key(TIME_ZONE_KEY)
+        {
+            session
+                .set(TIME_ZONE_KEY, zone)
+                .map_err(|error| Failure::job(format!("the SQL Gateway: {error}")))?;
         }
         Ok(())
     }
 
     /// Runs a statement with its per-statement settings, and retries in batch mode if Flink cannot sort its
     /// rows otherwise. Flink reports that before it starts a job, so nothing runs twice.
-    pub(super) fn run<T>(
+    pub(super) fn run_with_batch_fallback<T>(
         &self,
         session: &Session,
         mut run: impl FnMut(&BTreeMap<String, String>) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let mut settings = self.settings(session);
-        let done = run(&settings);
-        if !matches!(&done, Err(Error::Refused(cause)) if cause.message.contains(STREAMING_SORT_ERROR)) {
-            return done;
+        let result = run(&settings);
+        if !matches!(&result, Err(Error::Rejected(cause)) if cause.message.contains(STREAMING_SORT_ERROR)) {
+            return result;
         }
-        tell("Flink sorts only in batch mode, so this statement runs in batch mode");
+        print_message("Flink sorts only in batch mode, so this statement runs in batch mode");
         settings.insert(RUNTIME_MODE.into(), "BATCH".into());
         run(&settings)
     }
 
     /// The settings that are sent with each statement.
     pub(super) fn settings(&self, session: &Session) -> BTreeMap<String, String> {
-        BTreeMap::from([(ZONE.to_owned(), session.config().get(ZONE).unwrap_or("UTC").to_owned())])
+        BTreeMap::from([(
+            TIME_ZONE_KEY.to_owned(),
+            session.config().get(TIME_ZONE_KEY).unwrap_or("UTC").to_owned(),
+        )])
     }
 
     /// Creates a statement's prerequisites, such as tables for files.
     pub(super) fn prepare(&self, translated: &TranslatedStatement, session: &Session) -> Result<(), Error> {
-        for text in &translated.before {
-            self.gateway.execute(text, &self.settings(session))?.pages(|_| Ok(true))?;
+        for text in &translated.prerequisites {
+            self.gateway.execute(text, &self.settings(session))?.for_each_page(|_| Ok(true))?;
         }
         Ok(())
     }
 
     /// Converts a statement's error to a failure with its location in the script.
-    pub(super) fn explain(
+    pub(super) fn locate_error(
         script: &Script,
         statement: &Spanned<Statement>,
         translated: &TranslatedStatement,
         error: Error,
     ) -> Failure {
-        let Error::Refused(cause) = error else { return error.into() };
-        let RootCause { message, place } = &cause;
+        let Error::Rejected(cause) = error else { return error.into() };
+        let RootCause { message, location } = &cause;
         let message = format!("Flink: {message}");
-        let within = place.filter(|_| translated.is_as_written).map(|(line, column)| {
-            let column = if line == 1 { statement.column + column - 1 } else { column };
-            (statement.line + line - 1, column)
-        });
-        let (line, column) = within.unwrap_or((statement.line, statement.column));
+
+        let (line, column) = match *location {
+            Some((line, column)) if translated.is_unchanged => {
+                let column = if line == 1 { statement.column + column - 1 } else { column };
+                (statement.line + line - 1, column)
+            }
+            _ => (statement.line, statement.column),
+        };
         let at = sqlparser::tokenizer::Location::new(line, column);
         let error = SqlError::new(ErrorKind::Validation, message).at(sqlparser::tokenizer::Span::new(at, at));
-        Failure::job(error.render(&script.shown, script.name.as_deref()))
+        Failure::job(error.render(&script.original_text, script.name.as_deref()))
     }
 }
 
 /// Executes a statement locally, to track its effect on later statements.
-pub(super) fn follow(session: &mut Session, statement: &Statement) -> Option<StatementResult> {
+pub(super) fn execute_locally(session: &mut Session, statement: &Statement) -> Option<StatementResult> {
     if matches!(
         statement,
         Statement::CompilePlan { .. } | Statement::ExecutePlan(_) | Statement::CreateFunction(_)
@@ -252,6 +266,6 @@ pub(super) fn follow(session: &mut Session, statement: &Statement) -> Option<Sta
     }
     let result = session.execute(statement).ok();
     session.take_warnings();
-    session.take_notes().iter().for_each(|note| tell(note));
+    session.take_notes().iter().for_each(|note| print_message(note));
     result
 }

@@ -11,11 +11,11 @@ use streamkeeper_sql::expr::shown;
 use streamkeeper_sql::parser::Statement;
 use streamkeeper_sql::session::{QueryRows, Session, StatementResult};
 
-use super::gateway::{Error, ZONE};
+use super::gateway::{Error, TIME_ZONE_KEY};
 use super::http::FlinkHttpClient;
-use super::response::{ResultPage, root};
+use super::response::{ResultPage, innermost_cause};
 use super::script::TranslatedStatement;
-use super::session::{FlinkSession, Script, follow, interruption};
+use super::session::{FlinkSession, Script, execute_locally, install_interrupt_handler};
 use crate::Failure;
 use crate::output::print;
 use crate::output::progress::WaitIndicator;
@@ -49,31 +49,36 @@ struct Job {
 /// Executes all statements, prints their results, and waits for their jobs.
 pub(crate) fn submit(submission: Submission<'_>) -> Result<(), Failure> {
     let script = Script::new(submission.script.clone())?;
-    let translated = script.translated(&submission.config)?;
+    let translated = script.translate(&submission.config)?;
     let properties = script.properties(&submission.config, submission.set)?;
     let http = FlinkHttpClient::new(submission.target, &submission.config).map_err(Failure::usage)?;
+
     let mut config = submission.config.clone();
     for (key, value) in submission.set.iter().filter_map(|pair| pair.split_once('=')) {
         // Flink accepts settings that are unknown here. Only the time zone must also be valid locally.
         if let Err(reason) = config.set(key.trim(), value.trim())
-            && key.trim() == ZONE
+            && key.trim() == TIME_ZONE_KEY
         {
             return Err(Failure::usage(reason));
         }
     }
+
     let mut session = script.session(config);
-    let remote = FlinkSession::open(http, &properties, interruption()?)?;
-    remote.take_zone(&mut session)?;
+    let remote = FlinkSession::open(http, &properties, install_interrupt_handler()?)?;
+    remote.adopt_time_zone(&mut session)?;
     let mut jobs = Vec::new();
     for (statement, translated) in script.statements.iter().zip(&translated) {
         let mut run = FlinkRun { submission: &submission, remote: &remote, session: &mut session };
-        let begun = run.statement(&statement.node, translated);
-        jobs.extend(begun.map_err(|error| FlinkSession::explain(&script, statement, translated, error))?);
+        let started = run.execute_statement(&statement.node, translated);
+        jobs.extend(
+            started.map_err(|error| FlinkSession::locate_error(&script, statement, translated, error))?,
+        );
     }
+
     if submission.detached {
         return Ok(());
     }
-    jobs.iter().try_for_each(|job| wait(&submission, &remote, &session, job))
+    jobs.iter().try_for_each(|job| wait_for_job(&submission, &remote, &session, job))
 }
 
 struct FlinkRun<'a> {
@@ -84,19 +89,20 @@ struct FlinkRun<'a> {
 
 impl FlinkRun<'_> {
     /// Executes one statement, and returns the job that it started, if any.
-    fn statement(
+    fn execute_statement(
         &mut self,
         statement: &Statement,
         translated: &TranslatedStatement,
     ) -> Result<Option<Job>, Error> {
-        let known = follow(self.session, statement);
+        let local_plan = execute_locally(self.session, statement);
         if let Statement::Set(Some((key, value))) = statement
-            && key == ZONE
+            && key == TIME_ZONE_KEY
         {
             // The time zone is sent with each statement instead.
             self.session.set(key, value).map_err(Failure::usage)?;
             return Ok(None);
         }
+
         self.remote.prepare(translated, self.session)?;
         let Some(text) = &translated.text else { return Ok(None) };
         let is_query = match statement {
@@ -105,57 +111,66 @@ impl FlinkRun<'_> {
             _ => false,
         };
         if is_query {
-            let known = match known {
+            let local_plan = match local_plan {
                 Some(StatementResult::Job(job)) => job.query,
                 _ => None,
             };
-            self.remote.run(self.session, |settings| self.query(text, known.as_ref(), settings))?;
+            self.remote.run_with_batch_fallback(self.session, |settings| {
+                self.run_query(text, local_plan.as_ref(), settings)
+            })?;
             return Ok(None);
         }
+
         let (mut job, mut pages) = (None, Vec::new());
-        self.remote.run(self.session, |settings| {
-            self.remote.gateway.execute(text, settings)?.pages(|page| {
+        self.remote.run_with_batch_fallback(self.session, |settings| {
+            self.remote.gateway.execute(text, settings)?.for_each_page(|page| {
                 job = job.take().or_else(|| page.job.clone());
                 pages.push(page);
                 Ok(true)
             })
         })?;
         if matches!(statement, Statement::Reset(_)) {
-            self.remote.gateway.give_instants()?;
+            self.remote.gateway.use_utc_instants()?;
         }
+
         let Some(id) = job else {
-            self.show(&pages)?;
+            self.print_result(&pages)?;
             return Ok(None);
         };
-        let name = self.session.config().get("pipeline.name").map_or_else(|| name(statement), str::to_owned);
-        let told = match self.submission.json {
+        let name = self
+            .session
+            .config()
+            .get("pipeline.name")
+            .map_or_else(|| default_job_name(statement), str::to_owned);
+        let message = match self.submission.json {
             true => format!("{}\n", json!({ "jobid": id, "name": name })),
             false => format!("Job has been submitted with JobID {id}: {name}\n"),
         };
-        print(&told)?;
+        print(&message)?;
         Ok(Some(Job { id, name }))
     }
 
     /// Prints a query's rows as they arrive, or once they are final.
-    fn query(
+    fn run_query(
         &self,
         text: &str,
-        known: Option<&QueryRows>,
-        with: &BTreeMap<String, String>,
+        local_plan: Option<&QueryRows>,
+        overrides: &BTreeMap<String, String>,
     ) -> Result<(), Error> {
         let config = self.session.config();
-        let asked = self.submission.format.or(self.submission.json.then_some(Format::Json));
-        let settings = terminal::settings(asked, config)
+        let requested_format = self.submission.format.or(self.submission.json.then_some(Format::Json));
+        let settings = terminal::settings(requested_format, config)
             .unwrap_or_else(|| Settings::new(Format::Changelog, None, config));
-        let changelog = settings.format == Format::Changelog || self.has_changes(text, with)?;
-        let is_batch = is_batch(config) || with.contains_key(RUNTIME_MODE);
-        let bounded = is_batch || known.is_some_and(|known| known.bounded);
-        let limit = known.and_then(|known| known.limit);
-        let (results, mut begun) = (Results::default(), false);
-        let operation = self.remote.gateway.execute(text, with)?;
-        let taken = operation.pages(|page| {
-            if !begun {
-                begun = true;
+        let changelog = settings.format == Format::Changelog || self.has_retractions(text, overrides)?;
+        let is_batch = is_batch(config) || overrides.contains_key(RUNTIME_MODE);
+        let bounded = is_batch || local_plan.is_some_and(|local_plan| local_plan.bounded);
+        let limit = local_plan.and_then(|local_plan| local_plan.limit);
+
+        let (results, mut started) = (Results::default(), false);
+        let operation = self.remote.gateway.execute(text, overrides)?;
+        let outcome = operation.for_each_page(|page| {
+            if !started {
+                started = true;
                 let query = QueryRows { columns: page.columns.clone(), changelog, bounded, limit };
                 results.begin(&query, &settings, terminal::output()).map_err(Failure::usage)?;
             }
@@ -164,31 +179,32 @@ impl FlinkRun<'_> {
             }
             Ok(!results.is_satisfied())
         });
-        if matches!(taken, Err(Error::Interrupted)) && begun {
+
+        if matches!(outcome, Err(Error::Interrupted)) && started {
             results.finish().map_err(Failure::job)?;
             let message = "The query was stopped; it may have had more rows".to_owned();
             return Err(Failure::new(message, 1).into());
         }
-        taken?;
+        outcome?;
         Ok(results.finish().map_err(Failure::job)?)
     }
 
     /// Whether Flink's plan for the query produces retractions.
-    fn has_changes(&self, text: &str, with: &BTreeMap<String, String>) -> Result<bool, Error> {
+    fn has_retractions(&self, text: &str, overrides: &BTreeMap<String, String>) -> Result<bool, Error> {
         let explain = format!("EXPLAIN CHANGELOG_MODE {text}");
         let mut plan = String::new();
-        self.remote.gateway.execute(&explain, with)?.pages(|page| {
-            plan.push_str(&cells(&page, self.session).concat().concat());
+        self.remote.gateway.execute(&explain, overrides)?.for_each_page(|page| {
+            plan.push_str(&format_cells(&page, self.session).concat().concat());
             Ok(true)
         })?;
         Ok(is_updating(&plan))
     }
 
     /// Prints the result of a statement that is not a query.
-    fn show(&self, pages: &[ResultPage]) -> Result<(), Failure> {
+    fn print_result(&self, pages: &[ResultPage]) -> Result<(), Failure> {
         let Some(first) = pages.first() else { return Ok(()) };
         let names: Vec<String> = first.columns.iter().map(|column| column.name.clone()).collect();
-        let rows: Vec<Vec<String>> = pages.iter().flat_map(|page| cells(page, self.session)).collect();
+        let rows: Vec<Vec<String>> = pages.iter().flat_map(|page| format_cells(page, self.session)).collect();
         if names != ["result"] {
             return print(&grid::table(&names, &rows));
         }
@@ -205,7 +221,7 @@ fn is_updating(plan: &str) -> bool {
 }
 
 /// Formats a page's values as text.
-fn cells(page: &ResultPage, session: &Session) -> Vec<Vec<String>> {
+fn format_cells(page: &ResultPage, session: &Session) -> Vec<Vec<String>> {
     let zone = time_zone(session.config());
     let cell = |row: usize| {
         let columns = page.columns.iter().zip(page.rows.columns());
@@ -217,29 +233,29 @@ fn cells(page: &ResultPage, session: &Session) -> Vec<Vec<String>> {
 }
 
 /// The default name of a statement's job.
-fn name(statement: &Statement) -> String {
+fn default_job_name(statement: &Statement) -> String {
     let tables: Vec<String> = match statement {
         Statement::Insert(insert) => vec![insert.table.to_string()],
         Statement::StatementSet(inserts) => inserts.iter().map(|insert| insert.table.to_string()).collect(),
         Statement::CreateTable(create) => vec![create.name.to_string()],
-        Statement::Execute(inner) => return name(inner),
+        Statement::Execute(inner) => return default_job_name(inner),
         _ => return "job".into(),
     };
     format!("insert-into_{}", tables.join(","))
 }
 
 /// Waits for the end of a job.
-fn wait(
+fn wait_for_job(
     submission: &Submission<'_>,
     remote: &FlinkSession,
     session: &Session,
     job: &Job,
 ) -> Result<(), Failure> {
-    let waiting = WaitIndicator::for_what(&format!("{}  RUNNING", job.name), submission.json);
+    let indicator = WaitIndicator::start(&format!("{}  RUNNING", job.name), submission.json);
     loop {
         let mut state = None;
-        remote.gateway.execute("SHOW JOBS", &remote.settings(session))?.pages(|page| {
-            let rows = cells(&page, session);
+        remote.gateway.execute("SHOW JOBS", &remote.settings(session))?.for_each_page(|page| {
+            let rows = format_cells(&page, session);
             state = state.take().or_else(|| rows.into_iter().find(|row| row.first() == Some(&job.id)));
             Ok(true)
         })?;
@@ -248,37 +264,41 @@ fn wait(
             Some("FINISHED") => return Ok(()),
             Some("CANCELED") => return Err(Failure::job(format!("job {} was cancelled", job.id))),
             Some("FAILED") => {
-                let why = reason(submission, remote, &job.id);
-                return Err(Failure::job(format!("job {} ({}) failed: {why}", job.id, job.name)));
+                let cause = failure_cause(submission, remote, &job.id);
+                return Err(Failure::job(format!("job {} ({}) failed: {cause}", job.id, job.name)));
             }
-            Some(state) => waiting.say(format!("{}  {state}", job.name)),
+            Some(state) => indicator.set_message(format!("{}  {state}", job.name)),
             None => return Err(Failure::job(format!("Flink no longer knows job {}", job.id))),
         }
-        if let Err(error) = remote.gateway.pause(POLL_INTERVAL) {
-            crate::output::screen::tell(&format!("Job {} keeps running", job.id));
+        if let Err(error) = remote.gateway.sleep(POLL_INTERVAL) {
+            crate::output::screen::print_message(&format!("Job {} keeps running", job.id));
             return Err(error.into());
         }
     }
 }
 
 /// Fetches a job's failure cause from the JobManager that the user specified, or else from the gateway's own.
-fn reason(submission: &Submission<'_>, remote: &FlinkSession, job: &str) -> String {
-    let of_gateway = || {
+fn failure_cause(submission: &Submission<'_>, remote: &FlinkSession, job: &str) -> String {
+    let gateway_job_manager = || {
         let host = remote.gateway.host();
-        let known = remote.gateway.properties.get("rest.address")?;
-        let is_same = known == host || ["localhost", "127.0.0.1", "::1"].contains(&known.as_str());
+        let address = remote.gateway.properties.get("rest.address")?;
+        let is_same = address == host || ["localhost", "127.0.0.1", "::1"].contains(&address.as_str());
         let port = remote.gateway.properties.get("rest.port").map_or("8081", String::as_str);
         is_same.then(|| format!("{host}:{port}"))
     };
     let unknown =
         "its JobManager has the cause; specify it with -m HOST:PORT to see the cause here".to_owned();
-    let Some(address) = submission.jobmanager.map(str::to_owned).or_else(of_gateway) else { return unknown };
-    let asked = FlinkHttpClient::new(&address, &submission.config)
-        .and_then(|http| http.ask(Method::GET, &format!("/jobs/{job}/exceptions"), None));
-    let answer: Option<Value> = asked.ok().and_then(|(_, text)| serde_json::from_str(&text).ok());
-    let trace =
-        answer.as_ref().and_then(|answer| answer["exceptionHistory"]["entries"][0]["stacktrace"].as_str());
-    trace.map_or(unknown, |trace| root(trace).message)
+    let Some(address) = submission.jobmanager.map(str::to_owned).or_else(gateway_job_manager) else {
+        return unknown;
+    };
+
+    let result = FlinkHttpClient::new(&address, &submission.config)
+        .and_then(|http| http.request(Method::GET, &format!("/jobs/{job}/exceptions"), None));
+    let response: Option<Value> = result.ok().and_then(|(_, text)| serde_json::from_str(&text).ok());
+    let trace = response
+        .as_ref()
+        .and_then(|response| response["exceptionHistory"]["entries"][0]["stacktrace"].as_str());
+    trace.map_or(unknown, |trace| innermost_cause(trace).message)
 }
 
 #[cfg(test)]

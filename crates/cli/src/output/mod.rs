@@ -15,22 +15,22 @@ pub(crate) mod screen;
 
 use std::io::Write;
 
-use self::results::listed_as_arrow;
+use self::results::listing_as_arrow;
 use self::screen::visible;
 use crate::Failure;
 
 /// Prints a result, escaping control characters in user data.
 pub fn print(text: &str) -> Result<(), Failure> {
-    print_as_it_is(&visible(text))
+    print_verbatim(&visible(text))
 }
 
 /// Prints a table of strings as an Arrow IPC stream.
 pub(crate) fn print_as_arrow(names: &[String], rows: &[Vec<String>]) -> Result<(), Failure> {
-    print_bytes(&listed_as_arrow(names, rows).map_err(Failure::job)?)
+    print_bytes(&listing_as_arrow(names, rows).map_err(Failure::job)?)
 }
 
 /// Prints text verbatim, such as result rows.
-pub(crate) fn print_as_it_is(text: &str) -> Result<(), Failure> {
+pub(crate) fn print_verbatim(text: &str) -> Result<(), Failure> {
     print_bytes(text.as_bytes())
 }
 

@@ -12,7 +12,7 @@ use streamkeeper_text::one_line;
 
 use super::messages::{self, Message};
 use super::numbers::count;
-use super::screen::tell;
+use super::screen::print_message;
 use crate::resource_usage::Usage;
 
 /// Time between two progress lines when the output is not a terminal.
@@ -27,9 +27,9 @@ pub(crate) struct WaitIndicator(Option<ProgressBar>);
 
 impl WaitIndicator {
     /// Starts the indicator, which is hidden if `quiet`.
-    pub(crate) fn for_what(what: &str, quiet: bool) -> Self {
+    pub(crate) fn start(message: &str, quiet: bool) -> Self {
         let bar = (!quiet && shows_spinner()).then(|| {
-            let bar = ProgressBar::new_spinner().with_message(what.to_owned());
+            let bar = ProgressBar::new_spinner().with_message(message.to_owned());
             if let Ok(style) = ProgressStyle::with_template("{spinner} {msg}  {elapsed}") {
                 bar.set_style(style);
             }
@@ -45,7 +45,7 @@ impl WaitIndicator {
     }
 
     /// Hides the indicator while `write` writes to the terminal.
-    pub(crate) fn beside<T>(&self, write: impl FnOnce() -> T) -> T {
+    pub(crate) fn suspend<T>(&self, write: impl FnOnce() -> T) -> T {
         match &self.0 {
             Some(bar) => bar.suspend(write),
             None => write(),
@@ -53,9 +53,9 @@ impl WaitIndicator {
     }
 
     /// Updates the indicator's message.
-    pub(crate) fn say(&self, what: impl Into<String>) {
+    pub(crate) fn set_message(&self, message: impl Into<String>) {
         if let Some(bar) = &self.0 {
-            bar.set_message(what.into());
+            bar.set_message(message.into());
         }
     }
 }
@@ -110,9 +110,9 @@ impl Totals {
 
 /// Prints the tasks of a job before it runs.
 pub(crate) fn print_tasks(name: &str, vertices: &[VertexProgress]) {
-    tell(&format!("Job {}: {} tasks", one_line(name), vertices.len()));
+    print_message(&format!("Job {}: {} tasks", one_line(name), vertices.len()));
     for (i, vertex) in vertices.iter().enumerate() {
-        tell(&format!(
+        print_message(&format!(
             "  {:>2}  {} (parallelism {})",
             i + 1,
             shorten(&vertex.name, 100),
@@ -121,8 +121,8 @@ pub(crate) fn print_tasks(name: &str, vertices: &[VertexProgress]) {
     }
 }
 
-/// Waits for a job to end, showing progress unless `quiet`. Cancels the job once `is_unwanted` returns true.
-pub(crate) fn follow(job: &JobHandle, quiet: bool, is_unwanted: impl Fn() -> bool) {
+/// Waits for a job to end, showing progress unless `quiet`. Cancels it once `should_cancel` returns true.
+pub(crate) fn wait_with_progress(job: &JobHandle, quiet: bool, should_cancel: impl Fn() -> bool) {
     let started = Instant::now();
     let bar = (!quiet && shows_spinner()).then(|| {
         let bar = ProgressBar::new_spinner();
@@ -131,30 +131,35 @@ pub(crate) fn follow(job: &JobHandle, quiet: bool, is_unwanted: impl Fn() -> boo
         }
         bar
     });
+
     let mut last_line = Instant::now();
-    let mut last = (Instant::now(), 0);
+    let mut last_sample_at = Instant::now();
+    let mut last_rows_in = 0;
     let mut rate = 0.0;
     let mut backoff = Backoff::from_millis(1, 100);
     let mut is_cancelled = false;
     while !job.is_done() {
-        if !is_cancelled && is_unwanted() {
+        if !is_cancelled && should_cancel() {
             is_cancelled = true;
             job.cancel();
         }
         // Back off, so that polling neither delays a short job nor slows down a long one.
         std::thread::sleep(backoff.next_delay());
+
         let totals = Totals::of(&job.vertices());
-        let since = last.0.elapsed().as_secs_f64();
+        let since = last_sample_at.elapsed().as_secs_f64();
         if since >= 0.5 {
-            rate = (totals.rows_in - last.1) as f64 / since;
-            last = (Instant::now(), totals.rows_in);
+            rate = (totals.rows_in - last_rows_in) as f64 / since;
+            last_sample_at = Instant::now();
+            last_rows_in = totals.rows_in;
         }
+
         if let Some(bar) = &bar {
-            bar.set_message(line(job, &totals, rate));
+            bar.set_message(status_line(job, &totals, rate));
             bar.tick();
         } else if !quiet && last_line.elapsed() >= NON_TTY_INTERVAL {
             last_line = Instant::now();
-            let status = line(job, &totals, rate);
+            let status = status_line(job, &totals, rate);
             if messages::is_json() {
                 Message::Progress { message: &status }.emit();
             } else {
@@ -167,7 +172,7 @@ pub(crate) fn follow(job: &JobHandle, quiet: bool, is_unwanted: impl Fn() -> boo
     }
 }
 
-fn line(job: &JobHandle, totals: &Totals, rate: f64) -> String {
+fn status_line(job: &JobHandle, totals: &Totals, rate: f64) -> String {
     let status = match job.status() {
         JobStatus::Created => "CREATED",
         JobStatus::Running => "RUNNING",
@@ -183,13 +188,13 @@ fn line(job: &JobHandle, totals: &Totals, rate: f64) -> String {
         count(totals.rows_in),
         count(totals.rows_out),
         count(rate as u64),
-        watermark(totals.watermark),
+        format_watermark(totals.watermark),
         metrics.number_of_completed_checkpoints.get(),
     )
 }
 
 /// Formats the watermark, with its lag behind the clock if that is within a week.
-fn watermark(watermark: Option<i64>) -> String {
+fn format_watermark(watermark: Option<i64>) -> String {
     match watermark {
         None => "no watermark".into(),
         Some(MAX_WATERMARK) => "watermark end".into(),
@@ -212,21 +217,24 @@ pub(crate) fn print_summary(name: &str, job: &JobHandle, elapsed: Duration, usag
     let totals = Totals::of(&vertices);
     let seconds = elapsed.as_secs_f64();
     let metrics = job.metrics();
-    tell(&format!("Job {}: {:?} in {seconds:.2} s", one_line(name), job.status()));
-    tell(&format!("  rows       {} in, {} out", count(totals.rows_in), count(totals.rows_out)));
+    print_message(&format!("Job {}: {:?} in {seconds:.2} s", one_line(name), job.status()));
+    print_message(&format!("  rows       {} in, {} out", count(totals.rows_in), count(totals.rows_out)));
     if totals.late > 0 {
-        tell(&format!("  dropped    {} late rows", count(totals.late)));
+        print_message(&format!("  dropped    {} late rows", count(totals.late)));
     }
     if totals.malformed > 0 {
-        tell(&format!("  malformed  {} (fields set to NULL, or records skipped)", count(totals.malformed)));
+        print_message(&format!(
+            "  malformed  {} (fields set to NULL, or records skipped)",
+            count(totals.malformed)
+        ));
     }
-    tell(&format!(
+    print_message(&format!(
         "  speed      {} rows/s, {:.2} CPU s, peak memory {} MiB",
         count((totals.rows_in as f64 / seconds.max(1e-9)) as u64),
         usage.cpu_s,
         usage.peak_bytes >> 20
     ));
-    tell(&format!(
+    print_message(&format!(
         "  checkpoints {} completed, {} failed, last {} KiB in {} ms; {} restarts",
         metrics.number_of_completed_checkpoints.get(),
         metrics.number_of_failed_checkpoints.get(),
@@ -237,16 +245,16 @@ pub(crate) fn print_summary(name: &str, job: &JobHandle, elapsed: Duration, usag
     for vertex in vertices.iter().filter(|vertex| vertex.is_sink) {
         let rows: u64 = vertex.subtasks.iter().map(|metrics| metrics.num_records_out.get()).sum();
         let sink = vertex.name.rsplit(" -> ").next().unwrap_or(&vertex.name);
-        tell(&format!("  {} rows  {}", count(rows), shorten(sink, 90)));
+        print_message(&format!("  {} rows  {}", count(rows), shorten(sink, 90)));
     }
 }
 
-fn shorten(text: &str, most: usize) -> String {
+fn shorten(text: &str, max_chars: usize) -> String {
     let text = one_line(text);
-    if text.chars().count() <= most {
+    if text.chars().count() <= max_chars {
         return text.into_owned();
     }
-    text.chars().take(most - 1).chain(['…']).collect()
+    text.chars().take(max_chars - 1).chain(['…']).collect()
 }
 
 #[cfg(test)]

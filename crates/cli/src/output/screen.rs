@@ -1,6 +1,6 @@
 //! Terminal output: escapes control characters, and redraws a live display in place.
 //!
-//! Invariant: the output of [`tell`] and of the log stays readable, whatever is being drawn at the same time.
+//! Invariant: the output of [`print_message`] and of the log stays readable while a live display is drawn.
 
 use std::io::{IsTerminal, Write};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -14,12 +14,12 @@ use super::messages::{self, Message};
 /// display.
 static LIVE_DISPLAY_LINES: Mutex<usize> = Mutex::new(0);
 
-fn picture() -> MutexGuard<'static, usize> {
+fn lock_display_height() -> MutexGuard<'static, usize> {
     LIVE_DISPLAY_LINES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Prints a message on standard error.
-pub(crate) fn tell(text: &str) {
+pub(crate) fn print_message(text: &str) {
     if messages::is_json() {
         return Message::Log { level: "INFO", message: text }.emit();
     }
@@ -36,14 +36,15 @@ impl Write for StderrWriter {
     }
 
     fn write_all(&mut self, bytes: &[u8]) -> std::io::Result<()> {
-        let mut lines = picture();
+        let mut lines = lock_display_height();
         let mut err = std::io::stderr().lock();
         if *lines > 0 && err.is_terminal() {
-            err.write_all(removal(std::mem::take(&mut *lines)).as_bytes())?;
+            err.write_all(erase_sequence(std::mem::take(&mut *lines)).as_bytes())?;
         }
+
         // The logger does not escape carriage returns, with which untrusted text could overwrite its line.
-        for (at, part) in bytes.split(|byte| *byte == b'\r').enumerate() {
-            err.write_all(if at > 0 { br"\r" } else { &[] })?;
+        for (index, part) in bytes.split(|byte| *byte == b'\r').enumerate() {
+            err.write_all(if index > 0 { br"\r" } else { &[] })?;
             err.write_all(part)?;
         }
         Ok(())
@@ -56,42 +57,42 @@ impl Write for StderrWriter {
 
 /// Replaces the live display with as much of `text` as fits.
 pub(crate) fn draw(text: &str, size: (usize, usize)) {
-    let mut lines = picture();
-    let (shown, count) = fitted(text, size);
-    put(&(removal(*lines) + &shown));
+    let mut lines = lock_display_height();
+    let (shown, count) = fit_to_terminal(text, size);
+    write_stdout(&(erase_sequence(*lines) + &shown));
     *lines = count;
 }
 
-/// Removes what was drawn.
+/// Erases the live display.
 pub(crate) fn erase() {
-    put(&removal(std::mem::take(&mut *picture())));
+    write_stdout(&erase_sequence(std::mem::take(&mut *lock_display_height())));
 }
 
 /// Clears the cursor's line, where the terminal echoes `^C`.
 pub(crate) fn clear_line() {
-    put("\r\x1b[K");
+    write_stdout("\r\x1b[K");
 }
 
-fn put(text: &str) {
+fn write_stdout(text: &str) {
     let mut out = std::io::stdout().lock();
     // The input reader detects a closed terminal.
     let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
 }
 
 /// The escape sequence that erases the last `lines` lines.
-fn removal(lines: usize) -> String {
+fn erase_sequence(lines: usize) -> String {
     if lines == 0 { String::new() } else { format!("\x1b[{lines}A\r\x1b[J") }
 }
 
 /// Returns the lines that fit, and their number. Long lines are truncated so that the terminal does not wrap
 /// them.
-fn fitted(text: &str, (columns, rows): (usize, usize)) -> (String, usize) {
+fn fit_to_terminal(text: &str, (columns, rows): (usize, usize)) -> (String, usize) {
     let (mut out, mut count) = (String::new(), 0);
     for line in visible(text).lines().take(rows.saturating_sub(1)) {
-        let mut room = columns;
+        let mut remaining_width = columns;
         for character in line.chars() {
-            match room.checked_sub(character.width().unwrap_or(0)) {
-                Some(left) => room = left,
+            match remaining_width.checked_sub(character.width().unwrap_or(0)) {
+                Some(left) => remaining_width = left,
                 None => break,
             }
             out.push(character);
@@ -108,8 +109,8 @@ mod tests {
 
     #[test]
     fn live_display_fits_the_terminal_and_can_be_erased() {
-        assert_eq!(fitted("abcdef\n日本語\nc", (3, 3)), ("abc\n日\n".into(), 2));
-        assert_eq!(fitted("", (80, 24)), (String::new(), 0));
-        assert_eq!([removal(0), removal(2)], ["", "\x1b[2A\r\x1b[J"]);
+        assert_eq!(fit_to_terminal("abcdef\n日本語\nc", (3, 3)), ("abc\n日\n".into(), 2));
+        assert_eq!(fit_to_terminal("", (80, 24)), (String::new(), 0));
+        assert_eq!([erase_sequence(0), erase_sequence(2)], ["", "\x1b[2A\r\x1b[J"]);
     }
 }

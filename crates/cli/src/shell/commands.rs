@@ -32,18 +32,20 @@ pub(super) const COMMANDS: &[(&str, &str)] = &[
     ("QUIT;", "exit; also EXIT; and Ctrl-D"),
 ];
 
-/// Reads a line as a command that needs no `;`: a word by itself, or one that begins with `\` as in psql, or `.` as in DuckDB.
-pub(super) fn command_line(line: &str) -> Option<Result<Command, String>> {
+/// Parses a line as a command that needs no `;`: a single word, or a line that starts with `\` as in psql, or
+/// with `.` as in DuckDB.
+pub(super) fn parse_command_line(line: &str) -> Option<Result<Command, String>> {
     let line = line.trim();
     let (name, rest) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
     if !name.starts_with(['\\', '.']) {
-        return match command(line) {
+        return match parse_command(line) {
             Some(Ok(Command::Source(_)) | Err(_)) => None,
             found => found,
         };
     }
-    let written = rest.trim().trim_end_matches(';').trim_end();
-    let argument = unquoted(written);
+
+    let raw_argument = rest.trim().trim_end_matches(';').trim_end();
+    let argument = unquoted(raw_argument);
     let file = || argument.clone().ok_or_else(|| format!("{name} needs a file name"));
     Some(match name.trim_end_matches(';') {
         "\\q" | ".quit" | ".exit" => Ok(Command::Quit),
@@ -51,7 +53,7 @@ pub(super) fn command_line(line: &str) -> Option<Result<Command, String>> {
         "\\chart" | ".chart" => Ok(Command::Chart),
         "\\o" | ".output" => Ok(Command::Output(argument)),
         "\\i" | ".read" => file().map(Command::Source),
-        "\\dt" | "\\d" | ".tables" | ".schema" => Ok(Command::Sql(match written {
+        "\\dt" | "\\d" | ".tables" | ".schema" => Ok(Command::Sql(match raw_argument {
             "" => "SHOW TABLES".to_owned(),
             // Preserve the quotes, which mark a file name.
             table => format!("DESCRIBE {table}"),
@@ -61,8 +63,8 @@ pub(super) fn command_line(line: &str) -> Option<Result<Command, String>> {
 }
 
 /// Parses a statement as a shell command, or returns `None` if it is SQL.
-pub(super) fn command(statement: &str) -> Option<Result<Command, String>> {
-    let words: Vec<InputToken<'_>> = pieces(statement).filter(|piece| piece.kind != Kind::Comment).collect();
+pub(super) fn parse_command(statement: &str) -> Option<Result<Command, String>> {
+    let words: Vec<InputToken<'_>> = pieces(statement).filter(|token| token.kind != Kind::Comment).collect();
     let first = words.first()?;
     if first.is("SOURCE") {
         let file = match &words[1..] {
@@ -71,13 +73,14 @@ pub(super) fn command(statement: &str) -> Option<Result<Command, String>> {
         };
         return Some(file.map(Command::Source).ok_or_else(|| "expected SOURCE 'file.sql';".to_owned()));
     }
-    let alone = [
+
+    let keywords = [
         ("HELP", Command::Help),
         ("QUIT", Command::Quit),
         ("EXIT", Command::Quit),
         ("CLEAR", Command::Clear),
     ];
-    let found = alone.into_iter().find(|(word, _)| words.len() == 1 && first.is(word));
+    let found = keywords.into_iter().find(|(word, _)| words.len() == 1 && first.is(word));
     found.map(|(_, command)| Ok(command))
 }
 
@@ -95,17 +98,20 @@ mod tests {
     #[test]
     fn shell_commands_are_distinguished_from_sql() {
         let file = |name: &str| Some(Ok(Command::Source(name.to_owned())));
-        assert_eq!(command("source 'it''s.sql'"), file("it's.sql"));
-        assert!(matches!(command("SOURCE x"), Some(Err(_))));
-        assert_eq!(command("/* out */ Exit"), Some(Ok(Command::Quit)));
-        assert_eq!(command("SELECT help"), None);
-        assert_eq!(command_line(" quit "), Some(Ok(Command::Quit)));
-        assert_eq!(command_line("SOURCE 'x'"), None);
-        assert_eq!(command_line("\\i my file.sql"), file("my file.sql"));
-        assert_eq!(command_line(".output 'a b'"), Some(Ok(Command::Output(Some("a b".into())))));
-        assert_eq!(command_line("\\o"), Some(Ok(Command::Output(None))));
-        assert_eq!(command_line("\\d t;"), Some(Ok(Command::Sql("DESCRIBE t".into()))));
-        assert_eq!(command_line("\\d 'f.csv'"), Some(Ok(Command::Sql("DESCRIBE 'f.csv'".into()))));
-        assert!(matches!(command_line("\\x"), Some(Err(_))) && matches!(command_line("\\i"), Some(Err(_))));
+        assert_eq!(parse_command("source 'it''s.sql'"), file("it's.sql"));
+        assert!(matches!(parse_command("SOURCE x"), Some(Err(_))));
+        assert_eq!(parse_command("/* out */ Exit"), Some(Ok(Command::Quit)));
+        assert_eq!(parse_command("SELECT help"), None);
+        assert_eq!(parse_command_line(" quit "), Some(Ok(Command::Quit)));
+        assert_eq!(parse_command_line("SOURCE 'x'"), None);
+        assert_eq!(parse_command_line("\\i my file.sql"), file("my file.sql"));
+        assert_eq!(parse_command_line(".output 'a b'"), Some(Ok(Command::Output(Some("a b".into())))));
+        assert_eq!(parse_command_line("\\o"), Some(Ok(Command::Output(None))));
+        assert_eq!(parse_command_line("\\d t;"), Some(Ok(Command::Sql("DESCRIBE t".into()))));
+        assert_eq!(parse_command_line("\\d 'f.csv'"), Some(Ok(Command::Sql("DESCRIBE 'f.csv'".into()))));
+        assert!(
+            matches!(parse_command_line("\\x"), Some(Err(_)))
+                && matches!(parse_command_line("\\i"), Some(Err(_)))
+        );
     }
 }

@@ -26,7 +26,7 @@ pub(super) struct History {
 
 impl History {
     /// The default history path, in the XDG state directory.
-    pub(super) fn usual_path() -> Option<PathBuf> {
+    pub(super) fn default_path() -> Option<PathBuf> {
         let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
         let state = variable("XDG_STATE_HOME").filter(|path| path.is_absolute());
         let home = || variable("HOME").or_else(|| variable("USERPROFILE"));
@@ -43,7 +43,7 @@ impl History {
 
     fn read(path: &Path) -> std::io::Result<Vec<String>> {
         // Take the lock, because another shell may append to or trim the file.
-        let _turn = private::turn(private::directory(path));
+        let _lock = private::turn(private::directory(path));
         let mut bytes = Vec::new();
         match File::open(path) {
             Ok(file) => drop(file.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?),
@@ -52,13 +52,14 @@ impl History {
             }
             Err(error) => return Err(error),
         }
+
         let text = String::from_utf8_lossy(&bytes);
         let lines: Vec<&str> = text.lines().collect();
-        let kept = &lines[lines.len().saturating_sub(MAX_ENTRIES)..];
+        let retained = &lines[lines.len().saturating_sub(MAX_ENTRIES)..];
         if lines.len() > 2 * MAX_ENTRIES {
-            private::write(path, (kept.join("\n") + "\n").as_bytes())?;
+            private::write(path, (retained.join("\n") + "\n").as_bytes())?;
         }
-        Ok(kept.iter().map(|line| decode(line)).collect())
+        Ok(retained.iter().map(|line| decode(line)).collect())
     }
 
     /// Adds a statement.
@@ -66,15 +67,15 @@ impl History {
         if entry.len() > MAX_ENTRY_BYTES {
             return Ok(());
         }
-        let _turn = private::turn(private::directory(&self.path));
-        let mut file = for_owner(OpenOptions::new().append(true).create(true)).open(&self.path)?;
+        let _lock = private::turn(private::directory(&self.path));
+        let mut file = owner_only(OpenOptions::new().append(true).create(true)).open(&self.path)?;
         // Use a single write, because another shell may append concurrently.
         file.write_all(format!("{}\n", encode(entry)).as_bytes())
     }
 }
 
 /// Makes a new file accessible only to its owner, because statements may contain secrets.
-fn for_owner(options: &mut OpenOptions) -> &mut OpenOptions {
+fn owner_only(options: &mut OpenOptions) -> &mut OpenOptions {
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(options, 0o600);
     options
@@ -119,8 +120,8 @@ mod tests {
             assert_eq!(std::fs::metadata(&path).expect("there").permissions().mode() & 0o777, 0o600);
         }
         (0..2 * MAX_ENTRIES).for_each(|i| history.add(&format!("SELECT {i};")).expect("added"));
-        let kept = History::open(path.clone()).expect("read").1;
-        assert_eq!((kept.len(), kept[0].as_str()), (MAX_ENTRIES, "SELECT 1000;"));
+        let retained = History::open(path.clone()).expect("read").1;
+        assert_eq!((retained.len(), retained[0].as_str()), (MAX_ENTRIES, "SELECT 1000;"));
         let lines = std::fs::read_to_string(&path).expect("text").lines().count();
         assert_eq!(lines, MAX_ENTRIES, "the file shrinks as well");
     }
@@ -128,7 +129,7 @@ mod tests {
     #[test]
     fn unwritable_history_file_is_reported() {
         let directory = tempfile::tempdir().expect("a directory");
-        let told = History::open(directory.path().to_owned()).err().expect("a directory is no file");
-        assert!(told.contains("cannot save the history in"), "{told}");
+        let message = History::open(directory.path().to_owned()).err().expect("a directory is no file");
+        assert!(message.contains("cannot save the history in"), "{message}");
     }
 }

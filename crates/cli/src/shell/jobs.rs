@@ -6,7 +6,7 @@ use streamkeeper_dataflow::Error;
 use streamkeeper_dataflow::job::{JobHandle, JobStatus, new_lineage};
 
 /// Maximum number of ended jobs that are listed.
-const MAX_ENDED: usize = 100;
+const MAX_ENDED_JOBS: usize = 100;
 
 /// How long the shell waits for a cancelled job to stop. A slower job stops in the background.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -30,18 +30,18 @@ pub(super) struct Jobs(Vec<Job>);
 
 impl Jobs {
     /// Registers a background job and returns its id.
-    pub(super) fn keep(&mut self, name: String, job: JobHandle) -> String {
+    pub(super) fn add_running(&mut self, name: String, job: JobHandle) -> String {
         self.push(name, SystemTime::now(), State::Running(job))
     }
 
     /// Records a foreground job that has ended.
-    pub(super) fn ended(&mut self, name: String, started: SystemTime, result: &Result<JobStatus, Error>) {
+    pub(super) fn add_ended(&mut self, name: String, started: SystemTime, result: &Result<JobStatus, Error>) {
         self.push(name, started, State::Ended(status(result)));
     }
 
     fn push(&mut self, name: String, started: SystemTime, state: State) -> String {
         let is_ended = |job: &Job| matches!(job.state, State::Ended(_));
-        if self.0.iter().filter(|job| is_ended(job)).count() >= MAX_ENDED
+        if self.0.iter().filter(|job| is_ended(job)).count() >= MAX_ENDED_JOBS
             && let Some(oldest) = self.0.iter().position(is_ended)
         {
             self.0.remove(oldest);
@@ -52,8 +52,8 @@ impl Jobs {
     }
 
     /// Returns messages about the jobs that have ended since the last call.
-    pub(super) fn news(&mut self) -> Vec<String> {
-        let mut news = Vec::new();
+    pub(super) fn take_new_messages(&mut self) -> Vec<String> {
+        let mut messages = Vec::new();
         for job in &mut self.0 {
             if !matches!(&job.state, State::Running(handle) if handle.is_done()) {
                 continue;
@@ -64,13 +64,18 @@ impl Jobs {
             };
             let result = handle.wait();
             job.state = State::Ended(status(&result));
-            let why = result.err().map_or_else(String::new, |error| format!(" in {error}"));
-            news.push(format!("Job {} ({}) {}{why}", job.name, job.id, told(status_of(&job.state))));
+            let cause = result.err().map_or_else(String::new, |error| format!(" in {error}"));
+            messages.push(format!(
+                "Job {} ({}) {}{cause}",
+                job.name,
+                job.id,
+                status_phrase(status_of(&job.state))
+            ));
         }
-        news
+        messages
     }
 
-    pub(super) fn running(&self) -> usize {
+    pub(super) fn running_count(&self) -> usize {
         self.0.iter().filter(|job| matches!(job.state, State::Running(_))).count()
     }
 
@@ -84,14 +89,14 @@ impl Jobs {
         self.0.iter().map(row).collect()
     }
 
-    /// Cancels a job. `news` reports when it has stopped.
+    /// Cancels a job. [`Self::take_new_messages`] reports when it has stopped.
     pub(super) fn stop(&self, id: &str) {
         let Some(Job { state: State::Running(handle), .. }) = self.0.iter().find(|job| job.id == id) else {
             return;
         };
         handle.cancel();
-        let began = Instant::now();
-        while !handle.is_done() && began.elapsed() < CANCEL_TIMEOUT {
+        let started_at = Instant::now();
+        while !handle.is_done() && started_at.elapsed() < CANCEL_TIMEOUT {
             std::thread::sleep(Duration::from_millis(5));
         }
     }
@@ -109,7 +114,7 @@ fn status_of(state: &State) -> JobStatus {
 }
 
 /// A status as a verb.
-pub(super) fn told(status: JobStatus) -> &'static str {
+pub(super) fn status_phrase(status: JobStatus) -> &'static str {
     match status {
         JobStatus::Finished => "has finished",
         JobStatus::Canceled => "was cancelled",
@@ -125,10 +130,13 @@ mod tests {
     #[test]
     fn oldest_ended_jobs_are_evicted() {
         let mut jobs = Jobs::default();
-        for i in 0..=MAX_ENDED {
-            jobs.ended(format!("job {i}"), SystemTime::now(), &Ok(JobStatus::Finished));
+        for i in 0..=MAX_ENDED_JOBS {
+            jobs.add_ended(format!("job {i}"), SystemTime::now(), &Ok(JobStatus::Finished));
         }
         let rows = jobs.rows();
-        assert_eq!((rows.len(), rows[0][1].as_str(), rows[0][2].as_str()), (MAX_ENDED, "job 1", "FINISHED"));
+        assert_eq!(
+            (rows.len(), rows[0][1].as_str(), rows[0][2].as_str()),
+            (MAX_ENDED_JOBS, "job 1", "FINISHED")
+        );
     }
 }

@@ -28,22 +28,22 @@ use streamkeeper_sql::error::SqlError;
 use streamkeeper_sql::parser::{Dialect, ShowKind, Statement, parse_script_in, portable_text};
 use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
 
-use self::commands::{COMMANDS, Command, command, command_line};
+use self::commands::{COMMANDS, Command, parse_command, parse_command_line};
 use self::history::History;
-use self::jobs::{Jobs, told};
+use self::jobs::{Jobs, status_phrase};
 use self::terminal::{Interrupt, PromptResult, Terminal};
 use crate::Failure;
 use crate::commands::cluster::{RemoteCluster, job_ids};
-use crate::commands::sql::{Script, SqlArgs, configuration, read_script, start};
+use crate::commands::sql::{Script, SqlArgs, configuration, read_script, start_job};
 use crate::commands::{explain_analyze, session_file};
 use crate::output::results::file::format_of;
 use crate::output::results::grid::table;
 use crate::output::results::{Format, Results, Settings};
-use crate::output::screen::tell;
-use crate::output::{print, print_as_arrow, print_as_it_is, progress, screen};
+use crate::output::screen::print_message;
+use crate::output::{print, print_as_arrow, print_verbatim, progress, screen};
 
 const PROMPT: &str = "SQL> ";
-const CONTINUATION: &str = "  -> ";
+const CONTINUATION_PROMPT: &str = "  -> ";
 
 /// Maximum size of a typed statement. Longer ones belong in a script.
 const MAX_TYPED_BYTES: usize = 1 << 20;
@@ -54,9 +54,9 @@ const MAX_SOURCE_DEPTH: usize = 16;
 /// Whether the shell continues after a statement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ShellFlow {
-    Statement,
+    Continue,
     /// Exit the shell.
-    End,
+    Exit,
 }
 
 /// The shell, with its session state.
@@ -68,7 +68,7 @@ struct Shell {
     /// The INSERTs since BEGIN STATEMENT SET, as text, for a cluster.
     inserts: Option<Vec<String>>,
     /// The checkpoint from which the first job restores.
-    from: Option<PathBuf>,
+    restore_path: Option<PathBuf>,
     /// The terminal, or `None` if the shell is not interactive.
     terminal: Option<Terminal>,
     interrupt: Interrupt,
@@ -77,9 +77,9 @@ struct Shell {
     /// Where results go instead of standard output.
     output: Option<Output>,
     /// The current nesting depth of SOURCE commands.
-    sources: usize,
+    source_depth: usize,
     /// Whether the user has been warned that exiting cancels running jobs.
-    is_warned: bool,
+    exit_warning_shown: bool,
 }
 
 /// A file to which results are redirected.
@@ -93,56 +93,60 @@ struct Output {
 }
 
 /// Runs statements as they are typed, or those of a script.
-pub(crate) fn run(args: &SqlArgs, is_typed: bool) -> Result<(), Failure> {
+pub(crate) fn run(args: &SqlArgs, is_interactive: bool) -> Result<(), Failure> {
     let mut session = crate::commands::sql::script_session(configuration(args)?, args.file.as_deref());
     let interrupt = Interrupt::watch().map_err(Failure::job)?;
     let connect = |address: &String| RemoteCluster::new(address, &mut session, interrupt.flag());
     let cluster = args.jobmanager.as_ref().map(connect).transpose()?;
-    session_file::name_tables(&args.table, &mut session)?;
+    session_file::register_tables(&args.table, &mut session)?;
     let session = Rc::new(RefCell::new(session));
     let mut shell = Shell {
         session: session.clone(),
         cluster,
         jobs: Jobs::default(),
         inserts: None,
-        from: args.from_checkpoint.clone(),
+        restore_path: args.from_checkpoint.clone(),
         terminal: None,
         interrupt,
         format: args.format,
         output: None,
-        sources: 0,
-        is_warned: false,
+        source_depth: 0,
+        exit_warning_shown: false,
     };
+
     if let Some(path) = &args.output {
-        shell.obey(Command::Output(Some(path.display().to_string())))?;
+        shell.run_command(Command::Output(Some(path.display().to_string())))?;
     }
     if let Some(path) = &args.init {
         let Script { text, name, .. } = Script::init(path, shell.dialect())?;
         shell.execute(&text, name.as_deref())?;
     }
+
     if args.parameters.is_some() {
-        let script = Script::of(args, shell.dialect())?;
+        let script = Script::from_args(args, shell.dialect())?;
         return script.statements.iter().try_for_each(|statement| {
-            let reject = |error: SqlError| script.rejected(&error);
-            shell.statement(&statement.node, &script.source(statement), ResultLayout::Usual, &reject)
+            let reject = |error: SqlError| script.to_failure(&error);
+            shell.execute_statement(&statement.node, &script.source(statement), ResultLayout::Usual, &reject)
         });
     }
-    if !is_typed {
+    if !is_interactive {
         let (text, name) = read_script(args.file.as_deref(), args.execute.as_deref())?;
         return shell.execute(&text, name.as_deref()).map(drop);
     }
-    let history = args.history.clone().or_else(History::usual_path);
-    let (terminal, trouble) = Terminal::open(session, history).map_err(Failure::job)?;
+
+    let history = args.history.clone().or_else(History::default_path);
+    let (terminal, history_error) = Terminal::open(session, history).map_err(Failure::job)?;
     shell.terminal = Some(terminal);
     if !args.quiet {
         let version = env!("CARGO_PKG_VERSION");
-        let place = args.jobmanager.as_ref().map_or_else(String::new, |address| format!(" on {address}"));
-        tell(&format!(
-            "Streamkeeper {version}{place}. Statements end with ; and TAB completes. HELP; lists commands, QUIT; leaves."
+        let cluster_note =
+            args.jobmanager.as_ref().map_or_else(String::new, |address| format!(" on {address}"));
+        print_message(&format!(
+            "Streamkeeper {version}{cluster_note}. Statements end with ; and TAB completes. HELP; lists commands, QUIT; leaves."
         ));
     }
-    trouble.into_iter().for_each(|trouble| tell(&trouble));
-    shell.converse();
+    history_error.into_iter().for_each(|history_error| print_message(&history_error));
+    shell.run_prompt_loop();
     Ok(())
 }
 
@@ -152,64 +156,68 @@ impl Shell {
     }
 
     /// Reads and executes input until the user exits.
-    fn converse(&mut self) {
-        let mut typed = String::new();
+    fn run_prompt_loop(&mut self) {
+        let mut input = String::new();
         loop {
-            self.jobs.news().iter().for_each(|news| tell(news));
-            let prompt = if typed.is_empty() { PROMPT } else { CONTINUATION };
+            self.jobs.take_new_messages().iter().for_each(|message| print_message(message));
+            let prompt = if input.is_empty() { PROMPT } else { CONTINUATION_PROMPT };
             let Some(terminal) = &mut self.terminal else { return };
-            let next = match terminal.line(prompt, &typed) {
-                PromptResult::Dropped => {
-                    typed.clear();
+            let next = match terminal.read_line(prompt, &input) {
+                PromptResult::Interrupted => {
+                    input.clear();
                     continue;
                 }
-                PromptResult::End => self.leave(),
+                PromptResult::End => self.request_exit(),
                 PromptResult::Text(line) => {
-                    typed.push_str(&line);
-                    match self.take(&mut typed) {
+                    input.push_str(&line);
+                    match self.execute_if_complete(&mut input) {
                         Some(next) => next,
                         None => continue,
                     }
                 }
             };
-            typed.clear();
-            if next == ShellFlow::End {
+            input.clear();
+            if next == ShellFlow::Exit {
                 return;
             }
         }
     }
 
     /// Executes the input if it is complete. Returns `None` if more is needed.
-    fn take(&mut self, typed: &mut String) -> Option<ShellFlow> {
-        if typed.len() > MAX_TYPED_BYTES {
-            tell(&format!(
+    fn execute_if_complete(&mut self, input: &mut String) -> Option<ShellFlow> {
+        if input.len() > MAX_TYPED_BYTES {
+            print_message(&format!(
                 "error: the input is longer than {} MiB; put it into a file and SOURCE it",
                 MAX_TYPED_BYTES >> 20
             ));
-            return Some(ShellFlow::Statement);
+            return Some(ShellFlow::Continue);
         }
-        let line = command_line(typed);
-        if line.is_none() && split(typed).1.is_some() {
-            typed.push('\n');
+
+        let line = parse_command_line(input);
+        if line.is_none() && split(input).1.is_some() {
+            input.push('\n');
             return None;
         }
-        let trouble = self.terminal.as_mut().and_then(|terminal| terminal.remember(typed.trim_end()));
-        trouble.into_iter().for_each(|trouble| tell(&trouble));
+        let history_error =
+            self.terminal.as_mut().and_then(|terminal| terminal.add_to_history(input.trim_end()));
+        history_error.into_iter().for_each(|history_error| print_message(&history_error));
+
         self.interrupt.clear();
-        let done = match line {
-            Some(command) => command.map_err(Failure::usage).and_then(|command| self.obey(command)),
-            None => self.execute(typed, None),
+        let result = match line {
+            Some(command) => command.map_err(Failure::usage).and_then(|command| self.run_command(command)),
+            None => self.execute(input, None),
         };
         if self.interrupt.is_pressed() {
             screen::clear_line();
         }
-        Some(done.unwrap_or_else(|failure| {
-            tell(&failure.message);
-            ShellFlow::Statement
+        Some(result.unwrap_or_else(|failure| {
+            print_message(&failure.message);
+            ShellFlow::Continue
         }))
     }
 
-    /// Executes statements that are complete, one after the other, until one fails. The last one of a `file` needs no `;`.
+    /// Executes the complete statements in order, until one fails. The last statement of a `file` needs no
+    /// `;`.
     fn execute(&mut self, text: &str, file: Option<&str>) -> Result<ShellFlow, Failure> {
         let (mut parts, rest) = split(text);
         if let Some(start) = rest {
@@ -220,48 +228,48 @@ impl Shell {
                 return Err(Failure::usage("interrupted; the statements that follow were not executed"));
             }
             let statement = &text[part.start..part.end];
-            let next = match command(statement) {
-                Some(command) => self.obey(command.map_err(Failure::usage)?)?,
+            let next = match parse_command(statement) {
+                Some(command) => self.run_command(command.map_err(Failure::usage)?)?,
                 None => {
                     let reject = |error: SqlError| Failure::sql(&error, text, file);
                     // Pad the statement to its original position, so that error locations are correct.
-                    let placed = blank(&text[..part.start]) + statement;
-                    for statement in parse_script_in(&placed, self.dialect(), None).map_err(reject)? {
+                    let padded = blank_out(&text[..part.start]) + statement;
+                    for statement in parse_script_in(&padded, self.dialect(), None).map_err(reject)? {
                         let source =
-                            portable_text(&statement.node, placed.get(statement.span).unwrap_or_default());
-                        self.statement(&statement.node, &source, part.shape, &reject)?;
+                            portable_text(&statement.node, padded.get(statement.span).unwrap_or_default());
+                        self.execute_statement(&statement.node, &source, part.shape, &reject)?;
                     }
-                    ShellFlow::Statement
+                    ShellFlow::Continue
                 }
             };
-            if next == ShellFlow::End {
+            if next == ShellFlow::Exit {
                 return Ok(next);
             }
         }
-        Ok(ShellFlow::Statement)
+        Ok(ShellFlow::Continue)
     }
 
     /// Executes a shell command.
-    fn obey(&mut self, command: Command) -> Result<ShellFlow, Failure> {
+    fn run_command(&mut self, command: Command) -> Result<ShellFlow, Failure> {
         match command {
             Command::Help => {
-                let lines = COMMANDS.iter().map(|(name, what)| format!("  {name:36} {what}\n"));
+                let lines = COMMANDS.iter().map(|(name, description)| format!("  {name:36} {description}\n"));
                 self.show(&lines.collect::<String>())?;
             }
-            Command::Quit => return Ok(self.leave()),
-            Command::Clear if self.terminal.is_some() => print_as_it_is("\x1b[H\x1b[2J\x1b[3J")?,
+            Command::Quit => return Ok(self.request_exit()),
+            Command::Clear if self.terminal.is_some() => print_verbatim("\x1b[H\x1b[2J\x1b[3J")?,
             Command::Clear => {}
             Command::Source(file) => {
-                if self.sources == MAX_SOURCE_DEPTH {
+                if self.source_depth == MAX_SOURCE_DEPTH {
                     return Err(Failure::usage(format!(
                         "SOURCE is nested more than {MAX_SOURCE_DEPTH} files deep"
                     )));
                 }
                 let (text, name) = read_script(Some(Path::new(&file)), None)?;
-                self.sources += 1;
-                let done = self.execute(&text, name.as_deref());
-                self.sources -= 1;
-                return done;
+                self.source_depth += 1;
+                let result = self.execute(&text, name.as_deref());
+                self.source_depth -= 1;
+                return result;
             }
             Command::Chart => {
                 self.format = (self.format != Some(Format::Chart)).then_some(Format::Chart);
@@ -275,47 +283,48 @@ impl Shell {
             }
             Command::Sql(statement) => return self.execute(&statement, None),
         }
-        Ok(ShellFlow::Statement)
+        Ok(ShellFlow::Continue)
     }
 
     /// Exits the shell. If jobs are running, the first attempt only warns.
-    fn leave(&mut self) -> ShellFlow {
-        let running = self.jobs.running();
-        if running == 0 || std::mem::replace(&mut self.is_warned, true) || self.terminal.is_none() {
-            return ShellFlow::End;
+    fn request_exit(&mut self) -> ShellFlow {
+        let running = self.jobs.running_count();
+        if running == 0 || std::mem::replace(&mut self.exit_warning_shown, true) || self.terminal.is_none() {
+            return ShellFlow::Exit;
         }
         let jobs =
             if running == 1 { "a job is running".to_owned() } else { format!("{running} jobs are running") };
-        tell(&format!(
+        print_message(&format!(
             "{jobs} in this shell and would end with it: see SHOW JOBS; or quit again to exit anyway"
         ));
-        ShellFlow::Statement
+        ShellFlow::Continue
     }
 
     /// Shows a result.
     fn show(&mut self, text: &str) -> Result<(), Failure> {
         match &mut self.output {
-            Some(Output { path, file, format, .. }) if !format.is_some_and(Format::is_whole_file) => file
-                .write_all(text.as_bytes())
-                .map_err(|error| Failure::job(format!("cannot write {}: {error}", path.display()))),
+            Some(Output { path, file, format, .. }) if !format.is_some_and(Format::holds_single_result) => {
+                file.write_all(text.as_bytes())
+                    .map_err(|error| Failure::job(format!("cannot write {}: {error}", path.display())))
+            }
             _ if self.terminal.is_some() => print(text),
-            _ => print_as_it_is(text),
+            _ => print_verbatim(text),
         }
     }
 
-    fn statement(
+    fn execute_statement(
         &mut self,
         statement: &Statement,
         source: &str,
         shape: ResultLayout,
         reject: &dyn Fn(SqlError) -> Failure,
     ) -> Result<(), Failure> {
-        self.is_warned = false;
+        self.exit_warning_shown = false;
         let session = self.session.clone();
         let mut session = session.borrow_mut();
         let results = matches!(statement, Statement::Query(_)).then(Arc::<Results>::default);
         let consumer = results.clone().map(|results| results as Arc<dyn RowConsumer>);
-        let wants_changes = || Settings::new(self.format_of_rows(shape), None, session.config()).changes;
+        let wants_changes = || Settings::new(self.result_format(shape), None, session.config()).changes;
         match consumer {
             // A cluster's processes plan the query themselves.
             Some(consumer) if self.cluster.is_none() && !wants_changes() => {
@@ -323,6 +332,7 @@ impl Shell {
             }
             consumer => session.collect_into(consumer),
         }
+
         let execute = |session: &mut Session| session.execute(statement).map_err(reject);
         let result = match statement {
             Statement::Show(show) if show.kind == ShowKind::Jobs => return self.show_jobs(),
@@ -333,10 +343,11 @@ impl Shell {
                 None => execute(&mut session),
             },
         };
+
         for warning in session.take_warnings() {
             tracing::warn!("{warning}");
         }
-        session.take_notes().iter().for_each(|note| tell(note));
+        session.take_notes().iter().for_each(|note| print_message(note));
         match (statement, &mut self.inserts) {
             (Statement::BeginStatementSet, inserts) if result.is_ok() => {
                 *inserts = Some(vec![source.to_owned()])
@@ -345,10 +356,11 @@ impl Shell {
             _ => {}
         }
         session.collect_into(None);
+
         match result? {
             StatementResult::Ok(message) => {
                 if self.terminal.is_some() {
-                    tell(&message);
+                    print_message(&message);
                 }
                 Ok(())
             }
@@ -362,10 +374,15 @@ impl Shell {
             StatementResult::Table { columns, rows } => self.show(&table(&columns, &rows)),
             StatementResult::Job(job) if job.analyzes => {
                 let pressed = self.interrupt.flag();
-                let is_over = || pressed.load(Ordering::Relaxed);
+                let should_stop = || pressed.load(Ordering::Relaxed);
                 let text = match &self.cluster {
-                    Some(cluster) => cluster.analyze(*job, source, &session, &is_over)?,
-                    None => explain_analyze::here(*job, session.config(), self.terminal.is_none(), &is_over)?,
+                    Some(cluster) => cluster.analyze(*job, source, &session, &should_stop)?,
+                    None => explain_analyze::run_locally(
+                        *job,
+                        session.config(),
+                        self.terminal.is_none(),
+                        &should_stop,
+                    )?,
                 };
                 self.show(&text)
             }
@@ -389,24 +406,26 @@ impl Shell {
             let id = cluster.submit(planned, statements, session)?;
             return self.show(&format!("Job has been submitted with JobID {id}: {name}\n"));
         }
+
         self.inserts = None;
         let config = session.config();
-        let began = SystemTime::now();
-        let from = self.from.take().or(config.job().recovery_path);
-        let (name, job) = start(planned, config, from.as_deref(), false)?;
+        let started_at = SystemTime::now();
+        let restore_path = self.restore_path.take().or(config.job().recovery_path);
+        let (name, job) = start_job(planned, config, restore_path.as_deref(), false)?;
         if config.get("table.dml-sync") == Some("false") {
-            let id = self.jobs.keep(name.clone(), job);
+            let id = self.jobs.add_running(name.clone(), job);
             return self.show(&format!("Job {name} is running with id {id}\n"));
         }
-        progress::follow(&job, self.terminal.is_none(), || self.interrupt.is_pressed());
+
+        progress::wait_with_progress(&job, self.terminal.is_none(), || self.interrupt.is_pressed());
         let rows: u64 = progress::Totals::of(&job.vertices()).rows_out;
         let result = job.wait();
-        self.jobs.ended(name.clone(), began, &result);
+        self.jobs.add_ended(name.clone(), started_at, &result);
         match result {
             Ok(status) => {
-                tell(&format!(
+                print_message(&format!(
                     "Job {name} {}: {} rows written",
-                    told(status),
+                    status_phrase(status),
                     crate::output::numbers::count(rows)
                 ));
                 Ok(())
@@ -415,12 +434,12 @@ impl Shell {
         }
     }
 
-    fn rows_of_jobs(&self) -> Result<Vec<[String; 4]>, Failure> {
+    fn job_rows(&self) -> Result<Vec<[String; 4]>, Failure> {
         self.cluster.as_ref().map_or_else(|| Ok(self.jobs.rows()), RemoteCluster::jobs)
     }
 
     fn show_jobs(&mut self) -> Result<(), Failure> {
-        let rows: Vec<Vec<String>> = self.rows_of_jobs()?.into_iter().map(Vec::from).collect();
+        let rows: Vec<Vec<String>> = self.job_rows()?.into_iter().map(Vec::from).collect();
         let columns = ["job id", "job name", "status", "start time"].map(str::to_owned);
         self.show(&table(&columns, &rows))
     }
@@ -431,15 +450,15 @@ impl Shell {
                 "STOP JOB cancels a job immediately; to take a savepoint, use `streamkeeper stop`",
             ));
         }
-        let beginning = job_ids::beginning(id).map_err(Failure::usage)?;
-        let jobs = self.rows_of_jobs()?.into_iter().map(|[id, name, state, _]| (id, state, name));
-        let missing =
-            || Failure::usage(format!("no job id starts with {beginning}; SHOW JOBS; lists the jobs"));
-        let id = job_ids::one(&beginning, jobs)?.ok_or_else(missing)?;
+
+        let prefix = job_ids::parse_prefix(id).map_err(Failure::usage)?;
+        let jobs = self.job_rows()?.into_iter().map(|[id, name, state, _]| (id, state, name));
+        let missing = || Failure::usage(format!("no job id starts with {prefix}; SHOW JOBS; lists the jobs"));
+        let id = job_ids::unique_match(&prefix, jobs)?.ok_or_else(missing)?;
         match &self.cluster {
             Some(cluster) => {
                 cluster.cancel(&id)?;
-                tell(&format!("Job {id} is being cancelled"));
+                print_message(&format!("Job {id} is being cancelled"));
             }
             None => self.jobs.stop(&id),
         }
@@ -448,6 +467,6 @@ impl Shell {
 }
 
 /// Replaces every character except newlines with a space.
-fn blank(text: &str) -> String {
+fn blank_out(text: &str) -> String {
     text.chars().map(|c| if c == '\n' { '\n' } else { ' ' }).collect()
 }

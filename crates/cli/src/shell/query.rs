@@ -18,7 +18,7 @@ use streamkeeper_sql::session::{PlannedJob, QueryRows, Session};
 use super::{Output, Shell};
 use crate::Failure;
 use crate::commands::cluster::QueryEnd;
-use crate::commands::sql::start;
+use crate::commands::sql::start_job;
 use crate::output::results::{Format, Results, Settings, terminal};
 use crate::output::{progress, screen};
 
@@ -48,11 +48,12 @@ impl Shell {
         // A restart would print duplicate rows.
         config.set("restart-strategy.type", "none").map_err(Failure::usage)?;
         planned.name = query_name(source);
-        let size = self.size();
-        let (format, out) = self.place_for_rows(shape)?;
-        let most_shown = (size.is_some() && self.format.is_none()).then_some(terminal::MAX_TERMINAL_ROWS);
+
+        let size = self.terminal_size();
+        let (format, out) = self.result_writer(shape)?;
+        let max_shown_rows = (size.is_some() && self.format.is_none()).then_some(terminal::MAX_TERMINAL_ROWS);
         let settings =
-            Settings { most_shown, ..Settings::new(format, size.map(|(columns, _)| columns), &config) };
+            Settings { max_shown_rows, ..Settings::new(format, size.map(|(columns, _)| columns), &config) };
         let is_table = config.get(RESULT_MODE).is_none_or(|mode| mode.eq_ignore_ascii_case("table"));
         if is_table && self.terminal.is_some() {
             // An interactive user can stop the query at any time, so treat its current rows as the final
@@ -60,43 +61,46 @@ impl Shell {
             query.bounded |= query.changelog;
         }
         results.begin(&query, &settings, out).map_err(Failure::usage)?;
+
         let is_live = query.changelog && query.bounded && !settings.changes && self.terminal.is_some();
-        let live = size.filter(|_| is_live).map(|size| LiveTable {
-            results,
-            query: &query,
-            settings: &settings,
-            size,
-        });
+        let live = match size {
+            Some(size) if is_live => Some(LiveTable { results, query: &query, settings: &settings, size }),
+            _ => None,
+        };
+
         let pressed = self.interrupt.flag();
-        let is_over = || pressed.load(Ordering::Relaxed) || results.is_satisfied();
-        let began = SystemTime::now();
+        let should_stop = || pressed.load(Ordering::Relaxed) || results.is_satisfied();
+        let started_at = SystemTime::now();
         let is_quiet = live.is_some() || self.terminal.is_none();
-        let ended = std::thread::scope(|scope| {
+        let outcome = std::thread::scope(|scope| {
             let (done, is_done) = channel::<()>();
             if let Some(live) = live {
                 scope.spawn(move || live.draw_until(&is_done));
             }
-            let ended = match &self.cluster {
+            let outcome = match &self.cluster {
                 Some(cluster) => {
-                    cluster.select(planned, source, session, &**results, &is_over).map(|ended| match ended {
-                        QueryEnd::Finished => JobStatus::Finished,
-                        QueryEnd::Early => JobStatus::Canceled,
+                    cluster.select(planned, source, session, &**results, &should_stop).map(|outcome| {
+                        match outcome {
+                            QueryEnd::Finished => JobStatus::Finished,
+                            QueryEnd::StoppedEarly => JobStatus::Canceled,
+                        }
                     })
                 }
                 None => {
-                    let from = self.from.take().or(config.job().recovery_path);
-                    start(planned, &config, from.as_deref(), false).and_then(|(name, job)| {
-                        progress::follow(&job, is_quiet, is_over);
+                    let restore_path = self.restore_path.take().or(config.job().recovery_path);
+                    start_job(planned, &config, restore_path.as_deref(), false).and_then(|(name, job)| {
+                        progress::wait_with_progress(&job, is_quiet, should_stop);
                         let result = job.wait();
-                        self.jobs.ended(name.clone(), began, &result);
+                        self.jobs.add_ended(name.clone(), started_at, &result);
                         result.map_err(|error| Failure::job(format!("the query failed in {error}")))
                     })
                 }
             };
             drop(done);
-            ended
+            outcome
         });
-        let status = ended?;
+
+        let status = outcome?;
         results.finish().map_err(Failure::job)?;
         if status != JobStatus::Finished && !results.is_satisfied() {
             let message = "The query was stopped; it may have had more rows".to_owned();
@@ -106,7 +110,7 @@ impl Shell {
     }
 
     /// Columns and lines of the terminal, if results go there.
-    fn size(&self) -> Option<(usize, usize)> {
+    fn terminal_size(&self) -> Option<(usize, usize)> {
         if self.output.is_some() || !std::io::stdout().is_terminal() {
             return None;
         }
@@ -116,23 +120,24 @@ impl Shell {
     }
 
     /// The output format. The user's choice overrides the output file's extension.
-    pub(super) fn format_of_rows(&self, shape: ResultLayout) -> Format {
-        let is_read = self.terminal.is_some() || self.output.is_some() || std::io::stdout().is_terminal();
-        let usual = if is_read { Format::Table } else { Format::Changelog };
-        let of_file = self.output.as_ref().and_then(|output| self.format.or(output.format));
-        of_file.unwrap_or_else(|| match shape {
+    pub(super) fn result_format(&self, shape: ResultLayout) -> Format {
+        let has_human_reader =
+            self.terminal.is_some() || self.output.is_some() || std::io::stdout().is_terminal();
+        let default = if has_human_reader { Format::Table } else { Format::Changelog };
+        let file_format = self.output.as_ref().and_then(|output| self.format.or(output.format));
+        file_format.unwrap_or_else(|| match shape {
             ResultLayout::Vertical => Format::Vertical,
-            ResultLayout::Usual => self.format.unwrap_or(usual),
+            ResultLayout::Usual => self.format.unwrap_or(default),
         })
     }
 
     /// The format and the writer for result rows.
-    fn place_for_rows(&mut self, shape: ResultLayout) -> Result<(Format, Box<dyn Write + Send>), Failure> {
-        let format = self.format_of_rows(shape);
+    fn result_writer(&mut self, shape: ResultLayout) -> Result<(Format, Box<dyn Write + Send>), Failure> {
+        let format = self.result_format(shape);
         let Some(Output { path, file, is_used, .. }) = &mut self.output else {
             return Ok((format, terminal::output()));
         };
-        if std::mem::replace(is_used, true) && format.is_whole_file() {
+        if std::mem::replace(is_used, true) && format.holds_single_result() {
             return Err(Failure::usage(format!(
                 "{} already contains a result, and its format cannot hold another: choose another \
                  file with \\o",
@@ -157,20 +162,25 @@ struct LiveTable<'a> {
 impl LiveTable<'_> {
     /// Redraws the table until the channel's sender is dropped, then erases it.
     fn draw_until(&self, is_done: &Receiver<()>) {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let mut pause = FIRST_DRAW_DELAY;
         while is_done.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
-            let drawing = Instant::now();
-            let room = self.size.1.saturating_sub(RESERVED_LINES);
-            let Some((table, rows)) = self.results.preview(self.query, self.settings, room) else { continue };
-            let seconds = began.elapsed().as_secs();
-            let more = match rows {
+            let draw_started_at = Instant::now();
+            let max_rows = self.size.1.saturating_sub(RESERVED_LINES);
+            let Some((table, rows)) = self.results.preview(self.query, self.settings, max_rows) else {
+                continue;
+            };
+            let seconds = started_at.elapsed().as_secs();
+            let row_count = match rows {
                 1 => "1 row".to_owned(),
-                rows if rows > room => format!("the first {room} of {rows} rows"),
+                rows if rows > max_rows => format!("the first {max_rows} of {rows} rows"),
                 rows => format!("{rows} rows"),
             };
-            screen::draw(&format!("{table}{more} after {seconds} s; Ctrl-C ends the query\n"), self.size);
-            pause = REDRAW_THROTTLE.0.max(drawing.elapsed() * REDRAW_THROTTLE.1);
+            screen::draw(
+                &format!("{table}{row_count} after {seconds} s; Ctrl-C ends the query\n"),
+                self.size,
+            );
+            pause = REDRAW_THROTTLE.0.max(draw_started_at.elapsed() * REDRAW_THROTTLE.1);
         }
         screen::erase();
     }

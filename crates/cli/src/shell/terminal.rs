@@ -26,7 +26,7 @@ const MAX_FILES: usize = 200;
 pub(super) enum PromptResult {
     Text(String),
     /// Ctrl-C.
-    Dropped,
+    Interrupted,
     /// Ctrl-D, or the terminal was closed.
     End,
 }
@@ -55,34 +55,35 @@ impl Terminal {
             .behavior(if std::io::stdout().is_terminal() { Behavior::Stdio } else { Behavior::PreferTerm })
             .build();
         let mut editor = Editor::with_config(config).map_err(unusable)?;
-        editor.set_helper(Some(Completion { session, earlier: String::new() }));
+        editor.set_helper(Some(Completion { session, previous_lines: String::new() }));
+
         let Some(path) = history else { return Ok((Self { editor, history: None }, None)) };
-        let (history, trouble) = match History::open(path) {
+        let (history, history_error) = match History::open(path) {
             Ok((history, entries)) => {
                 for entry in entries {
                     editor.add_history_entry(entry).map_err(unusable)?;
                 }
                 (Some(history), None)
             }
-            Err(trouble) => (None, Some(trouble)),
+            Err(history_error) => (None, Some(history_error)),
         };
-        Ok((Self { editor, history }, trouble))
+        Ok((Self { editor, history }, history_error))
     }
 
-    /// Asks for a line that follows `earlier` ones of the same statement.
-    pub(super) fn line(&mut self, prompt: &str, earlier: &str) -> PromptResult {
+    /// Reads a line. `previous_lines` holds the earlier lines of the same statement, for completion.
+    pub(super) fn read_line(&mut self, prompt: &str, previous_lines: &str) -> PromptResult {
         if let Some(completion) = self.editor.helper_mut() {
-            earlier.clone_into(&mut completion.earlier);
+            previous_lines.clone_into(&mut completion.previous_lines);
         }
         match self.editor.readline(prompt) {
             Ok(line) => PromptResult::Text(line),
-            Err(ReadlineError::Interrupted) => PromptResult::Dropped,
+            Err(ReadlineError::Interrupted) => PromptResult::Interrupted,
             Err(_) => PromptResult::End,
         }
     }
 
     /// Adds a statement to the history. Returns the error the first time that saving fails.
-    pub(super) fn remember(&mut self, statement: &str) -> Option<String> {
+    pub(super) fn add_to_history(&mut self, statement: &str) -> Option<String> {
         // The editor skips duplicates, and entries that start with a space.
         if !self.editor.add_history_entry(statement).unwrap_or(false) {
             return None;
@@ -96,7 +97,7 @@ impl Terminal {
 /// Completes the word at the cursor.
 struct Completion {
     session: Rc<RefCell<Session>>,
-    earlier: String,
+    previous_lines: String,
 }
 
 impl Completer for Completion {
@@ -108,27 +109,29 @@ impl Completer for Completion {
         position: usize,
         _: &rustyline::Context<'_>,
     ) -> rustyline::Result<(usize, Vec<Pair>)> {
-        let text = format!("{}{line}", self.earlier);
-        let found = complete(&self.session.borrow(), &text, self.earlier.len() + position);
+        let text = format!("{}{line}", self.previous_lines);
+        let candidates = complete(&self.session.borrow(), &text, self.previous_lines.len() + position);
         let pair = |word: String| Pair { display: word.clone(), replacement: word };
-        let (start, words) = match found {
+        let (start, words) = match candidates {
             CompletionCandidates::Words(start, words) => (start, words.into_iter().map(pair).collect()),
             CompletionCandidates::File(start) => {
-                let typed = text.get(start..self.earlier.len() + position).unwrap_or_default();
+                let typed = text.get(start..self.previous_lines.len() + position).unwrap_or_default();
                 let directory = typed.rfind('/').map_or(0, |at| at + 1);
-                (start + directory, files(&typed[..directory], &typed[directory..]))
+                (start + directory, file_candidates(&typed[..directory], &typed[directory..]))
             }
         };
         // A string that began in an earlier line is not completed in this one.
-        Ok(start.checked_sub(self.earlier.len()).map_or((position, Vec::new()), |start| (start, words)))
+        Ok(start
+            .checked_sub(self.previous_lines.len())
+            .map_or((position, Vec::new()), |start| (start, words)))
     }
 }
 
 /// The files in a directory whose names start with `prefix`.
-fn files(directory: &str, prefix: &str) -> Vec<Pair> {
+fn file_candidates(directory: &str, prefix: &str) -> Vec<Pair> {
     let path = if directory.is_empty() { Path::new(".") } else { Path::new(directory) };
     let Ok(entries) = std::fs::read_dir(path) else { return Vec::new() };
-    let mut found: Vec<Pair> = entries
+    let mut candidates: Vec<Pair> = entries
         .flatten()
         .filter_map(|entry| {
             let name = entry.file_name().into_string().ok()?;
@@ -144,8 +147,8 @@ fn files(directory: &str, prefix: &str) -> Vec<Pair> {
         })
         .take(MAX_FILES)
         .collect();
-    found.sort_unstable_by(|a, b| a.display.cmp(&b.display));
-    found
+    candidates.sort_unstable_by(|a, b| a.display.cmp(&b.display));
+    candidates
 }
 
 impl Helper for Completion {}

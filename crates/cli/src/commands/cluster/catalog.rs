@@ -12,7 +12,7 @@ use streamkeeper_sql::session::Session;
 use super::client::Client;
 use crate::Failure;
 
-const PATH: &str = "/v1/streamkeeper/catalog";
+const CATALOG_PATH: &str = "/v1/streamkeeper/catalog";
 
 #[derive(Deserialize)]
 struct CatalogResponse {
@@ -38,13 +38,15 @@ struct ObjectEntry {
 
 /// Replaces the session's tables and views with the cluster's.
 pub(super) fn load(client: &Client, session: &mut Session) -> Result<LoadedCatalog, Failure> {
-    let answer: CatalogResponse = serde_json::from_value(client.get(PATH)?)
+    let response: CatalogResponse = serde_json::from_value(client.get(CATALOG_PATH)?)
         .map_err(|e| Failure::job(format!("cannot parse the JobManager's catalog: {e}")))?;
-    for (object, reason) in &answer.problems {
+    for (object, reason) in &response.problems {
         tracing::warn!("catalog/{object} in ZooKeeper is ignored: {reason}");
     }
-    let databases = answer.databases.into_iter().map(|entry| (entry.database, entry.content, entry.version));
-    let objects = answer
+
+    let databases =
+        response.databases.into_iter().map(|entry| (entry.database, entry.content, entry.version));
+    let objects = response
         .objects
         .into_iter()
         .map(|entry| ((entry.database, entry.object), entry.content, entry.version));
@@ -60,7 +62,8 @@ pub(super) fn store(loaded: &LoadedCatalog, client: &Client, session: &Session) 
     if changes.is_empty() {
         return Ok(());
     }
-    let response = client.post_once(PATH, &json!({ "changes": changes }))?;
+
+    let response = client.post_once(CATALOG_PATH, &json!({ "changes": changes }))?;
     for notice in response["notices"].as_array().into_iter().flatten().filter_map(|notice| notice.as_str()) {
         tracing::warn!("{notice}");
     }

@@ -21,7 +21,7 @@ use crate::rest_client::RestClient;
 use crate::{Failure, rest_client};
 
 /// Timeout of one request.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a request is retried. It is longer than the failover from a leader whose host is down.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -39,43 +39,43 @@ const MAX_RESPONSE_BYTES: usize = 64 << 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum AttemptOutcome {
     /// A response, or a permanent error.
-    Answer,
+    Final,
     /// The JobManager is temporarily unavailable: there is no leader, or ZooKeeper is unreachable.
     Unavailable,
     /// The connection failed, so the request was not received.
-    Nobody,
+    ConnectFailed,
     /// A timeout or a broken connection. The request may have been received.
-    Silence,
+    NoResponse,
 }
 
 /// Whether a request may safely be received twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Idempotence {
-    Harmless,
-    Wrong,
+    Idempotent,
+    NonIdempotent,
 }
 
 impl AttemptOutcome {
-    fn of(answer: &Result<BufferedResponse, RequestError>) -> Self {
-        match answer {
+    fn classify(response: &Result<BufferedResponse, RequestError>) -> Self {
+        match response {
             // Report an internal server error instead of retrying.
-            Ok(answer) if answer.status == StatusCode::INTERNAL_SERVER_ERROR => Self::Answer,
-            Ok(answer) if matches!(answer.meaning(), ResponseClass::Again(_)) => Self::Unavailable,
-            Ok(_) => Self::Answer,
-            Err(error) if !error.is_transient() => Self::Answer,
-            Err(error) if error.is_sent => Self::Silence,
-            Err(_) => Self::Nobody,
+            Ok(response) if response.status == StatusCode::INTERNAL_SERVER_ERROR => Self::Final,
+            Ok(response) if matches!(response.meaning(), ResponseClass::Again(_)) => Self::Unavailable,
+            Ok(_) => Self::Final,
+            Err(error) if !error.is_transient() => Self::Final,
+            Err(error) if error.is_sent => Self::NoResponse,
+            Err(_) => Self::ConnectFailed,
         }
     }
 
-    /// Whether to retry the request. `expected` means that a JobManager is known to have run at the address.
-    fn is_repeated(self, twice: Idempotence, expected: bool) -> bool {
+    /// Whether to retry the request. An address is confirmed if a JobManager is known to have run there.
+    fn should_retry(self, idempotence: Idempotence, address_is_confirmed: bool) -> bool {
         match self {
-            Self::Answer => false,
-            Self::Unavailable => twice == Idempotence::Harmless,
+            Self::Final => false,
+            Self::Unavailable => idempotence == Idempotence::Idempotent,
             // Do not retry an address that has never worked.
-            Self::Nobody => expected,
-            Self::Silence => expected && twice == Idempotence::Harmless,
+            Self::ConnectFailed => address_is_confirmed,
+            Self::NoResponse => address_is_confirmed && idempotence == Idempotence::Idempotent,
         }
     }
 }
@@ -84,131 +84,139 @@ impl AttemptOutcome {
 #[derive(Clone)]
 pub(crate) struct Client {
     rest: RestClient,
-    way: LeaderDiscovery,
+    discovery: LeaderDiscovery,
     address: RefCell<String>,
     /// Whether a JobManager is known to have run at the address. If so, the client waits for it or its
     /// successor.
-    expected: Cell<bool>,
+    address_is_confirmed: Cell<bool>,
     /// Set when the user interrupts the wait.
-    given_up: Arc<AtomicBool>,
+    interrupted: Arc<AtomicBool>,
 }
 
 impl Client {
-    /// Disables retries while `given_up` is set.
-    pub(super) fn until(self, given_up: Arc<AtomicBool>) -> Self {
-        Self { given_up, ..self }
+    /// Disables retries while `interrupted` is set.
+    pub(super) fn with_interrupt_flag(self, interrupted: Arc<AtomicBool>) -> Self {
+        Self { interrupted, ..self }
     }
 
     /// Creates a client for the cluster that `target` and the configuration specify.
     pub(super) fn new(target: &ClusterTarget, config: &Config) -> Result<Self, Failure> {
-        let way = LeaderDiscovery::new(target, config);
-        let found = way.find()?;
-        let client = Self::by(way, found.address, config)?;
-        client.expected.set(found.is_named);
+        let discovery = LeaderDiscovery::new(target, config);
+        let leader = discovery.find()?;
+        let client = Self::with_discovery(discovery, leader.address, config)?;
+        client.address_is_confirmed.set(leader.is_from_zookeeper);
         Ok(client)
     }
 
     /// Creates a client for the JobManager at this address.
-    pub(super) fn at(address: String, config: &Config) -> Result<Self, Failure> {
-        Self::by(LeaderDiscovery::Fixed(address.clone()), address, config)
+    pub(super) fn for_address(address: String, config: &Config) -> Result<Self, Failure> {
+        Self::with_discovery(LeaderDiscovery::Fixed(address.clone()), address, config)
     }
 
-    fn by(way: LeaderDiscovery, address: String, config: &Config) -> Result<Self, Failure> {
-        let rest = RestClient::new(config, TIMEOUT, MAX_RESPONSE_BYTES, Some(&address))?;
-        let (address, expected) = (RefCell::new(address), Cell::new(false));
-        Ok(Self { rest, way, address, expected, given_up: Arc::default() })
+    fn with_discovery(discovery: LeaderDiscovery, address: String, config: &Config) -> Result<Self, Failure> {
+        let rest = RestClient::new(config, REQUEST_TIMEOUT, MAX_RESPONSE_BYTES, Some(&address))?;
+        let (address, address_is_confirmed) = (RefCell::new(address), Cell::new(false));
+        Ok(Self { rest, discovery, address, address_is_confirmed, interrupted: Arc::default() })
     }
 
     pub(super) fn get(&self, path: &str) -> Result<Value, Failure> {
-        self.judge(&self.send(Idempotence::Harmless, Method::GET, path, None)?)
+        self.parse_response(&self.send(Idempotence::Idempotent, Method::GET, path, None)?)
     }
 
     /// Like [`Self::get`], but returns `None` if the resource does not exist.
     pub(super) fn find(&self, path: &str) -> Result<Option<Value>, Failure> {
-        let answer = self.send(Idempotence::Harmless, Method::GET, path, None)?;
-        if answer.status == StatusCode::NOT_FOUND { Ok(None) } else { self.judge(&answer).map(Some) }
+        let response = self.send(Idempotence::Idempotent, Method::GET, path, None)?;
+        if response.status == StatusCode::NOT_FOUND {
+            Ok(None)
+        } else {
+            self.parse_response(&response).map(Some)
+        }
     }
 
     /// Sends a GET and returns the raw response body.
-    pub(super) fn bytes(&self, path: &str) -> Result<Vec<u8>, Failure> {
-        let answer = self.send(Idempotence::Harmless, Method::GET, path, None)?;
-        if answer.status.is_success() {
-            Ok(answer.body.into())
+    pub(super) fn get_bytes(&self, path: &str) -> Result<Vec<u8>, Failure> {
+        let response = self.send(Idempotence::Idempotent, Method::GET, path, None)?;
+        if response.status.is_success() {
+            Ok(response.body.into())
         } else {
-            self.judge(&answer).map(|_| Vec::new())
+            self.parse_response(&response).map(|_| Vec::new())
         }
     }
 
     /// Sends an idempotent PATCH.
     pub(super) fn patch(&self, path: &str) -> Result<Value, Failure> {
-        self.judge(&self.send(Idempotence::Harmless, Method::PATCH, path, None)?)
+        self.parse_response(&self.send(Idempotence::Idempotent, Method::PATCH, path, None)?)
     }
 
     /// A POST that must not be received twice.
     pub(super) fn post_once(&self, path: &str, body: &Value) -> Result<Value, Failure> {
-        self.judge(&self.send(Idempotence::Wrong, Method::POST, path, Some(body))?)
+        self.parse_response(&self.send(Idempotence::NonIdempotent, Method::POST, path, Some(body))?)
     }
 
     /// Sends a POST that is idempotent because its body carries an id.
     pub(super) fn post(&self, path: &str, body: &Value) -> Result<Value, Failure> {
-        self.judge(&self.send(Idempotence::Harmless, Method::POST, path, Some(body))?)
+        self.parse_response(&self.send(Idempotence::Idempotent, Method::POST, path, Some(body))?)
     }
 
     pub(super) fn put(&self, path: &str, body: &Value) -> Result<Value, Failure> {
-        self.judge(&self.send(Idempotence::Harmless, Method::PUT, path, Some(body))?)
+        self.parse_response(&self.send(Idempotence::Idempotent, Method::PUT, path, Some(body))?)
     }
 
     /// Sends a request, retrying until it gets a response, fails permanently or times out.
     pub(super) fn send(
         &self,
-        twice: Idempotence,
+        idempotence: Idempotence,
         method: Method,
         path: &str,
         body: Option<&Value>,
     ) -> Result<BufferedResponse, Failure> {
-        let mut troubled: Option<Instant> = None;
-        let mut told = false;
+        let mut first_attempt_at: Option<Instant> = None;
+        let mut notice_printed = false;
         loop {
-            let answer = self.rest.ask(&self.address.borrow(), &method, path, body);
-            let met = AttemptOutcome::of(&answer);
-            let answer = answer.map_err(|error| self.unreachable(&error));
-            let since = troubled.get_or_insert_with(Instant::now).elapsed();
-            let is_over = since > RETRY_TIMEOUT || self.given_up.load(Ordering::Relaxed);
-            if is_over || !met.is_repeated(twice, self.expected.get()) {
-                self.expected.set(self.expected.get() || answer.is_ok());
-                return answer;
+            let response = self.rest.ask(&self.address.borrow(), &method, path, body);
+            let outcome = AttemptOutcome::classify(&response);
+            let response = response.map_err(|error| self.unreachable_error(&error));
+
+            let waited = first_attempt_at.get_or_insert_with(Instant::now).elapsed();
+            let should_give_up = waited > RETRY_TIMEOUT || self.interrupted.load(Ordering::Relaxed);
+            if should_give_up || !outcome.should_retry(idempotence, self.address_is_confirmed.get()) {
+                self.address_is_confirmed.set(self.address_is_confirmed.get() || response.is_ok());
+                return response;
             }
-            if !told && since > WAIT_NOTICE_DELAY {
-                told = true;
-                let why = answer.and_then(|answer| self.judge(&answer)).err();
-                let why = why.map(|failure| failure.message).unwrap_or_default();
-                let why = why.trim_start_matches("error: ");
-                crate::output::screen::tell(&format!("Waiting for a leading JobManager: {why}"));
+
+            if !notice_printed && waited > WAIT_NOTICE_DELAY {
+                notice_printed = true;
+                let reason = response.and_then(|response| self.parse_response(&response)).err();
+                let reason = reason.map(|failure| failure.message).unwrap_or_default();
+                let reason = reason.trim_start_matches("error: ");
+                crate::output::screen::print_message(&format!("Waiting for a leading JobManager: {reason}"));
             }
+
             std::thread::sleep(RETRY_DELAY);
             // Keep the old address until a new leader is found.
-            if let Ok(found) = self.way.find() {
-                self.address.replace(found.address);
+            if let Ok(leader) = self.discovery.find() {
+                self.address.replace(leader.address);
             }
         }
     }
 
-    fn unreachable(&self, error: &RequestError) -> Failure {
+    fn unreachable_error(&self, error: &RequestError) -> Failure {
         let address = self.address.borrow();
         let error = error.reason.to_string();
-        let what_to_do = match error.contains("certificate") {
+        let remedy = match error.contains("certificate") {
             true => "set security.ssl.rest.ca or .truststore to the CA to trust",
             false => "specify another with -m HOST:PORT",
         };
-        Failure::job(format!("the JobManager at {address} does not respond: {error}; {what_to_do}"))
+        Failure::job(format!("the JobManager at {address} does not respond: {error}; {remedy}"))
     }
 
-    pub(super) fn judge(&self, answer: &BufferedResponse) -> Result<Value, Failure> {
-        let status = answer.status;
-        let value = if answer.body.is_empty() {
+    /// Returns a successful response's JSON body, and converts any other response to a failure.
+    pub(super) fn parse_response(&self, response: &BufferedResponse) -> Result<Value, Failure> {
+        let status = response.status;
+        let value = if response.body.is_empty() {
             Value::Null
         } else {
-            serde_json::from_slice(&answer.body).map_err(|_| {
+            serde_json::from_slice(&response.body).map_err(|_| {
                 let address = self.address.borrow();
                 Failure::job(format!("the server at {address} is not a JobManager's REST API"))
             })?
@@ -216,6 +224,7 @@ impl Client {
         if status.is_success() {
             return Ok(value);
         }
+
         let errors: Vec<&str> = match value.get("errors").and_then(Value::as_array) {
             Some(errors) => errors.iter().filter_map(Value::as_str).collect(),
             None => Vec::new(),
@@ -236,13 +245,19 @@ mod tests {
 
     #[test]
     fn possibly_received_request_is_retried_only_if_idempotent() {
-        let repeated = |met: AttemptOutcome| {
-            [(Idempotence::Harmless, true), (Idempotence::Wrong, true), (Idempotence::Harmless, false)]
-                .map(|(twice, expected)| met.is_repeated(twice, expected))
+        let retries = |outcome: AttemptOutcome| {
+            [
+                (Idempotence::Idempotent, true),
+                (Idempotence::NonIdempotent, true),
+                (Idempotence::Idempotent, false),
+            ]
+            .map(|(idempotence, address_is_confirmed)| {
+                outcome.should_retry(idempotence, address_is_confirmed)
+            })
         };
-        assert_eq!(repeated(AttemptOutcome::Answer), [false, false, false]);
-        assert_eq!(repeated(AttemptOutcome::Unavailable), [true, false, true]);
-        assert_eq!(repeated(AttemptOutcome::Nobody), [true, true, false]);
-        assert_eq!(repeated(AttemptOutcome::Silence), [true, false, false]);
+        assert_eq!(retries(AttemptOutcome::Final), [false, false, false]);
+        assert_eq!(retries(AttemptOutcome::Unavailable), [true, false, true]);
+        assert_eq!(retries(AttemptOutcome::ConnectFailed), [true, true, false]);
+        assert_eq!(retries(AttemptOutcome::NoResponse), [true, false, false]);
     }
 }

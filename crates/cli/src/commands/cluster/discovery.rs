@@ -49,11 +49,11 @@ impl LeaderDiscovery {
     pub(super) fn new(target: &ClusterTarget, config: &Config) -> Self {
         match &target.jobmanager {
             Some(address) => Self::Fixed(address.clone()),
-            None => Self::of(config),
+            None => Self::from_config(config),
         }
     }
 
-    fn of(config: &Config) -> Self {
+    fn from_config(config: &Config) -> Self {
         let cluster = ClusterConfig::new(config.clone());
         match cluster.quorum() {
             Some(_) => Self::ZooKeeper(Box::new(cluster)),
@@ -63,18 +63,20 @@ impl LeaderDiscovery {
 
     /// Resolves the leader's last known address.
     pub(super) fn find(&self) -> Result<RestAddress, Failure> {
-        let unsure = |address| Ok(RestAddress { address, is_named: false });
+        let unconfirmed = |address| Ok(RestAddress { address, is_from_zookeeper: false });
         let cluster = match self {
-            Self::Fixed(address) => return unsure(address.clone()),
+            Self::Fixed(address) => return unconfirmed(address.clone()),
             Self::ZooKeeper(cluster) => cluster,
         };
-        let Some(named) = leader_or_none(cluster) else {
+
+        let Some(lookup) = leader_unless_slow(cluster) else {
             let address = cluster.rest_address().unwrap_or_else(|| DEFAULT_REST_ADDRESS.into());
             tracing::warn!("ZooKeeper does not respond; trying {address} (rest.address) instead");
-            return unsure(address);
+            return unconfirmed(address);
         };
-        match (named, cluster.rest_address()) {
-            (Ok(Some(address)), _) => Ok(RestAddress { address, is_named: true }),
+
+        match (lookup, cluster.rest_address()) {
+            (Ok(Some(address)), _) => Ok(RestAddress { address, is_from_zookeeper: true }),
             (Ok(None), _) => Err(Failure::job(
                 "no leading JobManager with a REST API is registered in ZooKeeper: start one, or use \
                  -m HOST:PORT; a running JobManager reports there why it is not the leader",
@@ -82,33 +84,34 @@ impl LeaderDiscovery {
             // Jobs keep running without ZooKeeper, and can still be inspected.
             (Err(error), Some(address)) => {
                 tracing::warn!("{error}; trying {address} (rest.address) instead");
-                unsure(address)
+                unconfirmed(address)
             }
             (Err(error), None) => Err(Failure::job(error)),
         }
     }
 }
 
-/// The address of a JobManager's REST API, and whether it was given explicitly.
+/// The address of a JobManager's REST API, and whether ZooKeeper supplied it.
 pub(super) struct RestAddress {
     pub(super) address: String,
     /// Whether ZooKeeper reported this address as the leader's. If it does not respond, a failover is
     /// expected.
-    pub(super) is_named: bool,
+    pub(super) is_from_zookeeper: bool,
 }
 
 /// Looks up the leader in ZooKeeper. Returns `None` if ZooKeeper is slow to respond and a JobManager is
 /// reachable at the configured address instead.
-fn leader_or_none(cluster: &ClusterConfig) -> Option<streamkeeper_cluster::Result<Option<String>>> {
-    let (tell, told) = mpsc::channel();
-    let asked = cluster.clone();
-    let ask = move || drop(tell.send(leader(&asked)));
-    if std::thread::Builder::new().name("find-leader".into()).spawn(ask).is_err() {
-        return Some(leader(cluster));
+fn leader_unless_slow(cluster: &ClusterConfig) -> Option<streamkeeper_cluster::Result<Option<String>>> {
+    let (sender, receiver) = mpsc::channel();
+    let config = cluster.clone();
+    let look_up = move || drop(sender.send(leader_address(&config)));
+    if std::thread::Builder::new().name("find-leader".into()).spawn(look_up).is_err() {
+        return Some(leader_address(cluster));
     }
-    if let Ok(said) = told.recv_timeout(FALLBACK_DELAY) {
-        return Some(said);
+    if let Ok(result) = receiver.recv_timeout(FALLBACK_DELAY) {
+        return Some(result);
     }
+
     let addresses = cluster.rest_address().and_then(|address| address.to_socket_addrs().ok());
     if addresses
         .into_iter()
@@ -117,15 +120,15 @@ fn leader_or_none(cluster: &ClusterConfig) -> Option<streamkeeper_cluster::Resul
     {
         return None;
     }
-    Some(told.recv().unwrap_or_else(|_| leader(cluster)))
+    Some(receiver.recv().unwrap_or_else(|_| leader_address(cluster)))
 }
 
 /// The REST API of the leader that ZooKeeper names.
-fn leader(cluster: &ClusterConfig) -> streamkeeper_cluster::Result<Option<String>> {
+fn leader_address(cluster: &ClusterConfig) -> streamkeeper_cluster::Result<Option<String>> {
     let layout = cluster.layout()?;
     let zookeeper = block_on(ZooKeeper::connect(cluster.zookeeper()?))?;
     let found = block_on(Cluster::at(zookeeper.clone(), layout).watch_leader());
-    let found = found.map(|followed| followed.peek().as_ref().clone());
+    let found = found.map(|watch| watch.peek().as_ref().clone());
     streamkeeper_node::live_config::close(&zookeeper);
     Ok(found?.map(|leader| leader.rest_address).filter(|address| !address.is_empty()))
 }
@@ -138,42 +141,46 @@ pub(super) enum MetadataSource {
 }
 
 /// Chooses the metadata source. `servers` is a ZooKeeper connect string from the command line.
-pub(super) fn whom_to_ask(servers: Option<&str>, target: &ClusterTarget) -> Result<MetadataSource, Failure> {
+pub(super) fn choose_metadata_source(
+    servers: Option<&str>,
+    target: &ClusterTarget,
+) -> Result<MetadataSource, Failure> {
     let config = configuration(&target.set)?;
     if servers.is_some() {
         return Ok(MetadataSource::ZooKeeper(Box::new(zookeeper(config, servers, None)?)));
     }
     if let LeaderDiscovery::ZooKeeper(cluster) = LeaderDiscovery::new(target, &config)
-        && nobody_lives(&cluster)
+        && no_job_manager_is_alive(&cluster)
     {
         return Ok(MetadataSource::ZooKeeper(Box::new(config)));
     }
+
     let client = Client::new(target, &config)?;
     if target.jobmanager.is_none() && config.get(ZOOKEEPER_QUORUM).is_none() {
-        client.get("/v1/streamkeeper/leader").map_err(|failure| none_is_given(&failure.message))?;
+        client.get("/v1/streamkeeper/leader").map_err(|failure| no_cluster_error(&failure.message))?;
     }
     Ok(MetadataSource::JobManager(Box::new(client)))
 }
 
 /// Whether ZooKeeper confirms that no JobManager is alive. Returns false if ZooKeeper does not respond.
-fn nobody_lives(cluster: &ClusterConfig) -> bool {
-    let look = || {
+fn no_job_manager_is_alive(cluster: &ClusterConfig) -> bool {
+    let check = || {
         let zookeeper = block_on(ZooKeeper::connect(cluster.zookeeper().ok()?)).ok()?;
-        let found = block_on(Cluster::at(zookeeper.clone(), cluster.layout().ok()?).candidates());
+        let candidates = block_on(Cluster::at(zookeeper.clone(), cluster.layout().ok()?).candidates());
         streamkeeper_node::live_config::close(&zookeeper);
-        match found {
-            Ok(found) => Some(found.is_empty()),
+        match candidates {
+            Ok(candidates) => Some(candidates.is_empty()),
             // No JobManager has ever registered.
             Err(Error::ZooKeeper(streamkeeper_zookeeper::Error::NoNode { .. })) => Some(true),
             Err(_) => None,
         }
     };
-    look().unwrap_or(false)
+    check().unwrap_or(false)
 }
 
 /// The REST API of the cluster that the configuration names.
 pub(crate) fn rest_address(config: &Config) -> Result<String, Failure> {
-    Ok(LeaderDiscovery::of(config).find()?.address)
+    Ok(LeaderDiscovery::from_config(config).find()?.address)
 }
 
 /// Adds the target cluster's ZooKeeper to the configuration, for commands that access it directly. `servers`
@@ -187,22 +194,26 @@ pub(crate) fn zookeeper(
     servers: Option<&str>,
     jobmanager: Option<&str>,
 ) -> Result<Config, Failure> {
-    let (config, place) = zookeeper_and_login(config, servers, jobmanager)?;
-    let is_for_logins = config.get(ZOOKEEPER_ACL).is_some_and(|acl| acl.eq_ignore_ascii_case("creator"));
-    match place.filter(|_| is_for_logins && config.get(ZOOKEEPER_DIGEST).is_none()) {
+    let (config, credentials_source) = zookeeper_with_credentials_source(config, servers, jobmanager)?;
+    let requires_credentials =
+        config.get(ZOOKEEPER_ACL).is_some_and(|acl| acl.eq_ignore_ascii_case("creator"));
+    if let Some(credentials_source) = credentials_source
+        && requires_credentials
+        && config.get(ZOOKEEPER_DIGEST).is_none()
+    {
         // A remote server must not choose which local file is sent to it as credentials.
-        Some(place) => Err(Failure::usage(format!(
+        return Err(Failure::usage(format!(
             "the cluster's znodes require ZooKeeper authentication: add --set \
-             {ZOOKEEPER_DIGEST}={place}, where its JobManager reads the credentials, or set that key \
+             {ZOOKEEPER_DIGEST}={credentials_source}, where its JobManager reads the credentials, or set that key \
              in streamkeeper.yaml"
-        ))),
-        None => Ok(config),
+        )));
     }
+    Ok(config)
 }
 
 /// Finds the cluster's ZooKeeper without requiring credentials. Also returns where the queried JobManager
 /// reads its own.
-pub(crate) fn zookeeper_and_login(
+pub(crate) fn zookeeper_with_credentials_source(
     mut config: Config,
     servers: Option<&str>,
     jobmanager: Option<&str>,
@@ -215,21 +226,28 @@ pub(crate) fn zookeeper_and_login(
     if jobmanager.is_none() && cluster.quorum().is_some() {
         return Ok((config, None));
     }
+
     let address = jobmanager.map(str::to_owned).or_else(|| cluster.rest_address());
     let address = address.unwrap_or_else(|| DEFAULT_REST_ADDRESS.into());
-    let known = Client::at(address.clone(), &config)?.get("/jobmanager/config");
-    let place = known.as_ref().ok().and_then(|entries| entry(entries, ZOOKEEPER_DIGEST)).map(str::to_owned);
-    let known = known.map(|entries| of_job_manager(config, &entries, jobmanager.is_some()));
-    let reason = match known {
-        Ok(Some(config)) => return Ok((config, place)),
+    let remote_config = Client::for_address(address.clone(), &config)?.get("/jobmanager/config");
+    let credentials_source = remote_config
+        .as_ref()
+        .ok()
+        .and_then(|entries| config_value(entries, ZOOKEEPER_DIGEST))
+        .map(str::to_owned);
+    let remote_config =
+        remote_config.map(|entries| copy_zookeeper_settings(config, &entries, jobmanager.is_some()));
+
+    let reason = match remote_config {
+        Ok(Some(config)) => return Ok((config, credentials_source)),
         Ok(None) => format!("the JobManager at {address} does not report its ZooKeeper quorum"),
         Err(failure) => failure.message,
     };
-    Err(none_is_given(&reason))
+    Err(no_cluster_error(&reason))
 }
 
 /// The error for when no cluster is specified and the default address fails for `reason`.
-pub(super) fn none_is_given(reason: &str) -> Failure {
+pub(super) fn no_cluster_error(reason: &str) -> Failure {
     let reason = reason.trim_start_matches("error: ");
     Failure::usage(format!(
         "no ZooKeeper is configured: set {ZOOKEEPER_QUORUM} to host:port,host:port, in \
@@ -238,27 +256,28 @@ pub(super) fn none_is_given(reason: &str) -> Failure {
 }
 
 /// Looks up a value in a JobManager's configuration.
-fn entry<'a>(entries: &'a Value, key: &str) -> Option<&'a str> {
+fn config_value<'a>(entries: &'a Value, key: &str) -> Option<&'a str> {
     entries.as_array()?.iter().find(|entry| entry["key"] == key)?["value"].as_str()
 }
 
-/// Copies the cluster's ZooKeeper location from a JobManager's configuration. With `named`, it overrides the
-/// local configuration.
-fn of_job_manager(mut config: Config, entries: &Value, named: bool) -> Option<Config> {
-    let said = |key| entry(entries, key);
-    said(ZOOKEEPER_QUORUM)?;
+/// Copies the cluster's ZooKeeper location from a JobManager's configuration. With `overrides_local`, it
+/// replaces the values of the local configuration.
+fn copy_zookeeper_settings(mut config: Config, entries: &Value, overrides_local: bool) -> Option<Config> {
+    let remote_value = |key| config_value(entries, key);
+    remote_value(ZOOKEEPER_QUORUM)?;
     for key in [ZOOKEEPER_QUORUM, ZOOKEEPER_ROOT, CLUSTER_ID, ZOOKEEPER_ACL] {
-        if !named && key != ZOOKEEPER_QUORUM && config.entries().contains_key(key) {
+        if !overrides_local && key != ZOOKEEPER_QUORUM && config.entries().contains_key(key) {
             continue;
         }
-        match said(key) {
+        match remote_value(key) {
             Some(value) => drop(config.set(key, value).ok()?),
             None => config.reset(Some(key)),
         }
     }
+
     // A cluster with an embedded keeper reports no ZooKeeper client settings.
-    let is_of_client = |key: &str| key != ZOOKEEPER_DIGEST && is_of_zookeeper_client(key);
-    if !entries.as_array()?.iter().any(|entry| entry["key"].as_str().is_some_and(is_of_client)) {
+    let is_client_key = |key: &str| key != ZOOKEEPER_DIGEST && is_of_zookeeper_client(key);
+    if !entries.as_array()?.iter().any(|entry| entry["key"].as_str().is_some_and(is_client_key)) {
         config.reset_zookeeper_client();
     }
     config.reset(Some(HA_TYPE));
@@ -274,26 +293,27 @@ mod tests {
 
     #[test]
     fn zookeeper_location_is_read_from_the_job_manager() {
-        let mut here = Config::with_keys(streamkeeper_cluster::config::KEYS);
-        here.set(CLUSTER_ID, "/mine").expect("valid");
-        here.set(HA_TYPE, "none").expect("valid");
-        here.set("zookeeper.client.secure", "true").expect("valid");
+        let mut local = Config::with_keys(streamkeeper_cluster::config::KEYS);
+        local.set(CLUSTER_ID, "/mine").expect("valid");
+        local.set(HA_TYPE, "none").expect("valid");
+        local.set("zookeeper.client.secure", "true").expect("valid");
         let entry = |key: &str, value: &str| json!({ "key": key, "value": value });
         let entries =
             json!([entry(ZOOKEEPER_QUORUM, "a:1"), entry(ZOOKEEPER_ROOT, "/root"), entry("x", "y")]);
-        let place = |named| {
-            let config = of_job_manager(here.clone(), &entries, named).expect("it says so");
-            let place = ClusterConfig::new(config.clone()).layout().expect("valid").base().to_owned();
-            (ClusterConfig::new(config).quorum().map(str::to_owned), place)
+        let location = |overrides_local| {
+            let config =
+                copy_zookeeper_settings(local.clone(), &entries, overrides_local).expect("it says so");
+            let location = ClusterConfig::new(config.clone()).layout().expect("valid").base().to_owned();
+            (ClusterConfig::new(config).quorum().map(str::to_owned), location)
         };
-        assert_eq!(place(false), (Some("a:1".into()), "/root/mine".into()));
-        assert_eq!(place(true), (Some("a:1".into()), "/root/default".into()));
-        let is_secure = |said: &str| {
-            let entries = json!([entry(ZOOKEEPER_QUORUM, "a:1"), entry(said, "true")]);
-            let config = of_job_manager(here.clone(), &entries, false).expect("it says so");
+        assert_eq!(location(false), (Some("a:1".into()), "/root/mine".into()));
+        assert_eq!(location(true), (Some("a:1".into()), "/root/default".into()));
+        let is_secure = |key: &str| {
+            let entries = json!([entry(ZOOKEEPER_QUORUM, "a:1"), entry(key, "true")]);
+            let config = copy_zookeeper_settings(local.clone(), &entries, false).expect("it says so");
             config.get("zookeeper.client.secure") == Some("true")
         };
         assert!(is_secure("zookeeper.client.secure") && !is_secure("x"));
-        assert!(of_job_manager(here, &json!([]), true).is_none());
+        assert!(copy_zookeeper_settings(local, &json!([]), true).is_none());
     }
 }

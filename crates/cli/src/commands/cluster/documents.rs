@@ -17,12 +17,12 @@ use streamkeeper_zookeeper::block_on;
 use super::ClusterTarget;
 use super::client::{Client, Idempotence};
 use super::discovery::{self, MetadataSource};
-use super::jobs::{array, text};
+use super::jobs::{array_field, str_field};
 use crate::Failure;
-use crate::commands::config::failure;
+use crate::commands::config::to_failure;
 
 /// The REST path of configuration documents.
-const PATH: &str = "/v1/streamkeeper/config";
+const CONFIG_PATH: &str = "/v1/streamkeeper/config";
 
 /// The backend through which a cluster's documents are accessed.
 pub(crate) enum DocumentStore {
@@ -34,7 +34,7 @@ pub(crate) enum DocumentStore {
 pub(crate) struct DocumentListEntry {
     pub(crate) scope: Scope,
     /// The active revision, without its content.
-    pub(crate) in_force: Option<Document>,
+    pub(crate) active: Option<Document>,
     /// Why the znode's content is ignored.
     pub(crate) problem: Option<String>,
 }
@@ -42,27 +42,27 @@ pub(crate) struct DocumentListEntry {
 impl DocumentStore {
     /// Opens the target cluster's documents. `servers` is a ZooKeeper connect string from the command line.
     pub(crate) fn open(servers: Option<&str>, target: &ClusterTarget) -> Result<Self, Failure> {
-        let config = match discovery::whom_to_ask(servers, target)? {
+        let config = match discovery::choose_metadata_source(servers, target)? {
             MetadataSource::JobManager(client) => return Ok(Self::Rest(client)),
             MetadataSource::ZooKeeper(config) => config,
         };
         let store = live_config::connect(&config).map_err(Failure::live_config)?;
-        block_on(store.sync()).map_err(failure)?;
+        block_on(store.sync()).map_err(to_failure)?;
         Ok(Self::ZooKeeper(store))
     }
 
     /// Returns the active revision, and the reason if the znode's content is ignored.
-    pub(crate) fn in_force(&self, scope: &Scope) -> Result<(Document, Option<String>), Failure> {
+    pub(crate) fn active_revision(&self, scope: &Scope) -> Result<(Document, Option<String>), Failure> {
         match self {
             Self::Rest(client) => {
-                let found = ask(client, Method::GET, &path(PATH, scope), None)?;
-                Ok((document(&found), found["problem"].as_str().map(str::to_owned)))
+                let response = send_request(client, Method::GET, &document_path(CONFIG_PATH, scope), None)?;
+                Ok((parse_document(&response), response["problem"].as_str().map(str::to_owned)))
             }
             Self::ZooKeeper(store) => {
-                let followed = block_on(store.find(scope)).map_err(failure)?.followed();
-                let none = || failure(Error::NotFound(format!("there is no {scope}")));
+                let followed = block_on(store.find(scope)).map_err(to_failure)?.followed();
+                let not_found = || to_failure(Error::NotFound(format!("there is no {scope}")));
                 let problem = followed.problem().map(str::to_owned);
-                followed.existing().cloned().map(|document| (document, problem)).ok_or_else(none)
+                followed.existing().cloned().map(|document| (document, problem)).ok_or_else(not_found)
             }
         }
     }
@@ -71,10 +71,10 @@ impl DocumentStore {
     pub(crate) fn revision(&self, scope: &Scope, revision: u64) -> Result<Document, Failure> {
         match self {
             Self::Rest(client) => {
-                let path = format!("{}?revision={revision}", path(PATH, scope));
-                ask(client, Method::GET, &path, None).map(|found| document(&found))
+                let path = format!("{}?revision={revision}", document_path(CONFIG_PATH, scope));
+                send_request(client, Method::GET, &path, None).map(|response| parse_document(&response))
             }
-            Self::ZooKeeper(store) => block_on(store.revision(scope, revision)).map_err(failure),
+            Self::ZooKeeper(store) => block_on(store.revision(scope, revision)).map_err(to_failure),
         }
     }
 
@@ -82,13 +82,18 @@ impl DocumentStore {
     pub(crate) fn history(&self, scope: &Scope, limit: usize) -> Result<Vec<Document>, Failure> {
         match self {
             Self::Rest(client) => {
-                let found = ask(client, Method::GET, &path("/v1/streamkeeper/config-history", scope), None)?;
-                Ok(array(&found, "revisions").take(limit).map(document).collect())
+                let response = send_request(
+                    client,
+                    Method::GET,
+                    &document_path("/v1/streamkeeper/config-history", scope),
+                    None,
+                )?;
+                Ok(array_field(&response, "revisions").take(limit).map(parse_document).collect())
             }
             Self::ZooKeeper(store) => {
-                let history = block_on(store.history(scope, limit)).map_err(failure)?;
+                let history = block_on(store.history(scope, limit)).map_err(to_failure)?;
                 match history.is_empty() {
-                    true => Err(failure(Error::NotFound(format!("there is no {scope}")))),
+                    true => Err(to_failure(Error::NotFound(format!("there is no {scope}")))),
                     false => Ok(history),
                 }
             }
@@ -101,32 +106,30 @@ impl DocumentStore {
             Self::Rest(client) => client,
             Self::ZooKeeper(store) => {
                 let mut entries = Vec::new();
-                for scope in block_on(store.list()).map_err(failure)? {
-                    let followed = block_on(store.find(&scope)).map_err(failure)?.followed();
+                for scope in block_on(store.list()).map_err(to_failure)? {
+                    let followed = block_on(store.find(&scope)).map_err(to_failure)?.followed();
                     let problem = followed.problem().map(str::to_owned);
-                    entries.push(DocumentListEntry {
-                        scope,
-                        in_force: followed.in_force().cloned(),
-                        problem,
-                    });
+                    entries.push(DocumentListEntry { scope, active: followed.in_force().cloned(), problem });
                 }
-                entries.retain(|entry| !entry.in_force.as_ref().is_some_and(Document::is_deleted));
+                entries.retain(|entry| !entry.active.as_ref().is_some_and(Document::is_deleted));
                 return Ok(entries);
             }
         };
-        let found = ask(client, Method::GET, PATH, None)?;
-        if found.get("in_force").is_none() {
+
+        let response = send_request(client, Method::GET, CONFIG_PATH, None)?;
+        if response.get("in_force").is_none() {
             return Err(Failure::job(
                 "the JobManager is too old for this request: connect to ZooKeeper directly with \
                  --zookeeper SERVERS",
             ));
         }
-        let listed = |found: &Value| {
-            let scope = Scope::parse(text(found, "scope")).map_err(failure)?;
-            let in_force = found.get("revision").map(|_| document(found));
-            Ok(DocumentListEntry { scope, in_force, problem: found["problem"].as_str().map(str::to_owned) })
+
+        let parse_entry = |entry: &Value| {
+            let scope = Scope::parse(str_field(entry, "scope")).map_err(to_failure)?;
+            let active = entry.get("revision").map(|_| parse_document(entry));
+            Ok(DocumentListEntry { scope, active, problem: entry["problem"].as_str().map(str::to_owned) })
         };
-        array(&found, "in_force").map(listed).collect()
+        array_field(&response, "in_force").map(parse_entry).collect()
     }
 
     /// Writes the next revision. Returns it without its content, along with any warning.
@@ -137,12 +140,17 @@ impl DocumentStore {
     ) -> Result<(Document, Option<String>), Failure> {
         match self {
             Self::Rest(client) => {
-                let written = ask(client, Method::PUT, &path(PATH, scope), Some(&json!(change)))?;
-                Ok((document(&written), written["warning"].as_str().map(str::to_owned)))
+                let written = send_request(
+                    client,
+                    Method::PUT,
+                    &document_path(CONFIG_PATH, scope),
+                    Some(&json!(change)),
+                )?;
+                Ok((parse_document(&written), written["warning"].as_str().map(str::to_owned)))
             }
             Self::ZooKeeper(store) => {
                 let author = change.author.clone().unwrap_or_default();
-                let written = write(store, scope, change, author).map_err(failure)?;
+                let written = write(store, scope, change, author).map_err(to_failure)?;
                 Ok((written.document, written.warning))
             }
         }
@@ -158,13 +166,14 @@ impl DocumentStore {
         match self {
             Self::Rest(client) => {
                 let method = if deletes { Method::DELETE } else { Method::PATCH };
-                let written = ask(client, method, &path(PATH, scope), Some(&json!(patch)))?;
-                Ok((document(&written), written["warning"].as_str().map(str::to_owned)))
+                let written =
+                    send_request(client, method, &document_path(CONFIG_PATH, scope), Some(&json!(patch)))?;
+                Ok((parse_document(&written), written["warning"].as_str().map(str::to_owned)))
             }
             Self::ZooKeeper(store) => {
                 let apply = if deletes { documents::delete } else { documents::patch };
                 let written = apply(store, scope, patch, patch.author.as_deref().unwrap_or_default())
-                    .map_err(failure)?;
+                    .map_err(to_failure)?;
                 Ok((written.document, written.warning))
             }
         }
@@ -179,31 +188,35 @@ impl DocumentStore {
 }
 
 /// Builds a document's URL-encoded REST path. A name may contain any character except a slash.
-fn path(route: &str, scope: &Scope) -> String {
+fn document_path(route: &str, scope: &Scope) -> String {
     let names: Vec<String> = scope.to_string().split('/').map(encode_component).collect();
     format!("{route}/{}", names.join("/"))
 }
 
 /// Parses a revision from a REST response.
-fn document(told: &Value) -> Document {
+fn parse_document(response: &Value) -> Document {
     Document {
         v: VERSION,
-        revision: told["revision"].as_u64().unwrap_or_default(),
-        author: text(told, "author").to_owned(),
-        time: text(told, "time").to_owned(),
-        comment: text(told, "comment").to_owned(),
-        schema: told.get("schema").filter(|schema| !schema.is_null()).cloned(),
-        data: told.get("data").cloned().unwrap_or_default(),
+        revision: response["revision"].as_u64().unwrap_or_default(),
+        author: str_field(response, "author").to_owned(),
+        time: str_field(response, "time").to_owned(),
+        comment: str_field(response, "comment").to_owned(),
+        schema: response.get("schema").filter(|schema| !schema.is_null()).cloned(),
+        data: response.get("data").cloned().unwrap_or_default(),
     }
 }
 
-fn ask(client: &Client, method: Method, path: &str, body: Option<&Value>) -> Result<Value, Failure> {
+fn send_request(client: &Client, method: Method, path: &str, body: Option<&Value>) -> Result<Value, Failure> {
     // If it were sent again, a removal or a change that expects a revision would conflict with itself.
-    let expects = method == Method::DELETE
+    let is_conditional = method == Method::DELETE
         || body.is_some_and(|body| !body["expected_revision"].is_null() || !body["unset"].is_null());
-    let answer =
-        client.send(if expects { Idempotence::Wrong } else { Idempotence::Harmless }, method, path, body)?;
-    client.judge(&answer).map_err(|failure| match answer.status {
+    let response = client.send(
+        if is_conditional { Idempotence::NonIdempotent } else { Idempotence::Idempotent },
+        method,
+        path,
+        body,
+    )?;
+    client.parse_response(&response).map_err(|failure| match response.status {
         // These errors come from the cluster's state, so they are not usage errors.
         StatusCode::NOT_FOUND | StatusCode::CONFLICT => Failure { code: 1, ..failure },
         StatusCode::METHOD_NOT_ALLOWED => Failure::job(
@@ -221,7 +234,7 @@ mod tests {
     #[test]
     fn document_names_are_encoded_as_path_segments() {
         let scope = Scope::parse("job/a b?c%ü").expect("a scope");
-        assert_eq!(path(PATH, &scope), "/v1/streamkeeper/config/job/a%20b%3Fc%25%C3%BC");
-        assert_eq!(path(PATH, &Scope::Cluster), "/v1/streamkeeper/config/cluster");
+        assert_eq!(document_path(CONFIG_PATH, &scope), "/v1/streamkeeper/config/job/a%20b%3Fc%25%C3%BC");
+        assert_eq!(document_path(CONFIG_PATH, &Scope::Cluster), "/v1/streamkeeper/config/cluster");
     }
 }

@@ -15,7 +15,7 @@ use crate::output::numbers::size;
 use crate::output::progress::WaitIndicator;
 use crate::output::{print, screen};
 
-const PATH: &str = "/v1/streamkeeper/taskmanagers";
+const TASK_MANAGERS_PATH: &str = "/v1/streamkeeper/taskmanagers";
 
 /// How often the progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -64,13 +64,14 @@ pub(crate) struct UndrainArgs {
 /// Drains a TaskManager, or lists all of them.
 pub(crate) fn drain(args: &DrainArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
-    let state = state(&client)?;
+    let state = fetch_state(&client)?;
     let Some(name) = &args.task_manager else {
-        return print(&if args.target.json { format!("{state}\n") } else { table(&state) });
+        return print(&if args.target.json { format!("{state}\n") } else { format_table(&state) });
     };
+
     let accepted = client.post(&route(name, "drain"), &json!({ "force": args.force }))?;
     if !args.detached {
-        wait(&client, args, name, &accepted)?;
+        wait_until_drained(&client, args, name, &accepted)?;
     }
     match (args.target.json, args.detached) {
         (true, _) => print(&format!("{accepted}\n")),
@@ -82,7 +83,7 @@ pub(crate) fn drain(args: &DrainArgs) -> Result<(), Failure> {
 /// Lets a drained TaskManager accept slots again.
 pub(crate) fn undrain(args: &UndrainArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
-    state(&client)?;
+    fetch_state(&client)?;
     let response = client.post(&route(&args.task_manager, "undrain"), &json!({}))?;
     match args.target.json {
         true => print(&format!("{response}\n")),
@@ -91,41 +92,49 @@ pub(crate) fn undrain(args: &UndrainArgs) -> Result<(), Failure> {
 }
 
 fn route(name: &str, action: &str) -> String {
-    format!("{PATH}/{}/{action}", encode_component(name))
+    format!("{TASK_MANAGERS_PATH}/{}/{action}", encode_component(name))
 }
 
-fn state(client: &Client) -> Result<Value, Failure> {
+fn fetch_state(client: &Client) -> Result<Value, Failure> {
     let unsupported = || Failure::job("the leader runs an earlier release, which cannot drain TaskManagers");
-    client.find(PATH)?.ok_or_else(unsupported)
+    client.find(TASK_MANAGERS_PATH)?.ok_or_else(unsupported)
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
+fn array_items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
 /// Waits until each TaskManager that the request has affected is drained, or has left the cluster.
-fn wait(client: &Client, args: &DrainArgs, name: &str, accepted: &Value) -> Result<(), Failure> {
-    let (began, mut reported, mut has_seen_request) = (Instant::now(), String::new(), false);
-    let indicator = WaitIndicator::for_what("Draining", args.target.json);
+fn wait_until_drained(
+    client: &Client,
+    args: &DrainArgs,
+    name: &str,
+    accepted: &Value,
+) -> Result<(), Failure> {
+    let (started_at, mut reported, mut has_seen_request) = (Instant::now(), String::new(), false);
+    let indicator = WaitIndicator::start("Draining", args.target.json);
     loop {
-        let state = state(client)?;
-        let pending = pending(client, &state, accepted)?;
+        let state = fetch_state(client)?;
+        let pending = pending_task_managers(client, &state, accepted)?;
         if pending.is_empty() {
             return Ok(());
         }
-        let is_active = pending.iter().flatten().any(|known| known["state"] != "DRAINING");
+
+        let is_active = pending.iter().flatten().any(|task_manager| task_manager["state"] != "DRAINING");
         if is_active && has_seen_request {
             return Err(Failure::job(format!("TaskManager {name} was undrained in the meantime")));
         }
         has_seen_request |= !is_active && pending.iter().all(Option::is_some);
-        let reasons = pending.iter().flatten().flat_map(|known| items(&known["waits_for"]));
+
+        let reasons =
+            pending.iter().flatten().flat_map(|task_manager| array_items(&task_manager["waits_for"]));
         let reasons = reasons.filter_map(Value::as_str).map(one_line).collect::<Vec<_>>().join("; ");
-        if args.timeout.is_some_and(|timeout| began.elapsed() >= timeout) {
+        if args.timeout.is_some_and(|timeout| started_at.elapsed() >= timeout) {
             return Err(Failure::job(format!("TaskManager {name} is not drained yet: {reasons}")));
         }
-        if began.elapsed() > WAIT_NOTICE_DELAY && !reasons.is_empty() && reasons != reported {
+        if started_at.elapsed() > WAIT_NOTICE_DELAY && !reasons.is_empty() && reasons != reported {
             let notice = format!("Waiting: {reasons}. Interrupting this command does not cancel the drain.");
-            indicator.beside(|| screen::tell(&notice));
+            indicator.suspend(|| screen::print_message(&notice));
             reported = reasons;
         }
         std::thread::sleep(POLL_INTERVAL);
@@ -134,46 +143,55 @@ fn wait(client: &Client, args: &DrainArgs, name: &str, accepted: &Value) -> Resu
 
 /// The affected TaskManagers that are not drained yet. `None` stands for one that has not connected to a new
 /// leader yet.
-fn pending<'a>(
+fn pending_task_managers<'a>(
     client: &Client,
     state: &'a Value,
     accepted: &Value,
 ) -> Result<Vec<Option<&'a Value>>, Failure> {
     let mut pending = Vec::new();
-    for id in items(&accepted["taskmanagers"]) {
-        let known = items(&state["taskmanagers"]).find(|known| known["id"] == *id);
-        let is_pending = match known {
-            Some(known) => known["state"] != "DRAINED",
-            None => items(&client.get("/taskmanagers")?["taskmanagers"]).any(|member| member["id"] == *id),
+    for id in array_items(&accepted["taskmanagers"]) {
+        let task_manager = array_items(&state["taskmanagers"]).find(|task_manager| task_manager["id"] == *id);
+        let is_pending = match task_manager {
+            Some(task_manager) => task_manager["state"] != "DRAINED",
+            None => {
+                array_items(&client.get("/taskmanagers")?["taskmanagers"]).any(|member| member["id"] == *id)
+            }
         };
-        pending.extend(is_pending.then_some(known));
+        pending.extend(is_pending.then_some(task_manager));
     }
     Ok(pending)
 }
 
 /// The TaskManagers, followed by the drained ones that are not running.
-fn table(state: &Value) -> String {
+fn format_table(state: &Value) -> String {
     let line = |[id, state, zone, slots, cpu, bytes]: [&str; 6]| {
         let (id, zone) = (one_line(id), one_line(zone));
         format!("{id:36}  {state:8}  {zone:12}  {slots:>7}  {cpu:>9}  {bytes:>10}\n")
     };
+
     let mut text = line(["TASKMANAGER", "STATE", "ZONE", "SLOTS", "CORES", "STATE SIZE"]);
-    for known in items(&state["taskmanagers"]) {
-        let field = |key: &str| known[key].as_str().unwrap_or("-");
-        let slots = format!("{}/{}", known["used_slots"], known["slots"]);
-        let cpu = format!("{:.1}/{}", known["used_cores"].as_f64().unwrap_or_default(), known["cores"]);
-        let bytes = size(known["state_bytes"].as_u64().unwrap_or_default());
+    for task_manager in array_items(&state["taskmanagers"]) {
+        let field = |key: &str| task_manager[key].as_str().unwrap_or("-");
+        let slots = format!("{}/{}", task_manager["used_slots"], task_manager["slots"]);
+        let cpu = format!(
+            "{:.1}/{}",
+            task_manager["used_cores"].as_f64().unwrap_or_default(),
+            task_manager["cores"]
+        );
+        let bytes = size(task_manager["state_bytes"].as_u64().unwrap_or_default());
         text += &line([field("id"), field("state"), field("zone"), &slots, &cpu, &bytes]);
         for (key, label) in
             [("waits_for", "waiting:"), ("problems", "problem:"), ("blocked_jobs", "blocked for job")]
         {
-            let notes = items(&known[key]).filter_map(Value::as_str);
+            let notes = array_items(&task_manager[key]).filter_map(Value::as_str);
             text.extend(notes.map(|note| format!("  {label} {}\n", one_line(note))));
         }
     }
+
     for name in state["drains"].as_object().into_iter().flat_map(|drains| drains.keys()) {
-        let is_named = |known: &Value| known["id"] == *name || known["resource_id"] == *name;
-        if !items(&state["taskmanagers"]).any(is_named) {
+        let is_named =
+            |task_manager: &Value| task_manager["id"] == *name || task_manager["resource_id"] == *name;
+        if !array_items(&state["taskmanagers"]).any(is_named) {
             text += &line([name, "DRAINED", "-", "-", "-", "-"]);
         }
     }

@@ -7,7 +7,7 @@ use clap::Args;
 use serde_json::Value;
 
 use super::client::Client;
-use super::time_argument::since;
+use super::time_argument::parse_since;
 use super::{ClusterTarget, configuration, job_ids};
 use crate::Failure;
 use crate::output::print;
@@ -34,7 +34,7 @@ Examples:
   streamkeeper events --follow --json")]
 pub(crate) struct EventsArgs {
     /// Show only this job's events. Takes a job ID or a unique prefix.
-    #[arg(value_name = "JOB", value_parser = super::job_ids::beginning)]
+    #[arg(value_name = "JOB", value_parser = super::job_ids::parse_prefix)]
     job: Option<String>,
     /// Keep printing new events.
     #[arg(short, long)]
@@ -53,58 +53,62 @@ pub(crate) struct EventsArgs {
 /// Prints the cluster's events.
 pub(crate) fn events(args: &EventsArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
-    let job = args.job.as_deref().map(|beginning| job(&client, beginning)).transpose()?;
-    let mut since = args.since.as_deref().map(since).transpose()?;
+    let job = args.job.as_deref().map(|prefix| resolve_job_id(&client, prefix)).transpose()?;
+    let mut since = args.since.as_deref().map(parse_since).transpose()?;
     let mut limit = args.limit;
     let mut printed = BTreeSet::new();
-    let mut begun = false;
-    let mut floor = i64::MIN;
+    let mut has_polled = false;
+    let mut min_time_ms = i64::MIN;
+
     loop {
-        let answer = match client.get(&path(job.as_deref(), since, limit)) {
+        let response = match client.get(&events_path(job.as_deref(), since, limit)) {
             // The leader may change while it is followed.
-            Err(failure) if begun && failure.code == 1 => {
+            Err(failure) if has_polled && failure.code == 1 => {
                 tracing::warn!("{}", failure.message);
                 std::thread::sleep(POLL_INTERVAL);
                 continue;
             }
             other => other?,
         };
-        if !begun && !args.target.json {
-            for missing in answer["missing"].as_array().into_iter().flatten() {
+
+        if !has_polled && !args.target.json {
+            for missing in response["missing"].as_array().into_iter().flatten() {
                 let jobmanager = missing["jobmanager"].as_str().unwrap_or("others");
                 let reason = missing["reason"].as_str().unwrap_or_default();
                 tracing::warn!("the journal of {jobmanager} is unavailable: {reason}");
             }
-            if !args.follow && answer["events"].as_array().is_none_or(Vec::is_empty) {
+            if !args.follow && response["events"].as_array().is_none_or(Vec::is_empty) {
                 return print("No events.\n");
             }
             print(TABLE_HEADER)?;
         }
         if !args.follow && args.target.json {
-            return print(&format!("{answer}\n"));
+            return print(&format!("{response}\n"));
         }
-        for event in answer["events"].as_array().into_iter().flatten() {
+
+        for event in response["events"].as_array().into_iter().flatten() {
             let key = (
                 event["time_ms"].as_i64().unwrap_or_default(),
                 event["jobmanager"].as_str().unwrap_or_default().to_owned(),
                 event["seq"].as_u64().unwrap_or_default(),
             );
-            if !begun && floor == i64::MIN {
+            if !has_polled && min_time_ms == i64::MIN {
                 // Later polls must skip events older than the requested last N.
-                floor = key.0;
+                min_time_ms = key.0;
             }
             since = since.max(Some(key.0 - OVERLAP_MS));
-            if key.0 >= floor && printed.insert(key) {
-                print(&if args.target.json { format!("{event}\n") } else { line(event) })?;
+            if key.0 >= min_time_ms && printed.insert(key) {
+                print(&if args.target.json { format!("{event}\n") } else { format_event(event) })?;
             }
         }
+
         if !args.follow {
             return Ok(());
         }
         while printed.len() > MAX_PRINTED {
             printed.pop_first();
         }
-        (begun, limit) = (true, FOLLOW_LIMIT);
+        (has_polled, limit) = (true, FOLLOW_LIMIT);
         std::thread::sleep(POLL_INTERVAL);
     }
 }
@@ -112,35 +116,36 @@ pub(crate) fn events(args: &EventsArgs) -> Result<(), Failure> {
 /// Number of events requested per poll with `--follow`: all that a JobManager holds in memory.
 const FOLLOW_LIMIT: u32 = 4_096;
 
-fn path(job: Option<&str>, since: Option<i64>, limit: u32) -> String {
+fn events_path(job: Option<&str>, since: Option<i64>, limit: u32) -> String {
     let job = job.map(|job| format!("&job={job}")).unwrap_or_default();
     let since = since.map(|since| format!("&since={since}")).unwrap_or_default();
     format!("/v1/streamkeeper/events?limit={limit}{job}{since}")
 }
 
 /// Resolves an id prefix among the cluster's jobs, then among the jobs in the journal.
-fn job(client: &Client, beginning: &str) -> Result<String, Failure> {
-    if let Some(job) = client.find_job(beginning)? {
+fn resolve_job_id(client: &Client, prefix: &str) -> Result<String, Failure> {
+    if let Some(job) = client.find_job(prefix)? {
         return Ok(job);
     }
-    let answer = client.get(&path(None, None, FOLLOW_LIMIT))?;
-    let of = |event: &Value| event["job"].as_str().map(str::to_owned);
-    let jobs: BTreeSet<String> = answer["events"].as_array().into_iter().flatten().filter_map(of).collect();
+    let response = client.get(&events_path(None, None, FOLLOW_LIMIT))?;
+    let job_id = |event: &Value| event["job"].as_str().map(str::to_owned);
+    let jobs: BTreeSet<String> =
+        response["events"].as_array().into_iter().flatten().filter_map(job_id).collect();
     let jobs = jobs.into_iter().map(|id| (id, String::new(), String::new()));
-    job_ids::one(beginning, jobs)?.ok_or_else(|| job_ids::none(beginning))
+    job_ids::unique_match(prefix, jobs)?.ok_or_else(|| job_ids::no_match_error(prefix))
 }
 
 const TABLE_HEADER: &str = "TIME (UTC)               EPOCH  EVENT                     JOB       WHAT\n";
 
 /// Formats an event as a line, with a second line for its user and reason.
-fn line(event: &Value) -> String {
+fn format_event(event: &Value) -> String {
     let text = |key: &str| event[key].as_str().unwrap_or_default();
     let time = chrono::DateTime::from_timestamp_millis(event["time_ms"].as_i64().unwrap_or_default());
     let time = time.map_or_else(String::new, |time| time.format("%Y-%m-%d %H:%M:%S%.3f").to_string());
     let epoch =
         event["epoch"].as_u64().filter(|epoch| *epoch > 0).map_or_else(|| "-".into(), |e| e.to_string());
     let job = text("job").get(..8).unwrap_or("-");
-    let mut what = [text("subject"), text("reason")]
+    let mut description = [text("subject"), text("reason")]
         .iter()
         .filter(|t| !t.is_empty())
         .copied()
@@ -150,10 +155,10 @@ fn line(event: &Value) -> String {
         "" => text("jobmanager"),
         actor => actor,
     };
-    if what.is_empty() {
-        what.push('-');
+    if description.is_empty() {
+        description.push('-');
     }
-    let line = format!("{time}  {epoch:>5}  {:24}  {job:8}  {what} [{actor}]", text("kind"));
+    let line = format!("{time}  {epoch:>5}  {:24}  {job:8}  {description} [{actor}]", text("kind"));
     line.replace('\n', " ") + "\n"
 }
 
@@ -170,9 +175,9 @@ mod tests {
             "job": "26b91b04e029bb63134ba1cb05e9feb0", "subject": "hourly", "reason": "a\nb",
         });
         assert_eq!(
-            line(&event),
+            format_event(&event),
             "2025-11-24 16:00:00.123      2  job-restarting            26b91b04  hourly: a b [jobmanager-1]\n"
         );
-        assert!(line(&json!({})).contains("  -  "));
+        assert!(format_event(&json!({})).contains("  -  "));
     }
 }

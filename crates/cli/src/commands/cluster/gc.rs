@@ -48,20 +48,22 @@ pub(crate) struct GcArgs {
 pub(crate) fn gc(args: &GcArgs) -> Result<(), Failure> {
     let ClusterTarget { jobmanager, set, json } = &args.target;
     let config = configuration(set)?;
-    let own = ClusterConfig::new(config.clone()).checkpoint_directory();
-    let directories = args.directories.iter().cloned().chain(own).collect();
+    let configured = ClusterConfig::new(config.clone()).checkpoint_directory();
+    let directories = args.directories.iter().cloned().chain(configured).collect();
     let lineages = args.lineages.iter().cloned().collect();
     let options = GcOptions { directories, lineages, ..GcOptions::default() };
-    let findings = match discovery::whom_to_ask(None, &args.target)? {
+
+    let findings = match discovery::choose_metadata_source(None, &args.target)? {
         MetadataSource::JobManager(client) if client.find(NEEDED_CHECKPOINTS_PATH)?.is_some() => {
-            find_by(|| needed(&client), &options)?
+            find_by(|| fetch_needed_checkpoints(&client), &options)?
         }
         // An older JobManager lacks this route.
         MetadataSource::JobManager(_) => {
-            in_zookeeper(discovery::zookeeper(config, None, jobmanager.as_deref())?, &options)?
+            find_orphans_via_zookeeper(discovery::zookeeper(config, None, jobmanager.as_deref())?, &options)?
         }
-        MetadataSource::ZooKeeper(config) => in_zookeeper(*config, &options)?,
+        MetadataSource::ZooKeeper(config) => find_orphans_via_zookeeper(*config, &options)?,
     };
+
     let failed = if args.yes { remove(&findings) } else { Default::default() };
     print(&if *json { as_json(&findings, args.yes) } else { as_text(&findings, args.yes) })?;
     match failed.iter().next() {
@@ -75,14 +77,14 @@ pub(crate) fn gc(args: &GcArgs) -> Result<(), Failure> {
 }
 
 /// Fetches the checkpoints that jobs still need from a JobManager.
-fn needed(client: &Client) -> Result<Vec<NeededCheckpoints>, Failure> {
-    let wrong = |error| {
+fn fetch_needed_checkpoints(client: &Client) -> Result<Vec<NeededCheckpoints>, Failure> {
+    let parse_error = |error| {
         Failure::job(format!("cannot parse the list of needed checkpoints, so nothing was deleted: {error}"))
     };
-    serde_json::from_value(client.get(NEEDED_CHECKPOINTS_PATH)?["needed"].take()).map_err(wrong)
+    serde_json::from_value(client.get(NEEDED_CHECKPOINTS_PATH)?["needed"].take()).map_err(parse_error)
 }
 
-fn in_zookeeper(config: Config, options: &GcOptions) -> Result<Vec<GcFinding>, Failure> {
+fn find_orphans_via_zookeeper(config: Config, options: &GcOptions) -> Result<Vec<GcFinding>, Failure> {
     let config = ClusterConfig::new(config);
     let zookeeper = config.zookeeper().map_err(Failure::usage)?;
     let zookeeper = block_on(ZooKeeper::connect(zookeeper)).map_err(Failure::job)?;
@@ -92,7 +94,7 @@ fn in_zookeeper(config: Config, options: &GcOptions) -> Result<Vec<GcFinding>, F
     findings
 }
 
-fn word(verdict: GcVerdict, delete: bool) -> &'static str {
+fn verdict_label(verdict: GcVerdict, delete: bool) -> &'static str {
     match verdict {
         GcVerdict::Orphan if delete => "deleted",
         GcVerdict::Orphan => "orphan",
@@ -110,7 +112,7 @@ fn as_json(findings: &[GcFinding], delete: bool) -> String {
             "path": finding.path,
             "files": finding.files,
             "bytes": finding.bytes,
-            "verdict": word(finding.verdict, delete),
+            "verdict": verdict_label(finding.verdict, delete),
             "reason": finding.reason,
         })
     });
@@ -132,10 +134,11 @@ fn as_text(findings: &[GcFinding], delete: bool) -> String {
             finding.checkpoint,
             finding.files.len(),
             finding.bytes,
-            word(finding.verdict, delete),
+            verdict_label(finding.verdict, delete),
             finding.reason,
         ));
     }
+
     let orphans = || findings.iter().filter(|finding| finding.verdict == GcVerdict::Orphan);
     let (count, bytes) = (orphans().count(), orphans().map(|finding| finding.bytes).sum::<u64>());
     text.push_str(&match (count, delete) {

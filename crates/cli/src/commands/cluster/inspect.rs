@@ -55,7 +55,10 @@ impl StateSummary {
 
     /// The first and last key group, or `None` for non-keyed state.
     fn key_groups(&self) -> Option<(u16, u16)> {
-        let groups = self.parts.iter().map(|(groups, ..)| *groups).filter(|_| self.kind == "keyed");
+        if self.kind != "keyed" {
+            return None;
+        }
+        let groups = self.parts.iter().map(|(groups, ..)| *groups);
         groups.reduce(|one, other| (one.0.min(other.0), one.1.max(other.1)))
     }
 
@@ -70,6 +73,7 @@ pub(crate) fn inspect(args: &InspectArgs) -> Result<(), Failure> {
         // Loading the configuration applies the S3 settings.
         configuration(&[])?;
     }
+
     if args.rows.is_none()
         && let Some(flink) = FlinkRestore::open(&args.path).map_err(Failure::usage)?
     {
@@ -78,12 +82,14 @@ pub(crate) fn inspect(args: &InspectArgs) -> Result<(), Failure> {
             false => inspect_flink::as_text(&flink.savepoint),
         });
     }
+
     let (storage, manifest) = open(&args.path).map_err(Failure::usage)?;
     if let Some(operator) = &args.rows {
         let form = if args.json { TextForm::Json } else { TextForm::Csv };
         return print_rows(&storage, &manifest, operator, args.state.as_deref(), form);
     }
     storage.parts(&manifest, |_| true).try_for_each(|part| part.map(drop)).map_err(Failure::usage)?;
+
     let mut states: BTreeMap<(String, String), StateSummary> = BTreeMap::new();
     for entry in &manifest.states {
         let state = states.entry((entry.uid.clone(), entry.name.clone())).or_default();
@@ -97,7 +103,7 @@ pub(crate) fn inspect(args: &InspectArgs) -> Result<(), Failure> {
     print(&if args.json { format!("{}\n", as_json(&manifest, &states)) } else { as_text(&manifest, &states) })
 }
 
-fn kind(kind: BarrierKind) -> &'static str {
+fn kind_label(kind: BarrierKind) -> &'static str {
     match kind {
         BarrierKind::Savepoint => "savepoint",
         BarrierKind::Stop { drain: false } => "savepoint with which the job ended",
@@ -127,7 +133,7 @@ fn as_json(manifest: &Manifest, states: &BTreeMap<(String, String), StateSummary
         "job": manifest.job,
         "lineage": manifest.lineage,
         "checkpoint": manifest.checkpoint,
-        "kind": kind(manifest.kind),
+        "kind": kind_label(manifest.kind),
         "timestamp_ms": manifest.timestamp_ms,
         "max_parallelism": manifest.max_parallelism,
         "operators": manifest.operators,
@@ -137,24 +143,25 @@ fn as_json(manifest: &Manifest, states: &BTreeMap<(String, String), StateSummary
 }
 
 fn as_text(manifest: &Manifest, states: &BTreeMap<(String, String), StateSummary>) -> String {
-    let taken = chrono::DateTime::from_timestamp_millis(manifest.timestamp_ms)
+    let taken_at = chrono::DateTime::from_timestamp_millis(manifest.timestamp_ms)
         .map_or_else(|| "-".into(), |time| time.format("%Y-%m-%d %H:%M:%S").to_string());
     let bytes: u64 = states.values().map(StateSummary::bytes).sum();
     let mut text = format!(
-        "{} {} of job {}, taken {taken} (UTC)\n{} operators, {} states, {bytes} bytes, {} key groups\n",
-        kind(manifest.kind),
+        "{} {} of job {}, taken {taken_at} (UTC)\n{} operators, {} states, {bytes} bytes, {} key groups\n",
+        kind_label(manifest.kind),
         manifest.checkpoint,
         manifest.job,
         manifest.operators.len(),
         states.len(),
         manifest.max_parallelism,
     );
+
     let columns = ["operator", "state", "kind", "key groups", "rows", "bytes"].map(str::to_owned);
-    let number = |rows: Option<u64>| rows.map_or_else(|| "-".to_owned(), |rows| rows.to_string());
+    let format_rows = |rows: Option<u64>| rows.map_or_else(|| "-".to_owned(), |rows| rows.to_string());
     let mut lines = Vec::new();
     for ((uid, name), state) in states {
         let groups = state.key_groups().map_or_else(|| "-".into(), |(first, last)| format!("{first}-{last}"));
-        let (rows, bytes) = (number(state.rows()), state.bytes().to_string());
+        let (rows, bytes) = (format_rows(state.rows()), state.bytes().to_string());
         lines.push(vec![uid.clone(), name.clone(), state.kind.clone(), groups, rows, bytes]);
     }
     text.push_str(&table(&columns, &lines));
@@ -164,13 +171,14 @@ fn as_text(manifest: &Manifest, states: &BTreeMap<(String, String), StateSummary
              counted once per delta. A savepoint has each row once\n",
         );
     }
+
     let operators: BTreeSet<&String> = states.keys().map(|(uid, _)| uid).collect();
     for uid in operators {
-        let states = || states.iter().filter(|((of, _), _)| of == uid).map(|(_, state)| state);
+        let states = || states.iter().filter(|((state_uid, _), _)| state_uid == uid).map(|(_, state)| state);
         let (rows, bytes) =
             (states().map(StateSummary::rows).sum(), states().map(StateSummary::bytes).sum::<u64>());
         let task = manifest.names.get(uid).map_or("", String::as_str);
-        text.push_str(&format!("{uid}  {} rows, {bytes} bytes: {task}\n", number(rows)));
+        text.push_str(&format!("{uid}  {} rows, {bytes} bytes: {task}\n", format_rows(rows)));
     }
     text
 }

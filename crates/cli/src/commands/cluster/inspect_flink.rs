@@ -9,8 +9,8 @@ use crate::output::results::grid::table;
 /// The value of `'scan.startup.specific-offsets'` for one topic. That option reads an omitted partition from its
 /// first record, and cannot express the other symbolic offsets.
 fn specific_offsets(partitions: &[PartitionOffset]) -> Option<String> {
-    let known = partitions.iter().filter(|partition| partition.start != StartOffset::Earliest);
-    let offsets = known.map(|PartitionOffset { partition, start, .. }| match start {
+    let explicit = partitions.iter().filter(|partition| partition.start != StartOffset::Earliest);
+    let offsets = explicit.map(|PartitionOffset { partition, start, .. }| match start {
         StartOffset::At(offset) => Some(format!("partition:{partition},offset:{offset}")),
         _ => None,
     });
@@ -53,8 +53,9 @@ pub(super) fn as_text(savepoint: &FlinkSavepoint) -> String {
     let FlinkSavepoint { version, checkpoint, kind, kafka_sources, non_restored } = savepoint;
     let mut text = format!("{kind} {checkpoint} of Apache Flink, metadata version {version}\n");
     for source in kafka_sources {
-        let row =
-            |at: &PartitionOffset| vec![at.topic.clone(), at.partition.to_string(), at.start.to_string()];
+        let row = |offset: &PartitionOffset| {
+            vec![offset.topic.clone(), offset.partition.to_string(), offset.start.to_string()]
+        };
         let rows: Vec<_> = source.partitions.iter().map(row).collect();
         text += &format!("\nKafka offsets of {}:\n", source.operator);
         text += &table(&["topic", "partition", "next offset"].map(str::to_owned), &rows);
@@ -64,12 +65,14 @@ pub(super) fn as_text(savepoint: &FlinkSavepoint) -> String {
             }
         }
     }
+
     if kafka_sources.is_empty() {
         text += "\nIt has no Kafka offsets.\n";
     }
     if non_restored.is_empty() {
         return text + "\nIt has no other state.\n";
     }
+
     text += "\nThis state cannot be restored:\n";
     for state in non_restored {
         text += &format!("  {state}\n");

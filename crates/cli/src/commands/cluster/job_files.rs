@@ -12,14 +12,14 @@ use streamkeeper_node::sql::job_files::{collect, uses_files};
 use super::client::Client;
 use crate::Failure;
 
-const PATH: &str = "/v1/streamkeeper/files";
+const FILES_PATH: &str = "/v1/streamkeeper/files";
 
 /// Uploads the files of a job's UDFs, and lists them in its spec.
 pub(super) fn upload(client: &Client, spec: &mut JobSpec) -> Result<(), Failure> {
     if !uses_files(spec) {
         return Ok(());
     }
-    let Some(limits) = client.find(PATH)? else {
+    let Some(limits) = client.find(FILES_PATH)? else {
         tracing::warn!(
             "the leader runs an earlier release, which accepts no uploads: the files of the job's UDFs must exist \
              at the same paths on every host"
@@ -27,10 +27,11 @@ pub(super) fn upload(client: &Client, spec: &mut JobSpec) -> Result<(), Failure>
         return Ok(());
     };
     let Some(max_bytes) = limits["max_bytes"].as_u64().filter(|bytes| *bytes > 0) else { return Ok(()) };
+
     let files = collect(spec, max_bytes).map_err(Failure::usage)?;
     let chunks: BTreeMap<&str, &[u8]> = files.iter().flat_map(PackedFile::chunks).collect();
     for (digest, chunk) in chunks {
-        client.post(PATH, &json!({ "digest": digest, "data": STANDARD.encode(chunk) }))?;
+        client.post(FILES_PATH, &json!({ "digest": digest, "data": STANDARD.encode(chunk) }))?;
     }
     set_files(spec, &files.iter().map(|packed| packed.file().clone()).collect::<Vec<_>>());
     Ok(())

@@ -30,21 +30,21 @@ pub(crate) struct ListArgs {
 #[derive(Args, Debug)]
 pub(crate) struct JobArgs {
     /// The job ID, or a unique prefix.
-    #[arg(value_name = "JOB", value_parser = super::job_ids::beginning)]
+    #[arg(value_name = "JOB", value_parser = super::job_ids::parse_prefix)]
     job: String,
     #[command(flatten)]
     target: ClusterTarget,
 }
 
-pub(super) fn text<'a>(value: &'a Value, key: &str) -> &'a str {
+pub(super) fn str_field<'a>(value: &'a Value, key: &str) -> &'a str {
     value.get(key).and_then(Value::as_str).unwrap_or_default()
 }
 
-pub(super) fn number(value: &Value, key: &str) -> i64 {
+pub(super) fn int_field(value: &Value, key: &str) -> i64 {
     value.get(key).and_then(Value::as_i64).unwrap_or_default()
 }
 
-pub(super) fn ended(state: &str) -> bool {
+pub(super) fn is_terminal_state(state: &str) -> bool {
     matches!(state, "FINISHED" | "FAILED" | "CANCELED")
 }
 
@@ -54,42 +54,49 @@ pub(crate) fn list(args: &ListArgs) -> Result<(), Failure> {
     let mut overview = client.get("/jobs/overview")?;
     let jobs = overview.get_mut("jobs").and_then(Value::as_array_mut);
     let jobs = jobs.ok_or_else(|| Failure::job("the JobManager's response has no job list"))?;
-    jobs.retain(|job| !args.running || !ended(text(job, "state")));
-    jobs.sort_by_key(|job| (ended(text(job, "state")), number(job, "start-time")));
+    jobs.retain(|job| !args.running || !is_terminal_state(str_field(job, "state")));
+    jobs.sort_by_key(|job| (is_terminal_state(str_field(job, "state")), int_field(job, "start-time")));
+
     if args.target.json {
         return print(&format!("{overview}\n"));
     }
     if jobs.is_empty() {
         return print("No jobs.\n");
     }
+
     // An older JobManager lacks this route.
-    let known = client.get("/v1/streamkeeper/jobs").unwrap_or_default();
-    let of = |job: &Value| {
-        let problems = array(job, "problems").filter_map(|problem| Some(problem.as_str()?.to_owned()));
-        (text(job, "jobid").to_owned(), problems.collect())
+    let details = client.get("/v1/streamkeeper/jobs").unwrap_or_default();
+    let problems_of = |job: &Value| {
+        let problems = array_field(job, "problems").filter_map(|problem| Some(problem.as_str()?.to_owned()));
+        (str_field(job, "jobid").to_owned(), problems.collect())
     };
-    let problems: BTreeMap<String, Vec<String>> = array(&known, "jobs").map(of).collect();
+    let problems: BTreeMap<String, Vec<String>> = array_field(&details, "jobs").map(problems_of).collect();
+
     let mut lines = format!("{:32}  {:12}  {:19}  {}\n", "JOB", "STATE", "STARTED (UTC)", "NAME");
     for job in jobs {
-        let (id, state, name) = (text(job, "jid"), text(job, "state"), text(job, "name"));
+        let (id, state, name) = (str_field(job, "jid"), str_field(job, "state"), str_field(job, "name"));
         lines.push_str(&format!(
             "{id:32}  {state:12}  {:19}  {}\n",
-            time(number(job, "start-time")),
+            time(int_field(job, "start-time")),
             one_line(name)
         ));
-        for problem in problems.get(id).into_iter().flatten().filter(|_| !ended(state)) {
+        if is_terminal_state(state) {
+            continue;
+        }
+        for problem in problems.get(id).into_iter().flatten() {
             lines.push_str(&format!("{:32}  problem: {problem}\n", ""));
         }
     }
-    let tables = tables::of(&client.get("/v1/streamkeeper/tables").unwrap_or_default());
-    print(&(lines + &tables::listed(&tables)))
+
+    let tables = tables::parse_reports(&client.get("/v1/streamkeeper/tables").unwrap_or_default());
+    print(&(lines + &tables::format_reports(&tables)))
 }
 
 /// Lists what a job's plan version lacks. The newest version needs no line.
-fn old_plan(plan: &Value) -> String {
+fn format_plan_limitations(plan: &Value) -> String {
     let mut lines = String::new();
-    for feature in array(plan, "withheld_features").filter_map(Value::as_str) {
-        lines.push_str(&format!("plan version {}, without: {feature}\n", number(plan, "version")));
+    for feature in array_field(plan, "withheld_features").filter_map(Value::as_str) {
+        lines.push_str(&format!("plan version {}, without: {feature}\n", int_field(plan, "version")));
     }
     if let Some(warning) = plan["warning"].as_str() {
         lines.push_str(&format!("warning: {warning}\n"));
@@ -100,72 +107,60 @@ fn old_plan(plan: &Value) -> String {
 /// Shows a job.
 pub(crate) fn info(args: &JobArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
-    let job = client.get(&format!("/v1/streamkeeper/jobs/{}", client.job(&args.job)?))?;
+    let job = client.get(&format!("/v1/streamkeeper/jobs/{}", client.resolve_job_id(&args.job)?))?;
     if args.target.json {
         return print(&format!("{job}\n"));
     }
+
     let mut lines = format!(
         "{}  {}  {}\nsubmitted {}, started {}, ended {} (UTC), restarts {}\n",
-        text(&job, "jobid"),
-        text(&job, "state"),
-        text(&job, "name"),
-        time(number(&job, "submitted_ms")),
-        time(number(&job, "started_ms")),
-        time(number(&job, "ended_ms")),
-        number(&job, "restarts"),
+        str_field(&job, "jobid"),
+        str_field(&job, "state"),
+        str_field(&job, "name"),
+        time(int_field(&job, "submitted_ms")),
+        time(int_field(&job, "started_ms")),
+        time(int_field(&job, "ended_ms")),
+        int_field(&job, "restarts"),
     );
+
     if let Some(error) = job.get("error").and_then(Value::as_str) {
         lines.push_str(&format!("error: {error}\n"));
     }
-    for problem in array(&job, "problems").filter_map(Value::as_str) {
+    for problem in array_field(&job, "problems").filter_map(Value::as_str) {
         lines.push_str(&format!("problem: {problem}\n"));
     }
     if let Some(failure) = last_failure(&job) {
         lines.push_str(&format!("{failure}\n"));
     }
-    for notice in array(&job, "notices") {
-        lines.push_str(&format!("{}\n", said(notice)));
+    for notice in array_field(&job, "notices") {
+        lines.push_str(&format!("{}\n", format_notice(notice)));
     }
-    lines.push_str(&old_plan(&job["plan"]));
+    lines.push_str(&format_plan_limitations(&job["plan"]));
     if let Some(upgrade) = job.get("upgrade").filter(|upgrade| !upgrade.is_null()) {
-        let reason = text(upgrade, "reason");
+        let reason = str_field(upgrade, "reason");
         let why = if reason.is_empty() { String::new() } else { format!(": {reason}") };
-        lines.push_str(&format!("upgrade {}  {}{why}\n", text(upgrade, "id"), text(upgrade, "state")));
+        lines.push_str(&format!(
+            "upgrade {}  {}{why}\n",
+            str_field(upgrade, "id"),
+            str_field(upgrade, "state")
+        ));
     }
     if let Some(checkpoints) = job.get("checkpoints") {
-        let retained: Vec<String> = array(checkpoints, "retained").map(|id| format!("chk-{id}")).collect();
-        lines.push_str(&format!(
-            "checkpoints: {} completed and {} failed under this leader; {}\n",
-            number(checkpoints, "completed"),
-            number(checkpoints, "failed"),
-            if retained.is_empty() {
-                "none is retained".into()
-            } else {
-                format!("there: {}", retained.join(", "))
-            },
-        ));
-        if let Some(line) = checkpoints.get("in_progress").and_then(under_way) {
-            lines.push_str(&line);
-        }
-        for path in array(checkpoints, "paths").filter_map(Value::as_str) {
-            lines.push_str(&format!("  {path}\n"));
-        }
-        for path in array(checkpoints, "kept_paths").filter_map(Value::as_str) {
-            lines.push_str(&format!("  {path} (kept: rows were lost after it)\n"));
-        }
+        lines.push_str(&format_checkpoints(checkpoints));
     }
-    for vertex in array(&job, "vertices") {
-        lines.push_str(&format!("\n{}\n", text(vertex, "name")));
-        for operator in array(vertex, "operators") {
-            lines.push_str(&taken(operator));
+
+    for vertex in array_field(&job, "vertices") {
+        lines.push_str(&format!("\n{}\n", str_field(vertex, "name")));
+        for operator in array_field(vertex, "operators") {
+            lines.push_str(&format_operator(operator));
         }
-        for (index, subtask) in array(vertex, "subtasks").enumerate() {
-            let metric = |name: &str| subtask.get("metrics").map_or(0, |metrics| number(metrics, name));
+        for (index, subtask) in array_field(vertex, "subtasks").enumerate() {
+            let metric = |name: &str| subtask.get("metrics").map_or(0, |metrics| int_field(metrics, name));
             lines.push_str(&format!(
                 "  {index:3}  {:12}  attempt {}  {:30}  in {}  out {}\n",
-                text(subtask, "state"),
-                number(subtask, "attempt"),
-                text(subtask, "taskmanager"),
+                str_field(subtask, "state"),
+                int_field(subtask, "attempt"),
+                str_field(subtask, "taskmanager"),
                 metric("numRecordsIn"),
                 metric("numRecordsOut"),
             ));
@@ -174,10 +169,37 @@ pub(crate) fn info(args: &JobArgs) -> Result<(), Failure> {
     print(&lines)
 }
 
+/// Formats a job's checkpoint counts, and the paths of its retained checkpoints.
+fn format_checkpoints(checkpoints: &Value) -> String {
+    let retained: Vec<String> = array_field(checkpoints, "retained").map(|id| format!("chk-{id}")).collect();
+    let mut lines = format!(
+        "checkpoints: {} completed and {} failed under this leader; {}\n",
+        int_field(checkpoints, "completed"),
+        int_field(checkpoints, "failed"),
+        if retained.is_empty() {
+            "none is retained".into()
+        } else {
+            format!("there: {}", retained.join(", "))
+        },
+    );
+    if let Some(line) = checkpoints.get("in_progress").and_then(describe_slow_checkpoint) {
+        lines.push_str(&line);
+    }
+
+    for path in array_field(checkpoints, "paths").filter_map(Value::as_str) {
+        lines.push_str(&format!("  {path}\n"));
+    }
+    for path in array_field(checkpoints, "kept_paths").filter_map(Value::as_str) {
+        lines.push_str(&format!("  {path} (kept: rows were lost after it)\n"));
+    }
+    lines
+}
+
 /// Formats an operator's description and resource usage.
-fn taken(operator: &Value) -> String {
-    let name = [text(operator, "does"), text(operator, "name")].into_iter().find(|name| !name.is_empty());
-    let (rows_in, rows_out) = (number(operator, "rows_in"), number(operator, "rows_out"));
+fn format_operator(operator: &Value) -> String {
+    let name =
+        [str_field(operator, "does"), str_field(operator, "name")].into_iter().find(|name| !name.is_empty());
+    let (rows_in, rows_out) = (int_field(operator, "rows_in"), int_field(operator, "rows_out"));
     let mut line = format!("    {}: {rows_in} rows in, {rows_out} out", name.unwrap_or_default());
     if let Some(percent) = operator["busy_percent"].as_f64() {
         line.push_str(&format!(", {percent:.0} % of the time"));
@@ -190,16 +212,21 @@ fn taken(operator: &Value) -> String {
 
 /// The cause of an unfinished job's last or pending restart.
 pub(super) fn last_failure(job: &Value) -> Option<String> {
-    let failure =
-        job.get("last_failure").filter(|failure| !failure.is_null() && !ended(text(job, "state")))?;
-    let task = match text(failure, "task") {
+    let failure = job
+        .get("last_failure")
+        .filter(|failure| !failure.is_null() && !is_terminal_state(str_field(job, "state")))?;
+    let task = match str_field(failure, "task") {
         "" => String::new(),
         task => {
-            format!("{task} ({}), attempt {}: ", number(failure, "subtask") + 1, number(failure, "attempt"))
+            format!(
+                "{task} ({}), attempt {}: ",
+                int_field(failure, "subtask") + 1,
+                int_field(failure, "attempt")
+            )
         }
     };
-    let (at, message) = (time(number(failure, "at_ms")), text(failure, "message"));
-    let next = match number(job, "next_try_ms") {
+    let (at, message) = (time(int_field(failure, "at_ms")), str_field(failure, "message"));
+    let next = match int_field(job, "next_try_ms") {
         0 => String::new(),
         at => format!("; next attempt at {}", time(at)),
     };
@@ -207,43 +234,49 @@ pub(super) fn last_failure(job: &Value) -> Option<String> {
 }
 
 /// Formats a job notice.
-pub(super) fn said(notice: &Value) -> String {
+pub(super) fn format_notice(notice: &Value) -> String {
     let count = |key: &str| notice.get(key).and_then(Value::as_u64).unwrap_or_default();
-    let what = match (text(notice, "kind"), count("rows")) {
+    let label = match (str_field(notice, "kind"), count("rows")) {
         ("warning" | "held-back", _) => "warning".to_owned(),
         (_, 0) => "ROWS ARE LOST".to_owned(),
         (_, rows) => format!("{rows} ROWS ARE LOST"),
     };
-    let often = match count("times") {
+    let repetitions = match count("times") {
         ..=1 => String::new(),
         times => format!(" ({times} times)"),
     };
-    format!("{what}: {}{often}, last at {}", text(notice, "text"), time(number(notice, "last_ms")))
+    format!(
+        "{label}: {}{repetitions}, last at {}",
+        str_field(notice, "text"),
+        time(int_field(notice, "last_ms"))
+    )
 }
 
-pub(super) fn array<'a>(value: &'a Value, key: &str) -> impl Iterator<Item = &'a Value> {
+pub(super) fn array_field<'a>(value: &'a Value, key: &str) -> impl Iterator<Item = &'a Value> {
     value.get(key).and_then(Value::as_array).into_iter().flatten()
 }
 
 /// Why a checkpoint takes long, if it does.
-fn under_way(checkpoint: &Value) -> Option<String> {
-    let seconds = number(checkpoint, "for_ms") as f64 / 1_000.0;
+fn describe_slow_checkpoint(checkpoint: &Value) -> Option<String> {
+    let seconds = int_field(checkpoint, "for_ms") as f64 / 1_000.0;
     if checkpoint.is_null() || seconds < 2.0 {
         return None;
     }
     let subtasks = |name: &str| {
-        let of = |task: &Value| {
-            let numbers: Vec<String> = array(task, "subtasks").map(ToString::to_string).collect();
-            format!("{} ({})", text(task, "task"), numbers.join(", "))
+        let format_task = |task: &Value| {
+            let numbers: Vec<String> = array_field(task, "subtasks").map(ToString::to_string).collect();
+            format!("{} ({})", str_field(task, "task"), numbers.join(", "))
         };
-        array(checkpoint, name).map(of).collect::<Vec<_>>().join("; ")
+        array_field(checkpoint, name).map(format_task).collect::<Vec<_>>().join("; ")
     };
-    let waits = match (subtasks("not_passed"), subtasks("not_written")) {
-        (passed, written) if passed.is_empty() && written.is_empty() => "completing".to_owned(),
-        (passed, written) if passed.is_empty() => format!("writing the state of {written}"),
-        (passed, _) => format!("its barrier is queued behind rows at {passed}"),
+    let phase = match (subtasks("not_passed"), subtasks("not_written")) {
+        (not_passed, not_written) if not_passed.is_empty() && not_written.is_empty() => {
+            "completing".to_owned()
+        }
+        (not_passed, not_written) if not_passed.is_empty() => format!("writing the state of {not_written}"),
+        (not_passed, _) => format!("its barrier is queued behind rows at {not_passed}"),
     };
-    Some(format!("  {} in progress for {seconds:.1} s: {waits}\n", number(checkpoint, "id")))
+    Some(format!("  {} in progress for {seconds:.1} s: {phase}\n", int_field(checkpoint, "id")))
 }
 
 /// What `streamkeeper cancel` is asked to do.
@@ -265,18 +298,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Waits for a cancelled job to end, printing what delays it. Returns its final state.
 fn wait_for_end(client: &Client, id: &str) -> Result<String, Failure> {
-    let mut told = BTreeSet::new();
+    let mut printed = BTreeSet::new();
     loop {
         let job = client.get(&format!("/v1/streamkeeper/jobs/{id}"))?;
-        let state = text(&job, "state");
-        if ended(state) {
+        let state = str_field(&job, "state");
+        if is_terminal_state(state) {
             return Ok(state.to_owned());
         }
-        for problem in array(&job, "problems").filter_map(Value::as_str) {
+        for problem in array_field(&job, "problems").filter_map(Value::as_str) {
             // Print each problem once, ignoring the changing numbers in it.
             let without_numbers: String = problem.chars().filter(|c| !c.is_ascii_digit()).collect();
-            if told.insert(without_numbers) {
-                crate::output::screen::tell(&format!("Job {id} is being cancelled: {problem}"));
+            if printed.insert(without_numbers) {
+                crate::output::screen::print_message(&format!("Job {id} is being cancelled: {problem}"));
             }
         }
         std::thread::sleep(POLL_INTERVAL);
@@ -286,20 +319,21 @@ fn wait_for_end(client: &Client, id: &str) -> Result<String, Failure> {
 /// Cancels a job.
 pub(crate) fn cancel(CancelArgs { job: args, detached }: &CancelArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
-    let job = client.job(&args.job)?;
+    let job = client.resolve_job_id(&args.job)?;
     // Fetch the script first, because it is unavailable once the job has ended.
     let script = client.get(&format!("/v1/streamkeeper/jobs/{job}/sql"));
-    let answer = client.patch(&format!("/jobs/{job}?mode=cancel"))?;
+    let response = client.patch(&format!("/jobs/{job}?mode=cancel"))?;
     let state = if *detached { "CANCELLING".to_owned() } else { wait_for_end(&client, &job)? };
     if args.target.json {
-        return print(&format!("{answer}\n"));
+        return print(&format!("{response}\n"));
     }
+
     let mut lines = match state.as_str() {
         "CANCELED" => format!("Cancelled job {job}.\n"),
         "CANCELLING" => format!("Job {job} is being cancelled.\n"),
         other => format!("Job {job} ended before it was cancelled: {other}.\n"),
     };
-    let script = script.as_ref().map_or("", |answer| text(answer, "script"));
+    let script = script.as_ref().map_or("", |response| str_field(response, "script"));
     for (Slot { name, place, drop }, _) in slots_of(script) {
         lines.push_str(&format!(
             "Its replication slot '{name}' remains in {place}, and the server retains WAL for it. If \

@@ -67,12 +67,12 @@ struct LogSource {
     /// The read offset in bytes.
     offset: u64,
     /// The trailing partial line.
-    rest: Vec<u8>,
+    partial_line: Vec<u8>,
 }
 
 impl LogSource {
     /// Whether this source follows the leader across failovers.
-    fn is_of_leader(&self) -> bool {
+    fn follows_leader(&self) -> bool {
         self.path == LEADER_PATH
     }
 }
@@ -88,57 +88,65 @@ struct LogLine {
 /// Prints the selected logs.
 pub(crate) fn logs(args: &LogsArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
-    let words = args.of.iter().map(|word| whole(&client, word)).collect::<Result<Vec<_>, _>>()?;
-    let (job, process) = asked(&words)?;
+    let words = args.of.iter().map(|word| expand_job_prefix(&client, word)).collect::<Result<Vec<_>, _>>()?;
+    let (job, process) = split_selectors(&words)?;
     if args.stdout && job.is_some() {
         tracing::warn!(
             "only lines that contain the job's ID are shown; for the rows of a print sink, use \
              `logs TASKMANAGER --stdout`"
         );
     }
-    let mut sources = sources(&client, args, process, job.is_some())?;
+
+    let mut sources = select_sources(&client, args, process, job.is_some())?;
     let prefixed = sources.len() > 1;
     let mut lines = Vec::new();
     for (index, source) in sources.iter_mut().enumerate() {
-        let found = begin(&client, source, args, job).and_then(|()| more(&client, source, index));
-        match found {
-            Ok(found) => lines.extend(found),
+        let new_lines =
+            seek_to_tail(&client, source, args, job).and_then(|()| read_new_lines(&client, source, index));
+        match new_lines {
+            Ok(new_lines) => lines.extend(new_lines),
             // One of several processes may be temporarily unavailable.
             Err(failure) if prefixed => tracing::warn!("{}: {}", source.name, failure.message),
             Err(failure) => return Err(failure),
         }
     }
-    let shown = chosen(lines, job, args.lines);
-    show(&shown, &sources, prefixed, args.target.json)?;
+
+    let shown = merge_and_filter(lines, job, args.lines);
+    print_lines(&shown, &sources, prefixed, args.target.json)?;
     if !args.follow {
         return Ok(());
     }
-    let follows_leader = !args.local && sources.iter().any(LogSource::is_of_leader);
-    let mut leading = if follows_leader { leader(&client) } else { None };
+
+    let follows_leader = !args.local && sources.iter().any(LogSource::follows_leader);
+    let mut current_leader = if follows_leader { leader_id(&client) } else { None };
     let mut latest = shown.last().map(|line| line.time.clone()).unwrap_or_default();
     loop {
         std::thread::sleep(POLL_INTERVAL);
-        let next = if follows_leader { leader(&client) } else { None };
-        let changed = next.is_some() && next != leading;
+        let next_leader = if follows_leader { leader_id(&client) } else { None };
+        let changed = next_leader.is_some() && next_leader != current_leader;
+
         let mut lines = Vec::new();
         for (index, source) in sources.iter_mut().enumerate() {
-            let anew = changed && source.is_of_leader();
-            if source.file.is_empty() && !anew {
+            let must_reopen = changed && source.follows_leader();
+            if source.file.is_empty() && !must_reopen {
                 continue;
             }
-            let begun = if anew { begin(&client, source, args, job) } else { Ok(()) };
-            match begun.and_then(|()| more(&client, source, index)) {
+            let opened = if must_reopen { seek_to_tail(&client, source, args, job) } else { Ok(()) };
+            match opened.and_then(|()| read_new_lines(&client, source, index)) {
                 // Skip the lines that the new leader logged before the failover.
-                Ok(found) => lines.extend(found.into_iter().filter(|line| !anew || line.time > latest)),
+                Ok(new_lines) => {
+                    lines.extend(new_lines.into_iter().filter(|line| !must_reopen || line.time > latest))
+                }
                 // The process may become reachable again.
                 Err(failure) => tracing::warn!("{}: {}", source.name, failure.message),
             }
         }
         if changed {
-            leading = next;
+            current_leader = next_leader;
         }
-        let shown = chosen(lines, job, usize::MAX);
-        show(&shown, &sources, prefixed, args.target.json)?;
+
+        let shown = merge_and_filter(lines, job, usize::MAX);
+        print_lines(&shown, &sources, prefixed, args.target.json)?;
         if let Some(line) = shown.last().filter(|line| line.time > latest) {
             latest.clone_from(&line.time);
         }
@@ -146,24 +154,24 @@ pub(crate) fn logs(args: &LogsArgs) -> Result<(), Failure> {
 }
 
 /// The current leader, whose log `jobmanager` refers to.
-fn leader(client: &Client) -> Option<String> {
-    let told = client.get("/v1/streamkeeper/leader").ok()?;
-    told["leader"]["id"].as_str().map(str::to_owned)
+fn leader_id(client: &Client) -> Option<String> {
+    let response = client.get("/v1/streamkeeper/leader").ok()?;
+    response["leader"]["id"].as_str().map(str::to_owned)
 }
 
 /// Expands a job id prefix, and returns other words unchanged. A matching TaskManager id takes precedence.
-fn whole(client: &Client, word: &str) -> Result<String, Failure> {
-    let Ok(beginning) = job_ids::beginning(word) else { return Ok(word.to_owned()) };
-    let known = client.get("/taskmanagers")?;
-    let mut ids = known["taskmanagers"].as_array().into_iter().flatten().filter_map(|t| t["id"].as_str());
+fn expand_job_prefix(client: &Client, word: &str) -> Result<String, Failure> {
+    let Ok(prefix) = job_ids::parse_prefix(word) else { return Ok(word.to_owned()) };
+    let response = client.get("/taskmanagers")?;
+    let mut ids = response["taskmanagers"].as_array().into_iter().flatten().filter_map(|t| t["id"].as_str());
     if ids.any(|id| id.starts_with(word)) {
         return Ok(word.to_owned());
     }
-    client.job(&beginning)
+    client.resolve_job_id(&prefix)
 }
 
 /// Splits the arguments into a job and a process.
-fn asked(words: &[String]) -> Result<(Option<&str>, Option<&str>), Failure> {
+fn split_selectors(words: &[String]) -> Result<(Option<&str>, Option<&str>), Failure> {
     let is_job = |word: &&String| word.len() == 32 && word.bytes().all(|byte| byte.is_ascii_hexdigit());
     let job = words.iter().find(is_job).map(String::as_str);
     let process = words.iter().find(|word| !is_job(word)).map(String::as_str);
@@ -175,38 +183,39 @@ fn asked(words: &[String]) -> Result<(Option<&str>, Option<&str>), Failure> {
     }
 }
 
-fn sources(
+fn select_sources(
     client: &Client,
     args: &LogsArgs,
     process: Option<&str>,
-    of_job: bool,
+    has_job_filter: bool,
 ) -> Result<Vec<LogSource>, Failure> {
     let source = |name: &str, path: String| LogSource {
         name: name.to_owned(),
         path,
         file: String::new(),
         offset: 0,
-        rest: Vec::new(),
+        partial_line: Vec::new(),
     };
     let jobmanager = || source("jobmanager", LEADER_PATH.into());
-    if process == Some("jobmanager") || process.is_none() && !of_job {
+    if process == Some("jobmanager") || process.is_none() && !has_job_filter {
         return Ok(vec![jobmanager()]);
     }
-    let known = client.get("/taskmanagers")?;
-    let ids = known["taskmanagers"].as_array().into_iter().flatten().filter_map(|t| t["id"].as_str());
-    let of = |id: &str| source(id, format!("/taskmanagers/{id}"));
+
+    let response = client.get("/taskmanagers")?;
+    let ids = response["taskmanagers"].as_array().into_iter().flatten().filter_map(|t| t["id"].as_str());
+    let task_manager = |id: &str| source(id, format!("/taskmanagers/{id}"));
     let Some(process) = process else {
         let jobmanagers = if args.local { Vec::new() } else { vec![jobmanager()] };
-        return Ok(jobmanagers.into_iter().chain(ids.map(of)).collect());
+        return Ok(jobmanagers.into_iter().chain(ids.map(task_manager)).collect());
     };
     let ids: Vec<&str> = ids.filter(|id| id.starts_with(process)).collect();
     match ids.as_slice() {
-        [id] => Ok(vec![of(id)]),
+        [id] => Ok(vec![task_manager(id)]),
         [] => Err(Failure::usage(format!(
             "there is no TaskManager {process}: `streamkeeper logs jobmanager` shows the leader's log"
         ))),
         several => match several.iter().find(|id| **id == process) {
-            Some(id) => Ok(vec![of(id)]),
+            Some(id) => Ok(vec![task_manager(id)]),
             None => {
                 Err(Failure::usage(format!("{process} matches several TaskManagers: {}", several.join(", "))))
             }
@@ -215,84 +224,98 @@ fn sources(
 }
 
 /// Finds the log file and the start offset.
-fn begin(client: &Client, source: &mut LogSource, args: &LogsArgs, job: Option<&str>) -> Result<(), Failure> {
-    let ending = if args.stdout { ".out" } else { ".log" };
+fn seek_to_tail(
+    client: &Client,
+    source: &mut LogSource,
+    args: &LogsArgs,
+    job: Option<&str>,
+) -> Result<(), Failure> {
+    let suffix = if args.stdout { ".out" } else { ".log" };
     let local = if args.local { "?local=true" } else { "" };
     let listed = client.get(&format!("{}/logs{local}", source.path))?;
     let mut files = listed["logs"].as_array().into_iter().flatten();
-    let found = files.find(|file| file["name"].as_str().is_some_and(|name| name.ends_with(ending)));
-    let Some(found) = found else {
+    let log_file = files.find(|file| file["name"].as_str().is_some_and(|name| name.ends_with(suffix)));
+    let Some(log_file) = log_file else {
         let why = format!("{} writes no log file; set env.log.dir to enable one", source.name);
         return Err(Failure::job(why));
     };
-    source.rest.clear();
-    source.file = format!("{}/logs/{}", source.path, found["name"].as_str().unwrap_or_default());
+
+    source.partial_line.clear();
+    source.file = format!("{}/logs/{}", source.path, log_file["name"].as_str().unwrap_or_default());
     source.file.push_str(if args.local { "?local=true&from=" } else { "?from=" });
-    let wanted = (args.lines as u64).saturating_mul(BYTES_PER_LINE).clamp(MIN_READ_BYTES, MAX_READ_BYTES);
+
+    let tail_bytes = (args.lines as u64).saturating_mul(BYTES_PER_LINE).clamp(MIN_READ_BYTES, MAX_READ_BYTES);
     // One job's lines may be sparse, so read as much as possible.
-    let wanted = if job.is_some() { MAX_READ_BYTES } else { wanted };
-    let size = found["size"].as_u64().unwrap_or_default();
-    source.offset = size.saturating_sub(wanted);
+    let tail_bytes = if job.is_some() { MAX_READ_BYTES } else { tail_bytes };
+    let size = log_file["size"].as_u64().unwrap_or_default();
+    source.offset = size.saturating_sub(tail_bytes);
     if source.offset > 0 {
         // Skip the partial first line.
-        let bytes = client.bytes(&format!("{}{}", source.file, source.offset))?;
+        let bytes = client.get_bytes(&format!("{}{}", source.file, source.offset))?;
         source.offset += bytes.iter().position(|byte| *byte == b'\n').map_or(0, |end| end as u64 + 1);
     }
     Ok(())
 }
 
 /// Reads the complete lines written since the last read.
-fn more(client: &Client, source: &mut LogSource, index: usize) -> Result<Vec<LogLine>, Failure> {
-    let bytes = client.bytes(&format!("{}{}", source.file, source.offset))?;
+fn read_new_lines(client: &Client, source: &mut LogSource, index: usize) -> Result<Vec<LogLine>, Failure> {
+    let bytes = client.get_bytes(&format!("{}{}", source.file, source.offset))?;
     if bytes.is_empty() {
         // After log rotation, the file is shorter than the read offset.
-        let again = client.bytes(&format!("{}{}", source.file, source.offset.saturating_sub(1)))?;
-        if again.is_empty() && source.offset > 0 {
+        let last_byte = client.get_bytes(&format!("{}{}", source.file, source.offset.saturating_sub(1)))?;
+        if last_byte.is_empty() && source.offset > 0 {
             source.offset = 0;
-            source.rest.clear();
+            source.partial_line.clear();
         }
         return Ok(Vec::new());
     }
+
     source.offset += bytes.len() as u64;
-    source.rest.extend_from_slice(&bytes);
-    let end = source.rest.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
-    let whole: Vec<u8> = source.rest.drain(..end).collect();
-    Ok(String::from_utf8_lossy(&whole)
+    source.partial_line.extend_from_slice(&bytes);
+    let end = source.partial_line.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
+    let complete_lines: Vec<u8> = source.partial_line.drain(..end).collect();
+    Ok(String::from_utf8_lossy(&complete_lines)
         .lines()
-        .map(|text| LogLine { time: time(text), source: index, text: text.to_owned() })
+        .map(|text| LogLine { time: parse_timestamp(text), source: index, text: text.to_owned() })
         .collect())
 }
 
 /// The timestamp of a text or JSON line, or an empty string if it has none.
-fn time(line: &str) -> String {
-    let of_json = || Some(serde_json::from_str::<Value>(line).ok()?["timestamp"].as_str()?.to_owned());
+fn parse_timestamp(line: &str) -> String {
+    let from_json = || Some(serde_json::from_str::<Value>(line).ok()?["timestamp"].as_str()?.to_owned());
     let is_time = |word: &str| word.len() >= 20 && word.as_bytes().get(10) == Some(&b'T');
     match line.split(' ').next() {
         Some(word) if is_time(word) => word.to_owned(),
-        _ if line.starts_with('{') => of_json().unwrap_or_default(),
+        _ if line.starts_with('{') => from_json().unwrap_or_default(),
         _ => String::new(),
     }
 }
 
-/// Returns the last `most` lines in timestamp order, optionally filtered by job.
-fn chosen(mut lines: Vec<LogLine>, job: Option<&str>, most: usize) -> Vec<LogLine> {
-    let mut before = String::new();
+/// Returns the last `max_lines` lines in timestamp order, optionally filtered by job.
+fn merge_and_filter(mut lines: Vec<LogLine>, job: Option<&str>, max_lines: usize) -> Vec<LogLine> {
+    let mut previous_time = String::new();
     let mut source = usize::MAX;
     for line in &mut lines {
         // A line without a timestamp continues the previous line.
         if line.time.is_empty() && line.source == source {
-            line.time.clone_from(&before);
+            line.time.clone_from(&previous_time);
         }
-        (source, before) = (line.source, line.time.clone());
+        (source, previous_time) = (line.source, line.time.clone());
     }
+
     lines.retain(|line| job.is_none_or(|job| line.text.contains(job)));
     lines.sort_by(|a, b| a.time.cmp(&b.time));
     // A JobManager and a TaskManager in one process have one log.
     lines.dedup_by(|a, b| a.source != b.source && !a.time.is_empty() && a.text == b.text);
-    lines.split_off(lines.len().saturating_sub(most))
+    lines.split_off(lines.len().saturating_sub(max_lines))
 }
 
-fn show(lines: &[LogLine], sources: &[LogSource], prefixed: bool, as_json: bool) -> Result<(), Failure> {
+fn print_lines(
+    lines: &[LogLine],
+    sources: &[LogSource],
+    prefixed: bool,
+    as_json: bool,
+) -> Result<(), Failure> {
     for line in lines {
         let name = sources.get(line.source).map_or("", |source| source.name.as_str());
         let text = match (as_json, serde_json::from_str::<Value>(&line.text)) {
@@ -314,20 +337,20 @@ mod tests {
     use super::*;
 
     fn line(source: usize, text: &str) -> LogLine {
-        LogLine { time: time(text), source, text: text.to_owned() }
+        LogLine { time: parse_timestamp(text), source, text: text.to_owned() }
     }
 
     #[test]
     fn arguments_select_a_job_or_a_process() {
         let job = "26b91b04e029bb63134ba1cb05e9feb0".to_owned();
         let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
-        let told = |list: &[String]| {
-            asked(list).ok().map(|(job, process)| (job.is_some(), process.map(str::to_owned)))
+        let split = |list: &[String]| {
+            split_selectors(list).ok().map(|(job, process)| (job.is_some(), process.map(str::to_owned)))
         };
-        assert_eq!(told(&[]), Some((false, None)));
-        assert_eq!(told(std::slice::from_ref(&job)), Some((true, None)));
-        assert_eq!(told(&["tm-1".into(), job.clone()]), Some((true, Some("tm-1".into()))));
-        assert_eq!(told(&words(&["tm-1", "tm-2"])), None);
+        assert_eq!(split(&[]), Some((false, None)));
+        assert_eq!(split(std::slice::from_ref(&job)), Some((true, None)));
+        assert_eq!(split(&["tm-1".into(), job.clone()]), Some((true, Some("tm-1".into()))));
+        assert_eq!(split(&words(&["tm-1", "tm-2"])), None);
     }
 
     #[test]
@@ -340,10 +363,10 @@ mod tests {
         ];
         let texts = |lines: Vec<LogLine>| lines.iter().map(|line| line.text.len()).collect::<Vec<_>>();
         let all = texts(lines.clone());
-        assert_eq!(texts(chosen(lines.clone(), None, 9)), [all[0], all[1], all[3], all[2]]);
-        assert_eq!(texts(chosen(lines.clone(), None, 2)), [all[3], all[2]]);
-        assert_eq!(texts(chosen(lines.clone(), Some("job=1"), 9)), [all[0], all[2]]);
+        assert_eq!(texts(merge_and_filter(lines.clone(), None, 9)), [all[0], all[1], all[3], all[2]]);
+        assert_eq!(texts(merge_and_filter(lines.clone(), None, 2)), [all[3], all[2]]);
+        assert_eq!(texts(merge_and_filter(lines.clone(), Some("job=1"), 9)), [all[0], all[2]]);
         let twice = [lines[0].clone(), LogLine { source: 1, ..lines[0].clone() }];
-        assert_eq!(chosen(twice.to_vec(), None, 9).len(), 1, "one process with two names");
+        assert_eq!(merge_and_filter(twice.to_vec(), None, 9).len(), 1, "one process with two names");
     }
 }

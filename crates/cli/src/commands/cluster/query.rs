@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use arrow::array::RecordBatch;
@@ -19,7 +19,7 @@ use streamkeeper_dataflow::batch::Batch;
 use streamkeeper_net::backoff::Backoff;
 
 use super::client::Client;
-use super::jobs::{array, said, text};
+use super::jobs::{array_field, format_notice, str_field};
 use super::submit;
 use crate::Failure;
 
@@ -29,7 +29,7 @@ const POLL_BACKOFF: Backoff = Backoff::from_millis(5, 100);
 /// How often cancellation is checked while the consumer takes no rows.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Number of heartbeats that an idle client sends within that timeout.
+/// Number of heartbeats that an idle client sends within the client heartbeat timeout.
 const HEARTBEATS_PER_TIMEOUT: u32 = 6;
 
 /// After this long without a running task, the client prints what the job is waiting for.
@@ -44,7 +44,7 @@ pub(crate) enum QueryEnd {
     /// All rows were delivered.
     Finished,
     /// The consumer stopped early.
-    Early,
+    StoppedEarly,
 }
 
 /// A query's rows, or the reason why there are none.
@@ -59,19 +59,20 @@ struct ResultsResponse {
     problems: Vec<String>,
 }
 
-/// Runs a query on the cluster and passes its rows to `rows`, until it ends or `is_over` returns true.
-/// Another thread also polls `is_over`, even while `rows` blocks. `timeout` is the client heartbeat timeout.
+/// Runs a query on the cluster and passes its rows to `rows`, until it ends or `should_stop` returns true.
+/// Another thread also polls `should_stop`, even while `rows` blocks. `timeout` is the client heartbeat
+/// timeout.
 ///
 /// # Errors
-/// When its job cannot be submitted or fails, when its rows cannot be fetched any more, and when `rows` refuses them.
+/// When its job cannot be submitted or fails, its rows can no longer be fetched, or `rows` rejects them.
 pub(super) fn select(
     client: &Client,
     spec: &JobSpec,
     timeout: Duration,
     rows: &dyn RowConsumer,
-    is_over: &(dyn Fn() -> bool + Sync),
+    should_stop: &(dyn Fn() -> bool + Sync),
 ) -> Result<QueryEnd, Failure> {
-    follow(client, submit::submit(client, None, spec)?.0, timeout, rows, is_over)
+    follow(client, submit::submit(client, None, spec)?.0, timeout, rows, should_stop)
 }
 
 /// Like [`select`], for a query whose job is already submitted.
@@ -80,62 +81,55 @@ pub(super) fn follow(
     job: String,
     timeout: Duration,
     rows: &dyn RowConsumer,
-    is_over: &(dyn Fn() -> bool + Sync),
+    should_stop: &(dyn Fn() -> bool + Sync),
 ) -> Result<QueryEnd, Failure> {
     let query = Query { path: format!("/v1/streamkeeper/jobs/{job}/results"), job, next: AtomicU64::new(0) };
-    let ended = std::thread::scope(|scope| {
+    let outcome = std::thread::scope(|scope| {
         let (done, is_done) = channel::<()>();
-        let (beside, query) = (client.clone(), &query);
-        let keep = move || {
-            let mut heard = Instant::now();
-            while is_done.recv_timeout(CANCEL_POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                // The consumer may block for a long time.
-                if is_over() {
-                    return query.cancel(&beside);
-                }
-                if heard.elapsed() > timeout / HEARTBEATS_PER_TIMEOUT {
-                    heard = Instant::now();
-                    // Ignore a failed heartbeat: the next one may succeed.
-                    let _ = beside.get(&query.path(None, "&max-bytes=0"));
-                }
-            }
-        };
-        let kept = std::thread::Builder::new().name("query-alive".into()).spawn_scoped(scope, keep);
-        kept.map_err(|error| Failure::job(format!("cannot start a thread for the query: {error}")))?;
+        let (heartbeat_client, query) = (client.clone(), &query);
+        let heartbeat = move || query.send_heartbeats(&heartbeat_client, timeout, &is_done, should_stop);
+        let spawned = std::thread::Builder::new().name("query-alive".into()).spawn_scoped(scope, heartbeat);
+        spawned.map_err(|error| Failure::job(format!("cannot start a thread for the query: {error}")))?;
+
         let mut notices = NoticeLog::new(&query.job);
-        let ended = query.fetch(client, rows, is_over, &mut notices);
+        let outcome = query.fetch(client, rows, should_stop, &mut notices);
         drop(done);
-        if matches!(ended, Ok(QueryEnd::Finished)) {
+        if matches!(outcome, Ok(QueryEnd::Finished)) {
             notices.poll(client);
         }
-        ended
+        outcome
     });
-    if !matches!(ended, Ok(QueryEnd::Finished)) {
+    if !matches!(outcome, Ok(QueryEnd::Finished)) {
         query.cancel(client);
     }
-    ended
+    outcome
 }
 
 /// Logs each of the job's warnings once, as a local query does.
 struct NoticeLog {
     path: String,
-    polled: Instant,
+    last_poll: Instant,
     logged: BTreeSet<String>,
 }
 
 impl NoticeLog {
     fn new(job: &str) -> Self {
-        Self { path: format!("/v1/streamkeeper/jobs/{job}"), polled: Instant::now(), logged: BTreeSet::new() }
+        Self {
+            path: format!("/v1/streamkeeper/jobs/{job}"),
+            last_poll: Instant::now(),
+            logged: BTreeSet::new(),
+        }
     }
 
     fn poll(&mut self, client: &Client) {
-        self.polled = Instant::now();
+        self.last_poll = Instant::now();
         // If the JobManager is unreachable, the next request for rows reports it.
         let Ok(job) = client.get(&self.path) else { return };
-        for notice in array(&job, "notices") {
-            if self.logged.len() < submit::MAX_NOTICES && self.logged.insert(text(notice, "text").to_owned())
+        for notice in array_field(&job, "notices") {
+            if self.logged.len() < submit::MAX_NOTICES
+                && self.logged.insert(str_field(notice, "text").to_owned())
             {
-                tracing::warn!("{}", said(notice).trim_start_matches("warning: "));
+                tracing::warn!("{}", format_notice(notice).trim_start_matches("warning: "));
             }
         }
     }
@@ -149,9 +143,31 @@ struct Query {
 }
 
 impl Query {
-    fn path(&self, attempt: Option<u32>, more: &str) -> String {
+    fn path(&self, attempt: Option<u32>, extra_parameters: &str) -> String {
         let attempt = attempt.map(|attempt| format!("&attempt={attempt}")).unwrap_or_default();
-        format!("{}?from={}{attempt}{more}", self.path, self.next.load(Ordering::Relaxed))
+        format!("{}?from={}{attempt}{extra_parameters}", self.path, self.next.load(Ordering::Relaxed))
+    }
+
+    /// Sends heartbeats until `is_done` is disconnected. Cancels the job once `should_stop` returns true.
+    fn send_heartbeats(
+        &self,
+        client: &Client,
+        timeout: Duration,
+        is_done: &Receiver<()>,
+        should_stop: &dyn Fn() -> bool,
+    ) {
+        let mut last_heartbeat = Instant::now();
+        while is_done.recv_timeout(CANCEL_POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            // The consumer may block for a long time.
+            if should_stop() {
+                return self.cancel(client);
+            }
+            if last_heartbeat.elapsed() > timeout / HEARTBEATS_PER_TIMEOUT {
+                last_heartbeat = Instant::now();
+                // Ignore a failed heartbeat: the next one may succeed.
+                let _ = client.get(&self.path(None, "&max-bytes=0"));
+            }
+        }
     }
 
     /// Cancels the job unless it has ended.
@@ -175,62 +191,66 @@ impl Query {
         &self,
         client: &Client,
         rows: &dyn RowConsumer,
-        is_over: &(dyn Fn() -> bool + Sync),
+        should_stop: &(dyn Fn() -> bool + Sync),
         notices: &mut NoticeLog,
     ) -> Result<QueryEnd, Failure> {
         let (mut attempt, mut backoff) = (None, POLL_BACKOFF);
-        let (began, mut told) = (Instant::now(), false);
-        while !is_over() {
-            let answer: ResultsResponse = serde_json::from_value(client.get(&self.path(attempt, ""))?)
+        let (started_at, mut notice_printed) = (Instant::now(), false);
+        while !should_stop() {
+            let response: ResultsResponse = serde_json::from_value(client.get(&self.path(attempt, ""))?)
                 .map_err(|e| {
                     Failure::job(format!("cannot parse the JobManager's response with the query's rows: {e}"))
                 })?;
-            for batch in &answer.batches {
-                rows.rows(decode(batch)?).map_err(Failure::job)?;
+            for batch in &response.batches {
+                rows.rows(decode_batch(batch)?).map_err(Failure::job)?;
             }
-            self.next.store(answer.next, Ordering::Relaxed);
-            attempt = answer.attempt;
-            if answer.ended {
+            self.next.store(response.next, Ordering::Relaxed);
+            attempt = response.attempt;
+
+            if response.ended {
                 // Acknowledge the end of the results, so that the job finishes. If this fails, the job is
                 // cancelled later.
                 let _ = client.get(&self.path(attempt, ""));
                 return Ok(QueryEnd::Finished);
             }
-            if answer.state == "FAILED" || notices.polled.elapsed() >= NOTICE_POLL_INTERVAL {
+
+            if response.state == "FAILED" || notices.last_poll.elapsed() >= NOTICE_POLL_INTERVAL {
                 notices.poll(client);
             }
-            match answer.state.as_str() {
+            match response.state.as_str() {
                 "FAILED" => {
-                    let why = answer.error.unwrap_or_else(|| "the cause is unknown".into());
-                    return Err(Failure::job(format!("the query failed: {why}")));
+                    let cause = response.error.unwrap_or_else(|| "the cause is unknown".into());
+                    return Err(Failure::job(format!("the query failed: {cause}")));
                 }
-                state @ ("CANCELED" | "FINISHED") if !is_over() => {
-                    let how = if state == "CANCELED" { "cancelled" } else { "stopped" };
+                state @ ("CANCELED" | "FINISHED") if !should_stop() => {
+                    let verb = if state == "CANCELED" { "cancelled" } else { "stopped" };
                     return Err(Failure::job(format!(
-                        "the query was {how} before all its rows were fetched"
+                        "the query was {verb} before all its rows were fetched"
                     )));
                 }
                 _ => {}
             }
-            if !answer.batches.is_empty() {
+
+            if !response.batches.is_empty() {
                 backoff.reset();
                 continue;
             }
-            if let (Some(problem), false) =
-                (answer.problems.first(), told || began.elapsed() < WAIT_NOTICE_DELAY)
+            if let Some(problem) = response.problems.first()
+                && !notice_printed
+                && started_at.elapsed() >= WAIT_NOTICE_DELAY
             {
-                told = true;
-                crate::output::screen::tell(&format!("Waiting: {problem}"));
+                notice_printed = true;
+                crate::output::screen::print_message(&format!("Waiting: {problem}"));
             }
             std::thread::sleep(backoff.next_delay());
         }
-        Ok(QueryEnd::Early)
+        Ok(QueryEnd::StoppedEarly)
     }
 }
 
-fn decode(batch: &str) -> Result<RecordBatch, Failure> {
-    let damaged =
+fn decode_batch(batch: &str) -> Result<RecordBatch, Failure> {
+    let corrupt =
         |reason: String| Failure::job(format!("the JobManager's response contains corrupt rows: {reason}"));
-    let bytes = STANDARD.decode(batch).map_err(|e| damaged(e.to_string()))?;
-    <RecordBatch as Batch>::decode(&bytes).map_err(|e| damaged(e.to_string()))
+    let bytes = STANDARD.decode(batch).map_err(|e| corrupt(e.to_string()))?;
+    <RecordBatch as Batch>::decode(&bytes).map_err(|e| corrupt(e.to_string()))
 }

@@ -17,7 +17,7 @@ use streamkeeper_sql::session::{PlannedJob, Session};
 
 use super::analyze::analyze;
 use super::client::Client;
-use super::jobs::{number, text};
+use super::jobs::{int_field, str_field};
 use super::query::{self, QueryEnd};
 use super::submit::Submission;
 use super::{ClusterTarget, catalog, submit};
@@ -31,14 +31,14 @@ pub(crate) struct RemoteCluster {
 }
 
 impl RemoteCluster {
-    /// Connects to the cluster at this address. `given_up` is set when the user interrupts the wait.
+    /// Connects to the cluster at this address. `interrupted` is set when the user interrupts the wait.
     pub(crate) fn new(
         address: &str,
         session: &mut Session,
-        given_up: Arc<AtomicBool>,
+        interrupted: Arc<AtomicBool>,
     ) -> Result<Self, Failure> {
         let target = ClusterTarget { jobmanager: Some(address.to_owned()), set: Vec::new(), json: false };
-        let client = Client::new(&target, session.config())?.until(given_up);
+        let client = Client::new(&target, session.config())?.with_interrupt_flag(interrupted);
         let directory = std::env::current_dir()
             .map_err(|e| Failure::job(format!("cannot determine the current directory: {e}")))?;
         session.set_base_directory(directory.clone());
@@ -54,9 +54,9 @@ impl RemoteCluster {
         execute: impl FnOnce(&mut Session) -> Result<T, E>,
     ) -> Result<T, E> {
         let loaded = catalog::load(&self.client, session)?;
-        let done = execute(session)?;
+        let result = execute(session)?;
         catalog::store(&loaded, &self.client, session)?;
-        Ok(done)
+        Ok(result)
     }
 
     /// Submits the job planned from these statements, and returns its id.
@@ -67,22 +67,22 @@ impl RemoteCluster {
         session: &Session,
     ) -> Result<String, Failure> {
         let submission = Submission::new(job, statements, session, &self.directory);
-        submission.tell(&self.client, true)?;
+        submission.print_notices(&self.client, true)?;
         submit::submit(&self.client, None, &submission.spec).map(|(id, _)| id)
     }
 
-    /// Runs a query on the cluster and passes its rows to `rows`, until it ends or `is_over` returns true.
-    /// Another thread also polls `is_over`, even while `rows` blocks.
+    /// Runs a query on the cluster and passes its rows to `rows`, until it ends or `should_stop` returns
+    /// true. Another thread also polls `should_stop`, even while `rows` blocks.
     pub(crate) fn select(
         &self,
         job: PlannedJob,
         text: &str,
         session: &Session,
         rows: &dyn RowConsumer,
-        is_over: &(dyn Fn() -> bool + Sync),
+        should_stop: &(dyn Fn() -> bool + Sync),
     ) -> Result<QueryEnd, Failure> {
         let spec = self.query_spec(job, text, session);
-        query::select(&self.client, &spec, session.config().job().client_timeout, rows, is_over)
+        query::select(&self.client, &spec, session.config().job().client_timeout, rows, should_stop)
     }
 
     /// Runs an `EXPLAIN ANALYZE` job on the cluster and reports its per-operator metrics.
@@ -91,11 +91,11 @@ impl RemoteCluster {
         job: PlannedJob,
         text: &str,
         session: &Session,
-        is_over: &dyn Fn() -> bool,
+        should_stop: &dyn Fn() -> bool,
     ) -> Result<String, Failure> {
         let mut spec = self.query_spec(job, text, session);
         spec.configuration.insert("execution.checkpointing.interval".into(), "1 s".into());
-        analyze(&self.client, &spec, is_over)
+        analyze(&self.client, &spec, should_stop)
     }
 
     fn query_spec(&self, job: PlannedJob, text: &str, session: &Session) -> JobSpec {
@@ -104,15 +104,15 @@ impl RemoteCluster {
         spec
     }
 
-    /// Id, name, state and start of each job.
+    /// Returns the id, name, state and start time of each job.
     pub(crate) fn jobs(&self) -> Result<Vec<[String; 4]>, Failure> {
         let overview = self.client.get("/jobs/overview")?;
         let jobs = overview.get("jobs").and_then(Value::as_array);
         let mut jobs: Vec<&Value> = jobs.into_iter().flatten().collect();
-        jobs.sort_by_key(|job| number(job, "start-time"));
+        jobs.sort_by_key(|job| int_field(job, "start-time"));
         let row = |job: &&Value| {
-            let [id, name, state] = ["jid", "name", "state"].map(|key| text(job, key).to_owned());
-            [id, name, state, time(number(job, "start-time"))]
+            let [id, name, state] = ["jid", "name", "state"].map(|key| str_field(job, key).to_owned());
+            [id, name, state, time(int_field(job, "start-time"))]
         };
         Ok(jobs.iter().map(row).collect())
     }

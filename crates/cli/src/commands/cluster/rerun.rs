@@ -17,7 +17,7 @@ processed twice. Without a checkpoint, the job starts as it did originally. To c
 `streamkeeper run --from-savepoint` with the checkpoint that `streamkeeper info` shows.")]
 pub(crate) struct RerunArgs {
     /// The ID of a failed or cancelled job, or a unique prefix.
-    #[arg(value_name = "JOB", value_parser = super::job_ids::beginning)]
+    #[arg(value_name = "JOB", value_parser = super::job_ids::parse_prefix)]
     job: String,
     #[command(flatten)]
     target: ClusterTarget,
@@ -26,15 +26,15 @@ pub(crate) struct RerunArgs {
 /// Runs a job again from its latest checkpoint.
 pub(crate) fn rerun(args: &RerunArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
-    let job = client.job(&args.job)?;
+    let job = client.resolve_job_id(&args.job)?;
     // A client-generated id makes the request safe to retry after a failover.
     let body = json!({ "id": JobId::random().to_string() });
-    let answer = client.post(&format!("/v1/streamkeeper/jobs/{job}/rerun"), &body)?;
+    let response = client.post(&format!("/v1/streamkeeper/jobs/{job}/rerun"), &body)?;
     if args.target.json {
-        return print(&format!("{answer}\n"));
+        return print(&format!("{response}\n"));
     }
-    let id = answer["jobid"].as_str().unwrap_or_default();
-    let from = answer.get("from").and_then(Value::as_str);
+    let id = response["jobid"].as_str().unwrap_or_default();
+    let from = response.get("from").and_then(Value::as_str);
     let from = from.map_or_else(
         || "It starts from the beginning: there was no checkpoint.".to_owned(),
         |from| format!("It resumes from {from}"),

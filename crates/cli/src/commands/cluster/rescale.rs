@@ -25,7 +25,7 @@ in memory; only the rest is read from the checkpoint. The job keeps its ID, and 
 processed twice. If there are too few free slots, the job runs unchanged until there are enough.")]
 pub(crate) struct RescaleArgs {
     /// The job ID, or a unique prefix.
-    #[arg(value_name = "JOB", value_parser = super::job_ids::beginning)]
+    #[arg(value_name = "JOB", value_parser = super::job_ids::parse_prefix)]
     job: String,
     /// The new parallelism.
     #[arg(short, long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=32_768))]
@@ -40,63 +40,75 @@ pub(crate) struct RescaleArgs {
 /// Changes the parallelism of a job.
 pub(crate) fn rescale(args: &RescaleArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
-    let job = client.job(&args.job)?;
+    let job = client.resolve_job_id(&args.job)?;
     let requirements = format!("/jobs/{job}/resource-requirements");
-    let known = client.get(&requirements)?;
-    let bounds = |known: &Value| {
-        let lower = known["parallelism"]["lowerBound"].as_u64().unwrap_or(1).min(args.parallelism.into());
+    let current = client.get(&requirements)?;
+    let bounds = |current: &Value| {
+        let lower = current["parallelism"]["lowerBound"].as_u64().unwrap_or(1).min(args.parallelism.into());
         json!({ "parallelism": { "lowerBound": lower, "upperBound": args.parallelism } })
     };
-    let wanted: Map<String, Value> = known
+    let requested: Map<String, Value> = current
         .as_object()
         .into_iter()
         .flatten()
-        .map(|(vertex, known)| (vertex.clone(), bounds(known)))
+        .map(|(vertex, current)| (vertex.clone(), bounds(current)))
         .collect();
-    let began = Instant::now();
-    client.put(&requirements, &Value::Object(wanted))?;
+
+    let started_at = Instant::now();
+    client.put(&requirements, &Value::Object(requested))?;
     if !args.detached {
-        wait(&client, args, &job, began)?;
+        wait_for_parallelism(&client, args, &job, started_at)?;
     }
+
     if args.target.json {
         return print(&format!("{}\n", json!({ "jobid": job, "parallelism": args.parallelism })));
     }
-    let so = if args.detached { "will run" } else { "runs" };
-    print(&format!("Job {job} {so} at parallelism {}.\n", args.parallelism))
+    let verb = if args.detached { "will run" } else { "runs" };
+    print(&format!("Job {job} {verb} at parallelism {}.\n", args.parallelism))
 }
 
 /// Waits until the job runs at the parallelism that was asked for.
-fn wait(client: &Client, args: &RescaleArgs, id: &str, began: Instant) -> Result<(), Failure> {
-    let mut told = false;
-    let waiting = WaitIndicator::for_what("Rescaling", args.target.json);
+fn wait_for_parallelism(
+    client: &Client,
+    args: &RescaleArgs,
+    id: &str,
+    started_at: Instant,
+) -> Result<(), Failure> {
+    let mut notice_printed = false;
+    let indicator = WaitIndicator::start("Rescaling", args.target.json);
     loop {
         let job = client.get(&format!("/v1/streamkeeper/jobs/{id}"))?;
         match job.get("state").and_then(Value::as_str).unwrap_or_default() {
             state @ ("FINISHED" | "CANCELED" | "FAILED") => {
                 return Err(Failure::job(format!("job {id} has ended in the meantime: {state}")));
             }
-            _ if runs_at(&job, args.parallelism) => return Ok(()),
+            _ if runs_at_parallelism(&job, args.parallelism) => return Ok(()),
             _ => {}
         }
-        if !told && began.elapsed() > WAIT_NOTICE_DELAY {
-            told = true;
+
+        if !notice_printed && started_at.elapsed() > WAIT_NOTICE_DELAY {
+            notice_printed = true;
             let problem = job["problems"].as_array().and_then(|problems| problems.first()?.as_str());
-            let waits = problem.unwrap_or("waiting for a checkpoint");
-            let waits = &format!("Job {id}: {waits}. Interrupting this command does not cancel the rescale.");
+            let message = problem.unwrap_or("waiting for a checkpoint");
+            let message =
+                &format!("Job {id}: {message}. Interrupting this command does not cancel the rescale.");
             // Progress messages go to standard error.
-            if waiting.is_shown() { waiting.say(waits) } else { eprintln!("{waits}") }
+            if indicator.is_shown() { indicator.set_message(message) } else { eprintln!("{message}") }
         }
-        savepoint::show_progress(client, &format!("/jobs/{id}"), &waiting);
+        savepoint::show_progress(client, &format!("/jobs/{id}"), &indicator);
         std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-fn runs_at(job: &Value, parallelism: u32) -> bool {
+fn runs_at_parallelism(job: &Value, parallelism: u32) -> bool {
     let vertices = || job.get("vertices").and_then(Value::as_array).into_iter().flatten();
-    let subtasks =
-        || vertices().flat_map(|v| v.get("subtasks").and_then(Value::as_array).into_iter().flatten());
-    let begun = |s: &Value| matches!(s.get("state").and_then(Value::as_str), Some("RUNNING" | "FINISHED"));
+    let subtasks = || {
+        vertices().flat_map(|vertex| vertex.get("subtasks").and_then(Value::as_array).into_iter().flatten())
+    };
+    let has_started = |subtask: &Value| {
+        matches!(subtask.get("state").and_then(Value::as_str), Some("RUNNING" | "FINISHED"))
+    };
     job.get("parallelism").and_then(Value::as_u64) == Some(u64::from(parallelism))
         && subtasks().next().is_some()
-        && subtasks().all(begun)
+        && subtasks().all(has_started)
 }

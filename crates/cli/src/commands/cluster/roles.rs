@@ -70,19 +70,19 @@ pub(crate) struct StandaloneArgs {
 /// Runs a JobManager until a termination signal arrives.
 pub(crate) fn job_manager(args: &RoleArgs) -> Result<(), Failure> {
     let config = configuration(&args.set)?;
-    run(|| ClusterProcess::job_manager(&config, &planner))
+    run_until_signal(|| ClusterProcess::job_manager(&config, &planner))
 }
 
 /// Runs a TaskManager until a termination signal arrives.
 pub(crate) fn task_manager(args: &RoleArgs) -> Result<(), Failure> {
     let config = configuration(&args.set)?;
-    run(|| ClusterProcess::task_manager(&config, &planner))
+    run_until_signal(|| ClusterProcess::task_manager(&config, &planner))
 }
 
 /// Runs a whole cluster in this process until a termination signal arrives.
 pub(crate) fn standalone(args: &StandaloneArgs) -> Result<(), Failure> {
     let config = configuration(&args.role.set)?;
-    run(|| {
+    run_until_signal(|| {
         if args.hosts.is_empty() {
             return ClusterProcess::standalone(config, &args.data_dir, args.zookeeper_port, &planner);
         }
@@ -91,26 +91,27 @@ pub(crate) fn standalone(args: &StandaloneArgs) -> Result<(), Failure> {
     })
 }
 
-pub(super) fn planner(config: &Config, leads: bool) -> Arc<dyn Planner> {
-    Arc::new(if leads {
+pub(super) fn planner(config: &Config, is_job_manager: bool) -> Arc<dyn Planner> {
+    Arc::new(if is_job_manager {
         SqlPlanner::of_job_manager(config.clone(), examine)
     } else {
         SqlPlanner::of_task_manager(config.clone(), examine)
     })
 }
 
-pub(super) fn failure(error: Error) -> Failure {
+pub(super) fn to_failure(error: Error) -> Failure {
     match error {
         Error::Configuration(reason) => Failure::usage(reason),
         Error::Failed(reason) => Failure::job(reason),
     }
 }
 
-fn run(start: impl FnOnce() -> Result<ClusterProcess, Error>) -> Result<(), Failure> {
-    let stopped = on_signal().map_err(failure)?;
-    let process = start().map_err(failure)?;
-    let door = process.handle().zip(process.security());
-    let served = door
+fn run_until_signal(start: impl FnOnce() -> Result<ClusterProcess, Error>) -> Result<(), Failure> {
+    let stopped = on_signal().map_err(to_failure)?;
+    let process = start().map_err(to_failure)?;
+
+    let job_manager = process.handle().zip(process.security());
+    let served = job_manager
         .map_or(Ok(None), |(handle, security)| postgres::serve(process.config(), handle, security))
         .map(|server| {
             let port =
@@ -119,5 +120,5 @@ fn run(start: impl FnOnce() -> Result<ClusterProcess, Error>) -> Result<(), Fail
             // A closed channel also means shutdown.
             let _ = stopped.recv();
         });
-    served.and(process.stop()).map_err(failure)
+    served.and(process.stop()).map_err(to_failure)
 }

@@ -46,7 +46,7 @@ enum SavepointCommand {
 #[derive(Args, Debug)]
 struct TriggerSavepointArgs {
     /// The job ID, or a unique prefix.
-    #[arg(value_name = "JOB", required = true, value_parser = super::job_ids::beginning)]
+    #[arg(value_name = "JOB", required = true, value_parser = super::job_ids::parse_prefix)]
     job: Option<String>,
     /// The directory for the savepoint [default: the job's execution.checkpointing.savepoint-dir].
     #[arg(value_name = "DIR")]
@@ -74,7 +74,7 @@ With --drain, all event-time windows fire first, and a resumed job treats later 
 job that you will not resume.")]
 pub(crate) struct StopArgs {
     /// The job ID, or a unique prefix.
-    #[arg(value_name = "JOB", value_parser = super::job_ids::beginning)]
+    #[arg(value_name = "JOB", value_parser = super::job_ids::parse_prefix)]
     job: String,
     /// Take a savepoint. This is always done, so the flag has no effect.
     #[arg(long)]
@@ -93,7 +93,7 @@ pub(crate) struct StopArgs {
 #[derive(Args, Debug)]
 pub(crate) struct CheckpointArgs {
     /// The job ID, or a unique prefix.
-    #[arg(value_name = "JOB", value_parser = super::job_ids::beginning)]
+    #[arg(value_name = "JOB", value_parser = super::job_ids::parse_prefix)]
     job: String,
     #[command(flatten)]
     target: ClusterTarget,
@@ -107,12 +107,17 @@ pub(crate) fn savepoint(args: &SavepointArgs) -> Result<(), Failure> {
         None => {
             let take = &args.take;
             let client = Client::new(&take.target, &configuration(&take.target.set)?)?;
-            let path = format!("/jobs/{}/savepoints", client.job(take.job.as_deref().unwrap_or_default())?);
-            let body = json!({ "target-directory": absolute(take.directory.as_deref())? });
-            let waiting = WaitIndicator::for_what("Savepoint", take.target.json);
-            let done = operation(&client, &path, &path, body, &waiting)?;
-            drop(waiting);
-            show(&take.target, &done, || format!("Savepoint completed. Path: {}\n", location(&done)))
+            let path = format!(
+                "/jobs/{}/savepoints",
+                client.resolve_job_id(take.job.as_deref().unwrap_or_default())?
+            );
+            let body = json!({ "target-directory": optional_absolute_path(take.directory.as_deref())? });
+            let indicator = WaitIndicator::start("Savepoint", take.target.json);
+            let result = run_async_operation(&client, &path, &path, body, &indicator)?;
+            drop(indicator);
+            print_result(&take.target, &result, || {
+                format!("Savepoint completed. Path: {}\n", location(&result))
+            })
         }
     }
 }
@@ -120,54 +125,60 @@ pub(crate) fn savepoint(args: &SavepointArgs) -> Result<(), Failure> {
 /// Ends a job with a savepoint.
 pub(crate) fn stop(args: &StopArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
-    let job = client.job(&args.job)?;
-    let of_job = |what: &str| format!("/jobs/{job}/{what}");
-    let body = json!({ "targetDirectory": absolute(args.savepoint_path.as_deref())?, "drain": args.drain });
-    let waiting = WaitIndicator::for_what(if args.drain { "Draining" } else { "Stopping" }, args.target.json);
-    let done = operation(&client, &of_job("stop"), &of_job("savepoints"), body, &waiting)?;
-    drop(waiting);
-    show(&args.target, &done, || format!("Job {job} has finished. Savepoint: {}\n", location(&done)))
+    let job = client.resolve_job_id(&args.job)?;
+    let job_path = |action: &str| format!("/jobs/{job}/{action}");
+    let body = json!({ "targetDirectory": optional_absolute_path(args.savepoint_path.as_deref())?, "drain": args.drain });
+    let indicator = WaitIndicator::start(if args.drain { "Draining" } else { "Stopping" }, args.target.json);
+    let result = run_async_operation(&client, &job_path("stop"), &job_path("savepoints"), body, &indicator)?;
+    drop(indicator);
+    print_result(&args.target, &result, || {
+        format!("Job {job} has finished. Savepoint: {}\n", location(&result))
+    })
 }
 
 /// Takes a checkpoint.
 pub(crate) fn checkpoint(args: &CheckpointArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
-    let job = client.job(&args.job)?;
+    let job = client.resolve_job_id(&args.job)?;
     let path = format!("/jobs/{job}/checkpoints");
-    let waiting = WaitIndicator::for_what("Checkpoint", args.target.json);
-    let done = operation(&client, &path, &path, json!({}), &waiting)?;
-    drop(waiting);
-    let id = done.get("checkpointId").and_then(Value::as_u64).unwrap_or_default();
-    show(&args.target, &done, || format!("Checkpoint {id} of job {job} completed.\n"))
+    let indicator = WaitIndicator::start("Checkpoint", args.target.json);
+    let result = run_async_operation(&client, &path, &path, json!({}), &indicator)?;
+    drop(indicator);
+    let id = result.get("checkpointId").and_then(Value::as_u64).unwrap_or_default();
+    print_result(&args.target, &result, || format!("Checkpoint {id} of job {job} completed.\n"))
 }
 
 fn dispose(args: &DisposeArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
     let path = "/savepoint-disposal";
-    let waiting = WaitIndicator::for_what("Deleting", args.target.json);
-    let body = json!({ "savepoint-path": absolute(Some(&args.path))? });
-    let done = operation(&client, path, path, body, &waiting)?;
-    drop(waiting);
-    show(&args.target, &done, || format!("Savepoint {} was deleted.\n", args.path.display()))
+    let indicator = WaitIndicator::start("Deleting", args.target.json);
+    let body = json!({ "savepoint-path": optional_absolute_path(Some(&args.path))? });
+    let result = run_async_operation(&client, path, path, body, &indicator)?;
+    drop(indicator);
+    print_result(&args.target, &result, || format!("Savepoint {} was deleted.\n", args.path.display()))
 }
 
-fn show(target: &ClusterTarget, done: &Value, text: impl FnOnce() -> String) -> Result<(), Failure> {
-    print(&if target.json { format!("{done}\n") } else { text() })
+fn print_result(
+    target: &ClusterTarget,
+    result: &Value,
+    text: impl FnOnce() -> String,
+) -> Result<(), Failure> {
+    print(&if target.json { format!("{result}\n") } else { text() })
 }
 
 /// The savepoint's location, without Flink's `file:` prefix.
-fn location(done: &Value) -> &str {
-    let location = done.get("location").and_then(Value::as_str).unwrap_or_default();
+fn location(result: &Value) -> &str {
+    let location = result.get("location").and_then(Value::as_str).unwrap_or_default();
     location.strip_prefix("file:").unwrap_or(location)
 }
 
 /// Makes a path absolute, because the cluster's processes have a different working directory.
-pub(super) fn absolute(path: Option<&Path>) -> Result<Option<PathBuf>, Failure> {
-    path.map(whole).transpose()
+pub(super) fn optional_absolute_path(path: Option<&Path>) -> Result<Option<PathBuf>, Failure> {
+    path.map(absolute_path).transpose()
 }
 
 /// Converts a path or `file:` URI to an absolute path.
-pub(super) fn whole(path: &Path) -> Result<PathBuf, Failure> {
+pub(super) fn absolute_path(path: &Path) -> Result<PathBuf, Failure> {
     let text = path.to_string_lossy();
     // The server validates URIs with other schemes.
     if foreign_scheme(&text).is_some() {
@@ -178,15 +189,15 @@ pub(super) fn whole(path: &Path) -> Result<PathBuf, Failure> {
 }
 
 /// Triggers an asynchronous operation and waits for it to complete.
-pub(super) fn operation(
+pub(super) fn run_async_operation(
     client: &Client,
     path: &str,
-    looked_at: &str,
+    status_path: &str,
     mut body: Value,
-    waiting: &WaitIndicator,
+    indicator: &WaitIndicator,
 ) -> Result<Value, Failure> {
-    let job = looked_at.strip_suffix("/savepoints").or(looked_at.strip_suffix("/checkpoints"));
-    let begun = match job {
+    let job = status_path.strip_suffix("/savepoints").or(status_path.strip_suffix("/checkpoints"));
+    let accepted = match job {
         // A client-generated trigger id makes retries idempotent.
         Some(_) => {
             body["triggerId"] = JobId::random().to_string().into();
@@ -194,27 +205,28 @@ pub(super) fn operation(
         }
         None => client.post_once(path, &body)?,
     };
-    let id = begun.get("request-id").and_then(Value::as_str).unwrap_or_default();
-    let path = format!("{looked_at}/{id}");
+
+    let id = accepted.get("request-id").and_then(Value::as_str).unwrap_or_default();
+    let path = format!("{status_path}/{id}");
     loop {
-        let shown = client.find(&path)?.ok_or_else(|| Failure::job(lost(job)))?;
-        if shown.pointer("/status/id").and_then(Value::as_str) == Some("COMPLETED") {
-            let done = shown.get("operation").cloned().unwrap_or_default();
-            return match done.pointer("/failure-cause/stack-trace").and_then(Value::as_str) {
+        let status = client.find(&path)?.ok_or_else(|| Failure::job(unknown_outcome_message(job)))?;
+        if status.pointer("/status/id").and_then(Value::as_str) == Some("COMPLETED") {
+            let result = status.get("operation").cloned().unwrap_or_default();
+            return match result.pointer("/failure-cause/stack-trace").and_then(Value::as_str) {
                 Some(reason) => Err(Failure::job(reason)),
-                None => Ok(done),
+                None => Ok(result),
             };
         }
         if let Some(job) = job {
-            show_progress(client, job, waiting);
+            show_progress(client, job, indicator);
         }
         std::thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// The advice for an operation whose outcome is unknown. Only the leader that started it tracks it.
-fn lost(job: Option<&str>) -> String {
-    let next = match job.and_then(|job| job.strip_prefix("/jobs/")) {
+fn unknown_outcome_message(job: Option<&str>) -> String {
+    let advice = match job.and_then(|job| job.strip_prefix("/jobs/")) {
         Some(job) => format!(
             "check with `streamkeeper info {job}` whether the job is running, and with `streamkeeper \
              events {job}` whether a savepoint was completed; if not, retry. A savepoint without a \
@@ -224,23 +236,23 @@ fn lost(job: Option<&str>) -> String {
     };
     format!(
         "the leading JobManager has changed, and the new one does not know the outcome of this \
-         request: {next}"
+         request: {advice}"
     )
 }
 
 /// Shows the progress of a job's checkpoint or savepoint, if the indicator is visible.
-pub(super) fn show_progress(client: &Client, job: &str, waiting: &WaitIndicator) {
-    if !waiting.is_shown() {
+pub(super) fn show_progress(client: &Client, job: &str, indicator: &WaitIndicator) {
+    if !indicator.is_shown() {
         return;
     }
-    let Ok(shown) = client.get(&format!("{job}/checkpoints")) else { return };
-    let Some(latest) = shown.pointer("/history/0") else { return };
+    let Ok(status) = client.get(&format!("{job}/checkpoints")) else { return };
+    let Some(latest) = status.pointer("/history/0") else { return };
     let number = |key: &str| latest.get(key).and_then(Value::as_u64).unwrap_or_default();
     if latest.get("status").and_then(Value::as_str) == Some("IN_PROGRESS") {
-        let of =
+        let kind =
             if latest.get("is_savepoint") == Some(&Value::Bool(true)) { "Savepoint" } else { "Checkpoint" };
-        waiting.say(format!(
-            "{of} {}: {} of {} subtasks, {} KiB",
+        indicator.set_message(format!(
+            "{kind} {}: {} of {} subtasks, {} KiB",
             number("id"),
             number("num_acknowledged_subtasks"),
             number("num_subtasks"),
@@ -259,18 +271,18 @@ mod tests {
     use super::*;
 
     /// Starts a mock JobManager that sends these responses in order.
-    fn job_manager(answers: &'static [(&str, &str)]) -> String {
+    fn mock_job_manager(responses: &'static [(&str, &str)]) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let address = listener.local_addr().expect("an address").to_string();
         std::thread::spawn(move || {
-            for (status, body) in answers {
+            for (status, body) in responses {
                 let (mut stream, _) = listener.accept().expect("a client");
                 let (mut request, mut byte) = (Vec::new(), [0]);
-                let is_whole = |request: &[u8]| match request.starts_with(b"GET") {
+                let is_complete = |request: &[u8]| match request.starts_with(b"GET") {
                     true => request.ends_with(b"\r\n\r\n"),
                     false => request.ends_with(b"}"),
                 };
-                while !is_whole(&request) && stream.read(&mut byte).expect("a request") == 1 {
+                while !is_complete(&request) && stream.read(&mut byte).expect("a request") == 1 {
                     request.push(byte[0]);
                 }
                 let length = body.len();
@@ -286,16 +298,18 @@ mod tests {
 
     #[test]
     fn operation_unknown_to_the_new_leader_fails_with_advice() {
-        let answers = &[
+        let responses = &[
             ("503 Service Unavailable", r#"{"errors": ["nobody leads"]}"#),
             ("202 Accepted", r#"{"request-id": "ab"}"#),
             ("404 Not Found", r#"{"errors": ["Operation not found"]}"#),
         ];
-        let target = ClusterTarget { jobmanager: Some(job_manager(answers)), set: Vec::new(), json: true };
+        let target =
+            ClusterTarget { jobmanager: Some(mock_job_manager(responses)), set: Vec::new(), json: true };
         let client = Client::new(&target, &Config::default()).expect("an address");
-        let waiting = WaitIndicator::for_what("Savepoint", true);
+        let indicator = WaitIndicator::start("Savepoint", true);
         let path = "/jobs/cd/savepoints";
-        let failure = operation(&client, path, path, json!({}), &waiting).expect_err("it is lost");
+        let failure =
+            run_async_operation(&client, path, path, json!({}), &indicator).expect_err("it is lost");
         assert_eq!(failure.code, 1);
         assert!(failure.message.contains("the leading JobManager has changed"), "{}", failure.message);
         assert!(failure.message.contains("`streamkeeper events cd`"), "{}", failure.message);

@@ -18,7 +18,7 @@ use streamkeeper_dataflow::state::{Frame, StateKind, StateSegment};
 use streamkeeper_formats::encode::{RowEncoder, TextForm, columns_of};
 
 use crate::Failure;
-use crate::output::print_as_it_is;
+use crate::output::print_verbatim;
 
 /// The name of the window aggregation state. Its windows are dropped whole when they end, which an
 /// incremental checkpoint does not record per row.
@@ -32,8 +32,8 @@ pub(super) fn print_rows(
     state: Option<&str>,
     form: TextForm,
 ) -> Result<(), Failure> {
-    let operators = operators(storage, manifest)?;
-    let uid = operator_of(manifest, &operators, operator)?;
+    let operators = states_with_rows(storage, manifest)?;
+    let uid = select_operator(manifest, &operators, operator)?;
     let mut states = operators.get(uid).cloned().unwrap_or_default();
     let names = states.iter().copied().collect::<Vec<_>>().join(", ");
     let name = match (state, states.len()) {
@@ -46,10 +46,12 @@ pub(super) fn print_rows(
         (Some(name), _) => states.take(name),
     }
     .ok_or_else(|| Failure::usage(format!("{uid} has no such state; it has {names}")))?;
-    let mut shown: Option<(SchemaRef, Vec<usize>, RowEncoder)> = None;
+
+    let mut output: Option<(SchemaRef, Vec<usize>, RowEncoder)> = None;
     let fail = |e: &dyn std::fmt::Display| Failure::job(format!("state {name} of {uid}: {e}"));
-    let of_operator = |of: &&StateEntry| of.kind == StateKind::Keyed && of.uid == uid;
-    let entries: Vec<&StateEntry> = manifest.states.iter().filter(of_operator).collect();
+    let belongs_to_operator =
+        |candidate: &&StateEntry| candidate.kind == StateKind::Keyed && candidate.uid == uid;
+    let entries: Vec<&StateEntry> = manifest.states.iter().filter(belongs_to_operator).collect();
     // A key's rows in a later delta replace its earlier rows.
     let layers: BTreeSet<u64> = entries.iter().map(|entry| entry.layer).collect();
     if name == WINDOW_STATE && layers.len() > 1 {
@@ -58,33 +60,36 @@ pub(super) fn print_rows(
              recently. A savepoint contains only open windows"
         );
     }
-    let mut later = SupersededKeys::default();
+
+    let mut superseded = SupersededKeys::default();
     for layer in layers.iter().rev() {
-        let mut own = Vec::new();
+        let mut layer_keys = Vec::new();
         for entry in entries.iter().filter(|entry| entry.layer == *layer) {
-            let is_meant = entry.name == name;
+            let is_selected = entry.name == name;
             // Other states matter only for their keys. Watermarks and access times are not rows, and have
             // none.
-            if !is_meant && (*layer == 0 || entry.keys.is_empty()) {
+            if !is_selected && (*layer == 0 || entry.keys.is_empty()) {
                 continue;
             }
-            for part in storage.parts(manifest, |of| std::ptr::eq(of, *entry)) {
+            for part in storage.parts(manifest, |candidate| std::ptr::eq(candidate, *entry)) {
                 for (_, bytes) in part.map_err(Failure::usage)?.frames {
                     let mut rows = RecordBatch::decode(&bytes).map_err(|e| fail(&e))?;
                     if !entry.keys.is_empty() && layers.len() > 1 {
-                        let keys = later.of(&rows, &entry.keys).map_err(|e| fail(&e))?;
-                        let stays: BooleanArray =
-                            keys.iter().map(|key| Some(!later.known.contains(key))).collect();
-                        rows = filter_record_batch(&rows, &stays).map_err(|e| fail(&e))?;
-                        own.extend(keys.into_iter().filter(|_| *layer > 0));
+                        let keys = superseded.encode_keys(&rows, &entry.keys).map_err(|e| fail(&e))?;
+                        let is_current: BooleanArray =
+                            keys.iter().map(|key| Some(!superseded.keys.contains(key))).collect();
+                        rows = filter_record_batch(&rows, &is_current).map_err(|e| fail(&e))?;
+                        if *layer > 0 {
+                            layer_keys.extend(keys);
+                        }
                     }
-                    if is_meant && rows.num_rows() > 0 {
-                        show(&rows, &mut shown, form)?;
+                    if is_selected && rows.num_rows() > 0 {
+                        print_batch(&rows, &mut output, form)?;
                     }
                 }
             }
         }
-        later.known.extend(own);
+        superseded.keys.extend(layer_keys);
     }
     Ok(())
 }
@@ -93,12 +98,12 @@ pub(super) fn print_rows(
 #[derive(Default)]
 struct SupersededKeys {
     converter: Option<RowConverter>,
-    known: HashSet<Box<[u8]>>,
+    keys: HashSet<Box<[u8]>>,
 }
 
 impl SupersededKeys {
     /// Encodes each row's key as bytes that can be compared for equality.
-    fn of(&mut self, rows: &RecordBatch, keys: &[usize]) -> Result<Vec<Box<[u8]>>, ArrowError> {
+    fn encode_keys(&mut self, rows: &RecordBatch, keys: &[usize]) -> Result<Vec<Box<[u8]>>, ArrowError> {
         let columns = rows.project(keys)?.columns().to_vec();
         let converter = match &mut self.converter {
             Some(converter) => converter,
@@ -112,33 +117,37 @@ impl SupersededKeys {
 }
 
 /// Prints rows, preceded by a header when the columns change.
-fn show(
+fn print_batch(
     rows: &RecordBatch,
-    shown: &mut Option<(SchemaRef, Vec<usize>, RowEncoder)>,
+    output: &mut Option<(SchemaRef, Vec<usize>, RowEncoder)>,
     form: TextForm,
 ) -> Result<(), Failure> {
     let mut text = Vec::new();
-    if shown.as_ref().is_none_or(|(schema, ..)| *schema != rows.schema()) {
-        let (places, mut encoder) = encoder(&rows.schema(), form)?;
-        if shown.is_none() {
+    if output.as_ref().is_none_or(|(schema, ..)| *schema != rows.schema()) {
+        let (projection, mut encoder) = projection_and_encoder(&rows.schema(), form)?;
+        if output.is_none() {
             encoder.begin(&mut text).map_err(Failure::job)?;
         }
-        *shown = Some((rows.schema(), places, encoder));
+        *output = Some((rows.schema(), projection, encoder));
     }
-    let Some((_, places, encoder)) = shown else { return Ok(()) };
-    let rows = rows.project(places).map_err(Failure::job)?;
+
+    let Some((_, projection, encoder)) = output else { return Ok(()) };
+    let rows = rows.project(projection).map_err(Failure::job)?;
     encoder.encode(&rows, &mut text).map_err(Failure::job)?;
-    print_as_it_is(&String::from_utf8_lossy(&text))
+    print_verbatim(&String::from_utf8_lossy(&text))
 }
 
 /// The names of each operator's states that have rows.
 type OperatorStates<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 
 /// Lists each operator's states that hold rows. A state's first part determines its format.
-fn operators<'a>(storage: &CheckpointStorage, manifest: &'a Manifest) -> Result<OperatorStates<'a>, Failure> {
+fn states_with_rows<'a>(
+    storage: &CheckpointStorage,
+    manifest: &'a Manifest,
+) -> Result<OperatorStates<'a>, Failure> {
     let mut seen = BTreeSet::new();
     let mut operators = OperatorStates::new();
-    for first in manifest.states.iter().filter(|of| of.kind == StateKind::Keyed) {
+    for first in manifest.states.iter().filter(|candidate| candidate.kind == StateKind::Keyed) {
         if !seen.insert((&first.uid, &first.name)) {
             continue;
         }
@@ -157,46 +166,48 @@ fn has_rows(segment: &StateSegment) -> bool {
     segment.kind == StateKind::Keyed && !segment.frames.is_empty() && segment.frames.iter().all(is_arrow)
 }
 
-fn operator_of<'a>(
+fn select_operator<'a>(
     manifest: &Manifest,
     operators: &OperatorStates<'a>,
-    named: &str,
+    selector: &str,
 ) -> Result<&'a str, Failure> {
     let task = |uid: &str| manifest.names.get(uid).map_or("", String::as_str);
     let uids = || operators.keys().copied();
-    let found: Vec<&str> = uids().filter(|uid| uid.starts_with(named) || task(uid).contains(named)).collect();
-    if let [uid] = found[..] {
+    let matching: Vec<&str> =
+        uids().filter(|uid| uid.starts_with(selector) || task(uid).contains(selector)).collect();
+    if let [uid] = matching[..] {
         return Ok(uid);
     }
-    let (what, known) = match found.is_empty() {
+
+    let (problem, candidates) = match matching.is_empty() {
         true => ("no operator with printable keyed SQL state has", uids().collect()),
-        false => ("several operators with printable keyed SQL state have", found),
+        false => ("several operators with printable keyed SQL state have", matching),
     };
-    let lines: Vec<String> = known.iter().map(|uid| format!("\n  {uid}  {}", task(uid))).collect();
-    Err(Failure::usage(format!("{what} this id or name: {named}. Candidates:{}", lines.concat())))
+    let lines: Vec<String> = candidates.iter().map(|uid| format!("\n  {uid}  {}", task(uid))).collect();
+    Err(Failure::usage(format!("{problem} this id or name: {selector}. Candidates:{}", lines.concat())))
 }
 
 /// Returns the exported column indexes and their encoder. Columns without a SQL type are reported and
 /// omitted.
-fn encoder(schema: &Arc<Schema>, form: TextForm) -> Result<(Vec<usize>, RowEncoder), Failure> {
-    let (mut places, mut columns) = (Vec::new(), Vec::new());
-    for (at, column) in columns_of(schema).into_iter().enumerate() {
+fn projection_and_encoder(schema: &Arc<Schema>, form: TextForm) -> Result<(Vec<usize>, RowEncoder), Failure> {
+    let (mut projection, mut columns) = (Vec::new(), Vec::new());
+    for (index, column) in columns_of(schema).into_iter().enumerate() {
         match column {
             Some(column) => {
-                places.push(at);
+                projection.push(index);
                 columns.push(column);
             }
             None => {
                 eprintln!(
                     "warning: column `{}` has no text representation, and is omitted",
-                    schema.field(at).name()
+                    schema.field(index).name()
                 )
             }
         }
     }
     let encoder = RowEncoder::new(form, &columns)
         .map_err(|e| Failure::usage(format!("{e}; --json supports all column types")))?;
-    Ok((places, encoder))
+    Ok((projection, encoder))
 }
 
 #[cfg(test)]
@@ -215,7 +226,7 @@ mod tests {
         let mut writer = StateWriter::new("op");
         writer.keyed("rows", "f", 0, bytes);
         writer.keyed("watermark", "i64", 0, MAX_WATERMARK.to_le_bytes().to_vec());
-        let shown: Vec<bool> = writer.into_segments().iter().map(has_rows).collect();
-        assert_eq!(shown, [true, false]);
+        let output: Vec<bool> = writer.into_segments().iter().map(has_rows).collect();
+        assert_eq!(output, [true, false]);
     }
 }

@@ -23,9 +23,9 @@ use streamkeeper_text::one_line;
 
 use super::client::Client;
 use super::job_output::JobOutputReader;
-use super::jobs::{array, last_failure, said, text};
+use super::jobs::{array_field, format_notice, last_failure, str_field};
 use super::program::{self, ProgramArgs};
-use super::savepoint::whole;
+use super::savepoint::absolute_path;
 use super::{ClusterTarget, catalog, configuration, job_files};
 use crate::Failure;
 use crate::commands::sql::{RecoveryArgs, read_script, script_session};
@@ -74,7 +74,7 @@ pub(crate) struct RunArgs {
     #[arg(short, long)]
     detached: bool,
     /// The job ID to assign, as 32 hexadecimal digits. Requires a script with one job.
-    #[arg(long, value_name = "ID", value_parser = super::job_ids::whole)]
+    #[arg(long, value_name = "ID", value_parser = super::job_ids::parse_full_id)]
     job_id: Option<String>,
     /// Restore from this savepoint or checkpoint directory; from one of Flink's, only the Kafka offsets.
     /// Requires a script with one job.
@@ -100,6 +100,7 @@ pub(crate) fn run(args: &RunArgs) -> Result<(), Failure> {
     if let Some(gateway) = &args.gateway {
         return run_in_flink(args, gateway);
     }
+
     let mut config = configuration(&args.target.set)?;
     if let Some(parallelism) = args.parallelism {
         config.set("parallelism.default", &parallelism.to_string()).map_err(Failure::usage)?;
@@ -107,55 +108,63 @@ pub(crate) fn run(args: &RunArgs) -> Result<(), Failure> {
     args.recovery.apply(&mut config)?;
     if let Some(path) = &args.from_savepoint {
         config
-            .set("execution.state-recovery.path", &whole(path)?.display().to_string())
+            .set("execution.state-recovery.path", &absolute_path(path)?.display().to_string())
             .map_err(Failure::usage)?;
     }
+
     if let Some(entry_point) = args.program.entry_point() {
         return program::run(entry_point, &args.program, &args.target, config, args.detached);
     }
+
     let client = Client::new(&args.target, &config)?;
     let (text, name) = read_script(args.file.as_deref(), args.execute.as_deref())?;
     let mut session = script_session(config, args.file.as_deref());
     let loaded = catalog::load(&client, &mut session)?;
-    let specs = specs(&text, name.as_deref(), &mut session)?;
-    let alone = [("--job-id", args.job_id.is_some()), ("--from-savepoint", args.from_savepoint.is_some())];
-    if let Some((option, _)) = alone.iter().find(|(_, given)| *given && specs.len() > 1) {
+    let submissions = plan_submissions(&text, name.as_deref(), &mut session)?;
+    let single_job_options =
+        [("--job-id", args.job_id.is_some()), ("--from-savepoint", args.from_savepoint.is_some())];
+    if let Some((option, _)) = single_job_options.iter().find(|(_, given)| *given && submissions.len() > 1) {
         return Err(Failure::usage(format!(
             "{option} requires a script with one job; put its INSERTs into one EXECUTE STATEMENT SET"
         )));
     }
+
     // A rejected run must not change the catalog. Jobs carry the tables that they need.
     let mut to_store = Some(loaded);
     let mut store = || to_store.take().map_or(Ok(()), |loaded| catalog::store(&loaded, &client, &session));
     // Jobs that read a materialized table wait for it, so store it first.
-    if specs.is_empty() || !session.table_jobs().is_empty() {
+    if submissions.is_empty() || !session.table_jobs().is_empty() {
         store()?;
     }
-    for (database, name) in session.table_jobs().keys().filter(|_| !args.target.json) {
-        print(&format!(
-            "The cluster maintains the materialized table {}\n",
-            one_line(&format!("{database}.{name}"))
-        ))?;
+    if !args.target.json {
+        for (database, name) in session.table_jobs().keys() {
+            print(&format!(
+                "The cluster maintains the materialized table {}\n",
+                one_line(&format!("{database}.{name}"))
+            ))?;
+        }
     }
+
     let mut jobs = Vec::new();
-    for submission in specs {
+    for submission in submissions {
         if !args.target.json {
-            submission.tell(&client, args.from_savepoint.is_none())?;
+            submission.print_notices(&client, args.from_savepoint.is_none())?;
         }
         let spec = submission.spec;
-        let (id, answer) = submit(&client, args.job_id.clone(), &spec)?;
+        let (id, response) = submit(&client, args.job_id.clone(), &spec)?;
         if args.target.json {
-            print(&format!("{answer}\n"))?;
+            print(&format!("{response}\n"))?;
         } else {
             print(&format!("Job has been submitted with JobID {id}: {}\n", one_line(&spec.name)))?;
         }
         jobs.push(id);
         store()?;
     }
+
     if args.detached {
         return Ok(());
     }
-    jobs.iter().try_for_each(|job| wait(&client, job, args.target.json))
+    jobs.iter().try_for_each(|job| wait_for_job(&client, job, args.target.json))
 }
 
 fn run_in_flink(args: &RunArgs, gateway: &str) -> Result<(), Failure> {
@@ -190,36 +199,37 @@ pub(super) struct Submission {
     /// The job, with the statements that it needs.
     pub(super) spec: JobSpec,
     /// A human-readable note on the defaults that the job implies, unless it or the cluster overrides them.
-    implied: Option<String>,
+    implied_defaults: Option<String>,
     /// The sink locations that already contain rows, which matters if the job starts without state.
-    earlier: BTreeSet<String>,
+    existing_output: BTreeSet<String>,
 }
 
 impl Submission {
     /// Builds the submission for the job planned from these statements.
     pub(super) fn new(job: PlannedJob, statements: Vec<String>, session: &Session, directory: &Path) -> Self {
-        let earlier = job.earlier_output();
-        let (_, implied) = session.config().job_of(&job.graph);
+        let existing_output = job.earlier_output();
+        let (_, implied_defaults) = session.config().job_of(&job.graph);
         let mut spec = job_spec::insert(job, statements, session.config(), directory);
         set_script_directory(&mut spec, session.script_directory());
-        Self { spec, implied, earlier }
+        Self { spec, implied_defaults, existing_output }
     }
 
     /// Prints notices for the user before submission.
-    pub(super) fn tell(&self, client: &Client, begins_anew: bool) -> Result<(), Failure> {
-        let earlier = self.earlier.iter().filter(|_| begins_anew);
-        earlier.for_each(|line| crate::output::screen::tell(line));
-        if let Some(implied) = &self.implied
+    pub(super) fn print_notices(&self, client: &Client, starts_without_state: bool) -> Result<(), Failure> {
+        if starts_without_state {
+            self.existing_output.iter().for_each(|line| crate::output::screen::print_message(line));
+        }
+        if let Some(implied_defaults) = &self.implied_defaults
             && !sets_checkpoint_interval(client)?
         {
-            crate::output::screen::tell(implied);
+            crate::output::screen::print_message(implied_defaults);
         }
         Ok(())
     }
 }
 
 /// Plans the script and returns the jobs to submit.
-pub(super) fn specs(
+pub(super) fn plan_submissions(
     text: &str,
     name: Option<&str>,
     session: &mut Session,
@@ -229,12 +239,14 @@ pub(super) fn specs(
         .map_err(|e| Failure::job(format!("cannot determine the current directory: {e}")))?;
     session.set_base_directory(directory.clone());
     session.plan_provisionally();
-    let (mut inserts, mut specs) = (Vec::new(), Vec::new());
+
+    let (mut inserts, mut submissions) = (Vec::new(), Vec::new());
     let statements =
         parse_script_in(text, streamkeeper_sql::config::dialect(session.config()), None).map_err(reject)?;
     if statements.is_empty() {
         return Err(Failure::usage("the script has no statement: there is nothing to run"));
     }
+
     for statement in &statements {
         if let Statement::Query(_) = statement.node {
             return Err(Failure::usage(
@@ -246,7 +258,8 @@ pub(super) fn specs(
         for warning in session.take_warnings() {
             tracing::warn!("{warning}");
         }
-        session.take_notes().iter().for_each(|line| crate::output::screen::tell(line));
+        session.take_notes().iter().for_each(|line| crate::output::screen::print_message(line));
+
         let source = portable_text(&statement.node, text.get(statement.span.clone()).unwrap_or_default());
         match result {
             StatementResult::Job(job) if job.analyzes => {
@@ -257,7 +270,7 @@ pub(super) fn specs(
             StatementResult::Job(job) => {
                 inserts.push(source);
                 let inserts = std::mem::take(&mut inserts);
-                specs.push(Submission::new(*job, inserts, session, &directory));
+                submissions.push(Submission::new(*job, inserts, session, &directory));
             }
             StatementResult::Table { columns, rows } => {
                 print(&crate::output::results::grid::table(&columns, &rows))?
@@ -273,7 +286,7 @@ pub(super) fn specs(
             StatementResult::Ok(_) => {}
         }
     }
-    Ok(specs)
+    Ok(submissions)
 }
 
 /// Submits a job, and returns its id and the response.
@@ -286,33 +299,35 @@ pub(super) fn submit(
     let id = id.unwrap_or_else(|| JobId::random().to_string());
     let mut spec = spec.clone();
     job_files::upload(client, &mut spec)?;
-    let answer = client.post("/v1/streamkeeper/jobs", &json!({ "id": id, "spec": spec }))?;
-    let id = answer.get("jobid").and_then(Value::as_str).unwrap_or_default().to_owned();
-    Ok((id, answer))
+    let response = client.post("/v1/streamkeeper/jobs", &json!({ "id": id, "spec": spec }))?;
+    let id = response.get("jobid").and_then(Value::as_str).unwrap_or_default().to_owned();
+    Ok((id, response))
 }
 
 /// Waits for the end of a job.
-fn wait(client: &Client, job: &str, quiet: bool) -> Result<(), Failure> {
-    let waiting = WaitIndicator::for_what("Running", quiet);
-    let mut printed = JobOutputReader::new(job);
-    let mut told = PrintedNotices::default();
+fn wait_for_job(client: &Client, job: &str, quiet: bool) -> Result<(), Failure> {
+    let indicator = WaitIndicator::start("Running", quiet);
+    let mut output = JobOutputReader::new(job);
+    let mut printed_notices = PrintedNotices::default();
     loop {
-        let shown = client.get(&format!("/v1/streamkeeper/jobs/{job}"))?;
+        let details = client.get(&format!("/v1/streamkeeper/jobs/{job}"))?;
         if !quiet {
-            printed.show(client, &shown, &waiting)?;
-            told.news(&shown, Instant::now())
+            output.print_new_output(client, &details, &indicator)?;
+            printed_notices
+                .take_new_messages(&details, Instant::now())
                 .iter()
-                .for_each(|line| waiting.beside(|| crate::output::screen::tell(line)));
+                .for_each(|line| indicator.suspend(|| crate::output::screen::print_message(line)));
         }
-        let field = |key: &str| shown.get(key).and_then(Value::as_str).unwrap_or_default().to_owned();
+
+        let field = |key: &str| details.get(key).and_then(Value::as_str).unwrap_or_default().to_owned();
         match field("state").as_str() {
             "FINISHED" => return Ok(()),
             "CANCELED" => return Err(Failure::job(format!("job {job} was cancelled"))),
             "FAILED" => return Err(Failure::job(format!("job {job} failed: {}", field("error")))),
             _ => {}
         }
-        if waiting.is_shown() {
-            waiting.say(progress(&shown));
+        if indicator.is_shown() {
+            indicator.set_message(format_progress(&details));
         }
         std::thread::sleep(POLL_INTERVAL);
     }
@@ -322,7 +337,7 @@ fn wait(client: &Client, job: &str, quiet: bool) -> Result<(), Failure> {
 /// warnings.
 #[derive(Default)]
 pub(super) struct PrintedNotices {
-    known: BTreeSet<String>,
+    printed: BTreeSet<String>,
     /// The last failure, and when it was printed.
     failure: Option<(String, Instant)>,
 }
@@ -330,32 +345,36 @@ pub(super) struct PrintedNotices {
 impl PrintedNotices {
     /// Returns the messages not yet printed. A recurring failure is reported once per
     /// [`RESTART_NOTICE_INTERVAL`].
-    pub(super) fn news(&mut self, job: &Value, now: Instant) -> Vec<String> {
-        let mut news = Vec::new();
+    pub(super) fn take_new_messages(&mut self, job: &Value, now: Instant) -> Vec<String> {
+        let mut messages = Vec::new();
         let message = job["last_failure"]["message"].as_str().unwrap_or_default();
-        let is_known = |(known, at): &(String, Instant)| {
-            known == message && now.duration_since(*at) < RESTART_NOTICE_INTERVAL
+        let is_recent = |(printed, at): &(String, Instant)| {
+            printed == message && now.duration_since(*at) < RESTART_NOTICE_INTERVAL
         };
-        if let Some(failure) = last_failure(job).filter(|_| !self.failure.as_ref().is_some_and(is_known)) {
+        if let Some(failure) = last_failure(job)
+            && !self.failure.as_ref().is_some_and(is_recent)
+        {
             self.failure = Some((message.to_owned(), now));
-            news.push(format!("The job is restarting because it {failure}"));
+            messages.push(format!("The job is restarting because it {failure}"));
         }
-        let problems = array(job, "problems")
+
+        let problems = array_field(job, "problems")
             .filter_map(Value::as_str)
             .map(|problem| format!("The job has a problem: {problem}"));
         // A repeated notice changes only its count, so deduplicate by text.
-        let notices = array(job, "notices").map(|notice| (text(notice, "text").to_owned(), said(notice)));
+        let notices = array_field(job, "notices")
+            .map(|notice| (str_field(notice, "text").to_owned(), format_notice(notice)));
         for (key, line) in problems.map(|problem| (problem.clone(), problem)).chain(notices) {
-            if self.known.len() < MAX_NOTICES && self.known.insert(key) {
-                news.push(line);
+            if self.printed.len() < MAX_NOTICES && self.printed.insert(key) {
+                messages.push(line);
             }
         }
-        news
+        messages
     }
 }
 
 /// Formats a job's progress: state, source rows, sink rows and checkpoints.
-fn progress(job: &Value) -> String {
+fn format_progress(job: &Value) -> String {
     let vertices = || job["vertices"].as_array().into_iter().flatten();
     let rows = |end: &str, metric: &str| {
         let subtasks =
@@ -387,16 +406,16 @@ mod tests {
             "last_failure": { "at_ms": 60_000, "message": "no such topic", "task": "t[Source]", "subtask": 0, "attempt": 3 },
             "notices": [{ "kind": "warning", "text": "a file has grown", "times": 1, "rows": 0, "last_ms": 1_000 }],
         });
-        let (mut told, now) = (PrintedNotices::default(), Instant::now());
-        let news = told.news(&job, now);
+        let (mut printed_notices, now) = (PrintedNotices::default(), Instant::now());
+        let messages = printed_notices.take_new_messages(&job, now);
         let why = "t[Source] (1), attempt 3: no such topic; next attempt at 1970-01-01 00:01:01";
-        assert!(news.len() == 3 && news[0].ends_with(why), "{news:?}");
-        assert!(news[2].starts_with("warning: a file has grown"), "{news:?}");
-        assert_eq!(told.news(&job, now), [""; 0]);
-        assert_eq!(told.news(&job, now + RESTART_NOTICE_INTERVAL).len(), 1);
+        assert!(messages.len() == 3 && messages[0].ends_with(why), "{messages:?}");
+        assert!(messages[2].starts_with("warning: a file has grown"), "{messages:?}");
+        assert_eq!(printed_notices.take_new_messages(&job, now), [""; 0]);
+        assert_eq!(printed_notices.take_new_messages(&job, now + RESTART_NOTICE_INTERVAL).len(), 1);
         let mut other = job.clone();
         other["last_failure"]["message"] = "the disk is full".into();
-        assert_eq!(told.news(&other, now + RESTART_NOTICE_INTERVAL).len(), 1);
+        assert_eq!(printed_notices.take_new_messages(&other, now + RESTART_NOTICE_INTERVAL).len(), 1);
     }
 
     #[test]
@@ -409,9 +428,9 @@ mod tests {
                 { "is_source": false, "is_sink": true, "subtasks": [subtask(18, 7)] },
             ],
         });
-        assert_eq!(progress(&job), "hourly  RUNNING  in 1,234 rows  out 7 rows  checkpoints 3");
+        assert_eq!(format_progress(&job), "hourly  RUNNING  in 1,234 rows  out 7 rows  checkpoints 3");
         job["restarts"] = 2.into();
-        assert!(progress(&job).ends_with("checkpoints 3  restarts 2"));
-        assert_eq!(progress(&Value::Null), "    in 0 rows  out 0 rows  checkpoints 0");
+        assert!(format_progress(&job).ends_with("checkpoints 3  restarts 2"));
+        assert_eq!(format_progress(&Value::Null), "    in 0 rows  out 0 rows  checkpoints 0");
     }
 }

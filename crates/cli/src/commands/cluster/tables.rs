@@ -8,12 +8,12 @@ use streamkeeper_text::one_line;
 use crate::output::numbers::{count, size};
 
 /// Parses the materialized tables in a REST response.
-pub(crate) fn of(answer: &Value) -> Vec<TableReport> {
-    Vec::deserialize(&answer["tables"]).unwrap_or_default()
+pub(crate) fn parse_reports(response: &Value) -> Vec<TableReport> {
+    Vec::deserialize(&response["tables"]).unwrap_or_default()
 }
 
 /// Formats the tables that `list` prints below the jobs.
-pub(super) fn listed(tables: &[TableReport]) -> String {
+pub(super) fn format_reports(tables: &[TableReport]) -> String {
     let line = |[name, state, rows, size, age, lag]: [&str; 6]| {
         format!("{name:32}  {state:12}  {rows:>13}  {size:>9}  {age:>8}  {lag:>8}\n")
     };

@@ -15,7 +15,7 @@ use streamkeeper_node::sql::job_spec;
 use streamkeeper_sql::session::ExternalChanges;
 
 use super::client::Client;
-use super::submit::specs;
+use super::submit::plan_submissions;
 use super::{ClusterTarget, catalog, configuration, job_files, savepoint};
 use crate::Failure;
 use crate::commands::sql::{read_script, script_session};
@@ -37,7 +37,7 @@ keeps its ID, and no row is lost or processed twice. If the new version fails be
 the old version resumes and the command exits with code 1.")]
 pub(crate) struct UpgradeArgs {
     /// The job ID, or a unique prefix.
-    #[arg(value_name = "JOB", value_parser = super::job_ids::beginning)]
+    #[arg(value_name = "JOB", value_parser = super::job_ids::parse_prefix)]
     job: String,
     /// Read the new SQL from a file, or from standard input with `-`. It must define exactly one job.
     #[arg(short, long, value_name = "FILE", conflicts_with = "execute", required_unless_present = "execute")]
@@ -68,10 +68,11 @@ pub(crate) struct UpgradeArgs {
 pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
     let mut config = configuration(&args.target.set)?;
     let client = Client::new(&args.target, &config)?;
-    let job = client.job(&args.job)?;
+    let job = client.resolve_job_id(&args.job)?;
     if args.allow_non_restored_state {
         config.set("execution.state-recovery.ignore-unclaimed-state", "true").map_err(Failure::usage)?;
     }
+
     let (text, name) = read_script(args.file.as_deref(), args.execute.as_deref())?;
     let mut session = script_session(config, args.file.as_deref());
     if args.dry_run {
@@ -79,7 +80,7 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
     }
     let loaded = catalog::load(&client, &mut session)?;
     let mut specs: Vec<_> =
-        specs(&text, name.as_deref(), &mut session)?.into_iter().map(|job| job.spec).collect();
+        plan_submissions(&text, name.as_deref(), &mut session)?.into_iter().map(|job| job.spec).collect();
     // The table keeps its job.
     specs.extend(session.take_table_jobs().iter().map(|(name, job)| job_spec::table(name, job)));
     let (Some(mut spec), true) = (specs.pop(), specs.is_empty()) else {
@@ -88,25 +89,28 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
              one CREATE OR ALTER MATERIALIZED TABLE that changes something",
         ));
     };
+
     set_script_directory(&mut spec, session.script_directory());
     job_files::upload(&client, &mut spec)?;
+
     let path = format!("/v1/streamkeeper/jobs/{job}/upgrade");
-    let directory = savepoint::absolute(args.savepoint_dir.as_deref())?;
+    let directory = savepoint::optional_absolute_path(args.savepoint_dir.as_deref())?;
     let id = JobId::random().to_string();
     let mut body =
         json!({ "id": id, "spec": spec, "parallelism": args.parallelism, "savepoint_directory": directory });
     if args.dry_run {
         body["dry_run"] = Value::Bool(true);
     }
-    let answer = client.post(&path, &body)?;
-    let state = state_of(&answer);
+    let response = client.post(&path, &body)?;
+    let state = parse_compatibility(&response);
     if args.dry_run {
-        return print(&if args.target.json { format!("{answer}\n") } else { state.to_string() });
+        return print(&if args.target.json { format!("{response}\n") } else { state.to_string() });
     }
+
     catalog::store(&loaded, &client, &session)?;
-    if answer.get("already") == Some(&Value::Bool(true)) {
+    if response.get("already") == Some(&Value::Bool(true)) {
         let text = || format!("Job {job} already runs this version.\n");
-        return print(&if args.target.json { format!("{answer}\n") } else { text() });
+        return print(&if args.target.json { format!("{response}\n") } else { text() });
     }
     if !args.target.json {
         // This is a diagnostic, so it goes to standard error.
@@ -114,12 +118,13 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
     }
     if args.detached {
         let text = || format!("Job {job} will be upgraded: {id}\n");
-        return print(&if args.target.json { format!("{answer}\n") } else { text() });
+        return print(&if args.target.json { format!("{response}\n") } else { text() });
     }
-    let done = wait(&client, args, &job, &path, &id)?;
-    let text = |key: &str| done.get(key).and_then(Value::as_str).unwrap_or_default();
+
+    let outcome = wait_for_outcome(&client, args, &job, &path, &id)?;
+    let text = |key: &str| outcome.get(key).and_then(Value::as_str).unwrap_or_default();
     match text("state") {
-        "COMPLETED" if args.target.json => print(&format!("{done}\n")),
+        "COMPLETED" if args.target.json => print(&format!("{outcome}\n")),
         "COMPLETED" => print(&format!(
             "Job {job} runs the new version. Savepoint of the old one: {}\n",
             text("savepoint")
@@ -135,24 +140,30 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
 }
 
 /// Parses the state compatibility report in a JobManager's response.
-fn state_of(answer: &Value) -> StateCompatibility {
-    let of = |name: &str| {
-        let pieces = answer.pointer(&format!("/state/{name}")).and_then(Value::as_array);
-        pieces.into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
+fn parse_compatibility(response: &Value) -> StateCompatibility {
+    let state_names = |name: &str| {
+        let names = response.pointer(&format!("/state/{name}")).and_then(Value::as_array);
+        names.into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
     };
     StateCompatibility {
-        kept: of("kept"),
-        lost: of("lost"),
-        partial: of("partial"),
-        fresh: of("fresh"),
+        kept: state_names("kept"),
+        lost: state_names("lost"),
+        partial: state_names("partial"),
+        fresh: state_names("fresh"),
         ..StateCompatibility::default()
     }
 }
 
 /// Waits until an upgrade has an outcome.
-fn wait(client: &Client, args: &UpgradeArgs, job: &str, path: &str, id: &str) -> Result<Value, Failure> {
-    let waiting = WaitIndicator::for_what("Upgrading", args.target.json);
-    let (began, mut told) = (Instant::now(), false);
+fn wait_for_outcome(
+    client: &Client,
+    args: &UpgradeArgs,
+    job: &str,
+    path: &str,
+    id: &str,
+) -> Result<Value, Failure> {
+    let indicator = WaitIndicator::start("Upgrading", args.target.json);
+    let (started_at, mut notice_printed) = (Instant::now(), false);
     loop {
         let status = client.get(&format!("/jobs/{job}/status"))?;
         if let Some(state @ ("FINISHED" | "CANCELED" | "FAILED")) =
@@ -160,26 +171,28 @@ fn wait(client: &Client, args: &UpgradeArgs, job: &str, path: &str, id: &str) ->
         {
             return Err(Failure::job(format!("job {job} has ended in the meantime: {state}")));
         }
-        let shown = client.get(path)?;
-        let text = |key: &str| shown.get(key).and_then(Value::as_str).unwrap_or_default();
+
+        let upgrade_status = client.get(path)?;
+        let text = |key: &str| upgrade_status.get(key).and_then(Value::as_str).unwrap_or_default();
         if text("id") != id {
             // The response is slightly stale, or another client has requested a newer upgrade.
-            if began.elapsed() > WAIT_NOTICE_DELAY {
+            if started_at.elapsed() > WAIT_NOTICE_DELAY {
                 return Err(Failure::job(format!(
                     "another upgrade of job {job} was requested in the meantime: upgrade {}",
                     text("id")
                 )));
             }
         } else if text("state") != "IN_PROGRESS" {
-            return Ok(shown);
+            return Ok(upgrade_status);
         }
-        savepoint::show_progress(client, &format!("/jobs/{job}"), &waiting);
-        if !told && began.elapsed() > WAIT_NOTICE_DELAY {
-            told = true;
-            let waits = "Waiting for the job to run, or for a checkpoint. Interrupting this command does not \
+
+        savepoint::show_progress(client, &format!("/jobs/{job}"), &indicator);
+        if !notice_printed && started_at.elapsed() > WAIT_NOTICE_DELAY {
+            notice_printed = true;
+            let message = "Waiting for the job to run, or for a checkpoint. Interrupting this command does not \
                  cancel the upgrade.";
             // Progress messages go to standard error.
-            if waiting.is_shown() { waiting.say(waits) } else { eprintln!("{waits}") }
+            if indicator.is_shown() { indicator.set_message(message) } else { eprintln!("{message}") }
         }
         std::thread::sleep(POLL_INTERVAL);
     }

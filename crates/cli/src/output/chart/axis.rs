@@ -42,21 +42,24 @@ impl Scale {
     }
 }
 
-/// Round numbers from `least` to `most`, about `count` of them.
-fn ticks(least: f64, most: f64, count: usize) -> Vec<f64> {
-    let rough = (most - least) / count.max(1) as f64;
-    let power = 10f64.powf(rough.log10().floor());
-    let step =
-        [1.0, 2.0, 5.0, 10.0].into_iter().map(|of| of * power).find(|step| *step >= rough).unwrap_or(rough);
-    let first = (least / step).ceil();
+/// Round numbers from `min` to `max`, about `count` of them.
+fn ticks(min: f64, max: f64, count: usize) -> Vec<f64> {
+    let raw_step = (max - min) / count.max(1) as f64;
+    let power = 10f64.powf(raw_step.log10().floor());
+    let step = [1.0, 2.0, 5.0, 10.0]
+        .into_iter()
+        .map(|factor| factor * power)
+        .find(|step| *step >= raw_step)
+        .unwrap_or(raw_step);
+    let first = (min / step).ceil();
     (0..=count * 2)
-        .map(|at| (first + at as f64) * step)
-        .take_while(|tick| *tick <= most + step * 1e-9)
+        .map(|index| (first + index as f64) * step)
+        .take_while(|tick| *tick <= max + step * 1e-9)
         .collect()
 }
 
 /// Formats a number for a label: `1,200,000` and `0.25`.
-pub(crate) fn number(value: f64) -> String {
+pub(crate) fn format_number(value: f64) -> String {
     let text = plain_number((value * 1e6).round() / 1e6);
     let (whole, fraction) = text.split_once('.').unwrap_or((&text, ""));
     let digits = whole.trim_start_matches('-');
@@ -74,7 +77,10 @@ mod tests {
     fn axes_have_round_numbers() {
         assert_eq!(ticks(0.0, 97.0, 5), [0.0, 20.0, 40.0, 60.0, 80.0]);
         assert_eq!(ticks(-1.5, 1.5, 3), [-1.0, 0.0, 1.0]);
-        assert_eq!([number(0.25), number(-1200.0), number(5.0)], ["0.25", "-1,200", "5"]);
+        assert_eq!(
+            [format_number(0.25), format_number(-1200.0), format_number(5.0)],
+            ["0.25", "-1,200", "5"]
+        );
         let scale = Scale::logarithmic(0.7, 250.0);
         assert_eq!(scale.ticks(6), [0.1, 1.0, 10.0, 100.0, 1000.0]);
         assert!((scale.position(10.0) - 0.5).abs() < 1e-9);

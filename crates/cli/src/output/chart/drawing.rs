@@ -2,8 +2,8 @@
 
 pub(crate) const WIDTH: f64 = 960.0;
 /// The space above the plot area, for the title and the legend.
-pub(crate) const TOP: f64 = 64.0;
-pub(crate) const RIGHT: f64 = 24.0;
+pub(crate) const TOP_MARGIN: f64 = 64.0;
+pub(crate) const RIGHT_MARGIN: f64 = 24.0;
 /// The approximate width of a character.
 pub(crate) const CHAR_WIDTH: f64 = 7.0;
 /// A colorblind-safe palette for light and dark backgrounds.
@@ -13,7 +13,7 @@ pub(crate) const COLOURS: [&str; 8] =
 /// A chart as elements, from back to front.
 pub(crate) struct Drawing {
     pub(crate) height: f64,
-    pub(crate) parts: Vec<ChartElement>,
+    pub(crate) elements: Vec<ChartElement>,
 }
 
 /// One element of a chart. Colors are indexes into [`COLOURS`].
@@ -22,7 +22,7 @@ pub(crate) enum ChartElement {
     Text {
         x: f64,
         y: f64,
-        at: Anchor,
+        anchor: Anchor,
         text: String,
     },
     /// A horizontal line behind the others.
@@ -70,28 +70,28 @@ pub(crate) enum Anchor {
     End,
 }
 
-pub(crate) fn text(x: f64, y: f64, at: Anchor, text: impl Into<String>) -> ChartElement {
-    ChartElement::Text { x, y, at, text: text.into() }
+pub(crate) fn text(x: f64, y: f64, anchor: Anchor, text: impl Into<String>) -> ChartElement {
+    ChartElement::Text { x, y, anchor, text: text.into() }
 }
 
-pub(crate) fn cut(text: &str) -> String {
+pub(crate) fn truncate_label(text: &str) -> String {
     if text.chars().count() <= 32 { text.to_owned() } else { text.chars().take(31).chain(['…']).collect() }
 }
 
 impl Drawing {
     /// Begins a chart with its title, and with a legend if it has several series.
     pub(crate) fn new(title: &str, series: &[&str], height: f64) -> Self {
-        let mut parts = vec![ChartElement::Title(title.to_owned())];
+        let mut elements = vec![ChartElement::Title(title.to_owned())];
         if series.len() > 1 {
             let mut x = 16.0;
             for (colour, name) in series.iter().enumerate() {
-                let name = cut(name);
-                let letters = name.chars().count() as f64;
-                parts.push(ChartElement::Rect { x, y: 40.0, width: 12.0, height: 12.0, colour });
-                parts.push(text(x + 17.0, 51.0, Anchor::Start, name));
-                x += 34.0 + letters * CHAR_WIDTH;
+                let name = truncate_label(name);
+                let char_count = name.chars().count() as f64;
+                elements.push(ChartElement::Rect { x, y: 40.0, width: 12.0, height: 12.0, colour });
+                elements.push(text(x + 17.0, 51.0, Anchor::Start, name));
+                x += 34.0 + char_count * CHAR_WIDTH;
             }
         }
-        Self { height, parts }
+        Self { height, elements }
     }
 }

@@ -3,13 +3,15 @@
 //! Invariant: everything is drawn within the frame, whatever the values are. A value that is missing or not
 //! finite is a gap in its line.
 
-use super::axis::{Scale, number};
-use super::drawing::{Anchor, CHAR_WIDTH, COLOURS, ChartElement, Drawing, RIGHT, TOP, WIDTH, text};
+use super::axis::{Scale, format_number};
+use super::drawing::{
+    Anchor, CHAR_WIDTH, COLOURS, ChartElement, Drawing, RIGHT_MARGIN, TOP_MARGIN, WIDTH, text,
+};
 use super::svg;
 
 const HEIGHT: f64 = 480.0;
 /// The space below the plot area, for tick labels.
-const BOTTOM: f64 = 40.0;
+const BOTTOM_MARGIN: f64 = 40.0;
 /// The additional space for an axis title or for marker labels.
 const LINE_HEIGHT: f64 = 20.0;
 /// The widest tick label that the left margin makes room for.
@@ -69,7 +71,7 @@ struct Frame {
 
 impl Frame {
     fn x(&self, value: f64) -> f64 {
-        self.left + self.x.position(value) * (WIDTH - RIGHT - self.left)
+        self.left + self.x.position(value) * (WIDTH - RIGHT_MARGIN - self.left)
     }
 
     fn y(&self, value: f64) -> f64 {
@@ -93,22 +95,23 @@ impl LineChart {
         let series = &self.series[..self.series.len().min(COLOURS.len())];
         let names: Vec<&str> = series.iter().map(|series| series.name.as_str()).collect();
         let mut drawing = Drawing::new(&self.title, &names, HEIGHT);
-        let parts = &mut drawing.parts;
+        let elements = &mut drawing.elements;
         let Some(frame) = self.frame() else {
-            parts.push(text(16.0, HEIGHT / 2.0, Anchor::Start, "There are no values."));
+            elements.push(text(16.0, HEIGHT / 2.0, Anchor::Start, "There are no values."));
             return drawing;
         };
-        self.annotations(&frame, parts);
-        self.y_axis(&frame, parts);
-        self.x_axis(&frame, parts);
+
+        self.draw_annotations(&frame, elements);
+        self.draw_y_axis(&frame, elements);
+        self.draw_x_axis(&frame, elements);
         for (colour, series) in series.iter().enumerate() {
             for run in series.points.split(|(_, y)| !y.is_some_and(f64::is_finite)) {
                 let points: Vec<_> =
                     run.iter().filter_map(|(x, y)| Some((frame.x(*x), frame.y((*y)?)))).collect();
                 match points[..] {
                     [] => {}
-                    [(x, y)] => parts.push(ChartElement::Dot { x, y, colour }),
-                    _ => parts.push(ChartElement::Line { points, colour }),
+                    [(x, y)] => elements.push(ChartElement::Dot { x, y, colour }),
+                    _ => elements.push(ChartElement::Line { points, colour }),
                 }
             }
         }
@@ -125,59 +128,61 @@ impl LineChart {
             YAxis::FromZero => Scale::linear(min.min(0.0), max.max(0.0)),
             YAxis::Logarithmic => Scale::logarithmic(min, max),
         };
+
         let labelled = self.marks.iter().chain(&self.x_ticks).map(|(x, _)| *x);
         let zero = self.x_ticks.is_empty().then_some(0.0);
         let (first, last) = extent(points().map(|(x, _)| *x).chain(labelled).chain(zero))?;
-        let widest = y.ticks(TICK_COUNT).into_iter().map(|tick| number(tick).len()).max().unwrap_or(1);
+
+        let widest = y.ticks(TICK_COUNT).into_iter().map(|tick| format_number(tick).len()).max().unwrap_or(1);
         let line = |is_used: bool| if is_used { LINE_HEIGHT } else { 0.0 };
         Some(Frame {
             left: 24.0 + widest.min(MAX_TICK_CHARS) as f64 * CHAR_WIDTH,
-            top: TOP + line(!self.y_label.is_empty() || !self.marks.is_empty()),
-            bottom: HEIGHT - BOTTOM - line(!self.x_label.is_empty()),
+            top: TOP_MARGIN + line(!self.y_label.is_empty() || !self.marks.is_empty()),
+            bottom: HEIGHT - BOTTOM_MARGIN - line(!self.x_label.is_empty()),
             x: Scale::linear(first, if first < last { last } else { first + 1.0 }),
             y,
         })
     }
 
-    fn annotations(&self, frame: &Frame, parts: &mut Vec<ChartElement>) {
+    fn draw_annotations(&self, frame: &Frame, elements: &mut Vec<ChartElement>) {
         let Frame { top, bottom, .. } = *frame;
         for (from, to) in &self.bands {
-            parts.push(ChartElement::Band { from: frame.x(*from), to: frame.x(*to), top, bottom });
+            elements.push(ChartElement::Band { from: frame.x(*from), to: frame.x(*to), top, bottom });
         }
         for (x, label) in &self.marks {
             let x = frame.x(*x);
-            let fits = x + label.chars().count() as f64 * CHAR_WIDTH < WIDTH - RIGHT;
-            parts.push(ChartElement::Marker { x, top, bottom });
-            parts.push(text(x, top - 6.0, if fits { Anchor::Start } else { Anchor::End }, label));
+            let fits = x + label.chars().count() as f64 * CHAR_WIDTH < WIDTH - RIGHT_MARGIN;
+            elements.push(ChartElement::Marker { x, top, bottom });
+            elements.push(text(x, top - 6.0, if fits { Anchor::Start } else { Anchor::End }, label));
         }
     }
 
-    fn y_axis(&self, frame: &Frame, parts: &mut Vec<ChartElement>) {
+    fn draw_y_axis(&self, frame: &Frame, elements: &mut Vec<ChartElement>) {
         for tick in frame.y.ticks(TICK_COUNT) {
             let y = frame.y(tick);
-            parts.push(ChartElement::Grid { from: frame.left, to: WIDTH - RIGHT, y });
-            parts.push(text(frame.left - 8.0, y + 4.0, Anchor::End, number(tick)));
+            elements.push(ChartElement::Grid { from: frame.left, to: WIDTH - RIGHT_MARGIN, y });
+            elements.push(text(frame.left - 8.0, y + 4.0, Anchor::End, format_number(tick)));
         }
         if !self.y_label.is_empty() {
-            parts.push(text(16.0, frame.top - 12.0, Anchor::Start, &self.y_label));
+            elements.push(text(16.0, frame.top - 12.0, Anchor::Start, &self.y_label));
         }
     }
 
     /// Draws the tick labels that do not overlap.
-    fn x_axis(&self, frame: &Frame, parts: &mut Vec<ChartElement>) {
-        let numeric: Vec<_> = frame.x.ticks(TICK_COUNT).into_iter().map(|x| (x, number(x))).collect();
+    fn draw_x_axis(&self, frame: &Frame, elements: &mut Vec<ChartElement>) {
+        let numeric: Vec<_> = frame.x.ticks(TICK_COUNT).into_iter().map(|x| (x, format_number(x))).collect();
         let ticks = if self.x_ticks.is_empty() { &numeric } else { &self.x_ticks };
-        let mut free = f64::NEG_INFINITY;
+        let mut next_free_x = f64::NEG_INFINITY;
         for (x, label) in ticks {
-            let half = label.chars().count() as f64 * CHAR_WIDTH / 2.0;
-            let middle = frame.x(*x).min(WIDTH - half).max(half);
-            if middle - half > free {
-                free = middle + half + 16.0;
-                parts.push(text(middle, frame.bottom + 24.0, Anchor::Middle, label));
+            let half_width = label.chars().count() as f64 * CHAR_WIDTH / 2.0;
+            let middle = frame.x(*x).min(WIDTH - half_width).max(half_width);
+            if middle - half_width > next_free_x {
+                next_free_x = middle + half_width + 16.0;
+                elements.push(text(middle, frame.bottom + 24.0, Anchor::Middle, label));
             }
         }
         if !self.x_label.is_empty() {
-            parts.push(text(WIDTH / 2.0, HEIGHT - 12.0, Anchor::Middle, &self.x_label));
+            elements.push(text(WIDTH / 2.0, HEIGHT - 12.0, Anchor::Middle, &self.x_label));
         }
     }
 }
@@ -205,7 +210,7 @@ mod tests {
         let values = [f64::NAN, f64::INFINITY, f64::MAX, f64::MIN, 1e300, 5e-324, 0.0, 1.0, -5.0];
         for (first, second) in values.iter().flat_map(|first| values.map(|second| (*first, second))) {
             for y_axis in [YAxis::Linear, YAxis::FromZero, YAxis::Logarithmic] {
-                for part in chart(&[Some(first), Some(second)], y_axis).layout().parts {
+                for part in chart(&[Some(first), Some(second)], y_axis).layout().elements {
                     let points = match part {
                         ChartElement::Line { points, .. } => points,
                         ChartElement::Dot { x, y, .. } | ChartElement::Text { x, y, .. } => vec![(x, y)],

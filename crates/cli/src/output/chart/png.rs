@@ -17,29 +17,29 @@ const TITLE_SIZE: f32 = 17.0;
 pub(crate) fn draw(drawing: &Drawing) -> Result<Vec<u8>, String> {
     let font = Face::parse(dejavu::sans_condensed::regular(), 0)
         .map_err(|e| format!("cannot load the chart font: {e}"))?;
-    let mut picture = Pixmap::new((WIDTH * SCALE) as u32, (drawing.height * SCALE) as u32)
+    let mut pixmap = Pixmap::new((WIDTH * SCALE) as u32, (drawing.height * SCALE) as u32)
         .ok_or("the image would be too large: chart fewer rows, or write .svg")?;
-    picture.fill(Color::WHITE);
-    let mut canvas = Canvas { picture, font, misses: None };
-    drawing.parts.iter().for_each(|part| canvas.paint(part));
-    if let Some(missing) = canvas.misses {
+    pixmap.fill(Color::WHITE);
+    let mut canvas = Canvas { pixmap, font, missing_glyph: None };
+    drawing.elements.iter().for_each(|part| canvas.paint(part));
+    if let Some(missing) = canvas.missing_glyph {
         tracing::warn!(
             "the PNG font has no glyph for '{missing}', which is drawn as a box: use .svg or .html \
              instead"
         );
     }
-    canvas.picture.encode_png().map_err(|e| format!("cannot encode the PNG image: {e}"))
+    canvas.pixmap.encode_png().map_err(|e| format!("cannot encode the PNG image: {e}"))
 }
 
 struct Canvas {
-    picture: Pixmap,
+    pixmap: Pixmap,
     font: Face<'static>,
     /// A letter that the font does not have.
-    misses: Option<char>,
+    missing_glyph: Option<char>,
 }
 
 fn paint(colour: &str) -> Paint<'static> {
-    let part = |at: usize| u8::from_str_radix(&colour[at..at + 2], 16).unwrap_or(0);
+    let part = |index: usize| u8::from_str_radix(&colour[index..index + 2], 16).unwrap_or(0);
     let mut paint = Paint::default();
     paint.set_color_rgba8(part(1), part(3), part(5), 255);
     paint
@@ -49,7 +49,7 @@ impl Canvas {
     fn paint(&mut self, part: &ChartElement) {
         match part {
             ChartElement::Title(text) => self.text((16.0, 28.0), Anchor::Start, text, TITLE_SIZE),
-            ChartElement::Text { x, y, at, text } => self.text((*x, *y), *at, text, TEXT_SIZE),
+            ChartElement::Text { x, y, anchor, text } => self.text((*x, *y), *anchor, text, TEXT_SIZE),
             ChartElement::Grid { from, to, y } => self.line(&[(*from, *y), (*to, *y)], "#dddddd", 1.0),
             ChartElement::Marker { x, top, bottom } => {
                 self.line(&[(*x, *top), (*x, *bottom)], "#888888", 1.0)
@@ -77,22 +77,22 @@ impl Canvas {
 
     fn fill(&mut self, path: &Path, colour: &str) {
         let scale = Transform::from_scale(SCALE as f32, SCALE as f32);
-        self.picture.fill_path(path, &paint(colour), FillRule::Winding, scale, None);
+        self.pixmap.fill_path(path, &paint(colour), FillRule::Winding, scale, None);
     }
 
     fn line(&mut self, points: &[(f64, f64)], colour: &str, width: f32) {
         let mut path = PathBuilder::new();
-        for (at, (x, y)) in points.iter().enumerate() {
-            if at == 0 { path.move_to(*x as f32, *y as f32) } else { path.line_to(*x as f32, *y as f32) }
+        for (index, (x, y)) in points.iter().enumerate() {
+            if index == 0 { path.move_to(*x as f32, *y as f32) } else { path.line_to(*x as f32, *y as f32) }
         }
         let stroke = Stroke { width, line_join: LineJoin::Round, ..Stroke::default() };
         let scale = Transform::from_scale(SCALE as f32, SCALE as f32);
         if let Some(path) = path.finish() {
-            self.picture.stroke_path(&path, &paint(colour), &stroke, scale, None);
+            self.pixmap.stroke_path(&path, &paint(colour), &stroke, scale, None);
         }
     }
 
-    fn text(&mut self, (x, y): (f64, f64), at: Anchor, text: &str, size: f32) {
+    fn text(&mut self, (x, y): (f64, f64), anchor: Anchor, text: &str, size: f32) {
         let scale = size / f32::from(self.font.units_per_em());
         let mut outline = GlyphOutline { path: PathBuilder::new(), x: 0.0, y: y as f32, scale };
         let glyphs: Vec<_> = text
@@ -100,14 +100,15 @@ impl Canvas {
             .filter(|letter| !letter.is_control())
             .map(|letter| {
                 let glyph = self.font.glyph_index(letter);
-                self.misses = self.misses.or(glyph.is_none().then_some(letter));
+                self.missing_glyph = self.missing_glyph.or(glyph.is_none().then_some(letter));
                 let glyph = glyph.unwrap_or_default();
                 (glyph, f32::from(self.font.glyph_hor_advance(glyph).unwrap_or(0)) * scale)
             })
             .collect();
+
         let width: f32 = glyphs.iter().map(|(_, width)| width).sum();
         outline.x = x as f32
-            - match at {
+            - match anchor {
                 Anchor::Start => 0.0,
                 Anchor::Middle => width / 2.0,
                 Anchor::End => width,
@@ -131,29 +132,30 @@ struct GlyphOutline {
 }
 
 impl GlyphOutline {
-    fn at(&self, x: f32, y: f32) -> (f32, f32) {
+    fn to_canvas(&self, x: f32, y: f32) -> (f32, f32) {
         (self.x + x * self.scale, self.y - y * self.scale)
     }
 }
 
 impl OutlineBuilder for GlyphOutline {
     fn move_to(&mut self, x: f32, y: f32) {
-        let (x, y) = self.at(x, y);
+        let (x, y) = self.to_canvas(x, y);
         self.path.move_to(x, y);
     }
 
     fn line_to(&mut self, x: f32, y: f32) {
-        let (x, y) = self.at(x, y);
+        let (x, y) = self.to_canvas(x, y);
         self.path.line_to(x, y);
     }
 
     fn quad_to(&mut self, x1: f32, y1: f32, x: f32, y: f32) {
-        let ((x1, y1), (x, y)) = (self.at(x1, y1), self.at(x, y));
+        let ((x1, y1), (x, y)) = (self.to_canvas(x1, y1), self.to_canvas(x, y));
         self.path.quad_to(x1, y1, x, y);
     }
 
     fn curve_to(&mut self, x1: f32, y1: f32, x2: f32, y2: f32, x: f32, y: f32) {
-        let ((x1, y1), (x2, y2), (x, y)) = (self.at(x1, y1), self.at(x2, y2), self.at(x, y));
+        let ((x1, y1), (x2, y2), (x, y)) =
+            (self.to_canvas(x1, y1), self.to_canvas(x2, y2), self.to_canvas(x, y));
         self.path.cubic_to(x1, y1, x2, y2, x, y);
     }
 

@@ -37,15 +37,15 @@ fn render(drawing: &Drawing, namespace: &str) -> String {
     let height = drawing.height;
     let mut out =
         format!("<svg{namespace} viewBox=\"0 0 {WIDTH} {height}\" role=\"img\">\n<style>{STYLE}</style>\n");
-    for part in &drawing.parts {
+    for part in &drawing.elements {
         // Writing to a string cannot fail.
         let _ = match part {
             ChartElement::Title(text) => {
                 let text = escape(text);
                 writeln!(out, "<title>{text}</title>\n<text class=\"t\" x=\"16\" y=\"28\">{text}</text>")
             }
-            ChartElement::Text { x, y, at, text } => {
-                let anchor = match at {
+            ChartElement::Text { x, y, anchor, text } => {
+                let anchor = match anchor {
                     Anchor::Start => "",
                     Anchor::Middle => " text-anchor=\"middle\"",
                     Anchor::End => " text-anchor=\"end\"",

@@ -42,13 +42,16 @@ pub(crate) fn format_of(path: &Path) -> Result<Option<Format>, String> {
 }
 
 /// Whether `output` is one of the files that `input` stands for, under any name.
-pub(crate) fn is_among(output: &Path, input: &Path) -> bool {
+pub(crate) fn overwrites_input(output: &Path, input: &Path) -> bool {
     let identity = |path: &Path| {
         std::fs::metadata(path).ok().filter(std::fs::Metadata::is_file).map(|file| (file.dev(), file.ino()))
     };
     // The job reports an input that cannot be listed.
     let inputs = || files::list(input).unwrap_or_default();
-    let Some(output) = identity(output).filter(|_| !is_remote(input)) else { return false };
+    let Some(output) = identity(output) else { return false };
+    if is_remote(input) {
+        return false;
+    }
     inputs().iter().any(|file| identity(zip::stored_at(&file.path)) == Some(output))
 }
 
@@ -56,35 +59,35 @@ pub(crate) fn is_among(output: &Path, input: &Path) -> bool {
 pub(crate) struct OutputFile {
     path: PathBuf,
     /// The temporary file. `None` if the target is not a regular file, or must be readable while it grows.
-    part: Option<PathBuf>,
+    temporary_path: Option<PathBuf>,
 }
 
 impl OutputFile {
     /// # Errors
     /// When the file cannot be written.
-    pub(crate) fn create(path: &Path, is_shown_at_once: bool) -> io::Result<(Self, Box<dyn Write + Send>)> {
-        let is_other = std::fs::metadata(path).is_ok_and(|about| !about.is_file());
-        if is_other || is_shown_at_once {
+    pub(crate) fn create(path: &Path, is_streaming: bool) -> io::Result<(Self, Box<dyn Write + Send>)> {
+        let is_special_file = std::fs::metadata(path).is_ok_and(|metadata| !metadata.is_file());
+        if is_special_file || is_streaming {
             let file = File::create(path)?;
-            return Ok((Self { path: path.to_owned(), part: None }, Box::new(file)));
+            return Ok((Self { path: path.to_owned(), temporary_path: None }, Box::new(file)));
         }
+
         // Resolve symbolic links, so that the rename does not replace the link itself.
         let path = std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
         let name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?.to_string_lossy().into_owned();
-        let part = path.with_file_name(format!(".{name}.{}.part", std::process::id()));
-        let file = File::create(&part)?;
-        Ok((Self { path, part: Some(part) }, Box::new(io::BufWriter::new(file))))
+        let temporary_path = path.with_file_name(format!(".{name}.{}.part", std::process::id()));
+        let file = File::create(&temporary_path)?;
+        Ok((Self { path, temporary_path: Some(temporary_path) }, Box::new(io::BufWriter::new(file))))
     }
 
     /// Renames the file to its final name.
     ///
     /// # Errors
     /// When the rename fails.
-    pub(crate) fn keep(mut self) -> io::Result<()> {
-        match self.part.take() {
-            Some(part) => {
-                std::fs::rename(&part, &self.path).inspect_err(|_| drop(std::fs::remove_file(&part)))
-            }
+    pub(crate) fn commit(mut self) -> io::Result<()> {
+        match self.temporary_path.take() {
+            Some(temporary_path) => std::fs::rename(&temporary_path, &self.path)
+                .inspect_err(|_| drop(std::fs::remove_file(&temporary_path))),
             None => Ok(()),
         }
     }
@@ -92,9 +95,9 @@ impl OutputFile {
 
 impl Drop for OutputFile {
     fn drop(&mut self) {
-        if let Some(part) = &self.part {
+        if let Some(temporary_path) = &self.temporary_path {
             // Discard the incomplete result. The failure is reported elsewhere.
-            let _ = std::fs::remove_file(part);
+            let _ = std::fs::remove_file(temporary_path);
         }
     }
 }
@@ -105,10 +108,10 @@ mod tests {
 
     #[test]
     fn file_extension_selects_the_format() {
-        let of = |name: &str| format_of(Path::new(name));
-        assert_eq!(of("a.CSV"), Ok(Some(Format::Csv)));
-        assert_eq!(of("a.txt"), Ok(None));
-        assert!(of("a.pdf").unwrap_err().contains(".parquet"));
+        let format_for = |name: &str| format_of(Path::new(name));
+        assert_eq!(format_for("a.CSV"), Ok(Some(Format::Csv)));
+        assert_eq!(format_for("a.txt"), Ok(None));
+        assert!(format_for("a.pdf").unwrap_err().contains(".parquet"));
     }
 
     #[test]
@@ -116,14 +119,14 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("a.csv");
         std::fs::write(&path, "before").unwrap();
-        let (place, mut file) = OutputFile::create(&path, false).unwrap();
+        let (output, mut file) = OutputFile::create(&path, false).unwrap();
         file.write_all(b"half").unwrap();
-        drop((place, file));
+        drop((output, file));
         assert_eq!(std::fs::read(&path).unwrap(), b"before");
-        let (place, mut file) = OutputFile::create(&path, false).unwrap();
+        let (output, mut file) = OutputFile::create(&path, false).unwrap();
         file.write_all(b"whole").unwrap();
         drop(file);
-        place.keep().unwrap();
+        output.commit().unwrap();
         assert_eq!(std::fs::read(&path).unwrap(), b"whole");
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);
     }

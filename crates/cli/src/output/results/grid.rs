@@ -17,9 +17,9 @@ pub(crate) struct Column {
     /// The width in terminal columns.
     pub(crate) width: usize,
     /// Whether cells are right-aligned, as numbers are.
-    pub(crate) right: bool,
+    pub(crate) is_right_aligned: bool,
     /// Whether cells may be truncated. Truncated text is still useful, but a truncated number is misleading.
-    pub(crate) cut: bool,
+    pub(crate) can_truncate: bool,
 }
 
 /// The display width of a text, in terminal columns.
@@ -29,26 +29,32 @@ pub(crate) fn width(text: &str) -> usize {
 
 /// Makes the columns fit into a terminal of this width; false when they cannot.
 pub(crate) fn fit(columns: &mut [Column], terminal: usize) -> bool {
-    let lines = 3 * columns.len() + 1;
-    let Some(room) = terminal.checked_sub(lines) else { return false };
+    let border_width = 3 * columns.len() + 1;
+    let Some(max_width) = terminal.checked_sub(border_width) else { return false };
     let total = |cap: usize| -> usize {
-        columns.iter().map(|column| if column.cut { column.width.min(cap) } else { column.width }).sum()
+        columns
+            .iter()
+            .map(|column| if column.can_truncate { column.width.min(cap) } else { column.width })
+            .sum()
     };
-    if total(usize::MAX) <= room {
+    if total(usize::MAX) <= max_width {
         return true;
     }
+
     // Find the largest width limit for text columns at which the table fits.
-    let Some(cap) = (MIN_TRUNCATED_WIDTH..=room).rev().find(|cap| total(*cap) <= room) else { return false };
-    let mut left = room - total(cap);
-    for column in columns.iter_mut().filter(|column| column.cut && column.width > cap) {
-        column.width = cap + usize::from(left > 0);
-        left = left.saturating_sub(1);
+    let Some(cap) = (MIN_TRUNCATED_WIDTH..=max_width).rev().find(|cap| total(*cap) <= max_width) else {
+        return false;
+    };
+    let mut spare = max_width - total(cap);
+    for column in columns.iter_mut().filter(|column| column.can_truncate && column.width > cap) {
+        column.width = cap + usize::from(spare > 0);
+        spare = spare.saturating_sub(1);
     }
     true
 }
 
 /// Appends a horizontal border.
-pub(crate) fn border(columns: &[Column], out: &mut String) {
+pub(crate) fn push_border(columns: &[Column], out: &mut String) {
     for column in columns {
         out.push('+');
         out.extend(std::iter::repeat_n('-', column.width + 2));
@@ -57,12 +63,12 @@ pub(crate) fn border(columns: &[Column], out: &mut String) {
 }
 
 /// Appends a row of single-line cells, truncating wide ones where the column allows it.
-pub(crate) fn line<'a>(columns: &[Column], cells: impl Iterator<Item = &'a str>, out: &mut String) {
+pub(crate) fn push_row<'a>(columns: &[Column], cells: impl Iterator<Item = &'a str>, out: &mut String) {
     for (column, cell) in columns.iter().zip(cells) {
-        let cell = if column.cut { cut(cell, column.width) } else { Cow::Borrowed(cell) };
+        let cell = if column.can_truncate { truncate(cell, column.width) } else { Cow::Borrowed(cell) };
         let padding = std::iter::repeat_n(' ', column.width.saturating_sub(width(&cell)));
         out.push_str("| ");
-        if column.right {
+        if column.is_right_aligned {
             out.extend(padding);
             out.push_str(&cell);
         } else {
@@ -74,43 +80,48 @@ pub(crate) fn line<'a>(columns: &[Column], cells: impl Iterator<Item = &'a str>,
     out.push_str("|\n");
 }
 
-/// Truncates a text to `room` columns, ending it with `…`.
-fn cut(text: &str, room: usize) -> Cow<'_, str> {
-    if text.len() <= room || width(text) <= room {
+/// Truncates a text to `max_width` columns, ending it with `…`.
+fn truncate(text: &str, max_width: usize) -> Cow<'_, str> {
+    if text.len() <= max_width || width(text) <= max_width {
         return Cow::Borrowed(text);
     }
-    let mut taken = 0;
+    let mut used_width = 0;
     let end = text.char_indices().find(|(_, c)| {
-        taken += c.width().unwrap_or(0);
-        taken >= room
+        used_width += c.width().unwrap_or(0);
+        used_width >= max_width
     });
-    let end = end.map_or(text.len(), |(at, _)| at);
+    let end = end.map_or(text.len(), |(index, _)| index);
     Cow::Owned(format!("{}…", &text[..end]))
 }
 
 /// Draws a right-aligned table with a row count, for SHOW and DESCRIBE.
 pub(crate) fn table(names: &[String], rows: &[Vec<String>]) -> String {
-    let safe =
+    let escape =
         |cells: &[String]| -> Vec<String> { cells.iter().map(|cell| one_line(cell).into_owned()).collect() };
-    let (names, rows) = (safe(names), rows.iter().map(|row| safe(row)).collect::<Vec<_>>());
+    let (names, rows) = (escape(names), rows.iter().map(|row| escape(row)).collect::<Vec<_>>());
     if rows.is_empty() {
         return "Empty set\n".into();
     }
-    let widest = |at: usize| rows.iter().map(|row| width(&row[at])).max().unwrap_or(0);
-    let column =
-        |(at, name): (usize, &String)| Column { width: width(name).max(widest(at)), right: true, cut: false };
+
+    let widest = |index: usize| rows.iter().map(|row| width(&row[index])).max().unwrap_or(0);
+    let column = |(index, name): (usize, &String)| Column {
+        width: width(name).max(widest(index)),
+        is_right_aligned: true,
+        can_truncate: false,
+    };
     let columns: Vec<Column> = names.iter().enumerate().map(column).collect();
+
     let mut out = String::new();
-    border(&columns, &mut out);
-    line(&columns, names.iter().map(String::as_str), &mut out);
-    border(&columns, &mut out);
-    rows.iter().for_each(|row| line(&columns, row.iter().map(String::as_str), &mut out));
-    border(&columns, &mut out);
-    out + &in_set(rows.len() as u64)
+    push_border(&columns, &mut out);
+    push_row(&columns, names.iter().map(String::as_str), &mut out);
+    push_border(&columns, &mut out);
+    rows.iter().for_each(|row| push_row(&columns, row.iter().map(String::as_str), &mut out));
+    push_border(&columns, &mut out);
+    out + &row_count_footer(rows.len() as u64)
 }
 
 /// The footer with the row count.
-pub(crate) fn in_set(rows: u64) -> String {
+pub(crate) fn row_count_footer(rows: u64) -> String {
     match rows {
         0 => "Empty set\n".into(),
         1 => "1 row in set\n".into(),
@@ -139,16 +150,19 @@ mod tests {
 
     #[test]
     fn text_is_truncated_to_fit_but_numbers_are_not() {
-        let text = |width| Column { width, right: false, cut: true };
-        let number = |width| Column { width, right: true, cut: false };
+        let text = |width| Column { width, is_right_aligned: false, can_truncate: true };
+        let number = |width| Column { width, is_right_aligned: true, can_truncate: false };
         let fitted = |mut columns: Vec<Column>, terminal| {
             fit(&mut columns, terminal).then(|| columns.iter().map(|c| c.width).collect::<Vec<_>>())
         };
         assert_eq!(fitted(vec![text(10), number(20)], 37), Some(vec![10, 20]));
         assert_eq!(fitted(vec![text(100), text(5), number(20), text(50)], 61), Some(vec![12, 5, 20, 11]));
         assert_eq!(fitted(vec![text(100), number(20)], 34), None);
-        assert_eq!([cut("abcdef", 6), cut("abcdefg", 6)], ["abcdef", "abcde…"]);
+        assert_eq!([truncate("abcdef", 6), truncate("abcdefg", 6)], ["abcdef", "abcde…"]);
         // Each of these characters is two columns wide.
-        assert_eq!([cut("日本語", 6), cut("日本語", 5), cut("日本語", 4)], ["日本語", "日本…", "日…"]);
+        assert_eq!(
+            [truncate("日本語", 6), truncate("日本語", 5), truncate("日本語", 4)],
+            ["日本語", "日本…", "日…"]
+        );
     }
 }

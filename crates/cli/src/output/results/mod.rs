@@ -97,7 +97,7 @@ impl Format {
     }
 
     /// Whether a file in this format can hold only one result.
-    pub(crate) fn is_whole_file(self) -> bool {
+    pub(crate) fn holds_single_result(self) -> bool {
         matches!(
             self,
             Self::Arrow
@@ -122,7 +122,7 @@ pub(crate) struct Settings {
     /// Maximum number of final rows of an updating query. Exceeding it is an error.
     pub(crate) max_rows: usize,
     /// Maximum number of rows to show. Further rows are only counted.
-    pub(crate) most_shown: Option<u64>,
+    pub(crate) max_shown_rows: Option<u64>,
     /// The time zone for TIMESTAMP_LTZ values.
     pub(crate) zone: Zone,
     /// The rows go to a file, which may be opened in a spreadsheet.
@@ -143,7 +143,7 @@ impl Settings {
             width,
             changes: format == Format::Changelog || mode.eq_ignore_ascii_case("changelog"),
             max_rows: usize::try_from(config.integer(MAX_RESULT_ROWS)).unwrap_or(usize::MAX),
-            most_shown: None,
+            max_shown_rows: None,
             zone: config::time_zone(config),
             is_file: false,
         }
@@ -151,7 +151,7 @@ impl Settings {
 }
 
 /// Formats a SHOW or DESCRIBE result like query rows: as machine-readable text, or as a table.
-pub(crate) fn listed(names: &[String], rows: &[Vec<String>], format: Option<Format>) -> String {
+pub(crate) fn format_listing(names: &[String], rows: &[Vec<String>], format: Option<Format>) -> String {
     let value = |cell: &String| Some(cell.clone()).filter(|cell| cell != "<NULL>");
     match format {
         Some(Format::Csv) => {
@@ -180,10 +180,10 @@ pub(crate) fn listed(names: &[String], rows: &[Vec<String>], format: Option<Form
 ///
 /// # Errors
 /// When encoding fails.
-pub(crate) fn listed_as_arrow(names: &[String], rows: &[Vec<String>]) -> OperatorResult<Vec<u8>> {
+pub(crate) fn listing_as_arrow(names: &[String], rows: &[Vec<String>]) -> OperatorResult<Vec<u8>> {
     let columns: Vec<Field> = names.iter().map(|name| Field::new(name, DataType::string())).collect();
-    let texts = |at: usize| {
-        let cell = |row: &Vec<String>| row.get(at).filter(|cell| *cell != "<NULL>").cloned();
+    let texts = |index: usize| {
+        let cell = |row: &Vec<String>| row.get(index).filter(|cell| *cell != "<NULL>").cloned();
         Arc::new(rows.iter().map(cell).collect::<StringArray>()) as ArrayRef
     };
     let batch = RecordBatch::try_new(to_arrow_schema(&columns), (0..names.len()).map(texts).collect())?;
@@ -197,7 +197,7 @@ pub(crate) fn listed_as_arrow(names: &[String], rows: &[Vec<String>]) -> Operato
 /// Receives a query's rows and outputs them.
 #[derive(Default)]
 pub(crate) struct Results {
-    shown: Mutex<Option<QueryOutput>>,
+    output: Mutex<Option<QueryOutput>>,
     /// Set once the reader has closed the output, or has received all rows.
     satisfied: AtomicBool,
 }
@@ -216,9 +216,9 @@ impl Results {
         if !query.bounded && super::messages::is_json() {
             super::messages::Message::Unbounded.emit();
         }
-        let shown = QueryOutput::new(query, settings, out)?;
+        let output = QueryOutput::new(query, settings, out)?;
         self.satisfied.store(query.limit == Some(0), Ordering::Relaxed);
-        *self.shown() = Some(shown);
+        *self.lock_output() = Some(output);
         Ok(())
     }
 
@@ -232,16 +232,16 @@ impl Results {
     /// # Errors
     /// When the rows cannot be written.
     pub(crate) fn finish(&self) -> OperatorResult<()> {
-        let shown = self.shown().take();
-        shown.map_or(Ok(()), |mut shown| shown.finish().or_else(|error| self.failed(error)))
+        let output = self.lock_output().take();
+        output.map_or(Ok(()), |mut output| output.finish().or_else(|error| self.handle_error(error)))
     }
 
-    fn shown(&self) -> MutexGuard<'_, Option<QueryOutput>> {
-        self.shown.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_output(&self) -> MutexGuard<'_, Option<QueryOutput>> {
+        self.output.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Handles an output error. A broken pipe (`| head`) counts as success.
-    fn failed(&self, error: OutputError) -> OperatorResult<()> {
+    fn handle_error(&self, error: OutputError) -> OperatorResult<()> {
         match error {
             OutputError::Write(error) if error.kind() == ErrorKind::BrokenPipe => {
                 self.satisfied.store(true, Ordering::Relaxed);
@@ -258,12 +258,12 @@ impl RowConsumer for Results {
         if self.is_satisfied() {
             return Ok(());
         }
-        let mut shown = self.shown();
-        match shown.as_mut() {
-            Some(shown) => {
-                shown.rows(&batch).or_else(|error| self.failed(error))?;
-                shown.left = shown.left.saturating_sub(batch.num_rows() as u64);
-                if shown.left == 0 {
+        let mut output = self.lock_output();
+        match output.as_mut() {
+            Some(output) => {
+                output.rows(&batch).or_else(|error| self.handle_error(error))?;
+                output.remaining_rows = output.remaining_rows.saturating_sub(batch.num_rows() as u64);
+                if output.remaining_rows == 0 {
                     self.satisfied.store(true, Ordering::Relaxed);
                 }
                 Ok(())
@@ -295,10 +295,10 @@ struct QueryOutput {
     out: Box<dyn Write + Send>,
     writer: Writer,
     /// The current rows of an updating result, which may still be retracted.
-    held: Option<MaterializedChangelog>,
+    buffered: Option<MaterializedChangelog>,
     max_rows: usize,
     /// The number of rows left until the limit, if there is one.
-    left: u64,
+    remaining_rows: u64,
     text: Vec<u8>,
 }
 
@@ -324,17 +324,19 @@ impl QueryOutput {
                     .to_owned(),
             );
         }
-        let held = (query.changelog && !(changes && shows_kinds))
+
+        let buffered = (query.changelog && !(changes && shows_kinds))
             .then(|| MaterializedChangelog::new(&query.columns));
         let mut text = Vec::new();
-        let picture = match settings.format {
+        let chart_format = match settings.format {
             Format::Chart => Some(ChartFormat::Characters(settings.width.unwrap_or(CHART_WIDTH))),
             Format::Svg => Some(ChartFormat::Svg),
             Format::Html => Some(ChartFormat::Html),
             Format::Png => Some(ChartFormat::Png),
             _ => None,
         };
-        let writer = match (form, picture) {
+
+        let writer = match (form, chart_format) {
             (_, Some(kind)) => Writer::Chart(ChartWriter::new(kind, &query.columns, settings.zone)?),
             (Some(form), None) => {
                 let create = if settings.is_file { RowEncoder::for_file } else { RowEncoder::new };
@@ -344,27 +346,28 @@ impl QueryOutput {
             }
             (None, None) => {
                 let table = TableWriter::new(&query.columns, settings.zone, settings.width, changes);
-                let table = table.with_most(settings.most_shown.filter(|_| !changes));
+                let table = table.with_max_rows(if changes { None } else { settings.max_shown_rows });
                 Writer::Table(if settings.format == Format::Vertical { table.vertical() } else { table })
             }
         };
+
         // Flush, because a program may be waiting for the header. A closed pipe is detected on the first row.
         let _ = out.write_all(&text).and_then(|()| out.flush());
-        let held = held.transpose().map_err(|e| e.to_string())?;
+        let buffered = buffered.transpose().map_err(|e| e.to_string())?;
         Ok(Self {
             out,
             writer,
-            held,
+            buffered,
             max_rows: settings.max_rows,
-            left: query.limit.unwrap_or(u64::MAX),
+            remaining_rows: query.limit.unwrap_or(u64::MAX),
             text,
         })
     }
 
     fn rows(&mut self, batch: &RecordBatch) -> Result<(), OutputError> {
-        let Some(held) = &mut self.held else { return self.write(batch) };
-        held.apply(batch)?;
-        if held.len() > self.max_rows {
+        let Some(buffered) = &mut self.buffered else { return self.write(batch) };
+        buffered.apply(batch)?;
+        if buffered.len() > self.max_rows {
             let message = format!(
                 "the result has more than {} rows, which must be buffered until the input ends; add \
                  a LIMIT, write them to a table with INSERT INTO … ORDER BY, or raise \
@@ -390,9 +393,9 @@ impl QueryOutput {
     }
 
     fn finish(&mut self) -> Result<(), OutputError> {
-        if let Some(held) = self.held.take() {
-            for rows in held.in_order().chunks(CHUNK_ROWS) {
-                self.write(&held.gather(rows)?)?;
+        if let Some(buffered) = self.buffered.take() {
+            for rows in buffered.in_order().chunks(CHUNK_ROWS) {
+                self.write(&buffered.gather(rows)?)?;
             }
         }
         match &mut self.writer {

@@ -12,19 +12,19 @@ impl Results {
         &self,
         query: &QueryRows,
         settings: &Settings,
-        most: usize,
+        max_rows: usize,
     ) -> Option<(String, usize)> {
-        let first = {
-            let shown = self.shown();
-            let held = shown.as_ref()?.held.as_ref()?;
-            let order = held.in_order();
+        let (first_rows, total_rows) = {
+            let output = self.lock_output();
+            let buffered = output.as_ref()?.buffered.as_ref()?;
+            let order = buffered.in_order();
             // Skip the preview if the rows are too large for one batch.
-            (held.gather(order.get(..most).unwrap_or(&order)).ok()?, held.len())
+            (buffered.gather(order.get(..max_rows).unwrap_or(&order)).ok()?, buffered.len())
         };
         let mut table = TableWriter::new(&query.columns, settings.zone, settings.width, false);
-        let mut text = table.rows(&first.0) + &table.finish();
+        let mut text = table.rows(&first_rows) + &table.finish();
         // Drop the row count footer, which covers only the rows shown.
         text.truncate(text.trim_end().rfind('\n').map_or(0, |at| at + 1));
-        Some((text, first.1))
+        Some((text, total_rows))
     }
 }

@@ -23,51 +23,56 @@ pub(super) struct TableWriter {
     columns: Vec<Field>,
     zone: Zone,
     /// The terminal's width. With `None`, nothing is truncated.
-    terminal: Option<usize>,
+    terminal_width: Option<usize>,
     /// Whether rows are a changelog, which is shown immediately with its row kinds.
-    changes: bool,
+    is_changelog: bool,
     /// The cells of all rows that are not drawn yet.
-    waiting: Vec<String>,
+    pending_cells: Vec<String>,
     layout: Option<Layout>,
     /// Maximum number of rows to draw.
-    most: u64,
+    max_rows: u64,
     /// The number of rows received.
-    all: u64,
+    total_rows: u64,
     /// The number of rows drawn.
-    rows: u64,
+    drawn_rows: u64,
 }
 
 enum Layout {
     Grid(Vec<Column>),
     /// One line per cell, on request or when the table is too wide.
     Vertical {
-        names: usize,
+        name_width: usize,
     },
 }
 
 impl TableWriter {
-    pub(super) fn new(columns: &[Field], zone: Zone, terminal: Option<usize>, changes: bool) -> Self {
+    pub(super) fn new(
+        columns: &[Field],
+        zone: Zone,
+        terminal_width: Option<usize>,
+        is_changelog: bool,
+    ) -> Self {
         let mut columns = columns.to_vec();
         columns.iter_mut().for_each(|column| column.name = one_line(&column.name).into_owned());
-        if changes {
+        if is_changelog {
             columns.insert(0, Field::new("op", TypeKind::Char(2).into()));
         }
         Self {
             columns,
             zone,
-            terminal,
-            changes,
-            waiting: Vec::new(),
+            terminal_width,
+            is_changelog,
+            pending_cells: Vec::new(),
             layout: None,
-            most: u64::MAX,
-            all: 0,
-            rows: 0,
+            max_rows: u64::MAX,
+            total_rows: 0,
+            drawn_rows: 0,
         }
     }
 
-    /// Draws at most `most` rows, and only counts the rest.
-    pub(super) fn with_most(self, most: Option<u64>) -> Self {
-        Self { most: most.unwrap_or(u64::MAX), ..self }
+    /// Draws at most `max_rows` rows, and only counts the rest.
+    pub(super) fn with_max_rows(self, max_rows: Option<u64>) -> Self {
+        Self { max_rows: max_rows.unwrap_or(u64::MAX), ..self }
     }
 
     /// Draws a line per cell.
@@ -77,81 +82,87 @@ impl TableWriter {
     }
 
     fn vertical_layout(&self) -> Layout {
-        Layout::Vertical { names: self.columns.iter().map(|c| grid::width(&c.name)).max().unwrap_or(0) }
+        Layout::Vertical { name_width: self.columns.iter().map(|c| grid::width(&c.name)).max().unwrap_or(0) }
     }
 
     /// Adds a batch, and returns the text that is ready to print.
     pub(super) fn rows(&mut self, batch: &RecordBatch) -> String {
-        let first = usize::from(self.changes);
+        let first = usize::from(self.is_changelog);
         let columns = &self.columns[first..];
         let kinds = batch.columns().get(columns.len()).and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
-        let left = self.most.saturating_sub(self.all);
-        self.all += batch.num_rows() as u64;
-        for row in 0..batch.num_rows().min(usize::try_from(left).unwrap_or(usize::MAX)) {
-            if self.changes {
+
+        let remaining = self.max_rows.saturating_sub(self.total_rows);
+        self.total_rows += batch.num_rows() as u64;
+        for row in 0..batch.num_rows().min(usize::try_from(remaining).unwrap_or(usize::MAX)) {
+            if self.is_changelog {
                 let kind = ["+I", "-U", "+U", "-D"].get(kinds.map_or(0, |kinds| kinds.value(row)) as usize);
-                self.waiting.push((*kind.unwrap_or(&"??")).to_owned());
+                self.pending_cells.push((*kind.unwrap_or(&"??")).to_owned());
             }
             for (array, column) in batch.columns().iter().zip(columns) {
-                let number = array
-                    .as_primitive_opt::<Float64Type>()
-                    .filter(|_| column.data_type.kind == TypeKind::Double);
+                let is_double = column.data_type.kind == TypeKind::Double;
+                let number = if is_double { array.as_primitive_opt::<Float64Type>() } else { None };
                 let text = match number {
                     Some(numbers) => numbers.is_valid(row).then(|| plain_number(numbers.value(row))),
                     None => shown(array, &column.data_type, row, self.zone),
                 };
-                self.waiting.push(text.map_or_else(|| NULL.to_owned(), |text| one_line(&text).into_owned()));
+                self.pending_cells
+                    .push(text.map_or_else(|| NULL.to_owned(), |text| one_line(&text).into_owned()));
             }
         }
+
         let mut out = String::new();
-        let is_enough = self.waiting.len() >= SIZING_ROWS * self.columns.len() || self.all >= self.most;
-        if self.changes || self.layout.is_some() || is_enough {
+        let is_enough =
+            self.pending_cells.len() >= SIZING_ROWS * self.columns.len() || self.total_rows >= self.max_rows;
+        if self.is_changelog || self.layout.is_some() || is_enough {
             self.draw(&mut out);
         }
         out
     }
 
-    /// The end of the table.
+    /// Returns the remaining rows and the footer.
     pub(super) fn finish(&mut self) -> String {
         let mut out = String::new();
         self.draw(&mut out);
-        if let (Some(Layout::Grid(columns)), true) = (&self.layout, self.rows > 0) {
-            grid::border(columns, &mut out);
+        if let Some(Layout::Grid(columns)) = &self.layout
+            && self.drawn_rows > 0
+        {
+            grid::push_border(columns, &mut out);
         }
-        if self.changes {
-            let rows = if self.rows == 1 { "row" } else { "rows" };
-            return out + &format!("Received a total of {} {rows}\n", self.rows);
+
+        if self.is_changelog {
+            let rows = if self.drawn_rows == 1 { "row" } else { "rows" };
+            return out + &format!("Received a total of {} {rows}\n", self.drawn_rows);
         }
-        if self.all > self.rows {
+        if self.total_rows > self.drawn_rows {
             return out
                 + &format!(
                     "The first {} of {} rows. \\o FILE or --output FILE writes all of them, --format table shows them\n",
-                    self.rows,
-                    count(self.all)
+                    self.drawn_rows,
+                    count(self.total_rows)
                 );
         }
-        out + &grid::in_set(self.rows)
+        out + &grid::row_count_footer(self.drawn_rows)
     }
 
     fn draw(&mut self, out: &mut String) {
-        let waiting = std::mem::take(&mut self.waiting);
-        if waiting.is_empty() {
+        let pending_cells = std::mem::take(&mut self.pending_cells);
+        if pending_cells.is_empty() {
             return;
         }
         let layout = match self.layout.take() {
             Some(layout) => layout,
-            None => self.begin(&waiting, out),
+            None => self.draw_header(&pending_cells, out),
         };
-        for cells in waiting.chunks(self.columns.len()) {
-            self.rows += 1;
+        for cells in pending_cells.chunks(self.columns.len()) {
+            self.drawn_rows += 1;
             match &layout {
-                Layout::Grid(columns) => grid::line(columns, cells.iter().map(String::as_str), out),
-                Layout::Vertical { names } => {
+                Layout::Grid(columns) => grid::push_row(columns, cells.iter().map(String::as_str), out),
+                Layout::Vertical { name_width } => {
                     let stars = "*".repeat(27);
-                    out.push_str(&format!("{stars} {}. row {stars}\n", self.rows));
+                    out.push_str(&format!("{stars} {}. row {stars}\n", self.drawn_rows));
                     for (column, cell) in self.columns.iter().zip(cells) {
-                        let before = " ".repeat(names - grid::width(&column.name));
-                        out.push_str(&format!("{before}{}: {cell}\n", column.name));
+                        let padding = " ".repeat(name_width - grid::width(&column.name));
+                        out.push_str(&format!("{padding}{}: {cell}\n", column.name));
                     }
                 }
             }
@@ -160,24 +171,27 @@ impl TableWriter {
     }
 
     /// Chooses a layout from these cells, and draws the header.
-    fn begin(&self, cells: &[String], out: &mut String) -> Layout {
+    fn draw_header(&self, cells: &[String], out: &mut String) -> Layout {
         let count = self.columns.len();
-        let column = |(at, column): (usize, &Field)| {
+        let column = |(index, column): (usize, &Field)| {
             let kind = &column.data_type.kind;
             let widest =
-                cells.iter().skip(at).step_by(count).map(|cell| grid::width(cell)).max().unwrap_or(0);
+                cells.iter().skip(index).step_by(count).map(|cell| grid::width(cell)).max().unwrap_or(0);
             // Leave room for wider values in later rows.
-            let widest = if self.changes { widest.max(usual_width(kind)).min(at_most(kind)) } else { widest };
-            let (right, cut) = (is_number(kind), is_text(kind) && self.terminal.is_some());
-            Column { width: widest.max(grid::width(&column.name)), right, cut }
+            let widest =
+                if self.is_changelog { widest.max(typical_width(kind)).min(max_width(kind)) } else { widest };
+            let (is_right_aligned, can_truncate) =
+                (is_number(kind), is_text(kind) && self.terminal_width.is_some());
+            Column { width: widest.max(grid::width(&column.name)), is_right_aligned, can_truncate }
         };
         let mut columns: Vec<Column> = self.columns.iter().enumerate().map(column).collect();
-        if self.terminal.is_some_and(|terminal| !grid::fit(&mut columns, terminal)) {
+        if self.terminal_width.is_some_and(|terminal_width| !grid::fit(&mut columns, terminal_width)) {
             return self.vertical_layout();
         }
-        grid::border(&columns, out);
-        grid::line(&columns, self.columns.iter().map(|column| column.name.as_str()), out);
-        grid::border(&columns, out);
+
+        grid::push_border(&columns, out);
+        grid::push_row(&columns, self.columns.iter().map(|column| column.name.as_str()), out);
+        grid::push_border(&columns, out);
         Layout::Grid(columns)
     }
 }
@@ -199,7 +213,7 @@ fn is_text(kind: &TypeKind) -> bool {
 }
 
 /// The typical display width of a type's values.
-fn usual_width(kind: &TypeKind) -> usize {
+fn typical_width(kind: &TypeKind) -> usize {
     use TypeKind as T;
     match kind {
         T::Char(length) => (*length as usize).min(MAX_WIDTH),
@@ -215,6 +229,6 @@ fn usual_width(kind: &TypeKind) -> usize {
     }
 }
 
-fn at_most(kind: &TypeKind) -> usize {
+fn max_width(kind: &TypeKind) -> usize {
     if is_text(kind) { MAX_WIDTH } else { usize::MAX }
 }

@@ -10,14 +10,14 @@ use super::{Format, Settings};
 pub(crate) const MAX_TERMINAL_ROWS: u64 = 200;
 
 /// The display settings for standard output, or `None` for the print connector's format.
-pub(crate) fn settings(asked: Option<Format>, config: &Config) -> Option<Settings> {
+pub(crate) fn settings(requested: Option<Format>, config: &Config) -> Option<Settings> {
     let is_terminal = std::io::stdout().is_terminal();
-    let format = asked.or(is_terminal.then_some(Format::Table))?;
+    let format = requested.or(is_terminal.then_some(Format::Table))?;
     let size = if is_terminal { terminal_size::terminal_size() } else { None };
     // A terminal of unknown size reports a width of 0.
     let width = size.map(|(width, _)| usize::from(width.0)).filter(|width| *width > 0);
-    let most_shown = asked.is_none().then_some(MAX_TERMINAL_ROWS);
-    Some(Settings { most_shown, ..Settings::new(format, width, config) })
+    let max_shown_rows = requested.is_none().then_some(MAX_TERMINAL_ROWS);
+    Some(Settings { max_shown_rows, ..Settings::new(format, width, config) })
 }
 
 /// A writer to standard output that overwrites the progress line, which is then redrawn below.

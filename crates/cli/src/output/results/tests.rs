@@ -7,9 +7,9 @@ use streamkeeper_types::schema::{DataType, Field, TypeKind};
 use super::*;
 
 #[derive(Clone, Default)]
-struct Written(Arc<Mutex<Vec<u8>>>);
+struct SharedBuffer(Arc<Mutex<Vec<u8>>>);
 
-impl Write for Written {
+impl Write for SharedBuffer {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         self.0.lock().unwrap().write(bytes)
     }
@@ -22,7 +22,7 @@ impl Write for Written {
 type Change<'a> = (i8, Option<i64>, Option<&'a str>);
 
 /// Returns the output for these changes, followed by any error.
-fn show(changes: &[Change<'_>], bounded: bool, format: Format, change: impl Fn(&mut Settings)) -> String {
+fn render(changes: &[Change<'_>], bounded: bool, format: Format, change: impl Fn(&mut Settings)) -> String {
     let kinds = Int8Array::from_iter_values(changes.iter().map(|row| row.0));
     let numbers: Int64Array = changes.iter().map(|row| row.1).collect();
     let texts: StringArray = changes.iter().map(|row| row.2).collect();
@@ -39,7 +39,7 @@ fn show(changes: &[Change<'_>], bounded: bool, format: Format, change: impl Fn(&
     };
     let mut settings = Settings::new(format, None, &config::new());
     change(&mut settings);
-    let (results, out) = (Results::default(), Written::default());
+    let (results, out) = (Results::default(), SharedBuffer::default());
     let begun = results.begin(&query, &settings, Box::new(out.clone()));
     let rows = || {
         results.rows(
@@ -70,8 +70,8 @@ fn table_distinguishes_null_from_an_empty_string() {
 +--------+--------+
 4 rows in set
 ";
-    assert_eq!(show(ROWS, true, Format::Table, |_| ()), expected);
-    assert_eq!(show(&[], true, Format::Table, |_| ()), "Empty set\n");
+    assert_eq!(render(ROWS, true, Format::Table, |_| ()), expected);
+    assert_eq!(render(&[], true, Format::Table, |_| ()), "Empty set\n");
 }
 
 #[test]
@@ -85,13 +85,13 @@ fn bounded_input_shows_final_rows_and_unbounded_input_a_changelog() {
 +---+------+
 2 rows in set
 ";
-    assert_eq!(show(CHANGES, true, Format::Table, |_| ()), expected);
-    assert_eq!(show(CHANGES, true, Format::Csv, |_| ()), "n,text\n2,a\n1,b\n");
+    assert_eq!(render(CHANGES, true, Format::Table, |_| ()), expected);
+    assert_eq!(render(CHANGES, true, Format::Csv, |_| ()), "n,text\n2,a\n1,b\n");
     assert_eq!(
-        show(CHANGES, true, Format::Json, |_| ()),
+        render(CHANGES, true, Format::Json, |_| ()),
         "{\"n\":2,\"text\":\"a\"}\n{\"n\":1,\"text\":\"b\"}\n"
     );
-    assert_eq!(show(CHANGES, true, Format::Changelog, |_| ()), "+I[1, a]\n+I[1, b]\n-U[1, a]\n+U[2, a]\n");
+    assert_eq!(render(CHANGES, true, Format::Changelog, |_| ()), "+I[1, a]\n+I[1, b]\n-U[1, a]\n+U[2, a]\n");
     let expected = "\
 +----+----------------------+--------------------------------+
 | op |                    n | text                           |
@@ -103,35 +103,38 @@ fn bounded_input_shows_final_rows_and_unbounded_input_a_changelog() {
 +----+----------------------+--------------------------------+
 Received a total of 4 rows
 ";
-    assert_eq!(show(CHANGES, false, Format::Table, |_| ()), expected);
-    assert_eq!(show(CHANGES, true, Format::Table, |settings| settings.changes = true), expected);
-    assert!(show(CHANGES, false, Format::Csv, |_| ()).contains("use --format changelog"));
-    assert_eq!(show(ROWS, false, Format::Csv, |_| ()), "n,text\n1,\"x, y\"\n,\"\"\n100,\n7,\"日本\n\"\n");
+    assert_eq!(render(CHANGES, false, Format::Table, |_| ()), expected);
+    assert_eq!(render(CHANGES, true, Format::Table, |settings| settings.changes = true), expected);
+    assert!(render(CHANGES, false, Format::Csv, |_| ()).contains("use --format changelog"));
+    assert_eq!(render(ROWS, false, Format::Csv, |_| ()), "n,text\n1,\"x, y\"\n,\"\"\n100,\n7,\"日本\n\"\n");
 }
 
 #[test]
 fn a_result_that_is_too_large_is_an_error_that_names_the_limit() {
-    let text = show(CHANGES, true, Format::Csv, |settings| settings.max_rows = 1);
+    let text = render(CHANGES, true, Format::Csv, |settings| settings.max_rows = 1);
     assert!(
         text.contains("more than 1 rows") && text.contains("sql-client.execution.max-table-result.rows"),
         "{text}"
     );
-    assert!(!show(ROWS, true, Format::Csv, |settings| settings.max_rows = 1).contains("more than"));
+    assert!(!render(ROWS, true, Format::Csv, |settings| settings.max_rows = 1).contains("more than"));
 }
 
 #[test]
 fn table_that_is_too_wide_is_shown_vertically() {
-    let text = show(&ROWS[..1], true, Format::Table, |settings| settings.width = Some(10));
+    let text = render(&ROWS[..1], true, Format::Table, |settings| settings.width = Some(10));
     let stars = "*".repeat(27);
     assert_eq!(text, format!("{stars} 1. row {stars}\n   n: 1\ntext: x, y\n1 row in set\n"));
-    assert_eq!(show(&ROWS[..1], true, Format::Vertical, |_| ()), text);
+    assert_eq!(render(&ROWS[..1], true, Format::Vertical, |_| ()), text);
 }
 
 #[test]
 fn listings_use_the_same_format_as_query_rows() {
     let names = ["name".to_owned(), "key".to_owned()];
     let rows = [vec!["DECIMAL(10, 2)".to_owned(), "<NULL>".to_owned()]];
-    assert_eq!(listed(&names, &rows, Some(Format::Csv)), "name,key\n\"DECIMAL(10, 2)\",\n");
-    assert_eq!(listed(&names, &rows, Some(Format::Json)), "{\"name\":\"DECIMAL(10, 2)\",\"key\":null}\n");
-    assert!(listed(&names, &rows, None).contains("1 row in set"));
+    assert_eq!(format_listing(&names, &rows, Some(Format::Csv)), "name,key\n\"DECIMAL(10, 2)\",\n");
+    assert_eq!(
+        format_listing(&names, &rows, Some(Format::Json)),
+        "{\"name\":\"DECIMAL(10, 2)\",\"key\":null}\n"
+    );
+    assert!(format_listing(&names, &rows, None).contains("1 row in set"));
 }

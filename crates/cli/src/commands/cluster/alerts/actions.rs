@@ -6,8 +6,8 @@ use streamkeeper_node::timestamp::time;
 use streamkeeper_text::one_line;
 
 use super::super::ClusterTarget;
-use super::super::jobs::{array, number, text};
-use super::{PATH, connect};
+use super::super::jobs::{array_field, int_field, str_field};
+use super::{ALERTS_PATH, connect};
 use crate::Failure;
 use crate::output::print;
 
@@ -39,41 +39,45 @@ pub(super) struct SilenceArgs {
 }
 
 pub(super) fn acknowledge(args: &AlertActionArgs) -> Result<(), Failure> {
-    act("acknowledge", args, None, |_| "acknowledged".to_owned())
+    send_action("acknowledge", args, None, |_| "acknowledged".to_owned())
 }
 
 pub(super) fn resolve(args: &AlertActionArgs) -> Result<(), Failure> {
-    act("resolve", args, None, |_| "ended".to_owned())
+    send_action("resolve", args, None, |_| "ended".to_owned())
 }
 
 pub(super) fn silence(args: &SilenceArgs) -> Result<(), Failure> {
-    act("silence", &args.which, Some(&args.time), |done| match number(done, "until_ms") {
+    send_action("silence", &args.which, Some(&args.time), |response| match int_field(response, "until_ms") {
         0 => "silence ended".to_owned(),
         until => format!("silenced until {} (UTC)", time(until)),
     })
 }
 
 /// Sends the action, and prints the affected alerts.
-fn act(
-    what: &str,
+fn send_action(
+    action: &str,
     args: &AlertActionArgs,
     time: Option<&str>,
-    done: impl Fn(&Value) -> String,
+    describe_outcome: impl Fn(&Value) -> String,
 ) -> Result<(), Failure> {
     let mut body = json!({ "author": std::env::var("USER").ok() });
-    let given = [("rule", &args.rule), ("subject", &args.subject), ("comment", &args.comment)];
-    let given = given.into_iter().filter_map(|(key, value)| Some((key, value.as_deref()?)));
-    for (key, value) in given.chain(time.map(|time| ("for", time))) {
+    let fields = [("rule", &args.rule), ("subject", &args.subject), ("comment", &args.comment)];
+    let fields = fields.into_iter().filter_map(|(key, value)| Some((key, value.as_deref()?)));
+    for (key, value) in fields.chain(time.map(|time| ("for", time))) {
         body[key] = value.into();
     }
-    let answer = connect(&args.target)?.post(&format!("{PATH}/{what}"), &body)?;
+
+    let response = connect(&args.target)?.post(&format!("{ALERTS_PATH}/{action}"), &body)?;
     if args.target.json {
-        return print(&format!("{answer}\n"));
+        return print(&format!("{response}\n"));
     }
-    let word = done(&answer);
-    let alerts = array(&answer, "alerts");
+
+    let outcome = describe_outcome(&response);
+    let alerts = array_field(&response, "alerts");
     let lines: String = alerts
-        .map(|alert| format!("{word}: {}: {}\n", text(alert, "rule"), one_line(text(alert, "text"))))
+        .map(|alert| {
+            format!("{outcome}: {}: {}\n", str_field(alert, "rule"), one_line(str_field(alert, "text")))
+        })
         .collect();
-    print(&if lines.is_empty() { format!("{word}; no matching alert is firing\n") } else { lines })
+    print(&if lines.is_empty() { format!("{outcome}; no matching alert is firing\n") } else { lines })
 }

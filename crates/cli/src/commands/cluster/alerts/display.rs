@@ -4,19 +4,20 @@ use serde_json::Value;
 use streamkeeper_node::timestamp::time;
 use streamkeeper_text::one_line;
 
-use super::super::jobs::{array, number, text};
+use super::super::jobs::{array_field, int_field, str_field};
 
 /// Formats an action's user and comment.
-fn person(name: &Value, comment: &Value) -> String {
+fn format_author(name: &Value, comment: &Value) -> String {
     let [name, comment] = [name, comment].map(|value| one_line(value.as_str().unwrap_or_default()));
     if comment.is_empty() { format!("by {name}") } else { format!("by {name}: {comment}") }
 }
 
-fn alert_as_text(alert: &Value) -> String {
-    let [severity, rule, seen] = ["severity", "rule", "text"].map(|key| text(alert, key));
-    let mut lines = format!("{severity:7}  {rule}: {}\n", one_line(seen));
-    let mut line = |word: &str, text: String| lines.push_str(&format!("         {word:7} {text}\n"));
-    line("since", format!("{} (UTC)", time(number(alert, "since_ms"))));
+fn format_alert(alert: &Value) -> String {
+    let [severity, rule, message] = ["severity", "rule", "text"].map(|key| str_field(alert, key));
+    let mut lines = format!("{severity:7}  {rule}: {}\n", one_line(message));
+    let mut line = |label: &str, text: String| lines.push_str(&format!("         {label:7} {text}\n"));
+    line("since", format!("{} (UTC)", time(int_field(alert, "since_ms"))));
+
     let consequences: Vec<String> = alert["brings"]
         .as_object()
         .into_iter()
@@ -27,15 +28,22 @@ fn alert_as_text(alert: &Value) -> String {
         line("causing", consequences.join(", "));
     }
     if let Some(cause) = alert["follows"]["rule"].as_str() {
-        let is_over = if alert["follows"]["ended_ms"].is_null() { "" } else { ", which is resolved" };
-        line("follows", format!("from {cause}{is_over}"));
+        let resolved_note = if alert["follows"]["ended_ms"].is_null() { "" } else { ", which is resolved" };
+        line("follows", format!("from {cause}{resolved_note}"));
     }
-    line("means", text(alert, "means").to_owned());
-    line("change", text(alert, "change").to_owned());
-    let seen_to = &alert["acknowledged"];
-    if seen_to.is_object() {
-        let at = time(number(seen_to, "at_ms"));
-        line("acked", format!("since {at} (UTC), {}", person(&seen_to["by"], &seen_to["comment"])));
+
+    line("means", str_field(alert, "means").to_owned());
+    line("change", str_field(alert, "change").to_owned());
+    let acknowledgement = &alert["acknowledged"];
+    if acknowledgement.is_object() {
+        let at = time(int_field(acknowledgement, "at_ms"));
+        line(
+            "acked",
+            format!(
+                "since {at} (UTC), {}",
+                format_author(&acknowledgement["by"], &acknowledgement["comment"])
+            ),
+        );
     }
     if let Some(until) = alert["silent_until_ms"].as_i64() {
         line("silent", format!("until {} (UTC)", time(until)));
@@ -44,49 +52,56 @@ fn alert_as_text(alert: &Value) -> String {
 }
 
 /// Formats the root causes, or with `all` every firing alert.
-pub(super) fn as_text(told: &Value, all: bool) -> String {
+pub(super) fn format_alerts(response: &Value, all: bool) -> String {
     // An older leader does not report root causes.
-    let which = if all || !told["causes"].is_array() { "firing" } else { "causes" };
-    let mut lines: String = array(told, which).map(alert_as_text).collect();
+    let list_key = if all || !response["causes"].is_array() { "firing" } else { "causes" };
+    let mut lines: String = array_field(response, list_key).map(format_alert).collect();
     if lines.is_empty() {
         lines.push_str("No alerts.\n");
     }
-    let over = array(told, "firing").filter(|alert| !alert["follows"]["ended_ms"].is_null()).count();
-    if over > 0 && !all {
-        lines.push_str(&format!("{over} more were caused by resolved alerts: streamkeeper alerts --all\n"));
+    let resolved_cause_count =
+        array_field(response, "firing").filter(|alert| !alert["follows"]["ended_ms"].is_null()).count();
+    if resolved_cause_count > 0 && !all {
+        lines.push_str(&format!(
+            "{resolved_cause_count} more were caused by resolved alerts: streamkeeper alerts --all\n"
+        ));
     }
-    for silence in array(told, "silences") {
-        let of = [text(silence, "rule"), text(silence, "subject")].map(one_line);
-        let of = if of.iter().all(|of| of.is_empty()) {
+
+    for silence in array_field(response, "silences") {
+        let scope = [str_field(silence, "rule"), str_field(silence, "subject")].map(one_line);
+        let scope = if scope.iter().all(|scope| scope.is_empty()) {
             "anything".into()
         } else {
-            of.join(" ").trim().to_owned()
+            scope.join(" ").trim().to_owned()
         };
-        let (until, by) = (time(number(silence, "until_ms")), person(&silence["by"], &silence["comment"]));
-        lines.push_str(&format!("silent   no notifications for {of} until {until} (UTC), {by}\n"));
+        let (until, by) =
+            (time(int_field(silence, "until_ms")), format_author(&silence["by"], &silence["comment"]));
+        lines.push_str(&format!("silent   no notifications for {scope} until {until} (UTC), {by}\n"));
     }
-    if let Some(problem) = told["problem"].as_str() {
+    if let Some(problem) = response["problem"].as_str() {
         lines.push_str(&format!("problem: {problem}\n"));
     }
+
     lines.push_str(&format!("\n{:18}  {:8}  {}\n", "RULE", "SEVERITY", "FIRES WHEN"));
-    for rule in array(told, "rules") {
+    for rule in array_field(response, "rules") {
         let threshold =
-            rule["threshold"].as_f64().map(|threshold| format!(": {threshold} {}", text(rule, "unit")));
-        let time = match number(rule, "time_ms") {
+            rule["threshold"].as_f64().map(|threshold| format!(": {threshold} {}", str_field(rule, "unit")));
+        let time = match int_field(rule, "time_ms") {
             0 => String::new(),
-            ms => format!(", {} {}", text(rule, "time"), span(ms)),
+            ms => format!(", {} {}", str_field(rule, "time"), format_duration(ms)),
         };
         let off = if rule["enabled"] == false { " (off)" } else { "" };
-        let [name, severity, when] = ["name", "severity", "when"].map(|key| text(rule, key));
+        let [name, severity, when] = ["name", "severity", "when"].map(|key| str_field(rule, key));
         lines.push_str(&format!(
             "{name:18}  {severity:8}  {when}{}{time}{off}\n",
             threshold.unwrap_or_default()
         ));
     }
+
     lines.push_str(&format!("\n{:18}  {:8}  {}\n", "RECEIVER", "FROM", "TO"));
     lines.push_str(&format!("{:18}  {:8}  the JobManager's log, and streamkeeper events\n", "-", "warning"));
-    for receiver in array(told, "receivers") {
-        let [name, to, severity] = ["name", "to", "severity"].map(|key| text(receiver, key));
+    for receiver in array_field(response, "receivers") {
+        let [name, to, severity] = ["name", "to", "severity"].map(|key| str_field(receiver, key));
         let severity = if severity.is_empty() { "warning" } else { severity };
         lines.push_str(&format!("{name:18}  {severity:8}  {to}\n"));
         if let Some(error) = receiver["error"].as_str() {
@@ -94,7 +109,7 @@ pub(super) fn as_text(told: &Value, all: bool) -> String {
                 "{:18}  {:8}  {} messages are pending: {error}\n",
                 "",
                 "",
-                number(receiver, "waiting")
+                int_field(receiver, "waiting")
             ));
         }
     }
@@ -102,7 +117,7 @@ pub(super) fn as_text(told: &Value, all: bool) -> String {
 }
 
 /// Formats a duration with its unit.
-fn span(ms: i64) -> String {
+fn format_duration(ms: i64) -> String {
     let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "min"), (1_000, "s")];
     let unit = units.iter().find(|(unit, _)| ms % unit == 0);
     unit.map_or_else(|| format!("{ms} ms"), |(unit, name)| format!("{} {name}", ms / unit))
@@ -117,7 +132,7 @@ mod tests {
     #[test]
     fn durations_are_formatted_in_their_input_syntax() {
         assert_eq!(
-            [0, 1_500, 90_000, 600_000, 86_400_000].map(span),
+            [0, 1_500, 90_000, 600_000, 86_400_000].map(format_duration),
             ["0 d", "1500 ms", "90 s", "10 min", "1 d"]
         );
     }
@@ -132,14 +147,15 @@ mod tests {
         cause["acknowledged"] = json!({ "by": "ann", "at_ms": 2_000, "comment": "on it" });
         let slots =
             alert("slots", json!({ "rule": "taskmanager-lost", "subject": "", "ended_ms": null }), json!({}));
-        let told = json!({ "causes": [cause], "firing": [cause, slots] });
-        let text = as_text(&told, false);
+        let response = json!({ "causes": [cause], "firing": [cause, slots] });
+        let text = format_alerts(&response, false);
         assert!(text.starts_with("error    taskmanager-lost: one is gone\n         since "), "{text}");
         assert!(text.contains("causing 60 x slots\n") && text.contains("by ann: on it\n"), "{text}");
         assert!(
-            !text.contains("from taskmanager-lost") && as_text(&told, true).contains("from taskmanager-lost")
+            !text.contains("from taskmanager-lost")
+                && format_alerts(&response, true).contains("from taskmanager-lost")
         );
-        let of_older = as_text(&json!({ "firing": [slots] }), false);
-        assert!(of_older.contains("error    slots: "), "{of_older}");
+        let legacy_text = format_alerts(&json!({ "firing": [slots] }), false);
+        assert!(legacy_text.contains("error    slots: "), "{legacy_text}");
     }
 }

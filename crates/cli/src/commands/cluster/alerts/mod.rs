@@ -12,13 +12,13 @@ use serde_json::{Map, Value, json};
 
 use self::actions::{AlertActionArgs, SilenceArgs};
 use super::client::Client;
-use super::jobs::{array, number, text};
+use super::jobs::{array_field, int_field, str_field};
 use super::{ClusterTarget, configuration};
 use crate::Failure;
 use crate::output::print;
 
 /// The REST path of alerts.
-const PATH: &str = "/v1/streamkeeper/alerts";
+const ALERTS_PATH: &str = "/v1/streamkeeper/alerts";
 
 /// What `streamkeeper alerts` is asked to do.
 #[derive(Args, Debug)]
@@ -169,7 +169,7 @@ enum Severity {
 }
 
 /// Converts a command-line enum value to its name in the alert settings.
-fn word(value: Option<impl ValueEnum>) -> Value {
+fn value_name(value: Option<impl ValueEnum>) -> Value {
     let value = value.and_then(|value| value.to_possible_value());
     value.map_or(Value::Null, |value| value.get_name().into())
 }
@@ -183,7 +183,7 @@ pub(crate) fn alerts(args: &AlertsArgs) -> Result<(), Failure> {
         Some(AlertsCommand::Silence(args)) => actions::silence(args),
         Some(AlertsCommand::Resolve(args)) => actions::resolve(args),
         Some(AlertsCommand::Set(args)) => set(args),
-        Some(AlertsCommand::Test { receiver, target }) => test(receiver.as_deref(), target),
+        Some(AlertsCommand::Test { receiver, target }) => send_test_notification(receiver.as_deref(), target),
     }
 }
 
@@ -192,30 +192,32 @@ fn connect(target: &ClusterTarget) -> Result<Client, Failure> {
 }
 
 fn list(target: &ClusterTarget, all: bool) -> Result<(), Failure> {
-    let told = connect(target)?.get(PATH)?;
-    print(&if target.json { format!("{told}\n") } else { display::as_text(&told, all) })
+    let current = connect(target)?.get(ALERTS_PATH)?;
+    print(&if target.json { format!("{current}\n") } else { display::format_alerts(&current, all) })
 }
 
 fn set(args: &SetArgs) -> Result<(), Failure> {
     let client = connect(&args.target)?;
     let author = std::env::var("USER").ok();
-    let answer = if let Some(path) = &args.file {
-        let data = crate::commands::config::read(path)?;
+    let response = if let Some(path) = &args.file {
+        let data = crate::commands::config::read_document(path)?;
         client.put("/v1/streamkeeper/config/alerts", &json!({ "data": data, "author": author }))?
     } else {
-        let told = client.get(PATH)?;
-        let is_rule = |name: &String| array(&told, "rules").any(|rule| text(rule, "name") == name);
-        let change = args.change(args.name.as_ref().is_some_and(is_rule))?;
-        client.post(PATH, &json!({ "change": change, "author": author }))?
+        let current = client.get(ALERTS_PATH)?;
+        let is_rule =
+            |name: &String| array_field(&current, "rules").any(|rule| str_field(rule, "name") == name);
+        let change = args.settings_patch(args.name.as_ref().is_some_and(is_rule))?;
+        client.post(ALERTS_PATH, &json!({ "change": change, "author": author }))?
     };
+
     if args.target.json {
-        return print(&format!("{answer}\n"));
+        return print(&format!("{response}\n"));
     }
-    print(&format!("alerts: revision {}\n", number(&answer, "revision")))
+    print(&format!("alerts: revision {}\n", int_field(&response, "revision")))
 }
 
 /// A reference to a secret file, for a process on another host to read.
-fn secret(path: Option<&Path>) -> Result<Value, Failure> {
+fn secret_reference(path: Option<&Path>) -> Result<Value, Failure> {
     let Some(path) = path else { return Ok(Value::Null) };
     let path = std::path::absolute(path).map_err(|e| Failure::usage(format!("{}: {e}", path.display())))?;
     Ok(json!({ "$secret": { "file": path } }))
@@ -223,16 +225,18 @@ fn secret(path: Option<&Path>) -> Result<Value, Failure> {
 
 impl SetArgs {
     /// Builds the patch for the alert settings.
-    fn change(&self, is_rule: bool) -> Result<Value, Failure> {
+    fn settings_patch(&self, is_rule: bool) -> Result<Value, Failure> {
         let mut change = Map::new();
         for (key, value) in [("repeat", &self.repeat), ("settle", &self.settle)] {
             change.extend(value.as_ref().map(|value| (key.to_owned(), value.as_str().into())));
         }
+
         let Some(name) = &self.name else { return Ok(change.into()) };
-        let receiver = self.receiver()?;
-        let of_rule = self.threshold.is_some() || self.time.is_some() || self.off || self.on || self.reset;
-        match (is_rule, of_rule, receiver.is_some() || self.remove) {
-            (true, true, false) => drop(change.insert("rules".into(), json!({ name: self.rule() }))),
+        let receiver = self.receiver_patch()?;
+        let has_rule_options =
+            self.threshold.is_some() || self.time.is_some() || self.off || self.on || self.reset;
+        match (is_rule, has_rule_options, receiver.is_some() || self.remove) {
+            (true, true, false) => drop(change.insert("rules".into(), json!({ name: self.rule_patch() }))),
             (false, false, true) => drop(change.insert("receivers".into(), json!({ name: receiver }))),
             (true, ..) => {
                 return Err(Failure::usage(format!(
@@ -245,16 +249,16 @@ impl SetArgs {
                 )));
             }
             (false, false, false) => {
-                let ways = "--webhook, --webhook-file, --email, --command or --remove";
+                let options = "--webhook, --webhook-file, --email, --command or --remove";
                 return Err(Failure::usage(format!(
-                    "{name} is not a rule; to configure a receiver, specify {ways}"
+                    "{name} is not a rule; to configure a receiver, specify {options}"
                 )));
             }
         }
         Ok(change.into())
     }
 
-    fn rule(&self) -> Value {
+    fn rule_patch(&self) -> Value {
         if self.reset {
             return Value::Null;
         }
@@ -268,25 +272,26 @@ impl SetArgs {
     }
 
     /// Builds the complete receiver. Null fields clear their previous values.
-    fn receiver(&self) -> Result<Option<Value>, Failure> {
+    fn receiver_patch(&self) -> Result<Option<Value>, Failure> {
         let absolute = |path: &PathBuf| std::path::absolute(path).unwrap_or_else(|_| path.clone());
         let authorities = json!(self.authorities.as_ref().map(absolute));
         let url = match &self.webhook {
             Some(url) => url.as_str().into(),
-            None => secret(self.webhook_file.as_deref())?,
+            None => secret_reference(self.webhook_file.as_deref())?,
         };
         let webhook = || -> Result<Value, Failure> {
-            let key = secret(self.key_file.as_deref())?;
-            Ok(json!({ "url": url, "shape": word(self.shape), "key": key, "authorities": authorities }))
+            let key = secret_reference(self.key_file.as_deref())?;
+            Ok(json!({ "url": url, "shape": value_name(self.shape), "key": key, "authorities": authorities }))
         };
         let email = || -> Result<Value, Failure> {
-            let password = secret(self.password_file.as_deref())?;
+            let password = secret_reference(self.password_file.as_deref())?;
             let (server, from, to) = (&self.server, &self.from, &self.email);
             Ok(json!({
-                "server": server, "tls": word(self.tls), "user": self.user, "password": password, "from": from, "to": to,
+                "server": server, "tls": value_name(self.tls), "user": self.user, "password": password, "from": from, "to": to,
                 "authorities": authorities,
             }))
         };
+
         let (webhook, email, command) = match (url.is_null(), self.email.is_empty(), self.command.is_empty())
         {
             (true, true, true) => return Ok(None),
@@ -294,22 +299,24 @@ impl SetArgs {
             (_, false, _) => (Value::Null, email()?, Value::Null),
             _ => (Value::Null, Value::Null, json!(self.command)),
         };
-        let severity = word(self.severity);
+        let severity = value_name(self.severity);
         Ok(Some(json!({ "webhook": webhook, "email": email, "command": command, "severity": severity })))
     }
 }
 
-fn test(receiver: Option<&str>, target: &ClusterTarget) -> Result<(), Failure> {
-    let answer = connect(target)?.post_once(&format!("{PATH}/test"), &json!({ "receiver": receiver }))?;
+fn send_test_notification(receiver: Option<&str>, target: &ClusterTarget) -> Result<(), Failure> {
+    let response =
+        connect(target)?.post_once(&format!("{ALERTS_PATH}/test"), &json!({ "receiver": receiver }))?;
     if target.json {
-        print(&format!("{answer}\n"))?;
+        print(&format!("{response}\n"))?;
     }
-    let tried = || array(&answer, "receivers");
+
+    let receivers = || array_field(&response, "receivers");
     let mut lines = String::new();
-    for receiver in tried() {
+    for receiver in receivers() {
         let outcome =
             receiver["error"].as_str().map_or_else(|| "delivered".into(), |error| format!("failed: {error}"));
-        lines.push_str(&format!("{}: {outcome}\n", text(receiver, "name")));
+        lines.push_str(&format!("{}: {outcome}\n", str_field(receiver, "name")));
     }
     if !target.json {
         print(if lines.is_empty() {
@@ -318,11 +325,12 @@ fn test(receiver: Option<&str>, target: &ClusterTarget) -> Result<(), Failure> {
             &lines
         })?;
     }
-    match tried().filter(|receiver| !receiver["error"].is_null()).count() {
+
+    match receivers().filter(|receiver| !receiver["error"].is_null()).count() {
         0 => Ok(()),
         failed => Err(Failure::job(format!(
             "{failed} of {} receivers did not get the test message",
-            tried().count()
+            receivers().count()
         ))),
     }
 }
@@ -339,33 +347,36 @@ mod tests {
         args: SetArgs,
     }
 
-    fn change(line: &str, is_rule: bool) -> Result<Value, String> {
+    fn parse_patch(line: &str, is_rule: bool) -> Result<Value, String> {
         let words = std::iter::once("set").chain(line.split(' '));
         let line = Line::try_parse_from(words).map_err(|error| error.to_string())?;
-        line.args.change(is_rule).map_err(|failure| failure.message)
+        line.args.settings_patch(is_rule).map_err(|failure| failure.message)
     }
 
     #[test]
     fn command_line_becomes_a_settings_patch() {
-        let rule = change("slots --threshold 2 --for 1min --off", true).expect("valid");
+        let rule = parse_patch("slots --threshold 2 --for 1min --off", true).expect("valid");
         assert_eq!(
             rule,
             json!({ "rules": { "slots": { "threshold": 2.0, "for": "1min", "enabled": false } } })
         );
-        assert_eq!(change("slots --reset", true), Ok(json!({ "rules": { "slots": null } })));
+        assert_eq!(parse_patch("slots --reset", true), Ok(json!({ "rules": { "slots": null } })));
         let ops =
-            change("ops --severity error --command /bin/page --loud now", false).expect("valid")["receivers"]
+            parse_patch("ops --severity error --command /bin/page --loud now", false).expect("valid")["receivers"]
                 ["ops"]
                 .clone();
         assert_eq!(
             (&ops["command"], &ops["severity"], &ops["webhook"]),
             (&json!(["/bin/page", "--loud", "now"]), &json!("error"), &Value::Null)
         );
-        let chat = change("chat --webhook-file /etc/url --shape pagerduty", false).expect("valid")["receivers"]["chat"].clone();
+        let chat =
+            parse_patch("chat --webhook-file /etc/url --shape pagerduty", false).expect("valid")["receivers"]
+                ["chat"]
+                .clone();
         assert_eq!(chat["webhook"]["url"], json!({ "$secret": { "file": "/etc/url" } }));
         assert_eq!(chat["webhook"]["shape"], "pagerduty");
-        assert_eq!(change("chat --remove", false), Ok(json!({ "receivers": { "chat": null } })));
-        assert_eq!(change("--repeat 1h", false), Ok(json!({ "repeat": "1h" })));
+        assert_eq!(parse_patch("chat --remove", false), Ok(json!({ "receivers": { "chat": null } })));
+        assert_eq!(parse_patch("--repeat 1h", false), Ok(json!({ "repeat": "1h" })));
     }
 
     #[test]
@@ -378,7 +389,7 @@ mod tests {
             ("ops --email a@b", false, "--server"),
             ("ops --webhook http://a --email a@b", false, "cannot be used with"),
         ] {
-            let error = change(line, is_rule).expect_err(line);
+            let error = parse_patch(line, is_rule).expect_err(line);
             assert!(error.contains(reason), "{line}: {error}");
         }
     }

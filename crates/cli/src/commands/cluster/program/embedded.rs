@@ -14,12 +14,12 @@ use tempfile::TempDir;
 use super::super::ClusterTarget;
 use super::super::client::Client;
 use super::super::discovery::DEFAULT_REST_ADDRESS;
-use super::super::roles::{failure, planner};
+use super::super::roles::{planner, to_failure};
 use super::LEADER_PATH;
 use crate::Failure;
 
 /// The prefixes of the keys that describe another cluster, or how to reach it.
-const FOREIGN_PREFIXES: [&str; 9] = [
+const OTHER_CLUSTER_KEY_PREFIXES: [&str; 9] = [
     "high-availability",
     "jobmanager.",
     "rest.",
@@ -32,7 +32,7 @@ const FOREIGN_PREFIXES: [&str; 9] = [
 ];
 
 /// Slots cost nothing while they are unused, and a job that waited for one would wait forever.
-const SETTINGS: [(&str, &str); 3] =
+const EMBEDDED_SETTINGS: [(&str, &str); 3] =
     [("rest.port", "0"), ("jobmanager.rpc.port", "0"), ("taskmanager.numberOfTaskSlots", "1024")];
 
 /// A listener on this host accepts at once, but a firewall may drop the attempt.
@@ -56,7 +56,7 @@ fn is_listening(address: &str) -> bool {
 /// Whether the server lacks Streamkeeper's REST API: Flink and the Schema Registry have the same default port.
 /// After any other failure, such as missing credentials, it may be the cluster that the user means.
 fn is_other_server(address: &str, config: &Config) -> bool {
-    let leader = Client::at(address.to_owned(), config).and_then(|client| client.find(LEADER_PATH));
+    let leader = Client::for_address(address.to_owned(), config).and_then(|client| client.find(LEADER_PATH));
     matches!(leader, Ok(None))
 }
 
@@ -69,27 +69,29 @@ pub(super) struct EmbeddedCluster {
 impl EmbeddedCluster {
     pub(super) fn start(client_config: &Config) -> Result<Self, Failure> {
         let mut config = streamkeeper_sql::config::new().and_keys(KEYS);
-        let is_foreign = |key: &str| is_of_jvm(key) || FOREIGN_PREFIXES.iter().any(|p| key.starts_with(p));
+        let is_excluded =
+            |key: &str| is_of_jvm(key) || OTHER_CLUSTER_KEY_PREFIXES.iter().any(|p| key.starts_with(p));
         // The cluster's settings are defaults for all jobs, but queries must not restore a savepoint.
         let inherited = client_config.entries().iter().map(|(key, value)| (key.as_str(), value.as_str()));
-        let inherited = inherited.filter(|(key, _)| !is_foreign(key) && !super::jobs::is_recovery_key(key));
-        for (key, value) in inherited.chain(SETTINGS) {
+        let inherited = inherited.filter(|(key, _)| !is_excluded(key) && !super::jobs::is_recovery_key(key));
+        for (key, value) in inherited.chain(EMBEDDED_SETTINGS) {
             config.set(key, value).map_err(Failure::usage)?;
         }
+
         let data = tempfile::Builder::new().prefix("streamkeeper-embedded-").tempdir();
         let data =
             data.map_err(|error| Failure::job(format!("cannot create a temporary directory: {error}")))?;
         let process = ClusterProcess::standalone(config, &data.path().join("data"), 0, &planner);
-        Ok(Self { process: process.map_err(failure)?, _data: data })
+        Ok(Self { process: process.map_err(to_failure)?, _data: data })
     }
 
     pub(super) fn client(&self) -> Result<Client, Failure> {
         let url =
             self.process.rest_url().ok_or_else(|| Failure::job("the embedded cluster has no REST API"))?;
-        Client::at(url, self.process.config())
+        Client::for_address(url, self.process.config())
     }
 
     pub(super) fn stop(self) -> Result<(), Failure> {
-        self.process.stop().map_err(failure)
+        self.process.stop().map_err(to_failure)
     }
 }

@@ -19,13 +19,13 @@ use streamkeeper_text::one_line;
 
 use super::super::client::Client;
 use super::super::job_output::JobOutputReader;
-use super::super::jobs::{ended, text};
+use super::super::jobs::{is_terminal_state, str_field};
 use super::super::submit::{PrintedNotices, Submission, submit};
 use super::super::{query, savepoint};
 use crate::Failure;
 use crate::output::print;
 use crate::output::progress::WaitIndicator;
-use crate::output::screen::tell;
+use crate::output::screen::print_message;
 
 /// How often the jobs are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -45,7 +45,7 @@ pub(super) struct ProgramJobs<'a> {
     /// The jobs that write to tables, and were running when they were last polled.
     running: Vec<RunningJob>,
     /// The jobs that have failed or were cancelled without the program's knowledge, with the message.
-    unhandled: Vec<(String, String)>,
+    unhandled_failures: Vec<(String, String)>,
     last_poll: Instant,
 }
 
@@ -58,15 +58,15 @@ struct RunningJob {
 
 impl<'a> ProgramJobs<'a> {
     pub(super) fn new(client: Client, launch: &'a Launch, is_embedded: bool) -> Self {
-        let (running, unhandled) = (Vec::new(), Vec::new());
-        Self { client, launch, is_embedded, running, unhandled, last_poll: Instant::now() }
+        let (running, unhandled_failures) = (Vec::new(), Vec::new());
+        Self { client, launch, is_embedded, running, unhandled_failures, last_poll: Instant::now() }
     }
 
     /// Waits until all jobs have ended, or one has failed.
     pub(super) fn wait(&mut self, is_interrupted: &dyn Fn() -> bool) -> Result<(), Failure> {
         loop {
             self.refresh_all()?;
-            if let Some((_, message)) = self.unhandled.first() {
+            if let Some((_, message)) = self.unhandled_failures.first() {
                 return Err(Failure::job(message));
             }
             if self.running.is_empty() || is_interrupted() {
@@ -81,12 +81,13 @@ impl<'a> ProgramJobs<'a> {
         self.refresh_all()?;
         let ids: Vec<String> = self.running.iter().map(|job| job.id.clone()).collect();
         if !self.is_embedded {
-            ids.iter().for_each(|id| tell(&format!("Job {id} keeps running on the cluster.")));
+            ids.iter().for_each(|id| print_message(&format!("Job {id} keeps running on the cluster.")));
             return Ok(());
         }
+
         ids.iter().try_for_each(|id| self.cancel(id)).map_err(Failure::job)?;
-        let began = Instant::now();
-        while !self.running.is_empty() && began.elapsed() < CANCEL_TIMEOUT {
+        let started_at = Instant::now();
+        while !self.running.is_empty() && started_at.elapsed() < CANCEL_TIMEOUT {
             std::thread::sleep(POLL_INTERVAL);
             self.refresh_all()?;
         }
@@ -105,18 +106,22 @@ impl<'a> ProgramJobs<'a> {
         let job = &mut self.running[index];
         // An embedded cluster prints its output and logs its warnings itself.
         if !self.is_embedded {
-            job.output.show(&self.client, &details, &WaitIndicator::for_what("Running", true))?;
-            job.notices.news(&details, Instant::now()).iter().for_each(|line| tell(line));
+            job.output.print_new_output(&self.client, &details, &WaitIndicator::start("Running", true))?;
+            job.notices
+                .take_new_messages(&details, Instant::now())
+                .iter()
+                .for_each(|line| print_message(line));
         }
-        let state = text(&details, "state");
-        if ended(state) {
+
+        let state = str_field(&details, "state");
+        if is_terminal_state(state) {
             let job = self.running.remove(index);
             let message = match state {
-                "FAILED" => Some(format!("job {id} failed: {}", text(&details, "error"))),
+                "FAILED" => Some(format!("job {id} failed: {}", str_field(&details, "error"))),
                 "CANCELED" if !job.is_cancelled_by_program => Some(format!("job {id} was cancelled")),
                 _ => None,
             };
-            self.unhandled.extend(message.map(|message| (job.id, message)));
+            self.unhandled_failures.extend(message.map(|message| (job.id, message)));
         }
         Ok(details)
     }
@@ -124,7 +129,7 @@ impl<'a> ProgramJobs<'a> {
     fn submit_spec(&self, mut spec: JobSpec) -> Result<String, String> {
         // An embedded cluster has the same settings, and another cluster has its own.
         spec.configuration.retain(|key, value| self.launch.local_settings().get(key) != Some(&*value));
-        submit(&self.client, None, &spec).map(|(id, _)| id).map_err(reason)
+        submit(&self.client, None, &spec).map(|(id, _)| id).map_err(exception_message)
     }
 }
 
@@ -133,7 +138,8 @@ impl Cluster for ProgramJobs<'_> {
         let submission =
             Submission::new(job, vec![text.to_owned()], session, self.launch.working_directory());
         let is_restored = session.config().job().recovery_path.is_some();
-        submission.tell(&self.client, !is_restored).map_err(reason)?;
+        submission.print_notices(&self.client, !is_restored).map_err(exception_message)?;
+
         let name = one_line(&submission.spec.name).to_string();
         let id = self.submit_spec(submission.spec)?;
         self.running.push(RunningJob {
@@ -142,7 +148,7 @@ impl Cluster for ProgramJobs<'_> {
             notices: PrintedNotices::default(),
             is_cancelled_by_program: false,
         });
-        print(&format!("Job has been submitted with JobID {id}: {name}\n")).map_err(reason)?;
+        print(&format!("Job has been submitted with JobID {id}: {name}\n")).map_err(exception_message)?;
         Ok(id)
     }
 
@@ -156,18 +162,24 @@ impl Cluster for ProgramJobs<'_> {
         set_script_directory(&mut spec, session.script_directory());
         spec.configuration.retain(|key, _| !is_recovery_key(key));
         let id = self.submit_spec(spec)?;
+
         let (client, job) = (self.client.clone(), id.clone());
         let timeout = session.config().duration("client.heartbeat.timeout");
         let fetcher: RowFetcher = Box::new(move |rows, is_closed| {
-            query::follow(&client, job, timeout, &Forwarder(rows), is_closed).map(drop).map_err(reason)
+            query::follow(&client, job, timeout, &Forwarder(rows), is_closed)
+                .map(drop)
+                .map_err(exception_message)
         });
         Ok((id, fetcher))
     }
 
     fn status(&mut self, job: &str) -> Result<JobStatus, String> {
-        let details = self.refresh(job).map_err(reason)?;
-        self.unhandled.retain(|(id, _)| id != job);
-        Ok(JobStatus { state: text(&details, "state").to_owned(), error: text(&details, "error").to_owned() })
+        let details = self.refresh(job).map_err(exception_message)?;
+        self.unhandled_failures.retain(|(id, _)| id != job);
+        Ok(JobStatus {
+            state: str_field(&details, "state").to_owned(),
+            error: str_field(&details, "error").to_owned(),
+        })
     }
 
     fn cancel(&mut self, job: &str) -> Result<(), String> {
@@ -175,8 +187,10 @@ impl Cluster for ProgramJobs<'_> {
             running.is_cancelled_by_program = true;
         }
         match self.client.patch(&format!("/jobs/{job}?mode=cancel")) {
-            Err(failure) if !ended(text(&self.refresh(job).map_err(reason)?, "state")) => {
-                Err(reason(failure))
+            Err(failure)
+                if !is_terminal_state(str_field(&self.refresh(job).map_err(exception_message)?, "state")) =>
+            {
+                Err(exception_message(failure))
             }
             _ => Ok(()),
         }
@@ -188,7 +202,7 @@ impl Cluster for ProgramJobs<'_> {
         directory: Option<&Path>,
         kind: SavepointKind,
     ) -> Result<String, String> {
-        let directory = savepoint::absolute(directory).map_err(reason)?;
+        let directory = savepoint::optional_absolute_path(directory).map_err(exception_message)?;
         let status_path = format!("/jobs/{job}/savepoints");
         let (path, body) = match kind {
             SavepointKind::Continue => (status_path.clone(), json!({ "target-directory": directory })),
@@ -197,16 +211,18 @@ impl Cluster for ProgramJobs<'_> {
                 json!({ "targetDirectory": directory, "drain": kind == SavepointKind::Drain }),
             ),
         };
-        let waiting = WaitIndicator::for_what("Savepoint", true);
-        let done = savepoint::operation(&self.client, &path, &status_path, body, &waiting).map_err(reason)?;
-        Ok(text(&done, "location").to_owned())
+
+        let indicator = WaitIndicator::start("Savepoint", true);
+        let result = savepoint::run_async_operation(&self.client, &path, &status_path, body, &indicator)
+            .map_err(exception_message)?;
+        Ok(str_field(&result, "location").to_owned())
     }
 
     fn poll(&mut self) {
         if self.last_poll.elapsed() >= POLL_INTERVAL {
             // The program's next request, or the final wait, reports a lasting error.
             if let Err(failure) = self.refresh_all() {
-                tracing::debug!("cannot poll the program's jobs: {}", reason(failure));
+                tracing::debug!("cannot poll the program's jobs: {}", exception_message(failure));
             }
             self.last_poll = Instant::now();
         }
@@ -224,6 +240,6 @@ impl RowConsumer for Forwarder<'_> {
 }
 
 /// The message for an exception in the program.
-fn reason(failure: Failure) -> String {
+fn exception_message(failure: Failure) -> String {
     failure.message.trim_start_matches("error: ").to_owned()
 }

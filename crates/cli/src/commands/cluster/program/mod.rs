@@ -22,13 +22,13 @@ use self::jobs::ProgramJobs;
 use super::ClusterTarget;
 use super::client::Client;
 use crate::Failure;
-use crate::output::screen::tell;
+use crate::output::screen::print_message;
 
 /// A route that only Streamkeeper's JobManagers have.
 const LEADER_PATH: &str = "/v1/streamkeeper/leader";
 
 /// The signal that has interrupted this process, or 0.
-static SIGNAL: AtomicI32 = AtomicI32::new(0);
+static RECEIVED_SIGNAL: AtomicI32 = AtomicI32::new(0);
 
 /// The options of `streamkeeper run` for a Flink program.
 #[derive(Args, Debug)]
@@ -86,11 +86,15 @@ pub(super) fn run(
             config.set(key, value).map_err(Failure::usage)?;
         }
     }
+
     let launch = Launch::new(entry_point, args.arguments.clone(), config).map_err(Failure::usage)?;
     let is_interrupted = watch_signals()?;
+
     let is_embedded = args.embedded || (!is_detached && embedded::is_needed(target, launch.config()));
     if is_embedded && !args.embedded {
-        tell("No cluster is configured or running on this host, so the program's jobs run in this process.");
+        print_message(
+            "No cluster is configured or running on this host, so the program's jobs run in this process.",
+        );
     }
     let embedded = is_embedded.then(|| EmbeddedCluster::start(launch.config())).transpose()?;
     let client = match &embedded {
@@ -99,7 +103,9 @@ pub(super) fn run(
     };
     // An unreachable cluster is reported before the program has any effect.
     client.get(LEADER_PATH)?;
-    let mut jobs = ProgramJobs::new(client.until(Arc::clone(&is_interrupted)), &launch, is_embedded);
+
+    let mut jobs =
+        ProgramJobs::new(client.with_interrupt_flag(Arc::clone(&is_interrupted)), &launch, is_embedded);
     let outcome = run_and_wait(&launch, &mut jobs, is_detached, &|| is_interrupted.load(Ordering::Relaxed));
     let released = jobs.release();
     let stopped = embedded.map_or(Ok(()), EmbeddedCluster::stop);
@@ -116,7 +122,9 @@ fn run_and_wait(
     let waited = if status.success() && !is_detached { jobs.wait(is_interrupted) } else { Ok(()) };
     let failure = |message: String, code: i32| Err(Failure::new(message, u8::try_from(code).unwrap_or(1)));
     match (status.code(), status.signal()) {
-        _ if is_interrupted() => failure("Interrupted.".into(), 128 + SIGNAL.load(Ordering::Relaxed)),
+        _ if is_interrupted() => {
+            failure("Interrupted.".into(), 128 + RECEIVED_SIGNAL.load(Ordering::Relaxed))
+        }
         (Some(0), _) => waited,
         (Some(code), _) => failure(format!("error: the program exited with code {code}"), code),
         (None, signal) => {
@@ -130,7 +138,7 @@ fn watch_signals() -> Result<Arc<AtomicBool>, Failure> {
     let is_interrupted = Arc::new(AtomicBool::new(false));
     let flag = Arc::clone(&is_interrupted);
     let on_signal = move |signal| {
-        SIGNAL.store(signal, Ordering::Relaxed);
+        RECEIVED_SIGNAL.store(signal, Ordering::Relaxed);
         if flag.swap(true, Ordering::Relaxed) {
             std::process::exit(128 + signal);
         }

@@ -49,7 +49,7 @@ struct Chart {
     times: Option<Vec<f64>>,
     series: Vec<Series>,
     /// The number of labels that do not fit.
-    left_out: usize,
+    omitted: usize,
 }
 
 /// Collects a query's rows, and renders the chart at the end.
@@ -58,7 +58,7 @@ pub(super) struct ChartWriter {
     columns: Vec<Field>,
     zone: Zone,
     rows: Vec<Vec<Option<String>>>,
-    all: usize,
+    total_rows: usize,
 }
 
 impl ChartWriter {
@@ -73,13 +73,13 @@ impl ChartWriter {
                     .to_owned(),
             );
         }
-        Ok(Self { kind, columns: columns.to_vec(), zone, rows: Vec::new(), all: 0 })
+        Ok(Self { kind, columns: columns.to_vec(), zone, rows: Vec::new(), total_rows: 0 })
     }
 
     pub(super) fn rows(&mut self, batch: &RecordBatch) {
-        self.all += batch.num_rows();
-        let left = MAX_POINTS.saturating_sub(self.rows.len());
-        for row in 0..batch.num_rows().min(left) {
+        self.total_rows += batch.num_rows();
+        let remaining = MAX_POINTS.saturating_sub(self.rows.len());
+        for row in 0..batch.num_rows().min(remaining) {
             let cells = batch.columns().iter().zip(&self.columns);
             self.rows
                 .push(cells.map(|(array, column)| shown(array, &column.data_type, row, self.zone)).collect());
@@ -91,7 +91,7 @@ impl ChartWriter {
     /// # Errors
     /// When rendering fails.
     pub(super) fn finish(&self) -> Result<Vec<u8>, String> {
-        let chart = Chart::new(&self.columns, &self.rows, self.all - self.rows.len());
+        let chart = Chart::new(&self.columns, &self.rows, self.total_rows - self.rows.len());
         Ok(match self.kind {
             ChartFormat::Svg => svg::document(&layout(&chart)).into_bytes(),
             ChartFormat::Html => svg::page(&chart.title, &layout(&chart)).into_bytes(),
@@ -111,66 +111,79 @@ fn is_time(kind: &TypeKind) -> bool {
 }
 
 /// Parses a displayed `yyyy-MM-dd[ HH:mm:ss[.fraction]]` timestamp into seconds.
-fn seconds(text: &str) -> Option<f64> {
+fn epoch_seconds(text: &str) -> Option<f64> {
     let text = if text.len() == 10 { format!("{text} 00:00:00") } else { text.to_owned() };
     let time = chrono::NaiveDateTime::parse_from_str(&text, "%Y-%m-%d %H:%M:%S%.f").ok()?;
     Some(time.and_utc().timestamp_millis() as f64 / 1000.0)
 }
 
 impl Chart {
-    fn new(columns: &[Field], rows: &[Vec<Option<String>>], mut left_out: usize) -> Self {
-        let kind = |at: usize| &columns[at].data_type.kind;
-        let of_times = (0..columns.len()).find(|at| is_time(kind(*at)));
+    fn new(columns: &[Field], rows: &[Vec<Option<String>>], mut omitted: usize) -> Self {
+        let kind = |index: usize| &columns[index].data_type.kind;
+        let time_column = (0..columns.len()).find(|index| is_time(kind(*index)));
         // The label is the time column, else the first non-numeric column, else the first column.
-        let label = of_times.or_else(|| (0..columns.len()).find(|at| !is_number(kind(*at)))).unwrap_or(0);
-        let numbers: Vec<usize> =
-            (0..columns.len()).filter(|at| *at != label && is_number(kind(*at))).take(MAX_SERIES).collect();
+        let label =
+            time_column.or_else(|| (0..columns.len()).find(|index| !is_number(kind(*index)))).unwrap_or(0);
+        let numbers: Vec<usize> = (0..columns.len())
+            .filter(|index| *index != label && is_number(kind(*index)))
+            .take(MAX_SERIES)
+            .collect();
         // For (time, name, number) rows, draw one line per name.
-        let name = (0..columns.len())
-            .find(|at| *at != label && !is_number(kind(*at)))
-            .filter(|_| numbers.len() == 1);
+        let name = if numbers.len() == 1 {
+            (0..columns.len()).find(|index| *index != label && !is_number(kind(*index)))
+        } else {
+            None
+        };
+
         let (mut labels, mut series): (Vec<String>, Vec<Series>) = (Vec::new(), Vec::new());
-        let mut places: HashMap<String, usize> = HashMap::new();
+        let mut label_indexes: HashMap<String, usize> = HashMap::new();
         for row in rows {
             let mut values = Vec::with_capacity(numbers.len());
-            for at in &numbers {
-                let of = name
-                    .map_or_else(|| columns[*at].name.clone(), |name| row[name].clone().unwrap_or_default());
-                let found = series.iter().position(|known| known.name == of).unwrap_or(series.len());
-                if found == MAX_SERIES {
+            for index in &numbers {
+                let series_name = name.map_or_else(
+                    || columns[*index].name.clone(),
+                    |name| row[name].clone().unwrap_or_default(),
+                );
+                let series_index =
+                    series.iter().position(|existing| existing.name == series_name).unwrap_or(series.len());
+                if series_index == MAX_SERIES {
                     continue;
                 }
-                if found == series.len() {
-                    series.push(Series { name: of, values: Vec::new() });
+                if series_index == series.len() {
+                    series.push(Series { name: series_name, values: Vec::new() });
                 }
-                values.push((found, row[*at].as_deref().and_then(|text| text.parse::<f64>().ok())));
+                values.push((series_index, row[*index].as_deref().and_then(|text| text.parse::<f64>().ok())));
             }
+
             let text = row[label].clone().unwrap_or_else(|| "NULL".to_owned());
             // A second value for the same label gets a separate entry.
-            let is_free = |place: &usize| {
-                values.iter().all(|(at, _)| series[*at].values.get(*place).copied().flatten().is_none())
+            let is_free = |label_index: &usize| {
+                values
+                    .iter()
+                    .all(|(index, _)| series[*index].values.get(*label_index).copied().flatten().is_none())
             };
-            let place = places.get(&text).copied().filter(is_free).unwrap_or(labels.len());
-            if place == labels.len() {
+            let label_index = label_indexes.get(&text).copied().filter(is_free).unwrap_or(labels.len());
+            if label_index == labels.len() {
                 labels.push(text.clone());
-                places.insert(text, place);
+                label_indexes.insert(text, label_index);
             }
-            for (at, value) in values {
-                let of = &mut series[at].values;
-                of.resize(of.len().max(place + 1), None);
-                of[place] = value;
+            for (index, value) in values {
+                let series_values = &mut series[index].values;
+                series_values.resize(series_values.len().max(label_index + 1), None);
+                series_values[label_index] = value;
             }
         }
-        let times =
-            of_times.and_then(|_| labels.iter().map(|text| seconds(text)).collect::<Option<Vec<f64>>>());
+
+        let times = time_column
+            .and_then(|_| labels.iter().map(|text| epoch_seconds(text)).collect::<Option<Vec<f64>>>());
         if times.is_none() && labels.len() > MAX_BARS {
-            left_out += labels.len() - MAX_BARS;
+            omitted += labels.len() - MAX_BARS;
             labels.truncate(MAX_BARS);
         }
         series.iter_mut().for_each(|series| series.values.resize(labels.len(), None));
-        let names: Vec<&str> = numbers.iter().map(|at| columns[*at].name.as_str()).collect();
+        let names: Vec<&str> = numbers.iter().map(|index| columns[*index].name.as_str()).collect();
         let title = format!("{} by {}", names.join(", "), columns[label].name);
-        Self { title, labels, times, series, left_out }
+        Self { title, labels, times, series, omitted }
     }
 
     /// The minimum and maximum value. For bars, the range includes 0.
@@ -178,10 +191,10 @@ impl Chart {
         let values = self.series.iter().flat_map(|series| series.values.iter().flatten().copied());
         let values = values.filter(|value| value.is_finite());
         let start = if self.times.is_some() { (f64::INFINITY, f64::NEG_INFINITY) } else { (0.0, 0.0) };
-        let (least, most) = values.fold(start, |(least, most), value| (least.min(value), most.max(value)));
-        match most - least {
-            spread if spread > 0.0 => (least, most),
-            _ if least.is_finite() => (least.min(0.0), most.max(least + 1.0)),
+        let (min, max) = values.fold(start, |(min, max), value| (min.min(value), max.max(value)));
+        match max - min {
+            spread if spread > 0.0 => (min, max),
+            _ if min.is_finite() => (min.min(0.0), max.max(min + 1.0)),
             _ => (0.0, 1.0),
         }
     }

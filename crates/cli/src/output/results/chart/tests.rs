@@ -55,7 +55,7 @@ fn time_column_produces_lines_in_time_order() {
 
 #[test]
 fn date_is_plotted_at_midnight() {
-    assert_eq!(seconds("1970-01-02"), Some(86_400.0));
+    assert_eq!(epoch_seconds("1970-01-02"), Some(86_400.0));
 }
 
 #[test]
@@ -70,15 +70,15 @@ fn png_contains_colored_bars_and_text() {
     let mut writer = ChartWriter::new(ChartFormat::Png, &columns, config::time_zone(&config::new())).unwrap();
     writer.rows(&names_and_numbers());
     let picture = tiny_skia::Pixmap::decode_png(&writer.finish().unwrap()).unwrap();
-    let of = |red: u8, green: u8, blue: u8| {
-        let is_it = |pixel: &&tiny_skia::PremultipliedColorU8| {
+    let count_pixels = |red: u8, green: u8, blue: u8| {
+        let has_colour = |pixel: &&tiny_skia::PremultipliedColorU8| {
             (pixel.red(), pixel.green(), pixel.blue()) == (red, green, blue)
         };
-        picture.pixels().iter().filter(is_it).count()
+        picture.pixels().iter().filter(has_colour).count()
     };
     assert_eq!(picture.width(), 1920);
     // The bar for 1,000,000 is 18 units high and fills most of the width. The bar for 2 is negligible.
-    let bar = of(0x4c, 0x8f, 0xd6);
+    let bar = count_pixels(0x4c, 0x8f, 0xd6);
     assert!((36 * 1400..36 * 1800).contains(&bar), "{bar}");
-    assert!((300..10_000).contains(&of(0x33, 0x33, 0x33)), "{}", of(0x33, 0x33, 0x33));
+    assert!((300..10_000).contains(&count_pixels(0x33, 0x33, 0x33)), "{}", count_pixels(0x33, 0x33, 0x33));
 }
