@@ -37,7 +37,7 @@ pub(crate) struct KeeperBenchArgs {
     #[arg(long, default_value = "target/bench-keeper")]
     data: PathBuf,
     /// The cases to run.
-    #[arg(long, value_delimiter = ',', value_parser = case, default_values = Case::ALL.map(Case::name))]
+    #[arg(long, value_delimiter = ',', value_parser = parse_case, default_values = Case::ALL.map(Case::name))]
     cases: Vec<Case>,
     /// The connection counts to test.
     #[arg(long, value_delimiter = ',', default_values_t = [1, 16, 128])]
@@ -53,7 +53,7 @@ pub(crate) struct KeeperBenchArgs {
     znodes: Option<usize>,
 }
 
-fn case(name: &str) -> Result<Case, String> {
+fn parse_case(name: &str) -> Result<Case, String> {
     Case::from_name(name)
         .ok_or_else(|| format!("unknown case; the cases are {}", Case::ALL.map(Case::name).join(", ")))
 }
@@ -69,6 +69,7 @@ pub(crate) fn run(args: &KeeperBenchArgs) -> Result<(), Failure> {
     if args.port == 0 || args.port == u16::MAX {
         return Err(Failure::usage("--port must be between 1 and 65534"));
     }
+
     let server = match &args.server {
         Some(command) => command.clone(),
         None => {
@@ -77,6 +78,7 @@ pub(crate) fn run(args: &KeeperBenchArgs) -> Result<(), Failure> {
             format!("'{program}' keeper --data-dir {{data}} --client-port {{port}} --set maxClientCnxns=0")
         }
     };
+
     // The servers may run in another working directory.
     let data = std::path::absolute(&args.data).map_err(Failure::job)?;
     let numbers = |numbers: &[u16]| numbers.iter().copied().map(usize::from).collect();

@@ -12,7 +12,7 @@ use super::report::{LoadLevel, MaxThroughput, WorkloadResult};
 use super::requests::BenchZnode;
 use super::rest::BenchClient;
 use super::run::BenchProgress;
-use super::schedule::{Arrival, Arrivals, Schedule, sample_every};
+use super::schedule::{Arrival, Arrivals, Schedule, choose_sample_stride};
 use super::sink::{ArrivalLog, DirectoryPoller, now_us};
 
 /// How long a job may take to deliver its first row to the sink.
@@ -49,12 +49,12 @@ pub(super) struct BenchParameters {
 
 /// The cluster under test, and the means to measure it.
 pub(super) struct Bench {
-    pub(super) run: BenchProgress,
-    pub(super) design: BenchParameters,
+    pub(super) progress: BenchProgress,
+    pub(super) parameters: BenchParameters,
     pub(super) rest: BenchClient,
     /// The cluster's processes, or `None` for an external cluster.
     pub(super) processes: Option<Processes>,
-    pub(super) seen: ArrivalLog,
+    pub(super) arrival_log: ArrivalLog,
     /// The directory for scripts and output.
     pub(super) directory: PathBuf,
     pub(super) not_measured: Vec<String>,
@@ -71,8 +71,10 @@ impl Drop for Bench {
         for job in &self.jobs {
             // The job may have ended, or the cluster may be unreachable.
             let _ = self.rest.cancel(job);
-            let until = Instant::now() + DRAIN_TIMEOUT;
-            while Instant::now() < until && self.rest.state(job).is_ok_and(|(state, _)| !is_over(&state)) {
+            let deadline = Instant::now() + DRAIN_TIMEOUT;
+            while Instant::now() < deadline
+                && self.rest.state(job).is_ok_and(|(state, _)| !is_terminal_state(&state))
+            {
                 std::thread::sleep(Duration::from_millis(50));
             }
         }
@@ -80,7 +82,7 @@ impl Drop for Bench {
 }
 
 /// Whether a job state is terminal.
-pub(super) fn is_over(state: &str) -> bool {
+pub(super) fn is_terminal_state(state: &str) -> bool {
     matches!(state, "CANCELED" | "FAILED" | "FINISHED")
 }
 
@@ -90,30 +92,30 @@ pub(super) struct RunningLoad {
     pub(super) job: String,
     per_s: Option<u64>,
     /// The sampling interval, in rows.
-    pub(super) every: u64,
-    _following: Option<DirectoryPoller>,
+    pub(super) sample_stride: u64,
+    _poller: Option<DirectoryPoller>,
 }
 
 impl Bench {
-    fn prints(&self) -> bool {
+    fn uses_print_sink(&self) -> bool {
         self.processes.is_some()
     }
 
     /// Fails if the run was interrupted, or a process has exited unexpectedly.
     pub(super) fn check(&mut self) -> Result<(), Failure> {
-        self.run.check()?;
-        match self.processes.as_mut().and_then(Processes::died) {
-            Some(died) => Err(Failure::job(died)),
+        self.progress.check()?;
+        match self.processes.as_mut().and_then(Processes::unexpected_exit) {
+            Some(message) => Err(Failure::job(message)),
             None => Ok(()),
         }
     }
 
-    /// CPU time of the cluster up to now, seconds.
+    /// The total CPU time of the cluster's processes in seconds, or `None` for an external cluster.
     pub(super) fn cpu_s(&self) -> Option<f64> {
         self.processes.as_ref().map(Processes::cpu_s)
     }
 
-    pub(super) fn script(&self, name: &str, text: &str) -> Result<PathBuf, Failure> {
+    pub(super) fn write_script(&self, name: &str, text: &str) -> Result<PathBuf, Failure> {
         let path = self.directory.join(format!("{name}.sql"));
         std::fs::write(&path, text).map_err(|e| Failure::job(format!("{}: {e}", path.display())))?;
         Ok(path)
@@ -121,26 +123,30 @@ impl Bench {
 
     /// Submits a script and returns the job id.
     pub(super) fn submit(&mut self, name: &str, text: &str) -> Result<String, Failure> {
-        let script = self.script(name, text)?;
-        let BenchParameters { parallelism, keys, .. } = &self.design;
+        let script = self.write_script(name, text)?;
+        let BenchParameters { parallelism, keys, .. } = &self.parameters;
         let job = self.rest.submit(&script, *parallelism, keys, &self.directory).map_err(Failure::job)?;
         self.jobs.push(job.clone());
         Ok(job)
     }
 
     /// Submits a load and waits until its first row is at the sink.
-    pub(super) fn begin(&mut self, name: &str, per_s: Option<u64>) -> Result<RunningLoad, Failure> {
-        let subtasks = u64::from(self.design.parallelism);
-        let every = per_s
-            .map_or(UNTHROTTLED_SAMPLE_STRIDE, |per_s| sample_every(per_s as f64, SAMPLES_PER_S, subtasks));
-        self.seen.expect(name);
+    pub(super) fn start_load(&mut self, name: &str, per_s: Option<u64>) -> Result<RunningLoad, Failure> {
+        let subtasks = u64::from(self.parameters.parallelism);
+        let sample_stride = per_s.map_or(UNTHROTTLED_SAMPLE_STRIDE, |per_s| {
+            choose_sample_stride(per_s as f64, SAMPLES_PER_S, subtasks)
+        });
+
+        self.arrival_log.expect(name);
         let output = self.directory.join(name);
-        let sink = if self.prints() { Sink::Print } else { Sink::Files(&output) };
-        let following = (!self.prints()).then(|| self.seen.follow_files(name, &output));
-        let job = self.submit(name, &jobs::load(name, per_s, every, sink))?;
-        let seen = self.seen.clone();
-        let arrived =
-            self.run.until(FIRST_ROW_TIMEOUT, || Ok((seen.look(name, Arrivals::len) > 0).then_some(())))?;
+        let sink = if self.uses_print_sink() { Sink::Print } else { Sink::Files(&output) };
+        let poller = (!self.uses_print_sink()).then(|| self.arrival_log.follow_files(name, &output));
+        let job = self.submit(name, &jobs::load_script(name, per_s, sample_stride, sink))?;
+
+        let arrival_log = self.arrival_log.clone();
+        let arrived = self.progress.poll_until(FIRST_ROW_TIMEOUT, || {
+            Ok((arrival_log.with_arrivals(name, Arrivals::len) > 0).then_some(()))
+        })?;
         self.check()?;
         if arrived.is_none() {
             let (state, error) = self.rest.state(&job).map_err(Failure::job)?;
@@ -150,23 +156,24 @@ impl Bench {
                  needs {} free slots, and directories that both this process and the TaskManagers \
                  can access",
                 FIRST_ROW_TIMEOUT.as_secs(),
-                self.design.parallelism
+                self.parameters.parallelism
             )));
         }
-        Ok(RunningLoad { name: name.to_owned(), job, per_s, every, _following: following })
+        Ok(RunningLoad { name: name.to_owned(), job, per_s, sample_stride, _poller: poller })
     }
 
     /// Cancels a load job and returns its arrivals.
-    pub(super) fn end(&mut self, load: RunningLoad) -> Result<Arrivals, Failure> {
-        let arrivals = self.seen.take(&load.name);
+    pub(super) fn stop_load(&mut self, load: RunningLoad) -> Result<Arrivals, Failure> {
+        let arrivals = self.arrival_log.take(&load.name);
         // Retry, because there may be no leader at the moment.
-        self.run.until(DRAIN_TIMEOUT * 2, || Ok(self.rest.cancel(&load.job).ok()))?;
-        let ended = self.run.until(DRAIN_TIMEOUT * 2, || {
+        self.progress.poll_until(DRAIN_TIMEOUT * 2, || Ok(self.rest.cancel(&load.job).ok()))?;
+        let ended = self.progress.poll_until(DRAIN_TIMEOUT * 2, || {
             // A new leader may not have recovered the job yet.
             let state = self.rest.state(&load.job).map_or_else(|_| String::new(), |(state, _)| state);
-            Ok(is_over(&state).then_some(state))
+            Ok(is_terminal_state(&state).then_some(state))
         })?;
         self.jobs.retain(|job| *job != load.job);
+
         match ended.as_deref() {
             Some("CANCELED") => {}
             Some(state) => {
@@ -174,20 +181,21 @@ impl Bench {
             }
             None => return Err(Failure::job(format!("job {} did not end when it was cancelled", load.job))),
         }
-        if arrivals.left_out > 0 {
+
+        if arrivals.dropped > 0 {
             self.not_measured.push(format!(
                 "{} rows of load {}: the sample limit was reached",
-                arrivals.left_out, load.name
+                arrivals.dropped, load.name
             ));
         }
         Ok(arrivals)
     }
 
     /// Warms up, then waits for one measurement window. Returns the window and its CPU time.
-    fn window(&mut self) -> Result<(MeasurementWindow, Option<f64>), Failure> {
-        self.run.sleep(self.design.warm_up)?;
+    fn measure_window(&mut self) -> Result<(MeasurementWindow, Option<f64>), Failure> {
+        self.progress.sleep(self.parameters.warm_up)?;
         let (from_ms, cpu) = (now_us() / 1000, self.cpu_s());
-        self.run.sleep(self.design.measured)?;
+        self.progress.sleep(self.parameters.measured)?;
         let cpu = self.cpu_s().zip(cpu).map(|(now, before)| now - before);
         self.check()?;
         Ok((MeasurementWindow { from_ms, to_ms: now_us() / 1000 }, cpu))
@@ -196,10 +204,10 @@ impl Bench {
     /// Waits for the rows that were scheduled in a window.
     pub(super) fn drain(&self, load: &RunningLoad, window: MeasurementWindow) -> Result<(), Failure> {
         let Some(per_s) = load.per_s else { return Ok(()) };
-        let patience = if self.prints() { DRAIN_TIMEOUT } else { COMMIT_TIMEOUT };
-        let all = self.run.until(patience, || {
-            let done = self.seen.look(&load.name, |arrivals| {
-                let schedule = Schedule::of(arrivals, per_s as f64, load.every)?;
+        let timeout = if self.uses_print_sink() { DRAIN_TIMEOUT } else { COMMIT_TIMEOUT };
+        let drained = self.progress.poll_until(timeout, || {
+            let done = self.arrival_log.with_arrivals(&load.name, |arrivals| {
+                let schedule = Schedule::infer(arrivals, per_s as f64, load.sample_stride)?;
                 schedule
                     .due(window.from_ms, window.to_ms)
                     .all(|(n, _)| arrivals.get(n).is_some())
@@ -207,70 +215,73 @@ impl Bench {
             });
             Ok(done)
         });
-        all.map(drop)
+        drained.map(drop)
     }
 
     /// Waits until all of a window's rows are committed. A commit covers all subtasks, so one later row
     /// proves it.
     fn is_committed(&self, load: &RunningLoad, window: MeasurementWindow) -> Result<bool, Failure> {
-        let found = self.run.until(COMMIT_TIMEOUT, || {
+        let found = self.progress.poll_until(COMMIT_TIMEOUT, || {
             let later = |arrivals: &Arrivals| arrivals.iter().any(|arrival| arrival.due_ms >= window.to_ms);
-            Ok(self.seen.look(&load.name, later).then_some(()))
+            Ok(self.arrival_log.with_arrivals(&load.name, later).then_some(()))
         })?;
         Ok(found.is_some())
     }
 
     /// Measures the streaming workload at maximum throughput, and at fractions of it.
-    pub(super) fn stream(&mut self) -> Result<WorkloadResult, Failure> {
-        self.run.stage("rows: maximum throughput");
-        let load = self.begin("rows-max", None)?;
-        let (window, cpu) = self.window()?;
-        if !self.prints() && !self.is_committed(&load, window)? {
+    pub(super) fn measure_streaming(&mut self) -> Result<WorkloadResult, Failure> {
+        self.progress.set_stage("rows: maximum throughput");
+        let load = self.start_load("rows-max", None)?;
+        let (window, cpu) = self.measure_window()?;
+        if !self.uses_print_sink() && !self.is_committed(&load, window)? {
             return Err(Failure::job(format!(
                 "the load job completed no checkpoint within {} s after the measurement window, so \
                  its rows were not committed",
                 COMMIT_TIMEOUT.as_secs()
             )));
         }
-        let every = load.every;
-        let arrivals = self.end(load)?;
-        let per_s = self.rate(&arrivals, window, every);
+
+        let sample_stride = load.sample_stride;
+        let arrivals = self.stop_load(load)?;
+        let per_s = self.rate(&arrivals, window, sample_stride);
         if per_s.value < 1.0 {
             return Err(Failure::job("no row arrived in the measurement window"));
         }
         let per_cpu_s = cpu.filter(|cpu| *cpu > 0.0).map(|cpu| per_s.value * window.seconds() / cpu);
+
         let mut levels = Vec::new();
-        for share in self.design.shares.clone() {
-            levels.push(self.stream_level(share, per_s)?);
+        for share in self.parameters.shares.clone() {
+            levels.push(self.measure_load_level(share, per_s)?);
         }
         Ok(WorkloadResult { maximum: MaxThroughput { per_s, per_cpu_s, latency: None }, levels })
     }
 
     /// The rows per second in a window. Files arrive in one burst per checkpoint, so their rows are counted
     /// by scheduled time instead of arrival time.
-    fn rate(&self, arrivals: &Arrivals, window: MeasurementWindow, every: u64) -> Measurement {
-        let by_arrival = self.prints();
+    fn rate(&self, arrivals: &Arrivals, window: MeasurementWindow, sample_stride: u64) -> Measurement {
+        let by_arrival = self.uses_print_sink();
         let time = |arrival: &Arrival| if by_arrival { arrival.arrived_us / 1000 } else { arrival.due_ms };
-        measure::rate(arrivals.iter().map(time), window, every)
+        measure::rate(arrivals.iter().map(time), window, sample_stride)
     }
 
-    fn stream_level(&mut self, share_percent: f64, maximum: Measurement) -> Result<LoadLevel, Failure> {
+    fn measure_load_level(&mut self, share_percent: f64, maximum: Measurement) -> Result<LoadLevel, Failure> {
         let per_s = ((maximum.value * share_percent / 100.0) as u64).max(1);
-        self.run.stage(&format!("rows: {share_percent} % of the maximum, {per_s} per second"));
-        let load = self.begin(&format!("rows-{share_percent}"), Some(per_s))?;
-        let (window, cpu) = self.window()?;
+        self.progress.set_stage(&format!("rows: {share_percent} % of the maximum, {per_s} per second"));
+        let load = self.start_load(&format!("rows-{share_percent}"), Some(per_s))?;
+        let (window, cpu) = self.measure_window()?;
         self.drain(&load, window)?;
-        let given_up_ms = now_us() / 1000;
-        let every = load.every;
-        let arrivals = self.end(load)?;
+        let deadline_ms = now_us() / 1000;
+        let sample_stride = load.sample_stride;
+        let arrivals = self.stop_load(load)?;
+
         let offered_per_s = per_s as f64;
-        let schedule = Schedule::of(&arrivals, offered_per_s, every)
+        let schedule = Schedule::infer(&arrivals, offered_per_s, sample_stride)
             .ok_or_else(|| Failure::job("no row arrived in the measurement window"))?;
-        let rows = measure::rows(&arrivals, &schedule, window, given_up_ms);
+        let rows = measure::row_latencies(&arrivals, &schedule, window, deadline_ms);
         Ok(LoadLevel {
             share_percent,
             offered_per_s,
-            achieved_per_s: self.rate(&arrivals, window, every),
+            achieved_per_s: self.rate(&arrivals, window, sample_stride),
             latency: rows.latency,
             samples: rows.due,
             missing: rows.missing,
@@ -279,36 +290,38 @@ impl Bench {
     }
 
     /// Measures the ZooKeeper workload at maximum throughput, and at fractions of it.
-    pub(super) fn zookeeper(&mut self, servers: &str) -> Result<WorkloadResult, Failure> {
-        self.run.stage("ZooKeeper requests: maximum throughput");
+    pub(super) fn measure_zookeeper(&mut self, servers: &str) -> Result<WorkloadResult, Failure> {
+        self.progress.set_stage("ZooKeeper requests: maximum throughput");
         let target = BenchZnode::new(servers).map_err(Failure::job)?;
-        let (warm_up, measured) = (self.design.warm_up / 2, self.design.measured / 2);
+        let (warm_up, measured) = (self.parameters.warm_up / 2, self.parameters.measured / 2);
         let cpu = self.cpu_s();
-        let maximum = target.maximum(warm_up, measured).map_err(Failure::job)?;
-        let all = maximum.per_s.value * (warm_up + measured).as_secs_f64();
+        let maximum = target.measure_max_throughput(warm_up, measured).map_err(Failure::job)?;
+        let total_requests = maximum.per_s.value * (warm_up + measured).as_secs_f64();
         let cpu = self.cpu_s().zip(cpu).map(|(now, before)| now - before);
+
         let mut levels = Vec::new();
-        for share_percent in self.design.shares.clone() {
+        for share_percent in self.parameters.shares.clone() {
             self.check()?;
             let offered_per_s = (maximum.per_s.value * share_percent / 100.0).max(1.0);
-            self.run.stage(&format!(
+            self.progress.set_stage(&format!(
                 "ZooKeeper requests: {share_percent} % of the maximum, {offered_per_s:.0} per second"
             ));
             let cpu = self.cpu_s();
-            let answers = target.open_loop(offered_per_s, warm_up, measured).map_err(Failure::job)?;
+            let results = target.measure_open_loop(offered_per_s, warm_up, measured).map_err(Failure::job)?;
             let cpu = self.cpu_s().zip(cpu).map(|(now, before)| now - before);
             levels.push(LoadLevel {
                 share_percent,
                 offered_per_s,
-                achieved_per_s: answers.per_s,
-                latency: answers.latency,
-                samples: answers.samples,
-                missing: answers.missing,
+                achieved_per_s: results.per_s,
+                latency: results.latency,
+                samples: results.samples,
+                missing: results.missing,
                 cpu_cores: cpu.map(|cpu| cpu / (warm_up + measured).as_secs_f64()),
             });
         }
+
         target.close();
-        let per_cpu_s = cpu.filter(|cpu| *cpu > 0.0).map(|cpu| all / cpu);
+        let per_cpu_s = cpu.filter(|cpu| *cpu > 0.0).map(|cpu| total_requests / cpu);
         let maximum = MaxThroughput { per_s: maximum.per_s, per_cpu_s, latency: Some(maximum.latency) };
         Ok(WorkloadResult { maximum, levels })
     }

@@ -2,13 +2,13 @@
 
 use streamkeeper_cli::output::chart::{LineChart, LineSeries, YAxis};
 
-use super::report::{FaultPhaseResult, WorkloadResult, ranges};
+use super::report::{FaultPhaseResult, WorkloadResult, consecutive_ranges};
 
 /// Latency over offered load, on a logarithmic scale: percentiles are orders of magnitude apart.
-pub(super) fn curve(title: &str, x_label: &str, stage: &WorkloadResult) -> LineChart {
+pub(super) fn latency_by_load(title: &str, x_label: &str, workload: &WorkloadResult) -> LineChart {
     let series = |name: &str, value: &dyn Fn(&super::measure::Latency) -> Option<f64>| LineSeries {
         name: name.to_owned(),
-        points: stage
+        points: workload
             .levels
             .iter()
             .filter_map(|level| Some((level.offered_per_s, value(&level.latency)?)))
@@ -26,25 +26,26 @@ pub(super) fn curve(title: &str, x_label: &str, stage: &WorkloadResult) -> LineC
             series("p99", &|latency| Some(latency.p99_ms?.value)),
             series("max", &|latency| latency.max_ms),
         ],
-        marks: vec![(stage.maximum.per_s.value, "measured maximum".into())],
+        marks: vec![(workload.maximum.per_s.value, "measured maximum".into())],
         ..LineChart::default()
     }
 }
 
 /// Per-second charts of throughput and latency during the fault phase.
-pub(super) fn timelines(faulted: &FaultPhaseResult) -> [LineChart; 2] {
-    let marks: Vec<(f64, String)> = faulted
+pub(super) fn timelines(fault_phase: &FaultPhaseResult) -> [LineChart; 2] {
+    let marks: Vec<(f64, String)> = fault_phase
         .events
         .iter()
         .map(|event| (event.at_s, format!("{} ({})", event.fault, event.victim)))
         .collect();
-    let bands: Vec<(f64, f64)> = ranges(&faulted.availability.down)
+    let bands: Vec<(f64, f64)> = consecutive_ranges(&fault_phase.availability.down)
         .into_iter()
         .map(|(from, to)| (from as f64, to as f64 + 1.0))
         .collect();
+
     // Plot each value at the middle of its second.
     let seconds =
-        || faulted.timeline.iter().enumerate().map(|(second, values)| (second as f64 + 0.5, values));
+        || fault_phase.timeline.iter().enumerate().map(|(second, values)| (second as f64 + 0.5, values));
     let chart = |title: &str, y_label: &str, y_axis, series| LineChart {
         title: title.to_owned(),
         x_label: "seconds; lines mark faults, shading marks downtime".into(),
@@ -55,12 +56,15 @@ pub(super) fn timelines(faulted: &FaultPhaseResult) -> [LineChart; 2] {
         bands: bands.clone(),
         x_ticks: Vec::new(),
     };
+
     let arrived = LineSeries {
         name: "arrived".into(),
-        points: seconds().map(|(x, at)| (x, Some(at.arrived as f64))).collect(),
+        points: seconds().map(|(x, values)| (x, Some(values.arrived as f64))).collect(),
     };
-    let p50 = LineSeries { name: "p50".into(), points: seconds().map(|(x, at)| (x, at.p50_ms)).collect() };
-    let max = LineSeries { name: "max".into(), points: seconds().map(|(x, at)| (x, at.max_ms)).collect() };
+    let p50 =
+        LineSeries { name: "p50".into(), points: seconds().map(|(x, values)| (x, values.p50_ms)).collect() };
+    let max =
+        LineSeries { name: "max".into(), points: seconds().map(|(x, values)| (x, values.max_ms)).collect() };
     [
         chart(
             "Rows that arrived at the sink, by second of arrival",

@@ -87,30 +87,34 @@ pub(crate) struct ClusterBenchArgs {
 
 /// Measures a cluster.
 pub(crate) fn run(args: &ClusterBenchArgs) -> Result<(), Failure> {
-    let faults = planned(args)?;
+    let faults = fault_plan(args)?;
     for pair in &args.set {
         if !pair.contains('=') {
             return Err(Failure::usage(format!("--set {pair}: expected --set KEY=VALUE")));
         }
     }
-    let design = design(args);
+
+    let parameters = bench_parameters(args);
     let seconds = if faults.is_empty() {
         if args.quick { FAULT_FREE_DURATION_S / 3 } else { FAULT_FREE_DURATION_S }
     } else {
-        plan::duration_s(&faults, design.margin_s)
+        plan::duration_s(&faults, parameters.margin_s)
     };
-    let wrong = |e: std::io::Error| Failure::usage(format!("--output {}: {e}", args.output.display()));
-    std::fs::create_dir_all(&args.output).map_err(wrong)?;
-    let output = args.output.canonicalize().map_err(wrong)?;
-    let run = BenchProgress::begin(estimate_s(&design, seconds))?;
+
+    let invalid = |e: std::io::Error| Failure::usage(format!("--output {}: {e}", args.output.display()));
+    std::fs::create_dir_all(&args.output).map_err(invalid)?;
+    let output = args.output.canonicalize().map_err(invalid)?;
+    let progress = BenchProgress::begin(estimate_s(&parameters, seconds))?;
+
     // Declared before the processes, so that they stop before the directory is deleted.
-    let work = tempfile::Builder::new().prefix("cluster-").tempdir_in(&output).map_err(wrong)?;
-    let report = measured(args, &faults, design, seconds, run, work.path());
+    let work_dir = tempfile::Builder::new().prefix("cluster-").tempdir_in(&output).map_err(invalid)?;
+    let report = run_benchmark(args, &faults, parameters, seconds, progress, work_dir.path());
     if args.keep {
-        eprintln!("The cluster's files and logs are in {}", work.keep().display());
+        eprintln!("The cluster's files and logs are in {}", work_dir.keep().display());
     } else {
-        work.close().map_err(|e| Failure::job(format!("cannot delete the cluster's directory: {e}")))?;
+        work_dir.close().map_err(|e| Failure::job(format!("cannot delete the cluster's directory: {e}")))?;
     }
+
     let mut report = report?;
     // The cluster's own directory has another name in each run.
     report.environment.directory = output.display().to_string();
@@ -120,11 +124,11 @@ pub(crate) fn run(args: &ClusterBenchArgs) -> Result<(), Failure> {
             if args.keep { "" } else { ", and its files deleted" }
         );
     }
-    tell(args, &report, &output)
+    write_report(args, &report, &output)
 }
 
 /// The fault plan that the arguments select.
-fn planned(args: &ClusterBenchArgs) -> Result<Vec<ScheduledFault>, Failure> {
+fn fault_plan(args: &ClusterBenchArgs) -> Result<Vec<ScheduledFault>, Failure> {
     if args.jobmanager.is_some() {
         if args.plan.is_some() {
             return Err(Failure::usage(
@@ -142,12 +146,12 @@ fn planned(args: &ClusterBenchArgs) -> Result<Vec<ScheduledFault>, Failure> {
         return plan::parse(built_in)
             .map_err(|reason| Failure::usage(format!("the built-in plan, {reason}")));
     };
-    let wrong = |reason: String| Failure::usage(format!("--plan {}: {reason}", path.display()));
-    let text = streamkeeper_text::read_file(path, plan::MAX_BYTES).map_err(|e| wrong(e.to_string()))?;
-    plan::parse(&text).map_err(wrong)
+    let invalid = |reason: String| Failure::usage(format!("--plan {}: {reason}", path.display()));
+    let text = streamkeeper_text::read_file(path, plan::MAX_BYTES).map_err(|e| invalid(e.to_string()))?;
+    plan::parse(&text).map_err(invalid)
 }
 
-fn design(args: &ClusterBenchArgs) -> BenchParameters {
+fn bench_parameters(args: &ClusterBenchArgs) -> BenchParameters {
     let (warm_up, measured, shares, margin_s) = if args.quick {
         (1, 3, vec![25.0, 50.0, 75.0], 6.0)
     } else {
@@ -165,48 +169,51 @@ fn design(args: &ClusterBenchArgs) -> BenchParameters {
 }
 
 /// The estimated duration of a run, in seconds.
-fn estimate_s(design: &BenchParameters, watched_s: u64) -> u64 {
-    let case = (design.warm_up + design.measured).as_secs_f64();
-    let cases = (design.shares.len() + 1) as f64;
+fn estimate_s(parameters: &BenchParameters, watched_s: u64) -> u64 {
+    let case = (parameters.warm_up + parameters.measured).as_secs_f64();
+    let cases = (parameters.shares.len() + 1) as f64;
     (5.0 + cases * (case + 1.0 + case / 2.0)) as u64 + watched_s + 10
 }
 
 /// Runs the whole benchmark. All of its processes have exited when this returns.
-fn measured(
+fn run_benchmark(
     args: &ClusterBenchArgs,
     faults: &[ScheduledFault],
-    design: BenchParameters,
+    parameters: BenchParameters,
     seconds: u64,
-    run: BenchProgress,
-    work: &Path,
+    progress: BenchProgress,
+    work_dir: &Path,
 ) -> Result<Report, Failure> {
     let began = chrono::Utc::now().format("%Y-%m-%d %H:%M:%S UTC").to_string();
-    run.stage("measuring the machine");
+    progress.set_stage("measuring the machine");
     let mut environment =
-        environment::look(work).map_err(|e| Failure::job(format!("{}: {e}", work.display())))?;
+        environment::probe(work_dir).map_err(|e| Failure::job(format!("{}: {e}", work_dir.display())))?;
     let ticks = CpuTicks::now();
-    let (seen, shares) = (ArrivalLog::default(), design.shares.clone());
-    let (warm_up_s, measured_s) = (design.warm_up.as_secs(), design.measured.as_secs());
+
+    let (arrival_log, shares) = (ArrivalLog::default(), parameters.shares.clone());
+    let (warm_up_s, measured_s) = (parameters.warm_up.as_secs(), parameters.measured.as_secs());
     let mut bench = Bench {
-        run,
-        design,
+        progress,
+        parameters,
         rest: BenchClient::new(args.jobmanager.iter().cloned().collect())?,
         processes: None,
-        seen,
-        directory: work.to_owned(),
+        arrival_log,
+        directory: work_dir.to_owned(),
         not_measured: Vec::new(),
         jobs: Vec::new(),
     };
+
     let servers = match &args.jobmanager {
-        None => Some(start(args, &mut bench)?),
-        Some(address) => quorum(&bench.rest.ask(address, "/jobmanager/config").map_err(Failure::job)?),
+        None => Some(start_cluster(args, &mut bench)?),
+        Some(address) => quorum(&bench.rest.get_from(address, "/jobmanager/config").map_err(Failure::job)?),
     };
     let task_managers = bench.rest.get("/taskmanagers").map_err(Failure::job)?;
     let task_managers = task_managers.get("taskmanagers").and_then(Value::as_array).map(Vec::len);
+
     let zookeeper = match &servers {
         Some(servers) => {
             environment.zookeeper = ensemble::version(servers).unwrap_or_else(|| "unknown".into());
-            Some(bench.zookeeper(servers)?)
+            Some(bench.measure_zookeeper(servers)?)
         }
         None => {
             bench.not_measured.push(
@@ -216,16 +223,17 @@ fn measured(
             None
         }
     };
-    let stream = bench.stream()?;
-    let (faulted, rows) = bench.watch(faults, seconds, stream.maximum.per_s)?;
+    let stream = bench.measure_streaming()?;
+    let (fault_phase, rows) = bench.run_fault_phase(faults, seconds, stream.maximum.per_s)?;
     let replicas = servers.as_deref().map_or_else(
         || ReplicaConsistency::Unknown("the ZooKeeper servers are unknown".into()),
-        ensemble::replicas,
+        ensemble::check_replicas,
     );
+
     environment.stolen_percent = CpuTicks::now().zip(ticks).and_then(|(now, then)| now.stolen_percent(&then));
     let mut processes = bench.processes.as_ref().map(Processes::usage).unwrap_or_default();
     if !processes.is_empty() {
-        processes.push(own_usage(&bench.run));
+        processes.push(own_usage(&bench.progress));
     } else {
         bench
             .not_measured
@@ -236,7 +244,8 @@ fn measured(
     {
         environment.others_percent = now.others_percent(&then, own_s);
     }
-    few_values(&mut bench.not_measured, &stream.levels, "rows");
+    note_missing_percentiles(&mut bench.not_measured, &stream.levels, "rows");
+
     let configuration = match &args.jobmanager {
         Some(_) => args.set.clone(),
         None => std::iter::once(format!("taskmanager.numberOfTaskSlots={}", slots(args)))
@@ -246,12 +255,12 @@ fn measured(
     Ok(Report {
         v: VERSION,
         began,
-        wall_s: bench.run.elapsed().as_secs_f64(),
+        wall_s: bench.progress.elapsed().as_secs_f64(),
         settings: Settings {
             cluster: args
                 .jobmanager
                 .as_ref()
-                .map_or_else(|| "processes of its own".into(), |at| format!("the one at {at}")),
+                .map_or_else(|| "processes of its own".into(), |address| format!("the one at {address}")),
             job_managers: args.jobmanager.is_none().then_some(usize::from(args.job_managers)),
             task_managers,
             parallelism: args.parallelism,
@@ -260,14 +269,14 @@ fn measured(
             measured_s,
             watched_s: seconds,
             sink: if args.jobmanager.is_none() { "print" } else { "files" }.into(),
-            plan: faults.iter().map(|p| format!("{} {} {}", p.at_s, p.fault.name(), p.away_s)).collect(),
+            plan: faults.iter().map(|p| format!("{} {} {}", p.at_s, p.fault.name(), p.downtime_s)).collect(),
             configuration,
             job_configuration: JOB_SETTINGS.iter().map(|(key, value)| format!("{key}={value}")).collect(),
         },
         environment,
         zookeeper,
         stream: Some(stream),
-        faults: Some(faulted),
+        faults: Some(fault_phase),
         rows,
         replicas,
         processes,
@@ -281,28 +290,30 @@ fn slots(args: &ClusterBenchArgs) -> usize {
 }
 
 /// Starts the cluster, waits for all of its processes, and returns its ZooKeeper address.
-fn start(args: &ClusterBenchArgs, bench: &mut Bench) -> Result<String, Failure> {
-    bench.run.stage("starting the cluster");
+fn start_cluster(args: &ClusterBenchArgs, bench: &mut Bench) -> Result<String, Failure> {
+    bench.progress.set_stage("starting the cluster");
     let plan = ClusterTopology {
         job_managers: usize::from(args.job_managers),
         task_managers: usize::from(args.task_managers),
         slots: slots(args),
         keys: args.set.clone(),
     };
-    let mut processes = Processes::new(&plan, &bench.directory, bench.seen.clone()).map_err(Failure::job)?;
+    let mut processes =
+        Processes::new(&plan, &bench.directory, bench.arrival_log.clone()).map_err(Failure::job)?;
     let servers = processes.zookeeper();
-    bench.rest = BenchClient::new(processes.rest())?;
+    bench.rest = BenchClient::new(processes.rest_addresses())?;
     processes.start_all().map_err(Failure::job)?;
     bench.processes = Some(processes);
-    let (run, rest, wanted) = (&bench.run, &bench.rest, usize::from(args.task_managers));
-    let died = &mut bench.processes;
-    let up = run.until(STARTUP_TIMEOUT, || {
-        if let Some(died) = died.as_mut().and_then(Processes::died) {
-            return Err(Failure::job(died));
+
+    let (progress, rest, expected) = (&bench.progress, &bench.rest, usize::from(args.task_managers));
+    let cluster = &mut bench.processes;
+    let up = progress.poll_until(STARTUP_TIMEOUT, || {
+        if let Some(message) = cluster.as_mut().and_then(Processes::unexpected_exit) {
+            return Err(Failure::job(message));
         }
         let all = rest.get("/taskmanagers").ok();
         let count = all.and_then(|all| Some(all.get("taskmanagers")?.as_array()?.len()));
-        Ok((count == Some(wanted)).then_some(()))
+        Ok((count == Some(expected)).then_some(()))
     })?;
     up.map(|()| servers).ok_or_else(|| {
         Failure::job(format!(
@@ -322,18 +333,18 @@ fn quorum(configuration: &Value) -> Option<String> {
     text(found, "value")
 }
 
-fn own_usage(run: &BenchProgress) -> super::report::ProcessUsage {
+fn own_usage(progress: &BenchProgress) -> super::report::ProcessUsage {
     let usage = streamkeeper_cli::resource_usage::Usage::now();
     super::report::ProcessUsage {
         name: "bench".into(),
         starts: 1,
-        wall_s: run.elapsed().as_secs_f64(),
+        wall_s: progress.elapsed().as_secs_f64(),
         cpu_s: Some(usage.cpu_s),
         peak_mib: Some(usage.peak_bytes as f64 / f64::from(1 << 20)),
     }
 }
 
-fn few_values(not_measured: &mut Vec<String>, levels: &[super::report::LoadLevel], what: &str) {
+fn note_missing_percentiles(not_measured: &mut Vec<String>, levels: &[super::report::LoadLevel], what: &str) {
     for level in levels.iter().filter(|level| level.latency.p999_ms.is_none()) {
         not_measured.push(format!(
             "p99.9 of {what} at {} %: {} samples, but 1000 are needed",
@@ -343,9 +354,9 @@ fn few_values(not_measured: &mut Vec<String>, levels: &[super::report::LoadLevel
 }
 
 /// Writes the report, and prints it.
-fn tell(args: &ClusterBenchArgs, report: &Report, output: &Path) -> Result<(), Failure> {
+fn write_report(args: &ClusterBenchArgs, report: &Report, output: &Path) -> Result<(), Failure> {
     let path = |name: &str| output.join(name);
-    let last = read_last(&path("report.json"));
+    let last = read_previous_report(&path("report.json"));
     let comparison = compare(report, last.as_ref().map(Option::as_deref).map_err(Clone::clone));
     let sections = sections(report, &comparison);
     let text = text::text(&sections);
@@ -353,16 +364,18 @@ fn tell(args: &ClusterBenchArgs, report: &Report, output: &Path) -> Result<(), F
     if json.len() as u64 > MAX_BYTES {
         return Err(Failure::job(format!("the report has {} bytes, more than {MAX_BYTES}", json.len())));
     }
+
     if matches!(last, Ok(Some(_))) {
         std::fs::rename(path("report.json"), path("previous.json"))
             .map_err(|e| Failure::job(format!("{}: {e}", path("previous.json").display())))?;
     }
     let page = html::page(&format!("Streamkeeper cluster, {}", report.began), &sections);
     for (name, content) in [("report.json", &json), ("report.txt", &text), ("report.html", &page)] {
-        let (hidden, path) = (path(&format!(".{name}")), path(name));
-        let write = std::fs::write(&hidden, content).and_then(|()| std::fs::rename(&hidden, &path));
+        let (temporary, path) = (path(&format!(".{name}")), path(name));
+        let write = std::fs::write(&temporary, content).and_then(|()| std::fs::rename(&temporary, &path));
         write.map_err(|e| Failure::job(format!("{}: {e}", path.display())))?;
     }
+
     print(if args.json { &json } else { &text })?;
     eprintln!("The report is in {}: report.html, report.txt, report.json", output.display());
     match &report.rows {
@@ -376,9 +389,11 @@ fn tell(args: &ClusterBenchArgs, report: &Report, output: &Path) -> Result<(), F
 }
 
 /// Reads the previous run's JSON report, if any.
-fn read_last(path: &Path) -> Result<Option<String>, String> {
+fn read_previous_report(path: &Path) -> Result<Option<String>, String> {
     match std::fs::metadata(path) {
-        Ok(about) if about.len() > MAX_BYTES => Err(format!("the file is too large: {} bytes", about.len())),
+        Ok(metadata) if metadata.len() > MAX_BYTES => {
+            Err(format!("the file is too large: {} bytes", metadata.len()))
+        }
         Ok(_) => std::fs::read_to_string(path).map(Some).map_err(|e| e.to_string()),
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(e) => Err(e.to_string()),

@@ -49,63 +49,71 @@ pub(super) fn compare(now: &Report, last: Result<Option<&str>, String>) -> Compa
         Ok(Some(text)) => text,
         Err(reason) => return Comparison::None(format!("cannot read the last run's report: {reason}")),
     };
+
     let version =
         serde_json::from_str::<serde_json::Value>(text).ok().and_then(|value| value.get("v")?.as_u64());
     if version != Some(u64::from(VERSION)) {
-        let told = version.map_or_else(|| "no version".to_owned(), |version| format!("version {version}"));
-        return Comparison::None(format!("the last run's report has {told}, not version {VERSION}"));
+        let described =
+            version.map_or_else(|| "no version".to_owned(), |version| format!("version {version}"));
+        return Comparison::None(format!("the last run's report has {described}, not version {VERSION}"));
     }
     let before: Report = match serde_json::from_str(text) {
         Ok(before) => before,
         Err(reason) => return Comparison::None(format!("cannot read the last run's report: {reason}")),
     };
-    let other = differences_of_settings(&before, now);
-    if !other.is_empty() {
-        let other = other.join("; ");
+
+    let changed = changed_settings(&before, now);
+    if !changed.is_empty() {
+        let changed = changed.join("; ");
         return Comparison::None(format!(
-            "the last run (started {}) had different settings: {other}",
+            "the last run (started {}) had different settings: {changed}",
             before.began
         ));
     }
-    let mut figures = figures(&before, now);
-    if before.environment.busy().or(now.environment.busy()).is_some() {
-        let doubtful = figures.iter_mut().filter(|difference| difference.remark.ends_with(SIGNIFICANT));
+
+    let mut differences = compare_results(&before, now);
+    if before.environment.background_cpu_percent().or(now.environment.background_cpu_percent()).is_some() {
+        let doubtful = differences.iter_mut().filter(|difference| difference.remark.ends_with(SIGNIFICANT));
         doubtful.for_each(|difference| difference.remark.push_str(", but the machine was shared"));
     }
-    Comparison::Lines(remarks(&before, now), figures)
+    Comparison::Lines(environment_remarks(&before, now), differences)
 }
 
-fn differences_of_settings(before: &Report, now: &Report) -> Vec<String> {
+fn changed_settings(before: &Report, now: &Report) -> Vec<String> {
     let (Ok(before), Ok(now)) = (serde_json::to_value(&before.settings), serde_json::to_value(&now.settings))
     else {
         return Vec::new();
     };
-    let mut found = Vec::new();
+    let mut differences = Vec::new();
     for (name, value) in now.as_object().into_iter().flatten() {
         let old = &before[name];
         if old != value {
-            found.push(format!("{name} was {old}, is {value}"));
+            differences.push(format!("{name} was {old}, is {value}"));
         }
     }
-    found
+    differences
 }
 
 /// Lists differences between the runs' environments that may explain different results.
-fn remarks(before: &Report, now: &Report) -> Vec<String> {
+fn environment_remarks(before: &Report, now: &Report) -> Vec<String> {
     let mut remarks = vec![format!("The last run began at {}.", before.began)];
-    let (was, is) = (&before.environment, &now.environment);
-    let mut differs = |what: &str, was: &str, is: &str| {
-        if was != is {
-            remarks.push(format!("{what} was {was}, is {is}: the results are not directly comparable."));
+    let (previous, current) = (&before.environment, &now.environment);
+    let mut differs = |what: &str, previous: &str, current: &str| {
+        if previous != current {
+            remarks.push(format!(
+                "{what} was {previous}, is {current}: the results are not directly comparable."
+            ));
         }
     };
-    differs("The build", &was.build, &is.build);
-    differs("The version", &was.version, &is.version);
-    differs("The processor", &was.processor, &is.processor);
-    differs("The number of cores", &was.cores.to_string(), &is.cores.to_string());
-    differs("The kernel", &was.kernel, &is.kernel);
-    differs("The directory", &was.directory, &is.directory);
-    for (which, busy) in [("the last run", was.busy()), ("this run", is.busy())] {
+    differs("The build", &previous.build, &current.build);
+    differs("The version", &previous.version, &current.version);
+    differs("The processor", &previous.processor, &current.processor);
+    differs("The number of cores", &previous.cores.to_string(), &current.cores.to_string());
+    differs("The kernel", &previous.kernel, &current.kernel);
+    differs("The directory", &previous.directory, &current.directory);
+    for (which, busy) in
+        [("the last run", previous.background_cpu_percent()), ("this run", current.background_cpu_percent())]
+    {
         if let Some(busy) = busy {
             remarks.push(format!("Other processes used {busy:.0} % of the CPU before or during {which}."));
         }
@@ -113,99 +121,135 @@ fn remarks(before: &Report, now: &Report) -> Vec<String> {
     remarks
 }
 
-fn figures(before: &Report, now: &Report) -> Vec<Difference> {
-    let mut found = Vec::new();
-    for (what, unit, was, is) in [
+fn compare_results(before: &Report, now: &Report) -> Vec<Difference> {
+    let mut differences = Vec::new();
+    for (what, unit, previous, current) in [
         ("rows", "rows/s", &before.stream, &now.stream),
         ("requests", "requests/s", &before.zookeeper, &now.zookeeper),
     ] {
-        if let (Some(was), Some(is)) = (was, is) {
-            stage(&mut found, what, unit, was, is);
+        if let (Some(previous), Some(current)) = (previous, current) {
+            compare_workload(&mut differences, what, unit, previous, current);
         }
     }
-    if let (Some(was), Some(is)) = (&before.faults, &now.faults) {
-        let (a, b) = (was.availability.percent, is.availability.percent);
-        push(&mut found, "availability under faults".into(), "%", bare(a), bare(b), true);
-        latency(&mut found, "rows under faults", &was.latency, &is.latency);
-        for (was, is) in was.events.iter().zip(&is.events) {
-            if let (Some(a), Some(b)) = (was.gap_s, is.gap_s) {
-                push(
-                    &mut found,
-                    format!("gap after {} at {:.0} s", is.fault, is.at_s),
+
+    if let (Some(previous), Some(current)) = (&before.faults, &now.faults) {
+        let (a, b) = (previous.availability.percent, current.availability.percent);
+        push_difference(
+            &mut differences,
+            "availability under faults".into(),
+            "%",
+            without_noise(a),
+            without_noise(b),
+            true,
+        );
+        compare_latency(&mut differences, "rows under faults", &previous.latency, &current.latency);
+        for (previous, current) in previous.events.iter().zip(&current.events) {
+            if let (Some(a), Some(b)) = (previous.gap_s, current.gap_s) {
+                push_difference(
+                    &mut differences,
+                    format!("gap after {} at {:.0} s", current.fault, current.at_s),
                     "s",
-                    bare(a),
-                    bare(b),
+                    without_noise(a),
+                    without_noise(b),
                     false,
                 );
             }
         }
     }
-    if let (Some(was), Some(is)) = (&before.rows, &now.rows) {
-        push(&mut found, "consistency".into(), "%", bare(was.percent), bare(is.percent), true);
+    if let (Some(previous), Some(current)) = (&before.rows, &now.rows) {
+        push_difference(
+            &mut differences,
+            "consistency".into(),
+            "%",
+            without_noise(previous.percent),
+            without_noise(current.percent),
+            true,
+        );
     }
-    found
+    differences
 }
 
-fn stage(
-    found: &mut Vec<Difference>,
+fn compare_workload(
+    differences: &mut Vec<Difference>,
     what: &str,
     unit: &'static str,
-    was: &WorkloadResult,
-    is: &WorkloadResult,
+    previous: &WorkloadResult,
+    current: &WorkloadResult,
 ) {
-    push(found, format!("{what}, maximum"), unit, was.maximum.per_s, is.maximum.per_s, true);
-    if let (Some(was), Some(is)) = (was.maximum.per_cpu_s, is.maximum.per_cpu_s) {
-        push(found, format!("{what}, per CPU second"), "", bare(was), bare(is), true);
+    push_difference(
+        differences,
+        format!("{what}, maximum"),
+        unit,
+        previous.maximum.per_s,
+        current.maximum.per_s,
+        true,
+    );
+    if let (Some(previous), Some(current)) = (previous.maximum.per_cpu_s, current.maximum.per_cpu_s) {
+        push_difference(
+            differences,
+            format!("{what}, per CPU second"),
+            "",
+            without_noise(previous),
+            without_noise(current),
+            true,
+        );
     }
-    for (was, is) in was.levels.iter().zip(&is.levels) {
-        latency(found, &format!("{what} at {:.0} %", is.share_percent), &was.latency, &is.latency);
+    for (previous, current) in previous.levels.iter().zip(&current.levels) {
+        compare_latency(
+            differences,
+            &format!("{what} at {:.0} %", current.share_percent),
+            &previous.latency,
+            &current.latency,
+        );
     }
 }
 
-fn latency(found: &mut Vec<Difference>, what: &str, was: &Latency, is: &Latency) {
-    for (name, was, is) in
-        [("p50", was.p50_ms, is.p50_ms), ("p99", was.p99_ms, is.p99_ms), ("p99.9", was.p999_ms, is.p999_ms)]
-    {
-        if let (Some(was), Some(is)) = (was, is) {
-            push(found, format!("{what}, {name}"), "ms", was, is, false);
+fn compare_latency(differences: &mut Vec<Difference>, what: &str, previous: &Latency, current: &Latency) {
+    for (name, previous, current) in [
+        ("p50", previous.p50_ms, current.p50_ms),
+        ("p99", previous.p99_ms, current.p99_ms),
+        ("p99.9", previous.p999_ms, current.p999_ms),
+    ] {
+        if let (Some(previous), Some(current)) = (previous, current) {
+            push_difference(differences, format!("{what}, {name}"), "ms", previous, current, false);
         }
     }
 }
 
 /// A measurement with unknown noise.
-fn bare(value: f64) -> Measurement {
+fn without_noise(value: f64) -> Measurement {
     Measurement { value, noise: None }
 }
 
-fn push(
-    found: &mut Vec<Difference>,
+fn push_difference(
+    differences: &mut Vec<Difference>,
     name: String,
     unit: &'static str,
-    was: Measurement,
-    is: Measurement,
+    previous: Measurement,
+    current: Measurement,
     more_is_better: bool,
 ) {
-    let remark = if was.value == is.value {
+    let remark = if previous.value == current.value {
         "the same".to_owned()
     } else {
-        let better = (is.value > was.value) == more_is_better;
-        let word = if better { "better" } else { "worse" };
-        match (was.noise, is.noise) {
+        let better = (current.value > previous.value) == more_is_better;
+        let direction = if better { "better" } else { "worse" };
+        match (previous.noise, current.noise) {
             (Some(a), Some(b)) if a.max(b) >= MAX_RELATIVE_NOISE => {
                 format!("inconclusive: it varied by ± {:.0} % within a run", a.max(b) * 100.0)
             }
             (Some(a), Some(b)) => {
-                let noise = (a * was.value).max(b * is.value);
-                if (is.value - was.value).abs() <= NOISE_FACTOR * noise {
+                let noise = (a * previous.value).max(b * current.value);
+                if (current.value - previous.value).abs() <= NOISE_FACTOR * noise {
                     "within the noise".to_owned()
                 } else {
-                    format!("{word}, {SIGNIFICANT}")
+                    format!("{direction}, {SIGNIFICANT}")
                 }
             }
-            _ => format!("{word}; the noise of a single value is unknown"),
+            _ => format!("{direction}; the noise of a single value is unknown"),
         }
     };
-    found.push(Difference { name, unit, before: was.value, now: is.value, remark });
+    differences.push(Difference { name, unit, before: previous.value, now: current.value, remark });
 }
 
 #[cfg(test)]
@@ -213,7 +257,7 @@ mod tests {
     use super::super::samples::report;
     use super::*;
 
-    fn against(now: &Report, last: &Report) -> Comparison {
+    fn compare_reports(now: &Report, last: &Report) -> Comparison {
         compare(now, Ok(Some(&serde_json::to_string(last).expect("JSON"))))
     }
 
@@ -231,22 +275,22 @@ mod tests {
         assert!(reason(compare(&now, Ok(Some("{\"v\":1}")))).contains("missing field"));
         let mut last = report();
         last.settings.parallelism = 9;
-        assert!(reason(against(&now, &last)).contains("parallelism was 9, is 2"));
+        assert!(reason(compare_reports(&now, &last)).contains("parallelism was 9, is 2"));
     }
 
     #[test]
     fn difference_is_significant_only_above_the_noise() {
         let (now, mut last) = (report(), report());
         let maximum = |run: &mut Report, value, noise| {
-            if let Some(stage) = &mut run.stream {
-                stage.maximum.per_s = Measurement { value, noise: Some(noise) };
+            if let Some(workload) = &mut run.stream {
+                workload.maximum.per_s = Measurement { value, noise: Some(noise) };
             }
         };
         let mut first = |value, noise| {
             let mut now = now.clone();
             maximum(&mut now, 1000.0, 0.05);
             maximum(&mut last, value, noise);
-            match against(&now, &last) {
+            match compare_reports(&now, &last) {
                 Comparison::Lines(_, lines) => lines[0].clone(),
                 Comparison::None(reason) => panic!("{reason}"),
             }
@@ -264,10 +308,12 @@ mod tests {
     fn a_busy_machine_makes_differences_doubtful() {
         let (now, mut last) = (report(), report());
         last.environment.others_percent = Some(60.0);
-        if let Some(stage) = &mut last.stream {
-            stage.maximum.per_s.value *= 3.0;
+        if let Some(workload) = &mut last.stream {
+            workload.maximum.per_s.value *= 3.0;
         }
-        let Comparison::Lines(remarks, lines) = against(&now, &last) else { panic!("it was not compared") };
+        let Comparison::Lines(remarks, lines) = compare_reports(&now, &last) else {
+            panic!("it was not compared")
+        };
         assert!(
             remarks
                 .iter()
@@ -280,7 +326,9 @@ mod tests {
     fn different_build_is_noted() {
         let (now, mut last) = (report(), report());
         last.environment.build = "debug".into();
-        let Comparison::Lines(remarks, _) = against(&now, &last) else { panic!("it was not compared") };
+        let Comparison::Lines(remarks, _) = compare_reports(&now, &last) else {
+            panic!("it was not compared")
+        };
         assert!(remarks.iter().any(|remark| remark.contains("The build was debug")), "{remarks:?}");
     }
 }

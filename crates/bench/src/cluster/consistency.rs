@@ -26,22 +26,28 @@ pub(super) fn compare<'a>(
     actual: impl Iterator<Item = &'a str>,
 ) -> RowConsistency {
     let mut counts: HashMap<&str, i64> = HashMap::new();
-    let (mut all, mut equal, mut extra) = (0u64, 0u64, 0u64);
+    let (mut expected_count, mut equal, mut extra) = (0u64, 0u64, 0u64);
     for row in expected {
         *counts.entry(row).or_default() += 1;
-        all += 1;
+        expected_count += 1;
     }
+
     for row in actual {
         match counts.get_mut(row) {
-            Some(left) if *left > 0 => {
-                *left -= 1;
+            Some(remaining) if *remaining > 0 => {
+                *remaining -= 1;
                 equal += 1;
             }
             _ => extra += 1,
         }
     }
-    let percent = if all + extra == 0 { 0.0 } else { 100.0 * equal as f64 / (all + extra) as f64 };
-    RowConsistency { expected: all, equal, missing: all - equal, extra, percent }
+
+    let percent = if expected_count + extra == 0 {
+        0.0
+    } else {
+        100.0 * equal as f64 / (expected_count + extra) as f64
+    };
+    RowConsistency { expected: expected_count, equal, missing: expected_count - equal, extra, percent }
 }
 
 /// The comparison of the ZooKeeper servers' data digests at equal zxids.
@@ -57,16 +63,16 @@ pub(super) enum ReplicaConsistency {
 }
 
 /// Compares the servers' digests. Each map holds one server's digests by zxid.
-pub(super) fn replicas(told: &[HashMap<u64, i64>]) -> ReplicaConsistency {
-    if told.len() < 2 {
+pub(super) fn compare_replicas(digests: &[HashMap<u64, i64>]) -> ReplicaConsistency {
+    if digests.len() < 2 {
         return ReplicaConsistency::OneServer;
     }
-    let compared = compare_digests(told);
+    let compared = compare_digests(digests);
     let Some(percent) = compared.percent() else {
         return ReplicaConsistency::Unknown("no two servers reported a digest for the same zxid".into());
     };
     ReplicaConsistency::Compared {
-        servers: told.len(),
+        servers: digests.len(),
         zxids: compared.zxids,
         equal: compared.equal,
         percent,
@@ -95,12 +101,15 @@ mod tests {
     #[test]
     fn replicas_are_compared_at_common_zxids() {
         let server = |pairs: &[(u64, i64)]| pairs.iter().copied().collect::<HashMap<_, _>>();
-        assert_eq!(replicas(&[server(&[(1, 5)])]), ReplicaConsistency::OneServer);
+        assert_eq!(compare_replicas(&[server(&[(1, 5)])]), ReplicaConsistency::OneServer);
         let two = [server(&[(1, 5), (2, 6), (3, 7)]), server(&[(2, 6), (3, 8), (4, 9)])];
         assert_eq!(
-            replicas(&two),
+            compare_replicas(&two),
             ReplicaConsistency::Compared { servers: 2, zxids: 2, equal: 1, percent: 50.0 }
         );
-        assert!(matches!(replicas(&[server(&[(1, 5)]), server(&[(2, 5)])]), ReplicaConsistency::Unknown(_)));
+        assert!(matches!(
+            compare_replicas(&[server(&[(1, 5)]), server(&[(2, 5)])]),
+            ReplicaConsistency::Unknown(_)
+        ));
     }
 }

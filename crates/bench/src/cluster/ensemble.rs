@@ -13,39 +13,40 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The version of the first server that reports one.
 pub(super) fn version(servers: &str) -> Option<String> {
     servers.split(',').find_map(|server| {
-        let answer = ask(server, "srvr").ok()?;
-        let version = answer.lines().find_map(|line| line.strip_prefix("Zookeeper version: "))?;
+        let response = send_four_letter_word(server, "srvr").ok()?;
+        let version = response.lines().find_map(|line| line.strip_prefix("Zookeeper version: "))?;
         Some(version.split(',').next().unwrap_or_default().to_owned())
     })
 }
 
-/// The digests of all servers of `host:port,host:port/chroot`, compared.
-pub(super) fn replicas(servers: &str) -> ReplicaConsistency {
+/// Compares the data digests of all servers in a connect string, `host:port,host:port/chroot`.
+pub(super) fn check_replicas(servers: &str) -> ReplicaConsistency {
     let hosts = servers.split('/').next().unwrap_or_default();
     let servers: Vec<&str> = hosts.split(',').collect();
     if servers.len() < 2 {
         return ReplicaConsistency::OneServer;
     }
-    let told = servers.into_iter().map(|server| {
-        let answer = ask(server, "hash")?;
-        read_digests(&answer)
-            .ok_or_else(|| format!("unexpected response of {server} to `hash`: {}", answer.trim()))
+
+    let digests = servers.into_iter().map(|server| {
+        let response = send_four_letter_word(server, "hash")?;
+        read_digests(&response)
+            .ok_or_else(|| format!("unexpected response of {server} to `hash`: {}", response.trim()))
     });
-    match told.collect::<Result<Vec<_>, String>>() {
-        Ok(told) => consistency::replicas(&told),
+    match digests.collect::<Result<Vec<_>, String>>() {
+        Ok(digests) => consistency::compare_replicas(&digests),
         Err(reason) => ReplicaConsistency::Unknown(reason),
     }
 }
 
-fn ask(server: &str, word: &str) -> Result<String, String> {
-    let asked = || {
+fn send_four_letter_word(server: &str, word: &str) -> Result<String, String> {
+    let exchange = || {
         let mut wire = Wire::connect(server, REQUEST_TIMEOUT)?;
         wire.send_bytes(word.as_bytes())?;
         wire.read_to_end(REQUEST_TIMEOUT)
     };
-    let answer =
-        asked().map_err(|e: streamkeeper_zk_client::client::Error| format!("ZooKeeper at {server}: {e}"))?;
-    Ok(String::from_utf8_lossy(&answer).into_owned())
+    let response = exchange()
+        .map_err(|e: streamkeeper_zk_client::client::Error| format!("ZooKeeper at {server}: {e}"))?;
+    Ok(String::from_utf8_lossy(&response).into_owned())
 }
 
 #[cfg(test)]
@@ -59,7 +60,7 @@ mod tests {
         let keeper = Keeper::start(ServerOptions::default()).expect("a keeper");
         let server = keeper.client_address().expect("an address").to_string();
         assert!(version(&server).is_some_and(|version| version.starts_with("3.9")), "{:?}", version(&server));
-        assert_eq!(replicas(&server), ReplicaConsistency::OneServer);
-        assert!(matches!(replicas(&format!("{server},{server}/x")), ReplicaConsistency::Unknown(_)));
+        assert_eq!(check_replicas(&server), ReplicaConsistency::OneServer);
+        assert!(matches!(check_replicas(&format!("{server},{server}/x")), ReplicaConsistency::Unknown(_)));
     }
 }

@@ -21,7 +21,7 @@ const TICKS_PER_S: f64 = 100.0;
 /// CPU ticks of all cores since boot: total, idle, and stolen by the hypervisor.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct CpuTicks {
-    all: u64,
+    total: u64,
     idle: u64,
     stolen: u64,
 }
@@ -34,33 +34,33 @@ impl CpuTicks {
 
     /// The percentage of CPU time that the hypervisor has stolen since the earlier sample.
     pub(super) fn stolen_percent(&self, since: &Self) -> Option<f64> {
-        percent(self.stolen.checked_sub(since.stolen)?, self.all.checked_sub(since.all)?)
+        percent(self.stolen.checked_sub(since.stolen)?, self.total.checked_sub(since.total)?)
     }
 
     /// The percentage of CPU time that other processes have used since the earlier sample. `own_s` is the
     /// benchmark's own CPU time.
     pub(super) fn others_percent(&self, since: &Self, own_s: f64) -> Option<f64> {
-        let all = self.all.checked_sub(since.all)?;
-        let own_percent = 100.0 * own_s * TICKS_PER_S / all.max(1) as f64;
+        let total = self.total.checked_sub(since.total)?;
+        let own_percent = 100.0 * own_s * TICKS_PER_S / total.max(1) as f64;
         Some((self.busy_percent(since)? - own_percent).max(0.0))
     }
 
     fn busy_percent(&self, since: &Self) -> Option<f64> {
-        let all = self.all.checked_sub(since.all)?;
-        percent(all.checked_sub(self.idle.checked_sub(since.idle)?)?, all)
+        let total = self.total.checked_sub(since.total)?;
+        percent(total.checked_sub(self.idle.checked_sub(since.idle)?)?, total)
     }
 }
 
-fn percent(part: u64, all: u64) -> Option<f64> {
-    (all > 0).then(|| 100.0 * part as f64 / all as f64)
+fn percent(part: u64, total: u64) -> Option<f64> {
+    (total > 0).then(|| 100.0 * part as f64 / total as f64)
 }
 
 /// The first line of `/proc/stat`: user, nice, system, idle, iowait, irq, softirq, steal.
 fn ticks(stat: &str) -> Option<CpuTicks> {
     let line = stat.lines().next()?.strip_prefix("cpu ")?;
     let fields: Vec<u64> = line.split_whitespace().take(8).map(str::parse).collect::<Result<_, _>>().ok()?;
-    let at = |index: usize| fields.get(index).copied().unwrap_or(0);
-    Some(CpuTicks { all: fields.iter().sum(), idle: at(3) + at(4), stolen: at(7) })
+    let column = |index: usize| fields.get(index).copied().unwrap_or(0);
+    Some(CpuTicks { total: fields.iter().sum(), idle: column(3) + column(4), stolen: column(7) })
 }
 
 /// Measures the environment before the cluster starts, which takes [`CPU_SAMPLE_TIME`] plus some fsyncs. The
@@ -68,18 +68,19 @@ fn ticks(stat: &str) -> Option<CpuTicks> {
 ///
 /// # Errors
 /// When nothing can be written to `directory`.
-pub(super) fn look(directory: &Path) -> std::io::Result<Environment> {
+pub(super) fn probe(directory: &Path) -> std::io::Result<Environment> {
     let before = CpuTicks::now();
     std::thread::sleep(CPU_SAMPLE_TIME);
     let busy_percent = CpuTicks::now().zip(before).and_then(|(now, before)| now.busy_percent(&before));
+
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
-    let syncs = syncs(directory)?;
-    let memory = field(&read("/proc/meminfo"), "MemTotal");
+    let syncs = fsync_latencies(directory)?;
+    let memory = proc_field(&read("/proc/meminfo"), "MemTotal");
     let memory = memory.and_then(|text| text.split_whitespace().next()?.parse::<u64>().ok());
     let load = read("/proc/loadavg");
     let kernel = read("/proc/sys/kernel/osrelease");
     Ok(Environment {
-        processor: field(&read("/proc/cpuinfo"), "model name").unwrap_or_else(|| "unknown".into()),
+        processor: proc_field(&read("/proc/cpuinfo"), "model name").unwrap_or_else(|| "unknown".into()),
         cores: std::thread::available_parallelism().map_or(0, usize::from),
         memory_mib: memory.map(|kib| kib >> 10),
         kernel: if kernel.is_empty() { "unknown".into() } else { format!("Linux {}", kernel.trim()) },
@@ -97,7 +98,7 @@ pub(super) fn look(directory: &Path) -> std::io::Result<Environment> {
     })
 }
 
-fn field(text: &str, name: &str) -> Option<String> {
+fn proc_field(text: &str, name: &str) -> Option<String> {
     let line = text.lines().find(|line| line.starts_with(name))?;
     Some(line.split_once(':')?.1.trim().to_owned())
 }
@@ -108,24 +109,24 @@ fn file_system(mounts: &str, directory: &Path) -> Option<String> {
         let mut fields = line.split_whitespace();
         Some((fields.nth(1)?, fields.next()?))
     });
-    let around = mounts.filter(|(at, _)| directory.starts_with(at));
-    around.max_by_key(|(at, _)| at.len()).map(|(_, kind)| kind.to_owned())
+    let enclosing = mounts.filter(|(mount_point, _)| directory.starts_with(mount_point));
+    enclosing.max_by_key(|(mount_point, _)| mount_point.len()).map(|(_, kind)| kind.to_owned())
 }
 
 /// The sorted latencies, in milliseconds, of appending and syncing 4 KiB.
-fn syncs(directory: &Path) -> std::io::Result<Vec<f64>> {
+fn fsync_latencies(directory: &Path) -> std::io::Result<Vec<f64>> {
     let path = directory.join("fsync-probe");
     let mut file = File::create(&path)?;
-    let mut taken = Vec::with_capacity(FSYNC_SAMPLES);
+    let mut latencies = Vec::with_capacity(FSYNC_SAMPLES);
     for _ in 0..FSYNC_SAMPLES {
         file.write_all(&[0; 4096])?;
-        let begin = Instant::now();
+        let started_at = Instant::now();
         file.sync_data()?;
-        taken.push(begin.elapsed().as_secs_f64() * 1000.0);
+        latencies.push(started_at.elapsed().as_secs_f64() * 1000.0);
     }
     std::fs::remove_file(&path)?;
-    taken.sort_by(f64::total_cmp);
-    Ok(taken)
+    latencies.sort_by(f64::total_cmp);
+    Ok(latencies)
 }
 
 #[cfg(test)]
@@ -133,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn proc_files_are_read() {
+    fn cpu_usage_and_file_system_are_parsed_from_proc() {
         let ticks = |text: &str| ticks(text).expect("ticks");
         let before = ticks("cpu  100 0 50 800 50 0 0 0 0 0\ncpu0 1 2");
         let now = ticks("cpu  130 0 60 840 60 0 0 10 0 0\n");
@@ -152,7 +153,7 @@ mod tests {
     #[test]
     fn probing_a_directory_leaves_it_unchanged() {
         let directory = tempfile::tempdir().expect("a directory");
-        assert_eq!(syncs(directory.path()).expect("written").len(), FSYNC_SAMPLES);
+        assert_eq!(fsync_latencies(directory.path()).expect("written").len(), FSYNC_SAMPLES);
         assert_eq!(std::fs::read_dir(directory.path()).expect("a directory").count(), 0);
     }
 }

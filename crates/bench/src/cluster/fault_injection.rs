@@ -6,16 +6,16 @@ use std::time::{Duration, Instant};
 
 use streamkeeper_cli::Failure;
 
-use super::bench::{Bench, DRAIN_TIMEOUT, is_over};
+use super::bench::{Bench, DRAIN_TIMEOUT, is_terminal_state};
 use super::consistency::{self, RowConsistency};
 use super::jobs;
 use super::measure::{self, Measurement, MeasurementWindow};
 use super::plan::{Fault, ScheduledFault};
 use super::processes::{Processes, Role};
 use super::report::{FaultPhaseResult, FaultRecord};
-use super::rest::{BenchClient, program};
+use super::rest::{BenchClient, self_command};
 use super::schedule::Schedule;
-use super::sink::{committed, now_us};
+use super::sink::{committed_files, now_us};
 
 /// The offered load, as a share of the maximum throughput.
 const SHARE_PERCENT: f64 = 25.0;
@@ -28,9 +28,9 @@ const MAX_OUTPUT_BYTES: u64 = 256 << 20;
 
 /// A scheduled action: kill a process, or restart it.
 enum FaultAction {
-    Strike(ScheduledFault),
+    Kill(ScheduledFault),
     /// Restarts a process. Holds the indexes of the process and of its fault record.
-    Back(usize, usize),
+    Restart(usize, usize),
 }
 
 /// A killed leader whose successor is still awaited: the fault's index, the old epoch, and the time.
@@ -42,80 +42,86 @@ struct PendingFailover {
 
 impl Bench {
     /// Measures for the given number of seconds while the fault plan runs.
-    pub(super) fn watch(
+    pub(super) fn run_fault_phase(
         &mut self,
         plan: &[ScheduledFault],
         seconds: u64,
         maximum: Measurement,
     ) -> Result<(FaultPhaseResult, Option<RowConsistency>), Failure> {
         let per_s = ((maximum.value * SHARE_PERCENT / 100.0) as u64).max(1);
-        self.run.stage(&format!("{seconds} s at {per_s} rows/s, with {} faults", plan.len()));
-        let load = self.begin("watched", Some(per_s))?;
-        let rows = self.design.check_per_s * (seconds + self.design.warm_up.as_secs());
+        self.progress.set_stage(&format!("{seconds} s at {per_s} rows/s, with {} faults", plan.len()));
+        let load = self.start_load("watched", Some(per_s))?;
+        let rows = self.parameters.check_per_s * (seconds + self.parameters.warm_up.as_secs());
         let output = self.directory.join("check");
-        let check =
-            self.submit("check", &jobs::check("check", rows, self.design.check_per_s, true, &output))?;
-        self.run.sleep(self.design.warm_up)?;
+        let check = self.submit(
+            "check",
+            &jobs::check_script("check", rows, self.parameters.check_per_s, true, &output),
+        )?;
+        self.progress.sleep(self.parameters.warm_up)?;
+
         let from_ms = now_us() / 1000;
-        let mut events = self.strike(plan, seconds, &load.job)?;
+        let mut events = self.inject_faults(plan, seconds, &load.job)?;
         let window = MeasurementWindow { from_ms, to_ms: from_ms + seconds as i64 * 1000 };
         self.drain(&load, window)?;
-        let given_up_ms = now_us() / 1000;
-        let every = load.every;
-        let arrivals = self.end(load)?;
+        let deadline_ms = now_us() / 1000;
+        let sample_stride = load.sample_stride;
+        let arrivals = self.stop_load(load)?;
+
         let offered_per_s = per_s as f64;
-        let schedule = Schedule::of(&arrivals, offered_per_s, every)
+        let schedule = Schedule::infer(&arrivals, offered_per_s, sample_stride)
             .ok_or_else(|| Failure::job("no row arrived during the steady-load phase"))?;
-        let measured = measure::rows(&arrivals, &schedule, window, given_up_ms);
-        for at in 0..events.len() {
+        let measured = measure::row_latencies(&arrivals, &schedule, window, deadline_ms);
+        for index in 0..events.len() {
             let time = |event: &FaultRecord| from_ms + (event.at_s * 1000.0) as i64;
-            let next = events.get(at + 1).map_or(window.to_ms, time);
-            events[at].gap_s = measure::longest_gap_s(&arrivals, time(&events[at]), next, given_up_ms);
+            let next = events.get(index + 1).map_or(window.to_ms, time);
+            events[index].gap_s = measure::longest_gap_s(&arrivals, time(&events[index]), next, deadline_ms);
         }
-        let faulted = FaultPhaseResult {
+
+        let fault_phase = FaultPhaseResult {
             offered_per_s,
             events,
             availability: measure::availability(&arrivals, &schedule, window),
             latency: measured.latency,
             samples: measured.due,
             missing: measured.missing,
-            timeline: measure::timeline(&arrivals, &schedule, window, given_up_ms),
+            timeline: measure::timeline(&arrivals, &schedule, window, deadline_ms),
         };
-        let rows = match self.checked(&check, rows, &output)? {
+        let rows = match self.verify_output(&check, rows, &output)? {
             Ok(rows) => Some(rows),
             Err(reason) => {
                 self.not_measured.push(format!("consistency of rows: {reason}"));
                 None
             }
         };
-        Ok((faulted, rows))
+        Ok((fault_phase, rows))
     }
 
     /// Injects each fault at its scheduled time.
-    fn strike(
+    fn inject_faults(
         &mut self,
         plan: &[ScheduledFault],
         seconds: u64,
         job: &str,
     ) -> Result<Vec<FaultRecord>, Failure> {
-        let begin = Instant::now();
-        let end = begin + Duration::from_secs(seconds);
-        let after = |seconds: f64| begin + Duration::from_secs_f64(seconds);
+        let started_at = Instant::now();
+        let end = started_at + Duration::from_secs(seconds);
+        let after = |seconds: f64| started_at + Duration::from_secs_f64(seconds);
         let mut due: Vec<(Instant, FaultAction)> =
-            plan.iter().map(|planned| (after(planned.at_s), FaultAction::Strike(*planned))).collect();
-        let (mut events, mut vacancy): (Vec<FaultRecord>, Option<PendingFailover>) = (Vec::new(), None);
+            plan.iter().map(|planned| (after(planned.at_s), FaultAction::Kill(*planned))).collect();
+        let (mut events, mut failover): (Vec<FaultRecord>, Option<PendingFailover>) = (Vec::new(), None);
         // The attempt numbers of the load job's tasks, before each fault and at the end.
         let mut attempts = Vec::new();
+
         while Instant::now() < end || !due.is_empty() {
             self.check()?;
-            if let Some(at) = due.iter().position(|(time, _)| *time <= Instant::now()) {
-                let (time, what) = due.remove(at);
+            if let Some(index) = due.iter().position(|(time, _)| *time <= Instant::now()) {
+                let (time, action) = due.remove(index);
                 let Some(processes) = &mut self.processes else { continue };
-                match what {
-                    FaultAction::Strike(planned) => {
-                        match victim(processes, &self.rest, planned.fault, events.len()) {
+                match action {
+                    FaultAction::Kill(planned) => {
+                        match choose_victim(processes, &self.rest, planned.fault, events.len()) {
                             Some((member, epoch)) => {
-                                self.run.stage(&format!(
+                                self.progress.set_stage(&format!(
                                     "{} ({})",
                                     planned.fault.name(),
                                     processes.name(member)
@@ -124,17 +130,17 @@ impl Bench {
                                 processes.kill(member);
                                 let now = Instant::now();
                                 if let Some(epoch) = epoch {
-                                    vacancy =
+                                    failover =
                                         Some(PendingFailover { event: events.len(), epoch, since: now });
                                 }
                                 due.push((
-                                    now + Duration::from_secs_f64(planned.away_s),
-                                    FaultAction::Back(member, events.len()),
+                                    now + Duration::from_secs_f64(planned.downtime_s),
+                                    FaultAction::Restart(member, events.len()),
                                 ));
                                 events.push(FaultRecord {
                                     fault: planned.fault.name().into(),
                                     victim: processes.name(member).to_owned(),
-                                    at_s: now.duration_since(begin).as_secs_f64(),
+                                    at_s: now.duration_since(started_at).as_secs_f64(),
                                     back_s: None,
                                     new_leader_s: None,
                                     gap_s: None,
@@ -143,7 +149,7 @@ impl Bench {
                             }
                             // There is no leader at the moment, so postpone the fault for a limited time.
                             None if time.elapsed() < DRAIN_TIMEOUT => {
-                                due.push((time, FaultAction::Strike(planned)))
+                                due.push((time, FaultAction::Kill(planned)))
                             }
                             None => self.not_measured.push(format!(
                                 "{} at {} s: no such process was running at that time",
@@ -152,41 +158,45 @@ impl Bench {
                             )),
                         }
                     }
-                    FaultAction::Back(member, event) => {
+                    FaultAction::Restart(member, event) => {
                         processes.start(member).map_err(Failure::job)?;
-                        events[event].back_s = Some(begin.elapsed().as_secs_f64());
+                        events[event].back_s = Some(started_at.elapsed().as_secs_f64());
                     }
                 }
             }
-            if let (Some(vacant), Some(processes)) = (&vacancy, &self.processes) {
-                let leads = |at: &usize| {
-                    self.rest.leader(&processes.rest_of(*at)).is_some_and(|(epoch, _)| epoch > vacant.epoch)
+
+            if let (Some(pending), Some(processes)) = (&failover, &self.processes) {
+                let sees_new_leader = |index: &usize| {
+                    self.rest
+                        .leader(&processes.rest_address(*index))
+                        .is_some_and(|(epoch, _)| epoch > pending.epoch)
                 };
-                if processes.alive(Role::JobManager).iter().any(leads) {
-                    events[vacant.event].new_leader_s = Some(vacant.since.elapsed().as_secs_f64());
-                    vacancy = None;
+                if processes.alive(Role::JobManager).iter().any(sees_new_leader) {
+                    events[pending.event].new_leader_s = Some(pending.since.elapsed().as_secs_f64());
+                    failover = None;
                 }
             }
             std::thread::sleep(Duration::from_millis(10));
         }
+
         attempts.push(self.rest.attempts(job));
         for (event, pair) in events.iter_mut().zip(attempts.windows(2)) {
-            event.restarted = restarted(&pair[0], &pair[1]);
+            event.restarted = restarted_task_count(&pair[0], &pair[1]);
         }
         Ok(events)
     }
 
     /// Waits for the checked job, and compares what it has committed with a run in one process.
-    fn checked(
+    fn verify_output(
         &mut self,
         job: &str,
         rows: u64,
         output: &Path,
     ) -> Result<Result<RowConsistency, String>, Failure> {
-        self.run.stage("comparing the output with an undisturbed run");
-        let ended = self.run.until(CHECK_JOB_TIMEOUT, || {
+        self.progress.set_stage("comparing the output with an undisturbed run");
+        let ended = self.progress.poll_until(CHECK_JOB_TIMEOUT, || {
             let (state, error) = self.rest.state(job).unwrap_or_default();
-            Ok(is_over(&state).then_some((state, error)))
+            Ok(is_terminal_state(&state).then_some((state, error)))
         })?;
         self.jobs.retain(|known| known != job || ended.is_none());
         match ended {
@@ -201,23 +211,27 @@ impl Bench {
                 )));
             }
         }
+
         let expected = self.directory.join("expected");
-        let script = self
-            .script("expected", &jobs::check("expected", rows, self.design.check_per_s, false, &expected))?;
-        let done = program()
+        let script = self.write_script(
+            "expected",
+            &jobs::check_script("expected", rows, self.parameters.check_per_s, false, &expected),
+        )?;
+        let reference_run = self_command()
             .map_err(Failure::job)?
             .args(["sql", "--quiet", "-f"])
             .arg(&script)
             .current_dir(&self.directory)
             .output()
             .map_err(|e| Failure::job(format!("cannot run this program: {e}")))?;
-        if !done.status.success() {
+        if !reference_run.status.success() {
             return Ok(Err(format!(
                 "the undisturbed run failed: {}",
-                String::from_utf8_lossy(&done.stderr).trim()
+                String::from_utf8_lossy(&reference_run.stderr).trim()
             )));
         }
-        let read = || Ok::<_, String>((lines(&expected)?, lines(output)?));
+
+        let read = || Ok::<_, String>((read_committed_rows(&expected)?, read_committed_rows(output)?));
         Ok(read().map(|(expected, actual)| {
             consistency::compare(expected.iter().map(String::as_str), actual.iter().map(String::as_str))
         }))
@@ -225,13 +239,13 @@ impl Bench {
 }
 
 /// The number of tasks whose attempt number has changed.
-fn restarted(before: &Option<Vec<u64>>, after: &Option<Vec<u64>>) -> Option<u64> {
+fn restarted_task_count(before: &Option<Vec<u64>>, after: &Option<Vec<u64>>) -> Option<u64> {
     let (before, after) = (before.as_ref()?, after.as_ref()?);
     (before.len() == after.len()).then(|| before.iter().zip(after).filter(|(a, b)| a != b).count() as u64)
 }
 
 /// Chooses the process to kill, with its epoch if it is the leader. Returns `None` if there is no candidate.
-fn victim(
+fn choose_victim(
     processes: &Processes,
     rest: &BenchClient,
     fault: Fault,
@@ -239,28 +253,29 @@ fn victim(
 ) -> Option<(usize, Option<u64>)> {
     match fault {
         Fault::LeaderKill => {
-            let told = processes.alive(Role::JobManager).into_iter();
-            let (epoch, address) = told.filter_map(|at| rest.leader(&processes.rest_of(at))).max()?;
-            let leader = processes.with_rpc(&address)?;
+            let job_managers = processes.alive(Role::JobManager).into_iter();
+            let (epoch, address) =
+                job_managers.filter_map(|index| rest.leader(&processes.rest_address(index))).max()?;
+            let leader = processes.find_by_rpc_address(&address)?;
             processes.alive(Role::JobManager).contains(&leader).then_some((leader, Some(epoch)))
         }
         // Rotate among the TaskManagers.
         Fault::WorkerKill => {
             let alive = processes.alive(Role::TaskManager);
-            alive.get(count % alive.len().max(1)).map(|at| (*at, None))
+            alive.get(count % alive.len().max(1)).map(|index| (*index, None))
         }
-        Fault::ZookeeperRestart => processes.alive(Role::Keeper).first().map(|at| (*at, None)),
+        Fault::ZookeeperRestart => processes.alive(Role::Keeper).first().map(|index| (*index, None)),
     }
 }
 
 /// The rows of all tables below a directory, each with its table's name.
-fn lines(directory: &Path) -> Result<Vec<String>, String> {
+fn read_committed_rows(directory: &Path) -> Result<Vec<String>, String> {
     let fail = |e: std::io::Error| format!("{}: {e}", directory.display());
     let (mut rows, mut bytes) = (Vec::new(), 0);
     for table in std::fs::read_dir(directory).map_err(fail)? {
         let table = table.map_err(fail)?;
         let name = table.file_name().to_string_lossy().into_owned();
-        for file in committed(&table.path()) {
+        for file in committed_files(&table.path()) {
             bytes += std::fs::metadata(&file).map_err(fail)?.len();
             if bytes > MAX_OUTPUT_BYTES {
                 return Err(format!("the output is larger than {MAX_OUTPUT_BYTES} bytes"));
@@ -278,12 +293,14 @@ mod tests {
 
     #[test]
     fn task_with_a_new_attempt_counts_as_restarted() {
-        let told = |before: &[u64], after: &[u64]| restarted(&Some(before.to_vec()), &Some(after.to_vec()));
+        let count = |before: &[u64], after: &[u64]| {
+            restarted_task_count(&Some(before.to_vec()), &Some(after.to_vec()))
+        };
         assert_eq!(
-            (told(&[1, 1, 2], &[1, 2, 3]), told(&[1], &[1]), told(&[1], &[1, 1])),
+            (count(&[1, 1, 2], &[1, 2, 3]), count(&[1], &[1]), count(&[1], &[1, 1])),
             (Some(2), Some(0), None)
         );
-        assert_eq!(restarted(&None, &Some(vec![1])), None);
+        assert_eq!(restarted_task_count(&None, &Some(vec![1])), None);
     }
 
     #[test]
@@ -295,9 +312,9 @@ mod tests {
             std::fs::create_dir_all(directory.path().join(table)).expect("made");
             std::fs::write(directory.path().join(table).join(file), text).expect("written");
         }
-        let mut rows = lines(directory.path()).expect("read");
+        let mut rows = read_committed_rows(directory.path()).expect("read");
         rows.sort();
         assert_eq!(rows, ["a: 1", "a: 2", "b: 1"]);
-        assert!(lines(&directory.path().join("c")).is_err());
+        assert!(read_committed_rows(&directory.path().join("c")).is_err());
     }
 }

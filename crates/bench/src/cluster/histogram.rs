@@ -20,7 +20,7 @@ pub(crate) struct Histogram {
 
 impl Default for Histogram {
     fn default() -> Self {
-        Self { counts: vec![0; bucket(MAX_US) + 1], total: 0, max_us: 0 }
+        Self { counts: vec![0; bucket_index(MAX_US) + 1], total: 0, max_us: 0 }
     }
 }
 
@@ -28,12 +28,12 @@ impl Histogram {
     /// Records a value, clamped to [`MAX_US`].
     pub(crate) fn record(&mut self, us: u64) {
         let us = us.min(MAX_US);
-        self.counts[bucket(us)] += 1;
+        self.counts[bucket_index(us)] += 1;
         self.total += 1;
         self.max_us = self.max_us.max(us);
     }
 
-    /// How many values there are.
+    /// The number of recorded values.
     pub(crate) fn total(&self) -> u64 {
         self.total
     }
@@ -51,19 +51,20 @@ impl Histogram {
         if self.total == 0 || above < 1.0 - 1e-6 {
             return None;
         }
-        let wanted = ((share * self.total as f64).ceil() as u64).max(1);
-        let mut seen = 0;
+
+        let rank = ((share * self.total as f64).ceil() as u64).max(1);
+        let mut cumulative = 0;
         for (index, count) in self.counts.iter().enumerate() {
-            seen += count;
-            if seen >= wanted {
-                return Some(highest(index).min(self.max_us));
+            cumulative += count;
+            if cumulative >= rank {
+                return Some(bucket_upper_bound(index).min(self.max_us));
             }
         }
         Some(self.max_us)
     }
 }
 
-fn bucket(us: u64) -> usize {
+fn bucket_index(us: u64) -> usize {
     if us < 2 * BUCKETS_PER_DOUBLING {
         return us as usize;
     }
@@ -72,7 +73,7 @@ fn bucket(us: u64) -> usize {
 }
 
 /// The highest value of a bucket.
-fn highest(index: usize) -> u64 {
+fn bucket_upper_bound(index: usize) -> u64 {
     let index = index as u64;
     if index < 2 * BUCKETS_PER_DOUBLING {
         return index;
@@ -89,16 +90,19 @@ mod tests {
     fn buckets_contain_their_values_with_little_precision_loss() {
         let mut last = 0;
         for us in (0..100_000).chain((0..36).flat_map(|bit| [(1 << bit) - 1, 1 << bit, (1u64 << bit) + 1])) {
-            let told = highest(bucket(us));
-            assert!(told >= us && told - us <= us / BUCKETS_PER_DOUBLING, "{us} is told as {told}");
+            let reported = bucket_upper_bound(bucket_index(us));
+            assert!(
+                reported >= us && reported - us <= us / BUCKETS_PER_DOUBLING,
+                "{us} is told as {reported}"
+            );
         }
-        for index in 0..=bucket(MAX_US) {
-            assert_eq!(bucket(highest(index)), index);
-            assert!(index == 0 || highest(index) > last);
-            last = highest(index);
+        for index in 0..=bucket_index(MAX_US) {
+            assert_eq!(bucket_index(bucket_upper_bound(index)), index);
+            assert!(index == 0 || bucket_upper_bound(index) > last);
+            last = bucket_upper_bound(index);
         }
         assert_eq!(last, MAX_US);
-        assert!(bucket(MAX_US) < 4_000, "it stays small");
+        assert!(bucket_index(MAX_US) < 4_000, "it stays small");
     }
 
     #[test]
@@ -108,8 +112,8 @@ mod tests {
         for us in 1..=100 {
             histogram.record(us);
         }
-        let told = [0.5, 0.9, 0.99, 0.999].map(|share| histogram.quantile(share));
-        assert_eq!(told, [Some(50), Some(90), Some(99), None]);
+        let reported = [0.5, 0.9, 0.99, 0.999].map(|share| histogram.quantile(share));
+        assert_eq!(reported, [Some(50), Some(90), Some(99), None]);
         (0..900).for_each(|_| histogram.record(7));
         assert_eq!(histogram.quantile(0.999), Some(99));
         histogram.record(u64::MAX);

@@ -17,11 +17,11 @@ pub(super) fn page(title: &str, sections: &[Section]) -> String {
     );
     for section in sections {
         let _ = writeln!(out, "<section>\n<h2>{}</h2>", escape(&section.title));
-        for paragraph in &section.says {
+        for paragraph in &section.paragraphs {
             let _ = writeln!(out, "<p>{}</p>", escape(paragraph));
         }
         if !section.rows.is_empty() {
-            table(section, &mut out);
+            push_table(section, &mut out);
         }
         for plot in &section.plots {
             let _ = write!(out, "<figure>\n{}</figure>\n", plot.inline_svg());
@@ -32,7 +32,7 @@ pub(super) fn page(title: &str, sections: &[Section]) -> String {
     out
 }
 
-fn table(section: &Section, out: &mut String) {
+fn push_table(section: &Section, out: &mut String) {
     let right: Vec<bool> = (0..section.columns.len()).map(|column| is_numeric(section, column)).collect();
     let class = |column: usize| if right.get(column) == Some(&true) { " class=\"n\"" } else { "" };
     out.push_str("<div class=\"table\"><table>\n<tr>");
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     /// Compares with the file of this name, or writes it where `UPDATE_EXPECT` is set.
-    fn golden(name: &str, actual: &str) {
+    fn assert_golden(name: &str, actual: &str) {
         let path = format!("{}/src/cluster/golden/{name}", env!("CARGO_MANIFEST_DIR"));
         if std::env::var_os("UPDATE_EXPECT").is_some() {
             std::fs::write(&path, actual).expect("writable");
@@ -72,14 +72,14 @@ mod tests {
         let report = report();
         let sections =
             sections(&report, &Comparison::None("there is no earlier run in the output directory".into()));
-        golden("report.txt", &text(&sections));
+        assert_golden("report.txt", &text(&sections));
         let page = page("A <run>", &sections);
-        golden("report.html", &page);
-        for foreign in ["http://", "https://", "<script", "src=", "@import", "url("] {
-            assert!(!page.contains(foreign), "{foreign}");
+        assert_golden("report.html", &page);
+        for external in ["http://", "https://", "<script", "src=", "@import", "url("] {
+            assert!(!page.contains(external), "{external}");
         }
         let json = serde_json::to_string_pretty(&report).expect("JSON");
-        golden("report.json", &format!("{json}\n"));
+        assert_golden("report.json", &format!("{json}\n"));
         // The JSON round trip can change a number's last digit.
         let read: super::super::report::Report = serde_json::from_str(&json).expect("a report");
         let none = Comparison::None("there is no earlier run in the output directory".into());
@@ -93,13 +93,13 @@ mod tests {
         report.settings.sink = "files".into();
         let other = super::super::compare::compare(&report, Ok(Some(&last)));
         let text = |comparison| text(&sections(&report, comparison));
-        let told = text(&other).split_whitespace().collect::<Vec<_>>().join(" ");
-        assert!(told.contains("when its file is committed"), "{told}");
-        assert!(told.contains("had different settings: sink was \"print\", is \"files\"."), "{told}");
+        let rendered = text(&other).split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(rendered.contains("when its file is committed"), "{rendered}");
+        assert!(rendered.contains("had different settings: sink was \"print\", is \"files\"."), "{rendered}");
         let mut report = report.clone();
         report.settings.sink = "print".into();
-        if let Some(stage) = &mut report.stream {
-            stage.maximum.per_s.value *= 2.0;
+        if let Some(workload) = &mut report.stream {
+            workload.maximum.per_s.value *= 2.0;
         }
         let lines = text(&super::super::compare::compare(&report, Ok(Some(&last))));
         let line = lines.lines().find(|line| line.contains("rows, maximum")).expect("a line");
@@ -115,14 +115,14 @@ mod tests {
         report.processes.clear();
         report.environment.busy_percent = Some(55.0);
         let text = text(&sections(&report, &Comparison::None("why".into())));
-        for told in [
+        for expected in [
             "consistency   not measured",
             "Not compared: why.",
             "did not start these processes",
             "one server: not applicable",
             "Other processes used up to 55 % of the CPU",
         ] {
-            assert!(text.contains(told), "{told}: {text}");
+            assert!(text.contains(expected), "{expected}: {text}");
         }
     }
 }

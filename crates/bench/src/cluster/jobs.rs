@@ -34,8 +34,8 @@ pub(super) enum Sink<'a> {
 
 /// The load job's script. Each sink row is tagged with `name`. `per_s` is the open-loop rate, or `None` for
 /// maximum throughput.
-pub(super) fn load(name: &str, per_s: Option<u64>, every: u64, sink: Sink<'_>) -> String {
-    let mut script = head(&format!("bench-{name}"));
+pub(super) fn load_script(name: &str, per_s: Option<u64>, sample_stride: u64, sink: Sink<'_>) -> String {
+    let mut script = script_header(&format!("bench-{name}"));
     let pace = match per_s {
         Some(per_s) => format!("'rows-per-second' = '{per_s}', 'open-loop' = 'true'"),
         None => format!("'rows-per-second' = '{UNLIMITED_RATE}'"),
@@ -46,10 +46,11 @@ pub(super) fn load(name: &str, per_s: Option<u64>, every: u64, sink: Sink<'_>) -
   'fields.n.kind' = 'sequence', 'fields.n.start' = '0', 'fields.n.end' = '{}', 'fields.payload.length' = '32');",
         i64::MAX - 1
     );
+
     let counted = format!(
         "SELECT n, due, payload, c FROM (
   SELECT LAST_VALUE(n) AS n, LAST_VALUE(due) AS due, LAST_VALUE(payload) AS payload, COUNT(*) AS c FROM load_rows GROUP BY MOD(n, {LOAD_KEYS})
-) WHERE MOD(n, {every}) = 0"
+) WHERE MOD(n, {sample_stride}) = 0"
     );
     let columns = "(n BIGINT, due TIMESTAMP_LTZ(3), payload STRING, c BIGINT)";
     match sink {
@@ -69,25 +70,26 @@ INSERT INTO seen {counted};
 CREATE TEMPORARY TABLE seen (n BIGINT, due TIMESTAMP_LTZ(3)) WITH ('connector' = 'filesystem', 'path' = '{}', 'format' = 'csv');
 EXECUTE STATEMENT SET BEGIN
 INSERT INTO counted {counted};
-INSERT INTO seen SELECT n, due FROM load_rows WHERE MOD(n, {every}) = 0;
+INSERT INTO seen SELECT n, due FROM load_rows WHERE MOD(n, {sample_stride}) = 0;
 END;
 ",
-                quoted(directory)
+                sql_file_uri(directory)
             );
         }
     }
     script
 }
 
-/// The bounded job: `rows` rows, `per_s` of them in each second of event time, and of real time as well if it is `paced`.
-pub(super) fn check(name: &str, rows: u64, per_s: u64, paced: bool, directory: &Path) -> String {
-    let mut script = head(&format!("bench-{name}"));
+/// The script of the bounded job whose output is verified. It generates `rows` rows, at `per_s` rows per
+/// second of event time. If it is `paced`, that is also its rate in real time.
+pub(super) fn check_script(name: &str, rows: u64, per_s: u64, paced: bool, directory: &Path) -> String {
+    let mut script = script_header(&format!("bench-{name}"));
     let pace = if paced {
         format!("'rows-per-second' = '{per_s}', 'open-loop' = 'true'")
     } else {
         format!("'rows-per-second' = '{UNLIMITED_RATE}'")
     };
-    let directory = quoted(directory);
+    let directory = sql_file_uri(directory);
     let _ = write!(
         script,
         "CREATE TEMPORARY TABLE ticks (n BIGINT, payload STRING, ts AS TO_TIMESTAMP_LTZ(n * 1000 / {per_s}, 3), WATERMARK FOR ts AS ts)
@@ -106,7 +108,7 @@ END;
     script
 }
 
-fn head(name: &str) -> String {
+fn script_header(name: &str) -> String {
     let mut script = format!("SET 'pipeline.name' = '{name}';\n");
     for (key, value) in JOB_SETTINGS {
         let _ = writeln!(script, "SET '{key}' = '{value}';");
@@ -115,13 +117,13 @@ fn head(name: &str) -> String {
 }
 
 /// A path as a `file:` URI, escaped for a SQL string literal.
-fn quoted(path: &Path) -> String {
+fn sql_file_uri(path: &Path) -> String {
     format!("file://{}", path.display()).replace('\'', "''")
 }
 
 /// Parses a print sink line, `name:1> +I[7, 2026-01-02T03:04:05.678Z, …]`, into load name, row number and
 /// scheduled time (epoch ms). Returns `None` for retractions and other lines.
-pub(super) fn printed(line: &str) -> Option<(&str, u64, i64)> {
+pub(super) fn parse_printed_row(line: &str) -> Option<(&str, u64, i64)> {
     let (prefix, row) = line.split_once("> ")?;
     let row = row.strip_prefix("+I[").or_else(|| row.strip_prefix("+U["))?.strip_suffix(']')?;
     let mut cells = row.split(", ");
@@ -131,7 +133,7 @@ pub(super) fn printed(line: &str) -> Option<(&str, u64, i64)> {
 }
 
 /// Parses a file sink line: `7,2026-01-02 03:04:05.678Z`.
-pub(super) fn filed(line: &str) -> Option<(u64, i64)> {
+pub(super) fn parse_file_row(line: &str) -> Option<(u64, i64)> {
     let (n, due) = line.split_once(',')?;
     Some((n.parse().ok()?, epoch_ms(due.trim_matches('"'))?))
 }
@@ -148,7 +150,7 @@ mod tests {
 
     use super::*;
 
-    fn jobs(script: &str) -> usize {
+    fn job_count(script: &str) -> usize {
         let mut session = Session::new(config::new());
         let statements = parse_script(script).unwrap_or_else(|e| panic!("{}", e.render(script, None)));
         let run = statements.iter().map(|statement| session.execute(&statement.node));
@@ -160,21 +162,21 @@ mod tests {
     fn each_script_is_a_job() {
         let directory = Path::new("/tmp/it's here");
         for per_s in [None, Some(1000)] {
-            assert_eq!(jobs(&load("a", per_s, 7, Sink::Print)), 1);
-            assert_eq!(jobs(&load("a", per_s, 7, Sink::Files(directory))), 1);
+            assert_eq!(job_count(&load_script("a", per_s, 7, Sink::Print)), 1);
+            assert_eq!(job_count(&load_script("a", per_s, 7, Sink::Files(directory))), 1);
         }
-        assert_eq!(jobs(&check("a", 1000, 100, true, directory)), 1);
-        assert_eq!(jobs(&check("a", 1000, 100, false, directory)), 1);
+        assert_eq!(job_count(&check_script("a", 1000, 100, true, directory)), 1);
+        assert_eq!(job_count(&check_script("a", 1000, 100, false, directory)), 1);
     }
 
     #[test]
-    fn rows_are_read_back() {
+    fn print_and_file_sink_lines_are_parsed() {
         let due = 1_767_323_045_678;
-        assert_eq!(printed("a-1:2> +U[7, 2026-01-02T03:04:05.678Z, ff, 1]"), Some(("a-1", 7, due)));
-        assert_eq!(printed("a> +I[7, 2026-01-02T03:04:05Z, ff, 1]"), Some(("a", 7, due - 678)));
-        assert_eq!(printed("a> -U[7, 2026-01-02T03:04:05.678Z, ff, 1]"), None);
-        assert_eq!(printed("taskmanager t; 4 slots"), None);
-        assert_eq!(filed("7,2026-01-02 03:04:05.678Z"), Some((7, due)));
-        assert_eq!(filed("7"), None);
+        assert_eq!(parse_printed_row("a-1:2> +U[7, 2026-01-02T03:04:05.678Z, ff, 1]"), Some(("a-1", 7, due)));
+        assert_eq!(parse_printed_row("a> +I[7, 2026-01-02T03:04:05Z, ff, 1]"), Some(("a", 7, due - 678)));
+        assert_eq!(parse_printed_row("a> -U[7, 2026-01-02T03:04:05.678Z, ff, 1]"), None);
+        assert_eq!(parse_printed_row("taskmanager t; 4 slots"), None);
+        assert_eq!(parse_file_row("7,2026-01-02 03:04:05.678Z"), Some((7, due)));
+        assert_eq!(parse_file_row("7"), None);
     }
 }

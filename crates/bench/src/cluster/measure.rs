@@ -24,11 +24,11 @@ pub(super) struct Measurement {
 
 impl Measurement {
     /// Creates a measurement, estimating its noise from the per-slice values.
-    pub(super) fn of(value: f64, parts: &[f64]) -> Self {
-        let mean = parts.iter().sum::<f64>() / parts.len().max(1) as f64;
+    pub(super) fn from_slices(value: f64, slices: &[f64]) -> Self {
+        let mean = slices.iter().sum::<f64>() / slices.len().max(1) as f64;
         let range =
-            parts.iter().copied().fold(f64::MIN, f64::max) - parts.iter().copied().fold(f64::MAX, f64::min);
-        let noise = (parts.len() > 1 && mean > 0.0).then(|| range / 2.0 / mean);
+            slices.iter().copied().fold(f64::MIN, f64::max) - slices.iter().copied().fold(f64::MAX, f64::min);
+        let noise = (slices.len() > 1 && mean > 0.0).then(|| range / 2.0 / mean);
         Self { value, noise }
     }
 }
@@ -45,19 +45,19 @@ pub(super) struct Latency {
 
 impl Latency {
     /// Computes the percentiles from the histograms of a window and its slices.
-    pub(super) fn of(whole: &Histogram, parts: &[Histogram]) -> Self {
+    pub(super) fn from_slices(overall: &Histogram, slices: &[Histogram]) -> Self {
         let ms = |us: u64| us as f64 / 1000.0;
-        let figure = |share: f64| {
-            let value = ms(whole.quantile(share)?);
-            let parts: Option<Vec<f64>> = parts.iter().map(|part| part.quantile(share).map(ms)).collect();
-            Some(Measurement::of(value, &parts.unwrap_or_default()))
+        let percentile = |share: f64| {
+            let value = ms(overall.quantile(share)?);
+            let slices: Option<Vec<f64>> = slices.iter().map(|slice| slice.quantile(share).map(ms)).collect();
+            Some(Measurement::from_slices(value, &slices.unwrap_or_default()))
         };
         Self {
-            p50_ms: figure(0.5),
-            p90_ms: figure(0.9),
-            p99_ms: figure(0.99),
-            p999_ms: figure(0.999),
-            max_ms: whole.max().map(ms),
+            p50_ms: percentile(0.5),
+            p90_ms: percentile(0.9),
+            p99_ms: percentile(0.99),
+            p999_ms: percentile(0.999),
+            max_ms: overall.max().map(ms),
         }
     }
 }
@@ -90,42 +90,42 @@ pub(super) struct RowLatencies {
     pub(super) missing: u64,
 }
 
-/// Computes the latencies of an open-loop load, whose rows were awaited until `given_up_ms`.
-pub(super) fn rows(
+/// Computes the latencies of an open-loop load, whose rows were awaited until `deadline_ms`.
+pub(super) fn row_latencies(
     arrivals: &Arrivals,
     schedule: &Schedule,
     window: MeasurementWindow,
-    given_up_ms: i64,
+    deadline_ms: i64,
 ) -> RowLatencies {
-    let (mut whole, mut parts) = (Histogram::default(), vec![Histogram::default(); SLICES]);
+    let (mut overall, mut slices) = (Histogram::default(), vec![Histogram::default(); SLICES]);
     let mut missing = 0;
     for (n, due_ms) in schedule.due(window.from_ms, window.to_ms) {
         let latency_us = match arrivals.get(n) {
             Some(arrival) => arrival.latency_us(),
             None => {
                 missing += 1;
-                u64::try_from((given_up_ms - due_ms) * 1000).unwrap_or(0)
+                u64::try_from((deadline_ms - due_ms) * 1000).unwrap_or(0)
             }
         };
-        whole.record(latency_us);
-        parts[window.slice(due_ms)].record(latency_us);
+        overall.record(latency_us);
+        slices[window.slice(due_ms)].record(latency_us);
     }
-    RowLatencies { latency: Latency::of(&whole, &parts), due: whole.total(), missing }
+    RowLatencies { latency: Latency::from_slices(&overall, &slices), due: overall.total(), missing }
 }
 
-/// Computes events per second from the times (epoch ms) of a one-in-`every` sample.
+/// Computes events per second from the times (epoch ms) of a one-in-`sample_stride` sample.
 pub(super) fn rate(
     times_ms: impl Iterator<Item = i64>,
     window: MeasurementWindow,
-    every: u64,
+    sample_stride: u64,
 ) -> Measurement {
     let mut counts = [0u64; SLICES];
     for time_ms in times_ms.filter(|time| (window.from_ms..window.to_ms).contains(time)) {
         counts[window.slice(time_ms)] += 1;
     }
-    let per_s = |count: u64, seconds: f64| (count * every) as f64 / seconds.max(1e-9);
-    let parts = counts.map(|count| per_s(count, window.seconds() / SLICES as f64));
-    Measurement::of(per_s(counts.iter().sum(), window.seconds()), &parts)
+    let per_s = |count: u64, seconds: f64| (count * sample_stride) as f64 / seconds.max(1e-9);
+    let slices = counts.map(|count| per_s(count, window.seconds() / SLICES as f64));
+    Measurement::from_slices(per_s(counts.iter().sum(), window.seconds()), &slices)
 }
 
 /// Availability, with the seconds whose probe row did not arrive in time.
@@ -156,6 +156,7 @@ pub(super) fn availability(
             down.push(second);
         }
     }
+
     let percent = 100.0 * (seconds - down.len() as u64) as f64 / seconds.max(1) as f64;
     Availability { seconds, down, percent }
 }
@@ -177,21 +178,22 @@ pub(super) fn timeline(
     arrivals: &Arrivals,
     schedule: &Schedule,
     window: MeasurementWindow,
-    given_up_ms: i64,
+    deadline_ms: i64,
 ) -> Vec<TimelineSecond> {
     let mut arrived = vec![0u64; window.seconds() as usize];
     for arrival in arrivals.iter() {
         let second = (arrival.arrived_us / 1000 - window.from_ms).div_euclid(1000);
         if let Some(count) = usize::try_from(second).ok().and_then(|second| arrived.get_mut(second)) {
-            *count += schedule.every;
+            *count += schedule.sample_stride;
         }
     }
+
     let mut seconds = Vec::with_capacity(arrived.len());
     for (second, arrived) in arrived.into_iter().enumerate() {
         let from_ms = window.from_ms + second as i64 * 1000;
         let (mut histogram, mut missing) = (Histogram::default(), 0);
         for (n, due_ms) in schedule.due(from_ms, from_ms + 1000) {
-            let waited = || u64::try_from((given_up_ms - due_ms) * 1000).unwrap_or(0);
+            let waited = || u64::try_from((deadline_ms - due_ms) * 1000).unwrap_or(0);
             missing += u64::from(arrivals.get(n).is_none());
             histogram.record(arrivals.get(n).map_or_else(waited, super::schedule::Arrival::latency_us));
         }
@@ -203,16 +205,17 @@ pub(super) fn timeline(
 }
 
 /// The longest gap between arrivals from `from_ms` to `to_ms`, in seconds. Gaps are clipped to that range,
-/// and an open gap ends at `given_up_ms`. Returns `None` if no row ever arrived.
-pub(super) fn longest_gap_s(arrivals: &Arrivals, from_ms: i64, to_ms: i64, given_up_ms: i64) -> Option<f64> {
+/// and an open gap ends at `deadline_ms`. Returns `None` if no row ever arrived.
+pub(super) fn longest_gap_s(arrivals: &Arrivals, from_ms: i64, to_ms: i64, deadline_ms: i64) -> Option<f64> {
     let mut times: Vec<i64> = arrivals.iter().map(|arrival| arrival.arrived_us / 1000).collect();
     if times.is_empty() {
         return None;
     }
+
     times.sort_unstable();
-    times.push(given_up_ms);
-    let within = |pair: &[i64]| pair[1].min(to_ms) - pair[0].max(from_ms);
-    let longest = times.windows(2).map(within).max()?;
+    times.push(deadline_ms);
+    let clipped_gap = |pair: &[i64]| pair[1].min(to_ms) - pair[0].max(from_ms);
+    let longest = times.windows(2).map(clipped_gap).max()?;
     Some(longest.max(0) as f64 / 1000.0)
 }
 

@@ -1,7 +1,7 @@
 use super::super::schedule::Arrival;
 use super::*;
 
-const SCHEDULE: Schedule = Schedule { began_ms: 0, per_s: 100.0, every: 10 };
+const SCHEDULE: Schedule = Schedule { start_ms: 0, per_s: 100.0, sample_stride: 10 };
 
 /// Ten seconds of [`SCHEDULE`]. `latency_ms` maps a row's scheduled time to its latency, or to `None` if it
 /// is lost.
@@ -9,7 +9,7 @@ fn arrivals(latency_ms: impl Fn(i64) -> Option<i64>) -> Arrivals {
     let mut arrivals = Arrivals::default();
     for (n, due_ms) in SCHEDULE.due(0, 10_000) {
         if let Some(latency_ms) = latency_ms(due_ms) {
-            arrivals.note(Arrival { n, due_ms, arrived_us: (due_ms + latency_ms) * 1000 });
+            arrivals.record(Arrival { n, due_ms, arrived_us: (due_ms + latency_ms) * 1000 });
         }
     }
     arrivals
@@ -20,13 +20,13 @@ const WINDOW: MeasurementWindow = MeasurementWindow { from_ms: 0, to_ms: 10_000 
 #[test]
 fn fault_free_load_has_full_availability_and_its_actual_latency() {
     let arrivals = arrivals(|_| Some(4));
-    let rows = rows(&arrivals, &SCHEDULE, WINDOW, 15_000);
+    let rows = row_latencies(&arrivals, &SCHEDULE, WINDOW, 15_000);
     assert_eq!((rows.due, rows.missing), (100, 0));
     let arrived = arrivals.iter().map(|arrival| arrival.arrived_us / 1000);
-    assert_eq!(rate(arrived, WINDOW, SCHEDULE.every).value, 100.0);
-    let figure = Measurement { value: 4.0, noise: Some(0.0) };
+    assert_eq!(rate(arrived, WINDOW, SCHEDULE.sample_stride).value, 100.0);
+    let measurement = Measurement { value: 4.0, noise: Some(0.0) };
     // Each slice has 20 values: enough for p90, but not for p99.
-    assert_eq!((rows.latency.p50_ms, rows.latency.p90_ms), (Some(figure), Some(figure)));
+    assert_eq!((rows.latency.p50_ms, rows.latency.p90_ms), (Some(measurement), Some(measurement)));
     assert_eq!(rows.latency.p99_ms, Some(Measurement { value: 4.0, noise: None }));
     assert_eq!((rows.latency.p999_ms, rows.latency.max_ms), (None, Some(4.0)));
     assert_eq!(
@@ -40,7 +40,7 @@ fn fault_free_load_has_full_availability_and_its_actual_latency() {
 fn latency_is_measured_from_the_scheduled_time() {
     // The job stalls from second 3 to 5, and then catches up.
     let arrivals = arrivals(|due| Some(if (3_000..5_000).contains(&due) { 5_000 - due } else { 1 }));
-    let rows = rows(&arrivals, &SCHEDULE, WINDOW, 15_000);
+    let rows = row_latencies(&arrivals, &SCHEDULE, WINDOW, 15_000);
     assert_eq!((rows.missing, rows.latency.max_ms), (0, Some(2000.0)));
     let p90 = rows.latency.p90_ms.expect("enough").value;
     assert!((990.0..1010.0).contains(&p90), "one row in ten waited longer than a second: {p90}");
@@ -58,7 +58,7 @@ fn latency_is_measured_from_the_scheduled_time() {
 #[test]
 fn lost_rows_count_as_downtime_and_high_latency() {
     let arrivals = arrivals(|due| (due < 8_000).then_some(1));
-    let rows = rows(&arrivals, &SCHEDULE, WINDOW, 20_000);
+    let rows = row_latencies(&arrivals, &SCHEDULE, WINDOW, 20_000);
     assert_eq!((rows.due, rows.missing, rows.latency.max_ms), (100, 20, Some(12_000.0)));
     let availability = availability(&arrivals, &SCHEDULE, WINDOW);
     assert_eq!((availability.down, availability.percent), (vec![8, 9], 80.0));
@@ -69,16 +69,17 @@ fn lost_rows_count_as_downtime_and_high_latency() {
 
 #[test]
 fn a_probe_is_in_time_within_five_seconds() {
-    let at = |latency_ms| arrivals(move |due| Some(if due == 2_000 { latency_ms } else { 1 }));
-    assert_eq!(availability(&at(5_000), &SCHEDULE, WINDOW).down, [] as [u64; 0]);
-    assert_eq!(availability(&at(5_001), &SCHEDULE, WINDOW).down, [2]);
+    let with_probe_latency =
+        |latency_ms| arrivals(move |due| Some(if due == 2_000 { latency_ms } else { 1 }));
+    assert_eq!(availability(&with_probe_latency(5_000), &SCHEDULE, WINDOW).down, [] as [u64; 0]);
+    assert_eq!(availability(&with_probe_latency(5_001), &SCHEDULE, WINDOW).down, [2]);
 }
 
 #[test]
 fn rate_reports_its_variation_across_slices() {
     let times = (0..1000).map(|i| i * 10).filter(|time| *time < 8_000 || time % 20 == 0);
-    let figure = rate(times, WINDOW, 3);
+    let measurement = rate(times, WINDOW, 3);
     // Four slices at 300 per second, and one at 150.
-    assert_eq!(figure.value, 270.0);
-    assert!((figure.noise.expect("five parts") - 75.0 / 270.0).abs() < 1e-9);
+    assert_eq!(measurement.value, 270.0);
+    assert!((measurement.noise.expect("five parts") - 75.0 / 270.0).abs() < 1e-9);
 }

@@ -24,15 +24,15 @@ pub(super) fn percent(value: f64) -> String {
 }
 
 /// A number with its noise.
-pub(super) fn figure(figure: Measurement) -> String {
-    match figure.noise {
-        Some(noise) => format!("{} ± {:.0} %", number(figure.value), noise * 100.0),
-        None => number(figure.value),
+pub(super) fn number_with_noise(measurement: Measurement) -> String {
+    match measurement.noise {
+        Some(noise) => format!("{} ± {:.0} %", number(measurement.value), noise * 100.0),
+        None => number(measurement.value),
     }
 }
 
 /// A number, or a dash where there is none.
-pub(super) fn maybe(value: Option<f64>) -> String {
+pub(super) fn number_or_dash(value: Option<f64>) -> String {
     value.map_or_else(|| "–".to_owned(), number)
 }
 
@@ -45,7 +45,7 @@ mod tests {
         let shown = [0.0, 0.004, 0.126, 1.5, 12.34, 99.96, 1234.5, -1234.5].map(number);
         assert_eq!(shown, ["0", "0", "0.13", "1.5", "12.3", "100", "1,235", "-1,235"]);
         assert_eq!([100.0, 99.999, 98.5, 0.0].map(percent), ["100", "99.99", "98.5", "0"]);
-        assert_eq!(figure(Measurement { value: 2000.0, noise: Some(0.051) }), "2,000 ± 5 %");
-        assert_eq!(maybe(None), "–");
+        assert_eq!(number_with_noise(Measurement { value: 2000.0, noise: Some(0.051) }), "2,000 ± 5 %");
+        assert_eq!(number_or_dash(None), "–");
     }
 }

@@ -54,62 +54,67 @@ pub(super) struct ScheduledFault {
     pub(super) at_s: f64,
     pub(super) fault: Fault,
     /// After how many seconds the process is started again.
-    pub(super) away_s: f64,
+    pub(super) downtime_s: f64,
 }
 
 /// Parses a plan. An error shows the line, the problem and the expected syntax.
 pub(super) fn parse(text: &str) -> Result<Vec<ScheduledFault>, String> {
     let mut plan: Vec<ScheduledFault> = Vec::new();
     for (index, line) in text.lines().enumerate() {
-        let wrong = |column: usize, reason: String| Err(complaint(index + 1, column, line, &reason));
+        let error_at = |column: usize, reason: String| Err(format_error(index + 1, column, line, &reason));
         let statement = line.split('#').next().unwrap_or_default();
-        let words: Vec<(usize, &str)> = words(statement);
-        let (at, fault, away) = match words.as_slice() {
+        let words: Vec<(usize, &str)> = words_with_columns(statement);
+        let (at, fault, downtime) = match words.as_slice() {
             [] => continue,
-            [(column, _)] => return wrong(*column, format!("expected {LINE_SYNTAX}")),
+            [(column, _)] => return error_at(*column, format!("expected {LINE_SYNTAX}")),
             [at, fault] => (at, fault, None),
-            [at, fault, away] => (at, fault, Some(away)),
+            [at, fault, downtime] => (at, fault, Some(downtime)),
             [_, _, _, (column, word), ..] => {
-                return wrong(*column, format!("unexpected `{word}`: expected {LINE_SYNTAX}"));
+                return error_at(*column, format!("unexpected `{word}`: expected {LINE_SYNTAX}"));
             }
         };
-        let Some(at_s) = seconds(at.1) else {
-            return wrong(at.0, format!("`{}` is not a number of seconds, such as 15 or 15.5", at.1));
+
+        let Some(at_s) = parse_seconds(at.1) else {
+            return error_at(at.0, format!("`{}` is not a number of seconds, such as 15 or 15.5", at.1));
         };
-        let Some(fault_is) = Fault::ALL.into_iter().find(|known| known.name() == fault.1) else {
+        let Some(kind) = Fault::ALL.into_iter().find(|known| known.name() == fault.1) else {
             let known = Fault::ALL.map(Fault::name).join(", ");
-            return wrong(fault.0, format!("unknown fault `{}`; the faults are {known}", fault.1));
+            return error_at(fault.0, format!("unknown fault `{}`; the faults are {known}", fault.1));
         };
-        let away_s = match away {
+        let downtime_s = match downtime {
             None => DEFAULT_DOWNTIME_S,
-            Some((column, word)) => match seconds(word) {
-                Some(away_s) if away_s > 0.0 => away_s,
-                _ => return wrong(*column, format!("`{word}` is not a positive number of seconds")),
+            Some((column, word)) => match parse_seconds(word) {
+                Some(downtime_s) if downtime_s > 0.0 => downtime_s,
+                _ => return error_at(*column, format!("`{word}` is not a positive number of seconds")),
             },
         };
+
         if let Some(last) = plan.last().filter(|last| last.at_s > at_s) {
-            return wrong(
+            return error_at(
                 at.0,
                 format!("faults must be in chronological order, and the previous one is at {} s", last.at_s),
             );
         }
-        let before = plan.iter().rev().find(|before| before.fault == fault_is);
-        if let Some(over) = before.map(|before| before.at_s + before.away_s).filter(|over| *over > at_s) {
-            return wrong(at.0, format!("the previous {} lasts until {over} s", fault_is.name()));
+        let previous = plan.iter().rev().find(|previous| previous.fault == kind);
+        if let Some(end_s) =
+            previous.map(|previous| previous.at_s + previous.downtime_s).filter(|end_s| *end_s > at_s)
+        {
+            return error_at(at.0, format!("the previous {} lasts until {end_s} s", kind.name()));
         }
-        if at_s + away_s > MAX_END_S {
-            return wrong(
+        if at_s + downtime_s > MAX_END_S {
+            return error_at(
                 at.0,
                 format!(
                     "this fault lasts until {} s, but all faults must be over by {MAX_END_S} s",
-                    at_s + away_s
+                    at_s + downtime_s
                 ),
             );
         }
         if plan.len() == MAX_FAULTS {
-            return wrong(at.0, format!("a plan can have at most {MAX_FAULTS} faults"));
+            return error_at(at.0, format!("a plan can have at most {MAX_FAULTS} faults"));
         }
-        plan.push(ScheduledFault { at_s, fault: fault_is, away_s });
+
+        plan.push(ScheduledFault { at_s, fault: kind, downtime_s });
     }
     if plan.is_empty() {
         return Err(format!(
@@ -121,14 +126,14 @@ pub(super) fn parse(text: &str) -> Result<Vec<ScheduledFault>, String> {
 
 /// The measurement duration in seconds, which ends `margin_s` after the last fault.
 pub(super) fn duration_s(plan: &[ScheduledFault], margin_s: f64) -> u64 {
-    let end = plan.iter().map(|planned| planned.at_s + planned.away_s).fold(0.0, f64::max);
+    let end = plan.iter().map(|planned| planned.at_s + planned.downtime_s).fold(0.0, f64::max);
     (end + margin_s).ceil() as u64
 }
 
 const LINE_SYNTAX: &str = "SECOND FAULT [SECONDS], such as `15 leader-kill 3`";
 
-/// Words with the columns where they begin, from 1.
-fn words(line: &str) -> Vec<(usize, &str)> {
+/// Splits a line into words, each with its one-based start column.
+fn words_with_columns(line: &str) -> Vec<(usize, &str)> {
     let mut found = Vec::new();
     for word in line.split_whitespace() {
         // `word` is a subslice of `line`, so the pointer difference is its offset.
@@ -138,12 +143,12 @@ fn words(line: &str) -> Vec<(usize, &str)> {
     found
 }
 
-fn seconds(word: &str) -> Option<f64> {
+fn parse_seconds(word: &str) -> Option<f64> {
     let value: f64 = word.strip_suffix('s').unwrap_or(word).parse().ok()?;
     (0.0..=1e6).contains(&value).then_some(value)
 }
 
-fn complaint(number: usize, column: usize, line: &str, reason: &str) -> String {
+fn format_error(number: usize, column: usize, line: &str, reason: &str) -> String {
     // Truncate the line, because the file may not be a plan at all.
     let shown: String = line.chars().take(120).collect();
     let mut text = format!("line {number}, column {column}: {reason}");
@@ -169,7 +174,7 @@ mod tests {
     fn plan_is_parsed_line_by_line() {
         let plan = parse("# nothing\n\n 10 leader-kill # first\n12.5s worker-kill 1\n").expect("valid");
         let expected = [(10.0, Fault::LeaderKill, DEFAULT_DOWNTIME_S), (12.5, Fault::WorkerKill, 1.0)];
-        assert_eq!(plan.iter().map(|p| (p.at_s, p.fault, p.away_s)).collect::<Vec<_>>(), expected);
+        assert_eq!(plan.iter().map(|p| (p.at_s, p.fault, p.downtime_s)).collect::<Vec<_>>(), expected);
         assert_eq!(duration_s(&plan, 15.0), 29);
     }
 
@@ -180,7 +185,7 @@ mod tests {
             reason("5 leader-kill\n  7 leader-kil 2"),
             "line 2, column 5: unknown fault `leader-kil`; the faults are leader-kill, worker-kill, zookeeper-restart\n    7 leader-kil 2\n      ^"
         );
-        for (text, place, word) in [
+        for (text, location, word) in [
             ("soon leader-kill", "line 1, column 1:", "not a number of seconds"),
             ("-1 leader-kill", "line 1, column 1:", "not a number of seconds"),
             ("nan leader-kill", "line 1, column 1:", "not a number of seconds"),
@@ -191,8 +196,8 @@ mod tests {
             ("5 leader-kill 9\n8 leader-kill", "line 2, column 1:", "until 14 s"),
             ("119 leader-kill", "line 1, column 1:", "until 122 s"),
         ] {
-            let told = reason(text);
-            assert!(told.starts_with(place) && told.contains(word), "{text}: {told}");
+            let message = reason(text);
+            assert!(message.starts_with(location) && message.contains(word), "{text}: {message}");
         }
         assert!(reason("# only a remark").contains("no fault"));
         let many: String = (0..40).map(|i| format!("{i} worker-kill 1\n")).collect();

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use streamkeeper_cli::resource_usage::Usage;
 
 use super::report::ProcessUsage;
-use super::rest::program;
+use super::rest::self_command;
 use super::sink::ArrivalLog;
 
 /// The role of a cluster process.
@@ -41,7 +41,7 @@ struct ManagedProcess {
     /// The REST port, if the process is a JobManager.
     rest_port: u16,
     rpc_port: u16,
-    life: Option<RunningChild>,
+    running: Option<RunningChild>,
     starts: u32,
     wall: Duration,
     cpu_s: f64,
@@ -50,7 +50,7 @@ struct ManagedProcess {
 
 struct RunningChild {
     child: Child,
-    began: Instant,
+    started_at: Instant,
 }
 
 /// All processes of the benchmark's cluster.
@@ -58,12 +58,16 @@ pub(super) struct Processes {
     members: Vec<ManagedProcess>,
     directory: PathBuf,
     zookeeper_port: u16,
-    seen: ArrivalLog,
+    arrival_log: ArrivalLog,
 }
 
 impl Processes {
     /// Chooses ports and directories; starts nothing yet.
-    pub(super) fn new(plan: &ClusterTopology, directory: &Path, seen: ArrivalLog) -> Result<Self, String> {
+    pub(super) fn new(
+        plan: &ClusterTopology,
+        directory: &Path,
+        arrival_log: ArrivalLog,
+    ) -> Result<Self, String> {
         std::fs::create_dir_all(directory.join("logs"))
             .map_err(|e| format!("{}: {e}", directory.display()))?;
         // Hold all listeners open until every port is chosen, so that the ports are distinct.
@@ -74,37 +78,44 @@ impl Processes {
         let mut ports = ports.iter().filter_map(|socket| Some(socket.local_addr().ok()?.port()));
         let mut port = || ports.next().ok_or_else(|| "there is no free port".to_owned());
         let zookeeper_port = port()?;
-        let mut members =
-            vec![ManagedProcess::new("zk", Role::Keeper, keeper(directory, zookeeper_port), (0, 0))];
+        let mut members = vec![ManagedProcess::new(
+            "zk",
+            Role::Keeper,
+            keeper_arguments(directory, zookeeper_port),
+            (0, 0),
+        )];
+
         let shared = [
             format!("high-availability.zookeeper.quorum=127.0.0.1:{zookeeper_port}"),
             format!("execution.checkpointing.dir={}", directory.join("checkpoints").display()),
         ];
-        let arguments = |role: &str, own: &[String]| {
+        let arguments = |role: &str, role_settings: &[String]| {
             let mut arguments = vec![role.to_owned()];
-            let keys = shared.iter().chain(own).chain(&plan.keys);
+            let keys = shared.iter().chain(role_settings).chain(&plan.keys);
             arguments.extend(keys.flat_map(|key| ["--set".to_owned(), key.clone()]));
             arguments
         };
+
         for i in 0..plan.job_managers {
             let (rest, rpc) = (port()?, port()?);
-            let own = [format!("rest.port={rest}"), format!("jobmanager.rpc.port={rpc}")];
-            let arguments = arguments("jobmanager", &own);
+            let role_settings = [format!("rest.port={rest}"), format!("jobmanager.rpc.port={rpc}")];
+            let arguments = arguments("jobmanager", &role_settings);
             members.push(ManagedProcess::new(&format!("jm{i}"), Role::JobManager, arguments, (rest, rpc)));
         }
+
         for i in 0..plan.task_managers {
-            let own = [
+            let role_settings = [
                 format!("taskmanager.numberOfTaskSlots={}", plan.slots),
                 format!("taskmanager.resource-id=tm{i}"),
             ];
             members.push(ManagedProcess::new(
                 &format!("tm{i}"),
                 Role::TaskManager,
-                arguments("taskmanager", &own),
+                arguments("taskmanager", &role_settings),
                 (0, 0),
             ));
         }
-        Ok(Self { members, directory: directory.to_owned(), zookeeper_port, seen })
+        Ok(Self { members, directory: directory.to_owned(), zookeeper_port, arrival_log })
     }
 
     /// `host:port` of ZooKeeper.
@@ -113,60 +124,62 @@ impl Processes {
     }
 
     /// `host:port` of each JobManager's REST API.
-    pub(super) fn rest(&self) -> Vec<String> {
+    pub(super) fn rest_addresses(&self) -> Vec<String> {
         let job_managers = self.members.iter().filter(|member| member.role == Role::JobManager);
         job_managers.map(|member| format!("127.0.0.1:{}", member.rest_port)).collect()
     }
 
     /// Starts all processes that are not running.
     pub(super) fn start_all(&mut self) -> Result<(), String> {
-        (0..self.members.len()).try_for_each(|at| self.start(at))
+        (0..self.members.len()).try_for_each(|index| self.start(index))
     }
 
     /// Starts or restarts a process.
-    pub(super) fn start(&mut self, at: usize) -> Result<(), String> {
-        let member = &mut self.members[at];
-        if member.life.is_some() {
+    pub(super) fn start(&mut self, index: usize) -> Result<(), String> {
+        let member = &mut self.members[index];
+        if member.running.is_some() {
             return Ok(());
         }
+
         let fail = |e: std::io::Error| format!("cannot start {}: {e}", member.name);
         let log = self.directory.join("logs").join(format!("{}.log", member.name));
         let log = OpenOptions::new().create(true).append(true).open(log).map_err(fail)?;
-        let mut command = program()?;
+        let mut command = self_command()?;
         command.args(&member.arguments).current_dir(&self.directory).stderr(log);
         command.stdout(if member.role == Role::TaskManager { Stdio::piped() } else { Stdio::null() });
+
         let mut child = command.spawn().map_err(fail)?;
         if let Some(output) = child.stdout.take() {
-            self.seen.follow_output(output);
+            self.arrival_log.follow_output(output);
         }
-        member.life = Some(RunningChild { child, began: Instant::now() });
+        member.running = Some(RunningChild { child, started_at: Instant::now() });
         member.starts += 1;
         Ok(())
     }
 
     /// Kills a process with SIGKILL.
-    pub(super) fn kill(&mut self, at: usize) {
-        self.members[at].end();
+    pub(super) fn kill(&mut self, index: usize) {
+        self.members[index].kill();
     }
 
-    pub(super) fn name(&self, at: usize) -> &str {
-        &self.members[at].name
+    pub(super) fn name(&self, index: usize) -> &str {
+        &self.members[index].name
     }
 
     /// The indexes of the running processes with this role.
     pub(super) fn alive(&self, role: Role) -> Vec<usize> {
         (0..self.members.len())
-            .filter(|at| self.members[*at].role == role && self.members[*at].life.is_some())
+            .filter(|index| self.members[*index].role == role && self.members[*index].running.is_some())
             .collect()
     }
 
     /// The REST address of a JobManager.
-    pub(super) fn rest_of(&self, at: usize) -> String {
-        format!("127.0.0.1:{}", self.members[at].rest_port)
+    pub(super) fn rest_address(&self, index: usize) -> String {
+        format!("127.0.0.1:{}", self.members[index].rest_port)
     }
 
     /// The JobManager with this RPC address.
-    pub(super) fn with_rpc(&self, address: &str) -> Option<usize> {
+    pub(super) fn find_by_rpc_address(&self, address: &str) -> Option<usize> {
         let port: u16 = address.rsplit_once(':')?.1.parse().ok()?;
         self.members.iter().position(|member| member.role == Role::JobManager && member.rpc_port == port)
     }
@@ -182,26 +195,26 @@ impl Processes {
             .iter()
             .map(|member| {
                 let usage = member.usage();
-                let wall =
-                    member.wall + member.life.as_ref().map_or(Duration::ZERO, |life| life.began.elapsed());
+                let wall = member.wall
+                    + member.running.as_ref().map_or(Duration::ZERO, |running| running.started_at.elapsed());
                 // Where there is no /proc nothing was measured.
-                let known = usage.peak_bytes > 0;
+                let is_measured = usage.peak_bytes > 0;
                 ProcessUsage {
                     name: member.name.clone(),
                     starts: member.starts,
                     wall_s: wall.as_secs_f64(),
-                    cpu_s: known.then_some(usage.cpu_s),
-                    peak_mib: known.then_some(usage.peak_bytes as f64 / f64::from(1 << 20)),
+                    cpu_s: is_measured.then_some(usage.cpu_s),
+                    peak_mib: is_measured.then_some(usage.peak_bytes as f64 / f64::from(1 << 20)),
                 }
             })
             .collect()
     }
 
     /// Describes a process that has exited unexpectedly, with the tail of its log.
-    pub(super) fn died(&mut self) -> Option<String> {
+    pub(super) fn unexpected_exit(&mut self) -> Option<String> {
         for member in &mut self.members {
-            let Some(life) = &mut member.life else { continue };
-            if let Ok(Some(status)) = life.child.try_wait() {
+            let Some(running) = &mut member.running else { continue };
+            if let Ok(Some(status)) = running.child.try_wait() {
                 let log = self.directory.join("logs").join(format!("{}.log", member.name));
                 let text = std::fs::read_to_string(&log).unwrap_or_default();
                 let last = text.lines().last().unwrap_or("no log output");
@@ -214,7 +227,7 @@ impl Processes {
 
 impl Drop for Processes {
     fn drop(&mut self) {
-        self.members.iter_mut().rev().for_each(ManagedProcess::end);
+        self.members.iter_mut().rev().for_each(ManagedProcess::kill);
     }
 }
 
@@ -226,7 +239,7 @@ impl ManagedProcess {
             arguments,
             rest_port,
             rpc_port,
-            life: None,
+            running: None,
             starts: 0,
             wall: Duration::ZERO,
             cpu_s: 0.0,
@@ -236,22 +249,22 @@ impl ManagedProcess {
 
     /// The resource usage so far, across restarts.
     fn usage(&self) -> Usage {
-        let now = self.life.as_ref().and_then(|life| Usage::of(life.child.id())).unwrap_or_default();
+        let now = self.running.as_ref().and_then(|running| Usage::of(running.child.id())).unwrap_or_default();
         Usage { cpu_s: self.cpu_s + now.cpu_s, peak_bytes: self.peak_bytes.max(now.peak_bytes) }
     }
 
-    fn end(&mut self) {
+    fn kill(&mut self) {
         let usage = self.usage();
-        let Some(mut life) = self.life.take() else { return };
+        let Some(mut running) = self.running.take() else { return };
         (self.cpu_s, self.peak_bytes) = (usage.cpu_s, usage.peak_bytes);
         // The process may have exited already.
-        let _ = life.child.kill();
-        let _ = life.child.wait();
-        self.wall += life.began.elapsed();
+        let _ = running.child.kill();
+        let _ = running.child.wait();
+        self.wall += running.started_at.elapsed();
     }
 }
 
-fn keeper(directory: &Path, port: u16) -> Vec<String> {
+fn keeper_arguments(directory: &Path, port: u16) -> Vec<String> {
     let data = directory.join("zookeeper").display().to_string();
     let port = port.to_string();
     let arguments = [

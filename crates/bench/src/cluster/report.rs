@@ -97,9 +97,9 @@ const BUSY_PERCENT: f64 = 20.0;
 
 impl Environment {
     /// The background CPU usage in percent, before or during the run, if it makes the results unreliable.
-    pub(super) fn busy(&self) -> Option<f64> {
-        let most = self.busy_percent.into_iter().chain(self.others_percent).fold(0.0, f64::max);
-        (most >= BUSY_PERCENT).then_some(most)
+    pub(super) fn background_cpu_percent(&self) -> Option<f64> {
+        let highest = self.busy_percent.into_iter().chain(self.others_percent).fold(0.0, f64::max);
+        (highest >= BUSY_PERCENT).then_some(highest)
     }
 }
 
@@ -137,14 +137,14 @@ pub(super) struct LoadLevel {
 
 impl LoadLevel {
     /// Throughput per second, divided by the median latency in milliseconds.
-    pub(super) fn per_ms(&self) -> Option<f64> {
+    pub(super) fn throughput_per_latency_ms(&self) -> Option<f64> {
         let p50_ms = self.latency.p50_ms?.value;
         (p50_ms > 0.0).then(|| self.achieved_per_s.value / p50_ms)
     }
 
     /// Whether the load was sustained: no sample is missing, and at least 95% of the offered rate was
     /// achieved.
-    pub(super) fn is_borne(&self) -> bool {
+    pub(super) fn is_sustained(&self) -> bool {
         self.missing == 0 && self.achieved_per_s.value >= 0.95 * self.offered_per_s
     }
 }
@@ -192,7 +192,7 @@ pub(super) struct ProcessUsage {
 }
 
 /// Merges consecutive seconds of downtime into inclusive ranges.
-pub(super) fn ranges(seconds: &[u64]) -> Vec<(u64, u64)> {
+pub(super) fn consecutive_ranges(seconds: &[u64]) -> Vec<(u64, u64)> {
     let mut ranges: Vec<(u64, u64)> = Vec::new();
     for second in seconds {
         match ranges.last_mut() {
@@ -209,7 +209,7 @@ mod tests {
 
     #[test]
     fn consecutive_seconds_are_merged_into_a_range() {
-        assert_eq!(ranges(&[1, 2, 3, 7, 9, 10]), [(1, 3), (7, 7), (9, 10)]);
+        assert_eq!(consecutive_ranges(&[1, 2, 3, 7, 9, 10]), [(1, 3), (7, 7), (9, 10)]);
     }
 
     #[test]
@@ -223,8 +223,8 @@ mod tests {
             missing: 0,
             cpu_cores: None,
         };
-        assert_eq!((level.per_ms(), level.is_borne()), (Some(19.0), true));
+        assert_eq!((level.throughput_per_latency_ms(), level.is_sustained()), (Some(19.0), true));
         level.achieved_per_s.value = 94.0;
-        assert!(!level.is_borne());
+        assert!(!level.is_sustained());
     }
 }

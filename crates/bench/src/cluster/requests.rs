@@ -57,7 +57,7 @@ impl BenchZnode {
             request_timeout: RESPONSE_TIMEOUT,
             ..Options::default()
         };
-        let made = || {
+        let create = || {
             let mut client = Client::connect_with(servers, options)?;
             let path = client.create(
                 "/streamkeeper-bench-",
@@ -68,7 +68,7 @@ impl BenchZnode {
             let server = client.peer()?.to_string();
             Ok(Self { server, path, client })
         };
-        made().map_err(|e: streamkeeper_zk_client::client::Error| format!("ZooKeeper at {servers}: {e}"))
+        create().map_err(|e: streamkeeper_zk_client::client::Error| format!("ZooKeeper at {servers}: {e}"))
     }
 
     /// Removes the znode.
@@ -96,6 +96,7 @@ impl BenchZnode {
             request.write(&mut packet);
             frame.buffer(Some(&packet));
             stream.write_all(&frame)?;
+
             let mut length = [0; 4];
             stream.read_exact(&mut length)?;
             let length = u32::from_be_bytes(length);
@@ -108,8 +109,8 @@ impl BenchZnode {
         connect().map_err(|e: std::io::Error| format!("ZooKeeper at {}: {e}", self.server))
     }
 
-    /// Appends request `number`: writes and reads take turns.
-    fn append(&self, number: u64, out: &mut Vec<u8>) {
+    /// Appends request `number`. Writes and reads alternate.
+    fn append_request(&self, number: u64, out: &mut Vec<u8>) {
         let path = self.path.as_str().into();
         let request = match number % 2 {
             0 => Request::SetData { path, data: Some(&DATA), version: -1 },
@@ -124,37 +125,43 @@ impl BenchZnode {
     }
 
     /// Measures the maximum throughput.
-    pub(super) fn maximum(&self, warm_up: Duration, measured: Duration) -> Result<RequestResults> {
+    pub(super) fn measure_max_throughput(
+        &self,
+        warm_up: Duration,
+        measured: Duration,
+    ) -> Result<RequestResults> {
         let mut stream = self.connect()?;
-        let lost = |e: std::io::Error| format!("ZooKeeper at {}: {e}", self.server);
+        let connection_error = |e: std::io::Error| format!("ZooKeeper at {}: {e}", self.server);
         let mut out = Vec::new();
-        (0..MAX_IN_FLIGHT as u64).for_each(|number| self.append(number, &mut out));
-        let begin = Instant::now();
-        let mut sent_at: Vec<Instant> = vec![begin; MAX_IN_FLIGHT];
-        stream.write_all(&out).map_err(lost)?;
-        let (from, to) = (begin + warm_up, begin + warm_up + measured);
-        let (mut answers, mut window) = (ResponseReader::default(), WindowHistograms::new(from, measured));
-        let (mut answered, mut number) = (0u64, MAX_IN_FLIGHT as u64);
+        (0..MAX_IN_FLIGHT as u64).for_each(|number| self.append_request(number, &mut out));
+        let started_at = Instant::now();
+        let mut sent_at: Vec<Instant> = vec![started_at; MAX_IN_FLIGHT];
+        stream.write_all(&out).map_err(connection_error)?;
+
+        let (from, to) = (started_at + warm_up, started_at + warm_up + measured);
+        let (mut responses, mut window) = (ResponseReader::default(), WindowHistograms::new(from, measured));
+        let (mut completed, mut number) = (0u64, MAX_IN_FLIGHT as u64);
         while Instant::now() < to {
-            let count = answers.read(&mut stream).map_err(lost)?;
+            let count = responses.read(&mut stream).map_err(connection_error)?;
             let now = Instant::now();
             out.clear();
             for _ in 0..count {
-                let slot = (answered % MAX_IN_FLIGHT as u64) as usize;
-                window.note(now, now.duration_since(sent_at[slot]));
+                let slot = (completed % MAX_IN_FLIGHT as u64) as usize;
+                window.record(now, now.duration_since(sent_at[slot]));
                 sent_at[slot] = now;
-                answered += 1;
-                self.append(number, &mut out);
+                completed += 1;
+                self.append_request(number, &mut out);
                 number += 1;
             }
-            stream.write_all(&out).map_err(lost)?;
+            stream.write_all(&out).map_err(connection_error)?;
         }
-        answers.refused(&self.server)?;
-        Ok(window.answers(0))
+
+        responses.check_no_errors(&self.server)?;
+        Ok(window.results(0))
     }
 
     /// Sends requests at a fixed rate, regardless of the responses.
-    pub(super) fn open_loop(
+    pub(super) fn measure_open_loop(
         &self,
         per_s: f64,
         warm_up: Duration,
@@ -162,63 +169,66 @@ impl BenchZnode {
     ) -> Result<RequestResults> {
         let mut sending = self.connect()?;
         let mut receiving = sending.try_clone().map_err(|e| format!("ZooKeeper at {}: {e}", self.server))?;
-        let lost = |e: std::io::Error| format!("ZooKeeper at {}: {e}", self.server);
-        let all = ((warm_up + measured).as_secs_f64() * per_s) as u64;
-        let begin = Instant::now();
-        let due = move |number: u64| begin + Duration::from_secs_f64(number as f64 / per_s);
-        let from = begin + warm_up;
+        let connection_error = |e: std::io::Error| format!("ZooKeeper at {}: {e}", self.server);
+        let total = ((warm_up + measured).as_secs_f64() * per_s) as u64;
+        let started_at = Instant::now();
+        let due = move |number: u64| started_at + Duration::from_secs_f64(number as f64 / per_s);
+        let from = started_at + warm_up;
         std::thread::scope(|scope| {
             let reader = scope.spawn(move || {
-                let (mut answers, mut window) =
+                let (mut responses, mut window) =
                     (ResponseReader::default(), WindowHistograms::new(from, measured));
-                let (mut arrived, mut answered) = (WindowHistograms::new(from, measured), 0);
-                while answered < all {
-                    match answers.read(&mut receiving) {
+                let (mut arrived, mut completed) = (WindowHistograms::new(from, measured), 0);
+                while completed < total {
+                    match responses.read(&mut receiving) {
                         Ok(count) => {
                             let now = Instant::now();
-                            for number in answered..answered + count {
-                                window.note(due(number), now.duration_since(due(number)));
-                                arrived.note(now, Duration::ZERO);
+                            for number in completed..completed + count {
+                                window.record(due(number), now.duration_since(due(number)));
+                                arrived.record(now, Duration::ZERO);
                             }
-                            answered += count;
+                            completed += count;
                         }
                         // On a read timeout, give up only after the last request's scheduled time.
                         Err(e) if matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
-                            if Instant::now() >= due(all) {
+                            if Instant::now() >= due(total) {
                                 break;
                             }
                         }
-                        Err(e) => return Err(lost(e)),
+                        Err(e) => return Err(connection_error(e)),
                     }
                 }
+
                 let (now, mut missing) = (Instant::now(), 0);
-                for number in answered..all {
+                for number in completed..total {
                     missing +=
-                        u64::from(window.note(due(number), now.saturating_duration_since(due(number))));
+                        u64::from(window.record(due(number), now.saturating_duration_since(due(number))));
                 }
-                Ok((answers, window, arrived, missing))
+                Ok((responses, window, arrived, missing))
             });
+
             let (mut sent, mut out) = (0, Vec::new());
-            while sent < all {
+            while sent < total {
                 out.clear();
-                while sent < all && due(sent) <= Instant::now() && out.len() < 1 << 16 {
-                    self.append(sent, &mut out);
+                while sent < total && due(sent) <= Instant::now() && out.len() < 1 << 16 {
+                    self.append_request(sent, &mut out);
                     sent += 1;
                 }
                 if sending.write_all(&out).is_err() {
                     // The reader counts the missing responses.
                     break;
                 }
-                if sent < all {
+                if sent < total {
                     std::thread::sleep(due(sent).saturating_duration_since(Instant::now()));
                 }
             }
+
             let read = reader.join().map_err(|_| "the response reader thread panicked".to_owned())?;
-            let (answers, window, arrived, missing) = read?;
-            answers.refused(&self.server)?;
+            let (responses, window, arrived, missing) = read?;
+            responses.check_no_errors(&self.server)?;
             // The sender and the reader share one socket.
             let _ = sending.shutdown(std::net::Shutdown::Both);
-            Ok(RequestResults { per_s: arrived.answers(0).per_s, ..window.answers(missing) })
+            Ok(RequestResults { per_s: arrived.results(0).per_s, ..window.results(missing) })
         })
     }
 }
@@ -240,31 +250,32 @@ impl ResponseReader {
             return Err(std::io::Error::other("the server has closed the connection"));
         }
         self.bytes.extend_from_slice(&chunk[..read]);
-        Ok(self.take())
+        Ok(self.consume_responses())
     }
 
-    fn take(&mut self) -> u64 {
-        let (mut at, mut count) = (0, 0);
-        while let Some(length) = self.bytes[at..].first_chunk::<4>() {
-            let end = at + 4 + u32::from_be_bytes(*length) as usize;
+    fn consume_responses(&mut self) -> u64 {
+        let (mut offset, mut count) = (0, 0);
+        while let Some(length) = self.bytes[offset..].first_chunk::<4>() {
+            let end = offset + 4 + u32::from_be_bytes(*length) as usize;
             if end > self.bytes.len() {
                 break;
             }
             // The reply header is xid, zxid, err.
-            if let Some(err) = self.bytes[at + 4..end].get(12..16).and_then(|bytes| bytes.first_chunk::<4>())
+            if let Some(err) =
+                self.bytes[offset + 4..end].get(12..16).and_then(|bytes| bytes.first_chunk::<4>())
             {
                 let err = i32::from_be_bytes(*err);
                 if err != 0 {
                     self.errors = (self.errors.0 + 1, err);
                 }
             }
-            (at, count) = (end, count + 1);
+            (offset, count) = (end, count + 1);
         }
-        self.bytes.drain(..at);
+        self.bytes.drain(..offset);
         count
     }
 
-    fn refused(&self, server: &str) -> Result<()> {
+    fn check_no_errors(&self, server: &str) -> Result<()> {
         match self.errors {
             (0, _) => Ok(()),
             (count, err) => {
@@ -278,36 +289,36 @@ impl ResponseReader {
 struct WindowHistograms {
     from: Instant,
     measured: Duration,
-    whole: Histogram,
-    parts: Vec<Histogram>,
+    overall: Histogram,
+    slices: Vec<Histogram>,
 }
 
 impl WindowHistograms {
     fn new(from: Instant, measured: Duration) -> Self {
-        Self { from, measured, whole: Histogram::default(), parts: vec![Histogram::default(); SLICES] }
+        Self { from, measured, overall: Histogram::default(), slices: vec![Histogram::default(); SLICES] }
     }
 
     /// Records a latency if `at` is within the window.
-    fn note(&mut self, at: Instant, latency: Duration) -> bool {
+    fn record(&mut self, at: Instant, latency: Duration) -> bool {
         let Some(after) = at.checked_duration_since(self.from).filter(|after| *after < self.measured) else {
             return false;
         };
-        let part = (after.as_secs_f64() / self.measured.as_secs_f64() * SLICES as f64) as usize;
+        let slice = (after.as_secs_f64() / self.measured.as_secs_f64() * SLICES as f64) as usize;
         let us = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
-        self.whole.record(us);
-        self.parts[part.min(SLICES - 1)].record(us);
+        self.overall.record(us);
+        self.slices[slice.min(SLICES - 1)].record(us);
         true
     }
 
-    fn answers(&self, missing: u64) -> RequestResults {
+    fn results(&self, missing: u64) -> RequestResults {
         let seconds = self.measured.as_secs_f64();
-        let parts: Vec<f64> =
-            self.parts.iter().map(|part| part.total() as f64 * SLICES as f64 / seconds).collect();
-        let per_s = Measurement::of(self.whole.total() as f64 / seconds, &parts);
+        let slices: Vec<f64> =
+            self.slices.iter().map(|slice| slice.total() as f64 * SLICES as f64 / seconds).collect();
+        let per_s = Measurement::from_slices(self.overall.total() as f64 / seconds, &slices);
         RequestResults {
             per_s,
-            latency: Latency::of(&self.whole, &self.parts),
-            samples: self.whole.total(),
+            latency: Latency::from_slices(&self.overall, &self.slices),
+            samples: self.overall.total(),
             missing,
         }
     }
@@ -319,7 +330,7 @@ mod tests {
 
     #[test]
     fn responses_are_counted_across_read_boundaries() {
-        let answer = |err: i32| {
+        let response = |err: i32| {
             let (mut packet, mut frame) = (Vec::new(), Vec::new());
             packet.int(1);
             packet.long(7);
@@ -327,14 +338,14 @@ mod tests {
             frame.buffer(Some(&packet));
             frame
         };
-        let bytes = [answer(0), answer(-101), answer(0)].concat();
+        let bytes = [response(0), response(-101), response(0)].concat();
         let mut reader = ResponseReader::default();
         let mut counted = 0;
         for byte in &bytes {
             counted += reader.read(&mut [*byte].as_slice()).expect("a byte");
         }
         assert_eq!((counted, reader.errors), (3, (1, -101)));
-        assert!(reader.refused("x").expect_err("refused").contains("-101"));
+        assert!(reader.check_no_errors("x").expect_err("refused").contains("-101"));
     }
 
     #[test]
@@ -344,8 +355,8 @@ mod tests {
         let server = keeper.client_address().expect("an address").to_string();
         let target = BenchZnode::new(&server).expect("a znode");
         let (warm_up, measured) = (Duration::from_millis(10), Duration::from_millis(200));
-        assert!(target.maximum(warm_up, measured).expect("measured").samples > 0);
-        let open = target.open_loop(500.0, warm_up, measured).expect("measured");
+        assert!(target.measure_max_throughput(warm_up, measured).expect("measured").samples > 0);
+        let open = target.measure_open_loop(500.0, warm_up, measured).expect("measured");
         assert_eq!((open.samples, open.missing), (100, 0));
         target.close();
         let mut client = Client::connect(&server, Duration::from_secs(5)).expect("a session");

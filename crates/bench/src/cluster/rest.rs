@@ -12,14 +12,14 @@ use streamkeeper_dataflow::config::Config;
 use streamkeeper_net::blocking::Method;
 
 /// Timeout of a request to a JobManager.
-const TIMEOUT: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum size of a response.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
 /// A REST client for the cluster under test.
 pub(super) struct BenchClient {
-    way: rest_client::RestClient,
+    client: rest_client::RestClient,
     /// `host:port` of each JobManager.
     pub(super) addresses: Vec<String>,
 }
@@ -28,68 +28,73 @@ impl BenchClient {
     pub(super) fn new(addresses: Vec<String>) -> Result<Self, Failure> {
         // The user's own configuration must not affect the run.
         let config = Config::with_keys(streamkeeper_cluster::config::KEYS);
-        Ok(Self { way: rest_client::RestClient::new(&config, TIMEOUT, MAX_RESPONSE_BYTES, None)?, addresses })
+        Ok(Self {
+            client: rest_client::RestClient::new(&config, REQUEST_TIMEOUT, MAX_RESPONSE_BYTES, None)?,
+            addresses,
+        })
     }
 
     /// Sends a GET to one JobManager.
-    pub(super) fn ask(&self, address: &str, path: &str) -> Result<Value, String> {
+    pub(super) fn get_from(&self, address: &str, path: &str) -> Result<Value, String> {
         self.send(&Method::GET, address, path)
     }
 
     fn send(&self, method: &Method, address: &str, path: &str) -> Result<Value, String> {
-        let answer = self.way.ask(address, method, path, None);
-        let answer =
-            answer.map_err(|e| format!("the JobManager at {address} does not respond: {}", e.reason))?;
-        if !answer.status.is_success() {
-            return Err(format!("the JobManager at {address} responded with {}", answer.said()));
+        let response = self.client.ask(address, method, path, None);
+        let response =
+            response.map_err(|e| format!("the JobManager at {address} does not respond: {}", e.reason))?;
+        if !response.status.is_success() {
+            return Err(format!("the JobManager at {address} responded with {}", response.said()));
         }
-        if answer.body.is_empty() {
+        if response.body.is_empty() {
             return Ok(Value::Null);
         }
-        serde_json::from_slice(&answer.body)
+        serde_json::from_slice(&response.body)
             .map_err(|_| format!("the server at {address} is not a JobManager's REST API"))
     }
 
     /// Sends a GET to the JobManagers until one responds.
     pub(super) fn get(&self, path: &str) -> Result<Value, String> {
-        self.any(|address| self.ask(address, path))
+        self.try_each_address(|address| self.get_from(address, path))
     }
 
     /// Cancels a job.
     pub(super) fn cancel(&self, job: &str) -> Result<Value, String> {
-        self.any(|address| self.send(&Method::PATCH, address, &format!("/jobs/{job}?mode=cancel")))
+        self.try_each_address(|address| {
+            self.send(&Method::PATCH, address, &format!("/jobs/{job}?mode=cancel"))
+        })
     }
 
-    fn any(&self, ask: impl Fn(&str) -> Result<Value, String>) -> Result<Value, String> {
-        let mut last = "no JobManager address is known".to_owned();
+    fn try_each_address(&self, request: impl Fn(&str) -> Result<Value, String>) -> Result<Value, String> {
+        let mut last_error = "no JobManager address is known".to_owned();
         for address in &self.addresses {
-            match ask(address) {
-                Ok(answer) => return Ok(answer),
-                Err(reason) => last = reason,
+            match request(address) {
+                Ok(response) => return Ok(response),
+                Err(reason) => last_error = reason,
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
     /// The state of a job, and its last error.
     pub(super) fn state(&self, job: &str) -> Result<(String, Option<String>), String> {
-        let shown = self.get(&format!("/v1/streamkeeper/jobs/{job}"))?;
-        let text = |key: &str| shown.get(key).and_then(Value::as_str).map(str::to_owned);
+        let details = self.get(&format!("/v1/streamkeeper/jobs/{job}"))?;
+        let text = |key: &str| details.get(key).and_then(Value::as_str).map(str::to_owned);
         Ok((text("state").unwrap_or_default(), text("error")))
     }
 
     /// The attempt of each task of a job.
     pub(super) fn attempts(&self, job: &str) -> Option<Vec<u64>> {
-        let shown = self.get(&format!("/v1/streamkeeper/jobs/{job}")).ok()?;
-        let vertices = shown.get("vertices")?.as_array()?.iter();
+        let details = self.get(&format!("/v1/streamkeeper/jobs/{job}")).ok()?;
+        let vertices = details.get("vertices")?.as_array()?.iter();
         let subtasks = vertices.filter_map(|vertex| vertex.get("subtasks")?.as_array()).flatten();
         subtasks.map(|subtask| subtask.get("attempt")?.as_u64()).collect()
     }
 
     /// The leader's epoch and RPC address, according to the JobManager at `address`.
     pub(super) fn leader(&self, address: &str) -> Option<(u64, String)> {
-        let answer = self.ask(address, "/v1/streamkeeper/leader").ok()?;
-        let leader = answer.get("leader")?;
+        let response = self.get_from(address, "/v1/streamkeeper/leader").ok()?;
+        let leader = response.get("leader")?;
         Some((leader.get("epoch")?.as_u64()?, leader.get("rpc_address")?.as_str()?.to_owned()))
     }
 
@@ -99,33 +104,34 @@ impl BenchClient {
         script: &Path,
         parallelism: u16,
         keys: &[String],
-        within: &Path,
+        working_directory: &Path,
     ) -> Result<String, String> {
-        let mut last = String::new();
+        let mut last_error = String::new();
         for address in &self.addresses {
-            let done = program()?
+            let output = self_command()?
                 .args(["run", "--detached", "--json", "-m", address, "-p", &parallelism.to_string(), "-f"])
                 .arg(script)
                 .args(keys.iter().flat_map(|key| ["--set", key]))
-                .current_dir(within)
+                .current_dir(working_directory)
                 .output()
                 .map_err(|e| format!("cannot run this program: {e}"))?;
-            if done.status.success() {
-                let answer: Value = serde_json::from_slice(&done.stdout).unwrap_or_default();
-                let id = answer.get("jobid").and_then(Value::as_str);
+            if output.status.success() {
+                let response: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+                let id = response.get("jobid").and_then(Value::as_str);
                 return id
                     .map(str::to_owned)
                     .ok_or_else(|| "`streamkeeper run` printed no job id".to_owned());
             }
-            last = String::from_utf8_lossy(&done.stderr).trim().trim_start_matches("error: ").to_owned();
+            last_error =
+                String::from_utf8_lossy(&output.stderr).trim().trim_start_matches("error: ").to_owned();
         }
-        Err(format!("cannot submit the job: {last}"))
+        Err(format!("cannot submit the job: {last_error}"))
     }
 }
 
 /// A command that runs this executable without the user's configuration. It has its own process group, so
 /// Ctrl-C reaches only the parent, which then stops it.
-pub(super) fn program() -> Result<Command, String> {
+pub(super) fn self_command() -> Result<Command, String> {
     let path: PathBuf = std::env::current_exe().map_err(|e| format!("cannot find this program: {e}"))?;
     let mut command = Command::new(path);
     command.env_remove("STREAMKEEPER_CONF").stdin(Stdio::null()).process_group(0);

@@ -13,17 +13,17 @@ const INTERRUPT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The progress of a benchmark run.
 pub(super) struct BenchProgress {
-    stop: Arc<AtomicBool>,
+    interrupted: Arc<AtomicBool>,
     bar: Option<ProgressBar>,
-    began: Instant,
+    started_at: Instant,
 }
 
 impl BenchProgress {
     /// Starts a run with an estimated duration in seconds, and installs its Ctrl-C handler.
     pub(super) fn begin(estimate_s: u64) -> Result<Self, Failure> {
-        let stop = Arc::new(AtomicBool::new(false));
-        let told = stop.clone();
-        streamkeeper_node::signals::on_end(move || told.store(true, Ordering::Relaxed))
+        let interrupted = Arc::new(AtomicBool::new(false));
+        let handler_flag = interrupted.clone();
+        streamkeeper_node::signals::on_end(move || handler_flag.store(true, Ordering::Relaxed))
             .map_err(|e| Failure::job(format!("cannot install signal handlers: {e}")))?;
         let bar = std::io::stderr().is_terminal().then(|| {
             let bar = ProgressBar::new(estimate_s);
@@ -32,21 +32,21 @@ impl BenchProgress {
             }
             bar
         });
-        Ok(Self { stop, bar, began: Instant::now() })
+        Ok(Self { interrupted, bar, started_at: Instant::now() })
     }
 
     /// Shows the current stage.
-    pub(super) fn stage(&self, what: &str) {
+    pub(super) fn set_stage(&self, stage: &str) {
         match &self.bar {
-            Some(bar) => bar.set_message(what.to_owned()),
-            None => eprintln!("{:>5.0} s  {what}", self.began.elapsed().as_secs_f64()),
+            Some(bar) => bar.set_message(stage.to_owned()),
+            None => eprintln!("{:>5.0} s  {stage}", self.started_at.elapsed().as_secs_f64()),
         }
         self.tick();
     }
 
     /// Fails if the run was interrupted.
     pub(super) fn check(&self) -> Result<(), Failure> {
-        if self.stop.load(Ordering::Relaxed) {
+        if self.interrupted.load(Ordering::Relaxed) {
             return Err(Failure::job(
                 "interrupted: everything that the benchmark started was stopped, and no report was written",
             ));
@@ -57,29 +57,29 @@ impl BenchProgress {
 
     /// Sleeps for `time`, unless the run is interrupted.
     pub(super) fn sleep(&self, time: Duration) -> Result<(), Failure> {
-        let until = Instant::now() + time;
+        let deadline = Instant::now() + time;
         loop {
             self.check()?;
-            let left = until.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 return Ok(());
             }
-            std::thread::sleep(left.min(INTERRUPT_POLL_INTERVAL));
+            std::thread::sleep(remaining.min(INTERRUPT_POLL_INTERVAL));
         }
     }
 
     /// Polls until a value is available. Returns `None` on timeout.
-    pub(super) fn until<T>(
+    pub(super) fn poll_until<T>(
         &self,
         time: Duration,
-        mut look: impl FnMut() -> Result<Option<T>, Failure>,
+        mut poll: impl FnMut() -> Result<Option<T>, Failure>,
     ) -> Result<Option<T>, Failure> {
-        let until = Instant::now() + time;
+        let deadline = Instant::now() + time;
         loop {
-            if let Some(found) = look()? {
+            if let Some(found) = poll()? {
                 return Ok(Some(found));
             }
-            if Instant::now() >= until {
+            if Instant::now() >= deadline {
                 return Ok(None);
             }
             self.sleep(INTERRUPT_POLL_INTERVAL)?;
@@ -88,12 +88,12 @@ impl BenchProgress {
 
     /// The time since the run started.
     pub(super) fn elapsed(&self) -> Duration {
-        self.began.elapsed()
+        self.started_at.elapsed()
     }
 
     fn tick(&self) {
         if let Some(bar) = &self.bar {
-            let elapsed = self.began.elapsed().as_secs();
+            let elapsed = self.started_at.elapsed().as_secs();
             if elapsed > bar.length().unwrap_or(0) {
                 bar.set_length(elapsed);
             }

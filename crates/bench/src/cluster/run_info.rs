@@ -2,19 +2,19 @@
 //! with the previous run. Performs no I/O.
 
 use super::compare::Comparison;
-use super::numbers::{maybe, number};
+use super::numbers::{number, number_or_dash};
 use super::report::Report;
 use super::sections::Section;
 
-pub(super) fn processes(report: &Report) -> Section {
+pub(super) fn processes_section(report: &Report) -> Section {
     let mut section = Section::new("Processes");
     if report.processes.is_empty() {
-        return section.say(
+        return section.paragraph(
             "The benchmark did not start these processes, so their CPU time and memory were not measured.",
         );
     }
     section = section
-        .say(
+        .paragraph(
             "CPU is a process's user and system time over all its restarts; memory is its peak resident \
          set. “bench” is the load generator itself, on the same machine.",
         )
@@ -24,22 +24,22 @@ pub(super) fn processes(report: &Report) -> Section {
             process.name.clone(),
             process.starts.to_string(),
             number(process.wall_s),
-            maybe(process.cpu_s),
-            maybe(process.cpu_s.map(|cpu| cpu / process.wall_s.max(0.01))),
-            maybe(process.peak_mib),
+            number_or_dash(process.cpu_s),
+            number_or_dash(process.cpu_s.map(|cpu| cpu / process.wall_s.max(0.01))),
+            number_or_dash(process.peak_mib),
         ]);
     }
     section
 }
 
-pub(super) fn compared(comparison: &Comparison) -> Section {
+pub(super) fn comparison_section(comparison: &Comparison) -> Section {
     let section = Section::new("Compared with the last run");
     match comparison {
-        Comparison::None(reason) => section.say(format!("Not compared: {reason}.")),
+        Comparison::None(reason) => section.paragraph(format!("Not compared: {reason}.")),
         Comparison::Lines(remarks, differences) => {
-            let section = remarks.iter().fold(section, |section, remark| section.say(remark.clone()));
+            let section = remarks.iter().fold(section, |section, remark| section.paragraph(remark.clone()));
             let mut section = section
-                .say(
+                .paragraph(
                     "A difference is above the noise if it exceeds twice the variation between the five \
                  slices of a run, taking the noisier of the two runs. Loads are shares of each run's \
                  own maximum, so latencies may refer to different rates. Runs on a shared machine \
@@ -61,11 +61,12 @@ pub(super) fn compared(comparison: &Comparison) -> Section {
     }
 }
 
-pub(super) fn environment(report: &Report) -> Section {
+pub(super) fn environment_section(report: &Report) -> Section {
     let environment = &report.environment;
     let mut section = Section::new("Environment").table(&["what", "value"]);
     if report.processes.is_empty() {
-        section = section.say("This describes the load generator's machine; the cluster may run on others.");
+        section =
+            section.paragraph("This describes the load generator's machine; the cluster may run on others.");
     }
     let unknown = || "unknown".to_owned();
     let mut row = |what: &str, value: String| section.rows.push(vec![what.to_owned(), value]);
@@ -76,7 +77,11 @@ pub(super) fn environment(report: &Report) -> Section {
     row("data", format!("{} ({file_system})", environment.directory));
     row(
         "fsync of 4 KiB in that directory",
-        format!("p50 {} ms, p99 {} ms", maybe(environment.fsync_p50_ms), maybe(environment.fsync_p99_ms)),
+        format!(
+            "p50 {} ms, p99 {} ms",
+            number_or_dash(environment.fsync_p50_ms),
+            number_or_dash(environment.fsync_p99_ms)
+        ),
     );
     row("streamkeeper", format!("{}, {} build", environment.version, environment.build));
     row("ZooKeeper", environment.zookeeper.clone());
@@ -84,29 +89,30 @@ pub(super) fn environment(report: &Report) -> Section {
         "load before the run",
         format!(
             "load average {}, CPU usage {} %",
-            maybe(environment.load_average),
-            maybe(environment.busy_percent)
+            number_or_dash(environment.load_average),
+            number_or_dash(environment.busy_percent)
         ),
     );
     row(
         "used by other processes during the run",
-        format!("{} % of CPU time", maybe(environment.others_percent)),
+        format!("{} % of CPU time", number_or_dash(environment.others_percent)),
     );
     row(
         "stolen by the hypervisor during the run",
-        format!("{} % of CPU time", maybe(environment.stolen_percent)),
+        format!("{} % of CPU time", number_or_dash(environment.stolen_percent)),
     );
     section
 }
 
-pub(super) fn settings(report: &Report) -> Section {
+pub(super) fn settings_section(report: &Report) -> Section {
     let settings = &report.settings;
     let mut section = Section::new("Settings").table(&["what", "value"]);
-    let known = |count: Option<usize>| count.map_or_else(|| "unknown".to_owned(), |count| count.to_string());
+    let or_unknown =
+        |count: Option<usize>| count.map_or_else(|| "unknown".to_owned(), |count| count.to_string());
     let mut row = |what: &str, value: String| section.rows.push(vec![what.to_owned(), value]);
     row(
         "JobManagers, TaskManagers",
-        format!("{}, {}", known(settings.job_managers), known(settings.task_managers)),
+        format!("{}, {}", or_unknown(settings.job_managers), or_unknown(settings.task_managers)),
     );
     row("job parallelism", settings.parallelism.to_string());
     row(

@@ -7,32 +7,32 @@ use super::report::{
     VERSION, WorkloadResult,
 };
 
-fn figure(value: f64) -> Measurement {
+fn measurement(value: f64) -> Measurement {
     Measurement { value, noise: Some(0.05) }
 }
 
 fn latency(p50: f64) -> Latency {
     Latency {
-        p50_ms: Some(figure(p50)),
-        p90_ms: Some(figure(p50 + 2.0)),
-        p99_ms: Some(figure(p50 + 4.0)),
+        p50_ms: Some(measurement(p50)),
+        p90_ms: Some(measurement(p50 + 2.0)),
+        p99_ms: Some(measurement(p50 + 4.0)),
         p999_ms: None,
         max_ms: Some(p50 * 10.0),
     }
 }
 
-fn stage(per_s: f64, p50: f64) -> WorkloadResult {
+fn workload(per_s: f64, p50: f64) -> WorkloadResult {
     let level = |share: f64| LoadLevel {
         share_percent: share,
         offered_per_s: per_s * share / 100.0,
-        achieved_per_s: figure(per_s * share.min(80.0) / 100.0),
+        achieved_per_s: measurement(per_s * share.min(80.0) / 100.0),
         latency: latency((p50 * 100.0 * (1.0 + share / 50.0)).round() / 100.0),
         samples: 5000,
         missing: 0,
         cpu_cores: Some(share / 50.0),
     };
     WorkloadResult {
-        maximum: MaxThroughput { per_s: figure(per_s), per_cpu_s: Some(per_s / 1.6), latency: None },
+        maximum: MaxThroughput { per_s: measurement(per_s), per_cpu_s: Some(per_s / 1.6), latency: None },
         levels: [10.0, 50.0, 90.0].map(level).to_vec(),
     }
 }
@@ -80,8 +80,8 @@ pub(super) fn report() -> Report {
             stolen_percent: None,
             others_percent: Some(1.5),
         },
-        zookeeper: Some(stage(50_000.0, 0.4)),
-        stream: Some(stage(400_000.0, 5.0)),
+        zookeeper: Some(workload(50_000.0, 0.4)),
+        stream: Some(workload(400_000.0, 5.0)),
         faults: Some(FaultPhaseResult {
             offered_per_s: 1000.0,
             events: vec![FaultRecord {

@@ -31,14 +31,14 @@ impl Arrival {
 pub(super) struct Arrivals {
     rows: BTreeMap<u64, Arrival>,
     /// The number of rows dropped at the sample limit.
-    pub(super) left_out: u64,
+    pub(super) dropped: u64,
 }
 
 impl Arrivals {
     /// Records an arrival, and returns whether it is the first with its row number.
-    pub(super) fn note(&mut self, arrival: Arrival) -> bool {
+    pub(super) fn record(&mut self, arrival: Arrival) -> bool {
         if self.rows.len() >= MAX_SAMPLES {
-            self.left_out += 1;
+            self.dropped += 1;
             return false;
         }
         match self.rows.entry(arrival.n) {
@@ -67,47 +67,47 @@ impl Arrivals {
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Schedule {
     /// When row 0 was due, epoch ms.
-    pub(super) began_ms: i64,
+    pub(super) start_ms: i64,
     /// The rate in rows per second.
     pub(super) per_s: f64,
     /// The sampling interval, in rows.
-    pub(super) every: u64,
+    pub(super) sample_stride: u64,
 }
 
 impl Schedule {
     /// Infers a load's schedule from its arrivals. Returns `None` if there are none.
-    pub(super) fn of(arrivals: &Arrivals, per_s: f64, every: u64) -> Option<Self> {
+    pub(super) fn infer(arrivals: &Arrivals, per_s: f64, sample_stride: u64) -> Option<Self> {
         let first = arrivals.iter().next()?;
-        let began_ms = first.due_ms - (first.n as f64 * 1000.0 / per_s) as i64;
-        Some(Self { began_ms, per_s, every })
+        let start_ms = first.due_ms - (first.n as f64 * 1000.0 / per_s) as i64;
+        Some(Self { start_ms, per_s, sample_stride })
     }
 
     fn due_ms(&self, n: u64) -> i64 {
-        self.began_ms + (n as f64 * 1000.0 / self.per_s) as i64
+        self.start_ms + (n as f64 * 1000.0 / self.per_s) as i64
     }
 
     /// The number and scheduled time of each sample between `from_ms` and `to_ms` (epoch ms).
     pub(super) fn due(&self, from_ms: i64, to_ms: i64) -> impl Iterator<Item = (u64, i64)> + use<> {
-        let ahead = (from_ms - self.began_ms).max(0) as f64 * self.per_s / 1000.0;
+        let ahead = (from_ms - self.start_ms).max(0) as f64 * self.per_s / 1000.0;
         // Begins a little too early rather than too late: the filter is exact.
-        let first = (ahead as u64 / self.every).saturating_sub(1);
+        let first = (ahead as u64 / self.sample_stride).saturating_sub(1);
         let schedule = *self;
         (first..)
-            .map(move |index| index * schedule.every)
+            .map(move |index| index * schedule.sample_stride)
             .map(move |n| (n, schedule.due_ms(n)))
             .skip_while(move |(_, due_ms)| *due_ms < from_ms)
             .take_while(move |(_, due_ms)| *due_ms < to_ms)
     }
 }
 
-/// Chooses a sampling interval for about `wanted` samples per second. It is coprime with `subtasks`, so that
+/// Chooses a sampling interval for about `target` samples per second. It is coprime with `subtasks`, so that
 /// every source subtask is sampled.
-pub(super) fn sample_every(per_s: f64, wanted: f64, subtasks: u64) -> u64 {
-    let mut every = ((per_s / wanted) as u64).max(1);
-    while gcd(every, subtasks.max(1)) > 1 {
-        every += 1;
+pub(super) fn choose_sample_stride(per_s: f64, target: f64, subtasks: u64) -> u64 {
+    let mut sample_stride = ((per_s / target) as u64).max(1);
+    while gcd(sample_stride, subtasks.max(1)) > 1 {
+        sample_stride += 1;
     }
-    every
+    sample_stride
 }
 
 fn gcd(a: u64, b: u64) -> u64 {
@@ -125,10 +125,10 @@ mod tests {
     #[test]
     fn schedule_is_inferred_from_any_row() {
         let mut arrivals = Arrivals::default();
-        assert_eq!(Schedule::of(&arrivals, 300.0, 7), None);
-        arrivals.note(arrival(14, 1046, 1_050_000));
-        let schedule = Schedule::of(&arrivals, 300.0, 7).expect("one has arrived");
-        assert_eq!(schedule.began_ms, 1000);
+        assert_eq!(Schedule::infer(&arrivals, 300.0, 7), None);
+        arrivals.record(arrival(14, 1046, 1_050_000));
+        let schedule = Schedule::infer(&arrivals, 300.0, 7).expect("one has arrived");
+        assert_eq!(schedule.start_ms, 1000);
         let due: Vec<_> = schedule.due(1023, 1071).collect();
         assert_eq!(due, [(7, 1023), (14, 1046), (21, 1070)]);
         assert_eq!(schedule.due(0, 1001).collect::<Vec<_>>(), [(0, 1000)]);
@@ -138,16 +138,16 @@ mod tests {
     #[test]
     fn duplicate_row_keeps_its_first_arrival() {
         let mut arrivals = Arrivals::default();
-        assert!(arrivals.note(arrival(3, 10, 12_500)));
-        assert!(!arrivals.note(arrival(3, 10, 99_000)), "a restored job says it again");
+        assert!(arrivals.record(arrival(3, 10, 12_500)));
+        assert!(!arrivals.record(arrival(3, 10, 99_000)), "a restored job says it again");
         assert_eq!(arrivals.get(3).map(Arrival::latency_us), Some(2_500));
         assert_eq!(arrival(1, 10, 9_999).latency_us(), 0, "a clock that was set back");
     }
 
     #[test]
     fn samples_come_from_all_subtasks() {
-        assert_eq!(sample_every(20_000.0, 1000.0, 2), 21);
-        assert_eq!(sample_every(5.0, 1000.0, 2), 1);
-        assert_eq!(sample_every(6_000.0, 1000.0, 6), 7);
+        assert_eq!(choose_sample_stride(20_000.0, 1000.0, 2), 21);
+        assert_eq!(choose_sample_stride(5.0, 1000.0, 2), 1);
+        assert_eq!(choose_sample_stride(6_000.0, 1000.0, 6), 7);
     }
 }

@@ -9,16 +9,16 @@ use streamkeeper_cli::output::numbers::count;
 use super::compare::Comparison;
 use super::consistency::ReplicaConsistency;
 use super::measure::{Latency, Measurement, PROBE_TIMEOUT_MS};
-use super::numbers::{figure, maybe, number, percent};
-use super::report::{FaultPhaseResult, Report, WorkloadResult, ranges};
+use super::numbers::{number, number_or_dash, number_with_noise, percent};
+use super::report::{FaultPhaseResult, Report, WorkloadResult, consecutive_ranges};
 use super::{charts, run_info};
 
 /// One section of the report.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Section {
     pub(super) title: String,
-    /// Paragraphs.
-    pub(super) says: Vec<String>,
+    /// The text above the table.
+    pub(super) paragraphs: Vec<String>,
     pub(super) columns: Vec<&'static str>,
     pub(super) rows: Vec<Vec<String>>,
     pub(super) plots: Vec<LineChart>,
@@ -29,8 +29,8 @@ impl Section {
         Self { title: title.to_owned(), ..Self::default() }
     }
 
-    pub(super) fn say(mut self, text: impl Into<String>) -> Self {
-        self.says.push(text.into());
+    pub(super) fn paragraph(mut self, text: impl Into<String>) -> Self {
+        self.paragraphs.push(text.into());
         self
     }
 
@@ -46,18 +46,22 @@ impl Section {
 
 /// All sections, in order.
 pub(super) fn sections(report: &Report, comparison: &Comparison) -> Vec<Section> {
-    let mut all = vec![summary(report)];
-    if let Some(stage) = &report.stream {
-        all.push(stream(report, stage));
+    let mut all = vec![summary_section(report)];
+    if let Some(workload) = &report.stream {
+        all.push(streaming_section(report, workload));
     }
-    if let Some(stage) = &report.zookeeper {
-        all.push(zookeeper(stage));
+    if let Some(workload) = &report.zookeeper {
+        all.push(zookeeper_section(workload));
     }
-    if let Some(faulted) = &report.faults {
-        all.push(faults(faulted));
+    if let Some(fault_phase) = &report.faults {
+        all.push(faults_section(fault_phase));
     }
-    all.extend([consistency(report), run_info::processes(report), run_info::compared(comparison)]);
-    all.extend([run_info::environment(report), run_info::settings(report)]);
+    all.extend([
+        consistency_section(report),
+        run_info::processes_section(report),
+        run_info::comparison_section(comparison),
+    ]);
+    all.extend([run_info::environment_section(report), run_info::settings_section(report)]);
     if !report.not_measured.is_empty() {
         let mut section = Section::new("Not measured").table(&["what", "why"]);
         for line in &report.not_measured {
@@ -69,9 +73,9 @@ pub(super) fn sections(report: &Report, comparison: &Comparison) -> Vec<Section>
     all
 }
 
-fn summary(report: &Report) -> Section {
+fn summary_section(report: &Report) -> Section {
     let build = &report.environment.build;
-    let mut section = Section::new("Summary").say(format!(
+    let mut section = Section::new("Summary").paragraph(format!(
         "Started {}, took {} s, on {} cores, {build} build. Cluster: {}.",
         report.began,
         number(report.wall_s),
@@ -79,45 +83,47 @@ fn summary(report: &Report) -> Section {
         report.settings.cluster
     ));
     if build != "release" {
-        section = section.say(
+        section = section.paragraph(
             "This is a debug build, which is many times slower than a release build: its results are \
              meaningless.",
         );
     }
-    if let Some(busy) = report.environment.busy() {
-        section = section.say(format!(
+    if let Some(busy) = report.environment.background_cpu_percent() {
+        section = section.paragraph(format!(
             "Other processes used up to {busy:.0} % of the CPU before or during the run. The results \
              reflect the remaining capacity, and will vary."
         ));
     }
+
     section = section.table(&["figure", "value", "description"]);
-    if let Some(stage) = &report.stream {
+    if let Some(workload) = &report.stream {
         section.row([
             "throughput".into(),
-            format!("{} rows/s", figure(stage.maximum.per_s)),
+            format!("{} rows/s", number_with_noise(workload.maximum.per_s)),
             "rows per second that reached the sink, with an unthrottled source".into(),
         ]);
-        half_load(&mut section, "row", stage);
+        add_half_load_latency(&mut section, "row", workload);
     }
-    if let Some(stage) = &report.zookeeper {
+    if let Some(workload) = &report.zookeeper {
         section.row([
             "ZooKeeper".into(),
-            format!("{} requests/s", figure(stage.maximum.per_s)),
+            format!("{} requests/s", number_with_noise(workload.maximum.per_s)),
             "alternating reads and writes per second that the server answered at full load".into(),
         ]);
-        half_load(&mut section, "request", stage);
+        add_half_load_latency(&mut section, "request", workload);
     }
+
     match &report.faults {
-        Some(faulted) => section.row([
+        Some(fault_phase) => section.row([
             "availability".into(),
-            format!("{} %", percent(faulted.availability.percent)),
+            format!("{} %", percent(fault_phase.availability.percent)),
             format!(
                 "share of {} seconds whose probe row reached the sink within {} s, {}",
-                faulted.availability.seconds,
+                fault_phase.availability.seconds,
                 PROBE_TIMEOUT_MS / 1000,
-                match faulted.events.len() as u64 {
+                match fault_phase.events.len() as u64 {
                     0 => "without any fault".to_owned(),
-                    faults => format!("with {} injected", several(faults, "fault")),
+                    faults => format!("with {} injected", count_with_noun(faults, "fault")),
                 }
             ),
         ]),
@@ -131,13 +137,17 @@ fn summary(report: &Report) -> Section {
         ]),
         None => section.row(["consistency".into(), "not measured".into(), "see below".into()]),
     }
-    section.row(["replicas".into(), replicas(&report.replicas).0, replicas(&report.replicas).1]);
+    section.row([
+        "replicas".into(),
+        describe_replicas(&report.replicas).0,
+        describe_replicas(&report.replicas).1,
+    ]);
     section
 }
 
 /// Adds the latency at the middle load level to the section.
-fn half_load(section: &mut Section, what: &str, stage: &WorkloadResult) {
-    let Some(level) = stage
+fn add_half_load_latency(section: &mut Section, what: &str, workload: &WorkloadResult) {
+    let Some(level) = workload
         .levels
         .iter()
         .min_by(|a, b| (a.share_percent - 50.0).abs().total_cmp(&(b.share_percent - 50.0).abs()))
@@ -146,12 +156,16 @@ fn half_load(section: &mut Section, what: &str, stage: &WorkloadResult) {
     };
     section.row([
         format!("latency of a {what}"),
-        format!("p50 {} ms, p99 {} ms", of(level.latency.p50_ms), of(level.latency.p99_ms)),
+        format!(
+            "p50 {} ms, p99 {} ms",
+            value_or_dash(level.latency.p50_ms),
+            value_or_dash(level.latency.p99_ms)
+        ),
         format!("at {} % of that throughput, from when the {what} was due", number(level.share_percent)),
     ]);
 }
 
-const LEVELS: [&str; 10] = [
+const LOAD_LEVEL_COLUMNS: [&str; 10] = [
     "load %",
     "offered/s",
     "achieved/s",
@@ -164,37 +178,38 @@ const LEVELS: [&str; 10] = [
     "CPU cores",
 ];
 
-const OPEN_LOOP: &str = "The load is an open loop: each item is sent at a time fixed in advance, and its latency is measured \
+const OPEN_LOOP_NOTE: &str = "The load is an open loop: each item is sent at a time fixed in advance, and its latency is measured \
  from that time, so stalls show up in full. A warm-up before each case is excluded. The column “per \
  s and ms” is throughput divided by the p50 latency.";
 
-fn levels(mut section: Section, stage: &WorkloadResult) -> Section {
-    section = section.table(&LEVELS);
-    for level in &stage.levels {
+fn with_load_levels(mut section: Section, workload: &WorkloadResult) -> Section {
+    section = section.table(&LOAD_LEVEL_COLUMNS);
+    for level in &workload.levels {
         let latency = &level.latency;
-        let remark = if level.is_borne() { "" } else { " *" };
+        let remark = if level.is_sustained() { "" } else { " *" };
         section.row([
             format!("{}{remark}", number(level.share_percent)),
             number(level.offered_per_s),
-            figure(level.achieved_per_s),
-            of(latency.p50_ms),
-            of(latency.p90_ms),
-            of(latency.p99_ms),
-            of(latency.p999_ms),
-            maybe(latency.max_ms),
-            maybe(level.per_ms()),
-            maybe(level.cpu_cores),
+            number_with_noise(level.achieved_per_s),
+            value_or_dash(latency.p50_ms),
+            value_or_dash(latency.p90_ms),
+            value_or_dash(latency.p99_ms),
+            value_or_dash(latency.p999_ms),
+            number_or_dash(latency.max_ms),
+            number_or_dash(level.throughput_per_latency_ms()),
+            number_or_dash(level.cpu_cores),
         ]);
     }
-    if stage.levels.iter().any(|level| !level.is_borne()) {
-        section = section.say(
+
+    if workload.levels.iter().any(|level| !level.is_sustained()) {
+        section = section.paragraph(
             "* The system could not keep up: less than 95 % arrived in the measurement window, or some \
          never arrived. The latencies then show how far it had fallen behind.",
         );
     }
-    let missing: u64 = stage.levels.iter().map(|level| level.missing).sum();
+    let missing: u64 = workload.levels.iter().map(|level| level.missing).sum();
     if missing > 0 {
-        section = section.say(format!(
+        section = section.paragraph(format!(
             "{} never arrived; each is counted with the time that the benchmark waited for it.",
             count(missing)
         ));
@@ -202,8 +217,8 @@ fn levels(mut section: Section, stage: &WorkloadResult) -> Section {
     section
 }
 
-fn stream(report: &Report, stage: &WorkloadResult) -> Section {
-    let way = match report.settings.sink.as_str() {
+fn streaming_section(report: &Report, workload: &WorkloadResult) -> Section {
+    let description = match report.settings.sink.as_str() {
         "print" => {
             "A source generates rows. They are partitioned by key over both TaskManagers, counted in \
              keyed state, and printed by a sink. A row's latency runs from when it was due to when \
@@ -217,21 +232,25 @@ fn stream(report: &Report, stage: &WorkloadResult) -> Section {
         }
     };
     let section = Section::new("Rows through a job")
-        .say(way)
-        .say(format!(
+        .paragraph(description)
+        .paragraph(format!(
             "At most {} rows/s (± is half the range over five slices of the measurement window). {}",
-            figure(stage.maximum.per_s),
-            per_cpu(stage, "rows")
+            number_with_noise(workload.maximum.per_s),
+            cpu_efficiency_text(workload, "rows")
         ))
-        .say(OPEN_LOOP)
-        .say("At low load a row waits in the exchange for others to fill a buffer, up to execution.buffer-timeout.interval (100 ms by default); its latency includes that.");
-    let mut section = levels(section, stage);
-    section.plots.push(charts::curve("Latency of a row by load", "offered rows per second", stage));
+        .paragraph(OPEN_LOOP_NOTE)
+        .paragraph("At low load a row waits in the exchange for others to fill a buffer, up to execution.buffer-timeout.interval (100 ms by default); its latency includes that.");
+    let mut section = with_load_levels(section, workload);
+    section.plots.push(charts::latency_by_load(
+        "Latency of a row by load",
+        "offered rows per second",
+        workload,
+    ));
     section
 }
 
-fn per_cpu(stage: &WorkloadResult, what: &str) -> String {
-    match stage.maximum.per_cpu_s {
+fn cpu_efficiency_text(workload: &WorkloadResult, what: &str) -> String {
+    match workload.maximum.per_cpu_s {
         Some(per_s) => {
             format!("That is {} {what} per CPU second, over all processes of the cluster.", number(per_s))
         }
@@ -239,31 +258,35 @@ fn per_cpu(stage: &WorkloadResult, what: &str) -> String {
     }
 }
 
-fn zookeeper(stage: &WorkloadResult) -> Section {
+fn zookeeper_section(workload: &WorkloadResult) -> Section {
     let section = Section::new("Requests to ZooKeeper")
-        .say(
+        .paragraph(
             "One client with one connection alternates setData and getData on a znode of 100 bytes. A write is answered once it is on disk. No job runs meanwhile.",
         )
-        .say(format!("At most {} requests/s (± as above). {}", figure(stage.maximum.per_s), per_cpu(stage, "requests")))
-        .say(OPEN_LOOP);
-    let mut section = levels(section, stage);
-    section.plots.push(charts::curve("Latency of a request by load", "offered requests per second", stage));
+        .paragraph(format!("At most {} requests/s (± as above). {}", number_with_noise(workload.maximum.per_s), cpu_efficiency_text(workload, "requests")))
+        .paragraph(OPEN_LOOP_NOTE);
+    let mut section = with_load_levels(section, workload);
+    section.plots.push(charts::latency_by_load(
+        "Latency of a request by load",
+        "offered requests per second",
+        workload,
+    ));
     section
 }
 
-fn faults(faulted: &FaultPhaseResult) -> Section {
-    let availability = &faulted.availability;
-    let (title, during) = match faulted.events.len() {
+fn faults_section(fault_phase: &FaultPhaseResult) -> Section {
+    let availability = &fault_phase.availability;
+    let (title, during) = match fault_phase.events.len() {
         0 => ("A steady load", "without any fault".to_owned()),
         _ => ("Under faults", "while processes are killed (SIGKILL) and started again".to_owned()),
     };
     let mut section = Section::new(title)
-        .say(format!(
+        .paragraph(format!(
             "The same job, at {} rows/s, for {} s, {during}.",
-            number(faulted.offered_per_s),
+            number(fault_phase.offered_per_s),
             availability.seconds
         ))
-        .say(format!(
+        .paragraph(format!(
             "Availability = 100 · (seconds − seconds down) / seconds = 100 · ({} − {}) / {} = {} %. The first sampled row due in each second is its \
              probe. A second is down if its probe does not reach the sink within {} s. {}",
             availability.seconds,
@@ -271,77 +294,77 @@ fn faults(faulted: &FaultPhaseResult) -> Section {
             availability.seconds,
             percent(availability.percent),
             PROBE_TIMEOUT_MS / 1000,
-            down(faulted)
+            downtime_text(fault_phase)
         ))
-        .say(format!(
+        .paragraph(format!(
             "Latency over that time: {}. {} of {} sampled rows never arrived.",
-            latency_text(&faulted.latency),
-            count(faulted.missing),
-            count(faulted.samples)
+            latency_text(&fault_phase.latency),
+            count(fault_phase.missing),
+            count(fault_phase.samples)
         ))
         .table(&["at s", "fault", "process", "started again at s", "new leader after s", "tasks restarted", "longest gap at the sink s"]);
-    for event in &faulted.events {
+    for event in &fault_phase.events {
         section.row([
             number(event.at_s),
             event.fault.clone(),
             event.victim.clone(),
-            maybe(event.back_s),
-            if event.fault == "leader-kill" { maybe(event.new_leader_s) } else { String::new() },
-            maybe(event.restarted.map(|tasks| tasks as f64)),
-            maybe(event.gap_s),
+            number_or_dash(event.back_s),
+            if event.fault == "leader-kill" { number_or_dash(event.new_leader_s) } else { String::new() },
+            number_or_dash(event.restarted.map(|tasks| tasks as f64)),
+            number_or_dash(event.gap_s),
         ]);
     }
-    section.plots.extend(charts::timelines(faulted));
+    section.plots.extend(charts::timelines(fault_phase));
     section
 }
 
 /// Describes each range of downtime, and the fault that preceded it.
-fn down(faulted: &FaultPhaseResult) -> String {
-    let ranges = ranges(&faulted.availability.down);
+fn downtime_text(fault_phase: &FaultPhaseResult) -> String {
+    let ranges = consecutive_ranges(&fault_phase.availability.down);
     if ranges.is_empty() {
         return "No second was down.".into();
     }
-    let told = ranges.into_iter().map(|(from, to)| {
+    let descriptions = ranges.into_iter().map(|(from, to)| {
         let which = if from == to { format!("second {from}") } else { format!("seconds {from} to {to}") };
         // A fault during a second may be the cause of that second's downtime.
-        match faulted.events.iter().rfind(|event| event.at_s < to as f64 + 1.0) {
+        match fault_phase.events.iter().rfind(|event| event.at_s < to as f64 + 1.0) {
             Some(event) => format!("{which} (after {} at {} s)", event.fault, number(event.at_s)),
             None => which,
         }
     });
-    format!("Down, counted from 0: {}.", told.collect::<Vec<_>>().join(", "))
+    format!("Down, counted from 0: {}.", descriptions.collect::<Vec<_>>().join(", "))
 }
 
 fn latency_text(latency: &Latency) -> String {
     format!(
         "p50 {} ms, p90 {} ms, p99 {} ms, p99.9 {} ms, max {} ms",
-        of(latency.p50_ms),
-        of(latency.p90_ms),
-        of(latency.p99_ms),
-        of(latency.p999_ms),
-        maybe(latency.max_ms)
+        value_or_dash(latency.p50_ms),
+        value_or_dash(latency.p90_ms),
+        value_or_dash(latency.p99_ms),
+        value_or_dash(latency.p999_ms),
+        number_or_dash(latency.max_ms)
     )
 }
 
-fn consistency(report: &Report) -> Section {
+fn consistency_section(report: &Report) -> Section {
     let mut section = Section::new("Consistency");
     section = match &report.rows {
-        Some(rows) => section.say(format!(
+        Some(rows) => section.paragraph(format!(
             "During the same time a second job reads a bounded input and writes rows and window counts to exactly-once files. Afterwards the same job runs \
              in one process without faults, and the files are compared. Consistency = 100 · equal / (expected + extra) = 100 · {} / ({} + {}) = {} %; {} missing.",
             count(rows.equal),
             count(rows.expected),
             count(rows.extra),
             percent(rows.percent),
-            several(rows.missing, "row")
+            count_with_noun(rows.missing, "row")
         )),
-        None => section.say("Rows: not measured."),
+        None => section.paragraph("Rows: not measured."),
     };
-    let (value, why) = replicas(&report.replicas);
-    section.say(format!("Replicas of ZooKeeper's data: {value} ({why})."))
+    let (value, why) = describe_replicas(&report.replicas);
+    section.paragraph(format!("Replicas of ZooKeeper's data: {value} ({why})."))
 }
 
-fn replicas(replicas: &ReplicaConsistency) -> (String, String) {
+fn describe_replicas(replicas: &ReplicaConsistency) -> (String, String) {
     match replicas {
         ReplicaConsistency::OneServer => ("not applicable".into(), "one server: not applicable".into()),
         ReplicaConsistency::Unknown(reason) => ("not measured".into(), reason.clone()),
@@ -355,11 +378,11 @@ fn replicas(replicas: &ReplicaConsistency) -> (String, String) {
     }
 }
 
-/// `1 fault`, `2 faults`.
-fn several(number: u64, what: &str) -> String {
+/// Formats a count with its noun: `1 fault`, `2 faults`.
+fn count_with_noun(number: u64, what: &str) -> String {
     format!("{} {what}{}", count(number), if number == 1 { "" } else { "s" })
 }
 
-fn of(figure: Option<Measurement>) -> String {
-    maybe(figure.map(|figure| figure.value))
+fn value_or_dash(measurement: Option<Measurement>) -> String {
+    number_or_dash(measurement.map(|measurement| measurement.value))
 }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use super::jobs::{filed, printed};
+use super::jobs::{parse_file_row, parse_printed_row};
 use super::schedule::{Arrival, Arrivals};
 
 /// How often the output directory is polled.
@@ -29,9 +29,9 @@ impl ArrivalLog {
         self.lock().insert(name.to_owned(), Arrivals::default());
     }
 
-    /// Calls `ask` with a load's arrivals so far.
-    pub(super) fn look<T>(&self, name: &str, ask: impl FnOnce(&Arrivals) -> T) -> T {
-        ask(self.lock().get(name).unwrap_or(&Arrivals::default()))
+    /// Calls `inspect` with a load's arrivals so far.
+    pub(super) fn with_arrivals<T>(&self, name: &str, inspect: impl FnOnce(&Arrivals) -> T) -> T {
+        inspect(self.lock().get(name).unwrap_or(&Arrivals::default()))
     }
 
     /// Returns a load's arrivals, and stops recording them.
@@ -39,9 +39,9 @@ impl ArrivalLog {
         self.lock().remove(name).unwrap_or_default()
     }
 
-    fn note(&self, name: &str, arrival: Arrival) {
+    fn record(&self, name: &str, arrival: Arrival) {
         if let Some(arrivals) = self.lock().get_mut(name) {
-            arrivals.note(arrival);
+            arrivals.record(arrival);
         }
     }
 
@@ -51,12 +51,12 @@ impl ArrivalLog {
 
     /// Reads what a TaskManager prints, until it ends.
     pub(super) fn follow_output(&self, output: impl Read + Send + 'static) {
-        let seen = self.clone();
+        let log = self.clone();
         std::thread::spawn(move || {
             for line in BufReader::with_capacity(1 << 16, output).lines() {
                 let Ok(line) = line else { return };
-                if let Some((name, n, due_ms)) = printed(&line) {
-                    seen.note(name, Arrival { n, due_ms, arrived_us: now_us() });
+                if let Some((name, n, due_ms)) = parse_printed_row(&line) {
+                    log.record(name, Arrival { n, due_ms, arrived_us: now_us() });
                 }
             }
         });
@@ -65,18 +65,18 @@ impl ArrivalLog {
     /// Reads files as they appear in a directory, until the handle is dropped.
     pub(super) fn follow_files(&self, name: &str, directory: &Path) -> DirectoryPoller {
         let stop = Arc::new(AtomicBool::new(false));
-        let (seen, name, directory, stopped) =
+        let (log, name, directory, stopped) =
             (self.clone(), name.to_owned(), directory.to_owned(), stop.clone());
         std::thread::spawn(move || {
-            let mut known: BTreeSet<PathBuf> = BTreeSet::new();
+            let mut read_files: BTreeSet<PathBuf> = BTreeSet::new();
             while !stopped.load(Ordering::Relaxed) {
-                for path in committed(&directory) {
-                    if known.insert(path.clone()) {
+                for path in committed_files(&directory) {
+                    if read_files.insert(path.clone()) {
                         let arrived_us = now_us();
                         // The rows of an unreadable file count as missing.
                         let text = std::fs::read_to_string(&path).unwrap_or_default();
-                        for (n, due_ms) in text.lines().filter_map(filed) {
-                            seen.note(&name, Arrival { n, due_ms, arrived_us });
+                        for (n, due_ms) in text.lines().filter_map(parse_file_row) {
+                            log.record(&name, Arrival { n, due_ms, arrived_us });
                         }
                     }
                 }
@@ -97,7 +97,7 @@ impl Drop for DirectoryPoller {
 }
 
 /// The committed files of a sink; none while its directory is not there.
-pub(super) fn committed(directory: &Path) -> Vec<PathBuf> {
+pub(super) fn committed_files(directory: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let parts = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("part-"));
     parts.map(|entry| entry.path()).collect()
@@ -109,22 +109,22 @@ mod tests {
 
     #[test]
     fn printed_rows_of_expected_loads_are_recorded() {
-        let seen = ArrivalLog::default();
-        seen.expect("a");
+        let log = ArrivalLog::default();
+        log.expect("a");
         let text = "hello\na:1> +I[7, 2026-01-02T03:04:05Z, x, 1]\nb> +I[8, 2026-01-02T03:04:05Z, x, 1]\n";
-        seen.follow_output(text.as_bytes());
-        while seen.look("a", Arrivals::len) == 0 {
+        log.follow_output(text.as_bytes());
+        while log.with_arrivals("a", Arrivals::len) == 0 {
             std::thread::yield_now();
         }
-        assert_eq!((seen.take("a").len(), seen.take("b").len(), seen.take("a").len()), (1, 0, 0));
+        assert_eq!((log.take("a").len(), log.take("b").len(), log.take("a").len()), (1, 0, 0));
     }
 
     #[test]
     fn committed_files_are_seen_once() {
         let directory = tempfile::tempdir().expect("a directory");
-        let seen = ArrivalLog::default();
-        seen.expect("a");
-        let _following = seen.follow_files("a", directory.path());
+        let log = ArrivalLog::default();
+        log.expect("a");
+        let _poller = log.follow_files("a", directory.path());
         let write = |name: &str, text: &str| {
             let hidden = directory.path().join("hidden");
             std::fs::write(&hidden, text)
@@ -133,9 +133,9 @@ mod tests {
         };
         write(".part-1", "1,2026-01-02 03:04:05Z\n");
         write("part-2", "2,2026-01-02 03:04:05Z\n");
-        while seen.look("a", Arrivals::len) == 0 {
+        while log.with_arrivals("a", Arrivals::len) == 0 {
             std::thread::yield_now();
         }
-        assert!(seen.look("a", |arrivals| arrivals.get(2).is_some() && arrivals.get(1).is_none()));
+        assert!(log.with_arrivals("a", |arrivals| arrivals.get(2).is_some() && arrivals.get(1).is_none()));
     }
 }

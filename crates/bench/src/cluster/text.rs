@@ -10,17 +10,17 @@ pub(super) fn text(sections: &[Section]) -> String {
     let mut out = String::new();
     for section in sections {
         out.push_str(&format!("\n{}\n{}\n", section.title, "-".repeat(section.title.chars().count())));
-        for paragraph in &section.says {
-            wrap(paragraph, &mut out);
+        for paragraph in &section.paragraphs {
+            push_wrapped(paragraph, &mut out);
         }
         if !section.rows.is_empty() {
-            table(section, &mut out);
+            push_table(section, &mut out);
         }
     }
     out
 }
 
-fn wrap(paragraph: &str, out: &mut String) {
+fn push_wrapped(paragraph: &str, out: &mut String) {
     let mut length = 0;
     for word in paragraph.split_whitespace() {
         let width = word.chars().count();
@@ -39,7 +39,7 @@ fn wrap(paragraph: &str, out: &mut String) {
 }
 
 /// Appends a table with right-aligned numbers and left-aligned text. The last column is not padded.
-fn table(section: &Section, out: &mut String) {
+fn push_table(section: &Section, out: &mut String) {
     let cell = |row: &[String], column: usize| row.get(column).cloned().unwrap_or_default();
     let columns = section.columns.len();
     let width = |column: usize| {
@@ -47,13 +47,14 @@ fn table(section: &Section, out: &mut String) {
         cells.max().unwrap_or(0).max(section.columns[column].chars().count())
     };
     let widths: Vec<usize> = (0..columns).map(width).collect();
-    let right: Vec<bool> = (0..columns).map(|column| is_numeric(section, column)).collect();
-    let head: Vec<String> = section.columns.iter().map(|name| (*name).to_owned()).collect();
-    for row in std::iter::once(&head).chain(&section.rows) {
+    let is_right_aligned: Vec<bool> = (0..columns).map(|column| is_numeric(section, column)).collect();
+
+    let header: Vec<String> = section.columns.iter().map(|name| (*name).to_owned()).collect();
+    for row in std::iter::once(&header).chain(&section.rows) {
         let cells: Vec<String> = (0..columns)
             .map(|column| {
                 let (text, width) = (cell(row, column), widths[column]);
-                if right[column] { format!("{text:>width$}") } else { format!("{text:<width$}") }
+                if is_right_aligned[column] { format!("{text:>width$}") } else { format!("{text:<width$}") }
             })
             .collect();
         out.push_str(format!("  {}", cells.join("  ")).trim_end());

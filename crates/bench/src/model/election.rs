@@ -42,33 +42,33 @@ impl FromStr for Vote {
 }
 
 /// The winning vote, or `None` if the participants are not a quorum.
-pub(super) fn elected(votes: &[Vote], servers: usize) -> Option<Vote> {
+pub(super) fn winning_vote(votes: &[Vote], servers: usize) -> Option<Vote> {
     (votes.len() > servers / 2).then(|| votes.iter().max().copied()).flatten()
 }
 
 /// The commonly quoted `P(k) = 1 − (1−1/n)^k`: the probability that a given server of n leads at least once
 /// in k elections, if each were a random draw.
-pub(super) fn article(servers: usize, rounds: u32) -> f64 {
+pub(super) fn quoted_formula(servers: usize, rounds: u32) -> f64 {
     1.0 - (1.0 - 1.0 / servers as f64).powf(f64::from(rounds))
 }
 
 /// The minimum and maximum time until a dead leader's session expires. An idle client pings every third of
 /// its timeout, and a server checks sessions once per tick.
-pub(super) fn expiry(session_timeout: Duration, tick: Duration) -> (Duration, Duration) {
+pub(super) fn session_expiry_range(session_timeout: Duration, tick: Duration) -> (Duration, Duration) {
     (session_timeout * 2 / 3, session_timeout + tick)
 }
 
-/// After how many milliseconds a dead leader is deposed by fencing: half a round trip until its connection breaks, one until its port
-/// refuses another, and one for the transaction that deposes it, with its commit.
-pub(super) fn fencing(rtt: f64, commit: f64) -> f64 {
+/// The milliseconds until a dead leader is deposed by fencing: half a round trip until its connection breaks,
+/// one until its port refuses a new connection, and one plus a commit for the transaction that deposes it.
+pub(super) fn fencing_time_ms(rtt: f64, commit: f64) -> f64 {
     2.5 * rtt + commit
 }
 
-pub(super) fn article_lines(servers: usize, rounds: u32) -> Vec<FormulaLine> {
+pub(super) fn quoted_formula_lines(servers: usize, rounds: u32) -> Vec<FormulaLine> {
     let note = "treats an election as a random draw, which it is not";
     vec![FormulaLine::number(
         format!("P(k) = 1 - (1 - 1/n)^k, k = {rounds}"),
-        Some(article(servers, rounds)),
+        Some(quoted_formula(servers, rounds)),
         "",
         note,
     )]
@@ -83,18 +83,18 @@ pub(super) struct ElectionInputs {
     pub(super) votes: Vec<Vote>,
 }
 
-pub(super) fn corrected_lines(ensemble: &Ensemble, given: &ElectionInputs) -> Vec<FormulaLine> {
+pub(super) fn corrected_lines(ensemble: &Ensemble, inputs: &ElectionInputs) -> Vec<FormulaLine> {
     let servers = ensemble.servers();
-    let granted = negotiated(given.session_timeout, given.tick);
-    let (least, most) = expiry(granted, given.tick);
+    let granted = negotiated(inputs.session_timeout, inputs.tick);
+    let (min, max) = session_expiry_range(granted, inputs.tick);
     let ms = |duration: Duration| Some(duration.as_secs_f64() * 1000.0);
-    let next = match usize::try_from(given.rounds) {
+    let next = match usize::try_from(inputs.rounds) {
         Ok(deaths) if deaths < servers => format!("candidate {}", deaths + 1),
         _ => "none, until a candidate rejoins at the end of the queue".to_owned(),
     };
-    let winner = match elected(&given.votes, servers) {
+    let winner = match winning_vote(&inputs.votes, servers) {
         Some(vote) => format!("server {} (epoch {}, zxid {:#x})", vote.id, vote.epoch, vote.zxid),
-        None => format!("none: {} of {servers} servers are not a quorum", given.votes.len()),
+        None => format!("none: {} of {servers} servers are not a quorum", inputs.votes.len()),
     };
     vec![
         FormulaLine::text(
@@ -103,13 +103,13 @@ pub(super) fn corrected_lines(ensemble: &Ensemble, given: &ElectionInputs) -> Ve
             "the lowest sequence number: first come, first served, deterministically",
         ),
         FormulaLine::text(
-            format!("latch, leads after {} deaths", given.rounds),
+            format!("latch, leads after {} deaths", inputs.rounds),
             next,
             "each candidate waits for its predecessor",
         ),
         FormulaLine::number(
             "deposed by fencing = 2.5*RTT + commit",
-            Some(fencing(given.rtt, ensemble.commit())),
+            Some(fencing_time_ms(inputs.rtt, ensemble.commit_time())),
             "ms",
             "a process that died: its port refuses connections",
         ),
@@ -121,11 +121,11 @@ pub(super) fn corrected_lines(ensemble: &Ensemble, given: &ElectionInputs) -> Ve
         ),
         FormulaLine::number(
             "deposed by its session, at least 2/3*timeout",
-            ms(least),
+            ms(min),
             "ms",
             "a host that is down or partitioned",
         ),
-        FormulaLine::number("deposed by its session, at most timeout + tick", ms(most), "ms", ""),
+        FormulaLine::number("deposed by its session, at most timeout + tick", ms(max), "ms", ""),
         FormulaLine::text(
             "ensemble, max (epoch, zxid, id) of a quorum",
             winner,
@@ -140,28 +140,28 @@ mod tests {
 
     #[test]
     fn quoted_formula_models_elections_as_random_draws() {
-        assert_eq!((article(1, 1), article(2, 1), article(2, 2)), (1.0, 0.5, 0.75));
-        assert_eq!(article(5, 0), 0.0);
-        assert!((article(3, 3) - 19.0 / 27.0).abs() < 1e-12);
+        assert_eq!((quoted_formula(1, 1), quoted_formula(2, 1), quoted_formula(2, 2)), (1.0, 0.5, 0.75));
+        assert_eq!(quoted_formula(5, 0), 0.0);
+        assert!((quoted_formula(3, 3) - 19.0 / 27.0).abs() < 1e-12);
     }
 
     #[test]
     fn epoch_comes_before_zxid_before_id_and_a_quorum_is_needed() {
         let votes = |all: &[&str]| all.iter().map(|vote| vote.parse().unwrap()).collect::<Vec<Vote>>();
-        let winner = |all: &[&str]| elected(&votes(all), 3).map(|vote| vote.id);
+        let winner = |all: &[&str]| winning_vote(&votes(all), 3).map(|vote| vote.id);
         assert_eq!(winner(&["1:9:3", "2:1:1"]), Some(1));
         assert_eq!(winner(&["1:0x10:1", "1:9:3"]), Some(1));
         assert_eq!(winner(&["1:9:1", "1:9:2"]), Some(2));
         assert_eq!(winner(&["9:9:3"]), None);
-        for wrong in ["", "1:2", "1:2:3:4", "1:x:3", "1:2:0", "1:2:256"] {
-            assert!(wrong.parse::<Vote>().is_err(), "{wrong}");
+        for invalid in ["", "1:2", "1:2:3:4", "1:x:3", "1:2:0", "1:2:256"] {
+            assert!(invalid.parse::<Vote>().is_err(), "{invalid}");
         }
     }
 
     #[test]
     fn fencing_takes_milliseconds_and_expiry_takes_a_session_timeout() {
-        assert_eq!(fencing(2.0, 3.0), 8.0);
-        let (least, most) = expiry(Duration::from_secs(30), Duration::from_secs(2));
-        assert_eq!((least, most), (Duration::from_secs(20), Duration::from_secs(32)));
+        assert_eq!(fencing_time_ms(2.0, 3.0), 8.0);
+        let (min, max) = session_expiry_range(Duration::from_secs(30), Duration::from_secs(2));
+        assert_eq!((min, max), (Duration::from_secs(20), Duration::from_secs(32)));
     }
 }

@@ -37,29 +37,31 @@ pub(super) fn zab(server: &str) -> Result<Vec<FormulaLine>, Error> {
 /// Measures how soon a leader latch's second candidate learns that the first is gone.
 pub(super) fn election(server: &str) -> Result<Vec<FormulaLine>, Error> {
     let (mut first, mut second) = (connect(server, SESSION_TIMEOUT)?, connect(server, SESSION_TIMEOUT)?);
-    let (granted, mut taken) = (second.session_timeout(), Vec::new());
+    let (granted, mut latencies) = (second.session_timeout(), Vec::new());
     for _ in 0..5 {
         let (leader, standby) = (scratch(&mut first, "/")?, scratch(&mut second, "/")?);
         second.exists(&leader, true)?;
-        let begin = Instant::now();
+        let started_at = Instant::now();
         first.delete(&leader, -1)?;
-        let told = second.notification(WATCH_TIMEOUT)?;
-        taken.push(begin.elapsed().as_secs_f64() * 1000.0);
+        let notification = second.notification(WATCH_TIMEOUT)?;
+        latencies.push(started_at.elapsed().as_secs_f64() * 1000.0);
         second.delete(&standby, -1)?;
-        if told.is_none() {
+        if notification.is_none() {
             return Err(Error::TimedOut(WATCH_TIMEOUT));
         }
     }
+
     first.close()?;
     second.close()?;
-    taken.sort_by(f64::total_cmp);
+    latencies.sort_by(f64::total_cmp);
+
     let note =
         "from the deletion of the lowest sequence number until the next candidate is notified, median of 5";
-    let asked = SESSION_TIMEOUT.as_millis();
+    let requested = SESSION_TIMEOUT.as_millis();
     let granted = granted.as_secs_f64() * 1000.0;
     Ok(vec![
-        FormulaLine::number("handover", Some(median(&taken)), "ms", note),
-        FormulaLine::number(format!("session timeout granted for {asked} ms"), Some(granted), "ms", ""),
+        FormulaLine::number("handover", Some(median(&latencies)), "ms", note),
+        FormulaLine::number(format!("session timeout granted for {requested} ms"), Some(granted), "ms", ""),
     ])
 }
 
@@ -72,6 +74,7 @@ pub(super) fn znode(server: &str) -> Result<Vec<FormulaLine>, Error> {
     let owner = client.session().id;
     client.delete(&path, 1)?;
     client.close()?;
+
     let stat = format!(
         "<czxid {:#x}, mzxid {:#x}, version {}, ephemeralOwner {:#x}, dataLength {}>",
         stat.czxid, stat.mzxid, stat.version, stat.ephemeral_owner, stat.data_length

@@ -62,10 +62,10 @@ struct EnsembleArgs {
     #[arg(long, value_name = "N", default_value_t = 3)]
     servers: usize,
     /// The round-trip time in milliseconds: one value for all followers, or one for each.
-    #[arg(long, value_name = "MS", value_delimiter = ',', value_parser = milliseconds, default_value = "0.5")]
+    #[arg(long, value_name = "MS", value_delimiter = ',', value_parser = parse_milliseconds, default_value = "0.5")]
     rtt: Vec<f64>,
     /// The fsync time in milliseconds: one value for all servers, or one for each, leader first.
-    #[arg(long, value_name = "MS", value_delimiter = ',', value_parser = milliseconds, default_value = "2")]
+    #[arg(long, value_name = "MS", value_delimiter = ',', value_parser = parse_milliseconds, default_value = "2")]
     fsync: Vec<f64>,
 }
 
@@ -77,10 +77,10 @@ struct ElectionArgs {
     #[arg(long, value_name = "K", default_value_t = 1)]
     rounds: u32,
     /// The requested session timeout in milliseconds.
-    #[arg(long, value_name = "MS", default_value = "60000", value_parser = milliseconds)]
+    #[arg(long, value_name = "MS", default_value = "60000", value_parser = parse_milliseconds)]
     session_timeout: f64,
     /// The servers' tickTime in milliseconds.
-    #[arg(long, value_name = "MS", default_value = "2000", value_parser = milliseconds)]
+    #[arg(long, value_name = "MS", default_value = "2000", value_parser = parse_milliseconds)]
     tick_time: f64,
     /// The participants' votes, as epoch:zxid:id [default: all servers, with equal epoch and zxid].
     #[arg(long, value_name = "VOTE", value_delimiter = ',')]
@@ -98,7 +98,7 @@ struct ZnodeArgs {
 }
 
 /// Parses a duration in milliseconds, up to one day.
-fn milliseconds(text: &str) -> Result<f64, String> {
+fn parse_milliseconds(text: &str) -> Result<f64, String> {
     let value: Option<f64> = text.parse().ok();
     let value = value.filter(|value| (0.0..=86_400_000.0).contains(value));
     value.ok_or_else(|| "expected milliseconds, from 0 to 86400000".to_owned())
@@ -121,12 +121,13 @@ impl EnsembleArgs {
 /// Prints a model.
 pub(crate) fn run(args: &ModelArgs) -> Result<(), Failure> {
     let mut sheet = match &args.model {
-        Model::Zab(args) => zab(args)?,
-        Model::Election(args) => election(args)?,
-        Model::Znode(args) => znode(args)?,
+        Model::Zab(args) => zab_sheet(args)?,
+        Model::Election(args) => election_sheet(args)?,
+        Model::Znode(args) => znode_sheet(args)?,
     };
-    let named = args.zookeeper.is_some();
-    let server = args.zookeeper.clone().map_or_else(configured, |server| Ok(Some(server)))?;
+
+    let is_explicit = args.zookeeper.is_some();
+    let server = args.zookeeper.clone().map_or_else(configured_quorum, |server| Ok(Some(server)))?;
     let measured = server.map(|server| {
         let lines = match &args.model {
             Model::Zab(_) => measure::zab(&server),
@@ -142,10 +143,11 @@ pub(crate) fn run(args: &ModelArgs) -> Result<(), Failure> {
         Some(Err(error)) => (None, Some(error)),
         None => (None, None),
     };
+
     sheet.measured = measured;
     print(&if args.json { format!("{}\n", sheet.json()) } else { sheet.text() })?;
     match failed {
-        Some(error) if named => Err(Failure::job(error)),
+        Some(error) if is_explicit => Err(Failure::job(error)),
         // Only warn, because the user did not request the measurement.
         Some(error) => {
             tracing::warn!("{error}");
@@ -156,24 +158,24 @@ pub(crate) fn run(args: &ModelArgs) -> Result<(), Failure> {
 }
 
 /// The ZooKeeper that the configuration names.
-fn configured() -> Result<Option<String>, Failure> {
+fn configured_quorum() -> Result<Option<String>, Failure> {
     let keys = streamkeeper_sql::config::new().and_keys(streamkeeper_cluster::config::KEYS);
     let config = streamkeeper_cli::configuration::load_configuration_into(keys, &[])?;
     Ok(config.get(ZOOKEEPER_QUORUM).map(str::to_owned))
 }
 
-fn zab(args: &EnsembleArgs) -> Result<ModelSheet, Failure> {
+fn zab_sheet(args: &EnsembleArgs) -> Result<ModelSheet, Failure> {
     let ensemble = args.ensemble()?;
     Ok(ModelSheet {
         model: "zab",
-        given: json!({ "servers": args.servers, "rtt_ms": args.rtt, "fsync_ms": args.fsync }),
-        article: zab::article_lines(&ensemble, args.rtt()),
+        inputs: json!({ "servers": args.servers, "rtt_ms": args.rtt, "fsync_ms": args.fsync }),
+        quoted: zab::quoted_formula_lines(&ensemble, args.rtt()),
         corrected: zab::corrected_lines(&ensemble),
         measured: None,
     })
 }
 
-fn election(args: &ElectionArgs) -> Result<ModelSheet, Failure> {
+fn election_sheet(args: &ElectionArgs) -> Result<ModelSheet, Failure> {
     let (ensemble, servers) = (args.ensemble.ensemble()?, args.ensemble.servers);
     let votes = match args.votes.is_empty() {
         // MAX_SERVERS fits in a u8.
@@ -186,8 +188,9 @@ fn election(args: &ElectionArgs) -> Result<ModelSheet, Failure> {
     if ids.len() < votes.len() || votes.len() > servers {
         return Err(Failure::usage(format!("--votes: at most one vote for each of the {servers} servers")));
     }
+
     let duration = |ms: f64| Duration::from_secs_f64(ms / 1000.0);
-    let given = election::ElectionInputs {
+    let inputs = election::ElectionInputs {
         rtt: args.ensemble.rtt(),
         rounds: args.rounds,
         session_timeout: duration(args.session_timeout),
@@ -196,24 +199,24 @@ fn election(args: &ElectionArgs) -> Result<ModelSheet, Failure> {
     };
     Ok(ModelSheet {
         model: "election",
-        given: json!({
+        inputs: json!({
             "servers": servers, "rtt_ms": args.ensemble.rtt, "fsync_ms": args.ensemble.fsync, "rounds": args.rounds,
             "session_timeout_ms": args.session_timeout, "tick_time_ms": args.tick_time,
         }),
-        article: election::article_lines(servers, args.rounds),
-        corrected: election::corrected_lines(&ensemble, &given),
+        quoted: election::quoted_formula_lines(servers, args.rounds),
+        corrected: election::corrected_lines(&ensemble, &inputs),
         measured: None,
     })
 }
 
-fn znode(args: &ZnodeArgs) -> Result<ModelSheet, Failure> {
+fn znode_sheet(args: &ZnodeArgs) -> Result<ModelSheet, Failure> {
     if !streamkeeper_zk_client::path::is_valid(&args.name) {
         return Err(Failure::usage(format!("--name: {:?} is not a valid znode path", args.name)));
     }
     Ok(ModelSheet {
         model: "znode",
-        given: json!({ "name": args.name, "data_bytes": args.data_bytes }),
-        article: znode::article_lines(),
+        inputs: json!({ "name": args.name, "data_bytes": args.data_bytes }),
+        quoted: znode::quoted_formula_lines(),
         corrected: znode::corrected_lines(&args.name, args.data_bytes),
         measured: None,
     })

@@ -15,8 +15,8 @@ pub(super) struct FormulaLine {
 #[derive(Debug)]
 pub(super) struct ModelSheet {
     pub(super) model: &'static str,
-    pub(super) given: Value,
-    pub(super) article: Vec<FormulaLine>,
+    pub(super) inputs: Value,
+    pub(super) quoted: Vec<FormulaLine>,
     pub(super) corrected: Vec<FormulaLine>,
     pub(super) measured: Option<(String, Vec<FormulaLine>)>,
 }
@@ -39,7 +39,7 @@ impl FormulaLine {
         Self { formula: formula.into(), value: value.into().into(), unit: "", note }
     }
 
-    fn shown(&self) -> String {
+    fn render(&self) -> String {
         let value = match &self.value {
             Value::Null => "undefined".to_owned(),
             Value::String(text) => text.clone(),
@@ -57,12 +57,12 @@ impl FormulaLine {
 impl ModelSheet {
     pub(super) fn text(&self) -> String {
         let part = |title: &str, lines: &[FormulaLine]| {
-            format!("\n{title}\n{}", lines.iter().map(FormulaLine::shown).collect::<String>())
+            format!("\n{title}\n{}", lines.iter().map(FormulaLine::render).collect::<String>())
         };
-        let given = self.given.as_object().into_iter().flatten();
-        let given: Vec<String> = given.map(|(name, value)| format!("{name} {value}")).collect();
-        let mut text = format!("{}: {}\n", self.model, given.join(", "));
-        text.push_str(&part("Commonly quoted", &self.article));
+        let inputs = self.inputs.as_object().into_iter().flatten();
+        let inputs: Vec<String> = inputs.map(|(name, value)| format!("{name} {value}")).collect();
+        let mut text = format!("{}: {}\n", self.model, inputs.join(", "));
+        text.push_str(&part("Commonly quoted", &self.quoted));
         text.push_str(&part("Corrected", &self.corrected));
         if let Some((server, lines)) = &self.measured {
             text.push_str(&part(&format!("Measured at {server}"), lines));
@@ -74,8 +74,8 @@ impl ModelSheet {
         let lines = |lines: &[FormulaLine]| lines.iter().map(FormulaLine::json).collect::<Vec<_>>();
         json!({
             "model": self.model,
-            "given": self.given,
-            "article": lines(&self.article),
+            "given": self.inputs,
+            "article": lines(&self.quoted),
             "corrected": lines(&self.corrected),
             "measured": self.measured.as_ref().map(|(server, all)| json!({ "server": server, "lines": lines(all) })),
         })
@@ -90,8 +90,8 @@ mod tests {
     fn undefined_value_is_shown_as_undefined() {
         let sheet = ModelSheet {
             model: "zab",
-            given: json!({ "servers": 1 }),
-            article: vec![FormulaLine::number("T", None, "ms", "why")],
+            inputs: json!({ "servers": 1 }),
+            quoted: vec![FormulaLine::number("T", None, "ms", "why")],
             corrected: vec![
                 FormulaLine::number("C", Some(1.25), "ms", ""),
                 FormulaLine::number("q", Some(2.0), "servers", ""),

@@ -16,15 +16,19 @@ pub(super) struct Ensemble {
 }
 
 impl Ensemble {
-    /// `rtt`: one for all followers, or one for each. `fsync`: one for all servers, or one for each, the leader first.
+    /// Creates the model. `rtt` has one value for all followers, or one for each. `fsync` has one value for
+    /// all servers, or one for each, with the leader first.
     pub(super) fn new(servers: usize, rtt: &[f64], fsync: &[f64]) -> Result<Self, String> {
-        let each = |name: &str, given: &[f64], count: usize, of: &str| match given {
+        let expand = |name: &str, inputs: &[f64], count: usize, subject: &str| match inputs {
             [one] => Ok(vec![*one; count]),
             all if all.len() == count => Ok(all.to_vec()),
-            all => Err(format!("--{name} has {} values: give one, or {count}, one for each {of}", all.len())),
+            all => Err(format!(
+                "--{name} has {} values: give one, or {count}, one for each {subject}",
+                all.len()
+            )),
         };
-        let fsync = each("fsync", fsync, servers, "server, the leader first")?;
-        let rtt = each("rtt", rtt, servers.saturating_sub(1), "follower")?;
+        let fsync = expand("fsync", fsync, servers, "server, the leader first")?;
+        let rtt = expand("rtt", rtt, servers.saturating_sub(1), "follower")?;
         let followers = rtt.into_iter().zip(fsync.iter().skip(1).copied()).collect();
         Ok(Self { leader_fsync: fsync.first().copied().unwrap_or(0.0), followers })
     }
@@ -46,7 +50,7 @@ impl Ensemble {
     }
 
     /// The time until a quorum has persisted a write. The leader's own acknowledgement counts like any other.
-    pub(super) fn commit(&self) -> f64 {
+    pub(super) fn commit_time(&self) -> f64 {
         let mut all = self.acknowledgements();
         all.push(self.leader_fsync);
         all.sort_by(f64::total_cmp);
@@ -54,16 +58,16 @@ impl Ensemble {
     }
 
     /// The commit time if the leader synced before proposing: its fsync plus the k-th fastest follower.
-    pub(super) fn commit_in_turn(&self) -> f64 {
+    pub(super) fn sequential_commit_time(&self) -> f64 {
         let followers = self.quorum() - 1;
-        let slowest_needed = followers.checked_sub(1).map_or(0.0, |at| self.acknowledgements()[at]);
+        let slowest_needed = followers.checked_sub(1).map_or(0.0, |index| self.acknowledgements()[index]);
         self.leader_fsync + slowest_needed
     }
 
     /// The expected time of the k-th fastest of m followers, with mean round trip RTT and exponential fsync
     /// times of mean F: `RTT + F·(H(m) − H(m−k))`, where H are the harmonic numbers. `None` without
     /// followers.
-    pub(super) fn expected_follower(&self) -> Option<f64> {
+    pub(super) fn expected_follower_time(&self) -> Option<f64> {
         let m = self.followers.len();
         if m == 0 {
             return None;
@@ -80,17 +84,17 @@ fn harmonic(n: usize) -> f64 {
 }
 
 /// The commonly quoted `T = 2n/(n−1)·R`; `None` for n = 1, where it divides by zero.
-pub(super) fn article(servers: usize, rtt: f64) -> Option<f64> {
+pub(super) fn quoted_formula(servers: usize, rtt: f64) -> Option<f64> {
     (servers > 1).then(|| 2.0 * servers as f64 / (servers as f64 - 1.0) * rtt)
 }
 
-pub(super) fn article_lines(ensemble: &Ensemble, rtt: f64) -> Vec<FormulaLine> {
+pub(super) fn quoted_formula_lines(ensemble: &Ensemble, rtt: f64) -> Vec<FormulaLine> {
     let note = "decreases with every added server, ignores the disk, and divides by zero for n = 1";
-    vec![FormulaLine::number("T = 2n/(n-1)*R", article(ensemble.servers(), rtt), "ms", note)]
+    vec![FormulaLine::number("T = 2n/(n-1)*R", quoted_formula(ensemble.servers(), rtt), "ms", note)]
 }
 
 pub(super) fn corrected_lines(ensemble: &Ensemble) -> Vec<FormulaLine> {
-    let (servers, quorum, commit) = (ensemble.servers(), ensemble.quorum(), ensemble.commit());
+    let (servers, quorum, commit) = (ensemble.servers(), ensemble.quorum(), ensemble.commit_time());
     let count = |number: usize| Some(number as f64);
     let needed = quorum - 1;
     vec![
@@ -104,7 +108,7 @@ pub(super) fn corrected_lines(ensemble: &Ensemble) -> Vec<FormulaLine> {
         ),
         FormulaLine::number(
             format!("bound = F_leader + k-th fastest RTT_i + F_i, k = q - 1 = {needed}"),
-            Some(ensemble.commit_in_turn()),
+            Some(ensemble.sequential_commit_time()),
             "ms",
             "if the leader sent its proposal only after its own fsync",
         ),
@@ -114,7 +118,7 @@ pub(super) fn corrected_lines(ensemble: &Ensemble) -> Vec<FormulaLine> {
                 servers - 1,
                 servers - 1 - needed
             ),
-            ensemble.expected_follower(),
+            ensemble.expected_follower_time(),
             "ms",
             "if fsync times are exponentially distributed",
         ),
@@ -133,29 +137,32 @@ mod tests {
 
     #[test]
     fn quoted_formula_is_undefined_for_one_server_and_decreases_with_more() {
-        assert_eq!(article(1, 1.0), None);
-        assert_eq!((article(2, 1.0), article(3, 2.0), article(5, 1.0)), (Some(4.0), Some(6.0), Some(2.5)));
+        assert_eq!(quoted_formula(1, 1.0), None);
+        assert_eq!(
+            (quoted_formula(2, 1.0), quoted_formula(3, 2.0), quoted_formula(5, 1.0)),
+            (Some(4.0), Some(6.0), Some(2.5))
+        );
     }
 
     #[test]
     fn a_write_waits_for_the_quorum_and_no_longer() {
         let one = Ensemble::new(1, &[1.0], &[3.0]).unwrap();
-        assert_eq!((one.quorum(), one.commit(), one.commit_in_turn()), (1, 3.0, 3.0));
-        assert_eq!(one.expected_follower(), None);
+        assert_eq!((one.quorum(), one.commit_time(), one.sequential_commit_time()), (1, 3.0, 3.0));
+        assert_eq!(one.expected_follower_time(), None);
         let three = Ensemble::new(3, &[1.0, 40.0], &[2.0, 2.0, 2.0]).unwrap();
-        assert_eq!((three.commit(), three.commit_in_turn()), (3.0, 5.0));
+        assert_eq!((three.commit_time(), three.sequential_commit_time()), (3.0, 5.0));
         // A slow disk on the leader does not delay a quorum of followers.
         let slow = Ensemble::new(5, &[1.0], &[50.0, 2.0, 2.0, 2.0, 9.0]).unwrap();
-        assert_eq!((slow.quorum(), slow.commit(), slow.commit_in_turn()), (3, 3.0, 53.0));
+        assert_eq!((slow.quorum(), slow.commit_time(), slow.sequential_commit_time()), (3, 3.0, 53.0));
         let even = Ensemble::new(4, &[1.0, 2.0, 3.0], &[0.0]).unwrap();
-        assert_eq!((even.quorum(), even.commit()), (3, 2.0));
+        assert_eq!((even.quorum(), even.commit_time()), (3, 2.0));
     }
 
     #[test]
-    fn order_statistics_of_exponential_fsyncs() {
+    fn faster_of_two_exponential_fsyncs_takes_half_the_mean() {
         // Two followers, the faster is needed: the minimum of two exponentials has half the mean.
         let three = Ensemble::new(3, &[1.0], &[2.0]).unwrap();
-        assert_eq!(three.expected_follower(), Some(2.0));
+        assert_eq!(three.expected_follower_time(), Some(2.0));
     }
 
     #[test]

@@ -17,7 +17,7 @@ pub(super) fn sequential(path: &str, number: u32) -> String {
     format!("{path}{number:010}")
 }
 
-pub(super) fn article_lines() -> Vec<FormulaLine> {
+pub(super) fn quoted_formula_lines() -> Vec<FormulaLine> {
     let tuple = "<name, data, ACL, ephemeral, sequence>";
     vec![FormulaLine::text(
         "ZNode",

@@ -12,9 +12,9 @@ use std::path::Path;
 /// Event time of the first event: 2015-07-15 00:00:00 UTC, epoch milliseconds.
 const BASE_TIME_MS: u64 = 1_436_918_400_000;
 const FIRST_ID: u64 = 1000;
-const PERSONS: u64 = 1;
-const AUCTIONS: u64 = 3;
-const EVENTS: u64 = 50;
+const PERSONS_PER_EPOCH: u64 = 1;
+const AUCTIONS_PER_EPOCH: u64 = 3;
+const EVENTS_PER_EPOCH: u64 = 50;
 const ACTIVE_PEOPLE: u64 = 1000;
 const IN_FLIGHT_AUCTIONS: u64 = 100;
 const ROWS_PER_FILE: u64 = 1_000_000;
@@ -39,7 +39,7 @@ impl Random {
         ((u128::from(self.next()) * u128::from(bound)) >> 64) as u64
     }
 
-    fn letters(&mut self, count: u64, into: &mut Vec<u8>) {
+    fn push_letters(&mut self, count: u64, into: &mut Vec<u8>) {
         for _ in 0..count {
             into.push(b'a' + self.below(26) as u8);
         }
@@ -69,20 +69,20 @@ impl Kind {
         Self::ALL.into_iter().find(|kind| kind.name() == name)
     }
 
-    fn of(event: u64) -> Self {
-        match event % EVENTS {
+    fn of_event(event: u64) -> Self {
+        match event % EVENTS_PER_EPOCH {
             0 => Self::Person,
-            place if place < PERSONS + AUCTIONS => Self::Auction,
+            position if position < PERSONS_PER_EPOCH + AUCTIONS_PER_EPOCH => Self::Auction,
             _ => Self::Bid,
         }
     }
 
     /// The number of events of this kind in a stream with `bids` bids.
     pub(crate) fn rows(self, bids: u64) -> u64 {
-        let epochs = bids.div_ceil(EVENTS - PERSONS - AUCTIONS);
+        let epochs = bids.div_ceil(EVENTS_PER_EPOCH - PERSONS_PER_EPOCH - AUCTIONS_PER_EPOCH);
         match self {
-            Self::Person => epochs * PERSONS,
-            Self::Auction => epochs * AUCTIONS,
+            Self::Person => epochs * PERSONS_PER_EPOCH,
+            Self::Auction => epochs * AUCTIONS_PER_EPOCH,
             Self::Bid => bids,
         }
     }
@@ -114,7 +114,7 @@ impl EventGenerator {
             let mut file = BufWriter::with_capacity(1 << 20, File::create(path)?);
             let end = self.count.min(written + ROWS_PER_FILE);
             while written < end {
-                if Kind::of(event) == self.kind {
+                if Kind::of_event(event) == self.kind {
                     row.clear();
                     self.row(event, &mut row)?;
                     file.write_all(&row)?;
@@ -130,9 +130,9 @@ impl EventGenerator {
 
     fn row(&mut self, event: u64, row: &mut Vec<u8>) -> std::io::Result<()> {
         match self.kind {
-            Kind::Person => person(event, self.events_per_second, &mut self.random, row),
-            Kind::Auction => auction(event, self.events_per_second, &mut self.random, row),
-            Kind::Bid => bid(event, self.events_per_second, &mut self.random, row),
+            Kind::Person => write_person(event, self.events_per_second, &mut self.random, row),
+            Kind::Auction => write_auction(event, self.events_per_second, &mut self.random, row),
+            Kind::Bid => write_bid(event, self.events_per_second, &mut self.random, row),
         }
     }
 }
@@ -154,51 +154,61 @@ fn active_person(epoch: u64, random: &mut Random) -> u64 {
     epoch + 1 - active + random.below(active)
 }
 
-fn person(event: u64, events_per_second: u64, random: &mut Random, row: &mut Vec<u8>) -> std::io::Result<()> {
+fn write_person(
+    event: u64,
+    events_per_second: u64,
+    random: &mut Random,
+    row: &mut Vec<u8>,
+) -> std::io::Result<()> {
     let mut pick = |names: &[&'static str]| names[random.below(names.len() as u64) as usize];
     let (first, last, city, state) = (pick(&FIRST_NAMES), pick(&LAST_NAMES), pick(&CITIES), pick(&STATES));
-    write!(row, "{},{first} {last},", FIRST_ID + event / EVENTS)?;
-    random.letters(7, row);
+    write!(row, "{},{first} {last},", FIRST_ID + event / EVENTS_PER_EPOCH)?;
+    random.push_letters(7, row);
     row.push(b'@');
-    random.letters(5, row);
+    random.push_letters(5, row);
     row.extend_from_slice(b".com,");
     for group in 0..4 {
         write!(row, "{}{:04}", if group > 0 { " " } else { "" }, random.below(10_000))?;
     }
     write!(row, ",{city},{state},")?;
     write_time(event, events_per_second, row)?;
-    random.letters(100, row);
+    random.push_letters(100, row);
     row.push(b'\n');
     Ok(())
 }
 
-fn auction(
+fn write_auction(
     event: u64,
     events_per_second: u64,
     random: &mut Random,
     row: &mut Vec<u8>,
 ) -> std::io::Result<()> {
-    let epoch = event / EVENTS;
-    write!(row, "{},", FIRST_ID + epoch * AUCTIONS + event % EVENTS - PERSONS)?;
-    random.letters(10, row);
+    let epoch = event / EVENTS_PER_EPOCH;
+    write!(row, "{},", FIRST_ID + epoch * AUCTIONS_PER_EPOCH + event % EVENTS_PER_EPOCH - PERSONS_PER_EPOCH)?;
+    random.push_letters(10, row);
     row.push(b',');
-    random.letters(50, row);
+    random.push_letters(50, row);
     let initial = price(random);
     write!(row, ",{initial},{},", initial + price(random))?;
     write_time(event, events_per_second, row)?;
     // An auction stays open for up to twice the time in which IN_FLIGHT_AUCTIONS further auctions start.
-    let open = random.below(2 * IN_FLIGHT_AUCTIONS * EVENTS / AUCTIONS);
+    let open = random.below(2 * IN_FLIGHT_AUCTIONS * EVENTS_PER_EPOCH / AUCTIONS_PER_EPOCH);
     write_time(event + open, events_per_second, row)?;
     let seller = if random.below(4) > 0 { epoch / 100 * 100 } else { active_person(epoch, random) };
     write!(row, "{},{},", FIRST_ID + seller, 10 + random.below(5))?;
-    random.letters(250, row);
+    random.push_letters(250, row);
     row.push(b'\n');
     Ok(())
 }
 
-fn bid(event: u64, events_per_second: u64, random: &mut Random, row: &mut Vec<u8>) -> std::io::Result<()> {
-    let epoch = event / EVENTS;
-    let last_auction = epoch * AUCTIONS + AUCTIONS - 1;
+fn write_bid(
+    event: u64,
+    events_per_second: u64,
+    random: &mut Random,
+    row: &mut Vec<u8>,
+) -> std::io::Result<()> {
+    let epoch = event / EVENTS_PER_EPOCH;
+    let last_auction = epoch * AUCTIONS_PER_EPOCH + AUCTIONS_PER_EPOCH - 1;
     let auction = if random.below(2) > 0 {
         last_auction / 100 * 100
     } else {
@@ -207,6 +217,7 @@ fn bid(event: u64, events_per_second: u64, random: &mut Random, row: &mut Vec<u8
     };
     let bidder = if random.below(4) > 0 { epoch / 100 * 100 + 1 } else { active_person(epoch, random) };
     write!(row, "{},{},{},", FIRST_ID + auction, FIRST_ID + bidder, price(random))?;
+
     let channel = if random.below(2) > 0 {
         let hot = random.below(4);
         row.extend_from_slice(HOT_CHANNELS[hot as usize].as_bytes());
@@ -216,16 +227,18 @@ fn bid(event: u64, events_per_second: u64, random: &mut Random, row: &mut Vec<u8
         write!(row, "channel-{channel}")?;
         channel
     };
+
     row.extend_from_slice(b",https://www.nexmark.com/");
     let mut path = Random(channel * 77 + 12345);
     for _ in 0..3 {
-        path.letters(5, row);
+        path.push_letters(5, row);
         row.push(b'/');
     }
     write!(row, "item.htm?query=1&channel_id={},", path.below(1 << 30))?;
+
     write_time(event, events_per_second, row)?;
     let length = 4 + random.below(12);
-    random.letters(length, row);
+    random.push_letters(length, row);
     row.push(b'\n');
     Ok(())
 }

@@ -36,7 +36,7 @@ const DUE_FIELD: &[u8] = b",\"due\":";
 pub(super) struct CopyPipeline<'a> {
     job: Job,
     producer: Producer,
-    arriving: Consumer,
+    consumer: Consumer,
     /// The template rows to send.
     rows: &'a [Vec<u8>],
 }
@@ -44,39 +44,44 @@ pub(super) struct CopyPipeline<'a> {
 impl<'a> CopyPipeline<'a> {
     /// Opens the pipeline, and waits until the job has copied a first row.
     pub(super) fn open(job: Job, (from, to): (&Topic, &Topic), rows: &'a [Vec<u8>]) -> Result<Self, Failure> {
-        let arriving = open(to)?;
+        let consumer = open_consumer(to)?;
         let producer = Producer::open(from.settings.clone(), &from.name).map_err(Failure::job)?;
-        let mut way = Self { job, producer, arriving, rows };
-        way.load(1.0, 1, |_, _| ())?;
-        Ok(way)
+        let mut pipeline = Self { job, producer, consumer, rows };
+        pipeline.load(1.0, 1, |_, _| ())?;
+        Ok(pipeline)
     }
 
     /// Measures the maximum throughput in rows per second.
-    pub(super) fn speed(&mut self) -> Result<f64, Failure> {
-        let begun = Instant::now();
+    pub(super) fn max_throughput(&mut self) -> Result<f64, Failure> {
+        let started_at = Instant::now();
         self.load(f64::INFINITY, THROUGHPUT_ROWS, |_, _| ())?;
-        Ok(THROUGHPUT_ROWS as f64 / begun.elapsed().as_secs_f64())
+        Ok(THROUGHPUT_ROWS as f64 / started_at.elapsed().as_secs_f64())
     }
 
     /// Measures each row's latency, in microseconds, at `per_s` rows per second.
-    pub(super) fn lateness(&mut self, per_s: f64) -> Result<Histogram, Failure> {
-        let (mut late, total) =
+    pub(super) fn measure_latency(&mut self, per_s: f64) -> Result<Histogram, Failure> {
+        let (mut latencies, total) =
             (Histogram::default(), ((WARM_UP + MEASUREMENT_TIME).as_secs_f64() * per_s) as u64);
-        self.load(per_s, total, |due, at| {
+        self.load(per_s, total, |due, arrived_at| {
             if due >= WARM_UP {
-                late.record(at.saturating_sub(due).as_micros() as u64);
+                latencies.record(arrived_at.saturating_sub(due).as_micros() as u64);
             }
         })?;
-        Ok(late)
+        Ok(latencies)
     }
 
-    /// Sends rows through the job, and calls `tell` with each row's scheduled and arrival times.
-    fn load(&mut self, per_s: f64, total: u64, tell: impl FnMut(Duration, Duration)) -> Result<(), Failure> {
-        let Self { job, producer, arriving, rows } = self;
-        let (begun, stop) = (Instant::now(), AtomicBool::new(false));
+    /// Sends rows through the job, and calls `on_row` with each row's scheduled and arrival times.
+    fn load(
+        &mut self,
+        per_s: f64,
+        total: u64,
+        on_row: impl FnMut(Duration, Duration),
+    ) -> Result<(), Failure> {
+        let Self { job, producer, consumer, rows } = self;
+        let (started_at, stop) = (Instant::now(), AtomicBool::new(false));
         thread::scope(|scope| {
-            let load = scope.spawn(|| write(producer, rows, per_s, total, begun, &stop));
-            let arrived = arrive(arriving, job, total, begun, tell);
+            let load = scope.spawn(|| produce(producer, rows, per_s, total, started_at, &stop));
+            let arrived = await_rows(consumer, job, total, started_at, on_row);
             stop.store(true, Ordering::Relaxed);
             let written = load.join().map_err(|_| Failure::job("the producer thread panicked"))?;
             written.map_err(Failure::job).and(arrived)
@@ -84,42 +89,45 @@ impl<'a> CopyPipeline<'a> {
     }
 }
 
-/// Some of a topic's rows.
-pub(super) fn some_rows(topic: &Topic) -> Result<Vec<Vec<u8>>, Failure> {
-    let (consumer, begun) = (open(topic)?, Instant::now());
+/// Reads the rows of the first non-empty fetch from a topic.
+pub(super) fn sample_rows(topic: &Topic) -> Result<Vec<Vec<u8>>, Failure> {
+    let (consumer, started_at) = (open_consumer(topic)?, Instant::now());
     let mut rows = Vec::new();
     while rows.is_empty() {
-        if begun.elapsed() > ARRIVAL_TIMEOUT {
+        if started_at.elapsed() > ARRIVAL_TIMEOUT {
             return Err(Failure::job(format!("cannot read any rows from topic `{}`", topic.name)));
         }
-        next(&consumer, |row, _| rows.push(row.to_vec()))?;
+        poll_rows(&consumer, |row, _| rows.push(row.to_vec()))?;
     }
     Ok(rows)
 }
 
 /// Produces rows at their scheduled times.
-fn write(
+fn produce(
     producer: &mut Producer,
     rows: &[Vec<u8>],
     per_s: f64,
     total: u64,
-    begun: Instant,
+    started_at: Instant,
     stop: &AtomicBool,
 ) -> Result<(), Error> {
     let (mut written, mut row, mut partition) = (0, Vec::new(), 0);
     while written < total && !stop.load(Ordering::Relaxed) {
-        let step = Instant::now();
-        let end = total.min(written + MAX_ROWS_PER_REQUEST).min(due_at(step.duration_since(begun), per_s));
+        let iteration_start = Instant::now();
+        let end = total
+            .min(written + MAX_ROWS_PER_REQUEST)
+            .min(rows_due_by(iteration_start.duration_since(started_at), per_s));
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         partition = (partition + 1) % producer.partitions();
         for number in written..end {
-            stamp(&rows[number as usize % rows.len()], due(number, per_s), &mut row);
+            append_due_time(&rows[number as usize % rows.len()], due_time(number, per_s), &mut row);
             producer.push(partition, now.as_millis() as i64, (None, Some(&row)), &[])?;
         }
         producer.send()?;
+
         // Skip the sleep when the producer is behind schedule.
         if end - written < MAX_ROWS_PER_REQUEST {
-            thread::sleep(MIN_SEND_INTERVAL.saturating_sub(step.elapsed()));
+            thread::sleep(MIN_SEND_INTERVAL.saturating_sub(iteration_start.elapsed()));
         }
         written = end;
     }
@@ -127,17 +135,17 @@ fn write(
 }
 
 /// When a row is due.
-fn due(row: u64, per_s: f64) -> Duration {
+fn due_time(row: u64, per_s: f64) -> Duration {
     Duration::from_secs_f64(row as f64 / per_s)
 }
 
 /// The number of rows that are due by `time`.
-fn due_at(time: Duration, per_s: f64) -> u64 {
+fn rows_due_by(time: Duration, per_s: f64) -> u64 {
     ((time.as_secs_f64() * per_s) as u64).saturating_add(1)
 }
 
 /// Copies a row, adding its scheduled time.
-fn stamp(row: &[u8], due: Duration, into: &mut Vec<u8>) {
+fn append_due_time(row: &[u8], due: Duration, into: &mut Vec<u8>) {
     into.clear();
     into.extend_from_slice(row.strip_suffix(b"}").unwrap_or(row));
     into.extend_from_slice(DUE_FIELD);
@@ -146,7 +154,7 @@ fn stamp(row: &[u8], due: Duration, into: &mut Vec<u8>) {
 }
 
 /// Parses the scheduled time from a row that the job has written.
-fn stamped(row: &[u8]) -> Option<Duration> {
+fn parse_due_time(row: &[u8]) -> Option<Duration> {
     let digits = row.strip_suffix(b"}")?;
     let start = digits.iter().rposition(|byte| !byte.is_ascii_digit())? + 1;
     digits[..start].ends_with(DUE_FIELD).then_some(())?;
@@ -154,25 +162,25 @@ fn stamped(row: &[u8]) -> Option<Duration> {
 }
 
 /// Waits for the expected number of rows, reporting each row's scheduled and arrival times.
-fn arrive(
+fn await_rows(
     consumer: &Consumer,
     job: &mut Job,
     total: u64,
-    begun: Instant,
-    mut tell: impl FnMut(Duration, Duration),
+    started_at: Instant,
+    mut on_row: impl FnMut(Duration, Duration),
 ) -> Result<(), Failure> {
     let (mut arrived, mut is_changed) = (0, false);
     while arrived < total {
         check_interrupted()?;
         job.check()?;
-        if begun.elapsed() > WARM_UP + MEASUREMENT_TIME + ARRIVAL_TIMEOUT {
-            let told = format!("the job cannot keep up: {arrived} of {total} rows have arrived");
-            return Err(Failure::job(told));
+        if started_at.elapsed() > WARM_UP + MEASUREMENT_TIME + ARRIVAL_TIMEOUT {
+            let message = format!("the job cannot keep up: {arrived} of {total} rows have arrived");
+            return Err(Failure::job(message));
         }
-        next(consumer, |row, at| {
+        poll_rows(consumer, |row, arrived_at| {
             arrived += 1;
-            match stamped(row) {
-                Some(due) => tell(due, at.saturating_duration_since(begun)),
+            match parse_due_time(row) {
+                Some(due) => on_row(due, arrived_at.saturating_duration_since(started_at)),
                 None => is_changed = true,
             }
         })?;
@@ -184,7 +192,7 @@ fn arrive(
 }
 
 /// Opens a consumer at the earliest offset. It unparks the calling thread when events arrive.
-fn open(topic: &Topic) -> Result<Consumer, Failure> {
+fn open_consumer(topic: &Topic) -> Result<Consumer, Failure> {
     let reader = thread::current();
     let consumer = Consumer::start(topic.settings.clone(), None, move || reader.unpark());
     let consumer = consumer.map_err(|e| fail("start a thread", &e))?;
@@ -194,8 +202,8 @@ fn open(topic: &Topic) -> Result<Consumer, Failure> {
     Ok(consumer)
 }
 
-/// Calls `tell` with each fetched row and its arrival time. Waits briefly if there are none.
-fn next(consumer: &Consumer, mut tell: impl FnMut(&[u8], Instant)) -> Result<(), Failure> {
+/// Calls `on_row` with each fetched row and its arrival time. Waits briefly if there are none.
+fn poll_rows(consumer: &Consumer, mut on_row: impl FnMut(&[u8], Instant)) -> Result<(), Failure> {
     let fetched = match consumer.event() {
         Some(Event::Fetched(fetched)) => fetched,
         Some(Event::Failed(error)) => return Err(Failure::job(error)),
@@ -205,7 +213,8 @@ fn next(consumer: &Consumer, mut tell: impl FnMut(&[u8], Instant)) -> Result<(),
             return Ok(());
         }
     };
-    let at = Instant::now();
+
+    let arrived_at = Instant::now();
     for batch in batches(&fetched.records) {
         let batch = batch.map_err(Failure::job)?;
         let payload = batch.payload().map_err(Failure::job)?;
@@ -213,7 +222,7 @@ fn next(consumer: &Consumer, mut tell: impl FnMut(&[u8], Instant)) -> Result<(),
             let record = record.map_err(Failure::job)?;
             // The first batch may start before the requested offset.
             if record.offset >= fetched.offset {
-                tell(record.value.unwrap_or_default(), at);
+                on_row(record.value.unwrap_or_default(), arrived_at);
             }
         }
     }
@@ -227,20 +236,20 @@ mod tests {
     #[test]
     fn a_row_carries_the_time_when_it_was_due() {
         let mut row = Vec::new();
-        stamp(br#"{"auction":1,"extra":"a"}"#, Duration::from_micros(1500), &mut row);
+        append_due_time(br#"{"auction":1,"extra":"a"}"#, Duration::from_micros(1500), &mut row);
         assert_eq!(row, br#"{"auction":1,"extra":"a","due":1500}"#);
-        assert_eq!(stamped(&row), Some(Duration::from_micros(1500)));
+        assert_eq!(parse_due_time(&row), Some(Duration::from_micros(1500)));
         for changed in [&br#"{"due":null}"#[..], br#"{"a":1,"dew":1500}"#, b"1500}", b""] {
-            assert_eq!(stamped(changed), None);
+            assert_eq!(parse_due_time(changed), None);
         }
     }
 
     #[test]
     fn rows_are_written_when_they_are_due() {
-        assert_eq!(due_at(Duration::ZERO, 1000.0), 1);
+        assert_eq!(rows_due_by(Duration::ZERO, 1000.0), 1);
         for row in 0..5000 {
-            let time = due(row, 1000.0) + Duration::from_micros(500);
-            assert_eq!(due_at(time, 1000.0), row + 1);
+            let time = due_time(row, 1000.0) + Duration::from_micros(500);
+            assert_eq!(rows_due_by(time, 1000.0), row + 1);
         }
     }
 }

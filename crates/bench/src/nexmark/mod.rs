@@ -24,7 +24,7 @@ mod latency;
 mod topic;
 
 /// The query that copies bids between topics, and whose latency is measured too. It is not in `queries.sql`.
-const COPY: &str = "copy";
+const COPY_QUERY: &str = "copy";
 
 const SETTINGS: &str = "\
 SET 'table.local-time-zone' = 'UTC';
@@ -101,14 +101,14 @@ fn set_statement(pair: &str) -> Result<String, String> {
 }
 
 impl BenchArgs {
-    fn wants(&self, query: &str) -> bool {
+    fn is_selected(&self, query: &str) -> bool {
         self.queries.is_empty() || self.queries.iter().any(|wanted| wanted == query)
     }
 }
 
 pub(crate) fn run(args: &BenchArgs) -> Result<(), Failure> {
     let queries = queries();
-    let names = queries.iter().map(|query| query.name).chain(args.kafka.as_ref().map(|_| COPY));
+    let names = queries.iter().map(|query| query.name).chain(args.kafka.as_ref().map(|_| COPY_QUERY));
     let names: Vec<_> = names.collect();
     if let Some(unknown) = args.queries.iter().find(|name| !names.contains(&name.as_str())) {
         return Err(Failure::usage(format!(
@@ -116,6 +116,7 @@ pub(crate) fn run(args: &BenchArgs) -> Result<(), Failure> {
             names.join(", ")
         )));
     }
+
     let program = match &args.engine {
         Some(program) => program.clone(),
         None => std::env::current_exe().map_err(|e| fail("find this program", &e))?,
@@ -126,20 +127,22 @@ pub(crate) fn run(args: &BenchArgs) -> Result<(), Failure> {
         flink: std::env::var_os("FLINK_HOME").map(|home| Engine::Flink(home.into())),
         kafka: args.kafka.as_deref().map(|address| Kafka::new(address, args.parallelism)).transpose()?,
     };
+
     println!(
         "{:<6} {:>8} {:>8} {:>10} {:>14} {:>10}",
         "query", "wall s", "CPU s", "peak MiB", "M rows/CPU s", "vs Flink"
     );
     let mut topics = Vec::new();
-    for query in queries.iter().filter(|query| args.wants(query.name)) {
+    for query in queries.iter().filter(|query| args.is_selected(query.name)) {
         let tables = query.tables.iter().map(|table| Ok((*table, bench.source(*table, &mut topics)?)));
         let tables = tables.collect::<Result<Vec<_>, Failure>>()?;
         let rows = query.tables.iter().map(|table| table.rows(args.bids)).sum();
         bench
             .compare(query.name, rows, |checkpoints| script(args, checkpoints, &tables, query.statements))?;
     }
+
     match &bench.kafka {
-        Some(kafka) if args.wants(COPY) => {
+        Some(kafka) if args.is_selected(COPY_QUERY) => {
             bench.source(Kind::Bid, &mut topics)?;
             let bids = topics.iter().find(|(table, _)| *table == Kind::Bid);
             bids.map_or(Ok(()), |(_, bids)| bench.copy(kafka, bids))
@@ -160,21 +163,22 @@ impl Bench<'_> {
     /// The options of a table with its generated rows; in Kafka, its topic is filled the first time.
     fn source(&self, table: Kind, topics: &mut Vec<(Kind, Topic)>) -> Result<String, Failure> {
         if let Some((_, topic)) = topics.iter().find(|(known, _)| *known == table) {
-            return Ok(topic.read_to_end());
+            return Ok(topic.bounded_source_options());
         }
-        let path = prepare(self.args, table)?;
+        let path = generate_table(self.args, table)?;
         let files = format!("'connector' = 'filesystem', 'path' = '{}', 'format' = 'csv'", path.display());
         let Some(kafka) = &self.kafka else { return Ok(files) };
+
         let topic = kafka.topic(table.name())?;
         eprintln!("Writing {} rows to topic {}", count(table.rows(self.args.bids)), topic.name);
         let fill = format!(
             "CREATE TABLE filled WITH ({}) LIKE {name} (EXCLUDING OPTIONS);\nINSERT INTO filled SELECT * FROM {name};\n",
-            topic.written(),
+            topic.sink_options(),
             name = table.name()
         );
-        let checkpoints = directory()?;
+        let checkpoints = temporary_directory()?;
         self.engine.run(&script(self.args, checkpoints.path(), &[(table, files)], &fill))?;
-        let options = topic.read_to_end();
+        let options = topic.bounded_source_options();
         topics.push((table, topic));
         Ok(options)
     }
@@ -182,8 +186,8 @@ impl Bench<'_> {
     /// Runs a script, also in Flink if it is installed, and prints the resource usage.
     fn compare(&self, name: &str, rows: u64, script: impl Fn(&Path) -> String) -> Result<(), Failure> {
         let measure = |engine: &Engine| {
-            let checkpoints = directory()?;
-            QueryUsage::of(&engine.run(&script(checkpoints.path()))?, rows)
+            let checkpoints = temporary_directory()?;
+            QueryUsage::from_report(&engine.run(&script(checkpoints.path()))?, rows)
         };
         let ours = measure(&self.engine)?;
         let theirs = self.flink.as_ref().map(measure).transpose()?;
@@ -203,31 +207,40 @@ impl Bench<'_> {
             let statements = format!(
                 "CREATE TABLE due (due BIGINT) WITH ({from}) LIKE bid (EXCLUDING OPTIONS);\n\
                  CREATE TABLE copied WITH ({}) LIKE due (EXCLUDING OPTIONS);\nINSERT INTO copied SELECT * FROM due;\n",
-                to.written()
+                to.sink_options()
             );
             script(self.args, checkpoints, &[], &statements)
         };
         let rows = self.args.bids;
         let to = kafka.topic("copies")?;
-        self.compare(COPY, rows, |checkpoints| script(checkpoints, bids.read_to_end(), &to))?;
+        self.compare(COPY_QUERY, rows, |checkpoints| {
+            script(checkpoints, bids.bounded_source_options(), &to)
+        })?;
         drop(to);
-        let some_rows = latency::some_rows(bids)?;
+
+        let sample_rows = latency::sample_rows(bids)?;
         println!("\nLatency from a row's scheduled time to its arrival in the output topic:");
         println!("{:<6} {:>10} {:>10} {:>10} {:>10}", "", "rows/s", "p50 ms", "p99 ms", "max ms");
         for (name, engine) in
-            [(COPY, &self.engine)].into_iter().chain(self.flink.iter().map(|it| ("Flink", it)))
+            [(COPY_QUERY, &self.engine)].into_iter().chain(self.flink.iter().map(|flink| ("Flink", flink)))
         {
-            let (from, to, checkpoints) = (kafka.topic("due")?, kafka.topic("late")?, directory()?);
-            let job = engine.start(&script(checkpoints.path(), from.read(), &to))?;
-            let mut way = CopyPipeline::open(job, (&from, &to), &some_rows)?;
+            let (from, to, checkpoints) = (kafka.topic("due")?, kafka.topic("late")?, temporary_directory()?);
+            let job = engine.start(&script(checkpoints.path(), from.source_options(), &to))?;
+            let mut pipeline = CopyPipeline::open(job, (&from, &to), &sample_rows)?;
             let per_s = match self.args.rate {
                 Some(rate) => f64::from(rate),
-                None => way.speed()? / 2.0,
+                None => pipeline.max_throughput()? / 2.0,
             };
-            let late = way.lateness(per_s)?;
+            let latencies = pipeline.measure_latency(per_s)?;
             let ms = |us: Option<u64>| us.map_or_else(|| "-".into(), |us| format!("{:.1}", us as f64 / 1e3));
-            let told = [late.quantile(0.5), late.quantile(0.99), late.max()].map(ms);
-            println!("{name:<6} {:>10} {:>10} {:>10} {:>10}", count(per_s as u64), told[0], told[1], told[2]);
+            let quantiles = [latencies.quantile(0.5), latencies.quantile(0.99), latencies.max()].map(ms);
+            println!(
+                "{name:<6} {:>10} {:>10} {:>10} {:>10}",
+                count(per_s as u64),
+                quantiles[0],
+                quantiles[1],
+                quantiles[2]
+            );
         }
         Ok(())
     }
@@ -243,7 +256,7 @@ struct QueryUsage {
 }
 
 impl QueryUsage {
-    fn of(report: &Value, rows: u64) -> Result<Self, Failure> {
+    fn from_report(report: &Value, rows: u64) -> Result<Self, Failure> {
         let number = |key: &str| {
             let value = report.get(key).and_then(Value::as_f64);
             value.ok_or_else(|| Failure::job(format!("the report has no `{key}`: {report}")))
@@ -262,7 +275,7 @@ impl QueryUsage {
 }
 
 /// Generates a table's rows unless they are cached. A marker file, written last, identifies the data.
-fn prepare(args: &BenchArgs, table: Kind) -> Result<PathBuf, Failure> {
+fn generate_table(args: &BenchArgs, table: Kind) -> Result<PathBuf, Failure> {
     let name = format!("{}-{}", table.name(), args.bids);
     let (directory, marker) = (args.data.join(&name), args.data.join(format!("{name}.done")));
     let fail =
@@ -289,7 +302,7 @@ fn script(args: &BenchArgs, checkpoints: &Path, tables: &[(Kind, String)], state
     format!("SET 'parallelism.default' = '{}';\n{ddl}{}{statements}", args.parallelism, args.set.concat())
 }
 
-fn directory() -> Result<TempDir, Failure> {
+fn temporary_directory() -> Result<TempDir, Failure> {
     tempfile::tempdir().map_err(|e| fail("create a directory", &e))
 }
 

@@ -27,10 +27,10 @@ impl Kafka {
     }
 
     /// A new topic with a partition for each subtask.
-    pub(super) fn topic(&self, what: &str) -> Result<Topic, Failure> {
+    pub(super) fn topic(&self, suffix: &str) -> Result<Topic, Failure> {
         static NEXT_TOPIC_ID: AtomicU32 = AtomicU32::new(0);
         let number = NEXT_TOPIC_ID.fetch_add(1, Ordering::Relaxed);
-        let name = format!("streamkeeper-bench-{}-{number}-{what}", std::process::id());
+        let name = format!("streamkeeper-bench-{}-{number}-{suffix}", std::process::id());
         Client::new(self.settings.clone()).create_topic(&name, self.partitions).map_err(Failure::job)?;
         Ok(Topic { name, partitions: self.partitions, settings: self.settings.clone() })
     }
@@ -53,7 +53,7 @@ pub(super) struct Topic {
 
 impl Topic {
     /// The options of a table that writes to it.
-    pub(super) fn written(&self) -> String {
+    pub(super) fn sink_options(&self) -> String {
         let (name, address) = (&self.name, self.settings.bootstrap.join(","));
         format!(
             "'connector' = 'kafka', 'properties.bootstrap.servers' = '{address}', 'topic' = '{name}', 'format' = 'json'"
@@ -61,13 +61,13 @@ impl Topic {
     }
 
     /// The options of a table that reads it from its first row on.
-    pub(super) fn read(&self) -> String {
-        self.written() + ", 'scan.startup.mode' = 'earliest-offset'"
+    pub(super) fn source_options(&self) -> String {
+        self.sink_options() + ", 'scan.startup.mode' = 'earliest-offset'"
     }
 
     /// The options of a bounded table that reads the topic up to its latest offset at startup.
-    pub(super) fn read_to_end(&self) -> String {
-        self.read() + ", 'scan.bounded.mode' = 'latest-offset'"
+    pub(super) fn bounded_source_options(&self) -> String {
+        self.source_options() + ", 'scan.bounded.mode' = 'latest-offset'"
     }
 }
 
