@@ -1,5 +1,4 @@
-//! A compiled program as the processes of a cluster: the word count of the examples over two TaskManagers, and one that is rescaled and
-//! upgraded.
+//! Application mode: the word count example on two TaskManagers, and a program that is rescaled and upgraded.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
@@ -26,10 +25,10 @@ struct Processes {
 
 impl Processes {
     fn new(directory: &Path) -> Self {
-        Self::of("word_count", directory)
+        Self::for_program("word_count", directory)
     }
 
-    fn of(program: &str, directory: &Path) -> Self {
+    fn for_program(program: &str, directory: &Path) -> Self {
         let binaries = Path::new(env!("CARGO_BIN_EXE_streamkeeper")).parent().expect("a directory");
         let program = binaries.join("examples").join(program);
         assert!(program.exists(), "{} is built by `cargo build --workspace --examples`", program.display());
@@ -71,7 +70,7 @@ impl Processes {
     }
 
     /// Waits for the end of the one job.
-    fn result(&self) -> JobResult {
+    fn wait_for_result(&self) -> JobResult {
         let zookeeper = block_on(ZooKeeper::connect(Options::new(self.quorum()))).expect("the keeper runs");
         block_on(async {
             let cluster = Cluster::open(zookeeper, Layout::default()).await.expect("a cluster");
@@ -85,14 +84,14 @@ impl Processes {
     }
 
     /// Waits for all processes to exit, and returns whether each succeeded.
-    fn ended(&mut self) -> Vec<bool> {
-        let begun = Instant::now();
+    fn wait_for_exit(&mut self) -> Vec<bool> {
+        let started_at = Instant::now();
         let ended = std::mem::take(&mut self.running).into_iter().map(|mut process| {
             loop {
                 if let Some(status) = process.try_wait().expect("it is ours") {
                     return status.success();
                 }
-                if begun.elapsed() > Duration::from_secs(60) {
+                if started_at.elapsed() > Duration::from_secs(60) {
                     let _ = process.kill();
                     panic!("a process outlives its job");
                 }
@@ -103,7 +102,7 @@ impl Processes {
     }
 
     /// The id of the one job that runs.
-    fn job(&self) -> String {
+    fn running_job_id(&self) -> String {
         let zookeeper = block_on(ZooKeeper::connect(Options::new(self.quorum()))).expect("the keeper runs");
         block_on(async {
             let cluster = Cluster::open(zookeeper, Layout::default()).await.expect("a cluster");
@@ -116,21 +115,21 @@ impl Processes {
     }
 
     /// Runs a CLI command, which finds the cluster through ZooKeeper, and returns its output.
-    fn ask(&self, arguments: &[&str]) -> String {
+    fn run_cli(&self, arguments: &[&str]) -> String {
         let quorum = format!("high-availability.zookeeper.quorum={}", self.quorum());
         let mut command = Command::new(env!("CARGO_BIN_EXE_streamkeeper"));
         command.args(arguments).args(["--set", &quorum]).env_remove("STREAMKEEPER_CONF");
         let output = command.output().expect("it runs");
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.success(), "{arguments:?}: {said}");
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert!(output.status.success(), "{arguments:?}: {stderr}");
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
     /// Waits until a process has printed `count` lines with this prefix.
-    fn wait_for(&self, name: &str, beginning: &str, count: usize) {
-        let begun = Instant::now();
-        while self.printed(name).lines().filter(|line| line.contains(beginning)).count() < count {
-            assert!(begun.elapsed() < Duration::from_secs(60), "{name} prints no `{beginning}`");
+    fn wait_for(&self, name: &str, prefix: &str, count: usize) {
+        let started_at = Instant::now();
+        while self.printed(name).lines().filter(|line| line.contains(prefix)).count() < count {
+            assert!(started_at.elapsed() < Duration::from_secs(60), "{name} prints no `{prefix}`");
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -157,8 +156,8 @@ fn counts(text: &str) -> BTreeMap<String, u64> {
         let Some((_, pair)) = line.split_once("> (") else { continue };
         let (word, count) = pair.trim_end_matches(')').split_once(", ").expect("a word and its count");
         let count: u64 = count.parse().expect("a number");
-        let known = counts.entry(word.to_owned()).or_default();
-        *known = count.max(*known);
+        let highest = counts.entry(word.to_owned()).or_default();
+        *highest = count.max(*highest);
     }
     counts
 }
@@ -173,14 +172,14 @@ fn program_runs_as_its_own_job_managers_and_task_managers() {
     {
         processes.start(name, role, &["LICENSE"]);
     }
-    let result = processes.result();
+    let result = processes.wait_for_result();
     assert_eq!((result.state, result.name.as_str()), (JobState::Finished, "word count"), "{result:?}");
     let (one, two) = (processes.printed("tm1"), processes.printed("tm2"));
     assert!(!counts(&one).is_empty() && !counts(&two).is_empty(), "both count");
     let alone = processes.command(&["LICENSE"]).output().expect("it runs");
     let alone = String::from_utf8(alone.stdout).expect("text");
     assert_eq!(counts(&format!("{one}{two}")), counts(&alone));
-    assert_eq!(processes.ended(), [true; 4], "they end with their job");
+    assert_eq!(processes.wait_for_exit(), [true; 4], "they end with their job");
 }
 
 /// The counts of each page, in the order in which they were printed.
@@ -199,27 +198,27 @@ fn visits(text: &str) -> BTreeMap<String, Vec<u64>> {
 #[test]
 fn program_is_rescaled_and_upgraded_to_a_new_state_schema() {
     let directory = tempfile::tempdir().expect("a directory");
-    let mut processes = Processes::of("visits", directory.path());
+    let mut processes = Processes::for_program("visits", directory.path());
     processes.parallelism = "1";
     for (name, role) in [("jm", "jobmanager"), ("tm1", "taskmanager"), ("tm2", "taskmanager")] {
         processes.start(name, role, &["1"]);
     }
-    let job = processes.job();
+    let job = processes.running_job_id();
     let printed = |processes: &Processes| processes.printed("tm1") + &processes.printed("tm2");
-    let begun = Instant::now();
+    let started_at = Instant::now();
     while printed(&processes).lines().count() < 100 {
-        assert!(begun.elapsed() < Duration::from_secs(60), "nothing is printed");
+        assert!(started_at.elapsed() < Duration::from_secs(60), "nothing is printed");
         std::thread::sleep(Duration::from_millis(20));
     }
-    assert!(processes.ask(&["rescale", &job, "-p", "2"]).contains("runs at parallelism 2"));
+    assert!(processes.run_cli(&["rescale", &job, "-p", "2"]).contains("runs at parallelism 2"));
     // Both TaskManagers now process visits.
     processes.wait_for("tm1", "page ", 10);
     processes.wait_for("tm2", "page ", 10);
-    assert!(processes.ask(&["info", &job, "--json"]).contains("\"restarts\":0"), "nothing has failed");
+    assert!(processes.run_cli(&["info", &job, "--json"]).contains("\"restarts\":0"), "nothing has failed");
     let savepoints = directory.path().join("savepoints").display().to_string();
-    let stopped = processes.ask(&["stop", &job, "-p", &savepoints]);
+    let stopped = processes.run_cli(&["stop", &job, "-p", &savepoints]);
     let savepoint = stopped.split("Savepoint: ").nth(1).expect("its path").trim().to_owned();
-    assert_eq!(processes.ended(), [true; 3]);
+    assert_eq!(processes.wait_for_exit(), [true; 3]);
     assert!(processes.printed("jm").contains("the job has Finished"));
     let before = visits(&printed(&processes));
 
@@ -227,11 +226,11 @@ fn program_is_rescaled_and_upgraded_to_a_new_state_schema() {
     for (name, role) in [("jm", "jobmanager"), ("tm1", "taskmanager"), ("tm2", "taskmanager")] {
         processes.start(name, role, &["2", "--from-checkpoint", &savepoint]);
     }
-    let job = processes.job();
+    let job = processes.running_job_id();
     processes.wait_for("tm1", "page ", 50);
     processes.wait_for("tm2", "page ", 50);
-    processes.ask(&["cancel", &job]);
-    assert_eq!(processes.ended(), [true; 3], "one that is cancelled ends well, as in Flink");
+    processes.run_cli(&["cancel", &job]);
+    assert_eq!(processes.wait_for_exit(), [true; 3], "one that is cancelled ends well, as in Flink");
     let mut all = before;
     for (page, counts) in visits(&printed(&processes)) {
         all.entry(page).or_default().extend(counts);
@@ -247,7 +246,7 @@ fn program_is_rescaled_and_upgraded_to_a_new_state_schema() {
 #[test]
 fn program_without_a_cluster_reports_errors() {
     let directory = tempfile::tempdir().expect("a directory");
-    let processes = Processes::of("visits", directory.path());
+    let processes = Processes::for_program("visits", directory.path());
     let mut command = processes.command(&["broken", "--set", "execution.checkpointing.intervall=1 s"]);
     command.args(["--set", "execution.checkpointing.interval=1 s"]);
     let mut program = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("it starts");
@@ -272,9 +271,9 @@ fn process_with_different_arguments_is_rejected() {
     processes.start("jm", "jobmanager", &["LICENSE"]);
     processes.start("tm1", "taskmanager", &["LICENSE"]);
     processes.start("tm2", "taskmanager", &["README.md"]);
-    let result = processes.result();
+    let result = processes.wait_for_result();
     assert_eq!(result.state, JobState::Failed);
     let error = result.error.unwrap_or_default();
     assert!(error.contains("start all processes with the same"), "{error}");
-    assert_eq!(processes.ended(), [false; 3], "a service manager sees that it has failed");
+    assert_eq!(processes.wait_for_exit(), [false; 3], "a service manager sees that it has failed");
 }

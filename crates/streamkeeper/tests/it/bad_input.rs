@@ -20,7 +20,7 @@ fn copy_job(input: &Path, out: &Path, columns: &str, options: &str) -> String {
 }
 
 #[test]
-fn a_missing_file_is_named() {
+fn missing_file_error_names_the_file() {
     let directory = tempfile::tempdir().expect("temp dir");
     let job = copy_job(&directory.path().join("nowhere.csv"), &directory.path().join("out"), "a INT", "");
     assert!(fail(&job, &["--quiet"], 2).contains("nowhere.csv"));
@@ -52,7 +52,7 @@ fn malformed_gzip_row_fails_with_its_location_or_is_skipped_on_request() {
 }
 
 #[test]
-fn wrong_statements_never_start_a_job() {
+fn invalid_statements_never_start_a_job() {
     let table = "CREATE TABLE t (a INT, b STRING) WITH ('connector' = 'datagen', 'number-of-rows' = '10');\n";
     for (sql, expected) in [
         ("CREATE TABLE x (a INTEGERR) WITH ('connector' = 'blackhole');", "INTEGERR"),

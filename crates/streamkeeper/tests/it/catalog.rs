@@ -1,4 +1,4 @@
-//! Tables and views that a cluster keeps, as its users see them: by `run`, and by a ZooKeeper shell.
+//! A cluster's persistent catalog, accessed through `run` and directly through ZooKeeper.
 
 use serde_json::json;
 use streamkeeper_coordination::Cluster;
@@ -31,14 +31,14 @@ fn tables_survive_their_script_and_a_cluster_restart() {
     // The same script can run again, as in Flink. A rejected run leaves the catalog unchanged.
     cluster.succeed(TABLES);
     let fresh = "CREATE TABLE fresh (n BIGINT) WITH ('connector' = 'blackhole')";
-    let refused = format!(
+    let rejected = format!(
         "{fresh}; SET execution.state-recovery.path = /no/such/place; INSERT INTO fresh SELECT n FROM doubled"
     );
-    assert!(cluster.fail(&refused).contains("/no/such/place"));
+    assert!(cluster.fail(&rejected).contains("/no/such/place"));
     assert!(!cluster.succeed("SHOW TABLES").contains("fresh"));
     cluster.succeed("CREATE TABLE IF NOT EXISTS sink (n INT) WITH ('connector' = 'print')");
-    let wrong = cluster.fail("DROP TABLE sink; INSERT INTO nowhere SELECT n FROM doubled");
-    assert!(wrong.contains("nowhere"), "{wrong}");
+    let error = cluster.fail("DROP TABLE sink; INSERT INTO nowhere SELECT n FROM doubled");
+    assert!(error.contains("nowhere"), "{error}");
     cluster.succeed("INSERT INTO sink SELECT n FROM doubled; DROP TABLE sink; DROP VIEW doubled");
     assert_eq!(rows(&directory.path().join("out")), ["2", "4", "6", "8"]);
     let shown = cluster.succeed("SHOW TABLES");
@@ -60,16 +60,16 @@ fn definition_written_directly_to_zookeeper_is_used_if_valid() {
     let directory = tempfile::tempdir().expect("a directory");
     let cluster = Standalone::start(directory.path());
     cluster.succeed(TABLES);
-    let zookeeper = shell(&cluster);
+    let zookeeper = connect_to_zookeeper(&cluster);
     let path = zookeeper.layout().catalog_object("default_database", "numbers");
     let write = |statement: &str| {
         let text = json!({ "v": 1, "kind": "table", "statement": statement }).to_string();
         block_on(zookeeper.zookeeper().set(&path, text, None)).expect("written");
     };
     write("CREATE TABLE numbers (id BIGINT, more INT) WITH ('connector' = 'datagen')");
-    cluster.until(|| cluster.succeed("SHOW CREATE TABLE numbers").contains("`more` INT"));
+    cluster.wait_until(|| cluster.succeed("SHOW CREATE TABLE numbers").contains("`more` INT"));
     write("CREATE TABLE another (id BIGINT) WITH ('connector' = 'datagen')");
-    cluster.until(|| cluster.run("SHOW TABLES").1.contains("not default_database.numbers"));
+    cluster.wait_until(|| cluster.run("SHOW TABLES").1.contains("not default_database.numbers"));
     assert!(cluster.succeed("SHOW CREATE TABLE numbers").contains("`more` INT"), "the last good one");
     // The next change repairs the znode.
     cluster.succeed("ALTER TABLE numbers DROP more");
@@ -80,22 +80,23 @@ fn definition_written_directly_to_zookeeper_is_used_if_valid() {
 fn job_can_be_cancelled_by_writing_to_zookeeper() {
     let directory = tempfile::tempdir().expect("a directory");
     let cluster = Standalone::start(directory.path());
-    let endless = "CREATE TEMPORARY TABLE g (a INT) WITH ('connector' = 'datagen', 'rows-per-second' = '1');
+    let unbounded =
+        "CREATE TEMPORARY TABLE g (a INT) WITH ('connector' = 'datagen', 'rows-per-second' = '1');
         CREATE TEMPORARY TABLE b (a INT) WITH ('connector' = 'blackhole'); INSERT INTO b SELECT a FROM g";
-    cluster.succeed_with(endless, &["--detached"]);
+    cluster.succeed_with(unbounded, &["--detached"]);
     let job = cluster.jobs().pop().expect("a job");
     let id = job["jid"].as_str().expect("an id").to_owned();
-    let zookeeper = shell(&cluster);
+    let zookeeper = connect_to_zookeeper(&cluster);
     let path = zookeeper.layout().job_document(&id, JobPart::Desired);
     let set = |text: &str| block_on(zookeeper.zookeeper().set(&path, text, None)).expect("written");
     set("not wanted");
     let state = || cluster.jobs()[0]["state"].as_str().map(str::to_owned).unwrap_or_default();
-    cluster.until(|| state() == "RUNNING");
+    cluster.wait_until(|| state() == "RUNNING");
     set(r#"{"v":1,"state":"canceled"}"#);
-    cluster.until(|| state() == "CANCELED");
+    cluster.wait_until(|| state() == "CANCELED");
 }
 
-fn shell(cluster: &Standalone) -> Cluster {
+fn connect_to_zookeeper(cluster: &Standalone) -> Cluster {
     let zookeeper = block_on(ZooKeeper::connect(Options::new(&cluster.zookeeper))).expect("the keeper runs");
     Cluster::at(zookeeper, Layout::default())
 }

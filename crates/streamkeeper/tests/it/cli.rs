@@ -38,7 +38,7 @@ fn set_options_come_from_file_then_command_line_then_script() {
 fn init_file_sets_up_the_session_as_in_flinks_client() {
     let directory = tempfile::tempdir().expect("temp dir");
     let file = directory.path().join("init.sql");
-    let shown = |text: &str| {
+    let run_with_init = |text: &str| {
         std::fs::write(&file, text).expect("writable");
         let mut command = command(&["--quiet", "-i"]);
         command.arg(&file);
@@ -46,14 +46,14 @@ fn init_file_sets_up_the_session_as_in_flinks_client() {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         (output.status.code(), text(&output.stdout) + &text(&output.stderr))
     };
-    let (code, printed) = shown(
+    let (code, printed) = run_with_init(
         "SET pipeline.name = of all = jobs ;
          SET table.local-time-zone=Europe/Berlin;
          CREATE VIEW t AS SELECT 7 AS a",
     );
     assert!(code == Some(0) && printed.contains("+I[7]"), "{printed}");
     assert!(printed.contains("of all = jobs") && printed.contains("Europe/Berlin"), "{printed}");
-    let (code, printed) = shown("CREATE VIEW t AS SELECT 7 AS a;\nSELECT 1;");
+    let (code, printed) = run_with_init("CREATE VIEW t AS SELECT 7 AS a;\nSELECT 1;");
     assert!(code == Some(2) && printed.contains("init.sql:2: --init may only define keys"), "{printed}");
 }
 
@@ -63,8 +63,8 @@ fn a_truncated_savepoint_of_flink_is_reported() {
     std::fs::write(directory.path().join("_metadata"), b"\x49\x60\x67\x2d\x00\x00\x00\x06\xff\xfe")
         .expect("writable");
     let path = directory.path().to_str().expect("UTF-8");
-    let told = fail("SELECT 1", &["--from-savepoint", path], 1);
-    assert!(told.contains("Flink's _metadata is corrupt near byte 8"), "{told}");
+    let stderr = fail("SELECT 1", &["--from-savepoint", path], 1);
+    assert!(stderr.contains("Flink's _metadata is corrupt near byte 8"), "{stderr}");
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn scripts_and_configurations_saved_on_windows_are_read() {
 }
 
 #[test]
-fn errors_point_at_the_text() {
+fn errors_show_their_source_location() {
     let stderr = fail("SELECT 1 +\n  nowhere\nFROM (VALUES (1)) AS t(a);", &["--quiet"], 2);
     assert!(stderr.contains("2:3"), "{stderr}");
     assert!(stderr.contains("nowhere") && stderr.contains("^^^^^^^"), "{stderr}");

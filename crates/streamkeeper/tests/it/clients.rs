@@ -1,4 +1,4 @@
-//! Clients of a cluster with a ZooKeeper of its own: they stay when the leader dies, and log in where that is asked for.
+//! CLI clients survive a leader failover, and authenticate to ZooKeeper where that is required.
 
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
@@ -10,7 +10,7 @@ use streamkeeper_zookeeper::{Options, ZooKeeper, block_on};
 use crate::standalone::Standalone;
 
 /// A Flink distribution's `config.yaml`, plus the settings that a multi-process cluster needs.
-const FLINK: &str = "
+const FLINK_CONFIG: &str = "
 env:
   java:
     opts:
@@ -62,9 +62,9 @@ fn text(bytes: &[u8]) -> String {
 }
 
 /// Waits until a condition holds.
-fn until(what: &str, mut is_so: impl FnMut() -> bool) {
+fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let end = Instant::now() + Duration::from_secs(60);
-    while !is_so() {
+    while !condition() {
         assert!(Instant::now() < end, "never: {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
@@ -94,19 +94,19 @@ fn commands_continue_after_a_leader_failover() {
     let keeper = Keeper::start(ServerOptions::default()).expect("a free port");
     let quorum = keeper.client_address().expect("a port").to_string();
     let file = directory.path().join("streamkeeper.yaml");
-    std::fs::write(file, FLINK.replace("QUORUM", &quorum)).expect("written");
+    std::fs::write(file, FLINK_CONFIG.replace("QUORUM", &quorum)).expect("written");
     let client = |arguments: &[&str]| -> Output {
         streamkeeper(directory.path(), arguments).output().expect("the binary starts")
     };
     let leader = Server::start(directory.path(), "jobmanager");
-    until("there is a leader", || client(&["list"]).status.success());
+    wait_until("there is a leader", || client(&["list"]).status.success());
     let _others = ["jobmanager", "taskmanager"].map(|role| Server::start(directory.path(), role));
 
     let script = "SET 'execution.checkpointing.interval' = '100 ms';
         CREATE TEMPORARY TABLE g (n BIGINT) WITH ('connector' = 'datagen', 'rows-per-second' = '100', 'number-of-rows' = '800');
         CREATE TEMPORARY TABLE b (n BIGINT) WITH ('connector' = 'blackhole'); INSERT INTO b SELECT n FROM g";
     let attached = streamkeeper(directory.path(), &["run", "-e", script]).spawn().expect("the binary starts");
-    until("the job runs", || text(&client(&["list"]).stdout).contains("RUNNING"));
+    wait_until("the job runs", || text(&client(&["list"]).stdout).contains("RUNNING"));
     drop(leader);
     // The leader in ZooKeeper is dead, so the client waits for its successor.
     let listed = client(&["list"]);
@@ -136,25 +136,28 @@ fn authenticated_cluster_hides_its_znodes_from_other_clients() {
          INSERT INTO b SELECT n FROM g WHERE n > CAST(CONFIG('rules', 'n') AS BIGINT)";
     cluster.succeed_with(script, &["--set", &quorum]);
 
-    let named = ["--set", "high-availability.type=zookeeper", "--set", &quorum];
-    let doctor = cluster.command(&[&["doctor"][..], &named].concat());
+    let quorum_options = ["--set", "high-availability.type=zookeeper", "--set", &quorum];
+    let doctor = cluster.command(&[&["doctor"][..], &quorum_options].concat());
     assert!(text(&doctor.stdout).contains("no world-writable znodes"), "{doctor:?}");
-    let gc = cluster.command(&[&["gc"][..], &named].concat());
+    let gc = cluster.command(&[&["gc"][..], &quorum_options].concat());
     assert!(gc.status.success(), "{}", text(&gc.stderr));
-    let list = cluster.command(&[&["list"][..], &named].concat());
+    let list = cluster.command(&[&["list"][..], &quorum_options].concat());
     assert!(text(&list.stdout).contains("FINISHED"), "the leader is found: {}", text(&list.stderr));
 
-    let stranger = block_on(ZooKeeper::connect(Options::new(server))).expect("anybody may connect");
+    let anonymous = block_on(ZooKeeper::connect(Options::new(server))).expect("anybody may connect");
     for path in
         ["/streamkeeper", "/streamkeeper/default/leader/epoch", "/streamkeeper/default/config/shared/rules"]
     {
-        assert!(block_on(stranger.get(path)).is_err(), "{path} is not to be read");
-        assert!(block_on(stranger.set(path, "x", None)).is_err(), "{path} is not to be changed");
+        assert!(block_on(anonymous.get(path)).is_err(), "{path} is not to be read");
+        assert!(block_on(anonymous.set(path, "x", None)).is_err(), "{path} is not to be changed");
     }
     let elsewhere = tempfile::tempdir().expect("a directory");
     let doctor = streamkeeper(elsewhere.path(), &["doctor", "--zookeeper", server]).output().expect("starts");
-    let told = text(&doctor.stdout);
-    assert!(told.contains("these credentials cannot read /streamkeeper, /streamkeeper/default"), "{told}");
+    let findings = text(&doctor.stdout);
+    assert!(
+        findings.contains("these credentials cannot read /streamkeeper, /streamkeeper/default"),
+        "{findings}"
+    );
     let open = cluster.command(&[
         "config",
         "get",

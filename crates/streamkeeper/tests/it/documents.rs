@@ -1,4 +1,4 @@
-//! `streamkeeper config` says and does the same through a JobManager as in ZooKeeper itself, where no JobManager is.
+//! `streamkeeper config` behaves the same through a JobManager as with direct access to ZooKeeper.
 
 use std::process::{Command, Output, Stdio};
 
@@ -45,15 +45,15 @@ const STEPS: &[&[&str]] = &[
 ];
 
 /// Runs all steps, and returns their output and exit codes with timestamps replaced by `T`.
-fn tour(ask: impl Fn(&[&str]) -> Output) -> Vec<String> {
-    let told = |step: &&[&str]| {
+fn run_steps(run: impl Fn(&[&str]) -> Output) -> Vec<String> {
+    let run_step = |step: &&[&str]| {
         let mut arguments = [&["config"], *step].concat();
         if ["set", "delete", "rollback"].contains(&step[0]) {
             arguments.extend(["--author", "ada"]);
         }
-        let output = ask(&arguments);
-        let said = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).expect("text"));
-        let mut text = format!("{step:?}: {:?}\n{}", output.status.code(), said.concat());
+        let output = run(&arguments);
+        let streams = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).expect("text"));
+        let mut text = format!("{step:?}: {:?}\n{}", output.status.code(), streams.concat());
         while let Some(at) = (0..text.len()).find(|at| {
             text.get(*at..at + 20).is_some_and(|time| chrono::DateTime::parse_from_rfc3339(time).is_ok())
         }) {
@@ -61,7 +61,7 @@ fn tour(ask: impl Fn(&[&str]) -> Output) -> Vec<String> {
         }
         text
     };
-    STEPS.iter().map(told).collect()
+    STEPS.iter().map(run_step).collect()
 }
 
 #[test]
@@ -72,33 +72,40 @@ fn documents_are_the_same_with_and_without_a_job_manager() {
     let keeper = Keeper::start(ServerOptions::default()).expect("a keeper in memory");
     let quorum =
         format!("high-availability.zookeeper.quorum={}", keeper.client_address().expect("it listens"));
-    let in_zookeeper = tour(|arguments| {
+    let in_zookeeper = run_steps(|arguments| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_streamkeeper"));
         command.args(arguments).args(["--set", &quorum]).current_dir(directory.path()).stdin(Stdio::null());
         command.env_remove("STREAMKEEPER_CONF").output().expect("it runs")
     });
     let cluster = Standalone::start(directory.path());
     let through_a_job_manager =
-        tour(|arguments| cluster.command(&[arguments, &["-m", &cluster.rest]].concat()));
+        run_steps(|arguments| cluster.command(&[arguments, &["-m", &cluster.rest]].concat()));
     for (one, other) in in_zookeeper.iter().zip(&through_a_job_manager) {
         assert_eq!(one, other);
         assert!(!one.contains(|c: char| c.is_control() && c != '\n'), "{one}");
     }
-    let has =
-        |step: usize, wanted: &str| assert!(in_zookeeper[step].contains(wanted), "{}", in_zookeeper[step]);
-    has(1, "Some(1)\nerror: there is no shared/rules");
-    has(2, "Some(0)\nshared/rules: revision 1\n");
-    has(4, "Some(2)\nerror: cannot write shared/rules: /: `threshold` is missing");
-    has(5, "Some(1)\nerror: shared/rules was modified concurrently: it is at revision 2, not 1");
-    has(12, "{\n  \"threshold\": 5\n}\nrevision 4 by ada at T: rollback to revision 1\n");
-    has(18, "Some(2)\nerror: cannot write alerts: ");
-    has(20, "revision 5 by ada at T: no schema\nrevision 4 by ada at T: rollback to revision 1\nrevision 3");
-    has(22, "job/a b%c: revision 1 by ada at T: \\u001b]0;a\\u0007\n");
-    has(27, "Some(2)\nerror: cannot write shared/limits: it has no key `max`");
-    has(28, r#""deep":{"rate":0.5}"#);
-    has(28, r#""hosts":["a","b"]"#);
-    has(29, "Some(1)\nerror: shared/limits was modified concurrently");
-    has(31, "Some(1)\nerror: there is no shared/limits");
+    let assert_step_contains = |step: usize, expected: &str| {
+        assert!(in_zookeeper[step].contains(expected), "{}", in_zookeeper[step])
+    };
+    assert_step_contains(1, "Some(1)\nerror: there is no shared/rules");
+    assert_step_contains(2, "Some(0)\nshared/rules: revision 1\n");
+    assert_step_contains(4, "Some(2)\nerror: cannot write shared/rules: /: `threshold` is missing");
+    assert_step_contains(
+        5,
+        "Some(1)\nerror: shared/rules was modified concurrently: it is at revision 2, not 1",
+    );
+    assert_step_contains(12, "{\n  \"threshold\": 5\n}\nrevision 4 by ada at T: rollback to revision 1\n");
+    assert_step_contains(18, "Some(2)\nerror: cannot write alerts: ");
+    assert_step_contains(
+        20,
+        "revision 5 by ada at T: no schema\nrevision 4 by ada at T: rollback to revision 1\nrevision 3",
+    );
+    assert_step_contains(22, "job/a b%c: revision 1 by ada at T: \\u001b]0;a\\u0007\n");
+    assert_step_contains(27, "Some(2)\nerror: cannot write shared/limits: it has no key `max`");
+    assert_step_contains(28, r#""deep":{"rate":0.5}"#);
+    assert_step_contains(28, r#""hosts":["a","b"]"#);
+    assert_step_contains(29, "Some(1)\nerror: shared/limits was modified concurrently");
+    assert_step_contains(31, "Some(1)\nerror: there is no shared/limits");
     assert!(!in_zookeeper[32].contains("limits"), "{}", in_zookeeper[32]);
-    has(34, "Some(0)\nshared/limits: revision 6\n");
+    assert_step_contains(34, "Some(0)\nshared/limits: revision 6\n");
 }

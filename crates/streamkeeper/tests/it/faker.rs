@@ -1,4 +1,4 @@
-//! Tables of `faker`, as examples for Flink have them.
+//! `faker` tables, as they are used in examples for Flink.
 
 use crate::support::{fail, root, succeed};
 
@@ -50,7 +50,7 @@ fn values_have_the_requested_types_and_proportions() {
 }
 
 #[test]
-fn every_key_is_found() {
+fn lookup_join_matches_every_non_null_key() {
     let table =
         table("name STRING, id BIGINT", &[("name.expression", "#{Name.fullName}"), ("id.expression", "0")]);
     let keys = "(SELECT k, PROCTIME() AS p FROM (VALUES (1), (2), (2), (CAST(NULL AS INT))) AS v (k)) AS v";
@@ -61,13 +61,13 @@ fn every_key_is_found() {
 
 #[test]
 fn invalid_options_are_reported_before_the_job_runs() {
-    for (options, said) in [
+    for (options, expected) in [
         (&[("n.expression", "#{Pokemon.move}")][..], "column `n`: unknown expression #{Pokemon.move}"),
         (&[("n.expression", "many")], "produces 'many', which is not a valid INT"),
         (&[("m.expression", "1")], "fields.n.expression"),
         (&[("n.expression", "#{regexify '(1{9999}){99999}'}")], "a value can take more than"),
     ] {
         let error = fail(&(table("n INT", options) + "SELECT * FROM t;"), CSV, 2);
-        assert!(error.contains(said), "{error}");
+        assert!(error.contains(expected), "{error}");
     }
 }

@@ -1,9 +1,9 @@
-//! A program builds no more than its features ask for.
+//! Each Cargo feature builds only the crates that it needs.
 
 use std::process::Command;
 
 /// The crates of this workspace that are built with some features of the facade.
-fn built(features: &str) -> Vec<String> {
+fn crates_built_with(features: &str) -> Vec<String> {
     let output = Command::new(env!("CARGO"))
         .args(["tree", "--offline", "--locked", "-p", "streamkeeper", "-e", "normal", "--prefix", "none"])
         .args(["--no-default-features", "--features", features])
@@ -13,33 +13,33 @@ fn built(features: &str) -> Vec<String> {
         .expect("cargo runs");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let listed = String::from_utf8_lossy(&output.stdout);
-    let ours = listed.lines().filter_map(|line| line.split(' ').next()?.strip_prefix("streamkeeper-"));
-    let mut ours: Vec<String> = ours.map(str::to_owned).collect();
-    ours.sort();
-    ours.dedup();
-    ours
+    let crates = listed.lines().filter_map(|line| line.split(' ').next()?.strip_prefix("streamkeeper-"));
+    let mut crates: Vec<String> = crates.map(str::to_owned).collect();
+    crates.sort();
+    crates.dedup();
+    crates
 }
 
 #[test]
 fn streams_need_neither_sql_nor_connectors_nor_the_keeper() {
     assert_eq!(
-        built(""),
+        crates_built_with(""),
         ["arrow", "dataflow", "datastream", "derive", "files", "flink-savepoint", "net", "node", "text"]
     );
-    let cluster = built("cluster");
+    let cluster = crates_built_with("cluster");
     assert!(cluster.iter().any(|name| name == "keeper") && !cluster.iter().any(|name| name == "sql"));
 }
 
 #[test]
 fn every_build_includes_s3() {
     for feature in ["", "s3", "connectors", "sql", "cluster", "cli"] {
-        assert!(built(feature).iter().any(|name| name == "net"), "{feature}");
+        assert!(crates_built_with(feature).iter().any(|name| name == "net"), "{feature}");
     }
 }
 
 #[test]
 fn sql_does_not_build_the_keeper() {
-    let sql = built("sql");
+    let sql = crates_built_with("sql");
     assert!(
         sql.iter().any(|name| name == "zk-client") && !sql.iter().any(|name| name == "keeper"),
         "{sql:?}"

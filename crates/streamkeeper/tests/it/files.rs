@@ -1,4 +1,4 @@
-//! Files as offices keep them, what other programs write into a pipe, and results as a file.
+//! Queries on typical office files and on piped input, and results that are written to files.
 
 use std::process::Command;
 
@@ -14,7 +14,7 @@ fn query(directory: &std::path::Path, sql: &str, arguments: &[&str]) -> Command 
 }
 
 /// The query's output when `input` is piped to it.
-fn piped(sql: &str, input: &str) -> String {
+fn query_stdin(sql: &str, input: &str) -> String {
     let output = run(query(&root(), sql, &["--format", "csv"]), input);
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{stderr}");
@@ -33,21 +33,25 @@ fn queries_on_office_files_return_the_expected_rows() {
 
 #[test]
 fn piped_input_can_be_queried_as_a_table() {
-    assert_eq!(piped("SELECT SUM(n) AS n FROM '/dev/stdin'", "k,n\na,1\nb,2\n"), "n\n3\n");
-    assert_eq!(piped("SELECT k FROM '-'; SELECT n FROM '-'", "k,n\na,1\n"), "k\na\nn\n1\n", "it was short");
+    assert_eq!(query_stdin("SELECT SUM(n) AS n FROM '/dev/stdin'", "k,n\na,1\nb,2\n"), "n\n3\n");
+    assert_eq!(
+        query_stdin("SELECT k FROM '-'; SELECT n FROM '-'", "k,n\na,1\n"),
+        "k\na\nn\n1\n",
+        "it was short"
+    );
     let many: String = (0..600_000).map(|n| format!("{n},x\n")).collect();
     assert_eq!(
-        piped("SELECT COUNT(*) AS n, MAX(n) AS m FROM '-'", &format!("n,t\n{many}")),
+        query_stdin("SELECT COUNT(*) AS n, MAX(n) AS m FROM '-'", &format!("n,t\n{many}")),
         "n,m\n600000,599999\n"
     );
-    assert_eq!(piped("SELECT a FROM '-'", "[\n {\"a\": 1}\n]\n"), "a\n1\n");
+    assert_eq!(query_stdin("SELECT a FROM '-'", "[\n {\"a\": 1}\n]\n"), "a\n1\n");
 }
 
 #[test]
 fn ranking_covers_all_rows_of_file_input() {
     let ranked = "SELECT n, RANK() OVER (ORDER BY n DESC) AS r, SUM(n) OVER () AS s FROM '-' ORDER BY n";
-    assert_eq!(piped(ranked, "k,n\na,1\nb,2\n"), "n,r,s\n1,2,3\n2,1,3\n");
-    assert_eq!(piped("SELECT COUNT(*) AS n FROM '-'", "k,n\n"), "n\n0\n", "one total of no rows");
+    assert_eq!(query_stdin(ranked, "k,n\na,1\nb,2\n"), "n,r,s\n1,2,3\n2,1,3\n");
+    assert_eq!(query_stdin("SELECT COUNT(*) AS n FROM '-'", "k,n\n"), "n\n0\n", "one total of no rows");
 }
 
 #[test]
@@ -102,10 +106,10 @@ fn output_format_follows_the_file_extension() {
     assert_eq!(piped.wait_with_output().expect("an end").stdout, b"k\na\nb\n");
     let excel = run(query(directory.path(), "SELECT 1.5 AS x", &["--format", "excel-csv"]), "");
     assert_eq!(String::from_utf8_lossy(&excel.stdout), "\u{feff}x\n\"1,5\"\n");
-    let refused = fail("SELECT 1;", &["--output", "r.pdf"], 2);
-    assert!(refused.contains(".parquet or .arrow"), "{refused}");
-    let refused = fail("SELECT 1; SELECT 2;", &["--output", "r.csv"], 2);
-    assert!(refused.contains("one SELECT"), "{refused}");
+    let stderr = fail("SELECT 1;", &["--output", "r.pdf"], 2);
+    assert!(stderr.contains(".parquet or .arrow"), "{stderr}");
+    let stderr = fail("SELECT 1; SELECT 2;", &["--output", "r.csv"], 2);
+    assert!(stderr.contains("one SELECT"), "{stderr}");
     // A query that fails leaves the file as it was.
     let output = run(query(directory.path(), "SELECT CAST(k AS INT) FROM 'r.tsv'", &["-o", "r.csv"]), "");
     assert!(!output.status.success());

@@ -1,11 +1,11 @@
-//! All commands find a cluster in the same way, and jobs by the beginning of their ids.
+//! All commands discover a cluster in the same way, and select jobs by id prefix.
 
 use std::path::Path;
 
 use crate::standalone::Standalone;
 
 /// Runs a command in the cluster's directory, and returns its exit code and combined output.
-fn told(cluster: &Standalone, arguments: &[&str]) -> (Option<i32>, String) {
+fn run_command(cluster: &Standalone, arguments: &[&str]) -> (Option<i32>, String) {
     let output = cluster.command(arguments);
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     (output.status.code(), text(&output.stdout) + &text(&output.stderr))
@@ -17,7 +17,7 @@ fn configure(directory: &Path, lines: &[(&str, &str)]) {
 }
 
 /// The port of a server that never responds.
-fn silent() -> String {
+fn unresponsive_port() -> String {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = listener.local_addr().expect("bound").port().to_string();
     std::thread::spawn(move || listener.incoming().for_each(drop));
@@ -37,26 +37,26 @@ fn a_cluster_is_found_by_its_rest_api_or_its_zookeeper_for_each_command() {
         (&["zk", "ls", "/"], "streamkeeper"),
         (&["doctor"], " warnings, "),
     ];
-    let all = |how: &str| {
+    let check_all_commands = |how: &str| {
         for (command, expected) in commands {
-            let (code, text) = told(&cluster, command);
+            let (code, text) = run_command(&cluster, command);
             // `doctor` may report problems with the test machine.
             let is_done = code == Some(0) || command == ["doctor"];
             assert!(is_done && text.contains(expected), "{command:?} by {how}: {text}");
         }
     };
     configure(directory.path(), &[("rest.address", host), ("rest.port", port)]);
-    all("rest.address");
+    check_all_commands("rest.address");
     configure(directory.path(), &[("high-availability.zookeeper.quorum", &cluster.zookeeper)]);
-    all("the quorum");
-    let silent = silent();
+    check_all_commands("the quorum");
+    let silent = unresponsive_port();
     configure(directory.path(), &[("rest.address", "127.0.0.1"), ("rest.port", &silent)]);
     for (command, expected) in &commands[..4] {
-        let (code, text) = told(&cluster, &[command, &["-m", &cluster.rest][..]].concat());
+        let (code, text) = run_command(&cluster, &[command, &["-m", &cluster.rest][..]].concat());
         assert!(code == Some(0) && text.contains(expected), "{command:?} by -m: {text}");
     }
     for command in [&["gc"][..], &["config", "list"]] {
-        let (code, text) = told(&cluster, command);
+        let (code, text) = run_command(&cluster, command);
         assert!(
             code == Some(2) && text.contains("no ZooKeeper is configured") && text.contains(&silent),
             "{text}"
@@ -74,23 +74,23 @@ fn job_is_selected_by_an_id_prefix() {
     for id in ids {
         cluster.succeed_with(script, &["--detached", "--job-id", id]);
     }
-    cluster.until(|| cluster.jobs().iter().filter(|job| job["state"] == "RUNNING").count() == 2);
-    let ask = |arguments: &[&str]| {
+    cluster.wait_until(|| cluster.jobs().iter().filter(|job| job["state"] == "RUNNING").count() == 2);
+    let run_client = |arguments: &[&str]| {
         let output = cluster.client(arguments);
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         (output.status.code(), text + &String::from_utf8_lossy(&output.stderr))
     };
-    let (code, text) = ask(&["info", "AB34"]);
+    let (code, text) = run_client(&["info", "AB34"]);
     assert!(code == Some(2) && ids.iter().all(|id| text.contains(&format!("{id}  RUNNING"))), "{text}");
-    let (code, text) = ask(&["checkpoint", "b"]);
+    let (code, text) = run_client(&["checkpoint", "b"]);
     assert!(code == Some(2) && text.contains("no job id starts with b"), "{text}");
-    let (code, text) = ask(&["cancel", ids[0]]);
+    let (code, text) = run_client(&["cancel", ids[0]]);
     assert_eq!((code, text), (Some(0), format!("Cancelled job {}.\n", ids[0])));
-    cluster.until(|| cluster.jobs().iter().any(|job| job["state"] == "CANCELED"));
-    let (code, text) = ask(&["events", &ids[1][..31]]);
+    cluster.wait_until(|| cluster.jobs().iter().any(|job| job["state"] == "CANCELED"));
+    let (code, text) = run_client(&["events", &ids[1][..31]]);
     assert!(code == Some(2) && text.contains("2 job ids"), "{text}");
     for command in ["events", "logs"] {
-        let (code, text) = ask(&[command, ids[1]]);
+        let (code, text) = run_client(&[command, ids[1]]);
         assert!(code == Some(0) && text.contains("ab345678"), "{text}");
     }
 }

@@ -1,4 +1,4 @@
-//! `streamkeeper gc` beside a running job, an ended one and an unknown run.
+//! `streamkeeper gc` with the checkpoints of a running job, a finished job and an unknown run.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -8,25 +8,25 @@ use serde_json::Value;
 
 use crate::standalone::Standalone;
 
-const LIVE: &str = "
+const UNBOUNDED_JOB: &str = "
     SET 'execution.checkpointing.interval' = '50 ms';
     CREATE TEMPORARY TABLE g (a INT) WITH ('connector' = 'datagen', 'rows-per-second' = '100');
     CREATE TEMPORARY TABLE b (a INT) WITH ('connector' = 'blackhole'); INSERT INTO b SELECT a FROM g";
 
-const BOUNDED: &str = "
+const BOUNDED_JOB: &str = "
     CREATE TEMPORARY TABLE g (a INT) WITH ('connector' = 'datagen', 'number-of-rows' = '10');
     CREATE TEMPORARY TABLE b (a INT) WITH ('connector' = 'blackhole'); INSERT INTO b SELECT a FROM g";
 
-const UNKNOWN: &str = "00112233445566778899aabbccddeeff";
+const UNKNOWN_LINEAGE: &str = "00112233445566778899aabbccddeeff";
 
-fn write(directory: &Path, checkpoint: u64, name: &str) {
+fn write_checkpoint_file(directory: &Path, checkpoint: u64, name: &str) {
     let path = directory.join(format!("chk-{checkpoint}"));
     std::fs::create_dir_all(&path).expect("created");
     std::fs::write(path.join(name), "0123456789").expect("written");
 }
 
 /// Backdates a directory and its contents by `age`.
-fn make_old(path: &Path, age: Duration) {
+fn backdate(path: &Path, age: Duration) {
     let then = SystemTime::now() - age;
     for entry in std::fs::read_dir(path).expect("readable") {
         let file = std::fs::File::open(entry.expect("readable").path()).expect("readable");
@@ -57,25 +57,25 @@ fn orphans_are_deleted_but_needed_in_flight_and_unknown_checkpoints_stay() {
     let submitted = |output: String| {
         output.split("JobID ").nth(1).and_then(|rest| rest.split(':').next()).expect("an id").to_owned()
     };
-    let ended = submitted(cluster.succeed(BOUNDED));
-    let live = submitted(cluster.succeed_with(LIVE, &["--detached"]));
+    let ended = submitted(cluster.succeed(BOUNDED_JOB));
+    let live = submitted(cluster.succeed_with(UNBOUNDED_JOB, &["--detached"]));
     let checkpoints = directory.path().join("data/checkpoints");
-    let of = |lineage: &str| checkpoints.join(lineage);
+    let lineage_dir = |lineage: &str| checkpoints.join(lineage);
     let complete = |at_least: u64| {
         let output = cluster.client(&["info", &live, "--json"]);
         let shown: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
         let retained = shown["checkpoints"]["retained"].as_array().cloned().unwrap_or_default();
         retained.iter().filter_map(Value::as_u64).max().is_some_and(|latest| latest >= at_least)
     };
-    cluster.until(|| complete(3));
+    cluster.wait_until(|| complete(3));
     // Simulate leftovers of a killed process: a past checkpoint, one far ahead, and one that may be in
     // flight.
-    write(&of(&live), 1, "state-dead#1");
-    write(&of(&live), 2_000_000, "state-dead");
-    write(&of(&live), 3_000_000, "state-slow");
-    make_old(&of(&live).join("chk-2000000"), Duration::from_secs(3_700));
-    write(&of(&ended), 900, "_metadata");
-    write(&of(UNKNOWN), 4, "_metadata");
+    write_checkpoint_file(&lineage_dir(&live), 1, "state-dead#1");
+    write_checkpoint_file(&lineage_dir(&live), 2_000_000, "state-dead");
+    write_checkpoint_file(&lineage_dir(&live), 3_000_000, "state-slow");
+    backdate(&lineage_dir(&live).join("chk-2000000"), Duration::from_secs(3_700));
+    write_checkpoint_file(&lineage_dir(&ended), 900, "_metadata");
+    write_checkpoint_file(&lineage_dir(UNKNOWN_LINEAGE), 4, "_metadata");
     std::fs::write(checkpoints.join("notes"), "mine").expect("written");
 
     let found = gc(&cluster, &[]);
@@ -86,29 +86,35 @@ fn orphans_are_deleted_but_needed_in_flight_and_unknown_checkpoints_stay() {
         (&live, 2_000_000, Some("orphan")),
         (&live, 3_000_000, None),
         (&ended, 900, Some("orphan")),
-        (UNKNOWN, 4, Some("unknown")),
+        (UNKNOWN_LINEAGE, 4, Some("unknown")),
     ] {
         assert_eq!(verdict(lineage, checkpoint), expected, "{lineage} {checkpoint}: {found:?}");
     }
-    assert!(of(&live).join("chk-1/state-dead#1").exists(), "only looked at");
+    assert!(lineage_dir(&live).join("chk-1/state-dead#1").exists(), "only looked at");
 
     gc(&cluster, &["--yes"]);
-    assert!(!of(&live).join("chk-1/state-dead#1").exists() && !of(&live).join("chk-2000000").exists());
-    assert!(!of(&ended).join("chk-900").exists());
-    assert!(of(&live).join("chk-3000000/state-slow").exists(), "it may be in flight");
-    assert!(of(UNKNOWN).join("chk-4/_metadata").exists() && checkpoints.join("notes").exists());
-    gc(&cluster, &["--yes", "--lineage", UNKNOWN]);
-    assert!(!of(UNKNOWN).exists());
+    assert!(
+        !lineage_dir(&live).join("chk-1/state-dead#1").exists()
+            && !lineage_dir(&live).join("chk-2000000").exists()
+    );
+    assert!(!lineage_dir(&ended).join("chk-900").exists());
+    assert!(lineage_dir(&live).join("chk-3000000/state-slow").exists(), "it may be in flight");
+    assert!(
+        lineage_dir(UNKNOWN_LINEAGE).join("chk-4/_metadata").exists() && checkpoints.join("notes").exists()
+    );
+    gc(&cluster, &["--yes", "--lineage", UNKNOWN_LINEAGE]);
+    assert!(!lineage_dir(UNKNOWN_LINEAGE).exists());
 
     // The job recovers from the remaining files.
     drop(cluster);
     let cluster = Standalone::start(directory.path());
-    cluster
-        .until(|| cluster.jobs().iter().any(|job| job["jid"] == live.as_str() && job["state"] == "RUNNING"));
+    cluster.wait_until(|| {
+        cluster.jobs().iter().any(|job| job["jid"] == live.as_str() && job["state"] == "RUNNING")
+    });
     let latest = || {
         let output = cluster.client(&["info", &live, "--json"]);
         let shown: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
         shown["checkpoints"]["completed"].as_u64().unwrap_or_default()
     };
-    cluster.until(|| latest() > 0);
+    cluster.wait_until(|| latest() > 0);
 }

@@ -1,4 +1,5 @@
-//! Iceberg tables in a directory, and catalogs in SQL. `tests/connectors/test_iceberg.py` has other programs read and write them.
+//! Iceberg tables in a directory, and SQL catalogs. `tests/connectors/test_iceberg.py` covers
+//! interoperability with other programs.
 
 use std::path::{Path, PathBuf};
 
@@ -36,31 +37,32 @@ impl Lake {
         rows
     }
 
-    fn newest(&self, table: &str) -> PathBuf {
+    fn latest_metadata_path(&self, table: &str) -> PathBuf {
         let directory = self.path("lake/db").join(table).join("metadata");
         let version = std::fs::read_to_string(directory.join("version-hint.text")).expect("a hint");
         directory.join(format!("v{version}.metadata.json"))
     }
 
     fn metadata(&self, table: &str) -> Value {
-        serde_json::from_slice(&std::fs::read(self.newest(table)).expect("metadata")).expect("JSON")
+        serde_json::from_slice(&std::fs::read(self.latest_metadata_path(table)).expect("metadata"))
+            .expect("JSON")
     }
 
     /// Edits a table's metadata, as an external writer would.
-    fn change(&self, table: &str, change: impl FnOnce(&mut Value)) {
+    fn edit_metadata(&self, table: &str, change: impl FnOnce(&mut Value)) {
         let mut metadata = self.metadata(table);
         change(&mut metadata);
-        std::fs::write(self.newest(table), metadata.to_string()).expect("written");
+        std::fs::write(self.latest_metadata_path(table), metadata.to_string()).expect("written");
     }
 }
 
 #[test]
 fn time_travel_reads_the_snapshot_of_a_time_in_the_session_zone() {
     let lake = Lake::new("CREATE TABLE t (id INT); INSERT INTO t VALUES (1); INSERT INTO t VALUES (2)");
-    lake.change("t", |metadata| {
+    lake.edit_metadata("t", |metadata| {
         // 2026-01-01 at 10:00 and at 11:00 UTC.
-        for (at, time_ms) in [1_767_261_600_000_i64, 1_767_265_200_000].into_iter().enumerate() {
-            metadata["snapshot-log"][at]["timestamp-ms"] = time_ms.into();
+        for (index, time_ms) in [1_767_261_600_000_i64, 1_767_265_200_000].into_iter().enumerate() {
+            metadata["snapshot-log"][index]["timestamp-ms"] = time_ms.into();
         }
     });
     let past = "t FOR SYSTEM_TIME AS OF TIMESTAMP '2026-01-01 11:30:00'";
@@ -83,14 +85,14 @@ fn rows_are_appended_overwritten_and_read_from_old_snapshots() {
          INSERT INTO t (id) VALUES (3); INSERT INTO t (id, p) VALUES (4, 'a'); INSERT INTO t (id, p) VALUES (5, 'a');
          SET 'execution.runtime-mode' = 'batch'; INSERT OVERWRITE t (id, p) VALUES (6, 'a')",
     );
-    let ids = [0, 3].map(|at| lake.metadata("t")["snapshots"][at]["snapshot-id"].clone());
+    let ids = [0, 3].map(|index| lake.metadata("t")["snapshots"][index]["snapshot-id"].clone());
     let first =
         "SELECT snapshot_id, operation, summary['added-records'] FROM `t$snapshots` WHERE parent_id IS NULL";
     assert_eq!(lake.rows(first), [format!("{},append,2", ids[0])]);
     let with = |options: String| lake.rows(&format!("SELECT id FROM t /*+ OPTIONS({options}) */"));
     assert_eq!(with(format!("'snapshot-id' = '{}'", ids[1])), ["1", "2", "3", "4", "5"]);
     assert_eq!(with(format!("'start-snapshot-id' = '{}'", ids[0])), ["3", "4", "5"]);
-    lake.change("t", |metadata| {
+    lake.edit_metadata("t", |metadata| {
         let fields = &mut metadata["schemas"][0]["fields"];
         (fields[0]["name"], fields[0]["type"]) = ("wide".into(), "long".into());
         fields[1]["type"]["fields"][0]["name"] = "renamed".into();
@@ -102,7 +104,7 @@ fn rows_are_appended_overwritten_and_read_from_old_snapshots() {
     assert!(!lake.path("lake/db").exists());
 }
 
-fn checkpoints(directory: &Path) -> String {
+fn checkpoint_settings(directory: &Path) -> String {
     format!(
         "SET 'execution.checkpointing.interval' = '50 ms'; SET 'execution.checkpointing.dir' = '{}';",
         directory.display()
@@ -122,18 +124,18 @@ fn kills_around_commits_preserve_exactly_once_appends_and_upserts() {
            INSERT INTO log SELECT n, MOD(n, 2) FROM numbers;
            INSERT INTO counts SELECT MOD(n, 4), COUNT(*) FROM numbers GROUP BY MOD(n, 4) HAVING MOD(n, 4) > 0 OR COUNT(*) < 400;
          END",
-        checkpoints(&lake.path("checkpoints"))
+        checkpoint_settings(&lake.path("checkpoints"))
     ));
     let from = lake.path("checkpoints").display().to_string();
     let runs = [(Some("before-commit:1"), "2"), (Some("after-commit:1"), "3"), (None, "1")];
-    for (at, (fault, parallelism)) in runs.into_iter().enumerate() {
+    for (index, (fault, parallelism)) in runs.into_iter().enumerate() {
         let arguments = ["--quiet", "--parallelism", parallelism, "--from-checkpoint", &from];
-        let mut command = command(&arguments[..if at == 0 { 3 } else { 5 }]);
+        let mut command = command(&arguments[..if index == 0 { 3 } else { 5 }]);
         command.envs(fault.map(|fault| ("STREAMKEEPER_FAULT", fault)));
         let output = run(command, &job);
         // On a busy machine the first checkpoint may be the last one.
         assert!(fault.is_some() || output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        assert!(at > 0 || !output.status.success() || !cfg!(debug_assertions), "it was killed");
+        assert!(index > 0 || !output.status.success() || !cfg!(debug_assertions), "it was killed");
     }
     let batch = "SET 'execution.runtime-mode' = 'batch';";
     assert_eq!(lake.rows(&format!("{batch} SELECT COUNT(*), COUNT(DISTINCT n) FROM log")), ["2000,2000"]);
@@ -163,9 +165,9 @@ fn replayed_session_does_not_repeat_drops() {
 #[test]
 fn unsupported_operations_are_rejected_with_a_remedy() {
     let lake = Lake::new("CREATE TABLE t (n INT); INSERT INTO t VALUES (1)");
-    let refused = |script: &str, code, expected: &str| {
-        let told = fail(&lake.script(script), &["--quiet", "--set", "restart-strategy.type=none"], code);
-        assert!(told.contains(expected), "{script}: {told}");
+    let assert_rejected = |script: &str, code, expected: &str| {
+        let stderr = fail(&lake.script(script), &["--quiet", "--set", "restart-strategy.type=none"], code);
+        assert!(stderr.contains(expected), "{script}: {stderr}");
     };
     for (script, expected) in [
         ("CREATE CATALOG h WITH ('type' = 'hive')", "'connector' = 'filesystem'"),
@@ -185,14 +187,14 @@ fn unsupported_operations_are_rejected_with_a_remedy() {
             "cannot be combined with 'tag'",
         ),
     ] {
-        refused(script, 2, expected);
+        assert_rejected(script, 2, expected);
     }
-    refused("SELECT * FROM t /*+ OPTIONS('snapshot-id' = '5') */", 1, "there is no snapshot 5");
-    lake.change("t", |metadata| metadata["format-version"] = 3.into());
-    refused("INSERT INTO t VALUES (2)", 1, "format version 3 is read-only");
+    assert_rejected("SELECT * FROM t /*+ OPTIONS('snapshot-id' = '5') */", 1, "there is no snapshot 5");
+    lake.edit_metadata("t", |metadata| metadata["format-version"] = 3.into());
+    assert_rejected("INSERT INTO t VALUES (2)", 1, "format version 3 is read-only");
     let list = lake.metadata("t")["snapshots"][0]["manifest-list"].as_str().expect("a list").to_owned();
     std::fs::write(&list, &std::fs::read(&list).expect("a list")[..900]).expect("cut");
-    refused("SELECT * FROM t", 1, "cannot be read: it is truncated");
-    lake.change("t", |metadata| metadata["schemas"][0]["fields"][0]["type"] = "variant".into());
-    refused("SELECT * FROM t", 2, "format version 3 type variant");
+    assert_rejected("SELECT * FROM t", 1, "cannot be read: it is truncated");
+    lake.edit_metadata("t", |metadata| metadata["schemas"][0]["fields"][0]["type"] = "variant".into());
+    assert_rejected("SELECT * FROM t", 2, "format version 3 type variant");
 }

@@ -1,6 +1,6 @@
-//! Live configuration under fire: a threshold changes every 100 ms while the process is killed at random moments. Each
-//! committed row names the revision that it was computed under, has what that revision says, and revisions never go back from
-//! one checkpoint to the next; no row is lost or doubled.
+//! Live configuration under faults: a threshold changes every 100 ms while the process is killed at random
+//! moments. Each committed row names the revision that it was computed with, and has that revision's values.
+//! Revisions never decrease from one checkpoint to the next, and no row is lost or duplicated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -26,7 +26,7 @@ const FILES: u64 = 4;
 const RATE: u64 = 2_500;
 
 /// Revision and threshold of every write.
-type Written = Arc<Mutex<BTreeMap<u64, i64>>>;
+type WrittenRevisions = Arc<Mutex<BTreeMap<u64, i64>>>;
 
 fn rules() -> Scope {
     Scope::Shared("rules".into())
@@ -38,7 +38,7 @@ fn store(quorum: &str) -> ConfigStore {
 }
 
 /// Writes `threshold`, and notes its revision.
-fn write(store: &ConfigStore, threshold: i64, written: &Written) {
+fn write(store: &ConfigStore, threshold: i64, written: &WrittenRevisions) {
     let edit = Edit {
         author: "test".into(),
         time: String::new(),
@@ -92,7 +92,7 @@ fn start(sql: &str, directory: &Path, parallelism: &str) -> Child {
 }
 
 /// Rows of a table by checkpoint.
-fn committed(directory: &Path) -> BTreeMap<u64, Vec<Vec<String>>> {
+fn committed_rows(directory: &Path) -> BTreeMap<u64, Vec<Vec<String>>> {
     let mut rows: BTreeMap<u64, Vec<Vec<String>>> = BTreeMap::new();
     for path in std::fs::read_dir(directory).expect("output").map(|entry| entry.expect("readable").path()) {
         let name = path.file_name().expect("a name").to_string_lossy().into_owned();
@@ -109,11 +109,11 @@ fn committed(directory: &Path) -> BTreeMap<u64, Vec<Vec<String>>> {
 }
 
 /// Checks one table's rows, and returns the revisions that they contain.
-fn check(rows: &BTreeMap<u64, Vec<Vec<String>>>, written: &BTreeMap<u64, i64>) -> BTreeSet<u64> {
+fn check_revisions(rows: &BTreeMap<u64, Vec<Vec<String>>>, written: &BTreeMap<u64, i64>) -> BTreeSet<u64> {
     let mut seen = BTreeSet::new();
     let mut last = 0;
     for (checkpoint, rows) in rows {
-        let mut of_checkpoint = BTreeSet::new();
+        let mut revisions = BTreeSet::new();
         for row in rows {
             let number = |i: usize| row[i].parse::<i64>().unwrap_or_else(|_| panic!("column {i} of {row:?}"));
             let (revision, threshold) = (number(1).unsigned_abs(), number(2));
@@ -123,20 +123,20 @@ fn check(rows: &BTreeMap<u64, Vec<Vec<String>>>, written: &BTreeMap<u64, i64>) -
                 (number(0) % 1000 > threshold).to_string(),
                 "checkpoint {checkpoint}: {row:?}"
             );
-            of_checkpoint.insert(revision);
+            revisions.insert(revision);
         }
-        let first = *of_checkpoint.first().expect("a file has rows");
+        let first = *revisions.first().expect("a file has rows");
         assert!(first >= last, "checkpoint {checkpoint}: revision {first} after {last}");
         // The configuration changes only at barriers, and no checkpoint is aborted here, so each has one
         // revision.
-        assert_eq!(of_checkpoint.len(), 1, "checkpoint {checkpoint}: {of_checkpoint:?}");
+        assert_eq!(revisions.len(), 1, "checkpoint {checkpoint}: {revisions:?}");
         last = first;
-        seen.extend(of_checkpoint);
+        seen.extend(revisions);
     }
     seen
 }
 
-fn under_fire(rows_per_file: u64, kills: usize, mut seed: u64) {
+fn run_with_kills(rows_per_file: u64, kills: usize, mut seed: u64) {
     let keeper = Keeper::start(ServerOptions::default()).expect("a keeper in memory");
     let quorum = keeper.client_address().expect("it listens").to_string();
     let directory = tempfile::tempdir().expect("temp dir");
@@ -146,7 +146,7 @@ fn under_fire(rows_per_file: u64, kills: usize, mut seed: u64) {
         let text: String = numbers.map(|n| format!("{n}\n")).collect();
         std::fs::write(directory.path().join(format!("numbers/{file}.csv")), text).expect("written");
     }
-    let written = Written::default();
+    let written = WrittenRevisions::default();
     write(&store(&quorum), 0, &written);
     let stop = Arc::new(AtomicBool::new(false));
     let writer = {
@@ -162,20 +162,21 @@ fn under_fire(rows_per_file: u64, kills: usize, mut seed: u64) {
         })
     };
     let sql = job(directory.path(), &quorum);
-    let mut hit = 0;
+    let mut kills_done = 0;
     for round in 0.. {
         seed ^= seed << 13;
         seed ^= seed >> 7;
         seed ^= seed << 17;
         let mut child = start(&sql, directory.path(), ["2", "1", "3"][round % 3]);
-        let until = Instant::now() + Duration::from_millis(500 + seed % 900);
-        while hit < kills && Instant::now() < until && child.try_wait().expect("a child").is_none() {
+        let deadline = Instant::now() + Duration::from_millis(500 + seed % 900);
+        while kills_done < kills && Instant::now() < deadline && child.try_wait().expect("a child").is_none()
+        {
             std::thread::sleep(Duration::from_millis(5));
         }
-        if hit < kills && child.try_wait().expect("a child").is_none() {
+        if kills_done < kills && child.try_wait().expect("a child").is_none() {
             child.kill().expect("still running");
             child.wait().expect("killed");
-            hit += 1;
+            kills_done += 1;
             continue;
         }
         let output = child.wait_with_output().expect("it ends");
@@ -188,8 +189,8 @@ fn under_fire(rows_per_file: u64, kills: usize, mut seed: u64) {
     let total = FILES * rows_per_file;
     let mut seen = BTreeSet::new();
     for table in ["copied", "joined"] {
-        let rows = committed(&directory.path().join("out").join(table));
-        seen = check(&rows, &written);
+        let rows = committed_rows(&directory.path().join("out").join(table));
+        seen = check_revisions(&rows, &written);
         let mut numbers: Vec<u64> =
             rows.values().flatten().map(|row| row[0].parse().expect("a number")).collect();
         numbers.sort_unstable();
@@ -202,20 +203,24 @@ fn under_fire(rows_per_file: u64, kills: usize, mut seed: u64) {
             document.data["limits"]["threshold"].as_i64().expect("a number")
         );
     }
-    println!("{hit} kills, {} revisions written, {} of them in committed rows", written.len(), seen.len());
-    assert_eq!(hit, kills, "the job must run long enough to be killed");
+    println!(
+        "{kills_done} kills, {} revisions written, {} of them in committed rows",
+        written.len(),
+        seen.len()
+    );
+    assert_eq!(kills_done, kills, "the job must run long enough to be killed");
     assert!(seen.len() > 2 * kills, "only {} revisions came into force", seen.len());
 }
 
 #[test]
-fn a_threshold_changes_while_the_process_is_killed() {
-    under_fire(9_000, 3, 0x2545_F491_4F6C_DD1D);
+fn each_checkpoint_uses_one_revision_despite_kills() {
+    run_with_kills(9_000, 3, 0x2545_F491_4F6C_DD1D);
 }
 
 /// `cargo test -p streamkeeper --test it live_config -- --ignored --nocapture`
 #[test]
 #[ignore = "takes minutes"]
-fn a_threshold_changes_while_the_process_is_killed_for_long() {
+fn each_checkpoint_uses_one_revision_despite_many_kills() {
     let seed = std::env::var("STREAMKEEPER_SEED").ok().and_then(|seed| seed.parse().ok());
-    under_fire(40_000, 40, seed.unwrap_or(0x9E37_79B9_7F4A_7C15));
+    run_with_kills(40_000, 40, seed.unwrap_or(0x9E37_79B9_7F4A_7C15));
 }

@@ -1,4 +1,4 @@
-//! The manual: its links lead somewhere, and so do the places in it that messages name.
+//! The manual's links resolve, and the sections that messages refer to exist.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use crate::support::root;
 
 /// Recursively collects the files with this suffix.
-fn files(directory: &Path, ending: &str, found: &mut Vec<PathBuf>) {
+fn collect_files(directory: &Path, suffix: &str, found: &mut Vec<PathBuf>) {
     for entry in
         std::fs::read_dir(directory).expect("a directory").map(|entry| entry.expect("an entry").path())
     {
         if entry.is_dir() {
-            files(&entry, ending, found);
-        } else if entry.extension().is_some_and(|extension| extension == ending) {
+            collect_files(&entry, suffix, found);
+        } else if entry.extension().is_some_and(|extension| extension == suffix) {
             found.push(entry);
         }
     }
@@ -51,8 +51,8 @@ fn anchors(page: &str) -> Vec<String> {
 fn manual_links_resolve() {
     let root = root();
     let mut pages = Vec::new();
-    files(&root.join("docs"), "md", &mut pages);
-    files(&root.join("examples"), "md", &mut pages);
+    collect_files(&root.join("docs"), "md", &mut pages);
+    collect_files(&root.join("examples"), "md", &mut pages);
     pages.extend(["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md"].map(|page| root.join(page)));
     let mut broken = Vec::new();
     for page in &pages {
@@ -60,13 +60,13 @@ fn manual_links_resolve() {
         let prose = prose(&text).join("\n");
         let links = prose.split("](").skip(1).filter_map(|rest| rest.split_once(')')).map(|(link, _)| link);
         for link in links.filter(|link| !link.contains("://") && !link.contains(char::is_whitespace)) {
-            let (file, place) = link.split_once('#').unwrap_or((link, ""));
+            let (file, section) = link.split_once('#').unwrap_or((link, ""));
             let target = if file.is_empty() { page.clone() } else { page.with_file_name(file) };
-            let has_place = || {
+            let has_section = || {
                 let target = std::fs::read_to_string(&target).unwrap_or_default();
-                anchors(&target).iter().any(|anchor| anchor == place)
+                anchors(&target).iter().any(|anchor| anchor == section)
             };
-            if !target.exists() || !place.is_empty() && !has_place() {
+            if !target.exists() || !section.is_empty() && !has_section() {
                 broken.push(format!("{}: {link}", page.display()));
             }
         }
@@ -79,7 +79,7 @@ fn manual_links_resolve() {
 fn messages_refer_to_existing_manual_sections() {
     let root = root();
     let mut sources = Vec::new();
-    files(&root.join("crates"), "rs", &mut sources);
+    collect_files(&root.join("crates"), "rs", &mut sources);
     let mut named = 0;
     for source in sources.iter().filter(|source| source.components().any(|part| part.as_os_str() == "src")) {
         let text = std::fs::read_to_string(source).expect("a source");
@@ -90,12 +90,12 @@ fn messages_refer_to_existing_manual_sections() {
             }
             let manual = std::fs::read_to_string(root.join(format!("docs/{page}.md")));
             let manual = manual.unwrap_or_else(|_| panic!("{}: docs/{page}.md", source.display()));
-            let place = rest.strip_prefix(" (").or_else(|| rest.strip_prefix(", ")).unwrap_or_default();
-            let place = place.split([')', '"', '.', '\n', '`']).next().unwrap_or_default();
-            if place.starts_with(char::is_uppercase) {
+            let section = rest.strip_prefix(" (").or_else(|| rest.strip_prefix(", ")).unwrap_or_default();
+            let section = section.split([')', '"', '.', '\n', '`']).next().unwrap_or_default();
+            if section.starts_with(char::is_uppercase) {
                 named += 1;
-                let is_there = anchors(&manual).contains(&anchor(place));
-                assert!(is_there, "{}: docs/{page}.md has no heading `{place}`", source.display());
+                let exists = anchors(&manual).contains(&anchor(section));
+                assert!(exists, "{}: docs/{page}.md has no heading `{section}`", source.display());
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Materialized tables in a cluster of one process. `tests/cluster/test_materialized_tables.py` has them under faults.
+//! Materialized tables in a standalone cluster. `tests/cluster/test_materialized_tables.py` covers faults.
 
 use std::path::Path;
 
@@ -11,7 +11,7 @@ fn rows(cluster: &Standalone, query: &str) -> String {
         .into_owned()
 }
 
-fn put(directory: &Path, name: &str, rows: &str) {
+fn add_orders_file(directory: &Path, name: &str, rows: &str) {
     std::fs::write(directory.join("incomplete"), rows).unwrap();
     std::fs::rename(directory.join("incomplete"), directory.join("orders").join(name)).unwrap();
 }
@@ -29,14 +29,14 @@ fn example_produces_the_documented_numbers() {
     assert!((0..2).all(|_| cluster.client(&["run", &script]).status.success()));
     assert_eq!(cluster.jobs().len(), 1);
     let query = "SELECT airport, SUM(flights) AS n FROM delays GROUP BY airport ORDER BY n DESC";
-    cluster.until(|| rows(&cluster, query) == "airport,n\nEWR,9893\nJFK,9161\nLGA,7950\n");
+    cluster.wait_until(|| rows(&cluster, query) == "airport,n\nEWR,9893\nJFK,9161\nLGA,7950\n");
 }
 
 #[test]
 fn rows_survive_a_restart_and_a_broken_source() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::create_dir(directory.path().join("orders")).unwrap();
-    put(directory.path(), "1.csv", "de,1\nfr,2\n,5\nde,3\n");
+    add_orders_file(directory.path(), "1.csv", "de,1\nfr,2\n,5\nde,3\n");
     let cluster = Standalone::start(directory.path());
     cluster.succeed(
         "CREATE DATABASE shop;
@@ -46,7 +46,7 @@ fn rows_survive_a_restart_and_a_broken_source() {
          CREATE MATERIALIZED TABLE once AS SELECT * FROM (VALUES (1), (1), (2)) v (n)",
     );
     let (query, expected) = ("SELECT * FROM shop.sales ORDER BY total", "country,total\nfr,2\nde,4\n,5\n");
-    cluster.until(|| rows(&cluster, query) == expected);
+    cluster.wait_until(|| rows(&cluster, query) == expected);
     for (statement, reason) in [
         ("DROP TABLE shop.sales", "use DROP MATERIALIZED TABLE"),
         ("INSERT INTO shop.sales VALUES ('it', 1)", "materialized"),
@@ -56,17 +56,18 @@ fn rows_survive_a_restart_and_a_broken_source() {
         assert!(cluster.fail(statement).contains(reason), "{statement}");
     }
     drop(cluster);
-    put(directory.path(), "2.csv", "it,many\n");
+    add_orders_file(directory.path(), "2.csv", "it,many\n");
     let cluster = Standalone::start(directory.path());
-    cluster.until(|| rows(&cluster, "SELECT SUM(n) AS n FROM once") == "n\n4\n");
+    cluster.wait_until(|| rows(&cluster, "SELECT SUM(n) AS n FROM once") == "n\n4\n");
     let listed = || String::from_utf8(cluster.client(&["list"]).stdout).unwrap();
-    cluster.until(|| listed().contains("stale: its job has failed"));
-    cluster.until(|| rows(&cluster, query) == expected);
-    put(directory.path(), "2.csv", "it,9\n");
+    cluster.wait_until(|| listed().contains("stale: its job has failed"));
+    cluster.wait_until(|| rows(&cluster, query) == expected);
+    add_orders_file(directory.path(), "2.csv", "it,9\n");
     cluster.succeed("ALTER MATERIALIZED TABLE shop.sales RESUME");
-    cluster.until(|| rows(&cluster, "SELECT total FROM shop.sales WHERE country = 'it'") == "total\n9\n");
+    cluster
+        .wait_until(|| rows(&cluster, "SELECT total FROM shop.sales WHERE country = 'it'") == "total\n9\n");
     cluster.succeed("ALTER MATERIALIZED TABLE shop.sales AS SELECT COUNT(*) AS n FROM orders; DROP MATERIALIZED TABLE once");
-    cluster.until(|| rows(&cluster, "SELECT * FROM shop.sales") == "n\n5\n");
+    cluster.wait_until(|| rows(&cluster, "SELECT * FROM shop.sales") == "n\n5\n");
     assert!(!listed().contains("default_database.once   "), "{}", listed());
 }
 

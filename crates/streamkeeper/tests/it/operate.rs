@@ -1,4 +1,4 @@
-//! What operators look at: `savepoint inspect`, `logs`, `model` beside a server; and `completion`.
+//! The diagnostic commands `savepoint inspect`, `logs` and `model`, and `completion`.
 
 use serde_json::Value;
 
@@ -44,7 +44,7 @@ fn savepoint_inspect_shows_rows_and_logs_show_task_epochs() {
         Some((keyed.sum::<Option<u64>>()?, text))
     };
     let mut shown = String::new();
-    cluster.until(|| match rows() {
+    cluster.wait_until(|| match rows() {
         Some((9, text)) => {
             shown = text;
             true

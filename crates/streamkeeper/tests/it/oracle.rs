@@ -1,4 +1,4 @@
-//! Flink's own answers: each query at parallelism 1 and 2, row for row.
+//! Compares each query's rows with Flink's recorded results, at parallelism 1 and 2.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
@@ -56,62 +56,62 @@ fn flights(query: &str) {
 }
 
 #[test]
-fn nexmark_q0() {
+fn nexmark_q0_matches_flink() {
     nexmark("q0");
 }
 
 #[test]
-fn nexmark_q1() {
+fn nexmark_q1_matches_flink() {
     nexmark("q1");
 }
 
 #[test]
-fn nexmark_q2() {
+fn nexmark_q2_matches_flink() {
     nexmark("q2");
 }
 
 #[test]
-fn nexmark_q5() {
+fn nexmark_q5_matches_flink() {
     nexmark("q5");
 }
 
 #[test]
-fn nexmark_q7_as_window_join() {
+fn nexmark_q7_as_window_join_matches_flink() {
     nexmark("q7w");
 }
 
 #[test]
-fn nexmark_q8() {
+fn nexmark_q8_matches_flink() {
     nexmark("q8");
 }
 
 #[test]
-fn nexmark_q12() {
+fn nexmark_q12_matches_flink() {
     nexmark("q12");
 }
 
 #[test]
-fn nexmark_cumulate() {
+fn nexmark_cumulate_matches_flink() {
     nexmark("cumul");
 }
 
 #[test]
-fn flights_hourly() {
+fn flights_hourly_matches_flink() {
     flights("f1");
 }
 
 #[test]
-fn flights_top_carriers() {
+fn flights_top_carriers_matches_flink() {
     flights("f2");
 }
 
 #[test]
-fn flights_alerts_with_weather() {
+fn flights_alerts_with_weather_matches_flink() {
     flights("f3");
 }
 
 /// Changes per key, in order, without the print sink's subtask.
-fn changes(printed: &str) -> HashMap<String, Vec<String>> {
+fn changes_by_key(printed: &str) -> HashMap<String, Vec<String>> {
     let mut by_key: HashMap<String, Vec<String>> = HashMap::new();
     for line in printed.lines() {
         let change = line.split_once("> ").map_or(line, |(_, change)| change);
@@ -125,7 +125,7 @@ fn changes(printed: &str) -> HashMap<String, Vec<String>> {
 /// What is left when all changes are applied, as CSV.
 fn final_state(printed: &str) -> Vec<String> {
     let mut rows: BTreeMap<String, i64> = BTreeMap::new();
-    for change in changes(printed).into_values().flatten() {
+    for change in changes_by_key(printed).into_values().flatten() {
         let (kind, fields) = change.split_once('[').expect("a change");
         let row = fields.trim_end_matches(']').replace(", ", ",");
         *rows.entry(row).or_default() += if kind.starts_with('+') { 1 } else { -1 };
@@ -150,7 +150,7 @@ fn check_changelog(query: &str, exact: bool) {
         assert_rows(&format!("{query} at {parallelism}"), &final_state(&printed), &unquoted);
         if exact {
             let flink = lines(&answers.join(format!("{query}.changelog.gz"))).join("\n");
-            let (ours, flink) = (changes(&printed), changes(&flink));
+            let (ours, flink) = (changes_by_key(&printed), changes_by_key(&flink));
             assert_eq!(ours.len(), flink.len(), "{query}: number of keys");
             for (key, changes) in flink {
                 assert_eq!(ours.get(&key), Some(&changes), "{query}: changes of {key}");
@@ -160,16 +160,16 @@ fn check_changelog(query: &str, exact: bool) {
 }
 
 #[test]
-fn nexmark_q3_changelog() {
+fn nexmark_q3_changelog_matches_flink() {
     check_changelog("q3", false);
 }
 
 #[test]
-fn nexmark_count_per_bidder_changelog() {
+fn nexmark_count_per_bidder_changelog_matches_flink() {
     check_changelog("agg", true);
 }
 
 #[test]
-fn nexmark_word_count_changelog() {
+fn nexmark_word_count_changelog_matches_flink() {
     check_changelog("wordcount", false);
 }

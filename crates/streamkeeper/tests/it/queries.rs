@@ -1,8 +1,8 @@
-//! Short queries against Flink's own answers: `tests/data/queries/*.case`.
+//! Compares the results of short queries with Flink's: `tests/data/queries/*.case`.
 //!
-//! What differs from Flink is listed in `differences.txt`, with the reason and with our answer: the list may only hold what differs, and
-//! all of it. `UPDATE_EXPECT=1` renews our answers; reasons are written by hand. With `=> in the end` in place of `=>` only the rows that are
-//! there at last must be Flink's: which of them change on the way depends on how many rows come together.
+//! `differences.txt` must list exactly the queries whose results differ, each with the reason and our result.
+//! `UPDATE_EXPECT=1` regenerates our results, but not the reasons. With `=> in the end` in place of `=>`,
+//! only the final rows must match, because the intermediate updates depend on batch sizes.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -65,14 +65,14 @@ fn final_text(changes: &[String]) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// Whether two results agree. With two inputs or several tasks (`open`), row order and intermediate updates
-/// are nondeterministic, so equal final rows suffice.
-fn agree(ours: &[String], flink: &[String], open: bool) -> bool {
-    ours == flink || (open && final_rows(ours) == final_rows(flink))
+/// Whether two results agree. With two inputs or several tasks, row order and intermediate updates are
+/// nondeterministic, so equal final rows suffice.
+fn results_agree(ours: &[String], flink: &[String], is_nondeterministic: bool) -> bool {
+    ours == flink || (is_nondeterministic && final_rows(ours) == final_rows(flink))
 }
 
 /// Escapes control characters as the case files do.
-fn visible(text: &[u8]) -> String {
+fn escape_control_chars(text: &[u8]) -> String {
     let mut out = String::new();
     for c in String::from_utf8_lossy(text).chars() {
         match c {
@@ -92,14 +92,14 @@ fn execute(sql: &str, parallelism: usize) -> Output {
 
 /// Runs all queries in one process and returns their changes. Each uses its own database, whose name is
 /// printed before its rows.
-fn answers(queries: &[(&str, &str)], parallelism: usize) -> BTreeMap<String, Vec<String>> {
+fn run_queries(queries: &[(&str, &str)], parallelism: usize) -> BTreeMap<String, Vec<String>> {
     let mut script = String::new();
     for (name, sql) in queries {
         write!(script, "RESET;\nCREATE DATABASE {name};\nUSE {name};\nSHOW CURRENT DATABASE;\n{sql}\n")
             .expect("a string");
     }
     let output = execute(&script, parallelism);
-    let printed = visible(&output.stdout);
+    let printed = escape_control_chars(&output.stdout);
     let mut answers = BTreeMap::new();
     let mut rest = printed.as_str();
     for (i, (name, _)) in queries.iter().enumerate() {
@@ -119,9 +119,9 @@ fn answers(queries: &[(&str, &str)], parallelism: usize) -> BTreeMap<String, Vec
 }
 
 /// The first line of the error, if the query fails.
-fn refusal(sql: &str) -> Option<String> {
+fn first_error_line(sql: &str) -> Option<String> {
     let output = execute(sql, 1);
-    let stderr = visible(&output.stderr);
+    let stderr = escape_control_chars(&output.stderr);
     let error = stderr.lines().find(|line| line.starts_with("error"));
     (!output.status.success()).then(|| error.unwrap_or("error: without a word").to_owned())
 }
@@ -145,16 +145,19 @@ fn event_time_results_over_updates_do_not_depend_on_input_speed() {
         let paced = |sql: &str| sql.replace(file, &format!("{file},'source.max-rows-per-second'='{rate}'"));
         let slow: Vec<(&str, String)> = known.iter().map(|(name, sql, _)| (*name, paced(sql))).collect();
         let slow: Vec<(&str, &str)> = slow.iter().map(|(name, sql)| (*name, sql.as_str())).collect();
-        let ours = answers(&slow, parallelism);
+        let ours = run_queries(&slow, parallelism);
         for (name, _, flink) in &known {
             let ours = &ours[*name];
-            assert!(agree(ours, flink, true), "{name} at {rate} rows/s, with {parallelism} tasks: {ours:#?}");
+            assert!(
+                results_agree(ours, flink, true),
+                "{name} at {rate} rows/s, with {parallelism} tasks: {ours:#?}"
+            );
         }
     }
 }
 
 /// Keywords that give a query two inputs. Subqueries become joins.
-const TWO_INPUTS: [&str; 11] = [
+const TWO_INPUT_KEYWORDS: [&str; 11] = [
     " JOIN ",
     " UNION ",
     " INTERSECT ",
@@ -169,10 +172,11 @@ const TWO_INPUTS: [&str; 11] = [
 ];
 
 /// Functions that depend on row order, which matches the file only at parallelism 1.
-const IN_ORDER: [&str; 5] = ["LISTAGG", "ARRAY_AGG", "ARRAYAGG", "FIRST_VALUE", "LAST_VALUE"];
+const ORDER_SENSITIVE_FUNCTIONS: [&str; 5] =
+    ["LISTAGG", "ARRAY_AGG", "ARRAYAGG", "FIRST_VALUE", "LAST_VALUE"];
 
 #[test]
-fn short_queries() {
+fn short_queries_match_flink_except_for_listed_differences() {
     let mut known = Vec::new();
     for file in std::fs::read_dir(data("queries")).expect("there are queries") {
         let path = file.expect("readable").path();
@@ -205,29 +209,33 @@ fn short_queries() {
 
     let runs: Vec<(&str, &str)> =
         known.iter().filter(|(name, ..)| !fails(name)).map(|(name, sql, ..)| (*name, *sql)).collect();
-    let ours = [answers(&runs, 1), answers(&runs, 2)];
+    let ours = [run_queries(&runs, 1), run_queries(&runs, 2)];
     let mut differences = head.to_owned();
-    let mut wrong = String::new();
-    for (name, sql, flink, in_the_end) in &known {
+    let mut mismatches = String::new();
+    for (name, sql, flink, final_rows_only) in &known {
         let answer = if fails(name) {
-            refusal(sql)
+            first_error_line(sql)
         } else {
-            let open = *in_the_end || TWO_INPUTS.iter().any(|word| sql.contains(word));
+            let is_nondeterministic =
+                *final_rows_only || TWO_INPUT_KEYWORDS.iter().any(|word| sql.contains(word));
             let (one, two) = (&ours[0][*name], &ours[1][*name]);
-            if !IN_ORDER.iter().any(|word| sql.contains(word)) && !agree(two, one, true) {
-                writeln!(wrong, "{name}: with two tasks {two:#?}\nwith one {one:#?}").expect("a string");
+            if !ORDER_SENSITIVE_FUNCTIONS.iter().any(|word| sql.contains(word))
+                && !results_agree(two, one, true)
+            {
+                writeln!(mismatches, "{name}: with two tasks {two:#?}\nwith one {one:#?}").expect("a string");
             }
-            (!agree(one, flink, open)).then(|| if open { final_text(one) } else { one.join("\n") })
+            (!results_agree(one, flink, is_nondeterministic))
+                .then(|| if is_nondeterministic { final_text(one) } else { one.join("\n") })
         };
         match (answer, listed.get(name)) {
             (None, None) => {}
             (None, Some(_)) => {
-                writeln!(wrong, "{name}: agrees with Flink now; take it off the list").expect("a string")
+                writeln!(mismatches, "{name}: agrees with Flink now; take it off the list").expect("a string")
             }
             (Some(answer), known) => {
                 let (reason, expected) = known.copied().unwrap_or(("why?", ""));
                 if answer != expected {
-                    writeln!(wrong, "{name}: {answer}\nFlink: {}", flink.join("\n")).expect("a string");
+                    writeln!(mismatches, "{name}: {answer}\nFlink: {}", flink.join("\n")).expect("a string");
                 }
                 write!(differences, "== {name}\n{reason}\n{answer}\n\n").expect("a string");
             }
@@ -236,6 +244,6 @@ fn short_queries() {
     if std::env::var_os("UPDATE_EXPECT").is_some() {
         std::fs::write(&path, differences).expect("writable");
     } else {
-        assert!(wrong.is_empty(), "{wrong}");
+        assert!(mismatches.is_empty(), "{mismatches}");
     }
 }

@@ -1,5 +1,5 @@
-//! `kill -9` in the middle of a run, then `--from-checkpoint`: the committed rows are those of an undisturbed run, and so are those that are
-//! late.
+//! After `kill -9` and a restart with `--from-checkpoint`, the committed rows and the late rows are the same
+//! as in a fault-free run.
 
 use std::path::Path;
 use std::process::{Child, Command};
@@ -64,13 +64,13 @@ fn has_checkpoint(checkpoints: &Path) -> bool {
     lineages.flatten().any(|lineage| lineage.path().join("_latest").exists())
 }
 
-fn undisturbed() -> [Vec<String>; 2] {
+fn fault_free_output() -> [Vec<String>; 2] {
     let directory = tempfile::tempdir().expect("temp dir");
     succeed(&job(directory.path(), None), &["--quiet"]);
     ["hourly", "copy"].map(|table| rows(&directory.path().join("out").join(table)))
 }
 
-fn check(directory: &Path, expected: &[Vec<String>; 2], what: &str) {
+fn assert_output(directory: &Path, expected: &[Vec<String>; 2], what: &str) {
     for (table, expected) in ["hourly", "copy"].into_iter().zip(expected) {
         assert_rows(&format!("{what}, {table}"), &rows(&directory.join("out").join(table)), expected);
     }
@@ -83,8 +83,8 @@ fn finish(sql: &str, directory: &Path) {
 }
 
 #[test]
-fn killed_at_random_moments() {
-    let expected = undisturbed();
+fn output_is_exactly_once_after_kills_at_random_moments() {
+    let expected = fault_free_output();
     assert_eq!(expected[1].len(), 27_004);
     let directory = tempfile::tempdir().expect("temp dir");
     let sql = job(directory.path(), Some(RATE));
@@ -95,8 +95,8 @@ fn killed_at_random_moments() {
         seed ^= seed >> 7;
         seed ^= seed << 17;
         let mut child = start(&sql, directory.path(), ["1", "2", "3"][round % 3], None);
-        let until = Instant::now() + Duration::from_millis(300 + seed % 500);
-        while Instant::now() < until && child.try_wait().expect("a child").is_none() {
+        let deadline = Instant::now() + Duration::from_millis(300 + seed % 500);
+        while Instant::now() < deadline && child.try_wait().expect("a child").is_none() {
             std::thread::sleep(Duration::from_millis(5));
         }
         if child.try_wait().expect("a child").is_some() || kills == 6 {
@@ -110,14 +110,14 @@ fn killed_at_random_moments() {
     }
     assert!(kills >= 3, "only {kills} kills hit a running job");
     finish(&sql, directory.path());
-    check(directory.path(), &expected, "after kills");
+    assert_output(directory.path(), &expected, "after kills");
 }
 
 /// Fault points exist in debug builds, which is what `cargo test` runs.
 #[cfg(debug_assertions)]
 #[test]
-fn killed_in_every_phase_of_a_checkpoint() {
-    let expected = undisturbed();
+fn output_is_exactly_once_after_a_kill_in_each_checkpoint_phase() {
+    let expected = fault_free_output();
     let points =
         ["aligning", "state-written", "manifest-written", "pointer-written", "before-commit", "after-commit"];
     for (point, nth) in streamkeeper_test_rounds::pairs(&points, &[3, 1]) {
@@ -128,7 +128,7 @@ fn killed_in_every_phase_of_a_checkpoint() {
             .expect("it ends");
         assert!(!output.status.success(), "the process should have died at {point}");
         finish(&sql, directory.path());
-        check(directory.path(), &expected, &format!("died at {point}, {nth}"));
+        assert_output(directory.path(), &expected, &format!("died at {point}, {nth}"));
     }
 }
 

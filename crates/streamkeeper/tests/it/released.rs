@@ -1,4 +1,5 @@
-//! What worked with a released version is accepted by this one: the lists in `tests/released`. They are never changed, only added to.
+//! This version accepts everything that earlier releases accepted, according to the append-only lists in
+//! `tests/released`.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -14,7 +15,7 @@ use streamkeeper_sql::session::Session;
 use crate::standalone::Standalone;
 
 /// The lines of the named list, from every release.
-fn listed(name: &str) -> Vec<String> {
+fn released_lines(name: &str) -> Vec<String> {
     let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
     let directories = std::fs::read_dir(releases).expect("releases").map(|entry| entry.expect("readable"));
     let lists = directories.map(|entry| entry.path().join(name)).filter(|path| path.is_file());
@@ -30,11 +31,11 @@ fn listed(name: &str) -> Vec<String> {
 
 #[test]
 fn released_configuration_keys_and_values_are_accepted() {
-    for line in listed("keys.txt") {
+    for line in released_lines("keys.txt") {
         let (key, value) = line.split_once(" = ").unwrap_or((&line, ""));
         let mut config = config::new().and_keys(streamkeeper_cluster::config::KEYS);
-        let answer = config.set(key, value).unwrap_or_else(|error| panic!("{error}"));
-        assert!(answer.is_none_or(|warning| !warning.contains("is not known")), "{line}");
+        let response = config.set(key, value).unwrap_or_else(|error| panic!("{error}"));
+        assert!(response.is_none_or(|warning| !warning.contains("is not known")), "{line}");
     }
 }
 
@@ -44,13 +45,13 @@ fn expressions_and_statements_are_planned() {
         let statement = parse_statement(&format!("SELECT {}", expressions.join(", ")))?;
         Session::new(config::new()).execute(&statement.node).map(drop)
     };
-    let mut refused = Vec::new();
-    for some in listed("expressions.txt").chunks(50).filter(|some| plan(some).is_err()) {
-        let errors = some.chunks(1).filter_map(|one| Some(format!("{}: {}", one[0], plan(one).err()?)));
-        refused.extend(errors);
+    let mut rejected = Vec::new();
+    for chunk in released_lines("expressions.txt").chunks(50).filter(|chunk| plan(chunk).is_err()) {
+        let errors = chunk.chunks(1).filter_map(|one| Some(format!("{}: {}", one[0], plan(one).err()?)));
+        rejected.extend(errors);
     }
-    assert!(refused.is_empty(), "{}", refused.join("\n"));
-    let text = listed("program.sql").join("\n");
+    assert!(rejected.is_empty(), "{}", rejected.join("\n"));
+    let text = released_lines("program.sql").join("\n");
     let mut session = Session::new(config::new());
     for statement in parse_script(&text).unwrap_or_else(|error| panic!("{}", error.render(&text, None))) {
         if let Err(error) = session.execute(&statement.node) {
@@ -71,10 +72,10 @@ fn options(command: &[&str]) -> BTreeSet<String> {
 
 #[test]
 fn released_command_options_still_exist() {
-    for line in listed("options.txt") {
-        let (command, taken) = line.split_once(':').expect("a command and its options");
+    for line in released_lines("options.txt") {
+        let (command, released) = line.split_once(':').expect("a command and its options");
         let known = options(&command.split_whitespace().collect::<Vec<_>>());
-        for option in taken.split_whitespace() {
+        for option in released.split_whitespace() {
             assert!(known.contains(option), "`streamkeeper {command}` takes no {option}");
         }
     }
@@ -85,7 +86,7 @@ fn released_rest_routes_still_exist() {
     let directory = tempfile::tempdir().expect("temp dir");
     let cluster = Standalone::start(directory.path());
     let client = Client::new(ClientSettings::new(Duration::from_secs(60), trusting(None)), 64 << 20);
-    for line in listed("routes.txt") {
+    for line in released_lines("routes.txt") {
         let (method, path) = line.split_once(' ').expect("a method and a path");
         // These resources do not exist, but that response differs from the one for an unknown route.
         let path =
@@ -100,9 +101,10 @@ fn released_rest_routes_still_exist() {
             "GET" | "DELETE" => request.body(Body::empty()),
             _ => request.header("content-type", "application/json").body(Body::from("{}")),
         };
-        let answer = client.ask(request.expect("valid")).unwrap_or_else(|error| panic!("{line}: {error}"));
-        let text = answer.text();
-        let missing = answer.status == 405 || text.contains(&format!("Unable to load requested file {path}"));
-        assert!(!missing, "{line}: {} {text}", answer.status);
+        let response = client.ask(request.expect("valid")).unwrap_or_else(|error| panic!("{line}: {error}"));
+        let text = response.text();
+        let missing =
+            response.status == 405 || text.contains(&format!("Unable to load requested file {path}"));
+        assert!(!missing, "{line}: {} {text}", response.status);
     }
 }

@@ -1,4 +1,4 @@
-//! `streamkeeper sql -m`: SELECTs on a cluster, whose rows come here.
+//! `streamkeeper sql -m`: SELECTs that run on a cluster and return their rows to the client.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -32,11 +32,11 @@ fn remote_select_returns_each_row_once_or_reports_an_error() {
         cluster.jobs().iter().map(|job| (job["name"].clone(), job["state"].clone())).collect();
     assert!(states.contains(&("query: SELECT n, 'a' FROM numbers".into(), "FINISHED".into())), "{states:?}");
     let another = "CREATE TABLE IF NOT EXISTS numbers (m INT) WITH ('connector' = 'blackhole')";
-    for (script, is_told) in [(another, true), (NUMBERS, false)] {
+    for (script, expects_warning) in [(another, true), (NUMBERS, false)] {
         let (code, _, error) = sql(&cluster, script);
         assert_eq!(
             (code, error.contains("a different definition, which is left unchanged")),
-            (Some(0), is_told),
+            (Some(0), expects_warning),
             "{error}"
         );
     }
@@ -62,5 +62,5 @@ fn unbounded_query_ends_with_its_client() {
     assert!(interrupted.is_ok_and(|status| status.success()));
     rows.for_each(drop);
     assert_eq!(client.wait().expect("it ends").code(), Some(1));
-    cluster.until(|| cluster.jobs()[0]["state"] == "CANCELED");
+    cluster.wait_until(|| cluster.jobs()[0]["state"] == "CANCELED");
 }

@@ -1,4 +1,4 @@
-//! What a SELECT shows: final rows in their order, in the form that was asked for.
+//! The output of a SELECT: its final rows, in order and in the requested format.
 
 use std::fs::{read_to_string, write};
 
@@ -58,8 +58,8 @@ fn limit_ends_a_query_over_unbounded_input() {
         succeed(&format!("{table}; SELECT 1 AS a FROM g LIMIT 2;"), &["--format", "csv"]),
         "a\n1\n1\n"
     );
-    let refused = fail(&format!("{table}; SELECT a FROM g ORDER BY a;"), &["--quiet"], 2);
-    assert!(refused.contains("is unbounded"), "{refused}");
+    let stderr = fail(&format!("{table}; SELECT a FROM g ORDER BY a;"), &["--quiet"], 2);
+    assert!(stderr.contains("is unbounded"), "{stderr}");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! `streamkeeper sql` as somebody types at it.
+//! The interactive shell of `streamkeeper sql`, driven through a pseudo terminal.
 
 use std::process::{Command, Stdio};
 
@@ -18,21 +18,21 @@ fn home() -> tempfile::TempDir {
 fn statements_are_typed_completed_and_remembered() {
     let home = home();
     let mut terminal = Terminal::open(home.path(), &["sql"]);
-    terminal.until("a first line", |text| text.contains("HELP;") && text.ends_with("SQL>"));
+    terminal.wait_until("a first line", |text| text.contains("HELP;") && text.ends_with("SQL>"));
     terminal.enter(TABLES);
 
-    // A statement can span lines, and a quoted `;` does not end it.
+    // A statement can span lines, and a quoted `;` is not a terminator.
     terminal.press("SELECT ';' AS semicolon,\r");
-    terminal.until("a prompt for more", |text| text.ends_with("\n  ->"));
+    terminal.wait_until("a prompt for more", |text| text.ends_with("\n  ->"));
     let shown = {
         terminal.press("  42 AS answer;\r");
-        terminal.until("the result", |text| text.ends_with("\nSQL>"))
+        terminal.wait_until("the result", |text| text.ends_with("\nSQL>"))
     };
     assert!(shown.contains("semicolon") && shown.contains("42"), "{shown}");
 
     // Complete a keyword in the typed case, a column before its table is named, and a table.
     terminal.press("sel\t MAX(d.dep\t) AS worst FROM depar\t d;\r");
-    let shown = terminal.until("the result", |text| text.contains("worst") && text.ends_with("\nSQL>"));
+    let shown = terminal.wait_until("the result", |text| text.contains("worst") && text.ends_with("\nSQL>"));
     assert!(shown.contains("select MAX(d.dep_delay) AS worst FROM departures d;"), "{shown}");
 
     // An error shows its source location, and the shell continues.
@@ -44,45 +44,45 @@ fn statements_are_typed_completed_and_remembered() {
 
     // Ctrl-C discards the partial statement.
     terminal.press("SELECT 'never\r");
-    terminal.until("a prompt for more", |text| text.ends_with("\n  ->"));
+    terminal.wait_until("a prompt for more", |text| text.ends_with("\n  ->"));
     terminal.press("\x03");
     terminal.enter("SHOW TABLES;");
     terminal.press("\x04");
-    assert!(terminal.ended());
+    assert!(terminal.wait_for_exit());
 
     // The history persists across shells.
     let mut terminal = Terminal::open(home.path(), &["sql"]);
-    terminal.until("a prompt", |text| text.ends_with("SQL>"));
+    terminal.wait_until("a prompt", |text| text.ends_with("SQL>"));
     terminal.press("\x1b[A");
-    terminal.until("the last statement", |text| text.ends_with("SQL> SHOW TABLES;"));
+    terminal.wait_until("the last statement", |text| text.ends_with("SQL> SHOW TABLES;"));
     terminal.press("\x15quit\r");
-    assert!(terminal.ended());
+    assert!(terminal.wait_for_exit());
 }
 
-const ENDLESS: &str = "CREATE TABLE clicks (page INT) WITH ('connector' = 'datagen', 'rows-per-second' = '1000', \
+const UNBOUNDED_TABLE: &str = "CREATE TABLE clicks (page INT) WITH ('connector' = 'datagen', 'rows-per-second' = '1000', \
     'fields.page.min' = '1', 'fields.page.max' = '3');";
 
 #[test]
 fn live_table_updates_in_place_until_the_query_is_cancelled() {
     let home = home();
     let mut terminal = Terminal::open(home.path(), &["sql"]);
-    terminal.enter(ENDLESS);
+    terminal.enter(UNBOUNDED_TABLE);
     terminal.press("SELECT page, COUNT(*) AS visits FROM clicks GROUP BY page;\r");
     let running = |text: &str| text.contains("3 rows after") && text.contains("Ctrl-C ends the query");
-    let first = terminal.until("the table", running);
-    let second = terminal.until("a change", |text| running(text) && text != first);
+    let first = terminal.wait_until("the table", running);
+    let second = terminal.wait_until("a change", |text| running(text) && text != first);
     assert_eq!(second.matches("| visits |").count() + second.matches(" visits |").count() / 2, 1, "{second}");
     terminal.press("\x03");
-    let shown = terminal.until("the prompt", |text| text.ends_with("\nSQL>"));
+    let shown = terminal.wait_until("the prompt", |text| text.ends_with("\nSQL>"));
     assert!(shown.contains("3 rows in set") && shown.contains("The query was stopped"), "{shown}");
     assert!(!shown.contains("Ctrl-C ends") && shown.matches(" visits |").count() == 1, "{shown}");
 
     // Changelog mode shows each change instead.
     terminal.enter("SET 'sql-client.execution.result-mode' = 'changelog';");
     terminal.press("SELECT page, COUNT(*) AS visits FROM clicks GROUP BY page;\r");
-    terminal.until("changes", |text| text.contains("| +U |") && text.contains("| -U |"));
+    terminal.wait_until("changes", |text| text.contains("| +U |") && text.contains("| -U |"));
     terminal.press("\x03");
-    let shown = terminal.until("the prompt", |text| text.ends_with("\nSQL>"));
+    let shown = terminal.wait_until("the prompt", |text| text.ends_with("\nSQL>"));
     assert!(shown.contains("Received a total of"), "{shown}");
     let shown = terminal.enter("SELECT 6 * 7 AS answer;");
     assert!(shown.contains("answer") && shown.contains("42"), "{shown}");
@@ -125,13 +125,13 @@ fn a_pipe_is_read_as_a_script() {
 fn asynchronous_jobs_run_in_the_background() {
     let home = home();
     let mut terminal = Terminal::open(home.path(), &["sql"]);
-    terminal.enter(ENDLESS);
+    terminal.enter(UNBOUNDED_TABLE);
     terminal.enter("CREATE TABLE nowhere (page INT) WITH ('connector' = 'blackhole');");
     // Ctrl-C cancels a foreground job.
     terminal.press("INSERT INTO nowhere SELECT page FROM clicks;\r");
-    terminal.until("the job", |text| text.contains("RUNNING"));
+    terminal.wait_until("the job", |text| text.contains("RUNNING"));
     terminal.press("\x03");
-    terminal.until("the prompt", |text| text.contains("was cancelled") && text.ends_with("\nSQL>"));
+    terminal.wait_until("the prompt", |text| text.contains("was cancelled") && text.ends_with("\nSQL>"));
 
     terminal.enter("SET 'table.dml-sync' = 'false';");
     let shown = terminal.enter("INSERT INTO nowhere SELECT page FROM clicks;");
@@ -143,12 +143,12 @@ fn asynchronous_jobs_run_in_the_background() {
     assert!(shown.contains("a job is running in this shell"), "{shown}");
     terminal.enter(&format!("STOP JOB '{}';", &id[..8]));
     // Job outcomes are reported before the next prompt.
-    let told = (0..600).any(|_| {
+    let is_reported = (0..600).any(|_| {
         std::thread::sleep(std::time::Duration::from_millis(100));
         terminal.enter("SHOW VIEWS;");
         terminal.text().matches("was cancelled").count() == 2
     });
-    assert!(told, "{}", terminal.text());
+    assert!(is_reported, "{}", terminal.text());
 }
 
 #[test]
@@ -160,7 +160,7 @@ fn a_lost_cluster_leaves_the_shell_alive() {
     terminal.enter("CREATE TABLE late (carrier STRING) WITH ('connector' = 'filesystem', 'path' = 'late', 'format' = 'csv');");
     let shown = terminal.enter("INSERT INTO late SELECT carrier FROM departures WHERE dep_delay > 5;");
     assert!(shown.contains("Job has been submitted with JobID"), "{shown}");
-    cluster.until(|| cluster.jobs().iter().any(|job| job["state"] == "FINISHED"));
+    cluster.wait_until(|| cluster.jobs().iter().any(|job| job["state"] == "FINISHED"));
     let shown = terminal.enter("SHOW JOBS;");
     assert!(shown.contains("insert-into") && shown.contains("FINISHED"), "{shown}");
     let shown = terminal.enter("SELECT carrier FROM late;");
@@ -170,9 +170,9 @@ fn a_lost_cluster_leaves_the_shell_alive() {
 
     drop(cluster);
     terminal.press("SHOW TABLES;\r");
-    terminal.until("what is waited for", |text| text.contains("Waiting for a leading JobManager"));
+    terminal.wait_until("what is waited for", |text| text.contains("Waiting for a leading JobManager"));
     terminal.press("\x03");
-    let shown = terminal.until("the prompt", |text| text.ends_with("\nSQL>"));
+    let shown = terminal.wait_until("the prompt", |text| text.ends_with("\nSQL>"));
     assert!(shown.contains("does not respond"), "{shown}");
     let shown = terminal.enter("SET;");
     assert!(shown.contains("Empty set"), "{shown}");

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 /// The timeout for an expected condition.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running `streamkeeper standalone`, killed when this is dropped.
 pub(crate) struct Standalone {
@@ -36,8 +36,8 @@ impl Standalone {
     pub(crate) fn start_with(directory: &Path, keys: &[&str]) -> Self {
         let mut command = streamkeeper(directory);
         command.args(["standalone", "--data-dir", "data", "--zookeeper-port", "0"]);
-        let own = ["rest.port=0", "jobmanager.rpc.port=0", "taskmanager.numberOfTaskSlots=4"];
-        for key in own.iter().chain(keys) {
+        let defaults = ["rest.port=0", "jobmanager.rpc.port=0", "taskmanager.numberOfTaskSlots=4"];
+        for key in defaults.iter().chain(keys) {
             command.args(["--set", key]);
         }
         let mut process =
@@ -47,14 +47,14 @@ impl Standalone {
         stdout.read_line(&mut line).expect("it says where it is");
         // Discard the jobs' output, which is also in the log.
         std::thread::spawn(move || std::io::copy(&mut stdout, &mut std::io::sink()));
-        let behind = |mark: &str| {
+        let value_after = |mark: &str| {
             let rest = line.split(mark).nth(1).unwrap_or_else(|| panic!("{mark} is in {line:?}"));
             rest.split([';', '\n']).next().unwrap_or_default().to_owned()
         };
-        let (rest, zookeeper) = (behind("http://"), behind("ZooKeeper on "));
+        let (rest, zookeeper) = (value_after("http://"), value_after("ZooKeeper on "));
         let cluster = Self { process, directory: directory.to_path_buf(), rest, zookeeper };
         // Wait for a leader.
-        cluster.until(|| cluster.client(&["list"]).status.success());
+        cluster.wait_until(|| cluster.client(&["list"]).status.success());
         cluster
     }
 
@@ -104,9 +104,9 @@ impl Standalone {
     }
 
     /// Waits until a condition holds.
-    pub(crate) fn until(&self, mut is_so: impl FnMut() -> bool) {
-        let end = Instant::now() + PATIENCE;
-        while !is_so() {
+    pub(crate) fn wait_until(&self, mut condition: impl FnMut() -> bool) {
+        let end = Instant::now() + WAIT_TIMEOUT;
+        while !condition() {
             assert!(Instant::now() < end, "it never became so");
             std::thread::sleep(Duration::from_millis(20));
         }

@@ -1,4 +1,4 @@
-//! What a released version has stored opens, whole, wherever it is put: `tests/released/*/stored.tar.gz`.
+//! Data that earlier releases stored can be restored in any directory: `tests/released/*/stored.tar.gz`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ fn releases() -> Vec<PathBuf> {
 }
 
 /// The last row of each group, by its key, as a changelog on a `print` sink leaves them.
-fn last(printed: &str) -> Vec<String> {
+fn final_group_rows(printed: &str) -> Vec<String> {
     let mut groups = BTreeMap::new();
     for line in printed.lines().filter_map(|line| line.strip_prefix("groups> ")) {
         let (kind, row) = line.split_at(2);
@@ -50,7 +50,7 @@ fn job_reports_its_missing_checkpoint() {
     std::fs::rename(&checkpoints, directory.path().join("elsewhere")).expect("they are there");
     let cluster = Standalone::start(directory.path());
     let list = || String::from_utf8_lossy(&cluster.client(&["list"]).stdout).into_owned();
-    cluster.until(|| list().contains("problem: the job must resume from checkpoint"));
+    cluster.wait_until(|| list().contains("problem: the job must resume from checkpoint"));
     assert!(list().contains(&checkpoints.display().to_string()), "{}", list());
 }
 
@@ -58,8 +58,8 @@ fn job_reports_its_missing_checkpoint() {
 fn released_cluster_data_resumes_in_another_directory() {
     for archive in releases() {
         let directory = unpack(&archive);
-        let at = directory.path();
-        let cluster = Standalone::start_with(at, &["taskmanager.numberOfTaskSlots=8"]);
+        let root = directory.path();
+        let cluster = Standalone::start_with(root, &["taskmanager.numberOfTaskSlots=8"]);
 
         let shown = cluster.succeed("SHOW CREATE TABLE kept; DESCRIBE kept_view;");
         assert!(shown.contains("'number-of-rows' = '3'") && shown.contains("name"), "{shown}");
@@ -78,39 +78,39 @@ fn released_cluster_data_resumes_in_another_directory() {
                 jobs.iter().find(|job| job["name"] == name).unwrap_or_else(|| panic!("{name}: {jobs:?}"));
             job["jid"].as_str().expect("an id").to_owned()
         };
-        let retained = at.join("data/checkpoints").join(id("retained"));
+        let retained = root.join("data/checkpoints").join(id("retained"));
         let mut entries = std::fs::read_dir(retained).expect("retained").flatten();
         let checkpoint = entries.find(|entry| entry.path().is_dir()).expect("one");
         for job in ["groups", "joins", "retained", "topn", "windows"] {
             let from = match job {
                 "retained" => checkpoint.path(),
-                _ => at.join("savepoints").join(job),
+                _ => root.join("savepoints").join(job),
             };
             let script =
-                [read(&at.join("jobs/tables.sql")), read(&at.join("jobs").join(format!("{job}.sql")))];
+                [read(&root.join("jobs/tables.sql")), read(&root.join("jobs").join(format!("{job}.sql")))];
             let name = format!("pipeline.name={job} again");
             let arguments =
                 ["-p", "1", "--detached", "--set", &name, "--from-savepoint", &from.display().to_string()];
             cluster.succeed_with(&script.concat(), &arguments);
         }
-        cluster.until(|| {
+        cluster.wait_until(|| {
             let jobs = cluster.jobs();
-            let wrong = jobs.iter().find(|job| job["state"] == "FAILED");
-            assert!(wrong.is_none(), "{wrong:?}");
+            let failed = jobs.iter().find(|job| job["state"] == "FAILED");
+            assert!(failed.is_none(), "{failed:?}");
             jobs.iter().all(|job| job["state"] == "FINISHED" || job["state"] == "CANCELED")
         });
 
         for job in ["joins", "retained", "running", "topn", "windows"] {
             let mut expected: Vec<String> =
-                read(&at.join("expected").join(job)).lines().map(str::to_owned).collect();
+                read(&root.join("expected").join(job)).lines().map(str::to_owned).collect();
             expected.sort_unstable();
-            assert_rows(job, &rows(&at.join("out").join(job)), &expected);
+            assert_rows(job, &rows(&root.join("out").join(job)), &expected);
         }
-        let log = std::fs::read_dir(at.join("data/log"))
+        let log = std::fs::read_dir(root.join("data/log"))
             .expect("logs")
             .map(|entry| entry.expect("readable").path());
         let printed = log.filter(|path| path.extension().is_some_and(|kind| kind == "out"));
-        let printed = read(&at.join("out/groups")) + &printed.map(|path| read(&path)).collect::<String>();
-        assert_eq!(last(&printed), last(&read(&at.join("expected/groups"))));
+        let printed = read(&root.join("out/groups")) + &printed.map(|path| read(&path)).collect::<String>();
+        assert_eq!(final_group_rows(&printed), final_group_rows(&read(&root.join("expected/groups"))));
     }
 }

@@ -1,4 +1,4 @@
-//! The binary at a pseudo terminal, as a user has it: keys go in, and the screen is looked at.
+//! Runs the binary in a pseudo terminal, so that tests can send keys and read the screen.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 use nix::pty::{OpenptyResult, Winsize, openpty};
 
 /// The timeout for expected output.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The environment variable that passes the program's arguments to [`leads_a_session`].
-const ARGUMENTS: &str = "STREAMKEEPER_TEST_TERMINAL";
+const ARGUMENTS_ENV: &str = "STREAMKEEPER_TEST_TERMINAL";
 
 /// A terminal of 160 columns and 40 lines, in which the program runs until this is dropped.
 pub(crate) struct Terminal {
@@ -32,7 +32,7 @@ impl Terminal {
         let mut command = Command::new(std::env::current_exe().expect("this program"));
         command
             .args(["terminal::leads_a_session", "--exact", "--ignored", "--nocapture"])
-            .env(ARGUMENTS, arguments.join("\n"))
+            .env(ARGUMENTS_ENV, arguments.join("\n"))
             .env("HOME", directory)
             .env("TERM", "xterm")
             .env_remove("XDG_STATE_HOME")
@@ -47,7 +47,7 @@ impl Terminal {
         let screen = Arc::new(Mutex::new(Screen::default()));
         let output = File::from(master.try_clone().expect("another descriptor"));
         let shown = screen.clone();
-        std::thread::spawn(move || read(output, &shown));
+        std::thread::spawn(move || read_into_screen(output, &shown));
         Self { keyboard: File::from(master), process, screen }
     }
 
@@ -61,12 +61,12 @@ impl Terminal {
         self.screen.lock().expect("no reader panics").text()
     }
 
-    /// Waits until the screen's text satisfies `is_there`, and returns it.
-    pub(crate) fn until(&self, what: &str, is_there: impl Fn(&str) -> bool) -> String {
-        let deadline = Instant::now() + PATIENCE;
+    /// Waits until the screen's text satisfies `condition`, and returns it.
+    pub(crate) fn wait_until(&self, what: &str, condition: impl Fn(&str) -> bool) -> String {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             let text = self.text();
-            if is_there(&text) {
+            if condition(&text) {
                 return text;
             }
             assert!(Instant::now() < deadline, "{what} does not appear:\n{text}");
@@ -76,16 +76,17 @@ impl Terminal {
 
     /// Types a line at the prompt, and returns the output up to the next prompt.
     pub(crate) fn enter(&mut self, line: &str) -> String {
-        let before = self.until("a prompt", |text| text.ends_with("SQL>")).len();
+        let before = self.wait_until("a prompt", |text| text.ends_with("SQL>")).len();
         self.press(line);
         self.press("\r");
-        let text = self.until("the next prompt", |text| text.len() > before + 5 && text.ends_with("\nSQL>"));
+        let text =
+            self.wait_until("the next prompt", |text| text.len() > before + 5 && text.ends_with("\nSQL>"));
         text[before..].to_owned()
     }
 
     /// Waits for the program to exit, and returns whether it succeeded.
-    pub(crate) fn ended(&mut self) -> bool {
-        let deadline = Instant::now() + PATIENCE;
+    pub(crate) fn wait_for_exit(&mut self) -> bool {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             if let Some(status) = self.process.try_wait().expect("a process of ours") {
                 return status.success();
@@ -109,18 +110,18 @@ impl Drop for Terminal {
 #[test]
 #[ignore = "the terminal tests start it"]
 fn leads_a_session() {
-    let Ok(arguments) = std::env::var(ARGUMENTS) else { return };
+    let Ok(arguments) = std::env::var(ARGUMENTS_ENV) else { return };
     rustix::process::setsid().expect("it leads no process group");
     rustix::process::ioctl_tiocsctty(std::io::stdin()).expect("the terminal is free");
     let error = Command::new(env!("CARGO_BIN_EXE_streamkeeper"))
         .args(arguments.split('\n'))
-        .env_remove(ARGUMENTS)
+        .env_remove(ARGUMENTS_ENV)
         .exec();
     panic!("the program does not start: {error}");
 }
 
 /// Reads until the last process has closed the terminal.
-fn read(mut output: File, screen: &Mutex<Screen>) {
+fn read_into_screen(mut output: File, screen: &Mutex<Screen>) {
     let mut bytes = [0; 4096];
     let mut rest = Vec::new();
     while let Ok(count @ 1..) = output.read(&mut bytes) {
@@ -133,7 +134,7 @@ fn read(mut output: File, screen: &Mutex<Screen>) {
         let text = String::from_utf8_lossy(&rest[..whole]).into_owned();
         rest.drain(..whole);
         let mut screen = screen.lock().expect("no test panics with it");
-        text.chars().for_each(|character| screen.take(character));
+        text.chars().for_each(|character| screen.feed(character));
     }
 }
 
@@ -153,12 +154,12 @@ impl Screen {
         lines.collect::<Vec<_>>().join("\n").trim_end().to_owned()
     }
 
-    fn take(&mut self, character: char) {
+    fn feed(&mut self, character: char) {
         if let Some(mut escape) = self.escape.take() {
             escape.push(character);
-            let is_over = escape.len() > 1 && character.is_ascii_alphabetic() || !escape.starts_with('[');
-            if is_over {
-                self.obey(&escape)
+            let is_complete = escape.len() > 1 && character.is_ascii_alphabetic() || !escape.starts_with('[');
+            if is_complete {
+                self.apply_escape(&escape)
             } else {
                 self.escape = Some(escape)
             }
@@ -185,7 +186,7 @@ impl Screen {
         }
     }
 
-    fn obey(&mut self, escape: &str) {
+    fn apply_escape(&mut self, escape: &str) {
         let number = escape[1..escape.len() - 1].parse::<usize>();
         let count = number.clone().unwrap_or(1);
         match escape.chars().last() {

@@ -1,4 +1,4 @@
-//! A program of the typed API is configured by documents in ZooKeeper, and follows them while it runs.
+//! A DataStream program reads configuration documents from ZooKeeper, and receives updates while it runs.
 
 use std::collections::BTreeSet;
 use std::sync::mpsc;
@@ -22,16 +22,16 @@ struct Rules {
 
 /// Reports each revision that takes effect, with its threshold.
 #[derive(Clone)]
-struct Tell {
+struct RevisionReporter {
     last: Option<u64>,
-    told: mpsc::Sender<Option<(u64, u64)>>,
+    sender: mpsc::Sender<Option<(u64, u64)>>,
 }
 
-impl ProcessFunction<u64> for Tell {
+impl ProcessFunction<u64> for RevisionReporter {
     type Out = u64;
 
     fn open(&mut self, _: &streamkeeper::prelude::process::TaskInfo) -> Result {
-        Ok(self.told.send(None)?)
+        Ok(self.sender.send(None)?)
     }
 
     fn process_element(
@@ -42,7 +42,7 @@ impl ProcessFunction<u64> for Tell {
     ) -> Result {
         let Some(rules) = context.config::<Rules>("rules")? else { return Ok(()) };
         if self.last.replace(rules.revision()) != Some(rules.revision()) {
-            self.told.send(Some((rules.revision(), rules.threshold)))?;
+            self.sender.send(Some((rules.revision(), rules.threshold)))?;
         }
         Ok(())
     }
@@ -68,11 +68,11 @@ fn program_receives_documents_created_after_its_start() {
     let zookeeper = block_on(ZooKeeper::connect(Options::new(&quorum))).expect("the keeper runs");
     let store = ConfigStore::new(zookeeper, Layout::default());
 
-    let (told, revisions) = mpsc::channel();
+    let (sender, revisions) = mpsc::channel();
     let env = StreamExecutionEnvironment::new();
     env.set("high-availability.zookeeper.quorum", &quorum).expect("valid");
     env.config_documents(["rules"]).set_config_source(ZooKeeperConfig);
-    env.from_sequence(0, u64::MAX).process(Tell { last: None, told }).discard();
+    env.from_sequence(0, u64::MAX).process(RevisionReporter { last: None, sender }).discard();
     let job = env.execute_async("thresholds").expect("starts");
     assert_eq!(revisions.recv_timeout(TIMEOUT), Ok(None), "it is opened, and there is no document");
     for threshold in [7, 9] {

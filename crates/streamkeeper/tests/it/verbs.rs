@@ -1,5 +1,5 @@
-//! The verbs that operate a running job: what they do, and what a user is told who asks them wrongly. Exit codes: 0 done, 1 it failed, 2 it was
-//! asked wrongly; the job goes on.
+//! The commands that operate on a running job, and their errors, after which the job keeps running. Exit
+//! codes: 0 for success, 1 for a failure, 2 for a usage error.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::standalone::Standalone;
 use crate::support::rows;
 
-const UNKNOWN: &str = "0123456789abcdef0123456789abcdef";
+const UNKNOWN_JOB_ID: &str = "0123456789abcdef0123456789abcdef";
 
 /// A job that counts for ever, and writes `result` of it to `out`.
 fn job(result: &str, out: &str) -> String {
@@ -24,7 +24,7 @@ fn job(result: &str, out: &str) -> String {
 }
 
 /// Exit code, standard output and standard error.
-fn told(cluster: &Standalone, arguments: &[&str]) -> (Option<i32>, String, String) {
+fn run_client(cluster: &Standalone, arguments: &[&str]) -> (Option<i32>, String, String) {
     let output = cluster.client(arguments);
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     (output.status.code(), text(&output.stdout), text(&output.stderr))
@@ -34,17 +34,17 @@ fn submit(cluster: &Standalone, script: &str) -> String {
     let shown = cluster.succeed_with(script, &["--detached", "--json"]);
     let id =
         serde_json::from_str::<Value>(&shown).expect("JSON")["jobid"].as_str().expect("an id").to_owned();
-    cluster.until(|| cluster.jobs()[0]["state"] == "RUNNING");
+    cluster.wait_until(|| cluster.jobs()[0]["state"] == "RUNNING");
     id
 }
 
-/// The numbers of the rows whose second column satisfies `is_meant`.
-fn numbers(out: &Path, is_meant: impl Fn(i64) -> bool) -> Vec<i64> {
+/// The numbers of the rows whose second column satisfies `predicate`.
+fn numbers(out: &Path, predicate: impl Fn(i64) -> bool) -> Vec<i64> {
     let pairs = rows(out).into_iter().map(|row| {
         let (n, c) = row.split_once(',').expect("two columns");
         (n.parse::<i64>().expect("a number"), c.trim().parse::<i64>().expect("a number"))
     });
-    let mut numbers: Vec<i64> = pairs.filter(|(_, c)| is_meant(*c)).map(|(n, _)| n).collect();
+    let mut numbers: Vec<i64> = pairs.filter(|(_, c)| predicate(*c)).map(|(n, _)| n).collect();
     numbers.sort_unstable();
     numbers
 }
@@ -62,26 +62,26 @@ fn rerun_resumes_a_failed_job_from_its_last_checkpoint() {
         CREATE TEMPORARY TABLE numbers (n INT) WITH ('connector' = 'filesystem', 'path' = 'out', 'format' = 'csv');
         INSERT INTO numbers SELECT CAST(line AS INT) FROM lines";
     let id = submit(&cluster, script);
-    cluster.until(|| rows(&out).len() == 3);
-    let (code, _, error) = told(&cluster, &["rerun", &id]);
+    cluster.wait_until(|| rows(&out).len() == 3);
+    let (code, _, error) = run_client(&cluster, &["rerun", &id]);
     assert!(code == Some(2) && error.contains("has not ended"), "{error}");
     // A file is identified by its leading bytes.
     let many = "4\n".repeat(1_000);
     std::fs::write(input.join("b.txt"), format!("{many}five\n")).expect("written");
-    cluster.until(|| cluster.jobs()[0]["state"] == "FAILED");
+    cluster.wait_until(|| cluster.jobs()[0]["state"] == "FAILED");
     std::fs::write(input.join("b.txt"), format!("{many}5\n")).expect("written");
-    let (code, done, error) = told(&cluster, &["rerun", &id]);
+    let (code, stdout, error) = run_client(&cluster, &["rerun", &id]);
     assert!(
-        code == Some(0) && done.contains(&format!("It resumes from {}", directory.path().display())),
-        "{done}{error}"
+        code == Some(0) && stdout.contains(&format!("It resumes from {}", directory.path().display())),
+        "{stdout}{error}"
     );
-    cluster.until(|| rows(&out).len() >= 1_004);
+    cluster.wait_until(|| rows(&out).len() >= 1_004);
     let found = rows(&out);
     assert_eq!(
         (found.len(), &found[..4], found.last()),
         (1_004, &["1", "2", "3", "4"].map(str::to_owned)[..], Some(&"5".to_owned()))
     );
-    let shown = told(&cluster, &["info", &id, "--json"]).1;
+    let shown = run_client(&cluster, &["info", &id, "--json"]).1;
     assert_eq!(serde_json::from_str::<Value>(&shown).expect("JSON")["can_rerun"], true);
 }
 
@@ -91,33 +91,33 @@ fn a_job_is_upgraded_and_rolled_back_and_each_row_is_written_once() {
     let cluster = Standalone::start(directory.path());
     let out = directory.path().join("out");
     let id = submit(&cluster, &job("0", "out"));
-    cluster.until(|| !numbers(&out, |_| true).is_empty());
-    let upgrade = |script: &str, more: &[&str]| {
-        told(&cluster, &[&["upgrade", &id, "-e", script, "--savepoint-dir", "kept"], more].concat())
+    cluster.wait_until(|| !numbers(&out, |_| true).is_empty());
+    let upgrade = |script: &str, extra: &[&str]| {
+        run_client(&cluster, &[&["upgrade", &id, "-e", script, "--savepoint-dir", "kept"], extra].concat())
     };
-    let (code, done, error) = upgrade(&job("n * 0 + 1", "out"), &[]);
+    let (code, stdout, error) = upgrade(&job("n * 0 + 1", "out"), &[]);
     assert_eq!(
-        (code, done.contains("runs the new version. Savepoint of the old one: ")),
+        (code, stdout.contains("runs the new version. Savepoint of the old one: ")),
         (Some(0), true),
         "{error}"
     );
-    let savepoint = done.split("one: ").nth(1).expect("a path").trim().to_owned();
+    let savepoint = stdout.split("one: ").nth(1).expect("a path").trim().to_owned();
     assert!(Path::new(&savepoint).join("_metadata").is_file());
-    cluster.until(|| !numbers(&out, |c| c == 1).is_empty());
+    cluster.wait_until(|| !numbers(&out, |c| c == 1).is_empty());
 
-    let (code, done, _) = upgrade(&job("n * 0 + 1", "out"), &["--json"]);
-    let shown: Value = serde_json::from_str(&done).expect("JSON");
+    let (code, stdout, _) = upgrade(&job("n * 0 + 1", "out"), &["--json"]);
+    let shown: Value = serde_json::from_str(&stdout).expect("JSON");
     assert_eq!((code, &shown["already"]), (Some(0), &Value::Bool(true)));
     let (code, _, error) = upgrade(&job("n * 0 + 2", "/proc/nowhere"), &[]);
     assert_eq!((code, error.contains("rolled back to the old one: ")), (Some(1), true), "{error}");
     assert!(error.contains("/proc/nowhere"), "{error}");
     let before = numbers(&out, |c| c == 1).len();
-    cluster.until(|| numbers(&out, |c| c == 1).len() > before);
-    let (code, done, error) = upgrade(&job("0", "out"), &["--json"]);
-    let shown: Value = serde_json::from_str(&done).unwrap_or_else(|_| panic!("{error}"));
+    cluster.wait_until(|| numbers(&out, |c| c == 1).len() > before);
+    let (code, stdout, error) = upgrade(&job("0", "out"), &["--json"]);
+    let shown: Value = serde_json::from_str(&stdout).unwrap_or_else(|_| panic!("{error}"));
     assert_eq!((code, &shown["state"]), (Some(0), &Value::from("COMPLETED")));
 
-    let (code, _, error) = told(&cluster, &["stop", &id, "-p", "kept"]);
+    let (code, _, error) = run_client(&cluster, &["stop", &id, "-p", "kept"]);
     assert_eq!(code, Some(0), "{error}");
     let written = numbers(&out, |_| true);
     assert_eq!(written, (1..=written.len() as i64).collect::<Vec<_>>(), "each number once");
@@ -130,23 +130,24 @@ fn info_lists_checkpoints_of_a_failed_job_and_savepoint_has_a_location() {
     let directory = tempfile::tempdir().expect("a directory");
     let cluster = Standalone::start(directory.path());
     let id = submit(&cluster, &job("0", "out"));
-    let (code, done, error) = told(&cluster, &["savepoint", &id]);
-    let path = done.split("Path: ").nth(1).unwrap_or_else(|| panic!("{error}")).trim();
+    let (code, stdout, error) = run_client(&cluster, &["savepoint", &id]);
+    let path = stdout.split("Path: ").nth(1).unwrap_or_else(|| panic!("{error}")).trim();
     assert!(
         path.contains("/data/savepoints/savepoint-") && Path::new(path).join("_metadata").is_file(),
         "{path}"
     );
-    assert_eq!((code, told(&cluster, &["cancel", &id]).0), (Some(0), Some(0)));
+    assert_eq!((code, run_client(&cluster, &["cancel", &id]).0), (Some(0), Some(0)));
 
     // The hundredth row divides by zero.
-    let (_, done, _) =
-        told(&cluster, &["run", "-e", &job("1 / (100 - n)", "failing"), "--detached", "--json"]);
-    let id = serde_json::from_str::<Value>(&done).expect("JSON")["jobid"].as_str().expect("an id").to_owned();
-    cluster.until(|| cluster.jobs().iter().any(|job| job["jid"] == *id && job["state"] == "FAILED"));
-    let shown: Value = serde_json::from_str(&told(&cluster, &["info", &id, "--json"]).1).expect("JSON");
+    let (_, stdout, _) =
+        run_client(&cluster, &["run", "-e", &job("1 / (100 - n)", "failing"), "--detached", "--json"]);
+    let id =
+        serde_json::from_str::<Value>(&stdout).expect("JSON")["jobid"].as_str().expect("an id").to_owned();
+    cluster.wait_until(|| cluster.jobs().iter().any(|job| job["jid"] == *id && job["state"] == "FAILED"));
+    let shown: Value = serde_json::from_str(&run_client(&cluster, &["info", &id, "--json"]).1).expect("JSON");
     let path = shown["checkpoints"]["paths"][0].as_str().unwrap_or_else(|| panic!("no path: {shown}"));
     assert!(Path::new(path).join("_metadata").is_file(), "{path}");
-    let (_, text, _) = told(&cluster, &["info", &id]);
+    let (_, text, _) = run_client(&cluster, &["info", &id]);
     assert!(text.lines().any(|line| line.trim() == path), "{text}");
     // No hidden in-progress files remain.
     let hidden = std::fs::read_dir(directory.path().join("failing")).expect("a table");
@@ -161,21 +162,25 @@ fn invalid_requests_are_rejected_and_the_job_keeps_running() {
     let id = submit(&cluster, &job("0", "out"));
     std::fs::write(directory.path().join("huge.sql"), vec![b' '; 5 << 20]).expect("writable");
     std::fs::write(directory.path().join("binary.sql"), [0xff, 0xfe, 0]).expect("writable");
-    let refused = |arguments: &[&str], code: i32, reason: &str| {
-        let (found, _, error) = told(&cluster, arguments);
+    let assert_rejected = |arguments: &[&str], code: i32, reason: &str| {
+        let (found, _, error) = run_client(&cluster, arguments);
         assert_eq!((found, error.contains(reason)), (Some(code), true), "{arguments:?}: {error}");
         assert!(!error.contains("panicked"), "{error}");
     };
     for verb in
         [&["info"][..], &["cancel"], &["savepoint"], &["stop"], &["checkpoint"], &["rescale", "-p", "2"]]
     {
-        refused(&[verb, &["xyz"]].concat(), 2, "`xyz` is not a job id: expected 32 hexadecimal digits");
-        refused(&[verb, &[UNKNOWN]].concat(), 2, "ound");
+        assert_rejected(
+            &[verb, &["xyz"]].concat(),
+            2,
+            "`xyz` is not a job id: expected 32 hexadecimal digits",
+        );
+        assert_rejected(&[verb, &[UNKNOWN_JOB_ID]].concat(), 2, "ound");
     }
-    refused(&["rescale", &id, "-p", "0"], 2, "1..=32768");
-    refused(&["rescale", &id, "-p", "129"], 2, "at most 128 (pipeline.max-parallelism)");
-    refused(&["savepoint", &id, "/proc/nowhere"], 1, "/proc/nowhere");
-    refused(
+    assert_rejected(&["rescale", &id, "-p", "0"], 2, "1..=32768");
+    assert_rejected(&["rescale", &id, "-p", "129"], 2, "at most 128 (pipeline.max-parallelism)");
+    assert_rejected(&["savepoint", &id, "/proc/nowhere"], 1, "/proc/nowhere");
+    assert_rejected(
         &["savepoint", "dispose", "/nowhere"],
         1,
         "cannot delete savepoint /nowhere: it is not a savepoint",
@@ -183,13 +188,17 @@ fn invalid_requests_are_rejected_and_the_job_keeps_running() {
     let inspected = cluster.command(&["savepoint", "inspect", "/nowhere"]);
     assert_eq!(inspected.status.code(), Some(2));
     assert!(String::from_utf8_lossy(&inspected.stderr).contains("the directory does not exist"));
-    refused(&["stop", &id, "-p", "/proc/nowhere"], 1, "/proc/nowhere");
+    assert_rejected(&["stop", &id, "-p", "/proc/nowhere"], 1, "/proc/nowhere");
 
-    let upgrade = |more: &[&str], code, reason: &str| {
-        refused(&[&["upgrade", &id, "--savepoint-dir", "kept"], more].concat(), code, reason);
+    let upgrade = |extra: &[&str], code, reason: &str| {
+        assert_rejected(&[&["upgrade", &id, "--savepoint-dir", "kept"], extra].concat(), code, reason);
     };
-    refused(&["upgrade", "xyz", "-e", "SELECT 1"], 2, "`xyz` is not a job id");
-    refused(&["upgrade", UNKNOWN, "-e", &job("1", "out"), "--savepoint-dir", "kept"], 2, "not found");
+    assert_rejected(&["upgrade", "xyz", "-e", "SELECT 1"], 2, "`xyz` is not a job id");
+    assert_rejected(
+        &["upgrade", UNKNOWN_JOB_ID, "-e", &job("1", "out"), "--savepoint-dir", "kept"],
+        2,
+        "not found",
+    );
     upgrade(&["-f", "nowhere.sql"], 2, "nowhere.sql");
     upgrade(&["-f", "huge.sql"], 2, "larger than 4 MiB");
     upgrade(&["-f", "binary.sql"], 2, "UTF-8");
@@ -211,7 +220,7 @@ fn invalid_requests_are_rejected_and_the_job_keeps_running() {
     upgrade(&["-e", &job("1", "out").replace("numbers", "others")], 2, "--allow-non-restored-state");
     let faster = job("1", "elsewhere").replace("'100'", "'200'");
     let (code, state, error) =
-        told(&cluster, &["upgrade", &id, "-e", &faster, "--savepoint-dir", "kept", "--dry-run"]);
+        run_client(&cluster, &["upgrade", &id, "-e", &faster, "--savepoint-dir", "kept", "--dry-run"]);
     assert_eq!((code, error.as_str()), (Some(0), ""));
     assert!(state.starts_with("kept: Source(table=[default_catalog.default_database.numbers]) ("), "{state}");
     assert!(!state.contains("lost: "), "{state}");
@@ -223,7 +232,7 @@ fn invalid_requests_are_rejected_and_the_job_keeps_running() {
         "128 key groups, but the job has 64",
     );
     assert_eq!(cluster.jobs().len(), 1);
-    let shown: Value = serde_json::from_str(&told(&cluster, &["info", &id, "--json"]).1).expect("JSON");
+    let shown: Value = serde_json::from_str(&run_client(&cluster, &["info", &id, "--json"]).1).expect("JSON");
     assert_eq!(
         (&shown["state"], &shown["restarts"]),
         (&Value::from("RUNNING"), &Value::from(0)),

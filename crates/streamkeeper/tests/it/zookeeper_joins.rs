@@ -1,4 +1,4 @@
-//! Tables in ZooKeeper that rows are looked up in, and whose versions rows meet, through the runtime.
+//! Lookup joins and temporal joins with ZooKeeper tables, in running jobs.
 
 #[path = "../../../keeper/tests/it/port.rs"]
 mod port;
@@ -10,13 +10,13 @@ use streamkeeper_keeper::server::{Keeper, ServerOptions};
 use streamkeeper_zookeeper::block_on;
 
 use self::port::free_address;
-use crate::zookeeper_tables::{World, cancel};
+use crate::zookeeper_tables::{Fixture, cancel};
 
 const RATES: &str = "currency STRING, rate BIGINT, tier STRING, mtime TIMESTAMP_LTZ(3) METADATA VIRTUAL, WATERMARK FOR mtime \
                      AS mtime, PRIMARY KEY (currency) NOT ENFORCED";
 const JOINED: &str = "id STRING, rate BIGINT, PRIMARY KEY (id) NOT ENFORCED";
 
-impl World {
+impl Fixture {
     /// When a znode was last written.
     fn mtime(&self, path: &str) -> i64 {
         block_on(self.zookeeper.get(path)).expect("a znode").1.mtime
@@ -49,27 +49,27 @@ fn orders(directory: &Path, rows: &[(&str, &str, i64)]) -> String {
 #[test]
 fn lookup_table_is_loaded_before_file_rows_are_joined() {
     for parallelism in [1, 3] {
-        let world = World::new();
+        let fixture = Fixture::new();
         let directory = tempfile::tempdir().expect("a directory");
-        world.put("/rates/EUR", r#"{"rate": 120, "tier": "a"}"#);
-        world.put("/rates/YEN", r#"{"rate": 1, "tier": "b"}"#);
-        world.put("/rates/USD", r#"{"rate": 100, "tier": "a"}"#);
+        fixture.put("/rates/EUR", r#"{"rate": 120, "tier": "a"}"#);
+        fixture.put("/rates/YEN", r#"{"rate": 1, "tier": "b"}"#);
+        fixture.put("/rates/USD", r#"{"rate": 100, "tier": "a"}"#);
         let script = orders(directory.path(), &[("1", "EUR", 0), ("2", "XXX", 0), ("3", "YEN", 0)])
-            + &world.table("rates", RATES, "")
-            + &world.table("joined", JOINED, "")
-            + &world.table("by_tier", JOINED, "")
+            + &fixture.table("rates", RATES, "")
+            + &fixture.table("joined", JOINED, "")
+            + &fixture.table("by_tier", JOINED, "")
             + "BEGIN STATEMENT SET;
                INSERT INTO joined SELECT id, rate FROM orders AS o LEFT JOIN rates FOR SYSTEM_TIME AS OF o.p AS r ON o.currency = \
                r.currency;
                INSERT INTO by_tier SELECT CONCAT(id, r.currency), rate FROM orders AS o JOIN rates FOR SYSTEM_TIME AS OF o.p AS r \
                ON r.tier = 'a' AND r.rate > CAST(o.id AS BIGINT) * 50 AND o.id = '2';
                END;";
-        let job = world.start(&script, parallelism);
+        let job = fixture.start(&script, parallelism);
         // The job is bounded: a lookup table does not keep it running.
         job.wait().expect("the job runs");
         let read = |path: &str| {
             let read =
-                block_on(world.zookeeper.get_many(vec![path.to_owned()])).expect("an answer").remove(0);
+                block_on(fixture.zookeeper.get_many(vec![path.to_owned()])).expect("an answer").remove(0);
             read.map(|(data, _)| String::from_utf8(data).expect("text"))
         };
         assert_eq!(read("/joined/1").as_deref(), Some(r#"{"rate":120}"#));
@@ -82,71 +82,71 @@ fn lookup_table_is_loaded_before_file_rows_are_joined() {
 
 #[test]
 fn lookup_in_a_tree_uses_the_znode_path() {
-    let world = World::new();
+    let fixture = Fixture::new();
     let directory = tempfile::tempdir().expect("a directory");
-    world.put("/tree/eu/EUR", "120");
+    fixture.put("/tree/eu/EUR", "120");
     let script = orders(directory.path(), &[("1", "EUR", 0), ("2", "YEN", 0)])
         + &format!(
             "CREATE TABLE tree (v STRING, `path` STRING METADATA VIRTUAL, cents AS CAST(v AS BIGINT) * 100) WITH ('connector' = \
              'zookeeper', 'zookeeper.quorum' = '{}', 'path' = '/tree', 'mode' = 'tree', 'format' = 'raw');",
-            world.quorum
+            fixture.quorum
         )
-        + &world.table("joined", JOINED, "")
+        + &fixture.table("joined", JOINED, "")
         + "CREATE VIEW filled AS SELECT * FROM tree WHERE v <> '';
            INSERT INTO joined SELECT o.id, t.cents FROM orders AS o LEFT JOIN filled FOR SYSTEM_TIME AS OF o.p AS t ON \
            CONCAT('/tree/eu/', o.currency) = t.`path`;";
-    assert_eq!(world.start(&script, 2).wait().expect("the job runs"), JobStatus::Finished);
-    world.wait("/joined/1", Some(r#"{"rate":12000}"#));
-    world.wait("/joined/2", Some(r#"{"rate":null}"#));
+    assert_eq!(fixture.start(&script, 2).wait().expect("the job runs"), JobStatus::Finished);
+    fixture.wait("/joined/1", Some(r#"{"rate":12000}"#));
+    fixture.wait("/joined/2", Some(r#"{"rate":null}"#));
 }
 
 #[test]
 fn lookups_wait_until_the_server_is_available() {
-    let world = World::new();
+    let fixture = Fixture::new();
     let directory = tempfile::tempdir().expect("a directory");
     let address = free_address();
     let script = orders(directory.path(), &[("1", "EUR", 0)])
-        + &world.table("rates", RATES, "").replace(&world.quorum, &address.to_string())
-        + &world.table("joined", JOINED, "")
+        + &fixture.table("rates", RATES, "").replace(&fixture.quorum, &address.to_string())
+        + &fixture.table("joined", JOINED, "")
         + "INSERT INTO joined SELECT id, rate FROM orders AS o LEFT JOIN rates FOR SYSTEM_TIME AS OF o.p AS r ON o.currency = \
            r.currency;";
-    cancel(world.start(&script, 1));
-    let job = world.start(&script, 1);
+    cancel(fixture.start(&script, 1));
+    let job = fixture.start(&script, 1);
     let options = ServerOptions { client_addresses: vec![address], ..ServerOptions::default() };
     let _keeper = Keeper::start(options).expect("a server");
     assert_eq!(job.wait().expect("the job runs"), JobStatus::Finished);
-    world.wait("/joined/1", Some(r#"{"rate":null}"#));
+    fixture.wait("/joined/1", Some(r#"{"rate":null}"#));
 }
 
 #[test]
 fn later_rows_join_updated_values() {
-    let world = World::new();
-    world.put("/app/node", "first");
+    let fixture = Fixture::new();
+    fixture.put("/app/node", "first");
     let script = format!(
         "CREATE TABLE ticks (n BIGINT, p AS PROCTIME()) WITH ('connector' = 'datagen', 'rows-per-second' = '50', 'fields.n.kind' = \
          'sequence', 'fields.n.start' = '1', 'fields.n.end' = '1000000');
          CREATE TABLE node (v STRING, `path` STRING METADATA VIRTUAL) WITH ('connector' = 'zookeeper', 'zookeeper.quorum' = '{}', \
          'path' = '/app/node', 'format' = 'raw');",
-        world.quorum
-    ) + &world.table("seen", "name STRING, v STRING, PRIMARY KEY (name) NOT ENFORCED", "")
+        fixture.quorum
+    ) + &fixture.table("seen", "name STRING, v STRING, PRIMARY KEY (name) NOT ENFORCED", "")
         + "INSERT INTO seen SELECT 'x', n.v FROM ticks AS t LEFT JOIN node FOR SYSTEM_TIME AS OF t.p AS n ON n.`path` = '/app/node';";
-    let job = world.start(&script, 1);
-    world.wait("/seen/x", Some(r#"{"v":"first"}"#));
-    world.put("/app/node", "second");
-    world.wait("/seen/x", Some(r#"{"v":"second"}"#));
-    world.delete("/app/node");
-    world.wait("/seen/x", Some(r#"{"v":null}"#));
-    world.put("/app/node", "third");
-    world.wait("/seen/x", Some(r#"{"v":"third"}"#));
+    let job = fixture.start(&script, 1);
+    fixture.wait("/seen/x", Some(r#"{"v":"first"}"#));
+    fixture.put("/app/node", "second");
+    fixture.wait("/seen/x", Some(r#"{"v":"second"}"#));
+    fixture.delete("/app/node");
+    fixture.wait("/seen/x", Some(r#"{"v":null}"#));
+    fixture.put("/app/node", "third");
+    fixture.wait("/seen/x", Some(r#"{"v":"third"}"#));
     cancel(job);
 }
 
 #[test]
 fn temporal_join_uses_the_version_valid_at_the_row_time() {
     for parallelism in [1, 3] {
-        let world = World::new();
+        let fixture = Fixture::new();
         let directory = tempfile::tempdir().expect("a directory");
-        let first = world.put_after("/rates/EUR", r#"{"rate": 1}"#, 0);
+        let first = fixture.put_after("/rates/EUR", r#"{"rate": 1}"#, 0);
         let script = orders(
             directory.path(),
             &[
@@ -155,19 +155,19 @@ fn temporal_join_uses_the_version_valid_at_the_row_time() {
                 ("other", "YEN", first),
                 ("after", "EUR", first + 1),
             ],
-        ) + &world.table("rates", RATES, "")
-            + &world.table("joined", JOINED, "")
+        ) + &fixture.table("rates", RATES, "")
+            + &fixture.table("joined", JOINED, "")
             + "INSERT INTO joined SELECT id, rate FROM orders AS o LEFT JOIN rates FOR SYSTEM_TIME AS OF o.ts AS r ON o.currency \
                = r.currency;";
-        let job = world.start(&script, parallelism);
-        world.wait("/joined/before", Some(r#"{"rate":null}"#));
-        world.wait("/joined/at", Some(r#"{"rate":1}"#));
-        world.wait("/joined/other", Some(r#"{"rate":null}"#));
-        assert!(block_on(world.zookeeper.exists("/joined/after")).expect("an answer").is_none());
+        let job = fixture.start(&script, parallelism);
+        fixture.wait("/joined/before", Some(r#"{"rate":null}"#));
+        fixture.wait("/joined/at", Some(r#"{"rate":1}"#));
+        fixture.wait("/joined/other", Some(r#"{"rate":null}"#));
+        assert!(block_on(fixture.zookeeper.exists("/joined/after")).expect("an answer").is_none());
         // Another key advances event time. This key's new version is then too late for the row.
-        world.put_after("/rates/USD", r#"{"rate": 5}"#, first + 1);
-        world.put_after("/rates/EUR", r#"{"rate": 2}"#, first + 1);
-        world.wait("/joined/after", Some(r#"{"rate":1}"#));
+        fixture.put_after("/rates/USD", r#"{"rate": 5}"#, first + 1);
+        fixture.put_after("/rates/EUR", r#"{"rate": 2}"#, first + 1);
+        fixture.wait("/joined/after", Some(r#"{"rate":1}"#));
         cancel(job);
     }
 }
@@ -175,7 +175,7 @@ fn temporal_join_uses_the_version_valid_at_the_row_time() {
 #[test]
 fn deduplicated_file_is_a_versioned_table() {
     let directory = tempfile::tempdir().expect("a directory");
-    let world = World::new();
+    let fixture = Fixture::new();
     let history = directory.path().join("history.csv");
     // The row at time 5 arrives after the one at 10, so it is not a version. The second row at 20 replaces
     // the first.
@@ -188,11 +188,11 @@ fn deduplicated_file_is_a_versioned_table() {
              DESC) AS rn FROM history) WHERE rn = 1;",
             history.display()
         )
-        + &world.table("joined", JOINED, "")
+        + &fixture.table("joined", JOINED, "")
         + "INSERT INTO joined SELECT id, rate FROM orders AS o LEFT JOIN rates FOR SYSTEM_TIME AS OF o.ts AS r ON o.currency = \
            r.currency;";
-    world.start(&script, 2).wait().expect("the job runs");
+    fixture.start(&script, 2).wait().expect("the job runs");
     for (id, rate) in [("a", "null"), ("b", "1"), ("c", "3"), ("d", "null")] {
-        world.wait(&format!("/joined/{id}"), Some(&format!(r#"{{"rate":{rate}}}"#)));
+        fixture.wait(&format!("/joined/{id}"), Some(&format!(r#"{{"rate":{rate}}}"#)));
     }
 }

@@ -1,4 +1,4 @@
-//! Tables that are updated and deleted from: what is computed of them follows, through the runtime and into ZooKeeper again.
+//! Updates and deletes in ZooKeeper source tables propagate through a running job into ZooKeeper sinks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,13 +13,13 @@ use streamkeeper_sql::parser::parse_script;
 use streamkeeper_sql::session::{Session, StatementResult};
 use streamkeeper_zookeeper::{CreateMode, Options, WatchMode, ZooKeeper, block_on};
 
-pub(crate) struct World {
+pub(crate) struct Fixture {
     _keeper: Keeper,
     pub(crate) zookeeper: ZooKeeper,
     pub(crate) quorum: String,
 }
 
-impl World {
+impl Fixture {
     pub(crate) fn new() -> Self {
         let keeper = Keeper::start(ServerOptions::default()).expect("a server");
         let quorum = keeper.client_address().expect("an address").to_string();
@@ -113,22 +113,22 @@ const PARTS: &str = "name STRING, region STRING, n BIGINT, PRIMARY KEY (name) NO
 #[test]
 fn aggregation_retracts_deleted_rows() {
     for parallelism in [1, 3] {
-        let world = World::new();
-        world.put("/parts/a", r#"{"region": "x", "n": 1}"#);
-        world.put("/parts/b", r#"{"region": "x", "n": 2}"#);
+        let fixture = Fixture::new();
+        fixture.put("/parts/a", r#"{"region": "x", "n": 1}"#);
+        fixture.put("/parts/b", r#"{"region": "x", "n": 2}"#);
         let sums = "region STRING, total BIGINT, parts BIGINT, PRIMARY KEY (region) NOT ENFORCED";
-        let script = world.table("parts", PARTS, "")
-            + &world.table("sums", sums, "")
+        let script = fixture.table("parts", PARTS, "")
+            + &fixture.table("sums", sums, "")
             + "INSERT INTO sums SELECT region, SUM(n), COUNT(*) FROM parts GROUP BY region;";
-        let job = world.start(&script, parallelism);
-        world.wait("/sums/x", Some(r#"{"total":3,"parts":2}"#));
-        world.put("/parts/b", r#"{"region": "y", "n": 5}"#);
-        world.wait("/sums/x", Some(r#"{"total":1,"parts":1}"#));
-        world.wait("/sums/y", Some(r#"{"total":5,"parts":1}"#));
-        world.delete("/parts/a");
-        world.wait("/sums/x", None);
-        world.put("/parts/c", r#"{"region": "x", "n": 7}"#);
-        world.wait("/sums/x", Some(r#"{"total":7,"parts":1}"#));
+        let job = fixture.start(&script, parallelism);
+        fixture.wait("/sums/x", Some(r#"{"total":3,"parts":2}"#));
+        fixture.put("/parts/b", r#"{"region": "y", "n": 5}"#);
+        fixture.wait("/sums/x", Some(r#"{"total":1,"parts":1}"#));
+        fixture.wait("/sums/y", Some(r#"{"total":5,"parts":1}"#));
+        fixture.delete("/parts/a");
+        fixture.wait("/sums/x", None);
+        fixture.put("/parts/c", r#"{"region": "x", "n": 7}"#);
+        fixture.wait("/sums/x", Some(r#"{"total":7,"parts":1}"#));
         cancel(job);
     }
 }
@@ -136,17 +136,17 @@ fn aggregation_retracts_deleted_rows() {
 #[test]
 fn key_change_deletes_the_result_under_the_old_key() {
     for parallelism in [1, 3] {
-        let world = World::new();
-        world.put("/parts/a", r#"{"region": "x", "n": 1}"#);
+        let fixture = Fixture::new();
+        fixture.put("/parts/a", r#"{"region": "x", "n": 1}"#);
         let totals = "total STRING, region STRING, PRIMARY KEY (total) NOT ENFORCED";
-        let script = world.table("parts", PARTS, "")
-            + &world.table("totals", totals, "")
+        let script = fixture.table("parts", PARTS, "")
+            + &fixture.table("totals", totals, "")
             + "INSERT INTO totals SELECT CAST(SUM(n) AS STRING), region FROM parts GROUP BY region;";
-        let job = world.start(&script, parallelism);
-        world.wait("/totals/1", Some(r#"{"region":"x"}"#));
-        world.put("/parts/b", r#"{"region": "x", "n": 2}"#);
-        world.wait("/totals/3", Some(r#"{"region":"x"}"#));
-        world.wait("/totals/1", None);
+        let job = fixture.start(&script, parallelism);
+        fixture.wait("/totals/1", Some(r#"{"region":"x"}"#));
+        fixture.put("/parts/b", r#"{"region": "x", "n": 2}"#);
+        fixture.wait("/totals/3", Some(r#"{"region":"x"}"#));
+        fixture.wait("/totals/1", None);
         cancel(job);
     }
 }
@@ -154,44 +154,44 @@ fn key_change_deletes_the_result_under_the_old_key() {
 #[test]
 fn join_reflects_updates_on_both_sides() {
     for parallelism in [1, 2] {
-        let world = World::new();
-        world.put("/parts/a", r#"{"region": "x", "n": 1}"#);
-        world.put("/regions/x", r#"{"title": "old"}"#);
+        let fixture = Fixture::new();
+        fixture.put("/parts/a", r#"{"region": "x", "n": 1}"#);
+        fixture.put("/regions/x", r#"{"title": "old"}"#);
         let titled = "name STRING, title STRING, PRIMARY KEY (name) NOT ENFORCED";
-        let script = world.table("parts", PARTS, "")
-            + &world.table("regions", titled, "")
-            + &world.table("titled", titled, "")
+        let script = fixture.table("parts", PARTS, "")
+            + &fixture.table("regions", titled, "")
+            + &fixture.table("titled", titled, "")
             + "INSERT INTO titled SELECT p.name, r.title FROM parts AS p JOIN regions AS r ON p.region = r.name;";
-        let job = world.start(&script, parallelism);
-        world.wait("/titled/a", Some(r#"{"title":"old"}"#));
-        world.put("/regions/x", r#"{"title": "new"}"#);
-        world.wait("/titled/a", Some(r#"{"title":"new"}"#));
-        world.put("/parts/b", r#"{"region": "x", "n": 2}"#);
-        world.wait("/titled/b", Some(r#"{"title":"new"}"#));
-        world.delete("/regions/x");
-        world.wait("/titled/a", None);
-        world.wait("/titled/b", None);
+        let job = fixture.start(&script, parallelism);
+        fixture.wait("/titled/a", Some(r#"{"title":"old"}"#));
+        fixture.put("/regions/x", r#"{"title": "new"}"#);
+        fixture.wait("/titled/a", Some(r#"{"title":"new"}"#));
+        fixture.put("/parts/b", r#"{"region": "x", "n": 2}"#);
+        fixture.wait("/titled/b", Some(r#"{"title":"new"}"#));
+        fixture.delete("/regions/x");
+        fixture.wait("/titled/a", None);
+        fixture.wait("/titled/b", None);
         cancel(job);
     }
 }
 
 #[test]
 fn metadata_columns_are_read_where_the_connector_has_them() {
-    let world = World::new();
-    world.put("/parts/a", r#"{"n": 1}"#);
+    let fixture = Fixture::new();
+    fixture.put("/parts/a", r#"{"n": 1}"#);
     let parts = "name STRING, v INT METADATA FROM 'version' VIRTUAL, n BIGINT, `path` STRING METADATA VIRTUAL, \
                  twice AS v * 2, PRIMARY KEY (name) NOT ENFORCED";
     let seen = "name STRING, v INT, twice INT, p STRING, PRIMARY KEY (name) NOT ENFORCED";
-    let script = world.table("parts", parts, "")
-        + &world.table("seen", seen, "")
+    let script = fixture.table("parts", parts, "")
+        + &fixture.table("seen", seen, "")
         + "INSERT INTO seen SELECT name, v, twice, `path` FROM parts WHERE v < 2;";
-    let job = world.start(&script, 1);
-    world.wait("/seen/a", Some(r#"{"v":0,"twice":0,"p":"/parts/a"}"#));
-    world.put("/parts/a", r#"{"n": 2}"#);
-    world.wait("/seen/a", Some(r#"{"v":1,"twice":2,"p":"/parts/a"}"#));
+    let job = fixture.start(&script, 1);
+    fixture.wait("/seen/a", Some(r#"{"v":0,"twice":0,"p":"/parts/a"}"#));
+    fixture.put("/parts/a", r#"{"n": 2}"#);
+    fixture.wait("/seen/a", Some(r#"{"v":1,"twice":2,"p":"/parts/a"}"#));
     // The filter hides the new row of the update.
-    world.put("/parts/a", r#"{"n": 3}"#);
-    world.wait("/seen/a", None);
+    fixture.put("/parts/a", r#"{"n": 3}"#);
+    fixture.wait("/seen/a", None);
     cancel(job);
 }
 
