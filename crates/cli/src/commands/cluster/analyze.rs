@@ -34,6 +34,10 @@ pub(super) fn analyze(
             "CANCELED" => return Err(Failure::job("the query was cancelled")),
             "FINISHED" => break job,
             "RUNNING" => {}
+            _ if is_interrupted() => {
+                client.patch(&format!("/jobs/{id}?mode=cancel"))?;
+                return Err(Failure::job("the query was cancelled"));
+            }
             _ => {
                 indicator
                     .set_message(array_field(&job, "problems").find_map(Value::as_str).unwrap_or("Starting"));
