@@ -40,6 +40,8 @@ const CONNECTORS: &[&str] = &[
     // Shared by several connectors.
     "at_least_once",
     "column_types",
+    "contents",
+    "flush_size",
     "rate_limit",
     "full_cache",
     "sigv4",
@@ -64,6 +66,7 @@ const CONNECTORS: &[&str] = &[
     "change_logs",
     "connector",
     "table",
+    "resnapshot",
 ];
 
 #[test]
