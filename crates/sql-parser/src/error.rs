@@ -17,11 +17,11 @@ pub(crate) const MAX_NESTING: usize = 60;
 /// The stage that rejected the statement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ErrorKind {
-    /// The text is no Flink SQL.
+    /// The text is not valid SQL syntax.
     Parse,
-    /// The statement is well-formed but means nothing: unknown column, wrong type, duplicate name.
+    /// The statement is well-formed but invalid, for example because of an unknown column or a wrong type.
     Validation,
-    /// Flink takes it; Streamkeeper does not yet.
+    /// Flink supports the construct, but Streamkeeper does not yet.
     Unsupported,
     /// A database, table or view exists already or does not exist.
     Catalog,
@@ -36,12 +36,12 @@ pub struct Location {
     pub line: u64,
     /// Column in characters, from 1.
     pub column: u64,
-    /// From the first character to behind the last one, in lines and columns.
+    /// The range of the construct in lines and columns. The end is exclusive.
     pub span: Span,
 }
 
 impl Location {
-    /// The location of an AST node's span; none for an empty span (a node that was made, not parsed).
+    /// The location of an AST node's span. Returns `None` for the empty span of a generated node.
     pub fn of(span: Span) -> Option<Self> {
         let start = span.start;
         (start.line > 0).then_some(Self { line: start.line, column: start.column, span })
@@ -52,41 +52,42 @@ impl Location {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct SqlError {
-    /// Which part refused it.
+    /// The stage that rejected the statement.
     pub kind: ErrorKind,
     /// A sentence: what is wrong and what to do.
     pub message: String,
-    /// Where, if the construct has a place in the text. Boxed: errors are rare and results are many.
+    /// The source location, if known. It is boxed to keep `Result`s small.
     pub location: Option<Box<Location>>,
 }
 
 impl SqlError {
-    /// An error without a place.
+    /// An error without a source location.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self { kind, message: message.into(), location: None }
     }
 
-    /// The text is not Flink SQL.
+    /// A syntax error.
     pub fn parse(message: impl Into<String>, span: Span) -> Self {
         Self::new(ErrorKind::Parse, message).at(span)
     }
 
-    /// The statement does not make sense.
+    /// An error for a statement that is well-formed but invalid.
     pub fn validation(message: impl Into<String>, span: Span) -> Self {
         Self::new(ErrorKind::Validation, message).at(span)
     }
 
-    /// Flink can, Streamkeeper cannot; `construct` names it as Flink's documentation does.
+    /// An error for a Flink feature that is not supported. `construct` names it as Flink's documentation
+    /// does.
     pub fn unsupported(construct: impl std::fmt::Display, span: Span) -> Self {
         Self::new(ErrorKind::Unsupported, format!("{construct} is not supported yet")).at(span)
     }
 
-    /// Something in the catalog is missing or in the way.
+    /// An error for a catalog object that is missing or already exists.
     pub fn catalog(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Catalog, message)
     }
 
-    /// The same error at a place; the first place given wins.
+    /// Sets the source location, unless the error already has one.
     #[must_use]
     pub fn at(mut self, span: Span) -> Self {
         if self.location.is_none() {
@@ -95,19 +96,21 @@ impl SqlError {
         self
     }
 
-    /// What is wrong with a text, without the text's secrets.
+    /// The error message, with the secrets in the SQL `text` redacted.
     pub fn told(&self, text: &str) -> String {
-        without(&self.message, secrets(text).into_iter().map(|secret| &text[secret])).to_string()
+        redact_message(&self.message, secrets(text).into_iter().map(|secret| &text[secret])).to_string()
     }
 
-    /// `file:line:column: message`, the line of the text, and carets under the construct. Secrets of the text are not shown.
+    /// Renders `file:line:column: message`, the source line, and carets under the construct. Secrets are
+    /// redacted.
     pub fn render(&self, text: &str, file: Option<&str>) -> String {
         let secrets = secrets(text);
-        let message = without(&self.message, secrets.iter().map(|secret| &text[secret.clone()]));
+        let message = redact_message(&self.message, secrets.iter().map(|secret| &text[secret.clone()]));
         let mut out = String::new();
         if let Some(file) = file {
             let _ = write!(out, "{file}:");
         }
+
         let Some(location) = &self.location else {
             if !out.is_empty() {
                 out.push(' ');
@@ -130,10 +133,10 @@ impl SqlError {
         } else {
             span.end.column.saturating_sub(1) as usize
         };
-        let (line, columns) = shown(line, begin, &secrets);
+        let (line, columns) = redact_line(line, begin, &secrets);
         let column = |of: usize| columns.get(of).or(columns.last()).copied().unwrap_or_default();
         let (start, end) = (column(start), column(end));
-        // Of the long lines that programs write, what stands around the place.
+        // Generated SQL can have very long lines, so show only the part around the error.
         let hidden = if line.chars().count() > MAX_SHOWN_CHARS {
             start.saturating_sub(MAX_SHOWN_CHARS / 3)
         } else {
@@ -153,8 +156,9 @@ impl SqlError {
     }
 }
 
-/// A line that begins at this place of its text, without the secrets that are there in the text; and where each of its characters is now.
-fn shown(line: &str, begin: usize, secrets: &[Range<usize>]) -> (String, Vec<usize>) {
+/// Redacts the secrets in a line that starts at the byte offset `begin`. Also returns the new column of each
+/// original character.
+fn redact_line(line: &str, begin: usize, secrets: &[Range<usize>]) -> (String, Vec<usize>) {
     let (mut out, mut count, mut columns) = (String::new(), 0, Vec::new());
     let mut secrets = secrets.iter().skip_while(|secret| secret.end <= begin).peekable();
     let mut is_within = false;
@@ -179,18 +183,19 @@ fn shown(line: &str, begin: usize, secrets: &[Range<usize>]) -> (String, Vec<usi
     (out, columns)
 }
 
-/// A message that quotes no secret of the text: not these, where they stand as words, or within quotes if they are short.
-fn without<'a>(message: &str, secrets: impl Iterator<Item = &'a str>) -> String {
+/// Redacts the secrets in a message. A secret is replaced where it occurs as a whole word or, if it is short,
+/// within quotes.
+fn redact_message<'a>(message: &str, secrets: impl Iterator<Item = &'a str>) -> String {
     let mut message = hidden(message).into_owned();
     for secret in secrets {
         let is_word = |at: usize, message: &str| {
-            let (before, behind) =
+            let (before, after) =
                 (message[..at].chars().next_back(), message[at + secret.len()..].chars().next());
             let ends = |c: Option<char>| match secret.len() {
                 ..4 => c.is_some_and(|c| "'\"`".contains(c)),
                 _ => c.is_none_or(|c| !c.is_alphanumeric() && c != '_'),
             };
-            ends(before) && ends(behind)
+            ends(before) && ends(after)
         };
         let mut from = 0;
         while let Some(at) = message[from..].find(secret).map(|at| from + at) {
@@ -211,7 +216,7 @@ const MAX_SHOWN_CHARS: usize = 300;
 /// Replacement for a tab in a rendered source line.
 const TAB: &str = "    ";
 
-/// Columns of a terminal that the text takes.
+/// The display width of the text, in terminal columns.
 fn width(text: &str) -> usize {
     text.chars().map(char_width).sum()
 }
@@ -239,7 +244,8 @@ fn char_width(c: char) -> usize {
 }
 
 impl From<ParserError> for SqlError {
-    /// Takes the position out of the parser's message; its end is found later, from the tokens.
+    /// Extracts the start position from the parser's message. The end position is derived later from the
+    /// tokens.
     fn from(error: ParserError) -> Self {
         let message = match error {
             ParserError::RecursionLimitExceeded => {
@@ -293,7 +299,7 @@ mod tests {
     use sqlparser::tokenizer::Location as At;
 
     #[test]
-    fn caret_stands_under_the_construct() {
+    fn carets_align_with_the_construct() {
         let text = "SELECT 1;\n\tSELECT '日本', nope FROM t\n";
         let span = Span::new(At::new(2, 15), At::new(2, 19));
         let error = SqlError::validation("column `nope` does not exist", span);
@@ -302,36 +308,38 @@ mod tests {
     }
 
     #[test]
-    fn of_a_long_line_only_a_part_is_drawn() {
+    fn long_line_is_truncated_around_the_error() {
         let text = format!("{}nope{}", "1, ".repeat(10_000), ", 2".repeat(10_000));
         let error = SqlError::validation("no such column", Span::new(At::new(1, 30_001), At::new(1, 30_005)));
-        let drawn = error.render(&text, None);
-        let lines: Vec<&str> = drawn.lines().collect();
-        assert!(drawn.len() < 1_000, "{drawn}");
-        assert_eq!(lines[2].find("nope"), lines[3].find("^^^^"), "{drawn}");
+        let rendered = error.render(&text, None);
+        let lines: Vec<&str> = rendered.lines().collect();
+        assert!(rendered.len() < 1_000, "{rendered}");
+        assert_eq!(lines[2].find("nope"), lines[3].find("^^^^"), "{rendered}");
     }
 
     #[test]
-    fn secrets_of_the_text_are_not_quoted() {
+    fn secrets_are_redacted_in_rendered_errors() {
         let text = "SELECT 1;\nCREATE TABLE t WITH ('password' = 'hünter2', 'pin' nope, 'token' 'hunter3')";
         let (nope, token) = (At::new(2, 52), At::new(2, 66));
         let error = SqlError::parse("expected =, found nope", Span::new(nope, At::new(2, 56)));
-        let drawn = error.render(text, None);
-        let lines: Vec<&str> = drawn.lines().collect();
-        assert!(!drawn.contains("nter"), "{drawn}");
-        assert_eq!(lines[2].find("nope"), lines[3].find("^^^^"), "{drawn}");
+        let rendered = error.render(text, None);
+        let lines: Vec<&str> = rendered.lines().collect();
+        assert!(!rendered.contains("nter"), "{rendered}");
+        assert_eq!(lines[2].find("nope"), lines[3].find("^^^^"), "{rendered}");
         let error = SqlError::parse("expected =, found 'hunter3'", Span::new(token, At::new(2, 75)));
-        let drawn = error.render(text, None);
+        let rendered = error.render(text, None);
         assert!(
-            drawn.contains("found '******'") && drawn.ends_with(" ^^^^^^^^") && !drawn.contains("nter"),
-            "{drawn}"
+            rendered.contains("found '******'")
+                && rendered.ends_with(" ^^^^^^^^")
+                && !rendered.contains("nter"),
+            "{rendered}"
         );
         let error = SqlError::new(ErrorKind::Configuration, "a is no b: 'a'");
         assert_eq!(error.render("SET 'password' = 'a'", None), "a is no b: '******'");
     }
 
     #[test]
-    fn a_location_outside_of_the_text_is_no_panic() {
+    fn location_outside_the_text_does_not_panic() {
         let error = SqlError::parse("odd", Span::new(At::new(9, 9), At::new(9, 9)));
         assert_eq!(error.render("a", None), "9:9: odd");
         let error = SqlError::parse("odd", Span::new(At::new(1, 9), At::new(1, 9)));

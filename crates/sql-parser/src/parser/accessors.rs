@@ -52,9 +52,9 @@ pub fn model_argument(expr: &Expr) -> Option<&Expr> {
     }
 }
 
-/// Takes the clauses off an expression, in the order written: `RETURNING t` is `("RETURNING", t)`, `NULL ON EMPTY` is
-/// `("NULL ON", EMPTY)`, `DEFAULT 1 ON EMPTY` is `("DEFAULT", 1 with the clause ("ON", EMPTY))`, `WITHOUT WRAPPER` is
-/// `("WITHOUT", WRAPPER)`.
+/// Takes the clauses off an expression, in the order written: `RETURNING t` is `("RETURNING", t)`,
+/// `NULL ON EMPTY` is `("NULL ON", EMPTY)`, `DEFAULT 1 ON EMPTY` is
+/// `("DEFAULT", 1 with the clause ("ON", EMPTY))`, `WITHOUT WRAPPER` is `("WITHOUT", WRAPPER)`.
 pub fn clauses(expr: &Expr) -> (&Expr, Vec<(&str, &Expr)>) {
     let mut found = Vec::new();
     let mut rest = expr;
@@ -66,7 +66,8 @@ pub fn clauses(expr: &Expr) -> (&Expr, Vec<(&str, &Expr)>) {
     (rest, found)
 }
 
-/// The unit of `TIMESTAMPDIFF(SECOND, a, b)` as a text, so that nobody takes it for a column.
+/// Rewrites the unit of `TIMESTAMPDIFF(SECOND, a, b)` to a string literal, so that it is not resolved as a
+/// column.
 #[doc(hidden)]
 pub fn quote_time_unit(expr: &mut Expr) {
     let Expr::Function(function) = expr else { return };

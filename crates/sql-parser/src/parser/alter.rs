@@ -6,22 +6,22 @@ use super::ast::*;
 use super::create::{column, distribution, function, is_constraint, primary_key, watermark};
 use super::cursor::{Cursor, Result};
 
-pub(crate) fn drop(c: &mut Cursor) -> Result<Statement> {
-    let temporary = c.take(&["TEMPORARY"]);
-    let system = temporary && c.take(&["SYSTEM"]);
-    let kind = drop_kind(c)?;
-    let if_exists = c.if_exists();
-    let name = c.name()?;
+pub(crate) fn drop(cursor: &mut Cursor) -> Result<Statement> {
+    let temporary = cursor.take(&["TEMPORARY"]);
+    let system = temporary && cursor.take(&["SYSTEM"]);
+    let kind = drop_kind(cursor)?;
+    let if_exists = cursor.if_exists();
+    let name = cursor.name()?;
     let has_dependents =
         matches!(kind, DropKind::Database | DropKind::Table | DropKind::View | DropKind::MaterializedTable);
-    let cascade = has_dependents && c.take(&["CASCADE"]);
+    let cascade = has_dependents && cursor.take(&["CASCADE"]);
     if has_dependents && !cascade {
-        c.take(&["RESTRICT"]);
+        cursor.take(&["RESTRICT"]);
     }
     Ok(Statement::Drop(Drop { kind, temporary, system, if_exists, name, cascade }))
 }
 
-fn drop_kind(c: &mut Cursor) -> Result<DropKind> {
+fn drop_kind(cursor: &mut Cursor) -> Result<DropKind> {
     let kinds = [
         ("CATALOG", DropKind::Catalog),
         ("DATABASE", DropKind::Database),
@@ -31,160 +31,161 @@ fn drop_kind(c: &mut Cursor) -> Result<DropKind> {
         ("MODEL", DropKind::Model),
     ];
     for (word, kind) in kinds {
-        if c.take(&[word]) {
+        if cursor.take(&[word]) {
             return Ok(kind);
         }
     }
-    if c.take(&["MATERIALIZED", "TABLE"]) {
+    if cursor.take(&["MATERIALIZED", "TABLE"]) {
         return Ok(DropKind::MaterializedTable);
     }
-    Err(c.expected("TABLE, VIEW, DATABASE, CATALOG, FUNCTION or MODEL"))
+    Err(cursor.expected("TABLE, VIEW, DATABASE, CATALOG, FUNCTION or MODEL"))
 }
 
-pub(crate) fn alter(c: &mut Cursor) -> Result<Statement> {
-    if c.take(&["TABLE"]) {
-        let if_exists = c.if_exists();
-        let name = c.name()?;
-        let operation = Box::new(alter_table(c)?);
+pub(crate) fn alter(cursor: &mut Cursor) -> Result<Statement> {
+    if cursor.take(&["TABLE"]) {
+        let if_exists = cursor.if_exists();
+        let name = cursor.name()?;
+        let operation = Box::new(alter_table(cursor)?);
         return Ok(Statement::AlterTable { if_exists, name, operation });
     }
-    if c.take(&["VIEW"]) {
-        let name = c.name()?;
-        let operation = if c.take(&["RENAME", "TO"]) {
-            AlterView::RenameTo(c.name()?)
+    if cursor.take(&["VIEW"]) {
+        let name = cursor.name()?;
+        let operation = if cursor.take(&["RENAME", "TO"]) {
+            AlterView::RenameTo(cursor.name()?)
         } else {
-            c.expect(&["AS"])?;
-            AlterView::As(c.query()?)
+            cursor.expect(&["AS"])?;
+            AlterView::As(cursor.query()?)
         };
         return Ok(Statement::AlterView { name, operation });
     }
-    if c.take(&["DATABASE"]) {
-        let name = c.name()?;
-        c.expect(&["SET"])?;
-        return Ok(Statement::AlterDatabase { name, options: c.options()? });
+    if cursor.take(&["DATABASE"]) {
+        let name = cursor.name()?;
+        cursor.expect(&["SET"])?;
+        return Ok(Statement::AlterDatabase { name, options: cursor.options()? });
     }
-    if c.take(&["CATALOG"]) {
-        let name = c.ident()?;
-        let operation = if c.take(&["SET"]) {
-            AlterCatalog::Set(c.options()?)
-        } else if c.take(&["RESET"]) {
-            AlterCatalog::Reset(c.keys()?)
-        } else if c.take(&["COMMENT"]) {
-            AlterCatalog::Comment(c.string()?)
+    if cursor.take(&["CATALOG"]) {
+        let name = cursor.ident()?;
+        let operation = if cursor.take(&["SET"]) {
+            AlterCatalog::Set(cursor.options()?)
+        } else if cursor.take(&["RESET"]) {
+            AlterCatalog::Reset(cursor.keys()?)
+        } else if cursor.take(&["COMMENT"]) {
+            AlterCatalog::Comment(cursor.string()?)
         } else {
-            return Err(c.expected("SET, RESET or COMMENT"));
+            return Err(cursor.expected("SET, RESET or COMMENT"));
         };
         return Ok(Statement::AlterCatalog { name, operation });
     }
-    if c.take(&["MATERIALIZED", "TABLE"]) {
-        let name = c.name()?;
-        return Ok(Statement::AlterMaterializedTable { name, operation: alter_materialized(c)? });
+    if cursor.take(&["MATERIALIZED", "TABLE"]) {
+        let name = cursor.name()?;
+        return Ok(Statement::AlterMaterializedTable { name, operation: alter_materialized(cursor)? });
     }
-    let temporary = c.take(&["TEMPORARY"]);
-    let system = temporary && c.take(&["SYSTEM"]);
-    if c.take(&["FUNCTION"]) {
-        let if_exists = c.if_exists();
-        return Ok(Statement::AlterFunction(Box::new(function(c, temporary, system, if_exists)?)));
+
+    let temporary = cursor.take(&["TEMPORARY"]);
+    let system = temporary && cursor.take(&["SYSTEM"]);
+    if cursor.take(&["FUNCTION"]) {
+        let if_exists = cursor.if_exists();
+        return Ok(Statement::AlterFunction(Box::new(function(cursor, temporary, system, if_exists)?)));
     }
-    Err(c.expected("TABLE, VIEW, DATABASE, CATALOG or FUNCTION"))
+    Err(cursor.expected("TABLE, VIEW, DATABASE, CATALOG or FUNCTION"))
 }
 
-fn alter_materialized(c: &mut Cursor) -> Result<AlterMaterializedTable> {
-    if c.take(&["SUSPEND"]) {
+fn alter_materialized(cursor: &mut Cursor) -> Result<AlterMaterializedTable> {
+    if cursor.take(&["SUSPEND"]) {
         Ok(AlterMaterializedTable::Suspend)
-    } else if c.take(&["RESUME"]) {
-        Ok(AlterMaterializedTable::Resume(c.with_options()?))
-    } else if c.take(&["REFRESH"]) {
-        let partition = if c.take(&["PARTITION"]) { c.partition()? } else { Vec::new() };
+    } else if cursor.take(&["RESUME"]) {
+        Ok(AlterMaterializedTable::Resume(cursor.with_options()?))
+    } else if cursor.take(&["REFRESH"]) {
+        let partition = if cursor.take(&["PARTITION"]) { cursor.partition()? } else { Vec::new() };
         Ok(AlterMaterializedTable::Refresh(partition))
-    } else if c.take(&["AS"]) {
-        Ok(AlterMaterializedTable::As(c.query()?))
+    } else if cursor.take(&["AS"]) {
+        Ok(AlterMaterializedTable::As(cursor.query()?))
     } else {
-        Err(c.expected("SUSPEND, RESUME, REFRESH or AS"))
+        Err(cursor.expected("SUSPEND, RESUME, REFRESH or AS"))
     }
 }
 
-fn alter_table(c: &mut Cursor) -> Result<AlterTable> {
-    if c.take(&["RENAME", "TO"]) {
-        return Ok(AlterTable::RenameTo(c.name()?));
+fn alter_table(cursor: &mut Cursor) -> Result<AlterTable> {
+    if cursor.take(&["RENAME", "TO"]) {
+        return Ok(AlterTable::RenameTo(cursor.name()?));
     }
-    if c.take(&["RENAME"]) {
-        let from = c.ident()?;
-        c.expect(&["TO"])?;
-        return Ok(AlterTable::RenameColumn { from, to: c.ident()? });
+    if cursor.take(&["RENAME"]) {
+        let from = cursor.ident()?;
+        cursor.expect(&["TO"])?;
+        return Ok(AlterTable::RenameColumn { from, to: cursor.ident()? });
     }
-    if c.take(&["SET"]) {
-        return Ok(AlterTable::Set(c.options()?));
+    if cursor.take(&["SET"]) {
+        return Ok(AlterTable::Set(cursor.options()?));
     }
-    if c.take(&["RESET"]) {
-        return Ok(AlterTable::Reset(c.keys()?));
+    if cursor.take(&["RESET"]) {
+        return Ok(AlterTable::Reset(cursor.keys()?));
     }
-    if c.take(&["MODIFY"]) {
-        return Ok(AlterTable::Modify(elements(c)?));
+    if cursor.take(&["MODIFY"]) {
+        return Ok(AlterTable::Modify(elements(cursor)?));
     }
-    if c.take(&["ADD"]) {
-        let if_not_exists = c.if_not_exists();
-        if c.take(&["PARTITION"]) {
-            let partition = c.partition()?;
-            let options = c.with_options()?;
+    if cursor.take(&["ADD"]) {
+        let if_not_exists = cursor.if_not_exists();
+        if cursor.take(&["PARTITION"]) {
+            let partition = cursor.partition()?;
+            let options = cursor.with_options()?;
             return Ok(AlterTable::AddPartition { if_not_exists, partition, options });
         }
-        return Ok(AlterTable::Add(elements(c)?));
+        return Ok(AlterTable::Add(elements(cursor)?));
     }
-    c.expect(&["DROP"])?;
-    let if_exists = c.if_exists();
-    if c.take(&["PARTITION"]) {
-        return Ok(AlterTable::DropPartition { if_exists, partition: c.partition()? });
+    cursor.expect(&["DROP"])?;
+    let if_exists = cursor.if_exists();
+    if cursor.take(&["PARTITION"]) {
+        return Ok(AlterTable::DropPartition { if_exists, partition: cursor.partition()? });
     }
-    if c.take(&["PRIMARY", "KEY"]) {
+    if cursor.take(&["PRIMARY", "KEY"]) {
         return Ok(AlterTable::DropPrimaryKey);
     }
-    if c.take(&["CONSTRAINT"]) {
-        return Ok(AlterTable::DropConstraint(c.ident()?));
+    if cursor.take(&["CONSTRAINT"]) {
+        return Ok(AlterTable::DropConstraint(cursor.ident()?));
     }
-    if c.take(&["WATERMARK"]) {
+    if cursor.take(&["WATERMARK"]) {
         return Ok(AlterTable::DropWatermark);
     }
-    if c.take(&["DISTRIBUTION"]) {
+    if cursor.take(&["DISTRIBUTION"]) {
         return Ok(AlterTable::DropDistribution);
     }
-    let columns = if c.peek_token(&Token::LParen) { c.idents()? } else { vec![c.ident()?] };
+    let columns = if cursor.peek_token(&Token::LParen) { cursor.idents()? } else { vec![cursor.ident()?] };
     Ok(AlterTable::DropColumns(columns))
 }
 
 /// One element, or several in parentheses.
-fn elements(c: &mut Cursor) -> Result<TableElements> {
+fn elements(cursor: &mut Cursor) -> Result<TableElements> {
     let mut elements = TableElements::default();
-    if !c.token(&Token::LParen) {
-        element(c, &mut elements)?;
+    if !cursor.take_token(&Token::LParen) {
+        element(cursor, &mut elements)?;
         return Ok(elements);
     }
     loop {
-        element(c, &mut elements)?;
-        if !c.token(&Token::Comma) {
+        element(cursor, &mut elements)?;
+        if !cursor.take_token(&Token::Comma) {
             break;
         }
     }
-    c.expect_token(&Token::RParen)?;
+    cursor.expect_token(&Token::RParen)?;
     Ok(elements)
 }
 
-fn element(c: &mut Cursor, elements: &mut TableElements) -> Result<()> {
-    if c.peek(&["WATERMARK", "FOR"]) {
-        elements.watermark = Some(watermark(c)?);
-    } else if is_constraint(c) {
-        elements.primary_key = Some(primary_key(c)?);
-    } else if c.peek(&["DISTRIBUTION"]) {
-        elements.distribution = distribution(c)?;
+fn element(cursor: &mut Cursor, elements: &mut TableElements) -> Result<()> {
+    if cursor.peek(&["WATERMARK", "FOR"]) {
+        elements.watermark = Some(watermark(cursor)?);
+    } else if is_constraint(cursor) {
+        elements.primary_key = Some(primary_key(cursor)?);
+    } else if cursor.peek(&["DISTRIBUTION"]) {
+        elements.distribution = distribution(cursor)?;
     } else {
-        let (column, key) = column(c)?;
+        let (column, key) = column(cursor)?;
         if key.is_some() {
             elements.primary_key = key;
         }
-        let position = if c.take(&["FIRST"]) {
+        let position = if cursor.take(&["FIRST"]) {
             Some(ColumnPosition::First)
-        } else if c.take(&["AFTER"]) {
-            Some(ColumnPosition::After(c.ident()?))
+        } else if cursor.take(&["AFTER"]) {
+            Some(ColumnPosition::After(cursor.ident()?))
         } else {
             None
         };

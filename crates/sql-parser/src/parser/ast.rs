@@ -14,7 +14,7 @@ use streamkeeper_types::schema::DataType;
 pub struct Spanned<T> {
     /// The node.
     pub node: T,
-    /// Bytes of the script, from the statement's first token to behind its last one.
+    /// The byte range of the statement in the script.
     pub span: Range<usize>,
     /// Line of the first token, from 1.
     pub line: u64,
@@ -25,9 +25,9 @@ pub struct Spanned<T> {
 /// A data type as written; equality ignores the span.
 #[derive(Debug, Clone)]
 pub struct TypeName {
-    /// What it means.
+    /// The parsed type.
     pub data_type: DataType,
-    /// Where it stands.
+    /// The source location.
     pub span: Span,
 }
 
@@ -155,7 +155,7 @@ pub struct CreateTable {
     pub like: Option<TableLike>,
     /// `AS SELECT …`.
     pub as_query: Option<Box<Query>>,
-    /// The names of the query's columns in the order that the table is to have; in place of `columns`.
+    /// The names of the query's columns, in the table's column order. Used instead of `columns`.
     pub order: Vec<Ident>,
 }
 
@@ -179,7 +179,7 @@ impl std::ops::Deref for Name {
 /// A column of `CREATE TABLE`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ColumnDef {
-    /// Its name.
+    /// The column's name.
     pub name: Ident,
     /// Where its values come from.
     pub kind: ColumnKind,
@@ -191,7 +191,7 @@ pub struct ColumnDef {
 #[derive(Debug, Clone, PartialEq)]
 #[allow(clippy::large_enum_variant, reason = "a table has few columns")]
 pub enum ColumnKind {
-    /// From the record itself.
+    /// A field of the record that the connector reads or writes.
     Physical(TypeName),
     /// `name AS expression`.
     Computed(Expr),
@@ -201,7 +201,7 @@ pub enum ColumnKind {
         data_type: TypeName,
         /// The connector's key, if it is not the column's name.
         key: Option<String>,
-        /// Left out when writing.
+        /// Whether the column is read-only, so that INSERT omits it.
         is_virtual: bool,
     },
 }
@@ -220,7 +220,7 @@ pub struct Watermark {
 pub struct PrimaryKey {
     /// The constraint's name.
     pub name: Option<Ident>,
-    /// Its columns.
+    /// The key columns.
     pub columns: Vec<Ident>,
     /// False only for `NOT ENFORCED`, the one form that Flink takes.
     pub enforced: bool,
@@ -242,7 +242,7 @@ pub struct Distribution {
 pub struct TableLike {
     /// The table to start from.
     pub table: ObjectName,
-    /// What to take of it, in the order written.
+    /// The features to inherit or exclude, in declaration order.
     pub options: Vec<(LikeStrategy, LikeFeature)>,
 }
 
@@ -481,7 +481,7 @@ pub enum ShowKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs, reason = "Flink's keywords")]
 pub enum ExplainDetail {
-    /// Not Flink's: the query is run.
+    /// Runs the query. This is an extension of Flink SQL.
     Analyze,
     EstimatedCost,
     ChangelogMode,
@@ -505,7 +505,7 @@ pub enum AnalyzeColumns {
 pub struct PartitionValue {
     /// The partition column.
     pub column: Ident,
-    /// Its value; none only where Flink takes a bare column.
+    /// The partition value, or `None` where Flink accepts a bare column.
     pub value: Option<Expr>,
 }
 
@@ -522,7 +522,7 @@ pub struct Insert {
     pub partition: Vec<PartitionValue>,
     /// The target columns; empty: all.
     pub columns: Vec<Ident>,
-    /// The rows.
+    /// The query that produces the rows.
     pub source: Box<Query>,
     /// `ON CONFLICT DO …`.
     pub on_conflict: Option<OnConflict>,
@@ -531,10 +531,10 @@ pub struct Insert {
 /// How a sink handles multiple rows with the same primary key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnConflict {
-    /// The last one counts.
+    /// The last row wins.
     Deduplicate,
     /// The job fails.
     Error,
-    /// The first one counts.
+    /// The first row wins.
     Nothing,
 }

@@ -22,15 +22,15 @@ struct ChainBalancer;
 impl VisitorMut for ChainBalancer {
     type Break = ();
 
-    /// What is balanced here is visited next, so nothing deeper than a chain that may lean is ever walked.
+    /// Balances a chain before its operands are visited, so the traversal never descends an overlong chain.
     fn pre_visit_expr(&mut self, expr: &mut Expr) -> ControlFlow<()> {
         if let Expr::BinaryOp { op, .. } = expr
             && is_chained(op)
         {
             let op = op.clone();
-            if length(expr, &op) > MAX_UNBALANCED_CHAIN {
+            if chain_length(expr, &op) > MAX_UNBALANCED_CHAIN {
                 let chain = std::mem::replace(expr, Expr::value(Value::Null));
-                *expr = tree(operands(chain, &op), &op);
+                *expr = balanced_tree(operands(chain, &op), &op);
             }
         }
         ControlFlow::Continue(())
@@ -45,7 +45,7 @@ fn is_chained(op: &BinaryOperator) -> bool {
     }
 }
 
-fn length(mut expr: &Expr, chained: &BinaryOperator) -> usize {
+fn chain_length(mut expr: &Expr, chained: &BinaryOperator) -> usize {
     let mut length = 0;
     while let Expr::BinaryOp { left, op, .. } = expr
         && op == chained
@@ -56,7 +56,7 @@ fn length(mut expr: &Expr, chained: &BinaryOperator) -> usize {
     length
 }
 
-/// What the chain joins, in order.
+/// The operands of the chain, in order.
 fn operands(mut chain: Expr, chained: &BinaryOperator) -> Vec<Expr> {
     let mut operands = Vec::new();
     loop {
@@ -74,7 +74,7 @@ fn operands(mut chain: Expr, chained: &BinaryOperator) -> Vec<Expr> {
     }
 }
 
-fn tree(mut operands: Vec<Expr>, op: &BinaryOperator) -> Expr {
+fn balanced_tree(mut operands: Vec<Expr>, op: &BinaryOperator) -> Expr {
     while operands.len() > 1 {
         let mut rest = operands.into_iter();
         let mut pairs = Vec::with_capacity(rest.len().div_ceil(2));

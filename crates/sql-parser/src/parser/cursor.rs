@@ -32,7 +32,7 @@ impl Cursor {
         if span == Span::empty() { self.end_span() } else { span }
     }
 
-    /// The place behind the last token.
+    /// The empty span after the last token.
     fn end_span(&self) -> Span {
         self.tokens.last().map_or(Span::empty(), |t| Span::new(t.span.end, t.span.end))
     }
@@ -51,7 +51,7 @@ impl Cursor {
             Token::Word(Word { value, quote_style: None, .. }) if value.eq_ignore_ascii_case(word))
     }
 
-    /// Takes the words if they are next.
+    /// Consumes the keywords if they are next.
     pub(crate) fn take(&mut self, words: &[&str]) -> bool {
         let found = self.peek(words);
         if found {
@@ -71,7 +71,7 @@ impl Cursor {
         Ok(())
     }
 
-    pub(crate) fn token(&mut self, token: &Token) -> bool {
+    pub(crate) fn take_token(&mut self, token: &Token) -> bool {
         self.parser.consume_token(token)
     }
 
@@ -80,7 +80,7 @@ impl Cursor {
     }
 
     pub(crate) fn expect_token(&mut self, token: &Token) -> Result<()> {
-        if self.token(token) { Ok(()) } else { Err(self.expected(&format!("`{token}`"))) }
+        if self.take_token(token) { Ok(()) } else { Err(self.expected(&format!("`{token}`"))) }
     }
 
     pub(crate) fn expected(&self, what: &str) -> SqlError {
@@ -175,7 +175,7 @@ impl Cursor {
     /// `item, …`.
     pub(crate) fn list<T>(&mut self, mut item: impl FnMut(&mut Self) -> Result<T>) -> Result<Vec<T>> {
         let mut items = vec![item(self)?];
-        while self.token(&Token::Comma) {
+        while self.take_token(&Token::Comma) {
             items.push(item(self)?);
         }
         Ok(items)
@@ -198,11 +198,11 @@ impl Cursor {
         if self.take(&["WITH"]) { self.options() } else { Ok(Vec::new()) }
     }
 
-    /// `('key' = 'value', …)`. Of a key that is there twice the last value counts, as in Flink.
+    /// Parses `('key' = 'value', …)`. For a duplicate key the last value wins, as in Flink.
     pub(crate) fn options(&mut self) -> Result<Options> {
         self.expect_token(&Token::LParen)?;
         let mut options: Options = Vec::new();
-        if self.token(&Token::RParen) {
+        if self.take_token(&Token::RParen) {
             return Ok(options);
         }
         for (key, value) in self.list(Self::key_value)? {
@@ -223,7 +223,8 @@ impl Cursor {
         Ok((key, self.string()?))
     }
 
-    /// `'key' = 'value'` of SET, also without quotes: `a.key = value`. The value then goes on to the end of the statement, as in Flink's client.
+    /// Parses the `'key' = 'value'` of SET. Quotes are optional. An unquoted value extends to the end of the
+    /// statement, as in Flink's SQL client.
     pub(crate) fn setting(&mut self) -> Result<(String, String)> {
         let key = self.bare_text("a key")?;
         self.expect_token(&Token::Eq)?;
@@ -243,7 +244,7 @@ impl Cursor {
         if value.is_empty() { Err(self.expected("a value")) } else { Ok((key, value)) }
     }
 
-    /// A text in quotes, or all up to the next space or `=`.
+    /// Parses a quoted string, or unquoted text up to the next space or `=`.
     pub(crate) fn bare_text(&mut self, what: &str) -> Result<String> {
         if matches!(self.parser.peek_token_ref().token, Token::SingleQuotedString(_)) {
             return self.string();
@@ -268,9 +269,9 @@ impl Cursor {
 
     /// `(column = literal, …)`.
     pub(crate) fn partition(&mut self) -> Result<Vec<PartitionValue>> {
-        self.parens(|c| {
-            let column = c.ident()?;
-            let value = if c.token(&Token::Eq) { Some(c.expr()?) } else { None };
+        self.parens(|cursor| {
+            let column = cursor.ident()?;
+            let value = if cursor.take_token(&Token::Eq) { Some(cursor.expr()?) } else { None };
             Ok(PartitionValue { column, value })
         })
     }

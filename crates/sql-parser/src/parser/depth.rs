@@ -25,7 +25,7 @@ struct OperatorCounts {
     ors: usize,
     ands: usize,
     others: usize,
-    /// BETWEENs whose AND is still to come: it joins no conditions.
+    /// The BETWEENs that still await their AND, which is not a logical operator.
     between: usize,
 }
 
@@ -35,7 +35,7 @@ impl OperatorCounts {
     }
 }
 
-/// Refuses a statement whose tree could be deeper than [`MAX_DEPTH`].
+/// Rejects a statement whose tree could be deeper than [`MAX_DEPTH`].
 pub(crate) fn check(tokens: &[TokenWithSpan]) -> Result<(), SqlError> {
     let mut outer: Vec<OperatorCounts> = Vec::new();
     let mut outer_depth = 0;
@@ -58,7 +58,7 @@ pub(crate) fn check(tokens: &[TokenWithSpan]) -> Result<(), SqlError> {
             Token::Comma | Token::SemiColon => {
                 level = OperatorCounts { sets: level.sets, ..OperatorCounts::default() }
             }
-            Token::Word(Word { value, quote_style: None, .. }) => word(&mut level, value),
+            Token::Word(Word { value, quote_style: None, .. }) => count_keyword(&mut level, value),
             Token::Word(_) | Token::Number(..) | Token::SingleQuotedString(_) => {}
             _ => level.others += 1,
         }
@@ -79,7 +79,7 @@ pub(crate) fn check(tokens: &[TokenWithSpan]) -> Result<(), SqlError> {
     Ok(())
 }
 
-fn word(level: &mut OperatorCounts, value: &str) {
+fn count_keyword(level: &mut OperatorCounts, value: &str) {
     let is = |words: &[&str]| words.iter().any(|w| value.eq_ignore_ascii_case(w));
     if is(&["UNION", "EXCEPT", "INTERSECT", "MINUS"]) {
         *level = OperatorCounts { sets: level.sets + SET_WEIGHT, ..OperatorCounts::default() };

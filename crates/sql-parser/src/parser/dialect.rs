@@ -20,7 +20,7 @@ use sqlparser::tokenizer::{Token, Word};
 pub(crate) struct FlinkDialect;
 
 impl Dialect for FlinkDialect {
-    /// UNNEST is only parsed as such for a few dialects, of which this is the least opinionated.
+    /// `sqlparser` recognizes UNNEST only for a few built-in dialects, so pose as the most neutral of them.
     fn dialect(&self) -> TypeId {
         TypeId::of::<GenericDialect>()
     }
@@ -105,6 +105,7 @@ impl Dialect for FlinkDialect {
         if !word(not, "BETWEEN") || !(symmetric || word(not + 1, "ASYMMETRIC")) {
             return None;
         }
+
         for _ in 0..not + 2 {
             parser.next_token();
         }
@@ -220,6 +221,7 @@ fn parse_case(parser: &mut Parser) -> Result<Expr, ParserError> {
         operand = Some(Box::new(parser.parse_expr()?));
         parser.expect_keyword_is(Keyword::WHEN)?;
     }
+
     let mut conditions = Vec::new();
     loop {
         let mut condition = parser.parse_expr()?;

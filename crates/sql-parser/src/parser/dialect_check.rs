@@ -29,7 +29,7 @@ struct DialectChecker {
 }
 
 impl DialectChecker {
-    fn keep(&mut self, flow: ControlFlow<SqlError>) -> ControlFlow<()> {
+    fn store_error(&mut self, flow: ControlFlow<SqlError>) -> ControlFlow<()> {
         match flow {
             ControlFlow::Continue(()) => ControlFlow::Continue(()),
             ControlFlow::Break(error) => {
@@ -40,9 +40,9 @@ impl DialectChecker {
     }
 }
 
-/// The first name whose condition holds is refused.
-fn refuse(span: impl Fn() -> Span, clauses: &[(bool, &str)]) -> ControlFlow<SqlError> {
-    match clauses.iter().find(|(is_there, _)| *is_there) {
+/// Rejects the first clause that is present. Each entry is a presence flag and the clause's name.
+fn reject_present(span: impl Fn() -> Span, clauses: &[(bool, &str)]) -> ControlFlow<SqlError> {
+    match clauses.iter().find(|(is_present, _)| *is_present) {
         Some((_, name)) => {
             ControlFlow::Break(SqlError::parse(format!("Flink SQL does not support {name}"), span()))
         }
@@ -54,23 +54,23 @@ impl Visitor for DialectChecker {
     type Break = ();
 
     fn pre_visit_query(&mut self, node: &Query) -> ControlFlow<()> {
-        self.keep(check_query(node))
+        self.store_error(check_query(node))
     }
 
     fn pre_visit_select(&mut self, node: &Select) -> ControlFlow<()> {
-        self.keep(check_select(node))
+        self.store_error(check_select(node))
     }
 
     fn pre_visit_table_factor(&mut self, node: &TableFactor) -> ControlFlow<()> {
-        self.keep(check_table_factor(node))
+        self.store_error(check_table_factor(node))
     }
 
     fn pre_visit_order_by_expr(&mut self, node: &OrderByExpr) -> ControlFlow<()> {
-        self.keep(check_order_by_expr(node))
+        self.store_error(check_order_by_expr(node))
     }
 
     fn pre_visit_expr(&mut self, node: &Expr) -> ControlFlow<()> {
-        self.keep(check_expr(node))
+        self.store_error(check_expr(node))
     }
 }
 
@@ -84,7 +84,7 @@ fn check_query(query: &Query) -> ControlFlow<SqlError> {
         SetExpr::Insert(_) | SetExpr::Update(_) | SetExpr::Delete(_) | SetExpr::Merge(_)
     );
     let ctes = query.with.iter().flat_map(|with| &with.cte_tables);
-    refuse(
+    reject_present(
         || query.span(),
         &[
             (
@@ -116,7 +116,7 @@ fn check_select(select: &Select) -> ControlFlow<SqlError> {
     let group_with = matches!(&select.group_by, GroupByExpr::Expressions(_, modifiers)
         if modifiers.iter().any(|m| !matches!(m, sqlparser::ast::GroupByWithModifier::GroupingSets(_))));
     let is_modified = select.select_modifiers.as_ref().is_some_and(|m| m.to_string().trim() != "");
-    refuse(
+    reject_present(
         || select.span(),
         &[
             (
@@ -146,7 +146,7 @@ fn check_select(select: &Select) -> ControlFlow<SqlError> {
                 check_wildcard(options, item)?
             }
             SelectItem::ExprWithAliases { .. } => {
-                refuse(|| item.span(), &[(true, "multiple aliases for a column")])?
+                reject_present(|| item.span(), &[(true, "multiple aliases for a column")])?
             }
             SelectItem::UnnamedExpr(_) | SelectItem::ExprWithAlias { .. } => {}
         }
@@ -166,12 +166,12 @@ fn check_table_factor(factor: &TableFactor) -> ControlFlow<SqlError> {
             ),
             (!partitions.is_empty(), "PARTITION (…) after a table name in a query"),
             (json_path.is_some(), "[…] after a table name"),
-            (sample.as_ref().is_some_and(is_foreign_sample), FOREIGN_SAMPLE),
+            (sample.as_ref().is_some_and(is_unsupported_sample), UNSUPPORTED_SAMPLE),
             (!index_hints.is_empty(), "index hints"),
             (args.as_ref().is_some_and(|a| a.settings.is_some()), "SETTINGS"),
         ],
         TableFactor::Derived { sample, .. } => {
-            &[(sample.as_ref().is_some_and(is_foreign_sample), FOREIGN_SAMPLE)]
+            &[(sample.as_ref().is_some_and(is_unsupported_sample), UNSUPPORTED_SAMPLE)]
         }
         TableFactor::UNNEST { with_offset, .. } => &[(*with_offset, "WITH OFFSET; use WITH ORDINALITY")],
         TableFactor::Function { name, .. } => {
@@ -186,13 +186,13 @@ fn check_table_factor(factor: &TableFactor) -> ControlFlow<SqlError> {
         }
         _ => &[(true, "PIVOT, UNPIVOT, JSON_TABLE, OPENJSON, XMLTABLE or SEMANTIC_VIEW")],
     };
-    refuse(|| factor.span(), clauses)
+    reject_present(|| factor.span(), clauses)
 }
 
-const FOREIGN_SAMPLE: &str =
+const UNSUPPORTED_SAMPLE: &str =
     "this form of sampling; use TABLESAMPLE BERNOULLI (percentage) [REPEATABLE (seed)]";
 
-fn is_foreign_sample(sample: &TableSampleKind) -> bool {
+fn is_unsupported_sample(sample: &TableSampleKind) -> bool {
     let (TableSampleKind::BeforeTableAlias(sample) | TableSampleKind::AfterTableAlias(sample)) = sample;
     sample.modifier != TableSampleModifier::TableSample
         || !matches!(sample.name, Some(TableSampleMethod::Bernoulli | TableSampleMethod::System))
@@ -206,7 +206,7 @@ fn check_order_by_expr(key: &OrderByExpr) -> ControlFlow<SqlError> {
         key.options.sort,
         None | Some(sqlparser::ast::OrderBySort::Asc | sqlparser::ast::OrderBySort::Desc)
     );
-    refuse(|| key.span(), &[(key.with_fill.is_some(), "WITH FILL"), (is_using, "ORDER BY … USING")])
+    reject_present(|| key.span(), &[(key.with_fill.is_some(), "WITH FILL"), (is_using, "ORDER BY … USING")])
 }
 
 fn check_expr(expr: &Expr) -> ControlFlow<SqlError> {
@@ -242,7 +242,7 @@ fn check_expr(expr: &Expr) -> ControlFlow<SqlError> {
         Expr::Named { .. } => "AS in an expression",
         _ => return ControlFlow::Continue(()),
     };
-    refuse(|| expr.span(), &[(true, name)])
+    reject_present(|| expr.span(), &[(true, name)])
 }
 
 fn check_body(body: &SetExpr) -> ControlFlow<SqlError> {
@@ -253,7 +253,7 @@ fn check_body(body: &SetExpr) -> ControlFlow<SqlError> {
             set_quantifier,
             SetQuantifier::ByName | SetQuantifier::AllByName | SetQuantifier::DistinctByName
         );
-        refuse(|| right.span(), &[(by_name, "UNION … BY NAME")])?;
+        reject_present(|| right.span(), &[(by_name, "UNION … BY NAME")])?;
         rest = left;
     }
     ControlFlow::Continue(())
@@ -266,12 +266,15 @@ fn check_wildcard(options: &WildcardAdditionalOptions, item: &SelectItem) -> Con
         || options.opt_replace.is_some()
         || options.opt_rename.is_some()
         || options.opt_alias.is_some();
-    refuse(|| item.span(), &[(has_options, "EXCLUDE, EXCEPT, REPLACE or RENAME after *; list the columns")])
+    reject_present(
+        || item.span(),
+        &[(has_options, "EXCLUDE, EXCEPT, REPLACE or RENAME after *; list the columns")],
+    )
 }
 
 fn check_join(join: &sqlparser::ast::Join) -> ControlFlow<SqlError> {
     use sqlparser::ast::JoinOperator as J;
-    let is_flinks = matches!(
+    let is_supported = matches!(
         join.join_operator,
         J::Join(_)
             | J::Inner(_)
@@ -284,13 +287,13 @@ fn check_join(join: &sqlparser::ast::Join) -> ControlFlow<SqlError> {
     );
     let name = "this join type; use INNER, LEFT, RIGHT, FULL or CROSS JOIN, or IN and EXISTS for SEMI and \
          ANTI joins";
-    refuse(|| join.span(), &[(!is_flinks || join.global, name)])
+    reject_present(|| join.span(), &[(!is_supported || join.global, name)])
 }
 
 fn check_function(function: &Function) -> ControlFlow<SqlError> {
     let is_subquery = matches!(&function.args, FunctionArguments::Subquery(_))
         && !function.name.to_string().eq_ignore_ascii_case("ARRAY");
-    refuse(
+    reject_present(
         || function.span(),
         &[
             (

@@ -16,25 +16,29 @@ use super::statement::SHOW;
 use super::tokens::WITHIN;
 use super::walk;
 
-/// Flink's text of a query or expression.
+/// Prints a query or expression as Flink SQL.
 pub fn to_sql<T: Clone + VisitMut + Display>(node: &T) -> String {
     let mut copy = node.clone();
     if let ControlFlow::Break(canonical) = walk::visit_mut(&mut copy, &mut PrintRewriter) {
         return canonical;
     }
     let text = copy.to_string();
-    if text.contains(OPEN) { text.replace(OPEN, ") ").replace(&format!("{CLOSE})"), "") } else { text }
+    if text.contains(OPEN_MARKER) {
+        text.replace(OPEN_MARKER, ") ").replace(&format!("{CLOSE_MARKER})"), "")
+    } else {
+        text
+    }
 }
 
 /// Opening marker of a clause that must be moved after the parentheses it is printed in. User text never
 /// appears here unquoted.
-const OPEN: char = '\u{1}';
-const CLOSE: char = '\u{2}';
+const OPEN_MARKER: char = '\u{1}';
+const CLOSE_MARKER: char = '\u{2}';
 
 struct PrintRewriter;
 
 impl VisitorMut for PrintRewriter {
-    /// The whole text, of a query in the PostgreSQL dialect.
+    /// The canonical text of a query in the PostgreSQL dialect, which needs no further traversal.
     type Break = String;
 
     fn pre_visit_query(&mut self, query: &mut sqlparser::ast::Query) -> ControlFlow<String> {
@@ -45,7 +49,8 @@ impl VisitorMut for PrintRewriter {
 
     fn post_visit_table_factor(&mut self, factor: &mut TableFactor) -> ControlFlow<String> {
         match factor {
-            // Flink has hints and time before the alias, `sqlparser` prints them behind it: they go with the name.
+            // Flink expects hints and FOR SYSTEM_TIME before the alias, but `sqlparser` prints them after it,
+            // so append them to the table name.
             TableFactor::Table { name, with_hints, version, .. } => {
                 let mut suffix = String::new();
                 if !with_hints.is_empty() {
@@ -63,7 +68,7 @@ impl VisitorMut for PrintRewriter {
             }
             TableFactor::MatchRecognize { pattern, .. } => {
                 if let Some(within) = within_mut(pattern) {
-                    within.value = format!("{OPEN}{}{CLOSE}", within.value);
+                    within.value = format!("{OPEN_MARKER}{}{CLOSE_MARKER}", within.value);
                 }
             }
             _ => {}
@@ -73,7 +78,7 @@ impl VisitorMut for PrintRewriter {
 
     fn pre_visit_value(&mut self, value: &mut ValueWithSpan) -> ControlFlow<String> {
         let Value::SingleQuotedString(text) = &value.value else { return ControlFlow::Continue(()) };
-        if text.contains(OPEN) || text.contains(CLOSE) {
+        if text.contains(OPEN_MARKER) || text.contains(CLOSE_MARKER) {
             // Escaped, so that they are not taken for markers.
             let escaped: String = text.chars().map(|c| format!("\\+{:06X}", u32::from(c))).collect();
             value.value = Value::Placeholder(format!("U&'{escaped}'"));
@@ -100,7 +105,7 @@ fn within_mut(pattern: &mut MatchRecognizePattern) -> Option<&mut Ident> {
     }
 }
 
-/// A string literal.
+/// Quotes text as a SQL string literal.
 pub fn quote(text: &str) -> String {
     format!("'{}'", text.replace('\'', "''"))
 }
@@ -118,7 +123,7 @@ fn options(options: &Options) -> String {
     list(options.iter().map(|(key, value)| format!("{} = {}", quote(key), quote(value))))
 }
 
-fn with(pairs: &Options) -> String {
+fn with_clause(pairs: &Options) -> String {
     if pairs.is_empty() { String::new() } else { format!(" WITH ({})", options(pairs)) }
 }
 
@@ -130,7 +135,7 @@ fn comment(text: &Option<String>) -> String {
     text.as_ref().map_or(String::new(), |text| format!(" COMMENT {}", quote(text)))
 }
 
-fn flag(is_set: bool, words: &'static str) -> &'static str {
+fn words_if(is_set: bool, words: &'static str) -> &'static str {
     if is_set { words } else { "" }
 }
 
@@ -162,7 +167,7 @@ impl Display for ColumnDef {
                 if let Some(key) = key {
                     write!(f, " FROM {}", quote(key))?;
                 }
-                f.write_str(flag(*is_virtual, " VIRTUAL"))?;
+                f.write_str(words_if(*is_virtual, " VIRTUAL"))?;
             }
         }
         f.write_str(&comment(&self.comment))
@@ -215,7 +220,7 @@ impl Display for TableLike {
 }
 
 impl CreateTable {
-    /// From the name to the options.
+    /// The part of the statement from the table name to the WITH clause.
     fn body(&self) -> String {
         let mut out = self.name.to_string();
         let mut elements: Vec<String> = self.columns.iter().map(ColumnDef::to_string).collect();
@@ -232,16 +237,16 @@ impl CreateTable {
         if !self.partitioned_by.is_empty() {
             let _ = write!(out, " PARTITIONED BY ({})", list(&self.partitioned_by));
         }
-        out.push_str(&with(&self.options));
+        out.push_str(&with_clause(&self.options));
         out
     }
 }
 
 impl Display for CreateTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let replace = flag(self.or_replace, "OR REPLACE ");
-        let temporary = flag(self.temporary, "TEMPORARY ");
-        let exists = flag(self.if_not_exists, "IF NOT EXISTS ");
+        let replace = words_if(self.or_replace, "OR REPLACE ");
+        let temporary = words_if(self.temporary, "TEMPORARY ");
+        let exists = words_if(self.if_not_exists, "IF NOT EXISTS ");
         write!(f, "CREATE {replace}{temporary}TABLE {exists}{}", self.body())?;
         if let Some(like) = &self.like {
             write!(f, " LIKE {like}")?;
@@ -252,9 +257,9 @@ impl Display for CreateTable {
 
 impl Display for CreateView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let temporary = flag(self.temporary, "TEMPORARY ");
-        let exists = flag(self.if_not_exists, "IF NOT EXISTS ");
-        let replace = flag(self.or_replace, "OR REPLACE ");
+        let temporary = words_if(self.temporary, "TEMPORARY ");
+        let exists = words_if(self.if_not_exists, "IF NOT EXISTS ");
+        let replace = words_if(self.or_replace, "OR REPLACE ");
         write!(f, "CREATE {replace}{temporary}VIEW {exists}{}", self.name)?;
         if !self.columns.is_empty() {
             write!(f, " ({})", list(&self.columns))?;
@@ -265,11 +270,11 @@ impl Display for CreateView {
 
 impl Display for CreateMaterializedTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let exists = flag(self.table.if_not_exists, "IF NOT EXISTS ");
+        let exists = words_if(self.table.if_not_exists, "IF NOT EXISTS ");
         write!(
             f,
             "CREATE {}MATERIALIZED TABLE {exists}{}",
-            flag(self.or_alter, "OR ALTER "),
+            words_if(self.or_alter, "OR ALTER "),
             self.table.body()
         )?;
         if let Some(freshness) = &self.freshness {
@@ -283,16 +288,16 @@ impl Display for CreateMaterializedTable {
 }
 
 impl CreateFunction {
-    /// The statement that creates it, if it is not there.
+    /// The text of the CREATE FUNCTION statement.
     #[doc(hidden)]
     pub fn create_text(&self) -> String {
         self.text("CREATE", "IF NOT EXISTS ")
     }
 
     fn text(&self, verb: &str, condition: &'static str) -> String {
-        let temporary = flag(self.temporary, "TEMPORARY ");
-        let system = flag(self.system, "SYSTEM ");
-        let condition = flag(self.if_condition, condition);
+        let temporary = words_if(self.temporary, "TEMPORARY ");
+        let system = words_if(self.system, "SYSTEM ");
+        let condition = words_if(self.if_condition, condition);
         let mut out = format!(
             "{verb} {temporary}{system}FUNCTION {condition}{} AS {}",
             self.name,
@@ -304,22 +309,22 @@ impl CreateFunction {
         if !self.jars.is_empty() {
             let _ = write!(out, " USING {}", list(self.jars.iter().map(|jar| format!("JAR {}", quote(jar)))));
         }
-        out.push_str(&with(&self.options));
+        out.push_str(&with_clause(&self.options));
         out
     }
 }
 
 impl Display for CreateModel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let temporary = flag(self.temporary, "TEMPORARY ");
-        let exists = flag(self.if_not_exists, "IF NOT EXISTS ");
+        let temporary = words_if(self.temporary, "TEMPORARY ");
+        let exists = words_if(self.if_not_exists, "IF NOT EXISTS ");
         write!(f, "CREATE {temporary}MODEL {exists}{}", self.name)?;
         for (word, columns) in [("INPUT", &self.input), ("OUTPUT", &self.output)] {
             if !columns.is_empty() {
                 write!(f, " {word} ({})", list(columns))?;
             }
         }
-        write!(f, "{}{}", comment(&self.comment), with(&self.options))
+        write!(f, "{}{}", comment(&self.comment), with_clause(&self.options))
     }
 }
 
@@ -329,10 +334,15 @@ impl Display for Drop {
             DropKind::MaterializedTable => "MATERIALIZED TABLE".to_string(),
             kind => format!("{kind:?}").to_ascii_uppercase(),
         };
-        let temporary = flag(self.temporary, "TEMPORARY ");
-        let system = flag(self.system, "SYSTEM ");
-        let exists = flag(self.if_exists, "IF EXISTS ");
-        write!(f, "DROP {temporary}{system}{kind} {exists}{}{}", self.name, flag(self.cascade, " CASCADE"))
+        let temporary = words_if(self.temporary, "TEMPORARY ");
+        let system = words_if(self.system, "SYSTEM ");
+        let exists = words_if(self.if_exists, "IF EXISTS ");
+        write!(
+            f,
+            "DROP {temporary}{system}{kind} {exists}{}{}",
+            self.name,
+            words_if(self.cascade, " CASCADE")
+        )
     }
 }
 
@@ -368,11 +378,11 @@ impl Display for AlterTable {
             Self::DropWatermark => f.write_str("DROP WATERMARK"),
             Self::DropDistribution => f.write_str("DROP DISTRIBUTION"),
             Self::AddPartition { if_not_exists, partition: values, options } => {
-                let exists = flag(*if_not_exists, " IF NOT EXISTS");
-                write!(f, "ADD{exists}{}{}", partition(values), with(options))
+                let exists = words_if(*if_not_exists, " IF NOT EXISTS");
+                write!(f, "ADD{exists}{}{}", partition(values), with_clause(options))
             }
             Self::DropPartition { if_exists, partition: values } => {
-                write!(f, "DROP{}{}", flag(*if_exists, " IF EXISTS"), partition(values))
+                write!(f, "DROP{}{}", words_if(*if_exists, " IF EXISTS"), partition(values))
             }
         }
     }
@@ -388,12 +398,12 @@ impl Display for Show {
             CreateTable | CreateView | CreateCatalog | CreateMaterializedTable | CreateModel | Partitions
         );
         if let Some(name) = &self.name {
-            write!(f, "{} {name}", flag(!is_object, " FROM"))?;
+            write!(f, "{} {name}", words_if(!is_object, " FROM"))?;
         }
         f.write_str(&partition(&self.partition))?;
         if let Some(like) = &self.like {
             let word = if like.ignore_case { "ILIKE" } else { "LIKE" };
-            write!(f, "{} {word} {}", flag(like.negated, " NOT"), quote(&like.pattern))?;
+            write!(f, "{} {word} {}", words_if(like.negated, " NOT"), quote(&like.pattern))?;
         }
         Ok(())
     }
@@ -437,7 +447,7 @@ fn statement_set(inserts: &[Insert]) -> String {
     format!("STATEMENT SET BEGIN {}END", inserts.concat())
 }
 
-fn selection(expr: &Option<Expr>) -> String {
+fn where_clause(expr: &Option<Expr>) -> String {
     expr.as_ref().map_or(String::new(), |expr| format!(" WHERE {}", to_sql(expr)))
 }
 
@@ -455,7 +465,7 @@ impl Display for Statement {
                 if !details.is_empty() {
                     write!(f, "{} ", list(details))?;
                 }
-                inner_set(f, statement)
+                fmt_nested(f, statement)
             }
             Self::CreateTable(table) => write!(f, "{table}"),
             Self::CreateView(view) => write!(f, "{view}"),
@@ -464,16 +474,16 @@ impl Display for Statement {
             Self::AlterFunction(function) => f.write_str(&function.text("ALTER", "IF EXISTS ")),
             Self::CreateModel(model) => write!(f, "{model}"),
             Self::CreateCatalog { if_not_exists, name, comment: text, options } => {
-                let exists = flag(*if_not_exists, "IF NOT EXISTS ");
-                write!(f, "CREATE CATALOG {exists}{name}{}{}", comment(text), with(options))
+                let exists = words_if(*if_not_exists, "IF NOT EXISTS ");
+                write!(f, "CREATE CATALOG {exists}{name}{}{}", comment(text), with_clause(options))
             }
             Self::CreateDatabase { if_not_exists, name, comment: text, options } => {
-                let exists = flag(*if_not_exists, "IF NOT EXISTS ");
-                write!(f, "CREATE DATABASE {exists}{name}{}{}", comment(text), with(options))
+                let exists = words_if(*if_not_exists, "IF NOT EXISTS ");
+                write!(f, "CREATE DATABASE {exists}{name}{}{}", comment(text), with_clause(options))
             }
             Self::Drop(drop) => write!(f, "{drop}"),
             Self::AlterTable { if_exists, name, operation } => {
-                write!(f, "ALTER TABLE {}{name} {operation}", flag(*if_exists, "IF EXISTS "))
+                write!(f, "ALTER TABLE {}{name} {operation}", words_if(*if_exists, "IF EXISTS "))
             }
             Self::AlterView { name, operation: AlterView::RenameTo(new) } => {
                 write!(f, "ALTER VIEW {name} RENAME TO {new}")
@@ -493,7 +503,7 @@ impl Display for Statement {
                 write!(f, "ALTER MATERIALIZED TABLE {name} ")?;
                 match operation {
                     AlterMaterializedTable::Suspend => f.write_str("SUSPEND"),
-                    AlterMaterializedTable::Resume(options) => write!(f, "RESUME{}", with(options)),
+                    AlterMaterializedTable::Resume(options) => write!(f, "RESUME{}", with_clause(options)),
                     AlterMaterializedTable::Refresh(values) => write!(f, "REFRESH{}", partition(values)),
                     AlterMaterializedTable::As(query) => write!(f, "AS {}", to_sql(&**query)),
                 }
@@ -503,8 +513,8 @@ impl Display for Statement {
     }
 }
 
-/// A set inside of another statement has no EXECUTE.
-fn inner_set(f: &mut fmt::Formatter<'_>, statement: &Statement) -> fmt::Result {
+/// Prints a nested statement. A nested statement set has no EXECUTE keyword.
+fn fmt_nested(f: &mut fmt::Formatter<'_>, statement: &Statement) -> fmt::Result {
     match statement {
         Statement::StatementSet(inserts) => f.write_str(&statement_set(inserts)),
         other => write!(f, "{other}"),
@@ -512,7 +522,7 @@ fn inner_set(f: &mut fmt::Formatter<'_>, statement: &Statement) -> fmt::Result {
 }
 
 impl Statement {
-    /// Statements on the session and on jobs.
+    /// Prints the session and job statements.
     fn fmt_session(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Set(None) => f.write_str("SET"),
@@ -528,11 +538,11 @@ impl Statement {
                     DescribeObject::Table => String::new(),
                     other => format!("{other:?} ").to_ascii_uppercase(),
                 };
-                write!(f, "DESCRIBE {object}{}{name}", flag(*extended, "EXTENDED "))
+                write!(f, "DESCRIBE {object}{}{name}", words_if(*extended, "EXTENDED "))
             }
             Self::AddJar(path) => write!(f, "ADD JAR {}", quote(path)),
             Self::RemoveJar(path) => write!(f, "REMOVE JAR {}", quote(path)),
-            Self::LoadModule { name, options } => write!(f, "LOAD MODULE {name}{}", with(options)),
+            Self::LoadModule { name, options } => write!(f, "LOAD MODULE {name}{}", with_clause(options)),
             Self::UnloadModule(name) => write!(f, "UNLOAD MODULE {name}"),
             Self::Analyze { table, partition: values, columns } => {
                 write!(f, "ANALYZE TABLE {table}{} COMPUTE STATISTICS", partition(values))?;
@@ -544,25 +554,25 @@ impl Statement {
             }
             Self::Truncate(name) => write!(f, "TRUNCATE TABLE {name}"),
             Self::Delete { table, selection: filter } => {
-                write!(f, "DELETE FROM {table}{}", selection(filter))
+                write!(f, "DELETE FROM {table}{}", where_clause(filter))
             }
             Self::Update { table, assignments, selection: filter } => {
                 let assignments = list(assignments.iter().map(|(c, e)| format!("{c} = {}", to_sql(e))));
-                write!(f, "UPDATE {table} SET {assignments}{}", selection(filter))
+                write!(f, "UPDATE {table} SET {assignments}{}", where_clause(filter))
             }
             Self::Call(expr) => write!(f, "CALL {}", to_sql(expr)),
             Self::CompilePlan { execute, path, if_not_exists, statement } => {
-                let execute = flag(*execute, "AND EXECUTE ");
-                let exists = flag(*if_not_exists, "IF NOT EXISTS ");
+                let execute = words_if(*execute, "AND EXECUTE ");
+                let exists = words_if(*if_not_exists, "IF NOT EXISTS ");
                 write!(f, "COMPILE {execute}PLAN {} {exists}FOR ", quote(path))?;
-                inner_set(f, statement)
+                fmt_nested(f, statement)
             }
             Self::ExecutePlan(path) => write!(f, "EXECUTE PLAN {}", quote(path)),
             Self::StopJob { id, savepoint, drain } => {
-                let savepoint = flag(*savepoint, " WITH SAVEPOINT");
-                write!(f, "STOP JOB {}{savepoint}{}", quote(id), flag(*drain, " WITH DRAIN"))
+                let savepoint = words_if(*savepoint, " WITH SAVEPOINT");
+                write!(f, "STOP JOB {}{savepoint}{}", quote(id), words_if(*drain, " WITH DRAIN"))
             }
-            // Printed by `Display`, which calls this for the rest only.
+            // `Display` prints the other statements itself.
             _ => Ok(()),
         }
     }

@@ -12,13 +12,13 @@ use super::walk;
 /// Name of the wrapper function. Users cannot call it, because an identifier cannot contain `:`.
 const WRAPPER_FUNCTION: &str = "query:";
 
-/// Makes a function's argument of each query in brackets before MATCH_RECOGNIZE.
+/// Wraps each parenthesized query that precedes MATCH_RECOGNIZE in a function call.
 pub(super) fn wrap(tokens: Vec<TokenWithSpan>) -> Vec<TokenWithSpan> {
     if !tokens.iter().any(|token| is_word(token, "MATCH_RECOGNIZE")) {
         return tokens;
     }
     let mut out: Vec<TokenWithSpan> = Vec::with_capacity(tokens.len() + 3);
-    // Where the brackets open that are open, and the last that has been closed.
+    // The positions of the unclosed `(` tokens, and of the most recently closed one.
     let (mut open, mut closed) = (Vec::new(), 0);
     for token in tokens {
         match &token.token {
@@ -26,12 +26,12 @@ pub(super) fn wrap(tokens: Vec<TokenWithSpan>) -> Vec<TokenWithSpan> {
             Token::RParen => closed = open.pop().unwrap_or(0),
             _ => {}
         }
-        let is_behind_query = is_word(&token, "MATCH_RECOGNIZE")
+        let follows_query = is_word(&token, "MATCH_RECOGNIZE")
             && out.last().is_some_and(|last| last.token == Token::RParen)
             && out
                 .get(closed + 1)
                 .is_some_and(|first| ["SELECT", "WITH"].iter().any(|word| is_word(first, word)));
-        if is_behind_query {
+        if follows_query {
             let (first, last) = (out[closed].span, out[out.len() - 1].span);
             let function =
                 [raw_word(WRAPPER_FUNCTION.to_owned(), first), TokenWithSpan::new(Token::LParen, first)];
@@ -43,7 +43,7 @@ pub(super) fn wrap(tokens: Vec<TokenWithSpan>) -> Vec<TokenWithSpan> {
     out
 }
 
-/// Undoes it in what has been read.
+/// Reverses [`wrap`] in the parsed tree.
 pub(super) fn unwrap(tree: &mut impl VisitMut) {
     let _: ControlFlow<()> = walk::visit_mut(tree, &mut SubqueryUnwrapper);
 }

@@ -76,7 +76,7 @@ pub use script::{parse_script_in, parse_script_with, portable_text};
 #[doc(hidden)]
 pub use tokens::{WITHIN, is_word, tokenize};
 
-/// The type that a type in an expression (`CAST(x AS …)`, `TIMESTAMP '…'`) means.
+/// Converts a type in an expression, as in `CAST(x AS …)` or `TIMESTAMP '…'`, to a [`DataType`].
 ///
 /// # Errors
 /// When Flink has no such type.
@@ -85,12 +85,12 @@ pub fn data_type(ast: &AstType) -> Result<DataType, SqlError> {
         AstType::Custom(name, _) => name.span(),
         _ => sqlparser::tokenizer::Span::empty(),
     };
-    let in_place = |mut error: SqlError| {
+    let relocate = |mut error: SqlError| {
         error.location = None;
         error.at(span)
     };
-    let tokens = tokens::tokenize(&ast.to_string()).map_err(in_place)?;
-    let (data_type, end) = types::parse_type(&tokens, 0).map_err(in_place)?;
+    let tokens = tokens::tokenize(&ast.to_string()).map_err(relocate)?;
+    let (data_type, end) = types::parse_type(&tokens, 0).map_err(relocate)?;
     if end == tokens.len() {
         Ok(data_type)
     } else {
@@ -98,7 +98,7 @@ pub fn data_type(ast: &AstType) -> Result<DataType, SqlError> {
     }
 }
 
-/// Parses one statement; a closing `;` may be there.
+/// Parses one statement, with an optional trailing `;`.
 ///
 /// # Errors
 /// When the text is not exactly one statement.
@@ -143,10 +143,10 @@ pub fn check_nesting(text: &str) -> Result<(), SqlError> {
 /// # Errors
 /// When the text is not exactly one expression.
 pub fn parse_expression(text: &str) -> Result<Expr, SqlError> {
-    bounded(|| parse_expression_here(text))?
+    bounded(|| parse_expression_on_this_thread(text))?
 }
 
-fn parse_expression_here(text: &str) -> Result<Expr, SqlError> {
+fn parse_expression_on_this_thread(text: &str) -> Result<Expr, SqlError> {
     let tokens = tokens::tokenize(text)?;
     depth::check(&tokens)?;
     let mut cursor = cursor::Cursor::new(tokens::rewrite(tokens)?);

@@ -137,7 +137,7 @@ impl<'a> Lookup<'a> {
 }
 
 impl Parameter {
-    /// A complete expression.
+    /// The tokens of the value, as a complete expression.
     fn tokens(&self) -> Result<Vec<Token>> {
         let word = Token::make_keyword;
         let string = |text: &str| Token::SingleQuotedString(text.to_owned());

@@ -16,16 +16,16 @@ use super::{depth, statement};
 use crate::error::SqlError;
 use crate::planning::bounded;
 
-/// Splits a script at `;` and parses each statement; empty statements are left out.
+/// Splits a script at `;` and parses each statement. Empty statements are skipped.
 ///
 /// # Errors
-/// The first error in the text, with its place.
+/// The first error in the text, with its source location.
 pub fn parse_script(text: &str) -> Result<Vec<Spanned<Statement>>> {
     parse_script_in(text, Dialect::Flink, None)
 }
 
-/// Like [`parse_script`], with `values` bound to the placeholders. Source locations refer to `text`, which lacks
-/// the values: print a statement to store or submit it.
+/// Like [`parse_script`], with `values` bound to the placeholders. Source locations refer to `text`, which
+/// lacks the values: print a statement to store or submit it.
 ///
 /// # Errors
 /// The first error in the text, or a placeholder or positional value without a counterpart.
@@ -33,8 +33,8 @@ pub fn parse_script_with(text: &str, values: &ParameterValues) -> Result<Vec<Spa
     parse_script_in(text, Dialect::Flink, Some(values))
 }
 
-/// Like [`parse_script_with`], for a script that starts in `dialect`. Use [`portable_text`] to store or submit a
-/// statement.
+/// Like [`parse_script_with`], for a script that starts in `dialect`. Use [`portable_text`] to store or
+/// submit a statement.
 ///
 /// # Errors
 /// The first error in the text, or a placeholder or positional value without a counterpart.
@@ -44,10 +44,10 @@ pub fn parse_script_in(
     values: Option<&ParameterValues>,
 ) -> Result<Vec<Spanned<Statement>>> {
     bounded(|| match (postgres::script::is_needed(text, dialect), values) {
-        (false, None) => parse_here(text, tokenize(text)?),
-        (false, Some(values)) => parse_here(text, bind(tokenize(text)?, values)?),
-        (true, None) => parse_here(text, postgres::script::tokens(text, dialect)?),
-        (true, Some(values)) => parse_here(
+        (false, None) => parse_statements(text, tokenize(text)?),
+        (false, Some(values)) => parse_statements(text, bind(tokenize(text)?, values)?),
+        (true, None) => parse_statements(text, postgres::script::tokens(text, dialect)?),
+        (true, Some(values)) => parse_statements(
             text,
             postgres::script::tokens(&postgres::script::with_values(text, values)?, dialect)?,
         ),
@@ -56,22 +56,23 @@ pub fn parse_script_in(
 
 /// A text that parses to the statement in any session: `written`, unless that depends on `table.sql-dialect`.
 pub fn portable_text(statement: &Statement, written: &str) -> String {
-    let portable = || match tokenize(written).and_then(|tokens| parse_here(written, tokens)).as_deref() {
+    let portable = || match tokenize(written).and_then(|tokens| parse_statements(written, tokens)).as_deref()
+    {
         Ok([parsed]) if parsed.node == *statement => written.to_owned(),
         _ => statement.to_string(),
     };
     bounded(portable).unwrap_or_else(|_| statement.to_string())
 }
 
-fn parse_here(text: &str, tokens: Vec<TokenWithSpan>) -> Result<Vec<Spanned<Statement>>> {
-    let places = LineIndex::new(text);
+fn parse_statements(text: &str, tokens: Vec<TokenWithSpan>) -> Result<Vec<Spanned<Statement>>> {
+    let line_index = LineIndex::new(text);
     let mut statements = Vec::new();
     for range in split(&tokens) {
         let tokens = &tokens[range];
         let (Some(first), Some(last)) = (tokens.first(), tokens.last()) else { continue };
         let start = first.span.start;
         let node = parse_tokens(tokens)?;
-        let span = places.offset(start)..places.offset(last.span.end);
+        let span = line_index.offset(start)..line_index.offset(last.span.end);
         statements.push(Spanned { node, span, line: start.line, column: start.column });
     }
     Ok(statements)
@@ -81,18 +82,18 @@ fn parse_tokens(original: &[TokenWithSpan]) -> Result<Statement> {
     let mut tokens = original.to_vec();
     let is_block = is_begin(&tokens) && tokens.len() > 3;
     if is_block {
-        // BEGIN STATEMENT SET ;
+        // Skip `BEGIN STATEMENT SET;`.
         tokens.drain(..4);
     }
     depth::check(&tokens)?;
     let tokens = rewrite(tokens)?;
     let mut cursor = Cursor::new(tokens.clone());
     let result = if is_block { statement::inserts(&mut cursor) } else { statement::parse(&mut cursor) };
-    result.map_err(|error| place(inner_error(error, &tokens), original))
+    result.map_err(|error| locate_error(inner_error(error, &tokens), original))
 }
 
-/// `sqlparser` tries a bracket behind FROM or IN as a subquery and, when that fails, as a join or a list, whose error it
-/// reports. What is wrong in the subquery is what people need to know.
+/// Recovers the error inside a subquery. If a parenthesis after FROM or IN fails to parse as a subquery,
+/// `sqlparser` retries it as a join or a list, and reports that less useful error.
 fn inner_error(error: SqlError, tokens: &[TokenWithSpan]) -> SqlError {
     let hidden = [
         "expected joined table",
@@ -118,8 +119,9 @@ fn inner_error(error: SqlError, tokens: &[TokenWithSpan]) -> SqlError {
     }
 }
 
-/// Gives an error of `sqlparser` its place: it knows where a token begins, and sometimes only the one behind it.
-fn place(mut error: SqlError, tokens: &[TokenWithSpan]) -> SqlError {
+/// Extends the location of a `sqlparser` error to the offending token. `sqlparser` reports only a start
+/// position, sometimes that of the following token.
+fn locate_error(mut error: SqlError, tokens: &[TokenWithSpan]) -> SqlError {
     let end = tokens.last().map_or(Span::empty(), |t| Span::new(t.span.end, t.span.end));
     let Some(location) = &mut error.location else { return error.at(end) };
     if location.span.start != location.span.end {
@@ -174,7 +176,7 @@ fn statement_end(tokens: &[TokenWithSpan], start: usize) -> usize {
     }
 }
 
-/// The position behind the END that begins a statement after `from`.
+/// The position after the END that closes a statement set, searching from `from`.
 fn end_of_set(tokens: &[TokenWithSpan], from: usize) -> Option<usize> {
     let is_end = |i: &usize| {
         let begins = tokens[i - 1].token == Token::SemiColon || is_word(&tokens[i - 1], "BEGIN");

@@ -10,67 +10,67 @@ use super::walk;
 use super::{alter, create};
 
 /// Parses one whole statement.
-pub(crate) fn parse(c: &mut Cursor) -> Result<Statement> {
-    let statement = statement(c)?;
-    if c.is_end() { Ok(statement) } else { Err(c.expected("the end of the statement")) }
+pub(crate) fn parse(cursor: &mut Cursor) -> Result<Statement> {
+    let statement = statement(cursor)?;
+    if cursor.is_end() { Ok(statement) } else { Err(cursor.expected("the end of the statement")) }
 }
 
-fn statement(c: &mut Cursor) -> Result<Statement> {
-    if is_query(c) {
-        return Ok(Statement::Query(c.query()?));
+fn statement(cursor: &mut Cursor) -> Result<Statement> {
+    if is_query(cursor) {
+        return Ok(Statement::Query(cursor.query()?));
     }
-    if c.take(&["SUBSCRIBE"]) {
-        return subscribe(c);
+    if cursor.take(&["SUBSCRIBE"]) {
+        return subscribe(cursor);
     }
-    if c.peek(&["INSERT"]) {
-        return Ok(Statement::Insert(Box::new(insert(c)?)));
+    if cursor.peek(&["INSERT"]) {
+        return Ok(Statement::Insert(Box::new(insert(cursor)?)));
     }
-    if c.take(&["CREATE"]) {
-        return create::create(c);
+    if cursor.take(&["CREATE"]) {
+        return create::create(cursor);
     }
-    if c.take(&["DROP"]) {
-        return alter::drop(c);
+    if cursor.take(&["DROP"]) {
+        return alter::drop(cursor);
     }
-    if c.take(&["ALTER"]) {
-        return alter::alter(c);
+    if cursor.take(&["ALTER"]) {
+        return alter::alter(cursor);
     }
-    if c.take(&["SET"]) {
-        return Ok(Statement::Set(if c.is_end() { None } else { Some(c.setting()?) }));
+    if cursor.take(&["SET"]) {
+        return Ok(Statement::Set(if cursor.is_end() { None } else { Some(cursor.setting()?) }));
     }
-    if c.take(&["RESET"]) {
-        return Ok(Statement::Reset(if c.is_end() { None } else { Some(c.bare_text("a key")?) }));
+    if cursor.take(&["RESET"]) {
+        return Ok(Statement::Reset(if cursor.is_end() { None } else { Some(cursor.bare_text("a key")?) }));
     }
-    if c.take(&["EXPLAIN"]) {
-        return explain(c);
+    if cursor.take(&["EXPLAIN"]) {
+        return explain(cursor);
     }
-    if c.take(&["EXECUTE", "PLAN"]) {
-        return Ok(Statement::ExecutePlan(c.string()?));
+    if cursor.take(&["EXECUTE", "PLAN"]) {
+        return Ok(Statement::ExecutePlan(cursor.string()?));
     }
-    if c.take(&["EXECUTE"]) {
-        return execute(c);
+    if cursor.take(&["EXECUTE"]) {
+        return execute(cursor);
     }
-    if c.take(&["BEGIN", "STATEMENT", "SET"]) {
+    if cursor.take(&["BEGIN", "STATEMENT", "SET"]) {
         return Ok(Statement::BeginStatementSet);
     }
-    if c.take(&["END"]) {
+    if cursor.take(&["END"]) {
         return Ok(Statement::EndStatementSet);
     }
-    if c.take(&["SHOW"]) {
-        return show(c);
+    if cursor.take(&["SHOW"]) {
+        return show(cursor);
     }
-    if c.take(&["DESCRIBE"]) || c.take(&["DESC"]) {
-        return describe(c);
+    if cursor.take(&["DESCRIBE"]) || cursor.take(&["DESC"]) {
+        return describe(cursor);
     }
-    if c.take(&["USE"]) {
-        return use_statement(c);
+    if cursor.take(&["USE"]) {
+        return use_statement(cursor);
     }
-    other(c)
+    other_statement(cursor)
 }
 
 /// `SUBSCRIBE [TO] table` is short for a query.
-fn subscribe(c: &mut Cursor) -> Result<Statement> {
-    c.take(&["TO"]);
-    let table = c.name()?;
+fn subscribe(cursor: &mut Cursor) -> Result<Statement> {
+    cursor.take(&["TO"]);
+    let table = cursor.name()?;
     let mut query = super::parse_query("SELECT * FROM t /*+ OPTIONS('scan.mode' = 'changes') */")?;
     let _ = walk::relations_mut(&mut query, |name| {
         name.clone_from(&table);
@@ -79,170 +79,181 @@ fn subscribe(c: &mut Cursor) -> Result<Statement> {
     Ok(Statement::Query(query))
 }
 
-fn is_query(c: &Cursor) -> bool {
-    ["SELECT", "WITH", "VALUES", super::postgres::KEYWORD].iter().any(|word| c.peek(&[word]))
-        || c.peek_token(&Token::LParen)
+fn is_query(cursor: &Cursor) -> bool {
+    ["SELECT", "WITH", "VALUES", super::postgres::KEYWORD].iter().any(|word| cursor.peek(&[word]))
+        || cursor.peek_token(&Token::LParen)
 }
 
-fn other(c: &mut Cursor) -> Result<Statement> {
-    if c.take(&["ADD", "JAR"]) {
-        return Ok(Statement::AddJar(c.string()?));
+fn other_statement(cursor: &mut Cursor) -> Result<Statement> {
+    if cursor.take(&["ADD", "JAR"]) {
+        return Ok(Statement::AddJar(cursor.string()?));
     }
-    if c.take(&["REMOVE", "JAR"]) {
-        return Ok(Statement::RemoveJar(c.string()?));
+    if cursor.take(&["REMOVE", "JAR"]) {
+        return Ok(Statement::RemoveJar(cursor.string()?));
     }
-    if c.take(&["LOAD", "MODULE"]) {
-        let name = c.ident()?;
-        return Ok(Statement::LoadModule { name, options: c.with_options()? });
+    if cursor.take(&["LOAD", "MODULE"]) {
+        let name = cursor.ident()?;
+        return Ok(Statement::LoadModule { name, options: cursor.with_options()? });
     }
-    if c.take(&["UNLOAD", "MODULE"]) {
-        return Ok(Statement::UnloadModule(c.ident()?));
+    if cursor.take(&["UNLOAD", "MODULE"]) {
+        return Ok(Statement::UnloadModule(cursor.ident()?));
     }
-    if c.take(&["ANALYZE", "TABLE"]) {
-        return analyze(c);
+    if cursor.take(&["ANALYZE", "TABLE"]) {
+        return analyze(cursor);
     }
-    if c.take(&["TRUNCATE", "TABLE"]) {
-        return Ok(Statement::Truncate(c.name()?));
+    if cursor.take(&["TRUNCATE", "TABLE"]) {
+        return Ok(Statement::Truncate(cursor.name()?));
     }
-    if c.take(&["DELETE", "FROM"]) {
-        let table = c.name()?;
-        return Ok(Statement::Delete { table, selection: selection(c)? });
+    if cursor.take(&["DELETE", "FROM"]) {
+        let table = cursor.name()?;
+        return Ok(Statement::Delete { table, selection: selection(cursor)? });
     }
-    if c.take(&["UPDATE"]) {
-        let table = c.name()?;
-        c.expect(&["SET"])?;
-        let assignments = c.list(|c| {
-            let column = c.ident()?;
-            c.expect_token(&Token::Eq)?;
-            Ok((column, c.expr()?))
+    if cursor.take(&["UPDATE"]) {
+        let table = cursor.name()?;
+        cursor.expect(&["SET"])?;
+        let assignments = cursor.list(|cursor| {
+            let column = cursor.ident()?;
+            cursor.expect_token(&Token::Eq)?;
+            Ok((column, cursor.expr()?))
         })?;
-        return Ok(Statement::Update { table, assignments, selection: selection(c)? });
+        return Ok(Statement::Update { table, assignments, selection: selection(cursor)? });
     }
-    if c.take(&["CALL"]) {
-        return Ok(Statement::Call(c.expr()?));
+    if cursor.take(&["CALL"]) {
+        return Ok(Statement::Call(cursor.expr()?));
     }
-    if c.take(&["COMPILE"]) {
-        let execute = c.take(&["AND", "EXECUTE"]);
-        c.expect(&["PLAN"])?;
-        let path = c.string()?;
-        let if_not_exists = c.if_not_exists();
-        c.expect(&["FOR"])?;
-        let statement = Box::new(insert_or_set(c)?);
+    if cursor.take(&["COMPILE"]) {
+        let execute = cursor.take(&["AND", "EXECUTE"]);
+        cursor.expect(&["PLAN"])?;
+        let path = cursor.string()?;
+        let if_not_exists = cursor.if_not_exists();
+        cursor.expect(&["FOR"])?;
+        let statement = Box::new(insert_or_set(cursor)?);
         return Ok(Statement::CompilePlan { execute, path, if_not_exists, statement });
     }
-    if c.take(&["STOP", "JOB"]) {
-        let id = c.string()?;
+    if cursor.take(&["STOP", "JOB"]) {
+        let id = cursor.string()?;
         let (mut savepoint, mut drain) = (false, false);
-        while c.take(&["WITH"]) {
-            if c.take(&["DRAIN"]) {
+        while cursor.take(&["WITH"]) {
+            if cursor.take(&["DRAIN"]) {
                 drain = true;
             } else {
-                c.expect(&["SAVEPOINT"])?;
+                cursor.expect(&["SAVEPOINT"])?;
                 savepoint = true;
             }
         }
         return Ok(Statement::StopJob { id, savepoint, drain });
     }
-    Err(c.expected("a statement (SELECT, INSERT, CREATE, …)"))
+    Err(cursor.expected("a statement (SELECT, INSERT, CREATE, …)"))
 }
 
-fn selection(c: &mut Cursor) -> Result<Option<sqlparser::ast::Expr>> {
-    if c.take(&["WHERE"]) { Ok(Some(c.expr()?)) } else { Ok(None) }
+fn selection(cursor: &mut Cursor) -> Result<Option<sqlparser::ast::Expr>> {
+    if cursor.take(&["WHERE"]) { Ok(Some(cursor.expr()?)) } else { Ok(None) }
 }
 
-fn insert(c: &mut Cursor) -> Result<Insert> {
-    c.expect(&["INSERT"])?;
-    let overwrite = c.take(&["OVERWRITE"]);
-    if !overwrite && !c.take(&["INTO"]) {
-        return Err(c.expected("INTO or OVERWRITE"));
+fn insert(cursor: &mut Cursor) -> Result<Insert> {
+    cursor.expect(&["INSERT"])?;
+    let overwrite = cursor.take(&["OVERWRITE"]);
+    if !overwrite && !cursor.take(&["INTO"]) {
+        return Err(cursor.expected("INTO or OVERWRITE"));
     }
-    let table = c.name()?;
+    let table = cursor.name()?;
     let mut hints = Vec::new();
-    // Hints behind the table arrive as WITH (…); WITH and a name begins the query.
-    if c.peek(&["WITH"]) && c.parser.peek_nth_token_ref(1).token == Token::LParen {
-        c.take(&["WITH"]);
-        hints = c.parens(Cursor::expr)?;
+    // Table hints were rewritten to `WITH (…)`. WITH followed by a name starts the query instead.
+    if cursor.peek(&["WITH"]) && cursor.parser.peek_nth_token_ref(1).token == Token::LParen {
+        cursor.take(&["WITH"]);
+        hints = cursor.parens(Cursor::expr)?;
     }
-    let partition = if c.take(&["PARTITION"]) { c.partition()? } else { Vec::new() };
-    let columns = if c.peek_token(&Token::LParen) && !begins_query(c) { c.idents()? } else { Vec::new() };
-    let source = c.query()?;
-    let on_conflict = if c.take(&["ON", "CONFLICT", "DO"]) { Some(on_conflict(c)?) } else { None };
+    let partition = if cursor.take(&["PARTITION"]) { cursor.partition()? } else { Vec::new() };
+    let columns = if cursor.peek_token(&Token::LParen) && !begins_query(cursor) {
+        cursor.idents()?
+    } else {
+        Vec::new()
+    };
+    let source = cursor.query()?;
+    let on_conflict = if cursor.take(&["ON", "CONFLICT", "DO"]) { Some(on_conflict(cursor)?) } else { None };
     Ok(Insert { overwrite, table, hints, partition, columns, source, on_conflict })
 }
 
-fn on_conflict(c: &mut Cursor) -> Result<OnConflict> {
+fn on_conflict(cursor: &mut Cursor) -> Result<OnConflict> {
     let known = [
         ("DEDUPLICATE", OnConflict::Deduplicate),
         ("ERROR", OnConflict::Error),
         ("NOTHING", OnConflict::Nothing),
     ];
-    let found = known.into_iter().find(|(word, _)| c.take(&[word]));
-    found.map(|(_, does)| does).ok_or_else(|| c.expected("DEDUPLICATE, ERROR or NOTHING"))
+    let found = known.into_iter().find(|(word, _)| cursor.take(&[word]));
+    found.map(|(_, strategy)| strategy).ok_or_else(|| cursor.expected("DEDUPLICATE, ERROR or NOTHING"))
 }
 
-/// `(` of a query rather than of a list of columns.
-fn begins_query(c: &Cursor) -> bool {
+/// Whether the next `(` opens a query rather than a column list.
+fn begins_query(cursor: &Cursor) -> bool {
     let mut ahead = 0;
-    while c.parser.peek_nth_token_ref(ahead).token == Token::LParen {
+    while cursor.parser.peek_nth_token_ref(ahead).token == Token::LParen {
         ahead += 1;
     }
-    ["SELECT", "WITH", "VALUES"].iter().any(|word| c.peek_at(ahead, word))
+    ["SELECT", "WITH", "VALUES"].iter().any(|word| cursor.peek_at(ahead, word))
 }
 
-/// Behind `EXECUTE`: a set, an insert or a query.
-fn execute(c: &mut Cursor) -> Result<Statement> {
-    if c.peek(&["STATEMENT", "SET"]) {
-        return statement_set(c);
+/// Parses the statement set, INSERT or query after `EXECUTE`.
+fn execute(cursor: &mut Cursor) -> Result<Statement> {
+    if cursor.peek(&["STATEMENT", "SET"]) {
+        return statement_set(cursor);
     }
-    let inner =
-        if is_query(c) { Statement::Query(c.query()?) } else { Statement::Insert(Box::new(insert(c)?)) };
+    let inner = if is_query(cursor) {
+        Statement::Query(cursor.query()?)
+    } else {
+        Statement::Insert(Box::new(insert(cursor)?))
+    };
     Ok(Statement::Execute(Box::new(inner)))
 }
 
-fn insert_or_set(c: &mut Cursor) -> Result<Statement> {
-    if c.peek(&["STATEMENT", "SET"]) { statement_set(c) } else { Ok(Statement::Insert(Box::new(insert(c)?))) }
+fn insert_or_set(cursor: &mut Cursor) -> Result<Statement> {
+    if cursor.peek(&["STATEMENT", "SET"]) {
+        statement_set(cursor)
+    } else {
+        Ok(Statement::Insert(Box::new(insert(cursor)?)))
+    }
 }
 
 /// `STATEMENT SET BEGIN insert; …; END`.
-fn statement_set(c: &mut Cursor) -> Result<Statement> {
-    c.expect(&["STATEMENT", "SET", "BEGIN"])?;
-    inserts(c)
+fn statement_set(cursor: &mut Cursor) -> Result<Statement> {
+    cursor.expect(&["STATEMENT", "SET", "BEGIN"])?;
+    inserts(cursor)
 }
 
 /// `insert; …; END`.
-pub(crate) fn inserts(c: &mut Cursor) -> Result<Statement> {
+pub(crate) fn inserts(cursor: &mut Cursor) -> Result<Statement> {
     let mut inserts = Vec::new();
     loop {
-        if c.take(&["END"]) {
+        if cursor.take(&["END"]) {
             break;
         }
-        if !c.peek(&["INSERT"]) {
-            return Err(c.expected("INSERT or END in the statement set"));
+        if !cursor.peek(&["INSERT"]) {
+            return Err(cursor.expected("INSERT or END in the statement set"));
         }
-        inserts.push(insert(c)?);
-        c.expect_token(&Token::SemiColon)?;
+        inserts.push(insert(cursor)?);
+        cursor.expect_token(&Token::SemiColon)?;
     }
     if inserts.is_empty() {
-        return Err(c.expected("at least one INSERT in the statement set"));
+        return Err(cursor.expected("at least one INSERT in the statement set"));
     }
     Ok(Statement::StatementSet(inserts))
 }
 
-fn explain(c: &mut Cursor) -> Result<Statement> {
+fn explain(cursor: &mut Cursor) -> Result<Statement> {
     let mut details = Vec::new();
-    if !c.take(&["PLAN", "FOR"]) {
-        while let Some(detail) = explain_detail(c) {
+    if !cursor.take(&["PLAN", "FOR"]) {
+        while let Some(detail) = explain_detail(cursor) {
             details.push(detail);
-            if !c.token(&Token::Comma) {
+            if !cursor.take_token(&Token::Comma) {
                 break;
             }
         }
     }
-    let inner = if c.peek(&["STATEMENT", "SET"]) { statement_set(c)? } else { statement(c)? };
+    let inner = if cursor.peek(&["STATEMENT", "SET"]) { statement_set(cursor)? } else { statement(cursor)? };
     Ok(Statement::Explain { details, statement: Box::new(inner) })
 }
 
-fn explain_detail(c: &mut Cursor) -> Option<ExplainDetail> {
+fn explain_detail(cursor: &mut Cursor) -> Option<ExplainDetail> {
     let details = [
         ("ANALYZE", ExplainDetail::Analyze),
         ("ESTIMATED_COST", ExplainDetail::EstimatedCost),
@@ -250,10 +261,10 @@ fn explain_detail(c: &mut Cursor) -> Option<ExplainDetail> {
         ("JSON_EXECUTION_PLAN", ExplainDetail::JsonExecutionPlan),
         ("PLAN_ADVICE", ExplainDetail::PlanAdvice),
     ];
-    details.into_iter().find(|(word, _)| c.take(&[word])).map(|(_, detail)| detail)
+    details.into_iter().find(|(word, _)| cursor.take(&[word])).map(|(_, detail)| detail)
 }
 
-fn describe(c: &mut Cursor) -> Result<Statement> {
+fn describe(cursor: &mut Cursor) -> Result<Statement> {
     let objects = [
         ("CATALOG", DescribeObject::Catalog),
         ("DATABASE", DescribeObject::Database),
@@ -262,69 +273,72 @@ fn describe(c: &mut Cursor) -> Result<Statement> {
         ("MODEL", DescribeObject::Model),
     ];
     let object =
-        objects.into_iter().find(|(word, _)| c.take(&[word])).map_or(DescribeObject::Table, |(_, o)| o);
-    let extended = c.take(&["EXTENDED"]);
+        objects.into_iter().find(|(word, _)| cursor.take(&[word])).map_or(DescribeObject::Table, |(_, o)| o);
+    let extended = cursor.take(&["EXTENDED"]);
     let name = if object == DescribeObject::Job {
-        sqlparser::ast::ObjectName::from(vec![sqlparser::ast::Ident::with_quote('\'', c.string()?)])
+        sqlparser::ast::ObjectName::from(vec![sqlparser::ast::Ident::with_quote('\'', cursor.string()?)])
     } else {
-        c.name()?
+        cursor.name()?
     };
     Ok(Statement::Describe { object, extended, name })
 }
 
-fn use_statement(c: &mut Cursor) -> Result<Statement> {
-    if c.take(&["CATALOG"]) {
-        return Ok(Statement::UseCatalog(c.ident()?));
+fn use_statement(cursor: &mut Cursor) -> Result<Statement> {
+    if cursor.take(&["CATALOG"]) {
+        return Ok(Statement::UseCatalog(cursor.ident()?));
     }
-    if c.take(&["MODULES"]) {
-        return Ok(Statement::UseModules(c.list(Cursor::ident)?));
+    if cursor.take(&["MODULES"]) {
+        return Ok(Statement::UseModules(cursor.list(Cursor::ident)?));
     }
-    Ok(Statement::Use(c.name()?))
+    Ok(Statement::Use(cursor.name()?))
 }
 
-fn analyze(c: &mut Cursor) -> Result<Statement> {
-    let table = c.name()?;
-    let partition = if c.take(&["PARTITION"]) { c.partition()? } else { Vec::new() };
-    c.expect(&["COMPUTE", "STATISTICS"])?;
-    let columns = if c.take(&["FOR", "ALL", "COLUMNS"]) {
+fn analyze(cursor: &mut Cursor) -> Result<Statement> {
+    let table = cursor.name()?;
+    let partition = if cursor.take(&["PARTITION"]) { cursor.partition()? } else { Vec::new() };
+    cursor.expect(&["COMPUTE", "STATISTICS"])?;
+    let columns = if cursor.take(&["FOR", "ALL", "COLUMNS"]) {
         AnalyzeColumns::All
-    } else if c.take(&["FOR", "COLUMNS"]) {
-        AnalyzeColumns::Some(c.list(Cursor::ident)?)
+    } else if cursor.take(&["FOR", "COLUMNS"]) {
+        AnalyzeColumns::Some(cursor.list(Cursor::ident)?)
     } else {
         AnalyzeColumns::None
     };
     Ok(Statement::Analyze { table, partition, columns })
 }
 
-fn show(c: &mut Cursor) -> Result<Statement> {
-    let Some((_, kind)) = SHOW.iter().find(|(words, _)| c.take(words)) else {
+fn show(cursor: &mut Cursor) -> Result<Statement> {
+    let Some((_, kind)) = SHOW.iter().find(|(words, _)| cursor.take(words)) else {
         return Err(
-            c.expected("TABLES, VIEWS, DATABASES, CATALOGS, COLUMNS, CREATE TABLE, FUNCTIONS, JOBS, …")
+            cursor.expected("TABLES, VIEWS, DATABASES, CATALOGS, COLUMNS, CREATE TABLE, FUNCTIONS, JOBS, …")
         );
     };
     let mut show = Show { kind: *kind, name: None, like: None, partition: Vec::new() };
     use ShowKind::*;
     match kind {
         CreateTable | CreateView | CreateCatalog | CreateMaterializedTable | CreateModel | Partitions => {
-            show.name = Some(c.name()?);
+            show.name = Some(cursor.name()?);
         }
-        Columns if !c.peek(&["FROM"]) && !c.peek(&["IN"]) => return Err(c.expected("FROM and a table name")),
+        Columns if !cursor.peek(&["FROM"]) && !cursor.peek(&["IN"]) => {
+            return Err(cursor.expected("FROM and a table name"));
+        }
         CurrentCatalog | CurrentDatabase | Jars | Jobs | Modules | FullModules => {}
         _ => {
-            if c.take(&["FROM"]) || c.take(&["IN"]) {
-                show.name = Some(c.name()?);
+            if cursor.take(&["FROM"]) || cursor.take(&["IN"]) {
+                show.name = Some(cursor.name()?);
             }
         }
     }
-    if *kind == Partitions && c.take(&["PARTITION"]) {
-        show.partition = c.partition()?;
+    if *kind == Partitions && cursor.take(&["PARTITION"]) {
+        show.partition = cursor.partition()?;
     }
-    let negated = c.take(&["NOT"]);
-    let ignore_case = c.take(&["ILIKE"]);
-    if ignore_case || c.take(&["LIKE"]) {
-        show.like = Some(ShowLike { negated, ignore_case, pattern: c.string()? });
+
+    let negated = cursor.take(&["NOT"]);
+    let ignore_case = cursor.take(&["ILIKE"]);
+    if ignore_case || cursor.take(&["LIKE"]) {
+        show.like = Some(ShowLike { negated, ignore_case, pattern: cursor.string()? });
     } else if negated {
-        return Err(c.expected("LIKE"));
+        return Err(cursor.expected("LIKE"));
     }
     Ok(Statement::Show(show))
 }

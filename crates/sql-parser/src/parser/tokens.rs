@@ -2,8 +2,8 @@
 //! that Flink does not have.
 //!
 //! The rewrites cover table hints (`t /*+ OPTIONS(…) */ AS x` becomes `t AS x WITH (OPTIONS(…))`), the target
-//! types of casts (one token each, see [`super::data_type`]), `U&'…'`, `E'…'`, `N'…'` and `_UTF16'…'`
-//! (plain strings), `TRIM(LEADING FROM …)` (the trimmed character is made explicit), and `WITHIN` of MATCH_RECOGNIZE
+//! types of casts (one token each, see [`super::data_type`]), `U&'…'`, `E'…'`, `N'…'` and `_UTF16'…'` (plain
+//! strings), `TRIM(LEADING FROM …)` (the trimmed character is made explicit), and `WITHIN` of MATCH_RECOGNIZE
 //! (appended to the pattern as a symbol). Every new token keeps the span of the text that it replaces.
 
 use sqlparser::keywords::Keyword;
@@ -58,7 +58,8 @@ fn raw_tokens(text: &str) -> Result<Vec<TokenWithSpan>, SqlError> {
         let at = moved(error.location);
         let field = text_from(rest, error.location).and_then(|text| text.strip_prefix('.'));
         let Some(field) = field.filter(|field| field.starts_with('_')) else {
-            return Err(SqlError::new(ErrorKind::Parse, unfinished(&error.message)).at(Span::new(at, at)));
+            return Err(SqlError::new(ErrorKind::Parse, tokenizer_error_message(&error.message))
+                .at(Span::new(at, at)));
         };
         (rest, origin) = (field, Location::new(at.line, at.column + 1));
         tokens.push(TokenWithSpan::new(Token::Period, Span::new(at, origin)));
@@ -72,7 +73,7 @@ fn text_from(text: &str, at: Location) -> Option<&str> {
     Some(&line[start..])
 }
 
-fn unfinished(message: &str) -> String {
+fn tokenizer_error_message(message: &str) -> String {
     match message {
         m if m.starts_with("Unterminated string literal") => {
             "this string has no closing quote (')".to_string()
@@ -90,10 +91,10 @@ fn unfinished(message: &str) -> String {
 
 /// Rewrites the tokens of one statement.
 pub(crate) fn rewrite(tokens: Vec<TokenWithSpan>) -> Result<Vec<TokenWithSpan>, SqlError> {
-    let tokens = strings(tokens)?;
-    let tokens = short_queries::expand(types(tokens)?);
-    let tokens = match_subquery::wrap(patterns(tokens));
-    hints(tokens)
+    let tokens = normalize_strings(tokens)?;
+    let tokens = short_queries::expand(collapse_types(tokens)?);
+    let tokens = match_subquery::wrap(move_within_clauses(tokens));
+    rewrite_hints(tokens)
 }
 
 #[doc(hidden)]
@@ -109,8 +110,8 @@ pub(super) fn raw_word(value: String, span: Span) -> TokenWithSpan {
     TokenWithSpan::new(Token::Word(Word { value, quote_style: None, keyword: Keyword::NoKeyword }), span)
 }
 
-/// Makes plain strings of Flink's string forms, and refuses foreign tokens.
-fn strings(tokens: Vec<TokenWithSpan>) -> Result<Vec<TokenWithSpan>, SqlError> {
+/// Converts Flink's string literal forms to plain strings, and rejects the tokens of other dialects.
+fn normalize_strings(tokens: Vec<TokenWithSpan>) -> Result<Vec<TokenWithSpan>, SqlError> {
     let mut out: Vec<TokenWithSpan> = Vec::with_capacity(tokens.len());
     let mut tokens = tokens.into_iter().peekable();
     while let Some(TokenWithSpan { token, span }) = tokens.next() {
@@ -138,7 +139,8 @@ fn strings(tokens: Vec<TokenWithSpan>) -> Result<Vec<TokenWithSpan>, SqlError> {
                 }
                 continue;
             }
-            // It is a name in Flink; before a number it is refused as the clause of other databases.
+            // TOP is an identifier in Flink. Before a number it remains a keyword, so that `SELECT TOP n` is
+            // rejected later.
             Token::Word(Word { value, keyword: Keyword::TOP, .. })
                 if !tokens.peek().is_some_and(|t| matches!(t.token, Token::Number(..))) =>
             {
@@ -146,7 +148,7 @@ fn strings(tokens: Vec<TokenWithSpan>) -> Result<Vec<TokenWithSpan>, SqlError> {
             }
             token => token,
         };
-        refuse_foreign(&token, span)?;
+        reject_unsupported_token(&token, span)?;
         let token = TokenWithSpan::new(token, span);
         if is_word(&token, "FROM") && ends_with_trim_side(&out) {
             out.push(TokenWithSpan::new(Token::SingleQuotedString(" ".into()), span));
@@ -156,7 +158,7 @@ fn strings(tokens: Vec<TokenWithSpan>) -> Result<Vec<TokenWithSpan>, SqlError> {
     Ok(out)
 }
 
-/// `TRIM(LEADING`, `TRIM(TRAILING`, `TRIM(BOTH`.
+/// Whether the tokens end with `TRIM(LEADING`, `TRIM(TRAILING` or `TRIM(BOTH`.
 fn ends_with_trim_side(tokens: &[TokenWithSpan]) -> bool {
     let [.., trim, open, side] = tokens else { return false };
     is_word(trim, "TRIM")
@@ -185,8 +187,9 @@ fn unescape(text: &str, escape: Option<&TokenWithSpan>) -> Option<String> {
     Some(out)
 }
 
-/// What to do about a character that no token begins with: word processors and web pages put some in the place of others.
-fn strange(found: char) -> String {
+/// The error message for a character that starts no token. Word processors and web pages often substitute
+/// such characters for ASCII ones.
+fn unexpected_character_message(found: char) -> String {
     let hint = match found {
         '‘' | '’' | '‚' | '′' | '´' => "enclose strings in straight quotes ('…')",
         '“' | '”' | '„' | '″' | '«' | '»' => {
@@ -198,9 +201,9 @@ fn strange(found: char) -> String {
         '，' | '；' | '（' | '）' | '：' | '＝' => "use the equivalent ASCII character",
         _ => "remove it",
     };
-    let is_unseen =
+    let is_invisible =
         found.is_control() || matches!(found, '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}');
-    match is_unseen {
+    match is_invisible {
         true => {
             format!("Flink SQL does not allow the invisible character U+{:04X}; {hint}", u32::from(found))
         }
@@ -208,11 +211,11 @@ fn strange(found: char) -> String {
     }
 }
 
-/// Tokens that `sqlparser` knows from other databases.
-fn refuse_foreign(token: &Token, span: Span) -> Result<(), SqlError> {
+/// Rejects the tokens that `sqlparser` accepts for other databases.
+fn reject_unsupported_token(token: &Token, span: Span) -> Result<(), SqlError> {
     let hint = match token {
         Token::DoubleQuotedString(_) => "enclose strings in 'single quotes' and identifiers in `backticks`",
-        Token::Char(found) => return Err(SqlError::parse(strange(*found), span)),
+        Token::Char(found) => return Err(SqlError::parse(unexpected_character_message(*found), span)),
         Token::DoubleColon => "use CAST(… AS …)",
         Token::DoubleEq => "use =",
         Token::Spaceship => "use IS NOT DISTINCT FROM",
@@ -245,8 +248,8 @@ fn refuse_foreign(token: &Token, span: Span) -> Result<(), SqlError> {
     Err(SqlError::parse(format!("Flink SQL does not support {token}; {hint}"), span))
 }
 
-/// Makes one word of each type behind `CAST(… AS` and `RETURNING`.
-fn types(tokens: Vec<TokenWithSpan>) -> Result<Vec<TokenWithSpan>, SqlError> {
+/// Collapses each type after `CAST(… AS` and `RETURNING` into one token.
+fn collapse_types(tokens: Vec<TokenWithSpan>) -> Result<Vec<TokenWithSpan>, SqlError> {
     let mut out: Vec<TokenWithSpan> = Vec::with_capacity(tokens.len());
     // For every open bracket, the keyword that a type follows.
     let mut open: Vec<Option<&str>> = Vec::new();
@@ -288,8 +291,8 @@ fn type_keyword(function: &TokenWithSpan) -> Option<&'static str> {
     }
 }
 
-/// Moves `WITHIN INTERVAL …` behind `PATTERN (…)` into the pattern.
-fn patterns(tokens: Vec<TokenWithSpan>) -> Vec<TokenWithSpan> {
+/// Moves the `WITHIN INTERVAL …` that follows `PATTERN (…)` into the pattern.
+fn move_within_clauses(tokens: Vec<TokenWithSpan>) -> Vec<TokenWithSpan> {
     if !tokens.iter().any(|t| is_word(t, "WITHIN")) {
         return tokens;
     }
@@ -312,8 +315,8 @@ fn patterns(tokens: Vec<TokenWithSpan>) -> Vec<TokenWithSpan> {
     out
 }
 
-/// Turns `/*+ … */` behind a table into `WITH (…)` behind its alias. Hints behind SELECT stay comments.
-fn hints(tokens: Vec<TokenWithSpan>) -> Result<Vec<TokenWithSpan>, SqlError> {
+/// Rewrites `/*+ … */` after a table name to `WITH (…)` after its alias. Hints after SELECT remain comments.
+fn rewrite_hints(tokens: Vec<TokenWithSpan>) -> Result<Vec<TokenWithSpan>, SqlError> {
     if !tokens.iter().any(|t| matches!(t.token, Token::Whitespace(_))) {
         return Ok(tokens);
     }
@@ -345,7 +348,7 @@ fn hints(tokens: Vec<TokenWithSpan>) -> Result<Vec<TokenWithSpan>, SqlError> {
     Ok(out)
 }
 
-/// The position behind `[FOR SYSTEM_TIME AS OF …] [[AS] alias [(columns)]]` at `at`.
+/// The position after the `[FOR SYSTEM_TIME AS OF …] [[AS] alias [(columns)]]` that starts at `at`.
 fn end_of_alias(tokens: &[TokenWithSpan], at: usize) -> usize {
     let mut end = at;
     if word_at(tokens, end, "FOR") && word_at(tokens, end + 1, "SYSTEM_TIME") {
@@ -362,7 +365,7 @@ fn end_of_alias(tokens: &[TokenWithSpan], at: usize) -> usize {
         Some(Token::Word(word)) => has_as || word.quote_style.is_some() || !ends_table(word),
         _ => false,
     };
-    // `INSERT INTO t /*+ … */ (columns)`: without an alias the list is none of ours.
+    // Without an alias, a column list belongs to the statement: `INSERT INTO t /*+ … */ (columns)`.
     if is_alias { skip_parens(tokens, name + 1) } else { end.min(tokens.len()) }
 }
 
@@ -384,7 +387,7 @@ fn skip_parens(tokens: &[TokenWithSpan], at: usize) -> usize {
     end
 }
 
-/// A keyword that may follow a table, and so is no alias of it.
+/// Whether the word is a keyword that can follow a table name, and so is not an alias.
 pub(super) fn ends_table(word: &Word) -> bool {
     sqlparser::keywords::RESERVED_FOR_TABLE_ALIAS.contains(&word.keyword)
         || matches!(word.keyword, Keyword::SELECT | Keyword::VALUES | Keyword::PARTITION)

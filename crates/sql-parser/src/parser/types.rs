@@ -11,7 +11,8 @@ use crate::error::SqlError;
 /// Maximum nesting depth of a data type.
 const MAX_DEPTH: usize = 32;
 
-/// Parses the type at `tokens[pos]`; returns it and the position behind it. Tokens hold no white space and no `>>`.
+/// Parses the type at `tokens[pos]`, and returns it with the position after it. The tokens must contain no
+/// whitespace and no `>>`.
 pub(crate) fn parse_type(tokens: &[TokenWithSpan], pos: usize) -> Result<(DataType, usize), SqlError> {
     let mut parser = TypeParser { tokens, pos };
     let data_type = parser.data_type(0)?;
@@ -41,7 +42,7 @@ impl TypeParser<'_> {
         }
     }
 
-    fn words(&mut self, words: &[&str]) -> bool {
+    fn take_words(&mut self, words: &[&str]) -> bool {
         let found = words.iter().enumerate().all(|(i, w)| self.peek_word(i).as_deref() == Some(w));
         if found {
             self.pos += words.len();
@@ -49,7 +50,7 @@ impl TypeParser<'_> {
         found
     }
 
-    fn token(&mut self, token: &Token) -> bool {
+    fn take_token(&mut self, token: &Token) -> bool {
         let found = self.peek() == token;
         if found {
             self.pos += 1;
@@ -58,7 +59,7 @@ impl TypeParser<'_> {
     }
 
     fn expect(&mut self, token: &Token) -> Result<(), SqlError> {
-        if self.token(token) { Ok(()) } else { Err(self.expected(&format!("`{token}`"))) }
+        if self.take_token(token) { Ok(()) } else { Err(self.expected(&format!("`{token}`"))) }
     }
 
     fn expected(&self, what: &str) -> SqlError {
@@ -73,7 +74,7 @@ impl TypeParser<'_> {
     fn data_type(&mut self, depth: usize) -> Result<DataType, SqlError> {
         let span = self.span();
         let mut depth = depth;
-        let mut data_type = self.base(depth)?;
+        let mut data_type = self.base_type(depth)?;
         loop {
             if depth >= MAX_DEPTH {
                 let message = format!("the data type is nested more than {MAX_DEPTH} levels deep");
@@ -81,9 +82,9 @@ impl TypeParser<'_> {
             }
             data_type.nullable = self.nullable();
             depth += 1;
-            if self.words(&["ARRAY"]) {
+            if self.take_words(&["ARRAY"]) {
                 data_type = TypeKind::Array(Box::new(data_type)).into();
-            } else if self.words(&["MULTISET"]) {
+            } else if self.take_words(&["MULTISET"]) {
                 data_type = TypeKind::Multiset(Box::new(data_type)).into();
             } else {
                 return Ok(data_type);
@@ -92,17 +93,17 @@ impl TypeParser<'_> {
     }
 
     fn nullable(&mut self) -> bool {
-        if self.words(&["NOT", "NULL"]) {
+        if self.take_words(&["NOT", "NULL"]) {
             return false;
         }
         // `RETURNING INT NULL ON EMPTY`: that NULL is not the type's.
         if self.peek_word(1).as_deref() != Some("ON") {
-            self.words(&["NULL"]);
+            self.take_words(&["NULL"]);
         }
         true
     }
 
-    fn base(&mut self, depth: usize) -> Result<DataType, SqlError> {
+    fn base_type(&mut self, depth: usize) -> Result<DataType, SqlError> {
         if depth >= MAX_DEPTH {
             let message = format!("the data type is nested more than {MAX_DEPTH} levels deep");
             return Err(SqlError::parse(message, self.span()));
@@ -113,13 +114,13 @@ impl TypeParser<'_> {
         let kind = match name.as_str() {
             "STRING" => TypeKind::Varchar(MAX_LENGTH),
             "CHAR" | "CHARACTER" => {
-                let varying = self.words(&["VARYING"]);
+                let varying = self.take_words(&["VARYING"]);
                 self.text_type(varying)?
             }
             "VARCHAR" => self.text_type(true)?,
             "BYTES" => TypeKind::Varbinary(MAX_LENGTH),
             "BINARY" => {
-                let varying = self.words(&["VARYING"]);
+                let varying = self.take_words(&["VARYING"]);
                 self.bytes_type(varying)?
             }
             "VARBINARY" => self.bytes_type(true)?,
@@ -130,7 +131,7 @@ impl TypeParser<'_> {
             "BIGINT" => TypeKind::BigInt,
             "FLOAT" => TypeKind::Float,
             "DOUBLE" => {
-                self.words(&["PRECISION"]);
+                self.take_words(&["PRECISION"]);
                 TypeKind::Double
             }
             "DECIMAL" | "DEC" | "NUMERIC" => self.decimal()?,
@@ -199,7 +200,7 @@ impl TypeParser<'_> {
     }
 
     fn length(&mut self) -> Result<Option<u32>, SqlError> {
-        if !self.token(&Token::LParen) {
+        if !self.take_token(&Token::LParen) {
             return Ok(None);
         }
         let span = self.span();
@@ -214,14 +215,14 @@ impl TypeParser<'_> {
 
     fn decimal(&mut self) -> Result<TypeKind, SqlError> {
         let (mut precision, mut scale) = (10, 0);
-        if self.token(&Token::LParen) {
+        if self.take_token(&Token::LParen) {
             let span = self.span();
             precision = self.number()?;
             if !(1..=38).contains(&precision) {
                 let message = format!("the precision {precision} of DECIMAL is not between 1 and 38");
                 return Err(SqlError::parse(message, span));
             }
-            if self.token(&Token::Comma) {
+            if self.take_token(&Token::Comma) {
                 let span = self.span();
                 scale = self.number()?;
                 if scale > precision {
@@ -238,7 +239,7 @@ impl TypeParser<'_> {
     }
 
     fn precision(&mut self, name: &str, default: u8) -> Result<u8, SqlError> {
-        if !self.token(&Token::LParen) {
+        if !self.take_token(&Token::LParen) {
             return Ok(default);
         }
         let span = self.span();
@@ -254,13 +255,13 @@ impl TypeParser<'_> {
     /// True for `WITH LOCAL TIME ZONE`.
     fn time_zone(&mut self, name: &str) -> Result<bool, SqlError> {
         let span = self.span();
-        if self.words(&["WITHOUT", "TIME", "ZONE"]) {
+        if self.take_words(&["WITHOUT", "TIME", "ZONE"]) {
             return Ok(false);
         }
-        if name == "TIMESTAMP" && self.words(&["WITH", "LOCAL", "TIME", "ZONE"]) {
+        if name == "TIMESTAMP" && self.take_words(&["WITH", "LOCAL", "TIME", "ZONE"]) {
             return Ok(true);
         }
-        if self.words(&["WITH", "TIME", "ZONE"]) || self.words(&["WITH", "LOCAL", "TIME", "ZONE"]) {
+        if self.take_words(&["WITH", "TIME", "ZONE"]) || self.take_words(&["WITH", "LOCAL", "TIME", "ZONE"]) {
             let message =
                 format!("Flink SQL does not support {name} WITH TIME ZONE; use TIMESTAMP_LTZ for an instant");
             return Err(SqlError::parse(message, span));
@@ -270,7 +271,7 @@ impl TypeParser<'_> {
 
     fn interval(&mut self) -> Result<TypeKind, SqlError> {
         let first = self.interval_unit()?;
-        let last = if self.words(&["TO"]) { self.interval_unit()? } else { first };
+        let last = if self.take_words(&["TO"]) { self.interval_unit()? } else { first };
         match (first < 2, last < 2) {
             (true, true) if first <= last => Ok(TypeKind::IntervalYearMonth),
             (false, false) if first <= last => Ok(TypeKind::IntervalDayTime),
@@ -286,9 +287,9 @@ impl TypeParser<'_> {
             return Err(self.expected("a unit of time such as DAY or SECOND"));
         };
         self.pos += 1;
-        if self.token(&Token::LParen) {
+        if self.take_token(&Token::LParen) {
             self.number()?;
-            if self.token(&Token::Comma) {
+            if self.take_token(&Token::Comma) {
                 self.number()?;
             }
             self.expect(&Token::RParen)?;
@@ -297,9 +298,9 @@ impl TypeParser<'_> {
     }
 
     fn row(&mut self, depth: usize) -> Result<TypeKind, SqlError> {
-        let end = if self.token(&Token::Lt) {
+        let end = if self.take_token(&Token::Lt) {
             Token::Gt
-        } else if self.token(&Token::LParen) {
+        } else if self.take_token(&Token::LParen) {
             Token::RParen
         } else {
             return Err(self.expected("`<` and the fields of the ROW"));
@@ -314,7 +315,7 @@ impl TypeParser<'_> {
             return Err(self.expected("a class name in single quotes"));
         }
         self.pos += 1;
-        if !self.token(&Token::Comma) {
+        if !self.take_token(&Token::Comma) {
             return Err(self.expected("`,` and at least one attribute"));
         }
         self.fields(depth, &Token::Gt)
@@ -335,7 +336,7 @@ impl TypeParser<'_> {
                 self.pos += 1;
             }
             fields.push(Field { name, data_type });
-            if !self.token(&Token::Comma) {
+            if !self.take_token(&Token::Comma) {
                 break;
             }
         }

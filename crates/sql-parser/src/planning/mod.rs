@@ -23,8 +23,8 @@ const STACK_BYTES: usize = 256 << 20;
 const MAX_STEPS: usize = 4_000_000;
 
 thread_local! {
-    /// The steps that are left to the work on this thread; `None`: they are not counted.
-    static LEFT: Cell<Option<usize>> = const { Cell::new(None) };
+    /// The remaining step budget of this thread, or `None` if steps are not counted.
+    static REMAINING_STEPS: Cell<Option<usize>> = const { Cell::new(None) };
 }
 
 static SPARE_STACK: SpareStack = SpareStack::new();
@@ -39,18 +39,19 @@ pub fn reserve_stack() {
 /// return errors.
 struct StepLimitExceeded;
 
-/// Does work on a user's text on a thread that has room for it. What is bounded within it shares its limit.
+/// Runs parsing or planning on a thread with a large stack, under the step limit. Nested calls share that
+/// thread and its limit.
 ///
 /// # Errors
-/// When the work grows too large, or the system gives no thread.
+/// When the step limit is exceeded, or the thread cannot be started.
 pub fn bounded<T: Send>(work: impl FnOnce() -> T + Send) -> Result<T, SqlError> {
-    if LEFT.get().is_some() {
+    if REMAINING_STEPS.get().is_some() {
         return Ok(work());
     }
     // A spawn that fails drops its closure, which therefore only borrows the work.
     let work = Mutex::new(Some(work));
     let run = || {
-        LEFT.set(Some(MAX_STEPS));
+        REMAINING_STEPS.set(Some(MAX_STEPS));
         let work = work.lock().unwrap_or_else(PoisonError::into_inner).take();
         work.expect("only one thread is started")()
     };
@@ -76,27 +77,27 @@ pub fn bounded<T: Send>(work: impl FnOnce() -> T + Send) -> Result<T, SqlError> 
     })
 }
 
-/// Counts parts that are made. Does not return when there are too many.
+/// Charges `steps` for nodes that planning creates. Unwinds the planner thread if the limit is exceeded.
 #[doc(hidden)]
 pub fn spend(steps: usize) {
-    let Some(left) = LEFT.get() else { return };
+    let Some(left) = REMAINING_STEPS.get() else { return };
     match left.checked_sub(steps) {
-        Some(left) => LEFT.set(Some(left)),
+        Some(left) => REMAINING_STEPS.set(Some(left)),
         None => {
-            // What is dropped on the way out may make parts as well.
-            LEFT.set(Some(usize::MAX));
+            // Lift the limit, because destructors may spend steps during unwinding.
+            REMAINING_STEPS.set(Some(usize::MAX));
             resume_unwind(Box::new(StepLimitExceeded));
         }
     }
 }
 
-/// Whether a statement is planned on this thread.
+/// Whether this thread is planning a statement, and so counts steps.
 #[doc(hidden)]
 pub fn counts() -> bool {
-    LEFT.get().is_some()
+    REMAINING_STEPS.get().is_some()
 }
 
-/// Counts the bytes of a constant that is computed: a part takes more.
+/// Charges for the bytes of a computed constant. A step is charged for fewer bytes than a node takes.
 #[doc(hidden)]
 pub fn spend_bytes(bytes: usize) {
     spend(bytes / 16);
@@ -107,14 +108,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn work_that_grows_too_large_is_refused_and_no_other() {
+    fn work_is_rejected_only_above_the_step_limit() {
         let spent = |steps| bounded(|| (0..4).for_each(|_| spend(steps)));
         assert_eq!(spent(MAX_STEPS / 4), Ok(()));
-        let refused = spent(MAX_STEPS / 4 + 1).expect_err("too large");
-        assert!(refused.message.contains("4000000 nodes"), "{refused}");
-        // Its limit holds for all that is in it.
+        let error = spent(MAX_STEPS / 4 + 1).expect_err("too large");
+        assert!(error.message.contains("4000000 nodes"), "{error}");
+        // Nested calls share the limit of the outer call.
         let together = bounded(|| spent(MAX_STEPS / 4).and_then(|()| spent(1)));
-        assert_eq!(together, Err(refused));
+        assert_eq!(together, Err(error));
         spend(usize::MAX);
     }
 }

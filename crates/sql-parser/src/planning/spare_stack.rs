@@ -1,9 +1,9 @@
 //! Address space that is set aside for the planner's stack.
 //!
-//! The allocator never unmaps memory. Under `ulimit -v`, one large query can therefore leave too little address
-//! space for the planner's stack, and nothing could be planned again until the process restarts. A parked thread
-//! holds that space, and exits when a planner thread cannot be started otherwise. Its stack is never touched, so
-//! it takes no physical memory.
+//! The allocator never unmaps memory. Under `ulimit -v`, one large query can therefore leave too little
+//! address space for the planner's stack, and nothing could be planned again until the process restarts. A
+//! parked thread holds that space, and exits when a planner thread cannot be started otherwise. Its stack is
+//! never touched, so it takes no physical memory.
 
 use std::io;
 use std::sync::mpsc::{Sender, channel};

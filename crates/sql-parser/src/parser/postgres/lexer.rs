@@ -1,5 +1,5 @@
-//! Splits text into lexemes by the union of PostgreSQL's and Flink's quoting rules. That is enough to find the
-//! end of a statement and the start of its query before its dialect is known.
+//! Splits text into lexemes by the union of PostgreSQL's and Flink's quoting rules. That is enough to find
+//! the end of a statement and the start of its query before its dialect is known.
 
 /// Flink's hints that change a query's meaning or plan. Any other `/*+ … */` is a comment.
 const HINTS: [&str; 3] = ["OPTIONS", "STATE_TTL", "LOOKUP"];
@@ -39,7 +39,7 @@ pub(super) fn lexemes(text: &str) -> Vec<Lexeme<'_>> {
     let (mut all, mut start) = (Vec::new(), 0);
     while start < text.len() {
         let rest = &text[start..];
-        let (kind, length) = first(rest).unwrap_or((Some(Kind::Other), rest.len()));
+        let (kind, length) = first_lexeme(rest).unwrap_or((Some(Kind::Other), rest.len()));
         all.extend(kind.map(|kind| Lexeme { kind, text: &rest[..length], start }));
         start += length;
     }
@@ -51,7 +51,7 @@ fn is_word_byte(byte: u8) -> bool {
 }
 
 /// The kind and length of the first lexeme; no kind for white space and comments.
-fn first(text: &str) -> Option<(Option<Kind>, usize)> {
+fn first_lexeme(text: &str) -> Option<(Option<Kind>, usize)> {
     let bytes = text.as_bytes();
     let run = |from: usize, is: fn(u8) -> bool| from + bytes[from..].iter().take_while(|b| is(**b)).count();
     Some(match bytes {
@@ -96,7 +96,7 @@ fn quoted_length(bytes: &[u8], has_escapes: bool) -> Option<usize> {
     }
 }
 
-/// Comments nest.
+/// The length of a block comment, which may contain nested comments.
 fn comment_length(bytes: &[u8]) -> Option<usize> {
     let (mut at, mut depth) = (2, 1);
     while depth > 0 {

@@ -1,11 +1,11 @@
 //! Parses queries in the PostgreSQL dialect.
 //!
-//! The dialect is a property of a query. Its canonical form is `POSTGRES 'text'`, which Flink's grammar accepts
-//! wherever a statement takes a query. Stored definitions and job specs use that form, so their meaning does
-//! not depend on a setting, and a release without the dialect fails to parse them.
+//! The dialect is a property of a query. Its canonical form is `POSTGRES 'text'`, which Flink's grammar
+//! accepts wherever a statement takes a query. Stored definitions and job specs use that form, so their
+//! meaning does not depend on a setting, and a release without the dialect fails to parse them.
 //!
-//! - `lexer`: splits text into lexemes; `statement`: rewrites a statement to its canonical form; `script`: does
-//!   so for the statements of a script that `table.sql-dialect` applies to
+//! - `lexer`: splits text into lexemes; `statement`: rewrites a statement to its canonical form; `script`:
+//!   does so for the statements of a script that `table.sql-dialect` applies to
 //!
 //! Invariant: only the root of a query is marked, and the mark holds the text that the query was parsed from.
 

@@ -104,8 +104,8 @@ fn next_dialect(text: &str, statement: &[Lexeme<'_>], initial: Dialect) -> Optio
     }
 }
 
-/// The script with literals in place of its placeholders. A query in the PostgreSQL dialect keeps its text, so
-/// the values have to be in it.
+/// The script with literals in place of its placeholders. A query in the PostgreSQL dialect keeps its text,
+/// so the values have to be in it.
 pub(in crate::parser) fn with_values(text: &str, values: &ParameterValues) -> Result<String> {
     let (all, mut locator) = (lexemes(text), Locator::new(text));
     let token = |lexeme: &Lexeme<'_>| {

@@ -20,11 +20,11 @@ pub(super) type Spelling<'a> = &'a (dyn Fn(&str) -> Option<String> + Sync);
 
 /// The parts of a statement in canonical form.
 pub(super) struct CanonicalStatement {
-    /// Flink SQL.
+    /// The Flink SQL before the query.
     pub(super) head: String,
     /// A query in the PostgreSQL dialect, with its byte offset.
     pub(super) query: Option<(String, usize)>,
-    /// Flink SQL.
+    /// The Flink SQL after the query.
     pub(super) tail: String,
 }
 
@@ -46,6 +46,7 @@ pub(super) fn rewrite(text: &str, all: &[Lexeme<'_>], spelling: Spelling<'_>) ->
         let head = format!("ALTER MATERIALIZED TABLE {} REFRESH", flink_text(text, name, Some(0), spelling));
         return Ok(CanonicalStatement { head, query: None, tail: String::new() });
     }
+
     let existing = existing_name(all);
     let Some(range) = query_range(all).filter(|range| is_postgres(text, &all[range.clone()])) else {
         return Ok(CanonicalStatement {
@@ -60,6 +61,7 @@ pub(super) fn rewrite(text: &str, all: &[Lexeme<'_>], spelling: Spelling<'_>) ->
         source = format!("SELECT * FROM ({source}) AS query {}", slice(text, &head[columns.clone()]));
         head.drain(columns);
     }
+
     let head = flink_text(text, &head, existing, spelling);
     Ok(CanonicalStatement {
         head: if head.is_empty() { head } else { head + " " },
@@ -131,7 +133,8 @@ fn query_range(all: &[Lexeme<'_>]) -> Option<Range<usize>> {
     Some(start..top_level(all).find(is_conflict).unwrap_or(all.len()))
 }
 
-/// Whether a query is read in the PostgreSQL dialect. If neither grammar accepts it, it is, for its error.
+/// Whether to parse a query in the PostgreSQL dialect. True if neither grammar accepts it, so that
+/// PostgreSQL's error is reported.
 fn is_postgres(text: &str, query: &[Lexeme<'_>]) -> bool {
     let source = slice(text, query);
     query.iter().all(|lexeme| lexeme.kind != Kind::FlinkOnly)
@@ -140,7 +143,10 @@ fn is_postgres(text: &str, query: &[Lexeme<'_>]) -> bool {
 
 /// The parenthesized column names of `CREATE MATERIALIZED VIEW`. Flink's grammar has no such list.
 fn materialized_columns(head: &[Lexeme<'_>]) -> Option<Range<usize>> {
-    let open = head.iter().position(|lexeme| lexeme.is("(")).filter(|_| is_materialized(head, "view"))?;
+    let open = head.iter().position(|lexeme| lexeme.is("("))?;
+    if !is_materialized(head, "view") {
+        return None;
+    }
     let close = open + head[open..].iter().position(|lexeme| lexeme.is(")"))?;
     let are_names = head[open + 1..close].split(|lexeme| lexeme.is(",")).all(|name| name.len() == 1);
     are_names.then_some(open..close + 1)
