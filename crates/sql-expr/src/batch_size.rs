@@ -16,7 +16,8 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 const MAX_BATCH_ROWS: usize = 8192;
 
-/// Rows up to this size are not measured one by one: all count as the widest, and batches are still large.
+/// Rows up to this size are not measured individually. Assuming that each is as wide as the widest still
+/// gives large batches.
 pub(crate) const NARROW_ROW_BYTES: usize = 16 << 10;
 
 /// Arrow's offsets have 32 bits.

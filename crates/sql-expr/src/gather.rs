@@ -29,7 +29,8 @@ pub fn take_rows(columns: &[ArrayRef], rows: &[u32]) -> OperatorResult<Vec<Array
     columns.iter().map(|column| Ok(take(column, &indices)?)).collect()
 }
 
-/// Copies the values at `places`, each the index of one of `arrays` and a row of it, after reserving the memory.
+/// Copies the values at `places`, each the index of one of `arrays` and a row of it, after reserving the
+/// memory.
 pub fn gather_from(arrays: &[&ArrayRef], places: &[(usize, usize)]) -> OperatorResult<ArrayRef> {
     let arrays: Vec<&dyn Array> = arrays.iter().map(|array| array.as_ref()).collect();
     let bytes = places.iter().map(|(array, row)| range_bytes(arrays[*array], *row..row + 1)).sum();
@@ -70,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_huge_list_beside_a_repeated_row_costs_nothing() {
+    fn unselected_huge_list_does_not_inflate_the_allocation() {
         let lists = [Some(vec![Some(0); 200_000]), Some(vec![Some(7)])];
         let lists: ArrayRef = Arc::new(ListArray::from_iter_primitive::<Int64Type, _, _>(lists));
         let rows = [vec![1; 999], vec![NO_ROW]].concat();
@@ -80,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_that_fit_no_batch_are_rejected_before_they_are_copied() {
+    fn oversized_batch_is_rejected_before_copying() {
         let text: ArrayRef = Arc::new(StringArray::from(vec!["x".repeat(1 << 20)]));
         let error = take_rows(&[text], &[0; 8192]).unwrap_err();
         assert!(error.to_string().contains("needs 8192 MiB, which exceeds the limit"), "{error}");

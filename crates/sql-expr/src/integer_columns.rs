@@ -13,9 +13,10 @@ use arrow::datatypes::{
     TimestampNanosecondType,
 };
 
-/// The values of an integer-like column (booleans, dates, times, timestamps too) as `i64`; `None` for other types.
+/// The values of an integer-like column (booleans, dates, times, timestamps too) as `i64`; `None` for other
+/// types.
 pub fn widen(column: &ArrayRef) -> Option<Cow<'_, [i64]>> {
-    fn of<T: ArrowPrimitiveType>(column: &ArrayRef) -> Cow<'_, [i64]>
+    fn convert<T: ArrowPrimitiveType>(column: &ArrayRef) -> Cow<'_, [i64]>
     where
         i64: From<T::Native>,
     {
@@ -32,11 +33,11 @@ pub fn widen(column: &ArrayRef) -> Option<Cow<'_, [i64]>> {
         ArrowType::Timestamp(TimeUnit::Nanosecond, _) => {
             Cow::Borrowed(column.as_primitive::<TimestampNanosecondType>().values())
         }
-        ArrowType::Int8 => of::<Int8Type>(column),
-        ArrowType::Int16 => of::<Int16Type>(column),
-        ArrowType::Int32 => of::<Int32Type>(column),
-        ArrowType::Date32 => of::<Date32Type>(column),
-        ArrowType::Time32(TimeUnit::Millisecond) => of::<Time32MillisecondType>(column),
+        ArrowType::Int8 => convert::<Int8Type>(column),
+        ArrowType::Int16 => convert::<Int16Type>(column),
+        ArrowType::Int32 => convert::<Int32Type>(column),
+        ArrowType::Date32 => convert::<Date32Type>(column),
+        ArrowType::Time32(TimeUnit::Millisecond) => convert::<Time32MillisecondType>(column),
         ArrowType::Boolean => Cow::Owned(column.as_boolean().values().iter().map(i64::from).collect()),
         _ => return None,
     })
@@ -58,7 +59,7 @@ pub fn is_integer_like(data_type: &ArrowType) -> bool {
 
 /// The inverse of [`widen`]: `values` as an array of `data_type`.
 pub fn narrow(values: Vec<i64>, nulls: Option<NullBuffer>, data_type: &ArrowType) -> ArrayRef {
-    fn of<T: ArrowPrimitiveType>(values: Vec<i64>, nulls: Option<NullBuffer>) -> ArrayRef
+    fn convert<T: ArrowPrimitiveType>(values: Vec<i64>, nulls: Option<NullBuffer>) -> ArrayRef
     where
         T::Native: TryFrom<i64> + Default,
     {
@@ -66,6 +67,7 @@ pub fn narrow(values: Vec<i64>, nulls: Option<NullBuffer>, data_type: &ArrowType
             values.into_iter().map(|v| T::Native::try_from(v).unwrap_or_default()).collect::<Vec<_>>();
         Arc::new(PrimitiveArray::<T>::new(values.into(), nulls))
     }
+
     match data_type {
         ArrowType::Timestamp(unit, zone) => match unit {
             TimeUnit::Microsecond => Arc::new(
@@ -81,11 +83,11 @@ pub fn narrow(values: Vec<i64>, nulls: Option<NullBuffer>, data_type: &ArrowType
                     .with_timezone_opt(zone.clone()),
             ),
         },
-        ArrowType::Int8 => of::<Int8Type>(values, nulls),
-        ArrowType::Int16 => of::<Int16Type>(values, nulls),
-        ArrowType::Int32 => of::<Int32Type>(values, nulls),
-        ArrowType::Date32 => of::<Date32Type>(values, nulls),
-        ArrowType::Time32(_) => of::<Time32MillisecondType>(values, nulls),
+        ArrowType::Int8 => convert::<Int8Type>(values, nulls),
+        ArrowType::Int16 => convert::<Int16Type>(values, nulls),
+        ArrowType::Int32 => convert::<Int32Type>(values, nulls),
+        ArrowType::Date32 => convert::<Date32Type>(values, nulls),
+        ArrowType::Time32(_) => convert::<Time32MillisecondType>(values, nulls),
         ArrowType::Boolean => {
             let bits = values.iter().map(|v| *v != 0).collect();
             Arc::new(arrow::array::BooleanArray::new(bits, nulls))

@@ -15,7 +15,7 @@ use crate::parser::{ColumnDef, ColumnKind, CreateModel, Drop};
 /// Maximum number of in-flight requests per subtask. Each uses its own connection.
 pub const MAX_CONCURRENCY: usize = 1_000;
 
-/// One model.
+/// A model that CREATE MODEL has defined.
 pub struct Model {
     pub name: String,
     pub definition: CreateModel,
@@ -24,7 +24,7 @@ pub struct Model {
     pub provided: Arc<openai::Model>,
 }
 
-/// Without its key.
+/// Prints only the name, because the options contain the API key.
 impl std::fmt::Debug for Model {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_tuple("Model").field(&self.name).finish()
@@ -34,9 +34,9 @@ impl std::fmt::Debug for Model {
 /// Concurrency and timeout of the requests to a model.
 #[derive(Debug, Clone, Copy)]
 pub struct PredictOptions {
-    /// Requests at a time, of each subtask.
+    /// The maximum number of concurrent requests per subtask.
     pub concurrency: usize,
-    /// For one row, with its retries.
+    /// The timeout for one row, including its retries.
     pub timeout: Duration,
 }
 
@@ -57,28 +57,29 @@ pub struct Prediction {
 #[derive(Debug, Clone, Default)]
 pub struct Models {
     named: Arc<BTreeMap<String, Arc<Model>>>,
-    /// Those that the current statement has named: no other job gets their keys.
+    /// The models that the current statement references. A job receives only their API keys.
     used: Arc<Mutex<BTreeSet<String>>>,
-    /// Unless a call says otherwise.
+    /// The default options, which a call can override.
     #[doc(hidden)]
     pub asking: PredictOptions,
 }
 
 impl Models {
-    /// The same, asked so.
+    /// A copy with different default prediction options.
     #[doc(hidden)]
     pub fn asked(&self, asking: PredictOptions) -> Self {
         Self { asking, ..self.clone() }
     }
 
-    /// CREATE MODEL.
+    /// Executes CREATE MODEL.
     #[doc(hidden)]
     pub fn create(&mut self, create: &CreateModel) -> Result<(), SqlError> {
-        let (name, span) = (last(&create.name), create.name.span());
+        let (name, span) = (unqualified_name(&create.name), create.name.span());
         if self.named.contains_key(&name) {
-            let refused = SqlError::catalog(format!("model `{name}` already exists")).at(span);
-            return if create.if_not_exists { Ok(()) } else { Err(refused) };
+            let duplicate = SqlError::catalog(format!("model `{name}` already exists")).at(span);
+            return if create.if_not_exists { Ok(()) } else { Err(duplicate) };
         }
+
         let column = |column: &ColumnDef| {
             let (type_name, is_metadata) = match &column.kind {
                 ColumnKind::Physical(data_type) => (data_type, false),
@@ -105,16 +106,16 @@ impl Models {
         Ok(())
     }
 
-    /// DROP MODEL.
+    /// Executes DROP MODEL.
     #[doc(hidden)]
     pub fn drop(&mut self, drop: &Drop) -> Result<(), SqlError> {
-        match Arc::make_mut(&mut self.named).remove(&last(&drop.name)) {
-            None if !drop.if_exists => Err(missing(&drop.name)),
+        match Arc::make_mut(&mut self.named).remove(&unqualified_name(&drop.name)) {
+            None if !drop.if_exists => Err(not_found_error(&drop.name)),
             _ => Ok(()),
         }
     }
 
-    /// The names, in order.
+    /// The sorted model names.
     #[doc(hidden)]
     pub fn names(&self) -> impl Iterator<Item = &String> {
         self.named.keys()
@@ -122,18 +123,18 @@ impl Models {
 
     #[doc(hidden)]
     pub fn find(&self, name: &ObjectName) -> Result<Arc<Model>, SqlError> {
-        let model = self.named.get(&last(name)).ok_or_else(|| missing(name))?;
+        let model = self.named.get(&unqualified_name(name)).ok_or_else(|| not_found_error(name))?;
         self.used().insert(model.name.clone());
         Ok(Arc::clone(model))
     }
 
-    /// Another statement begins.
+    /// Clears the set of referenced models at the start of a statement.
     #[doc(hidden)]
     pub fn forget_used(&self) {
         self.used().clear();
     }
 
-    /// The statements that make the models which were found since then.
+    /// The CREATE statements of the models that were looked up since [`Self::forget_used`].
     #[doc(hidden)]
     pub fn statements(&self) -> Vec<String> {
         let used = self.used();
@@ -148,11 +149,11 @@ impl Models {
     }
 }
 
-fn last(name: &ObjectName) -> String {
+fn unqualified_name(name: &ObjectName) -> String {
     let ident = name.0.last().and_then(|part| part.as_ident());
     ident.map_or_else(|| name.to_string(), |ident| ident.value.clone())
 }
 
-fn missing(name: &ObjectName) -> SqlError {
+fn not_found_error(name: &ObjectName) -> SqlError {
     SqlError::catalog(format!("model `{name}` does not exist")).at(name.span())
 }

@@ -9,7 +9,7 @@ use crate::expr::ScalarExpr;
 #[derive(Debug, Clone)]
 pub struct Pattern {
     pub elements: Vec<PatternElement>,
-    /// Of each element; `None`: it accepts all rows.
+    /// The DEFINE condition of each element. `None` accepts all rows.
     pub conditions: Vec<Option<Condition>>,
     pub skip: SkipStrategy,
     pub within_ms: Option<i64>,
@@ -18,7 +18,7 @@ pub struct Pattern {
 
 #[derive(Debug, Clone)]
 pub enum Condition {
-    /// A column that says it of the row alone.
+    /// A precomputed input column, for a condition that reads only the current row.
     Column(usize),
     Of(Expression),
 }
@@ -58,20 +58,20 @@ impl Pattern {
 pub struct PatternElement {
     /// The variable's name.
     pub name: String,
-    /// Rows at least.
+    /// The minimum number of rows.
     pub least: u32,
-    /// Rows at most; `None`: any number.
+    /// The maximum number of rows, or `None` for no limit.
     pub most: Option<u32>,
-    /// As many as there are, which are never given back.
+    /// Whether the variable consumes as many rows as possible, without backtracking.
     pub greedy: bool,
 }
 
 /// The AFTER MATCH SKIP strategy: where matching resumes after a match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SkipStrategy {
-    /// Behind its last row.
+    /// After the last row of the match.
     PastLastRow,
-    /// At the row behind its first.
+    /// At the row after the first row of the match.
     ToNextRow,
     /// At the first row of a variable.
     ToFirst(usize),
@@ -82,25 +82,25 @@ pub enum SkipStrategy {
 /// A reference to the rows of a match. Column indices refer to the operator's input.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MatchReference {
-    /// Of the rows of this variable; `None`: of all.
+    /// The pattern variable whose rows are read, or `None` for all rows of the match.
     pub variable: Option<usize>,
-    /// What.
+    /// The value to read from those rows.
     pub what: MatchValue,
 }
 
 /// The value that a reference reads from a match.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MatchValue {
-    /// A column of the first row, or so many behind it.
+    /// A column of the first row, or of the row `offset` rows after it.
     First {
-        /// Its position.
+        /// The column's position in the input.
         column: usize,
-        /// Rows behind the first.
+        /// The number of rows after the first.
         offset: u64,
     },
-    /// A column of the last row, or so many before it.
+    /// A column of the last row, or of the row `offset` rows before it.
     Last {
-        /// Its position.
+        /// The column's position in the input.
         column: usize,
         /// Rows before the last.
         offset: u64,

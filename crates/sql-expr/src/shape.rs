@@ -6,9 +6,10 @@ use streamkeeper_types::schema::Field;
 /// The columns and the key of a materialized table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Shape {
-    /// In their order.
+    /// The columns, in declaration order.
     pub columns: Vec<Field>,
-    /// Positions of those by which a row replaces another; none: rows are told apart by all columns, and equal ones are counted.
+    /// The positions of the upsert key. If empty, rows are identified by all columns, and duplicates are
+    /// counted.
     pub key: Vec<usize>,
 }
 

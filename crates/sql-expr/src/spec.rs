@@ -15,7 +15,7 @@ use crate::udf::UserFunction;
 pub enum WindowKind {
     /// Fixed windows: `[offset + n * size, offset + (n + 1) * size)`.
     Tumble {
-        /// Length.
+        /// The window size.
         size_ms: i64,
         /// Shift of all windows.
         offset_ms: i64,
@@ -24,37 +24,39 @@ pub enum WindowKind {
     Hop {
         /// Distance between starts.
         slide_ms: i64,
-        /// Length.
+        /// The window size.
         size_ms: i64,
         /// Shift of all windows.
         offset_ms: i64,
     },
     /// Windows that share a start every `max_size` and grow by `step`; `max_size % step == 0`.
     Cumulate {
-        /// Growth.
+        /// The amount by which each window is longer than the previous one.
         step_ms: i64,
-        /// Length of the last.
+        /// The size of the largest window.
         max_size_ms: i64,
         /// Shift of all windows.
         offset_ms: i64,
     },
     /// Windows closed by `gap` without a row of the same key.
     Session {
-        /// Largest distance between neighbours.
+        /// The maximum gap between consecutive rows of a session.
         gap_ms: i64,
     },
 }
 
-/// Window start and end as TIMESTAMP(3) columns of the input, in the local time zone of the event-time column.
+/// Window start and end as TIMESTAMP(3) columns of the input, in the local time zone of the event-time
+/// column.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WindowInput {
     /// Windows are assigned from this event-time column.
     TimeColumn {
-        /// Its index: a TIMESTAMP(p ≤ 3) or TIMESTAMP_LTZ(p ≤ 3).
+        /// The index of the time column, a TIMESTAMP(p ≤ 3) or TIMESTAMP_LTZ(p ≤ 3).
         column: usize,
-        /// Minutes are shifted by the session time zone when the column is TIMESTAMP_LTZ; an IANA name.
+        /// The IANA name of the session time zone, in which the windows of a TIMESTAMP_LTZ column are
+        /// aligned.
         time_zone: Option<String>,
-        /// How.
+        /// The window type and its sizes.
         kind: WindowKind,
     },
     /// The rows carry their windows already (the output of a window TVF or of another window operator).
@@ -80,13 +82,13 @@ pub enum WindowProperty {
 /// One aggregate of an aggregation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AggregateCall {
-    /// Which function.
+    /// The aggregate function.
     pub function: AggregateFunction,
     /// Indices of its arguments in the input.
     pub args: Vec<usize>,
     /// Types of the arguments.
     pub arg_types: Vec<DataType>,
-    /// Of distinct values only.
+    /// Whether only distinct values are aggregated.
     pub distinct: bool,
     /// Index of a BOOLEAN column; rows that are not true are left out.
     pub filter: Option<usize>,
@@ -94,14 +96,17 @@ pub struct AggregateCall {
     pub data_type: DataType,
     /// The result's name.
     pub name: String,
-    /// Stands for the function and what its arguments are computed from, so that its state is found again; empty: nobody says.
+    /// Identifies the function and the lineage of its arguments, so that a restore can match its state. Empty
+    /// if unknown.
     pub origin: String,
-    /// With ARRAY_AGG: the user's function that takes the values one by one, and whose result is given in their place.
+    /// An aggregate UDF that replaces ARRAY_AGG: it accumulates the values one at a time, and its result is
+    /// emitted instead of the array.
     pub of_user: Option<Arc<UserFunction>>,
 }
 
 impl AggregateCall {
-    /// What is computed, whatever it is called, and what the state of a user's function is.
+    /// Identifies the function regardless of its registered name. For a UDF, this includes the accumulator
+    /// layout.
     #[doc(hidden)]
     pub fn identity(&self) -> String {
         let Some(function) = &self.of_user else { return self.function.sql_name().to_owned() };
@@ -112,8 +117,9 @@ impl AggregateCall {
 
 /// Window aggregation by key and window. Output: the keys, the aggregates, the properties.
 ///
-/// `TimeColumn` windows are sliced: rows are aggregated once per slice and slices are merged when a window fires.
-/// Windows fire when the watermark reaches `end - 1`; rows whose windows have all fired are dropped and counted.
+/// `TimeColumn` windows are sliced: rows are aggregated once per slice and slices are merged when a window
+/// fires. Windows fire when the watermark reaches `end - 1`; rows whose windows have all fired are dropped
+/// and counted.
 #[derive(Debug, Clone)]
 pub struct WindowAggregateSpec {
     /// Columns of the input.
@@ -124,10 +130,10 @@ pub struct WindowAggregateSpec {
     pub aggregates: Vec<AggregateCall>,
     /// The windows.
     pub window: WindowInput,
-    /// The input has a row-kind column. Then the last aggregate is a COUNT of all rows, which the output does not have: windows whose
-    /// rows were all taken back give none.
+    /// Whether the input has a row-kind column. If so, the last aggregate is a `COUNT(*)` that is not in the
+    /// output: a window whose rows were all retracted emits nothing.
     pub changelog: bool,
-    /// What is appended to the output.
+    /// The window properties to append to the output.
     pub properties: Vec<WindowProperty>,
     /// Names of the output columns, in order.
     pub output: Vec<Field>,
@@ -151,18 +157,20 @@ pub struct WindowTableFunctionSpec {
 pub enum Bound {
     /// The partition's first row, or its last.
     Unbounded,
-    /// So many rows, or so far, behind the row; before it if negative. 0 is CURRENT ROW.
+    /// An offset from the current row, in rows or as a distance: FOLLOWING if positive, PRECEDING if
+    /// negative, and CURRENT ROW if 0.
     Offset(i64),
 }
 
 /// The rows that OVER aggregates for a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Frame {
-    /// `ROWS`: bounds count rows. `RANGE`: they are distances, in milliseconds if the order is a time; equal rows are in one frame.
+    /// True for `ROWS`, whose bounds count rows. False for `RANGE`, whose bounds are distances (milliseconds
+    /// for a time) and whose frame includes all peers.
     pub rows: bool,
-    /// Where it begins.
+    /// The start of the frame.
     pub start: Bound,
-    /// Where it ends.
+    /// The end of the frame.
     pub end: Bound,
 }
 
@@ -171,14 +179,16 @@ pub struct Frame {
 pub struct SortKey {
     /// Index of the column.
     pub column: usize,
-    /// `DESC`.
+    /// Whether the order is descending.
     pub descending: bool,
-    /// NULLs come first. Flink: first for `ASC`, last for `DESC` (NULL is the smallest value), unless said otherwise.
+    /// NULLs come first. Flink: first for `ASC`, last for `DESC` (NULL is the smallest value), unless said
+    /// otherwise.
     pub nulls_first: bool,
 }
 
-/// Window Top-N (and window deduplication): rows `rank_start..=rank_end` by `ROW_NUMBER()` per window and partition,
-/// emitted when the window closes. Input is insert-only. Output: the input columns, then the rank if asked.
+/// Window Top-N (and window deduplication): rows `rank_start..=rank_end` by `ROW_NUMBER()` per window and
+/// partition, emitted when the window closes. Input is insert-only. Output: the input columns, then the rank
+/// if asked.
 #[derive(Debug, Clone)]
 pub struct WindowRankSpec {
     /// Columns of the input.
@@ -221,17 +231,17 @@ pub enum JoinKind {
 /// What all joins share. Output: left columns, right columns (Semi and Anti: left only).
 #[derive(Debug, Clone)]
 pub struct JoinSpec {
-    /// Inner, left, …
+    /// The join type.
     pub kind: JoinKind,
     /// Columns of input 0.
     pub left: Vec<Field>,
     /// Columns of input 1.
     pub right: Vec<Field>,
-    /// Equal columns of the left, pairwise of the same type as `right_keys`. A NULL key matches nothing.
+    /// The left equi-join keys, pairwise of the same type as `right_keys`. A NULL key matches nothing.
     pub left_keys: Vec<usize>,
-    /// Equal columns of the right.
+    /// The right equi-join keys.
     pub right_keys: Vec<usize>,
-    /// What else must be true, over the columns left ++ right.
+    /// The residual condition, over the left columns followed by the right columns.
     pub condition: Option<ExprRef>,
     /// Columns of the output.
     pub output: Vec<Field>,
@@ -249,7 +259,8 @@ pub struct WindowJoinSpec {
 }
 
 /// Interval join: `left_time - right_time` in `[lower_ms, upper_ms]`, both inclusive. Inputs are insert-only.
-/// Holds back the watermark, and emits the NULL row of an outer join when the row can find no partner any more.
+/// Holds back the watermark, and emits the NULL row of an outer join when the row can find no partner any
+/// more.
 #[derive(Debug, Clone)]
 pub struct IntervalJoinSpec {
     /// Keys, condition, output.
@@ -272,27 +283,28 @@ pub struct TemporalJoinSpec {
     pub join: JoinSpec,
     /// The left has a row-kind column; then so has the output, with the same kinds.
     pub left_changelog: bool,
-    /// The right has a row-kind column: `-D` ends a version, `-U` says nothing.
+    /// Whether the right input has a row-kind column. `-D` ends a version, and `-U` is ignored.
     pub right_changelog: bool,
     /// The left's event-time column.
     pub left_time: usize,
-    /// The column of the right that tells when a version began.
+    /// The right column that holds the start time of each version.
     pub right_time: usize,
-    /// A right row that is older than the newest of its key is no version.
+    /// Whether to ignore a right row that is older than the latest version of its key.
     pub last_rows: bool,
 }
 
-/// Lookup join, inner or left: joins rows with the contents of a table at their arrival. The output has a row-kind
-/// column if the input has one.
+/// Lookup join, inner or left: joins rows with the contents of a table at their arrival. The output has a
+/// row-kind column if the input has one.
 #[derive(Clone)]
 pub struct LookupJoinSpec {
-    /// Keys, condition, output. Its right are the rows of the table that are looked up.
+    /// The keys, condition and output. The right side is the lookup table.
     pub join: JoinSpec,
     /// The table.
     pub table: Arc<dyn LookupSource>,
-    /// What makes rows to look up of those of the table, in order.
+    /// The projections and filters to apply to the table's rows, in order.
     pub calcs: Vec<CalcSpec>,
-    /// Which of the columns read of the table are the right keys. `None`: one of them is computed, so that the table cannot be asked by it.
+    /// The positions of the right keys among the columns read from the table. `None` if a key is computed, so
+    /// the table cannot be queried by it.
     pub asks_by: Option<Vec<usize>>,
 }
 
@@ -309,9 +321,9 @@ pub struct RegularJoinSpec {
     pub output_changelog: bool,
 }
 
-/// Unbounded `GROUP BY`. Output: keys, aggregates, row kind. One change per input row (no mini-batch): `+I` for a new
-/// key, `-U` (if `emit_update_before`) and `+U` when the result changed, `-D` when the last row was retracted.
-/// A row that changes no aggregate's value emits nothing, as in Flink without state TTL.
+/// Unbounded `GROUP BY`. Output: keys, aggregates, row kind. One change per input row (no mini-batch): `+I`
+/// for a new key, `-U` (if `emit_update_before`) and `+U` when the result changed, `-D` when the last row was
+/// retracted. A row that changes no aggregate's value emits nothing, as in Flink without state TTL.
 #[derive(Debug, Clone)]
 pub struct GroupAggregateSpec {
     /// Columns of the input.
@@ -324,18 +336,20 @@ pub struct GroupAggregateSpec {
     pub input_changelog: bool,
     /// The consumer needs `-U` rows.
     pub emit_update_before: bool,
-    /// Columns of the output without row kind. No aggregates: `SELECT DISTINCT`, which is insert-only on such input.
+    /// Columns of the output without row kind. No aggregates: `SELECT DISTINCT`, which is insert-only on such
+    /// input.
     pub output: Vec<Field>,
     /// The output has a row-kind column.
     pub output_changelog: bool,
 }
 
-/// `CROSS JOIN UNNEST(array | map | multiset)`, and `LEFT JOIN … ON TRUE`. Output: input columns, then the elements' columns.
+/// `CROSS JOIN UNNEST(array | map | multiset)`, and `LEFT JOIN … ON TRUE`. Output: input columns, then the
+/// elements' columns.
 #[derive(Debug, Clone)]
 pub struct UnnestSpec {
     /// Columns of the input.
     pub input: Vec<Field>,
-    /// What is unnested.
+    /// The collection to unnest.
     pub collection: ExprRef,
     /// Keep rows whose collection is empty or NULL.
     pub outer: bool,
@@ -350,9 +364,10 @@ pub struct UnnestSpec {
 /// Projection and filter in one. Keeps the row-kind column where there is one.
 #[derive(Debug, Clone)]
 pub struct CalcSpec {
-    /// What `filter` and `projection` are made from when a configuration comes into force, or event time advances, if they read it.
+    /// The source expressions, if they read the configuration or the watermark. `filter` and `projection` are
+    /// recompiled from them when that changes.
     pub live: Option<Arc<LiveCalc>>,
-    /// Rows that are not true are dropped.
+    /// The filter. Rows for which it is not true are dropped.
     pub filter: Option<ExprRef>,
     /// The output columns; `None`: all input columns as they are.
     pub projection: Option<Vec<ExprRef>>,
@@ -365,11 +380,11 @@ pub struct CalcSpec {
 /// The expressions of a [`CalcSpec`] that reads the configuration or the watermark.
 #[derive(Debug, Clone)]
 pub struct LiveCalc {
-    /// As [`CalcSpec::filter`].
+    /// The uncompiled form of [`CalcSpec::filter`].
     pub filter: Option<ScalarExpr>,
-    /// As [`CalcSpec::projection`].
+    /// The uncompiled form of [`CalcSpec::projection`].
     pub projection: Option<Vec<ScalarExpr>>,
-    /// What they are evaluated with.
+    /// The context in which the expressions are compiled.
     pub context: EvalContext,
 }
 
@@ -409,13 +424,13 @@ pub enum Multiplicity {
     Group,
 }
 
-/// COUNT(*).
+/// A call of `COUNT(*)`.
 #[doc(hidden)]
 pub fn count_call() -> AggregateCall {
     AggregateCall { name: "$count".to_owned(), ..number_call(AggregateFunction::Count) }
 }
 
-/// ROW_NUMBER, RANK or DENSE_RANK.
+/// A call of ROW_NUMBER, RANK or DENSE_RANK.
 #[doc(hidden)]
 pub fn number_call(function: AggregateFunction) -> AggregateCall {
     AggregateCall {

@@ -28,13 +28,15 @@ use crate::planning::spend;
 
 /// Resolves the names in an expression.
 pub trait Scope {
-    /// The expression of a (qualified) name, and how many of `parts` it took; the rest are fields of rows.
+    /// Resolves a possibly qualified name. Also returns the number of `parts` consumed; the remaining parts
+    /// are ROW fields.
     ///
     /// # Errors
     /// When there is no such column, or more than one.
     fn resolve(&self, parts: &[Ident]) -> Result<(ScalarExpr, usize), SqlError>;
 
-    /// Gives a meaning of its own to an expression (an aggregate, a window function) before it is taken apart.
+    /// Lets the scope bind an expression itself, such as an aggregate or a window function, before its
+    /// operands are bound.
     fn intercept(&self, expr: &Ast) -> Option<Result<ScalarExpr, SqlError>> {
         let _ = expr;
         None
@@ -44,7 +46,8 @@ pub trait Scope {
 /// Binds an expression.
 ///
 /// # Errors
-/// When a name is unknown, types do not fit, or the construct is not supported; with its place in the text.
+/// When a name is unknown, types do not match, or the construct is not supported. The error has a source
+/// location.
 pub fn bind_expr(expr: &Ast, scope: &dyn Scope, ctx: &EvalContext) -> Result<ScalarExpr, SqlError> {
     Binder { scope, ctx }.bind(expr)
 }
@@ -60,15 +63,16 @@ impl Binder<'_> {
         if let Some((parameters, number)) = self.parameter(expr) {
             return Ok(parameters.bind(number, "", None));
         }
-        if let Some(meaning) = self.scope.intercept(expr) {
-            return meaning;
+        if let Some(intercepted) = self.scope.intercept(expr) {
+            return intercepted;
         }
+
         let span = expr.span();
         let unsupported = |what: &str| Err(SqlError::unsupported(what, span));
         match expr {
-            Ast::Identifier(name) => self.name(std::slice::from_ref(name), span),
-            Ast::CompoundIdentifier(parts) => self.name(parts, span),
-            Ast::CompoundFieldAccess { root, access_chain } => self.access(root, access_chain, span),
+            Ast::Identifier(name) => self.bind_name(std::slice::from_ref(name), span),
+            Ast::CompoundIdentifier(parts) => self.bind_name(parts, span),
+            Ast::CompoundFieldAccess { root, access_chain } => self.bind_access(root, access_chain, span),
             Ast::Nested(inner) => self.bind(inner),
             Ast::Value(value) => literals::value(&value.value, span),
             Ast::TypedString(typed) => literals::typed(&typed.data_type, &typed.value.value, span),
@@ -114,9 +118,9 @@ impl Binder<'_> {
                 UnaryOperator::Not => self.call("NOT", [&**expr], span),
                 other => unsupported(&format!("the operator {other}")),
             },
-            Ast::BinaryOp { left, op, right } => self.binary(left, op, right, span),
+            Ast::BinaryOp { left, op, right } => self.bind_binary(left, op, right, span),
             Ast::Case { operand, conditions, else_result, .. } => {
-                self.case(operand.as_deref(), conditions, else_result.as_deref(), span)
+                self.bind_case(operand.as_deref(), conditions, else_result.as_deref(), span)
             }
             Ast::Cast { kind, expr, data_type, format: None } => {
                 let data_type = parser::data_type(data_type).map_err(|e| e.at(span))?;
@@ -133,8 +137,8 @@ impl Binder<'_> {
                 let args = vec![literal_string(&field.to_string().to_uppercase()), self.bind(expr)?];
                 build("EXTRACT", args, span)
             }
-            Ast::Floor { expr, field } => self.floor("FLOOR", expr, field, span),
-            Ast::Ceil { expr, field } => self.floor("CEIL", expr, field, span),
+            Ast::Floor { expr, field } => self.bind_floor_or_ceil("FLOOR", expr, field, span),
+            Ast::Ceil { expr, field } => self.bind_floor_or_ceil("CEIL", expr, field, span),
             Ast::Position { expr, r#in } => self.call("POSITION", [&**expr, &**r#in], span),
             Ast::Substring { expr, substring_from, substring_for, .. } => {
                 let args = std::iter::once(expr).chain(substring_from).chain(substring_for);
@@ -165,7 +169,7 @@ impl Binder<'_> {
                 let is = build("IS JSON", vec![self.bind(expr)?, literal_string(&kind)], span)?;
                 if *negated { build("NOT", vec![is], span) } else { Ok(is) }
             }
-            Ast::Function(function) => self.function(function, span),
+            Ast::Function(function) => self.bind_function(function, span),
             Ast::Exists { .. } => unsupported("EXISTS with a subquery"),
             Ast::InSubquery { .. } => unsupported("IN with a subquery"),
             Ast::Subquery(_) => unsupported("a scalar subquery"),
@@ -190,26 +194,26 @@ impl Binder<'_> {
         Some((self.ctx.parameters.as_ref()?, Parameters::number(expr)?))
     }
 
-    /// Parameters among them have the type of the first that is none.
+    /// Binds the arguments of a call. Parameters take the type of the first argument that is not a parameter.
     fn arguments(&self, function: &str, args: Vec<&Ast>) -> Result<Vec<ScalarExpr>, SqlError> {
         let known = args.iter().filter(|arg| self.parameter(arg).is_none()).map(|arg| self.bind(arg));
         let known = known.collect::<Result<Vec<_>, _>>()?;
         if known.len() == args.len() {
             return Ok(known);
         }
-        let (beside, mut known) = (known.first().map(|arg| arg.data_type().clone()), known.into_iter());
+        let (sibling_type, mut known) = (known.first().map(|arg| arg.data_type().clone()), known.into_iter());
         let bound = |arg: &&Ast| match self.parameter(arg) {
-            Some((parameters, number)) => Some(parameters.bind(number, function, beside.as_ref())),
+            Some((parameters, number)) => Some(parameters.bind(number, function, sibling_type.as_ref())),
             None => known.next(),
         };
         Ok(args.iter().filter_map(bound).collect())
     }
 
-    fn name(&self, parts: &[Ident], span: Span) -> Result<ScalarExpr, SqlError> {
+    fn bind_name(&self, parts: &[Ident], span: Span) -> Result<ScalarExpr, SqlError> {
         let (mut expr, taken) = match self.scope.resolve(parts) {
             Ok(found) => found,
             Err(error) => match parts {
-                // CURRENT_DATE and its like are functions that are called without parentheses.
+                // Functions such as CURRENT_DATE are called without parentheses.
                 [only] if only.quote_style.is_none() && is_niladic(&only.value) => {
                     return build(&only.value.to_uppercase(), vec![], span);
                 }
@@ -229,7 +233,7 @@ impl Binder<'_> {
         Ok(expr)
     }
 
-    fn access(&self, root: &Ast, chain: &[AccessExpr], span: Span) -> Result<ScalarExpr, SqlError> {
+    fn bind_access(&self, root: &Ast, chain: &[AccessExpr], span: Span) -> Result<ScalarExpr, SqlError> {
         let mut expr = self.bind(root)?;
         for access in chain {
             expr = match (parser::field_name(access), access) {
@@ -251,7 +255,7 @@ impl Binder<'_> {
         Ok(expr)
     }
 
-    fn binary(
+    fn bind_binary(
         &self,
         left: &Ast,
         op: &BinaryOperator,
@@ -285,7 +289,7 @@ impl Binder<'_> {
         self.call(name, [left, right], span)
     }
 
-    /// Between two bounds in any order.
+    /// Binds BETWEEN SYMMETRIC, whose bounds may be in either order.
     fn between_symmetric(&self, value: &Ast, bounds: &Ast, span: Span) -> Result<ScalarExpr, SqlError> {
         let Ast::BinaryOp { left, op: BinaryOperator::And, right } = bounds else {
             return Err(SqlError::validation("BETWEEN SYMMETRIC takes two bounds: a AND b", span));
@@ -327,7 +331,7 @@ impl Binder<'_> {
     }
 
     /// `CASE x WHEN a THEN …` is `CASE WHEN x = a THEN …`, and with several values `x IN (a, b)`.
-    fn case(
+    fn bind_case(
         &self,
         operand: Option<&Ast>,
         conditions: &[CaseWhen],
@@ -356,7 +360,7 @@ impl Binder<'_> {
         build("CASE", args, span)
     }
 
-    fn floor(
+    fn bind_floor_or_ceil(
         &self,
         name: &str,
         expr: &Ast,
@@ -372,9 +376,9 @@ impl Binder<'_> {
         build(name, args, span)
     }
 
-    fn function(&self, function: &ast::Function, span: Span) -> Result<ScalarExpr, SqlError> {
+    fn bind_function(&self, function: &ast::Function, span: Span) -> Result<ScalarExpr, SqlError> {
         let name = function.name.to_string().replace('`', "").to_uppercase();
-        // Before the arguments are bound, since their syntax is foreign too.
+        // Check before binding the arguments, which may also use another dialect's syntax.
         if let Some(message) = super::equivalents::foreign_function(&name)
             && self.ctx.functions.find(&function.name)?.is_none()
         {
@@ -389,6 +393,7 @@ impl Binder<'_> {
                 span,
             ));
         }
+
         let list = match &function.args {
             FunctionArguments::None => return build(&name, vec![], span),
             FunctionArguments::List(list)
@@ -411,8 +416,9 @@ impl Binder<'_> {
             return postgres::build(name, self.arguments(name, args.collect())?)
                 .map_err(|e| function_error(&e, span));
         }
-        let of_user = self.ctx.functions.find(&function.name)?;
-        if of_user.is_none() && json::is_json_function(&name) {
+
+        let udf = self.ctx.functions.find(&function.name)?;
+        if udf.is_none() && json::is_json_function(&name) {
             return json::bind(self, &name, list, span);
         }
         let mut args = Vec::new();
@@ -435,21 +441,18 @@ impl Binder<'_> {
                 }
                 arg => match self.parameter(arg) {
                     Some((parameters, number)) => {
-                        let is_alike = matches!(
+                        let has_uniform_arguments = matches!(
                             name.as_str(),
                             "COALESCE" | "NULLIF" | "GREATEST" | "LEAST" | "MOD" | "POWER"
                         );
-                        parameters.bind(
-                            number,
-                            &name,
-                            args.first().filter(|_| is_alike).map(ScalarExpr::data_type),
-                        )
+                        let sibling = if has_uniform_arguments { args.first() } else { None };
+                        parameters.bind(number, &name, sibling.map(ScalarExpr::data_type))
                     }
                     None => self.bind(arg)?,
                 },
             });
         }
-        if let Some(function) = of_user {
+        if let Some(function) = udf {
             return function.call(args).map_err(|e| function_error(&e, span));
         }
         if super::live_config::reads_config(&name)
@@ -469,8 +472,8 @@ impl Binder<'_> {
     }
 }
 
-/// The names that lead to the least deeply nested field `name` of a ROW, if only one field is that deep. As in
-/// Flink, `r.city` is short for `r.address.city`.
+/// The names that lead to the least deeply nested field `name` of a ROW, if only one field is that deep. As
+/// in Flink, `r.city` is short for `r.address.city`.
 fn path_to_field(row: &streamkeeper_types::schema::DataType, name: &str) -> Option<Vec<String>> {
     let mut level = vec![(Vec::new(), row)];
     while !level.is_empty() {
@@ -516,12 +519,12 @@ fn is_niladic(name: &str) -> bool {
 }
 
 fn build(name: &str, args: Vec<ScalarExpr>, span: Span) -> Result<ScalarExpr, SqlError> {
-    let of_text = |arg: &ScalarExpr| match arg {
+    let string_column_name = |arg: &ScalarExpr| match arg {
         ScalarExpr::Column { name, data_type, .. } if is_string(&data_type.kind) => Some(name.clone()),
         _ => None,
     };
-    let column = args.iter().find_map(of_text);
-    call(name, args).map_err(|error| match column.and_then(|column| error.about_column(&column)) {
+    let column = args.iter().find_map(string_column_name);
+    call(name, args).map_err(|error| match column.and_then(|column| error.string_column_advice(&column)) {
         Some(advice) => SqlError::validation(advice, span),
         None => function_error(&error, span),
     })

@@ -1,8 +1,8 @@
 //! CAST and TRY_CAST on Arrow arrays. Numeric casts follow Java's conversions; casts from strings parse the
 //! value, and can fail.
 //!
-//! Invariant: a number that overflows a DECIMAL yields NULL. A string that cannot be parsed or does not fit is
-//! an error, or NULL with TRY_CAST. So is a timestamp outside the range of its type.
+//! Invariant: a number that overflows a DECIMAL yields NULL. A string that cannot be parsed or does not fit
+//! is an error, or NULL with TRY_CAST. So is a timestamp outside the range of its type.
 
 mod nested;
 
@@ -30,12 +30,12 @@ use super::temporal::{DAY_MS, millis, out_of_range, timestamp_at};
 use super::{EvalContext, EvalError, budget, types};
 use crate::zone::Zone;
 
-/// What becomes of a value that cannot be cast.
+/// How to handle a value that cannot be cast.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnError {
-    /// It is an error, as in CAST.
+    /// Fail with an error, as CAST does.
     Fail,
-    /// It becomes NULL, as in TRY_CAST.
+    /// Return NULL, as TRY_CAST does.
     Null,
     /// Like `Fail`, but a timestamp outside the range of its type becomes the nearest end of that range. A
     /// comparison with a timestamp inside the range then has the correct result.
@@ -120,12 +120,12 @@ pub(crate) fn cast_array(
         let ltz = matches!(from.kind, TypeKind::TimestampLtz(_));
         let offset = if ltz { ctx.time_zone } else { Zone::UTC }.offsets();
         let local = |v: i64| v.wrapping_add(offset(v));
-        return Ok(times(ms.iter().map(|v| v.map(|v| local(v).rem_euclid(DAY_MS) as i32)), precision));
+        return Ok(time_array(ms.iter().map(|v| v.map(|v| local(v).rem_euclid(DAY_MS) as i32)), precision));
     }
     if let TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_) | TypeKind::Date = to.kind {
-        return stamps(array, from, to, on_error, ctx);
+        return cast_to_datetime(array, from, to, on_error, ctx);
     }
-    numbers(array, from, to)
+    cast_numbers(array, from, to)
 }
 
 /// Integers or decimals as strings of any length.
@@ -153,7 +153,8 @@ fn to_string(array: &ArrayRef, from: &DataType, to: &DataType, ctx: &EvalContext
     {
         return Arc::clone(array);
     }
-    let one = |row| {
+
+    let convert = |row| {
         let mut text = value_text(array, from, row, ctx.time_zone);
         if length != MAX_LENGTH {
             if let Some((cut, _)) = text.char_indices().nth(length as usize) {
@@ -166,17 +167,17 @@ fn to_string(array: &ArrayRef, from: &DataType, to: &DataType, ctx: &EvalContext
         }
         text
     };
-    Arc::new((0..array.len()).map(|row| array.is_valid(row).then(|| one(row))).collect::<StringArray>())
+    Arc::new((0..array.len()).map(|row| array.is_valid(row).then(|| convert(row))).collect::<StringArray>())
 }
 
-/// The bytes of texts or bytes, cut to a length; `pad`: zeros follow up to it.
+/// Casts strings or bytes to at most `length` bytes. With `pad`, shorter values are padded with zeros.
 fn to_bytes(array: &ArrayRef, length: u32, pad: bool) -> Result<ArrayRef, EvalError> {
     let bytes = arrow_cast(array, &ArrowType::Binary)?;
     if length == MAX_LENGTH {
         return Ok(bytes);
     }
     let length = length as usize;
-    let one = |value: Option<&[u8]>| {
+    let convert = |value: Option<&[u8]>| {
         let mut value = value?.to_vec();
         value.truncate(length);
         if pad {
@@ -184,20 +185,20 @@ fn to_bytes(array: &ArrayRef, length: u32, pad: bool) -> Result<ArrayRef, EvalEr
         }
         Some(value)
     };
-    Ok(Arc::new(bytes.as_binary::<i32>().iter().map(one).collect::<BinaryArray>()))
+    Ok(Arc::new(bytes.as_binary::<i32>().iter().map(convert).collect::<BinaryArray>()))
 }
 
-fn wrong_text(text: &str, to: &DataType) -> EvalError {
+fn parse_error(text: &str, to: &DataType) -> EvalError {
     let is_time = matches!(to.kind, TypeKind::Date | TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_));
-    let advice = match pattern_of(text).filter(|_| is_time) {
-        Some(pattern) => format!("parse it with TO_DATE(text, '{pattern}')"),
-        None => "use TRY_CAST to get NULL instead".to_owned(),
+    let advice = match guess_date_pattern(text) {
+        Some(pattern) if is_time => format!("parse it with TO_DATE(text, '{pattern}')"),
+        _ => "use TRY_CAST to get NULL instead".to_owned(),
     };
     EvalError(format!("CAST: '{text}' is not a {}; {advice}", to.kind))
 }
 
-/// How a date is written that SQL does not read by itself, if that is clear.
-fn pattern_of(text: &str) -> Option<&'static str> {
+/// Guesses the pattern of a date in a non-SQL format. Returns `None` if it is unknown or ambiguous.
+fn guess_date_pattern(text: &str) -> Option<&'static str> {
     let shape: String = text.chars().map(|c| if c.is_ascii_digit() { '0' } else { c }).collect();
     let above_12 = |part: &str| part.parse::<u8>().is_ok_and(|number| number > 12);
     match shape.as_str() {
@@ -216,14 +217,14 @@ fn parse_all<T, A: Array + FromIterator<Option<T>> + 'static>(
     on_error: OnError,
     parse: impl Fn(&str) -> Option<T>,
 ) -> Result<ArrayRef, EvalError> {
-    let one = |text: Option<&str>| match text {
+    let convert = |text: Option<&str>| match text {
         None => Ok(None),
         Some(text) => match parse(text) {
-            None if on_error != OnError::Null => Err(wrong_text(text, to)),
+            None if on_error != OnError::Null => Err(parse_error(text, to)),
             value => Ok(value),
         },
     };
-    Ok(Arc::new(texts.iter().map(one).collect::<Result<A, _>>()?))
+    Ok(Arc::new(texts.iter().map(convert).collect::<Result<A, _>>()?))
 }
 
 fn parse_integer(text: &str) -> Option<i64> {
@@ -252,7 +253,7 @@ fn from_string(
         if letters.starts_with(|c: char| c.is_alphabetic()) && letters != "Infinity" && letters != "NaN" {
             return None;
         }
-        // Java's literals end with their type.
+        // Java's floating-point literals may have a type suffix.
         let digits = text
             .strip_suffix(['d', 'D', 'f', 'F'])
             .filter(|digits| digits.ends_with(|c: char| c.is_ascii_digit() || c == '.'));
@@ -281,7 +282,7 @@ fn from_string(
         TypeKind::Decimal { precision, scale } => {
             let parse = |t: &str| parse_decimal(t, u32::from(*scale)).filter(|v| fits(*v, *precision));
             let values = parse_all::<_, Decimal128Array>(texts, to, on_error, parse)?;
-            decimals(values.as_primitive::<Decimal128Type>().iter(), *precision, *scale)
+            decimal_array(values.as_primitive::<Decimal128Type>().iter(), *precision, *scale)
         }
         TypeKind::Time(precision) => {
             let parse = |t: &str| {
@@ -290,16 +291,16 @@ fn from_string(
             };
             let parsed = parse_all::<_, Int32Array>(texts, to, on_error, parse)?;
             let parsed = parsed.as_primitive::<Int32Type>();
-            Ok(times(parsed.iter(), *precision))
+            Ok(time_array(parsed.iter(), *precision))
         }
-        TypeKind::Date => parse_all::<_, Date32Array>(texts, to, on_error, |t| parse_date(t).map(days)),
+        TypeKind::Date => parse_all::<_, Date32Array>(texts, to, on_error, |t| parse_date(t).map(epoch_days)),
         kind => {
             let ltz = matches!(kind, TypeKind::TimestampLtz(_));
             let parse = |t: &str| {
                 let (stamp, is_utc) = match parse_timestamp(t) {
                     Some(stamp) => (stamp, false),
-                    // Flink takes no such text, and TRY_CAST gives its NULL.
-                    None if on_error != OnError::Null => of_program(t)?,
+                    // Flink rejects these ISO 8601 forms, so TRY_CAST still returns NULL for them.
+                    None if on_error != OnError::Null => parse_iso_timestamp(t)?,
                     None => return None,
                 };
                 match (ltz, is_utc) {
@@ -311,30 +312,31 @@ fn from_string(
             let parsed = texts.iter().map(|t| match t {
                 None => Ok(None),
                 Some(t) => match parse(t) {
-                    None if on_error != OnError::Null => Err(wrong_text(t, to)),
+                    None if on_error != OnError::Null => Err(parse_error(t, to)),
                     value => Ok(value),
                 },
             });
-            make_stamps(parsed.collect::<Result<Vec<_>, _>>()?.into_iter(), kind, on_error)
+            timestamp_array(parsed.collect::<Result<Vec<_>, _>>()?.into_iter(), kind, on_error)
         }
     }
 }
 
-/// A time with `T` between its parts, or with an offset; then it is that of UTC.
-fn of_program(text: &str) -> Option<(NaiveDateTime, bool)> {
+/// Parses a timestamp with a `T` separator or a zone offset. The flag is true if it had an offset, and was
+/// converted to UTC.
+fn parse_iso_timestamp(text: &str) -> Option<(NaiveDateTime, bool)> {
     let (days, nanos, is_utc) = time_of_program(text)?;
     let seconds = days * 86_400 + nanos / 1_000_000_000;
     let time = DateTime::from_timestamp(seconds, (nanos % 1_000_000_000) as u32)?;
     Some((time.naive_utc(), is_utc))
 }
 
-/// Milliseconds of the day, cut to the precision.
-fn times(values: impl Iterator<Item = Option<i32>>, precision: u8) -> ArrayRef {
+/// Builds a TIME array from milliseconds of the day, truncated to the precision.
+fn time_array(values: impl Iterator<Item = Option<i32>>, precision: u8) -> ArrayRef {
     let unit = 10i32.pow(3 - u32::from(precision.min(3)));
     Arc::new(values.map(|v| v.map(|v| v / unit * unit)).collect::<Time32MillisecondArray>())
 }
 
-fn days(date: NaiveDate) -> i32 {
+fn epoch_days(date: NaiveDate) -> i32 {
     (date - NaiveDate::default()).num_days() as i32
 }
 
@@ -345,7 +347,7 @@ fn to_instant(local: NaiveDateTime, ctx: &EvalContext) -> Option<NaiveDateTime> 
 }
 
 /// Timestamps of type `kind`, truncated to its precision.
-pub(super) fn make_stamps(
+pub(super) fn timestamp_array(
     values: impl Iterator<Item = Option<NaiveDateTime>>,
     kind: &TypeKind,
     on_error: OnError,
@@ -355,13 +357,13 @@ pub(super) fn make_stamps(
         TypeKind::Timestamp(p) => (*p, None),
         _ => (3, None),
     };
-    let keep = |value: i64, digits: u8| {
+    let truncate = |value: i64, digits: u8| {
         let unit = 10i64.pow(u32::from(digits.saturating_sub(precision)));
         value.div_euclid(unit) * unit
     };
     Ok(match time_unit(precision) {
         arrow::datatypes::TimeUnit::Microsecond => {
-            let values = values.map(|v| v.map(|t| keep(t.and_utc().timestamp_micros(), 6)));
+            let values = values.map(|v| v.map(|t| truncate(t.and_utc().timestamp_micros(), 6)));
             Arc::new(values.collect::<TimestampMicrosecondArray>().with_timezone_opt(zone))
         }
         arrow::datatypes::TimeUnit::Nanosecond => {
@@ -381,13 +383,13 @@ pub(super) fn make_stamps(
             Arc::new(values?.with_timezone_opt(zone))
         }
         _ => {
-            let values = values.map(|v| v.map(|t| keep(t.and_utc().timestamp_millis(), 3)));
+            let values = values.map(|v| v.map(|t| truncate(t.and_utc().timestamp_millis(), 3)));
             Arc::new(values.collect::<TimestampMillisecondArray>().with_timezone_opt(zone))
         }
     })
 }
 
-fn stamps(
+fn cast_to_datetime(
     array: &ArrayRef,
     from: &DataType,
     to: &DataType,
@@ -419,12 +421,12 @@ fn stamps(
     };
     let values = (0..array.len()).map(|row| read(row).and_then(convert));
     if to.kind == TypeKind::Date {
-        return Ok(Arc::new(values.map(|v| v.map(|t| days(t.date()))).collect::<Date32Array>()));
+        return Ok(Arc::new(values.map(|v| v.map(|t| epoch_days(t.date()))).collect::<Date32Array>()));
     }
-    make_stamps(values, &to.kind, on_error)
+    timestamp_array(values, &to.kind, on_error)
 }
 
-fn decimals(
+fn decimal_array(
     values: impl Iterator<Item = Option<i128>>,
     precision: u8,
     scale: u8,
@@ -433,22 +435,24 @@ fn decimals(
     Ok(Arc::new(values.with_precision_and_scale(precision, scale as i8)?))
 }
 
-fn numbers(array: &ArrayRef, from: &DataType, to: &DataType) -> Result<ArrayRef, EvalError> {
+fn cast_numbers(array: &ArrayRef, from: &DataType, to: &DataType) -> Result<ArrayRef, EvalError> {
     if let TypeKind::Decimal { precision, scale } = to.kind {
         let scale_to = u32::from(scale);
         let rescaled =
             |values: &Decimal128Array, from| match rescale_narrow(values, (from, scale_to), precision) {
                 Some(values) => Ok(Arc::new(values) as ArrayRef),
-                None => {
-                    decimals(values.iter().map(|value| rescale(value?, from, scale_to)), precision, scale)
-                }
+                None => decimal_array(
+                    values.iter().map(|value| rescale(value?, from, scale_to)),
+                    precision,
+                    scale,
+                ),
             };
         return match from.kind {
             TypeKind::Decimal { scale, .. } => rescaled(array.as_primitive(), scale.into()),
             TypeKind::Float | TypeKind::Double => {
                 let wide = arrow_cast(array, &ArrowType::Float64)?;
                 let values = wide.as_primitive::<Float64Type>().iter();
-                decimals(values.map(|v| parse_decimal(&double_text(v?), scale_to)), precision, scale)
+                decimal_array(values.map(|v| parse_decimal(&double_text(v?), scale_to)), precision, scale)
             }
             _ => {
                 let wide = arrow_cast(array, &ArrowType::Int64)?;
@@ -465,6 +469,7 @@ fn numbers(array: &ArrayRef, from: &DataType, to: &DataType) -> Result<ArrayRef,
             narrow(values.map(|v| v.map(|v| i64::from(v as i32))), &to.kind)
         });
     }
+
     match (&from.kind, &to.kind) {
         (TypeKind::Decimal { precision, scale }, TypeKind::Float | TypeKind::Double) => {
             let divisor = pow10(u32::from(*scale)) as f64;
@@ -494,7 +499,7 @@ fn numbers(array: &ArrayRef, from: &DataType, to: &DataType) -> Result<ArrayRef,
     }
 }
 
-/// Java's narrowing: the low bits.
+/// Narrows integers as Java does, by retaining the low bits.
 fn narrow(values: impl Iterator<Item = Option<i64>>, kind: &TypeKind) -> ArrayRef {
     low_bits(&primitives(values), kind)
 }

@@ -42,7 +42,8 @@ pub(crate) fn decimal_text(value: i128, scale: u32) -> String {
     format!("{sign}{whole}.{fraction}")
 }
 
-/// Four digits, of which each is computed as Flink does: a year over 9999 loses its first, one before 0 has other signs.
+/// Formats a year as four characters, exactly as Flink does. A year above 9999 loses its leading digits, and
+/// a negative year yields non-digit characters.
 fn year_text(year: i64) -> String {
     [1000, 100, 10, 1].map(|unit| char::from((i64::from(b'0') + year / unit % 10) as u8)).iter().collect()
 }
@@ -73,12 +74,12 @@ pub(crate) fn year_month_text(months: i32) -> String {
     format!("{}{}-{:02}", if months < 0 { '-' } else { '+' }, m / 12, m % 12)
 }
 
-/// A literal for a plan: instants in UTC.
+/// Formats a literal for a plan. Instants are printed in UTC.
 pub(crate) fn display_literal(value: &ArrayRef, data_type: &DataType) -> String {
     value_text(value, data_type, 0, Zone::UTC)
 }
 
-/// A value as a person is shown it in a table; `None`: it is NULL.
+/// Formats a value for display in a result table. Returns `None` for NULL.
 pub fn shown(array: &ArrayRef, data_type: &DataType, row: usize, zone: Zone) -> Option<String> {
     if array.is_null(row) || data_type.kind == TypeKind::Null {
         return None;
@@ -151,7 +152,7 @@ fn map_text(array: &ArrayRef, row: usize, key: &DataType, value: &DataType, zone
     format!("{{{}}}", texts.join(", "))
 }
 
-/// `2024-02-03`.
+/// Formats a date, such as `2024-02-03`.
 pub(crate) fn date_text(days: i32) -> String {
     let (year, month, day) = civil_from_days(i64::from(days));
     format!("{}-{month:02}-{day:02}", year_text(year))
@@ -168,7 +169,7 @@ pub(crate) fn time_text(ms: i32, precision: u8) -> String {
     text
 }
 
-/// A date, of `yyyy[-M[-d]]` with anything after a blank.
+/// Parses a date as `yyyy[-M[-d]]`. Anything after a space is ignored.
 pub(crate) fn parse_date(text: &str) -> Option<NaiveDate> {
     let date = text.trim().split(' ').next()?;
     let mut parts = date.split('-');
@@ -179,7 +180,7 @@ pub(crate) fn parse_date(text: &str) -> Option<NaiveDate> {
     NaiveDate::from_ymd_opt(year.parse().ok()?, month.parse().ok()?, day.parse().ok()?)
 }
 
-/// Milliseconds of the day, of `H[:m[:s[.fraction]]]`.
+/// Parses `H[:m[:s[.fraction]]]` into hours, minutes, seconds and nanoseconds.
 pub(crate) fn parse_time(text: &str) -> Option<(u32, u32, u32, u32)> {
     let (clock, fraction) = text.trim().split_once('.').unwrap_or((text.trim(), ""));
     let mut parts = clock.split(':');
@@ -193,8 +194,8 @@ pub(crate) fn parse_time(text: &str) -> Option<(u32, u32, u32, u32)> {
     Some((hour, minute, second, nanos))
 }
 
-/// A timestamp of `yyyy-M-d[ H:m:s[.fraction]]`. A day that the month does not have is the month's last, and 24:00:00 is the
-/// next day.
+/// Parses `yyyy-M-d[ H:m:s[.fraction]]`. A day past the end of the month is clamped, and 24:00:00 is the
+/// start of the next day.
 pub(crate) fn parse_timestamp(text: &str) -> Option<NaiveDateTime> {
     parse_canonical_timestamp(text.as_bytes()).or_else(|| parse_lenient_timestamp(text))
 }
@@ -232,13 +233,13 @@ fn parse_lenient_timestamp(text: &str) -> Option<NaiveDateTime> {
     let date = NaiveDate::from_ymd_opt(year, month, day.min(days_in_month(i64::from(year), month)))?;
     if let Some(rest) = time.strip_prefix("24:") {
         let midnight = parse_time(&format!("0:{rest}"))? == (0, 0, 0, 0);
-        return date.succ_opt().filter(|_| midnight)?.and_hms_opt(0, 0, 0);
+        return if midnight { date.succ_opt()?.and_hms_opt(0, 0, 0) } else { None };
     }
     let (hour, minute, second, nanos) = parse_time(time)?;
     date.and_hms_nano_opt(hour, minute, second, nanos)
 }
 
-/// An exact decimal of a text such as `-12.5e3`: unscaled value at `scale`, rounded half up.
+/// Parses a number such as `-12.5e3` into an unscaled decimal at `scale`, rounded half up.
 #[doc(hidden)]
 pub fn parse_decimal(text: &str, scale: u32) -> Option<i128> {
     let text = text.trim();
@@ -254,6 +255,7 @@ pub fn parse_decimal(text: &str, scale: u32) -> Option<i128> {
     if whole.is_empty() && fraction.is_empty() {
         return None;
     }
+
     let digits = format!("{whole}{fraction}");
     if !digits.bytes().all(|b| b.is_ascii_digit()) {
         return None;
@@ -263,6 +265,7 @@ pub fn parse_decimal(text: &str, scale: u32) -> Option<i128> {
     if keep < 0 {
         return Some(0);
     }
+
     let keep = usize::try_from(keep).ok()?;
     let significant = digits.trim_start_matches('0').len();
     if significant > 0 && keep > digits.len() + 40 {

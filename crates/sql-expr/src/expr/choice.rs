@@ -20,7 +20,7 @@ struct Branch {
     values: ColumnarValue,
 }
 
-/// `pairs` holds each condition followed by its value.
+/// Evaluates a CASE. `pairs` holds each condition followed by its value.
 pub(super) fn evaluate(
     pairs: &[ExprRef],
     otherwise: &ExprRef,
@@ -48,6 +48,7 @@ pub(super) fn evaluate(
         undecided = &undecided ^ &rows;
         add(rows, pair[1].eval(batch)?)?;
     }
+
     let last = otherwise.eval(batch)?;
     if row_count == 0 {
         return last.into_array(0);
@@ -61,7 +62,7 @@ pub(super) fn evaluate(
     Ok(result)
 }
 
-/// Each of the rows is in exactly one of the branches.
+/// Merges the branches into one array. Each row must be in exactly one branch.
 fn merge(branches: &[Branch], row_count: usize) -> Result<ArrayRef, EvalError> {
     let arrays: Vec<&dyn Array> = branches.iter().map(|branch| branch.values.array().as_ref()).collect();
     match arrays[0].data_type() {

@@ -4,17 +4,17 @@
 use std::cell::Cell;
 
 thread_local! {
-    /// What the clock showed when this thread began with a batch, until it is done.
-    static HELD_MS: Cell<Option<i64>> = const { Cell::new(None) };
+    /// The frozen time, while this thread evaluates a batch.
+    static FROZEN_MS: Cell<Option<i64>> = const { Cell::new(None) };
 }
 
-fn read() -> i64 {
+fn system_time_ms() -> i64 {
     chrono::Utc::now().timestamp_millis()
 }
 
 /// Milliseconds since the epoch.
 pub(crate) fn now_ms() -> i64 {
-    HELD_MS.get().unwrap_or_else(read)
+    FROZEN_MS.get().unwrap_or_else(system_time_ms)
 }
 
 /// Freezes this thread's clock until dropped. Has no effect if the clock is already frozen.
@@ -22,19 +22,19 @@ pub(crate) fn now_ms() -> i64 {
 pub struct FrozenClock(Option<i64>);
 
 pub fn hold() -> FrozenClock {
-    let before = HELD_MS.get();
-    HELD_MS.set(Some(before.unwrap_or_else(read)));
+    let before = FROZEN_MS.get();
+    FROZEN_MS.set(Some(before.unwrap_or_else(system_time_ms)));
     FrozenClock(before)
 }
 
 /// Sets this thread's clock to a given time until dropped.
-pub(crate) fn hold_at(now_ms: i64) -> FrozenClock {
-    FrozenClock(HELD_MS.replace(Some(now_ms)))
+pub(crate) fn freeze_at(now_ms: i64) -> FrozenClock {
+    FrozenClock(FROZEN_MS.replace(Some(now_ms)))
 }
 
 impl Drop for FrozenClock {
     fn drop(&mut self) {
-        HELD_MS.set(self.0);
+        FROZEN_MS.set(self.0);
     }
 }
 
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_that_is_held_stands_still() {
+    fn frozen_clock_does_not_advance_until_released() {
         let held = hold();
         let before = now_ms();
         std::thread::sleep(Duration::from_millis(5));

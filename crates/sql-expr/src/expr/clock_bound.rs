@@ -1,4 +1,5 @@
-//! Expressions of the clock alone, such as `NOW() - INTERVAL '1' HOUR`: the moving bounds of temporal filters.
+//! Expressions of the clock alone, such as `NOW() - INTERVAL '1' HOUR`: the moving bounds of temporal
+//! filters.
 //!
 //! A bound is treated as an opaque, nondecreasing function. It is inverted by search, so any date arithmetic
 //! or truncation works, in any time zone.
@@ -37,13 +38,13 @@ fn is_clock(expr: &ScalarExpr) -> bool {
 }
 
 impl ScalarExpr {
-    /// Whether it calls a function that returns the current time.
+    /// Whether the expression calls a function that returns the current time.
     #[doc(hidden)]
     pub fn reads_clock(&self) -> bool {
         is_clock(self) || self.children().iter().rev().any(Self::reads_clock)
     }
 
-    /// Whether its value depends on the clock and on nothing else.
+    /// Whether the expression depends on the clock and on nothing else.
     #[doc(hidden)]
     pub fn is_of_clock_alone(&self) -> bool {
         let without_clock =
@@ -52,7 +53,8 @@ impl ScalarExpr {
     }
 }
 
-/// The values of an array of timestamps, dates or integers, as numbers in the same order. NULLs are arbitrary.
+/// The values of an array of timestamps, dates or integers, as numbers in the same order. NULLs are
+/// arbitrary.
 pub fn ordinals(array: &dyn Array) -> OperatorResult<Vec<i64>> {
     let data = array.to_data();
     match array.data_type().primitive_width() {
@@ -71,11 +73,13 @@ impl ClockBound {
     pub fn at(&self, now_ms: i64) -> OperatorResult<i64> {
         let options = RecordBatchOptions::new().with_row_count(Some(1));
         let row = RecordBatch::try_new_with_options(Arc::new(Schema::empty()), Vec::new(), &options)?;
-        let _clock = clock::hold_at(now_ms);
+        let _clock = clock::freeze_at(now_ms);
         let value = self.0.eval(&row).and_then(|value| value.into_array(1));
         let value = value.map_err(|error| OperatorError::fatal(error.to_string()))?;
-        let ordinal = ordinals(&*value)?.pop().filter(|_| value.null_count() == 0);
-        ordinal.ok_or_else(|| OperatorError::fatal("the bound of a temporal filter is NULL"))
+        match ordinals(&*value)?.pop() {
+            Some(ordinal) if value.null_count() == 0 => Ok(ordinal),
+            _ => Err(OperatorError::fatal("the bound of a temporal filter is NULL")),
+        }
     }
 
     /// The first time after `now_ms` at which the bound is at least `value`, or else the end of the search.
@@ -88,7 +92,8 @@ impl ClockBound {
         Ok(after)
     }
 
-    /// Whether the bound never decreases, judged by samples. This rejects cyclic ones, such as the hour of the day.
+    /// Checks by sampling that the bound never decreases. This rejects cyclic bounds, such as the hour of the
+    /// day.
     pub fn is_nondecreasing(&self) -> bool {
         SAMPLE_STEPS_MS.iter().all(|step| {
             let samples: OperatorResult<Vec<_>> =

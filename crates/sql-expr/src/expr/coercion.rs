@@ -9,20 +9,25 @@ use streamkeeper_types::schema::{DataType, TypeKind};
 use super::types::{common_type, is_numeric, is_string};
 use super::{FunctionError, ScalarExpr, cast};
 
-/// The arguments of a comparison that is given them: see [`clocks`] and [`texts`].
-pub(super) fn compared(function: &str, args: Vec<ScalarExpr>) -> Result<Vec<ScalarExpr>, FunctionError> {
-    texts(function, clocks(function, args)?)
+/// Applies the implicit casts of [`coerce_timestamps`] and [`coerce_strings`] to the operands of a
+/// comparison.
+pub(super) fn coerce_comparison(
+    function: &str,
+    args: Vec<ScalarExpr>,
+) -> Result<Vec<ScalarExpr>, FunctionError> {
+    coerce_strings(function, coerce_timestamps(function, args)?)
 }
 
-/// The type in which a TIMESTAMP and a TIMESTAMP_LTZ are equal, or not, to Flink. For IN it is the first one's; for `=` too, but
-/// the second one's if their precisions differ. It matters at the hour that clocks show twice. For other comparisons both are
-/// instants.
-fn clocks(function: &str, mut args: Vec<ScalarExpr>) -> Result<Vec<ScalarExpr>, FunctionError> {
+/// Casts a TIMESTAMP and a TIMESTAMP_LTZ to the type in which Flink tests their equality. IN uses the first
+/// operand's type. So does `=`, unless the precisions differ: then it uses the second's. The choice matters
+/// in the hour that repeats when daylight saving time ends. Other comparisons convert both to instants.
+fn coerce_timestamps(function: &str, mut args: Vec<ScalarExpr>) -> Result<Vec<ScalarExpr>, FunctionError> {
     use TypeKind::{Timestamp, TimestampLtz};
     let is_in = matches!(function, "IN" | "NOT IN");
     if !(is_in || matches!(function, "=" | "<>")) || args.len() < 2 {
         return Ok(args);
     }
+
     let (first, second) = (args[0].data_type().kind.clone(), args[1].data_type().kind.clone());
     let ((Timestamp(m), TimestampLtz(n)) | (TimestampLtz(m), Timestamp(n))) = (&first, &second) else {
         return Ok(args);
@@ -43,9 +48,9 @@ fn clocks(function: &str, mut args: Vec<ScalarExpr>) -> Result<Vec<ScalarExpr>, 
     Ok(args)
 }
 
-/// The arguments of a comparison, of BETWEEN or IN, with a text on one side cast to the type of the other. What else is called has its
-/// arguments as they are.
-fn texts(function: &str, mut args: Vec<ScalarExpr>) -> Result<Vec<ScalarExpr>, FunctionError> {
+/// Casts a string operand of a comparison, BETWEEN or IN to the type of the other operand. The arguments of
+/// other functions are unchanged.
+fn coerce_strings(function: &str, mut args: Vec<ScalarExpr>) -> Result<Vec<ScalarExpr>, FunctionError> {
     let ordered = match function {
         "=" | "<>" | "IS DISTINCT FROM" | "IS NOT DISTINCT FROM" => false,
         "<" | "<=" | ">" | ">=" | "IN" | "NOT IN" => true,
@@ -61,35 +66,38 @@ fn texts(function: &str, mut args: Vec<ScalarExpr>) -> Result<Vec<ScalarExpr>, F
             };
             args = args.into_iter().enumerate().map(as_text).collect::<Result<_, _>>()?;
         }
-        if let Some(other) = args.get(1).map(kind).filter(|other| is_compared(other, ordered)) {
-            args[0] = read(args[0].clone(), &compared_as(&other, function), ordered)?;
+        if let Some(other) = args.get(1).map(kind).filter(|other| accepts_string_operand(other, ordered)) {
+            args[0] = cast_string(args[0].clone(), &string_target_type(&other, function), ordered)?;
         }
         return Ok(args);
     }
-    if !is_compared(&first, ordered) {
+    if !accepts_string_operand(&first, ordered) {
         return Ok(args);
     }
-    let first = compared_as(&first, function);
-    let one = |(i, arg): (usize, ScalarExpr)| {
-        if i > 0 && is_string(&arg.data_type().kind) { read(arg, &first, ordered) } else { Ok(arg) }
+
+    let first = string_target_type(&first, function);
+    let coerce_operand = |(i, arg): (usize, ScalarExpr)| {
+        if i > 0 && is_string(&arg.data_type().kind) { cast_string(arg, &first, ordered) } else { Ok(arg) }
     };
-    args.into_iter().enumerate().map(one).collect()
+    args.into_iter().enumerate().map(coerce_operand).collect()
 }
 
-/// Whether a text is read as a value of this type to be compared with one.
-fn is_compared(kind: &TypeKind, ordered: bool) -> bool {
+/// Whether a string is implicitly cast to this type in a comparison.
+fn accepts_string_operand(kind: &TypeKind, ordered: bool) -> bool {
     matches!(kind, TypeKind::Date | TypeKind::Time(_) | TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_))
         || (ordered && is_numeric(kind))
 }
 
-/// A column's text that is no date equals none, but has no place before or after one.
-fn read(text: ScalarExpr, kind: &TypeKind, ordered: bool) -> Result<ScalarExpr, FunctionError> {
+/// Casts a string operand. A non-constant string that cannot be parsed matches nothing in an equality test,
+/// but is an error in an ordering comparison.
+fn cast_string(text: ScalarExpr, kind: &TypeKind, ordered: bool) -> Result<ScalarExpr, FunctionError> {
     let lenient = !ordered && !text.is_constant();
     cast(text, kind.clone().into(), lenient)
 }
 
-/// What a text is read as to be compared with values of this type: with a number, one of as many digits as a BIGINT has.
-fn compared_as(kind: &TypeKind, function: &str) -> TypeKind {
+/// The type that a string is cast to for a comparison with `kind`. Numeric types are widened to at least
+/// BIGINT, except for IN.
+fn string_target_type(kind: &TypeKind, function: &str) -> TypeKind {
     if !is_numeric(kind) || matches!(function, "IN" | "NOT IN") {
         return kind.clone();
     }

@@ -9,13 +9,14 @@ use arrow::compute::{and_kleene, interleave, or_kleene};
 use streamkeeper_types::schema::DataType;
 
 use super::budget::Frame;
-use super::infer::{FunctionError, built};
+use super::infer::{FunctionError, typed_call};
 use super::subset::ExprWithColumns;
 use super::{ColumnarValue, EvalContext, EvalError, Expr, ExprRef, ScalarExpr, choice, compile, membership};
 use crate::batch_size::array_bytes;
 
-/// A chain of AND or OR, however long, is one expression: its evaluation goes no deeper than its deepest condition.
-pub(super) fn logic(
+/// Compiles a chain of AND or OR into one flat expression, so that its length does not add to the recursion
+/// depth.
+pub(super) fn compile_and_or(
     function: &str,
     conditions: &[&ScalarExpr],
     data_type: &DataType,
@@ -24,7 +25,7 @@ pub(super) fn logic(
     let mut terms: Vec<Term> = Vec::new();
     let mut at = 0;
     while at < conditions.len() {
-        let set = if function == "OR" { membership::set_of(&conditions[at..]) } else { None };
+        let set = if function == "OR" { membership::leading_equalities(&conditions[at..]) } else { None };
         if let Some((count, x, values)) = set
             && let Some(test) = membership::compiled(compile(x, ctx)?, &values, data_type.clone())
         {
@@ -45,8 +46,8 @@ pub(super) fn logic(
     })
 }
 
-/// `x IN (…)` with alternatives of its type.
-pub(super) fn member(
+/// Compiles `x IN (…)`, whose list elements have the type of `x`.
+pub(super) fn compile_in(
     args: &[ScalarExpr],
     data_type: &DataType,
     ctx: &EvalContext,
@@ -57,14 +58,15 @@ pub(super) fn member(
     {
         return Ok(test);
     }
-    // One that has no value fails on a row, as it would alone.
-    let equal = |value: &ScalarExpr| built("=", vec![args[0].clone(), value.clone()], data_type.clone());
+    // Fall back to equalities, so that an element that cannot be evaluated fails at run time, as it would
+    // alone.
+    let equal = |value: &ScalarExpr| typed_call("=", vec![args[0].clone(), value.clone()], data_type.clone());
     let tests: Vec<ScalarExpr> = args[1..].iter().map(equal).collect();
-    logic("OR", &tests.iter().collect::<Vec<_>>(), data_type, ctx)
+    compile_and_or("OR", &tests.iter().collect::<Vec<_>>(), data_type, ctx)
 }
 
 /// `args` are `when1, then1, when2, then2, …, else`.
-pub(super) fn case(
+pub(super) fn compile_case(
     args: &[ScalarExpr],
     data_type: &DataType,
     ctx: &EvalContext,
@@ -196,6 +198,7 @@ impl Expr for LazyCase {
             }
             frame.retain(retained)
         };
+
         let mut undecided: Vec<u32> = (0..batch.num_rows() as u32).collect();
         for pair in branches.chunks_exact(2) {
             let conditions = pair[0].eval_rows(batch, &undecided)?;

@@ -179,7 +179,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_column_is_rescaled_as_its_values_are(
+        fn rescaling_a_column_matches_rescaling_each_value(
             values in [unscaled().boxed(), (-300_i128..300).prop_map(|value| value * 5).boxed()],
             scales in (0u32..20, 0u32..20),
             precision in 20u8..=38,

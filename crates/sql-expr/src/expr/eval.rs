@@ -17,7 +17,7 @@ use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::budget::{self, Frame};
 use super::cast::OnError;
-use super::conditional::{case, logic, member};
+use super::conditional::{compile_and_or, compile_case, compile_in};
 use super::functions::{Kernel, kernel};
 use super::infer::FunctionError;
 use super::tree::operands;
@@ -31,19 +31,20 @@ use crate::zone::Zone;
 /// Session state that expression evaluation needs.
 #[derive(Debug, Clone)]
 pub struct EvalContext {
-    /// `table.local-time-zone`.
+    /// The session's time zone, `table.local-time-zone`.
     pub time_zone: Zone,
     /// When the query started, in milliseconds since the epoch: CURRENT_TIMESTAMP of a batch job.
     pub query_start_ms: i64,
-    /// A streaming job evaluates CURRENT_TIMESTAMP and its kin per batch instead.
+    /// Whether the job is in streaming mode, where functions such as CURRENT_TIMESTAMP are evaluated per
+    /// batch.
     pub streaming: bool,
-    /// Where unqualified tables are: CURRENT_DATABASE.
+    /// The current database, which CURRENT_DATABASE returns.
     pub database: String,
-    /// What statements can call beside the built-in functions.
+    /// The user-defined functions in scope.
     pub functions: UserFunctions,
-    /// What ML_PREDICT can ask.
+    /// The models that ML_PREDICT can use.
     pub models: Models,
-    /// Takes the types of parameters; `None`: there are none.
+    /// Collects the types of the statement's parameters. `None` if it has no parameters.
     pub parameters: Option<super::parameter::Parameters>,
 }
 
@@ -90,7 +91,7 @@ impl ColumnarValue {
         }
     }
 
-    /// One value per row.
+    /// Converts to an array with one value per row, repeating a scalar.
     pub fn into_array(self, rows: usize) -> Result<ArrayRef, EvalError> {
         match self {
             Self::Array(array) => Ok(array),
@@ -132,7 +133,7 @@ pub struct Args<'a> {
     pub data_type: &'a DataType,
     pub ctx: &'a EvalContext,
     pub rows: usize,
-    /// What this call keeps from batch to batch; 0 at first.
+    /// State that the call retains between batches, initially 0.
     pub memory: &'a AtomicU64,
 }
 
@@ -214,7 +215,7 @@ impl<'a> Args<'a> {
     }
 }
 
-/// Makes `expr` ready to run.
+/// Compiles `expr` into an evaluator.
 ///
 /// # Errors
 /// When a function has no implementation for these types.
@@ -239,13 +240,13 @@ pub fn compile(expr: &ScalarExpr, ctx: &EvalContext) -> Result<ExprRef, Function
         }),
         ScalarExpr::Call { function, args, data_type } => {
             if matches!(*function, "AND" | "OR") {
-                return logic(function, &operands(function, expr), data_type, ctx);
+                return compile_and_or(function, &operands(function, expr), data_type, ctx);
             }
             if *function == "IN" {
-                return member(args, data_type, ctx);
+                return compile_in(args, data_type, ctx);
             }
             if *function == "CASE" {
-                return case(args, data_type, ctx);
+                return compile_case(args, data_type, ctx);
             }
             let compiled = compile_arguments(function, args, ctx)?;
             let Some((kernel, per_row)) = kernel(function) else {
@@ -292,22 +293,22 @@ fn compile_arguments(
             if is_comparison && matches!(data_type.kind, TypeKind::Timestamp(7..) | TypeKind::TimestampLtz(7..)))
     };
     let saturated = (0..args.len()).filter(can_saturate).max_by_key(|at| args[*at].is_constant());
-    let one = |(at, arg): (usize, &ScalarExpr)| match arg {
+    let compile_argument = |(at, arg): (usize, &ScalarExpr)| match arg {
         ScalarExpr::Cast { input, data_type, .. } if saturated == Some(at) => {
             compile_cast(input, data_type, OnError::Saturate, ctx)
         }
         _ => compile(arg, ctx),
     };
-    args.iter().enumerate().map(one).collect()
+    args.iter().enumerate().map(compile_argument).collect()
 }
 
-/// What the values take, without room for more.
+/// The memory size of the values, excluding spare capacity.
 fn bytes(array: &ArrayRef) -> usize {
     array.to_data().get_slice_memory_size().unwrap_or(usize::MAX)
 }
 
-/// Nothing is evaluated for no rows: not even a call of constants, which could fail.
-fn no_rows(data_type: &DataType) -> ColumnarValue {
+/// The result for an empty batch. Nothing is evaluated, because even a call on constants could fail.
+fn empty_result(data_type: &DataType) -> ColumnarValue {
     ColumnarValue::Array(arrow::array::new_empty_array(&data_type.to_arrow()))
 }
 
@@ -358,7 +359,7 @@ struct CastExpr {
 impl Expr for CastExpr {
     fn eval(&self, batch: &RecordBatch) -> Result<ColumnarValue, EvalError> {
         if batch.num_rows() == 0 {
-            return Ok(no_rows(&self.data_type));
+            return Ok(empty_result(&self.data_type));
         }
         let frame = Frame::open();
         let run = |array: &ArrayRef| {
@@ -399,8 +400,8 @@ impl std::fmt::Debug for CallExpr {
 }
 
 impl CallExpr {
-    /// The message of a division shows its operator already.
-    fn named(&self, error: EvalError) -> EvalError {
+    /// Prefixes an error with the function's name. Division errors already name their operator.
+    fn with_function_name(&self, error: EvalError) -> EvalError {
         if matches!(self.name, "/" | "%") { error } else { EvalError(format!("{}: {}", self.name, error.0)) }
     }
 
@@ -432,19 +433,20 @@ impl CallExpr {
         input_bytes: usize,
     ) -> Result<ArrayRef, EvalError> {
         if planning::counts() && matches!(self.name, "REPLACE" | "REGEXP_REPLACE") {
-            // The text can become as long as the product of two.
+            // The result can be as long as the product of the input and replacement lengths.
             let bytes = |value: Option<&ColumnarValue>| value.map_or(0, |value| bytes(value.array()));
             spend_bytes(bytes(values.first()).saturating_mul(bytes(values.last())));
         }
         if self.has_variable_size {
             budget::require(input_bytes)?;
         }
+
         let (types, data_type, ctx, memory) = (&self.types, &self.data_type, &self.ctx, &self.memory);
         let result = (self.kernel)(&Args { values, types, data_type, ctx, rows, memory });
         if memory.load(Ordering::Relaxed) != 0 {
             budget::pin();
         }
-        // A kernel that was denied memory returns anything.
+        // The result of a kernel that was denied memory is meaningless, so check the budget first.
         let result = budget::require(0).and(result)?;
         if planning::counts() {
             spend_bytes(bytes(&result));
@@ -456,13 +458,13 @@ impl CallExpr {
 impl Expr for CallExpr {
     fn eval(&self, batch: &RecordBatch) -> Result<ColumnarValue, EvalError> {
         if batch.num_rows() == 0 {
-            return Ok(no_rows(&self.data_type));
+            return Ok(empty_result(&self.data_type));
         }
         let (_clock, frame) = (clock::hold(), Frame::open());
         let values = self.args.iter().map(|arg| arg.eval(batch)).collect::<Result<Vec<_>, _>>()?;
         let scalar = !self.per_row && values.iter().all(|v| matches!(v, ColumnarValue::Scalar(_)));
         let rows = if scalar { 1 } else { batch.num_rows() };
-        let result = self.apply(&values, rows).map_err(|error| self.named(error))?;
+        let result = self.apply(&values, rows).map_err(|error| self.with_function_name(error))?;
         frame.retain(array_bytes(&result))?;
         Ok(if scalar { ColumnarValue::Scalar(result) } else { ColumnarValue::Array(result) })
     }
@@ -483,7 +485,7 @@ impl Expr for UserExpr {
     fn eval(&self, batch: &RecordBatch) -> Result<ColumnarValue, EvalError> {
         let rows = batch.num_rows();
         if rows == 0 {
-            return Ok(no_rows(&self.data_type));
+            return Ok(empty_result(&self.data_type));
         }
         let frame = Frame::open();
         let args = self.args.iter().map(|arg| arg.eval(batch)?.into_array(rows));

@@ -82,6 +82,7 @@ proptest! {
             let one = |row| apply(op, (value(row, 0)?, scales[0].into()), (value(row, 1)?, scales[1].into()), result_type(&expr));
             prop_assert_eq!(decimals(&expr), rows[1..].iter().map(one).collect::<Vec<_>>(), "{}", expr);
         }
+
         let rounded = call("ROUND", vec![operands[0].clone(), literal_int(2)]).unwrap();
         let (precision, scale) = result_type(&rounded);
         let round = |row| rescale(value(row, 0)?, scales[0].into(), scale.into()).filter(|v| fits(*v, precision));

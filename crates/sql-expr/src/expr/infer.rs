@@ -8,7 +8,7 @@ use streamkeeper_types::schema::{DataType, MAX_LENGTH, TypeKind};
 use super::cast::can_cast;
 use super::functions::lookup;
 use super::membership::any_of;
-use super::tree::joined;
+use super::tree::join_conditions;
 use super::types::{
     common_type, decimal_result, exact_digits, is_approximate, is_integer, is_numeric, is_string,
 };
@@ -25,17 +25,17 @@ pub enum FunctionError {
         "Invalid number of arguments to function '{function}'. Was expecting {expected} arguments, got {got}"
     )]
     Arguments {
-        /// Which function.
+        /// The function's name.
         function: String,
-        /// How many it takes.
+        /// The expected number of arguments.
         expected: String,
-        /// How many there were.
+        /// The actual number of arguments.
         got: usize,
     },
-    /// Arguments of types it does not take.
-    #[error("Cannot apply '{function}' to arguments of type '{function}({types})'{}{}", supported(.function), of_text(.function, .types))]
+    /// The function does not accept these argument types.
+    #[error("Cannot apply '{function}' to arguments of type '{function}({types})'{}{}", supported_signature(.function), conversion_advice(.function, .types))]
     Types {
-        /// Which function.
+        /// The function's name.
         function: String,
         /// The types, separated by commas.
         types: String,
@@ -43,12 +43,12 @@ pub enum FunctionError {
     /// A function rejects its arguments, and gives the reason.
     #[error("function `{function}`: {reason}")]
     OfUser {
-        /// Which function.
+        /// The function's name.
         function: String,
-        /// In its own words.
+        /// The reason that the function reported.
         reason: String,
     },
-    /// It tells the window of a group, and there is none.
+    /// A group window auxiliary function is used without a matching window.
     #[error("A group window auxiliary function requires a window with the same arguments in GROUP BY")]
     NoWindow,
     /// Flink has no such cast.
@@ -56,7 +56,7 @@ pub enum FunctionError {
     Cast {
         /// The value's type.
         from: String,
-        /// The wanted type.
+        /// The target type.
         to: String,
     },
 }
@@ -67,16 +67,16 @@ impl FunctionError {
         Self::OfUser { function: function.into(), reason: reason.into() }
     }
 
-    /// Of a function that does not take arguments of these types.
+    /// The error for a function that does not accept these argument types.
     pub(super) fn of_types(function: &str, types: &[DataType]) -> Self {
         let types: Vec<_> = types.iter().map(|data_type| format!("<{}>", data_type.kind)).collect();
         Self::Types { function: function.into(), types: types.join(", ") }
     }
 
-    /// What to do about a column of text that stands where a function takes none.
-    pub(super) fn about_column(&self, column: &str) -> Option<String> {
+    /// Advice for a string column that was passed where the function expects a number or a time.
+    pub(super) fn string_column_advice(&self, column: &str) -> Option<String> {
         let Self::Types { function, types } = self else { return None };
-        let advice = match needed_of_text(function, types)? {
+        let advice = match expected_instead_of_string(function, types)? {
             ExpectedType::Time => {
                 format!("use TO_DATE({column}, 'dd.MM.yyyy') to parse dates such as '31.12.2025'")
             }
@@ -97,7 +97,7 @@ enum ExpectedType {
     Number,
 }
 
-fn needed_of_text(function: &str, types: &str) -> Option<ExpectedType> {
+fn expected_instead_of_string(function: &str, types: &str) -> Option<ExpectedType> {
     const TEMPORAL_FUNCTIONS: [&str; 7] =
         ["EXTRACT", "DATE_FORMAT", "TIMESTAMPDIFF", "TIMESTAMPADD", "CEIL", "FLOOR", "QUARTER"];
     const NUMERIC_FUNCTIONS: [&str; 9] = ["SUM", "AVG", "ABS", "ROUND", "+", "-", "*", "/", "%"];
@@ -112,14 +112,14 @@ fn needed_of_text(function: &str, types: &str) -> Option<ExpectedType> {
     }
 }
 
-/// What a function takes, behind an error.
-fn supported(name: &str) -> String {
+/// The function's supported signature, as a suffix for an error message.
+fn supported_signature(name: &str) -> String {
     lookup(name).map_or(String::new(), |function| format!(". Supported: {}", function.usage()))
 }
 
-/// What makes a date or a number of a text, where one of these is needed.
-fn of_text(function: &str, types: &str) -> &'static str {
-    match needed_of_text(function, types) {
+/// Advice on converting a string to the expected date or number, as a suffix for an error message.
+fn conversion_advice(function: &str, types: &str) -> &'static str {
+    match expected_instead_of_string(function, types) {
         Some(ExpectedType::Number) => ". Use CAST(text AS DOUBLE) to convert a string to a number",
         Some(ExpectedType::Time) => ". Use TO_DATE(text, 'dd.MM.yyyy') to parse a date such as '31.12.2025'",
         None => "",
@@ -168,13 +168,13 @@ pub(super) fn coerce(input: ScalarExpr, kind: &TypeKind) -> Result<ScalarExpr, F
     if same { Ok(input) } else { cast(input, kind.clone().into(), false) }
 }
 
-/// Builds the call of a function or operator, under its SQL name in upper case: coerces the arguments and infers the
-/// result's type.
+/// Builds the call of a function or operator, under its SQL name in upper case: coerces the arguments and
+/// infers the result's type.
 ///
 /// # Errors
 /// When there is no such function, or not for these arguments.
 pub fn call(name: &str, args: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError> {
-    let args = coercion::compared(name, args)?;
+    let args = coercion::coerce_comparison(name, args)?;
     let count = |n: usize| {
         let got = args.len();
         if got == n {
@@ -192,7 +192,7 @@ pub fn call(name: &str, args: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionErr
             if !interval && !is_numeric(&data_type.kind) {
                 return Err(wrong_types(name, &args));
             }
-            Ok(built("-", args, data_type))
+            Ok(typed_call("-", args, data_type))
         }
         "+" if args.len() == 1 => args.into_iter().next().ok_or_else(|| FunctionError::Unknown("+".into())),
         "+" | "-" | "*" | "/" | "%" => {
@@ -208,28 +208,28 @@ pub fn call(name: &str, args: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionErr
             {
                 return Err(wrong_types(name, &args));
             }
-            Ok(built(operator(name), comparable(name, args)?, boolean.with_nullable(nullable)))
+            Ok(typed_call(operator(name), comparable(name, args)?, boolean.with_nullable(nullable)))
         }
         "AND" | "OR" => {
             if args.len() < 2 {
                 count(2)?;
             }
-            let args = booleans(name, args)?;
-            joined(operator(name), args).ok_or_else(|| FunctionError::Unknown(name.into()))
+            let args = coerce_to_booleans(name, args)?;
+            join_conditions(operator(name), args).ok_or_else(|| FunctionError::Unknown(name.into()))
         }
         "NOT" => {
             count(1)?;
-            Ok(built("NOT", booleans(name, args)?, boolean.with_nullable(nullable)))
+            Ok(typed_call("NOT", coerce_to_booleans(name, args)?, boolean.with_nullable(nullable)))
         }
         "IS NULL" | "IS NOT NULL" => {
             count(1)?;
-            Ok(built(operator(name), args, boolean.not_null()))
+            Ok(typed_call(operator(name), args, boolean.not_null()))
         }
-        "IS UNKNOWN" => call("IS NULL", booleans(name, args)?),
-        "IS NOT UNKNOWN" => call("IS NOT NULL", booleans(name, args)?),
+        "IS UNKNOWN" => call("IS NULL", coerce_to_booleans(name, args)?),
+        "IS NOT UNKNOWN" => call("IS NOT NULL", coerce_to_booleans(name, args)?),
         "IS TRUE" | "IS NOT TRUE" | "IS FALSE" | "IS NOT FALSE" => {
             count(1)?;
-            Ok(built(operator(name), booleans(name, args)?, boolean.not_null()))
+            Ok(typed_call(operator(name), coerce_to_booleans(name, args)?, boolean.not_null()))
         }
         "BETWEEN" | "NOT BETWEEN" => {
             count(3)?;
@@ -252,7 +252,7 @@ pub fn call(name: &str, args: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionErr
             if args.len() != 3 {
                 count(2)?;
             }
-            let like = built("LIKE", strings(name, args)?, boolean.with_nullable(nullable));
+            let like = typed_call("LIKE", strings(name, args)?, boolean.with_nullable(nullable));
             if name == "LIKE" { Ok(like) } else { call("NOT", vec![like]) }
         }
         "||" => {
@@ -265,36 +265,41 @@ pub fn call(name: &str, args: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionErr
                 }
                 _ => TypeKind::Varchar(MAX_LENGTH),
             };
-            Ok(built("||", args, DataType { kind, nullable }))
+            Ok(typed_call("||", args, DataType { kind, nullable }))
         }
         "CASE" => case(args),
         other => match lookup(other) {
             Some(function) => function.call(args),
-            None => Err(unknown(other, &args)),
+            None => Err(unknown_function_error(other, &args)),
         },
     }
 }
 
-fn unknown(name: &str, args: &[ScalarExpr]) -> FunctionError {
+fn unknown_function_error(name: &str, args: &[ScalarExpr]) -> FunctionError {
     let types: Vec<_> = args.iter().map(|a| format!("<{}>", a.data_type().kind)).collect();
     FunctionError::Unknown(format!("{name}({}){}", types.join(", "), super::equivalents::advice(name)))
 }
 
 /// Checks the number of arguments.
-pub(super) fn arity(name: &str, args: &[ScalarExpr], least: usize, most: usize) -> Result<(), FunctionError> {
+pub(super) fn check_arity(
+    name: &str,
+    args: &[ScalarExpr],
+    min_args: usize,
+    max_args: usize,
+) -> Result<(), FunctionError> {
     let got = args.len();
-    if (least..=most).contains(&got) {
+    if (min_args..=max_args).contains(&got) {
         return Ok(());
     }
-    let expected = match most {
-        usize::MAX => format!("{least} or more"),
-        _ if least == most => least.to_string(),
-        _ => format!("{least} to {most}"),
+    let expected = match max_args {
+        usize::MAX => format!("{min_args} or more"),
+        _ if min_args == max_args => min_args.to_string(),
+        _ => format!("{min_args} to {max_args}"),
     };
     Err(FunctionError::Arguments { function: name.into(), expected, got })
 }
 
-pub(super) fn built(function: &'static str, args: Vec<ScalarExpr>, data_type: DataType) -> ScalarExpr {
+pub(super) fn typed_call(function: &'static str, args: Vec<ScalarExpr>, data_type: DataType) -> ScalarExpr {
     ScalarExpr::Call { function, args, data_type }
 }
 
@@ -332,7 +337,10 @@ pub(super) fn strings(name: &str, args: Vec<ScalarExpr>) -> Result<Vec<ScalarExp
     args.into_iter().map(|a| coerce(a, &TypeKind::Varchar(MAX_LENGTH))).collect()
 }
 
-pub(super) fn booleans(name: &str, args: Vec<ScalarExpr>) -> Result<Vec<ScalarExpr>, FunctionError> {
+pub(super) fn coerce_to_booleans(
+    name: &str,
+    args: Vec<ScalarExpr>,
+) -> Result<Vec<ScalarExpr>, FunctionError> {
     if !args.iter().all(|a| matches!(a.data_type().kind, TypeKind::Boolean | TypeKind::Null)) {
         return Err(wrong_types(name, &args));
     }
@@ -354,17 +362,18 @@ fn arithmetic(name: &str, args: Vec<ScalarExpr>, nullable: bool) -> Result<Scala
     let (a, b) = (args[0].data_type().kind.clone(), args[1].data_type().kind.clone());
     let intervals = matches!(a, TypeKind::IntervalDayTime | TypeKind::IntervalYearMonth);
     if intervals && a == b && matches!(name, "+" | "-") {
-        return Ok(built(operator(name), args, DataType { kind: a, nullable }));
+        return Ok(typed_call(operator(name), args, DataType { kind: a, nullable }));
     }
+
     let interval = |k: &TypeKind| matches!(k, TypeKind::IntervalDayTime | TypeKind::IntervalYearMonth);
     let stamp = |k: &TypeKind| {
         matches!(k, TypeKind::Date | TypeKind::Time(_) | TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_))
     };
     if stamp(&a) && interval(&b) && matches!(name, "+" | "-") {
-        return Ok(built(operator(name), args, DataType { kind: a, nullable }));
+        return Ok(typed_call(operator(name), args, DataType { kind: a, nullable }));
     }
     if interval(&a) && stamp(&b) && name == "+" {
-        return Ok(built("+", args.into_iter().rev().collect(), DataType { kind: b, nullable }));
+        return Ok(typed_call("+", args.into_iter().rev().collect(), DataType { kind: b, nullable }));
     }
     if name == "*" && interval(&b) && (is_integer(&a) || a == TypeKind::Null) {
         return arithmetic(name, args.into_iter().rev().collect(), nullable);
@@ -373,8 +382,9 @@ fn arithmetic(name: &str, args: Vec<ScalarExpr>, nullable: bool) -> Result<Scala
         let count = if a == TypeKind::IntervalDayTime { TypeKind::BigInt } else { TypeKind::Int };
         let mut args = args;
         args[1] = coerce(args[1].clone(), &count)?;
-        return Ok(built("*", args, DataType { kind: a, nullable }));
+        return Ok(typed_call("*", args, DataType { kind: a, nullable }));
     }
+
     let a = if a == TypeKind::Null { b.clone() } else { a };
     let b = if b == TypeKind::Null { a.clone() } else { b };
     if !is_numeric(&a) || !is_numeric(&b) {
@@ -386,11 +396,16 @@ fn arithmetic(name: &str, args: Vec<ScalarExpr>, nullable: bool) -> Result<Scala
     {
         let decimal = |(p, s): (u32, u32)| TypeKind::Decimal { precision: p as u8, scale: s as u8 };
         let sides = vec![coerce(left, &decimal(l))?, coerce(right, &decimal(r))?];
-        return Ok(built(operator(name), sides, DataType { kind: decimal_result(name, l, r), nullable }));
+        return Ok(typed_call(
+            operator(name),
+            sides,
+            DataType { kind: decimal_result(name, l, r), nullable },
+        ));
     }
+
     let both = [DataType::from(a.clone()), DataType::from(b.clone())];
     let common = common_type(&both).expect("two numbers have a common type").kind;
-    let result = built(
+    let result = typed_call(
         operator(name),
         vec![coerce(left, &common)?, coerce(right, &common)?],
         DataType { kind: common.clone(), nullable },
@@ -414,7 +429,11 @@ pub(super) fn case(args: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError> {
         args.iter().enumerate().filter(|(i, _)| is_value(*i)).map(|(_, a)| a.data_type().clone()).collect();
     let Some(data_type) = common_type(&types) else { return Err(wrong_types("CASE", &args)) };
     let args = args.into_iter().enumerate().map(|(i, arg)| {
-        if is_value(i) { coerce(arg, &data_type.kind) } else { Ok(booleans("CASE", vec![arg])?.remove(0)) }
+        if is_value(i) {
+            coerce(arg, &data_type.kind)
+        } else {
+            Ok(coerce_to_booleans("CASE", vec![arg])?.remove(0))
+        }
     });
-    Ok(built("CASE", args.collect::<Result<_, _>>()?, data_type))
+    Ok(typed_call("CASE", args.collect::<Result<_, _>>()?, data_type))
 }

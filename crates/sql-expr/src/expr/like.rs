@@ -15,11 +15,11 @@ use super::{EvalError, budget};
 
 /// A compiled LIKE pattern.
 enum LikeMatcher {
-    /// Without `%` and `_`.
+    /// A pattern without wildcards.
     Equal,
-    /// The text between the first `%` and the last: each part after the one before it.
+    /// A pattern with only `%` wildcards: a prefix, substrings that must occur in order, and a suffix.
     Parts { begin: String, within: Vec<Finder<'static>>, end: String },
-    /// With `_`, which stands for a character.
+    /// A pattern that contains `_`, which matches any one character.
     Regex(Regex),
 }
 
@@ -76,21 +76,22 @@ impl LikeMatcher {
 }
 
 /// `text LIKE pattern`, for patterns without an escape character.
-pub(crate) fn like(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, pattern) = (a.str(0), a.str(1));
+pub(crate) fn like(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let (text, pattern) = (args.str(0), args.str(1));
     if pattern.is_constant()
         && !text.is_constant()
         && let Some(pattern) = pattern.get(0)
     {
         let like = LikeMatcher::new(pattern)?;
-        let matches = BooleanBuffer::collect_bool(a.rows, |row| like.matches(text.array.value(row), pattern));
+        let matches =
+            BooleanBuffer::collect_bool(args.rows, |row| like.matches(text.array.value(row), pattern));
         return Ok(Arc::new(BooleanArray::new(matches, text.array.nulls().cloned())));
     }
     let mut last: Option<(&str, LikeMatcher)> = None;
-    let rows = (0..a.rows).map(|row| {
+    let rows = (0..args.rows).map(|row| {
         let (Some(text), Some(pattern)) = (text.get(row), pattern.get(row)) else { return Ok(None) };
         let like = match last.take() {
-            Some((of, like)) if of == pattern => like,
+            Some((last_pattern, like)) if last_pattern == pattern => like,
             _ => LikeMatcher::new(pattern)?,
         };
         let matches = like.matches(text, pattern);
@@ -105,7 +106,7 @@ mod tests {
     use super::LikeMatcher;
 
     #[test]
-    fn parts_in_their_order_and_characters() {
+    fn wildcards_match_substrings_in_order_and_single_characters() {
         let like = |text: &str, pattern: &str| LikeMatcher::new(pattern).unwrap().matches(text, pattern);
         for (text, pattern) in [
             ("", ""),
@@ -125,6 +126,7 @@ mod tests {
         ] {
             assert!(like(text, pattern), "{text:?} is like {pattern:?}");
         }
+
         for (text, pattern) in [
             ("a", ""),
             ("", "_"),

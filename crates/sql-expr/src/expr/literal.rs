@@ -18,33 +18,33 @@ fn not_null(value: ArrayRef, kind: TypeKind) -> ScalarExpr {
     literal(value, DataType::from(kind).not_null())
 }
 
-/// An INT.
+/// An INT literal.
 pub fn literal_int(value: i32) -> ScalarExpr {
     not_null(Arc::new(Int32Array::from(vec![value])), TypeKind::Int)
 }
 
-/// A BIGINT.
+/// A BIGINT literal.
 pub fn literal_bigint(value: i64) -> ScalarExpr {
     not_null(Arc::new(Int64Array::from(vec![value])), TypeKind::BigInt)
 }
 
-/// A BOOLEAN.
+/// A BOOLEAN literal.
 pub fn literal_boolean(value: bool) -> ScalarExpr {
     not_null(Arc::new(BooleanArray::from(vec![value])), TypeKind::Boolean)
 }
 
-/// A CHAR of the text's own length, in code points.
+/// A CHAR literal, whose length is the number of code points in `value`.
 pub fn literal_string(value: &str) -> ScalarExpr {
     let length = u32::try_from(value.chars().count()).unwrap_or(u32::MAX);
     not_null(Arc::new(StringArray::from(vec![value])), TypeKind::Char(length))
 }
 
-/// An INTERVAL DAY TO SECOND of so many milliseconds.
+/// An INTERVAL DAY TO SECOND literal.
 pub fn literal_interval_day_time(milliseconds: i64) -> ScalarExpr {
     not_null(Arc::new(Int64Array::from(vec![milliseconds])), TypeKind::IntervalDayTime)
 }
 
-/// An INTERVAL YEAR TO MONTH of so many months.
+/// An INTERVAL YEAR TO MONTH literal.
 pub fn literal_interval_year_month(months: i32) -> ScalarExpr {
     not_null(Arc::new(Int32Array::from(vec![months])), TypeKind::IntervalYearMonth)
 }

@@ -20,7 +20,7 @@ use super::functions::signature::Volatility::ByBatch;
 use super::functions::signature::{Function, ResultNullability, function, string};
 use super::{EvalError, ScalarExpr};
 
-/// The two functions.
+/// The table entries of `CONFIG` and `CONFIG_REVISION`.
 pub const TABLE: &[Function] = &[
     function(
         "CONFIG",
@@ -102,7 +102,7 @@ fn similar_key(data: &Value, key: &str) -> Option<String> {
     Some(format!("{}{near}", &key[..key.len() - last.len()]))
 }
 
-/// `expr` with what `config` says in place of the calls.
+/// Replaces the configuration calls in `expr` with their values in `config`.
 pub fn bind_config(expr: &ScalarExpr, config: &ConfigSnapshot) -> ScalarExpr {
     expr.rewrite(&|node| match &node {
         ScalarExpr::Call { function, args, data_type } if reads_config(function) => {
@@ -121,7 +121,7 @@ pub fn bind_config(expr: &ScalarExpr, config: &ConfigSnapshot) -> ScalarExpr {
     })
 }
 
-/// The text of a literal, also below the cast to STRING that its coercion is.
+/// The value of a string literal, looking through the cast that coercion may have added.
 pub fn text(expr: &ScalarExpr) -> Option<&str> {
     match expr {
         ScalarExpr::Literal { value, .. } => {
@@ -133,8 +133,8 @@ pub fn text(expr: &ScalarExpr) -> Option<&str> {
     }
 }
 
-/// The value at `key`: a JSON pointer (RFC 6901) if it begins with `/` or is empty, else names and indices joined
-/// by dots.
+/// The value at `key`: a JSON pointer (RFC 6901) if it begins with `/` or is empty, else names and indices
+/// joined by dots.
 fn find<'a>(data: &'a Value, key: &str) -> Option<&'a Value> {
     if key.is_empty() || key.starts_with('/') {
         return data.pointer(key);
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_become_what_the_configuration_says() {
+    fn config_calls_are_replaced_by_their_values() {
         let threshold =
             call("CONFIG", vec![literal_string("rules"), literal_string("threshold")]).expect("typed");
         let revision = call("CONFIG_REVISION", vec![literal_string("rules")]).expect("typed");

@@ -12,8 +12,8 @@ use foldhash::fast::RandomState;
 use hashbrown::HashSet;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
-use super::infer::{FunctionError, built, call, coerce, comparable};
-use super::tree::joined;
+use super::infer::{FunctionError, call, coerce, comparable, typed_call};
+use super::tree::join_conditions;
 use super::{ColumnarValue, EvalError, Expr, ExprRef, ScalarExpr, common_type, literal};
 use crate::integer_columns::widen;
 
@@ -22,12 +22,12 @@ use crate::integer_columns::widen;
 pub(super) const MAX_CHAIN: usize = 6_000;
 
 /// Minimum list length for a hash set. Shorter lists are faster with comparisons.
-const MIN_SET: usize = 16;
+const MIN_SET_SIZE: usize = 16;
 
-/// `x IN (list)`.
+/// Builds the condition `x IN (list)`.
 pub(super) fn any_of(x: &ScalarExpr, list: &[ScalarExpr]) -> Result<ScalarExpr, FunctionError> {
     let equal = |value: &ScalarExpr| call("=", vec![x.clone(), value.clone()]);
-    if list.len() <= MAX_CHAIN || !has_sets(&x.data_type().to_arrow()) {
+    if list.len() <= MAX_CHAIN || !supports_hash_set(&x.data_type().to_arrow()) {
         return one_of(list.iter().map(equal).collect::<Result<_, _>>()?);
     }
     let (mut groups, mut others) = (InListGroups::default(), Vec::new());
@@ -36,21 +36,21 @@ pub(super) fn any_of(x: &ScalarExpr, list: &[ScalarExpr]) -> Result<ScalarExpr, 
     }
     let sets = groups.args.into_iter().map(|args| {
         let nullable = args.iter().any(|arg| arg.data_type().nullable);
-        built("IN", args, DataType::from(TypeKind::Boolean).with_nullable(nullable))
+        typed_call("IN", args, DataType::from(TypeKind::Boolean).with_nullable(nullable))
     });
     one_of(sets.chain(others).collect())
 }
 
 fn one_of(conditions: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError> {
-    joined("OR", conditions).ok_or_else(|| FunctionError::Unknown("IN ()".into()))
+    join_conditions("OR", conditions).ok_or_else(|| FunctionError::Unknown("IN ()".into()))
 }
 
 /// The values of an IN list, grouped by the type that `x` is cast to for the comparison.
 #[derive(Default)]
 struct InListGroups {
-    /// `x` and the alternatives, of one type each.
+    /// The arguments of each group: `x`, followed by the list values of one type.
     args: Vec<Vec<ScalarExpr>>,
-    /// For a type of alternatives: the type that they are compared as, and their group.
+    /// Maps the type of a list value to its comparison type and group index.
     known: Vec<(TypeKind, TypeKind, usize)>,
 }
 
@@ -76,8 +76,8 @@ impl InListGroups {
     }
 }
 
-/// The call with its alternatives as one array, which all steps of planning share instead of copying every value. As it is when not all are
-/// literals.
+/// Packs the list of an IN call into one array literal, which planning can share instead of copying each
+/// value. Returns `None` if it is already packed, or not all values are literals.
 pub(super) fn packed(args: &[ScalarExpr]) -> Option<Vec<ScalarExpr>> {
     let (x, list) = args.split_first()?;
     if values(args).is_some() {
@@ -92,12 +92,15 @@ pub(super) fn packed(args: &[ScalarExpr]) -> Option<Vec<ScalarExpr>> {
     Some(vec![x.clone(), literal(Arc::new(list), data_type.not_null())])
 }
 
-/// The alternatives of a call that is packed.
+/// The list values of an IN call that is [`packed`].
 pub(super) fn values(args: &[ScalarExpr]) -> Option<ArrayRef> {
     let [x, list] = args else { return None };
     let TypeKind::Array(item) = &list.data_type().kind else { return None };
     let is_list = item.to_arrow() == x.data_type().to_arrow();
-    literal_value(list).filter(|_| is_list).map(|list| list.as_list::<i32>().value(0))
+    if !is_list {
+        return None;
+    }
+    literal_value(list).map(|list| list.as_list::<i32>().value(0))
 }
 
 fn literal_value(expr: &ScalarExpr) -> Option<&ArrayRef> {
@@ -107,23 +110,27 @@ fn literal_value(expr: &ScalarExpr) -> Option<&ArrayRef> {
     }
 }
 
-/// How many of the first conditions compare the same expression with literals, and that expression with their set: if there are enough.
-pub(super) fn set_of<'a>(conditions: &[&'a ScalarExpr]) -> Option<(usize, &'a ScalarExpr, ArrayRef)> {
+/// Finds a leading run of at least [`MIN_SET_SIZE`] conditions that compare one expression with literals.
+/// Returns the run's length, the expression and the literals.
+pub(super) fn leading_equalities<'a>(
+    conditions: &[&'a ScalarExpr],
+) -> Option<(usize, &'a ScalarExpr, ArrayRef)> {
     let equality = |condition: &'a ScalarExpr| match condition {
         ScalarExpr::Call { function: "=", args, .. } => Some((&args[0], literal_value(args.get(1)?)?)),
         _ => None,
     };
-    let (x, _) = equality(conditions.first()?).filter(|(x, _)| has_sets(&x.data_type().to_arrow()))?;
+    let (x, _) =
+        equality(conditions.first()?).filter(|(x, _)| supports_hash_set(&x.data_type().to_arrow()))?;
     let arrays: Vec<&dyn Array> = conditions
         .iter()
         .map_while(|condition| equality(condition).filter(|(other, _)| *other == x))
         .map(|(_, value)| value.as_ref())
         .collect();
-    let values = (arrays.len() >= MIN_SET).then(|| arrow::compute::concat(&arrays).ok());
+    let values = (arrays.len() >= MIN_SET_SIZE).then(|| arrow::compute::concat(&arrays).ok());
     Some((arrays.len(), x, values??))
 }
 
-fn has_sets(data_type: &ArrowType) -> bool {
+fn supports_hash_set(data_type: &ArrowType) -> bool {
     ValueSet::new(&arrow::array::new_empty_array(data_type)).is_some()
 }
 
@@ -134,13 +141,13 @@ type FastHashSet<T> = HashSet<T, RandomState>;
 enum ValueSet {
     Integers(FastHashSet<i64>),
     Decimals(FastHashSet<i128>),
-    /// Their bits; NaN equals nothing.
+    /// The bit patterns of the values. NaN is omitted, because it equals nothing.
     Floats(FastHashSet<u64>),
     Texts(FastHashSet<Box<str>>),
     Bytes(FastHashSet<Box<[u8]>>),
 }
 
-/// Java's `==`: both zeros are equal.
+/// The bit pattern of a float, with -0.0 normalized to 0.0 to match Java's `==`.
 fn bits(value: f64) -> u64 {
     (value + 0.0).to_bits()
 }
@@ -152,6 +159,7 @@ impl ValueSet {
                 wide.iter().enumerate().filter(|(i, _)| values.is_valid(*i)).map(|(_, v)| *v).collect(),
             ));
         }
+
         let floats = |values: &mut dyn Iterator<Item = f64>| {
             Self::Floats(values.filter(|v| !v.is_nan()).map(bits).collect())
         };
@@ -173,8 +181,8 @@ impl ValueSet {
         })
     }
 
-    /// Which of the values are in it; of NULLs anything.
-    fn holds(&self, values: &ArrayRef) -> BooleanBuffer {
+    /// Tests each value for membership. The result for a NULL is arbitrary.
+    fn contains_each(&self, values: &ArrayRef) -> BooleanBuffer {
         let rows = values.len();
         match self {
             Self::Integers(set) => {
@@ -214,7 +222,8 @@ struct InSetExpr {
     data_type: DataType,
 }
 
-/// Whether `input` is one of `values`, which are of its type; `None`: there are no sets of this type.
+/// Compiles a hash set test of `input` against `values`, which have the same type. Returns `None` if the type
+/// is not supported.
 pub(super) fn compiled(input: ExprRef, values: &ArrayRef, data_type: DataType) -> Option<ExprRef> {
     let set = ValueSet::new(values)?;
     Some(Arc::new(InSetExpr { input, set, lists_null: values.null_count() > 0, data_type }))
@@ -222,7 +231,7 @@ pub(super) fn compiled(input: ExprRef, values: &ArrayRef, data_type: DataType) -
 
 impl InSetExpr {
     fn test(&self, values: &ArrayRef) -> ArrayRef {
-        let found = self.set.holds(values);
+        let found = self.set.contains_each(values);
         let known = self.lists_null.then(|| NullBuffer::new(found.clone()));
         Arc::new(BooleanArray::new(found, NullBuffer::union(values.nulls(), known.as_ref())))
     }
@@ -248,7 +257,7 @@ mod tests {
     use super::*;
     use crate::expr::{EvalContext, cast, compile, fold, literal_null, literal_string};
 
-    /// What `test` gives for each value of a column.
+    /// Evaluates `test` for each value of a column.
     fn eval(test: &ScalarExpr, column: &ArrayRef) -> Vec<Option<bool>> {
         let field = arrow::datatypes::Field::new("x", column.data_type().clone(), true);
         let batch =
@@ -259,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_gives_what_comparisons_give() {
+    fn hash_set_agrees_with_chained_comparisons() {
         let numbers: Vec<String> = (0..40).map(|i| (i - 3).to_string()).collect();
         let days: Vec<String> = (0..40).map(|i| format!("2024-02-{:02}", i % 28 + 1)).collect();
         let floats: Vec<String> =
@@ -300,7 +309,7 @@ mod tests {
                 }
                 let mut groups = InListGroups::default();
                 list.iter().for_each(|value| groups.add(&x, value).expect("comparable"));
-                let set = built("IN", groups.args.remove(0), TypeKind::Boolean.into());
+                let set = typed_call("IN", groups.args.remove(0), TypeKind::Boolean.into());
                 assert_eq!(eval(&any_of(&x, &list).expect("comparable"), &column), expected, "{kind}");
                 assert_eq!(eval(&set, &column), expected, "{kind}");
                 assert_eq!(eval(&fold(&set, &EvalContext::default()), &column), expected, "{kind}");

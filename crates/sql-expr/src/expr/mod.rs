@@ -74,43 +74,43 @@ use crate::udf::UserFunction;
 pub enum ScalarExpr {
     /// A column of the input.
     Column {
-        /// Its position.
+        /// The column's position in the input.
         index: usize,
-        /// Its name, for display.
+        /// The column's name, for display.
         name: String,
-        /// Its type.
+        /// The column's type.
         data_type: DataType,
     },
     /// A constant: an array of length 1 of type `data_type.to_arrow()`.
     Literal {
         /// The value.
         value: ArrayRef,
-        /// Its type.
+        /// The literal's type.
         data_type: DataType,
     },
-    /// A column of a query around this one, `level` subqueries away, until both are joined.
+    /// A correlated reference to a column of an enclosing query. Decorrelation replaces it.
     Outer {
-        /// How many queries away, from 1.
+        /// The distance to the enclosing query, where 1 is the nearest.
         level: usize,
-        /// Its position there.
+        /// The column's position in that query's scope.
         index: usize,
-        /// Its name.
+        /// The column's name.
         name: String,
-        /// Its type.
+        /// The column's type.
         data_type: DataType,
     },
     /// A built-in function or operator applied to arguments of exactly the types it takes.
     Call {
-        /// Which, under its SQL name in upper case (`+`, `AND`, `UPPER`, `CASE`, …).
+        /// The SQL name in upper case, such as `+`, `AND`, `UPPER` or `CASE`.
         function: &'static str,
         /// The arguments.
         args: Vec<ScalarExpr>,
         /// The result's type.
         data_type: DataType,
     },
-    /// A user's function.
+    /// A call of a user-defined function.
     User {
-        /// Which.
+        /// The function to call.
         function: Arc<UserFunction>,
         /// The arguments.
         args: Vec<ScalarExpr>,
@@ -119,16 +119,17 @@ pub enum ScalarExpr {
     },
     /// `CAST` and `TRY_CAST`.
     Cast {
-        /// What is cast.
+        /// The operand.
         input: Box<ScalarExpr>,
-        /// To which type.
+        /// The target type.
         data_type: DataType,
-        /// NULL instead of an error.
+        /// Whether a failed cast yields NULL instead of an error.
         try_cast: bool,
     },
 }
 
-/// A copy counts, since copies of copies are how a short statement becomes a large plan.
+/// Cloning counts toward the planning limit, because repeated copying can expand a short statement into a
+/// huge plan.
 impl Clone for ScalarExpr {
     fn clone(&self) -> Self {
         spend(1);

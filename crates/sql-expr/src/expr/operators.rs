@@ -26,7 +26,7 @@ use super::functions::lists::encoded;
 use super::functions::regexp::like;
 use super::{ColumnarValue, EvalError};
 
-/// The evaluation of an operator; `-` has one argument or two.
+/// The kernel of an operator. `-` can be unary or binary.
 pub(crate) fn kernel(name: &str) -> Option<Kernel> {
     Some(match name {
         "+" => |a| arithmetic(a, '+'),
@@ -42,49 +42,49 @@ pub(crate) fn kernel(name: &str) -> Option<Kernel> {
         "IS FALSE" => |a| is_bool(a, false, true),
         "IS NOT FALSE" => |a| is_bool(a, false, false),
         "LIKE" => like,
-        "||" => joined,
+        "||" => concatenate,
         _ => return comparison(name),
     })
 }
 
-fn joined(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (x, y) = (a.str(0), a.str(1));
-    super::functions::string::texts(a, |i, out| {
+fn concatenate(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let (x, y) = (args.str(0), args.str(1));
+    super::functions::string::texts(args, |i, out| {
         out.extend([x.get(i)?, y.get(i)?]);
         Some(())
     })
 }
 
-fn arithmetic(a: &Args<'_>, op: char) -> Result<ArrayRef, EvalError> {
-    if a.len() == 1 {
-        return negate(a);
+fn arithmetic(args: &Args<'_>, op: char) -> Result<ArrayRef, EvalError> {
+    if args.len() == 1 {
+        return negate(args);
     }
     if matches!(
-        a.types[0].kind,
+        args.types[0].kind,
         TypeKind::Date | TypeKind::Time(_) | TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_)
     ) {
-        return super::temporal::add_interval(a, if op == '-' { -1 } else { 1 });
+        return super::temporal::add_interval(args, if op == '-' { -1 } else { 1 });
     }
-    if let TypeKind::Decimal { precision, scale } = a.data_type.kind {
-        return decimal(a, op, precision, scale);
+    if let TypeKind::Decimal { precision, scale } = args.data_type.kind {
+        return decimal(args, op, precision, scale);
     }
-    match a.values[0].array().data_type() {
-        ArrowType::Int8 => primitive::<Int8Type>(a, op, true),
-        ArrowType::Int16 => primitive::<Int16Type>(a, op, true),
-        ArrowType::Int32 => primitive::<Int32Type>(a, op, true),
-        ArrowType::Int64 => primitive::<Int64Type>(a, op, true),
-        ArrowType::Float32 => primitive::<Float32Type>(a, op, false),
-        ArrowType::Float64 => primitive::<Float64Type>(a, op, false),
+    match args.values[0].array().data_type() {
+        ArrowType::Int8 => primitive::<Int8Type>(args, op, true),
+        ArrowType::Int16 => primitive::<Int16Type>(args, op, true),
+        ArrowType::Int32 => primitive::<Int32Type>(args, op, true),
+        ArrowType::Int64 => primitive::<Int64Type>(args, op, true),
+        ArrowType::Float32 => primitive::<Float32Type>(args, op, false),
+        ArrowType::Float64 => primitive::<Float64Type>(args, op, false),
         other => Err(EvalError(format!("arithmetic is not supported for type {other}"))),
     }
 }
 
-fn negate(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
+fn negate(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     fn each<T: ArrowPrimitiveType>(array: &ArrayRef) -> ArrayRef {
         let values = array.as_primitive::<T>().unary::<_, T>(ArrowNativeTypeOp::neg_wrapping);
         Arc::new(values.with_data_type(array.data_type().clone()))
     }
-    let array = a.values[0].array();
+    let array = args.values[0].array();
     Ok(match array.data_type() {
         ArrowType::Int8 => each::<Int8Type>(array),
         ArrowType::Int16 => each::<Int16Type>(array),
@@ -104,42 +104,45 @@ fn datum(value: &ColumnarValue) -> Box<dyn Datum> {
     }
 }
 
-fn primitive<T: ArrowPrimitiveType>(a: &Args<'_>, op: char, integer: bool) -> Result<ArrayRef, EvalError> {
+fn primitive<T: ArrowPrimitiveType>(args: &Args<'_>, op: char, integer: bool) -> Result<ArrayRef, EvalError> {
     match op {
-        '+' => return each_pair::<T>(a, T::Native::add_wrapping),
-        '-' => return each_pair::<T>(a, T::Native::sub_wrapping),
-        '*' => return each_pair::<T>(a, T::Native::mul_wrapping),
+        '+' => return each_pair::<T>(args, T::Native::add_wrapping),
+        '-' => return each_pair::<T>(args, T::Native::sub_wrapping),
+        '*' => return each_pair::<T>(args, T::Native::mul_wrapping),
         _ => {}
     }
+
     let zero = T::Native::ZERO;
     let run = |x: T::Native, y: T::Native| if op == '/' { x.div_wrapping(y) } else { x.mod_wrapping(y) };
-    let (left, right) = (a.prim::<T>(0), a.prim::<T>(1));
-    if let ColumnarValue::Scalar(_) = a.values[1] {
+    let (left, right) = (args.prim::<T>(0), args.prim::<T>(1));
+    if let ColumnarValue::Scalar(_) = args.values[1] {
         let Some(y) = right.get(0) else {
-            return Ok(arrow::array::new_null_array(&T::DATA_TYPE, a.rows));
+            return Ok(arrow::array::new_null_array(&T::DATA_TYPE, args.rows));
         };
         if !(integer && y == zero) {
             return Ok(Arc::new(left.array.unary::<_, T>(|x| run(x, y))));
         }
     }
-    let one = |i| {
+
+    let eval_row = |i| {
         let (Some(x), Some(y)) = (left.get(i), right.get(i)) else { return Ok(None) };
         if integer && y == zero {
             return Err(EvalError(format!("division by zero in {x:?} {op} {y:?}")));
         }
         Ok(Some(run(x, y)))
     };
-    Ok(Arc::new((0..a.rows).map(one).collect::<Result<PrimitiveArray<T>, EvalError>>()?))
+    Ok(Arc::new((0..args.rows).map(eval_row).collect::<Result<PrimitiveArray<T>, EvalError>>()?))
 }
 
-/// What never fails, of columns and values.
+/// Applies an infallible binary operation to two arguments, each an array or a scalar.
 fn each_pair<T: ArrowPrimitiveType>(
-    a: &Args<'_>,
+    args: &Args<'_>,
     op: impl Fn(T::Native, T::Native) -> T::Native,
 ) -> Result<ArrayRef, EvalError> {
-    let (left, right) = (a.values[0].array().as_primitive::<T>(), a.values[1].array().as_primitive::<T>());
+    let (left, right) =
+        (args.values[0].array().as_primitive::<T>(), args.values[1].array().as_primitive::<T>());
     let null = |side: &PrimitiveArray<T>| side.is_null(0);
-    Ok(Arc::new(match (&a.values[0], &a.values[1]) {
+    Ok(Arc::new(match (&args.values[0], &args.values[1]) {
         (ColumnarValue::Array(_), ColumnarValue::Scalar(_)) if null(right) => {
             PrimitiveArray::new_null(left.len())
         }
@@ -158,17 +161,18 @@ fn each_pair<T: ArrowPrimitiveType>(
     }))
 }
 
-fn decimal(a: &Args<'_>, op: char, precision: u8, scale: u8) -> Result<ArrayRef, EvalError> {
-    let scale_of = |i: usize| match a.types[i].kind {
+fn decimal(args: &Args<'_>, op: char, precision: u8, scale: u8) -> Result<ArrayRef, EvalError> {
+    let scale_of = |i: usize| match args.types[i].kind {
         TypeKind::Decimal { scale, .. } => u32::from(scale),
         _ => 0,
     };
     let (s1, s2) = (scale_of(0), scale_of(1));
-    if let Some(values) = narrow_decimal(a, op, [s1, s2], precision, scale.into())? {
+    if let Some(values) = narrow_decimal(args, op, [s1, s2], precision, scale.into())? {
         return Ok(Arc::new(values.with_precision_and_scale(precision, scale as i8)?));
     }
-    let (left, right) = (a.prim::<Decimal128Type>(0), a.prim::<Decimal128Type>(1));
-    let one = |x: i128, y: i128| -> Result<Option<i128>, EvalError> {
+
+    let (left, right) = (args.prim::<Decimal128Type>(0), args.prim::<Decimal128Type>(1));
+    let eval_row = |x: i128, y: i128| -> Result<Option<i128>, EvalError> {
         if y == 0 && matches!(op, '/' | '%') {
             return Err(EvalError(format!(
                 "division by zero in {} {op} 0",
@@ -177,8 +181,8 @@ fn decimal(a: &Args<'_>, op: char, precision: u8, scale: u8) -> Result<ArrayRef,
         }
         Ok(super::decimal::apply(op, (x, s1), (y, s2), (precision, scale)))
     };
-    let rows = (0..a.rows).map(|i| match (left.get(i), right.get(i)) {
-        (Some(x), Some(y)) => one(x, y),
+    let rows = (0..args.rows).map(|i| match (left.get(i), right.get(i)) {
+        (Some(x), Some(y)) => eval_row(x, y),
         _ => Ok(None),
     });
     let values = rows.collect::<Result<Decimal128Array, _>>()?;
@@ -195,12 +199,12 @@ fn narrow_decimal(
     scale: u32,
 ) -> Result<Option<Decimal128Array>, EvalError> {
     fn each(
-        a: &Args<'_>,
+        args: &Args<'_>,
         limit: u128,
         op: impl Fn(i64, i64) -> i128,
     ) -> Result<Option<Decimal128Array>, EvalError> {
         let is_exact = Cell::new(true);
-        let values = each_pair::<Decimal128Type>(a, |x, y| {
+        let values = each_pair::<Decimal128Type>(args, |x, y| {
             let result = op(x as i64, y as i64);
             let is_narrow = (i128::from(x as i64) == x) & (i128::from(y as i64) == y);
             is_exact.set(is_exact.get() & is_narrow & (result.unsigned_abs() < limit));
@@ -230,12 +234,12 @@ fn comparison(name: &str) -> Option<Kernel> {
         ">" => |a| compare(a, cmp::gt, Ordering::is_gt, false),
         ">=" => |a| compare(a, cmp::gt_eq, Ordering::is_ge, false),
         "IS DISTINCT FROM" => |a| match is_nested(a) {
-            true => nested(a, false, true),
-            false => on_arrays(a, cmp::distinct),
+            true => compare_nested(a, false, true),
+            false => compare_with_arrow(a, cmp::distinct),
         },
         "IS NOT DISTINCT FROM" => |a| match is_nested(a) {
-            true => nested(a, true, true),
-            false => on_arrays(a, cmp::not_distinct),
+            true => compare_nested(a, true, true),
+            false => compare_with_arrow(a, cmp::not_distinct),
         },
         _ => return None,
     })
@@ -243,85 +247,86 @@ fn comparison(name: &str) -> Option<Kernel> {
 
 type CompareKernel = fn(&dyn Datum, &dyn Datum) -> Result<BooleanArray, arrow::error::ArrowError>;
 
-fn on_arrays(a: &Args<'_>, kernel: CompareKernel) -> Result<ArrayRef, EvalError> {
-    Ok(Arc::new(kernel(datum(&a.values[0]).as_ref(), datum(&a.values[1]).as_ref())?))
+fn compare_with_arrow(args: &Args<'_>, kernel: CompareKernel) -> Result<ArrayRef, EvalError> {
+    Ok(Arc::new(kernel(datum(&args.values[0]).as_ref(), datum(&args.values[1]).as_ref())?))
 }
 
 /// Arrow orders floats totally; Java's comparisons treat NaN and -0.0 as IEEE 754 does.
 fn compare(
-    a: &Args<'_>,
+    args: &Args<'_>,
     kernel: CompareKernel,
     holds: fn(Ordering) -> bool,
-    of_nan: bool,
+    nan_result: bool,
 ) -> Result<ArrayRef, EvalError> {
-    match a.values[0].array().data_type() {
-        ArrowType::Float32 => Ok(floats(a, &a.prim::<Float32Type>(0), &a.prim(1), holds, of_nan)),
-        ArrowType::Float64 => Ok(floats(a, &a.prim::<Float64Type>(0), &a.prim(1), holds, of_nan)),
-        // They have no order: this is `=` or `<>`.
-        _ if is_nested(a) => nested(a, holds(Ordering::Equal), false),
-        _ => on_arrays(a, kernel),
+    match args.values[0].array().data_type() {
+        ArrowType::Float32 => {
+            Ok(compare_floats(args, &args.prim::<Float32Type>(0), &args.prim(1), holds, nan_result))
+        }
+        ArrowType::Float64 => {
+            Ok(compare_floats(args, &args.prim::<Float64Type>(0), &args.prim(1), holds, nan_result))
+        }
+        // Nested types are unordered, so the operator is `=` or `<>`.
+        _ if is_nested(args) => compare_nested(args, holds(Ordering::Equal), false),
+        _ => compare_with_arrow(args, kernel),
     }
 }
 
-fn is_nested(a: &Args<'_>) -> bool {
-    a.values[0].array().data_type().is_nested()
+fn is_nested(args: &Args<'_>) -> bool {
+    args.values[0].array().data_type().is_nested()
 }
 
-/// Compares ARRAYs, ROWs, MAPs and MULTISETs: whether they are equal, or whether they are not. Two NULLs are `distinct` from each other, or
-/// not; else their comparison is NULL.
-fn nested(a: &Args<'_>, equal: bool, distinct: bool) -> Result<ArrayRef, EvalError> {
-    let (left, right) = (a.any(0), a.any(1));
+/// Tests ARRAYs, ROWs, MAPs and MULTISETs for equality, or for inequality if `equal` is false. With
+/// `distinct`, NULLs compare as in IS DISTINCT FROM. Otherwise a NULL operand yields NULL.
+fn compare_nested(args: &Args<'_>, equal: bool, distinct: bool) -> Result<ArrayRef, EvalError> {
+    let (left, right) = (args.any(0), args.any(1));
     let rows = encoded(&[left.array, right.array])?;
-    let one = |i| match (left.index(i), right.index(i)) {
+    let eval_row = |i| match (left.index(i), right.index(i)) {
         (Some(l), Some(r)) => {
-            let same = rows[0].row(l) == rows[1].row(r) && !holds_null(left.array, l);
+            let same = rows[0].row(l) == rows[1].row(r) && !has_null_value(left.array, l);
             Some(same == equal)
         }
         (l, r) => distinct.then_some((l.is_none() && r.is_none()) == equal),
     };
-    Ok(Arc::new((0..a.rows).map(one).collect::<BooleanArray>()))
+    Ok(Arc::new((0..args.rows).map(eval_row).collect::<BooleanArray>()))
 }
 
-/// Whether a MAP has a NULL among its values: in Flink it is equal to no other then.
-fn holds_null(column: &ArrayRef, row: usize) -> bool {
+/// Whether a MAP has a NULL value. In Flink, such a map equals no other map.
+fn has_null_value(column: &ArrayRef, row: usize) -> bool {
     column.as_map_opt().is_some_and(|maps| {
         let entries = EntryRange::of(maps, row).all;
         maps.values().slice(entries.start, entries.len()).null_count() > 0
     })
 }
 
-fn floats<T: ArrowPrimitiveType>(
-    a: &Args<'_>,
+fn compare_floats<T: ArrowPrimitiveType>(
+    args: &Args<'_>,
     left: &ArgColumn<'_, PrimitiveArray<T>>,
     right: &ArgColumn<'_, PrimitiveArray<T>>,
     holds: fn(Ordering) -> bool,
-    of_nan: bool,
+    nan_result: bool,
 ) -> ArrayRef
 where
     T::Native: PartialOrd,
 {
-    let one = |i| Some(left.get(i)?.partial_cmp(&right.get(i)?).map_or(of_nan, holds));
-    Arc::new((0..a.rows).map(one).collect::<BooleanArray>())
+    let eval_row = |i| Some(left.get(i)?.partial_cmp(&right.get(i)?).map_or(nan_result, holds));
+    Arc::new((0..args.rows).map(eval_row).collect::<BooleanArray>())
 }
 
-/// `NOT`.
-fn not(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    Ok(Arc::new(arrow::compute::not(a.bool(0).array)?))
+fn not(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    Ok(Arc::new(arrow::compute::not(args.bool(0).array)?))
 }
 
-/// `IS NULL`.
-fn is_null(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    Ok(Arc::new(arrow::compute::is_null(a.values[0].array())?))
+fn is_null(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    Ok(Arc::new(arrow::compute::is_null(args.values[0].array())?))
 }
 
-/// `IS NOT NULL`.
-fn is_not_null(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    Ok(Arc::new(arrow::compute::is_not_null(a.values[0].array())?))
+fn is_not_null(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    Ok(Arc::new(arrow::compute::is_not_null(args.values[0].array())?))
 }
 
 /// `IS [NOT] TRUE`, `IS [NOT] FALSE`: never NULL.
-fn is_bool(a: &Args<'_>, value: bool, positive: bool) -> Result<ArrayRef, EvalError> {
-    let input = a.values[0].array().as_boolean();
-    let one = |v: Option<bool>| Some((v == Some(value)) == positive);
-    Ok(Arc::new(input.iter().map(one).collect::<BooleanArray>()))
+fn is_bool(args: &Args<'_>, value: bool, positive: bool) -> Result<ArrayRef, EvalError> {
+    let input = args.values[0].array().as_boolean();
+    let eval_row = |v: Option<bool>| Some((v == Some(value)) == positive);
+    Ok(Arc::new(input.iter().map(eval_row).collect::<BooleanArray>()))
 }

@@ -14,7 +14,7 @@ use super::{ScalarExpr, literal_null};
 
 const PREFIX: &str = "$parameter ";
 
-/// What stands for the parameter of this number in a query's text.
+/// The placeholder for the parameter with this number in a query's text.
 pub fn text(number: usize) -> String {
     format!("`{PREFIX}{number}`")
 }
@@ -35,7 +35,7 @@ impl Parameters {
         types.entry(index).or_insert_with(|| data_type.clone()).clone()
     }
 
-    /// The number of the parameter that an expression is.
+    /// The parameter's number, if the expression is a parameter placeholder.
     #[doc(hidden)]
     pub fn number(expr: &Ast) -> Option<usize> {
         match expr {
@@ -45,10 +45,11 @@ impl Parameters {
         }
     }
 
-    /// A parameter as an argument of `function`, beside one of this type. Where it first stands decides.
-    pub(super) fn bind(&self, number: usize, function: &str, beside: Option<&DataType>) -> ScalarExpr {
+    /// Binds a parameter that is an argument of `function`. `sibling` is the type of another argument. The
+    /// parameter's first occurrence determines its type.
+    pub(super) fn bind(&self, number: usize, function: &str, sibling: Option<&DataType>) -> ScalarExpr {
         use TypeKind as T;
-        let kind = match (function, beside.map(|beside| &beside.kind)) {
+        let kind = match (function, sibling.map(|sibling| &sibling.kind)) {
             ("AND" | "OR" | "NOT", _) => T::Boolean,
             ("EXTRACT" | "DATE_TRUNC", _) => DataType::string().kind,
             ("+" | "-", Some(T::Timestamp(_) | T::TimestampLtz(_) | T::Time(_))) => T::IntervalDayTime,

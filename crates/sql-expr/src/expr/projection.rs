@@ -4,8 +4,9 @@
 //! inlined. Each repeated subexpression is computed once and appended to the batch as a column: before the
 //! filter if the filter needs it, and otherwise on the rows that pass.
 //!
-//! Invariant: a subexpression is shared only if it is deterministic and one of its occurrences is evaluated on
-//! every row anyway. Sharing therefore adds no work, and no error that a CASE, AND or OR would have avoided.
+//! Invariant: a subexpression is shared only if it is deterministic and one of its occurrences is evaluated
+//! on every row anyway. Sharing therefore adds no work, and no error that a CASE, AND or OR would have
+//! avoided.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ pub struct FilteredProjection {
     /// The columns that are read after the filter, ascending. `None` if they are unknown.
     pub read_after_filter: Option<Vec<usize>>,
     pub after_filter: SharedColumns,
-    /// `None`: all input columns, unchanged.
+    /// The output expressions. `None` forwards all input columns unchanged.
     pub outputs: Option<Vec<ExprRef>>,
 }
 
@@ -61,7 +62,8 @@ impl FilteredProjection {
 /// Subexpressions whose values are appended to a batch.
 #[derive(Debug, Clone, Default)]
 pub struct SharedColumns {
-    /// The index of the first. The batch's own columns from there on are not read, and are dropped.
+    /// The index of the first shared column. The batch's own columns from there on are not read, and are
+    /// dropped.
     first: usize,
     /// An expression reads the input and the columns of earlier layers.
     layers: Vec<Vec<ExprRef>>,
@@ -87,10 +89,10 @@ impl SharedColumns {
 #[derive(PartialEq, Eq, Hash)]
 enum Operation<'a> {
     Column(usize),
-    /// By its text and a number that separates different values with the same text.
+    /// A literal, identified by its text and a number that separates different values with the same text.
     Literal(String, usize),
     Call(&'a str),
-    /// By the function's address.
+    /// A UDF call, identified by the function's address.
     User(usize),
     Cast(bool),
 }
@@ -144,6 +146,7 @@ impl<'a> Sharing<'a> {
             ScalarExpr::User { function, .. } => Operation::User(Arc::as_ptr(function).addr()),
             ScalarExpr::Cast { try_cast, .. } => Operation::Cast(*try_cast),
         };
+
         let mut content = (operation, expr.data_type(), operands);
         let id = loop {
             match (self.by_content.get(&content), &mut content.0) {
@@ -171,6 +174,7 @@ impl<'a> Sharing<'a> {
         for root in roots {
             is_unconditional[self.by_address[&std::ptr::from_ref(root)]] = true;
         }
+
         for id in (0..self.values.len()).rev() {
             if is_unconditional[id] && self.values[id].column.is_none() {
                 self.unconditional_operands(id).for_each(|operand| is_unconditional[operand] = true);
@@ -222,6 +226,7 @@ impl<'a> Sharing<'a> {
             self.read.push(index);
             return ScalarExpr::Column { index, name: String::new(), data_type };
         }
+
         let mut rewrite_all = |args: &[ScalarExpr]| args.iter().map(|arg| self.rewrite(arg)).collect();
         match expr {
             ScalarExpr::Call { function: function @ ("AND" | "OR"), .. } => {

@@ -39,7 +39,7 @@ pub(crate) fn add_months(days: i64, months: i64) -> i64 {
     days_from_civil(year, month, day.min(days_in_month(year, month)))
 }
 
-/// The timestamp of a row, in UTC for instants; `None` outside of what a calendar holds.
+/// The timestamp of a row, in UTC for instants. Returns `None` if it is outside `chrono`'s range.
 pub(crate) fn timestamp_at(array: &ArrayRef, row: usize) -> Option<NaiveDateTime> {
     let ArrowType::Timestamp(unit, _) = array.data_type() else { return None };
     match unit {
@@ -57,20 +57,21 @@ pub(crate) fn timestamp_at(array: &ArrayRef, row: usize) -> Option<NaiveDateTime
     .map(|t| t.naive_utc())
 }
 
-/// The milliseconds of a date, time, timestamp (UTC for instants) or interval, and the nanoseconds below them.
+/// The milliseconds of a date, time, timestamp (UTC for instants) or interval, and the nanoseconds below
+/// them.
 pub fn millis(array: &ArrayRef) -> Result<(Int64Array, Option<Int64Array>), EvalError> {
     let plain = match array.data_type() {
         ArrowType::Date32 => array.as_primitive::<Date32Type>().unary(|d| i64::from(d) * DAY_MS),
         ArrowType::Time32(_) => array.as_primitive::<Time32MillisecondType>().unary(i64::from),
         ArrowType::Timestamp(TimeUnit::Microsecond, _) => {
             let micros = array.as_primitive::<TimestampMicrosecondType>();
-            let below = micros.unary(|v| v.rem_euclid(1000) * 1000);
-            return Ok((micros.unary(|v| v.div_euclid(1000)), Some(below)));
+            let sub_ms_nanos = micros.unary(|v| v.rem_euclid(1000) * 1000);
+            return Ok((micros.unary(|v| v.div_euclid(1000)), Some(sub_ms_nanos)));
         }
         ArrowType::Timestamp(TimeUnit::Nanosecond, _) => {
             let nanos = array.as_primitive::<TimestampNanosecondType>();
-            let below = nanos.unary(|v| v.rem_euclid(1_000_000));
-            return Ok((nanos.unary(|v| v.div_euclid(1_000_000)), Some(below)));
+            let sub_ms_nanos = nanos.unary(|v| v.rem_euclid(1_000_000));
+            return Ok((nanos.unary(|v| v.div_euclid(1_000_000)), Some(sub_ms_nanos)));
         }
         ArrowType::Timestamp(..) => array.as_primitive::<TimestampMillisecondType>().reinterpret_cast(),
         ArrowType::Int64 => array.as_primitive::<Int64Type>().clone(),
@@ -79,8 +80,8 @@ pub fn millis(array: &ArrayRef) -> Result<(Int64Array, Option<Int64Array>), Eval
     Ok((plain, None))
 }
 
-/// Units of an Arrow type in a day; `None` for what is no date or time.
-fn per_day(data_type: &ArrowType) -> i64 {
+/// The number of units of an Arrow date or time type in one day.
+fn units_per_day(data_type: &ArrowType) -> i64 {
     match data_type {
         ArrowType::Date32 => 1,
         ArrowType::Timestamp(TimeUnit::Microsecond, _) => DAY_MS * 1000,
@@ -104,7 +105,7 @@ pub fn from_millis(values: &Int64Array, to: &ArrowType) -> Result<ArrayRef, Eval
             values.try_unary(|v| v.checked_mul(1_000_000).ok_or_else(|| out_of_range("the result")))?
         }
         ArrowType::Date32 => values.unary(|v| v.div_euclid(DAY_MS)),
-        _ => values.unary(|v| v.wrapping_mul(per_day(to) / DAY_MS)),
+        _ => values.unary(|v| v.wrapping_mul(units_per_day(to) / DAY_MS)),
     };
     from_units(units, to)
 }
@@ -117,7 +118,7 @@ fn from_units(units: Int64Array, to: &ArrowType) -> Result<ArrayRef, EvalError> 
     })
 }
 
-fn wide(value: &ColumnarValue) -> Result<ColumnarValue, EvalError> {
+fn widen_to_i64(value: &ColumnarValue) -> Result<ColumnarValue, EvalError> {
     let one = |array: &ArrayRef| {
         let narrow = matches!(array.data_type(), ArrowType::Date32 | ArrowType::Time32(_));
         let array = if narrow { arrow_cast(array, &ArrowType::Int32)? } else { Arc::clone(array) };
@@ -129,15 +130,15 @@ fn wide(value: &ColumnarValue) -> Result<ColumnarValue, EvalError> {
     })
 }
 
-/// A date, time or timestamp moved by an interval. Months move an instant on the calendar of UTC; a time of day goes
-/// round the clock, and months do not move it.
-pub(crate) fn add_interval(a: &Args<'_>, sign: i64) -> Result<ArrayRef, EvalError> {
-    let stamp = a.values[0].array();
-    let per_day = per_day(stamp.data_type());
+/// Adds an interval to a date, time or timestamp. Months are added to an instant in the UTC calendar. A time
+/// of day wraps at midnight, and ignores months.
+pub(crate) fn add_interval(args: &Args<'_>, sign: i64) -> Result<ArrayRef, EvalError> {
+    let stamp = args.values[0].array();
+    let per_day = units_per_day(stamp.data_type());
     let time = matches!(stamp.data_type(), ArrowType::Time32(_));
-    let values = [wide(&a.values[0])?, wide(&a.values[1])?];
-    let units = Args { values: &values, ..*a };
-    let months = a.types[1].kind == TypeKind::IntervalYearMonth;
+    let values = [widen_to_i64(&args.values[0])?, widen_to_i64(&args.values[1])?];
+    let units = Args { values: &values, ..*args };
+    let months = args.types[1].kind == TypeKind::IntervalYearMonth;
     let (x, y) = (units.prim::<Int64Type>(0), units.prim::<Int64Type>(1));
     let by_months = |value: i64, by: i64| {
         let moved = add_months(value.div_euclid(per_day), by);
@@ -152,7 +153,7 @@ pub(crate) fn add_interval(a: &Args<'_>, sign: i64) -> Result<ArrayRef, EvalErro
             let moved = i64::try_from(i128::from(value) + i128::from(count) * i128::from(each));
             moved.map(Some).map_err(|_| out_of_range("the result"))
         };
-        return from_units((0..a.rows).map(checked).collect::<Result<_, _>>()?, stamp.data_type());
+        return from_units((0..args.rows).map(checked).collect::<Result<_, _>>()?, stamp.data_type());
     }
     if !time
         && !months
@@ -160,11 +161,12 @@ pub(crate) fn add_interval(a: &Args<'_>, sign: i64) -> Result<ArrayRef, EvalErro
         && let [ColumnarValue::Array(stamps), ColumnarValue::Scalar(by)] = &values
         && by.is_valid(0)
     {
-        // The same for all rows, as most watermarks are computed.
+        // Fast path for a constant interval, as in most watermark expressions.
         let by = by.as_primitive::<Int64Type>().value(0).wrapping_mul(sign).wrapping_mul(unit);
         let moved = stamps.as_primitive::<Int64Type>().unary(|value: i64| value.wrapping_add(by));
         return from_units(moved, stamp.data_type());
     }
+
     let one = |row| {
         let (value, by) = (x.get(row)?, y.get(row)?.wrapping_mul(sign));
         Some(match (time, months) {
@@ -175,5 +177,5 @@ pub(crate) fn add_interval(a: &Args<'_>, sign: i64) -> Result<ArrayRef, EvalErro
             (false, false) => value.wrapping_add(by.wrapping_mul(unit)),
         })
     };
-    from_units((0..a.rows).map(one).collect(), stamp.data_type())
+    from_units((0..args.rows).map(one).collect(), stamp.data_type())
 }

@@ -6,7 +6,7 @@ use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::*;
 
-fn of(kind: TypeKind, text: &str) -> ScalarExpr {
+fn typed_value(kind: TypeKind, text: &str) -> ScalarExpr {
     cast(literal_string(text), kind.into(), false).unwrap()
 }
 
@@ -28,35 +28,41 @@ pub(in crate::expr) fn run(expr: &ScalarExpr) -> String {
     }
 }
 
-fn dec(precision: u8, scale: u8) -> TypeKind {
+fn decimal_type(precision: u8, scale: u8) -> TypeKind {
     TypeKind::Decimal { precision, scale }
 }
 
-/// The expected answers are Flink 2.3.0's.
+/// The expected results are those of Flink 2.3.0.
 #[test]
-fn arithmetic_as_in_flink() {
+fn arithmetic_matches_flink() {
     let int = literal_int;
     let op = |name: &str, a, b| run(&call(name, vec![a, b]).unwrap());
     assert_eq!(op("+", int(i32::MAX), int(1)), "INT NOT NULL => -2147483648");
     assert_eq!(op("/", int(-7), int(2)), "INT NOT NULL => -3");
     assert!(op("/", int(7), int(0)).starts_with("error: division by zero in 7 / 0"));
     assert_eq!(op("MOD", literal_bigint(1007), int(123)), "INT NOT NULL => 23");
-    assert_eq!(op("*", of(dec(4, 3), "0.908"), literal_bigint(100)), "DECIMAL(24, 3) NOT NULL => 90.800");
-    assert_eq!(op("/", of(dec(2, 1), "7.0"), int(2)), "DECIMAL(13, 12) NOT NULL => 3.500000000000");
-    assert_eq!(op("%", of(dec(2, 1), "7.5"), int(2)), "DECIMAL(2, 1) NOT NULL => 1.5");
+    assert_eq!(
+        op("*", typed_value(decimal_type(4, 3), "0.908"), literal_bigint(100)),
+        "DECIMAL(24, 3) NOT NULL => 90.800"
+    );
+    assert_eq!(
+        op("/", typed_value(decimal_type(2, 1), "7.0"), int(2)),
+        "DECIMAL(13, 12) NOT NULL => 3.500000000000"
+    );
+    assert_eq!(op("%", typed_value(decimal_type(2, 1), "7.5"), int(2)), "DECIMAL(2, 1) NOT NULL => 1.5");
     let wide = "99999999999999999999999999999999999999";
-    assert_eq!(op("+", of(dec(38, 0), wide), int(1)), "DECIMAL(38, 0) NOT NULL => NULL");
-    assert_eq!(op("<", of(TypeKind::Double, "NaN"), int(1)), "BOOLEAN NOT NULL => FALSE");
+    assert_eq!(op("+", typed_value(decimal_type(38, 0), wide), int(1)), "DECIMAL(38, 0) NOT NULL => NULL");
+    assert_eq!(op("<", typed_value(TypeKind::Double, "NaN"), int(1)), "BOOLEAN NOT NULL => FALSE");
 }
 
 #[test]
-fn casts_as_in_flink() {
-    let stamp = of(TypeKind::Timestamp(3), "2024-02-28 10:11:12.345678");
+fn casts_match_flink() {
+    let stamp = typed_value(TypeKind::Timestamp(3), "2024-02-28 10:11:12.345678");
     assert_eq!(run(&stamp), "TIMESTAMP(3) NOT NULL => 2024-02-28 10:11:12.345");
-    let text = cast(of(TypeKind::Double, "1e7"), DataType::string(), false).unwrap();
+    let text = cast(typed_value(TypeKind::Double, "1e7"), DataType::string(), false).unwrap();
     assert_eq!(run(&text), "STRING NOT NULL => 1.0E7");
-    assert_eq!(run(&of(TypeKind::Char(5), "abc")), "CHAR(5) NOT NULL => abc  ");
-    assert!(run(&of(TypeKind::Int, "abc")).starts_with("error: CAST: 'abc' is not a INT"));
+    assert_eq!(run(&typed_value(TypeKind::Char(5), "abc")), "CHAR(5) NOT NULL => abc  ");
+    assert!(run(&typed_value(TypeKind::Int, "abc")).starts_with("error: CAST: 'abc' is not a INT"));
     let try_cast = cast(literal_string("abc"), TypeKind::Int.into(), true).unwrap();
     assert_eq!(run(&try_cast), "INT => NULL");
 }
@@ -73,7 +79,7 @@ fn a_branch_that_is_not_taken_cannot_fail() {
 
 #[test]
 fn timestamps_move_by_intervals() {
-    let add = |name, kind, text, by| run(&call(name, vec![of(kind, text), by]).unwrap());
+    let add = |name, kind, text, by| run(&call(name, vec![typed_value(kind, text), by]).unwrap());
     let month = literal_interval_year_month(1);
     let at = "2024-01-31 10:00:00.123";
     assert_eq!(add("+", TypeKind::Date, "2024-01-31", month.clone()), "DATE NOT NULL => 2024-02-29");

@@ -9,7 +9,7 @@ use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::functions::lookup;
 use super::functions::signature::Volatility;
-use super::infer::built;
+use super::infer::typed_call;
 use super::membership::{self, MAX_CHAIN};
 use super::{ColumnarValue, EvalContext, ScalarExpr, cast_text, compile, literal_boolean, types};
 use crate::planning::spend;
@@ -24,7 +24,7 @@ impl ScalarExpr {
         }
     }
 
-    /// The positions of the columns it reads, ascending, each once.
+    /// The distinct positions of the columns that the expression reads, in ascending order.
     pub fn columns(&self) -> Vec<usize> {
         fn visit(expr: &ScalarExpr, into: &mut Vec<usize>) {
             if let ScalarExpr::Column { index, .. } = expr {
@@ -83,10 +83,10 @@ impl ScalarExpr {
         })
     }
 
-    /// Whether it gives the same result for the same row every time.
+    /// Whether the expression always returns the same result for the same row.
     pub fn is_deterministic(&self) -> bool {
         let own = match self {
-            // Without arguments it is the time now.
+            // Without arguments, the function returns the current time.
             Self::Call { function: "UNIX_TIMESTAMP", args, .. } => !args.is_empty(),
             Self::Call { function, .. } => {
                 lookup(function).is_none_or(|function| function.varies == Volatility::Never)
@@ -97,24 +97,27 @@ impl ScalarExpr {
         own && self.children().iter().all(Self::is_deterministic)
     }
 
-    /// Whether its value is known before there is a row: it reads no column, is deterministic, and calls no user's function.
+    /// Whether the expression can be evaluated at planning time: it reads no column, is deterministic, and
+    /// calls no UDF.
     pub fn is_constant(&self) -> bool {
         !self.varies_with_rows() && self.is_deterministic()
     }
 
-    /// A long chain leans to the left: it is told by what is on its right.
+    /// Whether the expression reads a column or calls a UDF. Long chains are left-deep, so the right operand
+    /// is checked first.
     fn varies_with_rows(&self) -> bool {
         matches!(self, Self::Column { .. } | Self::Outer { .. } | Self::User { .. })
             || self.children().iter().rev().any(Self::varies_with_rows)
     }
 
-    /// Whether it reads a column of a query around its own.
+    /// Whether the expression reads a column of an enclosing query.
     #[doc(hidden)]
     pub fn reads_outer(&self) -> bool {
         matches!(self, Self::Outer { .. }) || self.children().iter().rev().any(Self::reads_outer)
     }
 
-    /// How deep its evaluation goes: a chain of AND or OR is evaluated one by one.
+    /// The recursion depth of the evaluation. A chain of AND or OR is evaluated iteratively, and counts as
+    /// one level.
     #[doc(hidden)]
     pub fn depth(&self) -> usize {
         match self {
@@ -125,13 +128,15 @@ impl ScalarExpr {
         }
     }
 
-    /// Whether a row can make its evaluation fail; then it must not be evaluated where the query does not ask for it.
+    /// Whether evaluation can fail for some row. Such an expression must run only on the rows that the query
+    /// requires.
     #[doc(hidden)]
     pub fn can_fail(&self) -> bool {
         self.node_can_fail() || self.children().iter().any(Self::can_fail)
     }
 
-    /// [`can_fail`](Self::can_fail), but true of every CASE too. The keys of stored join state depend on this.
+    /// [`can_fail`](Self::can_fail), but true of every CASE too. The keys of stored join state depend on
+    /// this.
     #[doc(hidden)]
     pub fn is_guarded_as_join_key(&self) -> bool {
         matches!(self, Self::Call { function: "CASE", .. })
@@ -179,14 +184,15 @@ pub fn conjuncts(expr: &ScalarExpr) -> Vec<ScalarExpr> {
     operands("AND", expr).into_iter().cloned().collect()
 }
 
-/// What a chain of `function` joins, in order; the expression itself when it is none.
+/// Flattens a chain of `function` calls into its operands, in order. Any other expression is its own only
+/// operand.
 #[doc(hidden)]
 pub fn operands<'a>(function: &str, expr: &'a ScalarExpr) -> Vec<&'a ScalarExpr> {
-    let (mut open, mut found) = (vec![expr], Vec::new());
-    while let Some(expr) = open.pop() {
+    let (mut pending, mut found) = (vec![expr], Vec::new());
+    while let Some(expr) = pending.pop() {
         match expr {
             ScalarExpr::Call { function: joined, args, .. } if *joined == function => {
-                open.extend(args.iter().rev());
+                pending.extend(args.iter().rev());
             }
             other => found.push(other),
         }
@@ -194,11 +200,12 @@ pub fn operands<'a>(function: &str, expr: &'a ScalarExpr) -> Vec<&'a ScalarExpr>
     found
 }
 
-/// All conditions joined by `function`, AND or OR; `None` of none. A chain becomes as deep as it is long, so very many become a tree.
-pub(super) fn joined(function: &'static str, mut conditions: Vec<ScalarExpr>) -> Option<ScalarExpr> {
+/// Joins the conditions with `function`, which is AND or OR. Returns `None` if there are none. A very long
+/// list becomes a balanced tree, to limit its depth.
+pub(super) fn join_conditions(function: &'static str, mut conditions: Vec<ScalarExpr>) -> Option<ScalarExpr> {
     let both = |a: ScalarExpr, b: ScalarExpr| {
         let nullable = a.data_type().nullable || b.data_type().nullable;
-        built(function, vec![a, b], DataType::from(TypeKind::Boolean).with_nullable(nullable))
+        typed_call(function, vec![a, b], DataType::from(TypeKind::Boolean).with_nullable(nullable))
     };
     if conditions.len() <= MAX_CHAIN {
         return conditions.into_iter().reduce(both);
@@ -215,12 +222,13 @@ pub(super) fn joined(function: &'static str, mut conditions: Vec<ScalarExpr>) ->
     conditions.pop()
 }
 
-/// All conditions joined by AND; TRUE of none.
+/// Joins the conditions with AND. Returns TRUE if there are none.
 pub fn and_all(conditions: Vec<ScalarExpr>) -> ScalarExpr {
-    joined("AND", conditions).unwrap_or_else(|| literal_boolean(true))
+    join_conditions("AND", conditions).unwrap_or_else(|| literal_boolean(true))
 }
 
-/// Replaces constant parts by their values. A part whose evaluation fails is kept: it fails at run time, on a row.
+/// Replaces constant parts by their values. A part whose evaluation fails is kept: it fails at run time, on a
+/// row.
 #[must_use]
 pub fn fold(expr: &ScalarExpr, ctx: &EvalContext) -> ScalarExpr {
     expr.rewrite(&|node| {
@@ -234,7 +242,7 @@ pub fn fold(expr: &ScalarExpr, ctx: &EvalContext) -> ScalarExpr {
     })
 }
 
-/// `TRUE AND x` and `FALSE OR x` are x; a long list of literals becomes one.
+/// Simplifies `TRUE AND x` and `FALSE OR x` to `x`, and packs the literals of a long IN list into one array.
 fn simplify(node: ScalarExpr) -> ScalarExpr {
     if let ScalarExpr::Call { function: function @ "IN", args, data_type } = node {
         let args = membership::packed(&args).unwrap_or(args);
@@ -256,7 +264,7 @@ fn simplify(node: ScalarExpr) -> ScalarExpr {
     }
 }
 
-/// No constant is -0.0, as in Flink.
+/// Normalizes a constant -0.0 to 0.0, as Flink does.
 fn positive_zero(value: ArrayRef) -> ArrayRef {
     match value.as_primitive_opt::<Float64Type>() {
         Some(value) => Arc::new(value.unary::<_, Float64Type>(|v| v + 0.0)),

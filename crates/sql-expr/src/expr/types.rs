@@ -8,7 +8,7 @@ use streamkeeper_types::schema::{DataType, Field, TypeKind};
 /// Maximum precision of a DECIMAL.
 pub(crate) const MAX_PRECISION: u8 = 38;
 
-/// Cuts a wanted precision and scale to what a DECIMAL can hold, keeping at least six digits after the point.
+/// Reduces a precision and scale to fit a DECIMAL. The scale is not reduced below 6.
 pub(crate) fn adjust_decimal(precision: u32, scale: u32) -> TypeKind {
     if precision <= u32::from(MAX_PRECISION) {
         return TypeKind::Decimal { precision: precision.max(1) as u8, scale: scale as u8 };
@@ -57,31 +57,31 @@ pub fn is_numeric(kind: &TypeKind) -> bool {
     is_approximate(kind) || exact_digits(kind).is_some()
 }
 
-/// FLOAT and DOUBLE.
+/// Whether the type is FLOAT or DOUBLE.
 #[doc(hidden)]
 pub fn is_approximate(kind: &TypeKind) -> bool {
     matches!(kind, TypeKind::Float | TypeKind::Double)
 }
 
-/// TINYINT to BIGINT.
+/// Whether the type is TINYINT, SMALLINT, INT or BIGINT.
 #[doc(hidden)]
 pub fn is_integer(kind: &TypeKind) -> bool {
     matches!(kind, TypeKind::TinyInt | TypeKind::SmallInt | TypeKind::Int | TypeKind::BigInt)
 }
 
-/// CHAR and VARCHAR.
+/// Whether the type is CHAR or VARCHAR.
 #[doc(hidden)]
 pub fn is_string(kind: &TypeKind) -> bool {
     matches!(kind, TypeKind::Char(_) | TypeKind::Varchar(_))
 }
 
-/// BINARY and VARBINARY.
+/// Whether the type is BINARY or VARBINARY.
 pub(crate) fn is_binary(kind: &TypeKind) -> bool {
     matches!(kind, TypeKind::Binary(_) | TypeKind::Varbinary(_))
 }
 
-/// The least restrictive type that holds every value of `types` (of CASE, UNION, IN, COALESCE), or `None` when there
-/// is none. Nullable when one of them is.
+/// The least restrictive type that holds every value of `types` (of CASE, UNION, IN, COALESCE), or `None`
+/// when there is none. Nullable when one of them is.
 pub fn common_type(types: &[DataType]) -> Option<DataType> {
     let nullable = types.iter().any(|t| t.nullable || t.kind == TypeKind::Null);
     let mut kinds = types.iter().map(|t| &t.kind).filter(|k| **k != TypeKind::Null);

@@ -18,19 +18,19 @@ use super::{EvalError, ScalarExpr};
 /// The function's name.
 pub const CURRENT_WATERMARK: &str = "CURRENT_WATERMARK";
 
-/// The function.
+/// The table entry of `CURRENT_WATERMARK`.
 pub const TABLE: &[Function] = &[function(
     CURRENT_WATERMARK,
     "the current watermark of the operator that evaluates the row; NULL before the first watermark",
     "A",
-    moment,
+    result_type,
     ResultNullability::Always,
     unbound,
 )
 .form("CURRENT_WATERMARK(rowtime)")
 .varies(Volatility::ByBatch)];
 
-fn moment(args: &[ScalarExpr]) -> TypeKind {
+fn result_type(args: &[ScalarExpr]) -> TypeKind {
     match args[0].data_type().kind {
         TypeKind::TimestampLtz(_) => TypeKind::TimestampLtz(3),
         _ => TypeKind::Timestamp(3),
@@ -43,12 +43,12 @@ fn unbound(_: &Args<'_>) -> Result<ArrayRef, EvalError> {
 
 /// Whether the value of `expr` depends on the watermark.
 pub fn reads_watermark(expr: &ScalarExpr) -> bool {
-    let mut left = vec![expr];
-    while let Some(expr) = left.pop() {
+    let mut pending = vec![expr];
+    while let Some(expr) = pending.pop() {
         if matches!(expr, ScalarExpr::Call { function: CURRENT_WATERMARK, .. }) {
             return true;
         }
-        left.extend(expr.children());
+        pending.extend(expr.children());
     }
     false
 }

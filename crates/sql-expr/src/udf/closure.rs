@@ -26,10 +26,10 @@ pub trait ScalarFunction<Args>: Send + Sync + 'static {
     /// The type of the result.
     fn result() -> DataType;
 
-    /// The result for each row.
+    /// Evaluates the closure for each row.
     ///
     /// # Errors
-    /// When a value is beyond what a type holds.
+    /// When a value is out of range for its type.
     fn evaluate(&self, args: &[ArrayRef], rows: usize, result: &DataType)
     -> Result<ArrayRef, ConnectorError>;
 }

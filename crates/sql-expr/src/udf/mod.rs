@@ -40,26 +40,27 @@ use crate::parser::{data_type, parse_expression};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[doc(hidden)]
 pub enum UdfKind {
-    /// Each row.
+    /// Returns one value per row.
     Scalar,
-    /// Each row, of which it makes any number.
+    /// Returns any number of rows per row.
     Table,
-    /// A group.
+    /// Returns one value per group.
     Aggregate,
 }
 
 /// Evaluates a UDF.
 #[doc(hidden)]
 pub trait Evaluate: Send + Sync {
-    /// The result for each row, of the type `result`. Each argument has as many rows.
+    /// Returns one value of type `result` per row. Each argument has `rows` values.
     fn evaluate(&self, args: &[ArrayRef], rows: usize, result: &DataType) -> Result<ArrayRef, EvalError>;
 
-    /// Of a function without a [`Signature`]: that for these arguments, and the evaluation of them.
+    /// Specializes a function that has no fixed [`Signature`]: returns the signature and evaluator for these
+    /// arguments.
     fn for_arguments(&self, _args: &[ScalarExpr]) -> Result<(Signature, Box<dyn Evaluate>), String> {
         Err("its types are not known".to_owned())
     }
 
-    /// Of an aggregate function that need not see a whole group at once.
+    /// The accumulator interface, if this is an aggregate function that can process a group incrementally.
     fn accumulation(&self) -> Option<&dyn Accumulate> {
         None
     }
@@ -81,16 +82,16 @@ pub trait Finish {
 /// accumulator.
 #[doc(hidden)]
 pub trait Accumulate {
-    /// Whether it can take rows back.
+    /// Whether the function supports retraction.
     fn retracts(&self) -> bool;
 
-    /// What the bytes of an accumulator mean.
+    /// Describes the serialization format of the accumulators.
     fn layout(&self) -> &str;
 
-    /// The accumulators after the rows, and the value after each row.
+    /// Applies the rows. Returns the updated accumulators, and the aggregate value after each row.
     fn change(&self, accumulators: ArrayRef, rows: AccumulatorInput<'_>) -> Result<[ArrayRef; 2], EvalError>;
 
-    /// The value of each.
+    /// The aggregate value of each accumulator.
     fn values(&self, accumulators: ArrayRef) -> Result<ArrayRef, EvalError>;
 }
 
@@ -100,33 +101,35 @@ pub trait Accumulate {
 pub struct AccumulatorInput<'a> {
     /// A ROW of the arguments.
     pub args: &'a ArrayRef,
-    /// Of each row: for which accumulator it is, and whether it is added (1), taken back (-1) or neither.
+    /// For each row, the index of its accumulator, and whether it is added (1), retracted (-1) or skipped.
     pub steps: &'a [(u32, i8)],
-    /// Otherwise no values are computed.
+    /// Whether to compute the aggregate value after each row.
     pub gives_values: bool,
 }
 
 /// The argument and result types of a function.
 #[doc(hidden)]
 pub struct Signature {
-    /// What it takes; `None`: it takes what comes. A NULL for one that is NOT NULL gives NULL.
+    /// The argument types, or `None` if any are accepted. A NULL for a NOT NULL argument makes the result
+    /// NULL.
     pub args: Option<Vec<DataType>>,
     pub result: DataType,
 }
 
 /// A user-defined function.
 pub struct UserFunction {
-    /// Under which it is called, in lower case.
+    /// The SQL name, in lower case.
     #[doc(hidden)]
     pub name: String,
-    /// What it is, whatever it is called: part of what the state behind it means.
+    /// Identifies the implementation regardless of its SQL name. It is part of the semantics of downstream
+    /// state.
     #[doc(hidden)]
     pub identity: String,
     #[doc(hidden)]
     pub shape: UdfKind,
     #[doc(hidden)]
     pub deterministic: bool,
-    /// `None`: it depends on the arguments.
+    /// The fixed signature, or `None` if it depends on the arguments.
     #[doc(hidden)]
     pub signature: Option<Signature>,
     #[doc(hidden)]
@@ -148,10 +151,10 @@ impl PartialEq for UserFunction {
 impl Eq for UserFunction {}
 
 impl UserFunction {
-    /// The call of these arguments.
+    /// Checks and coerces the arguments, and builds the call.
     #[doc(hidden)]
     pub fn call(self: Arc<Self>, args: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError> {
-        let Some(signature) = &self.signature else { return self.inferred(args) };
+        let Some(signature) = &self.signature else { return self.call_with_inferred_types(args) };
         let mut data_type = signature.result.clone();
         let mut given = args;
         if let Some(wanted) = &signature.args {
@@ -164,16 +167,17 @@ impl UserFunction {
             data_type.nullable |= given.iter().zip(wanted).any(is_null);
             let types: Vec<DataType> = given.iter().map(|arg| arg.data_type().clone()).collect();
             let coerced = given.into_iter().zip(wanted).map(|(arg, wanted)| coerced(arg, wanted));
-            given =
-                coerced.collect::<Option<Result<_, _>>>().ok_or_else(|| self.refused(&types, wanted))??;
+            given = coerced
+                .collect::<Option<Result<_, _>>>()
+                .ok_or_else(|| self.signature_mismatch(&types, wanted))??;
         }
         Ok(ScalarExpr::User { function: self, args: given, data_type })
     }
 
-    /// The call of a function that says itself which of the arguments it takes, and as what.
-    fn inferred(&self, args: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError> {
-        let refused = |reason| FunctionError::OfUser { function: self.name.clone(), reason };
-        let (signature, evaluation) = self.evaluation.for_arguments(&args).map_err(refused)?;
+    /// Builds a call of a function that infers its own signature from the arguments.
+    fn call_with_inferred_types(&self, args: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError> {
+        let rejected = |reason| FunctionError::OfUser { function: self.name.clone(), reason };
+        let (signature, evaluation) = self.evaluation.for_arguments(&args).map_err(rejected)?;
         let converted = |(arg, wanted): (ScalarExpr, &DataType)| {
             if arg.data_type().to_arrow().equals_datatype(&wanted.to_arrow()) {
                 return Ok(arg);
@@ -188,7 +192,7 @@ impl UserFunction {
         Ok(ScalarExpr::User { function: Arc::new(function), args, data_type })
     }
 
-    fn refused(&self, types: &[DataType], wanted: &[DataType]) -> FunctionError {
+    fn signature_mismatch(&self, types: &[DataType], wanted: &[DataType]) -> FunctionError {
         let list = |types: &[DataType]| {
             types.iter().map(|data_type| data_type.kind.to_string()).collect::<Vec<_>>().join(", ")
         };
@@ -196,7 +200,7 @@ impl UserFunction {
     }
 }
 
-/// The argument as the type that is wanted; `None`: that would lose something.
+/// Casts the argument to the expected type. Returns `None` if the cast would be lossy.
 fn coerced(arg: ScalarExpr, wanted: &DataType) -> Option<Result<ScalarExpr, FunctionError>> {
     let given = arg.data_type().clone();
     if given.to_arrow() == wanted.to_arrow() {
@@ -212,29 +216,29 @@ pub fn row_of_group(group: &DataType) -> Option<&DataType> {
     if let TypeKind::Array(row) = &group.kind { Some(row) } else { None }
 }
 
-/// Its arguments.
+/// The fields of a group's row, which are the aggregate function's arguments.
 fn fields_of_group(group: &DataType) -> Option<&[Field]> {
     if let TypeKind::Row(fields) = &row_of_group(group)?.kind { Some(fields) } else { None }
 }
 
-/// A type as it is written in SQL.
+/// Parses a type in SQL syntax.
 #[doc(hidden)]
 pub fn type_of(text: &str) -> Result<DataType, String> {
-    let wrong = |reason: String| format!("'{text}' is not a valid SQL type: {reason}");
+    let invalid = |reason: String| format!("'{text}' is not a valid SQL type: {reason}");
     let (bare, not_null) = match text.trim().strip_suffix("NOT NULL") {
         Some(bare) => (bare, true),
         None => (text, false),
     };
-    let expression = parse_expression(&format!("CAST(NULL AS {bare})")).map_err(|e| wrong(e.message))?;
+    let expression = parse_expression(&format!("CAST(NULL AS {bare})")).map_err(|e| invalid(e.message))?;
     let sqlparser::ast::Expr::Cast { data_type: parsed, .. } = &expression else {
-        return Err(wrong(format!(
+        return Err(invalid(format!(
             "unexpected text after the type, which ends at {}",
             expression.span().end
         )));
     };
-    let data_type = data_type(parsed).map_err(|e| wrong(e.message))?;
+    let data_type = data_type(parsed).map_err(|e| invalid(e.message))?;
     if data_type.kind == TypeKind::Null {
-        return Err(wrong("the NULL type is not allowed".to_owned()));
+        return Err(invalid("the NULL type is not allowed".to_owned()));
     }
     Ok(if not_null { data_type.not_null() } else { data_type })
 }
@@ -244,7 +248,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn types_are_read_as_sql_writes_them() {
+    fn sql_types_round_trip_and_invalid_ones_are_rejected() {
         for text in [
             "BIGINT",
             "DECIMAL(10, 2) NOT NULL",

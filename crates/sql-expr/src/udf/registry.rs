@@ -28,20 +28,21 @@ pub struct LanguageRuntimes {
 #[derive(Debug, Clone, Default)]
 pub struct UserFunctions {
     named: Arc<BTreeMap<String, RegisteredFunction>>,
-    /// Of ADD JAR, as whole paths.
+    /// The absolute paths of the jars from ADD JAR.
     jars: Arc<Vec<String>>,
     languages: LanguageRuntimes,
     /// The plan version limits the strings that `TO_TIMESTAMP_LTZ` parses to milliseconds.
     #[doc(hidden)]
     pub parses_only_millis: bool,
-    /// The session's warnings. They are here because programs construct `EvalContext`, which cannot gain a field.
+    /// The session's warnings. They are here because programs construct `EvalContext`, which cannot gain a
+    /// field.
     #[doc(hidden)]
     pub warnings: Warnings,
 }
 
 #[derive(Debug, Clone)]
 struct RegisteredFunction {
-    /// It comes before a built-in function of that name.
+    /// Whether this is a system function, which overrides a built-in function of the same name.
     system: bool,
     source: Source,
 }
@@ -50,21 +51,21 @@ struct RegisteredFunction {
 enum Source {
     Program(Arc<UserFunction>),
     Python(CreateFunction),
-    /// Also of Scala. Its jars are whole paths.
+    /// A Java or Scala UDF. Its jar paths are absolute.
     Java(CreateFunction),
 }
 
 impl UserFunctions {
-    /// The same, with functions that run there.
+    /// A copy whose functions run in the given runtimes.
     #[doc(hidden)]
     pub fn running_in(&self, languages: LanguageRuntimes) -> Self {
         Self { languages, ..self.clone() }
     }
 
-    /// ADD JAR.
+    /// Executes ADD JAR.
     #[doc(hidden)]
     pub fn add_jar(&mut self, jar: &str, base_dir: &Path) -> Result<(), SqlError> {
-        let jar = whole(jar, base_dir)?;
+        let jar = absolute_jar_path(jar, base_dir)?;
         if let Err(error) = std::fs::File::open(&jar) {
             let message = format!("cannot read the jar {jar}: {error}");
             return Err(SqlError::new(ErrorKind::Validation, message));
@@ -75,10 +76,10 @@ impl UserFunctions {
         Ok(())
     }
 
-    /// REMOVE JAR.
+    /// Executes REMOVE JAR.
     #[doc(hidden)]
     pub fn remove_jar(&mut self, jar: &str, base_dir: &Path) -> Result<(), SqlError> {
-        let jar = whole(jar, base_dir)?;
+        let jar = absolute_jar_path(jar, base_dir)?;
         if !self.jars.contains(&jar) {
             return Err(SqlError::catalog(format!(
                 "the jar {jar} was not added; SHOW JARS lists those that were"
@@ -88,13 +89,13 @@ impl UserFunctions {
         Ok(())
     }
 
-    /// Those that were added.
+    /// The jars that ADD JAR has added.
     #[doc(hidden)]
     pub fn jars(&self) -> &[String] {
         &self.jars
     }
 
-    /// Adds a function of a program.
+    /// Registers a Rust closure as a UDF.
     #[doc(hidden)]
     pub fn add<Args: 'static>(
         &mut self,
@@ -103,10 +104,10 @@ impl UserFunctions {
     ) -> Result<(), SqlError> {
         let name = name.to_lowercase();
         let source = Source::Program(Arc::new(closure::function(&name, function)));
-        self.put(name, RegisteredFunction { system: false, source }, false)
+        self.register(name, RegisteredFunction { system: false, source }, false)
     }
 
-    /// CREATE FUNCTION.
+    /// Executes CREATE FUNCTION.
     #[doc(hidden)]
     pub fn create(&mut self, create: &CreateFunction, base_dir: &Path) -> Result<(), SqlError> {
         let span = create.name.span();
@@ -120,7 +121,10 @@ impl UserFunctions {
                 return Err(SqlError::unsupported(what, span));
             }
             None | Some("JAVA" | "SCALA") => {
-                let jars = create.jars.iter().map(|jar| whole(jar, base_dir).map_err(|error| error.at(span)));
+                let jars = create
+                    .jars
+                    .iter()
+                    .map(|jar| absolute_jar_path(jar, base_dir).map_err(|error| error.at(span)));
                 Source::Java(CreateFunction { jars: jars.collect::<Result<_, _>>()?, ..create.clone() })
             }
             Some(other) => {
@@ -130,60 +134,61 @@ impl UserFunctions {
             }
         };
         let named = RegisteredFunction { system: create.system, source };
-        self.put(last(&create.name), named, create.if_condition).map_err(|error| error.at(span))
+        self.register(unqualified_name(&create.name), named, create.if_condition)
+            .map_err(|error| error.at(span))
     }
 
-    fn put(
+    fn register(
         &mut self,
         name: String,
         function: RegisteredFunction,
         if_not_exists: bool,
     ) -> Result<(), SqlError> {
         if self.named.contains_key(&name) {
-            let refused = SqlError::catalog(format!("function `{name}` already exists"));
-            return if if_not_exists { Ok(()) } else { Err(refused) };
+            let duplicate = SqlError::catalog(format!("function `{name}` already exists"));
+            return if if_not_exists { Ok(()) } else { Err(duplicate) };
         }
         Arc::make_mut(&mut self.named).insert(name, function);
         Ok(())
     }
 
-    /// ALTER FUNCTION: another one under the same name.
+    /// Executes ALTER FUNCTION, which replaces the definition.
     #[doc(hidden)]
     pub fn alter(&mut self, alter: &CreateFunction, base_dir: &Path) -> Result<(), SqlError> {
-        let Some(before) = Arc::make_mut(&mut self.named).remove(&last(&alter.name)) else {
-            return if alter.if_condition { Ok(()) } else { Err(missing(&alter.name)) };
+        let Some(before) = Arc::make_mut(&mut self.named).remove(&unqualified_name(&alter.name)) else {
+            return if alter.if_condition { Ok(()) } else { Err(not_found_error(&alter.name)) };
         };
         let altered = self.create(alter, base_dir);
         if altered.is_err() {
-            Arc::make_mut(&mut self.named).insert(last(&alter.name), before);
+            Arc::make_mut(&mut self.named).insert(unqualified_name(&alter.name), before);
         }
         altered
     }
 
-    /// DROP FUNCTION.
+    /// Executes DROP FUNCTION.
     #[doc(hidden)]
     pub fn drop(&mut self, drop: &Drop) -> Result<(), SqlError> {
-        match Arc::make_mut(&mut self.named).remove(&last(&drop.name)) {
-            None if !drop.if_exists => Err(missing(&drop.name)),
+        match Arc::make_mut(&mut self.named).remove(&unqualified_name(&drop.name)) {
+            None if !drop.if_exists => Err(not_found_error(&drop.name)),
             _ => Ok(()),
         }
     }
 
-    /// The names, in order.
+    /// The sorted function names.
     #[doc(hidden)]
     pub fn names(&self) -> impl Iterator<Item = &String> {
         self.named.keys()
     }
 
-    /// The statements that create the functions called so far, and add the jars that they or a connector need.
-    /// `connector_jars` is `None` if the job uses no connector from a JAR.
+    /// The statements that create the functions called so far, and add the jars that they or a connector
+    /// need. `connector_jars` is `None` if the job uses no connector from a JAR.
     #[doc(hidden)]
     pub fn statements(&self, connector_jars: Option<&[String]>) -> Vec<String> {
         let LanguageRuntimes { python, java } = &self.languages;
         let mut has_java = false;
         let called = self.named.values().filter_map(|named| match &named.source {
-            Source::Python(create) if python.knows(&create.class_name) => Some(create),
-            Source::Java(create) if java.knows(&create.class_name) => {
+            Source::Python(create) if python.has_loaded(&create.class_name) => Some(create),
+            Source::Java(create) if java.has_loaded(&create.class_name) => {
                 has_java = true;
                 Some(create)
             }
@@ -201,7 +206,7 @@ impl UserFunctions {
         jars.iter().map(|jar| Statement::AddJar(jar.clone()).to_string()).chain(functions).collect()
     }
 
-    /// The function that a call means, unless that is a built-in one.
+    /// Resolves a name to a UDF. Returns `None` if there is none, or a built-in function takes precedence.
     #[doc(hidden)]
     pub fn find(&self, name: &ObjectName) -> Result<Option<Arc<UserFunction>>, SqlError> {
         if self.named.is_empty() {
@@ -209,7 +214,7 @@ impl UserFunctions {
         }
         // Released scripts may define UDFs with the names of these later built-in functions.
         const OVERRIDABLE: [&str; 3] = ["HASH_CODE", "OBJECT_OF", "OBJECT_UPDATE"];
-        let last = last(name);
+        let last = unqualified_name(name);
         let built_in = || {
             let name = last.to_uppercase();
             !OVERRIDABLE.contains(&name.as_str()) && (lookup(&name).is_some() || aggregate(&name).is_some())
@@ -220,10 +225,10 @@ impl UserFunctions {
         }
     }
 
-    /// The function of that name, also where a built-in one has it.
+    /// Looks up a UDF, even if a built-in function has the same name.
     #[doc(hidden)]
     pub fn find_own(&self, name: &ObjectName) -> Result<Option<Arc<UserFunction>>, SqlError> {
-        let last = last(name);
+        let last = unqualified_name(name);
         let Some(named) = self.named.get(&last) else { return Ok(None) };
         let function = match &named.source {
             Source::Program(function) => return Ok(Some(Arc::clone(function))),
@@ -238,10 +243,10 @@ impl UserFunctions {
             .map_err(|error| SqlError::validation(format!("function `{last}`: {error}"), name.span()))
     }
 
-    /// What is known of a function, for people: names and values. `None`: there is none of that name.
+    /// The human-readable properties of a function, as names and values. Returns `None` if it does not exist.
     #[doc(hidden)]
     pub fn describe(&self, name: &ObjectName) -> Option<Vec<(&'static str, String)>> {
-        let (system, class, language) = match self.named.get(&last(name))? {
+        let (system, class, language) = match self.named.get(&unqualified_name(name))? {
             RegisteredFunction { system, source: Source::Python(create) | Source::Java(create) } => {
                 (*system, create.class_name.clone(), create.language.as_deref().unwrap_or("JAVA"))
             }
@@ -258,26 +263,26 @@ impl UserFunctions {
     }
 }
 
-/// Functions are of the session, whichever database their name has.
-fn last(name: &ObjectName) -> String {
+/// The last part of a name, in lower case. Functions belong to the session, so the database is ignored.
+fn unqualified_name(name: &ObjectName) -> String {
     let ident = name.0.last().and_then(|part| part.as_ident());
     ident.map_or_else(|| name.to_string(), |ident| ident.value.clone()).to_lowercase()
 }
 
-fn missing(name: &ObjectName) -> SqlError {
+fn not_found_error(name: &ObjectName) -> SqlError {
     SqlError::catalog(format!("function `{name}` does not exist")).at(name.span())
 }
 
-/// The whole path of a jar, which may be relative to `base_dir`.
-fn whole(jar: &str, base_dir: &Path) -> Result<String, SqlError> {
-    let wrong = |message| SqlError::new(ErrorKind::Validation, message);
+/// The absolute path of a jar, which may be given relative to `base_dir`.
+fn absolute_jar_path(jar: &str, base_dir: &Path) -> Result<String, SqlError> {
+    let invalid = |message| SqlError::new(ErrorKind::Validation, message);
     let file = jar.strip_prefix("file://").or(jar.strip_prefix("file:")).unwrap_or(jar);
     if file.contains("://") {
-        return Err(wrong(format!("the jar '{jar}' must be a local file: download it first")));
+        return Err(invalid(format!("the jar '{jar}' must be a local file: download it first")));
     }
     let path = std::path::absolute(base_dir.join(file));
     Ok(path
-        .map_err(|error| wrong(format!("cannot resolve the path of the jar '{jar}': {error}")))?
+        .map_err(|error| invalid(format!("cannot resolve the path of the jar '{jar}': {error}")))?
         .to_string_lossy()
         .into_owned())
 }

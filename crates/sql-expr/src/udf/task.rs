@@ -78,14 +78,14 @@ impl TaskWorkers {
         content: &[&[u8]],
     ) -> Result<Vec<u8>, Failure> {
         let mut leases = self.leases.borrow_mut();
-        let at = match leases.iter().position(|lease| lease.pool.is(pool)) {
+        let at = match leases.iter().position(|lease| lease.pool.is_same_pool(pool)) {
             Some(at) => at,
             None => {
                 leases.push(self.lease(pool, start)?);
                 leases.len() - 1
             }
         };
-        leases[at].ask(tag, content)
+        leases[at].request(tag, content)
     }
 
     fn lease(
@@ -97,7 +97,7 @@ impl TaskWorkers {
         let Subtask { index, parallelism, max_parallelism, attempt } = self.subtask;
         let task = format!("{index}\n{parallelism}\n{max_parallelism}\n{attempt}\n{}", self.name);
         // A new worker may still be starting, which the call timeout does not cover.
-        worker.ask(RequestPurpose::Planning, b'T', &[task.as_bytes()])?;
+        worker.request(RequestPurpose::Planning, b'T', &[task.as_bytes()])?;
         Ok(Lease { pool: pool.clone(), worker, has_failed: false })
     }
 }
@@ -131,8 +131,8 @@ struct Lease {
 }
 
 impl Lease {
-    fn ask(&mut self, tag: u8, content: &[&[u8]]) -> Result<Vec<u8>, Failure> {
-        let response = self.worker.ask(RequestPurpose::Rows, tag, content);
+    fn request(&mut self, tag: u8, content: &[&[u8]]) -> Result<Vec<u8>, Failure> {
+        let response = self.worker.request(RequestPurpose::Rows, tag, content);
         self.has_failed |= response.is_err();
         response
     }
@@ -142,7 +142,7 @@ impl Lease {
         if !self.worker.is_alive() {
             return;
         }
-        if let Err(failure) = self.ask(b'X', &[]) {
+        if let Err(failure) = self.request(b'X', &[]) {
             notice::warn(format_args!("a UDF failed in close(): {}", EvalError::from(failure)));
         }
         if !self.has_failed {

@@ -40,7 +40,7 @@ const CANCEL_GRACE_PERIOD: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Language {
     pub(super) name: &'static str,
-    /// The key that says how long a call may take.
+    /// The configuration key of the call timeout.
     pub(super) timeout_key: &'static str,
 }
 
@@ -66,11 +66,11 @@ impl WorkerPool {
         let idle = self.take_idle();
         let is_new = idle.is_none();
         let mut worker = idle.map_or_else(start, Ok).map_err(EvalError)?;
-        let response = worker.ask(RequestPurpose::Planning, tag, &[content]);
+        let response = worker.request(RequestPurpose::Planning, tag, &[content]);
         if worker.is_alive() {
             self.put_back(worker);
             if is_new {
-                self.end_those_that_only_plan();
+                self.spawn_idle_reaper();
             }
         }
         Ok(response?)
@@ -88,30 +88,30 @@ impl WorkerPool {
     }
 
     /// Whether both are handles of the same pool.
-    pub(super) fn is(&self, other: &Self) -> bool {
+    pub(super) fn is_same_pool(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
-    fn end_those_that_only_plan(&self) {
+    fn spawn_idle_reaper(&self) {
         let workers = Arc::downgrade(&self.0);
         let watch = move || {
             loop {
                 sleep(PLANNING_IDLE_TIMEOUT);
                 let Some(workers) = workers.upgrade() else { return };
                 let mut idle = locked(&workers);
-                let is_over = |worker: &mut Worker| {
+                let is_expired = |worker: &mut Worker| {
                     worker.planned.is_some_and(|at| at.elapsed() >= PLANNING_IDLE_TIMEOUT)
                 };
-                let over: Vec<Worker> = idle.extract_if(.., is_over).collect();
-                let some_may_follow = idle.iter().any(|worker| worker.planned.is_some());
+                let expired: Vec<Worker> = idle.extract_if(.., is_expired).collect();
+                let more_may_expire = idle.iter().any(|worker| worker.planned.is_some());
                 drop(idle);
-                drop(over);
-                if !some_may_follow {
+                drop(expired);
+                if !more_may_expire {
                     return;
                 }
             }
         };
-        // Without the thread they end with their session.
+        // If the thread cannot be started, idle workers exit with their session.
         let _ = std::thread::Builder::new().name("idle-workers".into()).spawn(watch);
     }
 }
@@ -122,9 +122,9 @@ pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// A failure of the function, or of its worker.
 pub(super) enum Failure {
-    /// The function failed; the worker can go on.
+    /// The function failed, and the worker is still usable.
     Function(String),
-    /// The worker is of no further use.
+    /// The worker failed, and cannot be reused.
     Worker(String),
 }
 
@@ -136,17 +136,19 @@ impl From<Failure> for EvalError {
 
 #[derive(Debug)]
 pub(super) struct Worker {
-    /// `None`: closed.
+    /// The socket, or `None` once it is closed.
     stream: Option<UnixStream>,
     process: Child,
     language: Language,
     timeout: Duration,
-    /// When it has answered last; `None`: it has had rows.
+    /// The time of the last response, if the worker has only served planning requests. `None` once it has
+    /// processed rows.
     planned: Option<Instant>,
 }
 
 impl Worker {
-    /// Starts a command that reads its `program` from standard input, which keeps that out of the list of processes.
+    /// Starts a command that reads its `program` from standard input, which keeps that out of the list of
+    /// processes.
     pub(super) fn start(
         command: &mut Command,
         program: &[&[u8]],
@@ -154,10 +156,10 @@ impl Worker {
         timeout: Duration,
     ) -> io::Result<Self> {
         let (stream, other) = UnixStream::pair()?;
-        // What a function prints is no part of any output.
+        // Redirect the UDF's standard output to the log, so that it cannot mix with query results.
         let log = Stdio::from(io::stderr().as_fd().try_clone_to_owned()?);
         let process = command.stdin(Stdio::from(OwnedFd::from(other))).stdout(log).spawn()?;
-        // Its end of the socket is closed here, or nobody would see the worker die.
+        // Close this process's copy of the worker's socket, so that the worker's exit is seen as end of file.
         command.stdin(Stdio::null());
         stream.set_write_timeout(Some(timeout.max(STARTUP_TIMEOUT)))?;
         let mut worker =
@@ -170,31 +172,33 @@ impl Worker {
         self.stream.is_some() && matches!(self.process.try_wait(), Ok(None))
     }
 
-    /// Sends a frame and waits for the answer.
-    pub(super) fn ask(
+    /// Sends a request frame, and waits for the response.
+    pub(super) fn request(
         &mut self,
         purpose: RequestPurpose,
-        letter: u8,
+        tag: u8,
         content: &[&[u8]],
     ) -> Result<Vec<u8>, Failure> {
         let timeout =
             if purpose == RequestPurpose::Rows { self.timeout } else { self.timeout.max(STARTUP_TIMEOUT) };
-        let answer = self.exchange(letter, content, timeout);
-        self.planned = self.planned.filter(|_| purpose == RequestPurpose::Planning).map(|_| Instant::now());
-        match answer {
+        let response = self.exchange(tag, content, timeout);
+        let has_only_planned = self.planned.is_some() && purpose == RequestPurpose::Planning;
+        self.planned = has_only_planned.then(Instant::now);
+
+        match response {
             Ok((b'E', text)) => Err(Failure::Function(String::from_utf8_lossy(&text).into_owned())),
-            Ok((_, answer)) => Ok(answer),
-            Err(error) => Err(Failure::Worker(self.end(&error, timeout))),
+            Ok((_, response)) => Ok(response),
+            Err(error) => Err(Failure::Worker(self.stop_after_error(&error, timeout))),
         }
     }
 
-    fn exchange(&mut self, letter: u8, content: &[&[u8]], timeout: Duration) -> io::Result<(u8, Vec<u8>)> {
+    fn exchange(&mut self, tag: u8, content: &[&[u8]], timeout: Duration) -> io::Result<(u8, Vec<u8>)> {
         let bytes = content.iter().map(|piece| piece.len()).sum();
         let [a, b, c, d] = length(bytes)?;
-        self.write(&[&[letter, a, b, c, d]])?;
+        self.write(&[&[tag, a, b, c, d]])?;
         self.write(content)?;
         let stream = self.stream.as_mut().ok_or(io::ErrorKind::NotConnected)?;
-        let letter = await_tag(stream, timeout)?;
+        let tag = await_tag(stream, timeout)?;
         stream.set_read_timeout(Some(timeout))?;
         let mut bytes = [0; 4];
         stream.read_exact(&mut bytes)?;
@@ -204,14 +208,15 @@ impl Worker {
                 "the response of {bytes} bytes exceeds the maximum of {MAX_RESPONSE_BYTES}"
             )));
         }
+
         // The response is decoded into a copy.
         let _reservation = Reservation::new(2 * bytes, "the result of a UDF").map_err(io::Error::other)?;
-        let mut answer = Vec::with_capacity(bytes);
-        stream.take(bytes as u64).read_to_end(&mut answer)?;
-        if answer.len() < bytes {
+        let mut response = Vec::with_capacity(bytes);
+        stream.take(bytes as u64).read_to_end(&mut response)?;
+        if response.len() < bytes {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        Ok((letter, answer))
+        Ok((tag, response))
     }
 
     fn write(&mut self, pieces: &[&[u8]]) -> io::Result<()> {
@@ -219,8 +224,8 @@ impl Worker {
         pieces.iter().try_for_each(|piece| stream.write_all(piece))
     }
 
-    /// Ends a worker that does not answer, and says why.
-    fn end(&mut self, error: &io::Error, timeout: Duration) -> String {
+    /// Stops a worker after a failed exchange, and returns the error message.
+    fn stop_after_error(&mut self, error: &io::Error, timeout: Duration) -> String {
         let Language { name, timeout_key } = self.language;
         if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) {
             self.stop(Duration::ZERO);
@@ -241,22 +246,22 @@ impl Worker {
         }
     }
 
-    /// Closes the socket, at which a worker ends by itself, and waits for that; then it is killed.
-    fn stop(&mut self, patience: Duration) -> Option<std::process::ExitStatus> {
+    /// Closes the socket, which makes the worker exit. Kills it if it is still running after `grace_period`.
+    fn stop(&mut self, grace_period: Duration) -> Option<std::process::ExitStatus> {
         self.stream = None;
         let step = Duration::from_millis(5);
-        let mut left = patience;
+        let mut remaining = grace_period;
         loop {
             if let Ok(Some(status)) = self.process.try_wait() {
                 return Some(status);
             }
-            if left.is_zero() {
+            if remaining.is_zero() {
                 break;
             }
             sleep(step);
-            left = left.saturating_sub(step);
+            remaining = remaining.saturating_sub(step);
         }
-        // Both fail only when there is no process left.
+        // Both calls fail only if the process is already gone.
         let _ = self.process.kill();
         let _ = self.process.wait();
         None
@@ -292,7 +297,7 @@ fn await_tag(stream: &mut UnixStream, timeout: Duration) -> io::Result<u8> {
     }
 }
 
-/// As it stands before what is so long.
+/// Encodes a length prefix.
 pub(super) fn length(bytes: usize) -> io::Result<[u8; 4]> {
     let length = i32::try_from(bytes);
     length

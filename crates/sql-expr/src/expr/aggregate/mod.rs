@@ -9,8 +9,9 @@ use streamkeeper_types::schema::{DataType, TypeKind};
 
 use self::AggregateFunction as F;
 use self::types::{
-    any, averaged, concatenated, counted, gathered, listed, of_bitmaps, of_numbers, optional, ordered_type,
-    part, ranked, sampled, shares, summed, summed_or_zero,
+    argument_type, array_agg_type, avg_type, bitmap_build_type, bitmap_combine_type, collect_type,
+    count_type, lag_lead_type, ntile_type, ordered_type, percentile_type, relative_rank_type,
+    sample_statistic_type, string_agg_type, sum_type, sum0_type,
 };
 
 /// The aggregate functions.
@@ -18,11 +19,12 @@ use self::types::{
 pub enum AggregateFunction {
     /// `COUNT(*)` (no argument) and `COUNT(x)`.
     Count,
-    /// `SUM`: NULL of no values.
+    /// `SUM`, which is NULL for empty input.
     Sum,
-    /// `$SUM0`: 0 of no values.
+    /// `$SUM0`, a sum that is 0 for empty input.
     Sum0,
-    /// `AVG`: of the argument's type for integers (truncated) and floats, DECIMAL(38, max(6, s)) for decimals.
+    /// `AVG`. The result has the argument's type for integers (truncated) and floats, and is DECIMAL(38,
+    /// max(6, s)) for decimals.
     Avg,
     /// `MIN`.
     Min,
@@ -46,11 +48,11 @@ pub enum AggregateFunction {
     Collect,
     /// `ARRAY_AGG`.
     ArrayAgg,
-    /// `JSON_ARRAYAGG`, of texts that are JSON.
+    /// `JSON_ARRAYAGG`, whose arguments are already serialized as JSON.
     JsonArrayAgg,
-    /// `JSON_OBJECTAGG`, of texts `"key":value`.
+    /// `JSON_OBJECTAGG`, whose arguments are already serialized as `"key":value`.
     JsonObjectAgg,
-    /// `PERCENTILE(x, share)`, `PERCENTILE(x, ARRAY[share, …], frequency)`.
+    /// `PERCENTILE(x, fraction)`, `PERCENTILE(x, ARRAY[fraction, …], frequency)`.
     Percentile,
     /// `BITMAP_BUILD_AGG`.
     BitmapBuild,
@@ -68,7 +70,7 @@ pub enum AggregateFunction {
     BitmapXor,
     /// `BITMAP_XOR_CARDINALITY_AGG`.
     BitmapXorCardinality,
-    /// `SINGLE_VALUE`: an error of more than one row.
+    /// `SINGLE_VALUE`, which fails if there is more than one row.
     SingleValue,
     /// `ROW_NUMBER`.
     RowNumber,
@@ -90,19 +92,19 @@ pub enum AggregateFunction {
 
 /// One aggregate function.
 pub struct Aggregate {
-    /// Which.
+    /// The function that this entry describes.
     pub function: F,
-    /// Its names in SQL; plans and errors use the first.
+    /// The function's SQL names. Plans and error messages use the first.
     pub names: &'static [&'static str],
-    /// What it gives, for people.
+    /// A human-readable description of the result.
     pub about: &'static str,
-    /// The result's type, of the argument's; `None`: it does not take such an argument.
+    /// Derives the result type from the argument type. Returns `None` for an unsupported type.
     pub result: fn(&DataType) -> Option<DataType>,
-    /// It tells where a row stands among others, and so needs OVER.
+    /// Whether the function depends on the row's position in a window, and so requires OVER.
     pub needs_over: bool,
 }
 
-const fn row(
+const fn aggregate_entry(
     function: F,
     names: &'static [&'static str],
     about: &'static str,
@@ -111,8 +113,8 @@ const fn row(
     Aggregate { function, names, about, result, needs_over: false }
 }
 
-/// A function that only OVER gives a meaning.
-const fn over(
+/// The table entry of a function that requires an OVER clause.
+const fn window_entry(
     function: F,
     names: &'static [&'static str],
     about: &'static str,
@@ -122,70 +124,90 @@ const fn over(
 }
 
 pub const TABLE: &[Aggregate] = &[
-    row(F::Count, &["COUNT"], "the number of rows, or of non-NULL values", counted),
-    row(F::Sum, &["SUM"], "the sum", summed),
-    row(F::Sum0, &["$SUM0"], "the sum; 0 if there are no values", summed_or_zero),
-    row(F::Avg, &["AVG"], "the mean; an integer for integer input", averaged),
-    row(F::Min, &["MIN"], "the least value", ordered_type),
-    row(F::Max, &["MAX"], "the greatest value", ordered_type),
-    row(F::FirstValue, &["FIRST_VALUE"], "the first value that is not NULL", any),
-    row(F::LastValue, &["LAST_VALUE"], "the last value that is not NULL", any),
-    row(F::ListAgg, &["LISTAGG"], "the strings concatenated with a separator", concatenated),
-    row(F::StddevPop, &["STDDEV_POP"], "the population standard deviation", averaged),
-    row(F::StddevSamp, &["STDDEV_SAMP", "STDDEV"], "the sample standard deviation", sampled),
-    row(F::VarPop, &["VAR_POP"], "the population variance", averaged),
-    row(F::VarSamp, &["VAR_SAMP", "VARIANCE"], "the sample variance", sampled),
-    row(F::Collect, &["COLLECT"], "the values as a multiset", gathered),
-    row(F::ArrayAgg, &["ARRAY_AGG"], "the values as an array, including NULLs", listed),
-    row(F::JsonArrayAgg, &["JSON_ARRAYAGG"], "the values as a JSON array", concatenated),
-    row(F::JsonObjectAgg, &["JSON_OBJECTAGG"], "the keys and values as a JSON object", concatenated),
-    row(F::Percentile, &["PERCENTILE"], "the value at the given percentile", ranked),
-    row(F::BitmapBuild, &["BITMAP_BUILD_AGG"], "the numbers as a bitmap", of_numbers),
-    row(
+    aggregate_entry(F::Count, &["COUNT"], "the number of rows, or of non-NULL values", count_type),
+    aggregate_entry(F::Sum, &["SUM"], "the sum", sum_type),
+    aggregate_entry(F::Sum0, &["$SUM0"], "the sum; 0 if there are no values", sum0_type),
+    aggregate_entry(F::Avg, &["AVG"], "the mean; an integer for integer input", avg_type),
+    aggregate_entry(F::Min, &["MIN"], "the least value", ordered_type),
+    aggregate_entry(F::Max, &["MAX"], "the greatest value", ordered_type),
+    aggregate_entry(F::FirstValue, &["FIRST_VALUE"], "the first value that is not NULL", argument_type),
+    aggregate_entry(F::LastValue, &["LAST_VALUE"], "the last value that is not NULL", argument_type),
+    aggregate_entry(F::ListAgg, &["LISTAGG"], "the strings concatenated with a separator", string_agg_type),
+    aggregate_entry(F::StddevPop, &["STDDEV_POP"], "the population standard deviation", avg_type),
+    aggregate_entry(
+        F::StddevSamp,
+        &["STDDEV_SAMP", "STDDEV"],
+        "the sample standard deviation",
+        sample_statistic_type,
+    ),
+    aggregate_entry(F::VarPop, &["VAR_POP"], "the population variance", avg_type),
+    aggregate_entry(F::VarSamp, &["VAR_SAMP", "VARIANCE"], "the sample variance", sample_statistic_type),
+    aggregate_entry(F::Collect, &["COLLECT"], "the values as a multiset", collect_type),
+    aggregate_entry(F::ArrayAgg, &["ARRAY_AGG"], "the values as an array, including NULLs", array_agg_type),
+    aggregate_entry(F::JsonArrayAgg, &["JSON_ARRAYAGG"], "the values as a JSON array", string_agg_type),
+    aggregate_entry(
+        F::JsonObjectAgg,
+        &["JSON_OBJECTAGG"],
+        "the keys and values as a JSON object",
+        string_agg_type,
+    ),
+    aggregate_entry(F::Percentile, &["PERCENTILE"], "the value at the given percentile", percentile_type),
+    aggregate_entry(F::BitmapBuild, &["BITMAP_BUILD_AGG"], "the numbers as a bitmap", bitmap_build_type),
+    aggregate_entry(
         F::BitmapBuildCardinality,
         &["BITMAP_BUILD_CARDINALITY_AGG"],
         "the number of distinct integers",
-        of_numbers,
+        bitmap_build_type,
     ),
-    row(F::BitmapAnd, &["BITMAP_AND_AGG"], "the numbers in all bitmaps", of_bitmaps),
-    row(
+    aggregate_entry(F::BitmapAnd, &["BITMAP_AND_AGG"], "the numbers in all bitmaps", bitmap_combine_type),
+    aggregate_entry(
         F::BitmapAndCardinality,
         &["BITMAP_AND_CARDINALITY_AGG"],
         "the cardinality of the intersection of the bitmaps",
-        of_bitmaps,
+        bitmap_combine_type,
     ),
-    row(F::BitmapOr, &["BITMAP_OR_AGG"], "the numbers in any bitmap", of_bitmaps),
-    row(
+    aggregate_entry(F::BitmapOr, &["BITMAP_OR_AGG"], "the numbers in any bitmap", bitmap_combine_type),
+    aggregate_entry(
         F::BitmapOrCardinality,
         &["BITMAP_OR_CARDINALITY_AGG"],
         "the cardinality of the union of the bitmaps",
-        of_bitmaps,
+        bitmap_combine_type,
     ),
-    row(F::BitmapXor, &["BITMAP_XOR_AGG"], "the numbers that occur in an odd number of bitmaps", of_bitmaps),
-    row(
+    aggregate_entry(
+        F::BitmapXor,
+        &["BITMAP_XOR_AGG"],
+        "the numbers that occur in an odd number of bitmaps",
+        bitmap_combine_type,
+    ),
+    aggregate_entry(
         F::BitmapXorCardinality,
         &["BITMAP_XOR_CARDINALITY_AGG"],
         "the cardinality of the XOR of the bitmaps",
-        of_bitmaps,
+        bitmap_combine_type,
     ),
-    row(F::SingleValue, &["SINGLE_VALUE"], "the only value; an error if there are several rows", any),
-    over(F::RowNumber, &["ROW_NUMBER"], "the 1-based number of the row", counted),
-    over(F::Rank, &["RANK"], "the rank of the row, with gaps after ties", counted),
-    over(F::DenseRank, &["DENSE_RANK"], "the rank of the row, without gaps", counted),
-    over(F::Lag, &["LAG"], "the value of a preceding row", optional),
-    over(F::Lead, &["LEAD"], "the value of a following row", optional),
-    over(F::Ntile, &["NTILE"], "the row's bucket number among n equal buckets", shares),
-    over(
+    aggregate_entry(
+        F::SingleValue,
+        &["SINGLE_VALUE"],
+        "the only value; an error if there are several rows",
+        argument_type,
+    ),
+    window_entry(F::RowNumber, &["ROW_NUMBER"], "the 1-based number of the row", count_type),
+    window_entry(F::Rank, &["RANK"], "the rank of the row, with gaps after ties", count_type),
+    window_entry(F::DenseRank, &["DENSE_RANK"], "the rank of the row, without gaps", count_type),
+    window_entry(F::Lag, &["LAG"], "the value of a preceding row", lag_lead_type),
+    window_entry(F::Lead, &["LEAD"], "the value of a following row", lag_lead_type),
+    window_entry(F::Ntile, &["NTILE"], "the row's bucket number among n equal buckets", ntile_type),
+    window_entry(
         F::PercentRank,
         &["PERCENT_RANK"],
         "the relative rank: the fraction of the other rows that precede the row",
-        part,
+        relative_rank_type,
     ),
-    over(
+    window_entry(
         F::CumeDist,
         &["CUME_DIST"],
         "the cumulative distribution: the fraction of rows that precede or tie with the row",
-        part,
+        relative_rank_type,
     ),
 ];
 
@@ -221,17 +243,17 @@ pub fn aggregate(name: &str) -> Option<&'static Aggregate> {
 }
 
 impl F {
-    /// All that is known of it.
-    fn row(self) -> &'static Aggregate {
+    /// The function's entry in [`TABLE`].
+    fn table_entry(self) -> &'static Aggregate {
         TABLE
             .iter()
             .find(|row| row.function == self)
             .expect("every function has a table entry; a test checks this")
     }
 
-    /// Its name in SQL.
+    /// The function's name in SQL.
     pub fn sql_name(self) -> &'static str {
-        self.row().names[0]
+        self.table_entry().names[0]
     }
 
     /// The function's name in SQL.
@@ -241,11 +263,11 @@ impl F {
         self.sql_name()
     }
 
-    /// The type of the function's result for arguments of these types, or why it does not take them. A result that is
-    /// NOT NULL here becomes nullable with FILTER and in an aggregation without keys; COUNT never does.
+    /// The result type for these argument types. A NOT NULL result becomes nullable with FILTER and in an
+    /// aggregation without keys, except for COUNT.
     ///
     /// # Errors
-    /// A sentence that names the function and the argument's type.
+    /// When the arguments are not supported. The message names the function and the argument's type.
     pub fn return_type(self, args: &[DataType], distinct: bool) -> Result<DataType, String> {
         let name = self.sql_name();
         let arg = match (self, args) {
@@ -262,25 +284,25 @@ impl F {
                 return Err(format!("{name} takes no argument"));
             }
             (Self::Lag | Self::Lead, [arg, ..]) if args.len() <= 3 => arg,
-            (Self::Percentile, [arg, shares, ..]) if args.len() <= 3 => {
-                let several = matches!(shares.kind, TypeKind::Array(_));
-                return ranked(arg)
+            (Self::Percentile, [arg, fractions, ..]) if args.len() <= 3 => {
+                let several = matches!(fractions.kind, TypeKind::Array(_));
+                return percentile_type(arg)
                     .map(|one| if several { TypeKind::Array(Box::new(one)).into() } else { one })
                     .ok_or_else(|| format!("{name} does not take an argument of type {}", arg.kind));
             }
             (Self::BitmapBuild | Self::BitmapAnd | Self::BitmapOr | Self::BitmapXor, [arg])
-                if (self.row().result)(arg).is_some() =>
+                if (self.table_entry().result)(arg).is_some() =>
             {
                 return Ok(TypeKind::Bitmap.into());
             }
             (_, [arg]) => arg,
-            (Self::ListAgg, [arg, separator]) if concatenated(separator).is_some() => arg,
+            (Self::ListAgg, [arg, separator]) if string_agg_type(separator).is_some() => arg,
             (Self::ListAgg, _) => {
                 return Err("LISTAGG takes a STRING and a STRING literal separator".to_owned());
             }
             _ => return Err(format!("{name} takes one argument, not {}", args.len())),
         };
-        let result = (self.row().result)(arg);
+        let result = (self.table_entry().result)(arg);
         result.ok_or_else(|| format!("{name} does not take an argument of type {}", arg.kind))
     }
 }
@@ -290,8 +312,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_function_has_a_row() {
-        // The compiler asks for a new variant here.
+    fn every_function_has_a_table_entry() {
+        // The match is exhaustive, so a new variant must be added here.
         let next = |function| match function {
             F::Count => Some(F::Sum),
             F::Sum => Some(F::Sum0),

@@ -1,5 +1,5 @@
-//! Binds interval literals: `INTERVAL '1 00:00:05' DAY TO SECOND`, `INTERVAL '59.999' SECOND`, `CHECKPOINT_INTERVAL_BOUNDS
-//! '1-2' YEAR TO MONTH`.
+//! Binds interval literals: `INTERVAL '1 00:00:05' DAY TO SECOND`, `INTERVAL '59.999' SECOND`,
+//! `INTERVAL '1-2' YEAR TO MONTH`.
 
 use sqlparser::ast::{DateTimeField, Expr as Ast, Interval, UnaryOperator, Value};
 use sqlparser::tokenizer::Span;
@@ -46,10 +46,10 @@ pub(super) fn bind(interval: &Interval, span: Span) -> Result<ScalarExpr, SqlErr
         return Err(invalid());
     }
     if first.is_month() {
-        let months = months(digits, first, last).ok_or_else(invalid)?;
+        let months = parse_months(digits, first, last).ok_or_else(invalid)?;
         return Ok(literal_interval_year_month(i32::try_from(sign * months).map_err(|_| invalid())?));
     }
-    let ms = milliseconds(digits, first, last).ok_or_else(invalid)?;
+    let ms = parse_milliseconds(digits, first, last).ok_or_else(invalid)?;
     Ok(literal_interval_day_time(sign * ms))
 }
 
@@ -96,21 +96,21 @@ fn unit(field: &DateTimeField) -> Option<Unit> {
     })
 }
 
-fn months(text: &str, first: Unit, last: Unit) -> Option<i64> {
+fn parse_months(text: &str, first: Unit, last: Unit) -> Option<i64> {
     match (first, last) {
-        (Unit::Year, Unit::Year) => number(text)?.checked_mul(12),
-        (Unit::Quarter, Unit::Quarter) => number(text)?.checked_mul(3),
-        (Unit::Month, Unit::Month) => number(text),
+        (Unit::Year, Unit::Year) => parse_digits(text)?.checked_mul(12),
+        (Unit::Quarter, Unit::Quarter) => parse_digits(text)?.checked_mul(3),
+        (Unit::Month, Unit::Month) => parse_digits(text),
         (Unit::Year, Unit::Month) => {
             let (years, months) = text.split_once('-')?;
-            let months = number(months).filter(|m| *m < 12)?;
-            number(years)?.checked_mul(12)?.checked_add(months)
+            let months = parse_digits(months).filter(|m| *m < 12)?;
+            parse_digits(years)?.checked_mul(12)?.checked_add(months)
         }
         _ => None,
     }
 }
 
-fn milliseconds(text: &str, first: Unit, last: Unit) -> Option<i64> {
+fn parse_milliseconds(text: &str, first: Unit, last: Unit) -> Option<i64> {
     if first > last {
         return None;
     }
@@ -125,26 +125,26 @@ fn milliseconds(text: &str, first: Unit, last: Unit) -> Option<i64> {
     let mut total = 0i64;
     for (unit, part) in units.into_iter().zip(parts) {
         let value = if unit == Unit::Second {
-            seconds(part)?
+            parse_seconds(part)?
         } else {
-            number(part)?.checked_mul(unit.milliseconds())?
+            parse_digits(part)?.checked_mul(unit.milliseconds())?
         };
         total = total.checked_add(value)?;
     }
     Some(total)
 }
 
-/// Seconds with a fraction, cut to milliseconds.
-fn seconds(text: &str) -> Option<i64> {
+/// Parses seconds with a fraction, truncated to milliseconds.
+fn parse_seconds(text: &str) -> Option<i64> {
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
     if !fraction.bytes().all(|b| b.is_ascii_digit()) || fraction.len() > 9 {
         return None;
     }
     let ms: String = fraction.chars().chain("000".chars()).take(3).collect();
-    number(whole)?.checked_mul(1000)?.checked_add(number(&ms)?)
+    parse_digits(whole)?.checked_mul(1000)?.checked_add(parse_digits(&ms)?)
 }
 
-fn number(text: &str) -> Option<i64> {
+fn parse_digits(text: &str) -> Option<i64> {
     if text.is_empty() || !text.bytes().all(|b| b.is_ascii_digit()) {
         return None;
     }
@@ -156,8 +156,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn day_time_intervals() {
-        let ms = |text, first, last| milliseconds(text, first, last);
+    fn interval_literals_are_parsed_and_malformed_ones_rejected() {
+        let ms = |text, first, last| parse_milliseconds(text, first, last);
         assert_eq!(ms("1 00:00:05", Unit::Day, Unit::Second), Some(86_405_000));
         assert_eq!(ms("59.999", Unit::Second, Unit::Second), Some(59_999));
         assert_eq!(ms("1:02", Unit::Hour, Unit::Minute), Some(3_720_000));
@@ -166,7 +166,7 @@ mod tests {
         assert_eq!(ms("1:2:3", Unit::Hour, Unit::Minute), None);
         assert_eq!(ms("99999999999999999999", Unit::Day, Unit::Day), None);
         assert_eq!(
-            (months("1-2", Unit::Year, Unit::Month), months("1-12", Unit::Year, Unit::Month)),
+            (parse_months("1-2", Unit::Year, Unit::Month), parse_months("1-12", Unit::Year, Unit::Month)),
             (Some(14), None)
         );
     }

@@ -69,6 +69,7 @@ pub(super) fn bind(
             clauses.add(binder, name, words, operand)?;
         }
     }
+
     let text = |text: &str| literal_string(text);
     match name {
         "JSON_OBJECT" | "JSON_ARRAY" => {
@@ -126,6 +127,7 @@ impl Clauses {
             }
             return Ok(());
         }
+
         let operand = operand.to_string().to_uppercase();
         let null = literal_null(DataType::string());
         match (words, operand.as_str()) {

@@ -20,27 +20,28 @@ pub(super) fn value(value: &Value, span: Span) -> Result<ScalarExpr, SqlError> {
     match value {
         Value::Null => Ok(literal_null(TypeKind::Null.into())),
         Value::Boolean(flag) => Ok(literal_boolean(*flag)),
-        Value::Number(text, _) => number(text, span),
+        Value::Number(text, _) => numeric_literal(text, span),
         Value::SingleQuotedString(text)
         | Value::UnicodeStringLiteral(text)
         | Value::NationalStringLiteral(text) => Ok(literal_string(text)),
-        Value::HexStringLiteral(text) => hex(text, span),
+        Value::HexStringLiteral(text) => binary_literal(text, span),
         other => Err(SqlError::unsupported(format!("the literal {other}"), span)),
     }
 }
 
-/// `-9223372036854775808` is a BIGINT although its digits alone are none.
+/// Binds a negated number as one literal: `-9223372036854775808` is a BIGINT, although its absolute value is
+/// out of range.
 pub(super) fn negative(expr: &Ast, span: Span) -> Option<Result<ScalarExpr, SqlError>> {
     match expr {
         Ast::Value(value) => match &value.value {
-            Value::Number(text, _) => Some(number(&format!("-{text}"), span)),
+            Value::Number(text, _) => Some(numeric_literal(&format!("-{text}"), span)),
             _ => None,
         },
         _ => None,
     }
 }
 
-fn number(text: &str, span: Span) -> Result<ScalarExpr, SqlError> {
+fn numeric_literal(text: &str, span: Span) -> Result<ScalarExpr, SqlError> {
     let invalid = |why: &str| SqlError::validation(format!("Numeric literal '{text}' {why}"), span);
     if text.contains(['e', 'E']) {
         let value: f64 = text.parse().map_err(|_| invalid("is not a valid number"))?;
@@ -48,11 +49,12 @@ fn number(text: &str, span: Span) -> Result<ScalarExpr, SqlError> {
             return Err(invalid("out of range of DOUBLE"));
         }
         return Ok(literal(
-            // There is no literal of -0.0.
+            // Adding zero normalizes -0.0, which has no literal.
             Arc::new(Float64Array::from(vec![value + 0.0])),
             DataType::from(TypeKind::Double).not_null(),
         ));
     }
+
     let Some((whole, fraction)) = text.split_once('.') else {
         let value: i64 = text.parse().map_err(|_| invalid("out of range"))?;
         return Ok(i32::try_from(value).map_or_else(|_| literal_bigint(value), literal_int));
@@ -63,6 +65,7 @@ fn number(text: &str, span: Span) -> Result<ScalarExpr, SqlError> {
     if precision > 38 {
         return Err(invalid("has more than 38 digits"));
     }
+
     let (precision, scale) = (precision.max(1) as u8, fraction.len() as u8);
     let array = Decimal128Array::from(vec![unscaled])
         .with_precision_and_scale(precision, scale as i8)
@@ -70,7 +73,7 @@ fn number(text: &str, span: Span) -> Result<ScalarExpr, SqlError> {
     Ok(literal(Arc::new(array), DataType::from(TypeKind::Decimal { precision, scale }).not_null()))
 }
 
-fn hex(text: &str, span: Span) -> Result<ScalarExpr, SqlError> {
+fn binary_literal(text: &str, span: Span) -> Result<ScalarExpr, SqlError> {
     let digit = |b: u8| (b as char).to_digit(16).map(|d| d as u8);
     let pairs: Option<Vec<u8>> =
         text.as_bytes().chunks(2).map(|pair| Some(digit(pair[0])? << 4 | digit(*pair.get(1)?)?)).collect();
@@ -81,8 +84,8 @@ fn hex(text: &str, span: Span) -> Result<ScalarExpr, SqlError> {
     Ok(literal(array, DataType::from(TypeKind::Binary(length)).not_null()))
 }
 
-/// `DATE '2020-01-01'`, `TIME '10:00:00'`, `TIMESTAMP '2020-01-01 00:00:00.123'`: a TIMESTAMP has the precision of its
-/// fraction.
+/// `DATE '2020-01-01'`, `TIME '10:00:00'`, `TIMESTAMP '2020-01-01 00:00:00.123'`: a TIMESTAMP has the
+/// precision of its fraction.
 pub(super) fn typed(data_type: &AstType, text: &Value, span: Span) -> Result<ScalarExpr, SqlError> {
     let Value::SingleQuotedString(text) = text else {
         return Err(SqlError::validation(
@@ -94,10 +97,11 @@ pub(super) fn typed(data_type: &AstType, text: &Value, span: Span) -> Result<Sca
     if let TypeKind::Timestamp(precision) | TypeKind::Time(precision) = &mut kind {
         *precision = text.rsplit_once('.').map_or(0, |(_, fraction)| fraction.len().min(9) as u8);
     }
+
     let invalid = || SqlError::validation(format!("Illegal {kind} literal '{text}'"), span);
     let mut text = text.trim().to_owned();
     if matches!(kind, TypeKind::Timestamp(_)) {
-        // What CAST rounds is no literal.
+        // CAST clamps an invalid day of the month, but a literal must be a valid date.
         parse_date(&text).ok_or_else(invalid)?;
         // A literal may leave out the minutes and the seconds.
         let colons = text.matches(':').count();
@@ -105,11 +109,12 @@ pub(super) fn typed(data_type: &AstType, text: &Value, span: Span) -> Result<Sca
             text.push_str(if colons == 0 { ":00:00" } else { ":00" });
         }
     }
+
     // Nanoseconds cannot hold a literal such as '9999-12-31 23:59:59.999999999', but microseconds can.
-    let is_too_far =
+    let overflows_nanos =
         parse_timestamp(&text).is_some_and(|time| time.and_utc().timestamp_nanos_opt().is_none());
     let data_type = DataType::from(match kind {
-        TypeKind::Timestamp(7..) if is_too_far => TypeKind::Timestamp(6),
+        TypeKind::Timestamp(7..) if overflows_nanos => TypeKind::Timestamp(6),
         _ => kind.clone(),
     })
     .not_null();

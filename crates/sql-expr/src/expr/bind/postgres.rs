@@ -1,6 +1,7 @@
 //! The calls `` `$PG name`(…) ``, which earlier releases wrote into INSERTs from the PostgreSQL port.
 //!
-//! Stored job specs contain them, so their plans must not change. New statements use [`crate::expr::postgres`].
+//! Stored job specs contain them, so their plans must not change. New statements use
+//! [`crate::expr::postgres`].
 
 use streamkeeper_types::schema::{DataType, TypeKind};
 
@@ -17,7 +18,7 @@ const DAY_MS: i64 = 86_400_000;
 
 type CallResult = Result<ScalarExpr, FunctionError>;
 
-fn to(value: ScalarExpr, kind: TypeKind) -> CallResult {
+fn cast_to(value: ScalarExpr, kind: TypeKind) -> CallResult {
     let nullable = value.data_type().nullable;
     cast(value, DataType::from(kind).with_nullable(nullable), false)
 }
@@ -34,14 +35,16 @@ fn decimal(precision: u8, scale: u8) -> TypeKind {
     TypeKind::Decimal { precision, scale }
 }
 
-/// The call of this name, without the prefix.
+/// Builds a call. `name` excludes [`PREFIX`].
 pub(super) fn build(name: &str, mut args: Vec<ScalarExpr>) -> CallResult {
     use TypeKind as T;
-    // A date is its midnight beside a timestamp.
+    // If any argument is a timestamp, dates are cast to timestamps at midnight.
     if let Some(other) = args.iter().map(kind).find(|kind| is_timestamp(kind)).cloned() {
-        let widened = |arg: ScalarExpr| if *kind(&arg) == T::Date { to(arg, other.clone()) } else { Ok(arg) };
+        let widened =
+            |arg: ScalarExpr| if *kind(&arg) == T::Date { cast_to(arg, other.clone()) } else { Ok(arg) };
         args = args.into_iter().map(widened).collect::<Result<_, _>>()?;
     }
+
     let (Some(first), Some(last)) = (args.first().cloned(), args.last().cloned()) else {
         return call(name, args);
     };
@@ -50,7 +53,7 @@ pub(super) fn build(name: &str, mut args: Vec<ScalarExpr>) -> CallResult {
             call(name, vec![first, call("*", vec![last, literal_interval_day_time(DAY_MS)])?])
         }
         ("+" | "-", T::Date, T::IntervalDayTime | T::IntervalYearMonth) => {
-            call(name, vec![to(first, T::Timestamp(3))?, last])
+            call(name, vec![cast_to(first, T::Timestamp(3))?, last])
         }
         ("-", T::Date, T::Date) => call("TIMESTAMPDIFF", vec![literal_string("DAY"), last, first]),
         ("-", one, other) if is_timestamp(&one) && is_timestamp(&other) => {
@@ -61,7 +64,7 @@ pub(super) fn build(name: &str, mut args: Vec<ScalarExpr>) -> CallResult {
                         if one == other || [&one, &other].iter().all(|kind| matches!(kind, T::Timestamp(_))) {
                             at
                         } else {
-                            to(at, T::TimestampLtz(6))?
+                            cast_to(at, T::TimestampLtz(6))?
                         },
                     ],
                 )
@@ -80,36 +83,39 @@ pub(super) fn build(name: &str, mut args: Vec<ScalarExpr>) -> CallResult {
             call(name, vec![build("AVERAGED", vec![first])?, last])
         }
         ("TEXT", ..) => text(first),
-        ("ROUND", of, _) if args.len() == 1 && is_approximate(&of) => to_even(first),
-        ("WHOLE", of, _) if is_approximate(&of) => to_even(first),
+        ("ROUND", input_kind, _) if args.len() == 1 && is_approximate(&input_kind) => round_half_even(first),
+        ("WHOLE", input_kind, _) if is_approximate(&input_kind) => round_half_even(first),
         ("WHOLE", T::Decimal { .. }, _) => call("ROUND", args),
         ("NUMERIC", T::Decimal { .. }, _) => Ok(first),
-        ("NUMERIC", of, _) => to(first, if is_integer(&of) { decimal(19, 0) } else { decimal(38, 16) }),
-        ("SUMMED", T::BigInt, _) => to(first, decimal(38, 0)),
-        ("SUMMED", of, _) if is_integer(&of) => to(first, T::BigInt),
-        ("AVERAGED", T::Decimal { precision, scale }, _) if precision - scale <= 22 && scale < 16 => {
-            to(first, decimal(38, 16))
+        ("NUMERIC", input_kind, _) => {
+            cast_to(first, if is_integer(&input_kind) { decimal(19, 0) } else { decimal(38, 16) })
         }
-        ("AVERAGED", of, _) if is_integer(&of) => to(first, decimal(38, 16)),
-        ("AVERAGED", T::Float, _) => to(first, T::Double),
+        ("SUMMED", T::BigInt, _) => cast_to(first, decimal(38, 0)),
+        ("SUMMED", input_kind, _) if is_integer(&input_kind) => cast_to(first, T::BigInt),
+        ("AVERAGED", T::Decimal { precision, scale }, _) if precision - scale <= 22 && scale < 16 => {
+            cast_to(first, decimal(38, 16))
+        }
+        ("AVERAGED", input_kind, _) if is_integer(&input_kind) => cast_to(first, decimal(38, 16)),
+        ("AVERAGED", T::Float, _) => cast_to(first, T::Double),
         ("WHOLE" | "SUMMED" | "AVERAGED", ..) => Ok(first),
         ("EXTRACT", ..) => extract(&unit(&first), last),
-        ("DATE_TRUNC", _, T::Date) => truncated(&unit(&first), to(last, T::TimestampLtz(3))?),
-        ("DATE_TRUNC", ..) => truncated(&unit(&first), last),
+        ("DATE_TRUNC", _, T::Date) => date_trunc(&unit(&first), cast_to(last, T::TimestampLtz(3))?),
+        ("DATE_TRUNC", ..) => date_trunc(&unit(&first), last),
         _ => call(name, args),
     }
 }
 
-/// That of a parameter is not known while a query is described.
+/// The name of a time unit. It defaults to DAY, because a parameter has no value while a query is being
+/// described.
 fn unit(name: &ScalarExpr) -> String {
     live_config::text(name)
         .map_or("DAY".to_owned(), |name| name.to_uppercase().trim_end_matches('S').to_owned())
 }
 
 fn text(value: ScalarExpr) -> CallResult {
-    let of = kind(&value).clone();
-    let text = to(value, DataType::string().kind)?;
-    match of {
+    let input_kind = kind(&value).clone();
+    let text = cast_to(value, DataType::string().kind)?;
+    match input_kind {
         TypeKind::Boolean => call("LOWER", vec![text]),
         TypeKind::Timestamp(1..) => {
             call("REGEXP_REPLACE", vec![text, literal_string(r"\.?0*$"), literal_string("")])
@@ -121,8 +127,8 @@ fn text(value: ScalarExpr) -> CallResult {
     }
 }
 
-/// Halves go to the even neighbour.
-fn to_even(value: ScalarExpr) -> CallResult {
+/// Rounds half to even.
+fn round_half_even(value: ScalarExpr) -> CallResult {
     let twice = |value| call("*", vec![value, literal_int(2)]);
     let fraction = call("-", vec![value.clone(), call("FLOOR", vec![value.clone()])?])?;
     let even = twice(call("ROUND", vec![call("/", vec![value.clone(), literal_int(2)])?])?)?;
@@ -141,29 +147,29 @@ fn extract(unit: &str, time: ScalarExpr) -> CallResult {
         )
     };
     let in_units = |micros, each: i32, scale| {
-        to(call("/", vec![to(micros, decimal(19, 0))?, literal_int(each)])?, decimal(20, scale))
+        cast_to(call("/", vec![cast_to(micros, decimal(19, 0))?, literal_int(each)])?, decimal(20, scale))
     };
     match unit {
-        "EPOCH" if *kind(&time) == TypeKind::Date => to(part(unit)?, decimal(19, 0)),
+        "EPOCH" if *kind(&time) == TypeKind::Date => cast_to(part(unit)?, decimal(19, 0)),
         "EPOCH" if !is_timestamp(kind(&time)) && *kind(&time) != TypeKind::IntervalDayTime => part(unit),
         "EPOCH" => in_units(call("$MICROS", vec![time])?, 1_000_000, 6),
         "SECOND" => in_units(micros()?, 1_000_000, 6),
         "MILLISECOND" => in_units(micros()?, 1_000, 3),
-        "MICROSECOND" => to(micros()?, decimal(19, 0)),
-        "DOW" => to(call("-", vec![part(unit)?, literal_int(1)])?, decimal(19, 0)),
-        _ => to(part(unit)?, decimal(19, 0)),
+        "MICROSECOND" => cast_to(micros()?, decimal(19, 0)),
+        "DOW" => cast_to(call("-", vec![part(unit)?, literal_int(1)])?, decimal(19, 0)),
+        _ => cast_to(part(unit)?, decimal(19, 0)),
     }
 }
 
-fn truncated(unit: &str, time: ScalarExpr) -> CallResult {
+fn date_trunc(unit: &str, time: ScalarExpr) -> CallResult {
     if unit != "WEEK" {
         return call("FLOOR", vec![time, literal_string(unit)]);
     }
-    // Its weeks begin on Mondays. Days are counted on the wall clock, where all are equally long.
-    let (of, day) = (kind(&time).clone(), || literal_interval_day_time(DAY_MS));
+    // PostgreSQL's weeks begin on Monday. The shift uses local time, in which all days are equally long.
+    let (input_kind, day) = (kind(&time).clone(), || literal_interval_day_time(DAY_MS));
     let sunday = call(
         "FLOOR",
-        vec![call("-", vec![to(time, TypeKind::Timestamp(3))?, day()])?, literal_string(unit)],
+        vec![call("-", vec![cast_to(time, TypeKind::Timestamp(3))?, day()])?, literal_string(unit)],
     )?;
-    to(call("+", vec![sunday, day()])?, of)
+    cast_to(call("+", vec![sunday, day()])?, input_kind)
 }

@@ -26,13 +26,13 @@ pub(crate) const TABLE: &[Function] = &[
     function("INET_NTOA", "the IPv4 address for the integer", "L", string, Always, to_text).total(),
 ];
 
-fn to_number(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let text = a.str(0);
-    Ok(Arc::new((0..a.rows).map(|i| number(text.get(i)?)).collect::<Int64Array>()))
+fn to_number(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let text = args.str(0);
+    Ok(Arc::new((0..args.rows).map(|i| parse_ipv4(text.get(i)?)).collect::<Int64Array>()))
 }
 
 /// Zero octets before the last one may be omitted: `10.1` is `10.0.0.1`, and `1` is `0.0.0.1`.
-fn number(text: &str) -> Option<i64> {
+fn parse_ipv4(text: &str) -> Option<i64> {
     let part = |part: &str| {
         let digits = !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
         let digits = digits.then(|| part.trim_start_matches('0'))?;
@@ -49,9 +49,9 @@ fn number(text: &str) -> Option<i64> {
     Some(i64::from(u32::from_be_bytes(octets)))
 }
 
-fn to_text(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let number = a.prim::<Int64Type>(0);
-    texts(a, |i, out| {
+fn to_text(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let number = args.prim::<Int64Type>(0);
+    texts(args, |i, out| {
         let address = Ipv4Addr::from(u32::try_from(number.get(i)?).ok()?);
         out.push_str(&address.to_string());
         Some(())

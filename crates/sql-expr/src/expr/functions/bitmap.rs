@@ -17,16 +17,16 @@ use crate::expr::eval::Args;
 use crate::expr::infer::{FunctionError, coerce};
 use crate::expr::{EvalError, ScalarExpr, budget};
 
-const fn combines(name: &'static str, about: &'static str, kernel: super::Kernel) -> Function {
+const fn binary_operation(name: &'static str, about: &'static str, kernel: super::Kernel) -> Function {
     function(name, about, "PP", |_| TypeKind::Bitmap, OfArguments, kernel)
 }
 
 pub const TABLE: &[Function] = &[
-    combines("BITMAP_AND", "the numbers in both bitmaps", |a| combine(a, BitAnd::bitand)),
-    combines("BITMAP_ANDNOT", "the first bitmap's numbers that are not in the second", |a| {
+    binary_operation("BITMAP_AND", "the numbers in both bitmaps", |a| combine(a, BitAnd::bitand)),
+    binary_operation("BITMAP_ANDNOT", "the first bitmap's numbers that are not in the second", |a| {
         combine(a, Sub::sub)
     }),
-    inferred("BITMAP_BUILD", "a bitmap of the array's integers, ignoring NULLs", "R", built, build),
+    inferred("BITMAP_BUILD", "a bitmap of the array's integers, ignoring NULLs", "R", infer_build, build),
     function(
         "BITMAP_CARDINALITY",
         "the number of integers in the bitmap",
@@ -43,7 +43,7 @@ pub const TABLE: &[Function] = &[
         OfArguments,
         from_bytes,
     ),
-    combines("BITMAP_OR", "the numbers in either bitmap", |a| combine(a, BitOr::bitor)),
+    binary_operation("BITMAP_OR", "the numbers in either bitmap", |a| combine(a, BitOr::bitor)),
     function(
         "BITMAP_TO_ARRAY",
         "the bitmap's integers as a sorted array",
@@ -68,7 +68,9 @@ pub const TABLE: &[Function] = &[
             Some(())
         })
     }),
-    combines("BITMAP_XOR", "the numbers in exactly one of the two bitmaps", |a| combine(a, BitXor::bitxor)),
+    binary_operation("BITMAP_XOR", "the numbers in exactly one of the two bitmaps", |a| {
+        combine(a, BitXor::bitxor)
+    }),
 ];
 
 /// The bytes that a number takes while a bitmap is formatted as text.
@@ -81,70 +83,70 @@ pub(crate) fn require_expansion(bitmaps: &ArrayRef, bytes: usize) -> Result<(), 
     budget::require(usize::try_from(numbers).unwrap_or(usize::MAX).saturating_mul(bytes))
 }
 
-/// The bitmap in these bytes.
+/// Deserializes a bitmap.
 pub fn read(bytes: &[u8]) -> Result<RoaringBitmap, EvalError> {
     RoaringBitmap::deserialize_from(bytes).map_err(|e| EvalError(format!("invalid serialized bitmap: {e}")))
 }
 
-/// The bytes of a bitmap.
+/// Serializes a bitmap.
 pub fn write(bitmap: &RoaringBitmap) -> Result<Vec<u8>, EvalError> {
     let mut bytes = Vec::with_capacity(bitmap.serialized_size());
     bitmap.serialize_into(&mut bytes).map_err(|e| EvalError(e.to_string()))?;
     Ok(bytes)
 }
 
-fn built(mut args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
+fn infer_build(mut args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
     let nullable = nullable(&args);
     let ints = TypeKind::Array(Box::new(TypeKind::Int.into()));
     args[0] = coerce(args[0].clone(), &ints)?;
     Ok(Some((args, DataType { kind: TypeKind::Bitmap, nullable })))
 }
 
-/// One bitmap a row.
-fn each(
-    a: &Args<'_>,
-    one: impl Fn(usize) -> Result<Option<RoaringBitmap>, EvalError>,
+/// Builds a bitmap column by calling `eval_row` for each row.
+fn bitmap_column(
+    args: &Args<'_>,
+    eval_row: impl Fn(usize) -> Result<Option<RoaringBitmap>, EvalError>,
 ) -> Result<ArrayRef, EvalError> {
-    let bitmaps = (0..a.rows).map(|row| one(row)?.map(|bitmap| write(&bitmap)).transpose());
+    let bitmaps = (0..args.rows).map(|row| eval_row(row)?.map(|bitmap| write(&bitmap)).transpose());
     let bitmaps = bitmaps.collect::<Result<Vec<_>, _>>()?;
     Ok(Arc::new(bitmaps.iter().map(Option::as_deref).collect::<BinaryArray>()))
 }
 
-fn build(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let lists = a.any(0);
-    each(a, |row| {
+fn build(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let lists = args.any(0);
+    bitmap_column(args, |row| {
         let Some(row) = lists.index(row) else { return Ok(None) };
         let numbers = lists.array.as_list::<i32>().value(row);
         Ok(Some(numbers.as_primitive::<Int32Type>().iter().flatten().map(i32::cast_unsigned).collect()))
     })
 }
 
-fn from_bytes(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let bytes = a.bin(0);
-    each(a, |row| bytes.get(row).map(read).transpose())
+fn from_bytes(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let bytes = args.bin(0);
+    bitmap_column(args, |row| bytes.get(row).map(read).transpose())
 }
 
 fn combine(
-    a: &Args<'_>,
+    args: &Args<'_>,
     operator: impl Fn(RoaringBitmap, RoaringBitmap) -> RoaringBitmap,
 ) -> Result<ArrayRef, EvalError> {
-    let (left, right) = (a.bin(0), a.bin(1));
-    each(a, |row| match (left.get(row), right.get(row)) {
+    let (left, right) = (args.bin(0), args.bin(1));
+    bitmap_column(args, |row| match (left.get(row), right.get(row)) {
         (Some(left), Some(right)) => Ok(Some(operator(read(left)?, read(right)?))),
         _ => Ok(None),
     })
 }
 
-fn cardinality(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let bitmap = a.bin(0);
+fn cardinality(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let bitmap = args.bin(0);
     let count = |row| bitmap.get(row).map(|bytes| Ok(read(bytes)?.len() as i64)).transpose();
-    Ok(Arc::new((0..a.rows).map(count).collect::<Result<Int64Array, EvalError>>()?))
+    Ok(Arc::new((0..args.rows).map(count).collect::<Result<Int64Array, EvalError>>()?))
 }
 
-fn to_array(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    require_expansion(a.values[0].array(), size_of::<i32>())?;
-    let (bitmap, mut lists) = (a.bin(0), ListBuilder::new(Int32Builder::new()));
-    for row in 0..a.rows {
+fn to_array(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    require_expansion(args.values[0].array(), size_of::<i32>())?;
+    let (bitmap, mut lists) = (args.bin(0), ListBuilder::new(Int32Builder::new()));
+    for row in 0..args.rows {
         if let Some(bytes) = bitmap.get(row) {
             lists.values().extend(read(bytes)?.iter().map(|number| Some(number.cast_signed())));
         }

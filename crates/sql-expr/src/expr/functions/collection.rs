@@ -14,18 +14,22 @@ use crate::expr::{ScalarExpr, cast};
 
 pub(crate) const TABLE: &[Function] = &[
     inferred("ARRAY", "an array of the values", "A*", array, lists::array).form("ARRAY[value, …]"),
-    inferred("ARRAY_APPEND", "the array with the element appended", "RA", with_element, |a| {
+    inferred("ARRAY_APPEND", "the array with the element appended", "RA", extended_array_type, |a| {
         lists::concat(a, &[0, 1])
     }),
-    inferred("ARRAY_CONCAT", "the concatenation of the arrays", "R*", one_type, lists::concat_all),
+    inferred("ARRAY_CONCAT", "the concatenation of the arrays", "R*", common_collection, lists::concat_all),
     inferred("ARRAY_CONTAINS", "whether the element is in the array", "RA", contains, lists::contains),
     inferred("ARRAY_DISTINCT", "the array without duplicate elements", "R", same, |a| {
         lists::set(a, |_, _| true)
     }),
-    inferred("ARRAY_EXCEPT", "the first array's elements that are not in the second", "RR", one_type, |a| {
-        lists::set(a, |_, in_second| !in_second)
-    }),
-    inferred("ARRAY_INTERSECT", "the elements that are in both arrays", "RR", one_type, |a| {
+    inferred(
+        "ARRAY_EXCEPT",
+        "the first array's elements that are not in the second",
+        "RR",
+        common_collection,
+        |a| lists::set(a, |_, in_second| !in_second),
+    ),
+    inferred("ARRAY_INTERSECT", "the elements that are in both arrays", "RR", common_collection, |a| {
         lists::set(a, |_, in_second| in_second)
     }),
     inferred(
@@ -35,8 +39,8 @@ pub(crate) const TABLE: &[Function] = &[
         join,
         lists::join,
     ),
-    inferred("ARRAY_MAX", "the greatest element", "R", an_element, |a| lists::extreme(a, true)),
-    inferred("ARRAY_MIN", "the least element", "R", an_element, |a| lists::extreme(a, false)),
+    inferred("ARRAY_MAX", "the greatest element", "R", ordered_element_type, |a| lists::extreme(a, true)),
+    inferred("ARRAY_MIN", "the least element", "R", ordered_element_type, |a| lists::extreme(a, false)),
     inferred(
         "ARRAY_POSITION",
         "the 1-based position of the element's first occurrence; 0 if it is not found",
@@ -44,20 +48,32 @@ pub(crate) const TABLE: &[Function] = &[
         position,
         lists::position,
     ),
-    inferred("ARRAY_PREPEND", "the array with the element prepended", "RA", with_element, |a| {
+    inferred("ARRAY_PREPEND", "the array with the element prepended", "RA", extended_array_type, |a| {
         lists::concat(a, &[1, 0])
     }),
     inferred("ARRAY_REMOVE", "the array without this element", "RA", remove, lists::remove),
     inferred("ARRAY_REVERSE", "the array in reverse order", "R", same, lists::reverse),
-    inferred("ARRAY_SLICE", "the part of the array between two positions", "RI[I", part, lists::slice),
+    inferred(
+        "ARRAY_SLICE",
+        "the part of the array between two positions",
+        "RI[I",
+        same_array_type,
+        lists::slice,
+    ),
     inferred(
         "ARRAY_SORT",
         "the sorted array: ascending unless FALSE, and NULLs first unless FALSE",
         "R[BB",
-        part,
+        same_array_type,
         lists::sort,
     ),
-    inferred("ARRAY_UNION", "the elements of both arrays, without duplicates", "RR", one_type, lists::union),
+    inferred(
+        "ARRAY_UNION",
+        "the elements of both arrays, without duplicates",
+        "RR",
+        common_collection,
+        lists::union,
+    ),
     inferred("CARDINALITY", "the number of elements or entries", "A", cardinality, maps::cardinality),
     inferred("ELEMENT", "the only element of the array", "R", element, lists::element),
     inferred("ELT", "the argument at this position", "AA*", choose, lists::choose).form("ELT(INT, value, …)"),
@@ -78,7 +94,7 @@ pub(crate) const TABLE: &[Function] = &[
         "MAP_UNION",
         "the entries of all maps; for a duplicate key, the last map's value wins",
         "M*",
-        one_type,
+        common_collection,
         maps::union,
     ),
     inferred("MAP_VALUES", "the values as an array", "M", values, |a| maps::parts(a, Some(1))),
@@ -118,7 +134,7 @@ fn entry_of(arg: &ScalarExpr) -> Option<(DataType, DataType)> {
     }
 }
 
-/// All arguments as the least restrictive type of them.
+/// Coerces all arguments to their least restrictive common type.
 fn unified(args: Vec<ScalarExpr>) -> InferenceResult {
     let types: Vec<_> = args.iter().map(|a| a.data_type().clone()).collect();
     let Some(common) = common_type(&types) else { return Ok(None) };
@@ -126,7 +142,7 @@ fn unified(args: Vec<ScalarExpr>) -> InferenceResult {
     Ok(Some((args, common)))
 }
 
-fn all_of(args: &[ScalarExpr], holds: impl Fn(&TypeKind) -> bool) -> bool {
+fn all_match(args: &[ScalarExpr], holds: impl Fn(&TypeKind) -> bool) -> bool {
     args.iter().all(|a| a.data_type().kind == TypeKind::Null || holds(&a.data_type().kind))
 }
 
@@ -174,10 +190,10 @@ fn field(args: Vec<ScalarExpr>) -> InferenceResult {
 }
 
 fn choose(mut args: Vec<ScalarExpr>) -> InferenceResult {
-    // Only of a column's value less than 1 there is none.
+    // A negative literal index is rejected. An index below 1 from a column yields NULL at run time.
     let negative = super::math::literal_digits(&args[0]).is_some_and(|n| n < 0);
     let choices = args.split_off(1);
-    if negative || !all_of(&args, is_integer) || !all_of(&choices, |k| is_string(k) || is_binary(k)) {
+    if negative || !all_match(&args, is_integer) || !all_match(&choices, |k| is_string(k) || is_binary(k)) {
         return Ok(None);
     }
     let Some((choices, common)) = unified(choices)? else { return Ok(None) };
@@ -188,28 +204,29 @@ fn choose(mut args: Vec<ScalarExpr>) -> InferenceResult {
 
 fn item(mut args: Vec<ScalarExpr>) -> InferenceResult {
     if args[0].data_type().kind == TypeKind::Variant {
-        let place = &args[1].data_type().kind;
-        return if is_integer(place) || is_string(place) {
+        let subscript = &args[1].data_type().kind;
+        return if is_integer(subscript) || is_string(subscript) {
             args[1] = coerce(
                 args[1].clone(),
-                &if is_integer(place) { TypeKind::Int } else { TypeKind::Varchar(MAX_LENGTH) },
+                &if is_integer(subscript) { TypeKind::Int } else { TypeKind::Varchar(MAX_LENGTH) },
             )?;
             typed(args, TypeKind::Variant, true)
         } else {
             Ok(None)
         };
     }
-    let place = args.remove(1);
+
+    let subscript = args.remove(1);
     let (wanted, result) = match (item_of(&args[0]), entry_of(&args[0])) {
-        (Some(item), _) if all_of(std::slice::from_ref(&place), is_integer) => (TypeKind::Int, item),
+        (Some(item), _) if all_match(std::slice::from_ref(&subscript), is_integer) => (TypeKind::Int, item),
         (_, Some((key, value))) => (key.kind, value),
         _ => return Ok(None),
     };
-    let known = is_string(&wanted) == is_string(&place.data_type().kind);
-    if !known && place.data_type().kind != TypeKind::Null {
+    let known = is_string(&wanted) == is_string(&subscript.data_type().kind);
+    if !known && subscript.data_type().kind != TypeKind::Null {
         return Ok(None);
     }
-    args.push(coerce(place, &wanted)?);
+    args.push(coerce(subscript, &wanted)?);
     typed(args, result.kind, true)
 }
 
@@ -229,8 +246,8 @@ fn element(args: Vec<ScalarExpr>) -> InferenceResult {
     typed(args, item.kind, nullable)
 }
 
-/// What MAP_KEYS, MAP_VALUES and MAP_ENTRIES give: an array of a part of each entry.
-fn of_entries(args: Vec<ScalarExpr>, part: fn(DataType, DataType) -> DataType) -> InferenceResult {
+/// The type of MAP_KEYS, MAP_VALUES and MAP_ENTRIES: an array of one `part` of each entry.
+fn entry_array_type(args: Vec<ScalarExpr>, part: fn(DataType, DataType) -> DataType) -> InferenceResult {
     let nullable = nullable(&args);
     match entry_of(&args[0]) {
         Some((key, value)) => typed(args, array_of(part(key, value)), nullable),
@@ -239,15 +256,15 @@ fn of_entries(args: Vec<ScalarExpr>, part: fn(DataType, DataType) -> DataType) -
 }
 
 fn keys(args: Vec<ScalarExpr>) -> InferenceResult {
-    of_entries(args, |key, _| key)
+    entry_array_type(args, |key, _| key)
 }
 
 fn values(args: Vec<ScalarExpr>) -> InferenceResult {
-    of_entries(args, |_, value| value)
+    entry_array_type(args, |_, value| value)
 }
 
 fn entries(args: Vec<ScalarExpr>) -> InferenceResult {
-    of_entries(args, |key, value| {
+    entry_array_type(args, |key, value| {
         TypeKind::Row(vec![Field::new("key", key), Field::new("value", value)]).into()
     })
 }
@@ -258,8 +275,8 @@ fn from_arrays(args: Vec<ScalarExpr>) -> InferenceResult {
     typed(args, TypeKind::Map(Box::new(key), Box::new(value)), nullable)
 }
 
-/// Arrays, or maps, of one type; it is known by the first.
-fn one_type(args: Vec<ScalarExpr>) -> InferenceResult {
+/// Coerces arrays or maps to a common type. The first argument must not be an untyped NULL.
+fn common_collection(args: Vec<ScalarExpr>) -> InferenceResult {
     if args[0].data_type().kind == TypeKind::Null { Ok(None) } else { unified(args) }
 }
 
@@ -268,7 +285,7 @@ fn same(args: Vec<ScalarExpr>) -> InferenceResult {
     Ok((data_type.kind != TypeKind::Null).then_some((args, data_type)))
 }
 
-fn an_element(args: Vec<ScalarExpr>) -> InferenceResult {
+fn ordered_element_type(args: Vec<ScalarExpr>) -> InferenceResult {
     // Maps have no order.
     match item_of(&args[0]).filter(|item| !matches!(item.kind, TypeKind::Map(..) | TypeKind::Multiset(_))) {
         Some(item) => typed(args, item.kind, true),
@@ -276,7 +293,7 @@ fn an_element(args: Vec<ScalarExpr>) -> InferenceResult {
     }
 }
 
-fn part(args: Vec<ScalarExpr>) -> InferenceResult {
+fn same_array_type(args: Vec<ScalarExpr>) -> InferenceResult {
     let (array, nullable) = (args[0].data_type().clone(), nullable(&args));
     if array.kind == TypeKind::Null { Ok(None) } else { typed(args, array.kind, nullable) }
 }
@@ -287,8 +304,8 @@ fn join(args: Vec<ScalarExpr>) -> InferenceResult {
     if texts { typed(args, TypeKind::Varchar(MAX_LENGTH), nullable) } else { Ok(None) }
 }
 
-/// An array, and an element to look for in it, of one type.
-fn sought(mut args: Vec<ScalarExpr>) -> Result<Option<Vec<ScalarExpr>>, FunctionError> {
+/// Coerces an array and the element to search for to a common element type.
+fn coerce_search_arguments(mut args: Vec<ScalarExpr>) -> Result<Option<Vec<ScalarExpr>>, FunctionError> {
     let Some(item) = item_of(&args[0]) else { return Ok(None) };
     let wanted = args.remove(1);
     let Some(common) = common_type(&[item, wanted.data_type().clone()]) else { return Ok(None) };
@@ -299,20 +316,20 @@ fn sought(mut args: Vec<ScalarExpr>) -> Result<Option<Vec<ScalarExpr>>, Function
 fn contains(args: Vec<ScalarExpr>) -> InferenceResult {
     let nullable = args[0].data_type().nullable;
     let data_type = DataType { kind: TypeKind::Boolean, nullable };
-    Ok(sought(args)?.map(|args| (args, data_type)))
+    Ok(coerce_search_arguments(args)?.map(|args| (args, data_type)))
 }
 
 fn position(args: Vec<ScalarExpr>) -> InferenceResult {
     let data_type = DataType { kind: TypeKind::Int, nullable: nullable(&args) };
-    Ok(sought(args)?.map(|args| (args, data_type)))
+    Ok(coerce_search_arguments(args)?.map(|args| (args, data_type)))
 }
 
 fn remove(args: Vec<ScalarExpr>) -> InferenceResult {
     let data_type = args[0].data_type().clone();
-    Ok(sought(args)?.map(|args| (args, data_type)))
+    Ok(coerce_search_arguments(args)?.map(|args| (args, data_type)))
 }
 
-fn with_element(mut args: Vec<ScalarExpr>) -> InferenceResult {
+fn extended_array_type(mut args: Vec<ScalarExpr>) -> InferenceResult {
     let nullable = nullable(&args);
     let Some(item) = item_of(&args[0]) else { return Ok(None) };
     let added = args.remove(1);

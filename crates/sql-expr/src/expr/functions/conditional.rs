@@ -7,21 +7,21 @@ use std::sync::Arc;
 use arrow::array::{Array, AsArray, StringArray};
 use streamkeeper_types::schema::DataType;
 
-use super::signature::{Function, nullable, written};
-use crate::expr::infer::{FunctionError, built, case, coerce, wrong_types};
+use super::signature::{Function, nullable, rewritten_as};
+use crate::expr::infer::{FunctionError, case, coerce, typed_call, wrong_types};
 use crate::expr::types::common_type;
 use crate::expr::{ScalarExpr, call, literal, literal_null};
 
 pub(crate) const TABLE: &[Function] = &[
-    written("COALESCE", "the first argument that is not NULL", "A*", coalesce),
-    written("IF", "the second argument if the condition is true, otherwise the third", "BAA", if_else),
-    written("IFNULL", "the first argument, or the second if the first is NULL", "A*", coalesce)
+    rewritten_as("COALESCE", "the first argument that is not NULL", "A*", coalesce),
+    rewritten_as("IF", "the second argument if the condition is true, otherwise the third", "BAA", if_else),
+    rewritten_as("IFNULL", "the first argument, or the second if the first is NULL", "A*", coalesce)
         .form("IFNULL(any, any)"),
-    written("NULLIF", "NULL if both arguments are equal, otherwise the first", "AA", null_if),
-    written("TYPEOF", "the name of the argument's type; with TRUE, its long form", "A[B", type_of),
+    rewritten_as("NULLIF", "NULL if both arguments are equal, otherwise the first", "AA", null_if),
+    rewritten_as("TYPEOF", "the name of the argument's type; with TRUE, its long form", "A[B", type_of),
 ];
 
-/// Unlike CASE's, the condition's NULL counts.
+/// Rewrites IF to CASE. Unlike in CASE, a nullable condition makes the result nullable.
 fn if_else(args: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError> {
     let nullable = nullable(&args);
     let mut case = case(args)?;
@@ -37,7 +37,7 @@ fn null_if(args: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError> {
     case(vec![equal, null, args.into_iter().next().expect("counted")])
 }
 
-/// `TYPEOF(x)`: the text of a type is known before any row is read.
+/// Rewrites `TYPEOF(x)` to a literal, because the type is known at planning time.
 fn type_of(args: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError> {
     let full = match args.get(1) {
         None => false,
@@ -70,5 +70,5 @@ fn coalesce(mut args: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError> {
     if parts.len() == 1 {
         return Ok(parts.remove(0));
     }
-    Ok(built("CASE", parts, common.with_nullable(nullable)))
+    Ok(typed_call("CASE", parts, common.with_nullable(nullable)))
 }

@@ -139,24 +139,24 @@ fn hex_digits(bytes: &[u8], upper: bool, out: &mut String) {
 }
 
 /// The first argument, a string or bytes, as bytes. The buffers are shared.
-fn input_bytes(a: &Args<'_>) -> Result<BinaryArray, EvalError> {
-    Ok(arrow::compute::cast(a.values[0].array(), &ArrowType::Binary)?.as_binary::<i32>().clone())
+fn input_bytes(args: &Args<'_>) -> Result<BinaryArray, EvalError> {
+    Ok(arrow::compute::cast(args.values[0].array(), &ArrowType::Binary)?.as_binary::<i32>().clone())
 }
 
-fn digest<D: Digest>(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let input = input_bytes(a)?;
-    let input = a.col(0, &input);
-    texts(a, |i, out| {
+fn digest<D: Digest>(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let input = input_bytes(args)?;
+    let input = args.col(0, &input);
+    texts(args, |i, out| {
         hex_digits(&D::digest(input.get(i)?), false, out);
         Some(())
     })
 }
 
-fn sha2(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let input = input_bytes(a)?;
-    let (input, length) = (a.col(0, &input), a.prim::<Int32Type>(1));
+fn sha2(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let input = input_bytes(args)?;
+    let (input, length) = (args.col(0, &input), args.prim::<Int32Type>(1));
     let mut unknown = None;
-    let result = texts(a, |i, out| {
+    let result = texts(args, |i, out| {
         let (text, length) = (input.get(i)?, length.get(i)?);
         match length {
             224 => hex_digits(&Sha224::digest(text), false, out),
@@ -175,13 +175,13 @@ fn sha2(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     }
 }
 
-/// Of a number its 64 bits without leading zeros, of a text its UTF-8 bytes.
-fn hex(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let array = a.values[0].array();
-    let place = a.any(0);
+/// `HEX`: an integer's 64 bits without leading zeros, or a string's UTF-8 bytes.
+fn hex(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let array = args.values[0].array();
+    let input = args.any(0);
     if *array.data_type() == ArrowType::Utf8 {
-        let text = a.str(0);
-        return texts(a, |i, out| {
+        let text = args.str(0);
+        return texts(args, |i, out| {
             hex_digits(text.get(i)?.as_bytes(), true, out);
             Some(())
         });
@@ -190,12 +190,12 @@ fn hex(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
         ArrowType::Int8 | ArrowType::Int16 | ArrowType::Int32 | ArrowType::Int64 => {
             arrow::compute::cast(array, &ArrowType::Int64)?
         }
-        ArrowType::Null => return Ok(arrow::array::new_null_array(&ArrowType::Utf8, a.rows)),
+        ArrowType::Null => return Ok(arrow::array::new_null_array(&ArrowType::Utf8, args.rows)),
         other => return Err(EvalError(format!("takes an integer or a string, not {other}"))),
     };
     let numbers = numbers.as_primitive::<Int64Type>();
-    texts(a, |i, out| {
-        let number = numbers.value(place.index(i)?);
+    texts(args, |i, out| {
+        let number = numbers.value(input.index(i)?);
         write!(out, "{number:X}").ok()
     })
 }
@@ -217,11 +217,11 @@ fn unhex(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     Ok(Arc::new(result.finish()))
 }
 
-fn from_base64(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let input = input_bytes(a)?;
-    let text = a.col(0, &input);
+fn from_base64(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let input = input_bytes(args)?;
+    let text = args.col(0, &input);
     let mut bad = None;
-    let result = texts(a, |i, out| {
+    let result = texts(args, |i, out| {
         let text = text.get(i)?;
         let mut bytes = Vec::new();
         match base64::decode(text, &mut bytes) {
@@ -240,7 +240,7 @@ enum Charset {
     Ascii,
     Latin1,
     Utf8,
-    Utf16 { big: bool, marked: bool },
+    Utf16 { big_endian: bool, has_bom: bool },
 }
 
 fn charset(name: &str) -> Result<Charset, EvalError> {
@@ -248,9 +248,9 @@ fn charset(name: &str) -> Result<Charset, EvalError> {
         "UTF-8" | "UTF8" => Charset::Utf8,
         "US-ASCII" | "ASCII" => Charset::Ascii,
         "ISO-8859-1" | "LATIN1" | "ISO8859_1" => Charset::Latin1,
-        "UTF-16" => Charset::Utf16 { big: true, marked: true },
-        "UTF-16BE" => Charset::Utf16 { big: true, marked: false },
-        "UTF-16LE" => Charset::Utf16 { big: false, marked: false },
+        "UTF-16" => Charset::Utf16 { big_endian: true, has_bom: true },
+        "UTF-16BE" => Charset::Utf16 { big_endian: true, has_bom: false },
+        "UTF-16LE" => Charset::Utf16 { big_endian: false, has_bom: false },
         _ => {
             return Err(EvalError(format!(
                 "unknown character set '{name}'; expected US-ASCII, ISO-8859-1, UTF-8, UTF-16, \
@@ -273,10 +273,10 @@ fn encode(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
             Charset::Utf8 => result.append_value(text),
             Charset::Ascii => result.append_value(narrow(0x80).collect::<Vec<u8>>()),
             Charset::Latin1 => result.append_value(narrow(0x100).collect::<Vec<u8>>()),
-            Charset::Utf16 { big, marked } => {
-                let mark = (marked && !text.is_empty()).then_some(0xFEFF_u16);
+            Charset::Utf16 { big_endian, has_bom } => {
+                let mark = (has_bom && !text.is_empty()).then_some(0xFEFF_u16);
                 let units = mark.into_iter().chain(text.encode_utf16());
-                let pair = |unit: u16| if big { unit.to_be_bytes() } else { unit.to_le_bytes() };
+                let pair = |unit: u16| if big_endian { unit.to_be_bytes() } else { unit.to_le_bytes() };
                 result.append_value(units.flat_map(pair).collect::<Vec<u8>>());
             }
         }
@@ -295,14 +295,14 @@ fn decode(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
             Ok(Charset::Ascii) => {
                 out.extend(bytes.iter().map(|b| if b.is_ascii() { char::from(*b) } else { '\u{FFFD}' }));
             }
-            Ok(Charset::Utf16 { mut big, marked }) => {
+            Ok(Charset::Utf16 { mut big_endian, has_bom }) => {
                 let mut rest = bytes;
-                if marked && let Some(mark @ ([0xFE, 0xFF] | [0xFF, 0xFE])) = bytes.get(..2) {
-                    big = mark[0] == 0xFE;
+                if has_bom && let Some(mark @ ([0xFE, 0xFF] | [0xFF, 0xFE])) = bytes.get(..2) {
+                    big_endian = mark[0] == 0xFE;
                     rest = &bytes[2..];
                 }
                 let unit = |p: &[u8]| match *p {
-                    [x, y] if big => u16::from_be_bytes([x, y]),
+                    [x, y] if big_endian => u16::from_be_bytes([x, y]),
                     [x, y] => u16::from_le_bytes([x, y]),
                     _ => 0xFFFD,
                 };
@@ -396,11 +396,11 @@ impl<'a> Url<'a> {
     }
 }
 
-/// `PARSE_URL(url, part, key)`: NULL of what is no URL, and of a part that is not there.
-fn parse_url(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, part) = (a.str(0), a.str(1));
-    let key = (a.len() > 2).then(|| a.str(2));
-    texts(a, |i, out| {
+/// `PARSE_URL(url, part, key)`. Returns NULL if the URL is invalid or lacks the part.
+fn parse_url(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let (text, part) = (args.str(0), args.str(1));
+    let key = (args.len() > 2).then(|| args.str(2));
+    texts(args, |i, out| {
         let (url, part) = (Url::parse(text.get(i)?)?, part.get(i)?);
         let Some(key) = &key else { return url.part(part, out) };
         let key = key.get(i)?;

@@ -37,8 +37,8 @@ fn result_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
     Ok(is_supported.then_some((args, data_type)))
 }
 
-fn hash_code(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let values = a.values[0].array();
+fn hash_code(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let values = args.values[0].array();
     let hashes: Int32Array = match values.data_type() {
         ArrowType::Utf8 => {
             values.as_string::<i32>().iter().map(|text| Some(string_hash(text?).wrapping_abs())).collect()

@@ -6,7 +6,7 @@
 use std::f64::consts::{LN_2, LOG10_2, LOG10_E, SQRT_2};
 
 /// From here on, `exp(-x)` is negligible beside `exp(x)`.
-const ONE_SIDED: f64 = 22.0;
+const LARGE_ARGUMENT: f64 = 22.0;
 
 /// The parts of the constants that a double cannot hold.
 const LOG10_2_REST: f64 = -2.803_728_127_785_170_4e-18;
@@ -17,7 +17,7 @@ pub(super) fn cosh(x: f64) -> f64 {
     if x < 0.5 * LN_2 {
         let growth = libm::expm1(x);
         1.0 + growth * growth / (2.0 * (1.0 + growth))
-    } else if x < ONE_SIDED {
+    } else if x < LARGE_ARGUMENT {
         let power = libm::exp(x);
         0.5 * power + 0.5 / power
     } else {
@@ -27,7 +27,7 @@ pub(super) fn cosh(x: f64) -> f64 {
 
 pub(super) fn sinh(x: f64) -> f64 {
     let magnitude = x.abs();
-    if magnitude >= ONE_SIDED {
+    if magnitude >= LARGE_ARGUMENT {
         return half_exp(magnitude).copysign(x);
     }
     let growth = libm::expm1(magnitude);

@@ -40,20 +40,20 @@ pub(crate) const TABLE: &[Function] = &[
         "S",
         string,
         OfArguments,
-        checked,
+        normalize_json,
     ),
-    inferred("JSON_ARRAY", "a JSON array of the values", "SS[A*", of_writable, array)
+    inferred("JSON_ARRAY", "a JSON array of the values", "SS[A*", serialized_type, array)
         .form("JSON_ARRAY(value, … [NULL | ABSENT ON NULL])"),
     function("JSON_EXISTS", "whether the path matches a value", "SSS", boolean, Always, exists)
         .form("JSON_EXISTS(text, path [TRUE | FALSE | UNKNOWN | ERROR ON ERROR])"),
-    inferred("JSON_OBJECT", "a JSON object of the keys and values", "SS[A*", of_writable, object)
+    inferred("JSON_OBJECT", "a JSON object of the keys and values", "SS[A*", serialized_type, object)
         .form("JSON_OBJECT([KEY] key VALUE value, … [NULL | ABSENT ON NULL])"),
     function("JSON_QUERY", "the JSON object or array at the path", "SSSSSS", string, Always, query)
         .form("JSON_QUERY(text, path [RETURNING ARRAY<STRING>] [… WRAPPER] [… ON EMPTY] [… ON ERROR])"),
     function("JSON_QUOTE", "the string quoted as a JSON string, in ASCII", "S", string, OfArguments, quote),
     function("JSON_ELEMENTS", "the elements of the JSON array", "S", strings, Always, elements)
         .form("(JSON_QUERY(… RETURNING ARRAY<STRING>))"),
-    inferred("JSON_STRING", "the value as JSON", "A", of_writable_or_null, json_string)
+    inferred("JSON_STRING", "the value as JSON", "A", nullable_serialized_type, json_string)
         .form("JSON_STRING(value other than a date, time or interval)"),
     function(
         "JSON_UNQUOTE",
@@ -67,10 +67,10 @@ pub(crate) const TABLE: &[Function] = &[
         .form("JSON_VALUE(text, path [RETURNING type] [… ON EMPTY] [… ON ERROR])"),
 ];
 
-/// `IS JSON`, of a kind: `VALUE`, `SCALAR`, `ARRAY` or `OBJECT`; FALSE of NULL.
-fn is_json(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, kind) = (a.str(0), a.str(1));
-    let one = |i| {
+/// `IS JSON` for the kind `VALUE`, `SCALAR`, `ARRAY` or `OBJECT`. Returns FALSE for NULL.
+fn is_json(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let (text, kind) = (args.str(0), args.str(1));
+    let eval_row = |i| {
         let parsed = text.get(i).and_then(Json::parse);
         Some(match (parsed, kind.get(i)) {
             (None, _) => false,
@@ -79,12 +79,12 @@ fn is_json(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
             (Some(_), kind) => !matches!(kind, Some("ARRAY" | "OBJECT")),
         })
     };
-    Ok(Arc::new((0..a.rows).map(one).collect::<BooleanArray>()))
+    Ok(Arc::new((0..args.rows).map(eval_row).collect::<BooleanArray>()))
 }
 
-fn checked(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, mut failed) = (a.str(0), None);
-    let result = texts(a, |i, out| {
+fn normalize_json(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let (text, mut failed) = (args.str(0), None);
+    let result = texts(args, |i, out| {
         let text = text.get(i).filter(|text| !text.trim().is_empty())?;
         match Json::parse(text) {
             Some(json) => json.write(out),
@@ -95,9 +95,9 @@ fn checked(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     failed.map_or(result, Err)
 }
 
-fn quote(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let text = a.str(0);
-    texts(a, |i, out| {
+fn quote(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let text = args.str(0);
+    texts(args, |i, out| {
         out.push('"');
         for c in text.get(i)?.chars() {
             match c {
@@ -120,9 +120,9 @@ fn quote(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     })
 }
 
-fn unquote(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let text = a.str(0);
-    texts(a, |i, out| {
+fn unquote(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let text = args.str(0);
+    texts(args, |i, out| {
         let text = text.get(i)?;
         if unescape(text, out).is_none() {
             out.clear();
@@ -158,10 +158,10 @@ fn unescape(text: &str, out: &mut String) -> Option<()> {
 /// The result of evaluating a JSON path.
 enum PathResult {
     Value(Json),
-    /// Nothing, or null, on a lax path.
+    /// A lax path matched nothing, or JSON null.
     Empty,
-    /// The text is no JSON, the path is malformed, or it is strict and leads to nothing or null.
-    Wrong(String),
+    /// The input is not JSON, the path is malformed, or a strict path matched nothing or JSON null.
+    Error(String),
 }
 
 /// Caches the most recently parsed path for one call on one batch.
@@ -171,22 +171,22 @@ struct PathCache {
 }
 
 impl PathCache {
-    /// What the path leads to, and whether it is lax.
+    /// Evaluates a path on a document. Also returns whether the path is lax.
     fn find(&mut self, text: &str, path: &str) -> (PathResult, bool) {
         if self.last.as_ref().is_none_or(|(known, _)| known != path) {
             self.last = Some((path.to_owned(), Path::parse(path)));
         }
         let Some((_, Some(parsed))) = &self.last else {
             let advice = "expected a form such as 'lax $.field[0]' or 'strict $'";
-            return (PathResult::Wrong(format!("'{path}' is not a valid JSON path; {advice}")), false);
+            return (PathResult::Error(format!("'{path}' is not a valid JSON path; {advice}")), false);
         };
         let found = match Json::parse(text) {
             None if parsed.lax => PathResult::Empty,
-            None => PathResult::Wrong(format!("'{text}' is not JSON")),
-            Some(Json::Null) => PathResult::Wrong("cannot apply a path to the JSON value null".into()),
+            None => PathResult::Error(format!("'{text}' is not JSON")),
+            Some(Json::Null) => PathResult::Error("cannot apply a path to the JSON value null".into()),
             Some(json) => match parsed.find(&json) {
                 None | Some(Json::Null) if parsed.lax => PathResult::Empty,
-                None | Some(Json::Null) => PathResult::Wrong(format!("the path matches nothing in '{text}'")),
+                None | Some(Json::Null) => PathResult::Error(format!("the path matches nothing in '{text}'")),
                 Some(value) => PathResult::Value(value),
             },
         };
@@ -195,11 +195,11 @@ impl PathCache {
 }
 
 /// `JSON_VALUE(text, path, on empty, its default, on error, its default)`.
-fn value(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let [text, path, on_empty, empty, on_error, error] = [0, 1, 2, 3, 4, 5].map(|i| a.str(i));
+fn value(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let [text, path, on_empty, empty, on_error, error] = [0, 1, 2, 3, 4, 5].map(|i| args.str(i));
     let (mut paths, mut failed) = (PathCache::default(), None);
-    let indexed = IndexedPath::new(a);
-    let result = texts(a, |i, out| {
+    let indexed = IndexedPath::new(args);
+    let result = texts(args, |i, out| {
         if let Some(indexed) = &indexed {
             let (behaviour, default) = if indexed.lax { (&on_empty, &empty) } else { (&on_error, &error) };
             match indexed.lookup(i) {
@@ -208,7 +208,11 @@ fn value(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
                     return Some(());
                 }
                 Lookup::Missing if behaviour.get(i) != Some("ERROR") => {
-                    out.push_str(default.get(i).filter(|_| behaviour.get(i) == Some("DEFAULT"))?);
+                    let default = default.get(i)?;
+                    if behaviour.get(i) != Some("DEFAULT") {
+                        return None;
+                    }
+                    out.push_str(default);
                     return Some(());
                 }
                 Lookup::Missing | Lookup::Unknown => {}
@@ -231,7 +235,7 @@ fn value(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
                 return Some(());
             }
             PathResult::Empty => (on_empty.get(i), empty.get(i), "the result is empty".into()),
-            PathResult::Wrong(why) => (on_error.get(i), error.get(i), why),
+            PathResult::Error(why) => (on_error.get(i), error.get(i), why),
         };
         match behaviour {
             Some("DEFAULT") => out.push_str(default?),
@@ -244,10 +248,10 @@ fn value(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 }
 
 /// `JSON_EXISTS(text, path, on error)`.
-fn exists(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, path, on_error, mut paths) = (a.str(0), a.str(1), a.str(2), PathCache::default());
-    let indexed = IndexedPath::new(a);
-    let rows = (0..a.rows).map(|i| {
+fn exists(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let (text, path, on_error, mut paths) = (args.str(0), args.str(1), args.str(2), PathCache::default());
+    let indexed = IndexedPath::new(args);
+    let rows = (0..args.rows).map(|i| {
         match indexed.as_ref().map(|indexed| (indexed.lookup(i), indexed.lax)) {
             Some((Lookup::Unknown, _)) if indexed.as_ref().is_some_and(|indexed| indexed.is_container(i)) => {
                 return Ok(Some(true));
@@ -262,20 +266,20 @@ fn exists(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
         Ok(match (paths.find(text, path).0, on_error.get(i)) {
             (PathResult::Value(_), _) => Some(true),
             (PathResult::Empty, _) => Some(false),
-            (PathResult::Wrong(why), Some("ERROR")) => return Err(EvalError(why)),
-            (PathResult::Wrong(_), Some("UNKNOWN")) => None,
-            (PathResult::Wrong(_), behaviour) => Some(behaviour == Some("TRUE")),
+            (PathResult::Error(why), Some("ERROR")) => return Err(EvalError(why)),
+            (PathResult::Error(_), Some("UNKNOWN")) => None,
+            (PathResult::Error(_), behaviour) => Some(behaviour == Some("TRUE")),
         })
     });
     Ok(Arc::new(rows.collect::<Result<BooleanArray, EvalError>>()?))
 }
 
 /// `JSON_QUERY(text, path, wrapper, on empty, on error, STRING or ARRAY)`.
-fn query(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let [text, path, wrapper, on_empty, on_error, returning] = [0, 1, 2, 3, 4, 5].map(|i| a.str(i));
+fn query(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let [text, path, wrapper, on_empty, on_error, returning] = [0, 1, 2, 3, 4, 5].map(|i| args.str(i));
     let (mut paths, mut failed) = (PathCache::default(), None);
-    let indexed = IndexedPath::new(a);
-    let result = texts(a, |i, out| {
+    let indexed = IndexedPath::new(args);
+    let result = texts(args, |i, out| {
         if let Some(indexed) = &indexed
             && !matches!(wrapper.get(i), Some("UNCONDITIONAL" | "CONDITIONAL"))
             && indexed.write_container(i, out).is_some()
@@ -308,7 +312,7 @@ fn query(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
                 }
             }
             PathResult::Empty => (on_empty.get(i), "the result is empty".into()),
-            PathResult::Wrong(why) => (on_error.get(i), why),
+            PathResult::Error(why) => (on_error.get(i), why),
         };
         match behaviour {
             Some("EMPTY ARRAY") => out.push_str("[]"),
@@ -321,10 +325,10 @@ fn query(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     failed.map_or(result, Err)
 }
 
-/// The elements of a text that is a JSON array: texts as they are, anything else as JSON.
-fn elements(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, mut lists) = (a.str(0), ListBuilder::new(StringBuilder::new()));
-    for i in 0..a.rows {
+/// Converts a JSON array to an array of strings. String elements are unquoted, and others are serialized.
+fn elements(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let (text, mut lists) = (args.str(0), ListBuilder::new(StringBuilder::new()));
+    for i in 0..args.rows {
         let items = match text.get(i).and_then(Json::parse) {
             Some(Json::Array(items)) => items,
             _ => {
@@ -348,29 +352,29 @@ fn elements(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     Ok(Arc::new(lists.finish()))
 }
 
-/// The positions of names in the order of their UTF-16 units: the fields of every object are in it.
-fn in_order(names: &[impl AsRef<str>]) -> Vec<usize> {
+/// The indexes of `names`, sorted by UTF-16 code units. The fields of every object are written in this order.
+fn sorted_indexes(names: &[impl AsRef<str>]) -> Vec<usize> {
     let mut order: Vec<usize> = (0..names.len()).collect();
     order.sort_by(|x, y| utf16_order(names[*x].as_ref(), names[*y].as_ref()));
     order
 }
 
-/// A text, if JSON can have all of the values.
-fn of_writable(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
-    let fits = args.iter().all(|arg| is_writable(&arg.data_type().kind));
+/// Infers a STRING result, if all arguments can be serialized as JSON.
+fn serialized_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
+    let fits = args.iter().all(|arg| is_serializable(&arg.data_type().kind));
     Ok(fits.then(|| (args, DataType::string().not_null())))
 }
 
-fn of_writable_or_null(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
+fn nullable_serialized_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
     let nullable = args.iter().any(|arg| arg.data_type().nullable);
-    Ok(of_writable(args)?.map(|(args, text)| (args, text.with_nullable(nullable))))
+    Ok(serialized_type(args)?.map(|(args, text)| (args, text.with_nullable(nullable))))
 }
 
-fn is_writable(kind: &TypeKind) -> bool {
+fn is_serializable(kind: &TypeKind) -> bool {
     match kind {
-        TypeKind::Array(item) => is_writable(&item.kind),
-        TypeKind::Map(_, value) => is_writable(&value.kind),
-        TypeKind::Row(fields) => fields.iter().all(|field| is_writable(&field.data_type.kind)),
+        TypeKind::Array(item) => is_serializable(&item.kind),
+        TypeKind::Map(_, value) => is_serializable(&value.kind),
+        TypeKind::Row(fields) => fields.iter().all(|field| is_serializable(&field.data_type.kind)),
         TypeKind::Date
         | TypeKind::Time(_)
         | TypeKind::IntervalDayTime
@@ -383,7 +387,7 @@ fn is_writable(kind: &TypeKind) -> bool {
 
 /// Writes one value as JSON.
 fn write(
-    a: &Args<'_>,
+    args: &Args<'_>,
     array: &ArrayRef,
     data_type: &DataType,
     row: usize,
@@ -393,7 +397,8 @@ fn write(
         out.push_str("null");
         return Ok(());
     }
-    let zone = a.ctx.time_zone;
+
+    let zone = args.ctx.time_zone;
     match &data_type.kind {
         TypeKind::Char(_) | TypeKind::Varchar(_) => write_text(array.as_string::<i32>().value(row), out),
         TypeKind::Variant => out.push_str(array.as_string::<i32>().value(row)),
@@ -406,7 +411,7 @@ fn write(
         TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_) => {
             let local = matches!(data_type.kind, TypeKind::TimestampLtz(_));
             let text = value_text(array, data_type, row, Zone::UTC).replacen(' ', "T", 1);
-            // A fraction has no more digits than it needs.
+            // Trim the trailing zeros of the fraction.
             let text =
                 if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.') } else { &text };
             write_text(&format!("{text}{}", if local { "Z" } else { "" }), out);
@@ -418,7 +423,7 @@ fn write(
                 if i > 0 {
                     out.push(',');
                 }
-                write(a, &items, item, i, out)?;
+                write(args, &items, item, i, out)?;
             }
             out.push(']');
         }
@@ -430,26 +435,26 @@ fn write(
             let keys = (0..entries.len()).map(|i| value_text(entries.column(0), key, i, zone));
             let keys: Vec<String> = keys.collect();
             out.push('{');
-            for (n, i) in in_order(&keys).into_iter().enumerate() {
+            for (n, i) in sorted_indexes(&keys).into_iter().enumerate() {
                 if n > 0 {
                     out.push(',');
                 }
                 write_text(&keys[i], out);
                 out.push(':');
-                write(a, entries.column(1), value, i, out)?;
+                write(args, entries.column(1), value, i, out)?;
             }
             out.push('}');
         }
         TypeKind::Row(fields) => {
             let names: Vec<&str> = fields.iter().map(|field| field.name.as_str()).collect();
             out.push('{');
-            for (n, i) in in_order(&names).into_iter().enumerate() {
+            for (n, i) in sorted_indexes(&names).into_iter().enumerate() {
                 if n > 0 {
                     out.push(',');
                 }
                 write_text(names[i], out);
                 out.push(':');
-                write(a, array.as_struct().column(i), &fields[i].data_type, row, out)?;
+                write(args, array.as_struct().column(i), &fields[i].data_type, row, out)?;
             }
             out.push('}');
         }
@@ -477,20 +482,26 @@ fn push_integer(value: i64, out: &mut String) {
     out.push_str(itoa::Buffer::new().format(value));
 }
 
-fn write_argument(a: &Args<'_>, i: usize, row: usize, raw: bool, out: &mut String) -> Result<(), EvalError> {
-    match a.any(i).index(row) {
+fn write_argument(
+    args: &Args<'_>,
+    i: usize,
+    row: usize,
+    raw: bool,
+    out: &mut String,
+) -> Result<(), EvalError> {
+    match args.any(i).index(row) {
         None => out.push_str("null"),
-        Some(at) if raw => out.push_str(a.values[i].array().as_string::<i32>().value(at)),
-        Some(at) => write(a, a.values[i].array(), &a.types[i], at, out)?,
+        Some(at) if raw => out.push_str(args.values[i].array().as_string::<i32>().value(at)),
+        Some(at) => write(args, args.values[i].array(), &args.types[i], at, out)?,
     }
     Ok(())
 }
 
-fn json_string(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (argument, mut failed) = (a.any(0), None);
-    let result = texts(a, |i, out| {
+fn json_string(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let (argument, mut failed) = (args.any(0), None);
+    let result = texts(args, |i, out| {
         argument.index(i)?;
-        if let Err(error) = write_argument(a, 0, i, false, out) {
+        if let Err(error) = write_argument(args, 0, i, false, out) {
             failed = Some(error);
         }
         Some(())
@@ -498,7 +509,8 @@ fn json_string(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     failed.map_or(result, Err)
 }
 
-/// `(ABSENT or NULL, per value R when it is JSON already, else V, values …)`, of `width` arguments an entry.
+/// Builds a JSON array or object. The first argument is the ON NULL behaviour, `ABSENT` or `NULL`. The second
+/// has a letter per value: `R` for raw JSON, otherwise `V`. The entries follow, with `width` arguments each.
 fn construct(a: &Args<'_>, brackets: [char; 2], width: usize) -> Result<ArrayRef, EvalError> {
     let (on_null, raw, mut failed) = (a.str(0), a.str(1), None);
     let mut entries: Vec<(&str, usize)> = Vec::new();
@@ -533,11 +545,11 @@ fn construct(a: &Args<'_>, brackets: [char; 2], width: usize) -> Result<ArrayRef
     failed.map_or(result, Err)
 }
 
-/// The key and the number of each value of a row, in the order of the output. Of equal keys the last counts.
-fn list_entries<'a>(a: &Args<'a>, row: usize, width: usize, entries: &mut Vec<(&'a str, usize)>) {
+/// Lists the key and index of each entry of a row, in output order. For duplicate keys, the last wins.
+fn list_entries<'a>(args: &Args<'a>, row: usize, width: usize, entries: &mut Vec<(&'a str, usize)>) {
     entries.clear();
-    for (n, at) in (2..a.len()).step_by(width).enumerate() {
-        let key = if width == 2 { a.str(at).get(row).unwrap_or("") } else { "" };
+    for (n, at) in (2..args.len()).step_by(width).enumerate() {
+        let key = if width == 2 { args.str(at).get(row).unwrap_or("") } else { "" };
         match entries.iter_mut().find(|(known, _)| width == 2 && *known == key) {
             Some(known) => known.1 = n,
             None => entries.push((key, n)),
@@ -548,10 +560,10 @@ fn list_entries<'a>(a: &Args<'a>, row: usize, width: usize, entries: &mut Vec<(&
     }
 }
 
-fn object(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    construct(a, ['{', '}'], 2)
+fn object(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    construct(args, ['{', '}'], 2)
 }
 
-fn array(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    construct(a, ['[', ']'], 1)
+fn array(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    construct(args, ['[', ']'], 1)
 }

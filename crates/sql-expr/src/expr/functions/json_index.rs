@@ -29,13 +29,13 @@ const MAX_CACHED_ENTRIES: usize = 1 << 20;
 const NO_ROOT: u32 = u32::MAX;
 
 thread_local! {
-    static LATEST: RefCell<ColumnIndex> = RefCell::default();
+    static CACHED_INDEX: RefCell<ColumnIndex> = RefCell::default();
 }
 
 /// A value or a field name. The entries of a container's contents follow its own.
 #[derive(Debug, Clone, Copy)]
 struct Entry {
-    /// The bytes in the row's text.
+    /// The start of the entry's byte range in the row's text.
     start: u32,
     end: u32,
     /// The entry after its contents.
@@ -51,12 +51,12 @@ struct ColumnIndex {
     entries: Vec<Entry>,
 }
 
-/// What a path leads to in one row.
+/// The result of evaluating a path on one row.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Lookup<'a> {
     /// A string, number or boolean, as JSON_VALUE returns it.
     Scalar(&'a str),
-    /// Nothing, or null.
+    /// The path matches nothing, or JSON null.
     Missing,
     /// The general implementation must decide.
     Unknown,
@@ -71,15 +71,20 @@ pub(super) struct IndexedPath<'a> {
 }
 
 impl<'a> IndexedPath<'a> {
-    /// For a call whose first arguments are the text and the path. `None`: they are not suitable.
+    /// Prepares a call whose first arguments are the document and the path. Returns `None` if the index
+    /// cannot be used.
     pub(super) fn new(args: &Args<'a>) -> Option<Self> {
         let [ColumnarValue::Array(column), ColumnarValue::Scalar(_), ..] = args.values else { return None };
         Self::of(column, &Path::parse(args.str(1).get(0)?)?)
     }
 
     fn of(column: &'a ArrayRef, path: &Path) -> Option<Self> {
-        let steps = path.simple_steps().filter(|_| array_bytes(column) <= MAX_COLUMN_BYTES)?;
-        let (texts, mut index) = (column.as_string::<i32>(), LATEST.take());
+        let steps = path.simple_steps()?;
+        if array_bytes(column) > MAX_COLUMN_BYTES {
+            return None;
+        }
+
+        let (texts, mut index) = (column.as_string::<i32>(), CACHED_INDEX.take());
         let identity = Arc::downgrade(column);
         if !index.column.as_ref().is_some_and(|known| known.ptr_eq(&identity)) {
             index.build(texts);
@@ -100,8 +105,8 @@ impl<'a> IndexedPath<'a> {
         self.find(row).is_ok_and(|at| self.source(row, at).starts_with(['{', '[']))
     }
 
-    /// Appends the object or array at the path as [`Json::write`](super::json_text::Json::write) would. `None`:
-    /// the general implementation must decide, and `out` may hold a part.
+    /// Appends the object or array at the path as [`Json::write`](super::json_text::Json::write) would.
+    /// `None`: the general implementation must decide, and `out` may hold a part.
     pub(super) fn write_container(&self, row: usize, out: &mut String) -> Option<()> {
         let at = self.find(row).ok().filter(|at| self.source(row, *at).starts_with(['{', '[']))?;
         self.write(row, at, out)
@@ -181,7 +186,7 @@ impl<'a> IndexedPath<'a> {
 impl Drop for IndexedPath<'_> {
     fn drop(&mut self) {
         if self.index.entries.len() <= MAX_CACHED_ENTRIES {
-            LATEST.set(std::mem::take(&mut self.index));
+            CACHED_INDEX.set(std::mem::take(&mut self.index));
         }
     }
 }
@@ -414,7 +419,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn containers_are_written_as_by_the_tree(text in document()) {
+        fn index_serializes_containers_like_the_full_parser(text in document()) {
             let column: ArrayRef = Arc::new(StringArray::from(vec![text.as_str()]));
             for path in ["$", "$.a", "$[0]"].map(|path| Path::parse(path).unwrap()) {
                 let (mut found, mut expected) = (String::new(), String::new());
@@ -426,7 +431,7 @@ mod tests {
         }
 
         #[test]
-        fn the_index_agrees_with_the_tree(whole in document(), cut in any::<prop::sample::Index>()) {
+        fn index_lookups_agree_with_the_full_parser(whole in document(), cut in any::<prop::sample::Index>()) {
             let without_one = whole.chars().enumerate().filter(|(at, _)| *at != cut.index(whole.len()));
             let texts = vec![without_one.map(|(_, c)| c).collect(), format!(" {whole} x"), whole];
             for path in ["$", "$.a", "lax $.b", "$[0]", "$[1]", "$.a.b", "$.a[0]", "lax $[0].a", "$[0][1]"] {
@@ -451,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn ordinary_documents_need_no_tree() {
+    fn ordinary_documents_are_resolved_from_the_index() {
         let text = r#"{"s":"\"\u00e9","user": {"id":1, "id":[0.5, 12]}}"#.to_owned();
         let found = lookups(vec![text], &Path::parse("$.user.id[1]").unwrap());
         assert_eq!(found, [Some(Some("12".to_owned()))]);

@@ -1,7 +1,7 @@
 //! Parses and serializes JSON.
 //!
-//! Invariants: numbers keep their digits, as with Java's `BigDecimal`. Nesting is limited to [`MAX_JSON_DEPTH`]
-//! levels, so that parsing cannot overflow the stack.
+//! Invariants: numbers keep their digits, as with Java's `BigDecimal`. Nesting is limited to
+//! [`MAX_JSON_DEPTH`] levels, so that parsing cannot overflow the stack.
 
 use std::cmp::Ordering;
 
@@ -20,7 +20,7 @@ pub(crate) enum Json {
 }
 
 impl Json {
-    /// The value at the start of a text; what comes after it does not count. `None` when there is none.
+    /// Parses the JSON value at the start of `text`, and ignores the rest. Returns `None` if it is invalid.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         // The tree can be many times as large as the text.
         crate::expr::budget::allow(text.len().saturating_mul(4))?;
@@ -38,7 +38,7 @@ impl Json {
             }
     }
 
-    /// The number, unless it is none.
+    /// The value as a float, if it is a number.
     pub(crate) fn as_f64(&self) -> Option<f64> {
         match self {
             Self::Number(digits) => digits.parse().ok(),
@@ -46,7 +46,7 @@ impl Json {
         }
     }
 
-    /// Appends the value without blanks, the keys of objects in order.
+    /// Appends the value as compact JSON, with sorted object keys.
     pub(crate) fn write(&self, out: &mut String) {
         match self {
             Self::Null => out.push_str("null"),
@@ -81,7 +81,7 @@ impl Json {
     }
 }
 
-/// Which of two texts comes first in Java.
+/// Compares strings by UTF-16 code units, as Java does.
 pub(crate) fn utf16_order(a: &str, b: &str) -> Ordering {
     a.encode_utf16().cmp(b.encode_utf16())
 }
@@ -93,7 +93,8 @@ pub(super) fn is_canonical_number(text: &str) -> bool {
     text == "0" || (is_plain && !text.bytes().any(|byte| matches!(byte, b'e' | b'E')))
 }
 
-/// A number as Java's `BigDecimal.toString` writes it: `1e10` is `1E+10`, `0.0000001` is `1E-7`, `1.50` stays.
+/// A number as Java's `BigDecimal.toString` writes it: `1e10` is `1E+10`, `0.0000001` is `1E-7`, `1.50`
+/// stays.
 pub(crate) fn number(text: &str) -> String {
     if is_canonical_number(text) {
         return text.to_owned();
@@ -122,7 +123,7 @@ pub(crate) fn number(text: &str) -> String {
     format!("{sign}{first}{point}{rest}{exponent}")
 }
 
-/// Appends a text in quotes.
+/// Appends a quoted and escaped JSON string.
 pub(crate) fn write_text(text: &str, out: &mut String) {
     // Unlike a search, a fold is vectorized.
     let has_escapes =
@@ -159,10 +160,10 @@ impl JsonParser<'_> {
         self.text.as_bytes().get(self.at).copied()
     }
 
-    fn takes(&mut self, byte: u8) -> bool {
-        let takes = self.peek() == Some(byte);
-        self.at += usize::from(takes);
-        takes
+    fn consume(&mut self, byte: u8) -> bool {
+        let is_next = self.peek() == Some(byte);
+        self.at += usize::from(is_next);
+        is_next
     }
 
     fn word(&mut self, word: &str, value: Json) -> Option<Json> {
@@ -183,15 +184,15 @@ impl JsonParser<'_> {
             b'[' => {
                 self.at += 1;
                 let mut items = Vec::new();
-                if self.takes(b']') {
+                if self.consume(b']') {
                     return Some(Json::Array(items));
                 }
                 loop {
                     items.push(self.value(depth + 1)?);
-                    if self.takes(b']') {
+                    if self.consume(b']') {
                         return Some(Json::Array(items));
                     }
-                    if !self.takes(b',') {
+                    if !self.consume(b',') {
                         return None;
                     }
                 }
@@ -199,20 +200,20 @@ impl JsonParser<'_> {
             b'{' => {
                 self.at += 1;
                 let mut fields: Vec<(String, Json)> = Vec::new();
-                if self.takes(b'}') {
+                if self.consume(b'}') {
                     return Some(Json::Object(fields));
                 }
                 loop {
                     self.peek().filter(|b| *b == b'"')?;
                     let name = self.string()?;
-                    if !self.takes(b':') {
+                    if !self.consume(b':') {
                         return None;
                     }
                     fields.push((name, self.value(depth + 1)?));
-                    if self.takes(b'}') {
+                    if self.consume(b'}') {
                         return Some(Json::Object(fields));
                     }
-                    if !self.takes(b',') {
+                    if !self.consume(b',') {
                         return None;
                     }
                 }
@@ -255,7 +256,7 @@ mod tests {
     use super::number;
 
     #[test]
-    fn numbers_are_written_as_java_writes_decimals() {
+    fn numbers_are_formatted_like_java_big_decimal() {
         for (text, expected) in [
             ("1e10", "1E+10"),
             ("1E5", "1E+5"),

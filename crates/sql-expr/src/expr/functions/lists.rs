@@ -30,8 +30,8 @@ pub(crate) struct ListArg<'a> {
 }
 
 impl<'a> ListArg<'a> {
-    pub(crate) fn new(a: &'a Args<'_>, i: usize) -> Self {
-        let value = &a.values[i];
+    pub(crate) fn new(args: &'a Args<'_>, i: usize) -> Self {
+        let value = &args.values[i];
         Self { list: value.array().as_list::<i32>(), scalar: matches!(value, ColumnarValue::Scalar(_)) }
     }
 
@@ -49,28 +49,29 @@ impl<'a> ListArg<'a> {
 /// An element as `(source array, index in that array)`.
 pub(crate) type ElementRef = (usize, usize);
 
-/// The chosen elements of each row as arrays of the call's type; NULL where `choose` gives `None`.
+/// Builds an array for each row from the elements that `choose` selects. A row is NULL if `choose` returns
+/// `None`.
 pub(crate) fn gather(
-    a: &Args<'_>,
+    args: &Args<'_>,
     sources: &[&dyn Array],
     mut choose: impl FnMut(usize, &mut Vec<ElementRef>) -> Result<Option<()>, EvalError>,
 ) -> Result<ArrayRef, EvalError> {
-    let (mut places, mut valid) = (Vec::new(), Vec::with_capacity(a.rows));
+    let (mut selected, mut valid) = (Vec::new(), Vec::with_capacity(args.rows));
     let mut offsets = vec![0_i32];
-    for row in 0..a.rows {
-        let start = places.len();
-        let chosen = choose(row, &mut places)?;
+    for row in 0..args.rows {
+        let start = selected.len();
+        let chosen = choose(row, &mut selected)?;
         if chosen.is_none() {
-            places.truncate(start);
+            selected.truncate(start);
         }
         valid.push(chosen.is_some());
-        let end = i32::try_from(places.len());
+        let end = i32::try_from(selected.len());
         offsets.push(end.map_err(|_| EvalError("the arrays of a batch have too many elements".into()))?);
     }
-    let ArrowType::List(item) = a.data_type.to_arrow() else {
-        return Err(EvalError(format!("{} is not an array", a.data_type.kind)));
+    let ArrowType::List(item) = args.data_type.to_arrow() else {
+        return Err(EvalError(format!("{} is not an array", args.data_type.kind)));
     };
-    let values = interleave(sources, &places)?;
+    let values = interleave(sources, &selected)?;
     let offsets = OffsetBuffer::new(offsets.into());
     Ok(Arc::new(ListArray::try_new(item, offsets, values, Some(NullBuffer::from(valid)))?))
 }
@@ -107,51 +108,51 @@ impl<'a> ComparableElements<'a> {
 }
 
 /// `ARRAY[a, b, …]`.
-pub(crate) fn array(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let sources: Vec<&dyn Array> = a.values.iter().map(|v| v.array().as_ref()).collect();
-    gather(a, &sources, |row, places| {
-        places.extend(a.values.iter().enumerate().map(|(i, value)| (i, place(value, row))));
+pub(crate) fn array(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let sources: Vec<&dyn Array> = args.values.iter().map(|v| v.array().as_ref()).collect();
+    gather(args, &sources, |row, selected| {
+        selected.extend(args.values.iter().enumerate().map(|(i, value)| (i, value_index(value, row))));
         Ok(Some(()))
     })
 }
 
-pub(crate) fn place(value: &ColumnarValue, row: usize) -> usize {
+pub(crate) fn value_index(value: &ColumnarValue, row: usize) -> usize {
     if matches!(value, ColumnarValue::Scalar(_)) { 0 } else { row }
 }
 
-/// The arguments in this order, of which the first is an array and the second an element.
-pub(crate) fn concat(a: &Args<'_>, order: &[usize]) -> Result<ArrayRef, EvalError> {
-    let lists = ListArg::new(a, 0);
-    gather(a, &[lists.values(), a.values[1].array()], |row, places| {
+/// Concatenates an array (argument 0) and an element (argument 1) in the given `order`.
+pub(crate) fn concat(args: &Args<'_>, order: &[usize]) -> Result<ArrayRef, EvalError> {
+    let lists = ListArg::new(args, 0);
+    gather(args, &[lists.values(), args.values[1].array()], |row, selected| {
         let Some(range) = lists.get(row) else { return Ok(None) };
         for source in order {
             match source {
-                0 => places.extend(range.clone().map(|i| (0, i))),
-                _ => places.push((1, place(&a.values[1], row))),
+                0 => selected.extend(range.clone().map(|i| (0, i))),
+                _ => selected.push((1, value_index(&args.values[1], row))),
             }
         }
         Ok(Some(()))
     })
 }
 
-pub(crate) fn concat_all(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let lists: Vec<_> = (0..a.len()).map(|i| ListArg::new(a, i)).collect();
+pub(crate) fn concat_all(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let lists: Vec<_> = (0..args.len()).map(|i| ListArg::new(args, i)).collect();
     let sources: Vec<&dyn Array> = lists.iter().map(|l| l.values().as_ref()).collect();
-    gather(a, &sources, |row, places| {
+    gather(args, &sources, |row, selected| {
         for (source, list) in lists.iter().enumerate() {
             let Some(range) = list.get(row) else { return Ok(None) };
-            places.extend(range.map(|i| (source, i)));
+            selected.extend(range.map(|i| (source, i)));
         }
         Ok(Some(()))
     })
 }
 
-/// Different elements of the first array, if `keep(place, it is in the second array)`.
-pub(crate) fn set(a: &Args<'_>, keep: fn(usize, bool) -> bool) -> Result<ArrayRef, EvalError> {
-    let lists: Vec<_> = (0..a.len()).map(|i| ListArg::new(a, i)).collect();
+/// The distinct elements of the first array for which `keep(index, is_in_second_array)` is true.
+pub(crate) fn set(args: &Args<'_>, keep: fn(usize, bool) -> bool) -> Result<ArrayRef, EvalError> {
+    let lists: Vec<_> = (0..args.len()).map(|i| ListArg::new(args, i)).collect();
     let rows = encoded(&lists.iter().map(ListArg::values).collect::<Vec<_>>())?;
     let (mut seen, mut second) = (HashSet::default(), HashSet::default());
-    gather(a, &[lists[0].values()], |row, places| {
+    gather(args, &[lists[0].values()], |row, selected| {
         seen.clear();
         second.clear();
         let Some(range) = lists[0].get(row) else { return Ok(None) };
@@ -159,7 +160,7 @@ pub(crate) fn set(a: &Args<'_>, keep: fn(usize, bool) -> bool) -> Result<ArrayRe
             let Some(range) = other.get(row) else { return Ok(None) };
             second.extend(range.map(|i| rows[1].row(i)));
         }
-        places.extend(
+        selected.extend(
             range
                 .filter(|&i| keep(i, second.contains(&rows[0].row(i))) && seen.insert(rows[0].row(i)))
                 .map(|i| (0, i)),
@@ -168,76 +169,76 @@ pub(crate) fn set(a: &Args<'_>, keep: fn(usize, bool) -> bool) -> Result<ArrayRe
     })
 }
 
-pub(crate) fn union(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let lists = [ListArg::new(a, 0), ListArg::new(a, 1)];
+pub(crate) fn union(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let lists = [ListArg::new(args, 0), ListArg::new(args, 1)];
     let rows = encoded(&[lists[0].values(), lists[1].values()])?;
     let mut seen = HashSet::default();
-    gather(a, &[lists[0].values(), lists[1].values()], |row, places| {
+    gather(args, &[lists[0].values(), lists[1].values()], |row, selected| {
         seen.clear();
         for (source, list) in lists.iter().enumerate() {
             let Some(range) = list.get(row) else { return Ok(None) };
-            places.extend(range.filter(|&i| seen.insert(rows[source].row(i))).map(|i| (source, i)));
+            selected.extend(range.filter(|&i| seen.insert(rows[source].row(i))).map(|i| (source, i)));
         }
         Ok(Some(()))
     })
 }
 
-/// Where the wanted element of a row is in its array, from 0.
-fn found(a: &Args<'_>) -> Result<Vec<Option<Option<usize>>>, EvalError> {
-    let lists = ListArg::new(a, 0);
-    let elements = ComparableElements::new(&[lists.values(), a.values[1].array()])?;
-    let one = |row| {
-        let wanted = (1, place(&a.values[1], row));
+/// For each row, the zero-based position of the searched element. The outer `None` stands for a NULL array.
+fn element_positions(args: &Args<'_>) -> Result<Vec<Option<Option<usize>>>, EvalError> {
+    let lists = ListArg::new(args, 0);
+    let elements = ComparableElements::new(&[lists.values(), args.values[1].array()])?;
+    let eval_row = |row| {
+        let wanted = (1, value_index(&args.values[1], row));
         lists.get(row).map(|mut range| range.position(|i| elements.compare((0, i), wanted).is_eq()))
     };
-    Ok((0..a.rows).map(one).collect())
+    Ok((0..args.rows).map(eval_row).collect())
 }
 
-pub(crate) fn contains(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let found = found(a)?.into_iter().map(|at| at.map(|at| at.is_some()));
+pub(crate) fn contains(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let found = element_positions(args)?.into_iter().map(|at| at.map(|at| at.is_some()));
     Ok(Arc::new(found.collect::<BooleanArray>()))
 }
 
-pub(crate) fn position(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let wanted = a.any(1);
-    let one = |(row, at): (usize, Option<Option<usize>>)| {
+pub(crate) fn position(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let wanted = args.any(1);
+    let eval_row = |(row, at): (usize, Option<Option<usize>>)| {
         wanted.index(row)?;
         at.map(|at| at.map_or(0, |at| at as i32 + 1))
     };
-    Ok(Arc::new(found(a)?.into_iter().enumerate().map(one).collect::<Int32Array>()))
+    Ok(Arc::new(element_positions(args)?.into_iter().enumerate().map(eval_row).collect::<Int32Array>()))
 }
 
-pub(crate) fn remove(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let lists = ListArg::new(a, 0);
-    let elements = ComparableElements::new(&[lists.values(), a.values[1].array()])?;
-    gather(a, &[lists.values()], |row, places| {
-        let wanted = (1, place(&a.values[1], row));
+pub(crate) fn remove(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let lists = ListArg::new(args, 0);
+    let elements = ComparableElements::new(&[lists.values(), args.values[1].array()])?;
+    gather(args, &[lists.values()], |row, selected| {
+        let wanted = (1, value_index(&args.values[1], row));
         let Some(range) = lists.get(row) else { return Ok(None) };
-        places.extend(range.map(|i| (0, i)).filter(|element| elements.compare(*element, wanted).is_ne()));
+        selected.extend(range.map(|i| (0, i)).filter(|element| elements.compare(*element, wanted).is_ne()));
         Ok(Some(()))
     })
 }
 
-pub(crate) fn reverse(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let lists = ListArg::new(a, 0);
-    gather(a, &[lists.values()], |row, places| {
+pub(crate) fn reverse(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let lists = ListArg::new(args, 0);
+    gather(args, &[lists.values()], |row, selected| {
         let Some(range) = lists.get(row) else { return Ok(None) };
-        places.extend(range.rev().map(|i| (0, i)));
+        selected.extend(range.rev().map(|i| (0, i)));
         Ok(Some(()))
     })
 }
 
 /// `ARRAY_SLICE(array, start, end)`: both count from 1, or from the end when negative; 0 is 1.
-pub(crate) fn slice(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (lists, start) = (ListArg::new(a, 0), a.prim::<Int32Type>(1));
-    let end = (a.len() > 2).then(|| a.prim::<Int32Type>(2));
-    gather(a, &[lists.values()], |row, places| {
+pub(crate) fn slice(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let (lists, start) = (ListArg::new(args, 0), args.prim::<Int32Type>(1));
+    let end = (args.len() > 2).then(|| args.prim::<Int32Type>(2));
+    gather(args, &[lists.values()], |row, selected| {
         let (Some(range), Some(start)) = (lists.get(row), start.get(row)) else { return Ok(None) };
         let length = range.len() as i64;
-        let at = |place: i32| match i64::from(place) {
+        let at = |position: i32| match i64::from(position) {
             0 => 1,
-            place @ 1.. => place,
-            place => length + place + 1,
+            position @ 1.. => position,
+            position => length + position + 1,
         };
         let end = match &end {
             Some(end) => match end.get(row) {
@@ -246,19 +247,19 @@ pub(crate) fn slice(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
             },
             None => length,
         };
-        places.extend((at(start).max(1)..=end).map(|i| (0, range.start + i as usize - 1)));
+        selected.extend((at(start).max(1)..=end).map(|i| (0, range.start + i as usize - 1)));
         Ok(Some(()))
     })
 }
 
 /// `ARRAY_SORT(array, ascending, NULLs first)`.
-pub(crate) fn sort(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let lists = ListArg::new(a, 0);
+pub(crate) fn sort(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let lists = ListArg::new(args, 0);
     let elements = ComparableElements::new(&[lists.values()])?;
     let nulls = lists.values().logical_nulls();
     let is_null = |i: &usize| nulls.as_ref().is_some_and(|nulls| nulls.is_null(*i));
-    let (ascending, first) = ((a.len() > 1).then(|| a.bool(1)), (a.len() > 2).then(|| a.bool(2)));
-    gather(a, &[lists.values()], |row, places| {
+    let (ascending, first) = ((args.len() > 1).then(|| args.bool(1)), (args.len() > 2).then(|| args.bool(2)));
+    gather(args, &[lists.values()], |row, selected| {
         let Some(range) = lists.get(row) else { return Ok(None) };
         let ascending = match &ascending {
             Some(ascending) => ascending.get(row),
@@ -269,14 +270,14 @@ pub(crate) fn sort(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
             None => ascending,
         };
         let (Some(ascending), Some(first)) = (ascending, first) else { return Ok(None) };
-        let start = places.len();
-        places.extend(range.clone().filter(|i| !is_null(i)).map(|i| (0, i)));
-        places[start..]
+        let start = selected.len();
+        selected.extend(range.clone().filter(|i| !is_null(i)).map(|i| (0, i)));
+        selected[start..]
             .sort_by(|x, y| if ascending { elements.compare(*x, *y) } else { elements.compare(*y, *x) });
-        let null_count = range.len() - (places.len() - start);
-        places.extend(range.filter(is_null).map(|i| (0, i)));
+        let null_count = range.len() - (selected.len() - start);
+        selected.extend(range.filter(is_null).map(|i| (0, i)));
         if first {
-            places[start..].rotate_right(null_count);
+            selected[start..].rotate_right(null_count);
         }
         Ok(Some(()))
     })
@@ -284,30 +285,30 @@ pub(crate) fn sort(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 
 /// The chosen element of each row's array.
 pub(crate) fn pick(
-    a: &Args<'_>,
+    args: &Args<'_>,
     values: &ArrayRef,
     choose: impl Fn(usize) -> Result<Option<usize>, EvalError>,
 ) -> Result<ArrayRef, EvalError> {
-    let rows = (0..a.rows).map(|row| Ok(choose(row)?.map(|i| i as u32)));
-    let places = rows.collect::<Result<arrow::array::UInt32Array, EvalError>>()?;
-    Ok(crate::gather::take(values, &places)?)
+    let rows = (0..args.rows).map(|row| Ok(choose(row)?.map(|i| i as u32)));
+    let selected = rows.collect::<Result<arrow::array::UInt32Array, EvalError>>()?;
+    Ok(crate::gather::take(values, &selected)?)
 }
 
-pub(crate) fn extreme(a: &Args<'_>, greatest: bool) -> Result<ArrayRef, EvalError> {
-    let lists = ListArg::new(a, 0);
+pub(crate) fn extreme(args: &Args<'_>, greatest: bool) -> Result<ArrayRef, EvalError> {
+    let lists = ListArg::new(args, 0);
     let values = lists.values();
     let rows = encoded(&[values])?.remove(0);
-    pick(a, values, |row| {
+    pick(args, values, |row| {
         let Some(range) = lists.get(row) else { return Ok(None) };
-        let filled = range.filter(|&i| values.is_valid(i));
+        let non_null = range.filter(|&i| values.is_valid(i));
         let order = |x: &usize, y: &usize| rows.row(*x).cmp(&rows.row(*y));
-        Ok(if greatest { filled.max_by(order) } else { filled.min_by(order) })
+        Ok(if greatest { non_null.max_by(order) } else { non_null.min_by(order) })
     })
 }
 
-pub(crate) fn element(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let lists = ListArg::new(a, 0);
-    pick(a, lists.values(), |row| match lists.get(row) {
+pub(crate) fn element(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let lists = ListArg::new(args, 0);
+    pick(args, lists.values(), |row| match lists.get(row) {
         Some(range) if range.len() > 1 => {
             Err(EvalError(format!("the array has {} elements, but at most one is allowed", range.len())))
         }
@@ -316,18 +317,19 @@ pub(crate) fn element(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     })
 }
 
-/// NULLs are left out, or replaced by the third argument.
-pub(crate) fn join(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (lists, separator) = (ListArg::new(a, 0), a.str(1));
+/// `ARRAY_JOIN`. NULL elements are skipped, or replaced by the third argument.
+pub(crate) fn join(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let (lists, separator) = (ListArg::new(args, 0), args.str(1));
     let values: &StringArray = lists.values().as_string();
-    let instead = (a.len() > 2).then(|| a.str(2));
-    texts(a, |row, out| {
+    let null_replacement = (args.len() > 2).then(|| args.str(2));
+    texts(args, |row, out| {
         let (range, separator) = (lists.get(row)?, separator.get(row)?);
-        let instead = match &instead {
-            Some(instead) => Some(instead.get(row)?),
+        let null_replacement = match &null_replacement {
+            Some(null_replacement) => Some(null_replacement.get(row)?),
             None => None,
         };
-        let parts = range.filter_map(|i| if values.is_valid(i) { Some(values.value(i)) } else { instead });
+        let parts =
+            range.filter_map(|i| if values.is_valid(i) { Some(values.value(i)) } else { null_replacement });
         for (n, part) in parts.enumerate() {
             if n > 0 {
                 budget::push(out, separator)?;
@@ -339,25 +341,25 @@ pub(crate) fn join(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 }
 
 /// `ELT(n, a, b, …)`: the n-th of the others, NULL when there is none.
-pub(crate) fn choose(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let index = a.prim::<Int64Type>(0);
-    let null = new_null_array(a.values[1].array().data_type(), 1);
+pub(crate) fn choose(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let index = args.prim::<Int64Type>(0);
+    let null = new_null_array(args.values[1].array().data_type(), 1);
     let mut sources: Vec<&dyn Array> = vec![&null];
-    sources.extend(a.values[1..].iter().map(|v| v.array().as_ref()));
-    let one = |row| {
-        let n = index.get(row).and_then(|n| usize::try_from(n).ok()).filter(|n| (1..a.len()).contains(n));
-        n.map_or((0, 0), |n| (n, place(&a.values[n], row)))
+    sources.extend(args.values[1..].iter().map(|v| v.array().as_ref()));
+    let eval_row = |row| {
+        let n = index.get(row).and_then(|n| usize::try_from(n).ok()).filter(|n| (1..args.len()).contains(n));
+        n.map_or((0, 0), |n| (n, value_index(&args.values[n], row)))
     };
-    let places: Vec<ElementRef> = (0..a.rows).map(one).collect();
-    Ok(interleave(&sources, &places)?)
+    let selected: Vec<ElementRef> = (0..args.rows).map(eval_row).collect();
+    Ok(interleave(&sources, &selected)?)
 }
 
-/// An array of so many elements.
-pub(crate) fn repeated(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let times = a.prim::<arrow::datatypes::Int64Type>(0);
+/// Builds an array whose length is the argument.
+pub(crate) fn repeated(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let times = args.prim::<arrow::datatypes::Int64Type>(0);
     let mut lists = arrow::array::ListBuilder::new(arrow::array::BooleanBuilder::new());
     let mut elements = 0;
-    for row in 0..a.rows {
+    for row in 0..args.rows {
         let count = usize::try_from(times.get(row).unwrap_or(0)).unwrap_or(0);
         if count > MAX_REPEATED {
             return Err(EvalError(format!(

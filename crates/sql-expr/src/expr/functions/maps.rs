@@ -15,18 +15,18 @@ use foldhash::HashMap;
 use streamkeeper_types::map_entries::{EntryRange, MapEntries};
 use streamkeeper_types::schema::TypeKind;
 
-use super::lists::{ElementRef, ListArg, encoded, pick, place};
+use super::lists::{ElementRef, ListArg, encoded, pick, value_index};
 use crate::expr::eval::Args;
 use crate::expr::{ColumnarValue, EvalError};
 
-/// The text of a constant.
+/// The value of a non-NULL string constant.
 pub(crate) fn text(value: &ArrayRef) -> Option<&str> {
     value.as_string_opt::<i32>().filter(|s| s.len() == 1 && s.is_valid(0)).map(|s| s.value(0))
 }
 
-fn entries(a: &Args<'_>, i: usize, row: usize) -> Option<EntryRange> {
-    let map = a.values[i].array().as_map();
-    let row = place(&a.values[i], row);
+fn entries(args: &Args<'_>, i: usize, row: usize) -> Option<EntryRange> {
+    let map = args.values[i].array().as_map();
+    let row = value_index(&args.values[i], row);
     map.is_valid(row).then(|| EntryRange::of(map, row))
 }
 
@@ -67,9 +67,14 @@ impl<'a> MapEntriesBuilder<'a> {
         Ok(())
     }
 
-    fn finish(self, a: &Args<'_>, keys: &[&dyn Array], values: &[&dyn Array]) -> Result<ArrayRef, EvalError> {
-        let ArrowType::Map(field, _) = a.data_type.to_arrow() else {
-            return Err(EvalError(format!("{} is not a map", a.data_type.kind)));
+    fn finish(
+        self,
+        args: &Args<'_>,
+        keys: &[&dyn Array],
+        values: &[&dyn Array],
+    ) -> Result<ArrayRef, EvalError> {
+        let ArrowType::Map(field, _) = args.data_type.to_arrow() else {
+            return Err(EvalError(format!("{} is not a map", args.data_type.kind)));
         };
         let (keys, values) = (interleave(keys, &self.keys)?, interleave(values, &self.values)?);
         let (offsets, nulls) = (OffsetBuffer::new(self.offsets.into()), Some(NullBuffer::from(self.valid)));
@@ -78,52 +83,56 @@ impl<'a> MapEntriesBuilder<'a> {
 }
 
 /// `MAP[k1, v1, k2, v2, …]`.
-pub(crate) fn map(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let side = |odd: usize| a.values.iter().skip(odd).step_by(2).collect::<Vec<&ColumnarValue>>();
+pub(crate) fn map(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let side = |odd: usize| args.values.iter().skip(odd).step_by(2).collect::<Vec<&ColumnarValue>>();
     let (keys, values) = (side(0), side(1));
     let rows = encoded(&keys.iter().map(|k| k.array()).collect::<Vec<_>>())?;
     let mut result = MapEntriesBuilder::new();
-    for row in 0..a.rows {
+    for row in 0..args.rows {
         for (i, (key, value)) in keys.iter().zip(&values).enumerate() {
-            let (key, value) = ((i, place(key, row)), (i, place(value, row)));
+            let (key, value) = ((i, value_index(key, row)), (i, value_index(value, row)));
             result.insert(rows[i].row(key.1), key, value);
         }
         result.end_map(true)?;
     }
     let arrays = |side: &[&ColumnarValue]| side.iter().map(|v| Arc::clone(v.array())).collect::<Vec<_>>();
     let (keys, values) = (arrays(&keys), arrays(&values));
-    result.finish(a, &dynamic(&keys), &dynamic(&values))
+    result.finish(args, &as_dyn_arrays(&keys), &as_dyn_arrays(&values))
 }
 
-fn dynamic(arrays: &[ArrayRef]) -> Vec<&dyn Array> {
+fn as_dyn_arrays(arrays: &[ArrayRef]) -> Vec<&dyn Array> {
     arrays.iter().map(AsRef::as_ref).collect()
 }
 
-/// `MAP_UNION(m1, m2, …)`: a later map's value counts.
-pub(crate) fn union(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let maps = a.values.iter().map(|maps| MapEntries::decode(maps.array().as_map()));
+/// `MAP_UNION(m1, m2, …)`. For duplicate keys, the last map's value wins.
+pub(crate) fn union(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let maps = args.values.iter().map(|maps| MapEntries::decode(maps.array().as_map()));
     let maps = maps.collect::<Result<Vec<_>, _>>()?;
     let (keys, values): (Vec<_>, Vec<_>) =
         maps.iter().map(|maps| (Arc::clone(&maps.keys), Arc::clone(&maps.values))).unzip();
     let rows = encoded(&keys.iter().collect::<Vec<_>>())?;
     let mut result = MapEntriesBuilder::new();
-    for row in 0..a.rows {
-        let is_valid = a.values.iter().all(|maps| maps.array().is_valid(place(maps, row)));
-        for (i, rows) in rows.iter().enumerate().filter(|_| is_valid) {
-            let row = place(&a.values[i], row);
+    for row in 0..args.rows {
+        let is_valid = args.values.iter().all(|maps| maps.array().is_valid(value_index(maps, row)));
+        if !is_valid {
+            result.end_map(false)?;
+            continue;
+        }
+        for (i, rows) in rows.iter().enumerate() {
+            let row = value_index(&args.values[i], row);
             for at in maps[i].offsets[row] as usize..maps[i].offsets[row + 1] as usize {
                 result.insert(rows.row(at), (i, at), (i, at));
             }
         }
-        result.end_map(is_valid)?;
+        result.end_map(true)?;
     }
-    result.finish(a, &dynamic(&keys), &dynamic(&values))
+    result.finish(args, &as_dyn_arrays(&keys), &as_dyn_arrays(&values))
 }
 
-pub(crate) fn from_arrays(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (keys, values) = (ListArg::new(a, 0), ListArg::new(a, 1));
+pub(crate) fn from_arrays(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let (keys, values) = (ListArg::new(args, 0), ListArg::new(args, 1));
     let mut result = MapEntriesBuilder::new();
-    for row in 0..a.rows {
+    for row in 0..args.rows {
         let (Some(k), Some(v)) = (keys.get(row), values.get(row)) else {
             result.end_map(false)?;
             continue;
@@ -135,15 +144,15 @@ pub(crate) fn from_arrays(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
         result.values.extend(v.map(|value| (0, value)));
         result.end_map(true)?;
     }
-    result.finish(a, &[keys.values()], &[values.values()])
+    result.finish(args, &[keys.values()], &[values.values()])
 }
 
-/// The keys (0), the values (1) or both as an array.
-pub(crate) fn parts(a: &Args<'_>, column: Option<usize>) -> Result<ArrayRef, EvalError> {
-    let MapEntries { offsets, keys, values, nulls } = MapEntries::decode(a.values[0].array().as_map())?;
+/// Each map's keys (column 0), values (column 1) or entries (`None`) as an array.
+pub(crate) fn parts(args: &Args<'_>, column: Option<usize>) -> Result<ArrayRef, EvalError> {
+    let MapEntries { offsets, keys, values, nulls } = MapEntries::decode(args.values[0].array().as_map())?;
     let mut columns = vec![keys, values];
-    let ArrowType::List(item) = a.data_type.to_arrow() else {
-        return Err(EvalError(format!("{} is not an array", a.data_type.kind)));
+    let ArrowType::List(item) = args.data_type.to_arrow() else {
+        return Err(EvalError(format!("{} is not an array", args.data_type.kind)));
     };
     let values: ArrayRef = match (column, item.data_type()) {
         (Some(column), _) => columns.swap_remove(column),
@@ -153,24 +162,24 @@ pub(crate) fn parts(a: &Args<'_>, column: Option<usize>) -> Result<ArrayRef, Eva
     Ok(Arc::new(ListArray::try_new(item, offsets, values, nulls)?))
 }
 
-pub(crate) fn cardinality(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let list = matches!(a.types[0].kind, TypeKind::Array(_));
-    let lists = list.then(|| ListArg::new(a, 0));
-    let one = |row| match &lists {
+pub(crate) fn cardinality(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let list = matches!(args.types[0].kind, TypeKind::Array(_));
+    let lists = list.then(|| ListArg::new(args, 0));
+    let eval_row = |row| match &lists {
         Some(lists) => lists.get(row).map(|r| r.len() as i32),
-        None => entries(a, 0, row).map(|entries| entries.all.len() as i32),
+        None => entries(args, 0, row).map(|entries| entries.all.len() as i32),
     };
-    Ok(Arc::new((0..a.rows).map(one).collect::<Int32Array>()))
+    Ok(Arc::new((0..args.rows).map(eval_row).collect::<Int32Array>()))
 }
 
-/// `array[place]`, from 1, or `map[key]`.
-pub(crate) fn item(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    if a.types[0].kind == TypeKind::Variant {
-        return super::variant::item(a);
+/// `array[index]` with a 1-based index, or `map[key]`.
+pub(crate) fn item(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    if args.types[0].kind == TypeKind::Variant {
+        return super::variant::item(args);
     }
-    if matches!(a.types[0].kind, TypeKind::Array(_)) {
-        let (lists, at) = (ListArg::new(a, 0), a.prim::<Int32Type>(1));
-        return pick(a, lists.values(), |row| {
+    if matches!(args.types[0].kind, TypeKind::Array(_)) {
+        let (lists, at) = (ListArg::new(args, 0), args.prim::<Int32Type>(1));
+        return pick(args, lists.values(), |row| {
             let (Some(range), Some(at)) = (lists.get(row), at.get(row)) else { return Ok(None) };
             let Some(skipped) = usize::try_from(at).ok().and_then(|at| at.checked_sub(1)) else {
                 return Err(EvalError(format!("array indices start at 1, but the index is {at}")));
@@ -178,44 +187,47 @@ pub(crate) fn item(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
             Ok((skipped < range.len()).then(|| range.start + skipped))
         });
     }
-    let (map, key) = (a.values[0].array().as_map(), a.any(1));
+
+    let (map, key) = (args.values[0].array().as_map(), args.any(1));
     let (keys, values) = (map.keys(), map.values());
-    // Later entries count, should a map have a key twice.
+    // If a map has duplicate keys, the last entry wins.
     if let (Some(known), Some(_)) = (keys.as_string_opt::<i32>(), key.array.as_string_opt::<i32>()) {
-        let wanted = a.str(1);
-        return pick(a, values, |row| {
-            let (Some(entries), Some(wanted)) = (entries(a, 0, row), wanted.get(row)) else {
+        let wanted = args.str(1);
+        return pick(args, values, |row| {
+            let (Some(entries), Some(wanted)) = (entries(args, 0, row), wanted.get(row)) else {
                 return Ok(None);
             };
             Ok(entries.with_keys().rfind(|&i| known.value(i) == wanted))
         });
     }
+
     let rows = encoded(&[keys, key.array])?;
-    pick(a, values, |row| {
-        let (Some(entries), Some(wanted)) = (entries(a, 0, row), key.index(row)) else { return Ok(None) };
+    pick(args, values, |row| {
+        let (Some(entries), Some(wanted)) = (entries(args, 0, row), key.index(row)) else { return Ok(None) };
         Ok(entries.with_keys().rfind(|&i| rows[0].row(i) == rows[1].row(wanted)))
     })
 }
 
 /// `ROW(a, b, …)`.
-pub(crate) fn row(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let ArrowType::Struct(fields) = a.data_type.to_arrow() else {
-        return Err(EvalError(format!("{} is not a row", a.data_type.kind)));
+pub(crate) fn row(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let ArrowType::Struct(fields) = args.data_type.to_arrow() else {
+        return Err(EvalError(format!("{} is not a row", args.data_type.kind)));
     };
-    let columns = a.values.iter().map(|v| v.clone().into_array(a.rows)).collect::<Result<Vec<_>, _>>()?;
+    let columns =
+        args.values.iter().map(|v| v.clone().into_array(args.rows)).collect::<Result<Vec<_>, _>>()?;
     Ok(Arc::new(StructArray::try_new(fields, columns, None)?))
 }
 
-/// `row.name`: NULL when the row is.
-pub(crate) fn field(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let TypeKind::Row(fields) = &a.types[0].kind else {
-        return Err(EvalError(format!("{} is not a row", a.types[0].kind)));
+/// `row.name`, which is NULL if the row is NULL.
+pub(crate) fn field(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let TypeKind::Row(fields) = &args.types[0].kind else {
+        return Err(EvalError(format!("{} is not a row", args.types[0].kind)));
     };
-    let name = text(a.values[1].array());
+    let name = text(args.values[1].array());
     let Some(at) = fields.iter().position(|f| name == Some(&f.name)) else {
         return Err(EvalError(format!("the row has no field {}", name.unwrap_or("NULL"))));
     };
-    let rows = a.values[0].array().as_struct();
+    let rows = args.values[0].array().as_struct();
     let column = rows.column(at);
     let Some(nulls) = rows.nulls() else { return Ok(Arc::clone(column)) };
     let nulls = NullBuffer::union(Some(nulls), column.logical_nulls().as_ref());

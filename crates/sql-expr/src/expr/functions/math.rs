@@ -20,7 +20,7 @@ use super::java_math;
 use super::signature::ResultNullability::{Never, OfArguments};
 use super::signature::Volatility::ByRow;
 use super::signature::{
-    Function, TypedCall, double, first, function, inferred, int, nullable, string, written,
+    Function, TypedCall, double, first, function, inferred, int, nullable, rewritten_as, string,
 };
 use crate::expr::cast_text::{double_text, float_text, parse_decimal};
 use crate::expr::columns::primitives;
@@ -43,18 +43,18 @@ pub(crate) const TABLE: &[Function] = &[
         "CEIL",
         "the number rounded up to an integer, or the time rounded up to the unit",
         "A[S",
-        whole_type,
+        floor_ceil_type,
         |a| {
             if a.len() == 2 {
                 super::temporal::floor(a, true)
             } else {
-                whole(a, f64::ceil, |v, unit| -(-v).div_euclid(unit))
+                floor_or_ceil(a, f64::ceil, |v, unit| -(-v).div_euclid(unit))
             }
         },
     )
     .form("CEIL(number), CEIL(time TO unit)")
     .total(),
-    written("CEILING", "the same as CEIL", "A[S", |args| call("CEIL", args))
+    rewritten_as("CEILING", "the same as CEIL", "A[S", |args| call("CEIL", args))
         .form("CEILING(number), CEILING(time TO unit)"),
     function("COS", "the cosine", "D", double, OfArguments, |a| unary(a, f64::cos)),
     function("COSH", "the hyperbolic cosine", "D", double, OfArguments, |a| unary(a, java_math::cosh)),
@@ -70,23 +70,23 @@ pub(crate) const TABLE: &[Function] = &[
         "FLOOR",
         "the number rounded down to an integer, or the time rounded down to the unit",
         "A[S",
-        whole_type,
+        floor_ceil_type,
         |a| {
             if a.len() == 2 {
                 super::temporal::floor(a, false)
             } else {
-                whole(a, f64::floor, i128::div_euclid)
+                floor_or_ceil(a, f64::floor, i128::div_euclid)
             }
         },
     )
     .form("FLOOR(number), FLOOR(time TO unit)")
     .total(),
     inferred("GREATEST", "the greatest of its arguments; NULL if one is NULL", "A*", extreme_type, |a| {
-        extreme(a, Ordering::Greater)
+        greatest_or_least(a, Ordering::Greater)
     })
     .total(),
     inferred("LEAST", "the least of its arguments; NULL if one is NULL", "A*", extreme_type, |a| {
-        extreme(a, Ordering::Less)
+        greatest_or_least(a, Ordering::Less)
     })
     .total(),
     function("LN", "the natural logarithm", "D", double, OfArguments, |a| unary(a, f64::ln)).total(),
@@ -105,8 +105,10 @@ pub(crate) const TABLE: &[Function] = &[
         unary(a, |x| x.ln() / std::f64::consts::LN_2)
     })
     .total(),
-    written("MOD", "the remainder of the first number divided by the second", "AA", |args| call("%", args))
-        .form("MOD(number, number)"),
+    rewritten_as("MOD", "the remainder of the first number divided by the second", "AA", |args| {
+        call("%", args)
+    })
+    .form("MOD(number, number)"),
     function("PI", "the number pi", "", double, Never, |a| constant(a, std::f64::consts::PI)).bare(),
     function("POWER", "the first number to the power of the second", "DD", double, OfArguments, |a| {
         binary(a, f64::powf)
@@ -134,9 +136,13 @@ pub(crate) const TABLE: &[Function] = &[
         rand_integer,
     )
     .varies(ByRow),
-    inferred("ROUND", "the number rounded to the given number of decimal places", "N[I", shortened, |a| {
-        shorten(a, true)
-    })
+    inferred(
+        "ROUND",
+        "the number rounded to the given number of decimal places",
+        "N[I",
+        rounding_type,
+        |a| round_or_truncate(a, true),
+    )
     .total(),
     function(
         "SIGN",
@@ -156,15 +162,15 @@ pub(crate) const TABLE: &[Function] = &[
         "TRUNCATE",
         "the number truncated to the given number of decimal places",
         "N[I",
-        shortened,
-        |a| shorten(a, false),
+        rounding_type,
+        |a| round_or_truncate(a, false),
     )
     .total(),
     function("UUID", "a random UUID", "", |_| TypeKind::Char(36), Never, uuid).varies(ByRow),
 ];
 
-/// Of a number, and with a unit of a time.
-fn whole_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
+/// Infers the type of FLOOR and CEIL, for a number or for a time with a unit.
+fn floor_ceil_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
     if args.len() == 2 {
         return super::temporal::floored(args);
     }
@@ -185,8 +191,8 @@ fn extreme_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
     Ok(Some((args, common)))
 }
 
-/// Of ROUND and TRUNCATE, which always get a number of digits.
-fn shortened(mut args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
+/// Infers the type of ROUND and TRUNCATE, and supplies 0 for an omitted number of digits.
+fn rounding_type(mut args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
     let nullable = nullable(&args);
     if args.len() == 1 {
         args.push(literal_int(0));
@@ -210,7 +216,7 @@ pub(crate) fn literal_digits(digits: &ScalarExpr) -> Option<i32> {
     }
 }
 
-/// The type of a number cut to `digits` after the point, when that is known.
+/// The type of a number rounded to `digits` decimal places, if `digits` is a constant.
 fn rounded_kind(kind: &TypeKind, digits: Option<i32>) -> TypeKind {
     let (TypeKind::Decimal { precision, scale }, Some(digits)) = (kind, digits) else { return kind.clone() };
     if digits >= i32::from(*scale) {
@@ -220,35 +226,37 @@ fn rounded_kind(kind: &TypeKind, digits: Option<i32>) -> TypeKind {
     TypeKind::Decimal { precision: (1 + precision - scale + scale_to).min(38), scale: scale_to }
 }
 
-fn unary(a: &Args<'_>, f: impl Fn(f64) -> f64) -> Result<ArrayRef, EvalError> {
-    Ok(Arc::new(a.prim::<Float64Type>(0).array.unary::<_, Float64Type>(f)))
+fn unary(args: &Args<'_>, f: impl Fn(f64) -> f64) -> Result<ArrayRef, EvalError> {
+    Ok(Arc::new(args.prim::<Float64Type>(0).array.unary::<_, Float64Type>(f)))
 }
 
-fn binary(a: &Args<'_>, f: impl Fn(f64, f64) -> f64) -> Result<ArrayRef, EvalError> {
-    let (x, y) = (a.prim::<Float64Type>(0), a.prim::<Float64Type>(1));
-    let one = |i| Some(f(x.get(i)?, y.get(i)?));
-    Ok(Arc::new(primitives::<Float64Type>((0..a.rows).map(one))))
+fn binary(args: &Args<'_>, f: impl Fn(f64, f64) -> f64) -> Result<ArrayRef, EvalError> {
+    let (x, y) = (args.prim::<Float64Type>(0), args.prim::<Float64Type>(1));
+    let eval_row = |i| Some(f(x.get(i)?, y.get(i)?));
+    Ok(Arc::new(primitives::<Float64Type>((0..args.rows).map(eval_row))))
 }
 
-fn constant(a: &Args<'_>, value: f64) -> Result<ArrayRef, EvalError> {
-    Ok(Arc::new(Float64Array::from(vec![value; a.rows])))
+fn constant(args: &Args<'_>, value: f64) -> Result<ArrayRef, EvalError> {
+    Ok(Arc::new(Float64Array::from(vec![value; args.rows])))
 }
 
-fn log(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    if a.len() == 1 { unary(a, f64::ln) } else { binary(a, |base, x| x.ln() / base.ln()) }
+fn log(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    if args.len() == 1 { unary(args, f64::ln) } else { binary(args, |base, x| x.ln() / base.ln()) }
 }
 
-fn bin(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let x = a.prim::<Int64Type>(0);
-    Ok(Arc::new((0..a.rows).map(|i| Some(format!("{:b}", x.get(i)?))).collect::<StringArray>()))
+fn bin(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let x = args.prim::<Int64Type>(0);
+    Ok(Arc::new((0..args.rows).map(|i| Some(format!("{:b}", x.get(i)?))).collect::<StringArray>()))
 }
 
-fn no_number(a: &Args<'_>) -> EvalError {
-    EvalError(format!("{} is not a number", a.types[0].kind))
+fn not_a_number_error(args: &Args<'_>) -> EvalError {
+    EvalError(format!("{} is not a number", args.types[0].kind))
 }
 
-fn decimals(a: &Args<'_>, values: impl Iterator<Item = Option<i128>>) -> Result<ArrayRef, EvalError> {
-    let TypeKind::Decimal { precision, scale } = a.data_type.kind else { return Err(no_number(a)) };
+fn decimals(args: &Args<'_>, values: impl Iterator<Item = Option<i128>>) -> Result<ArrayRef, EvalError> {
+    let TypeKind::Decimal { precision, scale } = args.data_type.kind else {
+        return Err(not_a_number_error(args));
+    };
     let values = primitives::<Decimal128Type>(values.map(|v| v.filter(|v| fits(*v, precision))));
     Ok(Arc::new(values.with_precision_and_scale(precision, scale as i8)?))
 }
@@ -257,22 +265,28 @@ fn scale_of(data_type: &DataType) -> u32 {
     exact_digits(&data_type.kind).map_or(0, |(_, scale)| scale)
 }
 
-fn abs(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    Ok(match a.values[0].array().data_type() {
-        ArrowType::Int8 => Arc::new(a.prim::<Int8Type>(0).array.unary::<_, Int8Type>(i8::wrapping_abs)),
-        ArrowType::Int16 => Arc::new(a.prim::<Int16Type>(0).array.unary::<_, Int16Type>(i16::wrapping_abs)),
-        ArrowType::Int32 => Arc::new(a.prim::<Int32Type>(0).array.unary::<_, Int32Type>(i32::wrapping_abs)),
-        ArrowType::Int64 => Arc::new(a.prim::<Int64Type>(0).array.unary::<_, Int64Type>(i64::wrapping_abs)),
-        ArrowType::Float32 => Arc::new(a.prim::<Float32Type>(0).array.unary::<_, Float32Type>(f32::abs)),
-        ArrowType::Float64 => Arc::new(a.prim::<Float64Type>(0).array.unary::<_, Float64Type>(f64::abs)),
-        ArrowType::Decimal128(..) => {
-            return decimals(a, a.prim::<Decimal128Type>(0).array.iter().map(|v| v.map(i128::abs)));
+fn abs(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    Ok(match args.values[0].array().data_type() {
+        ArrowType::Int8 => Arc::new(args.prim::<Int8Type>(0).array.unary::<_, Int8Type>(i8::wrapping_abs)),
+        ArrowType::Int16 => {
+            Arc::new(args.prim::<Int16Type>(0).array.unary::<_, Int16Type>(i16::wrapping_abs))
         }
-        _ => return Err(no_number(a)),
+        ArrowType::Int32 => {
+            Arc::new(args.prim::<Int32Type>(0).array.unary::<_, Int32Type>(i32::wrapping_abs))
+        }
+        ArrowType::Int64 => {
+            Arc::new(args.prim::<Int64Type>(0).array.unary::<_, Int64Type>(i64::wrapping_abs))
+        }
+        ArrowType::Float32 => Arc::new(args.prim::<Float32Type>(0).array.unary::<_, Float32Type>(f32::abs)),
+        ArrowType::Float64 => Arc::new(args.prim::<Float64Type>(0).array.unary::<_, Float64Type>(f64::abs)),
+        ArrowType::Decimal128(..) => {
+            return decimals(args, args.prim::<Decimal128Type>(0).array.iter().map(|v| v.map(i128::abs)));
+        }
+        _ => return Err(not_a_number_error(args)),
     })
 }
 
-fn sign(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
+fn sign(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let signum = |x: f64| {
         if x > 0.0 {
             1.0
@@ -282,56 +296,63 @@ fn sign(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
             x
         }
     };
-    Ok(match a.values[0].array().data_type() {
-        ArrowType::Int8 => Arc::new(a.prim::<Int8Type>(0).array.unary::<_, Int8Type>(i8::signum)),
-        ArrowType::Int16 => Arc::new(a.prim::<Int16Type>(0).array.unary::<_, Int16Type>(i16::signum)),
-        ArrowType::Int32 => Arc::new(a.prim::<Int32Type>(0).array.unary::<_, Int32Type>(i32::signum)),
-        ArrowType::Int64 => Arc::new(a.prim::<Int64Type>(0).array.unary::<_, Int64Type>(i64::signum)),
+    Ok(match args.values[0].array().data_type() {
+        ArrowType::Int8 => Arc::new(args.prim::<Int8Type>(0).array.unary::<_, Int8Type>(i8::signum)),
+        ArrowType::Int16 => Arc::new(args.prim::<Int16Type>(0).array.unary::<_, Int16Type>(i16::signum)),
+        ArrowType::Int32 => Arc::new(args.prim::<Int32Type>(0).array.unary::<_, Int32Type>(i32::signum)),
+        ArrowType::Int64 => Arc::new(args.prim::<Int64Type>(0).array.unary::<_, Int64Type>(i64::signum)),
         ArrowType::Float32 => {
-            let one = |x: f32| signum(f64::from(x)) as f32;
-            Arc::new(a.prim::<Float32Type>(0).array.unary::<_, Float32Type>(one))
+            let eval_row = |x: f32| signum(f64::from(x)) as f32;
+            Arc::new(args.prim::<Float32Type>(0).array.unary::<_, Float32Type>(eval_row))
         }
-        ArrowType::Float64 => Arc::new(a.prim::<Float64Type>(0).array.unary::<_, Float64Type>(signum)),
+        ArrowType::Float64 => Arc::new(args.prim::<Float64Type>(0).array.unary::<_, Float64Type>(signum)),
         ArrowType::Decimal128(..) => {
-            let unit = rescale(1, 0, scale_of(&a.types[0])).unwrap_or(1);
+            let unit = rescale(1, 0, scale_of(&args.types[0])).unwrap_or(1);
             return decimals(
-                a,
-                a.prim::<Decimal128Type>(0).array.iter().map(|v| v.map(|v| v.signum() * unit)),
+                args,
+                args.prim::<Decimal128Type>(0).array.iter().map(|v| v.map(|v| v.signum() * unit)),
             );
         }
-        _ => return Err(no_number(a)),
+        _ => return Err(not_a_number_error(args)),
     })
 }
 
-fn whole(a: &Args<'_>, float: fn(f64) -> f64, exact: fn(i128, i128) -> i128) -> Result<ArrayRef, EvalError> {
-    Ok(match a.values[0].array().data_type() {
+fn floor_or_ceil(
+    args: &Args<'_>,
+    float: fn(f64) -> f64,
+    exact: fn(i128, i128) -> i128,
+) -> Result<ArrayRef, EvalError> {
+    Ok(match args.values[0].array().data_type() {
         ArrowType::Float32 => {
-            let one = |x: f32| float(f64::from(x)) as f32;
-            Arc::new(a.prim::<Float32Type>(0).array.unary::<_, Float32Type>(one))
+            let eval_row = |x: f32| float(f64::from(x)) as f32;
+            Arc::new(args.prim::<Float32Type>(0).array.unary::<_, Float32Type>(eval_row))
         }
-        ArrowType::Float64 => Arc::new(a.prim::<Float64Type>(0).array.unary::<_, Float64Type>(float)),
+        ArrowType::Float64 => Arc::new(args.prim::<Float64Type>(0).array.unary::<_, Float64Type>(float)),
         ArrowType::Decimal128(..) => {
-            let unit = rescale(1, 0, scale_of(&a.types[0])).unwrap_or(i128::MAX);
-            return decimals(a, a.prim::<Decimal128Type>(0).array.iter().map(|v| v.map(|v| exact(v, unit))));
+            let unit = rescale(1, 0, scale_of(&args.types[0])).unwrap_or(i128::MAX);
+            return decimals(
+                args,
+                args.prim::<Decimal128Type>(0).array.iter().map(|v| v.map(|v| exact(v, unit))),
+            );
         }
-        _ => Arc::clone(a.values[0].array()),
+        _ => Arc::clone(args.values[0].array()),
     })
 }
 
-/// An unscaled number of scale `scale` with `digits` after the point, of the same scale.
-fn cut(value: i128, scale: u32, digits: i32, half_up: bool) -> Option<i128> {
+/// Rounds or truncates an unscaled decimal to `digits` decimal places. The scale is unchanged.
+fn round_unscaled(value: i128, scale: u32, digits: i32, half_up: bool) -> Option<i128> {
     if i64::from(digits) >= i64::from(scale) {
         return Some(value);
     }
     let drop = u32::try_from(i64::from(scale) - i64::from(digits)).ok()?;
     let Some(unit) = 10i128.checked_pow(drop) else { return Some(0) };
-    let cut = if half_up { rescale(value, drop, 0)? } else { value / unit };
-    cut.checked_mul(unit)
+    let rounded = if half_up { rescale(value, drop, 0)? } else { value / unit };
+    rounded.checked_mul(unit)
 }
 
-fn float_cut(value: f64, text: impl Fn() -> String, digits: i32, half_up: bool) -> f64 {
+fn round_float(value: f64, text: impl Fn() -> String, digits: i32, half_up: bool) -> f64 {
     if !value.is_finite() || value == 0.0 {
-        // Not -0.0.
+        // Adding zero turns -0.0 into 0.0.
         return value + 0.0;
     }
     if (0..=18).contains(&digits) {
@@ -339,8 +360,8 @@ fn float_cut(value: f64, text: impl Fn() -> String, digits: i32, half_up: bool) 
         let scaled = value * unit;
         let rest = scaled.abs().fract();
         let far = |from: f64| (rest - from).abs() > 1e-4;
-        // The quotient of two exactly held numbers is the nearest double to the decimal; only near a tie the digits of
-        // the text decide.
+        // Both operands are exact, so the quotient is the double nearest to the decimal result. Only values
+        // near a rounding boundary need their decimal text.
         if scaled.abs() < 1e11 && if half_up { far(0.5) } else { far(0.0) && far(1.0) } {
             return (if half_up { scaled.round() } else { scaled.trunc() }) / unit + 0.0;
         }
@@ -348,69 +369,70 @@ fn float_cut(value: f64, text: impl Fn() -> String, digits: i32, half_up: bool) 
     let keep = digits.clamp(0, 18).unsigned_abs();
     let text = text();
     let guard = (keep + 18).min(36);
-    let decimal = parse_decimal(&text, guard).and_then(|v| cut(v, guard, digits, half_up));
+    let decimal = parse_decimal(&text, guard).and_then(|v| round_unscaled(v, guard, digits, half_up));
     decimal.map_or(value, |v| crate::expr::cast_text::decimal_text(v, guard).parse().unwrap_or(value) + 0.0)
 }
 
-fn shorten(a: &Args<'_>, half_up: bool) -> Result<ArrayRef, EvalError> {
-    let digits = a.prim::<Int32Type>(1);
+fn round_or_truncate(args: &Args<'_>, half_up: bool) -> Result<ArrayRef, EvalError> {
+    let digits = args.prim::<Int32Type>(1);
     macro_rules! integers {
         ($type:ty, $native:ty) => {{
-            let x = a.prim::<$type>(0);
-            let one = |i| {
+            let x = args.prim::<$type>(0);
+            let eval_row = |i| {
                 let (x, digits) = (x.get(i)?, digits.get(i)?);
                 let same = digits >= 0;
-                Some(if same { x } else { cut(i128::from(x), 0, digits, half_up)? as $native })
+                Some(if same { x } else { round_unscaled(i128::from(x), 0, digits, half_up)? as $native })
             };
-            Arc::new((0..a.rows).map(one).collect::<arrow::array::PrimitiveArray<$type>>())
+            Arc::new((0..args.rows).map(eval_row).collect::<arrow::array::PrimitiveArray<$type>>())
         }};
     }
-    Ok(match a.values[0].array().data_type() {
+    Ok(match args.values[0].array().data_type() {
         ArrowType::Int8 => integers!(Int8Type, i8),
         ArrowType::Int16 => integers!(Int16Type, i16),
         ArrowType::Int32 => integers!(Int32Type, i32),
         ArrowType::Int64 => integers!(Int64Type, i64),
         ArrowType::Float32 => {
-            let x = a.prim::<Float32Type>(0);
-            let one = |i| {
+            let x = args.prim::<Float32Type>(0);
+            let eval_row = |i| {
                 let x = x.get(i)?;
-                // The text of a FLOAT has fewer digits than that of the same DOUBLE: 2.345 is not 2.3450000286.
+                // The text of a FLOAT has fewer digits than that of the same DOUBLE: 2.345 is not
+                // 2.3450000286.
                 let wide = float_text(x).parse().unwrap_or(f64::from(x));
-                Some(float_cut(wide, || float_text(x), digits.get(i)?, half_up) as f32)
+                Some(round_float(wide, || float_text(x), digits.get(i)?, half_up) as f32)
             };
-            Arc::new((0..a.rows).map(one).collect::<arrow::array::Float32Array>())
+            Arc::new((0..args.rows).map(eval_row).collect::<arrow::array::Float32Array>())
         }
         ArrowType::Float64 => {
-            let x = a.prim::<Float64Type>(0);
-            let one = |i| {
+            let x = args.prim::<Float64Type>(0);
+            let eval_row = |i| {
                 let x = x.get(i)?;
-                Some(float_cut(x, || double_text(x), digits.get(i)?, half_up))
+                Some(round_float(x, || double_text(x), digits.get(i)?, half_up))
             };
-            Arc::new((0..a.rows).map(one).collect::<Float64Array>())
+            Arc::new((0..args.rows).map(eval_row).collect::<Float64Array>())
         }
         ArrowType::Decimal128(..) => {
-            let (from, to) = (scale_of(&a.types[0]), scale_of(a.data_type));
-            let x = a.prim::<Decimal128Type>(0);
+            let (from, to) = (scale_of(&args.types[0]), scale_of(args.data_type));
+            let x = args.prim::<Decimal128Type>(0);
             // Rounding to the scale of the result takes a single division.
             if half_up && digits.is_constant() && digits.get(0) == Some(to as i32) {
-                if let TypeKind::Decimal { precision, .. } = a.data_type.kind
+                if let TypeKind::Decimal { precision, .. } = args.data_type.kind
                     && let Some(rounded) = rescale_narrow(x.array, (from, to), precision)
                 {
                     return Ok(Arc::new(rounded));
                 }
-                return decimals(a, (0..a.rows).map(|i| rescale(x.get(i)?, from, to)));
+                return decimals(args, (0..args.rows).map(|i| rescale(x.get(i)?, from, to)));
             }
-            let one = |i| rescale(cut(x.get(i)?, from, digits.get(i)?, half_up)?, from, to);
-            return decimals(a, (0..a.rows).map(one));
+            let eval_row = |i| rescale(round_unscaled(x.get(i)?, from, digits.get(i)?, half_up)?, from, to);
+            return decimals(args, (0..args.rows).map(eval_row));
         }
-        _ => return Err(no_number(a)),
+        _ => return Err(not_a_number_error(args)),
     })
 }
 
-/// NULL when an argument is NULL.
-fn extreme(a: &Args<'_>, wanted: Ordering) -> Result<ArrayRef, EvalError> {
-    let columns: Vec<_> = (0..a.len()).map(|i| a.any(i)).collect();
-    let null = arrow::array::new_null_array(&a.data_type.to_arrow(), 1);
+/// GREATEST or LEAST. Returns NULL if any argument is NULL.
+fn greatest_or_least(args: &Args<'_>, wanted: Ordering) -> Result<ArrayRef, EvalError> {
+    let columns: Vec<_> = (0..args.len()).map(|i| args.any(i)).collect();
+    let null = arrow::array::new_null_array(&args.data_type.to_arrow(), 1);
     let mut parts: Vec<&dyn Array> = columns.iter().map(|c| c.array.as_ref() as &dyn Array).collect();
     let mut compare = Vec::new();
     for (i, left) in parts.iter().enumerate() {
@@ -430,7 +452,7 @@ fn extreme(a: &Args<'_>, wanted: Ordering) -> Result<ArrayRef, EvalError> {
         }
         best.unwrap_or((columns.len(), 0))
     };
-    let picked: Vec<_> = (0..a.rows).map(pick).collect();
+    let picked: Vec<_> = (0..args.rows).map(pick).collect();
     Ok(interleave(&parts, &picked)?)
 }
 
@@ -454,7 +476,7 @@ impl JavaRandom {
         (high + i64::from(self.next(27))) as f64 / (1u64 << 53) as f64
     }
 
-    /// `bound` is positive.
+    /// Java's `nextInt(bound)`. `bound` must be positive.
     fn below(&mut self, bound: i32) -> i32 {
         if bound & (bound - 1) == 0 {
             return ((i64::from(bound) * i64::from(self.next(31))) >> 31) as i32;
@@ -469,7 +491,7 @@ impl JavaRandom {
     }
 }
 
-/// A number that nobody can predict.
+/// A pseudo-random number from a randomly seeded, per-thread generator.
 fn entropy() -> u64 {
     thread_local! {
         static STATE: Cell<u64> = Cell::new(std::hash::RandomState::new().build_hasher().finish());
@@ -483,51 +505,51 @@ fn entropy() -> u64 {
     })
 }
 
-/// Draws one number per row; a seeded sequence goes on from batch to batch.
+/// Draws one random number per row. A seeded sequence continues across batches.
 fn draw<T>(
-    a: &Args<'_>,
+    args: &Args<'_>,
     seed: Option<usize>,
     mut next: impl FnMut(&mut JavaRandom, usize) -> Result<Option<T>, EvalError>,
 ) -> Result<Vec<Option<T>>, EvalError> {
     use std::sync::atomic::Ordering::Relaxed;
-    let kept = a.memory.load(Relaxed);
-    let mut random = match (seed, kept) {
+    let saved_state = args.memory.load(Relaxed);
+    let mut random = match (seed, saved_state) {
         (None, _) => JavaRandom::new(entropy() as i64),
-        (Some(_), kept) if kept != 0 => JavaRandom(kept & JavaRandom::MASK),
-        (Some(at), _) => match (0..a.rows).find_map(|row| a.prim::<Int32Type>(at).get(row)) {
+        (Some(_), saved_state) if saved_state != 0 => JavaRandom(saved_state & JavaRandom::MASK),
+        (Some(at), _) => match (0..args.rows).find_map(|row| args.prim::<Int32Type>(at).get(row)) {
             Some(seed) => JavaRandom::new(i64::from(seed)),
-            None => return Ok((0..a.rows).map(|_| None).collect()),
+            None => return Ok((0..args.rows).map(|_| None).collect()),
         },
     };
-    let drawn = (0..a.rows).map(|row| match seed {
-        Some(at) if a.prim::<Int32Type>(at).get(row).is_none() => Ok(None),
+    let drawn = (0..args.rows).map(|row| match seed {
+        Some(at) if args.prim::<Int32Type>(at).get(row).is_none() => Ok(None),
         _ => next(&mut random, row),
     });
     let drawn = drawn.collect::<Result<Vec<_>, _>>()?;
     if seed.is_some() {
-        a.memory.store(random.0 | 1 << 48, Relaxed);
+        args.memory.store(random.0 | 1 << 48, Relaxed);
     }
     Ok(drawn)
 }
 
-fn rand(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let seed = (a.len() == 1).then_some(0);
-    Ok(Arc::new(Float64Array::from(draw(a, seed, |random, _| Ok(Some(random.double())))?)))
+fn rand(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let seed = (args.len() == 1).then_some(0);
+    Ok(Arc::new(Float64Array::from(draw(args, seed, |random, _| Ok(Some(random.double())))?)))
 }
 
-fn rand_integer(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let seed = (a.len() == 2).then_some(0);
-    let bound = a.prim::<Int32Type>(a.len() - 1);
-    let one = |random: &mut JavaRandom, row| match bound.get(row) {
+fn rand_integer(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let seed = (args.len() == 2).then_some(0);
+    let bound = args.prim::<Int32Type>(args.len() - 1);
+    let eval_row = |random: &mut JavaRandom, row| match bound.get(row) {
         None => Ok(None),
         Some(bound) if bound <= 0 => Err(EvalError(format!("the bound {bound} must be positive"))),
         Some(bound) => Ok(Some(random.below(bound))),
     };
-    Ok(Arc::new(Int32Array::from(draw(a, seed, one)?)))
+    Ok(Arc::new(Int32Array::from(draw(args, seed, eval_row)?)))
 }
 
-fn uuid(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let one = |_| {
+fn uuid(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let eval_row = |_| {
         let (high, low) = (entropy(), entropy());
         let (high, low) = (high & !0xF000 | 0x4000, low & !(3 << 62) | 1 << 63);
         format!(
@@ -539,5 +561,5 @@ fn uuid(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
             low & 0xFFFF_FFFF_FFFF
         )
     };
-    Ok(Arc::new((0..a.rows).map(|row| Some(one(row))).collect::<StringArray>()))
+    Ok(Arc::new((0..args.rows).map(|row| Some(eval_row(row))).collect::<StringArray>()))
 }

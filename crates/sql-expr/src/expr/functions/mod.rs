@@ -72,13 +72,13 @@ pub fn lookup(name: &str) -> Option<&'static Function> {
     BY_NAME.get(name).copied()
 }
 
-/// All that people call by their names.
+/// The functions that users call by name, as opposed to operators.
 #[doc(hidden)]
 pub fn named() -> impl Iterator<Item = &'static Function> {
     TABLES.into_iter().flatten().filter(|function| function.is_named())
 }
 
-/// The evaluation of an operator or function, and whether it is called for every row even of constant arguments.
+/// The kernel of an operator or function, and whether it must run for every row even with constant arguments.
 pub(crate) fn kernel(name: &str) -> Option<(Kernel, bool)> {
     match operators::kernel(name).or_else(|| super::postgres::kernel(name)) {
         Some(kernel) => Some((kernel, false)),
@@ -93,14 +93,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_of_one_function() {
+    fn function_names_are_unique() {
         let rows = TABLES.into_iter().flatten().count();
         let names: std::collections::BTreeSet<_> = TABLES.into_iter().flatten().map(|f| f.name).collect();
         assert_eq!(names.len(), rows);
     }
 
     #[test]
-    fn people_read_how_a_function_is_called() {
+    fn usage_shows_the_call_syntax() {
         let usage = |name| lookup(name).map(Function::usage).unwrap_or_default();
         assert_eq!(usage("SUBSTR"), "SUBSTR(STRING, INT [, INT])");
         assert_eq!(usage("RAND"), "RAND([INT])");

@@ -35,7 +35,7 @@ impl RegexCache {
     pub(crate) fn get(&mut self, pattern: &str) -> Result<Option<&Regex>, EvalError> {
         if self.compiled.is_none() || self.last != pattern {
             pattern.clone_into(&mut self.last);
-            self.compiled = Some(cached(pattern)?);
+            self.compiled = Some(compile_cached(pattern)?);
         }
         Ok(self.compiled.as_ref().and_then(Option::as_ref))
     }
@@ -47,13 +47,14 @@ pub(crate) fn require_compilation(pattern: &str) -> Result<(), EvalError> {
     budget::require(pattern.len().saturating_mul(NODE_BYTES))
 }
 
-fn cached(pattern: &str) -> Result<Option<Regex>, EvalError> {
-    COMPILED.with_borrow_mut(|kept| {
-        if let Some(regex) = kept.get(pattern) {
+fn compile_cached(pattern: &str) -> Result<Option<Regex>, EvalError> {
+    COMPILED.with_borrow_mut(|cache| {
+        if let Some(regex) = cache.get(pattern) {
             return Ok(regex.clone());
         }
         require_compilation(pattern)?;
-        let compiled = RegexBuilder::new(&as_in_java(pattern)).crlf(true).size_limit(SIZE_LIMIT).build();
+        let compiled =
+            RegexBuilder::new(&translate_java_pattern(pattern)).crlf(true).size_limit(SIZE_LIMIT).build();
         let regex = match compiled {
             Ok(regex) => Some(regex),
             Err(error) => {
@@ -67,46 +68,46 @@ fn cached(pattern: &str) -> Result<Option<Regex>, EvalError> {
                 None
             }
         };
-        if kept.len() >= MAX_CACHED_PATTERNS {
-            kept.clear();
+        if cache.len() >= MAX_CACHED_PATTERNS {
+            cache.clear();
         }
-        kept.insert(pattern.to_owned(), regex.clone());
+        cache.insert(pattern.to_owned(), regex.clone());
         Ok(regex)
     })
 }
 
-fn as_in_java(pattern: &str) -> String {
-    let mut java = String::with_capacity(pattern.len() + 16);
+fn translate_java_pattern(pattern: &str) -> String {
+    let mut translated = String::with_capacity(pattern.len() + 16);
     let mut chars = pattern.chars();
     while let Some(c) = chars.next() {
         if c != '\\' {
-            java.push(c);
+            translated.push(c);
             continue;
         }
         match chars.next() {
-            Some('d') => java.push_str("[0-9]"),
-            Some('D') => java.push_str("[^0-9]"),
-            Some('w') => java.push_str("[a-zA-Z0-9_]"),
-            Some('W') => java.push_str("[^a-zA-Z0-9_]"),
-            Some('s') => java.push_str(r"[ \t\n\x0B\f\r]"),
-            Some('S') => java.push_str(r"[^ \t\n\x0B\f\r]"),
-            Some('Z') => java.push_str(r"\z"),
+            Some('d') => translated.push_str("[0-9]"),
+            Some('D') => translated.push_str("[^0-9]"),
+            Some('w') => translated.push_str("[a-zA-Z0-9_]"),
+            Some('W') => translated.push_str("[^a-zA-Z0-9_]"),
+            Some('s') => translated.push_str(r"[ \t\n\x0B\f\r]"),
+            Some('S') => translated.push_str(r"[^ \t\n\x0B\f\r]"),
+            Some('Z') => translated.push_str(r"\z"),
             Some('Q') => {
                 let quoted: String = chars.by_ref().collect();
                 let (text, rest) = quoted.split_once(r"\E").unwrap_or((&quoted, ""));
-                java.push_str(&regex::escape(text));
-                java.push_str(&as_in_java(rest));
-                return java;
+                translated.push_str(&regex::escape(text));
+                translated.push_str(&translate_java_pattern(rest));
+                return translated;
             }
-            Some(c) if !c.is_ascii() => java.push(c),
-            Some(other) => java.extend(['\\', other]),
-            None => java.push('\\'),
+            Some(c) if !c.is_ascii() => translated.push(c),
+            Some(other) => translated.extend(['\\', other]),
+            None => translated.push('\\'),
         }
     }
-    java
+    translated
 }
 
-/// The regular expression of a SIMILAR TO pattern: it has to match the whole text.
+/// Translates a SIMILAR TO pattern into an anchored regular expression.
 pub(crate) fn similar(pattern: &str, escape: Option<char>) -> Result<String, EvalError> {
     const CLASSES: [(&str, &str); 8] = [
         ("[:ALPHA:]", r"\p{Alphabetic}"),

@@ -29,12 +29,12 @@ pub(crate) const TABLE: &[Function] = &[function(
 )
 .form("PRINTF(STRING, value, …)")];
 
-fn printf(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let format = a.str(0);
-    texts(a, |row, out| {
-        let values: Vec<Value> = (1..a.len())
-            .map(|i| match a.any(i).index(row) {
-                Some(at) => Value::of(a.values[i].array(), &a.types[i], at, a),
+fn printf(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let format = args.str(0);
+    texts(args, |row, out| {
+        let values: Vec<Value> = (1..args.len())
+            .map(|i| match args.any(i).index(row) {
+                Some(at) => Value::of(args.values[i].array(), &args.types[i], at, args),
                 None => Value::Null,
             })
             .collect();
@@ -45,17 +45,17 @@ fn printf(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 enum Value {
     Null,
     Boolean(bool),
-    /// With the bits of its type.
+    /// An integer, and the bit width of its type.
     Integer(i64, u32),
-    /// With its text.
+    /// A floating-point number, and its text as Java prints it.
     Float(f64, String),
     Other(String),
 }
 
 impl Value {
-    /// Flink passes its internal representation to the formatter: a date, time or interval is a number, and an
-    /// instant is in UTC.
-    fn of(array: &ArrayRef, data_type: &DataType, row: usize, a: &Args<'_>) -> Self {
+    /// Flink passes its internal representation to the formatter: a date, time or interval is a number, and
+    /// an instant is in UTC.
+    fn of(array: &ArrayRef, data_type: &DataType, row: usize, args: &Args<'_>) -> Self {
         match &data_type.kind {
             TypeKind::Boolean => Self::Boolean(array.as_boolean().value(row)),
             TypeKind::TinyInt => Self::Integer(array.as_primitive::<Int8Type>().value(row).into(), 8),
@@ -79,12 +79,13 @@ impl Value {
                 Self::Float(value, double_text(value))
             }
             TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_) => {
-                // `LocalDateTime.toString`: the fraction has 0, 3, 6 or 9 digits, and zero seconds are omitted.
+                // `LocalDateTime.toString`: the fraction has 0, 3, 6 or 9 digits, and zero seconds are
+                // omitted.
                 let Some(time) = timestamp_at(array, row) else { return Self::Null };
                 let text = time.format("%Y-%m-%dT%H:%M:%S%.f").to_string();
                 Self::Other(text.strip_suffix(":00").unwrap_or(&text).to_owned())
             }
-            _ => Self::Other(value_text(array, data_type, row, a.ctx.time_zone)),
+            _ => Self::Other(value_text(array, data_type, row, args.ctx.time_zone)),
         }
     }
 }
@@ -103,7 +104,7 @@ impl FormatSpecifier {
     }
 }
 
-/// `None` where a value is missing or does not fit.
+/// Appends the formatted values. Returns `None` if a value is missing or does not match its specifier.
 fn write(format: &str, values: &[Value], out: &mut String) -> Option<()> {
     let (mut rest, mut next) = (format, 0);
     while let Some(at) = rest.find('%') {
@@ -112,7 +113,7 @@ fn write(format: &str, values: &[Value], out: &mut String) -> Option<()> {
         let mut explicit = None;
         let before = rest;
         if !rest.starts_with('0') {
-            explicit = number(&mut rest);
+            explicit = take_number(&mut rest);
         }
         if explicit.is_some() {
             match rest.strip_prefix('$') {
@@ -121,14 +122,14 @@ fn write(format: &str, values: &[Value], out: &mut String) -> Option<()> {
             }
         }
         let flags = rest.find(|c: char| !"-#+ 0,(".contains(c)).unwrap_or(rest.len());
-        let mut piece = FormatSpecifier { flags: rest[..flags].to_owned(), ..FormatSpecifier::default() };
+        let mut spec = FormatSpecifier { flags: rest[..flags].to_owned(), ..FormatSpecifier::default() };
         rest = &rest[flags..];
-        piece.width = number(&mut rest);
+        spec.width = take_number(&mut rest);
         if let Some(after) = rest.strip_prefix('.') {
             rest = after;
-            piece.precision = Some(number(&mut rest)?);
+            spec.precision = Some(take_number(&mut rest)?);
         }
-        if piece.width.max(piece.precision).is_some_and(|width| width > MAX_WIDTH) {
+        if spec.width.max(spec.precision).is_some_and(|width| width > MAX_WIDTH) {
             return None;
         }
         let conversion = rest.chars().next()?;
@@ -139,30 +140,30 @@ fn write(format: &str, values: &[Value], out: &mut String) -> Option<()> {
             conversion => {
                 let at = explicit.map_or(next, |at| at.wrapping_sub(1));
                 next += usize::from(explicit.is_none());
-                converted(conversion, &piece, values.get(at)?)?
+                format_value(conversion, &spec, values.get(at)?)?
             }
         };
-        pad(&piece, &text, out)?;
+        pad(&spec, &text, out)?;
         budget::allow(out.len())?;
     }
     out.push_str(rest);
     Some(())
 }
 
-/// Takes the number at the start of a text.
-fn number(rest: &mut &str) -> Option<usize> {
+/// Consumes the number at the start of `rest`.
+fn take_number(rest: &mut &str) -> Option<usize> {
     let end = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());
     let number = rest[..end].parse().ok()?;
     *rest = &rest[end..];
     Some(number)
 }
 
-fn pad(piece: &FormatSpecifier, text: &str, out: &mut String) -> Option<()> {
-    let Some(width) = piece.width else {
-        return (!piece.has('-') && !piece.has('0')).then(|| out.push_str(text));
+fn pad(spec: &FormatSpecifier, text: &str, out: &mut String) -> Option<()> {
+    let Some(width) = spec.width else {
+        return (!spec.has('-') && !spec.has('0')).then(|| out.push_str(text));
     };
     let missing = " ".repeat(width.saturating_sub(text.chars().count()));
-    if piece.has('-') {
+    if spec.has('-') {
         out.extend([text, &missing]);
     } else {
         out.extend([missing.as_str(), text]);
@@ -170,32 +171,32 @@ fn pad(piece: &FormatSpecifier, text: &str, out: &mut String) -> Option<()> {
     Some(())
 }
 
-fn converted(conversion: char, piece: &FormatSpecifier, value: &Value) -> Option<String> {
+fn format_value(conversion: char, spec: &FormatSpecifier, value: &Value) -> Option<String> {
     let text = match (conversion.to_ascii_lowercase(), value) {
-        ('b', Value::Null) => cut(piece, "false"),
-        ('b', Value::Boolean(value)) => cut(piece, if *value { "true" } else { "false" }),
-        ('b', _) => cut(piece, "true"),
-        ('s' | 'd' | 'x' | 'o' | 'e' | 'f' | 'g' | 'c', Value::Null) => cut(piece, "null"),
-        ('s', Value::Boolean(value)) => cut(piece, if *value { "true" } else { "false" }),
-        ('s', Value::Integer(value, _)) => cut(piece, &value.to_string()),
-        ('s', Value::Float(_, text) | Value::Other(text)) => cut(piece, text),
+        ('b', Value::Null) => truncate(spec, "false"),
+        ('b', Value::Boolean(value)) => truncate(spec, if *value { "true" } else { "false" }),
+        ('b', _) => truncate(spec, "true"),
+        ('s' | 'd' | 'x' | 'o' | 'e' | 'f' | 'g' | 'c', Value::Null) => truncate(spec, "null"),
+        ('s', Value::Boolean(value)) => truncate(spec, if *value { "true" } else { "false" }),
+        ('s', Value::Integer(value, _)) => truncate(spec, &value.to_string()),
+        ('s', Value::Float(_, text) | Value::Other(text)) => truncate(spec, text),
         ('c', Value::Integer(value, _)) => char::from_u32(u32::try_from(*value).ok()?)?.to_string(),
-        ('d', Value::Integer(value, _)) if conversion == 'd' && piece.precision.is_none() => {
-            signed(piece, *value < 0, &value.unsigned_abs().to_string())?
+        ('d', Value::Integer(value, _)) if conversion == 'd' && spec.precision.is_none() => {
+            format_signed(spec, *value < 0, &value.unsigned_abs().to_string())?
         }
-        ('x' | 'o', Value::Integer(value, bits)) if piece.precision.is_none() => {
+        ('x' | 'o', Value::Integer(value, bits)) if spec.precision.is_none() => {
             let value = value.cast_unsigned() & (u64::MAX >> (64 - bits));
             let (prefix, digits) =
                 if conversion == 'o' { ("0", format!("{value:o}")) } else { ("0x", format!("{value:x}")) };
-            zeros(piece, if piece.has('#') { prefix } else { "" }, &digits, "")
+            zero_padded(spec, if spec.has('#') { prefix } else { "" }, &digits, "")
         }
         ('e' | 'f' | 'g', Value::Float(value, text)) if conversion != 'F' => {
             if !value.is_finite() {
                 text.clone()
             } else {
                 let digits =
-                    floating(conversion.to_ascii_lowercase(), value.abs(), piece.precision.unwrap_or(6));
-                signed(piece, value.is_sign_negative(), &digits)?
+                    format_float(conversion.to_ascii_lowercase(), value.abs(), spec.precision.unwrap_or(6));
+                format_signed(spec, value.is_sign_negative(), &digits)?
             }
         }
         _ => return None,
@@ -203,34 +204,34 @@ fn converted(conversion: char, piece: &FormatSpecifier, value: &Value) -> Option
     Some(if conversion.is_ascii_uppercase() { text.to_uppercase() } else { text })
 }
 
-/// For texts a precision is a length.
-fn cut(piece: &FormatSpecifier, text: &str) -> String {
-    text.chars().take(piece.precision.unwrap_or(usize::MAX)).collect()
+/// Truncates a string to the specifier's precision.
+fn truncate(spec: &FormatSpecifier, text: &str) -> String {
+    text.chars().take(spec.precision.unwrap_or(usize::MAX)).collect()
 }
 
-/// A number with its sign, groups and zeros.
-fn signed(piece: &FormatSpecifier, negative: bool, digits: &str) -> Option<String> {
-    if (piece.has('+') && piece.has(' ')) || (piece.has('-') && piece.has('0')) {
+/// Adds the sign, thousands separators and zero padding to a number.
+fn format_signed(spec: &FormatSpecifier, negative: bool, digits: &str) -> Option<String> {
+    if (spec.has('+') && spec.has(' ')) || (spec.has('-') && spec.has('0')) {
         return None;
     }
-    let digits = if piece.has(',') { grouped(digits) } else { digits.to_owned() };
+    let digits = if spec.has(',') { with_thousands_separators(digits) } else { digits.to_owned() };
     let (before, after) = match negative {
-        true if piece.has('(') => ("(", ")"),
+        true if spec.has('(') => ("(", ")"),
         true => ("-", ""),
-        false if piece.has('+') => ("+", ""),
-        false if piece.has(' ') => (" ", ""),
+        false if spec.has('+') => ("+", ""),
+        false if spec.has(' ') => (" ", ""),
         false => ("", ""),
     };
-    Some(zeros(piece, before, &digits, after))
+    Some(zero_padded(spec, before, &digits, after))
 }
 
-fn zeros(piece: &FormatSpecifier, before: &str, digits: &str, after: &str) -> String {
-    let width = if piece.has('0') { piece.width.unwrap_or(0) } else { 0 };
+fn zero_padded(spec: &FormatSpecifier, before: &str, digits: &str, after: &str) -> String {
+    let width = if spec.has('0') { spec.width.unwrap_or(0) } else { 0 };
     let missing = width.saturating_sub(before.len() + digits.len() + after.len());
     format!("{before}{}{digits}{after}", "0".repeat(missing))
 }
 
-fn grouped(digits: &str) -> String {
+fn with_thousands_separators(digits: &str) -> String {
     let (whole, fraction) = digits.split_at(digits.find('.').unwrap_or(digits.len()));
     let mut text = String::new();
     for (i, digit) in whole.chars().enumerate() {
@@ -242,7 +243,7 @@ fn grouped(digits: &str) -> String {
     text + fraction
 }
 
-fn floating(conversion: char, value: f64, precision: usize) -> String {
+fn format_float(conversion: char, value: f64, precision: usize) -> String {
     let scientific = |precision: usize| {
         let (digits, exponent) = rounded(value, |_| precision as i64 + 1);
         let digits = format!("{digits:0<width$}", width = precision + 1);
@@ -278,8 +279,8 @@ fn floating(conversion: char, value: f64, precision: usize) -> String {
     }
 }
 
-/// The digits `d` and the exponent `e` of `0.d × 10^e`, of as many digits as wanted for `e`: of the shortest decimal that stands for the
-/// number, halves up, as Java rounds.
+/// Returns the digits `d` and exponent `e` of `value` as `0.d × 10^e`, with at most `wanted(e)` digits. As in
+/// Java, the shortest decimal representation is rounded half up.
 fn rounded(value: f64, wanted: impl Fn(i64) -> i64) -> (String, i64) {
     let text = format!("{value:e}");
     let (mantissa, exponent) = text.split_once('e').unwrap_or((&text, "0"));
@@ -289,6 +290,7 @@ fn rounded(value: f64, wanted: impl Fn(i64) -> i64) -> (String, i64) {
     if keep < 0 {
         return (String::new(), exponent);
     }
+
     let keep = keep as usize;
     if digits.len() > keep {
         let up = digits[keep] >= b'5';
@@ -315,7 +317,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_written_as_java_writes_them() {
+    fn output_matches_java_formatter() {
         let float = |value: f64| Value::Float(value, double_text(value));
         let int = |value| Value::Integer(value, 32);
         let text = |text: &str| Value::Other(text.to_owned());

@@ -29,13 +29,13 @@ pub(crate) const TABLE: &[Function] = &[
         boolean,
         OfArguments,
         |a| {
-            booleans(a, |regex, text| {
+            boolean_column(a, |regex, text| {
                 regex.is_some_and(|regex| !regex.as_str().is_empty() && regex.is_match(text))
             })
         },
     ),
     function("REGEXP_COUNT", "the number of matches of the regular expression", "SS", int, Always, |a| {
-        ints(a, |regex, text| matches(regex, text).count() as i32)
+        int_column(a, |regex, text| matches(regex, text).count() as i32)
     }),
     function(
         "REGEXP_EXTRACT",
@@ -60,7 +60,7 @@ pub(crate) const TABLE: &[Function] = &[
         int,
         Always,
         |a| {
-            ints(a, |regex, text| {
+            int_column(a, |regex, text| {
                 regex.find(text).map_or(0, |found| text[..found.start()].chars().count() as i32 + 1)
             })
         },
@@ -93,7 +93,7 @@ pub(crate) const TABLE: &[Function] = &[
     ),
 ];
 
-/// Ends the matches in `text` when the task is cancelled: the search for each can scan all that is left.
+/// Stops iterating over matches when the task is cancelled, because each search can scan the rest of `text`.
 fn interruptible<T>(matches: impl Iterator<Item = T>, text: &str) -> impl Iterator<Item = T> {
     let bytes = text.len();
     matches.take_while(move |_| budget::poll(bytes).is_some())
@@ -101,7 +101,7 @@ fn interruptible<T>(matches: impl Iterator<Item = T>, text: &str) -> impl Iterat
 
 /// Repeats `search`, which returns the next match from an offset and a value for it, as Java's `Matcher.find`
 /// does. Unlike in the `regex` crate, an empty match can directly follow another match.
-fn successive<T>(
+fn successive_matches<T>(
     text: &str,
     mut search: impl FnMut(usize) -> Option<(Range<usize>, T)>,
 ) -> impl Iterator<Item = T> {
@@ -119,46 +119,51 @@ fn successive<T>(
 
 /// The byte ranges of all matches.
 fn matches(regex: &Regex, text: &str) -> impl Iterator<Item = Range<usize>> {
-    successive(text, move |from| regex.find_at(text, from).map(|found| (found.range(), found.range())))
+    successive_matches(text, move |from| {
+        regex.find_at(text, from).map(|found| (found.range(), found.range()))
+    })
 }
 
-fn booleans(a: &Args<'_>, one: impl Fn(Option<&Regex>, &str) -> bool) -> Result<ArrayRef, EvalError> {
-    let (text, pattern, mut patterns) = (a.str(0), a.str(1), RegexCache::default());
-    let rows = (0..a.rows).map(|i| match (text.get(i), pattern.get(i)) {
-        (Some(text), Some(pattern)) => Ok(Some(one(patterns.get(pattern)?, text))),
+fn boolean_column(
+    args: &Args<'_>,
+    eval_row: impl Fn(Option<&Regex>, &str) -> bool,
+) -> Result<ArrayRef, EvalError> {
+    let (text, pattern, mut patterns) = (args.str(0), args.str(1), RegexCache::default());
+    let rows = (0..args.rows).map(|i| match (text.get(i), pattern.get(i)) {
+        (Some(text), Some(pattern)) => Ok(Some(eval_row(patterns.get(pattern)?, text))),
         _ => Ok(None),
     });
     Ok(Arc::new(rows.collect::<Result<BooleanArray, EvalError>>()?))
 }
 
-fn ints(a: &Args<'_>, one: impl Fn(&Regex, &str) -> i32) -> Result<ArrayRef, EvalError> {
-    let (text, pattern, mut patterns) = (a.str(0), a.str(1), RegexCache::default());
-    let rows = (0..a.rows).map(|i| match (text.get(i), pattern.get(i)) {
-        (Some(text), Some(pattern)) => Ok(patterns.get(pattern)?.map(|regex| one(regex, text))),
+fn int_column(args: &Args<'_>, eval_row: impl Fn(&Regex, &str) -> i32) -> Result<ArrayRef, EvalError> {
+    let (text, pattern, mut patterns) = (args.str(0), args.str(1), RegexCache::default());
+    let rows = (0..args.rows).map(|i| match (text.get(i), pattern.get(i)) {
+        (Some(text), Some(pattern)) => Ok(patterns.get(pattern)?.map(|regex| eval_row(regex, text))),
         _ => Ok(None),
     });
     Ok(Arc::new(rows.collect::<Result<Int32Array, EvalError>>()?))
 }
 
-/// `default` when the argument is left out, `None` for NULL.
-fn group(group: &Option<ArgColumn<'_, Int32Array>>, row: usize, default: usize) -> Option<usize> {
+/// The capture group index for a row: `default` if the argument is omitted, and `None` if it is NULL.
+fn group_index(group: &Option<ArgColumn<'_, Int32Array>>, row: usize, default: usize) -> Option<usize> {
     match group {
         Some(group) => usize::try_from(group.get(row)?).ok(),
         None => Some(default),
     }
 }
 
-fn extract(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, pattern, mut patterns) = (a.str(0), a.str(1), RegexCache::default());
-    let index = (a.len() > 2).then(|| a.prim::<Int32Type>(2));
-    let mut result = StringBuilder::with_capacity(a.rows, a.rows * 8);
+fn extract(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let (text, pattern, mut patterns) = (args.str(0), args.str(1), RegexCache::default());
+    let index = (args.len() > 2).then(|| args.prim::<Int32Type>(2));
+    let mut result = StringBuilder::with_capacity(args.rows, args.rows * 8);
     let mut groups = None;
-    for row in 0..a.rows {
+    for row in 0..args.rows {
         if !pattern.is_constant() {
             groups = None;
         }
         let (Some(text), Some(pattern), Some(index)) =
-            (text.get(row), pattern.get(row), group(&index, row, 0))
+            (text.get(row), pattern.get(row), group_index(&index, row, 0))
         else {
             result.append_null();
             continue;
@@ -177,13 +182,13 @@ fn extract(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     Ok(Arc::new(result.finish()))
 }
 
-fn extract_all(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, pattern, mut patterns) = (a.str(0), a.str(1), RegexCache::default());
-    let index = (a.len() > 2).then(|| a.prim::<Int32Type>(2));
+fn extract_all(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let (text, pattern, mut patterns) = (args.str(0), args.str(1), RegexCache::default());
+    let index = (args.len() > 2).then(|| args.prim::<Int32Type>(2));
     let mut lists = ListBuilder::new(StringBuilder::new());
-    for row in 0..a.rows {
+    for row in 0..args.rows {
         let (Some(text), Some(pattern), Some(index)) =
-            (text.get(row), pattern.get(row), group(&index, row, 1))
+            (text.get(row), pattern.get(row), group_index(&index, row, 1))
         else {
             lists.append_null();
             continue;
@@ -197,18 +202,19 @@ fn extract_all(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
             let whole = regex.captures_read_at(&mut groups, text, from)?;
             Some((whole.range(), groups.get(index).map(|(start, end)| &text[start..end])))
         };
-        successive(text, search).for_each(|group| lists.values().append_option(group));
+        successive_matches(text, search).for_each(|group| lists.values().append_option(group));
         lists.append(true);
     }
     Ok(Arc::new(lists.finish()))
 }
 
-/// The replacement is taken as it is: `$1` is no group.
-fn replace(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, pattern, with, mut patterns) = (a.str(0), a.str(1), a.str(2), RegexCache::default());
+/// `REGEXP_REPLACE`. The replacement is literal: `$1` is not a group reference.
+fn replace(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let (text, pattern, replacement, mut patterns) =
+        (args.str(0), args.str(1), args.str(2), RegexCache::default());
     let mut failed = None;
-    let result = texts(a, |i, out| {
-        let (text, with) = (text.get(i)?, with.get(i)?);
+    let result = texts(args, |i, out| {
+        let (text, replacement) = (text.get(i)?, replacement.get(i)?);
         let regex = match patterns.get(pattern.get(i)?) {
             Ok(regex) => regex?,
             Err(error) => {
@@ -219,7 +225,7 @@ fn replace(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
         let mut done = 0;
         for found in matches(regex, text) {
             out.push_str(&text[done..found.start]);
-            budget::push(out, with)?;
+            budget::push(out, replacement)?;
             done = found.end;
         }
         out.push_str(&text[done..]);
@@ -229,8 +235,8 @@ fn replace(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 }
 
 /// The ESCAPE clause of LIKE or SIMILAR TO in a row: empty without the clause, `None` if it is NULL.
-fn escape<'a>(a: &Args<'a>, row: usize) -> Option<&'a str> {
-    if a.len() < 3 { Some("") } else { a.str(2).get(row) }
+fn escape<'a>(args: &Args<'a>, row: usize) -> Option<&'a str> {
+    if args.len() < 3 { Some("") } else { args.str(2).get(row) }
 }
 
 fn escape_character(text: &str) -> Result<Option<char>, EvalError> {
@@ -241,17 +247,17 @@ fn escape_character(text: &str) -> Result<Option<char>, EvalError> {
     }
 }
 
-fn similar_to(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, pattern, mut patterns) = (a.str(0), a.str(1), RegexCache::default());
+fn similar_to(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let (text, pattern, mut patterns) = (args.str(0), args.str(1), RegexCache::default());
     let mut last: Option<((&str, &str), String)> = None;
-    let mut result = arrow::array::BooleanBuilder::with_capacity(a.rows);
-    for row in 0..a.rows {
-        let (Some(text), Some(pattern), Some(escape)) = (text.get(row), pattern.get(row), escape(a, row))
+    let mut result = arrow::array::BooleanBuilder::with_capacity(args.rows);
+    for row in 0..args.rows {
+        let (Some(text), Some(pattern), Some(escape)) = (text.get(row), pattern.get(row), escape(args, row))
         else {
             result.append_null();
             continue;
         };
-        if last.as_ref().is_none_or(|(of, _)| *of != (pattern, escape)) {
+        if last.as_ref().is_none_or(|(cached_key, _)| *cached_key != (pattern, escape)) {
             last = Some(((pattern, escape), similar(pattern, escape_character(escape)?)?));
         }
         let regex = last.as_ref().map_or("", |(_, regex)| regex);
@@ -285,8 +291,8 @@ pub(crate) fn like(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
             result.append_null();
             continue;
         };
-        if last.as_ref().is_none_or(|(of, _)| *of != (pattern, escape)) {
-            last = Some(((pattern, escape), parts(pattern, escape_character(escape)?)?));
+        if last.as_ref().is_none_or(|(cached_key, _)| *cached_key != (pattern, escape)) {
+            last = Some(((pattern, escape), parse_like_pattern(pattern, escape_character(escape)?)?));
         }
         chars.clear();
         chars.extend(text.chars());
@@ -295,7 +301,7 @@ pub(crate) fn like(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     Ok(Arc::new(result.finish()))
 }
 
-fn parts(pattern: &str, escape: Option<char>) -> Result<Vec<LikeToken>, EvalError> {
+fn parse_like_pattern(pattern: &str, escape: Option<char>) -> Result<Vec<LikeToken>, EvalError> {
     let mut chars = pattern.chars();
     let mut parts = Vec::new();
     while let Some(c) = chars.next() {
@@ -319,7 +325,7 @@ fn parts(pattern: &str, escape: Option<char>) -> Result<Vec<LikeToken>, EvalErro
 
 fn is_like(text: &[char], parts: &[LikeToken]) -> bool {
     let (mut t, mut p) = (0, 0);
-    // Where to go on when the match fails: after the last `%`, one character further.
+    // The backtracking point: on a mismatch, the last `%` consumes one more character.
     let mut retry: Option<(usize, usize)> = None;
     while t < text.len() {
         match parts.get(p) {
@@ -347,11 +353,12 @@ fn str_to_map_type(_: &[ScalarExpr]) -> TypeKind {
     TypeKind::Map(text.clone(), text)
 }
 
-/// `STR_TO_MAP(text, entry delimiter, key delimiter)`: both are regular expressions; the last of equal keys stays.
-fn str_to_map(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let text = a.str(0);
+/// `STR_TO_MAP(text, entry delimiter, key delimiter)`. Both delimiters are regular expressions. For duplicate
+/// keys, the last value wins.
+fn str_to_map(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let text = args.str(0);
     let (mut entries, mut keys) = (RegexCache::default(), RegexCache::default());
-    let delimiter = |i: usize, row: usize| match &a.values.get(i) {
+    let delimiter = |i: usize, row: usize| match &args.values.get(i) {
         Some(ColumnarValue::Array(array)) => Some(array.as_string::<i32>())
             .filter(|s| arrow::array::Array::is_valid(s, row))
             .map(|s| s.value(row)),
@@ -363,7 +370,7 @@ fn str_to_map(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let names = MapFieldNames { entry: "entries".into(), key: "key".into(), value: "value".into() };
     let mut maps = MapBuilder::new(Some(names), StringBuilder::new(), StringBuilder::new());
     let (mut found, mut indexes) = (Vec::<(&str, Option<&str>)>::new(), HashMap::default());
-    for row in 0..a.rows {
+    for row in 0..args.rows {
         let (Some(text), Some(by), Some(key_by)) = (text.get(row), delimiter(1, row), delimiter(2, row))
         else {
             maps.append(false)?;
@@ -392,7 +399,7 @@ fn str_to_map(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
                 }
             }
         }
-        in_hash_order(&mut found);
+        sort_like_java_hash_map(&mut found);
         for (key, value) in found.drain(..) {
             maps.keys().append_value(key);
             maps.values().append_option(value);
@@ -402,8 +409,8 @@ fn str_to_map(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     Ok(Arc::new(maps.finish()))
 }
 
-/// The order in which a `java.util.HashMap` of these keys is read, which is that of Flink's result.
-fn in_hash_order(entries: &mut [(&str, Option<&str>)]) {
+/// Sorts the entries into the iteration order of a `java.util.HashMap`, which is the order of Flink's result.
+fn sort_like_java_hash_map(entries: &mut [(&str, Option<&str>)]) {
     let mut buckets = 16_u32;
     while entries.len() as u64 * 4 > u64::from(buckets) * 3 {
         buckets *= 2;

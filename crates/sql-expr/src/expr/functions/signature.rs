@@ -6,19 +6,19 @@ use streamkeeper_types::schema::{DataType, MAX_LENGTH, TypeKind};
 
 use super::Kernel;
 use crate::expr::ScalarExpr;
-use crate::expr::infer::{FunctionError, arity, built, coerce, wrong_types};
+use crate::expr::infer::{FunctionError, check_arity, coerce, typed_call, wrong_types};
 use crate::expr::types::{is_binary, is_integer, is_numeric, is_string};
 
 /// When the result is nullable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ResultNullability {
-    /// When an argument is.
+    /// Nullable if any argument is nullable.
     OfArguments,
-    /// When the first argument is.
+    /// Nullable if the first argument is nullable.
     OfFirst,
-    /// Always.
+    /// Always nullable.
     Always,
-    /// Never.
+    /// Never nullable.
     Never,
 }
 
@@ -29,43 +29,44 @@ pub(crate) type TypedCall = Option<(Vec<ScalarExpr>, DataType)>;
 /// expression.
 #[derive(Clone, Copy)]
 enum Resolution {
-    /// A type that follows from the coerced arguments.
-    Gives(fn(&[ScalarExpr]) -> TypeKind, ResultNullability),
-    /// What takes arguments that letters cannot describe.
-    Infers(fn(Vec<ScalarExpr>) -> Result<TypedCall, FunctionError>),
-    /// What is written with other functions, and needs no kernel.
-    Means(fn(Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError>),
+    /// The result type follows from the coerced arguments.
+    Fixed(fn(&[ScalarExpr]) -> TypeKind, ResultNullability),
+    /// Custom type inference, for arguments that signature letters cannot describe.
+    Inferred(fn(Vec<ScalarExpr>) -> Result<TypedCall, FunctionError>),
+    /// The call is rewritten in terms of other functions, and needs no kernel.
+    Rewritten(fn(Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError>),
 }
 
 /// When a function can return different results for the same arguments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Volatility {
-    /// It does not.
+    /// The function is deterministic.
     Never,
-    /// From batch to batch: the time now, and what is told between batches.
+    /// The result can change between batches, as the current time, the watermark and live configuration do.
     ByBatch,
-    /// From row to row.
+    /// The result can change between rows.
     ByRow,
 }
 
 /// One built-in function.
 pub struct Function {
-    /// Under which SQL name it is called, in upper case.
+    /// The SQL name, in upper case.
     pub name: &'static str,
-    /// What it gives, for people.
+    /// A human-readable description of the result.
     pub about: &'static str,
-    /// A letter per argument, see [`word`]. What follows `[` may be left out; `*` repeats the letter before it.
+    /// One type letter per argument, as listed in [`type_name`]. Arguments after `[` are optional, and `*`
+    /// repeats the preceding letter.
     args: &'static str,
-    meaning: Resolution,
-    /// The evaluation.
+    resolution: Resolution,
+    /// The kernel that evaluates a call. `None` for a function that is rewritten.
     pub(crate) kernel: Option<Kernel>,
-    /// When it is no constant.
+    /// When the result can differ for the same arguments.
     pub varies: Volatility,
-    /// It has a result for all values of its types: no row can make it fail.
+    /// Whether the function is total: no argument value can make it fail.
     pub total: bool,
-    /// How a call of it is written, where that is not its name and the arguments.
+    /// The call syntax, if it is not the name followed by the argument types.
     form: Option<&'static str>,
-    /// It is called without parentheses too.
+    /// Whether the function can also be called without parentheses.
     pub(crate) bare: bool,
 }
 
@@ -78,10 +79,10 @@ pub const fn function(
     nulls: ResultNullability,
     kernel: Kernel,
 ) -> Function {
-    row(name, about, args, Resolution::Gives(result, nulls), Some(kernel))
+    table_entry(name, about, args, Resolution::Fixed(result, nulls), Some(kernel))
 }
 
-/// A function that finds out itself what it takes and gives, of arguments coerced by their letters.
+/// A function with custom type inference, which runs after the arguments are coerced by their letters.
 pub(crate) const fn inferred(
     name: &'static str,
     about: &'static str,
@@ -89,51 +90,51 @@ pub(crate) const fn inferred(
     infer: fn(Vec<ScalarExpr>) -> Result<TypedCall, FunctionError>,
     kernel: Kernel,
 ) -> Function {
-    row(name, about, args, Resolution::Infers(infer), Some(kernel))
+    table_entry(name, about, args, Resolution::Inferred(infer), Some(kernel))
 }
 
-/// A function that is written with others.
-pub(crate) const fn written(
+/// A function that is rewritten in terms of other functions.
+pub(crate) const fn rewritten_as(
     name: &'static str,
     about: &'static str,
     args: &'static str,
-    meaning: fn(Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError>,
+    rewrite: fn(Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError>,
 ) -> Function {
-    row(name, about, args, Resolution::Means(meaning), None)
+    table_entry(name, about, args, Resolution::Rewritten(rewrite), None)
 }
 
-const fn row(
+const fn table_entry(
     name: &'static str,
     about: &'static str,
     args: &'static str,
-    meaning: Resolution,
+    resolution: Resolution,
     kernel: Option<Kernel>,
 ) -> Function {
     let (varies, total, form, bare) = (Volatility::Never, false, None, false);
-    Function { name, about, args, meaning, kernel, varies, total, form, bare }
+    Function { name, about, args, resolution, kernel, varies, total, form, bare }
 }
 
-/// STRING.
+/// The result type STRING.
 pub fn string(_: &[ScalarExpr]) -> TypeKind {
     TypeKind::Varchar(MAX_LENGTH)
 }
 
-/// BYTES.
+/// The result type BYTES.
 pub fn bytes(_: &[ScalarExpr]) -> TypeKind {
     TypeKind::Varbinary(MAX_LENGTH)
 }
 
-/// INT.
+/// The result type INT.
 pub(crate) fn int(_: &[ScalarExpr]) -> TypeKind {
     TypeKind::Int
 }
 
-/// DOUBLE.
+/// The result type DOUBLE.
 pub(crate) fn double(_: &[ScalarExpr]) -> TypeKind {
     TypeKind::Double
 }
 
-/// BOOLEAN.
+/// The result type BOOLEAN.
 pub(crate) fn boolean(_: &[ScalarExpr]) -> TypeKind {
     TypeKind::Boolean
 }
@@ -143,7 +144,7 @@ pub fn first(args: &[ScalarExpr]) -> TypeKind {
     args[0].data_type().kind.clone()
 }
 
-/// ARRAY<STRING>.
+/// The result type `ARRAY<STRING>`.
 pub(crate) fn strings(_: &[ScalarExpr]) -> TypeKind {
     TypeKind::Array(Box::new(TypeKind::Varchar(MAX_LENGTH).into()))
 }
@@ -156,42 +157,42 @@ pub(crate) fn varying(args: &[ScalarExpr]) -> TypeKind {
     }
 }
 
-/// Whether an argument is nullable.
+/// Whether any argument is nullable.
 pub(crate) fn nullable(args: &[ScalarExpr]) -> bool {
     args.iter().any(|arg| arg.data_type().nullable)
 }
 
 impl Function {
-    /// The same, of which no row can make the evaluation fail.
+    /// Marks the function as total: no argument value can make it fail.
     pub(crate) const fn total(mut self) -> Self {
         self.total = true;
         self
     }
 
-    /// The same, which is no constant.
+    /// Marks the function as nondeterministic.
     pub(crate) const fn varies(mut self, when: Volatility) -> Self {
         self.varies = when;
         self
     }
 
-    /// The same, whose call is written in this form.
+    /// Sets the call syntax that is shown to users.
     pub(crate) const fn form(mut self, form: &'static str) -> Self {
         self.form = Some(form);
         self
     }
 
-    /// The same, which is called without parentheses too.
+    /// Allows calling the function without parentheses.
     pub(crate) const fn bare(mut self) -> Self {
         self.bare = true;
         self
     }
 
-    /// Whether people call it by its name; otherwise it is an operator's.
+    /// Whether users call the function by name, rather than through an operator.
     pub fn is_named(&self) -> bool {
         self.form.is_none_or(|form| form.starts_with(self.name))
     }
 
-    /// How it is called: `SUBSTR(STRING, INT [, INT])`.
+    /// The call syntax, such as `SUBSTR(STRING, INT [, INT])`.
     pub fn usage(&self) -> String {
         if let Some(form) = self.form {
             return form.to_owned();
@@ -210,7 +211,7 @@ impl Function {
                     } else {
                         ", "
                     });
-                    text.push_str(word(letter));
+                    text.push_str(type_name(letter));
                 }
             }
         }
@@ -218,22 +219,23 @@ impl Function {
         text
     }
 
-    /// The call of these arguments.
+    /// Checks and coerces the arguments, and builds the call.
     pub fn call(&self, args: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError> {
         let letters: Vec<char> = self.args.chars().filter(|c| !matches!(c, '[' | '*')).collect();
-        let least = self.args.find('[').unwrap_or(letters.len());
-        let most = if self.args.ends_with('*') { usize::MAX } else { letters.len() };
-        arity(self.name, &args, least, most)?;
+        let min_args = self.args.find('[').unwrap_or(letters.len());
+        let max_args = if self.args.ends_with('*') { usize::MAX } else { letters.len() };
+        check_arity(self.name, &args, min_args, max_args)?;
         let letter = |i: usize| letters[i.min(letters.len() - 1)];
-        if !args.iter().enumerate().all(|(i, arg)| takes(letter(i), &arg.data_type().kind)) {
+        if !args.iter().enumerate().all(|(i, arg)| accepts(letter(i), &arg.data_type().kind)) {
             return Err(wrong_types(self.name, &args));
         }
+
         let (any, of_first) = (nullable(&args), args.first().is_some_and(|a| a.data_type().nullable));
         let given: Vec<_> = args.iter().map(|arg| arg.data_type().clone()).collect();
-        let coerced = args.into_iter().enumerate().map(|(i, arg)| coerced(letter(i), arg));
+        let coerced = args.into_iter().enumerate().map(|(i, arg)| coerce_by_letter(letter(i), arg));
         let args: Vec<_> = coerced.collect::<Result<_, _>>()?;
-        match self.meaning {
-            Resolution::Gives(result, nulls) => {
+        match self.resolution {
+            Resolution::Fixed(result, nulls) => {
                 let nullable = match nulls {
                     ResultNullability::OfArguments => any,
                     ResultNullability::OfFirst => of_first,
@@ -241,19 +243,19 @@ impl Function {
                     ResultNullability::Never => false,
                 };
                 let kind = result(&args);
-                Ok(built(self.name, args, DataType { kind, nullable }))
+                Ok(typed_call(self.name, args, DataType { kind, nullable }))
             }
-            Resolution::Infers(infer) => match infer(args)? {
-                Some((args, data_type)) => Ok(built(self.name, args, data_type)),
+            Resolution::Inferred(infer) => match infer(args)? {
+                Some((args, data_type)) => Ok(typed_call(self.name, args, data_type)),
                 None => Err(FunctionError::of_types(self.name, &given)),
             },
-            Resolution::Means(meaning) => meaning(args),
+            Resolution::Rewritten(rewrite) => rewrite(args),
         }
     }
 }
 
-/// What a letter stands for.
-fn word(letter: char) -> &'static str {
+/// The type name that a signature letter stands for.
+fn type_name(letter: char) -> &'static str {
     match letter {
         'S' => "STRING",
         'I' => "INT",
@@ -271,7 +273,7 @@ fn word(letter: char) -> &'static str {
     }
 }
 
-fn takes(letter: char, kind: &TypeKind) -> bool {
+fn accepts(letter: char, kind: &TypeKind) -> bool {
     if *kind == TypeKind::Null {
         return true;
     }
@@ -290,7 +292,7 @@ fn takes(letter: char, kind: &TypeKind) -> bool {
     }
 }
 
-fn coerced(letter: char, arg: ScalarExpr) -> Result<ScalarExpr, FunctionError> {
+fn coerce_by_letter(letter: char, arg: ScalarExpr) -> Result<ScalarExpr, FunctionError> {
     let null = arg.data_type().kind == TypeKind::Null;
     match letter {
         'S' => coerce(arg, &TypeKind::Varchar(MAX_LENGTH)),

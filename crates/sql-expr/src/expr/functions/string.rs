@@ -13,7 +13,7 @@ use streamkeeper_types::schema::{MAX_LENGTH, TypeKind};
 
 use self::parts::{instr, locate, split, split_index};
 use super::signature::ResultNullability::{Always, Never, OfArguments, OfFirst};
-use super::signature::{Function, boolean, first, function, int, string, strings, varying, written};
+use super::signature::{Function, boolean, first, function, int, rewritten_as, string, strings, varying};
 use crate::expr::eval::Args;
 use crate::expr::{EvalError, ScalarExpr, budget, call};
 
@@ -23,7 +23,7 @@ const MAX_STRING_BYTES: usize = 16 << 20;
 pub(crate) const TABLE: &[Function] = &[
     function("ASCII", "the numeric value of the first byte", "S", int, OfArguments, |a| {
         let byte = |s: &str| s.as_bytes().first().map_or(0, |b| i32::from(b.cast_signed()));
-        Ok(ints(a, |s| byte(s)))
+        Ok(int_column(a, |s| byte(s)))
     })
     .total(),
     function(
@@ -42,7 +42,7 @@ pub(crate) const TABLE: &[Function] = &[
         ))
     })
     .total(),
-    written("CHARACTER_LENGTH", "the number of characters in the string", "S", |args| {
+    rewritten_as("CHARACTER_LENGTH", "the number of characters in the string", "S", |args| {
         call("CHAR_LENGTH", args)
     }),
     function("CHR", "the character with the given code, from 0 to 255", "L", string, Always, chr).total(),
@@ -90,7 +90,7 @@ pub(crate) const TABLE: &[Function] = &[
         instr,
     ),
     function("IS_ALPHA", "whether the string contains only letters", "S", boolean, Never, |a| {
-        test(a, |s| s.chars().all(char::is_alphabetic))
+        test_strings(a, |s| s.chars().all(char::is_alphabetic))
     }),
     function(
         "IS_DECIMAL",
@@ -101,7 +101,7 @@ pub(crate) const TABLE: &[Function] = &[
         is_decimal,
     ),
     function("IS_DIGIT", "whether the string contains only digits", "S", boolean, Never, |a| {
-        test(a, |s| s.chars().all(char::is_numeric))
+        test_strings(a, |s| s.chars().all(char::is_numeric))
     }),
     function("LEFT", "the leftmost n characters", "SI", varying, Always, |a| {
         let (text, count) = (a.str(0), a.prim::<Int32Type>(1));
@@ -266,16 +266,16 @@ pub(crate) const TABLE: &[Function] = &[
     .total(),
 ];
 
-/// One text a row, written to a buffer that is reused; NULL where `one` gives `None`.
+/// Builds a string column. `eval_row` writes each row into a reused buffer, or returns `None` for NULL.
 pub(crate) fn texts(
-    a: &Args<'_>,
-    mut one: impl FnMut(usize, &mut String) -> Option<()>,
+    args: &Args<'_>,
+    mut eval_row: impl FnMut(usize, &mut String) -> Option<()>,
 ) -> Result<ArrayRef, EvalError> {
-    let mut result = StringBuilder::with_capacity(a.rows, a.rows * 8);
+    let mut result = StringBuilder::with_capacity(args.rows, args.rows * 8);
     let (mut text, mut available) = (String::new(), budget::available());
-    for row in 0..a.rows {
+    for row in 0..args.rows {
         text.clear();
-        if one(row, &mut text).is_none() {
+        if eval_row(row, &mut text).is_none() {
             // The row may have been denied memory.
             budget::require(0)?;
             result.append_null();
@@ -292,11 +292,11 @@ pub(crate) fn texts(
 }
 
 fn change_case(
-    a: &Args<'_>,
+    args: &Args<'_>,
     ascii: impl Fn(&mut str),
     unicode: fn(&str) -> String,
 ) -> Result<ArrayRef, EvalError> {
-    let text = a.str(0);
+    let text = args.str(0);
     let offsets = text.array.value_offsets();
     let (start, end) = (offsets[0], offsets[text.array.len()]);
     let bytes = &text.array.value_data()[start as usize..end as usize];
@@ -308,7 +308,7 @@ fn change_case(
         let nulls = text.array.nulls().cloned();
         return Ok(Arc::new(StringArray::try_new(offsets, all.into_bytes().into(), nulls)?));
     }
-    texts(a, |i, out| {
+    texts(args, |i, out| {
         let text = text.get(i)?;
         if text.is_ascii() {
             out.push_str(text);
@@ -320,28 +320,30 @@ fn change_case(
     })
 }
 
-fn ints(a: &Args<'_>, one: impl Fn(&str) -> i32) -> ArrayRef {
-    let text = a.str(0);
-    Arc::new(crate::expr::columns::primitives::<Int32Type>((0..a.rows).map(|i| text.get(i).map(&one))))
+fn int_column(args: &Args<'_>, eval_row: impl Fn(&str) -> i32) -> ArrayRef {
+    let text = args.str(0);
+    Arc::new(crate::expr::columns::primitives::<Int32Type>(
+        (0..args.rows).map(|i| text.get(i).map(&eval_row)),
+    ))
 }
 
-/// FALSE of NULL and of an empty string.
-fn test(a: &Args<'_>, one: impl Fn(&str) -> bool) -> Result<ArrayRef, EvalError> {
-    let text = a.str(0);
-    let holds = |i| Some(text.get(i).is_some_and(|s| !s.is_empty() && one(s)));
-    Ok(Arc::new((0..a.rows).map(holds).collect::<BooleanArray>()))
+/// Applies a predicate to each string. The result is FALSE for NULL and for an empty string.
+fn test_strings(args: &Args<'_>, eval_row: impl Fn(&str) -> bool) -> Result<ArrayRef, EvalError> {
+    let text = args.str(0);
+    let holds = |i| Some(text.get(i).is_some_and(|s| !s.is_empty() && eval_row(s)));
+    Ok(Arc::new((0..args.rows).map(holds).collect::<BooleanArray>()))
 }
 
 fn is_decimal(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     if *a.values[0].array().data_type() == ArrowType::Utf8 {
         let digit = |s: &str| s.bytes().any(|b| b.is_ascii_digit());
-        return test(a, |s| digit(s) && s.trim().parse::<f64>().is_ok());
+        return test_strings(a, |s| digit(s) && s.trim().parse::<f64>().is_ok());
     }
     let (value, number) = (a.any(0), crate::expr::types::is_numeric(&a.types[0].kind));
     Ok(Arc::new((0..a.rows).map(|i| Some(number && value.index(i).is_some())).collect::<BooleanArray>()))
 }
 
-/// The byte at which the code point number `index`, from 0, starts; the end when there are fewer.
+/// The byte offset of the zero-based code point `index`, or the string's length if it is shorter.
 fn byte_at(text: &str, index: usize) -> usize {
     if text.is_ascii() {
         return index.min(text.len());
@@ -353,9 +355,9 @@ fn prefix(text: &str, count: i32) -> &str {
     &text[..byte_at(text, usize::try_from(count).unwrap_or(0))]
 }
 
-fn chr(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let code = a.prim::<arrow::datatypes::Int64Type>(0);
-    texts(a, |i, out| {
+fn chr(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let code = args.prim::<arrow::datatypes::Int64Type>(0);
+    texts(args, |i, out| {
         let code = code.get(i)?;
         if code >= 0 {
             out.push(char::from((code & 0xFF) as u8));
@@ -364,9 +366,9 @@ fn chr(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     })
 }
 
-fn concat(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let parts: Vec<_> = (0..a.len()).map(|i| a.str(i)).collect();
-    texts(a, |i, out| {
+fn concat(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let parts: Vec<_> = (0..args.len()).map(|i| args.str(i)).collect();
+    texts(args, |i, out| {
         for part in &parts {
             out.push_str(part.get(i)?);
         }
@@ -374,9 +376,9 @@ fn concat(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     })
 }
 
-fn concat_ws(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let parts: Vec<_> = (0..a.len()).map(|i| a.str(i)).collect();
-    texts(a, |i, out| {
+fn concat_ws(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let parts: Vec<_> = (0..args.len()).map(|i| args.str(i)).collect();
+    texts(args, |i, out| {
         let separator = parts[0].get(i)?;
         for (n, part) in parts[1..].iter().filter_map(|part| part.get(i)).enumerate() {
             if n > 0 {
@@ -388,9 +390,9 @@ fn concat_ws(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     })
 }
 
-fn affix(a: &Args<'_>, holds: impl Fn(&[u8], &[u8]) -> bool) -> Result<ArrayRef, EvalError> {
+fn affix(args: &Args<'_>, holds: impl Fn(&[u8], &[u8]) -> bool) -> Result<ArrayRef, EvalError> {
     let bytes = |i: usize| {
-        let array = a.values[i].array();
+        let array = args.values[i].array();
         if *array.data_type() == ArrowType::Binary {
             Ok(Arc::clone(array))
         } else {
@@ -399,15 +401,15 @@ fn affix(a: &Args<'_>, holds: impl Fn(&[u8], &[u8]) -> bool) -> Result<ArrayRef,
     };
     let (text, part) = (bytes(0)?, bytes(1)?);
     let (text, part) = (text.as_binary::<i32>(), part.as_binary::<i32>());
-    let (text_at, part_at) = (a.any(0), a.any(1));
-    let one = |i| Some(holds(text.value(text_at.index(i)?), part.value(part_at.index(i)?)));
-    Ok(Arc::new((0..a.rows).map(one).collect::<BooleanArray>()))
+    let (text_at, part_at) = (args.any(0), args.any(1));
+    let eval_row = |i| Some(holds(text.value(text_at.index(i)?), part.value(part_at.index(i)?)));
+    Ok(Arc::new((0..args.rows).map(eval_row).collect::<BooleanArray>()))
 }
 
-/// Words are runs of ASCII letters and digits.
-fn initcap(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let text = a.str(0);
-    texts(a, |i, out| {
+/// `INITCAP`, for which words are runs of ASCII letters and digits.
+fn initcap(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let text = args.str(0);
+    texts(args, |i, out| {
         let mut inside = false;
         for c in text.get(i)?.chars() {
             out.push(if inside { c.to_ascii_lowercase() } else { c.to_ascii_uppercase() });
@@ -417,7 +419,8 @@ fn initcap(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     })
 }
 
-/// Appends the first `length` UTF-16 units, as Java counts; half of a character is a question mark.
+/// Appends the first `length` UTF-16 code units, as Java counts them. A split surrogate pair becomes a
+/// question mark.
 fn push_units(text: &str, length: usize, out: &mut String) {
     let mut left = length;
     for c in text.chars() {
@@ -430,13 +433,13 @@ fn push_units(text: &str, length: usize, out: &mut String) {
     }
 }
 
-/// NULL when the length is negative, and when there is nothing to pad with.
-fn pad(a: &Args<'_>, left: bool) -> Result<ArrayRef, EvalError> {
-    let (text, length, with) = (a.str(0), a.prim::<Int32Type>(1), a.str(2));
+/// `LPAD` or `RPAD`. Returns NULL if the length is negative or the padding is empty.
+fn pad(args: &Args<'_>, left: bool) -> Result<ArrayRef, EvalError> {
+    let (text, length, padding) = (args.str(0), args.prim::<Int32Type>(1), args.str(2));
     let mut too_long = None;
-    let result = texts(a, |i, out| {
-        let (text, length, with) = (text.get(i)?, usize::try_from(length.get(i)?).ok()?, with.get(i)?);
-        if with.is_empty() {
+    let result = texts(args, |i, out| {
+        let (text, length, padding) = (text.get(i)?, usize::try_from(length.get(i)?).ok()?, padding.get(i)?);
+        if padding.is_empty() {
             return None;
         }
         if length > MAX_STRING_BYTES {
@@ -445,18 +448,18 @@ fn pad(a: &Args<'_>, left: bool) -> Result<ArrayRef, EvalError> {
         }
         let missing = length.saturating_sub(text.encode_utf16().count());
         if left {
-            out.extend(with.chars().cycle().take(missing));
+            out.extend(padding.chars().cycle().take(missing));
         }
         push_units(text, length, out);
         if !left {
-            out.extend(with.chars().cycle().take(missing));
+            out.extend(padding.chars().cycle().take(missing));
         }
         Some(())
     });
-    bounded(too_long, result)
+    check_length(too_long, result)
 }
 
-fn bounded(too_long: Option<usize>, result: Result<ArrayRef, EvalError>) -> Result<ArrayRef, EvalError> {
+fn check_length(too_long: Option<usize>, result: Result<ArrayRef, EvalError>) -> Result<ArrayRef, EvalError> {
     match too_long {
         Some(length) => {
             Err(EvalError(format!("the result length of {length} exceeds the maximum of {MAX_STRING_BYTES}")))
@@ -465,10 +468,10 @@ fn bounded(too_long: Option<usize>, result: Result<ArrayRef, EvalError>) -> Resu
     }
 }
 
-fn repeat(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, count) = (a.str(0), a.prim::<Int32Type>(1));
+fn repeat(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let (text, count) = (args.str(0), args.prim::<Int32Type>(1));
     let mut too_long = None;
-    let result = texts(a, |i, out| {
+    let result = texts(args, |i, out| {
         let (text, count) = (text.get(i)?, usize::try_from(count.get(i)?).unwrap_or(0));
         let length = text.len().saturating_mul(count);
         if length > MAX_STRING_BYTES {
@@ -479,7 +482,7 @@ fn repeat(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
         out.push_str(&text.repeat(count));
         Some(())
     });
-    bounded(too_long, result)
+    check_length(too_long, result)
 }
 
 /// The byte offsets of the matches of a non-empty string, without overlaps.
@@ -518,36 +521,38 @@ fn overlay_type(args: &[ScalarExpr]) -> TypeKind {
     TypeKind::Varchar(length(&args[0]).saturating_add(length(&args[1])).min(MAX_LENGTH))
 }
 
-/// The text itself when the start is outside of it; what is replaced reaches to the end when its length is not positive.
-fn overlay(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, with, start) = (a.str(0), a.str(1), a.prim::<Int32Type>(2));
-    let length = (a.len() > 3).then(|| a.prim::<Int32Type>(3));
-    texts(a, |i, out| {
-        let (text, with, start) = (text.get(i)?, with.get(i)?, start.get(i)?);
+/// `OVERLAY`. A start outside the string leaves it unchanged. A length that is not positive replaces the rest
+/// of the string.
+fn overlay(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let (text, replacement, start) = (args.str(0), args.str(1), args.prim::<Int32Type>(2));
+    let length = (args.len() > 3).then(|| args.prim::<Int32Type>(3));
+    texts(args, |i, out| {
+        let (text, replacement, start) = (text.get(i)?, replacement.get(i)?, start.get(i)?);
         let length = match &length {
             Some(length) => length.get(i)?,
-            None => with.chars().count() as i32,
+            None => replacement.chars().count() as i32,
         };
         let count = text.chars().count();
-        let Some(kept) = usize::try_from(start).ok().filter(|s| (1..=count).contains(s)).map(|s| s - 1)
+        let Some(prefix_length) =
+            usize::try_from(start).ok().filter(|s| (1..=count).contains(s)).map(|s| s - 1)
         else {
             out.push_str(text);
             return Some(());
         };
-        out.push_str(&text[..byte_at(text, kept)]);
-        out.push_str(with);
+        out.push_str(&text[..byte_at(text, prefix_length)]);
+        out.push_str(replacement);
         if length > 0 {
-            out.push_str(&text[byte_at(text, kept + length as usize)..]);
+            out.push_str(&text[byte_at(text, prefix_length + length as usize)..]);
         }
         Some(())
     })
 }
 
 /// A negative start counts from the end; the result is NULL when the length is negative.
-fn substring(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, start) = (a.str(0), a.prim::<Int32Type>(1));
-    let length = (a.len() > 2).then(|| a.prim::<Int32Type>(2));
-    texts(a, |i, out| {
+fn substring(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let (text, start) = (args.str(0), args.prim::<Int32Type>(1));
+    let length = (args.len() > 2).then(|| args.prim::<Int32Type>(2));
+    texts(args, |i, out| {
         let (text, start) = (text.get(i)?, start.get(i)?);
         let length = match &length {
             Some(length) => usize::try_from(length.get(i)?).ok()?,
@@ -567,15 +572,16 @@ fn substring(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     })
 }
 
-/// A character of the second argument becomes the one at its place in the third, or nothing when there is none.
-fn translate(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, from, to) = (a.str(0), a.str(1), a.str(2));
-    texts(a, |i, out| {
+/// `TRANSLATE`. Each character of the second argument is replaced by the one at the same position in the
+/// third, or removed if there is none.
+fn translate(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let (text, from, to) = (args.str(0), args.str(1), args.str(2));
+    texts(args, |i, out| {
         let (text, from, to) = (text.get(i)?, from.get(i).unwrap_or(""), to.get(i).unwrap_or(""));
         for c in text.chars() {
             budget::poll(from.len())?;
             match from.chars().position(|f| f == c) {
-                Some(place) => out.extend(to.chars().nth(place)),
+                Some(position) => out.extend(to.chars().nth(position)),
                 None => out.push(c),
             }
         }
@@ -590,19 +596,19 @@ fn strip<'a>(text: &'a str, set: &str, start: bool, end: bool) -> &'a str {
 }
 
 /// `TRIM(side, characters, text)`.
-fn trim(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (side, set, text) = (a.str(0), a.str(1), a.str(2));
-    texts(a, |i, out| {
+fn trim(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let (side, set, text) = (args.str(0), args.str(1), args.str(2));
+    texts(args, |i, out| {
         let side = side.get(i)?;
         out.push_str(strip(text.get(i)?, set.get(i)?, side != "TRAILING", side != "LEADING"));
         Some(())
     })
 }
 
-fn trim_with(a: &Args<'_>, start: bool, end: bool) -> Result<ArrayRef, EvalError> {
-    let text = a.str(0);
-    let set = (a.len() > 1).then(|| a.str(1));
-    texts(a, |i, out| {
+fn trim_with(args: &Args<'_>, start: bool, end: bool) -> Result<ArrayRef, EvalError> {
+    let text = args.str(0);
+    let set = (args.len() > 1).then(|| args.str(1));
+    texts(args, |i, out| {
         let set = match &set {
             Some(set) => set.get(i)?,
             None => " ",

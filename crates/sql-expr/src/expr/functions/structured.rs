@@ -10,13 +10,13 @@ use arrow::datatypes::DataType as ArrowType;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::maps;
-use super::signature::{Function, TypedCall, inferred, written};
+use super::signature::{Function, TypedCall, inferred, rewritten_as};
 use crate::expr::eval::Args;
-use crate::expr::infer::built;
+use crate::expr::infer::typed_call;
 use crate::expr::{EvalError, FunctionError, ScalarExpr};
 
 pub(crate) const TABLE: &[Function] = &[
-    written("OBJECT_OF", "a structured value with these field names and values", "A*", object_of)
+    rewritten_as("OBJECT_OF", "a structured value with these field names and values", "A*", object_of)
         .form("OBJECT_OF('class', 'field', value, …)"),
     inferred("OBJECT_UPDATE", "the structured value with these fields replaced", "A*", updated_type, update)
         .form("OBJECT_UPDATE(object, 'field', value, …)"),
@@ -51,7 +51,7 @@ fn object_of(args: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError> {
         return Err(FunctionError::invalid("OBJECT_OF", "the class name must be a string literal"));
     }
     let data_type = DataType::from(TypeKind::Row(named_fields("OBJECT_OF", &args)?));
-    Ok(built("ROW", args.into_iter().skip(2).step_by(2).collect(), data_type))
+    Ok(typed_call("ROW", args.into_iter().skip(2).step_by(2).collect(), data_type))
 }
 
 /// A replaced field keeps its position, and takes the type of its new value.
@@ -73,16 +73,16 @@ fn updated_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
     Ok(Some((args, data_type)))
 }
 
-fn update(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let ArrowType::Struct(fields) = a.data_type.to_arrow() else {
-        return Err(EvalError(format!("{} is not a structured type", a.data_type.kind)));
+fn update(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let ArrowType::Struct(fields) = args.data_type.to_arrow() else {
+        return Err(EvalError(format!("{} is not a structured type", args.data_type.kind)));
     };
-    let objects = a.values[0].clone().into_array(a.rows)?;
+    let objects = args.values[0].clone().into_array(args.rows)?;
     let mut columns = objects.as_struct().columns().to_vec();
     for (field, column) in fields.iter().zip(&mut columns) {
-        let names_field = |at: &usize| maps::text(a.values[*at].array()) == Some(field.name().as_str());
-        if let Some(at) = (1..a.len()).step_by(2).find(names_field) {
-            *column = a.values[at + 1].clone().into_array(a.rows)?;
+        let names_field = |at: &usize| maps::text(args.values[*at].array()) == Some(field.name().as_str());
+        if let Some(at) = (1..args.len()).step_by(2).find(names_field) {
+            *column = args.values[at + 1].clone().into_array(args.rows)?;
         }
     }
     Ok(Arc::new(StructArray::try_new(fields, columns, objects.nulls().cloned())?))

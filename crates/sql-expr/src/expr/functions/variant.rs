@@ -38,14 +38,14 @@ pub(crate) const TABLE: &[Function] = &[
 /// Maximum number of digits of an exact number. A number with more becomes a DOUBLE.
 const MAX_EXACT_DIGITS: usize = 38;
 
-fn parse(a: &Args<'_>, lenient: bool) -> Result<ArrayRef, EvalError> {
-    let text = a.str(0);
-    let one = |row: usize| {
+fn parse(args: &Args<'_>, lenient: bool) -> Result<ArrayRef, EvalError> {
+    let text = args.str(0);
+    let eval_row = |row: usize| {
         let Some(text) = text.get(row) else { return Ok(None) };
-        let repeats = a.len() > 1 && a.bool(1).get(row) == Some(true);
+        let allows_duplicates = args.len() > 1 && args.bool(1).get(row) == Some(true);
         let parsed = match Json::parse(text) {
             None => Err(format!("'{text}' is not JSON")),
-            Some(json) => normal(json, repeats),
+            Some(json) => canonicalize(json, allows_duplicates),
         };
         match parsed {
             Ok(json) => {
@@ -57,23 +57,24 @@ fn parse(a: &Args<'_>, lenient: bool) -> Result<ArrayRef, EvalError> {
             Err(why) => Err(EvalError(why)),
         }
     };
-    Ok(Arc::new((0..a.rows).map(one).collect::<Result<StringArray, EvalError>>()?))
+    Ok(Arc::new((0..args.rows).map(eval_row).collect::<Result<StringArray, EvalError>>()?))
 }
 
-/// The value with each number in its one form.
-fn normal(json: Json, repeats: bool) -> Result<Json, String> {
+/// Canonicalizes numbers and sorts object fields. Duplicate keys are an error unless `allows_duplicates` is
+/// set.
+fn canonicalize(json: Json, allows_duplicates: bool) -> Result<Json, String> {
     Ok(match json {
-        Json::Number(digits) => Json::Number(number(&digits)),
-        Json::Array(items) => {
-            Json::Array(items.into_iter().map(|item| normal(item, repeats)).collect::<Result<_, _>>()?)
-        }
+        Json::Number(digits) => Json::Number(canonical_number(&digits)),
+        Json::Array(items) => Json::Array(
+            items.into_iter().map(|item| canonicalize(item, allows_duplicates)).collect::<Result<_, _>>()?,
+        ),
         Json::Object(fields) => {
             let mut known = std::collections::BTreeMap::new();
             for (name, value) in fields {
-                if known.contains_key(&name) && !repeats {
+                if known.contains_key(&name) && !allows_duplicates {
                     return Err(format!("duplicate key '{name}' in a JSON object"));
                 }
-                known.insert(name, normal(value, repeats)?);
+                known.insert(name, canonicalize(value, allows_duplicates)?);
             }
             Json::Object(known.into_iter().collect())
         }
@@ -81,7 +82,7 @@ fn normal(json: Json, repeats: bool) -> Result<Json, String> {
     })
 }
 
-fn number(digits: &str) -> String {
+fn canonical_number(digits: &str) -> String {
     let count = digits.bytes().filter(u8::is_ascii_digit).count();
     if digits.contains(['e', 'E']) || count > MAX_EXACT_DIGITS {
         return digits.parse().map_or_else(|_| digits.to_owned(), double_text);
@@ -92,19 +93,19 @@ fn number(digits: &str) -> String {
     }
 }
 
-/// `variant['key']` and `variant[1]`: NULL where there is none.
-pub(super) fn item(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let text = a.str(0);
-    let by_position = a.types[1].kind == TypeKind::Int;
-    let one = |row: usize| {
+/// `variant['key']` and `variant[1]`. Returns NULL for a missing field or element.
+pub(super) fn item(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let text = args.str(0);
+    let by_position = args.types[1].kind == TypeKind::Int;
+    let eval_row = |row: usize| {
         let json = Json::parse(text.get(row)?)?;
         let found = match json {
             Json::Array(items) if by_position => {
-                let at = usize::try_from(a.prim::<Int32Type>(1).get(row)?).ok()?.checked_sub(1)?;
+                let at = usize::try_from(args.prim::<Int32Type>(1).get(row)?).ok()?.checked_sub(1)?;
                 items.into_iter().nth(at)?
             }
             Json::Object(fields) if !by_position => {
-                let name = a.str(1).get(row)?;
+                let name = args.str(1).get(row)?;
                 fields.into_iter().find(|(known, _)| known == name)?.1
             }
             _ => return None,
@@ -113,5 +114,5 @@ pub(super) fn item(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
         found.write(&mut text);
         Some(text)
     };
-    Ok(Arc::new((0..a.rows).map(one).collect::<StringArray>()))
+    Ok(Arc::new((0..args.rows).map(eval_row).collect::<StringArray>()))
 }

@@ -25,12 +25,12 @@ pub(super) const SERIES_ELEMENT_BYTES: usize = 32;
 const ELEMENT: ResultTypeRule = ResultTypeRule::Derived(|args| element_kind(kind_of(&args[0])));
 
 pub(super) const TABLE: &[Overload] = &[
-    overload("cardinality", "R", INTEGER, strict!(|a, list: Rows| list.0.len() as i64)),
+    overload("cardinality", "R", INTEGER, strict!(|a, list: ElementRange| list.0.len() as i64)),
     overload(
         "array_length",
         "RI",
         INTEGER,
-        strict!(|a, list: Rows, dimension: i64| (dimension == 1 && !list.0.is_empty())
+        strict!(|a, list: ElementRange, dimension: i64| (dimension == 1 && !list.0.is_empty())
             .then_some(list.0.len() as i64)),
     ),
     overload("array_to_string", "RS", TEXT, |a| join(a, false)),
@@ -74,9 +74,9 @@ pub(super) const TABLE: &[Overload] = &[
 
 /// The positions of an array's elements among those of its column.
 #[derive(Clone)]
-struct Rows(Range<usize>);
+struct ElementRange(Range<usize>);
 
-impl Input<'_> for Rows {
+impl Input<'_> for ElementRange {
     fn read(array: &ArrayRef) -> Result<Vec<Option<Self>>> {
         Ok(ranges(array.as_list()).into_iter().map(|rows| rows.map(Self)).collect())
     }
@@ -104,30 +104,31 @@ fn first_field_kind(args: &[ScalarExpr]) -> TypeKind {
     }
 }
 
-/// Joins the elements that are not NULL. `string_agg` of none is NULL, and its NULL separator is empty.
-fn join(a: &Args<'_>, is_aggregate: bool) -> Result<ArrayRef> {
-    let (lists, separators, mut bytes) = (ListArg::new(a, 0), a.str(1), 0usize);
-    let one = |row| {
+/// Joins the non-NULL elements. `string_agg` returns NULL if there are none, and treats a NULL separator as
+/// empty.
+fn join(args: &Args<'_>, is_aggregate: bool) -> Result<ArrayRef> {
+    let (lists, separators, mut bytes) = (ListArg::new(args, 0), args.str(1), 0usize);
+    let eval_row = |row| {
         let separator = separators.get(row).or(is_aggregate.then_some(""));
         let (Some(rows), Some(separator)) = (lists.get(row), separator) else { return Ok(None) };
         bytes = bytes.saturating_add(rows.len().saturating_mul(separator.len()));
         budget::require(bytes)?;
         let elements = texts(
             &lists.values().slice(rows.start, rows.len()),
-            element_type(&a.types[0])?,
-            a.ctx.time_zone,
+            element_type(&args.types[0])?,
+            args.ctx.time_zone,
         )?;
         let elements: Vec<String> = elements.into_iter().flatten().collect();
         Ok((!is_aggregate || !elements.is_empty()).then(|| elements.join(separator)))
     };
-    String::finish((0..a.rows).map(one).collect::<Result<_>>()?, a.data_type)
+    String::finish((0..args.rows).map(eval_row).collect::<Result<_>>()?, args.data_type)
 }
 
-fn slice(a: &Args<'_>) -> Result<ArrayRef> {
-    let lists = ListArg::new(a, 0);
-    let [from, to] = [1, 2].map(|at| super::kernel::Column::<i64>::read(a.values.get(at)));
+fn slice(args: &Args<'_>) -> Result<ArrayRef> {
+    let lists = ListArg::new(args, 0);
+    let [from, to] = [1, 2].map(|at| super::kernel::Column::<i64>::read(args.values.get(at)));
     let (from, to) = (from?, to?);
-    gather(a, &[lists.values().as_ref()], |row, out| {
+    gather(args, &[lists.values().as_ref()], |row, out| {
         Ok(lists.get(row).zip(from.get(row).zip(to.get(row))).map(|(rows, (from, to))| {
             out.extend(rows.take(to.max(0) as usize).skip(from.max(1) as usize - 1).map(|at| (0, at)));
         }))
@@ -135,9 +136,9 @@ fn slice(a: &Args<'_>) -> Result<ArrayRef> {
 }
 
 /// A NULL array counts as empty, unless both are NULL.
-fn concatenate(a: &Args<'_>) -> Result<ArrayRef> {
-    let lists = [ListArg::new(a, 0), ListArg::new(a, 1)];
-    gather(a, &[lists[0].values().as_ref(), lists[1].values().as_ref()], |row, out| {
+fn concatenate(args: &Args<'_>) -> Result<ArrayRef> {
+    let lists = [ListArg::new(args, 0), ListArg::new(args, 1)];
+    gather(args, &[lists[0].values().as_ref(), lists[1].values().as_ref()], |row, out| {
         for (source, list) in lists.iter().enumerate() {
             out.extend(list.get(row).into_iter().flatten().map(|at| (source, at)));
         }
@@ -146,24 +147,24 @@ fn concatenate(a: &Args<'_>) -> Result<ArrayRef> {
 }
 
 /// Compares an element of the first argument with the second argument of a row. NULLs are equal.
-fn comparison(a: &Args<'_>, elements: &ArrayRef) -> Result<impl Fn(usize, usize) -> Ordering + use<>> {
-    let values = a.values[1].array();
+fn comparison(args: &Args<'_>, elements: &ArrayRef) -> Result<impl Fn(usize, usize) -> Ordering + use<>> {
+    let values = args.values[1].array();
     let (compare, last) =
         (make_comparator(elements, values, SortOptions::default())?, values.len().saturating_sub(1));
     Ok(move |element, row: usize| compare(element, row.min(last)))
 }
 
-fn position(a: &Args<'_>) -> Result<ArrayRef> {
-    let lists = ListArg::new(a, 0);
-    let compare = comparison(a, lists.values())?;
-    let one = |row| Some(lists.get(row)?.position(|at| compare(at, row).is_eq())? as i64 + 1);
-    i64::finish((0..a.rows).map(one).collect(), a.data_type)
+fn position(args: &Args<'_>) -> Result<ArrayRef> {
+    let lists = ListArg::new(args, 0);
+    let compare = comparison(args, lists.values())?;
+    let eval_row = |row| Some(lists.get(row)?.position(|at| compare(at, row).is_eq())? as i64 + 1);
+    i64::finish((0..args.rows).map(eval_row).collect(), args.data_type)
 }
 
-fn remove(a: &Args<'_>) -> Result<ArrayRef> {
-    let lists = ListArg::new(a, 0);
-    let compare = comparison(a, lists.values())?;
-    gather(a, &[lists.values().as_ref()], |row, out| {
+fn remove(args: &Args<'_>) -> Result<ArrayRef> {
+    let lists = ListArg::new(args, 0);
+    let compare = comparison(args, lists.values())?;
+    gather(args, &[lists.values().as_ref()], |row, out| {
         Ok(lists
             .get(row)
             .map(|rows| out.extend(rows.filter(|at| compare(*at, row).is_ne()).map(|at| (0, at)))))
@@ -171,19 +172,22 @@ fn remove(a: &Args<'_>) -> Result<ArrayRef> {
 }
 
 /// `value operator ANY (array)`, or `ALL` if the last argument is true.
-fn quantified(a: &Args<'_>) -> Result<ArrayRef> {
-    let (lists, values) = (ListArg::new(a, 0), a.any(1));
-    let compare = comparison(a, lists.values())?;
-    let (operator, is_all) = (a.str(2).get(0).unwrap_or_default(), a.bool(3).get(0) == Some(true));
+fn quantified(args: &Args<'_>) -> Result<ArrayRef> {
+    let (lists, values) = (ListArg::new(args, 0), args.any(1));
+    let compare = comparison(args, lists.values())?;
+    let (operator, is_all) = (args.str(2).get(0).unwrap_or_default(), args.bool(3).get(0) == Some(true));
     let holds = |element: usize, row: usize| {
-        values.index(row).filter(|_| lists.values().is_valid(element))?;
+        values.index(row)?;
+        if !lists.values().is_valid(element) {
+            return None;
+        }
         Some(operator.contains(match compare(element, row) {
             Ordering::Less => '>',
             Ordering::Equal => '=',
             Ordering::Greater => '<',
         }))
     };
-    let one = |row| {
+    let eval_row = |row| {
         let mut result = Some(is_all);
         for element in lists.get(row)? {
             match holds(element, row) {
@@ -194,13 +198,13 @@ fn quantified(a: &Args<'_>) -> Result<ArrayRef> {
         }
         result
     };
-    Ok(Arc::new((0..a.rows).map(one).collect::<BooleanArray>()))
+    Ok(Arc::new((0..args.rows).map(eval_row).collect::<BooleanArray>()))
 }
 
-/// The first fields of an array of rows, ordered by the other fields. The second argument has a letter for each
-/// of those: `a` or `d` for the direction, in upper case if NULLs come first.
-fn sorted(a: &Args<'_>) -> Result<ArrayRef> {
-    let lists = ListArg::new(a, 0);
+/// The first fields of an array of rows, ordered by the other fields. The second argument has a letter for
+/// each of those: `a` or `d` for the direction, in upper case if NULLs come first.
+fn sorted(args: &Args<'_>) -> Result<ArrayRef> {
+    let lists = ListArg::new(args, 0);
     let Some((values, keys)) = lists.values().as_struct_opt().and_then(|rows| rows.columns().split_first())
     else {
         return fail("expected an array of rows");
@@ -210,9 +214,9 @@ fn sorted(a: &Args<'_>) -> Result<ArrayRef> {
             SortOptions { descending: letter.eq_ignore_ascii_case(&'d'), nulls_first: letter.is_uppercase() };
         make_comparator(key, key, options)
     };
-    let letters = a.str(1).get(0).unwrap_or_default().chars();
+    let letters = args.str(1).get(0).unwrap_or_default().chars();
     let comparators = keys.iter().zip(letters).map(comparator).collect::<std::result::Result<Vec<_>, _>>()?;
-    gather(a, &[values.as_ref()], |row, out| {
+    gather(args, &[values.as_ref()], |row, out| {
         let (Some(rows), start) = (lists.get(row), out.len()) else { return Ok(None) };
         granted(budget::poll(rows.len()))?;
         // Sorting needs a buffer too.
@@ -230,48 +234,51 @@ fn sorted(a: &Args<'_>) -> Result<ArrayRef> {
 }
 
 /// The elements of a sorted array that are not NULL, if there are any.
-fn known(lists: &ListArg<'_>, row: usize) -> Option<Range<usize>> {
+fn non_null_range(lists: &ListArg<'_>, row: usize) -> Option<Range<usize>> {
     let (rows, values) = (lists.get(row)?, lists.values());
     Some(rows.clone().find(|at| values.is_valid(*at))?..rows.rev().find(|at| values.is_valid(*at))? + 1)
 }
 
-fn fractions(a: &Args<'_>) -> Result<super::kernel::Column<f64>> {
-    match f64::read(a.values[1].array())?.into_iter().flatten().find(|value| !(0.0..=1.0).contains(value)) {
+fn fractions(args: &Args<'_>) -> Result<super::kernel::Column<f64>> {
+    match f64::read(args.values[1].array())?.into_iter().flatten().find(|value| !(0.0..=1.0).contains(value))
+    {
         Some(wrong) => fail(format!("percentile value {wrong} is not between 0 and 1")),
-        None => super::kernel::Column::read(a.values.get(1)),
+        None => super::kernel::Column::read(args.values.get(1)),
     }
 }
 
-fn percentile_disc(a: &Args<'_>) -> Result<ArrayRef> {
-    let (lists, fractions) = (ListArg::new(a, 0), fractions(a)?);
-    pick(a, lists.values(), |row| {
+fn percentile_disc(args: &Args<'_>) -> Result<ArrayRef> {
+    let (lists, fractions) = (ListArg::new(args, 0), fractions(args)?);
+    pick(args, lists.values(), |row| {
         let position = |(rows, fraction): (Range<usize>, f64)| {
             rows.start + ((fraction * rows.len() as f64).ceil() as usize).saturating_sub(1)
         };
-        Ok(known(&lists, row).zip(fractions.get(row)).map(position))
+        Ok(non_null_range(&lists, row).zip(fractions.get(row)).map(position))
     })
 }
 
-/// Of intervals. Numbers use the accumulator of Flink's PERCENTILE.
-fn percentile_cont(a: &Args<'_>) -> Result<ArrayRef> {
-    let (lists, fractions) = (ListArg::new(a, 0), fractions(a)?);
+/// `percentile_cont` for intervals. Numbers use the accumulator of Flink's PERCENTILE.
+fn percentile_cont(args: &Args<'_>) -> Result<ArrayRef> {
+    let (lists, fractions) = (ListArg::new(args, 0), fractions(args)?);
     let values = Interval::read(lists.values())?;
-    let one = |row| {
-        let Some((rows, fraction)) = known(&lists, row).zip(fractions.get(row)) else { return Ok(None) };
+    let eval_row = |row| {
+        let Some((rows, fraction)) = non_null_range(&lists, row).zip(fractions.get(row)) else {
+            return Ok(None);
+        };
         let position = fraction * (rows.len() - 1) as f64;
         let [low, high] = [position.floor(), position.ceil()]
             .map(|at| values[rows.start + at as usize].unwrap_or_default());
         high.plus(low.negated()?)?.scaled(|part| part * position.fract())?.plus(low).map(Some)
     };
-    Interval::finish((0..a.rows).map(one).collect::<Result<_>>()?, a.data_type)
+    Interval::finish((0..args.rows).map(eval_row).collect::<Result<_>>()?, args.data_type)
 }
 
 /// The first of the most frequent elements of a sorted array.
-fn mode(a: &Args<'_>) -> Result<ArrayRef> {
-    let lists = ListArg::new(a, 0);
+fn mode(args: &Args<'_>) -> Result<ArrayRef> {
+    let lists = ListArg::new(args, 0);
     let compare = make_comparator(lists.values(), lists.values(), SortOptions::default())?;
-    pick(a, lists.values(), |row| {
-        let rows = known(&lists, row).unwrap_or_default();
+    pick(args, lists.values(), |row| {
+        let rows = non_null_range(&lists, row).unwrap_or_default();
         budget::require(rows.len() * size_of::<usize>())?;
         let rows: Vec<usize> = rows.collect();
         let runs = rows.chunk_by(|x, y| compare(*x, *y).is_eq());

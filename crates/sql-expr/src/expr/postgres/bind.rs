@@ -1,7 +1,7 @@
 //! Binds the syntax tree of an expression in the PostgreSQL dialect.
 //!
-//! [`Expressions`] intercepts each node before Flink's binder sees it. It leaves names, and the syntax that only
-//! Flink has, to that binder, which hands the operands back.
+//! [`Expressions`] intercepts each node before Flink's binder sees it. It leaves names, and the syntax that
+//! only Flink has, to that binder, which hands the operands back.
 
 use sqlparser::ast::{
     self, AccessExpr, BinaryOperator as Op, CaseWhen, CastKind, CeilFloorKind, DateTimeField, Expr as Ast,
@@ -14,14 +14,16 @@ use super::casts::{cast_to, evaluate, folded, narrowed_interval};
 use super::datetime::Unit;
 use super::interval::interval_kind;
 use super::kernel::Output;
-use super::operators::{self, DISTINCT, NOT_DISTINCT, arithmetic, compare, joined, to, typed};
+use super::operators::{
+    self, DISTINCT, NOT_DISTINCT, arithmetic, cast_to_type, compare, joined, resolve_unknown,
+};
 use super::table::call;
 use super::types::{PARAMETER, PgType, Target, kind_of, literal_text};
 use super::{Bound, flink, functions, input, invalid, rejected};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::bind::{Scope, bind_expr};
 use crate::expr::functions::lookup;
-use crate::expr::infer::built;
+use crate::expr::infer::typed_call;
 use crate::expr::{
     EvalContext, ScalarExpr, fold, literal, literal_bigint, literal_int, literal_null, literal_string,
 };
@@ -63,7 +65,7 @@ impl Scope for Expressions<'_> {
     }
 
     fn intercept(&self, expr: &Ast) -> Option<Bound> {
-        let bound = self.names.intercept(expr).or_else(|| self.node(expr).transpose())?;
+        let bound = self.names.intercept(expr).or_else(|| self.bind_node(expr).transpose())?;
         Some(bound.map_err(|error| if error.location.is_some() { error } else { error.at(expr.span()) }))
     }
 }
@@ -74,7 +76,9 @@ impl Expressions<'_> {
     pub fn complete(&self, expr: &Ast, unknown: Option<PgType>) -> Bound {
         let bound = self.bind(expr)?;
         let bound = match unknown {
-            Some(pg_type) => typed(bound, pg_type, self.ctx).map_err(|error| error.at(expr.span()))?,
+            Some(pg_type) => {
+                resolve_unknown(bound, pg_type, self.ctx).map_err(|error| error.at(expr.span()))?
+            }
             None => bound,
         };
         let bound = bound.rewrite(&|node| match node {
@@ -89,25 +93,25 @@ impl Expressions<'_> {
         bind_expr(expr, self, self.ctx)
     }
 
-    fn all<'e>(&self, exprs: impl IntoIterator<Item = &'e Ast>) -> Result<Vec<ScalarExpr>, SqlError> {
+    fn bind_all<'e>(&self, exprs: impl IntoIterator<Item = &'e Ast>) -> Result<Vec<ScalarExpr>, SqlError> {
         exprs.into_iter().map(|expr| self.bind(expr)).collect()
     }
 
-    fn named<'e>(&self, name: &str, args: impl IntoIterator<Item = &'e Ast>) -> Bound {
-        self.called(name, self.all(args)?)
+    fn bind_call<'e>(&self, name: &str, args: impl IntoIterator<Item = &'e Ast>) -> Bound {
+        self.resolve_call(name, self.bind_all(args)?)
     }
 
-    fn called(&self, name: &str, args: Vec<ScalarExpr>) -> Bound {
+    fn resolve_call(&self, name: &str, args: Vec<ScalarExpr>) -> Bound {
         functions::bind(name, args, self.ctx)
             .unwrap_or_else(|args| functions::fall_back(name, args, self.ctx))
     }
 
     fn condition(&self, expr: &Ast) -> Bound {
-        typed(self.bind(expr)?, PgType::Boolean, self.ctx)
+        resolve_unknown(self.bind(expr)?, PgType::Boolean, self.ctx)
     }
 
-    /// `None`: Flink's binder takes the node.
-    fn node(&self, expr: &Ast) -> Result<Option<ScalarExpr>, SqlError> {
+    /// Binds one node. Returns `None` to leave it to Flink's binder.
+    fn bind_node(&self, expr: &Ast) -> Result<Option<ScalarExpr>, SqlError> {
         let ctx = self.ctx;
         let plain = |field: &CeilFloorKind| *field == CeilFloorKind::DateTimeField(DateTimeField::NoDateTime);
         Ok(Some(match expr {
@@ -126,7 +130,7 @@ impl Expressions<'_> {
             Ast::IsDistinctFrom(a, b) => compare(DISTINCT, self.bind(a)?, self.bind(b)?, ctx)?,
             Ast::IsNotDistinctFrom(a, b) => compare(NOT_DISTINCT, self.bind(a)?, self.bind(b)?, ctx)?,
             Ast::InList { expr, list, negated } => {
-                negated_if(*negated, operators::is_in(self.bind(expr)?, self.all(list)?, ctx))?
+                negated_if(*negated, operators::is_in(self.bind(expr)?, self.bind_all(list)?, ctx))?
             }
             Ast::Between { expr, negated, low, high } => {
                 let value = self.bind(expr)?;
@@ -142,7 +146,7 @@ impl Expressions<'_> {
                 let (text, pattern) = (self.bind(text)?, self.bind(pattern)?);
                 let patterns = if *any { operators::elements(&pattern) } else { Some(vec![pattern]) };
                 let one = |pattern| {
-                    let pattern = [vec![pattern], self.all(escape_char.as_deref())?].concat();
+                    let pattern = [vec![pattern], self.bind_all(escape_char.as_deref())?].concat();
                     negated_if(*negated, operators::like(text.clone(), pattern, ignores_case, ctx))
                 };
                 let patterns =
@@ -152,7 +156,7 @@ impl Expressions<'_> {
             Ast::SimilarTo { negated, expr, pattern, escape_char } => {
                 let pattern = call(
                     "$similar_pattern",
-                    self.all([&**pattern].into_iter().chain(escape_char.as_deref()))?,
+                    self.bind_all([&**pattern].into_iter().chain(escape_char.as_deref()))?,
                     ctx,
                 )?;
                 negated_if(*negated, call("regexp_like", vec![self.bind(expr)?, pattern], ctx))?
@@ -163,21 +167,21 @@ impl Expressions<'_> {
                 self.case(operand.as_deref(), conditions, else_result.as_deref())?
             }
             Ast::AtTimeZone { timestamp, time_zone } => {
-                self.named("timezone", [&**time_zone, &**timestamp])?
+                self.bind_call("timezone", [&**time_zone, &**timestamp])?
             }
             Ast::Extract { field, expr, .. } => {
                 let unit = field.to_string().replace(['\'', '"'], "");
                 Unit::named(&unit).map_err(|error| invalid(error.0))?;
                 call("extract", vec![literal_string(&unit), self.bind(expr)?], ctx)?
             }
-            Ast::Floor { expr, field } if plain(field) => self.named("floor", [&**expr])?,
-            Ast::Ceil { expr, field } if plain(field) => self.named("ceil", [&**expr])?,
-            Ast::Position { expr, r#in } => self.named("strpos", [&**r#in, &**expr])?,
+            Ast::Floor { expr, field } if plain(field) => self.bind_call("floor", [&**expr])?,
+            Ast::Ceil { expr, field } if plain(field) => self.bind_call("ceil", [&**expr])?,
+            Ast::Position { expr, r#in } => self.bind_call("strpos", [&**r#in, &**expr])?,
             Ast::Substring { expr, substring_from, substring_for, shorthand, .. } => {
                 let from =
                     substring_from.as_ref().map_or_else(|| Ok(literal_int(1)), |from| self.bind(from))?;
-                let args = [vec![self.bind(expr)?, from], self.all(substring_for.as_deref())?].concat();
-                self.called(if *shorthand { "substr" } else { "substring" }, args)?
+                let args = [vec![self.bind(expr)?, from], self.bind_all(substring_for.as_deref())?].concat();
+                self.resolve_call(if *shorthand { "substr" } else { "substring" }, args)?
             }
             Ast::Trim { expr, trim_where, trim_what, trim_characters } => {
                 let name = match trim_where {
@@ -185,18 +189,18 @@ impl Expressions<'_> {
                     Some(TrimWhereField::Trailing) => "rtrim",
                     _ => "btrim",
                 };
-                self.named(
+                self.bind_call(
                     name,
                     [&**expr].into_iter().chain(trim_what.as_deref()).chain(trim_characters.iter().flatten()),
                 )?
             }
             Ast::Overlay { expr, overlay_what, overlay_from, overlay_for } => {
-                let mut args = self.all([&**expr, &**overlay_what, &**overlay_from])?;
+                let mut args = self.bind_all([&**expr, &**overlay_what, &**overlay_from])?;
                 let count = overlay_for
                     .as_ref()
                     .map_or_else(|| call("length", vec![args[1].clone()], ctx), |count| self.bind(count))?;
                 args.push(count);
-                self.called("overlay", args)?
+                self.resolve_call("overlay", args)?
             }
             Ast::Collate { expr, collation } => {
                 match &*collation.to_string().replace('"', "").replace("pg_catalog.", "") {
@@ -204,7 +208,7 @@ impl Expressions<'_> {
                     other => return Err(unsupported(format_args!("the collation \"{other}\""))),
                 }
             }
-            Ast::Array(array) => functions::array(self.all(&array.elem)?, ctx)?,
+            Ast::Array(array) => functions::array(self.bind_all(&array.elem)?, ctx)?,
             Ast::Function(function) => return self.function(function),
             _ => return Ok(None),
         }))
@@ -220,7 +224,7 @@ impl Expressions<'_> {
                     name.strip_prefix('$').and_then(|number| number.parse::<u16>().ok()?.checked_sub(1));
                 let index = index.filter(|_| self.ctx.parameters.is_some());
                 let index = index.ok_or_else(|| invalid(format!("there is no parameter {name}")))?;
-                Some(built(PARAMETER, vec![literal_int(index.into())], DataType::string()))
+                Some(typed_call(PARAMETER, vec![literal_int(index.into())], DataType::string()))
             }
             _ => None,
         })
@@ -232,8 +236,8 @@ impl Expressions<'_> {
             return Ok(Some(i32::try_from(value).map_or_else(|_| literal_bigint(value), literal_int)));
         }
         let is_tiny = digits.parse::<f64>().is_ok_and(|value| value != 0.0 && value.abs() < 1e-30);
-        let exact = to(literal_string(digits), PgType::Numeric, self.ctx).ok().filter(|_| !is_tiny);
-        exact.map_or_else(|| to(literal_string(digits), PgType::Double, self.ctx), Ok).map(Some)
+        let exact = cast_to_type(literal_string(digits), PgType::Numeric, self.ctx).ok().filter(|_| !is_tiny);
+        exact.map_or_else(|| cast_to_type(literal_string(digits), PgType::Double, self.ctx), Ok).map(Some)
     }
 
     fn cast(&self, value: &Ast, data_type: &ast::DataType) -> Bound {
@@ -242,7 +246,7 @@ impl Expressions<'_> {
             (Ast::Array(array), Target::Array(_)) if array.elem.is_empty() => literal_string("{}"),
             (Ast::Array(array), Target::Array(element)) => {
                 let elements =
-                    self.all(&array.elem)?.into_iter().map(|value| cast_to(value, element, self.ctx));
+                    self.bind_all(&array.elem)?.into_iter().map(|value| cast_to(value, element, self.ctx));
                 return functions::array(elements.collect::<Result<_, _>>()?, self.ctx);
             }
             _ => self.bind(value)?,
@@ -253,8 +257,10 @@ impl Expressions<'_> {
     /// `INTERVAL 'text'`, or `INTERVAL 'number' unit`, which drops what is smaller than the unit.
     fn interval(&self, interval: &ast::Interval) -> Bound {
         let value = self.bind(&interval.value)?;
-        let Some(field) = &interval.leading_field else { return to(value, PgType::Interval, self.ctx) };
-        let text = to(value, PgType::Text, self.ctx)?;
+        let Some(field) = &interval.leading_field else {
+            return cast_to_type(value, PgType::Interval, self.ctx);
+        };
+        let text = cast_to_type(value, PgType::Text, self.ctx)?;
         let text =
             literal_text(&text).ok_or_else(|| unsupported("INTERVAL with a unit after an expression"))?;
         let data_type = DataType::from(interval_kind()).not_null();
@@ -308,8 +314,8 @@ impl Expressions<'_> {
             }
             (UnaryOperator::Minus, _) => call("-", vec![self.bind(operand)?], self.ctx)?,
             (UnaryOperator::Not, _) => flink("NOT", vec![self.condition(operand)?])?,
-            (UnaryOperator::PGAbs, _) => self.named("abs", [operand])?,
-            (UnaryOperator::PGSquareRoot, _) => self.named("sqrt", [operand])?,
+            (UnaryOperator::PGAbs, _) => self.bind_call("abs", [operand])?,
+            (UnaryOperator::PGSquareRoot, _) => self.bind_call("sqrt", [operand])?,
             _ => return Ok(None),
         }))
     }
@@ -322,6 +328,7 @@ impl Expressions<'_> {
         if *operator == Op::Overlaps {
             return self.overlaps(left, right).map(Some);
         }
+
         let (left, right) = (self.bind(left)?, self.bind(right)?);
         let (is_negated, ignores_case) = (symbol.starts_with('!'), symbol.ends_with('*'));
         Ok(Some(match &*symbol {
@@ -341,11 +348,12 @@ impl Expressions<'_> {
         }))
     }
 
-    /// `(start, end) OVERLAPS (start, end)`. Periods exclude their ends, but periods that start together overlap.
+    /// `(start, end) OVERLAPS (start, end)`. Periods exclude their ends, but periods that start together
+    /// overlap.
     fn overlaps(&self, left: &Ast, right: &Ast) -> Bound {
         let period = |pair: &Ast| {
             let Ast::Tuple(pair) = pair else { return Err(invalid("OVERLAPS compares pairs: (start, end)")) };
-            let [start, end] = &self.all(pair)?[..] else {
+            let [start, end] = &self.bind_all(pair)?[..] else {
                 return Err(invalid("OVERLAPS compares pairs: (start, end)"));
             };
             let is_length = PgType::of_expr(end) == PgType::Interval;
@@ -361,7 +369,7 @@ impl Expressions<'_> {
                 vec![end, start.clone(), literal_null(TypeKind::Null.into())],
                 self.ctx,
             );
-            Ok((self.called("least", ends)?, last?))
+            Ok((self.resolve_call("least", ends)?, last?))
         };
         let ((start, end), (other_start, other_end)) = (period(left)?, period(right)?);
         let is = |operator, a: &ScalarExpr, b: &ScalarExpr| compare(operator, a.clone(), b.clone(), self.ctx);
@@ -394,7 +402,7 @@ impl Expressions<'_> {
         let conditions = branches.iter().map(condition).collect::<Result<_, _>>()?;
         let null = Ast::value(Value::Null);
         let results =
-            self.all(branches.iter().map(|branch| &branch.result).chain([otherwise.unwrap_or(&null)]))?;
+            self.bind_all(branches.iter().map(|branch| &branch.result).chain([otherwise.unwrap_or(&null)]))?;
         functions::case(conditions, results, self.ctx)
     }
 
@@ -410,7 +418,7 @@ impl Expressions<'_> {
             {
                 return Ok(None);
             }
-            FunctionArguments::None => return self.called(&name, Vec::new()).map(Some),
+            FunctionArguments::None => return self.resolve_call(&name, Vec::new()).map(Some),
             FunctionArguments::List(list)
                 if list.duplicate_treatment.is_none() && list.clauses.is_empty() =>
             {
@@ -422,9 +430,10 @@ impl Expressions<'_> {
             return if name == "make_interval" { self.make_interval(&list.args).map(Some) } else { Ok(None) };
         };
         if let Some(udf) = self.ctx.functions.find(&function.name)? {
-            let args = self.all(args)?.into_iter().map(|arg| narrowed_interval(folded(arg, self.ctx)));
+            let args = self.bind_all(args)?.into_iter().map(|arg| narrowed_interval(folded(arg, self.ctx)));
             return udf.call(args.collect()).map(Some).map_err(rejected);
         }
+
         // Flink's binder reads the arguments of these in its own way.
         let upper = name.to_uppercase();
         if parser::is_json_function(&upper)
@@ -432,7 +441,7 @@ impl Expressions<'_> {
         {
             return Ok(None);
         }
-        Ok(Some(match (&*name, &self.all(args)?[..]) {
+        Ok(Some(match (&*name, &self.bind_all(args)?[..]) {
             (ANY | ALL, [value, operator, array]) => {
                 let operator = literal_text(operator).unwrap_or_default();
                 if !matches!(operator, "=" | "<>" | "<" | "<=" | ">" | ">=") {
@@ -443,7 +452,7 @@ impl Expressions<'_> {
             (SERIES, args) => call(SERIES, args.to_vec(), self.ctx).map_err(|error| {
                 invalid(error.message.replace("function series", "function generate_series"))
             })?,
-            (_, args) => self.called(&name, args.to_vec())?,
+            (_, args) => self.resolve_call(&name, args.to_vec())?,
         }))
     }
 

@@ -21,7 +21,7 @@ use super::types::{
 use super::{Bound, flink, input, invalid, output, rejected};
 use crate::error::SqlError;
 use crate::expr::cast_text::decimal_text;
-use crate::expr::infer::built;
+use crate::expr::infer::typed_call;
 use crate::expr::types::{MAX_PRECISION, exact_digits};
 use crate::expr::{EvalContext, ScalarExpr, cast, common_type, compile, fold, literal, literal_null};
 use crate::zone::Zone;
@@ -145,6 +145,7 @@ pub fn cast_to(expr: ScalarExpr, target: &Target, ctx: &EvalContext) -> Bound {
     {
         return cast_to(flink(clock, vec![])?, target, ctx);
     }
+
     let kind = result_kind(&expr, target, ctx.time_zone).map_err(|error| invalid(error.0))?;
     let to = DataType { kind, nullable: expr.data_type().nullable };
     match &expr {
@@ -164,11 +165,12 @@ pub fn cast_to(expr: ScalarExpr, target: &Target, ctx: &EvalContext) -> Bound {
             Err(error) => Err(invalid(error.0)),
         },
         _ if is_lossless(kind_of(&expr), &to.kind) => cast(expr, to, false).map_err(rejected),
-        _ => Ok(built(CAST, vec![expr], to)),
+        _ => Ok(typed_call(CAST, vec![expr], to)),
     }
 }
 
-/// Converts a value for a column of a table. What PostgreSQL would not convert is left to the check of INSERT.
+/// Converts a value for a column of a table. What PostgreSQL would not convert is left to the check of
+/// INSERT.
 pub fn assign(expr: ScalarExpr, column: &TypeKind, ctx: &EvalContext) -> Bound {
     let (from, to) = (PgType::of_expr(&expr), PgType::of(column));
     let is_same_category = from.is_number() && to.is_number() || from.is_datetime() && to.is_datetime();
@@ -199,6 +201,7 @@ pub fn unify(
     if let Some(other) = exprs.iter().map(PgType::of_expr).find(|other| !other.converts_to(common)) {
         return Err(mismatch(other, common));
     }
+
     let convert = |expr: ScalarExpr| match (PgType::of_expr(&expr), common) {
         (PgType::Array | PgType::Other, _) => Ok(expr),
         _ => cast_to(expr, &target, ctx),
@@ -231,7 +234,7 @@ pub(super) fn constant_interval(expr: &ScalarExpr) -> Option<Interval> {
     }
 }
 
-fn each<'a, T: Input<'a>, R: Output>(
+fn map_values<'a, T: Input<'a>, R: Output>(
     array: &'a ArrayRef,
     to: &DataType,
     convert: impl Fn(T) -> Result<R>,
@@ -245,7 +248,9 @@ fn convert(array: &ArrayRef, from: &DataType, to: &DataType, zone: Zone) -> Resu
     use PgType as P;
     match (P::of(&from.kind), P::of(&to.kind)) {
         (P::Unknown, _) => Ok(arrow::array::new_null_array(&to.to_arrow(), array.len())),
-        (P::Boolean, P::Text) => each(array, to, |value: bool| Ok(truncated(value.to_string(), &to.kind))),
+        (P::Boolean, P::Text) => {
+            map_values(array, to, |value: bool| Ok(truncated(value.to_string(), &to.kind)))
+        }
         (_, P::Text) => {
             let texts = output::texts(array, from, zone)?.into_iter();
             String::finish(texts.map(|text| Some(truncated(text?, &to.kind))).collect(), to)
@@ -259,14 +264,14 @@ fn convert(array: &ArrayRef, from: &DataType, to: &DataType, zone: Zone) -> Resu
             let lengths: Vec<_> = rows.iter().map(|rows| rows.as_ref().map(ExactSizeIterator::len)).collect();
             list_array(&lengths, convert(&elements, element_type(from)?, element_type(to)?, zone)?, to)
         }
-        (P::Boolean, P::Integer) => each(array, to, |value: bool| Ok(i64::from(value))),
-        (P::Integer, P::Boolean) => each(array, to, |value: i64| Ok(value != 0)),
-        (P::Interval, P::Time) => each(array, to, |value: Interval| Ok(value.micros.rem_euclid(DAY))),
-        (P::Interval, _) => each(array, to, |value: Interval| Ok(value)),
-        (P::Time, P::Interval) => each(array, to, |micros: i64| Interval::new(0, 0, micros)),
+        (P::Boolean, P::Integer) => map_values(array, to, |value: bool| Ok(i64::from(value))),
+        (P::Integer, P::Boolean) => map_values(array, to, |value: i64| Ok(value != 0)),
+        (P::Interval, P::Time) => map_values(array, to, |value: Interval| Ok(value.micros.rem_euclid(DAY))),
+        (P::Interval, _) => map_values(array, to, |value: Interval| Ok(value)),
+        (P::Time, P::Interval) => map_values(array, to, |micros: i64| Interval::new(0, 0, micros)),
         (from, _) if from.is_number() => convert_number(array, from, to),
         (P::Boolean | P::Bytea, _) => Ok(Arc::clone(array)),
-        (from, target) => each(array, to, |value: i64| {
+        (from, target) => map_values(array, to, |value: i64| {
             let wall = match from {
                 _ if from == target => return Ok(value),
                 P::Date => value.checked_mul(DAY).ok_or_else(|| out_of_range("timestamp"))?,
@@ -307,20 +312,22 @@ pub(super) fn float_to_numeric(value: f64, from: PgType, scale: u32) -> Result<N
 fn convert_number(array: &ArrayRef, from: PgType, to: &DataType) -> Result<ArrayRef> {
     let target = PgType::of(&to.kind);
     match (from.is_float(), target) {
-        (true, PgType::Real | PgType::Double) => each(array, to, |value: f64| Ok(value)),
-        (true, PgType::Numeric) => each(array, to, |value: f64| float_to_numeric(value, from, scale_of(to))),
-        (true, _) => each(array, to, |value: f64| match value.round_ties_even() {
+        (true, PgType::Real | PgType::Double) => map_values(array, to, |value: f64| Ok(value)),
+        (true, PgType::Numeric) => {
+            map_values(array, to, |value: f64| float_to_numeric(value, from, scale_of(to)))
+        }
+        (true, _) => map_values(array, to, |value: f64| match value.round_ties_even() {
             whole if (i64::MIN as f64..i64::MAX as f64).contains(&whole) => Ok(whole as i64),
             _ => Err(out_of_range(target.name())),
         }),
-        (false, PgType::Real | PgType::Double) => each(array, to, |value: Numeric| match value {
+        (false, PgType::Real | PgType::Double) => map_values(array, to, |value: Numeric| match value {
             // The quotient of two exact floats is rounded correctly.
             Numeric { unscaled, scale: ..=22 } if unscaled.abs() < 1 << 53 && target == PgType::Double => {
                 Ok(unscaled as f64 / 10i128.pow(value.scale) as f64)
             }
             _ => input::float(&decimal_text(value.unscaled, value.scale), target),
         }),
-        (false, _) => each(array, to, |value: Numeric| Ok(value)),
+        (false, _) => map_values(array, to, |value: Numeric| Ok(value)),
     }
 }
 
@@ -328,21 +335,21 @@ fn parse(array: &ArrayRef, to: &DataType, zone: Zone) -> Result<ArrayRef> {
     let target = PgType::of(&to.kind);
     let datetime = |text: &str| input::datetime(text, target);
     match target {
-        PgType::Boolean => each(array, to, input::boolean),
-        PgType::Numeric => each(array, to, |text: &str| input::numeric(text, scale_of(to))),
-        PgType::Real | PgType::Double => each(array, to, |text: &str| input::float(text, target)),
-        PgType::Bytea => each(array, to, |text: &str| input::bytea(text).map(Bytes)),
-        PgType::Date => each(array, to, |text: &str| Ok(datetime(text)?.days)),
-        PgType::Time => each(array, to, |text: &str| Ok(datetime(text)?.time)),
-        PgType::Timestamp => each(array, to, |text: &str| Ok(datetime(text)?.local())),
-        PgType::TimestampTz => each(array, to, |text: &str| Ok(datetime(text)?.instant(zone))),
-        PgType::Interval => each(array, to, |text: &str| input::interval(text, Unit::Second)),
+        PgType::Boolean => map_values(array, to, input::boolean),
+        PgType::Numeric => map_values(array, to, |text: &str| input::numeric(text, scale_of(to))),
+        PgType::Real | PgType::Double => map_values(array, to, |text: &str| input::float(text, target)),
+        PgType::Bytea => map_values(array, to, |text: &str| input::bytea(text).map(Bytes)),
+        PgType::Date => map_values(array, to, |text: &str| Ok(datetime(text)?.days)),
+        PgType::Time => map_values(array, to, |text: &str| Ok(datetime(text)?.time)),
+        PgType::Timestamp => map_values(array, to, |text: &str| Ok(datetime(text)?.local())),
+        PgType::TimestampTz => map_values(array, to, |text: &str| Ok(datetime(text)?.instant(zone))),
+        PgType::Interval => map_values(array, to, |text: &str| input::interval(text, Unit::Second)),
         PgType::Array => {
             let lists = super::kernel::parsed(array, input::array)?;
             let lengths: Vec<_> = lists.iter().map(|list| list.as_ref().map(Vec::len)).collect();
             let texts: ArrayRef = Arc::new(lists.into_iter().flatten().flatten().collect::<StringArray>());
             list_array(&lengths, convert(&texts, &DataType::string(), element_type(to)?, zone)?, to)
         }
-        _ => each(array, to, |text: &str| input::integer(text, target)),
+        _ => map_values(array, to, |text: &str| input::integer(text, target)),
     }
 }

@@ -6,8 +6,8 @@
 use arrow::array::ArrayRef;
 use streamkeeper_types::schema::TypeKind;
 
-use super::input::{self, date_of, span};
-use super::interval::{Interval, whole};
+use super::input::{self, date_of, split_while};
+use super::interval::{Interval, round_to_i64};
 use super::kernel::{DAY, HOUR, Input, MINUTE, Numeric, Result, SECOND, fail, granted, out_of_range, parsed};
 use super::table::{INTEGER, INTERVAL, Overload, ResultTypeRule, overload};
 use super::types::{PgType, array_of, decimal, kind_of, literal_text};
@@ -96,42 +96,51 @@ pub(super) const TABLE: &[Overload] = &[
         "date_bin.timestamp",
         "VTT",
         TIMESTAMP,
-        strict!(|a, stride: Interval, at: i64, origin: i64| bin(stride, at, origin)?),
+        strict!(|a, stride: Interval, at: i64, origin: i64| date_bin(stride, at, origin)?),
     ),
     overload(
         "date_bin.timestamptz",
         "VZZ",
         TIMESTAMPTZ,
-        strict!(|a, stride: Interval, at: i64, origin: i64| bin(stride, at, origin)?),
+        strict!(|a, stride: Interval, at: i64, origin: i64| date_bin(stride, at, origin)?),
     ),
-    overload("extract.date", "Sd", FIELD, strict!(|a, unit: Unit, days: i64| of_date(unit, days)?)),
-    overload("extract.time", "St", FIELD, strict!(|a, unit: Unit, time: i64| of_time(unit, time)?)),
+    overload("extract.date", "Sd", FIELD, strict!(|a, unit: Unit, days: i64| extract_from_date(unit, days)?)),
+    overload("extract.time", "St", FIELD, strict!(|a, unit: Unit, time: i64| extract_from_time(unit, time)?)),
     overload(
         "extract.timestamp",
         "ST",
         FIELD,
-        strict!(|a, unit: Unit, at: i64| of_timestamp(unit, at, None)?),
+        strict!(|a, unit: Unit, at: i64| extract_from_timestamp(unit, at, None)?),
     ),
     overload(
         "extract.timestamptz",
         "SZ",
         FIELD,
-        strict!(|a, unit: Unit, at: i64| of_timestamp(unit, at, Some(offset_at(a.ctx.time_zone, at)))?),
+        strict!(|a, unit: Unit, at: i64| extract_from_timestamp(
+            unit,
+            at,
+            Some(offset_at(a.ctx.time_zone, at))
+        )?),
     ),
-    overload("extract.interval", "SV", FIELD, strict!(|a, unit: Unit, x: Interval| of_interval(unit, x)?)),
+    overload(
+        "extract.interval",
+        "SV",
+        FIELD,
+        strict!(|a, unit: Unit, x: Interval| extract_from_interval(unit, x)?),
+    ),
     overload("timezone.timestamp", "ST", TIMESTAMPTZ, strict!(|a, zone: Zone, at: i64| instant(zone, at))),
     overload("timezone.timestamptz", "SZ", TIMESTAMP, strict!(|a, zone: Zone, at: i64| local(zone, at))),
     overload(
         "timezone.offset_timestamp",
         "VT",
         TIMESTAMPTZ,
-        strict!(|a, by: Interval, at: i64| at.saturating_sub(fixed(by)?)),
+        strict!(|a, by: Interval, at: i64| at.saturating_sub(fixed_offset(by)?)),
     ),
     overload(
         "timezone.offset_timestamptz",
         "VZ",
         TIMESTAMP,
-        strict!(|a, by: Interval, at: i64| at.saturating_add(fixed(by)?)),
+        strict!(|a, by: Interval, at: i64| at.saturating_add(fixed_offset(by)?)),
     ),
     overload(
         "to_timestamp.epoch",
@@ -139,7 +148,8 @@ pub(super) const TABLE: &[Overload] = &[
         TIMESTAMPTZ,
         // PostgreSQL rounds relative to its own epoch.
         strict!(|a, seconds: f64| {
-            let since = whole((seconds - 946_684_800.0) * 1e6).map_err(|_| out_of_range("timestamp"))?;
+            let since =
+                round_to_i64((seconds - 946_684_800.0) * 1e6).map_err(|_| out_of_range("timestamp"))?;
             since.saturating_add(946_684_800 * SECOND)
         }),
     ),
@@ -231,12 +241,12 @@ impl Unit {
         })
     }
 
-    /// The length of a unit below a day.
+    /// The length in microseconds, for a unit shorter than a day.
     pub(super) fn micros(self) -> Option<i64> {
         [1, 1000, SECOND, MINUTE, HOUR].get(self as usize).copied()
     }
 
-    /// The length of a unit from a month on.
+    /// The length in months, for a unit of a month or longer.
     pub(super) fn months(self) -> Option<i64> {
         [1, 3, 12, 120, 1200, 12_000].get((self as usize).checked_sub(Self::Month as usize)?).copied()
     }
@@ -285,10 +295,11 @@ const ABBREVIATIONS: [(&str, i64); 23] = [
     ("PDT", -420),
 ];
 
-/// A zone by its abbreviation, its IANA name in any case, or a POSIX offset such as `UTC+5`, which counts westward.
+/// A zone by its abbreviation, its IANA name in any case, or a POSIX offset such as `UTC+5`, which counts
+/// westward.
 pub(super) fn zone_named(name: &str) -> Result<Zone> {
     let abbreviated = ABBREVIATIONS.iter().find(|(known, _)| known.eq_ignore_ascii_case(name));
-    let posix = || input::offset(span(name, |c| c.is_ascii_alphabetic()).1).map(|west| -west / SECOND);
+    let posix = || input::offset(split_while(name, |c| c.is_ascii_alphabetic()).1).map(|west| -west / SECOND);
     let iana = || chrono_tz::TZ_VARIANTS.iter().find(|zone| zone.name().eq_ignore_ascii_case(name));
     let zone = match abbreviated.map(|(_, minutes)| minutes * 60).or_else(posix) {
         Some(east) => {
@@ -312,7 +323,7 @@ pub(super) fn instant(zone: Zone, local: i64) -> i64 {
     zone.last_instant(local.div_euclid(1000)).saturating_mul(1000).saturating_add(local.rem_euclid(1000))
 }
 
-fn fixed(offset: Interval) -> Result<i64> {
+fn fixed_offset(offset: Interval) -> Result<i64> {
     if offset.months != 0 || offset.days != 0 {
         return fail(format!("interval time zone \"{offset}\" must not include months or days"));
     }
@@ -352,7 +363,7 @@ fn age(zone: Zone, x: i64, y: i64) -> Result<Interval> {
     Interval::new(months, days + i64::from(borrowed), time.rem_euclid(DAY))
 }
 
-/// From 1 for Monday to 7 for Sunday.
+/// The day of the week, from 1 for Monday to 7 for Sunday.
 pub(super) fn iso_weekday(days: i64) -> i64 {
     (days + 3).rem_euclid(7) + 1
 }
@@ -395,7 +406,7 @@ fn truncate_interval(unit: Unit, x: Interval) -> Result<Interval> {
     }
 }
 
-fn bin(stride: Interval, at: i64, origin: i64) -> Result<i64> {
+fn date_bin(stride: Interval, at: i64, origin: i64) -> Result<i64> {
     match stride.length() {
         _ if stride.months != 0 => {
             fail("timestamps cannot be binned into intervals containing months or years")
@@ -418,7 +429,7 @@ fn field_kind(args: &[ScalarExpr]) -> TypeKind {
     }
 }
 
-fn of_date(unit: Unit, days: i64) -> Result<Numeric> {
+fn extract_from_date(unit: Unit, days: i64) -> Result<Numeric> {
     let (year, month, day) = civil_from_days(days);
     // There is no year 0.
     let numbered = |count: i64| if count > 0 { count } else { count - 1 };
@@ -441,7 +452,7 @@ fn of_date(unit: Unit, days: i64) -> Result<Numeric> {
     Ok(Numeric::new(value, 0))
 }
 
-fn of_time(unit: Unit, micros: i64) -> Result<Numeric> {
+fn extract_from_time(unit: Unit, micros: i64) -> Result<Numeric> {
     Ok(match unit {
         Unit::Microsecond => Numeric::new(micros % MINUTE, 0),
         Unit::Millisecond => Numeric::new(micros % MINUTE, 3),
@@ -453,20 +464,20 @@ fn of_time(unit: Unit, micros: i64) -> Result<Numeric> {
     })
 }
 
-fn of_timestamp(unit: Unit, at: i64, offset: Option<i64>) -> Result<Numeric> {
+fn extract_from_timestamp(unit: Unit, at: i64, offset: Option<i64>) -> Result<Numeric> {
     let wall = at + offset.unwrap_or(0);
     match (unit, offset) {
         (Unit::Epoch, _) => Ok(Numeric::new(at, 6)),
         (Unit::Timezone, Some(offset)) => Ok(Numeric::new(offset / SECOND, 0)),
-        (Unit::TimezoneHour, Some(offset)) => of_time(Unit::Hour, offset),
-        (Unit::TimezoneMinute, Some(offset)) => of_time(Unit::Minute, offset),
+        (Unit::TimezoneHour, Some(offset)) => extract_from_time(Unit::Hour, offset),
+        (Unit::TimezoneMinute, Some(offset)) => extract_from_time(Unit::Minute, offset),
         _ if unit > Unit::Epoch => unit.unsupported("timestamp without time zone"),
-        _ if unit < Unit::Day => of_time(unit, wall.rem_euclid(DAY)),
-        _ => of_date(unit, wall.div_euclid(DAY)),
+        _ if unit < Unit::Day => extract_from_time(unit, wall.rem_euclid(DAY)),
+        _ => extract_from_date(unit, wall.div_euclid(DAY)),
     }
 }
 
-fn of_interval(unit: Unit, x: Interval) -> Result<Numeric> {
+fn extract_from_interval(unit: Unit, x: Interval) -> Result<Numeric> {
     let months = i64::from(x.months);
     let value = match (unit, unit.months()) {
         (Unit::Epoch, _) => {
@@ -474,7 +485,7 @@ fn of_interval(unit: Unit, x: Interval) -> Result<Numeric> {
             let length = Interval { months: x.months % 12, ..x }.length();
             return Ok(Numeric::new(length + i128::from(months / 12) * 1461 * i128::from(DAY / 4), 6));
         }
-        _ if unit < Unit::Day => return of_time(unit, x.micros),
+        _ if unit < Unit::Day => return extract_from_time(unit, x.micros),
         (Unit::Day, _) => x.days.into(),
         (Unit::Month, _) => months % 12,
         (Unit::Quarter, _) => months % 12 / 3 + 1,

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use arrow::array::ArrayRef;
 
 use super::datetime::{instant, iso_week, iso_weekday, offset_at};
-use super::input::{date_of, field_out_of_range, span};
+use super::input::{date_of, field_out_of_range, split_while};
 use super::interval::Interval;
 use super::kernel::{DAY, HOUR, Input, MINUTE, Result, SECOND, fail, parsed};
 use super::table::{Overload, ResultTypeRule, TEXT, overload};
@@ -384,12 +384,12 @@ fn names(pattern: &str) -> Vec<&'static str> {
 impl Parsed {
     /// Reads one field, and returns the text after it. `is_fixed`: it has exactly the pattern's width.
     fn read<'a>(&mut self, pattern: &str, text: &'a str, is_fixed: bool) -> Result<&'a str> {
-        let wrong = || EvalError(format!("invalid value \"{text}\" for \"{pattern}\""));
+        let invalid = || EvalError(format!("invalid value \"{text}\" for \"{pattern}\""));
         let words = names(pattern);
         if !words.is_empty() {
             let is_next =
                 |word: &&str| text.get(..word.len()).is_some_and(|next| next.eq_ignore_ascii_case(word));
-            let at = words.iter().position(is_next).ok_or_else(wrong)?;
+            let at = words.iter().position(is_next).ok_or_else(invalid)?;
             match words.len() {
                 12 => self.month = Some(at as i64 + 1),
                 2 => self.is_pm = Some(at == 1),
@@ -404,9 +404,9 @@ impl Parsed {
         } else {
             2
         });
-        let digits = span(text, |c| c.is_ascii_digit()).0;
-        let digits = if is_fixed { digits.get(..width).ok_or_else(wrong)? } else { digits };
-        let value = i64::from(digits.parse::<i32>().map_err(|_| wrong())?);
+        let digits = split_while(text, |c| c.is_ascii_digit()).0;
+        let digits = if is_fixed { digits.get(..width).ok_or_else(invalid)? } else { digits };
+        let value = i64::from(digits.parse::<i32>().map_err(|_| invalid())?);
         let west = if self.is_west { -1 } else { 1 };
         match pattern {
             "YY" if value < 100 => self.year = Some(value + if value < 70 { 2000 } else { 1900 }),
@@ -422,7 +422,7 @@ impl Parsed {
             "US" => self.micros += value * 10i64.pow(6 - digits.len().min(6) as u32),
             "TZH" if value < 16 => self.offset = Some(self.offset.unwrap_or(0) + west * value * HOUR),
             "TZM" if value < 60 => self.offset = Some(self.offset.unwrap_or(0) + west * value * MINUTE),
-            "TZH" | "TZM" => return Err(wrong()),
+            "TZH" | "TZM" => return Err(invalid()),
             _ => return unsupported(pattern),
         }
         Ok(&text[digits.len()..])

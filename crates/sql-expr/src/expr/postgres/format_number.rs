@@ -12,13 +12,13 @@ use super::types::PgType;
 use crate::expr::cast_text::decimal_text;
 
 pub(super) const TABLE: &[Overload] = &[
-    overload("to_char.integer", "IS", TEXT, exact),
-    overload("to_char.numeric", "NS", TEXT, exact),
-    overload("to_char.real", "FS", TEXT, float),
-    overload("to_char.double", "DS", TEXT, float),
+    overload("to_char.integer", "IS", TEXT, format_exact),
+    overload("to_char.numeric", "NS", TEXT, format_exact),
+    overload("to_char.real", "FS", TEXT, format_float),
+    overload("to_char.double", "DS", TEXT, format_float),
 ];
 
-fn exact(a: &crate::expr::eval::Args<'_>) -> Result<ArrayRef> {
+fn format_exact(a: &crate::expr::eval::Args<'_>) -> Result<ArrayRef> {
     strict!(|a, x: Numeric, template: Rc<Template>| {
         let rounded = x.rescaled(x.scale.min(template.places() as u32))?;
         template.format(&decimal_text(rounded.unscaled, rounded.scale), template.places())
@@ -26,7 +26,7 @@ fn exact(a: &crate::expr::eval::Args<'_>) -> Result<ArrayRef> {
 }
 
 /// Places beyond the significant digits of the type are omitted.
-fn float(a: &crate::expr::eval::Args<'_>) -> Result<ArrayRef> {
+fn format_float(a: &crate::expr::eval::Args<'_>) -> Result<ArrayRef> {
     let significant: usize = if PgType::of(&a.types[0].kind) == PgType::Real { 6 } else { 15 };
     strict!(|a, x: f64, template: Rc<Template>| {
         if !x.is_finite() {
@@ -110,7 +110,8 @@ impl Template {
         self.digits(true).count()
     }
 
-    /// `number` is rounded to at most `places`, of which the template shows no more.
+    /// Formats `number`, which is already rounded to at most `places` decimal places. Further places of the
+    /// template are omitted.
     fn format(&self, number: &str, places: usize) -> String {
         let (whole, fraction) =
             number.trim_start_matches('-').split_once('.').unwrap_or((number.trim_start_matches('-'), ""));
@@ -131,6 +132,7 @@ impl Template {
         } else {
             format!("{whole:0>shown$}{:0<places$}", &fraction[..fraction.len().min(places)])
         };
+
         let mut sign = Some(match (number.starts_with('-'), self.is_signed, self.is_compact) {
             (true, ..) => "-",
             (_, true, _) => "+",

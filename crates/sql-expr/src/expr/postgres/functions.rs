@@ -1,13 +1,14 @@
-//! Resolves calls of PostgreSQL's functions: those that are rewritten to other expressions, and those of the table.
+//! Resolves calls of PostgreSQL's functions: those that are rewritten to other expressions, and those of the
+//! table.
 
 use super::casts::{cast_to, unify};
-use super::operators::{arithmetic, compare, concatenate, to, typed, with_element};
+use super::operators::{arithmetic, cast_to_type, compare, concatenate, resolve_unknown, with_element};
 use super::table::{call, resolve};
 use super::types::{PgType, Target, kind_of, literal_text, no_match};
 use super::{Bound, flink, invalid};
 use crate::expr::{EvalContext, ScalarExpr, literal_int, literal_null, literal_string};
 
-/// The name in the table of a function that has several.
+/// Maps an alias to the function's name in the overload table.
 fn canonical(name: &str) -> &str {
     match name {
         "char_length" | "character_length" => "length",
@@ -19,8 +20,8 @@ fn canonical(name: &str) -> &str {
     }
 }
 
-/// The call of the function with this name in lower case. The arguments are returned if PostgreSQL has no such
-/// function for them, or if it is Flink's function of that name.
+/// Binds a call by its lower-case name. Returns the arguments as the error if PostgreSQL has no matching
+/// function, or if the call means Flink's function of that name.
 pub(super) fn bind(name: &str, args: Vec<ScalarExpr>, ctx: &EvalContext) -> Result<Bound, Vec<ScalarExpr>> {
     let is_text = |arg: &ScalarExpr| match literal_text(arg) {
         Some(text) => text.parse::<i64>().is_err(),
@@ -28,14 +29,14 @@ pub(super) fn bind(name: &str, args: Vec<ScalarExpr>, ctx: &EvalContext) -> Resu
     };
     Ok(match (name, &args[..]) {
         ("coalesce", [_, ..]) => unify("COALESCE", args, ctx).and_then(|args| flink("COALESCE", args)),
-        ("greatest" | "least", [_, ..]) => extreme(name, args, ctx),
+        ("greatest" | "least", [_, ..]) => greatest_or_least(name, args, ctx),
         ("nullif", [value, other]) => null_if(value, other, ctx),
         ("concat", [_, ..]) => concat([vec![literal_string("")], args].concat(), ctx),
         ("concat_ws", [_, _, ..]) => concat(args, ctx),
         ("mod", [x, y]) => arithmetic("%", x.clone(), y.clone(), ctx),
         ("substring", [_, pattern]) if is_text(pattern) => call("$substring", args, ctx),
         ("date_part", [unit, value]) => date_part(unit, value, ctx),
-        ("date", [value]) => to(value.clone(), PgType::Date, ctx),
+        ("date", [value]) => cast_to_type(value.clone(), PgType::Date, ctx),
         ("age", [value]) => {
             flink("CURRENT_DATE", vec![]).and_then(|today| call(name, vec![today, value.clone()], ctx))
         }
@@ -61,8 +62,8 @@ pub(super) fn bind(name: &str, args: Vec<ScalarExpr>, ctx: &EvalContext) -> Resu
             "current_user" | "session_user" | "user" | "current_schema" | "current_database"
             | "current_catalog",
             [value],
-        ) => to(value.clone(), PgType::Text, ctx),
-        // Flink's take a character set and a string.
+        ) => cast_to_type(value.clone(), PgType::Text, ctx),
+        // Flink's ENCODE and DECODE take a character set as their second argument.
         ("encode" | "decode", [_, format]) if literal_text(format).is_some_and(is_charset) => {
             return Err(args);
         }
@@ -76,7 +77,7 @@ fn is_charset(name: &str) -> bool {
 }
 
 /// `greatest` and `least` ignore NULLs.
-fn extreme(name: &str, args: Vec<ScalarExpr>, ctx: &EvalContext) -> Bound {
+fn greatest_or_least(name: &str, args: Vec<ScalarExpr>, ctx: &EvalContext) -> Bound {
     let rows =
         unify(&name.to_uppercase(), args, ctx)?.into_iter().map(|arg| flink("ROW", vec![arg.clone(), arg]));
     let rows = flink("ARRAY", rows.collect::<Result<_, _>>()?)?;
@@ -89,9 +90,9 @@ fn null_if(value: &ScalarExpr, other: &ScalarExpr, ctx: &EvalContext) -> Bound {
     let (own, with) = (PgType::of_expr(value), PgType::of_expr(other));
     let value = match with {
         _ if own == PgType::Unknown => cast_to(value.clone(), &Target::like(kind_of(other)), ctx)?,
-        PgType::Numeric if own.is_integer() => to(value.clone(), with, ctx)?,
+        PgType::Numeric if own.is_integer() => cast_to_type(value.clone(), with, ctx)?,
         PgType::Real | PgType::Double if own.is_number() && !own.is_float() => {
-            to(value.clone(), PgType::Double, ctx)?
+            cast_to_type(value.clone(), PgType::Double, ctx)?
         }
         _ => value.clone(),
     };
@@ -102,8 +103,8 @@ fn null_if(value: &ScalarExpr, other: &ScalarExpr, ctx: &EvalContext) -> Bound {
 /// `concat_ws`, which writes a boolean as `t` or `f`.
 fn concat(args: Vec<ScalarExpr>, ctx: &EvalContext) -> Bound {
     let text = |arg: ScalarExpr| match PgType::of_expr(&arg) {
-        PgType::Boolean => call("left", vec![to(arg, PgType::Text, ctx)?, literal_int(1)], ctx),
-        _ => to(arg, PgType::Text, ctx),
+        PgType::Boolean => call("left", vec![cast_to_type(arg, PgType::Text, ctx)?, literal_int(1)], ctx),
+        _ => cast_to_type(arg, PgType::Text, ctx),
     };
     flink("CONCAT_WS", args.into_iter().map(text).collect::<Result<_, _>>()?)
 }
@@ -111,8 +112,8 @@ fn concat(args: Vec<ScalarExpr>, ctx: &EvalContext) -> Bound {
 /// `extract` as a float, for which a date is its midnight.
 fn date_part(unit: &ScalarExpr, value: &ScalarExpr, ctx: &EvalContext) -> Bound {
     let is_date = PgType::of_expr(value) == PgType::Date;
-    let value = if is_date { to(value.clone(), PgType::Timestamp, ctx)? } else { value.clone() };
-    to(call("extract", vec![unit.clone(), value], ctx)?, PgType::Double, ctx)
+    let value = if is_date { cast_to_type(value.clone(), PgType::Timestamp, ctx)? } else { value.clone() };
+    cast_to_type(call("extract", vec![unit.clone(), value], ctx)?, PgType::Double, ctx)
 }
 
 /// `ARRAY[…]`.
@@ -123,11 +124,16 @@ pub(super) fn array(elements: Vec<ScalarExpr>, ctx: &EvalContext) -> Bound {
     flink("ARRAY", unify("ARRAY", elements, ctx)?)
 }
 
-/// `CASE`, of conditions and their results, and the result without a true condition.
+/// Builds a CASE. `results` has one entry per condition, followed by the ELSE result.
 pub(super) fn case(conditions: Vec<ScalarExpr>, results: Vec<ScalarExpr>, ctx: &EvalContext) -> Bound {
     let (mut conditions, mut args) = (conditions.into_iter(), Vec::new());
     for result in unify("CASE", results, ctx)? {
-        args.extend(conditions.next().map(|condition| typed(condition, PgType::Boolean, ctx)).transpose()?);
+        args.extend(
+            conditions
+                .next()
+                .map(|condition| resolve_unknown(condition, PgType::Boolean, ctx))
+                .transpose()?,
+        );
         args.push(result);
     }
     flink("CASE", args)

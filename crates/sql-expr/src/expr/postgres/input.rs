@@ -3,7 +3,7 @@
 //! Invariant: a text is either read as PostgreSQL reads it, or rejected. Dates with month names are rejected.
 
 use super::datetime::{Unit, instant, zone_named};
-use super::interval::{Interval, whole};
+use super::interval::{Interval, round_to_i64};
 use super::kernel::{DAY, HOUR, MINUTE, Numeric, Result, SECOND, fail, overflow};
 use super::types::PgType;
 use crate::expr::EvalError;
@@ -27,13 +27,13 @@ fn is_digits(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// Splits a text after its leading characters of a kind.
-pub(super) fn span(text: &str, is_kind: impl Fn(char) -> bool) -> (&str, &str) {
+/// Splits `text` after the longest prefix whose characters satisfy `is_kind`.
+pub(super) fn split_while(text: &str, is_kind: impl Fn(char) -> bool) -> (&str, &str) {
     text.split_at(text.find(|c| !is_kind(c)).unwrap_or(text.len()))
 }
 
 /// Whether a text starts with a minus sign, and the text without its sign.
-fn signed(text: &str) -> (bool, &str) {
+fn split_sign(text: &str) -> (bool, &str) {
     (text.starts_with('-'), text.strip_prefix(['-', '+']).unwrap_or(text))
 }
 
@@ -50,7 +50,7 @@ pub(super) fn boolean(text: &str) -> Result<bool> {
 }
 
 pub(super) fn integer(text: &str, pg_type: PgType) -> Result<i64> {
-    if !is_digits(signed(text.trim()).1) {
+    if !is_digits(split_sign(text.trim()).1) {
         return Err(malformed(text, pg_type));
     }
     match (text.trim().parse::<i64>(), pg_type) {
@@ -72,7 +72,7 @@ pub(super) fn float(text: &str, pg_type: PgType) -> Result<f64> {
 
 /// A number with the scale that it is written with, or rounded to `max_scale`.
 pub(super) fn numeric(text: &str, max_scale: u32) -> Result<Numeric> {
-    let (is_negative, number) = signed(text.trim());
+    let (is_negative, number) = split_sign(text.trim());
     let (number, exponent) = number.split_once(['e', 'E']).unwrap_or((number, "0"));
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let digits = [whole, fraction].concat();
@@ -136,7 +136,8 @@ pub(super) fn array(text: &str) -> Result<Vec<Option<String>>> {
                 c => c,
             });
         }
-        if if is_quoted { chars.next().is_none() } else { element.is_empty() } {
+        let is_malformed = if is_quoted { chars.next().is_none() } else { element.is_empty() };
+        if is_malformed {
             return Err(malformed());
         }
         while chars.next_if(|c| c.is_whitespace()).is_some() {}
@@ -149,7 +150,7 @@ pub(super) fn array(text: &str) -> Result<Vec<Option<String>>> {
     Ok(elements)
 }
 
-/// The days of a valid date.
+/// The days since the epoch of a date, or `None` if it is invalid.
 pub(super) fn date_of(year: i64, month: i64, day: i64) -> Option<i64> {
     let month = u32::try_from(month).ok().filter(|month| (1..=12).contains(month))?;
     let day = u32::try_from(day).ok().filter(|day| (1..=days_in_month(year, month)).contains(day))?;
@@ -157,13 +158,13 @@ pub(super) fn date_of(year: i64, month: i64, day: i64) -> Option<i64> {
 }
 
 /// The hours, minutes and microseconds of `H:M[:S[.F]]`.
-fn clock(text: &str) -> Option<[i64; 3]> {
+fn parse_clock(text: &str) -> Option<[i64; 3]> {
     let number = |digits: &str| digits.parse::<i64>().ok().filter(|_| is_digits(digits) && digits.len() < 10);
     match text.split(':').collect::<Vec<_>>()[..] {
         [hours, minutes] => Some([number(hours)?, number(minutes)?, 0]),
         [hours, minutes, seconds] => {
             let (seconds, fraction) = seconds.split_once('.').unwrap_or((seconds, "0"));
-            let fraction = whole(format!("0.{fraction}").parse::<f64>().ok()? * 1e6).ok()?;
+            let fraction = round_to_i64(format!("0.{fraction}").parse::<f64>().ok()? * 1e6).ok()?;
             Some([number(hours)?, number(minutes)?, number(seconds)? * SECOND + fraction])
         }
         _ => None,
@@ -172,13 +173,13 @@ fn clock(text: &str) -> Option<[i64; 3]> {
 
 /// The microseconds of `+H`, `+HH:MM[:SS]` or `+HHMM`.
 pub(super) fn offset(text: &str) -> Option<i64> {
-    let (is_negative, digits) = signed(text);
+    let (is_negative, digits) = split_sign(text);
     let [hours, minutes, micros] = match digits.len() {
-        1 | 2 => clock(&format!("{digits}:0"))?,
+        1 | 2 => parse_clock(&format!("{digits}:0"))?,
         3 | 4 if is_digits(digits) => {
-            clock(&format!("{}:{}", &digits[..digits.len() - 2], &digits[digits.len() - 2..]))?
+            parse_clock(&format!("{}:{}", &digits[..digits.len() - 2], &digits[digits.len() - 2..]))?
         }
-        _ => clock(digits)?,
+        _ => parse_clock(digits)?,
     };
     let micros = hours * HOUR + minutes * MINUTE + micros;
     (hours < 16 && minutes < 60).then_some(if is_negative { -micros } else { micros })
@@ -212,14 +213,14 @@ impl TimestampFields {
 
 /// `Y-M-D`, `Y/M/D`, `M/D/Y` or `YYYYMMDD`, and the text after it.
 fn date_fields(text: &str) -> Option<([i64; 3], &str)> {
-    let (first, rest) = span(text, |c| c.is_ascii_digit());
+    let (first, rest) = split_while(text, |c| c.is_ascii_digit());
     if first.len() == 8 {
         let number: i64 = first.parse().ok()?;
         return Some(([number / 10_000, number / 100 % 100, number % 100], rest));
     }
     let separator = rest.chars().next().filter(|c| matches!(c, '-' | '/'))?;
-    let (second, rest) = span(&rest[1..], |c| c.is_ascii_digit());
-    let (third, rest) = span(rest.strip_prefix(separator)?, |c| c.is_ascii_digit());
+    let (second, rest) = split_while(&rest[1..], |c| c.is_ascii_digit());
+    let (third, rest) = split_while(rest.strip_prefix(separator)?, |c| c.is_ascii_digit());
     let fields = match (first.len(), third.len()) {
         (4.., _) => [first, second, third],
         (_, 4) => [third, first, second],
@@ -230,30 +231,33 @@ fn date_fields(text: &str) -> Option<([i64; 3], &str)> {
 
 /// A date, timestamp or time, which may have more parts than `pg_type` needs.
 pub(super) fn datetime(text: &str, pg_type: PgType) -> Result<TimestampFields> {
-    let wrong = || malformed(text, pg_type);
+    let invalid = || malformed(text, pg_type);
     let trimmed = text.trim();
     if trimmed.eq_ignore_ascii_case("epoch") {
         return Ok(TimestampFields { days: 0, time: 0, zone: Some(WrittenZone::Offset(0)) });
     }
+
     let (is_bc, trimmed) = trimmed.strip_suffix(" BC").map_or((false, trimmed), |rest| (true, rest));
     let ([year, month, day], rest) = match date_fields(trimmed) {
         Some((fields, rest)) => (fields, rest.strip_prefix(['T', 't']).unwrap_or(rest).trim_start()),
         None if pg_type == PgType::Time => ([1970, 1, 1], trimmed),
-        None => return Err(wrong()),
+        None => return Err(invalid()),
     };
-    let (time, rest) = span(rest, |c| c.is_ascii_digit() || c == ':' || c == '.');
+    let (time, rest) = split_while(rest, |c| c.is_ascii_digit() || c == ':' || c == '.');
     let is_omitted = time.is_empty() && pg_type != PgType::Time;
-    let [mut hours, minutes, micros] = if is_omitted { [0; 3] } else { clock(time).ok_or_else(wrong)? };
+    let [mut hours, minutes, micros] =
+        if is_omitted { [0; 3] } else { parse_clock(time).ok_or_else(invalid)? };
     let mut rest = rest.trim_start();
-    let (meridiem, after) = span(rest, |c| !c.is_whitespace());
+    let (meridiem, after) = split_while(rest, |c| !c.is_whitespace());
     if let Some(half) = ["am", "pm"].iter().position(|half| meridiem.eq_ignore_ascii_case(half)) {
         hours = if hours > 12 { 25 } else { hours % 12 + 12 * half as i64 };
         rest = after.trim_start();
     }
+
     let zone = match rest {
         "" => None,
-        _ if rest.starts_with(['+', '-']) => Some(WrittenZone::Offset(offset(rest).ok_or_else(wrong)?)),
-        name => Some(WrittenZone::Named(zone_named(name).map_err(|_| wrong())?)),
+        _ if rest.starts_with(['+', '-']) => Some(WrittenZone::Offset(offset(rest).ok_or_else(invalid)?)),
+        name => Some(WrittenZone::Named(zone_named(name).map_err(|_| invalid())?)),
     };
     let time = hours * HOUR + minutes * MINUTE + micros;
     let is_valid = year > 0 && minutes < 60 && micros <= MINUTE && time <= DAY;
@@ -261,31 +265,32 @@ pub(super) fn datetime(text: &str, pg_type: PgType) -> Result<TimestampFields> {
     Ok(TimestampFields { days: days.ok_or_else(|| field_out_of_range(text))?, time, zone })
 }
 
-/// `1 day 2.5 hours`, `5m`, `1-2`, `3 04:05:06`, `P1DT2H` and the like. A number without a unit counts `bare` units.
+/// `1 day 2.5 hours`, `5m`, `1-2`, `3 04:05:06`, `P1DT2H` and the like. A number without a unit counts `bare`
+/// units.
 pub(super) fn interval(text: &str, bare: Unit) -> Result<Interval> {
-    let wrong = || malformed(text, PgType::Interval);
+    let invalid = || malformed(text, PgType::Interval);
     let lower = text.trim().to_ascii_lowercase();
     let (is_ago, rest) = lower.strip_suffix("ago").map_or((false, &*lower), |rest| (true, rest));
     let (is_iso, mut rest) = rest.strip_prefix('p').map_or((false, rest), |rest| (true, rest));
     let (mut total, mut units, mut is_iso_time) = (Interval::default(), Vec::new(), false);
     while !rest.trim().is_empty() || units.is_empty() {
         rest = rest.trim_start_matches([' ', '@', ',']);
-        if let Some(time) = rest.strip_prefix('t').filter(|_| is_iso) {
+        if is_iso && let Some(time) = rest.strip_prefix('t') {
             (rest, is_iso_time) = (time, true);
         }
-        let (is_negative, unsigned) = signed(rest);
+        let (is_negative, unsigned) = split_sign(rest);
         let (number, after) =
-            span(unsigned.trim_start(), |c| c.is_ascii_digit() || matches!(c, '.' | ':' | '-'));
+            split_while(unsigned.trim_start(), |c| c.is_ascii_digit() || matches!(c, '.' | ':' | '-'));
         let name;
         (name, rest) = match after.trim_start() {
-            after if is_iso => after.split_at_checked(1).ok_or_else(wrong)?,
-            after => span(after, |c| c.is_ascii_alphabetic()),
+            after if is_iso => after.split_at_checked(1).ok_or_else(invalid)?,
+            after => split_while(after, |c| c.is_ascii_alphabetic()),
         };
-        let precedes_clock = || span(rest.trim_start(), |c| c != ' ').0.contains(':');
+        let precedes_clock = || split_while(rest.trim_start(), |c| c != ' ').0.contains(':');
         let (unit, part) = match (name, number.split_once('-')) {
             ("", _) if number.contains(':') => {
                 let [hours, minutes, micros] =
-                    clock(number).filter(|[_, minutes, _]| *minutes < 60).ok_or_else(wrong)?;
+                    parse_clock(number).filter(|[_, minutes, _]| *minutes < 60).ok_or_else(invalid)?;
                 let is_ambiguous = number.contains('.') && number.matches(':').count() < 2 || micros > MINUTE;
                 (
                     Unit::Hour,
@@ -306,18 +311,21 @@ pub(super) fn interval(text: &str, bare: Unit) -> Result<Interval> {
             ("", None) if rest.trim().is_empty() => (bare, quantity(number, bare)),
             ("m", None) if is_iso && !is_iso_time => (Unit::Month, quantity(number, Unit::Month)),
             (name, None) => {
-                Unit::named(name).map(|unit| (unit, quantity(number, unit))).map_err(|_| wrong())?
+                Unit::named(name).map(|unit| (unit, quantity(number, unit))).map_err(|_| invalid())?
             }
-            _ => return Err(wrong()),
+            _ => return Err(invalid()),
         };
-        let part = part.filter(|_| !units.contains(&unit)).ok_or_else(wrong)??;
+        if units.contains(&unit) {
+            return Err(invalid());
+        }
+        let part = part.ok_or_else(invalid)??;
         total = total.plus(if is_negative { part.negated()? } else { part })?;
         units.push(unit);
     }
     if is_ago { total.negated() } else { Ok(total) }
 }
 
-/// So many units. A fraction cascades to the smaller parts.
+/// Parses `number` as a quantity of `unit`. A fraction cascades to the smaller parts.
 fn quantity(number: &str, unit: Unit) -> Option<Result<Interval>> {
     let (count, fraction) = number.split_once('.').unwrap_or((number, ""));
     let count: i128 =

@@ -50,8 +50,9 @@ pub(super) const TABLE: &[Overload] = &[
                  seconds: f64| {
             let [years, months, weeks, days, hours, minutes] =
                 [years, months, weeks, days, hours, minutes].map(i128::from);
-            let time =
-                hours * i128::from(HOUR) + minutes * i128::from(MINUTE) + i128::from(whole(seconds * 1e6)?);
+            let time = hours * i128::from(HOUR)
+                + minutes * i128::from(MINUTE)
+                + i128::from(round_to_i64(seconds * 1e6)?);
             Interval::new(years * 12 + months, weeks * 7 + days, time)?
         }),
     )
@@ -107,7 +108,7 @@ fn too_long() -> EvalError {
 }
 
 /// The nearest integer.
-pub(super) fn whole(value: f64) -> Result<i64> {
+pub(super) fn round_to_i64(value: f64) -> Result<i64> {
     if value.abs() < 9.2e18 { Ok(value.round_ties_even() as i64) } else { Err(too_long()) }
 }
 
@@ -160,7 +161,11 @@ impl Interval {
         let seconds = to_micros((days.fract() + month_days - month_days.trunc()) * 86_400.0);
         let carried = (seconds / 86_400.0).trunc();
         let micros = scale(self.micros as f64) + (seconds - carried * 86_400.0) * 1e6;
-        Self::new(whole(months.trunc())?, whole(days.trunc() + carried + month_days.trunc())?, whole(micros)?)
+        Self::new(
+            round_to_i64(months.trunc())?,
+            round_to_i64(days.trunc() + carried + month_days.trunc())?,
+            round_to_i64(micros)?,
+        )
     }
 
     fn justified_hours(self) -> Result<Self> {

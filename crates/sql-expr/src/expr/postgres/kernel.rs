@@ -30,9 +30,9 @@ pub(super) const HOUR: i64 = 60 * MINUTE;
 pub(super) const DAY: i64 = 24 * HOUR;
 
 /// The days of 4714-11-24 BC, PostgreSQL's first date, and of the year 200000.
-const DAYS: std::ops::Range<i64> = -2_440_588..72_328_972;
+const SUPPORTED_DAYS: std::ops::Range<i64> = -2_440_588..72_328_972;
 
-/// 2000-01-01. PostgreSQL rounds the halves of timestamps away from it.
+/// PostgreSQL's epoch, 2000-01-01. Timestamps are rounded half away from it.
 const POSTGRES_EPOCH: i64 = 10_957 * DAY;
 
 /// A kernel that returns NULL if any argument is NULL, from an expression over one value of each.
@@ -62,7 +62,7 @@ pub(super) fn out_of_range(type_name: &str) -> EvalError {
     EvalError(format!("{type_name} out of range"))
 }
 
-/// The value of a kernel that has asked the memory budget or polled for cancellation. The budget reports the cause.
+/// Converts a denied memory request or a cancellation into an error. The budget reports the actual cause.
 pub(super) fn granted<T>(value: Option<T>) -> Result<T> {
     value.ok_or_else(|| EvalError("the result is too large".to_owned()))
 }
@@ -111,11 +111,11 @@ impl Input<'_> for i64 {
             ArrowType::Time32(_) => mapped::<Time32MillisecondType, _>(array, |ms| Self::from(ms) * 1000),
             ArrowType::Timestamp(TimeUnit::Millisecond, _) => {
                 // The bound leaves room for calendar arithmetic, whose result is then out of range.
-                let limit = (DAYS.end + 1000) * (DAY / 1000);
+                let limit = (SUPPORTED_DAYS.end + 1000) * (DAY / 1000);
                 mapped::<TimestampMillisecondType, _>(array, |ms| ms.clamp(-limit, limit) * 1000)
             }
             ArrowType::Timestamp(TimeUnit::Microsecond, _) => {
-                let limit = (DAYS.end + 1000) * DAY;
+                let limit = (SUPPORTED_DAYS.end + 1000) * DAY;
                 mapped::<TimestampMicrosecondType, _>(array, |micros| micros.clamp(-limit, limit))
             }
             ArrowType::Timestamp(TimeUnit::Nanosecond, _) => {
@@ -205,7 +205,7 @@ fn narrowed<T: ArrowPrimitiveType>(
 
 /// A timestamp in the supported range, rounded to a precision.
 fn rounded_timestamp(micros: i64, precision: u8) -> Option<i64> {
-    DAYS.contains(&micros.div_euclid(DAY)).then(|| {
+    SUPPORTED_DAYS.contains(&micros.div_euclid(DAY)).then(|| {
         let (unit, since) = (10i64.pow(6u8.saturating_sub(precision).into()), micros - POSTGRES_EPOCH);
         (since + since.signum() * (unit / 2)) / unit * unit + POSTGRES_EPOCH
     })
@@ -219,12 +219,13 @@ impl Output for i64 {
             TypeKind::Int | TypeKind::IntervalYearMonth => {
                 narrowed::<Int32Type>(values, to, |value| value.try_into().ok())
             }
-            TypeKind::Date => {
-                narrowed::<Date32Type>(values, to, |days| DAYS.contains(&days).then_some(days as i32))
-            }
+            TypeKind::Date => narrowed::<Date32Type>(values, to, |days| {
+                SUPPORTED_DAYS.contains(&days).then_some(days as i32)
+            }),
             TypeKind::Time(precision) => {
                 let unit = 10i64.pow(6 - u32::from(precision.min(3)));
-                // A time has milliseconds at most, and finer digits are cut rather than carried into the next day.
+                // A time has milliseconds at most, and finer digits are cut rather than carried into the next
+                // day.
                 let half = if precision < 3 { unit / 2 } else { 0 };
                 narrowed::<Time32MillisecondType>(values, to, |micros| {
                     ((micros + half) / unit * unit / 1000).try_into().ok()

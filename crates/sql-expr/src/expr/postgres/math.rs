@@ -21,13 +21,14 @@ const QUOTIENT_SCALE: u32 = 20;
 const WIDEST_INTEGER: ResultTypeRule =
     ResultTypeRule::Derived(|args| args.iter().map(PgType::of_expr).max().unwrap_or(PgType::Integer).kind());
 const SUM: ResultTypeRule =
-    ResultTypeRule::Derived(|args| of_operands(args, |a, b| (a.0.max(b.0) + 1, a.1.max(b.1))));
+    ResultTypeRule::Derived(|args| decimal_result(args, |a, b| (a.0.max(b.0) + 1, a.1.max(b.1))));
 const PRODUCT: ResultTypeRule =
-    ResultTypeRule::Derived(|args| of_operands(args, |a, b| (a.0 + b.0, a.1 + b.1)));
+    ResultTypeRule::Derived(|args| decimal_result(args, |a, b| (a.0 + b.0, a.1 + b.1)));
 const REMAINDER: ResultTypeRule =
-    ResultTypeRule::Derived(|args| of_operands(args, |a, b| (a.0.min(b.0), a.1.max(b.1))));
-const QUOTIENT: ResultTypeRule =
-    ResultTypeRule::Derived(|args| of_operands(args, |a, b| ((a.0 + b.1).min(20), QUOTIENT_SCALE.max(a.1))));
+    ResultTypeRule::Derived(|args| decimal_result(args, |a, b| (a.0.min(b.0), a.1.max(b.1))));
+const QUOTIENT: ResultTypeRule = ResultTypeRule::Derived(|args| {
+    decimal_result(args, |a, b| ((a.0 + b.1).min(20), QUOTIENT_SCALE.max(a.1)))
+});
 const MEAN: ResultTypeRule = ResultTypeRule::Derived(|args| decimal(38, digits(&args[0]).1.max(MIN_SCALE)));
 const WHOLE: ResultTypeRule = ResultTypeRule::Derived(|args| decimal(digits(&args[0]).0 + 1, 0));
 const ROUNDED: ResultTypeRule = ResultTypeRule::Derived(|args| {
@@ -47,10 +48,10 @@ pub(super) const TABLE: &[Overload] = &[
         strict!(|a, x: i64, y: i64| bigint(x.checked_div(divisor(y)?))?),
     ),
     overload("%.integer", "II", WIDEST_INTEGER, strict!(|a, x: i64, y: i64| x.wrapping_rem(divisor(y)?))),
-    overload("+.numeric", "NN", SUM, |a| exact(a, '+')),
-    overload("-.numeric", "NN", SUM, |a| exact(a, '-')),
-    overload("*.numeric", "NN", PRODUCT, |a| exact(a, '*')),
-    overload("%.numeric", "NN", REMAINDER, |a| exact(a, '%')),
+    overload("+.numeric", "NN", SUM, |a| decimal_arithmetic(a, '+')),
+    overload("-.numeric", "NN", SUM, |a| decimal_arithmetic(a, '-')),
+    overload("*.numeric", "NN", PRODUCT, |a| decimal_arithmetic(a, '*')),
+    overload("%.numeric", "NN", REMAINDER, |a| decimal_arithmetic(a, '%')),
     overload("/.numeric", "NN", QUOTIENT, quotient),
     overload("$mean", "NN", MEAN, quotient),
     overload("+.real", "FF", FIRST, add),
@@ -63,45 +64,54 @@ pub(super) const TABLE: &[Overload] = &[
     overload("/.double", "DD", DOUBLE, float_quotient),
     overload("-.negative_integer", "I", FIRST, strict!(|a, x: i64| bigint(x.checked_neg())?)),
     overload("-.negative_numeric", "N", FIRST, strict!(|a, x: Numeric| Numeric::new(-x.unscaled, x.scale))),
-    overload("-.negative_real", "F", FIRST, |a| total(a, |x| -x)),
-    overload("-.negative_double", "D", FIRST, |a| total(a, |x| -x)),
+    overload("-.negative_real", "F", FIRST, |a| total_function(a, |x| -x)),
+    overload("-.negative_double", "D", FIRST, |a| total_function(a, |x| -x)),
     overload("&.integer", "II", WIDEST_INTEGER, strict!(|a, x: i64, y: i64| x & y)),
     overload("|.integer", "II", WIDEST_INTEGER, strict!(|a, x: i64, y: i64| x | y)),
     overload("#.integer", "II", WIDEST_INTEGER, strict!(|a, x: i64, y: i64| x ^ y)),
     overload("abs.integer", "I", FIRST, strict!(|a, x: i64| bigint(x.checked_abs())?)),
     overload("abs.numeric", "N", FIRST, strict!(|a, x: Numeric| Numeric::new(x.unscaled.abs(), x.scale))),
-    overload("abs.real", "F", FIRST, |a| total(a, f64::abs)),
-    overload("abs.double", "D", FIRST, |a| total(a, f64::abs)),
+    overload("abs.real", "F", FIRST, |a| total_function(a, f64::abs)),
+    overload("abs.double", "D", FIRST, |a| total_function(a, f64::abs)),
     overload("sign.numeric", "N", WHOLE, strict!(|a, x: Numeric| Numeric::new(x.unscaled.signum(), 0))),
-    overload("sign.double", "D", DOUBLE, |a| total(a, |x| f64::from(i8::from(x > 0.0) - i8::from(x < 0.0)))),
+    overload("sign.double", "D", DOUBLE, |a| {
+        total_function(a, |x| f64::from(i8::from(x > 0.0) - i8::from(x < 0.0)))
+    }),
     overload("floor.numeric", "N", WHOLE, strict!(|a, x: Numeric| Numeric::new(floor(x), 0))),
-    overload("floor.double", "D", DOUBLE, |a| total(a, f64::floor)),
+    overload("floor.double", "D", DOUBLE, |a| total_function(a, f64::floor)),
     overload(
         "ceil.numeric",
         "N",
         WHOLE,
         strict!(|a, x: Numeric| Numeric::new(-floor(Numeric::new(-x.unscaled, x.scale)), 0)),
     ),
-    overload("ceil.double", "D", DOUBLE, |a| total(a, f64::ceil)),
+    overload("ceil.double", "D", DOUBLE, |a| total_function(a, f64::ceil)),
     overload("round.numeric", "NI", ROUNDED, strict!(|a, x: Numeric, places: i64| round(x, places, true)?))
         .defaults(&["0"]),
-    overload("round.double", "D", DOUBLE, |a| total(a, f64::round_ties_even)),
+    overload("round.double", "D", DOUBLE, |a| total_function(a, f64::round_ties_even)),
     overload("trunc.numeric", "NI", ROUNDED, strict!(|a, x: Numeric, places: i64| round(x, places, false)?))
         .defaults(&["0"]),
-    overload("trunc.double", "D", DOUBLE, |a| total(a, f64::trunc)),
+    overload("trunc.double", "D", DOUBLE, |a| total_function(a, f64::trunc)),
     overload(
         "div",
         "NN",
-        ResultTypeRule::Derived(|args| of_operands(args, |a, b| (a.0 + b.1, 0))),
+        ResultTypeRule::Derived(|args| decimal_result(args, |a, b| (a.0 + b.1, 0))),
         strict!(|a, x: Numeric, y: Numeric| {
             let scale = x.scale.max(y.scale);
             Numeric::new(x.rescaled(scale)?.unscaled / divisor(y.rescaled(scale)?.unscaled)?, 0)
         }),
     ),
     overload("$compare", "NN", INTEGER, strict!(|a, x: Numeric, y: Numeric| compare(x, y) as i64)),
-    overload("sqrt", "D", DOUBLE, |a| partial(a, f64::sqrt, "cannot take square root of a negative number")),
-    overload("cbrt", "D", DOUBLE, |a| total(a, f64::cbrt)),
-    overload("exp", "D", DOUBLE, strict!(|a, x: f64| finite(nonzero(x.exp(), x.is_finite())?, [x, x])?)),
+    overload("sqrt", "D", DOUBLE, |a| {
+        partial_function(a, f64::sqrt, "cannot take square root of a negative number")
+    }),
+    overload("cbrt", "D", DOUBLE, |a| total_function(a, f64::cbrt)),
+    overload(
+        "exp",
+        "D",
+        DOUBLE,
+        strict!(|a, x: f64| check_overflow(check_underflow(x.exp(), x.is_finite())?, [x, x])?),
+    ),
     overload("ln", "D", DOUBLE, strict!(|a, x: f64| positive(x)?.ln())),
     overload("log", "D", DOUBLE, strict!(|a, x: f64| positive(x)?.log10())),
     overload(
@@ -114,19 +124,19 @@ pub(super) const TABLE: &[Overload] = &[
         }),
     ),
     overload("power", "DD", DOUBLE, strict!(|a, x: f64, y: f64| power(x, y)?)),
-    overload("degrees", "D", DOUBLE, |a| total(a, |x| x / (std::f64::consts::PI / 180.0))),
-    overload("radians", "D", DOUBLE, |a| total(a, f64::to_radians)),
-    overload("sin", "D", DOUBLE, |a| partial(a, f64::sin, OUT_OF_DOMAIN)),
-    overload("cos", "D", DOUBLE, |a| partial(a, f64::cos, OUT_OF_DOMAIN)),
-    overload("tan", "D", DOUBLE, |a| partial(a, f64::tan, OUT_OF_DOMAIN)),
-    overload("cot", "D", DOUBLE, |a| partial(a, |x| 1.0 / x.tan(), OUT_OF_DOMAIN)),
-    overload("asin", "D", DOUBLE, |a| partial(a, f64::asin, OUT_OF_DOMAIN)),
-    overload("acos", "D", DOUBLE, |a| partial(a, f64::acos, OUT_OF_DOMAIN)),
-    overload("atan", "D", DOUBLE, |a| total(a, f64::atan)),
+    overload("degrees", "D", DOUBLE, |a| total_function(a, |x| x / (std::f64::consts::PI / 180.0))),
+    overload("radians", "D", DOUBLE, |a| total_function(a, f64::to_radians)),
+    overload("sin", "D", DOUBLE, |a| partial_function(a, f64::sin, OUT_OF_DOMAIN)),
+    overload("cos", "D", DOUBLE, |a| partial_function(a, f64::cos, OUT_OF_DOMAIN)),
+    overload("tan", "D", DOUBLE, |a| partial_function(a, f64::tan, OUT_OF_DOMAIN)),
+    overload("cot", "D", DOUBLE, |a| partial_function(a, |x| 1.0 / x.tan(), OUT_OF_DOMAIN)),
+    overload("asin", "D", DOUBLE, |a| partial_function(a, f64::asin, OUT_OF_DOMAIN)),
+    overload("acos", "D", DOUBLE, |a| partial_function(a, f64::acos, OUT_OF_DOMAIN)),
+    overload("atan", "D", DOUBLE, |a| total_function(a, f64::atan)),
     overload("atan2", "DD", DOUBLE, strict!(|a, y: f64, x: f64| y.atan2(x))),
-    overload("sinh", "D", DOUBLE, |a| total(a, f64::sinh)),
-    overload("cosh", "D", DOUBLE, |a| total(a, f64::cosh)),
-    overload("tanh", "D", DOUBLE, |a| total(a, f64::tanh)),
+    overload("sinh", "D", DOUBLE, |a| total_function(a, f64::sinh)),
+    overload("cosh", "D", DOUBLE, |a| total_function(a, f64::cosh)),
+    overload("tanh", "D", DOUBLE, |a| total_function(a, f64::tanh)),
     overload(
         "width_bucket",
         "DDDI",
@@ -140,7 +150,7 @@ const OUT_OF_DOMAIN: &str = "input is out of range";
 /// The digits before and after the decimal point.
 type Digits = (u32, u32);
 
-fn of_operands(args: &[ScalarExpr], result: fn(Digits, Digits) -> Digits) -> TypeKind {
+fn decimal_result(args: &[ScalarExpr], result: fn(Digits, Digits) -> Digits) -> TypeKind {
     let (whole, scale) = result(digits(&args[0]), digits(&args[1]));
     decimal(whole, scale)
 }
@@ -153,7 +163,7 @@ fn divisor<T: Default + PartialEq>(value: T) -> Result<T> {
     if value == T::default() { fail("division by zero") } else { Ok(value) }
 }
 
-fn exact(a: &Args<'_>, operator: char) -> Result<ArrayRef> {
+fn decimal_arithmetic(a: &Args<'_>, operator: char) -> Result<ArrayRef> {
     let (precision, scale) = exact_digits(&a.data_type.kind).ok_or_else(overflow)?;
     strict!(|a, x: Numeric, y: Numeric| {
         let y = (if operator == '%' { divisor(y.unscaled)? } else { y.unscaled }, y.scale);
@@ -173,11 +183,11 @@ fn leading_digit(x: Numeric) -> (i64, i128) {
 
 /// PostgreSQL rounds a quotient to at least 16 significant digits. The result type may have fewer places.
 fn quotient(a: &Args<'_>) -> Result<ArrayRef> {
-    let (_, most) = exact_digits(&a.data_type.kind).ok_or_else(overflow)?;
+    let (_, max_scale) = exact_digits(&a.data_type.kind).ok_or_else(overflow)?;
     strict!(|a, x: Numeric, y: Numeric| {
         let (dividend, by) = (leading_digit(x), leading_digit(y));
         let weight = dividend.0 - by.0 - i64::from(dividend.1 <= by.1);
-        let scale = ((16 - 4 * weight).max(0) as u32).max(x.scale).max(y.scale).min(most);
+        let scale = ((16 - 4 * weight).max(0) as u32).max(x.scale).max(y.scale).min(max_scale);
         let result = divide((x.unscaled, x.scale), (divisor(y.unscaled)?, y.scale), scale);
         Numeric::new(result.ok_or_else(overflow)?, scale)
     })(a)
@@ -205,40 +215,40 @@ fn round(x: Numeric, places: i64, is_to_nearest: bool) -> Result<Numeric> {
     Ok(Numeric::new(x.unscaled.checked_add(half).ok_or_else(overflow)? / unit * unit, x.scale))
 }
 
-fn finite(result: f64, operands: [f64; 2]) -> Result<f64> {
+fn check_overflow(result: f64, operands: [f64; 2]) -> Result<f64> {
     let overflows = result.is_infinite() && operands.iter().all(|operand| operand.is_finite());
     if overflows { fail("value out of range: overflow") } else { Ok(result) }
 }
 
-fn nonzero(result: f64, must_be: bool) -> Result<f64> {
-    if result == 0.0 && must_be { fail("value out of range: underflow") } else { Ok(result) }
+fn check_underflow(result: f64, must_be_nonzero: bool) -> Result<f64> {
+    if result == 0.0 && must_be_nonzero { fail("value out of range: underflow") } else { Ok(result) }
 }
 
 fn add(a: &Args<'_>) -> Result<ArrayRef> {
-    strict!(|a, x: f64, y: f64| finite(x + y, [x, y])?)(a)
+    strict!(|a, x: f64, y: f64| check_overflow(x + y, [x, y])?)(a)
 }
 
 fn subtract(a: &Args<'_>) -> Result<ArrayRef> {
-    strict!(|a, x: f64, y: f64| finite(x - y, [x, y])?)(a)
+    strict!(|a, x: f64, y: f64| check_overflow(x - y, [x, y])?)(a)
 }
 
 fn multiply(a: &Args<'_>) -> Result<ArrayRef> {
-    strict!(|a, x: f64, y: f64| finite(nonzero(x * y, x != 0.0 && y != 0.0)?, [x, y])?)(a)
+    strict!(|a, x: f64, y: f64| check_overflow(check_underflow(x * y, x != 0.0 && y != 0.0)?, [x, y])?)(a)
 }
 
 fn float_quotient(a: &Args<'_>) -> Result<ArrayRef> {
     strict!(|a, x: f64, y: f64| {
         let result = if x.is_nan() { x } else { x / divisor(y)? };
-        finite(nonzero(result, x != 0.0 && y.is_finite())?, [x, y])?
+        check_overflow(check_underflow(result, x != 0.0 && y.is_finite())?, [x, y])?
     })(a)
 }
 
-fn total(a: &Args<'_>, function: fn(f64) -> f64) -> Result<ArrayRef> {
+fn total_function(a: &Args<'_>, function: fn(f64) -> f64) -> Result<ArrayRef> {
     strict!(|a, x: f64| function(x))(a)
 }
 
 /// A function that returns NaN outside of its domain.
-fn partial(a: &Args<'_>, function: fn(f64) -> f64, message: &str) -> Result<ArrayRef> {
+fn partial_function(a: &Args<'_>, function: fn(f64) -> f64, message: &str) -> Result<ArrayRef> {
     strict!(|a, x: f64| match function(x) {
         result if result.is_nan() && !x.is_nan() => return fail(message),
         result => result,
@@ -260,7 +270,7 @@ fn power(x: f64, y: f64) -> Result<f64> {
     if x < 0.0 && y.is_finite() && y.fract() != 0.0 {
         return fail("a negative number raised to a non-integer power yields a complex result");
     }
-    finite(nonzero(x.powf(y), x != 0.0 && x.is_finite() && y.is_finite())?, [x, y])
+    check_overflow(check_underflow(x.powf(y), x != 0.0 && x.is_finite() && y.is_finite())?, [x, y])
 }
 
 fn width_bucket(x: f64, low: f64, high: f64, count: i64) -> Result<i64> {

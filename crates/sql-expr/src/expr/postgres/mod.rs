@@ -1,15 +1,16 @@
 //! Expressions of the PostgreSQL dialect: its type rules, operators and functions.
 //!
 //! Invariant: an operator or function that PostgreSQL has either returns PostgreSQL's result or is rejected,
-//! apart from the differences in `docs/guides/postgres-dialect.md`. Where Flink's operator has the same result, the
-//! bound expression uses it, so that the optimizer recognizes it. Calls that PostgreSQL would reject resolve
-//! to Flink's functions.
+//! apart from the differences in `docs/guides/postgres-dialect.md`. Where Flink's operator has the same
+//! result, the bound expression uses it, so that the optimizer recognizes it. Calls that PostgreSQL would
+//! reject resolve to Flink's functions.
 //!
 //! - `bind`: binds the syntax tree; `operators`, `functions`: resolve calls; `types`, `casts`: the type rules
 //! - `table`: the function table, whose names are in lower case and are part of operator uids; `kernel`:
 //!   evaluation of its functions
 //! - `math`, `strings`, `regexp`, `datetime`, `arrays`: the functions; `interval`: the `interval` type
-//! - `input`, `output`: the text formats of values; `format_datetime`, `format_number`: `to_char` and its inverses
+//! - `input`, `output`: the text formats of values; `format_datetime`, `format_number`: `to_char` and its
+//!   inverses
 
 #[macro_use]
 mod kernel;

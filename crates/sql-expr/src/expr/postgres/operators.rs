@@ -18,17 +18,21 @@ use crate::zone::Zone;
 pub(super) const DISTINCT: &str = "IS DISTINCT FROM";
 pub(super) const NOT_DISTINCT: &str = "IS NOT DISTINCT FROM";
 
-pub(super) fn to(expr: ScalarExpr, pg_type: PgType, ctx: &EvalContext) -> Bound {
+pub(super) fn cast_to_type(expr: ScalarExpr, pg_type: PgType, ctx: &EvalContext) -> Bound {
     cast_to(expr, &Target::Plain(pg_type), ctx)
 }
 
-/// Gives an expression of unknown type this one.
-pub(super) fn typed(expr: ScalarExpr, pg_type: PgType, ctx: &EvalContext) -> Bound {
-    if PgType::of_expr(&expr) == PgType::Unknown { to(expr, pg_type, ctx) } else { Ok(expr) }
+/// Casts an expression of unknown type to `pg_type`. Other expressions are unchanged.
+pub(super) fn resolve_unknown(expr: ScalarExpr, pg_type: PgType, ctx: &EvalContext) -> Bound {
+    if PgType::of_expr(&expr) == PgType::Unknown { cast_to_type(expr, pg_type, ctx) } else { Ok(expr) }
 }
 
 /// Converts two operands to the type in which they are compared or combined.
-fn balanced(left: ScalarExpr, right: ScalarExpr, ctx: &EvalContext) -> Result<[ScalarExpr; 2], SqlError> {
+fn coerce_operands(
+    left: ScalarExpr,
+    right: ScalarExpr,
+    ctx: &EvalContext,
+) -> Result<[ScalarExpr; 2], SqlError> {
     let (a, b) = (PgType::of_expr(&left), PgType::of_expr(&right));
     let target = match (a.min(b), a.max(b)) {
         (PgType::Unknown, _) => Target::like(kind_of(if a == PgType::Unknown { &right } else { &left })),
@@ -64,7 +68,7 @@ pub(super) fn compare(operator: &str, left: ScalarExpr, right: ScalarExpr, ctx: 
         return compare_rows(operator, left, right, ctx);
     }
     let [left_type, right_type] = [&left, &right].map(|side| PgType::of_expr(side).name());
-    let [left, right] = balanced(left, right, ctx)?;
+    let [left, right] = coerce_operands(left, right, ctx)?;
     let both = |pg_type| [&left, &right].iter().all(|side| PgType::of_expr(side) == pg_type);
     if both(PgType::Interval) {
         let length = |side| flink("FIELD", vec![side, literal_string(LENGTH_FIELD)]);
@@ -78,7 +82,7 @@ pub(super) fn compare(operator: &str, left: ScalarExpr, right: ScalarExpr, ctx: 
         .map_err(|_| invalid(format!("operator does not exist: {left_type} {operator} {right_type}")))
 }
 
-/// Flink would round numbers whose common type needs more than 38 digits.
+/// Compares numbers whose common type needs more than 38 digits, which Flink would round.
 fn compare_wide(operator: &str, left: ScalarExpr, right: ScalarExpr, ctx: &EvalContext) -> Bound {
     let order = call("$compare", vec![left.clone(), right.clone()], ctx)?;
     if !operator.starts_with("IS") {
@@ -110,7 +114,7 @@ fn compare_rows(operator: &str, left: &[ScalarExpr], right: &[ScalarExpr], ctx: 
     }
 }
 
-/// `IS NULL` or `IS NOT NULL`, which a row constructor is if all of its fields are.
+/// Builds `IS NULL` or `IS NOT NULL`. For a row constructor, the test must hold for every field.
 pub(super) fn null_test(test: &str, value: ScalarExpr) -> Bound {
     match row_fields(&value) {
         Some(fields) => joined(
@@ -130,7 +134,7 @@ pub(super) fn is_in(value: ScalarExpr, list: Vec<ScalarExpr>, ctx: &EvalContext)
         other == pg_type || other == PgType::Unknown || other.is_integer() && pg_type.is_integer()
     };
     if is_plain && !list.is_empty() && list.iter().all(fits) {
-        let items = list.into_iter().map(|item| typed(item, pg_type, ctx));
+        let items = list.into_iter().map(|item| resolve_unknown(item, pg_type, ctx));
         return flink("IN", std::iter::once(Ok(value)).chain(items).collect::<Result<_, _>>()?);
     }
     joined(
@@ -204,16 +208,19 @@ pub(super) fn arithmetic(operator: &str, left: ScalarExpr, right: ScalarExpr, ct
     if is_swapped {
         return arithmetic(operator, right, left, ctx);
     }
+
     let operands = match (a, b) {
         (P::Interval, P::Unknown) if matches!(operator, "*" | "/") => [left, right],
         (P::Timestamp | P::TimestampTz | P::Time, P::Unknown) => {
             let is_point = operator == "-"
                 && literal_text(&right).is_some_and(|text| super::input::datetime(text, a).is_ok());
-            [left, to(right, if is_point { a } else { P::Interval }, ctx)?]
+            [left, cast_to_type(right, if is_point { a } else { P::Interval }, ctx)?]
         }
-        (P::Date, P::Unknown) if literal_text(&right).is_none() => [left, to(right, P::Integer, ctx)?],
-        (P::Date, P::Interval) => [to(left, P::Timestamp, ctx)?, right],
-        (P::Unknown, _) | (_, P::Unknown) => balanced(left, right, ctx)?,
+        (P::Date, P::Unknown) if literal_text(&right).is_none() => {
+            [left, cast_to_type(right, P::Integer, ctx)?]
+        }
+        (P::Date, P::Interval) => [cast_to_type(left, P::Timestamp, ctx)?, right],
+        (P::Unknown, _) | (_, P::Unknown) => coerce_operands(left, right, ctx)?,
         _ => [left, right],
     };
     let [left, right] = operands;
@@ -227,8 +234,8 @@ pub(super) fn arithmetic(operator: &str, left: ScalarExpr, right: ScalarExpr, ct
     })
 }
 
-/// Whether Flink's operator adds the constant interval as PostgreSQL does. Interval joins and temporal filters
-/// recognize only that operator.
+/// Whether Flink's operator adds the constant interval as PostgreSQL does. Interval joins and temporal
+/// filters recognize only that operator.
 fn is_fixed_shift(at: &ScalarExpr, by: &ScalarExpr, ctx: &EvalContext) -> bool {
     let Some(by) = constant_interval(by).filter(|by| by.months == 0 && by.flink_literal().is_some()) else {
         return false;
@@ -255,7 +262,9 @@ pub(super) fn concatenate(left: ScalarExpr, right: ScalarExpr, ctx: &EvalContext
         {
             Err(no_match("||", &[left, right]))
         }
-        _ => flink("||", vec![to(left, PgType::Text, ctx)?, to(right, PgType::Text, ctx)?]),
+        _ => {
+            flink("||", vec![cast_to_type(left, PgType::Text, ctx)?, cast_to_type(right, PgType::Text, ctx)?])
+        }
     }
 }
 
@@ -266,7 +275,7 @@ pub(super) fn like(
     ignores_case: bool,
     ctx: &EvalContext,
 ) -> Bound {
-    let mut args = vec![typed(text, PgType::Text, ctx)?, call("$like_pattern", pattern, ctx)?];
+    let mut args = vec![resolve_unknown(text, PgType::Text, ctx)?, call("$like_pattern", pattern, ctx)?];
     if ignores_case {
         args = args.into_iter().map(|arg| call("lower", vec![arg], ctx)).collect::<Result<_, _>>()?;
     }

@@ -25,6 +25,7 @@ pub(super) fn texts(array: &ArrayRef, data_type: &DataType, zone: Zone) -> Resul
         let one = |list: ArrayRef| Ok(array_text(&texts(&list, element, zone)?));
         return array.as_list::<i32>().iter().map(|list| list.map(one).transpose()).collect();
     }
+
     match PgType::of(&data_type.kind) {
         PgType::Unknown => Ok(vec![None; array.len()]),
         PgType::Boolean => each(array, |value: bool| if value { "t" } else { "f" }.to_owned()),
@@ -34,9 +35,11 @@ pub(super) fn texts(array: &ArrayRef, data_type: &DataType, zone: Zone) -> Resul
         PgType::Double => each(array, |value: f64| float_text(value, &format!("{value:e}"), 15)),
         PgType::Text => each(array, |value: &str| value.to_owned()),
         PgType::Bytea => each(array, |value: &[u8]| format!("\\x{}", hex(value))),
-        PgType::Date => each(array, |days: i64| Stamp { days, time: None, offset: None }.to_string()),
-        PgType::Timestamp => each(array, |at: i64| Stamp::new(at, None).to_string()),
-        PgType::TimestampTz => each(array, |at: i64| Stamp::new(at, Some(offset_at(zone, at))).to_string()),
+        PgType::Date => each(array, |days: i64| WallClockTime { days, time: None, offset: None }.to_string()),
+        PgType::Timestamp => each(array, |at: i64| WallClockTime::new(at, None).to_string()),
+        PgType::TimestampTz => {
+            each(array, |at: i64| WallClockTime::new(at, Some(offset_at(zone, at))).to_string())
+        }
         PgType::Time => each(array, |micros: i64| Interval { months: 0, days: 0, micros }.to_string()),
         PgType::Interval => each(array, |value: Interval| value.to_string()),
         PgType::Array | PgType::Other => {
@@ -95,20 +98,20 @@ pub(super) fn write_time(f: &mut fmt::Formatter<'_>, micros: u64) -> fmt::Result
 }
 
 /// A date, or a timestamp on the wall clock.
-struct Stamp {
+struct WallClockTime {
     days: i64,
     time: Option<u64>,
     offset: Option<i64>,
 }
 
-impl Stamp {
+impl WallClockTime {
     fn new(at: i64, offset: Option<i64>) -> Self {
         let local = at + offset.unwrap_or(0);
         Self { days: local.div_euclid(DAY), time: Some(local.rem_euclid(DAY).unsigned_abs()), offset }
     }
 }
 
-impl fmt::Display for Stamp {
+impl fmt::Display for WallClockTime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (year, month, day) = civil_from_days(self.days);
         write!(f, "{:04}-{month:02}-{day:02}", if year > 0 { year } else { 1 - year })?;

@@ -1,7 +1,7 @@
 //! PostgreSQL's regular expressions, translated to the syntax of the `regex` crate.
 //!
-//! Back references and look-around are rejected. Of two alternatives that match at the same position the first
-//! wins, where PostgreSQL takes the longer.
+//! Back references and look-around are rejected. Of two alternatives that match at the same position the
+//! first wins, where PostgreSQL takes the longer.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -24,7 +24,8 @@ pub(super) const TABLE: &[Overload] = &[
         "regexp_like",
         "SSS",
         BOOLEAN,
-        strict!(|a, s: &str, pattern: &str, flags: &str| compiled(pattern, single(flags)?)?.is_match(s)),
+        strict!(|a, s: &str, pattern: &str, flags: &str| compiled(pattern, reject_global_flag(flags)?)?
+            .is_match(s)),
     )
     .defaults(&[""]),
     overload(
@@ -41,7 +42,9 @@ pub(super) const TABLE: &[Overload] = &[
         "SSS",
         TEXTS,
         strict!(|a, s: &str, pattern: &str, flags: &str| {
-            compiled(pattern, single(flags)?)?.captures(s).map(|found| groups(&found).collect::<Vec<_>>())
+            compiled(pattern, reject_global_flag(flags)?)?
+                .captures(s)
+                .map(|found| groups(&found).collect::<Vec<_>>())
         }),
     )
     .defaults(&[""]),
@@ -50,7 +53,7 @@ pub(super) const TABLE: &[Overload] = &[
         "SSIS",
         INTEGER,
         strict!(|a, s: &str, pattern: &str, start: i64, flags: &str| {
-            let (regex, mut count) = (compiled(pattern, single(flags)?)?, 0i64);
+            let (regex, mut count) = (compiled(pattern, reject_global_flag(flags)?)?, 0i64);
             for found in matches(s, &regex, start) {
                 count += found.map(|_| 1)?;
             }
@@ -63,7 +66,8 @@ pub(super) const TABLE: &[Overload] = &[
         "SSIIS",
         TEXT,
         strict!(|a, s: &str, pattern: &str, start: i64, n: i64, flags: &str| {
-            nth_match(s, &*compiled(pattern, single(flags)?)?, start, n)?.map(|found| found.as_str())
+            nth_match(s, &*compiled(pattern, reject_global_flag(flags)?)?, start, n)?
+                .map(|found| found.as_str())
         }),
     )
     .defaults(&["1", "1", ""]),
@@ -83,7 +87,7 @@ pub(super) const TABLE: &[Overload] = &[
         TEXTS,
         strict!(|a, s: &str, pattern: &str, flags: &str| split_at_matches(
             s,
-            &*compiled(pattern, single(flags)?)?
+            &*compiled(pattern, reject_global_flag(flags)?)?
         )?),
     )
     .defaults(&[""]),
@@ -108,7 +112,7 @@ thread_local! {
     static COMPILED: RefCell<Vec<(String, String, Rc<Regex>)>> = const { RefCell::new(Vec::new()) };
 }
 
-fn single(flags: &str) -> Result<&str> {
+fn reject_global_flag(flags: &str) -> Result<&str> {
     if flags.contains('g') { fail("this function does not support the \"global\" option") } else { Ok(flags) }
 }
 
@@ -155,7 +159,10 @@ fn translated(pattern: &str, is_multiline: bool) -> Result<String> {
     ];
     let (mut out, mut rest, mut is_in_class) = (String::new(), pattern, false);
     while let Some(c) = rest.chars().next() {
-        if let Some(end) = rest.find(":]").filter(|_| is_in_class && rest.starts_with("[:")) {
+        if let Some(end) = rest.find(":]")
+            && is_in_class
+            && rest.starts_with("[:")
+        {
             let name;
             (name, rest) = rest.split_at(end + 2);
             out += CLASSES.iter().find(|(known, _)| *known == name).map_or(name, |(_, class)| class);
@@ -218,12 +225,12 @@ fn groups<'a, 's>(found: &'a Captures<'s>) -> impl Iterator<Item = Option<&'s st
     found.iter().skip(usize::from(found.len() > 1)).map(|group| Some(group?.as_str()))
 }
 
-/// The matches from the character position `start` on. Unlike in the `regex` crate, an empty match may directly
-/// follow another match.
+/// The matches from the character position `start` on. Unlike in the `regex` crate, an empty match may
+/// directly follow another match.
 fn matches<'s>(s: &'s str, regex: &Regex, start: i64) -> impl Iterator<Item = Result<Captures<'s>>> {
     let mut next = (start <= length(s) + 1).then(|| split(s, start.saturating_sub(1)).0.len());
-    let wrong = (start < 1).then(|| fail(format!("invalid value for parameter \"start\": {start}")));
-    wrong.into_iter().chain(std::iter::from_fn(move || {
+    let start_error = (start < 1).then(|| fail(format!("invalid value for parameter \"start\": {start}")));
+    start_error.into_iter().chain(std::iter::from_fn(move || {
         let from = next.take()?;
         let found = regex.captures_at(s, from)?;
         let whole = found.get(0)?;
@@ -250,9 +257,9 @@ fn nth_match<'s>(s: &'s str, regex: &Regex, start: i64, n: i64) -> Result<Option
 }
 
 /// In the replacement, `\1` to `\9` are groups and `\&` is the whole match.
-fn replace(s: &str, regex: &Regex, by: &str, most: usize) -> Result<String> {
+fn replace(s: &str, regex: &Regex, by: &str, max_replacements: usize) -> Result<String> {
     let (mut out, mut end) = (String::new(), 0);
-    for found in matches(s, regex, 1).take(most) {
+    for found in matches(s, regex, 1).take(max_replacements) {
         let found = found?;
         let Some(whole) = found.get(0) else { continue };
         out += &s[end..whole.start()];

@@ -69,21 +69,21 @@ pub(super) const TABLE: &[Overload] = &[
         "btrim",
         "SS",
         TEXT,
-        strict!(|a, s: &str, set: &str| scanning(s, set)?.trim_matches(|c| set.contains(c))),
+        strict!(|a, s: &str, set: &str| charge_scan(s, set)?.trim_matches(|c| set.contains(c))),
     )
     .defaults(&[" "]),
     overload(
         "ltrim",
         "SS",
         TEXT,
-        strict!(|a, s: &str, set: &str| scanning(s, set)?.trim_start_matches(|c| set.contains(c))),
+        strict!(|a, s: &str, set: &str| charge_scan(s, set)?.trim_start_matches(|c| set.contains(c))),
     )
     .defaults(&[" "]),
     overload(
         "rtrim",
         "SS",
         TEXT,
-        strict!(|a, s: &str, set: &str| scanning(s, set)?.trim_end_matches(|c| set.contains(c))),
+        strict!(|a, s: &str, set: &str| charge_scan(s, set)?.trim_end_matches(|c| set.contains(c))),
     )
     .defaults(&[" "]),
     overload("lpad", "SIS", TEXT, |a| pad(a, true)).defaults(&[" "]),
@@ -149,7 +149,7 @@ pub(super) fn length(s: &str) -> i64 {
     s.chars().count() as i64
 }
 
-/// Splits after so many characters.
+/// Splits a string after the given number of characters.
 pub(super) fn split(s: &str, characters: i64) -> (&str, &str) {
     s.split_at(s.char_indices().nth(characters.try_into().unwrap_or(0)).map_or(s.len(), |(at, _)| at))
 }
@@ -184,7 +184,7 @@ fn character(code: i64) -> Result<char> {
 }
 
 /// Accounts for a search of `set` for each character of `s`.
-fn scanning<'a>(s: &'a str, set: &str) -> Result<&'a str> {
+fn charge_scan<'a>(s: &'a str, set: &str) -> Result<&'a str> {
     granted(budget::poll(s.len().saturating_mul(set.len() / 16))).map(|()| s)
 }
 
@@ -201,7 +201,7 @@ fn pad(a: &crate::expr::eval::Args<'_>, is_left: bool) -> Result<arrow::array::A
 
 fn translate(s: &str, from: &str, to: &str) -> Result<String> {
     let translated = |c| from.chars().position(|other| other == c).map_or(Some(c), |at| to.chars().nth(at));
-    Ok(scanning(s, from)?.chars().filter_map(translated).collect())
+    Ok(charge_scan(s, from)?.chars().filter_map(translated).collect())
 }
 
 fn split_part<'a>(s: &'a str, by: &str, n: i64) -> Result<&'a str> {

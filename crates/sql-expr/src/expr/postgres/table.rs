@@ -1,7 +1,7 @@
 //! The table of PostgreSQL's functions and operators, and overload resolution.
 //!
-//! An overload's id is its SQL name, followed by `.` and a suffix if there are several. Ids are part of operator
-//! uids, so they must not change. An id that starts with `$` cannot be called from SQL.
+//! An overload's id is its SQL name, followed by `.` and a suffix if there are several. Ids are part of
+//! operator uids, so they must not change. An id that starts with `$` cannot be called from SQL.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -14,7 +14,7 @@ use super::{
     Bound, arrays, casts, datetime, format_datetime, format_number, interval, math, regexp, strings,
 };
 use crate::expr::functions::Kernel;
-use crate::expr::infer::built;
+use crate::expr::infer::typed_call;
 use crate::expr::{EvalContext, ScalarExpr, literal_string};
 
 const TABLES: [&[Overload]; 9] = [
@@ -35,7 +35,7 @@ pub(super) enum ResultTypeRule {
     Type(PgType),
     /// The type of the argument at this position.
     Argument(usize),
-    /// From the converted arguments, whose constants are folded.
+    /// A function of the converted arguments, whose constants are folded.
     Derived(fn(&[ScalarExpr]) -> TypeKind),
 }
 
@@ -132,7 +132,7 @@ impl Overload {
             ResultTypeRule::Argument(at) => args[at].data_type().kind.clone(),
             ResultTypeRule::Derived(derive) => derive(&args),
         };
-        Ok(built(self.id, args, kind.into()))
+        Ok(typed_call(self.id, args, kind.into()))
     }
 }
 
@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_are_unique_and_are_not_flinks() {
+    fn ids_are_unique_and_distinct_from_flink_names() {
         let ids: Vec<_> = TABLES.into_iter().flatten().map(|overload| overload.id).collect();
         for (at, id) in ids.iter().enumerate() {
             assert!(!ids[..at].contains(id), "{id}");

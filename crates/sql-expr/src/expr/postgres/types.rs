@@ -15,7 +15,8 @@ use crate::expr::ScalarExpr;
 use crate::expr::types::{MAX_PRECISION, exact_digits, is_integer};
 use crate::parser;
 
-/// The call that stands for a parameter whose type is not inferred yet. Its argument is the parameter's index.
+/// The call that stands for a parameter whose type is not inferred yet. Its argument is the parameter's
+/// index.
 pub(super) const PARAMETER: &str = "parameter";
 
 /// The decimal places that a `numeric` keeps when its integer digits may need all of the precision.
@@ -173,12 +174,12 @@ pub(super) fn digits(expr: &ScalarExpr) -> (u32, u32) {
     }
 }
 
-/// The DECIMAL for so many digits before and after the point. Beyond 38 digits, the places after the 16th are
-/// cut first, and then the integer digits, whose overflow is an error.
+/// The DECIMAL with `whole` integer digits and `scale` decimal places. Beyond 38 digits, the places after the
+/// 16th are dropped first, and then integer digits, whose overflow is an error.
 pub(super) fn decimal(whole: u32, scale: u32) -> TypeKind {
-    let most = u32::from(MAX_PRECISION);
-    let scale = scale.min(most.saturating_sub(whole).max(MIN_SCALE));
-    TypeKind::Decimal { precision: (whole + scale).clamp(1, most) as u8, scale: scale as u8 }
+    let max_precision = u32::from(MAX_PRECISION);
+    let scale = scale.min(max_precision.saturating_sub(whole).max(MIN_SCALE));
+    TypeKind::Decimal { precision: (whole + scale).clamp(1, max_precision) as u8, scale: scale as u8 }
 }
 
 /// The type that a cast converts to.

@@ -61,7 +61,7 @@ const LOADER: &str = "java.io.DataInputStream in = new java.io.DataInputStream(n
     .loadClass(\"Worker\").getMethod(\"run\", in.getClass()).invoke(null, in);";
 /// Default JVM options, which `java.options` can override. A worker is single-threaded; libraries that work
 /// in Flink may use reflection on these packages.
-const OPTIONS: [&str; 7] = [
+const DEFAULT_JVM_OPTIONS: [&str; 7] = [
     "-XX:+UseSerialGC",
     "-Xms32m",
     "-Xmx512m",
@@ -74,13 +74,13 @@ const OPTIONS: [&str; 7] = [
 /// How the JVM is started, and the jars and parameters that all functions receive.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Settings {
-    /// `None`: that of `JAVA_HOME`, or of the path.
+    /// The Java executable. By default it is taken from `JAVA_HOME`, or else from `PATH`.
     pub executable: Option<String>,
     pub options: Vec<String>,
     pub flink_jars: Option<PathBuf>,
     /// `pipeline.jars`.
     pub jars: Vec<String>,
-    /// Keys and values of `pipeline.global-job-parameters`, in turn.
+    /// The alternating keys and values of `pipeline.global-job-parameters`.
     pub parameters: Vec<String>,
     /// How long one call of a function may take.
     pub timeout: Duration,
@@ -116,7 +116,7 @@ const ASYNC_ROWS_PER_CALL: usize = 16;
 pub struct JavaRuntime {
     pub settings: Settings,
     workers: WorkerPool,
-    /// Classes that were called for.
+    /// The classes that have been loaded.
     known: Mutex<BTreeSet<String>>,
 }
 
@@ -125,25 +125,26 @@ impl JavaRuntime {
         Self { settings, ..Self::default() }
     }
 
-    /// Whether a function has been called for.
-    pub(super) fn knows(&self, class: &str) -> bool {
+    /// Whether a statement has loaded this class.
+    pub(super) fn has_loaded(&self, class: &str) -> bool {
         locked(&self.known).contains(class)
     }
 
-    /// The function of a class in these jars, to be called as `name`. Its types are known when its arguments are.
+    /// Loads a UDF class from these jars, under the SQL name `name`. Its types are inferred later, from the
+    /// arguments of each call.
     pub(super) fn function(
         self: &Arc<Self>,
         name: &str,
         class: &str,
         jars: &[String],
     ) -> Result<UserFunction, String> {
-        let mut told = Vec::new();
-        wire::texts(&[name, class], &mut told);
-        wire::texts(&[&self.settings.jars, jars].concat(), &mut told);
-        wire::texts(&self.settings.parameters, &mut told);
-        self.settings.asynchronous.write(&mut told);
-        let answer = self.describe(b'K', &told)?;
-        let (kind, deterministic) = answer.split_once('\n').unwrap_or_default();
+        let mut descriptor = Vec::new();
+        wire::texts(&[name, class], &mut descriptor);
+        wire::texts(&[&self.settings.jars, jars].concat(), &mut descriptor);
+        wire::texts(&self.settings.parameters, &mut descriptor);
+        self.settings.asynchronous.write(&mut descriptor);
+        let response = self.describe(b'K', &descriptor)?;
+        let (kind, deterministic) = response.split_once('\n').unwrap_or_default();
         let shape = match kind {
             "TABLE" => UdfKind::Table,
             "AGGREGATE" => UdfKind::Aggregate,
@@ -160,34 +161,41 @@ impl JavaRuntime {
             shape,
             deterministic: deterministic == "true",
             signature: None,
-            evaluation: Box::new(JavaFunctionClass { java: Arc::clone(self), told, shape, max_rows }),
+            evaluation: Box::new(JavaFunctionClass { java: Arc::clone(self), descriptor, shape, max_rows }),
         })
     }
 
-    fn describe(&self, letter: u8, what: &[u8]) -> Result<String, String> {
-        let answer = self.workers.describe(|| self.start(), letter, what);
-        Ok(String::from_utf8_lossy(&answer.map_err(|error| error.0)?).into_owned())
+    fn describe(&self, tag: u8, payload: &[u8]) -> Result<String, String> {
+        let response = self.workers.describe(|| self.start(), tag, payload);
+        Ok(String::from_utf8_lossy(&response.map_err(|error| error.0)?).into_owned())
     }
 
     fn start(&self) -> Result<Worker, String> {
         let Settings { executable, options, flink_jars, timeout, .. } = &self.settings;
-        let place =
+        let env_path =
             |variable| std::env::var_os(variable).filter(|value| !value.is_empty()).map(PathBuf::from);
-        let of_home = || place("JAVA_HOME").map_or("java".into(), |home| home.join("bin/java"));
-        let executable = executable.as_ref().map_or_else(of_home, PathBuf::from);
-        let places = JarSearchPaths {
+        let default_executable = || env_path("JAVA_HOME").map_or("java".into(), |home| home.join("bin/java"));
+        let executable = executable.as_ref().map_or_else(default_executable, PathBuf::from);
+        let search_paths = JarSearchPaths {
             configured: flink_jars.clone(),
-            flink_home: place("FLINK_HOME"),
-            maven: place("HOME").map(|home| home.join(".m2/repository")),
+            flink_home: env_path("FLINK_HOME"),
+            maven: env_path("HOME").map(|home| home.join(".m2/repository")),
         };
-        let class_path = std::env::join_paths(places.class_path()?);
+        let class_path = std::env::join_paths(search_paths.class_path()?);
         let class_path =
             class_path.map_err(|error| format!("cannot resolve the path of Flink's jars: {error}"))?;
         let mut command = Command::new(&executable);
-        command.args(OPTIONS).args(options).arg("-cp").arg(class_path).args(SCRIPT_RUNNER_ARGS).arg(LOADER);
-        // Ctrl-C at a terminal is for the query.
+        command
+            .args(DEFAULT_JVM_OPTIONS)
+            .args(options)
+            .arg("-cp")
+            .arg(class_path)
+            .args(SCRIPT_RUNNER_ARGS)
+            .arg(LOADER);
+        // Use a separate process group, so that Ctrl-C in a terminal cancels the query without killing the
+        // worker.
         command.process_group(0);
-        let cannot = |reason: &dyn std::fmt::Display| {
+        let start_error = |reason: &dyn std::fmt::Display| {
             format!(
                 "cannot start Java with `{}`: {reason}. Java UDFs need a JRE, 11 or later; set \
                  JAVA_HOME or 'java.executable' to its location",
@@ -195,11 +203,11 @@ impl JavaRuntime {
             )
         };
         let started = program().and_then(|program| Worker::start(&mut command, &[&program], JAVA, *timeout));
-        let mut worker = started.map_err(|error| cannot(&error))?;
-        match worker.ask(RequestPurpose::Planning, b'R', &[]) {
+        let mut worker = started.map_err(|error| start_error(&error))?;
+        match worker.request(RequestPurpose::Planning, b'R', &[]) {
             Ok(_) => Ok(worker),
             Err(Failure::Function(why) | Failure::Worker(why)) => {
-                Err(cannot(&format_args!("{why}; see the log for its output")))
+                Err(start_error(&format_args!("{why}; see the log for its output")))
             }
         }
     }
@@ -210,7 +218,7 @@ pub fn write_java_column(column: &ArrayRef, out: &mut Vec<u8>) {
     wire::write(column, out);
 }
 
-/// As the [`LOADER`] reads it.
+/// The worker's source files, encoded for the [`LOADER`].
 fn program() -> std::io::Result<Vec<u8>> {
     let mut program = Vec::new();
     for (name, text) in PROGRAM {
@@ -225,8 +233,8 @@ fn program() -> std::io::Result<Vec<u8>> {
 /// A Java UDF whose argument types are not resolved yet.
 struct JavaFunctionClass {
     java: Arc<JavaRuntime>,
-    /// As `Function.java` reads it.
-    told: Vec<u8>,
+    /// The function's description, encoded for `Function.java`.
+    descriptor: Vec<u8>,
     shape: UdfKind,
     /// The maximum number of rows in one request.
     max_rows: usize,
@@ -244,24 +252,29 @@ impl Evaluate for JavaFunctionClass {
             let fields = fields.ok_or("an aggregate function is not allowed here")?;
             given = fields.iter().map(|field| (&field.data_type, None)).collect();
         }
-        let mut told = self.told.clone();
-        wire::texts(&given.iter().map(|(data_type, _)| data_type.to_string()).collect::<Vec<_>>(), &mut told);
+
+        let mut descriptor = self.descriptor.clone();
+        wire::texts(
+            &given.iter().map(|(data_type, _)| data_type.to_string()).collect::<Vec<_>>(),
+            &mut descriptor,
+        );
         for (_, arg) in given {
-            told.push(u8::from(matches!(arg, Some(ScalarExpr::Literal { .. }))));
+            descriptor.push(u8::from(matches!(arg, Some(ScalarExpr::Literal { .. }))));
             if let Some(ScalarExpr::Literal { value, .. }) = arg {
-                wire::write(value, &mut told);
+                wire::write(value, &mut descriptor);
             }
         }
-        let answer = self.java.describe(b'L', &told)?;
-        let mut parts = answer.split('\0');
+
+        let response = self.java.describe(b'L', &descriptor)?;
+        let mut parts = response.split('\0');
         let result = type_of(parts.next().unwrap_or_default())?;
         let accumulators = parts.next().unwrap_or_default().to_owned();
         let has_finish = parts.next() == Some("finish");
         let wanted = |text| if text == "NULL" { Ok(TypeKind::Null.into()) } else { type_of(text) };
         let args = Some(parts.map(wanted).collect::<Result<_, _>>()?);
         let mut head = task::new_call_site().to_vec();
-        wire::number(told.len(), &mut head);
-        head.extend(told);
+        wire::number(descriptor.len(), &mut head);
+        head.extend(descriptor);
         let call = JavaCall {
             java: Arc::clone(&self.java),
             head,
@@ -280,28 +293,29 @@ struct JavaCall {
     /// The start of each request: the call site, and the length-prefixed call as `Call.java` reads it.
     head: Vec<u8>,
     result: ArrowType,
-    /// Of an aggregate function: `-` if it can take rows back, or else `+`; and the type of its accumulator.
+    /// For an aggregate function, `-` if it supports retraction or else `+`, followed by its accumulator
+    /// type. Empty for other functions.
     accumulators: String,
-    /// It is a table function that overrides `finish`.
+    /// Whether this is a table function that overrides `finish`.
     has_finish: bool,
     /// The maximum number of rows in one request.
     max_rows: usize,
 }
 
 impl JavaCall {
-    fn ask(&self, letter: u8, content: &[u8]) -> Result<Vec<u8>, EvalError> {
-        task::call(&self.java.workers, || self.java.start(), letter, &[&self.head, content])
+    fn request(&self, tag: u8, content: &[u8]) -> Result<Vec<u8>, EvalError> {
+        task::call(&self.java.workers, || self.java.start(), tag, &[&self.head, content])
     }
 
     fn evaluate_request(&self, args: &[ArrayRef], rows: usize) -> Result<ArrayRef, EvalError> {
         let mut content = Vec::new();
-        counted(rows, args, &mut content);
-        Ok(wire::read(&mut self.ask(b'C', &content)?.as_slice(), &self.result, rows)?)
+        write_batch(rows, args, &mut content);
+        Ok(wire::read(&mut self.request(b'C', &content)?.as_slice(), &self.result, rows)?)
     }
 }
 
-/// Columns of so many rows, behind that number.
-fn counted(rows: usize, columns: &[ArrayRef], out: &mut Vec<u8>) {
+/// Appends the row count, followed by the columns.
+fn write_batch(rows: usize, columns: &[ArrayRef], out: &mut Vec<u8>) {
     wire::number(rows, out);
     columns.iter().for_each(|column| wire::write(column, out));
 }
@@ -332,7 +346,7 @@ impl Evaluate for JavaCall {
 
 impl Finish for JavaCall {
     fn finish(&self) -> Result<ArrayRef, EvalError> {
-        Ok(wire::read(&mut self.ask(b'F', &[])?.as_slice(), &self.result, 1)?)
+        Ok(wire::read(&mut self.request(b'F', &[])?.as_slice(), &self.result, 1)?)
     }
 }
 
@@ -347,23 +361,23 @@ impl Accumulate for JavaCall {
 
     fn change(&self, accumulators: ArrayRef, rows: AccumulatorInput<'_>) -> Result<[ArrayRef; 2], EvalError> {
         let (mut content, groups) = (Vec::new(), accumulators.len());
-        counted(groups, &[accumulators], &mut content);
+        write_batch(groups, &[accumulators], &mut content);
         content.push(u8::from(rows.gives_values));
-        counted(rows.steps.len(), std::slice::from_ref(rows.args), &mut content);
+        write_batch(rows.steps.len(), std::slice::from_ref(rows.args), &mut content);
         for (accumulator, step) in rows.steps {
             content.extend(accumulator.to_le_bytes());
             content.extend(step.to_le_bytes());
         }
-        let answer = self.ask(b'A', &content)?;
-        let answer = &mut answer.as_slice();
+        let response = self.request(b'A', &content)?;
+        let response = &mut response.as_slice();
         let values = if rows.gives_values { rows.steps.len() } else { 0 };
-        Ok([wire::read(answer, &ArrowType::Binary, groups)?, wire::read(answer, &self.result, values)?])
+        Ok([wire::read(response, &ArrowType::Binary, groups)?, wire::read(response, &self.result, values)?])
     }
 
     fn values(&self, accumulators: ArrayRef) -> Result<ArrayRef, EvalError> {
         let (mut content, groups) = (Vec::new(), accumulators.len());
-        counted(groups, &[accumulators], &mut content);
-        Ok(wire::read(&mut self.ask(b'V', &content)?.as_slice(), &self.result, groups)?)
+        write_batch(groups, &[accumulators], &mut content);
+        Ok(wire::read(&mut self.request(b'V', &content)?.as_slice(), &self.result, groups)?)
     }
 }
 
@@ -372,7 +386,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn java_that_is_not_there_or_does_not_start_is_named() {
+    fn missing_or_failing_java_executable_is_named_in_the_error() {
         let jars = tempfile::tempdir().unwrap();
         std::fs::write(jars.path().join("flink-table-runtime-2.3.0.jar"), "").unwrap();
         for executable in ["/no/java", "false"] {

@@ -28,11 +28,11 @@ const LOADER: &str = "import os, socket, sys; stream = socket.socket(fileno=os.d
 pub struct Settings {
     /// `python.executable`.
     pub executable: String,
-    /// Where modules are looked for first.
+    /// The directories that are searched for modules first.
     pub paths: Vec<PathBuf>,
     /// How long one call of a function may take.
     pub timeout: Duration,
-    /// Keys and values of `pipeline.global-job-parameters`, in turn.
+    /// The alternating keys and values of `pipeline.global-job-parameters`.
     pub parameters: Vec<String>,
 }
 
@@ -65,31 +65,33 @@ impl PythonRuntime {
         Self { settings, ..Self::default() }
     }
 
-    /// Whether a function has been called for.
-    pub(super) fn knows(&self, target: &str) -> bool {
+    /// Whether a statement has loaded this function.
+    pub(super) fn has_loaded(&self, target: &str) -> bool {
         locked(&self.known).contains_key(target)
     }
 
-    /// The function `module.name`, to be called as `name`.
+    /// Loads the function `target`, written as `module.function`, under the SQL name `name`.
     pub(super) fn function(self: &Arc<Self>, name: &str, target: &str) -> Result<UserFunction, String> {
         let known = locked(&self.known).get(target).cloned();
         let description = match known {
             Some(description) => description,
             None => {
-                let answer = self
+                let response = self
                     .workers
                     .describe(|| self.start(), b'L', target.as_bytes())
                     .map_err(|error| error.0)?;
-                let text = String::from_utf8_lossy(&answer).into_owned();
-                let description = described(&text)?;
+                let text = String::from_utf8_lossy(&response).into_owned();
+                let description = parse_metadata(&text)?;
                 locked(&self.known).insert(target.to_owned(), description.clone());
                 description
             }
         };
         let PythonUdfMetadata { shape, deterministic, result, args } = description;
         let schema = Arc::new(Schema::new(vec![result.to_arrow_field("result")]));
-        let none = RecordBatch::try_new(schema, vec![new_null_array(&result.to_arrow(), 0)]);
-        let head = none.map_err(|error| error.to_string()).and_then(|none| encoded(none).map_err(|e| e.0))?;
+        let empty_batch = RecordBatch::try_new(schema, vec![new_null_array(&result.to_arrow(), 0)]);
+        let head = empty_batch
+            .map_err(|error| error.to_string())
+            .and_then(|empty_batch| encode_batch(empty_batch).map_err(|e| e.0))?;
         Ok(UserFunction {
             name: name.to_owned(),
             identity: format!("python:{target}"),
@@ -118,15 +120,16 @@ impl PythonRuntime {
             )
         })?;
         if !parameters.is_empty() {
-            let sent = worker.ask(RequestPurpose::Planning, b'P', &[parameters.join("\0").as_bytes()]);
+            let sent = worker.request(RequestPurpose::Planning, b'P', &[parameters.join("\0").as_bytes()]);
             sent.map_err(|failure| EvalError::from(failure).0)?;
         }
         Ok(worker)
     }
 }
 
-/// The lines of a description: kind, whether it is deterministic, the result's type, `any` or `these`, and the arguments' types.
-fn described(text: &str) -> Result<PythonUdfMetadata, String> {
+/// Parses the worker's description of a UDF. Its lines are the kind, the determinism, the result type, `any`
+/// or `these`, and the argument types.
+fn parse_metadata(text: &str) -> Result<PythonUdfMetadata, String> {
     let mut lines = text.lines();
     let mut next = || lines.next().ok_or_else(|| format!("the UDF worker's response is truncated: {text}"));
     let shape = match next()? {
@@ -140,8 +143,8 @@ fn described(text: &str) -> Result<PythonUdfMetadata, String> {
     Ok(PythonUdfMetadata { shape, deterministic, result, args })
 }
 
-/// A batch as a stream of Arrow's IPC, in pieces.
-fn encoded(batch: RecordBatch) -> Result<Vec<Buffer>, EvalError> {
+/// Encodes a batch as the buffers of an Arrow IPC stream.
+fn encode_batch(batch: RecordBatch) -> Result<Vec<Buffer>, EvalError> {
     let mut pieces = Vec::new();
     ArrowCodec::default().encode(batch, &mut pieces).map_err(|error| EvalError(error.to_string()))?;
     Ok(pieces)
@@ -164,17 +167,17 @@ impl Evaluate for PythonFunction {
         let options = arrow::array::RecordBatchOptions::new().with_row_count(Some(rows));
         let batch =
             RecordBatch::try_new_with_options(Arc::new(Schema::new(fields)), args.to_vec(), &options)?;
-        let pieces = encoded(batch)?;
+        let pieces = encode_batch(batch)?;
         let head: Vec<u8> = [rows, self.target.len(), self.result.len()]
             .into_iter()
             .flat_map(|length| u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes())
             .collect();
         let mut content: Vec<&[u8]> = vec![&self.call_site, &head, self.target.as_bytes(), &self.result];
         content.extend(pieces.iter().map(|piece| piece.as_slice()));
-        let answer = task::call(&self.python.workers, || self.python.start(), b'C', &content)?;
-        let answer = ArrowCodec::default().decode(Buffer::from_vec(answer));
-        let answer = answer.map_err(|error| EvalError(error.to_string()))?;
-        match answer.columns() {
+        let response = task::call(&self.python.workers, || self.python.start(), b'C', &content)?;
+        let response = ArrowCodec::default().decode(Buffer::from_vec(response));
+        let response = response.map_err(|error| EvalError(error.to_string()))?;
+        match response.columns() {
             [column] if column.len() == rows && *column.data_type() == result.to_arrow() => {
                 Ok(Arc::clone(column))
             }
@@ -188,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn python_that_is_not_there_is_named() {
+    fn missing_python_executable_is_named_in_the_error() {
         let python = Arc::new(PythonRuntime::new(Settings {
             executable: "/no/python".to_owned(),
             ..Settings::default()

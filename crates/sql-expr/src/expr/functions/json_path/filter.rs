@@ -11,7 +11,7 @@ pub(super) enum FilterPredicate {
     Any(Vec<FilterPredicate>),
     All(Vec<FilterPredicate>),
     Not(Box<FilterPredicate>),
-    /// The path leads to something.
+    /// An existence test: the path matches a value.
     Leads(Operand),
     Compares(Operand, Comparison, Operand),
 }
@@ -32,32 +32,32 @@ pub(super) enum Comparison {
 #[derive(Debug)]
 pub(super) enum Operand {
     Value(Json),
-    /// From the value that is asked.
+    /// A path from the current value, `@`.
     Here(Steps),
-    /// From the document's root.
+    /// A path from the document's root, `$`.
     Root(Steps),
 }
 
 impl Operand {
-    /// `None` where a path leads nowhere.
-    pub(super) fn value(&self, here: &Json, root: &Json, lax: bool) -> Option<Json> {
+    /// Evaluates the operand. Returns `None` if a path matches nothing.
+    pub(super) fn value(&self, current: &Json, root: &Json, lax: bool) -> Option<Json> {
         match self {
             Self::Value(value) => Some(value.clone()),
-            Self::Here(steps) => steps.find(here, root, lax).ok(),
+            Self::Here(steps) => steps.find(current, root, lax).ok(),
             Self::Root(steps) => steps.find(root, root, lax).ok(),
         }
     }
 }
 
 impl FilterPredicate {
-    pub(super) fn accepts(&self, here: &Json, root: &Json, lax: bool) -> bool {
+    pub(super) fn accepts(&self, current: &Json, root: &Json, lax: bool) -> bool {
         match self {
-            Self::Any(tests) => tests.iter().any(|test| test.accepts(here, root, lax)),
-            Self::All(tests) => tests.iter().all(|test| test.accepts(here, root, lax)),
-            Self::Not(test) => !test.accepts(here, root, lax),
-            Self::Leads(path) => path.value(here, root, lax).is_some(),
+            Self::Any(tests) => tests.iter().any(|test| test.accepts(current, root, lax)),
+            Self::All(tests) => tests.iter().all(|test| test.accepts(current, root, lax)),
+            Self::Not(test) => !test.accepts(current, root, lax),
+            Self::Leads(path) => path.value(current, root, lax).is_some(),
             Self::Compares(left, comparison, right) => {
-                comparison.holds(left.value(here, root, lax), right.value(here, root, lax))
+                comparison.holds(left.value(current, root, lax), right.value(current, root, lax))
             }
         }
     }
@@ -99,7 +99,7 @@ impl Comparison {
     }
 }
 
-/// A number equals the text of its digits.
+/// Compares two values. A number equals a string with the same digits.
 fn equal(left: &Json, right: &Json) -> bool {
     match (left, right) {
         (Json::Number(_), Json::Number(_)) => left.as_f64() == right.as_f64(),
@@ -109,33 +109,34 @@ fn equal(left: &Json, right: &Json) -> bool {
 }
 
 impl PathParser<'_> {
-    /// Conditions joined by `||`, which binds less than `&&`.
-    pub(super) fn test(&mut self) -> Option<FilterPredicate> {
-        let mut any = vec![self.all()?];
-        while self.takes("||") {
-            any.push(self.all()?);
+    /// Parses conditions joined by `||`, which has lower precedence than `&&`.
+    pub(super) fn disjunction(&mut self) -> Option<FilterPredicate> {
+        let mut any = vec![self.conjunction()?];
+        while self.consume("||") {
+            any.push(self.conjunction()?);
         }
         if any.len() == 1 { any.pop() } else { Some(FilterPredicate::Any(any)) }
     }
 
-    fn all(&mut self) -> Option<FilterPredicate> {
-        let mut all = vec![self.single()?];
-        while self.takes("&&") {
-            all.push(self.single()?);
+    fn conjunction(&mut self) -> Option<FilterPredicate> {
+        let mut all = vec![self.primary_predicate()?];
+        while self.consume("&&") {
+            all.push(self.primary_predicate()?);
         }
         if all.len() == 1 { all.pop() } else { Some(FilterPredicate::All(all)) }
     }
 
-    fn single(&mut self) -> Option<FilterPredicate> {
-        if self.takes("!") {
-            return self.nested(Self::single).map(|test| FilterPredicate::Not(Box::new(test)));
+    fn primary_predicate(&mut self) -> Option<FilterPredicate> {
+        if self.consume("!") {
+            return self.nested(Self::primary_predicate).map(|test| FilterPredicate::Not(Box::new(test)));
         }
-        if self.takes("(") {
-            let test = self.nested(Self::test)?;
-            return self.takes(")").then_some(test);
+        if self.consume("(") {
+            let test = self.nested(Self::disjunction)?;
+            return self.consume(")").then_some(test);
         }
+
         let left = self.operand()?;
-        // Where one begins with another, the longer is tried first.
+        // An operator is listed before those that are a prefix of it.
         const COMPARISONS: [(&str, Comparison); 9] = [
             ("==", Comparison::Equal),
             ("!=", Comparison::NotEqual),
@@ -147,27 +148,27 @@ impl PathParser<'_> {
             ("size ", Comparison::HasSize),
             ("empty ", Comparison::IsEmpty),
         ];
-        match COMPARISONS.into_iter().find(|(text, _)| self.takes(text)) {
+        match COMPARISONS.into_iter().find(|(text, _)| self.consume(text)) {
             Some((_, comparison)) => Some(FilterPredicate::Compares(left, comparison, self.operand()?)),
             None if matches!(left, Operand::Value(_)) => None,
             None => Some(FilterPredicate::Leads(left)),
         }
     }
 
-    /// A path, or a literal.
+    /// Parses a path or a literal.
     pub(super) fn operand(&mut self) -> Option<Operand> {
-        if self.takes("@") {
+        if self.consume("@") {
             return self.nested(|reader| reader.steps(true)).map(Operand::Here);
         }
-        if self.takes("$") {
+        if self.consume("$") {
             return self.nested(|reader| reader.steps(true)).map(Operand::Root);
         }
-        self.blanks();
+        self.skip_whitespace();
         if self.rest.starts_with(['\'', '"']) {
             return self.quoted().map(|text| Operand::Value(Json::Text(text)));
         }
-        if self.takes("/") {
-            // It has to match the whole text.
+        if self.consume("/") {
+            // The regular expression must match the whole string.
             let (pattern, rest) = self.rest.split_once('/')?;
             let flags = rest.find(|c: char| !c.is_ascii_lowercase()).unwrap_or(rest.len());
             let (flags, rest) = rest.split_at(flags);
@@ -175,6 +176,7 @@ impl PathParser<'_> {
             let flags = if flags.contains('i') { "(?i)" } else { "" };
             return Some(Operand::Value(Json::Text(format!("{flags}^(?:{pattern})$"))));
         }
+
         let end =
             self.rest.find(|c: char| !(c.is_alphanumeric() || "+-.".contains(c))).unwrap_or(self.rest.len());
         let (word, rest) = self.rest.split_at(end);

@@ -39,7 +39,7 @@ enum Step {
     Slice(Option<i64>, Option<i64>),
     /// `.*`, `[*]`.
     All,
-    /// `..`: the next step is taken from here and from everything below.
+    /// Recursive descent, `..`: the next step applies to this value and all its descendants.
     Below,
     /// `[?(…)]`.
     Filter(FilterPredicate),
@@ -69,7 +69,7 @@ enum Function {
 }
 
 impl Path {
-    /// `None` when it is malformed.
+    /// Parses a path. Returns `None` if it is malformed.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let text = text.trim();
         let (first, rest) = text.split_once(char::is_whitespace).unwrap_or(("", text));
@@ -85,7 +85,7 @@ impl Path {
         reader.rest.is_empty().then_some(Self { lax, steps })
     }
 
-    /// Its steps, if all are simple.
+    /// The path's steps, if all are simple.
     pub(super) fn simple_steps(&self) -> Option<Vec<SimpleStep>> {
         let simple = |step: &Step| match step {
             Step::Fields(names) if names.len() == 1 => Some(SimpleStep::Field(names[0].clone())),
@@ -95,26 +95,26 @@ impl Path {
         self.steps.0.iter().map(simple).collect()
     }
 
-    /// What it leads to.
+    /// Evaluates the path on a document.
     pub(crate) fn find(&self, json: &Json) -> Option<Json> {
         self.steps.find(json, json, self.lax).ok()
     }
 }
 
 impl Steps {
-    /// What they lead to from `json`, a part of `root`.
+    /// Evaluates the steps from `json`, which is a value within `root`.
     pub(super) fn find(&self, json: &Json, root: &Json, lax: bool) -> Result<Json, PathNotFound> {
         let mut walk = PathEvaluator { root, lax, found: Vec::new(), bytes: 0 };
-        // A function behind `..` is of all that is found, not of each.
+        // A function after `..` applies to the list of all matches, not to each match.
         if let [Step::Below, between @ .., Step::Function(function, _)] = self.0.as_slice() {
-            walk.below(between, json)?;
-            return function.of(&Json::Array(std::mem::take(&mut walk.found)), &[]).ok_or(PathNotFound);
+            walk.descend(between, json)?;
+            return function.apply(&Json::Array(std::mem::take(&mut walk.found)), &[]).ok_or(PathNotFound);
         }
         walk.step(&self.0, json, true)?;
         if self.is_definite() { walk.found.pop().ok_or(PathNotFound) } else { Ok(Json::Array(walk.found)) }
     }
 
-    /// Whether they lead to one value at most.
+    /// Whether the steps match at most one value.
     fn is_definite(&self) -> bool {
         self.0.iter().enumerate().all(|(i, step)| match step {
             Step::Fields(names) => names.len() == 1 || i + 1 == self.0.len(),
@@ -140,7 +140,8 @@ impl PathEvaluator<'_> {
         budget::allow(self.bytes).ok_or(PathNotFound)
     }
 
-    /// Takes the steps from `value`. `definite`: no step before could lead to several values, so that a missing one is an error.
+    /// Applies the steps to `value`. `definite` means that no earlier step could match several values, so a
+    /// missing value is an error.
     fn step(&mut self, steps: &[Step], value: &Json, definite: bool) -> Result<(), PathNotFound> {
         let Some((step, rest)) = steps.split_first() else {
             if self.found.len() >= MAX_PATH_MATCHES {
@@ -154,10 +155,11 @@ impl PathEvaluator<'_> {
             // Nested scans take exponential time.
             budget::poll(budget::BYTES_PER_STEP).ok_or(PathNotFound)?;
         }
+
         let missing = if definite && !self.lax { Err(PathNotFound) } else { Ok(()) };
         match (step, value) {
             (Step::Fields(names), Json::Object(fields)) => {
-                // Of equal names the last counts.
+                // For duplicate names, the last field wins.
                 let field = |name: &String| fields.iter().rfind(|(known, _)| known == name);
                 match names.as_slice() {
                     [name] => match field(name) {
@@ -193,7 +195,7 @@ impl PathEvaluator<'_> {
                 fields.iter().try_for_each(|(_, value)| self.step(rest, value, false))
             }
             (Step::All, _) => Ok(()),
-            (Step::Below, value) => self.below(rest, value),
+            (Step::Below, value) => self.descend(rest, value),
             (Step::Filter(test), Json::Array(items)) => {
                 let (root, lax) = (self.root, self.lax);
                 let accepted = items.iter().filter(|item| test.accepts(item, root, lax));
@@ -207,24 +209,24 @@ impl PathEvaluator<'_> {
             }
             (Step::Function(function, arguments), value) => {
                 let arguments = arguments.iter().filter_map(|a| a.value(value, self.root, self.lax));
-                let result = function.of(value, &arguments.collect::<Vec<_>>()).ok_or(PathNotFound)?;
+                let result = function.apply(value, &arguments.collect::<Vec<_>>()).ok_or(PathNotFound)?;
                 self.step(rest, &result, definite)
             }
             _ => missing,
         }
     }
 
-    /// Takes the steps from `value` and from everything in it, the outer first.
-    fn below(&mut self, steps: &[Step], value: &Json) -> Result<(), PathNotFound> {
-        // The objects in an array are asked themselves.
+    /// Applies the steps to `value` and to its descendants, in pre-order.
+    fn descend(&mut self, steps: &[Step], value: &Json) -> Result<(), PathNotFound> {
+        // Do not filter an array here, because the descent visits its objects anyway.
         if !matches!((steps.first(), value), (Some(Step::Filter(_)), Json::Array(_))) {
             self.step(steps, value, false)?;
         }
         let nested = |value: &&Json| matches!(value, Json::Array(_) | Json::Object(_));
         match value {
-            Json::Array(items) => items.iter().filter(nested).try_for_each(|item| self.below(steps, item)),
+            Json::Array(items) => items.iter().filter(nested).try_for_each(|item| self.descend(steps, item)),
             Json::Object(fields) => {
-                fields.iter().map(|(_, value)| value).filter(nested).try_for_each(|v| self.below(steps, v))
+                fields.iter().map(|(_, value)| value).filter(nested).try_for_each(|v| self.descend(steps, v))
             }
             _ => Ok(()),
         }
@@ -249,7 +251,7 @@ impl Function {
         })
     }
 
-    fn of(self, value: &Json, arguments: &[Json]) -> Option<Json> {
+    fn apply(self, value: &Json, arguments: &[Json]) -> Option<Json> {
         let whole = |number: usize| Json::Number(number.to_string());
         match (self, value) {
             (Self::Length, Json::Array(items)) => Some(whole(items.len())),
@@ -302,18 +304,18 @@ pub(super) struct PathParser<'a> {
 }
 
 impl PathParser<'_> {
-    pub(super) fn blanks(&mut self) {
+    pub(super) fn skip_whitespace(&mut self) {
         self.rest = self.rest.trim_start();
     }
 
-    /// Takes a piece of text, behind blanks.
-    pub(super) fn takes(&mut self, text: &str) -> bool {
+    /// Consumes `text` if it is next, after optional whitespace.
+    pub(super) fn consume(&mut self, text: &str) -> bool {
         let Some(rest) = self.rest.trim_start().strip_prefix(text) else { return false };
         self.rest = rest;
         true
     }
 
-    /// Goes one level deeper.
+    /// Runs `read` one nesting level deeper. Fails beyond [`MAX_DEPTH`].
     pub(super) fn nested<T>(&mut self, read: impl FnOnce(&mut Self) -> Option<T>) -> Option<T> {
         if self.depth == MAX_DEPTH {
             return None;
@@ -324,7 +326,7 @@ impl PathParser<'_> {
         result
     }
 
-    /// The steps up to the end of the path. In a filter an operator ends it too.
+    /// Parses steps up to the end of the path. In a filter, an operator also ends the path.
     pub(super) fn steps(&mut self, in_filter: bool) -> Option<Steps> {
         let mut steps = Vec::new();
         loop {
@@ -348,7 +350,7 @@ impl PathParser<'_> {
         }
     }
 
-    /// A name behind a point: a field, `*`, or a function. Only a name in quotes can have blanks.
+    /// Parses the step after a dot: a field, `*` or a function. An unquoted name cannot contain whitespace.
     fn name(&mut self, in_filter: bool) -> Option<Step> {
         let ends = |c: char| {
             matches!(c, '.' | '[' | '(') || c.is_whitespace() || (in_filter && ")=!<>&|~,".contains(c))
@@ -359,8 +361,8 @@ impl PathParser<'_> {
             self.rest = rest;
             let function = Function::named(name)?;
             let mut arguments = Vec::new();
-            while !self.takes(")") {
-                if !arguments.is_empty() && !self.takes(",") {
+            while !self.consume(")") {
+                if !arguments.is_empty() && !self.consume(",") {
                     return None;
                 }
                 arguments.push(self.nested(Self::operand)?);
@@ -374,29 +376,30 @@ impl PathParser<'_> {
         }
     }
 
-    /// What stands in brackets, behind the opening one.
+    /// Parses a bracket step, whose `[` is already consumed.
     fn bracket(&mut self) -> Option<Step> {
-        if self.takes("?") {
-            let test = self.takes("(").then(|| self.test()).flatten()?;
-            return (self.takes(")") && self.takes("]")).then_some(Step::Filter(test));
+        if self.consume("?") {
+            let test = self.consume("(").then(|| self.disjunction()).flatten()?;
+            return (self.consume(")") && self.consume("]")).then_some(Step::Filter(test));
         }
-        if self.takes("*") {
-            return self.takes("]").then_some(Step::All);
+        if self.consume("*") {
+            return self.consume("]").then_some(Step::All);
         }
-        self.blanks();
+        self.skip_whitespace();
         if self.rest.starts_with(['\'', '"']) {
             let mut names = Vec::new();
             loop {
                 names.push(self.quoted()?);
-                if self.takes("]") {
+                if self.consume("]") {
                     return Some(Step::Fields(names));
                 }
-                if !self.takes(",") {
+                if !self.consume(",") {
                     return None;
                 }
-                self.blanks();
+                self.skip_whitespace();
             }
         }
+
         let (inside, rest) = self.rest.split_once(']')?;
         self.rest = rest;
         let number = |text: &str| text.trim().parse::<i64>().ok();
@@ -411,7 +414,7 @@ impl PathParser<'_> {
         inside.split(',').map(number).collect::<Option<Vec<_>>>().map(Step::Elements)
     }
 
-    /// A text in quotes of either kind.
+    /// Parses a string in single or double quotes.
     pub(super) fn quoted(&mut self) -> Option<String> {
         let quote = self.rest.chars().next().filter(|c| matches!(c, '\'' | '"'))?;
         let (mut text, mut escaped) = (String::new(), false);
@@ -439,9 +442,9 @@ mod tests {
 
     const DOCUMENT: &str = r#"{"a":{"x":1,"y":{"x":[5,6]}},"l":[{"x":1,"y":"one"},{"x":2,"y":"two"},{"x":3},{"y":2}],"n":[1,2.5,4]}"#;
 
-    /// What Flink 2.3 finds, `-` where the path leads nowhere.
+    /// The expected results are those of Flink 2.3. `-` means no match.
     #[test]
-    fn paths_lead_where_they_do_in_flink() {
+    fn path_results_match_flink() {
         for (path, expected) in [
             ("$..x", "[1,[5,6],1,2,3]"),
             ("$..[0]", r#"[5,{"x":1,"y":"one"},1]"#),
@@ -488,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_paths_are_none() {
+    fn malformed_paths_are_rejected() {
         let deep = format!("$.a{}", "[?(@.a".repeat(100));
         for path in ["$.a b", "$.a[", "$.", "$.a[x]", "$.a[?(@.x ==)]", "$.what()", "$['a", "", deep.as_str()]
         {

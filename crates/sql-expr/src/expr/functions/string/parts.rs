@@ -11,7 +11,8 @@ use crate::expr::EvalError;
 use crate::expr::budget;
 use crate::expr::eval::Args;
 
-/// The position of `part` in `text[from..]`, where `from` is a byte, or 0.
+/// The 1-based character position of `part` in `text`, searching from the byte offset `from`. Returns 0 if it
+/// is not found.
 fn position(text: &str, part: &str, from: usize) -> i32 {
     match text[from..].find(part) {
         Some(at) => text[..from + at].chars().count() as i32 + 1,
@@ -20,10 +21,10 @@ fn position(text: &str, part: &str, from: usize) -> i32 {
 }
 
 /// `LOCATE(part, text, from)`.
-pub(super) fn locate(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (part, text) = (a.str(0), a.str(1));
-    let from = (a.len() > 2).then(|| a.prim::<Int32Type>(2));
-    let one = |i| {
+pub(super) fn locate(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let (part, text) = (args.str(0), args.str(1));
+    let from = (args.len() > 2).then(|| args.prim::<Int32Type>(2));
+    let eval_row = |i| {
         let (part, text) = (part.get(i)?, text.get(i)?);
         let from = match &from {
             Some(from) => usize::try_from(from.get(i)?).unwrap_or(0).saturating_sub(1),
@@ -31,15 +32,15 @@ pub(super) fn locate(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
         };
         Some(position(text, part, byte_at(text, from)))
     };
-    Ok(Arc::new((0..a.rows).map(one).collect::<Int32Array>()))
+    Ok(Arc::new((0..args.rows).map(eval_row).collect::<Int32Array>()))
 }
 
 /// `INSTR(text, part, start, which)`: a negative start counts, and searches, from the end.
-pub(super) fn instr(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, part) = (a.str(0), a.str(1));
-    let optional = |i: usize| (a.len() > i).then(|| a.prim::<Int32Type>(i));
+pub(super) fn instr(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let (text, part) = (args.str(0), args.str(1));
+    let optional = |i: usize| (args.len() > i).then(|| args.prim::<Int32Type>(i));
     let (start, which) = (optional(2), optional(3));
-    let one = |i| {
+    let eval_row = |i| {
         let number = |col: &Option<_>, default| match col {
             Some(col) => crate::expr::eval::ArgColumn::<'_, Int32Array>::get(col, i),
             None => Some(default),
@@ -52,12 +53,12 @@ pub(super) fn instr(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
         if which < 1 {
             return Err(EvalError(format!("the occurrence number must be 1 or more, but was {which}")));
         }
-        Ok(Some(appearance(text, part, start, which)))
+        Ok(Some(nth_occurrence(text, part, start, which)))
     };
-    Ok(Arc::new((0..a.rows).map(one).collect::<Result<Int32Array, EvalError>>()?))
+    Ok(Arc::new((0..args.rows).map(eval_row).collect::<Result<Int32Array, EvalError>>()?))
 }
 
-fn appearance(text: &str, part: &str, start: i32, which: i32) -> i32 {
+fn nth_occurrence(text: &str, part: &str, start: i32, which: i32) -> i32 {
     if start == 0 {
         return 0;
     }
@@ -78,11 +79,11 @@ fn appearance(text: &str, part: &str, start: i32, which: i32) -> i32 {
     found.map_or(0, |(n, _)| n as i32 + 1)
 }
 
-/// An empty delimiter cuts between all characters.
-pub(super) fn split(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, delimiter) = (a.str(0), a.str(1));
+/// `SPLIT`. An empty delimiter splits the string into characters.
+pub(super) fn split(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let (text, delimiter) = (args.str(0), args.str(1));
     let mut lists = ListBuilder::new(StringBuilder::new());
-    for row in 0..a.rows {
+    for row in 0..args.rows {
         let (Some(text), Some(delimiter)) = (text.get(row), delimiter.get(row)) else {
             lists.append_null();
             continue;
@@ -100,7 +101,7 @@ pub(super) fn split(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     Ok(Arc::new(lists.finish()))
 }
 
-/// The part of a text between its `index`th separator, of one byte, and the next.
+/// The part at the zero-based `index`, after splitting by a single-byte separator.
 fn nth_part(text: &str, separator: u8, index: usize) -> Option<&str> {
     const LOW_BITS: u64 = u64::from_le_bytes([0x7f; 8]);
     // Parts are short, so one pass over words is cheaper than a call to `memchr` for each separator.
@@ -120,21 +121,21 @@ fn nth_part(text: &str, separator: u8, index: usize) -> Option<&str> {
             separators &= separators - 1;
         }
     }
-    text.get(start..).filter(|_| skipped == index)
+    if skipped == index { text.get(start..) } else { None }
 }
 
 /// The separator may be a character code from 1 to 255. An empty separator matches any run of whitespace. An
 /// empty string has no parts.
-pub(super) fn split_index(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let index = a.prim::<Int32Type>(2);
-    let text = a.str(0);
-    let codes = match a.values[1].array().data_type() {
+pub(super) fn split_index(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let index = args.prim::<Int32Type>(2);
+    let text = args.str(0);
+    let codes = match args.values[1].array().data_type() {
         ArrowType::Utf8 => None,
-        _ => Some(arrow::compute::cast(a.values[1].array(), &ArrowType::Int32)?),
+        _ => Some(arrow::compute::cast(args.values[1].array(), &ArrowType::Int32)?),
     };
-    let separators = codes.is_none().then(|| a.str(1));
-    let place = a.any(1);
-    texts(a, |i, out| {
+    let separators = codes.is_none().then(|| args.str(1));
+    let separator_arg = args.any(1);
+    texts(args, |i, out| {
         let (text, index) = (text.get(i)?, usize::try_from(index.get(i)?).ok()?);
         let part = match (&separators, &codes) {
             _ if text.is_empty() => None,
@@ -146,7 +147,7 @@ pub(super) fn split_index(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
                 },
             },
             (None, Some(codes)) => {
-                let code = codes.as_primitive::<Int32Type>().value(place.index(i)?);
+                let code = codes.as_primitive::<Int32Type>().value(separator_arg.index(i)?);
                 text.split(char::from(u8::try_from(code).ok().filter(|code| *code > 0)?)).nth(index)
             }
             (None, None) => None,
@@ -163,7 +164,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn parts_are_those_of_the_standard_library(text in "[/.a¯]{0,30}", index in 0..8_usize) {
+        fn nth_part_agrees_with_str_split(text in "[/.a¯]{0,30}", index in 0..8_usize) {
             proptest::prop_assert_eq!(super::nth_part(&text, b'/', index), text.split('/').nth(index));
         }
     }

@@ -39,7 +39,7 @@ pub(super) enum Field {
 
 impl Field {
     pub(super) fn of(unit: &str) -> Option<Self> {
-        // ODBC's names.
+        // ODBC's unit names have this prefix.
         Some(match unit.strip_prefix("SQL_TSI_").unwrap_or(unit) {
             "MILLENNIUM" => Self::Millennium,
             "CENTURY" => Self::Century,
@@ -77,27 +77,28 @@ impl Field {
         })
     }
 
-    pub(super) fn is_of_floor(self) -> bool {
-        self.unit_ms().is_some() || self.is_of_calendar()
+    pub(super) fn supports_floor(self) -> bool {
+        self.unit_ms().is_some() || self.is_calendar_unit()
     }
 
-    fn is_of_calendar(self) -> bool {
+    fn is_calendar_unit(self) -> bool {
         matches!(
             self,
             Self::Millennium | Self::Century | Self::Decade | Self::Year | Self::Quarter | Self::Month
         )
     }
 
-    pub(super) fn is_of_difference(self) -> bool {
+    pub(super) fn supports_difference(self) -> bool {
         matches!(self, Self::Year | Self::Quarter | Self::Month) || self.unit_ms().is_some()
     }
 
-    pub(super) fn is_of_interval(self) -> bool {
+    pub(super) fn is_interval_field(self) -> bool {
         matches!(self, Self::Year | Self::Quarter | Self::Month)
             || self.unit_ms().is_some_and(|ms| ms != 7 * DAY_MS)
     }
 
-    /// Of local milliseconds. Before 1970 Flink rounds up to the next day, and the clock's fields are negative.
+    /// Extracts the field from local milliseconds since the epoch. As in Flink, a time before 1970 rounds up
+    /// to the next day, and its time-of-day fields are negative.
     fn get(self, ms: i64) -> i64 {
         let days = ms / DAY_MS;
         let year = || civil_from_days(days).0;
@@ -142,7 +143,7 @@ impl Field {
         };
         match self {
             _ if !ceil => start,
-            // To Flink's CEIL only the year's first quarter has a start.
+            // Flink's CEIL leaves only the start of the first quarter unchanged.
             Self::Quarter if month > 3 => add_months(start, months),
             _ if start == days => start,
             Self::Week => start + 7,
@@ -152,26 +153,29 @@ impl Field {
 }
 
 /// The unit that a call has as a literal argument.
-fn field_at(a: &Args<'_>, at: usize) -> Result<Field, EvalError> {
-    let unit = a.str(at).get(0).unwrap_or_default().to_ascii_uppercase();
+fn field_at(args: &Args<'_>, at: usize) -> Result<Field, EvalError> {
+    let unit = args.str(at).get(0).unwrap_or_default().to_ascii_uppercase();
     let unit = unit.strip_prefix("SQL_TSI_").unwrap_or(&unit);
     Field::of(unit).ok_or_else(|| EvalError(format!("{unit} is not a time unit")))
 }
 
-/// An argument in local milliseconds, and the nanoseconds below them.
-pub(super) fn local(a: &Args<'_>, at: usize) -> Result<(Int64Array, Option<Int64Array>), EvalError> {
-    let (ms, below) = millis(a.values[at].array())?;
-    if matches!(a.types[at].kind, TypeKind::TimestampLtz(_)) {
-        let offset = a.ctx.time_zone.offsets();
-        return Ok((ms.unary(|v| v.wrapping_add(offset(v))), below));
+/// An argument as local milliseconds, and its sub-millisecond nanoseconds.
+pub(super) fn local_millis(
+    args: &Args<'_>,
+    at: usize,
+) -> Result<(Int64Array, Option<Int64Array>), EvalError> {
+    let (ms, sub_ms_nanos) = millis(args.values[at].array())?;
+    if matches!(args.types[at].kind, TypeKind::TimestampLtz(_)) {
+        let offset = args.ctx.time_zone.offsets();
+        return Ok((ms.unary(|v| v.wrapping_add(offset(v))), sub_ms_nanos));
     }
-    Ok((ms, below))
+    Ok((ms, sub_ms_nanos))
 }
 
-pub(super) fn extract(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let field = field_at(a, 0)?;
-    let input = a.values[1].array();
-    if a.types[1].kind == TypeKind::IntervalYearMonth {
+pub(super) fn extract(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let field = field_at(args, 0)?;
+    let input = args.values[1].array();
+    if args.types[1].kind == TypeKind::IntervalYearMonth {
         let months = arrow_cast(input, &ArrowType::Int64)?;
         let months = months.as_primitive::<Int64Type>();
         return Ok(Arc::new(months.unary::<_, Int64Type>(|m| match field {
@@ -180,39 +184,40 @@ pub(super) fn extract(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
             _ => m % 12,
         })));
     }
-    let (ms, below) = local(a, 1)?;
-    if a.types[1].kind == TypeKind::IntervalDayTime && field == Field::Day {
+
+    let (ms, sub_ms_nanos) = local_millis(args, 1)?;
+    if args.types[1].kind == TypeKind::IntervalDayTime && field == Field::Day {
         return Ok(Arc::new(ms.unary::<_, Int64Type>(|v| v / DAY_MS)));
     }
-    Ok(match (field, below) {
-        (Field::Microsecond, Some(below)) => {
-            Arc::new(binary::<_, _, _, Int64Type>(&ms, &below, |v, n| field.get(v) + n / 1000)?)
+    Ok(match (field, sub_ms_nanos) {
+        (Field::Microsecond, Some(sub_ms_nanos)) => {
+            Arc::new(binary::<_, _, _, Int64Type>(&ms, &sub_ms_nanos, |v, n| field.get(v) + n / 1000)?)
         }
-        (Field::Nanosecond, Some(below)) => {
-            Arc::new(binary::<_, _, _, Int64Type>(&ms, &below, |v, n| field.get(v) + n)?)
+        (Field::Nanosecond, Some(sub_ms_nanos)) => {
+            Arc::new(binary::<_, _, _, Int64Type>(&ms, &sub_ms_nanos, |v, n| field.get(v) + n)?)
         }
         _ => Arc::new(ms.unary::<_, Int64Type>(|v| field.get(v))),
     })
 }
 
 /// `FLOOR(x TO unit)`, `CEIL(x TO unit)`.
-pub(crate) fn floor(a: &Args<'_>, ceil: bool) -> Result<ArrayRef, EvalError> {
-    let field = field_at(a, 1)?;
-    let kind = &a.types[0].kind;
-    let ms = match millis(a.values[0].array())? {
+pub(crate) fn floor(args: &Args<'_>, ceil: bool) -> Result<ArrayRef, EvalError> {
+    let field = field_at(args, 1)?;
+    let kind = &args.types[0].kind;
+    let ms = match millis(args.values[0].array())? {
         // Only here does Flink consider the digits below a millisecond.
-        (ms, Some(below))
+        (ms, Some(sub_ms_nanos))
             if ceil && field == Field::Millisecond && matches!(kind, TypeKind::Timestamp(_)) =>
         {
-            binary::<_, _, _, Int64Type>(&ms, &below, |ms, nanos| ms + i64::from(nanos > 0))?
+            binary::<_, _, _, Int64Type>(&ms, &sub_ms_nanos, |ms, nanos| ms + i64::from(nanos > 0))?
         }
         (ms, _) => ms,
     };
-    let zone = matches!(kind, TypeKind::TimestampLtz(_)).then_some(a.ctx.time_zone);
+    let zone = matches!(kind, TypeKind::TimestampLtz(_)).then_some(args.ctx.time_zone);
     let date = *kind == TypeKind::Date;
     let one = |local: i64| match field.unit_ms() {
         Some(unit) if unit <= DAY_MS => {
-            // A whole DATE is not the start of its day to Flink's CEIL.
+            // Flink's CEIL to DAY moves a DATE to the next day.
             let up = match (ceil, date) {
                 (false, _) => 0,
                 (true, true) if unit == DAY_MS => unit,
@@ -220,7 +225,7 @@ pub(crate) fn floor(a: &Args<'_>, ceil: bool) -> Result<ArrayRef, EvalError> {
             };
             local.wrapping_add(up).div_euclid(unit).wrapping_mul(unit)
         }
-        // As for the fields, a day before 1970 that has begun is the next one to Flink.
+        // As in EXTRACT, Flink rounds a time before 1970 up to the next day.
         _ => field.calendar_floor(local / DAY_MS, ceil).wrapping_mul(DAY_MS),
     };
     let floored = match zone {
@@ -233,31 +238,31 @@ pub(crate) fn floor(a: &Args<'_>, ceil: bool) -> Result<ArrayRef, EvalError> {
             })
         }
     };
-    from_millis(&floored, a.values[0].array().data_type())
+    from_millis(&floored, args.values[0].array().data_type())
 }
 
 /// Whole months from `b` to `a`.
 fn months_between(a: i64, b: i64) -> i64 {
-    fn of_days(a: i64, b: i64) -> i64 {
+    fn between_days(a: i64, b: i64) -> i64 {
         if a < b {
-            return -of_days(b, a);
+            return -between_days(b, a);
         }
         let ((y1, m1, _), (y2, m2, _)) = (civil_from_days(a), civil_from_days(b));
         let months = (y1 - y2) * 12 + i64::from(m1) - i64::from(m2);
         if add_months(b, months) > a { months - 1 } else { months }
     }
     let (day_a, day_b) = (a.div_euclid(DAY_MS), b.div_euclid(DAY_MS));
-    let months = of_days(day_a, day_b);
+    let months = between_days(day_a, day_b);
     let late = a.rem_euclid(DAY_MS) < b.rem_euclid(DAY_MS);
     if late && add_months(day_b, months) == day_a { months - 1 } else { months }
 }
 
-pub(super) fn timestamp_diff(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let field = field_at(a, 0)?;
-    let (from, to) = (millis(a.values[1].array())?.0, millis(a.values[2].array())?.0);
-    let (from, to) = (a.col(1, &from), a.col(2, &to));
+pub(super) fn timestamp_diff(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let field = field_at(args, 0)?;
+    let (from, to) = (millis(args.values[1].array())?.0, millis(args.values[2].array())?.0);
+    let (from, to) = (args.col(1, &from), args.col(2, &to));
     let unit = field.unit_ms();
-    let per = match field {
+    let months_per_unit = match field {
         Field::Year => 12,
         Field::Quarter => 3,
         _ => 1,
@@ -266,21 +271,21 @@ pub(super) fn timestamp_diff(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
         let (from, to) = (from.get(i)?, to.get(i)?);
         Some(match unit {
             Some(unit) => to.wrapping_sub(from) / unit,
-            None => months_between(to, from) / per,
+            None => months_between(to, from) / months_per_unit,
         } as i32)
     };
-    Ok(Arc::new((0..a.rows).map(one).collect::<Int32Array>()))
+    Ok(Arc::new((0..args.rows).map(one).collect::<Int32Array>()))
 }
 
-/// Microseconds since 1970 of a timestamp as it is kept, whatever the time zone; or those of an interval.
-pub(super) fn micros(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
+/// The stored value of a timestamp or interval in microseconds, without any time zone conversion.
+pub(super) fn micros(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     use arrow::datatypes::TimeUnit::{Microsecond, Nanosecond};
-    let input = a.values[0].array();
-    let kept = arrow_cast(input, &ArrowType::Int64)?;
-    let kept = kept.as_primitive::<Int64Type>();
+    let input = args.values[0].array();
+    let stored = arrow_cast(input, &ArrowType::Int64)?;
+    let stored = stored.as_primitive::<Int64Type>();
     Ok(Arc::new(match input.data_type() {
-        ArrowType::Timestamp(Microsecond, _) => kept.clone(),
-        ArrowType::Timestamp(Nanosecond, _) => kept.unary(|nanos| nanos.div_euclid(1000)),
-        _ => kept.unary(|ms| ms.saturating_mul(1000)),
+        ArrowType::Timestamp(Microsecond, _) => stored.clone(),
+        ArrowType::Timestamp(Nanosecond, _) => stored.unary(|nanos| nanos.div_euclid(1000)),
+        _ => stored.unary(|ms| ms.saturating_mul(1000)),
     }))
 }

@@ -26,12 +26,12 @@ fn is_interval(kind: &TypeKind) -> bool {
     matches!(kind, TypeKind::IntervalDayTime | TypeKind::IntervalYearMonth)
 }
 
-fn is_stamp(kind: &TypeKind) -> bool {
+fn is_date_or_timestamp(kind: &TypeKind) -> bool {
     matches!(kind, TypeKind::Date | TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_))
 }
 
-fn is_moment(kind: &TypeKind) -> bool {
-    is_stamp(kind) || matches!(kind, TypeKind::Time(_) | TypeKind::Null)
+fn is_temporal(kind: &TypeKind) -> bool {
+    is_date_or_timestamp(kind) || matches!(kind, TypeKind::Time(_) | TypeKind::Null)
 }
 
 fn unit_of(arg: &ScalarExpr) -> Option<String> {
@@ -54,10 +54,10 @@ fn is_text_or_null(kind: &TypeKind) -> bool {
 }
 
 pub(super) fn extract_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
-    let of = kind(&args, 1);
+    let input_kind = kind(&args, 1);
     let fits = match unit_of(&args[0]).as_deref().and_then(Field::of) {
-        Some(field) if is_interval(&of) => field.is_of_interval(),
-        Some(_) => is_moment(&of),
+        Some(field) if is_interval(&input_kind) => field.is_interval_field(),
+        Some(_) => is_temporal(&input_kind),
         None => false,
     };
     let data_type = DataType { kind: TypeKind::BigInt, nullable: nullable(&args) };
@@ -67,7 +67,7 @@ pub(super) fn extract_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionE
 pub(super) fn date_format_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
     let value = kind(&args, 0);
     let fits = matches!(value, TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_)) || is_text_or_null(&value);
-    Ok(if fits { Some((strings_of_null(args)?, DataType::string())) } else { None })
+    Ok(if fits { Some((nulls_as_strings(args)?, DataType::string())) } else { None })
 }
 
 pub(super) fn to_timestamp_ltz_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
@@ -94,8 +94,8 @@ pub(super) fn to_timestamp_ltz_type(args: Vec<ScalarExpr>) -> Result<TypedCall, 
     Ok(Some((vec![value, digits], TypeKind::TimestampLtz(precision).into())))
 }
 
-/// `TO_TIMESTAMP_LTZ(text [, pattern [, zone]])`. The precision is the number of letters `S` that end a literal
-/// pattern, and at least 3.
+/// `TO_TIMESTAMP_LTZ(text [, pattern [, zone]])`. The precision is the number of letters `S` that end a
+/// literal pattern, and at least 3.
 fn parsed_instant_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
     if !args.iter().all(|arg| is_text_or_null(&arg.data_type().kind)) {
         return Ok(None);
@@ -113,7 +113,7 @@ fn parsed_instant_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError
             .map_err(|error| invalid(format!("'{zone}' is not a valid time zone: {error}")))?;
     }
     if has_offset(&pattern.to_ascii_uppercase()) {
-        // An expression is bound many times.
+        // Warn only once, because an expression is bound many times.
         OFFSET_WARNING.call_once(|| {
             tracing::warn!(
                 "TO_TIMESTAMP_LTZ parses the zone offset in a string but ignores it, as in \
@@ -122,7 +122,7 @@ fn parsed_instant_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError
         });
     }
     let precision = (pattern.len() - pattern.trim_end_matches('S').len()).clamp(3, 9) as u8;
-    Ok(Some((strings_of_null(args)?, TypeKind::TimestampLtz(precision).into())))
+    Ok(Some((nulls_as_strings(args)?, TypeKind::TimestampLtz(precision).into())))
 }
 
 static OFFSET_WARNING: Once = Once::new();
@@ -132,14 +132,14 @@ fn has_offset(pattern: &str) -> bool {
     pattern.split('\'').step_by(2).any(|plain| plain.contains(['X', 'Z', 'O', 'V']))
 }
 
-fn strings_of_null(args: Vec<ScalarExpr>) -> Result<Vec<ScalarExpr>, FunctionError> {
+fn nulls_as_strings(args: Vec<ScalarExpr>) -> Result<Vec<ScalarExpr>, FunctionError> {
     let string = TypeKind::Varchar(MAX_LENGTH);
     let one = |a: ScalarExpr| if a.data_type().kind == TypeKind::Null { coerce(a, &string) } else { Ok(a) };
     args.into_iter().map(one).collect()
 }
 
 /// `YEAR(x)` is `EXTRACT(YEAR FROM x)`.
-pub(super) fn part(unit: &str, mut args: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError> {
+pub(super) fn extract_part(unit: &str, mut args: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError> {
     args.insert(0, literal_string(unit));
     call("EXTRACT", args)
 }
@@ -147,7 +147,7 @@ pub(super) fn part(unit: &str, mut args: Vec<ScalarExpr>) -> Result<ScalarExpr, 
 /// `CEIL(x TO unit)` and `FLOOR(x TO unit)`.
 pub(crate) fn floored(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
     let unit = unit_of(&args[1]).as_deref().and_then(Field::of);
-    if !unit.is_some_and(Field::is_of_floor) || !is_moment(&args[0].data_type().kind) {
+    if !unit.is_some_and(Field::supports_floor) || !is_temporal(&args[0].data_type().kind) {
         return Ok(None);
     }
     let data_type = args[0].data_type().clone();
@@ -186,13 +186,13 @@ fn unit_ms_of(interval: &ScalarExpr) -> Option<i64> {
 
 pub(super) fn timestamp_diff_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
     let nullable = nullable(&args);
-    let known = unit_of(&args[0]).as_deref().and_then(Field::of).is_some_and(Field::is_of_difference);
-    let of = |test: fn(&TypeKind) -> bool| {
+    let known = unit_of(&args[0]).as_deref().and_then(Field::of).is_some_and(Field::supports_difference);
+    let all_are = |test: fn(&TypeKind) -> bool| {
         args[1..].iter().map(|a| &a.data_type().kind).all(|k| test(k) || *k == TypeKind::Null)
     };
     // An instant can only be compared with an instant. A time of day is on 1970-01-01.
-    let same = of(|k| matches!(k, TypeKind::TimestampLtz(_)))
-        || of(|k| matches!(k, TypeKind::Date | TypeKind::Time(_) | TypeKind::Timestamp(_)));
+    let same = all_are(|k| matches!(k, TypeKind::TimestampLtz(_)))
+        || all_are(|k| matches!(k, TypeKind::Date | TypeKind::Time(_) | TypeKind::Timestamp(_)));
     if !known || !same {
         return Ok(None);
     }

@@ -15,7 +15,7 @@ pub(crate) use self::fields::floor;
 use self::fields::{extract, micros, timestamp_diff};
 pub(crate) use self::infer::floored;
 use self::infer::{
-    date_format_type, extract_type, part, timestamp_add, timestamp_diff_type, to_timestamp_ltz_type,
+    date_format_type, extract_part, extract_type, timestamp_add, timestamp_diff_type, to_timestamp_ltz_type,
 };
 use self::text::{
     convert_tz, date_format, from_unixtime, to_date, to_timestamp, to_timestamp_ltz, unix_timestamp,
@@ -23,7 +23,7 @@ use self::text::{
 use super::Kernel;
 use super::signature::ResultNullability::{Always, Never, OfArguments};
 use super::signature::Volatility::ByBatch;
-use super::signature::{Function, function, inferred, string, written};
+use super::signature::{Function, function, inferred, rewritten_as, string};
 use crate::expr::eval::Args;
 use crate::expr::temporal::{DAY_MS, from_millis};
 use crate::expr::{EvalError, FunctionError, ScalarExpr};
@@ -65,9 +65,9 @@ pub(crate) const TABLE: &[Function] = &[
     now("CURRENT_TIMESTAMP", "the current timestamp", instant, |a| time_now(a, false)).bare(),
     inferred("DATE_FORMAT", "the timestamp formatted with the pattern", "AS", date_format_type, date_format)
         .form("DATE_FORMAT(timestamp, pattern)"),
-    field("DAYOFMONTH", "the day of the month", |args| part("DAY", args)),
-    field("DAYOFWEEK", "the day of the week; Sunday is 1", |args| part("DOW", args)),
-    field("DAYOFYEAR", "the day of the year", |args| part("DOY", args)),
+    field("DAYOFMONTH", "the day of the month", |args| extract_part("DAY", args)),
+    field("DAYOFWEEK", "the day of the week; Sunday is 1", |args| extract_part("DOW", args)),
+    field("DAYOFYEAR", "the day of the year", |args| extract_part("DOY", args)),
     inferred("EXTRACT", "a field of a time or interval, as a number", "SA", extract_type, extract)
         .form("EXTRACT(unit FROM time)")
         .total(),
@@ -79,7 +79,7 @@ pub(crate) const TABLE: &[Function] = &[
         Always,
         from_unixtime,
     ),
-    field("HOUR", "the hour", |args| part("HOUR", args)),
+    field("HOUR", "the hour", |args| extract_part("HOUR", args)),
     now(
         "LOCALTIME",
         "the current time of day in the session time zone",
@@ -94,13 +94,13 @@ pub(crate) const TABLE: &[Function] = &[
         |a| time_now(a, true),
     )
     .bare(),
-    field("MINUTE", "the minute", |args| part("MINUTE", args)),
-    field("MONTH", "the month", |args| part("MONTH", args)),
+    field("MINUTE", "the minute", |args| extract_part("MINUTE", args)),
+    field("MONTH", "the month", |args| extract_part("MONTH", args)),
     now("NOW", "the current timestamp", instant, |a| time_now(a, false)),
     now("PROCTIME", "processing time", instant, |a| time_now(a, false)),
-    field("QUARTER", "the quarter of the year", |args| part("QUARTER", args)),
-    field("SECOND", "the second", |args| part("SECOND", args)),
-    written("TIMESTAMPADD", "the time plus the given number of units", "SAA", timestamp_add)
+    field("QUARTER", "the quarter of the year", |args| extract_part("QUARTER", args)),
+    field("SECOND", "the second", |args| extract_part("SECOND", args)),
+    rewritten_as("TIMESTAMPADD", "the time plus the given number of units", "SAA", timestamp_add)
         .form("TIMESTAMPADD(unit, count, time)"),
     inferred(
         "TIMESTAMPDIFF",
@@ -144,11 +144,11 @@ pub(crate) const TABLE: &[Function] = &[
         OfArguments,
         unix_timestamp,
     ),
-    field("WEEK", "the week of the year", |args| part("WEEK", args)),
-    field("YEAR", "the year", |args| part("YEAR", args)),
+    field("WEEK", "the week of the year", |args| extract_part("WEEK", args)),
+    field("YEAR", "the year", |args| extract_part("YEAR", args)),
 ];
 
-/// A function of the time now.
+/// The table entry of a function that returns the current time.
 const fn now(
     name: &'static str,
     about: &'static str,
@@ -166,20 +166,21 @@ fn instant(_: &[ScalarExpr]) -> TypeKind {
 const fn field(
     name: &'static str,
     about: &'static str,
-    meaning: fn(Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError>,
+    rewrite: fn(Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError>,
 ) -> Function {
-    written(name, about, "A", meaning)
+    rewritten_as(name, about, "A", rewrite)
 }
 
-/// The current instant, or, `local`, what the clocks of the session's zone show; once per batch.
-fn time_now(a: &Args<'_>, local: bool) -> Result<ArrayRef, EvalError> {
-    let instant = a.ctx.now_ms();
-    let value = if local { instant + a.ctx.time_zone.offset_ms(instant) } else { instant };
-    let value = match a.data_type.kind {
+/// The current instant or, if `local`, the wall-clock time in the session time zone. The clock is read once
+/// per batch.
+fn time_now(args: &Args<'_>, local: bool) -> Result<ArrayRef, EvalError> {
+    let instant = args.ctx.now_ms();
+    let value = if local { instant + args.ctx.time_zone.offset_ms(instant) } else { instant };
+    let value = match args.data_type.kind {
         TypeKind::Time(_) => value.rem_euclid(DAY_MS) / 1000 * 1000,
         _ => value,
     };
-    from_millis(&Int64Array::from(vec![value; a.rows]), &a.data_type.to_arrow())
+    from_millis(&Int64Array::from(vec![value; args.rows]), &args.data_type.to_arrow())
 }
 
 #[cfg(test)]
@@ -200,50 +201,53 @@ mod tests {
         ScalarExpr::Column { index, name: format!("c{index}"), data_type: kind.into() }
     }
 
-    fn on(expr: &ExprRef, columns: Vec<ArrayRef>) -> ArrayRef {
+    fn evaluate(expr: &ExprRef, columns: Vec<ArrayRef>) -> ArrayRef {
         let fields: Vec<_> =
             columns.iter().map(|c| arrow::datatypes::Field::new("c", c.data_type().clone(), true)).collect();
         let batch = RecordBatch::try_new(Arc::new(Schema::new(fields)), columns).unwrap();
         expr.eval(&batch).unwrap().into_array(batch.num_rows()).unwrap()
     }
 
-    fn berlin(expr: &ScalarExpr) -> ExprRef {
+    fn compile_in_berlin(expr: &ScalarExpr) -> ExprRef {
         compile(expr, &EvalContext::new(chrono_tz::Europe::Berlin)).unwrap()
     }
 
     #[test]
-    fn columns_with_nulls_and_patterns_per_row() {
+    fn date_format_handles_nulls_and_per_row_patterns() {
         let format =
             call("DATE_FORMAT", vec![column(0, TypeKind::TimestampLtz(3)), column(1, TypeKind::Varchar(20))]);
         let stamps = TimestampMillisecondArray::from(vec![Some(0), None, Some(1_720_000_000_000), Some(0)]);
         let patterns = StringArray::from(vec![Some("yyyy-MM-dd HH:mm"), Some("HH"), Some("HH:mm"), None]);
-        let texts =
-            on(&berlin(&format.unwrap()), vec![Arc::new(stamps.with_timezone("UTC")), Arc::new(patterns)]);
+        let texts = evaluate(
+            &compile_in_berlin(&format.unwrap()),
+            vec![Arc::new(stamps.with_timezone("UTC")), Arc::new(patterns)],
+        );
         let expected = StringArray::from(vec![Some("1970-01-01 01:00"), None, Some("11:46"), None]);
         assert_eq!(*texts.as_string::<i32>(), expected);
     }
 
     #[test]
-    fn extract_of_a_date_column() {
+    fn week_is_extracted_from_a_date_column() {
         let week = call("WEEK", vec![column(0, TypeKind::Date)]).unwrap();
         let dates = Date32Array::from(vec![Some(0), None, Some(20_087)]);
-        let weeks = on(&berlin(&week), vec![Arc::new(dates)]);
+        let weeks = evaluate(&compile_in_berlin(&week), vec![Arc::new(dates)]);
         assert_eq!(*weeks.as_primitive::<Int64Type>(), Int64Array::from(vec![Some(1), None, Some(1)]));
     }
 
     #[test]
-    fn a_seeded_sequence_goes_on_in_the_next_batch() {
-        let rand = berlin(&call("RAND_INTEGER", vec![literal_int(7), literal_int(1000)]).unwrap());
+    fn seeded_sequence_continues_in_the_next_batch() {
+        let rand = compile_in_berlin(&call("RAND_INTEGER", vec![literal_int(7), literal_int(1000)]).unwrap());
         let rows = |n| Arc::new(Int32Array::from(vec![0; n])) as ArrayRef;
-        let (first, second) = (on(&rand, vec![rows(2)]), on(&rand, vec![rows(1)]));
-        let again = berlin(&call("RAND_INTEGER", vec![literal_int(7), literal_int(1000)]).unwrap());
-        let all = on(&again, vec![rows(3)]);
+        let (first, second) = (evaluate(&rand, vec![rows(2)]), evaluate(&rand, vec![rows(1)]));
+        let again =
+            compile_in_berlin(&call("RAND_INTEGER", vec![literal_int(7), literal_int(1000)]).unwrap());
+        let all = evaluate(&again, vec![rows(3)]);
         assert_eq!(arrow::compute::concat(&[&first, &second]).unwrap().as_ref(), all.as_ref());
         assert_eq!(all.as_primitive::<arrow::datatypes::Int32Type>().value(0), 236);
     }
 
     #[test]
-    fn the_time_now_is_no_constant() {
+    fn current_time_functions_are_not_constant() {
         let now = call("UNIX_TIMESTAMP", vec![]).unwrap();
         assert!(!now.is_constant());
         let then = call("UNIX_TIMESTAMP", vec![literal_string("2024-01-01 00:00:00")]).unwrap();
@@ -254,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn no_text_can_make_a_pattern_panic() {
+    fn malformed_input_does_not_panic_the_date_parser() {
         for pattern in ["", "'", "[", "]", "yyyyMMdd", "MMM", "EEEE", "a", "SSS", "yyyy[-MM]", "é"] {
             for style in [Style::Formatter, Style::Simple] {
                 let Ok(pattern) = Pattern::new(pattern, style) else { continue };

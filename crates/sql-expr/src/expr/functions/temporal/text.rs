@@ -13,9 +13,9 @@ use chrono::{DateTime, TimeDelta};
 use streamkeeper_types::date_format::{Moment, Pattern, Style};
 use streamkeeper_types::schema::{TypeKind, time_unit};
 
-use super::fields::local;
+use super::fields::local_millis;
 use crate::expr::EvalError;
-use crate::expr::cast::{OnError, make_stamps};
+use crate::expr::cast::{OnError, timestamp_array};
 use crate::expr::cast_text::parse_date;
 use crate::expr::eval::{ArgColumn, Args};
 use crate::expr::temporal::{DAY_MS, days_from_civil, days_in_month, from_millis, out_of_range};
@@ -26,19 +26,21 @@ use crate::zone::Zone;
 struct DatePatternCache<'a> {
     texts: Option<ArgColumn<'a, StringArray>>,
     style: Style,
-    known: Option<(&'a str, Option<Pattern>)>,
-    /// One for all rows.
+    cached: Option<(&'a str, Option<Pattern>)>,
+    /// Whether all rows have the same pattern.
     constant: bool,
-    /// The last text written, and the milliseconds of which it is the text: rows close to each other mostly share it.
+    /// The last formatted text, which is valid for the milliseconds in `text_range_ms`. Adjacent rows often
+    /// share it.
     text: String,
-    same: Range<i64>,
+    text_range_ms: Range<i64>,
 }
 
 impl<'a> DatePatternCache<'a> {
-    fn new(a: &Args<'a>, at: usize, style: Style, default: &'a str) -> Result<Self, EvalError> {
-        let texts = (at < a.len()).then(|| a.str(at));
+    fn new(args: &Args<'a>, at: usize, style: Style, default: &'a str) -> Result<Self, EvalError> {
+        let texts = (at < args.len()).then(|| args.str(at));
         let constant = texts.as_ref().is_none_or(ArgColumn::is_constant);
-        let mut patterns = Self { texts, style, known: None, constant, text: String::new(), same: 0..0 };
+        let mut patterns =
+            Self { texts, style, cached: None, constant, text: String::new(), text_range_ms: 0..0 };
         if patterns.texts.is_none() {
             patterns.compile(default)?;
         }
@@ -46,25 +48,25 @@ impl<'a> DatePatternCache<'a> {
     }
 
     fn compile(&mut self, text: &'a str) -> Result<&Pattern, EvalError> {
-        if self.known.as_ref().is_none_or(|(known, _)| *known != text) {
+        if self.cached.as_ref().is_none_or(|(cached, _)| *cached != text) {
             let pattern = Pattern::new(text, self.style).map_err(EvalError)?;
             if let Some(letter) = pattern.needs_zone() {
                 return Err(EvalError(format!(
                     "the pattern letter {letter} needs a time zone, which the value does not have"
                 )));
             }
-            (self.known, self.same) = (Some((text, Some(pattern))), 0..0);
+            (self.cached, self.text_range_ms) = (Some((text, Some(pattern))), 0..0);
         }
-        match &self.known {
+        match &self.cached {
             Some((_, Some(pattern))) => Ok(pattern),
             _ => Err(EvalError(format!("'{text}' is not a valid date-time pattern"))),
         }
     }
 
-    /// `None` of NULL.
+    /// The compiled pattern of a row, or `None` if the pattern is NULL.
     fn get(&mut self, row: usize) -> Result<Option<&Pattern>, EvalError> {
         match &self.texts {
-            None => Ok(self.known.as_ref().and_then(|(_, pattern)| pattern.as_ref())),
+            None => Ok(self.cached.as_ref().and_then(|(_, pattern)| pattern.as_ref())),
             Some(texts) => match texts.get(row) {
                 None => Ok(None),
                 Some(text) => self.compile(text).map(Some),
@@ -74,20 +76,28 @@ impl<'a> DatePatternCache<'a> {
 }
 
 impl DatePatternCache<'_> {
-    /// Writes a time without an offset by the pattern of its row; `None` of NULL. `below` are its nanoseconds below a millisecond.
-    fn write(&mut self, row: usize, ms: i64, below: i64, out: &mut String) -> Result<Option<()>, EvalError> {
-        if !(self.constant && self.known.is_some()) && self.get(row)?.is_none() {
+    /// Formats a local time with the row's pattern. Returns `None` if the pattern is NULL.
+    fn write(
+        &mut self,
+        row: usize,
+        ms: i64,
+        sub_ms_nanos: i64,
+        out: &mut String,
+    ) -> Result<Option<()>, EvalError> {
+        if !(self.constant && self.cached.is_some()) && self.get(row)?.is_none() {
             return Ok(None);
         }
-        if let Some((_, Some(pattern))) = self.known.as_ref().filter(|_| !self.same.contains(&ms)) {
+        if let Some((_, Some(pattern))) = &self.cached
+            && !self.text_range_ms.contains(&ms)
+        {
             let mut moment = Moment::of_millis(ms);
-            moment.nanos += below;
+            moment.nanos += sub_ms_nanos;
             self.text.clear();
             pattern.write(moment, &mut self.text);
-            // Of what is told below a millisecond, nothing is the same.
-            let long = pattern.resolution / 1_000_000;
-            let begin = ms.saturating_sub(if long > 0 { ms.rem_euclid(long) } else { 0 });
-            self.same = begin..begin.saturating_add(long);
+            // For a pattern with sub-millisecond digits the range is empty, so no text is reused.
+            let resolution_ms = pattern.resolution / 1_000_000;
+            let begin = ms.saturating_sub(if resolution_ms > 0 { ms.rem_euclid(resolution_ms) } else { 0 });
+            self.text_range_ms = begin..begin.saturating_add(resolution_ms);
         }
         out.push_str(&self.text);
         Ok(Some(()))
@@ -98,13 +108,13 @@ const DEFAULT_PATTERN: &str = "yyyy-MM-dd HH:mm:ss";
 
 fn collect_strings(
     rows: usize,
-    mut one: impl FnMut(usize, &mut String) -> Result<Option<()>, EvalError>,
+    mut eval_row: impl FnMut(usize, &mut String) -> Result<Option<()>, EvalError>,
 ) -> Result<ArrayRef, EvalError> {
     let mut out = arrow::array::StringBuilder::with_capacity(rows, rows * 16);
     let mut text = String::new();
     for row in 0..rows {
         text.clear();
-        match one(row, &mut text)? {
+        match eval_row(row, &mut text)? {
             Some(()) => out.append_value(&text),
             None => out.append_null(),
         }
@@ -116,19 +126,19 @@ fn collect_strings(
 struct ZoneCache<'a, Z> {
     find: fn(&str) -> Z,
     last: Option<(&'a str, Z)>,
-    known: HashMap<&'a str, Z>,
+    cached: HashMap<&'a str, Z>,
 }
 
 impl<'a, Z: Copy> ZoneCache<'a, Z> {
     fn new(find: fn(&str) -> Z) -> Self {
-        Self { find, last: None, known: HashMap::new() }
+        Self { find, last: None, cached: HashMap::new() }
     }
 
     fn get(&mut self, name: &'a str) -> Z {
         match self.last {
             Some((last, zone)) if last == name => zone,
             _ => {
-                let zone = *self.known.entry(name).or_insert_with(|| (self.find)(name));
+                let zone = *self.cached.entry(name).or_insert_with(|| (self.find)(name));
                 self.last = Some((name, zone));
                 zone
             }
@@ -152,20 +162,25 @@ pub(super) fn date_format(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
             patterns.write(row, ms, 0, out)
         });
     }
-    let (ms, below) = local(a, 0)?;
-    let (ms, below) = (a.col(0, &ms), below.as_ref().map(|b| a.col(0, b)));
+    let (ms, sub_ms_nanos) = local_millis(a, 0)?;
+    let (ms, sub_ms_nanos) = (a.col(0, &ms), sub_ms_nanos.as_ref().map(|b| a.col(0, b)));
     let mut patterns = DatePatternCache::new(a, 1, Style::Formatter, DEFAULT_PATTERN)?;
     collect_strings(a.rows, |row, out| {
         let Some(value) = ms.get(row) else { return Ok(None) };
-        patterns.write(row, value, below.as_ref().and_then(|below| below.get(row)).unwrap_or(0), out)
+        patterns.write(
+            row,
+            value,
+            sub_ms_nanos.as_ref().and_then(|sub_ms_nanos| sub_ms_nanos.get(row)).unwrap_or(0),
+            out,
+        )
     })
 }
 
-pub(super) fn from_unixtime(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let seconds = a.prim::<Int64Type>(0);
-    let mut patterns = DatePatternCache::new(a, 1, Style::Simple, DEFAULT_PATTERN)?;
-    let offset = a.ctx.time_zone.offsets();
-    collect_strings(a.rows, |row, out| {
+pub(super) fn from_unixtime(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let seconds = args.prim::<Int64Type>(0);
+    let mut patterns = DatePatternCache::new(args, 1, Style::Simple, DEFAULT_PATTERN)?;
+    let offset = args.ctx.time_zone.offsets();
+    collect_strings(args.rows, |row, out| {
         let Some(value) = seconds.get(row) else { return Ok(None) };
         let ms = value.saturating_mul(1000);
         let moment = moment_of_instant(ms, offset(ms));
@@ -176,40 +191,40 @@ pub(super) fn from_unixtime(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 /// The value that Flink returns for a string that it cannot parse.
 const UNPARSABLE_RESULT: i64 = i64::MIN;
 
-pub(super) fn unix_timestamp(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    if a.len() == 0 {
-        return Ok(Arc::new(Int64Array::from(vec![a.ctx.now_ms().div_euclid(1000); a.rows])));
+pub(super) fn unix_timestamp(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    if args.len() == 0 {
+        return Ok(Arc::new(Int64Array::from(vec![args.ctx.now_ms().div_euclid(1000); args.rows])));
     }
-    let texts = a.str(0);
-    let mut patterns = DatePatternCache::new(a, 1, Style::Simple, DEFAULT_PATTERN)?;
-    let one = |row| {
+    let texts = args.str(0);
+    let mut patterns = DatePatternCache::new(args, 1, Style::Simple, DEFAULT_PATTERN)?;
+    let eval_row = |row| {
         let Some(text) = texts.get(row) else { return Ok(None) };
         let Some(pattern) = patterns.get(row)? else { return Ok(None) };
-        Ok(Some(pattern.read_instant(text, a.ctx.time_zone).map_or(UNPARSABLE_RESULT, |ms| ms / 1000)))
+        Ok(Some(pattern.read_instant(text, args.ctx.time_zone).map_or(UNPARSABLE_RESULT, |ms| ms / 1000)))
     };
-    Ok(Arc::new((0..a.rows).map(one).collect::<Result<Int64Array, EvalError>>()?))
+    Ok(Arc::new((0..args.rows).map(eval_row).collect::<Result<Int64Array, EvalError>>()?))
 }
 
-pub(super) fn to_date(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let texts = a.str(0);
-    if a.len() == 1 {
-        let one = |row| {
+pub(super) fn to_date(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let texts = args.str(0);
+    if args.len() == 1 {
+        let eval_row = |row| {
             let date = parse_date(texts.get(row)?)?;
             Some((date - chrono::NaiveDate::default()).num_days() as i32)
         };
-        return Ok(Arc::new((0..a.rows).map(one).collect::<Date32Array>()));
+        return Ok(Arc::new((0..args.rows).map(eval_row).collect::<Date32Array>()));
     }
-    let mut patterns = DatePatternCache::new(a, 1, Style::Simple, DEFAULT_PATTERN)?;
-    let one = |row| {
+    let mut patterns = DatePatternCache::new(args, 1, Style::Simple, DEFAULT_PATTERN)?;
+    let eval_row = |row| {
         let Some(text) = texts.get(row) else { return Ok(None) };
         let Some(pattern) = patterns.get(row)? else { return Ok(None) };
         let ms = pattern.read_instant(text, Zone::UTC).unwrap_or(UNPARSABLE_RESULT);
         Ok(Some((ms / DAY_MS) as i32))
     };
-    Ok(Arc::new((0..a.rows).map(one).collect::<Result<Date32Array, EvalError>>()?))
+    Ok(Arc::new((0..args.rows).map(eval_row).collect::<Result<Date32Array, EvalError>>()?))
 }
 
-/// Milliseconds since 1970, and the nanoseconds below them.
+/// Milliseconds since the epoch, and the remaining nanoseconds.
 type MillisAndNanos = (i64, i64);
 
 /// Parses `yyyy-MM-dd[ HH:mm:ss[.fraction]]`, whose day may be up to the 31st in every month.
@@ -224,6 +239,7 @@ fn read_timestamp(text: &str) -> Option<MillisAndNanos> {
         let plain = !digits.is_empty() && digits.len() <= 9 && digits.bytes().all(|b| b.is_ascii_digit());
         plain.then(|| digits.parse().ok()).flatten().map(|value| (value, rest))
     }
+
     let (year, after) = number(text, "-")?;
     let (month, rest) = number(after, "-")?;
     let (day, rest) = number(rest, "")?;
@@ -231,6 +247,7 @@ fn read_timestamp(text: &str) -> Option<MillisAndNanos> {
     if !four_digits || !(1..=12).contains(&month) || !(1..=31).contains(&day) {
         return None;
     }
+
     let day = (day as u32).min(days_in_month(year, month as u32));
     let days = days_from_civil(year, month as u32, day);
     if rest.is_empty() {
@@ -255,10 +272,10 @@ fn read_timestamp(text: &str) -> Option<MillisAndNanos> {
 
 /// Returns a parser for the strings of argument 0, with the patterns of argument 1. As in Flink, a string
 /// that does not match its pattern may still have the standard format.
-fn timestamp_parser(a: &Args<'_>) -> impl FnMut(usize) -> Option<MillisAndNanos> {
-    let texts = a.str(0);
-    let formats = (a.len() > 1).then(|| a.str(1));
-    let mut known: Option<(String, Option<Pattern>)> = None;
+fn timestamp_parser(args: &Args<'_>) -> impl FnMut(usize) -> Option<MillisAndNanos> {
+    let texts = args.str(0);
+    let formats = (args.len() > 1).then(|| args.str(1));
+    let mut cached: Option<(String, Option<Pattern>)> = None;
     move |row| {
         let text = texts.get(row)?;
         let Some(formats) = &formats else { return read_timestamp(text) };
@@ -266,53 +283,53 @@ fn timestamp_parser(a: &Args<'_>) -> impl FnMut(usize) -> Option<MillisAndNanos>
         if format == DEFAULT_PATTERN {
             return read_timestamp(text.trim());
         }
-        if known.as_ref().is_none_or(|(text, _)| text != format) {
-            known = Some((format.to_owned(), Pattern::new(format, Style::Formatter).ok()));
+        if cached.as_ref().is_none_or(|(text, _)| text != format) {
+            cached = Some((format.to_owned(), Pattern::new(format, Style::Formatter).ok()));
         }
-        known.as_ref()?.1.as_ref()?.read_with_nanos(text).or_else(|| read_timestamp(text.trim()))
+        cached.as_ref()?.1.as_ref()?.read_with_nanos(text).or_else(|| read_timestamp(text.trim()))
     }
 }
 
-pub(super) fn to_timestamp(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let mut parse = timestamp_parser(a);
-    let values: Int64Array = (0..a.rows).map(|row| Some(parse(row)?.0)).collect();
-    from_millis(&values, &a.data_type.to_arrow())
+pub(super) fn to_timestamp(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let mut parse = timestamp_parser(args);
+    let values: Int64Array = (0..args.rows).map(|row| Some(parse(row)?.0)).collect();
+    from_millis(&values, &args.data_type.to_arrow())
 }
 
-pub(super) fn to_timestamp_ltz(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    if is_string(&a.types[0].kind) { parse_instants(a) } else { epochs_to_instants(a) }
+pub(super) fn to_timestamp_ltz(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    if is_string(&args.types[0].kind) { parse_instants(args) } else { epochs_to_instants(args) }
 }
 
 /// `TO_TIMESTAMP_LTZ(text [, pattern [, zone]])`. Without a pattern, a malformed string is an error.
-fn parse_instants(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let mut parse = timestamp_parser(a);
-    let (zones, mut known) = ((a.len() > 2).then(|| a.str(2)), ZoneCache::new(str::parse::<Zone>));
+fn parse_instants(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let mut parse = timestamp_parser(args);
+    let (zones, mut cached) = ((args.len() > 2).then(|| args.str(2)), ZoneCache::new(str::parse::<Zone>));
     let mut instant = |row| {
         let (local, nanos) = parse(row)?;
         let zone = match &zones {
             None => Zone::UTC,
-            Some(zones) => known.get(zones.get(row)?).ok()?,
+            Some(zones) => cached.get(zones.get(row)?).ok()?,
         };
         let instant = DateTime::from_timestamp_millis(zone.first_instant(local))?;
         instant.naive_utc().checked_add_signed(TimeDelta::nanoseconds(nanos))
     };
-    let texts = a.str(0);
+    let texts = args.str(0);
     let checked = |row| match (instant(row), texts.get(row)) {
-        (None, Some(text)) if a.len() == 1 => {
+        (None, Some(text)) if args.len() == 1 => {
             Err(EvalError(format!("'{text}' is not a timestamp of the expected format")))
         }
         (instant, _) => Ok(instant),
     };
-    let instants = (0..a.rows).map(checked).collect::<Result<Vec<_>, _>>()?;
-    make_stamps(instants.into_iter(), &a.data_type.kind, OnError::Fail)
+    let instants = (0..args.rows).map(checked).collect::<Result<Vec<_>, _>>()?;
+    timestamp_array(instants.into_iter(), &args.data_type.kind, OnError::Fail)
 }
 
 /// The first and last millisecond of the years 0 to 9999.
-const YEARS: std::ops::RangeInclusive<i64> = -62_167_219_200_000..=253_402_300_799_999;
+const SUPPORTED_RANGE_MS: std::ops::RangeInclusive<i64> = -62_167_219_200_000..=253_402_300_799_999;
 
 /// `TO_TIMESTAMP_LTZ(number, precision)`: NULL outside the years 0 to 9999.
-fn epochs_to_instants(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let TypeKind::TimestampLtz(precision) = a.data_type.kind else {
+fn epochs_to_instants(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let TypeKind::TimestampLtz(precision) = args.data_type.kind else {
         return Err(EvalError("the result type must be TIMESTAMP_LTZ".into()));
     };
     let stored: u32 = match time_unit(precision) {
@@ -326,36 +343,36 @@ fn epochs_to_instants(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
             Some(more) => count.saturating_mul(10i128.pow(more)),
             None => count.div_euclid(10i128.pow(digits - wanted)),
         };
-        if !i64::try_from(with_digits(3)).is_ok_and(|ms| YEARS.contains(&ms)) {
+        if !i64::try_from(with_digits(3)).is_ok_and(|ms| SUPPORTED_RANGE_MS.contains(&ms)) {
             return Ok(None);
         }
         let units = with_digits(u32::from(precision)) * 10i128.pow(stored - u32::from(precision));
         i64::try_from(units).map(Some).map_err(|_| out_of_range("the result"))
     };
-    let digits = a.prim::<Int32Type>(1);
+    let digits = args.prim::<Int32Type>(1);
     let digits = |row| u32::try_from(digits.get(row)?).ok().filter(|digits| *digits <= 9);
-    let units: Result<Int64Array, EvalError> = if is_approximate(&a.types[0].kind) {
-        let values = arrow_cast(a.values[0].array(), &ArrowType::Float64)?;
-        let values = a.col(0, values.as_primitive::<Float64Type>());
+    let units: Result<Int64Array, EvalError> = if is_approximate(&args.types[0].kind) {
+        let values = arrow_cast(args.values[0].array(), &ArrowType::Float64)?;
+        let values = args.col(0, values.as_primitive::<Float64Type>());
         // As in Flink, the product is rounded to a DOUBLE before it is truncated.
         let nanos = |row| Some((values.get(row)? * f64::from(10u32.pow(9 - digits(row)?))) as i128);
-        (0..a.rows).map(|row| nanos(row).map_or(Ok(None), |nanos| convert(nanos, 9))).collect()
+        (0..args.rows).map(|row| nanos(row).map_or(Ok(None), |nanos| convert(nanos, 9))).collect()
     } else {
-        let values = a.prim::<Int64Type>(0);
-        let one = |row| match (values.get(row), digits(row)) {
+        let values = args.prim::<Int64Type>(0);
+        let eval_row = |row| match (values.get(row), digits(row)) {
             (Some(value), Some(digits)) => convert(i128::from(value), digits),
             _ => Ok(None),
         };
-        (0..a.rows).map(one).collect()
+        (0..args.rows).map(eval_row).collect()
     };
-    Ok(arrow_cast(&units?, &a.data_type.to_arrow())?)
+    Ok(arrow_cast(&units?, &args.data_type.to_arrow())?)
 }
 
-pub(super) fn convert_tz(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
+pub(super) fn convert_tz(args: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let pattern = Pattern::new(DEFAULT_PATTERN, Style::Simple).map_err(EvalError)?;
-    let (texts, from, to) = (a.str(0), a.str(1), a.str(2));
+    let (texts, from, to) = (args.str(0), args.str(1), args.str(2));
     let (mut from_zones, mut to_zones) = (ZoneCache::new(Zone::of_any), ZoneCache::new(Zone::of_any));
-    collect_strings(a.rows, |row, out| {
+    collect_strings(args.rows, |row, out| {
         let (Some(text), Some(from), Some(to)) = (texts.get(row), from.get(row), to.get(row)) else {
             return Ok(None);
         };
