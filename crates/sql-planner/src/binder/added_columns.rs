@@ -12,7 +12,7 @@ use crate::plan::features::{Feature, PlanFeatures};
 use crate::plan::table::TableColumn;
 
 /// The table without the added columns that the INSERT has no values for.
-pub(super) fn as_written_by(
+pub(super) fn without_omitted_columns(
     table: Arc<Table>,
     insert: &Insert,
     query_width: Option<usize>,

@@ -23,7 +23,7 @@ use crate::plan::spec::{AggregateCall, AggregateFunction as F, WindowProperty};
 use crate::plan::{Column, Node, Plan, WindowSource};
 
 /// Name of the approximate distinct count, which is computed as an exact `COUNT(DISTINCT …)`.
-const APPROXIMATE: &str = "APPROX_COUNT_DISTINCT";
+const APPROX_COUNT_DISTINCT: &str = "APPROX_COUNT_DISTINCT";
 
 /// An aggregate call whose arguments are bound to the columns of its input.
 #[derive(Debug, Clone)]
@@ -48,7 +48,7 @@ impl PartialEq for BoundAggregate {
 }
 
 impl BoundAggregate {
-    /// What it reads.
+    /// The expressions that the call reads: its arguments and its filter.
     pub(super) fn reads(&self) -> impl Iterator<Item = &ScalarExpr> {
         self.args.iter().chain(&self.filter)
     }
@@ -61,7 +61,7 @@ impl BoundAggregate {
         &self.data_type
     }
 
-    /// The call over an input in which `position` finds what it reads.
+    /// Converts the call to its form in a plan. `position` maps an expression to its input column.
     pub(super) fn call(&self, name: String, mut position: impl FnMut(&ScalarExpr) -> usize) -> AggregateCall {
         AggregateCall {
             function: self.function,
@@ -77,7 +77,7 @@ impl BoundAggregate {
     }
 }
 
-/// COUNT of rows, or of values.
+/// `COUNT(arg)`, or `COUNT(*)` without an argument.
 pub(super) fn count(arg: Option<ScalarExpr>) -> BoundAggregate {
     let data_type = DataType::from(TypeKind::BigInt).not_null();
     BoundAggregate {
@@ -89,21 +89,22 @@ pub(super) fn count(arg: Option<ScalarExpr>) -> BoundAggregate {
     }
 }
 
-/// The only value; an error of more.
+/// An aggregate that returns the value of its only row, and fails if there are several rows.
 pub(super) fn single_value(arg: ScalarExpr) -> BoundAggregate {
     let data_type = arg.data_type().clone().with_nullable(true);
     BoundAggregate { function: F::SingleValue, args: vec![arg], distinct: false, filter: None, data_type }
 }
 
-/// Whether the call is of an aggregate function, without OVER.
+/// Whether the function call is an aggregate call without OVER.
 pub(crate) fn is_aggregate(function: &ast::Function) -> bool {
     let name = function.name.to_string().to_ascii_uppercase();
-    function.over.is_none() && (name == APPROXIMATE || aggregate(&name).is_some())
+    function.over.is_none() && (name == APPROX_COUNT_DISTINCT || aggregate(&name).is_some())
         || super::postgres::is_aggregate(function)
 }
 
 impl Binder<'_> {
-    /// Binds a call for which [`is_aggregate`] is true; `grouped`: there are keys, so that no group is empty.
+    /// Binds a call for which [`is_aggregate`] is true. `grouped` means that the query has grouping keys, so
+    /// no group is empty.
     pub fn aggregate(
         &self,
         call: &ast::Function,
@@ -112,14 +113,15 @@ impl Binder<'_> {
     ) -> Result<BoundAggregate, SqlError> {
         let span = call.name.span();
         let name = call.name.to_string().to_ascii_uppercase();
-        // Exact, and so a good approximation; but Flink has it for bounded input only.
-        let is_approximate = name == APPROXIMATE;
+        // The count is computed exactly. Flink supports the function only on bounded input.
+        let is_approximate = name == APPROX_COUNT_DISTINCT;
         if is_approximate && self.ctx.streaming {
             return Err(SqlError::validation(
                 format!("{name} is only supported with execution.runtime-mode = batch"),
                 span,
             ));
         }
+
         let known = aggregate(if is_approximate { "COUNT" } else { &name });
         let Some(Aggregate { function, needs_over, .. }) = known else {
             return Err(super::user_functions::unknown_function(&name, span));
@@ -131,6 +133,7 @@ impl Binder<'_> {
                 span,
             ));
         }
+
         let FunctionArguments::List(list) = &call.args else {
             return Err(SqlError::validation(format!("{name} needs an argument"), span));
         };
@@ -138,18 +141,19 @@ impl Binder<'_> {
         for clause in &list.clauses {
             match clause {
                 FunctionArgumentClause::Separator(_) => {}
-                FunctionArgumentClause::IgnoreOrRespectNulls(said) => treatment = Some(*said),
+                FunctionArgumentClause::IgnoreOrRespectNulls(specified) => treatment = Some(*specified),
                 clause => return Err(SqlError::unsupported(format!("`{clause}` in {name}"), span)),
             }
         }
         if !call.within_group.is_empty() || (treatment.is_some() && function != F::ArrayAgg) {
             return Err(SqlError::unsupported(format!("WITHIN GROUP and IGNORE NULLS of {name}"), span));
         }
+
         let mut args = Vec::new();
         for arg in &list.args {
             match arg {
                 FunctionArg::Unnamed(FunctionArgExpr::Expr(expr)) if function != F::JsonObjectAgg => {
-                    refuse_nested(expr)?;
+                    reject_nested_aggregates(expr)?;
                     args.push(if function == F::JsonArrayAgg {
                         self.json_value(expr, scope, false)?
                     } else {
@@ -159,7 +163,7 @@ impl Binder<'_> {
                 FunctionArg::ExprNamed { name: key, arg: FunctionArgExpr::Expr(value), .. }
                     if function == F::JsonObjectAgg =>
                 {
-                    refuse_nested(value)?;
+                    reject_nested_aggregates(value)?;
                     let key = implicit_cast(self.scalar(key, scope)?, &DataType::string(), span)?;
                     let value = self.json_value(value, scope, true)?;
                     let entry = [expr::call("JSON_STRING", vec![key]), Ok(literal_string(":")), Ok(value)];
@@ -175,8 +179,9 @@ impl Binder<'_> {
                 }
             }
         }
-        let star = args.is_empty() && function == F::Count && !list.args.is_empty();
-        let (least, most) = match function {
+
+        let is_count_star = args.is_empty() && function == F::Count && !list.args.is_empty();
+        let (min_args, max_args) = match function {
             F::ListAgg => (1, 2),
             F::Lag | F::Lead => (1, 3),
             F::Percentile => (2, 3),
@@ -186,12 +191,13 @@ impl Binder<'_> {
         if args.len() > 1 && function == F::Count {
             return Err(SqlError::unsupported("COUNT with multiple columns", span));
         }
-        if !star && !(least..=most).contains(&args.len()) {
+        if !is_count_star && !(min_args..=max_args).contains(&args.len()) {
             return Err(SqlError::validation(
                 format!("Invalid number of arguments to {name}: {} given", args.len()),
                 span,
             ));
         }
+
         let mut distinct = list.duplicate_treatment == Some(DuplicateTreatment::Distinct);
         if matches!(function, F::Min | F::Max) {
             distinct = false;
@@ -209,10 +215,11 @@ impl Binder<'_> {
         if function == F::Count && !distinct && args.first().is_some_and(|a| !a.data_type().nullable) {
             args.clear();
         }
+
         let types: Vec<DataType> = args.iter().map(|a| a.data_type().clone()).collect();
         let data_type = function.return_type(&types, distinct).map_err(|reason| {
             let is_text = types.first().is_some_and(|first| is_string(&first.kind));
-            let of_text = match list.args.as_slice() {
+            let cast_advice = match list.args.as_slice() {
                 [arg] if is_text && matches!(function, F::Sum | F::Avg) => {
                     format!(
                         ": use CAST({arg} AS DOUBLE) to convert strings to numbers, or TRY_CAST to \
@@ -221,7 +228,7 @@ impl Binder<'_> {
                 }
                 _ => String::new(),
             };
-            SqlError::validation(reason + &of_text, span)
+            SqlError::validation(reason + &cast_advice, span)
         })?;
         if function == F::ListAgg {
             for arg in &mut args {
@@ -229,8 +236,8 @@ impl Binder<'_> {
             }
         }
         if matches!(function, F::Lag | F::Lead) {
-            let of = args[0].data_type().clone().with_nullable(true);
-            let as_types = args.iter_mut().skip(1).zip([DataType::from(TypeKind::Int), of]);
+            let value_type = args[0].data_type().clone().with_nullable(true);
+            let as_types = args.iter_mut().skip(1).zip([DataType::from(TypeKind::Int), value_type]);
             as_types.into_iter().try_for_each(|(arg, data_type)| {
                 *arg = implicit_cast(arg.clone(), &data_type, span)?;
                 Ok::<_, SqlError>(())
@@ -239,7 +246,7 @@ impl Binder<'_> {
         if function == F::Percentile {
             let several = matches!(args[1].data_type().kind, TypeKind::Array(_));
             let double = DataType::from(TypeKind::Double);
-            let shares =
+            let percentages_type =
                 if several { TypeKind::Array(Box::new(double.clone())).into() } else { double.clone() };
             if !args[1].is_constant() {
                 return Err(SqlError::validation(
@@ -247,7 +254,7 @@ impl Binder<'_> {
                     span,
                 ));
             }
-            for (arg, data_type) in args.iter_mut().zip([double, shares, TypeKind::BigInt.into()]) {
+            for (arg, data_type) in args.iter_mut().zip([double, percentages_type, TypeKind::BigInt.into()]) {
                 *arg = implicit_cast(arg.clone(), &data_type, span)?;
             }
         }
@@ -258,7 +265,8 @@ impl Binder<'_> {
 }
 
 impl Binder<'_> {
-    /// A value with its clause `NULL ON NULL` or `ABSENT ON NULL`, as JSON; NULL where it is absent.
+    /// Binds a value as JSON text, applying its `NULL ON NULL` or `ABSENT ON NULL` clause. An absent value
+    /// becomes SQL NULL.
     fn json_value(&self, value: &ast::Expr, scope: &Scope, keeps_null: bool) -> Result<ScalarExpr, SqlError> {
         let span = value.span();
         let (value, clauses) = parser::clauses(value);
@@ -275,6 +283,7 @@ impl Binder<'_> {
                 }
             };
         }
+
         let value = self.scalar(value, scope)?;
         let failed = |e: expr::FunctionError| SqlError::validation(e.to_string(), span);
         let json =
@@ -286,7 +295,7 @@ impl Binder<'_> {
     }
 }
 
-fn refuse_nested(expr: &ast::Expr) -> Result<(), SqlError> {
+fn reject_nested_aggregates(expr: &ast::Expr) -> Result<(), SqlError> {
     let nested = walk::expressions(expr, |e: &ast::Expr| match e {
         ast::Expr::Function(f) if is_aggregate(f) => std::ops::ControlFlow::Break(f.name.span()),
         _ => std::ops::ControlFlow::Continue(()),
@@ -306,8 +315,8 @@ pub(crate) struct AggregationPlan {
     pub(crate) aggregates: Vec<usize>,
 }
 
-/// Prepares the input of a grouping. Without [`Feature::GroupByWindowTime`], the time of a processing-time window is
-/// an ordinary key, which is read from the clock.
+/// Prepares the input of a grouping. Without [`Feature::GroupByWindowTime`], the time of a processing-time
+/// window is an ordinary key, which is read from the clock.
 pub(super) fn grouping_input(mut input: Plan, features: PlanFeatures) -> Plan {
     if !features.has(Feature::GroupByWindowTime) {
         input.schema.iter_mut().filter(|column| column.proctime).for_each(|column| column.window = None);
@@ -330,6 +339,7 @@ pub(crate) fn aggregate_plan(
             input.schema[*index].proctime = false;
         }
     }
+
     let mut exprs: Vec<ScalarExpr> = keys.to_vec();
     for aggregate in aggregates {
         exprs.extend(aggregate.reads().cloned());
@@ -367,7 +377,7 @@ pub(crate) fn aggregate_plan(
         .copied()
         .find(|k| window.is_some_and(|w| input.schema[*k].window == Some((WindowProperty::End, w))));
     let (Some(start), Some(end), Some(window)) = (start, end, window) else {
-        return unbounded(input, &unique, &key_positions, calls);
+        return unbounded_aggregation(input, &unique, &key_positions, calls);
     };
 
     let is_property = |k: &usize| input.schema[*k].window.is_some_and(|(_, w)| w == window);
@@ -384,6 +394,7 @@ pub(crate) fn aggregate_plan(
             schema.push(Column { name, window: role, ..property_column(property, window) });
         }
     }
+
     let keys = key_positions
         .iter()
         .map(|k| match input.schema[*k].window {
@@ -401,8 +412,14 @@ pub(crate) fn aggregate_plan(
     AggregationPlan { plan: Plan { node, schema }, keys, aggregates }
 }
 
-fn unbounded(input: Plan, unique: &[usize], keys: &[usize], calls: Vec<AggregateCall>) -> AggregationPlan {
-    // A window column outside of a window aggregation is a plain column: rows of one window come one by one.
+fn unbounded_aggregation(
+    input: Plan,
+    unique: &[usize],
+    keys: &[usize],
+    calls: Vec<AggregateCall>,
+) -> AggregationPlan {
+    // Outside a window aggregation, a window column becomes a plain column, because the rows of a window are
+    // emitted one at a time.
     let mut schema: Vec<Column> = unique.iter().map(|k| input.schema[*k].clone().grouped()).collect();
     schema.extend(calls.iter().map(|c| Column::new(c.name.clone(), c.data_type.clone())));
     let positions = keys.iter().map(|k| unique.iter().position(|u| u == k).unwrap_or(0)).collect();

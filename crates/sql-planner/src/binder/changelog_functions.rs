@@ -27,43 +27,45 @@ impl Binder<'_> {
         args: &[FunctionArg],
         span: Span,
     ) -> Result<Plan, SqlError> {
-        let reads = function == "FROM_CHANGELOG";
-        let wrong = |message: String| SqlError::validation(message, span);
+        let is_from_changelog = function == "FROM_CHANGELOG";
+        let invalid = |message: String| SqlError::validation(message, span);
         let given = arguments(function, &["INPUT", "OP", "OP_MAPPING"], args)?;
-        let input = given[0].ok_or_else(|| wrong(format!("{function} needs the argument INPUT")))?;
+        let input = given[0].ok_or_else(|| invalid(format!("{function} needs the argument INPUT")))?;
         let (input, partition) = self.table_argument(input, None, function)?;
         if !partition.is_empty() {
-            return Err(wrong(format!(
+            return Err(invalid(format!(
                 "Only tables with set semantics may be partitioned; {function} does not accept \
                  PARTITION BY"
             )));
         }
+
         let op = match given[1] {
             None => "op".to_owned(),
             Some(op) => descriptor(op)
                 .map(|name| name.value.clone())
-                .ok_or_else(|| wrong(format!("{function} expects the op column as DESCRIPTOR(column)")))?,
+                .ok_or_else(|| invalid(format!("{function} expects the op column as DESCRIPTOR(column)")))?,
         };
         let codes = match given[2] {
             None => ROW_KIND_NAMES.iter().map(|(name, kind)| ((*name).to_owned(), *kind)).collect(),
-            Some(mapping) => self.codes(mapping, reads)?,
+            Some(mapping) => self.op_mapping(mapping, is_from_changelog)?,
         };
         let has = |kind: i8| codes.iter().any(|(_, known)| *known == kind);
         let others =
             input.schema.iter().map(|column| Column { window: None, ..column.clone().materialized() });
         let mut schema: Vec<Column> = others.collect();
-        let read = if reads {
+        let read = if is_from_changelog {
             let at = schema.iter().position(|column| column.name == op);
-            let at =
-                at.ok_or_else(|| wrong(format!("The op column '{op}' does not exist in the input schema.")))?;
+            let at = at.ok_or_else(|| {
+                invalid(format!("The op column '{op}' does not exist in the input schema."))
+            })?;
             if !types::is_string(&schema[at].data_type.kind) {
-                return Err(wrong(format!(
+                return Err(invalid(format!(
                     "The op column '{op}' must be a STRING, not {}",
                     schema[at].data_type
                 )));
             }
             if has(UPDATE_AFTER) && !has(UPDATE_BEFORE) {
-                return Err(wrong(
+                return Err(invalid(
                     "The 'op_mapping' must include UPDATE_BEFORE, because an update must retract the \
                      previous row"
                         .to_owned(),
@@ -73,7 +75,7 @@ impl Binder<'_> {
             Some(at)
         } else {
             if schema.iter().any(|column| column.name == op) {
-                return Err(wrong(format!(
+                return Err(invalid(format!(
                     "Field names must be unique. Found duplicates: [{op}]; name the op column with op => DESCRIPTOR(name)"
                 )));
             }
@@ -83,32 +85,38 @@ impl Binder<'_> {
         Ok(Plan { node: Node::ChangeCodes { input: Box::new(input), read, codes }, schema })
     }
 
-    /// The entries of `MAP['c, r', 'INSERT', …]`; `reads`: codes to kinds, else kinds to codes.
-    fn codes(&self, mapping: &ast::Expr, reads: bool) -> Result<Vec<(String, i8)>, SqlError> {
-        let wrong = |message: &str| SqlError::validation(message, mapping.span());
+    /// Parses `MAP['c, r', 'INSERT', …]`. It maps op codes to row kinds if `is_from_changelog` is set, and
+    /// row kinds to op codes otherwise.
+    fn op_mapping(
+        &self,
+        mapping: &ast::Expr,
+        is_from_changelog: bool,
+    ) -> Result<Vec<(String, i8)>, SqlError> {
+        let invalid = |message: &str| SqlError::validation(message, mapping.span());
         let elements = parser::map_elements(mapping)
-            .ok_or_else(|| wrong("op_mapping must have the form MAP['code', 'INSERT', …]"))?;
+            .ok_or_else(|| invalid("op_mapping must have the form MAP['code', 'INSERT', …]"))?;
         let texts = elements.iter().map(|element| match element {
             ast::Expr::Value(value) => value.value.clone().into_string(),
             _ => None,
         });
         let texts: Vec<String> =
-            texts.collect::<Option<_>>().ok_or_else(|| wrong("op_mapping accepts only string literals"))?;
+            texts.collect::<Option<_>>().ok_or_else(|| invalid("op_mapping accepts only string literals"))?;
         let kind = |name: &str| {
             let found = ROW_KIND_NAMES.iter().find(|(known, _)| *known == name);
             found.map(|(_, kind)| *kind).ok_or_else(|| {
-                wrong(
+                invalid(
                     "each row kind in op_mapping must be one of INSERT, UPDATE_BEFORE, UPDATE_AFTER, DELETE",
                 )
             })
         };
+
         let mut codes = Vec::new();
         for entry in texts.chunks_exact(2) {
             for key in entry[0].split(',').map(str::trim) {
-                if !reads && codes.iter().any(|(_, known)| kind(key) == Ok(*known)) {
-                    return Err(wrong(&format!("Duplicate change operation: '{key}' in op_mapping")));
+                if !is_from_changelog && codes.iter().any(|(_, known)| kind(key) == Ok(*known)) {
+                    return Err(invalid(&format!("Duplicate change operation: '{key}' in op_mapping")));
                 }
-                codes.push(if reads {
+                codes.push(if is_from_changelog {
                     (key.to_owned(), kind(&entry[1])?)
                 } else {
                     (entry[1].clone(), kind(key)?)

@@ -49,10 +49,10 @@ pub(super) fn is_subquery_column(name: &str) -> bool {
 }
 
 pub(super) fn has_subquery(expr: &Expr) -> bool {
-    super::from::refuse_subqueries(expr).is_err()
+    super::from::reject_subqueries(expr).is_err()
 }
 
-/// The subquery that `expr` is, and whether it is negated.
+/// Recognizes a subquery expression. Returns the subquery and whether it is negated.
 pub(super) fn subquery(expr: &Expr) -> Option<(Subquery, bool)> {
     match expr {
         Expr::Nested(inner) => subquery(inner).filter(|(found, _)| !matches!(found, Subquery::Scalar(_))),
@@ -79,12 +79,12 @@ pub(super) fn subquery(expr: &Expr) -> Option<(Subquery, bool)> {
 
 /// The conditions that `expr` joins by AND.
 pub(super) fn and_parts(expr: &Expr) -> Vec<&Expr> {
-    let (mut open, mut parts) = (vec![expr], Vec::new());
-    while let Some(expr) = open.pop() {
+    let (mut pending, mut parts) = (vec![expr], Vec::new());
+    while let Some(expr) = pending.pop() {
         match expr {
-            Expr::BinaryOp { left, op: BinaryOperator::And, right } => open.extend([&**right, &**left]),
+            Expr::BinaryOp { left, op: BinaryOperator::And, right } => pending.extend([&**right, &**left]),
             Expr::Nested(inner) if matches!(**inner, Expr::BinaryOp { op: BinaryOperator::And, .. }) => {
-                open.push(inner);
+                pending.push(inner);
             }
             other => parts.push(other),
         }
@@ -107,11 +107,11 @@ pub(super) fn extract_aggregated<'e>(
 ) -> Vec<ExtractedSubquery> {
     let mut extractor = Extractor { prefix: INPUT_COLUMN, found: Vec::new(), replaced: Some(Vec::new()) };
     keys.iter_mut().for_each(|key| extractor.extract(key));
-    let of_keys = extractor.replaced.clone().unwrap_or_default();
+    let key_subqueries = extractor.replaced.clone().unwrap_or_default();
     for expr in exprs {
         let _: ControlFlow<()> = visit_own_expressions(expr, Order::OutermostFirst, |part| {
             let is_call = matches!(part, Expr::Function(function) if is_aggregate(function));
-            if is_call || of_keys.iter().any(|(original, _)| original == part) {
+            if is_call || key_subqueries.iter().any(|(original, _)| original == part) {
                 extractor.extract(part);
             }
             ControlFlow::Continue(())
@@ -130,7 +130,7 @@ pub(super) fn mark_required(condition: &Expr, subqueries: &mut [ExtractedSubquer
         }
         let Expr::Identifier(name) = part else { continue };
         if let Some(found) = subqueries.iter_mut().find(|found| found.column == name.value)
-            // Releases plan IN with a literal operand as a column.
+            // Earlier releases plan IN with a literal operand as a column, so it is not marked.
             && found.operand().is_some_and(|operand| !matches!(operand, Expr::Value(_)))
         {
             found.required = Some(value);
@@ -199,8 +199,8 @@ pub(super) fn quantified(expr: &Expr, only_true: bool) -> Option<Expr> {
         _ => return None,
     };
     let Expr::Subquery(query) = &**right else { return None };
-    let of = |value: &str| format!("(SELECT {value} FROM (SELECT 1) AS `$q`(`$v`))");
-    let compared = |extreme: &str| format!("`$x` {op} {}", of(&format!("{extreme}(`$v`)")));
+    let select_from_query = |value: &str| format!("(SELECT {value} FROM (SELECT 1) AS `$q`(`$v`))");
+    let compared = |extreme: &str| format!("`$x` {op} {}", select_from_query(&format!("{extreme}(`$v`)")));
     let holds = match (op, all) {
         (BinaryOperator::Gt | BinaryOperator::GtEq, false)
         | (BinaryOperator::Lt | BinaryOperator::LtEq, true) => compared("MIN"),
@@ -213,7 +213,7 @@ pub(super) fn quantified(expr: &Expr, only_true: bool) -> Option<Expr> {
     let text = if only_true && !all {
         holds
     } else {
-        let (rows, values) = (of("COUNT(*)"), of("COUNT(`$v`)"));
+        let (rows, values) = (select_from_query("COUNT(*)"), select_from_query("COUNT(`$v`)"));
         // The result is unknown if a NULL in the query could change it.
         let (empty, open) = if all { ("TRUE", "") } else { ("FALSE", "NOT ") };
         format!(

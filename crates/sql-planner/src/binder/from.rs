@@ -20,7 +20,7 @@ use crate::plan::spec::JoinKind;
 use crate::plan::{Column, Node, Plan, Schema, Table};
 
 impl Binder<'_> {
-    /// The product of all relations in FROM.
+    /// Binds the FROM clause as the cross product of its relations.
     pub fn from(&mut self, from: &[ast::TableWithJoins]) -> Result<(Plan, Scope), SqlError> {
         let mut all: Option<(Plan, Scope)> = None;
         for table in from {
@@ -97,23 +97,24 @@ impl Binder<'_> {
         {
             return self.temporal_join(left, &scope, relation, version, kind, condition);
         }
+
         let right = self.factor(relation)?;
         if let Some(condition) = condition.filter(|condition| has_subquery(condition)) {
             return self.join_with_subqueries((left, scope), right, kind, condition);
         }
         let scope = scope.join(&right.1);
         let condition = self.join_condition(condition, &scope)?;
-        Ok(joined(left, right.0, scope, kind, condition))
+        Ok(join_plans(left, right.0, scope, kind, condition))
     }
 
-    /// The conditions of ON.
+    /// Binds an ON clause, and splits it into conjuncts.
     pub(super) fn join_condition(
         &self,
         on: Option<&ast::Expr>,
         scope: &Scope,
     ) -> Result<Vec<ScalarExpr>, SqlError> {
         let Some(on) = on else { return Ok(Vec::new()) };
-        refuse_subqueries(on)?;
+        reject_subqueries(on)?;
         let condition = conjuncts(&self.condition(on, scope, "ON")?);
         Ok(condition.into_iter().filter(|c| *c != literal_boolean(true)).collect())
     }
@@ -134,33 +135,33 @@ impl Binder<'_> {
         };
         let (value, span) = (self.scalar(collection, scope)?, collection.span());
         let elements = UnnestCall {
-            what: "UNNEST",
+            function_name: "UNNEST",
             collection: value,
             with_ordinality: *with_ordinality,
             alias: alias.as_ref(),
             span,
         };
-        self.elements((left, scope), elements, kind, condition)
+        self.join_unnested((left, scope), elements, kind, condition)
     }
 
-    /// The relation with a row for each element of a collection that each of its rows has.
-    pub(super) fn elements(
+    /// Joins each left row with the elements of its collection.
+    pub(super) fn join_unnested(
         &self,
         (left, scope): (Plan, &Scope),
-        UnnestCall { what, collection, with_ordinality, alias, span }: UnnestCall<'_>,
+        UnnestCall { function_name, collection, with_ordinality, alias, span }: UnnestCall<'_>,
         kind: JoinKind,
         condition: Option<&ast::Expr>,
     ) -> Result<(Plan, Scope), SqlError> {
         let outer = match kind {
             JoinKind::Inner => false,
             JoinKind::Left => true,
-            _ => return Err(SqlError::unsupported(format!("RIGHT or FULL JOIN {what}"), span)),
+            _ => return Err(SqlError::unsupported(format!("RIGHT or FULL JOIN {function_name}"), span)),
         };
         let mut filter = Vec::new();
         let mut columns = element_columns(collection.data_type()).ok_or_else(|| {
             SqlError::validation(
                 format!(
-                    "{what} takes an ARRAY, MAP or MULTISET, but its argument is of type {}",
+                    "{function_name} takes an ARRAY, MAP or MULTISET, but its argument is of type {}",
                     collection.data_type()
                 ),
                 span,
@@ -172,7 +173,7 @@ impl Binder<'_> {
         if outer {
             columns.iter_mut().for_each(|c| c.data_type.nullable = true);
         }
-        let mut name = vec![format!("${}", what.to_lowercase())];
+        let mut name = vec![format!("${}", function_name.to_lowercase())];
         if let Some(alias) = alias {
             name = vec![alias.name.value.clone()];
             let names = column_names(&alias.columns);
@@ -180,7 +181,7 @@ impl Binder<'_> {
                 if names.len() != columns.len() {
                     return Err(SqlError::validation(
                         format!(
-                            "{what} returns {} columns, but {} column aliases are specified",
+                            "{function_name} returns {} columns, but {} column aliases are specified",
                             columns.len(),
                             names.len()
                         ),
@@ -190,14 +191,14 @@ impl Binder<'_> {
                 columns.iter_mut().zip(names).for_each(|(c, n)| c.name = n);
             }
         }
-        let elements = called_as_relation(Scope::of(columns, name), alias, usize::from(with_ordinality));
+        let elements = name_column_after_alias(Scope::of(columns, name), alias, usize::from(with_ordinality));
         let scope = scope.join(&elements);
         if let Some(on) = condition {
             filter = conjuncts(&self.condition(on, &scope, "ON")?);
             filter.retain(|c| *c != literal_boolean(true));
             if outer && !filter.is_empty() {
                 return Err(SqlError::unsupported(
-                    format!("LEFT JOIN {what} with a condition other than TRUE"),
+                    format!("LEFT JOIN {function_name} with a condition other than TRUE"),
                     on.span(),
                 ));
             }
@@ -208,8 +209,8 @@ impl Binder<'_> {
 
     pub(super) fn factor(&mut self, factor: &TableFactor) -> Result<(Plan, Scope), SqlError> {
         if let Some(call) = self.user_function(factor)? {
-            let one = Plan { node: Node::Values { rows: vec![vec![]] }, schema: Vec::new() };
-            return self.table_function((one, &Scope::default()), call, JoinKind::Inner, None);
+            let single_row = Plan { node: Node::Values { rows: vec![vec![]] }, schema: Vec::new() };
+            return self.table_function((single_row, &Scope::default()), call, JoinKind::Inner, None);
         }
         match factor {
             TableFactor::Table { name, alias, args: None, with_hints, version, sample, .. } => {
@@ -243,15 +244,15 @@ impl Binder<'_> {
                 let (plan, scope) =
                     aliased(self.sampled(plan, sample.as_ref())?, alias.as_ref(), Vec::new())?;
                 let is_values = matches!(*subquery.body, ast::SetExpr::Values(_));
-                let alias = alias.as_ref().filter(|_| is_values);
-                Ok((plan, called_as_relation(scope, alias, 0)))
+                let alias = if is_values { alias.as_ref() } else { None };
+                Ok((plan, name_column_after_alias(scope, alias, 0)))
             }
             TableFactor::NestedJoin { table_with_joins, alias: None } => {
                 self.table_with_joins(table_with_joins)
             }
             TableFactor::UNNEST { .. } => {
-                let one = Plan { node: Node::Values { rows: vec![vec![]] }, schema: Vec::new() };
-                self.unnest(one, &Scope::default(), factor, JoinKind::Inner, None)
+                let single_row = Plan { node: Node::Values { rows: vec![vec![]] }, schema: Vec::new() };
+                self.unnest(single_row, &Scope::default(), factor, JoinKind::Inner, None)
             }
             TableFactor::MatchRecognize { alias, .. } => {
                 let plan = self.match_recognize(factor)?;
@@ -259,7 +260,7 @@ impl Binder<'_> {
             }
             TableFactor::Function { lateral: true, args, .. } => Err(match args.as_slice() {
                 [ast::FunctionArg::Unnamed(ast::FunctionArgExpr::Expr(ast::Expr::Function(function)))] => {
-                    self.no_table_function(&function.name)
+                    self.table_function_error(&function.name)
                 }
                 _ => SqlError::unsupported("LATERAL TABLE(…)", factor.span()),
             }),
@@ -270,7 +271,8 @@ impl Binder<'_> {
         }
     }
 
-    /// The relation of this name: of WITH, a table, or a view; of files with `rowtime` as time attribute.
+    /// Resolves a name to a common table expression, table, view or file path. Returns its plan and qualified
+    /// name. For files, `rowtime` names the column to use as the time attribute.
     pub fn named(
         &mut self,
         name: &ObjectName,
@@ -284,6 +286,7 @@ impl Binder<'_> {
         {
             return Ok((nested(plan.clone(), self.outer.len() - depth), parts));
         }
+
         let found = match quoted(name) {
             Some(path) => self.names.find_files(self.database.as_ref(), path, hints, rowtime, span)?,
             None => self.find(&parts, hints, span)?,
@@ -292,7 +295,7 @@ impl Binder<'_> {
             ResolvedRelation::Table(table) => {
                 let mut path = table.path.to_vec();
                 if table.inferred {
-                    // `data.csv` is `data` to the other clauses.
+                    // Other clauses refer to `data.csv` as `data`.
                     path = vec![file_stem(&path[2]).to_owned()];
                 }
                 Ok((scan(&table), path))
@@ -305,7 +308,7 @@ impl Binder<'_> {
                     ));
                 }
 
-                // Names in a view's text never mean the WITH of the query that uses the view.
+                // A view cannot see the common table expressions of the query that uses it.
                 let mut inner = Binder {
                     depth: self.depth,
                     database: Some(database),
@@ -324,16 +327,16 @@ impl Binder<'_> {
 
 /// A collection-valued expression to unnest for each row, with the aliases of the resulting columns.
 pub(super) struct UnnestCall<'a> {
-    /// For errors.
-    pub(super) what: &'a str,
+    /// The function's name, for error messages.
+    pub(super) function_name: &'a str,
     pub(super) collection: ScalarExpr,
     pub(super) with_ordinality: bool,
     pub(super) alias: Option<&'a ast::TableAlias>,
     pub(super) span: Span,
 }
 
-/// The join of two relations, of which `scope` has the columns.
-pub(super) fn joined(
+/// Builds the join of two plans. `scope` has the columns of both.
+pub(super) fn join_plans(
     left: Plan,
     right: Plan,
     scope: Scope,
@@ -355,6 +358,7 @@ pub(super) fn joined(
             column.proctime = false;
         }
     }
+
     let (left, right) = (Box::new(left), Box::new(right));
     let node = Node::Join { left, right, kind, condition, ttl: [None; 2] };
     let mut plan = Plan { node, schema };
@@ -365,7 +369,7 @@ pub(super) fn joined(
     (plan, scope)
 }
 
-/// The text that stands in single quotes where a name is expected.
+/// The text of a name that is written in single quotes, such as a file path.
 pub fn quoted(name: &ObjectName) -> Option<&str> {
     match name.0.as_slice() {
         [part] => {
@@ -411,11 +415,12 @@ fn aliased(
     Ok((plan, scope))
 }
 
-/// The only column of a relation, but for `others` behind it, is called as the relation, if that has an alias without names of columns.
-fn called_as_relation(mut scope: Scope, alias: Option<&ast::TableAlias>, others: usize) -> Scope {
+/// Names the only column of a relation after the relation's alias, if the alias has no column list. The last
+/// `extra_columns` columns, such as the ordinality, are not counted.
+fn name_column_after_alias(mut scope: Scope, alias: Option<&ast::TableAlias>, extra_columns: usize) -> Scope {
     if let Some(alias) = alias
         && alias.columns.is_empty()
-        && scope.schema.len() == 1 + others
+        && scope.schema.len() == 1 + extra_columns
     {
         let name = std::mem::replace(&mut scope.schema[0].name, alias.name.value.clone());
         scope.former.push((0, name));
@@ -425,7 +430,7 @@ fn called_as_relation(mut scope: Scope, alias: Option<&ast::TableAlias>, others:
 
 /// The columns of an element: a row's fields, a map's key and value, else one column.
 fn element_columns(collection: &DataType) -> Option<Schema> {
-    let of_element = |element: &DataType| match &element.kind {
+    let columns_of = |element: &DataType| match &element.kind {
         TypeKind::Row(fields) => fields
             .iter()
             .map(|f| {
@@ -436,7 +441,7 @@ fn element_columns(collection: &DataType) -> Option<Schema> {
         _ => vec![Column::new("f0", element.clone())],
     };
     match &collection.kind {
-        TypeKind::Array(element) | TypeKind::Multiset(element) => Some(of_element(element)),
+        TypeKind::Array(element) | TypeKind::Multiset(element) => Some(columns_of(element)),
         TypeKind::Map(key, value) => {
             Some(vec![Column::new("f0", (**key).clone()), Column::new("f1", (**value).clone())])
         }
@@ -457,7 +462,8 @@ pub(crate) fn name_parts(name: &ObjectName) -> Result<Vec<String>, SqlError> {
         .collect()
 }
 
-/// The pairs of `/*+ OPTIONS('key'='value', …) */`. Other hints are advice, and are left alone.
+/// Parses `/*+ OPTIONS('key'='value', …) */` into its key-value pairs. Other hints are advisory, and are
+/// ignored.
 pub(crate) fn option_hints(hints: &[ast::Expr]) -> Result<BTreeMap<String, String>, SqlError> {
     let text = |e: &ast::Expr| match e {
         ast::Expr::Value(v) => v.value.clone().into_string(),
@@ -495,8 +501,8 @@ pub(crate) fn option_hints(hints: &[ast::Expr]) -> Result<BTreeMap<String, Strin
     Ok(options)
 }
 
-/// Names the first subquery in a condition.
-pub(crate) fn refuse_subqueries(expr: &ast::Expr) -> Result<(), SqlError> {
+/// Fails if the expression contains a subquery. The error names the first one.
+pub(crate) fn reject_subqueries(expr: &ast::Expr) -> Result<(), SqlError> {
     let found = walk::expressions(expr, |e: &ast::Expr| {
         let construct = match e {
             ast::Expr::InSubquery { negated: false, .. } => "IN with a subquery",

@@ -19,7 +19,7 @@ use crate::plan::Plan;
 use crate::plan::spec::WindowKind;
 
 /// Internal name of the relation that holds the window columns.
-const WINDOW: &str = "$window";
+const WINDOW_RELATION: &str = "$window";
 
 /// A group window as it is written in GROUP BY.
 struct GroupWindow {
@@ -30,8 +30,8 @@ struct GroupWindow {
 }
 
 impl Binder<'_> {
-    /// Gives `plan` the columns of the window that is a key of `group_by`, and puts them in its place and in that of the functions that
-    /// tell it in `exprs`. Without such a key all stays as it is.
+    /// If `group_by` has a group window, appends the window columns to `plan`. They replace the window in
+    /// `group_by`, and auxiliary functions such as `TUMBLE_START` in `exprs`.
     pub(super) fn group_window(
         &mut self,
         plan: Plan,
@@ -46,14 +46,17 @@ impl Binder<'_> {
         if let Some(other) = group_by.iter().find_map(group_window) {
             return Err(SqlError::unsupported("Grouping by multiple windows", other.span));
         }
-        let (time, kind) = self.window_of(&window, &scope)?;
+
+        let (time, kind) = self.bind_window_arguments(&window, &scope)?;
         let mut keys = Vec::new();
         let (mut plan, mut scope) = (plan, scope);
         if matches!(kind, WindowKind::Session { .. }) {
-            // Sessions are those of a group.
-            let of = group_by.iter().map(|key| self.scalar(key, &scope)).collect::<Result<Vec<_>, _>>()?;
-            (plan, keys) = plan.with_columns(&of);
+            // Session windows are partitioned by the other grouping keys.
+            let key_exprs =
+                group_by.iter().map(|key| self.scalar(key, &scope)).collect::<Result<Vec<_>, _>>()?;
+            (plan, keys) = plan.with_columns(&key_exprs);
         }
+
         let firing = match kind {
             WindowKind::Session { .. } => Ok(None),
             _ => self.names.settings().emit.firing(scope.schema[time].proctime),
@@ -63,19 +66,19 @@ impl Binder<'_> {
             None
         });
         let plan = with_window(plan, time, (kind, firing), keys);
-        let (known, len) = (scope.schema.len(), 3);
+        let (input_width, len) = (scope.schema.len(), 3);
         let start = plan.schema.len() - len;
-        for (column, now) in scope.schema.iter_mut().zip(&plan.schema) {
-            (column.rowtime, column.grouped_time) = (now.rowtime, now.grouped_time);
-            (column.proctime, column.window) = (now.proctime, now.window);
+        for (column, windowed) in scope.schema.iter_mut().zip(&plan.schema) {
+            (column.rowtime, column.grouped_time) = (windowed.rowtime, windowed.grouped_time);
+            (column.proctime, column.window) = (windowed.proctime, windowed.window);
         }
-        scope.schema.extend_from_slice(&plan.schema[known..]);
-        scope.hidden.extend(known..plan.schema.len());
-        scope.relations.push(Relation { name: vec![WINDOW.to_owned()], start, len });
+        scope.schema.extend_from_slice(&plan.schema[input_width..]);
+        scope.hidden.extend(input_width..plan.schema.len());
+        scope.relations.push(Relation { name: vec![WINDOW_RELATION.to_owned()], start, len });
 
         let mut columns = vec!["window_start", "window_end"];
         for expr in exprs {
-            if window.put_into(expr)? {
+            if window.replace_auxiliary_calls(expr)? {
                 columns = vec!["window_start", "window_end", "window_time"];
             }
         }
@@ -84,8 +87,12 @@ impl Binder<'_> {
         Ok((plan, scope))
     }
 
-    /// Its time column, and which windows it makes.
-    fn window_of(&self, window: &GroupWindow, scope: &Scope) -> Result<(usize, WindowKind), SqlError> {
+    /// Binds the arguments of a group window. Returns the time column and the window kind.
+    fn bind_window_arguments(
+        &self,
+        window: &GroupWindow,
+        scope: &Scope,
+    ) -> Result<(usize, WindowKind), SqlError> {
         let function = window.function.as_str();
         let expected = if function == "HOP" {
             "a time column, a slide and a size"
@@ -124,13 +131,14 @@ impl Binder<'_> {
 }
 
 impl GroupWindow {
-    /// Replaces the functions that tell this window; whether its time is among what they tell.
-    fn put_into(&self, expr: &mut Expr) -> Result<bool, SqlError> {
-        let mut tells_time = false;
+    /// Replaces this window's auxiliary functions with window columns. Returns whether one of them reads the
+    /// rowtime.
+    fn replace_auxiliary_calls(&self, expr: &mut Expr) -> Result<bool, SqlError> {
+        let mut reads_rowtime = false;
         let replaced = walk::expressions_mut(expr, |part: &mut Expr| {
-            let Some((name, args, span)) = call(part) else { return ControlFlow::Continue(()) };
-            let Some((function, told)) = name.split_once('_') else { return ControlFlow::Continue(()) };
-            let column = match told {
+            let Some((name, args, span)) = call_parts(part) else { return ControlFlow::Continue(()) };
+            let Some((function, suffix)) = name.split_once('_') else { return ControlFlow::Continue(()) };
+            let column = match suffix {
                 _ if !is_group_window(function) => return ControlFlow::Continue(()),
                 "PROCTIME" => "",
                 "START" => "window_start",
@@ -139,35 +147,35 @@ impl GroupWindow {
                 _ => return ControlFlow::Continue(()),
             };
             if function != self.function || args != self.args {
-                let window = format!("{function}({})", texts(&args));
+                let window = format!("{function}({})", comma_separated(&args));
                 return ControlFlow::Break(SqlError::validation(
                     format!("{name} needs {window} in GROUP BY"),
                     span,
                 ));
             }
-            tells_time |= told == "ROWTIME";
-            *part = if told == "PROCTIME" { now(span) } else { window_column(column, span) };
+            reads_rowtime |= suffix == "ROWTIME";
+            *part = if suffix == "PROCTIME" { proctime_call(span) } else { window_column(column, span) };
             ControlFlow::Continue(())
         });
         match replaced {
             ControlFlow::Break(error) => Err(error),
-            ControlFlow::Continue(()) => Ok(tells_time),
+            ControlFlow::Continue(()) => Ok(reads_rowtime),
         }
     }
 }
 
-fn texts(args: &[Expr]) -> String {
+fn comma_separated(args: &[Expr]) -> String {
     args.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
 /// `PROCTIME()`.
-fn now(span: Span) -> Expr {
+fn proctime_call(span: Span) -> Expr {
     let name = ast::ObjectName::from(vec![Ident::with_span(span, "PROCTIME")]);
     Expr::Function(plain_call(name, Vec::new()))
 }
 
 fn window_column(name: &str, span: Span) -> Expr {
-    Expr::CompoundIdentifier(vec![Ident::with_span(span, WINDOW), Ident::with_span(span, name)])
+    Expr::CompoundIdentifier(vec![Ident::with_span(span, WINDOW_RELATION), Ident::with_span(span, name)])
 }
 
 fn is_group_window(name: &str) -> bool {
@@ -175,12 +183,12 @@ fn is_group_window(name: &str) -> bool {
 }
 
 fn group_window(key: &Expr) -> Option<GroupWindow> {
-    let (function, args, span) = call(key)?;
+    let (function, args, span) = call_parts(key)?;
     is_group_window(&function).then_some(GroupWindow { function, args, span })
 }
 
 /// Name and arguments of a plain call.
-fn call(expr: &Expr) -> Option<(String, Vec<Expr>, Span)> {
+fn call_parts(expr: &Expr) -> Option<(String, Vec<Expr>, Span)> {
     let Expr::Function(function) = expr else { return None };
     let FunctionArguments::List(list) = &function.args else { return None };
     let args = list.args.iter().map(|arg| match arg {

@@ -22,7 +22,7 @@ const MAX_SETS: usize = 1024;
 pub(super) struct Grouping {
     /// All keys, each once.
     pub(super) keys: Vec<Expr>,
-    /// Which keys each set has; `None`: there is one, with all.
+    /// The indexes into `keys` of each grouping set. `None` for a plain GROUP BY.
     pub(super) sets: Option<Vec<Vec<usize>>>,
 }
 
@@ -32,8 +32,8 @@ impl Grouping {
         let mut sets: Vec<Vec<Expr>> = vec![Vec::new()];
         let mut has_sets = false;
         for element in elements {
-            let choices = choices(element)?;
-            has_sets |= !matches!(element, Expr::Tuple(_)) && is_set(element);
+            let choices = element_sets(element)?;
+            has_sets |= !matches!(element, Expr::Tuple(_)) && is_grouping_construct(element);
             let with = |set: &Vec<Expr>| {
                 choices.iter().map(|more| [set.as_slice(), more].concat()).collect::<Vec<_>>()
             };
@@ -43,22 +43,23 @@ impl Grouping {
                 return Err(SqlError::validation(message, element.span()));
             }
         }
+
         let mut keys: Vec<Expr> = Vec::new();
-        let mut place = |key: &Expr| {
+        let mut key_index = |key: &Expr| {
             keys.iter().position(|known| known == key).unwrap_or_else(|| {
                 keys.push(key.clone());
                 keys.len() - 1
             })
         };
-        let sets: Vec<Vec<usize>> = sets.iter().map(|set| set.iter().map(&mut place).collect()).collect();
+        let sets: Vec<Vec<usize>> = sets.iter().map(|set| set.iter().map(&mut key_index).collect()).collect();
         Ok(Self { keys, sets: has_sets.then_some(sets) })
     }
 }
 
-/// The lists of keys that an element stands for.
-fn choices(element: &Expr) -> Result<Vec<Vec<Expr>>, SqlError> {
+/// The grouping sets that one GROUP BY element expands to.
+fn element_sets(element: &Expr) -> Result<Vec<Vec<Expr>>, SqlError> {
     let parts = |parts: &[Vec<Expr>]| parts.to_vec();
-    let of_call = |function: &ast::Function| match &function.args {
+    let call_arguments = |function: &ast::Function| match &function.args {
         FunctionArguments::List(list) => list
             .args
             .iter()
@@ -76,17 +77,17 @@ fn choices(element: &Expr) -> Result<Vec<Vec<Expr>>, SqlError> {
             for set in sets {
                 match set.as_slice() {
                     // `GROUPING SETS (ROLLUP (a, b), …)`.
-                    [only] if is_set(only) => all.extend(choices(only)?),
+                    [only] if is_grouping_construct(only) => all.extend(element_sets(only)?),
                     _ => all.push(set.clone()),
                 }
             }
             return Ok(all);
         }
-        Expr::Rollup(of) => ("ROLLUP", parts(of)),
-        Expr::Cube(of) => ("CUBE", parts(of)),
-        Expr::Function(function) if is_set(element) => {
+        Expr::Rollup(lists) => ("ROLLUP", parts(lists)),
+        Expr::Cube(lists) => ("CUBE", parts(lists)),
+        Expr::Function(function) if is_grouping_construct(element) => {
             let name = function.name.to_string().to_ascii_uppercase();
-            (if name == "CUBE" { "CUBE" } else { "ROLLUP" }, of_call(function))
+            (if name == "CUBE" { "CUBE" } else { "ROLLUP" }, call_arguments(function))
         }
         Expr::Tuple(keys) => return Ok(vec![keys.clone()]),
         key => return Ok(vec![vec![key.clone()]]),
@@ -98,6 +99,7 @@ fn choices(element: &Expr) -> Result<Vec<Vec<Expr>>, SqlError> {
         let message = format!("CUBE takes at most {} keys", MAX_SETS.ilog2());
         return Err(SqlError::validation(message, element.span()));
     }
+
     let count = parts.len();
     let chosen = |set: usize| {
         let parts = (0..count).filter(|part| set & (1 << (count - 1 - part)) != 0).map(|part| &parts[part]);
@@ -106,7 +108,7 @@ fn choices(element: &Expr) -> Result<Vec<Vec<Expr>>, SqlError> {
     Ok((0..1usize << count).rev().map(chosen).collect())
 }
 
-fn is_set(element: &Expr) -> bool {
+fn is_grouping_construct(element: &Expr) -> bool {
     match element {
         Expr::GroupingSets(_) | Expr::Rollup(_) | Expr::Cube(_) => true,
         Expr::Function(function) => {
@@ -125,15 +127,15 @@ pub(super) struct ExpandedGroupingSets {
 }
 
 impl Binder<'_> {
-    /// Puts names in the place of GROUPING, GROUPING_ID and GROUP_ID: those of keys behind the `known` ones. The answer is what each of them gives in
-    /// each set.
+    /// Replaces calls of GROUPING, GROUPING_ID and GROUP_ID with internal key columns, numbered from
+    /// `first_key`. Returns each column's value for each grouping set.
     pub(super) fn grouping_functions<'e>(
         &self,
         exprs: impl IntoIterator<Item = &'e mut Expr>,
         scope: &Scope,
         keys: &[ScalarExpr],
         sets: &[Vec<usize>],
-        known: usize,
+        first_key: usize,
     ) -> Result<Vec<Vec<i64>>, SqlError> {
         let mut values: Vec<Vec<i64>> = Vec::new();
         for expr in exprs {
@@ -151,7 +153,7 @@ impl Binder<'_> {
                             values.push(value);
                             values.len() - 1
                         });
-                        *part = Expr::Identifier(Ident::with_span(span, format!("$key{}", known + at)));
+                        *part = Expr::Identifier(Ident::with_span(span, format!("$key{}", first_key + at)));
                         ControlFlow::Continue(())
                     }
                 }
@@ -187,6 +189,7 @@ impl Binder<'_> {
         if args.len() > 62 {
             return Err(SqlError::validation("GROUPING takes at most 62 arguments", span));
         }
+
         let sorted = |set: &Vec<usize>| {
             let mut set = set.clone();
             set.sort_unstable();
@@ -197,7 +200,7 @@ impl Binder<'_> {
             .iter()
             .enumerate()
             .map(|(at, set)| match args.is_empty() {
-                // GROUP_ID tells equal sets apart.
+                // GROUP_ID distinguishes duplicate grouping sets.
                 true => sets[..at].iter().filter(|other| sorted(other) == sorted(set)).count() as i64,
                 false => args.iter().fold(0, |bits, key| bits << 1 | i64::from(!set.contains(key))),
             })
@@ -205,25 +208,25 @@ impl Binder<'_> {
     }
 }
 
-/// Gives each row once for each set.
+/// Emits each input row once per grouping set.
 pub(super) fn expand(
     plan: Plan,
     keys: &[ScalarExpr],
     sets: &[Vec<usize>],
-    told: &[Vec<i64>],
+    function_values: &[Vec<i64>],
 ) -> ExpandedGroupingSets {
     let width = plan.schema.len();
     let (mut inputs, mut schema): (Vec<Plan>, Schema) = (Vec::new(), Vec::new());
     for (number, set) in sets.iter().enumerate() {
         let mut projection = all_columns(&plan.schema);
-        let is_there = |key: usize| set.contains(&key);
-        let key = |(at, key): (usize, &ScalarExpr)| match is_there(at) {
+        let is_in_set = |key: usize| set.contains(&key);
+        let key = |(at, key): (usize, &ScalarExpr)| match is_in_set(at) {
             true => key.clone(),
             false => literal_null(key.data_type().clone().with_nullable(true)),
         };
         projection.extend(keys.iter().enumerate().map(key));
         projection.push(literal_bigint(number as i64));
-        projection.extend(told.iter().map(|values| literal_bigint(values[number])));
+        projection.extend(function_values.iter().map(|values| literal_bigint(values[number])));
         let names = plan.schema.iter().map(|column| column.name.clone());
         let added = (width..projection.len()).map(|at| match keys.get(at - width) {
             Some(ScalarExpr::Column { name, .. }) => name.clone(),
@@ -236,6 +239,7 @@ pub(super) fn expand(
         }
         inputs.push(input);
     }
+
     let in_all = |key: usize| sets.iter().all(|set| set.contains(&key));
     for (at, key) in keys.iter().enumerate().filter(|(at, _)| !in_all(*at)) {
         let data_type = key.data_type().clone().with_nullable(true);

@@ -9,7 +9,7 @@ use sqlparser::ast::{Ident, Spanned};
 use sqlparser::tokenizer::Span;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
-use super::added_columns::as_written_by;
+use super::added_columns::without_omitted_columns;
 use super::from::{name_parts, option_hints, quoted};
 use super::scope::{Scope, suggestion};
 use super::{Binder, ResolvedRelation, implicit_cast};
@@ -63,16 +63,16 @@ impl Binder<'_> {
         self.insert_into(table, insert)
     }
 
-    /// The same for a table that is known.
+    /// Binds an INSERT whose target table is already resolved.
     pub fn insert_into(&mut self, table: Arc<Table>, insert: &Insert) -> Result<SinkPlan, SqlError> {
         let span = insert.table.span();
         // The PostgreSQL dialect needs the types of the target columns.
         let is_flink = crate::parser::postgres_source(&insert.source).is_none();
         let plan = is_flink.then(|| self.query(&insert.source)).transpose()?;
         let query_width = plan.as_ref().map(|plan| plan.schema.len());
-        let table = as_written_by(table, insert, query_width, self.names.settings().features);
+        let table = without_omitted_columns(table, insert, query_width, self.names.settings().features);
         let fixed = self.partition_values(&table, &insert.partition)?;
-        let mut targets = targets(&table, &insert.columns)?;
+        let mut targets = target_columns(&table, &insert.columns)?;
         if insert.columns.is_empty() {
             targets.retain(|target| fixed.iter().all(|(at, _)| at != target));
         } else if let Some((at, _)) = fixed.iter().find(|(at, _)| targets.contains(at)) {
@@ -84,6 +84,7 @@ impl Binder<'_> {
                 format!("ON CONFLICT requires a PRIMARY KEY, but table '{}' has none", table.name());
             return Err(SqlError::validation(message, span));
         }
+
         let written = table.written();
         let kinds: Vec<_> = targets.iter().map(|target| written[*target].data_type.kind.clone()).collect();
         let plan = plan.map_or_else(|| self.postgres_query(&insert.source, &kinds), Ok)?;
@@ -131,14 +132,15 @@ impl Binder<'_> {
 }
 
 /// Which of the [written](Table::written) columns each column of the query goes to.
-fn targets(table: &Arc<Table>, columns: &[Ident]) -> Result<Vec<usize>, SqlError> {
+fn target_columns(table: &Arc<Table>, columns: &[Ident]) -> Result<Vec<usize>, SqlError> {
     let written = table.written();
     if columns.is_empty() {
-        // In the order of the DDL.
+        // Without a column list, the columns are in DDL order.
         let position =
             |column: &TableColumn| written.iter().position(|field| field.name == column.field.name);
         return Ok(table.columns.iter().filter_map(position).collect());
     }
+
     let mut targets = Vec::new();
     for name in columns {
         let Some(at) = written.iter().position(|f| f.name == name.value) else {
@@ -160,7 +162,7 @@ fn targets(table: &Arc<Table>, columns: &[Ident]) -> Result<Vec<usize>, SqlError
     Ok(targets)
 }
 
-/// `fixed`: columns that have one value in all rows.
+/// Projects and casts the query's columns to the sink's schema. `fixed` has the static partition values.
 fn to_sink(
     plan: Plan,
     table: &Table,
@@ -176,8 +178,8 @@ fn to_sink(
                 "Column types of query result and sink for '{}' do not match.\nCause: {cause}\n\nQuery schema: \
                  [{}]\nSink schema:  [{}]",
                 table.name(),
-                show(query),
-                show(sink)
+                format_columns(query),
+                format_columns(sink)
             ),
             span,
         )
@@ -185,6 +187,7 @@ fn to_sink(
     if plan.schema.len() != targets.len() {
         return Err(mismatch("Different number of columns.".to_owned()));
     }
+
     let mut projection: Vec<ScalarExpr> = Vec::new();
     for (i, field) in written.iter().enumerate() {
         if let Some((_, value)) = fixed.iter().find(|(at, _)| *at == i) {
@@ -202,7 +205,7 @@ fn to_sink(
             continue;
         };
         let value = column(&plan.schema, position);
-        if !is_implicit(&value.data_type().kind, &field.data_type.kind) {
+        if !is_implicitly_castable(&value.data_type().kind, &field.data_type.kind) {
             return Err(mismatch(format!(
                 "Incompatible types for sink column '{}' at position {position}.",
                 field.name
@@ -212,12 +215,14 @@ fn to_sink(
         let relaxed = |_| implicit_cast(value.clone(), &nullable_throughout(&field.data_type), span);
         projection.push(implicit_cast(value.clone(), &field.data_type, span).or_else(relaxed)?);
     }
-    // The connector has a type of its own for what it knows.
+
+    // Cast metadata columns to the types that the connector declares for them.
     for (value, metadata) in projection[table.physical.len()..].iter_mut().zip(table.written_metadata()) {
         let data_type = metadata.field.data_type.clone();
         *value =
             cast(value.clone(), data_type, false).map_err(|e| SqlError::validation(e.to_string(), span))?;
     }
+
     let names: Vec<String> = written.iter().map(|f| f.name.clone()).collect();
     let mut plan = plan.calc(None, projection, names);
     let given = table.physical.iter().chain(table.written_metadata().map(|metadata| &metadata.field));
@@ -240,12 +245,12 @@ fn nullable_throughout(data_type: &DataType) -> DataType {
     })
 }
 
-pub(super) fn show<'a>(columns: impl Iterator<Item = (&'a str, &'a DataType)>) -> String {
+pub(super) fn format_columns<'a>(columns: impl Iterator<Item = (&'a str, &'a DataType)>) -> String {
     columns.map(|(name, data_type)| format!("{name}: {data_type}")).collect::<Vec<_>>().join(", ")
 }
 
-/// Whether Flink casts a column of a query to that of a sink without being told to.
-pub(super) fn is_implicit(from: &TypeKind, to: &TypeKind) -> bool {
+/// Whether Flink implicitly casts a query column of type `from` to a sink column of type `to`.
+pub(super) fn is_implicitly_castable(from: &TypeKind, to: &TypeKind) -> bool {
     use TypeKind as T;
     let rank = |kind: &TypeKind| match kind {
         T::TinyInt => Some(1),
@@ -266,13 +271,15 @@ pub(super) fn is_implicit(from: &TypeKind, to: &TypeKind) -> bool {
         (T::Timestamp(_), T::Date | T::Time(_)) => true,
         (T::Time(_), T::Time(_)) => true,
         (T::Timestamp(_) | T::TimestampLtz(_), T::Timestamp(_) | T::TimestampLtz(_)) => true,
-        (T::Array(a), T::Array(b)) | (T::Multiset(a), T::Multiset(b)) => is_implicit(&a.kind, &b.kind),
+        (T::Array(a), T::Array(b)) | (T::Multiset(a), T::Multiset(b)) => {
+            is_implicitly_castable(&a.kind, &b.kind)
+        }
         (T::Map(ka, va), T::Map(kb, vb)) => {
-            is_implicit(&ka.kind, &kb.kind) && is_implicit(&va.kind, &vb.kind)
+            is_implicitly_castable(&ka.kind, &kb.kind) && is_implicitly_castable(&va.kind, &vb.kind)
         }
         (T::Row(a), T::Row(b)) => {
             a.len() == b.len()
-                && a.iter().zip(b).all(|(a, b)| is_implicit(&a.data_type.kind, &b.data_type.kind))
+                && a.iter().zip(b).all(|(a, b)| is_implicitly_castable(&a.data_type.kind, &b.data_type.kind))
         }
         _ => match (rank(from), rank(to)) {
             (Some(from), Some(to)) => from <= to,

@@ -4,9 +4,9 @@
 use sqlparser::ast::{self, Spanned, TableAlias};
 use sqlparser::tokenizer::Span;
 
-use super::from::joined;
+use super::from::join_plans;
 use super::scope::Scope;
-use super::subquery::{left_join, or_else};
+use super::subquery::{left_join, value_or_default};
 use super::{Binder, column_names, rename};
 use crate::error::SqlError;
 use crate::expr::ScalarExpr;
@@ -25,7 +25,7 @@ impl Binder<'_> {
         condition: Option<&ast::Expr>,
     ) -> Result<(Plan, Scope), SqlError> {
         let span = query.span();
-        let (mut right, mut name) = (self.inner(query, &scope)?, Vec::new());
+        let (mut right, mut name) = (self.bind_subquery(query, &scope)?, Vec::new());
         let is_correlated = is_correlated_plan(&mut right);
         if is_correlated && !matches!(kind, JoinKind::Inner | JoinKind::Left) {
             let message = "The LATERAL subquery of a RIGHT or FULL JOIN cannot reference the left input";
@@ -35,6 +35,7 @@ impl Binder<'_> {
             name = vec![alias.name.value.clone()];
             right = rename(right, &column_names(&alias.columns), alias.name.span)?;
         }
+
         let names: Vec<String> = right.schema.iter().map(|column| column.name.clone()).collect();
         let is_unconditional = || {
             let all = scope.join(&Scope::of(right.schema.clone(), name.clone()));
@@ -44,8 +45,9 @@ impl Binder<'_> {
             // A subquery with exactly one row for each left row appends columns.
             let is_padded = |group: &EmptyGroup| kind == JoinKind::Left && group.can_substitute(self.ctx);
             let group = EmptyGroup::of(&right).filter(|group| group.is_unfiltered() || is_padded(group));
-            let row = computed_row(&right).filter(|_| is_correlated);
-            if let Some(row) = row {
+            if let Some(row) = computed_row(&right)
+                && is_correlated
+            {
                 let values = row.iter().map(|value| attached(value, 0)).collect();
                 return self.with_values((left, &scope), values, (name, names), condition);
             }
@@ -54,12 +56,13 @@ impl Binder<'_> {
                 return self.with_values((plan, &scope), values, (name, names), condition);
             }
         }
-        let right = self.all_rows(&mut left, right, false, span)?;
+
+        let right = self.decorrelate_all_rows(&mut left, right, false, span)?;
         let all = scope.join(&visible_columns(&right, name));
         let mut conditions: Vec<ScalarExpr> =
             right.on.iter().map(|condition| attached(condition, left.schema.len())).collect();
         conditions.extend(self.join_condition(condition, &all)?);
-        Ok(joined(left, right.plan, all, kind, conditions))
+        Ok(join_plans(left, right.plan, all, kind, conditions))
     }
 
     /// Joins an aggregation, and returns its values, which are those of `group` for an unmatched left row.
@@ -75,7 +78,7 @@ impl Binder<'_> {
             self.decorrelated(&mut left, right, requirements, span)?;
         let (plan, mark, first) = left_join(left, right, &on);
         let values = (first..).zip(&group.row).map(|(at, default)| {
-            or_else(column(&plan.schema, mark), column(&plan.schema, at), default, span)
+            value_or_default(column(&plan.schema, mark), column(&plan.schema, at), default, span)
         });
         let values = values.collect::<Result<_, _>>()?;
         Ok((plan, values))
@@ -107,21 +110,24 @@ impl Binder<'_> {
         condition: &ast::Expr,
     ) -> Result<(Plan, Scope), SqlError> {
         let span = condition.span();
-        let product = |kind| joined(left.0.clone(), right.0.clone(), left.1.join(&right.1), kind, Vec::new());
+        let product =
+            |kind| join_plans(left.0.clone(), right.0.clone(), left.1.join(&right.1), kind, Vec::new());
         // For an outer join, this only validates the names, which must be unambiguous in both inputs.
         let (inner, scope) = product(JoinKind::Inner);
         let inner = self.filter(inner, &scope, condition, "ON")?;
         if kind == JoinKind::Inner {
             return Ok((inner, scope));
         }
+
         let (_, scope) = product(kind);
         let ((mut preserved, outer), (other, names)) = match kind {
             JoinKind::Left => (left, right),
             JoinKind::Right => (right, left),
             _ => return Err(SqlError::unsupported("A subquery in the ON condition of a FULL JOIN", span)),
         };
-        let other = self.within(&outer, |binder| binder.filter(nested(other, 1), &names, condition, "ON"))?;
-        let other = self.all_rows(&mut preserved, other, false, span)?;
+        let other =
+            self.with_outer_scope(&outer, |binder| binder.filter(nested(other, 1), &names, condition, "ON"))?;
+        let other = self.decorrelate_all_rows(&mut preserved, other, false, span)?;
         let (plan, _, first) = left_join(preserved, other.plan, &other.on);
         let mut projection = all_columns(&plan.schema[..first + other.width]);
         if kind == JoinKind::Right {

@@ -49,7 +49,7 @@ struct MatchScope<'a, 'b> {
     variables: &'a [String],
     /// The type of the time by which rows are ordered.
     time: &'a DataType,
-    wishes: RefCell<Vec<VariableAccess>>,
+    accesses: RefCell<Vec<VariableAccess>>,
 }
 
 impl Binder<'_> {
@@ -72,8 +72,9 @@ impl Binder<'_> {
         if let Some(RowsPerMatch::AllRows(_)) = rows_per_match {
             return Err(SqlError::unsupported("ALL ROWS PER MATCH", span));
         }
+
         let (input, scope) = self.factor(table)?;
-        let (elements, within) = elements(pattern, span)?;
+        let (elements, within) = pattern_elements(pattern, span)?;
         let within_ms = within
             .map(|text| self.interval(&parse_expression(&text).map_err(|e| e.at(span))?, "WITHIN"))
             .transpose()?;
@@ -82,6 +83,7 @@ impl Binder<'_> {
         for expr in partition_by.iter().chain(order_by.iter().map(|by| &by.expr)) {
             exprs.push(self.scalar(expr, &scope)?);
         }
+
         let time = exprs.get(partition_by.len()).map(|time| time.data_type().clone().not_null());
         let time = time.ok_or_else(|| {
             let message = "You must specify either rowtime or proctime for order by as the first one.";
@@ -93,16 +95,16 @@ impl Binder<'_> {
                 input: &scope,
                 variables: &variables,
                 time: &time,
-                wishes: RefCell::default(),
+                accesses: RefCell::default(),
             };
             let bound = fold(&bind_expr(expr, &names, self.ctx)?, self.ctx);
-            Ok::<_, SqlError>((bound, names.wishes.into_inner()))
+            Ok::<_, SqlError>((bound, names.accesses.into_inner()))
         };
 
         let mut conditions: Vec<Option<(ScalarExpr, Vec<VariableAccess>)>> = vec![None; variables.len()];
         for symbol in symbols {
             let Some(at) = variables.iter().position(|name| *name == symbol.symbol.value) else { continue };
-            let (condition, wishes) = bind(&symbol.definition)?;
+            let (condition, accesses) = bind(&symbol.definition)?;
             if !matches!(condition.data_type().kind, TypeKind::Boolean | TypeKind::Null) {
                 let message = format!(
                     "DEFINE {} must be a BOOLEAN condition, but it is of type {}",
@@ -111,23 +113,24 @@ impl Binder<'_> {
                 );
                 return Err(SqlError::validation(message, symbol.definition.span()));
             }
-            conditions[at] = Some(of_the_row_alone(at, condition, wishes));
-        }
-        let mut told = Vec::new();
-        for measure in measures {
-            told.push((bind(&measure.expr)?, measure.alias.value.clone()));
+            conditions[at] = Some(inline_current_row(at, condition, accesses));
         }
 
-        let rows = conditions.iter().flatten().chain(told.iter().map(|(measure, _)| measure));
-        for (expr, wishes) in rows {
-            exprs.extend(wishes.is_empty().then(|| expr.clone()));
-            exprs.extend(wishes.iter().flat_map(|(_, wanted)| wanted.of_rows()).cloned());
+        let mut bound_measures = Vec::new();
+        for measure in measures {
+            bound_measures.push((bind(&measure.expr)?, measure.alias.value.clone()));
+        }
+
+        let rows = conditions.iter().flatten().chain(bound_measures.iter().map(|(measure, _)| measure));
+        for (expr, accesses) in rows {
+            exprs.extend(accesses.is_empty().then(|| expr.clone()));
+            exprs.extend(accesses.iter().flat_map(|(_, access)| access.row_expressions()).cloned());
         }
         let (mut input, positions) = input.with_columns(&exprs);
         let at = |expr: &ScalarExpr| exprs.iter().position(|e| same(e, expr)).map_or(0, |at| positions[at]);
-        let expression = |(expr, wishes): &(ScalarExpr, Vec<VariableAccess>)| Expression {
+        let expression = |(expr, accesses): &(ScalarExpr, Vec<VariableAccess>)| Expression {
             expr: expr.clone(),
-            reads: wishes.iter().map(|wish| reference(wish, &at)).collect(),
+            reads: accesses.iter().map(|access| reference(access, &at)).collect(),
         };
         let condition = |condition: &(ScalarExpr, Vec<VariableAccess>)| match condition.1.is_empty() {
             true => Condition::Column(at(&condition.0)),
@@ -135,9 +138,9 @@ impl Binder<'_> {
         };
         let pattern = Pattern {
             conditions: conditions.iter().map(|of| of.as_ref().map(condition)).collect(),
-            skip: skip(after_match_skip.as_ref(), &variables)?,
+            skip: skip_strategy(after_match_skip.as_ref(), &variables)?,
             within_ms,
-            measures: told.iter().map(|(measure, _)| expression(measure)).collect(),
+            measures: bound_measures.iter().map(|(measure, _)| expression(measure)).collect(),
             elements,
         };
         let partition = positions[..partition_by.len()].to_vec();
@@ -147,19 +150,25 @@ impl Binder<'_> {
             SortKey { column: *column, descending, nulls_first }
         });
         let order: Vec<SortKey> = order.collect();
-        if let Some(first) = order.first().filter(|_| !self.ctx.streaming) {
-            // Where no row is late, any time will do.
+        if !self.ctx.streaming
+            && let Some(first) = order.first()
+        {
+            // In batch mode no row is late, so any timestamp column can serve as the rowtime.
             let column = &mut input.schema[first.column];
             column.rowtime |= is_timestamp(column);
         }
+
         let mut schema: Vec<Column> = partition
             .iter()
             .map(|key| Column { window: None, ..input.schema[*key].clone().materialized() })
             .collect();
-        for ((expr, wishes), name) in &told.iter().map(|(measure, name)| (measure, name)).collect::<Vec<_>>()
+        for ((expr, accesses), name) in
+            &bound_measures.iter().map(|(measure, name)| (measure, name)).collect::<Vec<_>>()
         {
-            let is_time =
-                matches!((expr, wishes.as_slice()), (ScalarExpr::Column { .. }, [(_, MatchAccess::Time(_))]));
+            let is_time = matches!(
+                (expr, accesses.as_slice()),
+                (ScalarExpr::Column { .. }, [(_, MatchAccess::Time(_))])
+            );
             let proctime = matches!(expr, ScalarExpr::Call { function: "PROCTIME", .. });
             schema.push(Column {
                 rowtime: is_time,
@@ -172,24 +181,24 @@ impl Binder<'_> {
     }
 }
 
-/// A condition that looks at no other row becomes one over the columns of the row.
-fn of_the_row_alone(
+/// If a condition reads only the current row, rewrites it to an expression over the input columns.
+fn inline_current_row(
     own: usize,
     condition: ScalarExpr,
-    wishes: Vec<VariableAccess>,
+    accesses: Vec<VariableAccess>,
 ) -> (ScalarExpr, Vec<VariableAccess>) {
-    let current = |(variable, wanted): &VariableAccess| match wanted {
+    let current = |(variable, access): &VariableAccess| match access {
         MatchAccess::Last(expr, 0) if variable.is_none_or(|variable| variable == own) => Some(expr.clone()),
         _ => None,
     };
-    match wishes.iter().map(current).collect::<Option<Vec<_>>>() {
+    match accesses.iter().map(current).collect::<Option<Vec<_>>>() {
         Some(columns) => (condition.inline_columns(&columns), Vec::new()),
-        None => (condition, wishes),
+        None => (condition, accesses),
     }
 }
 
 impl MatchAccess {
-    fn of_rows(&self) -> Vec<&ScalarExpr> {
+    fn row_expressions(&self) -> Vec<&ScalarExpr> {
         match self {
             Self::First(expr, _) | Self::Last(expr, _) => vec![expr],
             Self::Aggregate(aggregate) => aggregate.reads().collect(),
@@ -198,8 +207,8 @@ impl MatchAccess {
     }
 }
 
-fn reference((variable, wanted): &VariableAccess, at: &impl Fn(&ScalarExpr) -> usize) -> MatchReference {
-    let what = match wanted {
+fn reference((variable, access): &VariableAccess, at: &impl Fn(&ScalarExpr) -> usize) -> MatchReference {
+    let what = match access {
         MatchAccess::First(expr, offset) => MatchValue::First { column: at(expr), offset: *offset },
         MatchAccess::Last(expr, offset) => MatchValue::Last { column: at(expr), offset: *offset },
         MatchAccess::Aggregate(aggregate) => MatchValue::Aggregate(aggregate.call("EXPR$0".to_owned(), at)),
@@ -209,24 +218,25 @@ fn reference((variable, wanted): &VariableAccess, at: &impl Fn(&ScalarExpr) -> u
 }
 
 impl MatchScope<'_, '_> {
-    fn wish(
+    fn add_access(
         &self,
         variable: Option<usize>,
-        wanted: MatchAccess,
+        access: MatchAccess,
         name: &str,
         data_type: DataType,
     ) -> ScalarExpr {
-        let mut wishes = self.wishes.borrow_mut();
-        wishes.push((variable, wanted));
-        ScalarExpr::Column { index: wishes.len() - 1, name: name.to_owned(), data_type }
+        let mut accesses = self.accesses.borrow_mut();
+        accesses.push((variable, access));
+        ScalarExpr::Column { index: accesses.len() - 1, name: name.to_owned(), data_type }
     }
 
     fn variable(&self, name: &Ident) -> Option<usize> {
         self.variables.iter().position(|variable| *variable == name.value)
     }
 
-    /// The expression without the variable that its columns belong to, and that.
-    fn of_rows(&self, expr: &Expr) -> Result<(Option<usize>, Expr), SqlError> {
+    /// Strips the pattern variable from the column references in `expr`. Returns the variable and the
+    /// stripped expression.
+    fn strip_variable(&self, expr: &Expr) -> Result<(Option<usize>, Expr), SqlError> {
         let (mut expr, mut variable) = (expr.clone(), None);
         let text = expr.to_string();
         let stripped = walk::expressions_mut(&mut expr, |part: &mut Expr| {
@@ -252,9 +262,9 @@ impl MatchScope<'_, '_> {
         }
     }
 
-    /// `FIRST(expr [, n])`, `LAST(expr [, n])`.
-    fn position(&self, name: &str, args: &[&Expr], span: Span) -> Result<ScalarExpr, SqlError> {
-        let wrong = || SqlError::validation(format!("{name} expects a value and a row offset"), span);
+    /// Binds `FIRST(expr [, n])` or `LAST(expr [, n])`.
+    fn first_or_last(&self, name: &str, args: &[&Expr], span: Span) -> Result<ScalarExpr, SqlError> {
+        let invalid = || SqlError::validation(format!("{name} expects a value and a row offset"), span);
         let (value, offset) = match args {
             [value] => (value, 0),
             [value, offset] => {
@@ -265,19 +275,19 @@ impl MatchScope<'_, '_> {
                     }
                     _ => None,
                 };
-                (value, offset.and_then(|offset| u64::try_from(offset).ok()).ok_or_else(wrong)?)
+                (value, offset.and_then(|offset| u64::try_from(offset).ok()).ok_or_else(invalid)?)
             }
-            _ => return Err(wrong()),
+            _ => return Err(invalid()),
         };
-        let (variable, value) = self.of_rows(value)?;
+        let (variable, value) = self.strip_variable(value)?;
         let value = self.binder.scalar(&value, self.input)?;
         let data_type = value.data_type().clone().with_nullable(true);
-        let wanted = if name == "FIRST" {
+        let access = if name == "FIRST" {
             MatchAccess::First(value, offset)
         } else {
             MatchAccess::Last(value, offset)
         };
-        Ok(self.wish(variable, wanted, name, data_type))
+        Ok(self.add_access(variable, access, name, data_type))
     }
 
     fn aggregate(&self, function: &Function) -> Result<ScalarExpr, SqlError> {
@@ -289,7 +299,7 @@ impl MatchScope<'_, '_> {
             }
             for arg in &mut list.args {
                 if let FunctionArg::Unnamed(FunctionArgExpr::Expr(expr)) = arg {
-                    let (of, stripped) = self.of_rows(expr)?;
+                    let (of, stripped) = self.strip_variable(expr)?;
                     variable = variable.or(of);
                     *expr = stripped;
                 }
@@ -297,12 +307,17 @@ impl MatchScope<'_, '_> {
         }
         let aggregate = self.binder.aggregate(&function, self.input, false)?;
         let data_type = aggregate.data_type().clone();
-        Ok(self.wish(variable, MatchAccess::Aggregate(aggregate), &function.name.to_string(), data_type))
+        Ok(self.add_access(
+            variable,
+            MatchAccess::Aggregate(aggregate),
+            &function.name.to_string(),
+            data_type,
+        ))
     }
 }
 
 impl ExprScope for MatchScope<'_, '_> {
-    /// A column is that of the last row.
+    /// A plain column reference reads the last matched row.
     fn resolve(&self, parts: &[Ident]) -> Result<(ScalarExpr, usize), SqlError> {
         let variable = if parts.len() > 1 { self.variable(&parts[0]) } else { None };
         let skipped = usize::from(variable.is_some());
@@ -311,7 +326,7 @@ impl ExprScope for MatchScope<'_, '_> {
         let (column, taken) = found.or_else(|error| self.input.resolve_field(parts).unwrap_or(Err(error)))?;
         let data_type = column.data_type().clone().with_nullable(true);
         let name = column.to_string();
-        Ok((self.wish(variable, MatchAccess::Last(column, 0), &name, data_type), taken + skipped))
+        Ok((self.add_access(variable, MatchAccess::Last(column, 0), &name, data_type), taken + skipped))
     }
 
     fn intercept(&self, expr: &Expr) -> Option<Result<ScalarExpr, SqlError>> {
@@ -327,10 +342,13 @@ impl ExprScope for MatchScope<'_, '_> {
         };
         let args: Vec<&Expr> = list.iter().filter_map(expression).collect();
         match name.as_str() {
-            "FIRST" | "LAST" => Some(self.position(&name, &args, span)),
-            "MATCH_ROWTIME" => {
-                Some(Ok(self.wish(None, MatchAccess::Time(self.time.clone()), &name, self.time.clone())))
-            }
+            "FIRST" | "LAST" => Some(self.first_or_last(&name, &args, span)),
+            "MATCH_ROWTIME" => Some(Ok(self.add_access(
+                None,
+                MatchAccess::Time(self.time.clone()),
+                &name,
+                self.time.clone(),
+            ))),
             "MATCH_PROCTIME" => {
                 Some(call("PROCTIME", vec![]).map_err(|e| SqlError::validation(e.to_string(), span)))
             }
@@ -346,7 +364,7 @@ impl ExprScope for MatchScope<'_, '_> {
     }
 }
 
-fn skip(after: Option<&AfterMatchSkip>, variables: &[String]) -> Result<SkipStrategy, SqlError> {
+fn skip_strategy(after: Option<&AfterMatchSkip>, variables: &[String]) -> Result<SkipStrategy, SqlError> {
     let variable = |name: &Ident| {
         let at = variables.iter().position(|variable| *variable == name.value);
         at.ok_or_else(|| SqlError::validation(format!("Unknown pattern '{}'", name.value), name.span))
@@ -360,34 +378,34 @@ fn skip(after: Option<&AfterMatchSkip>, variables: &[String]) -> Result<SkipStra
 }
 
 /// The variables of a pattern in order, and the text of its WITHIN clause.
-fn elements(
+fn pattern_elements(
     pattern: &MatchRecognizePattern,
     span: Span,
 ) -> Result<(Vec<PatternElement>, Option<String>), SqlError> {
     let (mut elements, mut within) = (Vec::new(), None);
     add_elements(pattern, span, &mut elements, &mut within)?;
-    let refused = |message: &str| Err(SqlError::validation(message, span));
+    let reject = |message: &str| Err(SqlError::validation(message, span));
     for (at, element) in elements.iter().enumerate() {
         if elements[..at].iter().any(|other| other.name == element.name) {
-            return refused("Pattern variables must be unique. That might change in the future.");
+            return reject("Pattern variables must be unique. That might change in the future.");
         }
         if at > 0 && element.least == 0 && elements[at - 1].greedy {
-            return refused("Optional pattern cannot be preceded by greedy pattern");
+            return reject("Optional pattern cannot be preceded by greedy pattern");
         }
     }
     if elements.iter().all(|element| element.least == 0) {
-        return refused(
+        return reject(
             "Patterns that can produce empty matches are not supported. There must be at least one non-optional state.",
         );
     }
     if elements.last().is_some_and(|last| last.greedy) {
-        return refused(
+        return reject(
             "Greedy quantifiers are not allowed as the last element of a Pattern yet. Finish your pattern with either a simple variable or \
              reluctant quantifier.",
         );
     }
     if elements.len() > MAX_VARIABLES {
-        return refused(&format!("A pattern can have at most {MAX_VARIABLES} variables"));
+        return reject(&format!("A pattern can have at most {MAX_VARIABLES} variables"));
     }
     Ok((elements, within))
 }
@@ -418,7 +436,7 @@ fn add_elements(
         }
         P::Repetition(inner, quantifier) => {
             let (inner, quantifier, greedy) = match (&**inner, quantifier) {
-                // `a+?`: as few as possible.
+                // `a+?` is a reluctant quantifier.
                 (P::Repetition(inner, quantifier), RepetitionQuantifier::AtMostOne) => {
                     (&**inner, quantifier, false)
                 }
@@ -447,12 +465,12 @@ fn add_elements(
                 );
                 return Err(SqlError::validation(message, name.span));
             }
-            // A number that is fixed leaves no choice.
+            // Greediness is irrelevant for a fixed repetition count.
             let greedy = greedy && most != Some(1) && most != Some(least);
             elements.push(PatternElement { name: name.value.clone(), least, most, greedy });
             Ok(())
         }
-        // As in Flink, which looks for matches anywhere all the same.
+        // `^` is ignored, as in Flink, where a match can still start at any row.
         P::Symbol(MatchRecognizeSymbol::Start) => Ok(()),
         P::Symbol(MatchRecognizeSymbol::End) => unsupported("$"),
         P::Exclude(_) => unsupported("{- -}"),

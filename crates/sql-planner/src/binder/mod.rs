@@ -8,7 +8,8 @@
 //! - `from`: tables, joins and window table functions; `using`: USING and NATURAL joins
 //! - `select`: a single SELECT; `aggregate`: its aggregates; `over`: OVER windows; `qualify`: QUALIFY;
 //!   `state_ttl`: the `STATE_TTL` hint; `order`: ORDER BY and LIMIT
-//! - `extraction`, `subquery`, `outer_aggregates`: subqueries in expressions; `lateral`: in FROM and ON; `sample`: TABLESAMPLE
+//! - `extraction`, `subquery`, `outer_aggregates`: subqueries in expressions; `lateral`: in FROM and ON;
+//!   `sample`: TABLESAMPLE
 //! - `postgres`: the PostgreSQL dialect
 //! - `user_functions`: user-defined table and aggregate functions
 //! - `insert`: the schema check against a sink; `record`: the schema check against a Rust record type
@@ -71,11 +72,11 @@ pub enum ResolvedRelation {
 
 /// Resolves table and view names for the binder.
 pub trait RelationResolver {
-    /// The table or view of this name, with `hints` merged into its options; an unqualified one is of `database`
-    /// (none: the current one).
+    /// Resolves a table or view, and merges `hints` into its options. An unqualified name is looked up in
+    /// `database`, or in the current database if that is `None`.
     ///
     /// # Errors
-    /// When there is none.
+    /// When there is no such table or view.
     fn find(
         &self,
         database: Option<&DatabasePath>,
@@ -84,8 +85,8 @@ pub trait RelationResolver {
         span: Span,
     ) -> Result<ResolvedRelation, SqlError>;
 
-    /// The table of the files that a text in quotes names, unless it is the name of a table. `rowtime`: the column that is to be its
-    /// time attribute, if it can be; the files end, so no row is late.
+    /// Resolves a quoted path to a table over those files, unless a table has that name. `rowtime` names the
+    /// column to use as the time attribute, if its type allows. Files are bounded, so no row is late.
     ///
     /// # Errors
     /// When there is no such file, or its columns cannot be inferred.
@@ -114,16 +115,16 @@ const MAX_DEPTH: usize = 64;
 pub struct Binder<'a> {
     pub names: &'a dyn RelationResolver,
     pub ctx: &'a EvalContext,
-    /// The queries of WITH, each with the number of queries around its definition.
+    /// The common table expressions in scope, each with the number of queries that enclose its definition.
     ctes: Vec<(String, Plan, usize)>,
     /// Where a view's unqualified names are looked up.
     database: Option<DatabasePath>,
     depth: usize,
-    /// Nobody has bound a query yet: the order of the first one's rows is seen.
+    /// True until the outermost query is bound, whose row order is visible to the client.
     keeps_order: bool,
-    /// The names of the queries around the one that is bound.
+    /// The scopes of the enclosing queries.
     outer: Vec<Scope>,
-    /// The query that is bound is in the PostgreSQL dialect.
+    /// Whether the current query is in the PostgreSQL dialect.
     is_postgres: bool,
 }
 
@@ -155,7 +156,7 @@ impl<'a> Binder<'a> {
         if crate::parser::postgres_source(query).is_some() {
             return self.postgres_query(query, &[]);
         }
-        // A relation takes as much as many expressions.
+        // Binding a query costs as much planning work as binding many expressions.
         spend(100);
         self.depth += 1;
         if self.depth > MAX_DEPTH {
@@ -214,6 +215,7 @@ impl<'a> Binder<'a> {
             let bound: Result<Vec<_>, _> = row.content.iter().map(|e| self.scalar(e, &scope)).collect();
             rows.push(bound?);
         }
+
         let width = rows.first().map_or(0, Vec::len);
         let span = values.rows.first().and_then(|r| r.content.first()).map_or(Span::empty(), Spanned::span);
         if rows.iter().any(|row| row.len() != width) {
@@ -222,6 +224,7 @@ impl<'a> Binder<'a> {
                 span,
             ));
         }
+
         let mut schema = Vec::new();
         for i in 0..width {
             let types: Vec<_> = rows.iter().map(|row| row[i].data_type().clone()).collect();
@@ -233,6 +236,7 @@ impl<'a> Binder<'a> {
             })?;
             schema.push(Column::new(format!("EXPR${i}"), data_type));
         }
+
         for row in &mut rows {
             for (expr, column) in row.iter_mut().zip(&schema) {
                 *expr = implicit_cast(expr.clone(), &column.data_type, span)?;
@@ -312,7 +316,8 @@ impl crate::expr::bind::Scope for NestedScope<'_> {
             .unwrap_or(Err(error))
     }
 
-    /// Only here it is known which columns a watermark speaks of.
+    /// Checks the argument of CURRENT_WATERMARK, because only the scope knows which columns are rowtime
+    /// attributes.
     fn intercept(&self, expr: &ast::Expr) -> Option<Result<ScalarExpr, SqlError>> {
         let ast::Expr::Function(function) = expr else { return None };
         if !function.name.to_string().eq_ignore_ascii_case(CURRENT_WATERMARK) {
@@ -325,17 +330,17 @@ impl crate::expr::bind::Scope for NestedScope<'_> {
         let column = match arg {
             ast::Expr::Identifier(name) => self.scope.resolve(std::slice::from_ref(name)),
             ast::Expr::CompoundIdentifier(parts) => self.scope.resolve(parts),
-            _ => return Some(Err(no_rowtime(arg))),
+            _ => return Some(Err(not_rowtime_error(arg))),
         };
         match column {
             Ok((ScalarExpr::Column { index, .. }, _)) if self.scope.schema[index].rowtime => None,
-            Ok(_) => Some(Err(no_rowtime(arg))),
+            Ok(_) => Some(Err(not_rowtime_error(arg))),
             Err(error) => Some(Err(error)),
         }
     }
 }
 
-fn no_rowtime(arg: &ast::Expr) -> SqlError {
+fn not_rowtime_error(arg: &ast::Expr) -> SqlError {
     SqlError::validation(
         format!(
             "The argument of CURRENT_WATERMARK() must be a rowtime attribute, but was `{arg}`; \
@@ -345,7 +350,7 @@ fn no_rowtime(arg: &ast::Expr) -> SqlError {
     )
 }
 
-/// The expression as `data_type`, where they differ.
+/// Casts the expression to `data_type`, unless it already has that type.
 pub(crate) fn implicit_cast(
     expr: ScalarExpr,
     data_type: &streamkeeper_types::schema::DataType,
@@ -376,7 +381,7 @@ pub(crate) fn column_names(columns: &[ast::TableAliasColumnDef]) -> Vec<String> 
     columns.iter().map(|c| c.name.value.clone()).collect()
 }
 
-/// The relation with its columns renamed; no names: as it is.
+/// Renames the plan's columns. An empty `names` leaves them unchanged.
 pub fn rename(mut plan: Plan, names: &[String], span: Span) -> Result<Plan, SqlError> {
     if names.is_empty() {
         return Ok(plan);

@@ -26,7 +26,7 @@ pub(super) struct OrderAndLimit<'a> {
 }
 
 impl<'a> OrderAndLimit<'a> {
-    /// That of `query`; `keeps_order`: somebody sees in which order its rows come.
+    /// Reads the clauses of `query`. `keeps_order` means that its row order is observable.
     pub(super) fn of(query: &'a ast::Query, keeps_order: bool) -> Result<Self, SqlError> {
         let mut ordering = Self::default();
         if let Some(order_by) = &query.order_by {
@@ -35,11 +35,12 @@ impl<'a> OrderAndLimit<'a> {
                 _ => return Err(SqlError::unsupported(format!("`{order_by}`"), order_by.span())),
             };
         }
+
         match &query.limit_clause {
             None => {}
             Some(LimitClause::LimitOffset { limit, offset, limit_by }) if limit_by.is_empty() => {
-                ordering.fetch = limit.as_ref().map(|limit| rows(limit, "LIMIT")).transpose()?;
-                let offset = offset.as_ref().map(|offset| rows(&offset.value, "OFFSET"));
+                ordering.fetch = limit.as_ref().map(|limit| parse_row_count(limit, "LIMIT")).transpose()?;
+                let offset = offset.as_ref().map(|offset| parse_row_count(&offset.value, "OFFSET"));
                 ordering.offset = offset.transpose()?.unwrap_or(0);
             }
             Some(other) => return Err(SqlError::unsupported(format!("`{other}`"), other.span())),
@@ -50,7 +51,7 @@ impl<'a> OrderAndLimit<'a> {
                 let span = quantity.map_or(query.span(), Spanned::span);
                 return Err(SqlError::unsupported(format!("`{fetch}`"), span));
             }
-            ordering.fetch = Some(quantity.map_or(Ok(1), |quantity| rows(quantity, "FETCH"))?);
+            ordering.fetch = Some(quantity.map_or(Ok(1), |quantity| parse_row_count(quantity, "FETCH"))?);
         }
         if !keeps_order && ordering.offset == 0 && ordering.fetch.is_none() {
             ordering.by = &[];
@@ -66,7 +67,8 @@ impl<'a> OrderAndLimit<'a> {
         self.by.is_empty() && self.offset == 0 && self.fetch.is_none()
     }
 
-    /// The rows of `plan` by its columns `keys`, one for each expression; only the first `width` columns stay.
+    /// Sorts and limits `plan`, and retains its first `width` columns. `keys` has the column of each ORDER BY
+    /// expression.
     pub(super) fn apply(&self, plan: Plan, keys: &[usize], width: usize) -> Result<Plan, SqlError> {
         if self.is_none() {
             return Ok(plan);
@@ -83,6 +85,7 @@ impl<'a> OrderAndLimit<'a> {
                 order.push(SortKey { column: *at, descending, nulls_first });
             }
         }
+
         let schema = plan.schema.clone();
         let node = Node::Sort { input: Box::new(plan), order, offset: self.offset, fetch: self.fetch };
         let plan = Plan { node, schema };
@@ -96,7 +99,7 @@ impl<'a> OrderAndLimit<'a> {
 }
 
 impl Binder<'_> {
-    /// Orders the rows of a relation that is no SELECT by its own columns.
+    /// Applies ORDER BY and LIMIT to a query body other than a SELECT, such as a UNION.
     pub(super) fn ordered(&self, plan: Plan, ordering: &OrderAndLimit<'_>) -> Result<Plan, SqlError> {
         let (width, scope) = (plan.schema.len(), Scope::of(plan.schema.clone(), Vec::new()));
         let mut exprs = Vec::new();
@@ -111,7 +114,8 @@ impl Binder<'_> {
     }
 }
 
-/// Finds what a SELECT is ordered by among its items, and appends what is not there. The answer has a place for each expression.
+/// Returns the position in `items` of each ORDER BY expression. Expressions that are not in the select list
+/// are appended.
 pub(super) fn keys(items: &mut Vec<SelectListItem>, by: &[OrderByExpr]) -> Result<Vec<usize>, SqlError> {
     let width = items.len();
     let mut keys = Vec::new();
@@ -120,7 +124,7 @@ pub(super) fn keys(items: &mut Vec<SelectListItem>, by: &[OrderByExpr]) -> Resul
             return Err(SqlError::unsupported("WITH FILL", expr.span()));
         }
         let found = match expr {
-            Expr::Identifier(name) => named(&items[..width], name),
+            Expr::Identifier(name) => item_position(&items[..width], name),
             other => ordinal(other, width)?,
         };
         if let Some(found) = found {
@@ -128,11 +132,11 @@ pub(super) fn keys(items: &mut Vec<SelectListItem>, by: &[OrderByExpr]) -> Resul
             continue;
         }
         let mut expr = expr.clone();
-        // From the inside out, so that what takes a name's place is not looked into.
+        // Innermost first, so that a substituted expression is not visited again.
         let _ = visit_own_expressions(&mut expr, Order::InnermostFirst, |part: &mut Expr| {
             if let Expr::Identifier(name) = part
                 && let Some(SelectListExpr::Text(text)) =
-                    named(&items[..width], name).map(|at| &items[at].expr)
+                    item_position(&items[..width], name).map(|at| &items[at].expr)
             {
                 *part = Expr::Nested(text.clone());
             }
@@ -147,11 +151,11 @@ pub(super) fn keys(items: &mut Vec<SelectListItem>, by: &[OrderByExpr]) -> Resul
     Ok(keys)
 }
 
-fn named(items: &[SelectListItem], name: &ast::Ident) -> Option<usize> {
+fn item_position(items: &[SelectListItem], name: &ast::Ident) -> Option<usize> {
     items.iter().position(|item| item.name == name.value)
 }
 
-/// The column that a whole number stands for.
+/// The zero-based column index, if `expr` is an ordinal as in `ORDER BY 2`.
 fn ordinal(expr: &Expr, columns: usize) -> Result<Option<usize>, SqlError> {
     let Expr::Value(value) = expr else { return Ok(None) };
     let ast::Value::Number(number, _) = &value.value else { return Ok(None) };
@@ -166,7 +170,7 @@ fn ordinal(expr: &Expr, columns: usize) -> Result<Option<usize>, SqlError> {
     }
 }
 
-fn rows(expr: &Expr, clause: &str) -> Result<u64, SqlError> {
+fn parse_row_count(expr: &Expr, clause: &str) -> Result<u64, SqlError> {
     let number = match expr {
         Expr::Value(value) => match &value.value {
             ast::Value::Number(number, _) => number.to_string().parse().ok(),

@@ -50,8 +50,8 @@ pub(super) fn expose(calls: &[Expr], groups: &Scope, visible: &mut Scope) {
     }
 }
 
-/// Whether an expression reads columns, all of which are qualified by a relation of `scope` that is not hidden
-/// by one of the `inner` names.
+/// Whether an expression reads columns, all of which are qualified by a relation of `scope` that is not
+/// hidden by one of the `inner` names.
 fn reads_only(expr: &Expr, scope: &Scope, inner: &[String]) -> bool {
     let mut reads_any = false;
     let other = walk::expressions(expr, |part| match part {

@@ -56,7 +56,11 @@ impl PartialEq for BoundOverWindow {
             && self.partition.len() == other.partition.len()
             && self.order.len() == other.order.len()
             && self.partition.iter().zip(&other.partition).all(|(a, b)| same(a, b))
-            && self.order.iter().zip(&other.order).all(|((a, by), (b, also))| by == also && same(a, b))
+            && self
+                .order
+                .iter()
+                .zip(&other.order)
+                .all(|((a, by), (b, other_by))| by == other_by && same(a, b))
     }
 }
 
@@ -78,9 +82,10 @@ impl Binder<'_> {
                 match self.over_call(function, over, &scope, windows) {
                     Err(error) => ControlFlow::Break(error),
                     Ok(call) => {
-                        let is_it = |c: &OverCall| c.aggregate == call.aggregate && c.window == call.window;
-                        let at = calls.iter().position(is_it).unwrap_or(calls.len());
-                        *part = Expr::Identifier(Ident::with_span(call.span, name(at)));
+                        let is_same_call =
+                            |c: &OverCall| c.aggregate == call.aggregate && c.window == call.window;
+                        let at = calls.iter().position(is_same_call).unwrap_or(calls.len());
+                        *part = Expr::Identifier(Ident::with_span(call.span, over_column_name(at)));
                         if at == calls.len() {
                             calls.push(call);
                         }
@@ -92,12 +97,13 @@ impl Binder<'_> {
                 return Err(error);
             }
         }
-        let is_number =
+
+        let is_ranking =
             |call: &OverCall| matches!(call.aggregate.function(), F::RowNumber | F::Rank | F::DenseRank);
-        let only_numbers = calls.iter().all(is_number);
+        let only_rankings = calls.iter().all(is_ranking);
         if self.ctx.streaming
             && !self.is_postgres
-            && !only_numbers
+            && !only_rankings
             && let Some(other) = calls.iter().find(|call| call.window != calls[0].window)
         {
             return Err(SqlError::validation(
@@ -106,16 +112,17 @@ impl Binder<'_> {
                 other.span,
             ));
         }
+
         let mut rest = calls.into_iter().enumerate().peekable();
         while let Some((at, first)) = rest.next() {
             let mut same_window = vec![(at, first)];
-            while !only_numbers
+            while !only_rankings
                 && let Some(next) = rest.next_if(|(_, call)| call.window == same_window[0].1.window)
             {
                 same_window.push(next);
             }
-            let is_number = only_numbers && same_window[0].1.window.frame.end != Bound::Unbounded;
-            (plan, scope) = with_over(plan, scope, same_window, is_number);
+            let is_ranking = only_rankings && same_window[0].1.window.frame.end != Bound::Unbounded;
+            (plan, scope) = with_over(plan, scope, same_window, is_ranking);
         }
         Ok((plan, scope))
     }
@@ -135,15 +142,17 @@ impl Binder<'_> {
         if aggregate(&name).is_none() || function.filter.is_some() {
             return Err(SqlError::validation("OVER must be applied to aggregate function", span));
         }
+
         let spec = match over {
-            WindowType::WindowSpec(spec) => written_out(spec, windows)?,
-            WindowType::NamedWindow(name) => named(name, windows)?,
+            WindowType::WindowSpec(spec) => merge_with_base_window(spec, windows)?,
+            WindowType::NamedWindow(name) => named_window(name, windows)?,
         };
         let aggregate = self.aggregate(function, scope, true)?;
         let mut partition = Vec::new();
         for expr in &spec.partition_by {
             partition.push(self.scalar(expr, scope)?);
         }
+
         let mut order = Vec::new();
         for by in &spec.order_by {
             let descending = matches!(by.options.sort, Some(ast::OrderBySort::Desc));
@@ -155,7 +164,7 @@ impl Binder<'_> {
         Ok(OverCall { aggregate, window: BoundOverWindow { partition, order, frame, frame_scale }, span })
     }
 
-    /// The frame that is written, or that the function has without one.
+    /// Binds the window frame, or returns the function's default frame.
     fn frame(
         &self,
         name: &str,
@@ -165,7 +174,7 @@ impl Binder<'_> {
         scale: u8,
         span: Span,
     ) -> Result<Frame, SqlError> {
-        let up_to_here = |rows| Frame { rows, start: Bound::Unbounded, end: Bound::Offset(0) };
+        let running_frame = |rows| Frame { rows, start: Bound::Unbounded, end: Bound::Offset(0) };
         let has_own_frame = aggregate(name).is_some_and(|function| function.needs_over);
         if has_own_frame {
             if spec.window_frame.is_some() {
@@ -180,16 +189,18 @@ impl Binder<'_> {
                     span,
                 ));
             }
-            // Over a running frame, a stream has Flink's ranks, which differ for ties, and no later rows.
+            // In streaming mode, a running frame has Flink's ranks, which differ for ties, and cannot see
+            // following rows.
             if self.is_postgres && self.ctx.streaming && !matches!(function, F::RowNumber | F::Lag) {
-                return Ok(Frame { end: Bound::Unbounded, ..up_to_here(false) });
+                return Ok(Frame { end: Bound::Unbounded, ..running_frame(false) });
             }
             // In Flink, peers share the LAG of the last of them.
-            return Ok(up_to_here(function == F::RowNumber || (self.is_postgres && function == F::Lag)));
+            return Ok(running_frame(function == F::RowNumber || (self.is_postgres && function == F::Lag)));
         }
+
         let Some(frame) = &spec.window_frame else {
             let end = if order.is_empty() { Bound::Unbounded } else { Bound::Offset(0) };
-            return Ok(Frame { end, ..up_to_here(false) });
+            return Ok(Frame { end, ..running_frame(false) });
         };
         let rows = match frame.units {
             WindowFrameUnits::Rows => true,
@@ -200,18 +211,18 @@ impl Binder<'_> {
             WindowFrameBound::CurrentRow => Ok::<_, SqlError>(Bound::Offset(0)),
             WindowFrameBound::Preceding(None) | WindowFrameBound::Following(None) => Ok(Bound::Unbounded),
             WindowFrameBound::Preceding(Some(distance)) => {
-                Ok(Bound::Offset(-self.distance(distance, rows, scale)?))
+                Ok(Bound::Offset(-self.frame_offset(distance, rows, scale)?))
             }
             WindowFrameBound::Following(Some(distance)) => {
-                Ok(Bound::Offset(self.distance(distance, rows, scale)?))
+                Ok(Bound::Offset(self.frame_offset(distance, rows, scale)?))
             }
         };
         let start = bound(&frame.start_bound)?;
         let end = frame.end_bound.as_ref().map_or(Ok(Bound::Offset(0)), bound)?;
-        let begins_behind = matches!(&frame.start_bound, WindowFrameBound::Following(None))
+        let has_invalid_bound = matches!(&frame.start_bound, WindowFrameBound::Following(None))
             || matches!(&frame.end_bound, Some(WindowFrameBound::Preceding(None)));
         let is_backward = matches!((start, end), (Bound::Offset(start), Bound::Offset(end)) if start > end);
-        if begins_behind || is_backward {
+        if has_invalid_bound || is_backward {
             return Err(SqlError::validation("The frame of an OVER clause ends before it starts", span));
         }
         Ok(Frame { rows, start, end })
@@ -219,24 +230,27 @@ impl Binder<'_> {
 
     /// The most decimal places in an offset of the frame. Only a RANGE over numbers can have any.
     fn frame_scale(&self, spec: &WindowSpec, order: &[(ScalarExpr, Direction)]) -> Result<u8, SqlError> {
-        let is_of_numbers = matches!(order, [(key, _)] if is_numeric(&key.data_type().kind));
-        let frame =
-            spec.window_frame.iter().filter(|frame| is_of_numbers && frame.units == WindowFrameUnits::Range);
-        let mut most = 0;
+        let has_numeric_key = matches!(order, [(key, _)] if is_numeric(&key.data_type().kind));
+        let frame = spec
+            .window_frame
+            .iter()
+            .filter(|frame| has_numeric_key && frame.units == WindowFrameUnits::Range);
+        let mut max_scale = 0;
         for bound in frame.flat_map(|frame| [&frame.start_bound].into_iter().chain(&frame.end_bound)) {
             if let WindowFrameBound::Preceding(Some(offset)) | WindowFrameBound::Following(Some(offset)) =
                 bound
                 && let TypeKind::Decimal { scale, .. } =
                     self.scalar(offset, &Scope::default())?.data_type().kind
             {
-                most = most.max(scale);
+                max_scale = max_scale.max(scale);
             }
         }
-        Ok(most)
+        Ok(max_scale)
     }
 
-    /// An offset of a frame: a number of rows, milliseconds, or a number with `scale` decimal places, unscaled.
-    fn distance(&self, expr: &Expr, rows: bool, scale: u8) -> Result<i64, SqlError> {
+    /// An offset of a frame: a number of rows, milliseconds, or a number with `scale` decimal places,
+    /// unscaled.
+    fn frame_offset(&self, expr: &Expr, rows: bool, scale: u8) -> Result<i64, SqlError> {
         let bound = self.scalar(expr, &Scope::default())?;
         let unscaled = match &bound {
             ScalarExpr::Literal { value, data_type } if value.null_count() == 0 => match data_type.kind {
@@ -259,6 +273,7 @@ impl Binder<'_> {
             let factor = 10i128.checked_pow(scale.checked_sub(own_scale)?.into())?;
             i64::try_from(value.checked_mul(factor)?).ok()
         });
+
         // `RANGE -1 FOLLOWING` is `1 PRECEDING`.
         distance.filter(|distance| *distance >= if rows { 0 } else { -i64::MAX }).ok_or_else(|| {
             let expected =
@@ -271,27 +286,30 @@ impl Binder<'_> {
     }
 }
 
-/// As in Flink's plans.
-fn name(call: usize) -> String {
+/// The column name of an OVER call, as in Flink's plans.
+fn over_column_name(call: usize) -> String {
     format!("w0$o{call}")
 }
 
-/// The window of this name. It can build upon those that are defined before it.
-fn named(name: &Ident, windows: &[NamedWindowDefinition]) -> Result<WindowSpec, SqlError> {
+/// Resolves a named window, which may reference the windows defined before it.
+fn named_window(name: &Ident, windows: &[NamedWindowDefinition]) -> Result<WindowSpec, SqlError> {
     let at = windows
         .iter()
         .position(|window| window.0 == *name)
         .ok_or_else(|| SqlError::validation(format!("Window '{}' not found", name.value), name.span))?;
     match &windows[at].1 {
-        NamedWindowExpr::WindowSpec(spec) => written_out(spec, &windows[..at]),
-        NamedWindowExpr::NamedWindow(other) => named(other, &windows[..at]),
+        NamedWindowExpr::WindowSpec(spec) => merge_with_base_window(spec, &windows[..at]),
+        NamedWindowExpr::NamedWindow(other) => named_window(other, &windows[..at]),
     }
 }
 
-/// `OVER (w ORDER BY …)`: what `w` says, and the rest.
-fn written_out(spec: &WindowSpec, windows: &[NamedWindowDefinition]) -> Result<WindowSpec, SqlError> {
+/// Merges a specification such as `OVER (w ORDER BY …)` with the named window that it references.
+fn merge_with_base_window(
+    spec: &WindowSpec,
+    windows: &[NamedWindowDefinition],
+) -> Result<WindowSpec, SqlError> {
     let Some(name) = &spec.window_name else { return Ok(spec.clone()) };
-    let base = named(name, windows)?;
+    let base = named_window(name, windows)?;
     if !spec.partition_by.is_empty() || (!spec.order_by.is_empty() && !base.order_by.is_empty()) {
         return Err(SqlError::validation(
             format!(
@@ -307,7 +325,7 @@ fn written_out(spec: &WindowSpec, windows: &[NamedWindowDefinition]) -> Result<W
 }
 
 /// Appends the columns of calls with the same window.
-fn with_over(plan: Plan, mut scope: Scope, calls: Vec<(usize, OverCall)>, is_number: bool) -> (Plan, Scope) {
+fn with_over(plan: Plan, mut scope: Scope, calls: Vec<(usize, OverCall)>, is_ranking: bool) -> (Plan, Scope) {
     let window = &calls[0].1.window;
     let mut exprs: Vec<ScalarExpr> = window.partition.clone();
     exprs.extend(window.order.iter().map(|(expr, _)| expr.clone()));
@@ -323,12 +341,15 @@ fn with_over(plan: Plan, mut scope: Scope, calls: Vec<(usize, OverCall)>, is_num
     let order = order.collect();
     let mut schema = input.schema.clone();
     let first = schema.len();
-    schema.extend(calls.iter().map(|(at, call)| Column::new(name(*at), call.aggregate.data_type().clone())));
+    schema.extend(
+        calls.iter().map(|(at, call)| Column::new(over_column_name(*at), call.aggregate.data_type().clone())),
+    );
     let input = Box::new(input);
-    let node = if is_number {
+    let node = if is_ranking {
         Node::RowNumber { input, function: calls[0].1.aggregate.function(), partition, order }
     } else {
-        let aggregates = calls.iter().map(|(number, call)| call.aggregate.call(name(*number), at)).collect();
+        let aggregates =
+            calls.iter().map(|(number, call)| call.aggregate.call(over_column_name(*number), at)).collect();
         Node::Over {
             input,
             partition,
@@ -338,7 +359,7 @@ fn with_over(plan: Plan, mut scope: Scope, calls: Vec<(usize, OverCall)>, is_num
             calls: aggregates,
         }
     };
-    // The new columns come behind all that the scope knows, so that its positions stay true.
+    // The new columns are appended, so the scope's existing positions remain valid.
     scope.schema.extend(schema.iter().skip(scope.schema.len()).cloned());
     scope.relations.push(Relation { name: Vec::new(), start: first, len: calls.len() });
     (Plan { node, schema }, scope)

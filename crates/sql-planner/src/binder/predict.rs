@@ -27,22 +27,23 @@ impl Binder<'_> {
         let (input, partition) = self.table_argument(given[0].ok_or_else(usage)?, None, FUNCTION)?;
         let model = self.ctx.models.find(&given[1].and_then(model_name).ok_or_else(usage)?)?;
         let name = given[2].and_then(descriptor).filter(|_| partition.is_empty()).ok_or_else(usage)?;
-        let wrong =
+        let invalid =
             |what: String| SqlError::validation(format!("The column '{}' {what}", name.value), name.span);
         let text = input.schema.iter().position(|column| column.name == name.value);
-        let text = text.ok_or_else(|| wrong(format!("is not in the input table of {FUNCTION}")))?;
+        let text = text.ok_or_else(|| invalid(format!("is not in the input table of {FUNCTION}")))?;
         let data_type = &input.schema[text].data_type;
         if !is_string(&data_type.kind) {
-            return Err(wrong(format!(
+            return Err(invalid(format!(
                 "is of type {data_type}, but model `{}` expects a STRING",
                 model.name
             )));
         }
+
         let asking = given[3]
-            .map_or(Ok(self.ctx.models.asking), |config| configured(self.ctx.models.asking, config))?;
+            .map_or(Ok(self.ctx.models.asking), |config| with_call_options(self.ctx.models.asking, config))?;
         let mut schema = input.schema.clone();
         for field in &model.output {
-            // As in Flink, a name that is taken gets a number.
+            // As in Flink, a duplicate name gets a numeric suffix.
             let mut names =
                 std::iter::once(field.name.clone()).chain((0..).map(|at| format!("{}{at}", field.name)));
             let name = names.find(|name| schema.iter().all(|column| column.name != *name));
@@ -64,9 +65,9 @@ fn model_name(arg: &ast::Expr) -> Option<ObjectName> {
     prefix.value.eq_ignore_ascii_case("MODEL").then(|| ObjectName::from(parts))
 }
 
-/// `asking` with what a call's `MAP[…]` says.
-fn configured(mut asking: PredictOptions, config: &ast::Expr) -> Result<PredictOptions, SqlError> {
-    let wrong = |message: String| SqlError::validation(message, config.span());
+/// Overrides the prediction options with the entries of a call's `MAP[…]` argument.
+fn with_call_options(mut options: PredictOptions, config: &ast::Expr) -> Result<PredictOptions, SqlError> {
+    let invalid = |message: String| SqlError::validation(message, config.span());
     let text = |element: &ast::Expr| match element {
         ast::Expr::Value(value) => value.value.clone().into_string(),
         _ => None,
@@ -75,7 +76,7 @@ fn configured(mut asking: PredictOptions, config: &ast::Expr) -> Result<PredictO
         .and_then(|elements| elements.iter().map(text).collect::<Option<Vec<_>>>());
     let texts = texts.filter(|texts| texts.len() % 2 == 0);
     let texts = texts.ok_or_else(|| {
-        wrong(format!(
+        invalid(format!(
             "{FUNCTION} expects its options as MAP['key', 'value', …] with literal keys and values"
         ))
     })?;
@@ -83,30 +84,30 @@ fn configured(mut asking: PredictOptions, config: &ast::Expr) -> Result<PredictO
         let (key, value) = (entry[0].as_str(), entry[1].as_str());
         let is_one_of =
             |values: [&str; 2]| values.iter().any(|known| known.eq_ignore_ascii_case(value)).then_some(());
-        let (taken, expected) = match key {
+        let (accepted, expected) = match key {
             "max-concurrent-operations" => {
                 let number = value.parse().ok().filter(|number| (1..=MAX_CONCURRENCY).contains(number));
-                (number.map(|number| asking.concurrency = number), format!("1 to {MAX_CONCURRENCY}"))
+                (number.map(|number| options.concurrency = number), format!("1 to {MAX_CONCURRENCY}"))
             }
             "timeout" => {
                 let time = parse_duration(value).ok().filter(|time| !time.is_zero());
-                (time.map(|time| asking.timeout = time), "a duration, such as '30 s'".to_owned())
+                (time.map(|time| options.timeout = time), "a duration, such as '30 s'".to_owned())
             }
-            // Rows are always asked for together, and stay in order.
+            // These options have no effect: requests are always concurrent, and rows stay in order.
             "async" => (is_one_of(["true", "false"]), "'true' or 'false'".to_owned()),
             "output-mode" => {
                 (is_one_of(["ORDERED", "ALLOW_UNORDERED"]), "ORDERED or ALLOW_UNORDERED".to_owned())
             }
             _ => {
-                return Err(wrong(format!(
+                return Err(invalid(format!(
                     "Unknown {FUNCTION} option '{key}'; supported options are async, \
                      max-concurrent-operations, output-mode and timeout"
                 )));
             }
         };
-        taken.ok_or_else(|| {
-            wrong(format!("Invalid value '{value}' for {FUNCTION} option '{key}': expected {expected}"))
+        accepted.ok_or_else(|| {
+            invalid(format!("Invalid value '{value}' for {FUNCTION} option '{key}': expected {expected}"))
         })?;
     }
-    Ok(asking)
+    Ok(options)
 }

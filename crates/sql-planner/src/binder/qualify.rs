@@ -9,11 +9,11 @@ use super::select::{SelectListExpr, SelectListItem};
 use crate::error::SqlError;
 use crate::parser::walk;
 
-/// The condition as an item, so that all that happens to the select list happens to it. Names of the select list stand for what they name
-/// there, also where the tables have such a column.
+/// Wraps the condition in a select list item, so that it is rewritten along with the select list. Aliases are
+/// replaced by their expressions, and take precedence over input columns.
 pub(super) fn item(condition: &Expr, items: &[SelectListItem]) -> Result<SelectListItem, SqlError> {
     let mut expr = condition.clone();
-    let written_out = visit_own_expressions(&mut expr, Order::InnermostFirst, |part: &mut Expr| {
+    let substituted = visit_own_expressions(&mut expr, Order::InnermostFirst, |part: &mut Expr| {
         let Expr::Identifier(name) = part else { return ControlFlow::Continue(()) };
         let mut named = items.iter().filter_map(|item| match &item.expr {
             SelectListExpr::Text(expr) if item.name == name.value => Some(expr),
@@ -31,9 +31,10 @@ pub(super) fn item(condition: &Expr, items: &[SelectListItem]) -> Result<SelectL
             (None, _) => ControlFlow::Continue(()),
         }
     });
-    if let ControlFlow::Break(error) = written_out {
+    if let ControlFlow::Break(error) = substituted {
         return Err(error);
     }
+
     let has_over = walk::expressions(&expr, |part: &Expr| match part {
         Expr::Function(function) if function.over.is_some() => ControlFlow::Break(()),
         _ => ControlFlow::Continue(()),

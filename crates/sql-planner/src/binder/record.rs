@@ -7,15 +7,15 @@ use sqlparser::tokenizer::Span;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::implicit_cast;
-use super::insert::{is_implicit, show};
+use super::insert::{format_columns, is_implicitly_castable};
 use super::scope::suggestion;
 use crate::error::SqlError;
 use crate::plan::{Column, Plan, column};
 
-/// The plan with the columns of `record`, which are found by name.
+/// Projects the plan to the fields of `record`, matching columns by name.
 ///
 /// # Errors
-/// When a column is missing, is too many, or is of a type that the field does not take; names them all.
+/// When a column is missing, has no field, or cannot be assigned to its field. The error lists both schemas.
 pub fn to_record(plan: Plan, record: &[Field], span: Span) -> Result<Plan, SqlError> {
     let mismatch = |cause: String| {
         let query = plan.schema.iter().map(|c| (c.name.as_str(), &c.data_type));
@@ -24,8 +24,8 @@ pub fn to_record(plan: Plan, record: &[Field], span: Span) -> Result<Plan, SqlEr
             format!(
                 "The columns of the query and the fields of the record do not match.\nCause: {cause}\n\nQuery schema:  \
                  [{}]\nRecord schema: [{}]",
-                show(query),
-                show(fields)
+                format_columns(query),
+                format_columns(fields)
             ),
             span,
         )
@@ -36,6 +36,7 @@ pub fn to_record(plan: Plan, record: &[Field], span: Span) -> Result<Plan, SqlEr
             extra.name
         )));
     }
+
     let mut projection = Vec::new();
     for field in record {
         let mut found = (0..plan.schema.len()).filter(|i| plan.schema[*i].name == field.name);
@@ -49,13 +50,13 @@ pub fn to_record(plan: Plan, record: &[Field], span: Span) -> Result<Plan, SqlEr
         }
         let value = column(&plan.schema, at);
         let (from, to) = (value.data_type(), &field.data_type);
-        if !is_implicit(&from.kind, &to.kind) {
+        if !is_implicitly_castable(&from.kind, &to.kind) {
             return Err(mismatch(format!(
                 "Column '{}' is of type {from}, which cannot be assigned to a field of type {to}.",
                 field.name
             )));
         }
-        if !takes_nulls_of(from, to) {
+        if !accepts_nulls_of(from, to) {
             return Err(mismatch(format!(
                 "Column '{}' of type {from} is nullable where the field of type {to} is not; make \
                  the field an Option, or use COALESCE.",
@@ -64,6 +65,7 @@ pub fn to_record(plan: Plan, record: &[Field], span: Span) -> Result<Plan, SqlEr
         }
         projection.push(implicit_cast(value, to, span)?);
     }
+
     let names: Vec<String> = record.iter().map(|f| f.name.clone()).collect();
     let mut plan = plan.calc(None, projection, names);
     for (column, field) in plan.schema.iter_mut().zip(record) {
@@ -73,17 +75,19 @@ pub fn to_record(plan: Plan, record: &[Field], span: Span) -> Result<Plan, SqlEr
     Ok(plan)
 }
 
-/// Whether there is a NULL in `to` wherever one can be in `from`.
-fn takes_nulls_of(from: &DataType, to: &DataType) -> bool {
+/// Whether `to` is nullable at every nesting level where `from` is.
+fn accepts_nulls_of(from: &DataType, to: &DataType) -> bool {
     use TypeKind as T;
     (to.nullable || !from.nullable)
         && match (&from.kind, &to.kind) {
-            (T::Array(from), T::Array(to)) | (T::Multiset(from), T::Multiset(to)) => takes_nulls_of(from, to),
+            (T::Array(from), T::Array(to)) | (T::Multiset(from), T::Multiset(to)) => {
+                accepts_nulls_of(from, to)
+            }
             (T::Map(from_key, from), T::Map(to_key, to)) => {
-                takes_nulls_of(from_key, to_key) && takes_nulls_of(from, to)
+                accepts_nulls_of(from_key, to_key) && accepts_nulls_of(from, to)
             }
             (T::Row(from), T::Row(to)) => {
-                from.iter().zip(to).all(|(from, to)| takes_nulls_of(&from.data_type, &to.data_type))
+                from.iter().zip(to).all(|(from, to)| accepts_nulls_of(&from.data_type, &to.data_type))
             }
             _ => true,
         }

@@ -42,20 +42,21 @@ impl Binder<'_> {
                  of a row could be sampled differently from the row; sample the source table instead";
             return Err(SqlError::validation(message, span));
         }
+
         let constant = |expr: &ast::Expr, kind: TypeKind| {
             implicit_cast(self.scalar(expr, &Scope::default())?, &DataType::from(kind).not_null(), span)
         };
         let seed =
             sample.seed.iter().map(|seed| constant(&ast::Expr::Value(seed.value.clone()), TypeKind::Int));
         let seed = seed.collect::<Result<Vec<_>, _>>()?;
-        let wrong = |error: FunctionError| SqlError::validation(error.to_string(), span);
+        let invalid = |error: FunctionError| SqlError::validation(error.to_string(), span);
         let draw = call("RAND", seed).and_then(|random| call("*", vec![random, literal_int(100)]));
         let (projection, names) =
             (all_columns(&plan.schema), plan.schema.iter().map(|c| c.name.clone()).collect());
         // The optimizer never moves a nondeterministic column, so the draw stays above the final rows.
         let plan = if self.ctx.streaming { plan } else { settled(plan) };
-        let (plan, at) = plan.with_columns(&[draw.map_err(wrong)?]);
+        let (plan, at) = plan.with_columns(&[draw.map_err(invalid)?]);
         let is_kept = call("<", vec![column(&plan.schema, at[0]), constant(percentage, TypeKind::Double)?]);
-        Ok(plan.calc(Some(is_kept.map_err(wrong)?), projection, names))
+        Ok(plan.calc(Some(is_kept.map_err(invalid)?), projection, names))
     }
 }

@@ -13,9 +13,9 @@ use crate::plan::{Schema, column};
 /// A relation in FROM.
 #[derive(Debug, Clone)]
 pub(crate) struct Relation {
-    /// Its alias, or the path of its table.
+    /// The relation's alias, or the path of its table.
     pub(crate) name: Vec<String>,
-    /// Its first column in the scope.
+    /// The position of the relation's first column in the scope.
     pub(crate) start: usize,
     /// Number of columns.
     pub(crate) len: usize,
@@ -26,13 +26,14 @@ pub(crate) struct Relation {
 pub struct Scope {
     pub schema: Schema,
     pub(crate) relations: Vec<Relation>,
-    /// Columns that USING has made one with another: only their relation's name leads to them.
+    /// Columns that only a qualified name can reference, such as those merged by USING.
     pub(super) hidden: Vec<usize>,
     /// The columns that `*` begins with.
     pub(super) first: Vec<usize>,
     /// Columns that `*` omits, because of `table.column-expansion-strategy`.
     pub(super) unexpanded: Vec<usize>,
-    /// Names of columns that are called as their relation: they still lead there.
+    /// The original names of columns that were renamed after their relation's alias. These names still
+    /// resolve.
     pub(super) former: Vec<(usize, String)>,
 }
 
@@ -65,8 +66,8 @@ impl Scope {
         self.first.iter().copied().chain(others.filter(|at| !self.unexpanded.contains(at)))
     }
 
-    /// The only column of this name.
-    pub(super) fn only(&self, name: &str, span: Span) -> Result<usize, SqlError> {
+    /// The position of the column with this name, which must be unambiguous.
+    pub(super) fn column_index(&self, name: &str, span: Span) -> Result<usize, SqlError> {
         match self.resolve(&[Ident::with_span(span, name)])? {
             (ScalarExpr::Column { index, .. }, _) => Ok(index),
             _ => Err(SqlError::validation(format!("'{name}' is not a column"), span)),
@@ -85,7 +86,8 @@ impl Scope {
         }
     }
 
-    /// The column that `parts` name, and how many of the parts its name takes; the others are fields of a row.
+    /// Resolves a compound name to a column. Also returns the number of parts consumed; the remaining parts
+    /// are ROW fields.
     pub fn resolve(&self, parts: &[Ident]) -> Result<(ScalarExpr, usize), SqlError> {
         let names: Vec<String> = parts.iter().map(|p| p.value.clone()).collect();
         let span = Span::union_iter(parts.iter().map(|p| p.span));
@@ -111,7 +113,12 @@ impl Scope {
                 return Ok((column(&self.schema, index), qualifier + 1));
             }
             if qualifier > 0 && !candidates.is_empty() && parts.len() == qualifier + 1 {
-                return Err(self.unknown(&names[qualifier], &candidates, Some(&names[..qualifier]), span));
+                return Err(self.unknown_column_error(
+                    &names[qualifier],
+                    &candidates,
+                    Some(&names[..qualifier]),
+                    span,
+                ));
             }
         }
         if parts.len() > 1 && !self.relations.iter().any(|r| r.name.ends_with(&names[..1])) {
@@ -119,20 +126,21 @@ impl Scope {
             return Err(SqlError::validation(format!("Table '{table}' not found"), span));
         }
         let all: Vec<&Relation> = self.relations.iter().collect();
-        Err(self.unknown(&names[0], &all, None, span))
+        Err(self.unknown_column_error(&names[0], &all, None, span))
     }
 
-    /// What `parts` name if they name no column: a column by its former name, or a field of a row without the row's name. Of fields the one
-    /// that is least deep counts. `None`: nothing.
+    /// The fallback for a name that matches no column. Resolves it as the former name of a column, or as a
+    /// field of a ROW column whose name is omitted. The least deeply nested field wins.
     pub(crate) fn resolve_field(&self, parts: &[Ident]) -> Option<Result<(ScalarExpr, usize), SqlError>> {
         let names: Vec<&str> = parts.iter().map(|part| part.value.as_str()).collect();
         for qualifier in (0..parts.len().min(4)).rev() {
             let (relation, path) = names.split_at(qualifier);
-            let is_meant = |r: &&Relation| {
+            let matches_qualifier = |r: &&Relation| {
                 let known = r.name.iter().map(String::as_str).collect::<Vec<_>>();
                 known.ends_with(relation)
             };
-            let columns = self.relations.iter().filter(is_meant).flat_map(|r| r.start..r.start + r.len);
+            let columns =
+                self.relations.iter().filter(matches_qualifier).flat_map(|r| r.start..r.start + r.len);
             let columns: Vec<usize> =
                 columns.filter(|at| qualifier > 0 || !self.hidden.contains(at)).collect();
             if columns.iter().any(|at| self.schema[*at].name == path[0]) {
@@ -172,23 +180,29 @@ impl Scope {
         None
     }
 
-    fn unknown(&self, name: &str, relations: &[&Relation], table: Option<&[String]>, span: Span) -> SqlError {
+    fn unknown_column_error(
+        &self,
+        name: &str,
+        relations: &[&Relation],
+        table: Option<&[String]>,
+        span: Span,
+    ) -> SqlError {
         let names =
             relations.iter().flat_map(|r| r.start..r.start + r.len).map(|i| self.schema[i].name.as_str());
-        let place = table.map_or("any table".to_owned(), |t| format!("table '{}'", t.join(".")));
+        let searched = table.map_or("any table".to_owned(), |t| format!("table '{}'", t.join(".")));
         let hint = suggestion(name, names).map_or(String::new(), |s| format!("; did you mean '{s}'?"));
-        SqlError::validation(format!("Column '{name}' not found in {place}{hint}"), span)
+        SqlError::validation(format!("Column '{name}' not found in {searched}{hint}"), span)
     }
 }
 
-/// Whether a value of this type has the field that the names lead to.
+/// Whether the type has a nested field at `path`.
 fn has_field(data_type: &DataType, path: &[&str]) -> bool {
     let Some((name, rest)) = path.split_first() else { return true };
     let TypeKind::Row(fields) = &data_type.kind else { return false };
     fields.iter().any(|field| field.name == *name && has_field(&field.data_type, rest))
 }
 
-/// The rows in a row, each with the way to it.
+/// The ROW-typed fields of a row, each with its path.
 fn inner_rows<'a>(
     column: usize,
     path: &[&'a str],
@@ -200,7 +214,7 @@ fn inner_rows<'a>(
     rows.map(|field| (column, below(&field.name), &field.data_type)).collect()
 }
 
-/// The candidate that is most like `name`, if one is like it at all.
+/// The candidate most similar to `name`, if any is close enough to suggest.
 pub fn suggestion<'a>(name: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let limit = (name.chars().count() / 3).max(1);
     streamkeeper_text::nearest(name, candidates.filter(|c| !c.starts_with('$')), limit)

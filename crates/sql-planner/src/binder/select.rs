@@ -40,7 +40,7 @@ pub(super) enum SelectListExpr {
 
 impl Binder<'_> {
     pub(super) fn select(&mut self, select: &Select, ordering: &OrderAndLimit<'_>) -> Result<Plan, SqlError> {
-        refuse_clauses(select)?;
+        reject_unsupported_clauses(select)?;
         let (mut plan, mut scope) = self.from(&select.from)?;
         let rewritten =
             self.is_postgres.then(|| self.postgres_select(select, ordering, (&mut plan, &mut scope)));
@@ -48,8 +48,9 @@ impl Binder<'_> {
         if let Some((postgres, by)) = &rewritten {
             (select, ordering.by) = (postgres, by);
         }
+
         let mut ttl = StateTtl::of(select)?;
-        ttl.joins(&mut plan, &scope)?;
+        ttl.apply_to_joins(&mut plan, &scope)?;
         if let Some(selection) = &select.selection {
             plan = self.filter(plan, &scope, selection, "WHERE")?;
         }
@@ -59,15 +60,15 @@ impl Binder<'_> {
             select.qualify.as_ref().map(|condition| qualify::item(condition, &items)).transpose()?;
         let mut keys = order::keys(&mut items, ordering.by)?;
         items.extend(qualify);
-        let mut group_by = elements(&select.group_by)?;
+        let mut group_by = group_by_elements(&select.group_by)?;
         let mut having = select.having.clone();
         let aggregated_subqueries =
-            extract_aggregated(&mut group_by, texts(&mut items).chain(having.as_mut()));
+            extract_aggregated(&mut group_by, unbound_exprs(&mut items).chain(having.as_mut()));
         let visible = scope.clone();
         (plan, scope) = self.join_subqueries(plan, scope, &visible, aggregated_subqueries)?;
-        let told = texts(&mut items).chain(having.as_mut()).collect();
-        (plan, scope) = self.group_window(plan, scope, &mut group_by, told)?;
-        let mut subqueries = extract(texts(&mut items).chain(having.as_mut()));
+        let exprs = unbound_exprs(&mut items).chain(having.as_mut()).collect();
+        (plan, scope) = self.group_window(plan, scope, &mut group_by, exprs)?;
+        let mut subqueries = extract(unbound_exprs(&mut items).chain(having.as_mut()));
         having.iter().for_each(|having| mark_required(having, &mut subqueries));
         let mut lifted = outer_aggregates::lift(&mut subqueries, &scope);
         let operands = subqueries.iter_mut().filter_map(ExtractedSubquery::operand);
@@ -78,9 +79,9 @@ impl Binder<'_> {
             || items.iter().any(|i| matches!(&i.expr, SelectListExpr::Text(e) if has_aggregate(e)));
         if aggregated {
             let mut visible;
-            (plan, scope, visible) = self.grouped(plan, &scope, &group_by, &mut items, others)?;
+            (plan, scope, visible) = self.bind_aggregation(plan, &scope, &group_by, &mut items, others)?;
             outer_aggregates::expose(&lifted, &scope, &mut visible);
-            ttl.aggregation(&mut plan)?;
+            ttl.apply_to_aggregation(&mut plan)?;
             (plan, scope) = self.join_subqueries(plan, scope, &visible, subqueries)?;
             if let Some(having) = &having {
                 plan = plan.filter(conjuncts(&self.condition(having, &scope, "HAVING")?));
@@ -103,6 +104,7 @@ impl Binder<'_> {
                 SelectListExpr::Text(expr) => self.scalar(expr, &scope)?,
             });
         }
+
         for key in &mut keys {
             let found = projection[..width].iter().position(|shown| same(shown, &projection[*key]));
             *key = found.unwrap_or(*key);
@@ -110,6 +112,7 @@ impl Binder<'_> {
         if keys.iter().all(|key| *key < width) {
             projection.truncate(width);
         }
+
         let names = items.into_iter().take(projection.len()).map(|i| i.name).collect();
         let plan = plan.calc(None, projection, names);
         match &select.distinct {
@@ -123,7 +126,7 @@ impl Binder<'_> {
                     return Err(SqlError::validation(message, by.expr.span()));
                 }
                 let mut plan = distinct(grouping_input(plan, self.names.settings().features));
-                ttl.aggregation(&mut plan)?;
+                ttl.apply_to_aggregation(&mut plan)?;
                 ttl.check()?;
                 ordering.apply(plan, &keys, width)
             }
@@ -139,16 +142,16 @@ impl Binder<'_> {
                     if scope.relations.is_empty() {
                         return Err(SqlError::validation("SELECT * needs a FROM clause", item.span()));
                     }
-                    items.extend(scope.star().map(|i| star(scope, i, item.span())));
+                    items.extend(scope.star().map(|i| star_item(scope, i, item.span())));
                 }
                 SelectItem::QualifiedWildcard(SelectItemQualifiedWildcardKind::ObjectName(name), _) => {
                     match scope.relation(&name_parts(name)?, name.span()) {
                         Ok(relation) => {
                             let columns = relation.start..relation.start + relation.len;
                             let columns = columns.filter(|at| !scope.unexpanded.contains(at));
-                            items.extend(columns.map(|i| star(scope, i, item.span())));
+                            items.extend(columns.map(|i| star_item(scope, i, item.span())));
                         }
-                        Err(error) => items.extend(fields(scope, name).ok_or(error)?),
+                        Err(error) => items.extend(row_field_items(scope, name).ok_or(error)?),
                     }
                 }
                 SelectItem::UnnamedExpr(expr) => {
@@ -176,9 +179,9 @@ impl Binder<'_> {
         Ok(items)
     }
 
-    /// Groups, and rewrites `items` and `others` to the columns of the groups. The second scope has those under their former names, as subqueries
-    /// see them.
-    fn grouped(
+    /// Builds the aggregation, and rewrites `items` and `others` to read its columns. The second returned
+    /// scope has the grouping keys under their original names, for subqueries.
+    fn bind_aggregation(
         &mut self,
         mut plan: Plan,
         scope: &Scope,
@@ -191,18 +194,19 @@ impl Binder<'_> {
         for expr in &grouping.keys {
             keys.push(self.scalar(expr, scope)?);
         }
+
         let one_set = [(0..keys.len()).collect()];
         let sets = grouping.sets.as_deref().unwrap_or(&one_set);
-        let told = texts(items).chain(others.iter_mut().map(|expr| &mut **expr));
-        // Behind the keys is the set.
-        let told = self.grouping_functions(told, scope, &keys, sets, keys.len() + 1)?;
+        let exprs = unbound_exprs(items).chain(others.iter_mut().map(|expr| &mut **expr));
+        // The grouping set id takes the position after the keys.
+        let function_values = self.grouping_functions(exprs, scope, &keys, sets, keys.len() + 1)?;
         let mut aggregates: Vec<BoundAggregate> = Vec::new();
         for item in items.iter_mut() {
             match &mut item.expr {
                 SelectListExpr::Text(expr) => self.substitute(expr, scope, &keys, &mut aggregates)?,
                 SelectListExpr::Bound(expr, span) => {
                     let Some(key) = keys.iter().position(|k| same(k, expr)) else {
-                        return Err(not_grouped(&expr.to_string(), *span));
+                        return Err(not_grouped_error(&expr.to_string(), *span));
                     };
                     item.expr = SelectListExpr::Text(Box::new(Expr::Identifier(Ident::with_span(
                         *span,
@@ -211,11 +215,12 @@ impl Binder<'_> {
                 }
             }
         }
+
         for expr in others {
             self.substitute(expr, scope, &keys, &mut aggregates)?;
         }
-        let grouped_by = if grouping.sets.is_some() || !told.is_empty() {
-            let expanded = expand(plan, &keys, sets, &told);
+        let grouped_by = if grouping.sets.is_some() || !function_values.is_empty() {
+            let expanded = expand(plan, &keys, sets, &function_values);
             plan = expanded.plan;
             expanded.keys
         } else {
@@ -229,6 +234,7 @@ impl Binder<'_> {
                 names.schema.push(Column { name: format!("${kind}{i}"), ..plan.schema[*at].clone() });
             }
         }
+
         let columns: Vec<usize> = key_columns.into_iter().chain(aggregate_columns).collect();
         let projection = columns.iter().map(|i| column(&plan.schema, *i)).collect();
         let column_names = names.schema.iter().map(|c| c.name.clone()).collect();
@@ -264,7 +270,7 @@ struct Substitution<'a, 'b> {
     scope: &'a Scope,
     keys: &'a [ScalarExpr],
     aggregates: &'a mut Vec<BoundAggregate>,
-    /// Among the arguments of a function that is not there, and may be meant to aggregate them.
+    /// The unknown function whose arguments are being visited. The user may have meant an aggregate function.
     unknown: Option<ast::ObjectName>,
 }
 
@@ -279,6 +285,7 @@ impl ast::VisitorMut for Substitution<'_, '_> {
         {
             return ControlFlow::Continue(());
         }
+
         let span = node.span();
         parser::quote_time_unit(node);
         if let Err(error) = self.binder.rewrite_postgres_call(node, self.scope, false) {
@@ -319,7 +326,7 @@ impl ast::VisitorMut for Substitution<'_, '_> {
                     None if matches!(node, Expr::Identifier(_) | Expr::CompoundIdentifier(_)) => {
                         return ControlFlow::Break(match &self.unknown {
                             Some(name) => unknown_function(&name.to_string().to_uppercase(), name.span()),
-                            None => not_grouped(&node.to_string(), span),
+                            None => not_grouped_error(&node.to_string(), span),
                         });
                     }
                     None => return ControlFlow::Continue(()),
@@ -348,8 +355,8 @@ impl ast::VisitorMut for Substitution<'_, '_> {
     }
 }
 
-/// Renames the columns of `*` whose name is taken, as Flink does: `id`, `id0`, `id1`. An enclosing query can then
-/// refer to each of them.
+/// Renames the columns of `*` whose name is taken, as Flink does: `id`, `id0`, `id1`. An enclosing query can
+/// then refer to each of them.
 fn number_duplicates(items: &mut [SelectListItem]) {
     let mut taken: HashSet<String> = items.iter().map(|item| item.name.clone()).collect();
     let mut seen = HashSet::new();
@@ -362,7 +369,7 @@ fn number_duplicates(items: &mut [SelectListItem]) {
 }
 
 /// The expressions of the select list that are not bound yet.
-fn texts(items: &mut [SelectListItem]) -> impl Iterator<Item = &mut Expr> {
+fn unbound_exprs(items: &mut [SelectListItem]) -> impl Iterator<Item = &mut Expr> {
     items.iter_mut().filter_map(|item| match &mut item.expr {
         SelectListExpr::Text(expr) => Some(&mut **expr),
         SelectListExpr::Bound(..) => None,
@@ -387,15 +394,15 @@ fn split_field(expr: &mut Expr) -> bool {
     true
 }
 
-fn star(scope: &Scope, index: usize, span: Span) -> SelectListItem {
+fn star_item(scope: &Scope, index: usize, span: Span) -> SelectListItem {
     SelectListItem {
         expr: SelectListExpr::Bound(column(&scope.schema, index), span),
         name: scope.schema[index].name.clone(),
     }
 }
 
-/// `r.*` of a column that is a row.
-fn fields(scope: &Scope, name: &ast::ObjectName) -> Option<Vec<SelectListItem>> {
+/// Expands `r.*`, where `r` is a ROW column.
+fn row_field_items(scope: &Scope, name: &ast::ObjectName) -> Option<Vec<SelectListItem>> {
     let parts = name.0.iter().map(|part| part.as_ident().cloned()).collect::<Option<Vec<_>>>()?;
     let found = scope.resolve(&parts).ok().or_else(|| scope.resolve_field(&parts)?.ok());
     let (column, taken) = found?;
@@ -415,7 +422,7 @@ fn fields(scope: &Scope, name: &ast::ObjectName) -> Option<Vec<SelectListItem>> 
     Some(fields.iter().map(item).collect())
 }
 
-fn not_grouped(expr: &str, span: Span) -> SqlError {
+fn not_grouped_error(expr: &str, span: Span) -> SqlError {
     SqlError::validation(format!("Expression '{expr}' is not being grouped"), span)
 }
 
@@ -428,15 +435,15 @@ pub(super) fn has_aggregate(expr: &Expr) -> bool {
 }
 
 /// The elements of GROUP BY.
-fn elements(group_by: &ast::GroupByExpr) -> Result<Vec<Expr>, SqlError> {
+fn group_by_elements(group_by: &ast::GroupByExpr) -> Result<Vec<Expr>, SqlError> {
     match group_by {
         ast::GroupByExpr::Expressions(exprs, modifiers) if modifiers.is_empty() => Ok(exprs.clone()),
         other => Err(SqlError::unsupported(format!("`{other}`"), other.span())),
     }
 }
 
-fn refuse_clauses(select: &Select) -> Result<(), SqlError> {
-    let refused = [
+fn reject_unsupported_clauses(select: &Select) -> Result<(), SqlError> {
+    let clauses = [
         (select.top.is_some(), "SELECT TOP"),
         (select.into.is_some(), "SELECT INTO"),
         (!select.lateral_views.is_empty(), "LATERAL VIEW"),
@@ -446,7 +453,7 @@ fn refuse_clauses(select: &Select) -> Result<(), SqlError> {
         (!select.cluster_by.is_empty(), "CLUSTER BY"),
         (!select.distribute_by.is_empty(), "DISTRIBUTE BY"),
     ];
-    match refused.into_iter().find(|(present, _)| *present) {
+    match clauses.into_iter().find(|(present, _)| *present) {
         Some((_, construct)) => Err(SqlError::unsupported(construct, select.span())),
         None => Ok(()),
     }

@@ -27,7 +27,7 @@ impl Binder<'_> {
             SetOperator::Union => Ok(distinct(self.union(left, right, span)?)),
             SetOperator::Intersect | SetOperator::Except => {
                 let sides = self.set_operands(left, right, span)?;
-                in_both(sides, operator == SetOperator::Intersect, all, span)
+                intersect_or_except(sides, operator == SetOperator::Intersect, all, span)
             }
             other => Err(SqlError::unsupported(format!("{other}{}", if all { " ALL" } else { "" }), span)),
         }
@@ -39,7 +39,7 @@ impl Binder<'_> {
     }
 }
 
-/// All rows of both sides, under the names of the left.
+/// Builds a UNION ALL, which has the column names of the left input.
 fn union_all([left, right]: [Plan; 2], operator: &str, span: Span) -> Result<Plan, SqlError> {
     if left.schema.len() != right.schema.len() {
         return Err(SqlError::validation(
@@ -84,7 +84,7 @@ fn union_all([left, right]: [Plan; 2], operator: &str, span: Span) -> Result<Pla
     Ok(Plan { node: Node::Union { inputs }, schema })
 }
 
-/// Each row once.
+/// Removes duplicate rows.
 pub(super) fn distinct(plan: Plan) -> Plan {
     let names: Vec<String> = plan.schema.iter().map(|c| c.name.clone()).collect();
     let columns = all_columns(&plan.schema);
@@ -93,10 +93,17 @@ pub(super) fn distinct(plan: Plan) -> Plan {
     plan.calc(None, projection, names)
 }
 
-/// Each row of the left once, if the right has it (`wanted`) or has it not. `all`: as often as both have it, or as it is more often in the left.
-fn in_both([left, right]: [Plan; 2], wanted: bool, all: bool, span: Span) -> Result<Plan, SqlError> {
-    let operator = if wanted { "INTERSECT" } else { "EXCEPT" };
-    // One more column for each side, which only its rows have a value in: its greatest value changes once, however many rows there are.
+/// Builds an INTERSECT if `is_intersect` is set, and an EXCEPT otherwise. With `all`, a row is emitted as
+/// often as the smaller of its two counts, or as their difference, respectively.
+fn intersect_or_except(
+    [left, right]: [Plan; 2],
+    is_intersect: bool,
+    all: bool,
+    span: Span,
+) -> Result<Plan, SqlError> {
+    let operator = if is_intersect { "INTERSECT" } else { "EXCEPT" };
+    // Each side gets a marker column that is NULL in the rows of the other side. The marker's maximum changes
+    // only once, however many duplicates arrive.
     let int = DataType::from(TypeKind::Int);
     let marked = |plan: Plan, marks: [ScalarExpr; 2]| {
         let names = plan.schema.iter().map(|c| c.name.clone()).chain(["$left".into(), "$right".into()]);
@@ -125,23 +132,24 @@ fn in_both([left, right]: [Plan; 2], wanted: bool, all: bool, span: Span) -> Res
     let node = Node::Aggregate { input: Box::new(union), keys: (0..width).collect(), calls, ttl: None };
     let plan = Plan { node, schema };
     if all {
-        return repeated(plan, width, wanted, span);
+        return repeat_rows(plan, width, is_intersect, span);
     }
     let has = |at, test: &str| call(test, vec![column(&plan.schema, at)]);
-    let in_right = if wanted { "IS NOT NULL" } else { "IS NULL" };
-    let wrong = |error: FunctionError| SqlError::validation(error.to_string(), span);
+    let in_right = if is_intersect { "IS NOT NULL" } else { "IS NULL" };
+    let invalid = |error: FunctionError| SqlError::validation(error.to_string(), span);
     let conditions =
-        vec![has(width, "IS NOT NULL").map_err(wrong)?, has(width + 1, in_right).map_err(wrong)?];
+        vec![has(width, "IS NOT NULL").map_err(invalid)?, has(width + 1, in_right).map_err(invalid)?];
     let plan = plan.filter(conditions);
     let projection = (0..width).map(|at| column(&plan.schema, at)).collect();
     let names = plan.schema[..width].iter().map(|c| c.name.clone()).collect();
     Ok(plan.calc(None, projection, names))
 }
 
-/// Each row as often as the counts behind its `width` columns say: the lesser of both, or by how much the first is greater.
-fn repeated(plan: Plan, width: usize, lesser: bool, span: Span) -> Result<Plan, SqlError> {
+/// Repeats each row according to the two counts that follow its `width` columns: their minimum if
+/// `is_intersect` is set, and otherwise their difference.
+fn repeat_rows(plan: Plan, width: usize, is_intersect: bool, span: Span) -> Result<Plan, SqlError> {
     let (left, right) = (column(&plan.schema, width), column(&plan.schema, width + 1));
-    let times = if lesser { call("LEAST", vec![left, right]) } else { call("-", vec![left, right]) };
+    let times = if is_intersect { call("LEAST", vec![left, right]) } else { call("-", vec![left, right]) };
     let collection = times.and_then(|times| call("$REPEATED", vec![times]));
     let collection = collection.map_err(|error| SqlError::validation(error.to_string(), span))?;
     let mut schema = plan.schema.clone();

@@ -107,7 +107,7 @@ impl QuerySettings {
         table.metadata.iter().filter(is_excluded).filter_map(position).collect()
     }
 
-    /// The expression as it is meant: a legacy CAST is a TRY_CAST that ignores lengths.
+    /// Applies the legacy cast behaviour, if enabled: a CAST becomes a TRY_CAST that ignores lengths.
     pub(super) fn with_casts<'e>(&self, expr: &'e Expr) -> Cow<'e, Expr> {
         let mut expr = Cow::Borrowed(expr);
         if !self.legacy_casts {

@@ -20,17 +20,17 @@ use crate::plan::{Node, Plan};
 pub(super) struct StateTtl {
     hints: Vec<Hint>,
     span: Span,
-    /// What all of FROM is called, until it has been aggregated.
+    /// The name of the only relation in FROM. It is cleared by the first aggregation.
     input: Vec<String>,
-    /// There is a join or an aggregation to which they may apply.
-    asked: bool,
+    /// Whether the SELECT has a join or aggregation that the hints could apply to.
+    has_target: bool,
 }
 
 struct Hint {
     relation: String,
     ttl: Duration,
-    /// There is such a relation.
-    known: bool,
+    /// Whether the hint has matched a relation.
+    is_matched: bool,
 }
 
 impl StateTtl {
@@ -39,58 +39,60 @@ impl StateTtl {
         let texts = select.optimizer_hints.iter().map(|hint| &hint.text);
         let mut hints = Vec::new();
         for text in texts.filter(|text| text.to_ascii_uppercase().contains("STATE_TTL")) {
-            hints.extend(read(text).map_err(|message| SqlError::validation(message, span))?);
+            hints.extend(parse_hints(text).map_err(|message| SqlError::validation(message, span))?);
         }
-        Ok(Self { hints, span, input: Vec::new(), asked: false })
+        Ok(Self { hints, span, input: Vec::new(), has_target: false })
     }
 
-    /// Tells the joins of FROM.
-    pub(super) fn joins(&mut self, plan: &mut Plan, scope: &Scope) -> Result<(), SqlError> {
+    /// Applies the hints to the joins in FROM.
+    pub(super) fn apply_to_joins(&mut self, plan: &mut Plan, scope: &Scope) -> Result<(), SqlError> {
         if !self.hints.is_empty() {
-            self.input = only(&scope.relations, 0..plan.schema.len()).unwrap_or_default().to_vec();
-            self.joins_from(0, plan, &scope.relations)?;
+            self.input =
+                sole_relation_name(&scope.relations, 0..plan.schema.len()).unwrap_or_default().to_vec();
+            self.apply_to_joins_at(0, plan, &scope.relations)?;
         }
         Ok(())
     }
 
-    /// Tells the joins below `plan`, whose columns begin at `start` in the scope.
-    fn joins_from(&mut self, start: usize, plan: &mut Plan, all: &[Relation]) -> Result<(), SqlError> {
-        if only(all, start..start + plan.schema.len()).is_some() {
+    /// Applies the hints to the joins in `plan`, whose columns begin at `start` in the scope.
+    fn apply_to_joins_at(&mut self, start: usize, plan: &mut Plan, all: &[Relation]) -> Result<(), SqlError> {
+        if sole_relation_name(all, start..start + plan.schema.len()).is_some() {
             return Ok(());
         }
         match &mut plan.node {
             Node::Join { left, right, ttl, .. } => {
                 let middle = start + left.schema.len();
-                let names = [start..middle, middle..middle + right.schema.len()].map(|at| only(all, at));
-                *ttl = self.times(names.map(Option::unwrap_or_default))?;
-                self.joins_from(start, left, all)?;
-                self.joins_from(middle, right, all)
+                let names = [start..middle, middle..middle + right.schema.len()]
+                    .map(|at| sole_relation_name(all, at));
+                *ttl = self.input_ttls(names.map(Option::unwrap_or_default))?;
+                self.apply_to_joins_at(start, left, all)?;
+                self.apply_to_joins_at(middle, right, all)
             }
             Node::Calc { input, .. }
             | Node::Unnest { input, .. }
             | Node::LookupJoin { input, .. }
-            | Node::TemporalJoin { left: input, .. } => self.joins_from(start, input, all),
+            | Node::TemporalJoin { left: input, .. } => self.apply_to_joins_at(start, input, all),
             _ => Ok(()),
         }
     }
 
-    /// Tells the aggregation that `plan` gives the results of.
-    pub(super) fn aggregation(&mut self, plan: &mut Plan) -> Result<(), SqlError> {
+    /// Applies the hints to the aggregation at the top of `plan`.
+    pub(super) fn apply_to_aggregation(&mut self, plan: &mut Plan) -> Result<(), SqlError> {
         if self.hints.is_empty() {
             return Ok(());
         }
         let input = std::mem::take(&mut self.input);
-        let [time, _] = self.times([&input, &[]])?;
-        if let Some(ttl) = of_aggregation(plan) {
+        let [time, _] = self.input_ttls([&input, &[]])?;
+        if let Some(ttl) = aggregation_ttl(plan) {
             *ttl = time;
         }
         Ok(())
     }
 
-    /// The times of the inputs of one operator; the first hint counts.
-    fn times(&mut self, inputs: [&[String]; 2]) -> Result<[Option<Duration>; 2], SqlError> {
-        self.asked = true;
-        let mut times = [None; 2];
+    /// The TTL of each input of one operator. The first matching hint wins.
+    fn input_ttls(&mut self, inputs: [&[String]; 2]) -> Result<[Option<Duration>; 2], SqlError> {
+        self.has_target = true;
+        let mut ttls = [None; 2];
         for hint in &mut self.hints {
             let parts = || hint.relation.rsplit('.');
             let is_named = inputs.map(|name| {
@@ -104,19 +106,19 @@ impl StateTtl {
                 );
                 return Err(SqlError::validation(message, self.span));
             }
-            for (time, _) in times.iter_mut().zip(is_named).filter(|(_, is_named)| *is_named) {
+            for (time, _) in ttls.iter_mut().zip(is_named).filter(|(_, is_named)| *is_named) {
                 time.get_or_insert(hint.ttl);
-                hint.known = true;
+                hint.is_matched = true;
             }
         }
-        Ok(times)
+        Ok(ttls)
     }
 
-    /// Refuses names that no input has.
+    /// Rejects hints that match no input.
     pub(super) fn check(&self) -> Result<(), SqlError> {
-        let unknown = self.hints.iter().filter(|hint| !hint.known).map(|hint| hint.relation.as_str());
+        let unknown = self.hints.iter().filter(|hint| !hint.is_matched).map(|hint| hint.relation.as_str());
         let unknown: Vec<&str> = unknown.collect();
-        if unknown.is_empty() || !self.asked {
+        if unknown.is_empty() || !self.has_target {
             return Ok(());
         }
         let message = format!(
@@ -127,22 +129,22 @@ impl StateTtl {
     }
 }
 
-fn of_aggregation(plan: &mut Plan) -> Option<&mut Option<Duration>> {
+fn aggregation_ttl(plan: &mut Plan) -> Option<&mut Option<Duration>> {
     match &mut plan.node {
-        Node::Calc { input, .. } => of_aggregation(input),
+        Node::Calc { input, .. } => aggregation_ttl(input),
         Node::Aggregate { ttl, .. } => Some(ttl),
         _ => None,
     }
 }
 
-/// What the only relation in these columns is called; `None`: there are several.
-fn only(relations: &[Relation], columns: Range<usize>) -> Option<&[String]> {
+/// The name of the relation that spans these columns, or `None` if there are several.
+fn sole_relation_name(relations: &[Relation], columns: Range<usize>) -> Option<&[String]> {
     let mut found = relations.iter().filter(|relation| columns.contains(&relation.start));
     found.next().filter(|_| found.next().is_none()).map(|relation| relation.name.as_slice())
 }
 
-/// The pairs of all calls of STATE_TTL; the last of a name in one call counts.
-fn read(text: &str) -> Result<Vec<Hint>, String> {
+/// Parses all STATE_TTL calls in a hint comment. If a call repeats a name, the last value wins.
+fn parse_hints(text: &str) -> Result<Vec<Hint>, String> {
     let tokens = tokenize(text).map_err(|error| error.message)?;
     let mut hints = Vec::new();
     let mut rest = tokens.as_slice();
@@ -166,7 +168,7 @@ fn read(text: &str) -> Result<Vec<Hint>, String> {
             let ttl = parse_duration(value)
                 .map_err(|reason| format!("Invalid STATE_TTL hint value '{value}': {reason}"))?;
             call.retain(|hint| hint.relation != *key);
-            call.push(Hint { relation: key.clone(), ttl, known: false });
+            call.push(Hint { relation: key.clone(), ttl, is_matched: false });
             rest = others;
         }
         match rest {

@@ -39,20 +39,22 @@ impl Binder<'_> {
         if !has_subquery(condition) {
             return Ok(plan.filter(conjuncts(&self.condition(condition, scope, clause)?)));
         }
+
         let width = plan.schema.len();
         let (with, without): (Vec<_>, Vec<_>) =
             and_parts(condition).into_iter().partition(|part| has_subquery(part));
         for part in without {
             plan = plan.filter(conjuncts(&self.condition(part, scope, clause)?));
         }
+
         for part in with {
             match subquery(part) {
                 Some((Subquery::Exists(query), negated)) => {
-                    let right = self.inner(&query, scope)?;
+                    let right = self.bind_subquery(&query, scope)?;
                     plan = self.semi_join(plan, right, &[], negated, part.span())?;
                 }
                 Some((Subquery::In(operand, query), negated)) if !has_subquery(&operand) => {
-                    let right = self.inner(&query, scope)?;
+                    let right = self.bind_subquery(&query, scope)?;
                     let values = self.operands(&operand, &right, scope, part.span())?;
                     plan = self.semi_join(plan, right, &values, negated, part.span())?;
                 }
@@ -74,12 +76,12 @@ impl Binder<'_> {
     }
 
     /// Binds a subquery, which sees the names of `scope`, for a join with the rows of that scope.
-    pub(super) fn inner(&mut self, query: &Query, scope: &Scope) -> Result<Plan, SqlError> {
-        self.within(scope, |binder| binder.query(query))
+    pub(super) fn bind_subquery(&mut self, query: &Query, scope: &Scope) -> Result<Plan, SqlError> {
+        self.with_outer_scope(scope, |binder| binder.query(query))
     }
 
     /// Binds a plan that sees the names of `scope` as those of an enclosing query.
-    pub(super) fn within(
+    pub(super) fn with_outer_scope(
         &mut self,
         scope: &Scope,
         bind: impl FnOnce(&mut Self) -> Result<Plan, SqlError>,
@@ -91,7 +93,7 @@ impl Binder<'_> {
     }
 
     /// Decorrelates `right` with all of its rows. `equalities`: they will be grouped per outer row.
-    pub(super) fn all_rows(
+    pub(super) fn decorrelate_all_rows(
         &self,
         left: &mut Plan,
         right: Plan,
@@ -125,6 +127,7 @@ impl Binder<'_> {
         if values.is_empty() && group.as_ref().is_some_and(EmptyGroup::is_unfiltered) {
             return Ok(if negated { left.filter(vec![literal_boolean(false)]) } else { left });
         }
+
         let ignores_null = !values.is_empty() && !negated;
         let counts =
             |group: EmptyGroup| group.may_exist(self.ctx) && !(ignores_null && group.has_null(self.ctx));
@@ -134,9 +137,9 @@ impl Binder<'_> {
         let width = left.schema.len();
         let mut condition: Vec<ScalarExpr> = on.iter().map(|condition| attached(condition, width)).collect();
         for (at, value) in values.iter().enumerate() {
-            let of_right = column(&right.schema, at).remap_columns(&|at| at + width);
-            let nullable = value.data_type().nullable || of_right.data_type().nullable;
-            let equal = apply("=", vec![value.clone(), of_right], span)?;
+            let right_column = column(&right.schema, at).remap_columns(&|at| at + width);
+            let nullable = value.data_type().nullable || right_column.data_type().nullable;
+            let equal = apply("=", vec![value.clone(), right_column], span)?;
             // NOT IN is not true if a comparison is unknown.
             condition.push(if negated && nullable {
                 apply("IS NOT FALSE", vec![equal], span)?
@@ -144,6 +147,7 @@ impl Binder<'_> {
                 equal
             });
         }
+
         let kind = if negated { JoinKind::Anti } else { JoinKind::Semi };
         let schema = left.schema.clone();
         let ttl = [None; 2];
@@ -183,7 +187,7 @@ impl Binder<'_> {
     ) -> Result<(Plan, Scope), SqlError> {
         for ExtractedSubquery { column, subquery, span, required } in subqueries {
             let (Subquery::Scalar(query) | Subquery::Exists(query) | Subquery::In(_, query)) = &subquery;
-            let right = self.inner(query, visible)?;
+            let right = self.bind_subquery(query, visible)?;
             let value;
             (plan, value) = match &subquery {
                 Subquery::Scalar(_) => self.scalar_subquery(plan, right, span)?,
@@ -222,6 +226,7 @@ impl Binder<'_> {
             let message = format!("A scalar subquery must return one column, but this one returns {columns}");
             return Err(SqlError::validation(message, span));
         }
+
         let is_correlated = is_correlated_plan(&mut right);
         if is_correlated && let Some([value]) = computed_row(&right).as_deref() {
             return Ok((left, attached(value, 0)));
@@ -235,15 +240,16 @@ impl Binder<'_> {
         if !is_single {
             // One value for each outer row, or an error.
             let value = single_value(column(&right.schema, 0));
-            (right, on) = grouped(right, &on, &[value], span)?;
+            (right, on) = aggregate_per_outer_row(right, &on, &[value], span)?;
         }
+
         let (plan, mark, width) = left_join(left, right, &on);
         let value = column(&plan.schema, width);
         let default =
             group.and_then(|group| group.row.into_iter().next()).filter(|value| !is_null_literal(value));
         let value = match default {
             None => value,
-            Some(default) => or_else(column(&plan.schema, mark), value, &default, span)?,
+            Some(default) => value_or_default(column(&plan.schema, mark), value, &default, span)?,
         };
         Ok((plan, value))
     }
@@ -252,8 +258,9 @@ impl Binder<'_> {
         if EmptyGroup::of(&right).is_some_and(|group| group.is_unfiltered()) {
             return Ok((left, literal_boolean(true)));
         }
-        let DecorrelatedPlan { plan: right, on, .. } = self.all_rows(&mut left, right, true, span)?;
-        let (right, on) = grouped(right, &on, &[count(None)], span)?;
+        let DecorrelatedPlan { plan: right, on, .. } =
+            self.decorrelate_all_rows(&mut left, right, true, span)?;
+        let (right, on) = aggregate_per_outer_row(right, &on, &[count(None)], span)?;
         let (plan, _, width) = left_join(left, right, &on);
         let exists = is_positive(column(&plan.schema, width), span)?;
         Ok((plan, exists))
@@ -267,29 +274,30 @@ impl Binder<'_> {
         value: &ScalarExpr,
         span: Span,
     ) -> Result<(Plan, ScalarExpr), SqlError> {
-        let DecorrelatedPlan { plan: right, mut on, .. } = self.all_rows(&mut left, right, true, span)?;
-        let of_right = column(&right.schema, 0);
+        let DecorrelatedPlan { plan: right, mut on, .. } =
+            self.decorrelate_all_rows(&mut left, right, true, span)?;
+        let right_column = column(&right.schema, 0);
         // The number of rows, and of those that are not NULL.
-        let counts = [count(None), count(Some(of_right.clone()))];
-        let (all, all_on) = grouped(right.clone(), &on, &counts, span)?;
+        let counts = [count(None), count(Some(right_column.clone()))];
+        let (all, all_on) = aggregate_per_outer_row(right.clone(), &on, &counts, span)?;
         let (plan, _, counted) = left_join(left, all, &all_on);
         // The number of matches.
-        let equal = apply("=", vec![of_right, as_correlated(value)], span)?;
+        let equal = apply("=", vec![right_column, as_correlated(value)], span)?;
         let (matches, matches_on) = if is_correlated(&equal) {
             on.push(equal);
-            grouped(right, &on, &[count(None)], span)?
+            aggregate_per_outer_row(right, &on, &[count(None)], span)?
         } else {
-            grouped(right.filter(vec![equal]), &on, &[count(None)], span)?
+            aggregate_per_outer_row(right.filter(vec![equal]), &on, &[count(None)], span)?
         };
         let (plan, _, found) = left_join(plan, matches, &matches_on);
         let at = |at: usize| column(&plan.schema, at);
-        let is = |test: &str, args: Vec<ScalarExpr>| apply(test, args, span);
-        let unknown = is(
+        let builtin = |test: &str, args: Vec<ScalarExpr>| apply(test, args, span);
+        let unknown = builtin(
             "OR",
-            vec![is("IS NULL", vec![value.clone()])?, is("<", vec![at(counted + 1), at(counted)])?],
+            vec![builtin("IS NULL", vec![value.clone()])?, builtin("<", vec![at(counted + 1), at(counted)])?],
         )?;
         let cases = vec![
-            is("NOT", vec![is_positive(at(counted), span)?])?,
+            builtin("NOT", vec![is_positive(at(counted), span)?])?,
             literal_boolean(false),
             is_positive(at(found), span)?,
             literal_boolean(true),
@@ -297,7 +305,7 @@ impl Binder<'_> {
             literal_null(DataType::from(TypeKind::Boolean)),
             literal_boolean(false),
         ];
-        let value = is("CASE", cases)?;
+        let value = builtin("CASE", cases)?;
         Ok((plan, value))
     }
 
@@ -310,7 +318,8 @@ impl Binder<'_> {
         span: Span,
     ) -> Result<(Plan, ScalarExpr), SqlError> {
         let pairs = values.iter().zip(all_columns(&right.schema));
-        let equal = pairs.map(|(value, of_right)| apply("=", vec![of_right, as_correlated(value)], span));
+        let equal =
+            pairs.map(|(value, right_column)| apply("=", vec![right_column, as_correlated(value)], span));
         let equal = equal.collect::<Result<Vec<_>, _>>()?;
         let (plan, found) = self.exists(left, right.clone().filter(equal.clone()), span)?;
         if equal.iter().all(|equal| !equal.data_type().nullable) {
@@ -352,7 +361,7 @@ fn is_positive(count: ScalarExpr, span: Span) -> Result<ScalarExpr, SqlError> {
 
 /// Aggregates the rows of each outer row. The results are followed by the keys, which the returned conditions
 /// compare.
-fn grouped(
+fn aggregate_per_outer_row(
     right: Plan,
     on: &[ScalarExpr],
     aggregates: &[BoundAggregate],
@@ -394,7 +403,7 @@ pub(super) fn left_join(left: Plan, right: Plan, on: &[ScalarExpr]) -> (Plan, us
 }
 
 /// `value` for a matched row of a [`left_join`], and otherwise `default`, which may be correlated.
-pub(super) fn or_else(
+pub(super) fn value_or_default(
     mark: ScalarExpr,
     value: ScalarExpr,
     default: &ScalarExpr,

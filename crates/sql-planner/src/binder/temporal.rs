@@ -1,5 +1,5 @@
-//! Binds `JOIN t FOR SYSTEM_TIME AS OF left.time`: a temporal join with a versioned table in event time, or in
-//! processing time a lookup join with a table, or a temporal join with the final rows of a view.
+//! Binds `JOIN t FOR SYSTEM_TIME AS OF left.time`: a temporal join with a versioned table in event time, or
+//! in processing time a lookup join with a table, or a temporal join with the final rows of a view.
 //!
 //! Invariant: a bound temporal join has an equality condition on each key column of the versioned table, and
 //! the columns of its right input are no longer time attributes.
@@ -44,6 +44,7 @@ impl Binder<'_> {
                 relation.span(),
             ));
         }
+
         let mut current = relation.clone();
         if let TableFactor::Table { version, .. } = &mut current {
             *version = None;
@@ -58,6 +59,7 @@ impl Binder<'_> {
         if !is_lookup {
             condition.extend(narrowed_keys(&right, &condition, width));
         }
+
         let (left, condition) = with_key_columns(left, condition);
         let added = left.schema.len() - width;
         let right = if is_lookup || event_time.is_some() { right } else { with_constant_time(right) };
@@ -67,18 +69,19 @@ impl Binder<'_> {
             let data_type = c.data_type.clone().with_nullable(nullable);
             Column { data_type, window: None, ..c.clone().materialized() }
         }));
-        let place = (relation.span(), on.map_or(relation.span(), Spanned::span));
+        let spans = (relation.span(), on.map_or(relation.span(), Spanned::span));
         let node = if let Some(time) = event_time {
-            versioned(left, right, kind, condition, time, place)?
+            event_time_join(left, right, kind, condition, time, spans)?
         } else if !is_lookup {
-            with_final_rows(left, right, kind, condition, time, place)?
+            with_final_rows(left, right, kind, condition, time, spans)?
         } else {
-            check_lookup(&right, &condition, left.schema.len(), place)?;
+            check_lookup(&right, &condition, left.schema.len(), spans)?;
             let stores_results = self.names.settings().resolves_updates && is_changelog(&left);
             let stored_by =
-                if stores_results { result_key(&left, &right, &condition, place.0)? } else { Vec::new() };
+                if stores_results { result_key(&left, &right, &condition, spans.0)? } else { Vec::new() };
             Node::LookupJoin { input: Box::new(left), table: Box::new(right), kind, condition, stored_by }
         };
+
         let mut plan = Plan { node, schema };
         if plan.schema.len() > scope.schema.len() {
             let mut projection = all_columns(&plan.schema);
@@ -91,8 +94,8 @@ impl Binder<'_> {
         Ok((plan, scope))
     }
 
-    /// The left time attribute that `version` names. Processing time is the same on both sides, so as in Flink
-    /// it may be an attribute of the right table: then the result is `None`.
+    /// The left time attribute that `version` names. Processing time is the same on both sides, so as in
+    /// Flink it may be an attribute of the right table: then the result is `None`.
     fn version_time(
         &self,
         version: &TableVersion,
@@ -100,25 +103,26 @@ impl Binder<'_> {
         left: &Scope,
         right: &Scope,
     ) -> Result<Option<usize>, SqlError> {
-        let wrong = |hint: &str, span: Span| {
+        let invalid = |hint: &str, span: Span| {
             let message = "Temporal table join currently only supports 'FOR SYSTEM_TIME AS OF' left table's time attribute field";
             SqlError::validation(format!("{message}{hint}"), span)
         };
         let TableVersion::ForSystemTimeAsOf(expr) = version else {
-            return Err(wrong("", relation.span()));
+            return Err(invalid("", relation.span()));
         };
         if !matches!(expr, ast::Expr::Identifier(_) | ast::Expr::CompoundIdentifier(_)) {
-            return Err(wrong(&format!(", not an expression such as {expr}"), expr.span()));
+            return Err(invalid(&format!(", not an expression such as {expr}"), expr.span()));
         }
+
         let (time, scope, is_left) = match (self.scalar(expr, left), self.scalar(expr, right)) {
             (Err(_), Ok(time)) => (time, right, false),
             (time, _) => (time?, left, true),
         };
         match time {
             ScalarExpr::Column { index, .. } if scope.schema[index].proctime => Ok(is_left.then_some(index)),
-            _ if !is_left => Err(wrong(&format!(", but {expr} belongs to the right table"), expr.span())),
+            _ if !is_left => Err(invalid(&format!(", but {expr} belongs to the right table"), expr.span())),
             ScalarExpr::Column { index, .. } if scope.schema[index].is_event_time() => Ok(Some(index)),
-            _ => Err(wrong(
+            _ => Err(invalid(
                 &format!(
                     "; {expr} is not a time attribute: declare WATERMARK FOR it, or declare a column AS \
                  PROCTIME()"
@@ -133,10 +137,10 @@ impl Binder<'_> {
 /// `BIGINT = INT`.
 fn narrowed_keys(right: &Plan, condition: &[ScalarExpr], width: usize) -> Vec<ScalarExpr> {
     let is_compared = |column: usize| {
-        let is_it =
+        let is_column =
             |arg: &ScalarExpr| matches!(arg, ScalarExpr::Column { index, .. } if *index == width + column);
         let equalities = condition.iter().filter(|c| matches!(c, ScalarExpr::Call { function: "=", .. }));
-        equalities.flat_map(ScalarExpr::children).any(is_it)
+        equalities.flat_map(ScalarExpr::children).any(is_column)
     };
     let narrowed = condition.iter().filter_map(|condition| narrowed_equality(condition, width));
     let narrowed: Vec<_> = narrowed.filter(|(column, _)| !is_compared(*column)).collect();
@@ -147,7 +151,8 @@ fn narrowed_keys(right: &Plan, condition: &[ScalarExpr], width: usize) -> Vec<Sc
     narrowed.into_iter().filter(|(column, _)| key.contains(column)).map(|(_, equality)| equality).collect()
 }
 
-/// The left with a column for each expression that is compared with a column of the right; and the condition over that.
+/// Appends to the left input a column for each expression that is compared with a right column. Returns that
+/// plan, and the condition rewritten to use the new columns.
 fn with_key_columns(left: Plan, condition: Vec<ScalarExpr>) -> (Plan, Vec<ScalarExpr>) {
     let width = left.schema.len();
     let is_key = |key: &ScalarExpr, other: &ScalarExpr| {
@@ -188,34 +193,36 @@ fn with_key_columns(left: Plan, condition: Vec<ScalarExpr>) -> (Plan, Vec<Scalar
     (left, condition)
 }
 
-/// Whether the right can be looked up in, by this condition; `width` columns are of the left. `place`: of the table, of the condition.
+/// Checks that the right input supports lookups by this condition. `width` is the number of left columns.
+/// `spans` has the source locations of the table and of the condition.
 fn check_lookup(
     right: &Plan,
     condition: &[ScalarExpr],
     width: usize,
-    place: (Span, Span),
+    spans: (Span, Span),
 ) -> Result<(), SqlError> {
     let Some(table) = projected_table(right) else {
-        return Err(SqlError::unsupported("A lookup join with a view", place.0));
+        return Err(SqlError::unsupported("A lookup join with a view", spans.0));
     };
     if !table.supports_lookups() {
         let kind = match table.stream {
             Some(_) => "a registered stream".to_owned(),
             None => format!("connector '{}'", table.connector()),
         };
-        let (name, can) = (table.name(), lookup_sources());
+        let (name, supported) = (table.name(), lookup_sources());
         return Err(SqlError::unsupported(
-            format!("A lookup join with {kind} (table '{name}'; lookups are supported for {can})"),
-            place.0,
+            format!("A lookup join with {kind} (table '{name}'; lookups are supported for {supported})"),
+            spans.0,
         ));
     }
+
     let is_looked_up = |condition: &ScalarExpr| match condition {
         ScalarExpr::Call { function: "=", args, .. } => match args.as_slice() {
             [a, b] => {
-                let of_right =
+                let is_right_column =
                     |e: &ScalarExpr| matches!(e, ScalarExpr::Column { index, .. } if *index >= width);
-                let of_left = |e: &ScalarExpr| e.columns().iter().all(|i| *i < width);
-                (of_right(a) && of_left(b)) || (of_right(b) && of_left(a))
+                let reads_only_left = |e: &ScalarExpr| e.columns().iter().all(|i| *i < width);
+                (is_right_column(a) && reads_only_left(b)) || (is_right_column(b) && reads_only_left(a))
             }
             _ => false,
         },
@@ -226,7 +233,7 @@ fn check_lookup(
     }
     let message =
         format!("Temporal table join requires an equality condition on fields of table [{}]", table.name());
-    Err(SqlError::validation(message, place.1))
+    Err(SqlError::validation(message, spans.1))
 }
 
 /// The left columns that identify a row of a lookup join.
@@ -246,33 +253,33 @@ fn result_key(
     })
 }
 
-/// A join with the versions of the right.
-fn versioned(
+/// Builds an event-time temporal join with a versioned table.
+fn event_time_join(
     left: Plan,
     right: Plan,
     kind: JoinKind,
     condition: Vec<ScalarExpr>,
     left_time: usize,
-    place: (Span, Span),
+    spans: (Span, Span),
 ) -> Result<Node, SqlError> {
-    let wrong = |message: String, span: Span| Err(SqlError::validation(message, span));
+    let invalid = |message: String, span: Span| Err(SqlError::validation(message, span));
     let optimized = optimize(right.clone());
     let Some(key) = unique_key(&optimized) else {
-        return wrong(
+        return invalid(
             "Temporal Table Join requires primary key in versioned table, but no primary key can be found; declare PRIMARY KEY \
              (…) NOT ENFORCED on it, or keep the last row of each key by ROW_NUMBER() OVER (PARTITION BY key ORDER BY rowtime \
              DESC) = 1"
                 .to_owned(),
-            place.0,
+            spans.0,
         );
     };
     let Some(right_time) = right.schema.iter().position(|c| c.rowtime) else {
-        return wrong(
+        return invalid(
             "Event-Time Temporal Table Join requires both primary key and row time attribute in \
              versioned table, but no row time attribute can be found; declare WATERMARK FOR the \
              column that holds the start time of each version"
                 .to_owned(),
-            place.0,
+            spans.0,
         );
     };
     let types = (&left.schema[left_time].data_type.kind, &right.schema[right_time].data_type.kind);
@@ -283,15 +290,15 @@ fn versioned(
              types are {} and {}",
             types.0, types.1
         );
-        return wrong(message, place.0);
+        return invalid(message, spans.0);
     }
     if hides_versions(&optimized) {
         let message = "Filter is not allowed for right changelog input of event time temporal join, it will \
          corrupt the versioning of data. Please consider removing the filter before joining; a \
          condition in ON or WHERE is applied after the join";
-        return wrong(message.to_owned(), place.0);
+        return invalid(message.to_owned(), spans.0);
     }
-    check_key_is_joined(&left, &right, &condition, &key, place.1)?;
+    check_key_is_joined(&left, &right, &condition, &key, spans.1)?;
     let (left, right) = (Box::new(left), Box::new(right));
     Ok(Node::TemporalJoin { left, right, kind, condition, left_time, right_time, key })
 }
@@ -313,20 +320,20 @@ fn with_final_rows(
     kind: JoinKind,
     condition: Vec<ScalarExpr>,
     left_time: Option<usize>,
-    place: (Span, Span),
+    spans: (Span, Span),
 ) -> Result<Node, SqlError> {
     let Some(left_time) = left_time else {
         let message =
             "A temporal join with a view needs a time attribute of the left table in FOR SYSTEM_TIME AS OF";
-        return Err(SqlError::validation(message, place.0));
+        return Err(SqlError::validation(message, spans.0));
     };
     let optimized = optimize(right.clone());
     let Some(key) = row_key(&optimized).or_else(|| unique_key(&optimized)) else {
         let message = "Temporal Table Join requires primary key in versioned table, but no primary key can be \
                        found; use GROUP BY in the view, or keep one row of each key with ROW_NUMBER()";
-        return Err(SqlError::validation(message, place.0));
+        return Err(SqlError::validation(message, spans.0));
     };
-    check_key_is_joined(&left, &right, &condition, &key, place.1)?;
+    check_key_is_joined(&left, &right, &condition, &key, spans.1)?;
     let right_time = right.schema.len() - 1;
     let (left, right) = (Box::new(left), Box::new(right));
     Ok(Node::TemporalJoin { left, right, kind, condition, left_time, right_time, key })

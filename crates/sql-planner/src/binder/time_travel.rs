@@ -1,5 +1,5 @@
-//! Binds time travel: `FROM t FOR SYSTEM_TIME AS OF TIMESTAMP '…'` reads the snapshot of an Iceberg table that
-//! was current at that time. It is short for the connector's option `as-of-timestamp`.
+//! Binds time travel: `FROM t FOR SYSTEM_TIME AS OF TIMESTAMP '…'` reads the snapshot of an Iceberg table
+//! that was current at that time. It is short for the connector's option `as-of-timestamp`.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -82,7 +82,8 @@ impl Binder<'_> {
         if matches!(bound.data_type().kind, TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_))
             && let instant = implicit_cast(bound, &TypeKind::TimestampLtz(3).into(), time.span())?
             && let ScalarExpr::Literal { value, .. } = fold(&instant, self.ctx)
-            && let Some(values) = widen(&value).filter(|_| value.null_count() == 0)
+            && let Some(values) = widen(&value)
+            && value.null_count() == 0
         {
             return Ok(values[0]);
         }

@@ -24,19 +24,19 @@ use crate::plan::Plan;
 use crate::plan::spec::JoinKind;
 use crate::udf::{UdfKind, UserFunction};
 
-/// What Flink says of a function that is not there.
+/// Flink's error for an unknown function.
 pub(super) fn unknown_function(name: &str, span: Span) -> SqlError {
     SqlError::validation(crate::expr::equivalents::unknown_function(name), span)
 }
 
 /// Qualifier that marks an aggregate UDF call whose arguments are collected with ARRAY_AGG.
-const GROUP: &str = "$group";
+const GROUP_QUALIFIER: &str = "$group";
 
 /// A call of a user-defined table function in FROM, with its alias.
 pub(super) type TableCall<'a> = (Arc<UserFunction>, &'a ast::Function, Option<&'a TableAlias>);
 
 impl Binder<'_> {
-    /// `[LATERAL] TABLE(f(…))`, if `f` is a function of a user.
+    /// Recognizes `[LATERAL] TABLE(f(…))`, where `f` is a UDF.
     pub(super) fn user_function<'f>(
         &self,
         factor: &'f TableFactor,
@@ -50,8 +50,8 @@ impl Binder<'_> {
             _ => return Ok(None),
         };
         let Expr::Function(function) = call else { return Ok(None) };
-        let known = self.ctx.functions.find_own(&function.name)?;
-        Ok(known.map(|known| (known, function, alias.as_ref())))
+        let udf = self.ctx.functions.find_own(&function.name)?;
+        Ok(udf.map(|udf| (udf, function, alias.as_ref())))
     }
 
     /// Whether there is a function of this name, of whatever kind.
@@ -61,8 +61,8 @@ impl Binder<'_> {
         Ok(built_in || self.ctx.functions.find(name)?.is_some())
     }
 
-    /// Why a function cannot stand in FROM.
-    pub(super) fn no_table_function(&self, name: &ObjectName) -> SqlError {
+    /// The error for a function in FROM that is not a supported table function.
+    pub(super) fn table_function_error(&self, name: &ObjectName) -> SqlError {
         let upper = name.to_string().to_ascii_uppercase();
         match self.is_function(name) {
             _ if matches!(upper.as_str(), "ML_EVALUATE" | "VECTOR_SEARCH") => {
@@ -77,12 +77,12 @@ impl Binder<'_> {
     pub(super) fn table_function(
         &self,
         (left, scope): (Plan, &Scope),
-        (known, function, alias): TableCall<'_>,
+        (udf, function, alias): TableCall<'_>,
         kind: JoinKind,
         condition: Option<&ast::Expr>,
     ) -> Result<(Plan, Scope), SqlError> {
         let (name, span) = (function.name.to_string(), function.name.span());
-        if known.shape != UdfKind::Table {
+        if udf.shape != UdfKind::Table {
             return Err(SqlError::validation(format!("{name} is not a table function"), span));
         }
         let FunctionArguments::List(list) = &function.args else {
@@ -92,21 +92,21 @@ impl Binder<'_> {
             FunctionArg::Unnamed(FunctionArgExpr::Expr(arg)) => self.scalar(arg, scope),
             other => Err(SqlError::unsupported(format!("the argument `{other}` of {name}"), span)),
         });
-        let call = known.call(args.collect::<Result<_, _>>()?);
+        let call = udf.call(args.collect::<Result<_, _>>()?);
         let collection = call.map_err(|error| SqlError::validation(error.to_string(), span))?;
-        let elements = UnnestCall { what: &name, collection, with_ordinality: false, alias, span };
-        self.elements((left, scope), elements, kind, condition)
+        let elements = UnnestCall { function_name: &name, collection, with_ordinality: false, alias, span };
+        self.join_unnested((left, scope), elements, kind, condition)
     }
 
-    /// The query with a collected group in each call of a user's aggregate function; `None`: it has none.
+    /// Rewrites the query's aggregate UDF calls with [`collect_group`]. Returns `None` if there are none.
     pub(super) fn with_collected_groups(&self, query: &ast::Query) -> Result<Option<ast::Query>, SqlError> {
         if self.ctx.functions.names().next().is_none() {
             return Ok(None);
         }
         let is_aggregate = |expr: &Expr| match expr {
             Expr::Function(function) if !is_collected(function) => {
-                let known = self.ctx.functions.find(&function.name)?;
-                Ok(known.is_some_and(|known| known.shape == UdfKind::Aggregate))
+                let udf = self.ctx.functions.find(&function.name)?;
+                Ok(udf.is_some_and(|udf| udf.shape == UdfKind::Aggregate))
             }
             _ => Ok(false),
         };
@@ -118,6 +118,7 @@ impl Binder<'_> {
             ControlFlow::Continue(()) => return Ok(None),
             ControlFlow::Break(found) => found?,
         };
+
         let mut query = query.clone();
         let written = walk::expressions_mut(&mut query, |expr: &mut Expr| {
             match is_aggregate(expr) {
@@ -136,7 +137,7 @@ impl Binder<'_> {
 
 fn is_collected(function: &ast::Function) -> bool {
     let first = function.name.0.first().and_then(|part| part.as_ident());
-    first.is_some_and(|first| first.value == GROUP)
+    first.is_some_and(|first| first.value == GROUP_QUALIFIER)
 }
 
 /// `f(x) FILTER (…) OVER …` as `$group.f(ARRAY_AGG(ROW(x)) FILTER (…) OVER …)`.
@@ -144,7 +145,7 @@ fn collect_group(expr: &mut Expr) {
     let Expr::Function(call) = expr else { return };
     let span = call.name.span();
     let named = |name: &str| ObjectName::from(vec![Ident::with_span(span, name)]);
-    let mut name = ObjectName::from(vec![Ident::with_span(span, GROUP)]);
+    let mut name = ObjectName::from(vec![Ident::with_span(span, GROUP_QUALIFIER)]);
     name.0.append(&mut call.name.0);
     let one = |expr| vec![FunctionArg::Unnamed(FunctionArgExpr::Expr(expr))];
     let mut group = call.clone();

@@ -7,7 +7,7 @@ use sqlparser::ast::TableFactor;
 use sqlparser::tokenizer::Span;
 
 use super::Binder;
-use super::from::joined;
+use super::from::join_plans;
 use super::scope::{Relation, Scope};
 use crate::error::SqlError;
 use crate::expr::call;
@@ -15,7 +15,7 @@ use crate::plan::spec::JoinKind;
 use crate::plan::{Plan, all_columns, column};
 
 impl Binder<'_> {
-    /// `names`: those of USING; `None`: all that both sides have.
+    /// Binds a join on the USING columns in `names`, or a NATURAL join if that is `None`.
     pub(super) fn join_using(
         &mut self,
         (left, scope): (Plan, Scope),
@@ -30,6 +30,7 @@ impl Binder<'_> {
                 span,
             ));
         }
+
         // A relation that may read the left row is joined first, and filtered afterwards.
         let is_lateral = matches!(
             relation,
@@ -44,6 +45,7 @@ impl Binder<'_> {
             let (right, right_scope) = self.factor(relation)?;
             (left, Some(right), scope.join(&right_scope))
         };
+
         let mut right_scope = all.clone();
         right_scope.relations.drain(..scope.relations.len());
         let names = names.unwrap_or_else(|| {
@@ -51,20 +53,20 @@ impl Binder<'_> {
             let is_shared = |at: &usize| of_right.iter().any(|c| c.name == scope.schema[*at].name);
             scope.star().filter(is_shared).map(|at| scope.schema[at].name.clone()).collect()
         });
-        let (mut condition, mut merged, mut either) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut condition, mut merged, mut coalesced) = (Vec::new(), Vec::new(), Vec::new());
         for name in names {
-            let left = scope.only(&name, span)?;
-            let right = right_scope.only(&name, span)?;
+            let left = scope.column_index(&name, span)?;
+            let right = right_scope.column_index(&name, span)?;
             let sides = vec![column(&all.schema, left), column(&all.schema, right)];
             let equal =
                 call("=", sides).map_err(|e| SqlError::validation(format!("USING ({name}): {e}"), span))?;
             condition.push(equal);
             if kind == JoinKind::Full {
                 all.hidden.extend([left, right]);
-                either.push((name, left, right));
+                coalesced.push((name, left, right));
                 continue;
             }
-            // The side of which every row is there has the value.
+            // The merged column takes its value from the preserved side.
             let (shown, hidden) = if kind == JoinKind::Right { (right, left) } else { (left, right) };
             all.hidden.push(hidden);
             merged.push(shown);
@@ -73,7 +75,7 @@ impl Binder<'_> {
         merged.append(&mut all.first);
         all.first = merged;
         let (plan, mut scope) = match right {
-            Some(right) => joined(left, right, all, kind, condition),
+            Some(right) => join_plans(left, right, all, kind, condition),
             None if kind == JoinKind::Inner || condition.is_empty() => (left.filter(condition), all),
             None => {
                 let construct =
@@ -81,18 +83,20 @@ impl Binder<'_> {
                 return Err(SqlError::unsupported(construct, span));
             }
         };
-        if either.is_empty() {
+        if coalesced.is_empty() {
             return Ok((plan, scope));
         }
-        // Any side may lack its row: the value is in a column of its own.
+
+        // In a FULL JOIN either side can be NULL-padded, so the merged column is a COALESCE of both.
         let mut projection = all_columns(&plan.schema);
         let mut names: Vec<String> = plan.schema.iter().map(|c| c.name.clone()).collect();
         let start = names.len();
-        for (name, left, right) in either {
+        for (name, left, right) in coalesced {
             let value = call("COALESCE", vec![column(&plan.schema, left), column(&plan.schema, right)]);
             projection.push(value.map_err(|e| SqlError::validation(format!("USING ({name}): {e}"), span))?);
             names.push(name);
         }
+
         let plan = plan.calc(None, projection, names);
         scope.first.splice(0..0, start..plan.schema.len());
         scope.relations.push(Relation { name: Vec::new(), start, len: plan.schema.len() - start });

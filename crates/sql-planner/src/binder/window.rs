@@ -16,7 +16,8 @@ use crate::plan::spec::{WindowKind, WindowProperty};
 use crate::plan::{Column, Firing, Node, Plan, Window};
 
 impl Binder<'_> {
-    /// `TUMBLE(TABLE t, DESCRIPTOR(ts), size [, offset])` and its kin, with arguments by position or by name.
+    /// Binds a table-valued function such as `TUMBLE(TABLE t, DESCRIPTOR(ts), size [, offset])`, with
+    /// positional or named arguments.
     pub(crate) fn window_tvf(
         &mut self,
         name: &ObjectName,
@@ -31,7 +32,7 @@ impl Binder<'_> {
             "SESSION" => &["DATA", "TIMECOL", "GAP"],
             "FROM_CHANGELOG" | "TO_CHANGELOG" => return self.changelog_function(&function, args, span),
             "ML_PREDICT" => return self.predict(args, span),
-            _ => return Err(self.no_table_function(name)),
+            _ => return Err(self.table_function_error(name)),
         };
         let given = arguments(&function, parameters, args)?;
         let required = |index: usize| {
@@ -49,7 +50,7 @@ impl Binder<'_> {
         let interval = |binder: &Self, index: usize| binder.interval(required(index)?, parameters[index]);
         let offset_ms = match given.get(parameters.len() - 1) {
             Some(Some(offset)) if parameters.last() == Some(&"OFFSET") => {
-                self.interval_any(offset, "OFFSET")?
+                self.signed_interval(offset, "OFFSET")?
             }
             _ => 0,
         };
@@ -71,6 +72,7 @@ impl Binder<'_> {
             }
             _ => WindowKind::Session { gap_ms: interval(self, 2)? },
         };
+
         let mut keys = Vec::new();
         for key in &partition {
             if !matches!(kind, WindowKind::Session { .. }) {
@@ -102,7 +104,8 @@ impl Binder<'_> {
         Ok(index)
     }
 
-    /// Refuses windows over a column that is no time attribute. In batch mode, where no row is late, any time will do.
+    /// Rejects a window over a column that is not a time attribute. In batch mode no row is late, so any
+    /// timestamp column is accepted.
     pub(super) fn check_time(
         &self,
         scope: &Scope,
@@ -119,10 +122,10 @@ impl Binder<'_> {
             true => format!("; declare WATERMARK FOR `{}` on its table", column.name),
             false => String::new(),
         };
-        let of = &column.data_type;
+        let data_type = &column.data_type;
         Err(SqlError::validation(
             format!(
-                "The window function {function} requires the timecol is a time attribute type, but is {of}{hint}"
+                "The window function {function} requires the timecol is a time attribute type, but is {data_type}{hint}"
             ),
             span,
         ))
@@ -134,7 +137,7 @@ impl Binder<'_> {
         rowtime: Option<&str>,
         function: &str,
     ) -> Result<(Plan, Vec<&'e ast::Expr>), SqlError> {
-        let wrong = || {
+        let invalid = || {
             SqlError::validation(
                 format!("The first argument of {function} must be TABLE name or a query"),
                 arg.span(),
@@ -168,12 +171,12 @@ impl Binder<'_> {
                     _ => Err(SqlError::unsupported(format!("{op} of a table argument"), right.span())),
                 }
             }
-            _ => Err(wrong()),
+            _ => Err(invalid()),
         }
     }
 
     pub(super) fn interval(&self, expr: &ast::Expr, parameter: &str) -> Result<i64, SqlError> {
-        let ms = self.interval_any(expr, parameter)?;
+        let ms = self.signed_interval(expr, parameter)?;
         if ms <= 0 {
             return Err(SqlError::validation(
                 format!("{parameter} must be a positive interval, but it is {ms} ms"),
@@ -183,7 +186,7 @@ impl Binder<'_> {
         Ok(ms)
     }
 
-    fn interval_any(&self, expr: &ast::Expr, parameter: &str) -> Result<i64, SqlError> {
+    fn signed_interval(&self, expr: &ast::Expr, parameter: &str) -> Result<i64, SqlError> {
         match self.scalar(expr, &Scope::default())? {
             ScalarExpr::Literal { value, data_type: DataType { kind: TypeKind::IntervalDayTime, .. } }
                 if value.null_count() == 0 =>
@@ -244,7 +247,7 @@ pub(super) fn is_timestamp(column: &Column) -> bool {
     matches!(column.data_type.kind, TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_))
 }
 
-/// Appends the window columns to `input`. Its event-time column stays, but speaks of the watermark no more than before.
+/// Appends the window columns to `input`. Its time attributes become plain columns.
 pub(crate) fn with_window(
     input: Plan,
     time: usize,
@@ -257,7 +260,7 @@ pub(crate) fn with_window(
     let mut schema = input.schema.clone();
     for column in &mut schema {
         column.window = None;
-        // Only window_time is an event-time attribute behind a window function.
+        // Downstream of a window function, only `window_time` is a time attribute.
         (column.rowtime, column.grouped_time, column.proctime) = (false, false, false);
     }
     for property in [WindowProperty::Start, WindowProperty::End, WindowProperty::Time] {

@@ -9,18 +9,19 @@ use crate::error::SqlError;
 use crate::parser::{AlterTable, AlterView, ColumnPosition, TableElements, to_sql, walk};
 
 impl Catalog {
-    /// `ALTER TABLE`. New computed columns have no type until the binder sets it.
+    /// Executes `ALTER TABLE`. New computed columns have no type until the binder sets it.
     ///
     /// # Errors
-    /// When the table does not exist, or the change makes it invalid; it is then as before.
+    /// When the table does not exist, or the change would make it invalid. The table is then unchanged.
     pub fn alter_table(&mut self, name: &ObjectName, if_exists: bool, operation: &AlterTable) -> Result<()> {
         let path = self.path(name)?;
-        if let Some(external) = self.external(&path.catalog).filter(|_| !self.is_temporary(&path))
+        if let Some(external) = self.external(&path.catalog)
+            && !self.is_temporary(&path)
             && external.alter_table(self.external_changes, &path, operation, name)?
         {
             return Ok(());
         }
-        self.refuse_materialized("ALTER", name)?;
+        self.reject_materialized("ALTER", name)?;
         let is_table = matches!(self.object(&path), Some(CatalogObject::Table(_)));
         if !is_table || self.is_temporary(&path) {
             if if_exists {
@@ -32,6 +33,7 @@ impl Catalog {
             );
             return Err(SqlError::catalog(message).at(name.span()));
         }
+
         match operation {
             AlterTable::RenameTo(new) => return self.rename(name, new),
             AlterTable::AddPartition { if_not_exists, partition, .. } => {
@@ -42,15 +44,16 @@ impl Catalog {
             }
             _ => {}
         }
+
         let Some(CatalogObject::Table(table)) = self.object_mut(&path) else { return Ok(()) };
         let mut changed = table.clone();
-        change(&mut changed, operation, name)?;
+        apply_operation(&mut changed, operation, name)?;
         changed.check()?;
         *table = changed;
         Ok(())
     }
 
-    /// `ALTER VIEW`; `schema`: the columns of the query that it has from then on.
+    /// Executes `ALTER VIEW`. `schema` has the columns of the view's new query.
     ///
     /// # Errors
     /// When the view does not exist or the new name is taken.
@@ -83,7 +86,7 @@ impl Catalog {
         }
     }
 
-    /// Gives a permanent object another name in the same database.
+    /// Renames a permanent object within its database.
     fn rename(&mut self, name: &ObjectName, new: &ObjectName) -> Result<()> {
         let path = self.path(name)?;
         let mut new_path = self.path(new)?;
@@ -99,15 +102,19 @@ impl Catalog {
             return Err(SqlError::catalog(format!("`{new_path}` already exists")).at(new.span()));
         }
         if let Some(mut object) = database.objects.remove(&path.object) {
-            // Its statement has the other name. It was read when it was looked up.
-            object.change();
+            // Discard the stored statement, which has the old name. The lookup has already parsed it.
+            object.modify();
             database.objects.insert(new_path.object, object);
         }
         Ok(())
     }
 }
 
-pub(super) fn change(table: &mut CatalogTable, operation: &AlterTable, name: &ObjectName) -> Result<()> {
+pub(super) fn apply_operation(
+    table: &mut CatalogTable,
+    operation: &AlterTable,
+    name: &ObjectName,
+) -> Result<()> {
     let span = name.span();
     match operation {
         AlterTable::Set(options) => set_options(&mut table.options, options),
@@ -121,7 +128,7 @@ pub(super) fn change(table: &mut CatalogTable, operation: &AlterTable, name: &Ob
             table.options.retain(|(key, _)| !keys.contains(key));
         }
         AlterTable::RenameColumn { from, to } => rename_column(table, from, to)?,
-        AlterTable::Add(elements) => add(table, elements)?,
+        AlterTable::Add(elements) => add_elements(table, elements)?,
         AlterTable::Modify(elements) => modify(table, elements)?,
         AlterTable::DropColumns(columns) => {
             for column in columns {
@@ -155,10 +162,10 @@ pub(super) fn change(table: &mut CatalogTable, operation: &AlterTable, name: &Ob
     Ok(())
 }
 
-fn add(table: &mut CatalogTable, elements: &TableElements) -> Result<()> {
+fn add_elements(table: &mut CatalogTable, elements: &TableElements) -> Result<()> {
     for (def, position) in &elements.columns {
         table.push(def)?;
-        place(table, position.as_ref())?;
+        move_last_column(table, position.as_ref())?;
     }
     if let Some(watermark) = &elements.watermark
         && table.watermark.replace(watermark.clone()).is_some()
@@ -182,13 +189,13 @@ fn add(table: &mut CatalogTable, elements: &TableElements) -> Result<()> {
 fn modify(table: &mut CatalogTable, elements: &TableElements) -> Result<()> {
     for (def, position) in &elements.columns {
         let Some(at) = table.columns.iter().position(|c| c.name == def.name.value) else {
-            return Err(unknown(&def.name));
+            return Err(unknown_column_error(&def.name));
         };
         table.columns[at] = Column::new(def);
         if position.is_some() {
             let column = table.columns.remove(at);
             table.columns.push(column);
-            place(table, position.as_ref())?;
+            move_last_column(table, position.as_ref())?;
         }
     }
     if let Some(watermark) = &elements.watermark {
@@ -203,14 +210,14 @@ fn modify(table: &mut CatalogTable, elements: &TableElements) -> Result<()> {
     Ok(())
 }
 
-/// Moves the last column to its place.
-fn place(table: &mut CatalogTable, position: Option<&ColumnPosition>) -> Result<()> {
+/// Moves the last column to the position that FIRST or AFTER specifies.
+fn move_last_column(table: &mut CatalogTable, position: Option<&ColumnPosition>) -> Result<()> {
     let at = match position {
         None => return Ok(()),
         Some(ColumnPosition::First) => 0,
         Some(ColumnPosition::After(other)) => {
             let at = table.columns.iter().position(|c| c.name == other.value);
-            at.ok_or_else(|| unknown(other))? + 1
+            at.ok_or_else(|| unknown_column_error(other))? + 1
         }
     };
     if let Some(column) = table.columns.pop() {
@@ -219,13 +226,13 @@ fn place(table: &mut CatalogTable, position: Option<&ColumnPosition>) -> Result<
     Ok(())
 }
 
-fn unknown(column: &Ident) -> SqlError {
+fn unknown_column_error(column: &Ident) -> SqlError {
     SqlError::validation(format!("column `{}` does not exist in the table", column.value), column.span)
 }
 
 fn drop_column(table: &mut CatalogTable, column: &Ident) -> Result<()> {
     let Some(at) = table.columns.iter().position(|c| c.name == column.value) else {
-        return Err(unknown(column));
+        return Err(unknown_column_error(column));
     };
     check_unused(table, column)?;
     table.columns.remove(at);
@@ -236,13 +243,15 @@ fn rename_column(table: &mut CatalogTable, from: &Ident, to: &Ident) -> Result<(
     if table.column(&to.value).is_some() {
         return Err(SqlError::validation(format!("column `{}` already exists", to.value), to.span));
     }
-    let Some(at) = table.columns.iter().position(|c| c.name == from.value) else { return Err(unknown(from)) };
+    let Some(at) = table.columns.iter().position(|c| c.name == from.value) else {
+        return Err(unknown_column_error(from));
+    };
     check_unused(table, from)?;
     table.columns[at].name.clone_from(&to.value);
     Ok(())
 }
 
-/// Refuses a change to a column that keys, the watermark or computed columns use.
+/// Rejects a change to a column that a key, the watermark or a computed column uses.
 fn check_unused(table: &CatalogTable, column: &Ident) -> Result<()> {
     use super::ColumnSource::Computed;
     let name = column.value.as_str();

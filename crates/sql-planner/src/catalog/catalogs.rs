@@ -18,9 +18,9 @@ use crate::parser::{AlterCatalog, Drop};
 /// The full name of a database.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DatabasePath {
-    /// Its catalog.
+    /// The catalog name.
     pub catalog: String,
-    /// Its own name.
+    /// The database name.
     pub database: String,
 }
 
@@ -60,12 +60,12 @@ impl DatabasePath {
         Self { catalog: DEFAULT_CATALOG.to_owned(), database: database.to_owned() }
     }
 
-    /// The path of a table or view in it.
+    /// The path of a table or view in this database.
     pub fn object(&self, object: impl Into<String>) -> ObjectPath {
         ObjectPath { catalog: self.catalog.clone(), database: self.database.clone(), object: object.into() }
     }
 
-    /// With its catalog, in backquotes.
+    /// The full name, with each part in backquotes.
     #[doc(hidden)]
     pub fn quoted(&self) -> String {
         format!("{}.{}", show::name(&self.catalog), show::name(&self.database))
@@ -73,7 +73,7 @@ impl DatabasePath {
 }
 
 impl ObjectPath {
-    /// Its database.
+    /// The path of the object's database.
     pub fn parent(&self) -> DatabasePath {
         DatabasePath { catalog: self.catalog.clone(), database: self.database.clone() }
     }
@@ -85,14 +85,14 @@ impl ObjectPath {
 pub struct CatalogEntry {
     pub comment: Option<String>,
     pub options: Vec<(String, String)>,
-    /// Of one that somebody else keeps there are none here.
+    /// Empty for an external catalog.
     pub(super) databases: BTreeMap<String, Database>,
     pub(super) external: Option<CachedExternalCatalog>,
     default_database: String,
 }
 
 impl CatalogEntry {
-    /// `default_catalog`, empty.
+    /// Creates an empty `default_catalog`.
     pub(super) fn built_in() -> Self {
         let options = vec![("type".to_owned(), IN_MEMORY.to_owned())];
         Self::in_memory(None, options, DEFAULT_DATABASE)
@@ -157,7 +157,7 @@ impl Catalog {
         })
     }
 
-    /// The catalog that a name of one part means.
+    /// Looks up a catalog by its name, which must be a single identifier.
     pub fn named_catalog(&self, name: &ObjectName) -> Result<(String, &CatalogEntry)> {
         match parts(name)?.as_slice() {
             [catalog] => Ok((catalog.clone(), self.entry(catalog, name.span())?)),
@@ -192,10 +192,10 @@ impl Catalog {
         Ok(())
     }
 
-    /// `ALTER CATALOG`. What a catalog in memory has stays in it.
+    /// Executes `ALTER CATALOG`. An in-memory catalog retains its contents.
     ///
     /// # Errors
-    /// As [`Self::create_catalog`]; it is then as before.
+    /// As [`Self::create_catalog`]. The catalog is then unchanged.
     pub fn alter_catalog(&mut self, name: &Ident, operation: &AlterCatalog, base_dir: &Path) -> Result<()> {
         let old = self.entry(&name.value, name.span)?;
         let (mut comment, mut options) = (old.comment.clone(), old.options.clone());
@@ -215,7 +215,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// `USE CATALOG`: another one is entered by its default database.
+    /// Executes `USE CATALOG`. Switching to another catalog selects its default database.
     ///
     /// # Errors
     /// When there is no such catalog.
@@ -227,19 +227,19 @@ impl Catalog {
         Ok(())
     }
 
-    /// The session forgets it; what others keep of it stays.
+    /// Unregisters a catalog from the session. The contents of an external catalog are not deleted.
     pub(super) fn drop_catalog(&mut self, drop: &Drop) -> Result<()> {
         let name = match self.named_catalog(&drop.name) {
             Err(_) if drop.if_exists => return Ok(()),
             found => found?.0,
         };
-        let refused =
+        let reject =
             |why: &str| Err(SqlError::catalog(format!("catalog `{name}` {why}")).at(drop.name.span()));
         if name == DEFAULT_CATALOG {
-            return refused("cannot be dropped");
+            return reject("cannot be dropped");
         }
         if name == self.current.catalog {
-            return refused("is the current catalog; switch to another with USE CATALOG before dropping it");
+            return reject("is the current catalog; switch to another with USE CATALOG before dropping it");
         }
         self.catalogs.remove(&name);
         self.temporary.retain(|path, _| path.catalog != name);
@@ -247,7 +247,7 @@ impl Catalog {
     }
 }
 
-/// What makes an empty catalog in memory of this name.
+/// The statement that creates an empty in-memory catalog with this name.
 #[doc(hidden)]
 pub fn stand_in(catalog: &str) -> String {
     format!("CREATE CATALOG {} WITH ('type' = '{IN_MEMORY}')", show::name(catalog))

@@ -14,15 +14,15 @@ use crate::parser::Drop;
 /// A database.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Database {
-    /// `COMMENT`.
+    /// The text of the `COMMENT` clause.
     pub comment: Option<String>,
-    /// `WITH`.
+    /// The options of the `WITH` clause.
     pub options: Vec<(String, String)>,
     pub(super) objects: BTreeMap<String, LazyEntry>,
 }
 
 impl Catalog {
-    /// One that the session keeps.
+    /// Looks up a database in an in-memory catalog.
     pub(super) fn database(&self, path: &DatabasePath) -> Option<&Database> {
         self.catalogs.get(&path.catalog)?.databases.get(&path.database)
     }
@@ -31,7 +31,8 @@ impl Catalog {
         self.catalogs.get_mut(&path.catalog)?.databases.get_mut(&path.database)
     }
 
-    /// The names of the databases of the current catalog, sorted, as far as they are known without asking anybody.
+    /// The sorted database names of the current catalog. Empty for an external catalog, which is not
+    /// contacted.
     pub fn databases(&self) -> Vec<&str> {
         let known =
             self.catalogs.get(&self.current.catalog).into_iter().flat_map(|entry| entry.databases.keys());
@@ -43,7 +44,7 @@ impl Catalog {
     pub fn all_databases(&self, catalog: &str, span: Span) -> Result<Vec<String>> {
         let entry = self.entry(catalog, span)?;
         let mut names = match &entry.external {
-            Some(external) => external.ask(span, |catalog| catalog.databases())?,
+            Some(external) => external.request(span, |catalog| catalog.databases())?,
             None => entry.databases.keys().cloned().collect(),
         };
         names.sort_unstable();
@@ -70,7 +71,7 @@ impl Catalog {
         database: Database,
     ) -> Result<()> {
         let (path, span) = (self.database_path(name)?, name.span());
-        if self.is_done_before(&path) {
+        if self.skips_changes_to(&path) {
             return Ok(());
         }
         if self.has_database(&path, span)? {
@@ -88,10 +89,10 @@ impl Catalog {
         Ok(())
     }
 
-    /// `ALTER DATABASE … SET`.
+    /// Executes `ALTER DATABASE … SET`.
     ///
     /// # Errors
-    /// When there is no such database, or somebody else keeps it.
+    /// When there is no such database, or it is in an external catalog.
     pub fn alter_database(&mut self, name: &ObjectName, options: &[(String, String)]) -> Result<()> {
         let path = self.existing_database(name)?;
         let unsupported =
@@ -110,13 +111,13 @@ impl Catalog {
         Ok(path)
     }
 
-    fn is_done_before(&self, path: &DatabasePath) -> bool {
+    fn skips_changes_to(&self, path: &DatabasePath) -> bool {
         self.is_external(&path.catalog) && self.external_changes == ExternalChanges::Skipped
     }
 
     fn has_database(&self, path: &DatabasePath, span: Span) -> Result<bool> {
         match self.external(&path.catalog) {
-            Some(external) => external.ask(span, |catalog| catalog.has_database(&path.database)),
+            Some(external) => external.request(span, |catalog| catalog.has_database(&path.database)),
             None => Ok(self.database(path).is_some()),
         }
     }
@@ -131,24 +132,24 @@ impl Catalog {
 
     pub(super) fn drop_database(&mut self, drop: &Drop) -> Result<()> {
         let (path, span) = (self.database_path(&drop.name)?, drop.name.span());
-        if self.is_done_before(&path) || drop.if_exists && !self.has_database(&path, span)? {
+        if self.skips_changes_to(&path) || drop.if_exists && !self.has_database(&path, span)? {
             return Ok(());
         }
         self.check_database(&path, span)?;
-        let refused =
+        let reject =
             |why: &str| Err(SqlError::catalog(format!("database `{}` {why}", path.database)).at(span));
         if path == self.current {
-            return refused("is the current database; switch to another with USE before dropping it");
+            return reject("is the current database; switch to another with USE before dropping it");
         }
         if let Some(external) = self.external(&path.catalog) {
             // As in Flink, CASCADE deletes no table's files.
-            if !external.ask(span, |catalog| catalog.tables(&path.database))?.is_empty() {
-                return refused("is not empty; drop its tables first");
+            if !external.request(span, |catalog| catalog.tables(&path.database))?.is_empty() {
+                return reject("is not empty; drop its tables first");
             }
             return external.change(self.external_changes, &path.database, Change::DropDatabase, span);
         }
         if self.database(&path).is_some_and(|database| !database.objects.is_empty()) && !drop.cascade {
-            return refused("is not empty; drop its tables first, or use CASCADE");
+            return reject("is not empty; drop its tables first, or use CASCADE");
         }
         if let Some(entry) = self.catalogs.get_mut(&path.catalog) {
             entry.databases.remove(&path.database);

@@ -23,12 +23,13 @@ use crate::parser::AlterTable;
 /// How a session handles DDL statements that modify an external catalog.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum ExternalChanges {
-    /// It is done at once, as in Flink.
+    /// The change is applied immediately, as in Flink.
     #[default]
     Made,
-    /// It is an error: whoever plans has promised to change nothing.
+    /// The statement fails, because the caller is only planning and must have no side effects.
     Refused,
-    /// Nothing: it was done before, and the statements are repeated for the session's sake.
+    /// The change is skipped. It was applied earlier, and the statement is replayed only to rebuild the
+    /// session.
     Skipped,
 }
 
@@ -39,8 +40,8 @@ type TableCache = BTreeMap<ObjectPath, Option<CatalogTable>>;
 pub(super) struct CachedExternalCatalog {
     name: String,
     catalog: Arc<dyn ExternalCatalog>,
-    /// What the statement that is executed has looked at.
-    seen: Arc<Mutex<TableCache>>,
+    /// The tables that the current statement has looked up.
+    table_cache: Arc<Mutex<TableCache>>,
 }
 
 impl fmt::Debug for CachedExternalCatalog {
@@ -57,63 +58,64 @@ impl PartialEq for CachedExternalCatalog {
 
 impl CachedExternalCatalog {
     pub(super) fn new(name: &str, catalog: Arc<dyn ExternalCatalog>) -> Self {
-        Self { name: name.to_owned(), catalog, seen: Arc::default() }
+        Self { name: name.to_owned(), catalog, table_cache: Arc::default() }
     }
 
-    fn seen(&self) -> MutexGuard<'_, TableCache> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    fn table_cache(&self) -> MutexGuard<'_, TableCache> {
+        self.table_cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Asks whoever keeps it.
-    pub(super) fn ask<T>(
+    /// Sends a request to the external catalog, and adds the catalog's name to any error.
+    pub(super) fn request<T>(
         &self,
         span: Span,
-        question: impl FnOnce(&dyn ExternalCatalog) -> std::result::Result<T, ConnectorError>,
+        send: impl FnOnce(&dyn ExternalCatalog) -> std::result::Result<T, ConnectorError>,
     ) -> Result<T> {
-        question(&*self.catalog).map_err(|error| self.wrong(error, span))
+        send(&*self.catalog).map_err(|error| self.error(error, span))
     }
 
-    fn wrong(&self, why: impl fmt::Display, span: Span) -> SqlError {
+    fn error(&self, why: impl fmt::Display, span: Span) -> SqlError {
         SqlError::catalog(format!("catalog `{}`: {why}", self.name)).at(span)
     }
 
     pub(super) fn table(&self, path: &ObjectPath, span: Span) -> Result<Option<CatalogTable>> {
-        if let Some(seen) = self.seen().get(path) {
-            return Ok(seen.clone());
+        if let Some(cached) = self.table_cache().get(path) {
+            return Ok(cached.clone());
         }
-        let table = self.ask(span, |catalog| catalog.table(&path.database, &path.object))?.map(of_external);
-        self.seen().insert(path.clone(), table.clone());
+        let table =
+            self.request(span, |catalog| catalog.table(&path.database, &path.object))?.map(from_external);
+        self.table_cache().insert(path.clone(), table.clone());
         Ok(table)
     }
 
-    /// Also of one that cannot be used.
+    /// Whether the table exists, even if it cannot be loaded.
     fn has_table(&self, path: &ObjectPath, span: Span) -> Result<bool> {
-        self.table(path, span)
-            .map(|table| table.is_some())
-            .or_else(|_| Ok(self.ask(span, |catalog| catalog.tables(&path.database))?.contains(&path.object)))
+        self.table(path, span).map(|table| table.is_some()).or_else(|_| {
+            Ok(self.request(span, |catalog| catalog.tables(&path.database))?.contains(&path.object))
+        })
     }
 
     pub(super) fn change(
         &self,
-        how: ExternalChanges,
+        mode: ExternalChanges,
         database: &str,
         change: Change<'_>,
         span: Span,
     ) -> Result<()> {
-        self.modify(how, span, |catalog| catalog.change(database, change))
+        self.modify(mode, span, |catalog| catalog.change(database, change))
     }
 
     fn modify(
         &self,
-        how: ExternalChanges,
+        mode: ExternalChanges,
         span: Span,
         apply: impl FnOnce(&dyn ExternalCatalog) -> std::result::Result<(), ConnectorError>,
     ) -> Result<()> {
-        self.seen().clear();
-        match how {
-            ExternalChanges::Made => self.ask(span, apply),
+        self.table_cache().clear();
+        match mode {
+            ExternalChanges::Made => self.request(span, apply),
             ExternalChanges::Skipped => Ok(()),
-            ExternalChanges::Refused => Err(self.wrong(
+            ExternalChanges::Refused => Err(self.error(
                 "this statement would modify the catalog immediately, but the script is only being \
                  planned: execute the statement with `streamkeeper sql`",
                 span,
@@ -123,15 +125,15 @@ impl CachedExternalCatalog {
 
     pub(super) fn add(
         &self,
-        how: ExternalChanges,
+        mode: ExternalChanges,
         (path, if_not_exists): (&ObjectPath, bool),
         object: &CatalogObject,
         span: Span,
     ) -> Result<CreateOutcome> {
         let CatalogObject::Table(table) = object else {
-            return Err(self.wrong("views are not supported: use CREATE TEMPORARY VIEW", span));
+            return Err(self.error("views are not supported: use CREATE TEMPORARY VIEW", span));
         };
-        if how != ExternalChanges::Skipped && self.has_table(path, span)? {
+        if mode != ExternalChanges::Skipped && self.has_table(path, span)? {
             let message = format!("the table `{path}` already exists; drop it first, or use IF NOT EXISTS");
             return if if_not_exists {
                 Ok(CreateOutcome::Before)
@@ -139,33 +141,34 @@ impl CachedExternalCatalog {
                 Err(SqlError::catalog(message).at(span))
             };
         }
+
         let table = to_external(table).ok_or_else(|| {
             let why = "watermarks, buckets, computed columns and metadata columns cannot be stored: create the \
              table without them, and add them with CREATE TEMPORARY TABLE … (…) LIKE that table";
-            self.wrong(why, span)
+            self.error(why, span)
         })?;
-        self.change(how, &path.database, Change::CreateTable { name: &path.object, table: &table }, span)?;
+        self.change(mode, &path.database, Change::CreateTable { name: &path.object, table: &table }, span)?;
         Ok(CreateOutcome::Now)
     }
 
-    /// False: there is none.
-    pub(super) fn drop_table(&self, how: ExternalChanges, path: &ObjectPath, span: Span) -> Result<bool> {
-        if how != ExternalChanges::Skipped && !self.has_table(path, span)? {
+    /// Drops a table. Returns false if it does not exist.
+    pub(super) fn drop_table(&self, mode: ExternalChanges, path: &ObjectPath, span: Span) -> Result<bool> {
+        if mode != ExternalChanges::Skipped && !self.has_table(path, span)? {
             return Ok(false);
         }
-        self.change(how, &path.database, Change::DropTable { name: &path.object }, span).map(|()| true)
+        self.change(mode, &path.database, Change::DropTable { name: &path.object }, span).map(|()| true)
     }
 
-    /// False: there is none.
+    /// Alters a table. Returns false if it does not exist.
     pub(super) fn alter_table(
         &self,
-        how: ExternalChanges,
+        mode: ExternalChanges,
         path: &ObjectPath,
         operation: &AlterTable,
         written_name: &ObjectName,
     ) -> Result<bool> {
         let span = written_name.span();
-        if how == ExternalChanges::Skipped {
+        if mode == ExternalChanges::Skipped {
             return Ok(true);
         }
         if !self.has_table(path, span)? {
@@ -174,14 +177,14 @@ impl CachedExternalCatalog {
 
         let name = &path.object;
         let alter_options =
-            |set, reset| self.change(how, &path.database, Change::AlterOptions { name, set, reset }, span);
+            |set, reset| self.change(mode, &path.database, Change::AlterOptions { name, set, reset }, span);
         let alter_columns = |change: ColumnChange<'_>| {
-            self.modify(how, span, |catalog| catalog.alter_columns(&path.database, name, change))
+            self.modify(mode, span, |catalog| catalog.alter_columns(&path.database, name, change))
         };
         let unsupported = || {
             let why = "ALTER TABLE can change only options and physical columns: use another tool for the \
                        table's name, key and partitions";
-            self.wrong(why, span)
+            self.error(why, span)
         };
         match operation {
             AlterTable::Set(set) => alter_options(set, &[])?,
@@ -192,7 +195,7 @@ impl CachedExternalCatalog {
             AlterTable::Add(_) | AlterTable::Modify(_) | AlterTable::DropColumns(_) => {
                 let Some(mut table) = self.table(path, span)? else { return Ok(false) };
                 let before = to_external(&table).ok_or_else(unsupported)?;
-                super::alter::change(&mut table, operation, written_name)?;
+                super::alter::apply_operation(&mut table, operation, written_name)?;
 
                 let after = to_external(&table).filter(|after| after.primary_key == before.primary_key);
                 let mut after = after.ok_or_else(unsupported)?;
@@ -208,7 +211,7 @@ impl CachedExternalCatalog {
 }
 
 impl Catalog {
-    /// Says what becomes of changes to catalogs that others keep, from now on.
+    /// Sets how later statements that modify an external catalog are handled.
     pub fn set_external_changes(&mut self, changes: ExternalChanges) {
         self.external_changes = changes;
     }
@@ -253,23 +256,23 @@ impl Catalog {
         self.catalogs.get(catalog)?.external.as_ref()
     }
 
-    /// Whether somebody else keeps this catalog.
+    /// Whether the catalog is stored in an external system.
     #[doc(hidden)]
     pub fn is_external(&self, catalog: &str) -> bool {
         self.external(catalog).is_some()
     }
 
-    /// The next statement looks at tables anew.
+    /// Clears the cached external tables, so that the next statement reloads them.
     #[doc(hidden)]
     pub fn forget_seen(&self) {
         self.catalogs
             .values()
             .filter_map(|entry| entry.external.as_ref())
-            .for_each(|external| external.seen().clear());
+            .for_each(|external| external.table_cache().clear());
     }
 }
 
-fn of_external(table: ExternalTable) -> CatalogTable {
+fn from_external(table: ExternalTable) -> CatalogTable {
     let key = table.primary_key;
     let column = |(Field { name, data_type }, comment): (Field, _)| {
         let data_type = if key.contains(&name) { data_type.not_null() } else { data_type };
@@ -286,10 +289,14 @@ fn of_external(table: ExternalTable) -> CatalogTable {
     }
 }
 
-/// `None`: it has what only a session knows.
+/// Converts a table for an external catalog. Returns `None` if it has a watermark, a distribution or
+/// non-physical columns, which cannot be stored there.
 fn to_external(table: &CatalogTable) -> Option<ExternalTable> {
     let column = |column: &Column| {
-        let data_type = column.data_type.clone().filter(|_| column.source == ColumnSource::Physical)?;
+        if column.source != ColumnSource::Physical {
+            return None;
+        }
+        let data_type = column.data_type.clone()?;
         Some((Field::new(&column.name, data_type), column.comment.clone()))
     };
     let external = ExternalTable {

@@ -19,12 +19,13 @@ pub struct Definition {
     pub is_view: bool,
     /// The CREATE statement, with the object's full name.
     pub statement: String,
-    /// The database in which the unqualified names of its query are looked up; without one, its own.
+    /// The database in which the query's unqualified names are looked up. For an object without a query, the
+    /// object's own database.
     pub database: String,
 }
 
 impl Definition {
-    /// Whether it is of a materialized table.
+    /// Whether the statement defines a materialized table.
     pub fn is_materialized(&self) -> bool {
         self.statement.split_whitespace().nth(1).is_some_and(|word| word.eq_ignore_ascii_case("MATERIALIZED"))
     }
@@ -35,9 +36,9 @@ impl Definition {
 #[doc(hidden)]
 pub struct ParsedDefinition {
     pub object: CatalogObject,
-    /// Why a view cannot be used now: what it names is not there, or is not valid.
+    /// The binding error of a view that references a missing or invalid object.
     pub unbound: Option<SqlError>,
-    /// What a view names, and what that names in turn.
+    /// The objects that a view references, directly or indirectly.
     pub uses: Vec<ObjectPath>,
 }
 
@@ -56,7 +57,7 @@ pub trait DefinitionParser: Send + Sync {
 #[derive(Clone)]
 struct StoredDefinition {
     definition: Definition,
-    by: Arc<dyn DefinitionParser>,
+    parser: Arc<dyn DefinitionParser>,
 }
 
 impl fmt::Debug for StoredDefinition {
@@ -74,7 +75,7 @@ impl PartialEq for StoredDefinition {
 /// A permanent table or view whose definition is parsed on first access.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct LazyEntry {
-    /// `None`: it was made or changed here.
+    /// The definition as it was loaded. `None` if this session created or modified the object.
     told: Option<StoredDefinition>,
     defined: OnceLock<Result<ParsedDefinition>>,
     /// The partitions that were added to a table, each as the values of its partition keys.
@@ -82,8 +83,9 @@ pub(super) struct LazyEntry {
 }
 
 thread_local! {
-    /// What is being read on this thread: a view that names itself finds nothing.
-    static READING: RefCell<Vec<ObjectPath>> = const { RefCell::new(Vec::new()) };
+    /// The objects being parsed on this thread. They do not resolve, which stops a view that references
+    /// itself.
+    static BEING_PARSED: RefCell<Vec<ObjectPath>> = const { RefCell::new(Vec::new()) };
 }
 
 /// Marks an object as being parsed on this thread until dropped, so that cyclic views are detected.
@@ -91,7 +93,7 @@ struct CycleGuard;
 
 impl CycleGuard {
     fn begin(path: &ObjectPath) -> Option<Self> {
-        READING.with_borrow_mut(|reading| {
+        BEING_PARSED.with_borrow_mut(|reading| {
             (!reading.contains(path)).then(|| {
                 reading.push(path.clone());
                 Self
@@ -102,21 +104,21 @@ impl CycleGuard {
 
 impl Drop for CycleGuard {
     fn drop(&mut self) {
-        READING.with_borrow_mut(|reading| drop(reading.pop()));
+        BEING_PARSED.with_borrow_mut(|reading| drop(reading.pop()));
     }
 }
 
 impl LazyEntry {
-    /// One that was made here.
+    /// An entry for an object that this session created.
     pub(super) fn new(object: CatalogObject) -> Self {
         let defined = ParsedDefinition { object, unbound: None, uses: Vec::new() };
         Self { told: None, defined: OnceLock::from(Ok(defined)), partitions: BTreeSet::new() }
     }
 
-    /// One that another catalog keeps.
-    pub(super) fn told(definition: Definition, by: Arc<dyn DefinitionParser>) -> Self {
+    /// An entry for a stored definition, which is parsed on first access.
+    pub(super) fn from_definition(definition: Definition, parser: Arc<dyn DefinitionParser>) -> Self {
         Self {
-            told: Some(StoredDefinition { definition, by }),
+            told: Some(StoredDefinition { definition, parser }),
             defined: OnceLock::new(),
             partitions: BTreeSet::new(),
         }
@@ -130,7 +132,8 @@ impl LazyEntry {
         }
     }
 
-    /// Without reading it: a cluster has thousands.
+    /// Whether this is a materialized table. The definition is not parsed, because a cluster can have
+    /// thousands.
     pub(super) fn is_materialized(&self) -> bool {
         match (&self.told, self.defined.get()) {
             (Some(told), _) => told.definition.is_materialized(),
@@ -141,36 +144,37 @@ impl LazyEntry {
         }
     }
 
-    /// Whether it is a table of a connector that was made here.
-    pub(super) fn is_of_connector(&self, connector: &str) -> bool {
+    /// Whether this is a table with the given connector. False for an entry that is not parsed yet.
+    pub(super) fn has_connector(&self, connector: &str) -> bool {
         let object = self.defined.get().and_then(|defined| Some(&defined.as_ref().ok()?.object));
         matches!(object, Some(CatalogObject::Table(table)) if table.option("connector") == Some(connector))
     }
 
-    /// Whether it is a view that was made here, and needs a catalog of the session.
+    /// Whether this is a view that this session created and that depends on one of its catalogs.
     pub(super) fn needs_session(&self) -> bool {
         let object = self.defined.get().and_then(|defined| Some(&defined.as_ref().ok()?.object));
         matches!(object, Some(CatalogObject::View(view)) if view.needs_session)
     }
 
-    /// As it was told, if nobody has changed it since.
+    /// The definition as it was loaded, unless the object has been modified since.
     pub(super) fn definition(&self) -> Option<&Definition> {
         self.told.as_ref().map(|told| &told.definition)
     }
 
-    /// Reads it, if that was not done yet; `None` while it is being read.
+    /// Parses the definition on first access. Returns `None` while this thread is already parsing it.
     pub(super) fn read(&self, catalog: &Catalog, path: &ObjectPath) -> Option<&Result<ParsedDefinition>> {
         if let (None, Some(told)) = (self.defined.get(), &self.told) {
-            let _reading = CycleGuard::begin(path)?;
-            let defined = told.by.define(catalog, path, &told.definition);
-            // Somebody else may have been faster, and has read the same.
+            let _cycle_guard = CycleGuard::begin(path)?;
+            let defined = told.parser.define(catalog, path, &told.definition);
+            // Another thread may have parsed the same definition first.
             let _ = self.defined.set(defined);
         }
         self.defined.get()
     }
 
-    /// What it is from now on is what is made of it here. It was read before.
-    pub(super) fn change(&mut self) -> Option<&mut CatalogObject> {
+    /// Returns the object for modification, and discards the stored definition. The entry must already be
+    /// parsed.
+    pub(super) fn modify(&mut self) -> Option<&mut CatalogObject> {
         self.told = None;
         self.defined.get_mut()?.as_mut().ok().map(|defined| &mut defined.object)
     }

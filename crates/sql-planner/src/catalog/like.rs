@@ -40,22 +40,23 @@ pub(super) fn merge(
     };
     merge_watermark(&mut table, base, create, strategies.of(LikeFeature::Watermarks))?;
     merge_primary_key(&mut table, base, create, strategies.of(LikeFeature::Constraints), span)?;
-    // As in Flink, EXCLUDING only allows the new table to have its own.
-    let is_taken = !base.partition_keys.is_empty() && !create.partitioned_by.is_empty();
-    if is_taken && strategies.of(LikeFeature::Partitions) == LikeStrategy::Including {
-        return Err(taken("partitions", "PARTITIONS", span));
+    // As in Flink, EXCLUDING only lets the new table declare its own keys. Otherwise it still inherits them.
+    let has_conflict = !base.partition_keys.is_empty() && !create.partitioned_by.is_empty();
+    if has_conflict && strategies.of(LikeFeature::Partitions) == LikeStrategy::Including {
+        return Err(conflict_error("partitions", "PARTITIONS", span));
     }
+
     let own = !create.partitioned_by.is_empty();
     table.partition_keys = if own { create.partitioned_by.clone() } else { base.partition_keys.clone() };
-    let is_taken = base.distribution.is_some() && create.distributed_by.is_some();
-    if is_taken && strategies.of(LikeFeature::Distribution) == LikeStrategy::Including {
-        return Err(taken("a distribution", "DISTRIBUTION", span));
+    let has_conflict = base.distribution.is_some() && create.distributed_by.is_some();
+    if has_conflict && strategies.of(LikeFeature::Distribution) == LikeStrategy::Including {
+        return Err(conflict_error("a distribution", "DISTRIBUTION", span));
     }
     table.distribution = create.distributed_by.clone().or_else(|| base.distribution.clone());
     Ok(table)
 }
 
-fn taken(what: &str, feature: &str, span: Span) -> SqlError {
+fn conflict_error(what: &str, feature: &str, span: Span) -> SqlError {
     let message = format!("the base table already has {what}; you might want EXCLUDING {feature}");
     SqlError::validation(message, span)
 }
@@ -77,6 +78,7 @@ fn merge_columns(
             columns.push(column.clone());
         }
     }
+
     for (i, def) in create.columns.iter().enumerate() {
         let name = &def.name.value;
         if create.columns[..i].iter().any(|other| other.name.value == *name) {
@@ -158,7 +160,7 @@ fn merge_primary_key(
 ) -> Result<()> {
     if strategy != LikeStrategy::Excluding {
         if base.primary_key.is_some() && create.primary_key.is_some() {
-            return Err(taken("a primary key", "CONSTRAINTS", span));
+            return Err(conflict_error("a primary key", "CONSTRAINTS", span));
         }
         table.primary_key.clone_from(&base.primary_key);
     }

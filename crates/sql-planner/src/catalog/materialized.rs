@@ -26,16 +26,16 @@ pub const DIRECTORY: &str = "directory";
 /// The defining query and the settings of a materialized table.
 #[derive(Debug, Clone, PartialEq)]
 pub struct MaterializedTableDefinition {
-    /// What its rows are.
+    /// The query that defines the table's rows.
     pub query: Box<Query>,
-    /// `FRESHNESS`.
+    /// The interval of the `FRESHNESS` clause.
     pub freshness: Option<Expr>,
     /// The database in which the query's unqualified names are looked up.
     pub database: DatabasePath,
 }
 
 impl MaterializedTableDefinition {
-    /// What its statement ends with.
+    /// The FRESHNESS and AS clauses that end the CREATE statement.
     pub(super) fn clauses(&self) -> String {
         let mut out = String::new();
         if let Some(freshness) = &self.freshness {
@@ -45,7 +45,7 @@ impl MaterializedTableDefinition {
     }
 }
 
-/// The positions that a value of [`KEY`] names among so many columns; `None`: it is no such value.
+/// Parses a value of [`KEY`] into zero-based positions below `columns`. Returns `None` if it is invalid.
 pub fn key_positions(value: &str, columns: usize) -> Option<Vec<usize>> {
     value
         .split(',')
@@ -54,7 +54,7 @@ pub fn key_positions(value: &str, columns: usize) -> Option<Vec<usize>> {
 }
 
 impl CatalogTable {
-    /// The same table as other jobs have it: without its query.
+    /// The table as jobs that read it see it, without the defining query.
     #[doc(hidden)]
     pub fn for_readers(&self) -> Self {
         let mut table = self.clone();
@@ -65,7 +65,7 @@ impl CatalogTable {
         table
     }
 
-    /// Of a materialized table the columns that are kept, and its key.
+    /// The stored columns and the key of a materialized table. `None` for other tables.
     pub fn shape(&self) -> Option<Shape> {
         self.materialized.as_ref()?;
         let physical = self.columns.iter().filter(|column| column.is_persisted());
@@ -85,20 +85,20 @@ impl CatalogTable {
 impl Catalog {
     /// Whether a materialized table has this name.
     pub fn is_materialized(&self, path: &ObjectPath) -> bool {
-        self.kept(path).is_some_and(LazyEntry::is_materialized)
+        self.permanent_entry(path).is_some_and(LazyEntry::is_materialized)
     }
 
-    /// Whether there is any, or a job has been told of one.
+    /// Whether the catalog has a materialized table, or a table through which a job reads one.
     #[doc(hidden)]
     pub fn has_materialized(&self) -> bool {
         let databases =
             self.catalogs.get(DEFAULT_CATALOG).into_iter().flat_map(|entry| entry.databases.values());
         databases
             .flat_map(|database| database.objects.values())
-            .any(|kept| kept.is_materialized() || kept.is_of_connector(CONNECTOR))
+            .any(|entry| entry.is_materialized() || entry.has_connector(CONNECTOR))
     }
 
-    /// The materialized table of a name.
+    /// Looks up a materialized table by name.
     #[doc(hidden)]
     pub fn materialized(
         &self,
@@ -106,8 +106,8 @@ impl Catalog {
     ) -> Result<(ObjectPath, CatalogTable, MaterializedTableDefinition)> {
         let (path, object) = self.resolve(name)?;
         match &*object {
-            CatalogObject::Table(table @ CatalogTable { materialized: Some(how), .. }) => {
-                Ok((path, table.clone(), how.clone()))
+            CatalogObject::Table(table @ CatalogTable { materialized: Some(materialized), .. }) => {
+                Ok((path, table.clone(), materialized.clone()))
             }
             other => {
                 Err(SqlError::catalog(format!("`{path}` is a {}, not a materialized table", other.kind()))
@@ -116,7 +116,7 @@ impl Catalog {
         }
     }
 
-    /// Where a new one may be.
+    /// The path of a new materialized table, which must be in the default catalog.
     #[doc(hidden)]
     pub fn place_for_materialized(&self, name: &ObjectName) -> Result<ObjectPath> {
         let path = self.path(name)?;
@@ -130,7 +130,7 @@ impl Catalog {
         Ok(path)
     }
 
-    /// Adds a materialized table, or puts it in the place of the one that is there.
+    /// Adds or replaces a materialized table.
     #[doc(hidden)]
     pub fn put_materialized(&mut self, name: &ObjectName, table: CatalogTable) -> Result<()> {
         let path = self.path(name)?;
@@ -152,8 +152,8 @@ impl Catalog {
         Ok(())
     }
 
-    /// Refuses `verb` TABLE of a materialized table.
-    pub(super) fn refuse_materialized(&self, verb: &str, name: &ObjectName) -> Result<()> {
+    /// Rejects `ALTER TABLE` or `DROP TABLE`, as named by `verb`, on a materialized table.
+    pub(super) fn reject_materialized(&self, verb: &str, name: &ObjectName) -> Result<()> {
         let path = self.path(name)?;
         if self.is_materialized(&path) {
             let message = format!("`{path}` is a materialized table; use {verb} MATERIALIZED TABLE");
@@ -162,7 +162,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Makes another database the current one, and gives the one that was.
+    /// Sets the current database, and returns the previous one.
     #[doc(hidden)]
     pub fn enter(&mut self, database: DatabasePath) -> DatabasePath {
         std::mem::replace(&mut self.current, database)

@@ -6,8 +6,8 @@
 //! - `like`: `CREATE TABLE … LIKE`; `materialized`: materialized tables;
 //! - `alter`: `ALTER TABLE` and `ALTER VIEW`; `partitions`: the partition statements and `ANALYZE TABLE`;
 //! - `show`: `SHOW CREATE …` and `DESCRIBE`, in Flink's format;
-//! - `permanent`: the part of `default_catalog` that a cluster persists; `lazy_entry`: a lazily parsed table or
-//!   view;
+//! - `permanent`: the part of `default_catalog` that a cluster persists; `lazy_entry`: a lazily parsed table
+//!   or view;
 //! - `temporary`: objects that are registered through the API instead of by statements.
 //!
 //! Invariant: every table in the catalog is valid with respect to its declared types. The types of computed
@@ -68,15 +68,15 @@ type Result<T> = std::result::Result<T, SqlError>;
 /// The full name of a table or view.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ObjectPath {
-    /// Its catalog.
+    /// The catalog name.
     pub catalog: String,
-    /// Its database.
+    /// The database name.
     pub database: String,
-    /// Its own name.
+    /// The table or view name.
     pub object: String,
 }
 
-/// Dotted, without quotes.
+/// Formats the path as `catalog.database.object`, without quotes.
 impl fmt::Display for ObjectPath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}.{}", self.catalog, self.database, self.object)
@@ -84,7 +84,7 @@ impl fmt::Display for ObjectPath {
 }
 
 impl ObjectPath {
-    /// Quoted, as Flink prints it in statements.
+    /// The path with each part in backquotes, as Flink prints it in statements.
     pub fn quoted(&self) -> String {
         format!("{}.{}.{}", show::name(&self.catalog), show::name(&self.database), show::name(&self.object))
     }
@@ -93,17 +93,18 @@ impl ObjectPath {
 /// A view.
 #[derive(Debug, Clone, PartialEq)]
 pub struct CatalogView {
-    /// Its query, as text that parses to `query`.
+    /// SQL text that parses to `query`.
     pub text: String,
-    /// Its query.
+    /// The view's query.
     pub query: Box<Query>,
-    /// The names given to its columns; empty: those of the query.
+    /// The declared column names. If empty, the query's names apply.
     pub columns: Vec<String>,
-    /// `COMMENT`.
+    /// The text of the `COMMENT` clause.
     pub comment: Option<String>,
     /// The database in which its unqualified names are looked up.
     pub database: DatabasePath,
-    /// It needs another catalog than `default_catalog`, which other sessions do not have: so no cluster keeps it.
+    /// Whether the view depends on a catalog other than `default_catalog`. Other sessions lack that catalog,
+    /// so a cluster does not persist the view.
     pub needs_session: bool,
     /// The resolved columns, once the binder has set them.
     pub schema: Option<Vec<Field>>,
@@ -122,11 +123,11 @@ pub enum CatalogObject {
 /// The outcome of a CREATE statement.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CreateOutcome {
-    /// The object is there now.
+    /// The object was created.
     Now,
-    /// It was there before, and is the same.
+    /// The object already existed with the same definition.
     Before,
-    /// There was one of this name before, with another definition, which stays.
+    /// An object of this name already existed with a different definition, and is unchanged.
     BeforeAsAnother(ObjectPath),
 }
 
@@ -140,7 +141,7 @@ impl CatalogObject {
         }
     }
 
-    fn is(&self, kind: DropKind) -> bool {
+    fn has_kind(&self, kind: DropKind) -> bool {
         matches!((self, kind), (Self::Table(_), DropKind::Table) | (Self::View(_), DropKind::View))
     }
 }
@@ -179,7 +180,7 @@ impl Catalog {
         self.path_in(&self.current, name)
     }
 
-    /// The same where another database is the current one.
+    /// Like [`Self::path`], but relative to the database `current`.
     #[doc(hidden)]
     pub fn path_in(&self, current: &DatabasePath, name: &ObjectName) -> Result<ObjectPath> {
         let parts = parts(name)?;
@@ -204,28 +205,29 @@ impl Catalog {
         Ok(path)
     }
 
-    /// The table or view of that path, if the session keeps it; temporary ones hide permanent ones.
+    /// Looks up a table or view without contacting an external catalog. Temporary objects hide permanent
+    /// ones.
     pub fn object(&self, path: &ObjectPath) -> Option<&CatalogObject> {
         self.temporary.get(path).or_else(|| self.read(path)?.as_ref().ok().map(|defined| &defined.object))
     }
 
-    fn kept(&self, path: &ObjectPath) -> Option<&LazyEntry> {
+    fn permanent_entry(&self, path: &ObjectPath) -> Option<&LazyEntry> {
         self.database(&path.parent())?.objects.get(&path.object)
     }
 
-    /// What a permanent table or view is, or what is wrong with it.
+    /// The parsed definition of a permanent table or view, or the error from parsing it.
     #[doc(hidden)]
     pub fn read(&self, path: &ObjectPath) -> Option<&Result<ParsedDefinition>> {
-        self.kept(path)?.read(self, path)
+        self.permanent_entry(path)?.read(self, path)
     }
 
-    /// The same, to be changed.
+    /// Like [`Self::object`], but returns the object for modification.
     pub fn object_mut(&mut self, path: &ObjectPath) -> Option<&mut CatalogObject> {
         if self.temporary.contains_key(path) {
             return self.temporary.get_mut(path);
         }
         self.read(path)?;
-        self.database_mut(&path.parent())?.objects.get_mut(&path.object)?.change()
+        self.database_mut(&path.parent())?.objects.get_mut(&path.object)?.modify()
     }
 
     /// True for a temporary table or view.
@@ -233,17 +235,17 @@ impl Catalog {
         self.temporary.contains_key(path)
     }
 
-    /// Looks a name up.
+    /// Looks up a table or view by name.
     ///
     /// # Errors
-    /// When there is no such table or view, or its catalog cannot be asked.
+    /// When there is no such table or view, or the request to its catalog fails.
     pub fn resolve(&self, name: &ObjectName) -> Result<(ObjectPath, Cow<'_, CatalogObject>)> {
         let path = self.path(name)?;
         let object = self.find(&path, name.span())?;
         Ok((path, object))
     }
 
-    /// The same of a path.
+    /// Like [`Self::resolve`], but takes a full path.
     #[doc(hidden)]
     pub fn find(&self, path: &ObjectPath, span: Span) -> Result<Cow<'_, CatalogObject>> {
         if let Some(object) = self.object(path) {
@@ -272,13 +274,14 @@ impl Catalog {
         SqlError::catalog(format!("table or view `{path}` does not exist{hint}")).at(span)
     }
 
-    /// The names of the tables and views that the session keeps of a database, sorted, temporary ones included; true for views.
+    /// The sorted names of a database's tables and views, each with whether it is a view. Includes temporary
+    /// objects, but not the tables of an external catalog.
     pub fn names(&self, database: &(impl ToDatabasePath + ?Sized)) -> Vec<(String, bool)> {
         let database = &database.to_database_path();
         let mut names: BTreeMap<String, bool> = BTreeMap::new();
         let is_view = |object: &CatalogObject| matches!(object, CatalogObject::View(_));
         if let Some(database) = self.database(database) {
-            names.extend(database.objects.iter().map(|(name, kept)| (name.clone(), kept.is_view())));
+            names.extend(database.objects.iter().map(|(name, entry)| (name.clone(), entry.is_view())));
         }
         for (path, object) in self.temporary.iter().filter(|(path, _)| path.parent() == *database) {
             names.insert(path.object.clone(), is_view(object));
@@ -286,19 +289,20 @@ impl Catalog {
         names.into_iter().collect()
     }
 
-    /// The same with those that somebody else keeps.
+    /// Like [`Self::names`], but includes the tables of an external catalog.
     #[doc(hidden)]
     pub fn all_names(&self, database: &DatabasePath, span: Span) -> Result<Vec<(String, bool)>> {
         let mut names = BTreeMap::new();
         if let Some(external) = self.external(&database.catalog) {
-            let tables = external.ask(span, |catalog| catalog.tables(&database.database))?;
+            let tables = external.request(span, |catalog| catalog.tables(&database.database))?;
             names.extend(tables.into_iter().map(|name| (name, false)));
         }
         names.extend(self.names(database));
         Ok(names.into_iter().collect())
     }
 
-    /// The table that a `CREATE TABLE` declares, with LIKE applied; the types of computed columns are missing.
+    /// The table that a `CREATE TABLE` declares, with LIKE applied; the types of computed columns are
+    /// missing.
     ///
     /// # Errors
     /// When the declaration is not valid.
@@ -318,7 +322,7 @@ impl Catalog {
         Ok(table)
     }
 
-    /// Adds a table, unless there is one already and `if_not_exists` says that this is fine.
+    /// Adds a table. With IF NOT EXISTS, an existing table is left unchanged.
     ///
     /// # Errors
     /// When its name is taken or its database does not exist.
@@ -326,7 +330,7 @@ impl Catalog {
         self.add(&create.name, create.temporary, create.if_not_exists, CatalogObject::Table(table))
     }
 
-    /// `CREATE TABLE` in one step, for tables whose computed columns nobody needs.
+    /// Executes `CREATE TABLE` in one step, without deriving the types of computed columns.
     ///
     /// # Errors
     /// As [`Self::resolve_table`] and [`Self::add_table`].
@@ -335,7 +339,7 @@ impl Catalog {
         self.add_table(create, table)
     }
 
-    /// `CREATE VIEW`; `schema` is the binder's, if it has one.
+    /// Executes `CREATE VIEW`. `schema` has the view's columns, if the binder has resolved them.
     ///
     /// # Errors
     /// When its name is taken or its database does not exist.
@@ -343,14 +347,14 @@ impl Catalog {
         self.add_view(create, CatalogView::new(create, &self.current, schema))
     }
 
-    /// The same of a view that is made.
+    /// Like [`Self::create_view`], but takes a view that is already built.
     #[doc(hidden)]
     pub fn add_view(&mut self, create: &CreateView, view: CatalogView) -> Result<CreateOutcome> {
         if create.or_replace {
             let path = self.path(&create.name)?;
             if create.temporary && matches!(self.temporary.get(&path), Some(CatalogObject::View(_))) {
                 self.temporary.remove(&path);
-            } else if !create.temporary && self.kept(&path).is_some_and(LazyEntry::is_view) {
+            } else if !create.temporary && self.permanent_entry(&path).is_some_and(LazyEntry::is_view) {
                 self.forget_object(&path);
             }
         }
@@ -371,15 +375,16 @@ impl Catalog {
             }
             self.check_database(&path.parent(), name.span())?;
         }
-        let kept = self.kept(&path);
+
+        let entry = self.permanent_entry(&path);
         let existing = match temporary {
             true => self.temporary.get(&path).map(CatalogObject::kind),
-            false => kept.map(|kept| if kept.is_view() { "view" } else { "table" }),
+            false => entry.map(|entry| if entry.is_view() { "view" } else { "table" }),
         };
         if let Some(kind) = existing {
-            // What a cluster keeps of an earlier run of a script is no obstacle to the next run.
-            let is_of_cluster = !temporary && kept.is_some_and(|kept| kept.definition().is_some());
-            if if_not_exists || is_of_cluster {
+            // A script can be rerun: it may recreate an identical object that the cluster has persisted.
+            let is_persisted = !temporary && entry.is_some_and(|entry| entry.definition().is_some());
+            if if_not_exists || is_persisted {
                 let existing = match temporary {
                     true => self.temporary.get(&path),
                     false => self.read(&path).and_then(|read| Some(&read.as_ref().ok()?.object)),
@@ -421,7 +426,7 @@ impl Catalog {
         let path = self.path(&drop.name)?;
         let span = drop.name.span();
         let kind = if drop.kind == DropKind::Table { "table" } else { "view" };
-        let hidden = self.temporary.get(&path).is_some_and(|object| object.is(drop.kind));
+        let hidden = self.temporary.get(&path).is_some_and(|object| object.has_kind(drop.kind));
         if drop.temporary {
             if hidden {
                 self.temporary.remove(&path);
@@ -435,8 +440,11 @@ impl Catalog {
             if drop.kind == DropKind::Table && external.drop_table(self.external_changes, &path, span)? {
                 return Ok(());
             }
-        } else if self.kept(&path).is_some_and(|kept| kept.is_view() == (drop.kind == DropKind::View)) {
-            self.refuse_materialized("DROP", &drop.name)?;
+        } else if self
+            .permanent_entry(&path)
+            .is_some_and(|entry| entry.is_view() == (drop.kind == DropKind::View))
+        {
+            self.reject_materialized("DROP", &drop.name)?;
             self.forget_object(&path);
             return Ok(());
         }

@@ -62,7 +62,7 @@ impl Catalog {
         name: &ObjectName,
         given: &[PartitionValue],
         exists: bool,
-        may_be_so: bool,
+        allow_unchanged: bool,
     ) -> Result<()> {
         let spec = self.partition_spec(name, given)?;
         let partition = spec.complete(name)?;
@@ -73,7 +73,7 @@ impl Catalog {
             true => entry.partitions.insert(partition),
             false => entry.partitions.remove(&partition),
         });
-        if is_changed || may_be_so {
+        if is_changed || allow_unchanged {
             return Ok(());
         }
         let problem =
@@ -85,7 +85,8 @@ impl Catalog {
     #[doc(hidden)]
     pub fn partitions(&self, name: &ObjectName, given: &[PartitionValue]) -> Result<Vec<String>> {
         let spec = self.partition_spec(name, given)?;
-        let Some(entry) = self.kept(&spec.table).filter(|_| !self.is_temporary(&spec.table)) else {
+        let Some(entry) = self.permanent_entry(&spec.table).filter(|_| !self.is_temporary(&spec.table))
+        else {
             let construct = "SHOW PARTITIONS of a temporary table, or of a table in an external catalog,";
             return Err(SqlError::unsupported(construct, name.span()));
         };

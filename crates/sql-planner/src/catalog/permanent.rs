@@ -32,7 +32,8 @@ impl CatalogObject {
 }
 
 impl CatalogView {
-    /// What a statement makes in a database; `schema` is the binder's, if it has one.
+    /// The view that `create` declares in `database`. `schema` has its columns, if the binder has resolved
+    /// them.
     #[doc(hidden)]
     pub fn new(create: &CreateView, database: &DatabasePath, schema: Option<Vec<Field>>) -> Self {
         Self {
@@ -48,11 +49,11 @@ impl CatalogView {
 }
 
 impl Catalog {
-    fn of_default(&self) -> impl Iterator<Item = (&String, &Database)> {
+    fn default_databases(&self) -> impl Iterator<Item = (&String, &Database)> {
         self.catalogs.get(DEFAULT_CATALOG).into_iter().flat_map(|entry| &entry.databases)
     }
 
-    fn of_default_mut(&mut self) -> &mut BTreeMap<String, Database> {
+    fn default_databases_mut(&mut self) -> &mut BTreeMap<String, Database> {
         &mut self
             .catalogs
             .entry(DEFAULT_CATALOG.to_owned())
@@ -60,70 +61,76 @@ impl Catalog {
             .databases
     }
 
-    /// The databases, without what is in them.
+    /// The databases of the default catalog, without their tables and views.
     pub fn bare_databases(&self) -> impl Iterator<Item = (&str, Database)> {
-        self.of_default().map(|(name, database)| {
+        self.default_databases().map(|(name, database)| {
             let (comment, options) = (database.comment.clone(), database.options.clone());
             (name.as_str(), Database { comment, options, ..Database::default() })
         })
     }
 
-    /// Makes a database, or gives it another comment and other options; what is in it stays.
+    /// Creates a database, or updates its comment and options. Its tables and views are retained.
     pub fn put_database(&mut self, name: &str, database: Database) {
-        let known = self.of_default_mut().entry(name.to_owned()).or_default();
+        let known = self.default_databases_mut().entry(name.to_owned()).or_default();
         known.comment = database.comment;
         known.options = database.options;
     }
 
-    /// Forgets the databases, and the permanent tables and views, but for those that only this session can have.
+    /// Removes the databases and permanent objects of the default catalog, except for views that depend on
+    /// this session.
     #[doc(hidden)]
     pub fn forget(&mut self) {
-        let databases = self.of_default_mut();
-        databases.values_mut().for_each(|database| database.objects.retain(|_, kept| kept.needs_session()));
+        let databases = self.default_databases_mut();
+        databases.values_mut().for_each(|database| database.objects.retain(|_, entry| entry.needs_session()));
         databases.retain(|_, database| !database.objects.is_empty());
         databases.entry(DEFAULT_DATABASE.to_owned()).or_default();
     }
 
-    /// The permanent tables and views, as text; what is not valid is left out.
+    /// The definitions of the permanent tables and views. Invalid objects are omitted.
     pub fn permanent(&self) -> impl Iterator<Item = (ObjectPath, Definition)> {
-        let of = |database: &String, object: &String, kept: &LazyEntry| {
+        let export = |database: &String, object: &String, entry: &LazyEntry| {
             let path = permanent_path(database, object);
-            if let Some(definition) = kept.definition() {
+            if let Some(definition) = entry.definition() {
                 return Some((path, definition.clone()));
             }
-            if kept.needs_session() {
+            if entry.needs_session() {
                 return None;
             }
-            let object = &kept.read(self, &path)?.as_ref().ok()?.object;
+            let object = &entry.read(self, &path)?.as_ref().ok()?.object;
             let (is_view, database) = match object {
                 CatalogObject::Table(table) => (
                     false,
-                    table.materialized.as_ref().map_or(&path.database, |how| &how.database.database).clone(),
+                    table
+                        .materialized
+                        .as_ref()
+                        .map_or(&path.database, |materialized| &materialized.database.database)
+                        .clone(),
                 ),
                 CatalogObject::View(view) => (true, view.database.database.clone()),
             };
             let statement = object.show_create(&path, false);
             Some((path, Definition { is_view, statement, database }))
         };
-        self.of_default().flat_map(move |(database, content)| {
-            content.objects.iter().filter_map(move |(object, kept)| of(database, object, kept))
+        self.default_databases().flat_map(move |(database, content)| {
+            content.objects.iter().filter_map(move |(object, entry)| export(database, object, entry))
         })
     }
 
-    /// Takes a permanent table or view that another catalog keeps: `by` reads it when it is needed. False: there is no such database.
+    /// Registers the stored definition of a permanent table or view, which `parser` parses on first access.
+    /// Returns false if the database does not exist.
     #[doc(hidden)]
     pub fn tell(
         &mut self,
         (database, object): (&str, &str),
         definition: Definition,
-        by: Arc<dyn DefinitionParser>,
+        parser: Arc<dyn DefinitionParser>,
     ) -> bool {
-        let Some(found) = self.of_default_mut().get_mut(database) else { return false };
-        found.objects.insert(object.to_owned(), LazyEntry::told(definition, by));
+        let Some(found) = self.default_databases_mut().get_mut(database) else { return false };
+        found.objects.insert(object.to_owned(), LazyEntry::from_definition(definition, parser));
         true
     }
 
-    /// Forgets a permanent table or view.
+    /// Removes a permanent table or view.
     #[doc(hidden)]
     pub fn forget_object(&mut self, path: &ObjectPath) {
         if let Some(database) = self.database_mut(&path.parent()) {

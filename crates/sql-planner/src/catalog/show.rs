@@ -14,19 +14,19 @@ use crate::parser::{quote, to_sql, walk};
 /// column has a comment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DescribeRow {
-    /// `name`.
+    /// The column's name.
     pub name: String,
-    /// `type`, with `*ROWTIME*` or `*PROCTIME*`.
+    /// The column's type, followed by `*ROWTIME*` or `*PROCTIME*` for a time attribute.
     pub data_type: String,
-    /// `null`.
+    /// Whether the column is nullable.
     pub nullable: bool,
-    /// `key`: `PRI(a, b)`.
+    /// The primary key that includes the column, such as `PRI(a, b)`.
     pub key: Option<String>,
     /// `extras`: `AS expression`, `METADATA FROM 'key' VIRTUAL`.
     pub extras: Option<String>,
-    /// `watermark`: its expression.
+    /// The watermark expression, for the rowtime column.
     pub watermark: Option<String>,
-    /// `comment`.
+    /// The column's comment.
     pub comment: Option<String>,
 }
 
@@ -35,13 +35,13 @@ pub(super) fn name(name: &str) -> String {
     format!("`{}`", name.replace('`', "``"))
 }
 
-fn names<'a>(columns: impl IntoIterator<Item = &'a str>) -> String {
+fn quoted_names<'a>(columns: impl IntoIterator<Item = &'a str>) -> String {
     let columns: Vec<String> = columns.into_iter().map(name).collect();
     columns.join(", ")
 }
 
 /// An expression with all of its columns in backquotes.
-fn expression(expr: &Expr) -> String {
+fn quoted_expression(expr: &Expr) -> String {
     struct IdentifierQuoter;
     impl VisitorMut for IdentifierQuoter {
         type Break = ();
@@ -65,7 +65,7 @@ fn expression(expr: &Expr) -> String {
 enum TypeNameStyle {
     /// As `SHOW CREATE TABLE` prints them.
     Long,
-    /// As people write them.
+    /// The usual abbreviations, such as `STRING`.
     Short,
 }
 
@@ -91,7 +91,7 @@ fn type_text(data_type: &DataType, form: TypeNameStyle) -> String {
     if data_type.nullable { text } else { format!("{text} NOT NULL") }
 }
 
-fn metadata(key: Option<&String>, is_virtual: bool) -> String {
+fn metadata_clause(key: Option<&String>, is_virtual: bool) -> String {
     let mut out = "METADATA".to_string();
     if let Some(key) = key {
         let _ = write!(out, " FROM {}", quote(key));
@@ -102,16 +102,16 @@ fn metadata(key: Option<&String>, is_virtual: bool) -> String {
     out
 }
 
-fn element(column: &Column, form: TypeNameStyle) -> String {
+fn column_definition(column: &Column, form: TypeNameStyle) -> String {
     let mut out = format!("{} ", name(&column.name));
     let data_type = column.data_type.as_ref().map(|t| type_text(t, form)).unwrap_or_default();
     match &column.source {
         ColumnSource::Physical => out.push_str(&data_type),
         ColumnSource::Computed(expr) => {
-            let _ = write!(out, "AS {}", expression(expr));
+            let _ = write!(out, "AS {}", quoted_expression(expr));
         }
         ColumnSource::Metadata { key, is_virtual } => {
-            let _ = write!(out, "{data_type} {}", metadata(key.as_ref(), *is_virtual));
+            let _ = write!(out, "{data_type} {}", metadata_clause(key.as_ref(), *is_virtual));
         }
     }
     if let Some(comment) = &column.comment {
@@ -123,37 +123,48 @@ fn element(column: &Column, form: TypeNameStyle) -> String {
 impl CatalogTable {
     /// The text of `SHOW CREATE TABLE`.
     pub fn show_create(&self, path: &ObjectPath, temporary: bool) -> String {
-        if let Some(how) = &self.materialized {
-            return self.create(&format!("CREATE MATERIALIZED TABLE {}", path.quoted()), TypeNameStyle::Long)
-                + &how.clauses();
+        if let Some(materialized) = &self.materialized {
+            return self.create_statement(
+                &format!("CREATE MATERIALIZED TABLE {}", path.quoted()),
+                TypeNameStyle::Long,
+            ) + &materialized.clauses();
         }
         let temporary = if temporary { "TEMPORARY " } else { "" };
-        self.create(&format!("CREATE {temporary}TABLE {}", path.quoted()), TypeNameStyle::Long)
+        self.create_statement(&format!("CREATE {temporary}TABLE {}", path.quoted()), TypeNameStyle::Long)
     }
 
-    /// The same statement as people write it, of a permanent table with this name, and with its end.
+    /// A human-readable CREATE TABLE statement for this name, with short type names and a final semicolon.
     pub fn declaration(&self, table: &str) -> String {
-        format!("{};", self.create(&format!("CREATE TABLE {}", name(table)), TypeNameStyle::Short).trim_end())
+        format!(
+            "{};",
+            self.create_statement(&format!("CREATE TABLE {}", name(table)), TypeNameStyle::Short).trim_end()
+        )
     }
 
-    fn create(&self, begin: &str, form: TypeNameStyle) -> String {
-        let mut elements: Vec<String> = self.columns.iter().map(|column| element(column, form)).collect();
+    fn create_statement(&self, prefix: &str, form: TypeNameStyle) -> String {
+        let mut elements: Vec<String> =
+            self.columns.iter().map(|column| column_definition(column, form)).collect();
         if let Some(watermark) = &self.watermark {
             let column: Vec<String> = watermark.column.iter().map(|c| name(&c.value)).collect();
-            elements.push(format!("WATERMARK FOR {} AS {}", column.join("."), expression(&watermark.expr)));
+            elements.push(format!(
+                "WATERMARK FOR {} AS {}",
+                column.join("."),
+                quoted_expression(&watermark.expr)
+            ));
         }
         if let Some(key) = &self.primary_key {
-            let columns = names(key.columns.iter().map(String::as_str));
+            let columns = quoted_names(key.columns.iter().map(String::as_str));
             elements.push(format!("CONSTRAINT {} PRIMARY KEY ({columns}) NOT ENFORCED", name(&key.name)));
         }
-        let mut out = format!("{begin} (\n  {}\n)\n", elements.join(",\n  "));
+
+        let mut out = format!("{prefix} (\n  {}\n)\n", elements.join(",\n  "));
         if let Some(comment) = &self.comment {
             let _ = writeln!(out, "COMMENT {}", quote(comment));
         }
         if let Some(distribution) = &self.distribution {
             out.push_str("DISTRIBUTED");
             if !distribution.columns.is_empty() {
-                let columns = names(distribution.columns.iter().map(|c| c.value.as_str()));
+                let columns = quoted_names(distribution.columns.iter().map(|c| c.value.as_str()));
                 let _ = write!(out, " BY {}({columns})", distribution.algorithm.as_deref().unwrap_or(""));
             }
             if let Some(buckets) = distribution.buckets {
@@ -162,7 +173,7 @@ impl CatalogTable {
             out.push('\n');
         }
         if !self.partition_keys.is_empty() {
-            let columns = names(self.partition_keys.iter().map(|c| c.value.as_str()));
+            let columns = quoted_names(self.partition_keys.iter().map(|c| c.value.as_str()));
             let _ = writeln!(out, "PARTITIONED BY ({columns})");
         }
         if !self.options.is_empty() {
@@ -200,17 +211,19 @@ impl CatalogTable {
             key: key.map(|key| format!("PRI({})", key.columns.join(", "))),
             extras: match &column.source {
                 ColumnSource::Physical => None,
-                ColumnSource::Computed(expr) => Some(format!("AS {}", expression(expr))),
-                ColumnSource::Metadata { key, is_virtual } => Some(metadata(key.as_ref(), *is_virtual)),
+                ColumnSource::Computed(expr) => Some(format!("AS {}", quoted_expression(expr))),
+                ColumnSource::Metadata { key, is_virtual } => {
+                    Some(metadata_clause(key.as_ref(), *is_virtual))
+                }
             },
-            watermark: self.watermark.as_ref().filter(|_| is_rowtime).map(|w| expression(&w.expr)),
+            watermark: self.watermark.as_ref().filter(|_| is_rowtime).map(|w| quoted_expression(&w.expr)),
             comment: column.comment.clone(),
         }
     }
 }
 
 impl CatalogView {
-    /// What `DESCRIBE` shows of it.
+    /// The rows of `DESCRIBE`.
     pub fn describe(&self) -> Vec<DescribeRow> {
         let row = |field: &Field| DescribeRow {
             name: field.name.clone(),

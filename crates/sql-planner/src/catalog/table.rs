@@ -14,13 +14,13 @@ type Result<T> = std::result::Result<T, SqlError>;
 /// A column of a table.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Column {
-    /// Its name, case-sensitive.
+    /// The case-sensitive column name.
     pub name: String,
-    /// Its type; none for a computed column until the binder has set it.
+    /// The column's type. `None` for a computed column until the binder has set it.
     pub data_type: Option<DataType>,
     /// Where its values come from.
     pub source: ColumnSource,
-    /// `COMMENT`.
+    /// The text of the `COMMENT` clause.
     pub comment: Option<String>,
 }
 
@@ -28,15 +28,15 @@ pub struct Column {
 #[derive(Debug, Clone, PartialEq)]
 #[allow(clippy::large_enum_variant, reason = "a table has few columns")]
 pub enum ColumnSource {
-    /// From the record.
+    /// A field of the record that the connector reads or writes.
     Physical,
-    /// From an expression over the other columns.
+    /// An expression over the other columns.
     Computed(Expr),
-    /// From the connector.
+    /// Metadata that the connector provides.
     Metadata {
         /// The connector's key; the column's name if there is none.
         key: Option<String>,
-        /// Left out when writing.
+        /// Whether the column is read-only, so that INSERT omits it.
         is_virtual: bool,
     },
 }
@@ -44,7 +44,7 @@ pub enum ColumnSource {
 /// `PRIMARY KEY … NOT ENFORCED`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UniqueKey {
-    /// The constraint's name; Flink makes one up of the columns.
+    /// The constraint's name. As in Flink, the default is derived from the column names.
     pub name: String,
     /// Its columns, each physical and NOT NULL.
     pub columns: Vec<String>,
@@ -55,21 +55,21 @@ pub struct UniqueKey {
 pub struct CatalogTable {
     /// Its columns, in order.
     pub columns: Vec<Column>,
-    /// `WATERMARK FOR`.
+    /// The `WATERMARK FOR` clause.
     pub watermark: Option<Watermark>,
-    /// `PRIMARY KEY`.
+    /// The `PRIMARY KEY` constraint.
     pub primary_key: Option<UniqueKey>,
-    /// `PARTITIONED BY`.
+    /// The columns of the `PARTITIONED BY` clause.
     pub partition_keys: Vec<Ident>,
-    /// `DISTRIBUTED BY`.
+    /// The `DISTRIBUTED BY` clause.
     pub distribution: Option<Distribution>,
-    /// `WITH`, in the order written.
+    /// The options of the `WITH` clause, in declaration order.
     pub options: Vec<(String, String)>,
-    /// `COMMENT`.
+    /// The text of the `COMMENT` clause.
     pub comment: Option<String>,
-    /// The number of the session's stream that it is, instead of a connector's table.
+    /// The index of the session's registered stream, if that provides the rows instead of a connector.
     pub stream: Option<usize>,
-    /// The query whose rows it has, instead of a connector's.
+    /// The defining query, if this is a materialized table.
     pub materialized: Option<super::MaterializedTableDefinition>,
 }
 
@@ -117,7 +117,7 @@ fn is_proctime(expr: &Expr) -> bool {
 }
 
 impl CatalogTable {
-    /// The table that the statement declares, LIKE aside.
+    /// The table that the statement declares, ignoring its LIKE clause.
     pub(super) fn new(create: &CreateTable) -> Result<Self> {
         let mut table = Self {
             watermark: create.watermark.clone(),
@@ -167,7 +167,7 @@ impl CatalogTable {
         Ok(())
     }
 
-    /// Takes the key, and makes its columns NOT NULL.
+    /// Validates and sets the primary key, and makes its columns NOT NULL.
     pub(super) fn set_primary_key(&mut self, key: &PrimaryKey) -> Result<()> {
         let span = key.columns.first().map_or(Span::empty(), |c| c.span);
         if key.enforced {
@@ -175,6 +175,7 @@ impl CatalogTable {
              cannot check it; write PRIMARY KEY (…) NOT ENFORCED";
             return Err(SqlError::validation(message, span));
         }
+
         let mut seen = HashSet::new();
         for name in &key.columns {
             if !seen.insert(&name.value) {
@@ -203,7 +204,7 @@ impl CatalogTable {
         Ok(())
     }
 
-    /// Checks what does not need the types of computed columns.
+    /// Runs the validations that do not need the types of computed columns.
     pub(super) fn check(&self) -> Result<()> {
         for key in &self.partition_keys {
             let is_physical = self.column(&key.value).is_some_and(|c| c.source == ColumnSource::Physical);
@@ -222,11 +223,11 @@ impl CatalogTable {
         self.check_watermark()
     }
 
-    /// Checks that the rowtime column exists and is a timestamp of milliseconds; a computed column without a type yet
-    /// passes.
+    /// Checks that the rowtime column exists and is a timestamp with at most millisecond precision. A
+    /// computed column that has no type yet is accepted.
     ///
     /// # Errors
-    /// When it is not.
+    /// When the watermark declaration is invalid.
     pub fn check_watermark(&self) -> Result<()> {
         let Some(Watermark { column: path, expr }) = &self.watermark else { return Ok(()) };
         let Some(first) = path.first() else { return Ok(()) };
@@ -245,12 +246,14 @@ impl CatalogTable {
             let message = format!("a watermark cannot be declared on the processing-time column `{text}`");
             return Err(SqlError::validation(message, first.span));
         }
+
         let Some(mut data_type) = column.data_type.as_ref() else { return Ok(()) };
         for part in &path[1..] {
             let TypeKind::Row(fields) = &data_type.kind else { return Err(missing(part)) };
             let field = fields.iter().find(|f| f.name == part.value).ok_or_else(|| missing(part))?;
             data_type = &field.data_type;
         }
+
         match data_type.kind {
             TypeKind::Timestamp(0..=3) | TypeKind::TimestampLtz(0..=3) => {}
             _ => {
@@ -269,7 +272,7 @@ impl CatalogTable {
     }
 }
 
-/// Sets options over those that are there.
+/// Adds `changes` to `options`, overwriting existing keys.
 pub(super) fn set_options(options: &mut Vec<(String, String)>, changes: &[(String, String)]) {
     for (key, value) in changes {
         match options.iter_mut().find(|(k, _)| k == key) {

@@ -14,23 +14,23 @@ use crate::plan::spec::{AggregateCall, AggregateFunction};
 use crate::plan::{Column, Node, Plan, column, same};
 use crate::udf::{UserFunction, row_of_group};
 
-/// The groups that are not needed any more go when the plan is pruned.
+/// Applies the rule. Column pruning later removes the ARRAY_AGG calls that become unused.
 pub(super) fn accumulate(plan: Plan) -> Plan {
     let mut plan = plan.map_inputs(&mut accumulate);
     if let Node::Calc { input, filter, projection } = &mut plan.node
         && matches!(input.node, Node::Aggregate { .. })
     {
-        // With the calls that it has taken over, and their columns.
+        // The aggregation, and the UDF calls that have been moved into it with their result columns.
         let changed = RefCell::new((&mut **input, Vec::<(ScalarExpr, ScalarExpr)>::new()));
-        for expr in projection.iter_mut().chain(filter).filter(|expr| calls_user(expr)) {
+        for expr in projection.iter_mut().chain(filter).filter(|expr| calls_udf(expr)) {
             *expr = expr.rewrite(&|expr| {
-                let (aggregation, taken) = &mut *changed.borrow_mut();
-                if let Some((_, column)) = taken.iter().find(|(call, _)| same(call, &expr)) {
+                let (aggregation, moved_calls) = &mut *changed.borrow_mut();
+                if let Some((_, column)) = moved_calls.iter().find(|(call, _)| same(call, &expr)) {
                     return column.clone();
                 }
                 let ScalarExpr::User { function, args, .. } = &expr else { return expr };
-                let Some(column) = accumulated(aggregation, function, args) else { return expr };
-                taken.push((expr, column.clone()));
+                let Some(column) = add_udf_call(aggregation, function, args) else { return expr };
+                moved_calls.push((expr, column.clone()));
                 column
             });
         }
@@ -38,12 +38,13 @@ pub(super) fn accumulate(plan: Plan) -> Plan {
     plan
 }
 
-fn calls_user(expr: &ScalarExpr) -> bool {
-    matches!(expr, ScalarExpr::User { .. }) || expr.children().iter().any(calls_user)
+fn calls_udf(expr: &ScalarExpr) -> bool {
+    matches!(expr, ScalarExpr::User { .. }) || expr.children().iter().any(calls_udf)
 }
 
-/// The column in which `aggregation` gives what the function does of these arguments; `None`: it cannot.
-fn accumulated(
+/// Adds the UDF call to `aggregation`, and returns its result column. Returns `None` if the call cannot use
+/// accumulators.
+fn add_udf_call(
     aggregation: &mut Plan,
     function: &Arc<UserFunction>,
     args: &[ScalarExpr],
@@ -53,10 +54,11 @@ fn accumulated(
     let group = if let ScalarExpr::Cast { input, .. } = argument { input } else { argument };
     let ScalarExpr::Column { index, .. } = group else { return None };
     let collected = calls.get(index.checked_sub(keys.len())?)?.clone();
-    let can_follow = function.evaluation.accumulation()?.retracts() || !is_changelog(input);
-    if collected.function != AggregateFunction::ArrayAgg || !can_follow {
+    let supports_input = function.evaluation.accumulation()?.retracts() || !is_changelog(input);
+    if collected.function != AggregateFunction::ArrayAgg || !supports_input {
         return None;
     }
+
     let mut row = column(&input.schema, *collected.args.first()?);
     if group != argument {
         row = cast(row, row_of_group(argument.data_type())?.clone(), false).ok()?;

@@ -8,7 +8,7 @@ use arrow::array::AsArray;
 use arrow::datatypes::{Int32Type, Int64Type};
 use streamkeeper_types::schema::TypeKind;
 
-use super::{MAX_DEPTH, calc_over, deepest};
+use super::{MAX_DEPTH, calc_over, max_depth};
 use crate::expr::{ScalarExpr, and_all, conjuncts};
 use crate::plan::changelog::is_changelog;
 use crate::plan::columns::RowDependency;
@@ -20,55 +20,59 @@ pub(super) fn push_down(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
     let schema = plan.schema;
     match plan.node {
         Node::Calc { input, filter, projection } => {
-            // What asks for the time alone gives rows of its own to nobody: a filter on other columns may go below it.
+            // PROCTIME() is nondeterministic, but a filter on other columns can still be pushed below it.
             let deterministic = projection.iter().all(|p| p.is_deterministic() || is_proctime(p));
             let reads_proctime = |c: &ScalarExpr| c.columns().iter().any(|i| is_proctime(&projection[*i]));
             let mut below: Vec<ScalarExpr> = filter.iter().flat_map(conjuncts).collect();
-            let room = if conditions.is_empty() { 0 } else { MAX_DEPTH.saturating_sub(deepest(&projection)) };
-            let (down, stay): (Vec<_>, Vec<_>) = conditions.into_iter().partition(|c| {
-                deterministic && c.is_deterministic() && !reads_proctime(c) && c.depth() <= room
+            let depth_budget =
+                if conditions.is_empty() { 0 } else { MAX_DEPTH.saturating_sub(max_depth(&projection)) };
+            let (pushed, remaining): (Vec<_>, Vec<_>) = conditions.into_iter().partition(|c| {
+                deterministic && c.is_deterministic() && !reads_proctime(c) && c.depth() <= depth_budget
             });
-            below.extend(down.iter().map(|c| c.inline_columns(&projection)));
+            below.extend(pushed.iter().map(|c| c.inline_columns(&projection)));
             let input = push_down(*input, below);
-            filtered(calc_over(input, None, projection, schema), stay)
+            filtered(calc_over(input, None, projection, schema), remaining)
         }
         Node::RowNumber { input, function, partition, order } => {
             let plan = Plan { node: Node::RowNumber { input, function, partition, order }, schema };
-            rank(plan, conditions)
+            plan_rank(plan, conditions)
         }
         Node::Join { left, right, kind, condition, ttl } => {
             let width = left.schema.len();
-            let JoinPredicates { on, left_down, right_down, stay } =
+            let JoinPredicates { on, pushed_left, pushed_right, remaining } =
                 JoinPredicates::new(kind, condition, conditions, width);
-            let left = Box::new(push_down(*left, left_down));
-            let right = Box::new(push_down(*right, right_down));
-            filtered(Plan { node: Node::Join { left, right, kind, condition: on, ttl }, schema }, stay)
+            let left = Box::new(push_down(*left, pushed_left));
+            let right = Box::new(push_down(*right, pushed_right));
+            filtered(Plan { node: Node::Join { left, right, kind, condition: on, ttl }, schema }, remaining)
         }
         Node::TemporalJoin { left, right, kind, condition, left_time, right_time, key } => {
             let width = left.schema.len();
-            // A row of the right that a filter hides would let an older version of it be seen, so none goes there; and what filters
-            // the result is no key of the join.
-            let (mut left_down, stay) = split(conditions, |c| c < width);
-            let (left_on, on) =
-                if kind == JoinKind::Inner { split(condition, |c| c < width) } else { (vec![], condition) };
-            left_down.extend(left_on);
-            let left = Box::new(push_down(*left, left_down));
+            // No filter is pushed into the right input: hiding a row would expose an older version of it.
+            // Filters on the result do not become join keys either.
+            let (mut pushed_left, remaining) = partition_pushable(conditions, |c| c < width);
+            let (left_on, on) = if kind == JoinKind::Inner {
+                partition_pushable(condition, |c| c < width)
+            } else {
+                (vec![], condition)
+            };
+            pushed_left.extend(left_on);
+            let left = Box::new(push_down(*left, pushed_left));
             let right = Box::new(push_down(*right, Vec::new()));
             let node = Node::TemporalJoin { left, right, kind, condition: on, left_time, right_time, key };
-            filtered(Plan { node, schema }, stay)
+            filtered(Plan { node, schema }, remaining)
         }
         Node::LookupJoin { input, table, kind, condition, stored_by } => {
             let width = input.schema.len();
-            let JoinPredicates { on, left_down, right_down, stay } =
+            let JoinPredicates { on, pushed_left, pushed_right, remaining } =
                 JoinPredicates::new(kind, condition, conditions, width);
-            let input = Box::new(push_down(*input, left_down));
-            let table = Box::new(push_down(*table, right_down));
+            let input = Box::new(push_down(*input, pushed_left));
+            let table = Box::new(push_down(*table, pushed_right));
             filtered(
                 Plan { node: Node::LookupJoin { input, table, kind, condition: on, stored_by }, schema },
-                stay,
+                remaining,
             )
         }
-        // What may go below a rank has gone there when it became one.
+        // The eligible filters were already pushed down when the rank was created.
         node @ (Node::Rank { .. } | Node::WindowRank { .. }) => {
             filtered(Plan { node, schema }.map_inputs(&mut |input| push_down(input, Vec::new())), conditions)
         }
@@ -76,25 +80,26 @@ pub(super) fn push_down(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
             let input = Box::new(push_down(*input, Vec::new()));
             filtered(Plan { node: Node::Shared { input }, schema }, conditions)
         }
-        node => through(Plan { node, schema }, conditions),
+        node => push_through(Plan { node, schema }, conditions),
     }
 }
 
-/// Conditions go below a node if they read only columns that it passes on, and remove all rows that meet in it or none.
-fn through(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
+/// Pushes conditions through a node if they read only columns that it forwards, and remove either all or none
+/// of the rows that it combines.
+fn push_through(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
     let origins = plan.origins();
     let origin = |column: usize| origins[column].first().copied();
-    let (down, stay) = match plan.node.reach() {
+    let (pushed, remaining) = match plan.node.reach() {
         RowDependency::Itself => (conditions, Vec::new()),
-        RowDependency::Row => split(conditions, |c| origin(c).is_some()),
-        // Without keys an aggregation has one row, which exists whether rows come or not: nothing goes below it.
+        RowDependency::Row => partition_pushable(conditions, |c| origin(c).is_some()),
+        // An aggregation without keys has a row even for empty input, so nothing is pushed below it.
         RowDependency::Group(keys) => {
-            split(conditions, |c| origin(c).is_some_and(|origin| keys.contains(&origin)))
+            partition_pushable(conditions, |c| origin(c).is_some_and(|origin| keys.contains(&origin)))
         }
         RowDependency::Any => (Vec::new(), conditions),
     };
-    let below = || down.iter().map(|c| c.remap_columns(&|at| origin(at).unwrap_or(at))).collect();
-    filtered(plan.map_inputs(&mut |input| push_down(input, below())), stay)
+    let below = || pushed.iter().map(|c| c.remap_columns(&|at| origin(at).unwrap_or(at))).collect();
+    filtered(plan.map_inputs(&mut |input| push_down(input, below())), remaining)
 }
 
 fn filtered(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
@@ -106,7 +111,10 @@ fn filtered(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
 }
 
 /// Conditions that read only columns for which `below` holds, and the others.
-fn split(conditions: Vec<ScalarExpr>, below: impl Fn(usize) -> bool) -> (Vec<ScalarExpr>, Vec<ScalarExpr>) {
+fn partition_pushable(
+    conditions: Vec<ScalarExpr>,
+    below: impl Fn(usize) -> bool,
+) -> (Vec<ScalarExpr>, Vec<ScalarExpr>) {
     conditions.into_iter().partition(|c| {
         let columns = c.columns();
         !columns.is_empty() && c.is_deterministic() && columns.into_iter().all(&below)
@@ -119,51 +127,51 @@ fn is_proctime(expr: &ScalarExpr) -> bool {
 
 /// The predicates of a join and of the filters above it, partitioned by where they are evaluated.
 struct JoinPredicates {
-    /// Stays the join's condition.
+    /// The predicates that remain in the join condition.
     on: Vec<ScalarExpr>,
-    /// Filters the left.
-    left_down: Vec<ScalarExpr>,
-    /// Filters the right, over its own columns.
-    right_down: Vec<ScalarExpr>,
-    /// Filters the result.
-    stay: Vec<ScalarExpr>,
+    /// The predicates pushed into the left input.
+    pushed_left: Vec<ScalarExpr>,
+    /// The predicates pushed into the right input, remapped to its columns.
+    pushed_right: Vec<ScalarExpr>,
+    /// The predicates that are evaluated on the join's result.
+    remaining: Vec<ScalarExpr>,
 }
 
 impl JoinPredicates {
     fn new(kind: JoinKind, on: Vec<ScalarExpr>, filter: Vec<ScalarExpr>, width: usize) -> Self {
-        // What filters the result may become part of an inner join's condition; then both are treated alike. A filter that is
-        // not deterministic is evaluated where it was written.
-        let (mut on, mut stay) = if kind == JoinKind::Inner {
-            let (condition, stay): (Vec<_>, Vec<_>) =
+        // Filters above an inner join are merged into its condition. A nondeterministic filter is evaluated
+        // where it was written.
+        let (mut on, mut remaining) = if kind == JoinKind::Inner {
+            let (condition, remaining): (Vec<_>, Vec<_>) =
                 filter.into_iter().partition(ScalarExpr::is_deterministic);
-            (on.into_iter().chain(condition).collect::<Vec<_>>(), stay)
+            (on.into_iter().chain(condition).collect::<Vec<_>>(), remaining)
         } else {
             (on, filter)
         };
-        let (mut left_down, mut right_down) = (Vec::new(), Vec::new());
+        let (mut pushed_left, mut pushed_right) = (Vec::new(), Vec::new());
         if matches!(kind, JoinKind::Inner | JoinKind::Right | JoinKind::Semi) {
-            (left_down, on) = split(on, |c| c < width);
+            (pushed_left, on) = partition_pushable(on, |c| c < width);
         }
         if matches!(kind, JoinKind::Inner | JoinKind::Left | JoinKind::Semi | JoinKind::Anti) {
-            (right_down, on) = split(on, |c| c >= width);
+            (pushed_right, on) = partition_pushable(on, |c| c >= width);
         }
         if kind == JoinKind::Left {
             let left_filter;
-            (left_filter, stay) = split(stay, |c| c < width);
-            left_down.extend(left_filter);
+            (left_filter, remaining) = partition_pushable(remaining, |c| c < width);
+            pushed_left.extend(left_filter);
         }
         if kind == JoinKind::Right {
             let right_filter;
-            (right_filter, stay) = split(stay, |c| c >= width);
-            right_down.extend(right_filter);
+            (right_filter, remaining) = partition_pushable(remaining, |c| c >= width);
+            pushed_right.extend(right_filter);
         }
-        let right_down = right_down.iter().map(|c| c.remap_columns(&|i| i - width)).collect();
-        Self { on, left_down, right_down, stay }
+        let pushed_right = pushed_right.iter().map(|c| c.remap_columns(&|i| i - width)).collect();
+        Self { on, pushed_left, pushed_right, remaining }
     }
 }
 
-/// `ROW_NUMBER()` with a bound on it becomes a rank, per window or of all rows.
-fn rank(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
+/// Converts `ROW_NUMBER()` with an upper bound into a Top-N, a window Top-N or a deduplication.
+fn plan_rank(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
     let Plan { node: Node::RowNumber { input, function, partition, order }, schema } = plan else {
         return plan;
     };
@@ -179,7 +187,8 @@ fn rank(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
             None => rest.push(condition),
         }
     }
-    let (below, stay) = split(rest, |c| partition.contains(&c));
+
+    let (below, remaining) = partition_pushable(rest, |c| partition.contains(&c));
     let input = push_down(*input, below);
     let window = partition.iter().find_map(|p| {
         input.schema[*p].window.filter(|(r, _)| *r == WindowProperty::Start).map(|w| (*p, w.1))
@@ -191,9 +200,10 @@ fn rank(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
             .find(|p| input.schema[*p].window == Some((WindowProperty::End, window)))?;
         Some((start, end))
     });
-    let is_top = last < u64::MAX && function == AggregateFunction::RowNumber;
-    let Some((start, end)) = bounds.filter(|_| is_top) else {
-        if let ([by], 1, 1, true) = (order.as_slice(), first, last, is_top)
+    let is_top_n = last < u64::MAX && function == AggregateFunction::RowNumber;
+    let window_bounds = if is_top_n { bounds } else { None };
+    let Some((start, end)) = window_bounds else {
+        if let ([by], 1, 1, true) = (order.as_slice(), first, last, is_top_n)
             && input.schema[by.column].rowtime
             && (!partition.is_empty() || !by.descending)
             && (by.descending || !is_changelog(&input))
@@ -203,10 +213,10 @@ fn rank(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
             projection.push(crate::expr::literal_bigint(1));
             let node = Node::Deduplicate { input: Box::new(input), keys: partition, time, first };
             let latest = Plan { node, schema: input_schema };
-            return filtered(calc_over(latest, None, projection, schema), stay);
+            return filtered(calc_over(latest, None, projection, schema), remaining);
         }
-        if is_top {
-            // Processing time is the order in which rows arrive, and what comes behind it decides nothing.
+        if is_top_n {
+            // Processing time is the order of arrival, which leaves no ties for later sort keys.
             let clock = order.iter().position(|key| input.schema[key.column].proctime);
             let newest_first = clock.is_some_and(|at| order[at].descending);
             let order = order[..clock.unwrap_or(order.len())].to_vec();
@@ -214,14 +224,14 @@ fn rank(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
             let (rank_start, rank_end) = (first, last);
             let node =
                 Node::Rank { input, partition, order, newest_first, rank_start, rank_end, output_rank };
-            return filtered(Plan { node, schema }, stay);
+            return filtered(Plan { node, schema }, remaining);
         }
         let node = if last < u64::MAX {
             Node::RowNumber { input: Box::new(input), function, partition, order }
         } else {
-            numbered(input, function, partition, order)
+            ranking_over(input, function, partition, order)
         };
-        let mut conditions = stay;
+        let mut conditions = remaining;
         let number = column(&schema, number);
         let limit = |op, value: u64| {
             let value = crate::expr::literal_bigint(i64::try_from(value).unwrap_or(i64::MAX));
@@ -242,11 +252,16 @@ fn rank(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
         rank_end: last,
         output_rank: true,
     };
-    filtered(Plan { node, schema }, stay)
+    filtered(Plan { node, schema }, remaining)
 }
 
-/// The numbers of all rows, without a bound on them.
-fn numbered(input: Plan, function: AggregateFunction, partition: Vec<usize>, order: Vec<SortKey>) -> Node {
+/// An OVER aggregation that ranks all rows, for a rank without an upper bound.
+fn ranking_over(
+    input: Plan,
+    function: AggregateFunction,
+    partition: Vec<usize>,
+    order: Vec<SortKey>,
+) -> Node {
     let rows = function == AggregateFunction::RowNumber;
     let frame = Frame { rows, start: Bound::Unbounded, end: Bound::Offset(0) };
     Node::Over {
@@ -259,13 +274,13 @@ fn numbered(input: Plan, function: AggregateFunction, partition: Vec<usize>, ord
     }
 }
 
-/// The first and the last number that `condition` lets pass.
+/// The inclusive range of ranks that `condition` accepts. `number` is the position of the rank column.
 pub fn rank_bounds(condition: &ScalarExpr, number: usize) -> Option<(u64, u64)> {
     let ScalarExpr::Call { function, args, .. } = condition else { return None };
     let [a, b] = args.as_slice() else { return None };
     let is_number = |e: &ScalarExpr| matches!(e, ScalarExpr::Column { index, .. } if *index == number);
     let (value, operator) = if is_number(a) {
-        (integer(b)?, *function)
+        (integer_literal(b)?, *function)
     } else if is_number(b) {
         let flipped = match *function {
             "<" => ">",
@@ -274,7 +289,7 @@ pub fn rank_bounds(condition: &ScalarExpr, number: usize) -> Option<(u64, u64)> 
             ">=" => "<=",
             other => other,
         };
-        (integer(a)?, flipped)
+        (integer_literal(a)?, flipped)
     } else {
         return None;
     };
@@ -289,7 +304,7 @@ pub fn rank_bounds(condition: &ScalarExpr, number: usize) -> Option<(u64, u64)> 
     }
 }
 
-fn integer(expr: &ScalarExpr) -> Option<i64> {
+fn integer_literal(expr: &ScalarExpr) -> Option<i64> {
     let ScalarExpr::Literal { value, data_type } = expr else { return None };
     if value.is_null(0) {
         return None;

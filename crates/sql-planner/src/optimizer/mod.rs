@@ -13,7 +13,7 @@ pub use self::variable_top_n::rank_by_variable_bounds;
 use crate::expr::{ScalarExpr, and_all, conjuncts};
 use crate::plan::{Node, Plan, Schema};
 
-/// The optimized plan; it gives the same columns.
+/// Optimizes a plan. Its output columns do not change.
 pub fn optimize(plan: Plan) -> Plan {
     let plan = filters::push_down(plan, Vec::new());
     let plan = accumulators::accumulate(windows::fuse(plan));
@@ -21,7 +21,8 @@ pub fn optimize(plan: Plan) -> Plan {
     columns::prune(plan, &all)
 }
 
-/// A projection and filter over `input`, as part of the one below if there is one, and not at all if it does nothing.
+/// Adds a projection and filter over `input`. They are merged into a projection below where possible, and
+/// omitted if they have no effect.
 pub fn calc_over(
     input: Plan,
     filter: Option<ScalarExpr>,
@@ -30,7 +31,7 @@ pub fn calc_over(
 ) -> Plan {
     if let Node::Calc { projection: below, .. } = &input.node
         && can_inline(below, filter.as_ref(), &projection)
-        && deepest(below) + deepest(projection.iter().chain(&filter)) <= MAX_DEPTH
+        && max_depth(below) + max_depth(projection.iter().chain(&filter)) <= MAX_DEPTH
         && let Node::Calc { input: inner, filter: first, projection: below } = input.node
     {
         let mut conditions: Vec<ScalarExpr> = first.iter().flat_map(conjuncts).collect();
@@ -39,6 +40,7 @@ pub fn calc_over(
         let filter = (!conditions.is_empty()).then(|| and_all(conditions));
         return calc_over(*inner, filter, projection, schema);
     }
+
     let identity = projection.len() == input.schema.len()
         && projection
             .iter()
@@ -50,8 +52,8 @@ pub fn calc_over(
     Plan { node: Node::Calc { input: Box::new(input), filter, projection }, schema }
 }
 
-/// The same plan; if it is a projection, as [`calc_over`] has it.
-fn merged(plan: Plan) -> Plan {
+/// Simplifies a projection at the top of the plan with [`calc_over`].
+fn simplify_calc(plan: Plan) -> Plan {
     match plan.node {
         Node::Calc { input, filter, projection } => calc_over(*input, filter, projection, plan.schema),
         node => Plan { node, schema: plan.schema },
@@ -62,12 +64,13 @@ fn merged(plan: Plan) -> Plan {
 /// on the task's stack.
 const MAX_DEPTH: usize = 1_000;
 
-/// How deep the evaluation of any of these goes.
-fn deepest<'a>(exprs: impl IntoIterator<Item = &'a ScalarExpr>) -> usize {
+/// The maximum depth of the expressions.
+fn max_depth<'a>(exprs: impl IntoIterator<Item = &'a ScalarExpr>) -> usize {
     exprs.into_iter().map(ScalarExpr::depth).max().unwrap_or(0)
 }
 
-/// Whether the projection `below` may be computed where it is used: once, and with the same result.
+/// Whether the projection `below` can be inlined: each computed expression is deterministic and used at most
+/// once.
 fn can_inline(below: &[ScalarExpr], filter: Option<&ScalarExpr>, above: &[ScalarExpr]) -> bool {
     below.iter().enumerate().all(|(i, expr)| {
         if matches!(expr, ScalarExpr::Column { .. } | ScalarExpr::Literal { .. }) {

@@ -24,7 +24,7 @@ pub(super) fn fuse(plan: Plan) -> Plan {
                 .chain(calls.iter().flat_map(|c| c.args.iter().chain(&c.filter)))
                 .copied()
                 .collect::<Vec<_>>();
-            let (input, source) = match below(&input, start, end, &keys, &used) {
+            let (input, source) = match without_window_function(&input, start, end, &keys, &used) {
                 Some(input) => (input, WindowSource::Time { column: start }),
                 None => (*input, WindowSource::Attached { start, end }),
             };
@@ -36,20 +36,27 @@ pub(super) fn fuse(plan: Plan) -> Plan {
     }
 }
 
-/// The aggregation's input without the window function; its event time stands where the window's start was.
-fn below(input: &Plan, start: usize, end: usize, keys: &[usize], used: &[usize]) -> Option<Plan> {
+/// The aggregation's input without the window function. The time column replaces the window columns.
+fn without_window_function(
+    input: &Plan,
+    start: usize,
+    end: usize,
+    keys: &[usize],
+    used: &[usize],
+) -> Option<Plan> {
     let (tvf, filter, projection) = match &input.node {
         Node::Calc { input: tvf, filter, projection } => (&**tvf, filter.clone(), projection.clone()),
         _ => (input, None, all_columns(&input.schema)),
     };
     let Node::WindowTvf { input: source, time, window, keys: session_keys } = &tvf.node else { return None };
     let width = source.schema.len();
-    let is = |expr: &ScalarExpr, at: usize| matches!(expr, ScalarExpr::Column { index, .. } if *index == at);
-    let plain = |expr: &ScalarExpr| expr.columns().into_iter().all(|c| c < width);
-    let windows_are_only_grouped_by = is(&projection[start], width)
-        && is(&projection[end], width + 1)
-        && used.iter().all(|c| plain(&projection[*c]))
-        && filter.as_ref().is_none_or(plain);
+    let is_column =
+        |expr: &ScalarExpr, at: usize| matches!(expr, ScalarExpr::Column { index, .. } if *index == at);
+    let reads_no_window = |expr: &ScalarExpr| expr.columns().into_iter().all(|c| c < width);
+    let windows_are_only_grouped_by = is_column(&projection[start], width)
+        && is_column(&projection[end], width + 1)
+        && used.iter().all(|c| reads_no_window(&projection[*c]))
+        && filter.as_ref().is_none_or(reads_no_window);
     // Early and late firing need state per window, not per slice.
     if !windows_are_only_grouped_by || window.firing.is_some() {
         return None;
@@ -69,12 +76,13 @@ fn below(input: &Plan, start: usize, end: usize, keys: &[usize], used: &[usize])
             return None;
         }
     }
+
     let mut schema = input.schema.clone();
     let projection = projection
         .into_iter()
         .enumerate()
         .map(|(i, expr)| {
-            if plain(&expr) {
+            if reads_no_window(&expr) {
                 return expr;
             }
             schema[i] = source.schema[*time].clone();

@@ -13,14 +13,14 @@ use super::{Node, Plan};
 use crate::expr::literal_int;
 use crate::plan::spec::{AggregateFunction, Bound, Frame};
 
-/// The plan that gives the final rows alone.
+/// Rewrites the plan to emit only final rows.
 pub fn finalize(plan: Plan) -> Plan {
     settled(finalize_inputs(plan))
 }
 
 fn finalize_inputs(plan: Plan) -> Plan {
     let plan = plan.map_inputs(&mut finalize_inputs);
-    let needs_rows = matches!(
+    let needs_final_rows = matches!(
         plan.node,
         Node::WindowTvf { .. }
             | Node::WindowAggregate { .. }
@@ -33,17 +33,20 @@ fn finalize_inputs(plan: Plan) -> Plan {
             | Node::Deduplicate { first: true, .. }
             | Node::Aggregate { .. }
     );
-    let plan = if needs_rows { plan.map_inputs(&mut settled) } else { plan };
+    let plan = if needs_final_rows { plan.map_inputs(&mut settled) } else { plan };
     let Plan { node, schema } = plan;
     match node {
-        // A rank with a bound on it, which streams do not have.
+        // A bounded RANK or DENSE_RANK, which the optimizer has not converted to a Top-N.
         Node::RowNumber { input, function, partition, order } => {
             let rows = function == AggregateFunction::RowNumber;
             let frame = Frame { rows, start: Bound::Unbounded, end: Bound::Offset(0) };
             let calls = vec![super::number_call(function)];
-            held(Plan { node: Node::Over { input, partition, order, frame, frame_scale: 0, calls }, schema })
+            buffered(Plan {
+                node: Node::Over { input, partition, order, frame, frame_scale: 0, calls },
+                schema,
+            })
         }
-        node @ (Node::Over { .. } | Node::Aggregate { .. }) => held(Plan { node, schema }),
+        node @ (Node::Over { .. } | Node::Aggregate { .. }) => buffered(Plan { node, schema }),
         node => Plan { node, schema },
     }
 }
@@ -70,27 +73,28 @@ pub fn limit_sorts(plan: Plan, limit: u64) -> Plan {
     plan
 }
 
-/// The rows that a plan whose input ends has in the end, with totals that are counted but once.
+/// Rewrites a plan over bounded input to emit only its final rows. Aggregations of insert-only input emit
+/// each result once.
 pub fn final_rows(plan: Plan) -> Plan {
-    settled(whole_totals(plan))
+    settled(buffer_aggregations(plan))
 }
 
-fn whole_totals(plan: Plan) -> Plan {
-    let plan = plan.map_inputs(&mut whole_totals);
-    let is_whole = matches!(&plan.node, Node::Aggregate { input, .. } if !is_changelog(input));
-    if is_whole { settled(plan) } else { plan }
+fn buffer_aggregations(plan: Plan) -> Plan {
+    let plan = plan.map_inputs(&mut buffer_aggregations);
+    let aggregates_inserts = matches!(&plan.node, Node::Aggregate { input, .. } if !is_changelog(input));
+    if aggregates_inserts { settled(plan) } else { plan }
 }
 
-/// The rows that a changelog ends with.
+/// Buffers a changelog, so that only its final rows are emitted. An insert-only plan is unchanged.
 pub fn settled(plan: Plan) -> Plan {
-    if is_changelog(&plan) { held(plan) } else { plan }
+    if is_changelog(&plan) { buffered(plan) } else { plan }
 }
 
-fn held(plan: Plan) -> Plan {
+fn buffered(plan: Plan) -> Plan {
     if plan.schema.is_empty() {
-        // Rows that are only counted are told apart by nothing; so they are held with a column, which goes again.
+        // Rows without columns cannot be buffered, so add a constant column and remove it afterwards.
         let row = plan.calc(None, vec![literal_int(1)], vec!["$row".to_owned()]);
-        return held(row).calc(None, Vec::new(), Vec::new());
+        return buffered(row).calc(None, Vec::new(), Vec::new());
     }
     let schema = plan.schema.clone();
     Plan { node: Node::Sort { input: Box::new(plan), order: Vec::new(), offset: 0, fetch: None }, schema }

@@ -14,7 +14,7 @@ pub fn is_changelog(plan: &Plan) -> bool {
         }
         Node::Deduplicate { first, .. } => !first,
         Node::Over { input, order, frame, .. } => !is_timed(input, order, *frame),
-        // Nothing comes before the first ones to arrive.
+        // In order of arrival, a later row never displaces an earlier one.
         Node::Rank { input, order, newest_first, .. } => {
             !order.is_empty() || *newest_first || is_changelog(input)
         }
@@ -22,22 +22,23 @@ pub fn is_changelog(plan: &Plan) -> bool {
         Node::Sort { .. } => false,
         Node::TemporalFilter { .. } => true,
         Node::ChangeCodes { read, codes, .. } => read.is_some() && codes.iter().any(|(_, kind)| *kind != 0),
-        // Each row of the left is joined once, and goes as it came.
+        // Each left row is joined once, and retains its row kind.
         Node::TemporalJoin { left, .. } => is_changelog(left),
         _ => plan.inputs().into_iter().any(is_changelog),
     }
 }
 
-/// Which changes the relation gives, in Flink's words. `before`: its consumer needs the old rows of updates.
+/// The changelog mode in Flink's notation, such as `I,UB,UA`. `before` means that the consumer needs
+/// UPDATE_BEFORE rows.
 pub fn mode(plan: &Plan, before: bool) -> String {
     let (updates, deletes) = updates_and_deletes(plan);
-    let is_told = |kind: &&str| match *kind {
+    let is_emitted = |kind: &&str| match *kind {
         "UB" => updates && (before || matches!(plan.node, Node::Scan { .. })),
         "UA" => updates,
         "D" => deletes,
         _ => true,
     };
-    ["I", "UB", "UA", "D"].into_iter().filter(is_told).collect::<Vec<_>>().join(",")
+    ["I", "UB", "UA", "D"].into_iter().filter(is_emitted).collect::<Vec<_>>().join(",")
 }
 
 fn updates_and_deletes(plan: &Plan) -> (bool, bool) {
@@ -56,13 +57,13 @@ fn updates_and_deletes(plan: &Plan) -> (bool, bool) {
         }
         Node::Scan { .. } | Node::Rank { .. } | Node::Join { .. } | Node::ChangeCodes { .. } => (true, true),
         Node::TemporalFilter { .. } => (false, true),
-        // An update is half hidden by a filter.
+        // A filter can drop the new row of an update, which turns it into a delete.
         Node::Calc { .. } | Node::LookupJoin { .. } => (updates, true),
         _ => (updates, deletes),
     }
 }
 
-/// Whether the inputs of `plan` have to give the old rows of updates; `before`: whether `plan` has to.
+/// Whether the inputs of `plan` must emit UPDATE_BEFORE rows. `before` is whether `plan` itself must.
 pub fn needs_before(plan: &Plan, before: bool) -> bool {
     match &plan.node {
         Node::Calc { filter, .. } => before || filter.is_some(),

@@ -12,30 +12,30 @@ use crate::plan::spec::{AggregateCall, SortKey, WindowKind};
 
 /// A node's reference to input columns.
 pub(crate) enum ColumnUse<'a> {
-    /// One of the operand with this number, by its position there.
+    /// An operand's index, and a column position within that operand.
     Column(usize, &'a mut usize),
-    /// Any of the operands.
+    /// An expression over the concatenated columns of all operands.
     Expression(&'a mut ScalarExpr),
-    /// All of them, without naming any.
+    /// An implicit use of all input columns.
     All,
 }
 
 /// The input rows that an output row depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RowDependency<'a> {
-    /// It is one of them, and all of them are given.
+    /// Every input row is emitted unchanged.
     Itself,
-    /// One.
+    /// A single input row.
     Row,
-    /// Those that are equal in these columns.
+    /// The input rows that are equal in these columns.
     Group(&'a [usize]),
-    /// Any, or those that a condition finds.
+    /// Arbitrary input rows, such as those that match a join condition.
     Any,
 }
 
 impl Plan {
-    /// Of each column, the positions of the operands that it is a copy of: none if the node makes it, several behind a union. What is true
-    /// of a time is true of its copy.
+    /// For each output column, the input positions that it copies: none for a computed column, and several
+    /// for a union. A copy of a time attribute has the same properties as the original.
     pub fn origins(&self) -> Vec<Vec<usize>> {
         let width = self.schema.len();
         let mut origins: Vec<Vec<usize>> = match &self.node {
@@ -77,68 +77,71 @@ impl Plan {
         origins
     }
 
-    /// Stops making the columns that are not `needed`, which ascend, as far as the node can. Returns where those that stay have been.
-    pub(crate) fn make_only(&mut self, needed: &[usize]) -> Vec<usize> {
-        let mut stays = vec![true; self.schema.len()];
-        // Of what makes the columns from `first` on.
-        fn retain<T>(makers: &mut Vec<T>, first: usize, needed: &[usize], stays: &mut [bool]) {
+    /// Stops computing the columns that are not in `needed`, where the node allows it. `needed` must be
+    /// ascending. Returns the old positions of the remaining columns.
+    pub(crate) fn prune_outputs(&mut self, needed: &[usize]) -> Vec<usize> {
+        let mut retained = vec![true; self.schema.len()];
+        // `producers` has one element for each output column from `first` on.
+        fn retain<T>(producers: &mut Vec<T>, first: usize, needed: &[usize], retained: &mut [bool]) {
             let mut at = first;
-            makers.retain(|_| {
-                stays[at] = needed.binary_search(&at).is_ok();
+            producers.retain(|_| {
+                retained[at] = needed.binary_search(&at).is_ok();
                 at += 1;
-                stays[at - 1]
+                retained[at - 1]
             });
         }
+
         // A batch needs a column to have rows: an aggregation without keys keeps an aggregate.
         let or_first = |keys: usize, calls: usize| match needed.first() {
             Some(first) if keys > 0 || *first < calls => needed,
             _ => &[0],
         };
         match &mut self.node {
-            Node::Scan { columns, .. } => retain(columns, 0, needed, &mut stays),
+            Node::Scan { columns, .. } => retain(columns, 0, needed, &mut retained),
             Node::Values { rows } => {
-                stays.iter_mut().enumerate().for_each(|(at, stays)| *stays = needed.contains(&at));
-                rows.iter_mut().for_each(|row| retain(row, 0, needed, &mut stays));
+                retained.iter_mut().enumerate().for_each(|(at, retained)| *retained = needed.contains(&at));
+                rows.iter_mut().for_each(|row| retain(row, 0, needed, &mut retained));
             }
-            Node::Calc { projection, .. } => retain(projection, 0, needed, &mut stays),
+            Node::Calc { projection, .. } => retain(projection, 0, needed, &mut retained),
             Node::Aggregate { keys, calls, .. } => {
                 let needed = or_first(keys.len(), calls.len());
-                retain(calls, keys.len(), needed, &mut stays);
+                retain(calls, keys.len(), needed, &mut retained);
             }
             Node::WindowAggregate { keys, calls, properties, .. } => {
-                retain(properties, keys.len() + calls.len(), needed, &mut stays);
+                retain(properties, keys.len() + calls.len(), needed, &mut retained);
                 let needed = or_first(keys.len(), calls.len());
-                retain(calls, keys.len(), needed, &mut stays);
+                retain(calls, keys.len(), needed, &mut retained);
             }
-            // Which rows there are does not depend on what is told of them.
+            // The matches do not depend on the measures.
             Node::Match { partition, pattern, .. } => {
-                retain(&mut pattern.measures, partition.len(), needed, &mut stays);
+                retain(&mut pattern.measures, partition.len(), needed, &mut retained);
             }
-            Node::Over { input, calls, .. } => retain(calls, input.schema.len(), needed, &mut stays),
+            Node::Over { input, calls, .. } => retain(calls, input.schema.len(), needed, &mut retained),
             Node::Rank { input, output_rank, .. } | Node::WindowRank { input, output_rank, .. } => {
                 *output_rank = needed.contains(&input.schema.len());
-                stays[input.schema.len()..].fill(*output_rank);
+                retained[input.schema.len()..].fill(*output_rank);
             }
             _ => {}
         }
-        let stays: Vec<usize> = (0..stays.len()).filter(|at| stays[*at]).collect();
-        self.schema = stays.iter().map(|at| self.schema[*at].clone()).collect();
-        stays
+        let retained: Vec<usize> = (0..retained.len()).filter(|at| retained[*at]).collect();
+        self.schema = retained.iter().map(|at| self.schema[*at].clone()).collect();
+        retained
     }
 }
 
 impl Node {
-    /// All places where it names columns of its operands.
+    /// All references of the node to the columns of its operands.
     pub(crate) fn reads(&mut self) -> Vec<ColumnUse<'_>> {
-        fn sorted(order: &mut [SortKey]) -> impl Iterator<Item = &mut usize> {
+        fn sort_columns(order: &mut [SortKey]) -> impl Iterator<Item = &mut usize> {
             order.iter_mut().map(|key| &mut key.column)
         }
-        fn called(calls: &mut [AggregateCall]) -> impl Iterator<Item = &mut usize> {
+        fn call_columns(calls: &mut [AggregateCall]) -> impl Iterator<Item = &mut usize> {
             calls.iter_mut().flat_map(|call| call.args.iter_mut().chain(&mut call.filter))
         }
         fn columns<'a>(of_input: impl Iterator<Item = &'a mut usize>) -> Vec<ColumnUse<'a>> {
             of_input.map(|column| ColumnUse::Column(0, column)).collect()
         }
+
         match self {
             Self::Scan { .. } | Self::Union { .. } => Vec::new(),
             Self::Values { rows } => rows.iter_mut().flatten().map(ColumnUse::Expression).collect(),
@@ -148,25 +151,25 @@ impl Node {
             Self::WindowTvf { time, keys, .. } | Self::Deduplicate { time, keys, .. } => {
                 columns(keys.iter_mut().chain([time]))
             }
-            Self::Aggregate { keys, calls, .. } => columns(keys.iter_mut().chain(called(calls))),
+            Self::Aggregate { keys, calls, .. } => columns(keys.iter_mut().chain(call_columns(calls))),
             Self::WindowAggregate { keys, calls, source, .. } => {
                 let window = match source {
                     WindowSource::Attached { start, end } => vec![start, end],
                     WindowSource::Time { column } => vec![column],
                 };
-                columns(keys.iter_mut().chain(called(calls)).chain(window))
+                columns(keys.iter_mut().chain(call_columns(calls)).chain(window))
             }
             Self::RowNumber { partition, order, .. } | Self::Rank { partition, order, .. } => {
-                columns(partition.iter_mut().chain(sorted(order)))
+                columns(partition.iter_mut().chain(sort_columns(order)))
             }
             Self::Over { partition, order, calls, .. } => {
-                columns(partition.iter_mut().chain(sorted(order)).chain(called(calls)))
+                columns(partition.iter_mut().chain(sort_columns(order)).chain(call_columns(calls)))
             }
             Self::WindowRank { partition, start, end, order, .. } => {
-                columns(partition.iter_mut().chain(sorted(order)).chain([start, end]))
+                columns(partition.iter_mut().chain(sort_columns(order)).chain([start, end]))
             }
             Self::Match { partition, order, pattern, .. } => {
-                columns(partition.iter_mut().chain(sorted(order)).chain(pattern.columns_mut()))
+                columns(partition.iter_mut().chain(sort_columns(order)).chain(pattern.columns_mut()))
             }
             Self::Join { condition, .. } => condition.iter_mut().map(ColumnUse::Expression).collect(),
             Self::LookupJoin { condition, stored_by, .. } => {
@@ -182,11 +185,11 @@ impl Node {
             Self::Predict { text, .. } => vec![ColumnUse::Column(0, text)],
             Self::ChangeCodes { .. } | Self::Shared { .. } => vec![ColumnUse::All],
             Self::ExactRetractions { identity, .. } => columns(identity.columns.iter_mut()),
-            Self::Sort { order, .. } => columns(sorted(order)),
+            Self::Sort { order, .. } => columns(sort_columns(order)),
         }
     }
 
-    /// Which rows meet in it.
+    /// The input rows that each output row depends on.
     pub fn reach(&self) -> RowDependency<'_> {
         match self {
             Self::Union { .. } | Self::Sort { offset: 0, fetch: None, .. } => RowDependency::Itself,
@@ -216,7 +219,8 @@ impl Node {
         }
     }
 
-    /// The column of its first input that has to be an event time still, since watermarks say when its rows are complete.
+    /// The column of the first input that must remain an event-time attribute, because the node waits for its
+    /// watermark.
     pub fn waits_for(&self) -> Option<usize> {
         match self {
             Self::WindowTvf { time, .. }

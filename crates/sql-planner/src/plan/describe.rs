@@ -11,7 +11,7 @@ use super::versions::projected_table;
 use super::{Column, Node, Plan, Window, WindowSource};
 use crate::expr::ScalarExpr;
 
-/// One node, without its inputs.
+/// Formats one node, without its inputs.
 pub fn describe(plan: &Plan) -> String {
     let input = plan.inputs().into_iter().next().map(|p| p.schema.as_slice()).unwrap_or_default();
     match &plan.node {
@@ -22,7 +22,8 @@ pub fn describe(plan: &Plan) -> String {
             format!("TableSourceScan(table=[[{}{watermark}]], fields=[{fields}])", table.display_path())
         }
         Node::Values { rows } => {
-            let rows = rows.iter().map(|row| format!("{{ {} }}", list(row.iter()))).collect::<Vec<_>>();
+            let rows =
+                rows.iter().map(|row| format!("{{ {} }}", comma_separated(row.iter()))).collect::<Vec<_>>();
             format!("Values(tuples=[[{}]])", rows.join(", "))
         }
         Node::Calc { filter, projection, .. } => {
@@ -43,14 +44,14 @@ pub fn describe(plan: &Plan) -> String {
         Node::WindowTvf { time, window, .. } => {
             format!(
                 "WindowTableFunction(window=[{}])",
-                windows(*window, &format!("time_col=[{}]", input[*time].name))
+                window_text(*window, &format!("time_col=[{}]", input[*time].name))
             )
         }
         Node::Aggregate { keys, calls, ttl, .. } => {
             let group =
                 if keys.is_empty() { String::new() } else { format!("groupBy=[{}], ", at(input, keys)) };
             let ttl = ttl_hints([("INPUT", *ttl)]);
-            format!("GroupAggregate({group}select=[{}]{ttl})", selects(input, keys, calls))
+            format!("GroupAggregate({group}select=[{}]{ttl})", select_list_text(input, keys, calls))
         }
         Node::WindowAggregate { keys, calls, source, window, properties, .. } => {
             let group =
@@ -61,7 +62,7 @@ pub fn describe(plan: &Plan) -> String {
                 }
                 WindowSource::Time { column } => format!("time_col=[{}]", input[*column].name),
             };
-            let mut select = vec![selects(input, keys, calls)];
+            let mut select = vec![select_list_text(input, keys, calls)];
             select.extend(properties.iter().map(|p| match p {
                 WindowProperty::Start => "start('w$) AS window_start".to_owned(),
                 WindowProperty::End => "end('w$) AS window_end".to_owned(),
@@ -70,14 +71,14 @@ pub fn describe(plan: &Plan) -> String {
             select.retain(|s| !s.is_empty());
             format!(
                 "WindowAggregate({group}window=[{}], select=[{}])",
-                windows(*window, &source),
+                window_text(*window, &source),
                 select.join(", ")
             )
         }
         Node::RowNumber { function, partition, order, .. } => format!(
             "OverAggregate(partitionBy=[{}], orderBy=[{}], select=[{}()])",
             at(input, partition),
-            sort(input, order),
+            sort_keys_text(input, order),
             function.sql_name()
         ),
         Node::Match { partition, order, pattern, .. } => {
@@ -98,7 +99,7 @@ pub fn describe(plan: &Plan) -> String {
             let within = pattern.within_ms.map_or(String::new(), |ms| format!(", within=[{ms} ms]"));
             format!(
                 "Match({by}orderBy=[{}], measures=[{}], pattern=[({})]{within})",
-                sort(input, order),
+                sort_keys_text(input, order),
                 names(&plan.schema[partition.len()..]),
                 elements.join(" ")
             )
@@ -113,13 +114,13 @@ pub fn describe(plan: &Plan) -> String {
             select.extend(calls.iter().map(|call| format!("{} AS {}", function(input, call), call.name)));
             format!(
                 "OverAggregate({by}orderBy=[{}], window=[ {}], select=[{}])",
-                sort(input, order),
+                sort_keys_text(input, order),
                 frame_text(*frame, *frame_scale),
                 select.join(", ")
             )
         }
         Node::Rank { partition, order, newest_first, rank_start, rank_end, .. } => {
-            let mut order = sort(input, order);
+            let mut order = sort_keys_text(input, order);
             if order.is_empty() || *newest_first {
                 let arrival = if *newest_first { "PROCTIME DESC" } else { "PROCTIME ASC" };
                 order = if order.is_empty() { arrival.to_owned() } else { format!("{order}, {arrival}") };
@@ -133,18 +134,22 @@ pub fn describe(plan: &Plan) -> String {
         }
         Node::WindowRank { partition, start, end, order, rank_start, rank_end, .. } => {
             let bounds = format!("win_start=[{}], win_end=[{}]", input[*start].name, input[*end].name);
-            let window = input[*start].window.map_or(bounds.clone(), |(_, w)| windows(w, &bounds));
+            let window = input[*start].window.map_or(bounds.clone(), |(_, w)| window_text(w, &bounds));
             format!(
                 "WindowRank(window=[{window}], rankType=[ROW_NUMBER], rankRange=[rankStart={rank_start}, \
                  rankEnd={rank_end}], partitionBy=[{}], orderBy=[{}], select=[{}])",
                 at(input, partition),
-                sort(input, order),
+                sort_keys_text(input, order),
                 names(&plan.schema)
             )
         }
-        Node::Join { left, right, kind, condition, ttl } => {
-            join(plan, (left, right), *kind, condition, &ttl_hints([("LEFT", ttl[0]), ("RIGHT", ttl[1])]))
-        }
+        Node::Join { left, right, kind, condition, ttl } => join_text(
+            plan,
+            (left, right),
+            *kind,
+            condition,
+            &ttl_hints([("LEFT", ttl[0]), ("RIGHT", ttl[1])]),
+        ),
         Node::TemporalJoin { left, right, kind, condition, left_time, right_time, key } => {
             let (equal, residual) = equalities(condition, left.schema.len());
             let (left_keys, right_keys): (Vec<usize>, Vec<usize>) = equal.into_iter().unzip();
@@ -169,7 +174,7 @@ pub fn describe(plan: &Plan) -> String {
             )
         }
         Node::LookupJoin { input, table, kind, condition, .. } => {
-            lookup(plan, input, table, *kind, condition)
+            lookup_join_text(plan, input, table, *kind, condition)
         }
         Node::Deduplicate { keys, time, first, .. } => format!(
             "Deduplicate(keep=[{}Row], key=[{}], order=[ROWTIME {}])",
@@ -201,7 +206,7 @@ pub fn describe(plan: &Plan) -> String {
         }
         Node::Sort { order, offset, fetch, .. } => {
             let fetch = fetch.map_or_else(|| "unlimited".to_owned(), |fetch| fetch.to_string());
-            let (by, limits) = (sort(input, order), format!("offset=[{offset}], fetch=[{fetch}]"));
+            let (by, limits) = (sort_keys_text(input, order), format!("offset=[{offset}], fetch=[{fetch}]"));
             match (order.is_empty(), *offset == 0 && fetch == "unlimited") {
                 (true, true) => "Materialize()".to_owned(),
                 (true, _) => format!("Limit({limits})"),
@@ -217,7 +222,7 @@ pub fn describe(plan: &Plan) -> String {
     }
 }
 
-/// As in SQL.
+/// Formats a window frame in SQL syntax.
 fn frame_text(frame: Frame, scale: u8) -> String {
     let distance = |offset: i64| {
         let mut digits = format!("{:01$}", offset.unsigned_abs(), usize::from(scale) + 1);
@@ -247,8 +252,14 @@ fn join_type(kind: JoinKind) -> &'static str {
     }
 }
 
-/// A lookup with what is read of the table, which is no input of it.
-fn lookup(plan: &Plan, input: &Plan, table: &Plan, kind: JoinKind, condition: &[ScalarExpr]) -> String {
+/// Formats a lookup join. It includes the table and its filter, because the table is not printed as an input.
+fn lookup_join_text(
+    plan: &Plan,
+    input: &Plan,
+    table: &Plan,
+    kind: JoinKind,
+    condition: &[ScalarExpr],
+) -> String {
     let (equal, mut others) = equalities(condition, input.schema.len());
     let by = equal.iter().map(|(l, r)| format!("{}={}", table.schema[*r].name, input.schema[*l].name));
     let mut by: Vec<String> = by.collect();
@@ -266,32 +277,32 @@ fn lookup(plan: &Plan, input: &Plan, table: &Plan, kind: JoinKind, condition: &[
         let _ = write!(text, ", where=[{filter}]");
     }
     if !others.is_empty() {
-        let _ = write!(text, ", joinCondition=[{}]", and(&others));
+        let _ = write!(text, ", joinCondition=[{}]", conjunction_text(&others));
     }
     let _ = write!(text, ", select=[{}])", names(&plan.schema));
     text
 }
 
-fn and(condition: &[ScalarExpr]) -> String {
+fn conjunction_text(condition: &[ScalarExpr]) -> String {
     match condition {
         [] => "true".to_owned(),
         [one] => one.to_string(),
-        several => format!("AND({})", list(several.iter())),
+        several => format!("AND({})", comma_separated(several.iter())),
     }
 }
 
-/// The hints of a node that keeps state, by its inputs.
+/// Formats the STATE_TTL hints of a stateful node, one per input.
 fn ttl_hints<const N: usize>(inputs: [(&str, Option<Duration>); N]) -> String {
-    let told = inputs.into_iter().filter_map(|(input, ttl)| Some((input, ttl?)));
-    let told: Vec<String> =
-        told.map(|(input, ttl)| format!("{input}={}", time(ttl.as_millis() as i64))).collect();
-    if told.is_empty() {
+    let hints = inputs.into_iter().filter_map(|(input, ttl)| Some((input, ttl?)));
+    let hints: Vec<String> =
+        hints.map(|(input, ttl)| format!("{input}={}", duration_text(ttl.as_millis() as i64))).collect();
+    if hints.is_empty() {
         return String::new();
     }
-    format!(", stateTtlHints=[[[STATE_TTL options:{{{}}}]]]", told.join(", "))
+    format!(", stateTtlHints=[[[STATE_TTL options:{{{}}}]]]", hints.join(", "))
 }
 
-fn join(
+fn join_text(
     plan: &Plan,
     (left, right): (&Plan, &Plan),
     kind: JoinKind,
@@ -299,13 +310,13 @@ fn join(
     ttl: &str,
 ) -> String {
     let kind = join_type(kind);
-    let on = and(condition);
+    let on = conjunction_text(condition);
     let select = names(&plan.schema);
     match classify(plan).map(|c| c.strategy) {
         Some(JoinStrategy::Window { left: l, right: r }) => {
             let side = |schema: &[Column], (start, end): (usize, usize)| {
                 let bounds = format!("win_start=[{}], win_end=[{}]", schema[start].name, schema[end].name);
-                schema[start].window.map_or(bounds.clone(), |(_, w)| windows(w, &bounds))
+                schema[start].window.map_or(bounds.clone(), |(_, w)| window_text(w, &bounds))
             };
             format!(
                 "WindowJoin(leftWindow=[{}], rightWindow=[{}], joinType=[{kind}], where=[{on}], select=[{select}])",
@@ -323,7 +334,7 @@ fn join(
     }
 }
 
-fn time(ms: i64) -> String {
+fn duration_text(ms: i64) -> String {
     let (unit, size) = match ms {
         ms if ms % 86_400_000 == 0 => ("d", 86_400_000),
         ms if ms % 3_600_000 == 0 => ("h", 3_600_000),
@@ -334,33 +345,39 @@ fn time(ms: i64) -> String {
     format!("{} {unit}", ms / size)
 }
 
-fn windows(window: Window, source: &str) -> String {
-    let shift =
-        |offset: i64| if offset == 0 { String::new() } else { format!(", offset=[{}]", time(offset)) };
+fn window_text(window: Window, source: &str) -> String {
+    let shift = |offset: i64| {
+        if offset == 0 { String::new() } else { format!(", offset=[{}]", duration_text(offset)) }
+    };
     match window.kind {
         WindowKind::Tumble { size_ms, offset_ms } => {
-            format!("TUMBLE({source}, size=[{}]{})", time(size_ms), shift(offset_ms))
+            format!("TUMBLE({source}, size=[{}]{})", duration_text(size_ms), shift(offset_ms))
         }
         WindowKind::Hop { slide_ms, size_ms, offset_ms } => {
-            format!("HOP({source}, size=[{}], slide=[{}]{})", time(size_ms), time(slide_ms), shift(offset_ms))
+            format!(
+                "HOP({source}, size=[{}], slide=[{}]{})",
+                duration_text(size_ms),
+                duration_text(slide_ms),
+                shift(offset_ms)
+            )
         }
         WindowKind::Cumulate { step_ms, max_size_ms, offset_ms } => format!(
             "CUMULATE({source}, max_size=[{}], step=[{}]{})",
-            time(max_size_ms),
-            time(step_ms),
+            duration_text(max_size_ms),
+            duration_text(step_ms),
             shift(offset_ms)
         ),
-        WindowKind::Session { gap_ms } => format!("SESSION({source}, gap=[{}])", time(gap_ms)),
+        WindowKind::Session { gap_ms } => format!("SESSION({source}, gap=[{}])", duration_text(gap_ms)),
     }
 }
 
-fn selects(input: &[Column], keys: &[usize], calls: &[AggregateCall]) -> String {
+fn select_list_text(input: &[Column], keys: &[usize], calls: &[AggregateCall]) -> String {
     let mut select: Vec<String> = keys.iter().map(|k| input[*k].name.clone()).collect();
     select.extend(calls.iter().map(|call| format!("{} AS {}", function(input, call), call.name)));
     select.join(", ")
 }
 
-/// An aggregate function over the columns `input`.
+/// Formats an aggregate call whose input has the columns `input`.
 pub fn function(input: &[Column], call: &AggregateCall) -> String {
     let args = if call.args.is_empty() { "*".to_owned() } else { at(input, &call.args) };
     let distinct = if call.distinct { "DISTINCT " } else { "" };
@@ -369,7 +386,7 @@ pub fn function(input: &[Column], call: &AggregateCall) -> String {
     format!("{name}({distinct}{args}){filter}")
 }
 
-fn sort(input: &[Column], order: &[SortKey]) -> String {
+fn sort_keys_text(input: &[Column], order: &[SortKey]) -> String {
     let keys = order
         .iter()
         .map(|o| format!("{} {}", input[o.column].name, if o.descending { "DESC" } else { "ASC" }));
@@ -384,6 +401,6 @@ pub fn names(schema: &[Column]) -> String {
     schema.iter().map(|c| c.name.as_str()).collect::<Vec<_>>().join(", ")
 }
 
-fn list<'a>(exprs: impl Iterator<Item = &'a ScalarExpr>) -> String {
+fn comma_separated<'a>(exprs: impl Iterator<Item = &'a ScalarExpr>) -> String {
     exprs.map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }

@@ -1,8 +1,8 @@
 //! Plan features: the planner rules that change the graph, the partitioning or the state of a query that a
 //! release could run.
 //!
-//! A plan version names a set of features. A job keeps the version that its state was written with, so a new rule
-//! never has to accept old state: it asks [`PlanFeatures::has`], and is switched off for older jobs.
+//! A plan version names a set of features. A job keeps the version that its state was written with, so a new
+//! rule never has to accept old state: it asks [`PlanFeatures::has`], and is switched off for older jobs.
 //!
 //! Invariant: the features of a released version never change.
 
@@ -11,7 +11,7 @@ use streamkeeper_dataflow::plan::LATEST_VERSION;
 /// Declares each feature as `Name since VERSION: "description",`.
 macro_rules! features {
     ($($name:ident since $version:literal: $description:literal,)*) => {
-        /// A planner rule that older jobs go without.
+        /// A planner rule that is disabled for jobs with an older plan version.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum Feature {
             $(#[doc = $description] $name,)*

@@ -15,7 +15,7 @@ pub struct ClassifiedJoin {
     pub strategy: JoinStrategy,
     pub left_keys: Vec<usize>,
     pub right_keys: Vec<usize>,
-    /// What else must hold, over left ++ right.
+    /// The remaining conditions, over the left columns followed by the right columns.
     pub residual: Vec<ScalarExpr>,
 }
 
@@ -27,34 +27,33 @@ pub enum JoinStrategy {
     Regular,
 }
 
-/// Whether the join never takes a row back.
+/// Whether this is a window join or an interval join, which never retracts a row.
 pub(crate) fn is_append_join(plan: &Plan) -> bool {
     matches!(&plan.node, Node::Join { .. })
         && classify(plan).is_some_and(|c| c.strategy != JoinStrategy::Regular)
 }
 
-/// Takes the condition of a join apart; `None` for another node.
+/// Splits a join's condition into keys, time bounds and a residual. Returns `None` for other nodes.
 pub fn classify(plan: &Plan) -> Option<ClassifiedJoin> {
     let Node::Join { left, right, condition, kind, .. } = &plan.node else { return None };
     let width = left.schema.len();
     let (equal, residual) = equalities(condition, width);
     let (left_keys, right_keys): (Vec<usize>, Vec<usize>) = equal.into_iter().unzip();
-    if let Some(classified) = window(left, right, &left_keys, &right_keys, &residual) {
+    if let Some(classified) = as_window_join(left, right, &left_keys, &right_keys, &residual) {
         return Some(classified);
     }
-    let interval = interval(left, right, width, &residual).filter(|_| {
-        !matches!(kind, JoinKind::Semi | JoinKind::Anti)
-            && !crate::plan::changelog::is_changelog(left)
-            && !crate::plan::changelog::is_changelog(right)
-    });
-    Some(match interval {
-        Some((strategy, residual)) => ClassifiedJoin { strategy, left_keys, right_keys, residual },
-        None => equal_times(left, right, left_keys, right_keys, residual),
-    })
+    if let Some((strategy, residual)) = as_interval_join(left, right, width, &residual)
+        && !matches!(kind, JoinKind::Semi | JoinKind::Anti)
+        && !crate::plan::changelog::is_changelog(left)
+        && !crate::plan::changelog::is_changelog(right)
+    {
+        return Some(ClassifiedJoin { strategy, left_keys, right_keys, residual });
+    }
+    Some(classify_equi_join(left, right, left_keys, right_keys, residual))
 }
 
 /// An equality of the two rowtimes bounds the interval to a point.
-fn equal_times(
+fn classify_equi_join(
     left: &Plan,
     right: &Plan,
     left_keys: Vec<usize>,
@@ -77,8 +76,8 @@ fn equal_times(
     ClassifiedJoin { strategy, left_keys, right_keys, residual }
 }
 
-/// The equalities of a column of the left and one of the right, whose position counts from the right's first; and the other
-/// conditions.
+/// Splits a condition into pairs of equated left and right columns, and the other conjuncts. Right positions
+/// are relative to the right input.
 pub fn equalities(condition: &[ScalarExpr], width: usize) -> (Vec<(usize, usize)>, Vec<ScalarExpr>) {
     let (mut equal, mut others) = (Vec::new(), Vec::new());
     for conjunct in condition {
@@ -109,7 +108,7 @@ fn equality(expr: &ScalarExpr, width: usize) -> Option<(usize, usize)> {
     }
 }
 
-fn window(
+fn as_window_join(
     left: &Plan,
     right: &Plan,
     left_keys: &[usize],
@@ -138,7 +137,7 @@ fn window(
 }
 
 /// Bounds of `left_time - right_time` from comparisons of two event times, or of two processing times.
-fn interval(
+fn as_interval_join(
     left: &Plan,
     right: &Plan,
     width: usize,
@@ -148,6 +147,7 @@ fn interval(
     let are_times = |a: usize, b: usize| {
         (column(a).rowtime && column(b).rowtime) || (column(a).proctime && column(b).proctime)
     };
+
     let mut times: Option<(usize, usize)> = None;
     let (mut lower, mut upper) = (None::<i64>, None::<i64>);
     let mut residual = Vec::new();
@@ -183,10 +183,11 @@ fn time_bound(
 ) -> Option<(usize, usize, Bound)> {
     let ScalarExpr::Call { function, args, .. } = condition else { return None };
     let [a, b] = args.as_slice() else { return None };
-    let ((a, a_offset), (b, b_offset)) = (shifted(a)?, shifted(b)?);
+    let ((a, a_offset), (b, b_offset)) = (column_with_offset(a)?, column_with_offset(b)?);
     if !are_times(a, b) || (a < width) == (b < width) {
         return None;
     }
+
     // a - b  <op>  b_offset - a_offset
     let limit = b_offset.checked_sub(a_offset)?;
     let bound = match *function {
@@ -199,6 +200,7 @@ fn time_bound(
     if a < width {
         return Some((a, b - width, bound));
     }
+
     let mirrored = match bound {
         Bound::AtMost(ms) => Bound::AtLeast(ms.checked_neg()?),
         Bound::AtLeast(ms) => Bound::AtMost(ms.checked_neg()?),
@@ -207,14 +209,14 @@ fn time_bound(
 }
 
 /// A column plus a constant number of milliseconds.
-fn shifted(expr: &ScalarExpr) -> Option<(usize, i64)> {
+fn column_with_offset(expr: &ScalarExpr) -> Option<(usize, i64)> {
     match expr {
         ScalarExpr::Column { index, .. } => Some((*index, 0)),
         ScalarExpr::Cast { input, data_type, .. } => {
             let time = |k: &TypeKind| matches!(k, TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_));
             let same_clock =
                 std::mem::discriminant(&input.data_type().kind) == std::mem::discriminant(&data_type.kind);
-            (time(&data_type.kind) && same_clock).then(|| shifted(input)).flatten()
+            (time(&data_type.kind) && same_clock).then(|| column_with_offset(input)).flatten()
         }
         ScalarExpr::Call { function: function @ ("+" | "-"), args, .. } => {
             let [a, b] = args.as_slice() else { return None };
@@ -223,7 +225,7 @@ fn shifted(expr: &ScalarExpr) -> Option<(usize, i64)> {
                 (Some(ms), None) if *function == "+" => (b, ms),
                 _ => return None,
             };
-            let (column, offset) = shifted(time)?;
+            let (column, offset) = column_with_offset(time)?;
             let offset = if *function == "+" {
                 offset.checked_add(interval)?
             } else {

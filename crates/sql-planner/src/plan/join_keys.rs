@@ -21,13 +21,13 @@ const NULL_SAFE_EQUALS: &str = "IS NOT DISTINCT FROM";
 pub struct JoinKeys {
     /// The keys of the left and of the right input, each over its own columns.
     pub keys: [Vec<ScalarExpr>; 2],
-    /// Over left ++ right.
+    /// The remaining conditions, over the left columns followed by the right columns.
     pub residual: Vec<ScalarExpr>,
 }
 
 /// The key of each side for one condition.
 struct KeyPair {
-    /// Over left ++ right.
+    /// The left key and the right key, both over the joined row.
     sides: [ScalarExpr; 2],
     /// Equal keys imply the condition.
     is_exact: bool,
@@ -131,8 +131,9 @@ fn extract(
     choose: impl Fn(KeyPair) -> Option<KeyPair>,
 ) -> Option<JoinKeys> {
     let candidate = |condition: &ScalarExpr| key_pair(condition, width).and_then(&choose);
-    let total = conditions.iter().enumerate().filter(|(_, condition)| !can_fail(condition));
-    let mut found: Vec<_> = total.filter_map(|(at, condition)| Some((at, candidate(condition)?))).collect();
+    let infallible = conditions.iter().enumerate().filter(|(_, condition)| !can_fail(condition));
+    let mut found: Vec<_> =
+        infallible.filter_map(|(at, condition)| Some((at, candidate(condition)?))).collect();
     if found.is_empty() && !has_keys {
         found.extend(first_guarded(&conditions, width, candidate));
     }

@@ -47,13 +47,14 @@ use crate::planning::spend;
 pub struct Column {
     pub name: String,
     pub data_type: DataType,
-    /// An event-time attribute: the watermark speaks of it.
+    /// Whether this is an event-time attribute, whose progress the watermark tracks.
     pub rowtime: bool,
-    /// An event time by which rows were grouped. Windows can be made of it; for all others it is a value as any, since groups are updated.
+    /// Whether this is an event time that was used as a grouping key. It can define windows. Other operators
+    /// treat it as a plain value, because groups are updated.
     pub grouped_time: bool,
     /// A processing-time attribute: the time at which its row was projected.
     pub proctime: bool,
-    /// The bound of a window, or its time.
+    /// The window property (start, end or time) that the column holds, and its window.
     pub window: Option<(WindowProperty, Window)>,
 }
 
@@ -63,9 +64,10 @@ pub struct Window {
     pub kind: WindowKind,
     /// The event time is a TIMESTAMP_LTZ.
     pub ltz: bool,
-    /// They are of processing time.
+    /// Whether these are processing-time windows.
     pub proctime: bool,
-    /// `None`: an aggregation emits each window once, when it closes.
+    /// The early and late firing settings. With `None`, an aggregation emits each window once, when it
+    /// closes.
     pub firing: Option<Firing>,
 }
 
@@ -81,17 +83,17 @@ impl Column {
         }
     }
 
-    /// The same column as a value that no clock speaks of any more.
+    /// The column as a plain value that is no longer a time attribute.
     pub fn materialized(self) -> Self {
         Self { rowtime: false, grouped_time: false, proctime: false, ..self }
     }
 
-    /// The same column of groups that it is a key of.
+    /// The column as a grouping key in the output of an unbounded aggregation.
     pub(crate) fn grouped(self) -> Self {
         Self { grouped_time: self.is_event_time(), window: None, ..self.materialized() }
     }
 
-    /// Whether windows of event time can be made of it.
+    /// Whether the column can define event-time windows.
     pub fn is_event_time(&self) -> bool {
         self.rowtime || self.grouped_time
     }
@@ -104,7 +106,7 @@ impl Column {
 /// The columns of a relation, in order.
 pub type Schema = Vec<Column>;
 
-/// Columns as operators know them.
+/// Converts plan columns to the fields that operators use.
 pub fn fields(schema: &[Column]) -> Vec<Field> {
     schema.iter().map(|c| Field::new(c.name.clone(), c.data_type.clone())).collect()
 }
@@ -149,7 +151,8 @@ pub enum Node {
     Calc { input: Box<Plan>, filter: Option<ScalarExpr>, projection: Vec<ScalarExpr> },
     /// Appends the windows of each row. `time` is the event-time column.
     WindowTvf { input: Box<Plan>, time: usize, window: Window, keys: Vec<usize> },
-    /// Unbounded aggregation. Output: keys, aggregates. `ttl`: how long the state of an idle key is kept; `None`: as the configuration says.
+    /// An unbounded aggregation, which emits the keys followed by the aggregates. `ttl` overrides the
+    /// configured state TTL.
     Aggregate { input: Box<Plan>, keys: Vec<usize>, calls: Vec<AggregateCall>, ttl: Option<Duration> },
     /// Aggregation by window. Output: keys, aggregates, properties.
     WindowAggregate {
@@ -160,9 +163,10 @@ pub enum Node {
         window: Window,
         properties: Vec<WindowProperty>,
     },
-    /// Appends `function`, one of ROW_NUMBER, RANK and DENSE_RANK. The optimizer makes it a rank if there is a bound on it, else an OVER.
+    /// Appends `function`, which is ROW_NUMBER, RANK or DENSE_RANK. The optimizer converts the node to a
+    /// Top-N if the rank is bounded, and otherwise to an OVER aggregation.
     RowNumber { input: Box<Plan>, function: AggregateFunction, partition: Vec<usize>, order: Vec<SortKey> },
-    /// Appends aggregates of the rows around each row.
+    /// An OVER aggregation, which appends aggregates of each row's frame.
     Over {
         input: Box<Plan>,
         partition: Vec<usize>,
@@ -172,7 +176,7 @@ pub enum Node {
         frame_scale: u8,
         calls: Vec<AggregateCall>,
     },
-    /// Rows by rank among all that have come; `newest_first`: of equal ones.
+    /// A Top-N over all rows so far. `newest_first` breaks ties in favour of the latest row.
     Rank {
         input: Box<Plan>,
         partition: Vec<usize>,
@@ -182,7 +186,7 @@ pub enum Node {
         rank_end: u64,
         output_rank: bool,
     },
-    /// Rows by rank within their window. `partition` has no window columns.
+    /// A Top-N per window. `partition` excludes the window columns.
     WindowRank {
         input: Box<Plan>,
         partition: Vec<usize>,
@@ -193,7 +197,8 @@ pub enum Node {
         rank_end: u64,
         output_rank: bool,
     },
-    /// Any join; the physical planner finds out which. `ttl`: as for an aggregation, of each side.
+    /// A regular, interval or window join, as classified by the physical planner. `ttl` overrides the
+    /// configured state TTL of each input.
     Join {
         left: Box<Plan>,
         right: Box<Plan>,
@@ -201,67 +206,72 @@ pub enum Node {
         condition: Vec<ScalarExpr>,
         ttl: [Option<Duration>; 2],
     },
-    /// Rows of the left with the version of the right that was the newest at their event time. If `left_time` is a
-    /// processing time, with the final rows of the right.
+    /// Joins each left row with the version of the right row that was valid at its event time. If `left_time`
+    /// is a processing time, joins with the final rows of the right input.
     TemporalJoin {
         left: Box<Plan>,
         right: Box<Plan>,
         kind: JoinKind,
         condition: Vec<ScalarExpr>,
-        /// The time attribute of the left.
+        /// The time attribute of the left input.
         left_time: usize,
-        /// When a version of the right began.
+        /// The right column that holds the start time of each version.
         right_time: usize,
-        /// The columns of the right that tell what a row is a version of.
+        /// The primary key of the versioned table.
         key: Vec<usize>,
     },
-    /// Rows with those of a table as it is at the moment. The table is a scan below projections and filters; it is no input.
+    /// Joins each row with the current contents of a table. `table` is a scan below projections and filters,
+    /// and is not a streaming input.
     LookupJoin {
         input: Box<Plan>,
         table: Box<Plan>,
         kind: JoinKind,
         condition: Vec<ScalarExpr>,
-        /// The input's key, by which results are stored so that they are retracted as they were emitted. Empty:
-        /// a retraction is looked up like any row.
+        /// The input's key, by which results are stored so that they are retracted as they were emitted.
+        /// Empty: a retraction is looked up like any row.
         stored_by: Vec<usize>,
     },
-    /// Patterns in the rows of each partition. Output: the partition columns, then the measures.
+    /// MATCH_RECOGNIZE, which emits the partition columns followed by the measures.
     Match { input: Box<Plan>, partition: Vec<usize>, order: Vec<SortKey>, pattern: Box<Pattern> },
-    /// One row of each key: the last by event time, or the `first`, which is given when no earlier one can come.
+    /// Retains the last row of each key by event time, or the `first`. A first row is emitted once no earlier
+    /// row can arrive.
     Deduplicate { input: Box<Plan>, keys: Vec<usize>, time: usize, first: bool },
-    /// The rows while they satisfy a comparison with the clock: they are inserted and retracted as time passes.
+    /// The rows while they satisfy a comparison with the clock: they are inserted and retracted as time
+    /// passes.
     TemporalFilter { input: Box<Plan>, condition: TemporalCondition },
     /// Appends the elements of a collection.
     Unnest { input: Box<Plan>, collection: ScalarExpr, outer: bool, with_ordinality: bool },
-    /// Appends what a model makes of the column `text`: a row for each of its results.
+    /// Appends a model's prediction for the column `text`, and emits a row for each result.
     Predict { input: Box<Plan>, text: usize, how: Prediction },
-    /// Row kinds as texts: taken from the column `read`, which goes, or put into a new first one.
+    /// FROM_CHANGELOG or TO_CHANGELOG. Takes row kinds from the op codes in the column `read`, and removes
+    /// that column. Without `read`, prepends a column of op codes.
     ChangeCodes { input: Box<Plan>, read: Option<usize>, codes: OpMapping },
     /// The rows of the input, which the optimizer does not adapt to their consumer. All copies of the node
     /// therefore stay identical and are computed once, so they agree even if the input is nondeterministic.
     Shared { input: Box<Plan> },
-    /// The rows of the input, with each retraction replaced by the stored row that it retracts. It is added after
-    /// optimization, by [`retractions::rewrite`].
+    /// The rows of the input, with each retraction replaced by the stored row that it retracts. It is added
+    /// after optimization, by [`retractions::rewrite`].
     ExactRetractions { input: Box<Plan>, identity: RowIdentity },
     /// All rows of all inputs.
     Union { inputs: Vec<Plan> },
-    /// The final rows, in order; without keys in that in which they come. Without keys and limits only event time waits for their end.
+    /// ORDER BY, OFFSET and FETCH over the final rows. With an empty `order`, rows stay in order of arrival.
+    /// Without sort keys and limits, the node only materializes its input.
     Sort { input: Box<Plan>, order: Vec<SortKey>, offset: u64, fetch: Option<u64> },
 }
 
 /// How a window aggregation assigns rows to windows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WindowSource {
-    /// Columns with the bounds.
+    /// The input already has columns with the window bounds.
     Attached { start: usize, end: usize },
-    /// An event-time column.
+    /// The aggregation computes the windows from a time column.
     Time { column: usize },
 }
 
 impl Plan {
     /// Projection and filter; `names` are those of the output.
     pub fn calc(self, filter: Option<ScalarExpr>, projection: Vec<ScalarExpr>, names: Vec<String>) -> Self {
-        // A processing-time attribute has no value before somebody looks, so a copy of it looks again.
+        // A processing-time attribute has no value until it is read, so a copy reads the clock again.
         let copy = |expr: ScalarExpr| match &expr {
             ScalarExpr::Column { index, .. } if self.schema[*index].proctime => {
                 call("PROCTIME", vec![]).unwrap_or(expr)
@@ -302,7 +312,7 @@ impl Plan {
         Self { node, schema }
     }
 
-    /// Appends columns; those that exist are found instead. Returns their positions.
+    /// Appends a column for each expression that is not one already. Returns the position of each expression.
     pub fn with_columns(self, exprs: &[ScalarExpr]) -> (Self, Vec<usize>) {
         let mut projection = all_columns(&self.schema);
         let mut positions = Vec::with_capacity(exprs.len());
@@ -323,7 +333,7 @@ impl Plan {
         (self.calc(None, projection, names), positions)
     }
 
-    /// Refuses what a task's stack has no room for.
+    /// Rejects a plan whose operator chain is too deep for a task's stack.
     pub fn check_height(&self) -> Result<(), SqlError> {
         fn height(plan: &Plan) -> usize {
             1 + plan.inputs().into_iter().map(height).max().unwrap_or(0)
@@ -338,7 +348,7 @@ impl Plan {
         Err(SqlError::new(ErrorKind::Validation, message))
     }
 
-    /// After how many rows nothing follows, although the input may not have ended.
+    /// The number of rows after which a LIMIT completes the result, even if the input is unbounded.
     pub fn ends_after(&self) -> Option<u64> {
         match &self.node {
             Node::Sort { input, order, fetch, .. } if order.is_empty() && !changelog::is_changelog(input) => {
@@ -352,26 +362,26 @@ impl Plan {
     /// The inputs, in order.
     pub fn inputs(&self) -> Vec<&Plan> {
         let mut inputs = self.node.operands();
-        inputs.truncate(self.node.most_inputs());
+        inputs.truncate(self.node.max_inputs());
         inputs
     }
 
-    /// The same node over other inputs.
+    /// Applies `change` to each input of the node.
     #[must_use]
     pub fn map_inputs(mut self, change: &mut dyn FnMut(Plan) -> Plan) -> Self {
-        let inputs = self.node.most_inputs();
+        let inputs = self.node.max_inputs();
         self.node.operands_mut().into_iter().take(inputs).for_each(|input| input.replace(&mut *change));
         self
     }
 
-    /// Puts what `change` makes of it in its place.
+    /// Replaces the plan in place with the result of `change`.
     pub fn replace(&mut self, change: impl FnOnce(Plan) -> Plan) {
         let nothing = Self { node: Node::Values { rows: Vec::new() }, schema: Vec::new() };
         *self = change(std::mem::replace(self, nothing));
     }
 }
 
-/// The operands of a node, borrowed as the node is.
+/// The operands of a node, as shared or mutable references depending on `$node`.
 macro_rules! operands {
     ($node:expr) => {
         match $node {
@@ -411,8 +421,8 @@ impl Node {
         operands!(self)
     }
 
-    /// How many of the operands are streams.
-    fn most_inputs(&self) -> usize {
+    /// The maximum number of operands that are streaming inputs.
+    fn max_inputs(&self) -> usize {
         if matches!(self, Self::LookupJoin { .. }) { 1 } else { usize::MAX }
     }
 }

@@ -1,7 +1,9 @@
-//! Decides whether a replay from a checkpoint repairs everything that the lost attempt wrote to an upsert sink.
+//! Decides whether a replay from a checkpoint repairs everything that the lost attempt wrote to an upsert
+//! sink.
 //!
-//! That holds if the replay emits a change for each key that the lost attempt emitted one for. It fails where changes
-//! cancel within a batch, and where they depend on the order in which the rows of several inputs or subtasks arrive.
+//! That holds if the replay emits a change for each key that the lost attempt emitted one for. It fails where
+//! changes cancel within a batch, and where they depend on the order in which the rows of several inputs or
+//! subtasks arrive.
 //!
 //! Invariant: a node that is not listed here is unsafe.
 
@@ -49,15 +51,16 @@ pub fn is_replay_safe(plan: &Plan, key: &[usize]) -> bool {
     }
 }
 
-/// Whether a restored source reads each change again. Others compare their state with the current rows, or are a
-/// program's stream, of which nothing is known.
+/// Whether a restored source reads each change again. Others compare their state with the current rows, or
+/// are a program's stream, of which nothing is known.
 fn replays_changes(table: &Table) -> bool {
     let is_zookeeper = table.options.get("connector").is_some_and(|connector| connector == "zookeeper");
     !is_zookeeper && !table.is_materialized() && table.stream.is_none()
 }
 
 /// Whether inserts that change a group's result in one order do so in every order. An unchanged result is not
-/// emitted, and a rounded average, for example, can leave its value in one order and never leave it in another.
+/// emitted, and a rounded average, for example, can leave its value in one order and never leave it in
+/// another.
 fn changes_in_any_order(calls: &[AggregateCall]) -> bool {
     use AggregateFunction::{
         ArrayAgg, Avg, Collect, Count, FirstValue, LastValue, ListAgg, Max, Min, Sum, Sum0,

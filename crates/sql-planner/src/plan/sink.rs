@@ -16,25 +16,25 @@ pub struct SinkPlan {
     pub plan: Plan,
     /// The query's types allow a NULL for a NOT NULL column.
     pub may_be_null: bool,
-    /// Where the INSERT stands in the text.
+    /// The source location of the INSERT.
     pub span: Span,
-    /// What is done with several rows of one primary key.
+    /// How to handle several rows with the same primary key.
     pub on_conflict: Option<OnConflict>,
-    /// Its rows take the place of those that are there.
+    /// Whether this is an INSERT OVERWRITE.
     pub overwrites: bool,
     /// Physical columns that the INSERT does not name.
     pub unnamed: Vec<usize>,
-    /// Takes the rows in place of the table's connector.
+    /// The destination that receives the rows instead of the table's connector.
     pub collect: Option<ResultDestination>,
 }
 
 /// The destination of the rows of a SELECT.
 #[derive(Debug, Clone)]
 pub enum ResultDestination {
-    /// Somebody in this process, from all subtasks.
+    /// A consumer in this process, which receives the rows of all subtasks.
     Consumer(CollectSink),
-    /// The same, for whom changes are of no use where there are final rows.
+    /// Like `Consumer`, but it needs only the final rows, if the query has them.
     Reader(CollectSink),
-    /// A client that fetches them from the process in which the sink's only subtask runs.
+    /// A client that fetches the rows from the process that runs the sink's only subtask.
     Client(Results),
 }

@@ -25,9 +25,9 @@ pub struct Table {
     pub path: [String; 3],
     /// All columns in the order of the DDL.
     pub columns: Vec<TableColumn>,
-    /// Those that the connector reads and writes.
+    /// The columns that the connector reads and writes.
     pub physical: Vec<Field>,
-    /// What the connector knows of a row beside that: behind the physical columns.
+    /// The metadata columns, which follow the physical columns in a scan.
     pub metadata: Vec<Metadata>,
     /// The event-time column and its watermark.
     pub watermark: Option<Watermark>,
@@ -37,11 +37,11 @@ pub struct Table {
     pub partition_keys: Vec<usize>,
     /// The WITH clause and the hints.
     pub options: BTreeMap<String, String>,
-    /// It is named by its files, and has no definition but what they say.
+    /// Whether the table was referenced by a file path, and its schema inferred from the files.
     pub inferred: bool,
-    /// Its plan is only looked at, so what it reads need not be there yet.
+    /// Whether the plan is only inspected, so that the table's data need not exist yet.
     pub may_be_absent: bool,
-    /// Its rows are those of a stream, not of a connector.
+    /// The registered stream that provides the rows instead of a connector.
     pub stream: Option<StreamInput>,
     /// Its connector, if that runs from Flink's JARs.
     pub jar: Option<Arc<JarTable>>,
@@ -50,7 +50,7 @@ pub struct Table {
 /// The registered stream that provides a table's rows.
 #[derive(Debug, Clone, Copy)]
 pub struct StreamInput {
-    /// All physical columns, and the row kind.
+    /// The stream's batches, which have all physical columns and the row kind.
     pub port: Port<RecordBatch>,
     /// There is a row-kind column.
     pub changelog: bool,
@@ -61,9 +61,10 @@ pub struct StreamInput {
 pub struct TableColumn {
     /// Name and type.
     pub field: Field,
-    /// Its value, over the columns of a scan: a reference for a physical or metadata column, else what it is computed from.
+    /// The column's value as an expression over a scan. For a physical or metadata column it is a plain
+    /// reference.
     pub value: ScalarExpr,
-    /// It is one of the physical columns.
+    /// Whether this is a physical column.
     pub is_physical: bool,
 }
 
@@ -72,23 +73,23 @@ pub struct TableColumn {
 pub struct Metadata {
     /// Name and type.
     pub field: Field,
-    /// The connector's name for it.
+    /// The connector's metadata key.
     pub key: String,
-    /// Left out when writing.
+    /// Whether the column is read-only, so that INSERT omits it.
     pub is_virtual: bool,
 }
 
 /// `WATERMARK FOR column AS expression`.
 #[derive(Debug, Clone)]
 pub struct Watermark {
-    /// Position in `columns`.
+    /// The position of the rowtime column in [`Table::columns`].
     pub column: usize,
-    /// Over the columns of a scan.
+    /// The watermark expression, over the columns of a scan.
     pub expression: ScalarExpr,
 }
 
 impl Table {
-    /// `default_catalog.default_database.t`.
+    /// The full name, such as `default_catalog.default_database.t`.
     pub fn name(&self) -> String {
         self.path.join(".")
     }
@@ -98,12 +99,13 @@ impl Table {
         self.path.join(", ")
     }
 
-    /// What a scan can give, in its order: the physical columns, then the metadata.
+    /// The columns that a scan can read: the physical columns, then the metadata columns.
     pub fn scanned(&self) -> impl Iterator<Item = &Field> {
         self.physical.iter().chain(self.metadata.iter().map(|metadata| &metadata.field))
     }
 
-    /// The table's key as positions in [`Table::scanned`]: its primary key, or that of a materialized table's query.
+    /// The table's key as positions in [`Table::scanned`]: its primary key, or that of a materialized table's
+    /// query.
     pub(crate) fn scanned_key(&self) -> Option<Vec<usize>> {
         if self.primary_key.is_empty() {
             let derived = if self.is_materialized() { self.options.get(materialized::KEY) } else { None };
@@ -116,8 +118,8 @@ impl Table {
         self.primary_key.iter().map(position).collect()
     }
 
-    /// What an INSERT writes, in the order in which the connector gets it: the physical columns, then the metadata that is not virtual. Each as
-    /// it is declared.
+    /// The columns that an INSERT writes, with their declared types: the physical columns, then the
+    /// non-virtual metadata columns.
     pub(crate) fn written(&self) -> Vec<&Field> {
         let declared = |field: &Field| {
             self.columns.iter().map(|column| &column.field).find(|known| known.name == field.name)
@@ -131,7 +133,7 @@ impl Table {
         self.metadata.iter().filter(|metadata| !metadata.is_virtual)
     }
 
-    /// Whether rows of it are updated and deleted.
+    /// Whether the table's source emits updates or deletes.
     pub fn is_changelog(&self) -> bool {
         match self.stream {
             Some(stream) => stream.changelog,
@@ -145,8 +147,8 @@ impl Table {
         self.jar.as_ref().map_or_else(|| gives_upserts(&self.options), |jar| jar.gives_upserts())
     }
 
-    /// Whether a snapshot that resumes after a failure lacks the old values of the rows that have changed since.
-    /// For a deleted row it inserts and deletes a placeholder, which is NULL outside the primary key.
+    /// Whether a snapshot that resumes after a failure lacks the old values of the rows that have changed
+    /// since. For a deleted row it inserts and deletes a placeholder, which is NULL outside the primary key.
     pub fn resumes_without_old_rows(&self) -> bool {
         self.connector() == "postgres-cdc" && self.gives_upserts()
     }
@@ -164,7 +166,7 @@ impl Table {
             && (self.is_materialized() || self.jar.is_some() || is_lookup_source(self.connector()))
     }
 
-    /// Whether its rows are the state of a job.
+    /// Whether this is a materialized table, whose rows are the state of a job.
     pub fn is_materialized(&self) -> bool {
         self.connector() == materialized::CONNECTOR
     }

@@ -1,8 +1,8 @@
 //! Turns the comparisons of a row with the clock into temporal filters, which insert and retract the row when
 //! the comparison changes its value.
 //!
-//! Invariant: after the rewrite, no result depends on when a row arrived, except for a column that is a function
-//! of the clock alone. Any other use of the clock is rejected.
+//! Invariant: after the rewrite, no result depends on when a row arrived, except for a column that is a
+//! function of the clock alone. Any other use of the clock is rejected.
 
 use sqlparser::tokenizer::Span;
 use streamkeeper_types::schema::TypeKind;
@@ -17,7 +17,7 @@ use crate::expr::{EvalContext, ScalarExpr, cast, common_type, compile, conjuncts
 #[derive(Debug, Clone)]
 pub struct TemporalCondition {
     pub column: usize,
-    /// It has the column's type.
+    /// An expression of the current time, with the column's type.
     pub bound: ScalarExpr,
     /// `<`, `<=`, `>` or `>=`, with the column on the left.
     pub operator: &'static str,
@@ -52,6 +52,7 @@ pub fn with_temporal_filters(plan: Plan, ctx: &EvalContext) -> Result<Plan, SqlE
     if let Some(error) = failed {
         return Err(error);
     }
+
     let plan = match node {
         Node::Calc { input, filter: Some(filter), projection } if filter.reads_clock() => {
             let (timed, others) = conjuncts(&filter).into_iter().partition(ScalarExpr::reads_clock);
@@ -129,6 +130,7 @@ fn comparison(
     if !is_ordered || !value.is_deterministic() || !bound.is_of_clock_alone() {
         return None;
     }
+
     let of_common_type = |expr: &ScalarExpr| match expr.data_type().kind == common.kind {
         true => Some(expr.clone()),
         false => cast(expr.clone(), common.clone(), false).ok(),

@@ -3,7 +3,8 @@
 //! As in Flink, the quotient, average and variance of integers are integers. A user who queries a file or a
 //! DataFrame never chose these types, so the session warns and proposes the cast.
 //!
-//! Invariant: values of declared tables, and values that the query casts to an integer type, cause no warning.
+//! Invariant: values of declared tables, and values that the query casts to an integer type, cause no
+//! warning.
 
 use streamkeeper_types::schema::{DataType, TypeKind};
 
@@ -88,6 +89,7 @@ impl Search {
                 expressions.push(self.expression(expr, &input));
             }
         }
+
         let copy = |origins: Vec<usize>| {
             let copied = origins.into_iter().filter_map(|at| input.get(at));
             copied.min_by_key(|lineage| !lineage.is_inferred).cloned().unwrap_or(Lineage::elided(false))

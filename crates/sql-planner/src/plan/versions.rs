@@ -1,5 +1,5 @@
-//! Derives how the versioned table of a temporal join produces its row versions, and the keys by which operators
-//! store rows.
+//! Derives how the versioned table of a temporal join produces its row versions, and the keys by which
+//! operators store rows.
 //!
 //! Invariant: released state is laid out by these keys, so they never change. [`super::keys`] finds all keys.
 
@@ -29,11 +29,12 @@ pub(crate) fn unique_key(plan: &Plan) -> Option<Vec<usize>> {
     }
 }
 
-/// The columns in which the old and the new row of an update agree, so that a sink with exactly this key needs no old rows.
+/// The columns in which the old and the new row of an update agree, so that a sink with exactly this key
+/// needs no old rows.
 pub fn update_key(plan: &Plan) -> Option<Vec<usize>> {
     match &plan.node {
         Node::Calc { input, projection, .. } => {
-            let copy = |key: usize| projection.iter().position(|p| is_column(uncast(p), key));
+            let copy = |key: usize| projection.iter().position(|p| is_column(without_casts(p), key));
             update_key(input)?.into_iter().map(copy).collect()
         }
         Node::Aggregate { keys, .. } => Some((0..keys.len()).collect()),
@@ -47,8 +48,8 @@ pub fn update_key(plan: &Plan) -> Option<Vec<usize>> {
     }
 }
 
-/// The columns in which no two rows of a relation are equal at any time. Unlike an [`update_key`] it relies on no cast that may lose something, and on no
-/// promise of a table that only grows.
+/// The columns that are unique in a relation at all times. Unlike [`update_key`], this does not look through
+/// casts, which may be lossy, or trust the declared key of an insert-only table.
 pub fn row_key(plan: &Plan) -> Option<Vec<usize>> {
     match &plan.node {
         Node::Calc { input, projection, .. } => {
@@ -73,7 +74,7 @@ pub fn row_key(plan: &Plan) -> Option<Vec<usize>> {
     }
 }
 
-/// Whether a filter hides versions from who looks at them, while it shows older ones.
+/// Whether a filter on a changelog can hide a newer version of a row, leaving an older one visible.
 pub(crate) fn hides_versions(plan: &Plan) -> bool {
     match &plan.node {
         Node::Calc { input, filter, .. } => {
@@ -108,9 +109,9 @@ pub fn projected_table(plan: &Plan) -> Option<&Arc<Table>> {
     }
 }
 
-fn uncast(expr: &ScalarExpr) -> &ScalarExpr {
+fn without_casts(expr: &ScalarExpr) -> &ScalarExpr {
     match expr {
-        ScalarExpr::Cast { input, .. } => uncast(input),
+        ScalarExpr::Cast { input, .. } => without_casts(input),
         _ => expr,
     }
 }

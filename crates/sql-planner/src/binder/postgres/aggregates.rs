@@ -1,8 +1,8 @@
 //! PostgreSQL's aggregate and window functions, expressed with the engine's accumulators.
 //!
-//! A call is rewritten once the types of its arguments are known: `avg(x)` of integers becomes the quotient of a
-//! wide SUM and a COUNT. An aggregate that depends on an order collects its group with ARRAY_AGG and sorts that,
-//! so it works wherever ARRAY_AGG does, including retractions.
+//! A call is rewritten once the types of its arguments are known: `avg(x)` of integers becomes the quotient
+//! of a wide SUM and a COUNT. An aggregate that depends on an order collects its group with ARRAY_AGG and
+//! sorts that, so it works wherever ARRAY_AGG does, including retractions.
 
 use std::ops::ControlFlow;
 
@@ -25,12 +25,12 @@ use crate::parser::field_access;
 pub(super) const SCHEMA: &str = "pg_catalog";
 
 /// The aggregates that skip NULL arguments and do not depend on an order.
-const SIMPLE: &str =
+const SIMPLE_AGGREGATES: &str =
     "count sum avg min max bool_and bool_or every stddev stddev_pop stddev_samp variance var_pop var_samp";
-const ORDERED: &str = "array_agg string_agg percentile_cont percentile_disc mode";
+const ORDERED_AGGREGATES: &str = "array_agg string_agg percentile_cont percentile_disc mode";
 /// The window functions that have no frame.
-const RANKING: &str = "row_number rank dense_rank percent_rank cume_dist ntile lag lead";
-const POSITIONAL: &str = "first_value last_value nth_value";
+const RANKING_FUNCTIONS: &str = "row_number rank dense_rank percent_rank cume_dist ntile lag lead";
+const POSITIONAL_FUNCTIONS: &str = "first_value last_value nth_value";
 
 fn is_one_of(names: &str, name: &str) -> bool {
     names.split(' ').any(|known| known == name)
@@ -38,13 +38,13 @@ fn is_one_of(names: &str, name: &str) -> bool {
 
 /// Whether this module implements a function.
 pub(super) fn is_known(name: &str, has_over: bool) -> bool {
-    is_one_of(SIMPLE, name)
-        || is_one_of(ORDERED, name)
-        || has_over && (is_one_of(RANKING, name) || is_one_of(POSITIONAL, name))
+    is_one_of(SIMPLE_AGGREGATES, name)
+        || is_one_of(ORDERED_AGGREGATES, name)
+        || has_over && (is_one_of(RANKING_FUNCTIONS, name) || is_one_of(POSITIONAL_FUNCTIONS, name))
 }
 
 /// The name of a call that is not rewritten yet.
-fn pending(function: &Function) -> Option<&str> {
+fn pending_name(function: &Function) -> Option<&str> {
     let [schema, name] = &function.name.0[..] else { return None };
     let name = &*name.as_ident()?.value;
     (schema.as_ident()?.value == SCHEMA && is_known(name, function.over.is_some())).then_some(name)
@@ -52,14 +52,14 @@ fn pending(function: &Function) -> Option<&str> {
 
 /// Whether a call is one of PostgreSQL's aggregates that is not rewritten yet.
 pub(in crate::binder) fn is_aggregate(function: &Function) -> bool {
-    function.over.is_none() && pending(function).is_some()
+    function.over.is_none() && pending_name(function).is_some()
 }
 
 /// Gives the order of the input to the calls in `expr` that depend on one and have none.
 pub(super) fn inherit_order(expr: &mut Expr, order: &[OrderByExpr], is_aggregated: bool) {
     let _ = visit_own_expressions(expr, Order::OutermostFirst, |part| {
         let Expr::Function(function) = part else { return ControlFlow::<()>::Continue(()) };
-        let name = pending(function).filter(|_| !order.is_empty()).unwrap_or_default().to_owned();
+        let name = pending_name(function).filter(|_| !order.is_empty()).unwrap_or_default().to_owned();
         match (&*name, &mut function.over, &mut function.args) {
             ("array_agg" | "string_agg", None, FunctionArguments::List(list))
                 if list.clauses.is_empty()
@@ -80,7 +80,7 @@ pub(super) fn inherit_order(expr: &mut Expr, order: &[OrderByExpr], is_aggregate
 
 /// A call that is being rewritten.
 struct Call {
-    /// With its DISTINCT, FILTER and OVER clauses.
+    /// The original call, which supplies the DISTINCT, FILTER and OVER clauses.
     template: Function,
     args: Vec<Expr>,
     /// ORDER BY among the arguments, or of WITHIN GROUP.
@@ -109,12 +109,12 @@ impl Call {
             if is_star { vec![number(1)] } else { arguments(&list.args)?.into_iter().cloned().collect() };
         let is_distinct = list.duplicate_treatment == Some(DuplicateTreatment::Distinct);
         if let Some(over) = &mut template.over {
-            if let (true, Some(value)) = (is_one_of(SIMPLE, name), args.first_mut())
+            if let (true, Some(value)) = (is_one_of(SIMPLE_AGGREGATES, name), args.first_mut())
                 && let Some(filter) = template.filter.take()
             {
                 *value = only_if(*filter, value.clone());
             }
-            if let (true, WindowType::WindowSpec(spec)) = (is_one_of(RANKING, name), over) {
+            if let (true, WindowType::WindowSpec(spec)) = (is_one_of(RANKING_FUNCTIONS, name), over) {
                 spec.window_frame = None;
                 if spec.order_by.is_empty() && spec.window_name.is_none() {
                     spec.order_by.push(sort_key(number(0), false, false));
@@ -125,7 +125,7 @@ impl Call {
     }
 
     /// The engine's function, with the clauses of this call.
-    fn flink(&self, name: &str, args: impl IntoIterator<Item = Expr>) -> Expr {
+    fn flink_call(&self, name: &str, args: impl IntoIterator<Item = Expr>) -> Expr {
         let mut function = self.template.clone();
         function.name = ObjectName::from(vec![Ident::with_span(function.name.span(), name)]);
         if let FunctionArguments::List(list) = &mut function.args {
@@ -134,27 +134,31 @@ impl Call {
         Expr::Function(function)
     }
 
-    /// The values of the group as an array in this order.
+    /// An expression that collects the group's values into an array sorted by `order`.
     fn sorted(&self, value: &Expr, order: &[OrderByExpr]) -> Expr {
         let letter = |key: &OrderByExpr| {
             let letter = if key.options.sort == Some(OrderBySort::Desc) { 'd' } else { 'a' };
             if key.options.nulls_first == Some(true) { letter.to_ascii_uppercase() } else { letter }
         };
         let row = call("row", std::iter::once(value).chain(order.iter().map(|key| &key.expr)).cloned());
-        call("$sorted", [self.flink("ARRAY_AGG", [row]), text(&order.iter().map(letter).collect::<String>())])
+        call(
+            "$sorted",
+            [self.flink_call("ARRAY_AGG", [row]), text(&order.iter().map(letter).collect::<String>())],
+        )
     }
 
-    /// The same in the order of the call. DISTINCT sorts by the value, as it does in PostgreSQL.
+    /// Collects the group's values into an array, in the call's order. DISTINCT sorts by the value, as in
+    /// PostgreSQL.
     fn collected(&self, value: &Expr) -> Expr {
         match (&self.order[..], self.is_distinct) {
-            ([], false) => self.flink("ARRAY_AGG", [value.clone()]),
+            ([], false) => self.flink_call("ARRAY_AGG", [value.clone()]),
             ([], true) => self.sorted(value, &[sort_key(value.clone(), false, false)]),
             (order, _) => self.sorted(value, order),
         }
     }
 
     fn sum(&self, value: &Expr, pg_type: PgType) -> Option<Expr> {
-        let sum = |value| self.flink("SUM", [value]);
+        let sum = |value| self.flink_call("SUM", [value]);
         Some(match pg_type {
             PgType::SmallInt | PgType::Integer => sum(cast(value.clone(), "bigint")),
             PgType::BigInt => sum(cast(value.clone(), "numeric")),
@@ -167,14 +171,15 @@ impl Call {
         })
     }
 
-    /// `pg_type`: the type of the aggregated value. `None`: there is no such function.
+    /// Rewrites the call for an aggregated value of type `pg_type`. Returns `None` if there is no such
+    /// function.
     fn rewritten(&self, name: &str, pg_type: PgType) -> Option<Expr> {
-        let count = |value: &Expr| self.flink("COUNT", [value.clone()]);
+        let count = |value: &Expr| self.flink_call("COUNT", [value.clone()]);
         let first_field = |row| field_access(row, &Ident::new("EXPR$0"));
         let is_float = matches!(pg_type, PgType::Real | PgType::Double);
         Some(match (name, &self.args[..], &self.order[..]) {
             ("sum", [value], _) => self.sum(value, pg_type)?,
-            ("avg", [value], _) if is_float => self.flink("AVG", [cast(value.clone(), "float8")]),
+            ("avg", [value], _) if is_float => self.flink_call("AVG", [cast(value.clone(), "float8")]),
             ("avg", [value], _) if pg_type.is_number() => {
                 call("$mean", [self.sum(value, pg_type)?, count(value)])
             }
@@ -188,19 +193,19 @@ impl Call {
                 )
             }
             ("bool_and" | "every" | "bool_or", [value], _) if pg_type == PgType::Boolean => {
-                self.flink(if name == "bool_or" { "MAX" } else { "MIN" }, [value.clone()])
+                self.flink_call(if name == "bool_or" { "MAX" } else { "MIN" }, [value.clone()])
             }
             (_, [value], _)
                 if (name.starts_with("stddev") || name.starts_with("var")) && pg_type.is_number() =>
             {
-                let spread = self.flink(&name.to_uppercase(), [cast(value.clone(), "float8")]);
+                let spread = self.flink_call(&name.to_uppercase(), [cast(value.clone(), "float8")]);
                 if is_float { spread } else { cast(spread, "numeric") }
             }
             ("array_agg", [value], _) => self.collected(value),
             ("string_agg", [value, separator @ Expr::Value(literal)], [])
                 if !self.is_distinct && matches!(literal.value, ast::Value::SingleQuotedString(_)) =>
             {
-                self.flink("LISTAGG", [value.clone(), separator.clone()])
+                self.flink_call("LISTAGG", [value.clone(), separator.clone()])
             }
             ("string_agg", [value, separator], _) => {
                 call("$string_agg", [self.collected(value), separator.clone()])
@@ -216,21 +221,23 @@ impl Call {
                 let is_descending = key.options.sort == Some(OrderBySort::Desc);
                 let fraction =
                     if is_descending { binary(number(1), BinaryOperator::Minus, fraction) } else { fraction };
-                self.flink("PERCENTILE", [cast(key.expr.clone(), "float8"), fraction])
+                self.flink_call("PERCENTILE", [cast(key.expr.clone(), "float8"), fraction])
             }
             ("percentile_disc", [fraction], [key]) => {
                 call("$percentile_disc", [self.collected(&key.expr), fraction.clone()])
             }
             ("mode", [], [key]) => call("$mode", [self.collected(&key.expr)]),
-            // Flink's skip NULLs, but a row is never NULL.
+            // Flink's FIRST_VALUE and LAST_VALUE skip NULLs, so wrap the value in a row, which is never NULL.
             ("first_value" | "last_value", [value], _) if self.template.null_treatment.is_none() => {
-                first_field(self.flink(&name.to_uppercase(), [call("row", [value.clone()])]))
+                first_field(self.flink_call(&name.to_uppercase(), [call("row", [value.clone()])]))
             }
             ("nth_value", [value, position], _) => {
                 call("$element", [self.collected(value), position.clone()])
             }
-            ("count" | "min" | "max", args @ [_], _) => self.flink(&name.to_uppercase(), args.to_vec()),
-            (_, args, _) if is_one_of(RANKING, name) => self.flink(&name.to_uppercase(), args.to_vec()),
+            ("count" | "min" | "max", args @ [_], _) => self.flink_call(&name.to_uppercase(), args.to_vec()),
+            (_, args, _) if is_one_of(RANKING_FUNCTIONS, name) => {
+                self.flink_call(&name.to_uppercase(), args.to_vec())
+            }
             _ => return None,
         })
     }
@@ -247,7 +254,8 @@ fn only_if(condition: Expr, result: Expr) -> Expr {
 }
 
 impl Binder<'_> {
-    /// Rewrites `expr` if it is one of PostgreSQL's aggregates, or one of its window functions if `is_window`.
+    /// Rewrites `expr` if it is one of PostgreSQL's aggregates, or one of its window functions if
+    /// `is_window`.
     pub(in crate::binder) fn rewrite_postgres_call(
         &self,
         expr: &mut Expr,
@@ -255,9 +263,11 @@ impl Binder<'_> {
         is_window: bool,
     ) -> Result<()> {
         let Expr::Function(function) = &*expr else { return Ok(()) };
-        let Some(name) = pending(function).filter(|_| function.over.is_some() == is_window) else {
+        let Some(name) = pending_name(function) else { return Ok(()) };
+        if function.over.is_some() != is_window {
             return Ok(());
-        };
+        }
+
         let span = function.name.span();
         let Some(call) = Call::new(name, function) else {
             return Err(SqlError::validation(
@@ -269,6 +279,7 @@ impl Binder<'_> {
         if value.is_some_and(has_aggregate) {
             return Err(SqlError::validation("aggregate function calls cannot be nested", span));
         }
+
         let value = value.map(|value| self.scalar(value, scope)).transpose()?;
         let pg_type = value.map_or(PgType::Unknown, |value| PgType::of(&value.data_type().kind));
         let missing =
@@ -283,7 +294,11 @@ impl Binder<'_> {
         items: &mut [SelectListItem],
         scope: &Scope,
     ) -> Result<()> {
-        for item in items.iter_mut().filter(|_| self.is_postgres) {
+        if !self.is_postgres {
+            return Ok(());
+        }
+
+        for item in items {
             let SelectListExpr::Text(expr) = &mut item.expr else { continue };
             let rewritten = visit_own_expressions(expr, Order::InnermostFirst, |part| {
                 self.rewrite_postgres_call(part, scope, true)

@@ -15,29 +15,31 @@ pub fn differences(plan: &Plan) -> BTreeSet<&'static str> {
     let mut found: BTreeSet<_> = plan.node.operands().into_iter().flat_map(differences).collect();
     match &plan.node {
         Node::Calc { filter, projection, .. } => {
-            filter.iter().chain(projection).for_each(|expr| of_expr(expr, &mut found))
+            filter.iter().chain(projection).for_each(|expr| collect_differences(expr, &mut found))
         }
-        Node::Join { condition, .. } => condition.iter().for_each(|expr| of_expr(expr, &mut found)),
+        Node::Join { condition, .. } => {
+            condition.iter().for_each(|expr| collect_differences(expr, &mut found))
+        }
         Node::Aggregate { calls, .. } | Node::WindowAggregate { calls, .. } | Node::Over { calls, .. } => {
-            found.extend(calls.iter().filter_map(of_aggregate));
+            found.extend(calls.iter().filter_map(aggregate_difference));
         }
         Node::Sort { input, order, .. } | Node::RowNumber { input, order, .. } => {
-            let is_least = order
+            let sorts_nulls_low = order
                 .iter()
                 .any(|key| key.nulls_first != key.descending && input.schema[key.column].data_type.nullable);
-            found.extend(is_least.then_some("ORDER BY puts NULL before all other values"));
+            found.extend(sorts_nulls_low.then_some("ORDER BY puts NULL before all other values"));
         }
         _ => {}
     }
     found
 }
 
-fn of_aggregate(call: &AggregateCall) -> Option<&'static str> {
-    let is_of_integers = is_integer(&call.arg_types.first()?.kind);
+fn aggregate_difference(call: &AggregateCall) -> Option<&'static str> {
+    let has_integer_argument = is_integer(&call.arg_types.first()?.kind);
     match call.function {
-        F::Avg if is_of_integers => Some("AVG of integers drops the fraction"),
-        F::Sum if is_of_integers => Some("SUM of integers wraps around on overflow"),
-        F::StddevPop | F::StddevSamp | F::VarPop | F::VarSamp if is_of_integers => {
+        F::Avg if has_integer_argument => Some("AVG of integers drops the fraction"),
+        F::Sum if has_integer_argument => Some("SUM of integers wraps around on overflow"),
+        F::StddevPop | F::StddevSamp | F::VarPop | F::VarSamp if has_integer_argument => {
             Some("STDDEV and VARIANCE of integers drop the fraction")
         }
         F::FirstValue | F::LastValue => Some("FIRST_VALUE and LAST_VALUE skip NULLs"),
@@ -45,12 +47,12 @@ fn of_aggregate(call: &AggregateCall) -> Option<&'static str> {
     }
 }
 
-fn of_expr(expr: &ScalarExpr, found: &mut BTreeSet<&'static str>) {
-    expr.children().iter().for_each(|child| of_expr(child, found));
+fn collect_differences(expr: &ScalarExpr, found: &mut BTreeSet<&'static str>) {
+    expr.children().iter().for_each(|child| collect_differences(child, found));
     let (kind, operand) =
         (&expr.data_type().kind, expr.children().first().map(|first| &first.data_type().kind));
     found.extend(match expr {
-        ScalarExpr::Cast { input, try_cast: false, .. } => of_cast(&input.data_type().kind, kind),
+        ScalarExpr::Cast { input, try_cast: false, .. } => cast_difference(&input.data_type().kind, kind),
         ScalarExpr::Call { function, args, .. } => match (*function, kind) {
             ("+" | "-" | "*", TypeKind::TinyInt | TypeKind::SmallInt | TypeKind::Int) => {
                 Some("integer arithmetic wraps around on overflow")
@@ -86,7 +88,7 @@ fn of_expr(expr: &ScalarExpr, found: &mut BTreeSet<&'static str>) {
     });
 }
 
-fn of_cast(from: &TypeKind, to: &TypeKind) -> Option<&'static str> {
+fn cast_difference(from: &TypeKind, to: &TypeKind) -> Option<&'static str> {
     let (to_digits, to_scale) = exact_digits(to).filter(|_| PgType::of(from).is_number())?;
     let fits = exact_digits(from).is_some_and(|(digits, scale)| {
         digits - scale <= to_digits - to_scale && (scale == 0 || !is_integer(to))

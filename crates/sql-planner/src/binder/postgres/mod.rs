@@ -1,8 +1,9 @@
 //! Binds queries in the PostgreSQL dialect. The shared binder calls into this module wherever the dialects
 //! differ; expressions are bound by [`crate::expr::postgres`].
 //!
-//! - `normalize`: rewrites the syntax that does not depend on names; `select`: GROUP BY, ORDER BY, DISTINCT ON
-//!   and set-returning functions; `aggregates`: aggregate and window functions; `order`: the order of subqueries
+//! - `normalize`: rewrites the syntax that does not depend on names; `select`: GROUP BY, ORDER BY, DISTINCT
+//!   ON and set-returning functions; `aggregates`: aggregate and window functions; `order`: the order of
+//!   subqueries
 //! - `names`: case-insensitive names; `differences`: where Flink SQL has other results than PostgreSQL
 //!
 //! Invariant: a view is bound in its own dialect, whatever the dialect of the query that reads it.
@@ -31,8 +32,8 @@ use crate::plan::{Column, Node, Plan, all_columns};
 type Result<T> = std::result::Result<T, SqlError>;
 
 impl Binder<'_> {
-    /// Binds the root of a query in the PostgreSQL dialect. `targets`: the column types of the table that it is
-    /// inserted into, if any.
+    /// Binds the root of a query in the PostgreSQL dialect. `targets`: the column types of the table that it
+    /// is inserted into, if any.
     pub(super) fn postgres_query(&mut self, query: &ast::Query, targets: &[TypeKind]) -> Result<Plan> {
         let before = std::mem::replace(&mut self.is_postgres, true);
         let plan = self.normalized(query).and_then(|query| match &*query.body {
@@ -123,7 +124,7 @@ pub fn with_interval_texts(plan: Plan, ctx: &EvalContext) -> Result<Plan> {
     Ok(projected(plan, values))
 }
 
-/// The columns of a plan; one that is a literal of unknown type is that literal.
+/// References to a plan's columns. A column that is an untyped literal is returned as that literal.
 fn values_of(plan: &Plan) -> Vec<ScalarExpr> {
     let mut values = all_columns(&plan.schema);
     let mut source = plan;

@@ -1,5 +1,6 @@
-//! Names in the PostgreSQL dialect. An unquoted name is folded to lower case. Flink's DDL keeps the case, so such
-//! a name also matches a table, column or field with uppercase letters, if nothing has exactly that name.
+//! Names in the PostgreSQL dialect. An unquoted name is folded to lower case. Flink's DDL keeps the case, so
+//! such a name also matches a table, column or field with uppercase letters, if nothing has exactly that
+//! name.
 
 use sqlparser::ast::{AccessExpr, Expr, Ident, SelectItem, SetExpr, TrimWhereField};
 use streamkeeper_types::schema::TypeKind;
@@ -16,7 +17,7 @@ pub(super) struct CaseInsensitive<'a>(pub(super) NestedScope<'a>);
 impl bind::Scope for CaseInsensitive<'_> {
     fn resolve(&self, parts: &[Ident]) -> Result<(ScalarExpr, usize)> {
         let scopes = || std::iter::once(self.0.scope).chain(self.0.outer.iter().rev());
-        self.0.resolve(&parts.iter().map(|part| spelled(part, scopes())).collect::<Vec<_>>())
+        self.0.resolve(&parts.iter().map(|part| with_declared_case(part, scopes())).collect::<Vec<_>>())
     }
 
     fn intercept(&self, expr: &Expr) -> Option<Result<ScalarExpr>> {
@@ -32,7 +33,10 @@ impl Binder<'_> {
         scope: &Scope,
     ) -> Option<String> {
         let [name] = &name.0[..] else { return None };
-        Some(spelled(name.as_ident().filter(|_| self.is_postgres)?, [scope]).value)
+        if !self.is_postgres {
+            return None;
+        }
+        Some(with_declared_case(name.as_ident()?, [scope]).value)
     }
 }
 
@@ -45,9 +49,13 @@ fn field_names<'a>(kind: &'a TypeKind, names: &mut Vec<&'a str>) {
     }
 }
 
-/// A name as the innermost scope that has it spells it.
-pub(super) fn spelled<'a>(name: &Ident, scopes: impl IntoIterator<Item = &'a Scope>) -> Ident {
-    for scope in scopes.into_iter().filter(|_| name.quote_style.is_none()) {
+/// Changes an unquoted name to its letter case in the innermost scope that has it.
+pub(super) fn with_declared_case<'a>(name: &Ident, scopes: impl IntoIterator<Item = &'a Scope>) -> Ident {
+    if name.quote_style.is_some() {
+        return name.clone();
+    }
+
+    for scope in scopes {
         let mut known: Vec<&str> = scope.schema.iter().map(|column| &*column.name).collect();
         known.extend(scope.relations.iter().flat_map(|relation| &relation.name).map(String::as_str));
         if known.contains(&&*name.value) {
@@ -70,7 +78,7 @@ pub(super) fn column_name(expr: &Expr) -> String {
     own_name(expr).or_else(|| type_name(expr)).unwrap_or_else(|| "?column?".to_owned())
 }
 
-/// A name that outlasts casts.
+/// The name that an expression gives its result column, even through casts.
 fn own_name(expr: &Expr) -> Option<String> {
     let word = match expr {
         Expr::Identifier(name) => return Some(folded(name)),

@@ -1,7 +1,8 @@
 //! Rewrites a query in the PostgreSQL dialect to the forms that the shared binder expects.
 //!
-//! Afterwards, unquoted names are in lower case, every result column has a name, every sort key says where NULLs
-//! go, LIMIT and OFFSET are numbers, and aggregate and window functions are qualified with `pg_catalog`.
+//! Afterwards, unquoted names are in lower case, every result column has a name, every sort key says where
+//! NULLs go, LIMIT and OFFSET are numbers, and aggregate and window functions are qualified with
+//! `pg_catalog`.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -58,7 +59,7 @@ impl Normalizer<'_, '_> {
         }
     }
 
-    fn limits(&self, query: &mut Query) -> Result<()> {
+    fn normalize_limits(&self, query: &mut Query) -> Result<()> {
         if let Some(LimitClause::LimitOffset { limit, offset, .. }) = &mut query.limit_clause {
             *limit = limit.as_ref().map(|limit| self.count(limit)).transpose()?.flatten();
             if let Some(offset) = offset {
@@ -74,7 +75,7 @@ impl Normalizer<'_, '_> {
         Ok(())
     }
 
-    fn function(&self, expr: &mut Expr) -> Result<()> {
+    fn normalize_function(&self, expr: &mut Expr) -> Result<()> {
         let Expr::Function(function) = expr else { return Ok(()) };
         let span = function.name.span();
         let mut parts: Vec<Ident> =
@@ -95,8 +96,9 @@ impl Normalizer<'_, '_> {
             function.name = ObjectName::from(parts);
         }
         if let Some(WindowType::WindowSpec(spec)) = &mut function.over {
-            frame(spec);
+            normalize_frame(spec);
         }
+
         match &mut function.args {
             FunctionArguments::Subquery(query) if name == "array" => *expr = array_of_query(query)?,
             FunctionArguments::List(list)
@@ -104,7 +106,7 @@ impl Normalizer<'_, '_> {
             {
                 for arg in list.args.iter_mut().skip(1) {
                     if let FunctionArg::Unnamed(FunctionArgExpr::Expr(length)) = arg {
-                        fixed_length(length);
+                        normalize_window_length(length);
                     }
                 }
             }
@@ -115,7 +117,7 @@ impl Normalizer<'_, '_> {
 }
 
 /// Windows take Flink's intervals, in which 24 hours are a day.
-fn fixed_length(length: &mut Expr) {
+fn normalize_window_length(length: &mut Expr) {
     let is_text = matches!(length, Expr::Value(value) if matches!(value.value, Value::SingleQuotedString(_)));
     let is_cast = matches!(length, Expr::Cast { data_type: ast::DataType::Interval { .. }, .. });
     if is_text || is_cast || matches!(length, Expr::Interval(_)) {
@@ -123,12 +125,12 @@ fn fixed_length(length: &mut Expr) {
     }
 }
 
-fn frame(spec: &mut WindowSpec) {
+fn normalize_frame(spec: &mut WindowSpec) {
     let frames = spec.window_frame.iter_mut().filter(|frame| frame.units == ast::WindowFrameUnits::Range);
     for bound in frames.flat_map(|frame| std::iter::once(&mut frame.start_bound).chain(&mut frame.end_bound))
     {
         if let WindowFrameBound::Preceding(Some(offset)) | WindowFrameBound::Following(Some(offset)) = bound {
-            fixed_length(offset);
+            normalize_window_length(offset);
         }
     }
 }
@@ -147,7 +149,7 @@ fn array_of_query(query: &Query) -> Result<Expr> {
 }
 
 /// `generate_series(…)` in FROM as UNNEST of an array.
-fn series(factor: &TableFactor) -> Option<TableFactor> {
+fn series_as_unnest(factor: &TableFactor) -> Option<TableFactor> {
     let (name, args, alias, with_ordinality) = match factor {
         TableFactor::Table { name, args: Some(args), alias, with_ordinality, .. } => {
             (name, &args.args, alias, with_ordinality)
@@ -187,7 +189,7 @@ impl VisitorMut for Normalizer<'_, '_> {
     }
 
     fn post_visit_query(&mut self, query: &mut Query) -> Flow {
-        flow(self.limits(query))
+        flow(self.normalize_limits(query))
     }
 
     fn pre_visit_select(&mut self, select: &mut Select) -> Flow {
@@ -203,14 +205,14 @@ impl VisitorMut for Normalizer<'_, '_> {
     fn post_visit_select(&mut self, select: &mut Select) -> Flow {
         for window in &mut select.named_window {
             if let NamedWindowExpr::WindowSpec(spec) = &mut window.1 {
-                frame(spec);
+                normalize_frame(spec);
             }
         }
         ControlFlow::Continue(())
     }
 
     fn post_visit_table_factor(&mut self, factor: &mut TableFactor) -> Flow {
-        if let Some(unnest) = series(factor) {
+        if let Some(unnest) = series_as_unnest(factor) {
             *factor = unnest;
         }
         match factor {
@@ -241,7 +243,7 @@ impl VisitorMut for Normalizer<'_, '_> {
             {
                 *expr = call(name, [take(left), text(&compare_op.to_string()), take(right)]);
             }
-            _ => return flow(self.function(expr)),
+            _ => return flow(self.normalize_function(expr)),
         }
         ControlFlow::Continue(())
     }

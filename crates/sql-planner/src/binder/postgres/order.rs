@@ -1,8 +1,8 @@
 //! The order of a subquery, view or common table expression.
 //!
-//! PostgreSQL returns such rows in order, and queries rely on that under LIMIT and in `string_agg`. A parallel or
-//! streaming plan has no implicit order, so the sort keys become hidden columns, by which the enclosing SELECT
-//! sorts again. A sort without a limit therefore remains only at the top of a plan.
+//! PostgreSQL returns such rows in order, and queries rely on that under LIMIT and in `string_agg`. A
+//! parallel or streaming plan has no implicit order, so the sort keys become hidden columns, by which the
+//! enclosing SELECT sorts again. A sort without a limit therefore remains only at the top of a plan.
 
 use sqlparser::ast::{Expr, Ident, OrderByExpr};
 
@@ -11,7 +11,7 @@ use crate::binder::scope::{Relation, Scope};
 use crate::plan::spec::SortKey;
 use crate::plan::{Node, Plan, all_columns, column};
 
-/// The plan without the sorts that select no rows.
+/// Removes the sorts that have no LIMIT or OFFSET.
 pub(in crate::binder) fn unordered(plan: Plan) -> Plan {
     let Plan { node, schema } = plan.map_inputs(&mut unordered);
     match node {
@@ -60,8 +60,8 @@ fn with_keys(plan: &mut Plan, prefix: &str) {
     plan.replace(|sorted| unordered(sorted).calc(None, values, names));
 }
 
-/// Moves the order of the rows of FROM into hidden columns, and returns the keys that restore it. `if_limited`:
-/// also if the rows are the first of their order.
+/// Moves the sort keys of the FROM input into hidden columns, and returns the ORDER BY keys that restore the
+/// order. A sort with a limit is inherited only if `if_limited` is set.
 pub(super) fn inherit(plan: &mut Plan, scope: &mut Scope, if_limited: bool) -> Vec<OrderByExpr> {
     const PREFIX: &str = "$sorted";
     let start = scope.schema.len();

@@ -1,7 +1,8 @@
 //! The clauses of a SELECT that PostgreSQL reads differently from Flink.
 //!
-//! GROUP BY may name a result column. Inside an expression of ORDER BY, an input column hides a result column.
-//! DISTINCT ON keeps the first row of each partition, and a set-returning function multiplies the rows.
+//! GROUP BY may name a result column. Inside an expression of ORDER BY, an input column hides a result
+//! column. DISTINCT ON keeps the first row of each partition, and a set-returning function multiplies the
+//! rows.
 
 use std::ops::ControlFlow;
 
@@ -12,7 +13,7 @@ use sqlparser::ast::{
 };
 
 use super::aggregates::inherit_order;
-use super::names::spelled;
+use super::names::with_declared_case;
 use super::{Result, binary, call, number, order, sort_key};
 use crate::binder::Binder;
 use crate::binder::aggregate::is_aggregate;
@@ -36,7 +37,7 @@ struct ResultColumns<'a> {
 
 impl ResultColumns<'_> {
     fn is_input(&self, name: &Ident) -> bool {
-        self.scope.resolve(&[spelled(name, [self.scope])]).is_ok()
+        self.scope.resolve(&[with_declared_case(name, [self.scope])]).is_ok()
     }
 
     fn expr(&self, item: &SelectListItem) -> Expr {
@@ -61,8 +62,8 @@ impl ResultColumns<'_> {
         }
     }
 
-    /// Replaces the position or name of a result column with its expression. `prefers_input`: an input column of
-    /// that name comes first.
+    /// Replaces the position or name of a result column with its expression. `prefers_input`: an input column
+    /// of that name comes first.
     fn substitute(&self, key: &mut Expr, clause: &str, prefers_input: bool) -> Result<()> {
         let item = match &*key {
             Expr::Value(value) if matches!(value.value, Value::Number(..)) => {
@@ -97,7 +98,8 @@ impl ResultColumns<'_> {
         }
     }
 
-    /// Keeps the shared binder from reading input columns as result columns, which it does only for simple names.
+    /// Keeps the shared binder from reading input columns as result columns, which it does only for simple
+    /// names.
     fn protect_inputs(&self, expr: &mut Expr) {
         let _ = visit_own_expressions(expr, Order::InnermostFirst, |part| {
             if let Expr::Identifier(name) = part
@@ -146,7 +148,8 @@ impl Binder<'_> {
             });
             is_aggregated |= found.is_break();
         }
-        // A stream cannot sort the first rows of an order again, unless it has a limit of its own.
+
+        // In streaming mode, a Top-N result can be sorted again only if the second sort also has a limit.
         let inherited =
             order::inherit(plan, scope, !self.ctx.streaming || is_aggregated || ordering.has_limit());
         for expr in own_expressions(&mut select.projection) {
@@ -155,6 +158,7 @@ impl Binder<'_> {
         if order_by.is_empty() && !is_aggregated && select.distinct != Some(Distinct::Distinct) {
             order_by = inherited;
         }
+
         for item in &mut select.projection {
             if let SelectItem::QualifiedWildcard(SelectItemQualifiedWildcardKind::ObjectName(name), _) = item
             {
@@ -163,9 +167,10 @@ impl Binder<'_> {
                     .iter()
                     .filter_map(ObjectNamePart::as_ident)
                     .skip(usize::from(name.to_string().starts_with("public.")));
-                *name = parts.map(|part| spelled(part, [&*scope])).collect::<Vec<_>>().into();
+                *name = parts.map(|part| with_declared_case(part, [&*scope])).collect::<Vec<_>>().into();
             }
         }
+
         let columns = ResultColumns { items: self.items(&select, scope)?, scope };
         if let GroupByExpr::Expressions(keys, _) = &mut select.group_by {
             keys.iter_mut().try_for_each(|key| columns.group_by(key))?;
@@ -184,15 +189,20 @@ impl Binder<'_> {
         Ok((select, order_by))
     }
 
-    /// Joins the rows of `generate_series` or `unnest` in the select list, and replaces the call with their column.
+    /// Joins the rows of `generate_series` or `unnest` in the select list, and replaces the call with their
+    /// column.
     pub(in crate::binder) fn set_returning(
         &self,
         (plan, scope): (Plan, Scope),
         items: &mut [SelectListItem],
     ) -> Result<(Plan, Scope)> {
         const COLUMN: &str = "$element";
+        if !self.is_postgres {
+            return Ok((plan, scope));
+        }
+
         let mut arrays: Vec<Expr> = Vec::new();
-        for item in items.iter_mut().filter(|_| self.is_postgres) {
+        for item in items {
             let SelectListExpr::Text(expr) = &mut item.expr else { continue };
             let _ = visit_own_expressions(expr, Order::InnermostFirst, |part| {
                 if let Some(array) = returned_set(part) {
@@ -202,6 +212,7 @@ impl Binder<'_> {
                 ControlFlow::<()>::Continue(())
             });
         }
+
         let array = match &arrays[..] {
             [] => return Ok((plan, scope)),
             [array] => array,
@@ -216,14 +227,14 @@ impl Binder<'_> {
         let alias = TableAlias { explicit: true, name: Ident::new(COLUMN), columns, at: None };
         let collection = self.scalar(array, &scope)?;
         let elements = UnnestCall {
-            what: "unnest",
+            function_name: "unnest",
             collection,
             with_ordinality: false,
             alias: Some(&alias),
             span: array.span(),
         };
         let scope = Scope { schema: plan.schema.clone(), ..scope };
-        self.elements((plan, &scope), elements, JoinKind::Inner, None)
+        self.join_unnested((plan, &scope), elements, JoinKind::Inner, None)
     }
 }
 

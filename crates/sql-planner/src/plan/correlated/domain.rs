@@ -51,7 +51,7 @@ impl<'a> Domain<'a> {
         }
         let schema = self.schema();
         let (depth, columns) = origin(self.left, self.columns.clone());
-        let input = Box::new(select(reused(self.left, depth), &columns));
+        let input = Box::new(select(shared_copy(self.left, depth), &columns));
         let node =
             Node::Aggregate { input, keys: (0..columns.len()).collect(), calls: Vec::new(), ttl: None };
         Ok(self.plan.insert(Plan { node, schema }).clone())
@@ -112,11 +112,11 @@ fn origin(mut plan: &Plan, mut columns: Vec<usize>) -> (usize, Vec<usize>) {
 }
 
 /// A copy of the plan `depth` operators down the left side of `plan`, with the same rows as the original.
-fn reused(plan: &mut Plan, depth: usize) -> Plan {
+fn shared_copy(plan: &mut Plan, depth: usize) -> Plan {
     if depth > 0
         && let Some(input) = plan.node.operands_mut().into_iter().next()
     {
-        return reused(input, depth - 1);
+        return shared_copy(input, depth - 1);
     }
     if !is_repeatable(plan) {
         plan.replace(|input| Plan {

@@ -29,7 +29,7 @@ impl EmptyGroup {
     pub fn of(plan: &Plan) -> Option<Self> {
         match &plan.node {
             Node::Aggregate { keys, calls, .. } if keys.is_empty() => {
-                Some(Self { row: calls.iter().map(of_no_rows).collect(), conditions: Vec::new() })
+                Some(Self { row: calls.iter().map(empty_input_result).collect(), conditions: Vec::new() })
             }
             Node::Calc { input, filter, projection } => {
                 let Self { row, mut conditions } = Self::of(input)?;
@@ -83,8 +83,8 @@ impl EmptyGroup {
     }
 }
 
-/// Makes each aggregation without keys emit its row also while its input is empty. A streaming aggregation, as
-/// in Flink, has no row then.
+/// Makes each aggregation without keys emit its row also while its input is empty. A streaming aggregation,
+/// as in Flink, has no row then.
 pub fn with_empty_group_rows(plan: Plan) -> Plan {
     let plan = plan.map_inputs(&mut with_empty_group_rows);
     let Node::Aggregate { keys, calls, .. } = &plan.node else { return plan };
@@ -97,7 +97,9 @@ pub fn with_empty_group_rows(plan: Plan) -> Plan {
     if !keys.is_empty() || calls.is_empty() || !calls.iter().all(has_default) {
         return plan;
     }
-    let (defaults, schema): (Vec<_>, _) = (calls.iter().map(of_no_rows).collect(), plan.schema.clone());
+
+    let (defaults, schema): (Vec<_>, _) =
+        (calls.iter().map(empty_input_result).collect(), plan.schema.clone());
     let value = literal_boolean(true);
     let one_row = Plan {
         schema: vec![Column::new("$row", value.data_type().clone())],
@@ -115,7 +117,7 @@ pub fn with_empty_group_rows(plan: Plan) -> Plan {
 }
 
 /// The result of an aggregate function for no rows.
-pub(super) fn of_no_rows(call: &AggregateCall) -> ScalarExpr {
+pub(super) fn empty_input_result(call: &AggregateCall) -> ScalarExpr {
     match call.function {
         AggregateFunction::Count => literal_bigint(0),
         _ => literal_null(call.data_type.clone().with_nullable(true)),

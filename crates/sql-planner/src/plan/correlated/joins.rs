@@ -97,8 +97,10 @@ pub(super) fn join(
 ) -> Plan {
     let columns = |plan: &Plan, is_padded: bool| {
         let mut schema = plan.schema.clone();
-        for column in schema.iter_mut().filter(|_| is_padded) {
-            (column.data_type.nullable, column.window, column.proctime) = (true, None, false);
+        if is_padded {
+            for column in &mut schema {
+                (column.data_type.nullable, column.window, column.proctime) = (true, None, false);
+            }
         }
         schema
     };

@@ -1,5 +1,6 @@
 //! Decorrelates subqueries: turns a dependent join, whose right input is evaluated for each row of its left
-//! input, into a regular join. The method is that of Neumann and Kemper, *Unnesting Arbitrary Queries* (2015).
+//! input, into a regular join. The method is that of Neumann and Kemper, *Unnesting Arbitrary Queries*
+//! (2015).
 //!
 //! The subquery is rewritten bottom-up. Correlated predicates are pulled up as long as an operator permits
 //! it. Where it does not, the rows are joined with the *domain*, the distinct values of the outer columns,

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::empty_group::{EmptyGroup, of_no_rows};
+use super::empty_group::{EmptyGroup, empty_input_result};
 use super::joins::join;
 use super::references::{is_correlated, is_correlated_plan};
 use super::{Decorrelator, Link, LinkedRows, equalities, invalid, is_null_literal, select, unsupported};
@@ -73,12 +73,12 @@ impl Decorrelator<'_> {
             }
             Node::Values { rows } => self.values(&rows, schema),
             node @ (Node::Aggregate { .. } | Node::WindowAggregate { .. } | Node::Match { .. }) => {
-                self.grouping(Plan { node, schema }, emits_empty_group)
+                self.rewrite_grouping(Plan { node, schema }, emits_empty_group)
             }
             node @ Node::ChangeCodes { .. } => {
                 Err(unsupported(&format!("below {}", describe(&Plan { node, schema }))))
             }
-            node => self.appending(Plan { node, schema }),
+            node => self.rewrite_appending(Plan { node, schema }),
         }
     }
 
@@ -153,6 +153,7 @@ impl Decorrelator<'_> {
         if projection.iter().any(is_correlated) {
             input = self.with_domain(input)?;
         }
+
         let width = projection.len();
         let mut names: Vec<String> = schema.iter().map(|column| column.name.clone()).collect();
         let (own, link) = match input.link {
@@ -178,6 +179,7 @@ impl Decorrelator<'_> {
                 (own, Link::Conditions(on))
             }
         };
+
         let mut plan = input.plan.calc((!own.is_empty()).then(|| and_all(own)), projection, names);
         if self.keeps_uncorrelated {
             // The projection of a scan declares the table's time attribute.
@@ -203,6 +205,7 @@ impl Decorrelator<'_> {
         if offset == 0 && fetch.is_none() {
             return Ok(input);
         }
+
         // A limit for each outer row is a Top-N.
         let KeyedRows { plan, keys, outer } = self.keyed(input)?;
         let (schema, link) = (plan.schema.clone(), link_by(outer, &plan.schema, &keys)?);
@@ -240,10 +243,10 @@ impl Decorrelator<'_> {
     }
 
     /// An operator that emits its keys, followed by its results.
-    fn grouping(&mut self, mut plan: Plan, emits_empty_group: bool) -> Result<LinkedRows, SqlError> {
+    fn rewrite_grouping(&mut self, mut plan: Plan, emits_empty_group: bool) -> Result<LinkedRows, SqlError> {
         let defaults = match &plan.node {
             Node::Aggregate { keys, calls, .. } if keys.is_empty() && emits_empty_group => {
-                Some(calls.iter().map(of_no_rows).collect())
+                Some(calls.iter().map(empty_input_result).collect())
             }
             _ => None,
         };
@@ -256,6 +259,7 @@ impl Decorrelator<'_> {
         if added.is_empty() {
             return Ok(LinkedRows::uncorrelated(plan));
         }
+
         let end = first + added.len();
         let order: Vec<usize> = (0..first).chain(end..plan.schema.len()).chain(first..end).collect();
         let plan = select(plan, &order);
@@ -294,7 +298,7 @@ impl Decorrelator<'_> {
     }
 
     /// An operator that emits the columns of its first input, followed by its own.
-    fn appending(&mut self, mut plan: Plan) -> Result<LinkedRows, SqlError> {
+    fn rewrite_appending(&mut self, mut plan: Plan) -> Result<LinkedRows, SqlError> {
         let mut input = self.take_input(&mut plan)?;
         if is_correlated_plan(&mut plan) {
             input = self.with_domain(input)?;
@@ -315,6 +319,7 @@ impl Decorrelator<'_> {
                 *expr = self.domain.substitute(&expr.remap_columns(&moved), input_width);
             }
         }
+
         let added =
             input.schema[input_width..].iter().map(|c| Column { window: None, ..c.clone().materialized() });
         plan.schema.splice(input_width..input_width, added);

@@ -11,7 +11,7 @@ use crate::plan::spec::{WindowKind, WindowProperty};
 use crate::plan::versions::row_key;
 use crate::plan::{Node, Plan, Table};
 
-pub(super) fn of_node(plan: &Plan, operands: Vec<Keys>) -> Keys {
+pub(super) fn node_keys(plan: &Plan, operands: Vec<Keys>) -> Keys {
     let width = plan.schema.len();
     // The keys of the first operand, for a node that only appends columns to it.
     let forwarded = || {
@@ -21,39 +21,39 @@ pub(super) fn of_node(plan: &Plan, operands: Vec<Keys>) -> Keys {
     };
 
     let keys = match &plan.node {
-        Node::Scan { table, columns } => of_scan(table, columns),
+        Node::Scan { table, columns } => scan_keys(table, columns),
         Node::Values { rows } if rows.len() <= 1 => Keys::none(width).with_upsert_key([]),
         Node::Calc { input, filter, projection } => {
-            of_calc(input, operands[0].clone(), filter.as_ref(), projection)
+            calc_keys(input, operands[0].clone(), filter.as_ref(), projection)
         }
         Node::Aggregate { keys, .. } => {
             let sources: Vec<_> = (0..width).map(|column| keys.get(column).copied()).collect();
             operands[0].projected(&sources).unordered().with_upsert_key(0..keys.len())
         }
         Node::WindowAggregate { keys, properties, window, .. } => {
-            of_windows(width, keys.len(), properties, window.kind)
+            window_aggregate_keys(width, keys.len(), properties, window.kind)
         }
         Node::WindowTvf { input, window, keys, .. } => match window.kind {
             WindowKind::Tumble { .. } | WindowKind::Session { .. } => forwarded().exchanged(keys),
             _ => forwarded().expanded(&[input.schema.len(), input.schema.len() + 1]),
         },
         Node::Rank { partition, rank_start, rank_end, output_rank, .. } => {
-            of_rank(forwarded(), partition, [*rank_start, *rank_end], *output_rank)
+            rank_keys(forwarded(), partition, [*rank_start, *rank_end], *output_rank)
         }
         Node::WindowRank { partition, start, end, rank_start, rank_end, output_rank, .. } => {
             let partition = [partition.as_slice(), &[*start, *end]].concat();
-            of_rank(forwarded(), &partition, [*rank_start, *rank_end], *output_rank)
+            rank_keys(forwarded(), &partition, [*rank_start, *rank_end], *output_rank)
         }
-        Node::Deduplicate { keys, .. } => of_rank(forwarded(), keys, [1, 1], false),
+        Node::Deduplicate { keys, .. } => rank_keys(forwarded(), keys, [1, 1], false),
         Node::Over { partition, .. } | Node::RowNumber { partition, .. } => forwarded().exchanged(partition),
         Node::Join { .. } | Node::TemporalJoin { .. } | Node::LookupJoin { .. } => {
-            join::of_join(plan, &operands[0], &operands[1])
+            join::join_keys(plan, &operands[0], &operands[1])
         }
         Node::ExactRetractions { identity, .. } => forwarded().exchanged(&identity.columns),
         Node::TemporalFilter { .. } => forwarded().unordered(),
         Node::Unnest { with_ordinality: true, .. } => forwarded().expanded(&[width - 1]),
         Node::Shared { .. } | Node::Sort { .. } => forwarded(),
-        Node::Union { inputs } => of_union(width, inputs, &operands),
+        Node::Union { inputs } => union_keys(width, inputs, &operands),
         Node::Values { .. }
         | Node::Unnest { .. }
         | Node::Match { .. }
@@ -64,7 +64,7 @@ pub(super) fn of_node(plan: &Plan, operands: Vec<Keys>) -> Keys {
 }
 
 /// As in Flink, a declared key is trusted, and so is the order in which the source emits its changes.
-fn of_scan(table: &Table, columns: &[usize]) -> Keys {
+fn scan_keys(table: &Table, columns: &[usize]) -> Keys {
     let mut keys = Keys::none(columns.len());
     if let Some(key) = table.scanned_key() {
         let positions = key.iter().map(|key| columns.iter().position(|column| column == key));
@@ -73,7 +73,7 @@ fn of_scan(table: &Table, columns: &[usize]) -> Keys {
     keys
 }
 
-fn of_calc(input: &Plan, mut keys: Keys, filter: Option<&ScalarExpr>, projection: &[ScalarExpr]) -> Keys {
+fn calc_keys(input: &Plan, mut keys: Keys, filter: Option<&ScalarExpr>, projection: &[ScalarExpr]) -> Keys {
     // The values of CONFIG are stored with each row, after an exchange by its key.
     if projection.iter().chain(filter).any(|expr| !documents(expr).is_empty()) && is_changelog(input) {
         keys = keys.exchanged(&row_key(input).unwrap_or_default());
@@ -91,8 +91,14 @@ fn of_calc(input: &Plan, mut keys: Keys, filter: Option<&ScalarExpr>, projection
     keys.projected(&projection.iter().map(copied_column).collect::<Vec<_>>())
 }
 
-/// The output of a window aggregation begins with the grouping columns, and ends with the window's properties.
-fn of_windows(width: usize, group_columns: usize, properties: &[WindowProperty], kind: WindowKind) -> Keys {
+/// The output of a window aggregation begins with the grouping columns, and ends with the window's
+/// properties.
+fn window_aggregate_keys(
+    width: usize,
+    group_columns: usize,
+    properties: &[WindowProperty],
+    kind: WindowKind,
+) -> Keys {
     let column = |wanted| {
         let position = properties.iter().position(|property| *property == wanted)?;
         Some(width - properties.len() + position)
@@ -112,9 +118,10 @@ fn of_windows(width: usize, group_columns: usize, properties: &[WindowProperty],
     keys
 }
 
-fn of_rank(input: Keys, partition: &[usize], [first, last]: [u64; 2], output_rank: bool) -> Keys {
+fn rank_keys(input: Keys, partition: &[usize], [first, last]: [u64; 2], output_rank: bool) -> Keys {
     let mut keys = input.exchanged(partition);
-    // Ranks are updated one by one, so a row that moves up is added at its new rank before it leaves the old one.
+    // Ranks are updated one by one, so a row that moves up is added at its new rank before it leaves the old
+    // one.
     if output_rank || first > 1 {
         keys = keys.unordered();
     }
@@ -130,7 +137,7 @@ fn of_rank(input: Keys, partition: &[usize], [first, last]: [u64; 2], output_ran
 }
 
 /// A union has keys only if a column tags each input with another constant.
-fn of_union(width: usize, inputs: &[Plan], input_keys: &[Keys]) -> Keys {
+fn union_keys(width: usize, inputs: &[Plan], input_keys: &[Keys]) -> Keys {
     let mut keys = Keys::none(width);
     for tag in (0..width).filter(|column| is_tag(inputs, *column)) {
         let combined = |select: fn(&Keys) -> &[Key]| {

@@ -1,8 +1,8 @@
 //! Derives the keys of joins.
 //!
-//! A result row is identified by a key of each side. The columns of one side that the condition equates with a
-//! value of the other side are implied, and drop out. In a join with a table by its whole key, that leaves the key
-//! of the other side alone.
+//! A result row is identified by a key of each side. The columns of one side that the condition equates with
+//! a value of the other side are implied, and drop out. In a join with a table by its whole key, that leaves
+//! the key of the other side alone.
 
 use super::derive::copied_column;
 use super::{Key, Keys};
@@ -12,7 +12,7 @@ use crate::plan::join_keys::computed_keys;
 use crate::plan::spec::JoinKind;
 use crate::plan::{Node, Plan};
 
-pub(super) fn of_join(plan: &Plan, left: &Keys, right: &Keys) -> Keys {
+pub(super) fn join_keys(plan: &Plan, left: &Keys, right: &Keys) -> Keys {
     let width = left.representatives.len();
     match &plan.node {
         Node::Join { left: left_plan, right: right_plan, kind, condition, .. } => {
@@ -22,7 +22,7 @@ pub(super) fn of_join(plan: &Plan, left: &Keys, right: &Keys) -> Keys {
                 return left;
             }
 
-            let mut keys = paired(&left, &right.clone().exchanged(&right_partition), *kind, condition);
+            let mut keys = combine_sides(&left, &right.clone().exchanged(&right_partition), *kind, condition);
             if *kind == JoinKind::Full {
                 // Unmatched rows of the two sides would collide if their keys were all NULL.
                 let columns: Vec<_> = left_plan.schema.iter().chain(&right_plan.schema).collect();
@@ -65,7 +65,7 @@ fn with_one_match(plan: &Plan, mut left: Keys) -> Keys {
     left
 }
 
-fn paired(left: &Keys, right: &Keys, kind: JoinKind, condition: &[ScalarExpr]) -> Keys {
+fn combine_sides(left: &Keys, right: &Keys, kind: JoinKind, condition: &[ScalarExpr]) -> Keys {
     let width = left.representatives.len();
     let mut keys = left.clone();
     keys.representatives.extend(right.representatives.iter().map(|column| column + width));

@@ -1,8 +1,8 @@
 //! The keys of a relation, and whether its changes arrive in the order of those keys.
 //!
-//! A *unique key* identifies a row once all changes have been applied. An *upsert key* promises more: all changes
-//! with one value of it are in one subtask, where additions and retractions alternate. Only then can a consumer
-//! apply them by key. An exchange shows the difference:
+//! A *unique key* identifies a row once all changes have been applied. An *upsert key* promises more: all
+//! changes with one value of it are in one subtask, where additions and retractions alternate. Only then can
+//! a consumer apply them by key. An exchange shows the difference:
 //!
 //! ```text
 //!                                      subtask 1: -U (order 7, customer 1)
@@ -10,13 +10,13 @@
 //!                                      subtask 2: +U (order 7, customer 2)
 //! ```
 //!
-//! `[id]` is still unique after the exchange, but the retraction can reach the sink last, and delete the order. The
-//! upsert key is now `[id, customer]`.
+//! `[id]` is still unique after the exchange, but the retraction can reach the sink last, and delete the
+//! order. The upsert key is now `[id, customer]`.
 //!
 //! [`derive`] has a rule for each plan node, and [`join`] those of joins.
 //!
-//! Invariants: keys never depend on the parallelism, since a job can be rescaled. NULLs count as equal. The keys
-//! decide which stateful operators a job has, so a rule that finds more of them needs a plan feature.
+//! Invariants: keys never depend on the parallelism, since a job can be rescaled. NULLs count as equal. The
+//! keys decide which stateful operators a job has, so a rule that finds more of them needs a plan feature.
 
 mod derive;
 mod join;
@@ -45,7 +45,7 @@ impl Keys {
     /// Derives the keys of a plan.
     pub fn of(plan: &Plan) -> Self {
         let operands: Vec<Self> = plan.node.operands().into_iter().map(Self::of).collect();
-        derive::of_node(plan, operands)
+        derive::node_keys(plan, operands)
     }
 
     pub fn unique(&self) -> &[Key] {
@@ -68,7 +68,8 @@ impl Keys {
         self.upsert.iter().any(|key| key.is_subset(&columns))
     }
 
-    /// The keys after a hash exchange by these columns. Changes stay in order only if they agree in all of them.
+    /// The keys after a hash exchange by these columns. Changes stay in order only if they agree in all of
+    /// them.
     #[must_use]
     pub fn exchanged(mut self, columns: &[usize]) -> Self {
         self.upsert.iter_mut().for_each(|key| key.extend(columns));

@@ -1,15 +1,15 @@
 //! Determines how the retractions of a changelog can differ from the rows that they retract.
 //!
-//! Operators match a retraction to a stored row by its content. That fails if a column is computed anew for the
-//! retraction, as a metadata column, `NOW()` or the result of a lookup is:
+//! Operators match a retraction to a stored row by its content. That fails if a column is computed anew for
+//! the retraction, as a metadata column, `NOW()` or the result of a lookup is:
 //!
 //! ```text
 //! +I (order 7, loaded 10:00)
 //! -D (order 7, loaded 10:05)    matches nothing, so order 7 would stay forever
 //! ```
 //!
-//! Joins and sinks store the rows anyway, and match by a [`RowIdentity`] instead. For all other consumers, and where
-//! there is no identity, [`rewrite`] stores the rows where the difference arises.
+//! Joins and sinks store the rows anyway, and match by a [`RowIdentity`] instead. For all other consumers,
+//! and where there is no identity, [`rewrite`] stores the rows where the difference arises.
 
 pub(crate) mod rewrite;
 
@@ -24,7 +24,7 @@ use super::{Node, Plan, Table};
 use crate::expr::live_config::reads_config;
 use crate::expr::{ScalarExpr, literal_null, operands};
 
-/// The last parts of the metadata keys that name where a row lives, which all its changes agree on.
+/// The suffixes of the metadata keys that identify a row's origin, and so are equal in all its changes.
 const STABLE_METADATA: [&str; 7] =
     ["table_name", "schema_name", "database_name", "table", "database", "topic", "partition"];
 
@@ -38,7 +38,7 @@ enum Stability {
     Varying,
 }
 
-/// How faithful the retractions of a relation are.
+/// How closely a relation's retractions match the rows that they retract.
 #[derive(Debug, Clone)]
 pub struct Retractions {
     columns: Vec<Stability>,
@@ -63,8 +63,8 @@ impl Retractions {
         !self.may_be_missing && columns.iter().all(|column| self.columns[*column] == Stability::Stable)
     }
 
-    /// How a consumer that is partitioned by `partition` matches the retractions of `plan`. `None`: by whole rows,
-    /// which is right only if they are exact.
+    /// How a consumer that is partitioned by `partition` matches the retractions of `plan`. `None`: by whole
+    /// rows, which is right only if they are exact.
     pub fn identity(&self, plan: &Plan, partition: &[usize]) -> Option<RowIdentity> {
         // A source may also repeat an insert, or send only the key of a deleted row.
         let is_source =
@@ -86,7 +86,7 @@ impl Retractions {
         Some(RowIdentity { columns: stable.collect(), multiplicity: Multiplicity::Many })
     }
 
-    fn of_expression(&self, expr: &ScalarExpr) -> Stability {
+    fn stability_of(&self, expr: &ScalarExpr) -> Stability {
         let read: Vec<Stability> = expr.columns().into_iter().map(|column| self.columns[column]).collect();
         if is_repeatable(expr) && read.iter().all(|column| *column == Stability::Stable) {
             Stability::Stable
@@ -121,17 +121,16 @@ impl RetractionAnalysis {
 
         match &plan.node {
             Node::Scan { table, columns } if !self.normalizes_sources || table.primary_key.is_empty() => {
-                of_scan(table, columns)
+                scan_retractions(table, columns)
             }
             Node::Calc { input, filter, projection } => {
                 let of_input = &inputs[0];
                 let is_unstable = |condition: &ScalarExpr| {
-                    of_input.of_expression(condition) != Stability::Stable
-                        && !reads_row_kind(input, condition)
+                    of_input.stability_of(condition) != Stability::Stable && !reads_row_kind(input, condition)
                 };
                 let mut conditions = filter.iter().flat_map(|filter| operands("AND", filter));
                 let retractions = Retractions {
-                    columns: projection.iter().map(|expr| of_input.of_expression(expr)).collect(),
+                    columns: projection.iter().map(|expr| of_input.stability_of(expr)).collect(),
                     may_be_missing: of_input.may_be_missing || conditions.any(is_unstable),
                     is_external: of_input.is_external,
                 };
@@ -157,15 +156,15 @@ impl RetractionAnalysis {
                 let retractions = appended(Stability::Stable);
                 if windows_each_change(plan, &retractions) { Retractions::exact(width) } else { retractions }
             }
-            Node::Join { kind, .. } => of_join(plan, *kind, inputs),
-            Node::Union { .. } => of_union(width, &inputs),
-            // The others retract what they have stored, or nothing.
+            Node::Join { kind, .. } => join_retractions(plan, *kind, inputs),
+            Node::Union { .. } => union_retractions(width, &inputs),
+            // The other nodes retract the rows that they have stored, or emit no retractions.
             _ => Retractions::exact(width),
         }
     }
 }
 
-fn of_scan(table: &Table, columns: &[usize]) -> Retractions {
+fn scan_retractions(table: &Table, columns: &[usize]) -> Retractions {
     let mut retractions = Retractions::exact(columns.len());
     if !table.is_changelog() || table.gives_upserts() {
         return retractions;
@@ -183,8 +182,9 @@ fn of_scan(table: &Table, columns: &[usize]) -> Retractions {
     retractions
 }
 
-/// A join retracts the rows that it has stored. It does not store those with a NULL key, which an outer side emits.
-fn of_join(plan: &Plan, kind: JoinKind, inputs: Vec<Retractions>) -> Retractions {
+/// A join retracts the rows that it has stored. It does not store those with a NULL key, which an outer side
+/// emits.
+fn join_retractions(plan: &Plan, kind: JoinKind, inputs: Vec<Retractions>) -> Retractions {
     if inputs.iter().all(Retractions::is_exact) || is_append_join(plan) {
         return Retractions::exact(plan.schema.len());
     }
@@ -208,15 +208,15 @@ fn of_join(plan: &Plan, kind: JoinKind, inputs: Vec<Retractions>) -> Retractions
         joined.is_external |= retractions.is_external;
     }
 
-    // The NULL of a padded row says something about the row.
+    // NULL padding distinguishes rows, so a padded column is no longer arbitrary.
     if kind == JoinKind::Full {
-        joined.columns.iter_mut().for_each(distrust);
+        joined.columns.iter_mut().for_each(demote_to_varying);
     }
     joined.columns.truncate(plan.schema.len());
     joined
 }
 
-fn of_union(width: usize, inputs: &[Retractions]) -> Retractions {
+fn union_retractions(width: usize, inputs: &[Retractions]) -> Retractions {
     let mut merged = Retractions::exact(width);
     for input in inputs {
         merged.may_be_missing |= input.may_be_missing;
@@ -226,23 +226,25 @@ fn of_union(width: usize, inputs: &[Retractions]) -> Retractions {
         }
     }
     // A column that is arbitrary in one input can tell its rows from those of another.
-    merged.columns.iter_mut().for_each(distrust);
+    merged.columns.iter_mut().for_each(demote_to_varying);
     merged
 }
 
-fn distrust(stability: &mut Stability) {
+fn demote_to_varying(stability: &mut Stability) {
     if *stability == Stability::Arbitrary {
         *stability = Stability::Varying;
     }
 }
 
-/// Whether the node assigns windows by the time of each change, as the query asks, and not by the time of the row.
+/// Whether the node assigns windows by the time of each change, as the query asks, and not by the time of the
+/// row.
 fn windows_each_change(plan: &Plan, input: &Retractions) -> bool {
     matches!(plan.node, Node::WindowTvf { .. } | Node::WindowAggregate { .. })
         && plan.node.waits_for().is_some_and(|time| input.columns[time] != Stability::Stable)
 }
 
-/// A filter on the `row_kind` metadata is meant to drop retractions, such as the deletes of an archived table.
+/// A filter on the `row_kind` metadata is meant to drop retractions, such as the deletes of an archived
+/// table.
 fn reads_row_kind(input: &Plan, condition: &ScalarExpr) -> bool {
     let Node::Scan { table, columns } = &input.node else { return false };
     condition.columns().into_iter().any(|column| metadata_key(table, columns[column]) == Some("row_kind"))

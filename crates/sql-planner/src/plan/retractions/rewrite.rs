@@ -1,7 +1,7 @@
 //! Adds [`Node::ExactRetractions`] where a consumer could not otherwise match retractions to their rows.
 //!
-//! The node goes directly after the cause, where the columns that identify a row still exist, and before any filter
-//! that could drop a retraction.
+//! The node goes directly after the cause, where the columns that identify a row still exist, and before any
+//! filter that could drop a retraction.
 //!
 //! Invariant: a rewritten plan has the same columns, and a plan with exact retractions is left as it is.
 
@@ -20,11 +20,11 @@ use crate::plan::{Column, Node, Plan, Schema, Table, all_columns, column};
 /// What a node needs to process the retractions of one input.
 #[derive(PartialEq)]
 enum Requirement {
-    /// They are exact enough as they are.
+    /// The retractions are already exact enough.
     Met,
-    /// It must match them by identity.
+    /// The node must match retractions by row identity.
     Identity,
-    /// They must be made exact first.
+    /// The retractions must be made exact first.
     Exactness,
 }
 
@@ -43,7 +43,8 @@ impl RetractionAnalysis {
         self.of_node(plan, inputs)
     }
 
-    /// Collects the operators that retain old rows if they match retractions by whole rows, as older plans do.
+    /// Collects the operators that retain old rows if they match retractions by whole rows, as older plans
+    /// do.
     pub fn find_exposed_operators(self, plan: &Plan, exposed: &mut Vec<String>) -> Retractions {
         let mut inputs = Vec::new();
         for (side, input) in plan.inputs().into_iter().enumerate().take(retracting_inputs(plan)) {
@@ -80,13 +81,14 @@ impl RetractionAnalysis {
             }
             node => {
                 let identity = identity_of(node.operands()[0], Multiplicity::Group);
-                stored(Plan { node, schema }, identity)
+                with_exact_retractions(Plan { node, schema }, identity)
             }
         }
     }
 }
 
-/// How many inputs have retractions that must match. Those of a versioned table are versions, with their own time.
+/// How many inputs have retractions that must match. Those of a versioned table are versions, with their own
+/// time.
 fn retracting_inputs(plan: &Plan) -> usize {
     if matches!(plan.node, Node::TemporalJoin { .. }) { 1 } else { plan.inputs().len() }
 }
@@ -134,7 +136,7 @@ fn exact_scan(table: Arc<Table>, columns: &[usize], schema: Schema) -> Plan {
         Plan { node: Node::Scan { table, columns: read.iter().copied().collect() }, schema: scan_schema };
 
     let identity = RowIdentity { columns: identifying.iter().map(position).collect(), multiplicity };
-    calc(stored(scan, identity), None, projection, schema)
+    calc(with_exact_retractions(scan, identity), None, projection, schema)
 }
 
 /// Appends the non-deterministic values to the input's columns, stores them, and then filters and projects.
@@ -155,7 +157,8 @@ fn exact_calc(
     calc(plan, None, projection, schema)
 }
 
-/// Stores the values of the non-deterministic `expressions` with each row, and replaces them by those columns.
+/// Stores the values of the non-deterministic `expressions` with each row, and replaces them by those
+/// columns.
 fn store_values<'a>(input: Plan, expressions: impl Iterator<Item = &'a mut ScalarExpr>) -> Plan {
     let mut projection = all_columns(&input.schema);
     let mut schema = input.schema.clone();
@@ -169,11 +172,11 @@ fn store_values<'a>(input: Plan, expressions: impl Iterator<Item = &'a mut Scala
     }
 
     let identity = identity_of(&input, Multiplicity::One);
-    stored(calc(input, None, projection, schema), identity)
+    with_exact_retractions(calc(input, None, projection, schema), identity)
 }
 
-/// Looks up with a left join, so that a retraction arrives even if its match is gone. An inner join then drops the
-/// stored rows that had no match.
+/// Looks up with a left join, so that a retraction arrives even if its match is gone. An inner join then
+/// drops the stored rows that had no match.
 fn exact_lookup(
     input: Plan,
     table: Plan,
@@ -199,7 +202,7 @@ fn exact_lookup(
         stored_by: Vec::new(),
     };
     let filter = if kind == JoinKind::Left { None } else { has_match };
-    calc(stored(Plan { node, schema: joined_schema }, identity), filter, projection, schema)
+    calc(with_exact_retractions(Plan { node, schema: joined_schema }, identity), filter, projection, schema)
 }
 
 /// Identifies what is computed from a row of `input`, whose retractions are exact, by that row.
@@ -210,7 +213,7 @@ fn identity_of(input: &Plan, rows_per_key: Multiplicity) -> RowIdentity {
     }
 }
 
-fn stored(input: Plan, identity: RowIdentity) -> Plan {
+fn with_exact_retractions(input: Plan, identity: RowIdentity) -> Plan {
     let schema = input.schema.clone();
     Plan { node: Node::ExactRetractions { input: Box::new(input), identity }, schema }
 }
