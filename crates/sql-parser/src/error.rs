@@ -122,8 +122,10 @@ impl SqlError {
     /// redacted.
     pub fn render(&self, text: &str, file: Option<&str>) -> String {
         let secrets = secrets(text);
-        let message =
-            redact_message(&SqlState::untagged(&self.message), secrets.iter().map(|secret| &text[secret.clone()]));
+        let message = redact_message(
+            &SqlState::untagged(&self.message),
+            secrets.iter().map(|secret| &text[secret.clone()]),
+        );
         let mut out = String::new();
         if let Some(file) = file {
             let _ = write!(out, "{file}:");

@@ -262,13 +262,12 @@ pub fn parse_decimal(text: &str, scale: u32) -> Option<i128> {
     }
     // The point sits `keep` digits from the left of `digits` once scaled.
     let keep = i64::try_from(whole.len()).ok()? + i64::from(exponent) + i64::from(scale);
-    if keep < 0 {
+    if keep < 0 || digits.bytes().all(|b| b == b'0') {
         return Some(0);
     }
 
     let keep = usize::try_from(keep).ok()?;
-    let significant = digits.trim_start_matches('0').len();
-    if significant > 0 && keep > digits.len() + 40 {
+    if keep > digits.len() + 40 {
         return None;
     }
     let mut value: i128 = 0;
@@ -280,7 +279,7 @@ pub fn parse_decimal(text: &str, scale: u32) -> Option<i128> {
         value = value.checked_mul(10)?.checked_add(digit)?;
     }
     if digits.as_bytes().get(keep).is_some_and(|b| *b >= b'5') {
-        value += 1;
+        value = value.checked_add(1)?;
     }
     Some(if negative { -value } else { value })
 }
