@@ -10,37 +10,37 @@ use crate::stream::DataStream;
 use crate::window::{Eviction, Trigger, WindowAssigner, WindowedStream};
 
 /// Returns a reduce function that adds `b`'s field to `a`'s, and retains `a`'s other fields.
-fn add<T: 'static, N: AddAssign + Clone + 'static>(
+fn sum_field<T: 'static, N: AddAssign + Clone + 'static>(
     field: impl Fn(&mut T) -> &mut N + Clone + Send + Sync + 'static,
 ) -> impl FnMut(T, T) -> T + Clone + Send + Sync + 'static {
     move |mut a, mut b| {
-        let more = field(&mut b).clone();
-        *field(&mut a) += more;
+        let addend = field(&mut b).clone();
+        *field(&mut a) += addend;
         a
     }
 }
 
-/// Returns a reduce function that stores in `a` the field value that `takes` prefers.
-fn pick<T: 'static, N: Clone + 'static>(
+/// Returns a reduce function that stores in `a` the field value that `is_better` prefers.
+fn select_field<T: 'static, N: Clone + 'static>(
     field: impl Fn(&mut T) -> &mut N + Clone + Send + Sync + 'static,
-    takes: fn(&N, &N) -> bool,
+    is_better: fn(&N, &N) -> bool,
 ) -> impl FnMut(T, T) -> T + Clone + Send + Sync + 'static {
     move |mut a, mut b| {
         let other = field(&mut b).clone();
-        let own = field(&mut a);
-        if takes(&other, own) {
-            *own = other;
+        let current = field(&mut a);
+        if is_better(&other, current) {
+            *current = other;
         }
         a
     }
 }
 
-/// Returns a reduce function that selects the record that `takes` prefers, or the first on a tie.
-fn pick_by<T: 'static, N: 'static>(
+/// Returns a reduce function that selects the record that `is_better` prefers, or the first on a tie.
+fn select_record<T: 'static, N: 'static>(
     value: impl Fn(&T) -> N + Clone + Send + Sync + 'static,
-    takes: fn(&N, &N) -> bool,
+    is_better: fn(&N, &N) -> bool,
 ) -> impl FnMut(T, T) -> T + Clone + Send + Sync + 'static {
-    move |a, b| if takes(&value(&b), &value(&a)) { b } else { a }
+    move |a, b| if is_better(&value(&b), &value(&a)) { b } else { a }
 }
 
 /// Generates the aggregations for keyed and for windowed streams, which both have a `reduce`.
@@ -64,7 +64,7 @@ macro_rules! aggregations {
             N: AddAssign + Clone + 'static,
             F: Fn(&mut T) -> &mut N + Clone + Send + Sync + 'static,
         {
-            self.reduce(add(field))
+            self.reduce(sum_field(field))
         }
 
         /// Computes the minimum of a field. All other fields keep the values of the first record;
@@ -74,7 +74,7 @@ macro_rules! aggregations {
             N: PartialOrd + Clone + 'static,
             F: Fn(&mut T) -> &mut N + Clone + Send + Sync + 'static,
         {
-            self.reduce(pick(field, |other, own| other < own))
+            self.reduce(select_field(field, |other, current| other < current))
         }
 
         /// Computes the maximum of a field. All other fields keep the values of the first record;
@@ -84,7 +84,7 @@ macro_rules! aggregations {
             N: PartialOrd + Clone + 'static,
             F: Fn(&mut T) -> &mut N + Clone + Send + Sync + 'static,
         {
-            self.reduce(pick(field, |other, own| other > own))
+            self.reduce(select_field(field, |other, current| other > current))
         }
 
         /// Selects the record with the minimum value. On a tie, the first record wins.
@@ -93,7 +93,7 @@ macro_rules! aggregations {
             N: PartialOrd + 'static,
             F: Fn(&T) -> N + Clone + Send + Sync + 'static,
         {
-            self.reduce(pick_by(value, |other, own| other < own))
+            self.reduce(select_record(value, |other, current| other < current))
         }
 
         /// Selects the record with the maximum value. On a tie, the first record wins.
@@ -102,7 +102,7 @@ macro_rules! aggregations {
             N: PartialOrd + 'static,
             F: Fn(&T) -> N + Clone + Send + Sync + 'static,
         {
-            self.reduce(pick_by(value, |other, own| other > own))
+            self.reduce(select_record(value, |other, current| other > current))
         }
     };
 }

@@ -36,7 +36,7 @@ impl<O> Collector<O> {
 
     /// Sets the event time for subsequently collected records.
     #[inline]
-    pub(crate) fn at(&mut self, timestamp: Timestamp) {
+    pub(crate) fn set_timestamp(&mut self, timestamp: Timestamp) {
         self.timestamp = timestamp;
     }
 

@@ -36,8 +36,8 @@ pub trait ConfigSource {
 /// programs that load the documents themselves.
 impl ConfigSource for ConfigSnapshot {
     fn open(&self, _: &str, names: &BTreeSet<String>, _: &Config) -> Result<(Arc<ConfigSnapshot>, Follow)> {
-        let given = self.documents().filter(|(name, _)| names.contains(*name));
-        let given = given.map(|(name, document)| (name.to_owned(), document.clone())).collect();
-        Ok((Arc::new(given), Box::new(|_| Ok(Box::new(())))))
+        let requested = self.documents().filter(|(name, _)| names.contains(*name));
+        let requested = requested.map(|(name, document)| (name.to_owned(), document.clone())).collect();
+        Ok((Arc::new(requested), Box::new(|_| Ok(Box::new(())))))
     }
 }

@@ -104,8 +104,9 @@ impl<A: Data, B: Data> ConnectedStreams<A, B> {
     where
         G: Stage<Either<A, B>>,
     {
-        let same = self.first.parallelism.subtasks == self.second.parallelism.subtasks;
-        let parallelism = if same { self.first.parallelism } else { self.topology.parallelism() };
+        let has_same_parallelism = self.first.parallelism.subtasks == self.second.parallelism.subtasks;
+        let parallelism =
+            if has_same_parallelism { self.first.parallelism } else { self.topology.parallelism() };
         let from = FromTwo { parallelism, ..self.first.and(self.second) };
         DataStream::new(self.topology, from).then(kind, stage)
     }
@@ -178,8 +179,8 @@ impl<A: Data, B: Data> ConnectedStreams<A, B> {
     {
         let parallelism = self.topology.parallelism();
         let keys = BothKeys(KeyFn(first), KeyFn(second));
-        let first = self.first.dealt(&Exchange::Hash(crate::key::exchange(&keys.0)), parallelism);
-        let second = self.second.dealt(&Exchange::Hash(crate::key::exchange(&keys.1)), parallelism);
+        let first = self.first.repartition(&Exchange::Hash(crate::key::exchange(&keys.0)), parallelism);
+        let second = self.second.repartition(&Exchange::Hash(crate::key::exchange(&keys.1)), parallelism);
         KeyedConnectedStreams { topology: self.topology, from: first.and(second), keys }
     }
 }

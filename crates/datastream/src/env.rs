@@ -40,14 +40,14 @@ type PendingSink = Box<dyn FnOnce(&Topology)>;
 /// The job graph under construction.
 pub(crate) struct Topology {
     pub(crate) graph: RefCell<JobGraph>,
-    pending: RefCell<Vec<PendingSink>>,
+    pending_sinks: RefCell<Vec<PendingSink>>,
     /// The use count of each generated uid, to number otherwise identical operators.
-    generated: RefCell<HashMap<u64, u32>>,
+    uid_counts: RefCell<HashMap<u64, u32>>,
     pub(crate) parallelism: std::cell::Cell<usize>,
     /// Errors in the job definition.
-    refused: RefCell<Vec<String>>,
+    errors: RefCell<Vec<String>>,
     /// A feature in use that requires the tasks to run in this process.
-    local: std::cell::Cell<Option<&'static str>>,
+    local_only_feature: std::cell::Cell<Option<&'static str>>,
     pub(crate) unclaimed: RefCell<UnclaimedPolicy>,
 }
 
@@ -55,41 +55,41 @@ impl Topology {
     pub(crate) fn new(max_parallelism: u16, parallelism: usize) -> Self {
         Self {
             graph: RefCell::new(JobGraph::new(max_parallelism)),
-            pending: RefCell::default(),
-            generated: RefCell::default(),
+            pending_sinks: RefCell::default(),
+            uid_counts: RefCell::default(),
             parallelism: std::cell::Cell::new(parallelism),
-            refused: RefCell::default(),
-            local: std::cell::Cell::default(),
+            errors: RefCell::default(),
+            local_only_feature: std::cell::Cell::default(),
             unclaimed: RefCell::default(),
         }
     }
 
     /// Returns the default parallelism for new operators.
     pub(crate) fn parallelism(&self) -> Parallelism {
-        Parallelism::of_job(self.parallelism.get())
+        Parallelism::job_default(self.parallelism.get())
     }
 
     /// Marks the job as invalid. Only the first reason is reported.
-    pub(crate) fn refuse(&self, reason: String) {
-        self.refused.borrow_mut().push(reason);
+    pub(crate) fn reject(&self, reason: String) {
+        self.errors.borrow_mut().push(reason);
     }
 
-    /// Records that the feature `what` requires local execution.
-    pub(crate) fn needs_this_process(&self, what: &'static str) {
-        self.local.set(Some(what));
+    /// Records that `feature` requires local execution.
+    pub(crate) fn require_local_execution(&self, feature: &'static str) {
+        self.local_only_feature.set(Some(feature));
     }
 
     /// Takes the first error in the job definition, if any.
     pub(crate) fn take_error(&self) -> Option<String> {
-        self.refused.take().into_iter().next()
+        self.errors.take().into_iter().next()
     }
 
     /// Generates a uid that is stable as long as the operator's kind and upstream operators are unchanged.
     pub(crate) fn generate_uid(&self, kind: &str, parents: &[String]) -> String {
         let text = format!("{kind}({})", parents.join(","));
         let hash = xxh3_64(text.as_bytes());
-        let mut generated = self.generated.borrow_mut();
-        let count = generated.entry(hash).or_insert(0);
+        let mut uid_counts = self.uid_counts.borrow_mut();
+        let count = uid_counts.entry(hash).or_insert(0);
         *count += 1;
         match *count {
             1 => format!("{hash:016x}"),
@@ -98,21 +98,21 @@ impl Topology {
     }
 
     /// Assigns a uid to each operator of a chain, and returns the last.
-    pub(crate) fn resolve(
+    pub(crate) fn assign_uids(
         &self,
         parents: Vec<String>,
         visit: impl FnOnce(&mut dyn FnMut(&mut OperatorMeta)),
     ) -> String {
-        let mut before = parents;
+        let mut upstream_uids = parents;
         visit(&mut |operator| {
-            let uid = operator.uid.get_or_insert_with(|| self.generate_uid(operator.kind, &before));
-            before = vec![uid.clone()];
+            let uid = operator.uid.get_or_insert_with(|| self.generate_uid(operator.kind, &upstream_uids));
+            upstream_uids = vec![uid.clone()];
         });
-        before.join(",")
+        upstream_uids.join(",")
     }
 
     pub(crate) fn add_sink(&self, sink: impl FnOnce(&Topology) + 'static) {
-        self.pending.borrow_mut().push(Box::new(sink));
+        self.pending_sinks.borrow_mut().push(Box::new(sink));
     }
 }
 
@@ -185,6 +185,7 @@ impl StreamExecutionEnvironment {
                 env.set(&key, &value)?;
             }
         }
+
         let mut rest = Vec::new();
         let mut arguments = arguments.into_iter();
         while let Some(argument) = arguments.next() {
@@ -229,9 +230,10 @@ impl StreamExecutionEnvironment {
     pub fn set(&self, key: &str, value: &str) -> Result<(), Error> {
         let mut config = self.config.borrow_mut();
         if let Some(warning) = config.set(key, value).map_err(Error::Configuration)? {
-            match fallback_log::are_shown() {
-                true => tracing::warn!("{warning}"),
-                false => self.warnings.borrow_mut().push(warning),
+            if fallback_log::has_subscriber() {
+                tracing::warn!("{warning}");
+            } else {
+                self.warnings.borrow_mut().push(warning);
             }
         }
         // Setting another key must not undo `set_parallelism`.
@@ -288,7 +290,7 @@ impl StreamExecutionEnvironment {
         &self,
         source: impl Source<Records<T>> + 'static,
     ) -> DataStream<T, FromSource<T>> {
-        self.source("Source", Arc::new(source), self.topology.parallelism())
+        self.add_source("Source", Arc::new(source), self.topology.parallelism())
     }
 
     /// Creates a stream from a source, with a watermark strategy and a name, like Flink's `fromSource`.
@@ -312,14 +314,14 @@ impl StreamExecutionEnvironment {
         records: impl IntoIterator<Item = T>,
     ) -> DataStream<T, FromSource<T>> {
         let source = CollectionSource::new(records.into_iter().collect());
-        self.source("Collection Source", Arc::new(source), Parallelism::own(1))
+        self.add_source("Collection Source", Arc::new(source), Parallelism::explicit(1))
     }
 
     /// Creates a stream of the numbers in `from..to`. Unlike in Flink, `to` is exclusive. Each subtask reads
     /// one range.
     pub fn from_sequence(&self, from: u64, to: u64) -> DataStream<u64, FromSource<u64>> {
         let source = NumberSequenceSource { from, to };
-        self.source("Sequence Source", Arc::new(source), self.topology.parallelism())
+        self.add_source("Sequence Source", Arc::new(source), self.topology.parallelism())
     }
 
     /// Creates a stream from an iterator, which may block and may be unbounded. One subtask reads it, through
@@ -342,7 +344,7 @@ impl StreamExecutionEnvironment {
         records: impl IntoIterator<Item = T, IntoIter: Send + 'static>,
     ) -> DataStream<T, FromSource<T>> {
         let mut records = records.into_iter();
-        self.feed("Iterator Source", Feed::new(move || records.next(), true))
+        self.add_feed("Iterator Source", Feed::new(move || records.next(), true))
     }
 
     /// Creates a stream from a channel's receiver, or any other blocking iterator. The stream ends when the
@@ -369,9 +371,9 @@ impl StreamExecutionEnvironment {
         &self,
         receiver: impl IntoIterator<Item = T, IntoIter: Send + 'static>,
     ) -> DataStream<T, FromSource<T>> {
-        self.topology.needs_this_process("from_channel()");
+        self.topology.require_local_execution("from_channel()");
         let mut records = receiver.into_iter();
-        self.feed("Channel Source", Feed::new(move || records.next(), false))
+        self.add_feed("Channel Source", Feed::new(move || records.next(), false))
     }
 
     /// Creates a stream from an asynchronous `futures` stream, which is polled on tokio. It has the
@@ -390,22 +392,22 @@ impl StreamExecutionEnvironment {
         &self,
         records: impl Stream<Item = T> + Send + 'static,
     ) -> DataStream<T, FromSource<T>> {
-        self.topology.needs_this_process("from_stream()");
+        self.topology.require_local_execution("from_stream()");
         if let Err(error) = runtime() {
-            self.topology.refuse(error.to_string());
+            self.topology.reject(error.to_string());
         }
         let mut records = Box::pin(records);
         let next =
             move || runtime().ok()?.block_on(std::future::poll_fn(|cx| records.as_mut().poll_next(cx)));
-        self.feed("Stream Source", Feed::new(next, false))
+        self.add_feed("Stream Source", Feed::new(next, false))
     }
 
-    fn feed<T: Data>(&self, name: &'static str, feed: Feed<T>) -> DataStream<T, FromSource<T>> {
+    fn add_feed<T: Data>(&self, name: &'static str, feed: Feed<T>) -> DataStream<T, FromSource<T>> {
         self.feeds.borrow_mut().push(feed.handle());
-        self.source(name, Arc::new(feed), Parallelism::own(1))
+        self.add_source(name, Arc::new(feed), Parallelism::explicit(1))
     }
 
-    fn source<T: Data>(
+    fn add_source<T: Data>(
         &self,
         name: &'static str,
         source: Arc<dyn Source<Records<T>>>,
@@ -439,57 +441,68 @@ impl StreamExecutionEnvironment {
                 "execute_async() is not supported in a cluster, because its handle controls only a local job; use execute()".into(),
             ));
         }
-        fallback_log::show();
+
+        fallback_log::install();
         self.warnings.take().iter().for_each(|warning| tracing::warn!("{warning}"));
-        let mut graph = self.graph()?;
+        let mut graph = self.take_graph()?;
         let documents = self.documents.take();
         let config = self.config.borrow();
         streamkeeper_files::settings::configure(config.entries());
+
         // The first job's memory settings apply to the whole process.
         if !StateMemory::is_configured() {
             state_memory(&config, None).configure();
         }
-        let (settings, implied) = config.job_of(&graph);
-        if let Some(note) = implied {
+
+        let (settings, implied_settings_note) = config.job_of(&graph);
+        if let Some(note) = implied_settings_note {
             eprintln!("{note}");
         }
+
         let name = settings.name.as_deref().unwrap_or(name);
         let from = self.from_checkpoint.borrow_mut().take().or_else(|| settings.recovery_path.clone());
         max_parallelism::resolve(&mut graph, &config, from.as_deref());
-        let live = self.open_documents(name, &documents, &config)?;
-        let (first, follow) = live.map_or_else(Default::default, |(first, follow)| (first, Some(follow)));
+        let (initial_documents, follow) = match self.open_documents(name, &documents, &config)? {
+            Some((snapshot, follow)) => (snapshot, Some(follow)),
+            None => (Arc::default(), None),
+        };
+
         let feeds = self.feeds.take();
         if settings.restart != RestartStrategy::None {
             feeds.iter().for_each(|feed| feed.set_retention(Retention::RequestCheckpoint));
         }
-        let failed = |source| Error::Job { name: name.to_owned(), source };
-        let mut job = launch(graph, name, &settings, from.as_deref(), first).map_err(failed)?;
+
+        let job_error = |source| Error::Job { name: name.to_owned(), source };
+        let mut job =
+            launch(graph, name, &settings, from.as_deref(), initial_documents).map_err(job_error)?;
         feeds.into_iter().for_each(|feed| feed.connect(&mut job, settings.checkpoint_timeout));
         if let Some(follow) = follow {
             match follow(job.reconfigurer()) {
-                Ok(following) => job.keep(following),
+                Ok(subscription) => job.keep(subscription),
                 Err(error) => {
                     job.cancel();
                     return Err(Error::Configuration(operator_error(error).to_string()));
                 }
             }
         }
-        if from.is_some() { job.restored().map_err(failed) } else { Ok(job) }
+        if from.is_some() { job.restored().map_err(job_error) } else { Ok(job) }
     }
 
     /// Builds the job for an external executor, and empties the environment.
     fn plan(&self, name: &str) -> Result<StreamGraph, Error> {
-        if let Some(what) = self.topology.local.take() {
+        if let Some(feature) = self.topology.local_only_feature.take() {
             return Err(Error::InvalidJob(format!(
-                "{what} needs a job that runs in one process; in a cluster, use a source or sink connector instead, such as files or Kafka"
+                "{feature} needs a job that runs in one process; in a cluster, use a source or sink connector instead, such as files or Kafka"
             )));
         }
-        let graph = self.graph()?;
+
+        let graph = self.take_graph()?;
         let mut config = self.config.borrow().clone();
         if let Some(from) = self.from_checkpoint.borrow_mut().take() {
             let key = "execution.state-recovery.path";
             config.set(key, &from.display().to_string()).map_err(Error::Configuration)?;
         }
+
         let (settings, feeds) = (config.job_of(&graph).0, self.feeds.take());
         if settings.restart != RestartStrategy::None && settings.checkpoint_interval.is_some() {
             feeds.iter().for_each(|feed| feed.set_retention(Retention::AwaitCheckpoint));
@@ -499,17 +512,18 @@ impl StreamExecutionEnvironment {
     }
 
     /// Completes the job graph, and takes it out of the environment.
-    fn graph(&self) -> Result<JobGraph, Error> {
-        let pending = std::mem::take(&mut *self.topology.pending.borrow_mut());
-        pending.into_iter().for_each(|sink| sink(&self.topology));
+    fn take_graph(&self) -> Result<JobGraph, Error> {
+        let pending_sinks = std::mem::take(&mut *self.topology.pending_sinks.borrow_mut());
+        pending_sinks.into_iter().for_each(|sink| sink(&self.topology));
         let empty = JobGraph::new(max_parallelism::for_planning(&self.config.borrow()));
         let mut graph = self.topology.graph.replace(empty);
         max_parallelism::resolve(&mut graph, &self.config.borrow(), None);
-        self.topology.generated.borrow_mut().clear();
+        self.topology.uid_counts.borrow_mut().clear();
         self.topology.unclaimed.take().set_drop(self.config.borrow().job().allow_non_restored_state);
         if let Some(reason) = self.topology.take_error() {
             return Err(Error::InvalidJob(reason));
         }
+
         if graph.vertices.is_empty() {
             return Err(Error::InvalidJob(
                 "No operators defined in streaming topology. Cannot execute.".into(),

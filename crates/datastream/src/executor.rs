@@ -49,15 +49,15 @@ mod tests {
 
     #[test]
     fn executor_receives_only_jobs_that_can_run_remotely() {
-        let noted = RecordingExecutor::default();
+        let executor = RecordingExecutor::default();
         let env = StreamExecutionEnvironment::new();
-        env.set_executor(noted.clone());
+        env.set_executor(executor.clone());
         env.from_sequence(0, 3).discard();
         assert_eq!(env.execute("numbers").unwrap(), JobStatus::Suspended);
         let _collected = env.from_sequence(0, 3).collect();
-        let refused = env.execute("collected").unwrap_err().to_string();
-        assert!(refused.contains("collect() needs a job that runs in one process"), "{refused}");
+        let error = env.execute("collected").unwrap_err().to_string();
+        assert!(error.contains("collect() needs a job that runs in one process"), "{error}");
         assert!(env.execute_async("numbers").is_err());
-        assert_eq!(*noted.0.borrow(), [("numbers".to_owned(), 1)]);
+        assert_eq!(*executor.0.borrow(), [("numbers".to_owned(), 1)]);
     }
 }

@@ -14,23 +14,23 @@ use tracing::{Event, Metadata, Subscriber, dispatcher};
 
 /// Installs the fallback logger for warnings and errors, unless a subscriber exists. `STREAMKEEPER_LOG` sets
 /// another level, such as `info` or `off`.
-pub(crate) fn show() {
+pub(crate) fn install() {
     if dispatcher::has_been_set() {
         return;
     }
     let level = std::env::var("STREAMKEEPER_LOG").ok().and_then(|level| LevelFilter::from_str(&level).ok());
     // Another thread may have just installed a subscriber.
-    let _ = tracing::subscriber::set_global_default(StandardError(level.unwrap_or(LevelFilter::WARN)));
+    let _ = tracing::subscriber::set_global_default(StderrSubscriber(level.unwrap_or(LevelFilter::WARN)));
 }
 
 /// Returns whether a subscriber is installed to receive warnings.
-pub(crate) fn are_shown() -> bool {
+pub(crate) fn has_subscriber() -> bool {
     dispatcher::has_been_set()
 }
 
-struct StandardError(LevelFilter);
+struct StderrSubscriber(LevelFilter);
 
-impl Subscriber for StandardError {
+impl Subscriber for StderrSubscriber {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         metadata.is_event() && *metadata.level() <= self.0
     }

@@ -68,8 +68,8 @@ impl<L: Data, R: Data, S1, S2> IntervalJoin<L, R, S1, S2> {
     /// # Ok::<(), streamkeeper_datastream::Error>(())
     /// ```
     pub fn between(self, lower_ms: i64, upper_ms: i64) -> IntervalJoined<L, R, S1, S2> {
-        let late = (None, None);
-        IntervalJoined { streams: self.0, lower_ms, upper_ms, late }
+        let late_output = (None, None);
+        IntervalJoined { streams: self.0, lower_ms, upper_ms, late_output }
     }
 }
 
@@ -82,7 +82,7 @@ pub struct IntervalJoined<L: Data, R: Data, S1, S2> {
     streams: KeyedConnectedStreams<L, R, S1, S2>,
     lower_ms: i64,
     upper_ms: i64,
-    late: (Option<OutputTag<L>>, Option<OutputTag<R>>),
+    late_output: (Option<OutputTag<L>>, Option<OutputTag<R>>),
 }
 
 impl<L: Data, R: Data, S1, S2> IntervalJoined<L, R, S1, S2> {
@@ -100,13 +100,13 @@ impl<L: Data, R: Data, S1, S2> IntervalJoined<L, R, S1, S2> {
 
     /// Emits late records of the left stream to a side output.
     pub fn side_output_left_late_data(mut self, tag: &OutputTag<L>) -> Self {
-        self.late.0 = Some(tag.clone());
+        self.late_output.0 = Some(tag.clone());
         self
     }
 
     /// Emits late records of the right stream to a side output.
     pub fn side_output_right_late_data(mut self, tag: &OutputTag<R>) -> Self {
-        self.late.1 = Some(tag.clone());
+        self.late_output.1 = Some(tag.clone());
         self
     }
 }
@@ -135,14 +135,14 @@ where
     where
         F: ProcessJoinFunction<L, R>,
     {
-        let Self { streams, lower_ms, upper_ms, late } = self;
+        let Self { streams, lower_ms, upper_ms, late_output } = self;
         if lower_ms > upper_ms {
-            streams.topology.refuse(format!(
+            streams.topology.reject(format!(
                 "an interval join needs a lower bound <= its upper bound, but {lower_ms} ms > {upper_ms} ms (an exclusive bound narrows the \
                  interval by one millisecond)"
             ));
         }
-        streams.operator("Interval Join", Join { function, lower_ms, upper_ms, late })
+        streams.operator("Interval Join", Join { function, lower_ms, upper_ms, late_output })
     }
 }
 
@@ -295,17 +295,17 @@ pub struct Join<F, L: Data, R: Data> {
     function: F,
     lower_ms: i64,
     upper_ms: i64,
-    late: (Option<OutputTag<L>>, Option<OutputTag<R>>),
+    late_output: (Option<OutputTag<L>>, Option<OutputTag<R>>),
 }
 
 /// The records of one side that can still be matched, by event time.
 type Buffer<T> = BTreeMap<Timestamp, Vec<T>>;
 
 /// The event time of a record, unless it is late; late ones go to the side output.
-fn in_time<K: Key, T: Data>(
+fn accept_unless_late<K: Key, T: Data>(
     value: T,
     context: &mut KeyedContext<'_, K>,
-    late: Option<&OutputTag<T>>,
+    late_output: Option<&OutputTag<T>>,
 ) -> Result<Option<(T, Timestamp)>> {
     let Some(timestamp) = context.timestamp() else {
         return Err(Box::new(OperatorError::fatal(
@@ -316,14 +316,14 @@ fn in_time<K: Key, T: Data>(
     if watermark == MIN_WATERMARK || timestamp >= watermark {
         return Ok(Some((value, timestamp)));
     }
-    if let Some(tag) = late {
+    if let Some(tag) = late_output {
         context.output(tag, value);
     }
     Ok(None)
 }
 
 /// Calls `pair` for each record of `buffer` whose event time is in the range.
-fn partners<T: Data>(
+fn for_each_in_range<T: Data>(
     buffer: &ValueState<Buffer<T>>,
     (from, to): (Timestamp, Timestamp),
     mut pair: impl FnMut(&T, Timestamp) -> Result,
@@ -336,10 +336,10 @@ fn partners<T: Data>(
 }
 
 /// Evicts the records that can no longer match after `watermark`.
-fn clean<T: Data>(buffer: &ValueState<Buffer<T>>, watermark: Timestamp, kept_for_ms: i64) {
+fn evict_expired<T: Data>(buffer: &ValueState<Buffer<T>>, watermark: Timestamp, retention_ms: i64) {
     let empty = buffer.get_mut().is_some_and(|mut buffer| {
         while let Some(first) = buffer.first_entry() {
-            if first.key().saturating_add(kept_for_ms) > watermark {
+            if first.key().saturating_add(retention_ms) > watermark {
                 break;
             }
             first.remove();
@@ -353,7 +353,7 @@ fn clean<T: Data>(buffer: &ValueState<Buffer<T>>, watermark: Timestamp, kept_for
 
 impl<F, L: Data, R: Data> Join<F, L, R> {
     /// Returns how long left and right records can still match after their own event time, in milliseconds.
-    fn kept_for_ms(&self) -> (i64, i64) {
+    fn retention_ms(&self) -> (i64, i64) {
         (self.upper_ms.max(0), self.lower_ms.saturating_neg().max(0))
     }
 }
@@ -380,20 +380,22 @@ where
         context: &mut KeyedContext<'_, K>,
         out: &mut Collector<F::Out>,
     ) -> Result {
-        let Some((left, at)) = in_time(left, context, self.late.0.as_ref())? else { return Ok(()) };
-        let range = (at.saturating_add(self.lower_ms), at.saturating_add(self.upper_ms));
-        partners(rights, range, |right, right_at| {
+        let Some((left, event_time)) = accept_unless_late(left, context, self.late_output.0.as_ref())? else {
+            return Ok(());
+        };
+        let range = (event_time.saturating_add(self.lower_ms), event_time.saturating_add(self.upper_ms));
+        for_each_in_range(rights, range, |right, right_time| {
             let mut pair = JoinContext {
-                left: at,
-                right: right_at,
+                left: event_time,
+                right: right_time,
                 sides: context.process.sides,
                 config: context.process.config,
             };
-            out.at(pair.timestamp());
+            out.set_timestamp(pair.timestamp());
             self.function.process_element(&left, right, &mut pair, out)
         })?;
-        lefts.get_or_insert_with(Buffer::new).entry(at).or_default().push(left);
-        context.register_event_time_timer(at.saturating_add(self.kept_for_ms().0));
+        lefts.get_or_insert_with(Buffer::new).entry(event_time).or_default().push(left);
+        context.register_event_time_timer(event_time.saturating_add(self.retention_ms().0));
         Ok(())
     }
 
@@ -404,20 +406,23 @@ where
         context: &mut KeyedContext<'_, K>,
         out: &mut Collector<F::Out>,
     ) -> Result {
-        let Some((right, at)) = in_time(right, context, self.late.1.as_ref())? else { return Ok(()) };
-        let range = (at.saturating_sub(self.upper_ms), at.saturating_sub(self.lower_ms));
-        partners(lefts, range, |left, left_at| {
+        let Some((right, event_time)) = accept_unless_late(right, context, self.late_output.1.as_ref())?
+        else {
+            return Ok(());
+        };
+        let range = (event_time.saturating_sub(self.upper_ms), event_time.saturating_sub(self.lower_ms));
+        for_each_in_range(lefts, range, |left, left_time| {
             let mut pair = JoinContext {
-                left: left_at,
-                right: at,
+                left: left_time,
+                right: event_time,
                 sides: context.process.sides,
                 config: context.process.config,
             };
-            out.at(pair.timestamp());
+            out.set_timestamp(pair.timestamp());
             self.function.process_element(left, &right, &mut pair, out)
         })?;
-        rights.get_or_insert_with(Buffer::new).entry(at).or_default().push(right);
-        context.register_event_time_timer(at.saturating_add(self.kept_for_ms().1));
+        rights.get_or_insert_with(Buffer::new).entry(event_time).or_default().push(right);
+        context.register_event_time_timer(event_time.saturating_add(self.retention_ms().1));
         Ok(())
     }
 
@@ -429,9 +434,9 @@ where
         _: &mut KeyedContext<'_, K>,
         _: &mut Collector<F::Out>,
     ) -> Result {
-        let (left_ms, right_ms) = self.kept_for_ms();
-        clean(lefts, time_ms, left_ms);
-        clean(rights, time_ms, right_ms);
+        let (left_ms, right_ms) = self.retention_ms();
+        evict_expired(lefts, time_ms, left_ms);
+        evict_expired(rights, time_ms, right_ms);
         Ok(())
     }
 }

@@ -210,11 +210,11 @@ where
         timestamps: Vec<Timestamp>,
         next: &mut N,
     ) -> OperatorResult<()> {
-        let Self { fold, selector, values: Some(kept), .. } = self else { return Ok(()) };
+        let Self { fold, selector, values: Some(state), .. } = self else { return Ok(()) };
         let records: Vec<T> = values.collect();
-        kept.prepare(&records, selector)?;
+        state.prepare(&records, selector)?;
         records.into_iter().zip(timestamps).try_for_each(|(record, timestamp)| {
-            let (key, value) = selector.with(&record, |key| kept.entry(key, || fold.empty()));
+            let (key, value) = selector.with(&record, |key| state.entry(key, || fold.empty()));
             next.push(fold.fold(key, value, record), timestamp)
         })
     }

@@ -30,40 +30,40 @@ use streamkeeper_dataflow::user_metrics;
 
 thread_local! {
     /// The metrics of the task that runs on this thread.
-    static TASK: RefCell<Option<Arc<TaskMetrics>>> = const { RefCell::new(None) };
+    static TASK_METRICS: RefCell<Option<Arc<TaskMetrics>>> = const { RefCell::new(None) };
 }
 
 /// Attributes this thread's subsequent metric updates to `task`.
 pub(crate) fn enter(task: &Arc<TaskMetrics>) {
-    TASK.set(Some(task.clone()));
+    TASK_METRICS.set(Some(task.clone()));
 }
 
 macro_rules! metric {
-    ($(#[$doc:meta])* $name:ident: $inner:ty, $of:ident) => {
+    ($(#[$doc:meta])* $name:ident: $inner:ty, $getter:ident) => {
         $(#[$doc])*
         pub struct $name {
             name: Arc<str>,
             /// Resolved on first use. A clone resolves again, because it may belong to another subtask.
-            found: OnceLock<Arc<$inner>>,
+            resolved: OnceLock<Arc<$inner>>,
         }
 
         impl $name {
             /// Creates a metric with the given name.
             pub fn new(name: &str) -> Self {
-                Self { name: name.into(), found: OnceLock::new() }
+                Self { name: name.into(), resolved: OnceLock::new() }
             }
 
             #[inline]
-            fn here(&self) -> &$inner {
-                self.found.get_or_init(|| {
-                    TASK.with_borrow(|task| task.as_ref().map(|task| task.own.$of(&self.name))).unwrap_or_default()
+            fn resolve(&self) -> &$inner {
+                self.resolved.get_or_init(|| {
+                    TASK_METRICS.with_borrow(|task| task.as_ref().map(|task| task.own.$getter(&self.name))).unwrap_or_default()
                 })
             }
         }
 
         impl Clone for $name {
             fn clone(&self) -> Self {
-                Self { name: self.name.clone(), found: OnceLock::new() }
+                Self { name: self.name.clone(), resolved: OnceLock::new() }
             }
         }
 
@@ -90,12 +90,12 @@ impl Counter {
     /// Increments the counter by `n`.
     #[inline]
     pub fn add(&self, n: u64) {
-        self.here().add(n);
+        self.resolve().add(n);
     }
 
     /// Returns this subtask's count.
     pub fn get(&self) -> u64 {
-        self.here().get()
+        self.resolve().get()
     }
 }
 
@@ -108,12 +108,12 @@ impl Gauge {
     /// Sets the gauge's value.
     #[inline]
     pub fn set(&self, value: f64) {
-        self.here().set(value);
+        self.resolve().set(value);
     }
 
     /// Returns the value last set in this subtask.
     pub fn get(&self) -> f64 {
-        self.here().get()
+        self.resolve().get()
     }
 }
 
@@ -127,11 +127,11 @@ impl Histogram {
     /// Records a value in the histogram.
     #[inline]
     pub fn update(&self, value: f64) {
-        self.here().update(value);
+        self.resolve().update(value);
     }
 
     /// Returns the quantile `q` (0 to 1) of this subtask's recent values, or `None` if there are none.
     pub fn quantile(&self, q: f64) -> Option<f64> {
-        self.here().quantile(q)
+        self.resolve().quantile(q)
     }
 }

@@ -8,28 +8,28 @@ use streamkeeper_dataflow::graph::{JobGraph, Scaling, VertexId};
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Parallelism {
     pub(crate) subtasks: usize,
-    is_own: bool,
+    is_explicit: bool,
 }
 
 impl Parallelism {
     /// Creates a parallelism that follows the job's default.
-    pub(crate) fn of_job(subtasks: usize) -> Self {
-        Self { subtasks, is_own: false }
+    pub(crate) fn job_default(subtasks: usize) -> Self {
+        Self { subtasks, is_explicit: false }
     }
 
     /// Creates an explicit parallelism for one task.
-    pub(crate) fn own(subtasks: usize) -> Self {
-        Self { subtasks: subtasks.max(1), is_own: true }
+    pub(crate) fn explicit(subtasks: usize) -> Self {
+        Self { subtasks: subtasks.max(1), is_explicit: true }
     }
 
     /// Returns the parallelism of a task in the graph.
-    pub(crate) fn of(graph: &JobGraph, task: VertexId) -> Self {
+    pub(crate) fn of_task(graph: &JobGraph, task: VertexId) -> Self {
         let task = &graph.vertices[task];
-        Self { subtasks: task.parallelism, is_own: task.scaling != Scaling::WithJob }
+        Self { subtasks: task.parallelism, is_explicit: task.scaling != Scaling::WithJob }
     }
 
     /// Records in the graph whether the task rescales with the job.
-    pub(crate) fn note(self, graph: &mut JobGraph, task: VertexId) {
-        graph.vertices[task].scaling = if self.is_own { Scaling::Own } else { Scaling::WithJob };
+    pub(crate) fn record_scaling(self, graph: &mut JobGraph, task: VertexId) {
+        graph.vertices[task].scaling = if self.is_explicit { Scaling::Own } else { Scaling::WithJob };
     }
 }

@@ -51,7 +51,7 @@ impl StreamExecutionEnvironment {
     /// Creates a stream from an output port of this job's graph. `uid` is that of the emitting operator.
     pub fn from_port<T: Data>(&self, port: Port<Records<T>>, uid: impl Into<String>) -> DataStream<T> {
         let parallelism =
-            Parallelism::own(self.with_graph(|graph| graph.vertices[port.vertex()].parallelism));
+            Parallelism::explicit(self.with_graph(|graph| graph.vertices[port.vertex()].parallelism));
         let upstreams = vec![Upstream { port, exchange: Exchange::Forward, parallelism, uid: uid.into() }];
         DataStream::new(self.topology.clone(), FromPorts { upstreams, parallelism })
     }

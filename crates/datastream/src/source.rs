@@ -12,7 +12,7 @@ use crate::Data;
 
 /// The number of records that a reader emits per batch.
 const BATCH_SIZE: usize = 2048;
-const SPLIT: &str = "collection";
+const SPLIT_ID: &str = "collection";
 
 /// A list of records, read in order by one subtask.
 pub(crate) struct CollectionSource<T>(Arc<Vec<T>>);
@@ -41,14 +41,14 @@ impl SplitEnumerator for PendingSplits {
 }
 
 impl PendingSplits {
-    /// Restores the splits from a checkpoint, or else creates them with `first`. They are assigned in reverse
-    /// order.
+    /// Restores the splits from a checkpoint, or else creates them with `initial_splits`. They are assigned
+    /// in reverse order.
     pub(crate) fn open(
         restored: Option<&[u8]>,
-        first: impl FnOnce() -> Vec<Split>,
+        initial_splits: impl FnOnce() -> Vec<Split>,
     ) -> OperatorResult<Box<dyn SplitEnumerator>> {
         let splits = match restored {
-            None => first(),
+            None => initial_splits(),
             Some(bytes) => postcard::from_bytes(bytes).map_err(|e| {
                 OperatorError::fatal(format!("the source's splits in the checkpoint are corrupt: {e}"))
             })?,
@@ -60,7 +60,7 @@ impl PendingSplits {
 impl<T: Data + Sync> Source<Records<T>> for CollectionSource<T> {
     fn enumerator(&self, _: usize, restored: Option<&[u8]>) -> OperatorResult<Box<dyn SplitEnumerator>> {
         PendingSplits::open(restored, || {
-            vec![Split { id: SPLIT.into(), payload: vec![0; 8], watermark: MIN_WATERMARK }]
+            vec![Split { id: SPLIT_ID.into(), payload: vec![0; 8], watermark: MIN_WATERMARK }]
         })
     }
 
@@ -96,17 +96,17 @@ impl<T: Data> SourceReader<Records<T>> for CollectionReader<T> {
         let end = (next + BATCH_SIZE).min(self.records.len());
         if next == end {
             self.next = None;
-            return Ok(Poll::SplitEnd(SPLIT.into()));
+            return Ok(Poll::SplitEnd(SPLIT_ID.into()));
         }
         self.next = Some(end);
         let values = self.records[next..end].to_vec();
         let batch = Records::new(values, vec![Timestamp::MIN; end - next]);
-        Ok(Poll::Batch { split: SPLIT.into(), batch })
+        Ok(Poll::Batch { split: SPLIT_ID.into(), batch })
     }
 
     fn snapshot(&mut self) -> OperatorResult<Vec<Split>> {
         let split = self.next.map(|next| Split {
-            id: SPLIT.into(),
+            id: SPLIT_ID.into(),
             payload: (next as u64).to_le_bytes().to_vec(),
             watermark: MIN_WATERMARK,
         });

@@ -152,7 +152,7 @@ impl<I, O, F: FnMut(I, &mut Collector<O>)> Logic<I> for FlatMapLogic<F, O> {
 
     #[inline]
     fn element<N: Push<O>>(&mut self, value: I, timestamp: Timestamp, next: &mut N) -> OperatorResult<()> {
-        self.collector.at(timestamp);
+        self.collector.set_timestamp(timestamp);
         (self.function)(value, &mut self.collector);
         self.collector.drain(next)
     }

@@ -95,9 +95,9 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
         if let Ok(ports) = pipeline.downcast::<FromPorts<T>>() {
             return (self.topology, *ports);
         }
-        let uid = self.resolve();
+        let uid = self.assign_uids();
         let port = P::Begin::add(&mut self.topology.graph.borrow_mut(), self.pipeline, Vec::new());
-        let parallelism = Parallelism::of(&self.topology.graph.borrow(), port.vertex());
+        let parallelism = Parallelism::of_task(&self.topology.graph.borrow(), port.vertex());
         let upstreams = vec![Upstream { port, exchange: Exchange::Forward, parallelism, uid }];
         (self.topology, FromPorts { upstreams, parallelism })
     }
@@ -109,10 +109,10 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
     }
 
     /// Assigns a uid to each operator of the task, and returns the last.
-    pub(crate) fn resolve(&mut self) -> String {
+    pub(crate) fn assign_uids(&mut self) -> String {
         let parents = self.pipeline.begin().parents();
         let pipeline = &mut self.pipeline;
-        self.topology.resolve(parents, |visit| pipeline.visit(visit))
+        self.topology.assign_uids(parents, |visit| pipeline.visit(visit))
     }
 
     /// Transforms each record.
@@ -228,7 +228,7 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
         A: TimestampAssigner<T>,
     {
         if let Err(reason) = strategy.check(P::IS_SOURCE) {
-            self.topology.refuse(reason);
+            self.topology.reject(reason);
         }
         DataStream::new(self.topology, self.pipeline.watermarked(strategy))
     }
@@ -255,7 +255,7 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
     fn exchange(self, exchange: Exchange<Records<T>>) -> DataStream<T> {
         let parallelism = self.topology.parallelism();
         let (topology, ports) = self.close();
-        DataStream::new(topology, ports.dealt(&exchange, parallelism))
+        DataStream::new(topology, ports.repartition(&exchange, parallelism))
     }
 
     /// Distributes batches of records evenly across the downstream subtasks.
@@ -318,7 +318,7 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
         let parallelism = self.topology.parallelism();
         let (topology, ports) = self.close();
         let exchange = Exchange::Hash(crate::key::exchange(&selector));
-        KeyedStream { topology, from: ports.dealt(&exchange, parallelism), selector }
+        KeyedStream { topology, from: ports.repartition(&exchange, parallelism), selector }
     }
 
     /// Merges two streams of the same type. Their records interleave in an undefined order.
@@ -372,7 +372,7 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
 
     /// Collects the records in this process's memory. It is not supported in a cluster.
     pub fn collect(self) -> Collected<T> {
-        self.topology.needs_this_process("collect()");
+        self.topology.require_local_execution("collect()");
         let collected = Collected::default();
         self.add_sink("Collect", Arc::new(collected.clone()));
         collected
@@ -381,19 +381,19 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
     fn add_sink(mut self, kind: &'static str, sink: Arc<dyn Sink<Records<T>>>) -> DataStreamSink {
         let settings =
             Rc::new(RefCell::new(SinkSettings { meta: OperatorMeta::new(kind), parallelism: None }));
-        let of_sink = settings.clone();
-        let before = self.resolve();
+        let sink_settings = settings.clone();
+        let upstream = self.assign_uids();
         let topology = self.topology.clone();
         topology.add_sink(move |topology| {
-            let SinkSettings { meta, parallelism } = of_sink.borrow().clone();
+            let SinkSettings { meta, parallelism } = sink_settings.borrow().clone();
             let uid =
-                meta.uid.unwrap_or_else(|| topology.generate_uid(meta.kind, std::slice::from_ref(&before)));
+                meta.uid.unwrap_or_else(|| topology.generate_uid(meta.kind, std::slice::from_ref(&upstream)));
             let sink: OperatorNode<Records<T>, Records<T>> = node(uid, meta.name, sink);
-            let own = self.pipeline.begin().parallelism();
+            let task_parallelism = self.pipeline.begin().parallelism();
             match parallelism {
-                Some(parallelism) if parallelism != own => {
+                Some(parallelism) if parallelism != task_parallelism => {
                     let (topology, ports) = self.close();
-                    let begin = FromPorts { parallelism: Parallelism::own(parallelism), ..ports };
+                    let begin = FromPorts { parallelism: Parallelism::explicit(parallelism), ..ports };
                     FromPorts::add(&mut topology.graph.borrow_mut(), begin, vec![sink]);
                 }
                 _ => {
@@ -401,7 +401,7 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
                     let port = P::Begin::add(graph, self.pipeline, vec![sink]);
                     if let Some(parallelism) = parallelism {
                         // Operators chained to the sink share its fixed parallelism.
-                        Parallelism::own(parallelism).note(graph, port.vertex());
+                        Parallelism::explicit(parallelism).record_scaling(graph, port.vertex());
                     }
                 }
             }
@@ -459,7 +459,7 @@ impl<T: Data> DataStream<T, FromSource<T>> {
 
     /// Sets the number of the source's parallel readers.
     pub fn set_parallelism(mut self, parallelism: usize) -> Self {
-        self.pipeline.parallelism = Parallelism::own(parallelism);
+        self.pipeline.parallelism = Parallelism::explicit(parallelism);
         self
     }
 }
@@ -483,8 +483,8 @@ impl<P: Pipeline, S: Stage<P::Out>> DataStream<S::Out, Then<P, S>> {
     /// Sets the parallelism of the last operator. Upstream operators keep theirs, and run in a separate task.
     pub fn set_parallelism(self, parallelism: usize) -> DataStream<S::Out, Then<P::Cut, S>> {
         let Then { pipeline, stage, meta, unclaimed } = self.pipeline;
-        let before = P::cut(DataStream::new(self.topology, pipeline), parallelism.max(1));
-        DataStream::new(before.topology, Then { pipeline: before.pipeline, stage, meta, unclaimed })
+        let upstream = P::cut(DataStream::new(self.topology, pipeline), parallelism.max(1));
+        DataStream::new(upstream.topology, Then { pipeline: upstream.pipeline, stage, meta, unclaimed })
     }
 }
 

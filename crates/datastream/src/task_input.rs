@@ -46,7 +46,7 @@ pub struct FromPorts<T> {
 
 impl<T: Data> FromPorts<T> {
     /// Repartitions the input with `exchange`, to `parallelism` subtasks.
-    pub(crate) fn dealt(self, exchange: &Exchange<Records<T>>, parallelism: Parallelism) -> Self {
+    pub(crate) fn repartition(self, exchange: &Exchange<Records<T>>, parallelism: Parallelism) -> Self {
         let upstreams = self.upstreams.into_iter();
         let upstreams = upstreams.map(|upstream| Upstream { exchange: exchange.clone(), ..upstream });
         Self { upstreams: upstreams.collect(), parallelism }
@@ -70,7 +70,7 @@ pub struct FromSource<T> {
     pub(crate) parallelism: Parallelism,
 }
 
-fn copy<T>(node: &SourceNode<Records<T>>) -> SourceNode<Records<T>> {
+fn clone_source_node<T>(node: &SourceNode<Records<T>>) -> SourceNode<Records<T>> {
     SourceNode {
         name: node.name.clone(),
         uid: node.uid.clone(),
@@ -109,7 +109,7 @@ where
 
 /// Casts between two type parameters that are the same type, because no operator lies between input and
 /// output.
-pub(crate) fn same<A: 'static, B: 'static>(value: A) -> B {
+pub(crate) fn cast_same_type<A: 'static, B: 'static>(value: A) -> B {
     let value: Box<dyn Any> = Box::new(value);
     match value.downcast::<B>() {
         Ok(value) => *value,
@@ -139,13 +139,13 @@ impl<T: Data> Begin for FromPorts<T> {
         let port = match fuse(pipeline) {
             Some(head) => graph.add_operator(subtasks, inputs, head, rest),
             None => {
-                let rest: Rest<T> = same(rest);
+                let rest: Rest<T> = cast_same_type(rest);
                 let mut rest = rest.into_iter();
                 let Some(head) = rest.next() else { unreachable!("a task has operators") };
-                same(graph.add_operator(subtasks, inputs, head, rest.collect()))
+                cast_same_type(graph.add_operator(subtasks, inputs, head, rest.collect()))
             }
         };
-        begin.parallelism.note(graph, port.vertex());
+        begin.parallelism.record_scaling(graph, port.vertex());
         port
     }
 }
@@ -177,7 +177,7 @@ impl<T: Data> Pipeline for FromPorts<T> {
     fn visit(&mut self, _: &mut dyn FnMut(&mut OperatorMeta)) {}
 
     fn cut(stream: DataStream<T, Self>, parallelism: usize) -> DataStream<T, FromPorts<T>> {
-        stream.new_task(Parallelism::own(parallelism))
+        stream.new_task(Parallelism::explicit(parallelism))
     }
 }
 
@@ -198,17 +198,17 @@ impl<T: Data> Begin for FromSource<T> {
         rest: Rest<P::Out>,
     ) -> Port<Records<P::Out>> {
         let begin = pipeline.begin().clone();
-        let source = copy(&begin.node);
+        let source = clone_source_node(&begin.node);
         let subtasks = begin.parallelism.subtasks;
         let port = match fuse(pipeline) {
             Some(head) => graph.add_source_with(source, subtasks, head, rest),
             None => {
-                let rest: Rest<T> = same(rest);
+                let rest: Rest<T> = cast_same_type(rest);
                 let SourceNode { name, uid, source, watermarks } = source;
-                same(graph.add_source(name, uid, subtasks, source, watermarks, rest))
+                cast_same_type(graph.add_source(name, uid, subtasks, source, watermarks, rest))
             }
         };
-        begin.parallelism.note(graph, port.vertex());
+        begin.parallelism.record_scaling(graph, port.vertex());
         port
     }
 }
@@ -234,14 +234,15 @@ impl<T: Data> Pipeline for FromSource<T> {
         G: WatermarkGenerator<T>,
         A: TimestampAssigner<T>,
     {
-        self.node = Arc::new(SourceNode { watermarks: Some(Arc::new(strategy)), ..copy(&self.node) });
+        self.node =
+            Arc::new(SourceNode { watermarks: Some(Arc::new(strategy)), ..clone_source_node(&self.node) });
         self
     }
 
     fn visit(&mut self, _: &mut dyn FnMut(&mut OperatorMeta)) {}
 
     fn cut(stream: DataStream<T, Self>, parallelism: usize) -> DataStream<T, FromPorts<T>> {
-        stream.new_task(Parallelism::own(parallelism))
+        stream.new_task(Parallelism::explicit(parallelism))
     }
 }
 
@@ -267,7 +268,7 @@ impl<A: Data, B: Data> Begin for FromTwo<A, B> {
         let first = begin.first.iter().map(|upstream| upstream.input(begin.parallelism, 0)).collect();
         let second = begin.second.iter().map(|upstream| upstream.input(begin.parallelism, 1)).collect();
         let port = graph.add_two_input_operator(begin.parallelism.subtasks, first, second, head, rest);
-        begin.parallelism.note(graph, port.vertex());
+        begin.parallelism.record_scaling(graph, port.vertex());
         port
     }
 }
@@ -299,7 +300,7 @@ impl<A: Data, B: Data> Pipeline for FromTwo<A, B> {
     fn visit(&mut self, _: &mut dyn FnMut(&mut OperatorMeta)) {}
 
     fn cut(stream: DataStream<Either<A, B>, Self>, parallelism: usize) -> DataStream<Either<A, B>, Self> {
-        let parallelism = Parallelism::own(parallelism);
+        let parallelism = Parallelism::explicit(parallelism);
         DataStream::new(stream.topology, Self { parallelism, ..stream.pipeline })
     }
 }

@@ -26,7 +26,7 @@ use crate::task_input::FromPorts;
 
 pub use function::{AsyncFn, AsyncFunction};
 pub use operator::AsyncWait;
-pub(crate) use operator::STATE;
+pub(crate) use operator::STATE_NAME;
 pub use queue::OutputMode;
 pub use retry::AsyncRetryStrategy;
 
@@ -140,7 +140,7 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
     /// Starts a new task with the async operator, because only a task's first operator can pause its input.
     fn async_wait<F: AsyncFunction<T>>(self, stage: AsyncWait<F, F::Out>) -> AsyncStream<T, F, F::Out> {
         if stage.capacity == 0 {
-            self.topology.refuse("the capacity of an async operator must be at least 1, but it is 0".into());
+            self.topology.reject("the capacity of an async operator must be at least 1, but it is 0".into());
         }
         self.shared().then("async wait operator", stage)
     }

@@ -45,13 +45,13 @@ impl<F, O> AsyncWait<F, O> {
         capacity: usize,
         retry: AsyncRetryStrategy<O>,
     ) -> Self {
-        let timeout_ms = (!timeout.is_zero()).then(|| millis(timeout));
+        let timeout_ms = (!timeout.is_zero()).then(|| ceil_millis(timeout));
         Self { function, mode, timeout_ms, capacity, retry }
     }
 }
 
 /// Converts to milliseconds, rounding up so that a short duration does not become zero.
-fn millis(duration: Duration) -> i64 {
+fn ceil_millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(i64::MAX)
 }
 
@@ -68,23 +68,23 @@ type Outcome<O> = std::result::Result<Result<Vec<O>>, String>;
 /// one entry.
 struct Inbox<O> {
     outcomes: Mutex<Vec<(u64, Outcome<O>)>>,
-    filled: AtomicBool,
+    has_outcomes: AtomicBool,
     waker: Arc<Signal>,
 }
 
 impl<O> Inbox<O> {
     fn new(waker: Arc<Signal>) -> Arc<Self> {
-        Arc::new(Self { outcomes: Mutex::default(), filled: AtomicBool::new(false), waker })
+        Arc::new(Self { outcomes: Mutex::default(), has_outcomes: AtomicBool::new(false), waker })
     }
 
-    fn put(&self, number: u64, outcome: Outcome<O>) {
-        self.outcomes.lock().unwrap_or_else(PoisonError::into_inner).push((number, outcome));
-        self.filled.store(true, Ordering::Release);
+    fn put(&self, sequence_number: u64, outcome: Outcome<O>) {
+        self.outcomes.lock().unwrap_or_else(PoisonError::into_inner).push((sequence_number, outcome));
+        self.has_outcomes.store(true, Ordering::Release);
         self.waker.notify();
     }
 
     fn take(&self) -> Vec<(u64, Outcome<O>)> {
-        self.filled.store(false, Ordering::Release);
+        self.has_outcomes.store(false, Ordering::Release);
         std::mem::take(&mut *self.outcomes.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
@@ -118,7 +118,7 @@ pub struct AsyncLogic<I, F: AsyncFunction<I>> {
     watermark: Timestamp,
     /// The input is idle, but downstream operators are notified only after the in-flight records, which a
     /// watermark must not overtake.
-    held_idle: bool,
+    is_idle_deferred: bool,
 }
 
 impl<I: Data, F: AsyncFunction<I>> Stage<I> for AsyncWait<F, F::Out> {
@@ -138,18 +138,18 @@ impl<I: Data, F: AsyncFunction<I>> Stage<I> for AsyncWait<F, F::Out> {
             retries: BTreeSet::new(),
             due_watermark: None,
             watermark: MIN_WATERMARK,
-            held_idle: false,
+            is_idle_deferred: false,
         }
     }
 }
 
-pub(crate) const STATE: &str = "$async-wait";
+pub(crate) const STATE_NAME: &str = "$async-wait";
 
 /// The checkpointed state: subtask index, parallelism, and the in-flight records with their timestamps.
 type InFlightState<I> = (u32, u32, Vec<(I, Timestamp)>);
 
 fn layout<I: Data>() -> Layout {
-    Layout::default().words("in flight: ").of::<I>()
+    Layout::default().literal("in flight: ").of::<I>()
 }
 
 impl<I: Data, F: AsyncFunction<I>> AsyncLogic<I, F> {
@@ -157,19 +157,22 @@ impl<I: Data, F: AsyncFunction<I>> AsyncLogic<I, F> {
     /// mapped together, so that records stay with their key groups where possible.
     fn restore(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         let (subtask, parallelism) = self.subtask;
-        let mut mine: Vec<InFlightState<I>> = Vec::new();
-        let reading = layout::<I>().reading(&context.restored, (STATE, StateKind::Union), |[record]| {
-            let records = Schema::list(Schema::tuple([record, Schema::I64]));
-            Schema::tuple([Schema::U32, Schema::U32, records])
-        })?;
-        for item in context.restored.union(STATE, reading.written())? {
-            let state: InFlightState<I> = reading.read(STATE, item)?;
-            if state.0 as usize * parallelism / (state.1 as usize).max(1) == subtask {
-                mine.push(state);
+        let mut assigned: Vec<InFlightState<I>> = Vec::new();
+        let decoder =
+            layout::<I>().decoder(&context.restored, (STATE_NAME, StateKind::Union), |[record]| {
+                let records = Schema::list(Schema::tuple([record, Schema::I64]));
+                Schema::tuple([Schema::U32, Schema::U32, records])
+            })?;
+        for item in context.restored.union(STATE_NAME, decoder.stored_layout())? {
+            let state: InFlightState<I> = decoder.read(STATE_NAME, item)?;
+            let (old_subtask, old_parallelism, _) = state;
+            if old_subtask as usize * parallelism / (old_parallelism as usize).max(1) == subtask {
+                assigned.push(state);
             }
         }
-        mine.sort_by_key(|(subtask, ..)| *subtask);
-        for (value, timestamp) in mine.into_iter().flat_map(|(.., records)| records) {
+
+        assigned.sort_by_key(|(subtask, ..)| *subtask);
+        for (value, timestamp) in assigned.into_iter().flat_map(|(.., records)| records) {
             self.waiting.push_back(self.queue.push(value, timestamp));
         }
         self.start_waiting()
@@ -177,43 +180,46 @@ impl<I: Data, F: AsyncFunction<I>> AsyncLogic<I, F> {
 
     fn start_waiting(&mut self) -> OperatorResult<()> {
         while self.queue.len() - self.waiting.len() < self.stage.capacity
-            && let Some(number) = self.waiting.pop_front()
+            && let Some(sequence_number) = self.waiting.pop_front()
         {
             let deadline = self.stage.timeout_ms.map(|ms| self.clock.steady_ms().saturating_add(ms));
-            self.in_flight.insert(number, InFlight { attempt: 0, deadline, call: None });
-            self.call(number)?;
+            self.in_flight.insert(sequence_number, InFlight { attempt: 0, deadline, call: None });
+            self.start_attempt(sequence_number)?;
         }
         Ok(())
     }
 
     /// Starts the next attempt for a record.
-    fn call(&mut self, number: u64) -> OperatorResult<()> {
-        let (Some(record), Some(value)) = (self.in_flight.get_mut(&number), self.queue.record(number)) else {
+    fn start_attempt(&mut self, sequence_number: u64) -> OperatorResult<()> {
+        let (Some(record), Some(value)) =
+            (self.in_flight.get_mut(&sequence_number), self.queue.record(sequence_number))
+        else {
             return Ok(());
         };
         record.attempt += 1;
         let (function, inbox, value) = (self.function.clone(), self.inbox.clone(), value.clone());
         let call = async move { function.async_invoke(value).await };
-        record.call = Some(Call::start(call, move |outcome| inbox.put(number, outcome))?);
+        record.call = Some(Call::start(call, move |outcome| inbox.put(sequence_number, outcome))?);
         Ok(())
     }
 
-    fn settle(&mut self, number: u64, outcome: Outcome<F::Out>) -> OperatorResult<()> {
+    fn handle_outcome(&mut self, sequence_number: u64, outcome: Outcome<F::Out>) -> OperatorResult<()> {
         // A record that has timed out already has its results.
-        let Some(record) = self.in_flight.get_mut(&number) else { return Ok(()) };
+        let Some(record) = self.in_flight.get_mut(&sequence_number) else { return Ok(()) };
         let result = outcome
             .map_err(|panic| OperatorError::recoverable(format!("the async function panicked: {panic}")))?;
-        let wants_retry = self.stage.retry.wants(match &result {
+        let wants_retry = self.stage.retry.should_retry(match &result {
             Ok(results) => Ok(results),
             Err(error) => Err(error.as_ref()),
         });
         if wants_retry && let Some(delay) = self.stage.retry.delay(record.attempt) {
             record.call = None;
-            self.retries.insert((self.clock.steady_ms().saturating_add(millis(delay)), number));
+            self.retries.insert((self.clock.steady_ms().saturating_add(ceil_millis(delay)), sequence_number));
             return Ok(());
         }
-        self.in_flight.remove(&number);
-        self.queue.complete(number, result.map_err(operator_error)?);
+
+        self.in_flight.remove(&sequence_number);
+        self.queue.complete(sequence_number, result.map_err(operator_error)?);
         Ok(())
     }
 
@@ -222,11 +228,11 @@ impl<I: Data, F: AsyncFunction<I>> AsyncLogic<I, F> {
         while let Some(first) = self.in_flight.first_entry()
             && first.get().deadline.is_some_and(|deadline| deadline <= steady_ms)
         {
-            let number = *first.key();
+            let sequence_number = *first.key();
             first.remove();
-            if let Some(value) = self.queue.record(number) {
+            if let Some(value) = self.queue.record(sequence_number) {
                 let results = self.function.timeout(value.clone()).map_err(operator_error)?;
-                self.queue.complete(number, results);
+                self.queue.complete(sequence_number, results);
             }
         }
         Ok(())
@@ -255,7 +261,7 @@ impl<I: Data, F: AsyncFunction<I>> Logic<I> for AsyncLogic<I, F> {
         self.subtask = (context.subtask, context.parallelism);
         self.inbox = Inbox::new(context.waker.clone());
         let mut function = self.stage.function.clone();
-        let _within = runtime()?.enter();
+        let _runtime_guard = runtime()?.enter();
         function.open(&TaskInfo::new(context)).map_err(operator_error)?;
         self.function = Arc::new(function);
         self.restore(context)
@@ -267,8 +273,8 @@ impl<I: Data, F: AsyncFunction<I>> Logic<I> for AsyncLogic<I, F> {
     }
 
     fn watermark<N: Push<F::Out>>(&mut self, watermark: Timestamp, _: &mut N) -> OperatorResult<Timestamp> {
-        let held = self.queue.watermark(watermark);
-        if !held {
+        let is_queued = self.queue.watermark(watermark);
+        if !is_queued {
             match &mut self.due_watermark {
                 Some(due) => *due = watermark.max(*due),
                 None => self.watermark = watermark,
@@ -278,8 +284,8 @@ impl<I: Data, F: AsyncFunction<I>> Logic<I> for AsyncLogic<I, F> {
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {
-        let idle = self.held_idle && self.is_drained();
-        if idle || self.queue.is_ready() || self.inbox.filled.load(Ordering::Acquire) {
+        let idle = self.is_idle_deferred && self.is_drained();
+        if idle || self.queue.is_ready() || self.inbox.has_outcomes.load(Ordering::Acquire) {
             return Some(Timestamp::MIN);
         }
         let deadline = self.in_flight.first_key_value().and_then(|(_, record)| record.deadline);
@@ -288,16 +294,16 @@ impl<I: Data, F: AsyncFunction<I>> Logic<I> for AsyncLogic<I, F> {
     }
 
     fn processing_time<N: Push<F::Out>>(&mut self, _: Timestamp, next: &mut N) -> OperatorResult<()> {
-        for (number, outcome) in self.inbox.take() {
-            self.settle(number, outcome)?;
+        for (sequence_number, outcome) in self.inbox.take() {
+            self.handle_outcome(sequence_number, outcome)?;
         }
         let steady_ms = self.clock.steady_ms();
         self.time_out(steady_ms)?;
-        while let Some((due, number)) = self.retries.first().copied()
+        while let Some((due, sequence_number)) = self.retries.first().copied()
             && due <= steady_ms
         {
-            self.retries.remove(&(due, number));
-            self.call(number)?;
+            self.retries.remove(&(due, sequence_number));
+            self.start_attempt(sequence_number)?;
         }
         self.emit(next)?;
         self.start_waiting()
@@ -311,18 +317,20 @@ impl<I: Data, F: AsyncFunction<I>> Logic<I> for AsyncLogic<I, F> {
 
     fn on_idle(&mut self, idle: bool) -> Option<bool> {
         if idle && !self.is_drained() {
-            self.held_idle = true;
+            self.is_idle_deferred = true;
             return None;
         }
         // If the idleness was never forwarded, downstream operators need no notification.
-        let untold = std::mem::take(&mut self.held_idle);
-        (!untold).then_some(idle)
+        let was_deferred = std::mem::take(&mut self.is_idle_deferred);
+        (!was_deferred).then_some(idle)
     }
 
     fn take_idle(&mut self) -> Option<bool> {
-        let due = self.held_idle && self.is_drained();
-        self.held_idle &= !due;
-        due.then_some(true)
+        if self.is_idle_deferred && self.is_drained() {
+            self.is_idle_deferred = false;
+            return Some(true);
+        }
+        None
     }
 
     fn wants_input(&self) -> bool {
@@ -341,10 +349,10 @@ impl<I: Data, F: AsyncFunction<I>> Logic<I> for AsyncLogic<I, F> {
         }
         let state: InFlightState<I> = (self.subtask.0 as u32, self.subtask.1 as u32, records);
         Ok(Some(Box::new(move |writer| {
-            let bytes = encode_item(STATE, Codec::of::<InFlightState<I>>(), &state)?;
+            let bytes = encode_item(STATE_NAME, Codec::of::<InFlightState<I>>(), &state)?;
             let layout = layout::<I>();
             layout.write_types(writer)?;
-            writer.union(STATE, layout.text(), bytes);
+            writer.union(STATE_NAME, layout.text(), bytes);
             Ok(())
         })))
     }

@@ -21,10 +21,10 @@ pub(super) struct Queue<I, O> {
     mode: OutputMode,
     /// The records by sequence number, which is their arrival order.
     records: BTreeMap<u64, Record<I>>,
-    next: u64,
+    next_sequence_number: u64,
     segments: VecDeque<Segment<O>>,
     /// Number of the first segment.
-    first: u64,
+    first_segment: u64,
 }
 
 struct Record<I> {
@@ -36,7 +36,7 @@ struct Record<I> {
 /// Records that may be reordered, and the watermark that follows them.
 struct Segment<O> {
     pending: usize,
-    done: VecDeque<(u64, Vec<O>)>,
+    completed: VecDeque<(u64, Vec<O>)>,
     watermark: Option<Timestamp>,
 }
 
@@ -50,23 +50,29 @@ pub(super) enum Ready<O> {
 
 impl<I, O> Queue<I, O> {
     pub(super) fn new(mode: OutputMode) -> Self {
-        Self { mode, records: BTreeMap::new(), next: 0, segments: VecDeque::new(), first: 0 }
+        Self {
+            mode,
+            records: BTreeMap::new(),
+            next_sequence_number: 0,
+            segments: VecDeque::new(),
+            first_segment: 0,
+        }
     }
 
     /// Adds a record; returns its number.
     pub(super) fn push(&mut self, value: I, timestamp: Timestamp) -> u64 {
-        let open = self.segments.back().is_some_and(|last| last.watermark.is_none());
-        if !open || self.mode == OutputMode::Ordered {
-            self.segments.push_back(Segment { pending: 0, done: VecDeque::new(), watermark: None });
+        let is_segment_open = self.segments.back().is_some_and(|last| last.watermark.is_none());
+        if !is_segment_open || self.mode == OutputMode::Ordered {
+            self.segments.push_back(Segment { pending: 0, completed: VecDeque::new(), watermark: None });
         }
         if let Some(last) = self.segments.back_mut() {
             last.pending += 1;
         }
-        let segment = self.first + self.segments.len() as u64 - 1;
-        let number = self.next;
-        self.next += 1;
-        self.records.insert(number, Record { value, timestamp, segment });
-        number
+        let segment = self.first_segment + self.segments.len() as u64 - 1;
+        let sequence_number = self.next_sequence_number;
+        self.next_sequence_number += 1;
+        self.records.insert(sequence_number, Record { value, timestamp, segment });
+        sequence_number
     }
 
     /// Adds a watermark. Returns false if the queue is empty, so that it can be forwarded immediately.
@@ -76,28 +82,29 @@ impl<I, O> Queue<I, O> {
         true
     }
 
-    /// Stores the results of record `number`.
-    pub(super) fn complete(&mut self, number: u64, results: Vec<O>) {
-        let Some(record) = self.records.get(&number) else { return };
-        let segment = &mut self.segments[(record.segment - self.first) as usize];
+    /// Stores the results of record `sequence_number`.
+    pub(super) fn complete(&mut self, sequence_number: u64, results: Vec<O>) {
+        let Some(record) = self.records.get(&sequence_number) else { return };
+        let segment = &mut self.segments[(record.segment - self.first_segment) as usize];
         segment.pending -= 1;
-        segment.done.push_back((number, results));
+        segment.completed.push_back((sequence_number, results));
     }
 
     /// Removes the next element that is ready to be emitted.
     pub(super) fn pop(&mut self) -> Option<Ready<O>> {
         loop {
             let first = self.segments.front_mut()?;
-            let ready = match first.done.pop_front() {
-                Some((number, results)) => {
-                    self.records.remove(&number).map(|record| Ready::Results(results, record.timestamp))
-                }
+            let ready = match first.completed.pop_front() {
+                Some((sequence_number, results)) => self
+                    .records
+                    .remove(&sequence_number)
+                    .map(|record| Ready::Results(results, record.timestamp)),
                 None if first.pending > 0 => return None,
                 None => first.watermark.take().map(Ready::Watermark),
             };
-            if first.pending == 0 && first.done.is_empty() && first.watermark.is_none() {
+            if first.pending == 0 && first.completed.is_empty() && first.watermark.is_none() {
                 self.segments.pop_front();
-                self.first += 1;
+                self.first_segment += 1;
             }
             if ready.is_some() {
                 return ready;
@@ -107,7 +114,7 @@ impl<I, O> Queue<I, O> {
 
     /// Returns whether an element is ready to be emitted.
     pub(super) fn is_ready(&self) -> bool {
-        self.segments.front().is_some_and(|first| first.pending == 0 || !first.done.is_empty())
+        self.segments.front().is_some_and(|first| first.pending == 0 || !first.completed.is_empty())
     }
 
     /// Returns the number of records whose results have not been emitted.
@@ -121,8 +128,8 @@ impl<I, O> Queue<I, O> {
     }
 
     /// The record with this number.
-    pub(super) fn record(&self, number: u64) -> Option<&I> {
-        self.records.get(&number).map(|record| &record.value)
+    pub(super) fn record(&self, sequence_number: u64) -> Option<&I> {
+        self.records.get(&sequence_number).map(|record| &record.value)
     }
 
     /// All records with their event times, by arrival.
@@ -144,8 +151,8 @@ mod tests {
         assert!(queue.watermark(9) && queue.watermark(10));
         queue.push("c", 11);
         let mut seen = Vec::new();
-        for number in [2, 1, 0] {
-            queue.complete(number, vec![number]);
+        for sequence_number in [2, 1, 0] {
+            queue.complete(sequence_number, vec![sequence_number]);
             assert_eq!(queue.is_ready(), {
                 let before = seen.len();
                 while let Some(ready) = queue.pop() {

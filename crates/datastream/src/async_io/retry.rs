@@ -4,8 +4,8 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
-type IfResult<O> = Arc<dyn Fn(&[O]) -> bool + Send + Sync>;
-type IfException = Arc<dyn Fn(&(dyn Error + Send + Sync + 'static)) -> bool + Send + Sync>;
+type ResultPredicate<O> = Arc<dyn Fn(&[O]) -> bool + Send + Sync>;
+type ErrorPredicate = Arc<dyn Fn(&(dyn Error + Send + Sync + 'static)) -> bool + Send + Sync>;
 
 /// Decides whether and when an async call is retried. By default, errors are retried and successful results
 /// are not.
@@ -33,8 +33,8 @@ pub struct AsyncRetryStrategy<O> {
     initial: Duration,
     max: Duration,
     multiplier: f64,
-    if_result: Option<IfResult<O>>,
-    if_exception: Option<IfException>,
+    if_result: Option<ResultPredicate<O>>,
+    if_exception: Option<ErrorPredicate>,
 }
 
 impl<O> Clone for AsyncRetryStrategy<O> {
@@ -105,7 +105,7 @@ impl<O> AsyncRetryStrategy<O> {
     }
 
     /// Returns whether this outcome should be retried.
-    pub(super) fn wants(&self, outcome: Result<&[O], &(dyn Error + Send + Sync + 'static)>) -> bool {
+    pub(super) fn should_retry(&self, outcome: Result<&[O], &(dyn Error + Send + Sync + 'static)>) -> bool {
         match outcome {
             Ok(results) => self.if_result.as_ref().is_some_and(|predicate| predicate(results)),
             Err(error) => self.if_exception.as_ref().is_none_or(|predicate| predicate(error)),

@@ -13,17 +13,17 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::AbortHandle;
 
-const THREADS: usize = 2;
+const WORKER_THREADS: usize = 2;
 
 /// Returns the shared runtime. Fails only if its threads cannot be spawned.
 pub(crate) fn runtime() -> OperatorResult<&'static Runtime> {
     static RUNTIME: OnceLock<Result<Runtime, String>> = OnceLock::new();
-    let made = RUNTIME.get_or_init(|| {
+    let result = RUNTIME.get_or_init(|| {
         let mut builder = Builder::new_multi_thread();
-        builder.worker_threads(THREADS).thread_name("async-io").enable_all();
+        builder.worker_threads(WORKER_THREADS).thread_name("async-io").enable_all();
         builder.build().map_err(|error| error.to_string())
     });
-    made.as_ref().map_err(|error| {
+    result.as_ref().map_err(|error| {
         OperatorError::recoverable(format!("cannot start the thread pool for async calls: {error}"))
     })
 }
@@ -32,12 +32,12 @@ pub(crate) fn runtime() -> OperatorResult<&'static Runtime> {
 pub(super) struct Call(AbortHandle);
 
 impl Call {
-    /// Spawns `call`, and passes its result or panic message to `then`.
+    /// Spawns `call`, and passes its result or panic message to `on_complete`.
     pub(super) fn start<T: 'static>(
         call: impl Future<Output = T> + Send + 'static,
-        then: impl FnOnce(Result<T, String>) + Send + 'static,
+        on_complete: impl FnOnce(Result<T, String>) + Send + 'static,
     ) -> OperatorResult<Self> {
-        let task = runtime()?.spawn(async move { then(caught(call).await) });
+        let task = runtime()?.spawn(async move { on_complete(catch_panic(call).await) });
         Ok(Self(task.abort_handle()))
     }
 }
@@ -49,17 +49,17 @@ impl Drop for Call {
 }
 
 /// Returns the output of `future`, or its panic message.
-async fn caught<F: Future>(future: F) -> Result<F::Output, String> {
+async fn catch_panic<F: Future>(future: F) -> Result<F::Output, String> {
     let mut future = pin!(future);
     poll_fn(move |context| match catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(context))) {
         Ok(Poll::Pending) => Poll::Pending,
         Ok(Poll::Ready(output)) => Poll::Ready(Ok(output)),
-        Err(panic) => Poll::Ready(Err(message(panic.as_ref()))),
+        Err(panic) => Poll::Ready(Err(panic_message(panic.as_ref()))),
     })
     .await
 }
 
-fn message(panic: &(dyn Any + Send)) -> String {
+fn panic_message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().copied();
     text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("no message").to_owned()
 }

@@ -162,9 +162,9 @@ impl<K: Key + Sync, State> KeyedBroadcastContext<'_, K, State> {
         let mut failure = None;
         let visited = self.backend.visit_all(|key| {
             apply(key, self.state).map_err(|error| {
-                let told = OperatorError::recoverable(&error);
+                let task_error = OperatorError::recoverable(&error);
                 failure = Some(error);
-                told
+                task_error
             })
         });
         failure.map_or_else(|| Ok(visited?), Err)
@@ -190,7 +190,7 @@ impl<K, State> std::ops::DerefMut for KeyedBroadcastContext<'_, K, State> {
 pub(crate) struct WithBroadcastState<F, B, R> {
     function: F,
     broadcast: Option<B>,
-    rules: PhantomData<fn() -> R>,
+    broadcast_input: PhantomData<fn() -> R>,
 }
 
 impl<K, I, R, F> KeyedProcessFunction<K, I> for WithBroadcastState<F, F::Broadcast, R>
@@ -267,8 +267,11 @@ where
     type Logic = KeyedBroadcastLogic<I, R, F, S, D>;
 
     fn logic(&self) -> Self::Logic {
-        let function =
-            WithBroadcastState { function: self.function.clone(), broadcast: None, rules: PhantomData };
+        let function = WithBroadcastState {
+            function: self.function.clone(),
+            broadcast: None,
+            broadcast_input: PhantomData,
+        };
         let main = KeyedProcess { function, selector: self.selector.clone() };
         KeyedBroadcastLogic { main: main.logic(), descriptor: self.descriptor.clone(), subtask: 0 }
     }
@@ -309,7 +312,8 @@ where
         };
         let KeyedProcessLogic { function, running, runtime, out, .. } = &mut self.main;
         let (Some(running), Some(broadcast)) = (running, &mut function.broadcast) else { return Ok(()) };
-        out.at(timestamp);
+        out.set_timestamp(timestamp);
+
         let mut context = KeyedBroadcastContext {
             backend: &mut running.backend,
             state: &mut running.state,
@@ -366,8 +370,10 @@ where
 
     fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
         let Some(keyed) = self.main.snapshot(checkpoint)? else { return Ok(None) };
-        let mine = self.main.function.broadcast.as_ref().filter(|_| self.subtask == 0);
-        let broadcast = mine.map(|broadcast| self.descriptor.snapshot(broadcast.clone()));
+        let broadcast = match &self.main.function.broadcast {
+            Some(broadcast) if self.subtask == 0 => Some(self.descriptor.snapshot(broadcast.clone())),
+            _ => None,
+        };
         Ok(Some(Box::new(move |writer| {
             keyed(writer)?;
             broadcast.map_or(Ok(()), |write| write(writer))

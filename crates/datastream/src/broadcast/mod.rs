@@ -43,13 +43,13 @@ impl<R: Data, P: Pipeline<Out = R>> DataStream<R, P> {
     /// See [`BroadcastProcessFunction`] for an example.
     pub fn broadcast_state<D: BroadcastDescriptor>(self, descriptor: D) -> BroadcastStream<R, D> {
         let (topology, ports) = self.close();
-        if let Some(name) = state::duplicate(&descriptor) {
-            topology.refuse(format!(
+        if let Some(name) = state::find_duplicate_name(&descriptor) {
+            topology.reject(format!(
                 "broadcast state `{name}` is declared twice: state names must be unique within an operator"
             ));
         }
         let parallelism = ports.parallelism;
-        BroadcastStream { from: ports.dealt(&Exchange::Broadcast, parallelism), descriptor }
+        BroadcastStream { from: ports.repartition(&Exchange::Broadcast, parallelism), descriptor }
     }
 }
 

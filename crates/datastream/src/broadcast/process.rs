@@ -167,7 +167,7 @@ where
         next: &mut N,
     ) -> OperatorResult<()> {
         let Some(broadcast) = &mut self.broadcast else { return Ok(()) };
-        self.out.at(timestamp);
+        self.out.set_timestamp(timestamp);
         let mut context = self.runtime.context(timestamp);
         match value {
             Either::First(value) => {
@@ -197,7 +197,9 @@ where
     }
 
     fn snapshot(&mut self, _: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
-        let mine = self.broadcast.as_ref().filter(|_| self.subtask == 0);
-        Ok(mine.map(|broadcast| self.descriptor.snapshot(broadcast.clone())))
+        match &self.broadcast {
+            Some(broadcast) if self.subtask == 0 => Ok(Some(self.descriptor.snapshot(broadcast.clone()))),
+            _ => Ok(None),
+        }
     }
 }

@@ -117,7 +117,7 @@ pub trait BroadcastDescriptor: Clone + Send + Sync + 'static {
 }
 
 fn layout<UK: Data, UV: Data>() -> Layout {
-    Layout::default().words("broadcast ").of::<UK>().words(" to ").of::<UV>()
+    Layout::default().literal("broadcast ").of::<UK>().literal(" to ").of::<UV>()
 }
 
 impl<UK, UV> BroadcastDescriptor for MapStateDescriptor<UK, UV>
@@ -133,10 +133,10 @@ where
 
     fn restore(&self, restored: &RestoredState) -> OperatorResult<Self::State> {
         let mut state = BroadcastState(HashMap::default());
-        let reading =
-            layout::<UK, UV>().reading(restored, (&*self.name, StateKind::Union), Schema::tuple::<2>)?;
-        for item in restored.union(&self.name, reading.written())? {
-            let (key, value) = reading.read(&self.name, item)?;
+        let decoder =
+            layout::<UK, UV>().decoder(restored, (&*self.name, StateKind::Union), Schema::tuple::<2>)?;
+        for item in restored.union(&self.name, decoder.stored_layout())? {
+            let (key, value) = decoder.read(&self.name, item)?;
             state.put(key, value);
         }
         Ok(state)
@@ -189,7 +189,7 @@ tuples!(A B);
 tuples!(A B C);
 
 /// Returns a state name that is declared twice, if any.
-pub(super) fn duplicate(descriptor: &impl BroadcastDescriptor) -> Option<String> {
+pub(super) fn find_duplicate_name(descriptor: &impl BroadcastDescriptor) -> Option<String> {
     let mut names = Vec::new();
     descriptor.names(&mut names);
     names.sort_unstable();

@@ -9,22 +9,22 @@ use std::sync::Arc;
 use streamkeeper_dataflow::batch::Records;
 use streamkeeper_dataflow::graph::{Exchange, Input, JobGraph, OperatorNode, Port};
 
-use super::pipeline::WATERMARKS;
+use super::pipeline::WATERMARK_OPERATOR_KIND;
 use super::{Begin, OperatorMeta, Pipeline, Push, Rest, Then};
 use crate::Data;
 use crate::parallelism::Parallelism;
 use crate::stream::DataStream;
-use crate::task_input::{FromPorts, fuse, same};
+use crate::task_input::{FromPorts, cast_same_type, fuse};
 use crate::watermark::{
     AssignTimestampsAndWatermarks, TimestampAssigner, WatermarkGenerator, WatermarkStrategy,
 };
 
 /// Adds the task to the graph, followed by runtime operators.
-type Add<T> = Arc<dyn Fn(&mut JobGraph, Rest<T>) -> Port<Records<T>> + Send + Sync>;
+type AddTaskFn<T> = Arc<dyn Fn(&mut JobGraph, Rest<T>) -> Port<Records<T>> + Send + Sync>;
 
 /// A type-erased pipeline. Created by [`DataStream::boxed`].
 pub struct Boxed<T> {
-    add: Add<T>,
+    add: AddTaskFn<T>,
     /// Uid of its last operator.
     uid: String,
     parallelism: usize,
@@ -57,7 +57,7 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
     /// # Ok::<(), streamkeeper_datastream::Error>(())
     /// ```
     pub fn boxed(mut self) -> DataStream<T, Boxed<T>> {
-        let uid = self.resolve();
+        let uid = self.assign_uids();
         let Self { topology, pipeline } = self;
         let parallelism = pipeline.begin().parallelism();
         let add = move |graph: &mut JobGraph, rest: Rest<T>| P::Begin::add(graph, pipeline.clone(), rest);
@@ -66,7 +66,7 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
 }
 
 /// Casts `value` to `B` if both types are the same, or else returns it as the error.
-fn as_type<A: 'static, B: 'static>(value: A) -> Result<B, A> {
+fn try_cast<A: 'static, B: 'static>(value: A) -> Result<B, A> {
     let mut value = Some(value);
     let any: &mut dyn Any = &mut value;
     match (any.downcast_mut::<Option<B>>().and_then(Option::take), value) {
@@ -93,31 +93,35 @@ impl<T: Data> Begin for Boxed<T> {
         rest: Rest<P::Out>,
     ) -> Port<Records<P::Out>> {
         let begin = pipeline.begin().clone();
-        let stays = is_within_task(pipeline.clone());
-        let Some(head) = fuse(pipeline) else { return same((begin.add)(graph, same(rest))) };
-        let head = if stays { as_type::<_, OperatorNode<Records<T>, Records<T>>>(head) } else { Err(head) };
+        let is_chainable = can_chain(pipeline.clone());
+        let Some(head) = fuse(pipeline) else {
+            return cast_same_type((begin.add)(graph, cast_same_type(rest)));
+        };
+        let head =
+            if is_chainable { try_cast::<_, OperatorNode<Records<T>, Records<T>>>(head) } else { Err(head) };
         let head = match head {
             Ok(head) => {
-                let rest: Rest<T> = same(rest);
-                return same((begin.add)(graph, std::iter::once(head).chain(rest).collect()));
+                let rest: Rest<T> = cast_same_type(rest);
+                return cast_same_type((begin.add)(graph, std::iter::once(head).chain(rest).collect()));
             }
             Err(head) => head,
         };
-        let before = (begin.add)(graph, Vec::new());
-        let parallelism = Parallelism::of(graph, before.vertex());
-        let input = Input { from: before, exchange: Exchange::Forward, index: 0 };
+
+        let upstream = (begin.add)(graph, Vec::new());
+        let parallelism = Parallelism::of_task(graph, upstream.vertex());
+        let input = Input { from: upstream, exchange: Exchange::Forward, index: 0 };
         let port = graph.add_operator(parallelism.subtasks, vec![input], head, rest);
-        parallelism.note(graph, port.vertex());
+        parallelism.record_scaling(graph, port.vertex());
         port
     }
 }
 
 /// Returns whether the pipeline can follow other runtime operators in a task. Only a task's first operator is
 /// polled for generated watermarks.
-fn is_within_task(mut pipeline: impl Pipeline) -> bool {
-    let mut stays = true;
-    pipeline.visit(&mut |operator| stays &= operator.kind != WATERMARKS);
-    stays
+fn can_chain(mut pipeline: impl Pipeline) -> bool {
+    let mut is_chainable = true;
+    pipeline.visit(&mut |operator| is_chainable &= operator.kind != WATERMARK_OPERATOR_KIND);
+    is_chainable
 }
 
 impl<T: Data> Pipeline for Boxed<T> {
@@ -147,6 +151,6 @@ impl<T: Data> Pipeline for Boxed<T> {
     fn visit(&mut self, _: &mut dyn FnMut(&mut OperatorMeta)) {}
 
     fn cut(stream: DataStream<T, Self>, parallelism: usize) -> DataStream<T, FromPorts<T>> {
-        stream.new_task(Parallelism::own(parallelism))
+        stream.new_task(Parallelism::explicit(parallelism))
     }
 }

@@ -20,13 +20,13 @@ pub struct Emit<O> {
     batch: Records<O>,
     cuts: Vec<WatermarkCut>,
     /// The previous batch's size, as a capacity hint for the next.
-    expected: usize,
+    capacity_hint: usize,
 }
 
 impl<O> Default for Emit<O> {
     fn default() -> Self {
         let batch = Records { values: Vec::new(), timestamps: Vec::new() };
-        Self { batch, cuts: Vec::new(), expected: 0 }
+        Self { batch, cuts: Vec::new(), capacity_hint: 0 }
     }
 }
 
@@ -98,7 +98,7 @@ impl<O: 'static> Running for Emit<O> {
     }
 
     fn take(&mut self) -> (Records<O>, Vec<WatermarkCut>) {
-        self.expected = self.batch.values.len();
+        self.capacity_hint = self.batch.values.len();
         let empty = Records { values: Vec::new(), timestamps: Vec::new() };
         (std::mem::replace(&mut self.batch, empty), std::mem::take(&mut self.cuts))
     }
@@ -108,8 +108,8 @@ impl<O: 'static> Push<O> for Emit<O> {
     #[inline]
     fn push(&mut self, value: O, timestamp: Timestamp) -> OperatorResult<()> {
         if self.batch.values.capacity() == 0 {
-            self.batch.values.reserve(self.expected);
-            self.batch.timestamps.reserve(self.expected);
+            self.batch.values.reserve(self.capacity_hint);
+            self.batch.timestamps.reserve(self.capacity_hint);
         }
         self.batch.values.push(value);
         self.batch.timestamps.push(timestamp);

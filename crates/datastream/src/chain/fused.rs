@@ -34,20 +34,21 @@ where
         if cuts.is_empty() {
             return if batch.values.is_empty() { Ok(()) } else { out.emit(batch) };
         }
+
         let (mut values, mut timestamps) = (batch.values.into_iter(), batch.timestamps.into_iter());
-        let mut next = |rows: usize| Records {
+        let mut take_rows = |rows: usize| Records {
             values: values.by_ref().take(rows).collect(),
             timestamps: timestamps.by_ref().take(rows).collect(),
         };
         let mut begin = 0;
         for WatermarkCut { row, watermark } in cuts {
             if row > begin {
-                out.emit(next(row - begin))?;
+                out.emit(take_rows(row - begin))?;
                 begin = row;
             }
             out.watermark(watermark)?;
         }
-        let rest = next(usize::MAX);
+        let rest = take_rows(usize::MAX);
         if rest.values.is_empty() { Ok(()) } else { out.emit(rest) }
     }
 }

@@ -35,9 +35,9 @@ impl<I: 'static, S: Stage<I>, N: Push<S::Out>> Running for Linked<S, N, I> {
 
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         let uid = self.meta.uid.as_deref().unwrap_or_default();
-        let own = context.part(uid, &self.meta.name)?;
-        self.logic.open(&own)?;
-        self.unclaimed.collect(&own)?;
+        let stage_context = context.part(uid, &self.meta.name)?;
+        self.logic.open(&stage_context)?;
+        self.unclaimed.collect(&stage_context)?;
         self.next.open(context)
     }
 
@@ -67,10 +67,10 @@ impl<I: 'static, S: Stage<I>, N: Push<S::Out>> Running for Linked<S, N, I> {
     }
 
     fn take_watermark(&mut self) -> OperatorResult<Option<Timestamp>> {
-        let later = self.next.take_watermark()?;
+        let downstream = self.next.take_watermark()?;
         match self.logic.take_watermark() {
             Some(watermark) => self.next.watermark(watermark).map(Some),
-            None => Ok(later),
+            None => Ok(downstream),
         }
     }
 
@@ -83,8 +83,8 @@ impl<I: 'static, S: Stage<I>, N: Push<S::Out>> Running for Linked<S, N, I> {
     }
 
     fn take_idle(&mut self) -> Option<bool> {
-        let later = self.next.take_idle();
-        self.logic.take_idle().and_then(|idle| self.next.on_idle(idle)).or(later)
+        let downstream = self.next.take_idle();
+        self.logic.take_idle().and_then(|idle| self.next.on_idle(idle)).or(downstream)
     }
 
     fn wants_input(&self) -> bool {
@@ -114,9 +114,9 @@ impl<I: 'static, S: Stage<I>, N: Push<S::Out>> Running for Linked<S, N, I> {
     fn reassign(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         let uid = self.meta.uid.as_deref().unwrap_or_default();
         let before = std::mem::replace(&mut self.logic, self.stage.logic());
-        let own = context.part(uid, &self.meta.name)?;
-        self.logic.reassign(before, &own)?;
-        self.unclaimed.collect(&own)?;
+        let stage_context = context.part(uid, &self.meta.name)?;
+        self.logic.reassign(before, &stage_context)?;
+        self.unclaimed.collect(&stage_context)?;
         self.next.reassign(context)
     }
 

@@ -81,7 +81,7 @@ pub trait Pipeline: Clone + Send + Sync + 'static {
 }
 
 /// The kind of the operator that assigns timestamps and watermarks.
-pub(crate) const WATERMARKS: &str = "Timestamps/Watermarks";
+pub(crate) const WATERMARK_OPERATOR_KIND: &str = "Timestamps/Watermarks";
 
 /// A pipeline followed by one more stage.
 #[derive(Clone)]
@@ -95,7 +95,7 @@ pub struct Then<P, S> {
 impl<P, T: Data, G, A> Then<P, AssignTimestampsAndWatermarks<T, G, A>> {
     /// Appends an operator that assigns timestamps and watermarks.
     pub(crate) fn watermarks(pipeline: P, strategy: WatermarkStrategy<T, G, A>) -> Self {
-        let meta = OperatorMeta::new(WATERMARKS);
+        let meta = OperatorMeta::new(WATERMARK_OPERATOR_KIND);
         Self {
             pipeline,
             stage: AssignTimestampsAndWatermarks(strategy),
@@ -137,6 +137,6 @@ impl<P: Pipeline, S: Stage<P::Out>> Pipeline for Then<P, S> {
     }
 
     fn cut(stream: DataStream<S::Out, Self>, parallelism: usize) -> DataStream<S::Out, FromPorts<S::Out>> {
-        stream.new_task(Parallelism::own(parallelism))
+        stream.new_task(Parallelism::explicit(parallelism))
     }
 }

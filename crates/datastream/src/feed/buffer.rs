@@ -43,12 +43,12 @@ pub(super) enum Stop {
 
 pub(super) struct Buffer<T> {
     /// The position of `records[0]`.
-    first: u64,
+    first_position: u64,
     records: VecDeque<T>,
     /// The position of the next record to emit.
     pub(super) next: u64,
     /// How many more records to discard because an earlier run of the program has emitted them.
-    skip: u64,
+    records_to_skip: u64,
     /// Set at the end of the input: whether the feeder has panicked.
     pub(super) ended: Option<bool>,
     pub(super) reader: Option<Arc<Signal>>,
@@ -61,10 +61,10 @@ pub(super) struct Buffer<T> {
 impl<T> Default for Buffer<T> {
     fn default() -> Self {
         Self {
-            first: 0,
+            first_position: 0,
             records: VecDeque::new(),
             next: 0,
-            skip: 0,
+            records_to_skip: 0,
             ended: None,
             reader: None,
             is_deployed: false,
@@ -77,12 +77,12 @@ impl<T> Default for Buffer<T> {
 impl<T> Buffer<T> {
     /// The position after the last record.
     pub(super) fn end(&self) -> u64 {
-        self.first + self.records.len() as u64
+        self.first_position + self.records.len() as u64
     }
 
     /// How many emitted records are in no completed checkpoint.
     pub(super) fn retained(&self) -> u64 {
-        self.next - self.first
+        self.next - self.first_position
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -91,12 +91,14 @@ impl<T> Buffer<T> {
     }
 
     pub(super) fn wake_reader(&self) {
-        self.reader.iter().for_each(|reader| reader.notify());
+        if let Some(reader) = &self.reader {
+            reader.notify();
+        }
     }
 
     pub(super) fn push(&mut self, record: T) {
-        if self.skip > 0 {
-            self.skip -= 1;
+        if self.records_to_skip > 0 {
+            self.records_to_skip -= 1;
             return;
         }
         self.records.push_back(record);
@@ -117,27 +119,29 @@ impl<T> Buffer<T> {
     }
 
     /// Continues from the position of the latest checkpoint.
-    pub(super) fn seek(&mut self, position: u64, repeats: bool) -> OperatorResult<()> {
+    pub(super) fn seek(&mut self, position: u64, is_replayable: bool) -> OperatorResult<()> {
         let end = self.end();
-        if position < self.first {
+        if position < self.first_position {
             return Err(OperatorError::fatal(format!(
                 "cannot replay the {} records since the latest checkpoint: only {MAX_RETAINED} are retained. Set \
                  execution.checkpointing.interval",
                 end - position
             )));
         }
+
         if position > end {
             // An earlier run of the program has emitted the records before `position`.
-            if repeats {
-                self.skip = position - end;
+            if is_replayable {
+                self.records_to_skip = position - end;
             } else if end > 0 {
                 return Err(OperatorError::fatal(
                     "cannot restore the source: its checkpointed position belongs to another run of the program",
                 ));
             }
-            self.first = position;
+            self.first_position = position;
             self.records.clear();
         }
+
         self.next = position;
         // The failed attempt may have missed the completion of that checkpoint.
         self.release(position);
@@ -146,8 +150,8 @@ impl<T> Buffer<T> {
 
     /// Drops the records before a position.
     pub(super) fn release(&mut self, position: u64) {
-        let count = position.saturating_sub(self.first).min(self.records.len() as u64);
+        let count = position.saturating_sub(self.first_position).min(self.records.len() as u64);
         self.records.drain(..count as usize);
-        self.first += count;
+        self.first_position += count;
     }
 }

@@ -81,7 +81,8 @@ impl Feeder {
     }
 }
 
-/// Waits until the reader has emitted what is in the channel. Fails if the reader emits nothing for `timeout`.
+/// Waits until the reader has emitted what is in the channel. Fails if the reader emits nothing for
+/// `timeout`.
 pub(super) fn drain<T: 'static>(
     shared: Arc<Shared<T>>,
     job: &JobHandle,
@@ -95,6 +96,7 @@ pub(super) fn drain<T: 'static>(
             "cannot stop the job without losing records of its channel: {reason}. It keeps running"
         ));
     }
+
     Ok(Box::new(move |has_stopped| {
         shared.feeder.has_job_stopped.fetch_or(has_stopped, Ordering::Relaxed);
         set_stop(&shared, if has_stopped { Stop::Done } else { Stop::NotRequested });
@@ -109,24 +111,25 @@ fn set_stop<T>(shared: &Shared<T>, stop: Stop) {
     let mut buffer = shared.lock();
     buffer.stop = stop;
     buffer.wake_reader();
-    shared.room.notify_all();
+    shared.not_full.notify_all();
 }
 
 /// Returns a position after all records that were sent before the call.
 fn await_empty_channel<T>(shared: &Shared<T>, job: &JobHandle) -> Result<u64, String> {
     let feeder = &shared.feeder;
     let (start, first_step) = (Instant::now(), feeder.steps());
-    let (mut step, mut step_seen) = (first_step, start);
+    let (mut step, mut step_changed_at) = (first_step, start);
     loop {
         if feeder.steps() != step {
-            (step, step_seen) = (feeder.steps(), Instant::now());
+            (step, step_changed_at) = (feeder.steps(), Instant::now());
         }
-        let is_long = start.elapsed() >= ACTIVE_SENDER_PERIOD;
-        let is_quiet = step_seen.elapsed() >= QUIET_PERIOD;
-        let seems_blocked = is_quiet || (is_long && step_seen.elapsed() >= POLL_INTERVAL);
+        let has_active_sender = start.elapsed() >= ACTIVE_SENDER_PERIOD;
+        let is_quiet = step_changed_at.elapsed() >= QUIET_PERIOD;
+        let seems_blocked = is_quiet || (has_active_sender && step_changed_at.elapsed() >= POLL_INTERVAL);
         let is_blocked =
             step % 2 == 1 && feeder.is_sleeping().unwrap_or(seems_blocked) && feeder.steps() == step;
-        let is_empty = is_blocked && (is_quiet || is_long || (step - first_step) / 2 > MAX_READ_AHEAD);
+        let is_empty =
+            is_blocked && (is_quiet || has_active_sender || (step - first_step) / 2 > MAX_READ_AHEAD);
         let (is_running, is_done) = (job.status() == JobStatus::Running, job.is_done());
         let buffer = shared.lock();
         if is_empty || buffer.ended.is_some() || is_done || (is_running && !buffer.is_deployed) {
@@ -145,7 +148,7 @@ fn await_empty_channel<T>(shared: &Shared<T>, job: &JobHandle) -> Result<u64, St
 
 fn await_emitted<T>(shared: &Shared<T>, job: &JobHandle, end: u64, timeout: Duration) -> Result<(), String> {
     set_stop(shared, Stop::Emitting);
-    let (mut position, mut position_seen) = (0, Instant::now());
+    let (mut position, mut position_changed_at) = (0, Instant::now());
     // If the job has ended, triggering the savepoint reports the error.
     while !job.is_done() {
         let mut buffer = shared.lock();
@@ -154,13 +157,13 @@ fn await_emitted<T>(shared: &Shared<T>, job: &JobHandle, end: u64, timeout: Dura
             break;
         }
         if buffer.next != position {
-            (position, position_seen) = (buffer.next, Instant::now());
+            (position, position_changed_at) = (buffer.next, Instant::now());
         }
         drop(buffer);
-        if position_seen.elapsed() >= timeout {
-            let (left, ms) = (end - position, timeout.as_millis());
+        if position_changed_at.elapsed() >= timeout {
+            let (remaining, ms) = (end - position, timeout.as_millis());
             return Err(format!(
-                "the job consumed none of the remaining {left} records for {ms} ms (execution.checkpointing.timeout)"
+                "the job consumed none of the remaining {remaining} records for {ms} ms (execution.checkpointing.timeout)"
             ));
         }
         std::thread::sleep(POLL_INTERVAL);

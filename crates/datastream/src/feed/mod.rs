@@ -34,22 +34,22 @@ use crate::source::PendingSplits;
 const JOB_END_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The id of the only split.
-const SPLIT: &str = "feed";
+const SPLIT_ID: &str = "feed";
 
 /// Blocks until it returns the next record; `None` at the end of the input.
-type Next<T> = Box<dyn FnMut() -> Option<T> + Send>;
+type NextRecordFn<T> = Box<dyn FnMut() -> Option<T> + Send>;
 
 /// A source that a thread feeds.
 pub(crate) struct Feed<T>(Arc<Shared<T>>);
 
 struct Shared<T> {
     /// The input, until the feeder thread takes it.
-    next: Mutex<Option<Next<T>>>,
+    next: Mutex<Option<NextRecordFn<T>>>,
     /// The input yields the same records when the program runs again.
-    repeats: bool,
+    is_replayable: bool,
     buffer: Mutex<Buffer<T>>,
     /// Notified when the buffer has room.
-    room: Condvar,
+    not_full: Condvar,
     feeder: Arc<Feeder>,
     request_checkpoint: OnceLock<Box<dyn Fn(Reply) + Send + Sync>>,
 }
@@ -59,15 +59,16 @@ impl<T: Send + 'static> Shared<T> {
     fn start_feeder(self: &Arc<Self>) -> OperatorResult<()> {
         let next = self.next.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Some(mut next) = next else { return Ok(()) };
-        let (end, feeder) = (FeederGuard(Arc::downgrade(self)), self.feeder.clone());
+        let (guard, feeder) = (FeederGuard(Arc::downgrade(self)), self.feeder.clone());
         let feed = move || {
             feeder.register_thread();
             while let Some(record) = feeder.pull(&mut next) {
-                if !Self::add(&end.0, record) {
+                if !Self::add(&guard.0, record) {
                     return feeder.report_unwanted_record();
                 }
             }
         };
+
         let thread = std::thread::Builder::new().name("feed".into()).spawn(feed);
         thread
             .map(drop)
@@ -85,17 +86,17 @@ impl<T> Shared<T> {
         let Some(shared) = this.upgrade() else { return false };
         let mut buffer = shared.lock();
         while buffer.is_full() && buffer.stop != Stop::Done {
-            let waited = shared.room.wait_timeout(buffer, JOB_END_POLL_INTERVAL);
+            let waited = shared.not_full.wait_timeout(buffer, JOB_END_POLL_INTERVAL);
             buffer = waited.unwrap_or_else(PoisonError::into_inner).0;
             if Arc::strong_count(&shared) == 1 {
                 return false;
             }
         }
-        let is_wanted = buffer.stop != Stop::Done;
-        if is_wanted {
+        let is_accepted = buffer.stop != Stop::Done;
+        if is_accepted {
             buffer.push(record);
         }
-        is_wanted
+        is_accepted
     }
 }
 
@@ -113,12 +114,12 @@ impl<T> Drop for FeederGuard<T> {
 }
 
 impl<T: Data> Feed<T> {
-    pub(crate) fn new(next: impl FnMut() -> Option<T> + Send + 'static, repeats: bool) -> Self {
+    pub(crate) fn new(next: impl FnMut() -> Option<T> + Send + 'static, is_replayable: bool) -> Self {
         Self(Arc::new(Shared {
             next: Mutex::new(Some(Box::new(next))),
-            repeats,
+            is_replayable,
             buffer: Mutex::default(),
-            room: Condvar::new(),
+            not_full: Condvar::new(),
             feeder: Arc::default(),
             request_checkpoint: OnceLock::new(),
         }))
@@ -134,7 +135,7 @@ impl<T: Data> Source<Records<T>> for Feed<T> {
     fn enumerator(&self, _: usize, restored: Option<&[u8]>) -> OperatorResult<Box<dyn SplitEnumerator>> {
         self.0.lock().is_deployed = true;
         PendingSplits::open(restored, || {
-            vec![Split { id: SPLIT.into(), payload: vec![0; 8], watermark: MIN_WATERMARK }]
+            vec![Split { id: SPLIT_ID.into(), payload: vec![0; 8], watermark: MIN_WATERMARK }]
         })
     }
 
@@ -147,7 +148,8 @@ impl<T: Data> Source<Records<T>> for Feed<T> {
 trait AnyFeed: Send + Sync {
     fn set_retention(&self, retention: Retention);
 
-    /// Lets the reader request checkpoints of the job. Returns whether the input has to be drained before a stop.
+    /// Lets the reader request checkpoints of the job. Returns whether the input has to be drained before a
+    /// stop.
     fn connect(&self, job: &JobHandle) -> bool;
 
     fn drain(self: Arc<Self>, job: &JobHandle, timeout: Duration) -> Result<AfterStop, String>;
@@ -161,7 +163,7 @@ impl<T: Send + 'static> AnyFeed for Shared<T> {
     fn connect(&self, job: &JobHandle) -> bool {
         self.request_checkpoint.get_or_init(|| Box::new(job.checkpoint_requester()));
         self.lock().wake_reader();
-        !self.repeats
+        !self.is_replayable
     }
 
     fn drain(self: Arc<Self>, job: &JobHandle, timeout: Duration) -> Result<AfterStop, String> {
@@ -174,10 +176,13 @@ pub(crate) struct FeedHandle(Weak<dyn AnyFeed>);
 
 impl FeedHandle {
     pub(crate) fn set_retention(&self, retention: Retention) {
-        self.0.upgrade().into_iter().for_each(|feed| feed.set_retention(retention));
+        if let Some(feed) = self.0.upgrade() {
+            feed.set_retention(retention);
+        }
     }
 
-    /// Connects the feed to its local job. A stop fails if the job takes no record for `timeout` while the feed is drained.
+    /// Connects the feed to its local job. A stop fails if the job takes no record for `timeout` while the
+    /// feed is drained.
     pub(crate) fn connect(self, job: &mut JobHandle, timeout: Duration) {
         if self.0.upgrade().is_some_and(|feed| feed.connect(job)) {
             job.before_stop(Box::new(move |job| match self.0.upgrade() {

@@ -16,7 +16,7 @@ use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 
 use super::buffer::{MAX_RETAINED, Retention, Stop};
-use super::{SPLIT, Shared};
+use super::{SPLIT_ID, Shared};
 use crate::Data;
 
 const BATCH_SIZE: usize = 1_024;
@@ -47,7 +47,11 @@ impl<T> FeedReader<T> {
         let is_due = self.request.as_ref().is_none_or(|(at, has_failed)| {
             has_failed.load(Ordering::Relaxed) && now_ms.abs_diff(*at) >= CHECKPOINT_RETRY_MS.unsigned_abs()
         });
-        let Some(request) = self.shared.request_checkpoint.get().filter(|_| is_due) else { return };
+        if !is_due {
+            return;
+        }
+
+        let Some(request) = self.shared.request_checkpoint.get() else { return };
         let has_failed = Arc::new(AtomicBool::new(false));
         self.request = Some((now_ms, has_failed.clone()));
         request(Reply::new(move |outcome| has_failed.store(outcome.is_err(), Ordering::Relaxed)));
@@ -80,7 +84,7 @@ impl<T: Data> SourceReader<Records<T>> for FeedReader<T> {
         let position = position
             .map_err(|_| OperatorError::fatal("the source's position in the checkpoint is corrupt"))?;
         let mut buffer = self.shared.lock();
-        buffer.seek(position, self.shared.repeats)?;
+        buffer.seek(position, self.shared.is_replayable)?;
         buffer.reader = Some(self.waker.clone());
         drop(buffer);
         self.is_open = true;
@@ -94,6 +98,7 @@ impl<T: Data> SourceReader<Records<T>> for FeedReader<T> {
         if self.needs_checkpoint(now_ms) {
             return Ok(Poll::WaitUntil(now_ms.saturating_add(CHECKPOINT_RETRY_MS)));
         }
+
         let mut buffer = self.shared.lock();
         let values = buffer.take(BATCH_SIZE);
         if values.is_empty() {
@@ -102,15 +107,16 @@ impl<T: Data> SourceReader<Records<T>> for FeedReader<T> {
                 // A job that is being stopped ends with its savepoint, not with its input.
                 Some(false) if buffer.stop == Stop::NotRequested => {
                     self.is_open = false;
-                    Ok(Poll::SplitEnd(SPLIT.into()))
+                    Ok(Poll::SplitEnd(SPLIT_ID.into()))
                 }
                 _ => Ok(Poll::WaitUntil(now_ms.saturating_add(IDLE_WAIT_MS))),
             };
         }
+
         drop(buffer);
-        self.shared.room.notify_all();
+        self.shared.not_full.notify_all();
         let timestamps = vec![Timestamp::MIN; values.len()];
-        Ok(Poll::Batch { split: SPLIT.into(), batch: Records::new(values, timestamps) })
+        Ok(Poll::Batch { split: SPLIT_ID.into(), batch: Records::new(values, timestamps) })
     }
 
     fn has_unread(&self, _: &str) -> bool {
@@ -126,7 +132,7 @@ impl<T: Data> SourceReader<Records<T>> for FeedReader<T> {
             ));
         }
         let position = buffer.next.to_le_bytes().to_vec();
-        let split = Split { id: SPLIT.into(), payload: position, watermark: MIN_WATERMARK };
+        let split = Split { id: SPLIT_ID.into(), payload: position, watermark: MIN_WATERMARK };
         Ok(self.is_open.then_some(split).into_iter().collect())
     }
 

@@ -42,7 +42,7 @@ fn input<T: Data + Sync>(topology: &Rc<Topology>, name: &str) -> DataStream<T> {
         None,
         Vec::new(),
     );
-    let parallelism = Parallelism::own(1);
+    let parallelism = Parallelism::explicit(1);
     let upstream = Upstream { port, exchange: Exchange::Forward, parallelism, uid: name.to_owned() };
     DataStream::new(topology.clone(), FromPorts { upstreams: vec![upstream], parallelism })
 }
@@ -68,7 +68,8 @@ where
                 .into(),
         ));
     }
-    stream.resolve();
+
+    stream.assign_uids();
     let node = fuse(stream.pipeline);
     node.ok_or_else(|| {
         Error::InvalidJob("the test harness has no operator to run; apply one to the input stream".into())
@@ -86,7 +87,7 @@ fn route<T: Data>(upstreams: &[Upstream<T>]) -> impl Fn(&Records<T>) -> Operator
     }
 }
 
-fn one<T>(value: T, timestamp: Timestamp) -> Records<T> {
+fn single_record<T>(value: T, timestamp: Timestamp) -> Records<T> {
     Records { values: vec![value], timestamps: vec![timestamp] }
 }
 
@@ -118,7 +119,7 @@ impl<I: Data + Sync, O: Data> OperatorHarness<Records<I>, O> {
     /// # Errors
     /// Returns the error of an operator that fails.
     pub fn push(&mut self, value: I, timestamp: Timestamp) -> Result<(), Error> {
-        self.batch(0, one(value, timestamp))
+        self.process_batch(0, single_record(value, timestamp))
     }
 
     /// Processes records with their event times, as one batch.
@@ -127,7 +128,7 @@ impl<I: Data + Sync, O: Data> OperatorHarness<Records<I>, O> {
     /// Returns the error of an operator that fails.
     pub fn push_all(&mut self, records: impl IntoIterator<Item = (I, Timestamp)>) -> Result<(), Error> {
         let (values, timestamps) = records.into_iter().unzip();
-        self.batch(0, Records { values, timestamps })
+        self.process_batch(0, Records { values, timestamps })
     }
 
     /// Returns whether this record would be routed to this subtask.
@@ -135,7 +136,7 @@ impl<I: Data + Sync, O: Data> OperatorHarness<Records<I>, O> {
     /// # Errors
     /// Fails if the record's key cannot be computed.
     pub fn takes(&self, value: &I) -> Result<bool, Error> {
-        self.routes(&one(value.clone(), 0))
+        self.is_routed_here(&single_record(value.clone(), 0))
     }
 }
 
@@ -159,6 +160,7 @@ impl<A: Data + Sync, B: Data + Sync, O: Data> OperatorHarness<Either<Records<A>,
             Either::First(batch) => first(batch),
             Either::Second(batch) => second(batch),
         });
+
         let OperatorNode { uid, factory, .. } = operators(stream, &["first", "second"])?;
         Self::open(
             HarnessOperators { uid, factory, inputs: 2, route },
@@ -174,7 +176,7 @@ impl<A: Data + Sync, B: Data + Sync, O: Data> OperatorHarness<Either<Records<A>,
     /// # Errors
     /// Returns the error of an operator that fails.
     pub fn push_first(&mut self, value: A, timestamp: Timestamp) -> Result<(), Error> {
-        self.batch(0, Either::First(one(value, timestamp)))
+        self.process_batch(0, Either::First(single_record(value, timestamp)))
     }
 
     /// Processes one record on the second input.
@@ -182,7 +184,7 @@ impl<A: Data + Sync, B: Data + Sync, O: Data> OperatorHarness<Either<Records<A>,
     /// # Errors
     /// Returns the error of an operator that fails.
     pub fn push_second(&mut self, value: B, timestamp: Timestamp) -> Result<(), Error> {
-        self.batch(1, Either::Second(one(value, timestamp)))
+        self.process_batch(1, Either::Second(single_record(value, timestamp)))
     }
 
     /// Advances the watermark of the first input. The operator's watermark is the minimum of both inputs.
@@ -206,7 +208,7 @@ impl<A: Data + Sync, B: Data + Sync, O: Data> OperatorHarness<Either<Records<A>,
     /// # Errors
     /// Fails if the record's key cannot be computed.
     pub fn takes_first(&self, value: &A) -> Result<bool, Error> {
-        self.routes(&Either::First(one(value.clone(), 0)))
+        self.is_routed_here(&Either::First(single_record(value.clone(), 0)))
     }
 
     /// Returns whether this record of the second input would be routed to this subtask.
@@ -214,6 +216,6 @@ impl<A: Data + Sync, B: Data + Sync, O: Data> OperatorHarness<Either<Records<A>,
     /// # Errors
     /// Fails if the record's key cannot be computed.
     pub fn takes_second(&self, value: &B) -> Result<bool, Error> {
-        self.routes(&Either::Second(one(value.clone(), 0)))
+        self.is_routed_here(&Either::Second(single_record(value.clone(), 0)))
     }
 }

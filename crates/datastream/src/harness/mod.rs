@@ -106,7 +106,7 @@ impl<B: Feed, O: Data> OperatorHarness<B, O> {
         (now_ms, memory): (Timestamp, Arc<StateMemory>),
     ) -> Result<Self, Error> {
         let input::HarnessOperators { uid, factory, inputs, route } = operator;
-        checked_range(subtask, parallelism)?;
+        key_group_range(subtask, parallelism)?;
         let clock = Arc::new(ManualClock::new(now_ms));
         let context = context(&uid, snapshot, (subtask, parallelism), 0..0, clock.clone(), memory)?;
         let mut operator = factory();
@@ -172,7 +172,7 @@ impl<B: Feed, O: Data> OperatorHarness<B, O> {
         parallelism: usize,
     ) -> Result<(), Error> {
         let before = self.context.key_groups.clone();
-        let key_groups = checked_range(subtask, parallelism)?;
+        let key_groups = key_group_range(subtask, parallelism)?;
         let start = key_groups.start.max(before.start);
         let kept = start..key_groups.end.min(before.end).max(start);
         let (clock, memory) = (self.clock.clone(), self.context.memory.clone());
@@ -222,7 +222,7 @@ impl<B: Feed, O: Data> OperatorHarness<B, O> {
     }
 
     /// Processes a batch on one input.
-    fn batch(&mut self, input: usize, batch: B) -> Result<(), Error> {
+    fn process_batch(&mut self, input: usize, batch: B) -> Result<(), Error> {
         self.operator.on_batch(input, batch, &mut self.recorder)?;
         self.take_watermark()
     }
@@ -269,10 +269,10 @@ impl<B: Feed, O: Data> OperatorHarness<B, O> {
     /// Returns the error of an operator that fails.
     pub fn set_processing_time(&mut self, now_ms: Timestamp) -> Result<(), Error> {
         self.clock.set(now_ms);
-        self.run_due()
+        self.fire_due_timers()
     }
 
-    fn run_due(&mut self) -> Result<(), Error> {
+    fn fire_due_timers(&mut self) -> Result<(), Error> {
         let now_ms = self.clock.now_ms();
         while self.operator.next_processing_time().is_some_and(|due| due <= now_ms) {
             self.operator.on_processing_time(now_ms, &mut self.recorder)?;
@@ -304,7 +304,7 @@ impl<B: Feed, O: Data> OperatorHarness<B, O> {
     pub fn drain(&mut self, timeout: Duration) -> Result<(), Error> {
         let deadline = Instant::now() + timeout;
         loop {
-            self.run_due()?;
+            self.fire_due_timers()?;
             if self.operator.is_drained() {
                 return Ok(());
             }
@@ -347,14 +347,14 @@ impl<B: Feed, O: Data> OperatorHarness<B, O> {
     }
 
     /// Returns whether a record is routed to this subtask. False if another subtask owns its key.
-    fn routes(&self, batch: &B) -> Result<bool, Error> {
+    fn is_routed_here(&self, batch: &B) -> Result<bool, Error> {
         let Some(hash) = (self.route)(batch)? else { return Ok(true) };
         let key_group = streamkeeper_dataflow::key_group::key_group(hash, self.context.max_parallelism);
         Ok(self.context.key_groups.contains(&key_group))
     }
 }
 
-fn checked_range(subtask: usize, parallelism: usize) -> Result<Range<u16>, Error> {
+fn key_group_range(subtask: usize, parallelism: usize) -> Result<Range<u16>, Error> {
     if subtask >= parallelism {
         return Err(Error::InvalidJob(format!(
             "subtask index {subtask} is out of range for parallelism {parallelism}"
@@ -373,12 +373,12 @@ fn context(
     memory: Arc<StateMemory>,
 ) -> Result<OperatorContext, Error> {
     let detached = OperatorContext::detached(uid, subtask, parallelism);
-    let mine = |group| detached.key_groups.contains(&group) && !kept.contains(&group);
+    let should_restore = |group| detached.key_groups.contains(&group) && !kept.contains(&group);
     Ok(OperatorContext {
         config: snapshot.config.clone(),
         clock,
         memory,
-        restored: RestoredState::share(&snapshot.of(uid), subtask, parallelism, mine)?,
+        restored: RestoredState::share(&snapshot.segments_of(uid), subtask, parallelism, should_restore)?,
         kept,
         segments: Arc::new(snapshot.segments.clone()),
         side_outputs: SideOutputs::all(),

@@ -53,21 +53,21 @@ impl<T> Deref for Config<T> {
 pub(crate) struct LiveConfig {
     snapshot: Arc<ConfigSnapshot>,
     /// The [`Config`] values deserialized since the last change. There are few, so lookup is linear.
-    read: Vec<(String, Box<dyn Any>)>,
+    cache: Vec<(String, Box<dyn Any>)>,
     /// The last valid revisions, for functions that fall back to them.
-    valid: Vec<(String, Box<dyn Any>)>,
+    last_valid: Vec<(String, Box<dyn Any>)>,
 }
 
 impl LiveConfig {
     pub(crate) fn new(snapshot: Arc<ConfigSnapshot>) -> Self {
-        Self { snapshot, read: Vec::new(), valid: Vec::new() }
+        Self { snapshot, cache: Vec::new(), last_valid: Vec::new() }
     }
 
     /// Activates `snapshot` for subsequent records.
     pub(crate) fn set(&mut self, snapshot: &Arc<ConfigSnapshot>) {
         if !Arc::ptr_eq(&self.snapshot, snapshot) {
             self.snapshot = snapshot.clone();
-            self.read.clear();
+            self.cache.clear();
         }
     }
 
@@ -76,8 +76,8 @@ impl LiveConfig {
         &mut self,
         document: &str,
     ) -> OperatorResult<Option<Config<T>>> {
-        let of_document = self.read.iter().filter(|(name, _)| name == document);
-        match of_document.filter_map(|(_, value)| value.downcast_ref::<Config<T>>()).next() {
+        let cached = self.cache.iter().filter(|(name, _)| name == document);
+        match cached.filter_map(|(_, value)| value.downcast_ref::<Config<T>>()).next() {
             Some(config) => Ok(Some(config.clone())),
             None => self.read(document),
         }
@@ -88,26 +88,28 @@ impl LiveConfig {
         &mut self,
         document: &str,
     ) -> OperatorResult<Option<Config<T>>> {
-        let of_document = self.read.iter().filter(|(name, _)| name == document);
-        if let Some(config) = of_document.filter_map(|(_, value)| value.downcast_ref::<Config<T>>()).next() {
+        let cached = self.cache.iter().filter(|(name, _)| name == document);
+        if let Some(config) = cached.filter_map(|(_, value)| value.downcast_ref::<Config<T>>()).next() {
             return Ok(Some(config.clone()));
         }
-        let is_it = |(name, value): &(String, Box<dyn Any>)| name == document && value.is::<Config<T>>();
-        let last = self.valid.iter().position(is_it);
+
+        let matches_document =
+            |(name, value): &(String, Box<dyn Any>)| name == document && value.is::<Config<T>>();
+        let last = self.last_valid.iter().position(matches_document);
         let config = match (self.read::<T>(document), last) {
             (Err(error), Some(last)) => {
-                let last = self.valid[last].1.downcast_ref::<Config<T>>().cloned();
+                let last = self.last_valid[last].1.downcast_ref::<Config<T>>().cloned();
                 if let Some(last) = &last {
                     notice::warn(format_args!("{error}. The job continues with revision {}", last.revision));
-                    self.read.push((document.to_owned(), Box::new(last.clone())));
+                    self.cache.push((document.to_owned(), Box::new(last.clone())));
                 }
                 return Ok(last);
             }
             (config, _) => config?,
         };
         if let Some(config) = &config {
-            self.valid.retain(|known| !is_it(known));
-            self.valid.push((document.to_owned(), Box::new(config.clone())));
+            self.last_valid.retain(|entry| !matches_document(entry));
+            self.last_valid.push((document.to_owned(), Box::new(config.clone())));
         }
         Ok(config)
     }
@@ -116,7 +118,7 @@ impl LiveConfig {
     fn read<T: DeserializeOwned + 'static>(&mut self, document: &str) -> OperatorResult<Option<Config<T>>> {
         let config = Config::<T>::read(&self.snapshot, document)?;
         if let Some(config) = &config {
-            self.read.push((document.to_owned(), Box::new(config.clone())));
+            self.cache.push((document.to_owned(), Box::new(config.clone())));
         }
         Ok(config)
     }

@@ -63,7 +63,7 @@ pub struct ProcessContext<'a> {
 impl ProcessContext<'_> {
     /// Returns the record's event time in milliseconds, or `None` if it has none.
     pub fn timestamp(&self) -> Option<Timestamp> {
-        Some(self.timestamp).filter(|timestamp| *timestamp != Timestamp::MIN)
+        (self.timestamp != Timestamp::MIN).then_some(self.timestamp)
     }
 
     /// Returns the operator's current watermark.

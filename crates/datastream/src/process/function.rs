@@ -144,7 +144,7 @@ impl<I, F: ProcessFunction<I>> Logic<I> for ProcessLogic<F, F::Out> {
         timestamp: Timestamp,
         next: &mut N,
     ) -> OperatorResult<()> {
-        self.out.at(timestamp);
+        self.out.set_timestamp(timestamp);
         self.function
             .process_element(value, &mut self.runtime.context(timestamp), &mut self.out)
             .map_err(operator_error)?;

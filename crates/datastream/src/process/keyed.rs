@@ -87,7 +87,7 @@ pub(crate) struct RunningKeyed<K, State> {
     pub(crate) backend: StateBackend<K>,
     pub(crate) state: State,
     /// The key slots of the records being processed.
-    found: Vec<KeySlot>,
+    key_slots: Vec<KeySlot>,
 }
 
 impl<I: 'static, S, F> Stage<I> for KeyedProcess<F, S>
@@ -121,12 +121,12 @@ where
         let mut open = OpenContext { backend: &mut backend, info: &info };
         let state = self.function.open(&mut open).map_err(operator_error)?;
         backend.opened_with_timers()?;
-        self.running = Some(RunningKeyed { backend, state, found: Vec::new() });
+        self.running = Some(RunningKeyed { backend, state, key_slots: Vec::new() });
         Ok(())
     }
 
     /// Fires the due timers of a time domain, until the task interrupts it.
-    fn advance<N: Push<F::Out>>(
+    fn fire_timers<N: Push<F::Out>>(
         &mut self,
         domain: TimeDomain,
         now: Timestamp,
@@ -137,15 +137,15 @@ where
             && let Some((time_ms, key)) = backend.pop_due(domain, now)?
         {
             streamkeeper_dataflow::interrupt::check()?;
-            let found = backend.find(&key)?;
-            let (key, timers) = backend.enter(found)?;
+            let key_slot = backend.find(&key)?;
+            let (key, timers) = backend.enter(key_slot)?;
             let timestamp = if domain == TimeDomain::EventTime { time_ms } else { Timestamp::MIN };
-            self.out.at(timestamp);
+            self.out.set_timestamp(timestamp);
             let mut context = KeyedContext { key, timers, process: self.runtime.context(timestamp) };
             self.function
                 .on_timer(time_ms, domain, state, &mut context, &mut self.out)
                 .map_err(operator_error)?;
-            backend.release_all(&[found]);
+            backend.release_all(&[key_slot]);
             self.out.drain(next)?;
         }
         Ok(())
@@ -184,18 +184,18 @@ where
         timestamps: Vec<Timestamp>,
         next: &mut N,
     ) -> OperatorResult<()> {
-        let Some(RunningKeyed { backend, state, found }) = &mut self.running else { return Ok(()) };
+        let Some(RunningKeyed { backend, state, key_slots }) = &mut self.running else { return Ok(()) };
         let mut values = values.collect::<Vec<I>>().into_iter();
         backend.prepare(values.as_slice(), &self.selector)?;
         for timestamps in timestamps.chunks(LOOKUP_BATCH_KEYS) {
             backend.find_all(
                 &values.as_slice()[..timestamps.len().min(values.len())],
                 &self.selector,
-                found,
+                key_slots,
             )?;
-            for ((found, timestamp), value) in found.iter().zip(timestamps).zip(&mut values) {
-                let (key, timers) = backend.enter(*found)?;
-                self.out.at(*timestamp);
+            for ((key_slot, timestamp), value) in key_slots.iter().zip(timestamps).zip(&mut values) {
+                let (key, timers) = backend.enter(*key_slot)?;
+                self.out.set_timestamp(*timestamp);
                 let mut context = KeyedContext { key, timers, process: self.runtime.context(*timestamp) };
                 self.function
                     .process_element(value, state, &mut context, &mut self.out)
@@ -204,7 +204,7 @@ where
                     self.out.drain(next)?;
                 }
             }
-            backend.release_all(found);
+            backend.release_all(key_slots);
             self.out.drain(next)?;
         }
         Ok(())
@@ -216,7 +216,7 @@ where
         next: &mut N,
     ) -> OperatorResult<Timestamp> {
         self.runtime.watermark = watermark;
-        self.advance(TimeDomain::EventTime, watermark, next)?;
+        self.fire_timers(TimeDomain::EventTime, watermark, next)?;
         Ok(watermark)
     }
 
@@ -225,7 +225,7 @@ where
     }
 
     fn processing_time<N: Push<F::Out>>(&mut self, now_ms: Timestamp, next: &mut N) -> OperatorResult<()> {
-        self.advance(TimeDomain::ProcessingTime, now_ms, next)
+        self.fire_timers(TimeDomain::ProcessingTime, now_ms, next)
     }
 
     fn end_step<N: Push<F::Out>>(&mut self, _: &mut N) -> OperatorResult<()> {

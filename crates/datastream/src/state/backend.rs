@@ -18,9 +18,9 @@ use super::migration::{self, Selection};
 use super::resident::{FIRST_STATE, NamedState, ResidentState};
 use super::schema::Schema;
 use super::slots::{KeySlot, Keys};
-use super::spill::{MAX_LOAD_KEYS, Spillable, Spiller, decode_key, entry_of};
-use super::table::{Restore, Table};
-use super::timers::{TIMER, TimeDomain, Timers};
+use super::spill::{MAX_LOAD_KEYS, Spillable, Spiller, decode_key, split_row};
+use super::table::{RestoreSettings, Table};
+use super::timers::{TIMER_FINGERPRINT, TimeDomain, Timers};
 use super::ttl::{ExpiryGranularity, StateDescriptor};
 use crate::Data;
 use crate::key::{CurrentKey, Key};
@@ -126,15 +126,15 @@ impl<K: Key + Sync> StateBackend<K> {
         self.clean_up(1);
         // The lookup may move keys, even if it fails.
         self.current = None;
-        let found = self.resident.keys.find_and_retain(key)?;
-        self.current = Some(found);
-        self.resident.keys.enter(found)
+        let key_slot = self.resident.keys.find_and_retain(key)?;
+        self.current = Some(key_slot);
+        self.resident.keys.enter(key_slot)
     }
 
     /// Ends the processing of the current key, and removes the key if no state has a value for it.
     pub fn release(&mut self) {
-        if let Some(found) = self.current.take() {
-            self.resident.keys.release(found.bucket);
+        if let Some(key_slot) = self.current.take() {
+            self.resident.keys.release(key_slot.bucket);
         }
     }
 
@@ -145,12 +145,13 @@ impl<K: Key + Sync> StateBackend<K> {
         descriptor: impl Into<StateDescriptor>,
     ) -> OperatorResult<Rc<Table<V, L>>> {
         let StateDescriptor { name, ttl, migrations } = descriptor.into();
-        let known = self.resident.states.iter().position(|state| state.name == name);
-        if name.starts_with('$') || known.is_some_and(|at| self.resident.states[at].is_declared) {
+        let existing = self.resident.states.iter().position(|state| state.name == name);
+        if name.starts_with('$') || existing.is_some_and(|index| self.resident.states[index].is_declared) {
             return Err(OperatorError::fatal(format!(
                 "state `{name}`: a state name must be unique within its operator, and must not start with $"
             )));
         }
+
         if let Some(ttl) = &ttl {
             if ttl.ttl.is_zero() {
                 return Err(OperatorError::fatal(format!(
@@ -159,11 +160,13 @@ impl<K: Key + Sync> StateBackend<K> {
             }
             let cleanup = self.cleanup.get_or_insert_default();
             cleanup.keys = cleanup.keys.max(ttl.cleanup);
-            self.take_time();
+            self.refresh_ttl_clock();
         }
-        let lives = if ttl.is_some() { " with time to live" } else { "" };
-        let by_key = Layout::default().words(&format!("{kind}{lives} by ")).of::<K>().words(": ");
-        let layout = by_key.clone().of::<V>();
+
+        let ttl_suffix = if ttl.is_some() { " with time to live" } else { "" };
+        let key_layout =
+            Layout::default().literal(&format!("{kind}{ttl_suffix} by ")).of::<K>().literal(": ");
+        let layout = key_layout.clone().of::<V>();
         let table = Rc::new(Table::<V, L>::new(self.resident.keys.slots.clone(), ttl));
         let state = NamedState {
             name: name.clone(),
@@ -171,37 +174,43 @@ impl<K: Key + Sync> StateBackend<K> {
             table: table.clone(),
             is_declared: true,
         };
-        match known.map(|at| &mut self.resident.states[at]) {
+        match existing.map(|index| &mut self.resident.states[index]) {
             None => self.resident.states.push(state),
             Some(before) => {
-                let (written, now) = (before.layout.text(), layout.text());
-                let same = before.table.as_any().downcast_ref::<Table<V, L>>().filter(|_| written == now);
-                table.take_from(same.ok_or_else(|| {
-                    OperatorError::fatal(format!(
-                        "state `{name}` was declared as `{written}`, and now as `{now}`"
-                    ))
-                })?);
+                let old_layout = before.layout.text();
+                let new_layout = layout.text();
+                match before.table.as_any().downcast_ref::<Table<V, L>>() {
+                    Some(old_table) if old_layout == new_layout => table.take_from(old_table),
+                    _ => {
+                        return Err(OperatorError::fatal(format!(
+                            "state `{name}` was declared as `{old_layout}`, and now as `{new_layout}`"
+                        )));
+                    }
+                }
                 *before = state;
             }
         }
+
         let restored = std::mem::take(&mut self.restored);
         let written = restored.written_as(&name, StateKind::Keyed);
-        let (migration, skipped) = match migration::select::<V>(&name, &migrations, written, by_key.text())? {
-            Selection::NotNeeded => (None, None),
-            Selection::Applies(migration) => (Some(migration), None),
-            Selection::Skipped(reason) => (None, Some(reason)),
-        };
-        let reading = match migration {
-            Some(migration) => by_key.words(migration.from()).as_it_is(),
-            None => layout.reading(&restored, (name.as_str(), StateKind::Keyed), |[key, value]| {
-                let stamps = L::stamps_of(&value);
+        let (migration, skipped) =
+            match migration::select::<V>(&name, &migrations, written, key_layout.text())? {
+                Selection::NotNeeded => (None, None),
+                Selection::Applies(migration) => (Some(migration), None),
+                Selection::Skipped(reason) => (None, Some(reason)),
+            };
+        let decoder = match migration {
+            Some(migration) => key_layout.literal(migration.from()).exact_decoder(),
+            None => layout.decoder(&restored, (name.as_str(), StateKind::Keyed), |[key, value]| {
+                let stamps = L::stamps_schema(&value);
                 if ttl.is_some() { Schema::tuple([key, value, stamps]) } else { Schema::tuple([key, value]) }
             })?,
         };
-        let how = Restore { name: &name, reading: &reading, migration };
+
+        let settings = RestoreSettings { name: &name, decoder: &decoder, migration };
         let mut restore = || -> OperatorResult<()> {
-            for frame in restored.keyed(&name, reading.written())? {
-                self.take_in(table.entries(&frame?.1, &how)?, |resident, key, entry| {
+            for frame in restored.keyed(&name, decoder.stored_layout())? {
+                self.restore_entries(table.entries(&frame?.1, &settings)?, |resident, key, entry| {
                     resident.keys.put(&key, |slot| table.restore(slot, entry))
                 })?;
             }
@@ -221,7 +230,7 @@ impl<K: Key + Sync> StateBackend<K> {
     }
 
     /// Merges restored entries into their keys' state with `add`, within the memory budget.
-    fn take_in<X>(
+    fn restore_entries<X>(
         &mut self,
         entries: Vec<(K, X)>,
         mut add: impl FnMut(&mut ResidentState<K>, K, X) -> OperatorResult<()>,
@@ -229,7 +238,7 @@ impl<K: Key + Sync> StateBackend<K> {
         let mut entries = entries.into_iter();
         while entries.len() > 0 {
             let count = entries.len().min(self.spiller.max_load_keys());
-            self.fetch(entries.as_slice()[..count].iter().map(|(key, _)| key))?;
+            self.reload(entries.as_slice()[..count].iter().map(|(key, _)| key))?;
             entries.by_ref().take(count).try_for_each(|(key, entry)| add(&mut self.resident, key, entry))?;
         }
         Ok(())
@@ -255,8 +264,8 @@ impl<K: Key + Sync> StateBackend<K> {
         let restored = std::mem::take(&mut self.restored);
         self.opened()?;
         for domain in TimeDomain::BOTH {
-            let name = domain.state();
-            let mut timers = restored.keyed(name, TIMER)?.map(|frame| {
+            let name = domain.state_name();
+            let mut timers = restored.keyed(name, TIMER_FINGERPRINT)?.map(|frame| {
                 let (_, frame) = frame?;
                 let ((time, key), _) = codec::decode::<(Timestamp, K)>(&frame).map_err(|e| {
                     OperatorError::fatal(format!("a timer of `{name}` in the checkpoint is corrupt: {e}"))
@@ -264,11 +273,11 @@ impl<K: Key + Sync> StateBackend<K> {
                 Ok((key, time))
             });
             loop {
-                let some = timers.by_ref().take(MAX_LOAD_KEYS).collect::<OperatorResult<Vec<_>>>()?;
-                if some.is_empty() {
+                let chunk = timers.by_ref().take(MAX_LOAD_KEYS).collect::<OperatorResult<Vec<_>>>()?;
+                if chunk.is_empty() {
                     break;
                 }
-                self.take_in(some, |resident, key, time| {
+                self.restore_entries(chunk, |resident, key, time| {
                     resident.timers.register(domain, time, key);
                     Ok(())
                 })?;
@@ -286,18 +295,18 @@ impl<K: Key + Sync> StateBackend<K> {
         if self.cleanup.is_some() {
             self.spiller.disk.expire(self.clock.now_ms());
         }
-        self.spiller.prepare(&mut self.resident, records.len(), |resident, wanted| {
+        self.spiller.prepare(&mut self.resident, records.len(), |resident, batch_keys| {
             for record in records {
                 let (hash, is_in_memory) = selector.locate(record, &resident.keys);
-                wanted.push(hash, is_in_memory);
+                batch_keys.push(hash, is_in_memory);
             }
         })
     }
 
     /// Reloads these keys if they are spilled, and reserves memory for their state.
-    pub(crate) fn fetch<'a>(&mut self, keys: impl ExactSizeIterator<Item = &'a K>) -> OperatorResult<()> {
-        self.spiller.prepare(&mut self.resident, keys.len(), |resident, wanted| {
-            keys.for_each(|key| wanted.push(key.key_hash(), resident.keys.contains(key)));
+    pub(crate) fn reload<'a>(&mut self, keys: impl ExactSizeIterator<Item = &'a K>) -> OperatorResult<()> {
+        self.spiller.prepare(&mut self.resident, keys.len(), |resident, batch_keys| {
+            keys.for_each(|key| batch_keys.push(key.key_hash(), resident.keys.contains(key)));
         })
     }
 
@@ -308,17 +317,17 @@ impl<K: Key + Sync> StateBackend<K> {
         &mut self,
         records: &[T],
         selector: &impl CurrentKey<T, Key = K>,
-        found: &mut Vec<KeySlot>,
+        key_slots: &mut Vec<KeySlot>,
     ) -> OperatorResult<()> {
         self.clean_up(records.len());
         let ResidentState { keys, states, .. } = &mut self.resident;
-        found.clear();
-        keys.begin(records.len());
+        key_slots.clear();
+        keys.begin_batch(records.len());
         for record in records {
-            found.push(selector.find(record, keys)?);
+            key_slots.push(selector.find(record, keys)?);
         }
         if keys.len() > PREFETCH_THRESHOLD_KEYS {
-            states.iter().for_each(|state| state.table.warm(found));
+            states.iter().for_each(|state| state.table.prefetch(key_slots));
         }
         Ok(())
     }
@@ -326,25 +335,25 @@ impl<K: Key + Sync> StateBackend<K> {
     /// Looks up one key, which must not be spilled.
     pub(crate) fn find(&mut self, key: &K) -> OperatorResult<KeySlot> {
         self.clean_up(1);
-        self.resident.keys.begin(1);
+        self.resident.keys.begin_batch(1);
         self.resident.keys.find(key)
     }
 
     /// Scopes all states to a key. Returns the stored key and the timers.
     #[inline]
-    pub(crate) fn enter(&mut self, found: KeySlot) -> OperatorResult<(&K, &mut Timers<K>)> {
-        self.take_time();
-        Ok((self.resident.keys.enter(found)?, &mut self.resident.timers))
+    pub(crate) fn enter(&mut self, key_slot: KeySlot) -> OperatorResult<(&K, &mut Timers<K>)> {
+        self.refresh_ttl_clock();
+        Ok((self.resident.keys.enter(key_slot)?, &mut self.resident.timers))
     }
 
     /// Ends the processing of these keys, and removes those that have no state.
     #[inline]
-    pub(crate) fn release_all(&mut self, found: &[KeySlot]) {
-        self.resident.keys.end(found);
+    pub(crate) fn release_all(&mut self, key_slots: &[KeySlot]) {
+        self.resident.keys.end_batch(key_slots);
     }
 
     #[inline]
-    fn take_time(&self) {
+    fn refresh_ttl_clock(&self) {
         if self.cleanup.is_some() {
             self.resident.keys.slots.now.set(self.clock.now_ms());
         }
@@ -352,20 +361,21 @@ impl<K: Key + Sync> StateBackend<K> {
 
     /// Runs the incremental TTL cleanup, which checks a few keys per record.
     fn clean_up(&mut self, records: usize) {
-        self.take_time();
+        self.refresh_ttl_clock();
         let (Some(cleanup), ResidentState { keys, states, .. }) = (&mut self.cleanup, &mut self.resident)
         else {
             return;
         };
-        let mut left = cleanup.keys.saturating_mul(records);
+        let mut remaining = cleanup.keys.saturating_mul(records);
+
         // Bound the scan: the table has about twice as many buckets as its peak key count.
-        for _ in 0..left.saturating_mul(16).min(keys.buckets()) {
+        for _ in 0..remaining.saturating_mul(16).min(keys.buckets()) {
             cleanup.bucket = if cleanup.bucket + 1 < keys.buckets() { cleanup.bucket + 1 } else { 0 };
             let Some((_, slot)) = keys.in_bucket(cleanup.bucket) else { continue };
-            states.iter().for_each(|state| state.table.clean(*slot as usize));
+            states.iter().for_each(|state| state.table.remove_expired(*slot as usize));
             keys.release(cleanup.bucket);
-            left -= 1;
-            if left == 0 {
+            remaining -= 1;
+            if remaining == 0 {
                 break;
             }
         }
@@ -383,7 +393,7 @@ impl<K: Key + Sync> StateBackend<K> {
         domain: TimeDomain,
         now: Timestamp,
     ) -> OperatorResult<Option<(Timestamp, K)>> {
-        self.spiller.wake(&mut self.resident, domain, now, |resident| resident.timers.next(domain))?;
+        self.spiller.reload_due(&mut self.resident, domain, now, |resident| resident.timers.next(domain))?;
         Ok(self.resident.timers.pop_due(domain, now))
     }
 
@@ -393,30 +403,32 @@ impl<K: Key + Sync> StateBackend<K> {
         mut visit: impl FnMut(&K) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
         let mut visit = |this: &mut Self, keys: &[K]| {
-            this.fetch(keys.iter())?;
+            this.reload(keys.iter())?;
             keys.iter().try_for_each(|key| {
-                let found = this.find(key)?;
-                visit(this.enter(found)?.0)?;
-                this.release_all(&[found]);
+                let key_slot = this.find(key)?;
+                visit(this.enter(key_slot)?.0)?;
+                this.release_all(&[key_slot]);
                 Ok::<_, OperatorError>(())
             })
         };
-        let (on_disk, at_once) = (self.spiller.disk.rows(), self.spiller.max_load_keys());
+
+        let (on_disk, chunk_size) = (self.spiller.disk.rows(), self.spiller.max_load_keys());
         let in_memory: Vec<K> = self.resident.keys.iter().map(|(key, _)| key.clone()).collect();
-        in_memory.chunks(at_once).try_for_each(|keys| visit(self, keys))?;
+        in_memory.chunks(chunk_size).try_for_each(|keys| visit(self, keys))?;
         drop(in_memory);
-        // `keys[of_place..]` share the spill address of the last row.
-        let (mut keys, mut of_place, mut last) = (Vec::new(), 0, None);
-        on_disk.read(|place, row| {
-            if last.replace(place) != Some(place) {
-                if keys.len() >= at_once {
+
+        // `keys[address_start..]` share the spill address of the last row.
+        let (mut keys, mut address_start, mut last_address) = (Vec::new(), 0, None);
+        on_disk.read(|address, row| {
+            if last_address.replace(address) != Some(address) {
+                if keys.len() >= chunk_size {
                     visit(self, &std::mem::take(&mut keys))?;
                 }
-                of_place = keys.len();
+                address_start = keys.len();
             }
-            if let (FIRST_STATE.., entry) = entry_of(row)? {
+            if let (FIRST_STATE.., entry) = split_row(row)? {
                 let key = decode_key::<K>(entry)?;
-                if !keys[of_place..].contains(&key) {
+                if !keys[address_start..].contains(&key) {
                     keys.push(key);
                 }
             }
@@ -428,16 +440,16 @@ impl<K: Key + Sync> StateBackend<K> {
     /// Takes a snapshot, after spilling if memory is short: other operators may need the memory even while
     /// this one receives no records.
     pub(crate) fn spill_and_snapshot(&mut self) -> OperatorResult<SnapshotFn> {
-        self.take_time();
+        self.refresh_ttl_clock();
         self.spiller.reserve(&mut self.resident, 0)?;
         Ok(self.snapshot())
     }
 
     /// Captures all states and timers for a checkpoint.
     pub fn snapshot(&self) -> SnapshotFn {
-        self.take_time();
+        self.refresh_ttl_clock();
         let (in_memory, on_disk) =
-            (self.resident.snapshot(), self.spiller.disk.capture(self.resident.saved()));
+            (self.resident.snapshot(), self.spiller.disk.capture(self.resident.checkpoint_writers()));
         Box::new(move |writer| {
             in_memory(writer)?;
             on_disk(writer)

@@ -27,14 +27,22 @@ pub(crate) struct Frames {
     key_group: u16,
     entries: usize,
     bytes: Vec<u8>,
-    held: usize,
+    unflushed_bytes: usize,
 }
 
 impl Frames {
     /// Creates a builder for the state `name`, whose frames are lists of entries.
     pub(crate) fn lists(name: &str, fingerprint: &str) -> Self {
         let (name, fingerprint) = (name.to_owned(), fingerprint.to_owned());
-        Self { name, fingerprint, are_lists: true, key_group: 0, entries: 0, bytes: Vec::new(), held: 0 }
+        Self {
+            name,
+            fingerprint,
+            are_lists: true,
+            key_group: 0,
+            entries: 0,
+            bytes: Vec::new(),
+            unflushed_bytes: 0,
+        }
     }
 
     /// Creates a builder for the state `name`, whose frames are one entry each.
@@ -50,7 +58,7 @@ impl Frames {
         codec: &Codec,
         entry: &impl Serialize,
     ) -> OperatorResult<()> {
-        self.begin(writer, key_group)?;
+        self.begin_entry(writer, key_group)?;
         codec.encode(entry, &mut self.bytes).map_err(|e| encoding_failed(&self.name, &e))
     }
 
@@ -61,7 +69,7 @@ impl Frames {
         key_group: u16,
         entry: &[u8],
     ) -> OperatorResult<()> {
-        self.begin(writer, key_group)?;
+        self.begin_entry(writer, key_group)?;
         self.bytes.extend_from_slice(entry);
         Ok(())
     }
@@ -71,7 +79,7 @@ impl Frames {
         self.end_frame(writer)
     }
 
-    fn begin(&mut self, writer: &mut StateWriter<'_>, key_group: u16) -> OperatorResult<()> {
+    fn begin_entry(&mut self, writer: &mut StateWriter<'_>, key_group: u16) -> OperatorResult<()> {
         if !self.are_lists || key_group != self.key_group || self.bytes.len() >= FRAME_BYTES {
             self.end_frame(writer)?;
         }
@@ -85,15 +93,16 @@ impl Frames {
         if entries == 0 {
             return Ok(());
         }
+
         let mut length = [0; 10];
         let length =
             postcard::to_slice(&entries, &mut length).map_err(|e| encoding_failed(&self.name, &e))?;
         let frame = [if self.are_lists { &*length } else { &[] }, &self.bytes].concat();
         self.bytes.clear();
-        self.held += frame.len() + size_of::<streamkeeper_dataflow::state::Frame>();
+        self.unflushed_bytes += frame.len() + size_of::<streamkeeper_dataflow::state::Frame>();
         writer.keyed_rows(&self.name, &self.fingerprint, self.key_group, entries, frame);
-        if self.held >= FLUSH_BYTES {
-            self.held = 0;
+        if self.unflushed_bytes >= FLUSH_BYTES {
+            self.unflushed_bytes = 0;
             writer.complete(&self.name)?;
         }
         Ok(())

@@ -14,7 +14,7 @@ use crate::aggregate::AggregateFunction;
 use crate::key::Key;
 use crate::state::backend::StateBackend;
 use crate::state::table::Table;
-use crate::state::ttl::{Elements, Entries, StateDescriptor, StateVisibility, UpdateType};
+use crate::state::ttl::{PerElementExpiry, PerEntryExpiry, StateDescriptor, StateVisibility, UpdateType};
 
 /// Keyed state with one value per key.
 pub struct ValueState<V>(Rc<Table<V>>);
@@ -64,7 +64,7 @@ impl<V: Data> ValueState<V> {
 }
 
 /// Keyed state with one list per key.
-pub struct ListState<V: Data>(Rc<Table<Vec<V>, Elements>>);
+pub struct ListState<V: Data>(Rc<Table<Vec<V>, PerElementExpiry>>);
 
 impl<V: Data> ListState<V> {
     pub(crate) fn register<K: Key + Sync>(
@@ -87,7 +87,7 @@ impl<V: Data> ListState<V> {
     /// Adds a value to the list of the current key.
     pub fn add(&self, value: V) {
         let mut value = Some(value);
-        let added = self.0.change(|list, stamps| {
+        let added = self.0.update(|list, stamps| {
             list.extend(value.take());
             if let Some((stamps, expiry, _)) = stamps {
                 stamps.push(expiry.now);
@@ -115,7 +115,7 @@ impl<V: Data> ListState<V> {
 }
 
 /// Keyed state with one map per key.
-pub struct MapState<UK: Data + Eq + Hash, UV: Data>(Rc<Table<HashMap<UK, UV, RandomState>, Entries>>);
+pub struct MapState<UK: Data + Eq + Hash, UV: Data>(Rc<Table<HashMap<UK, UV, RandomState>, PerEntryExpiry>>);
 
 impl<UK: Data + Eq + Hash, UV: Data> MapState<UK, UV> {
     pub(crate) fn register<K: Key + Sync>(
@@ -127,7 +127,7 @@ impl<UK: Data + Eq + Hash, UV: Data> MapState<UK, UV> {
 
     /// Returns a clone of the value for `key` in the current key's map.
     pub fn get(&self, key: &UK) -> Option<UV> {
-        self.look(key);
+        self.apply_ttl(key);
         self.0.peek()?.get(key).cloned()
     }
 
@@ -138,7 +138,7 @@ impl<UK: Data + Eq + Hash, UV: Data> MapState<UK, UV> {
         UK: Borrow<Q>,
         Q: ?Sized + Eq + Hash,
     {
-        self.look(key);
+        self.apply_ttl(key);
         Ref::filter_map(self.0.peek()?, |map| map.get(key)).ok()
     }
 
@@ -157,8 +157,8 @@ impl<UK: Data + Eq + Hash, UV: Data> MapState<UK, UV> {
         UK: Borrow<Q>,
         Q: ?Sized + Eq + Hash,
     {
-        self.look(key);
-        let (removed, empty) = self.0.change(|map, stamps| {
+        self.apply_ttl(key);
+        let (removed, empty) = self.0.update(|map, stamps| {
             if let Some((stamps, ..)) = stamps {
                 stamps.remove(key);
             }
@@ -172,14 +172,14 @@ impl<UK: Data + Eq + Hash, UV: Data> MapState<UK, UV> {
 
     /// Returns whether the current key's map contains `key`.
     pub fn contains(&self, key: &UK) -> bool {
-        self.look(key);
+        self.apply_ttl(key);
         self.0.peek().is_some_and(|map| map.contains_key(key))
     }
 
     /// Sets an entry of the current key's map.
     pub fn put(&self, key: UK, value: UV) {
         let mut entry = Some((key, value));
-        let put = self.0.change(|map, stamps| {
+        let put = self.0.update(|map, stamps| {
             if let (Some((key, _)), Some((stamps, expiry, _))) = (&entry, stamps) {
                 stamps.insert(key.clone(), expiry.now);
             }
@@ -196,7 +196,7 @@ impl<UK: Data + Eq + Hash, UV: Data> MapState<UK, UV> {
     }
 
     /// Applies the TTL on access to one entry: removes it if expired, or refreshes it if so configured.
-    fn look<Q>(&self, key: &Q)
+    fn apply_ttl<Q>(&self, key: &Q)
     where
         UK: Borrow<Q>,
         Q: ?Sized + Eq + Hash,
@@ -204,7 +204,7 @@ impl<UK: Data + Eq + Hash, UV: Data> MapState<UK, UV> {
         if self.0.ttl().is_none() {
             return;
         }
-        let empty = self.0.change(|map, stamps| {
+        let empty = self.0.update(|map, stamps| {
             let Some((stamps, expiry, ttl)) = stamps else { return false };
             let Some(stamp) = stamps.get_mut(key) else { return false };
             if !expiry.has_expired(*stamp) {

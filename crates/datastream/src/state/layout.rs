@@ -16,37 +16,37 @@ use super::schema::{Schema, parse, read};
 use crate::Data;
 
 /// Name and fingerprint of the union state with the schemas of an operator's types.
-const TYPES: (&str, &str) = ("$types", "types v1");
+const TYPES_STATE: (&str, &str) = ("$types", "types v1");
 
 /// Builds a state's layout text from literal words and type fingerprints.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Layout {
     text: String,
-    pieces: Vec<LayoutToken>,
+    tokens: Vec<LayoutToken>,
     /// Truncated or ambiguous fingerprints, with their full schemas.
-    unsaid: Vec<(String, Schema)>,
+    explicit_schemas: Vec<(String, Schema)>,
     /// A fingerprint covers only part of its type, which can therefore change under the same text.
     is_partial: bool,
 }
 
 #[derive(Debug, Clone)]
 enum LayoutToken {
-    Words(String),
+    Literal(String),
     Type,
 }
 
 impl Layout {
     /// The layout under which `restored` has a state, to write that state again unchanged.
     pub(crate) fn stored(restored: &RestoredState, text: &str) -> OperatorResult<Self> {
-        let mut unsaid = types(restored)?;
-        unsaid.retain(|(fingerprint, _)| text.contains(fingerprint.as_str()));
-        Ok(Self { text: text.to_owned(), unsaid, ..Self::default() })
+        let mut explicit_schemas = read_stored_types(restored)?;
+        explicit_schemas.retain(|(fingerprint, _)| text.contains(fingerprint.as_str()));
+        Ok(Self { text: text.to_owned(), explicit_schemas, ..Self::default() })
     }
 
     /// Appends literal text.
-    pub(crate) fn words(mut self, words: &str) -> Self {
-        self.text.push_str(words);
-        self.pieces.push(LayoutToken::Words(words.to_owned()));
+    pub(crate) fn literal(mut self, literal: &str) -> Self {
+        self.text.push_str(literal);
+        self.tokens.push(LayoutToken::Literal(literal.to_owned()));
         self
     }
 
@@ -55,11 +55,11 @@ impl Layout {
         let (text, is_whole) = describe::<T>();
         self.is_partial |= !is_whole;
         self.text.push_str(&text);
-        self.pieces.push(LayoutToken::Type);
+        self.tokens.push(LayoutToken::Type);
         if let Some(schema) = schema::<T>()
-            && parse(&text).is_none_or(|(said, rest)| said != schema || !rest.is_empty())
+            && parse(&text).is_none_or(|(parsed, rest)| parsed != schema || !rest.is_empty())
         {
-            self.unsaid.push((text, schema));
+            self.explicit_schemas.push((text, schema));
         }
         self
     }
@@ -72,65 +72,65 @@ impl Layout {
     /// Writes the schemas that cannot be derived from the text. Every subtask does so, since any may be the
     /// only one with state.
     pub(crate) fn write_types(&self, writer: &mut StateWriter<'_>) -> OperatorResult<()> {
-        for unsaid in &self.unsaid {
-            let item = postcard::to_allocvec(unsaid).map_err(OperatorError::fatal)?;
-            writer.union(TYPES.0, TYPES.1, item);
+        for entry in &self.explicit_schemas {
+            let item = postcard::to_allocvec(entry).map_err(OperatorError::fatal)?;
+            writer.union(TYPES_STATE.0, TYPES_STATE.1, item);
         }
         Ok(())
     }
 
-    /// Creates the decoder for the restored state `name`. `whole` builds an entry's schema from the schemas
-    /// of the layout's types, in order.
-    pub(crate) fn reading<const N: usize>(
+    /// Creates the decoder for the restored state `name`. `entry_schema` builds an entry's schema from the
+    /// schemas of the layout's types, in order.
+    pub(crate) fn decoder<const N: usize>(
         &self,
         restored: &RestoredState,
         (name, kind): (&str, StateKind),
-        whole: impl FnOnce([Schema; N]) -> Schema,
+        entry_schema: impl FnOnce([Schema; N]) -> Schema,
     ) -> OperatorResult<StateDecoder> {
-        let written =
-            restored.written_as(name, kind).filter(|written| *written != self.text || self.is_partial);
-        let Some(written) = written else { return Ok(self.as_it_is()) };
-        let known = types(restored)?;
-        let is_unchanged =
-            |own: &(String, Schema)| known.contains(own) || !known.iter().any(|(text, _)| *text == own.0);
-        if written == self.text && self.unsaid.iter().all(is_unchanged) {
-            return Ok(self.as_it_is());
+        let stored_layout = match restored.written_as(name, kind) {
+            Some(stored_layout) if stored_layout != self.text || self.is_partial => stored_layout,
+            _ => return Ok(self.exact_decoder()),
+        };
+        let stored_types = read_stored_types(restored)?;
+        let is_unchanged = |current: &(String, Schema)| {
+            stored_types.contains(current) || !stored_types.iter().any(|(text, _)| *text == current.0)
+        };
+        if stored_layout == self.text && self.explicit_schemas.iter().all(is_unchanged) {
+            return Ok(self.exact_decoder());
         }
-        let schemas = self.schemas(written, &known);
+        let schemas = self.schemas(stored_layout, &stored_types);
         let schemas = schemas.and_then(|schemas| <[Schema; N]>::try_from(schemas).ok());
         // Without schemas, use the current layout text, so that the mismatch is rejected on read.
-        Ok(schemas.map_or_else(
-            || self.as_it_is(),
-            |schemas| StateDecoder {
-                written: written.to_owned(),
-                schema: Some(whole(schemas)),
-                ..self.as_it_is()
-            },
-        ))
+        let Some(schemas) = schemas else { return Ok(self.exact_decoder()) };
+        Ok(StateDecoder {
+            stored_layout: stored_layout.to_owned(),
+            schema: Some(entry_schema(schemas)),
+            ..self.exact_decoder()
+        })
     }
 
     /// Creates a decoder for state that was written with exactly this layout.
-    pub(crate) fn as_it_is(&self) -> StateDecoder {
+    pub(crate) fn exact_decoder(&self) -> StateDecoder {
         StateDecoder {
-            written: self.text.clone(),
-            now: self.text.clone(),
+            stored_layout: self.text.clone(),
+            current_layout: self.text.clone(),
             schema: None,
             dropped: RefCell::default(),
         }
     }
 
     /// Extracts the type schemas from a stored layout text with the same structure as this one.
-    fn schemas(&self, written: &str, known: &[(String, Schema)]) -> Option<Vec<Schema>> {
-        let (mut rest, mut schemas) = (written, Vec::new());
-        for piece in &self.pieces {
-            match piece {
-                LayoutToken::Words(words) => rest = rest.strip_prefix(words.as_str())?,
+    fn schemas(&self, stored_layout: &str, stored_types: &[(String, Schema)]) -> Option<Vec<Schema>> {
+        let (mut rest, mut schemas) = (stored_layout, Vec::new());
+        for token in &self.tokens {
+            match token {
+                LayoutToken::Literal(literal) => rest = rest.strip_prefix(literal.as_str())?,
                 LayoutToken::Type => {
-                    let named = known.iter().filter(|(text, _)| rest.starts_with(text.as_str()));
-                    let (schema, after) = match named.max_by_key(|(text, _)| text.len()) {
+                    let candidates = stored_types.iter().filter(|(text, _)| rest.starts_with(text.as_str()));
+                    let (schema, after) = match candidates.max_by_key(|(text, _)| text.len()) {
                         Some((text, schema)) => {
                             let is_ambiguous =
-                                known.iter().any(|other| other.0 == *text && other.1 != *schema);
+                                stored_types.iter().any(|other| other.0 == *text && other.1 != *schema);
                             (if is_ambiguous { Schema::Opaque } else { schema.clone() }, &rest[text.len()..])
                         }
                         None => parse(rest)?,
@@ -145,8 +145,8 @@ impl Layout {
 }
 
 /// The fingerprints and schemas that are stored beside an operator's states, each pair once.
-fn types(restored: &RestoredState) -> OperatorResult<Vec<(String, Schema)>> {
-    let mut items: Vec<&[u8]> = restored.union(TYPES.0, TYPES.1)?.collect();
+fn read_stored_types(restored: &RestoredState) -> OperatorResult<Vec<(String, Schema)>> {
+    let mut items: Vec<&[u8]> = restored.union(TYPES_STATE.0, TYPES_STATE.1)?.collect();
     items.sort_unstable();
     items.dedup();
     let decode = |item: &[u8]| {
@@ -159,8 +159,8 @@ fn types(restored: &RestoredState) -> OperatorResult<Vec<(String, Schema)>> {
 /// Decodes the stored entries of a state, through their schema if the types have changed.
 #[derive(Debug, Clone)]
 pub(crate) struct StateDecoder {
-    written: String,
-    now: String,
+    stored_layout: String,
+    current_layout: String,
     /// The stored schema, or `None` if the types are unchanged.
     schema: Option<Schema>,
     /// The stored fields that the current type lacks. Each is reported once.
@@ -169,8 +169,8 @@ pub(crate) struct StateDecoder {
 
 impl StateDecoder {
     /// Returns the state's layout text in the checkpoint.
-    pub(crate) fn written(&self) -> &str {
-        &self.written
+    pub(crate) fn stored_layout(&self) -> &str {
+        &self.stored_layout
     }
 
     /// Reads an item of the state `name`.
@@ -181,7 +181,7 @@ impl StateDecoder {
     /// Reads a frame of the state `name` that is a list of entries.
     pub(crate) fn read_list<T: Data>(&self, name: &str, frame: &[u8]) -> OperatorResult<Vec<T>> {
         let (count, mut rest) = postcard::take_from_bytes::<usize>(frame)
-            .map_err(|e| self.failed(name, &e.to_string(), false))?;
+            .map_err(|e| self.decode_error(name, &e.to_string(), false))?;
         let mut entries = Vec::with_capacity(count.min(frame.len()));
         for _ in 0..count {
             let (entry, after) = self.read_entry(name, rest)?;
@@ -198,11 +198,14 @@ impl StateDecoder {
             Some(schema) if !is_tagged => read(schema, bytes, &mut dropped.names),
             _ => codec::decode(bytes).map_err(|e| e.to_string()),
         };
-        let entry = entry.map_err(|reason| self.failed(name, &reason, is_tagged || self.schema.is_some()))?;
+
+        let entry =
+            entry.map_err(|reason| self.decode_error(name, &reason, is_tagged || self.schema.is_some()))?;
         if is_tagged {
             let stored = &bytes[..bytes.len() - entry.1.len()];
-            dropped.compare(stored, &entry.0).map_err(|e| self.failed(name, &e.to_string(), true))?;
+            dropped.compare(stored, &entry.0).map_err(|e| self.decode_error(name, &e.to_string(), true))?;
         }
+
         for field in &dropped.names[reported..] {
             notice::warn(format_args!(
                 "state `{name}`: the stored field `{field}` is dropped, because the current type does not read it. If it was \
@@ -213,11 +216,11 @@ impl StateDecoder {
     }
 
     #[cold]
-    fn failed(&self, name: &str, reason: &str, is_read_by_name: bool) -> OperatorError {
-        let Self { written, now, .. } = self;
+    fn decode_error(&self, name: &str, reason: &str, is_read_by_name: bool) -> OperatorError {
+        let Self { stored_layout, current_layout, .. } = self;
         OperatorError::fatal(match is_read_by_name {
             true => format!(
-                "state `{name}` was written as `{written}`, and cannot be read as `{now}`: {reason}. A new field needs \
+                "state `{name}` was written as `{stored_layout}`, and cannot be read as `{current_layout}`: {reason}. A new field needs \
                  #[serde(default)], or must be an Option; for other changes, register a conversion with \
                  StateDescriptor::migrate"
             ),

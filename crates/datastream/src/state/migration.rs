@@ -62,7 +62,7 @@ impl Migration {
         state: &str,
         frame: &[u8],
         has_stamps: bool,
-        mut each: impl FnMut(K, Box<dyn Any>) -> OperatorResult<()>,
+        mut on_entry: impl FnMut(K, Box<dyn Any>) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
         let unreadable = |e: CodecError| {
             let from = &self.from;
@@ -70,6 +70,7 @@ impl Migration {
                 "state `{state}` cannot be read as `{from}`, the old type of its migration: {e}"
             ))
         };
+
         let (count, mut rest) = postcard::take_from_bytes::<u64>(frame).map_err(|e| unreadable(e.into()))?;
         for _ in 0..count {
             let mut entry = TupleReader::new(rest).map_err(unreadable)?;
@@ -79,15 +80,18 @@ impl Migration {
                 entry.element::<S>().map_err(unreadable)?;
             }
             rest = entry.finish().map_err(unreadable)?;
-            each(key, new)?;
+            on_entry(key, new)?;
         }
         Ok(())
     }
 
     /// Returns the error for a migration whose result type is not the state's type.
-    pub(super) fn mistaken<V>(&self, state: &str) -> OperatorError {
-        let holds = type_name::<V>();
-        OperatorError::fatal(format!("state `{state}` holds {holds}, but its migration returns {}", self.to))
+    pub(super) fn type_mismatch_error<V>(&self, state: &str) -> OperatorError {
+        let state_type = type_name::<V>();
+        OperatorError::fatal(format!(
+            "state `{state}` holds {state_type}, but its migration returns {}",
+            self.to
+        ))
     }
 }
 
@@ -96,18 +100,23 @@ pub(super) enum Selection<'a> {
     /// The state has no migrations, or the checkpoint has it with its current type or not at all.
     NotNeeded,
     Applies(&'a Migration),
-    /// The stored type is neither the current one nor the old type of a migration. The text says so to the user.
+    /// The stored type is neither the current one nor the old type of a migration. The text says so to the
+    /// user.
     Skipped(String),
 }
 
-/// Selects the migration for a state that was `written` under some text. The current text is `prefix`, then the fingerprint of `V`.
+/// Selects the migration for a state that was `written` under some text. The current text is `prefix`, then
+/// the fingerprint of `V`.
 pub(super) fn select<'a, V: Data>(
     state: &str,
     migrations: &'a [Migration],
     written: Option<&str>,
     prefix: &str,
 ) -> OperatorResult<Selection<'a>> {
-    let Some(written) = written.filter(|_| !migrations.is_empty()) else { return Ok(Selection::NotNeeded) };
+    if migrations.is_empty() {
+        return Ok(Selection::NotNeeded);
+    }
+    let Some(written) = written else { return Ok(Selection::NotNeeded) };
     let stored = written.strip_prefix(prefix);
     let is_current = stored == Some(fingerprint::<V>().as_str());
     match migrations.iter().find(|migration| stored == Some(migration.from())) {
@@ -123,7 +132,7 @@ pub(super) fn select<'a, V: Data>(
         None if is_current => Ok(Selection::NotNeeded),
         None => {
             let expected: Vec<String> =
-                migrations.iter().map(|it| format!("`{prefix}{}`", it.from)).collect();
+                migrations.iter().map(|migration| format!("`{prefix}{}`", migration.from)).collect();
             Ok(Selection::Skipped(format!(
                 "the migration of state `{state}` is skipped: the checkpoint has `{written}`, but it expects {}. The old type needs \
                  the stored type name (#[serde(rename)]), and the stored fields with the same types and order",

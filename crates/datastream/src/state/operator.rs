@@ -20,7 +20,7 @@ enum Redistribution {
 }
 
 fn layout<V: Data>() -> Layout {
-    Layout::default().words("operator list: ").of::<V>()
+    Layout::default().literal("operator list: ").of::<V>()
 }
 
 /// Reads a function's operator state from the restored checkpoint.
@@ -42,8 +42,8 @@ impl<'a> OperatorStateReader<'a> {
     /// # Errors
     /// Fails if the stored items have an incompatible type, or are corrupt.
     pub fn list_state<V: Data>(&self, name: &str) -> Result<Vec<V>> {
-        let reading = layout::<V>().reading(self.0, (name, StateKind::List), |[item]| item)?;
-        self.0.list(name, reading.written())?.map(|item| Ok(reading.read(name, item)?)).collect()
+        let decoder = layout::<V>().decoder(self.0, (name, StateKind::List), |[item]| item)?;
+        self.0.list(name, decoder.stored_layout())?.map(|item| Ok(decoder.read(name, item)?)).collect()
     }
 
     /// Returns a union list state: every subtask gets the items of all subtasks.
@@ -51,15 +51,15 @@ impl<'a> OperatorStateReader<'a> {
     /// # Errors
     /// Fails if the stored items have an incompatible type, or are corrupt.
     pub fn union_list_state<V: Data>(&self, name: &str) -> Result<Vec<V>> {
-        let reading = layout::<V>().reading(self.0, (name, StateKind::Union), |[item]| item)?;
-        self.0.union(name, reading.written())?.map(|item| Ok(reading.read(name, item)?)).collect()
+        let decoder = layout::<V>().decoder(self.0, (name, StateKind::Union), |[item]| item)?;
+        self.0.union(name, decoder.stored_layout())?.map(|item| Ok(decoder.read(name, item)?)).collect()
     }
 }
 
 struct List {
     name: String,
     layout: Layout,
-    dealt: Redistribution,
+    redistribution: Redistribution,
     items: Vec<Vec<u8>>,
 }
 
@@ -88,7 +88,7 @@ impl OperatorStateWriter {
     fn write<V: Data>(
         &mut self,
         name: &str,
-        dealt: Redistribution,
+        redistribution: Redistribution,
         items: impl IntoIterator<Item = V>,
     ) -> Result {
         if name.starts_with('$') || self.0.iter().any(|list| list.name == name) {
@@ -100,7 +100,7 @@ impl OperatorStateWriter {
         let codec = Codec::of::<V>();
         let items =
             items.into_iter().map(|item| encode_item(name, codec, &item)).collect::<OperatorResult<_>>()?;
-        self.0.push(List { name: name.to_owned(), layout: layout::<V>(), dealt, items });
+        self.0.push(List { name: name.to_owned(), layout: layout::<V>(), redistribution, items });
         Ok(())
     }
 
@@ -110,14 +110,14 @@ impl OperatorStateWriter {
             return None;
         }
         Some(Box::new(move |writer| -> OperatorResult<()> {
-            for List { name, layout, dealt, items } in self.0 {
+            for List { name, layout, redistribution, items } in self.0 {
                 layout.write_types(writer)?;
                 writer.declare(
                     &name,
-                    if dealt == Redistribution::Evenly { StateKind::List } else { StateKind::Union },
+                    if redistribution == Redistribution::Evenly { StateKind::List } else { StateKind::Union },
                 );
                 for item in items {
-                    match dealt {
+                    match redistribution {
                         Redistribution::Evenly => writer.list(&name, layout.text(), item),
                         Redistribution::ToAll => writer.union(&name, layout.text(), item),
                     }

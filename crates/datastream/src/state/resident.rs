@@ -48,11 +48,12 @@ pub(super) struct ResidentState<K> {
 impl<K: Key> ResidentState<K> {
     /// Captures the in-memory keys, values and timers.
     pub(super) fn snapshot(&self) -> SnapshotFn {
-        let (keys, max_parallelism): (Vec<_>, _) =
-            (self.keys.iter().cloned().collect(), self.keys.max_parallelism);
+        let keys: Vec<_> = self.keys.iter().cloned().collect();
+        let max_parallelism = self.keys.max_parallelism;
         let capture = |state: &NamedState<K>| (state.layout.clone(), state.frames(), state.table.capture());
-        let (states, timers): (Vec<_>, _) =
-            (self.states.iter().map(capture).collect(), self.timers.snapshot());
+        let states: Vec<_> = self.states.iter().map(capture).collect();
+        let write_timers = self.timers.snapshot();
+
         Box::new(move |writer| {
             if !writer.takes_keyed() {
                 return Ok(());
@@ -63,16 +64,16 @@ impl<K: Key> ResidentState<K> {
                 write(&keys, &mut frames, writer)?;
                 frames.finish(writer)?;
             }
-            timers(writer)
+            write_timers(writer)
         })
     }
 
     /// Returns the checkpoint writers for spilled entries, indexed by state number.
-    pub(super) fn saved(&self) -> Vec<CheckpointWriter> {
-        let states = self
-            .states
-            .iter()
-            .map(|state| CheckpointWriter { frames: state.frames(), unexpired: state.table.unexpired() });
+    pub(super) fn checkpoint_writers(&self) -> Vec<CheckpointWriter> {
+        let states = self.states.iter().map(|state| CheckpointWriter {
+            frames: state.frames(),
+            expiry_filter: state.table.expiry_filter(),
+        });
         TimeDomain::BOTH.into_iter().map(|domain| domain.frames().into()).chain(states).collect()
     }
 }
@@ -83,39 +84,41 @@ impl<K: Key> MemoryUsage for ResidentState<K> {
         self.keys.len().max(self.timers.len())
     }
 
-    fn bytes(&self, more: usize) -> usize {
-        let values = self.states.iter().map(|state| state.table.bytes(self.keys.slots_with(more)));
-        self.keys.bytes(more) + values.sum::<usize>() + self.timers.bytes()
+    fn bytes(&self, additional: usize) -> usize {
+        let values =
+            self.states.iter().map(|state| state.table.bytes(self.keys.slot_count_after(additional)));
+        self.keys.bytes(additional) + values.sum::<usize>() + self.timers.bytes()
     }
 
     fn heap_bytes(&self, sample: Sample) -> usize {
         if !std::mem::needs_drop::<K>() && !self.states.iter().any(|state| state.table.has_heap()) {
             return 0;
         }
-        let of_key = |(key, slot): &(K, u32)| {
+        let key_bytes = |(key, slot): &(K, u32)| {
             heap_bytes(key)
                 + self.states.iter().map(|state| state.table.heap_bytes(*slot as usize)).sum::<usize>()
         };
-        sample.sum(self.keys.buckets(), |bucket| self.keys.in_bucket(bucket).map_or(0, of_key))
+        sample.sum(self.keys.buckets(), |bucket| self.keys.in_bucket(bucket).map_or(0, key_bytes))
             + self.timers.heap_bytes()
     }
 }
 
 impl<K: Key> Spillable for ResidentState<K> {
-    fn write(&self, choice: &EvictionPlan, leaving: &mut SpillBatch) -> OperatorResult<()> {
+    fn write(&self, plan: &EvictionPlan, evicted: &mut SpillBatch) -> OperatorResult<()> {
         let codecs: Vec<&Codec> = self.states.iter().map(|state| state.table.codec()).collect();
         for (key, slot) in self.keys.iter() {
-            let Some(place) = choice.leaves(key.key_hash()) else { continue };
+            let Some(address) = plan.eviction_address(key.key_hash()) else { continue };
             for ((number, state), codec) in (FIRST_STATE..).zip(&self.states).zip(&codecs) {
-                state.table.write(key, *slot as usize, (place, number), codec, leaving)?;
+                state.table.write(key, *slot as usize, (address, number), codec, evicted)?;
             }
         }
+
         let codec = Codec::of::<(Timestamp, K)>();
         for domain in TimeDomain::BOTH {
             for (time, key) in self.timers.iter(domain) {
-                let Some(place) = choice.leaves(key.key_hash()) else { continue };
-                leaving.push(place, (domain as usize, Timestamp::MAX), codec, &(time, key))?;
-                leaving.due(place, domain, time);
+                let Some(address) = plan.eviction_address(key.key_hash()) else { continue };
+                evicted.push(address, (domain as usize, Timestamp::MAX), codec, &(time, key))?;
+                evicted.push_timer(address, domain, time);
             }
         }
         Ok(())

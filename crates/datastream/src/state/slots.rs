@@ -1,7 +1,7 @@
 //! The index from in-memory keys to their slots.
 //!
 //! Keys are looked up in batches, before the function runs for any of them, so that their cache misses
-//! overlap. Invariant: no key moves or is removed between [`Keys::begin`] and [`Keys::end`].
+//! overlap. Invariant: no key moves or is removed between [`Keys::begin_batch`] and [`Keys::end_batch`].
 
 use std::borrow::Borrow;
 use std::cell::{Cell, RefCell};
@@ -25,7 +25,7 @@ use crate::key::{Key, KeyHash};
 pub(crate) struct Slots {
     pub(super) current: Cell<usize>,
     /// How many states have a value at each slot.
-    values: RefCell<Vec<u32>>,
+    value_counts: RefCell<Vec<u32>>,
     /// A slot may have been left without a value.
     is_any_empty: Cell<bool>,
     /// The current processing time, maintained only if a state has a TTL.
@@ -45,12 +45,12 @@ impl Slots {
 
     #[inline]
     pub(crate) fn value_added(&self, slot: usize) {
-        self.values.borrow_mut()[slot] += 1;
+        self.value_counts.borrow_mut()[slot] += 1;
     }
 
     #[inline]
     pub(crate) fn value_removed(&self, slot: usize) {
-        self.values.borrow_mut()[slot] -= 1;
+        self.value_counts.borrow_mut()[slot] -= 1;
         self.is_any_empty.set(true);
     }
 }
@@ -67,9 +67,9 @@ pub struct Keys<K> {
     index: HashTable<(K, u32)>,
     hasher: RandomState,
     pub(super) slots: Rc<Slots>,
-    free: Vec<u32>,
-    /// The buckets of the keys that were added since [`Keys::begin`].
-    added: Vec<usize>,
+    free_slots: Vec<u32>,
+    /// The buckets of the keys that were added since [`Keys::begin_batch`].
+    added_buckets: Vec<usize>,
     pub(super) key_groups: Range<u16>,
     pub(super) max_parallelism: u16,
 }
@@ -80,8 +80,8 @@ impl<K: Key> Keys<K> {
             index: HashTable::new(),
             hasher: RandomState::default(),
             slots: Rc::default(),
-            free: Vec::new(),
-            added: Vec::new(),
+            free_slots: Vec::new(),
+            added_buckets: Vec::new(),
             key_groups: context.key_groups.clone(),
             max_parallelism: context.max_parallelism,
         }
@@ -104,15 +104,17 @@ impl<K: Key> Keys<K> {
         self.index.get_bucket(bucket)
     }
 
-    /// Returns the slot count after adding `more` keys.
-    pub(super) fn slots_with(&self, more: usize) -> usize {
-        self.slots.values.borrow().len() + more.saturating_sub(self.free.len())
+    /// Returns the slot count after adding `additional` keys.
+    pub(super) fn slot_count_after(&self, additional: usize) -> usize {
+        self.slots.value_counts.borrow().len() + additional.saturating_sub(self.free_slots.len())
     }
 
-    /// Returns the memory use after adding `more` keys.
-    pub(super) fn bytes(&self, more: usize) -> usize {
-        let index = table_bytes(self.index.allocation_size(), self.index.capacity(), self.len() + more);
-        index + vector_bytes(&self.slots.values.borrow(), self.slots_with(more)) + vector_bytes(&self.free, 0)
+    /// Returns the memory use after adding `additional` keys.
+    pub(super) fn bytes(&self, additional: usize) -> usize {
+        let index = table_bytes(self.index.allocation_size(), self.index.capacity(), self.len() + additional);
+        index
+            + vector_bytes(&self.slots.value_counts.borrow(), self.slot_count_after(additional))
+            + vector_bytes(&self.free_slots, 0)
     }
 
     #[inline]
@@ -121,12 +123,12 @@ impl<K: Key> Keys<K> {
         K: Borrow<Q>,
         Q: ?Sized + KeyHash,
     {
-        self.index.find(self.hasher.hash_one(key), |(kept, _)| kept.borrow() == key).is_some()
+        self.index.find(self.hasher.hash_one(key), |(stored, _)| stored.borrow() == key).is_some()
     }
 
     /// Starts a batch of up to `keys` lookups, and reserves capacity for them.
     #[inline]
-    pub(super) fn begin(&mut self, keys: usize) {
+    pub(super) fn begin_batch(&mut self, keys: usize) {
         let hasher = &self.hasher;
         self.index.reserve(keys, |(key, _)| hasher.hash_one(key));
     }
@@ -142,7 +144,7 @@ impl<K: Key> Keys<K> {
         Q: ?Sized + Eq + Hash + ToOwned<Owned = K>,
     {
         let hash = self.hasher.hash_one(key);
-        match self.index.find_entry(hash, |(kept, _)| kept.borrow() == key) {
+        match self.index.find_entry(hash, |(stored, _)| stored.borrow() == key) {
             Ok(entry) => Ok(KeySlot { bucket: entry.bucket_index(), slot: entry.get().1 }),
             Err(_) => self.add(hash, key.to_owned()),
         }
@@ -154,10 +156,10 @@ impl<K: Key> Keys<K> {
         K: Borrow<Q>,
         Q: ?Sized + Eq + Hash + ToOwned<Owned = K>,
     {
-        self.begin(1);
-        let found = self.find(key)?;
-        self.added.clear();
-        Ok(found)
+        self.begin_batch(1);
+        let key_slot = self.find(key)?;
+        self.added_buckets.clear();
+        Ok(key_slot)
     }
 
     pub(super) fn check_owned(&self, key_group: u16) -> OperatorResult<()> {
@@ -172,44 +174,44 @@ impl<K: Key> Keys<K> {
 
     fn add(&mut self, hash: u64, key: K) -> OperatorResult<KeySlot> {
         self.check_owned(key_group(key.key_hash(), self.max_parallelism))?;
-        let slot = self.free.pop().unwrap_or_else(|| {
-            let mut values = self.slots.values.borrow_mut();
-            values.push(0);
-            values.len() as u32 - 1
+        let slot = self.free_slots.pop().unwrap_or_else(|| {
+            let mut value_counts = self.slots.value_counts.borrow_mut();
+            value_counts.push(0);
+            value_counts.len() as u32 - 1
         });
         let hasher = &self.hasher;
         let bucket =
             self.index.insert_unique(hash, (key, slot), |(key, _)| hasher.hash_one(key)).bucket_index();
-        self.added.push(bucket);
+        self.added_buckets.push(bucket);
         Ok(KeySlot { bucket, slot })
     }
 
     /// Looks up or inserts a key, and calls `put` with its slot to store values.
     pub(super) fn put(&mut self, key: &K, put: impl FnOnce(usize)) -> OperatorResult<()> {
-        self.begin(1);
-        let found = self.find(key)?;
-        put(found.slot as usize);
-        self.end(&[]);
+        self.begin_batch(1);
+        let key_slot = self.find(key)?;
+        put(key_slot.slot as usize);
+        self.end_batch(&[]);
         Ok(())
     }
 
     /// Scopes all states to a key, and returns the stored key.
     #[inline]
-    pub(super) fn enter(&self, found: KeySlot) -> OperatorResult<&K> {
-        self.slots.current.set(found.slot as usize);
-        let kept = self.index.get_bucket(found.bucket).map(|(key, _)| key);
-        kept.ok_or_else(|| {
+    pub(super) fn enter(&self, key_slot: KeySlot) -> OperatorResult<&K> {
+        self.slots.current.set(key_slot.slot as usize);
+        let stored = self.index.get_bucket(key_slot.bucket).map(|(key, _)| key);
+        stored.ok_or_else(|| {
             OperatorError::fatal("internal error: a key was removed while its records were being processed")
         })
     }
 
     /// Ends a batch of lookups, and removes those of its keys that have no state.
     #[inline]
-    pub(super) fn end(&mut self, found: &[KeySlot]) {
+    pub(super) fn end_batch(&mut self, key_slots: &[KeySlot]) {
         if self.slots.is_any_empty.take() {
-            found.iter().for_each(|found| self.release(found.bucket));
+            key_slots.iter().for_each(|key_slot| self.release(key_slot.bucket));
         }
-        while let Some(bucket) = self.added.pop() {
+        while let Some(bucket) = self.added_buckets.pop() {
             self.release(bucket);
         }
     }
@@ -218,24 +220,24 @@ impl<K: Key> Keys<K> {
     #[inline]
     pub(super) fn release(&mut self, bucket: usize) {
         if let Ok(entry) = self.index.get_bucket_entry(bucket)
-            && self.slots.values.borrow()[entry.get().1 as usize] == 0
+            && self.slots.value_counts.borrow()[entry.get().1 as usize] == 0
         {
-            self.free.push(entry.remove().0.1);
+            self.free_slots.push(entry.remove().0.1);
         }
     }
 
     /// Retains the keys whose hash satisfies `keep`, and returns the renumbering of the slots.
     pub(super) fn retain(&mut self, keep: &dyn Fn(u64) -> bool) -> Renumbering {
-        let mut stays = vec![false; self.slots_with(0)];
-        self.index.iter().for_each(|(key, slot)| stays[*slot as usize] = keep(key.key_hash()));
-        let (slots, hasher) = (Renumbering::new(stays), &self.hasher);
+        let mut is_retained = vec![false; self.slot_count_after(0)];
+        self.index.iter().for_each(|(key, slot)| is_retained[*slot as usize] = keep(key.key_hash()));
+        let (slots, hasher) = (Renumbering::new(is_retained), &self.hasher);
         for (key, slot) in std::mem::replace(&mut self.index, HashTable::with_capacity(slots.len())) {
             if let Some(slot) = slots.get(slot) {
                 self.index.insert_unique(hasher.hash_one(&key), (key, slot), |(key, _)| hasher.hash_one(key));
             }
         }
-        slots.apply(&mut self.slots.values.borrow_mut());
-        self.free = Vec::new();
+        slots.apply(&mut self.slots.value_counts.borrow_mut());
+        self.free_slots = Vec::new();
         self.slots.current.set(0);
         slots
     }

@@ -60,14 +60,14 @@ impl<V, L: ExpiryGranularity<V>> Table<V, L> {
     /// The value of the current key.
     #[inline]
     pub(crate) fn get(&self) -> Option<Ref<'_, V>> {
-        self.look(false);
+        self.apply_ttl(false);
         self.peek()
     }
 
     /// Mutably borrows the current key's value.
     #[inline]
     pub(crate) fn get_mut(&self) -> Option<RefMut<'_, V>> {
-        self.look(true);
+        self.apply_ttl(true);
         let slot = self.slots.current();
         RefMut::filter_map(self.values.borrow_mut(), |values| values.get_mut(slot)?.as_mut()).ok()
     }
@@ -75,7 +75,7 @@ impl<V, L: ExpiryGranularity<V>> Table<V, L> {
     /// Mutably borrows the current key's value, after inserting the result of `make` if there is none.
     #[inline]
     pub(crate) fn get_or_insert_with(&self, make: impl FnOnce() -> V) -> RefMut<'_, V> {
-        self.look(true);
+        self.apply_ttl(true);
         let slot = self.slots.current();
         RefMut::map(self.values.borrow_mut(), |values| {
             if values.len() <= slot {
@@ -91,16 +91,16 @@ impl<V, L: ExpiryGranularity<V>> Table<V, L> {
     }
 
     /// Updates the current key's value and stamps without checking its TTL.
-    pub(crate) fn change<R>(&self, change: impl FnOnce(&mut V, TtlUpdate<'_, L::Stamps>) -> R) -> Option<R> {
+    pub(crate) fn update<R>(&self, update: impl FnOnce(&mut V, TtlUpdate<'_, L::Stamps>) -> R) -> Option<R> {
         let slot = self.slots.current();
         let mut values = self.values.borrow_mut();
         let value = values.get_mut(slot)?.as_mut()?;
         let mut stamps = self.stamps.borrow_mut();
-        let stamping = self.ttl.and_then(|ttl| {
+        let ttl_update = self.ttl.and_then(|ttl| {
             let expiry = Expiry::new(&ttl, self.slots.now());
             Some((stamps.get_mut(slot)?, expiry, ttl))
         });
-        Some(change(value, stamping))
+        Some(update(value, ttl_update))
     }
 
     pub(crate) fn set(&self, value: V) {
@@ -127,16 +127,16 @@ impl<V, L: ExpiryGranularity<V>> Table<V, L> {
         }
     }
 
-    fn put_stamps(&self, slot: usize, of: L::Stamps) {
+    fn put_stamps(&self, slot: usize, new_stamps: L::Stamps) {
         let mut stamps = self.stamps.borrow_mut();
         if stamps.len() <= slot {
             stamps.resize_with(slot + 1, L::Stamps::default);
         }
-        stamps[slot] = of;
+        stamps[slot] = new_stamps;
     }
 
     pub(crate) fn take(&self) -> Option<V> {
-        self.look(false);
+        self.apply_ttl(false);
         let slot = self.slots.current();
         let value = self.values.borrow_mut().get_mut(slot).and_then(Option::take);
         if value.is_some() {
@@ -148,25 +148,26 @@ impl<V, L: ExpiryGranularity<V>> Table<V, L> {
     /// Applies the TTL on a read or write of the current key: removes expired data and refreshes the rest, as
     /// configured.
     #[inline]
-    fn look(&self, written: bool) {
+    fn apply_ttl(&self, is_write: bool) {
         if let Some(ttl) = &self.ttl {
-            self.age(ttl, written);
+            self.expire_and_refresh(ttl, is_write);
         }
     }
 
-    fn age(&self, ttl: &StateTtlConfig, written: bool) {
+    fn expire_and_refresh(&self, ttl: &StateTtlConfig, is_write: bool) {
         let slot = self.slots.current();
         if ttl.visibility == StateVisibility::NeverReturnExpired {
             self.expire(slot, ttl);
         }
-        if !written && ttl.update_type == UpdateType::OnCreateAndWrite {
+
+        if !is_write && ttl.update_type == UpdateType::OnCreateAndWrite {
             return;
         }
         // If the user function still borrows the value, its TTL has already been checked.
         let Ok(values) = self.values.try_borrow() else { return };
         let Some(Some(value)) = values.get(slot) else { return };
         let now = self.slots.now();
-        if written {
+        if is_write {
             self.stamp(slot, value);
         } else if let Some(stamps) = self.stamps.borrow_mut().get_mut(slot) {
             L::renew(stamps, Expiry::new(ttl, now));
@@ -177,12 +178,12 @@ impl<V, L: ExpiryGranularity<V>> Table<V, L> {
     fn expire(&self, slot: usize, ttl: &StateTtlConfig) {
         // If the user function still borrows the value, its TTL has already been checked.
         let Ok(mut values) = self.values.try_borrow_mut() else { return };
-        let Some(place) = values.get_mut(slot) else { return };
+        let Some(stored) = values.get_mut(slot) else { return };
         let mut stamps = self.stamps.borrow_mut();
-        if let (Some(value), Some(stamps)) = (place.as_mut(), stamps.get_mut(slot))
+        if let (Some(value), Some(stamps)) = (stored.as_mut(), stamps.get_mut(slot))
             && L::expire(value, stamps, Expiry::new(ttl, self.slots.now()))
         {
-            *place = None;
+            *stored = None;
             *stamps = L::Stamps::default();
             self.slots.value_removed(slot);
         }
@@ -194,9 +195,9 @@ pub(crate) type WriteTable<K> =
     Box<dyn FnOnce(&[Vec<(K, u32)>], &mut Frames, &mut StateWriter) -> OperatorResult<()> + Send>;
 
 /// The settings for restoring one state from a checkpoint.
-pub(crate) struct Restore<'a> {
+pub(crate) struct RestoreSettings<'a> {
     pub(crate) name: &'a str,
-    pub(crate) reading: &'a StateDecoder,
+    pub(crate) decoder: &'a StateDecoder,
     /// Converts the stored values, if they have an old type.
     pub(crate) migration: Option<&'a Migration>,
 }
@@ -209,22 +210,24 @@ impl<V: Data, L: ExpiryGranularity<V>> Table<V, L> {
     pub(crate) fn entries<K: Key>(
         &self,
         frame: &[u8],
-        how: &Restore<'_>,
+        settings: &RestoreSettings<'_>,
     ) -> OperatorResult<Vec<(K, Restored<V, L>)>> {
-        if let Some(migration) = how.migration {
+        if let Some(migration) = settings.migration {
             let mut entries = Vec::new();
-            migration.entries::<K, L::Stamps>(how.name, frame, self.ttl.is_some(), |key, value| {
-                let value = L::migrated(value).ok_or_else(|| migration.mistaken::<V>(how.name))?;
+            migration.entries::<K, L::Stamps>(settings.name, frame, self.ttl.is_some(), |key, value| {
+                let value = L::downcast_migrated(value)
+                    .ok_or_else(|| migration.type_mismatch_error::<V>(settings.name))?;
                 entries.push((key, (value, None)));
                 Ok(())
             })?;
             return Ok(entries);
         }
+
         if self.ttl.is_none() {
-            let entries = how.reading.read_list::<(K, V)>(how.name, frame)?;
+            let entries = settings.decoder.read_list::<(K, V)>(settings.name, frame)?;
             return Ok(entries.into_iter().map(|(key, value)| (key, (value, None))).collect());
         }
-        let entries = how.reading.read_list::<(K, V, L::Stamps)>(how.name, frame)?;
+        let entries = settings.decoder.read_list::<(K, V, L::Stamps)>(settings.name, frame)?;
         Ok(entries.into_iter().map(|(key, value, stamps)| (key, (value, Some(stamps)))).collect())
     }
 
@@ -248,13 +251,13 @@ pub(crate) trait AnyTable<K> {
     fn renumber(&self, slots: &Renumbering);
 
     /// Prefetches the values of these keys into the CPU cache.
-    fn warm(&self, keys: &[KeySlot]);
+    fn prefetch(&self, keys: &[KeySlot]);
 
     /// Captures the values.
     fn capture(&self) -> WriteTable<K>;
 
     /// Removes the expired parts of the value at `slot`.
-    fn clean(&self, slot: usize);
+    fn remove_expired(&self, slot: usize);
 
     /// Returns the table's size with `slots` slots, excluding the heap use of its values.
     fn bytes(&self, slots: usize) -> usize;
@@ -273,16 +276,16 @@ pub(crate) trait AnyTable<K> {
         &self,
         key: &K,
         slot: usize,
-        under: (u64, usize),
+        location: (u64, usize),
         codec: &Codec,
-        leaving: &mut SpillBatch,
+        evicted: &mut SpillBatch,
     ) -> OperatorResult<()>;
 
     /// Reloads a spilled entry.
     fn read(&self, keys: &mut Keys<K>, entry: &[u8]) -> OperatorResult<()>;
 
     /// Returns a filter that removes the expired parts of an entry, if the state has a TTL.
-    fn unexpired(&self) -> Option<ExpiryFilter>;
+    fn expiry_filter(&self) -> Option<ExpiryFilter>;
 }
 
 impl<K: Key, V: Data, L: ExpiryGranularity<V>> AnyTable<K> for Table<V, L> {
@@ -295,7 +298,7 @@ impl<K: Key, V: Data, L: ExpiryGranularity<V>> AnyTable<K> for Table<V, L> {
         slots.apply(&mut self.stamps.borrow_mut());
     }
 
-    fn warm(&self, keys: &[KeySlot]) {
+    fn prefetch(&self, keys: &[KeySlot]) {
         let values = self.values.borrow();
         let has_value =
             |key: &KeySlot| usize::from(values.get(key.slot as usize).is_some_and(Option::is_some));
@@ -304,14 +307,14 @@ impl<K: Key, V: Data, L: ExpiryGranularity<V>> AnyTable<K> for Table<V, L> {
 
     fn capture(&self) -> WriteTable<K> {
         let mut values = self.values.borrow().clone();
-        let mut aged =
+        let mut ttl_state =
             self.ttl.map(|ttl| (Expiry::new(&ttl, self.slots.now()), self.stamps.borrow().clone()));
         let codec = AnyTable::<K>::codec(self);
         Box::new(move |keys, frames, writer| {
             for (key_group, keys) in (0..).zip(keys) {
                 for (key, slot) in keys {
                     let Some(Some(value)) = values.get_mut(*slot as usize) else { continue };
-                    let Some((expiry, stamps)) = &mut aged else {
+                    let Some((expiry, stamps)) = &mut ttl_state else {
                         frames.push(writer, key_group, codec, &(key, value))?;
                         continue;
                     };
@@ -325,7 +328,7 @@ impl<K: Key, V: Data, L: ExpiryGranularity<V>> AnyTable<K> for Table<V, L> {
         })
     }
 
-    fn clean(&self, slot: usize) {
+    fn remove_expired(&self, slot: usize) {
         if let Some(ttl) = &self.ttl {
             self.expire(slot, ttl);
         }
@@ -352,18 +355,18 @@ impl<K: Key, V: Data, L: ExpiryGranularity<V>> AnyTable<K> for Table<V, L> {
         &self,
         key: &K,
         slot: usize,
-        (place, state): (u64, usize),
+        (address, state): (u64, usize),
         codec: &Codec,
-        leaving: &mut SpillBatch,
+        evicted: &mut SpillBatch,
     ) -> OperatorResult<()> {
         let values = self.values.borrow();
         let Some(Some(value)) = values.get(slot) else { return Ok(()) };
         let Some(ttl) = &self.ttl else {
-            return leaving.push(place, (state, Timestamp::MAX), codec, &(key, value));
+            return evicted.push(address, (state, Timestamp::MAX), codec, &(key, value));
         };
         let stamps = &self.stamps.borrow()[slot];
-        let end = L::last(stamps).saturating_add(Expiry::new(ttl, self.slots.now()).ttl_ms);
-        leaving.push(place, (state, end), codec, &(key, value, stamps))
+        let expires_at = L::latest_stamp(stamps).saturating_add(Expiry::new(ttl, self.slots.now()).ttl_ms);
+        evicted.push(address, (state, expires_at), codec, &(key, value, stamps))
     }
 
     fn read(&self, keys: &mut Keys<K>, entry: &[u8]) -> OperatorResult<()> {
@@ -376,7 +379,7 @@ impl<K: Key, V: Data, L: ExpiryGranularity<V>> AnyTable<K> for Table<V, L> {
         keys.put(&key, |slot| self.restore(slot, restored))
     }
 
-    fn unexpired(&self) -> Option<ExpiryFilter> {
+    fn expiry_filter(&self) -> Option<ExpiryFilter> {
         let (expiry, codec) = (Expiry::new(self.ttl.as_ref()?, self.slots.now()), AnyTable::<K>::codec(self));
         Some(Box::new(move |entry| {
             let (mut entry, mut bytes) = (decode::<(K, V, L::Stamps)>(entry)?, Vec::new());

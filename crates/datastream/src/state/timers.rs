@@ -24,13 +24,13 @@ pub enum TimeDomain {
 }
 
 /// The fingerprint of timers in a checkpoint.
-pub(super) const TIMER: &str = "timer v1";
+pub(super) const TIMER_FINGERPRINT: &str = "timer v1";
 
 impl TimeDomain {
     pub(crate) const BOTH: [Self; 2] = [Self::EventTime, Self::ProcessingTime];
 
     /// Returns the state name of this domain's timers in a checkpoint.
-    pub(super) fn state(self) -> &'static str {
+    pub(super) fn state_name(self) -> &'static str {
         match self {
             Self::EventTime => "$event-timers",
             Self::ProcessingTime => "$processing-timers",
@@ -39,20 +39,20 @@ impl TimeDomain {
 
     /// Creates a frame builder for this domain's timers. Each frame is a time and a key.
     pub(super) fn frames(self) -> Frames {
-        Frames::single(self.state(), TIMER)
+        Frames::single(self.state_name(), TIMER_FINGERPRINT)
     }
 }
 
 /// The event-time and processing-time timers of one operator.
 pub(crate) struct Timers<K> {
     /// The timers of each time domain, as (time, key group, key).
-    all: [BTreeSet<(Timestamp, u16, K)>; 2],
+    by_domain: [BTreeSet<(Timestamp, u16, K)>; 2],
     max_parallelism: u16,
 }
 
 impl<K: Key> Timers<K> {
     pub(super) fn new(max_parallelism: u16) -> Self {
-        Self { all: Default::default(), max_parallelism }
+        Self { by_domain: Default::default(), max_parallelism }
     }
 
     fn timer(&self, time: Timestamp, key: K) -> (Timestamp, u16, K) {
@@ -61,32 +61,34 @@ impl<K: Key> Timers<K> {
 
     pub(crate) fn register(&mut self, domain: TimeDomain, time: Timestamp, key: K) {
         let timer = self.timer(time, key);
-        self.all[domain as usize].insert(timer);
+        self.by_domain[domain as usize].insert(timer);
     }
 
     pub(crate) fn delete(&mut self, domain: TimeDomain, time: Timestamp, key: K) {
         let timer = self.timer(time, key);
-        self.all[domain as usize].remove(&timer);
+        self.by_domain[domain as usize].remove(&timer);
     }
 
     /// The earliest time at which a timer is due.
     #[inline]
     pub(super) fn next(&self, domain: TimeDomain) -> Option<Timestamp> {
-        self.all[domain as usize].first().map(|(time, ..)| *time)
+        self.by_domain[domain as usize].first().map(|(time, ..)| *time)
     }
 
     /// Takes the earliest timer that is due at `now`.
     pub(super) fn pop_due(&mut self, domain: TimeDomain, now: Timestamp) -> Option<(Timestamp, K)> {
-        self.next(domain).filter(|time| *time <= now)?;
-        self.all[domain as usize].pop_first().map(|(time, _, key)| (time, key))
+        if self.next(domain)? > now {
+            return None;
+        }
+        self.by_domain[domain as usize].pop_first().map(|(time, _, key)| (time, key))
     }
 
     pub(super) fn iter(&self, domain: TimeDomain) -> impl Iterator<Item = (Timestamp, &K)> {
-        self.all[domain as usize].iter().map(|(time, _, key)| (*time, key))
+        self.by_domain[domain as usize].iter().map(|(time, _, key)| (*time, key))
     }
 
     pub(super) fn len(&self) -> usize {
-        self.all.iter().map(BTreeSet::len).sum()
+        self.by_domain.iter().map(BTreeSet::len).sum()
     }
 
     /// Estimates the timers' memory use. Ascending inserts leave B-tree nodes half full.
@@ -96,19 +98,20 @@ impl<K: Key> Timers<K> {
 
     /// Estimates the heap use of the timers' keys.
     pub(super) fn heap_bytes(&self) -> usize {
-        let of = |all: &BTreeSet<(_, _, K)>| all.last().map_or(0, |(.., key)| heap_bytes(key) * all.len());
-        self.all.iter().map(of).sum()
+        let key_bytes =
+            |all: &BTreeSet<(_, _, K)>| all.last().map_or(0, |(.., key)| heap_bytes(key) * all.len());
+        self.by_domain.iter().map(key_bytes).sum()
     }
 
     /// Retains the timers of the keys whose hash satisfies `keep`.
     pub(super) fn retain(&mut self, keep: &dyn Fn(u64) -> bool) {
-        for all in &mut self.all {
+        for all in &mut self.by_domain {
             *all = std::mem::take(all).into_iter().filter(|(.., key)| keep(key.key_hash())).collect();
         }
     }
 
     pub(super) fn snapshot(&self) -> SnapshotFn {
-        let all = self.all.each_ref().map(|all| all.iter().cloned().collect::<Vec<_>>());
+        let all = self.by_domain.each_ref().map(|all| all.iter().cloned().collect::<Vec<_>>());
         Box::new(move |writer| {
             for (domain, mut timers) in TimeDomain::BOTH.into_iter().zip(all) {
                 timers.sort_by_key(|(_, key_group, _)| *key_group);

@@ -192,14 +192,14 @@ pub(crate) trait ExpiryGranularity<V>: 'static {
     fn renew(stamps: &mut Self::Stamps, expiry: Expiry);
 
     /// Returns the latest stamp.
-    fn last(stamps: &Self::Stamps) -> Timestamp;
+    fn latest_stamp(stamps: &Self::Stamps) -> Timestamp;
 
     /// Returns the schema of the stamps for a value with this schema.
-    fn stamps_of(value: &Schema) -> Schema;
+    fn stamps_schema(value: &Schema) -> Schema;
 
     /// Downcasts the result of a [migration](StateDescriptor::migrate). Returns `None` if it has another
     /// type.
-    fn migrated(value: Box<dyn Any>) -> Option<V>
+    fn downcast_migrated(value: Box<dyn Any>) -> Option<V>
     where
         V: 'static,
     {
@@ -227,19 +227,19 @@ impl<V> ExpiryGranularity<V> for WholeValueExpiry {
         }
     }
 
-    fn last(stamp: &Timestamp) -> Timestamp {
+    fn latest_stamp(stamp: &Timestamp) -> Timestamp {
         *stamp
     }
 
-    fn stamps_of(_: &Schema) -> Schema {
+    fn stamps_schema(_: &Schema) -> Schema {
         Schema::I64
     }
 }
 
 /// List elements expire individually.
-pub(crate) struct Elements;
+pub(crate) struct PerElementExpiry;
 
-impl<V: Data> ExpiryGranularity<Vec<V>> for Elements {
+impl<V: Data> ExpiryGranularity<Vec<V>> for PerElementExpiry {
     type Stamps = Vec<Timestamp>;
 
     fn stamp(list: &Vec<V>, now: Timestamp) -> Vec<Timestamp> {
@@ -248,8 +248,8 @@ impl<V: Data> ExpiryGranularity<Vec<V>> for Elements {
 
     fn expire(list: &mut Vec<V>, stamps: &mut Vec<Timestamp>, expiry: Expiry) -> bool {
         if stamps.iter().any(|stamp| expiry.has_expired(*stamp)) {
-            let mut of = stamps.iter();
-            list.retain(|_| of.next().is_some_and(|stamp| !expiry.has_expired(*stamp)));
+            let mut element_stamps = stamps.iter();
+            list.retain(|_| element_stamps.next().is_some_and(|stamp| !expiry.has_expired(*stamp)));
             stamps.retain(|stamp| !expiry.has_expired(*stamp));
         }
         list.is_empty()
@@ -259,19 +259,19 @@ impl<V: Data> ExpiryGranularity<Vec<V>> for Elements {
         stamps.iter_mut().for_each(|stamp| <WholeValueExpiry as ExpiryGranularity<V>>::renew(stamp, expiry));
     }
 
-    fn last(stamps: &Vec<Timestamp>) -> Timestamp {
+    fn latest_stamp(stamps: &Vec<Timestamp>) -> Timestamp {
         stamps.iter().copied().max().unwrap_or(Timestamp::MIN)
     }
 
-    fn stamps_of(_: &Schema) -> Schema {
+    fn stamps_schema(_: &Schema) -> Schema {
         Schema::list(Schema::I64)
     }
 }
 
 /// Map entries expire individually.
-pub(crate) struct Entries;
+pub(crate) struct PerEntryExpiry;
 
-impl<K, V, H> ExpiryGranularity<HashMap<K, V, H>> for Entries
+impl<K, V, H> ExpiryGranularity<HashMap<K, V, H>> for PerEntryExpiry
 where
     K: Data + Eq + Hash,
     V: Data,
@@ -300,16 +300,16 @@ where
             .for_each(|stamp| <WholeValueExpiry as ExpiryGranularity<V>>::renew(stamp, expiry));
     }
 
-    fn last(stamps: &Self::Stamps) -> Timestamp {
+    fn latest_stamp(stamps: &Self::Stamps) -> Timestamp {
         stamps.values().copied().max().unwrap_or(Timestamp::MIN)
     }
 
-    fn stamps_of(map: &Schema) -> Schema {
+    fn stamps_schema(map: &Schema) -> Schema {
         let key = if let Schema::Map(entry) = map { entry.0.clone() } else { Schema::Unit };
         Schema::Map(Box::new((key, Schema::I64)))
     }
 
-    fn migrated(map: Box<dyn Any>) -> Option<HashMap<K, V, H>> {
+    fn downcast_migrated(map: Box<dyn Any>) -> Option<HashMap<K, V, H>> {
         let map: HashMap<K, V> = *map.downcast().ok()?;
         Some(map.into_iter().collect())
     }

@@ -34,7 +34,7 @@ impl UnclaimedPolicy {
         self.0.store(drop, Ordering::Relaxed);
     }
 
-    fn drops(&self) -> bool {
+    fn should_drop(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 }
@@ -69,7 +69,7 @@ impl UnclaimedStates {
     /// Collects the states that the operator has not read when it was opened or reassigned with `context`.
     pub(crate) fn collect(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         let mut states: Vec<_> =
-            self.states.iter().filter_map(|state| state.keyed_in(&context.kept)).collect();
+            self.states.iter().filter_map(|state| state.restrict_to_key_groups(&context.kept)).collect();
         let (restored, mut spool) = (&context.restored, Spool::new(context.memory.directory()));
         for (name, kind, fingerprint) in restored.unclaimed() {
             if !self.report(name, &context.name) || (kind == StateKind::Union && context.subtask != 0) {
@@ -100,9 +100,9 @@ impl UnclaimedStates {
     /// Reports an unclaimed state. Returns whether it is carried.
     fn report(&self, name: &str, operator: &str) -> bool {
         let is_internal = name.starts_with('$');
-        let is_pending_work =
-            name == crate::async_io::STATE || TimeDomain::BOTH.iter().any(|domain| domain.state() == name);
-        let outcome = match (is_internal, self.policy.drops()) {
+        let is_pending_work = name == crate::async_io::STATE_NAME
+            || TimeDomain::BOTH.iter().any(|domain| domain.state_name() == name);
+        let outcome = match (is_internal, self.policy.should_drop()) {
             // Watermarks and type descriptions are not user data.
             (true, _) if !is_pending_work => return false,
             (true, _) => "It is dropped, because this kind of operator has no timers or asynchronous calls",
@@ -115,17 +115,17 @@ impl UnclaimedStates {
         notice::warn(format_args!(
             "the checkpoint has state `{name}` that operator `{operator}` does not declare. {outcome}"
         ));
-        !is_internal && !self.policy.drops()
+        !is_internal && !self.policy.should_drop()
     }
 
     /// Adds the unclaimed states to the operator's own snapshot.
-    pub(crate) fn add_to(&self, own: Option<SnapshotFn>) -> Option<SnapshotFn> {
+    pub(crate) fn add_to(&self, operator_snapshot: Option<SnapshotFn>) -> Option<SnapshotFn> {
         if self.states.is_empty() {
-            return own;
+            return operator_snapshot;
         }
         let states = self.states.clone();
         Some(Box::new(move |writer| {
-            if let Some(write) = own {
+            if let Some(write) = operator_snapshot {
                 write(writer)?;
             }
             states.iter().try_for_each(|state| state.write(writer))
@@ -135,8 +135,11 @@ impl UnclaimedStates {
 
 impl CarriedState {
     /// The part of a keyed state that is in some key groups, if there is any.
-    fn keyed_in(&self, key_groups: &Range<u16>) -> Option<Self> {
-        let mut kept = (self.kind == StateKind::Keyed).then(|| self.clone())?;
+    fn restrict_to_key_groups(&self, key_groups: &Range<u16>) -> Option<Self> {
+        if self.kind != StateKind::Keyed {
+            return None;
+        }
+        let mut kept = self.clone();
         kept.frames.retain(|(key_group, _)| key_groups.contains(key_group));
         (!kept.frames.is_empty()).then_some(kept)
     }
@@ -150,11 +153,13 @@ impl CarriedState {
                 "state `{name}` is overwritten without having been read in initialize_state"
             ));
         }
+
         if self.is_replaced.load(Ordering::Relaxed)
             || (self.kind == StateKind::Keyed && !writer.takes_keyed())
         {
             return Ok(());
         }
+
         self.layout.write_types(writer)?;
         let mut unflushed = 0;
         for (key_group, payload) in &self.frames {
@@ -206,6 +211,7 @@ impl<'a> Spool<'a> {
             self.in_memory += bytes.len();
             return Ok(Payload::InMemory(bytes.to_vec()));
         }
+
         let file = match &self.file {
             Some(file) => file.clone(),
             None => {
@@ -213,6 +219,7 @@ impl<'a> Spool<'a> {
                 self.file.insert(Arc::new(tempfile::tempfile_in(self.directory)?)).clone()
             }
         };
+
         let offset = self.file_length;
         file.write_all_at(bytes, offset)?;
         self.file_length += bytes.len() as u64;

@@ -22,7 +22,7 @@ use crate::Data;
 use crate::key::{Key, KeyHash, KeySelector};
 
 /// The name of the state in checkpoints.
-const VALUE: &str = "value";
+const STATE_NAME: &str = "value";
 
 /// Values by key, for the key groups that one subtask owns.
 pub(crate) struct Values<K, V> {
@@ -50,11 +50,12 @@ impl<K: Key, V: Data> Values<K, V> {
             values.resident.retain(&|hash| kept.keeps(hash));
             values.spiller.disk.retain(kept.groups())?;
         }
+
         values.key_groups = context.key_groups.clone();
-        let reading =
-            Self::layout().reading(&context.restored, (VALUE, StateKind::Keyed), Schema::tuple::<2>)?;
-        for frame in context.restored.keyed(VALUE, reading.written())? {
-            let mut entries = reading.read_list::<(K, V)>(VALUE, &frame?.1)?.into_iter();
+        let decoder =
+            Self::layout().decoder(&context.restored, (STATE_NAME, StateKind::Keyed), Schema::tuple::<2>)?;
+        for frame in context.restored.keyed(STATE_NAME, decoder.stored_layout())? {
+            let mut entries = decoder.read_list::<(K, V)>(STATE_NAME, &frame?.1)?.into_iter();
             while entries.len() > 0 {
                 values.spiller.reserve(&mut values.resident, entries.len().min(MAX_LOAD_KEYS))?;
                 entries.by_ref().take(MAX_LOAD_KEYS).for_each(|entry| values.resident.insert(entry));
@@ -65,7 +66,7 @@ impl<K: Key, V: Data> Values<K, V> {
 
     /// Returns the layout that describes the key and value types in a checkpoint.
     fn layout() -> Layout {
-        Layout::default().words("fold by ").of::<K>().words(": ").of::<V>()
+        Layout::default().literal("fold by ").of::<K>().literal(": ").of::<V>()
     }
 
     /// Reloads the spilled keys of a batch, and reserves memory for their values.
@@ -74,11 +75,11 @@ impl<K: Key, V: Data> Values<K, V> {
         S: KeySelector<T, Key = K>,
         K: Borrow<S::Borrowed>,
     {
-        self.spiller.prepare(&mut self.resident, records.len(), |InMemory { entries, hasher }, wanted| {
+        self.spiller.prepare(&mut self.resident, records.len(), |InMemory { entries, hasher }, batch_keys| {
             for record in records {
                 selector.with(record, |key| {
                     let found = entries.find(hasher.hash_one(key), |(kept, _)| kept.borrow() == key);
-                    wanted.push(key.key_hash(), found.is_some());
+                    batch_keys.push(key.key_hash(), found.is_some());
                 });
             }
         })
@@ -108,13 +109,13 @@ impl<K: Key, V: Data> Values<K, V> {
         self.spiller.reserve(&mut self.resident, 0)?;
         let (layout, max_parallelism) = (Self::layout(), self.max_parallelism);
         let entries: Vec<(K, V)> = self.resident.entries.iter().cloned().collect();
-        let on_disk = self.spiller.disk.capture(vec![Frames::lists(VALUE, layout.text()).into()]);
+        let on_disk = self.spiller.disk.capture(vec![Frames::lists(STATE_NAME, layout.text()).into()]);
         Ok(Box::new(move |writer| {
             if !writer.takes_keyed() {
                 return Ok(());
             }
             layout.write_types(writer)?;
-            let (mut frames, codec) = (Frames::lists(VALUE, layout.text()), Codec::of::<(K, V)>());
+            let (mut frames, codec) = (Frames::lists(STATE_NAME, layout.text()), Codec::of::<(K, V)>());
             for (key_group, entries) in (0..).zip(by_key_group(entries, max_parallelism)) {
                 entries.iter().try_for_each(|entry| frames.push(writer, key_group, codec, entry))?;
             }
@@ -137,8 +138,8 @@ impl<K: Key, V: Data> MemoryUsage for InMemory<K, V> {
         self.entries.len()
     }
 
-    fn bytes(&self, more: usize) -> usize {
-        table_bytes(self.entries.allocation_size(), self.entries.capacity(), self.entries.len() + more)
+    fn bytes(&self, additional: usize) -> usize {
+        table_bytes(self.entries.allocation_size(), self.entries.capacity(), self.entries.len() + additional)
     }
 
     fn heap_bytes(&self, sample: Sample) -> usize {
@@ -147,10 +148,10 @@ impl<K: Key, V: Data> MemoryUsage for InMemory<K, V> {
 }
 
 impl<K: Key, V: Data> Spillable for InMemory<K, V> {
-    fn write(&self, choice: &EvictionPlan, leaving: &mut SpillBatch) -> OperatorResult<()> {
+    fn write(&self, plan: &EvictionPlan, evicted: &mut SpillBatch) -> OperatorResult<()> {
         let codec = Codec::of::<(K, V)>();
-        self.entries.iter().try_for_each(|entry| match choice.leaves(entry.0.key_hash()) {
-            Some(place) => leaving.push(place, (0, Timestamp::MAX), codec, entry),
+        self.entries.iter().try_for_each(|entry| match plan.eviction_address(entry.0.key_hash()) {
+            Some(address) => evicted.push(address, (0, Timestamp::MAX), codec, entry),
             None => Ok(()),
         })
     }
@@ -158,8 +159,8 @@ impl<K: Key, V: Data> Spillable for InMemory<K, V> {
     fn retain(&mut self, keep: &dyn Fn(u64) -> bool) {
         self.entries.retain(|(key, _)| keep(key.key_hash()));
         // Rebuild the table, because removing entries does not free its memory.
-        let room = HashTable::with_capacity(self.entries.len());
-        std::mem::replace(&mut self.entries, room).into_iter().for_each(|entry| self.insert(entry));
+        let compacted = HashTable::with_capacity(self.entries.len());
+        std::mem::replace(&mut self.entries, compacted).into_iter().for_each(|entry| self.insert(entry));
     }
 
     fn read(&mut self, _: usize, entry: &[u8]) -> OperatorResult<()> {

@@ -95,12 +95,12 @@ impl<T> WatermarkStrategy<T> {
     /// Creates a strategy for records that are at most `delay` out of order. The watermark trails the maximum
     /// timestamp by `delay` plus one millisecond.
     pub fn for_bounded_out_of_orderness(delay: Duration) -> WatermarkStrategy<T, BoundedOutOfOrderness> {
-        Self::of(BoundedOutOfOrderness::new(delay))
+        Self::with_generator(BoundedOutOfOrderness::new(delay))
     }
 
     /// Creates a strategy that emits no watermarks before the end of the input.
     pub fn no_watermarks() -> Self {
-        Self::of(NoWatermarks)
+        Self::with_generator(NoWatermarks)
     }
 
     /// Creates a strategy with a custom generator, which is cloned for each split.
@@ -124,10 +124,10 @@ impl<T> WatermarkStrategy<T> {
     /// # let _ = strategy;
     /// ```
     pub fn for_generator<G: WatermarkGenerator<T>>(generator: G) -> WatermarkStrategy<T, G> {
-        Self::of(generator)
+        Self::with_generator(generator)
     }
 
-    fn of<G>(generator: G) -> WatermarkStrategy<T, G> {
+    fn with_generator<G>(generator: G) -> WatermarkStrategy<T, G> {
         WatermarkStrategy {
             generator,
             assigner: RecordTimestamps,
@@ -215,7 +215,7 @@ impl<T: Data, G: WatermarkGenerator<T>, A: TimestampAssigner<T>> source::Waterma
 
 /// Whether a record with this event time may be late by this watermark; one without a time is never late.
 #[inline]
-fn is_behind(timestamp: Timestamp, watermark: Timestamp) -> bool {
+fn may_be_late(timestamp: Timestamp, watermark: Timestamp) -> bool {
     timestamp <= watermark && timestamp > Timestamp::MIN
 }
 
@@ -238,13 +238,13 @@ impl<T: Data, G: WatermarkGenerator<T>, A: TimestampAssigner<T>> source::Waterma
         batch: &mut Records<T>,
         cuts: &mut Vec<WatermarkCut>,
     ) -> OperatorResult<Option<Timestamp>> {
-        let mut told = self.output.watermark();
+        let mut last_emitted = self.output.watermark();
         for (row, (value, timestamp)) in batch.values.iter().zip(&mut batch.timestamps).enumerate() {
             *timestamp = self.assigner.extract_timestamp(value, *timestamp);
             let watermark = self.output.watermark();
-            if watermark > told && is_behind(*timestamp, watermark) {
+            if watermark > last_emitted && may_be_late(*timestamp, watermark) {
                 cuts.push(WatermarkCut { row, watermark });
-                told = watermark;
+                last_emitted = watermark;
             }
             self.generator.on_event(value, *timestamp, &mut self.output);
             self.generator.on_periodic_emit(&mut self.output);

@@ -13,7 +13,7 @@ use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
 use streamkeeper_dataflow::time::{Clock, MAX_WATERMARK, MIN_WATERMARK, SystemClock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::{TimestampAssigner, WatermarkGenerator, WatermarkOutput, WatermarkStrategy, is_behind};
+use super::{TimestampAssigner, WatermarkGenerator, WatermarkOutput, WatermarkStrategy, may_be_late};
 use crate::Data;
 use crate::chain::{Logic, Push, Stage};
 
@@ -40,8 +40,8 @@ where
             generator: self.0.generator.clone(),
             assigner: self.0.assigner.clone(),
             output: WatermarkOutput::default(),
-            emitted: MIN_WATERMARK,
-            active: false,
+            last_emitted: MIN_WATERMARK,
+            had_records: false,
             subtask: (0, 1),
             idleness: self.0.idleness.map(Idleness::new),
         }
@@ -53,9 +53,9 @@ pub struct AssignLogic<G, A> {
     generator: G,
     assigner: A,
     output: WatermarkOutput,
-    emitted: Timestamp,
+    last_emitted: Timestamp,
     /// There were records in the current step.
-    active: bool,
+    had_records: bool,
     /// The subtask index and the parallelism.
     subtask: (usize, usize),
     idleness: Option<Idleness>,
@@ -63,7 +63,7 @@ pub struct AssignLogic<G, A> {
 
 /// The name and fingerprint of the watermark state, which has (subtask, parallelism, watermark) for each
 /// subtask.
-const WATERMARK: (&str, &str) = ("$watermark", "watermark v1");
+const WATERMARK_STATE: (&str, &str) = ("$watermark", "watermark v1");
 
 /// The watermark to resume from: this subtask's own, or the smallest of all when the parallelism was changed.
 fn restored_watermark(
@@ -71,7 +71,7 @@ fn restored_watermark(
     subtask: (usize, usize),
 ) -> OperatorResult<Option<Timestamp>> {
     let mut smallest = None;
-    for item in restored.union(WATERMARK.0, WATERMARK.1)? {
+    for item in restored.union(WATERMARK_STATE.0, WATERMARK_STATE.1)? {
         let (written_by, watermark): ((usize, usize), Timestamp) = postcard::from_bytes(item)
             .map_err(|e| OperatorError::fatal(format!("a watermark in the checkpoint is corrupt: {e}")))?;
         if written_by == subtask {
@@ -107,8 +107,8 @@ where
     fn element<N: Push<T>>(&mut self, value: T, timestamp: Timestamp, next: &mut N) -> OperatorResult<()> {
         let timestamp = self.assigner.extract_timestamp(&value, timestamp);
         let watermark = self.output.watermark();
-        if watermark > self.emitted && is_behind(timestamp, watermark) {
-            self.emitted = watermark;
+        if watermark > self.last_emitted && may_be_late(timestamp, watermark) {
+            self.last_emitted = watermark;
             next.end_step()?;
             let forward = next.watermark(watermark)?;
             next.end_step()?;
@@ -116,32 +116,33 @@ where
         }
         self.generator.on_event(&value, timestamp, &mut self.output);
         self.generator.on_periodic_emit(&mut self.output);
-        self.active = true;
+        self.had_records = true;
         next.push(value, timestamp)
     }
 
     fn watermark<N: Push<T>>(&mut self, watermark: Timestamp, _: &mut N) -> OperatorResult<Timestamp> {
         if watermark == MAX_WATERMARK {
-            self.emitted = MAX_WATERMARK;
+            self.last_emitted = MAX_WATERMARK;
         }
-        Ok(self.emitted)
+        Ok(self.last_emitted)
     }
 
     fn end_step<N: Push<T>>(&mut self, _: &mut N) -> OperatorResult<()> {
-        if std::mem::take(&mut self.active)
+        if std::mem::take(&mut self.had_records)
             && let Some(idleness) = &mut self.idleness
         {
-            idleness.active();
+            idleness.record_activity();
         }
         Ok(())
     }
 
     fn take_watermark(&mut self) -> Option<Timestamp> {
         let watermark = self.output.watermark();
-        (watermark > self.emitted).then(|| {
-            self.emitted = watermark;
-            watermark
-        })
+        if watermark <= self.last_emitted {
+            return None;
+        }
+        self.last_emitted = watermark;
+        Some(watermark)
     }
 
     fn on_idle(&mut self, _: bool) -> Option<bool> {
@@ -149,12 +150,12 @@ where
     }
 
     fn take_idle(&mut self) -> Option<bool> {
-        self.idleness.as_mut()?.change.take()
+        self.idleness.as_mut()?.pending_change.take()
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {
         let idleness = self.idleness.as_ref()?;
-        idleness.due().map(|due| idleness.clock.at_steady(due))
+        idleness.idle_deadline().map(|due| idleness.clock.at_steady(due))
     }
 
     fn processing_time<N: Push<T>>(&mut self, _: Timestamp, _: &mut N) -> OperatorResult<()> {
@@ -169,7 +170,7 @@ where
         Ok(Some(Box::new(move |writer| {
             let item = postcard::to_allocvec(&item)
                 .map_err(|e| OperatorError::fatal(format!("cannot encode a watermark: {e}")))?;
-            writer.union(WATERMARK.0, WATERMARK.1, item);
+            writer.union(WATERMARK_STATE.0, WATERMARK_STATE.1, item);
             Ok(())
         })))
     }
@@ -183,10 +184,10 @@ struct Idleness {
     /// The time of the last activity, on the monotonic clock.
     active_at: i64,
     /// The task's total backpressure time at `active_at`.
-    held_up: Duration,
+    back_pressured: Duration,
     idle: bool,
     /// An idleness change that has not been forwarded yet.
-    change: Option<bool>,
+    pending_change: Option<bool>,
 }
 
 impl Idleness {
@@ -196,38 +197,39 @@ impl Idleness {
             clock: Arc::new(SystemClock),
             metrics: Arc::default(),
             active_at: 0,
-            held_up: Duration::ZERO,
+            back_pressured: Duration::ZERO,
             idle: false,
-            change: None,
+            pending_change: None,
         }
     }
 
     fn open(&mut self, context: &OperatorContext) {
         self.clock = context.clock.clone();
         self.metrics = context.metrics.clone();
-        self.active();
+        self.record_activity();
     }
 
-    fn active(&mut self) {
+    fn record_activity(&mut self) {
         self.active_at = self.clock.steady_ms();
-        self.held_up = self.metrics.time.on(TaskActivity::BackPressured);
+        self.back_pressured = self.metrics.time.on(TaskActivity::BackPressured);
         if std::mem::take(&mut self.idle) {
-            self.change = Some(false);
+            self.pending_change = Some(false);
         }
     }
 
     /// Returns the monotonic time at which the input becomes idle if no record arrives.
-    fn due(&self) -> Option<i64> {
-        let held_up = self.metrics.time.on(TaskActivity::BackPressured).saturating_sub(self.held_up);
-        let held_up_ms = i64::try_from(held_up.as_millis()).unwrap_or(i64::MAX);
-        let due = self.active_at.saturating_add(self.timeout_ms).saturating_add(held_up_ms);
+    fn idle_deadline(&self) -> Option<i64> {
+        let back_pressured =
+            self.metrics.time.on(TaskActivity::BackPressured).saturating_sub(self.back_pressured);
+        let back_pressured_ms = i64::try_from(back_pressured.as_millis()).unwrap_or(i64::MAX);
+        let due = self.active_at.saturating_add(self.timeout_ms).saturating_add(back_pressured_ms);
         (!self.idle).then_some(due)
     }
 
     fn check(&mut self) {
-        if self.due().is_some_and(|due| due <= self.clock.steady_ms()) {
+        if self.idle_deadline().is_some_and(|due| due <= self.clock.steady_ms()) {
             self.idle = true;
-            self.change = Some(true);
+            self.pending_change = Some(true);
         }
     }
 }

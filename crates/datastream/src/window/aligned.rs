@@ -17,7 +17,7 @@ use streamkeeper_dataflow::store::{CapturedState, KeyedShare};
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::assigner::event_time;
-use super::operator::{CONTENTS, WindowRuntime};
+use super::operator::{CONTENTS_STATE, WindowRuntime};
 use super::panes::{HashedPane, Pane, PaneSnapshot, Panes};
 use super::{Aligned, AlignedAs, TimeWindow, Window, WindowFold};
 use crate::Data;
@@ -34,7 +34,7 @@ pub(crate) struct AlignedWindows<K, W, C> {
     lateness: i64,
     panes: Panes<K, C>,
     hasher: RandomState,
-    room: MemoryBudget,
+    budget: MemoryBudget,
     /// The start of the last window of the last record: the next record is probably in the same.
     last_start: Timestamp,
     /// The position of the current record's key in each of its panes.
@@ -42,14 +42,14 @@ pub(crate) struct AlignedWindows<K, W, C> {
 }
 
 impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
-    pub(crate) fn new((aligned, window): AlignedAs<W>, lateness: i64, room: MemoryBudget) -> Self {
+    pub(crate) fn new((aligned, window): AlignedAs<W>, lateness: i64, budget: MemoryBudget) -> Self {
         Self {
             aligned,
             window,
             lateness,
             panes: Panes::default(),
             hasher: RandomState::default(),
-            room,
+            budget,
             last_start: Timestamp::MIN,
             positions: Vec::new(),
         }
@@ -57,16 +57,18 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
 
     /// Takes over the panes and the memory budget of `before`.
     pub(crate) fn take_from(&mut self, before: Self) {
-        (self.panes, self.hasher, self.room) = (before.panes, before.hasher, before.room);
+        (self.panes, self.hasher, self.budget) = (before.panes, before.hasher, before.budget);
     }
 
     /// Drops the keys outside the retained key groups.
     pub(crate) fn retain(&mut self, kept: &KeptKeyGroups) -> OperatorResult<()> {
         for pane in &mut self.panes.panes {
-            pane.disk.iter_mut().try_for_each(|disk| disk.retain(kept.groups()))?;
+            if let Some(disk) = &mut pane.disk {
+                disk.retain(kept.groups())?;
+            }
             HashedPane(pane, &self.hasher).retain(&|hash| kept.keeps(hash));
         }
-        self.panes.retain(|pane| !pane.entries.is_empty() || pane.has_cold());
+        self.panes.retain(|pane| !pane.entries.is_empty() || pane.has_spilled_keys());
         Ok(())
     }
 
@@ -76,19 +78,21 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         records: usize,
         keys: impl FnOnce(&mut BatchKeys),
     ) -> OperatorResult<()> {
-        let for_disk = self.panes.panes.iter().flat_map(|pane| &pane.disk).map(|disk| disk.bytes()).sum();
-        if !self.room.is_tight(&self.panes, for_disk, records)? {
+        let spill_index_bytes =
+            self.panes.panes.iter().flat_map(|pane| &pane.disk).map(|disk| disk.bytes()).sum();
+        if !self.budget.is_under_pressure(&self.panes, spill_index_bytes, records)? {
             return Ok(());
         }
-        let mut wanted = self.room.wanted(records);
-        keys(&mut wanted);
-        self.room.make(&mut self.panes, &wanted, |panes, choice| {
-            let disks = panes.panes.len();
+
+        let mut batch_keys = self.budget.new_batch_keys(records);
+        keys(&mut batch_keys);
+        self.budget.spill_if_needed(&mut self.panes, &batch_keys, |panes, plan| {
+            let spill_stores = panes.panes.len();
             for pane in &mut panes.panes {
-                let mut disk = pane.disk.take().unwrap_or_else(|| Box::new(choice.disk()));
-                let has_left = disk.spill(&mut HashedPane(pane, &self.hasher), choice, disks);
+                let mut disk = pane.disk.take().unwrap_or_else(|| Box::new(plan.disk()));
+                let has_spilled = disk.spill(&mut HashedPane(pane, &self.hasher), plan, spill_stores);
                 pane.disk = Some(disk);
-                if !has_left? {
+                if !has_spilled? {
                     return Ok(false);
                 }
             }
@@ -107,19 +111,19 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         S: KeySelector<T, Key = K>,
         K: Borrow<S::Borrowed>,
     {
-        self.reserve(records.len(), |wanted| {
-            records.iter().for_each(|record| wanted.push(selector.with(record, KeyHash::key_hash), true));
+        self.reserve(records.len(), |batch_keys| {
+            records.iter().for_each(|record| batch_keys.push(selector.with(record, KeyHash::key_hash), true));
         })?;
-        for pane in self.panes.panes.iter_mut().filter(|pane| pane.has_cold()) {
+        for pane in self.panes.panes.iter_mut().filter(|pane| pane.has_spilled_keys()) {
             let times = pane.start..=pane.start.saturating_add(self.aligned.size - 1);
-            let mut wanted = self.room.wanted(records.len());
+            let mut batch_keys = self.budget.new_batch_keys(records.len());
             for (record, _) in records.iter().zip(timestamps).filter(|(_, time)| times.contains(*time)) {
                 selector.with(record, |key| {
-                    wanted.push(key.key_hash(), pane.contains::<S::Borrowed>(&self.hasher, key))
+                    batch_keys.push(key.key_hash(), pane.contains::<S::Borrowed>(&self.hasher, key))
                 });
             }
             let Some(mut disk) = pane.disk.take() else { continue };
-            let fetched = disk.fetch(&mut HashedPane(pane, &self.hasher), wanted.into_missing());
+            let fetched = disk.reload(&mut HashedPane(pane, &self.hasher), batch_keys.into_missing());
             pane.disk = Some(disk);
             fetched?;
         }
@@ -127,22 +131,23 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
     }
 
     /// Restores the panes from the checkpoint.
-    pub(crate) fn adopt(&mut self, restored: &RestoredState) -> OperatorResult<()> {
-        let reading = self.layout().reading(restored, (CONTENTS, StateKind::Keyed), |[key, contents]| {
-            let entries = Schema::list(Schema::tuple([key, contents]));
-            Schema::tuple([Schema::I64, entries])
-        })?;
-        for frame in restored.keyed(CONTENTS, reading.written())? {
-            let panes: Vec<PaneSnapshot<K, C>> = reading.read_list(CONTENTS, &frame?.1)?;
-            let all = panes
+    pub(crate) fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
+        let decoder =
+            self.layout().decoder(restored, (CONTENTS_STATE, StateKind::Keyed), |[key, contents]| {
+                let entries = Schema::list(Schema::tuple([key, contents]));
+                Schema::tuple([Schema::I64, entries])
+            })?;
+        for frame in restored.keyed(CONTENTS_STATE, decoder.stored_layout())? {
+            let panes: Vec<PaneSnapshot<K, C>> = decoder.read_list(CONTENTS_STATE, &frame?.1)?;
+            let pending = panes
                 .into_iter()
                 .flat_map(|(start, entries)| entries.into_iter().map(move |entry| (start, entry)));
-            let mut all = all.collect::<Vec<_>>().into_iter();
-            while all.len() > 0 {
-                self.reserve(all.len().min(MAX_LOAD_KEYS), |_| ())?;
-                for (start, entry) in all.by_ref().take(MAX_LOAD_KEYS) {
-                    let at = self.panes.locate(start, 1, self.aligned.slide);
-                    HashedPane(&mut self.panes.panes[at], &self.hasher).add(entry);
+            let mut pending = pending.collect::<Vec<_>>().into_iter();
+            while pending.len() > 0 {
+                self.reserve(pending.len().min(MAX_LOAD_KEYS), |_| ())?;
+                for (start, entry) in pending.by_ref().take(MAX_LOAD_KEYS) {
+                    let pane_index = self.panes.locate(start, 1, self.aligned.slide);
+                    HashedPane(&mut self.panes.panes[pane_index], &self.hasher).add(entry);
                 }
             }
         }
@@ -152,7 +157,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
     fn layout(&self) -> Layout {
         let Aligned { size, slide, offset } = self.aligned;
         let windows = format!("windows of {size} ms every {slide} ms at {offset} ms by ");
-        Layout::default().words(&windows).of::<K>().words(": ").of::<C>()
+        Layout::default().literal(&windows).of::<K>().literal(": ").of::<C>()
     }
 
     /// The last time that belongs to a window.
@@ -179,7 +184,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         timestamp: Timestamp,
         selector: &S,
         fold: &mut F,
-        around: &mut WindowRuntime<K, W, T, F::Out>,
+        services: &mut WindowRuntime<K, W, T, F::Out>,
         next: &mut N,
     ) -> OperatorResult<()>
     where
@@ -190,23 +195,28 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         N: Push<F::Out>,
     {
         let Aligned { size, slide, .. } = self.aligned;
-        // The windows of the record that are not late: `count` of them, one every `slide` up to the one at `last`.
+        // The windows of the record that are not late: `count` of them, one every `slide` up to the one at
+        // `last`.
         if timestamp < self.last_start || timestamp.saturating_sub(slide) >= self.last_start {
             self.last_start = self.aligned.last_start(event_time(timestamp).map_err(operator_error)?);
         }
+
         let last = self.last_start;
-        let watermark = around.runtime.watermark;
+        let watermark = services.runtime.watermark;
         let (mut first, mut count) = (last, 0);
         while first > timestamp.saturating_sub(size) && !self.is_late(first, watermark) {
             count += 1;
             first = first.saturating_sub(slide);
         }
+
         if count == 0 {
-            // A record between windows, which is possible when they are shorter than their slide, belongs to none.
-            return around.skipped(value, timestamp, true, self.lateness);
+            // A record between windows, which is possible when they are shorter than their slide, belongs to
+            // none.
+            return services.handle_unassigned(value, timestamp, true, self.lateness);
         }
+
         let first = first + slide;
-        let at = self.panes.locate(first, count, slide);
+        let pane_index = self.panes.locate(first, count, slide);
         let (hasher, positions) = (&self.hasher, &mut self.positions);
         positions.clear();
         selector.with(&value, |key| {
@@ -214,22 +224,23 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
             positions.extend(
                 self.panes
                     .panes
-                    .range_mut(at..at + count)
+                    .range_mut(pane_index..pane_index + count)
                     .map(|pane| pane.position::<S::Borrowed>(hasher, hash, key)),
             );
         });
+
         let mut value = Some(value);
         for n in 0..count {
             let value = if n + 1 == count { value.take() } else { value.clone() };
             let Some(value) = value else { break };
-            let pane = &mut self.panes.panes[at + n];
+            let pane = &mut self.panes.panes[pane_index + n];
             let (start, position) = (pane.start, self.positions[n] as usize);
             fold.add(&mut pane.entries[position].1, value, timestamp);
             if self.max_timestamp(start) <= watermark {
                 let window = self.time_window(start);
-                let (key, contents) = &mut self.panes.panes[at + n].entries[position];
-                around.fire(fold, key, &window, contents, true)?;
-                around.out.drain(next)?;
+                let (key, contents) = &mut self.panes.panes[pane_index + n].entries[position];
+                services.fire(fold, key, &window, contents, true)?;
+                services.out.drain(next)?;
             }
         }
         Ok(())
@@ -242,7 +253,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         before: Timestamp,
         share: &KeyedShare,
         fold: &mut F,
-        around: &mut WindowRuntime<K, W, T, F::Out>,
+        services: &mut WindowRuntime<K, W, T, F::Out>,
         next: &mut N,
     ) -> OperatorResult<()>
     where
@@ -250,24 +261,24 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         F: WindowFold<K, W, T, Contents = C>,
         N: Push<F::Out>,
     {
-        let watermark = around.runtime.watermark;
-        let mut at = 0;
-        while let Some(start) = self.panes.panes.get(at).map(|pane| pane.start) {
+        let watermark = services.runtime.watermark;
+        let mut pane_index = 0;
+        while let Some(start) = self.panes.panes.get(pane_index).map(|pane| pane.start) {
             let end = self.max_timestamp(start);
             if end > watermark {
                 break;
             }
-            let over = self.is_late(start, watermark);
+            let is_expired = self.is_late(start, watermark);
             if end > before {
-                self.fire(at, over, share, fold, around, next)?;
+                self.fire(pane_index, is_expired, share, fold, services, next)?;
             }
             if pacing::has_yielded() {
                 break;
             }
-            if over {
+            if is_expired {
                 self.panes.drop_first();
             } else {
-                at += 1;
+                pane_index += 1;
             }
         }
         Ok(())
@@ -277,11 +288,11 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
     /// be interrupted, because it removes the contents of the keys that have fired.
     fn fire<T, F, N>(
         &mut self,
-        at: usize,
-        is_over: bool,
+        pane_index: usize,
+        is_expired: bool,
         share: &KeyedShare,
         fold: &mut F,
-        around: &mut WindowRuntime<K, W, T, F::Out>,
+        services: &mut WindowRuntime<K, W, T, F::Out>,
         next: &mut N,
     ) -> OperatorResult<()>
     where
@@ -289,36 +300,36 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         F: WindowFold<K, W, T, Contents = C>,
         N: Push<F::Out>,
     {
-        let window = self.time_window(self.panes.panes[at].start);
-        let end = self.max_timestamp(self.panes.panes[at].start);
+        let window = self.time_window(self.panes.panes[pane_index].start);
+        let end = self.max_timestamp(self.panes.panes[pane_index].start);
         let has_fired_before_restore =
             |key: &K| share.has_watermarks_ahead() && share.restored_watermark(key.key_hash()) >= Some(end);
 
         // Keys that are spilled from now on have already fired, so they go to a separate spill store.
-        let (mut unfired, mut fired) = (self.panes.panes[at].disk.take(), 0);
+        let (mut unfired, mut fired) = (self.panes.panes[pane_index].disk.take(), 0);
         loop {
-            for (key, contents) in &mut self.panes.panes[at].entries[fired..] {
+            for (key, contents) in &mut self.panes.panes[pane_index].entries[fired..] {
                 if contents.is_none() || has_fired_before_restore(key) {
                     continue;
                 }
-                around.fire(fold, key, &window, contents, !is_over)?;
-                around.out.drain(next)?;
-                if is_over {
+                services.fire(fold, key, &window, contents, !is_expired)?;
+                services.out.drain(next)?;
+                if is_expired {
                     *contents = None;
                     if pacing::should_yield() {
-                        self.panes.panes[at].disk = unfired;
+                        self.panes.panes[pane_index].disk = unfired;
                         return Ok(());
                     }
                 }
             }
             let Some(disk) = unfired.as_mut().filter(|disk| !disk.is_empty()) else { return Ok(()) };
-            if is_over {
-                HashedPane(&mut self.panes.panes[at], &self.hasher).retain(&|_| false);
+            if is_expired {
+                HashedPane(&mut self.panes.panes[pane_index], &self.hasher).retain(&|_| false);
             } else {
                 self.reserve(0, |_| ())?;
             }
-            fired = self.panes.panes[at].entries.len();
-            disk.fetch_first(&mut HashedPane(&mut self.panes.panes[at], &self.hasher))?;
+            fired = self.panes.panes[pane_index].entries.len();
+            disk.reload_some(&mut HashedPane(&mut self.panes.panes[pane_index], &self.hasher))?;
         }
     }
 
@@ -326,40 +337,50 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
     pub(crate) fn capture(&self) -> CapturedState {
         let layout = self.layout();
         let panes: Vec<PaneSnapshot<K, Option<C>>> = self.panes.panes.iter().map(capture).collect();
-        let disks = self.panes.panes.iter().flat_map(|pane| &pane.disk);
-        let on_disk: Vec<_> =
-            disks.map(|disk| disk.capture(vec![Frames::lists(CONTENTS, layout.text()).into()])).collect();
+        let spill_stores = self.panes.panes.iter().flat_map(|pane| &pane.disk);
+        let on_disk: Vec<_> = spill_stores
+            .map(|disk| disk.capture(vec![Frames::lists(CONTENTS_STATE, layout.text()).into()]))
+            .collect();
         Box::new(move |writer, max_parallelism| {
-            let mut groups: Vec<Vec<PaneSnapshot<K, C>>> = Vec::new();
-            groups.resize_with(usize::from(max_parallelism), Vec::new);
-            for (start, entries) in panes {
-                for (key, contents) in entries {
-                    let Some(contents) = contents else { continue };
-                    let group = streamkeeper_dataflow::key_group::key_group(key.key_hash(), max_parallelism);
-                    let panes = &mut groups[usize::from(group)];
-                    if panes.last().is_none_or(|(last, _)| *last != start) {
-                        panes.push((start, Vec::new()));
-                    }
-                    if let Some((_, entries)) = panes.last_mut() {
-                        entries.push((key, contents));
-                    }
-                }
-            }
+            let groups = split_by_key_group(panes, max_parallelism);
             layout.write_types(writer)?;
             let codec = Codec::of::<PaneSnapshot<K, C>>();
             for (group, panes) in (0..).zip(groups).filter(|(_, panes)| !panes.is_empty()) {
                 let rows = panes.iter().map(|(_, entries)| entries.len()).sum();
                 writer.keyed_rows(
-                    CONTENTS,
+                    CONTENTS_STATE,
                     layout.text(),
                     group,
                     rows,
-                    encode_list(CONTENTS, codec, &panes)?,
+                    encode_list(CONTENTS_STATE, codec, &panes)?,
                 );
             }
             on_disk.into_iter().try_for_each(|write| write(writer))
         })
     }
+}
+
+/// Splits captured panes into one list per key group. Keys without contents are omitted.
+fn split_by_key_group<K: Key, C>(
+    panes: Vec<PaneSnapshot<K, Option<C>>>,
+    max_parallelism: u16,
+) -> Vec<Vec<PaneSnapshot<K, C>>> {
+    let mut groups: Vec<Vec<PaneSnapshot<K, C>>> = Vec::new();
+    groups.resize_with(usize::from(max_parallelism), Vec::new);
+    for (start, entries) in panes {
+        for (key, contents) in entries {
+            let Some(contents) = contents else { continue };
+            let group = streamkeeper_dataflow::key_group::key_group(key.key_hash(), max_parallelism);
+            let panes = &mut groups[usize::from(group)];
+            if panes.last().is_none_or(|(last, _)| *last != start) {
+                panes.push((start, Vec::new()));
+            }
+            if let Some((_, entries)) = panes.last_mut() {
+                entries.push((key, contents));
+            }
+        }
+    }
+    groups
 }
 
 fn capture<K: Clone, C: Clone>(pane: &Pane<K, C>) -> PaneSnapshot<K, Option<C>> {
@@ -378,19 +399,19 @@ mod tests {
     #[test]
     fn panes_are_restored_only_for_the_same_window_definition() {
         let aligned = |size| (Aligned { size, slide: 10, offset: 0 }, (|window| window) as fn(_) -> _);
-        let room = || MemoryBudget::new(&OperatorContext::detached("op", 0, 1));
-        let mut windows = Sums::new(aligned(10), 0, room());
+        let budget = || MemoryBudget::new(&OperatorContext::detached("op", 0, 1));
+        let mut windows = Sums::new(aligned(10), 0, budget());
         for (start, key, sum) in [(10, "a", 1), (-10, "b", 2), (10, "b", 3)] {
-            let at = windows.panes.locate(start, 1, 10);
-            let pane = &mut windows.panes.panes[at];
+            let pane_index = windows.panes.locate(start, 1, 10);
+            let pane = &mut windows.panes.panes[pane_index];
             let position = pane.position(&windows.hasher, windows.hasher.hash_one(key), key);
             pane.entries[position as usize].1 = Some(sum);
         }
         let mut writer = StateWriter::new("op");
         windows.capture()(&mut writer, 128).expect("plain values");
         let state = RestoredState::share(&writer.into_segments(), 0, 1, |_| true).expect("one fingerprint");
-        let mut restored = Sums::new(aligned(10), 0, room());
-        restored.adopt(&state).expect("the same windows");
+        let mut restored = Sums::new(aligned(10), 0, budget());
+        restored.restore(&state).expect("the same windows");
         let contents = |windows: &Sums| {
             let panes = windows
                 .panes
@@ -403,7 +424,7 @@ mod tests {
         };
         assert_eq!(contents(&restored).len(), 3);
         assert_eq!(contents(&restored), contents(&windows));
-        let error = Sums::new(aligned(20), 0, room()).adopt(&state).err().map(|error| error.to_string());
+        let error = Sums::new(aligned(20), 0, budget()).restore(&state).err().map(|error| error.to_string());
         assert!(error.is_some_and(|error| error.contains("windows of 20 ms every 10 ms at 0 ms")));
     }
 }

@@ -49,7 +49,7 @@ where
             trigger,
             evictor: NoEvictor,
             lateness: Duration::ZERO,
-            late: None,
+            late_output: None,
         }
     }
 
@@ -124,7 +124,7 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
         assigner: A,
     ) -> WindowedStream<T, AllKeys, A, A::DefaultTrigger> {
         let mut stream = self.key_by_selector(AllKeys);
-        stream.from.parallelism = Parallelism::own(1);
+        stream.from.parallelism = Parallelism::explicit(1);
         stream.window(assigner)
     }
 }

@@ -97,7 +97,7 @@ impl TimeEvictor {
     fn evict<T>(&self, elements: &mut Vec<TimestampedValue<T>>) {
         let has_time = elements.first().is_some_and(|element| element.timestamp != Timestamp::MIN);
         let newest = elements.iter().map(|element| element.timestamp).max();
-        if let Some(newest) = newest.filter(|_| has_time) {
+        if has_time && let Some(newest) = newest {
             let cutoff = newest.saturating_sub(self.window_size);
             elements.retain(|element| element.timestamp > cutoff);
         }

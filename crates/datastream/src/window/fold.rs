@@ -51,7 +51,7 @@ pub trait Gather<T>: Clone + Send + Sync + 'static {
 
 /// Clones the contents if `keep` is set, or else moves them out.
 #[inline]
-fn taken<C: Clone>(contents: &mut Option<C>, keep: bool) -> Option<C> {
+fn clone_or_take<C: Clone>(contents: &mut Option<C>, keep: bool) -> Option<C> {
     if keep { contents.clone() } else { contents.take() }
 }
 
@@ -77,13 +77,15 @@ impl<T: Data, F: FnMut(T, T) -> T + Clone + Send + Sync + 'static> Gather<T> for
 
     fn view(&mut self, contents: &mut Option<T>, keep: bool, with: impl FnOnce(&[T]) -> Result) -> Result {
         contents.as_ref().map_or(Ok(()), |value| with(std::slice::from_ref(value)))?;
-        contents.take_if(|_| !keep);
+        if !keep {
+            *contents = None;
+        }
         Ok(())
     }
 
     #[inline]
     fn take(&mut self, contents: &mut Option<T>, keep: bool) -> Option<T> {
-        taken(contents, keep)
+        clone_or_take(contents, keep)
     }
 }
 
@@ -120,7 +122,9 @@ impl<A: AggregateFunction> Gather<A::In> for Aggregated<A> {
     #[inline]
     fn take(&mut self, contents: &mut Option<A::Accumulator>, keep: bool) -> Option<A::Out> {
         let result = contents.as_ref().map(|accumulator| self.0.result(accumulator));
-        contents.take_if(|_| !keep);
+        if !keep {
+            *contents = None;
+        }
         result
     }
 }
@@ -150,7 +154,9 @@ impl<T: Data> Gather<T> for Listed {
         with: impl FnOnce(&[T]) -> Result,
     ) -> Result {
         with(contents.as_deref().unwrap_or_default())?;
-        contents.take_if(|_| !keep);
+        if !keep {
+            *contents = None;
+        }
         Ok(())
     }
 
@@ -346,7 +352,7 @@ where
         }
         self.fold.fire(key, context, &mut folded, false, out)?;
         self.evictor.evict_after(&mut elements, context.window);
-        *contents = Some(elements).filter(|elements| keep && !elements.is_empty());
+        *contents = if keep && !elements.is_empty() { Some(elements) } else { None };
         Ok(())
     }
 }

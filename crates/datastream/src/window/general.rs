@@ -13,7 +13,7 @@ use streamkeeper_dataflow::time::Timestamp;
 use super::merging::add_window;
 use super::operator::WindowRuntime;
 use super::store::{KeyWindows, OpenWindow, Store};
-use super::trigger::{OwnTimers, TriggerContext, WindowTimers};
+use super::trigger::{ScopedTimers, TriggerContext, WindowTimers};
 use super::{Trigger, TriggerResult, Window, WindowAssigner, WindowAssignerContext, WindowFold};
 use crate::Data;
 use crate::chain::Push;
@@ -42,18 +42,18 @@ where
 
 /// Builds a window's trigger context. It is a macro so that only these fields are borrowed.
 macro_rules! context {
-    ($around:expr, $timers:expr, $of_key:expr, $slot:expr, $live:expr) => {
+    ($services:expr, $timers:expr, $key_timer_count:expr, $slot:expr, $open:expr) => {
         TriggerContext {
-            watermark: $around.runtime.watermark,
-            clock: $around.runtime.clock.as_ref(),
-            timers: OwnTimers {
+            watermark: $services.runtime.watermark,
+            clock: $services.runtime.clock.as_ref(),
+            timers: ScopedTimers {
                 all: $timers,
                 slot: $slot,
-                window: &$live.window,
-                of_key: $of_key,
-                known: &mut $live.timer,
+                window: &$open.window,
+                key_timer_count: $key_timer_count,
+                cached: &mut $open.timer,
             },
-            state: &mut $live.trigger,
+            state: &mut $open.trigger,
         }
     };
 }
@@ -70,7 +70,7 @@ where
     fn cleanup_time(&self, window: &A::Window) -> Option<Timestamp> {
         let lateness = if self.assigner.is_event_time() { self.lateness } else { 0 };
         let time = window.max_timestamp().saturating_add(lateness);
-        Some(time).filter(|time| *time != Timestamp::MAX)
+        (time != Timestamp::MAX).then_some(time)
     }
 
     fn is_late(&self, window: &A::Window, watermark: Timestamp) -> bool {
@@ -83,9 +83,10 @@ where
         S: KeySelector<T, Key = K>,
         K: Borrow<S::Borrowed>,
     {
-        self.spiller.prepare(&mut self.store, records.len(), |store, wanted| {
+        self.spiller.prepare(&mut self.store, records.len(), |store, batch_keys| {
             for record in records {
-                selector.with(record, |key| wanted.push(key.key_hash(), store.contains::<S::Borrowed>(key)));
+                selector
+                    .with(record, |key| batch_keys.push(key.key_hash(), store.contains::<S::Borrowed>(key)));
             }
         })
     }
@@ -98,12 +99,12 @@ where
     /// Takes the earliest timer of a time domain that is due at `now`, with the slot of its key.
     fn pop_due(
         &mut self,
-        event_time: bool,
+        is_event_time: bool,
         now: Timestamp,
     ) -> OperatorResult<Option<(Timestamp, u32, A::Window)>> {
-        let domain = if event_time { TimeDomain::EventTime } else { TimeDomain::ProcessingTime };
-        self.spiller.wake(&mut self.store, domain, now, |store| store.next_timer(domain))?;
-        Ok(self.store.pop_due(event_time, now))
+        let domain = if is_event_time { TimeDomain::EventTime } else { TimeDomain::ProcessingTime };
+        self.spiller.reload_due(&mut self.store, domain, now, |store| store.next_timer(domain))?;
+        Ok(self.store.pop_due(is_event_time, now))
     }
 
     /// Processes a record of a batch that was [prepared](Self::prepare).
@@ -114,7 +115,7 @@ where
         timestamp: Timestamp,
         selector: &S,
         fold: &mut F,
-        around: &mut WindowRuntime<K, A::Window, T, F::Out>,
+        services: &mut WindowRuntime<K, A::Window, T, F::Out>,
         next: &mut N,
     ) -> OperatorResult<()>
     where
@@ -125,38 +126,40 @@ where
     {
         let mut windows = std::mem::take(&mut self.windows);
         windows.clear();
-        let context = WindowAssignerContext { clock: around.runtime.clock.as_ref() };
+        let context = WindowAssignerContext { clock: services.runtime.clock.as_ref() };
         self.assigner.assign_windows(&value, timestamp, &context, &mut windows).map_err(operator_error)?;
-        let watermark = around.runtime.watermark;
+        let watermark = services.runtime.watermark;
         let merging = self.assigner.is_merging();
         if !merging {
             windows.retain(|window| !self.is_late(window, watermark));
         }
+
         let slot = selector.with(&value, |key| self.store.slot::<S::Borrowed>(key));
         let mut value = Some(value);
         let (count, mut skipped) = (windows.len(), true);
         for (n, window) in windows.drain(..).enumerate() {
-            let at = if merging {
-                let at = self.merge(slot, window, fold, around)?;
-                if self.is_late_at(slot, at, watermark) {
-                    self.retire(slot, at, around)?;
+            let index = if merging {
+                let index = self.merge(slot, window, fold, services)?;
+                if self.is_late_at(slot, index, watermark) {
+                    self.remove_window(slot, index, services)?;
                     continue;
                 }
-                at
+                index
             } else {
-                self.find_or_make(slot, window)
+                self.find_or_create(slot, window)
             };
             let record = if n + 1 == count { value.take() } else { value.clone() };
             let Some(record) = record else { break };
             skipped = false;
-            self.add(slot, at, record, timestamp, fold, around)?;
-            around.out.drain(next)?;
+            self.add(slot, index, record, timestamp, fold, services)?;
+            services.out.drain(next)?;
         }
+
         self.windows = windows;
         self.store.release(slot);
         match value {
             Some(value) if skipped => {
-                around.skipped(value, timestamp, self.assigner.is_event_time(), self.lateness)
+                services.handle_unassigned(value, timestamp, self.assigner.is_event_time(), self.lateness)
             }
             _ => Ok(()),
         }
@@ -166,50 +169,54 @@ where
     fn add<F>(
         &mut self,
         slot: u32,
-        at: usize,
+        index: usize,
         record: T,
         timestamp: Timestamp,
         fold: &mut F,
-        around: &mut WindowRuntime<K, A::Window, T, F::Out>,
+        services: &mut WindowRuntime<K, A::Window, T, F::Out>,
     ) -> OperatorResult<()>
     where
         F: WindowFold<K, A::Window, T, Contents = C>,
     {
-        let event_time = self.assigner.is_event_time();
-        let Some((key, live, of_key, timers)) = parts(&mut self.store, slot, at) else { return Ok(()) };
-        let mut context = context!(around, timers, of_key, slot, live);
+        let is_event_time = self.assigner.is_event_time();
+        let Some((key, open, key_timer_count, timers)) = borrow_window(&mut self.store, slot, index) else {
+            return Ok(());
+        };
+        let mut context = context!(services, timers, key_timer_count, slot, open);
         let result = self
             .trigger
-            .on_element(&record, timestamp, &live.window, &mut context)
+            .on_element(&record, timestamp, &open.window, &mut context)
             .map_err(operator_error)?;
-        fold.add(&mut live.contents, record, timestamp);
-        act(result, false, key, live, fold, around)?;
-        let window = live.window.clone();
+        fold.add(&mut open.contents, record, timestamp);
+        apply_trigger_result(result, false, key, open, fold, services)?;
+
+        let window = open.window.clone();
         if let Some(time) = self.cleanup_time(&window)
-            && let Some((_, live, of_key, all)) = parts(&mut self.store, slot, at)
+            && let Some((_, open, key_timer_count, all)) = borrow_window(&mut self.store, slot, index)
         {
-            OwnTimers { all, slot, window: &live.window, of_key, known: &mut live.timer }
-                .register(event_time, time);
+            ScopedTimers { all, slot, window: &open.window, key_timer_count, cached: &mut open.timer }
+                .register(is_event_time, time);
         }
+
         if !self.assigner.is_merging() {
-            self.drop_empty(slot, at);
+            self.drop_empty(slot, index);
         }
         Ok(())
     }
 
-    fn is_late_at(&self, slot: u32, at: usize, watermark: Timestamp) -> bool {
-        let of_key = self.store.slots[slot as usize].as_ref();
-        let live = of_key.and_then(|of_key| of_key.windows.get(at));
-        live.is_some_and(|live| self.is_late(&live.window, watermark))
+    fn is_late_at(&self, slot: u32, index: usize, watermark: Timestamp) -> bool {
+        let key_windows = self.store.slots[slot as usize].as_ref();
+        let open = key_windows.and_then(|key_windows| key_windows.windows.get(index));
+        open.is_some_and(|open| self.is_late(&open.window, watermark))
     }
 
     /// Returns the index of a key's window, creating the window if it is missing.
-    fn find_or_make(&mut self, slot: u32, window: A::Window) -> usize {
-        let Some(of_key) = &mut self.store.slots[slot as usize] else { return 0 };
-        let found = of_key.windows.iter().position(|live| live.window == window);
+    fn find_or_create(&mut self, slot: u32, window: A::Window) -> usize {
+        let Some(key_windows) = &mut self.store.slots[slot as usize] else { return 0 };
+        let found = key_windows.windows.iter().position(|open| open.window == window);
         found.unwrap_or_else(|| {
-            of_key.windows.push(OpenWindow::new(window));
-            of_key.windows.len() - 1
+            key_windows.windows.push(OpenWindow::new(window));
+            key_windows.windows.len() - 1
         })
     }
 
@@ -219,108 +226,115 @@ where
         slot: u32,
         window: A::Window,
         fold: &mut F,
-        around: &mut WindowRuntime<K, A::Window, T, F::Out>,
+        services: &mut WindowRuntime<K, A::Window, T, F::Out>,
     ) -> OperatorResult<usize>
     where
         F: WindowFold<K, A::Window, T, Contents = C>,
     {
-        let event_time = self.assigner.is_event_time();
-        let Some(of_key) = &mut self.store.slots[slot as usize] else { return Ok(0) };
+        let is_event_time = self.assigner.is_event_time();
+        let Some(key_windows) = &mut self.store.slots[slot as usize] else { return Ok(0) };
         self.existing.clear();
-        self.existing.extend(of_key.windows.iter().map(|live| live.window.clone()));
+        self.existing.extend(key_windows.windows.iter().map(|open| open.window.clone()));
         let merge = |a: &A::Window, b: &A::Window| self.assigner.merge(a, b);
         let result = add_window(&self.existing, window, merge, &mut self.merged);
         if let [one] = self.merged[..] {
-            return self.grow(slot, one, result, around).map(|()| one);
+            return self.extend_window(slot, one, result, services).map(|()| one);
         }
+
         self.merged.sort_unstable();
-        let mut others: Vec<OpenWindow<A::Window, C, G::State>> =
-            self.merged.iter().rev().map(|index| of_key.windows.swap_remove(*index)).collect();
-        others.sort_by(|a, b| a.window.cmp(&b.window));
-        let at = of_key.windows.len();
-        let mut live = OpenWindow::new(result);
-        if !others.is_empty() {
-            let contents = others.iter_mut().filter_map(|other| other.contents.take());
-            live.contents = contents.reduce(|a, b| fold.merge(a, b));
-            let states = others.iter_mut().filter_map(|other| other.trigger.take()).collect();
-            let (timers, count) = (&mut self.store.timers, &mut of_key.timers);
-            let mut context = context!(around, timers, count, slot, live);
-            self.trigger.on_merge(&live.window, states, &mut context).map_err(operator_error)?;
+        let mut absorbed: Vec<OpenWindow<A::Window, C, G::State>> =
+            self.merged.iter().rev().map(|index| key_windows.windows.swap_remove(*index)).collect();
+        absorbed.sort_by(|a, b| a.window.cmp(&b.window));
+        let index = key_windows.windows.len();
+        let mut open = OpenWindow::new(result);
+        if !absorbed.is_empty() {
+            let contents = absorbed.iter_mut().filter_map(|other| other.contents.take());
+            open.contents = contents.reduce(|a, b| fold.merge(a, b));
+            let states = absorbed.iter_mut().filter_map(|other| other.trigger.take()).collect();
+            let (timers, count) = (&mut self.store.timers, &mut key_windows.timers);
+            let mut context = context!(services, timers, count, slot, open);
+            self.trigger.on_merge(&open.window, states, &mut context).map_err(operator_error)?;
         }
-        of_key.windows.push(live);
-        for other in others {
-            self.clear(slot, other, event_time, around)?;
+
+        key_windows.windows.push(open);
+        for other in absorbed {
+            self.clear(slot, other, is_event_time, services)?;
         }
-        Ok(at)
+        Ok(index)
     }
 
     /// Extends one of a key's windows.
-    fn grow<O: Data>(
+    fn extend_window<O: Data>(
         &mut self,
         slot: u32,
-        at: usize,
+        index: usize,
         larger: A::Window,
-        around: &mut WindowRuntime<K, A::Window, T, O>,
+        services: &mut WindowRuntime<K, A::Window, T, O>,
     ) -> OperatorResult<()> {
-        let Some((_, live, of_key, timers)) = parts(&mut self.store, slot, at) else { return Ok(()) };
-        if live.window == larger {
+        let Some((_, open, key_timer_count, timers)) = borrow_window(&mut self.store, slot, index) else {
+            return Ok(());
+        };
+        if open.window == larger {
             return Ok(());
         }
-        let before = OpenWindow::new(std::mem::replace(&mut live.window, larger));
-        live.timer = None;
-        let states = live.trigger.take().into_iter().collect();
-        let mut context = context!(around, timers, of_key, slot, live);
-        self.trigger.on_merge(&live.window, states, &mut context).map_err(operator_error)?;
-        self.clear(slot, before, self.assigner.is_event_time(), around)
+        let before = OpenWindow::new(std::mem::replace(&mut open.window, larger));
+        open.timer = None;
+        let states = open.trigger.take().into_iter().collect();
+        let mut context = context!(services, timers, key_timer_count, slot, open);
+        self.trigger.on_merge(&open.window, states, &mut context).map_err(operator_error)?;
+        self.clear(slot, before, self.assigner.is_event_time(), services)
     }
 
     /// Removes one of a key's windows.
-    fn retire<O: Data>(
+    fn remove_window<O: Data>(
         &mut self,
         slot: u32,
-        at: usize,
-        around: &mut WindowRuntime<K, A::Window, T, O>,
+        index: usize,
+        services: &mut WindowRuntime<K, A::Window, T, O>,
     ) -> OperatorResult<()> {
-        let Some(of_key) = &mut self.store.slots[slot as usize] else { return Ok(()) };
-        let live = of_key.windows.swap_remove(at);
-        self.clear(slot, live, self.assigner.is_event_time(), around)
+        let Some(key_windows) = &mut self.store.slots[slot as usize] else { return Ok(()) };
+        let open = key_windows.windows.swap_remove(index);
+        self.clear(slot, open, self.assigner.is_event_time(), services)
     }
 
     /// Deletes the timers of a window that is gone.
     fn clear<O: Data>(
         &mut self,
         slot: u32,
-        mut gone: OpenWindow<A::Window, C, G::State>,
-        event_time: bool,
-        around: &mut WindowRuntime<K, A::Window, T, O>,
+        mut removed: OpenWindow<A::Window, C, G::State>,
+        is_event_time: bool,
+        services: &mut WindowRuntime<K, A::Window, T, O>,
     ) -> OperatorResult<()> {
-        let cleanup = self.cleanup_time(&gone.window);
-        let Some(of_key) = &mut self.store.slots[slot as usize] else { return Ok(()) };
-        let (timers, count) = (&mut self.store.timers, &mut of_key.timers);
-        let mut context = context!(around, timers, count, slot, gone);
-        self.trigger.clear(&gone.window, &mut context).map_err(operator_error)?;
+        let cleanup = self.cleanup_time(&removed.window);
+        let Some(key_windows) = &mut self.store.slots[slot as usize] else { return Ok(()) };
+        let (timers, count) = (&mut self.store.timers, &mut key_windows.timers);
+        let mut context = context!(services, timers, count, slot, removed);
+        self.trigger.clear(&removed.window, &mut context).map_err(operator_error)?;
         if let Some(time) = cleanup {
-            context.timers.delete(event_time, time);
+            context.timers.delete(is_event_time, time);
         }
         Ok(())
     }
 
     /// Removes an empty window. This is not observable, because non-merging windows are recreated on demand.
-    fn drop_empty(&mut self, slot: u32, at: usize) {
-        if let Some(of_key) = &mut self.store.slots[slot as usize]
-            && of_key.windows.get(at).is_some_and(|live| live.contents.is_none() && live.trigger.is_none())
+    fn drop_empty(&mut self, slot: u32, index: usize) {
+        if let Some(key_windows) = &mut self.store.slots[slot as usize]
+            && key_windows
+                .windows
+                .get(index)
+                .is_some_and(|open| open.contents.is_none() && open.trigger.is_none())
         {
-            of_key.windows.swap_remove(at);
+            key_windows.windows.swap_remove(index);
         }
     }
 
     /// Calls the trigger for the due timers of a time domain, until the task interrupts it.
-    pub(crate) fn advance<F, N>(
+    pub(crate) fn fire_timers<F, N>(
         &mut self,
-        event_time: bool,
+        is_event_time: bool,
         now: Timestamp,
         fold: &mut F,
-        around: &mut WindowRuntime<K, A::Window, T, F::Out>,
+        services: &mut WindowRuntime<K, A::Window, T, F::Out>,
         next: &mut N,
     ) -> OperatorResult<()>
     where
@@ -328,31 +342,35 @@ where
         N: Push<F::Out>,
     {
         while !pacing::should_yield()
-            && let Some((time, slot, window)) = self.pop_due(event_time, now)?
+            && let Some((time, slot, window)) = self.pop_due(is_event_time, now)?
         {
             streamkeeper_dataflow::interrupt::check()?;
             let merging = self.assigner.is_merging();
-            let is_cleanup = self.assigner.is_event_time() == event_time
+            let is_cleanup = self.assigner.is_event_time() == is_event_time
                 && self.cleanup_time(&window).is_some_and(|cleanup| cleanup == time);
-            let of_key = self.store.slots[slot as usize].as_ref();
-            let exists = of_key.is_some_and(|of_key| of_key.windows.iter().any(|live| live.window == window));
+            let key_windows = self.store.slots[slot as usize].as_ref();
+            let exists = key_windows
+                .is_some_and(|key_windows| key_windows.windows.iter().any(|open| open.window == window));
             if exists || !merging {
-                let at = self.find_or_make(slot, window);
-                let Some((key, live, of_key, timers)) = parts(&mut self.store, slot, at) else { continue };
-                live.timer.take_if(|known| *known == (event_time, time));
-                let mut context = context!(around, timers, of_key, slot, live);
-                let result = if event_time {
-                    self.trigger.on_event_time(time, &live.window, &mut context)
-                } else {
-                    self.trigger.on_processing_time(time, &live.window, &mut context)
+                let index = self.find_or_create(slot, window);
+                let Some((key, open, key_timer_count, timers)) = borrow_window(&mut self.store, slot, index)
+                else {
+                    continue;
                 };
-                act(result.map_err(operator_error)?, is_cleanup, key, live, fold, around)?;
+                open.timer.take_if(|cached| *cached == (is_event_time, time));
+                let mut context = context!(services, timers, key_timer_count, slot, open);
+                let result = if is_event_time {
+                    self.trigger.on_event_time(time, &open.window, &mut context)
+                } else {
+                    self.trigger.on_processing_time(time, &open.window, &mut context)
+                };
+                apply_trigger_result(result.map_err(operator_error)?, is_cleanup, key, open, fold, services)?;
                 if is_cleanup {
-                    self.retire(slot, at, around)?;
+                    self.remove_window(slot, index, services)?;
                 } else if !merging {
-                    self.drop_empty(slot, at);
+                    self.drop_empty(slot, index);
                 }
-                around.out.drain(next)?;
+                services.out.drain(next)?;
             }
             self.store.release(slot);
         }
@@ -361,31 +379,36 @@ where
 }
 
 /// A key, one of its windows, how many timers the key has, and all timers.
-type Parts<'a, K, W, C, S> = (&'a K, &'a mut OpenWindow<W, C, S>, &'a mut u32, &'a mut WindowTimers<W>);
+type BorrowedWindow<'a, K, W, C, S> =
+    (&'a K, &'a mut OpenWindow<W, C, S>, &'a mut u32, &'a mut WindowTimers<W>);
 
-fn parts<K, W, C, S>(store: &mut Store<K, W, C, S>, slot: u32, at: usize) -> Option<Parts<'_, K, W, C, S>> {
+fn borrow_window<K, W, C, S>(
+    store: &mut Store<K, W, C, S>,
+    slot: u32,
+    index: usize,
+) -> Option<BorrowedWindow<'_, K, W, C, S>> {
     let KeyWindows { key, windows, timers } = store.slots[slot as usize].as_mut()?;
-    Some((key, windows.get_mut(at)?, timers, &mut store.timers))
+    Some((key, windows.get_mut(index)?, timers, &mut store.timers))
 }
 
 /// Applies a trigger result by firing or purging the window.
-fn act<T: Data, K: Key + Sync, W: Window, C, S, F>(
+fn apply_trigger_result<T: Data, K: Key + Sync, W: Window, C, S, F>(
     result: TriggerResult,
     is_last: bool,
     key: &K,
-    live: &mut OpenWindow<W, C, S>,
+    open: &mut OpenWindow<W, C, S>,
     fold: &mut F,
-    around: &mut WindowRuntime<K, W, T, F::Out>,
+    services: &mut WindowRuntime<K, W, T, F::Out>,
 ) -> OperatorResult<()>
 where
     F: WindowFold<K, W, T, Contents = C>,
 {
     if result.is_fire() {
         let keep = !(is_last || result.is_purge());
-        around.fire(fold, key, &live.window, &mut live.contents, keep)?;
+        services.fire(fold, key, &open.window, &mut open.contents, keep)?;
     }
     if result.is_purge() {
-        live.contents = None;
+        open.contents = None;
     }
     Ok(())
 }

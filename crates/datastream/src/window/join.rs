@@ -66,7 +66,7 @@ pub struct CoGroup;
 pub struct TwoStreams<A: Data, B: Data, H> {
     first: DataStream<A>,
     second: DataStream<B>,
-    how: PhantomData<H>,
+    kind: PhantomData<H>,
 }
 
 /// A window join that still needs its keys. Created by [`DataStream::join`].
@@ -110,7 +110,7 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
     /// # Ok::<(), streamkeeper_datastream::Error>(())
     /// ```
     pub fn join<B: Data, Q: Pipeline<Out = B>>(self, other: DataStream<B, Q>) -> JoinedStreams<T, B> {
-        TwoStreams { first: self.shared(), second: other.shared(), how: PhantomData }
+        TwoStreams { first: self.shared(), second: other.shared(), kind: PhantomData }
     }
 
     /// Starts a window co-group, which groups the records of two streams by key and window, even if one side
@@ -137,7 +137,7 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
     /// # Ok::<(), streamkeeper_datastream::Error>(())
     /// ```
     pub fn co_group<B: Data, Q: Pipeline<Out = B>>(self, other: DataStream<B, Q>) -> CoGroupedStreams<T, B> {
-        TwoStreams { first: self.shared(), second: other.shared(), how: PhantomData }
+        TwoStreams { first: self.shared(), second: other.shared(), kind: PhantomData }
     }
 }
 
@@ -179,7 +179,7 @@ where
         let TwoStreams { first, second, .. } = self.streams;
         let both = first.map(Tagged::First).union(second.map(Tagged::Second));
         let windowed = both.key_by_selector(self.keys).window(assigner);
-        WithWindow { windowed, how: PhantomData }
+        WithWindow { windowed, kind: PhantomData }
     }
 }
 
@@ -187,7 +187,7 @@ where
 #[must_use = "this adds no operator to the job until a function is applied, and the result ends in a sink"]
 pub struct WithWindow<A: Data, B: Data, S: KeySelector<Tagged<A, B>>, W, G, E, H> {
     windowed: WindowedStream<Tagged<A, B>, S, W, G, E>,
-    how: PhantomData<H>,
+    kind: PhantomData<H>,
 }
 
 impl<A, B, S, W, G, E, H> WithWindow<A, B, S, W, G, E, H>
@@ -203,7 +203,7 @@ where
     where
         X: Trigger<Tagged<A, B>, W::Window>,
     {
-        WithWindow { windowed: self.windowed.trigger(trigger), how: PhantomData }
+        WithWindow { windowed: self.windowed.trigger(trigger), kind: PhantomData }
     }
 
     /// Sets an evictor, like [`WindowedStream::evictor`].
@@ -211,7 +211,7 @@ where
     where
         X: Evictor<Tagged<A, B>, W::Window>,
     {
-        WithWindow { windowed: self.windowed.evictor(evictor), how: PhantomData }
+        WithWindow { windowed: self.windowed.evictor(evictor), kind: PhantomData }
     }
 
     /// Sets how long a window accepts late records, like [`WindowedStream::allowed_lateness`].
@@ -226,7 +226,7 @@ where
 }
 
 /// The output stream of a window join or co-group with the function `F`.
-type TwoResults<A, B, S, W, G, E, F, O> = DataStream<
+type JoinOutput<A, B, S, W, G, E, F, O> = DataStream<
     O,
     Keyed<
         Tagged<A, B>,
@@ -255,7 +255,7 @@ where
 {
     /// Maps each pair of records that share a key and a window to one record. This is an inner join:
     /// unmatched records emit nothing.
-    pub fn apply<O, F>(self, function: F) -> TwoResults<A, B, S, W, G, E, Pairs<F>, O>
+    pub fn apply<O, F>(self, function: F) -> JoinOutput<A, B, S, W, G, E, Pairs<F>, O>
     where
         O: Data,
         F: FnMut(&A, &B) -> O + Clone + Send + Sync + 'static,
@@ -265,7 +265,7 @@ where
 
     /// Maps each pair of records that share a key and a window to zero or more records, like Flink's
     /// `FlatJoinFunction`.
-    pub fn apply_with<O, F>(self, function: F) -> TwoResults<A, B, S, W, G, E, PairsWith<F>, O>
+    pub fn apply_with<O, F>(self, function: F) -> JoinOutput<A, B, S, W, G, E, PairsWith<F>, O>
     where
         O: Data,
         F: FnMut(&A, &B, &mut Collector<O>) + Clone + Send + Sync + 'static,
@@ -285,7 +285,7 @@ where
     E: Eviction<Tagged<A, B>, W::Window>,
 {
     /// Calls a closure for each key and window, with the records of the first stream and those of the second.
-    pub fn apply<O, F>(self, function: F) -> TwoResults<A, B, S, W, G, E, Groups<F>, O>
+    pub fn apply<O, F>(self, function: F) -> JoinOutput<A, B, S, W, G, E, Groups<F>, O>
     where
         O: Data,
         F: FnMut(&[A], &[B], &mut Collector<O>) + Clone + Send + Sync + 'static,
@@ -387,7 +387,9 @@ where
     ) -> Result {
         let (first, second) = contents.as_ref().map_or((&[][..], &[][..]), |(a, b)| (a, b));
         self.function.call(first, second, out);
-        contents.take_if(|_| !keep);
+        if !keep {
+            *contents = None;
+        }
         Ok(())
     }
 }

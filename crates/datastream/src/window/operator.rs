@@ -33,14 +33,14 @@ use crate::state::TimeDomain;
 use crate::state::spill::{MemoryBudget, Spillable, Spiller};
 
 /// The name of the state that holds the windows.
-pub(crate) const CONTENTS: &str = "window-contents";
+pub(crate) const CONTENTS_STATE: &str = "window-contents";
 
 /// The function, output and runtime services that the windows of a subtask share. `T` is the input type and
 /// `O` the output type.
 pub(crate) struct WindowRuntime<K, W, T, O> {
     pub(crate) runtime: Runtime,
     pub(crate) out: Collector<O>,
-    late: Option<OutputTag<T>>,
+    late_output: Option<OutputTag<T>>,
     metrics: Arc<TaskMetrics>,
     /// The window function's state, if it declares any.
     states: Option<FunctionState<K, W>>,
@@ -61,7 +61,7 @@ impl<K: Key + Sync, W: Window, T: Data, O: Data> WindowRuntime<K, W, T, O> {
             return Ok(());
         }
         let timestamp = window.max_timestamp();
-        self.out.at(timestamp);
+        self.out.set_timestamp(timestamp);
         let (process, out) = (self.runtime.context(timestamp), &mut self.out);
         let call = |states: Option<&DeclaredStates<W>>| {
             let mut context = WindowContext { window, process, states };
@@ -69,13 +69,13 @@ impl<K: Key + Sync, W: Window, T: Data, O: Data> WindowRuntime<K, W, T, O> {
         };
         match &mut self.states {
             None => call(None),
-            Some(states) => states.with(key, window, |declared| call(Some(declared))),
+            Some(states) => states.with_key(key, window, |declared| call(Some(declared))),
         }
     }
 
     /// Handles a record that was added to no window. If it is late, it goes to the side output or is counted.
     #[cold]
-    pub(crate) fn skipped(
+    pub(crate) fn handle_unassigned(
         &mut self,
         value: T,
         timestamp: Timestamp,
@@ -83,7 +83,7 @@ impl<K: Key + Sync, W: Window, T: Data, O: Data> WindowRuntime<K, W, T, O> {
         lateness: i64,
     ) -> OperatorResult<()> {
         if event_time && timestamp.saturating_add(lateness) <= self.runtime.watermark {
-            match &self.late {
+            match &self.late_output {
                 Some(tag) => self.runtime.sides.output(tag, value, timestamp),
                 None => self.metrics.num_late_records_dropped.add(1),
             }
@@ -100,7 +100,7 @@ pub struct Windows<T, S, A, G, F> {
     pub(crate) fold: F,
     /// The allowed lateness, in milliseconds.
     pub(crate) lateness: i64,
-    pub(crate) late: Option<OutputTag<T>>,
+    pub(crate) late_output: Option<OutputTag<T>>,
 }
 
 impl<T, S: Clone, A: Clone, G: Clone, F: Clone> Clone for Windows<T, S, A, G, F> {
@@ -111,7 +111,7 @@ impl<T, S: Clone, A: Clone, G: Clone, F: Clone> Clone for Windows<T, S, A, G, F>
             trigger: self.trigger.clone(),
             fold: self.fold.clone(),
             lateness: self.lateness,
-            late: self.late.clone(),
+            late_output: self.late_output.clone(),
         }
     }
 }
@@ -153,7 +153,7 @@ where
     F: WindowFold<S::Key, A::Window, T>,
 {
     fold: F,
-    around: WindowRuntime<S::Key, A::Window, T, F::Out>,
+    services: WindowRuntime<S::Key, A::Window, T, F::Out>,
     windows: WindowOperator<T, S, A, G, F>,
     share: KeyedShare,
 }
@@ -168,11 +168,11 @@ where
     /// Drops the function, and returns what a reassigned subtask can take over: the windows, their key
     /// groups, the watermark and the function's state.
     #[expect(clippy::type_complexity, reason = "it is taken apart at once")]
-    fn into_kept(
+    fn into_retained(
         self,
     ) -> ((WindowOperator<T, S, A, G, F>, KeyedShare, Timestamp), Option<FunctionState<S::Key, A::Window>>)
     {
-        ((self.windows, self.share, self.around.runtime.watermark), self.around.states)
+        ((self.windows, self.share, self.services.runtime.watermark), self.services.states)
     }
 }
 
@@ -230,8 +230,8 @@ where
 
     fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
         match &mut self.windows {
-            WindowOperator::Aligned(windows) => windows.adopt(restored),
-            WindowOperator::General(windows, _) => windows.store.adopt(restored, &mut windows.spiller),
+            WindowOperator::Aligned(windows) => windows.restore(restored),
+            WindowOperator::General(windows, _) => windows.store.restore(restored, &mut windows.spiller),
         }
     }
 
@@ -247,7 +247,7 @@ where
 
     fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
         // Spill if necessary: other operators may need the memory while this one receives no records.
-        let mut all = vec![match &mut self.windows {
+        let mut captured = vec![match &mut self.windows {
             WindowOperator::Aligned(windows) => {
                 windows.reserve(0, |_| ())?;
                 windows.capture()
@@ -257,15 +257,15 @@ where
                 store.capture(&spiller.disk)
             }
         }];
-        if let Some(states) = &mut self.around.states {
+        if let Some(states) = &mut self.services.states {
             let write = states.backend.spill_and_snapshot()?;
-            all.push(Box::new(move |writer, _| write(writer)));
+            captured.push(Box::new(move |writer, _| write(writer)));
         }
-        Ok(all)
+        Ok(captured)
     }
 
     fn watermark(&mut self) -> Option<&mut Timestamp> {
-        Some(&mut self.around.runtime.watermark)
+        Some(&mut self.services.runtime.watermark)
     }
 
     fn uses_restored_watermarks(&self) -> bool {
@@ -296,7 +296,8 @@ where
                  returns true, or a non-merging assigner",
             ));
         }
-        let (before, states) = before.map(Running::into_kept).unzip();
+
+        let (before, states) = before.map(Running::into_retained).unzip();
         let mut fold = self.fold.clone();
         fold.open(&TaskInfo::new(context)).map_err(operator_error)?;
         let domain =
@@ -304,13 +305,11 @@ where
         let lifetime = Lifetime { domain, lateness: self.lateness, is_merging: self.assigner.is_merging() };
         let states =
             FunctionState::open(states.flatten(), context, lifetime, |states| fold.declare_state(states))?;
-        let windows = match self.assigner.aligned().filter(|_| self.trigger.is_event_time_trigger()) {
-            Some(aligned) => WindowOperator::Aligned(AlignedWindows::new(
-                aligned,
-                self.lateness,
-                MemoryBudget::new(context),
-            )),
-            None => WindowOperator::General(
+        let windows = match self.assigner.aligned() {
+            Some(aligned) if self.trigger.is_event_time_trigger() => WindowOperator::Aligned(
+                AlignedWindows::new(aligned, self.lateness, MemoryBudget::new(context)),
+            ),
+            _ => WindowOperator::General(
                 GeneralWindows {
                     assigner: self.assigner.clone(),
                     trigger: self.trigger.clone(),
@@ -324,18 +323,21 @@ where
                 PhantomData,
             ),
         };
-        let around = WindowRuntime {
+
+        let services = WindowRuntime {
             runtime: Runtime::new(context),
             out: Collector::default(),
-            late: self.late.clone(),
+            late_output: self.late_output.clone(),
             metrics: context.metrics.clone(),
             states,
         };
-        let mut running = Running { fold, around, windows, share: KeyedShare::default() };
+
+        let mut running = Running { fold, services, windows, share: KeyedShare::default() };
         if let Some((before, share, watermark)) = before {
             running.windows.take_from(before)?;
-            (running.share, running.around.runtime.watermark) = (share, watermark);
+            (running.share, running.services.runtime.watermark) = (share, watermark);
         }
+
         // Without retained state, `reassign` is equivalent to opening the operator.
         KeyedShare::reassign(&mut running, context)?;
         Ok(running)
@@ -378,11 +380,11 @@ where
         timestamps: Vec<Timestamp>,
         next: &mut N,
     ) -> OperatorResult<()> {
-        let Some(Running { fold, around, windows, share }) = &mut self.running else { return Ok(()) };
+        let Some(Running { fold, services, windows, share }) = &mut self.running else { return Ok(()) };
         let (selector, values) = (&self.stage.selector, values.collect::<Vec<T>>());
 
         // A record must not reopen a window that the previous owner of its key has closed.
-        let watermark = around.runtime.watermark;
+        let watermark = services.runtime.watermark;
         let watermark_of = |value: &T| {
             if !share.has_watermarks_ahead() {
                 return watermark;
@@ -395,19 +397,19 @@ where
             WindowOperator::Aligned(windows) => {
                 windows.prepare(&values, &timestamps, selector)?;
                 for (value, time) in values.into_iter().zip(timestamps) {
-                    around.runtime.watermark = watermark_of(&value);
-                    windows.element(value, time, selector, fold, around, next)?;
+                    services.runtime.watermark = watermark_of(&value);
+                    windows.element(value, time, selector, fold, services, next)?;
                 }
             }
             WindowOperator::General(windows, _) => {
                 windows.prepare(&values, selector)?;
                 for (value, time) in values.into_iter().zip(timestamps) {
-                    around.runtime.watermark = watermark_of(&value);
-                    windows.element(value, time, selector, fold, around, next)?;
+                    services.runtime.watermark = watermark_of(&value);
+                    windows.element(value, time, selector, fold, services, next)?;
                 }
             }
         }
-        around.runtime.watermark = watermark;
+        services.runtime.watermark = watermark;
         Ok(())
     }
 
@@ -416,57 +418,63 @@ where
         watermark: Timestamp,
         next: &mut N,
     ) -> OperatorResult<Timestamp> {
-        let Some(Running { fold, around, windows, share }) = &mut self.running else { return Ok(watermark) };
-        let before = around.runtime.watermark;
+        let Some(Running { fold, services, windows, share }) = &mut self.running else {
+            return Ok(watermark);
+        };
+        let before = services.runtime.watermark;
+
         // After a restore, the first watermarks may be older than the one that this operator has seen.
         if watermark > before {
-            around.runtime.watermark = watermark;
+            services.runtime.watermark = watermark;
             match windows {
-                WindowOperator::Aligned(windows) => windows.watermark(before, share, fold, around, next)?,
+                WindowOperator::Aligned(windows) => windows.watermark(before, share, fold, services, next)?,
                 WindowOperator::General(windows, _) => {
-                    windows.advance(true, watermark, fold, around, next)?
+                    windows.fire_timers(true, watermark, fold, services, next)?
                 }
             }
             if pacing::has_yielded() {
                 // The task repeats this watermark, also after a restore.
-                around.runtime.watermark = before;
+                services.runtime.watermark = before;
                 return Ok(before);
             }
-            around
-                .states
-                .iter_mut()
-                .try_for_each(|states| states.advance(TimeDomain::EventTime, watermark))?;
+            if let Some(states) = &mut services.states {
+                states.clear_expired(TimeDomain::EventTime, watermark)?;
+            }
         }
         Ok(watermark)
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {
-        let (Running { windows, around, .. }, domain) = (self.running.as_ref()?, TimeDomain::ProcessingTime);
+        let (Running { windows, services, .. }, domain) =
+            (self.running.as_ref()?, TimeDomain::ProcessingTime);
         let WindowOperator::General(windows, _) = windows else { return None };
-        let of_states = around.states.as_ref().and_then(|states| states.backend.next_timer(domain));
-        windows.next_timer(domain).into_iter().chain(of_states).min()
+        let next_state_timer = services.states.as_ref().and_then(|states| states.backend.next_timer(domain));
+        windows.next_timer(domain).into_iter().chain(next_state_timer).min()
     }
 
     fn processing_time<N: Push<F::Out>>(&mut self, now_ms: Timestamp, next: &mut N) -> OperatorResult<()> {
-        let Some(Running { fold, around, windows, .. }) = &mut self.running else { return Ok(()) };
+        let Some(Running { fold, services, windows, .. }) = &mut self.running else { return Ok(()) };
         let WindowOperator::General(windows, _) = windows else { return Ok(()) };
-        windows.advance(false, now_ms, fold, around, next)?;
+        windows.fire_timers(false, now_ms, fold, services, next)?;
         if pacing::has_yielded() {
             return Ok(());
         }
-        around.states.iter_mut().try_for_each(|states| states.advance(TimeDomain::ProcessingTime, now_ms))
+        if let Some(states) = &mut services.states {
+            states.clear_expired(TimeDomain::ProcessingTime, now_ms)?;
+        }
+        Ok(())
     }
 
     fn end_step<N: Push<F::Out>>(&mut self, _: &mut N) -> OperatorResult<()> {
         if let Some(running) = &mut self.running {
-            running.around.runtime.sides.flush();
+            running.services.runtime.sides.flush();
         }
         Ok(())
     }
 
     fn config(&mut self, config: &Arc<ConfigSnapshot>) -> OperatorResult<()> {
         if let Some(running) = &mut self.running {
-            running.around.runtime.config.set(config);
+            running.services.runtime.config.set(config);
         }
         Ok(())
     }

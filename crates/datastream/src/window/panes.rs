@@ -69,7 +69,7 @@ impl<K: Hash + Eq, C> Pane<K, C> {
     }
 
     /// Whether any of its keys is on disk.
-    pub(crate) fn has_cold(&self) -> bool {
+    pub(crate) fn has_spilled_keys(&self) -> bool {
         self.disk.as_ref().is_some_and(|disk| !disk.is_empty())
     }
 }
@@ -86,12 +86,12 @@ impl<K: Key, C: Data> HashedPane<'_, K, C> {
 }
 
 impl<K: Key, C: Data> Spillable for HashedPane<'_, K, C> {
-    fn write(&self, choice: &EvictionPlan, leaving: &mut SpillBatch) -> OperatorResult<()> {
+    fn write(&self, plan: &EvictionPlan, evicted: &mut SpillBatch) -> OperatorResult<()> {
         let codec = Codec::of::<PaneSnapshot<K, C>>();
         for (key, contents) in &self.0.entries {
-            if let (Some(place), Some(contents)) = (choice.leaves(key.key_hash()), contents) {
-                leaving.push(
-                    place,
+            if let (Some(address), Some(contents)) = (plan.eviction_address(key.key_hash()), contents) {
+                evicted.push(
+                    address,
                     (0, Timestamp::MAX),
                     codec,
                     &(self.0.start, [(key, contents)].as_slice()),
@@ -125,12 +125,12 @@ pub(crate) struct Panes<K, C> {
     /// The index of the previous record's first pane, which the next record probably shares.
     hint: usize,
     /// The key count of the last dropped pane, as a capacity hint for the next.
-    expected: usize,
+    capacity_hint: usize,
 }
 
 impl<K, C> Default for Panes<K, C> {
     fn default() -> Self {
-        Self { panes: VecDeque::new(), hint: 0, expected: 0 }
+        Self { panes: VecDeque::new(), hint: 0, capacity_hint: 0 }
     }
 }
 
@@ -144,19 +144,19 @@ impl<K, C> Panes<K, C> {
         if starts_at(self.hint) == Some(first) && starts_at(self.hint + count - 1) == Some(last) {
             return self.hint;
         }
-        self.make(first, count, slide)
+        self.create_missing(first, count, slide)
     }
 
     #[cold]
-    fn make(&mut self, first: Timestamp, count: usize, slide: i64) -> usize {
+    fn create_missing(&mut self, first: Timestamp, count: usize, slide: i64) -> usize {
         self.hint = self.panes.partition_point(|pane| pane.start < first);
         for n in 0..count {
             let (at, start) = (self.hint + n, first + n as i64 * slide);
             if self.panes.get(at).is_none_or(|pane| pane.start != start) {
-                let entries = Vec::with_capacity(self.expected);
+                let entries = Vec::with_capacity(self.capacity_hint);
                 self.panes.insert(
                     at,
-                    Pane { start, entries, index: HashTable::with_capacity(self.expected), disk: None },
+                    Pane { start, entries, index: HashTable::with_capacity(self.capacity_hint), disk: None },
                 );
             }
         }
@@ -167,13 +167,13 @@ impl<K, C> Panes<K, C> {
     pub(crate) fn retain(&mut self, keep: impl FnMut(&mut Pane<K, C>) -> bool) {
         self.panes.retain_mut(keep);
         self.hint = 0;
-        self.expected = 0;
+        self.capacity_hint = 0;
     }
 
     /// Drops the first pane.
     pub(crate) fn drop_first(&mut self) {
         if let Some(pane) = self.panes.pop_front() {
-            self.expected = pane.entries.len();
+            self.capacity_hint = pane.entries.len();
             self.hint = self.hint.saturating_sub(1);
         }
     }
@@ -184,12 +184,12 @@ impl<K: Key, C: Data> MemoryUsage for Panes<K, C> {
         self.panes.iter().map(|pane| pane.entries.len()).sum()
     }
 
-    fn bytes(&self, more: usize) -> usize {
-        let of_pane = |Pane { entries, index, .. }: &Pane<K, C>| {
-            let keys = entries.len() + more;
+    fn bytes(&self, additional: usize) -> usize {
+        let pane_bytes = |Pane { entries, index, .. }: &Pane<K, C>| {
+            let keys = entries.len() + additional;
             vector_bytes(entries, keys) + table_bytes(index.allocation_size(), index.capacity(), keys)
         };
-        self.panes.iter().map(of_pane).sum()
+        self.panes.iter().map(pane_bytes).sum()
     }
 
     fn heap_bytes(&self, sample: Sample) -> usize {

@@ -50,54 +50,54 @@ impl<K: Key + Sync, W: Window> WindowStates<'_, K, W> {
             ))));
         }
         let state = ValueState::<Vec<(W, V)>>::register(self.backend, format!("window:{name}"))?;
-        self.declared.of_windows.push((name.to_owned(), Box::new(state)));
+        self.declared.per_window.push((name.to_owned(), Box::new(state)));
         Ok(())
     }
 }
 
 /// State with one value for the current key and window.
 pub struct WindowState<'a, W, V> {
-    all: &'a ValueState<Vec<(W, V)>>,
+    entries: &'a ValueState<Vec<(W, V)>>,
     window: &'a W,
 }
 
 impl<W: Window, V: Data> WindowState<'_, W, V> {
     /// Returns a clone of the value for the current key and window.
     pub fn value(&self) -> Option<V> {
-        self.all.get()?.iter().find(|(window, _)| window == self.window).map(|(_, value)| value.clone())
+        self.entries.get()?.iter().find(|(window, _)| window == self.window).map(|(_, value)| value.clone())
     }
 
     /// Sets the value for the current key and window.
     pub fn update(&self, value: V) {
-        let mut all = self.all.get_or_insert_with(Vec::new);
-        all.retain(|(window, _)| window != self.window);
-        all.push((self.window.clone(), value));
+        let mut entries = self.entries.get_or_insert_with(Vec::new);
+        entries.retain(|(window, _)| window != self.window);
+        entries.push((self.window.clone(), value));
     }
 
     /// Removes the value for the current key and window.
     pub fn clear(&self) {
-        self.all.forget(&|window| window == self.window);
+        self.entries.remove_where(&|window| window == self.window);
     }
 }
 
 /// A type-erased per-window state.
 trait AnyWindowState<W>: Any {
     /// Whether the current key has a value for a window.
-    fn has(&self, window: &W) -> bool;
+    fn contains(&self, window: &W) -> bool;
 
-    /// Removes the current key's values for the windows that match `goes`.
-    fn forget(&self, goes: &dyn Fn(&W) -> bool);
+    /// Removes the current key's values for the windows that match `should_remove`.
+    fn remove_where(&self, should_remove: &dyn Fn(&W) -> bool);
 }
 
 impl<W: Window, V: Data> AnyWindowState<W> for ValueState<Vec<(W, V)>> {
-    fn has(&self, window: &W) -> bool {
-        self.get().is_some_and(|all| all.iter().any(|(other, _)| other == window))
+    fn contains(&self, window: &W) -> bool {
+        self.get().is_some_and(|entries| entries.iter().any(|(other, _)| other == window))
     }
 
-    fn forget(&self, goes: &dyn Fn(&W) -> bool) {
-        let is_empty = self.get_mut().is_some_and(|mut all| {
-            all.retain(|(window, _)| !goes(window));
-            all.is_empty()
+    fn remove_where(&self, should_remove: &dyn Fn(&W) -> bool) {
+        let is_empty = self.get_mut().is_some_and(|mut entries| {
+            entries.retain(|(window, _)| !should_remove(window));
+            entries.is_empty()
         });
         if is_empty {
             self.clear();
@@ -108,7 +108,7 @@ impl<W: Window, V: Data> AnyWindowState<W> for ValueState<Vec<(W, V)>> {
 /// The declared states of a window function. There are few, so lookup by name is linear.
 pub(super) struct DeclaredStates<W> {
     global: Vec<(String, Box<dyn Any>)>,
-    of_windows: Vec<(String, Box<dyn AnyWindowState<W>>)>,
+    per_window: Vec<(String, Box<dyn AnyWindowState<W>>)>,
 }
 
 impl<W: Window> DeclaredStates<W> {
@@ -116,8 +116,10 @@ impl<W: Window> DeclaredStates<W> {
         this: Option<&'a Self>,
         name: &str,
     ) -> OperatorResult<&'a ValueState<V>> {
-        let state = this.and_then(|this| this.global.iter().find(|(known, _)| known == name));
-        state.and_then(|(_, state)| state.downcast_ref()).ok_or_else(|| undeclared::<V>("global_state", name))
+        let state = this.and_then(|this| this.global.iter().find(|(declared, _)| declared == name));
+        state
+            .and_then(|(_, state)| state.downcast_ref())
+            .ok_or_else(|| undeclared_error::<V>("global_state", name))
     }
 
     pub(super) fn of_window<'a, V: Data>(
@@ -125,16 +127,19 @@ impl<W: Window> DeclaredStates<W> {
         name: &str,
         window: &'a W,
     ) -> OperatorResult<WindowState<'a, W, V>> {
-        let state = this.and_then(|this| this.of_windows.iter().find(|(known, _)| known == name));
-        let all = state.and_then(|(_, state)| (state.as_ref() as &dyn Any).downcast_ref());
-        Ok(WindowState { all: all.ok_or_else(|| undeclared::<V>("window_state", name))?, window })
+        let state = this.and_then(|this| this.per_window.iter().find(|(declared, _)| declared == name));
+        let entries = state.and_then(|(_, state)| (state.as_ref() as &dyn Any).downcast_ref());
+        Ok(WindowState {
+            entries: entries.ok_or_else(|| undeclared_error::<V>("window_state", name))?,
+            window,
+        })
     }
 }
 
-fn undeclared<V>(kind: &str, name: &str) -> OperatorError {
-    let of = type_name::<V>();
+fn undeclared_error<V>(kind: &str, name: &str) -> OperatorError {
+    let value_type = type_name::<V>();
     OperatorError::fatal(format!(
-        "the window function has not declared the state `{name}` of type {of}: call {kind}::<{of}>(\"{name}\") in its declare_state"
+        "the window function has not declared the state `{name}` of type {value_type}: call {kind}::<{value_type}>(\"{name}\") in its declare_state"
     ))
 }
 
@@ -148,7 +153,7 @@ pub(super) struct Lifetime {
 }
 
 impl Lifetime {
-    fn end_of(self, window: &impl Window) -> Timestamp {
+    fn cleanup_time(self, window: &impl Window) -> Timestamp {
         let lateness = if self.domain == TimeDomain::EventTime { self.lateness } else { 0 };
         window.max_timestamp().saturating_add(lateness)
     }
@@ -174,42 +179,42 @@ impl<K: Key + Sync, W: Window> FunctionState<K, W> {
             Some(before) => before.backend.reassign_with_spilled(context)?,
             None => StateBackend::new(context),
         };
-        let mut declared = DeclaredStates { global: Vec::new(), of_windows: Vec::new() };
+        let mut declared = DeclaredStates { global: Vec::new(), per_window: Vec::new() };
         let mut states =
             WindowStates { backend: &mut backend, declared: &mut declared, is_merging: lifetime.is_merging };
         declare(&mut states).map_err(operator_error)?;
         backend.opened_with_timers()?;
-        let has_any = !(declared.global.is_empty() && declared.of_windows.is_empty());
+        let has_any = !(declared.global.is_empty() && declared.per_window.is_empty());
         Ok(has_any.then_some(Self { backend, declared, lifetime }))
     }
 
     /// Calls the function for a window, with the states of its key.
-    pub(super) fn with(
+    pub(super) fn with_key(
         &mut self,
         key: &K,
         window: &W,
         call: impl FnOnce(&DeclaredStates<W>) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
-        self.backend.fetch(std::iter::once(key))?;
-        let found = self.backend.find(key)?;
-        let (_, timers) = self.backend.enter(found)?;
+        self.backend.reload(std::iter::once(key))?;
+        let key_slot = self.backend.find(key)?;
+        let (_, timers) = self.backend.enter(key_slot)?;
         call(&self.declared)?;
-        if self.declared.of_windows.iter().any(|(_, state)| state.has(window)) {
-            timers.register(self.lifetime.domain, self.lifetime.end_of(window), key.clone());
+        if self.declared.per_window.iter().any(|(_, state)| state.contains(window)) {
+            timers.register(self.lifetime.domain, self.lifetime.cleanup_time(window), key.clone());
         }
-        self.backend.release_all(&[found]);
+        self.backend.release_all(&[key_slot]);
         Ok(())
     }
 
     /// Clears the state of expired windows. Called after the windows have handled the advance of time.
-    pub(super) fn advance(&mut self, domain: TimeDomain, now: Timestamp) -> OperatorResult<()> {
+    pub(super) fn clear_expired(&mut self, domain: TimeDomain, now: Timestamp) -> OperatorResult<()> {
         while let Some((time, key)) = self.backend.pop_due(domain, now)? {
-            let found = self.backend.find(&key)?;
-            self.backend.enter(found)?;
-            for (_, state) in &self.declared.of_windows {
-                state.forget(&|window| self.lifetime.end_of(window) <= time);
+            let key_slot = self.backend.find(&key)?;
+            self.backend.enter(key_slot)?;
+            for (_, state) in &self.declared.per_window {
+                state.remove_where(&|window| self.lifetime.cleanup_time(window) <= time);
             }
-            self.backend.release_all(&[found]);
+            self.backend.release_all(&[key_slot]);
         }
         Ok(())
     }

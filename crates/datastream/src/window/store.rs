@@ -19,8 +19,8 @@ use streamkeeper_dataflow::store::CapturedState;
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::Window;
-use super::operator::CONTENTS;
-use super::trigger::{KnownTimer, OwnTimers, WindowTimer, WindowTimers};
+use super::operator::CONTENTS_STATE;
+use super::trigger::{CachedTimer, ScopedTimers, WindowTimer, WindowTimers};
 use crate::Data;
 use crate::key::Key;
 use crate::state::spill::{
@@ -35,7 +35,7 @@ pub(crate) struct OpenWindow<W, C, S> {
     pub(crate) window: W,
     pub(crate) contents: Option<C>,
     pub(crate) trigger: Option<S>,
-    pub(crate) timer: KnownTimer,
+    pub(crate) timer: CachedTimer,
 }
 
 impl<W, C, S> OpenWindow<W, C, S> {
@@ -58,7 +58,7 @@ pub(crate) struct Store<K, W, C, S> {
     index: HashTable<u32>,
     hasher: RandomState,
     pub(crate) slots: Vec<Option<KeyWindows<K, W, C, S>>>,
-    free: Vec<u32>,
+    free_slots: Vec<u32>,
     pub(crate) timers: WindowTimers<W>,
 }
 
@@ -74,7 +74,7 @@ impl<K, W, C, S> Default for Store<K, W, C, S> {
             index: HashTable::new(),
             hasher: RandomState::default(),
             slots: Vec::new(),
-            free: Vec::new(),
+            free_slots: Vec::new(),
             timers: WindowTimers::default(),
         }
     }
@@ -82,21 +82,22 @@ impl<K, W, C, S> Default for Store<K, W, C, S> {
 
 impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
     /// Restores the keys from the checkpoint.
-    pub(crate) fn adopt(&mut self, restored: &RestoredState, spiller: &mut Spiller) -> OperatorResult<()> {
-        let reading = Self::layout().reading(
+    pub(crate) fn restore(&mut self, restored: &RestoredState, spiller: &mut Spiller) -> OperatorResult<()> {
+        let decoder = Self::layout().decoder(
             restored,
-            (CONTENTS, StateKind::Keyed),
+            (CONTENTS_STATE, StateKind::Keyed),
             |[w, key, contents, trigger]| {
                 let timers = Schema::list(Schema::tuple([Schema::I64, w.clone()]));
-                let live = Schema::tuple([w, Schema::optional(contents), Schema::optional(trigger)]);
-                Schema::tuple([key, Schema::list(live), timers.clone(), timers])
+                let open = Schema::tuple([w, Schema::optional(contents), Schema::optional(trigger)]);
+                Schema::tuple([key, Schema::list(open), timers.clone(), timers])
             },
         )?;
-        for frame in restored.keyed(CONTENTS, reading.written())? {
-            let mut saved = reading.read_list::<KeySnapshot<K, W, C, S>>(CONTENTS, &frame?.1)?.into_iter();
-            while saved.len() > 0 {
-                spiller.reserve(self, saved.len().min(MAX_LOAD_KEYS))?;
-                saved.by_ref().take(MAX_LOAD_KEYS).for_each(|of_key| self.add(of_key));
+        for frame in restored.keyed(CONTENTS_STATE, decoder.stored_layout())? {
+            let mut snapshots =
+                decoder.read_list::<KeySnapshot<K, W, C, S>>(CONTENTS_STATE, &frame?.1)?.into_iter();
+            while snapshots.len() > 0 {
+                spiller.reserve(self, snapshots.len().min(MAX_LOAD_KEYS))?;
+                snapshots.by_ref().take(MAX_LOAD_KEYS).for_each(|key_windows| self.add(key_windows));
             }
         }
         Ok(())
@@ -105,19 +106,19 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
     /// Adds a key, which must be new, with its windows and timers.
     fn add(&mut self, (key, windows, event, processing): KeySnapshot<K, W, C, S>) {
         let slot = self.slot(&key);
-        let Some(of_key) = &mut self.slots[slot as usize] else { return };
-        let live = |(window, contents, trigger)| OpenWindow { window, contents, trigger, timer: None };
-        of_key.windows.extend(windows.into_iter().map(live));
-        for (event_time, timers) in [(true, event), (false, processing)] {
+        let Some(key_windows) = &mut self.slots[slot as usize] else { return };
+        let open = |(window, contents, trigger)| OpenWindow { window, contents, trigger, timer: None };
+        key_windows.windows.extend(windows.into_iter().map(open));
+        for (is_event_time, timers) in [(true, event), (false, processing)] {
             for (time, window) in timers {
-                OwnTimers {
+                ScopedTimers {
                     all: &mut self.timers,
                     slot,
                     window: &window,
-                    of_key: &mut of_key.timers,
-                    known: &mut None,
+                    key_timer_count: &mut key_windows.timers,
+                    cached: &mut None,
                 }
-                .register(event_time, time);
+                .register(is_event_time, time);
             }
         }
     }
@@ -139,14 +140,15 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
         K: Borrow<Q>,
         Q: ?Sized + Eq + Hash,
     {
-        let is_it =
-            |slot: &u32| self.slots[*slot as usize].as_ref().is_some_and(|of_key| of_key.key.borrow() == key);
-        self.index.find(self.hasher.hash_one(key), is_it).is_some()
+        let has_key = |slot: &u32| {
+            self.slots[*slot as usize].as_ref().is_some_and(|key_windows| key_windows.key.borrow() == key)
+        };
+        self.index.find(self.hasher.hash_one(key), has_key).is_some()
     }
 
     fn layout() -> Layout {
-        let windows = Layout::default().words("windows ").of::<W>().words(" by ").of::<K>();
-        windows.words(": ").of::<C>().words(" triggered by ").of::<S>()
+        let windows = Layout::default().literal("windows ").of::<W>().literal(" by ").of::<K>();
+        windows.literal(": ").of::<C>().literal(" triggered by ").of::<S>()
     }
 
     /// Returns a key's slot, allocating one if necessary.
@@ -157,22 +159,22 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
         Q: ?Sized + Eq + Hash + ToOwned<Owned = K>,
     {
         let (slots, hasher) = (&self.slots, &self.hasher);
-        let of = |slot: &u32| slots[*slot as usize].as_ref();
+        let windows_at = |slot: &u32| slots[*slot as usize].as_ref();
         let hash = hasher.hash_one(key);
         let found = self.index.entry(
             hash,
-            |slot| of(slot).is_some_and(|of_key| of_key.key.borrow() == key),
-            |slot| of(slot).map_or(0, |of_key| hasher.hash_one(of_key.key.borrow())),
+            |slot| windows_at(slot).is_some_and(|key_windows| key_windows.key.borrow() == key),
+            |slot| windows_at(slot).map_or(0, |key_windows| hasher.hash_one(key_windows.key.borrow())),
         );
         match found {
             hashbrown::hash_table::Entry::Occupied(slot) => *slot.get(),
-            hashbrown::hash_table::Entry::Vacant(place) => {
-                let of_key = Some(KeyWindows { key: key.to_owned(), windows: Vec::new(), timers: 0 });
-                let slot = self.free.pop().unwrap_or(slots.len() as u32);
-                place.insert(slot);
+            hashbrown::hash_table::Entry::Vacant(vacant) => {
+                let key_windows = Some(KeyWindows { key: key.to_owned(), windows: Vec::new(), timers: 0 });
+                let slot = self.free_slots.pop().unwrap_or(slots.len() as u32);
+                vacant.insert(slot);
                 match self.slots.get_mut(slot as usize) {
-                    Some(free) => *free = of_key,
-                    None => self.slots.push(of_key),
+                    Some(reused) => *reused = key_windows,
+                    None => self.slots.push(key_windows),
                 }
                 slot
             }
@@ -182,56 +184,70 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
     /// Removes the key of a slot if it has neither windows nor timers.
     #[inline]
     pub(crate) fn release(&mut self, slot: u32) {
-        let place = &mut self.slots[slot as usize];
-        if let Some(of_key) = place.take_if(|of_key| of_key.windows.is_empty() && of_key.timers == 0) {
-            let hash = self.hasher.hash_one(&of_key.key);
+        let stored = &mut self.slots[slot as usize];
+        if let Some(key_windows) =
+            stored.take_if(|key_windows| key_windows.windows.is_empty() && key_windows.timers == 0)
+        {
+            let hash = self.hasher.hash_one(&key_windows.key);
             if let Ok(entry) = self.index.find_entry(hash, |other| *other == slot) {
                 entry.remove();
             }
-            self.free.push(slot);
+            self.free_slots.push(slot);
         }
     }
 
     /// Removes and returns the earliest timer of a time domain that is due at `now`, with its slot.
-    pub(crate) fn pop_due(&mut self, event_time: bool, now: Timestamp) -> Option<(Timestamp, u32, W)> {
-        let timers = if event_time { &mut self.timers.event } else { &mut self.timers.processing };
+    pub(crate) fn pop_due(&mut self, is_event_time: bool, now: Timestamp) -> Option<(Timestamp, u32, W)> {
+        let timers = if is_event_time { &mut self.timers.event } else { &mut self.timers.processing };
         if timers.first()?.0 > now {
             return None;
         }
         let timer = timers.pop_first()?;
-        if let Some(of_key) = &mut self.slots[timer.1 as usize] {
-            of_key.timers -= 1;
+        if let Some(key_windows) = &mut self.slots[timer.1 as usize] {
+            key_windows.timers -= 1;
         }
         Some(timer)
     }
 
+    /// Combines the windows and timers of each key. The result is indexed by slot.
+    fn key_snapshots(
+        slots: Vec<Option<KeyWindows<K, W, C, S>>>,
+        event: BTreeSet<WindowTimer<W>>,
+        processing: BTreeSet<WindowTimer<W>>,
+    ) -> Vec<Option<KeySnapshot<K, W, C, S>>> {
+        let mut snapshots: Vec<Option<KeySnapshot<K, W, C, S>>> = Vec::with_capacity(slots.len());
+        snapshots.extend(slots.into_iter().map(|key_windows| {
+            let KeyWindows { key, windows, .. } = key_windows?;
+            let windows = windows.into_iter().map(|open| (open.window, open.contents, open.trigger));
+            Some((key, windows.collect(), Vec::new(), Vec::new()))
+        }));
+        for (time, slot, window) in event {
+            if let Some((_, _, timers, _)) = &mut snapshots[slot as usize] {
+                timers.push((time, window));
+            }
+        }
+
+        for (time, slot, window) in processing {
+            if let Some((_, _, _, timers)) = &mut snapshots[slot as usize] {
+                timers.push((time, window));
+            }
+        }
+        snapshots
+    }
+
     /// Captures all keys, including those spilled to `disk`.
     pub(crate) fn capture(&self, disk: &SpillStore) -> CapturedState {
-        let on_disk = disk.capture(vec![Frames::lists(CONTENTS, Self::layout().text()).into()]);
+        let on_disk = disk.capture(vec![Frames::lists(CONTENTS_STATE, Self::layout().text()).into()]);
         let slots = self.slots.clone();
         let (event, processing) = (self.timers.event.clone(), self.timers.processing.clone());
         Box::new(move |writer, max_parallelism| {
-            let mut saved: Vec<Option<KeySnapshot<K, W, C, S>>> = Vec::with_capacity(slots.len());
-            saved.extend(slots.into_iter().map(|of_key| {
-                let KeyWindows { key, windows, .. } = of_key?;
-                let windows = windows.into_iter().map(|live| (live.window, live.contents, live.trigger));
-                Some((key, windows.collect(), Vec::new(), Vec::new()))
-            }));
-            for (time, slot, window) in event {
-                if let Some((_, _, timers, _)) = &mut saved[slot as usize] {
-                    timers.push((time, window));
-                }
-            }
-            for (time, slot, window) in processing {
-                if let Some((_, _, _, timers)) = &mut saved[slot as usize] {
-                    timers.push((time, window));
-                }
-            }
+            let snapshots = Self::key_snapshots(slots, event, processing);
             let mut groups: Vec<Vec<KeySnapshot<K, W, C, S>>> = Vec::new();
             groups.resize_with(usize::from(max_parallelism), Vec::new);
-            for of_key in saved.into_iter().flatten() {
-                let group = streamkeeper_dataflow::key_group::key_group(of_key.0.key_hash(), max_parallelism);
-                groups[usize::from(group)].push(of_key);
+            for key_windows in snapshots.into_iter().flatten() {
+                let group =
+                    streamkeeper_dataflow::key_group::key_group(key_windows.0.key_hash(), max_parallelism);
+                groups[usize::from(group)].push(key_windows);
             }
             let (layout, codec) = (Self::layout(), Codec::of::<KeySnapshot<K, W, C, S>>());
             layout.write_types(writer)?;
@@ -239,11 +255,11 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
                 for keys in keys.chunks(FRAME_KEYS) {
                     let rows = keys.iter().map(|(_, windows, ..)| windows.len()).sum();
                     writer.keyed_rows(
-                        CONTENTS,
+                        CONTENTS_STATE,
                         layout.text(),
                         group,
                         rows,
-                        encode_list(CONTENTS, codec, keys)?,
+                        encode_list(CONTENTS_STATE, codec, keys)?,
                     );
                 }
             }
@@ -257,8 +273,8 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> MemoryUsage for Store<K, W, C, 
         self.index.len()
     }
 
-    fn bytes(&self, more: usize) -> usize {
-        let keys = self.index.len() + more;
+    fn bytes(&self, additional: usize) -> usize {
+        let keys = self.index.len() + additional;
         // Ascending inserts leave B-tree nodes half full.
         let timers =
             2 * (self.timers.event.len() + self.timers.processing.len()) * size_of::<WindowTimer<W>>();
@@ -268,56 +284,77 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> MemoryUsage for Store<K, W, C, 
     }
 
     fn heap_bytes(&self, sample: Sample) -> usize {
-        let of_key = |KeyWindows { key, windows, .. }: &KeyWindows<K, W, C, S>| {
-            let within = windows.iter().map(|live| heap_bytes(&live.contents) + heap_bytes(&live.trigger));
-            heap_bytes(key) + vector_bytes(windows, 0) + within.sum::<usize>()
+        let key_bytes = |KeyWindows { key, windows, .. }: &KeyWindows<K, W, C, S>| {
+            let contents_bytes =
+                windows.iter().map(|open| heap_bytes(&open.contents) + heap_bytes(&open.trigger));
+            heap_bytes(key) + vector_bytes(windows, 0) + contents_bytes.sum::<usize>()
         };
-        sample.sum(self.slots.len(), |slot| self.slots[slot].as_ref().map_or(0, of_key))
+        sample.sum(self.slots.len(), |slot| self.slots[slot].as_ref().map_or(0, key_bytes))
     }
 }
 
 impl<K: Key + Sync, W: Window, C: Data, S: Data> Spillable for Store<K, W, C, S> {
-    fn write(&self, choice: &EvictionPlan, leaving: &mut SpillBatch) -> OperatorResult<()> {
-        let place = |of_key: &Option<KeyWindows<K, W, C, S>>| choice.leaves(of_key.as_ref()?.key.key_hash());
-        let places: Vec<Option<u64>> = self.slots.iter().map(place).collect();
+    fn write(&self, plan: &EvictionPlan, evicted: &mut SpillBatch) -> OperatorResult<()> {
+        let address = |key_windows: &Option<KeyWindows<K, W, C, S>>| {
+            plan.eviction_address(key_windows.as_ref()?.key.key_hash())
+        };
+        let addresses: Vec<Option<u64>> = self.slots.iter().map(address).collect();
+
         // Collect the evicted keys' timers for each time domain, sorted by slot and then by time.
         let mut timers = TimeDomain::BOTH.map(|domain| {
-            let leave = self.timers_of(domain).iter().filter(|(_, slot, _)| places[*slot as usize].is_some());
-            let mut leave: Vec<&WindowTimer<W>> = leave.collect();
-            leave.sort_by_key(|(_, slot, _)| *slot);
-            leave.into_iter().peekable()
+            let evicted_timers =
+                self.timers_of(domain).iter().filter(|(_, slot, _)| addresses[*slot as usize].is_some());
+            let mut evicted_timers: Vec<&WindowTimer<W>> = evicted_timers.collect();
+            evicted_timers.sort_by_key(|(_, slot, _)| *slot);
+            evicted_timers.into_iter().peekable()
         });
+
         let codec = Codec::of::<KeySnapshot<K, W, C, S>>();
-        let (mut windows, mut own) = (Vec::new(), [Vec::new(), Vec::new()]);
-        for (slot, (of_key, place)) in (0..).zip(self.slots.iter().zip(places.iter().copied())) {
-            let (Some(of_key), Some(place)) = (of_key, place) else { continue };
-            for ((domain, timers), own) in TimeDomain::BOTH.into_iter().zip(&mut timers).zip(&mut own) {
-                own.clear();
-                while let Some((time, _, window)) = timers.next_if(|(_, of, _)| *of == slot) {
-                    own.push((*time, window));
+        let (mut windows, mut key_timers) = (Vec::new(), [Vec::new(), Vec::new()]);
+        for (slot, (key_windows, address)) in (0..).zip(self.slots.iter().zip(addresses.iter().copied())) {
+            let (Some(key_windows), Some(address)) = (key_windows, address) else { continue };
+            for ((domain, timers), key_timers) in
+                TimeDomain::BOTH.into_iter().zip(&mut timers).zip(&mut key_timers)
+            {
+                key_timers.clear();
+                while let Some((time, _, window)) = timers.next_if(|(_, timer_slot, _)| *timer_slot == slot) {
+                    key_timers.push((*time, window));
                 }
-                own.first().into_iter().for_each(|(time, _)| leaving.due(place, domain, *time));
+                if let Some((time, _)) = key_timers.first() {
+                    evicted.push_timer(address, domain, *time);
+                }
             }
             windows.clear();
-            windows.extend(of_key.windows.iter().map(|live| (&live.window, &live.contents, &live.trigger)));
-            leaving.push(place, (0, Timestamp::MAX), codec, &(&of_key.key, &windows, &own[0], &own[1]))?;
+            windows
+                .extend(key_windows.windows.iter().map(|open| (&open.window, &open.contents, &open.trigger)));
+            evicted.push(
+                address,
+                (0, Timestamp::MAX),
+                codec,
+                &(&key_windows.key, &windows, &key_timers[0], &key_timers[1]),
+            )?;
         }
         Ok(())
     }
 
     fn retain(&mut self, keep: &dyn Fn(u64) -> bool) {
-        let stays = |of_key: &Option<KeyWindows<K, W, C, S>>| {
-            of_key.as_ref().is_some_and(|of_key| keep(of_key.key.key_hash()))
+        let is_retained = |key_windows: &Option<KeyWindows<K, W, C, S>>| {
+            key_windows.as_ref().is_some_and(|key_windows| keep(key_windows.key.key_hash()))
         };
-        let slots = Renumbering::new(self.slots.iter().map(stays));
+        let slots = Renumbering::new(self.slots.iter().map(is_retained));
         slots.apply(&mut self.slots);
-        self.free = Vec::new();
+        self.free_slots = Vec::new();
         self.index = HashTable::with_capacity(slots.len());
-        let (of, hasher) = (&self.slots, &self.hasher);
-        let hash = |slot: &u32| of[*slot as usize].as_ref().map_or(0, |of_key| hasher.hash_one(&of_key.key));
-        for slot in 0..of.len() as u32 {
+
+        let retained = &self.slots;
+        let hasher = &self.hasher;
+        let hash = |slot: &u32| {
+            retained[*slot as usize].as_ref().map_or(0, |key_windows| hasher.hash_one(&key_windows.key))
+        };
+        for slot in 0..retained.len() as u32 {
             self.index.insert_unique(hash(&slot), slot, hash);
         }
+
         for timers in [&mut self.timers.event, &mut self.timers.processing] {
             let all = std::mem::take(timers).into_iter();
             *timers = all.filter_map(|(time, slot, window)| Some((time, slots.get(slot)?, window))).collect();
@@ -339,16 +376,16 @@ mod tests {
 
     type Sums = Store<String, TimeWindow, i64, u64>;
 
-    fn set_timer(store: &mut Sums, slot: u32, window: TimeWindow, event_time: bool, time: Timestamp) {
-        let of_key = store.slots[slot as usize].as_mut().expect("in use");
-        OwnTimers {
+    fn set_timer(store: &mut Sums, slot: u32, window: TimeWindow, is_event_time: bool, time: Timestamp) {
+        let key_windows = store.slots[slot as usize].as_mut().expect("in use");
+        ScopedTimers {
             all: &mut store.timers,
             slot,
             window: &window,
-            of_key: &mut of_key.timers,
-            known: &mut None,
+            key_timer_count: &mut key_windows.timers,
+            cached: &mut None,
         }
-        .register(event_time, time);
+        .register(is_event_time, time);
     }
 
     #[test]
@@ -372,8 +409,8 @@ mod tests {
         for n in 0..100i64 {
             let slot = store.slot(format!("{n}").as_str());
             let window = TimeWindow::new(n, n + 10);
-            let live = OpenWindow { window, contents: Some(n), trigger: Some(7), timer: None };
-            store.slots[slot as usize].as_mut().expect("in use").windows.push(live);
+            let open = OpenWindow { window, contents: Some(n), trigger: Some(7), timer: None };
+            store.slots[slot as usize].as_mut().expect("in use").windows.push(open);
             set_timer(&mut store, slot, window, n % 2 == 0, n);
         }
         let mut writer = StateWriter::new("op");
@@ -385,17 +422,17 @@ mod tests {
             let restored = RestoredState::share(&segments, subtask, 2, |group| groups.contains(&group))
                 .expect("one fingerprint");
             let mut part = Sums::default();
-            part.adopt(&restored, &mut spiller).expect("the same types");
-            for event_time in [true, false] {
-                while let Some((time, slot, window)) = part.pop_due(event_time, 1000) {
-                    let of_key = part.slots[slot as usize].as_ref().expect("in use");
-                    assert_eq!(of_key.key, format!("{time}"));
-                    assert_eq!((of_key.windows[0].window, window.start), (window, time));
+            part.restore(&restored, &mut spiller).expect("the same types");
+            for is_event_time in [true, false] {
+                while let Some((time, slot, window)) = part.pop_due(is_event_time, 1000) {
+                    let key_windows = part.slots[slot as usize].as_ref().expect("in use");
+                    assert_eq!(key_windows.key, format!("{time}"));
+                    assert_eq!((key_windows.windows[0].window, window.start), (window, time));
                     assert_eq!(
-                        (of_key.windows[0].contents, of_key.windows[0].trigger),
+                        (key_windows.windows[0].contents, key_windows.windows[0].trigger),
                         (Some(time), Some(7))
                     );
-                    assert_eq!((of_key.timers, event_time), (0, time % 2 == 0));
+                    assert_eq!((key_windows.timers, is_event_time), (0, time % 2 == 0));
                     seen.push(time);
                 }
             }

@@ -28,7 +28,7 @@ pub struct WindowedStream<T: Data, S: KeySelector<T>, A, G, E = NoEvictor> {
     pub(crate) trigger: G,
     pub(crate) evictor: E,
     pub(crate) lateness: Duration,
-    pub(crate) late: Option<OutputTag<T>>,
+    pub(crate) late_output: Option<OutputTag<T>>,
 }
 
 /// The output stream of a [`WindowedStream`] with the fold `F`.
@@ -81,8 +81,8 @@ where
     /// # Ok::<(), streamkeeper_datastream::Error>(())
     /// ```
     pub fn trigger<H: Trigger<T, A::Window>>(self, trigger: H) -> WindowedStream<T, S, A, H, E> {
-        let Self { stream, assigner, evictor, lateness, late, .. } = self;
-        WindowedStream { stream, assigner, trigger, evictor, lateness, late }
+        let Self { stream, assigner, evictor, lateness, late_output, .. } = self;
+        WindowedStream { stream, assigner, trigger, evictor, lateness, late_output }
     }
 
     /// Sets an evictor, which removes records when a window fires. The window then buffers all records, even
@@ -104,8 +104,8 @@ where
     /// # Ok::<(), streamkeeper_datastream::Error>(())
     /// ```
     pub fn evictor<X: Evictor<T, A::Window>>(self, evictor: X) -> WindowedStream<T, S, A, G, Evict<X>> {
-        let Self { stream, assigner, trigger, lateness, late, .. } = self;
-        WindowedStream { stream, assigner, trigger, evictor: Evict(evictor), lateness, late }
+        let Self { stream, assigner, trigger, lateness, late_output, .. } = self;
+        WindowedStream { stream, assigner, trigger, evictor: Evict(evictor), lateness, late_output }
     }
 
     /// Sets how long an event-time window accepts records after its end. With the default trigger, each late
@@ -149,7 +149,7 @@ where
     /// let too_late = results.side_output(&late);
     /// ```
     pub fn side_output_late_data(self, tag: &OutputTag<T>) -> Self {
-        Self { late: Some(tag.clone()), ..self }
+        Self { late_output: Some(tag.clone()), ..self }
     }
 }
 
@@ -173,7 +173,7 @@ where
             trigger: self.trigger,
             fold: self.evictor.fold(fold),
             lateness: millis(self.lateness),
-            late: self.late,
+            late_output: self.late_output,
         };
         self.stream.then(kind, stage)
     }

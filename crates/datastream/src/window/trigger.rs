@@ -163,31 +163,31 @@ impl<W> Default for WindowTimers<W> {
 }
 
 /// A timer that is known to be registered for a window, so that registering it again is free.
-pub(crate) type KnownTimer = Option<(bool, Timestamp)>;
+pub(crate) type CachedTimer = Option<(bool, Timestamp)>;
 
 /// The timers that belong to one window, and how many its key has.
-pub(crate) struct OwnTimers<'a, W> {
+pub(crate) struct ScopedTimers<'a, W> {
     pub(crate) all: &'a mut WindowTimers<W>,
     pub(crate) slot: u32,
     pub(crate) window: &'a W,
-    pub(crate) of_key: &'a mut u32,
-    pub(crate) known: &'a mut KnownTimer,
+    pub(crate) key_timer_count: &'a mut u32,
+    pub(crate) cached: &'a mut CachedTimer,
 }
 
-impl<W: Window> OwnTimers<'_, W> {
-    pub(crate) fn register(&mut self, event_time: bool, time_ms: Timestamp) {
-        if *self.known == Some((event_time, time_ms)) {
+impl<W: Window> ScopedTimers<'_, W> {
+    pub(crate) fn register(&mut self, is_event_time: bool, time_ms: Timestamp) {
+        if *self.cached == Some((is_event_time, time_ms)) {
             return;
         }
-        *self.known = Some((event_time, time_ms));
-        let timers = if event_time { &mut self.all.event } else { &mut self.all.processing };
-        *self.of_key += u32::from(timers.insert((time_ms, self.slot, self.window.clone())));
+        *self.cached = Some((is_event_time, time_ms));
+        let timers = if is_event_time { &mut self.all.event } else { &mut self.all.processing };
+        *self.key_timer_count += u32::from(timers.insert((time_ms, self.slot, self.window.clone())));
     }
 
-    pub(crate) fn delete(&mut self, event_time: bool, time_ms: Timestamp) {
-        self.known.take_if(|known| *known == (event_time, time_ms));
-        let timers = if event_time { &mut self.all.event } else { &mut self.all.processing };
-        *self.of_key -= u32::from(timers.remove(&(time_ms, self.slot, self.window.clone())));
+    pub(crate) fn delete(&mut self, is_event_time: bool, time_ms: Timestamp) {
+        self.cached.take_if(|cached| *cached == (is_event_time, time_ms));
+        let timers = if is_event_time { &mut self.all.event } else { &mut self.all.processing };
+        *self.key_timer_count -= u32::from(timers.remove(&(time_ms, self.slot, self.window.clone())));
     }
 }
 
@@ -195,7 +195,7 @@ impl<W: Window> OwnTimers<'_, W> {
 pub struct TriggerContext<'a, W, S> {
     pub(crate) watermark: Timestamp,
     pub(crate) clock: &'a dyn Clock,
-    pub(crate) timers: OwnTimers<'a, W>,
+    pub(crate) timers: ScopedTimers<'a, W>,
     pub(crate) state: &'a mut Option<S>,
 }
 
@@ -239,11 +239,11 @@ impl<W: Window, S> TriggerContext<'_, W, S> {
 
     /// Returns a context for a nested trigger, with the same window and timers but with `state` as its state.
     pub fn with_state<'b, X>(&'b mut self, state: &'b mut Option<X>) -> TriggerContext<'b, W, X> {
-        let OwnTimers { all, slot, window, of_key, known } = &mut self.timers;
+        let ScopedTimers { all, slot, window, key_timer_count, cached } = &mut self.timers;
         TriggerContext {
             watermark: self.watermark,
             clock: self.clock,
-            timers: OwnTimers { all, slot: *slot, window, of_key, known },
+            timers: ScopedTimers { all, slot: *slot, window, key_timer_count, cached },
             state,
         }
     }

@@ -339,9 +339,11 @@ impl<T, W: Window> Trigger<T, W> for ContinuousProcessingTimeTrigger {
         }
         let next = next_fire(time_ms, self.0, window);
         // Register no timer after the window's end: it would be due immediately, in an endless loop.
-        *context.state() = Some(next).filter(|next| *next > time_ms);
         if next > time_ms {
+            *context.state() = Some(next);
             context.register_processing_time_timer(next);
+        } else {
+            *context.state() = None;
         }
         Ok(TriggerResult::Fire)
     }

@@ -12,16 +12,16 @@ use streamkeeper_datastream::{StreamExecutionEnvironment, WatermarkStrategy};
 #[derive(Clone)]
 struct Numbers {
     until: i64,
-    at_once: i64,
+    batch_size: i64,
     slow: bool,
     /// The position of the fast source.
     fast: Arc<AtomicI64>,
     largest_lead: Arc<AtomicI64>,
 }
 
-struct Pending(Vec<Split>);
+struct PendingSplits(Vec<Split>);
 
-impl SplitEnumerator for Pending {
+impl SplitEnumerator for PendingSplits {
     fn next_split(&mut self, _: usize) -> Assignment {
         self.0.pop().map_or(Assignment::NoMoreSplits, Assignment::Split)
     }
@@ -42,7 +42,7 @@ fn split(next: i64) -> Split {
 impl Source<Records<i64>> for Numbers {
     fn enumerator(&self, _: usize, restored: Option<&[u8]>) -> OperatorResult<Box<dyn SplitEnumerator>> {
         let pending = restored.is_none_or(|left| left == [1]);
-        Ok(Box::new(Pending(pending.then(|| split(0)).into_iter().collect())))
+        Ok(Box::new(PendingSplits(pending.then(|| split(0)).into_iter().collect())))
     }
 
     fn reader(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SourceReader<Records<i64>>>> {
@@ -81,9 +81,9 @@ impl SourceReader<Records<i64>> for Reader {
             let lead = self.source.fast.load(SeqCst) - next;
             self.source.largest_lead.fetch_max(lead, SeqCst);
         } else {
-            self.source.fast.store(next + self.source.at_once, SeqCst);
+            self.source.fast.store(next + self.source.batch_size, SeqCst);
         }
-        let end = self.source.until.min(next + self.source.at_once);
+        let end = self.source.until.min(next + self.source.batch_size);
         self.next = Some(end);
         let values: Vec<i64> = (next..end).collect();
         Ok(Poll::Batch { split: "numbers".into(), batch: Records::new(values.clone(), values) })
@@ -95,7 +95,7 @@ impl SourceReader<Records<i64>> for Reader {
 }
 
 const MAX_DRIFT: i64 = 20;
-const AT_ONCE: i64 = 10;
+const BATCH_SIZE: i64 = 10;
 
 /// Reads both sources to their end; injects `failures` failures. Returns the largest lead.
 fn run(aligned: bool, failures: u32) -> i64 {
@@ -107,12 +107,12 @@ fn run(aligned: bool, failures: u32) -> i64 {
     let largest_lead = Arc::new(AtomicI64::new(0));
     let slow = Numbers {
         until: 150,
-        at_once: 1,
+        batch_size: 1,
         slow: true,
         fast: Arc::default(),
         largest_lead: largest_lead.clone(),
     };
-    let fast = Numbers { at_once: AT_ONCE, slow: false, ..slow.clone() };
+    let fast = Numbers { batch_size: BATCH_SIZE, slow: false, ..slow.clone() };
     let strategy = || {
         let strategy = WatermarkStrategy::for_monotonous_timestamps();
         match aligned {
@@ -144,18 +144,18 @@ fn run(aligned: bool, failures: u32) -> i64 {
 
 /// The maximum lead of the fast source. It reads until its watermark exceeds the limit, which lags by the
 /// progress not yet reported.
-const LARGEST: i64 = MAX_DRIFT + 2 * AT_ONCE;
+const MAX_LEAD: i64 = MAX_DRIFT + 2 * BATCH_SIZE;
 
 #[test]
 fn a_fast_source_waits_for_a_slow_one() {
     let lead = run(true, 0);
-    assert!((1..=LARGEST).contains(&lead), "{lead}");
+    assert!((1..=MAX_LEAD).contains(&lead), "{lead}");
     let lead = run(false, 0);
-    assert!(lead > LARGEST, "without alignment it does not wait: {lead}");
+    assert!(lead > MAX_LEAD, "without alignment it does not wait: {lead}");
 }
 
 #[test]
 fn alignment_survives_restarts() {
     let lead = run(true, 3);
-    assert!((1..=LARGEST).contains(&lead), "{lead}");
+    assert!((1..=MAX_LEAD).contains(&lead), "{lead}");
 }

@@ -14,13 +14,13 @@ use tokio::sync::Notify;
 use HarnessOutput::{Record, Watermark};
 
 const TIMEOUT: Duration = Duration::from_millis(100);
-const NEVER: Duration = Duration::ZERO;
+const NO_TIMEOUT: Duration = Duration::ZERO;
 /// Longer than any healthy wait of these tests.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The scripted response to a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Answer {
+enum Response {
     /// Returns the input number this many times.
     Times(usize),
     Error,
@@ -30,10 +30,10 @@ enum Answer {
 #[derive(Default)]
 struct Calls {
     /// The count of started attempts for each input number.
-    begun: BTreeMap<u64, usize>,
+    attempts: BTreeMap<u64, usize>,
     running: BTreeSet<u64>,
-    most: usize,
-    answers: BTreeMap<u64, Answer>,
+    max_concurrent: usize,
+    responses: BTreeMap<u64, Response>,
 }
 
 /// A mock service whose calls block until the test supplies a response.
@@ -42,13 +42,13 @@ struct Service {
     calls: Arc<Mutex<Calls>>,
     changed: Arc<Notify>,
     /// The fallback result after a timeout. With `None` the task fails.
-    instead: Option<u64>,
+    fallback: Option<u64>,
 }
 
 /// A guard for a running call, dropped when the call is aborted.
-struct Running(Service, u64);
+struct CallGuard(Service, u64);
 
-impl Drop for Running {
+impl Drop for CallGuard {
     fn drop(&mut self) {
         self.0.calls().running.remove(&self.1);
         self.0.changed.notify_waiters();
@@ -61,13 +61,13 @@ impl Service {
     }
 
     /// Supplies the response to the current or next call for `n`.
-    fn answer(&self, n: u64, answer: Answer) {
-        self.calls().answers.insert(n, answer);
+    fn respond(&self, n: u64, response: Response) {
+        self.calls().responses.insert(n, response);
         self.changed.notify_waiters();
     }
 
-    fn begun(&self, n: u64) -> usize {
-        self.calls().begun.get(&n).copied().unwrap_or(0)
+    fn attempts(&self, n: u64) -> usize {
+        self.calls().attempts.get(&n).copied().unwrap_or(0)
     }
 
     fn running(&self) -> Vec<u64> {
@@ -81,27 +81,27 @@ impl AsyncFunction<u64> for Service {
     async fn async_invoke(&self, n: u64) -> Result<Vec<u64>> {
         {
             let mut calls = self.calls();
-            *calls.begun.entry(n).or_default() += 1;
+            *calls.attempts.entry(n).or_default() += 1;
             calls.running.insert(n);
-            calls.most = calls.most.max(calls.running.len());
+            calls.max_concurrent = calls.max_concurrent.max(calls.running.len());
         }
-        let _running = Running(self.clone(), n);
+        let _running = CallGuard(self.clone(), n);
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
             changed.as_mut().enable();
-            let answer = self.calls().answers.remove(&n);
-            match answer {
-                Some(Answer::Times(times)) => return Ok(vec![n; times]),
-                Some(Answer::Error) => return Err(format!("no answer for {n}").into()),
-                Some(Answer::Panic) => panic!("cannot answer {n}"),
+            let response = self.calls().responses.remove(&n);
+            match response {
+                Some(Response::Times(times)) => return Ok(vec![n; times]),
+                Some(Response::Error) => return Err(format!("no answer for {n}").into()),
+                Some(Response::Panic) => panic!("cannot answer {n}"),
                 None => changed.await,
             }
         }
     }
 
     fn timeout(&self, n: u64) -> Result<Vec<u64>> {
-        match self.instead {
-            Some(instead) => Ok(vec![instead + n]),
+        match self.fallback {
+            Some(fallback) => Ok(vec![fallback + n]),
             None => Err(format!("{n} timed out").into()),
         }
     }
@@ -127,7 +127,7 @@ fn take_until(
     enough: impl Fn(&[HarnessOutput<u64>]) -> bool,
 ) -> Vec<HarnessOutput<u64>> {
     let mut output = Vec::new();
-    let deadline = std::time::Instant::now() + PATIENCE;
+    let deadline = std::time::Instant::now() + WAIT_TIMEOUT;
     while !enough(&output) {
         assert!(std::time::Instant::now() < deadline, "nothing but {output:?} came out");
         harness.set_processing_time(harness.processing_time()).expect("goes on");
@@ -138,8 +138,8 @@ fn take_until(
 }
 
 /// Polls until `done` returns true.
-fn until(mut done: impl FnMut() -> bool) {
-    let deadline = std::time::Instant::now() + PATIENCE;
+fn wait_until(mut done: impl FnMut() -> bool) {
+    let deadline = std::time::Instant::now() + WAIT_TIMEOUT;
     while !done() {
         assert!(std::time::Instant::now() < deadline, "it does not come to pass");
         std::thread::yield_now();
@@ -147,9 +147,9 @@ fn until(mut done: impl FnMut() -> bool) {
 }
 
 /// Runs the harness until it fails, without advancing the clock. Returns the error message.
-fn failure(harness: &mut Harness) -> String {
+fn run_until_failure(harness: &mut Harness) -> String {
     let mut error = None;
-    until(|| {
+    wait_until(|| {
         error = harness.set_processing_time(harness.processing_time()).err();
         error.is_some()
     });
@@ -159,19 +159,19 @@ fn failure(harness: &mut Harness) -> String {
 #[test]
 fn unordered_results_are_emitted_on_completion_without_crossing_watermarks() {
     let service = Service::default();
-    let mut harness = unordered(&service, NEVER, 10);
+    let mut harness = unordered(&service, NO_TIMEOUT, 10);
     harness.watermark(0).expect("goes on");
     harness.push_all([(1, 10), (2, 20)]).expect("goes on");
     harness.watermark(25).expect("goes on");
     harness.push_all([(3, 30)]).expect("goes on");
     harness.watermark(35).expect("goes on");
-    service.answer(3, Answer::Times(1));
-    service.answer(2, Answer::Times(2));
+    service.respond(3, Response::Times(1));
+    service.respond(2, Response::Times(2));
     let output = take_until(&mut harness, |output| output.len() >= 3);
     assert_eq!(output, [Watermark(0), Record(2, 20), Record(2, 20)]);
     assert!(!harness.snapshot().expect("a snapshot").is_empty());
-    service.answer(1, Answer::Times(0));
-    harness.drain(PATIENCE).expect("drains");
+    service.respond(1, Response::Times(0));
+    harness.drain(WAIT_TIMEOUT).expect("drains");
     assert_eq!(harness.take_output(), [Watermark(25), Record(3, 30), Watermark(35)]);
     harness.watermark(40).expect("goes on");
     assert_eq!(harness.take_output(), [Watermark(40)]);
@@ -181,36 +181,36 @@ fn unordered_results_are_emitted_on_completion_without_crossing_watermarks() {
 #[test]
 fn ordered_results_are_emitted_in_input_order() {
     let service = Service::default();
-    let mut harness = ordered(&service, NEVER, 10);
+    let mut harness = ordered(&service, NO_TIMEOUT, 10);
     harness.push_all([(1, 10), (2, 20), (3, 30)]).expect("goes on");
     harness.watermark(30).expect("goes on");
     for n in [3, 2] {
-        service.answer(n, Answer::Times(1));
+        service.respond(n, Response::Times(1));
     }
-    until(|| service.running() == [1]);
+    wait_until(|| service.running() == [1]);
     harness.set_processing_time(1).expect("goes on");
     assert_eq!(harness.take_output(), []);
-    service.answer(1, Answer::Times(1));
-    harness.drain(PATIENCE).expect("drains");
+    service.respond(1, Response::Times(1));
+    harness.drain(WAIT_TIMEOUT).expect("drains");
     assert_eq!(harness.take_output(), [Record(1, 10), Record(2, 20), Record(3, 30), Watermark(30)]);
 }
 
 #[test]
 fn concurrent_calls_are_limited_by_capacity() {
     let service = Service::default();
-    let mut harness = unordered(&service, NEVER, 3);
+    let mut harness = unordered(&service, NO_TIMEOUT, 3);
     harness.push_all((0..100).map(|n| (n, n as i64))).expect("a batch larger than the capacity");
     assert!(!harness.wants_input());
-    until(|| service.running() == [0, 1, 2]);
-    (0..97).for_each(|n| service.answer(n, Answer::Times(1)));
+    wait_until(|| service.running() == [0, 1, 2]);
+    (0..97).for_each(|n| service.respond(n, Response::Times(1)));
     take_until(&mut harness, |output| output.len() == 97);
     assert!(!harness.wants_input(), "three are still in flight");
-    service.answer(97, Answer::Times(1));
+    service.respond(97, Response::Times(1));
     take_until(&mut harness, |output| output.len() == 1);
     assert!(harness.wants_input());
-    (98..100).for_each(|n| service.answer(n, Answer::Times(1)));
-    harness.drain(PATIENCE).expect("drains");
-    assert_eq!((service.calls().most, harness.take_output().len()), (3, 2));
+    (98..100).for_each(|n| service.respond(n, Response::Times(1)));
+    harness.drain(WAIT_TIMEOUT).expect("drains");
+    assert_eq!((service.calls().max_concurrent, harness.take_output().len()), (3, 2));
 }
 
 #[test]
@@ -218,21 +218,21 @@ fn timed_out_call_fails_the_task_or_emits_a_fallback() {
     let service = Service::default();
     let mut harness = ordered(&service, TIMEOUT, 10);
     harness.push(1, 10).expect("goes on");
-    until(|| service.running() == [1]);
+    wait_until(|| service.running() == [1]);
     harness.set_processing_time(99).expect("still in time");
     let error = harness.set_processing_time(100).expect_err("too late").to_string();
     assert!(error.contains("1 timed out"), "{error}");
-    until(|| service.running().is_empty());
+    wait_until(|| service.running().is_empty());
 
-    let service = Service { instead: Some(1000), ..Service::default() };
+    let service = Service { fallback: Some(1000), ..Service::default() };
     let mut harness = ordered(&service, TIMEOUT, 1);
     harness.push_all([(1, 10), (2, 20)]).expect("goes on");
     harness.set_processing_time(100).expect("the first is replaced, and the second begins");
     assert_eq!(harness.take_output(), [Record(1001, 10)]);
     harness.set_processing_time(199).expect("still in time");
-    service.answer(1, Answer::Times(1));
-    service.answer(2, Answer::Times(1));
-    harness.drain(PATIENCE).expect("drains");
+    service.respond(1, Response::Times(1));
+    service.respond(2, Response::Times(1));
+    harness.drain(WAIT_TIMEOUT).expect("drains");
     assert_eq!(harness.take_output(), [Record(2, 20)], "an answer after the timeout is not used");
 
     let mut harness = OperatorHarness::new(|numbers: DataStream<u64>| {
@@ -256,26 +256,27 @@ fn call_is_retried_with_backoff_until_attempts_are_exhausted() {
     let service = Service::default();
     let seconds = Duration::from_secs;
     let retry = AsyncRetryStrategy::exponential_backoff(3, seconds(10), seconds(25), 2.0);
-    let mut harness = with_retry(&service, NEVER, retry.if_result(<[u64]>::is_empty));
+    let mut harness = with_retry(&service, NO_TIMEOUT, retry.if_result(<[u64]>::is_empty));
     harness.push(1, 10).expect("goes on");
     // The delays are 10, 20 and 25 seconds, each measured from the response.
-    for (attempt, answer, next) in [(1, Answer::Error, 10), (2, Answer::Times(0), 30), (3, Answer::Error, 55)]
+    for (attempt, response, next) in
+        [(1, Response::Error, 10), (2, Response::Times(0), 30), (3, Response::Error, 55)]
     {
-        service.answer(1, answer);
-        until(|| service.begun(1) == attempt && service.running().is_empty());
+        service.respond(1, response);
+        wait_until(|| service.attempts(1) == attempt && service.running().is_empty());
         // Poll without advancing the clock until the operator has handled the response.
-        until(|| {
+        wait_until(|| {
             harness.set_processing_time(harness.processing_time()).expect("goes on");
             harness.next_processing_time() == Some(next * 1000)
         });
         harness.set_processing_time(next * 1000 - 1).expect("goes on");
-        assert_eq!(service.begun(1), attempt);
+        assert_eq!(service.attempts(1), attempt);
         harness.set_processing_time(next * 1000).expect("goes on");
-        until(|| service.begun(1) == attempt + 1);
+        wait_until(|| service.attempts(1) == attempt + 1);
     }
     assert_eq!(harness.take_output(), []);
-    service.answer(1, Answer::Error);
-    assert!(failure(&mut harness).contains("no answer for 1"));
+    service.respond(1, Response::Error);
+    assert!(run_until_failure(&mut harness).contains("no answer for 1"));
 }
 
 #[test]
@@ -285,18 +286,18 @@ fn only_matching_outcomes_are_retried_and_timeout_covers_all_attempts() {
         .if_exception(|error| error.to_string().contains("for 1"));
     let mut harness = with_retry(&service, TIMEOUT, retry.clone());
     harness.push(2, 10).expect("goes on");
-    service.answer(2, Answer::Error);
-    assert!(failure(&mut harness).contains("no answer for 2"));
+    service.respond(2, Response::Error);
+    assert!(run_until_failure(&mut harness).contains("no answer for 2"));
 
     let mut harness = with_retry(&service, TIMEOUT, retry);
     harness.push(1, 10).expect("goes on");
-    service.answer(1, Answer::Error);
-    until(|| {
+    service.respond(1, Response::Error);
+    wait_until(|| {
         harness.set_processing_time(harness.processing_time()).expect("goes on");
         harness.next_processing_time() == Some(60)
     });
     harness.set_processing_time(60).expect("the second attempt");
-    until(|| service.running() == [1]);
+    wait_until(|| service.running() == [1]);
     let error = harness.set_processing_time(100).expect_err("too late").to_string();
     assert!(error.contains("1 timed out"), "{error}");
 }
@@ -304,29 +305,29 @@ fn only_matching_outcomes_are_retried_and_timeout_covers_all_attempts() {
 #[test]
 fn in_flight_calls_are_repeated_after_restore() {
     let service = Service::default();
-    let first = ordered(&service, NEVER, 2);
+    let first = ordered(&service, NO_TIMEOUT, 2);
     let mut parts: Vec<Harness> = (0..2).map(|subtask| first.subtask(subtask, 2).expect("opens")).collect();
     parts[0].push_all([(1, 10), (2, 20), (3, 30)]).expect("goes on");
     parts[1].push_all([(11, 10), (12, 20)]).expect("goes on");
-    service.answer(1, Answer::Times(1));
+    service.respond(1, Response::Times(1));
     take_until(&mut parts[0], |output| output == [Record(1, 10)]);
     // Record 12 completes, but must wait for its predecessor.
-    service.answer(12, Answer::Times(1));
-    until(|| service.running() == [2, 3, 11]);
+    service.respond(12, Response::Times(1));
+    wait_until(|| service.running() == [2, 3, 11]);
     let snapshots = parts.iter_mut().rev().map(|part| part.snapshot().expect("a snapshot"));
     let snapshot = HarnessSnapshot::merge(snapshots.collect::<Vec<_>>());
     drop(parts);
-    until(|| service.running().is_empty());
+    wait_until(|| service.running().is_empty());
 
     let expected = [vec![Record(2, 20), Record(3, 30)], vec![Record(11, 10), Record(12, 20)]];
     for parallelism in [1, 2, 4] {
         let mut seen = Vec::new();
         for subtask in 0..parallelism {
             let mut restored = first.restore(&snapshot, subtask, parallelism).expect("restores");
-            [2, 3, 11, 12].into_iter().for_each(|n| service.answer(n, Answer::Times(1)));
-            restored.drain(PATIENCE).expect("drains");
+            [2, 3, 11, 12].into_iter().for_each(|n| service.respond(n, Response::Times(1)));
+            restored.drain(WAIT_TIMEOUT).expect("drains");
             seen.push(restored.take_output());
-            service.calls().answers.clear();
+            service.calls().responses.clear();
         }
         if parallelism == 2 {
             assert_eq!(seen, expected, "each subtask goes on with its own");
@@ -337,31 +338,32 @@ fn in_flight_calls_are_repeated_after_restore() {
 
 #[test]
 fn an_error_or_a_panic_of_a_call_fails_the_task() {
-    for (answer, text) in
-        [(Answer::Error, "no answer for 7"), (Answer::Panic, "the async function panicked: cannot answer 7")]
-    {
+    for (response, text) in [
+        (Response::Error, "no answer for 7"),
+        (Response::Panic, "the async function panicked: cannot answer 7"),
+    ] {
         let service = Service::default();
         let mut harness = unordered(&service, TIMEOUT, 10);
         harness.push_all([(6, 1), (7, 1)]).expect("goes on");
-        service.answer(7, answer);
-        let error = failure(&mut harness);
+        service.respond(7, response);
+        let error = run_until_failure(&mut harness);
         assert!(error.contains(text), "{error}");
         drop(harness);
-        until(|| service.running().is_empty());
+        wait_until(|| service.running().is_empty());
     }
 }
 
 #[test]
 fn idleness_is_forwarded_after_in_flight_calls() {
     let service = Service::default();
-    let mut harness = ordered(&service, NEVER, 10);
+    let mut harness = ordered(&service, NO_TIMEOUT, 10);
     harness.push(1, 10).expect("goes on");
     harness.watermark(10).expect("goes on");
     harness.idle(true);
     harness.idle(false);
     harness.idle(true);
     assert_eq!(harness.take_output(), []);
-    service.answer(1, Answer::Times(1));
+    service.respond(1, Response::Times(1));
     let output = take_until(&mut harness, |output| output.contains(&HarnessOutput::Idle));
     assert_eq!(output, [Record(1, 10), Watermark(10), HarnessOutput::Idle]);
     harness.idle(false);
@@ -383,8 +385,9 @@ fn the_end_of_the_input_waits_for_all_calls() {
             }
             Ok(Some(n))
         };
-        let in_order = numbers.clone().ordered_wait(slow, PATIENCE, 50).collect();
-        let any = AsyncDataStream::unordered_wait(numbers.rebalance(), AsyncFn(slow), PATIENCE, 7).map(|n| n);
+        let in_order = numbers.clone().ordered_wait(slow, WAIT_TIMEOUT, 50).collect();
+        let any =
+            AsyncDataStream::unordered_wait(numbers.rebalance(), AsyncFn(slow), WAIT_TIMEOUT, 7).map(|n| n);
         let any = any.name("after").collect();
         env.execute("calls").expect("runs");
         assert_eq!(in_order.take(), (0..3000).collect::<Vec<_>>());
@@ -399,7 +402,7 @@ fn a_panic_names_the_operator() {
     let env = StreamExecutionEnvironment::new();
     let numbers = env.from_collection(0..10u64);
     let divide = |n: u64| async move { Ok([10 / (5 - n.min(5))]) };
-    numbers.unordered_wait(divide, PATIENCE, 4).name("divide").discard();
+    numbers.unordered_wait(divide, WAIT_TIMEOUT, 4).name("divide").discard();
     let error = env.execute("panics").expect_err("fails").to_string();
     assert!(error.starts_with("job panics: divide -> Discard (subtask 0"), "{error}");
     assert!(error.contains("the async function panicked: attempt to divide by zero"), "{error}");
@@ -408,7 +411,7 @@ fn a_panic_names_the_operator() {
 #[test]
 fn zero_capacity_is_rejected() {
     let env = StreamExecutionEnvironment::new();
-    env.from_collection(0..10u64).ordered_wait(|n| async move { Ok(Some(n)) }, PATIENCE, 0).discard();
+    env.from_collection(0..10u64).ordered_wait(|n| async move { Ok(Some(n)) }, WAIT_TIMEOUT, 0).discard();
     let error = env.execute("none").expect_err("refused").to_string();
     assert_eq!(error, "the capacity of an async operator must be at least 1, but it is 0");
 }

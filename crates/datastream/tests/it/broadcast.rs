@@ -30,9 +30,9 @@ fn apply((name, limit): Rule, rules: &mut Rules) {
 
 /// Emits the names of all rules that a number breaks, and changes of rules to a side output.
 #[derive(Clone)]
-struct Broken(OutputTag<usize>);
+struct BrokenRules(OutputTag<usize>);
 
-impl BroadcastProcessFunction<u64, Rule> for Broken {
+impl BroadcastProcessFunction<u64, Rule> for BrokenRules {
     type Out = String;
     type Broadcast = Rules;
 
@@ -68,7 +68,7 @@ fn broadcast_rules_are_applied_updated_and_restored_at_any_parallelism() {
     let changes = OutputTag::new("changes");
     let mut first = OperatorHarness::two_inputs(|numbers: DataStream<u64>, rules: DataStream<Rule>| {
         let rules = rules.broadcast_state(MapStateDescriptor::new("rules"));
-        numbers.connect(rules).process(Broken(changes.clone()))
+        numbers.connect(rules).process(BrokenRules(changes.clone()))
     })
     .expect("one task")
     .subtask(0, 2)

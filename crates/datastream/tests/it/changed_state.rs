@@ -1,4 +1,5 @@
-//! A program whose state has changed loses nothing silently: renamed states, dropped fields, aliases, and migrations that do not match.
+//! A program whose state has changed loses nothing silently: renamed states, dropped fields, aliases, and
+//! migrations that do not match.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, mpsc};

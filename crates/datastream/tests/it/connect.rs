@@ -21,9 +21,9 @@ fn both_inputs_keep_their_order_and_event_times() {
 
 /// Emits each record's event time and the watermark at which it arrived; long words go to a side output.
 #[derive(Clone)]
-struct Tell(OutputTag<String>);
+struct ReportTimes(OutputTag<String>);
 
-impl CoProcessFunction<u64, String> for Tell {
+impl CoProcessFunction<u64, String> for ReportTimes {
     type Out = (u64, Option<i64>, i64);
 
     fn process_element1(
@@ -55,7 +55,7 @@ fn watermark_is_the_minimum_of_both_inputs() {
     let words = OutputTag::new("words");
     let mut harness =
         OperatorHarness::two_inputs(|numbers: streamkeeper_datastream::DataStream<u64>, words_| {
-            numbers.connect(words_).process(Tell(words.clone()))
+            numbers.connect(words_).process(ReportTimes(words.clone()))
         })
         .expect("one task");
     harness.watermark_first(20).expect("goes on");
@@ -77,9 +77,9 @@ fn watermark_is_the_minimum_of_both_inputs() {
 /// Buffers a key's records from both streams, and emits them at event time 100, whichever input set the
 /// timer.
 #[derive(Clone)]
-struct Gather;
+struct BufferBothInputs;
 
-impl KeyedCoProcessFunction<u64, (u64, u64), (String, String)> for Gather {
+impl KeyedCoProcessFunction<u64, (u64, u64), (String, String)> for BufferBothInputs {
     type Out = (u64, Vec<String>);
     type State = (ListState<String>, ValueState<u64>);
 
@@ -140,7 +140,9 @@ impl KeyedCoProcessFunction<u64, (u64, u64), (String, String)> for Gather {
 fn state_and_timers_are_shared_and_move_with_their_keys() {
     let mut harness = OperatorHarness::two_inputs(|numbers, words| {
         let numbers = numbers.key_by(|(key, _): &(u64, u64)| *key);
-        numbers.connect(words.key_by(|(key, _): &(String, String)| key.len() as u64)).process(Gather)
+        numbers
+            .connect(words.key_by(|(key, _): &(String, String)| key.len() as u64))
+            .process(BufferBothInputs)
     })
     .expect("one task");
     for key in 0..20 {
@@ -189,7 +191,7 @@ fn connected_streams_can_be_keyed_together() {
         let keyed = numbers
             .connect(words)
             .key_by(|(key, _): &(u64, u64)| *key, |(key, _): &(String, String)| key.len() as u64);
-        keyed.process(Gather)
+        keyed.process(BufferBothInputs)
     })
     .expect("one task");
     harness.push_first((1, 2), 1).expect("goes on");

@@ -49,12 +49,12 @@ type Harness<I, O> = OperatorHarness<Records<I>, O>;
 
 /// Stores each account in every kind of state, and emits the previous values.
 #[derive(Clone)]
-struct Keep<A>(Option<StateTtlConfig>, PhantomData<fn() -> A>);
+struct StoreInAllStates<A>(Option<StateTtlConfig>, PhantomData<fn() -> A>);
 
-type Kept<A> = (Option<A>, Vec<A>, Vec<(String, A)>);
+type StoredValues<A> = (Option<A>, Vec<A>, Vec<(String, A)>);
 
-impl<A: Data> KeyedProcessFunction<u64, A> for Keep<A> {
-    type Out = Kept<A>;
+impl<A: Data> KeyedProcessFunction<u64, A> for StoreInAllStates<A> {
+    type Out = StoredValues<A>;
     type State = (ValueState<A>, ListState<A>, MapState<String, A>);
 
     fn open(&mut self, context: &mut OpenContext<'_, u64>) -> Result<Self::State> {
@@ -74,7 +74,7 @@ impl<A: Data> KeyedProcessFunction<u64, A> for Keep<A> {
         account: A,
         (value, list, map): &mut Self::State,
         _: &mut KeyedContext<'_, u64>,
-        out: &mut Collector<Kept<A>>,
+        out: &mut Collector<StoredValues<A>>,
     ) -> Result {
         out.collect((value.value(), list.list(), map.entries()));
         value.update(account.clone());
@@ -84,26 +84,27 @@ impl<A: Data> KeyedProcessFunction<u64, A> for Keep<A> {
     }
 }
 
-fn keep<A: Data + Sync>(ttl: Option<StateTtlConfig>) -> Harness<A, Kept<A>> {
-    let job =
-        move |accounts: DataStream<A>| accounts.key_by(|_| 1u64).process(Keep(ttl, PhantomData)).uid("keep");
+fn all_states_harness<A: Data + Sync>(ttl: Option<StateTtlConfig>) -> Harness<A, StoredValues<A>> {
+    let job = move |accounts: DataStream<A>| {
+        accounts.key_by(|_| 1u64).process(StoreInAllStates(ttl, PhantomData)).uid("keep")
+    };
     OperatorHarness::new(job).expect("opens")
 }
 
 #[test]
 fn declared_states_are_read_by_the_names_of_fields() {
     for ttl in [None, Some(StateTtlConfig::new(Duration::from_secs(60)))] {
-        let mut old = keep::<before::Account>(ttl);
+        let mut old = all_states_harness::<before::Account>(ttl);
         old.push(("ann", 7).into(), 0).expect("runs");
         let snapshot = old.snapshot().expect("snapshots");
-        let mut new = keep::<Account>(ttl).restore(&snapshot, 0, 1).expect("restores");
+        let mut new = all_states_harness::<Account>(ttl).restore(&snapshot, 0, 1).expect("restores");
         new.push(("bob", 8).into(), 0).expect("runs");
         let ann = Account::from(("ann", 7));
         let was = (Some(ann.clone()), vec![ann.clone()], vec![("it".to_owned(), ann)]);
         assert_eq!(new.take_records().remove(0).0, was);
         // An aliased field is checkpointed under its primary name.
         let again = new.snapshot().expect("snapshots");
-        assert!(keep::<Account>(ttl).restore(&again, 0, 1).is_ok());
+        assert!(all_states_harness::<Account>(ttl).restore(&again, 0, 1).is_ok());
     }
 }
 
@@ -148,9 +149,9 @@ fn reduce_and_window_state_evolve_by_field_name() {
 
 /// Migrates cents to euros.
 #[derive(Clone)]
-struct Euros;
+struct MigrateToEuros;
 
-impl KeyedProcessFunction<u64, before::Account> for Euros {
+impl KeyedProcessFunction<u64, before::Account> for MigrateToEuros {
     type Out = (Option<f64>, f64, usize);
     type State = (ValueState<f64>, ListState<f64>, MapState<String, f64>);
 
@@ -180,8 +181,9 @@ impl KeyedProcessFunction<u64, before::Account> for Euros {
 
 #[test]
 fn migration_function_converts_old_values() {
-    let snapshot = snapshot_of(keep::<before::Account>(None));
-    let job = |accounts: DataStream<before::Account>| accounts.key_by(|_| 1u64).process(Euros).uid("keep");
+    let snapshot = snapshot_of(all_states_harness::<before::Account>(None));
+    let job =
+        |accounts: DataStream<before::Account>| accounts.key_by(|_| 1u64).process(MigrateToEuros).uid("keep");
     let first = OperatorHarness::new(job).expect("opens");
     let mut new = first.restore(&snapshot, 0, 1).expect("restores");
     new.push(("bob", 8).into(), 0).expect("runs");

@@ -17,7 +17,7 @@ fn by_key(lefts: DataStream<Record>, rights: DataStream<Record>) -> Pairs {
 }
 
 /// Records whose value is their event time.
-fn joined(lower: i64, upper: i64, exclusive: (bool, bool)) -> Harness<(u64, i64, i64)> {
+fn join_harness(lower: i64, upper: i64, exclusive: (bool, bool)) -> Harness<(u64, i64, i64)> {
     OperatorHarness::two_inputs(move |lefts, rights| {
         let mut join = by_key(lefts, rights).between(lower, upper);
         if exclusive.0 {
@@ -44,13 +44,13 @@ fn records_within_bounds_match_in_either_arrival_order() {
         ((i64::MIN, i64::MAX), (false, false), (90..110).collect()),
     ];
     for ((lower, upper), exclusive, expected) in cases {
-        let mut right_first = joined(lower, upper, exclusive);
+        let mut right_first = join_harness(lower, upper, exclusive);
         for at in 90..110 {
             right_first.push_second((1, at), at).expect("goes on");
             right_first.push_second((2, at), at).expect("goes on");
         }
         right_first.push_first((1, 100), 100).expect("goes on");
-        let mut left_first = joined(lower, upper, exclusive);
+        let mut left_first = join_harness(lower, upper, exclusive);
         left_first.push_first((1, 100), 100).expect("goes on");
         for at in 90..110 {
             left_first.push_second((1, at), at).expect("goes on");
@@ -66,7 +66,7 @@ fn records_within_bounds_match_in_either_arrival_order() {
 fn records_are_retained_until_no_match_can_arrive() {
     // A left record at 100 waits for rights up to 105, a right one at 100 for lefts up to 102.
     let kept = |push_left: bool, watermark: i64| {
-        let mut harness = joined(-2, 5, (false, false));
+        let mut harness = join_harness(-2, 5, (false, false));
         if push_left { harness.push_first((1, 100), 100) } else { harness.push_second((1, 100), 100) }
             .expect("goes on");
         harness.watermark(watermark).expect("goes on");
@@ -75,7 +75,7 @@ fn records_are_retained_until_no_match_can_arrive() {
     assert!(kept(true, 104) && !kept(true, 105));
     assert!(kept(false, 101) && !kept(false, 102));
     // Records expire individually: one record's timer must not evict the next.
-    let mut harness = joined(-2, 5, (false, false));
+    let mut harness = join_harness(-2, 5, (false, false));
     for at in [100, 101] {
         harness.push_first((1, at), at).expect("goes on");
     }
@@ -83,7 +83,7 @@ fn records_are_retained_until_no_match_can_arrive() {
     harness.push_second((1, 106), 106).expect("goes on");
     assert_eq!(harness.take_records(), [((1, 101, 106), 106)]);
     // With negative bounds, all matches have arrived when the watermark reaches the record.
-    let mut harness = joined(-9, -5, (false, false));
+    let mut harness = join_harness(-9, -5, (false, false));
     harness.push_first((1, 100), 100).expect("goes on");
     harness.watermark(100).expect("goes on");
     assert!(harness.snapshot().expect("a snapshot").is_empty());
@@ -109,7 +109,7 @@ fn late_records_go_to_side_outputs() {
     assert_eq!(harness.take_side_output(&left), [((1, 99), 99)]);
     assert_eq!(harness.take_side_output(&right), [((1, 98), 98)]);
 
-    let mut dropping = joined(-10, 10, (false, false));
+    let mut dropping = join_harness(-10, 10, (false, false));
     dropping.watermark(100).expect("goes on");
     dropping.push_first((1, 99), 99).expect("dropped");
     dropping.push_second((1, 100), 100).expect("goes on");
@@ -118,9 +118,9 @@ fn late_records_go_to_side_outputs() {
 
 /// Emits the event times of a pair; far ones to a side output.
 #[derive(Clone)]
-struct Times(OutputTag<i64>);
+struct EmitTimestamps(OutputTag<i64>);
 
-impl ProcessJoinFunction<Record, Record> for Times {
+impl ProcessJoinFunction<Record, Record> for EmitTimestamps {
     type Out = (i64, i64);
 
     fn process_element(
@@ -148,7 +148,7 @@ impl ProcessJoinFunction<Record, Record> for Times {
 fn join_function_supports_timestamps_side_outputs_and_errors() {
     let far = OutputTag::new("far");
     let mut harness: Harness<(i64, i64)> = OperatorHarness::two_inputs(|lefts, rights| {
-        by_key(lefts, rights).between(-10, 10).process(Times(far.clone()))
+        by_key(lefts, rights).between(-10, 10).process(EmitTimestamps(far.clone()))
     })
     .expect("one task");
     harness.push_first((1, 100), 100).expect("goes on");
@@ -162,7 +162,7 @@ fn join_function_supports_timestamps_side_outputs_and_errors() {
 
 #[test]
 fn buffered_records_move_with_their_key_on_rescale() {
-    let mut harness = joined(-5, 5, (false, false));
+    let mut harness = join_harness(-5, 5, (false, false));
     for key in 0..30 {
         harness.push_first((key, 100), 100).expect("goes on");
         harness.push_second((key, 200), 200).expect("goes on");
@@ -173,7 +173,7 @@ fn buffered_records_move_with_their_key_on_rescale() {
     for subtask in 0..4 {
         let mut part = harness.restore(&snapshot, subtask, 4).expect("restores");
         for key in 0..30 {
-            if !harness_takes(&part, key) {
+            if !owns_key(&part, key) {
                 continue;
             }
             part.push_second((key, 101), 101).expect("goes on");
@@ -188,7 +188,7 @@ fn buffered_records_move_with_their_key_on_rescale() {
     assert_eq!(pairs, expected);
 }
 
-fn harness_takes(harness: &Harness<(u64, i64, i64)>, key: u64) -> bool {
+fn owns_key(harness: &Harness<(u64, i64, i64)>, key: u64) -> bool {
     let (first, second) = (harness.takes_first(&(key, 0)), harness.takes_second(&(key, 0)));
     let takes = first.expect("has a key");
     assert_eq!(takes, second.expect("has a key"), "equal keys meet");
@@ -197,7 +197,7 @@ fn harness_takes(harness: &Harness<(u64, i64, i64)>, key: u64) -> bool {
 
 #[test]
 fn invalid_interval_joins_are_rejected() {
-    let mut harness = joined(-5, 5, (false, false));
+    let mut harness = join_harness(-5, 5, (false, false));
     let error = harness.push_first((1, 1), i64::MIN).expect_err("refused").to_string();
     assert!(error.contains("no event time"), "{error}");
     let refused = OperatorHarness::two_inputs(|lefts, rights| {

@@ -33,18 +33,18 @@ fn rules(revision: u64) -> ConfigSnapshot {
 }
 
 /// Returns the active revision and its threshold, or zeros if there is none.
-fn in_force(context: &mut ProcessContext<'_>) -> Result<(u64, u64)> {
+fn active_rules(context: &mut ProcessContext<'_>) -> Result<(u64, u64)> {
     let rules = context.config::<Rules>("rules")?;
     Ok(rules.map_or((0, 0), |rules| (rules.revision(), rules.threshold)))
 }
 
 /// Emits the revision that was active at startup, and the current one.
 #[derive(Clone, Default)]
-struct Stamp {
+struct EmitRevisions {
     at_open: u64,
 }
 
-impl ProcessFunction<u64> for Stamp {
+impl ProcessFunction<u64> for EmitRevisions {
     type Out = (u64, u64, u64);
 
     fn open(&mut self, info: &TaskInfo) -> Result {
@@ -58,7 +58,7 @@ impl ProcessFunction<u64> for Stamp {
         context: &mut ProcessContext<'_>,
         out: &mut Collector<Self::Out>,
     ) -> Result {
-        let (revision, threshold) = in_force(context)?;
+        let (revision, threshold) = active_rules(context)?;
         out.collect((self.at_open, revision, threshold));
         Ok(())
     }
@@ -71,7 +71,8 @@ fn values<T>(records: Vec<(T, i64)>) -> Vec<T> {
 #[test]
 fn revision_is_active_from_its_barrier_and_after_restore() {
     let mut harness =
-        OperatorHarness::new(|numbers| numbers.filter(|_| true).process(Stamp::default())).expect("opens");
+        OperatorHarness::new(|numbers| numbers.filter(|_| true).process(EmitRevisions::default()))
+            .expect("opens");
     harness.push(1, 0).expect("no document is no error");
     harness.set_config(rules(1)).expect("fits");
     harness.push_all([(2, 0), (3, 0)]).expect("fits");
@@ -98,9 +99,9 @@ impl<'de> Deserialize<'de> for Made {
 }
 
 #[derive(Clone)]
-struct HowOften;
+struct EmitDeserializations;
 
-impl ProcessFunction<u64> for HowOften {
+impl ProcessFunction<u64> for EmitDeserializations {
     type Out = (u64, u64);
 
     fn process_element(
@@ -110,7 +111,7 @@ impl ProcessFunction<u64> for HowOften {
         out: &mut Collector<Self::Out>,
     ) -> Result {
         // Reading the document as another type must not evict the cached value.
-        let (_, threshold) = in_force(context)?;
+        let (_, threshold) = active_rules(context)?;
         let made = context.config::<Made>("rules")?.map_or(0, |made| made.0);
         out.collect((made, threshold));
         Ok(())
@@ -119,7 +120,7 @@ impl ProcessFunction<u64> for HowOften {
 
 #[test]
 fn a_revision_is_deserialised_once_for_each_type() {
-    let mut harness = OperatorHarness::new(|numbers| numbers.process(HowOften)).expect("opens");
+    let mut harness = OperatorHarness::new(|numbers| numbers.process(EmitDeserializations)).expect("opens");
     for revision in [1, 2] {
         harness.set_config(rules(revision)).expect("fits");
         harness.push_all([(0, 0), (0, 0), (0, 0)]).expect("fits");
@@ -130,9 +131,9 @@ fn a_revision_is_deserialised_once_for_each_type() {
 
 /// Keeps the revision of a key's record, and emits it with that of the timer.
 #[derive(Clone)]
-struct Timed;
+struct TimerRevision;
 
-impl KeyedProcessFunction<u64, u64> for Timed {
+impl KeyedProcessFunction<u64, u64> for TimerRevision {
     type Out = (u64, u64);
     type State = ValueState<u64>;
 
@@ -148,7 +149,7 @@ impl KeyedProcessFunction<u64, u64> for Timed {
         context: &mut KeyedContext<'_, u64>,
         _: &mut Collector<Self::Out>,
     ) -> Result {
-        state.update(in_force(context)?.0);
+        state.update(active_rules(context)?.0);
         context.register_event_time_timer(10);
         Ok(())
     }
@@ -161,15 +162,15 @@ impl KeyedProcessFunction<u64, u64> for Timed {
         context: &mut KeyedContext<'_, u64>,
         out: &mut Collector<Self::Out>,
     ) -> Result {
-        out.collect((state.take().unwrap_or_default(), in_force(context)?.0));
+        out.collect((state.take().unwrap_or_default(), active_rules(context)?.0));
         Ok(())
     }
 }
 
 #[derive(Clone)]
-struct OfWindow;
+struct WindowRevision;
 
-impl ProcessWindowFunction<u64, TimeWindow, u64> for OfWindow {
+impl ProcessWindowFunction<u64, TimeWindow, u64> for WindowRevision {
     type Out = (u64, u64);
 
     fn process(
@@ -179,7 +180,7 @@ impl ProcessWindowFunction<u64, TimeWindow, u64> for OfWindow {
         _: &[u64],
         out: &mut Collector<Self::Out>,
     ) -> Result {
-        out.collect(in_force(context)?);
+        out.collect(active_rules(context)?);
         Ok(())
     }
 }
@@ -187,9 +188,11 @@ impl ProcessWindowFunction<u64, TimeWindow, u64> for OfWindow {
 #[test]
 fn timers_and_windows_see_the_revision_active_when_they_fire() {
     let mut timers =
-        OperatorHarness::new(|n: DataStream<u64>| n.key_by(|n| *n).process(Timed)).expect("opens");
+        OperatorHarness::new(|n: DataStream<u64>| n.key_by(|n| *n).process(TimerRevision)).expect("opens");
     let mut windows = OperatorHarness::new(|n: DataStream<u64>| {
-        n.key_by(|n| *n).window(TumblingEventTimeWindows::of(Duration::from_millis(10))).process(OfWindow)
+        n.key_by(|n| *n)
+            .window(TumblingEventTimeWindows::of(Duration::from_millis(10)))
+            .process(WindowRevision)
     })
     .expect("opens");
     for harness in [&mut timers as &mut dyn Harness, &mut windows] {
@@ -214,9 +217,9 @@ impl<O: streamkeeper_datastream::Data> Harness for OperatorHarness<streamkeeper_
 }
 
 #[derive(Clone)]
-struct Both;
+struct TwoInputRevision;
 
-impl CoProcessFunction<u64, u64> for Both {
+impl CoProcessFunction<u64, u64> for TwoInputRevision {
     type Out = (u64, u64);
 
     fn process_element1(
@@ -225,7 +228,7 @@ impl CoProcessFunction<u64, u64> for Both {
         context: &mut ProcessContext<'_>,
         out: &mut Collector<Self::Out>,
     ) -> Result {
-        out.collect(in_force(context)?);
+        out.collect(active_rules(context)?);
         Ok(())
     }
 
@@ -239,7 +242,7 @@ impl CoProcessFunction<u64, u64> for Both {
     }
 }
 
-impl BroadcastProcessFunction<u64, u64> for Both {
+impl BroadcastProcessFunction<u64, u64> for TwoInputRevision {
     type Out = (u64, u64);
     type Broadcast = BroadcastState<u64, u64>;
 
@@ -266,9 +269,11 @@ impl BroadcastProcessFunction<u64, u64> for Both {
 
 #[test]
 fn two_input_functions_see_live_configuration() {
-    let co = OperatorHarness::two_inputs(|a: DataStream<u64>, b: DataStream<u64>| a.connect(b).process(Both));
+    let co = OperatorHarness::two_inputs(|a: DataStream<u64>, b: DataStream<u64>| {
+        a.connect(b).process(TwoInputRevision)
+    });
     let broadcast = OperatorHarness::two_inputs(|a: DataStream<u64>, b: DataStream<u64>| {
-        a.connect(b.broadcast_state(MapStateDescriptor::<u64, u64>::new("rules"))).process(Both)
+        a.connect(b.broadcast_state(MapStateDescriptor::<u64, u64>::new("rules"))).process(TwoInputRevision)
     });
     for harness in [co.map(erase), broadcast.map(erase)] {
         let mut run = harness.expect("opens");
@@ -276,7 +281,7 @@ fn two_input_functions_see_live_configuration() {
     }
 }
 
-type Two<O> = OperatorHarness<
+type TwoInputHarness<O> = OperatorHarness<
     streamkeeper_datastream::Either<
         streamkeeper_datastream::Records<u64>,
         streamkeeper_datastream::Records<u64>,
@@ -284,7 +289,7 @@ type Two<O> = OperatorHarness<
     O,
 >;
 
-fn erase(mut harness: Two<(u64, u64)>) -> impl FnMut() -> Vec<(u64, u64)> {
+fn erase(mut harness: TwoInputHarness<(u64, u64)>) -> impl FnMut() -> Vec<(u64, u64)> {
     move || {
         harness.set_config(rules(1)).expect("fits");
         harness.push_first(0, 0).expect("fits");
@@ -296,12 +301,12 @@ fn erase(mut harness: Two<(u64, u64)>) -> impl FnMut() -> Vec<(u64, u64)> {
 
 /// Reports each change of the revision to the test.
 #[derive(Clone)]
-struct Tell {
+struct ReportRevisions {
     last: u64,
-    told: mpsc::Sender<u64>,
+    revisions: mpsc::Sender<u64>,
 }
 
-impl ProcessFunction<u64> for Tell {
+impl ProcessFunction<u64> for ReportRevisions {
     type Out = u64;
 
     fn process_element(
@@ -310,11 +315,11 @@ impl ProcessFunction<u64> for Tell {
         context: &mut ProcessContext<'_>,
         out: &mut Collector<u64>,
     ) -> Result {
-        let (revision, threshold) = in_force(context)?;
+        let (revision, threshold) = active_rules(context)?;
         if revision != self.last {
             assert_eq!(threshold, revision * 10);
             self.last = revision;
-            self.told.send(revision)?;
+            self.revisions.send(revision)?;
         }
         if n == u64::MAX {
             out.collect(n);
@@ -324,17 +329,17 @@ impl ProcessFunction<u64> for Tell {
 }
 
 /// Begins with revision 1; the test changes it.
-struct Changed(mpsc::Sender<Reconfigurer>, mpsc::Sender<&'static str>);
+struct ManualConfigSource(mpsc::Sender<Reconfigurer>, mpsc::Sender<&'static str>);
 
-struct Following(mpsc::Sender<&'static str>);
+struct Subscription(mpsc::Sender<&'static str>);
 
-impl Drop for Following {
+impl Drop for Subscription {
     fn drop(&mut self) {
         let _ = self.0.send("not followed any more");
     }
 }
 
-impl ConfigSource for Changed {
+impl ConfigSource for ManualConfigSource {
     fn open(
         &self,
         job: &str,
@@ -345,7 +350,7 @@ impl ConfigSource for Changed {
         let (job, ended) = (self.0.clone(), self.1.clone());
         let follow = move |reconfigurer| -> Result<Box<dyn Send + Sync>> {
             job.send(reconfigurer)?;
-            Ok(Box::new(Following(ended)))
+            Ok(Box::new(Subscription(ended)))
         };
         Ok((Arc::new(rules(1)), Box::new(follow)))
     }
@@ -353,10 +358,12 @@ impl ConfigSource for Changed {
 
 #[test]
 fn changes_reach_the_functions_of_a_running_job() {
-    let ((told, revisions), (job, jobs), (end, ended)) = (mpsc::channel(), mpsc::channel(), mpsc::channel());
+    let ((sender, revisions), (job, jobs), (end, ended)) =
+        (mpsc::channel(), mpsc::channel(), mpsc::channel());
     let env = StreamExecutionEnvironment::new();
-    env.config_documents(["rules"]).set_config_source(Changed(job, end));
-    let _rows = env.from_sequence(0, u64::MAX).process(Tell { last: 0, told }).collect();
+    env.config_documents(["rules"]).set_config_source(ManualConfigSource(job, end));
+    let _rows =
+        env.from_sequence(0, u64::MAX).process(ReportRevisions { last: 0, revisions: sender }).collect();
     let job = env.execute_async("changes").expect("starts");
     let following = jobs.recv_timeout(TIMEOUT).expect("followed");
     assert_eq!(revisions.recv_timeout(TIMEOUT), Ok(1));
@@ -377,7 +384,7 @@ fn invalid_document_fails_the_job_with_its_location() {
     let data = serde_json::json!({"threshold": "high"});
     let wrong = ConfigSnapshot::from_iter([("rules".to_owned(), ConfigDocument { revision: 5, data })]);
     env.config_documents(["rules"]).set_config_source(wrong);
-    let _rows = env.from_collection([1]).process(HowOften).name("Threshold").collect();
+    let _rows = env.from_collection([1]).process(EmitDeserializations).name("Threshold").collect();
     let error = env.execute("misfit").expect_err("text is no number").to_string();
     for part in ["misfit", "Threshold", "document rules, revision 5", "Rules", "\"high\""] {
         assert!(error.contains(part), "{part} is not in: {error}");
@@ -426,7 +433,7 @@ fn config_or_last_valid_falls_back_to_the_last_valid_revision() -> Result {
 fn job_with_documents_but_no_config_source_does_not_start() {
     let env = StreamExecutionEnvironment::new();
     env.config_documents(["rules", "limits"]);
-    let _rows = env.from_collection([1]).process(HowOften).collect();
+    let _rows = env.from_collection([1]).process(EmitDeserializations).collect();
     let error = env.execute("alone").expect_err("no source").to_string();
     assert!(error.contains("job alone") && error.contains("limits, rules"), "{error}");
 }
@@ -435,7 +442,7 @@ fn job_with_documents_but_no_config_source_does_not_start() {
 fn only_declared_documents_are_visible() {
     let env = StreamExecutionEnvironment::new();
     env.config_documents(["limits"]).set_config_source(rules(1));
-    let rows = env.from_collection([1]).process(Stamp::default()).collect();
+    let rows = env.from_collection([1]).process(EmitRevisions::default()).collect();
     env.execute("undeclared").expect("runs");
     assert_eq!(rows.take(), [(0, 0, 0)]);
 }

@@ -11,24 +11,24 @@ use streamkeeper_datastream::{
 
 /// Stores its input, and emits its state when it receives 0.
 #[derive(Clone, Default)]
-struct Keep {
-    mine: Vec<u64>,
-    everybodys: Vec<u64>,
+struct StoreInput {
+    list_items: Vec<u64>,
+    union_items: Vec<u64>,
 }
 
-impl ProcessFunction<u64> for Keep {
+impl ProcessFunction<u64> for StoreInput {
     type Out = (Vec<u64>, Vec<u64>);
 
     fn initialize_state(&mut self, state: &OperatorStateReader<'_>) -> Result {
-        self.mine = state.list_state("mine")?;
-        self.everybodys = state.union_list_state("everybodys")?;
-        assert_eq!(state.is_restored(), !self.everybodys.is_empty());
+        self.list_items = state.list_state("mine")?;
+        self.union_items = state.union_list_state("everybodys")?;
+        assert_eq!(state.is_restored(), !self.union_items.is_empty());
         Ok(())
     }
 
     fn snapshot_state(&mut self, state: &mut OperatorStateWriter) -> Result {
-        state.list_state("mine", self.mine.clone())?;
-        state.union_list_state("everybodys", self.mine.clone())
+        state.list_state("mine", self.list_items.clone())?;
+        state.union_list_state("everybodys", self.list_items.clone())
     }
 
     fn process_element(
@@ -38,8 +38,8 @@ impl ProcessFunction<u64> for Keep {
         out: &mut Collector<Self::Out>,
     ) -> Result {
         match n {
-            0 => out.collect((self.mine.clone(), self.everybodys.clone())),
-            n => self.mine.push(n),
+            0 => out.collect((self.list_items.clone(), self.union_items.clone())),
+            n => self.list_items.push(n),
         }
         Ok(())
     }
@@ -47,7 +47,7 @@ impl ProcessFunction<u64> for Keep {
 
 #[test]
 fn list_state_is_redistributed_and_union_state_is_replicated() {
-    let first = OperatorHarness::new(|numbers| numbers.process(Keep::default())).expect("opens");
+    let first = OperatorHarness::new(|numbers| numbers.process(StoreInput::default())).expect("opens");
     let mut subtasks: Vec<_> = (0..2).map(|s| first.subtask(s, 2).expect("opens")).collect();
     for n in 1..=10 {
         subtasks[(n % 2) as usize].push(n, 0).expect("runs");
@@ -58,11 +58,11 @@ fn list_state_is_redistributed_and_union_state_is_replicated() {
         for subtask in 0..parallelism {
             let mut restored = first.restore(&snapshot, subtask, parallelism).expect("restores");
             restored.push(0, 0).expect("runs");
-            for ((mine, mut everybodys), _) in restored.take_records() {
-                assert!(mine.len() >= 10 / parallelism);
-                all.extend(mine);
-                everybodys.sort();
-                assert_eq!(everybodys, (1..=10).collect::<Vec<_>>());
+            for ((list_items, mut union_items), _) in restored.take_records() {
+                assert!(list_items.len() >= 10 / parallelism);
+                all.extend(list_items);
+                union_items.sort();
+                assert_eq!(union_items, (1..=10).collect::<Vec<_>>());
             }
         }
         all.sort();
@@ -91,9 +91,9 @@ struct Texts {
 }
 
 #[derive(Clone)]
-struct Remember<V>(PhantomData<fn() -> V>);
+struct TypedListState<V>(PhantomData<fn() -> V>);
 
-impl<V: Data + Default> KeyedProcessFunction<u64, u64> for Remember<V> {
+impl<V: Data + Default> KeyedProcessFunction<u64, u64> for TypedListState<V> {
     type Out = u64;
     type State = ValueState<V>;
 
@@ -117,7 +117,7 @@ impl<V: Data + Default> KeyedProcessFunction<u64, u64> for Remember<V> {
 fn state_incompatible_with_a_changed_struct_is_rejected() {
     fn harness<V: Data + Default>() -> OperatorHarness<streamkeeper_datastream::Records<u64>, u64> {
         let job = |numbers: DataStream<u64>| {
-            numbers.key_by(|n| *n).process(Remember::<V>(PhantomData)).uid("remember")
+            numbers.key_by(|n| *n).process(TypedListState::<V>(PhantomData)).uid("remember")
         };
         OperatorHarness::new(job).expect("opens")
     }

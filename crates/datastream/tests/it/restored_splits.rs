@@ -13,12 +13,12 @@ const PER_SPLIT: u64 = 40_000;
 
 /// Counts all records, and the late ones.
 #[derive(Clone)]
-struct Late {
+struct LateCounter {
     records: Arc<AtomicU64>,
     late: Arc<AtomicU64>,
 }
 
-impl ProcessFunction<u64> for Late {
+impl ProcessFunction<u64> for LateCounter {
     type Out = u64;
 
     fn process_element(
@@ -37,8 +37,8 @@ impl ProcessFunction<u64> for Late {
 
 /// Each split has the same event times. Records are counted after a shuffle, so that nothing masks the
 /// watermark.
-fn job(env: &StreamExecutionEnvironment, pause: Duration) -> Late {
-    let late = Late { records: Arc::default(), late: Arc::default() };
+fn job(env: &StreamExecutionEnvironment, pause: Duration) -> LateCounter {
+    let late = LateCounter { records: Arc::default(), late: Arc::default() };
     let times = WatermarkStrategy::for_monotonous_timestamps()
         .with_timestamp_assigner(|n: &u64, _| (n % PER_SPLIT) as i64);
     env.from_sequence(0, SPLITS * PER_SPLIT)

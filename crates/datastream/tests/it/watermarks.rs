@@ -43,7 +43,7 @@ fn operator_assigns_timestamps_and_ignores_all_but_the_final_upstream_watermark(
 #[test]
 fn earlier_records_in_a_batch_can_make_a_record_late() {
     let mut harness = OperatorHarness::new(|stream| {
-        stream.assign_timestamps_and_watermarks(seconds()).map(|n| n).process(Times)
+        stream.assign_timestamps_and_watermarks(seconds()).map(|n| n).process(EmitTimes)
     })
     .expect("opens");
     harness.push_all([10, 14, 12, 11, 13, 9, 17, 15, 16].map(|n| (n, 0))).expect("runs");
@@ -65,7 +65,7 @@ fn earlier_records_in_a_batch_can_make_a_record_late() {
 
     let env = StreamExecutionEnvironment::new();
     let records = env.from_collection([10i64, 14, 12, 11, 13, 9, 17, 15, 16]);
-    let times = records.assign_timestamps_and_watermarks(seconds()).process(Times).collect();
+    let times = records.assign_timestamps_and_watermarks(seconds()).process(EmitTimes).collect();
     env.execute("late").expect("runs");
     let expected = expected.into_iter().filter_map(|output| Some(output.into_record()?.0));
     assert_eq!(times.take(), expected.collect::<Vec<_>>());
@@ -110,9 +110,9 @@ fn operator_watermark_is_restored_at_any_parallelism() {
 
 /// A punctuated generator that emits a watermark for each record that ends in 9.
 #[derive(Clone)]
-struct Nines;
+struct PunctuateOnNines;
 
-impl WatermarkGenerator<i64> for Nines {
+impl WatermarkGenerator<i64> for PunctuateOnNines {
     fn on_event(&mut self, event: &i64, timestamp: i64, output: &mut WatermarkOutput) {
         if event % 10 == 9 {
             output.emit_watermark(timestamp);
@@ -126,7 +126,7 @@ fn last_watermark_strategy_in_a_chain_wins() {
         stream
             .assign_timestamps_and_watermarks(seconds())
             .map(|n| n)
-            .assign_timestamps_and_watermarks(WatermarkStrategy::for_generator(Nines))
+            .assign_timestamps_and_watermarks(WatermarkStrategy::for_generator(PunctuateOnNines))
     })
     .expect("opens");
     harness.push(18, 0).expect("runs");
@@ -147,9 +147,9 @@ fn last_watermark_strategy_in_a_chain_wins() {
 
 /// Emits the timestamp and watermark that the function sees.
 #[derive(Clone)]
-struct Times;
+struct EmitTimes;
 
-impl ProcessFunction<i64> for Times {
+impl ProcessFunction<i64> for EmitTimes {
     type Out = (i64, Option<i64>, i64);
 
     fn process_element(
@@ -170,7 +170,7 @@ fn a_source_assigns_event_times_and_its_watermarks_come_after_each_batch_if_noth
     let times = env
         .from_collection(0..20_000i64)
         .assign_timestamps_and_watermarks(seconds())
-        .process(Times)
+        .process(EmitTimes)
         .collect();
     env.execute("times").expect("runs");
     let times = times.take();

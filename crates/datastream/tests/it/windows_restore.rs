@@ -1,4 +1,5 @@
-//! Windows against a model, against each other, and through snapshots and restores at random points and any parallelism.
+//! Windows against a model, against each other, and through snapshots and restores at random points and any
+//! parallelism.
 
 use std::collections::BTreeMap;
 
@@ -165,9 +166,9 @@ fn restore_causes_no_lost_duplicated_or_late_records() {
 
 /// Behaves like [`EventTimeTrigger`] without declaring it, to force the general operator.
 #[derive(Clone)]
-struct Disguised;
+struct OpaqueEventTimeTrigger;
 
-impl Trigger<Row, TimeWindow> for Disguised {
+impl Trigger<Row, TimeWindow> for OpaqueEventTimeTrigger {
     type State = ();
 
     fn on_element(
@@ -202,7 +203,8 @@ fn aligned_and_general_operators_emit_the_same_results() {
     {
         let assigner = || SlidingEventTimeWindows::of(ms(size), ms(slide));
         let aligned: Sums = sums!(late, assigner(), .allowed_lateness(ms(lateness)));
-        let general: Sums = sums!(late, assigner(), .trigger(Disguised), .allowed_lateness(ms(lateness)));
+        let general: Sums =
+            sums!(late, assigner(), .trigger(OpaqueEventTimeTrigger), .allowed_lateness(ms(lateness)));
         for seed in 1..=3 {
             let steps = script(seed, 30);
             let (aligned, general) = (run(&aligned, late, &steps, true), run(&general, late, &steps, true));

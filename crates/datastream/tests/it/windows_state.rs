@@ -10,11 +10,11 @@ use streamkeeper_datastream::{Collector, Error, OperatorHarness, Records, Result
 
 /// Emits the firing counts of the window, and of all windows of the key.
 #[derive(Clone)]
-struct Firings {
+struct CountFirings {
     declares: &'static [&'static str],
 }
 
-impl ProcessWindowFunction<u8, TimeWindow, u8> for Firings {
+impl ProcessWindowFunction<u8, TimeWindow, u8> for CountFirings {
     type Out = (u8, u32, u64);
 
     fn declare_state(&mut self, states: &mut WindowStates<'_, u8, TimeWindow>) -> Result {
@@ -46,14 +46,17 @@ impl ProcessWindowFunction<u8, TimeWindow, u8> for Firings {
 
 type Harness = OperatorHarness<Records<u8>, (u8, u32, u64)>;
 
-const TEN: Duration = Duration::from_millis(10);
+const TEN_MS: Duration = Duration::from_millis(10);
 
 fn harness(
     windows: impl WindowAssigner<u8, Window = TimeWindow>,
     declares: &'static [&'static str],
 ) -> std::result::Result<Harness, Error> {
     OperatorHarness::new(|keys| {
-        keys.key_by(|key: &u8| *key).window(windows).allowed_lateness(TEN).process(Firings { declares })
+        keys.key_by(|key: &u8| *key)
+            .window(windows)
+            .allowed_lateness(TEN_MS)
+            .process(CountFirings { declares })
     })
 }
 
@@ -63,7 +66,7 @@ fn emitted(harness: &mut Harness) -> Vec<(u8, u32, u64)> {
 
 #[test]
 fn state_is_per_key_or_per_window_and_outlives_a_restore() -> Result {
-    let mut windows = harness(TumblingEventTimeWindows::of(TEN), &["own", "all"])?;
+    let mut windows = harness(TumblingEventTimeWindows::of(TEN_MS), &["own", "all"])?;
     windows.push_all([(1, 3), (2, 4), (1, 12)])?;
     windows.watermark(9)?;
     assert_eq!(emitted(&mut windows), [(1, 1, 1), (2, 1, 1)]);
@@ -78,8 +81,8 @@ fn state_is_per_key_or_per_window_and_outlives_a_restore() -> Result {
 
 #[test]
 fn per_window_state_is_cleared_with_its_window() -> Result {
-    let event_time = harness(TumblingEventTimeWindows::of(TEN), &["own"])?;
-    for mut windows in [event_time, harness(TumblingProcessingTimeWindows::of(TEN), &["own"])?] {
+    let event_time = harness(TumblingEventTimeWindows::of(TEN_MS), &["own"])?;
+    for mut windows in [event_time, harness(TumblingProcessingTimeWindows::of(TEN_MS), &["own"])?] {
         let empty = windows.snapshot()?.num_bytes();
         windows.push_all([(1, 3), (2, 4)])?;
         windows.watermark(19)?;
@@ -92,12 +95,12 @@ fn per_window_state_is_cleared_with_its_window() -> Result {
 
 #[test]
 fn undeclared_or_unsupported_window_state_is_rejected() -> Result {
-    let mut windows = harness(TumblingEventTimeWindows::of(TEN), &["other"])?;
+    let mut windows = harness(TumblingEventTimeWindows::of(TEN_MS), &["other"])?;
     windows.push(1, 3)?;
     let error = windows.watermark(9).expect_err("it is not declared").to_string();
     assert!(error.contains("call window_state::<u32>(\"own\") in its declare_state"), "{error}");
     let error =
-        harness(EventTimeSessionWindows::with_gap(TEN), &["own"]).expect_err("they merge").to_string();
+        harness(EventTimeSessionWindows::with_gap(TEN_MS), &["own"]).expect_err("they merge").to_string();
     assert!(error.contains("merging windows, such as sessions, do not support per-window state"), "{error}");
     Ok(())
 }

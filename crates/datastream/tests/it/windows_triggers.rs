@@ -13,7 +13,7 @@ use streamkeeper_datastream::{
     StreamExecutionEnvironment,
 };
 
-use crate::windows::{Row, Sums, at, at_time, ms, push, take};
+use crate::windows::{Row, Sums, advance_clock, advance_watermark, ms, push, take};
 
 /// Sums by key and window.
 fn sums<A, G>(assigner: A, trigger: G) -> Sums
@@ -37,7 +37,7 @@ fn count_triggers_of_time_windows_fire_by_window_and_only_by_count() {
     assert_eq!(take(&mut harness), [(1, 9, 0, 10)]);
     push(&mut harness, &[(1, 16, 2), (1, 32, 3)]);
     assert_eq!(take(&mut harness), [(1, 57, 0, 10)]);
-    assert_eq!(at(&mut harness, 14), []);
+    assert_eq!(advance_watermark(&mut harness, 14), []);
     // The window was cleaned up, so the second record of key 2 does not fire it.
     push(&mut harness, &[(2, 64, 2), (1, 128, 11)]);
     assert_eq!(take(&mut harness), [(1, 130, 10, 20)]);
@@ -53,7 +53,7 @@ fn purging_trigger_clears_contents_after_firing() {
 
     let mut harness = sums(TumblingEventTimeWindows::of(ms(10)), PurgingTrigger::of(EventTimeTrigger));
     push(&mut harness, &[(1, 1, 0)]);
-    assert_eq!(at(&mut harness, 9), [(1, 1, 0, 10)]);
+    assert_eq!(advance_watermark(&mut harness, 9), [(1, 1, 0, 10)]);
     // A firing within the allowed lateness emits only the new record.
     push(&mut harness, &[(1, 2, 0)]);
     assert_eq!(take(&mut harness), [(1, 2, 0, 10)]);
@@ -74,7 +74,7 @@ fn merging_sessions_merge_their_trigger_state() {
     assert_eq!(take(&mut harness), [(1, 3, 0, 15)]);
     push(&mut harness, &[(1, 4, 10), (1, 8, 20)]);
     assert_eq!(take(&mut harness), [(1, 12, 0, 30)]);
-    assert_eq!(at(&mut harness, i64::MAX), []);
+    assert_eq!(advance_watermark(&mut harness, i64::MAX), []);
 }
 
 #[test]
@@ -82,21 +82,21 @@ fn continuous_event_time_trigger_fires_periodically() {
     let mut harness = sums(TumblingEventTimeWindows::of(ms(20)), ContinuousEventTimeTrigger::of(ms(6)));
     push(&mut harness, &[(1, 1, 7)]);
     // The trigger fires at the multiples of 6 after the record, and at the window's end.
-    assert_eq!(at(&mut harness, 11), []);
-    assert_eq!(at(&mut harness, 12), [(1, 1, 0, 20)]);
+    assert_eq!(advance_watermark(&mut harness, 11), []);
+    assert_eq!(advance_watermark(&mut harness, 12), [(1, 1, 0, 20)]);
     push(&mut harness, &[(1, 2, 8)]);
-    assert_eq!(at(&mut harness, 17), []);
-    assert_eq!(at(&mut harness, 18), [(1, 3, 0, 20)]);
-    assert_eq!(at(&mut harness, 19), [(1, 3, 0, 20)]);
+    assert_eq!(advance_watermark(&mut harness, 17), []);
+    assert_eq!(advance_watermark(&mut harness, 18), [(1, 3, 0, 20)]);
+    assert_eq!(advance_watermark(&mut harness, 19), [(1, 3, 0, 20)]);
     push(&mut harness, &[(1, 4, 8)]);
     assert_eq!(take(&mut harness), [(1, 7, 0, 20)]);
-    assert_eq!(at(&mut harness, i64::MAX), []);
+    assert_eq!(advance_watermark(&mut harness, i64::MAX), []);
     // Sessions fire at the earliest time of those that merged.
     let mut harness = sums(EventTimeSessionWindows::with_gap(ms(10)), ContinuousEventTimeTrigger::of(ms(6)));
     push(&mut harness, &[(1, 1, 1), (1, 2, 15), (1, 4, 8)]);
-    assert_eq!(at(&mut harness, 5), []);
-    assert_eq!(at(&mut harness, 6), [(1, 7, 1, 25)]);
-    assert_eq!(at(&mut harness, 12), [(1, 7, 1, 25)]);
+    assert_eq!(advance_watermark(&mut harness, 5), []);
+    assert_eq!(advance_watermark(&mut harness, 6), [(1, 7, 1, 25)]);
+    assert_eq!(advance_watermark(&mut harness, 12), [(1, 7, 1, 25)]);
 }
 
 #[test]
@@ -105,20 +105,20 @@ fn continuous_processing_time_trigger_fires_periodically() {
         sums(TumblingEventTimeWindows::of(ms(20)), ContinuousProcessingTimeTrigger::of(ms(1000)));
     harness.set_processing_time(1500).expect("advances");
     push(&mut harness, &[(1, 1, 7), (1, 2, 8)]);
-    assert_eq!(at(&mut harness, 18), []);
+    assert_eq!(advance_watermark(&mut harness, 18), []);
     // The next firing is capped at the end of an event-time window, because Flink compares the two time
     // domains directly.
-    assert_eq!(at_time(&mut harness, 1500), [(1, 3, 0, 20)]);
+    assert_eq!(advance_clock(&mut harness, 1500), [(1, 3, 0, 20)]);
 
     let mut harness =
         sums(TumblingProcessingTimeWindows::of(ms(2500)), ContinuousProcessingTimeTrigger::of(ms(1000)));
     harness.set_processing_time(300).expect("advances");
     push(&mut harness, &[(1, 1, 0)]);
-    assert_eq!(at_time(&mut harness, 999), []);
-    assert_eq!(at_time(&mut harness, 1000), [(1, 1, 0, 2500)]);
+    assert_eq!(advance_clock(&mut harness, 999), []);
+    assert_eq!(advance_clock(&mut harness, 1000), [(1, 1, 0, 2500)]);
     push(&mut harness, &[(1, 2, 0)]);
-    assert_eq!(at_time(&mut harness, 2499), [(1, 3, 0, 2500), (1, 3, 0, 2500)]);
-    assert_eq!(at_time(&mut harness, 10_000), []);
+    assert_eq!(advance_clock(&mut harness, 2499), [(1, 3, 0, 2500), (1, 3, 0, 2500)]);
+    assert_eq!(advance_clock(&mut harness, 10_000), []);
 }
 
 /// The numbers of each window of key 0, when it is emitted.
@@ -141,7 +141,7 @@ where
 }
 
 /// Pushes numbers, each with ten times itself as its event time, and returns the output.
-fn pushed(harness: &mut Lists, numbers: &[i64]) -> Vec<Vec<i64>> {
+fn push_and_take(harness: &mut Lists, numbers: &[i64]) -> Vec<Vec<i64>> {
     numbers.iter().for_each(|n| harness.push(*n, n * 10).expect("takes it"));
     harness.take_records().into_iter().map(|(list, _)| list).collect()
 }
@@ -149,17 +149,17 @@ fn pushed(harness: &mut Lists, numbers: &[i64]) -> Vec<Vec<i64>> {
 #[test]
 fn evictors_run_before_or_after_the_window_function() {
     let mut harness = lists(CountTrigger::of(2), CountEvictor::of(3));
-    assert_eq!(pushed(&mut harness, &[1, 2, 3, 4, 5, 6]), [vec![1, 2], vec![2, 3, 4], vec![4, 5, 6]]);
+    assert_eq!(push_and_take(&mut harness, &[1, 2, 3, 4, 5, 6]), [vec![1, 2], vec![2, 3, 4], vec![4, 5, 6]]);
     let mut harness = lists(CountTrigger::of(2), CountEvictor::of(1).after());
-    assert_eq!(pushed(&mut harness, &[1, 2, 3, 4, 5, 6]), [vec![1, 2], vec![2, 3, 4], vec![4, 5, 6]]);
+    assert_eq!(push_and_take(&mut harness, &[1, 2, 3, 4, 5, 6]), [vec![1, 2], vec![2, 3, 4], vec![4, 5, 6]]);
     let mut harness = lists(CountTrigger::of(3), TimeEvictor::of(ms(20)));
-    assert_eq!(pushed(&mut harness, &[1, 3, 2, 4, 9, 8]), [vec![3, 2], vec![9, 8]]);
+    assert_eq!(push_and_take(&mut harness, &[1, 3, 2, 4, 9, 8]), [vec![3, 2], vec![9, 8]]);
     let mut harness =
         lists(CountTrigger::of(2), DeltaEvictor::of(5.0, |a: &i64, b: &i64| (a - b).abs() as f64));
-    assert_eq!(pushed(&mut harness, &[1, 5, 9, 10, 1, 2]), [vec![1, 5], vec![9, 10], vec![1, 2]]);
+    assert_eq!(push_and_take(&mut harness, &[1, 5, 9, 10, 1, 2]), [vec![1, 5], vec![9, 10], vec![1, 2]]);
     // The function is called even if all records were evicted.
     let mut harness = lists(CountTrigger::of(2), CountEvictor::of(0));
-    assert_eq!(pushed(&mut harness, &[1, 2, 3, 4]), [vec![], Vec::<i64>::new()]);
+    assert_eq!(push_and_take(&mut harness, &[1, 2, 3, 4]), [vec![], Vec::<i64>::new()]);
 }
 
 #[test]
@@ -167,16 +167,16 @@ fn a_delta_trigger_fires_when_a_record_is_far_from_the_last_that_fired() {
     let delta = |a: &i64, b: &i64| (b - a) as f64;
     let mut harness = lists(DeltaTrigger::of(10.0, delta), CountEvictor::of(100));
     assert_eq!(
-        pushed(&mut harness, &[0, 5, 10, 11, 20, 21, 22]),
+        push_and_take(&mut harness, &[0, 5, 10, 11, 20, 21, 22]),
         [vec![0, 5, 10, 11], vec![0, 5, 10, 11, 20, 21, 22]]
     );
 }
 
 /// Fires with every number that is negative, and purges with 0.
 #[derive(Clone)]
-struct Signs;
+struct SignTrigger;
 
-impl<W: Window> Trigger<i64, W> for Signs {
+impl<W: Window> Trigger<i64, W> for SignTrigger {
     type State = ();
 
     fn on_element(
@@ -206,9 +206,9 @@ impl<W: Window> Trigger<i64, W> for Signs {
 
 /// Evicts values above 5 before the window function, and negative values after it.
 #[derive(Clone)]
-struct Bounds;
+struct BoundsEvictor;
 
-impl<W: Window> Evictor<i64, W> for Bounds {
+impl<W: Window> Evictor<i64, W> for BoundsEvictor {
     fn evict_before(&mut self, elements: &mut Vec<TimestampedValue<i64>>, _: &W) {
         elements.retain(|element| element.value <= 5);
     }
@@ -220,15 +220,15 @@ impl<W: Window> Evictor<i64, W> for Bounds {
 
 #[test]
 fn custom_triggers_and_evictors_are_applied() {
-    let mut harness = lists(Signs, Bounds);
-    assert_eq!(pushed(&mut harness, &[1, 7, -2, 3, -4]), [vec![1, -2], vec![1, 3, -4]]);
-    assert_eq!(pushed(&mut harness, &[0, 4]), Vec::<Vec<i64>>::new());
+    let mut harness = lists(SignTrigger, BoundsEvictor);
+    assert_eq!(push_and_take(&mut harness, &[1, 7, -2, 3, -4]), [vec![1, -2], vec![1, 3, -4]]);
+    assert_eq!(push_and_take(&mut harness, &[0, 4]), Vec::<Vec<i64>>::new());
     harness.watermark(1000).expect("advances");
-    assert_eq!(pushed(&mut harness, &[-1]), [vec![4], vec![-1]]);
+    assert_eq!(push_and_take(&mut harness, &[-1]), [vec![4], vec![-1]]);
     // The window holds nothing now: its timer fires without an effect.
-    assert_eq!(pushed(&mut harness, &[0]), Vec::<Vec<i64>>::new());
+    assert_eq!(push_and_take(&mut harness, &[0]), Vec::<Vec<i64>>::new());
     harness.watermark(2000).expect("advances");
-    assert_eq!(pushed(&mut harness, &[]), Vec::<Vec<i64>>::new());
+    assert_eq!(push_and_take(&mut harness, &[]), Vec::<Vec<i64>>::new());
 }
 
 #[test]
@@ -236,7 +236,7 @@ fn a_trigger_that_cannot_merge_is_rejected_for_sessions() {
     let harness: std::result::Result<OperatorHarness<Records<i64>, i64>, Error> =
         OperatorHarness::new(|numbers| {
             let sessions = numbers.key_by(|_| 0).window(EventTimeSessionWindows::with_gap(ms(1)));
-            sessions.trigger(Signs).reduce(|a, b| a + b)
+            sessions.trigger(SignTrigger).reduce(|a, b| a + b)
         });
     let error = harness.expect_err("refused").to_string();
     assert!(error.contains("cannot be used with a trigger that does not support merging"), "{error}");
@@ -349,10 +349,10 @@ fn evictors_apply_to_time_windows_and_reduce() {
     })
     .expect("opens");
     push(&mut harness, &[(1, 1, 0), (1, 2, 1), (1, 4, 2), (2, 8, 2)]);
-    assert_eq!(at(&mut harness, 9), [(1, 6, 0, 10), (2, 8, 0, 10)]);
+    assert_eq!(advance_watermark(&mut harness, 9), [(1, 6, 0, 10), (2, 8, 0, 10)]);
     push(&mut harness, &[(1, 16, 0)]);
     assert_eq!(take(&mut harness), [(1, 20, 0, 10)]);
-    assert_eq!(at(&mut harness, i64::MAX), []);
+    assert_eq!(advance_watermark(&mut harness, i64::MAX), []);
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use streamkeeper_dataflow::batch::{Either, Records};
 use streamkeeper_dataflow::time::Timestamp;
 
-use super::{Random, check, check_in_memory, only};
+use super::{Random, check, check_in_memory, single_record_batch};
 use crate::process::TaskInfo;
 use crate::state::{
     ListState, MapState, OperatorStateReader, OperatorStateWriter, StateDescriptor, StateTtlConfig,
@@ -32,13 +32,13 @@ struct AllStatesAndTimers {
     subtask: usize,
 }
 
-type BusyState = (ValueState<i64>, ListState<i64>, MapState<i64, u64>, ValueState<u32>);
+type AllStates = (ValueState<i64>, ListState<i64>, MapState<i64, u64>, ValueState<u32>);
 
 impl KeyedProcessFunction<u32, Row> for AllStatesAndTimers {
     type Out = String;
-    type State = BusyState;
+    type State = AllStates;
 
-    fn open(&mut self, context: &mut OpenContext<'_, u32>) -> Result<BusyState> {
+    fn open(&mut self, context: &mut OpenContext<'_, u32>) -> Result<AllStates> {
         self.subtask = context.task_info().subtask;
         let ttl = StateTtlConfig::new(Duration::from_millis(35)).cleanup_incrementally(2);
         let short = StateDescriptor::new("short").enable_time_to_live(ttl);
@@ -53,7 +53,7 @@ impl KeyedProcessFunction<u32, Row> for AllStatesAndTimers {
     fn process_element(
         &mut self,
         (key, n): Row,
-        (sum, list, map, short): &mut BusyState,
+        (sum, list, map, short): &mut AllStates,
         context: &mut KeyedContext<'_, u32>,
         out: &mut Collector<String>,
     ) -> Result {
@@ -89,7 +89,7 @@ impl KeyedProcessFunction<u32, Row> for AllStatesAndTimers {
         &mut self,
         time_ms: Timestamp,
         domain: TimeDomain,
-        (sum, list, map, short): &mut BusyState,
+        (sum, list, map, short): &mut AllStates,
         context: &mut KeyedContext<'_, u32>,
         out: &mut Collector<String>,
     ) -> Result {
@@ -110,7 +110,7 @@ fn keyed_functions_keep_states_and_timers_and_nothing_else() {
     let harness = OperatorHarness::new(|rows| {
         rows.key_by(|(key, _): &Row| *key).process(AllStatesAndTimers::default())
     });
-    check("keyed process", harness.expect("opens"), row, only);
+    check("keyed process", harness.expect("opens"), row, single_record_batch);
 }
 
 #[test]
@@ -120,14 +120,14 @@ fn rolling_folds_keep_their_values() {
             .reduce(|(key, a), (_, b)| (key, a + b))
             .map(|row| format!("{row:?}"))
     });
-    check("reduce", harness.expect("opens"), row, only);
+    check("reduce", harness.expect("opens"), row, single_record_batch);
 }
 
 /// Emits records in pairs, and buffers the unpaired record in list state.
 #[derive(Clone, Default)]
-struct PairsOf(Vec<i64>, usize);
+struct BufferedPairs(Vec<i64>, usize);
 
-impl ProcessFunction<i64> for PairsOf {
+impl ProcessFunction<i64> for BufferedPairs {
     type Out = (i64, i64, usize);
 
     fn initialize_state(&mut self, state: &OperatorStateReader<'_>) -> Result {
@@ -164,14 +164,14 @@ fn chained_operators_retain_their_state_or_are_reopened() {
         rows.key_by(|(key, _): &Row| *key)
             .process(AllStatesAndTimers::default())
             .map(|text| text.len() as i64)
-            .process(PairsOf::default())
+            .process(BufferedPairs::default())
             .assign_timestamps_and_watermarks(
                 WatermarkStrategy::for_monotonous_timestamps()
                     .with_timestamp_assigner(|(a, _, _): &(i64, i64, usize), time| time.max(0) - a),
             )
             .map(|pair| format!("{pair:?}"))
     });
-    check_in_memory("chain", harness.expect("opens"), row, only);
+    check_in_memory("chain", harness.expect("opens"), row, single_record_batch);
 }
 
 /// Buffers a record until one arrives on the other input.
@@ -226,10 +226,10 @@ impl KeyedCoProcessFunction<u32, Row, Row> for PairingFunction {
     }
 }
 
-type Two<R> = Either<Records<Row>, Records<R>>;
+type TwoInputBatch<R> = Either<Records<Row>, Records<R>>;
 
 /// A row of either side.
-fn either<R: Clone>(
+fn random_side_row<R: Clone>(
     second: impl Fn(&mut Random) -> R,
 ) -> impl Fn(&mut Random, i64) -> Either<(Row, Timestamp), (R, Timestamp)> {
     move |random, now| {
@@ -241,10 +241,10 @@ fn either<R: Clone>(
     }
 }
 
-fn two<R>(row: Either<(Row, Timestamp), (R, Timestamp)>) -> (usize, Two<R>) {
+fn two_input_batch<R>(row: Either<(Row, Timestamp), (R, Timestamp)>) -> (usize, TwoInputBatch<R>) {
     match row {
-        Either::First(row) => (0, Either::First(only(row).1)),
-        Either::Second(row) => (1, Either::Second(only(row).1)),
+        Either::First(row) => (0, Either::First(single_record_batch(row).1)),
+        Either::Second(row) => (1, Either::Second(single_record_batch(row).1)),
     }
 }
 
@@ -258,7 +258,7 @@ fn functions_of_two_inputs_keep_states_and_timers() {
         let right = right.key_by(|(key, _): &Row| *key);
         left.key_by(|(key, _): &Row| *key).connect(right).process(PairingFunction)
     });
-    check("co-process", harness.expect("opens"), either(second), two);
+    check("co-process", harness.expect("opens"), random_side_row(second), two_input_batch);
 }
 
 #[test]
@@ -267,14 +267,14 @@ fn interval_joins_retain_records_that_can_still_match() {
         let right = right.key_by(|(key, _): &Row| *key);
         left.key_by(|(key, _): &Row| *key).interval_join(right).between(-25, 40).apply(|l, r| (*l, *r))
     });
-    check("interval join", harness.expect("opens"), either(second), two);
+    check("interval join", harness.expect("opens"), random_side_row(second), two_input_batch);
 }
 
 /// Counts per key, and emits a count that reaches a limit, which is broadcast.
 #[derive(Clone)]
-struct Limit;
+struct BroadcastLimit;
 
-impl KeyedBroadcastProcessFunction<u32, Row, u64> for Limit {
+impl KeyedBroadcastProcessFunction<u32, Row, u64> for BroadcastLimit {
     type Out = (u32, u64);
     type State = ValueState<u64>;
     type Broadcast = BroadcastState<(), u64>;
@@ -338,7 +338,12 @@ impl KeyedBroadcastProcessFunction<u32, Row, u64> for Limit {
 fn keyed_broadcast_functions_keep_keyed_state_and_get_the_broadcast_state_again() {
     let harness = OperatorHarness::two_inputs(|rows, limits| {
         let limits = limits.broadcast_state(MapStateDescriptor::new("limit"));
-        rows.key_by(|(key, _): &Row| *key).connect(limits).process(Limit)
+        rows.key_by(|(key, _): &Row| *key).connect(limits).process(BroadcastLimit)
     });
-    check("keyed broadcast", harness.expect("opens"), either(|random| 3 + random.below(4)), two);
+    check(
+        "keyed broadcast",
+        harness.expect("opens"),
+        random_side_row(|random| 3 + random.below(4)),
+        two_input_batch,
+    );
 }

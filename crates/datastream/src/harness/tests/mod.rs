@@ -25,7 +25,7 @@ const GENERATIONS: usize = 3;
 /// Event time and processing time that pass between watermarks, in milliseconds.
 const STEP_MS: i64 = 10;
 /// How far watermarks lag, in milliseconds.
-const BEHIND_MS: i64 = 20;
+const WATERMARK_LAG_MS: i64 = 20;
 
 /// Random numbers from a seed.
 struct Random(u64);
@@ -45,44 +45,44 @@ impl Random {
 }
 
 /// A batch of one record for the only input.
-fn only<T>((value, timestamp): (T, Timestamp)) -> (usize, Records<T>) {
+fn single_record_batch<T>((value, timestamp): (T, Timestamp)) -> (usize, Records<T>) {
     (0, Records { values: vec![value], timestamps: vec![timestamp] })
 }
 
 /// The subtasks under test, and reference subtasks that receive the same input.
-struct Pairs<B, O> {
+struct ComparedSubtasks<B, O> {
     tasks: Vec<OperatorHarness<B, O>>,
-    others: Vec<OperatorHarness<B, O>>,
+    references: Vec<OperatorHarness<B, O>>,
 }
 
-impl<B: Feed, O: Data + Debug> Pairs<B, O> {
+impl<B: Feed, O: Data + Debug> ComparedSubtasks<B, O> {
     fn all(&mut self) -> impl Iterator<Item = &mut OperatorHarness<B, O>> {
-        self.tasks.iter_mut().chain(&mut self.others)
+        self.tasks.iter_mut().chain(&mut self.references)
     }
 
-    fn advance(&mut self, now: i64, what: &str) {
+    fn advance(&mut self, now: i64, label: &str) {
         for harness in self.all() {
-            harness.watermark(now - BEHIND_MS).expect("advances");
+            harness.watermark(now - WATERMARK_LAG_MS).expect("advances");
             harness.set_processing_time(now).expect("advances");
         }
-        self.compare(what);
+        self.compare(label);
     }
 
-    fn push(&mut self, make: impl Fn() -> (usize, B), what: &str) {
+    fn push(&mut self, make: impl Fn() -> (usize, B), label: &str) {
         for harness in self.all() {
             let (input, batch) = make();
-            if harness.routes(&batch).expect("has a key") {
-                harness.batch(input, batch).expect("takes it");
+            if harness.is_routed_here(&batch).expect("has a key") {
+                harness.process_batch(input, batch).expect("takes it");
             }
         }
-        self.compare(what);
+        self.compare(label);
     }
 
-    fn compare(&mut self, what: &str) {
+    fn compare(&mut self, label: &str) {
         for (subtask, task) in self.tasks.iter_mut().enumerate() {
             let out = output(task);
-            if let Some(other) = self.others.get_mut(subtask) {
-                assert_eq!(out, output(other), "{what}: what subtask {subtask} does");
+            if let Some(other) = self.references.get_mut(subtask) {
+                assert_eq!(out, output(other), "{label}: what subtask {subtask} does");
             }
         }
     }
@@ -119,16 +119,16 @@ fn check_in_memory<B: Feed, O: Data + Debug, R: Clone>(
     assert!(template.operator.is_reassignable());
     let (mut kept, mut now) = (0, 0);
     for seed in 1..=SEEDS {
-        let what = format!("{name}, seed {seed}");
+        let label = format!("{name}, seed {seed}");
         kept +=
-            run(&what, &mut Random(seed), &mut template, &mut now, &|random, now| row(random, now), &make);
+            run(&label, &mut Random(seed), &mut template, &mut now, &|random, now| row(random, now), &make);
     }
     assert!(kept > SEEDS, "{name}: there was state to keep {kept} times");
 }
 
 /// Runs one seed, and returns the number of reassigned subtasks.
 fn run<B: Feed, O: Data + Debug, R: Clone>(
-    what: &str,
+    label: &str,
     random: &mut Random,
     template: &mut OperatorHarness<B, O>,
     now: &mut i64,
@@ -140,27 +140,27 @@ fn run<B: Feed, O: Data + Debug, R: Clone>(
     };
     let parallelism = 1 + random.below(4) as usize;
     let tasks = (0..parallelism).map(|i| restore(template, &HarnessSnapshot::default(), i, parallelism));
-    let mut pairs = Pairs { tasks: tasks.collect(), others: Vec::new() };
-    let mut steps = |pairs: &mut Pairs<B, O>, random: &mut Random, steps: u64, what: &str| {
+    let mut pairs = ComparedSubtasks { tasks: tasks.collect(), references: Vec::new() };
+    let mut steps = |pairs: &mut ComparedSubtasks<B, O>, random: &mut Random, steps: u64, label: &str| {
         for _ in 0..steps {
             for _ in 0..random.below(20) {
                 let row = row(random, *now);
-                pairs.push(|| make(row.clone()), what);
+                pairs.push(|| make(row.clone()), label);
             }
             *now += STEP_MS;
-            pairs.advance(*now, what);
+            pairs.advance(*now, label);
             template.set_processing_time(*now).expect("advances");
         }
         *now
     };
     let mut kept = 0;
     for generation in 0..GENERATIONS {
-        let what = &format!("{what}, generation {generation}");
+        let label = &format!("{label}, generation {generation}");
         let count = random.below(8);
-        let at = steps(&mut pairs, random, count, what);
+        let at = steps(&mut pairs, random, count, label);
         for task in &mut pairs.tasks {
             if random.below(3) == 0 {
-                task.watermark(at - BEHIND_MS + random.below(15) as i64).expect("advances");
+                task.watermark(at - WATERMARK_LAG_MS + random.below(15) as i64).expect("advances");
             }
         }
         let snapshots = pairs.tasks.iter_mut().map(|task| task.snapshot().expect("is captured"));
@@ -172,7 +172,7 @@ fn run<B: Feed, O: Data + Debug, R: Clone>(
             old.iter().flatten().next().map(|any| {
                 (0..parallelism).map(|i| restore(any, &snapshot, i, parallelism)).collect::<Vec<_>>()
             });
-        pairs.others = fresh.unwrap_or_default();
+        pairs.references = fresh.unwrap_or_default();
         for subtask in 0..parallelism {
             let before = old.get_mut(subtask + shift).and_then(Option::take);
             let mut task = match before {
@@ -181,19 +181,19 @@ fn run<B: Feed, O: Data + Debug, R: Clone>(
                     kept += 1;
                     task
                 }
-                None => restore(&pairs.others[subtask], &snapshot, subtask, parallelism),
+                None => restore(&pairs.references[subtask], &snapshot, subtask, parallelism),
             };
-            let [held, expected] = [&mut task, &mut pairs.others[subtask]]
+            let [held, expected] = [&mut task, &mut pairs.references[subtask]]
                 .map(|task| state(&task.snapshot().expect("is captured")));
-            assert_eq!(held, expected, "{what}: what subtask {subtask} of {parallelism} holds");
+            assert_eq!(held, expected, "{label}: what subtask {subtask} of {parallelism} holds");
             pairs.tasks.push(task);
         }
-        steps(&mut pairs, random, 6, what);
+        steps(&mut pairs, random, 6, label);
     }
     for harness in pairs.all() {
         harness.finish().expect("ends");
     }
-    pairs.compare(what);
+    pairs.compare(label);
     kept
 }
 

@@ -12,7 +12,7 @@ use streamkeeper_dataflow::batch::{Either, Records};
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::time::Timestamp;
 
-use super::{BEHIND_MS, GENERATIONS, Random, STEP_MS, state};
+use super::{GENERATIONS, Random, STEP_MS, WATERMARK_LAG_MS, state};
 use crate::chain::Feed;
 use crate::harness::{HarnessOutput, HarnessSnapshot, OperatorHarness};
 use crate::state::{ListState, ValueState};
@@ -45,7 +45,7 @@ impl<A: Data, B: Data> ConcatBatches for Either<Records<A>, Records<B>> {
 }
 
 /// Creates the same operators with empty state and the given memory budget.
-pub(super) fn within<B: Feed, O: Data>(
+pub(super) fn with_memory_budget<B: Feed, O: Data>(
     of: &OperatorHarness<B, O>,
     bytes: usize,
     directory: &Path,
@@ -87,7 +87,7 @@ pub(super) fn check<B: ConcatBatches, O: Data + Debug>(
     for seed in 1..=SEEDS {
         let (what, random) = (format!("{name} on disk, seed {seed}"), &mut Random(seed));
         let budget = if seed % 2 == 0 { 1 } else { 600 };
-        let mut templates = [budget, usize::MAX].map(|bytes| within(of, bytes, directory.path()));
+        let mut templates = [budget, usize::MAX].map(|bytes| with_memory_budget(of, bytes, directory.path()));
         let mut both = templates.each_ref().map(|template| vec![template.subtask(0, 1).expect("opens")]);
         let compare = |[tight, free]: &mut [Vec<OperatorHarness<B, O>>; 2]| {
             tight.iter_mut().zip(free).for_each(|(tight, free)| {
@@ -105,7 +105,7 @@ pub(super) fn check<B: ConcatBatches, O: Data + Debug>(
                 was_on_disk = was_on_disk || has_files(directory.path());
                 now += STEP_MS;
                 for task in both.iter_mut().flatten().chain(&mut templates) {
-                    task.watermark(now - BEHIND_MS)
+                    task.watermark(now - WATERMARK_LAG_MS)
                         .and_then(|()| task.set_processing_time(now))
                         .expect("advances");
                 }
@@ -140,11 +140,12 @@ pub(super) fn check<B: ConcatBatches, O: Data + Debug>(
 
 /// Pushes the records that a subtask owns, in as few batches as their inputs allow.
 fn push<B: ConcatBatches, O: Data>(task: &mut OperatorHarness<B, O>, records: &[(usize, B)]) {
-    let own: Vec<_> = records.iter().filter(|(_, record)| task.routes(record).expect("has a key")).collect();
+    let own: Vec<_> =
+        records.iter().filter(|(_, record)| task.is_routed_here(record).expect("has a key")).collect();
     for of_input in own.chunk_by(|a, b| a.0 == b.0) {
         let (input, mut batch) = of_input[0].clone();
         of_input[1..].iter().for_each(|(_, record)| batch.append(record.clone()));
-        task.batch(input, batch).expect("takes it");
+        task.process_batch(input, batch).expect("takes it");
     }
 }
 
@@ -155,11 +156,11 @@ type Note = (u64, String);
 
 /// Pushes two 200-byte notes per key under [`BUDGET`], with a restore in between, and ends the input. Returns
 /// the output and the peak memory demand.
-fn many_keys<O: Data>(
+fn run_with_many_keys<O: Data>(
     of: &OperatorHarness<Records<Note>, O>,
     directory: &Path,
 ) -> (Vec<(O, Timestamp)>, usize) {
-    let template = within(of, BUDGET, directory);
+    let template = with_memory_budget(of, BUDGET, directory);
     let (mut task, mut out, mut most) = (template.subtask(0, 1).expect("opens"), Vec::new(), 0);
     for round in 0..2 {
         for first in (0..KEYS).step_by(50) {
@@ -180,9 +181,9 @@ fn many_keys<O: Data>(
 
 /// Buffers a key's notes until the event time of its last one.
 #[derive(Clone)]
-struct Notes;
+struct BufferNotes;
 
-impl KeyedProcessFunction<u64, Note> for Notes {
+impl KeyedProcessFunction<u64, Note> for BufferNotes {
     type Out = (u64, usize);
     type State = (ListState<String>, ValueState<Timestamp>);
 
@@ -218,12 +219,12 @@ impl KeyedProcessFunction<u64, Note> for Notes {
     }
 }
 
-fn joined((key, a): Note, (_, b): Note) -> Note {
+fn concat_notes((key, a): Note, (_, b): Note) -> Note {
     (key, a + &b)
 }
 
 /// Asserts that each key was emitted once, with both its notes.
-fn assert_whole(name: &str, out: &[((u64, usize), Timestamp)]) {
+fn assert_complete(name: &str, out: &[((u64, usize), Timestamp)]) {
     let mut keys: Vec<(u64, usize)> = out.iter().map(|(of_key, _)| *of_key).collect();
     keys.sort_unstable();
     assert!(keys.into_iter().eq((0..KEYS).map(|key| (key, 400))), "{name}");
@@ -235,29 +236,37 @@ fn state_of_eight_times_the_budget_is_intact_and_timers_fire_in_order() {
     let (key, size) = (|(key, _): &Note| *key, |(key, note): Note| (key, note.len()));
     let second = Duration::from_secs(1);
     let harnesses = [
-        ("process", OperatorHarness::new(|notes| notes.key_by(key).process(Notes))),
+        ("process", OperatorHarness::new(|notes| notes.key_by(key).process(BufferNotes))),
         (
             "tumbling",
             OperatorHarness::new(|notes| {
-                notes.key_by(key).window(TumblingEventTimeWindows::of(2 * second)).reduce(joined).map(size)
+                notes
+                    .key_by(key)
+                    .window(TumblingEventTimeWindows::of(2 * second))
+                    .reduce(concat_notes)
+                    .map(size)
             }),
         ),
         (
             "sessions",
             OperatorHarness::new(|notes| {
-                notes.key_by(key).window(EventTimeSessionWindows::with_gap(second)).reduce(joined).map(size)
+                notes
+                    .key_by(key)
+                    .window(EventTimeSessionWindows::with_gap(second))
+                    .reduce(concat_notes)
+                    .map(size)
             }),
         ),
         (
             "reduce",
             OperatorHarness::new(|notes| {
-                notes.key_by(key).reduce(joined).map(size).filter(|(_, size)| *size > 200)
+                notes.key_by(key).reduce(concat_notes).map(size).filter(|(_, size)| *size > 200)
             }),
         ),
     ];
     for (name, harness) in harnesses {
-        let (out, most) = many_keys(&harness.expect("opens"), directory.path());
-        assert_whole(name, &out);
+        let (out, most) = run_with_many_keys(&harness.expect("opens"), directory.path());
+        assert_complete(name, &out);
         assert!(name == "reduce" || out.is_sorted_by_key(|(_, time)| *time), "{name}");
         // The budget can be exceeded, because a checkpoint frame is loaded as a whole.
         assert!(most < 3 * BUDGET, "{name} has needed {most} bytes");
@@ -266,8 +275,8 @@ fn state_of_eight_times_the_budget_is_intact_and_timers_fire_in_order() {
 
 #[test]
 fn keys_stay_in_memory_while_spilling_fails() {
-    let harness = OperatorHarness::new(|notes| notes.key_by(|(key, _): &Note| *key).process(Notes));
-    let (out, most) = many_keys(&harness.expect("opens"), Path::new("/nowhere/at/all"));
-    assert_whole("process", &out);
+    let harness = OperatorHarness::new(|notes| notes.key_by(|(key, _): &Note| *key).process(BufferNotes));
+    let (out, most) = run_with_many_keys(&harness.expect("opens"), Path::new("/nowhere/at/all"));
+    assert_complete("process", &out);
     assert!(most > 8 * BUDGET, "what they take is counted: {most} bytes");
 }

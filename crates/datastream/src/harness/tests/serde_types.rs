@@ -8,7 +8,7 @@ use streamkeeper_dataflow::batch::Records;
 use streamkeeper_dataflow::state::{RestoredState, StateWriter};
 use streamkeeper_dataflow::time::Timestamp;
 
-use super::on_disk::within;
+use super::on_disk::with_memory_budget;
 use crate::harness::OperatorHarness;
 use crate::state::{
     ListState, MapState, OperatorStateReader, OperatorStateWriter, StateDescriptor, StateTtlConfig,
@@ -130,7 +130,7 @@ fn keyed_state_timers_and_windows_spill_and_restore() {
     ];
     let expected: Vec<Row> = (0..KEYS).map(|number| concat(row(number, 0), row(number, 1))).collect();
     for (name, harness) in harnesses {
-        let template = within(&harness.expect("opens"), BUDGET, directory.path());
+        let template = with_memory_budget(&harness.expect("opens"), BUDGET, directory.path());
         let (mut task, mut out) = (template.subtask(0, 1).expect("opens"), Vec::new());
         for round in 0..2 {
             for first in (0..KEYS).step_by(20) {
@@ -175,13 +175,13 @@ impl<V: Data + Sync> ProcessFunction<V> for OperatorStateEcho<V> {
     }
 }
 
-fn remember<V: Data + Sync>() -> OperatorHarness<Records<V>, V> {
+fn echo_harness<V: Data + Sync>() -> OperatorHarness<Records<V>, V> {
     OperatorHarness::new(|values| values.process(OperatorStateEcho(Vec::new(), Vec::new()))).expect("opens")
 }
 
 #[test]
 fn operator_state_restores() {
-    let mut task = remember();
+    let mut task = echo_harness();
     task.push(row(1, 0), 0).expect("runs");
     let snapshot = task.snapshot().expect("is captured");
     let mut task = task.restore(&snapshot, 0, 1).expect("restores");
@@ -228,7 +228,7 @@ fn state_that_could_not_be_restored_fails_the_checkpoint() {
         tags: Vec<u8>,
     }
     let reduce = OperatorHarness::new(|tags| tags.key_by(|_: &Tags| ()).reduce(|first, _| first));
-    for (state, mut task) in [("`value`", reduce.expect("opens")), ("`list`", remember())] {
+    for (state, mut task) in [("`value`", reduce.expect("opens")), ("`list`", echo_harness())] {
         task.push(Tags { tags: Vec::new() }, 0).expect("runs");
         let error = task.snapshot().expect_err("it would be unreadable").to_string();
         let parts = [state, "Tags", "`tags`", "#[serde(skip_serializing_if)]", "#[serde(default)]"];

@@ -5,7 +5,7 @@ use std::time::Duration;
 use streamkeeper_dataflow::batch::Records;
 use streamkeeper_dataflow::time::Timestamp;
 
-use super::{Random, check, check_in_memory, on_disk, only};
+use super::{Random, check, check_in_memory, on_disk, single_record_batch};
 use crate::window::{
     ContinuousEventTimeTrigger, CountTrigger, EventTimeSessionWindows, EventTimeTrigger, GlobalWindows,
     ProcessWindowFunction, ProcessingTimeSessionWindows, PurgingTrigger, SlidingEventTimeWindows, TimeWindow,
@@ -50,31 +50,31 @@ where
 #[test]
 fn aligned_windows_keep_their_panes() {
     let tumbling = sums(TumblingEventTimeWindows::of(ms(20)), EventTimeTrigger, 0);
-    check("tumbling", tumbling, row, only);
+    check("tumbling", tumbling, row, single_record_batch);
     let sliding = sums(SlidingEventTimeWindows::of(ms(40), ms(10)), EventTimeTrigger, 15);
-    check("sliding with lateness", sliding, row, only);
+    check("sliding with lateness", sliding, row, single_record_batch);
 }
 
 #[test]
 fn general_windows_keep_contents_triggers_and_timers() {
     let sessions = sums(EventTimeSessionWindows::with_gap(ms(8)), EventTimeTrigger, 10);
-    check("sessions", sessions, row, only);
+    check("sessions", sessions, row, single_record_batch);
     let trigger = ContinuousEventTimeTrigger::of(ms(7));
     let continuous = sums(SlidingEventTimeWindows::of(ms(40), ms(20)), trigger, 5);
-    on_disk::check("continuous", &continuous, false, |random, now| only(row(random, now)));
-    check_in_memory("continuous", continuous, row, only);
+    on_disk::check("continuous", &continuous, false, |random, now| single_record_batch(row(random, now)));
+    check_in_memory("continuous", continuous, row, single_record_batch);
     let trigger = PurgingTrigger::of(CountTrigger::of(3));
-    check("counted", sums(TumblingEventTimeWindows::of(ms(50)), trigger, 0), row, only);
+    check("counted", sums(TumblingEventTimeWindows::of(ms(50)), trigger, 0), row, single_record_batch);
 }
 
 #[test]
 fn windows_of_processing_time_keep_contents_and_timers() {
     let windows = TumblingProcessingTimeWindows::of(ms(25));
     let trigger = WindowAssigner::<Row>::default_trigger(&windows);
-    check("tumbling", sums(windows, trigger, 0), row, only);
+    check("tumbling", sums(windows, trigger, 0), row, single_record_batch);
     let windows = ProcessingTimeSessionWindows::with_gap(ms(12));
     let trigger = WindowAssigner::<Row>::default_trigger(&windows);
-    check("sessions", sums(windows, trigger, 0), row, only);
+    check("sessions", sums(windows, trigger, 0), row, single_record_batch);
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn global_windows_keep_their_records() {
             .trigger(CountTrigger::of(3))
             .apply(|key, _, rows, out| out.collect((key.clone(), rows.to_vec())))
     });
-    check("global", harness.expect("opens"), row, only);
+    check("global", harness.expect("opens"), row, single_record_batch);
 }
 
 /// Emits the window's firing count, and the key's sum over all windows.
@@ -123,5 +123,5 @@ fn window_functions_retain_their_state() {
             .allowed_lateness(ms(15))
             .process(StatefulWindowFunction)
     });
-    check("with state", harness.expect("opens"), row, only);
+    check("with state", harness.expect("opens"), row, single_record_batch);
 }

@@ -51,7 +51,7 @@ pub(super) fn describe<T: DeserializeOwned>() -> (String, bool) {
         text.push_str(" of ");
         text.push_str(&short_name(type_name::<T>()));
     }
-    (bounded(text), is_whole)
+    (truncate_with_hash(text), is_whole)
 }
 
 /// Returns the schema of `T`, if it can be determined. Fields and variants have their primary names, not
@@ -104,12 +104,12 @@ fn last_segment(path: &str) -> &str {
     path.rsplit("::").next().unwrap_or(path)
 }
 
-fn bounded(text: String) -> String {
+fn truncate_with_hash(text: String) -> String {
     match text.char_indices().nth(MAX_CHARS) {
         None => text,
         Some(_) => {
-            let kept: String = text.chars().take(MAX_CHARS - 18).collect();
-            format!("{kept}…#{:016x}", xxh3_64(text.as_bytes()))
+            let prefix: String = text.chars().take(MAX_CHARS - 18).collect();
+            format!("{prefix}…#{:016x}", xxh3_64(text.as_bytes()))
         }
     }
 }

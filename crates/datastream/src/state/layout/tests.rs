@@ -28,7 +28,7 @@ struct Later {
 }
 
 fn layout<A: Data, B: Data>() -> Layout {
-    Layout::default().words("pair of ").of::<A>().words(" and ").of::<B>()
+    Layout::default().literal("pair of ").of::<A>().literal(" and ").of::<B>()
 }
 
 fn restored(of: &Layout, value: &impl Serialize) -> RestoredState {
@@ -43,18 +43,19 @@ fn types_with_truncated_or_ambiguous_fingerprints_can_evolve() {
     let wide = Wide { a_sixth_rather_long_name_of_a_field: 6, ..Wide::default() };
     let restored = restored(&layout::<Event, Wide>(), &(Event::Moved { by: 3 }, wide));
     let now = layout::<Event, Later>();
-    let reading = now.reading(&restored, ("pairs", StateKind::List), Schema::tuple::<2>).expect("readable");
-    let items: Vec<&[u8]> = restored.list("pairs", reading.written()).expect("under its text").collect();
-    let (event, later) = reading.read::<(Event, Later)>("pairs", items[0]).expect("it fits");
+    let decoder = now.decoder(&restored, ("pairs", StateKind::List), Schema::tuple::<2>).expect("readable");
+    let items: Vec<&[u8]> =
+        restored.list("pairs", decoder.stored_layout()).expect("under its text").collect();
+    let (event, later) = decoder.read::<(Event, Later)>("pairs", items[0]).expect("it fits");
     assert_eq!(event, Event::Moved { by: 3 });
     assert_eq!(later, Later { a_sixth_rather_long_name_of_a_field: 6, new: None });
 }
 
 #[test]
 fn unrelated_stored_layout_falls_back_to_the_current_layout() {
-    let restored = restored(&Layout::default().words("list of ").of::<u64>(), &1u64);
+    let restored = restored(&Layout::default().literal("list of ").of::<u64>(), &1u64);
     let now = layout::<u64, u64>();
-    let reading = now.reading(&restored, ("pairs", StateKind::List), Schema::tuple::<2>).expect("readable");
-    assert_eq!(reading.written(), "pair of u64 and u64");
-    assert!(restored.list("pairs", reading.written()).map(|_| ()).is_err());
+    let decoder = now.decoder(&restored, ("pairs", StateKind::List), Schema::tuple::<2>).expect("readable");
+    assert_eq!(decoder.stored_layout(), "pair of u64 and u64");
+    assert!(restored.list("pairs", decoder.stored_layout()).map(|_| ()).is_err());
 }

@@ -47,16 +47,16 @@ impl Schema {
         Self::Tuple(String::new(), parts.into())
     }
 
-    pub(crate) fn list(of: Self) -> Self {
-        Self::Sequence(Box::new(of))
+    pub(crate) fn list(inner: Self) -> Self {
+        Self::Sequence(Box::new(inner))
     }
 
-    pub(crate) fn optional(of: Self) -> Self {
-        Self::Option(Box::new(of))
+    pub(crate) fn optional(inner: Self) -> Self {
+        Self::Option(Box::new(inner))
     }
 }
 
-macro_rules! plain {
+macro_rules! primitives {
     ($($kind:ident $name:ident $type:ty, $visit:ident;)*) => {
         /// A primitive type.
         #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -94,7 +94,7 @@ macro_rules! plain {
     };
 }
 
-plain! {
+primitives! {
     I8 i8 i8, visit_i8;
     I16 i16 i16, visit_i16;
     I32 i32 i32, visit_i32;

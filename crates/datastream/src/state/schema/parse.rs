@@ -10,13 +10,16 @@ const MAX_DEPTH: usize = 200;
 
 /// Parses the schema at the start of `text`, and returns it with the remaining text.
 pub(crate) fn parse(text: &str) -> Option<(Schema, &str)> {
-    let mut text = Text(text, MAX_DEPTH);
-    let schema = text.schema()?;
-    Some((schema, text.0))
+    let mut parser = Parser { unparsed: text, remaining_depth: MAX_DEPTH };
+    let schema = parser.schema()?;
+    Some((schema, parser.unparsed))
 }
 
-/// The unparsed text, and the remaining nesting depth.
-struct Text<'a>(&'a str, usize);
+/// A recursive-descent parser for fingerprints.
+struct Parser<'a> {
+    unparsed: &'a str,
+    remaining_depth: usize,
+}
 
 /// An element between the brackets of a named type.
 enum Item<'a> {
@@ -26,33 +29,33 @@ enum Item<'a> {
     Part(Schema),
 }
 
-impl<'a> Text<'a> {
-    fn eat(&mut self, what: &str) -> bool {
-        let rest = self.0.strip_prefix(what);
-        self.0 = rest.unwrap_or(self.0);
+impl<'a> Parser<'a> {
+    fn eat(&mut self, token: &str) -> bool {
+        let rest = self.unparsed.strip_prefix(token);
+        self.unparsed = rest.unwrap_or(self.unparsed);
         rest.is_some()
     }
 
-    fn expect(&mut self, what: &str) -> Option<()> {
-        self.eat(what).then_some(())
+    fn expect(&mut self, token: &str) -> Option<()> {
+        self.eat(token).then_some(())
     }
 
     /// Consumes a name, which may be empty.
     fn word(&mut self) -> &'a str {
-        let end = self.0.find(|c: char| c.is_whitespace() || "(){}[]<>,:;|…?#".contains(c));
-        let (word, rest) = self.0.split_at(end.unwrap_or(self.0.len()));
-        self.0 = rest;
+        let end = self.unparsed.find(|c: char| c.is_whitespace() || "(){}[]<>,:;|…?#".contains(c));
+        let (word, rest) = self.unparsed.split_at(end.unwrap_or(self.unparsed.len()));
+        self.unparsed = rest;
         word
     }
 
     fn schema(&mut self) -> Option<Schema> {
-        self.1 = self.1.checked_sub(1)?;
-        let schema = self.any();
-        self.1 += 1;
+        self.remaining_depth = self.remaining_depth.checked_sub(1)?;
+        let schema = self.any_type();
+        self.remaining_depth += 1;
         schema
     }
 
-    fn any(&mut self) -> Option<Schema> {
+    fn any_type(&mut self) -> Option<Schema> {
         if self.eat("[") {
             let inner = Box::new(self.schema()?);
             if self.eat("; ") {
@@ -63,6 +66,7 @@ impl<'a> Text<'a> {
             self.expect("]")?;
             return Some(Schema::Sequence(inner));
         }
+
         if self.eat("{") {
             let key = self.schema()?;
             self.expect(": ")?;
@@ -71,22 +75,24 @@ impl<'a> Text<'a> {
             return Some(Schema::Map(Box::new((key, value))));
         }
         let name = self.word();
-        self.named(name)
+        self.named_type(name)
     }
 
     /// Parses the rest of a type that starts with `name`.
-    fn named(&mut self, name: &str) -> Option<Schema> {
+    fn named_type(&mut self, name: &str) -> Option<Schema> {
         if name == "Option" && self.eat("<") {
             let inner = self.schema()?;
             self.expect(">")?;
             return Some(Schema::optional(inner));
         }
+
         if self.eat("…") {
             // A long fingerprint ends in the hash of the rest.
-            return (!self.0.starts_with('#')).then(|| Schema::Recursive(name.to_owned()));
+            return (!self.unparsed.starts_with('#')).then(|| Schema::Recursive(name.to_owned()));
         }
+
         if self.eat("(") {
-            return self.parts(name);
+            return self.tuple_or_enum(name);
         }
         if !name.is_empty() && self.eat("{") {
             return Some(Schema::Struct(name.to_owned(), self.fields()?));
@@ -108,7 +114,7 @@ impl<'a> Text<'a> {
     }
 
     /// Parses the elements of a tuple, or the variants of an enum.
-    fn parts(&mut self, name: &str) -> Option<Schema> {
+    fn tuple_or_enum(&mut self, name: &str) -> Option<Schema> {
         if self.eat(")") {
             return Some(Schema::Unit);
         }
@@ -126,10 +132,12 @@ impl<'a> Text<'a> {
                 self.expect(", ")?;
             }
         }
+
         if is_enum {
             let variants = items.into_iter().map(variant).collect::<Option<_>>()?;
             return Some(Schema::Enum(name.to_owned(), variants));
         }
+
         let parts = items.into_iter().map(|item| match item {
             Item::Part(part) => Some(part),
             Item::Variant(..) => None,
@@ -147,20 +155,21 @@ impl<'a> Text<'a> {
     }
 
     fn item(&mut self) -> Option<Item<'a>> {
-        let start = self.0;
+        let start = self.unparsed;
         let word = self.word();
         if word.is_empty() {
-            self.0 = start;
+            self.unparsed = start;
             return self.schema().map(Item::Part);
         }
+
         if self.eat(": ") {
             return Some(Item::Variant(word, self.schema()?));
         }
-        let ends = [")", ", ", " | "].iter().any(|end| self.0.starts_with(end));
+        let is_item_end = [")", ", ", " | "].iter().any(|end| self.unparsed.starts_with(end));
         match Primitive::of(word) {
-            Some(plain) if ends => Some(Item::Part(Schema::Primitive(plain))),
-            None if ends => Some(Item::Variant(word, Schema::Unit)),
-            _ => self.named(word).map(Item::Part),
+            Some(primitive) if is_item_end => Some(Item::Part(Schema::Primitive(primitive))),
+            None if is_item_end => Some(Item::Variant(word, Schema::Unit)),
+            _ => self.named_type(word).map(Item::Part),
         }
     }
 }
@@ -168,8 +177,8 @@ impl<'a> Text<'a> {
 /// Interprets an item as a variant, once its siblings show that the type is an enum.
 fn variant(item: Item<'_>) -> Option<(String, Schema)> {
     Some(match item {
-        Item::Variant(name, holds) => (name.to_owned(), holds),
-        Item::Part(Schema::Primitive(plain)) => (plain.name().to_owned(), Schema::Unit),
+        Item::Variant(name, payload) => (name.to_owned(), payload),
+        Item::Part(Schema::Primitive(primitive)) => (primitive.name().to_owned(), Schema::Unit),
         Item::Part(Schema::Tuple(name, parts)) => (name, Schema::Tuple(String::new(), parts)),
         Item::Part(Schema::Struct(name, fields)) => (name, Schema::Struct(String::new(), fields)),
         Item::Part(_) => return None,

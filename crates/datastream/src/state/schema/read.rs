@@ -23,7 +23,8 @@ pub(super) struct Input<'de> {
     is_dropping: bool,
 }
 
-/// Reads a value that was written as `schema` says, and returns it with the remaining bytes. Adds the fields that `T` lacks to `dropped`.
+/// Reads a value that was written as `schema` says, and returns it with the remaining bytes. Adds the fields
+/// that `T` lacks to `dropped`.
 pub(crate) fn read<'a, T: DeserializeOwned>(
     schema: &Schema,
     bytes: &'a [u8],
@@ -31,9 +32,9 @@ pub(crate) fn read<'a, T: DeserializeOwned>(
 ) -> Result<(T, &'a [u8]), String> {
     let bytes = postcard::Deserializer::from_bytes(bytes);
     let mut input = Input { bytes, dropped: std::mem::take(dropped), is_dropping: false };
-    let value = T::deserialize(Reader { schema, around: None, input: &mut input });
+    let value = T::deserialize(Reader { schema, enclosing: None, input: &mut input });
     *dropped = input.dropped;
-    Ok((value.map_err(|fault| fault.to_string())?, input.bytes.finalize().map_err(|e| e.to_string())?))
+    Ok((value.map_err(|error| error.to_string())?, input.bytes.finalize().map_err(|e| e.to_string())?))
 }
 
 /// A deserialization error, with the field in which it occurred.
@@ -62,7 +63,7 @@ impl Error for ReadError {
 }
 
 impl ReadError {
-    fn within(mut self, field: &str) -> Self {
+    fn in_field(mut self, field: &str) -> Self {
         self.fields.push(field.to_owned());
         self
     }
@@ -75,7 +76,7 @@ pub(super) fn next<'de, T: Deserialize<'de>>(input: &mut Input<'de>) -> Result<T
 }
 
 /// Reads a length prefix.
-fn length(input: &mut Input<'_>) -> Result<usize, ReadError> {
+fn read_length(input: &mut Input<'_>) -> Result<usize, ReadError> {
     usize::try_from(next::<u64>(input)?).map_err(ReadError::custom)
 }
 
@@ -89,7 +90,7 @@ struct EnclosingTypes<'r> {
 /// Deserializes one value.
 struct Reader<'r, 'de> {
     schema: &'r Schema,
-    around: Option<&'r EnclosingTypes<'r>>,
+    enclosing: Option<&'r EnclosingTypes<'r>>,
     input: &'r mut Input<'de>,
 }
 
@@ -97,12 +98,13 @@ impl<'r> Reader<'r, '_> {
     /// Resolves a recursive reference to its enclosing type.
     fn resolved(mut self) -> Result<Self, ReadError> {
         let Schema::Recursive(name) = self.schema else { return Ok(self) };
-        while let Some(around) = self.around {
-            self.around = around.outer;
-            if let Schema::Struct(known, _) | Schema::Enum(known, _) | Schema::Tuple(known, _) = around.schema
-                && known == name
+        while let Some(enclosing) = self.enclosing {
+            self.enclosing = enclosing.outer;
+            if let Schema::Struct(stored, _) | Schema::Enum(stored, _) | Schema::Tuple(stored, _) =
+                enclosing.schema
+                && stored == name
             {
-                self.schema = around.schema;
+                self.schema = enclosing.schema;
                 return Ok(self);
             }
         }
@@ -110,7 +112,7 @@ impl<'r> Reader<'r, '_> {
     }
 
     /// Returns the inner schema of a newtype struct.
-    fn unwrapped(&self) -> Option<&'r Schema> {
+    fn newtype_inner(&self) -> Option<&'r Schema> {
         match self.schema {
             Schema::Tuple(name, parts) if !name.is_empty() && parts.len() == 1 => parts.first(),
             Schema::Unclear(_, inner) => Some(inner),
@@ -119,28 +121,27 @@ impl<'r> Reader<'r, '_> {
     }
 
     /// Rejects a stored number that would be rounded as a `kind`.
-    fn refuse_rounding(&self, kind: &str, fits: &[Primitive]) -> Result<(), ReadError> {
+    fn reject_rounding(&self, kind: &str, lossless_types: &[Primitive]) -> Result<(), ReadError> {
         match self.schema {
-            Schema::Primitive(plain) if !fits.contains(plain) => Err(ReadError::custom(format_args!(
-                "the stored type is {}, which does not fit into {kind}",
-                plain.name()
-            ))),
+            Schema::Primitive(primitive) if !lossless_types.contains(primitive) => Err(ReadError::custom(
+                format_args!("the stored type is {}, which does not fit into {kind}", primitive.name()),
+            )),
             _ => Ok(()),
         }
     }
 }
 
 /// Fails if the visitor left elements of a sequence or map unread.
-fn whole<T>(value: T, left: usize) -> Result<T, ReadError> {
-    match left {
+fn ensure_consumed<T>(value: T, remaining: usize) -> Result<T, ReadError> {
+    match remaining {
         0 => Ok(value),
-        left => Err(ReadError::custom(format_args!(
-            "the stored value has {left} more elements than the current type"
+        remaining => Err(ReadError::custom(format_args!(
+            "the stored value has {remaining} more elements than the current type"
         ))),
     }
 }
 
-macro_rules! as_written {
+macro_rules! forward_to_any {
     ($($method:ident)*) => {$(
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ReadError> {
             self.deserialize_any(visitor)
@@ -153,46 +154,48 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ReadError> {
         let this = self.resolved()?;
-        if let Some(schema) = this.unwrapped() {
-            let around = EnclosingTypes { schema: this.schema, outer: this.around };
-            return Reader { schema, around: Some(&around), input: this.input }.deserialize_any(visitor);
+        if let Some(schema) = this.newtype_inner() {
+            let enclosing = EnclosingTypes { schema: this.schema, outer: this.enclosing };
+            return Reader { schema, enclosing: Some(&enclosing), input: this.input }
+                .deserialize_any(visitor);
         }
-        let Self { schema, around, input } = this;
-        let around = EnclosingTypes { schema, outer: around };
-        let around = &around;
+
+        let Self { schema, enclosing, input } = this;
+        let enclosing = EnclosingTypes { schema, outer: enclosing };
+        let enclosing = &enclosing;
         match schema {
-            Schema::Primitive(plain) => plain.read(input, visitor),
+            Schema::Primitive(primitive) => primitive.read(input, visitor),
             Schema::Unit => visitor.visit_unit(),
             Schema::Option(inner) => match next::<u8>(input)? {
                 0 => visitor.visit_none(),
-                _ => visitor.visit_some(Reader { schema: inner, around: Some(around), input }),
+                _ => visitor.visit_some(Reader { schema: inner, enclosing: Some(enclosing), input }),
             },
             Schema::Sequence(inner) => {
-                let left = length(input)?;
-                let mut parts = SequenceReader { schema: inner, left, around, input };
+                let remaining = read_length(input)?;
+                let mut parts = SequenceReader { schema: inner, remaining, enclosing, input };
                 let value = visitor.visit_seq(&mut parts)?;
-                whole(value, parts.left)
+                ensure_consumed(value, parts.remaining)
             }
             Schema::Array(inner, length) => {
-                let mut parts = SequenceReader { schema: inner, left: *length, around, input };
+                let mut parts = SequenceReader { schema: inner, remaining: *length, enclosing, input };
                 let value = visitor.visit_seq(&mut parts)?;
-                whole(value, parts.left)
+                ensure_consumed(value, parts.remaining)
             }
             Schema::Tuple(_, parts) => {
-                let mut parts = TupleElements { parts: parts.iter(), around, input };
+                let mut parts = TupleElements { parts: parts.iter(), enclosing, input };
                 let value = visitor.visit_seq(&mut parts)?;
-                whole(value, parts.parts.len())
+                ensure_consumed(value, parts.parts.len())
             }
             Schema::Map(entry) => {
-                let left = length(input)?;
-                let mut entries = Entries { entry, left, around, input };
+                let remaining = read_length(input)?;
+                let mut entries = Entries { entry, remaining, enclosing, input };
                 let value = visitor.visit_map(&mut entries)?;
-                whole(value, entries.left)
+                ensure_consumed(value, entries.remaining)
             }
             Schema::Struct(_, fields) => {
-                let mut fields = Fields { fields: fields.iter(), next: None, around, input };
+                let mut fields = Fields { fields: fields.iter(), next: None, enclosing, input };
                 let value = visitor.visit_map(&mut fields)?;
-                whole(value, fields.fields.len())
+                ensure_consumed(value, fields.fields.len())
             }
             Schema::Enum(..) => {
                 Err(ReadError::custom("the stored value is an enum, but the current type is not"))
@@ -203,7 +206,7 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
         }
     }
 
-    as_written! {
+    forward_to_any! {
         deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128 deserialize_u8
         deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128 deserialize_bool deserialize_char
         deserialize_str deserialize_string deserialize_bytes deserialize_byte_buf deserialize_unit
@@ -211,7 +214,7 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
     }
 
     fn deserialize_f32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ReadError> {
-        self.refuse_rounding(
+        self.reject_rounding(
             "f32",
             &[Primitive::F32, Primitive::I8, Primitive::I16, Primitive::U8, Primitive::U16],
         )?;
@@ -220,7 +223,7 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
 
     fn deserialize_f64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ReadError> {
         use Primitive::{F32, F64, I8, I16, I32, U8, U16, U32};
-        self.refuse_rounding("f64", &[F64, F32, I8, I16, I32, U8, U16, U32])?;
+        self.reject_rounding("f64", &[F64, F32, I8, I16, I32, U8, U16, U32])?;
         self.deserialize_any(visitor)
     }
 
@@ -242,11 +245,15 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
         visitor: V,
     ) -> Result<V::Value, ReadError> {
         let this = self.resolved()?;
-        match this.unwrapped() {
+        match this.newtype_inner() {
             None => visitor.visit_newtype_struct(this),
             Some(schema) => {
-                let around = EnclosingTypes { schema: this.schema, outer: this.around };
-                visitor.visit_newtype_struct(Reader { schema, around: Some(&around), input: this.input })
+                let enclosing = EnclosingTypes { schema: this.schema, outer: this.enclosing };
+                visitor.visit_newtype_struct(Reader {
+                    schema,
+                    enclosing: Some(&enclosing),
+                    input: this.input,
+                })
             }
         }
     }
@@ -271,12 +278,12 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
         visitor: V,
     ) -> Result<V::Value, ReadError> {
         // An unrelated struct with only optional fields would otherwise be read with all of them missing.
-        if let Schema::Struct(was, known) = self.schema
-            && !known.is_empty()
-            && !known.iter().any(|(field, _)| fields.contains(&field.as_str()))
+        if let Schema::Struct(stored_name, stored) = self.schema
+            && !stored.is_empty()
+            && !stored.iter().any(|(field, _)| fields.contains(&field.as_str()))
         {
             return Err(ReadError::custom(format_args!(
-                "`{name}` has none of the fields of the stored type `{was}`"
+                "`{name}` has none of the fields of the stored type `{stored_name}`"
             )));
         }
         self.deserialize_any(visitor)
@@ -288,41 +295,42 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
         _: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, ReadError> {
-        let Self { schema, around, input } = self.resolved()?;
-        let around = EnclosingTypes { schema, outer: around };
-        let (name, holds) = match schema {
+        let Self { schema, enclosing, input } = self.resolved()?;
+        let enclosing = EnclosingTypes { schema, outer: enclosing };
+        let (name, payload) = match schema {
             Schema::Enum(_, variants) => {
                 let index = next::<u32>(input)? as usize;
                 let variant = variants.get(index);
-                let (name, holds) = variant.ok_or_else(|| {
+                let (name, payload) = variant.ok_or_else(|| {
                     ReadError::custom("the stored value is corrupt: its variant index is out of range")
                 })?;
-                (name, holds)
+                (name, payload)
             }
             Schema::Unclear(_, variant) => {
                 next::<u32>(input)?;
                 match &**variant {
-                    holds @ (Schema::Tuple(name, _) | Schema::Struct(name, _)) => (name, holds),
+                    payload @ (Schema::Tuple(name, _) | Schema::Struct(name, _)) => (name, payload),
                     _ => return Err(ReadError::custom("the checkpoint has no schema for the stored value")),
                 }
             }
             _ => return Err(ReadError::custom("the current type is an enum, but the stored value is not")),
         };
-        visitor.visit_enum(Variant { name, holds, around: &around, input })
+        visitor.visit_enum(Variant { name, payload, enclosing: &enclosing, input })
     }
 
     /// An ignored value must still be decoded, to find the start of the next one.
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ReadError> {
-        let Self { schema, around, input } = self;
+        let Self { schema, enclosing, input } = self;
         let was_dropping = std::mem::replace(&mut input.is_dropping, true);
         if !was_dropping
-            && let Some(EnclosingTypes { schema: Schema::Struct(_, fields), .. }) = around
+            && let Some(EnclosingTypes { schema: Schema::Struct(_, fields), .. }) = enclosing
             && let Some((name, _)) = fields.iter().find(|(_, field)| std::ptr::eq(field, schema))
             && !input.dropped.contains(name)
         {
             input.dropped.push(name.clone());
         }
-        let this = Reader { schema, around, input: &mut *input }.resolved()?;
+
+        let this = Reader { schema, enclosing, input: &mut *input }.resolved()?;
         let value = match this.schema {
             Schema::Enum(..) => this.deserialize_enum("", &[], visitor),
             Schema::Unclear(name, _) => Err(ReadError::custom(format_args!(
@@ -342,8 +350,8 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
 /// Deserializes a sequence of elements of one type.
 struct SequenceReader<'r, 'de> {
     schema: &'r Schema,
-    left: usize,
-    around: &'r EnclosingTypes<'r>,
+    remaining: usize,
+    enclosing: &'r EnclosingTypes<'r>,
     input: &'r mut Input<'de>,
 }
 
@@ -351,23 +359,23 @@ impl<'de> SeqAccess<'de> for &mut SequenceReader<'_, 'de> {
     type Error = ReadError;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, ReadError> {
-        if self.left == 0 {
+        if self.remaining == 0 {
             return Ok(None);
         }
-        self.left -= 1;
-        let reader = Reader { schema: self.schema, around: Some(self.around), input: &mut *self.input };
+        self.remaining -= 1;
+        let reader = Reader { schema: self.schema, enclosing: Some(self.enclosing), input: &mut *self.input };
         seed.deserialize(reader).map(Some)
     }
 
     fn size_hint(&self) -> Option<usize> {
-        Some(self.left)
+        Some(self.remaining)
     }
 }
 
 /// Deserializes a sequence of elements that each have their own type.
 struct TupleElements<'r, 'de> {
     parts: std::slice::Iter<'r, Schema>,
-    around: &'r EnclosingTypes<'r>,
+    enclosing: &'r EnclosingTypes<'r>,
     input: &'r mut Input<'de>,
 }
 
@@ -376,7 +384,8 @@ impl<'de> SeqAccess<'de> for &mut TupleElements<'_, 'de> {
 
     fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, ReadError> {
         let Some(schema) = self.parts.next() else { return Ok(None) };
-        seed.deserialize(Reader { schema, around: Some(self.around), input: &mut *self.input }).map(Some)
+        seed.deserialize(Reader { schema, enclosing: Some(self.enclosing), input: &mut *self.input })
+            .map(Some)
     }
 
     fn size_hint(&self) -> Option<usize> {
@@ -386,8 +395,8 @@ impl<'de> SeqAccess<'de> for &mut TupleElements<'_, 'de> {
 
 struct Entries<'r, 'de> {
     entry: &'r (Schema, Schema),
-    left: usize,
-    around: &'r EnclosingTypes<'r>,
+    remaining: usize,
+    enclosing: &'r EnclosingTypes<'r>,
     input: &'r mut Input<'de>,
 }
 
@@ -395,27 +404,32 @@ impl<'de> MapAccess<'de> for &mut Entries<'_, 'de> {
     type Error = ReadError;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, ReadError> {
-        if self.left == 0 {
+        if self.remaining == 0 {
             return Ok(None);
         }
-        self.left -= 1;
-        let reader = Reader { schema: &self.entry.0, around: Some(self.around), input: &mut *self.input };
+        self.remaining -= 1;
+        let reader =
+            Reader { schema: &self.entry.0, enclosing: Some(self.enclosing), input: &mut *self.input };
         seed.deserialize(reader).map(Some)
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, ReadError> {
-        seed.deserialize(Reader { schema: &self.entry.1, around: Some(self.around), input: &mut *self.input })
+        seed.deserialize(Reader {
+            schema: &self.entry.1,
+            enclosing: Some(self.enclosing),
+            input: &mut *self.input,
+        })
     }
 
     fn size_hint(&self) -> Option<usize> {
-        Some(self.left)
+        Some(self.remaining)
     }
 }
 
 struct Fields<'r, 'de> {
     fields: std::slice::Iter<'r, (String, Schema)>,
     next: Option<&'r (String, Schema)>,
-    around: &'r EnclosingTypes<'r>,
+    enclosing: &'r EnclosingTypes<'r>,
     input: &'r mut Input<'de>,
 }
 
@@ -432,21 +446,21 @@ impl<'de> MapAccess<'de> for &mut Fields<'_, 'de> {
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, ReadError> {
         let (name, schema) =
             self.next.ok_or_else(|| ReadError::custom("a field's value was requested before its name"))?;
-        let reader = Reader { schema, around: Some(self.around), input: &mut *self.input };
-        seed.deserialize(reader).map_err(|fault| fault.within(name))
+        let reader = Reader { schema, enclosing: Some(self.enclosing), input: &mut *self.input };
+        seed.deserialize(reader).map_err(|error| error.in_field(name))
     }
 }
 
 struct Variant<'r, 'de> {
     name: &'r str,
-    holds: &'r Schema,
-    around: &'r EnclosingTypes<'r>,
+    payload: &'r Schema,
+    enclosing: &'r EnclosingTypes<'r>,
     input: &'r mut Input<'de>,
 }
 
 impl<'r, 'de> Variant<'r, 'de> {
     fn reader(self) -> Reader<'r, 'de> {
-        Reader { schema: self.holds, around: Some(self.around), input: self.input }
+        Reader { schema: self.payload, enclosing: Some(self.enclosing), input: self.input }
     }
 }
 
@@ -464,7 +478,7 @@ impl<'de> VariantAccess<'de> for Variant<'_, 'de> {
     type Error = ReadError;
 
     fn unit_variant(self) -> Result<(), ReadError> {
-        match self.holds {
+        match self.payload {
             Schema::Unit => Ok(()),
             _ => Err(ReadError::custom(format_args!(
                 "the stored variant `{}` has fields, but the current one has none",
@@ -475,12 +489,12 @@ impl<'de> VariantAccess<'de> for Variant<'_, 'de> {
 
     fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, ReadError> {
         let name = self.name;
-        seed.deserialize(self.reader()).map_err(|fault| fault.within(name))
+        seed.deserialize(self.reader()).map_err(|error| error.in_field(name))
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value, ReadError> {
         let name = self.name;
-        self.reader().deserialize_any(visitor).map_err(|fault| fault.within(name))
+        self.reader().deserialize_any(visitor).map_err(|error| error.in_field(name))
     }
 
     fn struct_variant<V: Visitor<'de>>(
@@ -489,6 +503,6 @@ impl<'de> VariantAccess<'de> for Variant<'_, 'de> {
         visitor: V,
     ) -> Result<V::Value, ReadError> {
         let name = self.name;
-        self.reader().deserialize_any(visitor).map_err(|fault| fault.within(name))
+        self.reader().deserialize_any(visitor).map_err(|error| error.in_field(name))
     }
 }

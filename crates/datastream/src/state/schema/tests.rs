@@ -43,16 +43,16 @@ fn order(id: u32, next: Option<Order>) -> Order {
 /// The schema parsed from a fingerprint equals the type's own, unless the fingerprint is ambiguous.
 #[test]
 fn fingerprint_parses_to_the_schema_of_its_type() {
-    fn both<T: crate::Data>() -> (Schema, Schema) {
+    fn parsed_and_traced<T: crate::Data>() -> (Schema, Schema) {
         let text = fingerprint::<T>();
-        let (said, rest) = parse(&text).unwrap_or_else(|| panic!("{text}"));
+        let (parsed, rest) = parse(&text).unwrap_or_else(|| panic!("{text}"));
         assert_eq!(rest, "", "{text}");
-        (said, schema::<T>().expect("it is known"))
+        (parsed, schema::<T>().expect("it is known"))
     }
     macro_rules! same {
         ($($type:ty),*) => {$({
-            let (said, known) = both::<$type>();
-            assert_eq!(said, known, "{}", fingerprint::<$type>());
+            let (parsed, known) = parsed_and_traced::<$type>();
+            assert_eq!(parsed, known, "{}", fingerprint::<$type>());
         })*};
     }
     same!(u64, (String, Vec<u8>), HashMap<String, Vec<i8>>, (), [f32; 3], [u8; 32], Option<Meters>, Payment);

@@ -27,8 +27,8 @@ pub(crate) trait MemoryUsage {
     /// Returns the number of keys in memory.
     fn keys(&self) -> usize;
 
-    /// Returns the size of the tables after adding `more` keys, in bytes.
-    fn bytes(&self, more: usize) -> usize;
+    /// Returns the size of the tables after adding `additional` keys, in bytes.
+    fn bytes(&self, additional: usize) -> usize;
 
     /// Estimates the heap use of keys and values from a sample.
     fn heap_bytes(&self, sample: Sample) -> usize;
@@ -38,7 +38,7 @@ pub(crate) trait MemoryUsage {
 pub(crate) struct BatchKeys {
     max_parallelism: u16,
     records: usize,
-    places: Vec<u64>,
+    addresses: Vec<u64>,
     missing: Vec<u64>,
 }
 
@@ -46,10 +46,10 @@ impl BatchKeys {
     /// Adds a key of the batch by its hash.
     #[inline]
     pub(crate) fn push(&mut self, hash: u64, is_in_memory: bool) {
-        let place = place(hash, self.max_parallelism);
-        self.places.push(place);
+        let address = place(hash, self.max_parallelism);
+        self.addresses.push(address);
         if !is_in_memory {
-            self.missing.push(place);
+            self.missing.push(address);
         }
     }
 
@@ -71,20 +71,20 @@ impl RecentKeys {
         Self { words: vec![0; keys.div_ceil(8).next_power_of_two()], count: 0 }
     }
 
-    fn at(&self, place: u64) -> (usize, u64) {
-        ((place >> 6) as usize & self.words.len().wrapping_sub(1), 1 << (place & 63))
+    fn bit_position(&self, address: u64) -> (usize, u64) {
+        ((address >> 6) as usize & self.words.len().wrapping_sub(1), 1 << (address & 63))
     }
 
-    fn add(&mut self, place: u64) {
-        let (word, bit) = self.at(place);
+    fn add(&mut self, address: u64) {
+        let (word, bit) = self.bit_position(address);
         if let Some(word) = self.words.get_mut(word) {
             self.count += usize::from(*word & bit == 0);
             *word |= bit;
         }
     }
 
-    fn has(&self, place: u64) -> bool {
-        let (word, bit) = self.at(place);
+    fn contains(&self, address: u64) -> bool {
+        let (word, bit) = self.bit_position(address);
         self.words.get(word).is_some_and(|word| word & bit != 0)
     }
 }
@@ -92,10 +92,10 @@ impl RecentKeys {
 /// Decides which keys one spill evicts.
 pub(crate) struct EvictionPlan {
     max_parallelism: u16,
-    wanted: HashSet<u64>,
+    batch_keys: HashSet<u64>,
     recent: RecentKeys,
     /// The fractions of idle and of recently used keys to retain, scaled to 2^32.
-    stay: [u64; 2],
+    retained_fractions: [u64; 2],
     round: u64,
     /// The store's share of the memory budget.
     pub(super) memory: usize,
@@ -109,11 +109,12 @@ impl EvictionPlan {
     }
 
     /// Returns the spill address of a key if it is evicted. Keys with the same address are evicted together.
-    pub(crate) fn leaves(&self, hash: u64) -> Option<u64> {
-        let place = place(hash, self.max_parallelism);
-        let lot = hash_i64(place.wrapping_add(self.round).cast_signed()) >> 32;
-        (lot >= self.stay[usize::from(self.recent.has(place))] && !self.wanted.contains(&place))
-            .then_some(place)
+    pub(crate) fn eviction_address(&self, hash: u64) -> Option<u64> {
+        let address = place(hash, self.max_parallelism);
+        let draw = hash_i64(address.wrapping_add(self.round).cast_signed()) >> 32;
+        (draw >= self.retained_fractions[usize::from(self.recent.contains(address))]
+            && !self.batch_keys.contains(&address))
+        .then_some(address)
     }
 }
 
@@ -122,16 +123,17 @@ pub(crate) struct MemoryBudget {
     share: MemoryShare,
     max_parallelism: u16,
     recent: RecentKeys,
-    /// The heap bytes of a key and its values at the last sampling. `unmeasured` counts the records since.
+    /// The heap bytes of a key and its values at the last sampling. `records_since_sample` counts the records
+    /// since.
     heap_per_key: usize,
-    unmeasured: usize,
+    records_since_sample: usize,
     /// Counts samplings and evictions, so that each uses a different seed.
     round: u64,
     /// The memory used by the index of spilled keys.
-    for_disk: usize,
+    spill_index_bytes: usize,
     is_too_large: bool,
     /// Spilling backs off until this time, after an attempt failed or freed little memory.
-    rests_until: Option<Instant>,
+    next_spill_at: Option<Instant>,
 }
 
 impl MemoryBudget {
@@ -141,17 +143,22 @@ impl MemoryBudget {
             max_parallelism: context.max_parallelism,
             recent: RecentKeys::default(),
             heap_per_key: 0,
-            unmeasured: 0,
+            records_since_sample: 0,
             round: 0,
-            for_disk: 0,
+            spill_index_bytes: 0,
             is_too_large: false,
-            rests_until: None,
+            next_spill_at: None,
         }
     }
 
     /// Creates an empty key set for a batch of `records` records.
-    pub(crate) fn wanted(&self, records: usize) -> BatchKeys {
-        BatchKeys { max_parallelism: self.max_parallelism, records, places: Vec::new(), missing: Vec::new() }
+    pub(crate) fn new_batch_keys(&self, records: usize) -> BatchKeys {
+        BatchKeys {
+            max_parallelism: self.max_parallelism,
+            records,
+            addresses: Vec::new(),
+            missing: Vec::new(),
+        }
     }
 
     /// Returns how many keys can be loaded at once within a small fraction of the budget.
@@ -159,87 +166,94 @@ impl MemoryBudget {
         (self.share.part() / 8 / self.heap_per_key.max(64)).clamp(4, MAX_LOAD_KEYS)
     }
 
-    /// Accounts for `hot` with `records` more records, plus `for_disk` bytes of spill index. Returns whether
-    /// memory is tight enough that key use must be tracked.
-    pub(crate) fn is_tight(
+    /// Accounts for `resident` with `records` more records, plus `spill_index_bytes` bytes of spill index.
+    /// Returns whether memory is tight enough that key use must be tracked.
+    pub(crate) fn is_under_pressure(
         &mut self,
-        hot: &dyn MemoryUsage,
-        for_disk: usize,
+        resident: &dyn MemoryUsage,
+        spill_index_bytes: usize,
         records: usize,
     ) -> OperatorResult<bool> {
-        let keys = hot.keys();
-        if keys > 0 && self.unmeasured >= keys.min(SAMPLE_INTERVAL_RECORDS) {
+        let keys = resident.keys();
+        if keys > 0 && self.records_since_sample >= keys.min(SAMPLE_INTERVAL_RECORDS) {
             self.round += 1;
-            (self.heap_per_key, self.unmeasured) = (hot.heap_bytes(Sample(self.round)) / keys, 0);
+            (self.heap_per_key, self.records_since_sample) =
+                (resident.heap_bytes(Sample(self.round)) / keys, 0);
         }
-        self.unmeasured += records;
-        self.for_disk = for_disk;
-        let needs = self.needs(hot, records);
-        self.is_too_large = self.share.is_too_large(needs);
+
+        self.records_since_sample += records;
+        self.spill_index_bytes = spill_index_bytes;
+        let demand = self.memory_demand(resident, records);
+        self.is_too_large = self.share.is_too_large(demand);
         if !self.is_too_large {
-            self.check_growth(hot, records)?;
+            self.check_growth(resident, records)?;
         }
         let memory = self.share.memory();
-        Ok(self.is_too_large || (memory.used() > memory.limit() / 2 && needs > self.share.part() / 2))
+        Ok(self.is_too_large || (memory.used() > memory.limit() / 2 && demand > self.share.part() / 2))
     }
 
     /// Fails if the process is nearly out of memory. Called when no keys are spilled.
-    fn check_growth(&self, hot: &dyn MemoryUsage, records: usize) -> OperatorResult<()> {
-        self.share.check_growth(hot.bytes(records).saturating_sub(hot.bytes(0)))
+    fn check_growth(&self, resident: &dyn MemoryUsage, records: usize) -> OperatorResult<()> {
+        self.share.check_growth(resident.bytes(records).saturating_sub(resident.bytes(0)))
     }
 
     /// Returns the memory demand, including the copy that a checkpoint makes.
-    fn needs(&self, hot: &dyn MemoryUsage, more: usize) -> usize {
-        let heap = self.heap_per_key * hot.keys();
-        let own = self.for_disk + self.recent.words.len() * size_of::<u64>();
-        hot.bytes(more) + heap + (hot.bytes(0) + heap) / 2 + own
+    fn memory_demand(&self, resident: &dyn MemoryUsage, additional: usize) -> usize {
+        let heap = self.heap_per_key * resident.keys();
+        let overhead = self.spill_index_bytes + self.recent.words.len() * size_of::<u64>();
+        resident.bytes(additional) + heap + (resident.bytes(0) + heap) / 2 + overhead
     }
 
-    /// Spills keys if [`MemoryBudget::is_tight`] found the budget exceeded. `spill` writes them, and returns
-    /// whether it succeeded.
-    pub(crate) fn make<H: MemoryUsage>(
+    /// Spills keys if [`MemoryBudget::is_under_pressure`] found the budget exceeded. `spill` writes them, and
+    /// returns whether it succeeded.
+    pub(crate) fn spill_if_needed<H: MemoryUsage>(
         &mut self,
-        hot: &mut H,
-        wanted: &BatchKeys,
+        resident: &mut H,
+        batch_keys: &BatchKeys,
         spill: impl FnOnce(&mut H, &EvictionPlan) -> OperatorResult<bool>,
     ) -> OperatorResult<()> {
-        let Some(choice) = self.choose(hot, wanted) else { return self.check_growth(hot, wanted.records) };
-        let (begun, keys) = (Instant::now(), hot.keys());
-        let is_done = spill(hot, &choice)?;
-        let has_left = keys.saturating_sub(hot.keys());
-        self.is_too_large = self.share.is_too_large(self.needs(hot, wanted.records));
-        if !is_done {
-            self.rests_until = Some(Instant::now() + RETRY_INTERVAL);
-        } else if self.is_too_large && has_left <= keys / 8 {
-            self.rests_until = Some(Instant::now() + BACKOFF_FACTOR * begun.elapsed());
+        let Some(plan) = self.plan_eviction(resident, batch_keys) else {
+            return self.check_growth(resident, batch_keys.records);
+        };
+        let (started_at, keys) = (Instant::now(), resident.keys());
+        let has_spilled = spill(resident, &plan)?;
+        let spilled_keys = keys.saturating_sub(resident.keys());
+        self.is_too_large = self.share.is_too_large(self.memory_demand(resident, batch_keys.records));
+        if !has_spilled {
+            self.next_spill_at = Some(Instant::now() + RETRY_INTERVAL);
+        } else if self.is_too_large && spilled_keys <= keys / 8 {
+            self.next_spill_at = Some(Instant::now() + BACKOFF_FACTOR * started_at.elapsed());
         }
         Ok(())
     }
 
-    fn choose(&mut self, hot: &dyn MemoryUsage, wanted: &BatchKeys) -> Option<EvictionPlan> {
-        let keys = hot.keys();
+    fn plan_eviction(&mut self, resident: &dyn MemoryUsage, batch_keys: &BatchKeys) -> Option<EvictionPlan> {
+        let keys = resident.keys();
         if self.recent.words.len() * 16 <= keys {
             self.recent = RecentKeys::for_keys(2 * keys);
         }
-        wanted.places.iter().for_each(|place| self.recent.add(*place));
+
+        batch_keys.addresses.iter().for_each(|address| self.recent.add(*address));
         // Most of the memory may be the index of spilled keys, which spilling cannot free.
-        let is_little = self.needs(hot, wanted.records) - self.for_disk <= self.share.part() / 4;
-        let rests = || self.rests_until.is_some_and(|until| Instant::now() < until);
-        if !self.is_too_large || is_little || keys <= 2 * wanted.records || rests() {
+        let would_free_little = self.memory_demand(resident, batch_keys.records) - self.spill_index_bytes
+            <= self.share.part() / 4;
+        let is_backing_off = || self.next_spill_at.is_some_and(|until| Instant::now() < until);
+        if !self.is_too_large || would_free_little || keys <= 2 * batch_keys.records || is_backing_off() {
             return None;
         }
-        if self.for_disk == 0 {
+
+        if self.spill_index_bytes == 0 {
             self.warn_about_spilling();
         }
         let recent = std::mem::replace(&mut self.recent, RecentKeys::for_keys(keys));
         let (half, used) = (keys / 2, recent.count.min(keys));
-        let part = |some: usize, all: usize| ((some as u64) << 32) / all.max(1) as u64;
+        let fraction = |count: usize, total: usize| ((count as u64) << 32) / total.max(1) as u64;
         self.round += 1;
         Some(EvictionPlan {
             max_parallelism: self.max_parallelism,
-            wanted: wanted.places.iter().copied().collect(),
+            batch_keys: batch_keys.addresses.iter().copied().collect(),
             recent,
-            stay: [part(half.saturating_sub(used), keys - used), part(half, used)],
+            retained_fractions: [fraction(half.saturating_sub(used), keys - used), fraction(half, used)],
             round: self.round,
             memory: self.share.part(),
             directory: self.share.memory().directory().to_owned(),
@@ -272,8 +286,8 @@ mod tests {
             self.0
         }
 
-        fn bytes(&self, more: usize) -> usize {
-            (self.0 + more) * 100
+        fn bytes(&self, additional: usize) -> usize {
+            (self.0 + additional) * 100
         }
 
         fn heap_bytes(&self, _: Sample) -> usize {
@@ -284,17 +298,18 @@ mod tests {
     #[test]
     fn eviction_spills_half_of_the_keys_and_no_recently_used_ones() {
         let memory = Arc::new(StateMemory::new(1_600_000, "/nowhere"));
-        let mut room =
+        let mut budget =
             MemoryBudget::new(&OperatorContext { memory, ..OperatorContext::detached("op", 0, 1) });
         let mut batch = |keys: usize, used: std::ops::Range<i64>| {
-            assert_eq!(room.is_tight(&Keys(keys), 0, 100), Ok(true));
-            let mut wanted = room.wanted(100);
-            used.for_each(|key| wanted.push(hash_i64(key), true));
-            room.choose(&Keys(keys), &wanted)
+            assert_eq!(budget.is_under_pressure(&Keys(keys), 0, 100), Ok(true));
+            let mut batch_keys = budget.new_batch_keys(100);
+            used.for_each(|key| batch_keys.push(hash_i64(key), true));
+            budget.plan_eviction(&Keys(keys), &batch_keys)
         };
         assert!(batch(10_000, 0..100).is_none(), "there is room");
-        let choice = batch(11_000, 100..200).expect("there is none");
-        let leaving: Vec<i64> = (0..11_000).filter(|key| choice.leaves(hash_i64(*key)).is_some()).collect();
-        assert!((5_000..6_000).contains(&leaving.len()) && leaving[0] >= 200, "{}", leaving.len());
+        let plan = batch(11_000, 100..200).expect("there is none");
+        let evicted: Vec<i64> =
+            (0..11_000).filter(|key| plan.eviction_address(hash_i64(*key)).is_some()).collect();
+        assert!((5_000..6_000).contains(&evicted.len()) && evicted[0] >= 200, "{}", evicted.len());
     }
 }

@@ -23,7 +23,7 @@ use crate::state::frames::Frames;
 /// Keyed state whose keys can be spilled and reloaded. It consists of numbered states.
 pub(crate) trait Spillable {
     /// Serializes the entries and timers of the evicted keys, without removing them yet.
-    fn write(&self, choice: &EvictionPlan, leaving: &mut SpillBatch) -> OperatorResult<()>;
+    fn write(&self, plan: &EvictionPlan, evicted: &mut SpillBatch) -> OperatorResult<()>;
 
     /// Retains the keys whose hash satisfies `keep`, and frees the memory of the others.
     fn retain(&mut self, keep: &dyn Fn(u64) -> bool);
@@ -37,36 +37,36 @@ pub(crate) trait Spillable {
 pub(crate) struct SpillBatch {
     bytes: Vec<u8>,
     rows: Vec<(u64, Range<usize>)>,
-    due: [Vec<Entry>; 2],
+    timers: [Vec<Entry>; 2],
 }
 
 impl SpillBatch {
-    /// Adds a state entry that expires at `end`, under its key's spill address.
+    /// Adds a state entry that expires at `expires_at`, under its key's spill address.
     pub(crate) fn push(
         &mut self,
-        place: u64,
-        (state, end): (usize, Timestamp),
+        address: u64,
+        (state, expires_at): (usize, Timestamp),
         codec: &Codec,
         entry: &impl Serialize,
     ) -> OperatorResult<()> {
         let start = self.bytes.len();
-        self.bytes.extend_from_slice(&end.to_le_bytes());
+        self.bytes.extend_from_slice(&expires_at.to_le_bytes());
         self.bytes.extend_from_slice(&(state as u32).to_le_bytes());
         codec
             .encode(entry, &mut self.bytes)
             .map_err(|e| OperatorError::recoverable(format!("cannot serialize state for spilling: {e}")))?;
-        self.rows.push((place, start..self.bytes.len()));
+        self.rows.push((address, start..self.bytes.len()));
         Ok(())
     }
 
-    /// Records a timer of the key at the spill address `place`.
-    pub(crate) fn due(&mut self, place: u64, domain: TimeDomain, time: Timestamp) {
-        self.due[domain as usize].push((time, place));
+    /// Records a timer of the key at the spill address `address`.
+    pub(crate) fn push_timer(&mut self, address: u64, domain: TimeDomain, time: Timestamp) {
+        self.timers[domain as usize].push((time, address));
     }
 }
 
 /// Splits a row into its state number and its entry.
-pub(crate) fn entry_of(row: &[u8]) -> OperatorResult<(usize, &[u8])> {
+pub(crate) fn split_row(row: &[u8]) -> OperatorResult<(usize, &[u8])> {
     let parts = row.get(size_of::<Timestamp>()..).and_then(<[u8]>::split_first_chunk);
     let (state, entry) =
         parts.ok_or_else(|| OperatorError::recoverable("a spill file is corrupt: a row is truncated"))?;
@@ -75,15 +75,15 @@ pub(crate) fn entry_of(row: &[u8]) -> OperatorResult<(usize, &[u8])> {
 
 /// Decodes a spilled entry.
 pub(crate) fn decode<T: DeserializeOwned>(entry: &[u8]) -> OperatorResult<T> {
-    codec::decode(entry).map(|(value, _)| value).map_err(unreadable::<T>)
+    codec::decode(entry).map(|(value, _)| value).map_err(decode_error::<T>)
 }
 
 /// Decodes only the key with which a spilled entry starts.
 pub(crate) fn decode_key<K: DeserializeOwned>(entry: &[u8]) -> OperatorResult<K> {
-    codec::TupleReader::new(entry).and_then(|mut entry| entry.element()).map_err(unreadable::<K>)
+    codec::TupleReader::new(entry).and_then(|mut entry| entry.element()).map_err(decode_error::<K>)
 }
 
-fn unreadable<T>(error: CodecError) -> OperatorError {
+fn decode_error<T>(error: CodecError) -> OperatorError {
     OperatorError::fatal(format!("spilled state cannot be read as `{}`: {error}", std::any::type_name::<T>()))
 }
 
@@ -94,12 +94,12 @@ pub(crate) type ExpiryFilter = Box<dyn Fn(&[u8]) -> OperatorResult<Option<Vec<u8
 pub(crate) struct CheckpointWriter {
     pub(crate) frames: Frames,
     /// Filters out expired data, if the state has a TTL.
-    pub(crate) unexpired: Option<ExpiryFilter>,
+    pub(crate) expiry_filter: Option<ExpiryFilter>,
 }
 
 impl From<Frames> for CheckpointWriter {
     fn from(frames: Frames) -> Self {
-        Self { frames, unexpired: None }
+        Self { frames, expiry_filter: None }
     }
 }
 
@@ -107,12 +107,15 @@ impl From<Frames> for CheckpointWriter {
 pub(crate) struct SpillStore {
     rows: SpilledRows,
     /// The timer index of each time domain.
-    due: [TimerIndex; 2],
+    timers: [TimerIndex; 2],
 }
 
 impl SpillStore {
     pub(super) fn new(directory: &Path) -> Self {
-        Self { rows: SpilledRows::new(directory, true), due: [(), ()].map(|()| TimerIndex::new(directory)) }
+        Self {
+            rows: SpilledRows::new(directory, true),
+            timers: [(), ()].map(|()| TimerIndex::new(directory)),
+        }
     }
 
     #[inline]
@@ -122,21 +125,21 @@ impl SpillStore {
 
     /// Returns the size of the in-memory indexes, in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        self.rows.bytes() + self.due.iter().map(TimerIndex::bytes).sum::<usize>()
+        self.rows.bytes() + self.timers.iter().map(TimerIndex::bytes).sum::<usize>()
     }
 
-    /// Spills the chosen keys. Returns false, after a warning, if they stay in memory. `disks` is the number
-    /// of spill stores that share the budget.
+    /// Spills the chosen keys. Returns false, after a warning, if they stay in memory. `spill_stores` is the
+    /// number of spill stores that share the budget.
     pub(crate) fn spill(
         &mut self,
-        hot: &mut dyn Spillable,
-        choice: &EvictionPlan,
-        disks: usize,
+        resident: &mut dyn Spillable,
+        plan: &EvictionPlan,
+        spill_stores: usize,
     ) -> OperatorResult<bool> {
-        let added = self.add(hot, choice, choice.memory / disks);
-        self.due.iter_mut().try_for_each(TimerIndex::settle)?;
+        let added = self.add(resident, plan, plan.memory / spill_stores);
+        self.timers.iter_mut().try_for_each(TimerIndex::refill)?;
         match added {
-            Ok(()) => hot.retain(&|hash| choice.leaves(hash).is_none()),
+            Ok(()) => resident.retain(&|hash| plan.eviction_address(hash).is_none()),
             // Do not fail yet: the state may still fit in memory.
             Err(error) if error.is_recoverable() => {
                 notice::warn(format_args!("{error}. The state stays in memory until spilling succeeds"));
@@ -147,73 +150,78 @@ impl SpillStore {
         Ok(true)
     }
 
-    fn add(&mut self, hot: &dyn Spillable, choice: &EvictionPlan, memory: usize) -> OperatorResult<()> {
-        let mut leaving = SpillBatch::default();
-        hot.write(choice, &mut leaving)?;
-        let SpillBatch { bytes, mut rows, due } = leaving;
-        for (all, mut entries) in self.due.iter_mut().zip(due) {
+    fn add(&mut self, resident: &dyn Spillable, plan: &EvictionPlan, memory: usize) -> OperatorResult<()> {
+        let mut evicted = SpillBatch::default();
+        resident.write(plan, &mut evicted)?;
+        let SpillBatch { bytes, mut rows, timers } = evicted;
+        for (index, mut entries) in self.timers.iter_mut().zip(timers) {
             // Index only a key's earliest timer. The others are reloaded with it.
-            entries.sort_unstable_by_key(|(time, place)| (*place, *time));
-            entries.dedup_by_key(|(_, place)| *place);
-            all.add(entries)?;
+            entries.sort_unstable_by_key(|(time, address)| (*address, *time));
+            entries.dedup_by_key(|(_, address)| *address);
+            index.add(entries)?;
         }
+
         if rows.is_empty() {
             return Ok(());
         }
-        rows.sort_unstable_by_key(|(place, _)| *place);
+        rows.sort_unstable_by_key(|(address, _)| *address);
         self.rows.add(memory, rows.len() as u64, 0, |out| {
-            rows.iter().try_for_each(|(place, row)| out.push(*place, &bytes[row.clone()]))
+            rows.iter().try_for_each(|(address, row)| out.push(*address, &bytes[row.clone()]))
         })
     }
 
     /// Reloads the keys at these spill addresses.
-    pub(crate) fn fetch(&mut self, hot: &mut dyn Spillable, mut places: Vec<u64>) -> OperatorResult<()> {
-        if self.is_empty() || places.is_empty() {
+    pub(crate) fn reload(
+        &mut self,
+        resident: &mut dyn Spillable,
+        mut addresses: Vec<u64>,
+    ) -> OperatorResult<()> {
+        if self.is_empty() || addresses.is_empty() {
             return Ok(());
         }
-        places.sort_unstable();
-        places.dedup();
-        let mut read = Ok(());
-        self.rows.take(&places, |row| {
-            if read.is_ok() {
-                read = entry_of(row).and_then(|(state, entry)| hot.read(state, entry));
+        addresses.sort_unstable();
+        addresses.dedup();
+        let mut result = Ok(());
+        self.rows.take(&addresses, |row| {
+            if result.is_ok() {
+                result = split_row(row).and_then(|(state, entry)| resident.read(state, entry));
             }
         })?;
-        read
+        result
     }
 
     /// Reloads a few arbitrary keys.
-    pub(crate) fn fetch_first(&mut self, hot: &mut dyn Spillable) -> OperatorResult<()> {
-        let mut read = Ok(());
+    pub(crate) fn reload_some(&mut self, resident: &mut dyn Spillable) -> OperatorResult<()> {
+        let mut result = Ok(());
         self.rows.take_before(u64::MAX, |row| {
-            if read.is_ok() {
-                read = entry_of(row).and_then(|(state, entry)| hot.read(state, entry));
+            if result.is_ok() {
+                result = split_row(row).and_then(|(state, entry)| resident.read(state, entry));
             }
         })?;
-        read
+        result
     }
 
     /// Returns a lower bound for the next timer of any spilled key in a time domain.
     #[inline]
     pub(crate) fn next_due(&self, domain: TimeDomain) -> Option<Timestamp> {
-        self.due[domain as usize].next()
+        self.timers[domain as usize].next()
     }
 
     /// Counts the spilled keys that are known to have a timer due by `now`.
     pub(super) fn count_due(&self, domain: TimeDomain, now: Timestamp) -> usize {
-        self.due[domain as usize].count(now)
+        self.timers[domain as usize].count_due(now)
     }
 
     /// Reloads the first `keys` keys that have a timer due by `now`.
-    pub(super) fn wake(
+    pub(super) fn reload_due(
         &mut self,
-        hot: &mut dyn Spillable,
+        resident: &mut dyn Spillable,
         domain: TimeDomain,
         now: Timestamp,
         keys: usize,
     ) -> OperatorResult<()> {
-        let places = self.due[domain as usize].take(now, keys)?;
-        self.fetch(hot, places)
+        let addresses = self.timers[domain as usize].take_due(now, keys)?;
+        self.reload(resident, addresses)
     }
 
     /// Drops the keys outside these key groups.
@@ -226,7 +234,7 @@ impl SpillStore {
         self.rows.expire(now);
     }
 
-    /// Returns a snapshot of the rows, which [`entry_of`] decodes.
+    /// Returns a snapshot of the rows, which [`split_row`] decodes.
     pub(crate) fn rows(&self) -> Snapshot {
         self.rows.snapshot(None)
     }
@@ -238,15 +246,15 @@ impl SpillStore {
             if rows.is_empty() || !writer.takes_keyed() {
                 return Ok(());
             }
-            rows.read(|place, row| {
-                let (state, entry) = entry_of(row)?;
+            rows.read(|address, row| {
+                let (state, entry) = split_row(row)?;
                 let unknown = || {
                     OperatorError::recoverable("a spill file is corrupt: a row refers to an unknown state")
                 };
-                let CheckpointWriter { frames, unexpired } = states.get_mut(state).ok_or_else(unknown)?;
-                match unexpired.as_ref().map(|unexpired| unexpired(entry)).transpose()? {
-                    None => frames.push_bytes(writer, key_group_of(place), entry),
-                    Some(Some(entry)) => frames.push_bytes(writer, key_group_of(place), &entry),
+                let CheckpointWriter { frames, expiry_filter } = states.get_mut(state).ok_or_else(unknown)?;
+                match expiry_filter.as_ref().map(|expiry_filter| expiry_filter(entry)).transpose()? {
+                    None => frames.push_bytes(writer, key_group_of(address), entry),
+                    Some(Some(entry)) => frames.push_bytes(writer, key_group_of(address), &entry),
                     Some(None) => Ok(()),
                 }
             })?;

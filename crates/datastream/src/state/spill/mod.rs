@@ -1,7 +1,8 @@
 //! Spilling: keys that do not fit in memory move to local disk, and are reloaded for their next record or
 //! timer.
 //!
-//! A keyed store reports its size through [`MemoryUsage`], and moves entries out and in through [`Spillable`].
+//! A keyed store reports its size through [`MemoryUsage`], and moves entries out and in through
+//! [`Spillable`].
 //!
 //! Invariants: a key's data is either entirely in memory or entirely on disk. While all keys fit, the only
 //! cost is counting bytes once per batch.
@@ -22,7 +23,7 @@ use streamkeeper_dataflow::time::Timestamp;
 
 pub(crate) use self::budget::{BatchKeys, EvictionPlan, MemoryBudget, MemoryUsage};
 pub(crate) use self::disk::{
-    CheckpointWriter, ExpiryFilter, SpillBatch, SpillStore, Spillable, decode, decode_key, entry_of,
+    CheckpointWriter, ExpiryFilter, SpillBatch, SpillStore, Spillable, decode, decode_key, split_row,
 };
 pub(crate) use self::size::{Sample, heap_bytes};
 use super::TimeDomain;
@@ -45,18 +46,18 @@ impl Spiller {
     /// needed.
     pub(crate) fn prepare<H: MemoryUsage + Spillable>(
         &mut self,
-        hot: &mut H,
+        resident: &mut H,
         records: usize,
         keys: impl FnOnce(&H, &mut BatchKeys),
     ) -> OperatorResult<()> {
-        if !self.budget.is_tight(hot, self.disk.bytes(), records)? && self.disk.is_empty() {
+        if !self.budget.is_under_pressure(resident, self.disk.bytes(), records)? && self.disk.is_empty() {
             return Ok(());
         }
-        let mut wanted = self.budget.wanted(records);
-        keys(hot, &mut wanted);
+        let mut batch_keys = self.budget.new_batch_keys(records);
+        keys(resident, &mut batch_keys);
         let disk = &mut self.disk;
-        self.budget.make(hot, &wanted, |hot, choice| disk.spill(hot, choice, 1))?;
-        disk.fetch(hot, wanted.into_missing())
+        self.budget.spill_if_needed(resident, &batch_keys, |resident, plan| disk.spill(resident, plan, 1))?;
+        disk.reload(resident, batch_keys.into_missing())
     }
 
     /// Returns how many keys can be loaded at once within a small fraction of the budget.
@@ -67,30 +68,30 @@ impl Spiller {
     /// Reserves memory for new keys, none of which is spilled.
     pub(crate) fn reserve<H: MemoryUsage + Spillable>(
         &mut self,
-        hot: &mut H,
+        resident: &mut H,
         keys: usize,
     ) -> OperatorResult<()> {
-        self.prepare(hot, keys, |_, _| ())
+        self.prepare(resident, keys, |_, _| ())
     }
 
-    /// Reloads keys until the earliest timer of a time domain is in memory, if it is due at `now`. `first`
-    /// returns the earliest in-memory timer.
+    /// Reloads keys until the earliest timer of a time domain is in memory, if it is due at `now`.
+    /// `next_timer` returns the earliest in-memory timer.
     #[inline]
-    pub(crate) fn wake<H: MemoryUsage + Spillable>(
+    pub(crate) fn reload_due<H: MemoryUsage + Spillable>(
         &mut self,
-        hot: &mut H,
+        resident: &mut H,
         domain: TimeDomain,
         now: Timestamp,
-        first: impl Fn(&H) -> Option<Timestamp>,
+        next_timer: impl Fn(&H) -> Option<Timestamp>,
     ) -> OperatorResult<()> {
         while self
             .disk
             .next_due(domain)
-            .is_some_and(|due| due <= now && first(hot).is_none_or(|first| due < first))
+            .is_some_and(|due| due <= now && next_timer(resident).is_none_or(|first| due < first))
         {
             let keys = self.disk.count_due(domain, now).min(self.budget.max_load_keys());
-            self.reserve(hot, keys)?;
-            self.disk.wake(hot, domain, now, keys)?;
+            self.reserve(resident, keys)?;
+            self.disk.reload_due(resident, domain, now, keys)?;
         }
         Ok(())
     }

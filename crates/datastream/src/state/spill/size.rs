@@ -27,67 +27,71 @@ impl Sample {
     /// Estimates the sum of `bytes` over `0..len`.
     pub(crate) fn sum(self, len: usize, bytes: impl Fn(usize) -> usize) -> usize {
         let step = len.div_ceil(SAMPLE_KEYS).max(1);
-        let first = hash_i64(self.0.cast_signed()) as usize % step;
-        (first..len).step_by(step).map(bytes).sum::<usize>() * step
+        let sample = hash_i64(self.0.cast_signed()) as usize % step;
+        (sample..len).step_by(step).map(bytes).sum::<usize>() * step
     }
 }
 
 /// Estimates a value's heap use, excluding its inline size.
 pub(crate) fn heap_bytes<T: Serialize>(value: &T) -> usize {
-    if std::mem::needs_drop::<T>() { within(value, 0) } else { 0 }
+    if std::mem::needs_drop::<T>() { heap_bytes_at_depth(value, 0) } else { 0 }
 }
 
-fn within<T: Serialize + ?Sized>(value: &T, depth: u32) -> usize {
-    let mut counter = Counter { bytes: 0, depth };
+fn heap_bytes_at_depth<T: Serialize + ?Sized>(value: &T, depth: u32) -> usize {
+    let mut counter = SizeCounter { bytes: 0, depth };
     // If serialization fails, use the bytes counted so far.
     let _ = value.serialize(&mut counter);
     counter.bytes
 }
 
-struct Counter {
+struct SizeCounter {
     bytes: usize,
     depth: u32,
 }
 
-type Counted<T = ()> = Result<T, std::fmt::Error>;
+type CountResult<T = ()> = Result<T, std::fmt::Error>;
 
-impl Counter {
-    fn piece(&mut self, bytes: usize) -> Counted {
+impl SizeCounter {
+    fn add_allocation(&mut self, bytes: usize) -> CountResult {
         self.bytes += if bytes == 0 { 0 } else { bytes + ALLOCATION_OVERHEAD };
         Ok(())
     }
 
     /// Estimates the size of a collection element, assuming 50% spare capacity from growth.
-    fn element<T: Serialize + ?Sized>(&self, size: usize, value: &T) -> usize {
-        size * 3 / 2 + if self.depth < MAX_DEPTH { within(value, self.depth + 1) } else { 0 }
+    fn element_bytes<T: Serialize + ?Sized>(&self, size: usize, value: &T) -> usize {
+        size * 3 / 2 + if self.depth < MAX_DEPTH { heap_bytes_at_depth(value, self.depth + 1) } else { 0 }
     }
 
-    fn collection<I: Iterator>(&mut self, elements: I, bytes: impl Fn(&Self, I::Item) -> usize) -> Counted {
+    fn add_collection<I: Iterator>(
+        &mut self,
+        elements: I,
+        bytes: impl Fn(&Self, I::Item) -> usize,
+    ) -> CountResult {
         let len = elements.size_hint().0;
-        let first = elements.take(if len == 0 { usize::MAX } else { SAMPLE_ELEMENTS });
-        let (seen, sum) = first.fold((0, 0), |(seen, sum), element| (seen + 1, sum + bytes(self, element)));
-        self.piece(sum * len.max(seen) / seen.max(1))
+        let sample = elements.take(if len == 0 { usize::MAX } else { SAMPLE_ELEMENTS });
+        let (seen, sum) = sample.fold((0, 0), |(seen, sum), element| (seen + 1, sum + bytes(self, element)));
+        self.add_allocation(sum * len.max(seen) / seen.max(1))
     }
 }
 
 /// Estimates the inline size of a referenced value. Collections serialize references, and serde does not
 /// expose the referent's size.
 fn inline_bytes<T: Serialize + ?Sized>(value: &T) -> usize {
-    let mut counter = Counter { bytes: 0, depth: INLINE };
+    let mut counter = SizeCounter { bytes: 0, depth: INLINE_ONLY_DEPTH };
     let _ = value.serialize(&mut counter);
     counter.bytes
 }
 
 /// The depth of a counter that counts only a value's inline size, not its heap.
-const INLINE: u32 = u32::MAX;
+const INLINE_ONLY_DEPTH: u32 = u32::MAX;
 
 /// The inline size of a `String` or `Vec`.
 const VEC_HEADER_BYTES: usize = 3 * size_of::<usize>();
 
-macro_rules! plain {
+macro_rules! primitives {
     ($($method:ident: $t:ty),*) => {$(
-        fn $method(self, _: $t) -> Counted {
-            self.bytes += if self.depth == INLINE { size_of::<$t>() } else { 0 };
+        fn $method(self, _: $t) -> CountResult {
+            self.bytes += if self.depth == INLINE_ONLY_DEPTH { size_of::<$t>() } else { 0 };
             Ok(())
         }
     )*};
@@ -97,19 +101,19 @@ macro_rules! compound {
     ($($method:ident($($t:ty),*) -> $with:ident),*) => {$(
         type $with = Self;
 
-        fn $method(self, $(_: $t),*) -> Counted<Self> {
+        fn $method(self, $(_: $t),*) -> CountResult<Self> {
             Ok(self)
         }
     )*};
 }
 
-impl ser::Serializer for &mut Counter {
+impl ser::Serializer for &mut SizeCounter {
     type Ok = ();
     type Error = std::fmt::Error;
 
-    plain!(serialize_bool: bool, serialize_char: char, serialize_f32: f32, serialize_f64: f64);
-    plain!(serialize_i8: i8, serialize_i16: i16, serialize_i32: i32, serialize_i64: i64, serialize_i128: i128);
-    plain!(serialize_u8: u8, serialize_u16: u16, serialize_u32: u32, serialize_u64: u64, serialize_u128: u128);
+    primitives!(serialize_bool: bool, serialize_char: char, serialize_f32: f32, serialize_f64: f64);
+    primitives!(serialize_i8: i8, serialize_i16: i16, serialize_i32: i32, serialize_i64: i64, serialize_i128: i128);
+    primitives!(serialize_u8: u8, serialize_u16: u16, serialize_u32: u32, serialize_u64: u64, serialize_u128: u128);
     compound!(
         serialize_seq(Option<usize>) -> SerializeSeq,
         serialize_map(Option<usize>) -> SerializeMap,
@@ -120,55 +124,60 @@ impl ser::Serializer for &mut Counter {
         serialize_struct_variant(&'static str, u32, &'static str, usize) -> SerializeStructVariant
     );
 
-    fn serialize_str(self, text: &str) -> Counted {
+    fn serialize_str(self, text: &str) -> CountResult {
         self.serialize_bytes(text.as_bytes())
     }
 
-    fn serialize_bytes(self, bytes: &[u8]) -> Counted {
-        if self.depth == INLINE { self.handle() } else { self.piece(bytes.len()) }
+    fn serialize_bytes(self, bytes: &[u8]) -> CountResult {
+        if self.depth == INLINE_ONLY_DEPTH { self.add_vec_header() } else { self.add_allocation(bytes.len()) }
     }
 
     /// Assumes that a non-string that is serialized as text, such as a date, is small.
-    fn collect_str<T: Display + ?Sized>(self, _: &T) -> Counted {
+    fn collect_str<T: Display + ?Sized>(self, _: &T) -> CountResult {
         self.serialize_u128(0)
     }
 
-    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, elements: I) -> Counted {
-        if self.depth == INLINE {
-            return self.handle();
+    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, elements: I) -> CountResult {
+        if self.depth == INLINE_ONLY_DEPTH {
+            return self.add_vec_header();
         }
-        self.collection(elements.into_iter(), |this, element| this.element(inline_bytes(&element), &element))
+        self.add_collection(elements.into_iter(), |this, element| {
+            this.element_bytes(inline_bytes(&element), &element)
+        })
     }
 
-    fn collect_map<K: Serialize, V: Serialize, I: IntoIterator<Item = (K, V)>>(self, entries: I) -> Counted {
+    fn collect_map<K: Serialize, V: Serialize, I: IntoIterator<Item = (K, V)>>(
+        self,
+        entries: I,
+    ) -> CountResult {
         self.collect_seq(entries)
     }
 
-    fn serialize_none(self) -> Counted {
+    fn serialize_none(self) -> CountResult {
         self.serialize_u64(0)
     }
 
-    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Counted {
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> CountResult {
         value.serialize(self)
     }
 
-    fn serialize_unit(self) -> Counted {
+    fn serialize_unit(self) -> CountResult {
         Ok(())
     }
 
-    fn serialize_unit_struct(self, _: &'static str) -> Counted {
+    fn serialize_unit_struct(self, _: &'static str) -> CountResult {
         Ok(())
     }
 
-    fn serialize_unit_variant(self, _: &'static str, _: u32, _: &'static str) -> Counted {
+    fn serialize_unit_variant(self, _: &'static str, _: u32, _: &'static str) -> CountResult {
         self.serialize_u8(0)
     }
 
-    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &'static str, value: &T) -> Counted {
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &'static str, value: &T) -> CountResult {
         value.serialize(self)
     }
 
-    fn serialize_newtype_variant<T>(self, _: &'static str, _: u32, _: &'static str, value: &T) -> Counted
+    fn serialize_newtype_variant<T>(self, _: &'static str, _: u32, _: &'static str, value: &T) -> CountResult
     where
         T: Serialize + ?Sized,
     {
@@ -180,37 +189,37 @@ impl ser::Serializer for &mut Counter {
     }
 }
 
-impl Counter {
-    fn handle(&mut self) -> Counted {
+impl SizeCounter {
+    fn add_vec_header(&mut self) -> CountResult {
         self.bytes += VEC_HEADER_BYTES;
         Ok(())
     }
 
     /// Counts a field, which is stored inline in its struct.
-    fn field<T: Serialize + ?Sized>(&mut self, value: &T) -> Counted {
+    fn add_field<T: Serialize + ?Sized>(&mut self, value: &T) -> CountResult {
         value.serialize(self)
     }
 
     /// Counts an element of a collection that serializes its elements individually.
-    fn one<T: Serialize + ?Sized>(&mut self, value: &T) -> Counted {
-        if self.depth != INLINE {
-            self.bytes += self.element(inline_bytes(value), value);
+    fn add_element<T: Serialize + ?Sized>(&mut self, value: &T) -> CountResult {
+        if self.depth != INLINE_ONLY_DEPTH {
+            self.bytes += self.element_bytes(inline_bytes(value), value);
         }
         Ok(())
     }
 }
 
 macro_rules! parts {
-    ($($of:ident: $($method:ident($($t:ty)?) => $count:ident),+;)*) => {$(
-        impl ser::$of for &mut Counter {
+    ($($serializer:ident: $($method:ident($($t:ty)?) => $count:ident),+;)*) => {$(
+        impl ser::$serializer for &mut SizeCounter {
             type Ok = ();
             type Error = std::fmt::Error;
 
-            $(fn $method<T: Serialize + ?Sized>(&mut self, $(_: $t,)? value: &T) -> Counted {
+            $(fn $method<T: Serialize + ?Sized>(&mut self, $(_: $t,)? value: &T) -> CountResult {
                 self.$count(value)
             })+
 
-            fn end(self) -> Counted {
+            fn end(self) -> CountResult {
                 Ok(())
             }
         }
@@ -218,13 +227,13 @@ macro_rules! parts {
 }
 
 parts! {
-    SerializeSeq: serialize_element() => one;
-    SerializeMap: serialize_key() => one, serialize_value() => one;
-    SerializeTuple: serialize_element() => field;
-    SerializeTupleStruct: serialize_field() => field;
-    SerializeTupleVariant: serialize_field() => field;
-    SerializeStruct: serialize_field(&'static str) => field;
-    SerializeStructVariant: serialize_field(&'static str) => field;
+    SerializeSeq: serialize_element() => add_element;
+    SerializeMap: serialize_key() => add_element, serialize_value() => add_element;
+    SerializeTuple: serialize_element() => add_field;
+    SerializeTupleStruct: serialize_field() => add_field;
+    SerializeTupleVariant: serialize_field() => add_field;
+    SerializeStruct: serialize_field(&'static str) => add_field;
+    SerializeStructVariant: serialize_field(&'static str) => add_field;
 }
 
 #[cfg(test)]

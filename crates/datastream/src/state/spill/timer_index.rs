@@ -1,8 +1,8 @@
 //! An index of the timers of spilled keys, ordered by time.
 //!
 //! Invariants: each spilled key with timers has an entry for its earliest timer. Stale entries may remain,
-//! and only reload a key early. The earliest entries are in memory, and after [`TimerIndex::settle`] the in-memory
-//! part is empty only if the whole index is.
+//! and only reload a key early. The earliest entries are in memory, and after [`TimerIndex::refill`] the
+//! in-memory part is empty only if the whole index is.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -19,68 +19,70 @@ pub(super) type Entry = (Timestamp, u64);
 
 /// The spill addresses of keys, ordered by timer.
 pub(super) struct TimerIndex {
-    first: VecDeque<Entry>,
-    rest: SpilledRows,
+    earliest: VecDeque<Entry>,
+    spilled: SpilledRows,
 }
 
 /// Maps a timestamp to a number below `u64::MAX`, preserving order.
-fn number(time: Timestamp) -> u64 {
+fn sort_key(time: Timestamp) -> u64 {
     (time.cast_unsigned() ^ 1 << 63).saturating_sub(1)
 }
 
 impl TimerIndex {
     pub(super) fn new(directory: &Path) -> Self {
-        Self { first: VecDeque::new(), rest: SpilledRows::new(directory, false) }
+        Self { earliest: VecDeque::new(), spilled: SpilledRows::new(directory, false) }
     }
 
     /// Returns the index's memory use, in bytes.
     pub(super) fn bytes(&self) -> usize {
-        self.first.capacity() * size_of::<Entry>() + self.rest.bytes()
+        self.earliest.capacity() * size_of::<Entry>() + self.spilled.bytes()
     }
 
     #[inline]
     pub(super) fn next(&self) -> Option<Timestamp> {
-        self.first.front().map(|(time, _)| *time)
+        self.earliest.front().map(|(time, _)| *time)
     }
 
     /// Adds all entries, or none if the disk write fails.
     pub(super) fn add(&mut self, entries: Vec<Entry>) -> OperatorResult<()> {
-        let last = self.first.back().map_or(Timestamp::MIN, |(time, _)| *time);
+        let last = self.earliest.back().map_or(Timestamp::MIN, |(time, _)| *time);
         let (mut early, mut later): (Vec<_>, Vec<_>) =
             entries.into_iter().partition(|(time, _)| *time < last);
-        let all_go = !early.is_empty() && self.first.len() + early.len() > MAX_IN_MEMORY;
-        if all_go {
-            later.extend(early.drain(..).chain(self.first.iter().copied()));
+        let must_spill_all = !early.is_empty() && self.earliest.len() + early.len() > MAX_IN_MEMORY;
+        if must_spill_all {
+            later.extend(early.drain(..).chain(self.earliest.iter().copied()));
         }
+
         if !later.is_empty() {
             later.sort_unstable();
-            self.rest.add(0, later.len() as u64, 0, |out| {
-                later.iter().try_for_each(|(time, place)| {
-                    out.push(number(*time), [time.to_le_bytes(), place.to_le_bytes()].as_flattened())
+            self.spilled.add(0, later.len() as u64, 0, |out| {
+                later.iter().try_for_each(|(time, address)| {
+                    out.push(sort_key(*time), [time.to_le_bytes(), address.to_le_bytes()].as_flattened())
                 })
             })?;
         }
-        if all_go {
-            self.first.clear();
+
+        if must_spill_all {
+            self.earliest.clear();
         } else if !early.is_empty() {
-            self.first.extend(early);
-            self.first.make_contiguous().sort();
+            self.earliest.extend(early);
+            self.earliest.make_contiguous().sort();
         }
         Ok(())
     }
 
     /// Reads the earliest entries, if there are none in memory.
-    pub(super) fn settle(&mut self) -> OperatorResult<()> {
-        while self.first.is_empty() && !self.rest.is_empty() {
+    pub(super) fn refill(&mut self) -> OperatorResult<()> {
+        while self.earliest.is_empty() && !self.spilled.is_empty() {
             let mut read = Vec::new();
-            let is_all = self.rest.take_before(u64::MAX, |row| {
-                if let [time, place] = row.as_chunks().0 {
-                    read.push((Timestamp::from_le_bytes(*time), u64::from_le_bytes(*place)));
+            let is_exhausted = self.spilled.take_before(u64::MAX, |row| {
+                if let [time, address] = row.as_chunks().0 {
+                    read.push((Timestamp::from_le_bytes(*time), u64::from_le_bytes(*address)));
                 }
             })?;
             read.sort_unstable();
-            self.first = read.into();
-            if is_all {
+            self.earliest = read.into();
+            if is_exhausted {
                 break;
             }
         }
@@ -88,15 +90,16 @@ impl TimerIndex {
     }
 
     /// How many of the entries in memory are due by `now`.
-    pub(super) fn count(&self, now: Timestamp) -> usize {
-        self.first.partition_point(|(time, _)| *time <= now)
+    pub(super) fn count_due(&self, now: Timestamp) -> usize {
+        self.earliest.partition_point(|(time, _)| *time <= now)
     }
 
-    /// Removes and returns the first `most` spill addresses with a timer due by `now`.
-    pub(super) fn take(&mut self, now: Timestamp, most: usize) -> OperatorResult<Vec<u64>> {
-        let places = self.first.drain(..self.count(now).min(most)).map(|(_, place)| place).collect();
-        self.settle()?;
-        Ok(places)
+    /// Removes and returns the first `limit` spill addresses with a timer due by `now`.
+    pub(super) fn take_due(&mut self, now: Timestamp, limit: usize) -> OperatorResult<Vec<u64>> {
+        let addresses =
+            self.earliest.drain(..self.count_due(now).min(limit)).map(|(_, address)| address).collect();
+        self.refill()?;
+        Ok(addresses)
     }
 }
 
@@ -107,22 +110,24 @@ mod tests {
     #[test]
     fn addresses_are_returned_in_time_order_for_any_insertion_order() {
         let directory = tempfile::tempdir().expect("a directory");
-        let mut due = TimerIndex::new(directory.path());
+        let mut index = TimerIndex::new(directory.path());
         let mut all = vec![(Timestamp::MAX, 1), (Timestamp::MIN, 2)];
         // Each round precedes all existing entries, and the second does not fit in memory.
         let rounds = [all.clone(), (0..70_000).map(|n| (n, n as u64 + 10)).collect(), vec![(-5, 3)]];
         all.extend(rounds[1..].concat());
         for entries in rounds {
-            due.add(entries).and_then(|()| due.settle()).expect("there is room");
-            assert!(due.first.len() <= MAX_IN_MEMORY);
+            index.add(entries).and_then(|()| index.refill()).expect("there is room");
+            assert!(index.earliest.len() <= MAX_IN_MEMORY);
         }
         all.sort_unstable();
-        let mut places = Vec::new();
+        let mut addresses = Vec::new();
         for now in [-6, 50_000, Timestamp::MAX] {
-            while due.next().is_some_and(|next| next <= now) {
-                places.extend(due.take(now, 1000).expect("it is read"));
+            while index.next().is_some_and(|next| next <= now) {
+                addresses.extend(index.take_due(now, 1000).expect("it is read"));
             }
-            assert!(places.iter().eq(all.iter().filter(|(time, _)| *time <= now).map(|(_, place)| place)));
+            assert!(
+                addresses.iter().eq(all.iter().filter(|(time, _)| *time <= now).map(|(_, address)| address))
+            );
         }
     }
 }

@@ -11,7 +11,7 @@ use streamkeeper_datastream::{DataStream, FromSource, StreamExecutionEnvironment
 
 use super::ledger::{Ledger, LedgerSink, Row};
 use super::numbers::{KEYS, Number, Numbers};
-use super::plan::{Failure, How, Place, Plan, Random};
+use super::plan::{Failure, FailureKind, FailurePoint, Plan, Random};
 
 const RUNS: u32 = 3;
 const FAILURES_PER_RUN: u64 = 2;
@@ -24,7 +24,7 @@ pub(super) type Source = DataStream<Number, FromSource<Number>>;
 #[derive(Clone, Copy)]
 enum Job {
     /// The operators run downstream of the failing map.
-    Behind(fn(DataStream<Number>) -> DataStream<Row>),
+    Downstream(fn(DataStream<Number>) -> DataStream<Row>),
     /// The operators are chained to the source, without a failing map before them.
     AtSource(fn(Source) -> DataStream<Row>),
 }
@@ -46,7 +46,7 @@ impl Case {
         job: fn(DataStream<Number>) -> DataStream<Row>,
         expected: fn(&[Number]) -> Vec<Row>,
     ) -> Self {
-        let job = Job::Behind(job);
+        let job = Job::Downstream(job);
         Self { job, expected, ordered: true, emits_at_end: false, neighbour: false, rescaled: true }
     }
 
@@ -57,7 +57,7 @@ impl Case {
     }
 
     /// Adds an independent failover region that never fails, and keeps running while this one restarts.
-    pub(super) fn with_a_neighbour(self) -> Self {
+    pub(super) fn with_independent_region(self) -> Self {
         Self { neighbour: true, ..self }
     }
 
@@ -117,7 +117,9 @@ impl Case {
                     }
                     plan.finish();
                 }
-                (false, 0) => plan.add(Failure { how: How::Fatal, ..self.failure(&mut random, true) }),
+                (false, 0) => {
+                    plan.add(Failure { kind: FailureKind::Fatal, ..self.failure(&mut random, true) })
+                }
                 (false, _) => job.cancel(),
             });
             match ended {
@@ -127,11 +129,11 @@ impl Case {
                 }
                 Err(error) => assert!(!last && error.contains("the end, planned"), "run {run}: {error}"),
             }
-            assert!(plan.happened() >= FAILURES_PER_RUN, "run {run}: not all failures happened");
+            assert!(plan.injected_count() >= FAILURES_PER_RUN, "run {run}: not all failures happened");
         }
         verify(&self.numbers(&plan), self.expected, &ledgers[0], self.ordered);
         if self.neighbour {
-            verify(&self.numbers(&plan), neighbours_rows, &ledgers[1], true);
+            verify(&self.numbers(&plan), independent_region_rows, &ledgers[1], true);
         }
     }
 
@@ -142,11 +144,11 @@ impl Case {
     fn failure(&self, random: &mut Random, after_checkpoint: bool) -> Failure {
         let before = match self.job {
             Job::AtSource(_) => false,
-            Job::Behind(_) => self.emits_at_end || random.chance(),
+            Job::Downstream(_) => self.emits_at_end || random.chance(),
         };
-        let place = if before { Place::Before } else { Place::After };
-        let how = if random.chance() { How::Error } else { How::Panic };
-        Failure { place, records: 1 + random.below(400), after_checkpoint, how }
+        let point = if before { FailurePoint::Before } else { FailurePoint::After };
+        let kind = if random.chance() { FailureKind::Error } else { FailureKind::Panic };
+        Failure { point, records: 1 + random.below(400), after_checkpoint, kind }
     }
 
     fn start(
@@ -172,13 +174,13 @@ impl Case {
         let source = env.from_source(Numbers::new(plan.clone()));
         let rows = match self.job {
             Job::AtSource(job) => job(source),
-            Job::Behind(job) => job(source
+            Job::Downstream(job) => job(source
                 .partition_custom(|(key, _), parallelism| *key as usize % parallelism)
-                .try_map(move |number| before.pass(Place::Before).map(|()| number))
+                .try_map(move |number| before.on_record(FailurePoint::Before).map(|()| number))
                 .shared()),
         };
         rows.partition_custom(|(key, _), parallelism| *key as usize % parallelism)
-            .try_map(move |row| after.pass(Place::After).map(|()| row))
+            .try_map(move |row| after.on_record(FailurePoint::After).map(|()| row))
             .sink_to(LedgerSink { ledger: ledgers[0].clone(), run });
         if self.neighbour {
             env.from_source(Numbers::new(plan.clone()))
@@ -190,7 +192,7 @@ impl Case {
     }
 }
 
-fn neighbours_rows(numbers: &[Number]) -> Vec<Row> {
+fn independent_region_rows(numbers: &[Number]) -> Vec<Row> {
     numbers.iter().map(|(key, n)| (*key, n * (n + 1) / 2)).collect()
 }
 
@@ -234,7 +236,7 @@ fn drive(job: JobHandle, plan: &Plan, end: impl FnOnce(&JobHandle)) -> Result<Jo
     let seconds = std::env::var("RECOVERY_TIMEOUT_S").ok().and_then(|text| text.parse().ok());
     let timeout = seconds.map_or(TIMEOUT, Duration::from_secs);
     while !job.is_done() {
-        if plan.is_through(job.metrics().number_of_completed_checkpoints.get())
+        if plan.is_complete(job.metrics().number_of_completed_checkpoints.get())
             && let Some(end) = end.take()
         {
             end(&job);

@@ -11,7 +11,7 @@ use super::ledger::Row;
 use super::numbers::{KEYS, Number};
 
 /// The sum of 0 to n.
-fn triangle(n: u64) -> u64 {
+fn sum_up_to(n: u64) -> u64 {
     n * (n + 1) / 2
 }
 
@@ -21,7 +21,7 @@ fn reduce_recovers() {
         numbers.key_by(|(key, _)| *key).reduce(|(key, a), (_, b)| (key, a + b)).shared()
     }
     fn expected(numbers: &[Number]) -> Vec<Row> {
-        numbers.iter().map(|(key, n)| (*key, triangle(*n))).collect()
+        numbers.iter().map(|(key, n)| (*key, sum_up_to(*n))).collect()
     }
     Case::new(job, expected).run();
 }
@@ -140,14 +140,15 @@ fn all_kinds_of_state_recover() {
         let rows = numbers.iter().flat_map(|(key, n)| {
             let last: u64 = (n.saturating_sub(2)..=*n).sum();
             let remainders: u64 = (n / 5 * 5 + 1..=*n).sum();
-            [n + 1, last, remainders, triangle(*n), 500 * n].map(|part| (*key, part))
+            [n + 1, last, remainders, sum_up_to(*n), 500 * n].map(|part| (*key, part))
         });
         rows.collect()
     }
     Case::new(job, expected).run();
 }
 
-/// Sets a timer for each number and deletes every third; each that fires emits its time, and how many were before it.
+/// Sets a timer for each number and deletes every third; each that fires emits its time, and how many were
+/// before it.
 #[derive(Clone)]
 struct EventTimers;
 
@@ -212,9 +213,9 @@ fn event_time_timers_pending_until_end_of_input_recover() {
 /// emitted at the end of the input. A lost timer blocks all output, so the planned downstream failures never
 /// occur.
 #[derive(Clone)]
-struct Hold;
+struct BufferUntilTimer;
 
-impl KeyedProcessFunction<u64, Number> for Hold {
+impl KeyedProcessFunction<u64, Number> for BufferUntilTimer {
     type Out = Row;
     type State = (ListState<u64>, ValueState<()>);
 
@@ -260,16 +261,16 @@ impl KeyedProcessFunction<u64, Number> for Hold {
 #[test]
 fn processing_time_timers_recover() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
-        numbers.key_by(|(key, _)| *key).process(Hold).shared()
+        numbers.key_by(|(key, _)| *key).process(BufferUntilTimer).shared()
     }
     Case::new(job, |numbers| numbers.to_vec()).run();
 }
 
 /// Emits even numbers to the main output, and odd ones to a side output.
 #[derive(Clone)]
-struct Divide(OutputTag<String>);
+struct SplitByParity(OutputTag<String>);
 
-impl KeyedProcessFunction<u64, Number> for Divide {
+impl KeyedProcessFunction<u64, Number> for SplitByParity {
     type Out = Row;
     type State = ();
 
@@ -297,7 +298,7 @@ impl KeyedProcessFunction<u64, Number> for Divide {
 fn side_outputs_recover() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
         let odd = OutputTag::new("odd");
-        let even = numbers.key_by(|(key, _)| *key).process(Divide(odd.clone())).shared();
+        let even = numbers.key_by(|(key, _)| *key).process(SplitByParity(odd.clone())).shared();
         let odd = even.side_output(&odd).try_map(|text| {
             let (key, n) = text.split_once(' ').ok_or("no space")?;
             Ok((key.parse::<u64>()? + KEYS, n.parse()?))

@@ -1,5 +1,5 @@
-//! The source: `(key, n)` with n = 0, 1, 2, … for each of its keys, until the plan has come to its end. A split has keys of its
-//! own, so the numbers of a key are in order.
+//! The source: `(key, n)` with n = 0, 1, 2, … for each of its keys, until the plan has come to its end. A
+//! split has keys of its own, so the numbers of a key are in order.
 
 use std::sync::{Arc, Mutex};
 
@@ -22,17 +22,18 @@ const ROUNDS_PER_BATCH: u64 = 2;
 /// Milliseconds of event time between two numbers of a key.
 pub(super) const STEP_MS: i64 = 10;
 
-/// How many splits each reader gets. Readers take them all before they begin, so that all splits are read side by side.
-type Shares = Arc<Mutex<Vec<u64>>>;
+/// How many splits each reader gets. Readers take them all before they begin, so that all splits are read
+/// side by side.
+type SplitCounts = Arc<Mutex<Vec<u64>>>;
 
 pub(super) struct Numbers {
     plan: Arc<Plan>,
-    shares: Shares,
+    split_counts: SplitCounts,
 }
 
 impl Numbers {
     pub(super) fn new(plan: Arc<Plan>) -> Self {
-        Self { plan, shares: Shares::default() }
+        Self { plan, split_counts: SplitCounts::default() }
     }
 }
 
@@ -40,7 +41,7 @@ impl Numbers {
 struct Enumerator {
     splits: Vec<Split>,
     parallelism: usize,
-    shares: Shares,
+    split_counts: SplitCounts,
 }
 
 fn reader_of(split: &Split, parallelism: usize) -> usize {
@@ -48,10 +49,10 @@ fn reader_of(split: &Split, parallelism: usize) -> usize {
 }
 
 impl Enumerator {
-    fn announce(&self) {
-        let mut shares = vec![0; self.parallelism];
-        self.splits.iter().for_each(|split| shares[reader_of(split, self.parallelism)] += 1);
-        *self.shares.lock().expect("no panic while held") = shares;
+    fn publish_split_counts(&self) {
+        let mut split_counts = vec![0; self.parallelism];
+        self.splits.iter().for_each(|split| split_counts[reader_of(split, self.parallelism)] += 1);
+        *self.split_counts.lock().expect("no panic while held") = split_counts;
     }
 }
 
@@ -63,7 +64,7 @@ impl SplitEnumerator for Enumerator {
 
     fn add_splits_back(&mut self, splits: Vec<Split>) {
         self.splits.extend(splits);
-        self.announce();
+        self.publish_split_counts();
     }
 
     fn snapshot(&self) -> OperatorResult<Vec<u8>> {
@@ -82,8 +83,8 @@ impl Source<Records<Number>> for Numbers {
             Some(bytes) => postcard::from_bytes(bytes).map_err(OperatorError::fatal)?,
             None => (0..SPLITS).map(split).collect(),
         };
-        let enumerator = Enumerator { splits, parallelism, shares: self.shares.clone() };
-        enumerator.announce();
+        let enumerator = Enumerator { splits, parallelism, split_counts: self.split_counts.clone() };
+        enumerator.publish_split_counts();
         Ok(Box::new(enumerator))
     }
 
@@ -91,11 +92,11 @@ impl Source<Records<Number>> for Numbers {
         Ok(Box::new(Reader {
             subtask: context.subtask,
             splits: Vec::new(),
-            taken: 0,
+            received_splits: 0,
             next: 0,
             due: 0,
             plan: self.plan.clone(),
-            shares: self.shares.clone(),
+            split_counts: self.split_counts.clone(),
         }))
     }
 }
@@ -105,26 +106,26 @@ struct Reader {
     /// Splits and their next rounds.
     splits: Vec<(u64, u64)>,
     /// The number of splits received, including finished ones.
-    taken: u64,
+    received_splits: u64,
     /// The index of the split to read next.
     next: usize,
     /// When the next turn begins.
     due: Timestamp,
     plan: Arc<Plan>,
-    shares: Shares,
+    split_counts: SplitCounts,
 }
 
 impl SourceReader<Records<Number>> for Reader {
     fn add_split(&mut self, split: Split) -> OperatorResult<()> {
         let round = u64::from_le_bytes(split.payload.as_slice().try_into().expect("8 bytes"));
         self.splits.push((split.id.parse().expect("a number"), round));
-        self.taken += 1;
+        self.received_splits += 1;
         Ok(())
     }
 
     fn poll(&mut self, now_ms: Timestamp) -> OperatorResult<Poll<Records<Number>>> {
-        let share = self.shares.lock().expect("no panic while held")[self.subtask];
-        if self.taken < share || self.splits.is_empty() {
+        let share = self.split_counts.lock().expect("no panic while held")[self.subtask];
+        if self.received_splits < share || self.splits.is_empty() {
             return Ok(Poll::NeedSplit);
         }
         if now_ms < self.due && !self.plan.is_ending() {

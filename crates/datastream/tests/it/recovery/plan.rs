@@ -27,13 +27,13 @@ impl Random {
 
 /// Which of the two maps fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum FailurePoint {
     Before,
     After,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum How {
+pub(super) enum FailureKind {
     Error,
     Panic,
     /// The job is not restarted.
@@ -42,12 +42,12 @@ pub(super) enum How {
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Failure {
-    pub(super) place: Place,
+    pub(super) point: FailurePoint,
     /// The number of records between the previous failure and this one.
     pub(super) records: u64,
     /// Whether the failure waits for a completed checkpoint.
     pub(super) after_checkpoint: bool,
-    pub(super) how: How,
+    pub(super) kind: FailureKind,
 }
 
 #[derive(Debug, Default)]
@@ -56,7 +56,7 @@ struct State {
     records: u64,
     completed: u64,
     completed_at_failure: u64,
-    happened: u64,
+    injected_count: u64,
     rounds: u64,
     end: Option<u64>,
 }
@@ -82,20 +82,20 @@ impl Plan {
     }
 
     /// Returns whether all planned failures have occurred, and a checkpoint has completed since.
-    pub(super) fn is_through(&self, completed: u64) -> bool {
+    pub(super) fn is_complete(&self, completed: u64) -> bool {
         let mut state = self.state();
         state.completed = completed;
         state.failures.is_empty() && completed > state.completed_at_failure
     }
 
-    pub(super) fn happened(&self) -> u64 {
-        self.state().happened
+    pub(super) fn injected_count(&self) -> u64 {
+        self.state().injected_count
     }
 
     /// Counts a record, and injects the next failure if it is due.
-    pub(super) fn pass(&self, place: Place) -> Result {
+    pub(super) fn on_record(&self, point: FailurePoint) -> Result {
         let mut state = self.state();
-        let Some(next) = state.failures.front().copied().filter(|next| next.place == place) else {
+        let Some(next) = state.failures.front().copied().filter(|next| next.point == point) else {
             return Ok(());
         };
         state.records += 1;
@@ -106,12 +106,14 @@ impl Plan {
         state.failures.pop_front();
         state.records = 0;
         state.completed_at_failure = state.completed;
-        state.happened += 1;
+        state.injected_count += 1;
         drop(state);
-        match next.how {
-            How::Error => Err(format!("planned, at {place:?}").into()),
-            How::Panic => panic!("planned, at {place:?}"),
-            How::Fatal => Err(Box::new(OperatorError::fatal(format!("the end, planned, at {place:?}")))),
+        match next.kind {
+            FailureKind::Error => Err(format!("planned, at {point:?}").into()),
+            FailureKind::Panic => panic!("planned, at {point:?}"),
+            FailureKind::Fatal => {
+                Err(Box::new(OperatorError::fatal(format!("the end, planned, at {point:?}"))))
+            }
         }
     }
 

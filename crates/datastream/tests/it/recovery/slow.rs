@@ -1,5 +1,5 @@
-//! Jobs with minutes of slow work in one batch or watermark. They must checkpoint in the middle of it, and continue from
-//! there at other parallelisms.
+//! Jobs with minutes of slow work in one batch or watermark. They must checkpoint in the middle of it, and
+//! continue from there at other parallelisms.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -34,7 +34,8 @@ impl SlowCall {
     }
 }
 
-/// Runs a job slowly at two parallelisms, and then quickly to its end. Each key must have the `expected` rows.
+/// Runs a job slowly at two parallelisms, and then quickly to its end. Each key must have the `expected`
+/// rows.
 fn check(job: fn(DataStream<Row>, SlowCall) -> DataStream<Row>, expected: &[u64]) {
     let directory = tempfile::tempdir().expect("a directory");
     let ledger = Ledger::default();

@@ -49,9 +49,9 @@ fn global_and_custom_partitioning_recover() {
 
 /// Retains only the records that this subtask is responsible for.
 #[derive(Clone)]
-struct Own(u64, u64);
+struct FilterOwned(u64, u64);
 
-impl ProcessFunction<Number> for Own {
+impl ProcessFunction<Number> for FilterOwned {
     type Out = Row;
 
     fn open(&mut self, info: &TaskInfo) -> Result {
@@ -75,7 +75,7 @@ impl ProcessFunction<Number> for Own {
 #[test]
 fn broadcast_reaches_every_subtask() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
-        numbers.broadcast().process(Own(0, 0)).shared()
+        numbers.broadcast().process(FilterOwned(0, 0)).shared()
     }
     Case::new(job, all).run();
 }
@@ -106,9 +106,9 @@ fn task_with_different_parallelism_recovers() {
 
 /// Emits even numbers to the main output, and odd ones to a side output.
 #[derive(Clone)]
-struct Divide(OutputTag<(u64, u64)>);
+struct SplitByParity(OutputTag<(u64, u64)>);
 
-impl ProcessFunction<Number> for Divide {
+impl ProcessFunction<Number> for SplitByParity {
     type Out = Row;
 
     fn process_element(
@@ -130,7 +130,7 @@ impl ProcessFunction<Number> for Divide {
 fn side_output_chained_to_source_recovers() {
     fn job(numbers: Source) -> DataStream<Row> {
         let odd = OutputTag::new("odd");
-        let even = numbers.map(|n| n).process(Divide(odd.clone())).shared();
+        let even = numbers.map(|n| n).process(SplitByParity(odd.clone())).shared();
         let odd = even.side_output(&odd);
         even.union(odd).partition_custom(|(key, _), parallelism| *key as usize % parallelism)
     }
@@ -145,5 +145,5 @@ fn a_region_that_restarts_leaves_the_other_alone() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
         numbers.map(|n| n).shared()
     }
-    Case::new(job, all).with_a_neighbour().run();
+    Case::new(job, all).with_independent_region().run();
 }

@@ -12,7 +12,7 @@ use super::case::{Case, Source};
 use super::ledger::Row;
 use super::numbers::{KEYS, Number, STEP_MS};
 
-fn triangle(n: u64) -> u64 {
+fn sum_up_to(n: u64) -> u64 {
     n * (n + 1) / 2
 }
 
@@ -48,9 +48,9 @@ fn two_input_operator_with_explicit_parallelism_recovers() {
 
 /// Emits a number when it has come from both streams; counts both until the end.
 #[derive(Clone)]
-struct Both;
+struct MatchBothInputs;
 
-impl KeyedCoProcessFunction<u64, Number, (u64, u64, String)> for Both {
+impl KeyedCoProcessFunction<u64, Number, (u64, u64, String)> for MatchBothInputs {
     type Out = Row;
     type State = (MapState<u64, ()>, MapState<u64, ()>, ValueState<u64>);
 
@@ -108,7 +108,11 @@ fn state_and_timers_shared_by_two_inputs_recover() {
     fn job(numbers: DataStream<Number>) -> DataStream<Row> {
         let named = numbers.clone().rebalance().map(|(key, n)| (key, n, key.to_string()));
         // The rebalance reorders a key's numbers, so only the first stream is in order.
-        numbers.key_by(|(key, _)| *key).connect(named.key_by_ref(|(key, ..)| key)).process(Both).shared()
+        numbers
+            .key_by(|(key, _)| *key)
+            .connect(named.key_by_ref(|(key, ..)| key))
+            .process(MatchBothInputs)
+            .shared()
     }
     fn expected(numbers: &[Number]) -> Vec<Row> {
         let last = numbers.iter().map(|(_, n)| *n).max().unwrap_or(0);
@@ -228,7 +232,7 @@ fn broadcast_state_is_complete_in_every_subtask() {
         numbers.clone().connect(numbers.broadcast_state(sums())).process(SUMS).shared()
     }
     fn expected(numbers: &[Number]) -> Vec<Row> {
-        let sums = numbers.iter().map(|(key, n)| (key + KEYS, triangle(*n) + n + 1));
+        let sums = numbers.iter().map(|(key, n)| (key + KEYS, sum_up_to(*n) + n + 1));
         numbers.iter().copied().chain(sums).collect()
     }
     Case::new(job, expected).run();
@@ -241,8 +245,8 @@ fn broadcast_state_recovers_with_keyed_state() {
         numbers.key_by(|(key, _)| *key).connect(rules).process(SUMS).shared()
     }
     fn expected(numbers: &[Number]) -> Vec<Row> {
-        let keyed = numbers.iter().map(|(key, n)| (*key, triangle(*n)));
-        keyed.chain(numbers.iter().map(|(key, n)| (key + KEYS, triangle(*n) + n + 1))).collect()
+        let keyed = numbers.iter().map(|(key, n)| (*key, sum_up_to(*n)));
+        keyed.chain(numbers.iter().map(|(key, n)| (key + KEYS, sum_up_to(*n) + n + 1))).collect()
     }
     Case::new(job, expected).run();
 }

@@ -1,4 +1,5 @@
-//! Windows and joins of windows, and timers that fire as event time goes on. The watermarks come from the source's splits.
+//! Windows and joins of windows, and timers that fire as event time goes on. The watermarks come from the
+//! source's splits.
 
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use super::numbers::{KEYS, Number, STEP_MS};
 const TEN_NUMBERS: Duration = Duration::from_millis(10 * STEP_MS as u64);
 
 /// The numbers with the watermarks of their splits.
-fn timed(numbers: Source) -> DataStream<Number> {
+fn with_watermarks(numbers: Source) -> DataStream<Number> {
     numbers
         .assign_timestamps_and_watermarks(WatermarkStrategy::for_monotonous_timestamps())
         .map(|number| number)
@@ -41,7 +42,7 @@ fn windows(numbers: &[Number], starts: impl Fn(i64) -> Vec<i64>, result: impl Fn
 #[test]
 fn tumbling_window_reduce_recovers() {
     fn job(numbers: Source) -> DataStream<Row> {
-        timed(numbers)
+        with_watermarks(numbers)
             .key_by(|(key, _)| *key)
             .window(TumblingEventTimeWindows::of(TEN_NUMBERS))
             .reduce(|(key, a), (_, b)| (key, a + b))
@@ -55,9 +56,9 @@ fn tumbling_window_reduce_recovers() {
 
 /// Aggregates the key, the record count and the largest number.
 #[derive(Clone)]
-struct Largest;
+struct CountAndMax;
 
-impl AggregateFunction for Largest {
+impl AggregateFunction for CountAndMax {
     type In = Number;
     type Accumulator = (u64, u64, u64);
     type Out = Row;
@@ -83,10 +84,10 @@ fn count_and_largest(numbers: &[u64]) -> u64 {
 #[test]
 fn sliding_window_aggregate_recovers() {
     fn job(numbers: Source) -> DataStream<Row> {
-        timed(numbers)
+        with_watermarks(numbers)
             .key_by(|(key, _)| *key)
             .window(SlidingEventTimeWindows::of(TEN_NUMBERS, TEN_NUMBERS / 2))
-            .aggregate(Largest)
+            .aggregate(CountAndMax)
             .shared()
     }
     fn expected(numbers: &[Number]) -> Vec<Row> {
@@ -106,7 +107,7 @@ fn merging_session_windows_recover() {
             )
             .key_by(|(key, _)| *key)
             .window(EventTimeSessionWindows::with_gap(Duration::from_millis(500)))
-            .aggregate(Largest)
+            .aggregate(CountAndMax)
             .shared()
     }
     fn expected(numbers: &[Number]) -> Vec<Row> {
@@ -158,7 +159,7 @@ fn every_record_is_in_a_window_or_in_the_late_output() {
 #[test]
 fn window_join_and_co_group_recover() {
     fn job(numbers: Source) -> DataStream<Row> {
-        let numbers = timed(numbers);
+        let numbers = with_watermarks(numbers);
         let thirds = numbers.clone().filter(|(_, n)| n % 10 == 3).map(|(key, n)| (key, n * 1_000_000));
         let pairs = numbers
             .clone()
@@ -242,7 +243,7 @@ impl KeyedProcessFunction<u64, Number> for Delay {
 #[test]
 fn event_time_timers_driven_by_split_watermarks_recover() {
     fn job(numbers: Source) -> DataStream<Row> {
-        timed(numbers).key_by(|(key, _)| *key).process(Delay).shared()
+        with_watermarks(numbers).key_by(|(key, _)| *key).process(Delay).shared()
     }
     Case::at_source(job, |numbers| numbers.to_vec()).run();
 }
