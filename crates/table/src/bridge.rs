@@ -40,31 +40,32 @@ pub fn register<T: StreamRow + 'static>(
 where
     Records<T>: Batch,
 {
-    let wrong = |message: String| Err(SqlError::new(ErrorKind::Validation, message));
+    let validation_error = |message: String| Err(SqlError::new(ErrorKind::Validation, message));
     let mut columns = T::Record::fields();
     let mut rowtime_column = T::Record::ROWTIME;
     if let Some(rowtime) = rowtime {
         if let Some(at) = rowtime_column {
-            return wrong(format!(
+            return validation_error(format!(
                 "The record type of stream `{name}` already has the rowtime field `{}`, so the rowtime \
                  column `{rowtime}` cannot be added",
                 columns[at].name
             ));
         }
         if columns.iter().any(|field| field.name == rowtime) {
-            return wrong(format!(
+            return validation_error(format!(
                 "The record type of stream `{name}` already has a field `{rowtime}`; choose another name for the rowtime column"
             ));
         }
         rowtime_column = Some(columns.len());
         columns.push(rowtime_field(rowtime));
     }
-    let uid = unique(graph, format!("{}-table-{name}", stream.uid));
+
+    let uid = unique_uid(graph, format!("{}-table-{name}", stream.uid));
     let rowtime = rowtime.map(str::to_owned);
-    let make = move || -> Box<dyn Operator<Records<T>, RecordBatch>> {
+    let factory = move || -> Box<dyn Operator<Records<T>, RecordBatch>> {
         Box::new(ToTable { rowtime: rowtime.clone(), records: PhantomData })
     };
-    let node = OperatorNode::new(uid.clone(), format!("{name}[ToTable]"), Arc::new(make));
+    let node = OperatorNode::new(uid.clone(), format!("{name}[ToTable]"), Arc::new(factory));
     let port = graph.add_operator(stream.parallelism, stream.inputs, node, Vec::new());
     session.create_temporary_table(
         name,
@@ -94,20 +95,20 @@ where
     Records<T>: Batch,
 {
     let stream = session.add_query(query, T::required().as_deref(), T::CHANGELOG, graph)?;
-    let uid = unique(graph, format!("{}-stream", stream.uid));
+    let uid = unique_uid(graph, format!("{}-stream", stream.uid));
     let names: Arc<[String]> = stream.columns.into_iter().map(|field| field.name).collect();
     let rowtime = stream.rowtime;
-    let make = move || -> Box<dyn Operator<RecordBatch, Records<T>>> {
+    let factory = move || -> Box<dyn Operator<RecordBatch, Records<T>>> {
         Box::new(FromTable { names: names.clone(), rowtime, records: PhantomData })
     };
-    let node = OperatorNode::new(uid.clone(), "ToStream", Arc::new(make));
+    let node = OperatorNode::new(uid.clone(), "ToStream", Arc::new(factory));
     let parallelism = graph.vertices[stream.port.vertex()].parallelism;
     let input = Input { from: stream.port, exchange: Exchange::Forward, index: 0 };
     Ok(Output { port: graph.add_operator(parallelism, vec![input], node, Vec::new()), uid })
 }
 
 /// Returns the first of `uid`, `uid-2`, `uid-3`, … that the graph does not use yet.
-fn unique(graph: &JobGraph, uid: String) -> String {
+fn unique_uid(graph: &JobGraph, uid: String) -> String {
     let taken = |uid: &String| graph.vertices.iter().any(|vertex| vertex.operators.contains(uid));
     if !taken(&uid) {
         return uid;

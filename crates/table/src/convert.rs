@@ -18,7 +18,7 @@ use streamkeeper_types::ConnectorError;
 use streamkeeper_types::record::{StreamRow, TableRow};
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
-fn failed(what: &str, e: &ConnectorError) -> OperatorError {
+fn conversion_error(what: &str, e: &ConnectorError) -> OperatorError {
     OperatorError::fatal(format!("{what}: {e}"))
 }
 
@@ -48,8 +48,8 @@ where
         batch: Records<T>,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let columns =
-            T::encode(&batch.values).map_err(|e| failed("cannot convert a record to a table row", &e))?;
+        let columns = T::encode(&batch.values)
+            .map_err(|e| conversion_error("cannot convert a record to a table row", &e))?;
         match &self.rowtime {
             None => out.emit(columns),
             Some(name) => out.emit(with_rowtime(columns, name, T::CHANGELOG, batch.timestamps)?),
@@ -107,7 +107,7 @@ where
             None => vec![MIN_WATERMARK; batch.num_rows()],
         };
         let values = T::decode(&batch, &self.names)
-            .map_err(|e| failed("cannot convert a table row to a record", &e))?;
+            .map_err(|e| conversion_error("cannot convert a table row to a record", &e))?;
         out.emit(Records::new(values, timestamps))
     }
 }
@@ -119,6 +119,7 @@ fn event_times(column: &ArrayRef, name: &str) -> OperatorResult<Vec<Timestamp>> 
             "the rowtime attribute `{name}` is NULL in a row; filter such rows with WHERE {name} IS NOT NULL"
         )));
     }
+
     match column.data_type() {
         ArrowType::Timestamp(TimeUnit::Millisecond, _) => {
             Ok(column.as_primitive::<TimestampMillisecondType>().values().to_vec())

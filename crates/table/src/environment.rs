@@ -226,7 +226,7 @@ impl<'a> StreamTableEnvironment<'a> {
     pub fn execute_sql(&self, script: &str) -> Result<Vec<StatementResult>, Error> {
         let mut results = Vec::new();
         for statement in parse_script(script).map_err(|e| Error::sql_in(script, e))? {
-            results.push(self.statement(&statement.node).map_err(|e| Error::sql_in(script, e))?);
+            results.push(self.execute_statement(&statement.node).map_err(|e| Error::sql_in(script, e))?);
             let mut session = self.session.borrow_mut();
             session.take_warnings().iter().for_each(|warning| eprintln!("warning: {warning}"));
             session.take_notes().iter().for_each(|note| eprintln!("{note}"));
@@ -234,19 +234,19 @@ impl<'a> StreamTableEnvironment<'a> {
         Ok(results)
     }
 
-    fn statement(&self, statement: &Statement) -> Result<StatementResult, SqlError> {
-        let refused = |what: &str| Err(SqlError::new(ErrorKind::Validation, what));
+    fn execute_statement(&self, statement: &Statement) -> Result<StatementResult, SqlError> {
+        let validation_error = |what: &str| Err(SqlError::new(ErrorKind::Validation, what));
         match statement {
-            Statement::Query(_) => {
-                refused("`execute_sql` cannot return the rows of a query; use `sql`, which returns a stream")
-            }
-            Statement::BeginStatementSet | Statement::EndStatementSet => refused(
+            Statement::Query(_) => validation_error(
+                "`execute_sql` cannot return the rows of a query; use `sql`, which returns a stream",
+            ),
+            Statement::BeginStatementSet | Statement::EndStatementSet => validation_error(
                 "BEGIN STATEMENT SET is supported only in the SQL client; use EXECUTE STATEMENT SET BEGIN … END",
             ),
             _ => {
                 let mut session = self.session.borrow_mut();
-                self.follow_environment(&mut session)?;
-                self.follow_checkpoint_interval(&mut session)?;
+                self.sync_with_environment(&mut session)?;
+                self.sync_checkpoint_interval(&mut session)?;
                 if self.env.with_graph(|graph| session.add_inserts(statement, graph))? {
                     return Ok(StatementResult::Ok("Added to the job".to_owned()));
                 }
@@ -257,7 +257,7 @@ impl<'a> StreamTableEnvironment<'a> {
 
     /// Applies the checkpoint interval of `env`, which overrides a script's. Upsert sinks must not wait for
     /// checkpoints that the job does not take.
-    fn follow_checkpoint_interval(&self, session: &mut Session) -> Result<(), SqlError> {
+    fn sync_checkpoint_interval(&self, session: &mut Session) -> Result<(), SqlError> {
         let key = streamkeeper_dataflow::config::CHECKPOINT_INTERVAL;
         match self.env.config().entries().get(key) {
             Some(interval) => session.set(key, interval).map(drop),
@@ -267,7 +267,7 @@ impl<'a> StreamTableEnvironment<'a> {
     }
 
     /// Makes the session plan for the current parallelism of `env`, and for the state that it restores.
-    fn follow_environment(&self, session: &mut Session) -> Result<(), SqlError> {
+    fn sync_with_environment(&self, session: &mut Session) -> Result<(), SqlError> {
         session.set_restore_path(self.env.restore_path());
         session.set("parallelism.default", &self.env.config().parallelism().to_string()).map(drop)
     }
@@ -313,7 +313,7 @@ impl Table<'_> {
     pub fn to_stream<T: TableRow + Data>(&self) -> Result<DataStream<T>, Error> {
         let env = self.tables.env;
         let mut session = self.tables.session.borrow_mut();
-        self.tables.follow_environment(&mut session).map_err(Error::sql)?;
+        self.tables.sync_with_environment(&mut session).map_err(Error::sql)?;
         let output = env.with_graph(|graph| add_query::<T>(&session, graph, &self.query));
         session.take_warnings().iter().for_each(|warning| eprintln!("warning: {warning}"));
         let output = output.map_err(|e| Error::sql_in(&self.text, e))?;

@@ -206,7 +206,7 @@ fn a_query_can_be_a_view_of_another() {
     assert_eq!(job.collect(&rows).len(), 1);
 }
 
-fn refused(sql: &str) -> String {
+fn error_of(sql: &str) -> String {
     let mut job = Job::new(1);
     let stream = job.source("bids", bids(), 2);
     job.register("bids", &stream, None).unwrap();
@@ -222,30 +222,34 @@ fn mismatched_columns_are_rejected_before_the_job_starts() {
     let schemas = |query: &str| {
         format!("\n\nQuery schema:  [{query}]\nRecord schema: [auction: BIGINT NOT NULL, n: BIGINT NOT NULL]")
     };
-    let refused = |sql: &str, cause: &str, query: &str| {
+    let assert_rejected = |sql: &str, cause: &str, query: &str| {
         let expected = format!(
             "The columns of the query and the fields of the record do not match.\nCause: {cause}{}",
             schemas(query)
         );
-        assert_eq!(refused(sql), expected);
+        assert_eq!(error_of(sql), expected);
     };
-    refused(
+    assert_rejected(
         "SELECT auction, bidder AS n FROM bids",
         "Column 'n' is of type STRING, which cannot be assigned to a field of type BIGINT NOT NULL.",
         "auction: BIGINT NOT NULL, n: STRING",
     );
-    refused(
+    assert_rejected(
         "SELECT auction, CAST(bidder AS BIGINT) AS n FROM bids",
         "Column 'n' of type BIGINT is nullable where the field of type BIGINT NOT NULL is not; make the field an Option, or use COALESCE.",
         "auction: BIGINT NOT NULL, n: BIGINT",
     );
-    refused(
+    assert_rejected(
         "SELECT auction, auction AS m FROM bids",
         "The record has no field named 'm'; add one, or do not select the column.",
         "auction: BIGINT NOT NULL, m: BIGINT NOT NULL",
     );
-    refused("SELECT auction FROM bids", "The query has no column named 'n'.", "auction: BIGINT NOT NULL");
-    refused(
+    assert_rejected(
+        "SELECT auction FROM bids",
+        "The query has no column named 'n'.",
+        "auction: BIGINT NOT NULL",
+    );
+    assert_rejected(
         "SELECT auction, auction AS n, auction AS n FROM bids",
         "Two columns are named 'n'; rename one with AS.",
         "auction: BIGINT NOT NULL, n: BIGINT NOT NULL, n: BIGINT NOT NULL",
@@ -254,7 +258,7 @@ fn mismatched_columns_are_rejected_before_the_job_starts() {
 
 #[test]
 fn updating_query_cannot_become_an_append_only_stream() {
-    let message = refused("SELECT auction, COUNT(*) AS n FROM bids GROUP BY auction");
+    let message = error_of("SELECT auction, COUNT(*) AS n FROM bids GROUP BY auction");
     assert!(
         message.starts_with(
             "An insert-only stream doesn't support consuming update changes which is produced by node \
@@ -277,7 +281,7 @@ fn narrower_numbers_fit_wider_fields() {
 
 #[test]
 fn two_event_times_are_rejected() {
-    let message = refused(
+    let message = error_of(
         "SELECT a.auction, a.auction AS n, a.at, b.at AS bt FROM bids a JOIN bids b ON a.auction = b.auction AND a.at BETWEEN b.at - INTERVAL '1' SECOND AND b.at",
     );
     assert!(message.contains("The record has no field named 'at'"), "{message}");

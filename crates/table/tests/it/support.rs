@@ -43,13 +43,13 @@ impl Job {
         T: Clone + Send + Sync + 'static,
     {
         let batches = records.chunks(batch).map(|part| part.iter().cloned().unzip()).collect();
-        let source = Arc::new(Constants { batches: Arc::new(batches) });
+        let source = Arc::new(FixedSource { batches: Arc::new(batches) });
         let port = self.graph.add_source(
             uid,
             uid,
             1,
             source,
-            Some(Arc::new(Ascending(PhantomData::<fn(T)>))),
+            Some(Arc::new(AscendingWatermarks(PhantomData::<fn(T)>))),
             vec![],
         );
         Output { port, uid: uid.to_owned() }
@@ -85,7 +85,7 @@ impl Job {
     {
         let collected = Arc::new(Mutex::new(Vec::new()));
         let parallelism = self.graph.vertices[stream.port.vertex()].parallelism;
-        let node = sink::node("collect", "collect", Arc::new(Collect(collected.clone())));
+        let node = sink::node("collect", "collect", Arc::new(CollectSink(collected.clone())));
         let input = Input { from: stream.port, exchange: Exchange::Forward, index: 0 };
         self.graph.add_operator(parallelism, vec![input], node, vec![]);
         let job = launch(self.graph, "test", &Config::default().job(), None, Arc::default()).unwrap();
@@ -95,9 +95,9 @@ impl Job {
     }
 }
 
-struct Ascending<T>(PhantomData<fn(T)>);
+struct AscendingWatermarks<T>(PhantomData<fn(T)>);
 
-impl<T> WatermarkStrategy<Records<T>> for Ascending<T> {
+impl<T> WatermarkStrategy<Records<T>> for AscendingWatermarks<T> {
     fn generator(&self, _: Timestamp) -> Box<dyn WatermarkGenerator<Records<T>>> {
         Box::new(AscendingGenerator)
     }
@@ -113,13 +113,13 @@ impl<T> WatermarkGenerator<Records<T>> for AscendingGenerator {
 
 type Batches<T> = Arc<Vec<(Vec<T>, Vec<Timestamp>)>>;
 
-struct Constants<T> {
+struct FixedSource<T> {
     batches: Batches<T>,
 }
 
-struct Once(bool);
+struct SingleSplitEnumerator(bool);
 
-impl SplitEnumerator for Once {
+impl SplitEnumerator for SingleSplitEnumerator {
     fn next_split(&mut self, _: usize) -> Assignment {
         if std::mem::replace(&mut self.0, true) {
             return Assignment::NoMoreSplits;
@@ -141,13 +141,13 @@ struct Reader<T> {
     next: Option<usize>,
 }
 
-impl<T> Source<Records<T>> for Constants<T>
+impl<T> Source<Records<T>> for FixedSource<T>
 where
     Records<T>: Batch,
     T: Clone + Send + Sync + 'static,
 {
     fn enumerator(&self, _: usize, _: Option<&[u8]>) -> OperatorResult<Box<dyn SplitEnumerator>> {
-        Ok(Box::new(Once(false)))
+        Ok(Box::new(SingleSplitEnumerator(false)))
     }
 
     fn reader(&self, _: &OperatorContext) -> OperatorResult<Box<dyn SourceReader<Records<T>>>> {
@@ -176,15 +176,15 @@ impl<T: Clone> SourceReader<Records<T>> for Reader<T> {
     }
 }
 
-struct Collect<T>(Arc<Mutex<Vec<(T, Timestamp)>>>);
+struct CollectSink<T>(Arc<Mutex<Vec<(T, Timestamp)>>>);
 
-impl<T: Send + 'static> Sink<Records<T>> for Collect<T> {
+impl<T: Send + 'static> Sink<Records<T>> for CollectSink<T> {
     fn writer(&self, _: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<Records<T>>>> {
-        Ok(Box::new(Collect(self.0.clone())))
+        Ok(Box::new(CollectSink(self.0.clone())))
     }
 }
 
-impl<T> SinkWriter<Records<T>> for Collect<T> {
+impl<T> SinkWriter<Records<T>> for CollectSink<T> {
     fn write(&mut self, batch: Records<T>) -> OperatorResult<()> {
         self.0.lock().unwrap().extend(batch.values.into_iter().zip(batch.timestamps));
         Ok(())
