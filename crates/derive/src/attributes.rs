@@ -31,7 +31,7 @@ pub(crate) struct FieldAttributes {
 
 impl FieldAttributes {
     pub(crate) fn new(attributes: &[Attribute]) -> Result<Self> {
-        let mut found = Self::default();
+        let mut parsed = Self::default();
         for attribute in attributes.iter().filter(|a| a.path().is_ident("record")) {
             attribute.parse_nested_meta(|meta| {
                 if meta.path.is_ident("rename") {
@@ -39,16 +39,16 @@ impl FieldAttributes {
                     if name.value().is_empty() {
                         return Err(Error::new(name.span(), "a column name must not be empty"));
                     }
-                    found.rename = Some(name);
+                    parsed.rename = Some(name);
                 } else if meta.path.is_ident("rowtime") {
-                    found.rowtime = true;
+                    parsed.rowtime = true;
                 } else if meta.path.is_ident("key") {
-                    found.key = true;
+                    parsed.key = true;
                 } else if meta.path.is_ident("precision") {
                     let literal: LitInt = meta.value()?.parse()?;
                     let precision = literal.base10_parse::<u8>().ok().filter(|p| *p <= 9);
-                    let wrong = || Error::new(literal.span(), "timestamp precision must be between 0 and 9");
-                    found.precision = Some(precision.ok_or_else(wrong)?);
+                    let out_of_range = || Error::new(literal.span(), "timestamp precision must be between 0 and 9");
+                    parsed.precision = Some(precision.ok_or_else(out_of_range)?);
                 } else {
                     return Err(
                         meta.error("unknown attribute: a field accepts `rename = \"…\"`, `rowtime`, `key` and `precision = …`")
@@ -57,6 +57,6 @@ impl FieldAttributes {
                 Ok(())
             })?;
         }
-        Ok(found)
+        Ok(parsed)
     }
 }

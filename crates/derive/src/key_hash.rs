@@ -26,6 +26,7 @@ pub(crate) fn expand(input: &DeriveInput) -> Result<TokenStream> {
             return Err(Error::new(input.ident.span(), "`KeyHash` cannot be derived for a union"));
         }
     };
+
     let mut generics = input.generics.clone();
     generics.type_params_mut().for_each(|param| param.bounds.push(parse_quote!(#datastream::KeyHash)));
     let (name, (impl_generics, type_generics, where_clause)) = (&input.ident, generics.split_for_impl());

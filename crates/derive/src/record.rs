@@ -28,6 +28,7 @@ pub(crate) fn expand(input: &DeriveInput) -> Result<TokenStream> {
             #record::derive::write::<#ty>(records.clone().map(|r| r.map(|r| &r.#ident)), &fields[#i])?
         }
     });
+
     let readers: Vec<Ident> = (0..columns.len()).map(|i| format_ident!("column_{i}")).collect();
     let reader_types = columns.iter().map(|c| {
         let ty = c.ty;
@@ -37,6 +38,7 @@ pub(crate) fn expand(input: &DeriveInput) -> Result<TokenStream> {
         let (ty, name) = (c.ty, &c.name);
         quote!(#record::derive::reader::<#ty>(cells, #name)?)
     });
+
     let reads = columns.iter().zip(&readers).map(|(c, reader)| {
         let ident = c.ident;
         quote!(#ident: #record::FieldValue::read(#reader, row))
@@ -52,6 +54,7 @@ pub(crate) fn expand(input: &DeriveInput) -> Result<TokenStream> {
             }
         }
     });
+
     let key_checks = columns.iter().filter(|c| c.attributes.key).map(|c| {
         let ty = c.ty;
         quote_spanned!(ty.span()=> const _: () = #record::derive::assert_key::<#ty>();)
@@ -110,21 +113,24 @@ fn field(column: &Column<'_>, record: &syn::Path) -> TokenStream {
 
 fn columns(input: &DeriveInput) -> Result<Vec<Column<'_>>> {
     let name = &input.ident;
-    let wrong = |what: &str| {
+    let unsupported = |what: &str| {
         Error::new(
             name.span(),
             format!("`Record` can be derived only for structs with named fields, but `{name}` is {what}"),
         )
     };
+
     let data = match &input.data {
         Data::Struct(data) => data,
-        Data::Enum(_) => return Err(wrong("an enum; use a struct with one field per variant")),
-        Data::Union(_) => return Err(wrong("a union")),
+        Data::Enum(_) => return Err(unsupported("an enum; use a struct with one field per variant")),
+        Data::Union(_) => return Err(unsupported("a union")),
     };
     let fields = match &data.fields {
         Fields::Named(fields) if !fields.named.is_empty() => &fields.named,
-        Fields::Unnamed(_) => return Err(wrong("a tuple struct; name its fields, since columns have names")),
-        _ => return Err(wrong("a struct without fields; a table has at least one column")),
+        Fields::Unnamed(_) => {
+            return Err(unsupported("a tuple struct; name its fields, since columns have names"));
+        }
+        _ => return Err(unsupported("a struct without fields; a table has at least one column")),
     };
     if let Some(parameter) = input.generics.params.first() {
         return Err(Error::new(
@@ -134,6 +140,7 @@ fn columns(input: &DeriveInput) -> Result<Vec<Column<'_>>> {
             ),
         ));
     }
+
     let mut columns: Vec<Column<'_>> = Vec::new();
     for field in fields {
         let Some(ident) = &field.ident else { continue };
@@ -177,7 +184,7 @@ fn unraw(ident: &Ident) -> String {
 mod tests {
     use super::*;
 
-    fn refused(code: &str) -> String {
+    fn error_of(code: &str) -> String {
         expand(&syn::parse_str(code).unwrap()).unwrap_err().to_string()
     }
 
@@ -192,10 +199,10 @@ mod tests {
         ] {
             let message =
                 format!("`Record` can be derived only for structs with named fields, but `Shape` is {what}");
-            assert_eq!(refused(code), message, "{code}");
+            assert_eq!(error_of(code), message, "{code}");
         }
         for code in ["struct Pair<T> { a: T }", "struct Pair<'a> { a: &'a str }"] {
-            let message = refused(code);
+            let message = error_of(code);
             assert!(message.starts_with("`Record` cannot be derived for the generic `Pair`"), "{message}");
         }
     }
@@ -224,7 +231,7 @@ mod tests {
                 "`$row_kind` is reserved for the row kind of a changelog; choose another column name",
             ),
         ] {
-            assert_eq!(refused(code), message, "{code}");
+            assert_eq!(error_of(code), message, "{code}");
         }
     }
 
